@@ -285,7 +285,7 @@ impl BatchBuilder {
     ) -> &mut BytesMut {
         debug_assert!(
             self.span.is_none_or(|(_, last)| last < checkpoint),
-            "checkpoints must grow"
+            "checkpoints must increase"
         );
         let length = u32::try_from(payload_length).expect("a payload is shorter than 4 GiB");
         let first = self.span.map_or(checkpoint, |(first, _)| first);

@@ -217,7 +217,7 @@ impl CaptureOptions {
         options.check_relations()?;
         if let Some(name) = unknown.first().filter(|_| !options.client.is_empty()) {
             let nearest = nearest(name);
-            let reason = format!("there is none of this name; the nearest is {nearest}");
+            let reason = format!("unknown parameter; the closest match is {nearest}");
             let name = name.clone();
             return Err(OptionError { name, reason });
         }
@@ -302,7 +302,7 @@ fn text(value: &Value) -> Result<&str, String> {
     match &value.kind {
         Some(Kind::StringValue(text)) => Ok(text),
         other => Err(format!(
-            "expected a text, got {}",
+            "expected a string, got {}",
             kind_name(other.as_ref())
         )),
     }
@@ -344,7 +344,7 @@ fn texts(value: &Value) -> Result<Vec<&str>, String> {
         Some(Kind::ListValue(list)) => list.values.iter().map(text).collect(),
         Some(Kind::StringValue(one)) => Ok(vec![one]),
         other => Err(format!(
-            "expected a list of texts, got {}",
+            "expected a list of strings, got {}",
             kind_name(other.as_ref())
         )),
     }
@@ -368,7 +368,7 @@ fn operations(value: &Value) -> Result<Operations, String> {
         };
     }
     if set == 0 {
-        return Err("the list is empty; leave it out to get every operation".to_owned());
+        return Err("the list is empty; omit it to receive every operation".to_owned());
     }
     Ok(Operations(set))
 }
@@ -437,7 +437,7 @@ fn kind_name(kind: Option<&Kind>) -> &'static str {
     match kind {
         None | Some(Kind::NullValue(_)) => "null",
         Some(Kind::NumberValue(_)) => "a number",
-        Some(Kind::StringValue(_)) => "a text",
+        Some(Kind::StringValue(_)) => "a string",
         Some(Kind::BoolValue(_)) => "true or false",
         Some(Kind::StructValue(_)) => "a struct",
         Some(Kind::ListValue(_)) => "a list",

@@ -176,7 +176,7 @@ impl fmt::Display for Conflict {
         }
         write!(f, " at {at}: ")?;
         match found {
-            Found::NoRow => f.write_str("the row is not there"),
+            Found::NoRow => f.write_str("the row does not exist"),
             Found::Rows(count) => write!(f, "{count} rows have this key"),
             Found::Taken { what }
             | Found::Refused { what }

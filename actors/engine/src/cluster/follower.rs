@@ -70,7 +70,7 @@ impl ConflictRule {
 
 /// The text is not the name of a conflict rule.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
-#[error("\"{0}\" is no rule for conflicts; use halt, skip or overwrite")]
+#[error("\"{0}\" is not a conflict rule; use halt, skip or overwrite")]
 pub struct UnknownConflictRule(pub String);
 
 impl FromStr for ConflictRule {

@@ -23,16 +23,16 @@ pub enum Refusal {
         /// The existing source names, separated by commas, or "none yet".
         known: String,
     },
-    #[error("source \"{name}\" exists already with another definition")]
+    #[error("source \"{name}\" already exists with a different definition")]
     SourceExists {
         name: String,
     },
-    #[error("stream \"{stream}\" is fed by source \"{source_name}\"")]
+    #[error("stream \"{stream}\" is already used by source \"{source_name}\"")]
     StreamTaken {
         stream: String,
         source_name: String,
     },
-    #[error("slot \"{slot}\" is read by source \"{source_name}\"")]
+    #[error("slot \"{slot}\" is already used by source \"{source_name}\"")]
     SlotTaken {
         slot: String,
         source_name: String,
@@ -40,27 +40,27 @@ pub enum Refusal {
     #[error(transparent)]
     InvalidName(#[from] InvalidName),
     /// The command's epoch is not the source's current epoch.
-    #[error("source \"{name}\" is at epoch {epoch} already")]
+    #[error("source \"{name}\" is already at epoch {epoch}")]
     EpochMoved {
         name: String,
         /// The current epoch.
         epoch: Epoch,
     },
     /// A node with a different ID has the same name.
-    #[error("a node \"{name}\" belongs to the cluster already")]
+    #[error("a node named \"{name}\" is already a member of the cluster")]
     NodeExists {
         name: String,
     },
-    #[error("there are {NODES_MAX} nodes already, which is the limit")]
+    #[error("the limit of {NODES_MAX} nodes has been reached")]
     TooManyNodes,
-    #[error("there are {SOURCES_MAX} sources already, which is the limit")]
+    #[error("the limit of {SOURCES_MAX} sources has been reached")]
     TooManySources,
     #[error(transparent)]
     Replica(#[from] ReplicaRefusal),
     #[error(transparent)]
     Dump(#[from] DumpRefusal),
     /// The proposed node ID is not the next in sequence, because another node was added first.
-    #[error("node \"{name}\" cannot have the number {id}: the next one is {next}")]
+    #[error("node \"{name}\" cannot have ID {id}: the next available ID is {next}")]
     NodeNumber {
         name: String,
         /// The proposed ID.
@@ -71,7 +71,7 @@ pub enum Refusal {
     /// The command needs a protocol version that is not committed, or the version cannot be raised
     /// with the current nodes.
     #[error(
-        "version {wanted} of the protocol is not for this cluster now: it has agreed on {agreed}"
+        "the cluster cannot use protocol version {wanted} now: its committed version is {agreed}"
     )]
     Protocol {
         /// The version that the command proposes or requires.
@@ -80,7 +80,7 @@ pub enum Refusal {
         agreed: u32,
     },
     /// Another source uses the same topic.
-    #[error("{log} is the log of source \"{source_name}\"")]
+    #[error("{log} is already the change log of source \"{source_name}\"")]
     LogTaken {
         log: String,
         source_name: String,

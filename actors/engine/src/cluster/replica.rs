@@ -102,17 +102,17 @@ pub enum ReplicaRefusal {
         /// The existing replica names, separated by commas, or "none yet".
         known: String,
     },
-    #[error("replica \"{name}\" exists already with another definition")]
+    #[error("replica \"{name}\" already exists with a different definition")]
     Exists {
         name: String,
     },
-    #[error("a replica reads 1 to {RANGES_MAX_LIMIT} ranges at once, not {ranges_max}")]
+    #[error("a replica can read 1 to {RANGES_MAX_LIMIT} ranges concurrently, not {ranges_max}")]
     RangesMax {
         ranges_max: u32,
     },
     #[error(transparent)]
     InvalidName(#[from] InvalidName),
-    #[error("there are {REPLICAS_MAX} replicas already, which is the limit")]
+    #[error("the limit of {REPLICAS_MAX} replicas has been reached")]
     TooMany,
 }
 

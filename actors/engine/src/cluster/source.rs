@@ -83,7 +83,7 @@ impl OnGap {
 
 /// The text is not the name of a gap policy.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
-#[error("\"{text}\" is nothing to do at a gap; use halt or continue")]
+#[error("\"{text}\" is not a gap policy; use halt or continue")]
 pub struct UnknownOnGap {
     pub text: String,
 }
@@ -132,7 +132,7 @@ impl fmt::Display for SecretRef {
 /// The text is not a secret reference. The error omits the text, because it may be the secret
 /// itself.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
-#[error("a secret is given by reference: env:NAME or file:/path")]
+#[error("a secret must be given as a reference: env:NAME or file:/path")]
 pub struct NotAReference;
 
 impl FromStr for SecretRef {
@@ -154,7 +154,8 @@ impl FromStr for SecretRef {
 /// A name violates the naming rules.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize, thiserror::Error)]
 #[error(
-    "\"{name}\" cannot name a {what}: use 1 to {NAME_BYTES_MAX} of a-z, A-Z, 0-9, \"-\", \"_\" and \".\", beginning with a letter or a digit"
+    "\"{name}\" is not a valid {what} name: use 1 to {NAME_BYTES_MAX} characters from a-z, A-Z, 0-9, \"-\", \
+     \"_\" and \".\", beginning with a letter or a digit"
 )]
 pub struct InvalidName {
     /// The kind of object, such as `source` or `stream`.

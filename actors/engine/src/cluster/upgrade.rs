@@ -247,28 +247,28 @@ pub enum UpgradeRefusal {
     #[error("source \"{0}\" has no upgrade")]
     Unknown(String),
     /// A switchover is in progress.
-    #[error("a {} is under way", .0.as_str())]
+    #[error("a {} is in progress", .0.as_str())]
     UnderWay(SwitchoverKind),
     /// A cutover was requested after a cutover.
-    #[error("the source is the new database already")]
+    #[error("the source is already the new database")]
     CutOver,
     /// A rollback was requested before a cutover.
     #[error("the source is the old database: there is nothing to roll back")]
     NotCutOver,
     /// The step is stale: the switchover is in another phase or was replaced.
-    #[error("the switchover was given up meanwhile")]
+    #[error("the switchover was aborted in the meantime")]
     Overtaken,
     /// The logical replica belongs to an upgrade.
-    #[error("replica \"{0}\" belongs to an upgrade, until that is finished")]
+    #[error("replica \"{0}\" belongs to an upgrade until that upgrade is finished")]
     ReplicaInUse(String),
     /// An initial copy is using a snapshot of the current source database.
-    #[error("replica \"{0}\" has not finished its first copy")]
+    #[error("replica \"{0}\" has not finished its initial copy")]
     Copying(String),
     /// An open dump depends on the page numbers of the current source database.
-    #[error("a dump of the source is open")]
+    #[error("a dump of the source is still active")]
     Dumping,
     /// All incarnation numbers are used up.
-    #[error("the source had too many histories; remove it and add it again")]
+    #[error("the source has had too many histories; remove it and add it again")]
     TooManyBranches,
 }
 

@@ -4,129 +4,133 @@ use super::Explanation;
 
 pub const NO_QUORUM: Explanation = Explanation {
     code: "PGC-R01",
-    title: "no majority of the nodes can be reached",
-    text: "A change of the agreed state counts once a majority of the voting nodes has it. No leader \
-           answered within the deadline. The change may still happen when the nodes reach each other \
-           again; asking for the same again is harmless.",
-    next: "look at `pgcapture cluster status` on several nodes, start those that are down, and try \
-           again",
+    title: "the cluster has no quorum",
+    text: "A change to the cluster state is committed once a quorum (a majority of the voters) has stored \
+           it. No leader responded before the timeout. The change may still be committed when the nodes \
+           reconnect. It is safe to retry the same request.",
+    next: "run `pgcapture cluster status` on several nodes, start the nodes that are down, and retry",
 };
 
 pub const TOO_LARGE: Explanation = Explanation {
     code: "PGC-R02",
-    title: "the change is too large to be agreed on",
-    text: "A change travels as one entry of the nodes' common log, which has a limit. Nothing \
-           changed.",
-    next: "split it: fewer tables in one dump, or patterns instead of lists",
+    title: "the change to the cluster state is too large",
+    text: "Each change is replicated as one Raft log entry, and entries have a size limit. Nothing was changed.",
+    next: "make the change smaller: use fewer tables per dump, or patterns instead of lists",
 };
 
 pub const OTHER_CLUSTER: Explanation = Explanation {
     code: "PGC-R03",
     title: "the node belongs to another cluster",
-    text: "Every cluster has an identity that is made with it. A node with the data of one cluster \
-           never speaks to the nodes of another: their logs have nothing in common.",
-    next: "check [node] peers and listen; to move a node to another cluster, remove it there and give \
-           it an empty [node] data_dir",
+    text: "Every cluster gets a unique ID when it is created. A node with data from one cluster never \
+           communicates with the nodes of another, because their Raft logs are unrelated.",
+    next: "check [node] peers and listen; to move a node to another cluster, remove it from its current \
+           cluster and give it an empty [node] data_dir",
 };
 
 pub const OTHER_PROTOCOL: Explanation = Explanation {
     code: "PGC-R04",
-    title: "the node speaks another version of the protocol between nodes",
+    title: "the node uses an incompatible version of the peer protocol",
     text: "The versions of the two nodes are too far apart to work together.",
     next: "upgrade the older node",
 };
 
 pub const NAME_TAKEN: Explanation = Explanation {
     code: "PGC-R05",
-    title: "a node of that name belongs to the cluster already",
-    text: "Either two nodes have one name, or a node lost its data directory. One that lost its \
-           data may not come back under its old place: it would have forgotten what it promised.",
-    next: "give the node another [node] name; or, if its data is lost, run `pgcapture cluster remove \
-           NAME` and start it again",
+    title: "a node with that name is already a member of the cluster",
+    text: "Either two nodes have the same name, or a node has lost its data directory. A node that has lost \
+           its data cannot rejoin as the same member, because it no longer has the Raft votes and entries \
+           that it acknowledged.",
+    next: "give the node a different [node] name; or, if its data is lost, run `pgcapture cluster remove \
+           NAME` and restart the node",
 };
 
 pub const REMOVED: Explanation = Explanation {
     code: "PGC-R06",
-    title: "the node does not belong to the cluster any more",
-    text: "It was removed from the cluster that its data directory belongs to.",
-    next: "give it an empty [node] data_dir to join again",
+    title: "the node is no longer a member of the cluster",
+    text: "The node was removed from the cluster that its data directory belongs to.",
+    next: "give the node an empty [node] data_dir to rejoin",
 };
 
 pub const NAME_CHANGED: Explanation = Explanation {
     code: "PGC-R07",
-    title: "the node's name is not the one that its cluster knows",
-    text: "A node keeps the name under which it joined: sources are assigned to it by name.",
-    next: "set [node] name to the name in the message, or join anew with an empty [node] data_dir",
+    title: "the node's name differs from its name in the cluster",
+    text: "A node must keep the name that it joined with, because sources are assigned to nodes by name.",
+    next: "set [node] name to the name in the message, or rejoin with an empty [node] data_dir",
 };
 
 pub const BAD_CHANGE: Explanation = Explanation {
     code: "PGC-R08",
-    title: "the members of the cluster cannot be changed like that",
-    text: "The node is unknown, is the last one that votes, or does not vote yet.",
-    next: "`pgcapture cluster status` shows who belongs to the cluster and how",
+    title: "the cluster membership change is not allowed",
+    text: "The node is unknown, is the last voter, or is not a voter yet.",
+    next: "run `pgcapture cluster status` to list the members and their roles",
 };
 
 pub const NOT_JOINED: Explanation = Explanation {
     code: "PGC-R09",
-    title: "the node did not find its cluster",
-    text: "The node serves nothing before it has. With an empty data directory it looks for the nodes of \
-           [node] peers: the first of the list begins a cluster once every other one has answered, and \
-           the others wait for it. With data it waits until a majority of its cluster is there.",
-    next: "start the other nodes of [node] peers, and check that every node lists the same addresses",
+    title: "the node has not joined its cluster",
+    text: "The node serves no requests until it has joined. With an empty data directory, it contacts the \
+           nodes in [node] peers. The first node in the list creates the cluster once all the others have \
+           responded, and the others wait for it. With existing data, the node waits until its cluster has \
+           a quorum.",
+    next: "start the other nodes in [node] peers, and check that every node lists the same addresses",
 };
 
 pub const NOT_LEADING: Explanation = Explanation {
     code: "PGC-R12",
-    title: "the node does not lead the cluster",
-    text: "What one node does for all others, hearing who lives and handing out work, is done by the \
-           leader of the Raft group. Nodes follow it by themselves.",
-    next: "`pgcapture cluster status` shows who leads; ask there",
+    title: "the node is not the cluster leader",
+    text: "The Raft leader performs the cluster-wide tasks: it tracks heartbeats and assigns work. Nodes \
+           switch to a new leader automatically.",
+    next: "find the leader with `pgcapture cluster status` and send the request there",
 };
 
 pub const RECOVERED: Explanation = Explanation {
     code: "PGC-R15",
     title: "the cluster was recovered without this node",
-    text: "`pgcapture cluster recover` let another node go on alone. What this node has was agreed on by \
-           the cluster before that and may contradict what was agreed on since.",
-    next: "give the node an empty [node] data_dir, with the recovered nodes in [node] peers: it joins again",
+    text: "`pgcapture cluster recover` made another node continue as a single-node cluster. This node's \
+           cluster state was committed before the recovery and may conflict with the state committed since.",
+    next: "to rejoin, give the node an empty [node] data_dir and list the recovered nodes in [node] peers",
 };
 
 pub const NOTHING_TO_RECOVER: Explanation = Explanation {
     code: "PGC-R16",
     title: "there is nothing to recover",
-    text: "Recovery makes one survivor of a cluster that lost its majority go on alone. The data directory \
-           must be that of a stopped node that had others beside it.",
-    next: "check [node] data_dir of the file given with -c, and start the node if it is alone already",
+    text: "Recovery lets one surviving node continue alone after quorum loss. The data directory must belong \
+           to a stopped node of a cluster that had other members.",
+    next: "check [node] data_dir in the configuration file given with -c; if the node is already the only \
+           member, start it",
 };
 
 pub const STILL_ALIVE: Explanation = Explanation {
     code: "PGC-R17",
-    title: "a node that would be dropped may be alive",
-    text: "Something takes connections at its address. While a majority lives the cluster works, and a \
-           second one beside it would agree on something else. Nothing was changed.",
-    next: "start this node and look at `pgcapture cluster status`; if the others are really lost, stop \
-           what listens there, or pass --force",
+    title: "a node that recovery would remove may still be up",
+    text: "A process accepts connections at that node's address. If a quorum is still up, the cluster still \
+           works, and recovery would create a second cluster with a diverging state (split brain). Nothing \
+           was changed.",
+    next: "start this node and check `pgcapture cluster status`; if the other nodes are permanently lost, \
+           stop the process that listens at that address, or pass --force",
 };
 
 pub const STATE_FULL: Explanation = Explanation {
     code: "PGC-R18",
-    title: "the cluster has no room for more sources, replicas or consumers",
-    text: "Everything that nodes agree on, but for cursors and dumps, is one value of at most 16 MiB. From 12 \
-           MiB on nothing is added to it: no source, no replica, and no consumer that has no open session \
-           yet. All that is there goes on. A source takes some 200 bytes and the length of its table lists, a \
-           consumer with an open session some 30 bytes and its names.",
+    title: "the cluster state has no room for more sources, replicas or consumers",
+    text: "The cluster state, apart from committed positions and dumps, is stored as one value of at most 16 \
+           MiB. Once it reaches 12 MiB, the cluster rejects new sources, new replicas, and consumers that \
+           have no open session yet. Existing ones keep working. A source uses about 200 bytes plus the \
+           length of its table lists. A consumer with an open session uses about 30 bytes plus the length \
+           of its names.",
     next: "`pgcapture_raft_state_bytes` shows the size; use patterns instead of long table lists, close \
-           sessions that are not needed, or divide the sources between two clusters",
+           unneeded sessions, or split the sources between two clusters",
 };
 
 pub const PEERS_DIFFER: Explanation = Explanation {
     code: "PGC-R13",
-    title: "the nodes were told different lists of peers",
-    text: "Every node is told the same [node] peers, each node in it under the address that it \
-           advertises. While no cluster has begun, nodes whose lists differ wait: two of them might \
-           begin one each. Afterwards it is a warning: a node that starts anew might not find the others.",
-    next: "write the same [node] peers in the same order on every node, and set [node] advertise to the \
-           address in that list; then start the nodes that differed again",
+    title: "the nodes are configured with different peer lists",
+    text: "Every node must have the same [node] peers, which lists each node by its advertised address. \
+           Before the cluster is created, nodes with different lists wait, because they could create two \
+           separate clusters. After that, the difference is only a warning: a node that starts from \
+           scratch might not find the others.",
+    next: "set the same [node] peers in the same order on every node, and set [node] advertise to the node's \
+           address in that list; then restart the nodes whose lists differed",
 };
 
 pub const ALL: &[&Explanation] = &[

@@ -28,128 +28,127 @@ pub const ALL: &[&Explanation] = &[
 
 pub const REPLICA_UNREACHABLE: Explanation = Explanation {
     code: "PGC-E20",
-    title: "the replica cannot be reached",
-    text: "No connection or no login. Its ranges wait, or go to another replica of the source; \
-           changes flow on.",
-    next: "check that the replica runs, its URL and pg_hba.conf; reading goes on by itself",
+    title: "the replica is unreachable",
+    text: "The connection or the login failed. The replica's ranges wait, or are reassigned to another \
+           replica of the source. Changes are still delivered.",
+    next: "check that the replica is running, and check its URL and pg_hba.conf; the dump resumes automatically",
 };
 
 pub const NOT_A_STANDBY: Explanation = Explanation {
     code: "PGC-E21",
     title: "the replica is not a standby, or was promoted",
-    text: "A standby replays the source's WAL, and the place up to which it has replayed is the \
-           position of its rows. A server that is not in recovery has no such place: a promoted \
-           one goes its own way from there on. Nothing is read from it.",
-    next: "remove the replica and add a standby of the server that is the source now",
+    text: "A standby replays the source's WAL, and its replay LSN gives the position of the dumped rows. A \
+           server that is not in recovery has no replay LSN, and a promoted standby diverges from the \
+           source. No rows are read from this server.",
+    next: "remove the replica and add a standby of the current source server",
 };
 
 pub const OTHER_SYSTEM: Explanation = Explanation {
     code: "PGC-E22",
     title: "the replica belongs to another source",
-    text: "Its system identifier is not that of the source: it was made from another server, or \
-           one of the two was made anew. Or it is a standby that went on, after a failover, on the \
-           timeline that the source has left. Rows from there would be strangers in the stream.",
-    next: "correct the URL of the replica, or make the standby follow the source's \
-           primary, anew with pg_basebackup or pg_rewind if it must be",
+    text: "The replica's system identifier differs from the source's: the replica was created from another \
+           server, or one of the two was recreated. Alternatively, the replica is a standby that stayed on \
+           the old timeline after a failover. Its rows would be inconsistent with the stream.",
+    next: "correct the replica's URL, or make the standby follow the source's primary; rebuild it with \
+           pg_basebackup or pg_rewind if necessary",
 };
 
 pub const REPLICA_BEHIND: Explanation = Explanation {
     code: "PGC-E23",
-    title: "the replica is behind",
-    text: "It has not yet replayed what the consumer has already got. Older rows would overwrite \
-           newer ones, so the range waits.",
-    next: "nothing, if it catches up; else look for a paused replay (pg_wal_replay_resume) or a \
-           long query that holds it up (max_standby_streaming_delay)",
+    title: "the replica is lagging",
+    text: "The replica has not yet replayed changes that the consumer has already received. Older rows would \
+           overwrite newer ones, so the range waits.",
+    next: "no action is needed if the replica catches up; otherwise check whether replay is paused \
+           (pg_wal_replay_resume) or blocked by a long query (max_standby_streaming_delay)",
 };
 
 pub const TABLE_REWRITTEN: Explanation = Explanation {
     code: "PGC-E24",
-    title: "the table was rewritten since the dump was planned",
-    text: "VACUUM FULL, CLUSTER, TRUNCATE or an ALTER TABLE gave the table a new file, in which \
-           page numbers mean other rows. The table is planned anew.",
-    next: "nothing: it is planned anew by itself",
+    title: "the table was rewritten after the dump was planned",
+    text: "VACUUM FULL, CLUSTER, TRUNCATE or an ALTER TABLE moved the table to a new file, in which the page \
+           numbers refer to different rows. The dump of the table is planned again.",
+    next: "no action is needed: the dump of the table is planned again automatically",
 };
 
 pub const TABLE_MISSING: Explanation = Explanation {
     code: "PGC-E25",
     title: "there is no such table",
-    text: "It does not exist on the replica, or was dropped while the dump ran.",
+    text: "The table does not exist on the replica, or was dropped during the dump.",
     next: "correct the name; if the table was dropped on purpose, cancel the dump",
 };
 
 pub const TABLE_CHANGED: Explanation = Explanation {
     code: "PGC-E26",
-    title: "the table is another one than when the dump was planned",
-    text: "It was renamed, moved to another schema, attached to or detached from a partitioned \
-           table, dropped and made again, or columns changed in the very moment. The table is \
-           planned anew.",
-    next: "nothing, if it has another name by purpose: start the dump again with that name",
+    title: "the table changed after the dump was planned",
+    text: "The table was renamed, moved to another schema, attached to or detached from a partitioned table, \
+           or dropped and recreated, or its columns changed just as it was read. The dump of the table is \
+           planned again.",
+    next: "no action is needed, unless the table was renamed on purpose: then start the dump again with the \
+           new name",
 };
 
 pub const NOT_PUBLISHED: Explanation = Explanation {
     code: "PGC-E27",
-    title: "the table is not in the publication of the source",
-    text: "Its changes are not in the stream, so its existing rows would be a picture that nobody \
-           keeps up to date.",
-    next: "add it, then start the dump again: ALTER PUBLICATION … ADD TABLE …;",
+    title: "the table is not in the source's publication",
+    text: "The table's changes are not in the stream, so the dumped rows would never be kept up to date.",
+    next: "add the table to the publication, then start the dump again: ALTER PUBLICATION … ADD TABLE …;",
 };
 
 pub const NO_SELECT: Explanation = Explanation {
     code: "PGC-E28",
-    title: "the role may not read the table",
-    text: "Reading existing rows takes the right SELECT on the table and USAGE on its schema. The \
-           stream of changes needs neither.",
+    title: "the role lacks the privileges to read the table",
+    text: "A dump requires the SELECT privilege on the table and USAGE on its schema. The change stream \
+           requires neither.",
     next: "run on the source: GRANT USAGE ON SCHEMA … TO …; GRANT SELECT ON TABLE … TO …;",
 };
 
 pub const ROW_SECURITY: Explanation = Explanation {
     code: "PGC-E29",
-    title: "row level security hides rows of the table from the role",
-    text: "A dump with some rows left out would look like a whole one. The stream of changes is \
-           not subject to row level security.",
-    next: "read as the owner of the table, or run on the source: ALTER ROLE … BYPASSRLS;",
+    title: "row-level security hides rows of the table from the role",
+    text: "A dump that omitted the hidden rows would still appear complete. The change stream is not subject \
+           to row-level security.",
+    next: "connect as the table's owner, or run on the source: ALTER ROLE … BYPASSRLS;",
 };
 
 pub const READ_CANCELLED: Explanation = Explanation {
     code: "PGC-E30",
-    title: "the replica cancelled the reading of a range",
-    text: "A conflict with replay (the standby waits for readers max_standby_streaming_delay at \
-           most), a statement_timeout, a lock that did not come, or a human. What was read is \
-           right but not all, so the range is read again.",
-    next: "nothing, if it happens now and then; else set hot_standby_feedback = on or raise \
-           max_standby_streaming_delay on the replica, or make ranges smaller",
+    title: "the replica cancelled the query for a range",
+    text: "The cause is a recovery conflict (a standby waits for queries for at most \
+           max_standby_streaming_delay), a statement_timeout, a lock timeout, or a manual cancellation. \
+           The rows already read are correct but incomplete, so the range is read again.",
+    next: "no action is needed if this is occasional; otherwise set hot_standby_feedback = on or raise \
+           max_standby_streaming_delay on the replica, or use smaller ranges",
 };
 
 pub const REPLICA_LOST: Explanation = Explanation {
     code: "PGC-E31",
-    title: "the connection to the replica broke while a range was read",
-    text: "The replica was stopped, restarted or killed, or the network broke. The range is read \
-           again.",
-    next: "nothing, if it happens once; else look into the replica's log",
+    title: "the connection to the replica was lost while reading a range",
+    text: "The replica was stopped, restarted or killed, or the network failed. The range is read again.",
+    next: "no action is needed if this happens once; otherwise check the replica's server log",
 };
 
 pub const SNAPSHOT_WAITS: Explanation = Explanation {
     code: "PGC-E32",
-    title: "the source gives no snapshot while a transaction is open",
-    text: "On the source itself a snapshot with a known position waits for every transaction that \
-           is writing. One of them has been open for too long.",
-    next: "end that transaction, or add a standby as replica: there nothing has to be waited for",
+    title: "the source cannot create a snapshot while a transaction is open",
+    text: "When a dump reads from the source itself, a snapshot with a known position must wait for every \
+           running write transaction. One of these transactions has been open for too long.",
+    next: "end that transaction, or add a standby as the dump source; snapshots on a standby do not wait",
 };
 
 pub const NO_SNAPSHOT_SLOT: Explanation = Explanation {
     code: "PGC-E33",
-    title: "the source has no slot or walsender left for a snapshot",
-    text: "On the source itself a range takes a temporary slot for some milliseconds and a \
-           walsender while it is read.",
-    next: "raise max_replication_slots and max_wal_senders on the source, lower the number of \
-           ranges read at once, or add a standby as replica",
+    title: "the source has no free slot or walsender for a snapshot",
+    text: "When a dump reads from the source itself, each range uses a temporary slot for a few \
+           milliseconds, and a walsender while the range is read.",
+    next: "raise max_replication_slots and max_wal_senders on the source, read fewer ranges concurrently, or \
+           add a standby as the dump source",
 };
 
 pub const ROW_UNREADABLE: Explanation = Explanation {
     code: "PGC-E34",
     title: "a row of the table cannot be delivered",
-    text: "A row is larger than the source allows, or a text is not UTF-8. A change of the same row \
-           would stop the source.",
+    text: "A row exceeds the source's size limit, or a text value is not valid UTF-8. A change to the same \
+           row would stop the source.",
     next: "raise limits.max_row in the node's configuration above the size in the message, or \
            repair the row; then retry the dump",
 };
@@ -157,48 +156,50 @@ pub const ROW_UNREADABLE: Explanation = Explanation {
 pub const LOGICAL_REPLICA: Explanation = Explanation {
     code: "PGC-E35",
     title: "the logical replica cannot be read",
-    text: "A logical replica is read when the source's log is applied to it: by a node, by pulsar2pg or by the Go \
-           program, which all note their position in pgcapture.sources. This one has no such position, lacks a \
-           table, or was added as another kind. A subscriber of PostgreSQL's own has no exact position.",
-    next: "add it with --kind logical and a role that may read the tables of schema pgcapture; for one that follows \
-           look at `pgcapture replica show NAME`",
+    text: "A dump can read a logical replica only if the source's change log is applied to it by a node, by \
+           pulsar2pg or by the Go pgcapture. All of these record their position in pgcapture.sources. This \
+           replica has no such position, lacks a table, or was added as another kind. A subscriber that \
+           uses PostgreSQL's built-in logical replication has no exact position.",
+    next: "add the replica with --kind logical and a role that can read the tables in schema pgcapture; if a \
+           node applies changes to the replica, check `pgcapture replica show NAME`",
 };
 
 pub const READ_REFUSED: Explanation = Explanation {
     code: "PGC-E36",
-    title: "the replica refused to read the table",
-    text: "PostgreSQL answered with an error that has no code of its own here; its words are in the \
-           message. Damaged pages show like this.",
-    next: "follow the server's words and retry the dump",
+    title: "the replica returned an error while reading the table",
+    text: "PostgreSQL returned an error that has no dedicated PGC code. The message quotes the error. \
+           Corrupt pages are reported this way.",
+    next: "fix the error that the server reports, then retry the dump",
 };
 
 pub const NO_HEAP: Explanation = Explanation {
     code: "PGC-E37",
     title: "the relation has no rows of its own to dump",
-    text: "It is a view, a materialized view, a foreign table, a sequence or an index. Only tables \
+    text: "The relation is a view, a materialized view, a foreign table, a sequence or an index. Only tables \
            and their partitions are in the stream.",
-    next: "name the tables instead",
+    next: "specify the tables instead",
 };
 
 pub const NOT_IN_WAL: Explanation = Explanation {
     code: "PGC-E38",
     title: "the table is temporary or unlogged",
-    text: "Its rows are not in the WAL: no standby has them, and the stream has no changes of them.",
-    next: "leave it out, or add it to the publication after: ALTER TABLE … SET LOGGED;",
+    text: "The table's rows are not written to the WAL, so no standby has them and the stream contains no \
+           changes for them.",
+    next: "exclude the table, or add it to the publication after running: ALTER TABLE … SET LOGGED;",
 };
 
 pub const REPLICA_TOO_OLD: Explanation = Explanation {
     code: "PGC-E39",
-    title: "the replica's PostgreSQL is older than 14",
-    text: "Ranges of pages are read without scanning the whole table since PostgreSQL 14.",
+    title: "the replica runs a PostgreSQL version older than 14",
+    text: "Reading a page range without scanning the whole table requires PostgreSQL 14 or later.",
     next: "upgrade the replica",
 };
 
 pub const EXTERNAL_FAILED: Explanation = Explanation {
     code: "PGC-E40",
-    title: "the controller or agent of a gateway is not available",
-    text: "A gateway pulls ranges from the controller at --ControllerAddr and reads their rows from the agent at \
-           AgentURL. One of them is unreachable or has returned an error. The gateway reconnects, and the controller \
-           hands a failed range out again. Changes are still delivered.",
-    next: "check the address in the message, and that the agent is configured with pulsar2pg and does not lag",
+    title: "the gateway's controller or agent is unavailable",
+    text: "A gateway pulls ranges from the controller at --ControllerAddr and reads their rows from the \
+           agent at AgentURL. One of them is unreachable or has returned an error. The gateway reconnects, \
+           and the controller reassigns a failed range. Changes are still delivered.",
+    next: "check the address in the message, and that the agent is configured with pulsar2pg and is not lagging",
 };

@@ -29,66 +29,66 @@ pub const ALL: &[&Explanation] = &[
 pub const UNKNOWN_URI: Explanation = Explanation {
     code: "PGC-G01",
     title: "unknown uri",
-    text: "The uri of a Capture stream is a stream's name, or stream/consumer. This node \
-           knows no stream of that name.",
+    text: "The uri of a Capture stream is a stream name, or stream/consumer. This node has no stream with \
+           that name.",
     next: "list the streams with `pgcapture source ls`, and correct the uri",
 };
 
 pub const NO_INIT: Explanation = Explanation {
     code: "PGC-G02",
-    title: "no init",
-    text: "The first message of a Capture stream must be init; it did not come, came too \
-           late, or something else came first.",
-    next: "send CaptureInit with the uri before anything else",
+    title: "missing init message",
+    text: "The first message of a Capture stream must be init. The init message was not sent, arrived too \
+           late, or was preceded by another message.",
+    next: "send CaptureInit with the uri as the first message",
 };
 
 pub const SECOND_INIT: Explanation = Explanation {
     code: "PGC-G03",
-    title: "second init",
-    text: "A Capture stream serves one uri from its first message to its end.",
-    next: "open another stream for another uri",
+    title: "duplicate init message",
+    text: "A Capture stream serves one uri for its whole lifetime.",
+    next: "open a separate stream for each uri",
 };
 
 pub const BAD_PARAMETER: Explanation = Explanation {
     code: "PGC-G04",
-    title: "bad parameter",
-    text: "A parameter of init has a value that cannot be used, or there is none of its name. Nothing \
-           was delivered and no subscription was made.",
-    next: "correct the parameter that the message names; all are explained in `pgcapture.proto`, at \
-           CaptureInit",
+    title: "invalid parameter",
+    text: "A parameter of init is unknown or has an invalid value. No messages were delivered and no \
+           subscription was created.",
+    next: "correct the parameter named in the message; all parameters are documented in `pgcapture.proto`, \
+           under CaptureInit",
 };
 
 pub const UNKNOWN_CHECKPOINT: Explanation = Explanation {
     code: "PGC-G05",
     title: "unknown checkpoint",
-    text: "A consumer acknowledged a message that was never delivered on its subscription, so \
-           it may hold messages of another one. The session was ended; what it had not \
-           acknowledged is delivered again.",
+    text: "A consumer acknowledged a message that was never delivered on its subscription, so it may be \
+           holding messages from another subscription. The session was closed. Its unacknowledged messages \
+           are delivered again.",
     next: "echo checkpoints exactly as they were received, on the stream they came from",
 };
 
 pub const POSITION_REMOVED: Explanation = Explanation {
     code: "PGC-G06",
-    title: "position removed",
-    text: "Retention has removed a part of the log that the consumer had not read: changes \
-           are missing between its position and the earliest one. Nothing is skipped \
-           silently.",
-    next: "load the tables anew, then move the subscription with `pgcapture consumer seek \
-           URI --to earliest --yes`; raise the retention",
+    title: "position removed by retention",
+    text: "Retention has removed part of the change log that the consumer had not read. The changes between \
+           the consumer's position and the earliest retained position are missing. The gateway never skips \
+           changes silently.",
+    next: "reload the tables, then move the subscription with `pgcapture consumer seek URI --to earliest \
+           --yes`; increase the retention",
 };
 
 pub const REQUEST_TOO_LARGE: Explanation = Explanation {
     code: "PGC-G07",
     title: "request too large",
-    text: "A message to the gateway exceeds its limit; requests are an init and small \
+    text: "A request exceeds the gateway's size limit. Valid requests are small: one init message, then \
            acknowledgements.",
     next: "send shorter parameters",
 };
 
 pub const TOO_MANY: Explanation = Explanation {
     code: "PGC-G08",
-    title: "too many",
-    text: "The node has as many sessions or subscriptions as its limits allow.",
+    title: "too many sessions or subscriptions",
+    text: "The node has reached its limit on sessions or subscriptions.",
     next: "close sessions, remove unused subscriptions with `pgcapture consumer rm URI`, or \
            raise the limit",
 };
@@ -96,102 +96,103 @@ pub const TOO_MANY: Explanation = Explanation {
 pub const DRAINING: Explanation = Explanation {
     code: "PGC-G09",
     title: "node is draining",
-    text: "The node stops. Acknowledgements that it received are durable.",
-    next: "reconnect, to another node or after the restart; delivery continues where \
-           acknowledgements ended",
+    text: "The node is shutting down. The acknowledgements that it received are durable.",
+    next: "reconnect to another node, or to this one after it restarts; delivery resumes from the committed \
+           position",
 };
 
 pub const STREAM_UNAVAILABLE: Explanation = Explanation {
     code: "PGC-G10",
     title: "stream unavailable",
-    text: "The log of the stream cannot be read here now.",
-    next: "look at `pgcapture source show NAME` and try again",
+    text: "This node cannot read the stream's change log at the moment.",
+    next: "check `pgcapture source show NAME` and retry",
 };
 
 pub const SUBSCRIPTION_MOVED: Explanation = Explanation {
     code: "PGC-G11",
     title: "subscription moved",
-    text: "An operator moved or removed the subscription while sessions used it.",
-    next: "reconnect; delivery continues at the new position",
+    text: "An operator moved or removed the subscription while sessions were using it.",
+    next: "reconnect; delivery resumes from the new position",
 };
 
 pub const STREAM_DAMAGED: Explanation = Explanation {
     code: "PGC-G12",
-    title: "stored data damaged",
-    text: "A checksum of the log does not match; no damaged byte was delivered.",
-    next: "see the node's log for the file, restore it, or declare the gap and load the \
-           tables anew",
+    title: "stored data is corrupt",
+    text: "A checksum in the change log does not match. No corrupt data was delivered.",
+    next: "find the file name in the node's log and restore the file, or declare the gap and reload the tables",
 };
 
 pub const CURSOR_NOT_KEPT: Explanation = Explanation {
     code: "PGC-G13",
-    title: "cursor not kept",
-    text: "The node's store cannot read or save cursors; acknowledgements do not count until \
-           it can.",
-    next: "check the space and the rights of the data directory",
+    title: "committed position cannot be stored",
+    text: "The node's store cannot read or save committed positions. Acknowledgements are not durable until \
+           the store recovers.",
+    next: "check the free space and the permissions of the data directory",
 };
 
 pub const SESSION_FAILED: Explanation = Explanation {
     code: "PGC-G14",
     title: "session failed",
-    text: "A defect ended this session. Other sessions are not affected; what it had not \
-           acknowledged is delivered again.",
-    next: "reconnect; report the node's log if it happens again",
+    text: "A bug ended this session. Its unacknowledged messages are delivered again. Other sessions are not \
+           affected.",
+    next: "reconnect; if it happens again, report it and include the node's log",
 };
 
 pub const MALFORMED_REQUEST: Explanation = Explanation {
     code: "PGC-G15",
     title: "malformed request",
-    text: "The bytes are not a pgcapture.CaptureRequest in a gRPC frame.",
+    text: "The request is not a valid pgcapture.CaptureRequest in a gRPC frame.",
     next: "check the client's version of pgcapture.proto",
 };
 
 pub const MODE_DIFFERS: Explanation = Explanation {
     code: "PGC-G16",
-    title: "mode differs",
-    text: "A subscription is either shared or ordered for all its sessions at once.",
-    next: "use the same Mode in all consumers of the uri, or another consumer name",
+    title: "subscription mode mismatch",
+    text: "All sessions of a subscription must use the same mode, either shared or ordered.",
+    next: "use the same Mode in all consumers of the uri, or use a different consumer name",
 };
 
 pub const ROWS_LOST: Explanation = Explanation {
     code: "PGC-G17",
-    title: "rows lost",
-    text: "The rows of a range of a dump ended before the server had said that there are no \
-           more. Nothing is taken for complete: the range is read again.",
-    next: "look at `pgcapture dump show ID`; report the node's log if it happens again",
+    title: "dump range ended early",
+    text: "The rows of a dump range stopped arriving before the server reported the end of the range. The \
+           range is not marked as complete and is read again.",
+    next: "check `pgcapture dump show ID`; if it happens again, report it and include the node's log",
 };
 
 pub const HOME_ELSEWHERE: Explanation = Explanation {
     code: "PGC-G18",
-    title: "subscription kept by another node",
-    text: "All sessions of a subscription share one node's books. Another node took the subscription \
-           over while this one could not be reached; what was not acknowledged is delivered again.",
-    next: "reconnect, to any node; delivery continues where acknowledgements ended",
+    title: "subscription owned by another node",
+    text: "One node, the subscription owner, tracks all sessions of a subscription. Another node took over \
+           the subscription while this node was unreachable. Unacknowledged messages are delivered again.",
+    next: "reconnect to any node; delivery resumes from the committed position",
 };
 
 pub const HOME_LOST: Explanation = Explanation {
     code: "PGC-G19",
-    title: "the node that keeps the subscription went away",
-    text: "The session came in on one node and its subscription was kept by another, which went away \
-           after it had delivered something. What was delivered and not acknowledged comes again, so \
-           the stream cannot simply go on.",
-    next: "reconnect, to any node; delivery continues where acknowledgements ended",
+    title: "the subscription owner is down or unreachable",
+    text: "The session was connected to one node, and another node owned its subscription. The owner became \
+           unavailable after it had delivered messages. Unacknowledged messages must be delivered again, \
+           so the stream cannot continue without a reconnect.",
+    next: "reconnect to any node; delivery resumes from the committed position",
 };
 
 pub const TOO_LONG_FOR_CONSUMER: Explanation = Explanation {
     code: "PGC-G21",
-    title: "a consumer leaves at the same long message again and again",
-    text: "Libraries of gRPC refuse messages above 4 MiB unless they are told otherwise: the stream ends, the program \
-           connects again, and gets the same row first. Nothing after it is delivered meanwhile.",
-    next: "let the consumer take longer messages: MaxCallRecvMsgSize in Go, grpc.max_receive_message_length in Python \
-           and C++, max_decoding_message_size in Rust; or pass the transaction over with `pgcapture consumer seek URI \
-           --to LSN`, with an LSN behind the position that the message names",
+    title: "a consumer repeatedly disconnects at the same large message",
+    text: "By default, gRPC libraries reject messages larger than 4 MiB. The stream ends, and the consumer \
+           reconnects and receives the same row again. No later messages are delivered in the meantime.",
+    next: "raise the consumer's message size limit: MaxCallRecvMsgSize in Go, \
+           grpc.max_receive_message_length in Python and C++, max_decoding_message_size in Rust; or skip \
+           the transaction with `pgcapture consumer seek URI --to LSN`, using an LSN after the position in \
+           the message",
 };
 
 pub const SHARED_BY_CHANCE: Explanation = Explanation {
     code: "PGC-G20",
     title: "different programs share one subscription",
-    text: "Sessions that open the same uri share its changes: each change goes to one of them. These \
-           sessions have other names or want other tables, so each misses what the others get.",
-    next: "give each program a subscription of its own: open STREAM/NAME instead of STREAM",
+    text: "Sessions that open the same uri share its changes: each change is delivered to only one of them. \
+           These sessions have different names or request different tables, so each misses the changes \
+           that the others receive.",
+    next: "give each program its own subscription: open STREAM/NAME instead of STREAM",
 };

@@ -4,103 +4,101 @@ use super::Explanation;
 
 pub const DISK_FULL: Explanation = Explanation {
     code: "PGC-L01",
-    title: "no space left for the log",
-    text: "The disk of the log, or its quota, is full. Nothing is lost: what is not durable is \
-           kept in memory, nothing is confirmed to PostgreSQL, and the source keeps its WAL, which \
-           grows meanwhile. Consumers go on reading what the log holds.",
-    next: "free space on that disk, or lower the retention of the source; the log goes on by \
-           itself within a second",
+    title: "no space left for the change log",
+    text: "The change log's disk is full, or its quota is exhausted. Nothing is lost: changes that are not \
+           yet durable stay in memory and are not confirmed to PostgreSQL. The source's retained WAL grows \
+           in the meantime. Consumers can still read the changes already in the change log.",
+    next: "free space on that disk, or lower the source's retention; writes resume automatically within a \
+           second",
 };
 
 pub const DISK_SHORT: Explanation = Explanation {
     code: "PGC-L10",
-    title: "the disk of the log is nearly full",
-    text: "Less of the disk is free than `log.retention.free` says. The log lets go of entries before \
-           `log.retention` would, but only of those that every consumer has acknowledged. What a \
-           consumer still lacks stays, until the disk is full and the source waits.",
-    next: "free space on that disk, or lower log.retention.size; `pgcapture consumer ls` shows who \
-           is behind",
+    title: "the change log's disk is nearly full",
+    text: "Free disk space is below `log.retention.free`. The change log removes entries earlier than \
+           `log.retention` would, but only entries that every consumer has acknowledged. Unacknowledged \
+           entries are kept, even if the disk is full and the source has to wait.",
+    next: "free space on that disk, or lower log.retention.size; `pgcapture consumer ls` shows which \
+           consumers are lagging",
 };
 
 pub const WRITE_FAILED: Explanation = Explanation {
     code: "PGC-L02",
-    title: "the log cannot be written",
-    text: "The operating system refused a write or an fsync. After a failed fsync the kernel may \
-           have dropped the data and call it clean, so that trying again would prove nothing: the \
-           log stops. Everything that was acknowledged is on disk.",
-    next: "look into the kernel log for errors of the device; then `pgcapture source pause \
-           NAME` and `pgcapture source resume NAME`, or a restart of the node: the log is opened again \
-           and checked",
+    title: "the change log cannot be written",
+    text: "A write or fsync failed. After a failed fsync, the kernel may have discarded the data and marked \
+           its pages clean, so a successful retry would not prove durability. The change log therefore \
+           stops. All acknowledged writes are on disk.",
+    next: "check the kernel log for device errors; then run `pgcapture source pause NAME` and `pgcapture \
+           source resume NAME`, or restart the node, to reopen and verify the change log",
 };
 
 pub const CORRUPT: Explanation = Explanation {
     code: "PGC-L03",
-    title: "the log is damaged",
-    text: "Bytes that were durable do not match their checksum or are missing. No damaged byte is \
-           ever delivered. A write that a crash interrupted is not damage: it is cut when the log \
-           is opened.",
-    next: "restore the directory of the log from a backup, or move it away and start the source \
-           again: consumers then see a declared gap",
+    title: "the change log is corrupt",
+    text: "Data that was durable fails its checksum or is missing. Corrupt data is never delivered. A write \
+           interrupted by a crash is not corruption: it is truncated when the change log is opened.",
+    next: "restore the change log's directory from a backup, or move the directory away and restart the \
+           source, in which case consumers see a declared gap",
 };
 
 pub const IN_USE: Explanation = Explanation {
     code: "PGC-L04",
-    title: "the log is in use by another process",
-    text: "The directory of a log belongs to one process at a time, which holds a lock on it for \
-           as long as it runs.",
-    next: "stop the other pgcapture, or give this one a directory of its own",
+    title: "the change log is in use by another process",
+    text: "Only one process at a time can use a change log directory. That process holds a lock on the \
+           directory while it runs.",
+    next: "stop the other pgcapture process, or give this one its own directory",
 };
 
 pub const NEWER_VERSION: Explanation = Explanation {
     code: "PGC-L05",
-    title: "the log was written by a newer pgcapture",
-    text: "The format version in a segment is newer than this program knows.",
-    next: "start the newer version again, or move the directory of the log away",
+    title: "the change log was written by a newer pgcapture",
+    text: "A segment has a newer format version than this binary supports.",
+    next: "run the newer version again, or move the change log's directory away",
 };
 
 pub const REMOVED: Explanation = Explanation {
     code: "PGC-L06",
     title: "retention has removed the position",
-    text: "What was asked for was in the log and is no longer: retention by size or by time has \
+    text: "The requested position is no longer in the change log. Size-based or time-based retention has \
            removed it.",
-    next: "start at the earliest position and dump the tables again; raise the retention of the \
-           source if consumers stay away for long",
+    next: "start at the earliest position and dump the tables again; increase the source's retention if \
+           consumers stay disconnected for long periods",
 };
 
 pub const FENCED: Explanation = Explanation {
     code: "PGC-L07",
-    title: "a newer writer holds the log",
-    text: "Every writer of a log has an epoch, and a newer epoch refuses the older ones. This \
-           keeps a paused or cut off agent from writing after it was replaced.",
-    next: "nothing: the older agent ends by itself; if it happens again and again, look for two \
-           agents of one source",
+    title: "a newer writer has taken over the change log",
+    text: "Every writer of a change log has an epoch, and a newer epoch fences off the older ones. This \
+           prevents a paused or partitioned agent from writing after it has been replaced.",
+    next: "no action is needed: the older agent stops automatically; if this happens repeatedly, check for \
+           two agents running the same source",
 };
 
 pub const UNUSABLE: Explanation = Explanation {
     code: "PGC-L08",
-    title: "the directory of the log cannot be used",
+    title: "the change log's directory cannot be used",
     text: "A file or the directory could not be created, read or written.",
-    next: "check that the directory exists, belongs to the user of pgcapture and is not mounted \
+    next: "check that the directory exists, is owned by the user that runs pgcapture, and is not mounted \
            read-only",
 };
 
 pub const OWNER_AWAY: Explanation = Explanation {
     code: "PGC-L09",
-    title: "the node that runs the source cannot be reached",
-    text: "The log of a source lies on the node that runs its agent, and other nodes read it there. \
-           That node cannot be reached now, or no node runs the source. Sessions wait: they go on \
-           where they are, without a reconnect, as soon as a node does.",
-    next: "nothing for some seconds, another node takes over; if it stays so, look at `pgcapture \
-           source show NAME` for the owner and at that node",
+    title: "the node that runs the source is unreachable",
+    text: "A source's change log is stored on the node that runs its agent, and other nodes read it from \
+           there. That node is unreachable, or no node runs the source. Sessions wait, then resume from \
+           their current position without reconnecting as soon as a node runs the source.",
+    next: "wait a few seconds for another node to take over; if the error persists, find the owner with \
+           `pgcapture source show NAME` and check that node",
 };
 
 pub const NOT_MOVED: Explanation = Explanation {
     code: "PGC-L11",
-    title: "the log was not moved",
-    text: "A log is copied to its new place while the source is captured, and counts as moved only when \
-           all of it is there. This move ended before that: the source and its consumers go on with the \
-           log where it was, and nothing is lost.",
-    next: "mend what the message names, and run the same command again",
+    title: "the change log was not moved",
+    text: "A change log is copied to its new backend while capture continues, and the move takes effect only \
+           when the copy is complete. This move stopped earlier. The source and its consumers keep using \
+           the original change log, and nothing is lost.",
+    next: "fix the cause named in the message, and run the same command again",
 };
 
 pub const ALL: &[&Explanation] = &[

@@ -4,93 +4,95 @@ use super::Explanation;
 
 pub const UNREACHABLE: Explanation = Explanation {
     code: "PGC-P01",
-    title: "no broker of Pulsar can be reached",
-    text: "The log of the source lies in a topic, and no broker that serves it answers. Nothing is lost: \
-           nothing is confirmed to PostgreSQL meanwhile, so the source keeps its WAL, and consumers go on \
-           where they are once a broker is back.",
-    next: "look at the brokers, at the address behind `--log`, and at the addresses that the brokers advertise: \
-           every node must reach those",
+    title: "no Pulsar broker is reachable",
+    text: "The source's change log is stored in a topic, and no broker that serves the topic responds. \
+           Nothing is lost: no position is confirmed to PostgreSQL in the meantime, so the source retains \
+           its WAL. Consumers resume from their current position once a broker is available.",
+    next: "check the brokers, the address given with `--log`, and the brokers' advertised addresses, which \
+           every node must be able to reach",
 };
 
 pub const LOGIN: Explanation = Explanation {
     code: "PGC-P02",
-    title: "Pulsar refuses the login of this node",
-    text: "The broker does not take the token, the password or the certificate of this node's configuration, or \
-           its role may not produce to the topic and consume from it.",
-    next: "check the section [pulsar] of the node's configuration, and the permissions of its role: produce and \
-           consume on the namespace",
+    title: "Pulsar rejected this node's login",
+    text: "The broker does not accept the token, password or certificate in this node's configuration, or \
+           the node's role lacks permission to produce to and consume from the topic.",
+    next: "check the [pulsar] section of the node's configuration, and the permissions of the node's role: \
+           it needs produce and consume on the namespace",
 };
 
 pub const PARTITIONED: Explanation = Explanation {
     code: "PGC-P03",
     title: "the topic is partitioned",
-    text: "A log has one order. A partitioned topic keeps an order in each partition only, so that consumers \
-           would see transactions in pieces and out of order.",
-    next: "name a topic without partitions; `pulsar-admin topics create TOPIC` creates one",
+    text: "A change log is totally ordered. A partitioned topic preserves order only within each partition, \
+           so consumers would receive transactions split up and out of order.",
+    next: "specify a non-partitioned topic; `pulsar-admin topics create TOPIC` creates one",
 };
 
 pub const HELD: Explanation = Explanation {
     code: "PGC-P04",
-    title: "another producer writes the topic",
-    text: "A log has one writer. Another program, or another cluster, holds a producer on the topic, and this one \
-           does not throw it out. An older writer of the same cluster is replaced without asking.",
-    next: "stop the other producer; the source goes on by itself then. `pulsar-admin topics stats TOPIC` shows \
-           who it is",
+    title: "another producer is writing to the topic",
+    text: "A change log has a single writer. Another program or another cluster has a producer on the topic, \
+           and this node does not disconnect it. Only an older writer from the same cluster is replaced \
+           automatically.",
+    next: "stop the other producer, and the source resumes automatically. `pulsar-admin topics stats TOPIC` \
+           identifies the producer",
 };
 
 pub const REFUSED: Explanation = Explanation {
     code: "PGC-P05",
-    title: "the broker refuses a request",
-    text: "The answer stands in the message: a quota that is used up, a topic that may not be created, a \
-           namespace that does not exist.",
-    next: "mend what the broker names; the source goes on by itself then",
+    title: "the broker rejected a request",
+    text: "The message quotes the broker's response. Typical causes are an exhausted quota, a topic that may \
+           not be created, or a namespace that does not exist.",
+    next: "fix the error that the broker reports; the source then resumes automatically",
 };
 
 pub const FOREIGN: Explanation = Explanation {
     code: "PGC-P06",
-    title: "the topic holds something else",
-    text: "A message in the topic is no change of a source, or it is damaged. Nothing is written behind it and \
-           nothing after it is delivered: a consumer would miss a change without knowing.",
-    next: "give the source a topic of its own; if this one was written by pgcapture, look who else has written to \
-           it",
+    title: "the topic contains an unrecognized message",
+    text: "A message in the topic is not a change from a source, or is corrupt. No messages are written or \
+           delivered after it, because a consumer could silently miss a change.",
+    next: "give the source its own topic; if pgcapture wrote this topic, check which other producers have \
+           written to it",
 };
 
 pub const OCCUPIED: Explanation = Explanation {
     code: "PGC-P07",
-    title: "the topic holds the changes of another slot",
-    text: "A slot that is made now begins where the server is now. Between the end of the topic and there lies what \
-           nobody has read: consumers of the topic would miss it.",
-    next: "name a new topic, or delete this one together with TOPIC-pgcapture-state; or name the slot that was read \
-           into this one, with --slot and --publication",
+    title: "the topic contains changes from another slot",
+    text: "A new slot starts at the server's current position. The changes between the end of the topic and \
+           that position were never captured, so consumers of the topic would miss them.",
+    next: "specify a new topic, or delete this topic together with TOPIC-pgcapture-state; or use --slot and \
+           --publication to specify the slot that was captured into this topic",
 };
 
 pub const REMOVES: Explanation = Explanation {
     code: "PGC-P08",
-    title: "brokers may remove what consumers lack",
-    text: "A message TTL, a backlog quota that evicts, or a namespace without retention lets brokers remove entries of \
-           the log. A consumer that still needs them is told of it, and cannot have them any more.",
-    next: "look at the retention, message TTL and backlog quota of the topic's namespace: `pulsar-admin namespaces \
-           policies TENANT/NAMESPACE`",
+    title: "brokers may remove messages that consumers have not received",
+    text: "A message TTL, an evicting backlog quota, or a namespace without retention lets brokers remove \
+           change log entries. A consumer that still needs those entries is notified, but can no longer \
+           receive them.",
+    next: "check the retention, message TTL and backlog quota of the topic's namespace: `pulsar-admin \
+           namespaces policies TENANT/NAMESPACE`",
 };
 
 pub const READ: Explanation = Explanation {
     code: "PGC-P09",
-    title: "another program reads the subscription",
-    text: "Another gateway is connected to the subscription of this consumer: a gateway of the Go program, or one of \
-           ours with another data directory. A subscription is served by one gateway at a time, because two would \
-           each deliver every change.",
+    title: "another gateway is reading the subscription",
+    text: "Another gateway is connected to this consumer's subscription: a gateway of the Go pgcapture, or a \
+           gateway of this implementation with a different data directory. Only one gateway at a time can \
+           serve a subscription, because two gateways would each deliver every change.",
     next: "connect the consumer to the gateway that serves it, or stop that gateway; about 10 seconds after its last \
            session has ended, any gateway continues where that session stopped",
 };
 
 pub const TLS: Explanation = Explanation {
     code: "PGC-P10",
-    title: "there is no TLS between this node and a broker",
-    text: "Node and broker do not take each other's certificates, or the port behind a pulsar+ssl:// address speaks no \
-           TLS. The message says which.",
-    next: "check the section [pulsar] of the node's configuration: tls_ca holds the authority that has signed the \
-           broker's certificate, tls_cert and tls_key what the broker asks of its clients; and the name of the broker in \
-           the address, which its certificate must have",
+    title: "the TLS connection between this node and a broker failed",
+    text: "The node or the broker rejects the other's certificate, or the port in a pulsar+ssl:// address \
+           does not use TLS. The message gives the cause.",
+    next: "check the [pulsar] section of the node's configuration: tls_ca must contain the CA that signed \
+           the broker's certificate, and tls_cert and tls_key the client certificate and key that the \
+           broker requires; also check that the broker's host name in the address matches its certificate",
 };
 
 pub const SUBSCRIPTION_FAILED: Explanation = Explanation {
@@ -105,10 +107,11 @@ pub const SUBSCRIPTION_FAILED: Explanation = Explanation {
 pub const NO_STATE_TOPIC: Explanation = Explanation {
     code: "PGC-P12",
     title: "the state topic cannot be used",
-    text: "A source records its progress in a second topic, TOPIC-pgcapture-state. That topic cannot be created, is \
-           partitioned, or is closed to the node's role, so progress is written to the data topic as KeepAlive \
-           messages. Nothing is lost, but these messages delay Go appliers and make dumps from Go agents fail on an \
-           idle database. A backlog quota by age can also stop the capture of an idle database.",
+    text: "A source records its progress in a second topic, TOPIC-pgcapture-state. That topic cannot be \
+           created, is partitioned, or is not accessible to the node's role, so progress is written to the \
+           data topic as KeepAlive messages. Nothing is lost, but these messages delay Go appliers and \
+           make dumps from Go agents fail on an idle database. A time-based backlog quota can also stop \
+           the capture of an idle database.",
     next: "create the topic without partitions (`pulsar-admin topics create TOPIC-pgcapture-state`), and grant the \
            node's role produce and consume on it; the source uses it within a minute",
 };
@@ -120,17 +123,17 @@ pub const UNVERIFIED: Explanation = Explanation {
            first remaining message does not name its predecessor: the Go program wrote it, or its writer found an \
            empty topic and no record of earlier messages. This node has not seen the removed messages, so it cannot \
            tell whether unread messages were removed too. The reader continues, as the Go program's does.",
-    next: "if a message TTL, a backlog quota or missing retention can have removed messages while the reader was \
-           stopped, compare its data with the source; keep the data directory across restarts, or give the \
-           namespace a retention longer than any downtime",
+    next: "if a message TTL, a backlog quota or missing retention could have removed messages while the \
+           reader was stopped, compare its data with the source; keep the data directory across restarts, \
+           or give the namespace a retention longer than any downtime",
 };
 
 pub const POLICIES_UNCHECKED: Explanation = Explanation {
     code: "PGC-P20",
     title: "the policies of the topic could not be checked",
-    text: "The node's role may not read the retention, message TTL and backlog quota from Pulsar's admin API. \
-           Capture does not need that permission. A TTL or an evicting quota would remove changes that a slow \
-           consumer has not received.",
+    text: "The node's role lacks permission to read the retention, message TTL and backlog quota from \
+           Pulsar's admin API. Capture does not need that permission. A TTL or an evicting quota would \
+           remove changes that a slow consumer has not received.",
     next: "ask a Pulsar administrator to check `pulsar-admin namespaces policies TENANT/NAMESPACE`, or remove \
            pulsar.admin from the node's configuration",
 };
@@ -138,10 +141,10 @@ pub const POLICIES_UNCHECKED: Explanation = Explanation {
 pub const OAUTH2: Explanation = Explanation {
     code: "PGC-P21",
     title: "the OAuth2 issuer returns no access token",
-    text: "The node has no valid access token for Pulsar, and the issuer is unreachable or rejects the request. \
-           The source keeps its WAL and retries.",
-    next: "check the oauth2_ keys in the section [pulsar] of the node's configuration, and that the node can reach \
-           the issuer",
+    text: "The node has no valid access token for Pulsar, and the issuer is unreachable or rejects the \
+           request. The source retains its WAL and retries.",
+    next: "check the oauth2_ keys in the [pulsar] section of the node's configuration, and that the node can \
+           reach the issuer",
 };
 
 pub const ALL: &[&Explanation] = &[

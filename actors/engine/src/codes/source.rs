@@ -100,159 +100,157 @@ pub const NAME: &str = "NAME";
 
 pub const BAD_URL: Explanation = Explanation {
     code: "PGC-S01",
-    title: "the URL of a source cannot be read",
-    text: "A source is named by a URL as libpq reads them. Nothing was connected and nothing \
-           changed.",
-    next: "Write it as postgres://user@host:5432/database and give the password by reference \
-           (env: or file:).",
+    title: "the source's URL is invalid",
+    text: "A source is specified by a URL in libpq format. No connection was made and nothing was changed.",
+    next: "Write the URL as postgres://user@host:5432/database and give the password by reference (env: or \
+           file:).",
 };
 
 pub const UNREACHABLE: Explanation = Explanation {
     code: "PGC-S02",
-    title: "PostgreSQL cannot be reached",
-    text: "No host of the URL took a connection in time. The slot keeps the WAL meanwhile, so \
-           nothing is lost, but the source's disk fills.",
-    next: "Check host, port and firewall, and that PostgreSQL listens there \
-           (listen_addresses). A captured source whose server has moved: \
-           `pgcapture source set NAME --url URL`.",
+    title: "PostgreSQL is unreachable",
+    text: "No host in the URL accepted a connection before the timeout. The slot retains WAL in the \
+           meantime, so nothing is lost, but the source's disk fills up.",
+    next: "Check the host, port and firewall, and that PostgreSQL listens on that address \
+           (listen_addresses). If an existing source's server has moved, run `pgcapture source set NAME \
+           --url URL`.",
 };
 
 pub const LOGIN_REFUSED: Explanation = Explanation {
     code: "PGC-S03",
-    title: "PostgreSQL refused the login",
-    text: "Wrong password, unknown user, or no line of pg_hba.conf allows this user, database \
-           and address. Replication connections that name a database match the lines of that \
+    title: "PostgreSQL rejected the login",
+    text: "The password is wrong, the user is unknown, or no pg_hba.conf entry allows this user, database \
+           and address. Replication connections that specify a database match the entries for that \
            database.",
-    next: "Check user, password and pg_hba.conf on the server. A captured source takes \
-           a new password by `pgcapture source set NAME --url URL`; a password file that is corrected is read again by \
-           itself.",
+    next: "Check the user, the password and the server's pg_hba.conf. To change the password of an existing \
+           source, run `pgcapture source set NAME --url URL`. A corrected password file is reloaded \
+           automatically.",
 };
 
 pub const TLS_FAILED: Explanation = Explanation {
     code: "PGC-S04",
-    title: "no trusted TLS with PostgreSQL",
-    text: "The URL asks for TLS and the server has none, or its certificate is not trusted or \
-           is for another host.",
+    title: "the TLS connection to PostgreSQL failed",
+    text: "The URL requires TLS, but the server does not support it, or its certificate is not trusted or is \
+           for another host.",
     next: "Check sslmode, sslrootcert and the server's ssl settings.",
 };
 
 pub const DATABASE_MISSING: Explanation = Explanation {
     code: "PGC-S05",
     title: "the database does not exist",
-    text: "The server is there; the database of the URL is not.",
-    next: "Correct the database in the URL. A source that is captured already: `pgcapture source set NAME \
-           --url URL`; if the database was dropped for good: `pgcapture source rm NAME --keep-slot --yes`.",
+    text: "The server is reachable, but the database in the URL does not exist.",
+    next: "Correct the database in the URL. For an existing source, run `pgcapture source set NAME --url \
+           URL`. If the database was dropped permanently, run `pgcapture source rm NAME --keep-slot --yes`.",
 };
 
 pub const READ_ONLY: Explanation = Explanation {
     code: "PGC-S06",
     title: "the server is read-only",
-    text: "It is a standby, or every session there is read-only; slots are made and advanced \
-           on a primary. An address may lead to a standby for a moment: it is tried again by itself.",
-    next: "If it lasts, name the primary, or all hosts of the cluster.",
+    text: "The server is a standby, or all its sessions are read-only. Slots are created and advanced on a \
+           primary. An address can briefly point to a standby, so the connection is retried automatically.",
+    next: "If the error persists, specify the primary, or all hosts of the PostgreSQL cluster.",
 };
 
 pub const WAL_LEVEL: Explanation = Explanation {
     code: "PGC-S07",
     title: "wal_level is not logical",
-    text: "Without wal_level = logical the WAL does not hold what decoding needs.",
+    text: "Without wal_level = logical, the WAL lacks the information that logical decoding needs.",
     next: "Run this on the source and restart PostgreSQL: ALTER SYSTEM SET wal_level = logical;",
 };
 
 pub const NO_REPLICATION_RIGHT: Explanation = Explanation {
     code: "PGC-S08",
-    title: "the role may not replicate",
-    text: "A slot can be read only by a role with the attribute REPLICATION (or a superuser).",
-    next: "Run as a superuser: ALTER ROLE … REPLICATION; On managed services grant their \
+    title: "the role lacks the replication privilege",
+    text: "Only a superuser or a role with the REPLICATION attribute can read a slot.",
+    next: "Run as a superuser: ALTER ROLE … REPLICATION; On a managed service, grant the provider's \
            replication role (rds_replication, …).",
 };
 
 pub const PRIVILEGE_MISSING: Explanation = Explanation {
     code: "PGC-S09",
     title: "a privilege is missing",
-    text: "PostgreSQL refuses a statement that the role has no right to.",
-    next: "Grant what the message names, or run the printed SQL as the owner.",
+    text: "PostgreSQL rejected a statement because the role lacks a required privilege.",
+    next: "Grant the privilege named in the message, or run the printed SQL as the owner.",
 };
 
 pub const NO_FREE_SLOT: Explanation = Explanation {
     code: "PGC-S10",
     title: "no replication slot is free",
-    text: "All max_replication_slots are taken. A slot that nobody uses also keeps WAL for \
-           ever.",
-    next: "Drop a slot that nobody needs (pg_replication_slots), or raise \
-           max_replication_slots and restart PostgreSQL.",
+    text: "All max_replication_slots are in use. An inactive slot also retains WAL indefinitely.",
+    next: "Drop an unused slot (pg_replication_slots), or raise max_replication_slots and restart PostgreSQL.",
 };
 
 pub const NO_FREE_WALSENDER: Explanation = Explanation {
     code: "PGC-S11",
     title: "no walsender is free",
-    text: "All max_wal_senders are taken.",
-    next: "Close replication connections that nobody needs (pg_stat_replication), or raise \
-           max_wal_senders and restart PostgreSQL.",
+    text: "All max_wal_senders are in use.",
+    next: "Close unneeded replication connections (pg_stat_replication), or raise max_wal_senders and \
+           restart PostgreSQL.",
 };
 
 pub const SLOT_IN_USE: Explanation = Explanation {
     code: "PGC-S12",
     title: "the slot is in use",
-    text: "One client at a time may read a slot. The message names the process that has it.",
-    next: "Stop the other client; if nobody needs it: SELECT pg_terminate_backend(PID);",
+    text: "Only one client at a time can read a slot. The message names the process that holds it.",
+    next: "Stop the other client. If it is no longer needed, run: SELECT pg_terminate_backend(PID);",
 };
 
 pub const SLOT_MISSING: Explanation = Explanation {
     code: "PGC-S13",
     title: "the slot does not exist",
-    text: "It was never made, was dropped, or the server was rebuilt. Whatever was committed \
-           since the last confirmed position and is no longer in a slot cannot be read: a new \
-           slot starts later.",
-    next: "Go on with a new slot, the gap declared to consumers: pgcapture source resume NAME \
-           --accept-gap. A source that has captured nothing yet is removed and added again.",
+    text: "The slot was never created, it was dropped, or the server was rebuilt. A new slot starts at a \
+           later position, so changes committed since the last confirmed position can no longer be read.",
+    next: "Continue with a new slot and declare the gap to consumers: pgcapture source resume NAME \
+           --accept-gap. If the source has not captured anything yet, remove it and add it again.",
 };
 
 pub const SLOT_INVALIDATED: Explanation = Explanation {
     code: "PGC-S14",
     title: "the slot was invalidated",
-    text: "The server threw away WAL that the slot still needed (max_slot_wal_keep_size, \
-           idle_replication_slot_timeout, rows removed on a standby). The changes in it \
-           cannot be read any more: this is a gap.",
-    next: "Go on with a new slot, the gap declared to consumers: pgcapture source resume NAME \
-           --accept-gap; then fill the gap from the tables.",
+    text: "The server removed WAL that the slot still needed (max_slot_wal_keep_size, \
+           idle_replication_slot_timeout, rows removed on a standby). The changes in that WAL can no \
+           longer be read, which leaves a gap.",
+    next: "Continue with a new slot and declare the gap to consumers: pgcapture source resume NAME \
+           --accept-gap; then dump the tables to fill the gap.",
 };
 
 pub const SLOT_OTHER_PLUGIN: Explanation = Explanation {
     code: "PGC-S15",
-    title: "the slot belongs to another output plugin",
-    text: "pgcapture reads slots of pgoutput and pglogical_output. The slot was made for something \
-           else and that client's position would be lost.",
+    title: "the slot uses an unsupported output plugin",
+    text: "pgcapture reads slots that use pgoutput or pglogical_output. This slot was created for another \
+           client, whose position would be lost.",
     next: "Choose another slot name.",
 };
 
 pub const PGLOGICAL_UNUSABLE: Explanation = Explanation {
     code: "PGC-S95",
     title: "pglogical_output cannot be used in this database",
-    text: "The plugin must be installed, pglogical be in shared_preload_libraries, and the database be \
-           in UTF8 and a pglogical node. A slot that is there needs the replication set that was made \
-           with it. The build that comes with the Go program needs no set, and a database that is no node.",
-    next: "Use pgoutput, which needs none of this. Or preload pglogical, then: CREATE EXTENSION \
-           pglogical; SELECT pglogical.create_node('provider', 'dbname=' || current_database());",
+    text: "The plugin must be installed, and pglogical must be in shared_preload_libraries. The database \
+           must use UTF8 and be a pglogical node. An existing slot needs the replication set that was \
+           created with it. The plugin build that ships with the Go pgcapture needs no replication set, \
+           and requires a database that is not a pglogical node.",
+    next: "Use pgoutput, which has none of these requirements. Or preload pglogical, then run: CREATE \
+           EXTENSION pglogical; SELECT pglogical.create_node('provider', 'dbname=' || current_database());",
 };
 
 pub const PGLOGICAL_TABLES: Explanation = Explanation {
     code: "PGC-S96",
-    title: "pglogical_output treats tables otherwise than the publication says",
-    text: "It sends the tables of a replication set, which is kept equal to the publication. A set takes \
-           only tables whose replica identity is an index, and DROP TABLE needs CASCADE for them. The \
-           build that comes with the Go program sends every table.",
-    next: "Use pgoutput where that matters. A table that is not taken needs a primary key and REPLICA \
-           IDENTITY DEFAULT, or is left out with --exclude.",
+    title: "pglogical_output handles tables differently from the publication",
+    text: "The plugin sends the tables of a replication set, which is kept in sync with the publication. A \
+           replication set accepts only tables whose replica identity is an index, and DROP TABLE needs \
+           CASCADE for its tables. The plugin build that ships with the Go pgcapture sends every table.",
+    next: "Use pgoutput if these differences matter. If the replication set rejects a table, give the table \
+           a primary key and REPLICA IDENTITY DEFAULT, or exclude it with --exclude.",
 };
 
 pub const TYPE_UNKNOWN: Explanation = Explanation {
     code: "PGC-S97",
-    title: "the type of a column is not known any more",
-    text: "pglogical_output sends no types, so they are looked up when a change is read. The column was \
-           dropped, renamed or given another type since. Its values are delivered with type OID 0.",
-    next: "Dump the table if consumers need these values. Let the source catch up before such a change \
-           of the schema, or use pgoutput.",
+    title: "a column's type is no longer known",
+    text: "pglogical_output does not send column types, so they are looked up when a change is read. The \
+           column was dropped, renamed or changed to another type after the change was written. Its values \
+           are delivered with type OID 0.",
+    next: "Dump the table if consumers need these values. Let the source catch up before such a schema \
+           change, or use pgoutput.",
 };
 
 pub const SLOT_OTHER_DATABASE: Explanation = Explanation {
@@ -264,149 +262,153 @@ pub const SLOT_OTHER_DATABASE: Explanation = Explanation {
 
 pub const SLOT_EXISTS: Explanation = Explanation {
     code: "PGC-S17",
-    title: "a slot of that name exists",
-    text: "It may belong to somebody else, and its position is not at the start of this \
-           source.",
-    next: "Choose another slot name, or drop the slot if nobody needs it.",
+    title: "a slot with that name already exists",
+    text: "The slot may belong to another client, and its position is not the start position of this source.",
+    next: "Choose another slot name, or drop the slot if it is no longer needed.",
 };
 
 pub const PUBLICATION_MISSING: Explanation = Explanation {
     code: "PGC-S18",
     title: "the publication does not exist",
-    text: "The slot cannot be decoded without it. On PostgreSQL 14 to 17 a slot that has to \
-           decode a change from a moment without publication fails there for ever, even after \
-           the publication is made again; on 18 those changes are left out with a warning. \
-           Both are gaps.",
-    next: "Make the publication before the slot; if it was dropped while changes were \
-           written, drop and make the slot too.",
+    text: "The slot cannot be decoded without the publication. On PostgreSQL 14 to 17, decoding fails \
+           permanently at a change that was written while the publication did not exist, even after the \
+           publication is recreated. On 18, those changes are skipped with a warning. Both cases leave a \
+           gap.",
+    next: "Create the publication before the slot. If the publication was dropped while changes were being \
+           written, drop and recreate the slot too.",
 };
 
 pub const IDENTITY_MISSING: Explanation = Explanation {
     code: "PGC-S19",
     title: "a table has no replica identity",
-    text: "A table in a publication of UPDATE and DELETE without usable replica identity \
-           makes the application's own UPDATE and DELETE fail, so it is never added. From \
-           PostgreSQL 18 on they fail as well where the identity is the full row and a generated \
-           column of it is not published.",
-    next: "Add a primary key, exclude the table, or run: ALTER TABLE … REPLICA IDENTITY FULL; With \
-           generated columns on 18 the identity must be a key.",
+    text: "If a table without a usable replica identity is in a publication that publishes UPDATE and \
+           DELETE, the application's own UPDATE and DELETE statements fail. Such a table is therefore \
+           never added. On PostgreSQL 18 and later, these statements also fail if the identity is the full \
+           row and a generated column is not published.",
+    next: "Add a primary key, exclude the table, or run: ALTER TABLE … REPLICA IDENTITY FULL; On PostgreSQL \
+           18, a table with generated columns needs a key as its identity.",
 };
 
 pub const BINARY_MISSING: Explanation = Explanation {
     code: "PGC-S20",
-    title: "a column type has no binary form",
-    text: "PostgreSQL sends a column of such a type as text, and the others in binary form. But an \
-           array, composite or range that holds such a type has a binary form by name only, and one \
-           value of it ends a stream in binary form. From there on PostgreSQL sends every column as \
-           text; common types get their binary form back, others stay text until the source starts \
-           again.",
-    next: "Nothing; exclude the table if you need the binary form of rare types elsewhere.",
+    title: "a column type has no binary format",
+    text: "PostgreSQL sends columns of such a type as text, and other columns in binary format. However, an \
+           array, composite or range that contains such a type only appears to have a binary format, and a \
+           single such value ends a binary stream. From then on, PostgreSQL sends every column as text. \
+           Common types are converted back to binary, and other types remain text until the source \
+           restarts.",
+    next: "No action is needed. Exclude the table if you need uncommon types in other tables in binary format.",
 };
 
 pub const CONNECTION_LOST: Explanation = Explanation {
     code: "PGC-S21",
     title: "the connection to PostgreSQL was lost",
-    text: "The server ended, the network broke, or nothing was heard in time. Reading starts \
-           again at the last durable position.",
-    next: "Nothing; it is tried again by itself. If it lasts, look into the server's log.",
+    text: "The server stopped, the network failed, or the connection timed out. Reading resumes from the \
+           last durable position.",
+    next: "No action is needed; the connection is retried automatically. If the error persists, check the \
+           server log.",
 };
 
 pub const SERVER_UNAVAILABLE: Explanation = Explanation {
     code: "PGC-S22",
-    title: "PostgreSQL cannot serve now",
-    text: "It starts, stops, recovers or is out of connections or memory.",
-    next: "Nothing; it is tried again by itself. If it lasts, look into the server's log.",
+    title: "PostgreSQL is temporarily unavailable",
+    text: "The server is starting, shutting down or recovering, or has run out of connections or memory.",
+    next: "No action is needed; the connection is retried automatically. If the error persists, check the \
+           server log.",
 };
 
 pub const MESSAGE_TOO_LARGE: Explanation = Explanation {
     code: "PGC-S23",
     title: "a change is larger than the limit",
-    text: "One row of the stream is larger than the configured limit. It cannot be left out \
-           without a gap, so the source stands still.",
+    text: "A row in the stream is larger than the configured limit. Skipping it would leave a gap, so the \
+           source stops.",
     next: "Raise limits.max_row in the node's configuration and restart the node.",
 };
 
 pub const PROTOCOL_BROKEN: Explanation = Explanation {
     code: "PGC-S24",
-    title: "PostgreSQL sent what cannot be understood",
-    text: "The bytes do not follow the protocol: something between (a proxy, a pooler) speaks \
-           another one, or the server is of an unknown kind.",
-    next: "Connect to PostgreSQL itself, not through a connection pooler.",
+    title: "PostgreSQL sent an invalid protocol message",
+    text: "The received data violates the protocol. An intermediary, such as a proxy or pooler, uses a \
+           different protocol, or the server is of an unknown kind.",
+    next: "Connect directly to PostgreSQL, not through a connection pooler.",
 };
 
 pub const REFUSED: Explanation = Explanation {
     code: "PGC-S25",
-    title: "PostgreSQL refused a statement",
-    text: "The message is the server's own.",
-    next: "Read the message; the server's log has the statement.",
+    title: "PostgreSQL rejected a statement",
+    text: "The message quotes the server's error.",
+    next: "Read the error message. The server log contains the statement.",
 };
 
 pub const VERSION_TOO_OLD: Explanation = Explanation {
     code: "PGC-S26",
     title: "the server is too old",
-    text: "pgcapture reads PostgreSQL 14 and newer: binary decoding came with it.",
+    text: "pgcapture requires PostgreSQL 14 or newer, because version 14 introduced binary decoding.",
     next: "Upgrade the source.",
 };
 
 pub const STANDBY: Explanation = Explanation {
     code: "PGC-S27",
     title: "the source is a standby",
-    text: "A standby takes neither publications nor (before 16) logical slots.",
-    next: "Name the primary.",
+    text: "Publications cannot be created on a standby. Before PostgreSQL 16, logical slots cannot be \
+           created there either.",
+    next: "Specify the primary.",
 };
 
 pub const OTHER_SERVER: Explanation = Explanation {
     code: "PGC-S28",
-    title: "this is another server than before",
-    text: "The system identifier differs from the one that the source was read from: it was made by \
-           another initdb, and has nothing of what was captured.",
-    next: "Correct the address: `pgcapture source set NAME --url URL`; if the server was rebuilt or upgraded, \
-           go on with it, the gap declared to consumers: pgcapture source resume NAME --accept-gap.",
+    title: "the source now points to a different server",
+    text: "The server's system identifier differs from that of the server that was captured before. This \
+           server was created by a different initdb and does not share the captured history.",
+    next: "Correct the address with `pgcapture source set NAME --url URL`. If the server was rebuilt or \
+           upgraded, continue with it and declare the gap to consumers: pgcapture source resume NAME \
+           --accept-gap.",
 };
 
 pub const POSITION_AHEAD: Explanation = Explanation {
     code: "PGC-S29",
-    title: "the slot has moved past the log",
-    text: "The server's confirmed position is later than the log's end: another client has \
-           read the slot, or the log was lost. PostgreSQL would skip the changes between \
-           without a word.",
-    next: "Restore the log, or go on with a new slot, the gap declared to consumers: pgcapture \
+    title: "the slot has advanced past the end of the change log",
+    text: "The slot's confirmed position is after the end of the change log. Another client has read the \
+           slot, or the change log was lost. PostgreSQL would silently skip the changes in between.",
+    next: "Restore the change log, or continue with a new slot and declare the gap to consumers: pgcapture \
            source resume NAME --accept-gap.",
 };
 
 pub const CATCH_UP_UNAVAILABLE: Explanation = Explanation {
     code: "PGC-S30",
-    title: "the backlog cannot be read by COPY",
-    text: "Catching up needs a second free slot and the slot functions. The source is \
-           followed by walsender instead: slower, nothing is lost.",
+    title: "the backlog cannot be read with COPY",
+    text: "Catching up with COPY needs a second free slot and the slot functions. The source is read through \
+           a walsender instead. This is slower, but nothing is lost.",
     next: "Raise max_replication_slots by one to catch up faster.",
 };
 
 pub const WAL_UNAVAILABLE: Explanation = Explanation {
     code: "PGC-S35",
-    title: "the log reader cannot be used",
-    text: "It needs a physical replication connection, which most managed services refuse, a database in UTF8 \
-           and a slot of pgoutput. The slot decodes instead: slower, nothing is lost.",
+    title: "the WAL reader cannot be used",
+    text: "The WAL reader needs a UTF8 database, a pgoutput slot, and a physical replication connection, \
+           which most managed services reject. Changes are decoded through the slot instead. This is \
+           slower, but nothing is lost.",
     next: "Add a line `host replication ROLE ADDRESS scram-sha-256` to pg_hba.conf and reload, or choose \
            --reader slot.",
 };
 
 pub const READER_DIFFERS: Explanation = Explanation {
     code: "PGC-S36",
-    title: "the log reader and pgoutput differ",
-    text: "agent.verify_reader has compared a sample. The slot decodes from now on, until the source is started \
-           anew; changes that the log reader has sent may be wrong.",
-    next: "Run `pgcapture source set NAME --reader slot`, have consumers get the existing rows again, and report \
-           it with the positions and the server's version.",
+    title: "the WAL reader's output differs from pgoutput",
+    text: "agent.verify_reader found a difference in a sample. Changes are now decoded through the slot \
+           until the source is restarted. Changes that the WAL reader has already sent may be wrong.",
+    next: "Run `pgcapture source set NAME --reader slot`, dump the tables to the consumers again, and report \
+           the bug with the positions and the server version.",
 };
 
 pub const STALE_CACHE: Explanation = Explanation {
     code: "PGC-S37",
     title: "rows may be missing or misnamed after a change to a partitioned table or a schema",
-    text: "PostgreSQL's pgoutput does not notice when a partitioned table is renamed or moved. Versions before 18 \
-           also miss renamed schemas, and 14 misses attached and detached partitions. pgcapture reconnects to correct this. \
-           Without DDL capture it can do so only some seconds later. Rows that the altering transaction itself \
-           wrote after the change cannot be corrected if it also wrote to the table before the change.",
+    text: "PostgreSQL's pgoutput does not notice when a partitioned table is renamed or moved. Versions \
+           before 18 also miss renamed schemas, and 14 misses attached and detached partitions. pgcapture \
+           reconnects to correct this. Without DDL capture, it reconnects only after a few seconds. If the \
+           altering transaction wrote to the table both before and after the schema change, the rows that \
+           it wrote afterwards cannot be corrected.",
     next: "Send the table's rows again: `pgcapture dump start NAME --table SCHEMA.TABLE`; check replicas with \
            `pgcapture replica verify NAME`. Enable DDL capture, and commit after such a statement. `pgcapture source pause NAME` \
            and `pgcapture source resume NAME` clear this warning.",
@@ -425,220 +427,225 @@ pub const OLD_ROW_DEFAULTS: Explanation = Explanation {
 
 pub const NO_BINARIES: Explanation = Explanation {
     code: "PGC-S31",
-    title: "no PostgreSQL programs were found",
-    text: "A throw-away server needs initdb, postgres and pg_ctl.",
+    title: "no PostgreSQL binaries were found",
+    text: "A temporary server needs initdb, postgres and pg_ctl.",
     next: "Install PostgreSQL (Debian: apt install postgresql) or set PGCAPTURE_PG_BIN to its \
            bin directory.",
 };
 
 pub const LOCAL_SERVER: Explanation = Explanation {
     code: "PGC-S32",
-    title: "the throw-away PostgreSQL does not start",
-    text: "The message carries what the server wrote.",
-    next: "Read the message; see that the temporary directory is writable and has some 100 MB \
-           free.",
+    title: "the temporary PostgreSQL server failed to start",
+    text: "The message includes the server's output.",
+    next: "Read the error message. Check that the temporary directory is writable and has about 100 MB free.",
 };
 
 pub const PUBLICATION_DROPPED: Explanation = Explanation {
     code: "PGC-S33",
-    title: "the publication was dropped or changed under way",
-    text: "Changes that were written without it are not in the stream.",
-    next: "Make the publication again, then go on with a new slot, the gap declared to consumers: \
+    title: "the publication was dropped or changed during capture",
+    text: "Changes that were written without the publication are missing from the stream.",
+    next: "Recreate the publication, then continue with a new slot and declare the gap to consumers: \
            pgcapture source resume NAME --accept-gap.",
 };
 
 pub const PIPELINE_REBUILT: Explanation = Explanation {
     code: "PGC-S34",
-    title: "a part of the pipeline failed and all of it was built again",
-    text: "An actor or task panicked, or the log closed. The pipeline is built again from the durable \
-           end of the log, so nothing is lost and nothing is written twice.",
-    next: "report the message if it comes again: it is a defect of pgcapture",
+    title: "the pipeline was restarted after a component failed",
+    text: "An actor or task panicked, or the change log closed. The pipeline restarts from the durable end \
+           of the change log, so nothing is lost and nothing is written twice.",
+    next: "report the message if it recurs: it indicates a bug in pgcapture",
 };
 
 pub const FENCED: Explanation = Explanation {
     code: "PGC-S50",
-    title: "a newer agent of this cluster reads the slot",
-    text: "The source was given to another node, under a newer epoch, while this agent was paused or \
-           cut off. It has stopped for good and writes nothing more; the newer one goes on.",
-    next: "Nothing. If it happens again and again, look for nodes that are often paused, or for two \
-           clusters with the same identity.",
+    title: "a newer agent of this cluster has taken over the slot",
+    text: "The source was reassigned to another node with a newer epoch while this agent was paused or \
+           partitioned. This agent has stopped permanently and writes nothing more. The newer agent \
+           continues the capture.",
+    next: "No action is needed. If this happens repeatedly, check for nodes that are often paused, or for \
+           two clusters with the same cluster ID.",
 };
 
 pub const WAL_GUARD: Explanation = Explanation {
     code: "PGC-S51",
-    title: "the source keeps more WAL for the slot than wal_guard allows",
-    text: "What happens at the limit is its policy. alert: it is told only, and the source's disk fills \
-           further. spill, in a cluster: the slot is let go as far as the log of the node that reads it \
-           goes; consumers read on from there, and get a declared gap if that node is lost before they \
-           have. drop_with_gap: the slot is let go, which is a gap, and the source halts.",
-    next: "See why the slot does not move: a log that takes nothing, consumers that do not \
-           acknowledge, a long transaction. When the source has halted, go on with a new slot, the gap \
-           declared to consumers: pgcapture source resume NAME --accept-gap. Another limit: \
-           `pgcapture source set NAME --wal-budget SIZE`.",
+    title: "the slot's retained WAL exceeds the wal_guard limit",
+    text: "The wal_guard policy determines the action at the limit. alert: the condition is only reported, \
+           and the source's disk keeps filling. spill (in a cluster): the slot is advanced, at most to the \
+           end of the change log on the node that reads it. Consumers continue from that change log, and \
+           get a declared gap if the node is lost before they have read it. drop_with_gap: the slot is \
+           dropped, which leaves a gap, and the source halts.",
+    next: "Find out why the slot does not advance: a change log that rejects writes, consumers that do not \
+           acknowledge, or a long transaction. If the source has halted, continue with a new slot and \
+           declare the gap to consumers: pgcapture source resume NAME --accept-gap. To change the limit, \
+           run `pgcapture source set NAME --wal-budget SIZE`.",
 };
 
 pub const LEASE_LOST: Explanation = Explanation {
     code: "PGC-S52",
-    title: "the node cannot prove its right to the source",
-    text: "It does not hear from the majority of the cluster. The agent has let go of the slot and \
-           goes on when the right is back, or another node does.",
-    next: "Nothing; check the network between the nodes if it lasts.",
+    title: "the node cannot renew its lease on the source",
+    text: "The node cannot reach a quorum of the cluster. The agent has disconnected from the slot. It \
+           resumes when the lease is renewed, unless another node takes over.",
+    next: "No action is needed. If the error persists, check the network between the nodes.",
 };
 
 pub const NOT_ATTESTED: Explanation = Explanation {
     code: "PGC-S53",
-    title: "a position of the slot cannot be agreed on",
-    text: "Where the slot is the durable truth, the cluster has to know how far it was let go before \
-           it is. That could not be recorded.",
-    next: "Check that the cluster has a majority; it is tried again by itself.",
+    title: "a slot position cannot be committed to the cluster state",
+    text: "When durability depends on the slot, the cluster must record the slot's new position before the \
+           slot is advanced. The position could not be recorded.",
+    next: "Check that the cluster has a quorum. The operation is retried automatically.",
 };
 
 pub const PGOUTPUT_VIOLATION: Explanation = Explanation {
     code: "PGC-S40",
-    title: "the stream does not follow the pgoutput protocol",
-    text: "A message was damaged or came where it cannot come. Nothing of it was written. The \
-           source connects again from the durable end of the log, so nothing is lost or sent twice.",
-    next: "Nothing, if it happens once. If it comes again at the same LSN, look for a proxy between \
-           pgcapture and PostgreSQL and compare the server's major version with the supported ones.",
+    title: "the stream violates the pgoutput protocol",
+    text: "A message was corrupt or arrived out of sequence. No part of it was written. The source \
+           reconnects from the durable end of the change log, so nothing is lost or sent twice.",
+    next: "No action is needed if this happens once. If it recurs at the same LSN, check for a proxy between \
+           pgcapture and PostgreSQL, and check that the server's major version is supported.",
 };
 
 pub const ROW_TOO_LARGE: Explanation = Explanation {
     code: "PGC-S41",
     title: "a row is larger than the limit",
-    text: "One row (or logical message) takes more bytes than the source allows. The source stops \
-           before it: nothing is left out, and PostgreSQL keeps the WAL.",
+    text: "A row (or logical message) exceeds the source's size limit. The source stops before that row: no \
+           change is skipped, and PostgreSQL retains the WAL.",
     next: "Raise limits.max_row in the node's configuration above the size in the message and \
            restart the node: nothing is lost.",
 };
 
 pub const TEXT_NOT_UTF8: Explanation = Explanation {
     code: "PGC-S42",
-    title: "a text has no translation to UTF-8",
-    text: "The database has another encoding than UTF-8, and holds a text that PostgreSQL cannot \
-           convert. Nothing stops: from there on texts are read as they are stored and translated \
-           by the node. One without translation is delivered as its bytes, unchanged, also where \
-           the type is text; a consumer must expect bytes that are no UTF-8 there.",
-    next: "Nothing, or correct the text in the database.",
+    title: "a text value cannot be converted to UTF-8",
+    text: "The database encoding is not UTF-8, and the database contains a text value that PostgreSQL cannot \
+           convert. Capture continues: from then on, text is read in the database encoding and converted \
+           by the node. A value that cannot be converted is delivered as its original bytes, even in a \
+           column of type text. Consumers must expect invalid UTF-8 in such columns.",
+    next: "No action is needed. Optionally, correct the value in the database.",
 };
 
 pub const TOO_MANY_RELATIONS: Explanation = Explanation {
     code: "PGC-S43",
     title: "too many tables on one connection",
-    text: "PostgreSQL described more relations than a connection may hold in memory. The source \
-           connects again, which starts the count anew.",
-    next: "Nothing, if it happens after weeks of creating and dropping tables. Otherwise spread the \
-           tables over several publications and sources.",
+    text: "PostgreSQL described more relations than one connection is allowed to hold in memory. The source \
+           reconnects, which resets the count.",
+    next: "No action is needed if this happens after weeks of creating and dropping tables. Otherwise spread \
+           the tables over several publications and sources.",
 };
 
 pub const TOO_MANY_CHANGES: Explanation = Explanation {
     code: "PGC-S44",
     title: "a transaction has more than four billion changes",
-    text: "A position inside a transaction is a number of 32 bits, as old consumers expect it. The \
-           source stops inside the transaction.",
-    next: "Drop the slot, create it again after the transaction and dump the table; split such \
-           transactions from then on.",
+    text: "The sequence number within a transaction has 32 bits, for compatibility with older consumers. The \
+           source stops in the middle of the transaction.",
+    next: "Drop the slot, recreate it after the transaction and dump the table. Split such transactions in \
+           the future.",
 };
 
 pub const HISTORY_DIVERGED: Explanation = Explanation {
     code: "PGC-S65",
-    title: "the history of the server is another one",
-    text: "A standby was promoted that lacked something, or a data directory was restored: transactions \
-           that were captured are not there any more. Consumers are told which part of the stream was \
-           undone, and get every change of the new history after that.",
-    next: "Nothing for the capture. Rows that were undone may still be with consumers: dump the tables \
-           again, and have PostgreSQL wait for its standbys (synchronized_standby_slots, from 17 on).",
+    title: "the server's history has diverged",
+    text: "A lagging standby was promoted, or a data directory was restored, so some captured transactions \
+           no longer exist on the server. Consumers are notified which part of the stream was undone, and \
+           then receive every change of the new history.",
+    next: "Capture needs no action. Consumers may still hold rows that were undone: dump the tables again, \
+           and make PostgreSQL wait for its standbys (synchronized_standby_slots, PostgreSQL 17 and later).",
 };
 
 pub const HISTORY_UNKEPT: Explanation = Explanation {
     code: "PGC-S66",
-    title: "the new history of the server cannot be agreed on yet",
-    text: "The server was promoted or restored and lacks what was captured. Nodes of an older version \
-           would misread the positions after that, so nothing is read before all nodes have the new one.",
-    next: "Finish the upgrade of the cluster; `pgcapture cluster status` shows which node keeps it back.",
+    title: "the server's new history cannot be committed to the cluster state yet",
+    text: "The server was promoted or restored and lacks some captured transactions. Nodes that run an older \
+           version would misinterpret the positions after that point, so capture waits until all nodes are \
+           upgraded.",
+    next: "Finish upgrading the cluster; `pgcapture cluster status` shows which node still needs the upgrade.",
 };
 
 pub const SLOT_OF_ANOTHER: Explanation = Explanation {
     code: "PGC-S70",
     title: "the slot belongs to another installation",
-    text: "A slot that is read by two loses changes for both: each gets what the other one has not \
-           confirmed yet. The comment of the publication names the installation that reads the slot; \
-           where there is none, the server knows that somebody has read it. Nothing was read and nothing \
-           changed.",
-    next: "Leave the slot to the other installation: `pgcapture source rm NAME --keep-slot --yes`. If that \
-           one is gone for good: `pgcapture source set NAME --take-slot`.",
+    text: "If two installations read one slot, both lose changes: each receives only the changes that the \
+           other has not confirmed yet. The publication's comment identifies the installation that reads \
+           the slot. If there is no such comment, the server shows that another client has read the slot. \
+           Nothing was read and nothing was changed.",
+    next: "To leave the slot to the other installation, run `pgcapture source rm NAME --keep-slot --yes`. If \
+           that installation no longer exists, run `pgcapture source set NAME --take-slot`.",
 };
 
 pub const OPEN_TRANSACTION: Explanation = Explanation {
     code: "PGC-S71",
-    title: "an open transaction holds up the making of the slot",
-    text: "PostgreSQL makes a logical slot only once every transaction has ended that was open when it \
-           began, in all databases of the server. The application is not disturbed meanwhile.",
-    next: "Wait for the transaction to end, or end the process that the message names: SELECT \
+    title: "an open transaction is blocking slot creation",
+    text: "To create a logical slot, PostgreSQL waits for every transaction that was already open, in all \
+           databases of the server. The application is not affected in the meantime.",
+    next: "Wait for the transaction to end, or terminate the process named in the message: SELECT \
            pg_terminate_backend(PID);",
 };
 
 pub const POOLER: Explanation = Explanation {
     code: "PGC-S72",
-    title: "the address leads to a connection pooler",
-    text: "It passes SQL on and refuses replication, as pgbouncer does before 1.23. Nobody could read \
-           a slot made through it, and it would keep WAL for ever: nothing was made.",
-    next: "Name PostgreSQL's own host and port, not those of the pooler.",
+    title: "the address points to a connection pooler",
+    text: "The pooler forwards SQL but rejects replication connections, as pgbouncer does before 1.23. A \
+           slot created through it could not be read and would retain WAL indefinitely, so nothing was \
+           created.",
+    next: "Specify PostgreSQL's own host and port, not the pooler's.",
 };
 
 pub const TABLES_MISSING: Explanation = Explanation {
     code: "PGC-S80",
     title: "tables that match --tables are not captured",
-    text: "The publication does not hold them: somebody took them out, they were made by a role that \
-           pgcapture may not act for, or their UPDATE and DELETE would fail in the application. Their \
-           changes are missing from the stream until they are added.",
-    next: "`pgcapture source show NAME -o json` lists them with the reason and the statement that helps. \
-           Rows that were written before a table was added come with: pgcapture dump start NAME --table \
-           SCHEMA.TABLE. What is not to be captured belongs into --exclude.",
+    text: "The tables are not in the publication. They were removed from it, they were created by a role \
+           that pgcapture cannot act as, or publishing them would make the application's UPDATE and DELETE \
+           statements fail. Their changes are missing from the stream until they are added.",
+    next: "`pgcapture source show NAME -o json` lists the tables, with the reason and the statement that \
+           fixes it. To deliver rows that were written before a table was added, run: pgcapture dump start \
+           NAME --table SCHEMA.TABLE. Add tables that should not be captured to --exclude.",
 };
 
 pub const PUBLICATION_PARTIAL: Explanation = Explanation {
     code: "PGC-S81",
-    title: "the publication leaves out changes of captured tables",
-    text: "Its option publish lacks INSERT, UPDATE, DELETE or TRUNCATE, or a table has a row filter or a \
-           list of columns. PostgreSQL sends the rest only, and says so to nobody.",
-    next: "Run the statement that the warning shows, if all changes are wanted.",
+    title: "the publication omits some changes of captured tables",
+    text: "The publication's publish option lacks INSERT, UPDATE, DELETE or TRUNCATE, or a table has a row \
+           filter or a column list. PostgreSQL silently omits the excluded changes.",
+    next: "To capture all changes, run the statement shown in the warning.",
 };
 
 pub const SYNCHRONOUS: Explanation = Explanation {
     code: "PGC-S82",
     title: "synchronous_standby_names counts pgcapture as a standby",
-    text: "With * every client that reads WAL counts, and a commit may wait for it. pgcapture is no copy of \
-           the database. While enough other standbys are there it reports no flushed position, so that \
-           nobody waits for it; without them commits wait until it has stored their changes, in a cluster \
-           until consumers have acknowledged them.",
-    next: "Name the standbys that commits shall wait for, without *, or none: \
-           ALTER SYSTEM SET synchronous_standby_names = '…'; SELECT pg_reload_conf();",
+    text: "With *, every client that reads WAL counts as a synchronous standby, and commits may wait for it. \
+           pgcapture is not a copy of the database. While enough other standbys are connected, it reports \
+           no flush position, so commits do not wait for it. Otherwise commits wait until pgcapture has \
+           stored their changes or, in a cluster, until consumers have acknowledged them.",
+    next: "Instead of *, list the standbys that commits should wait for, or none: ALTER SYSTEM SET \
+           synchronous_standby_names = '…'; SELECT pg_reload_conf();",
 };
 
 pub const PARTITIONS_RENAMED: Explanation = Explanation {
     code: "PGC-S83",
-    title: "rows of partitioned tables come under other names than before",
-    text: "Somebody has changed the publication's option publish_via_partition_root. With it rows carry the \
-           name of the partitioned table, without it that of their partition: consumers that look for the \
-           other name get none of them.",
-    next: "Run the statement that the warning shows, or change the consumers.",
+    title: "rows of partitioned tables are now delivered under different table names",
+    text: "The publication's publish_via_partition_root option was changed. When it is on, rows carry the \
+           name of the partitioned table. When it is off, they carry the name of their partition. \
+           Consumers that filter on the previous name receive none of these rows.",
+    next: "Run the statement shown in the warning, or update the consumers.",
 };
 
 pub const DDL_OUTDATED: Explanation = Explanation {
     code: "PGC-S90",
-    title: "the event triggers are those of an earlier release",
-    text: "The node updates the event triggers itself, but its role may not do so in this database. Until they are \
-           updated, pg_dump fails for roles that are not superusers, the first rows of new tables are not captured, and \
-           replicas cannot check the statements that they replay.",
-    next: "Have an administrator of the database run what this prints: pgcapture source ddl install NAME --print.",
+    title: "the event triggers are from an earlier release",
+    text: "The node normally updates the event triggers itself, but its role lacks the privileges to do so \
+           in this database. Until they are updated, pg_dump fails for roles that are not superusers, the \
+           first rows of new tables are not captured, and replicas cannot check the statements that they \
+           replay.",
+    next: "Ask a database administrator to run the SQL printed by: pgcapture source ddl install NAME --print.",
 };
 
 pub const DDL_MISSING: Explanation = Explanation {
     code: "PGC-S84",
-    title: "the source's DDL is not in its stream",
-    text: "Event triggers record every statement that changes the schema. Only a superuser may make them, or on \
-           managed services a role that the provider names; and the publication must hold the table \
-           pgcapture.ddl_logs. Rows are captured all the same, each with the columns that it had.",
-    next: "Have an administrator of the database run what this prints: pgcapture source ddl install NAME --print. \
-           Whoever needs no DDL says --ddl off.",
+    title: "the source's DDL is not captured",
+    text: "Event triggers record every statement that changes the schema. Only a superuser can create them \
+           or, on a managed service, a role that the provider designates. The publication must also \
+           include the table pgcapture.ddl_logs. Rows are still captured, each with the columns that it \
+           had when it was written.",
+    next: "Ask a database administrator to run the SQL printed by: pgcapture source ddl install NAME \
+           --print. If you do not need DDL capture, use --ddl off.",
 };

@@ -349,7 +349,7 @@ fn replan(table: &mut DumpTable, plan: NewLayout) {
         table.failure = Some(TableFailure {
             code: codes::dump::REWRITTEN_TOO_OFTEN.code.to_owned(),
             text: format!(
-                "{} was rewritten {} times while it was read",
+                "{} was rewritten {} times while it was being read",
                 table.heap.name, table.replan_count
             ),
         });
@@ -440,7 +440,7 @@ fn check_options(options: &DumpOptions) -> Result<(), DumpRefusal> {
     let limits = DumpOptions::RANGE_BYTES_LIMITS;
     within("range size in bytes", options.range_bytes, limits)?;
     if let Some(rate) = options.rate_bytes_per_second {
-        within("rate in bytes a second", rate, (1, u64::MAX))?;
+        within("rate in bytes per second", rate, (1, u64::MAX))?;
     }
     check_cool_down(options.cool_down)
 }

@@ -13,12 +13,12 @@ use crate::{
 /// The reason why a dump command was rejected. The state is unchanged.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize, thiserror::Error)]
 pub enum DumpRefusal {
-    #[error("unknown dump {id}; it never was, or is long over and forgotten")]
+    #[error("unknown dump {id}; it never existed, or it ended long ago and its record was removed")]
     Unknown {
         id: DumpId,
     },
     /// Another dump of the same subscription blocks this one.
-    #[error("dump {id} of \"{uri}\" is not over{}", table.as_ref().map_or_else(String::new, |table| format!(" and has table {table}")))]
+    #[error("dump {id} of \"{uri}\" is still active{}", table.as_ref().map_or_else(String::new, |table| format!(" and includes table {table}")))]
     Active {
         uri: String,
         id: DumpId,
@@ -42,7 +42,7 @@ pub enum DumpRefusal {
     #[error("a dump needs at least one table")]
     NoTable,
     /// A range's first page is after its last page.
-    #[error("pages {}-{} of {table} run backwards", pages.first, pages.last)]
+    #[error("page range {}-{} of {table} is reversed", pages.first, pages.last)]
     Backwards {
         table: TableName,
         pages: PageRange,
