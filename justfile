@@ -1,18 +1,18 @@
-# Thin names for what deploy/quickstart and cargo do. `just` alone lists them.
+# Shortcuts for deploy/quickstart and cargo. Run `just` without arguments to list them.
 
 _default:
     @just --list
 
-# Everything that CI checks, on the system's PostgreSQL. Writes nothing but the build directory.
+# Run all CI checks against the system's PostgreSQL. Changes no source files.
 verify:
     deploy/quickstart test
 
-# Format, and apply what clippy can repair by itself.
+# Apply clippy's automatic fixes and format the code.
 fix:
     cargo clippy --workspace --all-targets --fix --allow-dirty --allow-staged
     cargo fmt --all
 
-# The tests alone; `just test --pg 14,18` adds other majors.
+# Run the tests without the slow checks; `just test --pg 14,18` adds other PostgreSQL versions.
 test *options:
     deploy/quickstart test --fast {{options}}
 
@@ -20,16 +20,16 @@ test *options:
 rolling:
     deploy/quickstart rolling
 
-# Measure, with the peer beside it: `just bench help` lists what.
+# Run a benchmark and its baseline; `just bench help` lists the benchmarks.
 bench kind="capture" *options:
     cargo run --release -p pgcapture-node -- bench {{kind}} {{options}}
 
-# The same under perf: flame graphs in target/profile, and the dearest places.
+# Run a benchmark under perf: print the hottest functions and write flame graphs to target/profile.
 [positional-arguments]
 profile *words:
     deploy/profile "$@"
 
-# The highest rate that each reader keeps up with for a minute, Debezium too; PostgreSQL's files take 12 GB of memory.
+# Find the highest rate that each reader, including Debezium, sustains for a minute. Needs 12 GB in /dev/shm.
 sustained *options:
     cargo build --release -p pgcapture-node
     deploy/peers/build | TMPDIR=/dev/shm xargs -d '\n' target/release/pgcapture bench capture --mode sustained --data target {{options}}
@@ -39,11 +39,11 @@ chaos *options:
     cargo build --release -p pgcapture-node
     cargo run --release -p pgcapture-chaos-tests --example pgcapture-chaos -- {{options}}
 
-# A throw-away cluster with a sample shop.
+# Start a temporary cluster with a sample shop database.
 up *options:
     deploy/quickstart run {{options}}
 
-# Write docs/reference anew, as the program prints it.
+# Regenerate docs/reference from the binary.
 reference:
     for page in config cli errors metrics; do \
         cargo run -q -p pgcapture-node -- explain --reference $page > docs/reference/$page.md; done

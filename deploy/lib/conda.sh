@@ -1,9 +1,9 @@
 # shellcheck shell=bash
 #
-# Programs that the tests need and the system has not, from conda-forge: into a directory of their own,
-# for whoever has micromamba, mamba or conda.
+# Installs missing test dependencies from conda-forge, each into its own directory. Requires micromamba,
+# mamba or conda.
 
-# conda_program: prints the first program here that installs from conda-forge.
+# conda_program: prints the path of the first available conda client.
 conda_program() {
     local program
     for program in micromamba mamba conda; do
@@ -16,8 +16,8 @@ conda_program() {
 conda_install() {
     local program
     program=$(conda_program) ||
-        fail 1 "neither micromamba, mamba nor conda is here to fetch $2" \
+        fail 1 "cannot download $2: micromamba, mamba or conda is required" \
             "install one: https://mamba.readthedocs.io/en/latest/installation/micromamba-installation.html"
     "$program" create -q -y -p "$1" --override-channels -c conda-forge "$2" >&2 ||
-        fail 1 "$2 could not be fetched from conda-forge" "check the network or the settings of $program"
+        fail 1 "could not download $2 from conda-forge" "check the network or the settings of $program"
 }

@@ -1,25 +1,25 @@
 # shellcheck shell=bash
 #
-# The program in an archive for any Linux on this machine's processor: it needs no shared library, so neither the
-# version nor the kind of the C library matters. Names are looked up in /etc/hosts and by DNS (names.c).
+# Packages a statically linked binary for any Linux on this machine's CPU architecture. The binary does not depend
+# on the system's C library. It resolves host names only through /etc/hosts and DNS (names.c).
 
-# package [DIRECTORY]: builds it and prints the archive's path; DIRECTORY is where it goes.
+# package [DIRECTORY]: builds the archive in DIRECTORY and prints its path.
 package() {
     local place=${1:-$target/package} triple machine version name program
-    # The script has left the folder from which it was called.
+    # Resolve a relative path against the caller's directory, which the script has left.
     [[ $place == /* ]] || place=$OLDPWD/$place
     check_rust
     command -v cc >/dev/null || apt_install gcc libc6-dev
     triple=$(rustc -vV | sed -n 's/^host: //p')
-    [[ $triple == *-linux-* ]] || fail 1 "$triple is not Linux" "run it on the kind of machine that it is for"
+    [[ $triple == *-linux-* ]] || fail 1 "$triple is not Linux" "run it on Linux, on the target CPU architecture"
     machine=${triple%%-*}
     version=$(sed -n 's/^version = "\(.*\)"/\1/p' Cargo.toml | head -n 1)
     name=pgcapture-$version-linux-$machine
 
-    say "building $name without shared libraries (some minutes)"
+    say "building the static binary $name (takes a few minutes)"
     mkdir -p "$target/package/$name" "$place"
     cc -O2 -c deploy/lib/names.c -o "$target/package/names.o"
-    # With the target named, build scripts and macros are built as always.
+    # With an explicit --target, these flags do not apply to build scripts and proc macros.
     CARGO_ENCODED_RUSTFLAGS=$(printf '%s\x1f' -Ctarget-feature=+crt-static)-Clink-arg=$target/package/names.o \
         cargo build --release --locked -p pgcapture-node --target "$triple" >&2
     program=$target/$triple/release/pgcapture

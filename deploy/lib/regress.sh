@@ -1,17 +1,17 @@
 # shellcheck shell=bash
 #
-# PostgreSQL's own regression SQL, for the test that runs it on a source with a replica following. It is taken from
-# the system's source package and unpacked once into the user's cache; the system's own lists of packages stay as they are.
+# Downloads PostgreSQL's regression SQL, for the test that runs it on a source with a logical replica. The SQL comes
+# from the distribution's source package and is unpacked into the user's cache. The system's apt lists are not changed.
 
-# install_regression_sql: makes sure that the SQL of the major under test is there, and tells the tests; else returns
-# 1, and the messages above say why.
+# install_regression_sql: downloads the SQL for the major version under test unless it is cached, and exports its
+# location for the tests. Returns 1 on failure.
 install_regression_sql() {
     local major home=${PGCAPTURE_REGRESS_HOME:-${XDG_CACHE_HOME:-$HOME/.cache}/pgcapture/regress} place code=0
     major=$(postgres_major "$PGCAPTURE_PG_BIN")
     if [[ ! -d $home/$major ]]; then
         has_apt || return 1
         command -v bzip2 >/dev/null || (apt_install bzip2) || return 1
-        say "fetching the source package postgresql-$major (25 MB)"
+        say "downloading the source package postgresql-$major (25 MB)"
         place=$home/unpacking$$
         unpack_regression_sql "$major" "$place" && mv "$place/regress" "$home/$major" || code=1
         rm -rf "$place"
@@ -31,7 +31,7 @@ unpack_regression_sql() {
         fi
     done
     apt-get "${apt[@]}" -qq update >&2 || return
-    # A mirror may lack the newest one; the SQL of any minor version will do.
+    # A mirror may lack the newest version. The SQL of any minor version works.
     for version in $(apt-cache "${apt[@]}" showsrc "postgresql-$1" | sed -n 's/^Version: //p'); do
         if (cd "$2" && apt-get "${apt[@]}" -qq source --download-only "postgresql-$1=$version" >&2); then break; fi
     done

@@ -1,8 +1,8 @@
 # shellcheck shell=bash
 #
-# The rolling upgrade from the last release: three nodes of its binary are replaced by today's, under load.
+# Tests a rolling upgrade of three nodes, under load, from the last release to the current build.
 
-# build_last_release: builds the last commit in node/fixtures/released/RELEASES, once, and prints the binary's path.
+# build_last_release: builds and caches the last commit in node/fixtures/released/RELEASES. Prints the binary's path.
 build_last_release() {
     local version commit place
     read -r version commit < <(tail -n 1 node/fixtures/released/RELEASES)
@@ -11,7 +11,7 @@ build_last_release() {
         git cat-file -e "$commit^{commit}" ||
             fail 1 "this checkout does not have commit $commit of release $version" \
                 "git fetch --unshallow, or set PGCAPTURE_OLD to that release's binary"
-        say "building pgcapture $version (some minutes)"
+        say "building pgcapture $version (takes a few minutes)"
         mkdir -p "$place/source"
         git archive "$commit" | tar -x -C "$place/source"
         cargo build --manifest-path "$place/source/Cargo.toml" --target-dir "$place/build" \
@@ -26,7 +26,7 @@ rolling_upgrade() {
     local old
     install_missing
     old=${PGCAPTURE_OLD:-$(build_last_release)}
-    # The script has left the folder from which it was called.
+    # Resolve a relative path against the caller's directory, which the script has left.
     [[ $old == /* ]] || old=$OLDPWD/$old
     say "upgrading from $("$old" --version)"
     PGCAPTURE_OLD=$old cargo test --locked -p pgcapture-node --test nodes -- --ignored released::rolling

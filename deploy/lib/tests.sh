@@ -1,52 +1,53 @@
 # shellcheck shell=bash
 #
-# Every test, in the order in which they are likely to fail; the first step that fails ends the run.
-# A run that counted no test is a failure too.
+# Runs all checks and tests, starting with the steps that are most likely to fail. The run stops at
+# the first failed step. It also fails if no test ran.
 
 install_test_tools() {
     local packages=()
-    # Debian has parts of Python in packages of their own.
+    # Debian ships pip and venv as separate packages.
     has_python || packages+=(python3 python3-pip python3-venv)
     command -v protoc >/dev/null || packages+=(protobuf-compiler libprotobuf-dev)
     command -v shellcheck >/dev/null || packages+=(shellcheck)
     PATH=$PATH:/usr/sbin command -v pgbouncer >/dev/null || packages+=(pgbouncer)
-    # The tests unpack what released versions have stored.
+    # The tests unpack data fixtures written by released versions.
     command -v xz >/dev/null || packages+=(xz-utils)
     if ((${#packages[@]} > 0)); then apt_install "${packages[@]}"; fi
     has_python ||
-        fail 1 "$(command -v python3) cannot make environments" "install pip and venv for it, or put another one first"
+        fail 1 "$(command -v python3) cannot create virtual environments" \
+            "install pip and venv for it, or put another python3 first on PATH"
     install_pglogical
     has_go || use_fetched_go
-    install_pulsar || say "there is no Apache Pulsar: the tests that need it are skipped"
-    install_regression_sql || say "there is no source package of PostgreSQL: the tests with its regression SQL are skipped"
+    install_pulsar || say "Apache Pulsar is unavailable: skipping the tests that need it"
+    install_regression_sql || say "PostgreSQL's source package is unavailable: skipping the regression SQL tests"
 }
 
-# Tests take the oldest and the newest major from these variables: to upgrade to, and for version-specific behaviour.
+# Exports the oldest and the newest PostgreSQL major version, for upgrade tests and version-specific tests.
 use_other_majors() {
     if conda_program >/dev/null; then
         PGCAPTURE_PG_OLDER_BIN=${PGCAPTURE_PG_OLDER_BIN:-$(fetch_major 14)}
         PGCAPTURE_PG_NEWER_BIN=${PGCAPTURE_PG_NEWER_BIN:-$(fetch_major 18)}
         export PGCAPTURE_PG_OLDER_BIN PGCAPTURE_PG_NEWER_BIN
     else
-        say "no conda program here to fetch PostgreSQL 14 and 18: the tests that need them are skipped"
+        say "cannot download PostgreSQL 14 and 18 without a conda client: skipping the tests that need them"
     fi
 }
 
-# For Debian's PostgreSQL; with any other, the tests of this plugin are skipped.
+# Works only for Debian's PostgreSQL. With any other installation, the pglogical tests are skipped.
 install_pglogical() {
     local bin major
     bin=$(dirname "$(readlink -f "$(postgres_bin)/postgres")")
     [[ $bin == /usr/lib/postgresql/*/bin && ! -e $bin/../lib/pglogical_output.so ]] || return 0
     major=$(basename "${bin%/bin}")
-    (apt_install "postgresql-$major-pglogical") || say "there is no pglogical: the tests that need it are skipped"
+    (apt_install "postgresql-$major-pglogical") || say "pglogical is unavailable: skipping the tests that need it"
 }
 
-# Since 1.21 it fetches the version that client/examples/go asks for.
+# Go 1.21 and later download the toolchain version that client/examples/go requires.
 has_go() {
     command -v go >/dev/null && [[ $(go env GOVERSION) > go1.20 ]]
 }
 
-# Distributions may have an older one.
+# Uses Go from conda-forge, because the distribution's Go may be too old.
 use_fetched_go() {
     local directory=$target/quickstart/go
     if [[ ! -x $directory/bin/go ]]; then conda_install "$directory" go-nocgo=1.26; fi
@@ -57,8 +58,8 @@ has_python() {
     python3 -c 'import ensurepip, pip' 2>/dev/null
 }
 
-# step NAME COMMAND…: runs it, with the time it took. The first command that fails ends the script
-# (`set -e` holds inside the steps, which is why no `||` stands here); `ended` says which step it was.
+# step NAME COMMAND…: runs the command and prints its duration. A failure exits the script, and `ended`
+# reports the step. Do not add `||` here, because that would disable `set -e` inside the step.
 step() {
     local began=$SECONDS
     current_step=$1
@@ -69,7 +70,7 @@ step() {
     current_step=""
 }
 
-# ended: runs at the end of the script, however it comes.
+# ended: the EXIT trap. Reports a failed step and removes temporary directories.
 ended() {
     local code=$?
     if ((code != 0)) && [[ -n $current_step ]]; then
@@ -79,7 +80,7 @@ ended() {
     rm -rf "$logs" "$passing_majors"
 }
 
-# counted NAME COMMAND…: a step whose output is kept, so that its tests can be counted.
+# counted NAME COMMAND…: runs a step and saves its output, so that its tests can be counted.
 counted() {
     local name=$1
     shift
@@ -92,8 +93,8 @@ kept() {
     "$@" 2>&1 | tee "$log"
 }
 
-# The fences between crates, licences and origins (deny.toml). The list of advisories is left out:
-# it lives in a repository of its own, and what is tested must not change between two runs.
+# Checks the dependency rules, licences and crate sources in deny.toml. Advisories are not checked,
+# because their database is an external repository and the result could change between two runs.
 check_dependencies() {
     local tool=(cargo deny)
     if ! cargo deny --version >/dev/null 2>&1; then
@@ -103,10 +104,10 @@ check_dependencies() {
     "${tool[@]}" check --hide-inclusion-graph bans licenses sources
 }
 
-# fetch_cargo_deny FILE: as a built program where one can be had, else from its source.
+# fetch_cargo_deny FILE: installs a prebuilt binary if a conda client is available, or builds from source.
 fetch_cargo_deny() {
     local unpacked=$target/quickstart/cargo-deny-built
-    say "fetching cargo-deny"
+    say "installing cargo-deny"
     rm -rf "$unpacked"
     if conda_program >/dev/null; then
         conda_install "$unpacked" cargo-deny=0.19.0
@@ -121,7 +122,7 @@ documentation() {
     RUSTDOCFLAGS="-D warnings" cargo doc --workspace --no-deps --locked
 }
 
-# end_to_end MAJOR OPTIONS…: the tests that start servers, on another major.
+# end_to_end MAJOR OPTIONS…: runs the tests that start servers, on the given PostgreSQL major version.
 end_to_end() {
     local bin
     bin=$(fetch_major "$1")
@@ -130,7 +131,7 @@ end_to_end() {
         -p pgcapture-actors -p pgcapture-node -p pgcapture-chaos-tests -p pgcapture-world --test '*' -- "$@"
 }
 
-# each_major_tests DIRECTORY: the tests whose expectations depend on the major, with the programs in this directory.
+# each_major_tests DIRECTORY: runs the version-specific tests with the PostgreSQL binaries in DIRECTORY.
 each_major_tests() {
     PGCAPTURE_PG_BIN=$1 cargo test --workspace --locked --no-fail-fast --test '*' -- _on_each_major
 }
@@ -171,7 +172,7 @@ run_tests() {
             --pg) IFS=, read -r -a majors <<<"${2:-}"; shift ;;
             --pg=*) IFS=, read -r -a majors <<<"${1#*=}" ;;
             --fast) fast=true ;;
-            *) fail 2 "test does not know the option $1" "--pg 14,16,17,18,19 or --fast" ;;
+            *) fail 2 "unknown option for test: $1" "use --pg 14,16,17,18,19 or --fast" ;;
         esac
         shift
     done
@@ -195,10 +196,10 @@ run_tests() {
         use_other_majors
         step "Python" check_python
         step "SQL" check_sql
-        step "licences, origins and fences" check_dependencies
+        step "licences, crate sources and dependency rules" check_dependencies
         step "documentation" documentation
-        # Before the tests: the one that runs the quickstart must not spend its time on building.
-        step "the program as it is shipped" build
+        # Build first, so that the quickstart test does not spend its timeout on compiling.
+        step "build of the pgcapture binary" build
     fi
     counted "tests: unit, property, contract, end to end, examples, documentation" \
         cargo test --workspace --locked --no-fail-fast -- "${left_out[@]}"
