@@ -45,7 +45,7 @@ impl SourceResolver for Tenants {
 }
 
 fn main() -> Result<ExitCode> {
-    let server = env::var("SERVER").context("set SERVER to the url of PostgreSQL")?;
+    let server = env::var("SERVER").context("set SERVER to the PostgreSQL URL")?;
     let names = env::var("TENANTS").context("set TENANTS to a list of databases")?;
     let names = names.split(',').map(str::to_owned).collect();
     run_node(Tenants { server, names })

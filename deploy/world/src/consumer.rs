@@ -142,8 +142,8 @@ impl Consumer {
             let (count, last) = (received.messages.len(), received.messages.last());
             let trouble = &received.trouble;
             format!(
-                "waited {PATIENCE:?} for {what}; {count} messages, the last one {last:?}; \
-                 last trouble: {trouble}"
+                "timed out after {PATIENCE:?} waiting for {what}; received {count} messages, the last one \
+                 {last:?}; last error: {trouble}"
             )
         };
         found.filter(|_| is_in_time).with_context(seen)
@@ -161,7 +161,7 @@ impl Consumer {
         let trouble = || {
             let received = self.received.borrow();
             let (count, trouble) = (received.messages.len(), &received.trouble);
-            format!("{count} messages, and not the mark behind them; last trouble: {trouble}")
+            format!("received {count} messages, but not the marker that follows them; last error: {trouble}")
         };
         is_in_time.then_some(()).with_context(trouble)
     }

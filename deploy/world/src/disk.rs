@@ -41,7 +41,7 @@ impl Disk {
     ///
     /// Fails if the file cannot be created.
     pub fn fill(&self) -> Result<()> {
-        let mut filler = fs::File::create(self.filler()).context("fill a disk")?;
+        let mut filler = fs::File::create(self.filler()).context("fill the disk")?;
         while filler.write_all(&[0; 4_096]).is_ok() {}
         Ok(())
     }
@@ -52,7 +52,7 @@ impl Disk {
     ///
     /// Fails if the disk was not filled.
     pub fn empty(&self) -> Result<()> {
-        fs::remove_file(self.filler()).context("empty a disk")
+        fs::remove_file(self.filler()).context("remove the disk's filler file")
     }
 
     fn filler(&self) -> PathBuf {
@@ -77,9 +77,9 @@ pub struct Syncs {
 impl Syncs {
     /// Compiles the library with `cc`, which rustc already requires.
     pub fn new() -> Result<Self> {
-        let folder = tempfile::tempdir().context("make a folder")?;
+        let folder = tempfile::tempdir().context("create a directory")?;
         let source = folder.path().join("refuse_sync.c");
-        fs::write(&source, SHIM).context("write a library")?;
+        fs::write(&source, SHIM).context("write the library's source file")?;
         let mut compiler = Command::new("cc");
         compiler.args(["-shared", "-fPIC", "-Wall", "-Werror", "-o"]);
         compiler.arg(folder.path().join("refuse_sync.so"));
@@ -109,6 +109,6 @@ fn done(command: &mut Command) -> Result<()> {
         .output()
         .with_context(|| format!("run {command:?}"))?;
     let is_done = output.status.success();
-    ensure!(is_done, "{command:?}: {output:?}; mounting takes root");
+    ensure!(is_done, "{command:?}: {output:?}; mounting requires root");
     Ok(())
 }

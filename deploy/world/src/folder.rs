@@ -95,7 +95,7 @@ impl Drop for Caretaker {
             drop(pipe.write_all(b"done\n"));
         }
         if let Err(error) = self.shell.wait() {
-            eprintln!("wait for a caretaker: {error}");
+            eprintln!("wait for the watchdog process: {error}");
         }
     }
 }
@@ -128,10 +128,10 @@ impl Folder {
             .permissions(fs::Permissions::from_mode(0o755))
             .disable_cleanup(stays || env::var_os(KEEP).is_some())
             .tempdir_in(&parent)
-            .with_context(|| format!("make a folder in {}", parent.display()))?;
-        fs::create_dir(directory.path().join(NOTES)).context("make a folder for notes")?;
+            .with_context(|| format!("create a directory in {}", parent.display()))?;
+        fs::create_dir(directory.path().join(NOTES)).context("create a directory for PID files")?;
         Ok(Self {
-            _caretaker: Caretaker::watch(directory.path(), stays).context("start a caretaker")?,
+            _caretaker: Caretaker::watch(directory.path(), stays).context("start the watchdog process")?,
             directory,
         })
     }

@@ -160,8 +160,8 @@ impl History {
     #[must_use]
     pub fn contradictions(&self) -> Vec<String> {
         let of = |id: &i64| match self.transactions.get(id).map(|one| one.outcome) {
-            None => Some(format!("transaction {id} is there, and nobody wrote it")),
-            Some(Outcome::Refused) => Some(format!("transaction {id} was refused, and is there")),
+            None => Some(format!("transaction {id} exists on the server but was never written")),
+            Some(Outcome::Refused) => Some(format!("transaction {id} was rejected but exists on the server")),
             Some(Outcome::Confirmed | Outcome::Unknown) => None,
         };
         self.surviving.iter().filter_map(of).collect()

@@ -108,7 +108,7 @@ impl fmt::Display for Verdict {
             ..
         } = self;
         write!(f, "{arrived} changes arrived")?;
-        write!(f, ", {redelivered} again, {undone} undone and declared")?;
+        write!(f, ", {redelivered} redelivered, {undone} undone and declared")?;
         for (kind, findings) in self.findings() {
             if findings.count > 0 {
                 let examples = findings.examples.join("; ");
@@ -144,7 +144,7 @@ pub fn judge(history: &History, got: &[Got]) -> Verdict {
             None => drop(firsts.insert(*event, First { at, session })),
             Some(first) if first.session == session => verdict.doubled.add(|| {
                 let first = first.at;
-                format!("{event:?} as number {first} and {at} of session {session}")
+                format!("{event:?} at indexes {first} and {at} of session {session}")
             }),
             Some(_) => verdict.redelivered += 1,
         }
@@ -177,7 +177,7 @@ fn take(
         if let Some((last, earlier)) = before.filter(|(last, _)| *last > at) {
             verdict
                 .disordered
-                .add(|| format!("{event:?} as number {at}, {earlier} as number {last}"));
+                .add(|| format!("{event:?} at index {at}, {earlier} at index {last}"));
         }
         let last = lanes.entry(transaction.lane).or_insert((at, id));
         if at > last.0 {
@@ -192,13 +192,13 @@ fn judge_rest(history: &History, got: &[Got], rest: &HashMap<Event, First>, verd
     let last_word = got.iter().rposition(|got| got.item == Item::Declared);
     for (event, First { at, .. }) in rest {
         if !lost_history.contains(event) {
-            verdict.foreign.add(|| format!("{event:?} as number {at}"));
+            verdict.foreign.add(|| format!("{event:?} at index {at}"));
         } else if last_word.is_some_and(|word| word > *at) {
             verdict.undone += 1;
         } else {
             verdict
                 .undeclared
-                .add(|| format!("{event:?} as number {at}"));
+                .add(|| format!("{event:?} at index {at}"));
         }
     }
 }

@@ -121,8 +121,8 @@ impl Link {
         let follows = reached.wait_for(|at| *at >= wanted);
         let follows = tokio::time::timeout(PATIENCE, follows).await;
         follows
-            .context("a link is stuck")?
-            .context("a link ended")?;
+            .context("timed out waiting for a link to change state")?
+            .context("the link's task has exited")?;
         Ok(())
     }
 }
@@ -141,12 +141,12 @@ async fn accept(
         if way.state == State::Refused {
             // The port stays reserved but has no listener, so the OS refuses connections.
             if let Some(Err(error)) = listener.take().map(stop_listening) {
-                eprintln!("a link cannot be closed: {error:#}");
+                eprintln!("cannot close a link: {error:#}");
             }
         } else if listener.is_none() {
             match port.listen() {
                 Ok(open) => listener = Some(open),
-                Err(error) => eprintln!("a link cannot be opened again: {error:#}"),
+                Err(error) => eprintln!("cannot reopen a link: {error:#}"),
             }
         }
         reached.send_replace(way.change);

@@ -127,6 +127,6 @@ impl Network {
         let written = fs::write(node.file("routes.new"), routes);
         let written =
             written.and_then(|()| fs::rename(node.file("routes.new"), node.file("routes")));
-        written.context("write the ways of a node")
+        written.context("write the node's routes file")
     }
 }

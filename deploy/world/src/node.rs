@@ -164,7 +164,7 @@ impl NodeSetup {
             tar.current_dir(node.file(""));
             let config = format!("{name}.toml");
             unpack(tar, archive, &[name, &config, "password"]).await?;
-            fs::rename(node.file(&config), node.config_file()).context("name the configuration")?;
+            fs::rename(node.file(&config), node.config_file()).context("rename the configuration file")?;
             node.launch()?;
             started.push(node);
         }
@@ -292,12 +292,12 @@ impl Node {
 
     /// Reads the configuration file.
     pub fn configuration(&self) -> Result<String> {
-        fs::read_to_string(self.config_file()).context("read the configuration")
+        fs::read_to_string(self.config_file()).context("read the configuration file")
     }
 
     /// Replaces the configuration file. Takes effect at the next start.
     pub fn configure(&self, text: &str) -> Result<()> {
-        fs::write(self.config_file(), text).context("write the configuration")
+        fs::write(self.config_file(), text).context("write the configuration file")
     }
 
     /// Uses another binary, such as another version, from the next start.
@@ -321,7 +321,7 @@ impl Node {
     /// Returns the last lines of the log file, for an error message.
     #[must_use]
     pub fn last_words(&self) -> String {
-        format!("its log ends:\n{}", process::tail(&self.log_file()))
+        format!("last lines of the log file:\n{}", process::tail(&self.log_file()))
     }
 
     /// Returns the PID, or `None` if the node is not running.
@@ -348,23 +348,23 @@ impl Node {
     ///
     /// Fails if the node is not running, does not exit in time or exits with a failure status.
     pub async fn stop(&mut self) -> Result<String> {
-        let process = self.process.take().context("the node does not run")?;
+        let process = self.process.take().context("the node is not running")?;
         let status = process.end(Signal::TERM, PATIENCE).await?;
         let log = self.last_words();
-        ensure!(status.success(), "it ended with {status}; {log}");
+        ensure!(status.success(), "the node exited with {status}; {log}");
         Ok(self.log())
     }
 
     /// Kills the node with SIGKILL to simulate a crash.
     pub async fn kill(&mut self) -> Result<()> {
-        let process = self.process.take().context("the node does not run")?;
+        let process = self.process.take().context("the node is not running")?;
         process.end(Signal::KILL, PATIENCE).await?;
         Ok(())
     }
 
     /// Sends a signal to the node, such as SIGSTOP or SIGCONT.
     pub fn signal(&self, signal: Signal) -> Result<()> {
-        let process = self.process.as_ref().context("the node does not run")?;
+        let process = self.process.as_ref().context("the node is not running")?;
         process.signal(signal)
     }
 
@@ -390,7 +390,7 @@ impl Node {
     ///
     /// Fails if the node is already running.
     pub fn launch(&mut self) -> Result<()> {
-        ensure!(self.process.is_none(), "the node runs");
+        ensure!(self.process.is_none(), "the node is already running");
         self.begun = process::read_log(&self.log_file()).len();
         let mut command = Command::new(self.program());
         command.args(self.command.split(' '));
@@ -423,7 +423,7 @@ impl Node {
             is_ready.then_some(None).ok_or(page)
         });
         let ready = ready.await.and_then(|ended| match ended {
-            Some(status) => bail!("it ended with {status}"),
+            Some(status) => bail!("the node exited with {status}"),
             None => Ok(()),
         });
         ready.with_context(|| self.last_words())
@@ -466,11 +466,11 @@ impl Node {
 
     /// Returns the node's resident memory in bytes.
     pub fn rss(&self) -> Result<u64> {
-        let process = self.process().context("the node does not run")?;
+        let process = self.process().context("the node is not running")?;
         let status = fs::read_to_string(format!("/proc/{process}/status"))?;
         let kib = status.lines().find_map(|line| line.strip_prefix("VmRSS:"));
         let kib = kib.and_then(|line| line.split_whitespace().next()?.parse::<u64>().ok());
-        Ok(kib.context("its memory")? << 10)
+        Ok(kib.context("read the node's VmRSS")? << 10)
     }
 
     /// Opens a `Capture` stream that the test drives directly.
@@ -508,7 +508,7 @@ impl Node {
         let source = AdminClient::new(self.questions()?)
             .get_source(request)
             .await;
-        Ok(source.context("ask for a source")?.into_inner())
+        Ok(source.context("get the source")?.into_inner())
     }
 
     /// Waits until a source's status satisfies `is_wanted`.
@@ -525,7 +525,7 @@ impl Node {
         until(what, async || {
             let source = self.source(name).await;
             let status = source.map_err(|error| format!("{error:#}"))?.status;
-            let status = status.ok_or("a source without status")?;
+            let status = status.ok_or("the source has no status")?;
             let is_wanted = is_wanted(&status);
             is_wanted
                 .then_some(status.clone())
@@ -547,13 +547,13 @@ impl Node {
     ///
     /// Fails on a timeout, or if the diagnostic suggests no next step.
     pub async fn until_trouble(&self, name: &str, code: &str) -> Result<admin::Trouble> {
-        let what = format!("{name} to be in trouble {code}");
+        let what = format!("{name} to report diagnostic {code}");
         let has_code = |status: &admin::SourceStatus| {
             let trouble = status.trouble.as_ref();
             trouble.is_some_and(|trouble| trouble.code == code)
         };
         let status = self.until_source(name, &what, has_code).await?;
-        let trouble = status.trouble.context("it was there a moment ago")?;
+        let trouble = status.trouble.context("the diagnostic is missing from the status")?;
         ensure!(!trouble.next.is_empty(), "no next step: {trouble:?}");
         Ok(trouble)
     }
@@ -563,7 +563,7 @@ impl Node {
         let request = admin::ListEventsRequest { limit: 0 };
         let mut client = ClusterClient::new(self.questions()?);
         let events = client.list_events(request).await;
-        Ok(events.context("ask for events")?.into_inner().events)
+        Ok(events.context("list events")?.into_inner().events)
     }
 
     /// Waits for a log line since the last start that contains all of `words`, and returns its JSON

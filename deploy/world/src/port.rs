@@ -36,7 +36,7 @@ impl Port {
     /// Fails if the port is in use.
     pub fn take(number: u16) -> Result<Self> {
         let socket = bound(number)?;
-        let number = socket.local_addr().context("read a port's number")?.port();
+        let number = socket.local_addr().context("read the port number")?.port();
         Ok(Self {
             number,
             // Other systems allow only one bind per port, so there the port is not held and may be
@@ -57,25 +57,25 @@ impl Port {
 
     pub(crate) fn listen(&self) -> Result<TcpListener> {
         let listener = bound(self.number)?.listen(BACKLOG);
-        listener.with_context(|| format!("listen at port {}", self.number))
+        listener.with_context(|| format!("listen on port {}", self.number))
     }
 }
 
 /// Stops a listener immediately. Dropping it may not be enough, because a child process that
 /// another thread is spawning holds a copy of every socket until it calls `exec`.
 pub(crate) fn stop_listening(listener: TcpListener) -> Result<()> {
-    let socket = OwnedFd::from(listener.into_std().context("take a listener's socket")?);
+    let socket = OwnedFd::from(listener.into_std().context("get the listener's socket")?);
     // Other systems support `shutdown` only on connected sockets.
     if cfg!(target_os = "linux") {
         let is_shut = net::TcpStream::from(socket).shutdown(Shutdown::Read);
-        is_shut.context("shut a listener down")?;
+        is_shut.context("shut down the listener")?;
     }
     Ok(())
 }
 
 fn bound(port: u16) -> Result<TcpSocket> {
-    let socket = TcpSocket::new_v4().context("make a socket")?;
-    socket.set_reuseaddr(true).context("share an address")?;
+    let socket = TcpSocket::new_v4().context("create a socket")?;
+    socket.set_reuseaddr(true).context("set SO_REUSEADDR")?;
     let address = SocketAddr::from((Ipv4Addr::LOCALHOST, port));
     let is_bound = socket.bind(address);
     is_bound.with_context(|| format!("bind {address}"))?;

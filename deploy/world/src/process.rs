@@ -40,9 +40,9 @@ impl Process {
     ) -> Result<Self> {
         let log = log_of(folder, name);
         let log = File::options().create(true).append(true).open(&log);
-        let log = log.context("open a log")?;
+        let log = log.context("open the log file")?;
         command.stdin(Stdio::null());
-        command.stdout(log.try_clone().context("share a log")?);
+        command.stdout(log.try_clone().context("duplicate the log file handle")?);
         // Use a separate process group, so that Ctrl-C in the terminal does not reach the child.
         // The child's owner terminates it.
         command.stderr(log).process_group(0);
@@ -59,7 +59,7 @@ impl Process {
         };
         let id = process.id();
         let text = format!("{id} {} {}\n", farewell.as_raw(), born(id));
-        fs::write(&process.note, text).context("note a process")?;
+        fs::write(&process.note, text).context("write the PID file")?;
         Ok(process)
     }
 
@@ -69,7 +69,7 @@ impl Process {
 
     pub(crate) fn signal(&self, signal: Signal) -> Result<()> {
         let id = i32::try_from(self.id()).ok().and_then(Pid::from_raw);
-        let id = id.context("a process has an id")?;
+        let id = id.context("invalid PID")?;
         kill_process(id, signal).with_context(|| format!("send {signal:?} to {}", self.name))
     }
 
@@ -82,7 +82,7 @@ impl Process {
             let options = WaitIdOptions::STOPPED | WaitIdOptions::NOHANG | WaitIdOptions::NOWAIT;
             let stopped = waitid(WaitId::Pid(Pid::from_child(&self.child)), options);
             let stopped = stopped.map_err(|error| error.to_string())?;
-            stopped.map(drop).ok_or_else(|| "it still runs".to_owned())
+            stopped.map(drop).ok_or_else(|| "the process is still running".to_owned())
         })
         .await
     }
@@ -90,7 +90,7 @@ impl Process {
     /// Returns the exit status, or `None` while the process is running.
     pub(crate) fn status(&mut self) -> Result<Option<ExitStatus>> {
         let status = self.child.try_wait();
-        status.with_context(|| format!("look after {}", self.name))
+        status.with_context(|| format!("get the exit status of {}", self.name))
     }
 
     /// Sends a signal and waits for the process to exit.
@@ -101,10 +101,10 @@ impl Process {
 
     /// Waits for the process to exit, without signalling it.
     pub(crate) async fn ended(&mut self, limit: Duration) -> Result<ExitStatus> {
-        let what = format!("the end of {}", self.name);
+        let what = format!("{} to exit", self.name);
         until_within(&what, limit, async || {
             let status = self.status().map_err(|error| format!("{error:#}"))?;
-            status.ok_or_else(|| "it still runs".to_owned())
+            status.ok_or_else(|| "the process is still running".to_owned())
         })
         .await
     }

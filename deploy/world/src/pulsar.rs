@@ -261,7 +261,7 @@ impl PulsarSetup {
         common.write()?;
         if let Some(ledgers) = &self.ledgers {
             std::os::unix::fs::symlink(ledgers, folder.join("ledgers"))
-                .context("link the ledgers")?;
+                .context("create a symlink to the ledgers directory")?;
         }
         let (mut more, mut proxy_more) = (String::new(), String::new());
         if self.has_tokens {
@@ -329,7 +329,7 @@ impl Broker {
         let (address, token) = (self.web.address(), secret.token(SUPERUSER));
         let is_healthy = async || {
             let said = admin::ask(&address, &token, "GET", HEALTH, None).await?;
-            ensure!(said == "ok", "it said {said}");
+            ensure!(said == "ok", "the health check returned {said}");
             Ok(())
         };
         self.part.ready(folder, is_healthy).await
@@ -621,7 +621,7 @@ impl Pulsar {
                     .parse::<f64>()
                     .ok()
             });
-            rate.context("it has made no second report")
+            rate.context("pulsar-perf has not printed its second report")
         };
         perf.ready(&self.folder, async || rate().map(drop)).await?;
         rate()
@@ -630,13 +630,13 @@ impl Pulsar {
     /// Freezes the bookie with SIGSTOP. It stores no entry that is sent after this returns.
     pub async fn freeze_bookie(&self) -> Result<()> {
         let process = self.bookie.process.as_ref();
-        process.context("the bookie does not run")?.freeze().await
+        process.context("the bookie is not running")?.freeze().await
     }
 
     /// Resumes a frozen bookie.
     pub fn resume_bookie(&self) -> Result<()> {
         let process = self.bookie.process.as_ref();
-        let process = process.context("the bookie does not run")?;
+        let process = process.context("the bookie is not running")?;
         process.signal(Signal::CONT)
     }
 
@@ -697,7 +697,7 @@ impl Pulsar {
         let address = self.zookeeper_port.address();
         let is_ok = async || {
             let word = timeout(WORD_WITHIN, four_letters(&address, "ruok")).await??;
-            ensure!(word == "imok", "it said {word:?}");
+            ensure!(word == "imok", "ZooKeeper responded with {word:?}");
             Ok(())
         };
         self.zookeeper.ready(&self.folder, is_ok).await
@@ -729,13 +729,13 @@ impl Pulsar {
         ] {
             command.args([name, value]);
         }
-        process::run("the making of Pulsar's metadata", command).await
+        process::run("the Pulsar metadata setup", command).await
     }
 }
 
 fn named(brokers: &mut [Broker], index: usize) -> Result<&mut Broker> {
     let broker = brokers.get_mut(index);
-    broker.with_context(|| format!("there is no broker {index}"))
+    broker.with_context(|| format!("broker {index} does not exist"))
 }
 
 async fn four_letters(address: &str, word: &str) -> Result<String> {

@@ -35,7 +35,7 @@ impl Regression {
         let home =
             env::var_os("PGCAPTURE_REGRESS_HOME").map(|home| PathBuf::from(home).join(&major));
         let Some(home) = home.filter(|home| home.is_dir()) else {
-            skip(&format!("there is no regression SQL of PostgreSQL {major}"))?;
+            skip(&format!("no regression test SQL found for PostgreSQL {major}"))?;
             return Ok(None);
         };
         let wanted = env::var("PGCAPTURE_REGRESS").unwrap_or_else(|_| usual.to_owned());
@@ -56,7 +56,7 @@ impl Regression {
             "cp -r \"$0/data\" . && mkdir -m 777 results && chmod -R a+rX .",
         ]);
         copy.arg(&home).current_dir(files.path());
-        process::run("the copy of the data", copy.into_std()).await?;
+        process::run("the copy of the regression data", copy.into_std()).await?;
         Ok(Some(Self {
             names: names.map(str::to_owned).collect(),
             home,

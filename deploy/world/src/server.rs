@@ -149,7 +149,7 @@ impl ServerSetup {
             }
         }
         skip(&format!(
-            "needs a PostgreSQL major in {majors:?}; set {NEWER_BIN} or {OLDER_BIN}"
+            "needs a PostgreSQL major version in {majors:?}; set {NEWER_BIN} or {OLDER_BIN}"
         ))?;
         Ok(None)
     }
@@ -177,7 +177,7 @@ impl ServerSetup {
         let folder = server.folder.path();
         let tar = server.programs.command("/bin/tar", folder);
         unpack(tar, archive, &["postgres"]).await?;
-        fs::rename(folder.join("postgres"), server.data()).context("name the data")?;
+        fs::rename(folder.join("postgres"), server.data()).context("rename the data directory")?;
         server.launch().await?;
         Ok(server)
     }
@@ -316,7 +316,7 @@ impl Server {
 
     /// Stops the server, keeping its data and its port.
     pub async fn stop(&mut self, how: Stop) -> Result<()> {
-        let process = self.process.take().context("the server does not run")?;
+        let process = self.process.take().context("the server is not running")?;
         let signal = match how {
             Stop::Fast => Signal::INT,
             Stop::Immediate => Signal::QUIT,
@@ -328,7 +328,7 @@ impl Server {
 
     /// Starts the stopped server on its existing data.
     pub async fn start_again(&mut self) -> Result<()> {
-        ensure!(self.process.is_none(), "the server runs");
+        ensure!(self.process.is_none(), "the server is already running");
         self.launch().await
     }
 
@@ -343,7 +343,7 @@ impl Server {
         if self.process.is_some() {
             self.stop(Stop::Immediate).await?;
         }
-        fs::remove_dir_all(self.data()).context("remove the data")?;
+        fs::remove_dir_all(self.data()).context("remove the data directory")?;
         self.initdb().await?;
         self.launch().await
     }
@@ -385,19 +385,19 @@ impl Server {
     /// Appends settings to a configuration file. The last line for a setting takes effect.
     fn configure(&self, file: &str, settings: &[(&str, &str)]) -> Result<()> {
         let file = self.data().join(file);
-        let mut text = fs::read_to_string(&file).context("read a file of settings")?;
+        let mut text = fs::read_to_string(&file).context("read a configuration file")?;
         for (name, value) in settings {
             text.push_str(&format!("\n{name} = '{}'", value.replace('\'', "''")));
         }
         text.push('\n');
-        fs::write(&file, text).context("write a file of settings")
+        fs::write(&file, text).context("write a configuration file")
     }
 
     /// Starts the server and waits until it accepts connections.
     async fn launch(&mut self) -> Result<()> {
         let mut begun = self.log().len();
         let mut process = self.spawn()?;
-        let started = until_within("PostgreSQL to take sessions", START_WITHIN, async || {
+        let started = until_within("PostgreSQL to accept connections", START_WITHIN, async || {
             let ended = process.status().map_err(|error| format!("{error:#}"))?;
             let Some(status) = ended else {
                 let file = fs::read_to_string(self.data().join("postmaster.pid"));
@@ -408,14 +408,14 @@ impl Server {
             // log as they exit.
             let log = self.log();
             if !log.get(begun..).is_some_and(|said| said.contains(HELD)) {
-                return Ok(Err(anyhow!("it ended with {status}")));
+                return Ok(Err(anyhow!("PostgreSQL exited with {status}")));
             }
             begun = log.len();
             process = self.spawn().map_err(|error| format!("{error:#}"))?;
             Err(HELD.to_owned())
         });
         let started = started.await.and_then(|started| started);
-        let log = || format!("its log ends:\n{}", process::tail(&self.log_file()));
+        let log = || format!("last lines of the log file:\n{}", process::tail(&self.log_file()));
         started.with_context(log)?;
         self.process = Some(process);
         Ok(())

@@ -50,7 +50,7 @@ impl Shell {
             folder,
         };
         let temporary = shell.temporary();
-        fs::create_dir(&temporary).context("make a folder for what is temporary")?;
+        fs::create_dir(&temporary).context("create a directory for temporary files")?;
         shell.set("TMPDIR", &temporary.display().to_string());
         let folder = shell.folder.path().display().to_string();
         shell.set("FOLDER", &folder);
@@ -179,7 +179,7 @@ impl Ended {
     /// Runs a command to completion, with a timeout.
     pub async fn of(mut command: Command) -> Result<Self> {
         let output = timeout(PATIENCE, command.output()).await;
-        let output = output.with_context(|| format!("it does not end: {command:?}"))?;
+        let output = output.with_context(|| format!("command timed out: {command:?}"))?;
         let output = output.with_context(|| format!("start {command:?}"))?;
         Ok(Self {
             exit: output.status.code(),
@@ -201,11 +201,11 @@ impl Ended {
     }
 
     fn expect(self, (exit, words): (i32, &str)) -> Result<Self> {
-        ensure!(self.exit == Some(exit), "not {exit}: {self:#?}");
+        ensure!(self.exit == Some(exit), "expected exit code {exit}: {self:#?}");
         let said = if exit == 0 { &self.data } else { "" };
         let said = format!("{}{said}", self.talk);
         if let Some(word) = missing(&said, words) {
-            anyhow::bail!("no \"{word}\" in {self:#?}");
+            anyhow::bail!("\"{word}\" not found in {self:#?}");
         }
         let says_next = exit == 0 || NEXT.iter().any(|next| said.contains(next));
         ensure!(says_next, "no next step in {self:#?}");

@@ -14,7 +14,7 @@ use anyhow::{Context as _, Result};
 /// the test.
 pub fn skip(reason: &str) -> Result<()> {
     let thread = thread::current();
-    let test = thread.name().context("a test's thread has its name")?;
+    let test = thread.name().context("the test's thread has no name")?;
     let line = format!("skipped: {test}: {reason}\n");
     // Do not use `eprintln!`: Rust's test harness captures its output and shows it only for failed
     // tests.

@@ -46,7 +46,7 @@ impl Session {
         loop {
             match Self::connect(dsn).await {
                 Err(_) if Instant::now() < deadline => sleep(LOOK_EVERY).await,
-                session => return session.context("the server takes no session"),
+                session => return session.context("the server does not accept connections"),
             }
         }
     }

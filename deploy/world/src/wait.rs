@@ -32,7 +32,7 @@ pub async fn until_within<T>(
         match look().await {
             Ok(found) => return Ok(found),
             Err(seen) if Instant::now() >= deadline => {
-                bail!("waited {limit:?} for {what}; last seen: {seen}")
+                bail!("timed out after {limit:?} waiting for {what}; last seen: {seen}")
             }
             Err(_) => tokio::time::sleep(LOOK_EVERY).await,
         }

@@ -74,7 +74,7 @@ impl World {
         self.server.sql(mark).await?;
         let end = "SELECT pg_current_wal_flush_lsn() - '0/0'";
         let end: u64 = self.server.value(end).await?.parse()?;
-        let what = "the log to have everything";
+        let what = "the change log to contain all committed transactions";
         let has_all = |status: &pgcapture_proto::admin::v1::SourceStatus| status.durable_lsn >= end;
         self.node.until_source(SOURCE, what, has_all).await?;
         Ok(())
@@ -96,6 +96,6 @@ impl World {
             is("op", "INSERT") && is("table", "t")
         });
         let ids = inserts.map(|line| line.pointer("/new/id").and_then(Value::as_i64));
-        ids.collect::<Option<_>>().context("rows with ids")
+        ids.collect::<Option<_>>().context("a row has no id")
     }
 }

@@ -122,8 +122,8 @@ impl Writer {
         let (confirmed, trouble) = (memory.confirmed, &memory.trouble);
         ensure!(
             is_reached,
-            "waited {PATIENCE:?} for {wanted} confirmed transactions, there are {confirmed}; \
-             last trouble: {trouble}"
+            "timed out after {PATIENCE:?} waiting for {wanted} confirmed transactions, got {confirmed}; last \
+             error: {trouble}"
         );
         Ok(())
     }
@@ -136,7 +136,7 @@ impl Writer {
     pub async fn stop(&mut self) -> Result<()> {
         self.stop.send_replace(true);
         while let Some(ended) = self.lanes.join_next().await {
-            ended.context("a lane ended")??;
+            ended.context("a lane's task failed")??;
         }
         Ok(())
     }
@@ -156,7 +156,7 @@ impl Writer {
     /// Fails if the workload is still running, or if the server's contents contradict the recorded
     /// transactions.
     pub async fn history(&self, server: &Server) -> Result<History> {
-        ensure!(self.lanes.is_empty(), "the load still runs");
+        ensure!(self.lanes.is_empty(), "the workload is still running");
         let session = server.session("postgres").await?;
         let commits = numbers(session.sql("SELECT id, id FROM world_commits").await?)?;
         let rows = numbers(session.sql("SELECT id, txn FROM world_rows").await?)?;
@@ -171,7 +171,7 @@ impl Writer {
         let is_whole = history.table() == rows;
         ensure!(
             is_whole,
-            "the table differs from what its transactions wrote"
+            "the table's contents do not match the recorded transactions"
         );
         Ok(history)
     }
@@ -182,7 +182,7 @@ fn numbers(rows: crate::Rows) -> Result<HashMap<i64, i64>> {
     let pairs = rows.into_iter().map(|row| {
         let mut values = row.into_iter().flatten().map(|value| value.parse::<i64>());
         let (first, second) = (values.next(), values.next());
-        let pair = first.zip(second).context("two numbers")?;
+        let pair = first.zip(second).context("expected two integers")?;
         Ok((pair.0?, pair.1?))
     });
     pairs.collect()

@@ -108,7 +108,7 @@ pub enum HomeError {
     #[error(transparent)]
     Propose(#[from] ProposeError),
     /// On every attempt, another node claimed the subscription and released it again.
-    #[error("the home of the subscription changes all the time")]
+    #[error("the subscription owner keeps changing")]
     Unsettled,
     /// This node is shutting down and no longer accepts subscriptions.
     #[error("node is draining")]
@@ -370,7 +370,7 @@ impl Inner {
             if !streams.contains(id.stream.as_str()) {
                 // A new stream with the same name would have different positions, so discard the
                 // state.
-                tracing::info!(subscription, "the stream of the subscription is gone");
+                tracing::info!(subscription, "the subscription's stream no longer exists");
                 self.give_up(&id).await;
                 continue;
             }
@@ -380,7 +380,7 @@ impl Inner {
                     tracing::info!(
                         subscription,
                         node,
-                        "another node keeps the subscription now"
+                        "another node now owns the subscription"
                     );
                     self.give_up(&id).await;
                 }
@@ -388,7 +388,7 @@ impl Inner {
             }
         }
         if let Err(error) = self.claim_all(&unclaimed).await {
-            tracing::warn!(%error, "homes could not be claimed");
+            tracing::warn!(%error, "cannot claim ownership of subscriptions");
         }
         let idle = |inner: &Self| {
             let held = inner.held();
@@ -404,7 +404,7 @@ impl Inner {
             // session before the lock was taken.
             let going = idle(self).intersection(&again).cloned().collect();
             if let Err(error) = self.release(going).await {
-                tracing::warn!(error, "homes could not be given back");
+                tracing::warn!(error, "cannot release ownership of subscriptions");
             }
         }
         found

@@ -40,7 +40,7 @@ pub(crate) async fn knock(address: &str, most: Duration) -> Knock {
     match timeout(most, TcpStream::connect(address)).await {
         Ok(Ok(_)) => Knock::Taken,
         Ok(Err(error)) => Knock::of_failure(&error),
-        Err(_) => Knock::Unknown(format!("no answer within {most:?}")),
+        Err(_) => Knock::Unknown(format!("no response within {most:?}")),
     }
 }
 

@@ -259,7 +259,7 @@ impl Logs {
         let taken_over = pulsar::taken_over(&options, consumer).await?;
         if let Some(cursor) = &taken_over {
             let floor = cursor.floor;
-            tracing::info!(%topic, consumer, %floor, "going on with a subscription of the topic");
+            tracing::info!(%topic, consumer, %floor, "resuming from an existing subscription on the topic");
         }
         Ok(taken_over)
     }
@@ -269,7 +269,7 @@ impl Logs {
     pub async fn remove_subscription(&self, topic: &PulsarTopic, consumer: &str) {
         let options = self.topic_options(topic, "");
         if let Err(error) = pulsar::remove_subscription(&options, consumer).await {
-            tracing::warn!(%topic, consumer, %error, "the broker still keeps a subscription that was removed");
+            tracing::warn!(%topic, consumer, %error, "cannot delete a removed subscription from the broker");
         }
     }
 
@@ -288,7 +288,7 @@ impl Logs {
         }
         let epoch = self.epoch_of(source).await?;
         if is_former(epoch) {
-            tracing::warn!(source, %epoch, "removing the log of an earlier source of that name");
+            tracing::warn!(source, %epoch, "removing the change log of an earlier source with the same name");
             self.close_and_remove(source).await?;
             self.epoch_of(source).await?;
         }
@@ -316,7 +316,7 @@ impl Logs {
             return Ok(false);
         }
         let epoch = self.epoch_of(source).await.unwrap_or_else(|error| {
-            tracing::warn!(source, %error, "a log that may be removed cannot be read");
+            tracing::warn!(source, %error, "cannot read a change log that is a candidate for removal");
             Epoch(0)
         });
         let is_former = is_former(epoch);
@@ -404,11 +404,12 @@ impl Logs {
             let _judging = slot.judging.lock().await;
             match log.let_go().await {
                 Ok(()) => {
-                    tracing::info!(source, "let go of the topic of a source that is gone");
+                    tracing::info!(source, "released the topic of a removed source");
                     self.close_one(&source).await;
                 }
                 Err(error) => {
-                    tracing::warn!(source, %error, "the broker still keeps a topic for a source that is gone");
+                    tracing::warn!(source, %error, "cannot release the topic of a removed source; the broker \
+                         still retains it");
                     is_done = false;
                 }
             }

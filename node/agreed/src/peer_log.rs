@@ -111,7 +111,7 @@ impl RemoteLog {
         let mut ended = self.ended.clone();
         match ended.wait_for(Option::is_some).await.as_deref() {
             Ok(Some(reason)) => reason.clone(),
-            Ok(None) | Err(_) => "the stream of news ended".to_owned(),
+            Ok(None) | Err(_) => "the change log status stream ended".to_owned(),
         }
     }
 }
@@ -130,14 +130,14 @@ impl Peer {
         news: &mut Streaming<LogNews>,
     ) -> Result<(LogExtent, LogHealth), LogError> {
         let message = news.message().await.map_err(|status| self.away(&status))?;
-        let message = message.ok_or_else(|| self.silent("it ended the stream"))?;
+        let message = message.ok_or_else(|| self.silent("the node closed the stream"))?;
         match message.kind {
             Some(log_news::Kind::Refusal(refusal)) => Err(wire::to_error(&self.node, refusal)),
             Some(log_news::Kind::State(state)) => {
                 self.check(message.log.as_ref())?;
                 Ok(wire::to_state(&state))
             }
-            None => Err(self.silent("its answer says nothing that this version knows")),
+            None => Err(self.silent("the node sent a response that this version does not recognize")),
         }
     }
 

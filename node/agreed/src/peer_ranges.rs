@@ -95,7 +95,7 @@ impl Inner {
 
     fn find(&self, ticket: &RangeTicket) -> Result<Taken, DumpError> {
         let found = self.taken().get(&ticket.number).cloned();
-        found.ok_or_else(|| wire::away("the range was ended already"))
+        found.ok_or_else(|| wire::away("the range has already ended"))
     }
 
     fn is_asking(&self, id: &SubscriptionId) -> bool {
@@ -166,7 +166,7 @@ impl RangeSource for PeerRanges {
                 inner.give_up(&ticket, GivenUp::Disconnected).await;
             }
         });
-        let gone = |_| Err(wire::away("the node stops"));
+        let gone = |_| Err(wire::away("the node is shutting down"));
         pulled.await.unwrap_or_else(gone)
     }
 
@@ -190,7 +190,7 @@ impl RangeSource for PeerRanges {
             rows::open(peers, cluster, order, &self.inner.calls).await
         };
         let opened = gone.run_until_cancelled(opening).await;
-        opened.unwrap_or_else(|| Err(wire::away("another node leads")))
+        opened.unwrap_or_else(|| Err(wire::away("another node is now the leader")))
     }
 
     /// Like [`Self::pull`], runs to completion even if the caller is cancelled.
@@ -198,7 +198,7 @@ impl RangeSource for PeerRanges {
         let inner = Arc::clone(&self.inner);
         let finishing = async move { inner.finish(&ticket, delivered).await };
         let finished = self.inner.calls.spawn(finishing).await;
-        finished.unwrap_or_else(|_| Err(wire::away("the node stops")))
+        finished.unwrap_or_else(|_| Err(wire::away("the node is shutting down")))
     }
 
     /// Runs to completion even if the caller is cancelled.
@@ -206,7 +206,7 @@ impl RangeSource for PeerRanges {
         let inner = Arc::clone(&self.inner);
         let giving = async move { inner.give_up(&ticket, reason).await };
         if self.inner.calls.spawn(giving).await.is_err() {
-            tracing::debug!("a range was given back while the node stopped");
+            tracing::debug!("a dump range was released while the node was shutting down");
         }
     }
 }

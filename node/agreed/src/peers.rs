@@ -167,7 +167,7 @@ impl Peers {
         let scheme = secure.map_or("http", |_| "https");
         let target = routes.target(address);
         let target = target.unwrap_or_else(|error| {
-            tracing::error!(%error, address, "the detour cannot be found; going straight");
+            tracing::error!(%error, address, "cannot look up the route override; connecting directly");
             address.to_owned()
         });
         let endpoint = Endpoint::from_shared(format!("{scheme}://{target}"))?
@@ -215,7 +215,7 @@ impl tower::Service<Uri> for Dial {
 fn bearer(token: &str) -> anyhow::Result<MetadataValue<Ascii>> {
     let code = codes::config::SECRET.code;
     let value = format!("Bearer {token}").parse::<MetadataValue<Ascii>>();
-    let mut value = value.with_context(|| format!("{code}: [auth] token is no header value"))?;
+    let mut value = value.with_context(|| format!("{code}: [auth] token is not a valid HTTP header value"))?;
     value.set_sensitive(true);
     Ok(value)
 }

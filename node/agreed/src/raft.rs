@@ -168,7 +168,7 @@ impl RaftConsensus {
     pub async fn stop(&self) {
         self.inner.store.give_up_waiting();
         if let Err(error) = self.inner.raft.shutdown().await {
-            tracing::error!(%error, "the Raft group of this node ended badly");
+            tracing::error!(%error, "Raft did not shut down cleanly on this node");
         }
     }
 

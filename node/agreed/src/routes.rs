@@ -67,7 +67,7 @@ impl Routes {
             return log;
         }
         logs.retain(|_, log| log.strong_count() > 0);
-        let reason = "it is being looked for".to_owned();
+        let reason = "the change log is still being located".to_owned();
         let (place, places) = watch::channel(Place::Nowhere { reason });
         let follower = Follower {
             known: Arc::clone(&self.known),
@@ -171,7 +171,7 @@ impl Follower {
                 }
                 // The change log was closed, and its readers already know that.
                 None if shown.is_some() => {}
-                None => self.nowhere("its log is not open yet".to_owned()),
+                None => self.nowhere("the source's change log is not open yet".to_owned()),
             }
             tokio::select! {
                 lives = self.moved(route) => return lives,
@@ -212,7 +212,7 @@ impl Follower {
                 }
                 Err(error) => error.to_string(),
             };
-            tracing::debug!(source = self.source, node, reason, "lost the way to a log");
+            tracing::debug!(source = self.source, node, reason, "lost the connection to a remote change log");
             self.nowhere(reason);
             let pause = backoff.next_delay(rand::random());
             tokio::select! {

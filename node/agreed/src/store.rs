@@ -141,8 +141,8 @@ impl Store {
             let written = marks::writes(&database)?;
             if written < promised {
                 let what = format!(
-                    "it ends with write {written}, and write {promised} was on disk: what was \
-                     promised to others is missing"
+                    "the last write in the store is {written}, but write {promised} was on disk: data \
+                     acknowledged to other nodes is missing"
                 );
                 return Err(StoreError::Damaged { what });
             }
@@ -313,7 +313,8 @@ fn open_checked(
     // redb verifies checksums only after a crash, but a disk can also corrupt data at other times.
     let checked = database.check_integrity();
     if !checked.map_err(|error| open_error(error, path))? {
-        tracing::warn!(file = %path.display(), "the last change of the node's store was not whole and is given up");
+        tracing::warn!(file = %path.display(), "the last write to the node's store was incomplete and has \
+             been discarded");
     }
     Ok(database)
 }
@@ -326,7 +327,7 @@ fn without_panic<T>(open: impl FnOnce() -> Result<T, StoreError>) -> Result<T, S
     opened.unwrap_or_else(|panic| {
         let text = panic.downcast_ref::<String>().map(String::as_str);
         let text = text.or_else(|| panic.downcast_ref::<&str>().copied());
-        let what = text.unwrap_or("it cannot be read").to_owned();
+        let what = text.unwrap_or("the file cannot be read").to_owned();
         Err(StoreError::Damaged { what })
     })
 }

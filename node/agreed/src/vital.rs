@@ -78,7 +78,7 @@ impl Drop for VitalThread {
         if let Some(thread) = self.thread.take()
             && thread.join().is_err()
         {
-            tracing::error!("the thread of the node's signs of life has panicked");
+            tracing::error!("the heartbeat thread panicked");
         }
     }
 }

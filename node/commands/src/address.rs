@@ -61,7 +61,7 @@ enum AddressError {
     #[error("cannot read {0}: {1}")]
     Unreadable(String, io::Error),
     #[error(
-        "nothing says which PostgreSQL is meant: name --url, or set PGHOST, PGDATABASE or PGSERVICE"
+        "no PostgreSQL server specified: pass --url, or set PGHOST, PGDATABASE or PGSERVICE"
     )]
     Nothing,
 }

@@ -108,8 +108,8 @@ fn init(global: &Global, args: &InitArgs) -> Result<(), Failure> {
     output::one(global, &view)?;
     if !global.quiet {
         output::talk(&format!(
-            "keep {} where certificates are issued, and on no node\n  \
-             next: pgcapture cert issue NODE --host HOST --dir {}\n",
+            "keep {} on the machine that issues certificates; do not copy it to any node\n  next: pgcapture \
+             cert issue NODE --host HOST --dir {}\n",
             pair.key.display(),
             args.folder.dir.display(),
         ));
@@ -120,7 +120,7 @@ fn init(global: &Global, args: &InitArgs) -> Result<(), Failure> {
 fn issue(global: &Global, args: &IssueArgs) -> Result<(), Failure> {
     check_name("certificate", &args.name).map_err(|error| Failure::usage(error.to_string()))?;
     if args.name == AUTHORITY {
-        let text = format!("\"{AUTHORITY}\" is the name of the authority's own files");
+        let text = format!("the name \"{AUTHORITY}\" is reserved for the CA's own files");
         return Err(Failure::usage(text));
     }
     let role = role_of(args)?;
@@ -144,10 +144,11 @@ fn role_of(args: &IssueArgs) -> Result<Role, Failure> {
     }
     if args.host.is_empty() && args.ip.is_empty() {
         return Err(Failure::usage(format!(
-            "no --host and no --ip: nobody could reach node {} by this certificate",
+            "--host or --ip is required: without one, no client can connect to node {} with this certificate",
             args.name
         ))
-        .next("name them as in [node] advertise; for a consumer or an operator use --client"));
+        .next("pass the host name or IP address from [node] advertise; for a consumer or an operator, use \
+               --client"));
     }
     let ips = args.ip.iter().map(IpAddr::to_string);
     let mut hosts: Vec<String> = args.host.iter().cloned().chain(ips).collect();
@@ -181,9 +182,9 @@ fn show(global: &Global, view: &MadeView, role: &Role) -> Result<(), Failure> {
         Role::Node { .. } => (
             format!("[tls]\ncert = \"{cert}\"\nkey = \"{key}\"\nclient_ca = \"{ca}\"\n"),
             format!(
-                "bring the three files to node {0}, put this block into its configuration, and start \
-                 it again; every node of a cluster needs one\n  \
-                 then: pgcapture cert issue OPERATOR --client, and --ca, --cert and --key for commands",
+                "copy the three files to node {0}, add this block to its configuration file, and restart the \
+                 node; every node of a cluster needs a certificate\n  then: pgcapture cert issue OPERATOR \
+                 --client, and pass --ca, --cert and --key to commands",
                 view.name
             ),
         ),
@@ -191,13 +192,13 @@ fn show(global: &Global, view: &MadeView, role: &Role) -> Result<(), Failure> {
             format!(
                 "export PGCAPTURE_CA={ca}\nexport PGCAPTURE_CERT={cert}\nexport PGCAPTURE_KEY={key}\n"
             ),
-            "set these for commands, or give the files to the consumer's TLS settings".to_owned(),
+            "set these variables for commands, or use the files in the consumer's TLS settings".to_owned(),
         ),
     };
     output::data(&block)?;
     output::tell(
         global,
-        &format!("good until {}\n  next: {next}\n", view.expires),
+        &format!("valid until {}\n  next: {next}\n", view.expires),
     );
     Ok(())
 }

@@ -125,13 +125,14 @@ async fn transfer(global: &Global, args: TransferArgs) -> Result<(), Failure> {
         let status = client.get_cluster(GetClusterRequest {}).await?.into_inner();
         if status.leader == args.name {
             let (leader, term) = (status.leader, status.term);
-            output::tell(global, &format!("{leader} leads in term {term}\n"));
+            output::tell(global, &format!("{leader} is the leader in term {term}\n"));
             return Ok(());
         }
         if tokio::time::Instant::now() >= deadline {
-            let text = format!("{} does not lead after {}", args.name, global.timeout);
+            let text = format!("{} did not become the leader within {}", args.name, global.timeout);
             return Err(Failure::new(6, &codes::node::UNREACHABLE, text)
-                .next("pgcapture cluster status; a member that is far behind cannot lead yet"));
+                .next("pgcapture cluster status; a member with high replication lag cannot become the leader \
+                       yet"));
         }
         tokio::time::sleep(watch::UNTIL_INTERVAL.0).await;
     }
@@ -146,7 +147,7 @@ async fn events(global: &Global, args: &EventsArgs) -> Result<(), Failure> {
         .into_inner();
     let events: Vec<EventView> = answer.events.into_iter().map(EventView::from).collect();
     output::list(global, &events)?;
-    output::tell_unreachable(global, &answer.unreachable, "what it remembers is missing");
+    output::tell_unreachable(global, &answer.unreachable, "events from unreachable nodes are missing");
     Ok(())
 }
 
@@ -161,13 +162,13 @@ async fn hash(global: &Global) -> Result<(), Failure> {
             Ok(())
         }
         Verdict::Differ(said) => Err(Failure::new(3, &codes::node::NOT_HEALTHY, said).next(
-            "remove one of them and let it join again with an empty data directory; report it",
+            "remove one of these nodes and rejoin it with an empty data directory; report this as a bug",
         )),
         Verdict::Unknown(said) => Err(Failure {
             exit: 6,
             code: String::new(),
             text: said,
-            next: "run it again; `pgcapture cluster status` shows who does not answer".to_owned(),
+            next: "run the command again; `pgcapture cluster status` shows which nodes are not responding".to_owned(),
         }),
     }
 }

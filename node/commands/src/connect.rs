@@ -163,7 +163,7 @@ impl Place {
             match tls::distrust(&error) {
                 Some(_) => Failure::new(5, &codes::config::UNTRUSTED, text),
                 None if tls::speaks_none(&error) => {
-                    let text = format!("{} speaks no TLS, and this command does", self.name);
+                    let text = format!("{} does not use TLS, but this command does", self.name);
                     Failure::new(5, &codes::config::ONE_SIDED_TLS, text)
                 }
                 None => Failure::new(6, &codes::node::UNREACHABLE, text),
@@ -212,7 +212,7 @@ fn places_with(global: &Global, files: &Files) -> Result<Vec<Place>, Failure> {
             }
             Some((other, _)) => {
                 return Err(Failure::usage(format!(
-                    "\"{other}\" is no scheme of an endpoint; use host:port, http://… or https://…"
+                    "\"{other}\" is not a valid endpoint scheme; use host:port, http://… or https://…"
                 )));
             }
             None => name,
@@ -221,7 +221,7 @@ fn places_with(global: &Global, files: &Files) -> Result<Vec<Place>, Failure> {
         let url = format!("{scheme}://{address}");
         let endpoint = endpoint(global, &url, is_https.then_some(files))?;
         if global.token_file.is_some() && !is_https && !is_here(&endpoint) {
-            let text = format!("the token would go to {address} for everybody on the way to read");
+            let text = format!("the token would be sent to {address} unencrypted");
             return Err(Failure::new(2, &codes::config::CLEAR_TOKEN, text));
         }
         places.push(Place {
@@ -231,9 +231,9 @@ fn places_with(global: &Global, files: &Files) -> Result<Vec<Place>, Failure> {
         });
     }
     match places.len() {
-        0 => Err(Failure::usage("--endpoint names no node")),
+        0 => Err(Failure::usage("--endpoint is empty")),
         count if count > ENDPOINTS_MAX => Err(Failure::usage(format!(
-            "--endpoint names {count} nodes; {ENDPOINTS_MAX} are enough"
+            "--endpoint lists {count} nodes; the maximum is {ENDPOINTS_MAX}"
         ))),
         _ => Ok(places),
     }
@@ -308,7 +308,7 @@ fn token(global: &Global) -> Result<Token, Failure> {
     let text = String::from_utf8_lossy(&text);
     let mut value: MetadataValue<Ascii> =
         format!("Bearer {}", text.trim()).parse().map_err(|_| {
-            let text = format!("{} holds no token", file.display());
+            let text = format!("{} does not contain a valid token", file.display());
             Failure::new(5, &codes::node::DENIED, text)
         })?;
     value.set_sensitive(true);

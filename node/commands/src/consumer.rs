@@ -94,7 +94,7 @@ async fn list(global: &Global, args: ListArgs) -> Result<(), Failure> {
         output::tell_unreachable(
             global,
             &answer.unreachable,
-            "its consumers are missing or old",
+            "consumers on unreachable nodes are missing or out of date",
         );
         let consumers = answer.consumers.into_iter();
         Ok(consumers.map(ConsumerView::from).collect())
@@ -124,7 +124,7 @@ async fn seek(global: &Global, args: SeekArgs) -> Result<(), Failure> {
     let (uri, before) = (&args.uri, answer.before.map(position_text));
     let plan = match &before {
         Some(before) => format!("{uri} would move from {before} to {}", args.to),
-        None => format!("{uri} does not exist and would be made at {}", args.to),
+        None => format!("{uri} does not exist and would be created at {}", args.to),
     };
     if args.dry_run {
         return Ok(output::data(&format!("{plan}\n"))?);
@@ -135,7 +135,7 @@ async fn seek(global: &Global, args: SeekArgs) -> Result<(), Failure> {
     let after = answer.after.map_or_else(|| args.to.clone(), position_text);
     let done = match before {
         Some(before) => format!("{uri} moved from {before} to {after}\n"),
-        None => format!("{uri} was made at {after}\n"),
+        None => format!("{uri} was created at {after}\n"),
     };
     Ok(output::data(&done)?)
 }
@@ -152,12 +152,12 @@ async fn remove(global: &Global, args: RemoveArgs) -> Result<(), Failure> {
         .map_or_else(|| "nothing".to_owned(), position_text);
     if !args.yes {
         return Err(Failure::needs_yes(&format!(
-            "{} (acknowledged to {floor}) would be forgotten",
+            "{} (acknowledged up to {floor}) would be removed",
             args.uri
         )));
     }
     Ok(output::data(&format!(
-        "{} forgotten (was at {floor})\n",
+        "{} removed (was at {floor})\n",
         args.uri
     ))?)
 }

@@ -22,7 +22,7 @@ pub struct ExplainArgs {
 /// A page of the reference documentation. The main binary generates the pages, because it knows all
 /// commands.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, ValueEnum)]
-#[expect(missing_docs, reason = "named as the page")]
+#[expect(missing_docs, reason = "each variant is named after its page")]
 pub enum Page {
     Config,
     Cli,
@@ -70,7 +70,7 @@ pub fn run(global: &Global, args: &ExplainArgs) -> Result<(), Failure> {
         return Ok(output::list(global, &all)?);
     };
     let known = codes::find(code).ok_or_else(|| {
-        Failure::new(4, &node::NOT_FOUND, format!("\"{code}\" is no error code"))
+        Failure::new(4, &node::NOT_FOUND, format!("\"{code}\" is not a known error code"))
             .next("`pgcapture explain` lists every code")
     })?;
     match global.output {

@@ -25,7 +25,8 @@ pub const EXIT_CODES: [(u8, &str); 9] = [
 ];
 
 /// The suggested next step after a timeout. The node is reachable and received the request.
-const LATE: &str = "the node may still do it: look before you repeat it; --timeout waits longer";
+const LATE: &str = "the node may still complete the request, so check the result before you retry; use \
+                    --timeout to wait longer";
 
 /// The error that a command exits with.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
@@ -158,7 +159,7 @@ impl From<Status> for Failure {
         let next = if is_late && known.is_none() {
             LATE
         } else {
-            explanation.map_or("look at the log of the node", |known| known.next)
+            explanation.map_or("check the node's log output", |known| known.next)
         };
         // pgcapture's own status messages have the form `CODE: what; next: step`.
         let message = status.message();
@@ -166,7 +167,7 @@ impl From<Status> for Failure {
         let message = message.strip_prefix(": ").unwrap_or(message);
         let (text, next) = message.rsplit_once("; next: ").unwrap_or((message, next));
         // A proxy or a node of another version may send a status code with no message.
-        let bare = format!("the answer was {:?}, without a reason", status.code());
+        let bare = format!("the response had status {:?} and no message", status.code());
         let text = if text.is_empty() { &bare } else { text };
         Self {
             exit,
@@ -187,7 +188,7 @@ impl From<io::Error> for Failure {
             exit: 1,
             code: String::new(),
             text: format!("cannot write the output: {error}"),
-            next: "check where the output goes".to_owned(),
+            next: "check the output destination".to_owned(),
         }
     }
 }

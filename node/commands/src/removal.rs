@@ -35,5 +35,5 @@ pub(super) async fn run(
     if consent.dry_run {
         return Ok(());
     }
-    Err(Failure::needs_yes(&format!("{what} is still there")))
+    Err(Failure::needs_yes(&format!("{what} still exists")))
 }

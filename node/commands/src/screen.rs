@@ -97,7 +97,7 @@ impl<'a> Screen<'a> {
     pub(crate) fn away(&mut self, text: &str) {
         if !self.is_away {
             self.is_away = true;
-            self.line(&format!("  the node is away ({text}); asking again"));
+            self.line(&format!("  the node is unreachable ({text}); retrying"));
         }
     }
 

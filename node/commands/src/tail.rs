@@ -128,7 +128,7 @@ async fn tail(global: &Global, args: &TailArgs) -> Result<(), Failure> {
         }
         if !global.quiet {
             output::talk(&format!(
-                "{}: {}; asking the next node\n",
+                "{}: {}; trying the next node\n",
                 node.name, failure.text
             ));
         }
@@ -179,7 +179,8 @@ fn missing_rows(message: &CaptureMessage) -> Option<String> {
     let logical = message.logical.as_ref()?;
     let table = stale_message(&logical.prefix, &logical.content)?.name;
     Some(format!(
-        "warning: the stream lacks rows or values that {} has at this point; `pgcapture dump start` delivers them\n",
+        "warning: the stream is missing rows or values that {} has at this point; `pgcapture dump start` \
+         delivers them\n",
         plain(&table.to_string())
     ))
 }
@@ -240,7 +241,7 @@ fn ended(args: &TailArgs) -> Result<(), Failure> {
     Err(Failure::new(
         6,
         &codes::node::UNREACHABLE,
-        "the node ended the stream",
+        "the node closed the stream",
     ))
 }
 

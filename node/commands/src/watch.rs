@@ -68,9 +68,9 @@ async fn show_each<T: Awaited>(
         }
         if args.until.is_some() && tokio::time::Instant::now() >= deadline {
             print(global, is_one, &items)?;
-            let text = format!("not reached within {}", global.timeout);
+            let text = format!("timed out: the condition was not met within {}", global.timeout);
             return Err(Failure::new(6, &codes::node::UNREACHABLE, text)
-                .next("look at the state above, or wait longer with --timeout"));
+                .next("check the state above, or wait longer with --timeout"));
         }
         tokio::time::sleep(wait.0).await;
     }

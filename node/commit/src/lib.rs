@@ -11,7 +11,7 @@ use proc_macro::TokenStream;
 #[proc_macro]
 pub fn commit(_: TokenStream) -> TokenStream {
     let code = tracked_commit().unwrap_or_else(|| "\"unknown\"".to_owned());
-    code.parse().expect("the generated code is Rust")
+    code.parse().expect("the generated code is valid Rust")
 }
 
 fn tracked_commit() -> Option<String> {

@@ -101,7 +101,7 @@ pub struct Node {
 pub fn start(config: &Config) -> LocalBoxFuture<'_, anyhow::Result<Node>> {
     Box::pin(async move {
         let started = start_node(config, Options::default(), pending().boxed_local()).await?;
-        started.context("nobody has told it to stop")
+        started.context("startup was cancelled although no shutdown was requested")
     })
 }
 
@@ -139,7 +139,7 @@ async fn start_node(
         None => None,
     };
 
-    let thread = VitalThread::start().context("start the thread for signs of life")?;
+    let thread = VitalThread::start().context("start the heartbeat thread")?;
     let mut begun = tokio::select! {
         begun = Begun::begin(config, (&grpc_listener, &thread), &credentials) => begun?,
         () = stopped => return Ok(None),
@@ -267,7 +267,7 @@ impl Node {
         let hopeless = async {
             leaderless.for_good(&raft, &name, raft.is_alone()).await;
             tracing::warn!(
-                "no majority of the nodes answers: what needs their word is left undone"
+                "no quorum; skipping the shutdown steps that need one"
             );
             raft.give_up();
             std::future::pending().await
@@ -285,13 +285,13 @@ impl Node {
         stops.dumps.cancel();
         self.context.homes.stop().cancel();
         if let Err(error) = self.context.gateway.drain().await {
-            tracing::error!(%error, "the last acknowledgements could not be saved");
+            tracing::error!(%error, "cannot save the last acknowledgements");
             is_clean = false;
         }
         // Release subscriptions before sources, so that other nodes serve the consumers while the
         // sources move.
         if let Err(error) = self.context.homes.drain().await {
-            tracing::warn!(%error, "the homes of subscriptions were not given back");
+            tracing::warn!(%error, "cannot release ownership of subscriptions");
         }
         self.context.sources.hand_over(self.stranded.clone()).await;
         stops.part.cancel();
@@ -310,7 +310,7 @@ impl Node {
         let ends = self.servers.iter_mut().map(Task::join);
         match timeout(GOODBYE_MAX, join_all(ends)).await {
             Ok(ends) => is_clean &= ends.iter().all(Result::is_ok),
-            Err(_) => tracing::info!("some clients do not answer: they are cut off"),
+            Err(_) => tracing::info!("some clients are not responding; closing their connections"),
         }
         self.context.raft.stop().await;
         is_clean

@@ -104,24 +104,24 @@ impl Events {
         self.record(
             EventKind::Elected,
             leader,
-            format!("{leader} leads in term {term}"),
+            format!("{leader} is the leader in term {term}"),
         );
     }
 
     /// Records that this node, as the leader, declared `node` down.
     pub fn node_gone(&self, node: &str, why: &str) {
-        tracing::warn!(node, why, "a node is gone");
+        tracing::warn!(node, why, "a node is down");
         self.record(
             EventKind::NodeGone,
             node,
-            format!("{node} is given up: {why}"),
+            format!("{node} is down: {why}"),
         );
     }
 
     /// Records that a node that was declared down is up again.
     pub fn node_back(&self, node: &str) {
-        tracing::info!(node, "a node is back");
-        self.record(EventKind::NodeBack, node, format!("{node} is back"));
+        tracing::info!(node, "a node is up again");
+        self.record(EventKind::NodeBack, node, format!("{node} is up again"));
     }
 
     /// Records any other event.
@@ -131,7 +131,7 @@ impl Events {
 
     /// Records that this node has started reading a source that `from` owned before.
     pub fn taken_over(&self, source: &str, from: &str, took: Duration) {
-        let text = format!("took {source} over from {from}");
+        let text = format!("took over {source} from {from}");
         let at = self.push(EventKind::TakenOver, source, text, Some(took));
         let from = from.to_owned();
         let failover = Failover { at, from, took };

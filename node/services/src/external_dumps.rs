@@ -102,7 +102,7 @@ impl CombinedRanges {
                 Err(error) => tracing::warn!(
                     stream = id.stream,
                     consumer = id.consumer,
-                    "the resolver cannot name the source of dumps; retrying: {error:#}"
+                    "the resolver cannot determine the dump source; retrying: {error:#}"
                 ),
             }
             tokio::time::sleep(backoff.next_delay(rand::random())).await;

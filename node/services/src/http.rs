@@ -156,7 +156,7 @@ async fn read(connection: Connection, router: Router, stop: CancellationToken) {
         }
     };
     if let Err(error) = ended {
-        tracing::debug!(%error, "a reader of metrics or health has left");
+        tracing::debug!(%error, "a metrics or health connection closed with an error");
     }
 }
 

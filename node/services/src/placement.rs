@@ -48,14 +48,14 @@ async fn run(consensus: &dyn Consensus, book: &Book, events: &Events) {
             return;
         }
         book.open();
-        tracing::info!("this node leads: placing sources");
+        tracing::info!("this node is the leader; assigning sources to nodes");
         tokio::select! {
             ((), ()) = async {
                 tokio::join!(lead(consensus, book, events), look_for_all(consensus, book))
             } => (),
             ended = leadership.wait_for(|now| !now.is_me) => if ended.is_err() { return },
         }
-        tracing::info!("this node does not lead any more");
+        tracing::info!("this node is no longer the leader");
     }
 }
 
@@ -107,8 +107,8 @@ fn note_lives(
         let before = lives.insert(node.clone(), now);
         let was_there = before.is_none_or(|before| before.is_there());
         match now {
-            Life::Gone if was_there => events.node_gone(node, "nobody listens at its address"),
-            Life::Silent if was_there => events.node_gone(node, "it was silent for too long"),
+            Life::Gone if was_there => events.node_gone(node, "its address refuses connections"),
+            Life::Silent if was_there => events.node_gone(node, "its heartbeats timed out"),
             Life::Alive if !was_there => events.node_back(node),
             Life::Alive | Life::Silent | Life::Gone | Life::Draining => {}
         }

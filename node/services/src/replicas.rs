@@ -89,8 +89,8 @@ impl Replicas {
             let replica = Some(existing?);
             let mut plan = SourcePlan::default();
             plan.passed(match self.change_rate(&definition.name, definition.rate) {
-                Some(_) => "the replica is registered already; its rate changes",
-                None => "the replica is registered already, exactly as asked",
+                Some(_) => "the replica is already registered; only its rate changes",
+                None => "the replica is already registered with the requested settings",
             });
             if !dry_run {
                 self.agree_rate(&definition.name, definition.rate).await?;
@@ -168,7 +168,7 @@ impl Replicas {
                         replica = name,
                         code = %check.code,
                         next = check.next,
-                        "cannot add a replica of the configuration: {}",
+                        "cannot add a replica from the configuration file: {}",
                         check.text
                     );
                 }
@@ -177,7 +177,7 @@ impl Replicas {
                 replica = name,
                 code = error.explanation().code,
                 next = error.next(),
-                "cannot add a replica of the configuration: {error}"
+                "cannot add a replica from the configuration file: {error}"
             ),
         }
     }
@@ -203,7 +203,7 @@ impl Replicas {
                 replica = name,
                 code = error.explanation().code,
                 next = error.next(),
-                "cannot set the rate of a replica of the configuration: {error}"
+                "cannot set the rate of a replica from the configuration file: {error}"
             );
         }
     }
@@ -218,7 +218,7 @@ impl Replicas {
         let state = self.state();
         let is_reading = |dump: &&Arc<Dump>| dump.source == replica.source && !dump.is_over();
         let dumps: Vec<_> = state.dumps.values().filter(is_reading).collect();
-        let mut actions = vec![format!("read no more rows from replica {name}")];
+        let mut actions = vec![format!("stop reading dumps from replica {name}")];
         let is_last = state
             .all_readable()
             .filter(|it| it.source == replica.source)
@@ -229,7 +229,7 @@ impl Replicas {
             let waiting: Vec<_> = waiting.collect();
             actions.push(format!("leave source {} without a replica", replica.source));
             if !waiting.is_empty() {
-                actions.push(format!("let dumps wait for one: {}", waiting.join(", ")));
+                actions.push(format!("leave these dumps waiting for a replica: {}", waiting.join(", ")));
             }
         }
         Ok(actions)

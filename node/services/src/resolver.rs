@@ -79,5 +79,5 @@ pub struct ExternalDumps {
 /// Applies the timeout to a resolver call.
 pub(crate) async fn limited<T>(call: impl Future<Output = anyhow::Result<T>>) -> anyhow::Result<T> {
     let answer = tokio::time::timeout(CALL_MAX, call).await;
-    answer.with_context(|| format!("no answer within {CALL_MAX:?}"))?
+    answer.with_context(|| format!("no response within {CALL_MAX:?}"))?
 }

@@ -67,7 +67,7 @@ where
 }
 
 fn unfinished(error: &dyn std::error::Error) -> Status {
-    let what = format!("the order did not end: {error}");
+    let what = format!("the operation did not complete: {error}");
     coded(&codes::node::STORE_FAILED, what)
 }
 

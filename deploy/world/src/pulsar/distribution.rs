@@ -99,9 +99,9 @@ pub(crate) fn find_or_skip() -> Result<Option<PathBuf>> {
         let is_required = env::var_os(REQUIRED).is_some_and(|value| value == "1");
         ensure!(
             !is_required,
-            "there is no Apache Pulsar, and {REQUIRED} is 1; {NEXT}"
+            "Apache Pulsar is not installed, and {REQUIRED} is 1; {NEXT}"
         );
-        skip(&format!("there is no Apache Pulsar; {NEXT}"))?;
+        skip(&format!("Apache Pulsar is not installed; {NEXT}"))?;
     }
     Ok(found)
 }
@@ -111,17 +111,17 @@ impl Distribution {
         let libraries = home.join("lib");
         ensure!(
             libraries.is_dir(),
-            "{HOME} is {}, which has no Apache Pulsar; {NEXT}",
+            "{HOME} is {}, which does not contain Apache Pulsar; {NEXT}",
             home.display()
         );
         let java = folder_in("JAVA_HOME").map(|home| home.join("bin/java"));
         let java = java.unwrap_or_else(|| "java".into());
         let output = Command::new(&java).arg("-version").output();
-        let output = output.with_context(|| format!("{NEXT}: {} does not run", java.display()))?;
+        let output = output.with_context(|| format!("{NEXT}: cannot run {}", java.display()))?;
         let said = String::from_utf8_lossy(&output.stderr);
-        let java_major = java_major_in(&said).with_context(|| format!("a version in {said:?}"))?;
+        let java_major = java_major_in(&said).with_context(|| format!("no Java version found in {said:?}"))?;
         if java_major < OLDEST_JAVA {
-            bail!("Pulsar needs Java {OLDEST_JAVA}, and there is {java_major}; {NEXT}");
+            bail!("Pulsar needs Java {OLDEST_JAVA}, but found Java {java_major}; {NEXT}");
         }
         Ok(Self {
             libraries,

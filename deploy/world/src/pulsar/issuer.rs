@@ -89,7 +89,7 @@ impl State {
         while stream.read_line(&mut head).await? > "\r\n".len() {}
         let head = head.to_ascii_lowercase();
         let mut lines = head.lines();
-        let request = lines.next().context("an empty request")?;
+        let request = lines.next().context("the request is empty")?;
         let length = lines.find_map(|line| line.strip_prefix("content-length: "));
         let mut form = vec![0; length.unwrap_or("0").parse()?];
         stream.read_exact(&mut form).await?;

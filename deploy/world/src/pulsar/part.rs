@@ -39,7 +39,7 @@ impl Part {
 
     pub(crate) fn spawn(&mut self, distribution: &Distribution, folder: &Folder) -> Result<()> {
         let name = &self.name;
-        ensure!(self.process.is_none(), "{name} runs");
+        ensure!(self.process.is_none(), "{name} is already running");
         let mut command = distribution.command(folder.path(), self.memory, &self.program);
         // SIGKILL is enough on drop, because the process's data is no longer needed then.
         let process = Process::spawn(name, folder, &mut command, Signal::KILL)?;
@@ -56,24 +56,24 @@ impl Part {
     ) -> Result<()> {
         let name = &self.name;
         let process = self.process.as_mut();
-        let process = process.with_context(|| format!("{name} does not run"))?;
-        let what = format!("{name} to serve");
+        let process = process.with_context(|| format!("{name} is not running"))?;
+        let what = format!("{name} to be ready");
         let ready = until_within(&what, START_WITHIN, async || {
             let ended = process.status().map_err(|error| format!("{error:#}"))?;
             if let Some(status) = ended {
-                return Ok(Err(anyhow!("{name} ended with {status}")));
+                return Ok(Err(anyhow!("{name} exited with {status}")));
             }
             let looked = look().await;
             looked.map(Ok).map_err(|error| format!("{error:#}"))
         });
         let ready = ready.await.and_then(|ready| ready);
         let log = process::log_of(folder, name);
-        ready.with_context(|| format!("its log ends:\n{}", process::tail(&log)))
+        ready.with_context(|| format!("last lines of the log file:\n{}", process::tail(&log)))
     }
 
     pub(crate) async fn end(&mut self, signal: Signal) -> Result<()> {
         let process = self.process.take();
-        let process = process.with_context(|| format!("{} does not run", self.name))?;
+        let process = process.with_context(|| format!("{} is not running", self.name))?;
         process.end(signal, STOP_WITHIN).await?;
         Ok(())
     }

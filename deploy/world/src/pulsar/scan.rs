@@ -167,10 +167,10 @@ pub(super) async fn scan(
     let (mut messages, mut chunks) = (Vec::new(), Vec::new());
     loop {
         let (command, entry) = wire.next(MESSAGE).await?;
-        let id = command.delivery.context("a message without id")?.id;
+        let id = command.delivery.context("the message has no id")?.id;
         if Some((id.ledger, id.entry)) > after {
             let unpacked = unpack(&entry, &mut chunks, &mut messages);
-            unpacked.with_context(|| format!("the entry {id:?}"))?;
+            unpacked.with_context(|| format!("unpack entry {id:?}"))?;
         }
         if (id.ledger, id.entry) >= last {
             return Ok(messages);
@@ -206,7 +206,7 @@ impl Wire {
                 self.0.read_exact(&mut frame).await?;
                 let (command, rest) = sized::<Command>(&frame)?;
                 if let Some(refusal) = command.error {
-                    bail!("the broker refuses: {}", refusal.message);
+                    bail!("the broker rejected the request: {}", refusal.message);
                 } else if command.kind == kind {
                     return Ok((command, rest.to_vec()));
                 } else if command.kind == PING {
@@ -216,7 +216,7 @@ impl Wire {
         };
         timeout(PATIENCE, read)
             .await
-            .context("the broker falls silent")?
+            .context("timed out waiting for the broker")?
     }
 }
 
@@ -235,7 +235,7 @@ fn unpack(entry: &[u8], chunks: &mut Vec<u8>, messages: &mut Vec<TopicMessage>) 
     let payload = match metadata.compression {
         0 => payload.to_vec(),
         ZSTD => zstd::bulk::decompress(payload, metadata.plain_bytes as usize)?,
-        other => bail!("compression {other} is not read here"),
+        other => bail!("compression type {other} is not supported"),
     };
     let epoch = metadata.properties.get("pgcapture.epoch");
     let epoch = epoch.map(|epoch| epoch.parse()).transpose()?;
@@ -248,7 +248,7 @@ fn unpack(entry: &[u8], chunks: &mut Vec<u8>, messages: &mut Vec<TopicMessage>) 
         let (about, behind) = sized::<Batched>(rest)?;
         let (payload, behind) = behind
             .split_at_checked(about.bytes as usize)
-            .context("a cut message")?;
+            .context("truncated message")?;
         messages.push(TopicMessage::read(&about.key, epoch, payload)?);
         rest = behind;
     }
@@ -257,8 +257,8 @@ fn unpack(entry: &[u8], chunks: &mut Vec<u8>, messages: &mut Vec<TopicMessage>) 
 
 /// Decodes a length-prefixed protobuf message, and returns it with the remaining bytes.
 fn sized<T: Message + Default>(bytes: &[u8]) -> Result<(T, &[u8])> {
-    let (length, rest) = bytes.split_first_chunk().context("a cut frame")?;
+    let (length, rest) = bytes.split_first_chunk().context("truncated frame")?;
     let parts = rest.split_at_checked(u32::from_be_bytes(*length) as usize);
-    let (part, rest) = parts.context("a cut frame")?;
+    let (part, rest) = parts.context("truncated frame")?;
     Ok((T::decode(part)?, rest))
 }

@@ -110,7 +110,7 @@ impl Common<'_> {
         for (name, value) in common.iter().chain(own) {
             text = text.replace(&format!("@{name}@"), &value.to_string());
         }
-        ensure!(!text.contains('@'), "{file} has a place that nothing fills");
+        ensure!(!text.contains('@'), "{file} has an unfilled placeholder");
         fs::write(self.folder.join(file), text).with_context(|| format!("write {file}"))
     }
 }

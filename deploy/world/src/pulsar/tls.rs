@@ -15,12 +15,12 @@ use super::token::SUPERUSER;
 /// Generates the certificates for one test run, and returns the settings that refer to them.
 pub(crate) fn certify(folder: &Path) -> Result<String> {
     let names = ["127.0.0.1", "localhost"].map(str::to_owned);
-    let made = rcgen::generate_simple_self_signed(names).context("make a certificate")?;
+    let made = rcgen::generate_simple_self_signed(names).context("generate a certificate")?;
     let (certificate, key) = (certificate_in(folder), folder.join("broker.key"));
     fs::write(&certificate, made.cert.pem()).context("write a certificate")?;
     fs::write(&key, made.signing_key.serialize_pem()).context("write a key")?;
     let client = client_in(folder);
-    make_client(&client).context("make a certificate of a client")?;
+    make_client(&client).context("generate a client certificate")?;
     let (certificate, key, client) = (certificate.display(), key.display(), client.0.display());
     Ok(format!(
         "tlsCertificateFilePath={certificate}\ntlsKeyFilePath={key}\ntlsTrustCertsFilePath={client}\n"

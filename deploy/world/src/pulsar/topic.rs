@@ -21,9 +21,9 @@ impl TopicMessage {
     pub(super) fn read(key: &str, epoch: Option<u64>, payload: &[u8]) -> Result<Self> {
         let content = Message::decode(payload)?.r#type;
         Ok(Self {
-            position: position(key).with_context(|| format!("the key {key:?} is no position"))?,
+            position: position(key).with_context(|| format!("the key {key:?} is not a valid position"))?,
             epoch,
-            content: content.context("an empty message")?,
+            content: content.context("the message is empty")?,
         })
     }
 }

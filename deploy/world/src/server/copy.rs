@@ -46,7 +46,7 @@ impl Server {
         if self.process.is_some() {
             self.stop(Stop::Immediate).await?;
         }
-        fs::remove_dir_all(self.data()).context("remove the data")?;
+        fs::remove_dir_all(self.data()).context("remove the data directory")?;
         let from = old.folder.path().join("data");
         copy(&self.programs, from, self.data(), &[]).await?;
         self.start_again().await
@@ -72,7 +72,7 @@ impl Server {
         copy(&self.programs, self.data(), to.clone(), &NOT_IN_BACKUP).await?;
         let label = session.value(stop).await?;
         let file = to.join("backup_label");
-        fs::write(&file, label).context("write the label of a backup")?;
+        fs::write(&file, label).context("write backup_label")?;
         self.programs.give(&file)
     }
 }
@@ -87,7 +87,7 @@ async fn copy(
 ) -> Result<()> {
     let programs = programs.clone();
     let copied = tokio::task::spawn_blocking(move || copy_folder(&programs, &from, &to, emptied));
-    copied.await.context("a copy ended")?
+    copied.await.context("the copy task failed")?
 }
 
 fn copy_folder(programs: &Programs, from: &Path, to: &Path, emptied: &[&str]) -> Result<()> {

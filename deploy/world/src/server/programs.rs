@@ -48,7 +48,7 @@ impl fmt::Display for NoPrograms {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         let places = self.places.iter().map(|place| place.display().to_string());
         let places: Vec<String> = places.collect();
-        write!(f, "no PostgreSQL programs in {}", places.join(", "))
+        write!(f, "no PostgreSQL binaries found in {}", places.join(", "))
     }
 }
 
@@ -134,7 +134,7 @@ impl Programs {
     pub(crate) fn give(&self, path: &Path) -> Result<()> {
         if let Some(Account { user, group }) = self.account {
             let given = std::os::unix::fs::chown(path, Some(user), Some(group));
-            given.with_context(|| format!("give {} away", path.display()))?;
+            given.with_context(|| format!("change the owner of {}", path.display()))?;
         }
         Ok(())
     }
@@ -142,9 +142,9 @@ impl Programs {
     fn ask_major(&self) -> Result<u32> {
         let mut command = self.command("postgres", Path::new("/"));
         let output = command.arg("--version").output();
-        let output = output.context("ask postgres for its version")?;
+        let output = output.context("run postgres --version")?;
         let said = String::from_utf8_lossy(&output.stdout).into_owned();
-        major_in(&said).with_context(|| format!("a version in {said:?}"))
+        major_in(&said).with_context(|| format!("no PostgreSQL version found in {said:?}"))
     }
 }
 
@@ -207,7 +207,7 @@ fn account() -> Result<Account> {
         .filter_map(|user| account_in(&passwd, user));
     found
         .next()
-        .context("PostgreSQL refuses root, and there is neither a user postgres nor nobody")
+        .context("PostgreSQL cannot run as root, and neither user postgres nor user nobody exists")
 }
 
 fn account_in(passwd: &str, name: &str) -> Option<Account> {

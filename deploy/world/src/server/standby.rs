@@ -29,7 +29,7 @@ impl Server {
         standby.programs.give(standby.folder.path())?;
         self.make_slot_of(&standby).await?;
         self.back_up(standby.data()).await?;
-        fs::write(standby.data().join("standby.signal"), "").context("make it a standby")?;
+        fs::write(standby.data().join("standby.signal"), "").context("create standby.signal")?;
         let conninfo = self.conninfo();
         let slot = standby.slot();
         let mut settings = vec![

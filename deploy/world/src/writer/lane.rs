@@ -55,7 +55,7 @@ impl Lane {
     pub(super) async fn write(mut self, stop: watch::Receiver<bool>) -> Result<()> {
         while !*stop.borrow() {
             let session = timeout(ANSWER_WITHIN, self.connect()).await;
-            match session.context("no answer").and_then(|session| session) {
+            match session.context("connection timed out").and_then(|session| session) {
                 Ok(session) => self.write_in(&session, &stop).await?,
                 Err(error) => self.note_trouble(&format!("{error:#}")),
             }
@@ -95,7 +95,7 @@ impl Lane {
                     let (wanted, id) = (counts(&transaction), transaction.id);
                     ensure!(
                         touched == wanted,
-                        "{id} touched {touched:?}, not {wanted:?}"
+                        "transaction {id} affected {touched:?} rows, expected {wanted:?}"
                     );
                     (Outcome::Confirmed, None)
                 }
@@ -107,7 +107,7 @@ impl Lane {
                     };
                     (outcome, Some(format!("{:#}", anyhow::Error::from(error))))
                 }
-                Err(_) => (Outcome::Unknown, Some("no answer".to_owned())),
+                Err(_) => (Outcome::Unknown, Some("transaction timed out".to_owned())),
             };
             transaction.outcome = outcome;
             self.memory.send_modify(|memory| {

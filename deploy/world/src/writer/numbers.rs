@@ -52,14 +52,14 @@ impl Numbers {
         let wanted = *self.written.borrow() + MORE;
         let reached = self.written.wait_for(|written| *written >= wanted);
         let reached = timeout(PATIENCE, reached).await;
-        Ok(*reached.context("no rows are written")??)
+        Ok(*reached.context("timed out waiting for rows to be written")??)
     }
 
     /// Stops writing and returns the number of the last row.
     pub async fn stop(mut self) -> Result<i64> {
         self.stop.send_replace(true);
-        let ended = self.writing.join_next().await.context("it writes")?;
-        ended.context("the writer ended")?;
+        let ended = self.writing.join_next().await.context("the writer is not running")?;
+        ended.context("the writer task failed")?;
         Ok(*self.written.borrow())
     }
 }

@@ -33,7 +33,7 @@ pub async fn look_for(consensus: &dyn Consensus, book: &Book, node: &str) {
     for _ in 0..PROBES {
         match knock(address, PROBE_MAX).await {
             Knock::Refused => {
-                tracing::debug!(node, address, "nobody listens where the node was");
+                tracing::debug!(node, address, "the node's address refuses connections");
                 return book.gone(node);
             }
             Knock::Unknown(error) => {
@@ -41,7 +41,7 @@ pub async fn look_for(consensus: &dyn Consensus, book: &Book, node: &str) {
                     node,
                     address,
                     error,
-                    "whether a node is gone cannot be told"
+                    "cannot determine whether the node is down"
                 );
                 return;
             }

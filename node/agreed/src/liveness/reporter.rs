@@ -123,7 +123,7 @@ impl Reporter {
                 }
             };
             if let Ended::Broken(reason) = ended {
-                tracing::debug!(reason, "reports do not reach the leader");
+                tracing::debug!(reason, "cannot send heartbeats to the leader");
                 tokio::select! {
                     () = sleep(REPORT_INTERVAL) => (),
                     changed = leadership.changed() => if changed.is_err() { return },

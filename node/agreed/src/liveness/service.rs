@@ -138,7 +138,7 @@ impl LivenessService {
         let since = received.checked_sub(CONFIRMED_MAX).unwrap_or(received);
         let confirmed = self.confirmations.since(since).await;
         confirmed.map_err(|reason| {
-            tracing::debug!(reason, "a report is not answered");
+            tracing::debug!(reason, "cannot confirm leadership; rejecting the heartbeat");
             not_leading()
         })?;
         let state = Arc::clone(&self.consensus.state().borrow());

@@ -68,7 +68,8 @@ impl Logs {
         }
         let topic = log.topic().clone();
         if let Err(error) = log.let_go().await {
-            tracing::warn!(%topic, %error, "the broker still keeps a topic that a log has left");
+            tracing::warn!(%topic, %error, "cannot release the change log's previous topic; the broker still \
+                 retains it");
             return;
         }
         drop(left);

@@ -42,7 +42,7 @@ impl Peer {
         opened: impl Future<Output = Result<T, LogError>>,
     ) -> Result<T, LogError> {
         let opened = tokio::time::timeout(OPEN_MAX, opened).await;
-        opened.unwrap_or_else(|_| Err(self.silent(&format!("no answer within {OPEN_MAX:?}"))))
+        opened.unwrap_or_else(|_| Err(self.silent(&format!("no response within {OPEN_MAX:?}"))))
     }
 
     /// Rejects a response that is about another change log or epoch.
@@ -50,6 +50,6 @@ impl Peer {
         if name == Some(&self.name) {
             return Ok(());
         }
-        Err(self.silent("it answers for another log or epoch"))
+        Err(self.silent("the node responded for a different change log or epoch"))
     }
 }

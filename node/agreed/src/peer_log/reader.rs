@@ -59,7 +59,7 @@ impl RemoteReader {
         });
         let open = ReadLogRequest { kind: Some(open) };
         if requests.try_send(open).is_err() {
-            return Err(peer.silent("a new queue is full"));
+            return Err(peer.silent("the newly created request queue is full"));
         }
         let answer = peer.client.read_log(ReceiverStream::new(outbound)).await;
         let mut answers = answer.map_err(|status| peer.away(&status))?.into_inner();
@@ -69,7 +69,7 @@ impl RemoteReader {
                 return Err(wire::to_error(&peer.node, refusal));
             }
             read_log_answer::Kind::Batch(_) | read_log_answer::Kind::Reached(_) => {
-                return Err(peer.silent("it began without opening"));
+                return Err(peer.silent("the node sent data before confirming that the reader was opened"));
             }
         }
         let (sender, arrived) = mpsc::channel(MESSAGES_WAITING_MAX);
@@ -183,10 +183,10 @@ async fn next(
 ) -> Result<read_log_answer::Kind, LogError> {
     let answer = answers.message().await;
     let answer = answer.map_err(|status| peer.away(&status))?;
-    let answer = answer.ok_or_else(|| peer.silent("it ended the stream"))?;
+    let answer = answer.ok_or_else(|| peer.silent("the node closed the stream"))?;
     let kind = answer.kind;
     let kind =
-        kind.ok_or_else(|| peer.silent("its answer says nothing that this version knows"))?;
+        kind.ok_or_else(|| peer.silent("the node sent a response that this version does not recognize"))?;
     if !matches!(kind, read_log_answer::Kind::Refusal(_)) {
         peer.check(answer.log.as_ref())?;
     }

@@ -183,16 +183,16 @@ pub fn to_error(node: &str, sent: LogRefusal) -> LogError {
     };
     match sent.kind {
         Some(log_refusal::Kind::NotOwner(NotOwner { epoch, owner })) => away(if owner.is_empty() {
-            format!("it is not the owner; epoch {epoch} has none")
+            format!("the node is not the owner; epoch {epoch} has no owner")
         } else {
-            format!("it is not the owner; that is {owner} under epoch {epoch}")
+            format!("the node is not the owner; {owner} is the owner in epoch {epoch}")
         }),
         Some(log_refusal::Kind::Removed(Removed { asked, earliest })) => match earliest {
             Some(earliest) => LogError::Removed {
                 asked,
                 earliest: to_checkpoint(&earliest),
             },
-            None => away("it removed a position without saying up to where".to_owned()),
+            None => away("the node reported a removed position without the earliest available position".to_owned()),
         },
         Some(log_refusal::Kind::Corrupt(Corrupt { file, offset, what })) => LogError::Corrupt {
             file: format!("{node}:{file}").into(),
@@ -203,12 +203,12 @@ pub fn to_error(node: &str, sent: LogRefusal) -> LogError {
         // Treat this as temporary: the node's disk may be fixed, or another node may take over.
         Some(log_refusal::Kind::Io(Io { reason })) => away(reason),
         Some(log_refusal::Kind::Malformed(what)) => {
-            away(format!("it does not understand the request: {what}"))
+            away(format!("the node rejected the request as malformed: {what}"))
         }
         Some(log_refusal::Kind::OtherCluster(cluster)) => {
-            away(format!("it belongs to another cluster, \"{cluster}\""))
+            away(format!("the node belongs to another cluster, \"{cluster}\""))
         }
-        None => away("it gave no reason that this version knows".to_owned()),
+        None => away("the node rejected the request for a reason that this version does not recognize".to_owned()),
     }
 }
 

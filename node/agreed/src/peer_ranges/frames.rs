@@ -264,13 +264,13 @@ impl Buf for Pieces {
     }
 
     fn advance(&mut self, count: usize) {
-        assert!(count <= self.length, "more than there is");
+        assert!(count <= self.length, "count exceeds the remaining bytes");
         drop(self.split_to(count));
     }
 
     /// Copies only if the bytes span several chunks.
     fn copy_to_bytes(&mut self, length: usize) -> Bytes {
-        assert!(length <= self.length, "more than there is");
+        assert!(length <= self.length, "length exceeds the remaining bytes");
         let mut taken = self.split_to(length);
         if taken.pieces.len() <= 1 {
             return taken.pieces.pop_front().unwrap_or_default();

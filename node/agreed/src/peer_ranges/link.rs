@@ -133,7 +133,7 @@ impl Link {
             number,
         };
         if let Err(error) = in_time(CALL_MAX, client.was_read(request)).await {
-            tracing::debug!(number, %error, "a range was read for nobody");
+            tracing::debug!(number, %error, "cannot notify the leader that a dump range was read");
         }
     }
 
@@ -149,7 +149,7 @@ impl Link {
             if let Way::Here(local) = &self.way {
                 local.give_up(ticket, GivenUp::Disconnected).await;
             }
-            return Err(wire::away("the range was handed out by another leader"));
+            return Err(wire::away("the range was assigned by a different leader"));
         }
         let Member { mut client, member } = match &self.way {
             Way::Here(local) => return local.finish(ticket, delivered).await,
@@ -178,7 +178,7 @@ impl Link {
         };
         if let Err(error) = self.answered(CALL_MAX, client.give_up(request)).await {
             // The failure ended the membership, which gives up all its ranges anyway.
-            tracing::debug!(number, %error, "a range was given back to nobody");
+            tracing::debug!(number, %error, "cannot notify the leader that a dump range was released");
         }
     }
 
@@ -194,7 +194,7 @@ impl Link {
             && !self.gone.is_cancelled()
         {
             let code = error.explanation.code;
-            tracing::warn!(code, %error, "the ranges of this node are read again");
+            tracing::warn!(code, %error, "call to the leader failed; this node's dump ranges will be retried");
             self.gone.cancel();
         }
         answer
@@ -206,7 +206,7 @@ fn refused(failure: Option<RangeFailure>) -> Result<(), DumpError> {
 }
 
 pub(super) fn not_reached(status: &Status) -> DumpError {
-    wire::away(format!("the leader does not answer: {}", status.message()))
+    wire::away(format!("the leader is not responding: {}", status.message()))
 }
 
 async fn in_time<T>(
@@ -215,7 +215,7 @@ async fn in_time<T>(
 ) -> Result<T, DumpError> {
     match tokio::time::timeout(limit, call).await {
         Ok(answer) => answer.map_err(|status| not_reached(&status)),
-        Err(_) => Err(wire::away(format!("the leader is silent for {limit:?}"))),
+        Err(_) => Err(wire::away(format!("no response from the leader within {limit:?}"))),
     }
 }
 
@@ -232,7 +232,7 @@ pub(super) async fn follow(follower: Arc<Follower>) {
                 }
                 Some(address) => {
                     let (error, has_joined) = lead_there(&follower, &address).await;
-                    tracing::debug!(%error, address, "is no member of the leader");
+                    tracing::debug!(%error, address, "this node is not a member of the leader's dump controller");
                     if has_joined {
                         backoff.reset();
                     }
@@ -283,9 +283,10 @@ async fn lead_there(follower: &Follower, address: &str) -> (DumpError, bool) {
         let change = gone.run_until_cancelled(changes.message()).await;
         match change {
             Some(Ok(Some(_))) => follower.tell(),
-            Some(Ok(None)) => return (wire::away("the leader ended the membership"), true),
+            Some(Ok(None)) => return (wire::away("the leader ended this node's membership in the dump \
+                 controller"), true),
             Some(Err(status)) => return (not_reached(&status), true),
-            None => return (wire::away("the leader left an order unanswered"), true),
+            None => return (wire::away("the leader did not respond to a request"), true),
         }
     }
 }

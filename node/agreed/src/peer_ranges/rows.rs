@@ -58,7 +58,7 @@ pub(super) async fn open(
         credit: READ_WINDOW_BYTES,
     }));
     if requests.try_send(open).is_err() {
-        return Err(wire::away("a new queue is full"));
+        return Err(wire::away("the newly created request queue is full"));
     }
     let body = call(channel, outbound).await.map_err(|why| away(&why))?;
     let mut answers = Answers {
@@ -193,5 +193,5 @@ fn ended(trailers: Option<&http::HeaderMap>) -> String {
     let status = trailers.and_then(Status::from_header_map);
     let message = status.map(|status| status.message().to_owned());
     let message = message.filter(|message| !message.is_empty());
-    message.unwrap_or_else(|| "it ended the rows".to_owned())
+    message.unwrap_or_else(|| "the node closed the row stream".to_owned())
 }

@@ -16,7 +16,7 @@ use pgcapture_proto::peer::v1::{
 };
 
 /// The error text for an incomplete message from another node.
-pub const MALFORMED: &str = "a message of the leader cannot be understood";
+pub const MALFORMED: &str = "received a malformed message from the leader";
 
 /// Returns a transient error, after which the range is retried.
 #[must_use]
@@ -34,7 +34,7 @@ pub fn away(what: impl Into<String>) -> DumpError {
 pub fn reader_away(node: &str, why: &str) -> DumpError {
     DumpError {
         explanation: &dump_codes::READER_AWAY,
-        what: format!("node {node} does not read the range any more: {why}"),
+        what: format!("node {node} stopped reading the range: {why}"),
         remedy: RangeRemedy::Elsewhere,
     }
 }

@@ -24,14 +24,14 @@ pub(super) struct Routes {
 /// An unreadable or invalid routes file.
 #[derive(Debug, thiserror::Error)]
 pub(super) enum RouteError {
-    #[error("{VARIABLE}: {file} cannot be read")]
+    #[error("{VARIABLE}: cannot read {file}")]
     Read {
         file: String,
         #[source]
         source: io::Error,
     },
     /// A line is malformed.
-    #[error("{VARIABLE}: \"{line}\" is no line ADDRESS TARGET")]
+    #[error("{VARIABLE}: line \"{line}\" does not have the form ADDRESS TARGET")]
     Line {
         line: String,
         /// The parse error, or `None` if the line has only one word.
@@ -39,7 +39,8 @@ pub(super) enum RouteError {
         source: Option<AddrParseError>,
     },
     /// A line contains an address that is not a loopback address.
-    #[error("{VARIABLE}: \"{line}\" leaves this machine; detours are for `pgcapture dev` only")]
+    #[error("{VARIABLE}: \"{line}\" contains a non-loopback address; route overrides are for `pgcapture dev` \
+             only")]
     NotLoopback {
         line: String,
     },

@@ -83,7 +83,7 @@ impl Inner {
             match end {
                 End::Refused => {
                     self.lost.send_replace(Some(reign));
-                    tracing::info!(leader = %peer.name, "the leader is gone: its address refuses connections");
+                    tracing::info!(leader = %peer.name, "the leader is down: its address refuses connections");
                     tokio::select! {
                         () = self.replace(reign) => {}
                         () = self.reign_over(reign) => continue,
@@ -139,12 +139,12 @@ impl Inner {
                     // leadership.
                     Ok(_) => return End::Unknown,
                     Err(error) => {
-                        tracing::debug!(leader = %peer.name, %error, "the leader hung up");
+                        tracing::debug!(leader = %peer.name, %error, "the leader closed the connection");
                     }
                 }
             }
             Err(error) => {
-                tracing::debug!(leader = %peer.name, %error, "the leader does not answer");
+                tracing::debug!(leader = %peer.name, %error, "the leader is not responding");
             }
         }
         if knock(&peer.address, CONNECT_MAX).await.is_refused() {
@@ -169,9 +169,9 @@ impl Inner {
             let is_longest = answers.into_iter().flatten().all(|theirs| theirs < mine);
             if lost >= quorum {
                 if is_longest {
-                    tracing::info!("a majority lost the leader; this node stands for election");
+                    tracing::info!("a quorum of voters has lost the leader; this node is starting an election");
                     if let Err(error) = self.raft.trigger().elect(false).await {
-                        tracing::error!(%error, "no election could be begun");
+                        tracing::error!(%error, "cannot start an election");
                     }
                 }
                 return;

@@ -36,7 +36,7 @@ pub(super) fn tell(found: &[Difference]) {
         tracing::error!(
             code = differ.code,
             next = differ.next,
-            "no cluster is begun: {difference}"
+            "cannot bootstrap the cluster: {difference}"
         );
     }
 }

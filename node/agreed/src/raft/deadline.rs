@@ -16,5 +16,5 @@ pub(super) async fn within<T>(
 }
 
 pub(super) fn late() -> Status {
-    Status::deadline_exceeded("no answer in time")
+    Status::deadline_exceeded("request timed out")
 }

@@ -74,7 +74,7 @@ impl Door {
     /// Starts serving peer requests with this Raft member.
     pub fn open(&self, member: RaftConsensus) {
         self.belongs_to(member.identity().cluster);
-        self.now_waits("for a majority of its cluster, and for what was agreed on".to_owned());
+        self.now_waits("for a quorum and for the cluster state".to_owned());
         self.member.send_replace(Some(member));
     }
 

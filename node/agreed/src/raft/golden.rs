@@ -22,12 +22,12 @@ use crate::store::{Batch, Row, Store};
 type Written = Vec<(String, Vec<u8>)>;
 
 /// The instructions shown when the bytes differ.
-const NEXT: &str = "\
-    The encoding of what nodes agree on has changed. Nodes that are upgraded would misread their own \
-    disks and each other. Put the old encoding back (new variants of enums go to the end, new fields \
-    need a new variant or a new type), or add a form: raise its number in engine/src/formats.rs, \
-    keep reading the old one, and put the new bytes into a file of their own beside \
-    the old ones. A line that is only missing is added to the file of the newest form.";
+const NEXT: &str = "The encoding of the cluster state has changed. Upgraded nodes would misread their own \
+                    disks and each other's messages. Either restore the old encoding (add new enum \
+                    variants at the end; new fields need a new variant or a new type), or add a format \
+                    version: increment its number in engine/src/formats.rs, keep reading the old format, \
+                    and put the new bytes in a separate file next to the old ones. If a line is only \
+                    missing, add it to the file of the newest format.";
 
 /// The sample requests of protocol version 1, with their outcomes.
 const REQUESTS: &str = "form-1-requests.txt";
@@ -270,7 +270,7 @@ fn a_whole_state_keeps_its_form() {
     apply(requests());
     let written = rows(&store);
     for kind in ["state", "cursor", "dump", "dump_table", "answered"] {
-        assert!(written.iter().any(|it| it.0 == kind), "no row of {kind}");
+        assert!(written.iter().any(|it| it.0 == kind), "no row of kind {kind}");
     }
     // The store holds nothing from protocol version 2 until that version is committed, so the
     // previous binary can read all of it.
@@ -351,7 +351,7 @@ fn bytes_of_an_unknown_form_are_refused() {
     let mut newer = bytes.clone();
     newer[0] += 1;
     let error = from_bytes::<Request>(&newer).unwrap_err();
-    assert!(error.to_string().contains("unknown form 2"), "{error}");
+    assert!(error.to_string().contains("unknown format version 2"), "{error}");
     let short = bytes.split_last().unwrap().1;
     assert!(from_bytes::<Request>(short).is_err());
     let longer = [bytes, vec![0]].concat();

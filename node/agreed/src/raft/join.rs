@@ -100,18 +100,18 @@ async fn find(store: &Store, wish: &Wish, peers: &Peers, door: &Door) -> Result<
     loop {
         match ask_all(&others, wish, peers).await? {
             Found::Cluster(members) => {
-                door.now_waits(format!("for {} to let it in", members.join(" or ")));
+                door.now_waits(format!("for {} to accept its join request", members.join(" or ")));
                 if join(store, wish, peers, &members, door.spoken()).await? {
                     return Ok(());
                 }
             }
             Found::AllWait if is_first => {
-                tracing::info!("all peers wait; this node begins the cluster");
+                tracing::info!("all peers are waiting; this node is bootstrapping the cluster");
                 return bootstrap(store, &wish.name, &wish.address);
             }
             Found::AllWait => {
                 let first = wish.peers.first().map_or("nobody", String::as_str);
-                door.now_waits(format!("for {first} to begin the cluster"));
+                door.now_waits(format!("for {first} to bootstrap the cluster"));
             }
             Found::NotYet {
                 silent,
@@ -121,7 +121,7 @@ async fn find(store: &Store, wish: &Wish, peers: &Peers, door: &Door) -> Result<
                 door.now_waits(if silent.is_empty() {
                     "for all nodes to have the same list of peers".to_owned()
                 } else {
-                    format!("for {} to answer", silent.join(", "))
+                    format!("for {} to respond", silent.join(", "))
                 });
                 if round % ROUNDS_TOLD == 0 {
                     compare::tell(&differ);
@@ -141,7 +141,8 @@ fn tell_silent(silent: &[String], distrust: Option<&str>) {
     let silent = silent.join(", ");
     if let Some(reason) = distrust {
         let untrusted = &codes::config::UNTRUSTED;
-        tracing::error!(code = untrusted.code, next = untrusted.next, %silent, reason, "peers and this node do not trust each other");
+        tracing::error!(code = untrusted.code, next = untrusted.next, %silent, reason, "TLS certificate verification failed \
+             between this node and its peers");
     } else {
         let missing = &codes::cluster::NOT_JOINED;
         tracing::warn!(code = missing.code, next = missing.next, %silent, "waiting for peers");
@@ -240,7 +241,7 @@ impl RaftConsensus {
         }));
         for command in commands {
             if let Err(error) = self.propose(command).await {
-                tracing::warn!(%error, "the others do not know this node's address yet");
+                tracing::warn!(%error, "cannot publish this node's address to the cluster yet");
             }
         }
         Ok(())
@@ -327,7 +328,7 @@ async fn join(
             Ok(Some(join_response::End::Joined(joined))) => {
                 let cluster = cluster_of(&joined.cluster);
                 let identity = Identity {
-                    cluster: cluster.ok_or_else(|| RaftError::broken("a cluster of no name"))?,
+                    cluster: cluster.ok_or_else(|| RaftError::broken("the join response has no valid cluster id"))?,
                     id: joined.id,
                     name: wish.name.clone(),
                 };
@@ -338,7 +339,7 @@ async fn join(
             Err(error) if error.code() == Code::FailedPrecondition => return Err(refusal(&error)),
             Ok(Some(join_response::End::NotLeader(_)) | None) => {}
             Err(error) => {
-                tracing::debug!(%address, %error, "a member did not let this node in yet");
+                tracing::debug!(%address, %error, "a member has not accepted this node's join request yet");
             }
         }
     }

@@ -100,7 +100,7 @@ impl Log {
             entries: None,
             done: Done::Waiting(done),
         };
-        let closed = || io::Error::other("the task that writes the log has ended");
+        let closed = || io::Error::other("the Raft log writer task has exited");
         self.writes.send(write).await.map_err(|_| closed())?;
         outcome.await.map_err(|_| closed())?
     }
@@ -240,7 +240,7 @@ impl RaftLogStorage<Types> for Log {
             done: Done::Flushed(callback),
         };
         let sent = self.writes.send(write).await;
-        sent.map_err(|_| io::Error::other("the task that writes the log has ended"))
+        sent.map_err(|_| io::Error::other("the Raft log writer task has exited"))
     }
 
     async fn truncate_after(&mut self, last_log_id: Option<LogId>) -> Result<(), io::Error> {
@@ -272,7 +272,7 @@ async fn write_all(shared: Arc<Shared>, mut queue: mpsc::Receiver<Write>) {
             .flatten();
         if let Err(error) = &written {
             let explanation = error.explanation();
-            tracing::error!(%error, code = explanation.code, next = explanation.next, "the log of the cluster cannot be written");
+            tracing::error!(%error, code = explanation.code, next = explanation.next, "cannot write the Raft log");
         }
         let outcome = written.map_err(|error| error.to_string());
         for write in batch.drain(..) {

@@ -58,7 +58,8 @@ impl StateMachine {
                 Err(error) if passes(error) && !self.store.has_given_up() => {
                     if !is_told {
                         let full = &codes::node::STORE_FAILED;
-                        tracing::warn!(code = full.code, %error, "a snapshot of the cluster's state waits for room");
+                        tracing::warn!(code = full.code, %error, "a snapshot of the cluster state is waiting \
+                             for disk space");
                     }
                     is_told = true;
                     sleep(RETRY_AFTER).await;

@@ -189,7 +189,7 @@ impl RaftConsensus {
             .iter()
             .filter(|it| it.is_voter && it.node.name != name);
         if others.count() == 0 {
-            let text = format!("node \"{name}\" is the only one that votes");
+            let text = format!("node \"{name}\" is the only voter");
             return Err(bad_change(text));
         }
         let removal = Command::RemoveNode {
@@ -209,7 +209,7 @@ impl RaftConsensus {
             .iter()
             .find(|it| it.node.name == name && it.is_voter);
         if heir.is_none() {
-            return Err(bad_change(format!("node \"{name}\" does not vote")));
+            return Err(bad_change(format!("node \"{name}\" is not a voter")));
         }
         let mut leadership = self.leadership();
         let transferred = self.while_there_is_hope(async {
@@ -223,7 +223,7 @@ impl RaftConsensus {
         });
         transferred.await.ok_or_else(|| RaftError::Coded {
             explanation: &codes::cluster::NO_QUORUM,
-            text: format!("node \"{name}\" did not come to lead in time"),
+            text: format!("timed out waiting for node \"{name}\" to become the leader"),
         })
     }
 
@@ -237,7 +237,8 @@ impl RaftConsensus {
         if let (true, Some(heir)) = (is_mine, heir)
             && let Err(error) = self.transfer(&heir.node.name).await
         {
-            tracing::warn!(%error, "leadership was not handed over; the others will notice");
+            tracing::warn!(%error, "leadership transfer failed; the other nodes will detect the loss of the \
+                 leader");
         }
     }
 
@@ -258,7 +259,7 @@ impl RaftConsensus {
             && let Ok(answer) = within(LOOK_EVERY, rpc.transfer(request)).await
             && !matches!(answer.end, Some(transfer_response::End::Begun(true)))
         {
-            tracing::debug!(%name, "the node that was asked to hand over does not lead");
+            tracing::debug!(%name, "the node that was asked to transfer leadership is not the leader");
         }
     }
 
@@ -279,7 +280,7 @@ impl RaftConsensus {
                 .transfer_leader(heir.node.id)
                 .await
         {
-            tracing::warn!(%error, "leadership cannot be handed over");
+            tracing::warn!(%error, "cannot transfer leadership");
         }
         true
     }
@@ -364,12 +365,12 @@ impl Inner {
                 let Some(step) = next_step(&addresses.collect(), &present) else {
                     break;
                 };
-                tracing::info!(?step, "the members of the cluster change");
+                tracing::info!(?step, "changing the cluster membership");
                 let taken = tokio::time::timeout(STEP_MAX, self.take(step, &wanted)).await;
                 match taken {
                     Ok(Ok(())) => {}
                     Ok(Err(error)) => {
-                        tracing::warn!(%error, "the members of the cluster could not be changed yet");
+                        tracing::warn!(%error, "cannot change the cluster membership yet");
                         break;
                     }
                     Err(_) => break,

@@ -281,11 +281,12 @@ impl Client {
             && !self.is_told.swap(true, Ordering::Relaxed)
         {
             let (address, untrusted) = (&self.address, &codes::config::UNTRUSTED);
-            tracing::error!(%address, code = untrusted.code, next = untrusted.next, reason, "a peer and this node do not trust each other");
+            tracing::error!(%address, code = untrusted.code, next = untrusted.next, reason, "TLS certificate verification failed \
+                 between this node and a peer");
         }
         if refused && !self.is_told.swap(true, Ordering::Relaxed) {
             let (address, text) = (&self.address, error.message());
-            tracing::error!(%address, "a peer refuses this node: {text}");
+            tracing::error!(%address, "a peer rejected this node: {text}");
         }
         Unreachable::from_string(format!("{}: {}", self.address, error.message()))
     }
@@ -382,7 +383,7 @@ impl RaftNetworkV2<Types> for Client {
 
 #[expect(
     clippy::needless_pass_by_value,
-    reason = "the shape that map_err wants"
+    reason = "map_err passes the error by value"
 )]
 fn unreadable(error: io::Error) -> Status {
     Status::internal(error.to_string())

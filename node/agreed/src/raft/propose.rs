@@ -232,7 +232,7 @@ impl RaftConsensus {
 
     async fn wait_applied(&self, index: u64) -> Result<(), ProposeError> {
         let wait = self.inner.raft.wait(Some(PROPOSE_MAX));
-        let applied = wait.applied_index_at_least(Some(index), "the outcome is known here");
+        let applied = wait.applied_index_at_least(Some(index), "the entry is applied on this node");
         applied
             .await
             .map(drop)
@@ -360,10 +360,10 @@ impl Consensus for RaftConsensus {
         let confirmed = tokio::time::timeout(CONFIRM_MAX, self.read_index_here());
         match confirmed.await {
             Ok(read) => read?.map(drop).ok_or_else(|| ProposeError::Unavailable {
-                reason: "this node does not lead".to_owned(),
+                reason: "this node is not the leader".to_owned(),
             }),
             Err(_) => Err(ProposeError::Unavailable {
-                reason: "no majority confirmed that this node leads".to_owned(),
+                reason: "no quorum confirmed that this node is the leader".to_owned(),
             }),
         }
     }
@@ -469,7 +469,7 @@ impl CursorStore for RaftConsensus {
 
 #[expect(
     clippy::needless_pass_by_value,
-    reason = "the shape that map_err wants"
+    reason = "map_err passes the error by value"
 )]
 fn cursor_error(error: ProposeError) -> CursorError {
     let explanation = match error {

@@ -92,7 +92,7 @@ impl Inner {
             }
             tracing::info!(
                 protocol = to,
-                "all nodes speak a newer version: it is agreed on"
+                "all nodes support a newer protocol version; upgraded the cluster to it"
             );
             agreed = to;
         }
@@ -166,10 +166,10 @@ impl Inner {
         match raised {
             Ok(Ok(written)) if matches!(written.data.0, Some(Ok(_))) => return true,
             Ok(Ok(written)) => {
-                tracing::debug!(outcome = ?written.data.0, "the version is not raised yet");
+                tracing::debug!(outcome = ?written.data.0, "cannot upgrade the protocol version yet");
             }
-            Ok(Err(error)) => tracing::debug!(%error, "the version is not raised yet"),
-            Err(_) => tracing::warn!(protocol = to, "the version was not agreed on in time"),
+            Ok(Err(error)) => tracing::debug!(%error, "cannot upgrade the protocol version yet"),
+            Err(_) => tracing::warn!(protocol = to, "timed out committing the protocol version upgrade"),
         }
         false
     }

@@ -60,12 +60,12 @@ const SNAPSHOT_BYTES_MAX: u64 = 4 << 30;
 impl RaftConsensus {
     /// Rejects a request with the wrong protocol version, cluster or recipient.
     pub fn admit(&self, envelope: Option<&Envelope>) -> Result<(), Status> {
-        let envelope = envelope.ok_or_else(|| Status::invalid_argument("no envelope"))?;
+        let envelope = envelope.ok_or_else(|| Status::invalid_argument("the request has no envelope"))?;
         let identity = &self.inner.identity;
         let spoken = self.inner.network.spoken();
         if !spoken.has(envelope.protocol) {
             let what = format!(
-                "node {} speaks version {spoken}, the other one {}",
+                "node {} supports protocol version {spoken}, but the caller uses {}",
                 identity.name, envelope.protocol
             );
             return Err(refused(&codes::cluster::OTHER_PROTOCOL, &what));
@@ -80,7 +80,7 @@ impl RaftConsensus {
             return Err(refused(&codes::cluster::OTHER_CLUSTER, &what));
         }
         if envelope.to != identity.id {
-            let what = format!("node {} was taken for another one", identity.name);
+            let what = format!("node {} received a request addressed to a different node", identity.name);
             return Err(Status::unavailable(what));
         }
         Ok(())
@@ -107,7 +107,7 @@ impl RaftConsensus {
         }
         Err(refused(
             &codes::cluster::REMOVED,
-            &format!("node number {from} is no member"),
+            &format!("node id {from} is not a cluster member"),
         ))
     }
 
@@ -210,12 +210,12 @@ impl Incoming {
         let meta = self.snapshots.check(&snapshot).map_err(|error| {
             refused(
                 &codes::cluster::OTHER_CLUSTER,
-                &format!("the snapshot is refused: {error}"),
+                &format!("the snapshot was rejected: {error}"),
             )
         })?;
         if meta.signature() != self.meta.signature() {
             return Err(Status::invalid_argument(
-                "the snapshot is not what its head says",
+                "the snapshot does not match its announced metadata",
             ));
         }
         let meta = self.meta.clone();
@@ -228,7 +228,8 @@ impl Drop for Incoming {
         // The open file stays readable after it is unlinked. If the removal fails, the next start
         // removes the file.
         if let Err(error) = fs::remove_file(&self.path) {
-            tracing::warn!(%error, file = %self.path.display(), "a received snapshot is left over");
+            tracing::warn!(%error, file = %self.path.display(), "cannot remove the temporary file of a \
+                 received snapshot");
         }
     }
 }
@@ -259,7 +260,7 @@ fn answer<T: Said, E: std::fmt::Display>(
 
 #[expect(
     clippy::needless_pass_by_value,
-    reason = "the shape that map_err wants"
+    reason = "map_err passes the error by value"
 )]
 fn broken(error: io::Error) -> Status {
     Status::internal(error.to_string())

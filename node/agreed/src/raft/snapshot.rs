@@ -88,8 +88,8 @@ impl Header {
             format,
             snapshot,
         } = message?;
-        let cluster = cluster_of(&cluster).ok_or_else(|| damaged("it names no cluster"))?;
-        let snapshot = snapshot.ok_or_else(|| damaged("it does not say what it stands for"))?;
+        let cluster = cluster_of(&cluster).ok_or_else(|| damaged("the snapshot has no cluster id"))?;
+        let snapshot = snapshot.ok_or_else(|| damaged("the snapshot has no metadata"))?;
         Ok(Self {
             cluster,
             format,
@@ -177,7 +177,7 @@ impl Snapshots {
                 Err(error) if passes(&error) => return Err(error),
                 Err(error) => {
                     let file = path.display();
-                    tracing::warn!(%file, %error, "a snapshot of the cluster's state is left out");
+                    tracing::warn!(%file, %error, "skipping an unusable snapshot of the cluster state");
                 }
             }
         }
@@ -220,20 +220,20 @@ impl Snapshots {
         let mut form = [0];
         reader.read_exact(&mut form)?;
         if &magic != MAGIC || !(1..=formats::SNAPSHOT).contains(&form[0]) {
-            return Err(damaged("it does not begin like a snapshot"));
+            return Err(damaged("the snapshot has an invalid magic number or format version"));
         }
-        let header = frame(&mut reader)?.ok_or_else(|| damaged("it has no header"))?;
+        let header = frame(&mut reader)?.ok_or_else(|| damaged("the snapshot has no header"))?;
         let header = Header::of_bytes(&header)?;
         if header.cluster != self.cluster {
-            return Err(damaged("it is of another cluster"));
+            return Err(damaged("the snapshot belongs to another cluster"));
         }
         if !(formats::STORE_IN_SNAPSHOTS_MIN..=formats::STORE).contains(&header.format) {
             return Err(damaged(
-                "it was made by a version that this one does not know",
+                "the snapshot has a store format version that this node does not support",
             ));
         }
         if expected.is_some_and(|meta| meta.signature() != header.meta.signature()) {
-            return Err(damaged("it stands for another place in the log"));
+            return Err(damaged("the snapshot is for a different Raft log position"));
         }
         Ok(Rows {
             reader,
@@ -314,7 +314,7 @@ impl SnapshotFile {
     fn check_sum(&self) -> io::Result<()> {
         let length = self.length()?;
         let body = length.checked_sub(SUM_BYTES);
-        let body = body.ok_or_else(|| damaged("it is too short"))?;
+        let body = body.ok_or_else(|| damaged("the snapshot is too short"))?;
         let mut hasher = Sha256::new();
         let mut reader = self.reader()?;
         io::copy(&mut reader.by_ref().take(body), &mut hasher)?;
@@ -323,7 +323,7 @@ impl SnapshotFile {
         if hasher.finalize().as_slice() == sum {
             Ok(())
         } else {
-            Err(damaged("its checksum is wrong"))
+            Err(damaged("the snapshot's checksum does not match"))
         }
     }
 }
@@ -343,7 +343,7 @@ impl Drop for Unfinished {
     fn drop(&mut self) {
         match fs::remove_file(&self.0) {
             Err(error) if error.kind() != io::ErrorKind::NotFound => {
-                tracing::warn!(%error, file = %self.0.display(), "half a snapshot is left over");
+                tracing::warn!(%error, file = %self.0.display(), "cannot remove an incomplete snapshot file");
             }
             _ => {}
         }
@@ -359,7 +359,7 @@ struct At {
 
 impl Read for At {
     fn read(&mut self, buffer: &mut [u8]) -> io::Result<usize> {
-        debug_assert!(self.offset <= self.length, "nobody reads past the end");
+        debug_assert!(self.offset <= self.length, "the offset is past the end of the file");
         let count = std::os::unix::fs::FileExt::read_at(&*self.file, buffer, self.offset)?;
         self.offset += count as u64;
         Ok(count)
@@ -391,7 +391,7 @@ fn frame(reader: &mut impl Read) -> io::Result<Option<Vec<u8>>> {
         return Ok(None);
     }
     if length > ROW_BYTES_MAX {
-        return Err(damaged("a row is longer than rows are"));
+        return Err(damaged("a snapshot row exceeds the maximum row size"));
     }
     let mut bytes = vec![0; length];
     reader.read_exact(&mut bytes)?;
@@ -422,7 +422,7 @@ impl Writer {
     }
 
     fn frame(&mut self, bytes: &[u8]) -> io::Result<()> {
-        let too_long = || damaged("a row is longer than rows may be");
+        let too_long = || damaged("a snapshot row exceeds the maximum row size");
         if bytes.len() > ROW_BYTES_MAX {
             return Err(too_long());
         }

@@ -102,7 +102,7 @@ impl RaftConsensus {
         spoken: Spoken,
     ) -> Result<Self, RaftError> {
         let identity = store.identity()?;
-        let identity = identity.ok_or_else(|| RaftError::broken("the node is no member yet"))?;
+        let identity = identity.ok_or_else(|| RaftError::broken("the node is not a cluster member yet"))?;
         check_protocol(&store, spoken)?;
         let former = recover::former(&store)?;
         let snapshots = Snapshots::open(store.directory(), identity.cluster)?;
@@ -195,7 +195,7 @@ impl RaftConsensus {
                 is_back || metrics.running_state.is_err()
             };
             let wait = raft.wait(Some(SNAPSHOT_MAX));
-            let metrics = wait.metrics(is_back, "the node is what it was").await;
+            let metrics = wait.metrics(is_back, "the node is the leader and has applied its Raft log").await;
             return match metrics.map_err(RaftError::broken)?.running_state {
                 Ok(()) => Ok(()),
                 Err(fatal) => Err(RaftError::broken(fatal)),
@@ -203,7 +203,8 @@ impl RaftConsensus {
         }
         if let Err(error) = raft.wait_for_recovery(Some(RECOVERY_MAX)).await {
             let code = codes::cluster::NO_QUORUM.code;
-            tracing::warn!(%error, code, "the other nodes did not answer; this one starts with what it knows");
+            tracing::warn!(%error, code, "the other nodes did not respond; starting with this node's local \
+                 state");
         }
         // A new node has no cluster state, not even its own record, until the leader replicates it.
         let id = self.inner.identity.id;
@@ -221,7 +222,7 @@ impl RaftConsensus {
         } else {
             (
                 &codes::cluster::NO_QUORUM,
-                "the cluster did not tell this node what was agreed on",
+                "timed out waiting for the cluster state to be replicated to this node",
             )
         };
         let text = text.to_owned();
@@ -239,7 +240,7 @@ fn check_protocol(store: &Store, spoken: Spoken) -> Result<(), RaftError> {
     }
     Err(RaftError::Coded {
         explanation: &codes::cluster::OTHER_PROTOCOL,
-        text: format!("the cluster has agreed on version {agreed}; this node speaks {spoken}"),
+        text: format!("the cluster uses protocol version {agreed}; this node supports {spoken}"),
     })
 }
 

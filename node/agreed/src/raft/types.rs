@@ -76,8 +76,8 @@ fn decode<T: DeserializeOwned, const MAX: usize>(bytes: &[u8]) -> io::Result<T> 
     let damaged = |what: String| io::Error::new(io::ErrorKind::InvalidData, what);
     let body = match bytes.split_first() {
         Some((&FORM, body)) => body,
-        Some((form, _)) => return Err(damaged(format!("a value of the unknown form {form}"))),
-        None => return Err(damaged("an empty value".to_owned())),
+        Some((form, _)) => return Err(damaged(format!("a value has unknown format version {form}"))),
+        None => return Err(damaged("a value is empty".to_owned())),
     };
     let config = bincode::config::standard().with_limit::<MAX>();
     let (value, length) = bincode::serde::decode_from_slice(body, config)
@@ -85,7 +85,7 @@ fn decode<T: DeserializeOwned, const MAX: usize>(bytes: &[u8]) -> io::Result<T> 
     if length == body.len() {
         Ok(value)
     } else {
-        Err(damaged("a value is longer than its contents".to_owned()))
+        Err(damaged("a value has trailing bytes".to_owned()))
     }
 }
 

@@ -75,7 +75,7 @@ fn damaged(what: &str) -> io::Error {
 }
 
 fn must<T>(part: Option<T>, what: &str) -> io::Result<T> {
-    part.ok_or_else(|| damaged(&format!("a message without {what}")))
+    part.ok_or_else(|| damaged(&format!("a Raft message is missing {what}")))
 }
 
 const fn place(id: &LogId) -> RaftPlace {
@@ -110,7 +110,7 @@ const fn ballot(vote: &Vote) -> RaftBallot {
 }
 
 fn vote(ballot: Option<RaftBallot>) -> io::Result<Vote> {
-    let RaftBallot { term, node, won } = must(ballot, "a vote")?;
+    let RaftBallot { term, node, won } = must(ballot, "its vote")?;
     let leader_id = LeaderId {
         term,
         node_id: node,
@@ -163,7 +163,7 @@ fn of_entry(message: RaftEntry) -> io::Result<Entry> {
         Some(What::Request(request)) => EntryPayload::Normal(from_bytes(&request)?),
         Some(What::Membership(message)) => EntryPayload::Membership(membership(message)?),
     };
-    let log_id = log_id(must(message.place, "a place")?);
+    let log_id = log_id(must(message.place, "its log id")?);
     Ok(Entry { log_id, payload })
 }
 
@@ -218,7 +218,7 @@ impl Said for AppendEntriesResponse<Types> {
     }
 
     fn of_message(message: RaftAppended) -> io::Result<Self> {
-        Ok(match must(message.end, "an end")? {
+        Ok(match must(message.end, "its result")? {
             End::Done(_) => Self::Success,
             End::Partly(last) => Self::PartialSuccess(last.place.map(log_id)),
             End::Conflict(_) => Self::Conflict,

@@ -74,12 +74,12 @@ impl Inner {
             if let Some(heir) = heirs.get(next).copied() {
                 if asked == 0 {
                     let why =
-                        "the disk is full and nothing can be agreed on: another node shall lead";
+                        "the disk is full and nothing can be committed; transferring leadership to another node";
                     tracing::warn!(heir, "{why}");
                 }
                 asked += 1;
                 if let Err(error) = self.raft.trigger().transfer_leader(heir).await {
-                    tracing::warn!(%error, "leadership cannot be handed over");
+                    tracing::warn!(%error, "cannot transfer leadership");
                     return;
                 }
             }

@@ -84,7 +84,7 @@ impl Holders for SourceHolders {
             return;
         }
         let code = codes::POSITION_AHEAD.code;
-        tracing::error!(source, code, %after, %end, reason, "changes are lost: no node of the cluster has them");
+        tracing::error!(source, code, %after, %end, reason, "changes are lost: no node in the cluster has them");
         let gap = Gap {
             from: after.lsn,
             to: Some(end),
@@ -93,7 +93,7 @@ impl Holders for SourceHolders {
         };
         let name = self.source.clone();
         if let Err(error) = consensus.propose(Command::DeclareGap { name, gap }).await {
-            tracing::warn!(source, %error, "a gap cannot be recorded; consumers are told of it all the same");
+            tracing::warn!(source, %error, "cannot record a gap; consumers are still notified of it");
         }
     }
 }

@@ -32,7 +32,7 @@ pub(crate) async fn connect(
 ) -> Result<Arc<RemoteLog>, LogError> {
     let channel = peers.channel(address).map_err(|error| LogError::Away {
         node: node.to_owned(),
-        reason: format!("{address} is no address: {error}"),
+        reason: format!("{address} is not a valid address: {error}"),
     })?;
     RemoteLog::connect(channel, node, name).await
 }

@@ -48,7 +48,7 @@ impl Attested {
     pub(super) fn attest(&self, number: u64) {
         let both = (u128::from(!number) << 64) | u128::from(number);
         if let Err(error) = self.file.write_all_at(&both.to_le_bytes(), 0) {
-            tracing::warn!(%error, "{NAME} cannot be written");
+            tracing::warn!(%error, "cannot write {NAME}");
         }
     }
 }

@@ -119,6 +119,6 @@ fn key(id: DumpId, index: usize) -> Result<(u64, u32), StoreError> {
 
 fn damaged(id: u64) -> StoreError {
     StoreError::Damaged {
-        what: format!("the tables of dump {} are not whole", DumpId(id)),
+        what: format!("the table records of dump {} are incomplete", DumpId(id)),
     }
 }

@@ -25,14 +25,14 @@ pub enum StoreError {
         source: io::Error,
     },
     /// The store was written by a newer version of pgcapture.
-    #[error("{}: {} has format version {found}; this pgcapture reads up to {}", codes::node::NEWER_STORE.code, path.display(), formats::STORE)]
+    #[error("{}: {} has format version {found}; this binary supports versions up to {}", codes::node::NEWER_STORE.code, path.display(), formats::STORE)]
     NewerVersion {
         path: PathBuf,
         /// The file's format version.
         found: u32,
     },
     /// The file is corrupt.
-    #[error("{}: the node's store is damaged: {what}", codes::node::STORE_DAMAGED.code)]
+    #[error("{}: the node's store is corrupt: {what}", codes::node::STORE_DAMAGED.code)]
     Damaged {
         /// A description of the corruption. At startup it includes the file's path.
         what: String,
@@ -79,7 +79,7 @@ impl StoreError {
 
 #[expect(
     clippy::needless_pass_by_value,
-    reason = "the shape that map_err wants"
+    reason = "map_err passes the error by value"
 )]
 pub(super) fn failed(error: redb::Error) -> StoreError {
     StoreError::Failed {

@@ -158,7 +158,7 @@ pub(super) fn read_or_create(database: &Database, path: &Path) -> Result<Agreed,
     let state = match found {
         None => State::default(),
         Some(0) => {
-            let what = "its format version is 0, which never was".to_owned();
+            let what = "format version 0 is invalid".to_owned();
             return Err(StoreError::Damaged { what });
         }
         Some(found) if found > formats::STORE => {

@@ -47,7 +47,8 @@ impl Drop for DirectoryLock {
     /// thread is spawning shares the file until it calls `exec`.
     fn drop(&mut self) {
         if let Err(error) = flock(&self.file, FlockOperation::Unlock) {
-            tracing::warn!(%error, "the lock on the data directory ends only with its file");
+            tracing::warn!(%error, "cannot unlock the data directory; the lock is released when its file is \
+                 closed");
         }
     }
 }

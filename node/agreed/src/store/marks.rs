@@ -89,7 +89,7 @@ fn number(bytes: Option<&[u8]>) -> Result<u64, StoreError> {
         return Ok(0);
     };
     let bytes = bytes.try_into().map_err(|_| StoreError::Damaged {
-        what: "the number of its writes is none".to_owned(),
+        what: "the write counter is invalid".to_owned(),
     })?;
     Ok(u64::from_le_bytes(bytes))
 }

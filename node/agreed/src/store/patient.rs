@@ -105,7 +105,8 @@ impl<B> PatientFile<B> {
             codes::node::STORE_FAILED.code,
             codes::node::STORE_FAILED.next,
         );
-        tracing::error!(code, next, error = %first, "the disk of the node's store is full: waiting");
+        tracing::error!(code, next, error = %first, "the disk of the node's store is full; waiting for disk \
+             space");
         self.space.count(|waiting| *waiting += 1);
         let mut done = Err(first);
         while self.space.wait() {
@@ -116,7 +117,7 @@ impl<B> PatientFile<B> {
         }
         self.space.count(|waiting| *waiting -= 1);
         if done.is_ok() {
-            tracing::info!("the node's store takes writes again");
+            tracing::info!("the node's store accepts writes again");
         }
         done
     }

@@ -50,8 +50,8 @@ pub(super) fn close(directory: &Path) {
         tracing::warn!(
             data_dir = %directory.display(),
             %error,
-            "other users may read files of this node, and that cannot be changed: have the directory belong to \
-             the user of the node"
+            "other users may be able to read this node's files, and the permissions cannot be changed; make \
+             the node's user the owner of the directory"
         );
     }
 }

@@ -24,6 +24,6 @@ pub(crate) fn decode<T: DeserializeOwned>(bytes: &[u8]) -> Result<T, StoreError>
     if length == bytes.len() {
         Ok(value)
     } else {
-        Err(damaged("a value is longer than its contents".to_owned()))
+        Err(damaged("a value has trailing bytes".to_owned()))
     }
 }

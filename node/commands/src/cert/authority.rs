@@ -89,7 +89,7 @@ impl Authority {
         usages.push(ExtendedKeyUsagePurpose::ClientAuth);
         for host in &hosts {
             ServerName::try_from(host.as_str()).map_err(|_| {
-                Failure::usage(format!("\"{host}\" is neither a host name nor an address"))
+                Failure::usage(format!("\"{host}\" is not a valid host name or IP address"))
             })?;
         }
         let mut params = CertificateParams::new(hosts.clone()).map_err(failed)?;
@@ -124,9 +124,9 @@ impl Authority {
             .verify_client_cert(cert, &[], UnixTime::now())
             .map(drop)
             .map_err(|error| {
-                let text = format!("ca.crt does not stand for what ca.key signs: {error}");
+                let text = format!("ca.crt cannot verify a certificate signed with ca.key: {error}");
                 Failure::new(1, &config::TLS, text)
-                    .next("bring together ca.crt and ca.key as `pgcapture cert init` has made them")
+                    .next("use the matching ca.crt and ca.key that `pgcapture cert init` created")
             })
     }
 }
@@ -151,7 +151,7 @@ fn params_of(key: &KeyPair) -> Result<CertificateParams, Failure> {
 /// Returns the first and the last day of validity. The first is yesterday, to allow for clock skew.
 fn span(days: u16) -> Result<(Date, Date), Failure> {
     let now = Timestamp::from_microsecond(clock::now().unix_micros());
-    let now = now.map_err(|error| Failure::usage(format!("this machine's clock: {error}")))?;
+    let now = now.map_err(|error| Failure::usage(format!("invalid system clock time: {error}")))?;
     let today = now.to_zoned(TimeZone::UTC).date();
     let dates = today
         .yesterday()
@@ -172,7 +172,7 @@ fn failed(error: impl std::fmt::Display) -> Failure {
     Failure::new(
         1,
         &config::TLS,
-        format!("no certificate could be made: {error}"),
+        format!("cannot generate the certificate: {error}"),
     )
 }
 

@@ -49,7 +49,7 @@ impl Pair {
     pub(super) fn refuse_existing(&self, is_forced: bool) -> Result<(), Failure> {
         let found = [&self.key, &self.cert].into_iter().find(|it| it.exists());
         match found {
-            Some(path) if !is_forced => Err(taken(format!("{} is there already", path.display()))),
+            Some(path) if !is_forced => Err(taken(format!("{} already exists", path.display()))),
             _ => Ok(()),
         }
     }
@@ -92,7 +92,7 @@ impl Pair {
         match kept {
             Ok(_) => Ok(()),
             Err(error) if error.error.kind() == io::ErrorKind::AlreadyExists => {
-                Err(taken(format!("{} is there already", path.display())))
+                Err(taken(format!("{} already exists", path.display())))
             }
             Err(error) => Err(failed("write", path, &error.error)),
         }
@@ -107,7 +107,8 @@ fn failed(action: &str, path: &Path, error: &io::Error) -> Failure {
 /// Returns the error for a file that already exists.
 fn taken(text: String) -> Failure {
     Failure::new(7, &node::CONFLICT, text).next(
-        "use another --dir or name, or replace it with --force: what it made is worthless then",
+        "use another --dir or name, or replace the file with --force; certificates signed with a replaced \
+         key become unusable",
     )
 }
 

@@ -34,8 +34,8 @@ pub(super) async fn run(global: &Global, id: &str) -> Result<(), Failure> {
         Err(Some(failure)) => Err(failure),
         Err(None) => {
             output::talk(&format!(
-                "dump {id} goes on; watch it again with: pgcapture dump watch {id}\n  \
-                 or end it with: pgcapture dump cancel {id} --yes\n"
+                "dump {id} continues in the background; watch it again with: pgcapture dump watch {id}\n  or \
+                 cancel it with: pgcapture dump cancel {id} --yes\n"
             ));
             Err(Failure::interrupted())
         }
@@ -64,7 +64,7 @@ async fn follow(
             return Err(Some(failure));
         }
         if seen_at.elapsed() >= global.timeout.0 {
-            let next = format!("the dump goes on with its node; then: pgcapture dump watch {id}");
+            let next = format!("the dump continues when its node is up; then run: pgcapture dump watch {id}");
             return Err(Some(failure.next(next)));
         }
         screen.away(&failure.text);
@@ -106,7 +106,7 @@ async fn read(
         }
         screen.show(&view);
     }
-    Err(Status::unavailable("the node has ended the watch"))
+    Err(Status::unavailable("the node closed the progress stream"))
 }
 
 /// Prints the dump's final status, and fails unless the dump finished successfully.
@@ -130,7 +130,7 @@ fn finish(global: &Global, dump: &DumpView) -> Result<(), Failure> {
         .and_then(|trouble| codes::find(&trouble.code));
     let next = match dump.trouble() {
         Some(trouble) => format!("{}; then: pgcapture dump retry {}", trouble.next, dump.id),
-        None => format!("look at it: pgcapture dump show {}", dump.id),
+        None => format!("see the details with: pgcapture dump show {}", dump.id),
     };
     let code = explanation.map_or("", |known| known.code).to_owned();
     Err(Failure {

@@ -60,7 +60,7 @@ impl FromStr for Pages {
     type Err = String;
 
     fn from_str(text: &str) -> Result<Self, String> {
-        let bad = || format!("\"{text}\" is no page range; write 0-999, 1000- or 7");
+        let bad = || format!("\"{text}\" is not a valid page range; write 0-999, 1000- or 7");
         let number = |text: &str| text.trim().parse().map_err(|_| bad());
         let pages = match text.split_once('-') {
             None => {
@@ -82,7 +82,7 @@ impl FromStr for Pages {
         match pages.last {
             Some(last) if last < pages.first => {
                 let first = pages.first;
-                Err(format!("\"{text}\" is backwards; write {last}-{first}"))
+                Err(format!("page range \"{text}\" is reversed; write {last}-{first}"))
             }
             _ => Ok(pages),
         }

@@ -34,8 +34,8 @@ pub(crate) async fn until_following(
         Some(followed) => followed,
         None => {
             output::talk(&format!(
-                "the copy of {name} goes on; look at it with: pgcapture replica show {name} --watch\n  \
-                 or give it up with: pgcapture {give_up} --yes\n"
+                "the initial copy of {name} continues in the background; watch it with: pgcapture replica \
+                 show {name} --watch\n  or cancel it with: pgcapture {give_up} --yes\n"
             ));
             Err(Failure::interrupted())
         }
@@ -65,7 +65,8 @@ async fn follow(
             Err(failure) if failure.exit != 6 => return Err(failure),
             Err(failure) if seen_at.elapsed() >= global.timeout.0 => {
                 let next =
-                    format!("the copy goes on with its node; then: pgcapture replica show {name}");
+                    format!("the initial copy continues when its node is up; then run: pgcapture replica \
+                         show {name}");
                 return Err(failure.next(next));
             }
             Err(failure) => screen.away(&failure.text),

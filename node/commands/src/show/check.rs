@@ -86,7 +86,7 @@ impl Checks {
             exit: 3,
             code: String::new(),
             text: format!("{errors} check(s) failed; nothing was changed"),
-            next: "do what the lines above say and run the command again".to_owned(),
+            next: "follow the steps above and run the command again".to_owned(),
         })
     }
 }

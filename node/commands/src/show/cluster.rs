@@ -92,7 +92,7 @@ impl ClusterView {
         };
         let stale = if self.stale {
             format!(
-                "  ! the leader does not answer: this is what {} knows",
+                "  ! the leader is not responding; showing the state known to {}",
                 self.answered_by
             )
         } else {
@@ -117,7 +117,7 @@ impl ClusterView {
             return format!("  protocol {protocol}");
         }
         let names = self.holding_back.join(", ");
-        format!("  protocol {protocol} (not {next} yet: {names})")
+        format!("  protocol {protocol} (upgrade to {next} blocked by: {names})")
     }
 
     /// Returns the members, with the cluster summary attached to the last one.
@@ -343,14 +343,14 @@ pub(crate) fn verdict(hashes: &[HashView]) -> Verdict {
         if !is_equal {
             let names: Vec<&str> = nodes.iter().map(|it| it.node.as_str()).collect();
             let names = names.join(", ");
-            return Verdict::Differ(format!("{names} have applied {index} and differ"));
+            return Verdict::Differ(format!("{names} have different state hashes at applied index {index}"));
         }
     }
     let (known, all) = (known.count(), hashes.len());
     if of_index.len() > 1 {
-        return Verdict::Unknown("not comparable: entries were applied meanwhile".to_owned());
+        return Verdict::Unknown("cannot compare the hashes: entries were applied during the check".to_owned());
     }
-    let said = format!("{known} of {all} nodes answered, and are equal");
+    let said = format!("{known} of {all} nodes responded, and their hashes are equal");
     if known == all {
         Verdict::Equal(said)
     } else {

@@ -99,9 +99,9 @@ impl ConsumerView {
         let Self { sessions, mode, .. } = self;
         match (sessions, self.reader_kinds, mode.as_str()) {
             (0 | 1, ..) => sessions.to_string(),
-            (_, 0 | 1, "ordered") => format!("{sessions}, one reads"),
-            (_, 0 | 1, _) => format!("{sessions} share"),
-            (_, kinds, _) => format!("{sessions} share, of {kinds} kinds (PGC-G20)"),
+            (_, 0 | 1, "ordered") => format!("{sessions}, one active"),
+            (_, 0 | 1, _) => format!("{sessions} shared"),
+            (_, kinds, _) => format!("{sessions} shared, of {kinds} kinds (PGC-G20)"),
         }
     }
 }

@@ -310,7 +310,7 @@ impl DumpView {
         let line = |retry: &RetryView| {
             let due = human_duration(Duration::from_secs_f64(retry.due_in_seconds));
             format!(
-                "{} {}: try {} in {due}; {}",
+                "{} {}: attempt {} in {due}; {}",
                 retry.table,
                 retry.range,
                 retry.tries.saturating_add(1),

@@ -92,7 +92,7 @@ impl HealthView {
             count => format!(", {count} paused"),
         };
         let may_lose = match self.may_lose.filter(|_| self.nodes > 1) {
-            Some(count) => format!(", may lose {count}"),
+            Some(count) => format!(", can lose {count}"),
             None => String::new(),
         };
         format!(
@@ -132,18 +132,18 @@ impl Votes {
         let members = &cluster.members;
         if self.all < members.len().min(VOTERS_MAX) {
             let learners = members.iter().filter(|it| it.role != "voter");
-            let name = learners.map(|it| format!("node {} has no vote yet", it.name));
+            let name = learners.map(|it| format!("node {} is not a voter yet", it.name));
             found.extend(name.map(|name| Check::named(Verdict::Error, name)));
         }
         let Self { all, alive, .. } = self;
         if self.may_lose == Some(0) && members.len() > 2 {
             let name =
-                format!("{alive} of {all} votes answer: with one less nothing can be agreed on");
+                format!("{alive} of {all} voters are up; one more failure loses quorum");
             found.push(Check::named(Verdict::Error, name));
         }
         if members.len() == 2 && *all == 2 {
-            let name = "two nodes agree on nothing when one is lost";
-            found.push(Check::named(Verdict::Warning, name).next("add a third one"));
+            let name = "a two-node cluster loses quorum if either node fails";
+            found.push(Check::named(Verdict::Warning, name).next("add a third node"));
         }
         found
     }
@@ -155,7 +155,7 @@ fn of_nodes(cluster: &ClusterStatus) -> Vec<Check> {
     if leader.is_empty() {
         errors.push("no leader is known".to_owned());
     } else if cluster.stale {
-        errors.push(format!("leader {leader} does not answer"));
+        errors.push(format!("leader {leader} is not responding"));
     }
     for member in &cluster.members {
         match member.state.as_str() {

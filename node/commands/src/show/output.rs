@@ -163,7 +163,7 @@ pub(crate) fn tell_unreachable(global: &Global, nodes: &[String], what: &str) {
     if !nodes.is_empty() && !global.quiet {
         let nodes = nodes.join(", ");
         talk(&format!(
-            "! no answer from {nodes}: {what}\n  next: pgcapture cluster status\n"
+            "! no response from {nodes}: {what}\n  next: pgcapture cluster status\n"
         ));
     }
 }

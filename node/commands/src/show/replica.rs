@@ -139,8 +139,8 @@ impl ReplicaView {
         };
         match copy.step.as_str() {
             "snapshot" => "waiting for a snapshot of the source".to_owned(),
-            "schema" => "making the tables".to_owned(),
-            "indexes" => "making indexes and constraints".to_owned(),
+            "schema" => "creating tables".to_owned(),
+            "indexes" => "creating indexes and constraints".to_owned(),
             _ => format!(
                 "{} of {}, {} of {} table(s){}",
                 human_bytes(copy.bytes_done),

@@ -106,7 +106,7 @@ fn budget_warning(name: &str, kept: u64, budget: Option<&WalBudgetView>) -> Opti
     let next = source::WAL_GUARD.next.replace(source::NAME, name);
     let (kept, limit) = (human_bytes(kept), budget_text(Some(budget)));
     Some(format!(
-        "! {name}: {code} PostgreSQL keeps {kept} of WAL for the slot; the limit is {}\n  next: {next}",
+        "! {name}: {code} PostgreSQL retains {kept} of WAL for the slot; the limit is {}\n  next: {next}",
         limit.trim_start_matches("! ")
     ))
 }

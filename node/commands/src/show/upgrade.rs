@@ -83,7 +83,7 @@ impl SwitchoverView {
             (_, Some(step)) if phase != Phase::Ended.as_str() => {
                 format!("{kind}, {phase}: {}", step.name)
             }
-            (Some(failure), _) => format!("{kind}, given up: {} {}", failure.code, failure.text),
+            (Some(failure), _) => format!("{kind}, aborted: {} {}", failure.code, failure.text),
             (None, _) if phase == Phase::Ended.as_str() => format!("{kind}, done"),
             (None, _) => format!("{kind}, {phase}"),
         }
@@ -155,7 +155,7 @@ impl View for UpgradeView {
             source,
             other,
             match self.replica.state.as_str() {
-                "following" => format!("following, {} behind", span(self.replica.lag_seconds)),
+                "following" => format!("following, lag {}", span(self.replica.lag_seconds)),
                 _ => self.replica.progress_text(),
             },
             switchover.map_or_else(none, SwitchoverView::text),

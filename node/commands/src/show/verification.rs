@@ -81,7 +81,7 @@ impl VerificationView {
             fixes.push("capture the uncaptured tables, or exclude them with `pgcapture source set NAME --exclude TABLE`");
         }
         if self.schema.as_ref().is_some_and(|schema| schema.count > 0) {
-            fixes.push("make the replica's schema like the source's");
+            fixes.push("change the replica's schema to match the source's");
         }
         let mut compared = self.tables.iter().filter(|it| it.verdict != "uncaptured");
         if compared.any(|table| table.problem.is_some()) {
@@ -94,7 +94,7 @@ impl VerificationView {
         };
         match (fixes.is_empty(), repair.is_empty()) {
             (true, true) => format!("run again when no migration is running: {verify}"),
-            (true, false) => format!("give it the rows of the source: {verify}{repair}"),
+            (true, false) => format!("repair the replica with the rows of the source: {verify}{repair}"),
             (false, _) => format!("{}; then run: {verify}{repair}", fixes.join("; ")),
         }
     }

@@ -70,9 +70,9 @@ pub(super) async fn move_slot(
             source, from, to, ..
         } = &view;
         let said = match (moved.changed, from.is_empty()) {
-            (false, _) => format!("{source} is read by {to} already\n"),
-            (true, true) => format!("{source} goes to {to}, epoch {}\n", moved.epoch),
-            (true, false) => format!("{source} goes from {from} to {to}, epoch {}\n", moved.epoch),
+            (false, _) => format!("{source} is already assigned to {to}\n"),
+            (true, true) => format!("{source} is assigned to {to}, epoch {}\n", moved.epoch),
+            (true, false) => format!("{source} is moving from {from} to {to}, epoch {}\n", moved.epoch),
         };
         output::talk(&said);
     }
@@ -88,7 +88,7 @@ pub(super) async fn rebalance(global: &Global, args: RebalanceArgs) -> Result<()
         .into_inner();
     let moves: Vec<MoveView> = answer.moves.into_iter().map(MoveView::from).collect();
     if moves.is_empty() && global.output.is_for_people() {
-        output::tell(global, "the slots are spread evenly already\n");
+        output::tell(global, "the slots are already balanced\n");
         return Ok(());
     }
     if dry_run && !global.quiet {

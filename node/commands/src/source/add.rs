@@ -119,8 +119,8 @@ pub(super) async fn run(global: &Global, args: AddArgs) -> Result<(), Failure> {
     let plan = client.plan_source(request).await?.into_inner();
     refuse_unheard(&definition, plan.definition.as_ref())?;
     if args.ddl == DdlArg::Require && plan.ddl != ddl {
-        let text = "the node is of an older version, which captures no DDL: nothing was added";
-        let next = "upgrade every node of the cluster, or leave --ddl out";
+        let text = "the node runs an older version that does not support DDL capture; nothing was added";
+        let next = "upgrade every node in the cluster, or omit --ddl";
         return Err(Failure::new(7, &node::CONFLICT, text).next(next));
     }
     let checks = Checks::from(plan.checks);
@@ -159,15 +159,15 @@ fn refuse_unheard(
     heard: Option<&SourceDefinition>,
 ) -> Result<(), Failure> {
     let (flag, which) = match heard {
-        Some(heard) if heard.plugin != wanted.plugin => ("plugin", "reads pgoutput only"),
-        Some(heard) if heard.reader != wanted.reader => ("reader", "reads the slot only"),
+        Some(heard) if heard.plugin != wanted.plugin => ("plugin", "supports only pgoutput"),
+        Some(heard) if heard.reader != wanted.reader => ("reader", "can only read from the slot"),
         _ if !wanted.log.is_empty() && heard.is_none_or(|heard| heard.log.is_empty()) => {
-            ("log", "keeps every log itself")
+            ("log", "supports only the embedded change log")
         }
         _ => return Ok(()),
     };
-    let text = format!("the node is of an older version, which {which}: nothing was added");
-    let next = format!("upgrade every node of the cluster, or leave --{flag} out");
+    let text = format!("the node runs an older version that {which}; nothing was added");
+    let next = format!("upgrade every node in the cluster, or omit --{flag}");
     Err(Failure::new(7, &node::CONFLICT, text).next(next))
 }
 
@@ -192,7 +192,8 @@ async fn add(
         let is_late = matches!(status.code(), Code::DeadlineExceeded | Code::Cancelled);
         match waits_for.first() {
             Some(OpenTransaction { text, end }) if is_late => {
-                let text = format!("given up, nothing is left of it: PostgreSQL makes no slot before {text} has ended");
+                let text = format!("timed out and rolled back: PostgreSQL cannot create the slot until \
+                     {text} has ended");
                 let next = format!("{end} or wait longer with --timeout");
                 Failure::new(6, &source::OPEN_TRANSACTION, text).next(next)
             }
@@ -229,7 +230,7 @@ fn shortened(statement: &str) -> String {
     match statement.split_once('\n') {
         None => format!("{};", plain(statement)),
         Some((first, rest)) => format!(
-            "{} … ({} more lines; `-o json` has them)",
+            "{} … ({} more lines; `-o json` shows them)",
             plain(first),
             rest.lines().count()
         ),
@@ -244,7 +245,7 @@ fn show_plan(
     let value = serde_json::json!({"checks": checks.value(), "sql": sql, "tables": tables});
     let mut out = checks.lines();
     if sql.is_empty() {
-        out.push_str("nothing to create: publication and slot are there\n");
+        out.push_str("nothing to create: the publication and the slot already exist\n");
     } else {
         out.push_str("SQL to run on the source, in this order:\n");
         for statement in sql {

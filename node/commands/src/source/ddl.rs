@@ -67,13 +67,13 @@ pub(super) async fn run(global: &Global, command: DdlCommand) -> Result<(), Fail
     if !global.quiet {
         output::talk(&match (captured, sql.is_empty()) {
             (true, false) => format!(
-                "statements that change the schema are captured; see them with: pgcapture tail {name} --ddl\n"
+                "DDL capture is enabled; see the statements with: pgcapture tail {name} --ddl\n"
             ),
-            (true, true) => "nothing to do: they are captured already\n".to_owned(),
+            (true, true) => "nothing to do: DDL capture is already enabled\n".to_owned(),
             (false, false) => {
-                "statements that change the schema are recorded no longer\n".to_owned()
+                "DDL capture is disabled\n".to_owned()
             }
-            (false, true) => "nothing to do: nobody records them\n".to_owned(),
+            (false, true) => "nothing to do: DDL capture is already disabled\n".to_owned(),
         });
     }
     Ok(())
@@ -82,7 +82,7 @@ pub(super) async fn run(global: &Global, command: DdlCommand) -> Result<(), Fail
 /// Formats the statements as a psql script with a single transaction.
 fn script(sql: &[String]) -> String {
     if sql.is_empty() {
-        return "-- nothing to do: it is so already\n".to_owned();
+        return "-- nothing to do: DDL capture is already in the requested state\n".to_owned();
     }
     let statements = sql.iter().map(|it| it.trim_end().trim_end_matches(';'));
     let statements: Vec<_> = statements.collect();

@@ -127,7 +127,7 @@ pub(super) async fn run(global: &Global, args: SetArgs) -> Result<(), Failure> {
     told.push_str(&output::bullets(&answer.changes));
     told.push_str(&output::bullets(&answer.sql));
     if answer.changes.is_empty() {
-        told.push_str("nothing to change: the source is so already\n");
+        told.push_str("nothing to change: the source already has these settings\n");
     }
     let (changes, sql) = (&answer.changes, &answer.sql);
     let value = serde_json::json!({"checks": checks.value(), "changes": changes, "sql": sql});

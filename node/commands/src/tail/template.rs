@@ -71,7 +71,7 @@ impl Template {
                     other => {
                         let other = other.map(String::from).unwrap_or_default();
                         return Err(format!(
-                            "\"%{other}\" means nothing in -f; use %t %o %T %k %j %O %l %s %c or %%"
+                            "\"%{other}\" is not a valid -f directive; use %t %o %T %k %j %O %l %s %c or %%"
                         ));
                     }
                 },

@@ -51,7 +51,7 @@ pub(super) async fn run(
     args: SwitchoverArgs,
 ) -> Result<(), Failure> {
     if args.max_downtime.0.is_zero() {
-        return Err(Failure::usage("no switchover fits into --max-downtime 0"));
+        return Err(Failure::usage("--max-downtime must be greater than 0"));
     }
     let which = args.which.request()?;
     let pgbouncer = args.pgbouncer.as_deref().map(address::complete);
@@ -71,7 +71,7 @@ pub(super) async fn run(
     let upgrade = tokio::select! {
         upgrade = &mut ended => upgrade?,
         () = interrupt.heard() => {
-            output::talk("giving it up, unless the databases have changed places already …\n");
+            output::talk("cancelling the switchover, unless the databases have already switched roles …\n");
             client.cancel_switchover(which.clone()).await?;
             tokio::select! {
                 upgrade = ended => upgrade?,
@@ -107,7 +107,7 @@ async fn watch(global: &Global, which: &UpgradeRequest) -> Result<UpgradeView, F
             Err(failure) if failure.exit == 6 && seen_at.elapsed() < global.timeout.0 => {}
             Err(failure) => {
                 return Err(failure.next(format!(
-                    "start the node if it is down: writes may be refused until then. See how it has ended: \
+                    "start the node if it is down: writes may be rejected until then. Check the result with: \
                      pgcapture upgrade status {}",
                     which.source
                 )));

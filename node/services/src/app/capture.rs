@@ -33,7 +33,7 @@ impl Node {
                 let failed = &codes::node::STORE_FAILED;
                 Trouble {
                     code: failed.code,
-                    text: format!("the work on the source did not end: {error}"),
+                    text: format!("the task for the source did not complete: {error}"),
                     next: failed.next.to_owned(),
                 }
             }

@@ -49,7 +49,7 @@ impl Credentials {
                     if !failed.is_empty() {
                         tracing::warn!(
                             error = failed,
-                            "new certificates or roles are not taken up"
+                            "cannot reload certificates or roles"
                         );
                     }
                     told.clone_from(&failed);

@@ -26,8 +26,8 @@ pub fn refuse_open_listener(config: &Config, is_insecure: bool) -> Result<(), Co
         tracing::warn!(
             listen = %config.node.listen,
             missing,
-            "listening beyond loopback without protection, as --insecure asks: whoever reaches \
-             the port can read every captured row"
+            "listening on a non-loopback address without protection because of --insecure: anyone who can \
+             reach the port can read every captured row"
         );
         return Ok(());
     }

@@ -16,7 +16,7 @@ pub(super) fn keep_small(stop: CancellationToken) -> Task<()> {
             .is_err()
         {
             if let Err(error) = tokio::task::spawn_blocking(pgcapture_heap::trim).await {
-                tracing::warn!(%error, "freed memory was not given back to the system");
+                tracing::warn!(%error, "cannot return freed memory to the operating system");
             }
         }
     })

@@ -63,6 +63,6 @@ fn hand_over(vital: &mpsc::Sender<std::net::TcpStream>, stream: TcpStream) {
     // Convert to a std socket, because the other runtime must register it with its own reactor.
     let handed = stream.into_std().map(|stream| vital.try_send(stream));
     if !matches!(handed, Ok(Ok(()))) {
-        tracing::warn!("a connection for signs of life was not served");
+        tracing::warn!("dropped a heartbeat connection");
     }
 }

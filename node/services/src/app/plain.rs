@@ -54,12 +54,13 @@ fn warn(address: SocketAddr, may_configure: bool) {
         return;
     }
     let also = match may_configure {
-        true => ", and say what is captured (Agent.Configure)",
+        true => ", and configure what is captured (Agent.Configure)",
         false => "",
     };
     tracing::warn!(
         listen = %address,
-        "listening in plain text for clients that know neither TLS nor tokens: whoever reaches the port can read \
-         every captured row and schedule dumps{also}; administration and other nodes are not served there"
+        "listening in plain text for clients that support neither TLS nor tokens: anyone who can reach the \
+         port can read every captured row and schedule dumps{also}; this listener does not serve the admin \
+         API or other nodes"
     );
 }

@@ -83,8 +83,8 @@ impl Seats {
         if self.free.available_permits() == 0 && self.may_tell() {
             tracing::warn!(
                 connections = self.all,
-                "as many connections are open as open files allow: newcomers wait until one ends; raise the \
-                 limit (LimitNOFILE of the service, ulimit -n)"
+                "reached the connection limit derived from the open-file limit: new connections wait until \
+                 one closes; raise the limit (LimitNOFILE of the service, ulimit -n)"
             );
         }
         Arc::clone(&self.free).acquire_owned().await.ok()
@@ -104,7 +104,7 @@ impl Seats {
                 Ok((stream, _)) => {
                     // Not fatal: without `TCP_NODELAY`, responses are only slightly delayed.
                     if let Err(error) = stream.set_nodelay(true) {
-                        tracing::debug!(%error, "a connection keeps its delay");
+                        tracing::debug!(%error, "cannot set TCP_NODELAY on a connection");
                     }
                     return stream;
                 }
@@ -112,7 +112,7 @@ impl Seats {
                 Err(error) if is_its_own(&error) => {}
                 Err(error) => {
                     if self.may_tell() {
-                        tracing::warn!(%error, "no connection can be taken; trying on");
+                        tracing::warn!(%error, "cannot accept connections; retrying");
                     }
                     sleep(AGAIN_AFTER).await;
                 }

@@ -108,9 +108,11 @@ fn note_levels(
         }
         let limit = human_bytes(outlook.limit_bytes);
         let text = match outlook.level {
-            WalLevel::Within => format!("{name} keeps little WAL again; the limit is {limit}"),
-            WalLevel::Warning => format!("{name} keeps much WAL; the limit is {limit}"),
-            WalLevel::Reached => format!("{name} keeps as much WAL as it may: {limit}"),
+            WalLevel::Within => format!("retained WAL of {name} is below the alert threshold again; the \
+                 limit is {limit}"),
+            WalLevel::Warning => format!("retained WAL of {name} has reached the alert threshold; the limit \
+                 is {limit}"),
+            WalLevel::Reached => format!("retained WAL of {name} has reached the limit of {limit}"),
         };
         events.record(EventKind::WalBudget, &name, text);
     }
@@ -131,7 +133,7 @@ fn note_warnings(
         }
         for code in before.iter().map(|warning| warning.code) {
             if warnings.iter().all(|warning| warning.code != code) {
-                let text = format!("{name}: {code} is settled");
+                let text = format!("{name}: {code} is resolved");
                 events.record(EventKind::Warning, name, text);
             }
         }
@@ -160,7 +162,7 @@ fn compare(events: &Events, old: &State, new: &State) {
         if before != Some(owner.as_str()) {
             let epoch = new.epochs.get(source).map_or(0, |epoch| epoch.0);
             let from = before.map_or_else(String::new, |from| format!(" from {from}"));
-            let text = format!("{source} goes{from} to {owner}, epoch {epoch}");
+            let text = format!("{source} assigned{from} to {owner}, epoch {epoch}");
             events.record(EventKind::Assigned, source, text);
         }
     }

@@ -109,7 +109,7 @@ impl Agent {
                     rows: std::mem::take(&mut places),
                 };
                 let sent = rows.send(RowEvent::Rows(batch)).await;
-                sent.map_err(|_| Status::cancelled("the range was given up"))?;
+                sent.map_err(|_| Status::cancelled("the range was cancelled"))?;
             }
         }
         Ok(())
@@ -140,6 +140,6 @@ impl Agent {
 }
 
 async fn unless_silent<T>(call: impl Future<Output = Result<T, Status>>) -> Result<T, Status> {
-    let silent = |_| Status::deadline_exceeded(format!("no row within {SILENCE_MAX:?}"));
+    let silent = |_| Status::deadline_exceeded(format!("no row received within {SILENCE_MAX:?}"));
     timeout(SILENCE_MAX, call).await.map_err(silent)?
 }

@@ -31,7 +31,8 @@ pub(super) async fn keep(follower: Follower, sources: Arc<Sources>, secrets: Sec
                 replica,
                 code,
                 error,
-                "dumps from a replica do not learn of new tables and types for now"
+                "cannot sync the source catalog to the replica; dumps from the replica do not see new tables \
+                 and types for now"
             );
             told = error;
         }
@@ -54,7 +55,7 @@ async fn look_on(
             let kept = timeout(LOOK_MAX, catalog.keep(&replica, &source.publication, &held)).await;
             let kept = kept.map_err(|_elapsed| SourceError::Postgres {
                 explanation: &REPLICA_UNREACHABLE,
-                text: format!("source or replica did not answer within {LOOK_MAX:?}"),
+                text: format!("the source or the replica did not respond within {LOOK_MAX:?}"),
             })?;
             let pause = match kept? {
                 true => (began.elapsed() * LOOK_PART).clamp(LOOK_EVERY, LOOK_MAX),

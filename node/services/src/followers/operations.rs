@@ -61,7 +61,7 @@ impl Followers {
     ) -> Result<AddedFollower, SourceError> {
         if wish.is_whole && !wish.follower.tables.is_empty() {
             let text =
-                "a replica with the whole schema holds every captured table: name none".to_owned();
+                "a replica with the whole schema holds every captured table; do not specify tables".to_owned();
             return Err(SourceError::Invalid { text });
         }
         wish.follower.is_whole = wish.is_whole;
@@ -70,7 +70,7 @@ impl Followers {
         if let Some(existing) = self.existing(&wish) {
             let mut plan = SourcePlan::default();
             let follower = Some(existing?);
-            plan.passed("the replica is there already, exactly as asked");
+            plan.passed("the replica already exists with the requested settings");
             let checks = plan.checks;
             return Ok(AddedFollower { checks, follower });
         }
@@ -101,7 +101,7 @@ impl Followers {
         tracing::info!(
             replica = follower.name,
             source = follower.source,
-            "added a replica that follows"
+            "added a logical replica"
         );
         let follower = Some(follower);
         Ok(AddedFollower { checks, follower })
@@ -151,7 +151,7 @@ impl Followers {
         vec![
             format!("stop replicating source {source} to replica {name}"),
             "release the change log that was retained for it".to_owned(),
-            format!("leave its tables and rows as they are, at {url}"),
+            format!("leave its tables and rows unchanged at {url}"),
             "drop its replication origin and pgcapture's own tables there".to_owned(),
         ]
     }
@@ -171,7 +171,7 @@ impl Followers {
             .await?;
         let password = follower.password.as_ref();
         self.secrets.forget_replica(&follower.name, password)?;
-        tracing::info!(replica = follower.name, "removed a replica that follows");
+        tracing::info!(replica = follower.name, "removed a logical replica");
         let clean = Box::pin(async {
             let mut database = Database::connect(&config?).await?;
             database.remove_replica(&follower.log_id()).await?;
@@ -180,12 +180,12 @@ impl Followers {
         let why = match timeout(CLEAN_MAX, clean).await {
             Ok(Ok(false)) => return Ok(None),
             Ok(Ok(true)) => {
-                "it lists the tables of an unfinished copy, which the next copy replaces".to_owned()
+                "the schema lists the tables of an unfinished initial copy, which the next copy replaces".to_owned()
             }
             Ok(Err(error)) => with_causes(&error),
-            Err(_elapsed) => format!("no answer within {} s", CLEAN_MAX.as_secs()),
+            Err(_elapsed) => format!("no response within {} s", CLEAN_MAX.as_secs()),
         };
-        let text = format!("schema pgcapture stays in {}: {why}", follower.url);
+        let text = format!("schema pgcapture remains in {}: {why}", follower.url);
         Ok(Some(Remark::new(&codes::upgrade::LEFT_OVER, &text)))
     }
 }
@@ -215,10 +215,11 @@ async fn check(
     }
     match plugin(source_config, &source.slot).await {
         Ok(Some(Plugin::Pglogical)) => {
-            let text = "pglogical_output sends no logical messages, by which a replica hears of rows that it lacks";
+            let text = "pglogical_output does not send logical messages, which a replica needs to detect \
+                        missing rows";
             let check = Check::found(Verdict::Error, &codes::source::SLOT_OTHER_PLUGIN, text);
             plan.checks.push(
-                check.next("add the database as another source with pgoutput, and follow that"),
+                check.next("add the database as another source with pgoutput, and follow that source"),
             );
         }
         Ok(Some(Plugin::Pgoutput) | None) => {}

@@ -99,7 +99,7 @@ impl Followers {
         let follower = state.follower(name)?;
         state.check_not_switching(&follower.source)?;
         if !follower.is_copied {
-            let text = format!("the first copy of replica {name} has not finished");
+            let text = format!("the initial copy of replica {name} has not finished");
             return Err(conflict(name, text));
         }
         Ok(follower.clone())
@@ -116,7 +116,7 @@ impl Followers {
             .map_err(SourceError::invalid)?;
         if wanted.is_empty() {
             return Err(SourceError::invalid(
-                "name at least one table to copy again",
+                "specify at least one table to copy again",
             ));
         }
         let source = self.sources.get(&follower.source)?;
@@ -136,7 +136,7 @@ impl Followers {
             if matching.peek().is_none() {
                 return Err(SourceError::Checks {
                     explanation: &codes::verify::NO_TABLE,
-                    text: format!("replica {} follows no table {pattern}", follower.name),
+                    text: format!("replica {} does not replicate any table that matches {pattern}", follower.name),
                     next: format!(
                         "list the captured tables: pgcapture source show {}",
                         source.name

@@ -81,7 +81,7 @@ impl FollowedSource {
                     replica,
                     code,
                     next = error.next(),
-                    "the sequences of a replica stay behind: {}",
+                    "cannot advance the sequences of a replica: {}",
                     with_causes(&error)
                 );
             }

@@ -56,11 +56,11 @@ impl Followers {
         let gate = self.running().get(name).map(|it| it.gate.clone());
         let Some(gate) = gate else {
             let why = watched.standstill();
-            let why = why.unwrap_or_else(|| format!("replica {name} is just starting"));
+            let why = why.unwrap_or_else(|| format!("replica {name} is still starting"));
             return Err(refused(&codes::NOT_THERE, why));
         };
         let Some(keeper) = gate.keeper() else {
-            let text = format!("replica {name} is being verified already");
+            let text = format!("replica {name} is already being verified");
             return Err(refused(&codes::UNDER_WAY, text));
         };
         let verifier = Verifier {
@@ -118,7 +118,7 @@ impl Followed for Watched<'_> {
             Ok(now) if !now.is_copied || is(now, FollowerState::Copying) => "is being copied",
             Ok(now) if is(now, FollowerState::Halted) => "has halted",
             Ok(_) if state.source(source).is_ok_and(|it| it.paused) => "has a paused source",
-            Ok(_) if !self.followers.running().contains_key(name) => "is not written by this node",
+            Ok(_) if !self.followers.running().contains_key(name) => "is not running on this node",
             Ok(_) => return None,
         };
         Some(format!("replica {name} {why}"))

@@ -101,7 +101,7 @@ impl Worker {
                 replica,
                 code,
                 next,
-                "a replica does not follow: {}",
+                "a replica is not applying changes: {}",
                 trouble.text
             );
         }
@@ -156,7 +156,7 @@ impl Worker {
             }
             Err(CopyError::Check {
                 explanation: &LOG_TOO_YOUNG,
-                what: format!("the log is at {held} already, the snapshot at {position}"),
+                what: format!("the change log is already at {held}, but the snapshot is at {position}"),
             })
         };
         let copied = Box::pin(copy(&options, &self.copy, position)).await;
@@ -182,7 +182,7 @@ impl Worker {
         match timeout(LOG_MAX, begun).await {
             Ok(Ok(tail)) => Ok(tail.last.unwrap_or_default()),
             Ok(Err(_)) | Err(_) => {
-                let text = "the log of the source has not begun".to_owned();
+                let text = "the source's change log has not started yet".to_owned();
                 Err(trouble(&LOG_TOO_YOUNG, text))
             }
         }
@@ -345,7 +345,7 @@ impl Look {
         let is_row_conflict = ROW_CONFLICTS.iter().any(|it| it.code == trouble.code);
         let is_schema_conflict = SCHEMA_CONFLICTS.iter().any(|it| it.code == trouble.code);
         if is_row_conflict || is_schema_conflict {
-            next += &format!(". To leave this one out: pgcapture replica skip {name}");
+            next += &format!(". To skip this change: pgcapture replica skip {name}");
         }
         if is_row_conflict {
             next += &format!(
@@ -359,7 +359,7 @@ impl Look {
 
 #[expect(
     clippy::needless_pass_by_value,
-    reason = "the shape that map_err wants"
+    reason = "map_err passes the error by value"
 )]
 fn of_source(error: SourceError) -> Trouble {
     Trouble {

@@ -6,8 +6,8 @@ use pgcapture_settings::config::Config;
 use crate::{doors::Caller, rpc::auth::Guard};
 
 /// Response body for an unauthenticated request for metrics.
-pub(super) const REFUSAL: &str = "metrics are for those who come over TLS with a token or a certificate; [node] \
-                                  metrics_open = true shows them to everybody\n";
+pub(super) const REFUSAL: &str = "metrics require TLS and a token or a client certificate; [node] \
+     metrics_open = true allows unauthenticated access\n";
 
 /// The HTTP access policy of a node.
 #[derive(Clone, Debug)]

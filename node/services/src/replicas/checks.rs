@@ -43,7 +43,7 @@ pub(super) async fn run_logical(config: &Config, source: &Source, ids: &[String]
     let (mut plan, name) = (SourcePlan::default(), &source.name);
     if ids.is_empty() {
         let text = format!("source {name} has no topic that pulsar2pg could apply");
-        let next = "use --follow with an empty database: dumps read such a replica by themselves";
+        let next = "use --follow with an empty database: dumps read from such a replica automatically";
         plan.checks
             .push(Check::found(Verdict::Error, &codes::LOGICAL_REPLICA, text).next(next));
     } else if let Some(mut connection) = connect(&mut plan, config).await {
@@ -79,7 +79,7 @@ async fn connect(plan: &mut SourcePlan, config: &Config) -> Option<Connection> {
     if connection.server_version() < VERSION_MIN {
         let major = connection.server_version() / 10_000;
         let text =
-            format!("PostgreSQL {major} reads no ranges of pages; 14 is the oldest that does");
+            format!("PostgreSQL {major} does not support page range scans; version 14 or later is required");
         plan.fail(&codes::REPLICA_TOO_OLD, text);
         return None;
     }
@@ -101,7 +101,7 @@ async fn look(
     let (replica, on_source) = match looked.await {
         Ok(infos) => infos,
         Err(error) => {
-            let text = format!("cannot compare it with its source: {}", with_causes(&error));
+            let text = format!("cannot compare the replica with its source: {}", with_causes(&error));
             plan.fail(error.explanation(), text);
             return None;
         }
@@ -130,7 +130,7 @@ fn judge(
 ) {
     if replica.system_identifier != source.system_identifier {
         let text = format!(
-            "its system identifier is {}, that of source {} is {}",
+            "the replica's system identifier is {}, but that of source {} is {}",
             replica.system_identifier, definition.source, source.system_identifier
         );
         plan.fail(&codes::OTHER_SYSTEM, text);
@@ -138,23 +138,23 @@ fn judge(
     }
     if config.database() != source_config.database() {
         let text = format!(
-            "it names database {}, the source captures {}",
+            "the replica's URL specifies database {}, but the source captures {}",
             config.database(),
             source_config.database()
         );
-        let next = format!("end the url with /{}", source_config.database());
+        let next = format!("end the URL with /{}", source_config.database());
         let check = Check::found(Verdict::Error, &codes::OTHER_SYSTEM, text).next(next);
         plan.checks.push(check);
         return;
     }
     let wrong_kind = match (definition.kind, replica.in_recovery) {
         (ReplicaKind::Standby, false) => Some((
-            "it is not in recovery: it is the source itself, or was promoted",
-            "pass --kind source to read from the source itself; else name a standby",
+            "the server is not in recovery: it is the source itself, or was promoted",
+            "pass --kind source to read from the source itself; otherwise specify a standby",
         )),
         (ReplicaKind::Source, true) => Some((
-            "it is in recovery: a standby, not the source",
-            "leave --kind source out",
+            "the server is in recovery: it is a standby, not the source",
+            "omit --kind source",
         )),
         (ReplicaKind::Standby, true) | (ReplicaKind::Source, false) | (ReplicaKind::Logical, _) => {
             None
@@ -199,15 +199,16 @@ async fn judge_rights(
         .collect();
     if rows.is_empty() {
         let publication = &source.publication;
-        let text = format!("publication {publication} has no tables here, or has not arrived yet");
+        let text = format!("publication {publication} has no tables on this server, or has not been \
+                            replicated yet");
         plan.warn(&codes::NOT_PUBLISHED, text);
     } else if denied.is_empty() {
         plan.passed(format!("{} captured table(s) can be read", rows.len()));
     }
     for table in denied.iter().take(NAMED_MAX) {
-        let text = format!("its role may not read {table}");
+        let text = format!("the replica's role lacks the privileges to read {table}");
         let next =
-            format!("on the source, with the role of the url: GRANT SELECT ON {table} TO …;");
+            format!("on the source, grant access to the role in the URL: GRANT SELECT ON {table} TO …;");
         let check = Check::found(Verdict::Warning, &codes::NO_SELECT, text).next(next);
         plan.checks.push(check);
     }

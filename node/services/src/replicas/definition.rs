@@ -46,7 +46,7 @@ impl ReplicaDefinition {
     pub fn new(name: &str, section: ReplicaSection, password: &str) -> Result<Self, SourceError> {
         check_name("replica", name).map_err(SourceError::invalid)?;
         if section.url.trim().is_empty() {
-            return Err(SourceError::invalid("a replica needs a url"));
+            return Err(SourceError::invalid("a replica needs a URL"));
         }
         let (url, inline) = split_password(&section.url)?;
         if section.source.is_empty() {
@@ -58,7 +58,7 @@ impl ReplicaDefinition {
         let kind = parse_kind(&section.kind).ok_or_else(|| {
             let kind = &section.kind;
             SourceError::invalid(format!(
-                "\"{kind}\" is no kind of replica; use standby, source or logical"
+                "\"{kind}\" is not a valid replica kind; use standby, source or logical"
             ))
         })?;
         let replica = Replica {

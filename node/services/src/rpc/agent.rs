@@ -112,13 +112,13 @@ impl AgentService {
             table: info.table,
         };
         if first > last {
-            let what = format!("pages {first}-{last} of {table} run backwards");
+            let what = format!("page range {first}-{last} of {table} is reversed");
             return Err(refuse(&codes::dump::PAGES_BACKWARDS, what).into_status());
         }
         // Queue the call, as the Go agent does. A rejection would make the gateway back off for
         // seconds.
         let permit = Arc::clone(&self.calls).acquire_owned().await;
-        let permit = permit.map_err(|_| not_ready("the node stops".to_owned()))?;
+        let permit = permit.map_err(|_| not_ready("the node is shutting down".to_owned()))?;
         let (pages, at_least) = (PageRange { first, last }, after(request.min_lsn));
         let state = Arc::clone(&self.consensus.state().borrow());
         let named = named_source(&state, &metadata, extensions.get::<Authority>())?;
@@ -223,7 +223,7 @@ impl AgentService {
         match (found.tables.pop(), found.tables.is_empty()) {
             (Some(found), true) => Ok(found.heap),
             (Some(_), false) => {
-                let what = format!("{table} is partitioned: pages belong to one of its leaves");
+                let what = format!("{table} is partitioned; specify one of its leaf partitions for a page range");
                 Err(refuse(&codes::dump::BAD_REQUEST, what))
             }
             (None, _) => {
@@ -289,7 +289,7 @@ fn is_missing(error: &DumpError) -> bool {
 fn ambiguous(sources: &[&Source], table: &TableName) -> Status {
     let names: Vec<&str> = sources.iter().map(|it| it.name.as_str()).collect();
     let what = format!(
-        "more than one source ({}) has a table {table}; let the gateway's AgentURL begin with the source's name, \
+        "more than one source ({}) has a table {table}; start the gateway's AgentURL with the source's name, \
          as in NAME.agents.internal:10000, or send metadata {SOURCE_KEY}: NAME",
         names.join(", ")
     );
@@ -304,7 +304,7 @@ fn not_ready(what: String) -> Status {
 fn changes(batch: &RowBatch) -> impl Iterator<Item = Result<Change, Status>> + use<> {
     let bytes = batch.bytes.clone();
     batch.rows.clone().into_iter().map(move |(offset, length)| {
-        let defect = || Status::new(Code::Internal, "a row that cannot be decoded");
+        let defect = || Status::new(Code::Internal, "cannot decode a row");
         let begin = usize::try_from(offset).map_err(|_| defect())?;
         let end = begin.checked_add(usize::try_from(length).map_err(|_| defect())?);
         let range = begin..end.filter(|end| *end <= bytes.len()).ok_or_else(defect)?;
@@ -327,8 +327,8 @@ impl Agent for AgentService {
         request: Request<AgentConfigRequest>,
     ) -> Result<Response<AgentConfigResponse>, Status> {
         let Some(configurer) = &self.configurer else {
-            let what = "a node is configured by `pgcapture source add` and `pgcapture replica add`, or \
-                        by the services pgcapture.admin.v1";
+            let what = "configure this node with `pgcapture source add` and `pgcapture replica add`, or with \
+                        the pgcapture.admin.v1 services";
             return Err(Status::new(Code::Unimplemented, what));
         };
         let report = configurer
@@ -351,8 +351,7 @@ impl Agent for AgentService {
             length = length.saturating_add(batch.bytes.len());
             if length > ANSWER_BYTES_MAX {
                 let what = format!(
-                    "the range has more than {ANSWER_BYTES_MAX} bytes; ask for fewer pages, or \
-                     use StreamDump"
+                    "the range exceeds {ANSWER_BYTES_MAX} bytes; request fewer pages, or use StreamDump"
                 );
                 return Err(refuse(&codes::dump::BAD_REQUEST, what).into_status());
             }

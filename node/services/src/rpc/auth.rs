@@ -114,8 +114,8 @@ impl Guard {
         let Some(roles) = &self.inner.roles else {
             return Ok(());
         };
-        if roles.refresh().context("roles stay as they were")? {
-            tracing::info!("the file of [auth] roles has changed, and holds");
+        if roles.refresh().context("the previous roles remain in effect")? {
+            tracing::info!("reloaded the [auth] roles file");
         }
         Ok(())
     }
@@ -142,14 +142,14 @@ impl Guard {
                 _ if may_configure && path == methods::CONFIGURE => Ok(Admitted::fully(false)),
                 Need::Nothing | Need::Known | Need::Role(_) => Err(status(
                     codes::node::DENIED.code,
-                    "this address is for consumers and dumps, and does not take orders",
-                    "ask the other address of the node; for `pgcapture configure` start it as `pgcapture agent`, or \
-                     with [node] plain_configure = true",
+                    "this address serves only consumers and dumps; it does not accept admin commands",
+                    "use the node's other address; for `pgcapture configure`, start the node as `pgcapture \
+                     agent`, or with [node] plain_configure = true",
                 )),
             };
         }
         if caller.way == Way::PlainAtTls {
-            let what = "this node speaks TLS, and the call came without";
+            let what = "this node requires TLS, but the call did not use it";
             return Err(refuse(
                 "tls",
                 &codes::config::ONE_SIDED_TLS,
@@ -193,7 +193,7 @@ impl Guard {
         (caller, token): (&Caller, Option<Hash>),
     ) -> Result<Admitted, Status> {
         if !self.has_token(token) {
-            let what = "a valid token is needed".to_owned();
+            let what = "a valid token is required".to_owned();
             return Err(refuse("token", &codes::node::DENIED, what));
         }
         let now = self.inner.tls.now();
@@ -211,12 +211,12 @@ impl Guard {
         metrics::counter!("pgcapture_auth_failures_total", "reason" => "certificate").increment(1);
         let (what, next) = match has_authority {
             true => (
-                "only nodes may ask this, and the certificate is none of a node",
-                "give nodes certificates made with `pgcapture cert issue NAME --host HOST`",
+                "only nodes may make this call, and the caller has no node certificate",
+                "give each node a certificate created with `pgcapture cert issue NAME --host HOST`",
             ),
             // Otherwise, anyone with the token could add their own node to the cluster.
             false => (
-                "only nodes may ask this, and here nobody can show that it is one",
+                "only nodes may make this call, and this node has no client CA to authenticate them",
                 "set [tls] client_ca on every node",
             ),
         };
@@ -251,12 +251,12 @@ impl Guard {
         }
         if grants.is_empty() {
             let what =
-                "neither the certificate nor the token of this call is named in [auth] roles";
+                "neither the certificate nor the token of this call is listed in [auth] roles";
             return Err(refuse("token", &codes::node::DENIED, what.to_owned()));
         }
         let has: Vec<String> = grants.iter().map(|grant| grant.roles()).collect();
         let what = format!(
-            "the caller has {}, which is not enough for this",
+            "the caller has {}, which does not permit this call",
             has.join(", ")
         );
         Err(refuse("role", &codes::config::NO_ROLE, what))

@@ -142,7 +142,7 @@ impl ClusterService {
             .book
             .read(|liveness, now| placement::rebalance(&state, liveness, now));
         let commands = commands
-            .ok_or_else(|| coded(&codes::node::OWNER_AWAY, "no node that leads is known"))?;
+            .ok_or_else(|| coded(&codes::node::OWNER_AWAY, "no leader is known"))?;
         let mut moves = Vec::new();
         for command in commands {
             let Command::Assign { name, node, .. } = &command else {
@@ -165,7 +165,7 @@ impl ClusterService {
 fn told_hash((node, answer): Part<GetHashResponse>) -> NodeHash {
     let error = match answer.map(|answer| answer.nodes.into_iter().next()) {
         Ok(Some(hash)) => return hash,
-        Ok(None) => "it says nothing".to_owned(),
+        Ok(None) => "the node's response has no hash".to_owned(),
         Err(status) => status.message().to_owned(),
     };
     NodeHash {
@@ -180,7 +180,7 @@ async fn propose_assignment(consensus: &dyn Consensus, assign: Command) -> Resul
     match consensus.propose(assign).await {
         Ok(Answer::Assigned(epoch)) => Ok(epoch.0),
         Ok(Answer::Done | Answer::Unchanged | Answer::DumpCreated(_)) => {
-            let what = "an assignment was answered with something else".to_owned();
+            let what = "unexpected response to a source assignment".to_owned();
             Err(coded(&codes::node::STORE_FAILED, what))
         }
         Err(error) => Err(SourceError::from(error).into()),
@@ -202,7 +202,7 @@ impl Cluster for ClusterService {
             .ask(&leader, "Cluster/GetCluster", &request)
             .await;
         asked.or_else(|status| {
-            tracing::warn!(leader = leader.name, %status, "the leader does not answer");
+            tracing::warn!(leader = leader.name, %status, "the leader is not responding");
             Ok(Response::new(self.status()))
         })
     }

@@ -284,7 +284,7 @@ fn to_ack(ack: &CaptureAck) -> Result<Ack, RequestError> {
         .checkpoint
         .as_ref()
         .ok_or_else(|| RequestError::Malformed {
-            reason: "an ack without a checkpoint".to_owned(),
+            reason: "an ack has no checkpoint".to_owned(),
         })?;
     let kind = if !ack.requeue_reason.is_empty() {
         AckKind::Requeue

@@ -112,12 +112,12 @@ fn scheduled(info: DumpInfoResponse) -> Result<ScheduledRange, DumpError> {
         table: info.table,
     };
     if table.schema.is_empty() || table.table.is_empty() {
-        let what = format!("\"{table}\" is no name of a table; give schema and table");
+        let what = format!("\"{table}\" is not a valid table name; specify both schema and table");
         return Err(refuse(&codes::dump::BAD_REQUEST, what));
     }
     if pages.first > pages.last {
         let what = format!(
-            "pages {}-{} of {table} run backwards",
+            "page range {}-{} of {table} is reversed",
             pages.first, pages.last
         );
         return Err(refuse(&codes::dump::PAGES_BACKWARDS, what));
@@ -179,7 +179,7 @@ impl DbLogController for DumpControlService {
             let (dumps, to) = (self.dumps.clone(), uri.clone());
             let scheduled = async move { dumps.schedule(&to, &subscription, &ranges).await };
             let id = order(&self.orders, scheduled).await?;
-            tracing::info!(consumer = uri, dump = %id, ranges = count, "a schedule was taken");
+            tracing::info!(consumer = uri, dump = %id, ranges = count, "accepted a dump schedule");
         }
         Ok(Response::new(ScheduleResponse {}))
     }
@@ -201,7 +201,7 @@ impl DbLogController for DumpControlService {
         let (dumps, uri) = (self.dumps.clone(), uri_of(&subscription));
         let stopped = order(&self.orders, async move { dumps.stop(&subscription).await });
         let count = stopped.await?;
-        tracing::info!(consumer = uri, dumps = count, "a schedule was stopped");
+        tracing::info!(consumer = uri, dumps = count, "stopped a dump schedule");
         Ok(Response::new(StopScheduleResponse {}))
     }
 
@@ -228,7 +228,7 @@ impl DbLogController for DumpControlService {
         let (dumps, uri) = (self.dumps.clone(), uri_of(&subscription));
         let set = async move { dumps.set_cool_down(&subscription, cool_down).await };
         order(&self.orders, set).await?;
-        tracing::info!(consumer = uri, ?cool_down, "a cool-down was set");
+        tracing::info!(consumer = uri, ?cool_down, "set a dump cool-down");
         Ok(Response::new(SetScheduleCoolDownResponse {}))
     }
 }
@@ -276,7 +276,7 @@ impl Pull {
         let uri = uri.map_err(PullEnd::Told)?;
         self.serve_relayed(&uri).await?;
         let id = self.subscription(&uri).await?;
-        tracing::info!(consumer = first.uri, "a foreign gateway pulls ranges");
+        tracing::info!(consumer = first.uri, "an external gateway is pulling dump ranges");
         loop {
             let ticket = self.ticket(&id).await?;
             self.serve_range(ticket).await?;
@@ -296,7 +296,7 @@ impl Pull {
                     let outcome = match &answer {
                         Ok(reason) if reason.is_empty() => Outcome::Done,
                         Ok(reason) => {
-                            tracing::warn!(uri, table = %range.0, pages = %range.1, reason, "a gateway sent a range back");
+                            tracing::warn!(uri, table = %range.0, pages = %range.1, reason, "a gateway requeued a dump range");
                             Outcome::Failed
                         }
                         Err(_) => Outcome::Disconnected,
@@ -331,7 +331,8 @@ impl Pull {
                 Err(refused) => refused,
             };
             if !std::mem::replace(&mut is_told, true) {
-                tracing::warn!(error = %refused.what, "a foreign gateway waits for a stream that is not there");
+                tracing::warn!(error = %refused.what, "an external gateway is waiting for a stream that does \
+                     not exist");
             }
             tokio::select! {
                 changed = state.changed() => if changed.is_err() { return Err(stopping()) },
@@ -374,7 +375,7 @@ impl Pull {
     async fn unasked(&mut self) -> PullEnd {
         match self.request().await {
             Ok(_) => {
-                let what = "a request ends the range before it, and there is none".to_owned();
+                let what = "received a request that completes the previous range, but no range is outstanding".to_owned();
                 refuse(&codes::dump::BAD_REQUEST, what).into()
             }
             Err(end) => end,

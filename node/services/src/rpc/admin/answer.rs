@@ -181,7 +181,7 @@ pub(in crate::rpc) fn stream(
         Some(LogHealth::Failed { reason }) => ("failed", reason),
         None => (
             "closed",
-            "the log is not open; see `pgcapture source ls`".to_owned(),
+            "the change log is not open; see `pgcapture source ls`".to_owned(),
         ),
     };
     Stream {

@@ -136,7 +136,7 @@ pub(super) async fn remove_all(
 ) -> Result<(), SourceError> {
     forget_cool_downs(consensus, |of, _| of == stream).await?;
     let store = |error: GatewayError| SourceError::Store {
-        text: format!("the consumers cannot be removed: {}", with_causes(&error)),
+        text: format!("cannot remove the consumers: {}", with_causes(&error)),
     };
     for status in gateway.subscriptions().await.map_err(store)? {
         if status.id.stream == stream {

@@ -33,7 +33,7 @@ impl<T> Told<T> {
                     answers.insert(node, items(answer));
                 }
                 Err(status) => {
-                    tracing::warn!(node, %status, "a node does not answer for its part of a list");
+                    tracing::warn!(node, %status, "a node did not respond to a list request");
                     unreachable.push(node);
                 }
             }
@@ -57,7 +57,7 @@ pub(super) fn unreachable_source(source: &mut Source) {
         state: UNREACHABLE.to_owned(),
         trouble: Some(Trouble {
             code: away.code.to_owned(),
-            text: format!("its owner {} does not answer", source.owner),
+            text: format!("its owner {} is not responding", source.owner),
             next: away.next.to_owned(),
         }),
         ..SourceStatus::default()
@@ -93,7 +93,7 @@ pub(super) fn streams(
         };
         if told.is_unreachable(owner) {
             UNREACHABLE.clone_into(&mut stream.health);
-            stream.health_reason = format!("its owner {owner} does not answer");
+            stream.health_reason = format!("its owner {owner} is not responding");
             continue;
         }
         let answer = told.answers.get(owner);

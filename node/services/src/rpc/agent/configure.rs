@@ -123,8 +123,8 @@ impl Configurer {
             }
             return report;
         }
-        let parameters = parameters.ok_or_else(|| bad("parameters are needed".to_owned()))?;
-        let commands = "\"Command\" is one of pg2pulsar, pulsar2pg and status";
+        let parameters = parameters.ok_or_else(|| bad("parameters are required".to_owned()))?;
+        let commands = "\"Command\" must be pg2pulsar, pulsar2pg or status";
         let configured = match text(&parameters, "Command") {
             "pg2pulsar" => self.add(parameters).await?,
             "pulsar2pg" => {
@@ -264,7 +264,7 @@ fn told(Trouble { code, text, next }: Trouble) -> Status {
 
 fn needed(parameters: &Struct, name: &str) -> Result<String, Status> {
     match text(parameters, name) {
-        "" => Err(bad(format!("\"{name}\" is needed in the parameters"))),
+        "" => Err(bad(format!("parameter \"{name}\" is required"))),
         text => Ok(text.to_owned()),
     }
 }
@@ -277,7 +277,7 @@ fn batch_size(parameters: &Struct) -> Result<u32, Status> {
     {
         None => Ok(BATCH_SIZE),
         Some(Kind::NumberValue(size)) if *size >= 0.0 => Ok((*size as u32).max(1)),
-        Some(_) => Err(bad("\"BatchTxSize\" is a number of transactions".to_owned())),
+        Some(_) => Err(bad("\"BatchTxSize\" must be a number of transactions".to_owned())),
     }
 }
 
@@ -294,12 +294,12 @@ fn read(parameters: &Struct) -> Result<TopicCapture, Status> {
     };
     let tracker = text(parameters, "PulsarTracker");
     if !TRACKERS.contains(&tracker) {
-        return Err(bad("\"PulsarTracker\" is pulsar or pulsarSub".to_owned()));
+        return Err(bad("\"PulsarTracker\" must be pulsar or pulsarSub".to_owned()));
     }
     if !text(parameters, "StartLSN").is_empty() {
         tracing::warn!(
             topic = capture.topic,
-            "StartLSN has no effect: the topic and the slot say where to go on"
+            "StartLSN has no effect: the topic and the slot determine where capture resumes"
         );
     }
     Ok(capture)

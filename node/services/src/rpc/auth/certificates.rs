@@ -80,7 +80,7 @@ impl Seen {
         let own = now.secure.iter().flat_map(|secure| &secure.validity);
         let own = own.map(|(whose, validity)| match *whose {
             "node" => (
-                "the certificate of the node that answers".to_owned(),
+                "the certificate of the node that responded".to_owned(),
                 *validity,
             ),
             whose => (format!("the certificate of the {whose}"), *validity),
@@ -120,7 +120,7 @@ fn tell(known: &Known) {
             code = expiring.code,
             next = expiring.next,
             name = known.name,
-            "a certificate that was shown here {}",
+            "a certificate presented to this node {}",
             known.validity.end(time)
         );
     }

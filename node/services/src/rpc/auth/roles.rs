@@ -229,7 +229,7 @@ impl Roles {
             let tokens = missing.join(", ");
             tracing::warn!(
                 tokens,
-                "tokens that nobody has: their secrets cannot be read"
+                "some tokens are unusable: their secrets cannot be read"
             );
         }
         *told = missing;
@@ -281,11 +281,12 @@ fn parse(text: &str, now: i64) -> anyhow::Result<(BTreeMap<String, What>, Vec<St
         let holder = format!("{kind} {name}");
         if section.roles.contains(&Role::Read) && section.streams.is_empty() {
             bail!(
-                "[{kind}.{name}] may read, but no streams: write streams = [\"shop\"], or [\"*\"]"
+                "[{kind}.{name}] has the read role but no streams; set streams = [\"shop\"], or [\"*\"]"
             );
         }
         if (kind == "token") != section.secret.is_some() {
-            bail!("[{kind}.{name}]: a token has a secret = \"file:/path\", a certificate has none");
+            bail!("[{kind}.{name}]: a token must have secret = \"file:/path\", and a certificate must not \
+                   have a secret");
         }
         let ends = section.expires.as_deref().map(end_of).transpose();
         let ends = ends.with_context(|| format!("[{kind}.{name}] expires"))?;
@@ -323,7 +324,7 @@ fn end_of(text: &str) -> anyhow::Result<i64> {
     }
     let time = text.parse::<jiff::Timestamp>();
     Ok(time
-        .context("write a day, as in \"2030-06-30\"")?
+        .context("expected a date such as \"2030-06-30\"")?
         .as_second())
 }
 

@@ -83,7 +83,7 @@ where
 
 fn taken_away() -> Status {
     let denied = &codes::node::DENIED;
-    let what = "what let this call in was taken away, or has expired";
+    let what = "the authorization for this call was revoked or has expired";
     status(denied.code, what, denied.next)
 }
 

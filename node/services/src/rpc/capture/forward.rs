@@ -216,7 +216,7 @@ impl Forwarded {
                 }
             },
             Some(Err(error)) => self.broken(error.message()),
-            None => self.broken("it ended the stream"),
+            None => self.broken("the node closed the stream"),
         })
     }
 
@@ -251,7 +251,7 @@ fn is_no_home(trailers: &HeaderMap) -> bool {
 /// The status for a stream whose subscription owner was lost.
 pub(super) fn home_lost(node: &str, why: &str) -> Status {
     let lost = &codes::gateway::HOME_LOST;
-    let what = format!("{node}, which keeps the subscription, went away: {why}");
+    let what = format!("subscription owner {node} is unavailable: {why}");
     status(lost.code, what, lost.next)
 }
 
@@ -268,7 +268,7 @@ pub(in crate::rpc) fn unplaced(error: &HomeError) -> Status {
 /// The status for a stream that was forwarded to a node that does not own the subscription.
 pub(super) fn elsewhere() -> Status {
     let elsewhere = &codes::gateway::HOME_ELSEWHERE;
-    let what = "this node is not the home of the subscription";
+    let what = "this node is not the subscription owner";
     status(elsewhere.code, what, elsewhere.next)
 }
 

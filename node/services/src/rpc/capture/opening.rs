@@ -134,7 +134,7 @@ impl Opening {
                         Forwarded::new((id, node), (client, attempts), response, stopping);
                     return Ok(Opened::There(Box::new(forwarded)));
                 }
-                Err(_) if !client.is_unspent() => return Err(home_lost(&node, "not reached")),
+                Err(_) if !client.is_unspent() => return Err(home_lost(&node, "the node is unreachable")),
                 Err(lost) => self.after(&id, &node, (lost, &mut attempts)).await?,
             }
         }
@@ -152,7 +152,7 @@ impl Opening {
                 tracing::info!(
                     node,
                     subscription = id.consumer,
-                    "replaces a home that is gone"
+                    "replacing a subscription owner that is down"
                 );
                 let replaced = self.homes.replace(id, node).await;
                 replaced.map_err(|error| unplaced(&error))
@@ -161,7 +161,7 @@ impl Opening {
                 tokio::time::sleep(pause).await;
                 Ok(())
             }
-            Next::Fail => Err(home_lost(node, "it was tried again and again")),
+            Next::Fail => Err(home_lost(node, "all retries failed")),
         }
     }
 }

@@ -83,12 +83,12 @@ pub(super) fn removal(
     };
     let mut actions = Vec::new();
     for (source, _) in state.owners.iter().filter(|(_, owner)| *owner == name) {
-        actions.push(format!("give source {source} to another node"));
+        actions.push(format!("move source {source} to another node"));
     }
     if member.is_voter {
         let voters = standing.members.iter().filter(|member| member.is_voter);
         let left = voters.count().saturating_sub(1);
-        actions.push(format!("take its vote; {left} voting nodes are left"));
+        actions.push(format!("remove it from the voters; {left} voters remain"));
     }
     actions.push(format!(
         "remove {name} ({}) from the cluster",
