@@ -14,7 +14,7 @@ fn main() -> anyhow::Result<ExitCode> {
     version::set_commit(option_env!("PGCAPTURE_COMMIT").unwrap_or(pgcapture_commit::commit!()));
     // Two crypto providers may be linked in, so select one before its first use.
     let installed = rustls::crypto::ring::default_provider().install_default();
-    debug_assert!(installed.is_ok(), "nothing has installed a provider before");
+    debug_assert!(installed.is_ok(), "no TLS provider should be installed yet");
     let cli = Cli::parse();
     if cli.command.runs_node() {
         return cli::block_on_node(cli::run(cli));

@@ -211,10 +211,10 @@ impl Sources {
             return Err(SourceError::Checks {
                 explanation: &codes::node::CONFLICT,
                 text: format!(
-                    "source \"{}\" has no database here: somebody else writes its log",
+                    "source \"{}\" has no database in this cluster: another program writes its change log",
                     source.name
                 ),
-                next: "ask where it is captured".to_owned(),
+                next: "run the command on the installation that captures the source".to_owned(),
             });
         }
         let password = source.password.as_ref();
@@ -283,7 +283,7 @@ impl Sources {
         let mut state = self.consensus.state();
         let agreed = state.wait_for(|state| state.protocol() >= version);
         if timeout(AGREED_MAX, agreed).await.is_err() {
-            tracing::debug!("the nodes have not agreed on the newest version yet");
+            tracing::debug!("the cluster has not committed the newest protocol version yet");
         }
     }
 }

@@ -88,7 +88,7 @@ async fn recovered(file: PathBuf) -> Result<Position, Trouble> {
         .flatten();
     let text = match read {
         Ok(Some(until)) => return Ok(Position::through(until)),
-        Ok(None) => format!("{name} tells of no recovery"),
+        Ok(None) => format!("{name} contains no record of a recovery"),
         Err(error) => format!("cannot read {name}: {error}"),
     };
     Err(trouble(&BAD_REQUEST, text))
@@ -97,7 +97,7 @@ async fn recovered(file: PathBuf) -> Result<Position, Trouble> {
 fn read_end(path: &Path) -> io::Result<Vec<u8>> {
     let about = path.metadata()?;
     if !about.is_file() {
-        return Err(io::Error::other("it is no regular file"));
+        return Err(io::Error::other("it is not a regular file"));
     }
     let (mut file, mut text) = (File::open(path)?, Vec::new());
     let length = about.len().min(SERVER_LOG_BYTES_MAX);

@@ -29,7 +29,7 @@ pub fn raise_open_files() {
     if limit.current != limit.maximum
         && let Err(error) = setrlimit(Resource::Nofile, raised)
     {
-        tracing::warn!(%error, files = limit.current, "the limit of open files stays as it is");
+        tracing::warn!(%error, files = limit.current, "cannot raise the open file limit");
     }
 }
 

@@ -129,7 +129,7 @@ impl Tls {
         for (whose, validity) in now.secure.iter().flat_map(|secure| &secure.validity) {
             #[expect(
                 clippy::cast_precision_loss,
-                reason = "seconds since 1970 are exact for long"
+                reason = "Unix timestamps in seconds fit exactly in an f64"
             )]
             let until = validity.until as f64;
             metrics::gauge!("pgcapture_certificate_expires_timestamp_seconds", "certificate" => *whose)
@@ -138,7 +138,7 @@ impl Tls {
             if is_new {
                 tracing::info!(
                     certificate = whose,
-                    "a new certificate is taken up: it {end}"
+                    "loaded a new certificate: it {end}"
                 );
             }
             if validity.is_near_end(time) && self.may_tell(whose, time) {
@@ -178,7 +178,7 @@ impl Now {
         let secure = Secure::new((&cert, &key), ca.as_deref(), has_roles);
         Ok(Self {
             hash: hash.finalize().into(),
-            secure: Some(secure.with_context(|| format!("{code}: TLS cannot be set up"))?),
+            secure: Some(secure.with_context(|| format!("{code}: cannot set up TLS"))?),
         })
     }
 }
@@ -191,7 +191,7 @@ impl Secure {
     ) -> anyhow::Result<Self> {
         let provider = Arc::new(rustls::crypto::ring::default_provider());
         let chain: Vec<_> = CertificateDer::pem_slice_iter(cert).collect::<Result<_, _>>()?;
-        let own = chain.first().context("[tls] cert holds no certificate")?;
+        let own = chain.first().context("[tls] cert contains no certificate")?;
         let mut validity = vec![("node", Validity::of(own)?)];
         let authority = ca.map(roots).transpose()?.map(Arc::new);
         let mut client = ClientTlsConfig::new().identity(Identity::from_pem(cert, key));
@@ -261,7 +261,7 @@ pub fn distrust(error: &(dyn Error + 'static)) -> Option<String> {
         let found = DISTRUST.iter().find_map(|words| text.find(words));
         if let Some(said) = found.and_then(|at| text.get(at..)) {
             return Some(match said.strip_prefix("received fatal alert: ") {
-                Some(alert) => format!("the other side takes no such certificate ({alert})"),
+                Some(alert) => format!("the peer rejected the certificate ({alert})"),
                 None => said.replacen("peer certificate", "certificate of the other side", 1),
             });
         }

@@ -38,11 +38,11 @@ impl FromStr for Rate {
     type Err = String;
 
     fn from_str(text: &str) -> Result<Self, String> {
-        let bad = || format!("\"{text}\" is no rate; write it like 50MiB/s");
+        let bad = || format!("\"{text}\" is not a rate; write it like 50MiB/s");
         let size = text.strip_suffix("/s").unwrap_or(text);
         let Size(bytes) = size.parse().map_err(|_| bad())?;
         if bytes == 0 {
-            return Err(format!("{}; nothing is read at a rate of 0", bad()));
+            return Err(format!("{}; the rate must be greater than 0", bad()));
         }
         Ok(Self(bytes))
     }

@@ -109,7 +109,7 @@ pub(super) async fn run(global: &Global, args: BenchArgs) -> Result<(), Failure>
     }
     if cfg!(debug_assertions) {
         output::talk(
-            "WARNING: this is a debug build; its figures mean nothing. Use cargo build --release.\n",
+            "WARNING: this is a debug build, so its results are not meaningful. Use cargo build --release.\n",
         );
     }
     let data = args.data.unwrap_or_else(std::env::temp_dir);
@@ -138,7 +138,7 @@ async fn measure(command: BenchCommand, bench: Bench) -> anyhow::Result<Report> 
         BenchCommand::Failover(args) => failover::run(&args, &bench).await,
         BenchCommand::Cluster(args) => cluster::run(&args, &bench).await,
         BenchCommand::Compare(args) => compare::run(&args, &bench).await,
-        BenchCommand::Child => anyhow::bail!("a child measures nothing"),
+        BenchCommand::Child => anyhow::bail!("the child command is not a benchmark"),
     }
 }
 
@@ -149,7 +149,7 @@ async fn work() -> anyhow::Result<()> {
         consumer::KIND => consumer::run(&serde_json::from_value(order)?).await?,
         writer::KIND => writer::run(serde_json::from_value(order)?).await?,
         hold::KIND => hold::run(&serde_json::from_value(order)?).await?,
-        other => anyhow::bail!("no work is called {other}"),
+        other => anyhow::bail!("unknown task kind {other}"),
     }
     // Keep the connections open until the parent closes stdin.
     child::parent_ended().await
@@ -159,7 +159,7 @@ fn warn_of_memory(data: &Path) {
     let found = rustix::fs::statfs(data);
     if found.is_ok_and(|found| found.f_type == TMPFS) {
         output::talk(&format!(
-            "WARNING: {} lies in memory; the log is not written to a disk. Use --data.\n",
+            "WARNING: {} is in memory, so the change log is not written to disk. Use --data.\n",
             data.display()
         ));
     }
@@ -173,7 +173,7 @@ fn failure(error: &anyhow::Error) -> Failure {
         Some(explanation) => Failure::new(1, explanation, format!("{error:#}")),
         None => Failure {
             text: format!("{error:#}"),
-            next: "run it again with -v; nothing of it was kept".to_owned(),
+            next: "run it again with -v; no data from this run was kept".to_owned(),
             ..Failure::silent(1)
         },
     }

@@ -58,7 +58,7 @@ async fn recover(global: &Global, args: RecoverArgs) -> Result<(), Failure> {
     let config = args.files.load(&[])?;
     let directory = config.node.data_dir;
     if !directory.join("node.redb").is_file() {
-        let text = format!("{} holds no node", directory.display());
+        let text = format!("{} contains no node data", directory.display());
         return Err(Failure::new(4, &codes::cluster::NOTHING_TO_RECOVER, text));
     }
     let store = Store::open(&directory).map_err(|error| refused(error.into()))?;
@@ -71,7 +71,7 @@ async fn recover(global: &Global, args: RecoverArgs) -> Result<(), Failure> {
         if args.dry_run {
             return Ok(());
         }
-        let text = format!("node \"{}\" is still one of several", plan.node);
+        let text = format!("node \"{}\" is still a member of a multi-node cluster", plan.node);
         return Err(Failure::needs_yes(&text));
     }
     if !alive.is_empty() && !args.force {
@@ -85,8 +85,8 @@ async fn recover(global: &Global, args: RecoverArgs) -> Result<(), Failure> {
     output::data(&output::bullets(&lines(&done)))?;
     if !global.quiet {
         output::talk(
-            "done\n  next: start this node; then give every dropped node an empty data directory, list \
-             this node in its [node] peers, and start it: it joins\n",
+            "done\n  next: start this node; then, for every dropped node, give it an empty data directory, \
+             list this node in its [node] peers, and start it so that it joins\n",
         );
     }
     Ok(())
@@ -101,22 +101,22 @@ fn lines(plan: &Recovery) -> Vec<String> {
     let (node, index) = (&plan.node, plan.last_index);
     vec![
         format!(
-            "let node {node} go on alone, with everything in its log up to entry {index} (term {})",
+            "make node {node} a single-node cluster, with its Raft log up to entry {index} (term {})",
             plan.last_term
         ),
         format!(
-            "keep {} source(s) and the positions of {} consumer(s)",
+            "keep {} source(s) and the committed positions of {} consumer(s)",
             plan.source_count, plan.cursor_count
         ),
         format!(
-            "drop {}: with the data that they have they are refused from now on",
+            "drop {}: from now on they are rejected if they start with their current data",
             output::joined(&dropped)
         ),
         format!(
-            "lose what was agreed on after entry {index} and is only on their disks: sources, dumps and \
-             nodes that were added or removed last, and the last acknowledgements; a consumer whose \
-             acknowledgements are lost gets those changes again, or OUT_OF_RANGE where PostgreSQL has \
-             removed them"
+            "lose everything committed after entry {index} that is stored only on their disks: the most \
+             recently added or removed sources, dumps and nodes, and the latest acknowledgements; a \
+             consumer whose acknowledgements are lost receives those changes again, or OUT_OF_RANGE if \
+             PostgreSQL has removed them"
         ),
     ]
 }
@@ -129,7 +129,7 @@ async fn look_for(plan: &Recovery) -> Vec<String> {
         let is_alive = matches!(connected, Ok(Ok(_)));
         is_alive.then(|| {
             format!(
-                "something listens at {}: is {} alive?",
+                "a process is listening at {}: is {} still running?",
                 node.address, node.name
             )
         })

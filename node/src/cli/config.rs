@@ -41,7 +41,7 @@ impl FileArgs {
         });
         let named: String = named.collect();
         if named.is_empty() {
-            return "reading no file: -c names one, or PGCAPTURE_CONFIG\n".to_owned();
+            return "no configuration file given: specify one with -c or PGCAPTURE_CONFIG\n".to_owned();
         }
         named
     }
@@ -97,7 +97,7 @@ pub(super) fn run(global: &Global, command: ConfigCommand) -> Result<(), Failure
             check(&config)?;
             if !global.quiet {
                 output::talk(&format!(
-                    "the configuration is good: node {}, listens on {}, {} source(s)\n",
+                    "the configuration is valid: node {}, listens on {}, {} source(s)\n",
                     config.node.name,
                     config.node.listen,
                     config.source.len()
@@ -138,7 +138,7 @@ pub(super) fn cannot_start(error: &anyhow::Error) -> Failure {
             exit: 1,
             code: String::new(),
             text,
-            next: "look at the lines before this one".to_owned(),
+            next: "check the output above".to_owned(),
         };
     };
     let text = text.strip_prefix(explanation.code).unwrap_or(&text);

@@ -173,7 +173,7 @@ impl Dev {
         let (url, name) = match (&self.source, &args.pg) {
             (Some(server), _) => (server.url("postgres"), ""),
             (None, Some(url)) => (address::complete(url)?, FOREIGN_NAME),
-            (None, None) => return Err(Failure::usage("no PostgreSQL to use")),
+            (None, None) => return Err(Failure::usage("no PostgreSQL server to use")),
         };
         let shop = Shop::create(&url, self.source.is_none()).await?;
         let tables = vec![format!("{}.*", shop.schema)];
@@ -234,7 +234,7 @@ impl Dev {
         if let Some(load) = &mut load
             && let Err(end) = load.join().await
         {
-            tracing::warn!(%end, "the load did not end well");
+            tracing::warn!(%end, "the load generator did not stop cleanly");
         }
     }
 
@@ -291,7 +291,7 @@ impl Dev {
         };
         let postgres = match &self.source {
             Some(server) => format!("postgres on :{} (started by pgcapture)", server.port()),
-            None => "the PostgreSQL that you named".to_owned(),
+            None => "the PostgreSQL server that you specified".to_owned(),
         };
         let servers = self.servers.lines(&format!("{STREAM}{endpoint}"));
         let pulsar = self.pulsar.as_ref().map(|pulsar| {
@@ -317,7 +317,7 @@ impl Dev {
         let stopped = self.nodes.stop().await;
         for server in self.servers.all().chain(&mut self.source) {
             if let Err(error) = server.stop(Stop::Fast).await {
-                tracing::warn!(%error, "PostgreSQL did not stop by itself and is killed");
+                tracing::warn!(%error, "PostgreSQL did not shut down gracefully and is being killed");
             }
         }
         cleaned.and(stopped)
@@ -328,12 +328,12 @@ impl Dev {
         let removed = match self.nodes.view().into_iter().find(NodeView::is_running) {
             Some(node) => orders::remove_source(&node.endpoint, STREAM).await,
             None => Err(Failure::usage(format!(
-                "no node lives: slot and publication {FOREIGN_NAME} are left"
+                "no node is running: slot and publication {FOREIGN_NAME} were not dropped"
             ))
             .next("drop them in PostgreSQL")),
         };
         let dropped = shop.drop().await.map_err(|error| {
-            let text = format!("{error}: the sample schema is left");
+            let text = format!("{error}: the sample schema was not dropped");
             Failure::new(1, error.explanation(), text)
         });
         removed.and(dropped)
@@ -421,7 +421,7 @@ async fn start_pulsar(args: &DevArgs) -> Result<Option<Pulsar>, Failure> {
         return Ok(None);
     }
     if Pulsar::find().is_none() {
-        return Err(none("no distribution of Apache Pulsar is there".to_owned()));
+        return Err(none("no Apache Pulsar distribution was found".to_owned()));
     }
     let started = Pulsar::setup().optimized().start().await;
     started.map_err(|error| none(format!("{error:#}")))
@@ -438,7 +438,7 @@ fn make_folder(args: &DevArgs) -> Result<Folder, Failure> {
         anyhow::Ok(folder)
     };
     make().map_err(|error| {
-        let text = format!("no temporary folder: {error:#}");
+        let text = format!("cannot create a temporary directory: {error:#}");
         Failure::new(1, &codes::node::DATA_DIR_UNWRITABLE, text)
     })
 }

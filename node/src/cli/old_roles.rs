@@ -141,7 +141,7 @@ impl SourceResolver for AgentResolver {
 pub(super) async fn agent(global: &Global, args: AgentArgs) -> Result<(), Failure> {
     start_telemetry(global, "info");
     if args.renice.is_some() {
-        ignored("--Renice", "no process gets another priority");
+        ignored("--Renice", "process priorities are not changed");
     }
     let mut more = vec![setting("plain_configure", "true".to_owned())];
     if args.exports_metrics {
@@ -215,7 +215,7 @@ fn address(text: &str) -> Result<SocketAddr, String> {
         return found
             .first()
             .copied()
-            .ok_or_else(|| "it has no address".to_owned());
+            .ok_or_else(|| "the host name resolves to no address".to_owned());
     };
     let port: u16 = port
         .parse()

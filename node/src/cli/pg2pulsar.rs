@@ -84,8 +84,8 @@ pub(super) async fn run(global: &Global, args: Pg2PulsarArgs) -> Result<(), Fail
         let trouble = node.capture(definitions).await;
         let next = match source::GAP.contains(&trouble.code) {
             true => format!(
-                "to go on behind what is lost, which consumers are told of: the same command with --on-gap continue. \
-                 Else: {}",
+                "to continue after the lost changes and report the gap to consumers, run the same command \
+                 with --on-gap continue. Otherwise: {}",
                 trouble.next
             ),
             false => trouble.next,

@@ -23,8 +23,9 @@ use super::{
     start::start_telemetry,
 };
 
-const AFTER_LOSS: &str = "the database lacks the removed changes: copy its tables from the source again, and set its \
-     position in pgcapture.sources as \"Restart pulsar2pg after a loss\" in docs/go-program.md describes";
+const AFTER_LOSS: &str = "the database is missing the removed changes: copy its tables from the source \
+                          again, and set its position in pgcapture.sources as described under \"Restart \
+                          pulsar2pg after a loss\" in docs/go-program.md";
 
 /// Arguments of `pulsar2pg`.
 #[derive(Args, Debug)]
@@ -95,7 +96,7 @@ pub(super) async fn run(global: &Global, args: Pulsar2PgArgs) -> Result<(), Fail
         (
             "--Renice",
             args.renice.is_some(),
-            "no process gets another priority",
+            "process priorities are not changed",
         ),
         (
             "--ProfilerListenAddr",

@@ -23,16 +23,16 @@ const NEEDED: [(&str, &str); 3] = [
 /// The meaning of each error code's letter.
 const FAMILIES: [(&str, &str); 12] = [
     ("C", "configuration and connections"),
-    ("R", "nodes that agree with each other"),
+    ("R", "cluster and consensus"),
     ("S", "sources"),
-    ("L", "the log"),
-    ("P", "logs in Apache Pulsar"),
+    ("L", "the change log"),
+    ("P", "change logs in Apache Pulsar"),
     ("G", "consumers"),
-    ("E", "existing rows"),
-    ("A", "applying to a database"),
+    ("E", "dumps"),
+    ("A", "applying changes to a database"),
     ("I", "the initial copy of a replica"),
     ("V", "comparing a replica with its source"),
-    ("U", "upgrades of PostgreSQL"),
+    ("U", "PostgreSQL upgrades"),
     ("N", "the node and its commands"),
 ];
 
@@ -53,22 +53,23 @@ fn text(page: Page, line: Command) -> String {
 /// Appends a line. Writing to a `String` cannot fail.
 macro_rules! add {
     ($page:expr, $($text:tt)*) => {
-        writeln!($page, $($text)*).expect("a String takes everything")
+        writeln!($page, $($text)*).expect("writing to a String cannot fail")
     };
 }
 
 fn config() -> String {
     let needed = NEEDED.map(|(key, value)| (String::new(), key.to_owned(), value.to_owned()));
     let config =
-        Config::load_from(&[], std::iter::empty(), &needed).expect("nothing else is needed");
-    let defaults = serde_json::to_value(config).expect("a configuration has a JSON form");
-    let mut page = "# Configuration\n\n\
-        A node reads TOML files (`pgcapture start -c FILE`, several in order), then variables such as\n\
-        `PGCAPTURE__LOG__RETENTION__TIME=72h`, then flags (`--set log.retention.time=72h`); what is said last\n\
-        counts. Every key may be left out but those that are marked. `pgcapture config check` finds mistakes,\n\
-        `config show` prints what is in force, `config schema` the JSON Schema for editors.\n\n\
-        Sizes are written `64MiB`, times `500ms`, `30s` or `72h`, rates `50MiB/s`, parts `50%`, secrets\n\
-        `env:NAME` or `file:/path`.\n"
+        Config::load_from(&[], std::iter::empty(), &needed).expect("all required keys are set");
+    let defaults = serde_json::to_value(config).expect("the configuration serializes to JSON");
+    let mut page = "# Configuration\n\nA node reads TOML files (`pgcapture start -c FILE`, several in \
+                    order), then environment variables such as\n`PGCAPTURE__LOG__RETENTION__TIME=72h`, \
+                    then flags (`--set log.retention.time=72h`). Later values override\nearlier ones. \
+                    Every key is optional unless it is marked \"must be set\". `pgcapture config check` \
+                    finds errors,\n`config show` prints the effective configuration, and `config schema` \
+                    prints the JSON Schema for editors.\n\nWrite sizes as `64MiB`, durations as `500ms`, \
+                    `30s` or `72h`, rates as `50MiB/s`, percentages as `50%`, and\nsecrets as `env:NAME` \
+                    or `file:/path`.\n"
         .to_owned();
     let schema = Config::schema().to_value();
     section(&mut page, &schema, ("", &schema), &defaults);
@@ -147,10 +148,9 @@ fn about(key: &Value) -> String {
 }
 
 fn cli(line: Command) -> String {
-    let mut page = "# Commands\n\n\
-        What `--help` says of each command. What all of them take stands with the first. Data goes to stdout,\n\
-        everything else to stderr.\n\n\
-        | exit code | meaning |\n| --- | --- |\n"
+    let mut page = "# Commands\n\nThis page shows the `--help` output of each command. Options that all \
+                    commands accept are listed under the\nfirst command. Data goes to stdout, and \
+                    everything else goes to stderr.\n\n| exit code | meaning |\n| --- | --- |\n"
         .to_owned();
     for (code, meaning) in EXIT_CODES {
         add!(page, "| {code} | {meaning} |");
@@ -184,9 +184,9 @@ fn help(page: &mut String, command: &Command, name: &str) {
 }
 
 fn errors() -> String {
-    let mut page = "# Error codes\n\n\
-        Every error has a code, here with its meaning and the next step. `pgcapture explain CODE` prints the\n\
-        same. A code never changes its meaning.\n"
+    let mut page = "# Error codes\n\nEvery error has a code. This page gives the meaning and the next step \
+                    for each code, and\n`pgcapture explain CODE` prints the same text. The meaning of a \
+                    code never changes.\n"
         .to_owned();
     for (letter, title) in FAMILIES {
         add!(page, "\n## {letter}: {title}");
@@ -200,9 +200,8 @@ fn errors() -> String {
 }
 
 fn metrics() -> String {
-    let mut page = "# Metrics\n\n\
-        What `/metrics` of a node shows, for Prometheus. [Operations](../operations.md#metrics-and-health) says\n\
-        who may read it.\n"
+    let mut page = "# Metrics\n\nA node exposes these Prometheus metrics at `/metrics`. See \
+                    [Monitoring](../monitoring.md#metrics-and-health)\nfor who may read them.\n"
         .to_owned();
     for part in metrics::PARTS {
         add!(

@@ -83,7 +83,7 @@ pub(super) async fn run(global: &Global, args: StartArgs, options: Options) -> R
     if args.check {
         check(&config)?;
         if !global.quiet {
-            output::talk("the configuration is good\n");
+            output::talk("the configuration is valid\n");
         }
         return Ok(());
     }

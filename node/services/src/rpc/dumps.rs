@@ -95,7 +95,7 @@ fn request(wanted: StartDumpRequest, state: &State) -> Result<DumpRequest, DumpE
     }
     let pages = match wanted.pages {
         Some(_) if wanted.tables.len() > 1 => {
-            let what = "pages belong to one table, and more are named".to_owned();
+            let what = "a page range applies to one table, but several tables were given".to_owned();
             return Err(refuse(&codes::dump::BAD_REQUEST, what));
         }
         Some(pages) => vec![PageRange {
@@ -239,7 +239,7 @@ impl Watch {
                 changed = self.statuses.changed() => changed,
                 () = self.service.stop.cancelled() => return Err(away("the node is stopping")),
             };
-            changed.map_err(|_| away("the dump was forgotten, or its controller built anew"))?;
+            changed.map_err(|_| away("the dump was removed, or its controller was recreated"))?;
         }
         self.is_begun = true;
         Ok(Arc::clone(&self.statuses.borrow_and_update()))

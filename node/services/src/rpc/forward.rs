@@ -235,7 +235,7 @@ impl Target {
             message => message,
         };
         let what = format!(
-            "node {} at {} does not answer: {why}",
+            "node {} at {} is not responding: {why}",
             self.name, self.address
         );
         let mut told = coded(&codes::node::OWNER_AWAY, what);

@@ -75,7 +75,7 @@ impl PeerLogService {
     /// Finds the requested change log. Waits briefly if the caller's cluster state is newer than
     /// this node's.
     async fn find(&self, name: Option<LogName>) -> Result<Served, LogRefusal> {
-        let name = name.ok_or_else(|| malformed("no log is named"))?;
+        let name = name.ok_or_else(|| malformed("the request does not specify a change log"))?;
         if name.cluster != self.cluster {
             return Err(LogRefusal {
                 kind: Some(log_refusal::Kind::OtherCluster(self.cluster.clone())),
@@ -98,7 +98,7 @@ impl PeerLogService {
             Ok(Err(refusal)) => Err(refusal),
             Err(_) => match watched.lost(&name) {
                 Some(refusal) => Err(refusal),
-                None => Err(closed("its log is not open yet")),
+                None => Err(closed("the change log is not open yet")),
             },
         }
     }
@@ -128,7 +128,7 @@ impl PeerLogService {
                 () = self.stop.cancelled() => false,
             };
             if !lives {
-                return Err(closed("the node stops"));
+                return Err(closed("the node is stopping"));
             }
         }
     }
@@ -150,7 +150,7 @@ impl Watched {
             changed = changed => changed.ok().and_then(|state| lost(&state, node, name)),
             () = self.stop.cancelled() => None,
         };
-        refusal.unwrap_or_else(|| closed("the node stops"))
+        refusal.unwrap_or_else(|| closed("the node is stopping"))
     }
 }
 
@@ -281,7 +281,7 @@ impl Reading {
                         }
                         Some(read_log_request::Kind::Probe(number)) => self.probe = Some(number),
                         Some(read_log_request::Kind::Open(_)) => {
-                            return Sent::Refusal(malformed("opened twice"));
+                            return Sent::Refusal(malformed("the stream was opened twice"));
                         }
                         None => return Sent::End,
                     }
@@ -314,7 +314,7 @@ async fn opening(requests: &mut Streaming<ReadLogRequest>) -> Result<OpenLog, Lo
     match first.ok().flatten().and_then(|request| request.kind) {
         Some(read_log_request::Kind::Open(open)) => Ok(open),
         Some(read_log_request::Kind::Credit(_) | read_log_request::Kind::Probe(_)) | None => {
-            Err(malformed("the first request must open"))
+            Err(malformed("the first request must be an open request"))
         }
     }
 }
@@ -323,7 +323,7 @@ impl PeerLogService {
     async fn open(&self, mut requests: Streaming<ReadLogRequest>) -> Result<Reading, LogRefusal> {
         let open = opening(&mut requests).await?;
         let start = open.start.as_ref();
-        let start = start.ok_or_else(|| malformed("no position is named"))?;
+        let start = start.ok_or_else(|| malformed("the request does not specify a start position"))?;
         let start = wire::to_start(start);
         let served = self.find(open.log).await?;
         // Register the reader first, so that the entries it needs are not removed in the meantime.

@@ -40,7 +40,7 @@ impl RaftService {
     fn member(&self) -> Result<RaftConsensus, Status> {
         self.door
             .member()
-            .ok_or_else(|| Status::unavailable("the node belongs to no cluster yet, or stops"))
+            .ok_or_else(|| Status::unavailable("the node has not joined a cluster yet, or is stopping"))
     }
 
     async fn call(
@@ -105,7 +105,7 @@ impl Raft for RaftService {
         let member = self.member()?;
         let mut pieces = request.into_inner();
         let first = pieces.message().await?;
-        let first = first.ok_or_else(|| Status::invalid_argument("a snapshot without a head"))?;
+        let first = first.ok_or_else(|| Status::invalid_argument("the snapshot has no header"))?;
         member.admit(first.envelope.as_ref())?;
         let protocol = protocol_of(first.envelope.as_ref());
         let mut incoming = member.receive(protocol, &first.head)?;
@@ -184,14 +184,14 @@ impl Raft for RaftService {
         // The token alone does not prove that the caller is a node, because clients have it too.
         if !is_node && !self.door.told().peers.contains(&request.address) {
             let what = format!(
-                "{} is no node of [node] peers here, and nothing but a token speaks for it",
+                "{} is not listed in this node's [node] peers, and it authenticated only with a token",
                 request.address
             );
             return Err(refused(&codes::cluster::NOT_JOINED, &what));
         }
         let spoken = Spoken::told(request.protocol, request.newest);
         let id = request.request.as_ref().try_into();
-        let id = id.map_err(|_| Status::invalid_argument("a request without an id"))?;
+        let id = id.map_err(|_| Status::invalid_argument("the request has no valid ID"))?;
         let id = RequestId(u128::from_be_bytes(id));
         let end = match member
             .let_in(&request.name, &request.address, id, spoken)
@@ -202,13 +202,13 @@ impl Raft for RaftService {
                 id,
             }),
             Ok(LetIn::Removed) => {
-                let what = format!("node \"{}\" was let in and then removed", request.name);
+                let what = format!("node \"{}\" joined the cluster and was later removed", request.name);
                 return Err(refused(&codes::cluster::REMOVED, &what));
             }
             Ok(LetIn::OtherProtocol(agreed)) => {
                 let name = &request.name;
                 let what = format!(
-                    "the cluster has agreed on version {agreed}, node \"{name}\" speaks {spoken}"
+                    "the cluster uses protocol version {agreed}, but node \"{name}\" supports {spoken}"
                 );
                 return Err(refused(&codes::cluster::OTHER_PROTOCOL, &what));
             }
@@ -265,7 +265,7 @@ impl Raft for RaftService {
 
 fn join_refused(refusal: &Refusal) -> Status {
     if let Refusal::NodeExists { name } = refusal {
-        let what = format!("{refusal}; if its data is lost: pgcapture cluster remove {name}");
+        let what = format!("{refusal}; if its data is lost, run: pgcapture cluster remove {name}");
         return refused(&codes::cluster::NAME_TAKEN, &what);
     }
     refused(&codes::cluster::BAD_CHANGE, &refusal.to_string())

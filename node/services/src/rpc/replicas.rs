@@ -155,7 +155,7 @@ impl ReplicasService {
         if timeout(HEARD_MAX, heard).await.is_err() {
             tracing::debug!(
                 replica = name,
-                "this node has not heard of a new replica yet"
+                "the new replica is not in this node's cluster state yet"
             );
         }
     }
@@ -178,7 +178,7 @@ impl ReplicasService {
                 Ok(ListReplicasResponse { replicas }) => replicas,
                 // Keep the definitions from the cluster state.
                 Err(status) => {
-                    tracing::debug!(node, %status, "no word of its replicas");
+                    tracing::debug!(node, %status, "cannot get replica status from the node");
                     continue;
                 }
             };
@@ -201,7 +201,7 @@ impl ReplicasService {
             return Ok(());
         }
         self.replicas.get(name)?;
-        let text = format!("replica \"{name}\" does not follow: rows are only read from it");
+        let text = format!("replica \"{name}\" is only a dump source, not a logical replica");
         Err(SourceError::Invalid { text }.into())
     }
 
@@ -483,10 +483,10 @@ fn trouble(health: &ReplicaHealth) -> Option<Trouble> {
             codes::existing_rows::REPLICA_BEHIND.code,
             format!("{:.1} s behind", lag.as_secs_f64()),
         ),
-        ReplicaHealth::Busy { what, .. } => ("", format!("its own users come first: {what}")),
+        ReplicaHealth::Busy { what, .. } => ("", format!("its own workload has priority: {what}")),
         ReplicaHealth::Unusable { code, what } => (code.as_str(), what.clone()),
     };
-    let next = codes::find(code).map_or("nothing; dumps go on by themselves", |known| known.next);
+    let next = codes::find(code).map_or("no action needed; dumps continue automatically", |known| known.next);
     Some(Trouble {
         code: code.to_owned(),
         text,

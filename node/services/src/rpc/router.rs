@@ -262,7 +262,7 @@ fn stream_of<'a>(name: &'a str, section: &'a SourceSection) -> &'a str {
 }
 
 fn not_added(stream: &str) -> Status {
-    let reason = "its source has not been added yet; if this lasts, see the node's log";
+    let reason = "its source has not been added yet; if this persists, check the node's log";
     unavailable(stream, reason)
 }
 

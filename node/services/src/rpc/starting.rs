@@ -20,7 +20,7 @@ use tower::{Service, ServiceExt as _};
 use super::auth::Guard;
 
 /// The suggested next step in the error.
-const NEXT: &str = "ask another node, or again in a moment; the log of this one says more";
+const NEXT: &str = "use another node, or retry shortly; this node's log has more details";
 
 /// Responds to every call with `UNAVAILABLE`.
 #[derive(Clone, Debug)]
@@ -49,7 +49,7 @@ impl Service<http::Request<Body>> for Starting {
 
     fn call(&mut self, _: http::Request<Body>) -> Self::Future {
         let what = format!(
-            "node {} starts and waits {}",
+            "node {} is starting and is waiting {}",
             self.door.name(),
             self.door.waits()
         );

@@ -94,7 +94,7 @@ impl upgrades_server::Upgrades for UpgradesService {
         let kind = kinds
             .find(|kind| kind.as_str() == asked.kind)
             .ok_or_else(|| {
-                let text = "a switchover is a cutover, a rollback or a rehearsal".to_owned();
+                let text = "a switchover must be a cutover, a rollback or a rehearsal".to_owned();
                 SourceError::Invalid { text }
             })?;
         let options = SwitchoverOptions {

@@ -51,9 +51,9 @@ fn held_up(open: &OpenTransaction) -> Check {
     Check::found(
         Verdict::Warning,
         &codes::source::OPEN_TRANSACTION,
-        format!("PostgreSQL makes the slot only when {open} has ended"),
+        format!("PostgreSQL cannot create the slot until {open} has ended"),
     )
-    .next(format!("wait for it, or end it: {}", open.end_sql()))
+    .next(format!("wait for the transaction to end, or terminate it: {}", open.end_sql()))
 }
 
 impl Sources {
@@ -145,7 +145,7 @@ impl Sources {
         definitions: Vec<Definition>,
     ) -> Result<Definition, SourceError> {
         let Some(first) = definitions.first() else {
-            let text = "nothing says what is to be captured".to_owned();
+            let text = "no source definition was given".to_owned();
             return Err(SourceError::Invalid { text });
         };
         self.wait_for_log(&first.log).await;
@@ -175,7 +175,7 @@ impl Sources {
         let record = definition.into_record(clock::now(), false);
         let (source, log) = (record.source.clone(), record.log.to_string());
         self.consensus.propose(Command::add(record)).await?;
-        tracing::info!(source = source.name, log, "following the log of a source");
+        tracing::info!(source = source.name, log, "following the change log of a source");
         Ok(source)
     }
 
@@ -200,11 +200,11 @@ impl Sources {
         Err(SourceError::Checks {
             explanation: &codes::node::CONFLICT,
             text: format!(
-                "the log of a source can be in Apache Pulsar at this URL once every node speaks version {wanted} of the \
-                 protocol, and the nodes have agreed on {agreed}"
+                "storing a change log in Apache Pulsar at this URL requires protocol version {wanted} on \
+                 every node, but the cluster uses version {agreed}"
             ),
-            next: "upgrade every node, or give new ones a moment; `pgcapture cluster status` shows on which ones \
-                   the others wait"
+            next: "upgrade every node, or wait briefly if they were just upgraded; `pgcapture cluster \
+                   status` shows which nodes the cluster is waiting for"
                 .to_owned(),
         })
     }
@@ -287,27 +287,28 @@ impl Sources {
         let who = match past.judge(self.cluster, slot) {
             Whose::Ours => {
                 plan.passed(format!(
-                    "slot \"{slot}\" is ours from before and is read on"
+                    "slot \"{slot}\" already belongs to this installation and will be reused"
                 ));
                 return Ok(past.comment);
             }
             Whose::Free => {
-                plan.passed(format!("slot \"{slot}\" is there, and nobody reads it"));
+                plan.passed(format!("slot \"{slot}\" exists and is not in use"));
                 return Ok(past.comment);
             }
-            Whose::Another(other) => format!("another installation of pgcapture, {other}"),
-            Whose::Unknown => "somebody else".to_owned(),
+            Whose::Another(other) => format!("another pgcapture installation, {other}"),
+            Whose::Unknown => "another client".to_owned(),
         };
         let url = shell_word(&definition.url);
         let verdict = match definition.takes_slot {
             true => Verdict::Warning,
             false => Verdict::Error,
         };
-        let text = format!("slot \"{slot}\" was read by {who}, who would miss what is read here");
+        let text = format!("slot \"{slot}\" was used by {who}, which would miss the changes that this source \
+                            consumes");
         let next = format!(
-            "give this source a slot and a publication of its own: `pgcapture source add {name} \
-                 --url {url} --slot {slot}_2 --publication {publication}_2`. If nobody else reads that \
-                 slot any more: `pgcapture source add {name} --url {url} --take-slot`"
+            "give this source its own slot and publication: `pgcapture source add {name} --url {url} --slot \
+             {slot}_2 --publication {publication}_2`. If no other client uses that slot any more, run: \
+             `pgcapture source add {name} --url {url} --take-slot`"
         );
         let check = Check::found(verdict, &codes::source::SLOT_OF_ANOTHER, text).next(next);
         plan.checks.push(check);
@@ -349,7 +350,8 @@ impl Sources {
             };
             match looked.await {
                 Ok(waits_for) => self.slot_waits.set(source, waits_for),
-                Err(error) => tracing::debug!(source, %error, "cannot see what a slot waits for"),
+                Err(error) => tracing::debug!(source, %error, "cannot determine which transactions block \
+                     slot creation"),
             }
             sleep(LOOK_EVERY).await;
         }
@@ -384,12 +386,12 @@ async fn not_added(
             SourceError::Unsettled {
                 explanation: error.explanation(),
                 text: format!(
-                    "{error}; source \"{name}\" may have been added all the same, and slot \"{slot}\" stays"
+                    "{error}; source \"{name}\" may have been added anyway, and slot \"{slot}\" was not dropped"
                 ),
                 next: format!(
-                    "run the same source add again, which is safe: slot \"{slot}\" keeps WAL until \
-                     somebody reads it. To give it up: pgcapture source rm {name}; if there is no such \
-                     source, SELECT pg_drop_replication_slot('{slot}');"
+                    "run the same source add again, which is safe. Slot \"{slot}\" retains WAL until it is \
+                     read. To abandon the source, run: pgcapture source rm {name}; if there is no such \
+                     source, run: SELECT pg_drop_replication_slot('{slot}');"
                 ),
             }
         }

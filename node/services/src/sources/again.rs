@@ -37,9 +37,9 @@ impl Sources {
             plan.tables = missing.tables;
         }
         plan.patterns.clone_from(&source.tables);
-        plan.passed("the source is captured already");
+        plan.passed("the source is already being captured");
         if definition.plugin.is_some() {
-            plan.passed("its slot keeps the plugin that it was made with");
+            plan.passed("the slot keeps the plugin that it was created with");
         }
         let lines = changed
             .lines
@@ -111,7 +111,7 @@ impl Sources {
             }
             Ok((_, None)) => {}
             Err(error) => {
-                let text = format!("its tables cannot be looked at now: {error}");
+                let text = format!("cannot check the source's tables now: {error}");
                 plan.warn(error.explanation(), text);
             }
         }

@@ -93,8 +93,8 @@ impl Sources {
         if is_other && before.owns_publication {
             let old = quote_ident(&before.publication);
             let text =
-                format!("publication {old} was made for this source and is not needed any more");
-            let next = format!("once the source follows: DROP PUBLICATION {old};");
+                format!("publication {old} was created for this source and is no longer needed");
+            let next = format!("once the source is following, run: DROP PUBLICATION {old};");
             let check = Check::found(Verdict::Warning, &node::CONFLICT, text).next(next);
             plan.checks.push(check);
         }
@@ -154,7 +154,7 @@ pub(super) async fn wait_until_read(
             let (explanation, what) = match until {
                 Some(_) => (
                     &node::CONFLICT,
-                    "its changes up to now were not read in time",
+                    "timed out waiting for the source to read its pending changes",
                 ),
                 None => (
                     &codes::OPEN_TRANSACTION,
@@ -163,9 +163,9 @@ pub(super) async fn wait_until_read(
             };
             return Err(SourceError::Checks {
                 explanation,
-                text: format!("the source cannot be read with another publication yet: {what}"),
-                next: "the new publication is there and is used once the same command succeeds: run it \
-                       again when the source has caught up"
+                text: format!("the source cannot switch to another publication yet: {what}"),
+                next: "run the same command again when the source has caught up; the new publication exists \
+                       and is used once the command succeeds"
                     .to_owned(),
             });
         }

@@ -149,7 +149,7 @@ impl Difference {
             change.log = Some(wanted.log.clone());
         } else if said.log && wanted.log != source.log {
             fixed.push(format!(
-                "its log is {}, which `pgcapture source set {} --log PLACE` moves",
+                "its change log is {}, which you can move with `pgcapture source set {} --log PLACE`",
                 source.log, source.name
             ));
         }
@@ -178,16 +178,16 @@ impl Difference {
     pub(super) fn refusal(&self) -> SourceError {
         let name = &self.change.name;
         let (text, next) = if self.fixed.is_empty() {
-            let text = format!("source \"{name}\" is captured already, with another definition");
-            (text, format!("change it: `{}`", self.change.command()))
+            let text = format!("source \"{name}\" already exists with a different definition");
+            (text, format!("to change it, run: `{}`", self.change.command()))
         } else {
             let text = format!(
-                "source \"{name}\" is captured already: {}",
+                "source \"{name}\" already exists: {}",
                 self.fixed.join(", ")
             );
             let next = format!(
-                "give the new source another name; or remove this one first: `pgcapture source rm {name} \
-                 --yes`"
+                "give the new source another name, or remove the existing source first: `pgcapture source rm \
+                 {name} --yes`"
             );
             (text, next)
         };

@@ -137,12 +137,12 @@ impl Wanted {
             &after.exclude.join(","),
         );
         differ("publication", &before.publication, &after.publication);
-        differ("at a gap", before.on_gap.as_str(), after.on_gap.as_str());
+        differ("gap policy", before.on_gap.as_str(), after.on_gap.as_str());
         if self.inline.is_some() {
-            lines.push("password: a new one".to_owned());
+            lines.push("password: changed".to_owned());
         }
         if self.takes_slot {
-            lines.push(format!("slot {} is read by this installation", after.slot));
+            lines.push(format!("this installation takes over slot {}", after.slot));
         }
         self.lines = lines;
     }
@@ -203,7 +203,7 @@ impl Sources {
         }
         wanted.wal = self.other_wish(&change.name, change.wal);
         if wanted.wal.is_some() {
-            wanted.lines.push("its limit of kept WAL".to_owned());
+            wanted.lines.push("retained WAL limit".to_owned());
         }
         let agreed = self.consensus.state().borrow().reader(&change.name);
         let reader = change.reader.filter(|reader| agreed != Some(*reader));
@@ -212,7 +212,7 @@ impl Sources {
             .lines
             .extend(reader.map(|it| format!("reader: {it}")));
         if let Some(log) = log {
-            wanted.lines.push(format!("log: {}", log.place));
+            wanted.lines.push(format!("change log: {}", log.place));
             wanted.log = Some(log);
         }
         let mut changed = Changed {
@@ -296,13 +296,13 @@ impl Sources {
             .is_some_and(|it| it.tail().borrow().last.is_some());
         let (text, next) = if log.is_copied && look.as_ref().is_ok_and(is_foreign) {
             (
-                "holds changes that this source has not written",
+                "contains changes that this source has not written",
                 "choose an empty topic",
             )
         } else if !log.is_copied && has_changes && look.as_ref().is_ok_and(|it| !it.exists) {
             (
-                "is not at these brokers; a topic of the same name is taken for the same topic",
-                "to copy the log there, choose another name, or move it to embedded first",
+                "does not exist on these brokers; a topic with the same name is treated as the same topic",
+                "to copy the change log there, choose another name, or move it to embedded first",
             )
         } else {
             return plan.judge_topic(topic, &look);
@@ -343,7 +343,7 @@ impl Sources {
         }
         let config = wanted.connection(&self.secrets)?;
         let mut connection = Connection::connect(&config, Replication::Off).await?;
-        plan.passed(format!("the login as \"{}\" works", config.user()));
+        plan.passed(format!("login as \"{}\" succeeded", config.user()));
         let Source {
             name,
             slot,
@@ -368,7 +368,8 @@ impl Sources {
                     plan.fail(problem.explanation(), with_causes(&problem));
                 }
             }
-            None => tracing::debug!(source = name, "the slot is not there; its agent decides"),
+            None => tracing::debug!(source = name, "the slot does not exist; the source's agent will handle \
+                 this"),
         }
         if wanted.captures_otherwise() {
             let sources = (&wanted.before, &wanted.source);
@@ -424,7 +425,7 @@ impl Sources {
         if self.secrets.kept(&name, after.as_ref()).is_none() {
             let forgotten = self.secrets.forget(&name, wanted.before.password.as_ref());
             forgotten.map_err(|error| SourceError::Store {
-                text: format!("the password of before cannot be removed: {error}"),
+                text: format!("cannot remove the previous password: {error}"),
             })?;
         }
         let is_ours = wanted.is_publication_ours;

@@ -56,7 +56,7 @@ impl Sources {
                 source = name,
                 code = error.explanation().code,
                 next = error.next(),
-                "a source of the configuration is not as the file says: {error}"
+                "cannot apply a source from the configuration file: {error}"
             );
         }
     }
@@ -74,7 +74,7 @@ impl Sources {
         }
         self.add(definition, &CancellationToken::new()).await?;
         if let Err(error) = configured.keep(name, section) {
-            tracing::warn!(source = name, %error, "cannot remember what the configuration says");
+            tracing::warn!(source = name, %error, "cannot record the applied source configuration");
         }
         Ok(())
     }

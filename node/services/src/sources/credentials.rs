@@ -119,8 +119,8 @@ impl Sources {
             return Ok(());
         }
         Err(SourceError::invalid(
-            "in a cluster a password is given as env:NAME or file:/path, which every node \
-                   must be able to read: --password",
+            "in a cluster, pass the password with --password as env:NAME or file:/path, which every node \
+             must be able to read",
         ))
     }
 
@@ -144,13 +144,14 @@ async fn prove(server: &Address, password: &SecretRef) -> Result<(), SourceError
     Err(SourceError::Checks {
         explanation: error.explanation(),
         text: format!(
-            "the password at {password} belongs to other servers, and {host} has not shown by SCRAM that it \
-             knows it: {}",
+            "the password at {password} belongs to other servers, and {host} has not proved with SCRAM that \
+             it knows the password: {}",
             with_causes(&error)
         ),
         next: format!(
-            "look at {host}; if it is right, and checks passwords otherwise, give it a password of its own \
-             (--password), or name it in the configuration of the node: [source.NAME] url and password"
+            "check {host}; if it is the right server and uses another authentication method, give it its own \
+             password (--password), or set url and password under [source.NAME] in the node's \
+             configuration file"
         ),
     })
 }

@@ -52,7 +52,7 @@ impl Sources {
             tracing::info!(
                 source = name,
                 sql = first_line(statement),
-                "changing the capture of DDL"
+                "changing DDL capture"
             );
         }
         let run = change_ddl_capture(&mut connection, &sql.join(";\n")).await;
@@ -82,14 +82,14 @@ fn removing(now: DdlCapture, source: &Source) -> Result<Vec<String>, SourceError
     match now.recorder {
         DdlRecorder::Nobody => Ok(Vec::new()),
         DdlRecorder::Extension => Err(conflict(
-            "the extension pgcapture records the DDL of this database, and stays",
-            "whoever needs it no more runs: DROP EXTENSION pgcapture;".to_owned(),
+            "the pgcapture extension records this database's DDL, and this command does not remove it",
+            "if the extension is no longer needed, run: DROP EXTENSION pgcapture;".to_owned(),
         )),
         DdlRecorder::Triggers if now.is_shared => Err(conflict(
-            "another publication of this database holds pgcapture.ddl_logs, and somebody may read it",
+            "another publication in this database includes pgcapture.ddl_logs and may be in use",
             format!(
-                "take the table out of that one first; or, to have no DDL in this source alone: ALTER PUBLICATION {} \
-                 DROP TABLE pgcapture.ddl_logs;",
+                "remove the table from that publication first; or, to disable DDL capture for this source \
+                 only, run: ALTER PUBLICATION {} DROP TABLE pgcapture.ddl_logs;",
                 quote_ident(&source.publication)
             ),
         )),
@@ -106,6 +106,6 @@ fn refused(error: &PgError, name: &str, captured: bool) -> SourceError {
     SourceError::Checks {
         explanation: &codes::source::DDL_MISSING,
         text: format!("nothing was changed: {}", with_causes(error)),
-        next: format!("have an administrator of the database run what this prints: {print}"),
+        next: format!("ask a database administrator to run the SQL that this command prints: {print}"),
     }
 }

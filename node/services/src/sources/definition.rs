@@ -105,7 +105,8 @@ impl Definition {
             ("", true) => (String::new(), None),
             ("", false) => return Err(SourceError::invalid("a source needs a url")),
             (_, true) => {
-                let text = "a log that somebody else writes has no database here: leave the url out, or \"follow:\"";
+                let text = "a change log that another program writes has no database in this cluster: remove \
+                            either the url or \"follow:\"";
                 return Err(SourceError::invalid(text));
             }
             (url, false) => split_password(url)?,
@@ -158,13 +159,13 @@ impl Definition {
         let is_slot = |c: char| c.is_ascii_lowercase() || c.is_ascii_digit() || c == '_';
         if !self.slot.chars().all(is_slot) || self.slot.len() > NAME_BYTES_MAX {
             return Err(SourceError::invalid(format!(
-                "\"{}\" cannot name a slot: use up to {NAME_BYTES_MAX} of a-z, 0-9 and \"_\"",
+                "\"{}\" is not a valid slot name: use up to {NAME_BYTES_MAX} characters from a-z, 0-9 and \"_\"",
                 self.slot
             )));
         }
         if self.publication.len() > NAME_BYTES_MAX {
             return Err(SourceError::invalid(format!(
-                "\"{}\" is too long for a publication",
+                "\"{}\" is too long for a publication name",
                 self.publication
             )));
         }
@@ -268,7 +269,7 @@ impl FromStr for DdlWish {
             "auto" => Ok(Self::Auto),
             "require" => Ok(Self::Require),
             other => Err(SourceError::invalid(format!(
-                "ddl is auto, off or require, not \"{other}\""
+                "ddl must be auto, off or require, not \"{other}\""
             ))),
         }
     }

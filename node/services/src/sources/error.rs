@@ -79,7 +79,7 @@ impl SourceError {
 
     /// Wraps a failure to write or remove a password file.
     pub(crate) fn of_secret(error: std::io::Error) -> Self {
-        let text = format!("the password cannot be kept: {error}");
+        let text = format!("cannot store the password: {error}");
         Self::Store { text }
     }
 
@@ -120,7 +120,7 @@ impl SourceError {
     pub fn next(&self) -> &str {
         match self {
             Self::Checks { next, .. } | Self::Unsettled { next, .. } => next,
-            Self::NoGap { .. } => "Look at what they do: pgcapture source ls",
+            Self::NoGap { .. } => "Check the state of the sources: pgcapture source ls",
             Self::Refused(_)
             | Self::Invalid { .. }
             | Self::NotAgreed { .. }

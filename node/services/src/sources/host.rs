@@ -111,7 +111,7 @@ impl SourceHost {
             Ok(_) => Ok(()),
             Err(error) => Err(HostError {
                 explanation: error.explanation(),
-                text: format!("{what} cannot be recorded: {}", error.text()),
+                text: format!("cannot record {what}: {}", error.text()),
             }),
         }
     }
@@ -178,7 +178,7 @@ impl AgentHost for SourceHost {
             epoch,
             origin,
         };
-        self.agree("what was consumed", attest).await
+        self.agree("the consumed position", attest).await
     }
 
     async fn behind(&self) -> Result<Behind, HostError> {
@@ -224,7 +224,7 @@ impl AgentHost for SourceHost {
             epoch,
             history: Box::new(history.clone()),
         };
-        let what = "the history of the server";
+        let what = "the server's history";
         self.agree(what, command).await.map(|()| true)
     }
 
@@ -243,7 +243,7 @@ impl AgentHost for SourceHost {
             until,
             reason,
         };
-        let what = "what this node's log lacks";
+        let what = "the missing range in this node's change log";
         self.agree(what, command).await.map(|()| true)
     }
 
@@ -253,6 +253,6 @@ impl AgentHost for SourceHost {
             epoch,
             let_go,
         };
-        self.agree("what is let go", command).await
+        self.agree("the forced slot advance", command).await
     }
 }

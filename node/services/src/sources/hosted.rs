@@ -196,7 +196,7 @@ impl Sources {
     async fn try_start_agent(&self, source: &Source, (lease, guard): Given) -> Result<(), Trouble> {
         let missing = || {
             let closed = &codes::node::STORE_FAILED;
-            trouble(closed, "the log of the source is not open".to_owned())
+            trouble(closed, "the source's change log is not open".to_owned())
         };
         let log = self.logs.get(&source.name).ok_or_else(missing)?;
         let epoch = self.begin(source).await?;
@@ -260,7 +260,7 @@ impl Sources {
             match self.consensus.propose(assign).await {
                 Ok(Answer::Assigned(epoch)) => epoch,
                 Ok(Answer::Done | Answer::Unchanged | Answer::DumpCreated(_)) => {
-                    let text = "an assignment was answered with something else".to_owned();
+                    let text = "unexpected response to a source assignment".to_owned();
                     return Err(trouble(&codes::node::STORE_FAILED, text));
                 }
                 Err(error) => return Err(propose_trouble(&error)),
@@ -285,7 +285,7 @@ impl Sources {
                 if drained.is_err() {
                     tracing::warn!(
                         source = name.as_str(),
-                        "the agent did not drain in time and is cut off; nothing durable is lost"
+                        "the agent did not drain in time and is being aborted; no durable data is lost"
                     );
                 }
             })

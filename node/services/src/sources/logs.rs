@@ -91,7 +91,7 @@ impl Sources {
         let names = match names.map_err(std::io::Error::other).flatten() {
             Ok(names) => names,
             Err(error) => {
-                tracing::warn!(%error, "the logs of this node cannot be listed");
+                tracing::warn!(%error, "cannot list this node's change logs");
                 return false;
             }
         };
@@ -107,11 +107,11 @@ impl Sources {
             let is_former = |epoch| self.is_former_log(&name, epoch);
             match self.logs.remove_former(&name, is_former).await {
                 Ok(true) => {
-                    tracing::info!(source = name, "removed the log of a source that is gone");
+                    tracing::info!(source = name, "deleted the change log of a removed source");
                 }
                 Ok(false) => {}
                 Err(error) => {
-                    tracing::warn!(source = name, %error, "the log of a source that is gone cannot be removed");
+                    tracing::warn!(source = name, %error, "cannot delete the change log of a removed source");
                     is_done = false;
                 }
             }
@@ -135,7 +135,7 @@ impl Sources {
         let is_left = |epoch| self.consensus.state().borrow().is_left_log(name, epoch);
         let removed = self.logs.remove_left(name, is_left).await;
         removed.unwrap_or_else(|error| {
-            tracing::warn!(source = name, %error, "the files of a log that has moved cannot be removed");
+            tracing::warn!(source = name, %error, "cannot delete the old files of a moved change log");
             false
         })
     }

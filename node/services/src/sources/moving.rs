@@ -63,7 +63,7 @@ fn not_moved(why: impl std::fmt::Display) -> SourceError {
     let explanation = &codes::log::NOT_MOVED;
     SourceError::Checks {
         explanation,
-        text: format!("the log stays where it is: {why}"),
+        text: format!("the change log was not moved: {why}"),
         next: explanation.next.to_owned(),
     }
 }
@@ -84,7 +84,7 @@ impl Sources {
     pub(super) async fn check_move(&self, name: &str, to: &LogPlace) -> Result<(), SourceError> {
         if to.is_followed() || !self.get(name)?.has_database() {
             let text =
-                "a log that somebody else writes is not moved: add another source with follow:";
+                "a change log that another program writes cannot be moved: add another source with follow:";
             return Err(SourceError::invalid(text));
         }
         self.wait_for_protocol(PROTOCOL_SIXTH).await;
@@ -93,9 +93,9 @@ impl Sources {
         if !self.owns(&state, state.source(name)?) {
             let explanation = &codes::node::OWNER_AWAY;
             let text =
-                "the node that runs the source moves its log, and has not answered".to_owned();
+                "only the node that owns the source can move its change log, and that node has not responded".to_owned();
             let next =
-                "run the same command again, with a longer --timeout for a large log".to_owned();
+                "run the same command again, with a longer --timeout for a large change log".to_owned();
             return Err(SourceError::Checks {
                 explanation,
                 text,
@@ -125,7 +125,7 @@ impl Sources {
             let is_left = |epoch| self.consensus.state().borrow().is_left_log(name, epoch);
             self.logs.remove_left(name, is_left).await?;
         }
-        tracing::info!(source = name, %to, "copying the log of a source");
+        tracing::info!(source = name, %to, "copying the change log of a source");
         let target = self
             .logs
             .open_beside(name, &to, &self.topic_owner(name))
@@ -169,7 +169,7 @@ impl Sources {
         );
         if !has_slot || epoch != Some(source.epoch) {
             return Err(not_moved(format!(
-                "only a source that is being captured is moved, and this one is {word}"
+                "the source must be capturing changes, but it is {word}"
             )));
         }
         Ok(source)
@@ -199,7 +199,7 @@ impl Sources {
             .leaving
             .run_until_cancelled(Box::pin(self.copy_log(logs)))
             .await;
-        let (end, stopped) = copied.unwrap_or_else(|| Err(not_moved("the node stops")))?;
+        let (end, stopped) = copied.unwrap_or_else(|| Err(not_moved("the node is stopping")))?;
         let (epoch, end) = (end.epoch, end.origin());
         self.consensus
             .propose(Command::MoveLog {
@@ -235,8 +235,8 @@ impl Sources {
         }
         if let Some(cursor) = transfer::left_behind(&*whole, &*target, &cursors()).await? {
             return Err(not_moved(format!(
-                "the new place does not keep what a consumer at {cursor} has yet to get: let it catch up, raise \
-                 log.retention, or choose an empty topic"
+                "the new location does not retain the changes that a consumer at {cursor} still needs: let \
+                 the consumer catch up, raise log.retention, or choose an empty topic"
             )));
         }
         let stopped = self.starts.take(&source.name).await;
@@ -251,7 +251,7 @@ impl Sources {
         let end = step(async { own.open_writer(epoch).await?.flush().await }).await?;
         if end.is_of_go_program() && end.last.is_some_and(|last| end.resume_lsn <= last.lsn) {
             return Err(not_moved(
-                "it ends inside a transaction that the Go program has begun to write",
+                "it ends inside a transaction that the Go pgcapture has only partly written",
             ));
         }
         let mut writer = step(target.open_writer(epoch)).await?;

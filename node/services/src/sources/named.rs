@@ -91,12 +91,12 @@ impl Named {
         Err(SourceError::Checks {
             explanation: &codes::config::NOT_NAMED,
             text: format!(
-                "a command may not name {reference}: [node] secrets of this node allows {allowed}, and never \
-                 the node's own files"
+                "a command may not use {reference}: this node's [node] secrets allowlist permits {allowed}, \
+                 and the node's own files are never allowed"
             ),
             next: format!(
-                "put it where that is allowed; or add \"{entry}\" to [node] secrets in the configuration of every \
-                 node, and start them again"
+                "move the secret to an allowed location; or add \"{entry}\" to [node] secrets in the \
+                 configuration file of every node, and restart the nodes"
             ),
         })
     }

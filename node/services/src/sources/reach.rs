@@ -87,15 +87,15 @@ impl Sources {
         let why = tokio::select! {
             biased;
             handed_over = state.wait_for(is_empty) => handed_over.err().map(|_| "the node's store is closed"),
-            () = nobody => Some("all other nodes are away or stop as well"),
-            () = deserted(self.consensus.as_ref(), &self.node) => Some("all other nodes are gone"),
-            () = leaderless(self.consensus.leadership()) => Some("nobody leads the cluster"),
-            () = sleep(HAND_OVER_MAX) => Some("nobody took them in time"),
+            () = nobody => Some("all other nodes are down or also stopping"),
+            () = deserted(self.consensus.as_ref(), &self.node) => Some("all other nodes are down"),
+            () = leaderless(self.consensus.leadership()) => Some("the cluster has no leader"),
+            () = sleep(HAND_OVER_MAX) => Some("the handover timed out"),
         };
         if let Some(why) = why {
             tracing::warn!(
                 why,
-                "no other node takes the sources of this one; they follow when it is gone"
+                "no other node took over this node's sources; they will fail over after this node stops"
             );
         }
     }

@@ -60,10 +60,10 @@ impl Sources {
         };
         let mut control = Connection::connect(config, Replication::Off).await?;
         plan.checks.push(match try_wal(config, &mut control).await {
-            Ok(()) => Check::passed("the server sends its write-ahead log, for the faster reader"),
+            Ok(()) => Check::passed("the server allows WAL streaming, which the faster WAL reader needs"),
             Err(error) => {
                 let text = format!(
-                    "the faster log reader cannot be used: {}",
+                    "the faster WAL reader cannot be used: {}",
                     with_causes(&error)
                 );
                 Check::found(verdict, &WAL_UNAVAILABLE, text)

@@ -41,7 +41,7 @@ fn of_database(source: &Source, keep_slot: bool) -> Vec<String> {
     if keep_slot {
         let slot = &source.slot;
         return vec![format!(
-            "leave slot {slot} in PostgreSQL: it goes on keeping WAL"
+            "leave slot {slot} in PostgreSQL, where it continues to retain WAL"
         )];
     }
     let mut actions = vec![format!("drop slot {}", source.slot)];
@@ -66,15 +66,16 @@ impl Sources {
             actions.extend(of_database(&source, keep_slot));
             let tables = self.status(&source).1.tables;
             if !keep_slot && tables.is_some_and(|it| it.ddl == DdlRecorder::Triggers) {
-                let what = "drop the event triggers that record DDL, if they came with a source and no other has them";
+                let what = "drop the event triggers that record DDL, if they were installed with a source \
+                            and no other source uses them";
                 actions.push(what.to_owned());
             }
         }
         actions.push(format!("remove the consumers of stream {}", source.stream));
         actions.push(match log {
-            LogPlace::Embedded => format!("remove the log of stream {}", source.stream),
+            LogPlace::Embedded => format!("remove the change log of stream {}", source.stream),
             topic @ (LogPlace::Pulsar(_) | LogPlace::Followed(_)) => {
-                format!("leave {topic} as it is")
+                format!("leave {topic} unchanged")
             }
         });
         Ok(actions)
@@ -108,7 +109,7 @@ impl Sources {
             Err(_elapsed) => SourceError::Postgres {
                 explanation: &codes::UNREACHABLE,
                 text: format!(
-                    "the database did not answer within {} s",
+                    "the database did not respond within {} s",
                     DROP_MAX.as_secs()
                 ),
             },
@@ -130,7 +131,7 @@ impl Sources {
             return Err(SourceError::Postgres {
                 explanation: &codes::SLOT_OF_ANOTHER,
                 text: format!(
-                    "installation {other} of pgcapture has taken slot {}",
+                    "installation {other} of pgcapture has taken over slot {}",
                     source.slot
                 ),
             });
@@ -162,12 +163,13 @@ impl Sources {
         match timeout(LEAVE_MAX, left).await {
             Ok(Ok(())) => {}
             Ok(Err(error)) => {
-                tracing::warn!(source = source.name, %error, "the slot is left, and still marked as ours");
+                tracing::warn!(source = source.name, %error, "the slot was kept, but is still marked as \
+                     owned by this installation");
             }
             Err(_elapsed) => {
                 tracing::warn!(
                     source = source.name,
-                    "the database does not answer: its slot is left"
+                    "the database is not responding; its slot was kept"
                 );
             }
         }
@@ -185,7 +187,7 @@ impl Sources {
             .propose(Command::RemoveSource { name })
             .await?;
         let store = |error: std::io::Error| SourceError::Store {
-            text: format!("files of the source cannot be removed: {error}"),
+            text: format!("cannot remove the source's files: {error}"),
         };
         let is_former = |epoch| self.is_former_log(&source.name, epoch);
         let removed = self.logs.remove_former(&source.name, is_former).await;
@@ -222,7 +224,7 @@ fn not_dropped(error: &SourceError, source: &Source) -> SourceError {
         return SourceError::Checks {
             explanation,
             text: error.to_string(),
-            next: format!("leave it to that one: {keep}"),
+            next: format!("leave the slot to that installation: {keep}"),
         };
     }
     let (mut left, mut drop) = (
@@ -234,17 +236,17 @@ fn not_dropped(error: &SourceError, source: &Source) -> SourceError {
         drop.push_str(&format!(" DROP PUBLICATION {};", quote_ident(publication)));
     }
     let next = if explanation == &codes::DATABASE_MISSING {
-        format!("a dropped database has taken its slots with it; forget the source: {keep}")
+        format!("the slots were dropped with the database; remove only the source: {keep}")
     } else {
         format!(
-            "try again when the database answers. To forget the source now: {keep}; a server that comes \
-             back keeps WAL for the slot until somebody runs there: {drop}"
+            "retry when the database responds. To remove only the source now, run: {keep}; if the server \
+             comes back, it retains WAL for the slot until you run this on it: {drop}"
         )
     };
     SourceError::Checks {
         explanation,
         text: format!(
-            "{}; {left} may still be there, and the source is as it was",
+            "{}; {left} may still exist, and the source is unchanged",
             with_causes(error)
         ),
         next,

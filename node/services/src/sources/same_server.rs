@@ -62,20 +62,20 @@ impl Known {
         let known = self.system_identifier.or(known);
         let why = match (&self.before, self.publication) {
             _ if known.is_some_and(|known| known != found.system_identifier) => Some(format!(
-                "its system identifier is {}, and that of the source {}",
+                "its system identifier is {}, but the source's is {}",
                 found.system_identifier,
                 known.unwrap_or_default()
             )),
             (Some(before), _) if before.database != found.database => {
-                Some("it is another database of the same server".to_owned())
+                Some("it is another database on the same server".to_owned())
             }
             (Some(_), _) => None,
             (None, Some(known)) if found.publication != Some(known) => {
-                Some("the publication that the source is captured with is not there".to_owned())
+                Some("the source's publication does not exist there".to_owned())
             }
             (None, Some(_)) => None,
             (None, None) if self.has_slot => None,
-            (None, None) => Some("the slot of the source is not there".to_owned()),
+            (None, None) => Some("the source's slot does not exist there".to_owned()),
         };
         match why {
             None => Found::Same,
@@ -90,19 +90,19 @@ impl Found {
     pub(super) fn add_to(&self, plan: &mut SourcePlan, source: &Source) {
         let problem = &codes::OTHER_SERVER;
         match self {
-            Self::Same => plan.passed("the address leads to the same database"),
+            Self::Same => plan.passed("the address points to the same database"),
             Self::Another(why) => {
                 let (name, url) = (&source.name, shell_word(&source.url));
-                let text = format!("the address leads to another database: {why}");
+                let text = format!("the address points to another database: {why}");
                 let next = format!(
-                    "correct the address. If the old server is gone for good and this one takes \
-                         its place: `pgcapture source set {name} --url {url} --other-server`"
+                    "correct the address. If this server permanently replaces the old one, run: `pgcapture \
+                     source set {name} --url {url} --other-server`"
                 );
                 let check = Check::found(Verdict::Error, problem, text).next(next);
                 plan.checks.push(check);
             }
             Self::Accepted(why) => {
-                let text = format!("the address leads to another database, as was said: {why}");
+                let text = format!("the address points to another database, as you specified: {why}");
                 plan.warn(problem, text);
             }
         }

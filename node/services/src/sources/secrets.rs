@@ -99,7 +99,7 @@ impl Secrets {
     ) -> Result<(), SourceError> {
         self.forget(name, reference)
             .map_err(|error| SourceError::Store {
-                text: format!("the password of the replica cannot be removed: {error}"),
+                text: format!("cannot remove the replica's password: {error}"),
             })
     }
 

@@ -104,8 +104,8 @@ impl SourcePlan {
             && found != wanted
         {
             let (slot, found, wanted) = (&definition.slot, found.as_str(), wanted.as_str());
-            let text = format!("slot \"{slot}\" belongs to plugin {found}, not {wanted}");
-            let next = format!("ask for {found}, or choose another slot");
+            let text = format!("slot \"{slot}\" uses plugin {found}, not {wanted}");
+            let next = format!("specify {found}, or choose another slot");
             let check = Check::found(Verdict::Error, &source::SLOT_OTHER_PLUGIN, text);
             self.checks.push(check.next(next));
         }
@@ -115,8 +115,8 @@ impl SourcePlan {
     fn refuse_slot_without_publication(&mut self, definition: &Definition) {
         let slot = &definition.slot;
         let text = format!(
-            "slot \"{slot}\" exists and publication \"{}\" does not: what was written since \
-                 the slot was made cannot be decoded",
+            "slot \"{slot}\" exists but publication \"{}\" does not: changes written since the slot was \
+             created cannot be decoded",
             definition.publication
         );
         let next = format!("SELECT pg_drop_replication_slot('{slot}'); then add the source");
@@ -152,7 +152,7 @@ impl SourcePlan {
         } else if is_recorded || (found.publication.is_some() && !is_published) {
             // Do not alter an existing publication, because others may subscribe to it.
             Some(format!(
-                "publication \"{name}\" does not hold pgcapture.ddl_logs"
+                "publication \"{name}\" does not include pgcapture.ddl_logs"
             ))
         } else {
             refusal_of_ddl_capture(connection).await?
@@ -175,7 +175,7 @@ impl SourcePlan {
             self.makes_ddl_capture = true;
         }
         self.passed(
-            "statements that change the schema are captured, with `--ddl` in `pgcapture tail`",
+            "DDL is captured; show it with `--ddl` in `pgcapture tail`",
         );
         Ok(())
     }
@@ -200,14 +200,14 @@ impl SourcePlan {
 
     fn warn_of_subscribers(&mut self, definition: &Definition, publication: &str) {
         let risk = format!(
-            "publication \"{publication}\" is for all tables, so its subscribers get the tables of schema pgcapture, \
-             and stop if they lack them"
+            "publication \"{publication}\" is for all tables, so its subscribers receive the tables in \
+             schema pgcapture, and stop if they do not have these tables"
         );
         let prepare = "create these tables on each PostgreSQL subscriber, as docs/ddl.md shows";
         let (text, next) = match definition.ddl {
             DdlWish::Require => (risk, prepare.to_owned()),
             DdlWish::Auto | DdlWish::Off => (
-                format!("statements that change the schema are not captured: {risk}"),
+                format!("DDL is not captured: {risk}"),
                 format!(
                     "{prepare}, then: pgcapture source ddl install {}",
                     definition.name
@@ -233,7 +233,7 @@ impl SourcePlan {
                 publish_ddl(&definition.publication)
             )
         };
-        let text = format!("statements that change the schema are not captured: {refusal}");
+        let text = format!("DDL is not captured: {refusal}");
         let check = Check::found(verdict, &source::DDL_MISSING, text).next(next);
         self.checks.push(check);
     }
@@ -256,7 +256,8 @@ impl SourcePlan {
         }
         let at = self.sql.len() - usize::from(self.makes_slot);
         let Some(set) = &selection.set else {
-            let text = "this build of pglogical_output sends every table, whatever is asked for, and no TRUNCATE";
+            let text = "this build of pglogical_output sends every table, regardless of the selection, and \
+                        does not send TRUNCATE";
             self.warn(&source::PGLOGICAL_TABLES, text);
             if self.makes_publication {
                 self.sql
@@ -267,11 +268,12 @@ impl SourcePlan {
         if let Some(first) = unfit.first() {
             let count = unfit.len();
             let text = format!(
-                "pglogical does not take {count} table(s) whose replica identity is no index, such as {first}"
+                "pglogical does not support {count} table(s) whose replica identity is not an index, such as \
+                 {first}"
             );
             self.fail(&source::PGLOGICAL_TABLES, text);
         }
-        let text = "pglogical lets a captured table be dropped only with CASCADE";
+        let text = "with pglogical, a captured table can be dropped only with CASCADE";
         self.warn(&source::PGLOGICAL_TABLES, text);
         let statements = [
             pglogical::create_set_sql(set),
@@ -287,8 +289,8 @@ impl SourcePlan {
             return;
         }
         let text = format!(
-            "synchronous_standby_names = '{}' makes every client that reads WAL a synchronous \
-                 standby, pgcapture too: commits may wait for it",
+            "synchronous_standby_names = '{}' makes every client that reads WAL a synchronous standby, \
+             including pgcapture: commits may wait for pgcapture",
             standbys.setting
         );
         let next = standbys.remedy(APPLICATION_PREFIX);
@@ -310,14 +312,14 @@ impl SourcePlan {
         match look.last {
             Some(last) if self.makes_slot => {
                 let text =
-                    format!("{name} holds changes up to {last}, and a new slot begins behind them");
+                    format!("{name} contains changes up to {last}, and a new slot would start after them");
                 self.fail(&codes::pulsar::OCCUPIED, text);
             }
             Some(last) => self.passed(format!(
-                "{name} holds changes up to {last}, and is gone on with"
+                "{name} contains changes up to {last}; new changes will be appended"
             )),
             None if look.exists => self.passed(format!("{name} is empty")),
-            None => self.passed(format!("{name} is made with the source")),
+            None => self.passed(format!("{name} will be created with the source")),
         }
         if let Some(denial) = &look.policy_denial {
             let text = format!("retention, TTL and backlog quota could not be checked: {denial}");
@@ -326,7 +328,8 @@ impl SourcePlan {
             return;
         }
         let Some(policy) = &look.policy else {
-            let text = "what brokers may remove from the topic is not known: pulsar.admin names no REST API";
+            let text = "cannot check which messages the brokers may delete from the topic: pulsar.admin is \
+                        not set to a REST API address";
             let check = Check::found(Verdict::Note, &codes::pulsar::REMOVES, text);
             self.checks.push(check);
             return;
@@ -334,14 +337,15 @@ impl SourcePlan {
         for risk in policy.risks() {
             let text = match risk {
                 TopicRisk::Expiry(after) => format!(
-                    "messages expire after {} s, whether consumers have them or not",
+                    "messages expire after {} s, even if consumers have not received them",
                     after.as_secs()
                 ),
                 TopicRisk::Eviction => {
-                    "the backlog quota removes what a slow consumer lacks".to_owned()
+                    "the backlog quota removes messages that a slow consumer has not received".to_owned()
                 }
                 TopicRisk::NoRetention => {
-                    "what all consumers have is removed at once: who comes later does not find it"
+                    "messages that all consumers have received are removed at once, so a later consumer \
+                     cannot read them"
                         .to_owned()
                 }
             };
@@ -468,7 +472,8 @@ pub(super) async fn create(
             Some(Ok(_)) => continue,
             Some(Err(error)) => {
                 if let Err(error) = drop_set(&mut connection, &definition.slot).await {
-                    tracing::warn!(%error, "cannot look for a replication set that a failed set-up has made");
+                    tracing::warn!(%error, "cannot clean up the replication set that a failed setup may have \
+                         created");
                 }
                 error.into()
             }
@@ -478,7 +483,7 @@ pub(super) async fn create(
                 SourceError::Postgres {
                     explanation: &gateway::DRAINING,
                     text: format!(
-                        "the node stops, and this had not ended: {}",
+                        "the node is stopping, and this statement had not finished: {}",
                         first_line(statement)
                     ),
                 }
@@ -498,7 +503,7 @@ async fn end_session(config: &Config, backend_pid: i32) {
         connection.end_sessions(&[backend_pid]).await
     };
     if let Err(error) = ended.await {
-        tracing::warn!(%error, "a session that sets up a source ends by itself in a moment");
+        tracing::warn!(%error, "cannot terminate a source setup session; it will end automatically soon");
     }
 }
 
@@ -533,7 +538,8 @@ pub(super) async fn drop_objects(config: &Config, made: &Made<'_>) -> Result<(),
         && let Err(error) = change_ddl_capture(&mut connection, REMOVE).await
     {
         // Leftover DDL capture is harmless and must not block removing the source.
-        tracing::warn!(%error, "DDL is recorded on: an administrator can remove it");
+        tracing::warn!(%error, "cannot remove DDL capture, so DDL is still recorded; an administrator can \
+             remove it");
     }
     Ok(())
 }
@@ -541,6 +547,6 @@ pub(super) async fn drop_objects(config: &Config, made: &Made<'_>) -> Result<(),
 /// Like [`drop_objects`], for cleanup after another error. A failure is only logged.
 pub(super) async fn drop_made(config: &Config, made: &Made<'_>) {
     if let Err(error) = drop_objects(config, made).await {
-        tracing::warn!(%error, "cannot drop what a failed set-up had made");
+        tracing::warn!(%error, "cannot drop the objects that a failed setup created");
     }
 }

@@ -22,7 +22,7 @@ impl SlotWaits {
         } else if before.as_ref() != Some(&waits_for) {
             for open in &waits_for {
                 let (code, next) = (codes::OPEN_TRANSACTION.code, open.end_sql());
-                tracing::warn!(source, code, next, "the slot waits for {open}");
+                tracing::warn!(source, code, next, "slot creation is waiting for {open}");
             }
         }
     }

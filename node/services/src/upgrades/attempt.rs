@@ -85,7 +85,7 @@ impl Run {
         let fenced = Box::pin(self.fence(&mut sides, &capture, options, console));
         let Ok(fenced) = timeout(limit, fenced).await else {
             let (step, limit) = (journal.current(), human_duration(limit));
-            let text = format!("after {limit} the switchover was still at: {step}");
+            let text = format!("the switchover timed out after {limit} at step: {step}");
             return Err(failure(&TOO_SLOW, text));
         };
         (exchange.drained, exchange.slot_lsn) = fenced?;
@@ -115,7 +115,7 @@ impl Run {
         let mut from = Database::take(&source).await?;
         let to = Database::take(&other).await?;
         if from.is_fenced().await? {
-            let text = "the source has default_transaction_read_only set by somebody else";
+            let text = "the source has default_transaction_read_only set by another client";
             return Err(failure(&NOT_NOW, text));
         }
         let capture = from.capture(&pair.source.publication).await?;
@@ -158,7 +158,7 @@ impl Run {
                 .unwrap_or_else(|_| {
                     Err(failure(
                         &TOO_SLOW,
-                        "the replica does not catch up with the source",
+                        "timed out waiting for the replica to catch up with the source",
                     ))
                 })?;
             if self.compare_schemas(sides, Some(before), options).await? {
@@ -254,7 +254,7 @@ impl Run {
         };
         timeout(CATCH_UP_MAX, rounds).await.unwrap_or_else(|_| {
             let close = human_duration(close);
-            let text = format!("the replica stays more than {close} behind the source");
+            let text = format!("the replica still lags the source by more than {close}");
             Err(failure(&TOO_SLOW, text))
         })
     }
@@ -295,7 +295,7 @@ impl Run {
         journal.step("check the schemas again", schemas).await?;
         let Sides { pair, from, to, .. } = sides;
         if from.capture(&pair.source.publication).await? != *capture {
-            let text = "tables were made, dropped or published during the switchover";
+            let text = "tables were created, dropped or published during the switchover";
             return Err(failure(&GIVEN_UP, text));
         }
         let sequences = copy_sequences(from.connection(), to.connection());

@@ -61,7 +61,7 @@ async fn check_capture(
     if server == catalog::server_info(to).await?.system_identifier
         && catalog::slot_holder(to, slot).await?.is_some()
     {
-        plan.fail(&codes::SAME_SERVER, "both addresses lead to one server");
+        plan.fail(&codes::SAME_SERVER, "both addresses point to the same server");
         return Ok(false);
     }
     let request = PreflightRequest {
@@ -80,7 +80,7 @@ async fn check_capture(
     }
     let plugin = catalog::slot(from, slot).await?.and_then(|it| it.plugin);
     if plugin.as_deref() != Some("pgoutput") {
-        let text = format!("an upgrade needs slot \"{slot}\" of the source, with pgoutput");
+        let text = format!("an upgrade requires the source's slot \"{slot}\" to exist and use pgoutput");
         plan.fail(&SLOT_OTHER_PLUGIN, text);
     }
     Ok(true)
@@ -115,7 +115,7 @@ async fn future_inventory(
     };
     plan.note(format!("start copies: {}", listed(&names)));
     if script.lacks_passwords {
-        let text = "the source's role may not read passwords: the new roles get none";
+        let text = "the source's role is not allowed to read passwords, so the new roles will have no password";
         plan.warn(&codes::NOT_FOLLOWED, text);
     }
     Ok(future)
@@ -138,13 +138,15 @@ async fn check_features(
     if !lacking.tablespaces.is_empty() {
         let names = listed(&lacking.tablespaces);
         let text = format!(
-            "the other server lacks tablespaces, whose objects go to the default one: {names}"
+            "the other server does not have these tablespaces, so their objects go to the default \
+             tablespace: {names}"
         );
         plan.warn(&codes::NOT_FOLLOWED, text);
     }
     if !lacking.label_providers.is_empty() {
         let names = listed(&lacking.label_providers);
-        let text = format!("security labels, because the other server has not loaded: {names}");
+        let text = format!("security labels cannot be copied, because the other server has not loaded these \
+                            providers: {names}");
         match is_partial {
             true => plan.warn(&codes::LEFT_BEHIND, text),
             false => plan.fail(&codes::LEFT_BEHIND, text),
@@ -154,7 +156,7 @@ async fn check_features(
     if ddl.captured_by() == DdlRecorder::Nobody {
         plan.warn(
             &codes::NOT_FOLLOWED,
-            "changes of the schema are not recorded",
+            "DDL is not captured",
         );
     }
     Ok(())
@@ -241,7 +243,8 @@ impl Upgrades {
             return;
         }
         plan.note(format!(
-            "these tables get REPLICA IDENTITY FULL, and consumers get their changes, until finish: {}",
+            "until the upgrade is finished, these tables have REPLICA IDENTITY FULL and consumers receive \
+             their changes: {}",
             listed(tables)
         ));
         let followers = self.followers.list(&source.name).into_iter();
@@ -249,7 +252,7 @@ impl Upgrades {
         let narrow: Vec<_> = narrow.map(|it| it.name).collect();
         if !narrow.is_empty() {
             let text = format!(
-                "create these tables first in the replicas that lack them: {}",
+                "first create these tables in the replicas that do not have them: {}",
                 listed(&narrow)
             );
             plan.warn(&codes::NOT_FOLLOWED, text);
@@ -266,13 +269,14 @@ impl Upgrades {
             .filter(|it| it.source == source.name)
         {
             plan.note(format!(
-                "replica {} stays with its server: it serves no dump while the source is elsewhere",
+                "replica {} stays attached to its server: it cannot serve dumps while the source is on the \
+                 other server",
                 replica.name
             ));
         }
         if source.origin == Origin::Config {
             plan.note(format!(
-                "after a switchover write the source's address into [source.{}] of the configuration",
+                "after a switchover, update the source's address under [source.{}] in the configuration file",
                 source.name
             ));
         }

@@ -45,7 +45,7 @@ impl Upgrades {
         let mut actions = vec![
             format!("keep {} as source {}", source.url, source.name),
             format!("stop replicating to {} permanently", replica.url),
-            "leave that database read only, until ALTER DATABASE … RESET default_transaction_read_only"
+            "leave that database read-only until you run ALTER DATABASE … RESET default_transaction_read_only"
                 .to_owned(),
             "remove the objects of the upgrade from both databases, and restore the replica identities that it changed"
                 .to_owned(),

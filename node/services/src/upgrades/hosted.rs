@@ -72,14 +72,14 @@ impl Run {
         let gone = || {
             Some(Remark::new(
                 &GIVEN_UP,
-                "the node of the switchover went away",
+                "the node that was running the switchover stopped or became unreachable",
             ))
         };
         let Some(options) = self.journal.take_options() else {
             return Box::pin(self.open(gone(), true)).await;
         };
         let kind = self.switchover.kind.as_str();
-        tracing::info!(source = self.name, kind, "a switchover begins");
+        tracing::info!(source = self.name, kind, "switchover started");
         let why = tokio::select! {
             attempt = Box::pin(self.attempt(options)) => attempt.err().as_ref().map(remark),
             () = self.cancelled() => gone(),

@@ -60,7 +60,7 @@ impl Run {
             source,
             kind,
             url = pair.source.url,
-            "a switchover has ended"
+            "switchover ended"
         );
         let end = SwitchoverStep::End {
             opened_at,
@@ -90,7 +90,7 @@ impl Run {
                     source = self.name,
                     code,
                     next,
-                    "a switchover cannot end yet: {error}"
+                    "the switchover cannot finish yet: {error}"
                 );
             }
             sleep(backoff.next_delay(rand::random())).await;
@@ -122,11 +122,12 @@ impl Run {
         let resumed = self.insist(|| self.journal.step("resume PgBouncer", resume()));
         let text = match timeout(EXTRA_MAX, resumed).await {
             Ok(leads_to) if has_moved == (leads_to != pooler.led_to) => return None,
-            Ok(leads_to) => format!("PgBouncer leads to {leads_to}, which is not the source"),
-            Err(_) => format!("{} may still hold the queries", pooler.url),
+            Ok(leads_to) => format!("PgBouncer points to {leads_to}, which is not the source"),
+            Err(_) => format!("{} may still be paused and holding queries", pooler.url),
         };
         Some(Remark {
-            next: "write the source into pgbouncer.ini; then RELOAD and RESUME at its console"
+            next: "set the source's address in pgbouncer.ini, then run RELOAD and RESUME in the PgBouncer \
+                   console"
                 .to_owned(),
             ..Remark::new(&codes::POOLER, &text)
         })
@@ -164,7 +165,7 @@ impl Upgrades {
         let what = format!("slot \"{}\" of {}", source.slot, replica.url);
         let left = [
             tidily(&what, Box::pin(slot)).await,
-            tidily("the triggers of the fence", Box::pin(triggers)).await,
+            tidily("the fence triggers", Box::pin(triggers)).await,
             tidily("a copy of a password", passwords).await,
         ];
         left.into_iter().flatten().collect()
@@ -196,6 +197,6 @@ async fn within<T>(
     work: impl Future<Output = Result<T, SourceError>>,
 ) -> Result<T, SourceError> {
     let silent = &pgcapture_engine::codes::source::UNREACHABLE;
-    let late = |_| Err(failure(silent, format!("no answer within {limit:?}")));
+    let late = |_| Err(failure(silent, format!("no response within {limit:?}")));
     timeout(limit, work).await.unwrap_or_else(late)
 }

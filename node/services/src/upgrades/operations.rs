@@ -26,7 +26,7 @@ impl Upgrades {
         if url.is_empty() || is_same_address(new, &split_password(url)?.0) {
             return Ok(pair);
         }
-        let text = format!("the upgrade of \"{name}\" leads to {new}, until it is finished");
+        let text = format!("the upgrade of \"{name}\" targets {new} until it is finished");
         Err(failure(&codes::NOT_NOW, text))
     }
 

@@ -68,7 +68,7 @@ impl Run {
                 return Err(failure(&SCHEMA_DIFFERS, text));
             }
             self.journal.warn(Remark {
-                next: "make these changes in the database that lacks them".to_owned(),
+                next: "apply these changes to the database that does not have them".to_owned(),
                 ..Remark::new(&SCHEMA_DIFFERS, &text)
             });
         }

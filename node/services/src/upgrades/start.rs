@@ -155,7 +155,7 @@ impl Upgrades {
                 return Ok(());
             }
             if began.elapsed() > NEW_TABLES_WAIT_MAX {
-                let text = format!("the source has not begun to capture {}", listed(&waiting));
+                let text = format!("the source has not started capturing {}", listed(&waiting));
                 return Err(failure(&LEFT_BEHIND, text));
             }
             sleep(POLL_INTERVAL).await;

@@ -79,14 +79,14 @@ impl Checker<'_> {
             "agent.follow_below",
             format!("must be below agent.catch_up_above ({above})"),
             format!(
-                "use \"{}\": with no distance the agent would switch back and forth",
+                "use \"{}\": without a margin, the agent would keep switching between modes",
                 Size(above.0 / 8)
             ),
         );
         self.require(
             agent.catch_up_chunk.0 > 0,
             "agent.catch_up_chunk",
-            "must be more than nothing".to_owned(),
+            "must be greater than zero".to_owned(),
             "use \"128MiB\"".to_owned(),
         );
     }
@@ -117,7 +117,7 @@ impl Checker<'_> {
         self.require(
             log.queue.0 > 0,
             "log.queue",
-            "must be more than nothing".to_owned(),
+            "must be greater than zero".to_owned(),
             "use \"8MiB\"".to_owned(),
         );
     }
@@ -128,7 +128,7 @@ impl Checker<'_> {
         self.require(
             pulsar.token.is_none() || !is_basic,
             "pulsar.token",
-            "a login is a token, or a user and a password".to_owned(),
+            "use either a token or a user and password, not both".to_owned(),
             "remove pulsar.token, or pulsar.user and pulsar.password".to_owned(),
         );
         let pairs = [
@@ -150,7 +150,7 @@ impl Checker<'_> {
             self.require(
                 has_one == has_other,
                 &format!("pulsar.{present}"),
-                format!("pulsar.{one} and pulsar.{other} are given together"),
+                format!("pulsar.{one} and pulsar.{other} must be set together"),
                 "set both, or neither".to_owned(),
             );
         }
@@ -165,16 +165,16 @@ impl Checker<'_> {
         self.require(
             !pulsar.brokers.is_empty() || !(is_basic || is_oauth2 || pulsar.token.is_some()),
             login,
-            "it is not said which brokers may have it".to_owned(),
-            "set pulsar.brokers = [\"HOST\"], as the logs of sources name them: whoever adds a source could \
-             have it sent anywhere otherwise"
+            "the brokers that may receive this credential are not listed".to_owned(),
+            "set pulsar.brokers = [\"HOST\"], with the hosts as they appear in the sources' log URLs; \
+             otherwise anyone who adds a source could send the credential to any host"
                 .to_owned(),
         );
         self.require(
             pulsar.admin.as_deref().is_none_or(is_http_url),
             "pulsar.admin",
-            "is no address of the REST API".to_owned(),
-            "write \"http://HOST:8080\" or \"https://HOST:8443\", without a login".to_owned(),
+            "is not a valid REST API address".to_owned(),
+            "write \"http://HOST:8080\" or \"https://HOST:8443\", without credentials".to_owned(),
         );
     }
 
@@ -228,7 +228,7 @@ impl Checker<'_> {
                 value > 0,
                 path,
                 "must be at least 1".to_owned(),
-                "nobody could consume otherwise".to_owned(),
+                "otherwise no consumer could receive changes".to_owned(),
             );
         }
         self.require(
@@ -242,7 +242,7 @@ impl Checker<'_> {
                 .ack_timeout
                 .is_none_or(|timeout| !timeout.0.is_zero()),
             "limits.ack_timeout",
-            "must be longer than nothing".to_owned(),
+            "must be greater than zero".to_owned(),
             "use \"60s\"".to_owned(),
         );
     }
@@ -253,7 +253,7 @@ impl Checker<'_> {
         self.require(
             !overlap,
             "node.metrics",
-            "is the address of node.listen as well".to_owned(),
+            "is the same address as node.listen".to_owned(),
             format!("use \"127.0.0.1:{}\"", DEFAULT_METRICS_PORT),
         );
         let is_pair = config.tls.cert.is_some() == config.tls.key.is_some();
@@ -265,7 +265,7 @@ impl Checker<'_> {
         self.require(
             is_pair,
             present,
-            "certificate and key are given together".to_owned(),
+            "the certificate and the key must be set together".to_owned(),
             "set both tls.cert and tls.key".to_owned(),
         );
         self.require(
@@ -278,8 +278,8 @@ impl Checker<'_> {
         self.require(
             config.tls.client_ca.is_some() || config.tls.cert.is_none() || !is_cluster,
             "tls.cert",
-            "nodes of a cluster know each other by tls.client_ca".to_owned(),
-            "set tls.client_ca to the authority that made the certificates of all nodes".to_owned(),
+            "the nodes of a cluster need tls.client_ca to authenticate each other".to_owned(),
+            "set tls.client_ca to the CA that issued the certificates of all nodes".to_owned(),
         );
     }
 
@@ -290,7 +290,7 @@ impl Checker<'_> {
             self.require(
                 is_variable || file.starts_with('/'),
                 "node.secrets",
-                format!("\"{entry}\" is neither a whole path nor env:NAME"),
+                format!("\"{entry}\" is neither an absolute path nor env:NAME"),
                 "write \"/etc/pgcapture/secrets\", or \"env:PGCAPTURE_*\"".to_owned(),
             );
         }
@@ -309,7 +309,7 @@ impl Checker<'_> {
             "raft.election",
             format!("must be at least {HEARTBEATS_MIN} times raft.heartbeat ({heartbeat})"),
             format!(
-                "use \"{}\": one lost heartbeat would depose a leader that works",
+                "use \"{}\": otherwise one lost heartbeat would replace a healthy leader",
                 Span(heartbeat.0 * HEARTBEATS_MIN)
             ),
         );
@@ -325,7 +325,7 @@ impl Checker<'_> {
             self.require(
                 port.is_some_and(|port| port > 0),
                 path,
-                format!("\"{address}\" is no address of a node"),
+                format!("\"{address}\" is not a valid node address"),
                 "write host:port, as in \"n1.example:7700\"".to_owned(),
             );
         }
@@ -337,8 +337,8 @@ impl Checker<'_> {
         self.require(
             config.node.peers.is_empty() || config.node.peers.contains(&own),
             "node.peers",
-            format!("does not name this node, which the others reach at {own}"),
-            "list all nodes in the same order on each, this one included, or set node.advertise"
+            format!("does not include this node, which the other nodes reach at {own}"),
+            "list all nodes, including this one, in the same order on every node, or set node.advertise"
                 .to_owned(),
         );
     }
@@ -385,7 +385,7 @@ impl Checker<'_> {
                 code,
                 &key("source"),
                 (
-                    "every replica names its source".to_owned(),
+                    "every replica must specify its source".to_owned(),
                     "source = \"NAME\", as in [source.NAME]".to_owned(),
                 ),
             );
@@ -395,7 +395,7 @@ impl Checker<'_> {
                 &key("kind"),
                 (
                     format!(
-                        "\"{}\" is neither standby nor source nor logical",
+                        "\"{}\" is not one of standby, source or logical",
                         replica.kind
                     ),
                     "use \"standby\" for a physical standby".to_owned(),
@@ -438,7 +438,7 @@ impl Checker<'_> {
             !has_password,
             &codes::config::SECRET,
             &path,
-            ("a password stands in the url".to_owned(), help),
+            ("the url contains a password".to_owned(), help),
         );
     }
 }

@@ -166,7 +166,7 @@ impl PulsarAccess {
             let read = CertificateDer::pem_file_iter(path).and_then(Iterator::collect);
             let reason = match read.map(|found: Vec<_>| found.is_empty()) {
                 Ok(false) => continue,
-                Ok(true) => "it holds no certificate".to_owned(),
+                Ok(true) => "it contains no certificate".to_owned(),
                 Err(error) => error.to_string(),
             };
             let path = path.clone();

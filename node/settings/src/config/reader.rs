@@ -73,7 +73,7 @@ impl Reader {
             };
             let problem = Problem::new(
                 &codes::config::BAD_VALUE,
-                format!("{path} cannot take this value"),
+                format!("invalid value for {path}"),
             )
             .label(format!("{shown} is not {}", T::EXPECTED))
             .at(origin.clone());
@@ -121,7 +121,7 @@ impl Reader {
                 &codes::config::UNKNOWN_KEY,
                 format!("unknown key \"{path}\""),
             )
-            .label("nobody reads this")
+            .label("this key is not recognized")
             .at_key(leaf.origin.clone());
             if let Some(near) = nearest(path, &self.asked) {
                 problem = problem.help(format!("did you mean \"{near}\"?"));
@@ -176,14 +176,14 @@ impl Value {
 }
 
 impl FromValue for String {
-    const EXPECTED: &'static str = "a text in quotes";
+    const EXPECTED: &'static str = "a quoted string";
     fn from_value(value: &Value) -> Option<Self> {
         value.text().map(str::to_owned)
     }
 }
 
 impl FromValue for PathBuf {
-    const EXPECTED: &'static str = "a path in quotes";
+    const EXPECTED: &'static str = "a quoted path";
     fn from_value(value: &Value) -> Option<Self> {
         let text = value.text().filter(|text| !text.is_empty())?;
         Some(text.strip_prefix("file:").unwrap_or(text).into())
@@ -210,7 +210,7 @@ impl FromValue for Size {
 }
 
 impl FromValue for Rate {
-    const EXPECTED: &'static str = "bytes a second such as \"50MiB/s\"";
+    const EXPECTED: &'static str = "a rate in bytes per second such as \"50MiB/s\"";
     fn from_value(value: &Value) -> Option<Self> {
         value.text()?.parse().ok()
     }
@@ -218,7 +218,7 @@ impl FromValue for Rate {
 
 impl FromValue for LogPlace {
     const EXPECTED: &'static str =
-        "a place for a log: \"embedded\" or \"pulsar://BROKER:6650/TENANT/NAMESPACE/TOPIC\"";
+        "a change log location: \"embedded\" or \"pulsar://BROKER:6650/TENANT/NAMESPACE/TOPIC\"";
     // The URL may contain a password.
     const IS_PUBLIC: bool = false;
     fn from_value(value: &Value) -> Option<Self> {
@@ -274,7 +274,7 @@ impl FromValue for bool {
 }
 
 impl FromValue for Vec<String> {
-    const EXPECTED: &'static str = "a list of texts";
+    const EXPECTED: &'static str = "a list of strings";
     fn from_value(value: &Value) -> Option<Self> {
         match value {
             Value::List(items) => items

@@ -11,7 +11,7 @@ const SECRET_BYTES_MAX: u64 = 64 * 1024;
 
 /// A secret reference cannot be resolved.
 #[derive(Debug, thiserror::Error)]
-#[error("{}: no secret at {reference}: {reason}", codes::config::SECRET.code)]
+#[error("{}: cannot read the secret at {reference}: {reason}", codes::config::SECRET.code)]
 pub struct SecretError {
     pub reference: SecretRef,
     pub reason: String,
@@ -45,7 +45,7 @@ fn read_file(path: &str) -> io::Result<String> {
     // Bound the read: some special files report no length and never end.
     file.take(SECRET_BYTES_MAX + 1).read_to_string(&mut text)?;
     if text.len() as u64 > SECRET_BYTES_MAX {
-        let text = format!("more than {SECRET_BYTES_MAX} bytes are too many for a secret");
+        let text = format!("it exceeds the limit of {SECRET_BYTES_MAX} bytes for a secret");
         return Err(io::Error::other(text));
     }
     Ok(text)

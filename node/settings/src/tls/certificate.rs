@@ -30,7 +30,7 @@ pub struct Validity {
 impl Validity {
     /// Parses the validity period. Fails if the input is not a certificate.
     pub fn of(certificate: &CertificateDer<'_>) -> anyhow::Result<Self> {
-        let (_, parsed) = X509Certificate::from_der(certificate).context("no certificate")?;
+        let (_, parsed) = X509Certificate::from_der(certificate).context("not a valid certificate")?;
         let validity = parsed.validity();
         Ok(Self {
             from: validity.not_before.timestamp(),
@@ -47,9 +47,9 @@ impl Validity {
     /// Describes when the certificate expires or expired.
     pub fn end(self, now: i64) -> String {
         match (self.until - now).div_euclid(DAY) {
-            ..0 => format!("has expired {}", date(self.until)),
-            0 => format!("ends within a day ({})", date(self.until)),
-            days => format!("ends in {days} days ({})", date(self.until)),
+            ..0 => format!("expired on {}", date(self.until)),
+            0 => format!("expires within a day ({})", date(self.until)),
+            days => format!("expires in {days} days ({})", date(self.until)),
         }
     }
 }
@@ -103,7 +103,7 @@ pub struct Named {
 }
 
 pub fn named(certificate: &CertificateDer<'_>) -> anyhow::Result<Named> {
-    let (_, parsed) = X509Certificate::from_der(certificate).context("no certificate")?;
+    let (_, parsed) = X509Certificate::from_der(certificate).context("not a valid certificate")?;
     let mut names = parsed.subject().iter_common_name();
     let name = names.next().and_then(|name| name.as_str().ok());
     let hosts = parsed.subject_alternative_name().ok().flatten();

@@ -81,7 +81,7 @@ pub(super) async fn run(args: &CaptureArgs, bench: &Bench) -> anyhow::Result<Rep
         let keeper = Keeper::start(&args.log, bench).await?;
         ensure!(
             keeper.new_topic().is_none(),
-            "sustained cannot bound what a topic keeps: leave --log out"
+            "sustained mode cannot limit the data that a topic retains: omit --log"
         );
         let plan = Plan {
             args: &args.sustained,
@@ -172,7 +172,7 @@ impl<'a> Load<'a> {
         }
         let has_peer = peer::is_there(self.database).await;
         if !has_peer {
-            bench.result("pg_recvlogical was not found: no peer beside our figures (see --pg-bin)");
+            bench.result("pg_recvlogical was not found, so the results have no baseline (see --pg-bin)");
         }
         for (_, round) in rounds(args.runs) {
             if has_peer {
@@ -275,7 +275,7 @@ impl<'a> Load<'a> {
             }
             let mut tail = node.log.tail();
             let reached = tail.wait_for(|tail| tail.last.is_some_and(|last| last.lsn >= self.end));
-            reached.await.map(drop).context("the log was closed")
+            reached.await.map(drop).context("the change log was closed")
         };
         let meter = Whose::Own.meter();
         let agent = node.capture(self.database.config.clone(), limits);

@@ -31,13 +31,13 @@ pub(super) struct Child {
 
 impl Child {
     pub(super) async fn start(kind: &str, order: Value) -> anyhow::Result<Self> {
-        let program = std::env::current_exe().context("find this program")?;
+        let program = std::env::current_exe().context("find the pgcapture binary")?;
         let mut command = Command::new(program);
         command.args(["bench", "child"]).kill_on_drop(true);
         command.stdin(Stdio::piped()).stdout(Stdio::piped());
         let mut process = command.spawn().context("start a child process")?;
-        let mut input = process.stdin.take().context("the child has a stdin")?;
-        let output = process.stdout.take().context("the child has a stdout")?;
+        let mut input = process.stdin.take().context("the child process has no stdin")?;
+        let output = process.stdout.take().context("the child process has no stdout")?;
         let task = Task {
             kind: kind.to_owned(),
             order,
@@ -53,8 +53,8 @@ impl Child {
     /// Waits for the child's next response.
     pub(super) async fn answer<T: DeserializeOwned>(&mut self) -> anyhow::Result<T> {
         let line = self.output.next_line().await?;
-        let line = line.context("a child process ended without an answer; its error is above")?;
-        serde_json::from_str(&line).with_context(|| format!("a child answered {line}"))
+        let line = line.context("a child process ended without a response; its error is above")?;
+        serde_json::from_str(&line).with_context(|| format!("invalid response from a child process: {line}"))
     }
 
     /// Closes the child's stdin and waits for it to exit.

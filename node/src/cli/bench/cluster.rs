@@ -159,7 +159,7 @@ pub(super) async fn run(args: &ClusterArgs, bench: &Bench) -> anyhow::Result<Rep
     // All nodes have stopped, so the objects they created on a user-supplied server can be dropped.
     match (measured, clean(site.database).await) {
         (Err(error), Err(left)) => {
-            Err(error.context(format!("and the server could not be cleaned: {left:#}")))
+            Err(error.context(format!("cleaning up the server also failed: {left:#}")))
         }
         (measured, cleaned) => cleaned.and(measured).map(|()| site.report),
     }
@@ -263,7 +263,7 @@ impl Site<'_> {
     async fn many(&mut self) -> anyhow::Result<Value> {
         let (args, bench) = (self.args, self.bench);
         let (sources, subscriptions) = (args.sources, args.subscriptions);
-        bench.step(format!("making {sources} tables"));
+        bench.step(format!("creating {sources} tables"));
         self.make_tables(sources).await?;
         let mut nodes = self.start_nodes().await?;
         bench.step(format!("adding {sources} sources"));
@@ -274,7 +274,7 @@ impl Site<'_> {
         let subscribers = self.subscribe(&nodes).await?;
         let subscribe_seconds = began.elapsed().as_secs_f64();
         bench.result(&format!(
-            "{subscriptions} subscriptions have a cursor after {subscribe_seconds:.1} s"
+            "{subscriptions} subscriptions have a committed position after {subscribe_seconds:.1} s"
         ));
         bench.step(format!("idle for {} s", args.seconds));
         sleep(SETTLE_MANY).await;
@@ -291,7 +291,7 @@ impl Site<'_> {
         let what = format!("{sources} sources, {subscriptions} subscriptions, {sessions} sessions");
         idle.tell(report, &what, "");
         let state = format!("{:.0} KiB", idle.state_bytes as f64 / 1024.0);
-        report.line("  agreed state", state, "");
+        report.line("  cluster state", state, "");
         if let Some(cpu) = server_cpu_percent {
             report.line("  PostgreSQL", format!("{cpu:.1} % of a core"), "");
         }
@@ -329,7 +329,7 @@ impl Site<'_> {
             anyhow::Ok(())
         };
         let all_read = timeout(READ_MAX, all_read).await;
-        all_read.context("not every slot is read")??;
+        all_read.context("timed out waiting for every slot to be read")??;
         Ok((Spans::of(adds), began.elapsed().as_secs_f64()))
     }
 
@@ -352,7 +352,7 @@ impl Site<'_> {
             kept: Some(usize::try_from(args.sessions())?),
         };
         let (mut child, _) = order.start().await?;
-        bench.step("one change to each");
+        bench.step("sending one change to each subscription");
         // Use one query, and so one transaction. Every walsender decodes every commit in the
         // database, so one commit per source would have quadratic cost.
         let insert = |number| format!("INSERT INTO {SCHEMA}.{} VALUES (1)", source_name(number));
@@ -392,7 +392,7 @@ impl Site<'_> {
         while !missing.is_empty() {
             ensure!(
                 began.elapsed() < READ_MAX,
-                "{} slots are read by nobody: {missing:?}",
+                "{} slots have no reader: {missing:?}",
                 missing.len()
             );
             let now = readers(&mut connection).await?;
@@ -406,18 +406,18 @@ impl Site<'_> {
         }
         // Take the reassignment times from a surviving node's events.
         let alive = nodes.all.iter().find(|node| node.process().is_some());
-        let events = alive.context("a node that lives")?.events().await?;
+        let events = alive.context("no node is up")?.events().await?;
         let events = events.into_iter();
         let events = events.filter(|event| event.kind == "assigned" && event.at >= killed_at);
         let owned = events.map(|event| Duration::from_micros(event.at.abs_diff(killed_at)));
         let (owned, times) = (Spans::of(owned.collect()), Spans::of(taken));
         let (said, read) = (owned.text(), times.text());
         self.bench.result(&format!(
-            "{name} died, its {lost} sources have other owners: {said}; are read again: {read}"
+            "killed {name}; its {lost} sources were reassigned: {said}; capture resumed: {read}"
         ));
         let report = &mut self.report;
-        report.line(&format!("other owners of {lost}"), said, "3 s");
-        report.line("  read again", read, "");
+        report.line(&format!("{lost} sources reassigned"), said, "3 s");
+        report.line("  capture resumed", read, "");
         Ok(json!({
             "node": name,
             "with_raft_leader": with_raft_leader,
@@ -457,13 +457,13 @@ impl Site<'_> {
             let seconds = began.elapsed().as_secs_f64();
             let window = mark.window(&nodes).await?;
             let done = timeout(CATCH_UP_MAX, consumer.answer::<Done>()).await;
-            done.context("the consumer did not get everything in time")??;
+            done.context("timed out waiting for the consumer to receive all changes")??;
             let behind = began.elapsed().as_secs_f64() - seconds;
             consumer.end().await?;
             let changes = format!("{:.0} changes/s", (rows * transactions) as f64 / seconds);
             let proposals = format!("{:.2} proposals/s", window.proposals_per_second);
             self.bench.result(&format!(
-                "{changes}: {proposals}; the consumer is done {behind:.2} s after the last commit"
+                "{changes}: {proposals}; the consumer finished {behind:.2} s after the last commit"
             ));
             self.report.line(&changes, proposals, "flat");
             measured.push(json!({
@@ -499,7 +499,7 @@ async fn open(args: &DatabaseArgs, slots: u32) -> anyhow::Result<Database> {
         let found = database.value(&query).await?;
         ensure!(
             found.parse::<u32>()? >= wanted.parse()?,
-            "{name} of the server is {found}; this measurement needs {wanted}"
+            "the server's {name} is {found}; this benchmark needs {wanted}"
         );
     }
     Ok(database)

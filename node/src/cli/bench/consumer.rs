@@ -304,7 +304,7 @@ async fn generated(
     child::answer(&())?;
     while !tally.is_done() {
         let message = timeout(SILENCE_MAX, stream.message()).await;
-        let mut received = message.context("the stream is silent")??;
+        let mut received = message.context("timed out waiting for a message on the stream")??;
         turn.received().await;
         // Each message gets its own acknowledgement, but those of messages that arrived together
         // are passed between threads together.
@@ -377,7 +377,7 @@ impl Tally {
     fn count(&mut self, position: (u64, u64), changes: u64) -> anyhow::Result<()> {
         ensure!(
             self.is_dump == (position.0 == 0),
-            "something else than what was ordered came at {position:?}"
+            "received an unexpected kind of message at {position:?}"
         );
         ensure!(
             self.is_dump || position > self.last,
@@ -415,8 +415,8 @@ pub(super) fn written_at(change: &Change) -> anyhow::Result<Duration> {
     let mut fields = change.new.iter();
     let written = fields.find(|field| field.name == "changed_at");
     let Some(field::Value::Binary(bytes)) = written.and_then(|field| field.value.as_ref()) else {
-        bail!("a row without a time");
+        bail!("a row has no timestamp");
     };
-    let micros = u64::from_be_bytes(Bytes::as_ref(bytes).try_into().context("eight bytes")?);
+    let micros = u64::from_be_bytes(Bytes::as_ref(bytes).try_into().context("the timestamp is not eight bytes long")?);
     Ok(POSTGRES_EPOCH + Duration::from_micros(micros))
 }

@@ -80,7 +80,7 @@ pub(super) struct NoServer(pub(super) &'static Explanation);
 
 impl fmt::Display for NoServer {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.write_str("no PostgreSQL to measure")
+        f.write_str("no PostgreSQL server to benchmark")
     }
 }
 
@@ -147,7 +147,7 @@ impl Database {
             };
             (Some(server), socket, url)
         };
-        let unreadable = "the url of --url cannot be read";
+        let unreadable = "cannot parse --url";
         let config = Config::parse(&url).context(unreadable)?;
         let (url, password) = Config::split_password(&url).context(unreadable)?;
         let own = server.as_ref().map(|server| server.programs().to_owned());
@@ -166,7 +166,7 @@ impl Database {
 
     /// Returns the temporary server. Fails for a user-supplied server.
     pub(super) fn own(&self) -> anyhow::Result<&Server> {
-        self.server.as_ref().context("the server is not ours")
+        self.server.as_ref().context("the server was not started by this benchmark")
     }
 
     /// Adds the last parameters to a report: the server and the number of runs.

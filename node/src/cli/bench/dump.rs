@@ -279,7 +279,7 @@ impl<'a> Site<'a> {
             orders::add_replica(&first, replica).await?;
             if args.from == ReadFrom::Follower {
                 let show = format!("replica show r{number}");
-                until_within("the first copy", COPY_MAX, async || {
+                until_within("the initial copy", COPY_MAX, async || {
                     let shown = node.json(&show).await.map_err(|error| error.to_string())?;
                     let follows = shown.get("state").is_some_and(|it| it == "following");
                     follows.then_some(()).ok_or_else(|| shown.to_string())
@@ -319,7 +319,7 @@ impl<'a> Site<'a> {
         for (number, round) in rounds(self.args.runs) {
             bench.step(format!("{round}: {PEER}"));
             let (peer, peer_servers) = self.copy().await?;
-            bench.step(format!("{round}: ours"));
+            bench.step(format!("{round}: pgcapture"));
             let ours = self.dump(&format!("rows-{number}")).await?;
             let (rate, peer_rate) = (ours.nodes.rate(rows), peer.rate(rows));
             bench.result(&format!(
@@ -405,7 +405,7 @@ impl<'a> Site<'a> {
         for (number, round) in rounds(self.args.runs) {
             bench.step(format!("{round}: without a dump"));
             let [p50_before, p99_before, _] = self.latency("before", number).await?.ms;
-            bench.step(format!("{round}: beside a dump"));
+            bench.step(format!("{round}: during a dump"));
             let meter = self.nodes.meter();
             let beside = tokio::select! {
                 beside = self.latency("beside", number) => beside?,
@@ -418,8 +418,8 @@ impl<'a> Site<'a> {
             let p99_alone = f64::midpoint(p99_before, p99_after);
             let [p50, p99, max] = beside.ms;
             bench.result(&format!(
-                "beside a dump p50 {p50:.2} ms, p99 {p99:.2} ms, max {max:.2} ms; without p50 {p50_alone:.2} ms, \
-                 p99 {p99_before:.2} and {p99_after:.2} ms"
+                "during a dump p50 {p50:.2} ms, p99 {p99:.2} ms, max {max:.2} ms; without p50 {p50_alone:.2} \
+                 ms, p99 {p99_before:.2} and {p99_after:.2} ms"
             ));
             beside.note(&mut figures);
             figures.note("p50_alone_ms", p50_alone);
@@ -436,10 +436,10 @@ impl<'a> Site<'a> {
         for number in 1_u32.. {
             let name = format!("rows-{round}-{number}");
             if let Err(error) = self.dump(&name).await {
-                return error.context("the dump beside failed");
+                return error.context("the concurrent dump failed");
             }
         }
-        anyhow::anyhow!("more dumps than numbers")
+        anyhow::anyhow!("the dump counter overflowed")
     }
 
     /// Measures latency with one rate-limited writer and a new consumer.
@@ -508,7 +508,7 @@ impl Taker {
             anyhow::Ok(last)
         };
         let last = tokio::time::timeout(END_WITHIN, last).await;
-        let ended = last.context("the dump does not end")??;
+        let ended = last.context("timed out waiting for the dump to end")??;
         let counted = ended.progress.unwrap_or_default().row_count;
         ensure!(
             ended.state == "finished" && counted == rows,

@@ -107,7 +107,7 @@ pub(super) async fn run(args: &FailoverArgs, bench: &Bench) -> Result<Report> {
     let folder = bench.folder()?;
     bench.step(format!("starting {NODES} nodes"));
     let network = Network::start(&vec![nodes::setup(&folder)?; NODES]).await?;
-    let first = network.nodes.first().context("a node")?;
+    let first = network.nodes.first().context("node not found")?;
     let has_agreed =
         |status: &Value| status.get("protocol").and_then(Value::as_u64) >= Some(TOPICS_SINCE);
     first.until("cluster status", has_agreed).await?;
@@ -130,7 +130,7 @@ pub(super) async fn run(args: &FailoverArgs, bench: &Bench) -> Result<Report> {
         ledger: Ledger::default(),
     };
     let (consumer, waits) = rounds.run(consumer, bench).await?;
-    bench.step("looking for holes and doubles");
+    bench.step("checking for missing and duplicate rows");
     // Dropping kills the writer. Its last row may or may not be committed.
     drop(writer);
     let server = database.own()?;
@@ -194,7 +194,7 @@ impl Rounds<'_> {
         let mut waits = Histogram::<u64>::new_with_max(WAIT_MAX_MICROS, 3)?;
         for number in 1..=self.args.kills {
             bench.step(format!("failure {number} of {}", self.args.kills));
-            let roles = until("the cluster to be well", async || {
+            let roles = until("the cluster to be healthy", async || {
                 let roles = self.roles().await;
                 roles.map_err(|error| format!("{error:#}"))
             });
@@ -220,7 +220,7 @@ impl Rounds<'_> {
     }
 
     fn node(&self, index: usize) -> Result<&Node> {
-        self.network.nodes.get(index).context("a node")
+        self.network.nodes.get(index).context("node not found")
     }
 
     /// Injects a failure and recovers from it. Returns the consumer's wait after the signal or, for
@@ -252,7 +252,7 @@ impl Rounds<'_> {
 
     async fn hit(&mut self, roles: Roles) -> Result<()> {
         let nodes = &mut self.network.nodes;
-        let owner = nodes.get_mut(roles.owner).context("a node")?;
+        let owner = nodes.get_mut(roles.owner).context("node not found")?;
         match self.args.how {
             How::Kill => owner.kill().await?,
             How::Stop => drop(owner.stop().await?),
@@ -296,18 +296,18 @@ impl Rounds<'_> {
             .into_inner();
         let alive = status.members.iter().filter(|it| it.state == "alive");
         let is_whole = !status.stale && alive.count() == NODES;
-        ensure!(is_whole, "not everybody lives: {status:?}");
+        ensure!(is_whole, "not all nodes are up: {status:?}");
         let nodes = 0..NODES;
         let (owner, others): (Vec<_>, Vec<_>) = nodes.partition(|node| name(*node) == source.owner);
         let ([owner], [heir, consumer]) = (&owner[..], &others[..]) else {
-            bail!("nobody reads the source");
+            bail!("no node reads the source");
         };
         let leads = status.leader == source.owner;
         if leads != self.args.with_raft_leader {
             let name = name(if leads { *heir } else { *owner });
             let order = TransferLeadershipRequest { name };
             cluster.transfer_leadership(order).await?;
-            bail!("another node is to lead");
+            bail!("leadership is being transferred to another node");
         }
         Ok(Roles {
             owner: *owner,
@@ -367,7 +367,7 @@ impl Ledger {
             return Ok(());
         }
         let checkpoint = message.checkpoint.as_ref();
-        let checkpoint = checkpoint.context("a message without position")?;
+        let checkpoint = checkpoint.context("a message has no checkpoint")?;
         let (id, position) = (id(message), (checkpoint.lsn, checkpoint.seq));
         match self.seen.insert(id, position) {
             None => Ok(()),
@@ -376,7 +376,7 @@ impl Ledger {
                 Ok(())
             }
             Some(before) => {
-                bail!("row {id} stands twice in the log: at {before:?} and at {position:?}")
+                bail!("row {id} appears twice in the change log: at {before:?} and at {position:?}")
             }
         }
     }
@@ -387,9 +387,9 @@ impl Ledger {
         let missing: Vec<&i64> = missing.collect();
         let shown: Vec<_> = missing.iter().take(HOLES_SHOWN).collect();
         let count = missing.len();
-        ensure!(count == 0, "{count} rows never came, such as {shown:?}");
+        ensure!(count == 0, "{count} rows were never received, such as {shown:?}");
         let more = self.seen.len().saturating_sub(table.len());
-        ensure!(more == 0, "{more} rows came that the table does not have");
+        ensure!(more == 0, "received {more} rows that the table does not have");
         Ok(())
     }
 }

@@ -80,7 +80,7 @@ impl Stream {
             .body(Body::new(StreamBody::new(frames)))?;
         let response = channel.ready().await?.call(request).await?;
         if let Some(status) = Status::from_header_map(response.headers()) {
-            bail!("the node refused: {status}");
+            bail!("the node rejected the request: {status}");
         }
         Ok(Self {
             requests,
@@ -92,7 +92,7 @@ impl Stream {
     /// Reads more data, after which [`Self::next`] may return messages.
     pub(super) async fn receive(&mut self) -> anyhow::Result<()> {
         let frame = timeout(SILENCE_MAX, self.body.frame()).await;
-        let frame = frame.context("the stream is silent")?;
+        let frame = frame.context("timed out waiting for a message on the stream")?;
         let frame = frame.context("the stream ended")??;
         if let Some(trailers) = frame.trailers_ref() {
             let status = Status::from_header_map(trailers);
@@ -210,7 +210,7 @@ pub(super) fn look(message: &[u8]) -> anyhow::Result<Delivered<'_>> {
 
 fn take<'a>(rest: &mut &'a [u8]) -> anyhow::Result<&'a [u8]> {
     let length = usize::try_from(decode_varint(rest)?)?;
-    let (taken, after) = rest.split_at_checked(length).context("a message is cut")?;
+    let (taken, after) = rest.split_at_checked(length).context("a message is truncated")?;
     *rest = after;
     Ok(taken)
 }

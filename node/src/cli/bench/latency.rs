@@ -73,7 +73,7 @@ pub(super) async fn paced(
     writer.end().await?;
     consumer.end().await?;
     Ok(Latency {
-        ms: done.latency.context("the consumer measured nothing")?,
+        ms: done.latency.context("the consumer recorded no latencies")?,
         count,
         written_rate: count as f64 / written_seconds,
     })

@@ -209,7 +209,7 @@ pub(super) async fn near(
         }
         let read = args.read(&served, number, args.slow, bench).await?;
         bench.result(&format!(
-            "{:.0} changes/s, {:.2} s of CPU per 1 M, the consumer's {:.2}",
+            "{:.0} changes/s, {:.2} s of CPU per 1 M changes, consumer {:.2}",
             read.rate, read.cpu, read.consumer_cpu
         ));
         figures.ours.push(read.rate);

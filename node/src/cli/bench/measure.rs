@@ -223,7 +223,7 @@ pub(super) async fn with_memory<T>(
     };
     let done = tokio::select! {
         done = work => done?,
-        () = watch => bail!("memory is watched for ever"),
+        () = watch => bail!("the memory monitor ended unexpectedly"),
     };
     Ok((done, peak.get()))
 }

@@ -101,8 +101,8 @@ impl Keeper {
         bench.step("starting Apache Pulsar");
         let pulsar = Pulsar::setup().optimized().start().await?;
         let pulsar = pulsar.context(
-            "Apache Pulsar is not installed: run `deploy/quickstart install --test`, or name a running one with \
-             --log pulsar://BROKER:6650/public/default/bench",
+            "Apache Pulsar is not installed: run `deploy/quickstart install --test`, or specify a running \
+             broker with --log pulsar://BROKER:6650/public/default/bench",
         )?;
         // Entries are read later, and no subscription retains them until then.
         pulsar.keep_everything("public/default").await?;
@@ -262,7 +262,7 @@ pub(super) fn limits(reader: ReaderWish) -> AgentLimits {
 pub(super) fn check_reader(agent: &AgentHandle, wish: ReaderWish) -> anyhow::Result<()> {
     let reader = agent.status().borrow().reader.clone();
     let is_alone = wish != ReaderWish::Log || reader.handover_count == 0;
-    ensure!(is_alone, "the slot has decoded: {}", reader.reason);
+    ensure!(is_alone, "the WAL reader fell back to the slot: {}", reader.reason);
     Ok(())
 }
 

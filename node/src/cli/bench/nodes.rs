@@ -30,7 +30,7 @@ impl Nodes {
     }
 
     pub(super) fn first(&self) -> anyhow::Result<&Node> {
-        self.all.first().context("the first node")
+        self.all.first().context("there are no nodes")
     }
 
     /// Starts measuring the total CPU time of all nodes.

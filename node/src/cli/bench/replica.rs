@@ -389,5 +389,5 @@ async fn until_true(session: &Session, query: &str) -> anyhow::Result<()> {
     };
     timeout(ROUND_MAX, asked)
         .await
-        .context("a replica does not catch up")?
+        .context("timed out waiting for a replica to catch up")?
 }

@@ -81,9 +81,9 @@ pub(super) async fn idle(args: &SessionsArgs, bench: &Bench) -> anyhow::Result<R
     let (percent, after) = (meter.read().busy() * 100.0, resident_mib());
     let kib = (after - before) * 1024.0 / count as f64;
     bench.result(&format!(
-        "{count} sessions in {seconds:.1} s; {kib:.1} KiB each; idle they take {percent:.1} % of a processor"
+        "{count} sessions in {seconds:.1} s; {kib:.1} KiB each; when idle they use {percent:.1} % of a core"
     ));
-    bench.step("one change to all");
+    bench.step("sending one change to all sessions");
     fill(node.log.as_ref(), 1).await?;
     let reached: u64 = child.answer().await?;
     ensure!(

@@ -94,14 +94,14 @@ impl Plan<'_> {
         all.extend([(RECEIVER, Who::Receiver), (SUBSCRIPTION, Who::Subscription)]);
         for (name, program) in &self.args.peers {
             let is_new = all.iter().all(|(known, _)| known != name);
-            ensure!(is_new, "two readers are called {name}");
+            ensure!(is_new, "two readers are named {name}");
             all.push((name, Who::Program(program.clone())));
         }
         let names: Vec<&str> = all.iter().map(|(name, _)| *name).collect();
         let only = &self.args.only;
         for name in only {
             let is_known = names.contains(&name.as_str());
-            ensure!(is_known, "--only knows {}, not {name}", names.join(", "));
+            ensure!(is_known, "--only accepts {}, not {name}", names.join(", "));
         }
         all.retain(|(name, _)| only.is_empty() || only.iter().any(|wanted| wanted == name));
         Ok(all)
@@ -116,13 +116,14 @@ pub(super) async fn run(plan: &Plan<'_>, bench: &Bench) -> anyhow::Result<Report
     let stage = Stage {
         database: &database,
         server: server
-            .context("sustained overloads a server and fills its disk: leave --url out")?,
+            .context("sustained mode overloads the server and fills its disk: omit --url")?,
         bench,
         table: plan.table,
         transaction_rows: plan.transaction_rows,
     };
     if stage.server.data().metadata()?.dev() == bench.data.metadata()?.dev() {
-        bench.result("the server's bursts of writes will hold up our syncs: set TMPDIR to another disk than --data");
+        bench.result("the server's write bursts will delay pgcapture's disk syncs: set TMPDIR to a different \
+                      disk from --data");
     }
     let mut setup = plan.table.setup_appending(plan.transaction_rows);
     // The Go pgcapture expects the publication to have the slot's name.
@@ -133,7 +134,7 @@ pub(super) async fn run(plan: &Plan<'_>, bench: &Bench) -> anyhow::Result<Report
     let mut found = Vec::new();
     for (name, who) in readers {
         if who == Who::Receiver && !peer::is_there(&database).await {
-            bench.result("pg_recvlogical was not found: it is left out (see --pg-bin)");
+            bench.result("pg_recvlogical was not found and is skipped (see --pg-bin)");
             continue;
         }
         let search = match Box::pin(search(plan, &stage, name, &who)).await {
@@ -192,8 +193,8 @@ async fn search(
         load::greet(stage, &mut reader).await?;
         let trial = load::trial(stage, &mut reader, Pace { rate, time }).await?;
         let end = match trial.failed_by {
-            None => "held for",
-            Some(Limit::Disk) => "had filled the disk after",
+            None => "sustained for",
+            Some(Limit::Disk) => "filled the disk after",
             Some(_) => "failed after",
         };
         bench.result(&format!(

@@ -108,6 +108,6 @@ pub(super) async fn run(order: Order) -> anyhow::Result<()> {
         anyhow::Ok(())
     };
     let written = try_join_all((0..SESSIONS).map(write)).await;
-    written.context("a writer ended")?;
+    written.context("a writer failed")?;
     child::answer(&pace.began.elapsed().as_secs_f64())
 }

@@ -76,7 +76,7 @@ impl Cluster {
                         Ok(Answer::Done { said, nodes })
                     });
                     if let Err(error) = served.await {
-                        tracing::debug!(%error, "a command hung up");
+                        tracing::debug!(%error, "a control client disconnected");
                     }
                 }
                 () = sleep(LOOK_EVERY) => self.look().await,
@@ -139,7 +139,7 @@ impl Cluster {
             Request::Heal => {
                 self.network.groups.clear();
                 self.network.arrange().await.map_err(broken)?;
-                "all nodes reach each other again".to_owned()
+                "all nodes can reach each other again".to_owned()
             }
         })
     }
@@ -149,14 +149,14 @@ impl Cluster {
         for (number, node) in (1..).zip(&mut self.network.nodes) {
             if let Ok(Some(status)) = node.status() {
                 output::talk(&format!(
-                    "! n{number} has ended by itself ({status})\n{}  next: pgcapture dev start {number}\n",
+                    "! n{number} exited unexpectedly ({status})\n{}  next: pgcapture dev start {number}\n",
                     tail(&node.log())
                 ));
                 self.paused.remove(&number);
             }
         }
         if let Err(error) = self.network.arrange().await {
-            tracing::error!(%error, "the ways between the nodes of dev are stuck");
+            tracing::error!(%error, "cannot update the network links between the dev nodes");
         }
     }
 
@@ -195,10 +195,11 @@ impl Cluster {
     async fn add(&mut self) -> Result<String, Failure> {
         let number = u8::try_from(self.network.nodes.len()).unwrap_or(NODES_MAX) + 1;
         if number > NODES_MAX {
-            return Err(refused(format!("dev has at most {NODES_MAX} nodes")));
+            return Err(refused(format!("dev supports at most {NODES_MAX} nodes")));
         }
         if !self.network.groups.is_empty() {
-            let text = "a node that is in no group reaches nobody and cannot join".to_owned();
+            let text = "a new node cannot join during a partition, because it is in no group and can reach \
+                        no other node".to_owned();
             return Err(refused(text).next("pgcapture dev heal"));
         }
         let setup = at(&self.setup, self.port, number)?;
@@ -214,13 +215,13 @@ impl Cluster {
         for number in groups.iter().flatten() {
             self.known(*number)?;
             if !rest.remove(number) {
-                return Err(refused(format!("node {number} stands in two groups")));
+                return Err(refused(format!("node {number} is listed in two groups")));
             }
         }
         groups.push(rest);
         groups.retain(|group| !group.is_empty());
         if groups.len() < 2 {
-            return Err(refused("one group is no partition".to_owned()));
+            return Err(refused("a partition needs at least two groups".to_owned()));
         }
         let indexes = |group: &BTreeSet<u8>| group.iter().map(|it| usize::from(*it) - 1).collect();
         self.network.groups = groups.iter().map(indexes).collect();
@@ -231,7 +232,7 @@ impl Cluster {
         });
         let names: Vec<String> = names.collect();
         Ok(format!(
-            "these do not reach each other: {}",
+            "these groups cannot reach each other: {}",
             names.join(" | ")
         ))
     }
@@ -245,7 +246,7 @@ impl Cluster {
             return Ok(());
         }
         let known: Vec<String> = self.numbers().map(|known| known.to_string()).collect();
-        let text = format!("there is no node {number}; there are {}", known.join(", "));
+        let text = format!("there is no node {number}; the nodes are {}", known.join(", "));
         Err(Failure::new(4, &codes::node::DEV_NODE, text))
     }
 
@@ -261,7 +262,7 @@ impl Cluster {
         let next = match state {
             NodeState::Dead => format!("pgcapture dev start {number}"),
             NodeState::Paused => format!("pgcapture dev resume {number}"),
-            NodeState::Running => "nothing is to be done".to_owned(),
+            NodeState::Running => "no action needed".to_owned(),
         };
         let text = format!("n{number} is {}", state.as_str());
         Err(Failure::new(7, &codes::node::DEV_NODE, text).next(next))
@@ -297,7 +298,7 @@ fn broken(error: anyhow::Error) -> Failure {
             .next("choose another --port, or --port 0");
     }
     Failure::new(1, &codes::node::DEV_NODE, text)
-        .next("look at the lines of the node above; -v shows more of them")
+        .next("check the node's output above; -v shows more")
 }
 
 /// Returns the client and metrics ports of node `number`, counted from 1. Port 0 selects free

@@ -53,7 +53,7 @@ impl Target {
     fn port(self, global: &Global) -> Result<u16, Failure> {
         let given = self.port.filter(|port| *port != 0);
         let port = given.or_else(|| first_port(&global.endpoint));
-        port.ok_or_else(|| Failure::usage("--port names the first node of the running dev"))
+        port.ok_or_else(|| Failure::usage("specify the port of the running dev's first node with --port"))
     }
 }
 
@@ -96,7 +96,7 @@ impl FromStr for NodeNumber {
         let number = number.parse().ok().filter(|number| *number > 0);
         number
             .map(Self)
-            .ok_or_else(|| format!("\"{text}\" is no node; write 2 or n2"))
+            .ok_or_else(|| format!("\"{text}\" is not a node; write 2 or n2"))
     }
 }
 

@@ -172,14 +172,15 @@ pub(super) async fn ask(
     let no_dev = |text: String| Failure::new(6, &codes::node::NO_DEV, text);
     let stream = UnixStream::connect(path).await;
     let stream =
-        stream.map_err(|error| no_dev(format!("nobody answers at {}: {error}", path.display())))?;
+        stream.map_err(|error| no_dev(format!("cannot connect to {}: {error}", path.display())))?;
     match tokio::time::timeout(limit, exchange(stream, request)).await {
         Ok(Ok(Answer::Done { said, nodes })) => Ok((said, nodes)),
         Ok(Ok(Answer::Refused(failure))) => Err(failure),
-        Ok(Err(error)) => Err(no_dev(format!("dev does not answer as it should: {error}"))),
+        Ok(Err(error)) => Err(no_dev(format!("dev did not return a valid response: {error}"))),
         Err(_) => {
-            let text = format!("dev did not answer within {} s", limit.as_secs());
-            let next = "it may still do it: look at pgcapture dev status; --timeout waits longer";
+            let text = format!("dev did not respond within {} s", limit.as_secs());
+            let next = "the request may still complete: check pgcapture dev status; use --timeout to wait \
+                        longer";
             Err(no_dev(text).next(next))
         }
     }
@@ -188,7 +189,7 @@ pub(super) async fn ask(
 async fn exchange(mut stream: UnixStream, request: &Request) -> io::Result<Answer> {
     stream.write_all(&line(request)?).await?;
     let Some(answer) = read_line(&mut stream).await? else {
-        return Err(io::Error::other("it has ended"));
+        return Err(io::Error::other("dev closed the connection"));
     };
     serde_json::from_str(&answer).map_err(io::Error::other)
 }
@@ -220,13 +221,13 @@ impl Server {
     /// Listens at `path`, replacing any stale socket left by an earlier `dev`.
     pub(super) async fn start(path: PathBuf) -> Result<Self, Failure> {
         if UnixStream::connect(&path).await.is_ok() {
-            let text = format!("a dev answers at {} already", path.display());
+            let text = format!("another dev is already listening at {}", path.display());
             return Err(Failure::new(1, &codes::node::ADDRESS_IN_USE, text)
-                .next("end it, or choose another --port"));
+                .next("stop it, or choose another --port"));
         }
         let made = listen(&path).and_then(|made| Ok((made, Caretaker::of(&path)?)));
         let (listener, caretaker) = made.map_err(|error| {
-            let text = format!("no socket at {}: {error}", path.display());
+            let text = format!("cannot create a socket at {}: {error}", path.display());
             Failure::new(1, &codes::node::ADDRESS_IN_USE, text)
                 .next("remove that file, or choose another --port")
         })?;
@@ -243,7 +244,7 @@ impl Server {
             match self.listener.accept().await {
                 Ok((stream, _)) => return stream,
                 Err(error) => {
-                    tracing::warn!(%error, "a command cannot be heard");
+                    tracing::warn!(%error, "cannot accept a control connection");
                     tokio::time::sleep(ACCEPT_RETRY).await;
                 }
             }
@@ -254,7 +255,7 @@ impl Server {
 impl Drop for Server {
     fn drop(&mut self) {
         if let Err(error) = fs::remove_file(&self.path) {
-            tracing::debug!(%error, "the socket was gone already");
+            tracing::debug!(%error, "cannot remove the control socket; it may already be removed");
         }
     }
 }
@@ -288,7 +289,7 @@ pub(super) async fn serve(
     };
     let answer = match serde_json::from_str(&heard) {
         Ok(request) => obey(request).await,
-        Err(error) => Err(Failure::usage(format!("dev does not know this: {error}"))
+        Err(error) => Err(Failure::usage(format!("dev does not recognize this request: {error}"))
             .next("use the same version of pgcapture as dev")),
     };
     let answer = answer.unwrap_or_else(Answer::Refused);

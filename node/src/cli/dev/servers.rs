@@ -90,7 +90,7 @@ impl Servers {
         let replicas =
             replicas.map(|(name, kind, it)| format!("{name} on :{} ({kind})", it.port()));
         let replicas = match self.replicas.len() {
-            0 => "the source itself (--replicas 1 makes a standby)".to_owned(),
+            0 => "the source itself (--replicas 1 creates a standby)".to_owned(),
             _ => replicas.collect::<Vec<_>>().join(", "),
         };
         let upgrade = self.upgrade_to.as_ref().map(|server| {

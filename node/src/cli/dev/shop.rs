@@ -151,7 +151,7 @@ impl FromStr for Load {
 
     fn from_str(text: &str) -> Result<Self, Self::Err> {
         let bad =
-            || format!("\"{text}\" is no load; write orders:500/s, at most orders:{RATE_MAX}/s");
+            || format!("\"{text}\" is not a valid load; write orders:500/s, at most orders:{RATE_MAX}/s");
         let (table, rate) = text.split_once(':').ok_or_else(bad)?;
         let rate = rate.strip_suffix("/s").unwrap_or(rate);
         let rows_per_second = rate.parse().map_err(|_| bad())?;
@@ -179,7 +179,7 @@ pub(super) fn start_load(load: Load, shops: Vec<Shop>, stop: CancellationToken) 
                 Err(error) if error.has_sqlstate(READ_ONLY) => {
                     shops.next();
                 }
-                Err(error) => tracing::warn!(%error, "the load was interrupted and starts again"),
+                Err(error) => tracing::warn!(%error, "the load was interrupted; restarting it"),
             }
             tokio::select! {
                 () = tokio::time::sleep(AGAIN_AFTER) => (),

@@ -33,7 +33,7 @@ impl RelayHandle {
             };
             refuse(explanation, format!("uri \"{uri}\": {error}"))
         })?;
-        tracing::info!(uri, ranges = count, "a schedule waits for gateways");
+        tracing::info!(uri, ranges = count, "dump schedule is waiting for gateways");
         Ok(())
     }
 
@@ -59,7 +59,7 @@ impl RelayHandle {
     pub(super) fn end(&self, uri: &str, range: TablePages, outcome: Outcome) {
         self.0.send_modify(|relay| {
             if relay.end(uri, range, outcome) {
-                tracing::info!(uri, "a schedule has ended");
+                tracing::info!(uri, "dump schedule finished");
             }
         });
     }

@@ -103,8 +103,8 @@ fn waiting_for(missing: &WaitsFor, uri: &str) -> String {
     match missing {
         WaitsFor::Consumer => format!("a consumer of {uri}"),
         WaitsFor::Replica(what) => format!("a replica: {what}"),
-        WaitsFor::Pace(rest) => format!("its pace, {}", human_duration(*rest)),
-        WaitsFor::Retry(rest) => format!("the next try in {}", human_duration(*rest)),
+        WaitsFor::Pace(rest) => format!("its rate limit, {}", human_duration(*rest)),
+        WaitsFor::Retry(rest) => format!("the next retry in {}", human_duration(*rest)),
     }
 }
 
@@ -146,7 +146,7 @@ fn trouble(failure: &TableFailure) -> Trouble {
         code: failure.code.clone(),
         text: failure.text.clone(),
         next: known
-            .map_or("look at the log of the node", |known| known.next)
+            .map_or("check the node's log", |known| known.next)
             .to_owned(),
     }
 }

@@ -21,7 +21,7 @@ pub(super) async fn call(
 ) -> Result<Response<Bytes>, Status> {
     let path = format!("/pgcapture.admin.v1.{method}");
     // A misspelled method would make the other node look like an older version.
-    debug_assert!(is_listed(&path), "{path} is no method");
+    debug_assert!(is_listed(&path), "{path} is not a known method");
     let path = PathAndQuery::try_from(path).map_err(|error| Status::internal(error.to_string()))?;
     let mut grpc = Grpc::new(channel);
     let ready = grpc.ready().await;

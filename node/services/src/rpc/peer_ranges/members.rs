@@ -55,18 +55,18 @@ impl Members {
     /// Registers a node as a member until its stream ends.
     pub(super) fn join(self: &Arc<Self>, cluster: &str, node: String) -> Result<Joined, Status> {
         if cluster != self.controller.cluster {
-            return Err(Status::failed_precondition("this is another cluster"));
+            return Err(Status::failed_precondition("this node belongs to a different cluster"));
         }
         if !self.leads() {
-            return Err(Status::unavailable("this node does not lead"));
+            return Err(Status::unavailable("this node is not the leader"));
         }
         let mut members = self.lock();
         // Use a random number, so that a number from an earlier process is not mistaken for a
         // current member.
         let number = std::iter::repeat_with(rand::random::<u64>)
             .find(|number| !members.contains_key(number));
-        let number = number.ok_or_else(|| Status::internal("no number is left"))?;
-        tracing::debug!(node, member = number, "a node takes part in dumps");
+        let number = number.ok_or_else(|| Status::internal("no member number is available"))?;
+        tracing::debug!(node, member = number, "node joined to take part in dumps");
         let taken = HashMap::new();
         members.insert(number, Member { node, taken });
         drop(members);
@@ -95,7 +95,7 @@ impl Members {
         let members = self.lock();
         let member = member.and_then(|member| members.get(&member.number));
         let ticket = member.and_then(|member| member.taken.get(&number)).cloned();
-        ticket.ok_or_else(|| wire::away("the range was given up already"))
+        ticket.ok_or_else(|| wire::away("the range was already released"))
     }
 
     fn forget(&self, member: Option<&RangesMember>, number: u64) {
@@ -113,7 +113,7 @@ impl Members {
             let member = members.get(&number);
             member.map(|member| member.node.clone())
         };
-        let node = node.ok_or_else(|| wire::away("this is no member"))?;
+        let node = node.ok_or_else(|| wire::away("the calling node is not a registered dump member"))?;
         let id = SubscriptionId {
             stream: request.stream,
             consumer: request.consumer,
@@ -124,7 +124,7 @@ impl Members {
         {
             let ranges = &self.controller.ranges;
             ranges.give_up(ticket.clone(), GivenUp::Disconnected).await;
-            return Err(wire::away("the member has left"));
+            return Err(wire::away("the calling node is no longer a dump member"));
         }
         Ok(ticket)
     }

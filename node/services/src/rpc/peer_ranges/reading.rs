@@ -36,7 +36,7 @@ impl Reading {
     ) -> Result<Self, DumpError> {
         let first = requests.message().await.ok().flatten();
         let Some(open_range_request::Kind::Open(open)) = first.and_then(|first| first.kind) else {
-            return Err(wire::away("the first request must open"));
+            return Err(wire::away("the first request must be an open request"));
         };
         let OpenRange {
             cluster,
@@ -45,7 +45,7 @@ impl Reading {
             credit,
         } = open;
         if cluster != controller.cluster {
-            return Err(wire::away("this is another cluster"));
+            return Err(wire::away("this node belongs to a different cluster"));
         }
         let ticket = ticket.and_then(wire::to_ticket);
         let order = ReadOrder {

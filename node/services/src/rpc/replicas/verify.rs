@@ -71,7 +71,7 @@ fn options(request: &VerifyReplicaRequest) -> Result<VerifyOptions, String> {
     let parallel = request.parallel;
     if parallel > PARALLEL_MAX {
         return Err(format!(
-            "1 to {PARALLEL_MAX} processes scan a table, not {parallel}"
+            "the number of processes that scan a table must be 1 to {PARALLEL_MAX}, not {parallel}"
         ));
     }
     let tables = request.tables.iter().map(|text| TablePattern::parse(text));

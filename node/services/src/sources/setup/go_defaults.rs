@@ -76,7 +76,7 @@ impl SourcePlan {
         let statements = std::iter::once(CREATE_EXTENSION.to_owned()).chain(publish);
         let before_slot = self.sql.len() - usize::from(self.makes_slot);
         self.sql.splice(before_slot..before_slot, statements);
-        self.passed("DDL is captured by the extension pgcapture");
+        self.passed("DDL is captured by the pgcapture extension");
         Ok(true)
     }
 }

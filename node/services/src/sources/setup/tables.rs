@@ -40,16 +40,16 @@ impl SourcePlan {
         self.tables = tables.map(sql_name).collect();
         self.tables.sort();
         if self.tables.is_empty() && self.patterns.is_empty() {
-            let text = "the publication holds no table yet".to_owned();
+            let text = "the publication has no tables yet".to_owned();
             self.warn(&node::BAD_REQUEST, text);
         } else if self.tables.is_empty() && self.patterns == [ALL_TABLES] {
-            let text = "no table can be captured yet; those that are made later are, by themselves";
+            let text = "no table can be captured yet; tables created later are captured automatically";
             self.warn(&node::BAD_REQUEST, text.to_owned());
         } else if self.tables.is_empty() {
             let text = if found.missing.is_empty() {
                 "no table matches the patterns"
             } else {
-                "no table matches the patterns that can be captured"
+                "no table matches the patterns and can be captured"
             };
             self.fail(&node::BAD_REQUEST, text);
         } else {
@@ -70,7 +70,7 @@ impl SourcePlan {
         self.checks.extend(all.iter().take(NAMED_MAX).map(check));
         let more = all.len().saturating_sub(NAMED_MAX);
         if more > 0 {
-            let text = format!("the same holds for {more} more table(s)");
+            let text = format!("the same applies to {more} more table(s)");
             self.warn(&source::IDENTITY_MISSING, text);
         }
     }
@@ -88,7 +88,7 @@ impl SourcePlan {
         if !silent.is_empty() {
             // Not a warning, because users rarely expect changes from these tables.
             self.passed(format!(
-                "{} unlogged or foreign table(s) match, whose changes cannot be captured: {}",
+                "{} unlogged or foreign table(s) match, but their changes cannot be captured: {}",
                 silent.len(),
                 named(&silent)
             ));
@@ -97,13 +97,12 @@ impl SourcePlan {
             Check::found(
                 Verdict::Warning,
                 &source::IDENTITY_MISSING,
-                format!("{} is left out: {}", sql_name(&missing.table), missing.why),
+                format!("{} is skipped: {}", sql_name(&missing.table), missing.why),
             )
             .next(match &missing.help {
-                Some(statement) => format!("{statement} then the same command again"),
+                Some(statement) => format!("{statement} then run the same command again"),
                 None => {
-                    "add a primary key that holds no generated column, then run the same command \
-                         again"
+                    "add a primary key that includes no generated column, then run the same command again"
                         .to_owned()
                 }
             })
@@ -114,7 +113,7 @@ impl SourcePlan {
                 .map(|(each, _)| sql_name(&each.table))
                 .collect();
             let text = format!(
-                "{} table(s) can be published by their owner alone, who is another role: {}",
+                "{} table(s) are owned by another role, and only the owner can publish them: {}",
                 names.len(),
                 named(&names)
             );
@@ -139,7 +138,7 @@ impl SourcePlan {
         if !by_partition.is_empty() {
             let name = quote_ident(&publication.name);
             let text = format!(
-                "rows of {} come under the names of their partitions, as the publication says",
+                "rows of {} are delivered under their partitions' names, as the publication specifies",
                 named(&by_partition)
             );
             let next = format!(
@@ -152,12 +151,13 @@ impl SourcePlan {
         if !found.unasked.is_empty() {
             let names: Vec<_> = found.unasked.iter().map(sql_name).collect();
             let text = format!(
-                "the publication holds {} table(s) more than asked for, which are delivered too: {}",
+                "the publication includes {} table(s) that were not requested, and their changes are also \
+                 delivered: {}",
                 names.len(),
                 named(&names)
             );
             let check = Check::found(Verdict::Warning, &node::BAD_REQUEST, text)
-                .next("nothing, or take them out of the publication");
+                .next("no action needed, or remove these tables from the publication");
             self.checks.push(check);
         }
     }
@@ -188,11 +188,11 @@ fn split(split: &Split) -> Check {
     let (problem, next) = match split.why {
         WhySplit::NoKey => (
             &source::IDENTITY_MISSING,
-            "nothing, or give it a primary key first to have its rows under its own name",
+            "no action needed, or first add a primary key to receive the rows under the table's own name",
         ),
         WhySplit::Identity(_) => (
             &source::IDENTITY_MISSING,
-            "nothing, or mend the partition first to have its rows under its own name",
+            "no action needed, or first fix the partition to receive the rows under the table's own name",
         ),
         WhySplit::Excluded(_) | WhySplit::Unlogged => (&node::BAD_REQUEST, ""),
     };

@@ -144,7 +144,7 @@ async fn agreed(nodes: &Nodes, name: &str) -> anyhow::Result<u64> {
 fn metric(page: &str, name: &str) -> anyhow::Result<u64> {
     let mut lines = page.lines();
     let value = lines.find_map(|line| line.strip_prefix(name)?.strip_prefix(' ')?.parse().ok());
-    value.with_context(|| format!("a node does not tell {name}"))
+    value.with_context(|| format!("a node does not report the metric {name}"))
 }
 
 #[cfg(test)]

@@ -33,7 +33,7 @@ struct Group(Pid);
 impl Drop for Group {
     fn drop(&mut self) {
         if let Err(error) = kill_process_group(self.0, Signal::KILL) {
-            tracing::debug!(%error, "the consumer had ended");
+            tracing::debug!(%error, "the consumer had already exited");
         }
     }
 }
@@ -43,12 +43,12 @@ pub(super) async fn run(line: &str, order: &Order, data: &Path) -> anyhow::Resul
     subscribe(order).await?;
     let printed = NamedTempFile::new_in(data)?;
     let mut words = line.split_whitespace();
-    let mut command = Command::new(words.next().context("--consumer names no program")?);
+    let mut command = Command::new(words.next().context("--consumer does not specify a program")?);
     command.args(words).args([&order.address, &order.uri]);
     command.stdin(Stdio::null()).stdout(printed.reopen()?);
     let process = command.process_group(0).spawn();
     let mut process = process.with_context(|| format!("start {line}"))?;
-    let id = process.id().context("the consumer has an id")?;
+    let id = process.id().context("the consumer has no process ID")?;
     let _group = Pid::from_raw(id.cast_signed()).map(Group);
     let took = count(&mut process, printed.into_file(), order.changes).await;
     Ok(Cost {
@@ -83,16 +83,16 @@ async fn count(process: &mut Child, mut printed: File, wanted: u64) -> anyhow::R
             heard = Instant::now();
         }
         lines += text.iter().filter(|byte| **byte == b'\n').count() as u64;
-        ensure!(lines <= wanted, "it printed more than a line a change");
+        ensure!(lines <= wanted, "the consumer printed more than one line per change");
         if lines == wanted {
             return Ok(began.elapsed());
         }
         if let Some(status) = ended {
-            bail!("it ended after {lines} of {wanted} lines ({status})");
+            bail!("the consumer exited after {lines} of {wanted} lines ({status})");
         }
         ensure!(
             heard.elapsed() < SILENCE_MAX,
-            "it is silent after {lines} of {wanted} lines"
+            "timed out waiting for the consumer's output after {lines} of {wanted} lines"
         );
     }
 }

@@ -191,9 +191,9 @@ impl Load {
             backlog.look(reached, self.began.elapsed());
             ensure!(
                 backlog.lag_max < STUCK_AFTER,
-                "it has not read a commit within {STUCK_AFTER:?}"
+                "the reader has not read a commit within {STUCK_AFTER:?}"
             );
-            let disk = rustix::fs::statvfs(stage.server.data()).context("ask for free space")?;
+            let disk = rustix::fs::statvfs(stage.server.data()).context("check free space")?;
             if backlog.lag_max >= LAG_MAX && !may_lag {
                 self.failed_by.set(Some(Limit::Reader));
             } else if disk.f_bavail.saturating_mul(disk.f_frsize) < FREE_BYTES_MIN {

@@ -124,7 +124,7 @@ impl Reader {
                 // Always use TCP, because JDBC supports nothing else.
                 command.args([&server.url("postgres"), RUN_SLOT, RUN_SLOT]);
                 let mut process = spawn(command)?;
-                let output = process.stdout.take().context("the peer has a stdout")?;
+                let output = process.stdout.take().context("the peer process has no stdout")?;
                 Self::Program {
                     process,
                     lines: BufReader::new(output).lines(),
@@ -159,7 +159,7 @@ impl Reader {
             *before += committed;
             ensure!(
                 changes == before,
-                "it has counted {changes} changes of {before}"
+                "the reader counted {changes} changes, expected {before}"
             );
         }
         Ok(())
@@ -179,7 +179,7 @@ impl Reader {
             }
             Self::Receiver(process, source) => {
                 if let Some(status) = process.try_wait()? {
-                    bail!("it has ended ({status})");
+                    bail!("the reader exited ({status})");
                 }
                 source.value(SENT).await?.parse()?
             }
@@ -191,10 +191,10 @@ impl Reader {
                 ..
             } => {
                 while let Some(line) = lines.next_line().now_or_never() {
-                    let line = line?.context("it has ended")?;
+                    let line = line?.context("the reader exited")?;
                     let number = line.parse();
                     *changes =
-                        number.with_context(|| format!("it has printed {line:?} for a number"))?;
+                        number.with_context(|| format!("the reader printed {line:?} instead of a number"))?;
                 }
                 return Ok(Reached::Changes(changes.saturating_sub(*before)));
             }
