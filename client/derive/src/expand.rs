@@ -136,7 +136,7 @@ mod tests {
         let text = mistake(parse_quote! { struct Order { id: i64 } });
         assert_eq!(
             text,
-            "say which table: #[pgcapture(table = \"public.orders\")]"
+            "specify the table: #[pgcapture(table = \"public.orders\")]"
         );
     }
 
@@ -147,7 +147,7 @@ mod tests {
         let text = mistake(parse_quote! { #[pgcapture(table = "o")] struct Order(i64); });
         assert_eq!(
             text,
-            "Row needs named fields: each field is the column of its name"
+            "Row needs named fields: each field maps to the column with the same name"
         );
     }
 
@@ -176,7 +176,7 @@ mod tests {
         let text = mistake(parse_quote! {
             #[pgcapture(table = "o")] struct Order { #[pgcapture(skip, json)] id: i64 }
         });
-        assert!(text.contains("a skipped field is no column"), "{text}");
+        assert!(text.contains("a skipped field is not a column"), "{text}");
         let text = mistake(parse_quote! {
             #[pgcapture(table = "o")]
             struct Order { id: i64, #[pgcapture(rename = "id")] other: i64 }

@@ -186,7 +186,7 @@ mod tests {
         }
         let list = events.list();
         assert_eq!(list.len(), EVENTS_MAX);
-        assert_eq!(list[0].text, "n1 leads in term 1");
+        assert_eq!(list[0].text, "n1 is the leader in term 1");
         assert!(list.is_sorted_by_key(|event| event.at));
     }
 

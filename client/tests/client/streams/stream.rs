@@ -174,7 +174,7 @@ async fn rows_that_do_not_decode_go_to_the_callback_and_are_acknowledged() {
     let errors = errors.lock().unwrap();
     assert_eq!(
         errors[0],
-        "cannot decode column id (text) of public.orders as i64: the Rust type does not take this \
+        "cannot decode column id (text) of public.orders as i64: the Rust type does not accept this \
          PostgreSQL type"
     );
     assert!(

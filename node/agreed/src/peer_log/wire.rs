@@ -312,12 +312,12 @@ mod tests {
     fn refusals_say_who_and_what() {
         let told = |refusal| to_error("b", refusal).to_string();
         let refused = told(not_owner(Epoch(7), "c"));
-        assert!(refused.contains("that is c under epoch 7"), "{refused}");
-        assert!(told(not_owner(Epoch(7), "")).contains("epoch 7 has none"));
+        assert!(refused.contains("c is the owner in epoch 7"), "{refused}");
+        assert!(told(not_owner(Epoch(7), "")).contains("epoch 7 has no owner"));
         for (kind, expected) in [
             (
                 Some(log_refusal::Kind::Malformed("x".to_owned())),
-                "request: x",
+                "request as malformed: x",
             ),
             (
                 Some(log_refusal::Kind::OtherCluster("y".to_owned())),
@@ -325,9 +325,9 @@ mod tests {
             ),
             (
                 Some(log_refusal::Kind::Removed(Removed::default())),
-                "without saying",
+                "without the earliest available position",
             ),
-            (None, "no reason"),
+            (None, "a reason that this version does not recognize"),
         ] {
             let told = told(LogRefusal { kind });
             assert!(told.contains(expected), "{told}");

@@ -130,10 +130,10 @@ mod tests {
     #[test]
     fn nothing_leads_out_of_the_machine_and_nothing_is_guessed() {
         for (text, part) in [
-            ("127.0.0.1:1 10.0.0.1:2", "leaves this machine"),
-            ("10.0.0.1:1 127.0.0.1:2", "leaves this machine"),
-            ("127.0.0.1:1", "no line"),
-            ("127.0.0.1:1 localhost", "no line"),
+            ("127.0.0.1:1 10.0.0.1:2", "contains a non-loopback address"),
+            ("10.0.0.1:1 127.0.0.1:2", "contains a non-loopback address"),
+            ("127.0.0.1:1", "does not have the form"),
+            ("127.0.0.1:1 localhost", "does not have the form"),
         ] {
             let (_folder, routes) = routes(text);
             let error = routes.target("127.0.0.1:1").unwrap_err();

@@ -133,9 +133,9 @@ mod tests {
         assert_eq!("7".parse(), pages(7, Some(7)));
         for bad in ["", "-", "-5", "a-b", "1-2-3", "0-4294967296"] {
             let refused = bad.parse::<Pages>().unwrap_err();
-            assert!(refused.contains("no page range"), "{bad}: {refused}");
+            assert!(refused.contains("not a valid page range"), "{bad}: {refused}");
         }
         let backwards = "9-3".parse::<Pages>().unwrap_err();
-        assert_eq!(backwards, "\"9-3\" is backwards; write 3-9");
+        assert_eq!(backwards, "page range \"9-3\" is reversed; write 3-9");
     }
 }

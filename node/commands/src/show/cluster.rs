@@ -374,17 +374,17 @@ mod tests {
     #[test]
     fn only_equal_indexes_are_compared() {
         let equal = verdict(&[hash("n1", 5, "aa"), hash("n2", 5, "aa")]);
-        let said = "2 of 2 nodes answered, and are equal".to_owned();
+        let said = "2 of 2 nodes responded, and their hashes are equal".to_owned();
         assert_eq!(equal, Verdict::Equal(said));
         let moving = verdict(&[hash("n1", 5, "aa"), hash("n2", 6, "bb")]);
         assert!(matches!(moving, Verdict::Unknown(_)), "{moving:?}");
         let differ = verdict(&[hash("n1", 5, "aa"), hash("n2", 6, "b"), hash("n3", 5, "cc")]);
-        let said = "n1, n3 have applied 5 and differ".to_owned();
+        let said = "n1, n3 have different state hashes at applied index 5".to_owned();
         assert_eq!(differ, Verdict::Differ(said));
         let mut away = hash("n2", 0, "");
         away.error = "does not answer".to_owned();
         let partly = verdict(&[hash("n1", 5, "aa"), away]);
-        let said = "1 of 2 nodes answered, and are equal".to_owned();
+        let said = "1 of 2 nodes responded, and their hashes are equal".to_owned();
         assert_eq!(partly, Verdict::Unknown(said));
     }
 

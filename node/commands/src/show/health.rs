@@ -290,7 +290,7 @@ mod tests {
         assert!(view.healthy, "{view:?}");
         assert_eq!(
             view.line(),
-            "healthy: 2/2 nodes, may lose 0, leader n1 (term 7), 1/2 slots streaming, 1 paused, 0 consumers"
+            "healthy: 2/2 nodes, can lose 0, leader n1 (term 7), 1/2 slots streaming, 1 paused, 0 consumers"
         );
         assert_eq!(view.warnings.len(), 1, "a pair is no better than one");
     }
@@ -304,8 +304,8 @@ mod tests {
         "learner".clone_into(&mut three.members[2].role);
         let view = health(&three, &[]);
         assert_eq!((view.nodes_alive, view.may_lose), (3, Some(0)));
-        let hangs = "2 of 2 votes answer: with one less nothing can be agreed on";
-        assert_eq!(view.problems, ["node n3 has no vote yet", hangs]);
+        let hangs = "2 of 2 voters are up; one more failure loses quorum";
+        assert_eq!(view.problems, ["node n3 is not a voter yet", hangs]);
         // A learner is healthy when the cluster already has the maximum number of voters.
         let mut six = cluster(&["alive"; 6]);
         "learner".clone_into(&mut six.members[5].role);
@@ -348,7 +348,7 @@ mod tests {
         assert_eq!((view.healthy, view.warnings.len()), (true, 1));
         let mut old = cluster(&["unknown", "unknown"]);
         old.stale = true;
-        assert_eq!(health(&old, &[]).problems, ["leader n1 does not answer"]);
+        assert_eq!(health(&old, &[]).problems, ["leader n1 is not responding"]);
         old.leader.clear();
         assert_eq!(health(&old, &[]).problems, ["no leader is known"]);
     }

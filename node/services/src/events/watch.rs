@@ -209,7 +209,7 @@ mod tests {
         let told: Vec<String> = events.list().into_iter().map(|event| event.text).collect();
         assert_eq!(
             told,
-            ["b goes from n1 to n2, epoch 0", "c goes to n3, epoch 0"]
+            ["b assigned from n1 to n2, epoch 0", "c assigned to n3, epoch 0"]
         );
     }
 
@@ -235,8 +235,8 @@ mod tests {
         assert_eq!(
             told,
             [
-                "shop keeps as much WAL as it may: 8 MiB",
-                "shop keeps little WAL again; the limit is 8 MiB"
+                "retained WAL of shop has reached the limit of 8 MiB",
+                "retained WAL of shop is below the alert threshold again; the limit is 8 MiB"
             ]
         );
     }
@@ -262,7 +262,7 @@ mod tests {
             [
                 "shop: PGC-S80 a; next: mend it",
                 "shop: PGC-S80 a, b; next: mend it",
-                "shop: PGC-S80 is settled"
+                "shop: PGC-S80 is resolved"
             ]
         );
     }

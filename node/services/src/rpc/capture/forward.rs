@@ -285,7 +285,7 @@ mod tests {
         let error = HomeError::Propose(ProposeError::Unavailable { reason });
         let status = unplaced(&error);
         assert_eq!(status.code(), Code::Unavailable);
-        let text = "PGC-R01: no majority of the nodes agreed in time: no leader is known; next: ";
+        let text = "PGC-R01: timed out waiting for a quorum: no leader is known; next: ";
         assert!(status.message().starts_with(text), "{}", status.message());
         let unsettled = unplaced(&HomeError::Unsettled);
         assert!(unsettled.message().starts_with("PGC-G10"));

@@ -83,8 +83,8 @@ fn a_removal_says_what_it_does_and_an_unknown_node_is_refused() {
     assert_eq!(
         actions,
         [
-            "give source shop to another node",
-            "take its vote; 1 voting nodes are left",
+            "move source shop to another node",
+            "remove it from the voters; 1 voters remain",
             "remove n2 (n2:7700) from the cluster",
         ]
     );
