@@ -376,15 +376,15 @@ mod tests {
     #[test]
     fn what_is_no_place_is_refused_without_repeating_a_password() {
         for (text, why) in [
-            ("", "no address"),
-            ("pulsar", "no address"),
+            ("", "not a URL"),
+            ("pulsar", "not a URL"),
             ("ws://b/shop", "does not begin with pulsar://"),
-            ("pulsar://b", "names no topic"),
+            ("pulsar://b", "the topic is missing"),
             ("pulsar://b/", "is empty"),
             ("pulsar://b/default/shop", "TENANT/NAMESPACE/TOPIC"),
             ("pulsar://b:port/shop", "HOST:PORT"),
             ("pulsar://::1/shop", "HOST:PORT"),
-            ("pulsar://b/public/default/two words", "no blanks"),
+            ("pulsar://b/public/default/two words", "must not contain spaces"),
             ("pulsar://b/a?b/default/shop", "a-z"),
             ("pulsar://me:secret@b/shop", "configuration"),
         ] {

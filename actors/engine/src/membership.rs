@@ -208,18 +208,18 @@ mod tests {
         };
         assert_eq!(
             texts(&told("127.0.0.1:1", &["a:1", "b:1"])),
-            ["the peer listed as b:1 says that it is reached at 127.0.0.1:1"]
+            ["the peer listed as b:1 advertises the address 127.0.0.1:1"]
         );
         assert_eq!(
             texts(&told("b:1", &["a:1", "b:1", "c:1"])),
-            ["b:1 lists the peers a:1, b:1, c:1, this node a:1, b:1"]
+            ["b:1 lists the peers a:1, b:1, c:1, but this node lists a:1, b:1"]
         );
         assert_eq!(
             texts(&told("b:1", &[])),
-            ["b:1 lists the peers nobody, this node a:1, b:1"]
+            ["b:1 lists the peers nobody, but this node lists a:1, b:1"]
         );
         let order = told("b:1", &["b:1", "a:1"]);
-        assert_eq!(texts(&order), ["b:1 lists b:1 first, this node a:1"]);
+        assert_eq!(texts(&order), ["b:1 lists b:1 as the first peer, but this node lists a:1"]);
         let found = differences(&ours, "b:1", &order);
         assert!(found.iter().all(Difference::is_about_beginning));
     }

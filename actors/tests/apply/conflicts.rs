@@ -34,7 +34,7 @@ fn a_conflict_halts_before_its_transaction_and_names_the_row() {
         assert_eq!((&*conflict.table, &*conflict.key), ("public.a", "id=2"));
         let text = conflict.to_string();
         assert!(
-            text.ends_with("the row is not there") && !text.contains("hidden"),
+            text.ends_with("the row does not exist") && !text.contains("hidden"),
             "{text}"
         );
         assert_eq!(status.trouble.unwrap().code, "PGC-A06");

@@ -270,7 +270,7 @@ async fn scram_md5_and_clear_passwords_log_in_over_tls_with_every_mode() {
             let connection = loop {
                 // The server reloads its configuration asynchronously.
                 match Connection::connect(&config, Replication::Off).await {
-                    Err(PgError::Tls { what, .. }) if what.contains("has no TLS") => {}
+                    Err(PgError::Tls { what, .. }) if what.contains("does not support TLS") => {}
                     connection => break connection,
                 }
             };

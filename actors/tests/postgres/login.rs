@@ -152,7 +152,7 @@ async fn a_client_logs_in_by_its_own_certificate() {
         .await
         .unwrap();
     for (more, reason) in [
-        (own(&locked, "sslpassword=falsch"), "does not open the key"),
+        (own(&locked, "sslpassword=falsch"), "does not decrypt the key"),
         (own(&locked, ""), "set sslpassword"),
         (own(&open, "sslcertmode=disable"), "certificate"),
         ("user=signed sslmode=require".to_owned(), "certificate"),
@@ -250,7 +250,7 @@ async fn the_wanted_one_of_several_servers_is_found() {
         ),
         (only(&primary_port), "prefer-standby", Ok(&primary_port)),
         (only(&standby_port), "primary", Err("is a standby")),
-        (only(&primary_port), "standby", Err("is no standby")),
+        (only(&primary_port), "standby", Err("is not a standby")),
     ];
     // Run the cases concurrently, because most wait for the unresponsive host. The connect timeout
     // also applies to the other hosts.

@@ -256,7 +256,7 @@ async fn other_access_methods_and_changed_send_functions_are_left_to_the_slot() 
     let doubts = both.compare().await?.doubts;
     let expected = [
         "public.odd uses a table access method other than heap",
-        "only the server can send a value of app.t, column v",
+        "only the server can encode a value of app.t, column v",
     ];
     assert_eq!(
         doubts.iter().map(ToString::to_string).collect::<Vec<_>>(),
@@ -303,7 +303,7 @@ async fn a_standby_of_another_history_with_the_same_timeline_does_not_send() -> 
         .await
         .unwrap_err();
     assert!(
-        refused.to_string().contains("not seen to be the primary's"),
+        refused.to_string().contains("matches the primary's"),
         "{refused}"
     );
     both.compare().await.map(drop)

@@ -121,5 +121,5 @@ async fn a_broker_that_hangs_is_given_up() {
     let (opened, _stream) = tokio::join!(PulsarLog::open(options(&url)), hang);
     let error = opened.unwrap_err();
     assert_eq!(error.explanation().unwrap().code, "PGC-P01");
-    assert!(error.to_string().contains("silent"), "{error}");
+    assert!(error.to_string().contains("stopped responding"), "{error}");
 }

@@ -82,7 +82,7 @@ fn an_unknown_parameter_is_an_error_for_clients_that_say_their_name() {
     let error = parse(&[("Client", string("search")), tables]).unwrap_err();
     assert_eq!(
         error.to_string(),
-        "parameter Tabels: there is none of this name; the nearest is Tables"
+        "parameter Tabels: unknown parameter; the closest match is Tables"
     );
     assert_eq!(nearest("table_regex"), "TableRegex");
     assert_eq!(nearest("batchsize"), "BatchSize");
@@ -109,7 +109,7 @@ fn every_parameter_is_known_and_explained_to_every_language() {
 fn bad_values_name_the_parameter_and_what_is_expected() {
     for (name, value, expected) in [
         ("TableRegex", string("(oops"), "unclosed group"),
-        ("TableRegex", Kind::NumberValue(1.0), "expected a text"),
+        ("TableRegex", Kind::NumberValue(1.0), "expected a string"),
         ("Tables", list(&[""]), "schema.table"),
         ("Operations", list(&["MERGE"]), "MERGE"),
         ("Operations", list(&[]), "empty"),

@@ -469,17 +469,17 @@ fn broken_rules_are_typed_errors_with_a_known_code() {
     let begin = server::begin(100, 5, 6);
     let commit = server::commit(100, 108, 5);
     let cases: Vec<(Vec<Vec<u8>>, &str)> = vec![
-        (vec![vec![b'?']], "the stream is damaged"),
-        (vec![insert(1)], "a row came outside a transaction"),
-        (vec![commit.clone()], "a Commit came outside a transaction"),
-        (vec![server::truncate(&[7], 0)], "a Truncate came outside"),
+        (vec![vec![b'?']], "malformed pgoutput message"),
+        (vec![insert(1)], "received a row outside a transaction"),
+        (vec![commit.clone()], "received a Commit outside a transaction"),
+        (vec![server::truncate(&[7], 0)], "received a Truncate outside"),
         (
             vec![server::logical(true, 1, "", b"")],
-            "message came outside",
+            "received a transactional message outside",
         ),
         (
             vec![begin.clone(), server::logical(false, 1, "", b"")],
-            "came inside transaction",
+            "message inside transaction",
         ),
         (vec![begin.clone(), begin.clone()], "begins inside"),
         (
@@ -488,7 +488,7 @@ fn broken_rules_are_typed_errors_with_a_known_code() {
         ),
         (
             vec![begin.clone(), commit.clone(), begin.clone()],
-            "came after",
+            "arrived out of order, after",
         ),
         (vec![begin.clone(), insert(1)], "was not described"),
         (

@@ -372,7 +372,7 @@ async fn a_row_that_is_sent_back_for_ever_holds_up_no_other_range_and_is_shown()
         let status = node.dumps.status(id).await.unwrap();
         assert_eq!(status.state, DumpState::Active);
         assert_eq!(status.retries[0].try_count, 33);
-        assert_eq!(status.retries[0].reason, "sent back: no such customer");
+        assert_eq!(status.retries[0].reason, "requeued: no such customer");
     })
     .await;
 }

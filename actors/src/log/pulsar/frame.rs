@@ -220,6 +220,6 @@ mod tests {
         }
         let mut http = BytesMut::from(&b"HTTP/1.1 400 Bad Request\r\n"[..]);
         let error = take_frame(&mut http).unwrap_err().to_string();
-        assert!(error.contains("no broker"), "{error}");
+        assert!(error.contains("not a Pulsar broker"), "{error}");
     }
 }

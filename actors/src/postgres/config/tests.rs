@@ -108,10 +108,10 @@ fn every_documented_parameter_is_taken_or_refused_with_the_reason() {
     const REFUSED: &[(&str, &str, &str)] = &[
         ("gssencmode", "require", "use sslmode"),
         ("requirepeer", "postgres", "use TLS"),
-        ("service", "shop", "where the command is typed"),
+        ("service", "shop", "only by the command-line client"),
         ("sslcertmode", "require", "pg_hba.conf"),
-        ("sslcert", "/me.crt", "belong together"),
-        ("sslkey", "/me.key", "belong together"),
+        ("sslcert", "/me.crt", "must be set together"),
+        ("sslkey", "/me.key", "must be set together"),
         ("sslnegotiation", "direct", "needs sslmode"),
         ("ssl_max_protocol_version", "TLSv1.1", "TLSv1.2 or TLSv1.3"),
     ];
@@ -295,7 +295,7 @@ fn a_bad_address_says_what_is_wrong_without_the_password() {
         ("mysql://u@h", "postgres://"),
         ("mysql://u:pw=1@h", "postgres://"),
         ("shop", "postgres://"),
-        ("postgres://h/d", "names no user"),
+        ("postgres://h/d", "has no user"),
         ("postgres://u@h:0/d", "not a number from 1"),
         ("postgres://u@h:99999/d", "not a number from 1"),
         ("postgres://u:pw%ZZ@h/d", "password is not percent-encoded"),

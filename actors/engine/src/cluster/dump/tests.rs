@@ -354,7 +354,7 @@ fn a_retry_does_not_collide_with_a_newer_dump() {
     let refusal = act(&mut state, first, DumpAction::Retry).unwrap_err();
     assert_eq!(
         refusal.to_string(),
-        format!("dump {second} of \"shop\" is not over and has table public.orders")
+        format!("dump {second} of \"shop\" is still active and includes table public.orders")
     );
 }
 

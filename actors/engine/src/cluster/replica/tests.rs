@@ -46,7 +46,7 @@ fn the_same_replica_is_added_once() {
         ..replica("r1")
     };
     let refusal = add(&mut state, other).unwrap_err();
-    assert!(refusal.to_string().contains("another definition"));
+    assert!(refusal.to_string().contains("a different definition"));
     assert_eq!(state.replica("r1").unwrap().created_at, PgTime(1));
 }
 
@@ -90,7 +90,7 @@ fn what_is_wrong_with_a_replica_is_told() {
             },
             "unknown source",
         ),
-        (replica("../r1"), "cannot name a replica"),
+        (replica("../r1"), "is not a valid replica name"),
         (
             Replica {
                 ranges_max: 0,

@@ -126,7 +126,7 @@ fn a_range_that_cannot_be_read_in_many_tries_fails_its_table_only() {
     };
     assert_eq!(failure.code, "PGC-E10");
     assert!(
-        failure.text.contains("10 tries; the last: PGC-E30"),
+        failure.text.contains("10 attempts; last error: PGC-E30"),
         "{}",
         failure.text
     );

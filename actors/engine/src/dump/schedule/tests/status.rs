@@ -45,7 +45,7 @@ fn what_a_dump_waits_for_is_told() {
     world
         .schedule
         .set_health("r1", ReplicaHealth::Behind { lag });
-    let text = "r1: is 40 s behind".to_owned();
+    let text = "r1: lags by 40 s".to_owned();
     assert_eq!(world.status(id).waits_for, Some(WaitsFor::Replica(text)));
 
     world.schedule.set_health("r1", READY);
@@ -65,7 +65,7 @@ fn what_a_dump_waits_for_is_told() {
     let name = "r1".to_owned();
     world.apply(Command::RemoveReplica { name });
     world.now += seconds(11);
-    let text = "source \"shop\" has none".to_owned();
+    let text = "source \"shop\" has no replica".to_owned();
     assert_eq!(world.status(id).waits_for, Some(WaitsFor::Replica(text)));
 }
 
