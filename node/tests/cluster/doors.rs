@@ -43,7 +43,7 @@ async fn who_speaks_otherwise_than_the_node_is_told_so() -> Result<()> {
     assert_eq!(modes, (0o700, 0o600));
     plain.set("OPERATOR", &flags);
     plain
-        .run("cluster status $OPERATOR # 5: PGC-C011 … speaks no TLS")
+        .run("cluster status $OPERATOR # 5: PGC-C011 … does not use TLS")
         .await?;
 
     // 0.0.0.0 is not a loopback address, but it still reaches only this machine.
@@ -115,7 +115,7 @@ async fn a_new_certificate_is_taken_up_without_a_restart() -> Result<()> {
     assert_eq!(told, (&json!("node"), &json!(799)));
 
     let expires = own["expires"].as_str().unwrap_or_default();
-    let taken = format!("a new certificate is taken up … {expires}");
+    let taken = format!("loaded a new certificate … {expires}");
     node.until_logged(&taken).await?;
     node.run("cluster health $OPERATOR").await?;
     Ok(())

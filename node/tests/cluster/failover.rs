@@ -86,7 +86,7 @@ async fn a_source_that_goes_to_another_node_is_added_as_soon_as_that_node_reads_
     })
     .await?;
     let name = format!("n{}", heir + 1);
-    let transfer = format!("cluster transfer {name} # {name} leads in term");
+    let transfer = format!("cluster transfer {name} # {name} is the leader in term");
     until_runs(asked, &transfer).await?;
     let (_, next) = cluster.leader(heir).await?;
     assert!(next > term, "term {next} after {term}");
@@ -107,7 +107,7 @@ async fn gather_and_spread(node: &Node) -> Result<()> {
     ensure!(is_even, "planned: {planned:?}");
     let moved = node.rows("slot rebalance").await?;
     ensure!(moved == planned, "{moved:?}, planned: {planned:?}");
-    node.run("slot rebalance # spread evenly already").await?;
+    node.run("slot rebalance # already balanced").await?;
     Ok(())
 }
 

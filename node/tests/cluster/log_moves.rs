@@ -89,7 +89,7 @@ async fn a_node_that_is_killed_while_it_moves_a_log_loses_nothing() -> Result<()
     let mut numbers = Numbers::start(&world.server.url("postgres"));
     let (topic, mut next) = (topic(pulsar), 1);
     // Each of these messages is logged at the start of a step.
-    let (copying, switching) = ("copying the log", "draining the agent");
+    let (copying, switching) = ("copying the change log", "draining the agent");
     for (log, step) in [
         (&*topic, switching),
         ("embedded", switching),

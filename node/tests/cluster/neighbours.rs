@@ -5,8 +5,8 @@ use pgcapture_world::{Node, Result, until};
 
 use crate::support::{clusters::three, facts::speaks};
 
-const GONE: &str = "a node is gone";
-const BACK: &str = "a node is back";
+const GONE: &str = "a node is down";
+const BACK: &str = "a node is up again";
 
 /// Returns whether a line reports a liveness change. Any node that stalls briefly, even during
 /// startup, is reported as down and up again.

@@ -57,7 +57,7 @@ async fn a_survivor_goes_on_and_others_join_it() -> Result<()> {
         .await?;
     survivor.kill().await?;
     // The other nodes are up, so recovery is rejected and nothing changes.
-    let refused = "cluster recover -c $CONFIG --yes # 7: PGC-R17 … is n1 alive?";
+    let refused = "cluster recover -c $CONFIG --yes # 7: PGC-R17 … is n1 still running?";
     survivor.run(refused).await?;
     first.kill().await?;
     second.kill().await?;
@@ -66,7 +66,7 @@ async fn a_survivor_goes_on_and_others_join_it() -> Result<()> {
     let plan = survivor.ask("cluster recover -c $CONFIG").await?;
     assert_eq!(plan.exit, Some(7), "{plan:?}");
     for words in [
-        "let node n3 go on alone",
+        "make node n3 a single-node cluster",
         "keep 1 source(s)",
         "drop n1 (",
         "n2 (",
@@ -113,7 +113,7 @@ async fn what_is_no_survivor_is_refused() -> Result<()> {
     assert!(!node.data().exists());
     node.start_again().await?;
     node.stop().await?;
-    let refused = "cluster recover -c $CONFIG --yes # 1: PGC-R16 … its only member";
+    let refused = "cluster recover -c $CONFIG --yes # 1: PGC-R16 … the cluster's only member";
     node.run(refused).await?;
     node.start_again().await
 }

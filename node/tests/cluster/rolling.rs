@@ -20,7 +20,7 @@ fn time(value: &Value) -> jiff::Timestamp {
 /// Checks the node's log and the cluster events to verify that the node handed over before it
 /// exited.
 async fn handed_over(log: &str, name: &str, witness: &Node) -> Result<()> {
-    assert!(!log.contains("no other node takes the sources"), "{log}");
+    assert!(!log.contains("no other node took over this node's sources"), "{log}");
     let lines = log.lines().map(serde_json::from_str::<Value>);
     let stopped = lines.flatten().find(|line| line["message"] == "stopped");
     let stopped = stopped.unwrap_or_else(|| panic!("no clean end: {log}"));
@@ -35,8 +35,8 @@ async fn handed_over(log: &str, name: &str, witness: &Node) -> Result<()> {
             };
             events.as_array()?.iter().rfind(is_it).cloned()
         };
-        let assigned = newest("assigned", &format!("goes from {name} to"));
-        let taken = newest("taken_over", &format!("over from {name}"));
+        let assigned = newest("assigned", &format!("assigned from {name} to"));
+        let taken = newest("taken_over", &format!("took over shop from {name}"));
         assigned.zip(taken).ok_or_else(|| events.to_string())
     })
     .await?;

@@ -74,7 +74,7 @@ async fn files_are_made_as_they_must_be_and_never_replaced_by_accident() -> Resu
     let key = certs.file("ca.key");
     assert_eq!(mode(&key)?, 0o600);
     let before = fs::read(&key)?;
-    let again = "cert init --dir $FOLDER # 7: ca.key is there already … --force";
+    let again = "cert init --dir $FOLDER # 7: ca.key already exists … --force";
     certs.run(again).await?;
     assert_eq!(fs::read(&key)?, before);
 
@@ -83,7 +83,7 @@ async fn files_are_made_as_they_must_be_and_never_replaced_by_accident() -> Resu
     assert_eq!(mode(&certs.file("n1.key"))?, 0o600);
     let issue = "cert issue n1 --ip 10.0.0.1 --dir $FOLDER";
     certs
-        .run(&format!("{issue} # 7: n1.key is there already"))
+        .run(&format!("{issue} # 7: n1.key already exists"))
         .await?;
     let made = certs.json(&format!("{issue} --force")).await?;
     assert_eq!(made["hosts"], json!(["10.0.0.1", "localhost", "127.0.0.1"]));

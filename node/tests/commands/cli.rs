@@ -36,11 +36,11 @@ async fn dev_shows_its_parts_and_leaves_nothing_behind() -> Result<()> {
              tail orders --from earliest --exit-at-end
              consumer seek orders/new --to nowhere --yes # 2
              consumer seek order/new --to earliest # 4
-             consumer seek orders/new --to earliest # 7: orders/new does not exist and would be made
+             consumer seek orders/new --to earliest # 7: orders/new does not exist and would be created
              source pause orders -o json # \"state\": \"paused\"
              source pause orders
              source resume orders
-             source rm orders # 7: next: run it again with --yes
+             source rm orders # 7: next: run the command again with --yes
              source rm orders --yes # drop slot orders_pgcapture
              source rm orders --yes # 4",
         )
@@ -180,6 +180,6 @@ async fn bench_compare_runs_both_programs_in_pairs() -> Result<()> {
     let report = shell.run(&compare("rows")).await?.json()?;
     assert_eq!(report["verdict"], "not told apart");
     assert_eq!(report["ratio_interval"]["median"], 1.0);
-    let refused = compare("speed") + " # 1: no positive number";
+    let refused = compare("speed") + " # 1: not a positive number";
     shell.run(&refused).await.map(drop)
 }

@@ -112,7 +112,7 @@ async fn a_dev_that_cannot_be_given_orders_leaves_nothing_on_a_server_of_others(
     let taken = format!("pgcapture-dev-{port}.sock");
     fs::create_dir(shell.temporary().join(&taken))?;
     shell.set("URL", &server.url("postgres"));
-    let refused = format!("dev --nodes 2 --port {port} --pg $URL # 1: no socket at");
+    let refused = format!("dev --nodes 2 --port {port} --pg $URL # 1: cannot create a socket at");
     shell.run(&refused).await?;
     assert_eq!(entries(&shell.temporary()), [taken]);
     let left = "SELECT slot_name FROM pg_replication_slots \

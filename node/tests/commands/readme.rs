@@ -10,11 +10,13 @@ use rustix::process::Signal;
 use crate::{DEV, PROGRAM, entries, measure, serve, shell};
 
 /// The pages with commands for users who have their own database, in reading order.
-const PAGES: [&str; 4] = [
+const PAGES: [&str; 6] = [
     include_str!("../../../README.md"),
-    include_str!("../../../docs/operations.md"),
-    include_str!("../../../docs/existing-rows.md"),
+    include_str!("../../../docs/sources.md"),
+    include_str!("../../../docs/monitoring.md"),
+    include_str!("../../../docs/dumps.md"),
     include_str!("../../../docs/cluster.md"),
+    include_str!("../../../docs/security.md"),
 ];
 
 const FIGURES: &str = include_str!("../../../docs/figures.md");

@@ -28,14 +28,14 @@ async fn what_cannot_be_dumped_says_why_and_what_next() -> Result<()> {
          dump start shop --detach --table public.foreign_t # 2: PGC-E37 … foreign table
          dump start shop --detach --table public.s # 2: PGC-E37 … sequence
          dump start shop --detach --table public.fast # 2: PGC-E38 … unlogged
-         dump start shop --detach --table public.t --pages 9-3 # 2: backwards
+         dump start shop --detach --table public.t --pages 9-3 # 2: is reversed
          dump start shop --detach --table public.t --pages x # 2: page range
          dump start shop --detach --table public.t --pages 1000-2000 # 2: PGC-E03
          dump start shop --detach --table public.t --rate fast # 2: 50MiB/s
          dump start shop --detach --table public.t --parallel 0 # 2: 0
          dump start shop --detach --table public.t --parallel 999 # 2: 64
          dump start shop --detach # 2: --table
-         dump start shop --detach --table public.t,public.empty --pages 0-9 # 2: pages belong to one table
+         dump start shop --detach --table public.t,public.empty --pages 0-9 # 2: a page range applies to one table
          dump start nope --table t # 4: unknown uri \"nope\"; known streams: shop",
     )
     .await?;
@@ -101,7 +101,7 @@ async fn only_a_replica_of_the_source_is_taken() -> Result<()> {
     node.run(
         "replica add bad --source shop --url $OTHER # 3: PGC-E22
          replica add bad --source shop --url $URL # 3: PGC-E21 … --kind source
-         replica add bad --source shop --url $STANDBY --kind source # 3: PGC-E21 … leave --kind source out
+         replica add bad --source shop --url $STANDBY --kind source # 3: PGC-E21 … omit --kind source
          replica add bad --source shop --url $ELSEWHERE # 3: PGC-E22 … database template1
          replica add bad --source shop --url postgres://postgres@$GONE/postgres # 3: PGC-S02 … cannot connect
          replica add bad --source shop --url 'not a url' # 3
@@ -117,7 +117,7 @@ async fn only_a_replica_of_the_source_is_taken() -> Result<()> {
         "replica add bad --source shop --url $STANDBY --dry-run # 0 errors
          replica add r1 --source shop --url $STANDBY --max-ranges 3 --max-lag 10s
          replica add r1 --source shop --url $STANDBY --max-ranges 3 --max-lag 10s
-         replica add r1 --source shop --url $STANDBY # 7: exists already",
+         replica add r1 --source shop --url $STANDBY # 7: already exists",
     )
     .await?;
     let shown = node.json("replica show r1 --until healthy").await?;
@@ -126,7 +126,7 @@ async fn only_a_replica_of_the_source_is_taken() -> Result<()> {
 
     // Remove it again.
     node.run(
-        "replica rm r1 # 7: still there
+        "replica rm r1 # 7: still exists
          replica rm r1 --dry-run # leave source shop without a replica
          replica rm r1 --yes
          replica rm r1 --yes # 4: unknown replica

@@ -450,7 +450,7 @@ mod tests {
             (vec![0, 0, 0, 0, 1, 0xFF], "malformed"),
             (vec![0, 0, 0, 0, 9, 1], "middle"),
             (framed(&ack(1, 1, "", false))[..9].to_vec(), "middle"),
-            (vec![0, 0, 0, 0, 2, 0x12, 0], "without a checkpoint"),
+            (vec![0, 0, 0, 0, 2, 0x12, 0], "has no checkpoint"),
         ] {
             let error = body(vec![bytes]).next(&mut Vec::new()).await.unwrap_err();
             assert!(error.to_string().contains(expected), "{error}");

@@ -266,7 +266,8 @@ mod tests {
         assert_eq!(difference.fixed, ["it reads slot \"shop_pgcapture\""]);
         let log = |text: &str| wanted(|section| section.log = text.parse().ok());
         let fixed = |text| Difference::between(&log(text), &there()).fixed;
-        let moves = "its log is embedded, which `pgcapture source set shop --log PLACE` moves";
+        let moves = "its change log is embedded, which you can move with `pgcapture source set shop --log \
+                     PLACE`";
         assert_eq!(fixed("pulsar://broker/shop"), [moves]);
         assert!(fixed("embedded").is_empty());
         let mut there = there();

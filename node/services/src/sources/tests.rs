@@ -172,7 +172,7 @@ async fn a_place_for_a_log_is_checked_before_anything_is_made() {
     let topic = "pulsar://broker/changes";
     let refused = sources.plan(&definition(topic)).await.unwrap_err();
     let text = refused.to_string();
-    assert!(text.contains("every node speaks version 5"), "{text}");
+    assert!(text.contains("requires protocol version 5 on every node"), "{text}");
     let raise = |to| Command::RaiseProtocol {
         to,
         nodes: [].into(),
@@ -207,7 +207,7 @@ async fn a_log_is_not_moved_to_where_somebody_else_writes() {
         .change(change("follow:pulsar://broker/shop"), true)
         .await;
     let refused = refused.unwrap_err();
-    assert!(refused.to_string().contains("is not moved"), "{refused}");
+    assert!(refused.to_string().contains("cannot be moved"), "{refused}");
 }
 
 #[tokio::test]

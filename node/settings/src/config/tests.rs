@@ -176,7 +176,7 @@ fn a_bad_value_is_marked_where_it_stands() {
     let (codes, text) = mistakes(text);
     assert_eq!(codes, ["PGC-C003"]);
     let wanted = "\
-Error PGC-C003: limits.max_row cannot take this value
+Error PGC-C003: invalid value for limits.max_row
    ╭─[pgcapture.toml:3:11]
  2 │ sessions = 1
  3 │ max_row = \"big\"

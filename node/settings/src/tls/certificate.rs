@@ -150,7 +150,7 @@ mod tests {
             let now = (days - left) * DAY;
             assert_eq!(of(days).is_near_end(now), is_near, "{left} of {days}");
         }
-        assert_eq!(of(10).end(5 * DAY), "ends in 5 days (1970-01-11)");
-        assert_eq!(of(10).end(11 * DAY), "has expired 1970-01-11");
+        assert_eq!(of(10).end(5 * DAY), "expires in 5 days (1970-01-11)");
+        assert_eq!(of(10).end(11 * DAY), "expired on 1970-01-11");
     }
 }

@@ -437,7 +437,7 @@ mod tests {
         ledger.record(&row(3, 30))?;
         ledger.check(&[1, 3])?;
         let error = ledger.check(&[1, 2, 3]).unwrap_err();
-        assert_eq!(error.to_string(), "1 rows never came, such as [2]");
+        assert_eq!(error.to_string(), "1 rows were never received, such as [2]");
         let error = ledger.check(&[1]).unwrap_err();
         assert!(error.to_string().contains("does not have"), "{error}");
         Ok(())
