@@ -77,7 +77,6 @@ fn the_commands_of_the_pages_can_be_typed() {
         include_str!("../../../docs/dumps.md"),
         include_str!("../../../docs/install.md"),
         include_str!("../../../docs/monitoring.md"),
-        include_str!("../../../docs/node-upgrades.md"),
         include_str!("../../../docs/postgres-failover.md"),
         include_str!("../../../docs/recovery.md"),
         include_str!("../../../docs/retention.md"),
