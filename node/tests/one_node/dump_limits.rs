@@ -101,7 +101,7 @@ async fn refused_by_the_full_disk(node: &Node) -> Result<()> {
             let count = node.rows("dump ls").await?.len();
             let order = format!("dump start shop --table public.* --detach --consumer c{count}");
             let is_taken = node.ask(&order).await?.is_good();
-            let refused = format!("{order} # 6: PGC-E12 … PGC-N04 … disk full");
+            let refused = format!("{order} # 6: PGC-E12 … PGC-N04 … the disk may be full");
             anyhow::ensure!(!is_taken, "{count} dumps were taken");
             node.run(&refused).await
         };

@@ -33,10 +33,10 @@ async fn the_log_and_the_metrics_tell_the_life_of_a_dump() -> Result<()> {
     }
     told("paused", &dump).await?;
     node.run(&format!("dump resume {dump}")).await?;
-    told("goes on", &dump).await?;
+    told("resumed", &dump).await?;
     let mut consumer = node.join("shop", &[]).await?;
     let refused = tokio::select! {
-        refused = node.until_logged("dump range given back") => refused?,
+        refused = node.until_logged("dump range returned unfinished") => refused?,
         ended = take_all(&mut consumer) => return ended,
     };
     for (name, wanted) in [

@@ -185,7 +185,7 @@ async fn the_source_itself_may_be_the_replica() -> Result<()> {
     world
         .node
         .run(
-            "dump start shop --table public.t # 3: PGC-E01 … next: add one: pgcapture replica add
+            "dump start shop --table public.t # 3: PGC-E01 … next: add a dump source: pgcapture replica add
              replica add self --source shop --url $URL --kind source",
         )
         .await?;

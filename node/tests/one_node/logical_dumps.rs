@@ -87,7 +87,7 @@ async fn followers_share_a_table_while_the_source_is_down() -> Result<()> {
         .run(
             "dump start shop --table t --consumer late --detach # 7: PGC-E04
          replica rm r2 --yes
-         dump start shop --table public.* # 3: PGC-E35 … does not follow public.u
+         dump start shop --table public.* # 3: PGC-E35 … does not replicate public.u
          replica add r3 --source shop --kind logical --url $URL # 3: PGC-E35 … --follow",
         )
         .await?;

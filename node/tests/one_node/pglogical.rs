@@ -117,7 +117,7 @@ async fn both_plugins_give_the_same_log() -> Result<()> {
     let is_by_copy = |line: &str| line.contains("backlog by COPY") && line.contains("other");
     assert!(node.log().lines().any(is_by_copy), "{}", node.log());
     assert!(
-        !node.log().contains("following the backlog instead"),
+        !node.log().contains("streaming the backlog instead"),
         "{}",
         node.log()
     );
@@ -156,7 +156,7 @@ async fn the_replication_set_follows_the_source_and_what_it_lacks_is_said() -> R
     node.run("source set other --exclude public.later\nsource ddl remove other")
         .await?;
     assert_eq!(server.value(members).await?, "t");
-    node.until_logged("does not take them: public.whole")
+    node.until_logged("cannot be added to the replication set: public.whole")
         .await?;
 
     // The catalog no longer has the column that a change was written with.
@@ -176,7 +176,7 @@ async fn the_replication_set_follows_the_source_and_what_it_lacks_is_said() -> R
         .map(|it| it.oid)
         .collect();
     assert_eq!(types, [20, 0]);
-    node.until_logged("values go without their type").await?;
+    node.until_logged("delivering values without their type").await?;
 
     node.run("source rm other --yes").await?;
     // No pglogical object still depends on the table.

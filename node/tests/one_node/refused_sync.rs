@@ -39,7 +39,7 @@ async fn refuse(world: &World, syncs: &Syncs, call: &str, first: i64, last: i64)
     let shown = node.run("source show shop").await?;
     assert_eq!(shown.talk.matches("PGC-L02").count(), 1, "{shown:?}");
     let log = node.log();
-    assert!(log.contains("the log has failed"), "{log}");
+    assert!(log.contains("the change log has failed"), "{log}");
     // Later syncs would succeed and the written data is readable, but neither proves that it is
     // durable.
     insert(world, last + 1, last + 1).await?;

@@ -117,7 +117,7 @@ async fn the_place_of_a_log_is_checked_and_shown() -> Result<()> {
     let node = &world.node;
     node.run(
         "source set shop --log embedded
-         source set shop --log follow:pulsar://$NOBODY/shop # 2: PGC-N12 … is not moved
+         source set shop --log follow:pulsar://$NOBODY/shop # 2: PGC-N12 … cannot be moved
          source add shop --url $URL --log pulsar://$NOBODY/shop # 7: PGC-N11 … is embedded
          source add other --url $URL --log pulsar://$NOBODY/shop --dry-run # 3: nothing was changed
          source add other --url $URL --log kafka://$NOBODY/shop --dry-run # 2: PGC-N12 … pulsar://",

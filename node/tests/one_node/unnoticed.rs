@@ -141,7 +141,7 @@ async fn new_tables_come_from_their_first_row_and_wait_for_no_other() -> Result<
     assert!(!warnings.contains("public.first"), "{warnings}");
     assert!(
         consumer.rows("second").len() == 1
-            || warnings.contains("lacks rows or values that public.second"),
+            || warnings.contains("is missing rows or values that public.second"),
         "{warnings}"
     );
     Ok(())
@@ -160,7 +160,7 @@ async fn without_event_triggers_the_stream_says_that_earlier_rows_are_missing() 
     let tail = world.node.run("tail shop --from earliest -n 1").await?;
     assert!(tail.data.contains("id=2"), "{}", tail.data);
     assert!(
-        tail.talk.contains("lacks rows or values that public.plans"),
+        tail.talk.contains("is missing rows or values that public.plans"),
         "{}",
         tail.talk
     );

@@ -123,8 +123,8 @@ async fn a_cutover_that_is_slow_cancelled_or_killed_lets_writers_in_again() -> R
     let mut cancelled = world.node.start(&cutover)?;
     cancelled.until_said("set the sequences").await?;
     assert_fenced(&world.server).await;
-    let meanwhile = "upgrade rehearse shop # 7: under way
-                     source rm shop --yes # 7: under way";
+    let meanwhile = "upgrade rehearse shop # 7: in progress
+                     source rm shop --yes # 7: in progress";
     world.node.run(meanwhile).await?;
     assert_eq!(cancelled.end(Signal::INT).await?, Some(1));
     assert_eq!(world.server.value(TICKET).await?, "2");
@@ -133,7 +133,7 @@ async fn a_cutover_that_is_slow_cancelled_or_killed_lets_writers_in_again() -> R
     killed.until_said("set the sequences").await?;
     world.node.kill().await?;
     world.node.start_again().await?;
-    let ended = "upgrade status shop --until done # given up … PGC-U08";
+    let ended = "upgrade status shop --until done # aborted … PGC-U08";
     world.node.run(ended).await?;
     assert_eq!(world.server.value(TICKET).await?, "3");
     assert_fenced(&new).await;
@@ -169,7 +169,7 @@ async fn behind_pgbouncer_the_application_sees_no_error() -> Result<()> {
     );
     let forgotten = format!(
         "{cutover}x # 3: PGC-U09 … no database
-         {cutover} # 1: PGC-U09 … still leads to"
+         {cutover} # 1: PGC-U09 … still points to"
     );
     world.node.run(&forgotten).await?;
     writer.commits(10).await?;
@@ -210,7 +210,7 @@ async fn the_plan_names_what_would_stay_behind_and_passwords_move_with_their_dat
         "upgrade start shop --to $URL # 3: PGC-U12
          upgrade start shop --to $NEW # 3: PGC-U03 … other.\"left out\" … large objects … work_mem … other.cache
          upgrade start shop --to $NEW --partial
-         upgrade cutover shop --to $URL # 7: leads to
+         upgrade cutover shop --to $URL # 7: the upgrade of \"shop\" targets
          upgrade cutover shop {PATIENT}"
     );
     world.node.run(&lines).await?;

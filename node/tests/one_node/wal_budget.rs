@@ -60,7 +60,7 @@ async fn a_budget_that_is_reached_is_told_everywhere_and_can_be_changed() -> Res
     }
     let kept = page.matches("pgcapture_slot_wal_retained_bytes{").count();
     assert_eq!(kept, 1, "{page}");
-    let told = "cluster events # keeps as much WAL as it may: 8 MiB";
+    let told = "cluster events # has reached the limit of 8 MiB";
     until_runs(node, told).await?;
     // The policy only alerts, so the stream continues.
     node.until_state("shop", "following").await?;

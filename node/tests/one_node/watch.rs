@@ -123,7 +123,7 @@ async fn what_leaves_the_publication_is_shown_until_the_statement_mends_it() -> 
     let is_settled = |status: &SourceStatus| status.warnings.is_empty();
     let what = "no warning once the statements ran";
     world.node.until_source(SOURCE, what, is_settled).await?;
-    until_told(&world.node, "PGC-S81 is settled").await?;
+    until_told(&world.node, "PGC-S81 is resolved").await?;
     server.until(&published(&["c", "keyless"]), "2").await?;
     let write = "INSERT INTO keyless VALUES (1); UPDATE keyless SET id = 2";
     server.sql(write).await?;

@@ -67,7 +67,7 @@ async fn a_range_goes_its_whole_way() {
     ranges.finish(ticket.clone(), delivered).await.unwrap();
     assert!(matches!(leader.ended().await, Ended::Finished(_, told) if told == delivered));
     let again = ranges.finish(ticket, delivered).await.unwrap_err();
-    assert!(again.what.contains("ended already"), "{again}");
+    assert!(again.what.contains("has already ended"), "{again}");
 }
 
 #[tokio::test]

@@ -98,7 +98,7 @@ async fn a_schedule_reaches_the_consumer_through_all_three_roles() -> Result<()>
     consumer.ack(&row).await?;
     assert_eq!(id(&row), 1);
     assert_eq!(dumped_ids(&mut consumer, 2).await?, [2, 3]);
-    controlling.until_said("a schedule has ended").await?;
+    controlling.until_said("dump schedule finished").await?;
 
     // The gateway reconnects to a restarted controller, and a requeued range is delivered again.
     assert_eq!(controlling.end(Signal::TERM).await?, Some(0));

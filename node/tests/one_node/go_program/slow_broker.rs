@@ -37,7 +37,7 @@ async fn queued_changes_are_captured_again_after_the_topic_has_moved() -> Result
     until_shown(&stats, |it| it["totalSize"].as_u64() > Some(200_000)).await?;
     let unload = format!("{topic}/unload");
     old.pulsar.put(&unload, Value::Null).await?;
-    running.until_said("building it again").await?;
+    running.until_said("pipeline failed; restarting it").await?;
     old.pulsar.delete(&rate).await?;
     consumer.caught_up(&old.server).await?;
     assert_eq!(consumer.rows("t").len(), 500);

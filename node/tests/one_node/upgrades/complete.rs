@@ -126,7 +126,7 @@ async fn a_switchover_names_schema_differences_up_to_the_fence() -> Result<()> {
         .await?;
     holder.sql("ROLLBACK").await?;
     let refused = format!(
-        "upgrade status shop --until done # given up … PGC-U14 … user mapping for public server far
+        "upgrade status shop --until done # aborted … PGC-U14 … user mapping for public server far
          upgrade cutover shop {PATIENT} # 1: PGC-U14 … user mapping for public server far is missing"
     );
     world.node.run(&refused).await?;

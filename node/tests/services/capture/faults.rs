@@ -92,7 +92,7 @@ fn a_client_that_says_nothing_is_not_kept() {
         })
         .await;
         let status = node.open_bare().await.end().await;
-        assert_status(&status, Code::InvalidArgument, "PGC-G02", "no init came");
+        assert_status(&status, Code::InvalidArgument, "PGC-G02", "waiting for init");
     });
 }
 
@@ -150,7 +150,7 @@ fn a_position_that_retention_removed_is_out_of_range_with_the_earliest_one() {
             &status,
             Code::OutOfRange,
             "PGC-G06",
-            "the earliest one is 0/4|0",
+            "the earliest position is 0/4|0",
         );
         let status = node
             .open("shop/new", &[("Start", "0/1".into())])

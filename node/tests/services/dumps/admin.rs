@@ -211,7 +211,7 @@ fn bad_requests() -> Vec<(StartDumpRequest, Code, &'static str)> {
                 ..orders("shop/x")
             },
             Code::InvalidArgument,
-            "backwards",
+            "the first page is after the last",
         ),
         (
             StartDumpRequest {
@@ -227,7 +227,7 @@ fn bad_requests() -> Vec<(StartDumpRequest, Code, &'static str)> {
                 ..with(&["public.orders", "public.parts"])
             },
             Code::InvalidArgument,
-            "pages belong to one table",
+            "a page range applies to one table",
         ),
         (
             StartDumpRequest {

@@ -278,13 +278,13 @@ fn what_cannot_be_scheduled_is_refused() {
                 "shop",
                 info(9, 3),
                 Code::InvalidArgument,
-                "pages 9-3 of public.orders",
+                "page range 9-3 of public.orders",
             ),
             (
                 "shop",
                 nameless,
                 Code::InvalidArgument,
-                "no name of a table",
+                "is not a valid table name",
             ),
         ] {
             let refused = node.schedule(uri, vec![range]).await.unwrap_err();

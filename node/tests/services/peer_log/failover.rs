@@ -133,7 +133,7 @@ async fn the_way_is_shared_while_somebody_reads() {
     let unknown = routes.log("none");
     let reason = unknown.ready(Duration::from_millis(1)).await.unwrap_err();
     assert!(
-        reason.contains("removed") || reason.contains("looked for"),
+        reason.contains("removed") || reason.contains("still being located"),
         "{reason}"
     );
     let batch = pgcapture_engine::batch::Batch::progress(Lsn(900), PgTime(1));

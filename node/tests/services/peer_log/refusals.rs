@@ -31,7 +31,7 @@ async fn who_is_not_the_owner_says_who_is() {
     cluster.log("a");
     cluster.assign("b");
     let told = refused(&cluster, "a", log_name(1)).await;
-    assert!(told.contains("that is b under epoch 2"), "{told}");
+    assert!(told.contains("b is the owner in epoch 2"), "{told}");
     // A request for an older epoch is rejected even by the same owner.
     cluster.assign("a");
     let told = refused(&cluster, "a", log_name(2)).await;
@@ -70,9 +70,9 @@ async fn streams_end_with_the_right_to_serve_them() {
     let mut reader = remote.open_reader(Start::Latest).await.unwrap();
     cluster.assign("b");
     let error = reader.next().await.unwrap_err();
-    assert!(error.to_string().contains("that is b"), "{error}");
+    assert!(error.to_string().contains("b is the owner"), "{error}");
     let ended = soon("the end", remote.ended()).await;
-    assert!(ended.contains("that is b"));
+    assert!(ended.contains("b is the owner"));
     assert!(reader.next().await.is_err(), "and stays so");
     assert!(remote.open_reader(Start::Earliest).await.is_err());
     let written = remote.open_writer(cluster.epoch()).await;

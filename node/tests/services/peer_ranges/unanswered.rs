@@ -100,7 +100,7 @@ async fn a_finish_that_is_refused_leaves_nothing_behind() {
     assert!(refused.what.contains("the disk is full"), "{refused}");
     let again = ranges.finish(first, Delivered::default()).await;
     let again = again.unwrap_err();
-    assert!(again.what.contains("ended already"), "{again}");
+    assert!(again.what.contains("has already ended"), "{again}");
     // The membership continues: the other range is still held, and it is the only one released on
     // disconnect.
     drop(ranges);
