@@ -144,6 +144,8 @@
 //! The `testkit` feature provides a mock gateway for tests. The `native-roots` feature trusts the
 //! system's CAs.
 
+#![warn(missing_docs)]
+
 extern crate self as pgcapture;
 
 mod backoff;

@@ -5,6 +5,8 @@
 //! numbers in the `pgcapture` package, so these never change. The `client` feature enables the
 //! generated gRPC clients, and the `server` feature enables the servers.
 
+#![warn(missing_docs)]
+
 #[cfg(feature = "tonic")]
 pub mod status;
 

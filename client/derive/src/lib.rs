@@ -5,6 +5,8 @@
 //! may be NULL (`Option<T>`), may be NULL or unchanged (`Field<T>`), or is required (any other
 //! type). The macro never connects to a database.
 
+#![warn(missing_docs)]
+
 mod attributes;
 mod expand;
 
