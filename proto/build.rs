@@ -17,7 +17,8 @@ const FILES: [&str; 8] = [
 
 fn main() -> Result<(), Box<dyn Error>> {
     let descriptors = protox::compile(FILES, ["proto"])?;
-    let out_dir = PathBuf::from(env::var_os("OUT_DIR").ok_or("OUT_DIR is not set; cargo should set it")?);
+    let out_dir =
+        PathBuf::from(env::var_os("OUT_DIR").ok_or("OUT_DIR is not set; cargo should set it")?);
     fs::write(out_dir.join("descriptors.bin"), descriptors.encode_to_vec())?;
     tonic_prost_build::configure()
         .bytes(".")

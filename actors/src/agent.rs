@@ -257,7 +257,11 @@ fn settle(parts: &PipelineParts, error: &AgentError, backoff: &mut Backoff) -> O
         }
         // Keep retrying, because the address may soon lead to the right server again.
         Remedy::Halt if matches!(error, AgentError::WrongServer { .. }) => {
-            tell_operator(parts, &trouble, "this is not the expected server; the source is not being read");
+            tell_operator(
+                parts,
+                &trouble,
+                "this is not the expected server; the source is not being read",
+            );
             (AgentState::Halted, Some(ASK_INTERVAL))
         }
         Remedy::Halt => {

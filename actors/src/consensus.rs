@@ -85,10 +85,7 @@ pub enum ProposeError {
     },
     /// The command is too large for a Raft log entry. Nothing changed.
     #[error("{}: the change is {bytes} bytes, more than the limit of {bytes_max}", codes::cluster::TOO_LARGE.code)]
-    TooLarge {
-        bytes: usize,
-        bytes_max: usize,
-    },
+    TooLarge { bytes: usize, bytes_max: usize },
     /// The cluster state is near the size that a node can store, and the command would grow it.
     /// Nothing changed.
     #[error("{}: the cluster state is {bytes} bytes, and additions are rejected at {bytes_max} bytes or more", codes::cluster::STATE_FULL.code)]

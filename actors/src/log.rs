@@ -289,9 +289,7 @@ pub enum LogError {
     },
     /// Another process has the change log open.
     #[error("{} is in use by another process", directory.display())]
-    InUse {
-        directory: PathBuf,
-    },
+    InUse { directory: PathBuf },
     /// An I/O operation failed.
     #[error("cannot {action} {}", path.display())]
     Io {
@@ -314,9 +312,7 @@ pub enum LogError {
     Pulsar(#[from] PulsarError),
     /// The change log was closed, or its writer stopped after an earlier error.
     #[error("the change log is closed: {reason}")]
-    Closed {
-        reason: String,
-    },
+    Closed { reason: String },
 }
 
 impl LogError {

@@ -124,8 +124,10 @@ impl Site for Cluster {
         }
         let mut strike = Strike::showing("liveness/not_moved", not_moved);
         let name = fault.name(self.owner_now().await? == Some(fault.victim));
-        let victim = self.nodes.get_mut(fault.victim).context("the fault's target must be one of the three \
-             nodes")?;
+        let victim = self.nodes.get_mut(fault.victim).context(
+            "the fault's target must be one of the three \
+             nodes",
+        )?;
         if let Some(what) = fault.kind.strike(victim, fault.lasts_ms).await? {
             strike.troubles.push(("node/ended_badly", what));
         }

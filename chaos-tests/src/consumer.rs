@@ -130,7 +130,11 @@ impl<M: Manner> Consumer<M> {
     /// Fails if the consumer failed, which invalidates the run.
     pub async fn stop(mut self) -> Result<(M, Progress)> {
         self.leave.send_replace(true);
-        let ended = self.task.join_next().await.context("the consumer task is not running")?;
+        let ended = self
+            .task
+            .join_next()
+            .await
+            .context("the consumer task is not running")?;
         let manner = ended?.context("the consumer failed")?;
         Ok((manner, self.progress.borrow().clone()))
     }

@@ -80,7 +80,8 @@ impl<E: Experiment> Call<E> {
             .context("create a directory for the run")?;
         // PostgreSQL's OS user must be able to traverse the directory.
         let open = Permissions::from_mode(0o755);
-        std::fs::set_permissions(&dir, open).context("make the run's directory accessible to other users")?;
+        std::fs::set_permissions(&dir, open)
+            .context("make the run's directory accessible to other users")?;
         let stage = Stage {
             seed,
             dir: dir.path().to_owned(),

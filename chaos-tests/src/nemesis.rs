@@ -151,7 +151,8 @@ impl Kind {
                 if ended.is_none() {
                     node.kill().await?;
                 }
-                trouble = ended.map(|status| format!("the process exited with {status} during startup"));
+                trouble =
+                    ended.map(|status| format!("the process exited with {status} during startup"));
             }
             Self::Restart => trouble = end_politely(node).await,
             Self::Freeze => {
@@ -192,5 +193,7 @@ pub(crate) fn revive(node: &mut Node) -> Result<Option<String>> {
         return Ok(None);
     };
     node.launch()?;
-    Ok(Some(format!("the process exited unexpectedly with {status}")))
+    Ok(Some(format!(
+        "the process exited unexpectedly with {status}"
+    )))
 }

@@ -187,8 +187,8 @@ impl AroundTopic {
     async fn open(stage: &Stage, deck: Deck<Fault>) -> Result<Self> {
         let pulsar = Pulsar::setup().within(&stage.dir).start();
         let (server, pulsar) = tokio::try_join!(stage.server().start(), pulsar)?;
-        let pulsar =
-            pulsar.context("Apache Pulsar is not installed; run: deploy/quickstart install --test")?;
+        let pulsar = pulsar
+            .context("Apache Pulsar is not installed; run: deploy/quickstart install --test")?;
         let archive = Archive::create(&pulsar).await?;
         server.sql(CREATE).await?;
         let (url, service) = (server.url("postgres"), pulsar.url());

@@ -179,7 +179,10 @@ impl Run<'_> {
             let mut commits = self.commits.subscribe();
             let wanted = *commits.borrow() + BETWEEN;
             let written = timeout(PATIENCE, commits.wait_for(|count| *count >= wanted));
-            written.await.map(drop).context("timed out waiting for the writers to commit")?;
+            written
+                .await
+                .map(drop)
+                .context("timed out waiting for the writers to commit")?;
             if !self.gets_on().await? {
                 break;
             }

@@ -75,9 +75,9 @@ impl FromStr for Pause {
     fn from_str(text: &str) -> Result<Self, String> {
         let (shortest, longest) = text.split_once('-').unwrap_or((text, text));
         let to_ms = |seconds: &str| {
-            let seconds: f64 = seconds
-                .parse()
-                .map_err(|_| format!("\"{text}\" is not a number or range of seconds such as 0.1-2.5"))?;
+            let seconds: f64 = seconds.parse().map_err(|_| {
+                format!("\"{text}\" is not a number or range of seconds such as 0.1-2.5")
+            })?;
             let is_sensible = (0.0..=3600.0).contains(&seconds);
             is_sensible
                 .then_some((seconds * 1000.0) as u64)

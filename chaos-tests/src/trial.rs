@@ -195,7 +195,8 @@ impl Trial {
                 let what = format!("{name}: {what}");
                 self.recorder.trouble("node/died", what)?;
             }
-            let Some(what) = trouble_of(READY_WITHIN, "the node to be ready", node.ready()).await else {
+            let Some(what) = trouble_of(READY_WITHIN, "the node to be ready", node.ready()).await
+            else {
                 continue;
             };
             let what = format!("{name}: {what}; {}", node.last_words());

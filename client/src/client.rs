@@ -235,7 +235,11 @@ impl ClientBuilder {
     pub(crate) fn endpoints(&self) -> Result<Vec<Endpoint>, Error> {
         let tls = self.tls()?;
         let build = |address: String| {
-            let bad = |_| Error::Config(format!("{address} is not a valid address such as http://n1:7700"));
+            let bad = |_| {
+                Error::Config(format!(
+                    "{address} is not a valid address such as http://n1:7700"
+                ))
+            };
             let secure = address.starts_with("https://");
             let mut endpoint = Endpoint::from_shared(address.clone())
                 .map_err(bad)?

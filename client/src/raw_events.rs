@@ -270,8 +270,10 @@ impl RawEvents {
         // stream.
         match self.plan.client.settings().endpoints() {
             Ok(endpoints) => self.endpoints = endpoints,
-            Err(error) => tracing::warn!(%error, "cannot reload the certificates; continuing with the \
-                 previous ones"),
+            Err(error) => {
+                tracing::warn!(%error, "cannot reload the certificates; continuing with the \
+                 previous ones")
+            }
         }
         let endpoint = self
             .endpoints

@@ -41,7 +41,9 @@ impl fmt::Display for Checkpoint {
 
 /// The text is not a checkpoint in the Pulsar message key format.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
-#[error("\"{0}\" is not a checkpoint; expected an LSN and a sequence number, such as 16/B374D848|1f")]
+#[error(
+    "\"{0}\" is not a checkpoint; expected an LSN and a sequence number, such as 16/B374D848|1f"
+)]
 pub struct ParseCheckpointError(pub String);
 
 /// Parses the format that [`Display`](fmt::Display) writes.

@@ -78,16 +78,10 @@ pub enum CopyRowError {
     #[error("the data does not start with a binary COPY header")]
     Header,
     #[error("a row has {found} columns instead of {expected}")]
-    ColumnCount {
-        expected: usize,
-        found: i16,
-    },
+    ColumnCount { expected: usize, found: i16 },
     /// A value has an invalid length.
     #[error("a value of column \"{column}\" has invalid length {length}")]
-    Length {
-        column: String,
-        length: i32,
-    },
+    Length { column: String, length: i32 },
     #[error("a row of {bytes} bytes is larger than the limit of {limit}")]
     TooLarge {
         /// The row's size, or a lower bound if the row is incomplete.
@@ -95,9 +89,7 @@ pub enum CopyRowError {
         limit: usize,
     },
     #[error("{bytes} unexpected bytes after the end of a COPY")]
-    AfterTrailer {
-        bytes: usize,
-    },
+    AfterTrailer { bytes: usize },
     /// The COPY ended without its trailer.
     #[error("the COPY ended before all rows were received")]
     Cut,
@@ -143,7 +135,10 @@ enum Stage {
 enum Piece {
     /// A complete row. `size` is its size in the COPY, and `change` is its encoded size without tag
     /// and length.
-    Row { size: usize, change: usize },
+    Row {
+        size: usize,
+        change: usize,
+    },
     Trailer,
     /// At least this many more bytes are needed.
     More(usize),
@@ -457,7 +452,11 @@ impl RowEncoder {
         } else {
             self.put_large(row, change);
         }
-        debug_assert_eq!(self.buffer.len(), start + message, "the encoded length must match the computed length");
+        debug_assert_eq!(
+            self.buffer.len(),
+            start + message,
+            "the encoded length must match the computed length"
+        );
         // Both fit in u32: batches are far below 4 GiB, and PostgreSQL limits a row to 1 GiB.
         let place = (u32::try_from(start), u32::try_from(message));
         if let (Ok(start), Ok(message)) = place {

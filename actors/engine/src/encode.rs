@@ -74,10 +74,7 @@ impl ChangeLength {
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum RowError {
     #[error("the row has {found} columns, but the relation has {expected}")]
-    ColumnCount {
-        expected: usize,
-        found: usize,
-    },
+    ColumnCount { expected: usize, found: usize },
 }
 
 impl<'a> RowChange<'a> {

@@ -113,8 +113,10 @@ pub struct History {
 
 /// All incarnation numbers are used up.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
-#[error("the source has reached the limit of {INCARNATION_MAX} diverged histories; remove the source and add \
-         it again")]
+#[error(
+    "the source has reached the limit of {INCARNATION_MAX} diverged histories; remove the source and add \
+         it again"
+)]
 pub struct TooManyBranches;
 
 /// The result of comparing a server with the history that the change log has followed.

@@ -205,7 +205,10 @@ impl Ledger {
     /// Records that the next part of the change log was handed to a session. Parts must arrive in
     /// log order.
     pub fn admit(&mut self, session: SessionId, part: Part, now: Duration) {
-        debug_assert!(part.first > self.admitted, "the change log must be read in order");
+        debug_assert!(
+            part.first > self.admitted,
+            "the change log must be read in order"
+        );
         self.admitted = part.last;
         self.restored.retain(|(_, last)| *last > part.last);
         let key = part.first;

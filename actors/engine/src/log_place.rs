@@ -105,7 +105,9 @@ pub struct PulsarTopic {
 
 /// A change log address that failed to parse.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
-#[error("\"{text}\" is not a valid change log address: {why}; use embedded, {EXAMPLE} or {FOLLOW}{EXAMPLE}")]
+#[error(
+    "\"{text}\" is not a valid change log address: {why}; use embedded, {EXAMPLE} or {FOLLOW}{EXAMPLE}"
+)]
 pub struct InvalidLogPlace {
     /// The input text.
     pub text: String,
@@ -196,13 +198,15 @@ impl PulsarTopic {
             return Err(invalid(&shown(service), why));
         }
         if hosts.len() > BROKERS_BYTES_MAX {
-            let why = "the broker list is longer than 1024 bytes (a subset of the brokers is enough)";
+            let why =
+                "the broker list is longer than 1024 bytes (a subset of the brokers is enough)";
             return Err(invalid(service, why));
         }
         let port = scheme.default_port();
         let hosts = hosts.trim_end_matches('/').split(',');
         let brokers: Option<Vec<String>> = hosts.map(|host| with_port(host, port)).collect();
-        let brokers = brokers.ok_or_else(|| invalid(service, "each broker must be HOST or HOST:PORT"))?;
+        let brokers =
+            brokers.ok_or_else(|| invalid(service, "each broker must be HOST or HOST:PORT"))?;
         if topic.starts_with("non-persistent://") {
             let why = "a non-persistent topic loses messages that are not consumed immediately";
             return Err(invalid(topic, why));
@@ -326,7 +330,9 @@ impl FromStr for PulsarTopic {
             .split_once('/')
             .ok_or_else(|| invalid("the topic is missing"))?;
         if hosts.contains('@') {
-            return Err(invalid("credentials belong in the node's configuration file"));
+            return Err(invalid(
+                "credentials belong in the node's configuration file",
+            ));
         }
         Self::new(&format!("{scheme}://{hosts}"), topic).map_err(|error| invalid(error.why))
     }
@@ -384,7 +390,10 @@ mod tests {
             ("pulsar://b/default/shop", "TENANT/NAMESPACE/TOPIC"),
             ("pulsar://b:port/shop", "HOST:PORT"),
             ("pulsar://::1/shop", "HOST:PORT"),
-            ("pulsar://b/public/default/two words", "must not contain spaces"),
+            (
+                "pulsar://b/public/default/two words",
+                "must not contain spaces",
+            ),
             ("pulsar://b/a?b/default/shop", "a-z"),
             ("pulsar://me:secret@b/shop", "configuration"),
         ] {

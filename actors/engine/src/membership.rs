@@ -106,10 +106,7 @@ pub struct Told {
 pub enum Difference {
     /// The peer advertises an address that differs from its entry in the peer list.
     #[error("the peer listed as {listed} advertises the address {advertised}")]
-    Address {
-        listed: String,
-        advertised: String,
-    },
+    Address { listed: String, advertised: String },
     /// The peer lists contain different nodes.
     #[error(
         "{peer} lists the peers {}, but this node lists {}",
@@ -219,7 +216,10 @@ mod tests {
             ["b:1 lists the peers nobody, but this node lists a:1, b:1"]
         );
         let order = told("b:1", &["b:1", "a:1"]);
-        assert_eq!(texts(&order), ["b:1 lists b:1 as the first peer, but this node lists a:1"]);
+        assert_eq!(
+            texts(&order),
+            ["b:1 lists b:1 as the first peer, but this node lists a:1"]
+        );
         let found = differences(&ours, "b:1", &order);
         assert!(found.iter().all(Difference::is_about_beginning));
     }

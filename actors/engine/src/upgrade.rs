@@ -231,7 +231,10 @@ mod tests {
         other.add(Topic::OfferedExtensions, "citext", "1.8");
         other.add(Topic::OfferedExtensions, "plpgsql", "1.0");
         let expected = [
-            (true, "missing on the other server: collation de_DE".to_owned()),
+            (
+                true,
+                "missing on the other server: collation de_DE".to_owned(),
+            ),
             (
                 false,
                 "extensions that will change: citext from 1.6 to 1.8".to_owned(),

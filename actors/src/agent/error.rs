@@ -28,9 +28,7 @@ pub enum AgentError {
     Log(#[from] LogError),
     /// The change log has failed and is unusable until it is reopened.
     #[error("{reason}")]
-    LogFailed {
-        reason: String,
-    },
+    LogFailed { reason: String },
     /// An error from the node that hosts the agent.
     #[error(transparent)]
     Host(#[from] HostError),

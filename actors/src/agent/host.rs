@@ -191,7 +191,9 @@ pub trait AgentHost: Debug + Send + Sync {
         let to = let_go.to;
         Err(HostError {
             explanation: &codes::source::NOT_ATTESTED,
-            text: format!("this host cannot record the forced slot advance of epoch {epoch} ({to})"),
+            text: format!(
+                "this host cannot record the forced slot advance of epoch {epoch} ({to})"
+            ),
         })
     }
 }

@@ -106,7 +106,8 @@ impl Lost {
     /// The source retains too much WAL, and the slot must be dropped.
     pub(super) fn guard(spec: &AgentSpec, outlook: WalOutlook) -> Self {
         let (slot, limit) = (&spec.slot, outlook.limit_bytes);
-        let detail = format!("slot \"{slot}\" retained {limit} bytes of WAL or more and was dropped");
+        let detail =
+            format!("slot \"{slot}\" retained {limit} bytes of WAL or more and was dropped");
         Self::new(&codes::WAL_GUARD, GUARD_REASON, detail)
     }
 

@@ -167,8 +167,10 @@ impl TableLook {
         };
         let warning = lacks.map(|lacks| Trouble {
             code: problem.code,
-            text: format!("published tables are not captured because they cannot be added to the replication \
-                           set: {lacks}"),
+            text: format!(
+                "published tables are not captured because they cannot be added to the replication \
+                           set: {lacks}"
+            ),
             next: problem.next.to_owned(),
         });
         warnings::show(&self.parts, &[problem.code], Vec::from_iter(warning));
@@ -403,8 +405,7 @@ fn partial(publication: &str, partial: &Partial) -> Option<Trouble> {
     let operations = partial.operations.join(", ");
     let filtered = some_of(partial.filtered.iter().map(ToString::to_string));
     let operations = (!operations.is_empty()).then(|| format!("does not publish {operations}"));
-    let filtered =
-        filtered.map(|tables| format!("has a row filter or column list for {tables}"));
+    let filtered = filtered.map(|tables| format!("has a row filter or column list for {tables}"));
     let what: Vec<_> = operations.into_iter().chain(filtered).collect();
     Some(Trouble {
         code: codes::PUBLICATION_PARTIAL.code,

@@ -29,8 +29,10 @@ pub enum ApplyError {
     #[error(transparent)]
     Copy(#[from] CopyError),
     /// The position stored in the target does not belong to this change log.
-    #[error("the database is at position {position}, which the change log has not reached although it has \
-             more recent commits")]
+    #[error(
+        "the database is at position {position}, which the change log has not reached although it has \
+             more recent commits"
+    )]
     ForeignPosition {
         /// The position stored in the target.
         position: Checkpoint,

@@ -352,7 +352,8 @@ impl Writer<'_> {
         // Without an initial copy the tables were created manually and may differ on purpose.
         if !differences.lacking.is_empty() && self.options.upstream.is_some() {
             let facts = listed(differences.lacking.into_iter());
-            let what = format!("after {tag}, the replica lacks definitions that the source has: {facts}");
+            let what =
+                format!("after {tag}, the replica lacks definitions that the source has: {facts}");
             self.refuse_ddl(at, Found::OtherOutcome { what }).await?;
         }
         Ok(rows)

@@ -152,7 +152,10 @@ impl SlotReader {
             );
             return Err(PgError::check(&codes::CATCH_UP_UNAVAILABLE, what).into());
         }
-        warn!(source, code, reason, "cannot catch up with COPY; streaming the backlog instead");
+        warn!(
+            source,
+            code, reason, "cannot catch up with COPY; streaming the backlog instead"
+        );
         let source = source.to_owned();
         counter!("pgcapture_catch_up_failures_total", "source" => source, "reason" => why)
             .increment(1);

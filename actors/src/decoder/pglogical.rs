@@ -47,7 +47,10 @@ impl Pglogical {
         let Some(selection) = catalog::selection_of_slot(&mut control, &spec.slot).await? else {
             return Ok(None);
         };
-        let tables = selection.set.as_deref().unwrap_or("all tables in the database");
+        let tables = selection
+            .set
+            .as_deref()
+            .unwrap_or("all tables in the database");
         info!(source = %spec.source, tables, "the slot is read with pglogical_output");
         Ok(Some(Box::new(Self {
             spec: Arc::clone(spec),

@@ -306,10 +306,7 @@ impl SlotReader {
         let bars = [
             (self.spec.limits.reader == ReaderWish::Slot, "as configured"),
             (has_differed, READER_DIFFERS.title),
-            (
-                self.pglogical.is_some(),
-                "the slot uses pglogical_output",
-            ),
+            (self.pglogical.is_some(), "the slot uses pglogical_output"),
             (self.owed > Lsn::ZERO, "the slot was created with two_phase"),
             (
                 !self.form.is_binary || !self.form.is_converted,
@@ -438,7 +435,8 @@ impl SlotReader {
                 let source = self.spec.source.as_str();
                 warn!(
                     source,
-                    relation, "timed out querying a table's key; its changes are delivered without key \
+                    relation,
+                    "timed out querying a table's key; its changes are delivered without key \
                          information"
                 );
                 return;

@@ -275,7 +275,10 @@ impl SlotReader {
             return Ok(ended.err().unwrap_or(stop));
         }
         if !matches!(timeout(LAST_MOVE_MAX, join(&mut keeper)).await, Ok(Ok(()))) {
-            debug!(source = self.spec.source, "could not advance the slot to the end of the change log");
+            debug!(
+                source = self.spec.source,
+                "could not advance the slot to the end of the change log"
+            );
         }
         Ok(Stop::Drained)
     }
@@ -286,7 +289,8 @@ impl SlotReader {
             codes::READER_DIFFERS.code,
             codes::READER_DIFFERS.next.to_owned(),
         );
-        let text = format!("the output of the WAL reader differs from pgoutput's between {from} and {to}");
+        let text =
+            format!("the output of the WAL reader differs from pgoutput's between {from} and {to}");
         error!(source = self.spec.source, code, next, "{text}");
         let warning = Trouble {
             code,

@@ -282,8 +282,11 @@ impl DumpController {
                 }
             };
             if ended.answer.send(answer).is_err() {
-                tracing::trace!(ticket = ended.ticket, "the caller that reported a finished range is no \
-                     longer waiting");
+                tracing::trace!(
+                    ticket = ended.ticket,
+                    "the caller that reported a finished range is no \
+                     longer waiting"
+                );
             }
         }
         self.record(ctx);

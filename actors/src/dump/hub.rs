@@ -247,9 +247,9 @@ impl From<GivenUp> for Setback {
                 Self::TooOld("timed out waiting for a recent enough snapshot".to_owned())
             }
             GivenUp::Requeued(reason) => Self::Consumer(format!("requeued: {reason}")),
-            GivenUp::Stalled => {
-                Self::Consumer("timed out waiting for the consumer to receive or acknowledge rows".to_owned())
-            }
+            GivenUp::Stalled => Self::Consumer(
+                "timed out waiting for the consumer to receive or acknowledge rows".to_owned(),
+            ),
             GivenUp::Failed(error) => match error.remedy {
                 RangeRemedy::Retry if is_late(&error) => {
                     Self::TooOld(format!("{}: {error}", error.explanation.code))

@@ -156,8 +156,10 @@ fn check(table: &TableName, ranges: &[PageRange], end: Option<u32>) -> Result<()
         }
         // Allow the first page of an empty table, which is about to get one.
         if let Some(end) = end.filter(|end| pages.first >= (*end).max(1)) {
-            let what = format!("pages {pages} are beyond the end of {table}, which has {end} pages, numbered \
-                 from 0");
+            let what = format!(
+                "pages {pages} are beyond the end of {table}, which has {end} pages, numbered \
+                 from 0"
+            );
             return Err(refused(&codes::dump::PAGES_BEYOND_END, what));
         }
     }

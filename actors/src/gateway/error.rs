@@ -145,9 +145,7 @@ pub enum RequestError {
     },
     /// The request is not a valid `CaptureRequest`.
     #[error("malformed request: {reason}")]
-    Malformed {
-        reason: String,
-    },
+    Malformed { reason: String },
     /// The connection ended.
     #[error("the consumer disconnected: {reason}")]
     Disconnected {

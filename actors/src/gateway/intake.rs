@@ -273,7 +273,8 @@ impl Intake {
                 RangeEnd::Disconnected => GivenUp::Disconnected,
                 RangeEnd::Requeued(reason) => GivenUp::Requeued(reason),
                 RangeEnd::Rewound => GivenUp::Requeued(
-                    "an older change is being redelivered, and the dump rows must follow it".to_owned(),
+                    "an older change is being redelivered, and the dump rows must follow it"
+                        .to_owned(),
                 ),
                 RangeEnd::Stalled => GivenUp::Stalled,
                 RangeEnd::TooOld => GivenUp::TooOld,

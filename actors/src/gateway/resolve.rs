@@ -69,8 +69,5 @@ pub enum ResolveError {
     },
     /// The stream exists, but this node cannot currently read its change log.
     #[error("stream \"{stream}\" cannot be read now: {reason}")]
-    Unavailable {
-        stream: String,
-        reason: String,
-    },
+    Unavailable { stream: String, reason: String },
 }

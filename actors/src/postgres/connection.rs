@@ -199,7 +199,10 @@ impl Place<'_> {
         let limit = config.connect_timeout;
         let found = timeout(limit, self.addresses(config)).await;
         let addresses = found.map_err(|_elapsed| self.silent(limit))??;
-        let nothing = io::Error::new(io::ErrorKind::NotFound, "the host name resolves to no address");
+        let nothing = io::Error::new(
+            io::ErrorKind::NotFound,
+            "the host name resolves to no address",
+        );
         let mut last = self.unreachable(nothing);
         for address in addresses {
             let login = async {

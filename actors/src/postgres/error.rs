@@ -66,10 +66,7 @@ pub enum PgError {
     },
     /// A host did not complete the connection in time.
     #[error("connecting to {target} timed out after {} s", waited.as_secs())]
-    ConnectTimeout {
-        target: String,
-        waited: Duration,
-    },
+    ConnectTimeout { target: String, waited: Duration },
     /// The server has the wrong role, for example a standby when a slot must be read.
     #[error("{target} {found}")]
     OtherRole {
@@ -79,14 +76,9 @@ pub enum PgError {
     },
     /// TLS was requested but could not be established.
     #[error("TLS with {target} failed: {what}")]
-    Tls {
-        target: String,
-        what: String,
-    },
+    Tls { target: String, what: String },
     #[error("{target} requires a password, but none is configured")]
-    NoPassword {
-        target: String,
-    },
+    NoPassword { target: String },
     /// The authentication method is unsupported, or the server failed to authenticate itself.
     #[error("authentication failed: {0}")]
     Authentication(String),
@@ -100,18 +92,13 @@ pub enum PgError {
     Closed,
     /// An expected response did not arrive in time.
     #[error("timed out: PostgreSQL sent nothing for {} s", waited.as_secs())]
-    Silent {
-        waited: Duration,
-    },
+    Silent { waited: Duration },
     /// A protocol violation.
     #[error("PostgreSQL protocol error: {0}")]
     Protocol(String),
     /// One message is larger than the configured limit.
     #[error("PostgreSQL sent a message of {bytes} bytes; the limit is {limit}")]
-    MessageTooLarge {
-        bytes: usize,
-        limit: usize,
-    },
+    MessageTooLarge { bytes: usize, limit: usize },
     /// A check before or during reading failed.
     #[error("{what}")]
     Check {

@@ -67,8 +67,10 @@ impl Inspected {
             Some("unreachable") => Owner::Unreachable,
             _ => return Err(malformed()),
         };
-        let unsafe_defaults = serde_json::from_str(text(row, 2).unwrap_or("[]"))
-            .map_err(|error| PgError::Protocol(format!("cannot parse a list of columns: {error}")))?;
+        let unsafe_defaults =
+            serde_json::from_str(text(row, 2).unwrap_or("[]")).map_err(|error| {
+                PgError::Protocol(format!("cannot parse a list of columns: {error}"))
+            })?;
         Ok(Self {
             oid: parsed(row, 0).ok_or_else(malformed)?,
             exposure: Exposure {

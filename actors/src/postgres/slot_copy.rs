@@ -48,9 +48,7 @@ const SILENCE_MAX: Duration = Duration::from_secs(3_600);
 pub enum SlotCopyError {
     /// COPY is not available on this server. Stream from a walsender instead, which loses nothing.
     #[error("the backlog cannot be read with COPY: {reason}")]
-    Unavailable {
-        reason: String,
-    },
+    Unavailable { reason: String },
     /// Another session is already catching up on this slot.
     #[error("process {holder} is already catching up on slot \"{slot}\"")]
     Locked {

@@ -152,7 +152,10 @@ async fn a_client_logs_in_by_its_own_certificate() {
         .await
         .unwrap();
     for (more, reason) in [
-        (own(&locked, "sslpassword=falsch"), "does not decrypt the key"),
+        (
+            own(&locked, "sslpassword=falsch"),
+            "does not decrypt the key",
+        ),
         (own(&locked, ""), "set sslpassword"),
         (own(&open, "sslcertmode=disable"), "certificate"),
         ("user=signed sslmode=require".to_owned(), "certificate"),

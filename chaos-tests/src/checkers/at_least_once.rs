@@ -122,7 +122,10 @@ impl Redeliveries {
             before.session != place.session && self.ended.contains(&before.session);
         if !is_after_the_end {
             findings.add("at_least_once/again_without_cause", || {
-                format!("{place:?}, previously delivered in session {}", before.session)
+                format!(
+                    "{place:?}, previously delivered in session {}",
+                    before.session
+                )
             });
             return;
         }

@@ -57,7 +57,10 @@ fn check_load(evidence: &Evidence, findings: &mut Findings) {
         let wanted = u64::from(per_second_min) * load.busy_ms / 1000;
         if per_second_min > 0 && (done < wanted || load.busy_ms == 0) {
             findings.add("sound/too_little_load", || {
-                format!("{done} {what} in {} ms, expected at least {wanted}", load.busy_ms)
+                format!(
+                    "{done} {what} in {} ms, expected at least {wanted}",
+                    load.busy_ms
+                )
             });
         }
     }

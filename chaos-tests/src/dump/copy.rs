@@ -292,7 +292,10 @@ impl Copy {
                 "narrow"
             };
             self.findings.add("copy/row_different", || {
-                format!("key {id}, version {}: the {what} columns differ", row.version)
+                format!(
+                    "key {id}, version {}: the {what} columns differ",
+                    row.version
+                )
             });
         }
     }

@@ -35,10 +35,7 @@ pub enum Event {
         cause: String,
     },
     /// A reader received a message.
-    Delivered {
-        place: Place,
-        item: Item,
-    },
+    Delivered { place: Place, item: Item },
     /// A reader acknowledged a message.
     Acked(Place),
     /// A reader requeued a message.

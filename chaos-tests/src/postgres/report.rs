@@ -87,7 +87,9 @@ impl Round {
         }
         if self.compared.others > 0 && !self.is_node_killed {
             let others = self.compared.others;
-            wrong.push(format!("{others} changes of earlier rounds were redelivered"));
+            wrong.push(format!(
+                "{others} changes of earlier rounds were redelivered"
+            ));
         }
         let is_explained = self.compared.undone > 0 || self.is_loss_accepted;
         if self.declared > 0 && !is_explained && !self.is_node_killed {

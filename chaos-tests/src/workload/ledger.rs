@@ -195,7 +195,10 @@ pub(super) async fn witness(sql: &Session, writer: i64, tx: i64) -> Result<Line>
     let ask =
         format!("SELECT count(*) FROM witness.committed WHERE writer = {writer} AND tx = {tx}");
     let count: u64 = sql.value(&ask).await?.parse()?;
-    ensure!(count <= 1, "the source has transaction {tx} of writer {writer} twice");
+    ensure!(
+        count <= 1,
+        "the source has transaction {tx} of writer {writer} twice"
+    );
     Ok(Line::Witness {
         writer,
         tx,

@@ -139,7 +139,9 @@ impl FieldAttributes {
                 ));
             }
             if read.skip && (read.key || read.rename.is_some() || read.decoding != Decoding::Sql) {
-                return Err(meta.error("a skipped field is not a column, so no other attribute applies"));
+                return Err(
+                    meta.error("a skipped field is not a column, so no other attribute applies")
+                );
             }
             Ok(())
         })?;

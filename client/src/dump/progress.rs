@@ -219,7 +219,8 @@ impl Watch {
             }
         };
         let dump = open.message().await?;
-        let early = || tonic::Status::unavailable("the node ended the stream before the dump finished");
+        let early =
+            || tonic::Status::unavailable("the node ended the stream before the dump finished");
         Ok(dump.ok_or_else(early)?.into())
     }
 }

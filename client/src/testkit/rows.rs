@@ -51,7 +51,8 @@ impl TestRow {
     /// instead.
     pub fn set<T: ToSql>(self, column: &str, value: T) -> Self {
         let found = TYPES.iter().find(|candidate| T::accepts(candidate));
-        let known = found.expect("the Rust type must match a common PostgreSQL type; otherwise use typed");
+        let known =
+            found.expect("the Rust type must match a common PostgreSQL type; otherwise use typed");
         self.typed(column, known, &value)
     }
 

@@ -35,7 +35,9 @@ impl DbLogGateway for Service {
         let mut inbound = request.into_inner();
         let first = inbound.message().await?.and_then(|request| request.r#type);
         let Some(Type::Init(init)) = first else {
-            return Err(Status::invalid_argument("the first message is not an init message"));
+            return Err(Status::invalid_argument(
+                "the first message is not an init message",
+            ));
         };
         let session = {
             let mut log = self.shared.log();

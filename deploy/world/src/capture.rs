@@ -72,10 +72,14 @@ impl Capture {
     ///
     /// Fails if the request stream is closed.
     pub async fn send(&self, request: Type) -> Result<()> {
-        let requests = self.requests.as_ref().context("the request stream is closed")?;
+        let requests = self
+            .requests
+            .as_ref()
+            .context("the request stream is closed")?;
         let r#type = Some(request);
         let sent = requests.send(CaptureRequest { r#type }).await;
-        sent.ok().context("the node no longer accepts requests on this stream")
+        sent.ok()
+            .context("the node no longer accepts requests on this stream")
     }
 
     /// Waits for the next message, without a timeout.
@@ -171,7 +175,9 @@ impl Capture {
                 }
             }
         };
-        timeout(PATIENCE, end).await.context("timed out waiting for the stream to end")
+        timeout(PATIENCE, end)
+            .await
+            .context("timed out waiting for the stream to end")
     }
 
     /// Closes the request stream (half-close).

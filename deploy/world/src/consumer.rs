@@ -161,7 +161,9 @@ impl Consumer {
         let trouble = || {
             let received = self.received.borrow();
             let (count, trouble) = (received.messages.len(), &received.trouble);
-            format!("received {count} messages, but not the marker that follows them; last error: {trouble}")
+            format!(
+                "received {count} messages, but not the marker that follows them; last error: {trouble}"
+            )
         };
         is_in_time.then_some(()).with_context(trouble)
     }

@@ -131,7 +131,8 @@ impl Folder {
             .with_context(|| format!("create a directory in {}", parent.display()))?;
         fs::create_dir(directory.path().join(NOTES)).context("create a directory for PID files")?;
         Ok(Self {
-            _caretaker: Caretaker::watch(directory.path(), stays).context("start the watchdog process")?,
+            _caretaker: Caretaker::watch(directory.path(), stays)
+                .context("start the watchdog process")?,
             directory,
         })
     }

@@ -64,9 +64,7 @@ pub enum Event {
         by: i64,
     },
     /// A row was deleted.
-    Deleted {
-        key: i64,
-    },
+    Deleted { key: i64 },
     /// The last row that a transaction writes, which holds the transaction's id.
     Committed {
         /// The transaction id.
@@ -160,8 +158,12 @@ impl History {
     #[must_use]
     pub fn contradictions(&self) -> Vec<String> {
         let of = |id: &i64| match self.transactions.get(id).map(|one| one.outcome) {
-            None => Some(format!("transaction {id} exists on the server but was never written")),
-            Some(Outcome::Refused) => Some(format!("transaction {id} was rejected but exists on the server")),
+            None => Some(format!(
+                "transaction {id} exists on the server but was never written"
+            )),
+            Some(Outcome::Refused) => Some(format!(
+                "transaction {id} was rejected but exists on the server"
+            )),
             Some(Outcome::Confirmed | Outcome::Unknown) => None,
         };
         self.surviving.iter().filter_map(of).collect()

@@ -108,7 +108,10 @@ impl fmt::Display for Verdict {
             ..
         } = self;
         write!(f, "{arrived} changes arrived")?;
-        write!(f, ", {redelivered} redelivered, {undone} undone and declared")?;
+        write!(
+            f,
+            ", {redelivered} redelivered, {undone} undone and declared"
+        )?;
         for (kind, findings) in self.findings() {
             if findings.count > 0 {
                 let examples = findings.examples.join("; ");

@@ -164,7 +164,8 @@ impl NodeSetup {
             tar.current_dir(node.file(""));
             let config = format!("{name}.toml");
             unpack(tar, archive, &[name, &config, "password"]).await?;
-            fs::rename(node.file(&config), node.config_file()).context("rename the configuration file")?;
+            fs::rename(node.file(&config), node.config_file())
+                .context("rename the configuration file")?;
             node.launch()?;
             started.push(node);
         }
@@ -321,7 +322,10 @@ impl Node {
     /// Returns the last lines of the log file, for an error message.
     #[must_use]
     pub fn last_words(&self) -> String {
-        format!("last lines of the log file:\n{}", process::tail(&self.log_file()))
+        format!(
+            "last lines of the log file:\n{}",
+            process::tail(&self.log_file())
+        )
     }
 
     /// Returns the PID, or `None` if the node is not running.
@@ -553,7 +557,9 @@ impl Node {
             trouble.is_some_and(|trouble| trouble.code == code)
         };
         let status = self.until_source(name, &what, has_code).await?;
-        let trouble = status.trouble.context("the diagnostic is missing from the status")?;
+        let trouble = status
+            .trouble
+            .context("the diagnostic is missing from the status")?;
         ensure!(!trouble.next.is_empty(), "no next step: {trouble:?}");
         Ok(trouble)
     }

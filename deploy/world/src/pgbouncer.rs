@@ -36,7 +36,8 @@ impl PgBouncer {
         let program = places
             .map(|it| it.join("pgbouncer"))
             .find(|it| it.is_file());
-        let program = program.context("pgbouncer not found; run deploy/quickstart install --test")?;
+        let program =
+            program.context("pgbouncer not found; run deploy/quickstart install --test")?;
         let mut pooler = Self {
             process: None,
             port: Port::reserve()?,

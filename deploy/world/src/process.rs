@@ -82,7 +82,9 @@ impl Process {
             let options = WaitIdOptions::STOPPED | WaitIdOptions::NOHANG | WaitIdOptions::NOWAIT;
             let stopped = waitid(WaitId::Pid(Pid::from_child(&self.child)), options);
             let stopped = stopped.map_err(|error| error.to_string())?;
-            stopped.map(drop).ok_or_else(|| "the process is still running".to_owned())
+            stopped
+                .map(drop)
+                .ok_or_else(|| "the process is still running".to_owned())
         })
         .await
     }

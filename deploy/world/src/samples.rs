@@ -35,7 +35,9 @@ impl Regression {
         let home =
             env::var_os("PGCAPTURE_REGRESS_HOME").map(|home| PathBuf::from(home).join(&major));
         let Some(home) = home.filter(|home| home.is_dir()) else {
-            skip(&format!("no regression test SQL found for PostgreSQL {major}"))?;
+            skip(&format!(
+                "no regression test SQL found for PostgreSQL {major}"
+            ))?;
             return Ok(None);
         };
         let wanted = env::var("PGCAPTURE_REGRESS").unwrap_or_else(|_| usual.to_owned());

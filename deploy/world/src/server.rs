@@ -397,25 +397,34 @@ impl Server {
     async fn launch(&mut self) -> Result<()> {
         let mut begun = self.log().len();
         let mut process = self.spawn()?;
-        let started = until_within("PostgreSQL to accept connections", START_WITHIN, async || {
-            let ended = process.status().map_err(|error| format!("{error:#}"))?;
-            let Some(status) = ended else {
-                let file = fs::read_to_string(self.data().join("postmaster.pid"));
-                is_ready(&file.unwrap_or_default(), process.id())?;
-                return Ok(Ok(()));
-            };
-            // Search all new log output, because the crashed server's processes write to the same
-            // log as they exit.
-            let log = self.log();
-            if !log.get(begun..).is_some_and(|said| said.contains(HELD)) {
-                return Ok(Err(anyhow!("PostgreSQL exited with {status}")));
-            }
-            begun = log.len();
-            process = self.spawn().map_err(|error| format!("{error:#}"))?;
-            Err(HELD.to_owned())
-        });
+        let started = until_within(
+            "PostgreSQL to accept connections",
+            START_WITHIN,
+            async || {
+                let ended = process.status().map_err(|error| format!("{error:#}"))?;
+                let Some(status) = ended else {
+                    let file = fs::read_to_string(self.data().join("postmaster.pid"));
+                    is_ready(&file.unwrap_or_default(), process.id())?;
+                    return Ok(Ok(()));
+                };
+                // Search all new log output, because the crashed server's processes write to the same
+                // log as they exit.
+                let log = self.log();
+                if !log.get(begun..).is_some_and(|said| said.contains(HELD)) {
+                    return Ok(Err(anyhow!("PostgreSQL exited with {status}")));
+                }
+                begun = log.len();
+                process = self.spawn().map_err(|error| format!("{error:#}"))?;
+                Err(HELD.to_owned())
+            },
+        );
         let started = started.await.and_then(|started| started);
-        let log = || format!("last lines of the log file:\n{}", process::tail(&self.log_file()));
+        let log = || {
+            format!(
+                "last lines of the log file:\n{}",
+                process::tail(&self.log_file())
+            )
+        };
         started.with_context(log)?;
         self.process = Some(process);
         Ok(())

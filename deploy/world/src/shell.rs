@@ -201,7 +201,10 @@ impl Ended {
     }
 
     fn expect(self, (exit, words): (i32, &str)) -> Result<Self> {
-        ensure!(self.exit == Some(exit), "expected exit code {exit}: {self:#?}");
+        ensure!(
+            self.exit == Some(exit),
+            "expected exit code {exit}: {self:#?}"
+        );
         let said = if exit == 0 { &self.data } else { "" };
         let said = format!("{}{said}", self.talk);
         if let Some(word) = missing(&said, words) {

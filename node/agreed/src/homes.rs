@@ -87,10 +87,7 @@ pub enum Placed {
     /// This node serves the session, as long as the guard is held.
     Here(Held),
     /// Another node owns the subscription.
-    There {
-        node: String,
-        address: String,
-    },
+    There { node: String, address: String },
 }
 
 /// A session's guard on this node's ownership of a subscription. The subscription can be released
@@ -377,11 +374,7 @@ impl Inner {
             match self.home(&id) {
                 Home::Alone | Home::Here => {}
                 Home::There { node, .. } => {
-                    tracing::info!(
-                        subscription,
-                        node,
-                        "another node now owns the subscription"
-                    );
+                    tracing::info!(subscription, node, "another node now owns the subscription");
                     self.give_up(&id).await;
                 }
                 Home::Unclaimed => unclaimed.push(id),

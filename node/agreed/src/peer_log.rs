@@ -137,7 +137,9 @@ impl Peer {
                 self.check(message.log.as_ref())?;
                 Ok(wire::to_state(&state))
             }
-            None => Err(self.silent("the node sent a response that this version does not recognize")),
+            None => {
+                Err(self.silent("the node sent a response that this version does not recognize"))
+            }
         }
     }
 

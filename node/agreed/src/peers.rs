@@ -215,7 +215,8 @@ impl tower::Service<Uri> for Dial {
 fn bearer(token: &str) -> anyhow::Result<MetadataValue<Ascii>> {
     let code = codes::config::SECRET.code;
     let value = format!("Bearer {token}").parse::<MetadataValue<Ascii>>();
-    let mut value = value.with_context(|| format!("{code}: [auth] token is not a valid HTTP header value"))?;
+    let mut value =
+        value.with_context(|| format!("{code}: [auth] token is not a valid HTTP header value"))?;
     value.set_sensitive(true);
     Ok(value)
 }

@@ -212,7 +212,12 @@ impl Follower {
                 }
                 Err(error) => error.to_string(),
             };
-            tracing::debug!(source = self.source, node, reason, "lost the connection to a remote change log");
+            tracing::debug!(
+                source = self.source,
+                node,
+                reason,
+                "lost the connection to a remote change log"
+            );
             self.nowhere(reason);
             let pause = backoff.next_delay(rand::random());
             tokio::select! {

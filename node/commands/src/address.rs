@@ -60,9 +60,7 @@ enum AddressError {
     NoService(String, String),
     #[error("cannot read {0}: {1}")]
     Unreadable(String, io::Error),
-    #[error(
-        "no PostgreSQL server specified: pass --url, or set PGHOST, PGDATABASE or PGSERVICE"
-    )]
+    #[error("no PostgreSQL server specified: pass --url, or set PGHOST, PGDATABASE or PGSERVICE")]
     Nothing,
 }
 

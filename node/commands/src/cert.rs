@@ -192,7 +192,8 @@ fn show(global: &Global, view: &MadeView, role: &Role) -> Result<(), Failure> {
             format!(
                 "export PGCAPTURE_CA={ca}\nexport PGCAPTURE_CERT={cert}\nexport PGCAPTURE_KEY={key}\n"
             ),
-            "set these variables for commands, or use the files in the consumer's TLS settings".to_owned(),
+            "set these variables for commands, or use the files in the consumer's TLS settings"
+                .to_owned(),
         ),
     };
     output::data(&block)?;

@@ -129,7 +129,10 @@ async fn transfer(global: &Global, args: TransferArgs) -> Result<(), Failure> {
             return Ok(());
         }
         if tokio::time::Instant::now() >= deadline {
-            let text = format!("{} did not become the leader within {}", args.name, global.timeout);
+            let text = format!(
+                "{} did not become the leader within {}",
+                args.name, global.timeout
+            );
             return Err(Failure::new(6, &codes::node::UNREACHABLE, text)
                 .next("pgcapture cluster status; a member with high replication lag cannot become the leader \
                        yet"));
@@ -147,7 +150,11 @@ async fn events(global: &Global, args: &EventsArgs) -> Result<(), Failure> {
         .into_inner();
     let events: Vec<EventView> = answer.events.into_iter().map(EventView::from).collect();
     output::list(global, &events)?;
-    output::tell_unreachable(global, &answer.unreachable, "events from unreachable nodes are missing");
+    output::tell_unreachable(
+        global,
+        &answer.unreachable,
+        "events from unreachable nodes are missing",
+    );
     Ok(())
 }
 

@@ -70,8 +70,12 @@ pub fn run(global: &Global, args: &ExplainArgs) -> Result<(), Failure> {
         return Ok(output::list(global, &all)?);
     };
     let known = codes::find(code).ok_or_else(|| {
-        Failure::new(4, &node::NOT_FOUND, format!("\"{code}\" is not a known error code"))
-            .next("`pgcapture explain` lists every code")
+        Failure::new(
+            4,
+            &node::NOT_FOUND,
+            format!("\"{code}\" is not a known error code"),
+        )
+        .next("`pgcapture explain` lists every code")
     })?;
     match global.output {
         Format::Table | Format::Wide => output::data(&format!(

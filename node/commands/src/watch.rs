@@ -68,7 +68,10 @@ async fn show_each<T: Awaited>(
         }
         if args.until.is_some() && tokio::time::Instant::now() >= deadline {
             print(global, is_one, &items)?;
-            let text = format!("timed out: the condition was not met within {}", global.timeout);
+            let text = format!(
+                "timed out: the condition was not met within {}",
+                global.timeout
+            );
             return Err(Failure::new(6, &codes::node::UNREACHABLE, text)
                 .next("check the state above, or wait longer with --timeout"));
         }

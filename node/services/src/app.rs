@@ -266,9 +266,7 @@ impl Node {
         // On quorum loss, fail pending proposals instead of waiting for commits that cannot happen.
         let hopeless = async {
             leaderless.for_good(&raft, &name, raft.is_alone()).await;
-            tracing::warn!(
-                "no quorum; skipping the shutdown steps that need one"
-            );
+            tracing::warn!("no quorum; skipping the shutdown steps that need one");
             raft.give_up();
             std::future::pending().await
         };

@@ -111,11 +111,7 @@ impl Events {
     /// Records that this node, as the leader, declared `node` down.
     pub fn node_gone(&self, node: &str, why: &str) {
         tracing::warn!(node, why, "a node is down");
-        self.record(
-            EventKind::NodeGone,
-            node,
-            format!("{node} is down: {why}"),
-        );
+        self.record(EventKind::NodeGone, node, format!("{node} is down: {why}"));
     }
 
     /// Records that a node that was declared down is up again.

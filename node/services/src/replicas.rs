@@ -229,7 +229,10 @@ impl Replicas {
             let waiting: Vec<_> = waiting.collect();
             actions.push(format!("leave source {} without a replica", replica.source));
             if !waiting.is_empty() {
-                actions.push(format!("leave these dumps waiting for a replica: {}", waiting.join(", ")));
+                actions.push(format!(
+                    "leave these dumps waiting for a replica: {}",
+                    waiting.join(", ")
+                ));
             }
         }
         Ok(actions)

@@ -136,10 +136,7 @@ impl Tls {
                 .set(until);
             let (is_new, end) = (matches!(refreshed, Ok(true)), validity.end(time));
             if is_new {
-                tracing::info!(
-                    certificate = whose,
-                    "loaded a new certificate: it {end}"
-                );
+                tracing::info!(certificate = whose, "loaded a new certificate: it {end}");
             }
             if validity.is_near_end(time) && self.may_tell(whose, time) {
                 let expiring = &codes::config::EXPIRING;
@@ -191,7 +188,9 @@ impl Secure {
     ) -> anyhow::Result<Self> {
         let provider = Arc::new(rustls::crypto::ring::default_provider());
         let chain: Vec<_> = CertificateDer::pem_slice_iter(cert).collect::<Result<_, _>>()?;
-        let own = chain.first().context("[tls] cert contains no certificate")?;
+        let own = chain
+            .first()
+            .context("[tls] cert contains no certificate")?;
         let mut validity = vec![("node", Validity::of(own)?)];
         let authority = ca.map(roots).transpose()?.map(Arc::new);
         let mut client = ClientTlsConfig::new().identity(Identity::from_pem(cert, key));

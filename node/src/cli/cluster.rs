@@ -71,7 +71,10 @@ async fn recover(global: &Global, args: RecoverArgs) -> Result<(), Failure> {
         if args.dry_run {
             return Ok(());
         }
-        let text = format!("node \"{}\" is still a member of a multi-node cluster", plan.node);
+        let text = format!(
+            "node \"{}\" is still a member of a multi-node cluster",
+            plan.node
+        );
         return Err(Failure::needs_yes(&text));
     }
     if !alive.is_empty() && !args.force {

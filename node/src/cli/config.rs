@@ -41,7 +41,8 @@ impl FileArgs {
         });
         let named: String = named.collect();
         if named.is_empty() {
-            return "no configuration file given: specify one with -c or PGCAPTURE_CONFIG\n".to_owned();
+            return "no configuration file given: specify one with -c or PGCAPTURE_CONFIG\n"
+                .to_owned();
         }
         named
     }

@@ -148,10 +148,11 @@ fn about(key: &Value) -> String {
 }
 
 fn cli(line: Command) -> String {
-    let mut page = "# Commands\n\nThis page shows the `--help` output of each command. Options that all \
+    let mut page =
+        "# Commands\n\nThis page shows the `--help` output of each command. Options that all \
                     commands accept are listed under the\nfirst command. Data goes to stdout, and \
                     everything else goes to stderr.\n\n| exit code | meaning |\n| --- | --- |\n"
-        .to_owned();
+            .to_owned();
     for (code, meaning) in EXIT_CODES {
         add!(page, "| {code} | {meaning} |");
     }

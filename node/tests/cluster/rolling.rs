@@ -20,7 +20,10 @@ fn time(value: &Value) -> jiff::Timestamp {
 /// Checks the node's log and the cluster events to verify that the node handed over before it
 /// exited.
 async fn handed_over(log: &str, name: &str, witness: &Node) -> Result<()> {
-    assert!(!log.contains("no other node took over this node's sources"), "{log}");
+    assert!(
+        !log.contains("no other node took over this node's sources"),
+        "{log}"
+    );
     let lines = log.lines().map(serde_json::from_str::<Value>);
     let stopped = lines.flatten().find(|line| line["message"] == "stopped");
     let stopped = stopped.unwrap_or_else(|| panic!("no clean end: {log}"));

@@ -8,7 +8,10 @@ use crate::support::{clusters::lonely, facts::until_runs};
 #[tokio::test(flavor = "multi_thread")]
 async fn a_node_without_its_cluster_says_what_it_waits_for() -> Result<()> {
     let (node, other) = lonely()?;
-    let waits = format!("node n1 is starting and is waiting for {} to respond", other.address());
+    let waits = format!(
+        "node n1 is starting and is waiting for {} to respond",
+        other.address()
+    );
     until_runs(&node, &format!("cluster status # 6: {waits}")).await?;
     for command in ["cluster health", "tail shop", "dump ls"] {
         let told = format!("{command} # 6: PGC-R09 … {waits}");

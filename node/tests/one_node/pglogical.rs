@@ -176,7 +176,8 @@ async fn the_replication_set_follows_the_source_and_what_it_lacks_is_said() -> R
         .map(|it| it.oid)
         .collect();
     assert_eq!(types, [20, 0]);
-    node.until_logged("delivering values without their type").await?;
+    node.until_logged("delivering values without their type")
+        .await?;
 
     node.run("source rm other --yes").await?;
     // No pglogical object still depends on the table.

@@ -160,7 +160,8 @@ async fn without_event_triggers_the_stream_says_that_earlier_rows_are_missing() 
     let tail = world.node.run("tail shop --from earliest -n 1").await?;
     assert!(tail.data.contains("id=2"), "{}", tail.data);
     assert!(
-        tail.talk.contains("is missing rows or values that public.plans"),
+        tail.talk
+            .contains("is missing rows or values that public.plans"),
         "{}",
         tail.talk
     );

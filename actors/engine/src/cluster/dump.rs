@@ -348,10 +348,7 @@ pub struct NewDump {
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub enum DumpCommand {
     /// Creates a dump with the next ID. Not idempotent, but `rule` rejects a duplicate.
-    Create {
-        dump: Box<NewDump>,
-        rule: DumpRule,
-    },
+    Create { dump: Box<NewDump>, rule: DumpRule },
     /// Records finished ranges. Idempotent. Ranges of older generations and of removed dumps are
     /// ignored.
     FinishRanges {
@@ -386,9 +383,7 @@ pub enum DumpCommand {
         at: PgTime,
     },
     /// Removes a dump that has ended.
-    Remove {
-        id: DumpId,
-    },
+    Remove { id: DumpId },
     /// Sets the pause after each range for all dumps of a subscription. Zero removes the pause.
     /// Idempotent.
     SetCoolDown {

@@ -48,10 +48,7 @@ pub enum Home {
     /// No owner. The subscription must be claimed.
     Unclaimed,
     /// Another node.
-    There {
-        node: String,
-        address: String,
-    },
+    There { node: String, address: String },
 }
 
 impl State {

@@ -24,19 +24,11 @@ pub enum Refusal {
         known: String,
     },
     #[error("source \"{name}\" already exists with a different definition")]
-    SourceExists {
-        name: String,
-    },
+    SourceExists { name: String },
     #[error("stream \"{stream}\" is already used by source \"{source_name}\"")]
-    StreamTaken {
-        stream: String,
-        source_name: String,
-    },
+    StreamTaken { stream: String, source_name: String },
     #[error("slot \"{slot}\" is already used by source \"{source_name}\"")]
-    SlotTaken {
-        slot: String,
-        source_name: String,
-    },
+    SlotTaken { slot: String, source_name: String },
     #[error(transparent)]
     InvalidName(#[from] InvalidName),
     /// The command's epoch is not the source's current epoch.
@@ -48,9 +40,7 @@ pub enum Refusal {
     },
     /// A node with a different ID has the same name.
     #[error("a node named \"{name}\" is already a member of the cluster")]
-    NodeExists {
-        name: String,
-    },
+    NodeExists { name: String },
     #[error("the limit of {NODES_MAX} nodes has been reached")]
     TooManyNodes,
     #[error("the limit of {SOURCES_MAX} sources has been reached")]
@@ -81,10 +71,7 @@ pub enum Refusal {
     },
     /// Another source uses the same topic.
     #[error("{log} is already the change log of source \"{source_name}\"")]
-    LogTaken {
-        log: String,
-        source_name: String,
-    },
+    LogTaken { log: String, source_name: String },
     #[error(transparent)]
     Upgrade(#[from] UpgradeRefusal),
 }

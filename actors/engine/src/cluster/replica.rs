@@ -103,13 +103,9 @@ pub enum ReplicaRefusal {
         known: String,
     },
     #[error("replica \"{name}\" already exists with a different definition")]
-    Exists {
-        name: String,
-    },
+    Exists { name: String },
     #[error("a replica can read 1 to {RANGES_MAX_LIMIT} ranges concurrently, not {ranges_max}")]
-    RangesMax {
-        ranges_max: u32,
-    },
+    RangesMax { ranges_max: u32 },
     #[error(transparent)]
     InvalidName(#[from] InvalidName),
     #[error("the limit of {REPLICAS_MAX} replicas has been reached")]

@@ -14,10 +14,7 @@ use crate::{
 pub enum DecodeError {
     /// The bytes are not a valid pgoutput message.
     #[error("{}: malformed pgoutput message at {lsn}", source::PGOUTPUT_VIOLATION.code)]
-    Malformed {
-        lsn: Lsn,
-        source: ParseError,
-    },
+    Malformed { lsn: Lsn, source: ParseError },
     /// A message that must be inside a transaction arrived outside one.
     #[error("{}: received {what} outside a transaction at {lsn}", source::PGOUTPUT_VIOLATION.code)]
     OutsideTransaction {
@@ -50,22 +47,13 @@ pub enum DecodeError {
     },
     /// Transactions arrived out of commit order on one connection.
     #[error("{}: transaction {lsn} arrived out of order, after {previous}", source::PGOUTPUT_VIOLATION.code)]
-    CommitOrder {
-        lsn: Lsn,
-        previous: Lsn,
-    },
+    CommitOrder { lsn: Lsn, previous: Lsn },
     /// A row refers to a relation that was never described.
     #[error("{}: relation {id} in transaction {lsn} was not described by a Relation message", source::PGOUTPUT_VIOLATION.code)]
-    UnknownRelation {
-        lsn: Lsn,
-        id: u32,
-    },
+    UnknownRelation { lsn: Lsn, id: u32 },
     /// The server described too many relations.
     #[error("{}: too many relations at {lsn}", source::TOO_MANY_RELATIONS.code)]
-    TooManyRelations {
-        lsn: Lsn,
-        source: TooManyRelations,
-    },
+    TooManyRelations { lsn: Lsn, source: TooManyRelations },
     /// A row does not match its relation or cannot be represented in the consumer protocol.
     #[error("{}: a row of {schema}.{table} in transaction {lsn} cannot be encoded", source::PGOUTPUT_VIOLATION.code)]
     Row {
@@ -101,14 +89,10 @@ pub enum DecodeError {
         "{}: the server sent a transaction at {lsn}, where the change log recorded none",
         source::HISTORY_DIVERGED.code
     )]
-    OtherHistory {
-        lsn: Lsn,
-    },
+    OtherHistory { lsn: Lsn },
     /// A transaction has more changes than a checkpoint can count.
     #[error("{}: transaction {lsn} has more than 4294967294 changes", source::TOO_MANY_CHANGES.code)]
-    TooManyChanges {
-        lsn: Lsn,
-    },
+    TooManyChanges { lsn: Lsn },
 }
 
 impl DecodeError {

@@ -44,9 +44,7 @@ pub enum RelayError {
     #[error("already scheduled; wait for the schedule to end, or call StopSchedule")]
     AlreadyScheduled,
     /// [`RELAY_BYTES_MAX`] would be exceeded.
-    #[error(
-        "schedules would use more than {RELAY_BYTES_MAX} bytes; schedule fewer, larger ranges"
-    )]
+    #[error("schedules would use more than {RELAY_BYTES_MAX} bytes; schedule fewer, larger ranges")]
     Full,
 }
 

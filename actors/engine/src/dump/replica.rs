@@ -35,7 +35,10 @@ impl ReplicaFacts {
         }
         let waited_before = before.is_some_and(|before| before.waiting_count > 0);
         if self.waiting_count > 0 && waited_before {
-            let what = format!("{} of its sessions are waiting for locks", self.waiting_count);
+            let what = format!(
+                "{} of its sessions are waiting for locks",
+                self.waiting_count
+            );
             return ReplicaHealth::Busy { lag, what };
         }
         ReplicaHealth::Ready { lag }

@@ -71,7 +71,8 @@ impl ParcelBody {
         let mut slots = Vec::with_capacity(kept().count());
         for slot in kept() {
             slots.push(Slot {
-                offset: u32::try_from(bytes.len()).expect("a compacted batch is no larger than the original"),
+                offset: u32::try_from(bytes.len())
+                    .expect("a compacted batch is no larger than the original"),
                 ..*slot
             });
             bytes.extend_from_slice(self.payload(slot));

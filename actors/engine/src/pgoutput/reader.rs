@@ -19,10 +19,7 @@ pub enum ParseError {
     },
     /// The message has trailing bytes.
     #[error("a pgoutput message of kind '{}' has {count} trailing bytes", char::from(*kind))]
-    Trailing {
-        kind: u8,
-        count: usize,
-    },
+    Trailing { kind: u8, count: usize },
     /// A tag byte has an invalid value.
     #[error("a pgoutput message of kind '{}' has the invalid value {found:#04x} for {what}", char::from(*kind))]
     UnexpectedByte {

@@ -427,13 +427,22 @@ impl World {
     /// Reports the ended ranges to the simulated dump.
     fn conclude(&mut self) {
         for (number, end) in self.subscription.take_ended() {
-            let (page, _) = self.tickets.remove(&number).expect("a range ends only once");
+            let (page, _) = self
+                .tickets
+                .remove(&number)
+                .expect("a range ends only once");
             let source = self.sources.remove(&number);
             if let RangeEnd::Finished(_) = end {
                 let source = source.unwrap();
-                assert!(source.rows.is_empty(), "all rows of a finished range were sent");
+                assert!(
+                    source.rows.is_empty(),
+                    "all rows of a finished range were sent"
+                );
                 self.finished_at = self.finished_at.max(source.at);
-                assert!(self.finished.insert(page), "a finished range never runs again");
+                assert!(
+                    self.finished.insert(page),
+                    "a finished range never runs again"
+                );
                 continue;
             }
             self.pages.push_back(page);

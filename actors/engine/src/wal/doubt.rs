@@ -29,7 +29,9 @@ pub enum Doubt {
     #[error("a table was dropped, truncated or rewritten after rows were written to it")]
     TableGone,
     /// Rows that may predate the catalog's definition of their table.
-    #[error("{0}, one of its types or the publication changed after rows were written to the table")]
+    #[error(
+        "{0}, one of its types or the publication changed after rows were written to the table"
+    )]
     TableChanged(String),
     /// A table that only the server can decode.
     #[error("{table} {what}")]
@@ -40,10 +42,7 @@ pub enum Doubt {
     },
     /// A value that only the server can convert to binary format.
     #[error("only the server can encode a value of {table}, column {column}")]
-    Value {
-        table: String,
-        column: String,
-    },
+    Value { table: String, column: String },
     /// A logical message and a change have the same LSN, so PostgreSQL may send them in either
     /// order.
     #[error("a logical message is immediately followed by a change of another subtransaction")]

@@ -471,8 +471,14 @@ fn broken_rules_are_typed_errors_with_a_known_code() {
     let cases: Vec<(Vec<Vec<u8>>, &str)> = vec![
         (vec![vec![b'?']], "malformed pgoutput message"),
         (vec![insert(1)], "received a row outside a transaction"),
-        (vec![commit.clone()], "received a Commit outside a transaction"),
-        (vec![server::truncate(&[7], 0)], "received a Truncate outside"),
+        (
+            vec![commit.clone()],
+            "received a Commit outside a transaction",
+        ),
+        (
+            vec![server::truncate(&[7], 0)],
+            "received a Truncate outside",
+        ),
         (
             vec![server::logical(true, 1, "", b"")],
             "received a transactional message outside",

@@ -67,7 +67,8 @@ impl SlotReader {
     async fn try_standby(&self, stream: &mut WalStream, turn: usize) -> Result<String, String> {
         let mut all = self.host.standbys();
         let at = turn.checked_rem(all.len());
-        let (name, config) = all.swap_remove(at.ok_or("the source has no standby; see replica add")?);
+        let (name, config) =
+            all.swap_remove(at.ok_or("the source has no standby; see replica add")?);
         let config = config.map_err(|error| format!("{name}: {error}"))?;
         let config = config.with_application_name(self.name.to_string());
         match timeout(CONNECT_MAX, stream.read_from_standby(config)).await {
@@ -80,10 +81,7 @@ impl SlotReader {
     fn show_sender(&self, sender: &str) {
         let reason = format!("{}, {sender}", self.why_log());
         if self.status.borrow().reader.reason != reason {
-            info!(
-                source = self.spec.source,
-                "streaming WAL, {sender}"
-            );
+            info!(source = self.spec.source, "streaming WAL, {sender}");
             self.show_reader(true, &reason);
         }
     }

@@ -58,7 +58,10 @@ impl Chronicle {
             .retain(|name, _| state.readable(name).is_some());
     }
 
-    #[expect(clippy::unused_self, reason = "stateless, unlike the other methods that report events")]
+    #[expect(
+        clippy::unused_self,
+        reason = "stateless, unlike the other methods that report events"
+    )]
     pub(super) fn handed_out(&self, assignment: &Assignment) {
         let node = assignment.node.clone();
         counter!("pgcapture_dump_node_chunks_total", "node" => node).increment(1);
@@ -73,7 +76,10 @@ impl Chronicle {
         );
     }
 
-    #[expect(clippy::unused_self, reason = "stateless, unlike the other methods that report events")]
+    #[expect(
+        clippy::unused_self,
+        reason = "stateless, unlike the other methods that report events"
+    )]
     pub(super) fn finished(&self, range: &FinishedRange, took: Duration) {
         counter!("pgcapture_dump_rows_total").increment(range.row_count);
         counter!("pgcapture_dump_bytes_total").increment(range.bytes);
@@ -89,7 +95,10 @@ impl Chronicle {
         );
     }
 
-    #[expect(clippy::unused_self, reason = "stateless, unlike the other methods that report events")]
+    #[expect(
+        clippy::unused_self,
+        reason = "stateless, unlike the other methods that report events"
+    )]
     pub(super) fn given_up(&self, ticket: &RangeTicket, reason: &GivenUp) {
         let result = reason.as_str();
         counter!("pgcapture_dump_chunks_total", "result" => result).increment(1);
@@ -176,7 +185,10 @@ impl Chronicle {
             progress_gauge(gone).set(1.0);
         }
         for (key, (done, total)) in &sums {
-            #[expect(clippy::cast_precision_loss, reason = "an approximate ratio is enough for display")]
+            #[expect(
+                clippy::cast_precision_loss,
+                reason = "an approximate ratio is enough for display"
+            )]
             let ratio = *done as f64 / (*total).max(1) as f64;
             progress_gauge(key).set(ratio);
         }

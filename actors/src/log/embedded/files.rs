@@ -172,7 +172,10 @@ pub(super) fn read_header(path: &Path, number: u64) -> Result<SegmentHeader, Log
     let header = SegmentHeader::decode(page.get(..length).unwrap_or_default());
     match header {
         Ok(header) if header.number == number => Ok(header),
-        Ok(header) => Err(corrupt(format!("its header has segment number {}", header.number))),
+        Ok(header) => Err(corrupt(format!(
+            "its header has segment number {}",
+            header.number
+        ))),
         Err(BadSegment::Newer(found)) => Err(LogError::NewerVersion {
             file: path.to_owned(),
             found,

@@ -294,7 +294,10 @@ impl Active {
             if !entries.is_empty() {
                 slices.push(IoSlice::new(entries));
             }
-            debug_assert!(*end > self.end, "new blocks must end after the end of the segment's data");
+            debug_assert!(
+                *end > self.end,
+                "new blocks must end after the end of the segment's data"
+            );
         }
         let mut at = HEADER_PAGE_BYTES + (self.end - self.segment.header.base_offset);
         let mut rest = slices.as_mut_slice();

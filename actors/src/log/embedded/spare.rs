@@ -91,7 +91,9 @@ impl Spare {
         let name = "pgcapture-log-spare".to_owned();
         match thread::Builder::new().name(name).spawn(prepare) {
             Ok(thread) => self.preparing = Some(thread),
-            Err(error) => tracing::warn!(%error, "cannot start a thread to prepare a change log segment"),
+            Err(error) => {
+                tracing::warn!(%error, "cannot start a thread to prepare a change log segment")
+            }
         }
     }
 

@@ -54,10 +54,7 @@ pub enum Login {
     /// A token (JWT).
     Token(String),
     /// A user name and a password.
-    Basic {
-        user: String,
-        password: String,
-    },
+    Basic { user: String, password: String },
     /// An access token from an OAuth2 issuer.
     OAuth2(OAuth2Client),
 }

@@ -368,9 +368,9 @@ impl Decoder {
             CompressionType::Zstd
             | CompressionType::Lz4
             | CompressionType::Zlib
-            | CompressionType::Snappy => {
-                Err(PulsarError::Foreign("an entry uses unsupported compression"))
-            }
+            | CompressionType::Snappy => Err(PulsarError::Foreign(
+                "an entry uses unsupported compression",
+            )),
         }
     }
 }
@@ -397,7 +397,9 @@ impl End {
         };
         let kind = payload.first().copied().and_then(EntryKind::from_tag);
         let Some(kind) = kind else {
-            return Err(PulsarError::Foreign("a message is not in pgcapture's format"));
+            return Err(PulsarError::Foreign(
+                "a message is not in pgcapture's format",
+            ));
         };
         if kind == EntryKind::KeepAlive {
             return Ok(());
@@ -452,9 +454,7 @@ fn single_metadata(metadata: &Bytes) -> Result<(Bytes, usize), PulsarError> {
                 }
             }
             _ => {
-                return Err(PulsarError::Foreign(
-                    "a message's metadata is malformed",
-                ));
+                return Err(PulsarError::Foreign("a message's metadata is malformed"));
             }
         }
     }

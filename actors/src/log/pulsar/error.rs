@@ -13,21 +13,13 @@ use pulsar::proto::ServerError;
 pub enum PulsarError {
     /// No broker is reachable.
     #[error("the Pulsar broker at {address} is unreachable: {source}")]
-    Unreachable {
-        address: String,
-        source: io::Error,
-    },
+    Unreachable { address: String, source: io::Error },
     /// A broker stopped responding.
     #[error("the broker {address} stopped responding")]
-    Silent {
-        address: String,
-    },
+    Silent { address: String },
     /// One side rejected the other's certificate, or the broker does not use TLS at this address.
     #[error("TLS with the broker {address} failed: {what}")]
-    Tls {
-        address: String,
-        what: String,
-    },
+    Tls { address: String, what: String },
     /// The broker rejected the login.
     #[error("the broker rejected the login: {message}")]
     Login {
@@ -36,9 +28,7 @@ pub enum PulsarError {
     },
     /// A file or a secret named in the configuration cannot be used.
     #[error("access to Pulsar is misconfigured: {what}")]
-    Access {
-        what: String,
-    },
+    Access { what: String },
     /// The OAuth2 issuer is unreachable or rejects the client.
     #[error("cannot get an access token from the OAuth2 issuer {issuer}: {what}")]
     OAuth2 {
@@ -50,10 +40,7 @@ pub enum PulsarError {
     },
     /// The topic is partitioned, so it has no total order.
     #[error("the topic {topic} has {partitions} partitions, but a change log needs a total order")]
-    Partitioned {
-        topic: String,
-        partitions: u32,
-    },
+    Partitioned { topic: String, partitions: u32 },
     /// Another producer is writing to the topic.
     #[error("another producer is writing to the topic: {message}")]
     Held {
@@ -62,9 +49,7 @@ pub enum PulsarError {
     },
     /// Another consumer is reading the subscription.
     #[error("another program is reading the topic's subscription {subscription}")]
-    Read {
-        subscription: String,
-    },
+    Read { subscription: String },
     /// The broker did not deliver a stored message in time.
     #[error("timed out waiting for the broker to deliver a stored message")]
     ReadTimeout,
@@ -93,9 +78,7 @@ pub enum PulsarError {
     Foreign(&'static str),
     /// The received bytes violate the Pulsar protocol.
     #[error("cannot decode the broker's response: {what}")]
-    Protocol {
-        what: &'static str,
-    },
+    Protocol { what: &'static str },
     /// Compression or decompression failed.
     #[error("cannot compress or decompress an entry")]
     Zstd(#[source] io::Error),

@@ -121,7 +121,9 @@ pub(super) fn take_frame(input: &mut BytesMut) -> Result<Option<Frame>, PulsarEr
 fn take_message(mut rest: Bytes) -> Result<RawMessage, PulsarError> {
     if rest.first_chunk::<2>() == Some(&MAGIC_CHECKSUM.to_be_bytes()) {
         rest.advance(2);
-        let said = rest.try_get_u32().map_err(|_| broken("a message is truncated"))?;
+        let said = rest
+            .try_get_u32()
+            .map_err(|_| broken("a message is truncated"))?;
         if crc32c::crc32c(&rest) != said {
             return Err(broken("a message does not match its checksum"));
         }
@@ -137,7 +139,9 @@ fn take_message(mut rest: Bytes) -> Result<RawMessage, PulsarError> {
 
 /// Takes a length-prefixed part.
 pub(super) fn take_part(rest: &mut Bytes) -> Result<Bytes, PulsarError> {
-    let length = rest.try_get_u32().map_err(|_| broken("a frame is truncated"))? as usize;
+    let length = rest
+        .try_get_u32()
+        .map_err(|_| broken("a frame is truncated"))? as usize;
     if length > rest.len() {
         return Err(broken("a frame is truncated"));
     }

@@ -66,7 +66,9 @@ impl Notes {
     fn parse(bytes: &[u8]) -> io::Result<Self> {
         let notes: Self = serde_json::from_slice(bytes)?;
         if notes.version > formats::TOPIC_NOTES {
-            return Err(io::Error::other("the file was written by a newer version of pgcapture"));
+            return Err(io::Error::other(
+                "the file was written by a newer version of pgcapture",
+            ));
         }
         Ok(notes)
     }

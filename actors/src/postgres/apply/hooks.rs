@@ -76,8 +76,10 @@ pub(in crate::postgres) async fn read_hooks(wire: &mut Wire) -> Result<Muting, P
     );
     let rows = wire.query(&sql).await?;
     let hooks = rows.iter().map(|row| {
-        let tables: Vec<TableName> = serde_json::from_str(text(row, 2).unwrap_or("[]"))
-            .map_err(|error| PgError::Protocol(format!("cannot parse the tables of a trigger: {error}")))?;
+        let tables: Vec<TableName> =
+            serde_json::from_str(text(row, 2).unwrap_or("[]")).map_err(|error| {
+                PgError::Protocol(format!("cannot parse the tables of a trigger: {error}"))
+            })?;
         Ok(Hook {
             tables,
             disable: owned(row, 0),

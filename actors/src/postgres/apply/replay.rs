@@ -179,9 +179,9 @@ impl Session {
         );
         let rows = self.wire.query(&call).await?;
         let dropped = rows.iter().map(|row| serde_json::from_str(&owned(row, 0)));
-        dropped
-            .collect::<Result<_, _>>()
-            .map_err(|error| PgError::Protocol(format!("cannot parse a list of dropped objects: {error}")))
+        dropped.collect::<Result<_, _>>().map_err(|error| {
+            PgError::Protocol(format!("cannot parse a list of dropped objects: {error}"))
+        })
     }
 
     /// Reclaims ownership of the wrapper, and removes the cursors and temporary objects that a

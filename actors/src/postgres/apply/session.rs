@@ -101,10 +101,7 @@ pub enum Fault {
     Refused(Box<ServerError>),
     /// A statement affected an unexpected number of rows.
     #[error("{found} rows instead of {expected}")]
-    Rows {
-        expected: u64,
-        found: u64,
-    },
+    Rows { expected: u64, found: u64 },
 }
 
 impl Session {

@@ -112,7 +112,10 @@ pub async fn try_replication(config: &Config) -> Result<(), PgError> {
     match asked.await {
         Ok(_) => Ok(()),
         Err(error) if is_from_pooler(&error) => {
-            let what = format!("{} rejects replication connections: {error}", config.redacted());
+            let what = format!(
+                "{} rejects replication connections: {error}",
+                config.redacted()
+            );
             Err(PgError::check(&source::POOLER, what))
         }
         Err(error) => Err(error),

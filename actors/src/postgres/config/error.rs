@@ -22,16 +22,10 @@ pub enum ConfigError {
     Pairs,
     /// There must be one port per host, or a single port for all.
     #[error("{hosts} hosts but {ports} ports")]
-    PortCount {
-        hosts: usize,
-        ports: usize,
-    },
+    PortCount { hosts: usize, ports: usize },
     /// There must be one `hostaddr` entry per host.
     #[error("{hosts} hosts but {addresses} in hostaddr")]
-    AddressCount {
-        hosts: usize,
-        addresses: usize,
-    },
+    AddressCount { hosts: usize, addresses: usize },
     /// A `%` is not followed by two hexadecimal digits, or the decoded bytes are not UTF-8.
     #[error("the {0} is not percent-encoded UTF-8")]
     Encoding(&'static str),

@@ -409,7 +409,9 @@ fn check_tls(tls: &mut TlsOptions) -> Result<(), ConfigError> {
         return Err(ConfigError::Together(what));
     }
     if tls.certificate.is_some() != tls.key.is_some() {
-        return Err(ConfigError::Together("sslcert and sslkey must be set together"));
+        return Err(ConfigError::Together(
+            "sslcert and sslkey must be set together",
+        ));
     }
     Ok(())
 }

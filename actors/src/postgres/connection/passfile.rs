@@ -37,7 +37,8 @@ pub(super) fn read(
         return Err(refused("not a regular file".to_owned()));
     }
     if metadata.mode() & RIGHTS_OF_OTHERS != 0 {
-        let why = "the file is not used because other users can access it; run chmod 600".to_owned();
+        let why =
+            "the file is not used because other users can access it; run chmod 600".to_owned();
         return Err(refused(why));
     }
     let text = fs::read_to_string(file).map_err(|error| refused(error.to_string()))?;

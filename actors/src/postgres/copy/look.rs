@@ -114,8 +114,7 @@ pub async fn look(
     }
     if plan.is_whole {
         let lacking = whole::lacking_database_rights(&mut on_source, &mut on_replica).await;
-        let lacking =
-            lacking.map_err(CopyError::on_target("compare the database privileges"))?;
+        let lacking = lacking.map_err(CopyError::on_target("compare the database privileges"))?;
         if !lacking.is_empty() {
             let text = format!(
                 "replayed DDL may fail until you run on the replica: {}",
@@ -194,7 +193,10 @@ async fn judge_replica(
     }
     let rows = replica.query(&rights_sql(&plan.schemas)).await?;
     for row in rows.iter().filter(|row| !flag(row, 1)) {
-        let text = format!("the replica's role may not create objects in {}", owned(row, 0));
+        let text = format!(
+            "the replica's role may not create objects in {}",
+            owned(row, 0)
+        );
         findings.push(Finding::failed(&codes::NOT_WRITABLE, text));
     }
     if let Err(error) = replica

@@ -128,7 +128,9 @@ async fn waits(config: &Config, slot: &str) -> CopyError {
     };
     let open = match asked.await {
         Ok(open) => open,
-        Err(error) => return CopyError::on_source("find the transactions that block the snapshot")(error),
+        Err(error) => {
+            return CopyError::on_source("find the transactions that block the snapshot")(error);
+        }
     };
     let named: Vec<_> = open.iter().map(ToString::to_string).collect();
     let named = if named.is_empty() {

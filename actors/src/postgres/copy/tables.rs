@@ -233,7 +233,9 @@ impl Plan {
     ) -> Result<(), CopyError> {
         let sql = needed_sql(roots);
         let rows = source.query(&sql).await;
-        let rows = rows.map_err(CopyError::on_source("find the dependencies of the captured tables"))?;
+        let rows = rows.map_err(CopyError::on_source(
+            "find the dependencies of the captured tables",
+        ))?;
         for row in &rows {
             let object = (parsed(row, 0), parsed(row, 1));
             let name = owned(row, 4);

@@ -235,9 +235,9 @@ async fn closed_tables(
         copied.join(",")
     );
     let closed = source.query(&sql).await;
-    Ok(first_column(&closed.map_err(CopyError::on_source(
-        "read the table grants",
-    ))?))
+    Ok(first_column(
+        &closed.map_err(CopyError::on_source("read the table grants"))?,
+    ))
 }
 
 /// Returns the statements that give roles the create privileges that they have on the source's

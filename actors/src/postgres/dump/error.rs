@@ -28,14 +28,10 @@ pub enum ReadError {
     },
     /// The server is not in recovery: it never was a standby, or it was promoted.
     #[error("dump source {target} is not in recovery")]
-    NotAStandby {
-        target: String,
-    },
+    NotAStandby { target: String },
     /// The server is in recovery, but is configured as the source itself.
     #[error("dump source {target} is a standby, not the source itself")]
-    NotTheSource {
-        target: String,
-    },
+    NotTheSource { target: String },
     /// The server belongs to another PostgreSQL cluster.
     #[error("dump source {target} has system identifier {found}, but the source has {expected}")]
     OtherSystem {
@@ -59,18 +55,13 @@ pub enum ReadError {
     },
     /// The server is a logical replica, but is not configured as one.
     #[error("dump source {target} is a logical replica")]
-    LogicalReplica {
-        target: String,
-    },
+    LogicalReplica { target: String },
     /// The logical replica's rows have no known position in the change stream.
     #[error(transparent)]
     NotApplied(PgError),
     /// The server is older than PostgreSQL 14.
     #[error("dump source {target} runs PostgreSQL {major}")]
-    TooOld {
-        target: String,
-        major: u32,
-    },
+    TooOld { target: String, major: u32 },
     /// Replay did not reach the required LSN in time.
     #[error(
         "the dump source has replayed up to {replayed}, {} bytes before {wanted}; timed out after {} s",
@@ -105,9 +96,7 @@ pub enum ReadError {
         found: u32,
     },
     #[error("table {table} does not exist")]
-    Missing {
-        table: TableName,
-    },
+    Missing { table: TableName },
     /// The table has changed since planning.
     #[error("table {table} has changed since the dump was planned: {what}")]
     Changed {
@@ -121,14 +110,10 @@ pub enum ReadError {
         publication: String,
     },
     #[error("the role may not read table {table}")]
-    NoSelect {
-        table: TableName,
-    },
+    NoSelect { table: TableName },
     /// Row-level security would hide rows.
     #[error("row level security applies to table {table}")]
-    RowSecurity {
-        table: TableName,
-    },
+    RowSecurity { table: TableName },
     /// The relation stores no rows of its own.
     #[error("{table} is a {kind}")]
     NoHeap {
@@ -157,10 +142,7 @@ pub enum ReadError {
         source: PgError,
     },
     #[error("a row of table {table} cannot be delivered: {what}")]
-    RowUnreadable {
-        table: TableName,
-        what: String,
-    },
+    RowUnreadable { table: TableName, what: String },
     /// Any other server error.
     #[error("table {table} cannot be read")]
     Refused {

@@ -215,7 +215,8 @@ impl<'a> Catalog<'a> {
         let noted = "SELECT 1 WHERE to_regclass('pgcapture.source_catalog') IS NOT NULL";
         while self.ask(noted).await?.is_empty() {
             if Instant::now() >= deadline {
-                let what = "pgcapture.source_catalog does not exist; see the node's log for the reason";
+                let what =
+                    "pgcapture.source_catalog does not exist; see the node's log for the reason";
                 return Err(ReadError::NotApplied(unfit(what.to_owned())));
             }
             sleep(LOOK_EVERY).await;

@@ -126,7 +126,8 @@ impl SlotCopies {
         };
         if ahead.copy.position() > reached {
             let begins = ahead.copy.position();
-            let what = format!("a chunk begins at {begins}, but the previous chunk ended at {reached}");
+            let what =
+                format!("a chunk begins at {begins}, but the previous chunk ended at {reached}");
             return Err(PgError::Protocol(what));
         }
         std::mem::swap(&mut self.current, &mut ahead.copy);

@@ -48,7 +48,8 @@ impl PgBouncer {
         if self.leads_to().await? != before {
             return Ok(());
         }
-        let what = format!("PgBouncer has reloaded its configuration file, but still points to {before}");
+        let what =
+            format!("PgBouncer has reloaded its configuration file, but still points to {before}");
         Err(PgError::check(&codes::POOLER, what))
     }
 

@@ -64,7 +64,8 @@ impl Database {
         }
         self.run_ddl(&sql).await?;
         let identity = catalog::database_identity(&mut self.connection, publication).await?;
-        let missing = || PgError::Protocol("a publication is missing after it was created".to_owned());
+        let missing =
+            || PgError::Protocol("a publication is missing after it was created".to_owned());
         identity.publication.ok_or_else(missing)
     }
 

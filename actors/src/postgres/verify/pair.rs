@@ -68,7 +68,9 @@ impl From<CopyError> for Stop {
 impl Stop {
     fn problem(self) -> Result<String, CopyError> {
         match self {
-            Self::Altered => Ok("the table was altered, truncated or locked during verification".to_owned()),
+            Self::Altered => {
+                Ok("the table was altered, truncated or locked during verification".to_owned())
+            }
             Self::Problem(problem) => Ok(problem),
             Self::Failed(error) => Err(error),
         }

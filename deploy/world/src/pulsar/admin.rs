@@ -38,13 +38,16 @@ pub(crate) async fn ask(
         for _ in 0..REDIRECTS_MAX {
             let head = format!("{method} {path} HTTP/1.0\r\nHost: {address}\r\n");
             let answer = exchange(&address, &(head + &rest)).await?;
-            match answer_in(&answer).with_context(|| format!("invalid HTTP response: {answer:?}"))? {
+            match answer_in(&answer)
+                .with_context(|| format!("invalid HTTP response: {answer:?}"))?
+            {
                 Answer::Good(body) => return Ok(value_of(body)),
                 Answer::Refused(status, body) => bail!("{status}: {body}"),
                 Answer::Elsewhere(place) => {
                     let parts = place.strip_prefix("http://");
                     let parts = parts.and_then(|place| place.split_once('/'));
-                    let (host, rest) = parts.with_context(|| format!("invalid redirect to {place:?}"))?;
+                    let (host, rest) =
+                        parts.with_context(|| format!("invalid redirect to {place:?}"))?;
                     (address, path) = (host.to_owned(), format!("/{rest}"));
                 }
             }

@@ -119,7 +119,8 @@ impl Distribution {
         let output = Command::new(&java).arg("-version").output();
         let output = output.with_context(|| format!("{NEXT}: cannot run {}", java.display()))?;
         let said = String::from_utf8_lossy(&output.stderr);
-        let java_major = java_major_in(&said).with_context(|| format!("no Java version found in {said:?}"))?;
+        let java_major =
+            java_major_in(&said).with_context(|| format!("no Java version found in {said:?}"))?;
         if java_major < OLDEST_JAVA {
             bail!("Pulsar needs Java {OLDEST_JAVA}, but found Java {java_major}; {NEXT}");
         }

@@ -36,7 +36,8 @@ impl Secret {
     /// authenticates with a token.
     pub(crate) fn settings(self, folder: &Path) -> Result<String> {
         let users = folder.join("users");
-        fs::write(&users, format!("{SUPERUSER}:{PASSWORD_HASH}\n")).context("write the password file")?;
+        fs::write(&users, format!("{SUPERUSER}:{PASSWORD_HASH}\n"))
+            .context("write the password file")?;
         let users = users.display();
         let provider =
             |kind| format!("org.apache.pulsar.broker.authentication.AuthenticationProvider{kind}");
@@ -91,7 +92,8 @@ impl Secret {
             encode(br#"{"alg":"HS256"}"#),
             encode(claims.as_bytes())
         );
-        let mut mac = Hmac::<Sha256>::new_from_slice(&self.0).expect("HMAC accepts a key of any length");
+        let mut mac =
+            Hmac::<Sha256>::new_from_slice(&self.0).expect("HMAC accepts a key of any length");
         mac.update(said.as_bytes());
         format!("{said}.{}", encode(&mac.finalize().into_bytes()))
     }

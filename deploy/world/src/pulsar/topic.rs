@@ -21,7 +21,8 @@ impl TopicMessage {
     pub(super) fn read(key: &str, epoch: Option<u64>, payload: &[u8]) -> Result<Self> {
         let content = Message::decode(payload)?.r#type;
         Ok(Self {
-            position: position(key).with_context(|| format!("the key {key:?} is not a valid position"))?,
+            position: position(key)
+                .with_context(|| format!("the key {key:?} is not a valid position"))?,
             epoch,
             content: content.context("the message is empty")?,
         })

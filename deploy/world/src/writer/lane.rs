@@ -55,7 +55,10 @@ impl Lane {
     pub(super) async fn write(mut self, stop: watch::Receiver<bool>) -> Result<()> {
         while !*stop.borrow() {
             let session = timeout(ANSWER_WITHIN, self.connect()).await;
-            match session.context("connection timed out").and_then(|session| session) {
+            match session
+                .context("connection timed out")
+                .and_then(|session| session)
+            {
                 Ok(session) => self.write_in(&session, &stop).await?,
                 Err(error) => self.note_trouble(&format!("{error:#}")),
             }

@@ -58,7 +58,11 @@ impl Numbers {
     /// Stops writing and returns the number of the last row.
     pub async fn stop(mut self) -> Result<i64> {
         self.stop.send_replace(true);
-        let ended = self.writing.join_next().await.context("the writer is not running")?;
+        let ended = self
+            .writing
+            .join_next()
+            .await
+            .context("the writer is not running")?;
         ended.context("the writer task failed")?;
         Ok(*self.written.borrow())
     }

@@ -69,7 +69,9 @@ impl RemoteReader {
                 return Err(wire::to_error(&peer.node, refusal));
             }
             read_log_answer::Kind::Batch(_) | read_log_answer::Kind::Reached(_) => {
-                return Err(peer.silent("the node sent data before confirming that the reader was opened"));
+                return Err(
+                    peer.silent("the node sent data before confirming that the reader was opened")
+                );
             }
         }
         let (sender, arrived) = mpsc::channel(MESSAGES_WAITING_MAX);
@@ -185,8 +187,9 @@ async fn next(
     let answer = answer.map_err(|status| peer.away(&status))?;
     let answer = answer.ok_or_else(|| peer.silent("the node closed the stream"))?;
     let kind = answer.kind;
-    let kind =
-        kind.ok_or_else(|| peer.silent("the node sent a response that this version does not recognize"))?;
+    let kind = kind.ok_or_else(|| {
+        peer.silent("the node sent a response that this version does not recognize")
+    })?;
     if !matches!(kind, read_log_answer::Kind::Refusal(_)) {
         peer.check(answer.log.as_ref())?;
     }

@@ -192,7 +192,10 @@ pub fn to_error(node: &str, sent: LogRefusal) -> LogError {
                 asked,
                 earliest: to_checkpoint(&earliest),
             },
-            None => away("the node reported a removed position without the earliest available position".to_owned()),
+            None => away(
+                "the node reported a removed position without the earliest available position"
+                    .to_owned(),
+            ),
         },
         Some(log_refusal::Kind::Corrupt(Corrupt { file, offset, what })) => LogError::Corrupt {
             file: format!("{node}:{file}").into(),
@@ -202,13 +205,16 @@ pub fn to_error(node: &str, sent: LogRefusal) -> LogError {
         Some(log_refusal::Kind::Closed(Closed { reason })) => LogError::Closed { reason },
         // Treat this as temporary: the node's disk may be fixed, or another node may take over.
         Some(log_refusal::Kind::Io(Io { reason })) => away(reason),
-        Some(log_refusal::Kind::Malformed(what)) => {
-            away(format!("the node rejected the request as malformed: {what}"))
-        }
-        Some(log_refusal::Kind::OtherCluster(cluster)) => {
-            away(format!("the node belongs to another cluster, \"{cluster}\""))
-        }
-        None => away("the node rejected the request for a reason that this version does not recognize".to_owned()),
+        Some(log_refusal::Kind::Malformed(what)) => away(format!(
+            "the node rejected the request as malformed: {what}"
+        )),
+        Some(log_refusal::Kind::OtherCluster(cluster)) => away(format!(
+            "the node belongs to another cluster, \"{cluster}\""
+        )),
+        None => away(
+            "the node rejected the request for a reason that this version does not recognize"
+                .to_owned(),
+        ),
     }
 }
 

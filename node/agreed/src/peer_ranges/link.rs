@@ -206,7 +206,10 @@ fn refused(failure: Option<RangeFailure>) -> Result<(), DumpError> {
 }
 
 pub(super) fn not_reached(status: &Status) -> DumpError {
-    wire::away(format!("the leader is not responding: {}", status.message()))
+    wire::away(format!(
+        "the leader is not responding: {}",
+        status.message()
+    ))
 }
 
 async fn in_time<T>(
@@ -215,7 +218,9 @@ async fn in_time<T>(
 ) -> Result<T, DumpError> {
     match tokio::time::timeout(limit, call).await {
         Ok(answer) => answer.map_err(|status| not_reached(&status)),
-        Err(_) => Err(wire::away(format!("no response from the leader within {limit:?}"))),
+        Err(_) => Err(wire::away(format!(
+            "no response from the leader within {limit:?}"
+        ))),
     }
 }
 
@@ -283,8 +288,15 @@ async fn lead_there(follower: &Follower, address: &str) -> (DumpError, bool) {
         let change = gone.run_until_cancelled(changes.message()).await;
         match change {
             Some(Ok(Some(_))) => follower.tell(),
-            Some(Ok(None)) => return (wire::away("the leader ended this node's membership in the dump \
-                 controller"), true),
+            Some(Ok(None)) => {
+                return (
+                    wire::away(
+                        "the leader ended this node's membership in the dump \
+                 controller",
+                    ),
+                    true,
+                );
+            }
             Some(Err(status)) => return (not_reached(&status), true),
             None => return (wire::away("the leader did not respond to a request"), true),
         }

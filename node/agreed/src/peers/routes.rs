@@ -39,11 +39,11 @@ pub(super) enum RouteError {
         source: Option<AddrParseError>,
     },
     /// A line contains an address that is not a loopback address.
-    #[error("{VARIABLE}: \"{line}\" contains a non-loopback address; route overrides are for `pgcapture dev` \
-             only")]
-    NotLoopback {
-        line: String,
-    },
+    #[error(
+        "{VARIABLE}: \"{line}\" contains a non-loopback address; route overrides are for `pgcapture dev` \
+             only"
+    )]
+    NotLoopback { line: String },
 }
 
 impl Routes {

@@ -169,7 +169,9 @@ impl Inner {
             let is_longest = answers.into_iter().flatten().all(|theirs| theirs < mine);
             if lost >= quorum {
                 if is_longest {
-                    tracing::info!("a quorum of voters has lost the leader; this node is starting an election");
+                    tracing::info!(
+                        "a quorum of voters has lost the leader; this node is starting an election"
+                    );
                     if let Err(error) = self.raft.trigger().elect(false).await {
                         tracing::error!(%error, "cannot start an election");
                     }

@@ -270,7 +270,10 @@ fn a_whole_state_keeps_its_form() {
     apply(requests());
     let written = rows(&store);
     for kind in ["state", "cursor", "dump", "dump_table", "answered"] {
-        assert!(written.iter().any(|it| it.0 == kind), "no row of kind {kind}");
+        assert!(
+            written.iter().any(|it| it.0 == kind),
+            "no row of kind {kind}"
+        );
     }
     // The store holds nothing from protocol version 2 until that version is committed, so the
     // previous binary can read all of it.
@@ -351,7 +354,10 @@ fn bytes_of_an_unknown_form_are_refused() {
     let mut newer = bytes.clone();
     newer[0] += 1;
     let error = from_bytes::<Request>(&newer).unwrap_err();
-    assert!(error.to_string().contains("unknown format version 2"), "{error}");
+    assert!(
+        error.to_string().contains("unknown format version 2"),
+        "{error}"
+    );
     let short = bytes.split_last().unwrap().1;
     assert!(from_bytes::<Request>(short).is_err());
     let longer = [bytes, vec![0]].concat();

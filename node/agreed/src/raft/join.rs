@@ -100,7 +100,10 @@ async fn find(store: &Store, wish: &Wish, peers: &Peers, door: &Door) -> Result<
     loop {
         match ask_all(&others, wish, peers).await? {
             Found::Cluster(members) => {
-                door.now_waits(format!("for {} to accept its join request", members.join(" or ")));
+                door.now_waits(format!(
+                    "for {} to accept its join request",
+                    members.join(" or ")
+                ));
                 if join(store, wish, peers, &members, door.spoken()).await? {
                     return Ok(());
                 }
@@ -328,7 +331,9 @@ async fn join(
             Ok(Some(join_response::End::Joined(joined))) => {
                 let cluster = cluster_of(&joined.cluster);
                 let identity = Identity {
-                    cluster: cluster.ok_or_else(|| RaftError::broken("the join response has no valid cluster id"))?,
+                    cluster: cluster.ok_or_else(|| {
+                        RaftError::broken("the join response has no valid cluster id")
+                    })?,
                     id: joined.id,
                     name: wish.name.clone(),
                 };

@@ -169,7 +169,10 @@ impl Inner {
                 tracing::debug!(outcome = ?written.data.0, "cannot upgrade the protocol version yet");
             }
             Ok(Err(error)) => tracing::debug!(%error, "cannot upgrade the protocol version yet"),
-            Err(_) => tracing::warn!(protocol = to, "timed out committing the protocol version upgrade"),
+            Err(_) => tracing::warn!(
+                protocol = to,
+                "timed out committing the protocol version upgrade"
+            ),
         }
         false
     }

@@ -61,7 +61,8 @@ pub struct Recovery {
 /// Fails if the store belongs to no cluster, or is already its cluster's only member.
 pub fn plan(store: &Store) -> Result<Recovery, RaftError> {
     let identity = store.identity()?;
-    let identity = identity.ok_or_else(|| nothing("the data directory does not belong to a cluster"))?;
+    let identity =
+        identity.ok_or_else(|| nothing("the data directory does not belong to a cluster"))?;
     let state = store.state();
     let state = state.borrow();
     let others = state.nodes.values().filter(|node| node.id != identity.id);
@@ -70,7 +71,9 @@ pub fn plan(store: &Store) -> Result<Recovery, RaftError> {
     let is_alone = members.voter_ids().all(|id| id == identity.id);
     if dropped.is_empty() && is_alone {
         let name = &identity.name;
-        return Err(nothing(&format!("node \"{name}\" is the cluster's only member")));
+        return Err(nothing(&format!(
+            "node \"{name}\" is the cluster's only member"
+        )));
     }
     let last = last(store)?;
     Ok(Recovery {
@@ -95,8 +98,10 @@ pub fn recover(store: &Store) -> Result<Recovery, RaftError> {
     apply_rest(store)?;
     let done = plan(store)?;
     let identity = store.identity()?;
-    let before = identity.ok_or_else(|| RaftError::broken("the node's identity is missing from the store"))?;
-    let last = last(store)?.ok_or_else(|| RaftError::broken("the Raft log has never had an entry"))?;
+    let before = identity
+        .ok_or_else(|| RaftError::broken("the node's identity is missing from the store"))?;
+    let last =
+        last(store)?.ok_or_else(|| RaftError::broken("the Raft log has never had an entry"))?;
     let mut state = State::clone(&store.state().borrow());
     state.recover(before.id);
     let address = state.nodes.values().map(|node| node.address.clone()).next();

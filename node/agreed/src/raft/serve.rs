@@ -60,7 +60,8 @@ const SNAPSHOT_BYTES_MAX: u64 = 4 << 30;
 impl RaftConsensus {
     /// Rejects a request with the wrong protocol version, cluster or recipient.
     pub fn admit(&self, envelope: Option<&Envelope>) -> Result<(), Status> {
-        let envelope = envelope.ok_or_else(|| Status::invalid_argument("the request has no envelope"))?;
+        let envelope =
+            envelope.ok_or_else(|| Status::invalid_argument("the request has no envelope"))?;
         let identity = &self.inner.identity;
         let spoken = self.inner.network.spoken();
         if !spoken.has(envelope.protocol) {
@@ -80,7 +81,10 @@ impl RaftConsensus {
             return Err(refused(&codes::cluster::OTHER_CLUSTER, &what));
         }
         if envelope.to != identity.id {
-            let what = format!("node {} received a request addressed to a different node", identity.name);
+            let what = format!(
+                "node {} received a request addressed to a different node",
+                identity.name
+            );
             return Err(Status::unavailable(what));
         }
         Ok(())

@@ -88,7 +88,8 @@ impl Header {
             format,
             snapshot,
         } = message?;
-        let cluster = cluster_of(&cluster).ok_or_else(|| damaged("the snapshot has no cluster id"))?;
+        let cluster =
+            cluster_of(&cluster).ok_or_else(|| damaged("the snapshot has no cluster id"))?;
         let snapshot = snapshot.ok_or_else(|| damaged("the snapshot has no metadata"))?;
         Ok(Self {
             cluster,
@@ -220,7 +221,9 @@ impl Snapshots {
         let mut form = [0];
         reader.read_exact(&mut form)?;
         if &magic != MAGIC || !(1..=formats::SNAPSHOT).contains(&form[0]) {
-            return Err(damaged("the snapshot has an invalid magic number or format version"));
+            return Err(damaged(
+                "the snapshot has an invalid magic number or format version",
+            ));
         }
         let header = frame(&mut reader)?.ok_or_else(|| damaged("the snapshot has no header"))?;
         let header = Header::of_bytes(&header)?;
@@ -359,7 +362,10 @@ struct At {
 
 impl Read for At {
     fn read(&mut self, buffer: &mut [u8]) -> io::Result<usize> {
-        debug_assert!(self.offset <= self.length, "the offset is past the end of the file");
+        debug_assert!(
+            self.offset <= self.length,
+            "the offset is past the end of the file"
+        );
         let count = std::os::unix::fs::FileExt::read_at(&*self.file, buffer, self.offset)?;
         self.offset += count as u64;
         Ok(count)

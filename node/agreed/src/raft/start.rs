@@ -102,7 +102,8 @@ impl RaftConsensus {
         spoken: Spoken,
     ) -> Result<Self, RaftError> {
         let identity = store.identity()?;
-        let identity = identity.ok_or_else(|| RaftError::broken("the node is not a cluster member yet"))?;
+        let identity =
+            identity.ok_or_else(|| RaftError::broken("the node is not a cluster member yet"))?;
         check_protocol(&store, spoken)?;
         let former = recover::former(&store)?;
         let snapshots = Snapshots::open(store.directory(), identity.cluster)?;
@@ -195,7 +196,12 @@ impl RaftConsensus {
                 is_back || metrics.running_state.is_err()
             };
             let wait = raft.wait(Some(SNAPSHOT_MAX));
-            let metrics = wait.metrics(is_back, "the node is the leader and has applied its Raft log").await;
+            let metrics = wait
+                .metrics(
+                    is_back,
+                    "the node is the leader and has applied its Raft log",
+                )
+                .await;
             return match metrics.map_err(RaftError::broken)?.running_state {
                 Ok(()) => Ok(()),
                 Err(fatal) => Err(RaftError::broken(fatal)),

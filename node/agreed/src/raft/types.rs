@@ -76,7 +76,11 @@ fn decode<T: DeserializeOwned, const MAX: usize>(bytes: &[u8]) -> io::Result<T> 
     let damaged = |what: String| io::Error::new(io::ErrorKind::InvalidData, what);
     let body = match bytes.split_first() {
         Some((&FORM, body)) => body,
-        Some((form, _)) => return Err(damaged(format!("a value has unknown format version {form}"))),
+        Some((form, _)) => {
+            return Err(damaged(format!(
+                "a value has unknown format version {form}"
+            )));
+        }
         None => return Err(damaged("a value is empty".to_owned())),
     };
     let config = bincode::config::standard().with_limit::<MAX>();

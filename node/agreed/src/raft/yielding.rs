@@ -73,8 +73,7 @@ impl Inner {
             let next = asked as usize % heirs.len().max(1);
             if let Some(heir) = heirs.get(next).copied() {
                 if asked == 0 {
-                    let why =
-                        "the disk is full and nothing can be committed; transferring leadership to another node";
+                    let why = "the disk is full and nothing can be committed; transferring leadership to another node";
                     tracing::warn!(heir, "{why}");
                 }
                 asked += 1;

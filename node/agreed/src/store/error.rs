@@ -12,9 +12,7 @@ use pgcapture_engine::{codes, formats};
 pub enum StoreError {
     /// Another process holds the lock on the data directory.
     #[error("{}: {} is in use by another node", codes::node::DATA_DIR_IN_USE.code, directory.display())]
-    InUse {
-        directory: PathBuf,
-    },
+    InUse { directory: PathBuf },
     /// The directory cannot be created or written.
     #[error("{}: cannot {action} {}", codes::node::DATA_DIR_UNWRITABLE.code, path.display())]
     Unwritable {

@@ -124,7 +124,8 @@ impl Authority {
             .verify_client_cert(cert, &[], UnixTime::now())
             .map(drop)
             .map_err(|error| {
-                let text = format!("ca.crt cannot verify a certificate signed with ca.key: {error}");
+                let text =
+                    format!("ca.crt cannot verify a certificate signed with ca.key: {error}");
                 Failure::new(1, &config::TLS, text)
                     .next("use the matching ca.crt and ca.key that `pgcapture cert init` created")
             })

@@ -64,7 +64,9 @@ async fn follow(
             return Err(Some(failure));
         }
         if seen_at.elapsed() >= global.timeout.0 {
-            let next = format!("the dump continues when its node is up; then run: pgcapture dump watch {id}");
+            let next = format!(
+                "the dump continues when its node is up; then run: pgcapture dump watch {id}"
+            );
             return Err(Some(failure.next(next)));
         }
         screen.away(&failure.text);

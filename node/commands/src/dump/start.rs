@@ -82,7 +82,9 @@ impl FromStr for Pages {
         match pages.last {
             Some(last) if last < pages.first => {
                 let first = pages.first;
-                Err(format!("page range \"{text}\" is reversed; write {last}-{first}"))
+                Err(format!(
+                    "page range \"{text}\" is reversed; write {last}-{first}"
+                ))
             }
             _ => Ok(pages),
         }
@@ -133,7 +135,10 @@ mod tests {
         assert_eq!("7".parse(), pages(7, Some(7)));
         for bad in ["", "-", "-5", "a-b", "1-2-3", "0-4294967296"] {
             let refused = bad.parse::<Pages>().unwrap_err();
-            assert!(refused.contains("not a valid page range"), "{bad}: {refused}");
+            assert!(
+                refused.contains("not a valid page range"),
+                "{bad}: {refused}"
+            );
         }
         let backwards = "9-3".parse::<Pages>().unwrap_err();
         assert_eq!(backwards, "page range \"9-3\" is reversed; write 3-9");

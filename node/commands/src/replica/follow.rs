@@ -64,9 +64,10 @@ async fn follow(
             // response.
             Err(failure) if failure.exit != 6 => return Err(failure),
             Err(failure) if seen_at.elapsed() >= global.timeout.0 => {
-                let next =
-                    format!("the initial copy continues when its node is up; then run: pgcapture replica \
-                         show {name}");
+                let next = format!(
+                    "the initial copy continues when its node is up; then run: pgcapture replica \
+                         show {name}"
+                );
                 return Err(failure.next(next));
             }
             Err(failure) => screen.away(&failure.text),

@@ -343,12 +343,16 @@ pub(crate) fn verdict(hashes: &[HashView]) -> Verdict {
         if !is_equal {
             let names: Vec<&str> = nodes.iter().map(|it| it.node.as_str()).collect();
             let names = names.join(", ");
-            return Verdict::Differ(format!("{names} have different state hashes at applied index {index}"));
+            return Verdict::Differ(format!(
+                "{names} have different state hashes at applied index {index}"
+            ));
         }
     }
     let (known, all) = (known.count(), hashes.len());
     if of_index.len() > 1 {
-        return Verdict::Unknown("cannot compare the hashes: entries were applied during the check".to_owned());
+        return Verdict::Unknown(
+            "cannot compare the hashes: entries were applied during the check".to_owned(),
+        );
     }
     let said = format!("{known} of {all} nodes responded, and their hashes are equal");
     if known == all {

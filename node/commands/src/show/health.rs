@@ -137,8 +137,7 @@ impl Votes {
         }
         let Self { all, alive, .. } = self;
         if self.may_lose == Some(0) && members.len() > 2 {
-            let name =
-                format!("{alive} of {all} voters are up; one more failure loses quorum");
+            let name = format!("{alive} of {all} voters are up; one more failure loses quorum");
             found.push(Check::named(Verdict::Error, name));
         }
         if members.len() == 2 && *all == 2 {

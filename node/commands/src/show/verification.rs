@@ -94,7 +94,9 @@ impl VerificationView {
         };
         match (fixes.is_empty(), repair.is_empty()) {
             (true, true) => format!("run again when no migration is running: {verify}"),
-            (true, false) => format!("repair the replica with the rows of the source: {verify}{repair}"),
+            (true, false) => {
+                format!("repair the replica with the rows of the source: {verify}{repair}")
+            }
             (false, _) => format!("{}; then run: {verify}{repair}", fixes.join("; ")),
         }
     }

@@ -72,7 +72,10 @@ pub(super) async fn move_slot(
         let said = match (moved.changed, from.is_empty()) {
             (false, _) => format!("{source} is already assigned to {to}\n"),
             (true, true) => format!("{source} is assigned to {to}, epoch {}\n", moved.epoch),
-            (true, false) => format!("{source} is moving from {from} to {to}, epoch {}\n", moved.epoch),
+            (true, false) => format!(
+                "{source} is moving from {from} to {to}, epoch {}\n",
+                moved.epoch
+            ),
         };
         output::talk(&said);
     }

@@ -119,7 +119,8 @@ pub(super) async fn run(global: &Global, args: AddArgs) -> Result<(), Failure> {
     let plan = client.plan_source(request).await?.into_inner();
     refuse_unheard(&definition, plan.definition.as_ref())?;
     if args.ddl == DdlArg::Require && plan.ddl != ddl {
-        let text = "the node runs an older version that does not support DDL capture; nothing was added";
+        let text =
+            "the node runs an older version that does not support DDL capture; nothing was added";
         let next = "upgrade every node in the cluster, or omit --ddl";
         return Err(Failure::new(7, &node::CONFLICT, text).next(next));
     }
@@ -192,8 +193,10 @@ async fn add(
         let is_late = matches!(status.code(), Code::DeadlineExceeded | Code::Cancelled);
         match waits_for.first() {
             Some(OpenTransaction { text, end }) if is_late => {
-                let text = format!("timed out and rolled back: PostgreSQL cannot create the slot until \
-                     {text} has ended");
+                let text = format!(
+                    "timed out and rolled back: PostgreSQL cannot create the slot until \
+                     {text} has ended"
+                );
                 let next = format!("{end} or wait longer with --timeout");
                 Failure::new(6, &source::OPEN_TRANSACTION, text).next(next)
             }

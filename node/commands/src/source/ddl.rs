@@ -70,9 +70,7 @@ pub(super) async fn run(global: &Global, command: DdlCommand) -> Result<(), Fail
                 "DDL capture is enabled; see the statements with: pgcapture tail {name} --ddl\n"
             ),
             (true, true) => "nothing to do: DDL capture is already enabled\n".to_owned(),
-            (false, false) => {
-                "DDL capture is disabled\n".to_owned()
-            }
+            (false, false) => "DDL capture is disabled\n".to_owned(),
             (false, true) => "nothing to do: DDL capture is already disabled\n".to_owned(),
         });
     }

@@ -47,10 +47,7 @@ impl Credentials {
                 // certificate. Log each error once.
                 if failed == before && failed != told {
                     if !failed.is_empty() {
-                        tracing::warn!(
-                            error = failed,
-                            "cannot reload certificates or roles"
-                        );
+                        tracing::warn!(error = failed, "cannot reload certificates or roles");
                     }
                     told.clone_from(&failed);
                 }

@@ -108,10 +108,14 @@ fn note_levels(
         }
         let limit = human_bytes(outlook.limit_bytes);
         let text = match outlook.level {
-            WalLevel::Within => format!("retained WAL of {name} is below the alert threshold again; the \
-                 limit is {limit}"),
-            WalLevel::Warning => format!("retained WAL of {name} has reached the alert threshold; the limit \
-                 is {limit}"),
+            WalLevel::Within => format!(
+                "retained WAL of {name} is below the alert threshold again; the \
+                 limit is {limit}"
+            ),
+            WalLevel::Warning => format!(
+                "retained WAL of {name} has reached the alert threshold; the limit \
+                 is {limit}"
+            ),
             WalLevel::Reached => format!("retained WAL of {name} has reached the limit of {limit}"),
         };
         events.record(EventKind::WalBudget, &name, text);
@@ -209,7 +213,10 @@ mod tests {
         let told: Vec<String> = events.list().into_iter().map(|event| event.text).collect();
         assert_eq!(
             told,
-            ["b assigned from n1 to n2, epoch 0", "c assigned to n3, epoch 0"]
+            [
+                "b assigned from n1 to n2, epoch 0",
+                "c assigned to n3, epoch 0"
+            ]
         );
     }
 

@@ -61,7 +61,8 @@ impl Followers {
     ) -> Result<AddedFollower, SourceError> {
         if wish.is_whole && !wish.follower.tables.is_empty() {
             let text =
-                "a replica with the whole schema holds every captured table; do not specify tables".to_owned();
+                "a replica with the whole schema holds every captured table; do not specify tables"
+                    .to_owned();
             return Err(SourceError::Invalid { text });
         }
         wish.follower.is_whole = wish.is_whole;
@@ -219,7 +220,9 @@ async fn check(
                         missing rows";
             let check = Check::found(Verdict::Error, &codes::source::SLOT_OTHER_PLUGIN, text);
             plan.checks.push(
-                check.next("add the database as another source with pgoutput, and follow that source"),
+                check.next(
+                    "add the database as another source with pgoutput, and follow that source",
+                ),
             );
         }
         Ok(Some(Plugin::Pgoutput) | None) => {}

@@ -136,7 +136,10 @@ impl Followers {
             if matching.peek().is_none() {
                 return Err(SourceError::Checks {
                     explanation: &codes::verify::NO_TABLE,
-                    text: format!("replica {} does not replicate any table that matches {pattern}", follower.name),
+                    text: format!(
+                        "replica {} does not replicate any table that matches {pattern}",
+                        follower.name
+                    ),
                     next: format!(
                         "list the captured tables: pgcapture source show {}",
                         source.name

@@ -156,7 +156,9 @@ impl Worker {
             }
             Err(CopyError::Check {
                 explanation: &LOG_TOO_YOUNG,
-                what: format!("the change log is already at {held}, but the snapshot is at {position}"),
+                what: format!(
+                    "the change log is already at {held}, but the snapshot is at {position}"
+                ),
             })
         };
         let copied = Box::pin(copy(&options, &self.copy, position)).await;

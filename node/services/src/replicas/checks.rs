@@ -43,7 +43,8 @@ pub(super) async fn run_logical(config: &Config, source: &Source, ids: &[String]
     let (mut plan, name) = (SourcePlan::default(), &source.name);
     if ids.is_empty() {
         let text = format!("source {name} has no topic that pulsar2pg could apply");
-        let next = "use --follow with an empty database: dumps read from such a replica automatically";
+        let next =
+            "use --follow with an empty database: dumps read from such a replica automatically";
         plan.checks
             .push(Check::found(Verdict::Error, &codes::LOGICAL_REPLICA, text).next(next));
     } else if let Some(mut connection) = connect(&mut plan, config).await {
@@ -78,8 +79,9 @@ async fn connect(plan: &mut SourcePlan, config: &Config) -> Option<Connection> {
     };
     if connection.server_version() < VERSION_MIN {
         let major = connection.server_version() / 10_000;
-        let text =
-            format!("PostgreSQL {major} does not support page range scans; version 14 or later is required");
+        let text = format!(
+            "PostgreSQL {major} does not support page range scans; version 14 or later is required"
+        );
         plan.fail(&codes::REPLICA_TOO_OLD, text);
         return None;
     }
@@ -101,7 +103,10 @@ async fn look(
     let (replica, on_source) = match looked.await {
         Ok(infos) => infos,
         Err(error) => {
-            let text = format!("cannot compare the replica with its source: {}", with_causes(&error));
+            let text = format!(
+                "cannot compare the replica with its source: {}",
+                with_causes(&error)
+            );
             plan.fail(error.explanation(), text);
             return None;
         }
@@ -199,16 +204,19 @@ async fn judge_rights(
         .collect();
     if rows.is_empty() {
         let publication = &source.publication;
-        let text = format!("publication {publication} has no tables on this server, or has not been \
-                            replicated yet");
+        let text = format!(
+            "publication {publication} has no tables on this server, or has not been \
+                            replicated yet"
+        );
         plan.warn(&codes::NOT_PUBLISHED, text);
     } else if denied.is_empty() {
         plan.passed(format!("{} captured table(s) can be read", rows.len()));
     }
     for table in denied.iter().take(NAMED_MAX) {
         let text = format!("the replica's role lacks the privileges to read {table}");
-        let next =
-            format!("on the source, grant access to the role in the URL: GRANT SELECT ON {table} TO …;");
+        let next = format!(
+            "on the source, grant access to the role in the URL: GRANT SELECT ON {table} TO …;"
+        );
         let check = Check::found(Verdict::Warning, &codes::NO_SELECT, text).next(next);
         plan.checks.push(check);
     }

@@ -139,7 +139,9 @@ impl AdminService {
             match self.get_source(request).await {
                 Ok(answer) => known = answer,
                 // The source has been added even if this poll fails.
-                Err(status) => tracing::debug!(name, %status, "the status of a new source is not available yet"),
+                Err(status) => {
+                    tracing::debug!(name, %status, "the status of a new source is not available yet")
+                }
             }
             let status = known.get_ref().status.as_ref();
             let is_settled =

@@ -223,7 +223,9 @@ impl AgentService {
         match (found.tables.pop(), found.tables.is_empty()) {
             (Some(found), true) => Ok(found.heap),
             (Some(_), false) => {
-                let what = format!("{table} is partitioned; specify one of its leaf partitions for a page range");
+                let what = format!(
+                    "{table} is partitioned; specify one of its leaf partitions for a page range"
+                );
                 Err(refuse(&codes::dump::BAD_REQUEST, what))
             }
             (None, _) => {

@@ -114,7 +114,10 @@ impl Guard {
         let Some(roles) = &self.inner.roles else {
             return Ok(());
         };
-        if roles.refresh().context("the previous roles remain in effect")? {
+        if roles
+            .refresh()
+            .context("the previous roles remain in effect")?
+        {
             tracing::info!("reloaded the [auth] roles file");
         }
         Ok(())

@@ -141,8 +141,8 @@ impl ClusterService {
         let commands = self
             .book
             .read(|liveness, now| placement::rebalance(&state, liveness, now));
-        let commands = commands
-            .ok_or_else(|| coded(&codes::node::OWNER_AWAY, "no leader is known"))?;
+        let commands =
+            commands.ok_or_else(|| coded(&codes::node::OWNER_AWAY, "no leader is known"))?;
         let mut moves = Vec::new();
         for command in commands {
             let Command::Assign { name, node, .. } = &command else {

@@ -276,7 +276,10 @@ impl Pull {
         let uri = uri.map_err(PullEnd::Told)?;
         self.serve_relayed(&uri).await?;
         let id = self.subscription(&uri).await?;
-        tracing::info!(consumer = first.uri, "an external gateway is pulling dump ranges");
+        tracing::info!(
+            consumer = first.uri,
+            "an external gateway is pulling dump ranges"
+        );
         loop {
             let ticket = self.ticket(&id).await?;
             self.serve_range(ticket).await?;

@@ -95,7 +95,8 @@ fn request(wanted: StartDumpRequest, state: &State) -> Result<DumpRequest, DumpE
     }
     let pages = match wanted.pages {
         Some(_) if wanted.tables.len() > 1 => {
-            let what = "a page range applies to one table, but several tables were given".to_owned();
+            let what =
+                "a page range applies to one table, but several tables were given".to_owned();
             return Err(refuse(&codes::dump::BAD_REQUEST, what));
         }
         Some(pages) => vec![PageRange {

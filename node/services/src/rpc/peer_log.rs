@@ -323,7 +323,8 @@ impl PeerLogService {
     async fn open(&self, mut requests: Streaming<ReadLogRequest>) -> Result<Reading, LogRefusal> {
         let open = opening(&mut requests).await?;
         let start = open.start.as_ref();
-        let start = start.ok_or_else(|| malformed("the request does not specify a start position"))?;
+        let start =
+            start.ok_or_else(|| malformed("the request does not specify a start position"))?;
         let start = wire::to_start(start);
         let served = self.find(open.log).await?;
         // Register the reader first, so that the entries it needs are not removed in the meantime.

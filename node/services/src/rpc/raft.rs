@@ -38,9 +38,9 @@ pub struct RaftService {
 
 impl RaftService {
     fn member(&self) -> Result<RaftConsensus, Status> {
-        self.door
-            .member()
-            .ok_or_else(|| Status::unavailable("the node has not joined a cluster yet, or is stopping"))
+        self.door.member().ok_or_else(|| {
+            Status::unavailable("the node has not joined a cluster yet, or is stopping")
+        })
     }
 
     async fn call(
@@ -202,7 +202,10 @@ impl Raft for RaftService {
                 id,
             }),
             Ok(LetIn::Removed) => {
-                let what = format!("node \"{}\" joined the cluster and was later removed", request.name);
+                let what = format!(
+                    "node \"{}\" joined the cluster and was later removed",
+                    request.name
+                );
                 return Err(refused(&codes::cluster::REMOVED, &what));
             }
             Ok(LetIn::OtherProtocol(agreed)) => {

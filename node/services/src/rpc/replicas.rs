@@ -486,7 +486,10 @@ fn trouble(health: &ReplicaHealth) -> Option<Trouble> {
         ReplicaHealth::Busy { what, .. } => ("", format!("its own workload has priority: {what}")),
         ReplicaHealth::Unusable { code, what } => (code.as_str(), what.clone()),
     };
-    let next = codes::find(code).map_or("no action needed; dumps continue automatically", |known| known.next);
+    let next = codes::find(code)
+        .map_or("no action needed; dumps continue automatically", |known| {
+            known.next
+        });
     Some(Trouble {
         code: code.to_owned(),
         text,

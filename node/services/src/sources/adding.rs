@@ -53,7 +53,10 @@ fn held_up(open: &OpenTransaction) -> Check {
         &codes::source::OPEN_TRANSACTION,
         format!("PostgreSQL cannot create the slot until {open} has ended"),
     )
-    .next(format!("wait for the transaction to end, or terminate it: {}", open.end_sql()))
+    .next(format!(
+        "wait for the transaction to end, or terminate it: {}",
+        open.end_sql()
+    ))
 }
 
 impl Sources {
@@ -175,7 +178,11 @@ impl Sources {
         let record = definition.into_record(clock::now(), false);
         let (source, log) = (record.source.clone(), record.log.to_string());
         self.consensus.propose(Command::add(record)).await?;
-        tracing::info!(source = source.name, log, "following the change log of a source");
+        tracing::info!(
+            source = source.name,
+            log,
+            "following the change log of a source"
+        );
         Ok(source)
     }
 
@@ -303,8 +310,10 @@ impl Sources {
             true => Verdict::Warning,
             false => Verdict::Error,
         };
-        let text = format!("slot \"{slot}\" was used by {who}, which would miss the changes that this source \
-                            consumes");
+        let text = format!(
+            "slot \"{slot}\" was used by {who}, which would miss the changes that this source \
+                            consumes"
+        );
         let next = format!(
             "give this source its own slot and publication: `pgcapture source add {name} --url {url} --slot \
              {slot}_2 --publication {publication}_2`. If no other client uses that slot any more, run: \
@@ -350,8 +359,10 @@ impl Sources {
             };
             match looked.await {
                 Ok(waits_for) => self.slot_waits.set(source, waits_for),
-                Err(error) => tracing::debug!(source, %error, "cannot determine which transactions block \
-                     slot creation"),
+                Err(error) => {
+                    tracing::debug!(source, %error, "cannot determine which transactions block \
+                     slot creation")
+                }
             }
             sleep(LOOK_EVERY).await;
         }

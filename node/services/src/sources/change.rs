@@ -179,7 +179,10 @@ impl Difference {
         let name = &self.change.name;
         let (text, next) = if self.fixed.is_empty() {
             let text = format!("source \"{name}\" already exists with a different definition");
-            (text, format!("to change it, run: `{}`", self.change.command()))
+            (
+                text,
+                format!("to change it, run: `{}`", self.change.command()),
+            )
         } else {
             let text = format!(
                 "source \"{name}\" already exists: {}",

@@ -368,8 +368,11 @@ impl Sources {
                     plan.fail(problem.explanation(), with_causes(&problem));
                 }
             }
-            None => tracing::debug!(source = name, "the slot does not exist; the source's agent will handle \
-                 this"),
+            None => tracing::debug!(
+                source = name,
+                "the slot does not exist; the source's agent will handle \
+                 this"
+            ),
         }
         if wanted.captures_otherwise() {
             let sources = (&wanted.before, &wanted.source);

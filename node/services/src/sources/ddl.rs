@@ -106,6 +106,8 @@ fn refused(error: &PgError, name: &str, captured: bool) -> SourceError {
     SourceError::Checks {
         explanation: &codes::source::DDL_MISSING,
         text: format!("nothing was changed: {}", with_causes(error)),
-        next: format!("ask a database administrator to run the SQL that this command prints: {print}"),
+        next: format!(
+            "ask a database administrator to run the SQL that this command prints: {print}"
+        ),
     }
 }

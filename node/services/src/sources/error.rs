@@ -66,9 +66,7 @@ pub enum SourceError {
     },
     /// An error of the node's local storage.
     #[error("{text}")]
-    Store {
-        text: String,
-    },
+    Store { text: String },
 }
 
 impl SourceError {

@@ -83,8 +83,7 @@ impl Sources {
     /// Rejects a move that this node cannot perform now.
     pub(super) async fn check_move(&self, name: &str, to: &LogPlace) -> Result<(), SourceError> {
         if to.is_followed() || !self.get(name)?.has_database() {
-            let text =
-                "a change log that another program writes cannot be moved: add another source with follow:";
+            let text = "a change log that another program writes cannot be moved: add another source with follow:";
             return Err(SourceError::invalid(text));
         }
         self.wait_for_protocol(PROTOCOL_SIXTH).await;
@@ -94,8 +93,8 @@ impl Sources {
             let explanation = &codes::node::OWNER_AWAY;
             let text =
                 "only the node that owns the source can move its change log, and that node has not responded".to_owned();
-            let next =
-                "run the same command again, with a longer --timeout for a large change log".to_owned();
+            let next = "run the same command again, with a longer --timeout for a large change log"
+                .to_owned();
             return Err(SourceError::Checks {
                 explanation,
                 text,

@@ -60,7 +60,9 @@ impl Sources {
         };
         let mut control = Connection::connect(config, Replication::Off).await?;
         plan.checks.push(match try_wal(config, &mut control).await {
-            Ok(()) => Check::passed("the server allows WAL streaming, which the faster WAL reader needs"),
+            Ok(()) => {
+                Check::passed("the server allows WAL streaming, which the faster WAL reader needs")
+            }
             Err(error) => {
                 let text = format!(
                     "the faster WAL reader cannot be used: {}",

@@ -102,7 +102,8 @@ impl Found {
                 plan.checks.push(check);
             }
             Self::Accepted(why) => {
-                let text = format!("the address points to another database, as you specified: {why}");
+                let text =
+                    format!("the address points to another database, as you specified: {why}");
                 plan.warn(problem, text);
             }
         }

@@ -174,9 +174,7 @@ impl SourcePlan {
             self.sql.splice(at..at, statements);
             self.makes_ddl_capture = true;
         }
-        self.passed(
-            "DDL is captured; show it with `--ddl` in `pgcapture tail`",
-        );
+        self.passed("DDL is captured; show it with `--ddl` in `pgcapture tail`");
         Ok(())
     }
 
@@ -311,8 +309,9 @@ impl SourcePlan {
         let name = topic.full_name();
         match look.last {
             Some(last) if self.makes_slot => {
-                let text =
-                    format!("{name} contains changes up to {last}, and a new slot would start after them");
+                let text = format!(
+                    "{name} contains changes up to {last}, and a new slot would start after them"
+                );
                 self.fail(&codes::pulsar::OCCUPIED, text);
             }
             Some(last) => self.passed(format!(

@@ -172,7 +172,10 @@ async fn a_place_for_a_log_is_checked_before_anything_is_made() {
     let topic = "pulsar://broker/changes";
     let refused = sources.plan(&definition(topic)).await.unwrap_err();
     let text = refused.to_string();
-    assert!(text.contains("requires protocol version 5 on every node"), "{text}");
+    assert!(
+        text.contains("requires protocol version 5 on every node"),
+        "{text}"
+    );
     let raise = |to| Command::RaiseProtocol {
         to,
         nodes: [].into(),

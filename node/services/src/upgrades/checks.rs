@@ -61,7 +61,10 @@ async fn check_capture(
     if server == catalog::server_info(to).await?.system_identifier
         && catalog::slot_holder(to, slot).await?.is_some()
     {
-        plan.fail(&codes::SAME_SERVER, "both addresses point to the same server");
+        plan.fail(
+            &codes::SAME_SERVER,
+            "both addresses point to the same server",
+        );
         return Ok(false);
     }
     let request = PreflightRequest {
@@ -80,7 +83,8 @@ async fn check_capture(
     }
     let plugin = catalog::slot(from, slot).await?.and_then(|it| it.plugin);
     if plugin.as_deref() != Some("pgoutput") {
-        let text = format!("an upgrade requires the source's slot \"{slot}\" to exist and use pgoutput");
+        let text =
+            format!("an upgrade requires the source's slot \"{slot}\" to exist and use pgoutput");
         plan.fail(&SLOT_OTHER_PLUGIN, text);
     }
     Ok(true)
@@ -145,8 +149,10 @@ async fn check_features(
     }
     if !lacking.label_providers.is_empty() {
         let names = listed(&lacking.label_providers);
-        let text = format!("security labels cannot be copied, because the other server has not loaded these \
-                            providers: {names}");
+        let text = format!(
+            "security labels cannot be copied, because the other server has not loaded these \
+                            providers: {names}"
+        );
         match is_partial {
             true => plan.warn(&codes::LEFT_BEHIND, text),
             false => plan.fail(&codes::LEFT_BEHIND, text),
@@ -154,10 +160,7 @@ async fn check_features(
     }
     let ddl = ddl_capture(from.connection(), &source.publication).await?;
     if ddl.captured_by() == DdlRecorder::Nobody {
-        plan.warn(
-            &codes::NOT_FOLLOWED,
-            "DDL is not captured",
-        );
+        plan.warn(&codes::NOT_FOLLOWED, "DDL is not captured");
     }
     Ok(())
 }

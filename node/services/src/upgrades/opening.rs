@@ -56,12 +56,7 @@ impl Run {
         for Remark { code, text, next } in decided.failure.iter().chain(&warnings) {
             tracing::warn!(source, kind, code, next, "{text}");
         }
-        tracing::info!(
-            source,
-            kind,
-            url = pair.source.url,
-            "switchover ended"
-        );
+        tracing::info!(source, kind, url = pair.source.url, "switchover ended");
         let end = SwitchoverStep::End {
             opened_at,
             warnings,

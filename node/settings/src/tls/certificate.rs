@@ -30,7 +30,8 @@ pub struct Validity {
 impl Validity {
     /// Parses the validity period. Fails if the input is not a certificate.
     pub fn of(certificate: &CertificateDer<'_>) -> anyhow::Result<Self> {
-        let (_, parsed) = X509Certificate::from_der(certificate).context("not a valid certificate")?;
+        let (_, parsed) =
+            X509Certificate::from_der(certificate).context("not a valid certificate")?;
         let validity = parsed.validity();
         Ok(Self {
             from: validity.not_before.timestamp(),

@@ -172,7 +172,9 @@ impl<'a> Load<'a> {
         }
         let has_peer = peer::is_there(self.database).await;
         if !has_peer {
-            bench.result("pg_recvlogical was not found, so the results have no baseline (see --pg-bin)");
+            bench.result(
+                "pg_recvlogical was not found, so the results have no baseline (see --pg-bin)",
+            );
         }
         for (_, round) in rounds(args.runs) {
             if has_peer {

@@ -36,8 +36,14 @@ impl Child {
         command.args(["bench", "child"]).kill_on_drop(true);
         command.stdin(Stdio::piped()).stdout(Stdio::piped());
         let mut process = command.spawn().context("start a child process")?;
-        let mut input = process.stdin.take().context("the child process has no stdin")?;
-        let output = process.stdout.take().context("the child process has no stdout")?;
+        let mut input = process
+            .stdin
+            .take()
+            .context("the child process has no stdin")?;
+        let output = process
+            .stdout
+            .take()
+            .context("the child process has no stdout")?;
         let task = Task {
             kind: kind.to_owned(),
             order,
@@ -54,7 +60,8 @@ impl Child {
     pub(super) async fn answer<T: DeserializeOwned>(&mut self) -> anyhow::Result<T> {
         let line = self.output.next_line().await?;
         let line = line.context("a child process ended without a response; its error is above")?;
-        serde_json::from_str(&line).with_context(|| format!("invalid response from a child process: {line}"))
+        serde_json::from_str(&line)
+            .with_context(|| format!("invalid response from a child process: {line}"))
     }
 
     /// Closes the child's stdin and waits for it to exit.

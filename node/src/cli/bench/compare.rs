@@ -95,7 +95,12 @@ async fn figure(args: &CompareArgs, program: &Path, data: &Path) -> anyhow::Resu
         .get(&args.figure)
         .and_then(Value::as_f64)
         .filter(|it| *it > 0.0);
-    found.with_context(|| format!("--figure {} is not a positive number in {report}", args.figure))
+    found.with_context(|| {
+        format!(
+            "--figure {} is not a positive number in {report}",
+            args.figure
+        )
+    })
 }
 
 /// Returns the median's confidence interval, by dropping as many values at each end as the sign

@@ -417,6 +417,10 @@ pub(super) fn written_at(change: &Change) -> anyhow::Result<Duration> {
     let Some(field::Value::Binary(bytes)) = written.and_then(|field| field.value.as_ref()) else {
         bail!("a row has no timestamp");
     };
-    let micros = u64::from_be_bytes(Bytes::as_ref(bytes).try_into().context("the timestamp is not eight bytes long")?);
+    let micros = u64::from_be_bytes(
+        Bytes::as_ref(bytes)
+            .try_into()
+            .context("the timestamp is not eight bytes long")?,
+    );
     Ok(POSTGRES_EPOCH + Duration::from_micros(micros))
 }

@@ -166,7 +166,9 @@ impl Database {
 
     /// Returns the temporary server. Fails for a user-supplied server.
     pub(super) fn own(&self) -> anyhow::Result<&Server> {
-        self.server.as_ref().context("the server was not started by this benchmark")
+        self.server
+            .as_ref()
+            .context("the server was not started by this benchmark")
     }
 
     /// Adds the last parameters to a report: the server and the number of runs.

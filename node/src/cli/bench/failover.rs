@@ -387,9 +387,15 @@ impl Ledger {
         let missing: Vec<&i64> = missing.collect();
         let shown: Vec<_> = missing.iter().take(HOLES_SHOWN).collect();
         let count = missing.len();
-        ensure!(count == 0, "{count} rows were never received, such as {shown:?}");
+        ensure!(
+            count == 0,
+            "{count} rows were never received, such as {shown:?}"
+        );
         let more = self.seen.len().saturating_sub(table.len());
-        ensure!(more == 0, "received {more} rows that the table does not have");
+        ensure!(
+            more == 0,
+            "received {more} rows that the table does not have"
+        );
         Ok(())
     }
 }

@@ -210,7 +210,9 @@ pub(super) fn look(message: &[u8]) -> anyhow::Result<Delivered<'_>> {
 
 fn take<'a>(rest: &mut &'a [u8]) -> anyhow::Result<&'a [u8]> {
     let length = usize::try_from(decode_varint(rest)?)?;
-    let (taken, after) = rest.split_at_checked(length).context("a message is truncated")?;
+    let (taken, after) = rest
+        .split_at_checked(length)
+        .context("a message is truncated")?;
     *rest = after;
     Ok(taken)
 }

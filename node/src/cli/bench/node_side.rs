@@ -262,7 +262,11 @@ pub(super) fn limits(reader: ReaderWish) -> AgentLimits {
 pub(super) fn check_reader(agent: &AgentHandle, wish: ReaderWish) -> anyhow::Result<()> {
     let reader = agent.status().borrow().reader.clone();
     let is_alone = wish != ReaderWish::Log || reader.handover_count == 0;
-    ensure!(is_alone, "the WAL reader fell back to the slot: {}", reader.reason);
+    ensure!(
+        is_alone,
+        "the WAL reader fell back to the slot: {}",
+        reader.reason
+    );
     Ok(())
 }
 

@@ -246,7 +246,10 @@ impl Cluster {
             return Ok(());
         }
         let known: Vec<String> = self.numbers().map(|known| known.to_string()).collect();
-        let text = format!("there is no node {number}; the nodes are {}", known.join(", "));
+        let text = format!(
+            "there is no node {number}; the nodes are {}",
+            known.join(", ")
+        );
         Err(Failure::new(4, &codes::node::DEV_NODE, text))
     }
 

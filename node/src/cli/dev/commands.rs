@@ -53,7 +53,9 @@ impl Target {
     fn port(self, global: &Global) -> Result<u16, Failure> {
         let given = self.port.filter(|port| *port != 0);
         let port = given.or_else(|| first_port(&global.endpoint));
-        port.ok_or_else(|| Failure::usage("specify the port of the running dev's first node with --port"))
+        port.ok_or_else(|| {
+            Failure::usage("specify the port of the running dev's first node with --port")
+        })
     }
 }
 

@@ -176,7 +176,9 @@ pub(super) async fn ask(
     match tokio::time::timeout(limit, exchange(stream, request)).await {
         Ok(Ok(Answer::Done { said, nodes })) => Ok((said, nodes)),
         Ok(Ok(Answer::Refused(failure))) => Err(failure),
-        Ok(Err(error)) => Err(no_dev(format!("dev did not return a valid response: {error}"))),
+        Ok(Err(error)) => Err(no_dev(format!(
+            "dev did not return a valid response: {error}"
+        ))),
         Err(_) => {
             let text = format!("dev did not respond within {} s", limit.as_secs());
             let next = "the request may still complete: check pgcapture dev status; use --timeout to wait \
@@ -289,8 +291,10 @@ pub(super) async fn serve(
     };
     let answer = match serde_json::from_str(&heard) {
         Ok(request) => obey(request).await,
-        Err(error) => Err(Failure::usage(format!("dev does not recognize this request: {error}"))
-            .next("use the same version of pgcapture as dev")),
+        Err(error) => Err(
+            Failure::usage(format!("dev does not recognize this request: {error}"))
+                .next("use the same version of pgcapture as dev"),
+        ),
     };
     let answer = answer.unwrap_or_else(Answer::Refused);
     stream.write_all(&line(&answer)?).await

@@ -150,8 +150,11 @@ impl FromStr for Load {
     type Err = String;
 
     fn from_str(text: &str) -> Result<Self, Self::Err> {
-        let bad =
-            || format!("\"{text}\" is not a valid load; write orders:500/s, at most orders:{RATE_MAX}/s");
+        let bad = || {
+            format!(
+                "\"{text}\" is not a valid load; write orders:500/s, at most orders:{RATE_MAX}/s"
+            )
+        };
         let (table, rate) = text.split_once(':').ok_or_else(bad)?;
         let rate = rate.strip_suffix("/s").unwrap_or(rate);
         let rows_per_second = rate.parse().map_err(|_| bad())?;

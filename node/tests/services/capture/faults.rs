@@ -92,7 +92,12 @@ fn a_client_that_says_nothing_is_not_kept() {
         })
         .await;
         let status = node.open_bare().await.end().await;
-        assert_status(&status, Code::InvalidArgument, "PGC-G02", "waiting for init");
+        assert_status(
+            &status,
+            Code::InvalidArgument,
+            "PGC-G02",
+            "waiting for init",
+        );
     });
 }
 

@@ -14,9 +14,7 @@ use crate::{
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize, thiserror::Error)]
 pub enum DumpRefusal {
     #[error("unknown dump {id}; it never existed, or it ended long ago and its record was removed")]
-    Unknown {
-        id: DumpId,
-    },
+    Unknown { id: DumpId },
     /// Another dump of the same subscription blocks this one.
     #[error("dump {id} of \"{uri}\" is still active{}", table.as_ref().map_or_else(String::new, |table| format!(" and includes table {table}")))]
     Active {
@@ -34,19 +32,13 @@ pub enum DumpRefusal {
     },
     /// The dump cannot be removed until it has ended.
     #[error("dump {id} is {}; cancel it first", state.as_str())]
-    NotOver {
-        id: DumpId,
-        state: DumpState,
-    },
+    NotOver { id: DumpId, state: DumpState },
     /// The dump has no tables, or a table has no page ranges.
     #[error("a dump needs at least one table")]
     NoTable,
     /// A range's first page is after its last page.
     #[error("page range {}-{} of {table} is reversed", pages.first, pages.last)]
-    Backwards {
-        table: TableName,
-        pages: PageRange,
-    },
+    Backwards { table: TableName, pages: PageRange },
     /// An option's value is out of range.
     #[error("{option} is {found}; it must be {limits}")]
     Option {

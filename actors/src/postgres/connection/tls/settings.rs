@@ -132,7 +132,9 @@ fn read_key(file: &Path, password: Option<&Secret>) -> Result<PrivateKeyDer<'sta
         0
     };
     if metadata.mode() & RIGHTS_OF_OTHERS & !allowed != 0 {
-        return Err(refused("other users can access this key; run chmod 600".to_owned()));
+        return Err(refused(
+            "other users can access this key; run chmod 600".to_owned(),
+        ));
     }
     let bytes = fs::read(file).map_err(|error| refused(error.to_string()))?;
     let text = String::from_utf8_lossy(&bytes);

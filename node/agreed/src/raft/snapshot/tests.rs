@@ -69,7 +69,10 @@ async fn a_snapshot_of_another_cluster_is_refused_and_changes_nothing() {
     let snapshots = Snapshots::open(mine.path(), cluster(&my_store)).unwrap();
     let before = my_store.state().borrow().clone();
     let refused = snapshots.install(&my_store, &foreign.meta, &foreign.snapshot);
-    assert_eq!(refused.unwrap_err().to_string(), "the snapshot belongs to another cluster");
+    assert_eq!(
+        refused.unwrap_err().to_string(),
+        "the snapshot belongs to another cluster"
+    );
     assert_eq!(*my_store.state().borrow(), before);
     // The foreign snapshot is also ignored if it is copied into this node's directory.
     let name = their_snapshots.files().unwrap().remove(0);

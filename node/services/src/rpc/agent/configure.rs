@@ -277,7 +277,9 @@ fn batch_size(parameters: &Struct) -> Result<u32, Status> {
     {
         None => Ok(BATCH_SIZE),
         Some(Kind::NumberValue(size)) if *size >= 0.0 => Ok((*size as u32).max(1)),
-        Some(_) => Err(bad("\"BatchTxSize\" must be a number of transactions".to_owned())),
+        Some(_) => Err(bad(
+            "\"BatchTxSize\" must be a number of transactions".to_owned()
+        )),
     }
 }
 
@@ -294,7 +296,9 @@ fn read(parameters: &Struct) -> Result<TopicCapture, Status> {
     };
     let tracker = text(parameters, "PulsarTracker");
     if !TRACKERS.contains(&tracker) {
-        return Err(bad("\"PulsarTracker\" must be pulsar or pulsarSub".to_owned()));
+        return Err(bad(
+            "\"PulsarTracker\" must be pulsar or pulsarSub".to_owned()
+        ));
     }
     if !text(parameters, "StartLSN").is_empty() {
         tracing::warn!(

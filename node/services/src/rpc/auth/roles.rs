@@ -285,8 +285,10 @@ fn parse(text: &str, now: i64) -> anyhow::Result<(BTreeMap<String, What>, Vec<St
             );
         }
         if (kind == "token") != section.secret.is_some() {
-            bail!("[{kind}.{name}]: a token must have secret = \"file:/path\", and a certificate must not \
-                   have a secret");
+            bail!(
+                "[{kind}.{name}]: a token must have secret = \"file:/path\", and a certificate must not \
+                   have a secret"
+            );
         }
         let ends = section.expires.as_deref().map(end_of).transpose();
         let ends = ends.with_context(|| format!("[{kind}.{name}] expires"))?;

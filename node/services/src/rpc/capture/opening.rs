@@ -134,7 +134,9 @@ impl Opening {
                         Forwarded::new((id, node), (client, attempts), response, stopping);
                     return Ok(Opened::There(Box::new(forwarded)));
                 }
-                Err(_) if !client.is_unspent() => return Err(home_lost(&node, "the node is unreachable")),
+                Err(_) if !client.is_unspent() => {
+                    return Err(home_lost(&node, "the node is unreachable"));
+                }
                 Err(lost) => self.after(&id, &node, (lost, &mut attempts)).await?,
             }
         }

@@ -52,7 +52,11 @@ impl Forward {
             match attempts.on_lost(lost_of(&away), rand::random()) {
                 Next::Replace => {
                     let (node, subscription) = (&home.name, &id.consumer);
-                    tracing::info!(node, subscription, "taking over a subscription whose owner is down");
+                    tracing::info!(
+                        node,
+                        subscription,
+                        "taking over a subscription whose owner is down"
+                    );
                     let replaced = homes.replace(id, &home.name).await;
                     replaced.map_err(|error| unplaced(&error))?;
                     has_replaced = true;

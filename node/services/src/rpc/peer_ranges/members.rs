@@ -55,7 +55,9 @@ impl Members {
     /// Registers a node as a member until its stream ends.
     pub(super) fn join(self: &Arc<Self>, cluster: &str, node: String) -> Result<Joined, Status> {
         if cluster != self.controller.cluster {
-            return Err(Status::failed_precondition("this node belongs to a different cluster"));
+            return Err(Status::failed_precondition(
+                "this node belongs to a different cluster",
+            ));
         }
         if !self.leads() {
             return Err(Status::unavailable("this node is not the leader"));
@@ -113,7 +115,8 @@ impl Members {
             let member = members.get(&number);
             member.map(|member| member.node.clone())
         };
-        let node = node.ok_or_else(|| wire::away("the calling node is not a registered dump member"))?;
+        let node =
+            node.ok_or_else(|| wire::away("the calling node is not a registered dump member"))?;
         let id = SubscriptionId {
             stream: request.stream,
             consumer: request.consumer,

@@ -43,7 +43,8 @@ impl SourcePlan {
             let text = "the publication has no tables yet".to_owned();
             self.warn(&node::BAD_REQUEST, text);
         } else if self.tables.is_empty() && self.patterns == [ALL_TABLES] {
-            let text = "no table can be captured yet; tables created later are captured automatically";
+            let text =
+                "no table can be captured yet; tables created later are captured automatically";
             self.warn(&node::BAD_REQUEST, text.to_owned());
         } else if self.tables.is_empty() {
             let text = if found.missing.is_empty() {

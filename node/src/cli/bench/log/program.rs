@@ -43,7 +43,11 @@ pub(super) async fn run(line: &str, order: &Order, data: &Path) -> anyhow::Resul
     subscribe(order).await?;
     let printed = NamedTempFile::new_in(data)?;
     let mut words = line.split_whitespace();
-    let mut command = Command::new(words.next().context("--consumer does not specify a program")?);
+    let mut command = Command::new(
+        words
+            .next()
+            .context("--consumer does not specify a program")?,
+    );
     command.args(words).args([&order.address, &order.uri]);
     command.stdin(Stdio::null()).stdout(printed.reopen()?);
     let process = command.process_group(0).spawn();
@@ -83,7 +87,10 @@ async fn count(process: &mut Child, mut printed: File, wanted: u64) -> anyhow::R
             heard = Instant::now();
         }
         lines += text.iter().filter(|byte| **byte == b'\n').count() as u64;
-        ensure!(lines <= wanted, "the consumer printed more than one line per change");
+        ensure!(
+            lines <= wanted,
+            "the consumer printed more than one line per change"
+        );
         if lines == wanted {
             return Ok(began.elapsed());
         }

@@ -124,7 +124,10 @@ impl Reader {
                 // Always use TCP, because JDBC supports nothing else.
                 command.args([&server.url("postgres"), RUN_SLOT, RUN_SLOT]);
                 let mut process = spawn(command)?;
-                let output = process.stdout.take().context("the peer process has no stdout")?;
+                let output = process
+                    .stdout
+                    .take()
+                    .context("the peer process has no stdout")?;
                 Self::Program {
                     process,
                     lines: BufReader::new(output).lines(),
@@ -193,8 +196,9 @@ impl Reader {
                 while let Some(line) = lines.next_line().now_or_never() {
                     let line = line?.context("the reader exited")?;
                     let number = line.parse();
-                    *changes =
-                        number.with_context(|| format!("the reader printed {line:?} instead of a number"))?;
+                    *changes = number.with_context(|| {
+                        format!("the reader printed {line:?} instead of a number")
+                    })?;
                 }
                 return Ok(Reached::Changes(changes.saturating_sub(*before)));
             }
