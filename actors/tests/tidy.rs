@@ -29,10 +29,10 @@ const NOT_OURS: [&str; 3] = ["target", ".git", "corpus"];
 const WITHOUT_CIRCLES: [&str; 7] = [
     "actors/engine/src/",
     "actors/src/",
-    "node/settings/src/",
-    "node/agreed/src/",
-    "node/services/src/",
-    "node/commands/src/",
+    "node/config/src/",
+    "node/cluster/src/",
+    "node/server/src/",
+    "node/cli/src/",
     "node/src/",
 ];
 
@@ -66,41 +66,41 @@ const FENCES: [Fence; 17] = [
         never: "axum clap openraft redb tonic tonic-health tonic-reflection",
     },
     Fence {
-        manifest: "node/settings/Cargo.toml",
+        manifest: "node/config/Cargo.toml",
         ours: &["pgcapture-actors", "pgcapture-engine"],
         never: "actix axum clap openraft postgres-protocol pulsar redb tokio-postgres",
     },
     Fence {
-        manifest: "node/agreed/Cargo.toml",
+        manifest: "node/cluster/Cargo.toml",
         ours: &[
             "pgcapture-actors",
             "pgcapture-engine",
             "pgcapture-proto",
-            "pgcapture-settings",
+            "pgcapture-config",
         ],
         never: "actix axum clap postgres-protocol pulsar tokio-postgres",
     },
     Fence {
-        manifest: "node/services/Cargo.toml",
+        manifest: "node/server/Cargo.toml",
         ours: &[
             "pgcapture-actors",
-            "pgcapture-agreed",
+            "pgcapture-cluster",
             "pgcapture-engine",
             "pgcapture-heap",
             "pgcapture-proto",
-            "pgcapture-settings",
+            "pgcapture-config",
         ],
         never: "clap openraft postgres-protocol pulsar redb tokio-postgres",
     },
     // CLI commands know a node only through its API, so that they compile in parallel with the
     // server.
     Fence {
-        manifest: "node/commands/Cargo.toml",
+        manifest: "node/cli/Cargo.toml",
         ours: &[
             "pgcapture-actors",
             "pgcapture-engine",
             "pgcapture-proto",
-            "pgcapture-settings",
+            "pgcapture-config",
         ],
         never: "actix axum openraft postgres-protocol pulsar redb tokio-postgres",
     },
@@ -109,14 +109,14 @@ const FENCES: [Fence; 17] = [
         manifest: "node/Cargo.toml",
         ours: &[
             "pgcapture-actors",
-            "pgcapture-agreed",
-            "pgcapture-commands",
+            "pgcapture-cluster",
+            "pgcapture-cli",
             "pgcapture-commit",
             "pgcapture-engine",
             "pgcapture-proto",
-            "pgcapture-services",
-            "pgcapture-settings",
-            "pgcapture-world",
+            "pgcapture-server",
+            "pgcapture-config",
+            "pgcapture-harness",
         ],
         never: "openraft postgres-protocol pulsar redb tokio-postgres tokio-postgres-rustls",
     },
@@ -152,7 +152,7 @@ const FENCES: [Fence; 17] = [
     },
     Fence {
         manifest: "chaos-tests/Cargo.toml",
-        ours: &["pgcapture", "pgcapture-proto", "pgcapture-world"],
+        ours: &["pgcapture", "pgcapture-proto", "pgcapture-harness"],
         never: "actix axum openraft pulsar redb",
     },
     Fence {
@@ -162,7 +162,7 @@ const FENCES: [Fence; 17] = [
     },
     // The harness uses only SQL, gRPC and processes, so its results also hold for users.
     Fence {
-        manifest: "deploy/world/Cargo.toml",
+        manifest: "deploy/harness/Cargo.toml",
         ours: &["pgcapture", "pgcapture-proto"],
         never: "actix axum clap openraft pulsar redb",
     },
@@ -172,18 +172,18 @@ const FENCES: [Fence; 17] = [
 const OURS: [&str; 15] = [
     "pgcapture",
     "pgcapture-actors",
-    "pgcapture-agreed",
+    "pgcapture-cluster",
     "pgcapture-chaos-tests",
-    "pgcapture-commands",
+    "pgcapture-cli",
     "pgcapture-commit",
     "pgcapture-derive",
     "pgcapture-engine",
     "pgcapture-heap",
     "pgcapture-node",
     "pgcapture-proto",
-    "pgcapture-services",
-    "pgcapture-settings",
-    "pgcapture-world",
+    "pgcapture-server",
+    "pgcapture-config",
+    "pgcapture-harness",
     "workspace-hack",
 ];
 

@@ -14,7 +14,7 @@ use std::time::Duration;
 
 use anyhow::{Context as _, Result};
 use clap::Args;
-use pgcapture_world::{Cluster, Node, Server};
+use pgcapture_harness::{Cluster, Node, Server};
 use rand::rngs::StdRng;
 
 use self::{fault::Fault, report::Report};

@@ -4,8 +4,8 @@
 use std::time::Duration;
 
 use anyhow::{Context as _, Result, ensure};
+use pgcapture_harness::{Capture, PATIENCE, Session};
 use pgcapture_proto::pgcapture::{CaptureAck, capture_request::Type};
-use pgcapture_world::{Capture, PATIENCE, Session};
 use prost_types::Value;
 use tokio::{
     sync::watch,

@@ -9,7 +9,7 @@ use std::{
 
 use anyhow::{Context as _, Result, bail};
 use clap::Args;
-use pgcapture_world::{Node, NodeSetup, SOURCE, Server, ServerSetup};
+use pgcapture_harness::{Node, NodeSetup, SOURCE, Server, ServerSetup};
 use rand::{SeedableRng as _, rngs::StdRng};
 use tokio::signal::unix::{SignalKind, signal};
 

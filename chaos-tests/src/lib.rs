@@ -1,7 +1,7 @@
 //! Black-box chaos tests of pgcapture's guarantees.
 //!
 //! Every [`experiment`] is invoked in the same way. It starts real processes with
-//! [`pgcapture_world`], injects faults ([`nemesis`]) on a [`schedule`] while background tasks
+//! [`pgcapture_harness`], injects faults ([`nemesis`]) on a [`schedule`] while background tasks
 //! ([`crew`]) write, and prints a one-line result ([`verdict`]).
 //!
 //! [`one_node`], [`cluster`] and [`pulsar`] run the same [`trial`] on three different deployments.

@@ -7,7 +7,7 @@ use std::{ops::Range, time::Duration};
 
 use anyhow::{Context as _, Result};
 use clap::ValueEnum;
-use pgcapture_world::{Node, Server, Stop};
+use pgcapture_harness::{Node, Server, Stop};
 use rand::{Rng as _, rngs::StdRng};
 use rustix::process::{Pid, Signal, kill_process};
 use tokio::time::{Instant, sleep, timeout};

@@ -5,7 +5,7 @@
 
 use anyhow::Result;
 use clap::{Args, ValueEnum};
-use pgcapture_world::{Node, SOURCE, Server};
+use pgcapture_harness::{Node, SOURCE, Server};
 use rand::{Rng as _, rngs::StdRng};
 
 use crate::{

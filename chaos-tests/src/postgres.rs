@@ -4,7 +4,7 @@
 //! No row of the surviving history may be lost or duplicated, and commits that the server lost must
 //! be reported to the consumer.
 //!
-//! The scenario uses `pgcapture_world`. It compares what the writer wrote, what the surviving
+//! The scenario uses `pgcapture_harness`. It compares what the writer wrote, what the surviving
 //! server has and what the consumer received.
 //!
 //! Each round starts a new load, injects one fault, continues the load and then compares. Rounds
@@ -20,7 +20,7 @@ use std::{fs, time::Duration};
 
 use anyhow::{Context as _, Result, ensure};
 use clap::Args;
-use pgcapture_world::{Load, Writer};
+use pgcapture_harness::{Load, Writer};
 use rand::rngs::StdRng;
 use tokio::time::{Instant, timeout};
 

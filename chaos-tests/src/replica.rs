@@ -15,7 +15,7 @@ use std::{collections::BTreeMap, fs, ops::Range, time::Duration};
 
 use anyhow::{Context as _, Result};
 use clap::Args;
-use pgcapture_world::{PATIENCE, SOURCE, Session, until_within};
+use pgcapture_harness::{PATIENCE, SOURCE, Session, until_within};
 use rand::{Rng as _, rngs::StdRng, seq::SliceRandom as _};
 use serde::Serialize;
 use tokio::{

@@ -7,7 +7,7 @@
 use std::{sync::Arc, time::Duration};
 
 use anyhow::{Context as _, Result};
-use pgcapture_world::{Node, Server, Session, until};
+use pgcapture_harness::{Node, Server, Session, until};
 use rand::rngs::StdRng;
 use tokio::time::{Instant, sleep};
 

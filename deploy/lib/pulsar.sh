@@ -1,6 +1,6 @@
 # shellcheck shell=bash
 #
-# Downloads Apache Pulsar with Maven, for the tests and for `run --pulsar`. deploy/world/src/pulsar.rs starts it.
+# Downloads Apache Pulsar with Maven, for the tests and for `run --pulsar`. deploy/harness/src/pulsar.rs starts it.
 # The 250 MB distribution is unpacked into the user's cache, which all checkouts and CI runs share.
 
 pulsar_version=4.0.8

@@ -128,7 +128,7 @@ end_to_end() {
     bin=$(fetch_major "$1")
     shift
     PGCAPTURE_PG_BIN=$bin cargo test --locked --no-fail-fast \
-        -p pgcapture-actors -p pgcapture-node -p pgcapture-chaos-tests -p pgcapture-world --test '*' -- "$@"
+        -p pgcapture-actors -p pgcapture-node -p pgcapture-chaos-tests -p pgcapture-harness --test '*' -- "$@"
 }
 
 # each_major_tests DIRECTORY: runs the version-specific tests with the PostgreSQL binaries in DIRECTORY.
@@ -136,7 +136,7 @@ each_major_tests() {
     PGCAPTURE_PG_BIN=$1 cargo test --workspace --locked --no-fail-fast --test '*' -- _on_each_major
 }
 
-# skipped_tests: prints a line for each test of each run that reported itself as skipped (deploy/world/src/skip.rs).
+# skipped_tests: prints a line for each test of each run that reported itself as skipped (deploy/harness/src/skip.rs).
 skipped_tests() {
     local log
     for log in "$logs"/*.log; do

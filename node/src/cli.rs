@@ -2,7 +2,7 @@
 //!
 //! Data goes to stdout and messages to stderr. Commands that call a node use `pgcapture.admin.v1`
 //! and `pgcapture`; only `start` and `dev` run a node. Every failure prints a next step and exits
-//! with a code from the table in [`pgcapture_commands::failure`].
+//! with a code from the table in [`pgcapture_cli::failure`].
 
 mod bench;
 mod cluster;
@@ -23,19 +23,19 @@ use std::process::ExitCode;
 
 use clap::{CommandFactory as _, Parser, Subcommand};
 use futures_util::future::LocalBoxFuture;
-use pgcapture_commands::{
+use pgcapture_cli::{
     Global,
     ask::{self, AskCommand},
     cert, configure, explain,
 };
-use pgcapture_services::app::Options;
-use pgcapture_settings::process;
+use pgcapture_config::process;
+use pgcapture_server::app::Options;
 
 pub use self::embedded::{block_on_node, run_node};
 
 /// Change data capture for PostgreSQL: committed rows, in order, over gRPC.
 #[derive(Debug, Parser)]
-#[command(name = "pgcapture", version = pgcapture_settings::version::with_commit(), propagate_version = true)]
+#[command(name = "pgcapture", version = pgcapture_config::version::with_commit(), propagate_version = true)]
 #[command(
     after_help = "Start here:  pgcapture dev --load orders:500/s   then   pgcapture tail orders"
 )]

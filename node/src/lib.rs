@@ -9,7 +9,7 @@ pub mod cli;
 /// Everything that a program needs to embed a node with its own resolver. See `docs/resolver.md`.
 pub mod embed {
     pub use async_trait::async_trait;
-    pub use pgcapture_services::resolver::{
+    pub use pgcapture_server::resolver::{
         DumpSource, ExternalDumps, ReplicaKind, Route, SecretRef, SourceResolver, SourceSection,
         SubscriptionId,
     };
@@ -17,6 +17,6 @@ pub mod embed {
     pub use crate::cli::run_node;
 }
 
-pub use pgcapture_agreed::{homes, logs, peer_log, peer_ranges, peers, raft, routes, store};
-pub use pgcapture_services::rpc;
-pub use pgcapture_settings::config;
+pub use pgcapture_cluster::{homes, logs, peer_log, peer_ranges, peers, raft, routes, store};
+pub use pgcapture_config::config;
+pub use pgcapture_server::rpc;

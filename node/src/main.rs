@@ -6,8 +6,8 @@ use std::process::ExitCode;
 
 use anyhow::Context as _;
 use clap::Parser as _;
+use pgcapture_config::version;
 use pgcapture_node::cli::{self, Cli};
-use pgcapture_settings::version;
 
 fn main() -> anyhow::Result<ExitCode> {
     // A build outside the Git repository can set its commit in this variable.

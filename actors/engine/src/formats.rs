@@ -3,11 +3,11 @@
 //! | Format | Version | Fixtures |
 //! | --- | --- | --- |
 //! | Change log segments | [`SEGMENT`] | `engine/fixtures/segment-*.txt` |
-//! | Node store and snapshot rows | [`STORE`] | `node/agreed/fixtures/store-*-rows.txt` |
-//! | Values in the store and in messages | [`VALUE`] | `node/agreed/fixtures/form-*.txt` |
-//! | Raft messages | [`MESSAGE`] | `node/agreed/fixtures/protocol-*-messages.txt` |
-//! | Snapshot files | [`SNAPSHOT`] | `node/agreed/fixtures/snapshot-*.txt` |
-//! | Cluster protocol | [`PROTOCOL`] | `node/agreed/fixtures/protocol-*-requests.txt` |
+//! | Node store and snapshot rows | [`STORE`] | `node/cluster/fixtures/store-*-rows.txt` |
+//! | Values in the store and in messages | [`VALUE`] | `node/cluster/fixtures/form-*.txt` |
+//! | Raft messages | [`MESSAGE`] | `node/cluster/fixtures/protocol-*-messages.txt` |
+//! | Snapshot files | [`SNAPSHOT`] | `node/cluster/fixtures/snapshot-*.txt` |
+//! | Cluster protocol | [`PROTOCOL`] | `node/cluster/fixtures/protocol-*-requests.txt` |
 //! | Pulsar topic metadata | [`TOPIC_NOTES`] | the test in `actors/src/log/pulsar/notes.rs` |
 //! | Heartbeat connections | [`VITAL`] | the byte itself |
 //!

@@ -16,7 +16,7 @@ use pgcapture_engine::{
     confirm::Origin,
     lsn::Lsn,
 };
-use pgcapture_world::Stop;
+use pgcapture_harness::Stop;
 use tokio::sync::watch;
 
 use super::world::{World, wait_for};

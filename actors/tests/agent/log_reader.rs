@@ -9,7 +9,7 @@ use pgcapture_actors::{
 };
 use pgcapture_engine::reader_choice::ReaderWish;
 
-use pgcapture_world::{Server, until};
+use pgcapture_harness::{Server, until};
 
 use super::world::{World, wait_for};
 use crate::support::{runtime::on_node_runtime, wait::watch_for};

@@ -10,8 +10,8 @@ use pgcapture_actors::{
     postgres::{Config, ddl::INSTALL},
 };
 use pgcapture_engine::{cluster::Gap, coverage::Wish, reader_choice::ReaderWish};
+use pgcapture_harness::{Server, ServerSetup};
 use pgcapture_proto::pgcapture::{Field, field::Value};
-use pgcapture_world::{Server, ServerSetup};
 
 use super::world::World;
 use crate::support::{runtime::on_node_runtime, server::Address as _, wait::watch_for};

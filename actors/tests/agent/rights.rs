@@ -5,7 +5,7 @@ use pgcapture_engine::{
     codes,
     wal_guard::{WalGuard, WalLevel, WalPolicy},
 };
-use pgcapture_world::until;
+use pgcapture_harness::until;
 use tokio::sync::watch;
 
 use super::world::{World, code_when, wait_for, wait_for_code};

@@ -9,8 +9,8 @@ use pgcapture_actors::{
     agent::{AgentHandle, AgentLimits, AgentSpec, AgentState},
     postgres::Connection,
 };
+use pgcapture_harness::{Server, Stop};
 use pgcapture_proto::pgcapture::{Change, field::Value};
-use pgcapture_world::{Server, Stop};
 
 use super::world::{World, wait_for};
 use crate::support::{

@@ -19,8 +19,8 @@ use pgcapture_engine::{
     fence::ClusterId,
     lsn::Lsn,
 };
+use pgcapture_harness::{Server, ServerSetup};
 use pgcapture_proto::pgcapture::{Change, Gap, field};
-use pgcapture_world::{Server, ServerSetup};
 use prost::Message;
 use tempfile::TempDir;
 

@@ -1,7 +1,7 @@
 //! Tests that each change is applied exactly once when a session, an applier or a server fails.
 
 use pgcapture_actors::apply::{Applier, ApplyState};
-use pgcapture_world::Stop;
+use pgcapture_harness::Stop;
 
 use super::pair::{LOG, Pair, wait_for};
 use crate::support::{

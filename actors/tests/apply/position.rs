@@ -9,7 +9,7 @@ use pgcapture_engine::{
     checkpoint::Checkpoint,
     lsn::{Lsn, PgTime},
 };
-use pgcapture_world::Server;
+use pgcapture_harness::Server;
 
 use crate::support::server::{Address as _, Sql as _, connect};
 

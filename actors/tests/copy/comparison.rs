@@ -9,7 +9,7 @@ use pgcapture_actors::{
     },
 };
 use pgcapture_engine::{copy::CopyProgress, dump::TableName, schema::summary};
-use pgcapture_world::Server;
+use pgcapture_harness::Server;
 use tokio::sync::watch;
 
 use super::world::World;

@@ -2,7 +2,7 @@
 
 use pgcapture_actors::postgres::copy::look;
 use pgcapture_engine::codes::{apply, initial_copy as codes};
-use pgcapture_world::Server;
+use pgcapture_harness::Server;
 
 use super::world::{World, rows, scope, until_unlocked};
 use crate::support::server::{Address as _, Sql as _};

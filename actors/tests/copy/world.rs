@@ -6,7 +6,7 @@ use pgcapture_actors::{
     postgres::{Connection, apply::position::Position},
 };
 use pgcapture_engine::copy::CopyProgress;
-use pgcapture_world::Server;
+use pgcapture_harness::Server;
 use tokio::sync::watch;
 
 use crate::support::server::{Address as _, Sql as _};

@@ -7,7 +7,7 @@ use pgcapture_actors::{
     dump::{DumpError, RangeRemedy},
     postgres::dump::{RangeReader, RangeRequest, ReadError, Replica, ReplicaKind},
 };
-use pgcapture_world::{Server, Stop};
+use pgcapture_harness::{Server, Stop};
 
 use super::world::{World, in_steps, names, pages, plan, read, read_again, rest, table, whole};
 use crate::support::server::{Address as _, Sql as _};

@@ -1,7 +1,7 @@
 //! Tests of dump planning: how names resolve to tables, and why a table cannot be dumped.
 
 use pgcapture_actors::postgres::dump::ReplicaKind;
-use pgcapture_world::until;
+use pgcapture_harness::until;
 
 use super::world::{World, plan};
 use crate::support::server::{Address as _, Sql as _};

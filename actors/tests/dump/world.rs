@@ -19,8 +19,8 @@ use pgcapture_engine::{
     lsn::Lsn,
     transcode::Transcoder,
 };
+use pgcapture_harness::{PATIENCE, Server, ServerSetup, until_within};
 use pgcapture_proto::pgcapture::{Change, Field, Message, field::Value, message::Type};
-use pgcapture_world::{PATIENCE, Server, ServerSetup, until_within};
 use prost::Message as _;
 
 use crate::support::server::{Address as _, Sql as _};

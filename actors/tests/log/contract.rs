@@ -41,7 +41,7 @@ fn embedded_with(options: EmbeddedLogOptions) -> Option<(Log, tempfile::TempDir)
 /// Opens a log in a new topic. Returns `None`, with a note in the test output, if Pulsar is
 /// unavailable.
 async fn pulsar(tail_cache_bytes: usize) -> Option<(Log, ())> {
-    let pulsar = pgcapture_world::Pulsar::shared().await.unwrap()?;
+    let pulsar = pgcapture_harness::Pulsar::shared().await.unwrap()?;
     let topic = pulsar.topic(&format!("contract-{:016x}", rand::random::<u64>()));
     let options = PulsarLogOptions {
         tail_cache_bytes,

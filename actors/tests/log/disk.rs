@@ -24,7 +24,7 @@ use pgcapture_engine::{
     checkpoint::{Checkpoint, Epoch},
     lsn::Lsn,
 };
-use pgcapture_world::{Disk, until};
+use pgcapture_harness::{Disk, until};
 use tempfile::TempDir;
 
 use super::files::small_segments;

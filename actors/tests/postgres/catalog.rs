@@ -7,7 +7,7 @@ use pgcapture_actors::postgres::{
     catalog::{self, PreflightRequest, SourceRequest},
 };
 use pgcapture_engine::coverage::{Why, Wish, judge};
-use pgcapture_world::{Server, until};
+use pgcapture_harness::{Server, until};
 
 use super::source::{Source, hand_over, with_password};
 use crate::support::server::{Address as _, Sql as _, V18, connect, refusal};

@@ -10,7 +10,7 @@ use std::{
 
 use futures_util::future::join_all;
 use pgcapture_actors::postgres::{Config, Connection, PgError, Replication, catalog};
-use pgcapture_world::{Server, Stop};
+use pgcapture_harness::{Server, Stop};
 use tokio::{
     io::{AsyncReadExt as _, AsyncWriteExt as _, copy_bidirectional},
     net::{TcpListener, TcpStream},

@@ -8,7 +8,7 @@ use pgcapture_actors::postgres::{
     ReplicationStream, catalog,
 };
 use pgcapture_engine::lsn::Lsn;
-use pgcapture_world::Stop;
+use pgcapture_harness::Stop;
 
 use super::source::{Source, cutting_proxy};
 use crate::support::server::{Address as _, Sql as _, refusal, stops_at_once};

@@ -13,7 +13,7 @@ use pgcapture_actors::{
     supervise::{self, Task, TaskKind},
 };
 use pgcapture_engine::lsn::Lsn;
-use pgcapture_world::Server;
+use pgcapture_harness::Server;
 use tokio::{
     io::{AsyncReadExt as _, AsyncWriteExt as _, copy},
     net::{TcpListener, TcpStream},
@@ -93,7 +93,7 @@ impl Source {
 }
 
 /// Starts a server that requires the superuser's password over TCP.
-pub(crate) async fn with_password(setup: pgcapture_world::ServerSetup, password: &str) -> Server {
+pub(crate) async fn with_password(setup: pgcapture_harness::ServerSetup, password: &str) -> Server {
     let server = setup
         .hba("host all all all scram-sha-256")
         .start()

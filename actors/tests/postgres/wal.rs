@@ -7,7 +7,7 @@ mod random;
 use std::process::Stdio;
 
 use pgcapture_engine::wal::Doubt;
-use pgcapture_world::{EDGE_VALUES, Regression, Result, Stop};
+use pgcapture_harness::{EDGE_VALUES, Regression, Result, Stop};
 use tokio::io::{AsyncBufReadExt as _, AsyncWriteExt as _, BufReader};
 
 use self::both::Both;

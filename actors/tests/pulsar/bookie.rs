@@ -12,7 +12,7 @@ use pgcapture_actors::log::{
     pulsar::{PulsarLog, PulsarLogOptions},
 };
 use pgcapture_engine::checkpoint::Epoch;
-use pgcapture_world::{Disk, Pulsar, judge_topic, until};
+use pgcapture_harness::{Disk, Pulsar, judge_topic, until};
 use pulsar::{ProducerOptions, TokioExecutor, producer::Message};
 use serde_json::Value;
 use tokio::runtime::{Builder, Runtime};

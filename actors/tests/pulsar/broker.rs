@@ -8,7 +8,7 @@ use pgcapture_actors::log::{
     pulsar::{Access, AccessSource, Login, PulsarLog, PulsarLogOptions},
 };
 use pgcapture_engine::checkpoint::{Checkpoint, Epoch};
-use pgcapture_world::{Pulsar, until};
+use pgcapture_harness::{Pulsar, until};
 use serde_json::{Value, json};
 
 use crate::log::rows::{append_all, checkpoints, read};

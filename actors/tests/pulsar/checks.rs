@@ -2,7 +2,7 @@
 //! creation.
 
 use pgcapture_actors::log::pulsar::{Login, PulsarLogOptions, look, may_write};
-use pgcapture_world::{Pulsar, until};
+use pgcapture_harness::{Pulsar, until};
 use serde_json::{Value, json};
 
 use super::broker::{name, namespace, options_as, round_trip, secured};

@@ -4,7 +4,7 @@
 use std::{collections::BTreeMap, sync::Arc};
 
 use pgcapture_actors::log::pulsar::{Login, PulsarLog, PulsarLogOptions, look, may_write};
-use pgcapture_world::{Pulsar, until};
+use pgcapture_harness::{Pulsar, until};
 use serde_json::json;
 
 use super::{

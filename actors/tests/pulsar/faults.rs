@@ -4,7 +4,7 @@ use std::sync::Arc;
 
 use pgcapture_actors::log::{ChangeLog as _, LogError, LogWriter, Start, pulsar::PulsarLog};
 use pgcapture_engine::checkpoint::Epoch;
-use pgcapture_world::{Pulsar, until};
+use pgcapture_harness::{Pulsar, until};
 
 use super::{
     broker::{name, open, open_for, options, shared, stored},

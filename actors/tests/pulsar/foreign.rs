@@ -12,7 +12,7 @@ use pgcapture_actors::log::{
     pulsar::{PulsarError, PulsarLog, may_write},
 };
 use pgcapture_engine::checkpoint::{Checkpoint, Epoch};
-use pgcapture_world::Pulsar;
+use pgcapture_harness::Pulsar;
 use pulsar::{Producer, ProducerOptions, TokioExecutor, producer::Message};
 use serde_json::Value;
 

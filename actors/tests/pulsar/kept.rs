@@ -13,7 +13,7 @@ use pgcapture_engine::{
     ledger::Cursor,
     lsn::Lsn,
 };
-use pgcapture_world::{PATIENCE, until, until_within};
+use pgcapture_harness::{PATIENCE, until, until_within};
 use serde_json::Value;
 
 use super::broker::{follow, name, namespace, open, open_for, shared, stored, until_shown};

@@ -7,7 +7,7 @@ use pgcapture_actors::log::{
     pulsar::{Access, Login, PulsarLog, PulsarLogOptions},
 };
 use pgcapture_engine::checkpoint::Epoch;
-use pgcapture_world::{Pulsar, until};
+use pgcapture_harness::{Pulsar, until};
 
 use super::{
     broker::{Configured, name, options, secured},

@@ -7,7 +7,7 @@ use pgcapture_actors::log::{
     pulsar::{Login, OAuth2Client, PulsarLog, PulsarLogOptions, look},
 };
 use pgcapture_engine::checkpoint::Epoch;
-use pgcapture_world::{OAuth2Issuer, PATIENCE, Pulsar, until, until_within};
+use pgcapture_harness::{OAuth2Issuer, PATIENCE, Pulsar, until, until_within};
 
 use super::broker::{name, namespace, options_as, round_trip, secured};
 use crate::log::rows::transaction;

@@ -8,8 +8,8 @@ use pgcapture_actors::log::{
     pulsar::{PulsarLog, PulsarLogOptions},
 };
 use pgcapture_engine::{batch::Batch, checkpoint::Epoch, lsn::Lsn};
+use pgcapture_harness::{Pulsar, until};
 use pgcapture_proto::pgcapture::message::Type;
-use pgcapture_world::{Pulsar, until};
 use serde_json::{Value, json};
 
 use super::{

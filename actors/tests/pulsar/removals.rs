@@ -13,7 +13,7 @@ use pgcapture_actors::log::{
     pulsar::{PulsarLog, PulsarLogOptions},
 };
 use pgcapture_engine::checkpoint::{Checkpoint, Epoch};
-use pgcapture_world::{Pulsar, until};
+use pgcapture_harness::{Pulsar, until};
 use pulsar::{ProducerOptions, producer::Message};
 use serde_json::Value;
 

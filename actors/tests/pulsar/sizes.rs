@@ -6,8 +6,8 @@ use pgcapture_engine::{
     checkpoint::{Checkpoint, Epoch},
     lsn::Lsn,
 };
+use pgcapture_harness::until;
 use pgcapture_proto::pgcapture::{Change, Field, Message, field, message::Type};
-use pgcapture_world::until;
 use prost::Message as _;
 use rand::RngCore as _;
 

@@ -13,7 +13,7 @@ use pgcapture_actors::log::{
     pulsar::{PulsarError, PulsarLog, PulsarLogOptions, remove_subscription, taken_over},
 };
 use pgcapture_engine::{checkpoint::Checkpoint, ledger::Cursor};
-use pgcapture_world::{Pulsar, until};
+use pgcapture_harness::{Pulsar, until};
 use pulsar::{
     Consumer, ConsumerOptions, ProducerOptions, SubType, TokioExecutor, consumer::InitialPosition,
 };

@@ -3,7 +3,7 @@
 use std::time::Instant;
 
 use pgcapture_actors::postgres::{Config, Connection, PgError, Replication};
-use pgcapture_world::{Rows, Server, Stop, until};
+use pgcapture_harness::{Rows, Server, Stop, until};
 
 /// First version with column lists and row filters in publications, and with forced flushing of
 /// statistics.

@@ -2,7 +2,7 @@
 
 use std::fmt::Debug;
 
-use pgcapture_world::PATIENCE;
+use pgcapture_harness::PATIENCE;
 use tokio::{sync::watch, time::timeout};
 
 /// Awaits a future and panics on timeout.

@@ -11,8 +11,8 @@
 use std::{collections::VecDeque, time::Duration};
 
 use anyhow::Result;
+use pgcapture_harness::Capture;
 use pgcapture_proto::pgcapture::{CaptureAck, CaptureMessage};
-use pgcapture_world::Capture;
 use prost_types::Value;
 use rand::{Rng, SeedableRng, rngs::StdRng};
 use tokio::time::{Instant, timeout};

@@ -3,7 +3,7 @@
 use std::time::Duration;
 
 use anyhow::{Context, Result, ensure};
-use pgcapture_world::{Node, SOURCE, Server, Session, Stop, until};
+use pgcapture_harness::{Node, SOURCE, Server, Session, Stop, until};
 use rand::{Rng, rngs::StdRng};
 use serde_json::Value;
 

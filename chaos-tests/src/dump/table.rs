@@ -1,7 +1,7 @@
 //! The dumped table, with narrow columns of several types and two wide columns that can be TOASTed.
 
 use anyhow::{Context, Result};
-use pgcapture_world::Session;
+use pgcapture_harness::Session;
 use tokio_postgres::{
     binary_copy::BinaryCopyOutStream,
     types::{FromSql, Type},

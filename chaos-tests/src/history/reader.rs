@@ -5,8 +5,8 @@
 use std::{collections::HashSet, sync::Arc, time::Duration};
 
 use anyhow::{Context, Result};
+use pgcapture_harness::Capture;
 use pgcapture_proto::pgcapture::{CaptureAck, CaptureMessage, Checkpoint};
-use pgcapture_world::Capture;
 use prost_types::Value;
 use tokio::time::timeout;
 

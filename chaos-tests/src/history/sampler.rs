@@ -10,7 +10,7 @@
 use std::{sync::Arc, time::Duration};
 
 use anyhow::Result;
-use pgcapture_world::{Session, page};
+use pgcapture_harness::{Session, page};
 use tokio::{sync::watch, time::timeout};
 
 use super::{event::Event, recorder::Recorder};

@@ -6,7 +6,7 @@
 use std::{fmt, pin::pin, time::Duration};
 
 use anyhow::{Context as _, Result};
-use pgcapture_world::{PATIENCE, Server, Session};
+use pgcapture_harness::{PATIENCE, Server, Session};
 use tokio::time::{Instant, timeout};
 use tokio_postgres::{SimpleQueryMessage, error::SqlState};
 

@@ -3,7 +3,7 @@
 use std::collections::BTreeMap;
 
 use anyhow::{Context as _, Result, ensure};
-use pgcapture_world::{Ended, Server};
+use pgcapture_harness::{Ended, Server};
 use tokio::process::Command;
 
 /// Maximum number of differing lines quoted in a finding.

@@ -6,7 +6,7 @@
 use std::{fmt, fs, path::Path, time::Duration};
 
 use anyhow::{Context as _, Result};
-use pgcapture_world::{Node, PATIENCE, SOURCE, Server, ServerSetup};
+use pgcapture_harness::{Node, PATIENCE, SOURCE, Server, ServerSetup};
 use tokio::time::{Instant, sleep};
 
 use super::{

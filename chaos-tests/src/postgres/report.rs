@@ -2,7 +2,7 @@
 
 use std::{collections::BTreeMap, time::Duration};
 
-use pgcapture_world::{Findings, Verdict as Compared};
+use pgcapture_harness::{Findings, Verdict as Compared};
 use serde::Serialize;
 
 use super::fault::Fault;
@@ -150,7 +150,7 @@ impl Tally for Report {
 
 #[cfg(test)]
 mod tests {
-    use pgcapture_world::{Event, Got, History, Item, Outcome, Transaction, judge};
+    use pgcapture_harness::{Event, Got, History, Item, Outcome, Transaction, judge};
 
     use super::*;
     use crate::verdict::Verdict;

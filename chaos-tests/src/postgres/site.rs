@@ -4,7 +4,7 @@
 use std::time::Duration;
 
 use anyhow::{Context as _, Result};
-use pgcapture_world::{Consumer, Node, SOURCE, Stop, World, Writer};
+use pgcapture_harness::{Consumer, Node, SOURCE, Stop, World, Writer};
 use rand::{Rng as _, rngs::StdRng};
 use tokio::time::sleep;
 

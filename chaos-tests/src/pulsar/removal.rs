@@ -1,7 +1,7 @@
 //! Makes the broker remove entries that no consumer needs, and keeps a copy of them for the checkers.
 
 use anyhow::Result;
-use pgcapture_world::{EntryId, Pulsar, SOURCE, TopicMessage, until};
+use pgcapture_harness::{EntryId, Pulsar, SOURCE, TopicMessage, until};
 use serde_json::{Value, json};
 
 /// Subscription that retains the messages that are not archived yet, because the namespace has no

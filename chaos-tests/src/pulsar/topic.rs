@@ -2,8 +2,8 @@
 //! represent.
 
 use anyhow::Result;
+use pgcapture_harness::{TopicMessage, judge_topic};
 use pgcapture_proto::pgcapture::{CaptureMessage, message::Type};
-use pgcapture_world::{TopicMessage, judge_topic};
 
 use crate::{
     checkers::{at_least_once, durable, evidence::Evidence, findings::Findings, ordered},

@@ -3,7 +3,7 @@
 use std::collections::BTreeMap;
 
 use anyhow::Result;
-use pgcapture_world::Session;
+use pgcapture_harness::Session;
 
 /// Maximum number of rows quoted in a finding.
 const QUOTED_MAX: usize = 3;

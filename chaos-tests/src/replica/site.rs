@@ -5,7 +5,7 @@ use std::{ops::Range, time::Duration};
 
 use anyhow::{Result, bail};
 use clap::ValueEnum;
-use pgcapture_world::{Link, Server, Stop, World};
+use pgcapture_harness::{Link, Server, Stop, World};
 use rand::{Rng as _, rngs::StdRng};
 use serde::Serialize;
 use tokio::time::sleep;

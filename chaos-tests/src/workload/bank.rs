@@ -6,7 +6,7 @@
 use std::time::Duration;
 
 use anyhow::{Context, Result};
-use pgcapture_world::{Session, leaves_open};
+use pgcapture_harness::{Session, leaves_open};
 use rand::{Rng, rngs::StdRng};
 
 use super::schema::{ACCOUNTS, BALANCE};

@@ -6,7 +6,7 @@
 use std::{ops::Range, sync::Arc, time::Duration};
 
 use anyhow::{Context, Result, ensure};
-use pgcapture_world::{Session, leaves_open};
+use pgcapture_harness::{Session, leaves_open};
 use rand::rngs::StdRng;
 use tokio::{sync::watch, time::Instant};
 use tokio_postgres::{Error, types::ToSql};

@@ -7,7 +7,7 @@ use std::{
 };
 
 use anyhow::Result;
-use pgcapture_world::Session;
+use pgcapture_harness::Session;
 use rand::{Rng, SeedableRng, rngs::StdRng};
 use tokio::{sync::watch, time::Instant};
 

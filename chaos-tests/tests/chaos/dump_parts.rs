@@ -12,8 +12,8 @@ use pgcapture_chaos_tests::{
         writers::{Plan, Writers},
     },
 };
+use pgcapture_harness::{PATIENCE, Server, Session, Stop, until};
 use pgcapture_proto::pgcapture::{CaptureMessage, Checkpoint};
-use pgcapture_world::{PATIENCE, Server, Session, Stop, until};
 use tokio::{sync::watch, time::timeout};
 
 use crate::{

@@ -99,7 +99,7 @@ fn a_stream_has_everything_once_while_the_other_nodes_are_struck() {
 /// Omits the faults that restart a broker.
 #[test]
 fn a_topic_has_everything_once_while_its_writer_and_its_readers_are_struck() {
-    if !pgcapture_world::Pulsar::is_installed().unwrap() {
+    if !pgcapture_harness::Pulsar::is_installed().unwrap() {
         return;
     }
     let verdict = passes(

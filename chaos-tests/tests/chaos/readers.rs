@@ -16,8 +16,8 @@ use pgcapture_chaos_tests::{
         recorder::{Recorder, read_lines},
     },
 };
+use pgcapture_harness::PATIENCE;
 use pgcapture_proto::pgcapture::{Begin, CaptureMessage, Commit};
-use pgcapture_world::PATIENCE;
 use tempfile::NamedTempFile;
 use tonic::Status;
 

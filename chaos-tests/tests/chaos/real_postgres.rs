@@ -8,7 +8,7 @@ use pgcapture_chaos_tests::workload::{
     load::{LoadPlan, RunningLoad},
     schema::CREATE,
 };
-use pgcapture_world::{Server, Session, Stop, until};
+use pgcapture_harness::{Server, Session, Stop, until};
 
 /// Counts the transactions that committed on the server.
 const COMMITTED: &str = "SELECT count(*) FROM witness.committed";

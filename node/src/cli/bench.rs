@@ -37,7 +37,7 @@ use std::path::{Path, PathBuf};
 
 use clap::{Args, Subcommand};
 use pgcapture_actors::postgres::PgError;
-use pgcapture_commands::{Failure, Global, interrupt::Interrupt, show::output};
+use pgcapture_cli::{Failure, Global, interrupt::Interrupt, show::output};
 
 use self::{context::Bench, database::NoServer, report::Report};
 use super::start::start_telemetry;

@@ -7,11 +7,11 @@
 use std::time::Duration;
 
 use clap::{Args, Subcommand};
-use pgcapture_agreed::{
+use pgcapture_cli::{Failure, Global, cluster, show::output};
+use pgcapture_cluster::{
     raft::{self, RaftError, Recovery},
     store::Store,
 };
-use pgcapture_commands::{Failure, Global, cluster, show::output};
 use pgcapture_engine::codes;
 use tokio::net::TcpStream;
 

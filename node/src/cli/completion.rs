@@ -1,7 +1,7 @@
 //! `pgcapture completion SHELL`.
 
 use clap::{Args, Command};
-use pgcapture_commands::{Failure, show::output};
+use pgcapture_cli::{Failure, show::output};
 
 /// Arguments of `completion`.
 #[derive(Args, Debug)]

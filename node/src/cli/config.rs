@@ -3,11 +3,11 @@
 use std::path::PathBuf;
 
 use clap::{Args, Subcommand};
-use pgcapture_agreed::raft::RaftError;
-use pgcapture_commands::{Failure, Format, Global, show::output};
+use pgcapture_cli::{Failure, Format, Global, show::output};
+use pgcapture_cluster::raft::RaftError;
+use pgcapture_config::config::{Config, ConfigError, FlagSetting};
 use pgcapture_engine::codes::{self, Explanation};
-use pgcapture_services::app;
-use pgcapture_settings::config::{Config, ConfigError, FlagSetting};
+use pgcapture_server::app;
 
 /// Configuration commands.
 #[derive(Debug, Subcommand)]

@@ -21,12 +21,12 @@ use std::{
 };
 
 use clap::Args;
-use pgcapture_commands::{Failure, Global, address, interrupt::Interrupt, show::output};
+use pgcapture_cli::{Failure, Global, address, interrupt::Interrupt, show::output};
+use pgcapture_config::config::{Config, DEFAULT_PORT};
 use pgcapture_engine::codes;
+use pgcapture_harness::{Folder, Pulsar, Server, Stop};
 use pgcapture_proto::admin::v1::SourceDefinition;
-use pgcapture_services::app;
-use pgcapture_settings::config::{Config, DEFAULT_PORT};
-use pgcapture_world::{Folder, Pulsar, Server, Stop};
+use pgcapture_server::app;
 use tokio_util::sync::CancellationToken;
 
 pub(super) use self::commands::{DevCommand, every_node};
@@ -90,7 +90,7 @@ pub struct DevArgs {
     /// Client port of the first node; 0 selects free ports.
     ///
     /// Further nodes use the following ports. Each node's metrics port is its client port plus 90.
-    #[arg(long, default_value_t = pgcapture_settings::config::DEFAULT_PORT)]
+    #[arg(long, default_value_t = pgcapture_config::config::DEFAULT_PORT)]
     port: u16,
     /// Accepted for scripts; has no effect because there is no console.
     #[arg(long)]

@@ -4,9 +4,9 @@ use std::{process::ExitCode, sync::Arc};
 
 use anyhow::Context as _;
 use clap::Parser;
-use pgcapture_commands::Global;
-use pgcapture_services::{app::Options, resolver::SourceResolver};
-use pgcapture_settings::process;
+use pgcapture_cli::Global;
+use pgcapture_config::process;
+use pgcapture_server::{app::Options, resolver::SourceResolver};
 
 use super::start::{self, StartArgs};
 

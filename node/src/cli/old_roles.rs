@@ -14,17 +14,17 @@ use std::{
 
 use async_trait::async_trait;
 use clap::{ArgAction, Args};
-use pgcapture_agreed::resolver::subscription_of;
-use pgcapture_commands::{Failure, Global};
+use pgcapture_cli::{Failure, Global};
+use pgcapture_cluster::resolver::subscription_of;
+use pgcapture_config::config::{Config, FlagSetting, SourceSection};
 use pgcapture_engine::{
     log_place::LogPlace,
     uris::{Followed, ResolverEntry},
 };
-use pgcapture_services::{
+use pgcapture_server::{
     app::{Node, Options},
     resolver::{DumpSource, ExternalDumps, Route, SourceResolver, SubscriptionId},
 };
-use pgcapture_settings::config::{Config, FlagSetting, SourceSection};
 use serde_json::Value;
 
 use super::{

@@ -2,7 +2,7 @@
 
 use std::time::Duration;
 
-use pgcapture_commands::Failure;
+use pgcapture_cli::Failure;
 use pgcapture_engine::codes;
 use pgcapture_proto::admin::v1::{
     AddReplicaRequest, AddSourceRequest, RemoveSourceRequest, ReplicaDefinition, SourceDefinition,

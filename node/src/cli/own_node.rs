@@ -7,9 +7,9 @@
 use std::{env, path::PathBuf};
 
 use clap::Args;
-use pgcapture_commands::{Failure, show::output};
-use pgcapture_services::app;
-use pgcapture_settings::config::{Config, FlagSetting};
+use pgcapture_cli::{Failure, show::output};
+use pgcapture_config::config::{Config, FlagSetting};
+use pgcapture_server::app;
 
 use super::{config::FileArgs, start::NodeFlags};
 

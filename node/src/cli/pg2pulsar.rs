@@ -6,16 +6,16 @@
 //! other state may safely be lost.
 
 use clap::Args;
-use pgcapture_commands::{Failure, Global, address};
+use pgcapture_cli::{Failure, Global, address};
+use pgcapture_config::config::SourceSection;
 use pgcapture_engine::{
     cluster::{OnGap, Origin},
     codes::{self, source},
 };
-use pgcapture_services::{
+use pgcapture_server::{
     app::{Node, Options},
     sources::{PLUGIN, TopicCapture},
 };
-use pgcapture_settings::config::SourceSection;
 
 use super::{
     own_node::OwnNode,

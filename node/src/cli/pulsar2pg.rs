@@ -12,10 +12,10 @@ use pgcapture_actors::{
     causes::with_causes,
     postgres::Config as Database,
 };
-use pgcapture_agreed::logs::Logs;
-use pgcapture_commands::{Failure, Global, address, interrupt::Interrupt, show::output};
+use pgcapture_cli::{Failure, Global, address, interrupt::Interrupt, show::output};
+use pgcapture_cluster::logs::Logs;
 use pgcapture_engine::codes::{self, Explanation, source};
-use pgcapture_services::topic_apply::TopicApply;
+use pgcapture_server::topic_apply::TopicApply;
 
 use super::{
     config::FileArgs,

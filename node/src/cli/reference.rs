@@ -5,9 +5,9 @@
 use std::fmt::Write as _;
 
 use clap::Command;
-use pgcapture_commands::{Failure, explain::Page, failure::EXIT_CODES, show::output};
+use pgcapture_cli::{Failure, explain::Page, failure::EXIT_CODES, show::output};
+use pgcapture_config::config::Config;
 use pgcapture_engine::{codes, metrics};
-use pgcapture_settings::config::Config;
 use serde_json::Value;
 
 /// Width of the help text, in columns.

@@ -5,13 +5,13 @@ mod parent;
 use std::{future::pending, net::SocketAddr, path::PathBuf};
 
 use clap::Args;
-use pgcapture_commands::{Failure, Global, interrupt::Interrupt, show::output};
-use pgcapture_engine::codes;
-use pgcapture_services::app::{self, Node, Options};
-use pgcapture_settings::{
+use pgcapture_cli::{Failure, Global, interrupt::Interrupt, show::output};
+use pgcapture_config::{
     config::{Config, FlagSetting},
     process, telemetry,
 };
+use pgcapture_engine::codes;
+use pgcapture_server::app::{self, Node, Options};
 
 pub(super) use self::parent::Parent;
 use super::config::{FileArgs, cannot_start, check};

@@ -3,6 +3,7 @@
 use std::fs;
 
 use futures_util::stream;
+use pgcapture_harness::{Folder, Node, Result, Server};
 use pgcapture_proto::{
     admin::v1::{WatchDumpRequest, dumps_client::DumpsClient},
     pgcapture::{
@@ -11,7 +12,6 @@ use pgcapture_proto::{
         db_log_controller_client::DbLogControllerClient,
     },
 };
-use pgcapture_world::{Folder, Node, Result, Server};
 use tonic::{Code, Request, Status};
 
 use crate::PROGRAM;

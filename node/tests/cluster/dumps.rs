@@ -1,7 +1,7 @@
 //! Dumps on a cluster of real processes and servers. Every node reads a share. Whichever node is
 //! killed, finished ranges are not read again and every row arrives.
 
-use pgcapture_world::{Node, Result};
+use pgcapture_harness::{Node, Result};
 
 use super::work::{LIMITS, PARALLEL, TABLE_COUNT, Work};
 use crate::{PROGRAM, support::facts::has_metrics};

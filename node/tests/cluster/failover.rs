@@ -4,7 +4,7 @@
 use std::collections::BTreeSet;
 
 use anyhow::ensure;
-use pgcapture_world::{
+use pgcapture_harness::{
     Cluster, Consumer, Load, Node, Numbers, Port, Result, SOURCE, Writer, id, until,
 };
 use serde_json::Value;

@@ -2,7 +2,7 @@
 //! that has not read them receives them when that node returns.
 
 use pgcapture_engine::formats;
-use pgcapture_world::{Cluster, Node, Result};
+use pgcapture_harness::{Cluster, Node, Result};
 use tonic::Code;
 
 use super::{

@@ -3,7 +3,7 @@
 
 use std::time::Duration;
 
-use pgcapture_world::{
+use pgcapture_harness::{
     Consumer, Load, Node, Numbers, Port, Pulsar, Result, Running, SOURCE, World, Writer, id, until,
 };
 

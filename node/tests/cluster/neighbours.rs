@@ -1,7 +1,7 @@
 //! Logging of peer liveness: one line when a peer goes down and one when it comes back.
 
 use pgcapture_engine::formats;
-use pgcapture_world::{Node, Result, until};
+use pgcapture_harness::{Node, Result, until};
 
 use crate::support::{clusters::three, facts::speaks};
 

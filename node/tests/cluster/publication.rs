@@ -1,7 +1,7 @@
 //! A publication is recreated while its source moves between nodes. Neither node observes this, and
 //! PostgreSQL 18 silently omits the changes written in between.
 
-use pgcapture_world::{Node, Result, id};
+use pgcapture_harness::{Node, Result, id};
 use serde_json::Value;
 
 use crate::support::{clusters::captured, facts::speaks};

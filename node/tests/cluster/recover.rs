@@ -3,7 +3,7 @@
 //! One survivor continues with its sources and committed positions. New nodes can join it, and a
 //! node that returns with its old data is rejected.
 
-use pgcapture_world::{Capture, Node, Numbers, Result, id};
+use pgcapture_harness::{Capture, Node, Numbers, Result, id};
 use serde_json::{Value, json};
 
 use crate::{

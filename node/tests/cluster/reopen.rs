@@ -3,7 +3,7 @@
 
 use std::time::Duration;
 
-use pgcapture_world::{Capture, Node, Numbers, Result, id};
+use pgcapture_harness::{Capture, Node, Numbers, Result, id};
 use tokio::time::timeout;
 use tonic::Code;
 

@@ -1,7 +1,7 @@
 //! A logical replica of a source in a cluster: the source's next owner resumes from the replica's
 //! position.
 
-use pgcapture_world::{Numbers, Result, Server};
+use pgcapture_harness::{Numbers, Result, Server};
 
 use crate::support::clusters::captured;
 

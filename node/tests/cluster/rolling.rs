@@ -2,7 +2,7 @@
 //! source before it exits, and consumers receive every row once and in order.
 
 use futures_util::future::try_join_all;
-use pgcapture_world::{Capture, Node, Numbers, Result, until};
+use pgcapture_harness::{Capture, Node, Numbers, Result, until};
 use serde_json::Value;
 
 use crate::support::clusters::{captured_within, memory, take_in_order};

@@ -3,7 +3,7 @@
 //! missing rows.
 
 use pgcapture::{Client, RawEvents, RawMessage};
-use pgcapture_world::{Cluster, Numbers, PATIENCE, Result};
+use pgcapture_harness::{Cluster, Numbers, PATIENCE, Result};
 use tokio::time::timeout;
 
 use crate::support::clusters::captured;

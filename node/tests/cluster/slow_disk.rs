@@ -2,7 +2,7 @@
 
 use std::fs;
 
-use pgcapture_world::{Cluster, Node, Result, Server, Syncs};
+use pgcapture_harness::{Cluster, Node, Result, Server, Syncs};
 
 use crate::{PROGRAM, T, support::clusters::memory};
 

@@ -1,6 +1,6 @@
 //! A node that is still waiting for its cluster reports that in response to every request.
 
-use pgcapture_world::{Capture, Result};
+use pgcapture_harness::{Capture, Result};
 use tonic::Code;
 
 use crate::support::{clusters::lonely, facts::until_runs};

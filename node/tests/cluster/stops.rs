@@ -2,7 +2,7 @@
 
 use std::time::Duration;
 
-use pgcapture_world::Result;
+use pgcapture_harness::Result;
 use tokio::time::timeout;
 
 use crate::support::clusters::{captured_within, lonely, memory};

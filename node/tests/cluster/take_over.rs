@@ -9,7 +9,7 @@
 use std::{env, fs, path::Path, time::Duration};
 
 use anyhow::Context as _;
-use pgcapture_world::{
+use pgcapture_harness::{
     Cluster, Consumer, Load, Node, Pulsar, Result, SOURCE, Server, Writer, judge_topic, until,
 };
 use rustix::process::Signal;

@@ -4,8 +4,8 @@
 use std::{fs, os::unix::fs::PermissionsExt as _, path::Path, time::Duration};
 
 use pgcapture::{Client, Error, RawEvents};
+use pgcapture_harness::{Cluster, Node, Result, Server, Shell};
 use pgcapture_proto::peer::v1::{IdentifyRequest, raft_client::RaftClient};
-use pgcapture_world::{Cluster, Node, Result, Server, Shell};
 use serde_json::json;
 use tonic::{
     Code, Status,

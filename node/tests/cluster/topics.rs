@@ -2,11 +2,11 @@
 
 use std::time::Duration;
 
-use pgcapture_proto::pgcapture::message::Type;
-use pgcapture_world::{
+use pgcapture_harness::{
     Cluster, Consumer, Load, Node, NodeSetup, Pulsar, Result, SOURCE, Server, Stop, World, Writer,
     judge_topic, until,
 };
+use pgcapture_proto::pgcapture::message::Type;
 use serde_json::json;
 
 use crate::{

@@ -1,7 +1,7 @@
 //! An upgrade in a cluster: another node lifts the fence, and consumers continue from the new
 //! database.
 
-use pgcapture_world::{Result, Server};
+use pgcapture_harness::{Result, Server};
 
 use crate::support::clusters::{captured, take_in_order};
 

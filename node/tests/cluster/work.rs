@@ -6,8 +6,8 @@
 
 use std::collections::BTreeMap;
 
+use pgcapture_harness::{Capture, Cluster, Node, Result, Server, id, until};
 use pgcapture_proto::pgcapture::{CaptureMessage, field};
-use pgcapture_world::{Capture, Cluster, Node, Result, Server, id, until};
 use serde_json::Value;
 
 use crate::PROGRAM;

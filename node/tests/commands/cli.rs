@@ -2,7 +2,7 @@
 
 use std::{fs, net::TcpStream};
 
-use pgcapture_world::{Port, Result, Shell, until};
+use pgcapture_harness::{Port, Result, Shell, until};
 use rustix::process::Signal;
 
 use crate::{DEV, PROGRAM, entries, measure, serve, shell};

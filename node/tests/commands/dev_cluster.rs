@@ -3,7 +3,7 @@
 
 use std::{fs, path::Path};
 
-use pgcapture_world::{Result, Running, Server, Shell, until};
+use pgcapture_harness::{Result, Running, Server, Shell, until};
 use rustix::process::{Pid, Signal, test_kill_process};
 use serde_json::{Value, json};
 use tempfile::TempDir;

@@ -3,7 +3,7 @@
 
 use std::collections::BTreeSet;
 
-use pgcapture_world::{Capture, Result, id};
+use pgcapture_harness::{Capture, Result, id};
 use rustix::process::Signal;
 use tonic::transport::Endpoint;
 

@@ -16,7 +16,7 @@ mod readme;
 
 use std::{fs, path::Path};
 
-use pgcapture_world::{Result, Running, Shell};
+use pgcapture_harness::{Result, Running, Shell};
 use serde_json::Value;
 
 /// The binary under test.

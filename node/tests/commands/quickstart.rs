@@ -12,7 +12,7 @@ use std::{
     time::Duration,
 };
 
-use pgcapture_world::{Result, Shell, until_within};
+use pgcapture_harness::{Result, Shell, until_within};
 use rustix::process::Signal;
 
 use crate::{address, entries};

@@ -4,7 +4,7 @@
 use std::{collections::BTreeSet, path::Path};
 
 use futures_util::{StreamExt as _, TryStreamExt as _, stream};
-use pgcapture_world::{Ended, Result, Running, Server, Shell, until};
+use pgcapture_harness::{Ended, Result, Running, Server, Shell, until};
 use rustix::process::Signal;
 
 use crate::{DEV, PROGRAM, entries, measure, serve, shell};

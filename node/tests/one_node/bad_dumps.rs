@@ -1,6 +1,6 @@
 //! Rejected dumps and invalid dump sources: exit code, error code and next step.
 
-use pgcapture_world::{Port, Result, Server, Stop, World, id};
+use pgcapture_harness::{Port, Result, Server, Stop, World, id};
 use serde_json::{Value, json};
 
 use super::dumps::{dump_when, finished, is_dump_row, start_dump, world_with_rows};

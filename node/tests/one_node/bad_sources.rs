@@ -1,7 +1,7 @@
 //! Databases that cannot be captured as configured. They are rejected with an error code and a next
 //! step, nothing is left behind, and capture works once the problem is fixed.
 
-use pgcapture_world::{Node, Port, Result, Server, World};
+use pgcapture_harness::{Node, Port, Result, Server, World};
 use tokio::{
     io::{AsyncReadExt as _, AsyncWriteExt as _},
     net::TcpStream,

@@ -1,11 +1,11 @@
 //! Misbehaving consumers against the real binary: they violate the protocol, never read, or never
 //! acknowledge.
 
+use pgcapture_harness::{Capture, Result, World, id};
 use pgcapture_proto::pgcapture::{
     CaptureAck, CaptureInit, CaptureRequest, Checkpoint, capture_request::Type,
     db_log_gateway_client::DbLogGatewayClient,
 };
-use pgcapture_world::{Capture, Result, World, id};
 use serde_json::Value;
 use tokio_stream::wrappers::ReceiverStream;
 use tonic::{Code, Status};

@@ -3,8 +3,8 @@
 
 use std::process::Command;
 
+use pgcapture_harness::{Result, Server, Session, World};
 use pgcapture_proto::admin::v1::SourceStatus;
-use pgcapture_world::{Result, Server, Session, World};
 use tokio_postgres::error::SqlState;
 
 use crate::{

@@ -2,7 +2,7 @@
 
 use std::{fs, path::Path};
 
-use pgcapture_world::{Disk, Node, Port, Result, Server, World};
+use pgcapture_harness::{Disk, Node, Port, Result, Server, World};
 
 use crate::{PROGRAM, T, support::facts::until_runs};
 

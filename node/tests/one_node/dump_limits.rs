@@ -3,8 +3,8 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
+use pgcapture_harness::{Capture, Node, Result, Server, World, id, until};
 use pgcapture_proto::pgcapture::{CaptureMessage, field};
-use pgcapture_world::{Capture, Node, Result, Server, World, id, until};
 use serde_json::Value;
 
 use super::{

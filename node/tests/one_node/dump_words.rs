@@ -1,6 +1,6 @@
 //! Observability of dumps: log events, metrics and the progress bar on a terminal.
 
-use pgcapture_world::{Capture, Ended, Node, Result, World};
+use pgcapture_harness::{Capture, Ended, Node, Result, World};
 use serde_json::json;
 use tokio::process::Command;
 

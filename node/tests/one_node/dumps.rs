@@ -2,8 +2,8 @@
 
 use std::process::Stdio;
 
+use pgcapture_harness::{Capture, Node, PATIENCE, Result, Server, World, id, until};
 use pgcapture_proto::pgcapture::{CaptureMessage, change::Operation};
-use pgcapture_world::{Capture, Node, PATIENCE, Result, Server, World, id, until};
 use serde_json::{Value, json};
 use tokio::{
     io::{AsyncBufReadExt as _, BufReader},

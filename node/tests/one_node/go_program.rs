@@ -7,16 +7,16 @@ mod slow_broker;
 
 use std::collections::BTreeMap;
 
+use pgcapture_harness::{
+    Capture, Consumer, Load, Node, Port, Pulsar, Result, Running, SOURCE, Server, Shell, Writer,
+    id, page, until,
+};
 use pgcapture_proto::{
     admin::v1::{ListSourcesRequest, admin_client::AdminClient},
     pgcapture::{
         AgentConfigRequest, AgentDumpRequest, CaptureMessage, DumpInfoResponse,
         agent_client::AgentClient,
     },
-};
-use pgcapture_world::{
-    Capture, Consumer, Load, Node, Port, Pulsar, Result, Running, SOURCE, Server, Shell, Writer,
-    id, page, until,
 };
 use prost_types::Value;
 use rustix::process::Signal;

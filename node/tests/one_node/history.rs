@@ -1,8 +1,8 @@
 //! The source server is promoted, restored or recreated. Every row of its new history arrives once,
 //! and rolled-back changes are declared.
 
+use pgcapture_harness::{Message, Node, Result, SOURCE, Server, Stop, World, Writer};
 use pgcapture_proto::admin::v1::SourceStatus;
-use pgcapture_world::{Message, Node, Result, SOURCE, Server, Stop, World, Writer};
 
 use crate::PROGRAM;
 

@@ -1,7 +1,7 @@
 //! Self-test of the checker that the other tests rely on: it must detect both lost and duplicated
 //! rows.
 
-use pgcapture_world::{Result, World};
+use pgcapture_harness::{Result, World};
 
 use crate::PROGRAM;
 

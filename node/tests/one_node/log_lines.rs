@@ -1,6 +1,6 @@
 //! A node logs only a few lines.
 
-use pgcapture_world::{Node, Result};
+use pgcapture_harness::{Node, Result};
 
 use crate::PROGRAM;
 

@@ -3,8 +3,8 @@
 
 use std::collections::BTreeMap;
 
+use pgcapture_harness::{Capture, Result, Server, Stop, World, id, until};
 use pgcapture_proto::pgcapture::Field;
-use pgcapture_world::{Capture, Result, Server, Stop, World, id, until};
 use serde_json::{Value, json};
 
 use super::dumps::{dump_when, finished, is_dump_row, start_dump};

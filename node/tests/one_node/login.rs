@@ -1,7 +1,7 @@
 //! Source URLs: a URL that temporarily points to a standby, and connection settings that the user
 //! omits.
 
-use pgcapture_world::{Consumer, Node, Result, SOURCE, Server, World, Writer};
+use pgcapture_harness::{Consumer, Node, Result, SOURCE, Server, World, Writer};
 
 use crate::PROGRAM;
 

@@ -1,8 +1,8 @@
 //! Changes that PostgreSQL can no longer provide are declared as a gap to operators and consumers,
 //! never silently skipped.
 
+use pgcapture_harness::{Capture, Node, Pulsar, Result, Server, World, id, until};
 use pgcapture_proto::pgcapture::Gap;
-use pgcapture_world::{Capture, Node, Pulsar, Result, Server, World, id, until};
 use rustix::process::Signal;
 use serde_json::Value;
 

@@ -6,8 +6,8 @@ use std::sync::{
     atomic::{AtomicUsize, Ordering},
 };
 
+use pgcapture_harness::{Numbers, Result, SOURCE, Stop, World};
 use pgcapture_proto::admin::v1::SourceStatus;
-use pgcapture_world::{Numbers, Result, SOURCE, Stop, World};
 use rustix::process::{Pid, Signal, kill_process};
 use tokio::{
     io::{AsyncReadExt as _, AsyncWriteExt as _},

@@ -3,7 +3,7 @@
 
 use std::fs;
 
-use pgcapture_world::{Node, Result, Server, World, id};
+use pgcapture_harness::{Node, Result, Server, World, id};
 
 use crate::{PROGRAM, T};
 

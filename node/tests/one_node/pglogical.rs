@@ -1,8 +1,8 @@
 //! Slots that use `pglogical_output` yield the same changes as pgoutput, and the plugin's
 //! limitations are reported up front.
 
+use pgcapture_harness::{Consumer, Node, Result, Server, Stop, World, skip};
 use pgcapture_proto::pgcapture::CaptureMessage;
-use pgcapture_world::{Consumer, Node, Result, Server, Stop, World, skip};
 
 use crate::{PROGRAM, T};
 

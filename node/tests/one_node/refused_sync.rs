@@ -3,7 +3,7 @@
 
 use std::fs;
 
-use pgcapture_world::{Node, Result, Syncs, World};
+use pgcapture_harness::{Node, Result, Syncs, World};
 
 use crate::{PROGRAM, support::worlds::captured_by};
 

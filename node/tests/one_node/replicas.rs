@@ -10,7 +10,7 @@ mod repair;
 mod rights;
 mod schema;
 
-use pgcapture_world::{Result, Server, World};
+use pgcapture_harness::{Result, Server, World};
 
 use crate::PROGRAM;
 

@@ -3,10 +3,10 @@
 use std::path::{Path, PathBuf};
 
 use anyhow::ensure;
+use pgcapture_harness::{Capture, Port, Result, Server, Shell, id, until};
 use pgcapture_proto::pgcapture::{
     DumpInfoResponse, ScheduleRequest, db_log_controller_client::DbLogControllerClient,
 };
-use pgcapture_world::{Capture, Port, Result, Server, Shell, id, until};
 use rustix::process::Signal;
 use tokio::process::Command;
 use tonic::{Code, transport::Endpoint};

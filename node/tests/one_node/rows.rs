@@ -1,7 +1,7 @@
 //! End-to-end delivery of all kinds of rows, from SQL to `tail` and to consumers.
 
+use pgcapture_harness::{Node, Result, World, id};
 use pgcapture_proto::pgcapture::{CaptureMessage, field::Value};
-use pgcapture_world::{Node, Result, World, id};
 use serde_json::json;
 
 use crate::{PROGRAM, T, support::worlds::captured_by};

@@ -1,6 +1,6 @@
 //! The node's sessions never execute objects that another role has planted in `public`.
 
-use pgcapture_world::{Consumer, Node, Result, SOURCE, Server, World};
+use pgcapture_harness::{Consumer, Node, Result, SOURCE, Server, World};
 
 use crate::PROGRAM;
 

@@ -4,8 +4,8 @@
 //! of one service share a subscription.
 
 use futures_util::future::{join_all, select_all, try_join_all};
+use pgcapture_harness::{Capture, Node, Result, World, id, until};
 use pgcapture_proto::admin::v1::{ListConsumersRequest, admin_client::AdminClient};
-use pgcapture_world::{Capture, Node, Result, World, id, until};
 use rustix::process::{Resource, getrlimit, setrlimit};
 use tokio::time::Instant;
 

@@ -1,7 +1,7 @@
 //! Changes to an existing source: a moved server, a new password, an externally managed
 //! publication, a slot claimed by two installations, and a dropped database.
 
-use pgcapture_world::{Node, Port, Result, SOURCE, Server, Stop, World};
+use pgcapture_harness::{Node, Port, Result, SOURCE, Server, Stop, World};
 
 use crate::PROGRAM;
 

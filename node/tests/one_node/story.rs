@@ -1,7 +1,7 @@
 //! The behavior that the README promises to users who have their own database.
 
+use pgcapture_harness::{Capture, Result, World, id, until};
 use pgcapture_proto::pgcapture::change::Operation;
-use pgcapture_world::{Capture, Result, World, id, until};
 use serde_json::{Value, json};
 use tonic::Code;
 use tonic_health::pb::{HealthCheckRequest, health_client::HealthClient};
@@ -193,7 +193,7 @@ async fn sigterm_ends_a_busy_node_within_seconds() -> Result<()> {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn health_and_reflection_answer() -> Result<()> {
-    let node = pgcapture_world::Node::start(PROGRAM).await?;
+    let node = pgcapture_harness::Node::start(PROGRAM).await?;
     let mut health = HealthClient::new(node.channel()?);
     for service in ["", "pgcapture.DBLogGateway", "pgcapture.admin.v1.Admin"] {
         let service = service.to_owned();

@@ -1,7 +1,7 @@
 //! Which tables are captured and under which names. The application keeps working whatever the
 //! capture plan is.
 
-use pgcapture_world::{Consumer, Result, World};
+use pgcapture_harness::{Consumer, Result, World};
 
 use crate::support::worlds::with_tables;
 

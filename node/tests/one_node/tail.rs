@@ -3,7 +3,7 @@
 
 use std::process::Stdio;
 
-use pgcapture_world::{Node, PATIENCE, Result, World};
+use pgcapture_harness::{Node, PATIENCE, Result, World};
 use rustix::process::{Pid, Signal, kill_process};
 use tokio::{
     io::{AsyncBufReadExt as _, BufReader},

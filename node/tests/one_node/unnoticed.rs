@@ -1,7 +1,7 @@
 //! pgcapture is transparent to the application: a statement that works without it also works with
 //! it, and waits for no additional locks.
 
-use pgcapture_world::{Ended, Result, Server, World};
+use pgcapture_harness::{Ended, Result, Server, World};
 use tokio::process::Command;
 
 use crate::support::worlds::{captured_with, with_tables};

@@ -3,7 +3,7 @@
 
 mod complete;
 
-use pgcapture_world::{Load, Node, Outcome, PgBouncer, Result, Server, Session, World, Writer};
+use pgcapture_harness::{Load, Node, Outcome, PgBouncer, Result, Server, Session, World, Writer};
 use rustix::process::Signal;
 
 use crate::{PROGRAM, T, support::worlds::strangers};

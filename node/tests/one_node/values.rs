@@ -1,6 +1,6 @@
 //! Every value that a database can hold is delivered, and `tail` displays it as PostgreSQL does.
 
-use pgcapture_world::{Node, Result, Server, World};
+use pgcapture_harness::{Node, Result, Server, World};
 use serde_json::json;
 
 use crate::PROGRAM;

@@ -3,7 +3,7 @@
 
 use std::time::Duration;
 
-use pgcapture_world::{Load, Node, Result, Server, World, Writer};
+use pgcapture_harness::{Load, Node, Result, Server, World, Writer};
 use serde_json::{Value, json};
 
 use crate::{PROGRAM, support::worlds::strangers};

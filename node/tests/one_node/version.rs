@@ -2,7 +2,7 @@
 
 use std::process::Command;
 
-use pgcapture_world::{Node, Result};
+use pgcapture_harness::{Node, Result};
 
 use crate::PROGRAM;
 

@@ -1,8 +1,8 @@
 //! The limit on a source's retained WAL: its configuration, forecast and alerts, and the action of
 //! each policy.
 
+use pgcapture_harness::{Node, Result, Session, World};
 use pgcapture_proto::admin::v1::{SourceStatus, WalOutlook};
-use pgcapture_world::{Node, Result, Session, World};
 
 use crate::{
     PROGRAM, T,

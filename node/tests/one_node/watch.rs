@@ -3,8 +3,8 @@
 
 use std::time::{Duration, Instant};
 
+use pgcapture_harness::{Node, Result, SOURCE, Server, World, until};
 use pgcapture_proto::admin::v1::{SourceStatus, Trouble};
-use pgcapture_world::{Node, Result, SOURCE, Server, World, until};
 
 use crate::PROGRAM;
 

@@ -7,7 +7,7 @@ use std::{
     process::Command,
 };
 
-use pgcapture_world::{Node, Result, Server, ServerSetup, skip};
+use pgcapture_harness::{Node, Result, Server, ServerSetup, skip};
 use serde_json::Value;
 use tokio::sync::{Mutex, MutexGuard};
 

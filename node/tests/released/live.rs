@@ -2,7 +2,7 @@
 //! JSON output.
 
 use futures_util::future::try_join_all;
-use pgcapture_world::{Consumer, Result, until};
+use pgcapture_harness::{Consumer, Result, until};
 use serde_json::Value;
 
 use super::{

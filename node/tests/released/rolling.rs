@@ -4,7 +4,7 @@ use std::{env, path::Path};
 
 use anyhow::Context as _;
 use pgcapture_engine::formats;
-use pgcapture_world::{Consumer, Load, Node, Result, SOURCE, Server, Writer};
+use pgcapture_harness::{Consumer, Load, Node, Result, SOURCE, Server, Writer};
 use serde_json::Value;
 
 use crate::PROGRAM;

@@ -4,7 +4,7 @@
 use std::collections::BTreeSet;
 
 use futures_util::future::try_join_all;
-use pgcapture_world::{Consumer, Message, Node, Result, text, until};
+use pgcapture_harness::{Consumer, Message, Node, Result, text, until};
 use serde_json::{Value, json};
 
 use super::{

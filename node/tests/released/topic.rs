@@ -3,7 +3,7 @@
 //! The topic has rows 1 to 10 of the table `item`. The consumer `shop/search` has acknowledged the first four. Row 11
 //! was committed after the node had stopped.
 
-use pgcapture_world::{Consumer, Pulsar, Result, judge_topic, text};
+use pgcapture_harness::{Consumer, Pulsar, Result, judge_topic, text};
 
 use super::{
     kept::{expected, holds, server_setup, start_nodes},

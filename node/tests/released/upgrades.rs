@@ -3,7 +3,7 @@
 //! Each source has a table `item` with rows 1 and 2. Row 3 was committed after the node had
 //! stopped.
 
-use pgcapture_world::{Result, Server};
+use pgcapture_harness::{Result, Server};
 use serde_json::Value;
 
 use super::{

@@ -17,8 +17,8 @@ use pgcapture_engine::{
     dump::DumpId,
     lsn::{Lsn, PgTime},
 };
+use pgcapture_harness::Port;
 use pgcapture_node::{peer_log::credit::READ_WINDOW_BYTES, peer_ranges::PeerRanges};
-use pgcapture_world::Port;
 use tokio::sync::{mpsc, watch};
 
 use crate::wait::soon;

@@ -2,7 +2,7 @@
 
 use std::path::Path;
 
-use pgcapture_world::{Capture, Cluster, Folder, Node, NodeSetup, Port, Result, Server, id};
+use pgcapture_harness::{Capture, Cluster, Folder, Node, NodeSetup, Port, Result, Server, id};
 use rustix::fs::statvfs;
 
 use crate::{PROGRAM, T};

@@ -1,6 +1,6 @@
 //! Assertions on node output, either immediate or polled.
 
-use pgcapture_world::{Node, Result, until};
+use pgcapture_harness::{Node, Result, until};
 use serde_json::Value;
 
 /// Retries a command until its result matches the expectation in `line`.

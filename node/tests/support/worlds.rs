@@ -1,6 +1,6 @@
 //! Helpers that start a harness with one node and one server.
 
-use pgcapture_world::{Node, NodeSetup, Result, Server, World};
+use pgcapture_harness::{Node, NodeSetup, Result, Server, World};
 
 use crate::{PROGRAM, T};
 

@@ -13,7 +13,7 @@ use pgcapture_engine::{
     pgoutput::Message,
     wal::{Doubt, digest::Canonical},
 };
-use pgcapture_world::{PATIENCE, Result, Server, Session, Stop};
+use pgcapture_harness::{PATIENCE, Result, Server, Session, Stop};
 use tokio::time::timeout;
 
 use crate::support::server::Address as _;

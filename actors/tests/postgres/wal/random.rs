@@ -2,7 +2,7 @@
 //! run other seeds, which takes hours.
 
 use pgcapture_engine::wal::Doubt;
-use pgcapture_world::{Result, Session};
+use pgcapture_harness::{Result, Session};
 use rand::{
     Rng as _, SeedableRng as _,
     rngs::StdRng,

@@ -15,10 +15,10 @@ use anyhow::{Context as _, ensure};
 use clap::{Args, ValueEnum};
 use futures_util::{StreamExt as _, TryStreamExt as _, stream};
 use pgcapture_actors::{clock, postgres::Connection};
+use pgcapture_harness::Node;
 use pgcapture_proto::admin::v1::{
     GetClusterRequest, SourceDefinition, cluster_client::ClusterClient,
 };
-use pgcapture_world::Node;
 use serde_json::{Value, json};
 use tokio::time::{Instant, sleep, timeout};
 

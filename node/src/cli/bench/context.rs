@@ -9,8 +9,8 @@ use std::{
 };
 
 use indicatif::ProgressBar;
-use pgcapture_commands::{Global, show::output};
-use pgcapture_world::Folder;
+use pgcapture_cli::{Global, show::output};
+use pgcapture_harness::Folder;
 
 /// Refresh interval of the spinner.
 const TICK: Duration = Duration::from_millis(100);

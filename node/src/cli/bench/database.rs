@@ -13,13 +13,13 @@ use std::{
 use anyhow::Context as _;
 use clap::{Args, ValueEnum};
 use pgcapture_actors::postgres::{Config, Connection, PgError, Replication, Secret};
-use pgcapture_commands::address;
+use pgcapture_cli::address;
 use pgcapture_engine::{
     codes::{Explanation, source},
     lsn::Lsn,
 };
+use pgcapture_harness::{NoPrograms, Server};
 use pgcapture_proto::admin::v1::SourceDefinition;
-use pgcapture_world::{NoPrograms, Server};
 
 use super::{
     measure::{Meter, Whose},

@@ -14,10 +14,10 @@ use anyhow::{Context as _, ensure};
 use clap::{Args, ValueEnum};
 use futures_util::future::try_join_all;
 use pgcapture_engine::cluster::DumpOptions;
+use pgcapture_harness::{Node, Server, until_within};
 use pgcapture_proto::admin::v1::{
     Dump, ReplicaDefinition, StartDumpRequest, WatchDumpRequest, dumps_client::DumpsClient,
 };
-use pgcapture_world::{Node, Server, until_within};
 use tokio::process::Command;
 use tonic::transport::Channel;
 

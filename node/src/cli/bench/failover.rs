@@ -14,11 +14,11 @@ use std::{
 use anyhow::{Context as _, Result, bail, ensure};
 use clap::{Args, ValueEnum};
 use hdrhistogram::Histogram;
+use pgcapture_harness::{Consumer, Message, Network, Node, Server, id, until};
 use pgcapture_proto::{
     admin::v1::{GetClusterRequest, TransferLeadershipRequest, cluster_client::ClusterClient},
     pgcapture::CaptureMessage,
 };
-use pgcapture_world::{Consumer, Message, Network, Node, Server, id, until};
 use serde_json::Value;
 
 use super::{

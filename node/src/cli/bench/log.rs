@@ -11,12 +11,13 @@ use std::{path::Path, sync::Arc, time::Duration};
 
 use clap::{Args, ValueEnum};
 use pgcapture_actors::log::ChangeLog;
-use pgcapture_agreed::{
+use pgcapture_cluster::{
     logs::Logs,
     peer_log::readers::RemoteReaders,
     peers::Peers,
     routes::{Known, Routes},
 };
+use pgcapture_config::{config::Config, process::raise_open_files};
 use pgcapture_engine::{
     batch::{BatchBuilder, EntryKind},
     checkpoint::{Checkpoint, Epoch},
@@ -27,8 +28,7 @@ use pgcapture_proto::{
     peer::v1::peer_log_server::PeerLogServer,
     pgcapture::{Change, Field, Message, field, message},
 };
-use pgcapture_services::rpc::{capture::configure, peer_log::PeerLogService};
-use pgcapture_settings::{config::Config, process::raise_open_files};
+use pgcapture_server::rpc::{capture::configure, peer_log::PeerLogService};
 use prost::Message as _;
 use tokio::sync::watch;
 use tonic::transport::Server;

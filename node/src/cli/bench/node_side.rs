@@ -23,7 +23,7 @@ use pgcapture_actors::{
     postgres::Config,
     supervise::{Task, TaskKind, spawn},
 };
-use pgcapture_agreed::{raft::RaftConsensus, resolver::subscription_of};
+use pgcapture_cluster::{raft::RaftConsensus, resolver::subscription_of};
 use pgcapture_engine::{
     batch::Batch,
     checkpoint::Epoch,
@@ -33,8 +33,8 @@ use pgcapture_engine::{
     lsn::{Lsn, PgTime},
     reader_choice::ReaderWish,
 };
-use pgcapture_services::rpc::capture::{CaptureService, configure};
-use pgcapture_world::{Folder, Pulsar};
+use pgcapture_harness::{Folder, Pulsar};
+use pgcapture_server::rpc::capture::{CaptureService, configure};
 use tokio::net::TcpListener;
 use tokio_util::sync::CancellationToken;
 use tonic::transport::{

@@ -1,7 +1,7 @@
 //! Node processes for benchmarks, with empty data directories on the disk being measured.
 
 use anyhow::Context as _;
-use pgcapture_world::{Folder, Node, NodeSetup};
+use pgcapture_harness::{Folder, Node, NodeSetup};
 
 use super::{
     context::Bench,

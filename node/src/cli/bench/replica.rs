@@ -28,7 +28,7 @@ use pgcapture_actors::{
     postgres::{Config, apply::position::Position},
 };
 use pgcapture_engine::copy::{CopyProgress, PIECE_BYTES};
-use pgcapture_world::Session;
+use pgcapture_harness::Session;
 use tokio::{
     process::Command,
     sync::watch,

@@ -7,7 +7,7 @@ use std::{io, ops::Range};
 
 use clap::ValueEnum;
 use hdrhistogram::Histogram;
-use pgcapture_commands::{
+use pgcapture_cli::{
     Format, Global,
     show::output::{self, Column, View},
 };

@@ -3,9 +3,9 @@
 use std::{collections::BTreeSet, io, path::Path, time::Duration};
 
 use futures_util::future::join_all;
-use pgcapture_commands::{Failure, show::output};
+use pgcapture_cli::{Failure, show::output};
 use pgcapture_engine::codes;
-use pgcapture_world::{Network, Node, NodeSetup};
+use pgcapture_harness::{Network, Node, NodeSetup};
 use rustix::process::Signal;
 use tokio::time::{sleep, timeout};
 

@@ -4,7 +4,7 @@
 use std::{collections::BTreeSet, net::SocketAddr, path::Path, str::FromStr, time::Duration};
 
 use clap::{Args, Subcommand};
-use pgcapture_commands::{
+use pgcapture_cli::{
     Failure, Global, connect,
     show::output::{self, Column, View},
 };

@@ -12,12 +12,12 @@ use std::{
     time::Duration,
 };
 
-use pgcapture_commands::{
+use pgcapture_cli::{
     Failure,
     show::output::{self, Column, View},
 };
 use pgcapture_engine::codes;
-use pgcapture_world::Caretaker;
+use pgcapture_harness::Caretaker;
 use serde::{Deserialize, Serialize};
 use tokio::{
     io::{AsyncBufReadExt as _, AsyncReadExt as _, AsyncWriteExt as _, BufReader},

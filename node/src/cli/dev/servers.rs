@@ -3,10 +3,10 @@
 use std::path::PathBuf;
 
 use clap::Args;
-use pgcapture_commands::Failure;
+use pgcapture_cli::Failure;
 use pgcapture_engine::codes;
+use pgcapture_harness::{NoPrograms, Server};
 use pgcapture_proto::admin::v1::ReplicaDefinition;
-use pgcapture_world::{NoPrograms, Server};
 
 use crate::cli::orders;
 

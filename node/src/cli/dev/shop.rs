@@ -12,7 +12,7 @@ use pgcapture_actors::{
     postgres::{Config, ConfigError, Connection, PgError, Replication},
     supervise::{Task, TaskKind, spawn},
 };
-use pgcapture_commands::Failure;
+use pgcapture_cli::Failure;
 use rand::Rng as _;
 use tokio_util::sync::CancellationToken;
 

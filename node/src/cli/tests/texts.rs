@@ -20,10 +20,10 @@ const BEFORE_BYTES: usize = 80;
 /// The source directories, relative to this crate.
 const FOLDERS: [&str; 6] = [
     "src",
-    "agreed/src",
-    "commands/src",
-    "services/src",
-    "settings/src",
+    "cluster/src",
+    "cli/src",
+    "server/src",
+    "config/src",
     "../actors/src",
 ];
 

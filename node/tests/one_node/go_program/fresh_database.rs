@@ -2,7 +2,7 @@
 
 use std::fs;
 
-use pgcapture_world::{Result, SOURCE, Server, id, until};
+use pgcapture_harness::{Result, SOURCE, Server, id, until};
 use rustix::process::Signal;
 
 use super::{CAPTURE, Old, old};

@@ -1,11 +1,11 @@
 //! Dumps with `controller`, `agent` and `gateway` as separate processes, started with the Go
 //! implementation's command lines.
 
+use pgcapture_harness::{Capture, Port, Result, Running, Shell, World, id, until};
 use pgcapture_proto::pgcapture::{
     AgentDumpRequest, DumpInfoResponse, ScheduleRequest, agent_client::AgentClient,
     db_log_controller_client::DbLogControllerClient,
 };
-use pgcapture_world::{Capture, Port, Result, Running, Shell, World, id, until};
 use rustix::process::Signal;
 use tonic::{
     Code, Status,

@@ -1,7 +1,7 @@
 //! A topic writer that fails after it has accepted every change. Only that failure itself can
 //! trigger a restart of the capture.
 
-use pgcapture_world::{Consumer, Result, SOURCE, until};
+use pgcapture_harness::{Consumer, Result, SOURCE, until};
 use serde_json::{Value, json};
 
 use super::old;

@@ -1,6 +1,6 @@
 //! Failures on a logical replica are reported and lose no data.
 
-use pgcapture_world::{Disk, Folder, Link, Result};
+use pgcapture_harness::{Disk, Folder, Link, Result};
 
 use super::pair::{ADD, Pair};
 use crate::T;

@@ -1,7 +1,7 @@
 //! Messages from a source without our event triggers cannot escalate any role's privileges on the
 //! replica.
 
-use pgcapture_world::Result;
+use pgcapture_harness::Result;
 
 use super::pair::Pair;
 

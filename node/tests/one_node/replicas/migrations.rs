@@ -1,7 +1,7 @@
 //! After a schema migration, a logical replica either equals its source or halts with an
 //! explanation.
 
-use pgcapture_world::Result;
+use pgcapture_harness::Result;
 
 use super::pair::Pair;
 

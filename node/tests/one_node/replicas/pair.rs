@@ -4,7 +4,7 @@
 use std::{collections::BTreeSet, env, path::Path};
 
 use anyhow::ensure;
-use pgcapture_world::{Ended, Node, Result, Server, World, until};
+use pgcapture_harness::{Ended, Node, Result, Server, World, until};
 use tokio::process::Command;
 
 use crate::PROGRAM;

@@ -4,8 +4,8 @@
 use std::{collections::BTreeSet, fs, time::Duration};
 
 use anyhow::ensure;
+use pgcapture_harness::{Regression, Result, Server, until_within};
 use pgcapture_proto::admin::v1::SourceStatus;
-use pgcapture_world::{Regression, Result, Server, until_within};
 use tokio::time::timeout;
 
 use super::pair::Pair;

@@ -1,7 +1,7 @@
 //! `replica skip`, `replica recopy` and `replica set` recover a halted replica, including during an
 //! upgrade.
 
-use pgcapture_world::{Node, Result};
+use pgcapture_harness::{Node, Result};
 
 use super::pair::Pair;
 

@@ -2,7 +2,7 @@
 
 use std::collections::BTreeSet;
 
-use pgcapture_world::{Result, Server};
+use pgcapture_harness::{Result, Server};
 
 use super::pair::Pair;
 

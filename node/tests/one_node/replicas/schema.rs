@@ -1,7 +1,7 @@
 //! Schema replication: the initial schema, migrations, and values of every type.
 
 use pgcapture_actors::postgres::{Config, Connection, Replication, sequences::copy_sequences};
-use pgcapture_world::{Result, Server};
+use pgcapture_harness::{Result, Server};
 
 use super::pair::{ADD, Pair};
 use crate::T;
@@ -137,7 +137,7 @@ async fn without_event_triggers_a_change_is_noticed_and_never_guessed() -> Resul
 
 #[tokio::test(flavor = "multi_thread")]
 async fn edge_values_of_every_type_are_copied_written_and_found_again() -> Result<()> {
-    let pair = Pair::of(pgcapture_world::EDGE_VALUES, "").await?;
+    let pair = Pair::of(pgcapture_harness::EDGE_VALUES, "").await?;
     let source = &pair.world.server;
     // Types internal to indexes and the planner accept no input.
     let untried = "SELECT string_agg(typname, ' ') FROM pg_type WHERE typtype IN ('b', 'r', 'm') AND typarray <> 0 \

@@ -2,7 +2,7 @@
 //! objects at the end.
 
 use anyhow::ensure;
-use pgcapture_world::{Ended, Node, Result, Server, ServerSetup, World};
+use pgcapture_harness::{Ended, Node, Result, Server, ServerSetup, World};
 use tokio::process::Command;
 
 use crate::{PROGRAM, T};

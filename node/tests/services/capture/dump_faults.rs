@@ -11,8 +11,8 @@ use pgcapture_actors::{
     gateway::GatewayLimits,
 };
 use pgcapture_engine::lsn::Lsn;
+use pgcapture_harness::PATIENCE;
 use pgcapture_proto::status::CODE_KEY;
-use pgcapture_world::PATIENCE;
 
 use super::{
     dumps::{dumping, ended, finished, open_whole, opening, rows, send},

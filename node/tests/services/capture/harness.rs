@@ -28,12 +28,12 @@ use pgcapture_engine::{
     checkpoint::{Checkpoint, Epoch},
     lsn::{Lsn, PgTime},
 };
+use pgcapture_harness::{Capture, until};
 use pgcapture_node::rpc::capture::{CaptureService, configure};
 use pgcapture_proto::pgcapture::{
     Begin, CaptureAck, CaptureMessage, Change, Commit, Credit, Message, Truncate, capture_request,
     message,
 };
-use pgcapture_world::{Capture, until};
 use prost::Message as _;
 use prost_types::Value;
 use tonic::{

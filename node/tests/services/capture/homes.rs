@@ -7,11 +7,11 @@ use pgcapture_engine::{
     cluster::{Command, HomeClaim, HomeCommand},
     lsn::Lsn,
 };
+use pgcapture_harness::until;
 use pgcapture_proto::{
     pgcapture::{CaptureMessage, capture_request},
     status::CODE_KEY,
 };
-use pgcapture_world::until;
 use tonic::Code;
 
 use super::{

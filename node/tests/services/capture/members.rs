@@ -20,8 +20,8 @@ use pgcapture_engine::{
     cluster::{Answer, Command, Node as Member, State},
     lsn::PgTime,
 };
+use pgcapture_harness::Link;
 use pgcapture_node::{config::Config, homes::Homes, peers::Peers, rpc::capture::CaptureService};
-use pgcapture_world::Link;
 use tokio::sync::watch;
 
 use super::harness::{MemoryCursors, Node, Shop, serve};

@@ -4,7 +4,7 @@ use std::time::Duration;
 
 use pgcapture_actors::gateway::{GatewayError, GatewayLimits};
 use pgcapture_engine::{capture_options::StartAt, lsn::Lsn};
-use pgcapture_world::PATIENCE;
+use pgcapture_harness::PATIENCE;
 use tonic::Code;
 
 use super::harness::{earliest, id, node, node_with};

@@ -1,11 +1,11 @@
 //! The admin API for dumps.
 
 use pgcapture_engine::codes::existing_rows;
+use pgcapture_harness::PATIENCE;
 use pgcapture_proto::admin::v1::{
     CancelDumpRequest, Dump, ListDumpsRequest, PageRange, PauseDumpRequest, ResumeDumpRequest,
     RetryDumpRequest, StartDumpRequest, WatchDumpRequest,
 };
-use pgcapture_world::PATIENCE;
 use tonic::{Code, Status, Streaming};
 
 use super::harness::Node;

@@ -2,11 +2,11 @@
 
 use std::sync::atomic::Ordering;
 
+use pgcapture_harness::PATIENCE;
 use pgcapture_proto::pgcapture::{
     DumpInfoRequest, DumpInfoResponse, ScheduleRequest, SetScheduleCoolDownRequest,
     StopScheduleRequest,
 };
-use pgcapture_world::PATIENCE;
 use tokio::sync::mpsc;
 use tokio_stream::wrappers::ReceiverStream;
 use tonic::{Code, Status, Streaming};

@@ -9,7 +9,7 @@ use pgcapture_engine::{
     checkpoint::Checkpoint,
     lsn::{Lsn, PgTime},
 };
-use pgcapture_world::PATIENCE;
+use pgcapture_harness::PATIENCE;
 
 use super::{
     cluster::{Cluster, SOURCE},

@@ -11,8 +11,8 @@ use pgcapture_engine::{
     confirm::Origin,
     formats,
 };
+use pgcapture_harness::PATIENCE;
 use pgcapture_proto::pgcapture::{Gap, Message, message::Type};
-use pgcapture_world::PATIENCE;
 use prost::Message as _;
 
 use super::{

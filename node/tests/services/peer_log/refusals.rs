@@ -2,12 +2,12 @@
 
 use pgcapture_actors::log::{ChangeLog as _, LogError, Start};
 use pgcapture_engine::checkpoint::Checkpoint;
+use pgcapture_harness::PATIENCE;
 use pgcapture_node::peer_log::RemoteLog;
 use pgcapture_proto::peer::v1::{
     LogName, OpenLog, ReadLogRequest, log_refusal, open_log, peer_log_client::PeerLogClient,
     read_log_answer, read_log_request,
 };
-use pgcapture_world::PATIENCE;
 use tokio::sync::mpsc;
 use tokio_stream::wrappers::ReceiverStream;
 

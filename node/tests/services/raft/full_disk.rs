@@ -2,7 +2,7 @@
 
 use pgcapture_actors::consensus::Consensus as _;
 use pgcapture_engine::cluster::{Command, Source};
-use pgcapture_world::Disk;
+use pgcapture_harness::Disk;
 
 use super::harness::{Place, add_source, leader, start_all};
 use crate::{support::source, wait::soon};

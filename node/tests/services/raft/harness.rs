@@ -12,6 +12,7 @@ use pgcapture_engine::{
     checkpoint::Epoch,
     cluster::{Answer, Command, Spoken},
 };
+use pgcapture_harness::{PATIENCE, Port, until};
 use pgcapture_node::{
     peers::Peers,
     raft::{Door, GroupStatus, Pace, RaftConsensus, RaftError, Wish, enter},
@@ -19,7 +20,6 @@ use pgcapture_node::{
     store::Store,
 };
 use pgcapture_proto::peer::v1::raft_server::RaftServer;
-use pgcapture_world::{PATIENCE, Port, until};
 use tempfile::TempDir;
 use tokio::{runtime::Runtime, sync::watch};
 use tonic::transport::{Server, server::TcpIncoming};

@@ -2,8 +2,8 @@
 //! does not disrupt the others.
 
 use pgcapture_engine::cluster::Spoken;
+use pgcapture_harness::Link;
 use pgcapture_proto::peer::v1::{Envelope, RaftMessage, raft_client::RaftClient};
-use pgcapture_world::Link;
 use tonic::Code;
 
 use super::harness::{Place, add_source, leader, start_all};

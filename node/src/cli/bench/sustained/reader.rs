@@ -14,7 +14,7 @@ use anyhow::{Context as _, bail, ensure};
 use futures_util::FutureExt as _;
 use pgcapture_actors::agent::AgentHandle;
 use pgcapture_engine::{lsn::Lsn, reader_choice::ReaderWish};
-use pgcapture_world::{Server, Session};
+use pgcapture_harness::{Server, Session};
 use tokio::{
     io::{AsyncBufReadExt as _, BufReader, Lines},
     process::{Child, ChildStdout, Command},

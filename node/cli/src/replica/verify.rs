@@ -1,0 +1,117 @@
+//! `pgcapture replica verify`: compares a logical replica with its source. Ctrl-C cancels the
+//! comparison.
+
+use clap::Args;
+use pgcapture_config::units::Span;
+use pgcapture_engine::{codes, verify::PARALLEL_MAX};
+use pgcapture_proto::admin::v1::{VerifyReplicaRequest, VerifyReport};
+use serde::Serialize;
+
+use crate::{
+    Failure, Global, connect,
+    interrupt::Interrupt,
+    screen::{Progress, Screen},
+    show::{output, plain::plain, verification::VerificationView},
+};
+
+/// Arguments of `replica verify`.
+#[derive(Args, Debug)]
+pub struct VerifyArgs {
+    /// Name of the replica.
+    name: String,
+    /// Tables or table patterns to compare, such as 'public.*' (default: all replicated tables).
+    #[arg(long, value_name = "TABLE", value_delimiter = ',')]
+    tables: Vec<String>,
+    /// Overwrite differing rows with the source's rows, and delete rows that exist only on the
+    /// replica.
+    #[arg(long)]
+    repair: bool,
+    /// Do not compare the schemas.
+    #[arg(long)]
+    rows_only: bool,
+    /// Maximum number of processes that scan a table on each server.
+    #[arg(long, value_name = "N", default_value_t = 1,
+        value_parser = clap::value_parser!(u32).range(1..=i64::from(PARALLEL_MAX)))]
+    parallel: u32,
+    /// Time to wait for a lagging replica to reach the source's position.
+    #[arg(long, value_name = "TIME", default_value = "10m")]
+    wait: Span,
+}
+
+pub(super) async fn run(global: &Global, args: VerifyArgs) -> Result<(), Failure> {
+    let mut interrupt = Interrupt::listen()?;
+    let mut screen = Screen::new(global);
+    let ended = tokio::select! {
+        ended = ask(global, &args, &mut screen) => ended,
+        () = interrupt.heard() => Err(Failure::interrupted()),
+    };
+    screen.clear();
+    let view = VerificationView::new(&args.name, ended?);
+    let printed = view.print(global);
+    let summary = plain(&view.summary);
+    // Report a difference before a broken-pipe error from printing, which would exit with code 0.
+    if !view.equal {
+        return Err(Failure::new(3, &codes::verify::DIFFERENT, summary).next(view.advice()));
+    }
+    if global.output.is_for_people() && !global.quiet {
+        output::talk(&format!("{summary}\n"));
+    }
+    Ok(printed?)
+}
+
+async fn ask(
+    global: &Global,
+    args: &VerifyArgs,
+    screen: &mut Screen<'_>,
+) -> Result<VerifyReport, Failure> {
+    let request = VerifyReplicaRequest {
+        name: args.name.clone(),
+        tables: args.tables.clone(),
+        repair: args.repair,
+        rows_only: args.rows_only,
+        parallel: args.parallel,
+        wait_micros: u64::try_from(args.wait.0.as_micros().max(1)).unwrap_or(u64::MAX),
+    };
+    // `--timeout` applies only until the response stream starts.
+    let mut client = connect::replicas(global).await?;
+    let mut answers = client.verify_replica(request).await?.into_inner();
+    while let Some(answer) = answers.message().await? {
+        if let Some(report) = answer.report {
+            return Ok(report);
+        }
+        screen.show(&Verifying {
+            replica: &args.name,
+            doing: answer.doing,
+            bytes: answer.bytes,
+            bytes_done: answer.bytes_done,
+        });
+    }
+    let text = "the node stopped before the comparison was finished";
+    Err(Failure::new(6, &codes::node::UNREACHABLE, text).next("run the command again"))
+}
+
+#[derive(Serialize)]
+struct Verifying<'a> {
+    replica: &'a str,
+    doing: String,
+    bytes: u64,
+    bytes_done: u64,
+}
+
+impl Progress for Verifying<'_> {
+    fn heading(&self) -> String {
+        format!("comparing {} with its source", self.replica)
+    }
+
+    fn ratio(&self) -> f64 {
+        self.bytes_done as f64 / self.bytes.max(1) as f64
+    }
+
+    fn text(&self) -> String {
+        self.doing.clone()
+    }
+
+    fn waits_for(&self) -> Option<&str> {
+        None
+    }
+}

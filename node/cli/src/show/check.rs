@@ -1,0 +1,92 @@
+//! Output of a node's preflight checks, in human-readable and machine-readable form.
+
+use pgcapture_config::check::{Check, Verdict};
+use pgcapture_proto::admin::v1::{self as proto, check::Severity};
+
+use crate::{
+    Failure, Global,
+    show::{output, plain::plain},
+};
+
+/// Results of the checks that run before an operation.
+#[derive(Clone, Debug)]
+pub(crate) struct Checks(Vec<Check>);
+
+impl From<Vec<proto::Check>> for Checks {
+    fn from(told: Vec<proto::Check>) -> Self {
+        let checks = told.into_iter().map(|check| Check {
+            name: String::new(),
+            verdict: match check.severity() {
+                Severity::Ok => Verdict::Ok,
+                Severity::Note => Verdict::Note,
+                Severity::Warning => Verdict::Warning,
+                Severity::Error => Verdict::Error,
+            },
+            code: check.code.into(),
+            text: check.text,
+            next: check.next,
+        });
+        Self(checks.collect())
+    }
+}
+
+impl Checks {
+    fn count(&self, verdict: Verdict) -> usize {
+        let checks = self.0.iter();
+        checks.filter(|check| check.verdict == verdict).count()
+    }
+
+    /// Human-readable form: a line of totals, then the checks that need attention.
+    pub(crate) fn lines(&self) -> String {
+        let mut out = format!(
+            "checks: {} passed, {} warnings, {} errors\n",
+            self.count(Verdict::Ok) + self.count(Verdict::Note),
+            self.count(Verdict::Warning),
+            self.count(Verdict::Error)
+        );
+        for check in &self.0 {
+            let sign = match check.verdict {
+                Verdict::Ok => continue,
+                Verdict::Note => "i",
+                Verdict::Warning => "!",
+                Verdict::Error => "✗",
+            };
+            out.push_str(&format!(" {sign} {} {}\n", check.code, plain(&check.text)));
+            if !check.next.is_empty() {
+                out.push_str(&format!("   next: {}\n", plain(&check.next)));
+            }
+        }
+        out
+    }
+
+    /// Machine-readable form.
+    pub(crate) fn value(&self) -> Vec<serde_json::Value> {
+        let value = |check: &Check| {
+            serde_json::json!({
+                "severity": check.verdict.as_str(),
+                "code": check.code, "text": check.text, "next": check.next,
+            })
+        };
+        self.0.iter().map(value).collect()
+    }
+
+    /// Prints the checks, as data in a dry run and to stderr otherwise. Fails if any check failed.
+    pub(crate) fn report(&self, global: &Global, dry_run: bool) -> Result<(), Failure> {
+        output::plan(global, dry_run, &self.value().into(), &self.lines())?;
+        self.refuse_errors()
+    }
+
+    /// Fails with exit code 3 if any check failed.
+    pub(crate) fn refuse_errors(&self) -> Result<(), Failure> {
+        let errors = self.count(Verdict::Error);
+        if errors == 0 {
+            return Ok(());
+        }
+        Err(Failure {
+            exit: 3,
+            code: String::new(),
+            text: format!("{errors} check(s) failed; nothing was changed"),
+            next: "follow the steps above and run the command again".to_owned(),
+        })
+    }
+}

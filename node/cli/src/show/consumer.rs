@@ -1,0 +1,158 @@
+//! Output view of a consumer.
+
+use std::time::Duration;
+
+use pgcapture_config::units::{human_bytes, human_duration};
+use pgcapture_proto::admin::v1::Consumer;
+use serde::Serialize;
+
+use crate::show::{
+    awaited::{Awaited, Until},
+    output::{self, Column, View},
+    stream::position_text,
+};
+
+/// A consumer counts as caught up below this lag.
+const CAUGHT_UP_BYTES: u64 = 64 * 1024;
+
+#[derive(Clone, Debug, Serialize)]
+pub(crate) struct ConsumerView {
+    uri: String,
+    stream: String,
+    name: String,
+    floor: Option<String>,
+    sessions: u32,
+    unacked: u64,
+    /// `None` if the change log is currently unreadable.
+    lag_bytes: Option<u64>,
+    /// `None` if unknown, for example when a lagging consumer is not connected.
+    lag_seconds: Option<f64>,
+    mode: String,
+    redelivered: u64,
+    open_dumps: Vec<String>,
+    /// Names of the connected client programs that report one.
+    clients: Vec<String>,
+    /// Number of distinct kinds of client. If there are several, each kind misses the changes that
+    /// the others receive.
+    reader_kinds: u32,
+}
+
+impl From<Consumer> for ConsumerView {
+    fn from(consumer: Consumer) -> Self {
+        let lag = consumer.lag_micros;
+        let lag = lag.map(|micros| Duration::from_micros(micros.unsigned_abs()));
+        Self {
+            uri: consumer.uri,
+            stream: consumer.stream,
+            name: consumer.name,
+            floor: consumer.floor.map(position_text),
+            sessions: consumer.session_count,
+            unacked: consumer.unacked_count,
+            lag_bytes: consumer.lag_bytes,
+            lag_seconds: lag.map(|lag| lag.as_secs_f64()),
+            mode: consumer.mode,
+            redelivered: consumer.redelivered_count,
+            open_dumps: consumer.open_dumps,
+            clients: consumer.clients,
+            reader_kinds: consumer.reader_kinds,
+        }
+    }
+}
+
+impl View for ConsumerView {
+    const COLUMNS: &'static [Column] = &[
+        ("CONSUMER", false),
+        ("STREAM", false),
+        ("SESSIONS", false),
+        ("UNACKED", false),
+        ("LAG", false),
+        ("BEHIND", false),
+        ("ACKED TO", false),
+        ("MODE", true),
+        ("REDELIVERED", true),
+        ("OPEN DUMPS", true),
+        ("PROGRAMS", true),
+    ];
+
+    fn cells(&self) -> Vec<String> {
+        let or_dash = |text: Option<String>| text.unwrap_or_else(|| "–".to_owned());
+        let behind = |seconds| human_duration(Duration::from_secs_f64(seconds));
+        vec![
+            self.uri.clone(),
+            self.stream.clone(),
+            self.shared(),
+            self.unacked.to_string(),
+            or_dash(self.lag_bytes.map(human_bytes)),
+            or_dash(self.lag_seconds.map(behind)),
+            or_dash(self.floor.clone()),
+            self.mode.clone(),
+            self.redelivered.to_string(),
+            output::joined(&self.open_dumps),
+            output::joined(&self.clients),
+        ]
+    }
+}
+
+impl ConsumerView {
+    /// Formats the session count and whether the sessions split the changes between them.
+    fn shared(&self) -> String {
+        let Self { sessions, mode, .. } = self;
+        match (sessions, self.reader_kinds, mode.as_str()) {
+            (0 | 1, ..) => sessions.to_string(),
+            (_, 0 | 1, "ordered") => format!("{sessions}, one active"),
+            (_, 0 | 1, _) => format!("{sessions} shared"),
+            (_, kinds, _) => format!("{sessions} shared, of {kinds} kinds (PGC-G20)"),
+        }
+    }
+}
+
+impl Awaited for ConsumerView {
+    fn reaches(&self, until: Until) -> bool {
+        match until {
+            Until::Healthy => self.sessions > 0,
+            Until::CaughtUp | Until::Done => {
+                let is_near = self.lag_bytes.is_some_and(|lag| lag <= CAUGHT_UP_BYTES);
+                is_near && self.unacked == 0
+            }
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn sessions_that_share_are_told_from_one_that_gets_everything() {
+        let shown = |session_count, reader_kinds, mode: &str| {
+            let consumer = Consumer {
+                session_count,
+                reader_kinds,
+                mode: mode.to_owned(),
+                ..Consumer::default()
+            };
+            ConsumerView::from(consumer).cells()[2].clone()
+        };
+        assert_eq!(shown(1, 1, "shared"), "1");
+        assert_eq!(shown(3, 1, "shared"), "3 share");
+        assert_eq!(shown(2, 1, "ordered"), "2, one reads");
+        assert_eq!(shown(2, 2, "shared"), "2 share, of 2 kinds (PGC-G20)");
+    }
+
+    #[test]
+    fn a_lag_that_is_not_known_is_shown_as_such_and_is_not_caught_up() {
+        let with = |lag_bytes, lag_micros| {
+            ConsumerView::from(Consumer {
+                lag_bytes,
+                lag_micros,
+                ..Consumer::default()
+            })
+        };
+        let unknown = with(None, None);
+        assert_eq!(unknown.cells()[4..6], ["–", "–"]);
+        assert!(!unknown.reaches(Until::CaughtUp));
+        let at_the_tail = with(Some(0), Some(0));
+        assert!(!at_the_tail.cells()[4..6].contains(&"–".to_owned()));
+        assert!(at_the_tail.reaches(Until::CaughtUp));
+    }
+}

@@ -1,0 +1,186 @@
+//! Raft consensus. Hides openraft behind the traits `Consensus` and `CursorStore`.
+//!
+//! The cluster state always goes through Raft. A standalone node is a group of one, which elects
+//! itself within milliseconds and waits only for its own disk. The replicated state is
+//! `engine::cluster::Agreed`, `crate::store` persists it, and `pgcapture_server::rpc::raft` is
+//! the transport.
+//!
+//! # Invariants
+//!
+//! - A proposal returns only after a quorum has it on disk and this node has applied it.
+//! - A proposal that is resent with the same id is applied only once.
+//! - Being the leader grants no right to act. Rights come from epochs, which are committed through
+//!   Raft.
+//! - A leader whose disk is full steps down, because it could not commit anything and would block
+//!   the other nodes.
+//! - Reads never rely on a leader lease, so a faulty clock cannot cause stale reads.
+
+mod types;
+
+mod wire;
+
+mod pace;
+
+mod log;
+
+mod snapshot;
+
+mod machine;
+
+mod network;
+
+mod together;
+
+mod propose;
+
+mod attend;
+
+mod leadership;
+
+mod protocol;
+
+mod pulse;
+
+mod members;
+
+mod yielding;
+
+mod bootstrap;
+
+mod start;
+
+mod join;
+
+mod deadline;
+
+mod identify;
+
+mod compare;
+
+mod serve;
+
+mod recover;
+
+mod door;
+
+mod error;
+
+use std::sync::Arc;
+
+use pgcapture_actors::{consensus::Leadership, supervise::Task};
+use tokio::sync::watch;
+use tokio_util::sync::CancellationToken;
+
+pub use self::{
+    bootstrap::bootstrap,
+    compare::compare_peers,
+    door::Door,
+    error::RaftError,
+    identify::Wish,
+    join::enter,
+    members::{AgreedHash, GroupStatus, LetIn, Member},
+    network::MESSAGE_BYTES_MAX,
+    pace::Pace,
+    recover::{Recovery, plan as plan_recovery, recover},
+    serve::{Call, refused},
+    types::{ENTRY_BYTES_MAX, cluster_of},
+};
+use self::{
+    leadership::Reign, log::Log, machine::Raft, network::Network, pulse::Pulse,
+    snapshot::Snapshots, together::Together,
+};
+use crate::{
+    peers::Peers,
+    store::{ClusterId, Identity, Store},
+};
+
+/// This node's member of the Raft group. Cheap to clone.
+#[derive(Clone, Debug)]
+pub struct RaftConsensus {
+    inner: Arc<Inner>,
+    _tasks: Arc<[Task<()>]>,
+}
+
+struct Inner {
+    raft: Raft,
+    store: Store,
+    log: Log,
+    snapshots: Snapshots,
+    identity: Identity,
+    /// The ids that the cluster had before it was recovered.
+    former: Vec<ClusterId>,
+    peers: Peers,
+    network: Network,
+    leadership: watch::Sender<Leadership>,
+    /// The reason, if openraft has stopped on its own.
+    ended: watch::Sender<Option<String>>,
+    /// While this node is the leader: the nodes that do not support the next protocol version.
+    holding_back: watch::Sender<Vec<String>>,
+    /// The leader that this node believes to be down.
+    lost: watch::Sender<Option<Reign>>,
+    /// Tracks whether the other nodes keep confirming this node's leadership.
+    pulse: Pulse,
+    /// Held while a joining node is being admitted.
+    joining: tokio::sync::Mutex<()>,
+    /// Coalesces concurrent requests for the read index (the position up to which the Raft log is
+    /// committed).
+    read_index: Together<Result<Option<u64>, String>>,
+    /// Cancelled when this node shuts down without a quorum, so that no operation waits for a
+    /// quorum.
+    given_up: CancellationToken,
+}
+
+impl std::fmt::Debug for Inner {
+    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
+        f.debug_struct("Inner")
+            .field("identity", &self.identity)
+            .finish_non_exhaustive()
+    }
+}
+
+impl RaftConsensus {
+    #[must_use]
+    pub fn identity(&self) -> &Identity {
+        &self.inner.identity
+    }
+
+    /// Waits until this node can no longer take part in the group, and returns the reason. The
+    /// failure is permanent, because the disk's contents are unknown after a failed write.
+    pub async fn failed(&self) -> String {
+        let mut failure = self.inner.store.failure();
+        let mut ended = self.inner.ended.subscribe();
+        tokio::select! {
+            Ok(failure) = failure.wait_for(Option::is_some) => {
+                failure.clone().unwrap_or_default()
+            }
+            Ok(ended) = ended.wait_for(Option::is_some) => ended.clone().unwrap_or_default(),
+        }
+    }
+
+    /// Makes all proposals and reads fail immediately from now on. Called when this node shuts down
+    /// and no quorum responds.
+    pub fn give_up(&self) {
+        self.inner.given_up.cancel();
+    }
+
+    /// Shuts down this node's Raft instance without changing the membership. The other nodes
+    /// continue, and proposals on this node fail from now on.
+    pub async fn stop(&self) {
+        self.inner.store.give_up_waiting();
+        if let Err(error) = self.inner.raft.shutdown().await {
+            tracing::error!(%error, "Raft did not shut down cleanly on this node");
+        }
+    }
+
+    /// Returns whether this node is the only voter.
+    pub fn is_alone(&self) -> bool {
+        let mut voters = self.inner.raft.voter_ids();
+        voters.next() == Some(self.inner.identity.id) && voters.next().is_none()
+    }
+}
+
+#[cfg(test)]
+mod tests;
+
+#[cfg(test)]
+mod golden;

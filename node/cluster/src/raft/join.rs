@@ -1,0 +1,434 @@
+//! Cluster discovery: joins an existing cluster or bootstraps a new one.
+//!
+//! A node that has data or has no peers either is already a member or bootstraps its own cluster. A
+//! node with an empty data directory and a peer list asks the peers to identify themselves. If one
+//! of them belongs to a cluster, the node asks that cluster's leader to admit it.
+//!
+//! If no peer belongs to a cluster, the first node in the list bootstraps one, but only after every
+//! other peer has responded that it is waiting too. An unreachable peer might belong to a cluster,
+//! and there must never be two. Nodes with different peer lists also keep waiting.
+
+use std::{collections::BTreeSet, sync::Arc, time::Duration};
+
+use futures_util::future::join_all;
+use pgcapture_actors::consensus::Consensus as _;
+use pgcapture_config::tls;
+use pgcapture_engine::{
+    cluster::{Command, Node, Spoken},
+    codes,
+    lsn::PgTime,
+    membership::Difference,
+};
+use pgcapture_proto::peer::v1::{
+    IdentifyResponse, JoinRequest, join_response, raft_client::RaftClient,
+};
+use tonic::{Code, Status};
+
+use super::{
+    Door, RaftConsensus, RaftError, bootstrap, compare,
+    deadline::within,
+    identify::{Wish, identify},
+    network::PROPOSE_MAX,
+    types::{cluster_of, from_bytes, to_bytes},
+};
+use crate::{
+    peers::Peers,
+    store::{Identity, LogWrite, Mark, Store, StoreError},
+};
+
+/// The delay between discovery rounds.
+const ASK_EVERY: Duration = Duration::from_millis(100);
+
+/// The reason for waiting is logged once per this many rounds.
+const ROUNDS_TOLD: u32 = 50;
+
+/// The result of a discovery round.
+enum Found {
+    /// A cluster exists. Holds the addresses of its leaders, then of members that may know the
+    /// leader.
+    Cluster(Vec<String>),
+    /// All other peers are waiting for a cluster too.
+    AllWait,
+    /// No responding peer belongs to a cluster, but it is not yet safe to bootstrap one.
+    NotYet {
+        /// The peers that did not respond.
+        silent: Vec<String>,
+        /// The reason why one of those peers failed, if it is an authentication or certificate
+        /// error.
+        distrust: Option<String>,
+        /// The differences between the peers' configurations and this node's.
+        differ: Vec<Difference>,
+    },
+}
+
+/// Makes the store a member of its cluster, and publishes the cluster id through `door`. Returns
+/// without waiting if the store is already a member. Otherwise waits for the peers indefinitely.
+///
+/// # Errors
+///
+/// Fails if the cluster rejects this node, or if the store belongs to another node.
+pub async fn enter(
+    store: &Store,
+    wish: &Wish,
+    peers: &Peers,
+    door: &Door,
+) -> Result<(), RaftError> {
+    if let Some(identity) = store.identity()? {
+        let identity = named(store, identity, wish)?;
+        return check_recovered(store, &identity, wish, peers).await;
+    }
+    find(store, wish, peers, door).await?;
+    if let Some(identity) = store.identity()? {
+        door.belongs_to(identity.cluster);
+    }
+    Ok(())
+}
+
+/// Joins or bootstraps a cluster, for a store that does not belong to one.
+async fn find(store: &Store, wish: &Wish, peers: &Peers, door: &Door) -> Result<(), RaftError> {
+    let others: Vec<String> = wish
+        .peers
+        .iter()
+        .filter(|it| **it != wish.address)
+        .cloned()
+        .collect();
+    if others.is_empty() || !store.is_empty() {
+        return bootstrap(store, &wish.name, &wish.address);
+    }
+    let is_first = wish.peers.first() == Some(&wish.address);
+    let mut round = 0;
+    loop {
+        match ask_all(&others, wish, peers).await? {
+            Found::Cluster(members) => {
+                door.now_waits(format!(
+                    "for {} to accept its join request",
+                    members.join(" or ")
+                ));
+                if join(store, wish, peers, &members, door.spoken()).await? {
+                    return Ok(());
+                }
+            }
+            Found::AllWait if is_first => {
+                tracing::info!("all peers are waiting; this node is bootstrapping the cluster");
+                return bootstrap(store, &wish.name, &wish.address);
+            }
+            Found::AllWait => {
+                let first = wish.peers.first().map_or("nobody", String::as_str);
+                door.now_waits(format!("for {first} to bootstrap the cluster"));
+            }
+            Found::NotYet {
+                silent,
+                distrust,
+                differ,
+            } => {
+                door.now_waits(if silent.is_empty() {
+                    "for all nodes to have the same list of peers".to_owned()
+                } else {
+                    format!("for {} to respond", silent.join(", "))
+                });
+                if round % ROUNDS_TOLD == 0 {
+                    compare::tell(&differ);
+                    tell_silent(&silent, distrust.as_deref());
+                }
+            }
+        }
+        round += 1;
+        tokio::time::sleep(ASK_EVERY).await;
+    }
+}
+
+fn tell_silent(silent: &[String], distrust: Option<&str>) {
+    if silent.is_empty() {
+        return;
+    }
+    let silent = silent.join(", ");
+    if let Some(reason) = distrust {
+        let untrusted = &codes::config::UNTRUSTED;
+        tracing::error!(code = untrusted.code, next = untrusted.next, %silent, reason, "TLS certificate verification failed \
+             between this node and its peers");
+    } else {
+        let missing = &codes::cluster::NOT_JOINED;
+        tracing::warn!(code = missing.code, next = missing.next, %silent, "waiting for peers");
+    }
+}
+
+/// Checks the configured name against the stored one. Only a node that has always been standalone
+/// may be renamed. The store's identity is updated even if the cluster state already has the new
+/// name, because other nodes may have joined in the meantime.
+fn named(store: &Store, identity: Identity, wish: &Wish) -> Result<Identity, RaftError> {
+    let state = Arc::clone(&store.state().borrow());
+    let me = state.nodes.values().find(|node| node.id == identity.id);
+    // Prefer the name in the cluster state, because the name in the store's identity may be older.
+    let found = me.map_or_else(|| identity.name.clone(), |me| me.name.clone());
+    let is_alone = state.last_node <= 1;
+    if found != wish.name && !is_alone {
+        return Err(RaftError::Store(StoreError::OtherNode {
+            found,
+            wanted: wish.name.clone(),
+        }));
+    }
+    if identity.name == wish.name {
+        return Ok(identity);
+    }
+    let renamed = Identity {
+        name: wish.name.clone(),
+        ..identity
+    };
+    store.become_member(&renamed, None, &[])?;
+    Ok(renamed)
+}
+
+/// Asks the other nodes once at restart whether the cluster was recovered without this node.
+/// Otherwise two such nodes could form a quorum of the old cluster. Peers that do not respond are
+/// ignored.
+async fn check_recovered(
+    store: &Store,
+    identity: &Identity,
+    wish: &Wish,
+    peers: &Peers,
+) -> Result<(), RaftError> {
+    let state = Arc::clone(&store.state().borrow());
+    let known = state.nodes.values().filter(|node| node.id != identity.id);
+    let mut others: BTreeSet<&str> = known.map(|node| node.address.as_str()).collect();
+    others.extend(wish.peers.iter().map(String::as_str));
+    others.remove(wish.address.as_str());
+    let asked = others
+        .into_iter()
+        .map(|address| identify(address, wish, Some(identity), peers));
+    let answers = join_all(asked).await;
+    let mut refusals = answers.iter().filter_map(|answer| answer.as_ref().err());
+    let is_recovered =
+        |error: &&Status| error.message().starts_with(codes::cluster::RECOVERED.code);
+    refusals
+        .find(is_recovered)
+        .map_or(Ok(()), |error| Err(refusal(error)))
+}
+
+impl RaftConsensus {
+    /// Updates this node's name and address in the cluster state if they have changed. If the
+    /// proposal fails, logs a warning and continues.
+    ///
+    /// # Errors
+    ///
+    /// Fails if this node was removed from the cluster.
+    pub async fn introduce(&self, wish: &Wish) -> Result<(), RaftError> {
+        let identity = self.identity();
+        let state = self.state();
+        let known = state
+            .borrow()
+            .nodes
+            .values()
+            .find(|node| node.id == identity.id)
+            .cloned();
+        if known.is_none() && !self.is_alone() {
+            return Err(RaftError::Coded {
+                explanation: &codes::cluster::REMOVED,
+                text: format!("node \"{}\" was removed from its cluster", identity.name),
+            });
+        }
+        let is_new = |node: &Node| node.name != wish.name || node.address != wish.address;
+        if known.as_ref().is_some_and(|node| !is_new(node)) {
+            return Ok(());
+        }
+        let mut commands = Vec::new();
+        if let Some(old) = known.as_ref().filter(|node| node.name != wish.name) {
+            let name = old.name.clone();
+            commands.push(Command::RemoveNode { name });
+        }
+        let joined_at = known.map_or(PgTime(0), |node| node.joined_at);
+        commands.push(Command::AddNode(Node {
+            name: wish.name.clone(),
+            id: identity.id,
+            address: wish.address.clone(),
+            joined_at,
+        }));
+        for command in commands {
+            if let Err(error) = self.propose(command).await {
+                tracing::warn!(%error, "cannot publish this node's address to the cluster yet");
+            }
+        }
+        Ok(())
+    }
+}
+
+async fn ask_all(others: &[String], wish: &Wish, peers: &Peers) -> Result<Found, RaftError> {
+    let asked = others
+        .iter()
+        .map(|address| identify(address, wish, None, peers));
+    let answers = join_all(asked).await;
+    judge(wish, others.iter().zip(answers))
+}
+
+/// Evaluates the responses of all other nodes in the peer list.
+fn judge<'a>(
+    wish: &Wish,
+    answers: impl Iterator<Item = (&'a String, Result<IdentifyResponse, Status>)>,
+) -> Result<Found, RaftError> {
+    let (mut members, mut silent, mut differ) = (Vec::new(), Vec::new(), Vec::new());
+    let mut distrust = None;
+    for (address, answer) in answers {
+        match answer {
+            Ok(answer) if !answer.cluster.is_empty() => {
+                if !answer.leader.is_empty() {
+                    members.insert(0, answer.leader);
+                }
+                members.push(address.clone());
+            }
+            Ok(answer) => differ.extend(compare::with(wish, address, answer)),
+            Err(error) if error.code() == Code::FailedPrecondition => return Err(refusal(&error)),
+            Err(error) => {
+                silent.push(address.clone());
+                distrust = distrust.or_else(|| distrusted(&error));
+            }
+        }
+    }
+    Ok(if !members.is_empty() {
+        Found::Cluster(members)
+    } else if silent.is_empty() && differ.is_empty() {
+        Found::AllWait
+    } else {
+        Found::NotYet {
+            silent,
+            distrust,
+            differ,
+        }
+    })
+}
+
+/// Returns the reason if the error is due to a certificate, a token or a role.
+fn distrusted(error: &Status) -> Option<String> {
+    let is_denied = matches!(error.code(), Code::Unauthenticated | Code::PermissionDenied);
+    tls::distrust(error).or_else(|| is_denied.then(|| error.message().to_owned()))
+}
+
+/// Sends a join request to the members in turn, leaders first. Returns whether one of them admitted
+/// this node.
+async fn join(
+    store: &Store,
+    wish: &Wish,
+    peers: &Peers,
+    members: &[String],
+    spoken: Spoken,
+) -> Result<bool, RaftError> {
+    let request = request_of(store)?;
+    let mut asked = members.to_vec();
+    while let Some(address) = (!asked.is_empty()).then(|| asked.remove(0)) {
+        let request = JoinRequest {
+            protocol: spoken.oldest,
+            name: wish.name.clone(),
+            address: wish.address.clone(),
+            request: request.to_vec().into(),
+            newest: spoken.newest,
+        };
+        let Ok(channel) = peers.channel(&address) else {
+            continue;
+        };
+        let mut rpc = RaftClient::new(channel);
+        match within(PROPOSE_MAX, rpc.join(request))
+            .await
+            .map(|answer| answer.end)
+        {
+            Ok(Some(join_response::End::Joined(joined))) => {
+                let cluster = cluster_of(&joined.cluster);
+                let identity = Identity {
+                    cluster: cluster.ok_or_else(|| {
+                        RaftError::broken("the join response has no valid cluster id")
+                    })?,
+                    id: joined.id,
+                    name: wish.name.clone(),
+                };
+                store.become_member(&identity, None, &[])?;
+                tracing::info!(cluster = %identity.cluster, id = identity.id, "joined");
+                return Ok(true);
+            }
+            Err(error) if error.code() == Code::FailedPrecondition => return Err(refusal(&error)),
+            Ok(Some(join_response::End::NotLeader(_)) | None) => {}
+            Err(error) => {
+                tracing::debug!(%address, %error, "a member has not accepted this node's join request yet");
+            }
+        }
+    }
+    Ok(false)
+}
+
+/// Returns the request id that makes joining idempotent. It is persisted, so that it survives a
+/// crash between being admitted and recording that.
+fn request_of(store: &Store) -> Result<[u8; 16], RaftError> {
+    if let Some(bytes) = store.mark(Mark::Joining)? {
+        return Ok(from_bytes(&bytes)?);
+    }
+    let request: [u8; 16] = rand::random();
+    store.write_log(&[LogWrite::Set(Mark::Joining, to_bytes(&request)?)])?;
+    Ok(request)
+}
+
+/// Converts a peer's rejection to a `RaftError` with the peer's error code.
+fn refusal(error: &Status) -> RaftError {
+    let message = error.message();
+    let coded = message.split_once(": ");
+    let explanation = coded.and_then(|(code, _)| codes::find(code));
+    let text = match (explanation, coded) {
+        (Some(_), Some((_, text))) => text,
+        _ => message,
+    };
+    let text = text.rsplit_once("; next: ").map_or(text, |(text, _)| text);
+    RaftError::Coded {
+        explanation: explanation.unwrap_or(&codes::cluster::NOT_JOINED),
+        text: text.to_owned(),
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    fn wish() -> Wish {
+        Wish {
+            name: "n1".to_owned(),
+            address: "a:1".to_owned(),
+            peers: vec!["a:1".to_owned(), "b:1".to_owned()],
+        }
+    }
+
+    fn answer(peers: &[&str]) -> IdentifyResponse {
+        IdentifyResponse {
+            address: "b:1".to_owned(),
+            peers: peers.iter().map(|peer| (*peer).to_owned()).collect(),
+            ..IdentifyResponse::default()
+        }
+    }
+
+    fn judged(answer: Result<IdentifyResponse, Status>) -> Found {
+        judge(&wish(), std::iter::once((&"b:1".to_owned(), answer))).unwrap()
+    }
+
+    #[test]
+    fn a_cluster_is_begun_only_when_all_wait_with_the_same_list() {
+        let same = judged(Ok(answer(&["a:1", "b:1"])));
+        assert!(matches!(same, Found::AllWait));
+        // With the first of these lists, both nodes would bootstrap a cluster.
+        for list in [&["b:1", "a:1"][..], &["a:1", "b:1", "c:1"], &[]] {
+            let Found::NotYet { silent, differ, .. } = judged(Ok(answer(list))) else {
+                panic!("{list:?}")
+            };
+            assert_eq!((silent.len(), differ.len()), (0, 1));
+        }
+        let Found::NotYet { silent, .. } = judged(Err(Status::unavailable("away"))) else {
+            panic!("nobody answers")
+        };
+        assert_eq!(silent, ["b:1"]);
+    }
+
+    #[test]
+    fn a_cluster_that_is_there_is_joined_whatever_its_list_says() {
+        let member = IdentifyResponse {
+            cluster: vec![1; 16].into(),
+            leader: "c:1".to_owned(),
+            ..answer(&["c:1"])
+        };
+        let Found::Cluster(members) = judged(Ok(member)) else {
+            panic!("a member")
+        };
+        assert_eq!(members, ["c:1", "b:1"]);
+    }
+}

@@ -1,0 +1,367 @@
+//! Node startup and graceful shutdown.
+//!
+//! [`start`] brings the components up in this order: store, change logs, dumps, gateway, agents,
+//! gRPC, HTTP, readiness. [`Node::stop`] stops them in reverse order under a single deadline. This
+//! module only sequences the components.
+
+mod agreeing;
+mod begin;
+mod capture;
+mod check;
+mod context;
+mod credentials;
+mod early;
+mod exposure;
+mod grpc;
+mod heap;
+mod lanes;
+mod membership;
+mod options;
+mod plain;
+mod server;
+mod services;
+
+use std::{
+    net::SocketAddr,
+    sync::Arc,
+    time::{Duration, Instant},
+};
+
+use anyhow::Context as _;
+use futures_util::{
+    FutureExt as _,
+    future::{LocalBoxFuture, join_all, pending},
+};
+use pgcapture_actors::{clock, supervise::Task};
+use pgcapture_cluster::{liveness::Standing, vital::VitalThread};
+use pgcapture_config::config::Config;
+use tokio::{net::TcpListener, sync::watch, task::JoinHandle, time::timeout};
+
+use self::{
+    agreeing::Leaderless,
+    begin::Begun,
+    context::{Context, Stops},
+    credentials::Credentials,
+    membership::{take_part, watch_leader},
+};
+pub use self::{check::check, exposure::refuse_open_listener, options::Options};
+use crate::{
+    http::{self, Access, Pages},
+    replicas::Replicas,
+    rpc::admin::NodeInfo,
+    sources::Sources,
+};
+
+/// Time that clients get to close their connections at shutdown.
+///
+/// A responsive client closes within milliseconds. A frozen client, or one whose host is down,
+/// never does, so its connection is dropped. It loses only data that would be redelivered anyway.
+const GOODBYE_MAX: Duration = Duration::from_secs(1);
+
+/// A running node.
+#[derive(Debug)]
+pub struct Node {
+    /// Bound address of the gRPC listener.
+    pub listen: SocketAddr,
+    /// Bound address of the HTTP listener.
+    pub metrics: SocketAddr,
+    /// Bound address of the plaintext listener, for clients that support neither TLS nor tokens.
+    pub plain: Option<SocketAddr>,
+    context: Context,
+    _peers: Option<Task<()>>,
+    deadline: Duration,
+    reconciler: JoinHandle<()>,
+    /// Background tasks, mostly for the cluster.
+    part: Vec<Task<()>>,
+    /// Whether no other node could take over this node's sources.
+    stranded: watch::Receiver<bool>,
+    /// Whether the cluster has been without a leader for some time.
+    leaderless: Leaderless,
+    ready: watch::Sender<bool>,
+    health: server::Health,
+    servers: Vec<Task<()>>,
+    /// Declared last so that it is dropped after everything that runs on it.
+    _vital: VitalThread,
+}
+
+/// Starts a node and returns once it is serving. A node with peers waits for them, possibly
+/// forever.
+///
+/// This module returns boxed futures. An unboxed future is compiled in every crate that awaits it,
+/// which would recompile the whole node for the binary and for each test.
+///
+/// # Errors
+///
+/// Fails if the data directory, a configured secret or an address is unusable. Nothing is left
+/// running.
+///
+/// # Panics
+///
+/// Panics outside an actix `System` on a tokio runtime.
+pub fn start(config: &Config) -> LocalBoxFuture<'_, anyhow::Result<Node>> {
+    Box::pin(async move {
+        let started = start_node(config, Options::default(), pending().boxed_local()).await?;
+        started.context("startup was cancelled although no shutdown was requested")
+    })
+}
+
+/// Like `start`, but returns `None` if `stopped` completes while the node is waiting for its peers.
+///
+/// Nothing is left running in that case. After that phase, startup ignores `stopped` and runs to
+/// completion, because components then need draining.
+///
+/// # Errors
+///
+/// See [`start`].
+///
+/// # Panics
+///
+/// See [`start`].
+pub fn start_unless<'a>(
+    config: &'a Config,
+    options: Options,
+    stopped: LocalBoxFuture<'a, ()>,
+) -> LocalBoxFuture<'a, anyhow::Result<Option<Node>>> {
+    Box::pin(start_node(config, options, stopped))
+}
+
+async fn start_node(
+    config: &Config,
+    options: Options,
+    stopped: LocalBoxFuture<'_, ()>,
+) -> anyhow::Result<Option<Node>> {
+    http::install_metrics();
+    let credentials = Credentials::read(config)?;
+    let grpc_listener = bind(config.node.listen).await?;
+    let http_listener = bind(config.node.metrics).await?;
+    let plain_listener = match config.node.plain_listen {
+        Some(address) => Some(bind(address).await?),
+        None => None,
+    };
+
+    let thread = VitalThread::start().context("start the heartbeat thread")?;
+    let mut begun = tokio::select! {
+        begun = Begun::begin(config, (&grpc_listener, &thread), &credentials) => begun?,
+        () = stopped => return Ok(None),
+    };
+    let stops = Stops::default();
+    let (leader, watching) = watch_leader(&begun.raft, stops.part.clone());
+    let guard = credentials.guard.clone();
+    let context = Context::start((config, options), &begun, guard, (leader, stops)).await;
+
+    let (Standing { lease, stranded }, mut part) = take_part(&context, (&begun.signs, &thread));
+    part.extend([watching, heap::keep_small(context.stops.part.clone())]);
+    let leaderless = Leaderless::watch(context.consensus.as_ref());
+    let agents = &context.stops.agents;
+    part.push(context.followers.start(lease.clone(), agents.clone()));
+    part.push(context.upgrades.serve(context.stops.part.clone()));
+    let reconciler = context.sources.start(lease, agents.clone());
+
+    let (ready, is_ready) = watch::channel(false);
+    let info = node_info(config, (&grpc_listener, &http_listener))?;
+    let admin = context.admin(info, is_ready.clone());
+    let listener = (grpc_listener, &thread);
+    let served = server::serve(listener, &context, admin, &credentials).await?;
+    let (listen, health, [grpc, signs]) = served;
+    let plain = plain_listener.map(|listener| {
+        let listener = (listener, config.node.plain_configure);
+        plain::serve(listener, &context, &credentials)
+    });
+    let (plain, clients) = plain.transpose()?.unzip();
+    let pages = Pages {
+        ready: is_ready,
+        sources: Arc::clone(&context.sources),
+        gateway: context.gateway.clone(),
+        access: Access::new(config, credentials.guard),
+    };
+    let listener = (http_listener, &credentials.doors);
+    let (metrics, http) = http::serve(listener, pages, context.stops.servers.clone())?;
+
+    let peers = begun.leave_address().await;
+    add_configured(config, &context);
+    health.serving().await;
+    ready.send_replace(true);
+    tell_ready(config, listen, metrics);
+    Ok(Some(Node {
+        listen,
+        metrics,
+        plain,
+        context,
+        _peers: peers,
+        deadline: config.node.drain_timeout.0,
+        reconciler,
+        part,
+        stranded,
+        leaderless,
+        ready,
+        health,
+        servers: [grpc, signs, http].into_iter().chain(clients).collect(),
+        _vital: thread,
+    }))
+}
+
+fn tell_ready(config: &Config, listen: SocketAddr, metrics: SocketAddr) {
+    tracing::info!(
+        node = config.node.name,
+        %listen,
+        %metrics,
+        data_dir = %config.node.data_dir.display(),
+        "ready"
+    );
+}
+
+impl Node {
+    #[must_use]
+    pub fn sources(&self) -> &Sources {
+        &self.context.sources
+    }
+
+    /// The dump sources of the node's sources.
+    #[must_use]
+    pub fn replicas(&self) -> &Replicas {
+        &self.context.replicas
+    }
+
+    /// Shuts down gracefully. Returns whether shutdown completed cleanly within the configured
+    /// timeout.
+    ///
+    /// The order is: reject new sessions, drain sessions, hand subscriptions and sources over to
+    /// other nodes, drain dumps and agents, close the change logs. Anything unfinished at the
+    /// deadline is aborted, without losing durable data.
+    pub fn stop(self) -> LocalBoxFuture<'static, bool> {
+        Box::pin(self.stop_in_order())
+    }
+
+    async fn stop_in_order(self) -> bool {
+        let deadline = self.deadline;
+        let began = Instant::now();
+        self.ready.send_replace(false);
+        self.health.not_serving().await;
+        tracing::info!("stopping: draining sessions and agents");
+        let is_clean = timeout(deadline, Box::pin(self.drain())).await;
+        let is_clean = is_clean.unwrap_or(false);
+        let took = began.elapsed().as_millis();
+        if is_clean {
+            tracing::info!(took_ms = u64::try_from(took).unwrap_or(u64::MAX), "stopped");
+        } else {
+            let unclean = &pgcapture_engine::codes::node::UNCLEAN_STOP;
+            tracing::error!(
+                code = unclean.code,
+                next = unclean.next,
+                "{}",
+                unclean.title
+            );
+        }
+        is_clean
+    }
+
+    /// Waits for a fatal error and returns its description.
+    pub async fn failed(&self) -> String {
+        self.context.raft.failed().await
+    }
+
+    async fn drain(self) -> bool {
+        let (raft, leaderless) = (self.context.raft.clone(), self.leaderless.clone());
+        let name = raft.identity().name.clone();
+        // On quorum loss, fail pending proposals instead of waiting for commits that cannot happen.
+        let hopeless = async {
+            leaderless.for_good(&raft, &name, raft.is_alone()).await;
+            tracing::warn!("no quorum; skipping the shutdown steps that need one");
+            raft.give_up();
+            std::future::pending().await
+        };
+        tokio::select! {
+            is_clean = self.drain_in_order() => is_clean,
+            is_clean = hopeless => is_clean,
+        }
+    }
+
+    async fn drain_in_order(mut self) -> bool {
+        let mut is_clean = true;
+        let Context { stops, .. } = &self.context;
+        self.context.raft.step_aside().await;
+        stops.dumps.cancel();
+        self.context.homes.stop().cancel();
+        if let Err(error) = self.context.gateway.drain().await {
+            tracing::error!(%error, "cannot save the last acknowledgements");
+            is_clean = false;
+        }
+        // Release subscriptions before sources, so that other nodes serve the consumers while the
+        // sources move.
+        if let Err(error) = self.context.homes.drain().await {
+            tracing::warn!(%error, "cannot release ownership of subscriptions");
+        }
+        self.context.sources.hand_over(self.stranded.clone()).await;
+        stops.part.cancel();
+        self.context.sources.give_up_setups();
+        self.context.orders.close();
+        self.context.orders.wait().await;
+        self.context.dumps.drain().await;
+        stops.agents.cancel();
+        is_clean &= self.reconciler.await.is_ok();
+        for task in &mut self.part {
+            is_clean &= task.join().await.is_ok();
+        }
+        self.context.logs.close().await;
+        self.context.door.close();
+        stops.servers.cancel();
+        let ends = self.servers.iter_mut().map(Task::join);
+        match timeout(GOODBYE_MAX, join_all(ends)).await {
+            Ok(ends) => is_clean &= ends.iter().all(Result::is_ok),
+            Err(_) => tracing::info!("some clients are not responding; closing their connections"),
+        }
+        self.context.raft.stop().await;
+        is_clean
+    }
+}
+
+/// Adds the configured sources, then the configured replicas, which refer to them.
+///
+/// This runs in tracked background tasks, so that a failing setup does not block startup.
+fn add_configured(config: &Config, context: &Context) {
+    let (sources, replicas) = (Arc::clone(&context.sources), Arc::clone(&context.replicas));
+    let (orders, stop) = (&context.orders, &context.stops.part);
+    let (wanted_sources, wanted_replicas) = (config.source.clone(), config.replica.clone());
+    let (added, stop, uris) = (orders.clone(), stop.clone(), Arc::clone(&context.uris));
+    orders.spawn(async move {
+        let each = wanted_sources.iter().map(|(name, section)| async {
+            sources.add_configured(name, section).await;
+            if sources.get(name).is_ok() {
+                uris.source_added(name, section);
+            }
+        });
+        join_all(each).await;
+        for (name, section) in wanted_replicas {
+            let replicas = Arc::clone(&replicas);
+            let stop = stop.clone();
+            added.spawn(async move {
+                replicas.add_configured(&name, &section).await;
+                if let Some(rate) = section.rate {
+                    let set = replicas.set_configured_rate(&name, rate);
+                    // Cancelled at shutdown. The next start sets the rate again.
+                    let _: Option<()> = stop.run_until_cancelled(set).await;
+                }
+            });
+        }
+    });
+}
+
+fn node_info(
+    config: &Config,
+    (grpc, http): (&TcpListener, &TcpListener),
+) -> std::io::Result<NodeInfo> {
+    Ok(NodeInfo {
+        name: config.node.name.clone(),
+        started_at: clock::now().unix_micros(),
+        data_dir: config.node.data_dir.clone(),
+        listen: grpc.local_addr()?,
+        metrics: http.local_addr()?,
+    })
+}
+
+async fn bind(address: SocketAddr) -> anyhow::Result<TcpListener> {
+    let code = pgcapture_engine::codes::node::ADDRESS_IN_USE.code;
+    TcpListener::bind(address)
+        .await
+        .with_context(|| format!("{code}: cannot listen on {address}"))
+}

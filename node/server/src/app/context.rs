@@ -1,0 +1,254 @@
+//! The components of a running node, shared by the services and the background cluster tasks.
+
+use std::sync::Arc;
+
+use pgcapture_actors::{
+    consensus::Consensus,
+    cursors::CursorStore,
+    dump::{DumpControllerHandle, OtherNodes, RangeSource, ReaderNode, RowReader},
+    gateway::{GatewayHandle, GatewayLimits},
+};
+use pgcapture_cluster::{
+    homes::Homes,
+    liveness::{Book, Confirmations, readers},
+    logs::Logs,
+    peer_ranges::{Leadership, PeerRanges},
+    peers::Peers,
+    raft::{Door, RaftConsensus, Wish},
+    resolver::StreamResolver,
+    routes::{Known, Routes},
+};
+use pgcapture_config::config::Config;
+use tokio::sync::watch;
+use tokio_util::{sync::CancellationToken, task::TaskTracker};
+
+use super::{begin::Begun, options::Options};
+use crate::{
+    events::Events,
+    external_dumps::CombinedRanges,
+    followers::Followers,
+    replicas::{self, Replicas},
+    rpc::{
+        agent::Configurer,
+        auth::Guard,
+        dump_control::RelayHandle,
+        router::{Registry, UriRouter},
+    },
+    sources::Sources,
+    upgrades::Upgrades,
+};
+
+/// Cancellation tokens for each shutdown stage.
+#[derive(Clone, Debug, Default)]
+pub(super) struct Stops {
+    /// Stops the background cluster tasks.
+    pub(super) part: CancellationToken,
+    /// Stops the response streams of the dump API.
+    pub(super) dumps: CancellationToken,
+    pub(super) agents: CancellationToken,
+    /// Stops the listeners.
+    pub(super) servers: CancellationToken,
+}
+
+/// The components of a running node.
+#[derive(Debug)]
+pub(super) struct Context {
+    /// This node's configured name, address and peers.
+    pub(super) wish: Wish,
+    /// The cluster ID.
+    pub(super) cluster: String,
+    pub(super) raft: RaftConsensus,
+    pub(super) consensus: Arc<dyn Consensus>,
+    /// The leader's address.
+    pub(super) leader: watch::Receiver<Option<String>>,
+    /// Tells peers which node this is, and gives their requests access to Raft.
+    pub(super) door: Door,
+    /// Authenticates and authorizes calls.
+    pub(super) guard: Guard,
+    /// Connections to the other nodes.
+    pub(super) peers: Peers,
+    pub(super) logs: Arc<Logs>,
+    pub(super) sources: Arc<Sources>,
+    pub(super) replicas: Arc<Replicas>,
+    pub(super) followers: Arc<Followers>,
+    pub(super) upgrades: Arc<Upgrades>,
+    /// Reads rows from dump sources.
+    pub(super) rows: Arc<dyn RowReader>,
+    /// The dump controller, which assigns ranges while this node is the leader.
+    pub(super) dumps: DumpControllerHandle,
+    /// Supplies dump ranges from the current leader.
+    pub(super) ranges: Arc<dyn RangeSource>,
+    /// Informs the dump controller which dump sources the other nodes can read.
+    pub(super) others: watch::Sender<OtherNodes>,
+    pub(super) gateway: GatewayHandle,
+    pub(super) homes: Homes,
+    pub(super) uris: Arc<UriRouter>,
+    /// Holds dump schedules for unknown uris. Set only in `pgcapture controller`.
+    pub(super) relay: Option<RelayHandle>,
+    /// Handles `Agent.Configure`, which selects the data to capture.
+    pub(super) configurer: Arc<Configurer>,
+    /// Liveness of the nodes, maintained while this node is the leader.
+    pub(super) book: Book,
+    pub(super) confirmations: Confirmations,
+    pub(super) events: Events,
+    /// Administrative operations in progress.
+    pub(super) orders: TaskTracker,
+    pub(super) stops: Stops,
+}
+
+impl Context {
+    /// Opens the change logs and starts dumps, the gateway and subscription ownership.
+    pub(super) async fn start(
+        (config, options): (&Config, Options),
+        begun: &Begun,
+        guard: Guard,
+        (leader, stops): (watch::Receiver<Option<String>>, Stops),
+    ) -> Self {
+        let (raft, wish, peers) = (&begun.raft, &begun.wish, &begun.ways);
+        let consensus: Arc<dyn Consensus> = Arc::new(raft.clone());
+        let cluster = raft.identity().cluster;
+        let logs = Arc::new(Logs::new(config));
+        let sources = Arc::new(Sources::new(
+            config,
+            Arc::clone(&consensus),
+            Arc::new(raft.clone()),
+            cluster.short(),
+            Arc::clone(&logs),
+        ));
+        sources.open_logs().await;
+        let orders = TaskTracker::new();
+        let registry = Registry::new(config, &consensus, &sources, &orders);
+        let routes = routes(begun, &logs);
+        let rows = replicas::reader(config, Arc::clone(&consensus), routes.clone());
+        let rows: Arc<dyn RowReader> = Arc::new(rows);
+        let (others, dumps) = dumps(begun, &consensus, &rows);
+        let ranges = ranges(begun, &dumps, leader.clone());
+        sources.read_by(routes.clone());
+        let all_ranges = with_external(&ranges, &options, &orders, &stops);
+        let gateway = gateway(config, begun, routes.clone(), all_ranges);
+        let cursors = Arc::new(raft.clone());
+        let agreed = (Arc::clone(&consensus), cursors as Arc<dyn CursorStore>);
+        let followers = Arc::new(Followers::new(config, agreed, routes, Arc::clone(&sources)));
+        let upgrades = Upgrades::new(config, &consensus, &sources, &followers);
+        let homes = Homes::start(
+            &wish.name,
+            Arc::clone(&consensus),
+            gateway.clone(),
+            peers.clone(),
+        );
+        let configurer = Configurer::new(Arc::clone(&sources), Arc::clone(&logs), orders.clone());
+        Self {
+            configurer: Arc::new(configurer),
+            wish: wish.clone(),
+            cluster: cluster.to_string(),
+            raft: raft.clone(),
+            leader,
+            door: begun.door.clone(),
+            guard,
+            peers: peers.clone(),
+            logs,
+            sources,
+            replicas: Arc::clone(&registry.replicas),
+            followers,
+            upgrades: Arc::new(upgrades),
+            rows,
+            dumps,
+            ranges,
+            others,
+            gateway,
+            homes,
+            uris: Arc::new(UriRouter::new(config, options.resolver, registry)),
+            relay: options.relays_dumps.then(RelayHandle::default),
+            book: Book::default(),
+            confirmations: Confirmations::new(Arc::clone(&consensus)),
+            consensus,
+            events: Events::default(),
+            orders,
+            stops,
+        }
+    }
+}
+
+/// Starts the dump controller. The returned sender informs it which dump sources other nodes can
+/// read.
+fn dumps(
+    begun: &Begun,
+    consensus: &Arc<dyn Consensus>,
+    rows: &Arc<dyn RowReader>,
+) -> (watch::Sender<OtherNodes>, DumpControllerHandle) {
+    let (others, known) = watch::channel(OtherNodes::default());
+    let reader = ReaderNode {
+        name: begun.wish.name.clone(),
+        seats: readers::seats(),
+        others: known,
+    };
+    let dumps = DumpControllerHandle::start_on(reader, Arc::clone(consensus), Arc::clone(rows));
+    (others, dumps)
+}
+
+/// Adds dump ranges from any external controllers that the resolver names.
+fn with_external(
+    local: &Arc<dyn RangeSource>,
+    options: &Options,
+    orders: &TaskTracker,
+    stops: &Stops,
+) -> Arc<dyn RangeSource> {
+    let local = Arc::clone(local);
+    let Some(resolver) = options.resolver.clone() else {
+        return local;
+    };
+    let (tasks, stop) = (orders.clone(), stops.part.clone());
+    Arc::new(CombinedRanges::new(local, resolver, tasks, stop))
+}
+
+/// Starts fetching dump ranges from the current leader.
+fn ranges(
+    begun: &Begun,
+    dumps: &DumpControllerHandle,
+    leader: watch::Receiver<Option<String>>,
+) -> Arc<dyn RangeSource> {
+    Arc::new(PeerRanges::start(Leadership {
+        node: begun.wish.name.clone(),
+        address: begun.wish.address.clone(),
+        cluster: begun.raft.identity().cluster.to_string(),
+        leader,
+        local: Arc::new(dumps.clone()),
+        reader: Arc::new(dumps.clone()),
+        peers: begun.ways.clone(),
+        state: Some(begun.raft.state()),
+    }))
+}
+
+/// Builds the routes to every change log in the cluster.
+fn routes(begun: &Begun, logs: &Arc<Logs>) -> Routes {
+    let raft = &begun.raft;
+    Routes::new(Known {
+        node: begun.wish.name.clone(),
+        cluster: raft.identity().cluster.to_string(),
+        state: raft.ways(),
+        logs: Arc::clone(logs),
+        peers: begun.ways.clone(),
+        consensus: Some(Arc::new(raft.clone())),
+    })
+}
+
+/// Starts the gateway with access to every change log in the cluster.
+fn gateway(
+    config: &Config,
+    begun: &Begun,
+    routes: Routes,
+    ranges: Arc<dyn RangeSource>,
+) -> GatewayHandle {
+    let raft = &begun.raft;
+    let resolver = StreamResolver::new(raft.state(), routes);
+    let limits = &config.limits;
+    let limits = GatewayLimits {
+        sessions_max: usize::try_from(limits.sessions).unwrap_or(usize::MAX),
+        subscriptions_max: usize::try_from(limits.subscriptions).unwrap_or(usize::MAX),
+        unacked_max: limits.max_unacked,
+        in_flight_bytes_max: limits.in_flight.as_len(),
+        ack_timeout: limits.ack_timeout.map(|timeout| timeout.0),
+        ..GatewayLimits::default()
+    };
+    GatewayHandle::start(Arc::new(resolver), Arc::new(raft.clone()), ranges, limits)
+}

@@ -1,0 +1,112 @@
+//! Starts the background tasks that a node runs for its cluster.
+
+use std::sync::Arc;
+
+use pgcapture_actors::{
+    consensus::Consensus,
+    supervise::{Task, TaskKind, spawn},
+};
+use pgcapture_cluster::{
+    liveness::{Reporter, Standing, readers},
+    peers::Peers,
+    raft::compare_peers,
+    vital::VitalThread,
+};
+use tokio::sync::watch;
+use tokio_util::sync::CancellationToken;
+
+use super::context::Context;
+use crate::{events, placement};
+
+/// Starts the background cluster tasks.
+///
+/// They send heartbeats, probe which sources and replicas are reachable, compare the peer list with
+/// the other nodes' lists, and record events. On the leader, they also assign sources and dump
+/// ranges to nodes.
+pub(super) fn take_part(
+    context: &Context,
+    (signs, thread): (&Peers, &VitalThread),
+) -> (Standing, Vec<Task<()>>) {
+    let (book, stop) = (&context.book, &context.stops.part);
+    let reporter = Reporter::new(
+        context.wish.name.clone(),
+        Arc::clone(&context.consensus),
+        signs.clone(),
+        (book.clone(), context.confirmations.clone()),
+        context.sources.as_ref(),
+    );
+    let (standing, reports) = thread.begin(|| reporter.start(stop.clone()));
+    let (sources, until) = (Arc::clone(&context.sources), stop.clone());
+    let mut part = Vec::from(reports);
+    let (wish, peers) = (context.wish.clone(), context.peers.clone());
+    let comparing = async move { drop(compare_peers(&wish, &peers).await) };
+    part.push(run_until(stop, "peers", comparing));
+    part.push(spawn(TaskKind::Liveness, "reach", async move {
+        sources.look_around(until).await;
+    }));
+    let (sources, full) = (Arc::clone(&context.sources), context.raft.full());
+    let telling = async move { sources.tell_full(full).await };
+    part.push(run_until(stop, "full disk", telling));
+    let (sources, readable) = (Arc::clone(&context.sources), context.dumps.readable());
+    let telling = async move { sources.tell_reach(readable).await };
+    part.push(run_until(stop, "reach of dumps", telling));
+    let (consensus, others) = (Arc::clone(&context.consensus), context.others.clone());
+    let telling = readers::tell_controller(consensus, book.clone(), others);
+    part.push(run_until(stop, "readers", telling));
+    let placing = placement::start(
+        Arc::clone(&context.consensus),
+        book.clone(),
+        context.events.clone(),
+        stop.clone(),
+    );
+    part.push(placing);
+    part.push(events::start(
+        context.wish.name.clone(),
+        Arc::clone(&context.consensus),
+        Arc::clone(&context.sources),
+        context.events.clone(),
+        stop.clone(),
+    ));
+    (standing, part)
+}
+
+/// Spawns `work` and cancels it on `stop`.
+fn run_until(
+    stop: &CancellationToken,
+    name: &str,
+    work: impl Future<Output = ()> + Send + 'static,
+) -> Task<()> {
+    let stop = stop.clone();
+    spawn(TaskKind::Liveness, name, async move {
+        stop.run_until_cancelled(work).await;
+    })
+}
+
+/// Tracks the leader's address until `stop`. The value is `None` while there is no leader.
+pub(super) fn watch_leader(
+    consensus: &dyn Consensus,
+    stop: CancellationToken,
+) -> (watch::Receiver<Option<String>>, Task<()>) {
+    let (address_tx, address) = watch::channel(None);
+    let (mut leadership, mut state) = (consensus.leadership(), consensus.state());
+    let task = spawn(TaskKind::Liveness, "leader", async move {
+        loop {
+            let leader = leadership.borrow_and_update().leader.clone();
+            let now = leader.and_then(|leader| {
+                let state = state.borrow_and_update();
+                state.nodes.get(&leader).map(|node| node.address.clone())
+            });
+            address_tx.send_if_modified(|before| {
+                let is_other = *before != now;
+                *before = now;
+                is_other
+            });
+            tokio::select! {
+                changed = leadership.changed() => if changed.is_err() { return },
+                changed = state.changed() => if changed.is_err() { return },
+                () = stop.cancelled() => return,
+            }
+        }
+    });
+    (address, task)
+}

@@ -1,0 +1,151 @@
+//! The main gRPC listener: serves streaming, admin, health and reflection on one port.
+
+use std::net::SocketAddr;
+
+use futures_util::StreamExt as _;
+use pgcapture_actors::supervise::{Task, TaskKind, spawn};
+use pgcapture_cluster::vital::VitalThread;
+use pgcapture_proto::{
+    FILE_DESCRIPTOR_SET,
+    admin::v1::{
+        admin_server::AdminServer, cluster_server::ClusterServer, dumps_server::DumpsServer,
+        replicas_server::ReplicasServer, upgrades_server::UpgradesServer,
+    },
+    peer::v1::{liveness_server::LivenessServer, peer_log_server::PeerLogServer},
+    pgcapture::{agent_server::AgentServer, db_log_controller_server::DbLogControllerServer},
+};
+use tokio::net::TcpListener;
+use tonic::transport::server::Router;
+use tonic_health::{ServingStatus, server::HealthReporter};
+
+use super::{context::Context, credentials::Credentials, early::raft_server, grpc, lanes};
+use crate::rpc::{
+    admin::{self, AdminService},
+    agent,
+    auth::Guard,
+    capture, cluster, dump_control, dumps, peer_log,
+    peer_ranges::{self, RangesServer},
+    raft, replicas, upgrades,
+};
+
+/// Maximum size of an admin request. A source definition takes a few KiB.
+const ADMIN_REQUEST_BYTES_MAX: usize = 1 << 20;
+
+/// Maximum size of a schedule request: 100,000 ranges (the limit for a dump) with long names.
+pub(super) const SCHEDULE_BYTES_MAX: usize = 16 << 20;
+
+/// Sets the status that the gRPC health service reports.
+#[derive(Clone)]
+pub(super) struct Health {
+    reporter: HealthReporter,
+}
+
+impl std::fmt::Debug for Health {
+    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
+        f.debug_struct("Health").finish_non_exhaustive()
+    }
+}
+
+impl Health {
+    pub(super) async fn serving(&self) {
+        self.set(ServingStatus::Serving).await;
+    }
+
+    pub(super) async fn not_serving(&self) {
+        self.set(ServingStatus::NotServing).await;
+    }
+
+    async fn set(&self, status: ServingStatus) {
+        let services = [
+            "",
+            capture::SERVICE_NAME,
+            dump_control::SERVICE_NAME,
+            agent::SERVICE_NAME,
+            admin::SERVICE_NAME,
+            cluster::SERVICE_NAME,
+            replicas::SERVICE_NAME,
+            upgrades::SERVICE_NAME,
+            dumps::SERVICE_NAME,
+            raft::SERVICE_NAME,
+            peer_log::SERVICE_NAME,
+            peer_ranges::SERVICE_NAME,
+        ];
+        for service in services {
+            self.reporter.set_service_status(service, status).await;
+        }
+    }
+}
+
+/// Serves until the node stops. Heartbeat connections run on the heartbeat thread, all others on
+/// the current runtime.
+///
+/// The health service requires no token, because probes do not have one.
+pub(super) async fn serve(
+    (listener, thread): (TcpListener, &VitalThread),
+    context: &Context,
+    admin: AdminService,
+    credentials: &Credentials,
+) -> anyhow::Result<(SocketAddr, Health, [Task<()>; 2])> {
+    let address = listener.local_addr()?;
+    let (reporter, health_service) = tonic_health::server::health_reporter();
+    let health = Health { reporter };
+    health.not_serving().await;
+    let reflection = || {
+        tonic_reflection::server::Builder::configure()
+            .register_encoded_file_descriptor_set(FILE_DESCRIPTOR_SET)
+            .register_encoded_file_descriptor_set(tonic_health::pb::FILE_DESCRIPTOR_SET)
+    };
+    let Credentials {
+        doors,
+        guard,
+        watching,
+    } = credentials.clone();
+    let signs = signs_of_life(&guard, context);
+    let capture = context.capture();
+    let admin = AdminServer::new(admin);
+    let admin = admin.max_decoding_message_size(ADMIN_REQUEST_BYTES_MAX);
+    let cluster = ClusterServer::new(context.cluster());
+    let cluster = cluster.max_decoding_message_size(ADMIN_REQUEST_BYTES_MAX);
+    let replicas = ReplicasServer::new(context.replicas());
+    let replicas = replicas.max_decoding_message_size(ADMIN_REQUEST_BYTES_MAX);
+    let upgrades = UpgradesServer::new(context.upgrades());
+    let upgrades = upgrades.max_decoding_message_size(ADMIN_REQUEST_BYTES_MAX);
+    let dumps = DumpsServer::new(context.dumps());
+    let dumps = dumps.max_decoding_message_size(ADMIN_REQUEST_BYTES_MAX);
+    let control = DbLogControllerServer::new(context.dump_control());
+    let control = control.max_decoding_message_size(SCHEDULE_BYTES_MAX);
+    let router = grpc::builder()
+        .add_service(guard.before(health_service))
+        .add_service(guard.before(capture))
+        .add_service(guard.before(control))
+        .add_service(guard.before(AgentServer::new(context.agent())))
+        .add_service(guard.before(admin))
+        .add_service(guard.before(cluster))
+        .add_service(guard.before(replicas))
+        .add_service(guard.before(upgrades))
+        .add_service(guard.before(dumps))
+        .add_service(guard.before(LivenessServer::new(context.liveness())))
+        .add_service(guard.before(raft_server(context.raft())))
+        .add_service(guard.before(PeerLogServer::new(context.peer_log())))
+        .add_service(guard.before(RangesServer::new(context.peer_ranges())))
+        .add_service(guard.before(reflection().build_v1()?))
+        .add_service(guard.before(reflection().build_v1alpha()?));
+    let (incoming, vital) = lanes::part(listener, &doors);
+    let stop = context.stops.servers.clone();
+    let stopped = stop.clone();
+    let task = spawn(TaskKind::Server, "grpc", async move {
+        grpc::serve("grpc", router, incoming.boxed(), stop).await;
+        drop(watching);
+    });
+    let signs = thread.spawn(TaskKind::Server, "signs of life", async move {
+        grpc::serve("signs of life", signs, doors.vital(vital).boxed(), stopped).await;
+    });
+    Ok((address, health, [task, signs]))
+}
+
+/// The services that run on the heartbeat thread.
+fn signs_of_life(guard: &Guard, context: &Context) -> Router {
+    let liveness = guard.before(LivenessServer::new(context.liveness()));
+    let raft = guard.before(raft_server(context.raft()));
+    grpc::builder().add_service(liveness).add_service(raft)
+}

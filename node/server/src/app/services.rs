@@ -1,0 +1,153 @@
+//! Builds each of the node's gRPC services from the shared context.
+
+use std::sync::Arc;
+
+use pgcapture_cluster::liveness::service::LivenessService;
+use tokio::sync::watch;
+
+use super::context::Context;
+use crate::rpc::{
+    admin::{AdminService, NodeInfo},
+    agent::AgentService,
+    capture::CaptureService,
+    cluster::ClusterService,
+    dump_control::DumpControlService,
+    dumps::DumpsService,
+    forward::{Forward, dumps::ForwardingDumps},
+    peer_log::PeerLogService,
+    peer_ranges::{Controller, PeerRangesService},
+    raft::RaftService,
+    replicas::ReplicasService,
+    upgrades::UpgradesService,
+};
+
+impl Context {
+    fn forward(&self) -> Forward {
+        Forward {
+            node: self.wish.name.clone(),
+            peers: self.peers.clone(),
+            consensus: Arc::clone(&self.consensus),
+        }
+    }
+
+    pub(super) fn capture(&self) -> CaptureService {
+        let capture = CaptureService::with_homes(self.gateway.clone(), self.homes.clone());
+        capture.with_router(Arc::clone(&self.uris))
+    }
+
+    pub(super) fn admin(&self, info: NodeInfo, ready: watch::Receiver<bool>) -> AdminService {
+        AdminService {
+            info: Arc::new(info),
+            ready,
+            forward: self.forward(),
+            events: self.events.clone(),
+            homes: self.homes.clone(),
+            sources: Arc::clone(&self.sources),
+            upgrades: Arc::clone(&self.upgrades),
+            logs: Arc::clone(&self.logs),
+            gateway: self.gateway.clone(),
+            orders: self.orders.clone(),
+        }
+    }
+
+    pub(super) fn cluster(&self) -> ClusterService {
+        ClusterService {
+            raft: self.raft.clone(),
+            book: self.book.clone(),
+            forward: self.forward(),
+            events: self.events.clone(),
+            orders: self.orders.clone(),
+            guard: self.guard.clone(),
+        }
+    }
+
+    pub(super) fn replicas(&self) -> ReplicasService {
+        ReplicasService {
+            replicas: Arc::clone(&self.replicas),
+            followers: Arc::clone(&self.followers),
+            dumps: self.dumps.clone(),
+            forward: self.forward(),
+            stop: self.stops.dumps.clone(),
+            orders: self.orders.clone(),
+        }
+    }
+
+    pub(super) fn upgrades(&self) -> UpgradesService {
+        UpgradesService {
+            upgrades: Arc::clone(&self.upgrades),
+            replicas: self.replicas(),
+            forward: self.forward(),
+        }
+    }
+
+    pub(super) fn dumps(&self) -> ForwardingDumps {
+        ForwardingDumps {
+            local: DumpsService {
+                consensus: Arc::clone(&self.consensus),
+                dumps: self.dumps.clone(),
+                orders: self.orders.clone(),
+                stop: self.stops.dumps.clone(),
+            },
+            forward: self.forward(),
+        }
+    }
+
+    /// The compatibility service for existing dump schedulers.
+    pub(super) fn dump_control(&self) -> DumpControlService {
+        DumpControlService {
+            consensus: Arc::clone(&self.consensus),
+            dumps: self.dumps.clone(),
+            ranges: Arc::clone(&self.ranges),
+            orders: self.orders.clone(),
+            stop: self.stops.dumps.clone(),
+            uris: Arc::clone(&self.uris),
+            relay: self.relay.clone(),
+        }
+    }
+
+    /// The compatibility service for existing gateways.
+    pub(super) fn agent(&self) -> AgentService {
+        let (consensus, rows) = (Arc::clone(&self.consensus), Arc::clone(&self.rows));
+        let agent = AgentService::new(consensus, rows, self.dumps.clone());
+        agent.configured_by(Arc::clone(&self.configurer))
+    }
+
+    pub(super) fn raft(&self) -> RaftService {
+        RaftService {
+            door: self.door.clone(),
+        }
+    }
+
+    pub(super) fn liveness(&self) -> LivenessService {
+        LivenessService {
+            consensus: Arc::clone(&self.consensus),
+            book: self.book.clone(),
+            confirmations: self.confirmations.clone(),
+            orders: self.orders.clone(),
+            stop: self.stops.part.clone(),
+        }
+    }
+
+    pub(super) fn peer_log(&self) -> PeerLogService {
+        PeerLogService {
+            node: self.wish.name.clone(),
+            cluster: self.cluster.clone(),
+            state: self.consensus.ways(),
+            logs: Arc::clone(&self.logs),
+            readers: self.sources.readers(),
+            stop: self.stops.servers.clone(),
+        }
+    }
+
+    pub(super) fn peer_ranges(&self) -> PeerRangesService {
+        PeerRangesService::new(Controller {
+            cluster: self.cluster.clone(),
+            address: self.wish.address.clone(),
+            leader: self.leader.clone(),
+            ranges: Arc::new(self.dumps.clone()),
+            reader: Arc::new(self.dumps.clone()),
+            orders: self.orders.clone(),
+            stop: self.stops.dumps.clone(),
+        })
+    }
+}

@@ -1,0 +1,291 @@
+//! Derives events by comparing successive versions of the cluster state.
+
+use std::{collections::BTreeMap, sync::Arc, time::Duration};
+
+use pgcapture_actors::{
+    agent::Trouble,
+    consensus::Consensus,
+    supervise::{Task, TaskKind, spawn},
+};
+use pgcapture_config::units::human_bytes;
+use pgcapture_engine::{
+    cluster::State,
+    wal_guard::{WalLevel, WalOutlook},
+};
+use tokio::time::{Instant, MissedTickBehavior, interval};
+use tokio_util::sync::CancellationToken;
+
+use super::{EventKind, Events};
+use crate::sources::Sources;
+
+/// Poll interval while a newly assigned source is not being read yet. It gives failover times a 10
+/// ms resolution. There is no polling while no source is moving.
+const LOOK_EVERY: Duration = Duration::from_millis(10);
+
+/// Interval for comparing retained WAL with its limit. Agents measure it every few seconds.
+const LEVELS_EVERY: Duration = Duration::from_secs(1);
+
+/// Stop timing a failover after this long. The source's diagnostic explains the delay.
+const TAKE_OVER_MAX: Duration = Duration::from_secs(300);
+
+/// A source that is assigned to this node but not being read yet.
+#[derive(Clone, Debug, PartialEq, Eq)]
+struct Coming {
+    from: String,
+    since: Instant,
+}
+
+/// Records events until `stop`.
+#[must_use]
+pub fn start(
+    node: String,
+    consensus: Arc<dyn Consensus>,
+    sources: Arc<Sources>,
+    events: Events,
+    stop: CancellationToken,
+) -> Task<()> {
+    spawn(TaskKind::Sources, "events", async move {
+        let mut state = consensus.state();
+        let mut leadership = consensus.leadership();
+        let mut known = Arc::clone(&state.borrow_and_update());
+        let mut coming: BTreeMap<String, Coming> = BTreeMap::new();
+        let (mut levels, mut warnings) = (BTreeMap::new(), BTreeMap::new());
+        // Use a timer: this check visits every source, and the state can change hundreds of times
+        // per second.
+        let mut look_at_levels = interval(LEVELS_EVERY);
+        look_at_levels.set_missed_tick_behavior(MissedTickBehavior::Delay);
+        loop {
+            tokio::select! {
+                changed = state.changed() => if changed.is_err() { return },
+                changed = leadership.changed() => {
+                    if changed.is_err() {
+                        return;
+                    }
+                    let now = leadership.borrow_and_update().clone();
+                    if let Some(leader) = now.leader {
+                        events.elected(&leader, now.term);
+                    }
+                }
+                () = tokio::time::sleep(LOOK_EVERY), if !coming.is_empty() => (),
+                _ = look_at_levels.tick() => {
+                    note_levels(&events, &mut levels, sources.wal_outlooks());
+                    note_warnings(&events, &mut warnings, sources.warnings());
+                    for (source, text) in sources.take_news() {
+                        events.record(EventKind::Tables, &source, format!("{source}: {text}"));
+                    }
+                }
+                () = stop.cancelled() => return,
+            }
+            let new = Arc::clone(&state.borrow_and_update());
+            if !Arc::ptr_eq(&known, &new) {
+                compare(&events, &known, &new);
+                follow(&mut coming, &node, &known, &new, Instant::now());
+                known = new;
+            }
+            coming.retain(|name, coming| {
+                let source = known.sources.get(name);
+                let is_read = source.is_some_and(|source| sources.is_read(source));
+                if is_read {
+                    events.taken_over(name, &coming.from, coming.since.elapsed());
+                }
+                !is_read && source.is_some() && coming.since.elapsed() < TAKE_OVER_MAX
+            });
+        }
+    })
+}
+
+/// Records an event for each source whose retained WAL level changed since the last poll.
+fn note_levels(
+    events: &Events,
+    levels: &mut BTreeMap<String, WalLevel>,
+    now: BTreeMap<String, WalOutlook>,
+) {
+    levels.retain(|name, _| now.contains_key(name));
+    for (name, outlook) in now {
+        let before = levels.insert(name.clone(), outlook.level);
+        if before.unwrap_or_default() == outlook.level {
+            continue;
+        }
+        let limit = human_bytes(outlook.limit_bytes);
+        let text = match outlook.level {
+            WalLevel::Within => format!(
+                "retained WAL of {name} is below the alert threshold again; the \
+                 limit is {limit}"
+            ),
+            WalLevel::Warning => format!(
+                "retained WAL of {name} has reached the alert threshold; the limit \
+                 is {limit}"
+            ),
+            WalLevel::Reached => format!("retained WAL of {name} has reached the limit of {limit}"),
+        };
+        events.record(EventKind::WalBudget, &name, text);
+    }
+}
+
+/// Records the source warnings that were raised or cleared since the last poll.
+fn note_warnings(
+    events: &Events,
+    known: &mut BTreeMap<String, Vec<Trouble>>,
+    now: BTreeMap<String, Vec<Trouble>>,
+) {
+    for (name, warnings) in &now {
+        let before = known.get(name).map(Vec::as_slice).unwrap_or_default();
+        for warning in warnings.iter().filter(|it| !before.contains(it)) {
+            let Trouble { code, text, next } = warning;
+            let text = format!("{name}: {code} {text}; next: {next}");
+            events.record(EventKind::Warning, name, text);
+        }
+        for code in before.iter().map(|warning| warning.code) {
+            if warnings.iter().all(|warning| warning.code != code) {
+                let text = format!("{name}: {code} is resolved");
+                events.record(EventKind::Warning, name, text);
+            }
+        }
+    }
+    *known = now;
+}
+
+/// Records membership and ownership changes between `old` and `new`.
+fn compare(events: &Events, old: &State, new: &State) {
+    for (name, node) in &new.nodes {
+        if !old.nodes.contains_key(name) {
+            let text = format!("{name} has joined at {}", node.address);
+            events.record(EventKind::NodeJoined, name, text);
+        }
+    }
+    for name in old
+        .nodes
+        .keys()
+        .filter(|name| !new.nodes.contains_key(*name))
+    {
+        events.record(EventKind::NodeLeft, name, format!("{name} was removed"));
+    }
+    for (source, owner) in &new.owners {
+        let before = old.owner(source);
+        // A restarted agent gets a new epoch on the same node, which is not a move.
+        if before != Some(owner.as_str()) {
+            let epoch = new.epochs.get(source).map_or(0, |epoch| epoch.0);
+            let from = before.map_or_else(String::new, |from| format!(" from {from}"));
+            let text = format!("{source} assigned{from} to {owner}, epoch {epoch}");
+            events.record(EventKind::Assigned, source, text);
+        }
+    }
+}
+
+/// Updates the set of sources that `node` has been assigned but is not reading yet.
+fn follow(
+    coming: &mut BTreeMap<String, Coming>,
+    node: &str,
+    old: &State,
+    new: &State,
+    now: Instant,
+) {
+    coming.retain(|source, _| new.owner(source) == Some(node));
+    for (source, owner) in new.owners.iter().filter(|(_, owner)| *owner == node) {
+        let before = old.owner(source).filter(|before| before != owner);
+        if let Some(from) = before {
+            let from = from.to_owned();
+            coming.insert(source.clone(), Coming { from, since: now });
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    fn owned(owners: &[(&str, &str)]) -> State {
+        let owners = owners.iter();
+        State {
+            owners: owners
+                .map(|(source, node)| ((*source).to_owned(), (*node).to_owned()))
+                .collect(),
+            ..State::default()
+        }
+    }
+
+    #[tokio::test]
+    async fn what_moved_is_told_and_what_began_again_is_not() {
+        let events = Events::default();
+        let before = owned(&[("a", "n1"), ("b", "n1")]);
+        let after = owned(&[("a", "n1"), ("b", "n2"), ("c", "n3")]);
+        compare(&events, &before, &after);
+        let told: Vec<String> = events.list().into_iter().map(|event| event.text).collect();
+        assert_eq!(
+            told,
+            [
+                "b assigned from n1 to n2, epoch 0",
+                "c assigned to n3, epoch 0"
+            ]
+        );
+    }
+
+    #[test]
+    fn kept_wal_is_told_when_it_stands_otherwise_to_its_limit() {
+        let events = Events::default();
+        let mut levels = BTreeMap::new();
+        for level in [
+            WalLevel::Within,
+            WalLevel::Reached,
+            WalLevel::Reached,
+            WalLevel::Within,
+        ] {
+            let outlook = WalOutlook {
+                level,
+                limit_bytes: 8 << 20,
+                seconds_to_limit: None,
+            };
+            let now = BTreeMap::from([("shop".to_owned(), outlook)]);
+            note_levels(&events, &mut levels, now);
+        }
+        let told: Vec<_> = events.list().into_iter().map(|event| event.text).collect();
+        assert_eq!(
+            told,
+            [
+                "retained WAL of shop has reached the limit of 8 MiB",
+                "retained WAL of shop is below the alert threshold again; the limit is 8 MiB"
+            ]
+        );
+    }
+
+    #[test]
+    fn a_warning_is_told_when_it_comes_changes_and_goes() {
+        let events = Events::default();
+        let mut known = BTreeMap::new();
+        let warn = |texts: &[&str]| {
+            let warnings = texts.iter().map(|text| Trouble {
+                code: "PGC-S80",
+                text: (*text).to_owned(),
+                next: "mend it".to_owned(),
+            });
+            BTreeMap::from([("shop".to_owned(), warnings.collect())])
+        };
+        for texts in [&[][..], &["a"], &["a"], &["a, b"], &[]] {
+            note_warnings(&events, &mut known, warn(texts));
+        }
+        let told: Vec<_> = events.list().into_iter().map(|event| event.text).collect();
+        assert_eq!(
+            told,
+            [
+                "shop: PGC-S80 a; next: mend it",
+                "shop: PGC-S80 a, b; next: mend it",
+                "shop: PGC-S80 is resolved"
+            ]
+        );
+    }
+
+    #[tokio::test]
+    async fn a_take_over_begins_with_the_assignment_and_ends_with_the_next() {
+        let mut coming = BTreeMap::new();
+        let now = Instant::now();
+        let before = owned(&[("a", "n1"), ("b", "n2")]);
+        let after = owned(&[("a", "n2"), ("b", "n2"), ("c", "n2")]);
+        follow(&mut coming, "n2", &before, &after, now);
+        // The first assignment of a source is not a failover.
+        let names: Vec<&str> = coming.keys().map(String::as_str).collect();
+        assert_eq!(names, ["a"]);
+        assert_eq!(coming["a"].from, "n1");
+        follow(&mut coming, "n2", &after, &before, now);
+        assert_eq!(coming, BTreeMap::new());
+    }
+}

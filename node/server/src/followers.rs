@@ -1,0 +1,101 @@
+//! Logical replicas: databases to which this node applies every change of a source.
+//!
+//! The cluster state lists the replicas, and the node that owns a source runs that source's
+//! replicas. `operations` implements the operator commands. `hosted` starts and stops workers to
+//! match the cluster state. `worker` runs one replica: first the initial copy, then the changes.
+
+mod catalog;
+mod hosted;
+mod operations;
+mod repair;
+mod status;
+mod upstream;
+mod verify;
+mod wish;
+mod worker;
+
+use std::{
+    collections::BTreeMap,
+    sync::{Arc, Mutex, MutexGuard, PoisonError},
+};
+
+use pgcapture_actors::{consensus::Consensus, cursors::CursorStore, postgres};
+use pgcapture_cluster::routes::Routes;
+use pgcapture_config::config::Config;
+use pgcapture_engine::cluster::{Follower, State};
+
+use self::status::Running;
+pub use self::{
+    operations::AddedFollower,
+    status::{FollowerState, FollowerStatus},
+    wish::FollowerWish,
+};
+use crate::sources::{Secrets, SourceError, Sources};
+
+/// Manages the logical replicas on this node.
+#[derive(Debug)]
+pub struct Followers {
+    node: String,
+    consensus: Arc<dyn Consensus>,
+    cursors: Arc<dyn CursorStore>,
+    routes: Routes,
+    sources: Arc<Sources>,
+    secrets: Secrets,
+    running: Mutex<BTreeMap<String, Running>>,
+}
+
+impl Followers {
+    /// No replica runs until [`Self::start`] is called.
+    #[must_use]
+    pub fn new(
+        config: &Config,
+        (consensus, cursors): (Arc<dyn Consensus>, Arc<dyn CursorStore>),
+        routes: Routes,
+        sources: Arc<Sources>,
+    ) -> Self {
+        Self {
+            node: config.node.name.clone(),
+            consensus,
+            cursors,
+            routes,
+            sources,
+            secrets: Secrets::of_replicas(config),
+            running: Mutex::default(),
+        }
+    }
+
+    /// The replica passwords stored on this node.
+    pub(crate) const fn secrets(&self) -> &Secrets {
+        &self.secrets
+    }
+
+    /// Returns the connection settings of a replica, including its password.
+    pub(crate) fn connection_of(
+        &self,
+        follower: &Follower,
+    ) -> Result<postgres::Config, SourceError> {
+        self.secrets.connection_of(follower)
+    }
+
+    fn state(&self) -> Arc<State> {
+        Arc::clone(&self.consensus.state().borrow())
+    }
+
+    /// Returns the status of a replica as known to this node.
+    #[must_use]
+    pub fn status(&self, follower: &Follower) -> FollowerStatus {
+        let running = self.running();
+        // A worker that is about to be replaced would report the state from before a resume.
+        let current = running.get(&follower.name).filter(|it| it.fits(follower));
+        match current.map(Running::status) {
+            Some(status) => status,
+            None if follower.is_paused => FollowerStatus::of(FollowerState::Paused),
+            None => FollowerStatus::default(),
+        }
+    }
+
+    /// Ignores lock poisoning: a panic leaves the map unchanged.
+    fn running(&self) -> MutexGuard<'_, BTreeMap<String, Running>> {
+        self.running.lock().unwrap_or_else(PoisonError::into_inner)
+    }
+}

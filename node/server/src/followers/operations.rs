@@ -1,0 +1,238 @@
+//! Operator commands for logical replicas, and the checks that a database can become one.
+
+use std::time::Duration;
+
+use pgcapture_actors::{
+    causes::with_causes,
+    clock,
+    postgres::{Config, Connection, PgError, Replication, catalog, copy::look, upgrade::Database},
+};
+use pgcapture_config::check::{Check, Verdict};
+use pgcapture_engine::{
+    cluster::{
+        Command, Follower, FollowerAction, PROTOCOL_SIXTH, Refusal, Remark, ReplicaRefusal, Source,
+    },
+    codes,
+    plugin::Plugin,
+};
+use tokio::time::timeout;
+
+use super::{FollowerWish, Followers, wish::scope};
+use crate::sources::{SourceError, SourcePlan};
+
+/// Timeout for removing pgcapture's objects from a replica's database, which may be unreachable.
+const CLEAN_MAX: Duration = Duration::from_secs(8);
+
+/// The result of adding a logical replica.
+#[derive(Clone, Debug)]
+pub struct AddedFollower {
+    /// All checks that were run.
+    pub checks: Vec<Check>,
+    /// `None` if a check failed or this was a dry run.
+    pub follower: Option<Follower>,
+}
+
+impl Followers {
+    #[must_use]
+    pub fn find(&self, name: &str) -> Option<Follower> {
+        self.state().follower(name).ok().cloned()
+    }
+
+    /// Returns the replicas of `source` in name order, or all replicas if `source` is empty.
+    #[must_use]
+    pub fn list(&self, source: &str) -> Vec<Follower> {
+        let state = self.state();
+        let followers = state.added_sixth.followers.values();
+        let wanted = followers.filter(|follower| source.is_empty() || follower.source == source);
+        wanted.cloned().collect()
+    }
+
+    /// Checks a database and adds it as a logical replica, unless a check fails or `dry_run` is
+    /// set. Idempotent.
+    ///
+    /// # Errors
+    ///
+    /// Fails if the request is invalid or cannot be stored. Problems with the database are returned
+    /// as failed checks.
+    pub async fn add(
+        &self,
+        mut wish: FollowerWish,
+        dry_run: bool,
+    ) -> Result<AddedFollower, SourceError> {
+        if wish.is_whole && !wish.follower.tables.is_empty() {
+            let text =
+                "a replica with the whole schema holds every captured table; do not specify tables"
+                    .to_owned();
+            return Err(SourceError::Invalid { text });
+        }
+        wish.follower.is_whole = wish.is_whole;
+        self.sources.wait_for_protocol(PROTOCOL_SIXTH).await;
+        let source = self.sources.get(&wish.follower.source)?;
+        if let Some(existing) = self.existing(&wish) {
+            let mut plan = SourcePlan::default();
+            let follower = Some(existing?);
+            plan.passed("the replica already exists with the requested settings");
+            let checks = plan.checks;
+            return Ok(AddedFollower { checks, follower });
+        }
+        let password = wish.follower.password.as_ref();
+        self.sources
+            .check_named(&wish.follower.url, password)
+            .await?;
+        let configs = (self.sources.connection_of(&source)?, wish.connection()?);
+        let plan = check(&wish.follower, &source, (&configs.0, &configs.1)).await;
+        let is_wanted = !plan.has_errors() && !dry_run;
+        let checks = plan.checks;
+        if !is_wanted {
+            let follower = None;
+            return Ok(AddedFollower { checks, follower });
+        }
+        let FollowerWish {
+            mut follower,
+            inline,
+            ..
+        } = wish;
+        if let Some(password) = inline {
+            let kept = self.secrets.keep(&follower.name, password.expose());
+            follower.password = Some(kept.map_err(SourceError::of_secret)?);
+        }
+        follower.created_at = clock::now();
+        let add = Command::AddFollower(Box::new(follower.clone()));
+        self.consensus.propose(add).await?;
+        tracing::info!(
+            replica = follower.name,
+            source = follower.source,
+            "added a logical replica"
+        );
+        let follower = Some(follower);
+        Ok(AddedFollower { checks, follower })
+    }
+
+    /// If the name is taken, returns the existing replica when its definition matches, and an error
+    /// otherwise.
+    fn existing(&self, wish: &FollowerWish) -> Option<Result<Follower, SourceError>> {
+        let name = wish.follower.name.clone();
+        let state = self.state();
+        if state.replicas.contains_key(&name) {
+            return Some(Err(Refusal::from(ReplicaRefusal::Exists { name }).into()));
+        }
+        let existing = state.follower(&name).ok()?.clone();
+        let mut wanted = wish.follower.clone();
+        if wish.inline.is_some() {
+            // A password in the url was moved to a file when the replica was added.
+            wanted.password.clone_from(&existing.password);
+        }
+        Some(if existing.is_same_definition(&wanted) {
+            Ok(existing)
+        } else {
+            Err(Refusal::from(ReplicaRefusal::Exists { name }).into())
+        })
+    }
+
+    /// Applies an action, such as pause or resume, to a replica.
+    ///
+    /// # Errors
+    ///
+    /// Fails if the replica does not exist or the command cannot be committed.
+    pub async fn act(&self, name: &str, action: FollowerAction) -> Result<Follower, SourceError> {
+        let command = Command::ActOnFollower {
+            name: name.to_owned(),
+            action,
+        };
+        self.consensus.propose(command).await?;
+        Ok(self.state().follower(name)?.clone())
+    }
+
+    /// Describes what [`Self::remove`] will do.
+    #[must_use]
+    pub fn removal_plan(follower: &Follower) -> Vec<String> {
+        let Follower {
+            name, source, url, ..
+        } = follower;
+        vec![
+            format!("stop replicating source {source} to replica {name}"),
+            "release the change log that was retained for it".to_owned(),
+            format!("leave its tables and rows unchanged at {url}"),
+            "drop its replication origin and pgcapture's own tables there".to_owned(),
+        ]
+    }
+
+    /// Removes a replica and its password, and drops pgcapture's objects from its database. Returns
+    /// a warning if those objects remain.
+    ///
+    /// # Errors
+    ///
+    /// Fails if the replica does not exist, or if the cluster state or the password file cannot be
+    /// updated.
+    pub async fn remove(&self, follower: &Follower) -> Result<Option<Remark>, SourceError> {
+        let name = follower.name.clone();
+        let config = self.connection_of(follower);
+        self.consensus
+            .propose(Command::RemoveFollower { name })
+            .await?;
+        let password = follower.password.as_ref();
+        self.secrets.forget_replica(&follower.name, password)?;
+        tracing::info!(replica = follower.name, "removed a logical replica");
+        let clean = Box::pin(async {
+            let mut database = Database::connect(&config?).await?;
+            database.remove_replica(&follower.log_id()).await?;
+            Ok::<_, SourceError>(database.has_unfinished_copy().await?)
+        });
+        let why = match timeout(CLEAN_MAX, clean).await {
+            Ok(Ok(false)) => return Ok(None),
+            Ok(Ok(true)) => {
+                "the schema lists the tables of an unfinished initial copy, which the next copy replaces".to_owned()
+            }
+            Ok(Err(error)) => with_causes(&error),
+            Err(_elapsed) => format!("no response within {} s", CLEAN_MAX.as_secs()),
+        };
+        let text = format!("schema pgcapture remains in {}: {why}", follower.url);
+        Ok(Some(Remark::new(&codes::upgrade::LEFT_OVER, &text)))
+    }
+}
+
+/// Checks whether a database can be a logical replica of a source, without changing anything. An
+/// unreachable server is a failed check.
+async fn check(
+    follower: &Follower,
+    source: &Source,
+    (source_config, config): (&Config, &Config),
+) -> SourcePlan {
+    let mut plan = SourcePlan::default();
+    match look(source_config, config, &scope(follower, source)).await {
+        Ok(findings) => {
+            for finding in findings {
+                match finding.explanation {
+                    Some(problem) if finding.is_warning => plan.warn(problem, finding.text),
+                    Some(problem) => plan.fail(problem, finding.text),
+                    None => plan.passed(finding.text),
+                }
+            }
+        }
+        Err(error) => plan.fail(error.explanation(), with_causes(&error)),
+    }
+    if plan.has_errors() {
+        return plan;
+    }
+    match plugin(source_config, &source.slot).await {
+        Ok(Some(Plugin::Pglogical)) => {
+            let text = "pglogical_output does not send logical messages, which a replica needs to detect \
+                        missing rows";
+            let check = Check::found(Verdict::Error, &codes::source::SLOT_OTHER_PLUGIN, text);
+            plan.checks.push(
+                check.next(
+                    "add the database as another source with pgoutput, and follow that source",
+                ),
+            );
+        }
+        Ok(Some(Plugin::Pgoutput) | None) => {}
+        Err(error) => plan.fail(error.explanation(), with_causes(&error)),
+    }
+    plan
+}
+
+async fn plugin(config: &Config, slot: &str) -> Result<Option<Plugin>, PgError> {
+    let mut connection = Connection::connect(config, Replication::Off).await?;
+    let slot = catalog::slot(&mut connection, slot).await?;
+    Ok(slot.and_then(|slot| slot.known_plugin()))
+}

@@ -1,0 +1,171 @@
+//! Assigns sources to nodes while this node is the Raft leader.
+//!
+//! This is a thin I/O layer around `cluster::placement`. It watches the cluster state and the
+//! heartbeats, proposes the assignments that are due, and re-evaluates when the next node would
+//! time out. It never starts an agent: the node that owns a source does that, in `sources`.
+
+use std::{collections::BTreeMap, sync::Arc};
+
+use futures_util::StreamExt as _;
+use pgcapture_actors::{
+    consensus::{Consensus, ProposeError},
+    supervise::{Task, TaskKind, spawn},
+};
+use pgcapture_cluster::liveness::{Book, probe::look_for_all};
+use pgcapture_engine::cluster::{Answer, Command, State, liveness::Life, placement};
+use tokio::time::{Instant, sleep, sleep_until};
+use tokio_util::sync::CancellationToken;
+
+use crate::events::Events;
+
+/// Maximum concurrent assignments. Concurrent proposals share Raft log syncs.
+const ASSIGNMENTS_MAX: usize = 64;
+
+/// Delay before retrying an assignment that failed to commit.
+const RETRY_AFTER: std::time::Duration = std::time::Duration::from_millis(200);
+
+/// Starts the placement reconciler, which runs until `stop`.
+#[must_use]
+pub fn start(
+    consensus: Arc<dyn Consensus>,
+    book: Book,
+    events: Events,
+    stop: CancellationToken,
+) -> Task<()> {
+    spawn(TaskKind::Placement, "placement", async move {
+        tokio::select! {
+            () = run(consensus.as_ref(), &book, &events) => (),
+            () = stop.cancelled() => (),
+        }
+    })
+}
+
+async fn run(consensus: &dyn Consensus, book: &Book, events: &Events) {
+    let mut leadership = consensus.leadership();
+    loop {
+        book.close();
+        if leadership.wait_for(|now| now.is_me).await.is_err() {
+            return;
+        }
+        book.open();
+        tracing::info!("this node is the leader; assigning sources to nodes");
+        tokio::select! {
+            ((), ()) = async {
+                tokio::join!(lead(consensus, book, events), look_for_all(consensus, book))
+            } => (),
+            ended = leadership.wait_for(|now| !now.is_me) => if ended.is_err() { return },
+        }
+        tracing::info!("this node is no longer the leader");
+    }
+}
+
+/// Proposes assignments as they become due, while this node is the leader.
+async fn lead(consensus: &dyn Consensus, book: &Book, events: &Events) {
+    let mut lives = BTreeMap::new();
+    let (mut state, mut changes) = (consensus.state(), book.changes());
+    loop {
+        let agreed = Arc::clone(&state.borrow_and_update());
+        changes.borrow_and_update();
+        let decided = book.read(|liveness, now| {
+            note_lives(&mut lives, &agreed, events, |node| liveness.life(node, now));
+            let next = liveness.next_look(&agreed, now);
+            (placement::due(&agreed, liveness, now), next)
+        });
+        let Some((commands, next)) = decided else {
+            return;
+        };
+        let has_failed = propose(consensus, commands).await;
+        let next_look = async {
+            match next {
+                _ if has_failed => sleep(RETRY_AFTER).await,
+                Some(at) => sleep_until(book.moment(at)).await,
+                None => std::future::pending().await,
+            }
+        };
+        tokio::select! {
+            () = next_look => (),
+            changed = state.changed() => if changed.is_err() { return },
+            changed = changes.changed() => if changed.is_err() { return },
+        }
+    }
+}
+
+/// Records events for nodes that went down or came back since the last evaluation.
+fn note_lives(
+    lives: &mut BTreeMap<String, Life>,
+    state: &State,
+    events: &Events,
+    life: impl Fn(&str) -> Life,
+) {
+    lives.retain(|node, _| state.nodes.contains_key(node));
+    for node in state.nodes.keys() {
+        let now = life(node);
+        if now == Life::Silent && !lives.contains_key(node) {
+            // The node has just joined and has not sent a heartbeat yet.
+            continue;
+        }
+        let before = lives.insert(node.clone(), now);
+        let was_there = before.is_none_or(|before| before.is_there());
+        match now {
+            Life::Gone if was_there => events.node_gone(node, "its address refuses connections"),
+            Life::Silent if was_there => events.node_gone(node, "its heartbeats timed out"),
+            Life::Alive if !was_there => events.node_back(node),
+            Life::Alive | Life::Silent | Life::Gone | Life::Draining => {}
+        }
+    }
+}
+
+/// Proposes assignments concurrently. Returns whether any must be retried.
+async fn propose(consensus: &dyn Consensus, commands: Vec<Command>) -> bool {
+    let proposals = commands.into_iter().map(|command| async move {
+        let began = Instant::now();
+        let Command::Assign { name, node, .. } = &command else {
+            return false;
+        };
+        let (source, node) = (name.clone(), node.clone());
+        match consensus.propose(command).await {
+            Ok(Answer::Assigned(epoch)) => {
+                let took_ms = began.elapsed().as_millis();
+                tracing::info!(source, node, epoch = epoch.0, took_ms, "assigned a source");
+                false
+            }
+            // A concurrent change won. The next state update determines which assignments are still
+            // due.
+            Ok(_) | Err(ProposeError::Refused(_)) => false,
+            Err(error) => {
+                tracing::warn!(source, node, %error, "cannot assign a source");
+                true
+            }
+        }
+    });
+    let outcomes = futures_util::stream::iter(proposals).buffer_unordered(ASSIGNMENTS_MAX);
+    outcomes.any(std::future::ready).await
+}
+
+#[cfg(test)]
+mod tests {
+    use pgcapture_engine::{cluster::Node, lsn::PgTime};
+
+    use super::*;
+
+    #[test]
+    fn a_node_that_has_yet_to_report_neither_goes_nor_comes_back() {
+        let mut state = State::default();
+        let node = Node {
+            name: "n1".to_owned(),
+            id: 1,
+            address: String::new(),
+            joined_at: PgTime(0),
+        };
+        state.apply(Command::AddNode(node)).unwrap();
+        let (mut lives, events) = (BTreeMap::new(), Events::default());
+        let mut told = |life| {
+            note_lives(&mut lives, &state, &events, |_| life);
+            events.list().len()
+        };
+        assert_eq!(told(Life::Silent), 0);
+        assert_eq!(told(Life::Alive), 0);
+        assert_eq!(told(Life::Silent), 1);
+        assert_eq!(told(Life::Alive), 2);
+    }
+}

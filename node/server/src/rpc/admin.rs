@@ -1,0 +1,548 @@
+//! The `pgcapture.admin.v1.Admin` service, used by the CLI and the console.
+//!
+//! Each method unpacks a request, calls the sources or the gateway, and builds a response.
+//! Responses never contain a password: the cluster state stores none, and passwords are stripped
+//! from URLs first.
+//!
+//! A request about a source is forwarded to the node that owns it. Lists are merged from all
+//! owners. If an owner does not respond, its entries are marked as unreachable, never omitted.
+
+pub(super) mod answer;
+mod consumers;
+pub(super) mod definition;
+mod merge;
+mod types;
+mod wal;
+
+use std::{
+    collections::{BTreeMap, BTreeSet},
+    net::SocketAddr,
+    path::PathBuf,
+    sync::Arc,
+    time::Duration,
+};
+
+use pgcapture_actors::gateway::GatewayHandle;
+use pgcapture_cluster::{
+    homes::Homes,
+    logs::Logs,
+    resolver::{subscription_of, uri_of},
+};
+use pgcapture_engine::cluster::{PROTOCOL_SEVENTH, PROTOCOL_SIXTH};
+use pgcapture_proto::admin::v1::{
+    AddSourceRequest, ChangeSourceRequest, ChangeSourceResponse, Consumer, ExplainOidsRequest,
+    ExplainOidsResponse, Failover, GetConsumerRequest, GetNodeRequest, GetSetupRequest,
+    GetSetupResponse, GetSourceRequest, GetStreamRequest, ListConsumersRequest,
+    ListConsumersResponse, ListSourcesRequest, ListSourcesResponse, ListStreamsRequest,
+    ListStreamsResponse, Node, OpenTransaction, PauseSourceRequest, PlanSourceRequest,
+    RemoveConsumerRequest, RemoveConsumerResponse, RemoveSourceRequest, RemoveSourceResponse,
+    ResumeSourceRequest, SeekConsumerRequest, SeekConsumerResponse, SetDdlCaptureRequest,
+    SetDdlCaptureResponse, Source, SourcePlan, Stream, admin_server::Admin,
+};
+use prost::Message;
+use tokio::{
+    sync::watch,
+    time::{Instant, sleep},
+};
+use tokio_util::{sync::CancellationToken, task::TaskTracker};
+use tonic::{Code, Request, Response, Status};
+
+use self::merge::Told;
+use super::{
+    auth::check_stream,
+    forward::{Forward, Part, Target, at_home::AtHome, is_away, is_marked},
+    micros, order,
+};
+use crate::{
+    events::Events,
+    sources::{FIRST_STATUS_MAX, SourceError, Sources},
+    upgrades::Upgrades,
+};
+
+/// Service name for health checks and reflection.
+pub const SERVICE_NAME: &str = "pgcapture.admin.v1.Admin";
+
+/// Poll interval for the status of a new source on another node. An agent starts in some tens of
+/// milliseconds.
+const LOOK_EVERY: Duration = Duration::from_millis(25);
+
+/// Static information about this node.
+#[derive(Clone, Debug)]
+pub struct NodeInfo {
+    pub name: String,
+    /// Start time, in microseconds since the Unix epoch.
+    pub started_at: i64,
+    pub data_dir: PathBuf,
+    /// Bound address of the gRPC listener.
+    pub listen: SocketAddr,
+    /// Bound address of the HTTP listener.
+    pub metrics: SocketAddr,
+}
+
+/// The admin gRPC service. Cheap to clone.
+#[derive(Clone, Debug)]
+pub struct AdminService {
+    pub info: Arc<NodeInfo>,
+    /// Whether the node accepts sessions.
+    pub ready: watch::Receiver<bool>,
+    /// Provides the cluster state and forwards requests to other nodes.
+    pub forward: Forward,
+    pub events: Events,
+    /// Subscription ownership.
+    pub homes: Homes,
+    pub sources: Arc<Sources>,
+    /// Removes a source's upgrade and logical replicas when the source is removed.
+    pub upgrades: Arc<Upgrades>,
+    pub logs: Arc<Logs>,
+    pub gateway: GatewayHandle,
+    /// Operations in progress. Shutdown waits for them.
+    pub orders: TaskTracker,
+}
+
+impl AdminService {
+    fn source_answer(&self, name: &str) -> Result<Response<Source>, Status> {
+        let state = self.forward.state();
+        let source = state.record(name).map_err(SourceError::from)?;
+        Ok(Response::new(answer::source(
+            &self.sources,
+            &state,
+            &source,
+        )))
+    }
+
+    /// Adds the last failover from this node's event history, if this node owns the source.
+    fn remember(&self, source: &mut Source) {
+        if source.owner != self.forward.node || source.last_failover.is_some() {
+            return;
+        }
+        let name = source.definition.as_ref().map_or("", |it| it.name.as_str());
+        source.last_failover = self.events.last_failover(name).map(|last| Failover {
+            at: last.at,
+            from: last.from,
+            to: self.forward.node.clone(),
+            took_micros: micros(last.took),
+        });
+    }
+
+    /// Polls a source that was just assigned to another node, until that node reads it or reports a
+    /// problem.
+    ///
+    /// The timeout is the same as for a local source. The owner may not know about the source yet.
+    async fn first_status(
+        &self,
+        name: String,
+        added: Response<Source>,
+    ) -> Result<Response<Source>, Status> {
+        let (began, mut known) = (Instant::now(), added);
+        loop {
+            let request = Request::new(GetSourceRequest { name: name.clone() });
+            match self.get_source(request).await {
+                Ok(answer) => known = answer,
+                // The source has been added even if this poll fails.
+                Err(status) => {
+                    tracing::debug!(name, %status, "the status of a new source is not available yet")
+                }
+            }
+            let status = known.get_ref().status.as_ref();
+            let is_settled =
+                status.is_some_and(|status| status.state != "starting" || status.trouble.is_some());
+            if is_settled || began.elapsed() >= FIRST_STATUS_MAX {
+                return Ok(known);
+            }
+            sleep(LOOK_EVERY).await;
+        }
+    }
+
+    /// Requests each source owner's part of a list.
+    async fn ask_owners<T: Message, R: Message + Default>(
+        &self,
+        method: &str,
+        message: T,
+    ) -> Vec<Part<R>> {
+        let state = self.forward.state();
+        let owners = self.forward.owners_in(&state, state.sources.keys());
+        self.forward.ask_all(&owners, method, message).await
+    }
+
+    /// Returns the remote owner of each subscription of `stream`, keyed by uri, and the list of
+    /// those owners. An empty `stream` selects all streams.
+    fn homes(&self, stream: &str) -> (BTreeMap<String, String>, Vec<Target>) {
+        let state = self.forward.state();
+        let wanted = state
+            .homes
+            .iter()
+            .filter(|(id, _)| stream.is_empty() || id.stream == stream);
+        let away = wanted.filter_map(|(id, home)| {
+            let target = self.forward.target_in(&state, home)?;
+            Some((uri_of(id), target))
+        });
+        let away: Vec<(String, Target)> = away.collect();
+        let targets: BTreeSet<Target> = away.iter().map(|(_, target)| target.clone()).collect();
+        let home_of = away.into_iter().map(|(uri, target)| (uri, target.name));
+        (home_of.collect(), targets.into_iter().collect())
+    }
+
+    /// Returns the owner of each stream that another node owns.
+    fn owners_of_streams(&self) -> BTreeMap<String, String> {
+        let state = self.forward.state();
+        let sources = state.sources.values();
+        let owned = sources.filter_map(|source| {
+            let owner = self.forward.owner_in(&state, &source.name)?;
+            Some((source.stream.clone(), owner.name))
+        });
+        owned.collect()
+    }
+}
+
+#[tonic::async_trait]
+impl Admin for AdminService {
+    async fn get_node(&self, _: Request<GetNodeRequest>) -> Result<Response<Node>, Status> {
+        let reasons = self.sources.complaints();
+        Ok(Response::new(Node {
+            name: self.info.name.clone(),
+            version: env!("CARGO_PKG_VERSION").to_owned(),
+            started_at: self.info.started_at,
+            ready: *self.ready.borrow(),
+            data_dir: self.info.data_dir.display().to_string(),
+            listen: self.info.listen.to_string(),
+            metrics: self.info.metrics.to_string(),
+            reasons: reasons.iter().map(ToString::to_string).collect(),
+        }))
+    }
+
+    async fn plan_source(
+        &self,
+        request: Request<PlanSourceRequest>,
+    ) -> Result<Response<SourcePlan>, Status> {
+        let PlanSourceRequest {
+            definition: wanted,
+            take_slot,
+            ddl,
+        } = request.into_inner();
+        let definition = definition::read(wanted, take_slot, &ddl)?;
+        let plan = self.sources.plan(&definition).await?;
+        Ok(Response::new(answer::plan(&definition, plan)))
+    }
+
+    async fn add_source(
+        &self,
+        request: Request<AddSourceRequest>,
+    ) -> Result<Response<Source>, Status> {
+        let AddSourceRequest {
+            definition: wanted,
+            take_slot,
+            ddl,
+        } = request.into_inner();
+        let definition = definition::read(wanted, take_slot, &ddl)?;
+        let sources = Arc::clone(&self.sources);
+        // The guard is dropped with the call, so a client disconnect cancels the wait for the slot.
+        let gone = CancellationToken::new();
+        let _gone = gone.clone().drop_guard();
+        let added = async move { sources.add(definition, &gone).await };
+        let name = order(&self.orders, added).await?.name;
+        let added = self.source_answer(&name)?;
+        match self.forward.owner_in(&self.forward.state(), &name) {
+            Some(_) => self.first_status(name, added).await,
+            None => Ok(added),
+        }
+    }
+
+    async fn list_sources(
+        &self,
+        request: Request<ListSourcesRequest>,
+    ) -> Result<Response<ListSourcesResponse>, Status> {
+        let state = self.forward.state();
+        let sources = state.records();
+        let sources = sources.map(|source| answer::source(&self.sources, &state, &source));
+        let mut sources: Vec<Source> = sources.map(answer::without_tables).collect();
+        sources.iter_mut().for_each(|source| self.remember(source));
+        let mut unreachable = Vec::new();
+        if !is_marked(&request) {
+            let parts = self.ask_owners("Admin/ListSources", ListSourcesRequest {});
+            let told = Told::new(parts.await, |list: ListSourcesResponse| list.sources);
+            merge::sources(&mut sources, &told);
+            unreachable = told.unreachable;
+        }
+        Ok(Response::new(ListSourcesResponse {
+            sources,
+            unreachable,
+        }))
+    }
+
+    async fn get_source(
+        &self,
+        request: Request<GetSourceRequest>,
+    ) -> Result<Response<Source>, Status> {
+        let name = &request.get_ref().name;
+        let answer = match self.forward.owner(&request, name) {
+            None => self.source_answer(name),
+            Some(owner) => match self.forward.ask(&owner, "Admin/GetSource", &request).await {
+                // Fall back to the cluster state, which this node also has.
+                Err(status) if is_away(&status) => {
+                    let mut answer = self.source_answer(name)?;
+                    merge::unreachable_source(answer.get_mut());
+                    return Ok(answer);
+                }
+                answer => answer,
+            },
+        };
+        let mut source = answer?.into_inner();
+        self.remember(&mut source);
+        Ok(Response::new(source))
+    }
+
+    async fn pause_source(
+        &self,
+        request: Request<PauseSourceRequest>,
+    ) -> Result<Response<Source>, Status> {
+        // Pausing is idempotent and stored in the cluster state, so any node can commit it and a
+        // later owner honours it.
+        let owner = self.forward.owner(&request, &request.get_ref().name);
+        let asked = self.forward.try_ask(owner, "Admin/PauseSource", &request);
+        if let Some(answer) = asked.await {
+            return answer;
+        }
+        let (sources, name) = (Arc::clone(&self.sources), request.into_inner().name);
+        let paused = order(&self.orders, async move {
+            sources.set_paused(&name, true).await
+        });
+        self.source_answer(&paused.await?.name)
+    }
+
+    async fn resume_source(
+        &self,
+        request: Request<ResumeSourceRequest>,
+    ) -> Result<Response<Source>, Status> {
+        if let Some(owner) = self.forward.owner(&request, &request.get_ref().name) {
+            let asked = self.forward.ask(&owner, "Admin/ResumeSource", &request);
+            return asked.await;
+        }
+        let (sources, request) = (Arc::clone(&self.sources), request.into_inner());
+        let resumed = order(&self.orders, async move {
+            let source = sources.set_paused(&request.name, false).await?;
+            if request.accept_gap {
+                sources.accept_gap(&request.name).await?;
+            }
+            Ok::<_, SourceError>(source)
+        });
+        self.source_answer(&resumed.await?.name)
+    }
+
+    async fn remove_source(
+        &self,
+        request: Request<RemoveSourceRequest>,
+    ) -> Result<Response<RemoveSourceResponse>, Status> {
+        if let Some(owner) = self.forward.owner(&request, &request.get_ref().name) {
+            let asked = self.forward.ask(&owner, "Admin/RemoveSource", &request);
+            return asked.await;
+        }
+        let request = request.into_inner();
+        let mut actions = self
+            .sources
+            .removal_plan(&request.name, request.keep_slot)?;
+        actions.extend(self.upgrades.release_plan(&request.name));
+        if !request.dry_run {
+            let (sources, gateway) = (Arc::clone(&self.sources), self.gateway.clone());
+            let consensus = Arc::clone(&self.forward.consensus);
+            let upgrades = Arc::clone(&self.upgrades);
+            let left = order(&self.orders, async move {
+                let source = sources.detach(&request.name, request.keep_slot).await?;
+                let left = Box::pin(upgrades.release(&source, request.keep_slot)).await?;
+                consumers::remove_all(&gateway, consensus.as_ref(), &source.stream).await?;
+                sources.forget(&source).await.map(|()| left)
+            })
+            .await?;
+            actions.extend(left);
+        }
+        Ok(Response::new(RemoveSourceResponse { actions }))
+    }
+
+    async fn change_source(
+        &self,
+        request: Request<ChangeSourceRequest>,
+    ) -> Result<Response<ChangeSourceResponse>, Status> {
+        // An owner of an older version would ignore the log backend and reader fields.
+        let hears = |said: &str, since| said.is_empty() || self.forward.state().protocol() >= since;
+        let ChangeSourceRequest {
+            name, log, reader, ..
+        } = request.get_ref();
+        let owner = self.forward.owner(&request, name);
+        let owner = owner.filter(|_| hears(log, PROTOCOL_SIXTH) && hears(reader, PROTOCOL_SEVENTH));
+        let asked = self.forward.try_ask(owner, "Admin/ChangeSource", &request);
+        match asked.await {
+            // Commit the change from this node. An unreachable or older owner picks it up from the
+            // cluster state.
+            None => {}
+            Some(Err(status)) if status.code() == Code::Unimplemented => {}
+            Some(answer) => return answer,
+        }
+        let (request, sources) = (request.into_inner(), Arc::clone(&self.sources));
+        let (name, dry_run) = (request.name.clone(), request.dry_run);
+        let change = definition::read_change(request)?;
+        let changed = order(&self.orders, async move {
+            sources.change(change, dry_run).await
+        });
+        let changed = changed.await?;
+        let source = if changed.is_done && !dry_run {
+            Some(self.source_answer(&name)?.into_inner())
+        } else {
+            None
+        };
+        Ok(Response::new(answer::changed(changed, source)))
+    }
+
+    async fn set_ddl_capture(
+        &self,
+        request: Request<SetDdlCaptureRequest>,
+    ) -> Result<Response<SetDdlCaptureResponse>, Status> {
+        // The owner has the password.
+        if let Some(owner) = self.forward.owner(&request, &request.get_ref().name) {
+            let asked = self.forward.ask(&owner, "Admin/SetDdlCapture", &request);
+            return asked.await;
+        }
+        let (request, sources) = (request.into_inner(), Arc::clone(&self.sources));
+        let sql = order(&self.orders, async move {
+            sources
+                .set_ddl_capture(&request.name, request.captured, request.dry_run)
+                .await
+        });
+        Ok(Response::new(SetDdlCaptureResponse { sql: sql.await? }))
+    }
+
+    async fn get_setup(
+        &self,
+        request: Request<GetSetupRequest>,
+    ) -> Result<Response<GetSetupResponse>, Status> {
+        let waits_for = self.sources.setup_waits_for(&request.into_inner().name);
+        let open = waits_for.iter().map(|open| OpenTransaction {
+            text: open.to_string(),
+            end: open.end_sql(),
+        });
+        let waits_for = open.collect();
+        Ok(Response::new(GetSetupResponse { waits_for }))
+    }
+
+    async fn list_streams(
+        &self,
+        request: Request<ListStreamsRequest>,
+    ) -> Result<Response<ListStreamsResponse>, Status> {
+        let counts = consumers::counts(&self.gateway).await?;
+        let state = self.forward.state();
+        let streams = state.sources.values();
+        let streams = streams.map(|source| answer::stream(&self.logs, source, &counts));
+        let mut streams: Vec<Stream> = streams.collect();
+        let mut unreachable = Vec::new();
+        if !is_marked(&request) {
+            let parts = self.ask_owners("Admin/ListStreams", ListStreamsRequest {});
+            let told = Told::new(parts.await, |list: ListStreamsResponse| list.streams);
+            merge::streams(&mut streams, &self.owners_of_streams(), &told);
+            unreachable = told.unreachable;
+        }
+
+        Ok(Response::new(ListStreamsResponse {
+            streams,
+            unreachable,
+        }))
+    }
+
+    async fn get_stream(
+        &self,
+        request: Request<GetStreamRequest>,
+    ) -> Result<Response<Stream>, Status> {
+        let name = &request.get_ref().name;
+        check_stream(&request, name)?;
+        if let Some(owner) = self.forward.owner_of_stream(&request, name) {
+            return self.forward.ask(&owner, "Admin/GetStream", &request).await;
+        }
+        let counts = consumers::counts(&self.gateway).await?;
+        let state = self.forward.state();
+        let source = consumers::known_stream(&state, name)?;
+        Ok(Response::new(answer::stream(&self.logs, source, &counts)))
+    }
+
+    async fn explain_oids(
+        &self,
+        request: Request<ExplainOidsRequest>,
+    ) -> Result<Response<ExplainOidsResponse>, Status> {
+        let stream = &request.get_ref().stream;
+        check_stream(&request, stream)?;
+        if let Some(owner) = self.forward.owner_of_stream(&request, stream) {
+            let asked = self.forward.ask(&owner, "Admin/ExplainOids", &request);
+            return asked.await;
+        }
+        let request = request.into_inner();
+        let source = consumers::known_stream(&self.forward.state(), &request.stream)?.clone();
+        let explained = types::explain(&self.sources, &source, &request.references).await?;
+        Ok(Response::new(explained))
+    }
+
+    async fn list_consumers(
+        &self,
+        request: Request<ListConsumersRequest>,
+    ) -> Result<Response<ListConsumersResponse>, Status> {
+        let stream = &request.get_ref().stream;
+        let mut consumers = consumers::list(&self.gateway, &self.forward.state(), stream).await?;
+        let mut unreachable = Vec::new();
+        if !is_marked(&request) {
+            let (home_of, homes) = self.homes(stream);
+            let parts = self
+                .forward
+                .ask_all(&homes, "Admin/ListConsumers", request.into_inner());
+            let told = Told::new(parts.await, |list: ListConsumersResponse| list.consumers);
+            (consumers, unreachable) = merge::consumers(consumers, &home_of, told);
+        }
+        Ok(Response::new(ListConsumersResponse {
+            consumers,
+            unreachable,
+        }))
+    }
+
+    async fn get_consumer(
+        &self,
+        request: Request<GetConsumerRequest>,
+    ) -> Result<Response<Consumer>, Status> {
+        let uri = &request.get_ref().uri;
+        // If the subscription owner is unreachable, the committed position is still in the cluster
+        // state, but the session count is unknown.
+        let home = self.forward.home(&request, &subscription_of(uri));
+        let asked = self.forward.try_ask(home, "Admin/GetConsumer", &request);
+        if let Some(answer) = asked.await {
+            return answer;
+        }
+
+        let consumer = consumers::get(&self.gateway, &self.forward.state(), uri).await?;
+        Ok(Response::new(consumer))
+    }
+
+    async fn seek_consumer(
+        &self,
+        request: Request<SeekConsumerRequest>,
+    ) -> Result<Response<SeekConsumerResponse>, Status> {
+        let id = subscription_of(&request.get_ref().uri);
+        let asked = ("Admin/SeekConsumer", &request);
+        let change = (&id, !request.get_ref().dry_run);
+        let _held = match self.forward.at_home(&self.homes, asked, change).await? {
+            AtHome::Answered(answer) => return Ok(answer),
+            AtHome::Here(held) => held,
+        };
+        let moved =
+            consumers::seek(&self.gateway, &self.forward.state(), request.into_inner()).await?;
+        Ok(Response::new(moved))
+    }
+
+    async fn remove_consumer(
+        &self,
+        request: Request<RemoveConsumerRequest>,
+    ) -> Result<Response<RemoveConsumerResponse>, Status> {
+        let id = subscription_of(&request.get_ref().uri);
+        let asked = ("Admin/RemoveConsumer", &request);
+        let change = (&id, !request.get_ref().dry_run);
+        let _held = match self.forward.at_home(&self.homes, asked, change).await? {
+            AtHome::Answered(answer) => return Ok(answer),
+            AtHome::Here(held) => held,
+        };
+        let consensus = self.forward.consensus.as_ref();
+        let removed = consumers::remove(&self.gateway, consensus, request.into_inner()).await?;
+        Ok(Response::new(removed))
+    }
+}

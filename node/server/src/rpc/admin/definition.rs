@@ -1,0 +1,118 @@
+//! Converts source definitions between the admin API and the node's internal types.
+
+use pgcapture_config::config::SourceSection;
+use pgcapture_engine::cluster::{Origin, SecretRef, SourceRecord};
+use pgcapture_proto::admin::v1::{ChangeSourceRequest, SourceDefinition};
+
+use super::wal;
+use crate::sources::{Change, Definition, SourceError, word};
+
+/// Parses the source definition of a request.
+pub(super) fn read(
+    wanted: Option<SourceDefinition>,
+    takes_slot: bool,
+    ddl: &str,
+) -> Result<Definition, SourceError> {
+    let wanted = wanted.unwrap_or_default();
+    let section = SourceSection {
+        url: wanted.url,
+        password: None,
+        stream: wanted.stream,
+        slot: wanted.slot,
+        publication: wanted.publication,
+        tables: wanted.tables,
+        exclude: wanted.exclude,
+        log: word(&wanted.log)?,
+        on_gap: None,
+        reader: word(&wanted.reader)?,
+        wal_guard: wal::section(wanted.wal_guard.unwrap_or_default())?,
+    };
+    let definition = Definition::new(&wanted.name, section, &wanted.password, Origin::Command)?;
+    let definition = definition.with_plugin(&wanted.plugin)?;
+    Ok(definition.taking_slot(takes_slot).with_ddl(ddl.parse()?))
+}
+
+/// Parses a request to change a source.
+pub(super) fn read_change(request: ChangeSourceRequest) -> Result<Change, SourceError> {
+    let text = |text: String| Some(text).filter(|text| !text.is_empty());
+    let change = Change {
+        name: request.name,
+        tables: request.tables.map(|tables| tables.patterns),
+        exclude: request.exclude.map(|exclude| exclude.patterns),
+        publication: text(request.publication),
+        wal: wal::section(request.wal_guard.unwrap_or_default())?.wish(),
+        on_gap: word(&request.on_gap)?,
+        reader: word(&request.reader)?,
+        log: word(&request.log)?,
+        takes_slot: request.take_slot,
+        other_server: request.other_server,
+        ..Change::default()
+    };
+    change.with_login(&request.url, &request.user, &request.password)
+}
+
+/// Converts a stored source definition to its API form.
+pub(super) fn answer(record: &SourceRecord) -> SourceDefinition {
+    SourceDefinition {
+        name: record.name.clone(),
+        stream: record.stream.clone(),
+        url: record.url.clone(),
+        password: reference(record.password.as_ref()),
+        slot: record.slot.clone(),
+        publication: record.publication.clone(),
+        tables: record.tables.clone(),
+        exclude: record.exclude.clone(),
+        wal_guard: wal::guard(&record.wal),
+        log: record.log.to_string(),
+        plugin: String::new(),
+        reader: String::new(),
+    }
+}
+
+/// Formats a password reference as the user gave it.
+pub(in crate::rpc) fn reference(password: Option<&SecretRef>) -> String {
+    password.map(ToString::to_string).unwrap_or_default()
+}
+
+#[cfg(test)]
+mod tests {
+    use pgcapture_engine::lsn::PgTime;
+
+    use super::*;
+
+    fn wanted(log: &str) -> SourceDefinition {
+        SourceDefinition {
+            name: "shop".to_owned(),
+            stream: "orders".to_owned(),
+            url: "postgres://me@db:5432/shop".to_owned(),
+            password: "env:PASSWORD".to_owned(),
+            slot: "slot".to_owned(),
+            publication: "publication".to_owned(),
+            tables: vec!["public.*".to_owned()],
+            exclude: vec!["public.tmp".to_owned()],
+            wal_guard: None,
+            log: log.to_owned(),
+            plugin: String::new(),
+            reader: String::new(),
+        }
+    }
+
+    #[test]
+    fn a_definition_comes_back_as_it_was_said() {
+        for log in ["embedded", "pulsar://broker:6650/public/default/shop"] {
+            let definition = read(Some(wanted(log)), false, "auto").unwrap();
+            assert_eq!(answer(&definition), wanted(log));
+        }
+        // An older client leaves the log backend empty.
+        let definition = read(Some(wanted("")), false, "").unwrap();
+        assert_eq!(answer(&definition).log, "embedded");
+        assert_eq!(definition.created_at, PgTime(0));
+    }
+
+    #[test]
+    fn what_is_no_place_for_a_log_is_refused_without_a_password() {
+        let refused = read(Some(wanted("pulsar://me:canary@broker/shop")), false, "").unwrap_err();
+        assert_eq!(refused.explanation().code, "PGC-N12");
+        assert!(!refused.to_string().contains("canary"), "{refused}");
+    }
+}

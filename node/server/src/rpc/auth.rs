@@ -1,0 +1,313 @@
+//! Authentication and authorization of gRPC calls.
+//!
+//! A caller is identified by its client certificate and by its token (`authorization: Bearer …`).
+//!
+//! Without a roles file (`[auth] roles`), the single token in `[auth] token` grants everything. If
+//! client certificates are in use, peer calls also require a node certificate. With a roles file,
+//! only its grants and node certificates are accepted.
+//!
+//! Only hashes of tokens are kept, and they are compared in constant time. A call ends when its
+//! grant is revoked.
+
+mod certificates;
+pub(crate) mod methods;
+pub(crate) mod roles;
+mod service;
+
+use std::sync::Arc;
+
+use anyhow::Context as _;
+use http::HeaderValue;
+use pgcapture_config::{
+    config::{Config, read_secret},
+    tls::{Tls, certificate::Purpose},
+};
+use pgcapture_engine::codes::{self, Explanation};
+use pgcapture_proto::status::status;
+use subtle::ConstantTimeEq as _;
+use tokio_util::sync::CancellationToken;
+use tonic::{Request, Status};
+
+use self::{
+    certificates::{Known, Seen},
+    methods::Need,
+    roles::{Grant, Hash, Role, Roles, Streams, hash},
+};
+use crate::doors::{Caller, Way};
+
+/// Admits or rejects calls. Cheap to clone. The default admits every call.
+#[derive(Clone, Debug, Default)]
+pub(crate) struct Guard {
+    inner: Arc<Inner>,
+}
+
+#[derive(Default)]
+struct Inner {
+    tls: Tls,
+    /// Hash of the single token, used when there is no roles file.
+    token: Option<Hash>,
+    roles: Option<Roles>,
+    seen: Seen,
+    /// Set for a listener without authentication. `Some(true)` also allows `Agent.Configure`.
+    strangers: Option<bool>,
+}
+
+/// Omits all fields. The token hash is not a secret, but it is of no use in logs.
+impl std::fmt::Debug for Inner {
+    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
+        f.debug_struct("Inner").finish_non_exhaustive()
+    }
+}
+
+/// The permissions of an admitted call.
+#[derive(Clone, Debug)]
+pub(crate) struct Admitted {
+    pub(crate) streams: Streams,
+    /// The caller has authenticated as a node, or this node requires no authentication.
+    pub(crate) is_node: bool,
+    revoked: Option<CancellationToken>,
+}
+
+impl Admitted {
+    const fn fully(is_node: bool) -> Self {
+        Self {
+            streams: Streams::All,
+            is_node,
+            revoked: None,
+        }
+    }
+}
+
+impl Guard {
+    /// Loads the token and the roles file.
+    pub(crate) fn read(config: &Config, tls: Tls) -> anyhow::Result<Self> {
+        let token = config.auth.token.as_ref().map(read_secret).transpose()?;
+        let roles = config.auth.roles.as_deref().map(Roles::read).transpose()?;
+        Ok(Self {
+            inner: Arc::new(Inner {
+                tls,
+                token: token.as_deref().map(hash),
+                roles,
+                seen: Seen::default(),
+                strangers: None,
+            }),
+        })
+    }
+
+    /// Creates a guard that lets any client consume and dump, and nothing else. `may_configure`
+    /// also allows `Agent.Configure`.
+    pub(crate) fn for_strangers(may_configure: bool) -> Self {
+        Self {
+            inner: Arc::new(Inner {
+                strangers: Some(may_configure),
+                ..Inner::default()
+            }),
+        }
+    }
+
+    /// Reloads the roles file and its tokens. Blocking.
+    ///
+    /// # Errors
+    ///
+    /// Fails if the file is unusable. The previous roles then stay in effect.
+    pub(crate) fn refresh(&self) -> anyhow::Result<()> {
+        let Some(roles) = &self.inner.roles else {
+            return Ok(());
+        };
+        if roles
+            .refresh()
+            .context("the previous roles remain in effect")?
+        {
+            tracing::info!("reloaded the [auth] roles file");
+        }
+        Ok(())
+    }
+
+    /// Returns expiry warnings for this node's certificates and those that its peers presented.
+    pub(crate) fn warnings(&self) -> Vec<String> {
+        self.inner.seen.warnings(&self.inner.tls.now())
+    }
+
+    /// Authenticates and authorizes a call.
+    fn admit(
+        &self,
+        path: &str,
+        caller: &Caller,
+        authorization: Option<&HeaderValue>,
+    ) -> Result<Admitted, Status> {
+        let need = methods::need(path);
+        if need == Need::Nothing {
+            return Ok(Admitted::fully(false));
+        }
+        if let Some(may_configure) = self.inner.strangers {
+            return match need {
+                Need::Role(Role::Read | Role::Dump) => Ok(Admitted::fully(false)),
+                _ if may_configure && path == methods::CONFIGURE => Ok(Admitted::fully(false)),
+                Need::Nothing | Need::Known | Need::Role(_) => Err(status(
+                    codes::node::DENIED.code,
+                    "this address serves only consumers and dumps; it does not accept admin commands",
+                    "use the node's other address; for `pgcapture configure`, start the node as `pgcapture \
+                     agent`, or with [node] plain_configure = true",
+                )),
+            };
+        }
+        if caller.way == Way::PlainAtTls {
+            let what = "this node requires TLS, but the call did not use it";
+            return Err(refuse(
+                "tls",
+                &codes::config::ONE_SIDED_TLS,
+                what.to_owned(),
+            ));
+        }
+        let token = bearer(authorization);
+        match &self.inner.roles {
+            Some(roles) => self.by_roles(roles, need, (caller, token)),
+            None => self.as_ever(need, (caller, token)),
+        }
+    }
+
+    /// Returns whether the caller may see metrics. A token sent in plaintext is not accepted.
+    pub(crate) fn knows(&self, caller: &Caller, authorization: Option<&HeaderValue>) -> bool {
+        if caller.way != Way::Tls {
+            return false;
+        }
+        let token = bearer(authorization);
+        match &self.inner.roles {
+            Some(roles) => self.by_roles(roles, Need::Known, (caller, token)).is_ok(),
+            None => {
+                !caller.chain.is_empty() || (self.inner.token.is_some() && self.has_token(token))
+            }
+        }
+    }
+
+    fn has_token(&self, sent: Option<Hash>) -> bool {
+        let wanted = self.inner.token;
+        wanted.is_none_or(|wanted| sent.is_some_and(|sent| sent.ct_eq(&wanted).into()))
+    }
+
+    fn certificate(&self, caller: &Caller) -> Option<Known> {
+        self.inner.seen.known(&caller.chain, &self.inner.tls.now())
+    }
+
+    /// Authorizes a call when there is no roles file.
+    fn as_ever(
+        &self,
+        need: Need,
+        (caller, token): (&Caller, Option<Hash>),
+    ) -> Result<Admitted, Status> {
+        if !self.has_token(token) {
+            let what = "a valid token is required".to_owned();
+            return Err(refuse("token", &codes::node::DENIED, what));
+        }
+        let now = self.inner.tls.now();
+        let (has_tls, has_authority) = now
+            .secure
+            .as_ref()
+            .map_or((false, false), |secure| (true, secure.authority.is_some()));
+        if need != Need::Role(Role::Node) || !has_tls {
+            return Ok(Admitted::fully(self.inner.token.is_none()));
+        }
+        let known = has_authority.then(|| self.certificate(caller)).flatten();
+        if known.is_some_and(|known| known.purpose == Purpose::Node) {
+            return Ok(Admitted::fully(true));
+        }
+        metrics::counter!("pgcapture_auth_failures_total", "reason" => "certificate").increment(1);
+        let (what, next) = match has_authority {
+            true => (
+                "only nodes may make this call, and the caller has no node certificate",
+                "give each node a certificate created with `pgcapture cert issue NAME --host HOST`",
+            ),
+            // Otherwise, anyone with the token could add their own node to the cluster.
+            false => (
+                "only nodes may make this call, and this node has no client CA to authenticate them",
+                "set [tls] client_ca on every node",
+            ),
+        };
+        Err(status(codes::node::DENIED.code, what, next))
+    }
+
+    /// Authorizes a call by the grants in the roles file for its certificate and its token.
+    fn by_roles(
+        &self,
+        roles: &Roles,
+        need: Need,
+        (caller, token): (&Caller, Option<Hash>),
+    ) -> Result<Admitted, Status> {
+        let known = self.certificate(caller);
+        let of_certificate = known.as_ref().and_then(|it| roles.of_certificate(&it.name));
+        let is_nodes = known.is_some_and(|it| it.purpose == Purpose::Node);
+        if is_nodes && of_certificate.is_none() {
+            return Ok(Admitted::fully(true));
+        }
+        let of_token = token.and_then(|token| roles.of_token(&token));
+        let grants: Vec<Arc<Grant>> = of_certificate.into_iter().chain(of_token).collect();
+        let is_enough = |grant: &&Arc<Grant>| match need {
+            Need::Nothing | Need::Known => true,
+            Need::Role(role) => grant.covers(role),
+        };
+        if let Some(grant) = grants.iter().find(is_enough) {
+            return Ok(Admitted {
+                streams: grant.streams(),
+                is_node: grant.covers(Role::Node),
+                revoked: Some(grant.revoked.clone()),
+            });
+        }
+        if grants.is_empty() {
+            let what =
+                "neither the certificate nor the token of this call is listed in [auth] roles";
+            return Err(refuse("token", &codes::node::DENIED, what.to_owned()));
+        }
+        let has: Vec<String> = grants.iter().map(|grant| grant.roles()).collect();
+        let what = format!(
+            "the caller has {}, which does not permit this call",
+            has.join(", ")
+        );
+        Err(refuse("role", &codes::config::NO_ROLE, what))
+    }
+}
+
+fn bearer(authorization: Option<&HeaderValue>) -> Option<Hash> {
+    let token = authorization?.to_str().ok()?.strip_prefix("Bearer ")?;
+    Some(hash(token))
+}
+
+fn refuse(reason: &'static str, explanation: &'static Explanation, what: String) -> Status {
+    metrics::counter!("pgcapture_auth_failures_total", "reason" => reason).increment(1);
+    status(explanation.code, what, explanation.next)
+}
+
+/// Returns the streams that the caller of a request may use.
+pub(crate) fn allowed_streams<T>(request: &Request<T>) -> Streams {
+    let admitted = request.extensions().get::<Admitted>();
+    admitted.map_or(Streams::All, |it| it.streams.clone())
+}
+
+/// Rejects a request for a stream that the caller may not use.
+pub(crate) fn check_stream<T>(request: &Request<T>, stream: &str) -> Result<(), Status> {
+    match allowed_streams(request).know(stream) {
+        true => Ok(()),
+        false => Err(no_stream(stream)),
+    }
+}
+
+/// Rejects a consumer uri that is not in the allowed streams.
+pub(crate) fn check_uri(streams: &Streams, uri: &str) -> Result<(), Status> {
+    match streams.allow(uri) {
+        true => Ok(()),
+        false => Err(no_stream(uri)),
+    }
+}
+
+/// The error for a forbidden stream. It does not reveal whether the stream exists.
+pub(crate) fn no_stream(uri: &str) -> Status {
+    not_allowed(&format!("\"{uri}\""))
+}
+
+/// The error for a resource that belongs to a stream outside the caller's list.
+pub(crate) fn not_allowed(subject: &str) -> Status {
+    let what = format!("the caller's streams do not include {subject}");
+    refuse("role", &codes::config::NO_ROLE, what)
+}
+
+#[cfg(test)]
+mod tests;

@@ -1,0 +1,404 @@
+//! The `[auth] roles` file, which grants roles to certificates and tokens.
+//!
+//! ```toml
+//! [token.search]
+//! secret = "file:/etc/pgcapture/tokens/search"
+//! roles = ["read", "dump"]
+//! streams = ["shop"]
+//! expires = "2030-06-30"
+//!
+//! [certificate.operator]
+//! roles = ["operate"]
+//! ```
+//!
+//! The file and the tokens that it references are reloaded while the node runs. When a grant is
+//! removed, changed or expired, the calls that it admitted are terminated. If the file cannot be
+//! read, the previous grants stay in effect.
+
+use std::{
+    collections::{BTreeMap, BTreeSet},
+    fs,
+    path::{Path, PathBuf},
+    sync::{Arc, Mutex, PoisonError, RwLock},
+};
+
+use anyhow::{Context as _, bail};
+use pgcapture_actors::clock;
+use pgcapture_cluster::resolver::{subscription_of, uri_of};
+use pgcapture_config::config::read_secret;
+use pgcapture_engine::{cluster::SecretRef, codes};
+use serde::Deserialize;
+use sha2::{Digest as _, Sha256};
+use subtle::ConstantTimeEq as _;
+use tokio_util::sync::CancellationToken;
+
+pub(super) type Hash = [u8; 32];
+
+/// A role that can be granted to a caller.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Deserialize)]
+#[serde(rename_all = "lowercase")]
+pub(crate) enum Role {
+    /// Consume the streams listed in the grant.
+    Read,
+    /// Start and manage dumps and read their rows, for the listed streams, or for all streams if
+    /// none are listed.
+    Dump,
+    /// Run every CLI command. This includes reading rows, because the caller can add sources and
+    /// consumers.
+    Operate,
+    /// Call the peer APIs. Includes all other roles.
+    Node,
+}
+
+impl Role {
+    fn covers(self, needed: Self) -> bool {
+        match self {
+            Self::Node => true,
+            Self::Operate => needed != Self::Node,
+            Self::Read | Self::Dump => self == needed,
+        }
+    }
+
+    const fn as_str(self) -> &'static str {
+        match self {
+            Self::Read => "read",
+            Self::Dump => "dump",
+            Self::Operate => "operate",
+            Self::Node => "node",
+        }
+    }
+}
+
+/// The streams that a caller may consume or dump.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub(crate) enum Streams {
+    All,
+    /// Each entry is a stream with all its consumers, or a single consumer (`shop/search`).
+    Named(Vec<String>),
+}
+
+impl Streams {
+    /// Returns whether the consumer `uri` is allowed.
+    pub(crate) fn allow(&self, uri: &str) -> bool {
+        let Self::Named(names) = self else {
+            return true;
+        };
+        let id = subscription_of(uri);
+        let uri = uri_of(&id);
+        names.iter().any(|it| *it == id.stream || *it == uri)
+    }
+
+    /// Returns whether the caller has access to any consumer of `stream`, which allows it to see
+    /// the stream's metadata.
+    pub(crate) fn know(&self, stream: &str) -> bool {
+        let Self::Named(names) = self else {
+            return true;
+        };
+        names.iter().any(|it| subscription_of(it).stream == stream)
+    }
+}
+
+#[derive(Deserialize)]
+#[serde(deny_unknown_fields)]
+struct Text {
+    #[serde(default)]
+    token: BTreeMap<String, Section>,
+    #[serde(default)]
+    certificate: BTreeMap<String, Section>,
+}
+
+#[derive(Deserialize)]
+#[serde(deny_unknown_fields)]
+struct Section {
+    secret: Option<String>,
+    roles: BTreeSet<Role>,
+    #[serde(default)]
+    streams: Vec<String>,
+    expires: Option<String>,
+}
+
+/// The permissions granted to one token or certificate.
+#[derive(Debug)]
+pub(crate) struct Grant {
+    what: What,
+    /// Cancelled when the grant is revoked.
+    pub(crate) revoked: CancellationToken,
+}
+
+#[derive(Clone, Debug, PartialEq, Eq)]
+struct What {
+    roles: BTreeSet<Role>,
+    streams: Vec<String>,
+    secret: Option<Hash>,
+}
+
+impl Grant {
+    pub(super) fn covers(&self, needed: Role) -> bool {
+        self.what.roles.iter().any(|role| role.covers(needed))
+    }
+
+    pub(super) fn streams(&self) -> Streams {
+        let streams = &self.what.streams;
+        // The role `read` requires a stream list, so an empty list can only grant dumps.
+        let is_free =
+            self.covers(Role::Operate) || streams.is_empty() || streams.iter().any(|it| it == "*");
+        match is_free {
+            true => Streams::All,
+            false => Streams::Named(streams.clone()),
+        }
+    }
+
+    /// Formats the roles for an error message.
+    pub(super) fn roles(&self) -> String {
+        let roles: Vec<&str> = self.what.roles.iter().map(|role| role.as_str()).collect();
+        if roles.is_empty() {
+            return "no role".to_owned();
+        }
+        roles.join(", ")
+    }
+}
+
+/// The current grants, keyed by `token NAME` or `certificate NAME`.
+type Grants = BTreeMap<String, Arc<Grant>>;
+
+/// The roles file and the grants last loaded from it.
+#[derive(Debug)]
+pub(super) struct Roles {
+    path: PathBuf,
+    now: RwLock<Arc<Grants>>,
+    /// Tokens whose secret could not be read, as last logged.
+    missing: Mutex<Vec<String>>,
+}
+
+impl Roles {
+    pub(super) fn read(path: &Path) -> anyhow::Result<Self> {
+        let roles = Self {
+            path: path.to_owned(),
+            now: RwLock::default(),
+            missing: Mutex::default(),
+        };
+        roles.refresh()?;
+        Ok(roles)
+    }
+
+    /// Reloads the file and returns whether any grant changed. Blocking.
+    pub(super) fn refresh(&self) -> anyhow::Result<bool> {
+        let (unreadable, bad) = (
+            codes::config::UNREADABLE.code,
+            codes::config::BAD_VALUE.code,
+        );
+        let path = self.path.display();
+        let text =
+            fs::read_to_string(&self.path).with_context(|| format!("{unreadable}: {path}"))?;
+        let parsed = parse(&text, clock::now().unix_micros() / 1_000_000);
+        let (wanted, missing) = parsed.with_context(|| format!("{bad}: [auth] roles, {path}"))?;
+        self.tell_missing(missing);
+        let before = self.now();
+        if before.len() == wanted.len()
+            && before
+                .iter()
+                .all(|(name, grant)| wanted.get(name) == Some(&grant.what))
+        {
+            return Ok(false);
+        }
+        let mut grants = Grants::new();
+        for (name, what) in wanted {
+            let same = before.get(&name).filter(|grant| grant.what == what);
+            let grant = same.cloned().unwrap_or_else(|| {
+                Arc::new(Grant {
+                    what,
+                    revoked: CancellationToken::new(),
+                })
+            });
+            grants.insert(name, grant);
+        }
+        let grants = Arc::new(grants);
+        // Ignore lock poisoning: the value is always either the old or the new map.
+        *self.now.write().unwrap_or_else(PoisonError::into_inner) = Arc::clone(&grants);
+        for (name, grant) in before.iter() {
+            if !grants.get(name).is_some_and(|new| Arc::ptr_eq(new, grant)) {
+                grant.revoked.cancel();
+            }
+        }
+        Ok(true)
+    }
+
+    fn tell_missing(&self, missing: Vec<String>) {
+        let mut told = self.missing.lock().unwrap_or_else(PoisonError::into_inner);
+        if !missing.is_empty() && *told != missing {
+            let tokens = missing.join(", ");
+            tracing::warn!(
+                tokens,
+                "some tokens are unusable: their secrets cannot be read"
+            );
+        }
+        *told = missing;
+    }
+
+    fn now(&self) -> Arc<Grants> {
+        let now = self.now.read();
+        Arc::clone(&now.unwrap_or_else(PoisonError::into_inner))
+    }
+
+    /// Returns the grant of the certificate with this name.
+    pub(super) fn of_certificate(&self, name: &str) -> Option<Arc<Grant>> {
+        self.now().get(&format!("certificate {name}")).cloned()
+    }
+
+    /// Returns the grant of a token. Takes the same time for every token.
+    pub(super) fn of_token(&self, token: &Hash) -> Option<Arc<Grant>> {
+        let now = self.now();
+        let mut found = None;
+        for grant in now.values() {
+            if grant
+                .what
+                .secret
+                .is_some_and(|secret| secret.ct_eq(token).into())
+            {
+                found = Some(Arc::clone(grant));
+            }
+        }
+        found
+    }
+}
+
+pub(super) fn hash(token: &str) -> Hash {
+    Sha256::digest(token.as_bytes()).into()
+}
+
+/// Returns the grants that are valid at `now` (Unix seconds), and the tokens whose secret is
+/// missing.
+fn parse(text: &str, now: i64) -> anyhow::Result<(BTreeMap<String, What>, Vec<String>)> {
+    let Text { token, certificate } = toml::from_str(text)?;
+    let tokens = token
+        .into_iter()
+        .map(|(name, section)| ("token", name, section));
+    let certificates = certificate
+        .into_iter()
+        .map(|(name, section)| ("certificate", name, section));
+    let (mut wanted, mut missing) = (BTreeMap::new(), Vec::new());
+    for (kind, name, section) in tokens.chain(certificates) {
+        let holder = format!("{kind} {name}");
+        if section.roles.contains(&Role::Read) && section.streams.is_empty() {
+            bail!(
+                "[{kind}.{name}] has the read role but no streams; set streams = [\"shop\"], or [\"*\"]"
+            );
+        }
+        if (kind == "token") != section.secret.is_some() {
+            bail!(
+                "[{kind}.{name}]: a token must have secret = \"file:/path\", and a certificate must not \
+                   have a secret"
+            );
+        }
+        let ends = section.expires.as_deref().map(end_of).transpose();
+        let ends = ends.with_context(|| format!("[{kind}.{name}] expires"))?;
+        let secret = match section.secret.as_deref().map(str::parse::<SecretRef>) {
+            None => None,
+            Some(reference) => match read_secret(&reference?) {
+                Ok(secret) if !secret.is_empty() => Some(hash(&secret)),
+                // A missing or empty secret revokes the token.
+                Ok(_) | Err(_) => {
+                    missing.push(name);
+                    continue;
+                }
+            },
+        };
+        if ends.is_none_or(|ends| now < ends) {
+            let (roles, streams) = (section.roles, section.streams);
+            wanted.insert(
+                holder,
+                What {
+                    roles,
+                    streams,
+                    secret,
+                },
+            );
+        }
+    }
+    Ok((wanted, missing))
+}
+
+/// Parses an expiry time. A date without a time expires at the end of that day in UTC.
+fn end_of(text: &str) -> anyhow::Result<i64> {
+    if let Ok(day) = text.parse::<jiff::civil::Date>() {
+        let next = day.tomorrow()?.to_zoned(jiff::tz::TimeZone::UTC)?;
+        return Ok(next.timestamp().as_second());
+    }
+    let time = text.parse::<jiff::Timestamp>();
+    Ok(time
+        .context("expected a date such as \"2030-06-30\"")?
+        .as_second())
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn what_is_gone_has_changed_or_expired_is_revoked_and_the_rest_goes_on() {
+        let folder = tempfile::tempdir().unwrap();
+        let at = |name: &str| folder.path().join(name);
+        for name in ["one", "two"] {
+            fs::write(at(name), format!("{name}\n")).unwrap();
+        }
+        let token = |name: &str, role: &str| {
+            let secret = at(name).display().to_string();
+            format!("[token.{name}]\nsecret = \"file:{secret}\"\nroles = [\"{role}\"]\n")
+        };
+        let file = at("roles.toml");
+        let write = |text: String| fs::write(&file, text).unwrap();
+        write(token("one", "dump") + &token("two", "dump"));
+        let roles = Roles::read(&file).unwrap();
+        let of = |name: &str| roles.of_token(&hash(name));
+        let (one, two) = (of("one").unwrap(), of("two").unwrap());
+        assert!(of("three").is_none() && !roles.refresh().unwrap());
+
+        write(token("one", "dump") + &token("two", "operate"));
+        assert!(roles.refresh().unwrap());
+        assert!(!one.revoked.is_cancelled() && two.revoked.is_cancelled());
+        assert!(of("two").unwrap().covers(Role::Operate));
+
+        write("[token".to_owned());
+        assert!(roles.refresh().is_err());
+        assert!(of("one").is_some(), "a mistake revokes nothing");
+
+        write(token("one", "dump") + &token("two", "operate"));
+        fs::remove_file(at("one")).unwrap();
+        assert!(roles.refresh().unwrap());
+        assert!(of("one").is_none() && one.revoked.is_cancelled());
+    }
+
+    #[test]
+    fn a_day_counts_to_its_end() {
+        let text = "[certificate.a]\nroles = [\"operate\"]\nexpires = \"1970-01-02\"";
+        assert_eq!(parse(text, 2 * 86_400 - 1).unwrap().0.len(), 1);
+        assert_eq!(parse(text, 2 * 86_400).unwrap().0.len(), 0);
+        for bad in [
+            "[certificate.a]\nroles = [\"read\"]",
+            "[certificate.a]\nroles = [\"root\"]",
+            "[certificate.a]\nroles = []\nexpires = \"soon\"",
+            "[certificate.a]\nroles = []\nsecret = \"env:A\"",
+            "[token.a]\nroles = []",
+            "[tokens.a]\nroles = []",
+        ] {
+            assert!(parse(bad, 0).is_err(), "{bad}");
+        }
+    }
+
+    #[test]
+    fn streams_are_named_whole_or_by_consumer() {
+        let named = Streams::Named(vec!["shop".to_owned(), "bank/audit".to_owned()]);
+        for (uri, is_good) in [
+            ("shop", true),
+            ("shop/search", true),
+            ("shop/", true),
+            ("bank/audit", true),
+            ("bank", false),
+            ("bank/other", false),
+            ("shopping", false),
+        ] {
+            assert_eq!(named.allow(uri), is_good, "{uri}");
+        }
+        assert!(named.know("bank") && !named.know("till"));
+    }
+}

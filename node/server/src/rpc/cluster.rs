@@ -1,0 +1,304 @@
+//! The `pgcapture.admin.v1.Cluster` service: membership, leadership and source placement.
+//!
+//! Requests that need the leader's knowledge are forwarded to the leader. If the leader does not
+//! respond to a status request, this node returns its own view and marks it as stale. Raft and the
+//! engine make all decisions.
+
+mod answer;
+
+use std::collections::BTreeMap;
+
+use pgcapture_actors::consensus::Consensus;
+use pgcapture_cluster::{
+    liveness::Book,
+    raft::{RaftConsensus, RaftError},
+};
+use pgcapture_engine::{
+    cluster::{Answer, Command, State, liveness::Life, placement},
+    codes,
+};
+use pgcapture_proto::admin::v1::{
+    ClusterStatus, GetClusterRequest, GetHashRequest, GetHashResponse, ListEventsRequest,
+    ListEventsResponse, MoveSourceRequest, MoveSourceResponse, NodeHash, RebalanceRequest,
+    RebalanceResponse, RemoveNodeRequest, RemoveNodeResponse, SourceMove,
+    TransferLeadershipRequest, TransferLeadershipResponse, cluster_server::Cluster,
+};
+use tokio_util::task::TaskTracker;
+use tonic::{Request, Response, Status};
+
+use super::{
+    IntoStatus as _,
+    auth::Guard,
+    coded,
+    forward::{Forward, Part, Target, is_marked, part},
+    order,
+};
+use crate::{events::Events, sources::SourceError};
+
+/// Service name for health checks and reflection.
+pub const SERVICE_NAME: &str = "pgcapture.admin.v1.Cluster";
+
+/// The cluster gRPC service. Cheap to clone.
+#[derive(Clone, Debug)]
+pub struct ClusterService {
+    pub raft: RaftConsensus,
+    /// Liveness of the nodes, maintained while this node is the leader.
+    pub book: Book,
+    pub forward: Forward,
+    pub events: Events,
+    /// Operations in progress. Shutdown waits for them.
+    pub orders: TaskTracker,
+    /// Provides expiry warnings for the certificates that peers presented.
+    pub(crate) guard: Guard,
+}
+
+impl ClusterService {
+    /// Returns the leader if it is another node and the request has not been forwarded already.
+    fn leader<T>(&self, request: &Request<T>) -> Option<Target> {
+        if is_marked(request) {
+            return None;
+        }
+        let leader = self.raft.status().leader?;
+        self.forward.target_in(&self.forward.state(), &leader)
+    }
+
+    /// Returns the liveness of each node by name, or `None` unless this node is the leader.
+    fn lives(&self, state: &State) -> Option<BTreeMap<String, Life>> {
+        self.book.read(|liveness, now| {
+            let life = |node: &String| (node.clone(), liveness.life(node, now));
+            state.nodes.keys().map(life).collect()
+        })
+    }
+
+    fn status(&self) -> ClusterStatus {
+        let (node, state) = (&self.forward.node, self.forward.state());
+        let (standing, lives) = (self.raft.status(), self.lives(&state));
+        let full = self.book.read(|liveness, _| liveness.full());
+        let full = full.unwrap_or_default();
+        ClusterStatus {
+            cluster: self.raft.identity().cluster.to_string(),
+            warnings: self.guard.warnings(),
+            ..answer::status(node, &state, standing, lives.as_ref(), &full)
+        }
+    }
+
+    async fn own_hash(&self) -> NodeHash {
+        let node = self.forward.node.clone();
+        match self.raft.hash().await {
+            Ok(hash) => NodeHash {
+                node,
+                applied_index: hash.applied,
+                hash: hash.sum.iter().map(|byte| format!("{byte:02x}")).collect(),
+                error: String::new(),
+            },
+            Err(error) => NodeHash {
+                node,
+                error: error.text(),
+                ..NodeHash::default()
+            },
+        }
+    }
+
+    async fn move_here(&self, request: MoveSourceRequest) -> Result<MoveSourceResponse, Status> {
+        let state = self.forward.state();
+        let source = state.source(&request.source).map_err(SourceError::from)?;
+        let owner = state.owner(&source.name).unwrap_or_default();
+        if !state.nodes.is_empty() && !state.nodes.contains_key(&request.node) {
+            let known: Vec<&str> = state.nodes.keys().map(String::as_str).collect();
+            let known = known.join(", ");
+            let what = format!("unknown node \"{}\"; known nodes: {known}", request.node);
+            return Err(coded(&codes::node::NOT_FOUND, what));
+        }
+        let lives = self.lives(&state).unwrap_or_default();
+        if let Some(life) = lives
+            .get(&request.node)
+            .filter(|life| **life != Life::Alive)
+        {
+            let what = format!("node {} is {}", request.node, life.as_str());
+            return Err(coded(&codes::node::CONFLICT, what));
+        }
+        if owner == request.node {
+            return Ok(MoveSourceResponse {
+                from: owner.to_owned(),
+                epoch: source.epoch.0,
+                changed: false,
+            });
+        }
+        let assign = Command::Assign {
+            name: source.name.clone(),
+            node: request.node,
+            after: source.epoch,
+        };
+        Ok(MoveSourceResponse {
+            from: owner.to_owned(),
+            epoch: propose_assignment(&self.raft, assign).await?,
+            changed: true,
+        })
+    }
+
+    async fn rebalance_here(&self, is_dry: bool) -> Result<RebalanceResponse, Status> {
+        let state = self.forward.state();
+        let commands = self
+            .book
+            .read(|liveness, now| placement::rebalance(&state, liveness, now));
+        let commands =
+            commands.ok_or_else(|| coded(&codes::node::OWNER_AWAY, "no leader is known"))?;
+        let mut moves = Vec::new();
+        for command in commands {
+            let Command::Assign { name, node, .. } = &command else {
+                continue;
+            };
+            moves.push(SourceMove {
+                source: name.clone(),
+                from: state.owner(name).unwrap_or_default().to_owned(),
+                to: node.clone(),
+            });
+            if !is_dry {
+                propose_assignment(&self.raft, command).await?;
+            }
+        }
+        Ok(RebalanceResponse { moves })
+    }
+}
+
+/// Converts another node's response to its hash or an error text.
+fn told_hash((node, answer): Part<GetHashResponse>) -> NodeHash {
+    let error = match answer.map(|answer| answer.nodes.into_iter().next()) {
+        Ok(Some(hash)) => return hash,
+        Ok(None) => "the node's response has no hash".to_owned(),
+        Err(status) => status.message().to_owned(),
+    };
+    NodeHash {
+        node,
+        error,
+        ..NodeHash::default()
+    }
+}
+
+/// Proposes an assignment and returns the new epoch.
+async fn propose_assignment(consensus: &dyn Consensus, assign: Command) -> Result<u64, Status> {
+    match consensus.propose(assign).await {
+        Ok(Answer::Assigned(epoch)) => Ok(epoch.0),
+        Ok(Answer::Done | Answer::Unchanged | Answer::DumpCreated(_)) => {
+            let what = "unexpected response to a source assignment".to_owned();
+            Err(coded(&codes::node::STORE_FAILED, what))
+        }
+        Err(error) => Err(SourceError::from(error).into()),
+    }
+}
+
+#[tonic::async_trait]
+impl Cluster for ClusterService {
+    async fn get_cluster(
+        &self,
+        request: Request<GetClusterRequest>,
+    ) -> Result<Response<ClusterStatus>, Status> {
+        let Some(leader) = self.leader(&request) else {
+            return Ok(Response::new(self.status()));
+        };
+        let request = part(GetClusterRequest {});
+        let asked = self
+            .forward
+            .ask(&leader, "Cluster/GetCluster", &request)
+            .await;
+        asked.or_else(|status| {
+            tracing::warn!(leader = leader.name, %status, "the leader is not responding");
+            Ok(Response::new(self.status()))
+        })
+    }
+
+    async fn remove_node(
+        &self,
+        request: Request<RemoveNodeRequest>,
+    ) -> Result<Response<RemoveNodeResponse>, Status> {
+        let RemoveNodeRequest { name, dry_run } = request.into_inner();
+        let actions = answer::removal(&self.forward.state(), &self.raft.status(), &name);
+        let actions = actions.map_err(RaftError::into_status)?;
+        if !dry_run {
+            let raft = self.raft.clone();
+            order(&self.orders, async move { raft.remove(&name).await }).await?;
+        }
+        Ok(Response::new(RemoveNodeResponse { actions }))
+    }
+
+    async fn transfer_leadership(
+        &self,
+        request: Request<TransferLeadershipRequest>,
+    ) -> Result<Response<TransferLeadershipResponse>, Status> {
+        let (raft, name) = (self.raft.clone(), request.into_inner().name);
+        order(&self.orders, async move { raft.transfer(&name).await }).await?;
+        Ok(Response::new(TransferLeadershipResponse {}))
+    }
+
+    async fn get_hash(
+        &self,
+        request: Request<GetHashRequest>,
+    ) -> Result<Response<GetHashResponse>, Status> {
+        let mut nodes = vec![self.own_hash().await];
+        if !is_marked(&request) {
+            let others = self.forward.others();
+            let asked = self
+                .forward
+                .ask_all(&others, "Cluster/GetHash", GetHashRequest {});
+            nodes.extend(asked.await.into_iter().map(told_hash));
+            nodes.sort_by(|one, other| one.node.cmp(&other.node));
+        }
+        Ok(Response::new(GetHashResponse { nodes }))
+    }
+
+    async fn move_source(
+        &self,
+        request: Request<MoveSourceRequest>,
+    ) -> Result<Response<MoveSourceResponse>, Status> {
+        if let Some(leader) = self.leader(&request) {
+            let asked = self.forward.ask(&leader, "Cluster/MoveSource", &request);
+            return asked.await;
+        }
+        let (service, request) = (self.clone(), request.into_inner());
+        let moved = async move { service.move_here(request).await };
+        order(&self.orders, moved).await.map(Response::new)
+    }
+
+    async fn rebalance(
+        &self,
+        request: Request<RebalanceRequest>,
+    ) -> Result<Response<RebalanceResponse>, Status> {
+        if let Some(leader) = self.leader(&request) {
+            let asked = self.forward.ask(&leader, "Cluster/Rebalance", &request);
+            return asked.await;
+        }
+        let (service, is_dry) = (self.clone(), request.into_inner().dry_run);
+        let moved = async move { service.rebalance_here(is_dry).await };
+        order(&self.orders, moved).await.map(Response::new)
+    }
+
+    async fn list_events(
+        &self,
+        request: Request<ListEventsRequest>,
+    ) -> Result<Response<ListEventsResponse>, Status> {
+        let is_part = is_marked(&request);
+        let ListEventsRequest { limit } = request.into_inner();
+        let mut events = answer::events(&self.forward.node, self.events.list());
+        let mut unreachable = Vec::new();
+        if !is_part {
+            let others = self.forward.others();
+            let asked =
+                self.forward
+                    .ask_all(&others, "Cluster/ListEvents", ListEventsRequest { limit });
+            for (node, answer) in asked.await {
+                match answer {
+                    Ok(ListEventsResponse { events: theirs, .. }) => events.extend(theirs),
+                    Err(_) => unreachable.push(node),
+                }
+            }
+        }
+        let events = answer::merged(events, limit);
+        Ok(Response::new(ListEventsResponse {
+            events,
+            unreachable,
+        }))
+    }
+}
+
+#[cfg(test)]
+mod tests;

@@ -1,0 +1,150 @@
+//! Zero-copy implementation of `PeerRanges/Open`, without generated code.
+//!
+//! Each batch is sent as a header followed by the reader's shared buffer. All other methods go to
+//! the generated server.
+
+use std::{
+    convert::Infallible,
+    sync::Arc,
+    task::{Context, Poll},
+};
+
+use bytes::Bytes;
+use futures_util::{Stream, future::BoxFuture, stream};
+use http::{HeaderValue, header};
+use http_body::Frame;
+use http_body_util::StreamBody;
+use pgcapture_cluster::peer_ranges::{OPEN_PATH, frames as encoded, wire};
+use pgcapture_proto::peer::v1::{
+    OpenRangeAnswer, OpenRangeRequest, open_range_answer::Kind,
+    peer_ranges_server::PeerRangesServer,
+};
+use prost::Message as _;
+use tonic::{
+    Status, Streaming,
+    body::Body,
+    codec::{DecodeBuf, Decoder},
+    server::NamedService,
+};
+use tower::Service;
+
+use super::{
+    PeerRangesService, SERVICE_NAME,
+    controller::Controller,
+    reading::{Reading, Said},
+};
+use crate::rpc::trailers;
+
+/// The `PeerRanges` server with the custom `Open` method. Cheap to clone.
+#[derive(Clone, Debug)]
+pub struct RangesServer {
+    controller: Arc<Controller>,
+    others: PeerRangesServer<PeerRangesService>,
+}
+
+impl RangesServer {
+    #[must_use]
+    pub fn new(service: PeerRangesService) -> Self {
+        Self {
+            controller: Arc::clone(&service.controller),
+            others: PeerRangesServer::new(service),
+        }
+    }
+}
+
+impl NamedService for RangesServer {
+    const NAME: &'static str = SERVICE_NAME;
+}
+
+impl Service<http::Request<Body>> for RangesServer {
+    type Response = http::Response<Body>;
+    type Error = Infallible;
+    type Future = BoxFuture<'static, Result<Self::Response, Infallible>>;
+
+    fn poll_ready(&mut self, _: &mut Context<'_>) -> Poll<Result<(), Infallible>> {
+        Poll::Ready(Ok(()))
+    }
+
+    fn call(&mut self, request: http::Request<Body>) -> Self::Future {
+        if request.uri().path() != OPEN_PATH {
+            return self.others.call(request);
+        }
+        let controller = Arc::clone(&self.controller);
+        Box::pin(async move {
+            let body = request.into_body();
+            let requests = Streaming::new_request(Requests, body, None, None);
+            let body = Body::new(StreamBody::new(frames(&controller, requests).await));
+            let mut response = http::Response::new(body);
+            let grpc = HeaderValue::from_static("application/grpc");
+            response.headers_mut().insert(header::CONTENT_TYPE, grpc);
+            Ok(response)
+        })
+    }
+}
+
+/// Decodes the requests from the session's node.
+struct Requests;
+
+impl Decoder for Requests {
+    type Item = OpenRangeRequest;
+    type Error = Status;
+
+    fn decode(&mut self, source: &mut DecodeBuf<'_>) -> Result<Option<Self::Item>, Status> {
+        let request = OpenRangeRequest::decode(source);
+        let malformed = |error: prost::DecodeError| Status::internal(error.to_string());
+        request.map(Some).map_err(malformed)
+    }
+}
+
+/// Opens a range and returns the response frames, which start once the range is open.
+async fn frames(
+    controller: &Controller,
+    requests: Streaming<OpenRangeRequest>,
+) -> impl Stream<Item = Result<Frame<Bytes>, Infallible>> + Send + use<> {
+    let (first, reading) = match Reading::open(controller, requests).await {
+        Ok(reading) => (Kind::OpenedAt(reading.at().0), Some(reading)),
+        Err(error) => (Kind::Failure(wire::failure(&error)), None),
+    };
+    let stage = Stage::Says(other(first), reading.map(Box::new));
+    stream::unfold(stage, |stage| async move {
+        let (frame, rest) = stage.next().await?;
+        Some((Ok(frame), rest))
+    })
+}
+
+fn other(kind: Kind) -> Bytes {
+    encoded::message(&OpenRangeAnswer { kind: Some(kind) })
+}
+
+/// State of the response stream.
+enum Stage {
+    /// Send these bytes, then continue with the range if there is one.
+    Says(Bytes, Option<Box<Reading>>),
+    Reads(Box<Reading>),
+    /// Send the trailers.
+    Ends,
+    Ended,
+}
+
+impl Stage {
+    async fn next(self) -> Option<(Frame<Bytes>, Self)> {
+        let after = |reading: Option<Box<Reading>>| reading.map_or(Self::Ends, Self::Reads);
+        match self {
+            Self::Says(bytes, reading) => Some((Frame::data(bytes), after(reading))),
+            Self::Reads(mut reading) => match reading.next().await {
+                Some(Said::Rows(batch)) => {
+                    let [head, bytes] = encoded::rows(batch);
+                    Some((Frame::data(head), Self::Says(bytes, Some(reading))))
+                }
+                Some(Said::Last(kind)) => Some((Frame::data(other(kind)), Self::Ends)),
+                None => Some((end(), Self::Ended)),
+            },
+            Self::Ends => Some((end(), Self::Ended)),
+            Self::Ended => None,
+        }
+    }
+}
+
+fn end() -> Frame<Bytes> {
+    Frame::trailers(trailers(&Status::ok("")))
+}

@@ -1,0 +1,116 @@
+//! Reads a range for another node, within the credit that the node grants.
+
+use pgcapture_actors::dump::{DumpError, OpenedRange, RangeRemedy, ReadOrder, RowBatch, RowEvent};
+use pgcapture_cluster::{peer_log::credit::Allowance, peer_ranges::wire};
+use pgcapture_engine::{codes, lsn::Lsn};
+use pgcapture_proto::peer::v1::{
+    OpenRange, OpenRangeRequest,
+    open_range_answer::{End, Kind},
+    open_range_request,
+};
+use tokio_util::sync::CancellationToken;
+use tonic::Streaming;
+
+use super::controller::Controller;
+
+/// A range being read for another node.
+pub(super) struct Reading {
+    rows: OpenedRange,
+    requests: Streaming<OpenRangeRequest>,
+    allowance: Allowance,
+    stop: CancellationToken,
+}
+
+/// The next item from a range reader.
+pub(super) enum Said {
+    Rows(RowBatch),
+    /// The final message: the end of the range or a failure.
+    Last(Kind),
+}
+
+impl Reading {
+    /// Opens the range named in the first request.
+    pub(super) async fn open(
+        controller: &Controller,
+        mut requests: Streaming<OpenRangeRequest>,
+    ) -> Result<Self, DumpError> {
+        let first = requests.message().await.ok().flatten();
+        let Some(open_range_request::Kind::Open(open)) = first.and_then(|first| first.kind) else {
+            return Err(wire::away("the first request must be an open request"));
+        };
+        let OpenRange {
+            cluster,
+            ticket,
+            at_least,
+            credit,
+        } = open;
+        if cluster != controller.cluster {
+            return Err(wire::away("this node belongs to a different cluster"));
+        }
+        let ticket = ticket.and_then(wire::to_ticket);
+        let order = ReadOrder {
+            ticket: ticket.ok_or_else(|| wire::away(wire::MALFORMED))?,
+            at_least: Lsn(at_least),
+            stop: controller.stop.child_token(),
+            // The node that receives the rows notifies the leader.
+            on_read: Box::pin(std::future::ready(())),
+        };
+        let opened = controller.reader.read(order).await;
+        let opened = opened.map_err(|error| {
+            if error.remedy == RangeRemedy::Retry && is_of_this_node(&error) {
+                let remedy = RangeRemedy::Elsewhere;
+                return DumpError { remedy, ..error };
+            }
+            error
+        });
+        Ok(Self {
+            rows: opened?,
+            requests,
+            allowance: Allowance::new(credit),
+            stop: controller.stop.clone(),
+        })
+    }
+
+    /// The LSN of the snapshot in which the range is read.
+    pub(super) const fn at(&self) -> Lsn {
+        self.rows.at
+    }
+
+    /// Returns the next item, or `None` when the stream ends.
+    pub(super) async fn next(&mut self) -> Option<Said> {
+        loop {
+            let is_open = self.allowance.is_open();
+            let event = tokio::select! {
+                biased;
+                request = self.requests.message() => {
+                    match request.ok().flatten()?.kind {
+                        Some(open_range_request::Kind::Credit(bytes)) => self.allowance.grant(bytes),
+                        Some(open_range_request::Kind::Open(_)) | None => return None,
+                    }
+                    continue;
+                }
+                () = self.stop.cancelled() => return None,
+                event = self.rows.rows.recv(), if is_open => event,
+            };
+            // If the channel closes without a final event, the reader has failed, so end the stream
+            // too.
+            return Some(match event? {
+                RowEvent::Rows(batch) => {
+                    self.allowance.spend(batch.bytes.len());
+                    Said::Rows(batch)
+                }
+                RowEvent::End => Said::Last(Kind::End(End {})),
+                RowEvent::Failed(error) => Said::Last(failure(&error)),
+            });
+        }
+    }
+}
+
+fn failure(error: &DumpError) -> Kind {
+    Kind::Failure(wire::failure(error))
+}
+
+/// Returns whether the error means that this node cannot read any range at the moment.
+fn is_of_this_node(error: &DumpError) -> bool {
+    error.explanation.code == codes::dump::CONTROLLER_AWAY.code
+}

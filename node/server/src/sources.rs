@@ -1,0 +1,292 @@
+//! Source management: the databases that this node captures, and all operations on them.
+//!
+//! The cluster state lists the sources and their owners. `reconciler` and `hosted` start and stop
+//! agents to match it. `adding`, `changing`, `moving`, `operations` and `removal` implement
+//! operator commands. `configured` applies the configuration file. `status` and `reach` report
+//! status and reachability.
+
+mod adding;
+mod again;
+mod capture;
+mod change;
+mod changing;
+mod configured;
+mod credentials;
+mod ddl;
+mod definition;
+mod error;
+mod host;
+mod hosted;
+mod login;
+mod logs;
+mod moving;
+mod named;
+mod of_topic;
+mod operations;
+mod reach;
+mod reader;
+mod reconciler;
+mod removal;
+mod running;
+mod same_server;
+mod secrets;
+mod setup;
+mod slot_waits;
+mod status;
+mod turns;
+
+use std::{
+    collections::BTreeMap,
+    path::PathBuf,
+    sync::{Arc, Mutex, OnceLock, PoisonError},
+    time::Duration,
+};
+
+use pgcapture_actors::{
+    agent::{AgentLimits, Trouble},
+    consensus::Consensus,
+    postgres,
+};
+use pgcapture_cluster::{
+    floors::Done, logs::Logs, peer_log::readers::RemoteReaders, routes::Routes,
+};
+use pgcapture_config::config::Config;
+use pgcapture_engine::{
+    checkpoint::Epoch,
+    cluster::{Source, SourceRecord, State, liveness::NodeReport, protocol_for_log},
+    codes,
+    fence::ClusterId,
+    log_place::LogPlace,
+    slot_mark::SlotMark,
+    wal_guard::WalGuard,
+};
+use tokio::{sync::watch, time::timeout};
+use tokio_util::sync::CancellationToken;
+
+pub use self::{
+    change::Change,
+    changing::Changed,
+    definition::{DdlWish, Definition},
+    error::SourceError,
+    of_topic::{PLUGIN, TopicCapture},
+    setup::SourcePlan,
+};
+pub(crate) use self::{
+    error::{trouble, word},
+    login::{connection, is_same_address, split_password},
+    operations::FIRST_STATUS_MAX,
+    secrets::Secrets,
+    status::{lag, lag_bytes},
+};
+use self::{host::Shared, named::Named, running::Running, slot_waits::SlotWaits, turns::Turns};
+pub use pgcapture_cluster::floors::Floors;
+
+/// Time to wait for a protocol version. A single node, or a cluster whose nodes all run one
+/// version, commits it within a second or two.
+const AGREED_MAX: Duration = Duration::from_secs(10);
+
+/// Manages the sources on this node.
+#[derive(Debug)]
+pub struct Sources {
+    consensus: Arc<dyn Consensus>,
+    floors: Arc<dyn Floors>,
+    readers: RemoteReaders,
+    logs: Arc<Logs>,
+    /// Routes for reading complete change logs, wherever their parts are stored.
+    routes: OnceLock<Routes>,
+    /// Per-source lock, held while the change log is being moved.
+    moves: Turns,
+    /// Per-source lock, held while the agent is starting or must not be started.
+    starts: Turns,
+    cluster: ClusterId,
+    secrets: Secrets,
+    /// The secrets and files that commands may reference.
+    named: Named,
+    /// Where the last applied configuration of the sources is stored.
+    configured: PathBuf,
+    /// The transactions that block slot creation for sources being added.
+    slot_waits: SlotWaits,
+    /// Shared by the agents.
+    shared: Shared,
+    node: String,
+    limits: AgentLimits,
+    /// The retained WAL limit for sources that do not set their own.
+    guard: WalGuard,
+    running: watch::Sender<BTreeMap<String, Running>>,
+    troubles: Mutex<BTreeMap<String, Trouble>>,
+    /// Epochs that an agent has already used, including before this node restarted.
+    used: Mutex<BTreeMap<String, Epoch>>,
+    report: watch::Sender<NodeReport>,
+    /// Cancelled to abandon the setups in progress.
+    leaving: CancellationToken,
+}
+
+impl Sources {
+    /// No source runs until [`Self::start`] is called.
+    #[must_use]
+    pub fn new(
+        config: &Config,
+        consensus: Arc<dyn Consensus>,
+        floors: Arc<dyn Floors>,
+        cluster: ClusterId,
+        logs: Arc<Logs>,
+    ) -> Self {
+        let agent = &config.agent;
+        let used = consensus.state().borrow().epochs.clone();
+        let readers = RemoteReaders::default();
+        logs.follow_protocol(consensus.state());
+        logs.ask_of_consumers(Arc::new(Done {
+            consensus: Arc::clone(&consensus),
+            floors: Arc::clone(&floors),
+            readers: readers.clone(),
+        }));
+        Self {
+            consensus,
+            floors,
+            readers,
+            cluster,
+            logs,
+            routes: OnceLock::new(),
+            moves: Turns::default(),
+            starts: Turns::default(),
+            secrets: Secrets::new(config.node.data_dir.join("secrets")),
+            named: Named::new(config),
+            configured: config.node.data_dir.join("configured"),
+            slot_waits: SlotWaits::default(),
+            shared: Shared::new(Secrets::of_replicas(config)),
+            node: config.node.name.clone(),
+            limits: AgentLimits {
+                row_bytes_max: config.limits.max_row.as_len(),
+                catch_up_above: agent.catch_up_above.0,
+                follow_below: agent.follow_below.0,
+                catch_up_chunk: agent.catch_up_chunk.0,
+                reader: agent.reader,
+                read_log_above: agent.read_log_above.0,
+                reads_log_from_standby: agent.read_log_from_standby,
+                verify_reader: agent.verify_reader.map(|every| every.0),
+                ..AgentLimits::default()
+            },
+            guard: agent.wal_guard.of_node(),
+            running: watch::Sender::default(),
+            troubles: Mutex::default(),
+            used: Mutex::new(used),
+            report: watch::Sender::default(),
+            leaving: CancellationToken::new(),
+        }
+    }
+
+    /// Returns the registry of remote readers of this node's change logs. The service that serves a
+    /// reader registers it there.
+    #[must_use]
+    pub fn readers(&self) -> RemoteReaders {
+        self.readers.clone()
+    }
+
+    /// The source passwords stored on this node.
+    pub(crate) const fn secrets(&self) -> &Secrets {
+        &self.secrets
+    }
+
+    /// Looks up a source in the cluster state.
+    ///
+    /// # Errors
+    ///
+    /// Returns [`Refusal::UnknownSource`](pgcapture_engine::cluster::Refusal::UnknownSource), which
+    /// lists the existing sources.
+    pub fn get(&self, name: &str) -> Result<Source, SourceError> {
+        let state = Arc::clone(&self.consensus.state().borrow());
+        Ok(state.source(name)?.clone())
+    }
+
+    /// Returns all sources with their settings.
+    #[must_use]
+    pub fn records(&self) -> Vec<SourceRecord> {
+        self.consensus.state().borrow().records().collect()
+    }
+
+    /// Returns the connection settings of a source, including its password. They target the
+    /// primary, which has the slot.
+    pub(crate) fn connection_of(&self, source: &Source) -> Result<postgres::Config, SourceError> {
+        if !source.has_database() {
+            return Err(SourceError::Checks {
+                explanation: &codes::node::CONFLICT,
+                text: format!(
+                    "source \"{}\" has no database in this cluster: another program writes its change log",
+                    source.name
+                ),
+                next: "run the command on the installation that captures the source".to_owned(),
+            });
+        }
+        let password = source.password.as_ref();
+        let config = self
+            .secrets
+            .connection(&source.name, &source.url, password)?;
+        Ok(config.on_primary())
+    }
+
+    /// Returns the effective retained WAL limit: the source's own settings, with the node's as
+    /// defaults. `None` means no limit.
+    #[must_use]
+    pub fn guard_of(&self, state: &State, name: &str) -> Option<WalGuard> {
+        let wish = state.wal_wishes.get(name).copied();
+        wish.unwrap_or_default().or(self.guard)
+    }
+
+    /// Returns the mark that records that this installation owns, or has released, a slot.
+    fn slot_mark(&self, slot: &str, is_left: bool) -> SlotMark {
+        SlotMark {
+            installation: self.cluster,
+            slot: slot.to_owned(),
+            is_left,
+        }
+    }
+
+    fn owns(&self, state: &State, source: &Source) -> bool {
+        state.owner(&source.name) == Some(self.node.as_str())
+    }
+
+    fn set_trouble(&self, name: &str, trouble: Trouble) {
+        let before = self.troubles().insert(name.to_owned(), trouble.clone());
+        if before.as_ref() != Some(&trouble) {
+            tracing::error!(
+                source = name,
+                code = trouble.code,
+                next = trouble.next,
+                "cannot capture: {}",
+                trouble.text
+            );
+        }
+    }
+
+    fn keep_troubles_of(&self, state: &State) {
+        self.troubles()
+            .retain(|name, _| state.sources.contains_key(name));
+    }
+
+    /// Ignores lock poisoning: a panic leaves the map unchanged.
+    fn troubles(&self) -> std::sync::MutexGuard<'_, BTreeMap<String, Trouble>> {
+        self.troubles.lock().unwrap_or_else(PoisonError::into_inner)
+    }
+
+    /// Waits until the cluster's protocol version supports this change log backend.
+    async fn wait_for_log(&self, log: &LogPlace) {
+        if *log != LogPlace::Embedded {
+            self.wait_for_protocol(protocol_for_log(log)).await;
+        }
+    }
+
+    /// Waits briefly for the cluster to reach a protocol version.
+    ///
+    /// New or just-upgraded nodes commit their version shortly after they start. If older nodes
+    /// remain, the caller's change is then rejected with an error.
+    pub(crate) async fn wait_for_protocol(&self, version: u32) {
+        let mut state = self.consensus.state();
+        let agreed = state.wait_for(|state| state.protocol() >= version);
+        if timeout(AGREED_MAX, agreed).await.is_err() {
+            tracing::debug!("the cluster has not committed the newest protocol version yet");
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests;

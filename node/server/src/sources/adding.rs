@@ -1,0 +1,410 @@
+//! `source add`: plans and performs the setup of a new source.
+//!
+//! The steps are ordered so that a failure partway through can be retried: a source enters the
+//! cluster state only after its slot exists.
+//!
+//! PostgreSQL creates a slot only after every older transaction has ended, which may take hours.
+//! The client is told which transactions block the slot. If the client disconnects, the setup is
+//! undone.
+
+use std::{convert::Infallible, time::Duration};
+
+use pgcapture_actors::{
+    clock,
+    consensus::ProposeError,
+    postgres::{
+        self, Connection, PgError, Replication,
+        catalog::{self, OpenTransaction, mark_slot_sql},
+        ddl::{CREATE_EXTENSION, unrecorded},
+    },
+};
+use pgcapture_config::check::{Check, Verdict};
+use pgcapture_engine::{
+    cluster::{Command, OnGap, Origin, Refusal, Source, SourceRecord},
+    codes,
+    slot_mark::{SlotMark, Whose},
+};
+use tokio::time::sleep;
+use tokio_util::sync::CancellationToken;
+
+use super::{
+    Definition, SourceError, SourcePlan, Sources,
+    error::shell_word,
+    setup::{self, Made},
+};
+
+/// Delay before looking for blocking transactions. Unblocked slot creation takes only milliseconds.
+const LOOK_AFTER: Duration = Duration::from_millis(500);
+
+/// Interval between polls for blocking transactions.
+const LOOK_EVERY: Duration = Duration::from_secs(1);
+
+/// The setup plan of a new source.
+#[derive(Clone, Debug)]
+struct NewSource {
+    plan: SourcePlan,
+    /// Whether a pgcapture installation creates the publication now or created it earlier.
+    owns_publication: bool,
+}
+
+fn held_up(open: &OpenTransaction) -> Check {
+    Check::found(
+        Verdict::Warning,
+        &codes::source::OPEN_TRANSACTION,
+        format!("PostgreSQL cannot create the slot until {open} has ended"),
+    )
+    .next(format!(
+        "wait for the transaction to end, or terminate it: {}",
+        open.end_sql()
+    ))
+}
+
+impl Sources {
+    /// Checks a database and returns the SQL that adding it would run. Changes nothing.
+    ///
+    /// # Errors
+    ///
+    /// Fails if the database cannot be queried. Problems with its configuration are returned as
+    /// failed checks in the plan.
+    pub async fn plan(&self, definition: &Definition) -> Result<SourcePlan, SourceError> {
+        if let Some(source) = self.find(&definition.name) {
+            return self.plan_again(definition, &source).await;
+        }
+        self.check_log(definition)?;
+        if !definition.has_database() {
+            return Ok(self.plan_followed(definition).await);
+        }
+        self.check_reader(definition.reader).await?;
+        self.check_login(definition).await?;
+        let config = definition.connection()?;
+        let mut plan = self.plan_new(definition, &config).await?.plan;
+        self.judge_reader(definition, &config, &mut plan).await?;
+        Ok(plan)
+    }
+
+    /// Sets up a source and starts capturing. Aborts if `gone` is cancelled before the slot is
+    /// created.
+    ///
+    /// For an existing source, updates the login and the retained WAL limit if they differ, and
+    /// adds tables that have become capturable.
+    ///
+    /// # Errors
+    ///
+    /// On failure, the objects created in PostgreSQL are dropped again, unless the source may have
+    /// been added despite the error.
+    pub async fn add(
+        &self,
+        mut definition: Definition,
+        gone: &CancellationToken,
+    ) -> Result<Source, SourceError> {
+        if let Some(source) = self.find(&definition.name) {
+            return self.add_again(&definition, &source).await;
+        }
+        if definition.inline.is_some() {
+            self.refuse_own_secret()?;
+        }
+        self.check_log(&definition)?;
+        if !definition.has_database() {
+            return self.follow(definition).await;
+        }
+        let reader = definition.reader;
+        self.check_reader(reader).await?;
+        self.check_login(&definition).await?;
+        let config = definition.connection()?;
+        let NewSource {
+            plan,
+            owns_publication,
+        } = self.plan_new(&definition, &config).await?;
+        setup::refuse_errors(&plan)?;
+        let asked = &mut definition.record.source;
+        asked.tables.clone_from(&plan.patterns);
+        if let Some(password) = definition.inline.take() {
+            asked.password = Some(self.keep_secret(&asked.name, &password)?);
+        }
+        self.make(&definition, &config, &plan, gone).await?;
+        let record = definition.into_record(clock::now(), owns_publication);
+        let source = record.source.clone();
+        if let Err(error) = self.consensus.propose(Command::add(record)).await {
+            return Err(not_added(error, &source, &plan, &config).await);
+        }
+        tracing::info!(
+            source = source.name,
+            slot = source.slot,
+            publication = source.publication,
+            "added a source"
+        );
+        self.agree_reader(&source.name, reader).await?;
+        self.wait_for_first_status(&source.name).await;
+        Ok(source)
+    }
+
+    /// Returns the first definition that passes all checks, or the first definition if none passes.
+    ///
+    /// # Errors
+    ///
+    /// Returns [`SourceError::Invalid`] if `definitions` is empty.
+    pub(crate) async fn choose(
+        &self,
+        definitions: Vec<Definition>,
+    ) -> Result<Definition, SourceError> {
+        let Some(first) = definitions.first() else {
+            let text = "no source definition was given".to_owned();
+            return Err(SourceError::Invalid { text });
+        };
+        self.wait_for_log(&first.log).await;
+        if definitions.len() > 1 {
+            for definition in &definitions {
+                let plan = self.plan(definition).await;
+                if plan.is_ok_and(|plan| !plan.has_errors()) {
+                    return Ok(definition.clone());
+                }
+            }
+        }
+        Ok(first.clone())
+    }
+
+    fn find(&self, name: &str) -> Option<SourceRecord> {
+        self.consensus.state().borrow().record(name).ok()
+    }
+
+    /// Adds a source whose change log another process writes. Such a source has no database to
+    /// check.
+    async fn follow(&self, definition: Definition) -> Result<Source, SourceError> {
+        // A source from the configuration file skips the checks, because it is retried until it
+        // works.
+        if definition.origin == Origin::Command {
+            setup::refuse_errors(&self.plan_followed(&definition).await)?;
+        }
+        let record = definition.into_record(clock::now(), false);
+        let (source, log) = (record.source.clone(), record.log.to_string());
+        self.consensus.propose(Command::add(record)).await?;
+        tracing::info!(
+            source = source.name,
+            log,
+            "following the change log of a source"
+        );
+        Ok(source)
+    }
+
+    async fn plan_followed(&self, definition: &Definition) -> SourcePlan {
+        let mut plan = SourcePlan::default();
+        if let Some(topic) = definition.log.topic() {
+            let owner = self.topic_owner(&definition.name);
+            let look = self.logs.look_at_topic(topic, &owner).await;
+            plan.judge_topic(topic, &look);
+        }
+        plan
+    }
+
+    /// Rejects a change log backend that the cluster state would not accept, before anything is
+    /// created.
+    fn check_log(&self, definition: &Definition) -> Result<(), SourceError> {
+        let state = self.consensus.state();
+        let checked = state.borrow().check_log(&definition.name, &definition.log);
+        let Err(Refusal::Protocol { wanted, agreed }) = checked else {
+            return Ok(checked?);
+        };
+        Err(SourceError::Checks {
+            explanation: &codes::node::CONFLICT,
+            text: format!(
+                "storing a change log in Apache Pulsar at this URL requires protocol version {wanted} on \
+                 every node, but the cluster uses version {agreed}"
+            ),
+            next: "upgrade every node, or wait briefly if they were just upgraded; `pgcapture cluster \
+                   status` shows which nodes the cluster is waiting for"
+                .to_owned(),
+        })
+    }
+
+    /// Returns the transactions that block slot creation for a source that this node is adding.
+    #[must_use]
+    pub fn setup_waits_for(&self, source: &str) -> Vec<OpenTransaction> {
+        self.slot_waits.get(source)
+    }
+
+    /// Runs the checks and builds the plan for a new source. Changes nothing.
+    async fn plan_new(
+        &self,
+        definition: &Definition,
+        config: &postgres::Config,
+    ) -> Result<NewSource, PgError> {
+        let mut plan = setup::plan(definition, config).await?;
+        if let Some(topic) = definition.log.topic() {
+            let owner = self.topic_owner(&definition.name);
+            let look = self.logs.look_at_topic(topic, &owner).await;
+            plan.judge_topic(topic, &look);
+            // Only a warning, because the source waits until it may write. A user who replaces
+            // another program starts pgcapture first.
+            if look.is_ok_and(|look| look.exists)
+                && let Err(error) = self.logs.may_write(topic, &owner).await
+            {
+                let check = Check::found(Verdict::Warning, error.explanation(), error.to_string());
+                plan.checks.push(check);
+            }
+            if definition.on_gap == OnGap::Continue {
+                // The changes between the end of the topic and the slot are reported to consumers
+                // as a gap.
+                plan.tolerate(&codes::pulsar::OCCUPIED);
+            }
+        }
+        let mut connection = Connection::connect(config, Replication::Off).await?;
+        let mark = self.slot_mark(&definition.slot, false).to_string();
+        let comment = if plan.makes_slot {
+            let open = catalog::long_transactions(&mut connection).await?;
+            plan.checks.extend(open.iter().map(held_up));
+            None
+        } else {
+            self.judge_slot(definition, &mut connection, &mut plan)
+                .await?
+        };
+        let was_marked = comment.as_deref().and_then(SlotMark::parse).is_some();
+        // Do not overwrite the comment of a publication that someone else created. Write the mark
+        // before the slot, which is created last.
+        if plan.makes_publication || (was_marked && comment.as_deref() != Some(&mark)) {
+            let at = plan.sql.len() - usize::from(plan.makes_slot && !plan.sql.is_empty());
+            let mark = self.slot_mark(&definition.slot, false);
+            let mark = mark_slot_sql(&definition.publication, &mark);
+            let mark = unrecorded(&mut connection, mark).await?;
+            // Write the mark before the plan creates the extension, which would otherwise record it
+            // as DDL.
+            let extension = plan.sql.iter().position(|sql| sql == CREATE_EXTENSION);
+            plan.sql.insert(extension.unwrap_or(at), mark);
+        }
+        Ok(NewSource {
+            owns_publication: plan.makes_publication || was_marked,
+            plan,
+        })
+    }
+
+    /// Checks that no other client reads an existing slot. Returns the comment of its publication.
+    async fn judge_slot(
+        &self,
+        definition: &Definition,
+        connection: &mut Connection,
+        plan: &mut SourcePlan,
+    ) -> Result<Option<String>, PgError> {
+        let Source {
+            name,
+            slot,
+            publication,
+            ..
+        } = &definition.source;
+        let mut past = catalog::slot_past(connection, slot, publication).await?;
+        past.is_known_here = self.consensus.state().borrow().epochs.contains_key(name);
+        let who = match past.judge(self.cluster, slot) {
+            Whose::Ours => {
+                plan.passed(format!(
+                    "slot \"{slot}\" already belongs to this installation and will be reused"
+                ));
+                return Ok(past.comment);
+            }
+            Whose::Free => {
+                plan.passed(format!("slot \"{slot}\" exists and is not in use"));
+                return Ok(past.comment);
+            }
+            Whose::Another(other) => format!("another pgcapture installation, {other}"),
+            Whose::Unknown => "another client".to_owned(),
+        };
+        let url = shell_word(&definition.url);
+        let verdict = match definition.takes_slot {
+            true => Verdict::Warning,
+            false => Verdict::Error,
+        };
+        let text = format!(
+            "slot \"{slot}\" was used by {who}, which would miss the changes that this source \
+                            consumes"
+        );
+        let next = format!(
+            "give this source its own slot and publication: `pgcapture source add {name} --url {url} --slot \
+             {slot}_2 --publication {publication}_2`. If no other client uses that slot any more, run: \
+             `pgcapture source add {name} --url {url} --take-slot`"
+        );
+        let check = Check::found(verdict, &codes::source::SLOT_OF_ANOTHER, text).next(next);
+        plan.checks.push(check);
+        Ok(past.comment)
+    }
+
+    /// Runs the plan and reports blocking transactions. Aborts if the node stops or the client
+    /// disconnects.
+    async fn make(
+        &self,
+        definition: &Definition,
+        config: &postgres::Config,
+        plan: &SourcePlan,
+        gone: &CancellationToken,
+    ) -> Result<(), SourceError> {
+        let stop = self.leaving.child_token();
+        let name = definition.name.as_str();
+        let given_up = async {
+            gone.cancelled().await;
+            stop.cancel();
+            std::future::pending::<Infallible>().await
+        };
+        let made = tokio::select! {
+            made = setup::create(definition, config, plan, &stop) => made,
+            never = self.look_why(name, &definition.slot, config) => match never {},
+            never = given_up => match never {},
+        };
+        self.slot_waits.set(name, Vec::new());
+        made
+    }
+
+    /// Polls for the transactions that block slot creation. Never returns.
+    async fn look_why(&self, source: &str, slot: &str, config: &postgres::Config) -> Infallible {
+        sleep(LOOK_AFTER).await;
+        loop {
+            let looked = async {
+                let mut connection = Connection::connect(config, Replication::Off).await?;
+                catalog::slot_waits_for(&mut connection, slot).await
+            };
+            match looked.await {
+                Ok(waits_for) => self.slot_waits.set(source, waits_for),
+                Err(error) => {
+                    tracing::debug!(source, %error, "cannot determine which transactions block \
+                     slot creation")
+                }
+            }
+            sleep(LOOK_EVERY).await;
+        }
+    }
+}
+
+/// Drops the objects created for a source whose proposal was rejected.
+///
+/// If the outcome of the proposal is unknown, they are kept: an agent may already be reading the
+/// slot, and dropping it would lose changes.
+async fn not_added(
+    error: ProposeError,
+    source: &Source,
+    plan: &SourcePlan,
+    config: &postgres::Config,
+) -> SourceError {
+    match &error {
+        ProposeError::Refused(_)
+        | ProposeError::TooLarge { .. }
+        | ProposeError::StateFull { .. } => {
+            let made = Made {
+                slot: plan.makes_slot.then_some(&source.slot),
+                publication: plan.makes_publication.then_some(&source.publication),
+                ddl_capture: plan.makes_ddl_capture,
+            };
+            setup::drop_made(config, &made).await;
+            error.into()
+        }
+        ProposeError::Unavailable { .. } | ProposeError::Store { .. } => {
+            let Source { name, slot, .. } = source;
+            let error = SourceError::from(error);
+            SourceError::Unsettled {
+                explanation: error.explanation(),
+                text: format!(
+                    "{error}; source \"{name}\" may have been added anyway, and slot \"{slot}\" was not dropped"
+                ),
+                next: format!(
+                    "run the same source add again, which is safe. Slot \"{slot}\" retains WAL until it is \
+                     read. To abandon the source, run: pgcapture source rm {name}; if there is no such \
+                     source, run: SELECT pg_drop_replication_slot('{slot}');"
+                ),
+            }
+        }
+    }
+}

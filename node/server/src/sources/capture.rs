@@ -1,0 +1,174 @@
+//! Changes what a source captures: its tables or its publication.
+//!
+//! PostgreSQL decodes each change with the publications as they were when the change was written. A
+//! new publication must therefore be older than all unread WAL. Otherwise, servers up to version 17
+//! fail permanently at changes that predate it, and later versions skip those changes.
+
+use std::time::Duration;
+
+use pgcapture_actors::postgres::{
+    Connection, PgError,
+    catalog::{self, mark_slot_sql, pglogical::selection_of_slot, published_tables},
+    ddl::unrecorded,
+    ddl::{ddl_capture, set_patterns_sql},
+    quote_ident,
+};
+use pgcapture_config::check::{Check, Verdict};
+use pgcapture_engine::{
+    cluster::{Command, NewPublication, Proposal, Source, SourceChange},
+    codes::{node, source as codes},
+    coverage::{Wish, changes, create_publication, judge},
+    lsn::Lsn,
+    slot_mark::SlotMark,
+};
+use tokio::time::{Instant, sleep};
+
+use super::{SourceError, SourcePlan, Sources};
+
+/// Time to wait for the slot to catch up. A streaming source needs a second or two. For a lagging
+/// source, the user must repeat the command later.
+const READ_MAX: Duration = Duration::from_secs(20);
+
+/// Poll interval for the slot position, because PostgreSQL sends no notification.
+const LOOK_EVERY: Duration = Duration::from_millis(100);
+
+impl Sources {
+    /// Rejects up front a change that older nodes could not decode.
+    pub(super) fn check_capture(&self, before: &Source, after: &Source) -> Result<(), SourceError> {
+        if let Some(command) = command(before, after, false) {
+            let state = self.consensus.state();
+            state.borrow().check_readable(&Proposal::State(command))?;
+        }
+        Ok(())
+    }
+
+    /// Plans the SQL that brings the publication to the desired state. Returns whether pgcapture
+    /// owns the publication.
+    pub(super) async fn plan_capture(
+        &self,
+        (before, after): (&Source, &Source),
+        (connection, user): (&mut Connection, &str),
+        plan: &mut SourcePlan,
+    ) -> Result<bool, PgError> {
+        let (name, is_other) = (&after.publication, after.publication != before.publication);
+        let (found, tables) = published_tables(connection, name).await?;
+        let wish = Wish::new(&after.tables, &after.exclude);
+        let coverage = judge(found.as_ref(), &wish, &tables);
+        let mut is_ours = before.owns_publication;
+        match &found {
+            None => {
+                let add: Vec<_> = coverage.addable().cloned().collect();
+                plan.sql.push(create_publication(name, &add));
+                let mark = self.slot_mark(&after.slot, false);
+                let mark = mark_slot_sql(name, &mark);
+                plan.sql.push(unrecorded(connection, mark).await?);
+                is_ours = true;
+            }
+            Some(found) => {
+                if is_other {
+                    let past = catalog::slot_past(connection, &after.slot, name).await?;
+                    let mark = past.comment.as_deref().and_then(SlotMark::parse);
+                    is_ours = mark.is_some_and(|mark| mark.installation == self.cluster);
+                }
+                let mut changes = changes(found, &wish, &tables);
+                if !is_ours {
+                    // Other subscribers may need the tables that this source no longer captures.
+                    changes.drop.clear();
+                }
+                if !is_ours && after.tables == before.tables {
+                    changes.add.clear();
+                }
+                plan.sql.extend(changes.statements(name));
+                // The agent also updates the patterns, but until it does, a new table would be
+                // published according to the old ones.
+                if is_ours
+                    && ddl_capture(connection, name).await?.is_current()
+                    && selection_of_slot(connection, &after.slot).await?.is_none()
+                {
+                    plan.sql.push(set_patterns_sql(name, Some(&wish)));
+                }
+            }
+        }
+        plan.judge_tables(&coverage, found.as_ref(), user);
+        if is_other && before.owns_publication {
+            let old = quote_ident(&before.publication);
+            let text =
+                format!("publication {old} was created for this source and is no longer needed");
+            let next = format!("once the source is following, run: DROP PUBLICATION {old};");
+            let check = Check::found(Verdict::Warning, &node::CONFLICT, text).next(next);
+            plan.checks.push(check);
+        }
+        Ok(is_ours)
+    }
+
+    /// Commits the change of tables, publication or gap policy to the cluster state.
+    pub(super) async fn agree_capture(
+        &self,
+        before: &Source,
+        after: &Source,
+        is_ours: bool,
+    ) -> Result<(), SourceError> {
+        if let Some(command) = command(before, after, is_ours) {
+            self.consensus.propose(command).await?;
+        }
+        Ok(())
+    }
+}
+
+/// Returns the command to commit, or `None` if nothing changes.
+fn command(before: &Source, after: &Source, is_ours: bool) -> Option<Command> {
+    let other =
+        |before: &Vec<String>, after: &Vec<String>| (before != after).then(|| after.clone());
+    let change = SourceChange {
+        tables: other(&before.tables, &after.tables),
+        exclude: other(&before.exclude, &after.exclude),
+        publication: (before.publication != after.publication).then(|| NewPublication {
+            name: after.publication.clone(),
+            is_ours,
+        }),
+        on_gap: (before.on_gap != after.on_gap).then_some(after.on_gap),
+    };
+    let name = before.name.clone();
+    (change != SourceChange::default()).then_some(Command::ChangeSource { name, change })
+}
+
+/// Waits until the slot has consumed all transactions that were committed or started before now.
+/// The current publications then cover all remaining WAL.
+pub(super) async fn wait_until_read(
+    connection: &mut Connection,
+    slot: &str,
+) -> Result<(), SourceError> {
+    let deadline = Instant::now() + READ_MAX;
+    let mark = catalog::WrittenMark::of(connection).await?;
+    let mut until: Option<Lsn> = None;
+    loop {
+        if until.is_none() {
+            until = mark.end(connection).await?;
+        }
+        let found = catalog::slot(connection, slot).await?;
+        let read = found.and_then(|slot| slot.confirmed_flush_lsn);
+        if until.is_some_and(|until| read.is_some_and(|read| read >= until)) {
+            return Ok(());
+        }
+        if Instant::now() > deadline {
+            let (explanation, what) = match until {
+                Some(_) => (
+                    &node::CONFLICT,
+                    "timed out waiting for the source to read its pending changes",
+                ),
+                None => (
+                    &codes::OPEN_TRANSACTION,
+                    "an older transaction is still open",
+                ),
+            };
+            return Err(SourceError::Checks {
+                explanation,
+                text: format!("the source cannot switch to another publication yet: {what}"),
+                next: "run the same command again when the source has caught up; the new publication exists \
+                       and is used once the command succeeds"
+                    .to_owned(),
+            });
+        }
+        sleep(LOOK_EVERY).await;
+    }
+}

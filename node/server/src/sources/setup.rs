@@ -1,0 +1,551 @@
+//! Preflight checks and setup of a source database: creates or drops the publication and the slot.
+//!
+//! The checks also cover DDL capture, the plugin, synchronous standbys and the topic.
+//!
+//! The publication is created before the slot. Up to PostgreSQL 17, a slot fails permanently if it
+//! has to decode WAL from before its publication existed. Every statement is part of the plan, so
+//! that it can be shown before it runs.
+
+use pgcapture_actors::{
+    causes::with_causes,
+    log::pulsar::{PulsarError, TopicLook},
+    postgres::{
+        Config, Connection, PgError, Replication,
+        catalog::{
+            self, PreflightRequest, SlotState, SourceRequest, Standbys, drop_slot,
+            pglogical::{self, drop_set},
+            plan_source, preflight, server_info, standbys, try_replication,
+        },
+        ddl::{
+            DdlCapture, DdlRecorder, REMOVE, change_ddl_capture, ddl_capture, exposed_publication,
+            install_with_source, publish_ddl, refusal_of_ddl_capture, set_patterns_sql,
+        },
+        quote_ident,
+    },
+};
+use pgcapture_config::check::{Check, Verdict};
+use pgcapture_engine::{
+    codes::{self, Explanation, gateway, source},
+    coverage::{OWN_SCHEMA, Wish},
+    fence::APPLICATION_PREFIX,
+    log_place::PulsarTopic,
+    plugin::Plugin,
+    topic_policy::TopicRisk,
+};
+use tokio_util::sync::CancellationToken;
+
+use super::{DdlWish, Definition, SourceError};
+
+mod go_defaults;
+mod tables;
+
+/// The pattern that every table matches.
+const ALL_TABLES: &str = "*.*";
+
+/// The results of the checks and the SQL to run.
+#[derive(Clone, Debug, Default)]
+pub struct SourcePlan {
+    /// All checks that were run.
+    pub checks: Vec<Check>,
+    /// Statements in execution order.
+    pub sql: Vec<String>,
+    /// The tables that are captured after the plan has run.
+    pub tables: Vec<String>,
+    /// Table patterns, with the default filled in. Empty means the publication's current tables.
+    pub patterns: Vec<String>,
+    /// Whether the plan creates the publication.
+    pub makes_publication: bool,
+    /// Whether the plan creates the slot.
+    pub makes_slot: bool,
+    /// Whether the plan installs DDL capture.
+    pub makes_ddl_capture: bool,
+    /// Whether the publication is `FOR ALL TABLES` after the plan has run. Set only with the Go
+    /// version's defaults.
+    pub publishes_all: bool,
+}
+
+impl SourcePlan {
+    /// Returns whether any check failed.
+    #[must_use]
+    pub fn has_errors(&self) -> bool {
+        self.checks.iter().any(Check::is_error)
+    }
+
+    pub(crate) fn passed(&mut self, text: impl Into<String>) {
+        self.checks.push(Check::passed(text));
+    }
+
+    /// Adds an informational note.
+    pub(crate) fn note(&mut self, text: impl Into<String>) {
+        let verdict = Verdict::Note;
+        self.checks.push(Check {
+            verdict,
+            ..Check::passed(text)
+        });
+    }
+
+    /// Adds a warning about a problem that should be fixed but does not prevent capture.
+    pub(crate) fn warn(&mut self, problem: &'static Explanation, text: impl Into<String>) {
+        let check = Check::found(Verdict::Warning, problem, text);
+        self.checks.push(check);
+    }
+
+    /// Downgrades the errors with this code to warnings.
+    pub(crate) fn tolerate(&mut self, problem: &Explanation) {
+        let found = self.checks.iter_mut();
+        let found = found.filter(|check| check.is_error() && check.code == problem.code);
+        found.for_each(|check| check.verdict = Verdict::Warning);
+    }
+
+    /// Returns the plugin to use. An existing slot keeps its plugin.
+    fn judge_plugin(&mut self, definition: &Definition, slot: Option<&SlotState>) -> Plugin {
+        let found = slot.and_then(SlotState::known_plugin);
+        if let Some((found, wanted)) = found.zip(definition.plugin)
+            && found != wanted
+        {
+            let (slot, found, wanted) = (&definition.slot, found.as_str(), wanted.as_str());
+            let text = format!("slot \"{slot}\" uses plugin {found}, not {wanted}");
+            let next = format!("specify {found}, or choose another slot");
+            let check = Check::found(Verdict::Error, &source::SLOT_OTHER_PLUGIN, text);
+            self.checks.push(check.next(next));
+        }
+        found.or(definition.plugin).unwrap_or_default()
+    }
+
+    fn refuse_slot_without_publication(&mut self, definition: &Definition) {
+        let slot = &definition.slot;
+        let text = format!(
+            "slot \"{slot}\" exists but publication \"{}\" does not: changes written since the slot was \
+             created cannot be decoded",
+            definition.publication
+        );
+        let next = format!("SELECT pg_drop_replication_slot('{slot}'); then add the source");
+        let check = Check::found(Verdict::Error, &source::PUBLICATION_MISSING, text).next(next);
+        self.checks.push(check);
+    }
+
+    /// Adds a failed check.
+    pub(crate) fn fail(&mut self, problem: &'static Explanation, text: impl Into<String>) {
+        let check = Check::found(Verdict::Error, problem, text);
+        self.checks.push(check);
+    }
+
+    /// Plans installing DDL capture and publishing its table, before the slot is created.
+    async fn plan_ddl(
+        &mut self,
+        connection: &mut Connection,
+        definition: &Definition,
+        found: &catalog::SourcePlan,
+    ) -> Result<(), PgError> {
+        if definition.ddl == DdlWish::Off {
+            return Ok(());
+        }
+        let name = &definition.publication;
+        let now = ddl_capture(connection, name).await?;
+        let mut planned = found.coverage.publishable();
+        let is_published = now.is_published
+            || self.publishes_all
+            || planned.any(|table| table.schema == OWN_SCHEMA);
+        let is_recorded = now.recorder != DdlRecorder::Nobody;
+        let refusal = if is_published && is_recorded {
+            None
+        } else if is_recorded || (found.publication.is_some() && !is_published) {
+            // Do not alter an existing publication, because others may subscribe to it.
+            Some(format!(
+                "publication \"{name}\" does not include pgcapture.ddl_logs"
+            ))
+        } else {
+            refusal_of_ddl_capture(connection).await?
+        };
+        if let Some(refusal) = refusal {
+            self.tell_missing_ddl(definition, now, &refusal);
+            return Ok(());
+        }
+        if !is_recorded {
+            if let Some(other) = exposed_publication(connection, name, &definition.slot).await? {
+                self.warn_of_subscribers(definition, &other);
+                if definition.ddl == DdlWish::Auto {
+                    return Ok(());
+                }
+            }
+            let at = self.sql.len() - usize::from(self.makes_slot);
+            let publish = (!is_published).then(|| publish_ddl(name));
+            let statements = std::iter::once(install_with_source()).chain(publish);
+            self.sql.splice(at..at, statements);
+            self.makes_ddl_capture = true;
+        }
+        self.passed("DDL is captured; show it with `--ddl` in `pgcapture tail`");
+        Ok(())
+    }
+
+    /// Tells the event triggers which new tables to publish. The agent does this too, but a table may be created
+    /// before it starts.
+    async fn plan_patterns(
+        &mut self,
+        connection: &mut Connection,
+        definition: &Definition,
+    ) -> Result<(), PgError> {
+        let now = ddl_capture(connection, &definition.publication).await?;
+        let has_triggers = now.recorder == DdlRecorder::Triggers && !now.is_outdated;
+        if has_triggers || self.makes_ddl_capture {
+            let wish = Wish::new(&self.patterns, &definition.exclude);
+            let at = self.sql.len() - usize::from(self.makes_slot);
+            self.sql
+                .insert(at, set_patterns_sql(&definition.publication, Some(&wish)));
+        }
+        Ok(())
+    }
+
+    fn warn_of_subscribers(&mut self, definition: &Definition, publication: &str) {
+        let risk = format!(
+            "publication \"{publication}\" is for all tables, so its subscribers receive the tables in \
+             schema pgcapture, and stop if they do not have these tables"
+        );
+        let prepare = "create these tables on each PostgreSQL subscriber, as docs/ddl.md shows";
+        let (text, next) = match definition.ddl {
+            DdlWish::Require => (risk, prepare.to_owned()),
+            DdlWish::Auto | DdlWish::Off => (
+                format!("DDL is not captured: {risk}"),
+                format!(
+                    "{prepare}, then: pgcapture source ddl install {}",
+                    definition.name
+                ),
+            ),
+        };
+        let check = Check::found(Verdict::Warning, &source::DDL_MISSING, text);
+        self.checks.push(check.next(next));
+    }
+
+    fn tell_missing_ddl(&mut self, definition: &Definition, now: DdlCapture, refusal: &str) {
+        let verdict = match definition.ddl {
+            DdlWish::Require => Verdict::Error,
+            DdlWish::Auto | DdlWish::Off => Verdict::Note,
+        };
+        let next = if now.recorder == DdlRecorder::Nobody {
+            source::DDL_MISSING
+                .next
+                .replace(source::NAME, &definition.name)
+        } else {
+            format!(
+                "as an administrator: {};",
+                publish_ddl(&definition.publication)
+            )
+        };
+        let text = format!("DDL is not captured: {refusal}");
+        let check = Check::found(verdict, &source::DDL_MISSING, text).next(next);
+        self.checks.push(check);
+    }
+
+    /// Tests the plugin and plans its replication set. Like the publication, the set is created
+    /// before the slot.
+    async fn plan_pglogical(
+        &mut self,
+        definition: &Definition,
+        config: &Config,
+    ) -> Result<(), PgError> {
+        let (slot, publication) = (definition.slot.as_str(), &definition.publication);
+        let mut connection = Connection::connect(config, Replication::Off).await?;
+        let selection = pglogical::selection(&mut connection, slot).await?;
+        let unfit = pglogical::unfit(&mut connection, &self.tables).await?;
+        let existing = (!self.makes_slot).then_some(slot);
+        if let Err(problem) = pglogical::try_plugin(connection, existing, &selection).await {
+            self.fail(problem.explanation(), problem.to_string());
+            return Ok(());
+        }
+        let at = self.sql.len() - usize::from(self.makes_slot);
+        let Some(set) = &selection.set else {
+            let text = "this build of pglogical_output sends every table, regardless of the selection, and \
+                        does not send TRUNCATE";
+            self.warn(&source::PGLOGICAL_TABLES, text);
+            if self.makes_publication {
+                self.sql
+                    .insert(at, pglogical::by_partition_sql(publication));
+            }
+            return Ok(());
+        };
+        if let Some(first) = unfit.first() {
+            let count = unfit.len();
+            let text = format!(
+                "pglogical does not support {count} table(s) whose replica identity is not an index, such as \
+                 {first}"
+            );
+            self.fail(&source::PGLOGICAL_TABLES, text);
+        }
+        let text = "with pglogical, a captured table can be dropped only with CASCADE";
+        self.warn(&source::PGLOGICAL_TABLES, text);
+        let statements = [
+            pglogical::create_set_sql(set),
+            pglogical::mirror_sql(set, publication),
+        ];
+        self.sql.splice(at..at, statements);
+        Ok(())
+    }
+
+    /// Warns if `synchronous_standby_names` could make commits wait for pgcapture.
+    fn judge_standbys(&mut self, standbys: &Standbys) {
+        if !standbys.part(APPLICATION_PREFIX).is_counted() {
+            return;
+        }
+        let text = format!(
+            "synchronous_standby_names = '{}' makes every client that reads WAL a synchronous standby, \
+             including pgcapture: commits may wait for pgcapture",
+            standbys.setting
+        );
+        let next = standbys.remedy(APPLICATION_PREFIX);
+        let check = Check::found(Verdict::Warning, &source::SYNCHRONOUS, text).next(next);
+        self.checks.push(check);
+    }
+
+    /// Adds checks for the topic's contents and policies as reported by the brokers.
+    pub(crate) fn judge_topic(
+        &mut self,
+        topic: &PulsarTopic,
+        look: &Result<TopicLook, PulsarError>,
+    ) {
+        let look = match look {
+            Ok(look) => look,
+            Err(error) => return self.fail(error.explanation(), error.to_string()),
+        };
+        let name = topic.full_name();
+        match look.last {
+            Some(last) if self.makes_slot => {
+                let text = format!(
+                    "{name} contains changes up to {last}, and a new slot would start after them"
+                );
+                self.fail(&codes::pulsar::OCCUPIED, text);
+            }
+            Some(last) => self.passed(format!(
+                "{name} contains changes up to {last}; new changes will be appended"
+            )),
+            None if look.exists => self.passed(format!("{name} is empty")),
+            None => self.passed(format!("{name} will be created with the source")),
+        }
+        if let Some(denial) = &look.policy_denial {
+            let text = format!("retention, TTL and backlog quota could not be checked: {denial}");
+            let check = Check::found(Verdict::Warning, &codes::pulsar::POLICIES_UNCHECKED, text);
+            self.checks.push(check);
+            return;
+        }
+        let Some(policy) = &look.policy else {
+            let text = "cannot check which messages the brokers may delete from the topic: pulsar.admin is \
+                        not set to a REST API address";
+            let check = Check::found(Verdict::Note, &codes::pulsar::REMOVES, text);
+            self.checks.push(check);
+            return;
+        };
+        for risk in policy.risks() {
+            let text = match risk {
+                TopicRisk::Expiry(after) => format!(
+                    "messages expire after {} s, even if consumers have not received them",
+                    after.as_secs()
+                ),
+                TopicRisk::Eviction => {
+                    "the backlog quota removes messages that a slow consumer has not received".to_owned()
+                }
+                TopicRisk::NoRetention => {
+                    "messages that all consumers have received are removed at once, so a later consumer \
+                     cannot read them"
+                        .to_owned()
+                }
+            };
+            let verdict = if risk.loses() {
+                Verdict::Warning
+            } else {
+                Verdict::Note
+            };
+            self.checks
+                .push(Check::found(verdict, &codes::pulsar::REMOVES, text));
+        }
+    }
+}
+
+/// Runs the checks and builds the plan. Changes nothing.
+pub(super) async fn plan(definition: &Definition, config: &Config) -> Result<SourcePlan, PgError> {
+    let mut connection = Connection::connect(config, Replication::Off).await?;
+    let mut plan = SourcePlan::default();
+    let info = server_info(&mut connection).await?;
+    plan.passed(format!(
+        "PostgreSQL {}.{}, wal_level {}, {} of {} slots used",
+        info.version / 10_000,
+        info.version % 10_000,
+        info.wal_level,
+        info.slot_count,
+        info.slot_count_max
+    ));
+    let request = PreflightRequest {
+        slot: definition.slot.clone(),
+        publication: definition.publication.clone(),
+        database: config.database().to_owned(),
+        must_exist: false,
+        system_identifier: None,
+    };
+    for problem in preflight(&mut connection, &request).await? {
+        plan.fail(problem.explanation(), with_causes(&problem));
+    }
+    // Only a replication connection reveals a pooler in front of the server.
+    if !plan.has_errors()
+        && let Err(problem) = try_replication(config).await
+    {
+        plan.fail(problem.explanation(), with_causes(&problem));
+    }
+    plan.judge_standbys(&standbys(&mut connection).await?);
+    let mut request = SourceRequest {
+        plugin: definition.plugin.unwrap_or_default(),
+        slot: definition.slot.clone(),
+        publication: definition.publication.clone(),
+        tables: definition.tables.clone(),
+        excludes: definition.exclude.clone(),
+    };
+    let mut found = plan_source(&mut connection, &request).await?;
+    if definition.has_go_defaults && definition.tables.is_empty() && found.publication.is_none() {
+        request.tables.push(ALL_TABLES.to_owned());
+        found = plan_source(&mut connection, &request).await?;
+    }
+    plan.makes_publication = found.publication.is_none();
+    plan.makes_slot = found.slot.is_none();
+    plan.patterns.clone_from(&found.tables);
+    let plugin = plan.judge_plugin(definition, found.slot.as_ref());
+    if plan.makes_publication && !plan.makes_slot && plugin == Plugin::Pgoutput {
+        plan.refuse_slot_without_publication(definition);
+    }
+    plan.refuse_patterns(definition);
+    plan.sql.clone_from(&found.statements);
+    if definition.has_go_defaults {
+        let session = (&mut connection, config.user());
+        plan.plan_go_defaults(session, (definition, plugin), found)
+            .await?;
+    } else {
+        plan.judge_tables(&found.coverage, found.publication.as_ref(), config.user());
+        plan.plan_ddl(&mut connection, definition, &found).await?;
+    }
+    if plugin == Plugin::Pglogical && !plan.has_errors() {
+        plan.plan_pglogical(definition, config).await?;
+    } else if plan.makes_publication && !plan.publishes_all {
+        plan.plan_patterns(&mut connection, definition).await?;
+    }
+    Ok(plan)
+}
+
+/// Returns an error if any check in the plan failed.
+pub(super) fn refuse_errors(plan: &SourcePlan) -> Result<(), SourceError> {
+    let errors: Vec<_> = plan
+        .checks
+        .iter()
+        .filter(|check| check.is_error())
+        .collect();
+    let Some(first) = errors.first() else {
+        return Ok(());
+    };
+    let texts: Vec<_> = errors.iter().map(|check| check.text.as_str()).collect();
+    Err(SourceError::Checks {
+        explanation: codes::find(&first.code).unwrap_or(&codes::node::BAD_REQUEST),
+        text: texts.join("; "),
+        next: first.next.clone(),
+    })
+}
+
+/// Runs the plan. If a statement fails or `stop` interrupts it, drops the objects that earlier
+/// statements created.
+pub(super) async fn create(
+    definition: &Definition,
+    config: &Config,
+    plan: &SourcePlan,
+    stop: &CancellationToken,
+) -> Result<(), SourceError> {
+    let mut connection = Connection::connect(config, Replication::Off).await?;
+    // Make the session end if this process disconnects. Otherwise it could still create a slot that
+    // nothing reads.
+    connection.end_with_us().await?;
+    let mut made = Made {
+        slot: None,
+        publication: plan.makes_publication.then_some(&definition.publication),
+        ddl_capture: plan.makes_ddl_capture,
+    };
+    for statement in &plan.sql {
+        tracing::info!(
+            source = definition.name,
+            sql = first_line(statement),
+            "setting up a source"
+        );
+        let error = match stop.run_until_cancelled(connection.query(statement)).await {
+            Some(Ok(_)) => continue,
+            Some(Err(error)) => {
+                if let Err(error) = drop_set(&mut connection, &definition.slot).await {
+                    tracing::warn!(%error, "cannot clean up the replication set that a failed setup may have \
+                         created");
+                }
+                error.into()
+            }
+            None => {
+                made.slot = plan.makes_slot.then_some(&definition.slot);
+                end_session(config, connection.backend_pid()).await;
+                SourceError::Postgres {
+                    explanation: &gateway::DRAINING,
+                    text: format!(
+                        "the node is stopping, and this statement had not finished: {}",
+                        first_line(statement)
+                    ),
+                }
+            }
+        };
+        drop_made(config, &made).await;
+        return Err(error);
+    }
+    Ok(())
+}
+
+/// Terminates a session during a statement. The object that it was creating then either exists
+/// completely or not at all.
+async fn end_session(config: &Config, backend_pid: i32) {
+    let ended = async {
+        let mut connection = Connection::connect(config, Replication::Off).await?;
+        connection.end_sessions(&[backend_pid]).await
+    };
+    if let Err(error) = ended.await {
+        tracing::warn!(%error, "cannot terminate a source setup session; it will end automatically soon");
+    }
+}
+
+/// The objects to drop.
+#[derive(Clone, Copy, Debug, Default)]
+pub(super) struct Made<'a> {
+    pub(super) slot: Option<&'a String>,
+    pub(super) publication: Option<&'a String>,
+    /// The event triggers and the table for DDL capture.
+    pub(super) ddl_capture: bool,
+}
+
+/// Returns the first line, which identifies a multi-line statement.
+pub(super) fn first_line(statement: &str) -> &str {
+    statement.lines().next().unwrap_or_default()
+}
+
+/// Drops the slot and then the publication, so that the slot never exists without its publication.
+/// Missing objects are ignored.
+pub(super) async fn drop_objects(config: &Config, made: &Made<'_>) -> Result<(), PgError> {
+    let mut connection = Connection::connect(config, Replication::Off).await?;
+    if let Some(slot) = made.slot {
+        // This node's agent has stopped. Do not terminate another client that holds the slot.
+        drop_slot(&mut connection, slot, false).await?;
+        drop_set(&mut connection, slot).await?;
+    }
+    if let Some(publication) = made.publication {
+        let sql = format!("DROP PUBLICATION IF EXISTS {}", quote_ident(publication));
+        connection.query(&sql).await?;
+    }
+    if made.ddl_capture
+        && let Err(error) = change_ddl_capture(&mut connection, REMOVE).await
+    {
+        // Leftover DDL capture is harmless and must not block removing the source.
+        tracing::warn!(%error, "cannot remove DDL capture, so DDL is still recorded; an administrator can \
+             remove it");
+    }
+    Ok(())
+}
+
+/// Like [`drop_objects`], for cleanup after another error. A failure is only logged.
+pub(super) async fn drop_made(config: &Config, made: &Made<'_>) {
+    if let Err(error) = drop_objects(config, made).await {
+        tracing::warn!(%error, "cannot drop the objects that a failed setup created");
+    }
+}

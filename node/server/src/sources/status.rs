@@ -1,0 +1,259 @@
+//! Source status for the API, metrics and readiness.
+
+use std::{collections::BTreeMap, time::Duration};
+
+use pgcapture_actors::{
+    agent::{AgentState, AgentStatus, Trouble},
+    clock,
+};
+use pgcapture_config::check::{Check, Verdict};
+use pgcapture_engine::{cluster::Source, codes, lsn::PgTime, wal_guard::WalOutlook};
+
+use super::{Running, Sources, error::trouble};
+
+/// The state of a source that an operator has paused. It has no agent.
+const PAUSED: &str = "paused";
+
+/// All source states. On the source's owner, the state gauge is 1 for the current one.
+const STATES: [&str; 8] = [
+    AgentState::Starting.as_str(),
+    AgentState::Following.as_str(),
+    AgentState::CatchingUp.as_str(),
+    AgentState::Blocked.as_str(),
+    AgentState::Retrying.as_str(),
+    AgentState::Halted.as_str(),
+    AgentState::Stopped.as_str(),
+    PAUSED,
+];
+
+/// The error codes that can appear as warnings of a source.
+const WARNINGS: [&str; 11] = [
+    codes::source::READER_DIFFERS.code,
+    codes::log::DISK_SHORT.code,
+    codes::source::IDENTITY_MISSING.code,
+    codes::source::TABLES_MISSING.code,
+    codes::source::PUBLICATION_PARTIAL.code,
+    codes::source::SYNCHRONOUS.code,
+    codes::source::PGLOGICAL_TABLES.code,
+    codes::source::PARTITIONS_RENAMED.code,
+    codes::pulsar::READ.code,
+    codes::pulsar::SUBSCRIPTION_FAILED.code,
+    codes::pulsar::NO_STATE_TOPIC.code,
+];
+
+impl Sources {
+    /// Returns the source's state name and its agent's status. A `paused` source has no agent.
+    #[must_use]
+    pub fn status(&self, source: &Source) -> (&'static str, AgentStatus) {
+        let agent = {
+            let running = self.running.borrow();
+            let running = running.get(&source.name);
+            running.map(|running| running.handle.status())
+        };
+        let mut status = match &agent {
+            Some(status) => status.borrow().clone(),
+            None => AgentStatus::default(),
+        };
+        if status.trouble.is_none() {
+            status.trouble = self.troubles().get(&source.name).cloned();
+        }
+        // Query the change log directly, because the agent notices a blocked log only when its
+        // queue is full.
+        let blocked = (agent.is_some() || !source.has_database())
+            .then(|| self.logs.blocked(&source.name))
+            .flatten();
+        let is_blocked = blocked.is_some() && status.trouble.is_none();
+        if let Some(reason) = blocked.filter(|_| is_blocked) {
+            let told = reason.split_once(": ");
+            let told = told.and_then(|(code, text)| Some((codes::find(code)?, text)));
+            let (problem, text) = told.unwrap_or((&codes::log::DISK_FULL, &reason));
+            status.trouble = Some(trouble(problem, text.to_owned()));
+        }
+        if self.logs.is_short(&source.name) {
+            let short = &codes::log::DISK_SHORT;
+            status.warnings.push(trouble(short, short.title.to_owned()));
+        }
+        status.warnings.extend(self.topic_warnings(&source.name));
+        let word = match agent {
+            _ if source.paused => PAUSED,
+            _ if is_blocked => AgentState::Blocked.as_str(),
+            None if status.trouble.is_some() => AgentState::Retrying.as_str(),
+            None if !source.has_database() => AgentState::Following.as_str(),
+            _ => status.state.as_str(),
+        };
+        (word, status)
+    }
+
+    fn topic_warnings(&self, source: &str) -> Vec<Trouble> {
+        let warnings = self.logs.topic_log(source).map(|log| log.warnings());
+        let warnings = warnings.unwrap_or_default().into_iter();
+        warnings.map(|(code, text)| trouble(code, text)).collect()
+    }
+
+    /// Returns whether this node is reading the source and the source is not paused.
+    #[must_use]
+    pub fn is_read(&self, source: &Source) -> bool {
+        let running = self.running.borrow();
+        let status = running.get(&source.name).map(|it| it.handle.status());
+        let state = status.map(|status| status.borrow().state);
+        let is_read = matches!(state, Some(AgentState::Following | AgentState::CatchingUp));
+        let is_followed = !source.has_database() && self.logs.is_usable(&source.name);
+        (is_read || is_followed) && !source.paused
+    }
+
+    /// Returns the retained WAL forecast of each source whose agent runs on this node.
+    #[must_use]
+    pub fn wal_outlooks(&self) -> BTreeMap<String, WalOutlook> {
+        let running = self.running.borrow();
+        let outlook = |(name, running): (&String, &Running)| {
+            (name.clone(), running.handle.status().borrow().wal_outlook)
+        };
+        running.iter().map(outlook).collect()
+    }
+
+    /// Returns the warnings of each source whose agent runs on this node.
+    #[must_use]
+    pub fn warnings(&self) -> BTreeMap<String, Vec<Trouble>> {
+        let running = self.running.borrow();
+        let warnings = |(name, running): (&String, &Running)| {
+            let status = running.handle.status();
+            let warnings = status.borrow().warnings.clone();
+            (name.clone(), warnings)
+        };
+        running.iter().map(warnings).collect()
+    }
+
+    /// Returns the actions that agents took automatically since the last call, each with its
+    /// source.
+    #[must_use]
+    pub fn take_news(&self) -> Vec<(String, String)> {
+        self.shared.news.take()
+    }
+
+    /// Returns whether consumers should use another node because this node's disk is full.
+    #[must_use]
+    pub fn should_be_spared(&self) -> bool {
+        self.report.borrow().is_full && self.consensus.state().borrow().nodes.len() > 1
+    }
+
+    /// Returns the problems of the disk and of each source that needs attention.
+    #[must_use]
+    pub fn complaints(&self) -> Vec<Check> {
+        let state = std::sync::Arc::clone(&self.consensus.state().borrow());
+        let check = |name: String, Trouble { code, text, next }: Trouble| Check {
+            name,
+            verdict: Verdict::Error,
+            code: code.into(),
+            text,
+            next,
+        };
+        let complaint = |source: &Source| {
+            let (word, status) = self.status(source);
+            Some(check(
+                format!("source {} {word}", source.name),
+                status.trouble?,
+            ))
+        };
+        let disk = (self.report.borrow().is_full).then(|| {
+            Check::found(Verdict::Error, &codes::log::DISK_FULL, "")
+                .of("the disk of this node is full")
+        });
+        let unprotected = |source: &Source| {
+            let mut warnings = self.topic_warnings(&source.name).into_iter();
+            let found = warnings.find(|it| it.code == codes::pulsar::SUBSCRIPTION_FAILED.code)?;
+            Some(check(format!("source {}", source.name), found))
+        };
+        disk.into_iter()
+            .chain(state.sources.values().filter_map(unprotected))
+            .chain(state.sources.values().filter_map(complaint))
+            .collect()
+    }
+
+    /// Sets the gauges of every slot.
+    pub fn report_metrics(&self) {
+        let state = std::sync::Arc::clone(&self.consensus.state().borrow());
+        for source in state.sources.values() {
+            let (word, status) = self.status(source);
+            let is_own = self.owns(&state, source);
+            let labels = [
+                ("source", source.name.clone()),
+                ("slot", source.slot.clone()),
+            ];
+            let gauge = |name: &'static str, value: f64| metrics::gauge!(name, &labels).set(value);
+            gauge("pgcapture_slot_epoch", source.epoch.0 as f64);
+            gauge("pgcapture_slot_lag_bytes", lag_bytes(&status) as f64);
+            gauge("pgcapture_slot_lag_seconds", lag(&status).as_secs_f64());
+            gauge(
+                "pgcapture_slot_received_lsn_bytes",
+                status.received_lsn.0 as f64,
+            );
+            gauge(
+                "pgcapture_slot_confirmed_lsn_bytes",
+                status.confirmed_lsn.0 as f64,
+            );
+            gauge(
+                "pgcapture_slot_wal_retained_bytes",
+                status.wal_retained_bytes as f64,
+            );
+            let outlook = status.wal_outlook;
+            let seconds = outlook
+                .seconds_to_limit
+                .map_or(f64::INFINITY, |seconds| seconds as f64);
+            gauge("pgcapture_slot_wal_guard_bytes", outlook.limit_bytes as f64);
+            gauge("pgcapture_slot_wal_seconds_to_guard", seconds);
+            report_tables(&source.name, &status);
+            let gaps = state.gaps.get(&source.name).filter(|_| is_own);
+            let open = gaps.into_iter().flatten().filter(|gap| gap.to.is_none());
+            gauge("pgcapture_gap_open", open.count() as f64);
+            for known in STATES {
+                let is_now = f64::from(u8::from(is_own && known == word));
+                let state = ("state", known.to_owned());
+                let [source, slot] = labels.clone();
+                metrics::gauge!("pgcapture_slot_state", &[source, slot, state]).set(is_now);
+            }
+        }
+    }
+}
+
+/// Sets a source's gauges for captured tables, the active reader and warnings. A warning gauge is 1
+/// while the warning is active.
+fn report_tables(source: &str, status: &AgentStatus) {
+    let tables = status.tables.as_deref();
+    let counts = tables.map_or((0, 0), |it| (it.captured.len(), it.left_out.len()));
+    let gauge = |name: &'static str, value: usize| {
+        metrics::gauge!(name, "source" => source.to_owned()).set(value as f64);
+    };
+    gauge("pgcapture_source_tables_captured", counts.0);
+    gauge("pgcapture_source_tables_left_out", counts.1);
+    gauge(
+        "pgcapture_reader_verified_bytes",
+        status.reader.verified_bytes as usize,
+    );
+    for reader in ["log", "slot"] {
+        let labels = [("source", source.to_owned()), ("reader", reader.to_owned())];
+        metrics::gauge!("pgcapture_source_reader", &labels)
+            .set(u8::from(status.reader.name == reader));
+    }
+    for code in WARNINGS {
+        let stands = status.warnings.iter().any(|warning| warning.code == code);
+        let labels = [("source", source.to_owned()), ("code", code.to_owned())];
+        metrics::gauge!("pgcapture_source_warning", &labels).set(f64::from(u8::from(stands)));
+    }
+}
+
+/// Bytes of WAL that the server has written and the change log does not hold yet.
+pub(crate) fn lag_bytes(status: &AgentStatus) -> u64 {
+    let safe = status.durable_lsn.max(status.confirmed_lsn);
+    status.server_end_lsn.bytes_since(safe)
+}
+
+/// Age of the newest durable transaction while there is a lag; zero otherwise.
+pub(crate) fn lag(status: &AgentStatus) -> Duration {
+    if lag_bytes(status) == 0 || status.commit_time == PgTime(0) {
+        return Duration::ZERO;
+    }
+    let age = clock::now()
+        .unix_micros()
+        .saturating_sub(status.commit_time.unix_micros());
+    Duration::from_micros(u64::try_from(age).unwrap_or(0))
+}

@@ -1,0 +1,447 @@
+//! Tests of change log handling when sources are assigned, removed and recreated, and of cleanup in
+//! PostgreSQL when adding a source fails.
+
+use metrics_exporter_prometheus::PrometheusBuilder;
+use pgcapture_actors::{
+    consensus::ProposeError,
+    postgres::{Connection, Replication, catalog},
+};
+use pgcapture_config::config::SourceSection;
+use pgcapture_engine::{
+    batch::Batch,
+    checkpoint::Checkpoint,
+    cluster::{Command, Cursor, Gap, Origin, Refusal, liveness::UNREACHABLE_MAX},
+    lsn::{Lsn, PgTime},
+    wal_guard::{WalPolicy, WalWish},
+};
+use pgcapture_harness::Server;
+use tempfile::TempDir;
+
+use super::*;
+use crate::testing::{Given, add_node, add_source, bound, refusing};
+
+mod changes;
+
+/// Low watermarks of a node without consumers.
+#[derive(Debug)]
+struct NoFloors;
+
+impl Floors for NoFloors {
+    fn floor(&self, _: &str) -> Option<Checkpoint> {
+        None
+    }
+
+    fn cursors(&self, _: &str) -> Vec<(String, Arc<Cursor>)> {
+        Vec::new()
+    }
+
+    fn moves(&self) -> watch::Receiver<u64> {
+        watch::channel(0).1
+    }
+}
+
+/// Creates the sources of node `n2`.
+fn sources(consensus: &Arc<Given>) -> (TempDir, Sources) {
+    sources_of(consensus, ClusterId(1))
+}
+
+fn sources_of(consensus: &Arc<Given>, cluster: ClusterId) -> (TempDir, Sources) {
+    let folder = tempfile::tempdir().unwrap();
+    let text = format!(
+        "[node]\nname = \"n2\"\ndata_dir = \"{}\"",
+        folder.path().display()
+    );
+    let config = Config::from_text("test.toml", &text).unwrap();
+    let consensus: Arc<dyn Consensus> = Arc::<Given>::clone(consensus);
+    let logs = Arc::new(Logs::new(&config));
+    let sources = Sources::new(&config, consensus, Arc::new(NoFloors), cluster, logs);
+    (folder, sources)
+}
+
+/// Returns a database URL at which nothing listens.
+fn url_of(name: &str) -> String {
+    format!("postgres://pgcapture@{}/{name}", refusing())
+}
+
+fn add(name: &str) -> Command {
+    add_source(name, &url_of(name))
+}
+
+fn assign(name: &str, node: &str, after: u64) -> Command {
+    Command::Assign {
+        name: name.to_owned(),
+        node: node.to_owned(),
+        after: Epoch(after),
+    }
+}
+
+fn remove(name: &str) -> Command {
+    let name = name.to_owned();
+    Command::RemoveSource { name }
+}
+
+/// Sets up two nodes and a source that this node used to own. Its local change log ends at 5/0.
+async fn a_log_was_left() -> (Arc<Given>, TempDir, Sources) {
+    let consensus = Arc::<Given>::default();
+    consensus.apply([
+        add_node(1, refusing()),
+        add_node(2, refusing()),
+        add("shop"),
+    ]);
+    consensus.apply([assign("shop", "n2", 0)]);
+    let (folder, sources) = sources(&consensus);
+    assert!(sources.open_log("shop").await);
+    let log = sources.logs.get("shop").unwrap();
+    let mut writer = log.open_writer(Epoch(1)).await.unwrap();
+    let end = Batch::progress(Lsn(5 << 32), PgTime(0));
+    writer.append(end).await.unwrap();
+    writer.flush().await.unwrap();
+    consensus.apply([assign("shop", "n1", 1)]);
+    (consensus, folder, sources)
+}
+
+fn resume_lsn(sources: &Sources) -> Lsn {
+    sources.logs.get("shop").unwrap().tail().borrow().resume_lsn
+}
+
+#[tokio::test]
+async fn a_source_of_the_same_name_does_not_go_on_in_the_log_of_another() {
+    let (consensus, _folder, sources) = a_log_was_left().await;
+    // When the same source returns, it keeps its change log.
+    consensus.apply([assign("shop", "n2", 2)]);
+    assert!(sources.open_log("shop").await);
+    assert_eq!(resume_lsn(&sources), Lsn(5 << 32));
+    // The source is removed and recreated for a rebuilt server, and this node sees all the changes
+    // at once.
+    consensus.apply([remove("shop"), add("shop"), assign("shop", "n2", 3)]);
+    assert!(sources.open_log("shop").await);
+    assert_eq!(resume_lsn(&sources), Lsn(0));
+}
+
+#[tokio::test]
+async fn the_log_of_a_source_that_went_elsewhere_is_closed_once_nobody_has_it() {
+    let (consensus, _folder, sources) = a_log_was_left().await;
+    let close = async || {
+        let is_elsewhere = |name: &str| sources.is_elsewhere(name);
+        sources.logs.close_unused(is_elsewhere).await
+    };
+    let reader = sources.logs.get("shop");
+    assert!(!close().await && sources.logs.get("shop").is_some());
+    drop(reader);
+    assert!(close().await && sources.logs.get("shop").is_none());
+    consensus.apply([assign("shop", "n2", 2)]);
+    assert!(sources.open_log("shop").await);
+    assert!(close().await);
+    assert_eq!(resume_lsn(&sources), Lsn(5 << 32), "it is back");
+}
+
+#[tokio::test]
+async fn the_log_of_a_source_that_others_removed_leaves_the_disk() {
+    let (consensus, folder, sources) = a_log_was_left().await;
+    let left = || folder.path().join("logs/shop").exists();
+    assert!(sources.sweep_logs().await);
+    assert!(left(), "it may come back");
+    consensus.apply([remove("shop")]);
+    // This must also work after a restart.
+    sources.logs.close().await;
+    assert!(sources.sweep_logs().await);
+    assert!(!left() && sources.logs.get("shop").is_none());
+}
+
+fn definition_of(server: &Server) -> Definition {
+    definition_at(server.url("postgres"))
+}
+
+pub(super) fn definition_at(url: String) -> Definition {
+    let section = SourceSection {
+        url,
+        ..SourceSection::default()
+    };
+    Definition::new("shop", section, "", Origin::Command).unwrap()
+}
+
+#[tokio::test]
+async fn a_place_for_a_log_is_checked_before_anything_is_made() {
+    let consensus = Arc::<Given>::default();
+    let (_folder, sources) = sources(&consensus);
+    let definition = |log: &str| {
+        let mut definition = definition_at(url_of("shop"));
+        definition.record.log = log.parse().unwrap();
+        definition
+    };
+    let topic = "pulsar://broker/changes";
+    let refused = sources.plan(&definition(topic)).await.unwrap_err();
+    let text = refused.to_string();
+    assert!(
+        text.contains("requires protocol version 5 on every node"),
+        "{text}"
+    );
+    let raise = |to| Command::RaiseProtocol {
+        to,
+        nodes: [].into(),
+    };
+    consensus.apply((2..=5).map(raise));
+    let mut other = definition(topic).record;
+    other.source.name = "audit".to_owned();
+    other.source.stream = "audit".to_owned();
+    consensus.apply([Command::add(other)]);
+    let gone = CancellationToken::new();
+    let refused = sources.add(definition(topic), &gone).await.unwrap_err();
+    assert!(
+        refused.to_string().ends_with("source \"audit\""),
+        "{refused}"
+    );
+    assert_eq!(refused.explanation().code, "PGC-N11");
+}
+
+#[tokio::test]
+async fn a_log_is_not_moved_to_where_somebody_else_writes() {
+    let consensus = Arc::<Given>::default();
+    let (_folder, sources) = sources(&consensus);
+    consensus.apply([add("shop")]);
+    let change = |log: &str| Change {
+        name: "shop".to_owned(),
+        log: log.parse().ok(),
+        ..Change::default()
+    };
+    let same = sources.change(change("embedded"), false).await.unwrap();
+    assert!(same.is_done && same.lines.is_empty());
+    let refused = sources
+        .change(change("follow:pulsar://broker/shop"), true)
+        .await;
+    let refused = refused.unwrap_err();
+    assert!(refused.to_string().contains("cannot be moved"), "{refused}");
+}
+
+#[tokio::test]
+async fn a_limit_of_kept_wal_changes_in_what_is_named() {
+    let consensus = Arc::<Given>::default();
+    let (_folder, sources) = sources(&consensus);
+    consensus.apply([add("shop")]);
+    let mut definition = definition_at(url_of("shop"));
+    definition.record.wal.policy = Some(WalPolicy::DropWithGap);
+    sources
+        .add(definition.clone(), &CancellationToken::new())
+        .await
+        .unwrap();
+    definition.record.wal = WalWish {
+        limit_bytes: Some(20 << 30),
+        ..WalWish::default()
+    };
+    sources
+        .add(definition, &CancellationToken::new())
+        .await
+        .unwrap();
+    let known = consensus.state.borrow().wal_wishes["shop"];
+    assert_eq!(known.policy, Some(WalPolicy::DropWithGap));
+    assert_eq!(known.limit_bytes, Some(20 << 30));
+}
+
+/// Without this check, all checks would pass and the server would then reject the setup with its
+/// own error.
+#[tokio::test]
+async fn a_role_that_may_not_publish_is_told_so_before() {
+    let (server, mut owner) = server_with_table().await;
+    let made = "CREATE ROLE reader LOGIN REPLICATION";
+    owner.query(made).await.unwrap();
+    let (_folder, sources) = sources(&Arc::<Given>::default());
+    let mut definition = definition_of(&server);
+    let url = &mut definition.record.source.url;
+    *url = url.replace("postgres@", "reader@");
+    let problems = async || {
+        let plan = sources.plan(&definition).await.unwrap();
+        let checks = plan.checks.into_iter();
+        let found = checks.filter(|check| !check.code.is_empty());
+        let found = found.map(|check| (check.code, check.text));
+        found.collect::<Vec<_>>()
+    };
+
+    let found = problems().await;
+    assert_eq!(found.len(), 2, "{found:?}");
+    assert!(found.iter().all(|(code, _)| *code == "PGC-S09"));
+    assert!(
+        found[0].1.contains("no CREATE on \"postgres\""),
+        "{found:?}"
+    );
+    assert!(found[1].1.contains("\"public\".\"t\""), "{found:?}");
+    // Once the owner has run the printed statement, the role can do the rest.
+    let publish = "CREATE PUBLICATION pgcapture_shop FOR TABLE t";
+    owner.query(publish).await.unwrap();
+    assert_eq!(problems().await, []);
+}
+
+/// Adds `shop` while proposals fail with `refusal`. Returns the error and whether the slot still
+/// exists.
+async fn add_where(
+    server: &Server,
+    sources: &Sources,
+    consensus: &Given,
+    refusal: fn() -> ProposeError,
+) -> (SourceError, bool) {
+    *consensus.refusal.lock().unwrap() = Some(refusal);
+    let definition = definition_of(server);
+    let slot = definition.slot.clone();
+    let error = sources
+        .add(definition, &CancellationToken::new())
+        .await
+        .unwrap_err();
+    let slot = catalog::slot(&mut connect(server).await, &slot).await;
+    (error, slot.unwrap().is_some())
+}
+
+async fn connect(server: &Server) -> Connection {
+    let config = pgcapture_actors::postgres::Config::parse(&server.url("postgres")).unwrap();
+    Connection::connect(&config.with_default_search_path(), Replication::Off)
+        .await
+        .unwrap()
+}
+
+/// Starts a server with one table and opens a session on it.
+async fn server_with_table() -> (Server, Connection) {
+    let server = Server::start().await.unwrap();
+    let mut connection = connect(&server).await;
+    let table = "CREATE TABLE t (id int PRIMARY KEY)";
+    connection.query(table).await.unwrap();
+    (server, connection)
+}
+
+#[tokio::test]
+async fn a_slot_that_waits_for_a_transaction_is_given_up_with_the_node() {
+    let (server, mut open) = server_with_table().await;
+    open.query("BEGIN; INSERT INTO t VALUES (1)").await.unwrap();
+    let (_folder, sources) = sources(&Arc::default());
+    let stop = async {
+        let waits = "SELECT pid FROM pg_stat_activity WHERE wait_event = 'transactionid'";
+        while open.query(waits).await.unwrap().is_empty() {
+            // Statistics views are cached for the duration of a transaction.
+            open.query("SELECT pg_stat_clear_snapshot()").await.unwrap();
+        }
+        sources.give_up_setups();
+    };
+    let gone = CancellationToken::new();
+    let (added, ()) = tokio::join!(sources.add(definition_of(&server), &gone), stop);
+    let error = added.unwrap_err();
+    assert_eq!(error.explanation().code, "PGC-G09", "{error}");
+    open.query("COMMIT").await.unwrap();
+    for left in ["pg_replication_slots", "pg_publication"] {
+        let rows = open.query(&format!("SELECT 1 FROM {left}")).await.unwrap();
+        assert!(rows.is_empty(), "{left}");
+    }
+}
+
+#[tokio::test]
+async fn a_slot_stays_when_its_source_may_have_been_added() {
+    let (server, _session) = server_with_table().await;
+    let consensus = Arc::<Given>::default();
+    let (_folder, sources) = sources(&consensus);
+
+    let refused = || ProposeError::Refused(Refusal::TooManySources);
+    let too_large = || ProposeError::TooLarge {
+        bytes: 2,
+        bytes_max: 1,
+    };
+    for answer in [refused as fn() -> ProposeError, too_large] {
+        let (error, is_left) = add_where(&server, &sources, &consensus, answer).await;
+        assert!(!is_left, "{error}");
+    }
+    let unknown = || ProposeError::Unavailable {
+        reason: String::new(),
+    };
+    let failed = || ProposeError::Store {
+        reason: "PGC-N04: the disk is full".to_owned(),
+    };
+    for answer in [unknown as fn() -> ProposeError, failed] {
+        let (error, is_left) = add_where(&server, &sources, &consensus, answer).await;
+        assert!(is_left, "{error}");
+        assert!(matches!(error, SourceError::Unsettled { .. }), "{error:?}");
+        assert!(error.to_string().contains("may have been added"), "{error}");
+        assert!(!error.to_string().contains("PGC-"), "{error}");
+        assert!(error.next().contains("again, which is safe"), "{error:?}");
+    }
+    // The next attempt passes all checks.
+    let plan = sources.plan(&definition_of(&server)).await.unwrap();
+    assert!(!plan.has_errors(), "{plan:?}");
+}
+
+/// Returns the lines of one metric as this node exports them.
+fn page(sources: &Sources, metric: &str) -> Vec<String> {
+    let recorder = PrometheusBuilder::new().build_recorder();
+    metrics::with_local_recorder(&recorder, || sources.report_metrics());
+    let page = recorder.handle().render();
+    let lines = page.lines().filter(|line| line.starts_with(metric));
+    lines.map(str::to_owned).collect()
+}
+
+#[tokio::test]
+async fn a_gap_without_an_end_is_told_by_the_owner() {
+    let (consensus, _folder, sources) = a_log_was_left().await;
+    let open = || {
+        let line = page(&sources, "pgcapture_gap_open{").concat();
+        line.rsplit(' ').next().map(str::to_owned)
+    };
+    let declare = |to| Command::DeclareGap {
+        name: "shop".to_owned(),
+        gap: Gap {
+            from: Lsn(5),
+            to,
+            reason: "slot_dropped".to_owned(),
+            declared_at: PgTime(0),
+        },
+    };
+    consensus.apply([declare(None)]);
+    assert_eq!(open().as_deref(), Some("0"), "it is not ours");
+    consensus.apply([assign("shop", "n2", 2)]);
+    assert_eq!(open().as_deref(), Some("1"));
+    consensus.apply([declare(Some(Lsn(9)))]);
+    assert_eq!(open().as_deref(), Some("0"));
+}
+
+#[tokio::test]
+async fn only_the_owner_of_a_source_says_in_which_state_it_is() {
+    let (consensus, _folder, sources) = a_log_was_left().await;
+    let states = || -> Vec<String> {
+        let lines = page(&sources, "pgcapture_slot_state{");
+        let now = lines.iter().filter_map(|line| line.strip_suffix("\"} 1"));
+        let words = now.filter_map(|line| line.rsplit('"').next());
+        words.map(str::to_owned).collect()
+    };
+    assert!(states().is_empty(), "{:?}", states());
+    consensus.apply([assign("shop", "n2", 2)]);
+    assert_eq!(states(), ["starting"]);
+    let (name, paused) = ("shop".to_owned(), true);
+    consensus.apply([Command::SetPaused { name, paused }]);
+    assert_eq!(states(), ["paused"]);
+}
+
+#[tokio::test]
+async fn a_server_that_is_back_is_seen_before_its_sources_are_moved() {
+    let (socket, address) = bound();
+    let consensus = Arc::<Given>::default();
+    consensus.apply([add_source("shop", &format!("postgres://me@{address}/shop"))]);
+    let (_folder, sources) = sources(&consensus);
+    let (mut report, stop) = (sources.report.subscribe(), CancellationToken::new());
+    let watching = async {
+        let away = report.wait_for(|report| !report.unreachable.is_empty());
+        drop(away.await.unwrap());
+        let _listener = socket.listen(8).unwrap();
+        let back = report.wait_for(|report| report.unreachable.is_empty());
+        let back = tokio::time::timeout(UNREACHABLE_MAX / 2, back).await;
+        assert!(matches!(back, Ok(Ok(_))), "it is back");
+        stop.cancel();
+    };
+    tokio::join!(sources.look_around(stop.clone()), watching);
+}
+
+#[tokio::test]
+async fn a_full_disk_is_told() {
+    let (_folder, sources) = sources(&Arc::default());
+    let (full, is_full) = watch::channel(true);
+    let mut report = sources.report.subscribe();
+    let told = async {
+        drop(report.wait_for(|report| report.is_full).await.unwrap());
+        full.send_replace(false);
+        drop(report.wait_for(|report| !report.is_full).await.unwrap());
+        drop(full);
+    };
+    tokio::join!(sources.tell_full(is_full), told);
+}

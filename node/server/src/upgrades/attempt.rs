@@ -1,0 +1,317 @@
+//! The first phase of a switchover, up to the commit that swaps the databases.
+//!
+//! It may be interrupted at any point. `opening` does all the necessary cleanup.
+
+use std::time::Duration;
+
+use pgcapture_actors::{
+    clock,
+    postgres::{
+        apply::position::Position,
+        copy::Refreshes,
+        ddl::{hand_over_ddl_capture, maintain_ddl_capture},
+        sequences::copy_sequences,
+        upgrade::{Capture, Database, PgBouncer},
+    },
+};
+use pgcapture_config::{check::Verdict, units::human_duration};
+use pgcapture_engine::{
+    checkpoint::Checkpoint,
+    cluster::{Exchange, Remark, SwitchoverKind, SwitchoverStep},
+    codes::{self, upgrade::GIVEN_UP, upgrade::NOT_NOW, upgrade::TOO_SLOW},
+    coverage::Wish,
+    lsn::Lsn,
+    verify::VerifyOptions,
+};
+use tokio::time::{Instant, sleep, timeout};
+
+use super::{Pair, Run, Sides, StartOptions, failure, journal::SwitchoverOptions};
+use crate::{followers::FollowerState, sources::SourceError};
+
+/// Time for the replica to get close to the source while the source still accepts writes.
+const CATCH_UP_MAX: Duration = Duration::from_secs(120);
+
+/// Maximum attempts to compare the schemas while a migration changes or locks them.
+/// `COMPARISON_DELAY` is the pause after each.
+const COMPARISONS_MAX: u32 = 5;
+const COMPARISON_DELAY: Duration = Duration::from_millis(500);
+
+/// The replica is close enough when a commit reaches it within the maximum downtime divided by this
+/// value.
+const CLOSE_PART: u32 = 10;
+
+fn migrating() -> SourceError {
+    let text = "the schemas cannot be compared while a migration changes or locks them";
+    failure(&GIVEN_UP, text)
+}
+
+impl Sides {
+    /// Emits schema changes that fire no event trigger and have not been detected yet, such as
+    /// `REASSIGN OWNED`.
+    async fn report_silent_changes(&mut self) -> Result<(), SourceError> {
+        let publication = &self.pair.source.publication;
+        Ok(maintain_ddl_capture(self.from.connection(), publication, true).await?)
+    }
+}
+
+impl Run {
+    /// Runs the switchover and swaps the databases. A rehearsal skips only the swap.
+    pub(super) async fn attempt(&self, options: SwitchoverOptions) -> Result<(), SourceError> {
+        let (journal, limit) = (&self.journal, options.downtime_max);
+        let pair = self.upgrades.pair(&self.name)?;
+        let checked = journal.step("check both databases", Box::pin(self.check(pair)));
+        let (mut sides, capture) = checked.await?;
+        let schemas = Box::pin(self.compare_live_schemas(&mut sides, options));
+        journal.step("compare their schemas", schemas).await?;
+        if options.verifies {
+            let verify = Box::pin(self.verify(&sides.pair));
+            journal.step("compare their rows", verify).await?;
+        }
+        let prepare = Box::pin(self.prepare(&mut sides, &capture, options));
+        let mut exchange = journal.step("prepare them", prepare).await?;
+        let console = match &self.switchover.pooler {
+            Some(pooler) => Some(self.upgrades.console(&self.name, pooler).await?),
+            None => None,
+        };
+        let catch_up = Box::pin(async {
+            // Preparing has changed both catalogs. After this comparison, the check during the
+            // fence usually needs only their fingerprints.
+            self.compare_live_schemas(&mut sides, options).await?;
+            self.catch_up(&mut sides, limit).await
+        });
+        journal.step("catch up", catch_up).await?;
+
+        self.advance(SwitchoverStep::Fence(clock::now())).await?;
+        let fenced = Box::pin(self.fence(&mut sides, &capture, options, console));
+        let Ok(fenced) = timeout(limit, fenced).await else {
+            let (step, limit) = (journal.current(), human_duration(limit));
+            let text = format!("the switchover timed out after {limit} at step: {step}");
+            return Err(failure(&TOO_SLOW, text));
+        };
+        (exchange.drained, exchange.slot_lsn) = fenced?;
+        if self.switchover.kind == SwitchoverKind::Rehearsal {
+            return Ok(());
+        }
+        let exchange = self.advance(SwitchoverStep::Exchange(Box::new(exchange)));
+        journal.step("change places", exchange).await
+    }
+
+    /// Repeats the upgrade checks, because the database may have changed since the upgrade was
+    /// planned.
+    ///
+    /// The set of captured tables is read first and compared again during the fence, which confirms
+    /// that the checks still hold.
+    async fn check(&self, pair: Pair) -> Result<(Sides, Capture), SourceError> {
+        let status = self.upgrades.followers.status(&pair.replica);
+        let rests = matches!(status.state, FollowerState::Halted | FollowerState::Paused);
+        if rests || pair.source.paused {
+            let text = match rests {
+                true => format!("replica {} is {}", pair.replica.name, status.state.as_str()),
+                false => format!("source {} is paused", self.name),
+            };
+            return Err(failure(&NOT_NOW, text));
+        }
+        let (source, other) = self.upgrades.configs(&pair)?;
+        let mut from = Database::take(&source).await?;
+        let to = Database::take(&other).await?;
+        if from.is_fenced().await? {
+            let text = "the source has default_transaction_read_only set by another client";
+            return Err(failure(&NOT_NOW, text));
+        }
+        let capture = from.capture(&pair.source.publication).await?;
+        let options = StartOptions {
+            is_partial: pair.upgrade.is_partial,
+            ..StartOptions::default()
+        };
+        let plan = self.upgrades.check(&pair.source, (&other, false), options);
+        for check in plan.await?.checks {
+            let explanation = codes::find(&check.code).unwrap_or(&NOT_NOW);
+            if check.is_error() {
+                return Err(failure(explanation, check.text));
+            }
+            if check.verdict == Verdict::Warning {
+                self.journal.warn(Remark::new(explanation, &check.text));
+            }
+        }
+        let sides = Sides {
+            pair,
+            from,
+            to,
+            compared: None,
+            differed: Vec::new(),
+        };
+        Ok((sides, capture))
+    }
+
+    /// Compares the schemas while the source accepts writes. Retries if a migration runs
+    /// concurrently.
+    async fn compare_live_schemas(
+        &self,
+        sides: &mut Sides,
+        options: SwitchoverOptions,
+    ) -> Result<(), SourceError> {
+        for _ in 0..COMPARISONS_MAX {
+            sides.report_silent_changes().await?;
+            let before = sides.source_fingerprint().await?;
+            timeout(CATCH_UP_MAX, self.drain(sides))
+                .await
+                .unwrap_or_else(|_| {
+                    Err(failure(
+                        &TOO_SLOW,
+                        "timed out waiting for the replica to catch up with the source",
+                    ))
+                })?;
+            if self.compare_schemas(sides, Some(before), options).await? {
+                return Ok(());
+            }
+            sleep(COMPARISON_DELAY).await;
+        }
+        Err(migrating())
+    }
+
+    async fn verify(&self, pair: &Pair) -> Result<(), SourceError> {
+        let followers = &self.upgrades.followers;
+        // The replica's status may not yet show that a table copy has finished.
+        let deadline = Instant::now() + CATCH_UP_MAX;
+        while followers.status(&pair.replica).state == FollowerState::Copying
+            && Instant::now() < deadline
+        {
+            sleep(COMPARISON_DELAY).await;
+        }
+        let compared = followers.verify(&pair.replica.name, VerifyOptions::default());
+        let compared = compared.await?;
+        match compared.is_equal() {
+            true => Ok(()),
+            false => Err(failure(&codes::verify::DIFFERENT, compared.summary())),
+        }
+    }
+
+    /// Does all the work that needs no fence. The positions in the returned `Exchange` are filled
+    /// in during the fence.
+    async fn prepare(
+        &self,
+        sides: &mut Sides,
+        capture: &Capture,
+        options: SwitchoverOptions,
+    ) -> Result<Exchange, SourceError> {
+        // The replica must have every published table.
+        self.catch_up(sides, options.downtime_max).await?;
+        let Sides { pair, from, to, .. } = sides;
+        let Pair {
+            source, replica, ..
+        } = &*pair;
+        to.drop_slot(&source.slot).await?;
+        let publication = to.publish(&source.publication, capture).await?;
+        let wish = Wish::new(&source.tables, &source.exclude);
+        let wish = source.owns_publication.then_some(&wish);
+        let connections = (from.connection(), to.connection());
+        hand_over_ddl_capture(connections, &source.publication, wish).await?;
+        let views = Refreshes::read(from.connection()).await?;
+        for failed in to.refresh(&views).await? {
+            let explanation = &codes::upgrade::SCHEMA_DIFFERS;
+            if !failed.has_rows && !options.accepts_differences {
+                return Err(failure(explanation, failed.text));
+            }
+            self.journal
+                .warn(Remark::new(&codes::upgrade::NOT_FOLLOWED, &failed.text));
+        }
+        to.remember_identities(&from.former_identities().await?)
+            .await?;
+        to.analyze().await?;
+        to.guard().await?;
+        to.fence().await?;
+        from.guard().await?;
+        let (sources, replicas) = (
+            self.upgrades.sources.secrets(),
+            self.upgrades.followers.secrets(),
+        );
+        let of_source = (source.name.as_str(), source.password.as_ref());
+        let of_replica = (replica.name.as_str(), replica.password.as_ref());
+        let source_password = sources.adopt(of_source, replicas, of_replica);
+        let replica_password = replicas.adopt(of_replica, sources, of_source);
+        Ok(Exchange {
+            drained: Checkpoint::default(),
+            server: to.server().await?,
+            slot_lsn: Lsn::ZERO,
+            publication,
+            source_password: source_password.map_err(SourceError::of_secret)?,
+            replica_password: replica_password.map_err(SourceError::of_secret)?,
+        })
+    }
+
+    /// Waits until the replica's lag is small, because any lag remaining at the fence adds to the
+    /// downtime.
+    async fn catch_up(&self, sides: &mut Sides, downtime_max: Duration) -> Result<(), SourceError> {
+        let close = downtime_max / CLOSE_PART;
+        let rounds = async {
+            loop {
+                let began = Instant::now();
+                self.drain(sides).await?;
+                if began.elapsed() <= close {
+                    return Ok(());
+                }
+            }
+        };
+        timeout(CATCH_UP_MAX, rounds).await.unwrap_or_else(|_| {
+            let close = human_duration(close);
+            let text = format!("the replica still lags the source by more than {close}");
+            Err(failure(&TOO_SLOW, text))
+        })
+    }
+
+    /// Waits until the replica has applied everything that the source has committed so far.
+    async fn drain(&self, sides: &mut Sides) -> Result<Position, SourceError> {
+        let mark = sides.from.mark().await?;
+        let history = self.upgrades.state().history(&self.name).cloned();
+        let mark = history.unwrap_or_default().position(mark);
+        Ok(sides.to.applied(&sides.pair.replica.log_id(), mark).await?)
+    }
+
+    /// Runs the steps of the downtime. Returns the old source's last checkpoint and the start LSN
+    /// of the new source's slot.
+    async fn fence(
+        &self,
+        sides: &mut Sides,
+        capture: &Capture,
+        options: SwitchoverOptions,
+        mut console: Option<PgBouncer>,
+    ) -> Result<(Checkpoint, Lsn), SourceError> {
+        let journal = &self.journal;
+        if let Some(console) = &mut console {
+            journal.step("pause PgBouncer", console.pause()).await?;
+        }
+        journal.step("fence the source", sides.from.fence()).await?;
+        let drain = async {
+            sides.report_silent_changes().await?;
+            self.drain(sides).await
+        };
+        let drained = journal.step("drain it", drain).await?;
+        let schemas = Box::pin(async {
+            match self.compare_schemas(sides, None, options).await? {
+                true => Ok(()),
+                false => Err(migrating()),
+            }
+        });
+        journal.step("check the schemas again", schemas).await?;
+        let Sides { pair, from, to, .. } = sides;
+        if from.capture(&pair.source.publication).await? != *capture {
+            let text = "tables were created, dropped or published during the switchover";
+            return Err(failure(&GIVEN_UP, text));
+        }
+        let sequences = copy_sequences(from.connection(), to.connection());
+        journal.step("set the sequences", sequences).await?;
+        let reverse = async {
+            from.follow_from(&pair.replica.log_id(), &drained).await?;
+            to.create_slot(&pair.source.slot).await
+        };
+        let slot_lsn = journal.step("set up replication back", reverse).await?;
+        // Do this last, because it cannot be undone.
+        if self.switchover.kind != SwitchoverKind::Rehearsal
+            && let (Some(console), Some(pooler)) = (&mut console, &self.switchover.pooler)
+        {
+            let redirect = console.redirect(&pooler.led_to);
+            journal.step("redirect PgBouncer", redirect).await?;
+        }
+        Ok((drained.checkpoint, slot_lsn))
+    }
+}
