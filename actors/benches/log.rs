@@ -17,8 +17,8 @@ use pgcapture_actors::log::{
     embedded::{EmbeddedLog, EmbeddedLogOptions},
 };
 use pgcapture_engine::{
-    batch::{Batch, BatchBuilder, EntryKind},
     checkpoint::{Checkpoint, Epoch},
+    log::batch::{Batch, BatchBuilder, EntryKind},
     lsn::{Lsn, PgTime},
 };
 use tempfile::TempDir;

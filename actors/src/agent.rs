@@ -51,7 +51,9 @@ use std::{
 };
 
 use actix::Arbiter;
-use pgcapture_engine::{backoff::Backoff, codes, decoder::DecodeError, fence::AgentName};
+use pgcapture_engine::{
+    backoff::Backoff, codes, decode::decoder::DecodeError, slot::fence::AgentName,
+};
 use tokio::{sync::watch, time::sleep};
 use tokio_util::sync::CancellationToken;
 use tracing::{debug, error, info, warn};

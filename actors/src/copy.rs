@@ -16,8 +16,8 @@ use std::{
 
 use futures_util::future::try_join_all;
 use pgcapture_engine::{
+    apply::initial_copy::{CopyProgress, CopyStep, Piece, cut},
     codes::initial_copy as codes,
-    copy::{CopyProgress, CopyStep, Piece, cut},
     lsn::Lsn,
 };
 use tokio::sync::watch;

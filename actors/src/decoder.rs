@@ -1,7 +1,7 @@
 //! The decoder actor, which owns the task that reads one replication slot.
 //!
 //! The task ([`slot_reader`]) gets pgoutput messages by streaming from a walsender, catching up
-//! with COPY, or reading the WAL directly. It decodes them with [`pgcapture_engine::decoder`] and
+//! with COPY, or reading the WAL directly. It decodes them with [`pgcapture_engine::decode::decoder`] and
 //! publishes batches.
 //!
 //! The actor provides only the mailbox and controls the task's lifetime. It is notified of the LSN
@@ -33,11 +33,13 @@ use actix::{
     Handler, Message, WrapFuture as _,
 };
 use pgcapture_engine::{
-    asked_form::Refused,
     codes::source as codes,
+    decode::{
+        transcode::{Shape, UnknownType},
+        value_format::Refused,
+    },
     lsn::Lsn,
-    slot_mode::SlotMode,
-    transcode::{Shape, UnknownType},
+    slot::mode::SlotMode,
 };
 use tokio::sync::{oneshot, watch};
 use tracing::{debug, warn};
@@ -143,8 +145,8 @@ impl SlotReader {
 /// Recovery when the server cannot send a change in the requested format.
 ///
 /// The stream ends at that change, possibly in the middle of a transaction. The reader restarts it
-/// at the same position, either in another format ([`pgcapture_engine::asked_form`]) or from a copy
-/// of the slot ([`pgcapture_engine::two_phase`]). Changes that are already in the change log are
+/// at the same position, either in another format ([`pgcapture_engine::decode::value_format`]) or from a copy
+/// of the slot ([`pgcapture_engine::decode::two_phase`]). Changes that are already in the change log are
 /// dropped, as after a lost connection. The pipeline keeps running.
 impl SlotReader {
     /// Restarts the stream in another format if that avoids `error`. Otherwise returns `error`.

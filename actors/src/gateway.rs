@@ -15,7 +15,7 @@
 //! # Invariants
 //!
 //! - Dump rows are merged into the stream at their exact position: after every earlier change, and
-//!   before every change at or after that position ([`pgcapture_engine::subscription`]).
+//!   before every change at or after that position ([`pgcapture_engine::delivery::subscription`]).
 //! - An acknowledgement is committed once its cursor is durable. Cursors are saved together, every
 //!   [`CURSOR_SAVE_INTERVAL`] and when a session ends.
 //! - A position that retention has removed is an error. A session never silently starts later.
@@ -56,8 +56,8 @@ mod actor;
 
 use std::{collections::BTreeSet, sync::Arc};
 
-use pgcapture_engine::capture_options::StartAt;
-pub use pgcapture_engine::subscription::SubscriptionStatus;
+use pgcapture_engine::delivery::capture_options::StartAt;
+pub use pgcapture_engine::delivery::subscription::SubscriptionStatus;
 
 use self::{
     actor::{Door, EndSessions, StartSession},

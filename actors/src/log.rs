@@ -9,7 +9,7 @@
 //!
 //! The backends are [`embedded`], [`pulsar`] and, for tests, [`memory`]. [`routed`], [`selected`]
 //! and [`gate`] wrap another change log. To add a backend, also add a variant to
-//! [`pgcapture_engine::log_place::LogPlace`] and one to the node's `logs/open.rs`, and review the
+//! [`pgcapture_engine::log::backend::LogPlace`] and one to the node's `logs/open.rs`, and review the
 //! callers of `LogPlace::topic`.
 
 pub mod embedded;
@@ -36,11 +36,11 @@ use std::{fmt::Debug, io, path::PathBuf};
 use async_trait::async_trait;
 use futures_util::future::{BoxFuture, pending};
 use pgcapture_engine::{
-    batch::Batch,
     checkpoint::{Checkpoint, Epoch},
     codes::{Explanation, log as codes},
-    confirm::Origin,
+    log::batch::Batch,
     lsn::{Lsn, PgTime},
+    slot::confirm::Origin,
 };
 use tokio::sync::watch;
 

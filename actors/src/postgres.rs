@@ -36,7 +36,7 @@ pub mod upgrade;
 pub(crate) mod verify;
 pub mod wal;
 
-pub use pgcapture_engine::coverage::quote_ident;
+pub use pgcapture_engine::tables::coverage::quote_ident;
 
 pub use self::{
     config::{

@@ -9,7 +9,7 @@ use actix::{
     Actor, ActorFutureExt as _, Addr, ArbiterHandle, AtomicResponse, Context, Handler,
     MailboxError, Message, WrapFuture as _,
 };
-use pgcapture_engine::{batch::Batch, confirm::Origin};
+use pgcapture_engine::{log::batch::Batch, slot::confirm::Origin};
 
 use crate::{
     agent::Lease,

@@ -12,16 +12,15 @@
 use std::{collections::BTreeSet, sync::Arc, time::Duration};
 
 use pgcapture_engine::{
+    apply::verify::{
+        SchemaDifference, SchemaReport, TableReport, Verification, VerifyOptions, VerifyProgress,
+    },
     backoff::Backoff,
     checkpoint::Checkpoint,
     codes::{Explanation, initial_copy::SNAPSHOT_WAITS, verify as codes},
-    coverage::Wish,
     dump::TableName,
     lsn::Lsn,
-    table_pattern::TablePattern,
-    verify::{
-        SchemaDifference, SchemaReport, TableReport, Verification, VerifyOptions, VerifyProgress,
-    },
+    tables::{coverage::Wish, pattern::TablePattern},
 };
 use tokio::{
     sync::watch,

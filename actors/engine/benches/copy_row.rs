@@ -9,9 +9,9 @@
 use std::hint::black_box;
 
 use criterion::{Criterion, Throughput, criterion_group, criterion_main};
-use pgcapture_engine::{
+use pgcapture_engine::dump::{
+    TableName,
     copy_row::{RowColumn, RowEncoder, ValueForm},
-    dump::TableName,
 };
 
 const ROW_COUNT: usize = 100_000;

@@ -18,7 +18,7 @@ use std::hint::black_box;
 
 use criterion::{Criterion, Throughput, criterion_group, criterion_main};
 use pgcapture_engine::{
-    decoder::{Decoder, DecoderOptions},
+    decode::decoder::{Decoder, DecoderOptions},
     lsn::Lsn,
 };
 use server::{Column, Value};

@@ -7,11 +7,13 @@ use std::{hint::black_box, sync::Arc, time::Duration};
 use bytes::Bytes;
 use criterion::{BatchSize, Criterion, Throughput, criterion_group, criterion_main};
 use pgcapture_engine::{
-    batch::{BatchBuilder, EntryKind},
-    capture_options::CaptureOptions,
     checkpoint::Checkpoint,
-    filter::{Filter, go_regex},
-    ledger::{Ack, AckKind, Cursor, Ledger, ParcelBody, Part, SessionId, Slot, Terms},
+    delivery::{
+        capture_options::CaptureOptions,
+        filter::{Filter, go_regex},
+        ledger::{Ack, AckKind, Cursor, Ledger, ParcelBody, Part, SessionId, Slot, Terms},
+    },
+    log::batch::{BatchBuilder, EntryKind},
     lsn::{Lsn, PgTime},
 };
 use pgcapture_proto::pgcapture::{Change, Message, message};

@@ -15,6 +15,10 @@
 //! - [`recovery`] determines how far a promoted standby had applied the change log.
 
 pub mod change;
+pub mod initial_copy;
+pub mod schema;
+pub mod upgrade;
+pub mod verify;
 
 pub mod guard;
 

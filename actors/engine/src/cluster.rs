@@ -10,6 +10,7 @@
 //! - The epoch of a source name never decreases, even if the source is removed and added again.
 //! - No two sources share a stream, a topic, or a slot on the same server.
 
+pub mod membership;
 mod source;
 
 mod record;
@@ -93,11 +94,8 @@ pub use self::{
 };
 use crate::{
     checkpoint::{Checkpoint, Epoch},
-    confirm,
-    history::History,
-    log_place::LogPlace,
-    reader_choice::ReaderWish,
-    wal_guard::WalWish,
+    log::backend::LogPlace,
+    slot::{confirm, history::History, reader_choice::ReaderWish, wal_guard::WalWish},
 };
 
 /// A change to the cluster state. It is either applied atomically or rejected.

@@ -8,6 +8,7 @@
 //!
 //! This module does not read rows or assign work.
 
+pub mod copy_row;
 mod pages;
 
 mod keys;

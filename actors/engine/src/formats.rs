@@ -82,10 +82,12 @@ mod tests {
 
     use super::*;
     use crate::{
-        batch::{BatchBuilder, EntryKind},
         checkpoint::{Checkpoint, Epoch},
+        log::{
+            batch::{BatchBuilder, EntryKind},
+            segment::{BlockHeader, SegmentHeader, encode_mark},
+        },
         lsn::{Lsn, PgTime},
-        segment::{BlockHeader, SegmentHeader, encode_mark},
     };
 
     /// One fixture per format version: a segment header, its mark, and a block with entries.

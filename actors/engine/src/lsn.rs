@@ -25,7 +25,7 @@ impl Lsn {
     pub const ZERO: Self = Self(0);
 
     /// Returns the WAL bytes from `earlier` to `self`, or 0 if `self` is not later. If the
-    /// incarnations differ (see [`History`](crate::history::History)), the distance is measured
+    /// incarnations differ (see [`History`](crate::slot::history::History)), the distance is measured
     /// between the server's own LSNs.
     #[must_use]
     pub const fn bytes_since(self, earlier: Self) -> u64 {

@@ -13,8 +13,8 @@ use std::{pin::Pin, sync::Arc, time::Duration};
 use metrics::histogram;
 use pgcapture_engine::{
     checkpoint::Checkpoint,
-    confirm::{Confirmation, Origin},
     lsn::Lsn,
+    slot::confirm::{Confirmation, Origin},
 };
 use tokio::{
     sync::watch,

@@ -4,9 +4,8 @@
 use pgcapture_engine::{
     checkpoint::Epoch,
     codes::{Explanation, log, source},
-    decoder::DecodeError,
+    decode::{decoder::DecodeError, transcode::UnknownType},
     lsn::Lsn,
-    transcode::UnknownType,
 };
 
 use crate::{

@@ -15,8 +15,10 @@ use std::time::Duration;
 
 use pgcapture_engine::{
     codes::source as codes,
-    fence::{AgentName, Holder},
-    slot_mark::SlotMark,
+    slot::{
+        fence::{AgentName, Holder},
+        mark::SlotMark,
+    },
 };
 use tokio::time::{Instant, sleep};
 use tracing::warn;
@@ -144,7 +146,7 @@ pub(super) async fn mark(parts: &PipelineParts, look: &SourceLook, connection: &
 
 #[cfg(test)]
 mod tests {
-    use pgcapture_engine::{checkpoint::Epoch, fence::ClusterId};
+    use pgcapture_engine::{checkpoint::Epoch, slot::fence::ClusterId};
 
     use super::*;
 

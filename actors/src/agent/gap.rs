@@ -9,9 +9,9 @@ use std::borrow::Cow;
 
 use bytes::Bytes;
 use pgcapture_engine::{
-    batch::{Batch, BatchBuilder, EntryKind},
     checkpoint::Checkpoint,
     cluster,
+    log::batch::{Batch, BatchBuilder, EntryKind},
     lsn::Lsn,
 };
 use pgcapture_proto::pgcapture::{self as wire, message};

@@ -4,14 +4,14 @@
 //! A promoted server reports a new timeline and the end of the previous one. A restored server
 //! reports nothing, because its data directory is an older copy with the same identity. It is
 //! detected by lacking the last transaction of the change log: its WAL has a different record at
-//! that LSN, or has not reached it. See [`pgcapture_engine::history`].
+//! that LSN, or has not reached it. See [`pgcapture_engine::slot::history`].
 
 use pgcapture_engine::{
-    batch::EntryKind,
     checkpoint::Checkpoint,
-    history::{History, Server},
+    decode::wal::commit::FirstMissing,
+    log::batch::EntryKind,
     lsn::{Lsn, PgTime},
-    wal::commit::FirstMissing,
+    slot::history::{History, Server},
 };
 use pgcapture_proto::pgcapture as wire;
 use prost::Message as _;

@@ -11,10 +11,9 @@ use pgcapture_engine::{
     checkpoint::{Checkpoint, Epoch},
     cluster::{Gap, LetGo, Seam},
     codes::{self, Explanation},
-    confirm::Origin,
-    coverage::Wish,
-    history::History,
     lsn::Lsn,
+    slot::{confirm::Origin, history::History},
+    tables::coverage::Wish,
 };
 
 use super::Looks;
@@ -212,7 +211,7 @@ pub struct Wanted {
 }
 
 /// The cluster state that explains why consumers or the change log may be behind the slot, and any
-/// gap that awaits a decision. See [`pgcapture_engine::confirm::Known`].
+/// gap that awaits a decision. See [`pgcapture_engine::slot::confirm::Known`].
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Behind {
     /// The checkpoint that all consumers had reached before one of them rewound or a new one

@@ -9,9 +9,8 @@ use metrics::{Counter, counter};
 use pgcapture_engine::{
     cluster::{self, LetGo},
     codes::{Explanation, source as codes},
-    history::History,
     lsn::Lsn,
-    wal_guard::WalOutlook,
+    slot::{history::History, wal_guard::WalOutlook},
 };
 use tokio::time::timeout;
 use tracing::{error, warn};

@@ -2,16 +2,16 @@
 //! about the rows in between.
 //!
 //! With DDL capture, the slot reader has already reconnected at the exact position
-//! ([`pgcapture_engine::cache_guard`]). Only rows written by the attaching transaction itself can
+//! ([`pgcapture_engine::decode::cache_guard`]). Only rows written by the attaching transaction itself can
 //! then be missing.
 
 use std::time::Duration;
 
 use pgcapture_engine::{
     codes::source::STALE_CACHE,
+    decode::partition_watch::{Change, Entries, Entry, compare},
     lsn::Lsn,
-    partition_watch::{Change, Entries, Entry, compare},
-    reader_choice::ReaderWish,
+    slot::reader_choice::ReaderWish,
 };
 use tokio::{
     sync::{Mutex, watch},

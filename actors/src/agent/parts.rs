@@ -6,7 +6,7 @@ use std::sync::{
 };
 
 use actix::ArbiterHandle;
-use pgcapture_engine::{fence::AgentName, table_watch::TableWatch};
+use pgcapture_engine::{slot::fence::AgentName, tables::watch::TableWatch};
 use tokio::sync::{Notify, watch};
 use tokio_util::sync::CancellationToken;
 

@@ -19,19 +19,23 @@ use std::{
 
 use futures_util::future::BoxFuture;
 use pgcapture_engine::{
-    asked_form::AskedForm,
-    batch::Batch,
-    cache_guard::CacheGuard,
     cluster::Seam,
-    decoder::{Decoder as PgoutputDecoder, DecoderOptions},
+    decode::{
+        cache_guard::CacheGuard,
+        decoder::{Decoder as PgoutputDecoder, DecoderOptions},
+        pglogical::Translated,
+        plugin::Plugin,
+        value_format::AskedForm,
+    },
+    log::batch::Batch,
     lsn::Lsn,
-    pglogical::Translated,
-    plugin::Plugin,
-    progress::Progress,
-    reader_choice::ReaderChoice,
-    slot_mode::{SlotMode, SlotModeOptions, SlotModeSwitch},
-    synchronous::SyncPart,
-    wal_guard::WalOutlook,
+    slot::{
+        mode::{SlotMode, SlotModeOptions, SlotModeSwitch},
+        progress::Progress,
+        reader_choice::ReaderChoice,
+        synchronous::SyncPart,
+        wal_guard::WalOutlook,
+    },
 };
 use tokio::{sync::watch, time::Instant};
 use tokio_util::sync::CancellationToken;

@@ -15,10 +15,12 @@ use metrics::counter;
 use pgcapture_engine::{
     cluster::LetGo,
     codes::source as codes,
-    history::History,
     lsn::Lsn,
-    synchronous::SyncPart,
-    wal_guard::{WalBudget, WalGuard, WalLevel, WalOutlook, WalPolicy},
+    slot::{
+        history::History,
+        synchronous::SyncPart,
+        wal_guard::{WalBudget, WalGuard, WalLevel, WalOutlook, WalPolicy},
+    },
 };
 use tokio::{
     sync::watch,

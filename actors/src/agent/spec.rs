@@ -7,9 +7,7 @@ use std::time::Duration;
 
 use pgcapture_engine::{
     checkpoint::{Checkpoint, Epoch},
-    fence::ClusterId,
-    reader_choice::ReaderWish,
-    wal_guard::WalGuard,
+    slot::{fence::ClusterId, reader_choice::ReaderWish, wal_guard::WalGuard},
 };
 use tokio::sync::watch;
 
@@ -135,7 +133,7 @@ pub enum Durability {
     #[default]
     Log,
     /// The slot. This node's change log is only a cache, and PostgreSQL may discard only the WAL
-    /// that every subscription has consumed. See [`pgcapture_engine::confirm`].
+    /// that every subscription has consumed. See [`pgcapture_engine::slot::confirm`].
     Slot,
 }
 

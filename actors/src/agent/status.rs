@@ -5,7 +5,7 @@ use std::{error::Error, sync::Arc};
 use pgcapture_engine::{
     codes::Explanation,
     lsn::{Lsn, PgTime},
-    wal_guard::WalOutlook,
+    slot::wal_guard::WalOutlook,
 };
 use tokio::sync::watch;
 use tracing::warn;

@@ -1,8 +1,8 @@
 //! Compares a source's tables with its table selection whenever tables or publications change.
 //!
 //! Newly matching tables are added to a publication that pgcapture owns. Every other mismatch is
-//! reported with the statement that fixes it. [`pgcapture_engine::coverage`] and
-//! [`pgcapture_engine::table_watch`] make the decisions. This module never publishes a table if
+//! reported with the statement that fixes it. [`pgcapture_engine::tables::coverage`] and
+//! [`pgcapture_engine::tables::watch`] make the decisions. This module never publishes a table if
 //! that would make the application's UPDATE and DELETE fail.
 
 use std::{
@@ -13,10 +13,12 @@ use std::{
 
 use pgcapture_engine::{
     codes::source as codes,
-    coverage::{Coverage, Missing, Publication, Table, Why, judge},
     dump::TableName,
     duty_cycle::DutyCycle,
-    table_watch::{Found, Outcome, Partial, TableWatch, add_statement},
+    tables::{
+        coverage::{Coverage, Missing, Publication, Table, Why, judge},
+        watch::{Found, Outcome, Partial, TableWatch, add_statement},
+    },
 };
 use tokio::{
     sync::watch,

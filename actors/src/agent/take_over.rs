@@ -15,14 +15,18 @@
 use std::{sync::atomic::Ordering, time::Duration};
 
 use pgcapture_engine::{
-    batch::{Batch, BatchBuilder, EntryKind},
     cluster::{self, LetGo},
     codes::{Explanation, source as codes},
-    confirm::{self, Known, LogStart, Origin},
-    decoder::{DIVERGED, declaration},
-    history::{Branch, Found as ServerFound, History},
+    decode::{
+        decoder::{DIVERGED, declaration},
+        plugin::Plugin,
+    },
+    log::batch::{Batch, BatchBuilder, EntryKind},
     lsn::Lsn,
-    plugin::Plugin,
+    slot::{
+        confirm::{self, Known, LogStart, Origin},
+        history::{Branch, Found as ServerFound, History},
+    },
 };
 use pgcapture_proto::pgcapture as wire;
 use prost::Message as _;

@@ -3,7 +3,7 @@
 //! Each probe re-evaluates the warnings, and they stay in the status until they are resolved. A
 //! warning is logged when it appears and when it clears, not at every probe.
 
-use pgcapture_engine::{codes::source as codes, synchronous::SyncPart};
+use pgcapture_engine::{codes::source as codes, slot::synchronous::SyncPart};
 use tracing::{info, warn};
 
 use super::{parts::PipelineParts, status::Trouble};

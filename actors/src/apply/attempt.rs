@@ -23,10 +23,10 @@ use pgcapture_engine::{
         effects::stale_message,
     },
     backoff::Backoff,
-    batch::{Batch, Entry, EntryKind, MalformedBatch},
     checkpoint::Checkpoint,
+    decode::relations::Operation,
+    log::batch::{Batch, Entry, EntryKind, MalformedBatch},
     lsn::{Lsn, PgTime},
-    relations::Operation,
 };
 use pgcapture_proto::pgcapture::{Commit, Gap, LogicalMessage};
 use prost::Message as _;

@@ -9,8 +9,8 @@ use pgcapture_engine::{
         table::FIRST_USER_OID,
     },
     checkpoint::Checkpoint,
+    decode::relations::Operation,
     dump::TableName,
-    relations::Operation,
 };
 
 use super::{

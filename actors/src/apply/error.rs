@@ -2,9 +2,9 @@
 
 use pgcapture_engine::{
     apply::conflict::Conflict,
-    batch::MalformedBatch,
     checkpoint::Checkpoint,
     codes::{Explanation, apply as codes, source},
+    log::batch::MalformedBatch,
 };
 
 use crate::{

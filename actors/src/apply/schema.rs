@@ -12,9 +12,9 @@ use pgcapture_engine::{
         effects::{Effects, MadeTable, NOTICE_TAG},
         truncate,
     },
-    batch::MalformedBatch,
     checkpoint::Checkpoint,
     dump::TableName,
+    log::batch::MalformedBatch,
 };
 use pgcapture_proto::pgcapture::{Relation, Truncate};
 use prost::Message as _;

@@ -16,7 +16,7 @@ use metrics::counter;
 use pgcapture_engine::{
     codes::source as codes,
     lsn::Lsn,
-    slot_mode::{SlotMode, is_about_catching_up},
+    slot::mode::{SlotMode, is_about_catching_up},
 };
 use tokio::time::timeout;
 use tokio_util::sync::CancellationToken;

@@ -18,7 +18,9 @@ mod walsender;
 use std::{pin::pin, time::Duration};
 
 use pgcapture_engine::{
-    codes::source as codes, history::History, lsn::Lsn, progress::Keepalive, synchronous::SyncPart,
+    codes::source as codes,
+    lsn::Lsn,
+    slot::{history::History, progress::Keepalive, synchronous::SyncPart},
 };
 use tokio::{
     sync::watch,

@@ -1,7 +1,7 @@
 //! Records decoder metrics, once per batch.
 
 use metrics::{Counter, Histogram, counter, histogram};
-use pgcapture_engine::{batch::Batch, decoder::DecoderCounters};
+use pgcapture_engine::{decode::decoder::DecoderCounters, log::batch::Batch};
 
 use crate::clock;
 

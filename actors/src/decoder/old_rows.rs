@@ -1,12 +1,14 @@
-//! Completes the old rows of partitions on PostgreSQL 14; see [`pgcapture_engine::old_row`].
+//! Completes the old rows of partitions on PostgreSQL 14; see [`pgcapture_engine::decode::old_row`].
 
 use std::{collections::BTreeMap, time::Duration};
 
 use pgcapture_engine::{
-    asked_form::AskedForm,
-    cache_guard::CacheGuard,
+    decode::{
+        cache_guard::CacheGuard,
+        old_row::{AmbiguousRow, Defaults, PrintedRow},
+        value_format::AskedForm,
+    },
     lsn::Lsn,
-    old_row::{AmbiguousRow, Defaults, PrintedRow},
 };
 use tokio::time::{Instant, sleep, sleep_until};
 

@@ -1,13 +1,13 @@
 //! Reads a `pglogical_output` slot, querying the catalog for the information that the plugin omits.
 //!
-//! The engine translates the messages ([`pgcapture_engine::pglogical`]). This module owns one
+//! The engine translates the messages ([`pgcapture_engine::decode::pglogical`]). This module owns one
 //! session, which it queries once per relation message and once per TRUNCATE, never per row.
 
 use std::{sync::Arc, time::Duration};
 
 use pgcapture_engine::{
     codes::source as codes,
-    pglogical::{Translated, Translator, described},
+    decode::pglogical::{Translated, Translator, described},
 };
 use tokio::time::{Instant, sleep};
 use tracing::{debug, info, warn};

@@ -5,28 +5,32 @@
 //! value of `confirmable`.
 //!
 //! Server LSNs are converted to change log positions and back here. See
-//! [`pgcapture_engine::history`].
+//! [`pgcapture_engine::slot::history`].
 
 use std::{collections::HashMap, pin::pin, sync::Arc, time::Duration};
 
 use pgcapture_engine::{
-    asked_form::AskedForm,
-    batch::Batch,
-    cache_guard::CacheGuard,
     codes::source::READER_DIFFERS,
-    confirm,
-    decoder::{DecodeError, Decoder as PgoutputDecoder},
-    fence::AgentName,
-    history::History,
+    decode::{
+        cache_guard::CacheGuard,
+        decoder::{DecodeError, Decoder as PgoutputDecoder},
+        pglogical::Translated,
+        relations::without_key,
+        transcode::Transcoder,
+        two_phase::{self, TwoPhase},
+        value_format::AskedForm,
+    },
+    log::batch::Batch,
     lsn::Lsn,
-    pglogical::Translated,
-    progress::Progress,
-    reader_choice::{ReaderChoice, ReaderWish, Standing},
-    relations::without_key,
-    slot_mode::{SlotMode, SlotModeSwitch},
-    synchronous::SyncPart,
-    transcode::Transcoder,
-    two_phase::{self, TwoPhase},
+    slot::{
+        confirm,
+        fence::AgentName,
+        history::History,
+        mode::{SlotMode, SlotModeSwitch},
+        progress::Progress,
+        reader_choice::{ReaderChoice, ReaderWish, Standing},
+        synchronous::SyncPart,
+    },
 };
 use tokio::{
     sync::watch,

@@ -15,7 +15,7 @@ use metrics::counter;
 use pgcapture_engine::{
     codes::source as codes,
     lsn::Lsn,
-    reader_choice::{Handover, StandbyWatch},
+    slot::reader_choice::{Handover, StandbyWatch},
 };
 use tokio::{
     sync::watch,

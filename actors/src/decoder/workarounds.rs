@@ -1,11 +1,13 @@
 //! Applies the workarounds for pgoutput bugs to a slot's messages:
-//! [`pgcapture_engine::cache_guard`] and [`pgcapture_engine::old_row`].
+//! [`pgcapture_engine::decode::cache_guard`] and [`pgcapture_engine::decode::old_row`].
 
 use std::time::Duration;
 
 use pgcapture_engine::{
-    cache_guard::Action, codes::source as codes, lsn::Lsn, pgoutput::Message, slot_mode::SlotMode,
-    synchronous::SyncPart,
+    codes::source as codes,
+    decode::{cache_guard::Action, pgoutput::Message},
+    lsn::Lsn,
+    slot::{mode::SlotMode, synchronous::SyncPart},
 };
 use tokio::time::{Instant, sleep};
 use tracing::info;

@@ -8,7 +8,7 @@ use pgcapture_engine::{
     codes,
     dump::{DumpId, Extent, PageRange, TableName},
     lsn::Lsn,
-    table_pattern,
+    tables::pattern,
 };
 
 use super::{DumpError, OpenedRows, RangeRemedy, postgres_reader::Rows};
@@ -67,7 +67,7 @@ impl AppliedDatabase {
         pages: PageRange,
         at_least: Lsn,
     ) -> Result<OpenedRows, DumpError> {
-        let name = table_pattern::literal(&table.schema, &table.table);
+        let name = pattern::literal(&table.schema, &table.table);
         let mut plan = self.replica.plan(&[name]).await?;
         if let Some(problem) = plan.problems.pop() {
             // Report lag instead of a missing table. A gateway skips the ranges of a missing table,

@@ -13,7 +13,7 @@ use pgcapture_engine::{
     cluster::{self, TableLayout},
     codes,
     dump::ReplicaFacts,
-    history::{History, Server},
+    slot::history::{History, Server},
 };
 
 use super::{

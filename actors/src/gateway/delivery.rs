@@ -11,11 +11,13 @@ use std::{ops::Range, sync::Arc};
 
 use bytes::Bytes;
 use pgcapture_engine::{
-    batch::MalformedBatch,
     codes::gateway as codes,
-    filter::Filter,
-    ledger::Room,
-    splice::{RangeNumber, RowsSent},
+    delivery::{
+        filter::Filter,
+        ledger::Room,
+        splice::{RangeNumber, RowsSent},
+    },
+    log::batch::MalformedBatch,
 };
 use tokio::sync::mpsc;
 use tokio_util::sync::CancellationToken;
@@ -214,7 +216,7 @@ fn lost() -> DumpError {
 
 #[cfg(test)]
 mod tests {
-    use pgcapture_engine::capture_options::CaptureOptions;
+    use pgcapture_engine::delivery::capture_options::CaptureOptions;
     use pgcapture_proto::pgcapture::{Change, Message, message};
     use prost::Message as _;
 
@@ -260,7 +262,9 @@ mod tests {
         }
         drop(sender);
         let options = CaptureOptions {
-            table_regex: Some(pgcapture_engine::filter::go_regex::compile(regex).unwrap()),
+            table_regex: Some(
+                pgcapture_engine::delivery::filter::go_regex::compile(regex).unwrap(),
+            ),
             ..CaptureOptions::default()
         };
         let mut filter = Filter::new(options);

@@ -3,10 +3,10 @@
 use std::time::Duration;
 
 use pgcapture_engine::{
-    capture_options::OptionError,
     codes::{Explanation, gateway as codes, pulsar},
-    ledger::UnknownCheckpoint,
-    subscription::ModeDiffers,
+    delivery::{
+        capture_options::OptionError, ledger::UnknownCheckpoint, subscription::ModeDiffers,
+    },
 };
 
 use super::resolve::ResolveError;

@@ -18,12 +18,14 @@ use std::sync::Arc;
 
 use bytes::Bytes;
 use pgcapture_engine::{
-    batch::{Batch, ENTRY_HEADER_BYTES, Entries, Entry, EntryKind, MalformedBatch},
-    capture_frame::begin_commit_time,
-    capture_options::StartAt,
     checkpoint::Checkpoint,
-    filter::Filter,
-    ledger::{Cursor, ParcelBody, Part, Room, Slot, before},
+    delivery::{
+        capture_frame::begin_commit_time,
+        capture_options::StartAt,
+        filter::Filter,
+        ledger::{Cursor, ParcelBody, Part, Room, Slot, before},
+    },
+    log::batch::{Batch, ENTRY_HEADER_BYTES, Entries, Entry, EntryKind, MalformedBatch},
     lsn::{Lsn, PgTime},
 };
 

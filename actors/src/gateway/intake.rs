@@ -17,8 +17,8 @@ use std::{collections::BTreeMap, sync::Arc, time::Duration};
 use futures_util::{StreamExt as _, future::BoxFuture, stream::FuturesUnordered};
 use pgcapture_engine::{
     codes::{dump, gateway as codes},
+    delivery::splice::{RANGES_HELD_MAX, RangeEnd, RangeNumber, RowsSent, open_max},
     lsn::Lsn,
-    splice::{RANGES_HELD_MAX, RangeEnd, RangeNumber, RowsSent, open_max},
 };
 use tokio::sync::watch;
 use tokio_util::sync::{CancellationToken, DropGuard};

@@ -74,7 +74,7 @@ impl GatewayLimits {
 
 #[cfg(test)]
 mod tests {
-    use pgcapture_engine::batch::BATCH_BYTES_TARGET;
+    use pgcapture_engine::log::batch::BATCH_BYTES_TARGET;
 
     use super::*;
 

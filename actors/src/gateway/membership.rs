@@ -7,13 +7,15 @@
 use std::{future::pending, sync::Arc, time::Duration};
 
 use pgcapture_engine::{
-    capture_options::CaptureOptions,
     checkpoint::Checkpoint,
-    filter::Filter,
-    ledger::{Ack, Cursor, Room, SessionId, Terms, UnknownCheckpoint},
+    delivery::{
+        capture_options::CaptureOptions,
+        filter::Filter,
+        ledger::{Ack, Cursor, Room, SessionId, Terms, UnknownCheckpoint},
+        splice::{RangeNumber, STALL_MAX},
+        subscription::{Next, Subscription},
+    },
     lsn::PgTime,
-    splice::{RangeNumber, STALL_MAX},
-    subscription::{Next, Subscription},
 };
 use tokio::time::Instant;
 

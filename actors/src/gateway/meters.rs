@@ -5,7 +5,8 @@ use std::time::Duration;
 
 use metrics::{Counter, Gauge, Histogram, counter, gauge, histogram};
 use pgcapture_engine::{
-    ledger::Applied, lsn::PgTime, splice::RowsSent, subscription::SubscriptionStatus,
+    delivery::{ledger::Applied, splice::RowsSent, subscription::SubscriptionStatus},
+    lsn::PgTime,
 };
 
 use crate::{clock::now, cursors::SubscriptionId, dump::GivenUp};

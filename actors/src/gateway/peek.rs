@@ -5,10 +5,12 @@
 use std::sync::Arc;
 
 use pgcapture_engine::{
-    capture_options::{CaptureOptions, EndAt},
     checkpoint::Checkpoint,
-    filter::Filter,
-    ledger::Room,
+    delivery::{
+        capture_options::{CaptureOptions, EndAt},
+        filter::Filter,
+        ledger::Room,
+    },
 };
 use tokio::sync::mpsc;
 

@@ -7,7 +7,9 @@ use std::{
 
 use futures_util::future::join_all;
 use pgcapture_engine::{
-    capture_options::Mode, checkpoint::Checkpoint, lsn::PgTime, subscription::SubscriptionStatus,
+    checkpoint::Checkpoint,
+    delivery::{capture_options::Mode, subscription::SubscriptionStatus},
+    lsn::PgTime,
 };
 
 use super::{

@@ -16,7 +16,7 @@ use std::{
 
 use async_trait::async_trait;
 use futures_util::{FutureExt as _, Stream};
-use pgcapture_engine::{
+use pgcapture_engine::delivery::{
     capture_options::{CaptureOptions, nearest},
     filter::Filter,
     ledger::{Ack, Terms},

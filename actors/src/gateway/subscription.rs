@@ -15,8 +15,10 @@ use std::{
 
 use pgcapture_engine::{
     codes::gateway as codes,
-    splice::{RangeEnd, RangeNumber},
-    subscription::{Subscription, SubscriptionStatus},
+    delivery::{
+        splice::{RangeEnd, RangeNumber},
+        subscription::{Subscription, SubscriptionStatus},
+    },
 };
 use tokio::sync::Notify;
 

@@ -6,10 +6,12 @@ use std::sync::Arc;
 
 use bytes::{Bytes, BytesMut};
 use pgcapture_engine::{
-    capture_frame::{Data, Outgoing, RowRun, push_batch, push_message, push_rows},
-    capture_options::CaptureOptions,
     checkpoint::Checkpoint,
-    ledger::{ParcelBody, Slot},
+    delivery::{
+        capture_frame::{Data, Outgoing, RowRun, push_batch, push_message, push_rows},
+        capture_options::CaptureOptions,
+        ledger::{ParcelBody, Slot},
+    },
     lsn::{Lsn, PgTime},
 };
 

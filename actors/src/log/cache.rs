@@ -6,7 +6,7 @@
 
 use std::collections::VecDeque;
 
-use pgcapture_engine::batch::{BATCH_BYTES_TARGET, BATCH_ENTRIES_MAX, Batch};
+use pgcapture_engine::log::batch::{BATCH_BYTES_TARGET, BATCH_ENTRIES_MAX, Batch};
 
 /// Overhead per cache entry, so that batches without entries also count against the limit.
 const ENTRY_OVERHEAD_BYTES: usize = size_of::<(u64, Batch)>() + 64;

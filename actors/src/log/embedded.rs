@@ -2,7 +2,7 @@
 //!
 //! A dedicated thread (`writer`) does group commit: it takes all accepted batches, writes and syncs
 //! them once, and publishes the new tail. Readers at the tail read from memory, and lagging readers
-//! read the files. The file format and the decision logic are in `pgcapture_engine::segment`.
+//! read the files. The file format and the decision logic are in `pgcapture_engine::log::segment`.
 //!
 //! # Invariants
 //!
@@ -46,12 +46,10 @@ use std::{
 use async_trait::async_trait;
 use futures_util::future::BoxFuture;
 use pgcapture_engine::{
-    batch::Batch,
     checkpoint::{Checkpoint, Epoch},
-    confirm::Origin,
+    log::{batch::Batch, retention::Retention, segment::SegmentHeader},
     lsn::{Lsn, PgTime},
-    retention::Retention,
-    segment::SegmentHeader,
+    slot::confirm::Origin,
 };
 use tokio::sync::watch;
 

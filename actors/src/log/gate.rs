@@ -7,7 +7,7 @@ use std::sync::Arc;
 
 use async_trait::async_trait;
 use pgcapture_engine::{
-    batch::{Batch, EntryKind},
+    log::batch::{Batch, EntryKind},
     lsn::Lsn,
 };
 use tokio::sync::{Mutex, OwnedMutexGuard, watch};

@@ -16,10 +16,10 @@ use std::{
 
 use async_trait::async_trait;
 use pgcapture_engine::{
-    batch::Batch,
     checkpoint::{Checkpoint, Epoch},
-    confirm::Origin,
+    log::batch::Batch,
     lsn::{Lsn, PgTime},
+    slot::confirm::Origin,
 };
 use tokio::sync::{Notify, watch};
 

@@ -7,7 +7,7 @@
 use std::collections::VecDeque;
 
 use bytes::BytesMut;
-use pgcapture_engine::batch::{BATCH_BYTES_TARGET, BATCH_ENTRIES_MAX, Batch};
+use pgcapture_engine::log::batch::{BATCH_BYTES_TARGET, BATCH_ENTRIES_MAX, Batch};
 
 /// A batch of at least this size is passed on unchanged, because copying it would cost more than a
 /// message.
@@ -75,8 +75,8 @@ impl Merger {
 #[cfg(test)]
 mod tests {
     use pgcapture_engine::{
-        batch::{BatchBuilder, EntryKind},
         checkpoint::Checkpoint,
+        log::batch::{BatchBuilder, EntryKind},
         lsn::{Lsn, PgTime},
     };
 

@@ -58,7 +58,7 @@ use std::{sync::Arc, time::Duration};
 
 use async_trait::async_trait;
 use pgcapture_engine::{
-    backoff::Backoff, checkpoint::Epoch, codes::Explanation, log_place::PulsarTopic, lsn::Lsn,
+    backoff::Backoff, checkpoint::Epoch, codes::Explanation, log::backend::PulsarTopic, lsn::Lsn,
 };
 use tokio::{
     sync::{Mutex, watch},

@@ -3,7 +3,7 @@
 //! A replica's position is that of its last transaction. On a quiet source that may be hours of WAL
 //! in the past, and only the change log shows that no transaction has followed.
 
-use pgcapture_engine::{batch::EntryKind, checkpoint::Checkpoint, lsn::Lsn};
+use pgcapture_engine::{checkpoint::Checkpoint, log::batch::EntryKind, lsn::Lsn};
 
 use super::{ChangeLog, LogError, Start};
 

@@ -27,7 +27,7 @@ use async_trait::async_trait;
 use pgcapture_engine::{
     checkpoint::{Checkpoint, Epoch},
     codes::log as codes,
-    ledger::before,
+    delivery::ledger::before,
     lsn::Lsn,
 };
 use tokio::sync::watch;

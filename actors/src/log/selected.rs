@@ -7,10 +7,9 @@ use std::sync::Arc;
 
 use async_trait::async_trait;
 use pgcapture_engine::{
-    batch::{Batch, BatchBuilder, EntryKind, MalformedBatch},
-    capture_options::CaptureOptions,
-    filter::Filter,
-    table_pattern::TablePattern,
+    delivery::{capture_options::CaptureOptions, filter::Filter},
+    log::batch::{Batch, BatchBuilder, EntryKind, MalformedBatch},
+    tables::pattern::TablePattern,
 };
 use pgcapture_proto::pgcapture::{Message, Truncate, message::Type};
 use prost::Message as _;

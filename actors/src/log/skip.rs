@@ -5,8 +5,8 @@
 //! identically.
 
 use pgcapture_engine::{
-    batch::{Batch, EntryKind, MalformedBatch},
     checkpoint::Checkpoint,
+    log::batch::{Batch, EntryKind, MalformedBatch},
     lsn::{Lsn, PgTime},
 };
 use pgcapture_proto::pgcapture::Begin;
@@ -86,7 +86,7 @@ fn last_entry_before(batch: &Batch, time: PgTime) -> Result<Option<Checkpoint>, 
 
 #[cfg(test)]
 mod tests {
-    use pgcapture_engine::batch::BatchBuilder;
+    use pgcapture_engine::log::batch::BatchBuilder;
     use pgcapture_proto::pgcapture::{Message, message};
 
     use super::*;

@@ -11,7 +11,9 @@
 
 use std::{collections::BTreeSet, future::Future, time::Duration};
 
-use pgcapture_engine::{batch::Batch, checkpoint::Checkpoint, confirm::Origin, ledger::before};
+use pgcapture_engine::{
+    checkpoint::Checkpoint, delivery::ledger::before, log::batch::Batch, slot::confirm::Origin,
+};
 use tokio::time::timeout;
 
 use super::{ChangeLog, LogError, LogWriter, Start, Tail};

@@ -2,7 +2,7 @@
 //!
 //! Every function takes an open [`super::Connection`], with or without the replication protocol,
 //! and caches nothing. `server` and `slots` apply to every source. `tables` reads the publications
-//! and tables that [`pgcapture_engine::coverage`] evaluates. `plan` generates the statements for
+//! and tables that [`pgcapture_engine::tables::coverage`] evaluates. `plan` generates the statements for
 //! `source add`. `preflight` reports the problems that would stop a source from working.
 
 mod look;

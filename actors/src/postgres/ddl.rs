@@ -9,9 +9,9 @@ use std::sync::LazyLock;
 
 use pgcapture_engine::{
     apply::effects::STALE_PREFIX,
-    coverage::Wish,
     dump::TableName,
     lsn::{Lsn, PgTime},
+    tables::coverage::Wish,
 };
 use serde_json::{Value, json};
 

@@ -10,8 +10,8 @@ use pgcapture_engine::{
         guard::{Exposure, Guard, Owner, Writing},
         muting::Muting,
     },
-    coverage::sql_name,
     dump::TableName,
+    tables::coverage::sql_name,
 };
 
 use super::{

@@ -3,13 +3,13 @@
 //! All positions here are server LSNs, not change log positions.
 
 use pgcapture_engine::{
-    history::{Server, Switch},
-    lsn::{Lsn, PgTime},
-    wal::{
+    decode::wal::{
         WalLayout,
         commit::{COMMIT_BYTES_MAX, commit_time},
         scan::CommitScan,
     },
+    lsn::{Lsn, PgTime},
+    slot::history::{Server, Switch},
 };
 
 use super::{

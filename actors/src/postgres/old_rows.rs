@@ -1,11 +1,11 @@
-//! Queries for [`pgcapture_engine::old_row`]: the column defaults of partitions, and old rows as
+//! Queries for [`pgcapture_engine::decode::old_row`]: the column defaults of partitions, and old rows as
 //! printed by `test_decoding`.
 
 use std::collections::{BTreeMap, VecDeque};
 
 use pgcapture_engine::{
+    decode::old_row::{DefaultValue, Defaults},
     lsn::Lsn,
-    old_row::{DefaultValue, Defaults},
 };
 
 use super::{

@@ -12,7 +12,7 @@ use std::time::Duration;
 
 use pgcapture_engine::{
     lsn::Lsn,
-    read_pace::{ReadPaceOptions, begins_narrow},
+    slot::read_pace::{ReadPaceOptions, begins_narrow},
 };
 use tokio_util::sync::CancellationToken;
 

@@ -1,13 +1,13 @@
-//! Reads a database's schema for [`pgcapture_engine::schema`], and confirms the differences between
+//! Reads a database's schema for [`pgcapture_engine::apply::schema`], and confirms the differences between
 //! two schemas.
 //!
 //! The whole schema is everything that `pg_dump` writes, except publications, subscriptions, large
 //! objects, extension versions and pgcapture's own objects.
 
 use pgcapture_engine::{
-    coverage::sql_name,
+    apply::schema::{self, Difference, Entry, Key, Schema},
     dump::TableName,
-    schema::{self, Difference, Entry, Key, Schema},
+    tables::coverage::sql_name,
 };
 
 use super::{

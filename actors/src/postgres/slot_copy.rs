@@ -21,7 +21,7 @@ use std::time::Duration;
 use pgcapture_engine::{
     codes::{Explanation, source},
     lsn::Lsn,
-    read_pace::ReadPaceOptions,
+    slot::read_pace::ReadPaceOptions,
 };
 
 use self::rows::{Scan, scan};

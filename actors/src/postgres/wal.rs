@@ -12,8 +12,8 @@ mod server;
 use std::{collections::VecDeque, ops::Range, time::Duration};
 
 use pgcapture_engine::{
+    decode::wal::{Step, WalReader, WalReaderOptions},
     lsn::Lsn,
-    wal::{Step, WalReader, WalReaderOptions},
 };
 use tokio::time::{Instant, sleep};
 

@@ -2,7 +2,7 @@
 //! change log that is outdated because other nodes owned the source meanwhile is not.
 
 use pgcapture_actors::agent::{AgentHandle, AgentState, Durability};
-use pgcapture_engine::{batch::EntryKind, codes};
+use pgcapture_engine::{codes, log::batch::EntryKind};
 
 use super::{
     cluster::Cluster,

@@ -19,9 +19,8 @@ use pgcapture_engine::{
     checkpoint::{Checkpoint, Epoch},
     cluster::{Gap, LetGo, State},
     codes,
-    confirm::Origin,
-    fence::ClusterId,
     lsn::Lsn,
+    slot::{confirm::Origin, fence::ClusterId},
 };
 use tempfile::TempDir;
 use tokio::sync::watch;

@@ -11,10 +11,10 @@ use pgcapture_actors::{
     log::{ChangeLog, LogError, LogExtent, LogHealth, LogReader, LogWriter, Start, Tail},
 };
 use pgcapture_engine::{
-    batch::{Batch, EntryKind},
     checkpoint::Epoch,
-    confirm::Origin,
+    log::batch::{Batch, EntryKind},
     lsn::Lsn,
+    slot::confirm::Origin,
 };
 use pgcapture_harness::Stop;
 use tokio::sync::watch;

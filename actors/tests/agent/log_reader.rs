@@ -7,7 +7,7 @@ use pgcapture_actors::{
     agent::{AgentSpec, AgentState},
     log::memory::MemoryLog,
 };
-use pgcapture_engine::reader_choice::ReaderWish;
+use pgcapture_engine::slot::reader_choice::ReaderWish;
 
 use pgcapture_harness::{Server, until};
 

@@ -9,7 +9,7 @@ use pgcapture_actors::{
     log::memory::MemoryLog,
     postgres::{Config, ddl::INSTALL},
 };
-use pgcapture_engine::{cluster::Gap, coverage::Wish, reader_choice::ReaderWish};
+use pgcapture_engine::{cluster::Gap, slot::reader_choice::ReaderWish, tables::coverage::Wish};
 use pgcapture_harness::{Server, ServerSetup};
 use pgcapture_proto::pgcapture::{Field, field::Value};
 

@@ -5,10 +5,10 @@ use std::sync::{Arc, atomic::Ordering};
 
 use pgcapture_actors::agent::AgentState;
 use pgcapture_engine::{
-    batch::EntryKind,
     checkpoint::{Checkpoint, Epoch},
     cluster::Gap,
     codes,
+    log::batch::EntryKind,
     lsn::PgTime,
 };
 

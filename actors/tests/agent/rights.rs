@@ -3,7 +3,7 @@
 use pgcapture_actors::agent::{AgentState, Lease};
 use pgcapture_engine::{
     codes,
-    wal_guard::{WalGuard, WalLevel, WalPolicy},
+    slot::wal_guard::{WalGuard, WalLevel, WalPolicy},
 };
 use pgcapture_harness::until;
 use tokio::sync::watch;

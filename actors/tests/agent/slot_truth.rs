@@ -9,11 +9,11 @@ use pgcapture_actors::{
     log::{LogError, Start},
 };
 use pgcapture_engine::{
-    batch::EntryKind,
     checkpoint::{Checkpoint, Epoch},
     codes,
+    log::batch::EntryKind,
     lsn::Lsn,
-    wal_guard::{WalGuard, WalPolicy},
+    slot::wal_guard::{WalGuard, WalPolicy},
 };
 
 use super::{

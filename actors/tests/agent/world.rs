@@ -14,10 +14,10 @@ use pgcapture_actors::{
     },
 };
 use pgcapture_engine::{
-    batch::{Batch, EntryKind},
     checkpoint::{Checkpoint, Epoch},
-    fence::ClusterId,
+    log::batch::{Batch, EntryKind},
     lsn::Lsn,
+    slot::fence::ClusterId,
 };
 use pgcapture_harness::{Server, ServerSetup};
 use pgcapture_proto::pgcapture::{Change, Gap, field};

@@ -8,7 +8,7 @@ use pgcapture_actors::{
     copy::{CopyOptions, copy},
     postgres::Connection,
 };
-use pgcapture_engine::copy::{CopyProgress, CopyStep};
+use pgcapture_engine::apply::initial_copy::{CopyProgress, CopyStep};
 use tokio::sync::watch;
 
 use super::world::{World, rows, until_unlocked};

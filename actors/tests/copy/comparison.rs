@@ -8,7 +8,10 @@ use pgcapture_actors::{
         schema::{Scope, compare, fingerprint, read},
     },
 };
-use pgcapture_engine::{copy::CopyProgress, dump::TableName, schema::summary};
+use pgcapture_engine::{
+    apply::{initial_copy::CopyProgress, schema::summary},
+    dump::TableName,
+};
 use pgcapture_harness::Server;
 use tokio::sync::watch;
 

@@ -1,6 +1,6 @@
 //! Tests of the schema objects that an initial copy creates on the replica.
 
-use pgcapture_engine::table_pattern::TablePattern;
+use pgcapture_engine::tables::pattern::TablePattern;
 use tokio::sync::watch;
 
 use super::world::{World, rows};

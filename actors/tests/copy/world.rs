@@ -5,7 +5,7 @@ use pgcapture_actors::{
     copy::{CopyError, CopyOptions, Scope, copy},
     postgres::{Connection, apply::position::Position},
 };
-use pgcapture_engine::copy::CopyProgress;
+use pgcapture_engine::apply::initial_copy::CopyProgress;
 use pgcapture_harness::Server;
 use tokio::sync::watch;
 

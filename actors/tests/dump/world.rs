@@ -14,10 +14,12 @@ use pgcapture_actors::{
     },
 };
 use pgcapture_engine::{
-    decoder::{Decoder, DecoderOptions},
+    decode::{
+        decoder::{Decoder, DecoderOptions},
+        transcode::Transcoder,
+    },
     dump::{DumpId, Extent, PageRange},
     lsn::Lsn,
-    transcode::Transcoder,
 };
 use pgcapture_harness::{PATIENCE, Server, ServerSetup, until_within};
 use pgcapture_proto::pgcapture::{Change, Field, Message, field::Value, message::Type};

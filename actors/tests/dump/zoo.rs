@@ -4,7 +4,7 @@ use pgcapture_actors::postgres::{
     catalog,
     dump::{Replica, ReplicaKind},
 };
-use pgcapture_engine::{asked_form::AskedForm, transcode::Transcoder};
+use pgcapture_engine::decode::{transcode::Transcoder, value_format::AskedForm};
 use pgcapture_proto::pgcapture::{Change, field};
 use prost::Message as _;
 

@@ -22,12 +22,14 @@ use pgcapture_actors::{
     },
 };
 use pgcapture_engine::{
-    batch::{BatchBuilder, EntryKind},
     checkpoint::{Checkpoint, Epoch},
     cluster::DumpOptions,
-    ledger::{Ack, AckKind},
+    delivery::{
+        ledger::{Ack, AckKind},
+        splice::{HOLD_MAX, STALL_ALONE_MAX, STALL_MAX, WAIT_MAX},
+    },
+    log::batch::{BatchBuilder, EntryKind},
     lsn::{Lsn, PgTime},
-    splice::{HOLD_MAX, STALL_ALONE_MAX, STALL_MAX, WAIT_MAX},
 };
 use pgcapture_proto::pgcapture::{CaptureInit, CaptureMessage, Change, Message, message};
 use prost::Message as _;

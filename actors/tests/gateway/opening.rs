@@ -15,7 +15,7 @@ use pgcapture_actors::{
     log::routed::{Place, RoutedLog},
     supervise::{TaskKind, spawn},
 };
-use pgcapture_engine::ledger::Ack;
+use pgcapture_engine::delivery::ledger::Ack;
 use pgcapture_proto::pgcapture::CaptureInit;
 use tokio::{
     sync::{Notify, watch},

@@ -5,10 +5,10 @@ use std::sync::Arc;
 use futures_util::FutureExt as _;
 use pgcapture_actors::log::{ChangeLog, LogError, Start};
 use pgcapture_engine::{
-    batch::Batch,
     checkpoint::{Checkpoint, Epoch},
-    confirm::Origin,
+    log::batch::Batch,
     lsn::{Lsn, PgTime},
+    slot::confirm::Origin,
 };
 
 use super::rows::{

@@ -11,7 +11,7 @@ use std::{
 use pgcapture_actors::log::{ChangeLog as _, LogError, Start, embedded::EmbeddedLog};
 use pgcapture_engine::{
     checkpoint::Epoch,
-    segment::{BLOCK_HEADER_BYTES, BlockHeader, HEADER_PAGE_BYTES, MARK_AT, MARK_BYTES},
+    log::segment::{BLOCK_HEADER_BYTES, BlockHeader, HEADER_PAGE_BYTES, MARK_AT, MARK_BYTES},
 };
 use tempfile::TempDir;
 
@@ -74,7 +74,7 @@ fn last_segment(directory: &Path) -> PathBuf {
 fn boundaries(segment: &Path) -> Vec<u64> {
     let bytes = fs::read(segment).unwrap();
     let mut places = vec![HEADER_PAGE_BYTES];
-    let base = pgcapture_engine::segment::SegmentHeader::decode(&bytes)
+    let base = pgcapture_engine::log::segment::SegmentHeader::decode(&bytes)
         .unwrap()
         .base_offset;
     loop {

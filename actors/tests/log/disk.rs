@@ -20,8 +20,8 @@ use pgcapture_actors::{
     supervise::{TaskKind, spawn},
 };
 use pgcapture_engine::{
-    batch::BatchBuilder,
     checkpoint::{Checkpoint, Epoch},
+    log::batch::BatchBuilder,
     lsn::Lsn,
 };
 use pgcapture_harness::{Disk, until};

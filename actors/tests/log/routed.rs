@@ -124,7 +124,7 @@ async fn a_move_in_the_middle_of_a_transaction_neither_repeats_nor_skips() {
     let middle = Checkpoint::new(commit_lsn(1), 4);
     let (first, second) = (memory(), memory());
     // The first owner dies with half of the transaction durable.
-    let mut half = pgcapture_engine::batch::BatchBuilder::default();
+    let mut half = pgcapture_engine::log::batch::BatchBuilder::default();
     for entry in whole.iter().map(Result::unwrap) {
         if entry.checkpoint <= middle {
             half.push(entry.checkpoint, entry.kind, entry.payload);
@@ -224,7 +224,7 @@ async fn removed_is_told_with_the_earliest_entry() {
     }
     assert!(writer.flush().await.is_err(), "it was fenced");
     // A reader that starts right before the earliest entry misses nothing.
-    let before = pgcapture_engine::ledger::before(earliest);
+    let before = pgcapture_engine::delivery::ledger::before(earliest);
     let mut reader = world
         .routed
         .open_reader(Start::After(before))

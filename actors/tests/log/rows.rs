@@ -3,10 +3,10 @@
 
 use pgcapture_actors::log::{ChangeLog, LogError, LogReader, LogWriter, Start};
 use pgcapture_engine::{
-    batch::{Batch, BatchBuilder, EntryKind},
     checkpoint::Checkpoint,
-    confirm::Origin,
+    log::batch::{Batch, BatchBuilder, EntryKind},
     lsn::{Lsn, PgTime},
+    slot::confirm::Origin,
 };
 use pgcapture_proto::pgcapture::{Begin, Change, Commit, Message, message::Type};
 use prost::Message as _;

@@ -6,7 +6,7 @@ use pgcapture_actors::postgres::{
     Config, Connection, PgError, Replication, Secret,
     catalog::{self, PreflightRequest, SourceRequest},
 };
-use pgcapture_engine::coverage::{Why, Wish, judge};
+use pgcapture_engine::tables::coverage::{Why, Wish, judge};
 use pgcapture_harness::{Server, until};
 
 use super::source::{Source, hand_over, with_password};
@@ -120,7 +120,7 @@ async fn a_plan_makes_the_publication_before_the_slot_and_leaves_bad_tables_out(
         )
         .await;
     let request = SourceRequest {
-        plugin: pgcapture_engine::plugin::Plugin::Pgoutput,
+        plugin: pgcapture_engine::decode::plugin::Plugin::Pgoutput,
         slot: "new".to_owned(),
         publication: "all".to_owned(),
         tables: vec!["public.*".to_owned(), "nowhere.*".to_owned()],

@@ -4,7 +4,7 @@
 use std::collections::BTreeMap;
 
 use pgcapture_actors::postgres::catalog::{self, SourceRequest};
-use pgcapture_engine::coverage::{Coverage, Why};
+use pgcapture_engine::tables::coverage::{Coverage, Why};
 
 use super::source::Source;
 use crate::support::server::{Address as _, Sql as _, V18, connect};
@@ -134,7 +134,7 @@ const FOREIGN: Shape = Shape {
 
 fn request() -> SourceRequest {
     SourceRequest {
-        plugin: pgcapture_engine::plugin::Plugin::Pgoutput,
+        plugin: pgcapture_engine::decode::plugin::Plugin::Pgoutput,
         slot: "s".to_owned(),
         publication: "own".to_owned(),
         tables: vec!["public.*".to_owned()],

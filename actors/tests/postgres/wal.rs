@@ -6,7 +6,7 @@ mod random;
 
 use std::process::Stdio;
 
-use pgcapture_engine::wal::Doubt;
+use pgcapture_engine::decode::wal::Doubt;
 use pgcapture_harness::{EDGE_VALUES, Regression, Result, Stop};
 use tokio::io::{AsyncBufReadExt as _, AsyncWriteExt as _, BufReader};
 

@@ -7,11 +7,11 @@ use std::{
 
 use pgcapture_actors::log::{ChangeLog as _, LogError, Start, embedded::Consumers};
 use pgcapture_engine::{
-    batch::Batch,
     checkpoint::{Checkpoint, Epoch},
-    confirm::Origin,
-    ledger::Cursor,
+    delivery::ledger::Cursor,
+    log::batch::Batch,
     lsn::Lsn,
+    slot::confirm::Origin,
 };
 use pgcapture_harness::{PATIENCE, until, until_within};
 use serde_json::Value;

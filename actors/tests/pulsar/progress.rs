@@ -7,7 +7,7 @@ use pgcapture_actors::log::{
     ChangeLog as _, LogWriter, Start, Tail,
     pulsar::{PulsarLog, PulsarLogOptions},
 };
-use pgcapture_engine::{batch::Batch, checkpoint::Epoch, lsn::Lsn};
+use pgcapture_engine::{checkpoint::Epoch, log::batch::Batch, lsn::Lsn};
 use pgcapture_harness::{Pulsar, until};
 use pgcapture_proto::pgcapture::message::Type;
 use serde_json::{Value, json};

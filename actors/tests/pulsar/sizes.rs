@@ -2,8 +2,8 @@
 
 use pgcapture_actors::log::{ChangeLog as _, Start};
 use pgcapture_engine::{
-    batch::{Batch, BatchBuilder, EntryKind},
     checkpoint::{Checkpoint, Epoch},
+    log::batch::{Batch, BatchBuilder, EntryKind},
     lsn::Lsn,
 };
 use pgcapture_harness::until;

@@ -12,7 +12,7 @@ use pgcapture_actors::log::{
     Start,
     pulsar::{PulsarError, PulsarLog, PulsarLogOptions, remove_subscription, taken_over},
 };
-use pgcapture_engine::{checkpoint::Checkpoint, ledger::Cursor};
+use pgcapture_engine::{checkpoint::Checkpoint, delivery::ledger::Cursor};
 use pgcapture_harness::{Pulsar, until};
 use pulsar::{
     Consumer, ConsumerOptions, ProducerOptions, SubType, TokioExecutor, consumer::InitialPosition,

@@ -27,7 +27,7 @@ use pgcapture_config::config::{Config, PulsarAccess};
 use pgcapture_engine::{
     checkpoint::{Checkpoint, Epoch},
     cluster::{Cursor, State},
-    log_place::{LogPlace, PulsarTopic},
+    log::backend::{LogPlace, PulsarTopic},
     lsn::Lsn,
 };
 use tokio::sync::watch;
@@ -552,8 +552,8 @@ mod tests {
 
     use pgcapture_actors::log::{LogHealth, embedded::Disk};
     use pgcapture_engine::{
-        batch::Batch,
         checkpoint::Epoch,
+        log::batch::Batch,
         lsn::{Lsn, PgTime},
     };
 

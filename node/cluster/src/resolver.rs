@@ -14,7 +14,7 @@ use pgcapture_actors::{
         pulsar::{PulsarLog, SubscriptionLease},
     },
 };
-use pgcapture_engine::{cluster::State, log_place::PulsarTopic};
+use pgcapture_engine::{cluster::State, log::backend::PulsarTopic};
 use tokio::sync::watch;
 
 use crate::routes::Routes;

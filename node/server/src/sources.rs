@@ -55,10 +55,8 @@ use pgcapture_engine::{
     checkpoint::Epoch,
     cluster::{Source, SourceRecord, State, liveness::NodeReport, protocol_for_log},
     codes,
-    fence::ClusterId,
-    log_place::LogPlace,
-    slot_mark::SlotMark,
-    wal_guard::WalGuard,
+    log::backend::LogPlace,
+    slot::{fence::ClusterId, mark::SlotMark, wal_guard::WalGuard},
 };
 use tokio::{sync::watch, time::timeout};
 use tokio_util::sync::CancellationToken;

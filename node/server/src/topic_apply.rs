@@ -21,7 +21,7 @@ use pgcapture_cluster::logs::Logs;
 use pgcapture_engine::{
     apply::recovery::recovered_until,
     codes::{self, node::BAD_REQUEST},
-    log_place::{LogPlace, PulsarTopic, object_name},
+    log::backend::{LogPlace, PulsarTopic, object_name},
 };
 
 use crate::sources::trouble;

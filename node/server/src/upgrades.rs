@@ -31,12 +31,12 @@ use pgcapture_actors::{
 };
 use pgcapture_config::config::Config;
 use pgcapture_engine::{
+    apply::schema::Difference,
     cluster::{
         Command, Follower, Pooler, Remark, Source, State, Switchover, SwitchoverStep, Upgrade,
         UpgradeCommand,
     },
     codes::Explanation,
-    schema::Difference,
 };
 
 use self::journal::Journal;

@@ -18,8 +18,8 @@ use pgcapture_cli::{Failure, Global};
 use pgcapture_cluster::resolver::subscription_of;
 use pgcapture_config::config::{Config, FlagSetting, SourceSection};
 use pgcapture_engine::{
-    log_place::LogPlace,
-    uris::{Followed, ResolverEntry},
+    delivery::uris::{Followed, ResolverEntry},
+    log::backend::LogPlace,
 };
 use pgcapture_server::{
     app::{Node, Options},

@@ -457,7 +457,7 @@ async fn a_slot_of_pglogical_is_gone_on_with_though_it_has_no_publication() -> R
     let (server, name) = (&old.server, &old.name);
     // The Go project's build of the plugin sends every table. The standard build needs a
     // replication set for that.
-    let set = pgcapture_engine::plugin::replication_set(name);
+    let set = pgcapture_engine::decode::plugin::replication_set(name);
     let sends = format!(
         "{}; {T}; SELECT pglogical.create_replication_set('{set}'); \
          SELECT pglogical.replication_set_add_table('{set}', 't')",

@@ -2,7 +2,7 @@
 
 use prost::encoding::decode_varint;
 
-use crate::{batch::MalformedBatch, relations::Operation};
+use crate::{decode::relations::Operation, log::batch::MalformedBatch};
 
 /// An INSERT, UPDATE or DELETE of one row.
 #[derive(Clone, Debug, PartialEq, Eq)]

@@ -10,7 +10,7 @@ use super::{
 use crate::{
     checkpoint::Checkpoint,
     codes::{Explanation, apply as codes},
-    relations::Operation,
+    decode::relations::Operation,
 };
 
 /// Policy for a change that conflicts with the replica.

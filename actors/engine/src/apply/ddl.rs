@@ -8,7 +8,7 @@
 //! not run twice or inside a transaction.
 
 use super::change::{Change, Field, Value};
-use crate::coverage::quote_ident;
+use crate::tables::coverage::quote_ident;
 
 /// The SQL to replay for a row of `pgcapture.ddl_logs`.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -408,7 +408,7 @@ fn dollar(rest: &str) -> (Kind, usize) {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::relations::Operation;
+    use crate::decode::relations::Operation;
 
     fn row<'a>(fields: &[(&'a str, Option<&'a str>)]) -> Change<'a> {
         let field = |(name, value): &(&'a str, Option<&'a str>)| Field {

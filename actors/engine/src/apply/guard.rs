@@ -4,7 +4,7 @@
 //! run with the rights of the replica's role. A table with such code is *guarded*: each statement is passed as text to a
 //! function that runs it as the owner. The function is in `actors/src/postgres/guard/install.sql`.
 
-use crate::coverage::quote_ident;
+use crate::tables::coverage::quote_ident;
 
 /// Delimits a parameter number in a statement template. No identifier can contain this character.
 pub(super) const MARK: char = '\0';

@@ -20,7 +20,7 @@ use super::{
     sql,
     table::{Column, FIRST_USER_OID, Form, Table},
 };
-use crate::relations::Operation;
+use crate::decode::relations::Operation;
 
 /// A statement that is prepared once per session.
 #[derive(Clone, Debug, PartialEq, Eq)]

@@ -21,7 +21,7 @@ use super::{
     plan::{Many, Misfit, Plan, Statement},
     table::Table,
 };
-use crate::relations::Operation;
+use crate::decode::relations::Operation;
 
 /// Minimum number of rows for which one bulk statement is cheaper than one statement per row.
 const TOGETHER_MIN: usize = 3;

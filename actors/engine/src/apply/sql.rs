@@ -8,7 +8,7 @@ use super::{
     guard::{Literal, MARK},
     table::{Column, Equality, Table},
 };
-use crate::coverage::quote_ident;
+use crate::tables::coverage::quote_ident;
 
 /// The columns that locate the target rows.
 pub(super) struct Find<'a> {

@@ -17,7 +17,7 @@
 //! client consumed.
 //!
 //! Whichever node connects to a promoted or restored server compares it with the stored history.
-//! See [`crate::history`].
+//! See [`crate::slot::history`].
 
 use serde::{Deserialize, Serialize};
 
@@ -29,10 +29,8 @@ use super::{
 };
 use crate::{
     checkpoint::{Checkpoint, Epoch},
-    history::History,
     lsn::Lsn,
-    reader_choice::ReaderWish,
-    wal_guard::WalWish,
+    slot::{history::History, reader_choice::ReaderWish, wal_guard::WalWish},
 };
 
 /// Maximum declared gaps per source. The oldest are dropped first. Every gap is a serious incident,

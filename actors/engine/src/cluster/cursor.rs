@@ -12,7 +12,7 @@ use std::{
 use serde::{Deserialize, Serialize};
 
 use crate::checkpoint::Checkpoint;
-pub use crate::ledger::{ACKED_RUNS_MAX, Cursor};
+pub use crate::delivery::ledger::{ACKED_RUNS_MAX, Cursor};
 
 /// Identifies a subscription by its stream and consumer name.
 #[derive(Clone, Debug, Default, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]

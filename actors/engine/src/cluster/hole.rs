@@ -138,7 +138,7 @@ mod tests {
             AddedFourth, Command,
             fixtures::{add_nodes, assign_to, declare_gap, raise, with_sources},
         },
-        confirm::Origin,
+        slot::confirm::Origin,
     };
 
     const SHOP: &str = "shop";

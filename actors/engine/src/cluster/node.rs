@@ -8,7 +8,7 @@ use super::{
     source::check_name,
     state::{Answer, Node, State, changed},
 };
-use crate::{checkpoint::Epoch, confirm::Origin};
+use crate::{checkpoint::Epoch, slot::confirm::Origin};
 
 /// Added to every epoch when a cluster is recovered from one survivor. This exceeds the number of
 /// reassignments that the lost nodes could commit before anyone notices that the survivor is cut

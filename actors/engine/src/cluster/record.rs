@@ -15,7 +15,11 @@ use super::{
     source::Source,
     state::{Answer, LetGo, State, changed},
 };
-use crate::{checkpoint::Epoch, confirm::Origin, log_place::LogPlace, wal_guard::WalWish};
+use crate::{
+    checkpoint::Epoch,
+    log::backend::LogPlace,
+    slot::{confirm::Origin, wal_guard::WalWish},
+};
 
 /// Gap reason for changes that were moved from a topic to one node's disk, if that disk is then
 /// lost.

@@ -24,13 +24,10 @@ use super::{
 };
 use crate::{
     checkpoint::{Checkpoint, Epoch},
-    confirm,
     dump::DumpId,
-    history::History,
-    log_place::LogPlace,
+    log::backend::LogPlace,
     lsn::{Lsn, PgTime},
-    reader_choice::ReaderWish,
-    wal_guard::WalWish,
+    slot::{confirm, history::History, reader_choice::ReaderWish, wal_guard::WalWish},
 };
 
 /// The cluster state, replicated through Raft.

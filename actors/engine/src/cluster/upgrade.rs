@@ -25,8 +25,8 @@ use super::source::SecretRef;
 use crate::{
     checkpoint::Checkpoint,
     codes::{self, Explanation},
-    history::Server,
     lsn::{Lsn, PgTime},
+    slot::history::Server,
 };
 
 /// The upgrade of one source.

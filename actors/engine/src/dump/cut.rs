@@ -17,7 +17,7 @@ use std::time::Duration;
 use super::{PageRange, PageSet};
 use crate::{
     cluster::{DumpOptions, DumpTable},
-    splice::RANGES_OPEN_MAX,
+    delivery::splice::RANGES_OPEN_MAX,
 };
 
 /// Maximum factor by which delivered bytes may correct the catalog's estimate. A bloated or

@@ -3,7 +3,7 @@
 use std::time::Duration;
 
 use super::ReplicaHealth;
-use crate::{lsn::Lsn, splice::HOLD_MAX};
+use crate::{delivery::splice::HOLD_MAX, lsn::Lsn};
 
 /// Grace period on top of the server's own limit for replay delay, so that the server cancels the
 /// query first if it can.

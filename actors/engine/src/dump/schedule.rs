@@ -47,8 +47,8 @@ use self::{
 use super::{DumpId, Extent, Heap, KeyRange, ReplicaHealth};
 use crate::{
     cluster::{Dump, DumpState, State},
+    delivery::splice::RANGES_OPEN_MAX,
     lsn::Lsn,
-    splice::RANGES_OPEN_MAX,
 };
 
 /// How long the next free dump source is reserved for a dump that found none. Longer than a

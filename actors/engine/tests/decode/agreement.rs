@@ -2,9 +2,9 @@
 //! does not change the resulting change log.
 
 use pgcapture_engine::{
-    batch::Batch,
     checkpoint::Checkpoint,
-    decoder::{Decoder, DecoderOptions},
+    decode::decoder::{Decoder, DecoderOptions},
+    log::batch::Batch,
     lsn::Lsn,
 };
 use pgcapture_proto::pgcapture::Message;
@@ -33,7 +33,7 @@ fn decode(decoder: &mut Decoder, messages: &[Vec<u8>], batch_every: usize) -> Ve
 /// Returns the checkpoints and payloads in order.
 fn entries(batches: &[Batch]) -> Vec<(Checkpoint, Vec<u8>)> {
     let entry =
-        |entry: pgcapture_engine::batch::Entry<'_>| (entry.checkpoint, entry.payload.to_vec());
+        |entry: pgcapture_engine::log::batch::Entry<'_>| (entry.checkpoint, entry.payload.to_vec());
     batches
         .iter()
         .flat_map(Batch::iter)

@@ -6,8 +6,8 @@
 use std::fmt::Write as _;
 
 use pgcapture_engine::{
-    batch::Batch,
-    decoder::{Decoder, DecoderOptions},
+    decode::decoder::{Decoder, DecoderOptions},
+    log::batch::Batch,
     lsn::Lsn,
 };
 use pgcapture_proto::pgcapture::{Change, Field, Message, field, message::Type};

@@ -1,10 +1,10 @@
 //! Unit tests for each rule of the decoder.
 
 use pgcapture_engine::{
-    batch::{BATCH_BYTES_TARGET, BATCH_ENTRIES_MAX, Batch, EntryKind},
     checkpoint::Checkpoint,
     codes,
-    decoder::{DecodeError, Decoder, DecoderOptions},
+    decode::decoder::{DecodeError, Decoder, DecoderOptions},
+    log::batch::{BATCH_BYTES_TARGET, BATCH_ENTRIES_MAX, Batch, EntryKind},
     lsn::{Lsn, PgTime},
 };
 use pgcapture_proto::pgcapture::{Change, Field, LogicalMessage, Truncate, field};
@@ -58,7 +58,7 @@ fn feed(decoder: &mut Decoder, messages: &[Vec<u8>]) {
 
 /// Returns the kind and checkpoint of each entry in a batch.
 fn entries(batch: &Batch) -> Vec<(EntryKind, u64, u32)> {
-    let entry = |entry: pgcapture_engine::batch::Entry<'_>| {
+    let entry = |entry: pgcapture_engine::log::batch::Entry<'_>| {
         (entry.kind, entry.checkpoint.lsn.0, entry.checkpoint.seq)
     };
     batch.iter().map(|each| entry(each.unwrap())).collect()

@@ -7,14 +7,18 @@ use std::sync::Arc;
 
 use actix::Arbiter;
 use pgcapture_engine::{
-    asked_form::AskedForm,
-    batch::Batch,
     checkpoint::Epoch,
-    decoder::{Decoder as PgoutputDecoder, DecoderOptions},
-    fence::{AgentName, ClusterId},
-    progress::Progress,
-    reader_choice::{ReaderChoice, ReaderWish},
-    slot_mode::{SlotModeOptions, SlotModeSwitch},
+    decode::{
+        decoder::{Decoder as PgoutputDecoder, DecoderOptions},
+        value_format::AskedForm,
+    },
+    log::batch::Batch,
+    slot::{
+        fence::{AgentName, ClusterId},
+        mode::{SlotModeOptions, SlotModeSwitch},
+        progress::Progress,
+        reader_choice::{ReaderChoice, ReaderWish},
+    },
 };
 use tokio::time::advance;
 use tokio_util::sync::CancellationToken;
@@ -116,7 +120,7 @@ impl World {
             },
             transcoder: None,
             pglogical: None,
-            translated: pgcapture_engine::pglogical::Translated::default(),
+            translated: pgcapture_engine::decode::pglogical::Translated::default(),
             is_prepared: false,
             owed: Lsn::ZERO,
             config: listening.config.clone(),
@@ -194,7 +198,7 @@ fn of_several_keepalives_in_one_read_none_keeps_the_others_from_the_log() {
         world.walsender.send(&both).await;
         assert_eq!(world.told_after(Lsn::ZERO).await, Lsn(1_000));
         // The second keepalive is delayed only by the progress interval.
-        advance(pgcapture_engine::progress::PROGRESS_INTERVAL).await;
+        advance(pgcapture_engine::slot::progress::PROGRESS_INTERVAL).await;
         world.walsender.send(&[keepalive(Lsn(2_000), false)]).await;
         assert_eq!(world.told_after(Lsn(1_000)).await, Lsn(2_000));
         // A keepalive that requests a reply is not delayed.

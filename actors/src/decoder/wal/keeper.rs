@@ -7,9 +7,11 @@
 use std::{sync::Arc, time::Duration};
 
 use pgcapture_engine::{
-    history::History,
     lsn::Lsn,
-    reader_choice::{Handover, MovePace},
+    slot::{
+        history::History,
+        reader_choice::{Handover, MovePace},
+    },
 };
 use tokio::{
     sync::{mpsc, watch},

@@ -3,8 +3,8 @@
 use std::time::Duration;
 
 use pgcapture_engine::{
+    decode::wal::{WalReader, digest::Digest},
     lsn::Lsn,
-    wal::{WalReader, digest::Digest},
 };
 use tokio::{sync::mpsc, time::Instant};
 

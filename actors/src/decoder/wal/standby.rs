@@ -6,7 +6,7 @@
 
 use std::time::Duration;
 
-use pgcapture_engine::reader_choice::StandbyWatch;
+use pgcapture_engine::slot::reader_choice::StandbyWatch;
 use tokio::time::timeout;
 use tracing::info;
 

@@ -3,9 +3,9 @@
 use std::future::pending;
 
 use pgcapture_engine::{
-    batch::{BatchBuilder, EntryKind},
     checkpoint::{Checkpoint, Epoch},
-    ledger::AckKind,
+    delivery::ledger::AckKind,
+    log::batch::{BatchBuilder, EntryKind},
     lsn::{Lsn, PgTime},
 };
 use pgcapture_proto::pgcapture::{Change, Message, message};

@@ -6,7 +6,9 @@
 use std::{fs::File, io};
 
 use bytes::Bytes;
-use pgcapture_engine::segment::{BLOCK_HEADER_BYTES, BadBlock, BlockHeader, HEADER_PAGE_BYTES};
+use pgcapture_engine::log::segment::{
+    BLOCK_HEADER_BYTES, BadBlock, BlockHeader, HEADER_PAGE_BYTES,
+};
 use rustix::{buffer::spare_capacity, io::pread};
 
 /// Size of one read. At 1 MiB the device and the kernel's read-ahead reach full speed. A reader

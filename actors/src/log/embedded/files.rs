@@ -17,7 +17,9 @@ use std::{
     path::{Path, PathBuf},
 };
 
-use pgcapture_engine::segment::{BadSegment, FORMAT_VERSION, HEADER_PAGE_BYTES, SegmentHeader};
+use pgcapture_engine::log::segment::{
+    BadSegment, FORMAT_VERSION, HEADER_PAGE_BYTES, SegmentHeader,
+};
 use rustix::{
     fs::{FallocateFlags, FlockOperation, fallocate, fdatasync, flock, statvfs},
     io::Errno,

@@ -13,8 +13,8 @@ use std::{
 
 use pgcapture_engine::{
     checkpoint::Checkpoint,
+    log::segment::{BadBlock, HEADER_PAGE_BYTES, SegmentHeader},
     lsn::PgTime,
-    segment::{BadBlock, HEADER_PAGE_BYTES, SegmentHeader},
 };
 
 use super::{

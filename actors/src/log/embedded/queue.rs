@@ -12,9 +12,9 @@ use std::{
 };
 
 use pgcapture_engine::{
-    batch::Batch,
     checkpoint::{Checkpoint, Epoch},
-    confirm::Origin,
+    log::batch::Batch,
+    slot::confirm::Origin,
 };
 use tokio::sync::{OwnedSemaphorePermit, Semaphore, oneshot};
 

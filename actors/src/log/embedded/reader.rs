@@ -14,9 +14,11 @@ use std::{collections::VecDeque, fs::File, io, sync::Arc};
 
 use async_trait::async_trait;
 use pgcapture_engine::{
-    batch::{Batch, MalformedBatch},
     checkpoint::Checkpoint,
-    segment::BadBlock,
+    log::{
+        batch::{Batch, MalformedBatch},
+        segment::BadBlock,
+    },
 };
 use tokio::{sync::watch, task::JoinHandle};
 

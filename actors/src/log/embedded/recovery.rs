@@ -22,7 +22,7 @@ use std::{
 
 use pgcapture_engine::{
     checkpoint::{Checkpoint, Epoch},
-    segment::{
+    log::segment::{
         BLOCK_MAGIC, BadBlock, BlockHeader, Damage, HEADER_PAGE_BYTES, MARK_AT, MARK_BYTES,
         SegmentHeader, decode_mark, judge_damage,
     },
@@ -257,7 +257,7 @@ struct Beyond {
 /// valid header alone proves which offset was durable when it was written.
 fn look_beyond(segment: &Segment, file: &File, from: u64) -> Result<Beyond, LogError> {
     let base = segment.header.base_offset;
-    let overlap = pgcapture_engine::segment::BLOCK_HEADER_BYTES as u64;
+    let overlap = pgcapture_engine::log::segment::BLOCK_HEADER_BYTES as u64;
     let (mut at, mut beyond) = (from, Beyond::default());
     loop {
         let chunk = Chunk::read(file, base, at, CHUNK_BYTES);

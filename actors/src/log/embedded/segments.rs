@@ -13,12 +13,14 @@ use std::{
 
 use bytes::Bytes;
 use pgcapture_engine::{
-    batch::Batch,
     checkpoint::Epoch,
-    retention::{ClosedSegment, Expired, Retention, Shortage},
-    segment::{
-        BLOCK_HEADER_BYTES, BlockHeader, HEADER_PAGE_BYTES, MARK_AT, SegmentHeader, encode_mark,
-        preparation,
+    log::{
+        batch::Batch,
+        retention::{ClosedSegment, Expired, Retention, Shortage},
+        segment::{
+            BLOCK_HEADER_BYTES, BlockHeader, HEADER_PAGE_BYTES, MARK_AT, SegmentHeader,
+            encode_mark, preparation,
+        },
     },
 };
 use rustix::io::pwritev;

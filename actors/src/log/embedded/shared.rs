@@ -15,8 +15,8 @@ use std::{
 use metrics::{Counter, Gauge, Histogram};
 use pgcapture_engine::{
     checkpoint::Checkpoint,
+    log::segment::SegmentHeader,
     lsn::{Lsn, PgTime},
-    segment::SegmentHeader,
 };
 use tokio::sync::watch;
 

@@ -15,7 +15,7 @@ use std::{
     thread::{self, JoinHandle},
 };
 
-use pgcapture_engine::segment::{Preparation, next_segment_bytes};
+use pgcapture_engine::log::segment::{Preparation, next_segment_bytes};
 
 use super::files::{allocate, create_allocated, io_error, spare_path};
 use crate::log::LogError;

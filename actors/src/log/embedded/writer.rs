@@ -21,9 +21,9 @@ use std::{
 use pgcapture_engine::{
     checkpoint::Checkpoint,
     codes,
-    confirm::Origin,
-    ledger::Cursor,
-    retention::{Retention, Shortage},
+    delivery::ledger::Cursor,
+    log::retention::{Retention, Shortage},
+    slot::confirm::Origin,
 };
 use tokio::sync::watch;
 

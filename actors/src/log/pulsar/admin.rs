@@ -3,7 +3,7 @@
 
 use std::time::Duration;
 
-use pgcapture_engine::{log_place::PulsarTopic, topic_policy::TopicPolicy};
+use pgcapture_engine::log::{backend::PulsarTopic, topic_policy::TopicPolicy};
 use pulsar::proto::ServerError;
 use serde_json::Value;
 

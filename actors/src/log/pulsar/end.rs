@@ -3,8 +3,8 @@
 
 use pgcapture_engine::{
     checkpoint::{Checkpoint, Epoch},
+    log::topic_continuity::{EndSource, EntrySummary, end_source},
     lsn::{Lsn, PgTime},
-    topic_continuity::{EndSource, EntrySummary, end_source},
 };
 
 use super::{

@@ -10,11 +10,13 @@
 
 use bytes::{BufMut, Bytes, BytesMut};
 use pgcapture_engine::{
-    batch::{Batch, BatchBuilder, Entry, EntryKind, MalformedBatch},
     checkpoint::{Checkpoint, Epoch},
-    filter::peek_change,
+    delivery::filter::peek_change,
+    log::{
+        batch::{Batch, BatchBuilder, Entry, EntryKind, MalformedBatch},
+        topic_continuity::EntrySummary,
+    },
     lsn::{Lsn, PgTime},
-    topic_continuity::EntrySummary,
 };
 use pgcapture_proto::pgcapture::{Begin, Commit};
 use prost::Message as _;

@@ -3,8 +3,8 @@
 use std::io;
 
 use pgcapture_engine::{
-    batch::MalformedBatch,
     codes::{Explanation, pulsar as codes},
+    log::batch::MalformedBatch,
 };
 use pulsar::proto::ServerError;
 

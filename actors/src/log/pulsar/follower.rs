@@ -3,7 +3,11 @@
 
 use std::{convert::Infallible, sync::Arc, time::Duration};
 
-use pgcapture_engine::{backoff::Backoff, batch::Batch, ledger, topic_continuity::Continuity};
+use pgcapture_engine::{
+    backoff::Backoff,
+    delivery::ledger,
+    log::{batch::Batch, topic_continuity::Continuity},
+};
 use tokio::{sync::watch, time::sleep};
 
 use super::{

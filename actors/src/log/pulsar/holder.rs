@@ -11,7 +11,7 @@
 
 use std::{collections::BTreeMap, sync::Arc, time::Duration};
 
-use pgcapture_engine::{backoff::Backoff, codes::pulsar as codes, ledger::Cursor};
+use pgcapture_engine::{backoff::Backoff, codes::pulsar as codes, delivery::ledger::Cursor};
 use tokio::time::{Instant, sleep};
 
 use super::{

@@ -14,7 +14,7 @@ use oauth2::{
         BasicRevocationErrorResponse, BasicTokenIntrospectionResponse,
     },
 };
-use pgcapture_engine::token_cache::CachedToken;
+use pgcapture_engine::log::token_cache::CachedToken;
 use serde::Deserialize;
 use tokio::{
     sync::Mutex,

@@ -15,7 +15,7 @@ use std::{
     time::Duration,
 };
 
-use pgcapture_engine::ledger::Cursor;
+use pgcapture_engine::delivery::ledger::Cursor;
 use tokio::time::sleep;
 
 use super::{

@@ -3,7 +3,7 @@
 
 use pgcapture_engine::{
     checkpoint::{Checkpoint, Epoch},
-    topic_policy::TopicPolicy,
+    log::topic_policy::TopicPolicy,
 };
 
 use super::{

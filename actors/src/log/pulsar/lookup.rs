@@ -1,7 +1,7 @@
 //! Topic lookup: finds the broker that owns a topic and connects to it, directly or through a
 //! proxy.
 
-use pgcapture_engine::log_place::PulsarTopic;
+use pgcapture_engine::log::backend::PulsarTopic;
 use pulsar::proto::{
     BaseCommand, CommandLookupTopic, CommandLookupTopicResponse, base_command::Type,
     command_lookup_topic_response::LookupType,

@@ -14,9 +14,8 @@ use std::{
 use pgcapture_engine::{
     checkpoint::Checkpoint,
     formats,
-    log_place::PulsarTopic,
+    log::{backend::PulsarTopic, topic_continuity::LedgerEnds},
     lsn::{Lsn, PgTime},
-    topic_continuity::LedgerEnds,
 };
 use serde::{Deserialize, Serialize};
 

@@ -2,7 +2,7 @@
 
 use std::{fmt::Debug, path::PathBuf, sync::Arc};
 
-use pgcapture_engine::log_place::PulsarTopic;
+use pgcapture_engine::log::backend::PulsarTopic;
 
 use super::{
     access::{AccessSource, Anonymous},

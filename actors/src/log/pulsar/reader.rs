@@ -8,7 +8,10 @@ use std::{collections::VecDeque, future::Future, pin::Pin, sync::Arc};
 
 use async_trait::async_trait;
 use pgcapture_engine::{
-    batch::Batch, checkpoint::Checkpoint, ledger, lsn::Lsn, topic_continuity::Continuity,
+    checkpoint::Checkpoint,
+    delivery::ledger,
+    log::{batch::Batch, topic_continuity::Continuity},
+    lsn::Lsn,
 };
 use tokio::sync::watch;
 

@@ -2,7 +2,7 @@
 //! topic.
 
 use hyper::{Request, Response, StatusCode, header};
-use pgcapture_engine::log_place::PulsarTopic;
+use pgcapture_engine::log::backend::PulsarTopic;
 use pulsar::proto::ServerError;
 use serde_json::Value;
 use url::form_urlencoded::byte_serialize;

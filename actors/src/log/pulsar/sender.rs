@@ -9,11 +9,13 @@ use std::{collections::VecDeque, sync::Arc, time::Duration};
 
 use metrics::{Gauge, Histogram, gauge, histogram};
 use pgcapture_engine::{
-    batch::{BATCH_BYTES_TARGET, BATCH_ENTRIES_MAX, Batch},
     checkpoint::Checkpoint,
-    confirm::Origin,
-    entry_limit::EntryLimit,
+    log::{
+        batch::{BATCH_BYTES_TARGET, BATCH_ENTRIES_MAX, Batch},
+        entry_limit::EntryLimit,
+    },
     lsn::PgTime,
+    slot::confirm::Origin,
 };
 use pulsar::proto::MessageMetadata;
 use tokio::{

@@ -6,7 +6,7 @@ use std::sync::{
     atomic::{AtomicBool, Ordering},
 };
 
-use pgcapture_engine::log_place::PulsarTopic;
+use pgcapture_engine::log::backend::PulsarTopic;
 use pulsar::proto::{
     BaseCommand, CommandCloseConsumer, CommandSubscribe, base_command::Type,
     command_subscribe::SubType,

@@ -9,13 +9,15 @@ use std::{
 };
 
 use pgcapture_engine::{
-    batch::Batch,
     checkpoint::{Checkpoint, Epoch},
     codes::{Explanation, pulsar as codes},
-    confirm::Origin,
-    ledger,
+    delivery::ledger,
+    log::{
+        batch::Batch,
+        topic_continuity::{Continuity, EntrySummary, LedgerEnds},
+    },
     lsn::{Lsn, PgTime},
-    topic_continuity::{Continuity, EntrySummary, LedgerEnds},
+    slot::confirm::Origin,
 };
 use tokio::sync::watch;
 

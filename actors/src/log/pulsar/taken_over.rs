@@ -19,7 +19,7 @@ use std::time::Duration;
 
 use pgcapture_engine::{
     checkpoint::Checkpoint,
-    ledger::{Cursor as Position, TakenOver},
+    delivery::ledger::{Cursor as Position, TakenOver},
 };
 use pulsar::proto::ServerError;
 use tokio::time::timeout;

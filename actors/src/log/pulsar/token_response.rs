@@ -8,7 +8,7 @@ use std::time::Duration;
 
 use base64::{Engine as _, engine::general_purpose::URL_SAFE_NO_PAD};
 use oauth2::{AccessToken, RefreshToken, Scope, basic::BasicTokenType};
-use pgcapture_engine::token_cache::lifetime;
+use pgcapture_engine::log::token_cache::lifetime;
 use serde::{Deserialize, Serialize};
 use serde_json::Value;
 

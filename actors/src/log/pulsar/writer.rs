@@ -8,9 +8,9 @@ use std::sync::Arc;
 use async_trait::async_trait;
 use futures_util::future::BoxFuture;
 use pgcapture_engine::{
-    batch::Batch,
     checkpoint::{Checkpoint, Epoch},
-    confirm::Origin,
+    log::batch::Batch,
+    slot::confirm::Origin,
 };
 use tokio::sync::{OwnedSemaphorePermit, Semaphore, mpsc, watch};
 

@@ -12,9 +12,11 @@ use std::{fmt, pin::Pin, sync::Arc};
 use async_trait::async_trait;
 use futures_util::future::BoxFuture;
 use pgcapture_engine::{
-    batch::Batch,
     checkpoint::{Checkpoint, Epoch},
-    follow::{Admission, Follow, Standing, Step, Trouble},
+    log::{
+        batch::Batch,
+        follow::{Admission, Follow, Standing, Step, Trouble},
+    },
 };
 use tokio::{sync::watch, time::Sleep};
 

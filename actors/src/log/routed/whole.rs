@@ -20,10 +20,10 @@ use std::{pin::Pin, sync::Arc, time::Duration};
 use async_trait::async_trait;
 use futures_util::future::BoxFuture;
 use pgcapture_engine::{
-    batch::{Batch, MalformedBatch},
     checkpoint::Checkpoint,
     cluster::Hole,
-    ledger::before,
+    delivery::ledger::before,
+    log::batch::{Batch, MalformedBatch},
 };
 use tokio::time::{Instant, Sleep, sleep};
 

@@ -6,8 +6,8 @@
 
 use pgcapture_engine::{
     apply::effects::{Effects, Owned},
-    coverage::sql_name,
     dump::TableName,
+    tables::coverage::sql_name,
 };
 
 use super::{Session, session::array_sql};

@@ -4,7 +4,9 @@
 //! transaction as the position. A table that the source does not publish stays listed, but is not
 //! due for copying.
 
-use pgcapture_engine::{apply::ddl::Context, coverage::sql_name, dump::TableName, lsn::Lsn};
+use pgcapture_engine::{
+    apply::ddl::Context, dump::TableName, lsn::Lsn, tables::coverage::sql_name,
+};
 
 use super::Session;
 use crate::postgres::{

@@ -1,7 +1,7 @@
 //! Reads the evidence of slot ownership: the publication's comment, and whether the slot has ever
 //! decoded anything. The engine's `slot_mark` module evaluates both.
 
-use pgcapture_engine::slot_mark::{SlotMark, SlotPast};
+use pgcapture_engine::slot::mark::{SlotMark, SlotPast};
 
 use crate::postgres::{
     Connection, PgError, quote_ident, quote_literal,

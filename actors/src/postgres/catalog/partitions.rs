@@ -1,10 +1,12 @@
 //! Reads the catalog entries that pgoutput caches but fails to invalidate, for
-//! [`pgcapture_engine::partition_watch`].
+//! [`pgcapture_engine::decode::partition_watch`].
 
 use pgcapture_engine::{
-    cache_guard::{PARTITIONS_FIXED_SINCE, SCHEMAS_FIXED_SINCE},
+    decode::{
+        cache_guard::{PARTITIONS_FIXED_SINCE, SCHEMAS_FIXED_SINCE},
+        partition_watch::{Entries, Entry, Kind},
+    },
     lsn::Lsn,
-    partition_watch::{Entries, Entry, Kind},
 };
 
 use crate::postgres::{

@@ -6,8 +6,10 @@
 
 use pgcapture_engine::{
     codes::source,
-    pglogical::{CatalogColumn, CatalogTable, Truncated},
-    plugin::{Plugin, replication_set},
+    decode::{
+        pglogical::{CatalogColumn, CatalogTable, Truncated},
+        plugin::{Plugin, replication_set},
+    },
 };
 
 use super::slot;

@@ -2,11 +2,11 @@
 //! so that the slot stays decodable.
 
 use pgcapture_engine::{
-    coverage::{
+    decode::plugin::Plugin,
+    dump::TableName,
+    tables::coverage::{
         Changes, Coverage, OWN_SCHEMA, Publication, Why, Wish, changes, create_publication, judge,
     },
-    dump::TableName,
-    plugin::Plugin,
 };
 
 use super::{SlotState, published_tables, slots::create_slot_sql};

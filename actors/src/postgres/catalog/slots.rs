@@ -2,7 +2,7 @@
 
 use std::time::Duration;
 
-use pgcapture_engine::{codes::source, lsn::Lsn, plugin::Plugin};
+use pgcapture_engine::{codes::source, decode::plugin::Plugin, lsn::Lsn};
 use tokio::time::Instant;
 
 use crate::postgres::{

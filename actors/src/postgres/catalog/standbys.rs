@@ -2,9 +2,11 @@
 //! walsenders wait for.
 
 use pgcapture_engine::{
-    fence::APPLICATION_PREFIX,
     lsn::Lsn,
-    synchronous::{StandbyNames, SyncPart},
+    slot::{
+        fence::APPLICATION_PREFIX,
+        synchronous::{StandbyNames, SyncPart},
+    },
 };
 
 use crate::postgres::{

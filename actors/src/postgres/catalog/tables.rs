@@ -1,4 +1,4 @@
-//! Reads the tables and publications of a database, for [`pgcapture_engine::coverage`] to evaluate.
+//! Reads the tables and publications of a database, for [`pgcapture_engine::tables::coverage`] to evaluate.
 //!
 //! Thousands of tables may be polled every few seconds, so they are compared only when their
 //! fingerprint changes.
@@ -6,9 +6,9 @@
 use std::collections::HashMap;
 
 use pgcapture_engine::{
-    coverage::{Generated, Identity, IdentitySetting, Key, Publication, Table, TableKind},
     dump::TableName,
     lsn::Lsn,
+    tables::coverage::{Generated, Identity, IdentitySetting, Key, Publication, Table, TableKind},
 };
 
 use crate::postgres::{
@@ -135,7 +135,7 @@ fn read(rows: &[Row]) -> Option<Publication> {
 }
 
 /// Returns a publication (`None` if it does not exist) and all tables in one round trip, for
-/// [`pgcapture_engine::coverage::judge`].
+/// [`pgcapture_engine::tables::coverage::judge`].
 pub async fn published_tables(
     connection: &mut Connection,
     publication: &str,

@@ -1,10 +1,10 @@
 //! Inspects type composition: which types lack a binary format, and where a binary value contains
 //! text.
 
-use pgcapture_engine::{
-    asked_form::AskedForm,
+use pgcapture_engine::decode::{
     charset::Charset,
     transcode::{Shape, Shapes, Transcoder},
+    value_format::AskedForm,
 };
 
 use crate::postgres::{

@@ -5,7 +5,7 @@
 
 use std::time::Duration;
 
-use pgcapture_engine::read_pace::{Pace, ReadPace, ReadPaceOptions};
+use pgcapture_engine::slot::read_pace::{Pace, ReadPace, ReadPaceOptions};
 use tokio::time::Instant;
 
 use super::{nap::Nap, wire::Wire};

@@ -14,7 +14,7 @@ use std::{
     time::{Duration, Instant},
 };
 
-use pgcapture_engine::read_pace::window_bytes;
+use pgcapture_engine::slot::read_pace::window_bytes;
 use socket2::{Domain, Protocol, SockAddr, SockRef, TcpKeepalive, Type};
 use tokio::io::{AsyncRead, AsyncWrite, Interest, ReadBuf, unix::AsyncFd};
 

@@ -15,7 +15,7 @@ use postgres_protocol::message::{
     frontend,
 };
 
-use pgcapture_engine::charset::readable;
+use pgcapture_engine::decode::charset::readable;
 
 use super::{
     framing::{Frame, HEADER_BYTES, Inbound, malformed, unwritable},

@@ -2,7 +2,7 @@
 
 use std::io::Write as _;
 
-use pgcapture_engine::copy::{choose, choose_all, statements, without_tablespaces};
+use pgcapture_engine::apply::initial_copy::{choose, choose_all, statements, without_tablespaces};
 use tempfile::{NamedTempFile, TempPath};
 
 use super::{

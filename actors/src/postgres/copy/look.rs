@@ -5,7 +5,7 @@ use pgcapture_engine::{
         Explanation, apply as apply_codes, existing_rows, initial_copy as codes,
         source as source_codes,
     },
-    coverage::sql_name,
+    tables::coverage::sql_name,
 };
 
 use super::{CopyError, Plan, Programs, Scope, target, whole};

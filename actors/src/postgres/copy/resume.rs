@@ -14,9 +14,9 @@
 use std::collections::BTreeMap;
 
 use pgcapture_engine::{
-    copy::{Piece, TableSize},
-    coverage::sql_name,
+    apply::initial_copy::{Piece, TableSize},
     lsn::Lsn,
+    tables::coverage::sql_name,
 };
 
 use super::{CopyError, CopyTable, Plan, Snapshot, Target, target::signature_sql};

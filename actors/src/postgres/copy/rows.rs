@@ -5,9 +5,8 @@
 
 use bytes::BytesMut;
 use pgcapture_engine::{
-    apply::{guard::Guard, muting::Muting},
+    apply::{guard::Guard, initial_copy::Piece, muting::Muting},
     codes::initial_copy as codes,
-    copy::Piece,
     dump::PageRange,
 };
 use postgres_protocol::message::{backend::Message, frontend};

@@ -1,10 +1,12 @@
 //! Plans the initial copy: the heaps of the captured tables, and every object that they depend on.
 
 use pgcapture_engine::{
-    copy::{Needed, TableSize},
-    coverage::{quote_ident, sql_name},
+    apply::initial_copy::{Needed, TableSize},
     dump::{PageRange, TableName},
-    table_pattern::TablePattern,
+    tables::{
+        coverage::{quote_ident, sql_name},
+        pattern::TablePattern,
+    },
 };
 
 use super::CopyError;

@@ -10,9 +10,9 @@ use std::collections::HashMap;
 
 use pgcapture_engine::{
     codes::initial_copy as codes,
-    coverage::{quote_ident, sql_name},
     dump::TableName,
     lsn::Lsn,
+    tables::coverage::{quote_ident, sql_name},
 };
 
 use super::{CopyError, CopyTable, Plan, Snapshot, whole};

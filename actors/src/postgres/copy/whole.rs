@@ -1,7 +1,7 @@
 //! Extra steps for a replica with the whole schema: all relations and extensions, roles, and
 //! materialized views.
 
-use pgcapture_engine::{codes::initial_copy as codes, coverage::sql_name, dump::TableName};
+use pgcapture_engine::{codes::initial_copy as codes, dump::TableName, tables::coverage::sql_name};
 
 use super::{CopyError, Plan, Refreshes, Scope};
 use crate::postgres::{

@@ -11,7 +11,7 @@ use std::{
 
 use pgcapture_engine::{
     checkpoint::Checkpoint, codes::existing_rows::LOGICAL_REPLICA, dump::TableName, lsn::Lsn,
-    table_pattern::TablePattern,
+    tables::pattern::TablePattern,
 };
 
 use crate::{

@@ -12,11 +12,15 @@
 //!   columns stay binary.
 
 use pgcapture_engine::{
-    charset::Charset,
-    copy_row::{RowColumn, ValueForm},
-    coverage::sql_name,
-    dump::{Extent, Heap, KeyRange, TableName},
-    transcode::{Shape, Shapes, Transcoder},
+    decode::{
+        charset::Charset,
+        transcode::{Shape, Shapes, Transcoder},
+    },
+    dump::{
+        Extent, Heap, KeyRange, TableName,
+        copy_row::{RowColumn, ValueForm},
+    },
+    tables::coverage::sql_name,
 };
 
 use super::{

@@ -3,7 +3,7 @@
 
 use std::time::Duration;
 
-use pgcapture_engine::{backoff::Backoff, coverage::sql_name};
+use pgcapture_engine::{backoff::Backoff, tables::coverage::sql_name};
 use tokio::time::{Instant, sleep};
 
 use super::{

@@ -5,8 +5,8 @@ use std::time::Duration;
 pub use pgcapture_engine::cluster::ReplicaKind;
 use pgcapture_engine::{
     dump::{DumpId, Extent, Heap, KeyRange},
-    history::Server,
     lsn::Lsn,
+    slot::history::Server,
 };
 
 use super::applied::{Applied, Published};
@@ -16,7 +16,7 @@ use crate::postgres::Config;
 /// lags by milliseconds. One that lags more is better used for other work meanwhile.
 pub const BEHIND_MAX: Duration = Duration::from_secs(10);
 /// How long a snapshot on the source waits for open write transactions. It is shorter than
-/// [`pgcapture_engine::splice::HOLD_MAX`], so that the range fails with an error that names the
+/// [`pgcapture_engine::delivery::splice::HOLD_MAX`], so that the range fails with an error that names the
 /// open transaction.
 pub const SNAPSHOT_MAX: Duration = Duration::from_secs(4);
 /// How long a range waits for its table lock, for example during ALTER TABLE or VACUUM FULL.

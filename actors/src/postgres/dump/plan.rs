@@ -9,7 +9,7 @@ use std::time::Duration;
 
 use pgcapture_engine::{
     dump::{Heap, TableName},
-    table_pattern::TablePattern,
+    tables::pattern::TablePattern,
 };
 use tokio::time::{Instant, sleep};
 

@@ -46,7 +46,7 @@
 
 use std::time::Duration;
 
-use pgcapture_engine::{coverage::sql_name, lsn::Lsn};
+use pgcapture_engine::{lsn::Lsn, tables::coverage::sql_name};
 use tokio::time::Instant;
 
 use super::{

@@ -7,11 +7,13 @@
 
 use bytes::Bytes;
 use pgcapture_engine::{
-    asked_form::AskedForm,
-    copy_row::{CopyRowError, EncodedRows, RowColumn, RowEncoder},
-    dump::Extent,
+    decode::value_format::AskedForm,
+    dump::{
+        Extent,
+        copy_row::{CopyRowError, EncodedRows, RowColumn, RowEncoder},
+    },
     lsn::Lsn,
-    read_pace::ReadPaceOptions,
+    slot::read_pace::ReadPaceOptions,
 };
 
 use super::{

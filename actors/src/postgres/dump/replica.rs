@@ -9,7 +9,7 @@ use std::{
 };
 
 use pgcapture_engine::{
-    asked_form::{AskedForm, Refused},
+    decode::value_format::{AskedForm, Refused},
     dump::ReplayStand,
 };
 

@@ -22,7 +22,7 @@
 //! memory, needs write access, and does not work for tables without a key. With snapshots, a range
 //! has a single position on every kind of dump source.
 
-use pgcapture_engine::{coverage::sql_name, lsn::Lsn};
+use pgcapture_engine::{lsn::Lsn, tables::coverage::sql_name};
 
 use super::{
     RangeRequest, ReadError, Replica,

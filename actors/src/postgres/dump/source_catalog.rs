@@ -6,7 +6,7 @@
 //! each published table with its omitted columns (kind `table`, or `other` if the replica does not
 //! hold it), and the source's OID of each type (kind `type`).
 
-use pgcapture_engine::table_pattern::TablePattern;
+use pgcapture_engine::tables::pattern::TablePattern;
 
 use crate::postgres::{
     Config, Connection, PgError, Replication,

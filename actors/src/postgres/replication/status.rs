@@ -4,7 +4,7 @@
 //! `wal_sender_timeout`. It sends an update soon after the confirmed LSN advances, immediately when
 //! the server requests a reply, and otherwise once a second as a heartbeat. If nothing was received
 //! during that second, it requests a reply. If commits would wait for this client, it either
-//! reports immediately or reports no flush LSN at all; see [`pgcapture_engine::synchronous`].
+//! reports immediately or reports no flush LSN at all; see [`pgcapture_engine::slot::synchronous`].
 
 use std::{
     sync::{
@@ -16,7 +16,7 @@ use std::{
 
 use pgcapture_engine::{
     lsn::{Lsn, PgTime},
-    synchronous::SyncPart,
+    slot::synchronous::SyncPart,
 };
 use tokio::{
     sync::Notify,

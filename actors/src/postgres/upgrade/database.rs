@@ -3,7 +3,7 @@
 
 use std::time::Duration;
 
-use pgcapture_engine::{codes::upgrade as codes, history::Server, lsn::Lsn};
+use pgcapture_engine::{codes::upgrade as codes, lsn::Lsn, slot::history::Server};
 use tokio::time::sleep;
 
 use crate::postgres::{

@@ -4,8 +4,8 @@
 use std::{collections::BTreeMap, fmt};
 
 use pgcapture_engine::{
+    apply::upgrade::{Inventory, Topic},
     codes::upgrade as codes,
-    upgrade::{Inventory, Topic},
 };
 
 use super::database::Database;

@@ -1,6 +1,6 @@
-//! Collects the inventory that [`pgcapture_engine::upgrade`] evaluates, without changing anything.
+//! Collects the inventory that [`pgcapture_engine::apply::upgrade`] evaluates, without changing anything.
 
-use pgcapture_engine::upgrade::{Inventory, Topic};
+use pgcapture_engine::apply::upgrade::{Inventory, Topic};
 
 use super::{
     database::{Database, NAME, RELATIONS},

@@ -2,7 +2,7 @@
 //!
 //! Each database lists these tables with their former setting in `pgcapture.upgrade_identities`.
 
-use pgcapture_engine::coverage::{Why, Wish, sql_name};
+use pgcapture_engine::tables::coverage::{Why, Wish, sql_name};
 
 use super::database::{Database, NAME};
 use crate::postgres::{PgError, catalog, quote_literal, row::owned};

@@ -1,6 +1,6 @@
 //! Sets up the other database of an upgrade to capture the same data as the source.
 
-use pgcapture_engine::upgrade::Inventory;
+use pgcapture_engine::apply::upgrade::Inventory;
 
 use super::{
     database::Database,

@@ -7,11 +7,13 @@ use std::collections::BTreeSet;
 
 use bytes::BytesMut;
 use pgcapture_engine::{
-    apply::muting::Muting,
-    coverage::{OWN_SCHEMA, Wish, judge, sql_name},
+    apply::{
+        muting::Muting,
+        verify::{Checksums, Difference, SchemaDifference, TableReport, Verdict},
+    },
     dump::TableName,
     lsn::Lsn,
-    verify::{Checksums, Difference, SchemaDifference, TableReport, Verdict},
+    tables::coverage::{OWN_SCHEMA, Wish, judge, sql_name},
 };
 use postgres_protocol::message::frontend;
 

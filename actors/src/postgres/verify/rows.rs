@@ -3,7 +3,7 @@
 
 use std::collections::{BTreeMap, VecDeque};
 
-use pgcapture_engine::verify::{Difference, RowHash, merge};
+use pgcapture_engine::apply::verify::{Difference, RowHash, merge};
 
 use super::side::Side;
 use crate::postgres::{

@@ -7,7 +7,9 @@
 use std::collections::BTreeSet;
 
 use pgcapture_engine::{
-    apply::guard::Guard, coverage::sql_name, dump::TableName, verify::RANGE_BITS,
+    apply::{guard::Guard, verify::RANGE_BITS},
+    dump::TableName,
+    tables::coverage::sql_name,
 };
 
 use crate::postgres::{

@@ -1,6 +1,6 @@
 //! Errors that stop the WAL reader.
 
-use pgcapture_engine::{lsn::Lsn, wal::Doubt};
+use pgcapture_engine::{decode::wal::Doubt, lsn::Lsn};
 
 use crate::postgres::PgError;
 

@@ -6,8 +6,10 @@
 use std::collections::BTreeMap;
 
 use pgcapture_engine::{
+    decode::wal::facts::{
+        Attribute, Class, Facts, FileNode, Member, Publication, Snapshot, Storage, Type,
+    },
     lsn::Lsn,
-    wal::facts::{Attribute, Class, Facts, FileNode, Member, Publication, Snapshot, Storage, Type},
 };
 
 use super::error::WalError;

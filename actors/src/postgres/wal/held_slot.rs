@@ -1,7 +1,7 @@
 //! Holds a logical slot while no walsender streams it. The catch-up lock protects the slot, and SQL
 //! advances and queries it.
 
-use pgcapture_engine::{lsn::Lsn, wal::digest::Digest};
+use pgcapture_engine::{decode::wal::digest::Digest, lsn::Lsn};
 
 use super::error::WalError;
 use crate::postgres::{

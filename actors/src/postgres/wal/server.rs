@@ -2,7 +2,7 @@
 
 use std::time::Duration;
 
-use pgcapture_engine::{lsn::Lsn, wal::Format};
+use pgcapture_engine::{decode::wal::Format, lsn::Lsn};
 
 use super::error::WalError;
 use crate::postgres::{

@@ -9,9 +9,11 @@ use pgcapture_actors::postgres::{
     wal::{WalError, WalOptions, WalStream},
 };
 use pgcapture_engine::{
+    decode::{
+        pgoutput::Message,
+        wal::{Doubt, digest::Canonical},
+    },
     lsn::Lsn,
-    pgoutput::Message,
-    wal::{Doubt, digest::Canonical},
 };
 use pgcapture_harness::{PATIENCE, Result, Server, Session, Stop};
 use tokio::time::timeout;

@@ -1,7 +1,7 @@
 //! Tests of the WAL reader with random schemas and workloads. Set `PGCAPTURE_SEEDS=100..9000` to
 //! run other seeds, which takes hours.
 
-use pgcapture_engine::wal::Doubt;
+use pgcapture_engine::decode::wal::Doubt;
 use pgcapture_harness::{Result, Session};
 use rand::{
     Rng as _, SeedableRng as _,

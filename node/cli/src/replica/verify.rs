@@ -3,7 +3,7 @@
 
 use clap::Args;
 use pgcapture_config::units::Span;
-use pgcapture_engine::{codes, verify::PARALLEL_MAX};
+use pgcapture_engine::{apply::verify::PARALLEL_MAX, codes};
 use pgcapture_proto::admin::v1::{VerifyReplicaRequest, VerifyReport};
 use serde::Serialize;
 

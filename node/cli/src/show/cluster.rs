@@ -4,7 +4,7 @@ use std::collections::BTreeMap;
 
 use jiff::Timestamp;
 use pgcapture_config::units::human_duration;
-use pgcapture_engine::membership::VOTERS_MAX;
+use pgcapture_engine::cluster::membership::VOTERS_MAX;
 use pgcapture_proto::admin::v1::{ClusterEvent, ClusterMember, ClusterStatus, NodeHash};
 use serde::Serialize;
 

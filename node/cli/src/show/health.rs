@@ -1,7 +1,7 @@
 //! Cluster health: runs the health checks and summarizes the results.
 
 use pgcapture_config::check::{Check, Verdict};
-use pgcapture_engine::{codes, membership::VOTERS_MAX};
+use pgcapture_engine::{cluster::membership::VOTERS_MAX, codes};
 use pgcapture_proto::admin::v1::{
     ClusterStatus, ListConsumersResponse, ListSourcesResponse, Source, Trouble,
 };

@@ -4,7 +4,7 @@ use std::time::Duration;
 
 use pgcapture_actors::clock;
 use pgcapture_config::units::{human_bytes, human_duration};
-use pgcapture_engine::{codes::source, log_place::LogPlace, lsn::Lsn};
+use pgcapture_engine::{codes::source, log::backend::LogPlace, lsn::Lsn};
 use pgcapture_proto::admin::v1::{Failover, Source, SourceStatus, Trouble, WalOutlook};
 use serde::Serialize;
 

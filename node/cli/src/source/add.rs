@@ -5,7 +5,7 @@ use std::{convert::Infallible, time::Duration};
 use clap::Args;
 use pgcapture_engine::{
     codes::{node, source},
-    log_place::LogPlace,
+    log::backend::LogPlace,
 };
 use pgcapture_proto::admin::v1::{
     AddSourceRequest, GetSetupRequest, OpenTransaction, PlanSourceRequest, Source,

@@ -2,7 +2,7 @@
 
 use clap::{Args, ValueEnum};
 use pgcapture_config::units::{Percent, Size};
-use pgcapture_engine::wal_guard::WalPolicy;
+use pgcapture_engine::slot::wal_guard::WalPolicy;
 use pgcapture_proto::admin::v1::WalGuard;
 
 /// Limits on retained WAL.

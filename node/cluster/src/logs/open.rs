@@ -10,7 +10,7 @@ use pgcapture_actors::log::{
 use pgcapture_config::config::PulsarAccess;
 use pgcapture_engine::{
     cluster::{PROTOCOL_STATE_TOPIC, State},
-    log_place::{LogPlace, PulsarTopic},
+    log::backend::{LogPlace, PulsarTopic},
 };
 use tokio::sync::watch;
 

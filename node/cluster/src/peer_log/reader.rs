@@ -9,7 +9,7 @@ use pgcapture_actors::{
     log::{LogError, LogReader, Start},
     supervise::{Task, TaskKind, spawn},
 };
-use pgcapture_engine::batch::Batch;
+use pgcapture_engine::log::batch::Batch;
 use pgcapture_proto::peer::v1::{
     OpenLog, ReadLogAnswer, ReadLogRequest, read_log_answer, read_log_request,
 };

@@ -5,8 +5,8 @@
 
 use pgcapture_actors::log::{LogError, LogExtent, LogHealth, Start, Tail};
 use pgcapture_engine::{
-    batch::Batch,
     checkpoint::{Checkpoint, Epoch},
+    log::batch::Batch,
     lsn::{Lsn, PgTime},
 };
 use pgcapture_proto::peer::v1::{

@@ -8,8 +8,8 @@ use std::{collections::BTreeSet, time::Duration};
 
 use futures_util::future::join_all;
 use pgcapture_engine::{
+    cluster::membership::{Difference, Told, differences},
     codes,
-    membership::{Difference, Told, differences},
 };
 use pgcapture_proto::peer::v1::IdentifyResponse;
 

@@ -2,7 +2,7 @@
 
 use std::sync::Arc;
 
-use pgcapture_engine::{cluster::Spoken, membership::Told};
+use pgcapture_engine::cluster::{Spoken, membership::Told};
 use tokio::sync::watch;
 use tokio_util::sync::CancellationToken;
 

@@ -3,7 +3,7 @@
 
 use std::time::Duration;
 
-use pgcapture_engine::{cluster::Spoken, membership::Told};
+use pgcapture_engine::cluster::{Spoken, membership::Told};
 use pgcapture_proto::peer::v1::{IdentifyRequest, IdentifyResponse, raft_client::RaftClient};
 use tonic::Status;
 

@@ -14,10 +14,9 @@ use futures_util::future::join_all;
 use pgcapture_actors::consensus::Consensus as _;
 use pgcapture_config::tls;
 use pgcapture_engine::{
-    cluster::{Command, Node, Spoken},
+    cluster::{Command, Node, Spoken, membership::Difference},
     codes,
     lsn::PgTime,
-    membership::Difference,
 };
 use pgcapture_proto::peer::v1::{
     IdentifyResponse, JoinRequest, join_response, raft_client::RaftClient,

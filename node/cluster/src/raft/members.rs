@@ -14,9 +14,11 @@ use pgcapture_actors::{
     consensus::{Consensus as _, ProposeError},
 };
 use pgcapture_engine::{
-    cluster::{Command, Node, Proposal, Refusal, Request, RequestId, Spoken},
+    cluster::{
+        Command, Node, Proposal, Refusal, Request, RequestId, Spoken,
+        membership::{Present, Step, next_step},
+    },
     codes,
-    membership::{Present, Step, next_step},
 };
 use pgcapture_proto::peer::v1::{TransferRequest, transfer_response};
 use sha2::{Digest as _, Sha256};

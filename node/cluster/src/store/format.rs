@@ -22,9 +22,9 @@ use pgcapture_engine::{
         Agreed, Answer, Answered, Cursor, CursorCommand, CursorTable, Gap, Homes, Node, Replica,
         RequestId, Source, State, SubscriptionId,
     },
-    confirm::Origin,
     dump::DumpId,
     formats,
+    slot::confirm::Origin,
 };
 use redb::{Database, ReadTransaction, ReadableTable, WriteTransaction};
 use serde::{Deserialize, Serialize, de::DeserializeOwned};

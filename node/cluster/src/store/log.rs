@@ -24,9 +24,9 @@ pub struct ClusterId(pub u128);
 impl ClusterId {
     /// Returns the 32-bit short form, which fits in connection names.
     #[must_use]
-    pub fn short(self) -> pgcapture_engine::fence::ClusterId {
+    pub fn short(self) -> pgcapture_engine::slot::fence::ClusterId {
         let [first, second, third, fourth, ..] = self.0.to_be_bytes();
-        pgcapture_engine::fence::ClusterId(u32::from_be_bytes([first, second, third, fourth]))
+        pgcapture_engine::slot::fence::ClusterId(u32::from_be_bytes([first, second, third, fourth]))
     }
 }
 

@@ -6,8 +6,8 @@ use pgcapture_actors::postgres::{self, ConfigError};
 use pgcapture_engine::{
     cluster::{DEFAULT_RANGES_MAX, RANGES_MAX_LIMIT, ReplicaKind, check_name},
     codes::{self, Explanation},
-    log_place::LogPlace,
-    uris::check_uri,
+    delivery::uris::check_uri,
+    log::backend::LogPlace,
 };
 
 use super::{

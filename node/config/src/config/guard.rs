@@ -3,7 +3,7 @@
 //! Under `[agent]` it applies to every source of the node. Under `[source.NAME]` it applies to that
 //! source. Each key falls back independently: from the source to the node to [`DEFAULT_GUARD`].
 
-use pgcapture_engine::wal_guard::{WalGuard, WalPolicy, WalWish};
+use pgcapture_engine::slot::wal_guard::{WalGuard, WalPolicy, WalWish};
 use schemars::JsonSchema;
 use serde::Serialize;
 

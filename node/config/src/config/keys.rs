@@ -13,8 +13,8 @@ use std::{
 
 use pgcapture_engine::{
     cluster::{DEFAULT_LAG_MAX, DEFAULT_RANGES_MAX, OnGap, ReplicaKind, SecretRef},
-    log_place::LogPlace,
-    reader_choice::ReaderWish,
+    log::backend::LogPlace,
+    slot::reader_choice::ReaderWish,
 };
 use schemars::JsonSchema;
 use serde::Serialize;

@@ -7,7 +7,7 @@
 use std::path::PathBuf;
 
 use pgcapture_actors::log::pulsar::{Login, OAuth2Client};
-use pgcapture_engine::{cluster::SecretRef, codes, log_place::PulsarTopic};
+use pgcapture_engine::{cluster::SecretRef, codes, log::backend::PulsarTopic};
 use rustls::pki_types::{CertificateDer, PrivateKeyDer, pem::PemObject as _};
 use schemars::JsonSchema;
 use serde::Serialize;

@@ -12,8 +12,8 @@ use std::{
 use pgcapture_engine::{
     cluster::{OnGap, SecretRef},
     codes,
-    log_place::LogPlace,
-    reader_choice::ReaderWish,
+    log::backend::LogPlace,
+    slot::reader_choice::ReaderWish,
 };
 
 use super::{

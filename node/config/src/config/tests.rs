@@ -5,7 +5,7 @@ use std::borrow::Cow;
 
 use pgcapture_engine::{
     cluster::{OnGap, SecretRef},
-    wal_guard::{WalGuard, WalPolicy},
+    slot::wal_guard::{WalGuard, WalPolicy},
 };
 
 use super::*;

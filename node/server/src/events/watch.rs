@@ -10,7 +10,7 @@ use pgcapture_actors::{
 use pgcapture_config::units::human_bytes;
 use pgcapture_engine::{
     cluster::State,
-    wal_guard::{WalLevel, WalOutlook},
+    slot::wal_guard::{WalLevel, WalOutlook},
 };
 use tokio::time::{Instant, MissedTickBehavior, interval};
 use tokio_util::sync::CancellationToken;

@@ -13,7 +13,7 @@ use pgcapture_engine::{
         Command, Follower, FollowerAction, PROTOCOL_SIXTH, Refusal, Remark, ReplicaRefusal, Source,
     },
     codes,
-    plugin::Plugin,
+    decode::plugin::Plugin,
 };
 use tokio::time::timeout;
 

@@ -11,7 +11,7 @@ use pgcapture_engine::{
     cluster::{ConflictRule, Follower, FollowerAction, PROTOCOL_CONFLICT_RULE},
     codes,
     dump::TableName,
-    table_pattern::TablePattern,
+    tables::pattern::TablePattern,
 };
 
 use super::{FollowerState, Followers, wish::patterns};

@@ -3,7 +3,9 @@
 use std::time::Duration;
 
 use pgcapture_actors::{agent::Trouble, log::gate::Gate, supervise::Task};
-use pgcapture_engine::{checkpoint::Checkpoint, cluster::Follower, copy::CopyProgress};
+use pgcapture_engine::{
+    apply::initial_copy::CopyProgress, checkpoint::Checkpoint, cluster::Follower,
+};
 use tokio::sync::watch;
 
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]

@@ -5,11 +5,11 @@ use pgcapture_actors::{
     verify::{Followed, Verifier},
 };
 use pgcapture_engine::{
+    apply::verify::{Verification, VerifyOptions, VerifyProgress},
     cluster::Follower,
     codes::{Explanation, verify as codes},
-    coverage::Wish,
     lsn::Lsn,
-    verify::{Verification, VerifyOptions, VerifyProgress},
+    tables::coverage::Wish,
 };
 use tokio::sync::watch;
 

@@ -4,7 +4,7 @@ use pgcapture_actors::{copy::Scope, postgres};
 use pgcapture_engine::{
     cluster::{Follower, Source, check_name},
     lsn::PgTime,
-    table_pattern::TablePattern,
+    tables::pattern::TablePattern,
 };
 
 use crate::sources::{SourceError, connection, split_password, word};

@@ -20,11 +20,11 @@ use pgcapture_actors::{
     supervise::{TaskKind, spawn},
 };
 use pgcapture_engine::{
+    apply::initial_copy::{CopyProgress, PIECE_BYTES},
     backoff::Backoff,
     checkpoint::Checkpoint,
     cluster::{Command, Follower, FollowerAction},
     codes::{self, Explanation, apply, initial_copy::LOG_TOO_YOUNG},
-    copy::{CopyProgress, PIECE_BYTES},
     lsn::{Lsn, PgTime},
 };
 use tokio::{

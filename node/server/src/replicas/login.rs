@@ -13,7 +13,7 @@ use pgcapture_actors::{
 };
 use pgcapture_cluster::routes::Routes;
 use pgcapture_config::config::Config;
-use pgcapture_engine::{cluster::Replica, history::History, table_pattern::TablePattern};
+use pgcapture_engine::{cluster::Replica, slot::history::History, tables::pattern::TablePattern};
 
 use crate::sources::Secrets;
 

@@ -10,9 +10,11 @@ use futures_util::FutureExt;
 use http_body_util::BodyExt;
 use pgcapture_actors::gateway::{RequestError, RequestSource, Requested};
 use pgcapture_engine::{
-    capture_frame::LAST_ROW,
     checkpoint::Checkpoint,
-    ledger::{ALL_ROWS, Ack, AckKind},
+    delivery::{
+        capture_frame::LAST_ROW,
+        ledger::{ALL_ROWS, Ack, AckKind},
+    },
     lsn::Lsn,
 };
 use pgcapture_proto::pgcapture::{CaptureAck, CaptureRequest, capture_request};

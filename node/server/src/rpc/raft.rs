@@ -10,9 +10,8 @@ use futures_util::{Stream, StreamExt as _, stream};
 use pgcapture_actors::consensus::ProposeError;
 use pgcapture_cluster::raft::{Call, Door, LetIn, RaftConsensus, cluster_of, refused};
 use pgcapture_engine::{
-    cluster::{PROTOCOL_FIRST, Refusal, RequestId, Spoken},
+    cluster::{PROTOCOL_FIRST, Refusal, RequestId, Spoken, membership::Told},
     codes,
-    membership::Told,
 };
 use pgcapture_proto::peer::v1::{
     AttendRequest, AttendResponse, Envelope, IdentifyRequest, IdentifyResponse, JoinRequest,

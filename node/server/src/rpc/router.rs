@@ -21,7 +21,7 @@ use pgcapture_config::{
 use pgcapture_engine::{
     cluster::{DEFAULT_LAG_MAX, DEFAULT_RANGES_MAX, State, check_name},
     codes,
-    uris::Uris,
+    delivery::uris::Uris,
 };
 use tokio::time::{sleep, timeout};
 use tokio_util::{sync::CancellationToken, task::TaskTracker};

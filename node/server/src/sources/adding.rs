@@ -22,7 +22,7 @@ use pgcapture_config::check::{Check, Verdict};
 use pgcapture_engine::{
     cluster::{Command, OnGap, Origin, Refusal, Source, SourceRecord},
     codes,
-    slot_mark::{SlotMark, Whose},
+    slot::mark::{SlotMark, Whose},
 };
 use tokio::time::sleep;
 use tokio_util::sync::CancellationToken;

@@ -11,8 +11,8 @@ use pgcapture_actors::postgres::{
 use pgcapture_config::check::{Check, Verdict};
 use pgcapture_engine::{
     cluster::{Origin, Source, SourceRecord},
-    coverage::Wish,
-    slot_mark::SlotMark,
+    slot::mark::SlotMark,
+    tables::coverage::Wish,
 };
 
 use super::{Definition, SourceError, SourcePlan, Sources, change::Difference, setup};

@@ -17,9 +17,9 @@ use pgcapture_config::check::{Check, Verdict};
 use pgcapture_engine::{
     cluster::{Command, NewPublication, Proposal, Source, SourceChange},
     codes::{node, source as codes},
-    coverage::{Wish, changes, create_publication, judge},
     lsn::Lsn,
-    slot_mark::SlotMark,
+    slot::mark::SlotMark,
+    tables::coverage::{Wish, changes, create_publication, judge},
 };
 use tokio::time::{Instant, sleep};
 

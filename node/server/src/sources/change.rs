@@ -7,9 +7,8 @@ use pgcapture_actors::postgres::Secret;
 use pgcapture_engine::{
     cluster::{OnGap, SecretRef, SourceRecord},
     codes,
-    log_place::LogPlace,
-    reader_choice::ReaderWish,
-    wal_guard::WalWish,
+    log::backend::LogPlace,
+    slot::{reader_choice::ReaderWish, wal_guard::WalWish},
 };
 
 use super::{

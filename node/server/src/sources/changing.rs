@@ -22,8 +22,8 @@ use pgcapture_config::check::{Check, Verdict};
 use pgcapture_engine::{
     cluster::{Command, Refusal, Source, SourceRecord, State},
     codes,
-    log_place::LogPlace,
-    wal_guard::WalWish,
+    log::backend::LogPlace,
+    slot::wal_guard::WalWish,
 };
 
 use super::{

@@ -7,10 +7,10 @@ use pgcapture_config::config::{SourceSection, default_publication, default_slot}
 use pgcapture_engine::{
     checkpoint::Epoch,
     cluster::{Origin, Source, SourceRecord, check_name},
-    log_place::LogPlace,
+    decode::plugin::Plugin,
+    log::backend::LogPlace,
     lsn::PgTime,
-    plugin::Plugin,
-    reader_choice::ReaderWish,
+    slot::reader_choice::ReaderWish,
 };
 
 use super::{

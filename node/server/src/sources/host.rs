@@ -18,9 +18,8 @@ use pgcapture_engine::{
         Command, Gap, LetGo, PROTOCOL_FOURTH, PROTOCOL_SECOND, PROTOCOL_THIRD, Replica,
         ReplicaKind, SecretRef, Source,
     },
-    confirm::Origin,
-    coverage::Wish,
-    history::History,
+    slot::{confirm::Origin, history::History},
+    tables::coverage::Wish,
 };
 
 use super::{login::connection, secrets::Secrets};

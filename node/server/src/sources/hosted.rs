@@ -23,7 +23,7 @@ use pgcapture_engine::{
     checkpoint::Epoch,
     cluster::{Answer, Command, OnGap, Source, State},
     codes,
-    wal_guard::WalGuard,
+    slot::wal_guard::WalGuard,
 };
 use tokio::{
     sync::{Semaphore, watch},

@@ -9,7 +9,7 @@ use futures_util::StreamExt as _;
 use pgcapture_engine::{
     checkpoint::{Checkpoint, Epoch},
     cluster::{Route, State},
-    log_place::LogPlace,
+    log::backend::LogPlace,
     lsn::Lsn,
 };
 use tokio_util::sync::CancellationToken;

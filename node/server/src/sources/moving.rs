@@ -29,7 +29,7 @@ use pgcapture_engine::{
     checkpoint::{Checkpoint, Epoch},
     cluster::{Command, PROTOCOL_SIXTH, Source},
     codes,
-    log_place::LogPlace,
+    log::backend::LogPlace,
 };
 use tokio::{
     sync::OwnedMutexGuard,

@@ -8,9 +8,9 @@
 use pgcapture_config::config::SourceSection;
 use pgcapture_engine::{
     cluster::Origin,
-    log_place::{LogPlace, PulsarTopic, object_name},
-    plugin::Plugin,
-    table_pattern,
+    decode::plugin::Plugin,
+    log::backend::{LogPlace, PulsarTopic, object_name},
+    tables::pattern,
 };
 
 use super::{Definition, SourceError, login::is_same_address};
@@ -99,7 +99,7 @@ impl TopicCapture {
         tables
             .map(|table| {
                 let (schema, table) = table.split_once('.').unwrap_or(("public", table));
-                table_pattern::literal(schema, table)
+                pattern::literal(schema, table)
             })
             .collect()
     }

@@ -9,8 +9,8 @@ use pgcapture_config::check::{Check, Verdict};
 use pgcapture_engine::{
     cluster::{Command, PROTOCOL_SEVENTH, Refusal},
     codes::source::WAL_UNAVAILABLE,
-    plugin::Plugin,
-    reader_choice::ReaderWish,
+    decode::plugin::Plugin,
+    slot::reader_choice::ReaderWish,
 };
 
 use super::{Definition, SourceError, SourcePlan, Sources};

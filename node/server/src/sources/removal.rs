@@ -19,8 +19,8 @@ use pgcapture_actors::{
 use pgcapture_engine::{
     cluster::{Command, Source},
     codes::source as codes,
-    log_place::LogPlace,
-    slot_mark::SlotMark,
+    log::backend::LogPlace,
+    slot::mark::SlotMark,
 };
 use tokio::time::timeout;
 

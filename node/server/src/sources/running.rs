@@ -5,7 +5,9 @@ use std::sync::Arc;
 use pgcapture_actors::agent::{AgentHandle, Durability};
 use pgcapture_cluster::floors::Floor;
 use pgcapture_engine::{
-    checkpoint::Epoch, cluster::Source, reader_choice::ReaderWish, wal_guard::WalGuard,
+    checkpoint::Epoch,
+    cluster::Source,
+    slot::{reader_choice::ReaderWish, wal_guard::WalGuard},
 };
 
 /// A running agent and the settings that it was started with.

@@ -26,11 +26,10 @@ use pgcapture_actors::{
 use pgcapture_config::check::{Check, Verdict};
 use pgcapture_engine::{
     codes::{self, Explanation, gateway, source},
-    coverage::{OWN_SCHEMA, Wish},
-    fence::APPLICATION_PREFIX,
-    log_place::PulsarTopic,
-    plugin::Plugin,
-    topic_policy::TopicRisk,
+    decode::plugin::Plugin,
+    log::{backend::PulsarTopic, topic_policy::TopicRisk},
+    slot::fence::APPLICATION_PREFIX,
+    tables::coverage::{OWN_SCHEMA, Wish},
 };
 use tokio_util::sync::CancellationToken;
 

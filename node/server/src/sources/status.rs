@@ -7,7 +7,7 @@ use pgcapture_actors::{
     clock,
 };
 use pgcapture_config::check::{Check, Verdict};
-use pgcapture_engine::{cluster::Source, codes, lsn::PgTime, wal_guard::WalOutlook};
+use pgcapture_engine::{cluster::Source, codes, lsn::PgTime, slot::wal_guard::WalOutlook};
 
 use super::{Running, Sources, error::trouble};
 

@@ -8,11 +8,11 @@ use pgcapture_actors::{
 };
 use pgcapture_config::config::SourceSection;
 use pgcapture_engine::{
-    batch::Batch,
     checkpoint::Checkpoint,
     cluster::{Command, Cursor, Gap, Origin, Refusal, liveness::UNREACHABLE_MAX},
+    log::batch::Batch,
     lsn::{Lsn, PgTime},
-    wal_guard::{WalPolicy, WalWish},
+    slot::wal_guard::{WalPolicy, WalWish},
 };
 use pgcapture_harness::Server;
 use tempfile::TempDir;

@@ -16,12 +16,15 @@ use pgcapture_actors::{
 };
 use pgcapture_config::{check::Verdict, units::human_duration};
 use pgcapture_engine::{
+    apply::verify::VerifyOptions,
     checkpoint::Checkpoint,
     cluster::{Exchange, Remark, SwitchoverKind, SwitchoverStep},
-    codes::{self, upgrade::GIVEN_UP, upgrade::NOT_NOW, upgrade::TOO_SLOW},
-    coverage::Wish,
+    codes::{
+        self,
+        upgrade::{GIVEN_UP, NOT_NOW, TOO_SLOW},
+    },
     lsn::Lsn,
-    verify::VerifyOptions,
+    tables::coverage::Wish,
 };
 use tokio::time::{Instant, sleep, timeout};
 

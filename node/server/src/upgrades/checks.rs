@@ -13,10 +13,10 @@ use pgcapture_actors::{
     },
 };
 use pgcapture_engine::{
+    apply::upgrade::{Inventory, Topic, listed, obstacles},
     cluster::{Origin, Source},
     codes::{initial_copy::NOT_EMPTY, source::SLOT_OTHER_PLUGIN, upgrade as codes},
-    coverage::{Why, Wish, judge},
-    upgrade::{Inventory, Topic, listed, obstacles},
+    tables::coverage::{Why, Wish, judge},
 };
 use tokio::time::{Instant, sleep};
 

@@ -5,9 +5,9 @@
 
 use pgcapture_actors::postgres::{Config, upgrade::Database};
 use pgcapture_engine::{
+    apply::upgrade::listed,
     cluster::{Remark, Source, UpgradeCommand},
     codes::upgrade::LEFT_OVER,
-    upgrade::listed,
 };
 
 use super::{Pair, Upgrades, failure, opening::tidily};

@@ -5,9 +5,9 @@ use pgcapture_actors::postgres::{
     schema::{self, Scope},
 };
 use pgcapture_engine::{
+    apply::schema::{Difference, summary},
     cluster::Remark,
     codes::upgrade::SCHEMA_DIFFERS,
-    schema::{Difference, summary},
 };
 
 use super::{Run, Sides, failure, journal::SwitchoverOptions};

@@ -4,12 +4,12 @@ use std::time::Duration;
 
 use pgcapture_actors::postgres::{Config, upgrade::Database};
 use pgcapture_engine::{
+    apply::upgrade::listed,
     cluster::{Source, UpgradeCommand},
     codes::{
         initial_copy::{DATABASE_RIGHTS, REFERS_TO_UNCAPTURED, ROLE_MISSING},
         upgrade::LEFT_BEHIND,
     },
-    upgrade::listed,
 };
 use tokio::time::{Instant, sleep};
 

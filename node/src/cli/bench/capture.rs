@@ -9,7 +9,7 @@ use std::time::Duration;
 
 use anyhow::{Context as _, ensure};
 use clap::{Args, ValueEnum};
-use pgcapture_engine::{lsn::Lsn, reader_choice::ReaderWish};
+use pgcapture_engine::{lsn::Lsn, slot::reader_choice::ReaderWish};
 
 use super::{
     child::Child,

@@ -7,7 +7,7 @@
 use anyhow::Context as _;
 use clap::Args;
 use pgcapture_actors::agent::AgentState;
-use pgcapture_engine::reader_choice::ReaderWish;
+use pgcapture_engine::slot::reader_choice::ReaderWish;
 
 use super::{
     consumer::{Done, Order},

@@ -19,9 +19,9 @@ use pgcapture_cluster::{
 };
 use pgcapture_config::{config::Config, process::raise_open_files};
 use pgcapture_engine::{
-    batch::{BatchBuilder, EntryKind},
     checkpoint::{Checkpoint, Epoch},
     cluster::{Command, Node, State},
+    log::batch::{BatchBuilder, EntryKind},
     lsn::{Lsn, PgTime},
 };
 use pgcapture_proto::{

@@ -25,13 +25,14 @@ use pgcapture_actors::{
 };
 use pgcapture_cluster::{raft::RaftConsensus, resolver::subscription_of};
 use pgcapture_engine::{
-    batch::Batch,
     checkpoint::Epoch,
     cluster::{Command, OnGap, Origin, Source},
-    fence::ClusterId,
-    log_place::{InvalidLogPlace, LogPlace, PulsarTopic},
+    log::{
+        backend::{InvalidLogPlace, LogPlace, PulsarTopic},
+        batch::Batch,
+    },
     lsn::{Lsn, PgTime},
-    reader_choice::ReaderWish,
+    slot::{fence::ClusterId, reader_choice::ReaderWish},
 };
 use pgcapture_harness::{Folder, Pulsar};
 use pgcapture_server::rpc::capture::{CaptureService, configure};

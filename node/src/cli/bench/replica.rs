@@ -27,7 +27,7 @@ use pgcapture_actors::{
     copy::{CopyOptions, STREAMS_MAX, Scope},
     postgres::{Config, apply::position::Position},
 };
-use pgcapture_engine::copy::{CopyProgress, PIECE_BYTES};
+use pgcapture_engine::apply::initial_copy::{CopyProgress, PIECE_BYTES};
 use pgcapture_harness::Session;
 use tokio::{
     process::Command,

@@ -14,7 +14,7 @@ use std::{os::unix::fs::MetadataExt as _, path::PathBuf, time::Duration};
 
 use anyhow::{Context as _, ensure};
 use clap::Args;
-use pgcapture_engine::reader_choice::ReaderWish;
+use pgcapture_engine::slot::reader_choice::ReaderWish;
 use serde_json::{Map, Value, json};
 
 use self::{

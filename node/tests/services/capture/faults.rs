@@ -8,7 +8,7 @@ use futures_util::StreamExt as _;
 use pgcapture_actors::gateway::{
     CaptureError, GatewayLimits, RequestError, RequestSource, Requested,
 };
-use pgcapture_engine::{checkpoint::Checkpoint, ledger::Ack, lsn::Lsn};
+use pgcapture_engine::{checkpoint::Checkpoint, delivery::ledger::Ack, lsn::Lsn};
 use pgcapture_proto::{
     pgcapture::{CaptureInit, capture_request},
     status::CODE_KEY,

@@ -24,8 +24,8 @@ use pgcapture_actors::{
     supervise::Task,
 };
 use pgcapture_engine::{
-    batch::{Batch, BatchBuilder, EntryKind},
     checkpoint::{Checkpoint, Epoch},
+    log::batch::{Batch, BatchBuilder, EntryKind},
     lsn::{Lsn, PgTime},
 };
 use pgcapture_harness::{Capture, until};

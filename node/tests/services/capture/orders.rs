@@ -3,7 +3,7 @@
 use std::time::Duration;
 
 use pgcapture_actors::gateway::{GatewayError, GatewayLimits};
-use pgcapture_engine::{capture_options::StartAt, lsn::Lsn};
+use pgcapture_engine::{delivery::capture_options::StartAt, lsn::Lsn};
 use pgcapture_harness::PATIENCE;
 use tonic::Code;
 

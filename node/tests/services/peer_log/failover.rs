@@ -5,8 +5,8 @@ use std::{sync::Arc, time::Duration};
 
 use pgcapture_actors::log::{ChangeLog as _, LogHealth, LogReader, Start};
 use pgcapture_engine::{
-    batch::BatchBuilder,
     checkpoint::Checkpoint,
+    log::batch::BatchBuilder,
     lsn::{Lsn, PgTime},
 };
 use pgcapture_harness::PATIENCE;
@@ -136,7 +136,7 @@ async fn the_way_is_shared_while_somebody_reads() {
         reason.contains("removed") || reason.contains("still being located"),
         "{reason}"
     );
-    let batch = pgcapture_engine::batch::Batch::progress(Lsn(900), PgTime(1));
+    let batch = pgcapture_engine::log::batch::Batch::progress(Lsn(900), PgTime(1));
     let mut writer = cluster.writer("a").await;
     writer.append(batch).await.unwrap();
     watch_for(first.tail(), |tail| tail.resume_lsn == Lsn(900)).await;

@@ -5,11 +5,11 @@ use std::time::Duration;
 
 use pgcapture_actors::log::{ChangeLog as _, LogError, LogReader, LogWriter, Start};
 use pgcapture_engine::{
-    batch::{BatchBuilder, EntryKind},
     checkpoint::Checkpoint,
     cluster::Command,
-    confirm::Origin,
     formats,
+    log::batch::{BatchBuilder, EntryKind},
+    slot::confirm::Origin,
 };
 use pgcapture_harness::PATIENCE;
 use pgcapture_proto::pgcapture::{Gap, Message, message::Type};

@@ -3,10 +3,7 @@
 use std::time::Duration;
 
 use pgcapture_actors::consensus::Consensus as _;
-use pgcapture_engine::{
-    cluster::{Answer, Command, liveness::SILENCE_MAX},
-    membership::Difference,
-};
+use pgcapture_engine::cluster::{Answer, Command, liveness::SILENCE_MAX, membership::Difference};
 use pgcapture_node::{
     peers::Peers,
     raft::{GroupStatus, Pace, Wish, compare_peers},

@@ -8,8 +8,8 @@ use pgcapture_engine::{
     checkpoint::Epoch,
     cluster::{Answer, Command, SourceRecord},
     codes,
-    log_place::LogPlace,
-    wal_guard::WalWish,
+    log::backend::LogPlace,
+    slot::wal_guard::WalWish,
 };
 use pgcapture_node::raft::GroupStatus;
 

@@ -7,9 +7,8 @@ use crate::{
         HomeClaim, HomeCommand,
         fixtures::{add_source, node, remove_source, source},
     },
-    confirm::Origin,
     lsn::Lsn,
-    wal_guard::WalWish,
+    slot::{confirm::Origin, wal_guard::WalWish},
 };
 
 fn add_node(request: u128, name: &str, id: u64) -> Request {

@@ -7,8 +7,7 @@ use crate::{
         Added, AddedThird, Command,
         fixtures::{declare_gap, raise, remove_source, source, with_sources},
     },
-    history::Server,
-    wal_guard::WalPolicy,
+    slot::{history::Server, wal_guard::WalPolicy},
 };
 
 const SHOP: &str = "shop";

@@ -12,8 +12,8 @@ use crate::{
         refusal::Refusal,
         state::{Answer, LetGo, State, changed},
     },
-    confirm::Origin,
     lsn::{Lsn, PgTime},
+    slot::confirm::Origin,
 };
 
 /// Gap reason for a consumer that needs changes of the previous database, once no node has them.

@@ -7,7 +7,7 @@ use crate::{
         Answer, Command, Refusal, State,
         fixtures::{add_source, follower, source, two_nodes},
     },
-    confirm::{Known, LogStart, Origin, log_start},
+    slot::confirm::{Known, LogStart, Origin, log_start},
 };
 
 const DRAINED: Checkpoint = Checkpoint::new(Lsn(9_000), 2);

@@ -12,13 +12,15 @@ use pgcapture_engine::{
         SourceChange, SourceRecord, SubscriptionId, SwitchoverKind, SwitchoverStep, TableFailure,
         TableLayout, UpgradeCommand, UpgradeRefusal, WantedPages,
     },
-    confirm,
     dump::{DumpId, Extent, Heap, KeyRange, PageRange, TableName},
-    history::{Branch, History, Server, Switch},
-    log_place::{LogPlace, PulsarTopic, Scheme},
+    log::backend::{LogPlace, PulsarTopic, Scheme},
     lsn::{Lsn, PgTime},
-    reader_choice::ReaderWish,
-    wal_guard::{WalPolicy, WalWish},
+    slot::{
+        confirm,
+        history::{Branch, History, Server, Switch},
+        reader_choice::ReaderWish,
+        wal_guard::{WalPolicy, WalWish},
+    },
 };
 
 /// The names of all request kinds. A new kind makes [`name`] fail to compile: add its name there

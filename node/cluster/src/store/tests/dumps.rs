@@ -8,9 +8,8 @@ use pgcapture_engine::{
         DumpAction, DumpCommand, DumpOptions, DumpRule, FinishedRange, Gap, Homes, NewDump,
         PlannedTable, Replica, ReplicaKind, TableLayout, WantedPages,
     },
-    confirm,
     dump::{DumpId, Extent, Heap, PageRange, TableName},
-    wal_guard::WalWish,
+    slot::{confirm, wal_guard::WalWish},
 };
 use proptest::prelude::*;
 use redb::ReadableDatabase as _;

@@ -9,9 +9,9 @@ use pgcapture_actors::{
 };
 use pgcapture_cluster::resolver::{subscription_of, uri_of};
 use pgcapture_engine::{
-    capture_options,
     cluster::{Command, Dump, DumpCommand, Source, State},
     codes,
+    delivery::capture_options,
 };
 use pgcapture_proto::admin::v1::{
     Consumer, RemoveConsumerRequest, RemoveConsumerResponse, SeekConsumerRequest,

@@ -5,7 +5,7 @@ use pgcapture_config::{
     config::{WalGuardSection, nearest_policy},
     units::{Percent, Size},
 };
-use pgcapture_engine::wal_guard::{self, WalWish};
+use pgcapture_engine::slot::wal_guard::{self, WalWish};
 use pgcapture_proto::admin::v1::{WalGuard, WalOutlook};
 
 use crate::sources::SourceError;

@@ -11,7 +11,7 @@ use pgcapture_cluster::{
     homes::{Held, Homes, Placed},
     resolver::subscription_of,
 };
-use pgcapture_engine::capture_options::CaptureOptions;
+use pgcapture_engine::delivery::capture_options::CaptureOptions;
 use pgcapture_proto::pgcapture::CaptureInit;
 use tonic::Status;
 

@@ -8,11 +8,11 @@ use futures_util::{
 };
 use pgcapture_actors::supervise::{TaskKind, spawn};
 use pgcapture_engine::{
-    codes,
-    table_pattern::TablePattern,
-    verify::{
+    apply::verify::{
         PARALLEL_MAX, SchemaReport, TableReport, Verification, VerifyOptions, VerifyProgress,
     },
+    codes,
+    tables::pattern::TablePattern,
 };
 use pgcapture_proto::admin::v1::{
     DifferingRow, SchemaDifference, VerifiedSchema, VerifiedTable, VerifyReplicaRequest,

@@ -13,8 +13,8 @@ use pgcapture_actors::postgres::{
 };
 use pgcapture_engine::{
     codes::source,
-    coverage::{Coverage, Why, create_publication, create_publication_for_all},
-    plugin::Plugin,
+    decode::plugin::Plugin,
+    tables::coverage::{Coverage, Why, create_publication, create_publication_for_all},
 };
 
 use super::{Definition, SourcePlan};

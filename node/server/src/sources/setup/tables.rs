@@ -3,11 +3,13 @@
 use pgcapture_config::check::{Check, Verdict};
 use pgcapture_engine::{
     codes::{node, source},
-    coverage::{
-        Captured, Coverage, Missing, OWN_SCHEMA, Publication, Split, Why, WhySplit, quote_ident,
-        sql_name,
+    tables::{
+        coverage::{
+            Captured, Coverage, Missing, OWN_SCHEMA, Publication, Split, Why, WhySplit,
+            quote_ident, sql_name,
+        },
+        pattern::TablePattern,
     },
-    table_pattern::TablePattern,
 };
 
 use super::{ALL_TABLES, Definition, SourcePlan};

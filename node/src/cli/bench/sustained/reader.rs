@@ -13,7 +13,7 @@ use std::{path::PathBuf, process::Stdio};
 use anyhow::{Context as _, bail, ensure};
 use futures_util::FutureExt as _;
 use pgcapture_actors::agent::AgentHandle;
-use pgcapture_engine::{lsn::Lsn, reader_choice::ReaderWish};
+use pgcapture_engine::{lsn::Lsn, slot::reader_choice::ReaderWish};
 use pgcapture_harness::{Server, Session};
 use tokio::{
     io::{AsyncBufReadExt as _, BufReader, Lines},

@@ -1,0 +1,185 @@
+//! Converts pgoutput messages and COPY rows to the standard form: binary values with text in UTF-8.
+//!
+//! This is used only for a source that cannot send that form itself ([`crate::decode::value_format`]). Text
+//! in the database's encoding is converted to UTF-8 ([`crate::decode::charset`]). Values of common types
+//! are converted from text format to binary format. The rewritten message then goes through the
+//! normal decoder, so the path for other sources is unaffected.
+
+mod from_text;
+mod names;
+pub(crate) mod pieces;
+mod types;
+mod values;
+
+use std::collections::HashMap;
+
+use self::pieces::Pieces;
+pub use self::{
+    names::with_names,
+    types::{Shape, Shapes},
+};
+use crate::decode::charset::Charset;
+
+/// Converts values to binary format with text in UTF-8.
+#[derive(Debug)]
+pub struct Transcoder {
+    charset: Charset,
+    shapes: Shapes,
+    /// The column type OIDs of each relation, from its latest description.
+    relations: HashMap<u32, Vec<u32>>,
+    message: Vec<u8>,
+}
+
+/// A relation uses a type that was created after the types were loaded.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
+#[error("type {0} is not known yet")]
+pub struct UnknownType(pub u32);
+
+impl Transcoder {
+    /// Creates a transcoder for a database with this encoding and these types.
+    #[must_use]
+    pub fn new(charset: Charset, shapes: Shapes) -> Self {
+        Self {
+            charset,
+            shapes,
+            relations: HashMap::new(),
+            message: Vec::new(),
+        }
+    }
+
+    /// Sets a fallback layout for a type that no longer exists on the server. A known type is left
+    /// unchanged.
+    pub fn settle(&mut self, oid: u32, shape: Shape) {
+        if !self.shapes.has(oid) {
+            self.shapes.insert(oid, shape);
+        }
+    }
+
+    /// Replaces the type OID `oid` with `to` inside arrays and composites. Rows read from a logical
+    /// replica must carry the source's OIDs.
+    pub fn renumber(&mut self, oid: u32, to: u32) {
+        self.shapes.renumbered.insert(oid, to);
+    }
+
+    /// Converts a pgoutput message to the standard form. A malformed message is returned unchanged,
+    /// so that the decoder reports the error.
+    ///
+    /// # Errors
+    ///
+    /// Returns [`UnknownType`] for a Relation message with an unknown type. The caller must reload
+    /// the types from the server.
+    pub fn message<'a>(&'a mut self, message: &'a [u8]) -> Result<&'a [u8], UnknownType> {
+        self.message.clear();
+        let is_written = match message.first() {
+            Some(b'I' | b'U' | b'D') => self.row(message).is_some(),
+            Some(b'R') => {
+                self.describe(message)?;
+                self.names(message)
+            }
+            Some(b'Y' | b'O' | b'M') => self.names(message),
+            _ => false,
+        };
+        Ok(if is_written { &self.message } else { message })
+    }
+
+    /// Converts the text in a binary COPY row to UTF-8. `columns` holds the column type OIDs, with
+    /// `None` for a column that was cast to text.
+    pub fn copy_row(&mut self, row: &[u8], columns: &[Option<u32>]) -> Option<&[u8]> {
+        self.message.clear();
+        let mut pieces = Pieces(row);
+        self.message.extend_from_slice(pieces.take(2)?);
+        for column in columns {
+            let Some(value) = pieces.counted()? else {
+                self.message.extend_from_slice(&(-1_i32).to_be_bytes());
+                continue;
+            };
+            self.value(*column, value);
+        }
+        pieces.0.is_empty().then_some(&self.message)
+    }
+
+    fn names(&mut self, message: &[u8]) -> bool {
+        let charset = self.charset;
+        match with_names(message, |name| charset.name(name)) {
+            Some(named) => {
+                self.message = named;
+                true
+            }
+            None => false,
+        }
+    }
+
+    /// Records the column types of a relation.
+    fn describe(&mut self, message: &[u8]) -> Result<(), UnknownType> {
+        let Some((id, columns)) = names::column_types(message) else {
+            return Ok(());
+        };
+        if let Some(unknown) = columns.iter().find(|oid| !self.shapes.has(**oid)) {
+            return Err(UnknownType(*unknown));
+        }
+        self.relations.insert(id, columns);
+        Ok(())
+    }
+
+    /// Rewrites a row change. Returns `None` if it is malformed or its relation is unknown.
+    fn row(&mut self, message: &[u8]) -> Option<()> {
+        let mut pieces = Pieces(message);
+        let head = pieces.take(5)?;
+        let id = u32::from_be_bytes(*head.last_chunk::<4>()?);
+        // Remove the entry temporarily, because writing the values borrows `self` mutably.
+        let columns = self.relations.remove(&id)?;
+        self.message.extend_from_slice(head);
+        let mut written = Some(());
+        while written.is_some() && !pieces.0.is_empty() {
+            written = self.tuple(&mut pieces, &columns);
+        }
+        self.relations.insert(id, columns);
+        written
+    }
+
+    /// Writes a tuple's kind byte and its columns.
+    fn tuple(&mut self, pieces: &mut Pieces<'_>, columns: &[u32]) -> Option<()> {
+        let head = pieces.take(3)?;
+        self.message.extend_from_slice(head);
+        let count = usize::from(u16::from_be_bytes(*head.last_chunk::<2>()?));
+        for place in 0..count {
+            let kind = pieces.take(1)?;
+            match kind {
+                b"b" => {
+                    let value = pieces.counted()??;
+                    self.message.push(b'b');
+                    self.value(Some(*columns.get(place)?), value);
+                }
+                b"t" => {
+                    let value = pieces.counted()??;
+                    self.text(*columns.get(place)?, value);
+                }
+                _ => self.message.extend_from_slice(kind),
+            }
+        }
+        Some(())
+    }
+
+    /// Writes the format byte and the value of a column that arrived in text format.
+    fn text(&mut self, type_oid: u32, text: &[u8]) {
+        match values::from_text(&self.shapes, type_oid, text) {
+            Some(binary) => {
+                self.message.push(b'b');
+                self.value(Some(type_oid), &binary);
+            }
+            None => {
+                self.message.push(b't');
+                self.value(None, text);
+            }
+        }
+    }
+
+    /// Writes a length-prefixed value. A value without a type is treated as text.
+    fn value(&mut self, type_oid: Option<u32>, value: &[u8]) {
+        let out = &mut self.message;
+        values::put(self.charset, &self.shapes, type_oid, value, out);
+    }
+}
+
+#[cfg(test)]
+mod tests;

@@ -1,0 +1,402 @@
+//! The WAL reader's state machine. It consumes WAL bytes and produces pgoutput messages, one
+//! [`Step`] at a time.
+//!
+//! # Invariants
+//!
+//! - Until it returns a [`Doubt`], the reader produces the same messages as pgoutput for the same
+//!   WAL, in the same order.
+//! - After loading a catalog, the reader sends nothing until that catalog includes every schema
+//!   change whose commit it has read. This matters because a commit is in the WAL before other
+//!   sessions can see it.
+//! - Memory use is bounded regardless of transaction size.
+
+use std::{collections::BTreeSet, mem};
+
+use super::{
+    catalog::Catalog,
+    doubt::Doubt,
+    event::{End, Event},
+    facts::{Facts, Scope, precedes},
+    fields::words,
+    format::{Format, WalLayout},
+    output::{Output, Written},
+    records::{Record, Records},
+    reorder::{Changes, ReorderBuffer},
+    validity::Ended,
+};
+use crate::{
+    decode::pgoutput::{Begin, Commit},
+    lsn::Lsn,
+};
+
+/// Maximum number of remembered commits that changed only unknown relations. One more triggers a
+/// catalog reload.
+const DEFERRED_MAX: usize = 4_096;
+
+/// The number of transactions after which the catalog is reloaded even if it has not changed.
+const SNAPSHOT_AGE_MAX: u32 = 1 << 29;
+
+#[derive(Clone, Copy, Debug)]
+pub struct WalReaderOptions {
+    pub format: Format,
+    pub layout: WalLayout,
+    /// The OID of the database to decode. Changes of other databases are discarded.
+    pub database: u32,
+    /// The slot's `restart_lsn`. No required transaction has a change before it.
+    pub restart: Lsn,
+    /// Transactions that commit before this LSN are skipped.
+    pub start: Lsn,
+    /// Maximum bytes of buffered changes of open transactions.
+    pub buffer_bytes_max: usize,
+}
+
+/// The caller's next action.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum Step {
+    /// Consume [`WalReader::message`].
+    Message,
+    /// Supply more WAL.
+    Read,
+    /// Discard the remaining input and supply WAL starting at [`WalReader::wanted`].
+    Rewind,
+    /// Call [`WalReader::learn`] with a catalog whose snapshot sees this transaction.
+    Learn(u32),
+    /// Like `Learn`, but call [`WalReader::dismiss`] instead if this transaction belongs to another
+    /// database or has not written its commit record yet.
+    LearnIfCommitted(u32),
+}
+
+/// Decodes physical WAL into pgoutput messages.
+#[derive(Debug)]
+pub struct WalReader {
+    records: Records,
+    decoding: Decoding,
+}
+
+/// The decoding state. It is separate from `Records` because each record borrows from that.
+#[derive(Debug)]
+struct Decoding {
+    options: WalReaderOptions,
+    catalog: Catalog,
+    /// Transactions that the catalog must see before anything more is sent.
+    outdated_by: Vec<u32>,
+    /// Committed transactions that changed only relations unknown to the catalog. The next catalog
+    /// must see them.
+    deferred: Vec<u32>,
+    /// Transactions that the catalog does not see and that may have committed before the first
+    /// record.
+    undecided: Vec<u32>,
+    reload_count: u64,
+    ended: Ended,
+    open: ReorderBuffer,
+    sending: Option<Sending>,
+    output: Output,
+    /// The end of the furthest record read.
+    furthest: Lsn,
+}
+
+/// The committed transaction that is being sent.
+#[derive(Debug)]
+struct Sending {
+    xid: u32,
+    commit: Commit,
+    first: Lsn,
+    changes: Changes,
+    /// The transaction's IDs, while the WAL is being reread for its evicted changes.
+    replayed: Option<BTreeSet<u32>>,
+}
+
+impl WalReaderOptions {
+    /// Starts reading at the beginning of the page that contains `first`, because the page header
+    /// identifies the format.
+    const fn records_from(&self, first: Lsn) -> Records {
+        let page = Lsn(first.0 - first.0 % self.layout.page_bytes);
+        Records::new(self.layout, Some(self.format.magic), page, first)
+    }
+}
+
+impl WalReader {
+    /// Creates a reader that needs WAL starting at [`Self::wanted`].
+    #[must_use]
+    pub fn new(options: WalReaderOptions, facts: &Facts) -> Self {
+        Self {
+            records: options.records_from(options.restart),
+            decoding: Decoding {
+                options,
+                catalog: Catalog::new(facts),
+                outdated_by: Vec::new(),
+                deferred: Vec::new(),
+                undecided: Vec::new(),
+                reload_count: 0,
+                ended: Ended::default(),
+                open: ReorderBuffer::new(options.buffer_bytes_max),
+                sending: None,
+                output: Output::default(),
+                furthest: options.restart,
+            },
+        }
+    }
+
+    /// Returns the LSN of the next byte that the reader needs.
+    #[must_use]
+    pub const fn wanted(&self) -> Lsn {
+        self.records.at()
+    }
+
+    /// Returns the LSN before which every transaction was sent or skipped.
+    #[must_use]
+    pub fn passed(&self) -> Lsn {
+        let sending = self.decoding.sending.as_ref();
+        sending.map_or(self.decoding.furthest, |it| it.commit.commit_lsn)
+    }
+
+    /// Returns whether a transaction still has messages to send.
+    #[must_use]
+    pub const fn is_in_transaction(&self) -> bool {
+        self.decoding.sending.is_some()
+    }
+
+    /// Returns the end of the furthest record read. After a fallback, the slot decodes at least up
+    /// to this LSN.
+    #[must_use]
+    pub const fn furthest(&self) -> Lsn {
+        self.decoding.furthest
+    }
+
+    /// Returns the message of the last [`Step::Message`].
+    #[must_use]
+    pub fn message(&self) -> &[u8] {
+        &self.decoding.output.message
+    }
+
+    /// Replaces the catalog with a newer one.
+    pub fn learn(&mut self, facts: &Facts) {
+        let decoding = &mut self.decoding;
+        decoding.catalog = Catalog::new(facts);
+        decoding.reload_count += 1;
+        decoding.outdated_by.append(&mut decoding.deferred);
+        for xids in [&mut decoding.outdated_by, &mut decoding.undecided] {
+            xids.retain(|xid| !facts.snapshot.sees(*xid));
+        }
+    }
+
+    /// Stops waiting for the transaction of a [`Step::LearnIfCommitted`].
+    pub fn dismiss(&mut self, xid: u32) {
+        self.decoding.undecided.retain(|it| *it != xid);
+    }
+
+    /// Returns a counter that increases wherever pgoutput itself may be wrong, so that a comparison
+    /// with it proves nothing. That applies across a schema change and to the old row of a
+    /// partition with a default.
+    #[must_use]
+    pub const fn incomparable_count(&self) -> u64 {
+        self.decoding.reload_count + self.decoding.output.partition_default_count
+    }
+
+    /// Makes every table send its Relation message again before its next row, as on a new
+    /// connection.
+    pub fn describe_again(&mut self) {
+        self.decoding.catalog.describe_again();
+    }
+
+    /// Skips the rest of the transaction that caused a fallback, and returns its commit LSN.
+    /// Returns `None` if the fallback was caused by the WAL itself.
+    pub fn skip_transaction(&mut self) -> Option<Lsn> {
+        let sending = self.decoding.sending.take_if(|it| it.replayed.is_none())?;
+        self.decoding.output.commit(sending.commit);
+        Some(sending.commit.commit_lsn)
+    }
+
+    /// Runs until the caller must act. Removes the consumed bytes from `input`.
+    ///
+    /// # Errors
+    ///
+    /// May return a [`Doubt`] even in the middle of a transaction. The reader is then unusable
+    /// unless that transaction is skipped.
+    pub fn step(&mut self, input: &mut &[u8]) -> Result<Step, Doubt> {
+        let decoding = &mut self.decoding;
+        loop {
+            if let Some(step) = decoding.send()? {
+                return Ok(step);
+            }
+            let Some(record) = self.records.next(input)? else {
+                return Ok(Step::Read);
+            };
+            if let Some(step) = decoding.take(&record)? {
+                if let (Step::Rewind, Some(sending)) = (step, &decoding.sending) {
+                    self.records = decoding.options.records_from(sending.first);
+                }
+                return Ok(step);
+            }
+        }
+    }
+}
+
+impl Decoding {
+    /// Writes the next pending message.
+    #[inline]
+    fn send(&mut self) -> Result<Option<Step>, Doubt> {
+        if let Some(&xid) = self.outdated_by.first() {
+            return Ok(Some(Step::Learn(xid)));
+        }
+        if let Some(&xid) = self.undecided.first() {
+            return Ok(Some(Step::LearnIfCommitted(xid)));
+        }
+        let Some(sending) = &mut self.sending else {
+            return Ok(None);
+        };
+        while let Some((change, next)) = sending.changes.peek() {
+            match self
+                .output
+                .change(&change, &mut self.catalog, &self.ended)?
+            {
+                Written::Nothing => sending.changes.take(next),
+                Written::Message => {
+                    sending.changes.take(next);
+                    return Ok(Some(Step::Message));
+                }
+                Written::Preface => return Ok(Some(Step::Message)),
+                Written::UnknownFile if self.catalog.snapshot.sees(sending.xid) => {
+                    return Err(Doubt::TableGone);
+                }
+                Written::UnknownFile => return Ok(Some(Step::Learn(sending.xid))),
+            }
+        }
+        if sending.replayed.is_some() {
+            sending.changes.clear();
+            return Ok(None);
+        }
+        self.open.recycle(&mut sending.changes);
+        let is_written = self.output.commit(sending.commit);
+        self.sending = None;
+        Ok(is_written.then_some(Step::Message))
+    }
+
+    #[inline]
+    fn take(&mut self, record: &Record<'_>) -> Result<Option<Step>, Doubt> {
+        let Some(event) = Event::of(record, self.options.format, self.options.database) else {
+            return Err(Doubt::Malformed {
+                what: "the content of a record",
+                at: record.lsn,
+            });
+        };
+        if let Some(sending) = &mut self.sending {
+            sending.replay(record, event);
+            return Ok(None);
+        }
+        let (xid, at) = (record.xid, record.lsn);
+        let is_first = mem::replace(&mut self.furthest, record.end) == self.options.restart;
+        match event {
+            Event::Change(change) => self.open.push(xid, at, &change)?,
+            Event::Inserts(mut rows) => rows.try_for_each(|row| self.open.push(xid, at, &row))?,
+            Event::Commit(commit) => return self.commit(record, &commit),
+            Event::Abort(abort) => self.open.abort(&abort),
+            Event::Catalog { top_xid, file } => {
+                self.open.alter(top_xid, at, self.catalog.scope_of(file))?;
+            }
+            Event::CommandEnd => self.open.end_command(xid, at),
+            Event::Running { oldest, xids } => {
+                // A slot restarts at a running-transactions record. A listed transaction that is
+                // still invisible may have committed a schema change before that record and be
+                // waiting for a synchronous standby.
+                let unseen = |xid: &u32| is_first && !self.catalog.snapshot.sees(*xid);
+                self.undecided.extend(words(xids).filter(unseen));
+                // Transaction IDs wrap around: an old snapshot would seem to see new transactions.
+                if precedes(
+                    self.catalog.snapshot.xmax.wrapping_add(SNAPSHOT_AGE_MAX),
+                    oldest,
+                ) {
+                    self.outdated_by.push(oldest.wrapping_sub(1));
+                }
+                self.open.abort_before(oldest);
+                self.ended.all_before(oldest, at);
+            }
+            Event::Message(message) if at >= self.options.start => {
+                self.output.logical(&message, false);
+                return Ok(Some(Step::Message));
+            }
+            // This applies even before `start`, because the record may belong to a transaction that
+            // commits later.
+            Event::Unknown => {
+                let (manager, info) = (record.manager, record.info);
+                return Err(Doubt::UnknownRecord { manager, info, at });
+            }
+            Event::Message(_) | Event::Nothing => {}
+        }
+        Ok(None)
+    }
+
+    fn commit(&mut self, record: &Record<'_>, end: &End<'_>) -> Result<Option<Step>, Doubt> {
+        let transaction = self.open.commit(end);
+        let is_wanted = record.lsn >= self.options.start;
+        let scope = match &transaction {
+            // The transaction may have begun before the first record that was read.
+            _ if !is_wanted && end.has_invalidations() => Scope::Anything,
+            Some(transaction) => transaction.scope,
+            None => Scope::Nothing,
+        };
+        if scope > Scope::Nothing {
+            end.xids()
+                .for_each(|xid| self.ended.commit(xid, record.lsn));
+            self.note_schema_change(end, scope);
+        }
+        let Some(transaction) = transaction.filter(|_| is_wanted) else {
+            return Ok(None);
+        };
+        self.ended.send(record.lsn, transaction.settled);
+        let is_ordered = transaction.ties.is_empty();
+        let is_evicted = transaction.changes.is_none() && is_ordered;
+        self.output.begin(Begin {
+            final_lsn: record.lsn,
+            commit_time: end.time,
+            xid: end.xid,
+        });
+        self.sending = Some(Sending {
+            xid: end.xid,
+            commit: Commit {
+                commit_lsn: record.lsn,
+                end_lsn: record.end,
+                commit_time: end.time,
+            },
+            first: transaction.first,
+            changes: transaction.changes.unwrap_or_default(),
+            replayed: is_evicted.then(|| end.xids().collect()),
+        });
+        if !is_ordered {
+            return Err(Doubt::Order);
+        }
+        Ok(is_evicted.then_some(Step::Rewind))
+    }
+
+    fn note_schema_change(&mut self, end: &End<'_>, scope: Scope) {
+        if self.catalog.snapshot.sees(end.xid) {
+            return;
+        }
+        if self.catalog.is_outdated_by(end, scope) || self.deferred.len() >= DEFERRED_MAX {
+            self.outdated_by.push(end.xid);
+        } else {
+            self.deferred.push(end.xid);
+        }
+    }
+}
+
+impl Sending {
+    /// Processes a record during a reread. Only this transaction's changes are collected, because
+    /// all other records were handled in the first pass.
+    fn replay(&mut self, record: &Record<'_>, event: Event<'_>) {
+        self.replayed
+            .take_if(|_| record.lsn >= self.commit.commit_lsn);
+        if !self
+            .replayed
+            .as_ref()
+            .is_some_and(|xids| xids.contains(&record.xid))
+        {
+            return;
+        }
+        if let Event::Change(change) = event {
+            self.changes.push(&change);
+        } else if let Event::Inserts(rows) = event {
+            rows.for_each(|row| self.changes.push(&row));
+        }
+    }
+}

@@ -1,0 +1,10 @@
+//! Delivers changes to consumers and tracks their acknowledgements.
+
+pub mod capture_frame;
+pub mod capture_options;
+pub mod filter;
+pub mod ledger;
+pub mod readers;
+pub mod splice;
+pub mod subscription;
+pub mod uris;

@@ -1,0 +1,104 @@
+//! The status of a subscription, as reported to operators.
+
+use std::time::Duration;
+
+use super::Subscription;
+use crate::{
+    checkpoint::Checkpoint,
+    cluster::SubscriptionId,
+    delivery::{capture_options::Mode, ledger::Ledger},
+    lsn::PgTime,
+};
+
+/// Maximum number of client names in a status.
+const CLIENTS_SHOWN_MAX: usize = 16;
+
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
+pub struct SubscriptionStatus {
+    pub id: SubscriptionId,
+    /// The delivery mode. It has the default value while no session is connected.
+    pub mode: Mode,
+    /// Connected sessions.
+    pub session_count: usize,
+    /// The number of distinct reader kinds among the sessions. If there are several, each misses
+    /// the changes that the others receive.
+    pub reader_kinds: usize,
+    /// The client names, limited to `CLIENTS_SHOWN_MAX`.
+    pub clients: Vec<String>,
+    /// The low watermark: all entries up to here are acknowledged or filtered out.
+    pub floor: Checkpoint,
+    /// The saved low watermark, which survives a crash. `None` before the first save.
+    pub durable_floor: Option<Checkpoint>,
+    /// Messages that were delivered and not acknowledged.
+    pub unacked: usize,
+    /// Payload bytes held in memory until they are acknowledged.
+    pub retained_bytes: usize,
+    /// Messages redelivered since the subscription was loaded into memory.
+    pub redelivered_count: u64,
+    /// Dump ranges that are being read or delivered, or are awaiting acknowledgement.
+    pub range_count: usize,
+    /// Bytes of WAL between the low watermark and the durable end of the change log. `None` if the
+    /// change log cannot be read.
+    pub lag_bytes: Option<u64>,
+    /// The difference between the commit times at the low watermark and at the end of the change
+    /// log. `None` if either is unknown.
+    pub lag: Option<Duration>,
+}
+
+impl SubscriptionStatus {
+    /// Returns the status of a subscription for which only the durable low watermark is known.
+    /// `end` is the last entry of the change log and its commit time.
+    #[must_use]
+    pub fn left(id: SubscriptionId, floor: Checkpoint, end: Option<(Checkpoint, PgTime)>) -> Self {
+        Self {
+            id,
+            floor,
+            durable_floor: Some(floor),
+            lag_bytes: end.map(|(last, _)| last.lsn.bytes_since(floor.lsn)),
+            lag: end.and_then(|end| lag(floor, PgTime(0), end)),
+            ..Self::default()
+        }
+    }
+}
+
+impl Subscription {
+    /// Returns the status, or `None` if the cursor is not loaded. `end` is the last entry of the
+    /// change log and its commit time.
+    #[must_use]
+    pub fn status(
+        &self,
+        id: &SubscriptionId,
+        end: (Checkpoint, PgTime),
+    ) -> Option<SubscriptionStatus> {
+        let ledger = self.ledger.as_ref();
+        let floor = match ledger {
+            Some(ledger) => ledger.cursor(0).floor,
+            None => self.cursor.as_ref()?.floor,
+        };
+        let clients = self.readers.clients().into_iter();
+        Some(SubscriptionStatus {
+            mode: self.mode,
+            session_count: self.sessions.len(),
+            reader_kinds: self.readers.kind_count(),
+            clients: clients.take(CLIENTS_SHOWN_MAX).map(str::to_owned).collect(),
+            durable_floor: self.saving.saved.as_ref().map(|cursor| cursor.floor),
+            unacked: ledger.map_or(0, Ledger::open_count),
+            retained_bytes: ledger.map_or(0, Ledger::retained_bytes),
+            redelivered_count: self.redelivered_count,
+            range_count: self.splice.counts().1,
+            lag: lag(floor, ledger.map_or(PgTime(0), Ledger::floor_time), end),
+            ..SubscriptionStatus::left(id.clone(), floor, Some(end))
+        })
+    }
+}
+
+/// Returns the time between the commits at the low watermark and at `end`, or `None` if the first
+/// is unknown.
+fn lag(floor: Checkpoint, floor_time: PgTime, end: (Checkpoint, PgTime)) -> Option<Duration> {
+    if floor >= end.0 {
+        return Some(Duration::ZERO);
+    }
+    let micros = end.1.0.saturating_sub(floor_time.0);
+    let lag = Duration::from_micros(u64::try_from(micros).unwrap_or(0));
+    (floor_time != PgTime(0)).then_some(lag)
+}

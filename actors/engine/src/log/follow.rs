@@ -1,0 +1,287 @@
+//! Retry and resume logic for a reader whose change log fails, moves to another node or is
+//! recreated.
+//!
+//! A change has the same checkpoint on every node that decodes it. A reader therefore only has to
+//! remember the last checkpoint it returned. At the new location it resumes after that checkpoint
+//! and skips earlier entries.
+//!
+//! This module tracks that position and the failure count. It does no I/O and never waits. It never
+//! passes an entry twice and never skips a missing range.
+
+use std::time::Duration;
+
+use crate::{
+    backoff::Backoff,
+    checkpoint::{Checkpoint, Epoch},
+    delivery::ledger::before,
+};
+
+/// Back-off after the first failure. Restarting a reader on a node that is up takes less time than
+/// this.
+pub const RETRY_FIRST: Duration = Duration::from_millis(5);
+
+/// Maximum back-off. A change of the change log's location ends any back-off early, so this limit
+/// only matters while a node is unreachable and no other node has taken over.
+pub const RETRY_MAX: Duration = Duration::from_millis(250);
+
+/// Maximum retries for a closed change log on this node, about two seconds in total. After that the
+/// log is not expected to reopen.
+pub const CLOSED_TRIES_MAX: u32 = 12;
+
+/// The reason that a read failed.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum Trouble {
+    /// The node is unreachable or does not currently run the source.
+    Away,
+    /// The node closed the change log.
+    Closed,
+    /// Retention has removed the entries after the reader's position.
+    Removed {
+        /// The earliest remaining entry.
+        earliest: Checkpoint,
+    },
+    /// Corruption or an operating system error. A retry cannot help.
+    Definite,
+}
+
+/// The location and epochs of the change log when the read failed.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub struct Standing {
+    /// Whether the change log is stored on this node.
+    pub is_here: bool,
+    /// The epoch under which the source was assigned to the node that stores the change log.
+    pub assigned: Epoch,
+    /// The epoch of the change log's writer. It is lower than `assigned` until the agent has taken
+    /// over the log.
+    pub written: Epoch,
+}
+
+/// The reader's next action after a failure.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum Step {
+    /// Wait for this duration or until the change log moves, then reopen it.
+    Pause(Duration),
+    /// Reopen at the earliest entry. No entry is missing between the reader's position and that
+    /// entry.
+    FromEarliest,
+    /// Return the error to the caller.
+    Fail,
+}
+
+/// The part of a batch to return to the caller.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum Admission {
+    /// Return the whole batch.
+    Whole,
+    /// Return only the entries after this checkpoint.
+    After(Checkpoint),
+    /// Skip the whole batch.
+    Nothing,
+    /// Retention has since removed entries before the batch. Holds the earliest remaining entry.
+    Removed(Checkpoint),
+}
+
+/// The resume position and retry state of one reader.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub struct Follow {
+    position: Option<Checkpoint>,
+    /// The first batch must begin at or before this checkpoint.
+    must_begin: Option<Checkpoint>,
+    backoff: Backoff,
+    has_moved: bool,
+}
+
+impl Follow {
+    /// Starts after `position`. Pass `None` if the position is unknown until the first batch
+    /// arrives.
+    #[must_use]
+    pub const fn new(position: Option<Checkpoint>) -> Self {
+        Self {
+            position,
+            must_begin: None,
+            backoff: Backoff::new(RETRY_FIRST, RETRY_MAX),
+            has_moved: false,
+        }
+    }
+
+    /// Returns the last entry that was returned, or the entry after which reading began.
+    #[must_use]
+    pub const fn position(&self) -> Option<Checkpoint> {
+        self.position
+    }
+
+    /// Records that the change log has moved to another location.
+    pub const fn moved(&mut self) {
+        self.has_moved = true;
+        self.must_begin = None;
+        self.backoff.reset();
+    }
+
+    /// Decides how to handle a failed read. `jitter` is a random number from 0 to 1.
+    pub fn on_trouble(&mut self, trouble: Trouble, standing: Standing, jitter: f64) -> Step {
+        match trouble {
+            Trouble::Away => self.pause(jitter),
+            Trouble::Closed => {
+                if standing.is_here && self.backoff.failure_count() >= CLOSED_TRIES_MAX {
+                    return Step::Fail;
+                }
+                self.pause(jitter)
+            }
+            Trouble::Removed { earliest } => {
+                if self.position.is_some_and(|at| before(earliest) <= at) {
+                    self.must_begin = Some(earliest);
+                    return Step::FromEarliest;
+                }
+                // An older epoch identifies a change log left by an earlier assignment. After a
+                // move, wait for the new agent to take that log over. A reader that has not moved
+                // accepts the log's response as final.
+                if self.has_moved && standing.written < standing.assigned {
+                    return self.pause(jitter);
+                }
+                Step::Fail
+            }
+            Trouble::Definite => Step::Fail,
+        }
+    }
+
+    /// Decides which part of the batch `first..=last` to return, and advances the position past it.
+    pub fn admit(&mut self, first: Checkpoint, last: Checkpoint) -> Admission {
+        if let Some(earliest) = self.must_begin.take()
+            && first > earliest
+        {
+            return Admission::Removed(first);
+        }
+        self.backoff.reset();
+        let admission = match self.position {
+            Some(at) if last <= at => return Admission::Nothing,
+            Some(at) if first <= at => Admission::After(at),
+            Some(_) | None => Admission::Whole,
+        };
+        self.position = Some(last);
+        admission
+    }
+
+    fn pause(&mut self, jitter: f64) -> Step {
+        Step::Pause(self.backoff.next_delay(jitter))
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::lsn::Lsn;
+
+    fn at(lsn: u64, seq: u32) -> Checkpoint {
+        Checkpoint::new(Lsn(lsn), seq)
+    }
+
+    const THERE: Standing = Standing {
+        is_here: false,
+        assigned: Epoch(3),
+        written: Epoch(3),
+    };
+
+    const HERE: Standing = Standing {
+        is_here: true,
+        ..THERE
+    };
+
+    /// The agent has not taken over the change log yet.
+    const TAKING_OVER: Standing = Standing {
+        written: Epoch(1),
+        ..HERE
+    };
+
+    #[test]
+    fn a_node_that_is_away_is_tried_for_ever() {
+        let mut follow = Follow::new(None);
+        for _ in 0..1_000 {
+            let step = follow.on_trouble(Trouble::Away, THERE, 1.0);
+            assert!(matches!(step, Step::Pause(pause) if pause <= RETRY_MAX));
+        }
+    }
+
+    #[test]
+    fn a_closed_log_of_this_node_is_given_up_after_some_tries() {
+        let mut follow = Follow::new(Some(at(1, 0)));
+        for _ in 0..CLOSED_TRIES_MAX {
+            let step = follow.on_trouble(Trouble::Closed, HERE, 0.0);
+            assert!(matches!(step, Step::Pause(_)));
+        }
+        assert_eq!(follow.on_trouble(Trouble::Closed, HERE, 0.0), Step::Fail);
+        assert!(matches!(
+            follow.on_trouble(Trouble::Closed, THERE, 0.0),
+            Step::Pause(_)
+        ));
+        follow.moved();
+        let first = follow.on_trouble(Trouble::Closed, HERE, 1.0);
+        assert_eq!(first, Step::Pause(RETRY_FIRST), "a new place is a new try");
+    }
+
+    #[test]
+    fn removed_is_an_error_only_when_something_is_missing() {
+        let removed = |seq| Trouble::Removed {
+            earliest: at(9, seq),
+        };
+        let mut follow = Follow::new(Some(at(9, 3)));
+        assert_eq!(
+            follow.on_trouble(removed(4), THERE, 0.0),
+            Step::FromEarliest,
+            "nothing lies between"
+        );
+        assert_eq!(follow.on_trouble(removed(5), THERE, 0.0), Step::Fail);
+        let mut unknown = Follow::new(None);
+        assert_eq!(unknown.on_trouble(removed(5), THERE, 0.0), Step::Fail);
+    }
+
+    #[test]
+    fn a_log_that_its_agent_has_not_taken_over_removes_nothing() {
+        let trouble = Trouble::Removed { earliest: at(9, 5) };
+        let mut follow = Follow::new(Some(at(3, 0)));
+        assert_eq!(
+            follow.on_trouble(trouble, TAKING_OVER, 0.0),
+            Step::Fail,
+            "who begins here takes what the log says"
+        );
+        follow.moved();
+        assert!(matches!(
+            follow.on_trouble(trouble, TAKING_OVER, 0.0),
+            Step::Pause(_)
+        ));
+        assert_eq!(follow.on_trouble(trouble, HERE, 0.0), Step::Fail);
+    }
+
+    #[test]
+    fn retention_that_goes_on_meanwhile_is_noticed() {
+        let mut follow = Follow::new(Some(at(9, 3)));
+        let trouble = Trouble::Removed { earliest: at(9, 4) };
+        follow.on_trouble(trouble, THERE, 0.0);
+        assert_eq!(
+            follow.admit(at(12, 0), at(12, 5)),
+            Admission::Removed(at(12, 0))
+        );
+        follow.on_trouble(trouble, THERE, 0.0);
+        assert_eq!(follow.admit(at(9, 4), at(9, 5)), Admission::Whole);
+    }
+
+    #[test]
+    fn every_entry_goes_through_once() {
+        let mut follow = Follow::new(None);
+        assert_eq!(follow.admit(at(5, 0), at(5, 3)), Admission::Whole);
+        follow.moved();
+        assert_eq!(follow.admit(at(4, 0), at(5, 2)), Admission::Nothing);
+        assert_eq!(
+            follow.admit(at(5, 2), at(6, 1)),
+            Admission::After(at(5, 3)),
+            "in the middle of a transaction"
+        );
+        assert_eq!(follow.admit(at(6, 2), at(6, 2)), Admission::Whole);
+        assert_eq!(follow.position(), Some(at(6, 2)));
+    }
+
+    #[test]
+    fn trouble_that_time_does_not_mend_is_told() {
+        let mut follow = Follow::new(None);
+        assert_eq!(follow.on_trouble(Trouble::Definite, THERE, 0.0), Step::Fail);
+    }
+}

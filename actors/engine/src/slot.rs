@@ -1,0 +1,12 @@
+//! Decisions about a replication slot: how to read it, who owns it, and how far to confirm it.
+
+pub mod confirm;
+pub mod fence;
+pub mod history;
+pub mod mark;
+pub mod mode;
+pub mod progress;
+pub mod read_pace;
+pub mod reader_choice;
+pub mod synchronous;
+pub mod wal_guard;

@@ -1,0 +1,271 @@
+//! Tracks a source's published tables over time and decides which tables to add automatically.
+//!
+//! PostgreSQL sends no notification when a table leaves a publication. Capture silently stops when
+//! a migration recreates a table or swaps two tables by renaming, or when a user alters the
+//! publication. [`TableWatch::look`] compares the result of [`crate::tables::coverage::judge`] with the
+//! previous poll.
+//!
+//! # Invariants
+//!
+//! - A table is not added automatically if a user removed it from the publication, or if it
+//!   predates the source and is not in the publication. The status shows the statement that adds
+//!   it. The exception is a table that the event triggers tried to publish.
+//! - Tables are added only to a publication that pgcapture created.
+
+use std::collections::{BTreeMap, BTreeSet};
+
+use crate::{
+    dump::TableName,
+    tables::coverage::{
+        Changes, Coverage, Missing, Publication, Table, TableKind, Why, Wish, quote_ident, sql_name,
+    },
+};
+
+/// The state from the previous poll. It is kept for as long as the node reads the source.
+#[derive(Clone, Debug, Default)]
+pub struct TableWatch {
+    /// Whether the source was just added. If so, any capturable table that is not captured became
+    /// capturable after the tables were selected.
+    is_new: bool,
+    known: Option<Known>,
+    /// Tables that the server refused to publish.
+    refused: BTreeSet<u32>,
+}
+
+#[derive(Clone, Debug)]
+struct Known {
+    /// Tables that were captured.
+    captured: BTreeMap<u32, TableName>,
+    /// Capturable tables that are deliberately not captured.
+    left: BTreeSet<u32>,
+    /// Tables that are no longer in an administrator's publication.
+    gone: BTreeSet<TableName>,
+    /// The changes that an administrator's publication omitted at the first poll, which count as
+    /// intentional.
+    meant: Partial,
+    /// The value of `publish_via_partition_root` at the first poll.
+    via_root: bool,
+}
+
+/// The state of a publication and of its database's tables at one poll.
+#[derive(Clone, Copy, Debug)]
+pub struct Found<'a> {
+    pub publication: &'a Publication,
+    /// Published tables with a row filter or a column list.
+    pub filtered: &'a BTreeSet<u32>,
+    /// Tables that the event triggers failed to publish.
+    pub waiting: &'a BTreeSet<u32>,
+    /// All tables of the database.
+    pub tables: &'a [Table],
+    /// The configured table selection.
+    pub wish: &'a Wish,
+    /// The coverage computed from the publication, the selection and the tables.
+    pub coverage: &'a Coverage,
+    /// Whether pgcapture created the publication and so may add tables to it.
+    pub is_ours: bool,
+}
+
+/// The actions and warnings that result from a poll.
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
+pub struct Outcome {
+    /// Tables to add to the publication automatically.
+    pub add: Vec<TableName>,
+    /// Selected tables whose changes are not captured.
+    pub missing: Vec<Missing>,
+    /// Changes that the publication omits unexpectedly.
+    pub partial: Partial,
+    /// The statement that restores `publish_via_partition_root` to its value at the first poll, if
+    /// it changed.
+    pub names_back: Option<String>,
+}
+
+/// Changes that a publication omits for the tables that it contains.
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
+pub struct Partial {
+    /// The operations that are not published.
+    pub operations: Vec<&'static str>,
+    /// Tables with a row filter or a column list.
+    pub filtered: Vec<TableName>,
+}
+
+impl TableWatch {
+    /// Records that the source was just added.
+    pub const fn begin_new(&mut self) {
+        self.is_new = true;
+    }
+
+    /// Compares the current state with the previous poll.
+    pub fn look(&mut self, found: &Found<'_>) -> Outcome {
+        let tables = found.tables.iter();
+        let oids: BTreeMap<_, _> = tables.map(|table| (&table.name, table.oid)).collect();
+        let captured = found.coverage.captured.iter();
+        let captured = captured.filter_map(|it| Some((*oids.get(&it.table)?, it.table.clone())));
+        let captured: BTreeMap<u32, TableName> = captured.collect();
+        let (mut left, mut add) = (BTreeSet::new(), Vec::new());
+        for name in found.coverage.addable() {
+            let Some(oid) = oids.get(name).copied() else {
+                continue;
+            };
+            if !found.is_ours || self.is_left(oid, found) {
+                left.insert(oid);
+            } else {
+                add.push(name.clone());
+            }
+        }
+        self.refused.retain(|oid| left.contains(oid));
+        let mut gone = self.came_before(found);
+        gone.retain(|name| {
+            oids.get(name)
+                .is_some_and(|oid| !captured.contains_key(oid))
+        });
+        let mut missing = found.coverage.missing.clone();
+        missing.retain(|missing| !add.contains(&missing.table));
+        missing.extend(
+            gone.iter()
+                .map(|table| missing_again(table, found.publication)),
+        );
+        let partial = Partial::of(found);
+        let via_root = self.known.as_ref().map(|known| known.via_root);
+        let via_root = via_root.unwrap_or(found.publication.via_root);
+        let meant = match self.known.take() {
+            _ if found.is_ours => Partial::default(),
+            Some(known) => known.meant,
+            None => partial.clone(),
+        };
+        let is_meant = partial == meant;
+        self.known = Some(Known {
+            captured,
+            left,
+            gone,
+            meant,
+            via_root,
+        });
+        Outcome {
+            add,
+            missing,
+            partial: if is_meant {
+                Partial::default()
+            } else {
+                partial
+            },
+            names_back: names_back(found, via_root),
+        }
+    }
+
+    /// Records tables that the server refused to publish. They are reported from now on and are not
+    /// retried.
+    pub fn refused(&mut self, refused: &[TableName], tables: &[Table]) {
+        let refused = tables.iter().filter(|table| refused.contains(&table.name));
+        self.refused.extend(refused.map(|table| table.oid));
+    }
+
+    /// Returns whether a capturable table is deliberately not captured. Before the first poll, the
+    /// only evidence is the OID: a table older than the publication existed when the tables were
+    /// selected.
+    fn is_left(&self, oid: u32, found: &Found<'_>) -> bool {
+        match &self.known {
+            _ if self.refused.contains(&oid) => true,
+            _ if found.waiting.contains(&oid) => false,
+            Some(known) => known.left.contains(&oid) || known.captured.contains_key(&oid),
+            None => !self.is_new && oid < found.publication.oid,
+        }
+    }
+
+    /// Returns the tables that were captured at earlier polls. Empty if table patterns define the
+    /// selection.
+    fn came_before(&self, found: &Found<'_>) -> BTreeSet<TableName> {
+        let known = self.known.as_ref();
+        let Some(known) = known.filter(|_| found.wish.tables.is_empty()) else {
+            return BTreeSet::new();
+        };
+        known
+            .captured
+            .values()
+            .chain(&known.gone)
+            .cloned()
+            .collect()
+    }
+}
+
+fn names_back(found: &Found<'_>, via_root: bool) -> Option<String> {
+    let is_partitioned = |table: &Table| table.kind == TableKind::Partitioned;
+    let is_changed =
+        found.publication.via_root != via_root && found.tables.iter().any(is_partitioned);
+    let name = quote_ident(&found.publication.name);
+    is_changed
+        .then(|| format!("ALTER PUBLICATION {name} SET (publish_via_partition_root = {via_root});"))
+}
+
+fn missing_again(table: &TableName, publication: &Publication) -> Missing {
+    Missing {
+        table: table.clone(),
+        why: Why::NotPublished,
+        help: Some(add_statement(
+            &publication.name,
+            std::slice::from_ref(table),
+        )),
+    }
+}
+
+/// Returns the statement that adds tables to a publication.
+#[must_use]
+pub fn add_statement(publication: &str, tables: &[TableName]) -> String {
+    let changes = Changes {
+        add: tables.to_vec(),
+        drop: Vec::new(),
+    };
+    let statements = changes.statements(publication);
+    format!("{};", statements.join("; "))
+}
+
+impl Partial {
+    fn of(found: &Found<'_>) -> Self {
+        let publication = found.publication;
+        let operations = [
+            ("INSERT", publication.inserts),
+            ("UPDATE", publication.updates),
+            ("DELETE", publication.deletes),
+            ("TRUNCATE", publication.truncates),
+        ];
+        let operations = operations.into_iter().filter(|(_, comes)| !comes);
+        let tables = found.tables.iter();
+        let filtered = tables.filter(|table| found.filtered.contains(&table.oid));
+        Self {
+            operations: operations.map(|(name, _)| name).collect(),
+            filtered: filtered.map(|table| table.name.clone()).collect(),
+        }
+    }
+
+    /// Returns whether all changes of all tables are published.
+    #[must_use]
+    pub const fn is_whole(&self) -> bool {
+        self.operations.is_empty() && self.filtered.is_empty()
+    }
+
+    /// Returns the statements that publish the omitted changes, or an empty string if none are
+    /// omitted.
+    #[must_use]
+    pub fn remedy(&self, publication: &str) -> String {
+        let name = quote_ident(publication);
+        let mut statements = Vec::new();
+        if !self.operations.is_empty() {
+            let all = "insert, update, delete, truncate";
+            statements.push(format!("ALTER PUBLICATION {name} SET (publish = '{all}');"));
+        }
+        if !self.filtered.is_empty() {
+            let tables: Vec<_> = self.filtered.iter().map(sql_name).collect();
+            let (tables, add) = (
+                tables.join(", "),
+                add_statement(publication, &self.filtered),
+            );
+            // Use one transaction, so that no change is decoded while the tables are unpublished.
+            statements.push(format!(
+                "BEGIN; ALTER PUBLICATION {name} DROP TABLE {tables}; {add} COMMIT;"
+            ));
+        }
+        statements.join(" ")
+    }
+}
+
+#[cfg(test)]
+mod tests;
