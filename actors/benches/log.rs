@@ -108,11 +108,11 @@ fn appends(criterion: &mut Criterion) {
         group.throughput(Throughput::Elements(u64::from(entries)));
         group.bench_function(format!("{entries}_rows_a_batch"), |bencher| {
             bencher.iter_custom(|batches| {
-                let (began, before) = (Instant::now(), cpu_seconds());
+                let (started, before) = (Instant::now(), cpu_seconds());
                 runtime.block_on(append(&log, &batch, batches));
                 cpu += cpu_seconds() - before;
                 rows += batches * u64::from(entries);
-                began.elapsed()
+                started.elapsed()
             });
         });
         // `rows` is 0 if a benchmark filter skipped this case.
@@ -129,7 +129,7 @@ fn appends(criterion: &mut Criterion) {
         bencher.iter_custom(|batches| {
             runtime.block_on(async {
                 let mut writer = log.open_writer(Epoch(1)).await.expect("a writer");
-                let began = Instant::now();
+                let started = Instant::now();
                 for _ in 0..batches {
                     number += 1;
                     writer
@@ -138,7 +138,7 @@ fn appends(criterion: &mut Criterion) {
                         .expect("appended");
                     writer.flush().await.expect("flushed");
                 }
-                began.elapsed()
+                started.elapsed()
             })
         });
     });
@@ -189,9 +189,9 @@ fn recovery(criterion: &mut Criterion) {
             bencher.iter_custom(|times| {
                 let mut total = Duration::ZERO;
                 for _ in 0..times {
-                    let began = Instant::now();
+                    let started = Instant::now();
                     let log = open(directory.path());
-                    total += began.elapsed();
+                    total += started.elapsed();
                     drop(log);
                 }
                 total

@@ -19,8 +19,8 @@ mod confirmer;
 
 mod slot_watch;
 
-mod ddl_upkeep;
-mod table_look;
+mod ddl_maintenance;
+mod table_poller;
 
 mod partition_watch;
 
@@ -40,7 +40,7 @@ mod spec;
 
 mod host;
 
-mod looks;
+mod probes;
 
 use std::{
     sync::{
@@ -60,10 +60,10 @@ use tracing::{debug, error, info, warn};
 
 pub use self::{
     error::AgentError,
-    host::{AgentHost, Behind, HostError, Wanted},
-    looks::{Looks, ServerLooks},
+    host::{AgentHost, CaptureSpec, HostError, SlotContext},
+    probes::{Probes, ServerProbe},
     spec::{AgentLimits, AgentSpec, Durability, Lease},
-    status::{AgentState, AgentStatus, ReaderStatus, TableLeftOut, TableList, Trouble},
+    status::{AgentState, AgentStatus, Diagnostic, ReaderStatus, TableLeftOut, TableList},
 };
 pub(crate) use self::{free_slot::free_slot, status::raise_warning};
 use self::{
@@ -72,7 +72,7 @@ use self::{
 };
 use crate::{
     log::ChangeLog,
-    postgres::Remedy,
+    postgres::RetryPolicy,
     supervise::{Task, TaskKind, spawn},
 };
 
@@ -85,7 +85,7 @@ const RETRY_MAX: Duration = Duration::from_secs(1);
 
 /// Retry interval for errors that an operator must fix. It detects the fix soon without loading the
 /// server.
-const ASK_INTERVAL: Duration = Duration::from_secs(5);
+const OPERATOR_RETRY_INTERVAL: Duration = Duration::from_secs(5);
 
 /// A pipeline run that lasts this long resets the back-off. A persistent error fails sooner than
 /// this, whereas a server that restarts several times gets the shortest back-off each time.
@@ -125,7 +125,7 @@ impl AgentHandle {
 
     /// Makes a waiting agent retry immediately, because the cause of its error may be fixed. An
     /// agent that is reading continues to read.
-    pub fn try_again(&self) {
+    pub fn retry_now(&self) {
         self.decision.made.notify_one();
     }
 
@@ -135,7 +135,10 @@ impl AgentHandle {
     #[must_use]
     pub fn accept_gap(&self) -> bool {
         let status = self.status.borrow();
-        let code = status.trouble.as_ref().map_or("", |trouble| trouble.code);
+        let code = status
+            .diagnostic
+            .as_ref()
+            .map_or("", |diagnostic| diagnostic.code);
         let is_at_gap = status.state == AgentState::Halted && codes::source::GAP.contains(&code);
         if is_at_gap {
             self.decision.is_accepted.store(true, Ordering::SeqCst);
@@ -202,8 +205,8 @@ async fn run(parts: Arc<PipelineParts>) {
         {
             parts.suspected.store(lsn.0, Ordering::SeqCst);
         }
-        after_life(&mut backoff, started.elapsed());
-        let pause = settle(&parts, &error, &mut backoff);
+        reset_backoff_if_healthy(&mut backoff, started.elapsed());
+        let pause = handle_failure(&parts, &error, &mut backoff);
         tokio::select! {
             () = parts.drain.cancelled() => {}
             () = parts.decision.made.notified() => {}
@@ -217,7 +220,7 @@ async fn run(parts: Arc<PipelineParts>) {
 }
 
 /// Resets the back-off if the pipeline ran long enough to count as healthy.
-fn after_life(backoff: &mut Backoff, life: Duration) {
+fn reset_backoff_if_healthy(backoff: &mut Backoff, life: Duration) {
     if life > HEALTHY_AFTER {
         backoff.reset();
     }
@@ -225,13 +228,17 @@ fn after_life(backoff: &mut Backoff, life: Duration) {
 
 /// Logs the error, updates the status and returns the delay before the next attempt. `None` means
 /// waiting indefinitely for an operator.
-fn settle(parts: &PipelineParts, error: &AgentError, backoff: &mut Backoff) -> Option<Duration> {
+fn handle_failure(
+    parts: &PipelineParts,
+    error: &AgentError,
+    backoff: &mut Backoff,
+) -> Option<Duration> {
     let source = parts.spec.source.as_str();
-    let (code, mut trouble) = (error.code(), error.trouble());
-    trouble.next = trouble.next.replace(codes::source::NAME, source);
-    let text = trouble.text.clone();
-    let (state, pause) = match error.remedy() {
-        Remedy::Retry | Remedy::Rebuild => {
+    let (code, mut diagnostic) = (error.code(), error.diagnostic());
+    diagnostic.next = diagnostic.next.replace(codes::source::NAME, source);
+    let text = diagnostic.text.clone();
+    let (state, pause) = match error.retry_policy() {
+        RetryPolicy::Retry | RetryPolicy::Rebuild => {
             let pause = backoff.next_delay(rand::random());
             warn!(
                 source,
@@ -242,12 +249,12 @@ fn settle(parts: &PipelineParts, error: &AgentError, backoff: &mut Backoff) -> O
             );
             (AgentState::Retrying, Some(pause))
         }
-        Remedy::AskOperator => {
-            tell_operator(parts, &trouble, "the source cannot be captured");
-            (AgentState::Retrying, Some(ASK_INTERVAL))
+        RetryPolicy::AskOperator => {
+            log_operator_error(parts, &diagnostic, "the source cannot be captured");
+            (AgentState::Retrying, Some(OPERATOR_RETRY_INTERVAL))
         }
         // The source accepts gaps, so the next start resumes after this one.
-        Remedy::Halt if parts.spec.accepts_gap && matches!(error, AgentError::Gap { .. }) => {
+        RetryPolicy::Halt if parts.spec.accepts_gap && matches!(error, AgentError::Gap { .. }) => {
             let pause = backoff.next_delay(rand::random());
             error!(
                 source,
@@ -258,22 +265,22 @@ fn settle(parts: &PipelineParts, error: &AgentError, backoff: &mut Backoff) -> O
             (AgentState::Retrying, Some(pause))
         }
         // Keep retrying, because the address may soon lead to the right server again.
-        Remedy::Halt if matches!(error, AgentError::WrongServer { .. }) => {
-            tell_operator(
+        RetryPolicy::Halt if matches!(error, AgentError::WrongServer { .. }) => {
+            log_operator_error(
                 parts,
-                &trouble,
+                &diagnostic,
                 "this is not the expected server; the source is not being read",
             );
-            (AgentState::Halted, Some(ASK_INTERVAL))
+            (AgentState::Halted, Some(OPERATOR_RETRY_INTERVAL))
         }
-        Remedy::Halt => {
+        RetryPolicy::Halt => {
             // An earlier acceptance does not apply to this error.
             parts.decision.is_accepted.store(false, Ordering::SeqCst);
             error!(
                 source,
                 code,
                 error = text,
-                next = trouble.next,
+                next = diagnostic.next,
                 "the source has halted"
             );
             (AgentState::Halted, None)
@@ -285,16 +292,16 @@ fn settle(parts: &PipelineParts, error: &AgentError, backoff: &mut Backoff) -> O
     parts.status.send_modify(|status| {
         status.state = state;
         status.rebuild_count += 1;
-        status.trouble = Some(trouble);
+        status.diagnostic = Some(diagnostic);
     });
     pause
 }
 
 /// Logs an error that needs an operator. Repeats of the same error are logged at debug level.
-fn tell_operator(parts: &PipelineParts, trouble: &Trouble, what: &str) {
-    let Trouble { code, text, next } = trouble;
+fn log_operator_error(parts: &PipelineParts, diagnostic: &Diagnostic, what: &str) {
+    let Diagnostic { code, text, next } = diagnostic;
     let source = parts.spec.source.as_str();
-    if parts.status.borrow().trouble.as_ref() == Some(trouble) {
+    if parts.status.borrow().diagnostic.as_ref() == Some(diagnostic) {
         debug!(source, code, "still waiting for an operator");
     } else {
         error!(source, code, error = text, next, "{what}");
@@ -316,11 +323,11 @@ mod tests {
     fn a_server_that_restarts_several_times_is_read_again_as_soon_each_time() {
         let mut backoff = Backoff::new(RETRY_FIRST, RETRY_MAX);
         for _ in 0..10 {
-            after_life(&mut backoff, Duration::from_secs(3));
+            reset_backoff_if_healthy(&mut backoff, Duration::from_secs(3));
             assert_eq!(backoff.next_delay(1.0), RETRY_FIRST);
             // The server refuses connections while it restarts.
             for _ in 0..5 {
-                after_life(&mut backoff, Duration::from_millis(5));
+                reset_backoff_if_healthy(&mut backoff, Duration::from_millis(5));
                 assert!(backoff.next_delay(1.0) <= RETRY_MAX);
             }
         }

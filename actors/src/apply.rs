@@ -15,7 +15,7 @@ mod error;
 
 mod writer;
 
-mod careful;
+mod row_by_row;
 
 mod stale;
 
@@ -34,7 +34,7 @@ use tracing::{error, info, warn};
 
 pub use pgcapture_engine::apply::{
     OnConflict,
-    conflict::{Conflict, Found},
+    conflict::{Conflict, ConflictKind},
 };
 
 pub use self::{
@@ -43,7 +43,7 @@ pub use self::{
     status::{ApplyState, ApplyStatus},
 };
 use crate::{
-    postgres::Remedy,
+    postgres::RetryPolicy,
     supervise::{Task, TaskEnd, TaskKind, spawn},
 };
 
@@ -128,16 +128,21 @@ async fn run(
             info!(log = id, "the applier has stopped");
             return Ok(());
         };
-        let trouble = error.trouble();
-        let (code, text, next) = (trouble.code, trouble.text.clone(), trouble.next.clone());
-        let is_known = status.borrow().trouble.as_ref() == Some(&trouble);
-        refusal_count = match error.is_recopy_refused() {
+        let diagnostic = error.diagnostic();
+        let (code, text, next) = (
+            diagnostic.code,
+            diagnostic.text.clone(),
+            diagnostic.next.clone(),
+        );
+        let is_known = status.borrow().diagnostic.as_ref() == Some(&diagnostic);
+        refusal_count = match error.is_recopy_rejected() {
             true if backoff.failure_count() > 0 => refusal_count + 1,
             is_refused => u32::from(is_refused),
         };
-        let halts = error.remedy() == Remedy::Halt || refusal_count >= RECOPY_ATTEMPTS_MAX;
+        let halts =
+            error.retry_policy() == RetryPolicy::Halt || refusal_count >= RECOPY_ATTEMPTS_MAX;
         status.send_modify(|status| {
-            status.trouble = Some(trouble);
+            status.diagnostic = Some(diagnostic);
             status.state = match halts {
                 true => ApplyState::Halted,
                 false => ApplyState::Retrying,
@@ -156,9 +161,9 @@ async fn run(
                 "the applier failed; retrying"
             );
         }
-        let pause = match error.remedy() {
-            Remedy::AskOperator | Remedy::Halt => RETRY_MAX,
-            Remedy::Retry | Remedy::Rebuild => backoff.next_delay(rand::random()),
+        let pause = match error.retry_policy() {
+            RetryPolicy::AskOperator | RetryPolicy::Halt => RETRY_MAX,
+            RetryPolicy::Retry | RetryPolicy::Rebuild => backoff.next_delay(rand::random()),
         };
         tokio::select! {
             () = stop.cancelled() => {}

@@ -8,8 +8,8 @@ use std::{fmt::Debug, sync::Arc};
 
 use async_trait::async_trait;
 use pgcapture_engine::{
-    cluster::{Answer, Command, Refusal, State},
-    codes::{self, Explanation},
+    cluster::{Command, CommandResponse, Rejection, State},
+    codes::{self, ErrorCode},
 };
 use tokio::sync::watch;
 
@@ -21,17 +21,17 @@ pub trait Consensus: Debug + Send + Sync {
     ///
     /// If the call is dropped or times out, the change may still have been committed. Commands are
     /// idempotent, so the caller can propose again.
-    async fn propose(&self, command: Command) -> Result<Answer, ProposeError>;
+    async fn propose(&self, command: Command) -> Result<CommandResponse, ProposeError>;
 
     /// Watches this node's view of the cluster state.
     fn state(&self) -> watch::Receiver<Arc<State>>;
 
     /// Watches the cluster state, but is notified only when the route to some source's change log
-    /// changes ([`State::has_ways_of`]). The value is never older than that of [`Self::state`].
+    /// changes ([`State::has_same_routes`]). The value is never older than that of [`Self::state`].
     ///
     /// With thousands of change logs, this avoids waking each reader for every change of a
     /// subscription owner and every attestation.
-    fn ways(&self) -> watch::Receiver<Arc<State>> {
+    fn routes(&self) -> watch::Receiver<Arc<State>> {
         self.state()
     }
 
@@ -62,7 +62,7 @@ pub struct Leadership {
 impl Leadership {
     /// Returns the leadership of a single-node cluster.
     #[must_use]
-    pub fn alone(name: &str) -> Self {
+    pub fn single_node(name: &str) -> Self {
         Self {
             term: 1,
             leader: Some(name.to_owned()),
@@ -76,7 +76,7 @@ impl Leadership {
 pub enum ProposeError {
     /// The state machine rejected the command.
     #[error(transparent)]
-    Refused(#[from] Refusal),
+    Rejected(#[from] Rejection),
     /// No quorum accepted the change before the deadline. The change may still be committed.
     #[error("{}: timed out waiting for a quorum{}", codes::cluster::NO_QUORUM.code, display(reason))]
     Unavailable {
@@ -104,9 +104,9 @@ pub enum ProposeError {
 
 impl ProposeError {
     #[must_use]
-    pub const fn explanation(&self) -> &'static Explanation {
+    pub const fn error_code(&self) -> &'static ErrorCode {
         match self {
-            Self::Refused(_) => &codes::node::CONFLICT,
+            Self::Rejected(_) => &codes::node::CONFLICT,
             Self::Unavailable { .. } => &codes::cluster::NO_QUORUM,
             Self::TooLarge { .. } => &codes::cluster::TOO_LARGE,
             Self::StateFull { .. } => &codes::cluster::STATE_FULL,
@@ -119,12 +119,12 @@ impl ProposeError {
     pub fn text(&self) -> String {
         let text = match self {
             Self::Store { reason } => reason.clone(),
-            Self::Refused(_)
+            Self::Rejected(_)
             | Self::Unavailable { .. }
             | Self::TooLarge { .. }
             | Self::StateFull { .. } => self.to_string(),
         };
-        let coded = text.strip_prefix(self.explanation().code);
+        let coded = text.strip_prefix(self.error_code().code);
         let bare = coded.and_then(|text| text.strip_prefix(": "));
         bare.map(str::to_owned).unwrap_or(text)
     }

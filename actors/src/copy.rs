@@ -76,7 +76,7 @@ pub async fn copy(
     if plan.tables.is_empty() && !plan.is_whole {
         let publication = &options.scope.publication;
         return Err(CopyError::Check {
-            explanation: &codes::NOTHING_TO_COPY,
+            error_code: &codes::NOTHING_TO_COPY,
             what: format!("publication {publication} contains none of the selected tables"),
         });
     }
@@ -91,16 +91,16 @@ pub async fn copy(
         Some(unfinished) => unfinished.sizes,
         None => {
             target.clear().await?;
-            target.make_tables(id, moment, &plan, &tables).await?;
+            target.create_tables(id, moment, &plan, &tables).await?;
             plan.tables.iter().map(|table| table.size).collect()
         }
     };
-    target.hand_over(&mut source, &plan).await?;
+    target.transfer_to_replay_role(&mut source, &plan).await?;
     let pieces = cut(&sizes, options.piece_bytes);
     let missing = target
         .missing((&mut source, &snapshot), &plan, &pieces)
         .await?;
-    bring_rows(options, &snapshot, &plan, (&pieces, missing), progress).await?;
+    copy_rows(options, &snapshot, &plan, (&pieces, missing), progress).await?;
 
     set_step(progress, CopyStep::Indexes);
     let indexes = archive.section("post-data").await?;
@@ -150,7 +150,7 @@ impl Queue {
 
 /// Copies the missing pieces concurrently. Each stream takes the next piece when it finishes the
 /// previous one.
-async fn bring_rows(
+async fn copy_rows(
     options: &CopyOptions,
     snapshot: &Snapshot,
     plan: &Plan,
@@ -158,7 +158,7 @@ async fn bring_rows(
     progress: &watch::Sender<CopyProgress>,
 ) -> Result<(), CopyError> {
     let bytes = |pieces: &[Piece]| pieces.iter().map(|piece| piece.bytes).sum::<u64>();
-    let (kept, began) = (bytes(all) - bytes(&missing), Instant::now());
+    let (kept, started) = (bytes(all) - bytes(&missing), Instant::now());
     let stream_count = missing.len().min(options.streams_max.max(1) as usize);
     let queue = Queue::new(plan.tables.len(), missing);
     let tables_done = queue
@@ -180,12 +180,12 @@ async fn bring_rows(
             let Some(table) = plan.tables.get(piece.table) else {
                 continue;
             };
-            stream.bring(snapshot, table, &piece).await?;
+            stream.copy_piece(snapshot, table, &piece).await?;
             let is_whole = queue.done(&piece);
             progress.send_modify(|progress| {
                 progress.bytes_done += piece.bytes;
                 progress.tables_done += u64::from(is_whole);
-                progress.estimate(kept, began.elapsed());
+                progress.estimate(kept, started.elapsed());
             });
         }
         Ok(())

@@ -11,7 +11,7 @@ use async_trait::async_trait;
 pub use pgcapture_engine::cluster::{ACKED_RUNS_MAX, Cursor, SubscriptionId};
 use pgcapture_engine::{
     checkpoint::Checkpoint,
-    codes::{self, Explanation},
+    codes::{self, ErrorCode},
 };
 
 /// Interval at which changed cursors are saved together. It costs ten small writes per second, and
@@ -44,8 +44,8 @@ pub trait CursorStore: Debug + Send + Sync {
     ///
     /// Fails if the store cannot be written. The cursor may still have moved.
     async fn seek(&self, id: &SubscriptionId, cursor: Cursor) -> Result<bool, CursorError> {
-        let refused = self.save(vec![(id.clone(), cursor)]).await?;
-        Ok(refused.is_empty())
+        let rejected = self.save(vec![(id.clone(), cursor)]).await?;
+        Ok(rejected.is_empty())
     }
 
     /// Removes a subscription. Idempotent.
@@ -53,7 +53,7 @@ pub trait CursorStore: Debug + Send + Sync {
 
     /// Returns the interval between background saves, which no caller waits for. Each save costs a
     /// write on every node.
-    fn pace(&self) -> Duration {
+    fn save_interval(&self) -> Duration {
         CURSOR_SAVE_INTERVAL
     }
 
@@ -62,7 +62,7 @@ pub trait CursorStore: Debug + Send + Sync {
 
     /// Returns the committed position of every subscription from this node's local view, without
     /// contacting other nodes.
-    fn heard(&self) -> Vec<(SubscriptionId, Checkpoint)> {
+    fn local_positions(&self) -> Vec<(SubscriptionId, Checkpoint)> {
         Vec::new()
     }
 }
@@ -98,7 +98,7 @@ impl CursorStore for NoCursors {
 #[derive(Clone, Debug, thiserror::Error)]
 #[error("cannot load or save committed positions: {reason}")]
 pub struct CursorError {
-    pub explanation: &'static Explanation,
+    pub error_code: &'static ErrorCode,
     /// The underlying error message.
     pub reason: String,
 }
@@ -108,7 +108,7 @@ impl CursorError {
     #[must_use]
     pub const fn of_store(reason: String) -> Self {
         Self {
-            explanation: &codes::gateway::CURSOR_NOT_KEPT,
+            error_code: &codes::gateway::CURSOR_NOT_SAVED,
             reason,
         }
     }

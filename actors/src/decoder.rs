@@ -24,7 +24,7 @@ pub(crate) mod pglogical;
 
 pub(crate) mod slot_reader;
 
-pub(crate) mod asked;
+pub(crate) mod progress_requests;
 
 pub(crate) mod meter;
 
@@ -36,7 +36,7 @@ use pgcapture_engine::{
     codes::source as codes,
     decode::{
         transcode::{Shape, UnknownType},
-        value_format::Refused,
+        value_format::FormatFailure,
     },
     lsn::Lsn,
     slot::mode::SlotMode,
@@ -44,7 +44,7 @@ use pgcapture_engine::{
 use tokio::sync::{oneshot, watch};
 use tracing::{debug, warn};
 
-use self::slot_reader::{Ended, SlotReader};
+use self::slot_reader::{ModeExit, SlotReader};
 use crate::{
     agent::error::AgentError,
     postgres::{Connection, Replication, catalog},
@@ -61,7 +61,7 @@ pub(crate) struct Decoder {
     /// The LSN that may be confirmed. The reader's streams report it to PostgreSQL.
     confirmable: watch::Sender<Lsn>,
     /// Carries the reader's result. Dropped without a result if the actor panics.
-    ended: Option<oneshot::Sender<Result<(), AgentError>>>,
+    result_tx: Option<oneshot::Sender<Result<(), AgentError>>>,
 }
 
 /// Event: everything up to this LSN may be confirmed.
@@ -108,7 +108,7 @@ impl Decoder {
         let addr = Self::start_in_arbiter(arbiter, move |_| Self {
             reader: Some(reader),
             confirmable,
-            ended: Some(ended_tx),
+            result_tx: Some(ended_tx),
         });
         (DecoderHandle { addr }, ended)
     }
@@ -122,10 +122,10 @@ impl SlotReader {
     /// Any error ends the pipeline. Changes that were decoded but are not in the change log are
     /// read again after the restart.
     pub(crate) async fn run(mut self) -> Result<(), AgentError> {
-        self.show_reader(false, self.why_slot());
+        self.set_reader_status(false, self.slot_reason());
         loop {
             let ended = match self.mode.mode() {
-                _ if self.takes_log() => Box::pin(self.read_wal()).await,
+                _ if self.should_read_wal() => Box::pin(self.read_wal()).await,
                 SlotMode::Follow => self.follow().await,
                 SlotMode::CatchUp => self.catch_up().await,
             };
@@ -133,9 +133,9 @@ impl SlotReader {
             let ended = match ended {
                 Ok(ended) => ended,
                 Err(AgentError::StaleCache(at)) => Box::pin(self.replace_session(at)).await?,
-                Err(error) => self.ask_otherwise(error).await?,
+                Err(error) => self.retry_in_other_format(error).await?,
             };
-            if ended == Ended::Drained {
+            if ended == ModeExit::Drained {
                 return Ok(());
             }
         }
@@ -150,32 +150,32 @@ impl SlotReader {
 /// dropped, as after a lost connection. The pipeline keeps running.
 impl SlotReader {
     /// Restarts the stream in another format if that avoids `error`. Otherwise returns `error`.
-    async fn ask_otherwise(&mut self, error: AgentError) -> Result<Ended, AgentError> {
+    async fn retry_in_other_format(&mut self, error: AgentError) -> Result<ModeExit, AgentError> {
         if let AgentError::NewType(UnknownType(oid)) = error {
             debug!(source = %self.spec.source, oid, "reloading the types");
-            self.learn_types(Some(oid)).await?;
-            return Ok(self.begin_again());
+            self.load_types(Some(oid)).await?;
+            return Ok(self.restart_stream());
         }
         if let AgentError::Prepared(end) = error {
             debug!(source = %self.spec.source, %end, "reading a prepared transaction");
-            self.owed = end;
-            self.mode.must_catch_up();
-            return Ok(self.begin_again());
+            self.must_copy_until = end;
+            self.mode.force_catch_up();
+            return Ok(self.restart_stream());
         }
         let sqlstate = error.sqlstate().unwrap_or_default();
-        let refused = self.form.refused(sqlstate);
+        let rejected = self.form.fall_back(sqlstate);
         // A session that reads text without encoding conversion does not convert the publication
         // name either, so the name must be ASCII.
-        let refused =
-            refused.filter(|_| self.form.is_converted || self.spec.publication.is_ascii());
-        match refused {
-            Some(Refused::Text) => {
-                self.learn_types(None).await?;
+        let rejected =
+            rejected.filter(|_| self.form.is_converted || self.spec.publication.is_ascii());
+        match rejected {
+            Some(FormatFailure::Text) => {
+                self.load_types(None).await?;
                 let code = codes::TEXT_NOT_UTF8.code;
                 warn!(source = %self.spec.source, code, %error, "reading text without encoding conversion");
             }
-            Some(Refused::Binary) => {
-                self.learn_types(None).await?;
+            Some(FormatFailure::Binary) => {
+                self.load_types(None).await?;
                 let mut control = Connection::connect(&self.config, Replication::Off).await?;
                 let publication = &self.spec.publication;
                 let columns = catalog::columns_without_binary(&mut control, publication).await?;
@@ -184,23 +184,23 @@ impl SlotReader {
             }
             None => return Err(error),
         }
-        Ok(self.begin_again())
+        Ok(self.restart_stream())
     }
 
     /// Makes the next stream start where the previous one started. The change that ended the stream
     /// may be before the position up to which the change log considers everything read.
-    const fn begin_again(&mut self) -> Ended {
+    const fn restart_stream(&mut self) -> ModeExit {
         self.first_start = Some(self.started_at);
-        Ended::SwitchMode
+        ModeExit::SwitchMode
     }
 
     /// Reloads the source's types. If `wanted` has been dropped since, it can only be treated as an
     /// opaque type that contains no text.
-    async fn learn_types(&mut self, wanted: Option<u32>) -> Result<(), AgentError> {
+    async fn load_types(&mut self, wanted: Option<u32>) -> Result<(), AgentError> {
         let mut control = Connection::connect(&self.config, Replication::Off).await?;
         self.transcoder = control.transcoder(self.form).await?;
         if let (Some(transcoder), Some(oid)) = (&mut self.transcoder, wanted) {
-            transcoder.settle(oid, Shape::Opaque);
+            transcoder.set_fallback_shape(oid, Shape::Opaque);
         }
         Ok(())
     }
@@ -218,7 +218,7 @@ impl Actor for Decoder {
         ctx.spawn(wait.into_actor(self).map(|result, actor, ctx| {
             let result =
                 result.unwrap_or_else(|end| Err(AgentError::TaskEnded("slot reader", end)));
-            if let Some(ended) = actor.ended.take() {
+            if let Some(ended) = actor.result_tx.take() {
                 // The waiting pipeline may have been dropped. Then no receiver needs the result.
                 drop(ended.send(result));
             }

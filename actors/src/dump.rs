@@ -42,7 +42,7 @@ use async_trait::async_trait;
 use bytes::Bytes;
 use futures_util::future::BoxFuture;
 use pgcapture_engine::{
-    codes::Explanation,
+    codes::ErrorCode,
     dump::{DumpId, Extent, Heap, KeyRange},
     lsn::Lsn,
 };
@@ -55,7 +55,9 @@ pub use self::{
     hub::{OtherNodes, ReaderNode},
     plan::{DumpRequest, ScheduledRange, TableRequest},
     postgres_reader::{PostgresReader, ReplicaConfigs},
-    reader::{FoundTable, OpenedRows, RangeOrder, ReadTarget, RowReader, RowSource, TablesFound},
+    reader::{
+        OpenedRows, RangeSpec, ReadTarget, ResolvedTable, ResolvedTables, RowReader, RowSource,
+    },
 };
 use crate::cursors::SubscriptionId;
 
@@ -94,7 +96,7 @@ pub trait RangeSource: Debug + Send + Sync {
 
     /// Reports that the server has returned the last row of a range. The rows may still be in
     /// transit. A caller that opened the range with [`Self::open`] need not call this.
-    async fn was_read(&self, _ticket: &RangeTicket) {}
+    async fn mark_read(&self, _ticket: &RangeTicket) {}
 
     /// Opens a range in a snapshot that contains every transaction that commits before `at_least`.
     /// Waits a limited time for a lagging dump source. Dropping the result cancels the read.
@@ -110,7 +112,7 @@ pub trait RangeSource: Debug + Send + Sync {
     async fn finish(&self, ticket: RangeTicket, delivered: Delivered) -> Result<(), DumpError>;
 
     /// Returns a range that was not fully acknowledged. It is assigned again after a back-off.
-    async fn give_up(&self, ticket: RangeTicket, reason: GivenUp);
+    async fn give_up(&self, ticket: RangeTicket, reason: GiveUpReason);
 }
 
 /// Reads ranges on this node, regardless of which node assigned them.
@@ -122,12 +124,12 @@ pub trait RangeReader: Debug + Send + Sync {
     ///
     /// # Errors
     ///
-    /// The error has [`RangeRemedy::Elsewhere`] if this node is the cause.
-    async fn read(&self, order: ReadOrder) -> Result<OpenedRange, DumpError>;
+    /// The error has [`RangeRetryPolicy::OtherNode`] if this node is the cause.
+    async fn read(&self, order: ReadRequest) -> Result<OpenedRange, DumpError>;
 }
 
 /// A request to read a range.
-pub struct ReadOrder {
+pub struct ReadRequest {
     pub ticket: RangeTicket,
     /// The snapshot must contain every transaction that commits before this position.
     pub at_least: Lsn,
@@ -137,7 +139,7 @@ pub struct ReadOrder {
     pub on_read: BoxFuture<'static, ()>,
 }
 
-impl fmt::Debug for ReadOrder {
+impl fmt::Debug for ReadRequest {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         let mut shown = f.debug_struct("ReadOrder");
         let shown = shown.field("ticket", &self.ticket);
@@ -174,7 +176,7 @@ impl RangeSource for NoRanges {
         Ok(())
     }
 
-    async fn give_up(&self, _: RangeTicket, _: GivenUp) {}
+    async fn give_up(&self, _: RangeTicket, _: GiveUpReason) {}
 }
 
 /// Permission to run one range once.
@@ -248,7 +250,7 @@ pub struct Delivered {
 
 /// The reason why a range was returned unfinished.
 #[derive(Debug)]
-pub enum GivenUp {
+pub enum GiveUpReason {
     /// The consumer disconnected. The range is assigned again immediately.
     Disconnected,
     /// The consumer requeued a row. Holds the consumer's reason.
@@ -263,21 +265,21 @@ pub enum GivenUp {
 
 /// An error from a dump operation.
 #[derive(Debug, thiserror::Error)]
-#[error("{what}")]
+#[error("{message}")]
 pub struct DumpError {
-    pub explanation: &'static Explanation,
+    pub error_code: &'static ErrorCode,
     /// The error message with its chain of causes. Never contains a secret or row data.
-    pub what: String,
-    pub remedy: RangeRemedy,
+    pub message: String,
+    pub retry_policy: RangeRetryPolicy,
 }
 
 /// Retry policy for a range that could not be read.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
-pub enum RangeRemedy {
+pub enum RangeRetryPolicy {
     /// Retry after a back-off. The dump source was unreachable, cancelled the query, or lagged.
     Retry,
     /// Retry immediately on another node. The reading node is unreachable or at capacity.
-    Elsewhere,
+    OtherNode,
     /// The table was rewritten and must be planned again.
     Replan,
     /// The error is permanent. The table fails with this error.

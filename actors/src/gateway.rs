@@ -60,14 +60,14 @@ use pgcapture_engine::delivery::capture_options::StartAt;
 pub use pgcapture_engine::delivery::subscription::SubscriptionStatus;
 
 use self::{
-    actor::{Door, EndSessions, StartSession},
+    actor::{ActorHandle, EndSessions, StartSession},
     hub::Hub,
 };
 pub use self::{
     error::{CaptureError, EndReason, GatewayError, RequestError},
     limits::GatewayLimits,
     resolve::{ResolveError, Resolved, UriResolver},
-    session::{Deliveries, RequestSource, Requested},
+    session::{Deliveries, RequestSource, SessionRequest},
     writer::Chunk,
 };
 pub use crate::cursors::CURSOR_SAVE_INTERVAL;
@@ -80,7 +80,7 @@ use crate::{
 #[derive(Clone, Debug)]
 pub struct GatewayHandle {
     hub: Arc<Hub>,
-    door: Door,
+    actor: ActorHandle,
 }
 
 impl GatewayHandle {
@@ -97,8 +97,8 @@ impl GatewayHandle {
         limits: GatewayLimits,
     ) -> Self {
         let hub = Arc::new(Hub::new(resolver, cursors, ranges, limits));
-        let door = actor::start(&hub);
-        Self { hub, door }
+        let actor = actor::start(&hub);
+        Self { hub, actor }
     }
 
     /// Opens a session. The returned `Deliveries` yields the session's messages and the reason why
@@ -113,7 +113,7 @@ impl GatewayHandle {
         requests: Box<dyn RequestSource>,
     ) -> Result<Deliveries, CaptureError> {
         let (session, deliveries) = session::pair(requests);
-        self.door.send(StartSession(session)).await??;
+        self.actor.send(StartSession(session)).await??;
         Ok(deliveries)
     }
 
@@ -129,7 +129,7 @@ impl GatewayHandle {
     /// Updates the gauges of subscriptions without sessions. The gauges of connected subscriptions
     /// are updated continuously.
     pub fn report_metrics(&self) {
-        report::left(&self.hub);
+        report::disconnected(&self.hub);
     }
 
     /// Moves a subscription to `start`, creating the subscription if necessary. The new position is
@@ -158,7 +158,7 @@ impl GatewayHandle {
     /// [`GatewayError::Cursors`] if the store cannot be written.
     pub async fn remove(&self, id: &SubscriptionId) -> Result<(), GatewayError> {
         self.end_sessions(Some(id), EndReason::Removed).await?;
-        self.hub.forget(id).await
+        self.hub.remove_subscription(id).await
     }
 
     /// Waits until the subscriptions have no sessions, saves their cursors together and releases
@@ -174,7 +174,7 @@ impl GatewayHandle {
         self.hub.wait_until_left(is_one).await;
         self.hub.save_cursors().await?;
         for id in ids {
-            self.hub.let_go(id);
+            self.hub.evict(id);
         }
         Ok(())
     }
@@ -187,8 +187,8 @@ impl GatewayHandle {
     /// [`GatewayError::Stopped`] if the gateway has stopped.
     pub async fn give_up(&self, id: &SubscriptionId) -> Result<(), GatewayError> {
         self.hub.disown(id);
-        self.end_sessions(Some(id), EndReason::Elsewhere).await?;
-        self.hub.let_go(id);
+        self.end_sessions(Some(id), EndReason::OwnerChanged).await?;
+        self.hub.evict(id);
         Ok(())
     }
 
@@ -210,7 +210,7 @@ impl GatewayHandle {
     /// [`GatewayError::Cursors`] if the final cursors cannot be saved. The messages that they cover
     /// are then delivered again.
     pub async fn drain(&self) -> Result<(), GatewayError> {
-        self.hub.refuse_sessions();
+        self.hub.reject_sessions();
         self.end_sessions(None, EndReason::Draining).await?;
         self.hub.wait_for_intakes().await;
         self.hub.save_cursors().await?;
@@ -228,7 +228,7 @@ impl GatewayHandle {
             id: id.cloned(),
             reason,
         };
-        self.door
+        self.actor
             .send(order)
             .await
             .map_err(|_| GatewayError::Stopped)?;

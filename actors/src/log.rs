@@ -9,8 +9,8 @@
 //!
 //! The backends are [`embedded`], [`pulsar`] and, for tests, [`memory`]. [`routed`], [`selected`]
 //! and [`gate`] wrap another change log. To add a backend, also add a variant to
-//! [`pgcapture_engine::log::backend::LogPlace`] and one to the node's `logs/open.rs`, and review the
-//! callers of `LogPlace::topic`.
+//! [`pgcapture_engine::log::backend::LogBackend`] and one to the node's `logs/open.rs`, and review the
+//! callers of `LogBackend::topic`.
 
 pub mod embedded;
 pub mod memory;
@@ -37,7 +37,7 @@ use async_trait::async_trait;
 use futures_util::future::{BoxFuture, pending};
 use pgcapture_engine::{
     checkpoint::{Checkpoint, Epoch},
-    codes::{Explanation, log as codes},
+    codes::{ErrorCode, log as codes},
     log::batch::Batch,
     lsn::{Lsn, PgTime},
     slot::confirm::Origin,
@@ -79,13 +79,13 @@ pub trait ChangeLog: Debug + Send + Sync {
     /// waiting for that, and an idle source records progress only once per second.
     ///
     /// This is a hint. A change log that is written on another node may ignore it.
-    fn ask_progress(&self, at: Lsn) {
+    fn request_progress(&self, at: Lsn) {
         let _ = at;
     }
 
-    /// Watches the highest position passed to `ask_progress`. `None` if this change log does not
+    /// Watches the highest position passed to `request_progress`. `None` if this change log does not
     /// forward progress requests.
-    fn asked_progress(&self) -> Option<watch::Receiver<Lsn>> {
+    fn requested_progress(&self) -> Option<watch::Receiver<Lsn>> {
         None
     }
 }
@@ -193,7 +193,7 @@ pub struct Tail {
 impl Tail {
     /// Returns whether the Go implementation wrote the last entry.
     #[must_use]
-    pub const fn is_of_go_program(&self) -> bool {
+    pub const fn is_written_by_go(&self) -> bool {
         self.last.is_some() && self.offset == 0
     }
 
@@ -301,7 +301,7 @@ pub enum LogError {
     },
     /// The node that has the change log is unreachable, or no longer runs the source.
     #[error("cannot read the change log from {node}: {reason}")]
-    Away {
+    Unreachable {
         /// The node's name or address.
         node: String,
         /// The error from the node or from the connection to it.
@@ -318,7 +318,7 @@ pub enum LogError {
 impl LogError {
     /// Returns the stable error code, or `None` if the error is not meant for operators.
     #[must_use]
-    pub const fn explanation(&self) -> Option<&'static Explanation> {
+    pub const fn error_code(&self) -> Option<&'static ErrorCode> {
         match self {
             Self::Fenced { .. } => Some(&codes::FENCED),
             Self::Removed { .. } => Some(&codes::REMOVED),
@@ -326,15 +326,15 @@ impl LogError {
             Self::NewerVersion { .. } => Some(&codes::NEWER_VERSION),
             Self::InUse { .. } => Some(&codes::IN_USE),
             Self::Io { .. } => Some(&codes::UNUSABLE),
-            Self::Away { .. } => Some(&codes::OWNER_AWAY),
-            Self::Pulsar(error) => Some(error.explanation()),
+            Self::Unreachable { .. } => Some(&codes::OWNER_UNREACHABLE),
+            Self::Pulsar(error) => Some(error.error_code()),
             Self::OutOfOrder { .. } | Self::Closed { .. } => None,
         }
     }
 }
 
 /// Raises the position up to which readers have requested progress.
-fn ask(asked: &watch::Sender<Lsn>, at: Lsn) {
+fn raise_requested_progress(asked: &watch::Sender<Lsn>, at: Lsn) {
     asked.send_if_modified(|furthest| {
         let is_further = *furthest < at;
         *furthest = at.max(*furthest);
@@ -367,19 +367,19 @@ fn check_order(batch: &Batch, last: Option<Checkpoint>) -> Result<(), LogError> 
     }
 }
 
-/// Returns an error if retention has removed an entry that `start` requires. `floor` is the last
-/// removed entry, and `floor_time` is the newest commit time among the removed entries.
+/// Returns an error if retention has removed an entry that `start` requires. `low_watermark` is the last
+/// removed entry, and `low_watermark_time` is the newest commit time among the removed entries.
 ///
-/// Starting after exactly `floor` is allowed, because every later entry is still present.
-fn removed(
+/// Starting after exactly `low_watermark` is allowed, because every later entry is still present.
+fn removed_error(
     start: Start,
-    floor: Checkpoint,
+    low_watermark: Checkpoint,
     floor_time: PgTime,
     earliest: Checkpoint,
 ) -> Option<LogError> {
     let asked = match start {
-        Start::After(checkpoint) if checkpoint < floor => checkpoint.to_string(),
-        Start::AtLsn(lsn) if lsn <= floor.lsn => lsn.to_string(),
+        Start::After(checkpoint) if checkpoint < low_watermark => checkpoint.to_string(),
+        Start::AtLsn(lsn) if lsn <= low_watermark.lsn => lsn.to_string(),
         Start::AtTime(time) if time <= floor_time => {
             format!("{} µs since 1970", time.unix_micros())
         }

@@ -44,7 +44,7 @@ pub use self::{
         TypedAddress,
     },
     connection::{Connection, CopyOut, Replication, password_from_file, quote_literal},
-    error::{PgError, Remedy, ServerError},
+    error::{PgError, RetryPolicy, ServerError},
     replication::{
         Received, ReplicationEvent, ReplicationOptions, ReplicationStream, StatusHandle,
     },

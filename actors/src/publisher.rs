@@ -42,7 +42,7 @@ struct Flush;
 /// Resets the change log to start at this origin.
 #[derive(Message)]
 #[rtype(result = "Result<Tail, LogError>")]
-struct StartAnew(Origin);
+struct Reset(Origin);
 
 /// Why publishing a batch failed. The batch may still have been stored, so read the tail of the
 /// change log.
@@ -79,8 +79,8 @@ impl PublisherHandle {
     }
 
     /// Resets the change log; see [`LogWriter::reset`].
-    pub(crate) async fn start_anew(&self, origin: Origin) -> Result<Tail, PublishError> {
-        Ok(self.addr.send(StartAnew(origin)).await??)
+    pub(crate) async fn reset(&self, origin: Origin) -> Result<Tail, PublishError> {
+        Ok(self.addr.send(Reset(origin)).await??)
     }
 }
 
@@ -124,10 +124,10 @@ impl Handler<DecodedBatch> for Publisher {
     }
 }
 
-impl Handler<StartAnew> for Publisher {
+impl Handler<Reset> for Publisher {
     type Result = AtomicResponse<Self, Result<Tail, LogError>>;
 
-    fn handle(&mut self, StartAnew(origin): StartAnew, _: &mut Self::Context) -> Self::Result {
+    fn handle(&mut self, Reset(origin): Reset, _: &mut Self::Context) -> Self::Result {
         self.with_writer(async move |writer| writer.reset(origin).await)
     }
 }

@@ -51,7 +51,7 @@ pub enum TaskKind {
     /// Keeps this node registered with the leader's dump controller.
     PeerRanges,
     /// Claims and releases subscription ownership.
-    Homes,
+    SubscriptionOwners,
     /// Starts and stops agents according to the cluster state.
     Sources,
     /// Keeps logical replicas replicating from their sources.
@@ -91,7 +91,7 @@ impl TaskKind {
             Self::TopicWriter => "topic_writer",
             Self::PeerReader => "peer_reader",
             Self::PeerRanges => "peer_ranges",
-            Self::Homes => "homes",
+            Self::SubscriptionOwners => "homes",
             Self::Sources => "sources",
             Self::Followers => "followers",
             Self::Liveness => "liveness",

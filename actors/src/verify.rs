@@ -17,10 +17,10 @@ use pgcapture_engine::{
     },
     backoff::Backoff,
     checkpoint::Checkpoint,
-    codes::{Explanation, initial_copy::SNAPSHOT_WAITS, verify as codes},
+    codes::{ErrorCode, initial_copy::SNAPSHOT_WAITS, verify as codes},
     dump::TableName,
     lsn::Lsn,
-    tables::{coverage::Wish, pattern::TablePattern},
+    tables::{coverage::TableSpec, pattern::TablePattern},
 };
 use tokio::{
     sync::watch,
@@ -28,7 +28,7 @@ use tokio::{
 };
 
 use crate::{
-    log::{ChangeLog, gate::Keeper, reach::complete_before},
+    log::{ChangeLog, gate::GateGuard, reach::complete_before},
     postgres::{
         Config,
         copy::{CopyError, Snapshot},
@@ -43,17 +43,17 @@ const PASSES_MAX: u32 = 4;
 const SCHEMA_RETRY_INTERVAL: Duration = Duration::from_secs(2);
 
 /// Initial interval for polling the replica's position.
-const LOOK_FIRST: Duration = Duration::from_millis(2);
+const POLL_INTERVAL_MIN: Duration = Duration::from_millis(2);
 /// Maximum poll interval, which bounds how long the replica is paused unnecessarily.
-const LOOK_MAX: Duration = Duration::from_millis(200);
+const POLL_INTERVAL_MAX: Duration = Duration::from_millis(200);
 
 /// Information about a replica that only the node has.
-pub trait Followed: Send + Sync {
+pub trait ReplicaContext: Send + Sync {
     /// Converts an LSN of the source's server to a change log position.
     fn position(&self, lsn: Lsn) -> Lsn;
 
     /// Returns why the replica cannot advance without intervention, or `None` if it can.
-    fn standstill(&self) -> Option<String>;
+    fn stall_reason(&self) -> Option<String>;
 }
 
 /// One comparison. Dropping it cancels the comparison, resumes the replica and discards an
@@ -65,7 +65,7 @@ pub struct Verifier<'a> {
     /// The source's publication.
     pub publication: String,
     /// The tables that the source should capture.
-    pub wish: Wish,
+    pub table_spec: TableSpec,
     /// Whether the replica has the source's whole schema.
     pub is_whole: bool,
     /// The tables that the replica holds. Empty means all.
@@ -75,8 +75,8 @@ pub struct Verifier<'a> {
     /// The source's change log.
     pub log: Arc<dyn ChangeLog>,
     /// Controls the gate that pauses the replica's applier.
-    pub keeper: Keeper,
-    pub followed: &'a dyn Followed,
+    pub gate: GateGuard,
+    pub context: &'a dyn ReplicaContext,
     pub options: VerifyOptions,
     /// Publishes the comparison's progress.
     pub progress: watch::Sender<VerifyProgress>,
@@ -90,8 +90,8 @@ impl Verifier<'_> {
     /// Fails if a connection is lost, or if the two sides cannot be brought to the same position.
     /// Differences and problems with individual tables are returned in the result.
     pub async fn run(self) -> Result<Verification, CopyError> {
-        let mut pair = self.meet().await?;
-        self.keeper.open();
+        let mut pair = self.take_snapshots().await?;
+        self.gate.open();
         let (tables, uncaptured) = self.choose(&mut pair).await?;
         let (mut outcomes, pair) = self.compare(pair, tables).await?;
         let schema = self.compare_schemas(pair).await?;
@@ -119,7 +119,7 @@ impl Verifier<'_> {
             let (mut altered, mut bytes_done) = (Vec::new(), 0);
             for table in tables {
                 self.progress.send_replace(VerifyProgress {
-                    doing: format!("comparing {}", table.name),
+                    step: format!("comparing {}", table.name),
                     bytes,
                     bytes_done,
                 });
@@ -134,25 +134,25 @@ impl Verifier<'_> {
                 break;
             }
             drop(pair);
-            (pair, tables) = self.meet_again(&altered).await?;
+            (pair, tables) = self.retake_snapshots(&altered).await?;
         }
         Ok((outcomes, pair))
     }
 
     /// Takes new snapshots and looks up the `wanted` tables in them.
-    async fn meet_again(&self, wanted: &[Table]) -> Result<(Pair, Vec<Table>), CopyError> {
-        let mut pair = self.meet().await?;
-        self.keeper.open();
+    async fn retake_snapshots(&self, wanted: &[Table]) -> Result<(Pair, Vec<Table>), CopyError> {
+        let mut pair = self.take_snapshots().await?;
+        self.gate.open();
         let mut tables = pair.tables(&self.publication).await?;
-        tables.retain(|table| wanted.iter().any(|it| it.is(table)));
+        tables.retain(|table| wanted.iter().any(|it| it.is_same_table(table)));
         Ok((pair, tables))
     }
 
     /// Returns the tables to compare, and reports for those that are not captured. Fails if a
     /// pattern matches nothing, so that the result is not mistaken for "all equal".
     async fn choose(&self, pair: &mut Pair) -> Result<(Vec<Table>, Vec<TableReport>), CopyError> {
-        let mut uncaptured = match self.options.names_uncaptured {
-            true => pair.uncaptured(&self.publication, &self.wish).await?,
+        let mut uncaptured = match self.options.reports_uncaptured {
+            true => pair.uncaptured(&self.publication, &self.table_spec).await?,
             false => Vec::new(),
         };
         uncaptured.retain(|report| self.is_wanted(&report.name));
@@ -168,7 +168,7 @@ impl Verifier<'_> {
             None if names.is_empty() => "the replica replicates no tables".to_owned(),
             None => return Ok((tables, uncaptured)),
         };
-        Err(refused(&codes::NO_TABLE, what))
+        Err(check_error(&codes::NO_TABLE, what))
     }
 
     fn is_wanted(&self, name: &TableName) -> bool {
@@ -186,7 +186,7 @@ impl Verifier<'_> {
         let mut earlier: Option<BTreeSet<SchemaDifference>> = None;
         let mut problem = None;
         for pass in 1..=PASSES_MAX {
-            self.tell("comparing the schemas".to_owned());
+            self.report_progress("comparing the schemas".to_owned());
             match self.schema_differences(pair).await? {
                 Ok(found) => match &earlier {
                     Some(earlier) => return Ok(Some(SchemaReport::new(&found & earlier))),
@@ -203,8 +203,8 @@ impl Verifier<'_> {
             if pass == PASSES_MAX {
                 break;
             }
-            pair = self.meet().await?;
-            self.keeper.open();
+            pair = self.take_snapshots().await?;
+            self.gate.open();
         }
         Ok(Some(SchemaReport {
             problem,
@@ -229,21 +229,24 @@ impl Verifier<'_> {
         if wrong.is_empty() {
             return Ok(());
         }
-        let mut pair = self.meet().await?;
+        let mut pair = self.take_snapshots().await?;
         pair.begin_repair(&self.id, self.is_whole).await?;
         let mut tables = Vec::new();
         for table in pair.tables(&self.publication).await? {
-            if let Some(outcome) = wrong.iter_mut().find(|it| it.table.is(&table)) {
-                self.tell(format!("repairing {}", table.name));
+            if let Some(outcome) = wrong.iter_mut().find(|it| it.table.is_same_table(&table)) {
+                self.report_progress(format!("repairing {}", table.name));
                 outcome.report.problem = pair.repair(&table, &outcome.ranges).await?;
                 tables.push(table);
             }
         }
         pair.commit().await?;
-        let (pair, tables) = self.meet_again(&tables).await?;
+        let (pair, tables) = self.retake_snapshots(&tables).await?;
         let (outcomes, _) = self.compare(pair, tables).await?;
         for again in outcomes {
-            if let Some(outcome) = wrong.iter_mut().find(|it| it.table.is(&again.table)) {
+            if let Some(outcome) = wrong
+                .iter_mut()
+                .find(|it| it.table.is_same_table(&again.table))
+            {
                 outcome.report.confirm(&again.report);
             }
         }
@@ -252,48 +255,48 @@ impl Verifier<'_> {
 
     /// Takes a snapshot of each side at the same position, and leaves the gate closed at that
     /// position.
-    async fn meet(&self) -> Result<Pair, CopyError> {
+    async fn take_snapshots(&self) -> Result<Pair, CopyError> {
         self.check_moving()?;
         let VerifyOptions {
             parallel, wait_max, ..
         } = self.options;
         let mut replica = Side::replica(&self.target, parallel).await?;
-        self.tell("waiting for a snapshot of the source".to_owned());
+        self.report_progress("waiting for a snapshot of the source".to_owned());
         // The snapshot's position is not known yet, so close the gate at the current end of the
         // change log, which precedes it.
         let end = self.log.tail().borrow().resume_lsn;
-        self.keeper.close_at(end);
+        self.gate.close_at(end);
         let snapshot = Snapshot::take(&self.source).await.map_err(|error| {
-            match error.explanation() == &SNAPSHOT_WAITS {
-                true => refused(&codes::NO_SNAPSHOT, error.to_string()),
+            match error.error_code() == &SNAPSHOT_WAITS {
+                true => check_error(&codes::NO_SNAPSHOT, error.to_string()),
                 false => error,
             }
         })?;
-        let at = self.followed.position(snapshot.at());
-        self.keeper.close_at(at);
+        let at = self.context.position(snapshot.at());
+        self.gate.close_at(at);
         let source = Side::source(&self.source, &snapshot, parallel).await?;
-        self.tell(format!("waiting for the replica to reach {at}"));
-        let arrived = timeout(wait_max, self.arrive(&mut replica, at)).await;
+        self.report_progress(format!("waiting for the replica to reach {at}"));
+        let arrived = timeout(wait_max, self.wait_for_replica(&mut replica, at)).await;
         arrived.map_err(|_elapsed| {
             let what = format!("the replica has not reached {at} within {wait_max:?}");
-            refused(&codes::NOT_THERE, what)
+            check_error(&codes::POSITION_NOT_REACHED, what)
         })??;
         if replica.has_stale_tables().await? {
             let what = "a table of the replica is being copied again".to_owned();
-            return Err(refused(&codes::NOT_THERE, what));
+            return Err(check_error(&codes::POSITION_NOT_REACHED, what));
         }
         Pair::new(source, replica, at).await
     }
 
     /// Takes snapshots of the replica until one contains exactly the transactions committed before
     /// `at`.
-    async fn arrive(&self, replica: &mut Side, at: Lsn) -> Result<(), CopyError> {
-        let mut backoff = Backoff::new(LOOK_FIRST, LOOK_MAX);
+    async fn wait_for_replica(&self, replica: &mut Side, at: Lsn) -> Result<(), CopyError> {
+        let mut backoff = Backoff::new(POLL_INTERVAL_MIN, POLL_INTERVAL_MAX);
         loop {
-            self.log.ask_progress(at);
+            self.log.request_progress(at);
             let applied = replica.snapshot(&self.id).await?;
             let is_there = self.is_at(applied, at).await;
-            if is_there.map_err(|what| refused(&codes::NOT_THERE, what))? {
+            if is_there.map_err(|what| check_error(&codes::POSITION_NOT_REACHED, what))? {
                 return Ok(());
             }
             replica.commit().await?;
@@ -312,12 +315,14 @@ impl Verifier<'_> {
     }
 
     fn check_moving(&self) -> Result<(), CopyError> {
-        let why = self.followed.standstill();
-        why.map_or(Ok(()), |why| Err(refused(&codes::NOT_THERE, why)))
+        let why = self.context.stall_reason();
+        why.map_or(Ok(()), |why| {
+            Err(check_error(&codes::POSITION_NOT_REACHED, why))
+        })
     }
 
-    fn tell(&self, doing: String) {
-        self.progress.send_modify(|progress| progress.doing = doing);
+    fn report_progress(&self, doing: String) {
+        self.progress.send_modify(|progress| progress.step = doing);
     }
 }
 
@@ -325,6 +330,6 @@ fn matches(pattern: &TablePattern, name: &TableName) -> bool {
     pattern.matches(&name.schema, &name.table)
 }
 
-const fn refused(explanation: &'static Explanation, what: String) -> CopyError {
-    CopyError::Check { explanation, what }
+const fn check_error(error_code: &'static ErrorCode, what: String) -> CopyError {
+    CopyError::Check { error_code, what }
 }

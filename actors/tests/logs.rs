@@ -16,7 +16,6 @@ mod gateway {
 /// The contract of all change logs, and the embedded log's handling of crashes, full disks and
 /// corruption.
 mod log {
-    mod anew;
     mod apart;
     mod checks;
     mod contract;
@@ -25,6 +24,7 @@ mod log {
     mod disk;
     mod files;
     mod memory;
+    mod reset;
     mod retention;
     mod routed;
     pub(crate) mod rows;
@@ -34,17 +34,17 @@ mod log {
 mod pulsar {
     mod bookie;
     mod broker;
+    mod broker_retention;
     mod checks;
     mod connections;
     mod faults;
     mod foreign;
-    mod kept;
     mod logins;
     mod oauth2;
     mod progress;
     mod removals;
     mod sizes;
-    mod taken_over;
+    mod takeover;
 }
 
 mod support {

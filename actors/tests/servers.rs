@@ -9,18 +9,18 @@
 /// Every committed change is in the change log exactly once, however the pipeline fails. Changes
 /// that are lost for good are reported as a gap.
 mod agent {
-    mod alone;
     mod cluster;
     mod exactly_once;
     mod failing_disk;
-    mod log_reader;
+    mod lease_and_wal_guard;
     mod lost_changes;
     mod partitions;
     mod publication;
-    mod rights;
+    mod single_node;
     mod slot_truth;
     mod take_over;
     mod values;
+    mod wal_reader;
     pub(crate) mod world;
 }
 

@@ -23,10 +23,10 @@ const LONGEST_FILE: usize = 800;
 const LONGEST_DOCUMENTS: [(&str, usize); 2] = [("README.md", 80), ("ARCHITECTURE.md", 200)];
 
 /// Directories to skip because they hold generated files.
-const NOT_OURS: [&str; 3] = ["target", ".git", "corpus"];
+const IGNORED_DIRS: [&str; 3] = ["target", ".git", "corpus"];
 
 /// Source directories of the crates that must have no import cycles between files.
-const WITHOUT_CIRCLES: [&str; 7] = [
+const ACYCLIC_DIRS: [&str; 7] = [
     "actors/engine/src/",
     "actors/src/",
     "node/config/src/",
@@ -41,48 +41,48 @@ const UNSAFE: &str = "node/heap/Cargo.toml";
 
 /// Dependency rule for a crate: the workspace crates that it may use and the third-party crates
 /// that it must not use.
-struct Fence {
+struct DependencyRule {
     manifest: &'static str,
-    ours: &'static [&'static str],
+    allowed: &'static [&'static str],
     /// Space-separated names of forbidden crates.
-    never: &'static str,
+    forbidden: &'static str,
 }
 
-const FENCES: [Fence; 17] = [
-    Fence {
+const DEPENDENCY_RULES: [DependencyRule; 17] = [
+    DependencyRule {
         manifest: "proto/Cargo.toml",
-        ours: &[],
-        never: "actix clap redb tokio tokio-postgres",
+        allowed: &[],
+        forbidden: "actix clap redb tokio tokio-postgres",
     },
-    Fence {
+    DependencyRule {
         manifest: "actors/engine/Cargo.toml",
-        ours: &["pgcapture-proto"],
-        never: "actix actix-rt axum clap metrics openraft pulsar rand redb rustix socket2 tempfile \
+        allowed: &["pgcapture-proto"],
+        forbidden: "actix actix-rt axum clap metrics openraft pulsar rand redb rustix socket2 tempfile \
                 tokio tokio-postgres tokio-util tonic tracing uuid",
     },
-    Fence {
+    DependencyRule {
         manifest: "actors/Cargo.toml",
-        ours: &["pgcapture-engine", "pgcapture-proto"],
-        never: "axum clap openraft redb tonic tonic-health tonic-reflection",
+        allowed: &["pgcapture-engine", "pgcapture-proto"],
+        forbidden: "axum clap openraft redb tonic tonic-health tonic-reflection",
     },
-    Fence {
+    DependencyRule {
         manifest: "node/config/Cargo.toml",
-        ours: &["pgcapture-actors", "pgcapture-engine"],
-        never: "actix axum clap openraft postgres-protocol pulsar redb tokio-postgres",
+        allowed: &["pgcapture-actors", "pgcapture-engine"],
+        forbidden: "actix axum clap openraft postgres-protocol pulsar redb tokio-postgres",
     },
-    Fence {
+    DependencyRule {
         manifest: "node/cluster/Cargo.toml",
-        ours: &[
+        allowed: &[
             "pgcapture-actors",
             "pgcapture-engine",
             "pgcapture-proto",
             "pgcapture-config",
         ],
-        never: "actix axum clap postgres-protocol pulsar tokio-postgres",
+        forbidden: "actix axum clap postgres-protocol pulsar tokio-postgres",
     },
-    Fence {
+    DependencyRule {
         manifest: "node/server/Cargo.toml",
-        ours: &[
+        allowed: &[
             "pgcapture-actors",
             "pgcapture-cluster",
             "pgcapture-engine",
@@ -90,24 +90,24 @@ const FENCES: [Fence; 17] = [
             "pgcapture-proto",
             "pgcapture-config",
         ],
-        never: "clap openraft postgres-protocol pulsar redb tokio-postgres",
+        forbidden: "clap openraft postgres-protocol pulsar redb tokio-postgres",
     },
     // CLI commands know a node only through its API, so that they compile in parallel with the
     // server.
-    Fence {
+    DependencyRule {
         manifest: "node/cli/Cargo.toml",
-        ours: &[
+        allowed: &[
             "pgcapture-actors",
             "pgcapture-engine",
             "pgcapture-proto",
             "pgcapture-config",
         ],
-        never: "actix axum openraft postgres-protocol pulsar redb tokio-postgres",
+        forbidden: "actix axum openraft postgres-protocol pulsar redb tokio-postgres",
     },
     // `dev` and `bench` run their servers, nodes and consumers with the test harness.
-    Fence {
+    DependencyRule {
         manifest: "node/Cargo.toml",
-        ours: &[
+        allowed: &[
             "pgcapture-actors",
             "pgcapture-cluster",
             "pgcapture-cli",
@@ -118,58 +118,58 @@ const FENCES: [Fence; 17] = [
             "pgcapture-config",
             "pgcapture-harness",
         ],
-        never: "openraft postgres-protocol pulsar redb tokio-postgres tokio-postgres-rustls",
+        forbidden: "openraft postgres-protocol pulsar redb tokio-postgres tokio-postgres-rustls",
     },
-    Fence {
+    DependencyRule {
         manifest: "actors/prost-build/Cargo.toml",
-        ours: &[],
-        never: "",
+        allowed: &[],
+        forbidden: "",
     },
-    Fence {
+    DependencyRule {
         manifest: "node/commit/Cargo.toml",
-        ours: &[],
-        never: "",
+        allowed: &[],
+        forbidden: "",
     },
-    Fence {
+    DependencyRule {
         manifest: UNSAFE,
-        ours: &[],
-        never: "",
+        allowed: &[],
+        forbidden: "",
     },
-    Fence {
+    DependencyRule {
         manifest: "node/base2histogram/Cargo.toml",
-        ours: &[],
-        never: "",
+        allowed: &[],
+        forbidden: "",
     },
-    Fence {
+    DependencyRule {
         manifest: "client/Cargo.toml",
-        ours: &["pgcapture-derive", "pgcapture-proto"],
-        never: "actix axum clap openraft pulsar redb tokio-postgres",
+        allowed: &["pgcapture-derive", "pgcapture-proto"],
+        forbidden: "actix axum clap openraft pulsar redb tokio-postgres",
     },
-    Fence {
+    DependencyRule {
         manifest: "client/derive/Cargo.toml",
-        ours: &[],
-        never: "prost tokio tonic",
+        allowed: &[],
+        forbidden: "prost tokio tonic",
     },
-    Fence {
+    DependencyRule {
         manifest: "chaos-tests/Cargo.toml",
-        ours: &["pgcapture", "pgcapture-proto", "pgcapture-harness"],
-        never: "actix axum openraft pulsar redb",
+        allowed: &["pgcapture", "pgcapture-proto", "pgcapture-harness"],
+        forbidden: "actix axum openraft pulsar redb",
     },
-    Fence {
+    DependencyRule {
         manifest: "deploy/workspace-hack/Cargo.toml",
-        ours: &["pgcapture"],
-        never: "",
+        allowed: &["pgcapture"],
+        forbidden: "",
     },
     // The harness uses only SQL, gRPC and processes, so its results also hold for users.
-    Fence {
+    DependencyRule {
         manifest: "deploy/harness/Cargo.toml",
-        ours: &["pgcapture", "pgcapture-proto"],
-        never: "actix axum clap openraft pulsar redb",
+        allowed: &["pgcapture", "pgcapture-proto"],
+        forbidden: "actix axum clap openraft pulsar redb",
     },
 ];
 
 /// Package names of the workspace's crates.
-const OURS: [&str; 15] = [
+const WORKSPACE_CRATES: [&str; 15] = [
     "pgcapture",
     "pgcapture-actors",
     "pgcapture-cluster",
@@ -209,7 +209,7 @@ fn files(extensions: &[&str]) -> Vec<(String, String)> {
                 .expect("entries have names")
                 .to_string_lossy()
                 .into_owned();
-            if path.is_symlink() || NOT_OURS.contains(&name.as_str()) {
+            if path.is_symlink() || IGNORED_DIRS.contains(&name.as_str()) {
                 continue;
             }
             let extension = path.extension().map(|text| text.to_string_lossy());
@@ -233,7 +233,7 @@ fn files(extensions: &[&str]) -> Vec<(String, String)> {
 }
 
 /// Fails if there are any violations of `rule`, listing one per line.
-fn none(rule: &str, breaks: &[String]) {
+fn assert_no_violations(rule: &str, breaks: &[String]) {
     assert!(breaks.is_empty(), "{rule}:\n  {}", breaks.join("\n  "));
 }
 
@@ -271,7 +271,7 @@ fn every_source_says_what_it_is_and_stays_readable() {
             breaks.push(format!("{path}: foo.rs beside foo/, never mod.rs"));
         }
     }
-    none("a source file", &breaks);
+    assert_no_violations("a source file", &breaks);
 }
 
 #[test]
@@ -285,9 +285,9 @@ fn the_engine_touches_nothing_outside_itself() {
             if line.starts_with("//") {
                 continue;
             }
-            for world in ["env", "fs", "net", "process", "thread"] {
-                if line.contains(&format!("std::{world}")) {
-                    breaks.push(format!("{path}:{number}: std::{world}"));
+            for harness in ["env", "fs", "net", "process", "thread"] {
+                if line.contains(&format!("std::{harness}")) {
+                    breaks.push(format!("{path}:{number}: std::{harness}"));
                 }
             }
             if line.contains("::now()") {
@@ -295,21 +295,21 @@ fn the_engine_touches_nothing_outside_itself() {
             }
         }
     }
-    none("the engine is pure", &breaks);
+    assert_no_violations("the engine is pure", &breaks);
 }
 
 #[test]
 fn files_use_each_other_in_one_direction() {
     let mut breaks = Vec::new();
-    for folder in WITHOUT_CIRCLES {
+    for folder in ACYCLIC_DIRS {
         let sources = files(&["rs"]).into_iter().filter_map(|(path, text)| {
             let below = path.strip_prefix(folder)?;
             Some((below.to_owned(), text))
         });
-        let circles = imports::Files::read(sources).circles();
+        let circles = imports::Files::read(sources).cycles();
         breaks.extend(circles.iter().map(|circle| format!("{folder}: {circle}")));
     }
-    none("a circle of files", &breaks);
+    assert_no_violations("a circle of files", &breaks);
 }
 
 #[test]
@@ -317,7 +317,7 @@ fn a_circle_of_files_is_found_however_it_is_tied() {
     let circles = |parent: &str, child: &str| {
         let files = [("lib.rs", "mod a;"), ("a.rs", parent), ("a/b.rs", child)];
         let files = files.map(|(path, text)| (path.to_owned(), text.to_owned()));
-        imports::Files::read(files.into_iter()).circles()
+        imports::Files::read(files.into_iter()).cycles()
     };
     let child =
         "use super::Thing;\npub fn work(_: Thing) {}\nimpl Thing {\n    fn go(&self) {}\n}\n";
@@ -348,15 +348,21 @@ fn a_circle_of_files_is_found_however_it_is_tied() {
 #[test]
 fn manifests_keep_the_fences() {
     let mut breaks = Vec::new();
-    for fence in FENCES {
+    for fence in DEPENDENCY_RULES {
         for name in dependencies(&read(fence.manifest), false) {
-            let foreign = OURS.contains(&name.as_str()) && !fence.ours.contains(&name.as_str());
-            if foreign || fence.never.split_whitespace().any(|never| never == name) {
+            let foreign = WORKSPACE_CRATES.contains(&name.as_str())
+                && !fence.allowed.contains(&name.as_str());
+            if foreign
+                || fence
+                    .forbidden
+                    .split_whitespace()
+                    .any(|never| never == name)
+            {
                 breaks.push(format!("{} must not see {name}", fence.manifest));
             }
         }
     }
-    none("who may depend on what", &breaks);
+    assert_no_violations("who may depend on what", &breaks);
 }
 
 #[test]
@@ -366,7 +372,9 @@ fn every_member_has_a_fence_and_takes_versions_and_lints_from_the_workspace() {
         .map(|(path, _)| path)
         .filter(|path| path.ends_with("/Cargo.toml") && !path.contains("/fuzz/"))
         .collect();
-    let fenced: BTreeSet<String> = FENCES.map(|fence| fence.manifest.to_owned()).into();
+    let fenced: BTreeSet<String> = DEPENDENCY_RULES
+        .map(|fence| fence.manifest.to_owned())
+        .into();
     assert_eq!(members, fenced, "a crate without a fence, or the other way");
 
     let mut breaks = Vec::new();
@@ -383,7 +391,7 @@ fn every_member_has_a_fence_and_takes_versions_and_lints_from_the_workspace() {
             breaks.push(format!("{path} does not take the workspace's lints"));
         }
     }
-    none("one place for versions and lints", &breaks);
+    assert_no_violations("one place for versions and lints", &breaks);
 }
 
 /// Returns each crate with the features that are enabled when the tests of `manifest` are built.
@@ -394,8 +402,8 @@ fn features(manifest: &str) -> BTreeSet<String> {
         .current_dir(root())
         .output()
         .expect("cargo runs");
-    let said = String::from_utf8_lossy(&tree.stderr);
-    assert!(tree.status.success(), "{said}");
+    let output = String::from_utf8_lossy(&tree.stderr);
+    assert!(tree.status.success(), "{output}");
     let printed = String::from_utf8_lossy(&tree.stdout);
     let crates = printed.lines().map(|line| line.trim_end_matches(" (*)"));
     crates.map(str::to_owned).collect()
@@ -404,7 +412,7 @@ fn features(manifest: &str) -> BTreeSet<String> {
 #[test]
 fn tests_of_one_crate_use_what_the_workspace_has_built() {
     let all = features("Cargo.toml");
-    let manifests = FENCES.iter().map(|fence| fence.manifest);
+    let manifests = DEPENDENCY_RULES.iter().map(|fence| fence.manifest);
     let sharing =
         manifests.filter(|path| dependencies(&read(path), true).contains("workspace-hack"));
     let sharing: Vec<_> = sharing.collect();
@@ -417,7 +425,7 @@ fn tests_of_one_crate_use_what_the_workspace_has_built() {
     }
     let rule =
         "other features than the workspace's: add whoever asks for those to deploy/workspace-hack";
-    none(rule, &breaks);
+    assert_no_violations(rule, &breaks);
 }
 
 #[test]
@@ -449,7 +457,7 @@ fn no_file_names_one_machine() {
             }
         }
     }
-    none("a path of one machine", &breaks);
+    assert_no_violations("a path of one machine", &breaks);
 }
 
 #[test]
@@ -485,7 +493,7 @@ fn an_error_code_stands_in_one_place_and_in_its_own_family() {
             breaks.push(format!("{code} stands in {}", stands.join(" and ")));
         }
     }
-    none("error codes", &breaks);
+    assert_no_violations("error codes", &breaks);
 }
 
 #[test]
@@ -529,7 +537,7 @@ fn the_files_that_the_architecture_names_are_there() {
             breaks.push(name.to_owned());
         }
     }
-    none("files that are gone", &breaks);
+    assert_no_violations("files that are gone", &breaks);
 }
 
 #[test]
@@ -545,7 +553,7 @@ fn the_fences_of_cargo_deny_name_crates_that_exist() {
             }
         }
     }
-    none("deny.toml", &breaks);
+    assert_no_violations("deny.toml", &breaks);
 }
 
 /// `cargo install --git` searches the whole repository and fails if several packages have a binary.

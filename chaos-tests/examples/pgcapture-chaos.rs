@@ -10,10 +10,10 @@ use std::{path::PathBuf, process::ExitCode};
 use clap::Parser;
 use pgcapture_chaos_tests::{
     cluster, dump,
-    experiment::Call,
+    experiment::Invocation,
     migration, one_node, postgres, pulsar, replica,
-    report::judge_files,
-    verdict::{Tally, Verdict},
+    report::check_files,
+    run_result::{RunResult, Tally},
 };
 
 /// Inject faults around pgcapture and compare what readers received with what writers committed.
@@ -21,25 +21,25 @@ use pgcapture_chaos_tests::{
 #[command(name = "pgcapture-chaos", version)]
 enum Command {
     /// Run PostgreSQL and one node under load, inject faults and check the delivered changes.
-    Run(Call<one_node::Options>),
+    Run(Invocation<one_node::Options>),
     /// Dump a table into a live stream while the table is rewritten and processes are killed, then
     /// compare the rows.
-    Dump(Call<dump::Options>),
+    Dump(Invocation<dump::Options>),
     /// Inject faults into node, source and replica during the initial copy and apply, under load
     /// and DDL, then compare the databases.
-    Replica(Call<replica::Options>),
+    Replica(Invocation<replica::Options>),
     /// Run random migrations during an upgrade, compare the outcomes with a control database, and
     /// compare both sides with pg_dump.
-    Migration(Call<migration::Options>),
+    Migration(Invocation<migration::Options>),
     /// Kill, restart and freeze two of three nodes in turn under load, then check the third node's
     /// stream.
-    Cluster(Call<cluster::Options>),
+    Cluster(Invocation<cluster::Options>),
     /// Restart, restore and fail over PostgreSQL in turn under load, then compare the delivered
     /// changes with the surviving data.
-    Postgres(Call<postgres::Options>),
+    Postgres(Invocation<postgres::Options>),
     /// Inject faults into pg2pulsar, gateways, broker, bookie and PostgreSQL in turn under load,
     /// then check the topic and the consumers.
-    Pulsar(Call<pulsar::Options>),
+    Pulsar(Invocation<pulsar::Options>),
     /// Recheck the files of an earlier run.
     Check {
         /// History file, which records what the readers received.
@@ -54,19 +54,19 @@ enum Command {
 #[tokio::main]
 async fn main() -> ExitCode {
     match Command::parse() {
-        Command::Run(call) => say(&call.verdict().await),
-        Command::Dump(call) => say(&call.verdict().await),
-        Command::Replica(call) => say(&call.verdict().await),
-        Command::Migration(call) => say(&call.verdict().await),
-        Command::Cluster(call) => say(&call.verdict().await),
-        Command::Postgres(call) => say(&call.verdict().await),
-        Command::Pulsar(call) => say(&call.verdict().await),
-        Command::Check { history, journal } => say(&judge_files(&history, &journal)),
+        Command::Run(call) => print_report(&call.execute().await),
+        Command::Dump(call) => print_report(&call.execute().await),
+        Command::Replica(call) => print_report(&call.execute().await),
+        Command::Migration(call) => print_report(&call.execute().await),
+        Command::Cluster(call) => print_report(&call.execute().await),
+        Command::Postgres(call) => print_report(&call.execute().await),
+        Command::Pulsar(call) => print_report(&call.execute().await),
+        Command::Check { history, journal } => print_report(&check_files(&history, &journal)),
     }
 }
 
 #[expect(clippy::print_stdout, reason = "the verdict is this program's output")]
-fn say(verdict: &Verdict<impl Tally>) -> ExitCode {
+fn print_report(verdict: &RunResult<impl Tally>) -> ExitCode {
     match verdict.to_line() {
         Ok(line) => {
             println!("{line}");

@@ -240,9 +240,9 @@ async fn http(node: Arc<Node>, listen: String) -> Result<()> {
         } else {
             "ok\n".to_owned()
         };
-        let answer = format!("HTTP/1.0 200 OK\r\n\r\n{body}");
+        let response = format!("HTTP/1.0 200 OK\r\n\r\n{body}");
         // The client may have disconnected.
-        socket.write_all(answer.as_bytes()).await.ok();
+        socket.write_all(response.as_bytes()).await.ok();
     }
 }
 

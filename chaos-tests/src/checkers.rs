@@ -24,7 +24,7 @@ use crate::history::event::Reader;
 type Check = fn(&Evidence, &mut Findings);
 
 /// The checkers that need only the change log and no legacy consumer.
-pub(crate) const OF_LOG: [Check; 7] = [
+pub(crate) const LOG_CHECKS: [Check; 7] = [
     no_loss::check,
     unique::check,
     ordered::check,
@@ -36,7 +36,7 @@ pub(crate) const OF_LOG: [Check; 7] = [
 
 /// Runs all checkers on a run.
 #[must_use]
-pub fn judge(evidence: &Evidence) -> Findings {
+pub fn check_all(evidence: &Evidence) -> Findings {
     let mut findings = Findings::default();
     sound::check(evidence, &[Reader::Log, Reader::Consumer], &mut findings);
     if evidence.delivered(Reader::Log).next().is_none() {
@@ -44,7 +44,7 @@ pub fn judge(evidence: &Evidence) -> Findings {
         // follow from that.
         return findings;
     }
-    for check in OF_LOG {
+    for check in LOG_CHECKS {
         check(evidence, &mut findings);
     }
     durable::check(evidence, &mut findings);

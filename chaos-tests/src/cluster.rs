@@ -20,14 +20,14 @@ use rand::rngs::StdRng;
 use self::{fault::Fault, report::Report};
 use crate::{
     consumer::Consumer,
-    experiment::{Experiment, Stage},
+    experiment::{Experiment, RunContext},
     history::{
         reader::Recording,
         sampler::{self, Durable},
     },
-    nemesis::{Strike, trouble_of},
+    nemesis::{Injection, failure_of},
     schedule::{Length, Pause},
-    trial::{self, Plan, Site, Trial, URI},
+    trial::{self, Deployment, Plan, Trial, URI},
     workload::{load::LoadPlan, schema::CREATE},
 };
 
@@ -40,7 +40,7 @@ const ROWS_PER_TRANSACTION: u32 = 4;
 const READER: usize = 2;
 
 /// Timeout for moving the source, until PostgreSQL shows the new node.
-const MOVED_WITHIN: Duration = Duration::from_secs(30);
+const MOVE_TIMEOUT: Duration = Duration::from_secs(30);
 
 /// Options of the `cluster` scenario.
 #[derive(Debug, Args)]
@@ -71,7 +71,7 @@ impl Experiment for Options {
         Some(NAME.to_owned())
     }
 
-    async fn run(&self, stage: &Stage, report: &mut Report) -> Result<()> {
+    async fn run(&self, stage: &RunContext, report: &mut Report) -> Result<()> {
         let plan = Plan {
             name: NAME.to_owned(),
             length: self.length,
@@ -80,7 +80,7 @@ impl Experiment for Options {
                 writers: self.writers,
                 rows_per_second: self.rate * ROWS_PER_TRANSACTION,
                 large_transaction_rows: self.large,
-                with_rests: false,
+                with_idle_phases: false,
                 pause_factor: 1,
             },
             faults_min: self.length.faults_min(),
@@ -95,7 +95,7 @@ impl Experiment for Options {
     }
 }
 
-impl Site for Cluster {
+impl Deployment for Cluster {
     fn server(&self) -> &Server {
         &self.server
     }
@@ -111,31 +111,31 @@ impl Site for Cluster {
         // The slot must not advance past what the consumer has received.
         let durable = Durable::Consumed(consumer.progress.clone());
         trial.consumers.push(consumer);
-        trial.sample(&self.server, durable, sampler::OFTEN);
+        trial.sample(&self.server, durable, sampler::DEFAULT_INTERVAL);
     }
 
-    async fn strike(&mut self, number: u32, rng: &mut StdRng) -> Result<(String, Strike)> {
+    async fn inject_fault(&mut self, number: u32, rng: &mut StdRng) -> Result<(String, Injection)> {
         let fault = Fault::draw(number, rng);
         let mut not_moved = None;
         if fault.with_source {
             let what = format!("the source to move to n{}", fault.victim + 1);
             let moved = self.move_source(READER, fault.victim);
-            not_moved = trouble_of(MOVED_WITHIN, &what, moved).await;
+            not_moved = failure_of(MOVE_TIMEOUT, &what, moved).await;
         }
-        let mut strike = Strike::showing("liveness/not_moved", not_moved);
+        let mut strike = Injection::with_violation("liveness/not_moved", not_moved);
         let name = fault.name(self.owner_now().await? == Some(fault.victim));
         let victim = self.nodes.get_mut(fault.victim).context(
             "the fault's target must be one of the three \
              nodes",
         )?;
-        if let Some(what) = fault.kind.strike(victim, fault.lasts_ms).await? {
-            strike.troubles.push(("node/ended_badly", what));
+        if let Some(what) = fault.kind.inject(victim, fault.duration_ms).await? {
+            strike.violations.push(("node/ended_badly", what));
         }
         Ok((name, strike))
     }
 
     async fn conclude(&mut self, trial: &mut Trial) -> Result<()> {
         trial.catch_up(self).await?;
-        trial.end_nodes(self).await
+        trial.stop_nodes(self).await
     }
 }

@@ -1,10 +1,10 @@
 //! A test consumer: a plain gRPC client that reconnects after every failure and reports its
-//! progress. A [`Manner`] defines how it handles a session.
+//! progress. A [`Behavior`] defines how it handles a session.
 
 use std::time::Duration;
 
 use anyhow::{Context as _, Result, ensure};
-use pgcapture_harness::{Capture, PATIENCE, Session};
+use pgcapture_harness::{Capture, Session, TIMEOUT};
 use pgcapture_proto::pgcapture::{CaptureAck, capture_request::Type};
 use prost_types::Value;
 use tokio::{
@@ -15,7 +15,7 @@ use tokio::{
 use tonic::transport::Endpoint;
 
 /// The consumer disconnects if sending an acknowledgement takes longer than this.
-const ACK_WITHIN: Duration = Duration::from_secs(10);
+const ACK_TIMEOUT: Duration = Duration::from_secs(10);
 
 /// Delay before reconnecting. Short compared with a node's startup time.
 const RECONNECT_PAUSE: Duration = Duration::from_millis(30);
@@ -23,7 +23,7 @@ const RECONNECT_PAUSE: Duration = Duration::from_millis(30);
 /// Interval between the markers that detect when the subscription has started.
 const MARKER_PAUSE: Duration = Duration::from_millis(250);
 
-/// A consumer's progress. Each `Manner` updates only the fields that it tracks.
+/// A consumer's progress. Each `Behavior` updates only the fields that it tracks.
 #[derive(Clone, Debug, Default)]
 pub struct Progress {
     /// Sessions opened.
@@ -31,34 +31,37 @@ pub struct Progress {
     /// Messages received.
     pub messages: u64,
     /// Dumped rows among the messages.
-    pub existing_rows: u64,
+    pub dumped_rows: u64,
     /// Highest commit LSN received.
     pub lsn: u64,
     /// Highest marker id received.
     pub marker: i64,
     /// Rows requeued.
-    pub sent_back: u32,
+    pub requeued: u32,
     /// Requeued rows that have not been redelivered yet.
     pub awaited: usize,
     /// Why the last session ended or could not be opened.
     pub last_error: String,
 }
 
-/// Channel on which a `Manner` reports its progress.
-pub type Told = watch::Sender<Progress>;
+/// Channel on which a `Behavior` reports its progress.
+pub type ProgressSender = watch::Sender<Progress>;
 
 /// A consumer's behavior: its capture parameters and its handling of messages. An error from a
 /// method is a harness failure.
-pub trait Manner: Send + 'static {
+pub trait Behavior: Send + 'static {
     /// Returns the parameters of the `Capture` call.
-    fn wishes(&self) -> Vec<(&'static str, Value)>;
+    fn parameters(&self) -> Vec<(&'static str, Value)>;
 
     /// Reads one session and returns why it ended.
-    fn read(&mut self, stream: Capture, told: &Told)
-    -> impl Future<Output = Result<String>> + Send;
+    fn read(
+        &mut self,
+        stream: Capture,
+        reported: &ProgressSender,
+    ) -> impl Future<Output = Result<String>> + Send;
 
     /// Called when a session has ended. `cause` is `None` if the test disconnected the consumer.
-    fn ended(&mut self, cause: Option<&str>, told: &Told) -> Result<()>;
+    fn on_session_end(&mut self, cause: Option<&str>, reported: &ProgressSender) -> Result<()>;
 }
 
 /// Handle of a running consumer.
@@ -70,13 +73,13 @@ pub struct Consumer<M> {
     task: JoinSet<Result<M>>,
 }
 
-impl<M: Manner> Consumer<M> {
+impl<M: Behavior> Consumer<M> {
     /// Starts consuming `uri` from the node at `address`, reconnecting as often as needed.
     pub fn start(address: String, uri: &str, manner: M) -> Self {
         let (leave, is_over) = watch::channel(false);
-        let (told, progress) = watch::channel(Progress::default());
+        let (reported, progress) = watch::channel(Progress::default());
         let mut task = JoinSet::new();
-        task.spawn(consume(address, uri.to_owned(), manner, told, is_over));
+        task.spawn(consume(address, uri.to_owned(), manner, reported, is_over));
         Self {
             leave,
             progress,
@@ -86,10 +89,10 @@ impl<M: Manner> Consumer<M> {
 
     /// Writes markers until one arrives. From then on, the subscription receives every change.
     pub(crate) async fn subscribe(&mut self, sql: &Session) -> Result<()> {
-        let deadline = Instant::now() + PATIENCE;
+        let deadline = Instant::now() + TIMEOUT;
         loop {
             write_marker(sql).await?;
-            let Err(last) = self.reaches(MARKER_PAUSE, |now| now.marker > 0).await else {
+            let Err(last) = self.wait_for(MARKER_PAUSE, |now| now.marker > 0).await else {
                 return Ok(());
             };
             ensure!(
@@ -105,7 +108,7 @@ impl<M: Manner> Consumer<M> {
     /// # Errors
     ///
     /// Returns a description of the current progress on timeout.
-    pub async fn reaches(
+    pub async fn wait_for(
         &mut self,
         within: Duration,
         is_there: impl Fn(&Progress) -> bool,
@@ -118,11 +121,11 @@ impl<M: Manner> Consumer<M> {
     }
 
     /// Closes the connection. The consumer then reconnects.
-    pub fn cut(&self) {
+    pub fn disconnect(&self) {
         self.leave.send_replace(false);
     }
 
-    /// Stops the consumer and returns its `Manner`, with the collected state, and its final
+    /// Stops the consumer and returns its `Behavior`, with the collected state, and its final
     /// progress.
     ///
     /// # Errors
@@ -140,20 +143,20 @@ impl<M: Manner> Consumer<M> {
     }
 }
 
-async fn consume<M: Manner>(
+async fn consume<M: Behavior>(
     address: String,
     uri: String,
     mut manner: M,
-    told: Told,
+    reported: ProgressSender,
     mut leave: watch::Receiver<bool>,
 ) -> Result<M> {
     loop {
-        let (before, wishes) = (told.borrow().sessions, manner.wishes());
+        let (before, wishes) = (reported.borrow().sessions, manner.parameters());
         let session = async {
             match open(&address, &uri, &wishes).await {
                 Ok(stream) => {
-                    told.send_modify(|progress| progress.sessions += 1);
-                    manner.read(stream, &told).await
+                    reported.send_modify(|progress| progress.sessions += 1);
+                    manner.read(stream, &reported).await
                 }
                 Err(error) => Ok(format!("{error:#}")),
             }
@@ -162,11 +165,11 @@ async fn consume<M: Manner>(
             ended = session => Some(ended?),
             _ = leave.changed() => None,
         };
-        if told.borrow().sessions > before {
-            manner.ended(cause.as_deref(), &told)?;
+        if reported.borrow().sessions > before {
+            manner.on_session_end(cause.as_deref(), &reported)?;
         }
         if let Some(cause) = cause {
-            told.send_modify(|progress| progress.last_error = cause);
+            reported.send_modify(|progress| progress.last_error = cause);
         }
         let is_over = leave.wait_for(|is_over| *is_over);
         if timeout(RECONNECT_PAUSE, is_over).await.is_ok() {
@@ -190,8 +193,8 @@ pub(crate) async fn open(address: &str, uri: &str, wishes: &[(&str, Value)]) -> 
 }
 
 /// Sends an acknowledgement. If that fails, returns the reason why the session has ended.
-pub(crate) async fn send(stream: &Capture, answer: CaptureAck) -> Option<String> {
-    match timeout(ACK_WITHIN, stream.send(Type::Ack(answer))).await {
+pub(crate) async fn send(stream: &Capture, response: CaptureAck) -> Option<String> {
+    match timeout(ACK_TIMEOUT, stream.send(Type::Ack(response))).await {
         Ok(sent) => sent.err().map(|error| format!("{error:#}")),
         Err(_) => Some("timed out sending an ack to the node".to_owned()),
     }

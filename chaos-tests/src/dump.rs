@@ -8,9 +8,9 @@
 
 pub mod consumer;
 pub mod copy;
+mod deployment;
 pub mod digest;
 mod report;
-mod site;
 pub mod table;
 pub mod writers;
 
@@ -24,25 +24,25 @@ use tokio::time::{Instant, sleep};
 
 pub use self::report::Report;
 use self::{
-    consumer::{Copying, Manners},
+    consumer::{Copying, CopyingOptions},
     copy::Copy,
-    report::Struck,
-    site::{Counters, Site},
+    deployment::{Counters, Deployment},
+    report::FaultCounts,
     writers::Writers,
 };
 use crate::{
     checkers::findings::Findings,
     consumer::{Consumer, Progress, write_marker},
-    experiment::{Experiment, Stage},
+    experiment::{Experiment, RunContext},
+    run_result::RunResult,
     schedule::Pause,
-    verdict::Verdict,
 };
 
 /// How often the dump's status is polled.
-const LOOK_EVERY: Duration = Duration::from_millis(250);
+const POLL_INTERVAL: Duration = Duration::from_millis(250);
 
 /// Timeout for the consumer to catch up after the last write.
-const CAUGHT_UP_WITHIN: Duration = Duration::from_secs(120);
+const CATCH_UP_TIMEOUT: Duration = Duration::from_secs(120);
 
 /// How long the writers run before the dump starts.
 const HEAD_START: Duration = Duration::from_millis(800);
@@ -96,14 +96,14 @@ impl Experiment for Options {
         Some("dump".to_owned())
     }
 
-    async fn run(&self, stage: &Stage, all: &mut Report) -> Result<()> {
+    async fn run(&self, stage: &RunContext, all: &mut Report) -> Result<()> {
         ensure!(self.runs > 0, "--runs 0 proves nothing");
-        let mut site = Box::pin(Site::open(stage, self.rows, self.followers)).await?;
+        let mut deployment = Box::pin(Deployment::open(stage, self.rows, self.followers)).await?;
         for number in 0..self.runs {
             let seed = stage.seed.wrapping_add(u64::from(number));
-            let run = Box::pin(self.one(&mut site, number, seed)).await;
-            let run = run.with_context(|| format!("the node: {}\n", site.node.last_words()))?;
-            let run = Verdict::new(self.name(), seed, run, Ok(()));
+            let run = Box::pin(self.run_once(&mut deployment, number, seed)).await;
+            let run = run.with_context(|| format!("the node: {}\n", deployment.node.log_tail()))?;
+            let run = RunResult::new(self.name(), seed, run, Ok(()));
             eprintln!("{}", run.to_line()?);
             all.add(run.tally);
         }
@@ -112,61 +112,66 @@ impl Experiment for Options {
 }
 
 impl Options {
-    async fn one(&self, site: &mut Site, number: u32, seed: u64) -> Result<Report> {
-        let manners = Manners {
+    async fn run_once(
+        &self,
+        deployment: &mut Deployment,
+        number: u32,
+        seed: u64,
+    ) -> Result<Report> {
+        let manners = CopyingOptions {
             seed,
-            sent_back_max: 3,
-            sent_back_one_in: u32::try_from(self.rows / 2).unwrap_or(u32::MAX),
+            requeue_max: 3,
+            requeue_one_in: u32::try_from(self.rows / 2).unwrap_or(u32::MAX),
             // Alternate between a legacy consumer and a batching one.
             batch: if seed.is_multiple_of(2) { 0 } else { BATCH },
             rows_per_second: self.pace,
         };
         let start = |name: &str, copy| {
-            let (address, uri) = (site.node.address(), format!("{SOURCE}/{name}"));
+            let (address, uri) = (deployment.node.address(), format!("{SOURCE}/{name}"));
             Consumer::start(address, &uri, Copying::new(manners, copy))
         };
         let name = format!("copy-{number}");
         let mut consumer = start(&name, Copy::default());
         let bystander = start(&format!("bystander-{number}"), Copy::bystander());
-        let sql = Session::connect_again(&site.server.url("postgres")).await?;
+        let sql = Session::connect_with_retry(&deployment.server.url("postgres")).await?;
         consumer.subscribe(&sql).await?;
         let before = Counters::read(&sql).await?;
         let mut writers = Writers::start(&writers::Plan {
-            dsn: site.server.url("postgres"),
+            dsn: deployment.server.url("postgres"),
             seed,
             writers: self.writers,
             rows_per_second: self.rate,
-            keys: site.keys,
+            keys: deployment.keys,
         });
         sleep(HEAD_START).await;
-        let (began, mut findings) = (Instant::now(), Findings::default());
-        let dump = site.start_dump(&name, self.rows).await?;
-        let faults = self.break_things(site, &dump, &consumer, seed, &mut findings);
-        let kills = writers.crew.beside(faults).await?;
-        let dump_seconds = began.elapsed().as_secs();
+        let (started, mut findings) = (Instant::now(), Findings::default());
+        let dump = deployment.start_dump(&name, self.rows).await?;
+        let faults = self.inject_faults(deployment, &dump, &consumer, seed, &mut findings);
+        let kills = writers.tasks.run_alongside(faults).await?;
+        let dump_seconds = started.elapsed().as_secs();
         let written = writers.stop().await?;
         // The next run's writers start above these keys.
-        site.keys = site.keys.max(written.keys);
-        self.judge_soundness(written.rows_per_second, kills, &mut findings);
-        Counters::read(&sql).await?.judge(before, &mut findings);
+        deployment.keys = deployment.keys.max(written.keys);
+        self.check_soundness(written.rows_per_second, kills, &mut findings);
+        Counters::read(&sql).await?.check(before, &mut findings);
 
         let last = write_marker(&sql).await?;
         let has_all = |now: &Progress| now.marker >= last;
-        if let Err(what) = consumer.reaches(CAUGHT_UP_WITHIN, has_all).await {
+        if let Err(what) = consumer.wait_for(CATCH_UP_TIMEOUT, has_all).await {
             findings.add("liveness/never_caught_up", || what);
         }
         let (Copying { mut copy, .. }, progress) = consumer.stop().await?;
         let (other, _) = bystander.stop().await?;
         // Writes have stopped, so the copy must equal the table.
         let rows_compared = table::read(&sql, |row| copy.compare(&row)).await?;
-        Counters::settle(&site.server, sql).await?;
+        Counters::settle(&deployment.server, sql).await?;
         copy.finish_comparison();
         let all = [&findings, &copy.findings, &other.copy.findings];
         Ok(Report {
             rows_compared,
             kills,
-            existing_rows: copy.existing_rows,
-            sent_back: progress.sent_back,
+            existing_rows: copy.dumped_rows,
+            sent_back: progress.requeued,
             changes: copy.changes,
             sessions: progress.sessions,
             written: written.rows,
@@ -176,20 +181,20 @@ impl Options {
     }
 
     /// Injects faults until the dump has ended.
-    async fn break_things(
+    async fn inject_faults(
         &self,
-        site: &mut Site,
+        deployment: &mut Deployment,
         dump: &str,
         consumer: &Consumer<Copying>,
         seed: u64,
         findings: &mut Findings,
-    ) -> Result<Struck> {
+    ) -> Result<FaultCounts> {
         let deadline = Instant::now() + Duration::from_secs(self.within);
-        let (mut struck, mut rng) = (Struck::default(), StdRng::seed_from_u64(seed));
+        let (mut struck, mut rng) = (FaultCounts::default(), StdRng::seed_from_u64(seed));
         let mut next = Instant::now() + self.seconds_between.draw(&mut rng);
         loop {
-            sleep(LOOK_EVERY).await;
-            let seen = site.dump(dump).await?;
+            sleep(POLL_INTERVAL).await;
+            let seen = deployment.dump(dump).await?;
             let finding = match seen.state.as_str() {
                 "finished" if seen.ranges >= RANGES_MIN => return Ok(struck),
                 "finished" => Some("sound/too_few_ranges"),
@@ -197,11 +202,14 @@ impl Options {
                 _ => (Instant::now() > deadline).then_some("liveness/dump_never_finished"),
             };
             if let Some(kind) = finding {
-                findings.add(kind, || seen.all);
+                findings.add(kind, || seen.json);
                 return Ok(struck);
             }
             if struck.total() < self.kills && Instant::now() >= next {
-                if let Some(what) = site.strike(&mut struck, consumer, &mut rng).await? {
+                if let Some(what) = deployment
+                    .inject_fault(&mut struck, consumer, &mut rng)
+                    .await?
+                {
                     findings.add("node/died", || what);
                 }
                 next = Instant::now() + self.seconds_between.draw(&mut rng);
@@ -210,7 +218,7 @@ impl Options {
     }
 
     /// A run with too little load or too few faults proves nothing.
-    fn judge_soundness(&self, rate: u64, struck: Struck, findings: &mut Findings) {
+    fn check_soundness(&self, rate: u64, struck: FaultCounts, findings: &mut Findings) {
         if rate < u64::from(self.min_rate) {
             findings.add("sound/too_little_load", || format!("{rate} rows/s"));
         }

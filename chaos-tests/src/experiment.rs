@@ -13,7 +13,7 @@ use pgcapture_harness::{Node, NodeSetup, SOURCE, Server, ServerSetup};
 use rand::{SeedableRng as _, rngs::StdRng};
 use tokio::signal::unix::{SignalKind, signal};
 
-use crate::verdict::{Tally, Verdict};
+use crate::run_result::{RunResult, Tally};
 
 /// Small segments and a low catch-up threshold, so that kills also hit segment rotation and the
 /// switch between streaming and catch-up.
@@ -39,12 +39,12 @@ pub trait Experiment: Args {
 
     /// Runs the scenario and checks it. Product violations go into `tally`. An error is a harness
     /// failure.
-    fn run(&self, stage: &Stage, tally: &mut Self::Tally) -> impl Future<Output = Result<()>>;
+    fn run(&self, stage: &RunContext, tally: &mut Self::Tally) -> impl Future<Output = Result<()>>;
 }
 
 /// A scenario's options together with the common options.
 #[derive(Debug, Args)]
-pub struct Call<E: Experiment> {
+pub struct Invocation<E: Experiment> {
     #[command(flatten)]
     experiment: E,
     /// Seed for all random choices; by default a random seed is chosen and printed.
@@ -62,14 +62,14 @@ pub struct Call<E: Experiment> {
     keep: bool,
 }
 
-impl<E: Experiment> Call<E> {
+impl<E: Experiment> Invocation<E> {
     /// Runs the scenario until it finishes or the process receives SIGINT or SIGTERM.
-    pub async fn verdict(&self) -> Verdict<E::Tally> {
+    pub async fn execute(&self) -> RunResult<E::Tally> {
         let seed = self.seed.unwrap_or_else(rand::random);
         eprintln!("seed {seed}");
         let mut tally = E::Tally::default();
         let ended = Box::pin(self.run(seed, &mut tally)).await;
-        Verdict::new(self.experiment.name(), seed, tally, ended)
+        RunResult::new(self.experiment.name(), seed, tally, ended)
     }
 
     /// Runs the scenario in a temporary directory, which is kept on failure or on request.
@@ -82,7 +82,7 @@ impl<E: Experiment> Call<E> {
         let open = Permissions::from_mode(0o755);
         std::fs::set_permissions(&dir, open)
             .context("make the run's directory accessible to other users")?;
-        let stage = Stage {
+        let stage = RunContext {
             seed,
             dir: dir.path().to_owned(),
             binary: find_node(self.binary.as_deref())?,
@@ -123,7 +123,7 @@ fn find_node(given: Option<&Path>) -> Result<PathBuf> {
 
 /// The environment of a run: its seed, directory and binaries.
 #[derive(Debug)]
-pub struct Stage {
+pub struct RunContext {
     pub(crate) seed: u64,
     /// Directory for the run's files.
     pub(crate) dir: PathBuf,
@@ -131,7 +131,7 @@ pub struct Stage {
     pg_bin: Option<PathBuf>,
 }
 
-impl Stage {
+impl RunContext {
     /// Returns a new random generator with the run's seed.
     pub(crate) fn random(&self) -> StdRng {
         StdRng::seed_from_u64(self.seed)
@@ -139,7 +139,7 @@ impl Stage {
 
     /// Returns the setup of a server whose files are deleted with it. PostgreSQL checkpoints can be
     /// rare, because only processes are killed, never the machine.
-    pub(crate) fn passing_server(&self) -> ServerSetup {
+    pub(crate) fn temp_server(&self) -> ServerSetup {
         let server = Server::setup().setting("max_wal_size", "2GB");
         match &self.pg_bin {
             Some(bin) => server.programs(bin),
@@ -149,7 +149,7 @@ impl Stage {
 
     /// Returns the setup of a server whose files are kept in the run's directory.
     pub(crate) fn server(&self) -> ServerSetup {
-        self.passing_server().within(&self.dir)
+        self.temp_server().within(&self.dir)
     }
 
     /// Returns the setup of a node whose files are kept in the run's directory.

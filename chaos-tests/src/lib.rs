@@ -2,7 +2,7 @@
 //!
 //! Every [`experiment`] is invoked in the same way. It starts real processes with
 //! [`pgcapture_harness`], injects faults ([`nemesis`]) on a [`schedule`] while background tasks
-//! ([`crew`]) write, and prints a one-line result ([`verdict`]).
+//! ([`task_group`]) write, and prints a one-line result ([`run_result`]).
 //!
 //! [`one_node`], [`cluster`] and [`pulsar`] run the same [`trial`] on three different deployments.
 //! A trial has known writes with a journal of their outcomes ([`workload`]), a record of what each
@@ -18,7 +18,6 @@
 pub mod checkers;
 pub mod cluster;
 pub mod consumer;
-pub mod crew;
 pub mod dump;
 pub mod experiment;
 pub mod history;
@@ -29,7 +28,8 @@ pub mod postgres;
 pub mod pulsar;
 pub mod replica;
 pub mod report;
+pub mod run_result;
 pub mod schedule;
+pub mod task_group;
 pub mod trial;
-pub mod verdict;
 pub mod workload;

@@ -10,10 +10,10 @@
 //! the run.
 
 mod clients;
+mod deployment;
 mod dump;
 mod generator;
 mod script;
-mod site;
 mod template;
 
 use std::{collections::BTreeMap, fs, path::PathBuf, time::Duration};
@@ -25,15 +25,15 @@ use tokio::time::Instant;
 
 use self::{
     clients::Outcome,
+    deployment::Deployment,
     generator::Generator,
     script::{Message, Milestone, Step},
-    site::Site,
     template::Template,
 };
 use crate::{
-    experiment::{Experiment, Stage},
+    experiment::{Experiment, RunContext},
+    run_result::Tally,
     schedule::parse_minutes,
-    verdict::Tally,
 };
 
 /// The built-in statement templates.
@@ -92,16 +92,17 @@ impl Tally for Report {
 impl Experiment for Options {
     type Tally = Report;
 
-    async fn run(&self, stage: &Stage, report: &mut Report) -> Result<()> {
+    async fn run(&self, stage: &RunContext, report: &mut Report) -> Result<()> {
         let templates = self.templates()?;
         let script = self.script.as_deref().map(script::read).transpose()?;
-        let mut site = Box::pin(Site::start(stage, self.pg_newer_bin.as_deref())).await?;
+        let mut deployment =
+            Box::pin(Deployment::start(stage, self.pg_newer_bin.as_deref())).await?;
         let deadline = Instant::now() + self.minutes;
         loop {
             let seed = stage.seed.wrapping_add(report.rounds);
             report.rounds += 1;
             let mut round = Round {
-                site: &mut site,
+                deployment: &mut deployment,
                 report,
                 steps: Vec::new(),
             };
@@ -118,7 +119,7 @@ impl Experiment for Options {
             if script.is_some() || Instant::now() >= deadline {
                 return Ok(());
             }
-            Box::pin(site.reset()).await?;
+            Box::pin(deployment.reset()).await?;
         }
     }
 }
@@ -134,7 +135,7 @@ impl Options {
 }
 
 struct Round<'a> {
-    site: &'a mut Site,
+    deployment: &'a mut Deployment,
     report: &'a mut Report,
     /// The steps executed so far.
     steps: Vec<Step>,
@@ -149,7 +150,7 @@ impl Round<'_> {
             (steps, Milestone::Rollback),
         ] {
             for _ in 0..count {
-                let (message, kinds) = generator.next(self.site.control(), milestone).await?;
+                let (message, kinds) = generator.next(self.deployment.control(), milestone).await?;
                 if self.send_and_recover(&generator, message).await? {
                     for kind in kinds {
                         *self.report.kinds.entry(kind).or_default() += 1;
@@ -160,7 +161,7 @@ impl Round<'_> {
                 self.send(commit).await?;
             }
             if milestone != Milestone::AddSource {
-                for message in generator::identify_rows(self.site.control()).await? {
+                for message in generator::identify_rows(self.deployment.control()).await? {
                     self.send(message).await?;
                 }
             }
@@ -195,7 +196,7 @@ impl Round<'_> {
 
     async fn send(&mut self, message: Message) -> Result<Outcome> {
         self.steps.push(Step::Send(message.clone()));
-        let outcome = self.site.send(&message).await?;
+        let outcome = self.deployment.send(&message).await?;
         *match outcome {
             Outcome::Succeeded(_) => &mut self.report.succeeded,
             Outcome::Failed { .. } => &mut self.report.failed,
@@ -206,7 +207,7 @@ impl Round<'_> {
 
     async fn reach(&mut self, milestone: Milestone) -> Result<()> {
         self.steps.push(Step::Reach(milestone));
-        Box::pin(self.site.reach(milestone)).await?;
+        Box::pin(self.deployment.reach(milestone)).await?;
         let is_switchover = matches!(milestone, Milestone::Cutover | Milestone::Rollback);
         self.report.switchovers += u64::from(is_switchover);
         Ok(())
@@ -214,13 +215,13 @@ impl Round<'_> {
 
     /// Prints and saves the script. Records `error` if it is a finding, and otherwise returns it as
     /// a harness failure.
-    fn fail(self, stage: &Stage, seed: u64, error: anyhow::Error) -> Result<()> {
+    fn fail(self, stage: &RunContext, seed: u64, error: anyhow::Error) -> Result<()> {
         let (script, file) = (script::print(&self.steps), stage.dir.join("script.sql"));
         eprintln!("{script}-- The round with seed {seed} failed: {error:#}");
         eprintln!("-- Replay it with: migration --script {}", file.display());
         fs::write(&file, script).context("save the script")?;
-        self.site.save_logs(&stage.dir)?;
-        let finding: site::Finding = error.downcast()?;
+        self.deployment.save_logs(&stage.dir)?;
+        let finding: deployment::Finding = error.downcast()?;
         self.report.findings.push(format!("seed {seed}: {finding}"));
         Ok(())
     }

@@ -14,10 +14,10 @@ use tokio::time::{Instant, sleep, timeout};
 
 /// Time limit for a fast shutdown of PostgreSQL. pgcapture guarantees a delay of at most 2 seconds.
 /// The rest allows for the server's own checkpoint on a busy machine.
-const SHUTDOWN_WITHIN: Duration = Duration::from_secs(8);
+const FAST_SHUTDOWN_LIMIT: Duration = Duration::from_secs(8);
 
 /// Timeout for a graceful shutdown. The node's own limit is 15 seconds.
-const END_WITHIN: Duration = Duration::from_secs(30);
+const STOP_TIMEOUT: Duration = Duration::from_secs(30);
 
 /// How long after its start a node is killed again.
 const STARTING_MS: Range<u64> = 0..400;
@@ -27,19 +27,19 @@ const FROZEN_MS: Range<u64> = 500..8_000;
 
 /// The outcome of a fault injection.
 #[derive(Debug, Default)]
-pub(crate) struct Strike {
+pub(crate) struct Injection {
     /// The fault had no target.
     pub(crate) is_skipped: bool,
     /// Observed violations, each as a property and a description.
-    pub(crate) troubles: Vec<(&'static str, String)>,
+    pub(crate) violations: Vec<(&'static str, String)>,
 }
 
-impl Strike {
-    /// The outcome of an injected fault that violated `property` if `trouble` is set.
-    pub(crate) fn showing(property: &'static str, trouble: Option<String>) -> Self {
+impl Injection {
+    /// The outcome of an injected fault that violated `property` if `diagnostic` is set.
+    pub(crate) fn with_violation(property: &'static str, diagnostic: Option<String>) -> Self {
         Self {
             is_skipped: false,
-            troubles: Vec::from_iter(trouble.map(|what| (property, what))),
+            violations: Vec::from_iter(diagnostic.map(|what| (property, what))),
         }
     }
 }
@@ -68,12 +68,12 @@ pub(crate) enum Fault {
 
 impl Fault {
     /// Injects the fault and heals it. On return, all processes are running again.
-    pub(crate) async fn strike(
+    pub(crate) async fn inject(
         self,
         server: &mut Server,
         node: &mut Node,
         rng: &mut StdRng,
-    ) -> Result<Strike> {
+    ) -> Result<Injection> {
         let (kind, lasts_ms) = match self {
             Self::KillNode => (Kind::Kill, 0),
             Self::KillNodeStarting => (Kind::KillStarting, rng.random_range(STARTING_MS)),
@@ -88,35 +88,38 @@ impl Fault {
             Kind::Restart => "node/unclean_end",
             Kind::Kill | Kind::KillStarting | Kind::Freeze => "node/died",
         };
-        let trouble = kind.strike(node, lasts_ms).await?;
-        Ok(Strike::showing(property, trouble))
+        let diagnostic = kind.inject(node, lasts_ms).await?;
+        Ok(Injection::with_violation(property, diagnostic))
     }
 }
 
 /// Kills one walsender; the postmaster then restarts all of its backends.
-async fn kill_walsender(server: &Server) -> Result<Strike> {
+async fn kill_walsender(server: &Server) -> Result<Injection> {
     let first = "SELECT min(pid) FROM pg_stat_replication";
     let walsender = server.value(first).await?.parse().ok();
     if let Some(walsender) = walsender {
         let walsender = Pid::from_raw(walsender).context("invalid process id")?;
         kill_process(walsender, Signal::KILL).context("kill a walsender")?;
     }
-    Ok(Strike {
+    Ok(Injection {
         is_skipped: walsender.is_none(),
-        troubles: Vec::new(),
+        violations: Vec::new(),
     })
 }
 
 /// Restarts the server. A fast shutdown waits for walsenders, so it is a violation if one takes too
 /// long.
-async fn restart(server: &mut Server, stop: Stop) -> Result<Strike> {
-    let began = Instant::now();
+async fn restart(server: &mut Server, stop: Stop) -> Result<Injection> {
+    let started = Instant::now();
     server.stop(stop).await?;
-    let took = began.elapsed();
+    let took = started.elapsed();
     server.start_again().await?;
-    let is_held_up = stop == Stop::Fast && took > SHUTDOWN_WITHIN;
-    let trouble = is_held_up.then(|| format!("a fast shutdown took {took:?}"));
-    Ok(Strike::showing("source/shutdown_held_up", trouble))
+    let is_held_up = stop == Stop::Fast && took > FAST_SHUTDOWN_LIMIT;
+    let diagnostic = is_held_up.then(|| format!("a fast shutdown took {took:?}"));
+    Ok(Injection::with_violation(
+        "source/shutdown_held_up",
+        diagnostic,
+    ))
 }
 
 /// A fault that applies to any node process.
@@ -133,11 +136,11 @@ pub(crate) enum Kind {
 }
 
 impl Kind {
-    /// Injects the fault and lets the node run again, without waiting for readiness. `lasts_ms` is
+    /// Injects the fault and lets the node run again, without waiting for readiness. `duration_ms` is
     /// how long the node is down, frozen or starting. Returns the observed violation, if any.
-    pub(crate) async fn strike(self, node: &mut Node, lasts_ms: u64) -> Result<Option<String>> {
+    pub(crate) async fn inject(self, node: &mut Node, lasts_ms: u64) -> Result<Option<String>> {
         let lasts = Duration::from_millis(lasts_ms);
-        let mut trouble = None;
+        let mut diagnostic = None;
         match self {
             Self::Kill => {
                 node.kill().await?;
@@ -151,10 +154,10 @@ impl Kind {
                 if ended.is_none() {
                     node.kill().await?;
                 }
-                trouble =
+                diagnostic =
                     ended.map(|status| format!("the process exited with {status} during startup"));
             }
-            Self::Restart => trouble = end_politely(node).await,
+            Self::Restart => diagnostic = stop_gracefully(node).await,
             Self::Freeze => {
                 node.signal(Signal::STOP)?;
                 sleep(lasts).await;
@@ -163,19 +166,19 @@ impl Kind {
             }
         }
         node.launch()?;
-        Ok(trouble)
+        Ok(diagnostic)
     }
 }
 
 /// Stops a node gracefully and kills it if it does not exit. Returns a description if the shutdown
 /// was not clean.
-pub(crate) async fn end_politely(node: &mut Node) -> Option<String> {
-    trouble_of(END_WITHIN, "the node to exit after SIGTERM", node.stop()).await
+pub(crate) async fn stop_gracefully(node: &mut Node) -> Option<String> {
+    failure_of(STOP_TIMEOUT, "the node to exit after SIGTERM", node.stop()).await
 }
 
 /// Awaits an operation that the product must complete. Returns a description if it fails or times
 /// out.
-pub(crate) async fn trouble_of<T>(
+pub(crate) async fn failure_of<T>(
     within: Duration,
     what: &str,
     done: impl Future<Output = Result<T>>,
@@ -188,7 +191,7 @@ pub(crate) async fn trouble_of<T>(
 
 /// Restarts a node that exited unexpectedly, so that the run can continue. Returns a description of
 /// the exit.
-pub(crate) fn revive(node: &mut Node) -> Result<Option<String>> {
+pub(crate) fn restart_if_exited(node: &mut Node) -> Result<Option<String>> {
     let Some(status) = node.status()? else {
         return Ok(None);
     };

@@ -10,15 +10,15 @@ use rand::{Rng as _, rngs::StdRng};
 
 use crate::{
     consumer::Consumer,
-    experiment::{Experiment, Stage},
+    experiment::{Experiment, RunContext},
     history::{
         reader::{Recording, scan},
         sampler::{self, Durable},
     },
-    nemesis::{Fault, Strike},
+    nemesis::{Fault, Injection},
     report::Report,
     schedule::{Length, Pause, name_of},
-    trial::{self, LAST_MARKER, Plan, Site, Trial, URI},
+    trial::{self, Deployment, LAST_MARKER, Plan, Trial, URI},
     workload::{load::LoadPlan, schema::CREATE},
 };
 
@@ -30,7 +30,7 @@ const TRANSACTIONS_PER_SECOND_MIN: u32 = 5;
 pub struct Options {
     /// Which faults to inject.
     #[arg(long, value_enum, default_value = "kill-node")]
-    scenario: Menu,
+    scenario: FaultSet,
     /// Number of faults to inject.
     #[arg(long, default_value_t = 50)]
     kills: u32,
@@ -58,7 +58,7 @@ impl Experiment for Options {
         Some(name_of(&self.scenario))
     }
 
-    async fn run(&self, stage: &Stage, report: &mut Report) -> Result<()> {
+    async fn run(&self, stage: &RunContext, report: &mut Report) -> Result<()> {
         let plan = Plan {
             name: name_of(&self.scenario),
             length: Length::faults(self.kills),
@@ -67,7 +67,7 @@ impl Experiment for Options {
                 writers: self.writers,
                 rows_per_second: self.rate,
                 large_transaction_rows: self.large,
-                with_rests: true,
+                with_idle_phases: true,
                 pause_factor: 1,
             },
             faults_min: self.kills,
@@ -76,19 +76,19 @@ impl Experiment for Options {
         };
         let server = stage.server().start().await?;
         server.sql(CREATE).await?;
-        let site = OneNode {
+        let deployment = OneNode {
             node: stage.node_of(&server).await?,
             server,
-            menu: self.scenario,
+            faults: self.scenario,
         };
-        *report = Report::of(&trial::run(stage, plan, site).await?);
+        *report = Report::of(&trial::run(stage, plan, deployment).await?);
         Ok(())
     }
 }
 
 /// The set of faults that a run draws from.
 #[derive(Clone, Copy, Debug, ValueEnum)]
-enum Menu {
+enum FaultSet {
     /// Kill the node, and one time in five kill it again during startup.
     KillNode,
     /// Kill, crash and restart PostgreSQL.
@@ -97,7 +97,7 @@ enum Menu {
     Mixed,
 }
 
-impl Menu {
+impl FaultSet {
     fn choose(self, rng: &mut StdRng) -> Fault {
         let (of_node, of_postgres) = match rng.random_range(0..4) {
             0 => (Fault::KillNode, Fault::KillWalsender),
@@ -118,10 +118,10 @@ impl Menu {
 struct OneNode {
     server: Server,
     node: Node,
-    menu: Menu,
+    faults: FaultSet,
 }
 
-impl Site for OneNode {
+impl Deployment for OneNode {
     fn server(&self) -> &Server {
         &self.server
     }
@@ -135,25 +135,25 @@ impl Site for OneNode {
         let consumer = Consumer::start(self.node.address(), URI, manner);
         trial.consumers.push(consumer);
         let durable = Durable::InLog(self.node.metrics());
-        trial.sample(&self.server, durable, sampler::OFTEN);
+        trial.sample(&self.server, durable, sampler::DEFAULT_INTERVAL);
     }
 
-    async fn strike(&mut self, _: u32, rng: &mut StdRng) -> Result<(String, Strike)> {
-        let fault = self.menu.choose(rng);
-        let strike = fault.strike(&mut self.server, &mut self.node, rng).await?;
+    async fn inject_fault(&mut self, _: u32, rng: &mut StdRng) -> Result<(String, Injection)> {
+        let fault = self.faults.choose(rng);
+        let strike = fault.inject(&mut self.server, &mut self.node, rng).await?;
         Ok((name_of(&fault), strike))
     }
 
     async fn conclude(&mut self, trial: &mut Trial) -> Result<()> {
-        if trial.is_given_up {
+        if trial.is_aborted {
             // No node is running, so the change log cannot be read.
             return trial.stop_observers().await;
         }
         trial.catch_up(self).await?;
         let (address, recorder) = (self.node.address(), &trial.recorder);
         if let Err(error) = scan(&address, SOURCE, recorder, LAST_MARKER).await {
-            recorder.trouble("liveness/log_unreadable", format!("{error:#}"))?;
+            recorder.record_violation("liveness/log_unreadable", format!("{error:#}"))?;
         }
-        trial.end_nodes(self).await
+        trial.stop_nodes(self).await
     }
 }

@@ -12,9 +12,9 @@
 //! rounds must not be redelivered. After a finding the deployment is recreated, so that one product
 //! bug does not hide the next.
 
+mod deployment;
 mod fault;
 mod report;
-mod site;
 
 use std::{fs, time::Duration};
 
@@ -25,18 +25,18 @@ use rand::rngs::StdRng;
 use tokio::time::{Instant, timeout};
 
 pub use self::report::Report;
-use self::{fault::Fault, report::Round, site::Site};
+use self::{deployment::Deployment, fault::Fault, report::Round};
 use crate::{
-    experiment::{Experiment, Stage},
+    experiment::{Experiment, RunContext},
     schedule::{Deck, parse_minutes},
 };
 
 /// Minimum number of commits before and after each fault.
-const AROUND: usize = 20;
+const COMMITS_AROUND_FAULT: usize = 20;
 
 /// A source that recovers automatically does so within this time. After it, the source may have
 /// halted.
-const HALTS_WITHIN: Duration = Duration::from_secs(15);
+const AUTO_RECOVERY_TIMEOUT: Duration = Duration::from_secs(15);
 
 /// Options of the `postgres` scenario.
 #[derive(Debug, Args)]
@@ -53,27 +53,27 @@ impl Experiment for Options {
     type Tally = Report;
 
     /// The only files kept are the node's logs of the rounds with a finding.
-    async fn run(&self, stage: &Stage, report: &mut Report) -> Result<()> {
+    async fn run(&self, stage: &RunContext, report: &mut Report) -> Result<()> {
         let (mut random, mut deck) = (stage.random(), Deck::of(&self.faults));
-        let mut site = Some(Site::open(stage).await?);
+        let mut deployment = Some(Deployment::open(stage).await?);
         // Start the clock after setup, so that a slow start does not shorten the run.
         let deadline = Instant::now() + self.minutes;
         while Instant::now() < deadline {
-            let mut at = match site.take() {
-                Some(site) => site,
-                None => Site::open(stage).await?,
+            let mut at = match deployment.take() {
+                Some(deployment) => deployment,
+                None => Deployment::open(stage).await?,
             };
-            report.postgres = at.world.server.major();
+            report.postgres = at.harness.server.major();
             let fault = deck.deal(&mut random);
-            let round = play(&mut at, fault, &mut random).await;
+            let round = run_round(&mut at, fault, &mut random).await;
             let round = round.with_context(|| format!("at the fault {fault:?}"))?;
             if report.add(&round) {
-                at.consumer.forget();
-                site = Some(at);
+                at.consumer.clear();
+                deployment = Some(at);
                 continue;
             }
             let log = format!("node-{}.log", report.findings.len());
-            let kept = fs::copy(at.world.node.log_file(), stage.dir.join(log));
+            let kept = fs::copy(at.harness.node.log_file(), stage.dir.join(log));
             kept.context("save the node's log")?;
         }
         Ok(())
@@ -81,14 +81,18 @@ impl Experiment for Options {
 }
 
 /// Runs one round: injects a fault under load and checks what the consumer received.
-async fn play(site: &mut Site, fault: Fault, random: &mut StdRng) -> Result<Round> {
-    let mut writer = Writer::start(&site.world.link.url("postgres"), Load::default());
-    writer.commits(AROUND).await?;
-    let is_node_killed = site.strike(fault, &writer, random).await?;
-    let began = Instant::now();
-    writer.commits(AROUND).await?;
+async fn run_round(
+    deployment: &mut Deployment,
+    fault: Fault,
+    random: &mut StdRng,
+) -> Result<Round> {
+    let mut writer = Writer::start(&deployment.harness.link.url("postgres"), Load::default());
+    writer.commits(COMMITS_AROUND_FAULT).await?;
+    let is_node_killed = deployment.inject_fault(fault, &writer, random).await?;
+    let started = Instant::now();
+    writer.commits(COMMITS_AROUND_FAULT).await?;
     writer.stop().await?;
-    let history = writer.history(&site.world.server).await?;
+    let history = writer.history(&deployment.harness.server).await?;
     let undone = history.undone().count();
     ensure!(
         fault.may_undo() || undone == 0,
@@ -96,28 +100,38 @@ async fn play(site: &mut Site, fault: Fault, random: &mut StdRng) -> Result<Roun
     );
     // Before PostgreSQL 17, a promoted server's new slot lacks the changes that the node had not
     // yet read from the old server. The node reports the gap, and an operator resumes the source.
-    let early = timeout(HALTS_WITHIN, site.consumer.caught_up(&site.world.server)).await;
-    let is_loss_accepted = early.is_err() && site.accept_failover().await?;
+    let early = timeout(
+        AUTO_RECOVERY_TIMEOUT,
+        deployment.consumer.caught_up(&deployment.harness.server),
+    )
+    .await;
+    let is_loss_accepted = early.is_err() && deployment.accept_failover().await?;
     let caught_up = match early {
         Ok(caught_up) => caught_up,
-        Err(_) => site.consumer.caught_up(&site.world.server).await,
+        Err(_) => {
+            deployment
+                .consumer
+                .caught_up(&deployment.harness.server)
+                .await
+        }
     };
     let end = match caught_up {
-        Ok(()) => Ok(began.elapsed()),
-        Err(error) => Err(format!("{error:#}; {}", site.told().await)),
+        Ok(()) => Ok(started.elapsed()),
+        Err(error) => Err(format!("{error:#}; {}", deployment.describe_status().await)),
     };
-    let received = site.consumer.received();
+    let received = deployment.consumer.received();
     let declared = received.iter().filter(|got| got.message.gap.is_some());
     let round = Round {
         fault,
-        compared: site.consumer.judge(&history),
+        compared: deployment.consumer.check(&history),
         declared: declared.count(),
         is_loss_accepted,
         is_node_killed,
         end,
     };
     // This round's rows are no longer needed and must not slow down the next round.
-    site.world
+    deployment
+        .harness
         .server
         .sql("TRUNCATE world_rows, world_commits")
         .await?;

@@ -20,23 +20,23 @@ use tokio::time::sleep;
 use self::removal::{Archive, path};
 use crate::{
     consumer::Consumer,
-    experiment::{Experiment, Stage},
+    experiment::{Experiment, RunContext},
     history::{
         reader::Recording,
         recorder::{Recorder, read_lines},
         sampler::Durable,
     },
-    nemesis::{Fault as Plain, Kind, Strike},
+    nemesis::{Fault as Plain, Injection, Kind},
     report::Report,
     schedule::{Deck, Length, Pause, name_of},
-    trial::{self, Plan, Site, Trial, URI},
+    trial::{self, Deployment, Plan, Trial, URI},
     workload::{load::LoadPlan, schema::CREATE},
 };
 
 const NAME: &str = "pulsar";
 
 /// Sampling interval for the slot. An hour still has thousands of samples.
-const SAMPLE_PAUSE: Duration = Duration::from_millis(450);
+const SAMPLE_INTERVAL: Duration = Duration::from_millis(450);
 
 /// Rows in the large transaction, which exceed one topic entry.
 const LARGE_ROWS: u32 = 1_500;
@@ -45,7 +45,7 @@ const LARGE_ROWS: u32 = 1_500;
 const FULL_RATE: u32 = 400;
 
 /// How long a node is down or frozen.
-const AWAY_MS: Range<u64> = 0..5_000;
+const DOWN_MS: Range<u64> = 0..5_000;
 
 /// How long the bookie is frozen before and after the agent is killed. The sum is shorter than the
 /// bookie's ZooKeeper session timeout.
@@ -81,7 +81,7 @@ impl Experiment for Options {
         Some(NAME.to_owned())
     }
 
-    async fn run(&self, stage: &Stage, report: &mut Report) -> Result<()> {
+    async fn run(&self, stage: &RunContext, report: &mut Report) -> Result<()> {
         let plan = Plan {
             name: NAME.to_owned(),
             length: self.length,
@@ -90,7 +90,7 @@ impl Experiment for Options {
                 writers: 2,
                 rows_per_second: self.rate,
                 large_transaction_rows: LARGE_ROWS,
-                with_rests: true,
+                with_idle_phases: true,
                 pause_factor: FULL_RATE.div_ceil(self.rate),
             },
             // Require only half: a JVM starts slowly, and a fault is skipped if there is no
@@ -99,8 +99,8 @@ impl Experiment for Options {
             rows_per_second_min: self.rate / 4,
             transactions_per_second_min: 1,
         };
-        let site = Box::pin(AroundTopic::open(stage, deck(&self.faults))).await?;
-        *report = Report::of(&trial::run(stage, plan, site).await?);
+        let deployment = Box::pin(PulsarDeployment::open(stage, deck(&self.faults))).await?;
+        *report = Report::of(&trial::run(stage, plan, deployment).await?);
         Ok(())
     }
 }
@@ -165,7 +165,7 @@ fn deck(chosen: &[Fault]) -> Deck<Fault> {
     Deck::of(&Vec::from_iter(cards))
 }
 
-struct AroundTopic {
+struct PulsarDeployment {
     server: Server,
     /// `pg2pulsar`.
     agent: Node,
@@ -176,15 +176,15 @@ struct AroundTopic {
     /// The port on which the gateway serves clients.
     gateway_port: Port,
     /// Records the messages of the gateway's consumer in `gateway_history`.
-    of_gateway: Arc<Recorder>,
+    gateway_recorder: Arc<Recorder>,
     gateway_history: PathBuf,
     pulsar: Pulsar,
     archive: Archive,
     deck: Deck<Fault>,
 }
 
-impl AroundTopic {
-    async fn open(stage: &Stage, deck: Deck<Fault>) -> Result<Self> {
+impl PulsarDeployment {
+    async fn open(stage: &RunContext, deck: Deck<Fault>) -> Result<Self> {
         let pulsar = Pulsar::setup().within(&stage.dir).start();
         let (server, pulsar) = tokio::try_join!(stage.server().start(), pulsar)?;
         let pulsar = pulsar
@@ -214,7 +214,7 @@ impl AroundTopic {
             node,
             gateway: gateway.start().await?,
             gateway_port,
-            of_gateway: Arc::new(Recorder::create(&gateway_history)?),
+            gateway_recorder: Arc::new(Recorder::create(&gateway_history)?),
             gateway_history,
             pulsar,
             archive,
@@ -222,7 +222,7 @@ impl AroundTopic {
         })
     }
 
-    async fn bring_about(&mut self, fault: Fault, rng: &mut StdRng) -> Result<Strike> {
+    async fn inject(&mut self, fault: Fault, rng: &mut StdRng) -> Result<Injection> {
         let (server, agent, pulsar) = (&mut self.server, &mut self.agent, &mut self.pulsar);
         match fault {
             Fault::KillBroker => {
@@ -259,41 +259,41 @@ impl AroundTopic {
                 sleep(STALLED).await;
                 pulsar.resume_bookie()?;
             }
-            Fault::KillAgent => return Plain::KillNode.strike(server, agent, rng).await,
+            Fault::KillAgent => return Plain::KillNode.inject(server, agent, rng).await,
             Fault::KillAgentStarting => {
-                return Plain::KillNodeStarting.strike(server, agent, rng).await;
+                return Plain::KillNodeStarting.inject(server, agent, rng).await;
             }
-            Fault::RestartAgent => return Plain::RestartNode.strike(server, agent, rng).await,
-            Fault::FreezeAgent => return Plain::FreezeNode.strike(server, agent, rng).await,
-            Fault::KillNode => return self.strike_node(Kind::Kill, rng).await,
-            Fault::RestartNode => return self.strike_node(Kind::Restart, rng).await,
-            Fault::FreezeNode => return self.strike_node(Kind::Freeze, rng).await,
-            Fault::KillWalsender => return Plain::KillWalsender.strike(server, agent, rng).await,
-            Fault::CrashPostgres => return Plain::CrashPostgres.strike(server, agent, rng).await,
+            Fault::RestartAgent => return Plain::RestartNode.inject(server, agent, rng).await,
+            Fault::FreezeAgent => return Plain::FreezeNode.inject(server, agent, rng).await,
+            Fault::KillNode => return self.inject_node_fault(Kind::Kill, rng).await,
+            Fault::RestartNode => return self.inject_node_fault(Kind::Restart, rng).await,
+            Fault::FreezeNode => return self.inject_node_fault(Kind::Freeze, rng).await,
+            Fault::KillWalsender => return Plain::KillWalsender.inject(server, agent, rng).await,
+            Fault::CrashPostgres => return Plain::CrashPostgres.inject(server, agent, rng).await,
             Fault::RestartPostgres => {
-                return Plain::RestartPostgres.strike(server, agent, rng).await;
+                return Plain::RestartPostgres.inject(server, agent, rng).await;
             }
         }
-        Ok(Strike::default())
+        Ok(Injection::default())
     }
 
-    async fn strike_node(&mut self, kind: Kind, rng: &mut StdRng) -> Result<Strike> {
+    async fn inject_node_fault(&mut self, kind: Kind, rng: &mut StdRng) -> Result<Injection> {
         let node = match rng.random() {
             true => &mut self.node,
             false => &mut self.gateway,
         };
-        let trouble = kind.strike(node, rng.random_range(AWAY_MS)).await?;
-        Ok(Strike::showing("node/unclean_end", trouble))
+        let diagnostic = kind.inject(node, rng.random_range(DOWN_MS)).await?;
+        Ok(Injection::with_violation("node/unclean_end", diagnostic))
     }
 }
 
-impl Site for AroundTopic {
+impl Deployment for PulsarDeployment {
     /// A restarted broker must first recover the topic's ledgers, and the agent may have just begun
     /// its longest back-off.
-    const RECOVERED_WITHIN: Duration = Duration::from_secs(120);
-    const CAUGHT_UP_WITHIN: Duration = Self::RECOVERED_WITHIN;
+    const RECOVERY_TIMEOUT: Duration = Duration::from_secs(120);
+    const CATCH_UP_TIMEOUT: Duration = Self::RECOVERY_TIMEOUT;
     /// The topic can be read even if the nodes are down.
-    const GIVES_UP: bool = false;
+    const ABORTS_ON_NODE_FAILURE: bool = false;
 
     fn server(&self) -> &Server {
         &self.server
@@ -310,25 +310,25 @@ impl Site for AroundTopic {
     fn observe(&self, trial: &mut Trial) {
         for (address, recorder) in [
             (self.node.address(), &trial.recorder),
-            (self.gateway_port.address(), &self.of_gateway),
+            (self.gateway_port.address(), &self.gateway_recorder),
         ] {
             let manner = Recording::of_rows(recorder);
             trial.consumers.push(Consumer::start(address, URI, manner));
         }
         let durable = Durable::InLog(self.agent.metrics());
-        trial.sample(&self.server, durable, SAMPLE_PAUSE);
+        trial.sample(&self.server, durable, SAMPLE_INTERVAL);
     }
 
-    async fn strike(&mut self, _: u32, rng: &mut StdRng) -> Result<(String, Strike)> {
+    async fn inject_fault(&mut self, _: u32, rng: &mut StdRng) -> Result<(String, Injection)> {
         let fault = self.deck.deal(rng);
-        let strike = self.bring_about(fault, rng).await;
+        let strike = self.inject(fault, rng).await;
         Ok((name_of(&fault), strike.context(name_of(&fault))?))
     }
 
     async fn conclude(&mut self, trial: &mut Trial) -> Result<()> {
         trial.catch_up(self).await?;
-        trial.end_nodes(self).await?;
-        self.of_gateway.finish()?;
+        trial.stop_nodes(self).await?;
+        self.gateway_recorder.finish()?;
         let messages = self.archive.finish(&self.pulsar).await?;
         let of_gateway = read_lines(&self.gateway_history)?;
         topic::record(messages, of_gateway, &trial.recorder)

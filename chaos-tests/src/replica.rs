@@ -7,15 +7,15 @@
 //! Each round creates a new replica under load, injects one fault during the initial copy and every
 //! fault during apply, and then compares. The first finding ends the run.
 
-mod judge;
+mod compare;
+mod deployment;
 mod load;
-mod site;
 
 use std::{collections::BTreeMap, fs, ops::Range, time::Duration};
 
 use anyhow::{Context as _, Result};
 use clap::Args;
-use pgcapture_harness::{PATIENCE, SOURCE, Session, until_within};
+use pgcapture_harness::{SOURCE, Session, TIMEOUT, until_within};
 use rand::{Rng as _, rngs::StdRng, seq::SliceRandom as _};
 use serde::Serialize;
 use tokio::{
@@ -24,21 +24,21 @@ use tokio::{
 };
 
 use self::{
-    judge::Content,
-    site::{Fault, Site},
+    compare::Content,
+    deployment::{Deployment, Fault},
 };
 use crate::{
-    crew::Crew,
-    experiment::{Experiment, Stage},
+    experiment::{Experiment, RunContext},
+    run_result::Tally,
     schedule::{chosen_or_all, parse_minutes},
-    verdict::Tally,
+    task_group::TaskGroup,
 };
 
 /// Number of writer connections.
 const WRITERS: usize = 2;
 
 /// Minimum number of commits between two faults.
-const BETWEEN: u64 = 20;
+const COMMITS_BETWEEN_FAULTS: u64 = 20;
 
 /// Delay from a schema change to the fault, so that faults hit before, while and after the change
 /// is applied.
@@ -46,7 +46,7 @@ const DELAY_MS: Range<u64> = 0..40;
 
 /// A replica that makes no progress for this long is stuck. The initial copy backs off for at most
 /// a minute.
-const RECOVERY_MAX: Duration = Duration::from_secs(150);
+const RECOVERY_TIMEOUT: Duration = Duration::from_secs(150);
 
 /// Options of the `replica` scenario.
 #[derive(Debug, Args)]
@@ -92,9 +92,9 @@ impl Tally for Report {
 impl Experiment for Options {
     type Tally = Report;
 
-    async fn run(&self, stage: &Stage, report: &mut Report) -> Result<()> {
+    async fn run(&self, stage: &RunContext, report: &mut Report) -> Result<()> {
         let mut run = Run {
-            site: Box::pin(Site::open(stage, self.rows)).await?,
+            deployment: Box::pin(Deployment::open(stage, self.rows)).await?,
             random: stage.random(),
             commits: watch::Sender::new(0),
             report,
@@ -102,8 +102,11 @@ impl Experiment for Options {
         let (faults, deadline) = (chosen_or_all(&self.faults), Instant::now() + self.minutes);
         for in_copy in faults.iter().cycle() {
             let played = Box::pin(run.round(*in_copy, faults.to_vec())).await;
-            fs::copy(run.site.world.node.log_file(), stage.dir.join("node.log"))
-                .context("save the node's log")?;
+            fs::copy(
+                run.deployment.harness.node.log_file(),
+                stage.dir.join("node.log"),
+            )
+            .context("save the node's log")?;
             played?;
             if run.report.has_findings() || Instant::now() >= deadline {
                 break;
@@ -114,7 +117,7 @@ impl Experiment for Options {
 }
 
 struct Run<'a> {
-    site: Site,
+    deployment: Deployment,
     random: StdRng,
     commits: watch::Sender<u64>,
     report: &'a mut Report,
@@ -123,27 +126,40 @@ struct Run<'a> {
 impl Run<'_> {
     async fn round(&mut self, in_copy: Fault, faults: Vec<Fault>) -> Result<()> {
         self.report.rounds += 1;
-        let mut writers = Crew::default();
+        let mut writers = TaskGroup::default();
         for _ in 0..WRITERS {
-            let (url, seed) = (self.site.world.server.url("postgres"), self.random.random());
+            let (url, seed) = (
+                self.deployment.harness.server.url("postgres"),
+                self.random.random(),
+            );
             writers.spawn(|shift| load::write(url, seed, self.commits.clone(), shift));
         }
-        writers.beside(self.copy(in_copy)).await?;
-        writers.beside(self.follow(faults)).await?;
+        writers.run_alongside(self.copy(in_copy)).await?;
+        writers.run_alongside(self.follow(faults)).await?;
         if self.report.has_findings() {
             return Ok(());
         }
         writers.stop().await?;
-        (self.report.committed, self.report.ddl) = (*self.commits.borrow(), self.site.ddl_count);
-        if self.gets_on().await? {
+        (self.report.committed, self.report.ddl) =
+            (*self.commits.borrow(), self.deployment.ddl_count);
+        if self.check_progress().await? {
             self.compare().await?;
         }
-        self.site.world.node.run("replica rm r --yes").await?;
-        self.site
+        self.deployment
+            .harness
+            .node
+            .run("replica rm r --yes")
+            .await?;
+        self.deployment
             .replica
             .sql("DROP DATABASE r WITH (FORCE)")
             .await?;
-        self.site.world.server.sql(load::RESET).await.map(drop)
+        self.deployment
+            .harness
+            .server
+            .sql(load::RESET)
+            .await
+            .map(drop)
     }
 
     /// Adds a replica and injects a fault once its tables exist. A lock on its position table keeps
@@ -151,23 +167,23 @@ impl Run<'_> {
     async fn copy(&mut self, fault: Fault) -> Result<()> {
         // Run this DDL now. Later it would wait for the initial copy, which waits for this
         // function.
-        if self.site.alter_waits() {
-            self.site.alter().await?;
+        if self.deployment.alter_waits() {
+            self.deployment.alter().await?;
         }
-        self.site.replica.sql("CREATE DATABASE r").await?;
-        let locker = self.site.replica.session("r").await?;
+        self.deployment.replica.sql("CREATE DATABASE r").await?;
+        let locker = self.deployment.replica.session("r").await?;
         let positions = "CREATE SCHEMA pgcapture; CREATE TABLE pgcapture.sources (id text PRIMARY KEY, \
              commit pg_lsn, seq int, commit_ts timestamptz, mid bytea, apply_ts timestamptz)";
         locker.sql(positions).await?;
         locker
             .sql("BEGIN; LOCK pgcapture.sources IN SHARE MODE")
             .await?;
-        let url = self.site.link.url("r");
+        let url = self.deployment.link.url("r");
         let add = format!("replica add r --source {SOURCE} --follow --detach --url {url}");
-        self.site.world.node.run(&add).await?;
+        self.deployment.harness.node.run(&add).await?;
         self.until("SELECT to_regclass('accounts') IS NOT NULL")
             .await?;
-        self.strike(fault).await?;
+        self.inject_fault(fault).await?;
         *self.report.faults_in_copy.entry(fault).or_default() += 1;
         Ok(())
     }
@@ -177,35 +193,35 @@ impl Run<'_> {
         faults.shuffle(&mut self.random);
         for fault in faults {
             let mut commits = self.commits.subscribe();
-            let wanted = *commits.borrow() + BETWEEN;
-            let written = timeout(PATIENCE, commits.wait_for(|count| *count >= wanted));
+            let wanted = *commits.borrow() + COMMITS_BETWEEN_FAULTS;
+            let written = timeout(TIMEOUT, commits.wait_for(|count| *count >= wanted));
             written
                 .await
                 .map(drop)
                 .context("timed out waiting for the writers to commit")?;
-            if !self.gets_on().await? {
+            if !self.check_progress().await? {
                 break;
             }
-            self.strike(fault).await?;
+            self.inject_fault(fault).await?;
             *self.report.faults_in_apply.entry(fault).or_default() += 1;
         }
         Ok(())
     }
 
-    async fn strike(&mut self, fault: Fault) -> Result<()> {
+    async fn inject_fault(&mut self, fault: Fault) -> Result<()> {
         eprintln!("round {}: {fault:?}", self.report.rounds);
-        self.site.alter().await?;
+        self.deployment.alter().await?;
         sleep(Duration::from_millis(self.random.random_range(DELAY_MS))).await;
-        self.site.strike(fault, &mut self.random).await
+        self.deployment.inject_fault(fault, &mut self.random).await
     }
 
     /// Polls the replica until the query returns true.
     async fn until(&self, question: &str) -> Result<Session> {
-        let replica = self.site.replica.session("r").await?;
-        until_within(question, RECOVERY_MAX, async || {
+        let replica = self.deployment.replica.session("r").await?;
+        until_within(question, RECOVERY_TIMEOUT, async || {
             match replica.value(question).await {
-                Ok(answer) if answer == "t" => Ok(()),
-                Ok(answer) => Err(answer),
+                Ok(response) if response == "t" => Ok(()),
+                Ok(response) => Err(response),
                 Err(error) => Err(format!("{error:#}")),
             }
         })
@@ -215,10 +231,10 @@ impl Run<'_> {
 
     /// Writes a marker to the source. Returns whether it reaches the replica and the replica is
     /// then in a state that the source has had.
-    async fn gets_on(&mut self) -> Result<bool> {
+    async fn check_progress(&mut self) -> Result<bool> {
         let mark: u64 = self.random.random();
         let write = format!("UPDATE accounts SET wide = '{mark}' WHERE id = 1");
-        self.site.world.server.sql(&write).await?;
+        self.deployment.harness.server.sql(&write).await?;
         let arrived = format!(
             "SELECT wide = '{mark}' FROM accounts, pgcapture.sources WHERE accounts.id = 1"
         );
@@ -226,8 +242,13 @@ impl Run<'_> {
             Ok(replica) if replica.value(load::INVARIANT).await? == "t" => return Ok(true),
             Ok(_) => "atomic: the replica is in a state that the source never had".to_owned(),
             Err(error) => {
-                let shown = self.site.world.node.ask("replica show r -o ndjson").await?;
-                format!("liveness: {error:#}; {}", shown.data)
+                let shown = self
+                    .deployment
+                    .harness
+                    .node
+                    .output("replica show r -o ndjson")
+                    .await?;
+                format!("liveness: {error:#}; {}", shown.stdout)
             }
         };
         self.report.findings.push(finding);
@@ -237,16 +258,17 @@ impl Run<'_> {
     /// Compares the databases, reporting only a difference that persists. A table that is being
     /// copied again may get its rows after the marker.
     async fn compare(&mut self) -> Result<()> {
-        let source = Content::read(&self.site.world.server.session("postgres").await?).await?;
+        let source =
+            Content::read(&self.deployment.harness.server.session("postgres").await?).await?;
         self.report.rows_compared += source.count();
         let (session, deadline) = (
-            self.site.replica.session("r").await?,
-            Instant::now() + PATIENCE,
+            self.deployment.replica.session("r").await?,
+            Instant::now() + TIMEOUT,
         );
         loop {
             let replica = Content::read(&session).await?;
             let ((lost, lacks), (surplus, has)) =
-                (source.beyond(&replica), replica.beyond(&source));
+                (source.surplus_over(&replica), replica.surplus_over(&source));
             if lost + surplus == 0 {
                 return Ok(());
             }

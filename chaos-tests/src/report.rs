@@ -8,9 +8,9 @@ use std::{
 use serde::Serialize;
 
 use crate::{
-    checkers::{evidence::Evidence, findings::Violation, judge, unique},
+    checkers::{check_all, evidence::Evidence, findings::Violation, unique},
     history::event::Reader,
-    verdict::{Tally, Verdict},
+    run_result::{RunResult, Tally},
     workload::journal::Outcome,
 };
 
@@ -44,10 +44,10 @@ impl Report {
     /// Runs the checkers and builds the report.
     #[must_use]
     pub fn of(evidence: &Evidence) -> Self {
-        let findings = judge(evidence);
+        let findings = check_all(evidence);
         let mut report = Self {
             lost: findings.count("no_loss/lost"),
-            duplicated: unique::doubles(&findings),
+            duplicated: unique::duplicate_count(&findings),
             samples: evidence.samples().count() as u64,
             violations: findings.violations(),
             ..Self::default()
@@ -82,12 +82,12 @@ impl Tally for Report {
 /// Checks the files of a run. The result is a harness error if a file cannot be read or the source
 /// lost an acknowledged commit.
 #[must_use]
-pub fn judge_files(history: &Path, journal: &Path) -> Verdict<Report> {
+pub fn check_files(history: &Path, journal: &Path) -> RunResult<Report> {
     match Evidence::read(history, journal) {
         Ok(evidence) => {
             let (report, run) = (Report::of(&evidence), evidence.header);
-            Verdict::new(Some(run.scenario), run.seed, report, Ok(()))
+            RunResult::new(Some(run.scenario), run.seed, report, Ok(()))
         }
-        Err(error) => Verdict::new(Some("check".to_owned()), 0, Report::default(), Err(error)),
+        Err(error) => RunResult::new(Some("check".to_owned()), 0, Report::default(), Err(error)),
     }
 }

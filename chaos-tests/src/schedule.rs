@@ -33,7 +33,7 @@ impl Length {
     }
 
     /// Whether another fault is due, given the injected faults and the attempts so far.
-    pub(crate) fn goes_on(self, faults: u32, attempts: u32, elapsed: Duration) -> bool {
+    pub(crate) fn should_continue(self, faults: u32, attempts: u32, elapsed: Duration) -> bool {
         match self.kills {
             Some(wanted) => faults < wanted && attempts / ATTEMPTS_PER_FAULT < wanted,
             None => elapsed < self.minutes,

@@ -14,16 +14,16 @@ use tokio::time::{Instant, sleep};
 use crate::{
     checkers::evidence::Evidence,
     consumer::{Consumer, Progress},
-    crew::Crew,
-    experiment::Stage,
+    experiment::RunContext,
     history::{
         event::{Event, FaultOutcome, RunHeader},
         reader::Recording,
         recorder::Recorder,
         sampler::{Durable, sample},
     },
-    nemesis::{Strike, end_politely, revive, trouble_of},
+    nemesis::{Injection, failure_of, restart_if_exited, stop_gracefully},
     schedule::{Length, Pause},
+    task_group::TaskGroup,
     workload::{
         load::{LoadPlan, RunningLoad},
         schema::{ACCOUNTS, BALANCE},
@@ -31,7 +31,7 @@ use crate::{
 };
 
 /// After a fault is healed, every node must be ready within this time.
-const READY_WITHIN: Duration = Duration::from_secs(30);
+const READY_TIMEOUT: Duration = Duration::from_secs(30);
 
 /// Id of the marker that is committed last.
 pub(crate) const LAST_MARKER: i64 = 1_000_000;
@@ -53,15 +53,15 @@ pub(crate) struct Plan {
 }
 
 /// The running processes of a trial. The workload's tables must already exist.
-pub(crate) trait Site {
+pub(crate) trait Deployment {
     /// After a fault is healed, consumers must receive a new change within this time.
-    const RECOVERED_WITHIN: Duration = Duration::from_secs(30);
+    const RECOVERY_TIMEOUT: Duration = Duration::from_secs(30);
 
     /// After the last fault, consumers must catch up within this time.
-    const CAUGHT_UP_WITHIN: Duration = Duration::from_secs(60);
+    const CATCH_UP_TIMEOUT: Duration = Duration::from_secs(60);
 
     /// Whether to stop injecting faults once a node has failed to restart.
-    const GIVES_UP: bool = true;
+    const ABORTS_ON_NODE_FAILURE: bool = true;
 
     fn server(&self) -> &Server;
 
@@ -75,7 +75,7 @@ pub(crate) trait Site {
     /// name in the history and its outcome.
     ///
     /// Afterwards every process is running but not necessarily ready.
-    async fn strike(&mut self, number: u32, rng: &mut StdRng) -> Result<(String, Strike)>;
+    async fn inject_fault(&mut self, number: u32, rng: &mut StdRng) -> Result<(String, Injection)>;
 
     /// Records the whole change log in the history and stops all processes. Called after all faults
     /// are healed and all writers have stopped.
@@ -83,14 +83,18 @@ pub(crate) trait Site {
 }
 
 /// Runs a trial, shuts the deployment down and returns the evidence from its files.
-pub(crate) async fn run(stage: &Stage, plan: Plan, mut site: impl Site) -> Result<Evidence> {
+pub(crate) async fn run(
+    stage: &RunContext,
+    plan: Plan,
+    mut deployment: impl Deployment,
+) -> Result<Evidence> {
     let history = stage.dir.join("history.jsonl");
     let journal = stage.dir.join("journal.jsonl");
     let mut trial = Trial {
         recorder: Arc::new(Recorder::create(&history)?),
         consumers: Vec::new(),
-        sampler: Crew::default(),
-        is_given_up: false,
+        sampler: TaskGroup::default(),
+        is_aborted: false,
     };
     trial.recorder.record(Event::Run(RunHeader {
         seed: stage.seed,
@@ -103,28 +107,28 @@ pub(crate) async fn run(stage: &Stage, plan: Plan, mut site: impl Site) -> Resul
         transactions_per_second_min: plan.transactions_per_second_min,
     }))?;
     let played = Box::pin(async {
-        site.observe(&mut trial);
-        let dsn = site.server().url("postgres");
-        let sql = Session::connect_again(&dsn).await?;
+        deployment.observe(&mut trial);
+        let dsn = deployment.server().url("postgres");
+        let sql = Session::connect_with_retry(&dsn).await?;
         for consumer in &mut trial.consumers {
             consumer.subscribe(&sql).await?;
         }
         let mut load = RunningLoad::start(&plan.load, dsn, stage.seed, &journal).await?;
-        let faults = trial.break_things(&mut site, &plan, stage.random());
-        load.writers.beside(faults).await?;
+        let faults = trial.inject_faults(&mut deployment, &plan, stage.random());
+        load.writers.run_alongside(faults).await?;
         trial.recorder.record(Event::Load(load.stop().await?))?;
         load.resolve_unknown().await?;
-        site.conclude(&mut trial).await
+        deployment.conclude(&mut trial).await
     });
     let played = played.await;
     trial.recorder.finish()?;
     played.with_context(|| {
-        let nodes = site.nodes().into_iter();
-        let tails = nodes.map(|(name, node)| format!("{name}: {}\n", node.last_words()));
+        let nodes = deployment.nodes().into_iter();
+        let tails = nodes.map(|(name, node)| format!("{name}: {}\n", node.log_tail()));
         tails.collect::<String>()
     })?;
     // Checking needs a lot of memory, so stop the processes first.
-    drop(site);
+    drop(deployment);
     Evidence::read(&history, &journal)
 }
 
@@ -132,9 +136,9 @@ pub(crate) async fn run(stage: &Stage, plan: Plan, mut site: impl Site) -> Resul
 pub(crate) struct Trial {
     pub(crate) recorder: Arc<Recorder>,
     pub(crate) consumers: Vec<Consumer<Recording>>,
-    sampler: Crew,
+    sampler: TaskGroup,
     /// Set when a node failed to restart, which ends fault injection.
-    pub(crate) is_given_up: bool,
+    pub(crate) is_aborted: bool,
 }
 
 impl Trial {
@@ -146,22 +150,26 @@ impl Trial {
     }
 
     /// The fault loop: pause, check the nodes, inject a fault and wait for recovery.
-    async fn break_things(
+    async fn inject_faults(
         &mut self,
-        site: &mut impl Site,
+        deployment: &mut impl Deployment,
         plan: &Plan,
         mut rng: StdRng,
     ) -> Result<()> {
-        let mut made_progress = self.await_recovery(site).await?;
-        let (began, mut faults, mut attempts) = (Instant::now(), 0, 0);
-        while !self.is_given_up && plan.length.goes_on(faults, attempts, began.elapsed()) {
+        let mut made_progress = self.await_recovery(deployment).await?;
+        let (started, mut faults, mut attempts) = (Instant::now(), 0, 0);
+        while !self.is_aborted
+            && plan
+                .length
+                .should_continue(faults, attempts, started.elapsed())
+        {
             sleep(plan.pause.draw(&mut rng)).await;
-            self.await_nodes(site).await?;
-            if self.is_given_up {
+            self.await_nodes(deployment).await?;
+            if self.is_aborted {
                 break;
             }
-            let at = began.elapsed();
-            let struck = site.strike(attempts, &mut rng).await;
+            let at = started.elapsed();
+            let struck = deployment.inject_fault(attempts, &mut rng).await;
             let (name, strike) = struck.with_context(|| format!("at fault {}", faults + 1))?;
             let outcome = match strike.is_skipped {
                 true => FaultOutcome::Skipped,
@@ -172,11 +180,11 @@ impl Trial {
                 outcome,
                 made_progress,
             })?;
-            for (property, what) in strike.troubles {
-                self.recorder.trouble(property, what)?;
+            for (property, what) in strike.violations {
+                self.recorder.record_violation(property, what)?;
             }
             let healed = Instant::now();
-            made_progress = self.await_recovery(site).await?;
+            made_progress = self.await_recovery(deployment).await?;
             attempts += 1;
             if !strike.is_skipped {
                 faults += 1;
@@ -189,20 +197,21 @@ impl Trial {
 
     /// Waits until all nodes are ready. A node that exited unexpectedly is recorded as a violation
     /// and restarted.
-    async fn await_nodes<S: Site>(&mut self, site: &mut S) -> Result<()> {
-        for (name, node) in site.nodes() {
-            if let Some(what) = revive(node)? {
+    async fn await_nodes<S: Deployment>(&mut self, deployment: &mut S) -> Result<()> {
+        for (name, node) in deployment.nodes() {
+            if let Some(what) = restart_if_exited(node)? {
                 let what = format!("{name}: {what}");
-                self.recorder.trouble("node/died", what)?;
+                self.recorder.record_violation("node/died", what)?;
             }
-            let Some(what) = trouble_of(READY_WITHIN, "the node to be ready", node.ready()).await
+            let Some(what) = failure_of(READY_TIMEOUT, "the node to be ready", node.ready()).await
             else {
                 continue;
             };
-            let what = format!("{name}: {what}; {}", node.last_words());
-            self.recorder.trouble("liveness/node_not_ready", what)?;
-            self.is_given_up = S::GIVES_UP;
-            if !self.is_given_up && node.process().is_none() {
+            let what = format!("{name}: {what}; {}", node.log_tail());
+            self.recorder
+                .record_violation("liveness/node_not_ready", what)?;
+            self.is_aborted = S::ABORTS_ON_NODE_FAILURE;
+            if !self.is_aborted && node.process().is_none() {
                 node.launch()?;
             }
         }
@@ -210,19 +219,21 @@ impl Trial {
     }
 
     /// Waits for the nodes. Returns whether a change committed after that reached all consumers.
-    async fn await_recovery<S: Site>(&mut self, site: &mut S) -> Result<bool> {
-        self.await_nodes(site).await?;
-        if self.is_given_up {
+    async fn await_recovery<S: Deployment>(&mut self, deployment: &mut S) -> Result<bool> {
+        self.await_nodes(deployment).await?;
+        if self.is_aborted {
             return Ok(false);
         }
         // Retry, because PostgreSQL runs crash recovery after a walsender is killed.
         let end = until("PostgreSQL", async || {
-            let end = site.server().value("SELECT pg_current_wal_lsn() - '0/0'");
+            let end = deployment
+                .server()
+                .value("SELECT pg_current_wal_lsn() - '0/0'");
             end.await.map_err(|error| format!("{error:#}"))
         });
         let end: u64 = end.await?.parse()?;
         let is_new = |now: &Progress| now.lsn > end;
-        self.await_consumers("liveness/no_progress", S::RECOVERED_WITHIN, is_new)
+        self.await_consumers("liveness/no_progress", S::RECOVERY_TIMEOUT, is_new)
             .await
     }
 
@@ -235,8 +246,8 @@ impl Trial {
         is_there: impl Fn(&Progress) -> bool,
     ) -> Result<bool> {
         for consumer in &mut self.consumers {
-            if let Err(what) = consumer.reaches(within, &is_there).await {
-                self.recorder.trouble(property, what)?;
+            if let Err(what) = consumer.wait_for(within, &is_there).await {
+                self.recorder.record_violation(property, what)?;
                 return Ok(false);
             }
         }
@@ -244,11 +255,11 @@ impl Trial {
     }
 
     /// Writes the last marker, waits until the consumers have received everything and stops them.
-    pub(crate) async fn catch_up<S: Site>(&mut self, site: &S) -> Result<()> {
+    pub(crate) async fn catch_up<S: Deployment>(&mut self, deployment: &S) -> Result<()> {
         let last = format!("INSERT INTO public.marker (id) VALUES ({LAST_MARKER})");
-        site.server().sql(&last).await?;
+        deployment.server().sql(&last).await?;
         let has_all = |now: &Progress| now.marker == LAST_MARKER && now.awaited == 0;
-        self.await_consumers("liveness/never_caught_up", S::CAUGHT_UP_WITHIN, has_all)
+        self.await_consumers("liveness/never_caught_up", S::CATCH_UP_TIMEOUT, has_all)
             .await?;
         self.stop_observers().await
     }
@@ -261,11 +272,11 @@ impl Trial {
     }
 
     /// Stops all nodes and records a violation for each that does not shut down gracefully.
-    pub(crate) async fn end_nodes(&self, site: &mut impl Site) -> Result<()> {
-        for (name, node) in site.nodes() {
-            if let Some(what) = end_politely(node).await {
+    pub(crate) async fn stop_nodes(&self, deployment: &mut impl Deployment) -> Result<()> {
+        for (name, node) in deployment.nodes() {
+            if let Some(what) = stop_gracefully(node).await {
                 let what = format!("{name}: {what}");
-                self.recorder.trouble("node/unclean_end", what)?;
+                self.recorder.record_violation("node/unclean_end", what)?;
             }
         }
         Ok(())

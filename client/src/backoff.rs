@@ -9,12 +9,12 @@ use std::time::Duration;
 use tokio::time::Instant;
 
 /// The initial delay, long enough for a node to restart its listener.
-const FIRST: Duration = Duration::from_millis(100);
+const INITIAL_DELAY: Duration = Duration::from_millis(100);
 /// The maximum delay. A node that comes back is found within this time.
-const LONGEST: Duration = Duration::from_secs(10);
+const MAX_DELAY: Duration = Duration::from_secs(10);
 /// A connection that lasts this long counts as successful even if it delivered nothing. A gateway
 /// rejects a session sooner, and an unresponsive gateway is detected sooner.
-const STEADY: Duration = Duration::from_secs(60);
+const STABLE_AFTER: Duration = Duration::from_secs(60);
 
 #[derive(Debug, Default)]
 pub(crate) struct Backoff {
@@ -24,9 +24,9 @@ pub(crate) struct Backoff {
 impl Backoff {
     /// Records a failure and returns the next delay. `random` is in `0.0..1.0`.
     pub(crate) fn next(&mut self, random: f64) -> Duration {
-        let full = FIRST
+        let full = INITIAL_DELAY
             .saturating_mul(1 << self.failures.min(10))
-            .min(LONGEST);
+            .min(MAX_DELAY);
         self.failures = self.failures.saturating_add(1);
         full.mul_f64(0.5 + random.clamp(0.0, 1.0) / 2.0)
     }
@@ -66,7 +66,10 @@ impl Attempts {
         limit: Option<Duration>,
         random: f64,
     ) -> Option<Duration> {
-        if self.began.is_some_and(|began| now - began >= STEADY) {
+        if self
+            .began
+            .is_some_and(|started| now - started >= STABLE_AFTER)
+        {
             self.succeeded();
         }
         let failing = now - *self.failing_since.get_or_insert(now);
@@ -89,7 +92,7 @@ mod tests {
             attempts.begin(at(hour * 3_600));
             let broke = at(hour * 3_600 + 3_599);
             let pause = attempts.failed(broke, limit, 1.0);
-            assert_eq!(pause, Some(FIRST), "hour {hour}");
+            assert_eq!(pause, Some(INITIAL_DELAY), "hour {hour}");
         }
         // From here on, every attempt is rejected after a few seconds.
         for second in (10_800..10_880).step_by(10) {

@@ -60,7 +60,7 @@ pub struct ClientBuilder {
     /// Paths of the client certificate and its key.
     identity_files: Option<(PathBuf, PathBuf)>,
     /// Node addresses discovered from the cluster.
-    learned: OnceLock<Vec<String>>,
+    discovered: OnceLock<Vec<String>>,
     connect_timeout: Duration,
     keepalive: Option<Duration>,
     stream_window: u32,
@@ -180,14 +180,14 @@ impl ClientBuilder {
         let mut last = Error::Config("no endpoint".to_owned());
         for endpoint in client.inner.endpoints()? {
             match connect(&endpoint).await {
-                Ok(channel) => match members::learn(&client, channel).await {
+                Ok(channel) => match members::discover(&client, channel).await {
                     Ok(learned) => {
-                        client.inner.learned.get_or_init(|| learned);
+                        client.inner.discovered.get_or_init(|| learned);
                         return Ok(client);
                     }
                     // The node rejected our certificate. That shows only on the first call, not
                     // when connecting.
-                    Err(status) => last = trust::not_opened(&endpoint, status),
+                    Err(status) => last = trust::open_error(&endpoint, status),
                 },
                 Err(error) => last = error,
             }
@@ -221,12 +221,12 @@ impl ClientBuilder {
                 "no endpoint; specify one, for example http://n1:7700".to_owned(),
             ));
         }
-        let learned = self.learned.get().map_or(&[][..], Vec::as_slice);
+        let learned = self.discovered.get().map_or(&[][..], Vec::as_slice);
         Ok(members::join(addresses, learned))
     }
 
     /// Number of configured endpoints. Discovered endpoints come after them.
-    pub(crate) fn given_count(&self) -> usize {
+    pub(crate) fn configured_count(&self) -> usize {
         let parts = self.endpoints.split(',');
         parts.filter(|part| !part.trim().is_empty()).count()
     }
@@ -317,7 +317,7 @@ fn read(path: &PathBuf) -> Result<Vec<u8>, Error> {
 /// Connects to one node.
 pub(crate) async fn connect(endpoint: &Endpoint) -> Result<Channel, Error> {
     let connected = endpoint.connect().await;
-    connected.map_err(|source| trust::not_connected(endpoint, source))
+    connected.map_err(|source| trust::connect_error(endpoint, source))
 }
 
 impl Client {
@@ -332,7 +332,7 @@ impl Client {
             ca_file: None,
             ca_pem: None,
             identity_files: None,
-            learned: OnceLock::new(),
+            discovered: OnceLock::new(),
             connect_timeout: CONNECT_TIMEOUT,
             keepalive: Some(KEEPALIVE_INTERVAL),
             stream_window: STREAM_WINDOW,

@@ -29,7 +29,7 @@ use crate::{
     checkpoint::Checkpoint,
     decode::DecodeError,
     error::Error,
-    event::{Answer, Event},
+    event::{AckRoute, Event},
     events::{Hooks, settle_gap, settle_undecodable},
     raw::{Operation, RawChange, RawRow},
     raw_events::{RawEvent, RawEvents, RawMessage},
@@ -41,7 +41,7 @@ use pending::{Merge, Pending};
 
 /// Maximum number of buffered changes. At this limit, the oldest are delivered early. A gateway
 /// normally stops sooner, at the consumer's in-flight limit.
-const HELD_CHANGES: usize = 100_000;
+const BUFFERED_CHANGES_MAX: usize = 100_000;
 
 type KeyOf<K> = Box<dyn Fn(&RawRow) -> Result<K, DecodeError> + Send + Sync>;
 
@@ -81,7 +81,7 @@ impl Changes {
 }
 
 impl Merge for Changes {
-    fn is_behind(&self, other: &Self) -> bool {
+    fn is_after(&self, other: &Self) -> bool {
         self.is_newer_than(other)
     }
 
@@ -142,7 +142,7 @@ type Outcome = (u64, Option<Changes>);
 
 /// Queue through which delivered groups report their outcome.
 #[derive(Debug, Default)]
-pub(crate) struct Returns {
+pub(crate) struct OutcomeQueue {
     outcomes: Vec<Outcome>,
     waker: Option<Waker>,
 }
@@ -152,7 +152,7 @@ pub(crate) struct Returns {
 pub(crate) struct Group {
     id: u64,
     changes: Option<Changes>,
-    returns: Arc<Mutex<Returns>>,
+    returns: Arc<Mutex<OutcomeQueue>>,
 }
 
 impl Group {
@@ -198,7 +198,7 @@ pub struct Debounced<T, K> {
     hooks: Hooks,
     key: KeyOf<K>,
     pending: Pending<K, Changes>,
-    returns: Arc<Mutex<Returns>>,
+    returns: Arc<Mutex<OutcomeQueue>>,
     timer: Pin<Box<Sleep>>,
     /// A truncate that is held until all earlier changes have been delivered.
     barrier: Option<Box<Event<T>>>,
@@ -265,7 +265,7 @@ impl<T: Row, K: Clone + Eq + Hash> Debounced<T, K> {
                 self.ended = event.is_err();
                 return Poll::Ready(Some(event));
             }
-            let is_full = self.pending.held() >= HELD_CHANGES;
+            let is_full = self.pending.held() >= BUFFERED_CHANGES_MAX;
             if self.barrier.is_none() && !is_full {
                 match self.raw.poll_event(cx) {
                     Poll::Ready(Some(Ok(raw))) => {
@@ -296,7 +296,7 @@ impl<T: Row, K: Clone + Eq + Hash> Debounced<T, K> {
     fn take_returns(&mut self, cx: &Context<'_>) {
         let mut returns = self.returns.lock().unwrap_or_else(PoisonError::into_inner);
         for (id, changes) in returns.outcomes.drain(..) {
-            self.pending.answered(id, changes, Instant::now());
+            self.pending.complete(id, changes, Instant::now());
         }
         if !returns
             .waker
@@ -309,7 +309,7 @@ impl<T: Row, K: Clone + Eq + Hash> Debounced<T, K> {
 
     /// Returns the next event that is due, if any.
     fn due(&mut self) -> Result<Option<Event<T>>, Error> {
-        if self.pending.held() >= HELD_CHANGES {
+        if self.pending.held() >= BUFFERED_CHANGES_MAX {
             self.pending.release_all();
         }
         while let Some((id, changes)) = self.pending.next_due(Instant::now()) {
@@ -329,12 +329,12 @@ impl<T: Row, K: Clone + Eq + Hash> Debounced<T, K> {
                         change,
                         checkpoint,
                         micros,
-                        Answer::Group(Box::new(group)),
+                        AckRoute::Group(Box::new(group)),
                     )));
                 }
                 Err(error) => {
                     settle_undecodable(&mut self.raw, &self.hooks, &changes.tickets, error)?;
-                    self.pending.answered(id, None, Instant::now());
+                    self.pending.complete(id, None, Instant::now());
                 }
             }
         }
@@ -359,9 +359,9 @@ impl<T: Row, K: Clone + Eq + Hash> Debounced<T, K> {
                 if tables.iter().any(|(s, t)| s == T::SCHEMA && t == T::TABLE) =>
             {
                 let checkpoint = ticket.checkpoint().clone();
-                let answer = Answer::One(ticket);
+                let response = AckRoute::One(ticket);
                 self.pending.release_all();
-                let event = Event::new(Change::Truncate, checkpoint, commit_micros, answer);
+                let event = Event::new(Change::Truncate, checkpoint, commit_micros, response);
                 self.barrier = Some(Box::new(event));
             }
             RawMessage::Gap(gap) => {

@@ -74,7 +74,7 @@ pub enum DecodeErrorKind {
 #[derive(thiserror::Error)]
 #[error("cannot decode {place}: {kind}")]
 pub struct DecodeError {
-    place: Box<Place>,
+    place: Box<ColumnContext>,
     kind: DecodeErrorKind,
 }
 
@@ -89,7 +89,7 @@ impl fmt::Debug for DecodeError {
 
 /// The column that failed to decode, with its PostgreSQL and Rust types.
 #[derive(Debug)]
-struct Place {
+struct ColumnContext {
     schema: String,
     table: String,
     column: String,
@@ -97,7 +97,7 @@ struct Place {
     rust_type: &'static str,
 }
 
-impl Place {
+impl ColumnContext {
     fn new(row: &RawRow, column: &str, pg_type: String, rust_type: &'static str) -> Self {
         Self {
             schema: row.schema().to_owned(),
@@ -109,7 +109,7 @@ impl Place {
     }
 }
 
-impl fmt::Display for Place {
+impl fmt::Display for ColumnContext {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         let Self {
             schema,
@@ -128,7 +128,7 @@ impl fmt::Display for Place {
 
 impl DecodeError {
     pub(crate) fn missing(row: &RawRow, column: &str) -> Self {
-        let place = Place::new(row, column, "not sent".to_owned(), "a required field");
+        let place = ColumnContext::new(row, column, "not sent".to_owned(), "a required field");
         Self {
             place: Box::new(place),
             kind: DecodeErrorKind::Missing,
@@ -148,7 +148,7 @@ impl DecodeError {
             },
         };
         named.expect("writing to a string succeeds");
-        let place = Place::new(row, column, pg_type, type_name::<T>());
+        let place = ColumnContext::new(row, column, pg_type, type_name::<T>());
         Self {
             place: Box::new(place),
             kind: DecodeErrorKind::Value(error),
@@ -202,7 +202,7 @@ pub fn sql<T: for<'a> FromSql<'a>>(value: Value<'_>) -> Result<T, ValueError> {
         Value::Binary { oid, bytes } => match Type::from_oid(oid) {
             Some(known) if T::accepts(&known) => read(&known, bytes),
             Some(known) => convert::widened(&known, bytes),
-            None => convert::unnamed(bytes),
+            None => convert::read_custom_type(bytes),
         },
         Value::Text { oid, text } => {
             let known = Type::from_oid(oid).filter(|known| T::accepts(known));

@@ -20,10 +20,10 @@ pub(crate) const DEDUP_WINDOW: usize = 65_536;
 #[derive(Debug)]
 pub(crate) struct Acknowledged {
     /// Acknowledged checkpoints. None is later than `shown`.
-    known: BTreeSet<(u64, u32)>,
+    acked: BTreeSet<(u64, u32)>,
     limit: usize,
     /// The consumer's current position in the change order.
-    shown: (u64, u32),
+    position: (u64, u32),
     /// Starts at 1 and increases each time the stream rewinds.
     round: u64,
 }
@@ -31,9 +31,9 @@ pub(crate) struct Acknowledged {
 impl Acknowledged {
     pub(crate) fn new(limit: usize) -> Self {
         Self {
-            known: BTreeSet::new(),
+            acked: BTreeSet::new(),
             limit,
-            shown: (0, 0),
+            position: (0, 0),
             round: 1,
         }
     }
@@ -45,17 +45,17 @@ impl Acknowledged {
         checkpoint: &Checkpoint,
         last: Option<&Checkpoint>,
     ) -> (u64, bool) {
-        let is_known = self.known.contains(&key_of(checkpoint));
+        let is_known = self.acked.contains(&key_of(checkpoint));
         if !is_known {
             let place = if checkpoint.is_dump() {
                 last.map_or((0, 0), key_of)
             } else {
                 key_of(checkpoint)
             };
-            if place < self.shown {
-                self.go_back(place);
+            if place < self.position {
+                self.rewind(place);
             }
-            self.shown = place;
+            self.position = place;
         }
         (self.round, is_known)
     }
@@ -66,22 +66,22 @@ impl Acknowledged {
         if checkpoint.is_dump() || round != self.round {
             return;
         }
-        self.known.insert(key_of(checkpoint));
-        if self.known.len() > self.limit {
-            self.known.pop_first();
+        self.acked.insert(key_of(checkpoint));
+        if self.acked.len() > self.limit {
+            self.acked.pop_first();
         }
     }
 
     /// Forgets all checkpoints, so that every following message is delivered.
     pub(crate) fn forget(&mut self) {
-        self.go_back((0, 0));
+        self.rewind((0, 0));
     }
 
-    fn go_back(&mut self, place: (u64, u32)) {
+    fn rewind(&mut self, place: (u64, u32)) {
         self.round += 1;
-        self.shown = place;
-        while self.known.last().is_some_and(|last| *last > place) {
-            self.known.pop_last();
+        self.position = place;
+        while self.acked.last().is_some_and(|last| *last > place) {
+            self.acked.pop_last();
         }
     }
 }
@@ -131,7 +131,7 @@ mod tests {
     fn behind_a_change_that_fell_out_of_the_window_all_is_shown() {
         let mut acknowledged = Acknowledged::new(2);
         deliver(&mut acknowledged, 1..=3);
-        assert_eq!(acknowledged.known.len(), 2);
+        assert_eq!(acknowledged.acked.len(), 2);
         assert!(deliver(&mut acknowledged, 2..=3).is_empty());
         assert_eq!(deliver(&mut acknowledged, 1..=3), [1, 2, 3]);
     }
@@ -161,7 +161,7 @@ mod tests {
     }
 
     #[derive(Debug)]
-    struct World {
+    struct Model {
         acknowledged: Acknowledged,
         session: u32,
         /// The next change that the gateway sends, and the changes that it knows to be
@@ -171,18 +171,18 @@ mod tests {
         last: Option<Checkpoint>,
         /// Messages that the consumer has not applied yet: session, round, checkpoint, row and
         /// value.
-        shown: VecDeque<(u32, u64, Checkpoint, usize, u32)>,
+        unapplied: VecDeque<(u32, u64, Checkpoint, usize, u32)>,
         rows: [u32; ROWS],
     }
 
-    impl World {
+    impl Model {
         fn arrive(&mut self, checkpoint: Checkpoint, row: usize, value: u32) {
             let (round, is_known) = self.acknowledged.arrive(&checkpoint, self.last.as_ref());
             if is_known {
                 self.done.insert(value);
             } else {
                 let message = (self.session, round, checkpoint, row, value);
-                self.shown.push_back(message);
+                self.unapplied.push_back(message);
             }
         }
 
@@ -199,7 +199,7 @@ mod tests {
         }
 
         fn write(&mut self) {
-            if let Some((session, round, checkpoint, row, value)) = self.shown.pop_front() {
+            if let Some((session, round, checkpoint, row, value)) = self.unapplied.pop_front() {
                 self.rows[row] = value;
                 self.acknowledged.insert(&checkpoint, round);
                 if session == self.session && !checkpoint.is_dump() {
@@ -240,25 +240,25 @@ mod tests {
                 0..60,
             ),
         ) {
-            let mut world = World {
+            let mut harness = Model {
                 acknowledged: Acknowledged::new(4),
                 session: 1,
                 next: 1,
                 done: BTreeSet::new(),
                 last: None,
-                shown: VecDeque::new(),
+                unapplied: VecDeque::new(),
                 rows: [0; ROWS],
             };
             for step in &steps {
-                world.take(step);
+                harness.take(step);
             }
-            while world.next <= CHANGES {
-                world.change();
+            while harness.next <= CHANGES {
+                harness.change();
             }
-            while !world.shown.is_empty() {
-                world.write();
+            while !harness.unapplied.is_empty() {
+                harness.write();
             }
-            prop_assert_eq!(world.rows, [CHANGES, CHANGES - 1]);
+            prop_assert_eq!(harness.rows, [CHANGES, CHANGES - 1]);
         }
     }
 }

@@ -141,7 +141,7 @@ macro_rules! ask {
         let mut dumps = dumps(&$self.client).await?;
         let id = $self.id.clone();
         let request = authorized(&$self.client, $request { id })?;
-        answer(dumps.$method(request).await)
+        into_progress(dumps.$method(request).await)
     }};
 }
 
@@ -219,7 +219,7 @@ impl DumpHandle {
     }
 }
 
-fn answer(answered: Result<Response<Dump>, Status>) -> Result<DumpProgress, Error> {
+fn into_progress(answered: Result<Response<Dump>, Status>) -> Result<DumpProgress, Error> {
     Ok(answered?.into_inner().into())
 }
 

@@ -107,7 +107,7 @@ impl Error {
         match self {
             // `Untrusted` is retryable because certificate files are reread for every connection.
             Self::Connect { .. } | Self::Untrusted { .. } | Self::Timeout { .. } => true,
-            Self::Status { code, .. } => !is_definite(*code),
+            Self::Status { code, .. } => !is_permanent(*code),
             Self::Config(_)
             | Self::File { .. }
             | Self::Protocol(_)
@@ -139,7 +139,7 @@ impl From<tonic::Status> for Error {
 }
 
 /// Whether a status is permanent, so that a retry would get the same response.
-fn is_definite(code: Code) -> bool {
+fn is_permanent(code: Code) -> bool {
     matches!(
         code,
         Code::InvalidArgument

@@ -30,13 +30,13 @@ pub struct Event<T> {
     change: Change<T>,
     checkpoint: Checkpoint,
     commit_micros: u64,
-    answer: Answer,
+    ack_route: AckRoute,
     row: PhantomData<fn() -> T>,
 }
 
 /// How an event's acknowledgement is routed.
 #[derive(Debug)]
-pub(crate) enum Answer {
+pub(crate) enum AckRoute {
     One(Ticket),
     /// The handler runner acknowledges according to the handler's return value, unless the flag
     /// shows that the handler already called `ack` or `nack`.
@@ -50,13 +50,13 @@ impl<T: Row> Event<T> {
         change: Change<T>,
         checkpoint: Checkpoint,
         commit_micros: u64,
-        answer: Answer,
+        ack_route: AckRoute,
     ) -> Self {
         Self {
             change,
             checkpoint,
             commit_micros,
-            answer,
+            ack_route,
             row: PhantomData,
         }
     }
@@ -105,7 +105,7 @@ impl<T: Row> Event<T> {
     /// Splits the event into the change and a handle to acknowledge it, so that the change can be
     /// moved elsewhere for processing.
     pub fn split(self) -> (Change<T>, Unanswered) {
-        (self.change, Unanswered(self.answer))
+        (self.change, Unanswered(self.ack_route))
     }
 
     /// Acknowledges the change, so that the gateway need not deliver it again.
@@ -121,7 +121,7 @@ impl<T: Row> Event<T> {
     /// # Errors
     /// The stream was stopped or dropped.
     pub async fn ack(self) -> Result<(), Error> {
-        Unanswered(self.answer).ack().await
+        Unanswered(self.ack_route).ack().await
     }
 
     /// Requeues the change and reports the reason to the gateway.
@@ -133,14 +133,14 @@ impl<T: Row> Event<T> {
     /// # Errors
     /// The stream was stopped or dropped.
     pub async fn nack(self, reason: impl AsRef<str>) -> Result<(), Error> {
-        Unanswered(self.answer).nack(reason).await
+        Unanswered(self.ack_route).nack(reason).await
     }
 }
 
 /// The handle to acknowledge or requeue a change after [split](Event::split).
 #[derive(Debug)]
 #[must_use = "a change that is not acknowledged is delivered again"]
-pub struct Unanswered(Answer);
+pub struct Unanswered(AckRoute);
 
 impl Unanswered {
     /// Acknowledges the change; see [`Event::ack`].
@@ -149,12 +149,12 @@ impl Unanswered {
     /// The stream was stopped or dropped.
     pub async fn ack(self) -> Result<(), Error> {
         match self.0 {
-            Answer::One(ticket) => ticket.ack().await,
-            Answer::Handler(ticket, answered) => {
+            AckRoute::One(ticket) => ticket.ack().await,
+            AckRoute::Handler(ticket, answered) => {
                 answered.store(true, Ordering::Release);
                 ticket.ack().await
             }
-            Answer::Group(group) => group.ack().await,
+            AckRoute::Group(group) => group.ack().await,
         }
     }
 
@@ -164,12 +164,12 @@ impl Unanswered {
     /// The stream was stopped or dropped.
     pub async fn nack(self, reason: impl AsRef<str>) -> Result<(), Error> {
         match self.0 {
-            Answer::One(ticket) => ticket.nack(reason.as_ref()).await,
-            Answer::Handler(ticket, answered) => {
+            AckRoute::One(ticket) => ticket.nack(reason.as_ref()).await,
+            AckRoute::Handler(ticket, answered) => {
                 answered.store(true, Ordering::Release);
                 ticket.nack(reason.as_ref()).await
             }
-            Answer::Group(group) => {
+            AckRoute::Group(group) => {
                 tracing::debug!(reason = reason.as_ref(), "requeued a debounced change");
                 drop(group);
                 Ok(())
@@ -187,8 +187,8 @@ pub(crate) enum Typed<T> {
     Gap(Ticket, crate::Gap),
 }
 
-/// Decodes a raw message for `T`. `answer` builds the event's acknowledgement route.
-pub(crate) fn typed<T: Row>(raw: RawEvent, answer: impl FnOnce(Ticket) -> Answer) -> Typed<T> {
+/// Decodes a raw message for `T`. `response` builds the event's acknowledgement route.
+pub(crate) fn typed<T: Row>(raw: RawEvent, response: impl FnOnce(Ticket) -> AckRoute) -> Typed<T> {
     let RawEvent {
         message,
         ticket,
@@ -200,7 +200,7 @@ pub(crate) fn typed<T: Row>(raw: RawEvent, answer: impl FnOnce(Ticket) -> Answer
             change,
             checkpoint,
             commit_micros,
-            answer(ticket),
+            response(ticket),
         ))
     };
     match message {

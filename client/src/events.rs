@@ -25,7 +25,7 @@ use crate::{
     debounce::Debounced,
     decode::DecodeError,
     error::{Error, Gap},
-    event::{Answer, Event, Typed, typed},
+    event::{AckRoute, Event, Typed, typed},
     raw::RawRow,
     raw_events::RawEvents,
     row::Row,
@@ -170,7 +170,7 @@ impl<T: Row> Events<T> {
                 Some(Err(error)) => return Poll::Ready(Some(Err(error))),
                 None => return Poll::Ready(None),
             };
-            match typed::<T>(raw, Answer::One) {
+            match typed::<T>(raw, AckRoute::One) {
                 Typed::Event(event) => return Poll::Ready(Some(Ok(event))),
                 other @ (Typed::Unwanted(_) | Typed::Bad(..) | Typed::Gap(..)) => {
                     if let Err(error) = self.settle(other) {

@@ -25,7 +25,7 @@ use std::{
 use crate::{
     decode::DecodeError,
     error::Error,
-    event::{Answer, Event, Typed, typed},
+    event::{AckRoute, Event, Typed, typed},
     events::{Hooks, settle_gap},
     raw::{Operation, RawChange, RawRow, Value},
     raw_events::{RawEvent, RawEvents, RawMessage},
@@ -62,7 +62,7 @@ impl IntoAnswer for () {
 impl<A: IntoAnswer, E: fmt::Display> IntoAnswer for Result<A, E> {
     fn requeue_reason(self) -> Option<String> {
         match self {
-            Ok(answer) => answer.requeue_reason(),
+            Ok(response) => response.requeue_reason(),
             Err(error) => Some(error.to_string()),
         }
     }
@@ -294,7 +294,7 @@ where
     R::Output: IntoAnswer,
 {
     let answered = Arc::new(AtomicBool::new(false));
-    let keep = |ticket| Answer::Handler(ticket, Arc::clone(&answered));
+    let keep = |ticket| AckRoute::Handler(ticket, Arc::clone(&answered));
     let ticket: Ticket = raw.ticket.clone();
     let event = match typed::<T>(raw, keep) {
         Typed::Event(event) => event,

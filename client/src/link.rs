@@ -36,7 +36,7 @@ pub(crate) struct Plan {
     pub(crate) shared: Arc<Shared>,
     /// Whether acknowledgements may be combined into cumulative ones. Requires an ordered session
     /// with batches.
-    pub(crate) joins_acks: bool,
+    pub(crate) combines_acks: bool,
     pub(crate) credits: Option<u32>,
 }
 
@@ -45,9 +45,9 @@ pub(crate) struct Link {
     session: Arc<Session>,
     batch: Bytes,
     own: PollSender<CaptureRequest>,
-    owed: VecDeque<CaptureRequest>,
+    pending: VecDeque<CaptureRequest>,
     credits: Option<u32>,
-    unreplaced: u32,
+    used_credits: u32,
     /// The highest checkpoint of a change delivered in this session.
     last: Option<Checkpoint>,
 }
@@ -56,7 +56,7 @@ impl Plan {
     /// Connects and opens the call.
     pub(crate) async fn open(self, endpoint: Endpoint) -> Result<Link, Error> {
         let channel = connect(&endpoint).await?;
-        let (session, outgoing) = Session::new(Arc::clone(&self.shared), self.joins_acks);
+        let (session, outgoing) = Session::new(Arc::clone(&self.shared), self.combines_acks);
         let init = CaptureRequest {
             r#type: Some(Type::Init(self.init)),
         };
@@ -73,13 +73,13 @@ impl Plan {
         }
         let mut grpc =
             tonic::client::Grpc::new(channel).max_decoding_message_size(settings.message_limit());
-        let failed = |source| trust::not_connected(&endpoint, source);
+        let failed = |source| trust::connect_error(&endpoint, source);
         grpc.ready().await.map_err(failed)?;
         let path = PathAndQuery::from_static(CAPTURE);
         let incoming = grpc
             .streaming(request, path, CaptureCodec)
             .await
-            .map_err(|status| trust::not_opened(&endpoint, status))?
+            .map_err(|status| trust::open_error(&endpoint, status))?
             .into_inner();
         let own = PollSender::new(session.requests().clone());
         Ok(Link {
@@ -87,9 +87,9 @@ impl Plan {
             session,
             batch: Bytes::new(),
             own,
-            owed: VecDeque::new(),
+            pending: VecDeque::new(),
             credits: self.credits,
-            unreplaced: 0,
+            used_credits: 0,
             last: None,
         })
     }
@@ -112,12 +112,12 @@ impl Link {
 
     /// Queues requests that the client generates itself. They are sent before the next message is
     /// read.
-    pub(crate) fn owe(&mut self, requests: impl IntoIterator<Item = CaptureRequest>) {
-        self.owed.extend(requests);
+    pub(crate) fn queue(&mut self, requests: impl IntoIterator<Item = CaptureRequest>) {
+        self.pending.extend(requests);
     }
 
-    pub(crate) fn take_owed(&mut self) -> VecDeque<CaptureRequest> {
-        std::mem::take(&mut self.owed)
+    pub(crate) fn take_pending(&mut self) -> VecDeque<CaptureRequest> {
+        std::mem::take(&mut self.pending)
     }
 
     /// Polls for the next message and whether it ends its batch. Returns `None` at the end of the
@@ -126,7 +126,7 @@ impl Link {
         &mut self,
         cx: &mut Context<'_>,
     ) -> Poll<Result<Option<(Parsed, bool)>, Error>> {
-        ready!(self.poll_owed(cx));
+        ready!(self.poll_pending(cx));
         loop {
             if let Some(parsed) = wire::next_of_batch(&mut self.batch)? {
                 self.count();
@@ -135,7 +135,7 @@ impl Link {
             }
             let bytes = match ready!(std::pin::Pin::new(&mut self.incoming).poll_next(cx)) {
                 None => return Poll::Ready(Ok(None)),
-                Some(answer) => answer?,
+                Some(response) => response?,
             };
             let parsed = wire::parse(&bytes)?;
             if let Body::Batch(batch) = parsed.body {
@@ -147,14 +147,14 @@ impl Link {
         }
     }
 
-    fn poll_owed(&mut self, cx: &mut Context<'_>) -> Poll<()> {
-        while !self.owed.is_empty() {
+    fn poll_pending(&mut self, cx: &mut Context<'_>) -> Poll<()> {
+        while !self.pending.is_empty() {
             let reserved = ready!(self.own.poll_reserve(cx)).is_ok();
-            if let Some(request) = self.owed.pop_front()
+            if let Some(request) = self.pending.pop_front()
                 && !(reserved && self.own.send_item(request).is_ok())
             {
                 // The connection is closed. The incoming stream will report that next.
-                self.owed.clear();
+                self.pending.clear();
             }
         }
         Poll::Ready(())
@@ -163,10 +163,10 @@ impl Link {
     /// Counts a received message, and replenishes the credits once half of them are used.
     fn count(&mut self) {
         let Some(credits) = self.credits else { return };
-        self.unreplaced += 1;
-        if self.unreplaced.saturating_mul(2) >= credits {
-            self.owed.push_back(credit(self.unreplaced));
-            self.unreplaced = 0;
+        self.used_credits += 1;
+        if self.used_credits.saturating_mul(2) >= credits {
+            self.pending.push_back(credit(self.used_credits));
+            self.used_credits = 0;
         }
     }
 }

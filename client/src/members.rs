@@ -12,33 +12,33 @@ use tonic::{Status, transport::Channel};
 use crate::{client::Client, dump::authorized, trust};
 
 /// Timeout for the discovery call. It is short because the node responds from memory.
-const ANSWER_MAX: Duration = Duration::from_secs(1);
+const DISCOVERY_TIMEOUT: Duration = Duration::from_secs(1);
 
 /// Maximum number of discovered addresses: more than a cluster has voters, but few enough to try
 /// them all.
-const LEARNED_MAX: usize = 16;
+const DISCOVERED_MAX: usize = 16;
 
 /// Asks a node for the members' addresses. Returns an empty list if the node does not provide them.
 ///
 /// # Errors
 ///
 /// The node rejects the client certificate.
-pub(crate) async fn learn(client: &Client, channel: Channel) -> Result<Vec<String>, Status> {
+pub(crate) async fn discover(client: &Client, channel: Channel) -> Result<Vec<String>, Status> {
     let Ok(request) = authorized(client, GetClusterRequest {}) else {
         return Ok(Vec::new());
     };
     let mut cluster = ClusterClient::new(channel);
-    let asked = tokio::time::timeout(ANSWER_MAX, cluster.get_cluster(request)).await;
-    let answer = match asked {
-        Ok(Ok(answer)) => answer,
-        Ok(Err(status)) if trust::distrust(&status).is_some() => return Err(status),
+    let asked = tokio::time::timeout(DISCOVERY_TIMEOUT, cluster.get_cluster(request)).await;
+    let response = match asked {
+        Ok(Ok(response)) => response,
+        Ok(Err(status)) if trust::cert_rejection(&status).is_some() => return Err(status),
         Ok(Err(_)) | Err(_) => return Ok(Vec::new()),
     };
-    let members = answer.into_inner().members.into_iter();
+    let members = response.into_inner().members.into_iter();
     let addresses = members.map(|member| member.address);
     Ok(addresses
         .filter(|address| !address.is_empty())
-        .take(LEARNED_MAX)
+        .take(DISCOVERED_MAX)
         .collect())
 }
 

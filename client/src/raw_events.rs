@@ -38,7 +38,7 @@ const POLL_BUDGET: usize = 256;
 const STOP_TIMEOUT: Duration = Duration::from_secs(5);
 /// How long `subscribe` waits for the gateway's first response before it returns anyway. Some
 /// gateways send nothing until there is a change.
-const FIRST_WORD: Duration = Duration::from_secs(3);
+const FIRST_RESPONSE_TIMEOUT: Duration = Duration::from_secs(3);
 /// Seconds from the Unix epoch to PostgreSQL's epoch, 2000-01-01.
 const POSTGRES_EPOCH: u64 = 946_684_800;
 
@@ -177,7 +177,7 @@ impl RawEvents {
         let endpoints = plan.client.settings().endpoints()?;
         // Start at a random configured address. A discovered address may be reachable only by other
         // nodes.
-        let node = rand::random_range(0..plan.client.settings().given_count().max(1));
+        let node = rand::random_range(0..plan.client.settings().configured_count().max(1));
         let mut events = Self {
             state: State::Disconnected,
             plan,
@@ -189,7 +189,7 @@ impl RawEvents {
         let mut last = Error::Closed;
         for _ in 0..events.endpoints.len() {
             let mut opening = events.opening();
-            match tokio::time::timeout(FIRST_WORD, &mut opening).await {
+            match tokio::time::timeout(FIRST_RESPONSE_TIMEOUT, &mut opening).await {
                 Ok(Ok(link)) => {
                     events.state = State::Open(Box::new(link));
                     return Ok(events);
@@ -244,7 +244,7 @@ impl RawEvents {
         if let State::Open(link) = &mut self.state
             && ticket.is_of(link.session())
         {
-            link.owe(requests);
+            link.queue(requests);
         }
     }
 
@@ -369,7 +369,7 @@ impl RawEvents {
             | Body::Logical(_)
             | Body::Gap(_)
             | Body::Batch(_)
-            | Body::Unknown) => rare(body)?,
+            | Body::Unknown) => decode_uncommon(body)?,
         };
         if commit_micros == 0 && !ticket.checkpoint().is_dump() {
             commit_micros = self.transaction_micros;
@@ -381,7 +381,7 @@ impl RawEvents {
                 commit_micros,
             })),
             Some(_) | None => {
-                link.owe(ticket.requests().into_iter().flatten());
+                link.queue(ticket.requests().into_iter().flatten());
                 Ok(None)
             }
         }
@@ -392,7 +392,7 @@ const UNREADABLE: Error = Error::Protocol("a message cannot be parsed");
 
 /// Decodes the message kinds that need no fast path. Returns `None` for kinds added by a later
 /// version.
-fn rare(body: Body) -> Result<Option<RawMessage>, Error> {
+fn decode_uncommon(body: Body) -> Result<Option<RawMessage>, Error> {
     Ok(Some(match body {
         Body::Commit(bytes) => {
             let commit = proto::Commit::decode(bytes).map_err(|_| UNREADABLE)?;
@@ -430,7 +430,7 @@ fn rare(body: Body) -> Result<Option<RawMessage>, Error> {
 /// Sends the pending requests, half-closes the call, and reads until the gateway ends the stream.
 async fn finish(mut link: Link) -> Result<(), Error> {
     let session = Arc::clone(link.session());
-    for request in link.take_owed().into_iter().chain(session.flush()) {
+    for request in link.take_pending().into_iter().chain(session.flush()) {
         session.send(request).await.or_else(ignore_closed)?;
     }
     session.close();
@@ -473,7 +473,7 @@ mod tests {
             undone_transactions: Some(7),
             ..proto::Gap::default()
         };
-        let read = rare(Body::Gap(gap.encode_to_vec().into())).unwrap();
+        let read = decode_uncommon(Body::Gap(gap.encode_to_vec().into())).unwrap();
         let Some(RawMessage::Gap(gap)) = read else {
             panic!("{read:?}")
         };

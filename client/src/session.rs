@@ -16,7 +16,7 @@
 //!   deliveries were acknowledged.
 //! - A session sends no more cumulative acknowledgements after a nack or a redelivery.
 
-mod ack_line;
+mod ack_combiner;
 
 use std::{
     future::Future as _,
@@ -40,8 +40,8 @@ use crate::{
     dedup::{Acknowledged, DEDUP_WINDOW},
     error::Error,
 };
-pub(crate) use ack_line::Place;
-use ack_line::{AckLine, ack};
+pub(crate) use ack_combiner::DeliveryPosition;
+use ack_combiner::{AckCombiner, ack};
 
 /// Capacity of the queue of outgoing acknowledgements. It exceeds a gateway's default in-flight
 /// limit per session, so a consumer waits only if the gateway reads slowly.
@@ -84,7 +84,7 @@ pub(crate) struct Session {
     shared: Arc<Shared>,
     /// Set only for ordered sessions with batches. With a single active session, every earlier
     /// change was delivered to this session, so a cumulative acknowledgement is exact.
-    line: Option<Mutex<AckLine>>,
+    combiner: Option<Mutex<AckCombiner>>,
 }
 
 /// The handle for acknowledging or requeuing one delivered change.
@@ -92,7 +92,7 @@ pub(crate) struct Session {
 pub(crate) struct Ticket {
     session: Arc<Session>,
     checkpoint: Checkpoint,
-    place: Place,
+    position: DeliveryPosition,
     /// The deduplication round in which the change was delivered.
     round: u64,
     /// If set, the ticket sends nothing, and stores the reason of a negative acknowledgement here.
@@ -107,13 +107,13 @@ impl Session {
             queue,
             closing: Some(Box::pin(closing.clone().cancelled_owned())),
         };
-        let line = joins_acks.then(Mutex::default);
+        let combiner = joins_acks.then(Mutex::default);
         (
             Arc::new(Self {
                 requests,
                 closing,
                 shared,
-                line,
+                combiner,
             }),
             outgoing,
         )
@@ -135,11 +135,13 @@ impl Session {
         let known = self.shared.acknowledged();
         let (round, is_repeated) =
             known.map_or((0, false), |mut known| known.arrive(&checkpoint, last));
-        let index = self.line().map_or(0, |mut line| line.deliver(&checkpoint));
+        let index = self
+            .combiner()
+            .map_or(0, |mut line| line.deliver(&checkpoint));
         let ticket = Ticket {
             session: Arc::clone(self),
             checkpoint,
-            place: Place { index, ends_batch },
+            position: DeliveryPosition { index, ends_batch },
             round,
             deferred: None,
         };
@@ -151,22 +153,22 @@ impl Session {
         self.closing.cancel();
     }
 
-    fn line(&self) -> Option<MutexGuard<'_, AckLine>> {
-        self.line
+    fn combiner(&self) -> Option<MutexGuard<'_, AckCombiner>> {
+        self.combiner
             .as_ref()
             .map(|line| line.lock().unwrap_or_else(PoisonError::into_inner))
     }
 
     /// Stops combining acknowledgements and returns the pending cumulative one, if any.
     pub(crate) fn flush(&self) -> Option<CaptureRequest> {
-        self.line().and_then(|mut line| line.break_off())
+        self.combiner().and_then(|mut line| line.disable())
     }
 
     pub(crate) async fn send(&self, request: CaptureRequest) -> Result<(), Error> {
-        let Err(refused) = self.requests.try_send(request) else {
+        let Err(rejected) = self.requests.try_send(request) else {
             return Ok(());
         };
-        let sent = match refused {
+        let sent = match rejected {
             mpsc::error::TrySendError::Full(request) => self.requests.send(request).await.is_ok(),
             mpsc::error::TrySendError::Closed(_) => false,
         };
@@ -239,9 +241,9 @@ impl Ticket {
         if let Some(mut known) = self.session.shared.acknowledged() {
             known.insert(&self.checkpoint, self.round);
         }
-        match self.session.line() {
+        match self.session.combiner() {
             None => [Some(ack(&self.checkpoint, false)), None],
-            Some(mut line) => line.acknowledge(&self.checkpoint, self.place),
+            Some(mut line) => line.acknowledge(&self.checkpoint, self.position),
         }
     }
 }

@@ -205,7 +205,7 @@ impl Subscribe {
             client: self.client,
             init,
             shared,
-            joins_acks: self.options.ordered && self.options.batch_size.is_some(),
+            combines_acks: self.options.ordered && self.options.batch_size.is_some(),
             credits: self.options.credits,
         })
         .await

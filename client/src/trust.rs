@@ -15,17 +15,17 @@ use tonic::{Status, transport::Endpoint};
 use crate::error::Error;
 
 /// Substrings of the TLS library's errors when either side rejects a certificate.
-const DISTRUST: [&str; 2] = ["invalid peer certificate", "received fatal alert"];
+const CERT_ERROR_PATTERNS: [&str; 2] = ["invalid peer certificate", "received fatal alert"];
 
 /// Hint that is appended if a TLS connection broke without a reason.
-const PERHAPS: &str = "a node closes the connection this way when it rejects this client's certificate; if \
+const CLIENT_CERT_HINT: &str = "a node closes the connection this way when it rejects this client's certificate; if \
                        its [tls] client_ca is set, pass a certificate from that CA with identity_files";
 
 /// Describes the certificate rejection that caused a call to fail, if any.
 ///
 /// Only the status's source is inspected, which is set for transport errors. A status that the node
 /// returned has no source, and its message may be about other nodes' certificates.
-pub(crate) fn distrust(status: &Status) -> Option<String> {
+pub(crate) fn cert_rejection(status: &Status) -> Option<String> {
     said_by(status.source()?)
 }
 
@@ -34,22 +34,24 @@ fn said_by(error: &(dyn std::error::Error + 'static)) -> Option<String> {
     let mut innermost = None;
     while let Some(error) = cause {
         let text = error.to_string();
-        let found = DISTRUST.iter().find_map(|words| text.find(words));
+        let found = CERT_ERROR_PATTERNS
+            .iter()
+            .find_map(|words| text.find(words));
         // Keep the innermost match, because outer errors repeat it with extra text.
         innermost = found
             .and_then(|at| text.get(at..).map(str::to_owned))
             .or(innermost);
         cause = error.source();
     }
-    let said = innermost?;
-    Some(match said.strip_prefix("received fatal alert: ") {
+    let output = innermost?;
+    Some(match output.strip_prefix("received fatal alert: ") {
         Some(alert) => format!("the node rejected this client's certificate ({alert})"),
-        None => said.replacen("peer certificate", "certificate of the node", 1),
+        None => output.replacen("peer certificate", "certificate of the node", 1),
     })
 }
 
 /// Converts a failure to connect into an `Error`.
-pub(crate) fn not_connected(endpoint: &Endpoint, source: tonic::transport::Error) -> Error {
+pub(crate) fn connect_error(endpoint: &Endpoint, source: tonic::transport::Error) -> Error {
     let name = endpoint.uri().to_string();
     match said_by(&source) {
         Some(reason) => Error::Untrusted {
@@ -64,8 +66,8 @@ pub(crate) fn not_connected(endpoint: &Endpoint, source: tonic::transport::Error
 }
 
 /// Converts the status of a call that failed before any response into an `Error`.
-pub(crate) fn not_opened(endpoint: &Endpoint, status: Status) -> Error {
-    if let Some(reason) = distrust(&status) {
+pub(crate) fn open_error(endpoint: &Endpoint, status: Status) -> Error {
+    if let Some(reason) = cert_rejection(&status) {
         return Error::Untrusted {
             endpoint: endpoint.uri().to_string(),
             reason,
@@ -76,7 +78,7 @@ pub(crate) fn not_opened(endpoint: &Endpoint, status: Status) -> Error {
     if is_broken && is_secure {
         return Error::Status {
             code: status.code(),
-            message: format!("{}; {PERHAPS}", status.message()),
+            message: format!("{}; {CLIENT_CERT_HINT}", status.message()),
         };
     }
     status.into()
@@ -90,21 +92,21 @@ mod tests {
 
     fn said_by(endpoint: &'static str, cause: &str) -> String {
         let status = Status::from_error(Box::new(io::Error::other(cause.to_owned())));
-        not_opened(&Endpoint::from_static(endpoint), status).to_string()
+        open_error(&Endpoint::from_static(endpoint), status).to_string()
     }
 
     #[test]
     fn a_certificate_that_is_refused_is_named_with_the_next_step() {
-        let said = said_by("https://n1:7700", "received fatal alert: UnknownCA");
+        let output = said_by("https://n1:7700", "received fatal alert: UnknownCA");
         assert!(
-            said.contains("this client's certificate (UnknownCA)"),
-            "{said}"
+            output.contains("this client's certificate (UnknownCA)"),
+            "{output}"
         );
-        assert!(said.contains("next: "), "{said}");
-        let said = said_by("https://n1:7700", "invalid peer certificate: UnknownIssuer");
+        assert!(output.contains("next: "), "{output}");
+        let output = said_by("https://n1:7700", "invalid peer certificate: UnknownIssuer");
         assert!(
-            said.contains("invalid certificate of the node: UnknownIssuer"),
-            "{said}"
+            output.contains("invalid certificate of the node: UnknownIssuer"),
+            "{output}"
         );
     }
 
@@ -112,10 +114,10 @@ mod tests {
     fn a_connection_that_breaks_without_a_word_may_be_for_a_certificate() {
         assert!(said_by("https://n1:7700", "broken pipe").contains("identity_files"));
         assert!(!said_by("http://n1:7700", "broken pipe").contains("identity_files"));
-        let answer = Status::unavailable("node is draining");
-        let answer = not_opened(&Endpoint::from_static("https://n1:7700"), answer);
-        assert!(!answer.to_string().contains("identity_files"));
-        let answer = Status::unavailable("n2 does not answer: invalid peer certificate: Expired");
-        assert_eq!(distrust(&answer), None, "it speaks of another node");
+        let response = Status::unavailable("node is draining");
+        let response = open_error(&Endpoint::from_static("https://n1:7700"), response);
+        assert!(!response.to_string().contains("identity_files"));
+        let response = Status::unavailable("n2 does not answer: invalid peer certificate: Expired");
+        assert_eq!(cert_rejection(&response), None, "it speaks of another node");
     }
 }

@@ -4,6 +4,7 @@
 //! and `pgcapture`; only `start` and `dev` run a node. Every failure prints a next step and exits
 //! with a code from the table in [`pgcapture_cli::failure`].
 
+mod admin_calls;
 mod bench;
 mod cluster;
 mod completion;
@@ -11,7 +12,6 @@ mod config;
 mod dev;
 mod embedded;
 mod old_roles;
-mod orders;
 mod own_node;
 mod pg2pulsar;
 mod pulsar2pg;
@@ -24,9 +24,8 @@ use std::process::ExitCode;
 use clap::{CommandFactory as _, Parser, Subcommand};
 use futures_util::future::LocalBoxFuture;
 use pgcapture_cli::{
-    Global,
-    ask::{self, AskCommand},
-    cert, configure, explain,
+    Global, cert, configure, explain,
+    remote::{self, RemoteCommand},
 };
 use pgcapture_config::process;
 use pgcapture_server::app::Options;
@@ -77,7 +76,7 @@ pub enum Command {
     Version,
     /// Commands that call a running node.
     #[command(flatten)]
-    Ask(AskCommand),
+    Ask(RemoteCommand),
     /// Inspect and manage the cluster: leader, node health and ownership.
     #[command(subcommand)]
     Cluster(cluster::ClusterCommand),
@@ -121,7 +120,7 @@ impl Command {
     }
 
     /// Returns whether the command calls a running node, which may be any node of a cluster.
-    const fn asks_a_node(&self) -> bool {
+    const fn calls_node(&self) -> bool {
         matches!(self, Self::Ask(_) | Self::Cluster(_))
     }
 }
@@ -139,7 +138,7 @@ async fn run_command(cli: Cli) -> ExitCode {
     if cli.command.runs_node() {
         process::raise_open_files();
     }
-    if cli.command.asks_a_node()
+    if cli.command.calls_node()
         && let Some(all) = dev::every_node(&global.endpoint).await
     {
         global.endpoint = all;
@@ -154,7 +153,7 @@ async fn run_command(cli: Cli) -> ExitCode {
         Command::Gateway(args) => old_roles::gateway(&global, args).await,
         Command::Configure(args) => configure::run(&global, args).await,
         Command::Version => version::print(),
-        Command::Ask(command) => ask::run(&global, command).await,
+        Command::Ask(command) => remote::run(&global, command).await,
         Command::Cluster(command) => cluster::run(&global, command).await,
         Command::Cert(command) => cert::run(&global, command),
         Command::Bench(args) => bench::run(&global, args).await,

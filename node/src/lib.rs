@@ -17,6 +17,6 @@ pub mod embed {
     pub use crate::cli::run_node;
 }
 
-pub use pgcapture_cluster::{homes, logs, peer_log, peer_ranges, peers, raft, routes, store};
+pub use pgcapture_cluster::{logs, owners, peer_log, peer_ranges, peers, raft, routes, store};
 pub use pgcapture_config::config;
 pub use pgcapture_server::rpc;

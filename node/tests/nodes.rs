@@ -12,13 +12,14 @@
 /// Tests with three node processes. Whichever node dies, leaves, joins or has a bad disk, a
 /// consumer on another node receives every row once and in order.
 mod cluster {
-    mod doors;
+    mod auth;
+    mod dump_fixture;
     mod dump_roles;
     mod dumps;
     mod failover;
-    mod holes;
+    mod liveness_logging;
     mod log_moves;
-    mod neighbours;
+    mod missing_ranges;
     mod publication;
     mod recover;
     mod reopen;
@@ -32,22 +33,22 @@ mod cluster {
     mod tls;
     mod topics;
     mod upgrades;
-    mod work;
 }
 
 /// Tests with one node: user-visible behavior, failures and changes to the environment.
 mod one_node {
     mod bad_dumps;
     mod bad_sources;
+    mod checker;
     mod consumers;
     mod ddl;
     mod disk;
     mod dump_limits;
-    mod dump_words;
+    mod dump_output;
     mod dumps;
+    mod failed_sync;
     mod go_program;
     mod history;
-    mod judge;
     mod log_lines;
     mod logical_dumps;
     mod login;
@@ -55,22 +56,21 @@ mod one_node {
     mod outages;
     mod passwords;
     mod pglogical;
-    mod refused_sync;
     mod replicas;
     mod resolver;
     mod rows;
     mod search_path;
     mod sessions;
     mod sources;
-    mod story;
     mod tables;
     mod tail;
-    mod unnoticed;
+    mod transparency;
     mod upgrades;
     mod values;
     mod verify;
     mod version;
     mod wal_budget;
+    mod walkthrough;
     mod watch;
 }
 
@@ -81,7 +81,7 @@ mod one_node {
 /// wrote and lists of its public interfaces. A new release adds a directory and an entry in
 /// `RELEASES`. Existing files never change.
 mod released {
-    mod kept;
+    mod fixture;
     mod lists;
     mod live;
     mod releases;
@@ -93,9 +93,9 @@ mod released {
 }
 
 mod support {
+    pub(crate) mod assertions;
     pub(crate) mod clusters;
-    pub(crate) mod facts;
-    pub(crate) mod worlds;
+    pub(crate) mod setups;
 }
 
 /// The binary under test.

@@ -11,7 +11,7 @@ use pgcapture_engine::{
     delivery::{
         capture_options::CaptureOptions,
         filter::{Filter, go_regex},
-        ledger::{Ack, AckKind, Cursor, Ledger, ParcelBody, Part, SessionId, Slot, Terms},
+        ledger::{Ack, AckKind, BatchBody, Cursor, Ledger, Part, SessionId, SessionLimits, Slot},
     },
     log::batch::{BatchBuilder, EntryKind},
     lsn::{Lsn, PgTime},
@@ -29,7 +29,7 @@ fn at(number: u32) -> Checkpoint {
 
 fn delivered() -> Ledger {
     let mut ledger = Ledger::restore(Cursor::default(), false);
-    let terms = Terms {
+    let terms = SessionLimits {
         unacked_max: COUNT as usize,
         ack_timeout: None,
     };
@@ -46,7 +46,7 @@ fn delivered() -> Ledger {
             first: at(first),
             last: at(last),
             commit_time: PgTime(0),
-            body: Arc::new(ParcelBody {
+            body: Arc::new(BatchBody {
                 bytes: Bytes::from_static(&[0; 10]),
                 slots: (first..=last).map(slot).collect(),
             }),

@@ -46,6 +46,6 @@ pub mod recovery;
 
 pub use self::{
     conflict::OnConflict,
-    plan::{Misfit, Statement},
+    plan::{SchemaMismatch, Statement},
     sql::truncate,
 };

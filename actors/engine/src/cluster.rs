@@ -27,23 +27,23 @@ mod cursor;
 
 mod protocol;
 
-mod refusal;
+mod rejection;
 
 mod state;
 
 mod capture;
 
-mod hole;
+mod missing_range;
 
 mod node;
 
-mod home;
+mod ownership;
 
 mod route;
 
-mod answered;
+mod response_cache;
 
-mod agreed;
+mod replicated;
 
 pub mod liveness;
 
@@ -54,48 +54,48 @@ use std::collections::BTreeSet;
 use serde::{Deserialize, Serialize};
 
 pub use self::{
-    agreed::{Agreed, Outcome, Request, Touched},
-    answered::{ANSWERED_MAX, Answered, RequestId},
     capture::{GAPS_MAX, GAPS_TOTAL_MAX, NewPublication, SourceChange},
     cursor::{ACKED_RUNS_MAX, Cursor, CursorCommand, CursorTable, SubscriptionId},
     dump::{
-        COOL_DOWN_MAX, COOL_DOWNS_MAX, DUMP_RANGES_MAX, DUMP_TABLES_MAX, DUMPS_KEPT_MAX,
-        DUMPS_OPEN_MAX, Dump, DumpAction, DumpCommand, DumpOptions, DumpRefusal, DumpRule,
-        DumpState, DumpTable, FinishedRange, NewDump, NewLayout, Pin, PlannedTable, REPLANS_MAX,
-        TableFailure, TableLayout, WantedPages,
+        COOL_DOWN_MAX, COOL_DOWNS_MAX, DUMP_RANGES_MAX, DUMP_TABLES_MAX, DUMPS_OPEN_MAX,
+        DUMPS_RETAINED_MAX, Dump, DumpAction, DumpCommand, DumpOptions, DumpRejection, DumpRule,
+        DumpState, DumpTable, FinishedRange, NewDump, NewLayout, PageSelection, Pin, PlannedTable,
+        REPLANS_MAX, TableFailure, TableLayout,
     },
     follower::{ConflictRule, FOLLOWERS_MAX, Follower, FollowerAction, UnknownConflictRule},
-    hole::HOLES_MAX,
-    home::{Home, HomeClaim, HomeCommand},
+    missing_range::MISSING_RANGES_MAX,
     node::RECOVERY_EPOCHS,
+    ownership::{OwnershipClaim, OwnershipCommand, SubscriptionOwner},
     protocol::{
-        PROTOCOL_CONFLICT_RULE, PROTOCOL_FIFTH, PROTOCOL_FIRST, PROTOCOL_FOURTH, PROTOCOL_SECOND,
-        PROTOCOL_SEVENTH, PROTOCOL_SIXTH, PROTOCOL_STATE_TOPIC, PROTOCOL_THIRD, Spoken,
-        next_protocol,
+        PROTOCOL_BASE, PROTOCOL_CONFLICT_RULE, PROTOCOL_LOGICAL_REPLICAS, PROTOCOL_MISSING_RANGES,
+        PROTOCOL_PUBLICATION_OID, PROTOCOL_PULSAR_LOG, PROTOCOL_READER_MODE,
+        PROTOCOL_SERVER_HISTORY, PROTOCOL_STATE_TOPIC, VersionRange, next_protocol,
     },
     record::{SourceRecord, protocol_for_log},
-    refusal::{NODES_MAX, Refusal, SOURCES_MAX},
+    rejection::{NODES_MAX, Rejection, SOURCES_MAX},
     replica::{
         DEFAULT_LAG_MAX, DEFAULT_RANGES_MAX, RANGES_MAX_LIMIT, REPLICAS_MAX, Replica, ReplicaKind,
-        ReplicaRefusal,
+        ReplicaRejection,
     },
+    replicated::{Outcome, ReplicatedState, Request, StateDelta},
+    response_cache::{CACHED_RESPONSES_MAX, RequestId, ResponseCache},
     route::Route,
     source::{
-        InvalidName, NotAReference, OnGap, Origin, SecretRef, Source, UnknownOnGap, check_name,
+        InvalidName, InvalidSecretRef, OnGap, Origin, SecretRef, Source, UnknownOnGap, check_name,
     },
     state::{
-        Added, AddedFifth, AddedFourth, AddedSeventh, AddedSixth, AddedThird, Answer, Gap, Hole,
-        Homes, LetGo, Node, State,
+        Added, AddedFifth, AddedFourth, AddedSeventh, AddedSixth, AddedThird, CommandResponse,
+        ForcedAdvance, Gap, MissingRange, Node, State, SubscriptionOwners,
     },
     upgrade::{
-        Exchange, Phase, Pooler, Remark, Seam, Switchover, SwitchoverKind, SwitchoverStep, Upgrade,
-        UpgradeCommand, UpgradeRefusal,
+        CutoverPoint, OperatorMessage, Phase, Pooler, RoleSwap, Switchover, SwitchoverKind,
+        SwitchoverStep, Upgrade, UpgradeCommand, UpgradeRejection,
     },
 };
 use crate::{
     checkpoint::{Checkpoint, Epoch},
-    log::backend::LogPlace,
-    slot::{confirm, history::History, reader_choice::ReaderWish, wal_guard::WalWish},
+    log::backend::LogBackend,
+    slot::{confirm, history::History, reader_choice::ReaderMode, wal_guard::WalGuardOptions},
 };
 
 /// A change to the cluster state. It is either applied atomically or rejected.
@@ -155,25 +155,25 @@ pub enum Command {
         name: String,
     },
     /// Claims or releases ownership of subscriptions.
-    Home(HomeCommand),
+    Ownership(OwnershipCommand),
     /// Adds a source together with its WAL retention settings. Idempotent.
     AddGuardedSource {
         source: Box<Source>,
-        wish: WalWish,
+        mode: WalGuardOptions,
     },
     /// Sets how much WAL may be retained for a source. Idempotent.
     SetWalGuard {
         name: String,
         /// Unset values fall back to the node's configuration.
-        wish: WalWish,
+        mode: WalGuardOptions,
     },
     /// Records a deliberate advance of a source's slot, even past changes that consumers have not
     /// received. The next owner declares a gap for the changes that it cannot deliver, and
     /// continues. Rejected for a stale epoch.
-    LetGo {
+    ForceAdvance {
         name: String,
         epoch: Epoch,
-        let_go: LetGo,
+        forced_advance: ForcedAdvance,
     },
     /// Raises the cluster protocol version by one. Rejected if the cluster has a node that is not
     /// in `nodes`. Idempotent.
@@ -212,8 +212,8 @@ pub enum Command {
         change: SourceChange,
     },
     /// Records that the change log of a source's owner lacks changes that other nodes may hold (see
-    /// [`Hole`]). Rejected for a stale epoch, and before protocol version 4. Idempotent.
-    NoteHole {
+    /// [`MissingRange`]). Rejected for a stale epoch, and before protocol version 4. Idempotent.
+    RecordMissingRange {
         name: String,
         epoch: Epoch,
         /// Checkpoint of the gap entry that marks the missing range.
@@ -244,7 +244,7 @@ pub enum Command {
         name: String,
         /// The epoch in which the copy finished.
         epoch: Epoch,
-        to: LogPlace,
+        to: LogBackend,
         /// The end position of the copy.
         end: confirm::Origin,
     },
@@ -257,7 +257,7 @@ pub enum Command {
     /// version 7. Idempotent.
     SetReader {
         name: String,
-        reader: ReaderWish,
+        reader: ReaderMode,
     },
 }
 
@@ -276,27 +276,27 @@ impl Command {
     #[must_use]
     pub fn add(record: SourceRecord) -> Self {
         match record.log {
-            LogPlace::Embedded => Self::AddGuardedSource {
+            LogBackend::Embedded => Self::AddGuardedSource {
                 source: Box::new(record.source),
-                wish: record.wal,
+                mode: record.wal,
             },
-            LogPlace::Pulsar(_) | LogPlace::Followed(_) => Self::AddRecord(Box::new(record)),
+            LogBackend::Pulsar(_) | LogBackend::Followed(_) => Self::AddRecord(Box::new(record)),
         }
     }
 
     /// Returns the minimum cluster protocol version for proposing this command. Nodes of an older
     /// version cannot decode it.
     #[must_use]
-    pub fn since(&self) -> u32 {
+    pub fn min_protocol(&self) -> u32 {
         match self {
             Self::RaiseProtocol { to, .. } => to.saturating_sub(1),
-            Self::KeepPublication { .. } | Self::SetReplicaRate { .. } => PROTOCOL_SECOND,
-            Self::KeepHistory { .. } | Self::ChangeSource { .. } => PROTOCOL_THIRD,
-            Self::NoteHole { .. } => PROTOCOL_FOURTH,
-            Self::AddRecord(record) => PROTOCOL_FIFTH.max(protocol_for_log(&record.log)),
-            Self::MoveLog { to, .. } => PROTOCOL_SIXTH.max(protocol_for_log(to)),
-            Self::AddReplica(replica) if replica.is_logical() => PROTOCOL_SIXTH,
-            Self::Dump(command) if command.is_about_pins() => PROTOCOL_SIXTH,
+            Self::KeepPublication { .. } | Self::SetReplicaRate { .. } => PROTOCOL_PUBLICATION_OID,
+            Self::KeepHistory { .. } | Self::ChangeSource { .. } => PROTOCOL_SERVER_HISTORY,
+            Self::RecordMissingRange { .. } => PROTOCOL_MISSING_RANGES,
+            Self::AddRecord(record) => PROTOCOL_PULSAR_LOG.max(protocol_for_log(&record.log)),
+            Self::MoveLog { to, .. } => PROTOCOL_LOGICAL_REPLICAS.max(protocol_for_log(to)),
+            Self::AddReplica(replica) if replica.is_logical() => PROTOCOL_LOGICAL_REPLICAS,
+            Self::Dump(command) if command.uses_pins() => PROTOCOL_LOGICAL_REPLICAS,
             Self::ActOnFollower {
                 action: FollowerAction::SetConflictRule(_),
                 ..
@@ -304,8 +304,8 @@ impl Command {
             Self::Upgrade { .. }
             | Self::AddFollower(_)
             | Self::RemoveFollower { .. }
-            | Self::ActOnFollower { .. } => PROTOCOL_SIXTH,
-            Self::SetReader { .. } => PROTOCOL_SEVENTH,
+            | Self::ActOnFollower { .. } => PROTOCOL_LOGICAL_REPLICAS,
+            Self::SetReader { .. } => PROTOCOL_READER_MODE,
             Self::AddSource(_)
             | Self::RemoveSource { .. }
             | Self::SetPaused { .. }
@@ -318,27 +318,27 @@ impl Command {
             | Self::Dump(_)
             | Self::AddNode(_)
             | Self::RemoveNode { .. }
-            | Self::Home(_)
+            | Self::Ownership(_)
             | Self::AddGuardedSource { .. }
             | Self::SetWalGuard { .. }
-            | Self::LetGo { .. } => PROTOCOL_FIRST,
+            | Self::ForceAdvance { .. } => PROTOCOL_BASE,
         }
     }
 }
 
 impl State {
-    /// Applies a command. On a [`Refusal`], the state is unchanged.
-    pub fn apply(&mut self, command: Command) -> Result<Answer, Refusal> {
+    /// Applies a command. On a [`Rejection`], the state is unchanged.
+    pub fn apply(&mut self, command: Command) -> Result<CommandResponse, Rejection> {
         match command {
             Command::AddSource(source) => self.add_record(SourceRecord {
                 source: *source,
-                wal: WalWish::default(),
-                log: LogPlace::Embedded,
+                wal: WalGuardOptions::default(),
+                log: LogBackend::Embedded,
             }),
-            Command::AddGuardedSource { source, wish } => self.add_record(SourceRecord {
+            Command::AddGuardedSource { source, mode } => self.add_record(SourceRecord {
                 source: *source,
-                wal: wish,
-                log: LogPlace::Embedded,
+                wal: mode,
+                log: LogBackend::Embedded,
             }),
             Command::AddRecord(record) => self.add_record(*record),
             Command::MoveLog {
@@ -366,30 +366,30 @@ impl State {
             Command::Dump(command) => self.apply_dump(command),
             Command::AddNode(node) => self.add_node(node),
             Command::RemoveNode { name } => Ok(self.remove_node(&name)),
-            Command::Home(command) => Ok(self.apply_home(command)),
-            Command::SetWalGuard { name, wish } => self.set_wal_guard(&name, wish),
-            Command::LetGo {
+            Command::Ownership(command) => Ok(self.apply_ownership(command)),
+            Command::SetWalGuard { name, mode } => self.set_wal_guard(&name, mode),
+            Command::ForceAdvance {
                 name,
                 epoch,
-                let_go,
-            } => self.let_slot_go(&name, epoch, let_go),
+                forced_advance,
+            } => self.record_forced_advance(&name, epoch, forced_advance),
             Command::RaiseProtocol { to, nodes } => self.raise_protocol(to, &nodes),
             Command::KeepPublication { name, epoch, oid } => {
-                self.keep_publication(&name, epoch, oid)
+                self.record_publication(&name, epoch, oid)
             }
             Command::SetReplicaRate { name, rate } => self.set_replica_rate(&name, rate),
             Command::KeepHistory {
                 name,
                 epoch,
                 history,
-            } => self.keep_history(&name, epoch, *history),
+            } => self.record_history(&name, epoch, *history),
             Command::ChangeSource { name, change } => self.change_source(&name, change),
-            Command::NoteHole {
+            Command::RecordMissingRange {
                 name,
                 epoch,
                 until,
                 reason,
-            } => self.note_hole(&name, epoch, until, reason),
+            } => self.record_missing_range(&name, epoch, until, reason),
             Command::Upgrade { name, command } => self.apply_upgrade(&name, command),
             Command::SetReader { name, reader } => self.set_reader(name, reader),
             Command::AddFollower(follower) => self.add_follower(*follower),
@@ -402,11 +402,11 @@ impl State {
     ///
     /// # Errors
     ///
-    /// Returns [`Refusal::Protocol`] if the proposal needs a newer cluster protocol version.
-    pub fn check_readable(&self, proposal: &Proposal) -> Result<(), Refusal> {
-        self.check_agreed(match proposal {
-            Proposal::State(command) => command.since(),
-            Proposal::Cursors(_) => PROTOCOL_FIRST,
+    /// Returns [`Rejection::Protocol`] if the proposal needs a newer cluster protocol version.
+    pub fn check_readable(&self, proposal: &Proposal) -> Result<(), Rejection> {
+        self.require_protocol(match proposal {
+            Proposal::State(command) => command.min_protocol(),
+            Proposal::Cursors(_) => PROTOCOL_BASE,
         })
     }
 }

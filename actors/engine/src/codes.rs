@@ -7,7 +7,7 @@ pub mod apply;
 pub mod cluster;
 pub mod config;
 pub mod dump;
-mod explanation;
+mod error_code;
 
 pub mod existing_rows;
 pub mod gateway;
@@ -19,10 +19,10 @@ pub mod source;
 pub mod upgrade;
 pub mod verify;
 
-pub use self::explanation::Explanation;
+pub use self::error_code::ErrorCode;
 
 /// Returns all error codes, grouped by family.
-pub fn all() -> impl Iterator<Item = &'static Explanation> {
+pub fn all() -> impl Iterator<Item = &'static ErrorCode> {
     [
         config::ALL,
         cluster::ALL,
@@ -45,10 +45,10 @@ pub fn all() -> impl Iterator<Item = &'static Explanation> {
 
 /// Looks up a code, case-insensitively and with or without the `PGC-` prefix.
 #[must_use]
-pub fn find(code: &str) -> Option<&'static Explanation> {
+pub fn find(code: &str) -> Option<&'static ErrorCode> {
     let upper = code.trim().to_ascii_uppercase();
     let wanted = upper.strip_prefix("PGC-").unwrap_or(&upper);
-    all().find(|explanation| explanation.code.strip_prefix("PGC-") == Some(wanted))
+    all().find(|error_code| error_code.code.strip_prefix("PGC-") == Some(wanted))
 }
 
 #[cfg(test)]
@@ -58,29 +58,26 @@ mod tests {
     #[test]
     fn codes_are_unique_and_well_formed() {
         let mut seen = std::collections::BTreeSet::new();
-        for explanation in all() {
+        for error_code in all() {
             assert!(
-                seen.insert(explanation.code),
+                seen.insert(error_code.code),
                 "{} stands twice",
-                explanation.code
+                error_code.code
             );
-            assert!(explanation.code.starts_with("PGC-"), "{}", explanation.code);
+            assert!(error_code.code.starts_with("PGC-"), "{}", error_code.code);
             assert!(
-                !explanation.next.is_empty(),
+                !error_code.next.is_empty(),
                 "{} says no next step",
-                explanation.code
+                error_code.code
             );
         }
     }
 
     #[test]
     fn a_code_is_found_however_it_is_typed() {
-        for explanation in all() {
-            assert_eq!(find(&explanation.code.to_lowercase()), Some(explanation));
-            assert_eq!(
-                find(&explanation.code.replace("PGC-", "")),
-                Some(explanation)
-            );
+        for error_code in all() {
+            assert_eq!(find(&error_code.code.to_lowercase()), Some(error_code));
+            assert_eq!(find(&error_code.code.replace("PGC-", "")), Some(error_code));
         }
         assert_eq!(find("PGC-X99"), None);
     }

@@ -32,10 +32,10 @@ use serde::{Deserialize, Serialize};
 pub use self::{
     keys::KeyRange,
     pages::PageSet,
-    replica::{ReplayStand, ReplicaFacts},
+    replica::{ReplayStall, ReplicaFacts},
     status::{
-        DumpStatus, Progress, READINGS_SHOWN_MAX, RETRIES_SHOWN_MAX, RangeReading, RangeRetry,
-        ReplicaHealth, ReplicaStatus, SweepStatus, TableStatus, WaitsFor,
+        DumpStatus, Progress, READINGS_LISTED_MAX, RETRIES_LISTED_MAX, RangeReading, RangeRetry,
+        ReplicaHealth, ReplicaStatus, SweepStatus, TableStatus, WaitReason,
     },
 };
 

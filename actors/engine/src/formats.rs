@@ -8,8 +8,8 @@
 //! | Raft messages | [`MESSAGE`] | `node/cluster/fixtures/protocol-*-messages.txt` |
 //! | Snapshot files | [`SNAPSHOT`] | `node/cluster/fixtures/snapshot-*.txt` |
 //! | Cluster protocol | [`PROTOCOL`] | `node/cluster/fixtures/protocol-*-requests.txt` |
-//! | Pulsar topic metadata | [`TOPIC_NOTES`] | the test in `actors/src/log/pulsar/notes.rs` |
-//! | Heartbeat connections | [`VITAL`] | the byte itself |
+//! | Pulsar topic metadata | [`TOPIC_METADATA`] | the test in `actors/src/log/pulsar/notes.rs` |
+//! | Heartbeat connections | [`HEARTBEAT`] | the byte itself |
 //!
 //! Tests compare the current encoding with the fixtures. A changed encoding needs a new version
 //! number, a new fixture next to the old ones, and a decoder for the old format.
@@ -57,7 +57,7 @@ pub const SNAPSHOT: u8 = 2;
 /// read snapshots for as long as nodes may still run it.
 #[must_use]
 pub const fn snapshot_of(store: u32) -> u8 {
-    if store < STORE_WITH_MESSAGES {
+    if store < STORE_WITH_PROTOBUF {
         1
     } else {
         SNAPSHOT
@@ -65,16 +65,16 @@ pub const fn snapshot_of(store: u32) -> u8 {
 }
 
 /// First store format version whose nodes encode Raft messages as protobuf.
-const STORE_WITH_MESSAGES: u32 = 8;
+const STORE_WITH_PROTOBUF: u32 = 8;
 
 /// The newest version of the protocol between nodes.
 pub const PROTOCOL: u32 = 8;
 
 /// The `version` field of the Pulsar topic metadata in the data directory.
-pub const TOPIC_NOTES: u32 = 1;
+pub const TOPIC_METADATA: u32 = 1;
 
 /// First byte of a heartbeat connection.
-pub const VITAL: u8 = 1;
+pub const HEARTBEAT: u8 = 1;
 
 #[cfg(test)]
 mod tests {
@@ -111,7 +111,7 @@ mod tests {
             resume_lsn: Lsn(10),
             commit_time: PgTime(-5),
             created: PgTime(77),
-            starts_anew: true,
+            is_reset: true,
         };
         let mut batch = BatchBuilder::default();
         batch.push(Checkpoint::new(Lsn(11), 1), EntryKind::Change, b"change");

@@ -22,32 +22,32 @@ pub struct Metric {
     /// Label names.
     pub labels: &'static [&'static str],
     /// The help text.
-    pub text: &'static str,
+    pub help: &'static str,
 }
 
 /// The metrics of one component.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub struct Part {
+pub struct MetricGroup {
     pub title: &'static str,
     pub metrics: &'static [Metric],
 }
 
 macro_rules! parts {
-    ($($title:literal { $($kind:ident $name:ident($($label:ident)*) $text:literal;)* })*) => {
-        &[$(Part {
+    ($($title:literal { $($kind:ident $name:ident($($label:ident)*) $help:literal;)* })*) => {
+        &[$(MetricGroup {
             title: $title,
             metrics: &[$(Metric {
                 name: stringify!($name),
                 kind: Kind::$kind,
                 labels: &[$(stringify!($label)),*],
-                text: $text,
+                help: $help,
             }),*],
         }),*]
     };
 }
 
 /// All metrics, in data flow order.
-pub const PARTS: &[Part] = parts! {
+pub const GROUPS: &[MetricGroup] = parts! {
     "Sources and slots" {
         Gauge pgcapture_slot_state(source slot state)
             "1 for the source's current state, reported by the node that owns the source.";

@@ -29,10 +29,10 @@ use crate::{clock, decoder::DecoderHandle, log::Tail};
 
 /// Minimum interval between reports of the durable position. Status updates need no more, and each
 /// report costs a cross-thread message.
-const TELL_INTERVAL: Duration = Duration::from_millis(20);
+const REPORT_INTERVAL: Duration = Duration::from_millis(20);
 
 /// How often an idle source checks whether an attestation has become due.
-const ATTEST_LOOK: Duration = Duration::from_secs(1);
+const ATTEST_POLL_INTERVAL: Duration = Duration::from_secs(1);
 
 /// An attestation in progress.
 type Attesting = Pin<Box<dyn Future<Output = (Origin, Result<(), HostError>)> + Send>>;
@@ -43,7 +43,7 @@ pub(super) struct Confirmer {
     pub(super) decoder: DecoderHandle,
     pub(super) confirmation: Confirmation,
     /// The committed target of the latest forced advance.
-    pub(super) let_go: watch::Receiver<Lsn>,
+    pub(super) forced_advance: watch::Receiver<Lsn>,
 }
 
 /// Returns the initial confirmation state for a slot that was just taken over.
@@ -60,20 +60,21 @@ impl Confirmer {
         let latency = histogram!("pgcapture_event_latency_seconds", "stage" => "log");
         let started = Instant::now();
         let mut newest = self.tail.borrow().commit_time;
-        let mut floor = match self.parts.spec.durability {
+        let mut low_watermark = match self.parts.spec.durability {
             Durability::Log => None,
-            Durability::Slot => Some(self.parts.spec.floor.clone()),
+            Durability::Slot => Some(self.parts.spec.low_watermark.clone()),
         };
         let mut attesting: Option<Attesting> = None;
         loop {
             let durable = *self.tail.borrow_and_update();
-            let least = least_cursor(&mut floor);
-            self.confirmation.let_go(*self.let_go.borrow_and_update());
+            let least = read_low_watermark(&mut low_watermark);
+            self.confirmation
+                .force_advance(*self.forced_advance.borrow_and_update());
             if durable.commit_time > newest {
                 newest = durable.commit_time;
                 latency.record(clock::seconds_since(newest));
             }
-            if let Err(error) = self.tell(durable, least).await {
+            if let Err(error) = self.report(durable, least).await {
                 return error;
             }
             if attesting.is_none() {
@@ -85,20 +86,20 @@ impl Confirmer {
                         return AgentError::ActorGone("log");
                     }
                 }
-                () = cursor_moved(&mut floor) => {}
-                () = moved(&mut self.let_go) => {}
+                () = cursor_moved(&mut low_watermark) => {}
+                () = moved(&mut self.forced_advance) => {}
                 (origin, result) = finished(&mut attesting) => {
                     attesting = None;
-                    self.take_answer(origin, result);
+                    self.finish_attestation(origin, result);
                     continue;
                 }
-                () = sleep(ATTEST_LOOK), if floor.is_some() => {}
+                () = sleep(ATTEST_POLL_INTERVAL), if low_watermark.is_some() => {}
             }
-            sleep(TELL_INTERVAL).await;
+            sleep(REPORT_INTERVAL).await;
         }
     }
 
-    async fn tell(&mut self, durable: Tail, least: Option<Checkpoint>) -> Result<(), AgentError> {
+    async fn report(&mut self, durable: Tail, least: Option<Checkpoint>) -> Result<(), AgentError> {
         let confirmed = self.confirmation.advance(durable.origin(), least);
         self.decoder.confirmable(confirmed).await?;
         self.parts.status.send_modify(|status| {
@@ -123,11 +124,11 @@ impl Confirmer {
     }
 
     /// A failed attestation only delays the confirmation.
-    fn take_answer(&mut self, origin: Origin, result: Result<(), HostError>) {
+    fn finish_attestation(&mut self, origin: Origin, result: Result<(), HostError>) {
         match result {
             Ok(()) => self.confirmation.attested(origin),
             Err(error) => {
-                let (source, code) = (&self.parts.spec.source, error.explanation.code);
+                let (source, code) = (&self.parts.spec.source, error.error_code.code);
                 warn!(source, code, %error, "cannot record the attestation; the slot is not advanced past \
                      the consumers' positions");
             }
@@ -135,13 +136,15 @@ impl Confirmer {
     }
 }
 
-fn least_cursor(floor: &mut Option<watch::Receiver<Option<Checkpoint>>>) -> Option<Checkpoint> {
-    *floor.as_mut()?.borrow_and_update()
+fn read_low_watermark(
+    low_watermark: &mut Option<watch::Receiver<Option<Checkpoint>>>,
+) -> Option<Checkpoint> {
+    *low_watermark.as_mut()?.borrow_and_update()
 }
 
-async fn cursor_moved(floor: &mut Option<watch::Receiver<Option<Checkpoint>>>) {
-    match floor {
-        Some(floor) => moved(floor).await,
+async fn cursor_moved(low_watermark: &mut Option<watch::Receiver<Option<Checkpoint>>>) {
+    match low_watermark {
+        Some(low_watermark) => moved(low_watermark).await,
         None => std::future::pending().await,
     }
 }

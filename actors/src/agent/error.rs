@@ -3,15 +3,15 @@
 
 use pgcapture_engine::{
     checkpoint::Epoch,
-    codes::{Explanation, log, source},
+    codes::{ErrorCode, log, source},
     decode::{decoder::DecodeError, transcode::UnknownType},
     lsn::Lsn,
 };
 
 use crate::{
-    agent::{host::HostError, status::Trouble},
+    agent::{host::HostError, status::Diagnostic},
     log::{LogError, LogHealth},
-    postgres::{PgError, Remedy},
+    postgres::{PgError, RetryPolicy},
     publisher::PublishError,
     supervise::TaskEnd,
 };
@@ -51,7 +51,7 @@ pub enum AgentError {
     /// Changes are permanently lost. The gap is declared in the change log.
     #[error("{detail}; the change log ends at {from}")]
     Gap {
-        explanation: &'static Explanation,
+        error_code: &'static ErrorCode,
         /// The end of the change log.
         from: Lsn,
         detail: String,
@@ -59,7 +59,7 @@ pub enum AgentError {
     /// The server is not the one that was captured, and no operator has accepted the change.
     #[error("{detail}")]
     WrongServer {
-        explanation: &'static Explanation,
+        error_code: &'static ErrorCode,
         detail: String,
     },
     /// An agent of this cluster with a newer epoch holds the slot.
@@ -76,7 +76,7 @@ pub enum AgentError {
     LeaseLost(Epoch),
     /// The server is shutting down while the change log is blocked.
     #[error("the server is shutting down")]
-    ServerShutsDown,
+    ServerShuttingDown,
     /// The agent was asked to stop while the change log was blocked.
     #[error("stopped while the change log was blocked")]
     DrainedWhileBlocked,
@@ -100,15 +100,15 @@ impl From<PublishError> for AgentError {
 impl AgentError {
     /// Returns the error's entry in the catalog of error codes.
     #[must_use]
-    pub fn explanation(&self) -> &'static Explanation {
+    pub fn error_code(&self) -> &'static ErrorCode {
         match self {
-            Self::Postgres(error) => error.explanation(),
-            Self::Host(error) => error.explanation,
+            Self::Postgres(error) => error.error_code(),
+            Self::Host(error) => error.error_code,
             Self::LogFailed { .. } => &log::WRITE_FAILED,
-            Self::Log(error) => error.explanation().unwrap_or(&source::PIPELINE_REBUILT),
-            Self::Decode { source, .. } => source.explanation(),
-            Self::Gap { explanation, .. } | Self::WrongServer { explanation, .. } => explanation,
-            Self::ServerShutsDown => &source::SERVER_UNAVAILABLE,
+            Self::Log(error) => error.error_code().unwrap_or(&source::PIPELINE_REBUILT),
+            Self::Decode { source, .. } => source.error_code(),
+            Self::Gap { error_code, .. } | Self::WrongServer { error_code, .. } => error_code,
+            Self::ServerShuttingDown => &source::SERVER_UNAVAILABLE,
             Self::Fenced { .. } => &source::FENCED,
             Self::LeaseLost(_) => &source::LEASE_LOST,
             Self::NewType(_)
@@ -131,7 +131,7 @@ impl AgentError {
     /// Returns the stable error code.
     #[must_use]
     pub fn code(&self) -> &'static str {
-        self.explanation().code
+        self.error_code().code
     }
 
     /// Returns the change log's failure instead of this error if the log has failed. A failed log
@@ -141,10 +141,10 @@ impl AgentError {
             LogHealth::Failed { reason } => {
                 // Strip the code, because it is prepended again when the error is displayed.
                 let code = log::WRITE_FAILED.code;
-                let told = reason
+                let reported = reason
                     .strip_prefix(code)
                     .and_then(|rest| rest.strip_prefix(": "));
-                let reason = told.unwrap_or(reason).to_owned();
+                let reason = reported.unwrap_or(reason).to_owned();
                 Self::LogFailed { reason }
             }
             LogHealth::Writable | LogHealth::Blocked { .. } => self,
@@ -153,26 +153,26 @@ impl AgentError {
 
     /// Returns the retry policy for the pipeline's supervisor.
     #[must_use]
-    pub fn remedy(&self) -> Remedy {
+    pub fn retry_policy(&self) -> RetryPolicy {
         match self {
-            Self::Postgres(error) => error.remedy(),
+            Self::Postgres(error) => error.retry_policy(),
             Self::Log(error) => match error {
                 LogError::Fenced { .. }
                 | LogError::Corrupt { .. }
-                | LogError::NewerVersion { .. } => Remedy::Halt,
-                LogError::Pulsar(error) if error.is_temporary() => Remedy::Rebuild,
+                | LogError::NewerVersion { .. } => RetryPolicy::Halt,
+                LogError::Pulsar(error) if error.is_temporary() => RetryPolicy::Rebuild,
                 LogError::InUse { .. } | LogError::Io { .. } | LogError::Pulsar(_) => {
-                    Remedy::AskOperator
+                    RetryPolicy::AskOperator
                 }
                 LogError::Removed { .. }
                 | LogError::OutOfOrder { .. }
-                | LogError::Away { .. }
-                | LogError::Closed { .. } => Remedy::Rebuild,
+                | LogError::Unreachable { .. }
+                | LogError::Closed { .. } => RetryPolicy::Rebuild,
             },
-            Self::Decode { source, .. } if source.is_definite() => Remedy::Halt,
-            Self::Gap { .. } | Self::WrongServer { .. } | Self::Fenced { .. } => Remedy::Halt,
-            Self::Host(_) | Self::LogFailed { .. } => Remedy::AskOperator,
-            Self::ServerShutsDown => Remedy::Retry,
+            Self::Decode { source, .. } if source.is_permanent() => RetryPolicy::Halt,
+            Self::Gap { .. } | Self::WrongServer { .. } | Self::Fenced { .. } => RetryPolicy::Halt,
+            Self::Host(_) | Self::LogFailed { .. } => RetryPolicy::AskOperator,
+            Self::ServerShuttingDown => RetryPolicy::Retry,
             Self::Decode { .. }
             | Self::NewType(_)
             | Self::Prepared(_)
@@ -180,14 +180,14 @@ impl AgentError {
             | Self::LeaseLost(_)
             | Self::DrainedWhileBlocked
             | Self::ActorGone(_)
-            | Self::TaskEnded(..) => Remedy::Rebuild,
+            | Self::TaskEnded(..) => RetryPolicy::Rebuild,
         }
     }
 
     /// Returns the diagnostic for operators: the full chain of causes and the suggested action.
     #[must_use]
-    pub fn trouble(&self) -> Trouble {
-        Trouble::of(self, self.explanation())
+    pub fn diagnostic(&self) -> Diagnostic {
+        Diagnostic::of(self, self.error_code())
     }
 }
 
@@ -199,13 +199,16 @@ mod tests {
 
     #[test]
     fn the_whole_chain_is_told_once() {
-        let refused = io::Error::new(io::ErrorKind::ConnectionRefused, "refused");
+        let rejected = io::Error::new(io::ErrorKind::ConnectionRefused, "refused");
         let error = AgentError::from(PgError::Connect {
             target: "db:5432".to_owned(),
-            source: refused,
+            source: rejected,
         });
-        assert_eq!(error.trouble().text, "cannot connect to db:5432: refused");
-        assert_eq!(error.remedy(), Remedy::Retry);
+        assert_eq!(
+            error.diagnostic().text,
+            "cannot connect to db:5432: refused"
+        );
+        assert_eq!(error.retry_policy(), RetryPolicy::Retry);
     }
 
     #[test]
@@ -214,22 +217,24 @@ mod tests {
             let health = LogHealth::Failed {
                 reason: reason.to_owned(),
             };
-            AgentError::ServerShutsDown.or_failed_log(&health).trouble()
+            AgentError::ServerShuttingDown
+                .or_failed_log(&health)
+                .diagnostic()
         };
-        let trouble = failed("PGC-L02: the log cannot be written: cannot sync x");
-        assert_eq!(trouble.code, "PGC-L02");
-        assert_eq!(trouble.text, "the log cannot be written: cannot sync x");
+        let diagnostic = failed("PGC-L02: the log cannot be written: cannot sync x");
+        assert_eq!(diagnostic.code, "PGC-L02");
+        assert_eq!(diagnostic.text, "the log cannot be written: cannot sync x");
         assert_eq!(failed("its thread ended").text, "its thread ended");
     }
 
     #[test]
     fn a_gap_is_never_retried() {
-        let explanation = &source::SLOT_MISSING;
+        let error_code = &source::SLOT_MISSING;
         let gap = AgentError::Gap {
-            explanation,
+            error_code,
             from: Lsn(1),
             detail: String::new(),
         };
-        assert_eq!(gap.remedy(), Remedy::Halt);
+        assert_eq!(gap.retry_policy(), RetryPolicy::Halt);
     }
 }

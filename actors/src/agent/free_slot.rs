@@ -26,23 +26,23 @@ use tracing::warn;
 use super::{AgentSpec, error::AgentError, parts::PipelineParts};
 use crate::postgres::{
     Connection, PgError,
-    catalog::{self, SlotHolder, SourceLook, mark_slot_sql},
+    catalog::{self, SlotHolder, SourceProbe, mark_slot_sql},
 };
 
 /// Timeout for a terminated session to release the slot. That normally takes about 10 ms, and 62 ms
 /// was measured with a full socket. An overloaded server takes longer.
-const RELEASE_MAX: Duration = Duration::from_secs(5);
+const RELEASE_TIMEOUT: Duration = Duration::from_secs(5);
 
 /// The initial poll interval while waiting, since PostgreSQL sends no notification. It is short
 /// because no changes are read during the wait.
-const LOOK_FIRST: Duration = Duration::from_millis(2);
+const POLL_INTERVAL_MIN: Duration = Duration::from_millis(2);
 
 /// Later poll intervals are 1/N of the elapsed time. Each poll costs the server a millisecond,
 /// which would starve a server that is releasing hundreds of slots at once.
-const LOOK_PART: u32 = 4;
+const POLL_INTERVAL_DIVISOR: u32 = 4;
 
 /// The maximum poll interval.
-const LOOK_LAST: Duration = Duration::from_millis(200);
+const POLL_INTERVAL_MAX: Duration = Duration::from_millis(200);
 
 /// Frees the slot. Returns whether any session held it.
 pub(crate) async fn free_slot(
@@ -62,10 +62,10 @@ pub(super) async fn free_from(
     mut holders: Vec<SlotHolder>,
 ) -> Result<bool, AgentError> {
     let had_holder = !holders.is_empty();
-    let began = Instant::now();
+    let started = Instant::now();
     let mut ended = Vec::new();
     while let Some(first) = holders.first() {
-        if began.elapsed() > RELEASE_MAX {
+        if started.elapsed() > RELEASE_TIMEOUT {
             return Err(catalog::slot_in_use_error(slot, first).into());
         }
         check_holders(name, slot, &holders)?;
@@ -81,7 +81,7 @@ pub(super) async fn free_from(
             catalog::terminate_holder(connection, holder).await?;
             ended.push(pid);
         }
-        sleep(pause_after(began.elapsed())).await;
+        sleep(pause_after(started.elapsed())).await;
         holders = catalog::slot_holders(connection, slot).await?;
     }
     Ok(had_holder)
@@ -89,14 +89,14 @@ pub(super) async fn free_from(
 
 /// Returns the delay before the next poll, given the time since the first.
 fn pause_after(passed: Duration) -> Duration {
-    (passed / LOOK_PART).clamp(LOOK_FIRST, LOOK_LAST)
+    (passed / POLL_INTERVAL_DIVISOR).clamp(POLL_INTERVAL_MIN, POLL_INTERVAL_MAX)
 }
 
 /// Checks all holders first, so that none is terminated if any of them must not be. A holder that
 /// is already exiting has no application name and is only waited for.
 fn check_holders(name: &AgentName, slot: &str, holders: &[SlotHolder]) -> Result<(), AgentError> {
     for holder in holders.iter().filter(|holder| !holder.is_ending) {
-        match name.judge(&holder.application_name) {
+        match name.classify(&holder.application_name) {
             Holder::Older => {}
             Holder::Newer(held) => {
                 return Err(AgentError::Fenced {
@@ -112,19 +112,19 @@ fn check_holders(name: &AgentName, slot: &str, holders: &[SlotHolder]) -> Result
 }
 
 /// Fails if another installation has taken over the slot.
-pub(super) fn check_mark(spec: &AgentSpec, look: &SourceLook) -> Result<(), AgentError> {
+pub(super) fn check_mark(spec: &AgentSpec, look: &SourceProbe) -> Result<(), AgentError> {
     let comment = look.publication_comment.as_deref();
-    let Some(other) = SlotMark::other(comment, spec.cluster, &spec.slot) else {
+    let Some(other) = SlotMark::other_owner(comment, spec.cluster, &spec.slot) else {
         return Ok(());
     };
     let slot = &spec.slot;
     let what = format!("pgcapture installation {other} has taken over slot \"{slot}\"");
-    Err(PgError::check(&codes::SLOT_OF_ANOTHER, what).into())
+    Err(PgError::check(&codes::FOREIGN_SLOT, what).into())
 }
 
 /// Writes this installation's ownership mark if there is none, as with sources added by earlier
 /// versions. A failure is only logged.
-pub(super) async fn mark(parts: &PipelineParts, look: &SourceLook, connection: &mut Connection) {
+pub(super) async fn mark(parts: &PipelineParts, look: &SourceProbe, connection: &mut Connection) {
     let spec = &parts.spec;
     if look.publication_comment.is_some() || !parts.host.owns_publication() {
         return;
@@ -132,7 +132,7 @@ pub(super) async fn mark(parts: &PipelineParts, look: &SourceLook, connection: &
     let mark = SlotMark {
         installation: spec.cluster,
         slot: spec.slot.clone(),
-        is_left: false,
+        is_released: false,
     };
     // Use a lock timeout, because an open transaction that created a table holds a lock on the
     // publication.
@@ -168,16 +168,16 @@ mod tests {
 
     #[test]
     fn a_slot_that_stays_taken_is_looked_at_less_and_less() {
-        let (mut passed, mut looks) = (Duration::ZERO, 0);
+        let (mut passed, mut probes) = (Duration::ZERO, 0);
         let mut until = |end: Duration| {
             while passed < end {
                 passed += pause_after(passed);
-                looks += 1;
+                probes += 1;
             }
-            looks
+            probes
         };
         // Polling stays frequent within the usual release time.
         assert!((5..=8).contains(&until(Duration::from_millis(12))));
-        assert!(until(RELEASE_MAX) < 60);
+        assert!(until(RELEASE_TIMEOUT) < 60);
     }
 }

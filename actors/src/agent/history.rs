@@ -21,8 +21,8 @@ use crate::{
     log::{ChangeLog, LogError, LogReader, Start, Tail},
     postgres::{
         Config, Connection, Replication,
-        catalog::SourceLook,
-        history::{AtPlace, at_place, switches},
+        catalog::SourceProbe,
+        history::{WalRecordAt, switches, wal_record_at},
     },
 };
 
@@ -38,7 +38,7 @@ struct Logged {
 pub(super) async fn identify(
     config: &Config,
     known: Option<&Server>,
-    look: &SourceLook,
+    look: &SourceProbe,
 ) -> Result<Server, AgentError> {
     let is_same = |known: &&Server| {
         known.system_identifier == look.system_identifier && known.timeline == look.timeline
@@ -74,7 +74,7 @@ impl Comparison<'_> {
     pub(super) async fn find_restored(
         &self,
         tail: &Tail,
-        look: &SourceLook,
+        look: &SourceProbe,
     ) -> Result<Option<Lsn>, AgentError> {
         let history = self.history;
         let last = tail.last.unwrap_or_default().lsn;
@@ -114,12 +114,12 @@ impl Comparison<'_> {
             match found {
                 Some(logged) => {
                     let is_there = self.has(logged).await?.unwrap_or(false);
-                    search.answer(from, logged.position.on_server(), is_there);
+                    search.record_probe(from, logged.position.on_server(), is_there);
                 }
-                None => search.answer(from, missing, false),
+                None => search.record_probe(from, missing, false),
             }
         }
-        Ok(search.found())
+        Ok(search.boundary())
     }
 
     /// Returns whether the server has a transaction of the change log, or `None` if that cannot be
@@ -127,10 +127,10 @@ impl Comparison<'_> {
     async fn has(&self, logged: Logged) -> Result<Option<bool>, AgentError> {
         let at = logged.position.on_server();
         Ok(
-            match at_place(self.config, &self.history.server, at).await? {
-                AtPlace::Commit(time) => Some(time == logged.commit_time),
-                AtPlace::Other => Some(false),
-                AtPlace::Unknown => None,
+            match wal_record_at(self.config, &self.history.server, at).await? {
+                WalRecordAt::Commit(time) => Some(time == logged.commit_time),
+                WalRecordAt::Other => Some(false),
+                WalRecordAt::Unknown => None,
             },
         )
     }

@@ -9,14 +9,14 @@ use std::fmt::Debug;
 use async_trait::async_trait;
 use pgcapture_engine::{
     checkpoint::{Checkpoint, Epoch},
-    cluster::{Gap, LetGo, Seam},
-    codes::{self, Explanation},
+    cluster::{CutoverPoint, ForcedAdvance, Gap},
+    codes::{self, ErrorCode},
     lsn::Lsn,
     slot::{confirm::Origin, history::History},
-    tables::coverage::Wish,
+    tables::coverage::TableSpec,
 };
 
-use super::Looks;
+use super::Probes;
 use crate::postgres::Config;
 
 /// The node that hosts an agent.
@@ -37,18 +37,18 @@ pub trait AgentHost: Debug + Send + Sync {
 
     /// Returns the server probes that the agents of this node share. The default is not shared with
     /// any other agent.
-    fn looks(&self) -> Looks {
-        Looks::default()
+    fn probes(&self) -> Probes {
+        Probes::default()
     }
 
     /// Returns the table selection from the current cluster state. `None` means that there is no
     /// selection, and tables are not watched.
-    fn wanted(&self) -> Option<Wanted> {
+    fn capture_spec(&self) -> Option<CaptureSpec> {
         None
     }
 
     /// Reports a message for operators about newly captured tables.
-    fn tell_tables(&self, _: String) {}
+    fn report_tables(&self, _: String) {}
 
     /// Durably records a gap that is an entry of the change log. Recording the same gap again has
     /// no effect, except that it may add the gap's end.
@@ -87,7 +87,7 @@ pub trait AgentHost: Debug + Send + Sync {
     /// After an error, the slot is not advanced.
     async fn attest(&self, epoch: Epoch, origin: Origin) -> Result<(), HostError> {
         Err(HostError {
-            explanation: &codes::source::NOT_ATTESTED,
+            error_code: &codes::source::NOT_ATTESTED,
             text: format!(
                 "this host cannot store the attestation of epoch {epoch} ({})",
                 origin.resume_lsn
@@ -101,8 +101,8 @@ pub trait AgentHost: Debug + Send + Sync {
     /// # Errors
     ///
     /// After an error, the agent retries later.
-    async fn behind(&self) -> Result<Behind, HostError> {
-        Ok(Behind::default())
+    async fn slot_context(&self) -> Result<SlotContext, HostError> {
+        Ok(SlotContext::default())
     }
 
     /// Returns the OID of the publication that the source was last captured with. The result must
@@ -131,7 +131,7 @@ pub trait AgentHost: Debug + Send + Sync {
     /// # Errors
     ///
     /// After an error, the agent reads nothing new until the OID is stored.
-    async fn keep_publication(&self, _: Epoch, _: u32) -> Result<bool, HostError> {
+    async fn save_publication(&self, _: Epoch, _: u32) -> Result<bool, HostError> {
         Ok(false)
     }
 
@@ -154,7 +154,7 @@ pub trait AgentHost: Debug + Send + Sync {
     /// # Errors
     ///
     /// After an error, the agent reads nothing new until the history is stored.
-    async fn keep_history(&self, _: Epoch, _: &History) -> Result<bool, HostError> {
+    async fn save_history(&self, _: Epoch, _: &History) -> Result<bool, HostError> {
         Ok(false)
     }
 
@@ -168,7 +168,7 @@ pub trait AgentHost: Debug + Send + Sync {
     /// # Errors
     ///
     /// After an error, the gap entry is not written until the range is stored.
-    async fn note_hole(
+    async fn record_missing_range(
         &self,
         _: Epoch,
         _until: Checkpoint,
@@ -186,10 +186,14 @@ pub trait AgentHost: Debug + Send + Sync {
     /// # Errors
     ///
     /// After an error, the slot is not advanced.
-    async fn let_go(&self, epoch: Epoch, let_go: LetGo) -> Result<(), HostError> {
-        let to = let_go.to;
+    async fn force_advance(
+        &self,
+        epoch: Epoch,
+        forced_advance: ForcedAdvance,
+    ) -> Result<(), HostError> {
+        let to = forced_advance.to;
         Err(HostError {
-            explanation: &codes::source::NOT_ATTESTED,
+            error_code: &codes::source::NOT_ATTESTED,
             text: format!(
                 "this host cannot record the forced slot advance of epoch {epoch} ({to})"
             ),
@@ -199,13 +203,13 @@ pub trait AgentHost: Debug + Send + Sync {
 
 /// The capture settings of a source that control table watching.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub struct Wanted {
+pub struct CaptureSpec {
     /// The configured table selection.
-    pub wish: Wish,
+    pub selection: TableSpec,
     /// Whether pgcapture created the publication and so may add tables to it.
     pub owns_publication: bool,
     /// Whether the source has logical replicas.
-    pub has_followers: bool,
+    pub has_replicas: bool,
     /// The stream on which a dump can be requested.
     pub stream: String,
 }
@@ -213,27 +217,27 @@ pub struct Wanted {
 /// The cluster state that explains why consumers or the change log may be behind the slot, and any
 /// gap that awaits a decision. See [`pgcapture_engine::slot::confirm::Known`].
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
-pub struct Behind {
+pub struct SlotContext {
     /// The checkpoint that all consumers had reached before one of them rewound or a new one
     /// started earlier.
     pub reached: Option<Checkpoint>,
     /// The latest forced advance of the slot.
-    pub let_go: Option<LetGo>,
+    pub forced_advance: Option<ForcedAdvance>,
     /// A gap that an owner has declared and that has not been accepted.
     pub open_gap: Option<Gap>,
     /// The position up to which any node is known to have captured the source.
     pub captured_to: Lsn,
-    /// Whether [`AgentHost::note_hole`] can store missing ranges.
-    pub keeps_holes: bool,
+    /// Whether [`AgentHost::record_missing_range`] can store missing ranges.
+    pub stores_missing_ranges: bool,
     /// The point at which the source last switched over to another database.
-    pub seam: Option<Seam>,
+    pub cutover_point: Option<CutoverPoint>,
 }
 
 /// A request from an agent to its host failed.
 #[derive(Clone, Debug, thiserror::Error)]
 #[error("{text}")]
 pub struct HostError {
-    pub explanation: &'static Explanation,
+    pub error_code: &'static ErrorCode,
     /// The error message. It never contains a secret.
     pub text: String,
 }

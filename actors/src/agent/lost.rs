@@ -7,10 +7,10 @@ use std::{borrow::Cow, sync::atomic::Ordering, time::Duration};
 
 use metrics::{Counter, counter};
 use pgcapture_engine::{
-    cluster::{self, LetGo},
-    codes::{Explanation, source as codes},
+    cluster::{self, ForcedAdvance},
+    codes::{ErrorCode, source as codes},
     lsn::Lsn,
-    slot::{history::History, wal_guard::WalOutlook},
+    slot::{history::History, wal_guard::WalForecast},
 };
 use tokio::time::timeout;
 use tracing::{error, warn};
@@ -45,24 +45,24 @@ const REASONS: [&str; 7] = [
 /// Timeout for writing a gap to the change log before the slot is dropped without it. A blocked
 /// change log may be the cause of the retained WAL. The gap is then recorded only in the cluster
 /// state.
-const DECLARE_MAX: Duration = Duration::from_secs(5);
+const DECLARE_TIMEOUT: Duration = Duration::from_secs(5);
 
 /// The cause of a permanent loss of changes.
 #[derive(Clone, Debug)]
 pub(super) struct Lost {
-    explanation: &'static Explanation,
+    error_code: &'static ErrorCode,
     reason: Cow<'static, str>,
     detail: String,
 }
 
 impl Lost {
     pub(super) fn new(
-        explanation: &'static Explanation,
+        error_code: &'static ErrorCode,
         reason: &'static str,
         detail: String,
     ) -> Self {
         Self {
-            explanation,
+            error_code,
             reason: Cow::Borrowed(reason),
             detail,
         }
@@ -103,8 +103,8 @@ impl Lost {
     }
 
     /// The source retains too much WAL, and the slot must be dropped.
-    pub(super) fn guard(spec: &AgentSpec, outlook: WalOutlook) -> Self {
-        let (slot, limit) = (&spec.slot, outlook.limit_bytes);
+    pub(super) fn guard(spec: &AgentSpec, forecast: WalForecast) -> Self {
+        let (slot, limit) = (&spec.slot, forecast.limit_bytes);
         let detail =
             format!("slot \"{slot}\" retained {limit} bytes of WAL or more and was dropped");
         Self::new(&codes::WAL_GUARD, GUARD_REASON, detail)
@@ -126,8 +126,8 @@ impl Lost {
             Some(Self::dropped(slot))
         } else if code == codes::SLOT_INVALIDATED.code && is_ours {
             let detail = format!("slot \"{slot}\" was invalidated by the server: {text}");
-            let (explanation, reason) = (&codes::SLOT_INVALIDATED, "slot_invalidated");
-            Some(Self::new(explanation, reason, detail))
+            let (error_code, reason) = (&codes::SLOT_INVALIDATED, "slot_invalidated");
+            Some(Self::new(error_code, reason, detail))
         } else {
             None
         }
@@ -146,7 +146,7 @@ impl Lost {
     /// Returns the error that halts the agent. `from` is the end of the change log.
     fn halt(self, from: Lsn) -> AgentError {
         AgentError::Gap {
-            explanation: self.explanation,
+            error_code: self.error_code,
             from,
             detail: self.detail,
         }
@@ -155,7 +155,7 @@ impl Lost {
     /// Returns whether reading can continue from the slot's position, because the slot has all
     /// later changes. That is not so after a missing publication, where servers up to version 17
     /// fail permanently.
-    fn leaves_the_slot(&self) -> bool {
+    fn is_slot_usable(&self) -> bool {
         matches!(
             self.reason.as_ref(),
             "slot_ahead" | "other_server" | "failover"
@@ -168,7 +168,7 @@ impl Lost {
     }
 
     /// The change log already ends with an open gap. The entry that closes it gets the same reason.
-    pub(super) fn before(declared: Option<Gap>) -> Self {
+    pub(super) fn already_declared(declared: Option<Gap>) -> Self {
         let detail = "the change log ends with a gap that has not been accepted yet".to_owned();
         let unknown = Self::new(&codes::POSITION_AHEAD, "declared_before", detail);
         match declared {
@@ -181,7 +181,7 @@ impl Lost {
     pub(super) fn declared_by_another(gap: &cluster::Gap) -> Self {
         let from = gap.from;
         Self {
-            explanation: &codes::POSITION_AHEAD,
+            error_code: &codes::POSITION_AHEAD,
             reason: Cow::Owned(gap.reason.clone()),
             detail: format!("a gap was declared at {from} and has not been accepted yet"),
         }
@@ -195,7 +195,7 @@ fn gaps_total(source: &str, reason: &str) -> Counter {
 }
 
 /// Initializes the gap counters to zero, so that the first gap is visible as an increase.
-pub(super) fn show_counters(source: &str) {
+pub(super) fn init_counters(source: &str) {
     for reason in REASONS {
         gaps_total(source, reason).increment(0);
     }
@@ -216,10 +216,14 @@ pub(super) async fn protect_source(
     parts: &PipelineParts,
     config: &Config,
     publisher: &PublisherHandle,
-    outlook: WalOutlook,
+    forecast: WalForecast,
 ) -> AgentError {
-    let lost = Lost::guard(&parts.spec, outlook);
-    let declared = timeout(DECLARE_MAX, declare_open(parts, publisher, lost.clone())).await;
+    let lost = Lost::guard(&parts.spec, forecast);
+    let declared = timeout(
+        DECLARE_TIMEOUT,
+        declare_open(parts, publisher, lost.clone()),
+    )
+    .await;
     let error = match declared {
         Ok(error @ AgentError::Gap { .. }) => error,
         Ok(error) => return error,
@@ -247,7 +251,7 @@ async fn record_only(parts: &PipelineParts, lost: Lost) -> Result<AgentError, Ag
 }
 
 /// The context for resuming after a gap.
-pub(super) struct Passing<'a> {
+pub(super) struct GapRecovery<'a> {
     pub(super) config: &'a Config,
     pub(super) publisher: &'a PublisherHandle,
     pub(super) tail: Tail,
@@ -258,13 +262,17 @@ pub(super) struct Passing<'a> {
     pub(super) is_behind: bool,
 }
 
-impl Passing<'_> {
+impl GapRecovery<'_> {
     /// Resumes after the gap if it is accepted, and returns the resume position. Otherwise writes
     /// an open gap and halts.
     ///
     /// An accepted gap is written with its end. That is the position of the existing slot if it is
     /// usable, or else of a recreated slot.
-    pub(super) async fn pass(&self, parts: &PipelineParts, lost: Lost) -> Result<Lsn, AgentError> {
+    pub(super) async fn resume(
+        &self,
+        parts: &PipelineParts,
+        lost: Lost,
+    ) -> Result<Lsn, AgentError> {
         // The acceptance stays valid until the takeover succeeds, so that failures on the way are
         // retried.
         let is_accepted = parts.decision.is_accepted.load(Ordering::SeqCst);
@@ -273,10 +281,10 @@ impl Passing<'_> {
                 // A crash may have occurred between writing the gap entry and dropping the slot.
                 drop_slot(parts, self.config).await?;
             }
-            self.note_hole(parts, None, &lost).await?;
+            self.record_missing_range(parts, None, &lost).await?;
             return Err(declare_open(parts, self.publisher, lost).await);
         }
-        let goes_on = match self.slot.filter(|_| lost.leaves_the_slot()) {
+        let goes_on = match self.slot.filter(|_| lost.is_slot_usable()) {
             Some(position) => position,
             None => {
                 let mut connection = drop_slot(parts, self.config).await?;
@@ -287,13 +295,17 @@ impl Passing<'_> {
         if parts.spec.durability == Durability::Slot {
             // Record the acceptance, so that the next owner does not halt at the same gap.
             let reason = lost.reason.clone().into_owned();
-            let let_go = LetGo {
+            let forced_advance = ForcedAdvance {
                 to: goes_on,
                 reason,
             };
-            parts.host.let_go(parts.spec.epoch, let_go).await?;
+            parts
+                .host
+                .force_advance(parts.spec.epoch, forced_advance)
+                .await?;
         }
-        self.note_hole(parts, Some(goes_on), &lost).await?;
+        self.record_missing_range(parts, Some(goes_on), &lost)
+            .await?;
         let gap = lost.gap(self.tail.resume_lsn, Some(goes_on));
         write(parts, self.publisher, &gap).await?;
         Ok(goes_on)
@@ -301,7 +313,7 @@ impl Passing<'_> {
 
     /// Commits a missing range if an earlier owner may have some of the changes that this change
     /// log lacks.
-    async fn note_hole(
+    async fn record_missing_range(
         &self,
         parts: &PipelineParts,
         to: Option<Lsn>,
@@ -311,7 +323,8 @@ impl Passing<'_> {
             let gap = lost.gap(self.tail.resume_lsn, to);
             let reason = Some(lost.reason.clone().into_owned());
             let (host, epoch) = (&parts.host, parts.spec.epoch);
-            host.note_hole(epoch, gap.checkpoint(), reason).await?;
+            host.record_missing_range(epoch, gap.checkpoint(), reason)
+                .await?;
         }
         Ok(())
     }
@@ -319,16 +332,16 @@ impl Passing<'_> {
 
 /// Declares a gap for a forced advance that happened before this node took over the slot. The gap
 /// extends from the end of the change log to the slot's position. The slot itself is usable.
-pub(super) async fn declare_let_go(
+pub(super) async fn declare_forced_advance(
     parts: &PipelineParts,
     publisher: &PublisherHandle,
     tail: Tail,
     slot: Lsn,
-    let_go: LetGo,
+    forced_advance: ForcedAdvance,
 ) -> Result<(), AgentError> {
-    let LetGo { to, reason } = let_go;
+    let ForcedAdvance { to, reason } = forced_advance;
     let lost = Lost {
-        explanation: &codes::POSITION_AHEAD,
+        error_code: &codes::POSITION_AHEAD,
         reason: Cow::Owned(reason),
         detail: format!("the slot was forcibly advanced to {to}; {ON_ANOTHER_NODE}"),
     };
@@ -382,8 +395,8 @@ mod tests {
     #[test]
     fn an_error_of_reading_that_means_lost_changes_is_one() {
         let spec = AgentSpec::example();
-        let reason = |explanation, text: &str| {
-            let error = PgError::check(explanation, text.to_owned());
+        let reason = |error_code, text: &str| {
+            let error = PgError::check(error_code, text.to_owned());
             Lost::of(&spec, &error).map(|lost| lost.reason.into_owned())
         };
         let missing = |slot: &str| {

@@ -11,7 +11,7 @@ use pgcapture_engine::{
     codes::source::STALE_CACHE,
     decode::partition_watch::{Change, Entries, Entry, compare},
     lsn::Lsn,
-    slot::reader_choice::ReaderWish,
+    slot::reader_choice::ReaderMode,
 };
 use tokio::{
     sync::{Mutex, watch},
@@ -26,7 +26,7 @@ use super::{
 use crate::postgres::{Connection, PgError, catalog};
 
 /// Partitions that could not be examined within this time count as affected.
-const PROBES_MAX: Duration = Duration::from_secs(3);
+const PROBES_TIMEOUT: Duration = Duration::from_secs(3);
 
 /// Maximum objects listed in one warning.
 const NAMED_MAX: usize = 20;
@@ -67,7 +67,7 @@ impl PartitionWatch {
         if wal_reader.is_some() && last.as_ref().is_some_and(|it| it.wal_reader == wal_reader) {
             changes.objects.clear();
         }
-        let (deadline, mut affected) = (Instant::now() + PROBES_MAX, Vec::new());
+        let (deadline, mut affected) = (Instant::now() + PROBES_TIMEOUT, Vec::new());
         for (change, oid, entry) in &changes.objects {
             let is_possible =
                 !has_ddl || (*change == Change::Attached && entry.attached_by_creator.is_some());
@@ -98,7 +98,7 @@ impl PartitionWatch {
 
 fn wal_reader(status: &AgentStatus) -> Option<u64> {
     let keeps_up =
-        status.reader.name == ReaderWish::Log.as_str() && status.state == AgentState::Following;
+        status.reader.name == ReaderMode::Log.as_str() && status.state == AgentState::Following;
     keeps_up.then_some(status.reader.handover_count)
 }
 

@@ -19,13 +19,13 @@ use std::{
 
 use futures_util::future::BoxFuture;
 use pgcapture_engine::{
-    cluster::Seam,
+    cluster::CutoverPoint,
     decode::{
         cache_guard::CacheGuard,
         decoder::{Decoder as PgoutputDecoder, DecoderOptions},
         pglogical::Translated,
         plugin::Plugin,
-        value_format::AskedForm,
+        value_format::RequestedFormat,
     },
     log::batch::Batch,
     lsn::Lsn,
@@ -33,8 +33,8 @@ use pgcapture_engine::{
         mode::{SlotMode, SlotModeOptions, SlotModeSwitch},
         progress::Progress,
         reader_choice::ReaderChoice,
-        synchronous::SyncPart,
-        wal_guard::WalOutlook,
+        synchronous::SyncRole,
+        wal_guard::WalForecast,
     },
 };
 use tokio::{sync::watch, time::Instant};
@@ -46,17 +46,17 @@ use super::{
     error::AgentError,
     lost::{self, Lost},
     parts::PipelineParts,
-    slot_watch::{Seen, SlotWatch},
-    table_look::TableLook,
+    slot_watch::{SlotWatch, WatchOutcome},
+    table_poller::TablePoller,
     take_over::{TakeOver, TakenSlot},
 };
 use crate::{
     decoder::{
         Decoder,
-        asked::Asked,
         meter::DecodeMeter,
         old_rows::OldRows,
         pglogical::Pglogical,
+        progress_requests::ProgressRequests,
         slot_reader::{Keys, Probe, SlotReader},
     },
     log::Tail,
@@ -69,7 +69,7 @@ use crate::{
 /// confirmed.
 pub(super) async fn run(parts: &Arc<PipelineParts>) -> Result<(), AgentError> {
     let spec = &parts.spec;
-    let (publisher, publisher_failure, mut began) = tokio::select! {
+    let (publisher, publisher_failure, mut started) = tokio::select! {
         biased;
         () = spec.lease.lost() => return Err(AgentError::LeaseLost(spec.epoch)),
         () = parts.drain.cancelled() => return Ok(()),
@@ -77,15 +77,15 @@ pub(super) async fn run(parts: &Arc<PipelineParts>) -> Result<(), AgentError> {
     };
     info!(
         source = %spec.source, slot = %spec.slot, epoch = %spec.epoch,
-        resume = %began.taken.resume_lsn, took = ?began.since.elapsed(), "reading the slot"
+        resume = %started.taken.resume_lsn, took = ?started.since.elapsed(), "reading the slot"
     );
-    parts.status.send_modify(|status| status.trouble = None);
-    lost::show_counters(&spec.source);
-    match read(parts, &publisher, publisher_failure, &mut began).await {
-        Ok(Ended::Drained) => Ok(()),
-        Ok(Ended::Lost(lost)) => Err(lost::declare_open(parts, &publisher, lost).await),
-        Ok(Ended::GuardReached(outlook)) => {
-            Err(lost::protect_source(parts, &began.config, &publisher, outlook).await)
+    parts.status.send_modify(|status| status.diagnostic = None);
+    lost::init_counters(&spec.source);
+    match read(parts, &publisher, publisher_failure, &mut started).await {
+        Ok(ReadOutcome::Drained) => Ok(()),
+        Ok(ReadOutcome::Lost(lost)) => Err(lost::declare_open(parts, &publisher, lost).await),
+        Ok(ReadOutcome::GuardReached(forecast)) => {
+            Err(lost::protect_source(parts, &started.config, &publisher, forecast).await)
         }
         Err(AgentError::Postgres(error)) => Err(match Lost::of(spec, &error) {
             Some(lost) => lost::declare_open(parts, &publisher, lost).await,
@@ -104,7 +104,7 @@ pub(super) async fn run(parts: &Arc<PipelineParts>) -> Result<(), AgentError> {
 /// changes anything, and the overlap keeps the takeover short.
 async fn begin(
     parts: &PipelineParts,
-) -> Result<(PublisherHandle, PublisherFailure, Began), AgentError> {
+) -> Result<(PublisherHandle, PublisherFailure, Started), AgentError> {
     let since = Instant::now();
     let config = parts.host.connection().await?;
     // Require a primary. An address that temporarily leads to a standby must not look like a server
@@ -125,14 +125,18 @@ async fn begin(
         });
         let lease = parts.spec.lease.clone();
         let publisher = Publisher::start(&parts.arbiter, writer, lease, alive);
-        let agreed = (parts.host.attested().await?, parts.host.behind().await?);
-        let tail = cross(&publisher, agreed.1.seam).await?;
+        let agreed = (
+            parts.host.attested().await?,
+            parts.host.slot_context().await?,
+        );
+        let tail = cross_cutover(&publisher, agreed.1.cutover_point).await?;
         let known = (parts.host.publication().await?, parts.host.history().await?);
         Ok::<_, AgentError>((publisher, failure, tail, agreed, known))
     };
     let connect = Connection::connect(&config, Replication::Off);
     let (fenced, connection) = tokio::join!(fence, connect);
-    let (publisher, publisher_failure, tail, (attested, behind), (publication, history)) = fenced?;
+    let (publisher, publisher_failure, tail, (attested, slot_context), (publication, history)) =
+        fenced?;
     let connection = connection?;
     let take_over = TakeOver {
         parts,
@@ -141,10 +145,10 @@ async fn begin(
         connection,
         tail,
         attested,
-        behind,
+        slot_context,
         publication,
         history,
-        is_history_kept: false,
+        is_history_saved: false,
         is_promoted: false,
         is_behind: false,
         began: since,
@@ -155,24 +159,29 @@ async fn begin(
         Some(Plugin::Pglogical) => Pglogical::open(&parts.spec, &config).await?,
         Some(Plugin::Pgoutput) | None => None,
     };
-    let began = Began {
+    let started = Started {
         pglogical,
         config,
-        at,
+        tail: at,
         taken,
         since,
     };
-    Ok((publisher, publisher_failure, began))
+    Ok((publisher, publisher_failure, started))
 }
 
 /// Returns the tail of the change log. If the log has all changes from before a switchover, first
 /// advances it to the start of the new database's slot.
-async fn cross(publisher: &PublisherHandle, seam: Option<Seam>) -> Result<Tail, AgentError> {
+async fn cross_cutover(
+    publisher: &PublisherHandle,
+    cutover_point: Option<CutoverPoint>,
+) -> Result<Tail, AgentError> {
     let tail = publisher.flush().await?;
-    let Some(seam) = seam.filter(|seam| seam.is_next_for(tail.resume_lsn)) else {
+    let Some(cutover_point) =
+        cutover_point.filter(|cutover_point| cutover_point.is_next_for(tail.resume_lsn))
+    else {
         return Ok(tail);
     };
-    let progress = Batch::progress(seam.to, tail.commit_time);
+    let progress = Batch::progress(cutover_point.to, tail.commit_time);
     publisher.publish(progress).await?;
     Ok(publisher.flush().await?)
 }
@@ -181,21 +190,21 @@ async fn cross(publisher: &PublisherHandle, seam: Option<Seam>) -> Result<Tail, 
 type PublisherFailure = BoxFuture<'static, AgentError>;
 
 /// The result of starting a pipeline run.
-struct Began {
+struct Started {
     config: Config,
     /// The durable end of the change log.
-    at: Tail,
+    tail: Tail,
     taken: TakenSlot,
     pglogical: Option<Box<Pglogical>>,
     since: Instant,
 }
 
 /// How reading ended without an error.
-enum Ended {
+enum ReadOutcome {
     Drained,
     Lost(Lost),
     /// The source retains too much WAL.
-    GuardReached(WalOutlook),
+    GuardReached(WalForecast),
 }
 
 /// Reads until the agent is drained or a component ends. All components have stopped when this
@@ -204,16 +213,16 @@ async fn read(
     parts: &Arc<PipelineParts>,
     publisher: &PublisherHandle,
     publisher_failure: PublisherFailure,
-    began: &mut Began,
-) -> Result<Ended, AgentError> {
+    started: &mut Started,
+) -> Result<ReadOutcome, AgentError> {
     let source = parts.spec.source.as_str();
-    let (let_go_tx, let_go) = watch::channel(Lsn::ZERO);
-    let mut confirmation = confirmation(&parts.spec, &began.taken);
-    let first = confirmation.advance(began.at.origin(), *parts.spec.floor.borrow());
+    let (let_go_tx, forced_advance) = watch::channel(Lsn::ZERO);
+    let mut confirmation = confirmation(&parts.spec, &started.taken);
+    let first = confirmation.advance(started.tail.origin(), *parts.spec.low_watermark.borrow());
     let (confirmable_tx, confirmable) = watch::channel(first);
-    let ours = parts.name.to_string();
-    let (sync_tx, sync) = watch::channel(began.taken.standbys.part(&ours));
-    let reader = build_reader(parts, began, publisher, (confirmable, sync));
+    let application_name = parts.name.to_string();
+    let (sync_tx, sync) = watch::channel(started.taken.standbys.part(&application_name));
+    let reader = build_reader(parts, started, publisher, (confirmable, sync));
     // Without this guard, the actor would keep the reader running after the agent is dropped.
     let cut = CancellationToken::new();
     let _cut = cut.clone().drop_guard();
@@ -230,26 +239,26 @@ async fn read(
         tail: parts.log.tail(),
         decoder: decoder.clone(),
         confirmation,
-        let_go,
+        forced_advance,
     };
     let mut confirmer = spawn(TaskKind::DurableTail, source, confirmer.run());
     let (marks_tx, marks) = watch::channel(None);
     // Dropping the handle ends the task, so keep it until this function returns.
-    let tables = table_look(parts, began).run(marks);
+    let tables = table_poller(parts, started).run(marks);
     let _tables = spawn(TaskKind::SlotWatch, source, tables);
     let watch = SlotWatch {
         parts: Arc::clone(parts),
         tail: parts.log.tail(),
-        let_go: let_go_tx,
-        ours,
+        forced_advance: let_go_tx,
+        application_name,
         sync: sync_tx,
-        config: began.config.clone(),
+        config: started.config.clone(),
         tables: marks_tx,
-        looks: parts.host.looks().of(&began.config),
-        publication_oid: began.taken.publication_oid,
-        is_publication_kept: began.taken.is_publication_kept,
-        history: began.taken.history.clone(),
-        is_history_kept: began.taken.is_history_kept,
+        server_probe: parts.host.probes().of(&started.config),
+        publication_oid: started.taken.publication_oid,
+        is_publication_saved: started.taken.is_publication_saved,
+        history: started.taken.history.clone(),
+        is_history_saved: started.taken.is_history_saved,
     };
     let mut watcher = spawn(TaskKind::SlotWatch, source, watch.run());
     // Check the reader's result first. When the reader ends, its actor stops, and the other
@@ -257,18 +266,18 @@ async fn read(
     let ended = tokio::select! {
         biased;
         ended = ended => match ended {
-            Ok(result) => result.map(|()| Ended::Drained),
+            Ok(result) => result.map(|()| ReadOutcome::Drained),
             Err(_) => Err(AgentError::ActorGone("decoder")),
         },
         error = publisher_failure => Err(error),
         () = parts.spec.lease.lost() => Err(AgentError::LeaseLost(parts.spec.epoch)),
-        told = confirmer.join() => Err(match told {
+        reported = confirmer.join() => Err(match reported {
             Ok(error) => error,
             Err(end) => AgentError::TaskEnded("confirmer", end),
         }),
         watched = watcher.join() => match watched {
-            Ok(Seen::Lost(lost)) => Ok(Ended::Lost(lost)),
-            Ok(Seen::GuardReached(outlook)) => Ok(Ended::GuardReached(outlook)),
+            Ok(WatchOutcome::Lost(lost)) => Ok(ReadOutcome::Lost(lost)),
+            Ok(WatchOutcome::GuardReached(forecast)) => Ok(ReadOutcome::GuardReached(forecast)),
             Err(end) => Err(AgentError::TaskEnded("slot watch", end)),
         },
     };
@@ -276,32 +285,35 @@ async fn read(
     ended
 }
 
-fn table_look(parts: &Arc<PipelineParts>, began: &Began) -> TableLook {
-    if began.taken.is_new {
+fn table_poller(parts: &Arc<PipelineParts>, started: &Started) -> TablePoller {
+    if started.taken.is_new {
         let mut tables = parts.tables.lock().unwrap_or_else(PoisonError::into_inner);
         tables.begin_new();
     }
-    TableLook::new(Arc::clone(parts), began.config.clone())
+    TablePoller::new(Arc::clone(parts), started.config.clone())
 }
 
 fn build_reader(
     parts: &PipelineParts,
-    began: &mut Began,
+    started: &mut Started,
     publisher: &PublisherHandle,
-    (confirmable, sync): (watch::Receiver<Lsn>, watch::Receiver<SyncPart>),
+    (confirmable, sync): (watch::Receiver<Lsn>, watch::Receiver<SyncRole>),
 ) -> SlotReader {
-    let walsender = began.taken.walsender.take();
-    let Began {
-        config, at, taken, ..
-    } = began;
+    let walsender = started.taken.walsender.take();
+    let Started {
+        config,
+        tail,
+        taken,
+        ..
+    } = started;
     let limits = &parts.spec.limits;
     let options = DecoderOptions {
         row_bytes_max: limits.row_bytes_max,
     };
     let history = taken.history.clone();
-    let decoder = PgoutputDecoder::new(options, at.last, taken.resume_lsn).with_history(history);
-    let decoder = match at.is_of_go_program() {
-        true => decoder.after_rows(),
+    let decoder = PgoutputDecoder::new(options, tail.last, taken.resume_lsn).with_history(history);
+    let decoder = match tail.is_written_by_go() {
+        true => decoder.after_legacy_log(),
         false => decoder,
     };
     let mut mode = SlotModeSwitch::new(SlotModeOptions {
@@ -310,7 +322,7 @@ fn build_reader(
         chunk_bytes: limits.catch_up_chunk,
         ..SlotModeOptions::default()
     });
-    let form = AskedForm {
+    let form = RequestedFormat {
         is_binary: parts.spec.is_binary,
         is_converted: true,
     };
@@ -321,14 +333,14 @@ fn build_reader(
         name: Arc::clone(&parts.name),
         walsender: walsender.filter(|_| is_followed),
         probe: Probe::default(),
-        asked: Asked::new(parts.log.asked_progress()),
+        progress_requests: ProgressRequests::new(parts.log.requested_progress()),
         meter: DecodeMeter::new(&parts.spec.source, *decoder.counters()),
         decoder,
         keys: Keys::default(),
         guard: CacheGuard::default(),
         old_rows: OldRows::default(),
         stale_before: parts.partitions.stale_before.subscribe(),
-        progress: Progress::new(at.last, at.resume_lsn, at.commit_time),
+        progress: Progress::new(tail.last, tail.resume_lsn, tail.commit_time),
         mode,
         choice: ReaderChoice::new(limits.reader, limits.read_log_above),
         publisher: publisher.clone(),
@@ -339,17 +351,17 @@ fn build_reader(
         drain: parts.drain.clone(),
         started: Instant::now(),
         server_end: taken.server_end_lsn,
-        found_at: taken.confirmed_lsn,
-        first_start: Some(first_start(at, taken)),
+        takeover_lsn: taken.confirmed_lsn,
+        first_start: Some(first_start(tail, taken)),
         started_at: Lsn::ZERO,
         history: taken.history.clone(),
         spec: Arc::clone(&parts.spec),
         form,
         transcoder: None,
-        pglogical: began.pglogical.take(),
+        pglogical: started.pglogical.take(),
         translated: Translated::default(),
         is_prepared: false,
-        owed: Lsn::ZERO,
+        must_copy_until: Lsn::ZERO,
         config: config.clone(),
     }
 }

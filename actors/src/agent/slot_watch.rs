@@ -13,13 +13,13 @@ use std::{sync::Arc, time::Duration};
 
 use metrics::counter;
 use pgcapture_engine::{
-    cluster::LetGo,
+    cluster::ForcedAdvance,
     codes::source as codes,
     lsn::Lsn,
     slot::{
         history::History,
-        synchronous::SyncPart,
-        wal_guard::{WalBudget, WalGuard, WalLevel, WalOutlook, WalPolicy},
+        synchronous::SyncRole,
+        wal_guard::{WalBudget, WalForecast, WalGuard, WalLevel, WalPolicy},
     },
 };
 use tokio::{
@@ -30,28 +30,28 @@ use tracing::{debug, error, info, warn};
 
 use super::{
     Durability,
-    looks::ServerLooks,
     lost::{GUARD_REASON, Lost},
     parts::PipelineParts,
+    probes::ServerProbe,
     warnings,
 };
 use crate::{
     log::Tail,
     postgres::{
         Config, Connection, Replication,
-        catalog::{Watched, wake_standbys},
+        catalog::{DatabaseState, wake_standbys},
     },
 };
 
 /// A dropped publication must be detected within five seconds.
-const LOOK_INTERVAL: Duration = Duration::from_secs(3);
+const PROBE_INTERVAL: Duration = Duration::from_secs(3);
 
 /// Retained WAL above which the server is asked to log its running transactions, which keeps the
 /// slot's `restart_lsn` recent for the cost of a small record.
 ///
 /// A takeover must decode again from `restart_lsn`, at about 200 MB/s, before it delivers new
 /// changes.
-const FRESHEN_ABOVE: u64 = 32 << 20;
+const REFRESH_RESTART_LSN_ABOVE: u64 = 32 << 20;
 
 #[derive(Debug)]
 pub(super) struct SlotWatch {
@@ -59,80 +59,80 @@ pub(super) struct SlotWatch {
     /// The durable end of the change log.
     pub(super) tail: watch::Receiver<Tail>,
     /// The target of the latest forced advance of the slot.
-    pub(super) let_go: watch::Sender<Lsn>,
+    pub(super) forced_advance: watch::Sender<Lsn>,
     /// The `application_name` of this agent's connections.
-    pub(super) ours: String,
+    pub(super) application_name: String,
     /// The reader's role in synchronous replication.
-    pub(super) sync: watch::Sender<SyncPart>,
+    pub(super) sync: watch::Sender<SyncRole>,
     pub(super) config: Config,
     /// Sends the table fingerprint to the table comparison task after every probe.
     pub(super) tables: watch::Sender<Option<Arc<str>>>,
     /// The server probe, shared with other agents.
-    pub(super) looks: Arc<ServerLooks>,
+    pub(super) server_probe: Arc<ServerProbe>,
     /// The publication's OID when reading began.
     pub(super) publication_oid: u32,
     /// Whether `publication_oid` is committed to the cluster state.
-    pub(super) is_publication_kept: bool,
+    pub(super) is_publication_saved: bool,
     /// The history of the server that is being read.
     pub(super) history: History,
     /// Whether `history` is committed to the cluster state.
-    pub(super) is_history_kept: bool,
+    pub(super) is_history_saved: bool,
 }
 
 /// Why reading must end.
-pub(super) enum Seen {
+pub(super) enum WatchOutcome {
     Lost(Lost),
     /// Retained WAL has reached its limit, and the slot must be dropped.
-    GuardReached(WalOutlook),
+    GuardReached(WalForecast),
 }
 
 /// The result of one probe.
-enum Looked {
-    Well,
+enum ProbeOutcome {
+    Healthy,
     Lost(Lost),
     /// Retained WAL has reached its limit.
-    Over(WalGuard, WalOutlook),
+    OverLimit(WalGuard, WalForecast),
 }
 
 impl SlotWatch {
     /// Polls until reading must end. A failed probe is ignored, because the replication stream has
     /// its own timeouts.
-    pub(super) async fn run(mut self) -> Seen {
+    pub(super) async fn run(mut self) -> WatchOutcome {
         let started = Instant::now();
         let mut budget = self.parts.spec.wal_guard.map(WalBudget::new);
         loop {
             // Sleep before the first probe too, because the takeover has just probed the server.
-            sleep(LOOK_INTERVAL).await;
-            match self.look(budget.as_mut(), started).await {
-                Looked::Well => {}
-                Looked::Over(guard, outlook) => match guard.policy {
+            sleep(PROBE_INTERVAL).await;
+            match self.probe(budget.as_mut(), started).await {
+                ProbeOutcome::Healthy => {}
+                ProbeOutcome::OverLimit(guard, forecast) => match guard.policy {
                     WalPolicy::Alert => {}
-                    WalPolicy::DropWithGap => return Seen::GuardReached(outlook),
+                    WalPolicy::DropWithGap => return WatchOutcome::GuardReached(forecast),
                     WalPolicy::Spill => self.spill(guard).await,
                 },
-                Looked::Lost(lost) => return Seen::Lost(lost),
+                ProbeOutcome::Lost(lost) => return WatchOutcome::Lost(lost),
             }
         }
     }
 
     /// Probes the server once. `started` is the time at which this watch began.
-    async fn look(&mut self, budget: Option<&mut WalBudget>, started: Instant) -> Looked {
+    async fn probe(&mut self, budget: Option<&mut WalBudget>, started: Instant) -> ProbeOutcome {
         let spec = Arc::clone(&self.parts.spec);
-        let Some(found) = self.looks.look(&self.config, started).await else {
+        let Some(found) = self.server_probe.probe(&self.config, started).await else {
             // The password may have changed.
             if let Ok(config) = self.parts.host.connection().await {
                 self.config = config.with_application_name(self.config.application_name());
             }
-            return Looked::Well;
+            return ProbeOutcome::Healthy;
         };
         if found.publications.get(&spec.publication) != Some(&self.publication_oid) {
-            return Looked::Lost(Lost::publication(&spec));
+            return ProbeOutcome::Lost(Lost::publication(&spec));
         }
-        self.keep_publication().await;
-        self.keep_history().await;
+        self.save_publication().await;
+        self.save_history().await;
         self.warn(&found).await;
         let Some(slot) = found.slots.get(&spec.slot) else {
-            return Looked::Well;
+            return ProbeOutcome::Healthy;
         };
         let retained = slot.retained_bytes;
         self.parts
@@ -147,38 +147,41 @@ impl SlotWatch {
             .map(|safe| u64::try_from(safe).unwrap_or(0));
         let looked = match (budget, spec.wal_guard) {
             (Some(budget), Some(guard)) => {
-                let outlook = budget.observe(started.elapsed(), retained, safe);
-                self.tell(outlook);
-                let is_reached = outlook.level == WalLevel::Reached;
-                is_reached.then_some(Looked::Over(guard, outlook))
+                let forecast = budget.observe(started.elapsed(), retained, safe);
+                self.report_forecast(forecast);
+                let is_reached = forecast.level == WalLevel::Reached;
+                is_reached.then_some(ProbeOutcome::OverLimit(guard, forecast))
             }
             _ => None,
         };
-        if (retained > FRESHEN_ABOVE || is_over)
-            && let Err(error) = self.looks.note_running(&self.config, &found).await
+        if (retained > REFRESH_RESTART_LSN_ABOVE || is_over)
+            && let Err(error) = self
+                .server_probe
+                .log_running_transactions(&self.config, &found)
+                .await
         {
             debug!(source = %spec.source, %error, "cannot log a snapshot of running transactions");
         }
-        looked.unwrap_or(Looked::Well)
+        looked.unwrap_or(ProbeOutcome::Healthy)
     }
 
     /// Updates the reader's role in synchronous replication and the related warning, and passes on
     /// the table fingerprint.
-    async fn warn(&self, found: &Watched) {
-        let part = found.standbys.part(&self.ours);
+    async fn warn(&self, found: &DatabaseState) {
+        let part = found.standbys.part(&self.application_name);
         let is_new = self.sync.send_if_modified(|known| {
             let is_new = *known != part;
             *known = part;
             is_new
         });
-        if is_new && part == SyncPart::Abstain {
+        if is_new && part == SyncRole::Abstain {
             self.wake_standbys().await;
         }
-        let synchronous = warnings::synchronous(&found.standbys, &self.ours, part);
+        let synchronous = warnings::synchronous(&found.standbys, &self.application_name, part);
         let now = synchronous.into_iter().collect();
         let codes = [codes::SYNCHRONOUS.code];
-        warnings::show(&self.parts, &codes, now);
-        self.tables.send_replace(found.tables_mark.clone());
+        warnings::update(&self.parts, &codes, now);
+        self.tables.send_replace(found.tables_fingerprint.clone());
     }
 
     /// Makes the other standbys report their positions, which releases the commits that were
@@ -196,13 +199,13 @@ impl SlotWatch {
 
     /// Retries committing the publication's OID. During a rolling upgrade, the cluster can store it
     /// only once all nodes support it.
-    async fn keep_publication(&mut self) {
-        if self.is_publication_kept {
+    async fn save_publication(&mut self) {
+        if self.is_publication_saved {
             return;
         }
         let (epoch, oid) = (self.parts.spec.epoch, self.publication_oid);
-        match self.parts.host.keep_publication(epoch, oid).await {
-            Ok(is_kept) => self.is_publication_kept = is_kept,
+        match self.parts.host.save_publication(epoch, oid).await {
+            Ok(is_kept) => self.is_publication_saved = is_kept,
             Err(error) => {
                 debug!(source = %self.parts.spec.source, %error, "cannot store the publication OID in the \
                      cluster state yet");
@@ -210,18 +213,18 @@ impl SlotWatch {
         }
     }
 
-    /// Retries committing the server history, like `keep_publication`.
-    async fn keep_history(&mut self) {
-        if self.is_history_kept {
+    /// Retries committing the server history, like `save_publication`.
+    async fn save_history(&mut self) {
+        if self.is_history_saved {
             return;
         }
         match self
             .parts
             .host
-            .keep_history(self.parts.spec.epoch, &self.history)
+            .save_history(self.parts.spec.epoch, &self.history)
             .await
         {
-            Ok(is_kept) => self.is_history_kept = is_kept,
+            Ok(is_kept) => self.is_history_saved = is_kept,
             Err(error) => {
                 debug!(source = %self.parts.spec.source, %error, "cannot store the server's history in the \
                      cluster state yet");
@@ -238,19 +241,19 @@ impl SlotWatch {
             return;
         }
         let source = self.parts.spec.source.as_str();
-        let (durable, before) = (self.tail.borrow().resume_lsn, *self.let_go.borrow());
+        let (durable, before) = (self.tail.borrow().resume_lsn, *self.forced_advance.borrow());
         let (end, confirmed) = {
             let status = self.parts.status.borrow();
             (status.server_end_lsn.max(durable), status.confirmed_lsn)
         };
-        let Some(to) = guard.let_go_to(end, durable, confirmed.max(before)) else {
+        let Some(to) = guard.forced_advance_target(end, durable, confirmed.max(before)) else {
             return;
         };
         let reason = GUARD_REASON.to_owned();
         match self
             .parts
             .host
-            .let_go(self.parts.spec.epoch, LetGo { to, reason })
+            .force_advance(self.parts.spec.epoch, ForcedAdvance { to, reason })
             .await
         {
             Ok(()) => {
@@ -258,26 +261,26 @@ impl SlotWatch {
                 warn!(source, code, %to, "forcibly advancing the slot; consumers continue from this node's \
                      change log");
                 counter!("pgcapture_slot_let_go_total", "source" => source.to_owned()).increment(1);
-                self.let_go.send_replace(to);
+                self.forced_advance.send_replace(to);
             }
             Err(error) => {
-                let code = error.explanation.code;
+                let code = error.error_code.code;
                 warn!(source, code, %error, "cannot forcibly advance the slot yet");
             }
         }
     }
 
     /// Stores the retained WAL forecast in the status, and logs a change of level.
-    fn tell(&self, outlook: WalOutlook) {
+    fn report_forecast(&self, forecast: WalForecast) {
         let source = self.parts.spec.source.as_str();
         let mut before = WalLevel::Within;
         self.parts.status.send_modify(|status| {
-            before = std::mem::replace(&mut status.wal_outlook, outlook).level;
+            before = std::mem::replace(&mut status.wal_forecast, forecast).level;
         });
-        let (limit, seconds) = (outlook.limit_bytes, outlook.seconds_to_limit);
+        let (limit, seconds) = (forecast.limit_bytes, forecast.seconds_to_limit);
         let code = codes::WAL_GUARD.code;
-        if before != outlook.level {
-            match outlook.level {
+        if before != forecast.level {
+            match forecast.level {
                 WalLevel::Within => info!(source, "retained WAL is back below the alert threshold"),
                 WalLevel::Warning => {
                     warn!(

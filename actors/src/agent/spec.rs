@@ -7,7 +7,7 @@ use std::time::Duration;
 
 use pgcapture_engine::{
     checkpoint::{Checkpoint, Epoch},
-    slot::{fence::ClusterId, reader_choice::ReaderWish, wal_guard::WalGuard},
+    slot::{fence::ClusterId, reader_choice::ReaderMode, wal_guard::WalGuard},
 };
 use tokio::sync::watch;
 
@@ -38,7 +38,7 @@ pub struct AgentSpec {
     /// `None` must mean that there is no subscription, never that the value is not known yet,
     /// because the slot then advances with the change log alone. The value is a checkpoint rather
     /// than an LSN, so that it can be compared with the change log's last entry.
-    pub floor: watch::Receiver<Option<Checkpoint>>,
+    pub low_watermark: watch::Receiver<Option<Checkpoint>>,
     /// The node's lease on the epoch.
     pub lease: Lease,
     /// The limit on the slot's retained WAL. `None` disables the check.
@@ -60,7 +60,7 @@ impl AgentSpec {
             accepts_gap: false,
             cluster: ClusterId::default(),
             durability: Durability::Log,
-            floor: watch::channel(None).1,
+            low_watermark: watch::channel(None).1,
             lease: Lease::permanent(),
             wal_guard: None,
             limits: AgentLimits::default(),
@@ -80,8 +80,8 @@ pub struct AgentLimits {
     /// Bytes of WAL per COPY call. This bounds the temporary space on the source.
     pub catch_up_chunk: u64,
     /// Chooses between the slot and the WAL reader.
-    pub reader: ReaderWish,
-    /// Backlog above which [`ReaderWish::Auto`] switches to the WAL reader.
+    pub reader: ReaderMode,
+    /// Backlog above which [`ReaderMode::Auto`] switches to the WAL reader.
     pub read_log_above: u64,
     /// Whether the WAL reader streams from a standby of the source.
     pub reads_log_from_standby: bool,
@@ -116,7 +116,7 @@ impl Default for AgentLimits {
             catch_up_above: 256 << 20,
             follow_below: 32 << 20,
             catch_up_chunk: 128 << 20,
-            reader: ReaderWish::Auto,
+            reader: ReaderMode::Auto,
             read_log_above: 32 << 20,
             reads_log_from_standby: false,
             reorder_bytes_max: 16 << 20,

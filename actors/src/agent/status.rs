@@ -3,9 +3,9 @@
 use std::{error::Error, sync::Arc};
 
 use pgcapture_engine::{
-    codes::Explanation,
+    codes::ErrorCode,
     lsn::{Lsn, PgTime},
-    slot::wal_guard::WalOutlook,
+    slot::wal_guard::WalForecast,
 };
 use tokio::sync::watch;
 use tracing::warn;
@@ -29,7 +29,7 @@ pub struct AgentStatus {
     /// The slot's retained WAL at the last probe, or 0 if unknown.
     pub wal_retained_bytes: u64,
     /// Retained WAL relative to its limit. All zeros if there is no limit.
-    pub wal_outlook: WalOutlook,
+    pub wal_forecast: WalForecast,
     /// Upper bound on the temporary space that the current catch-up uses on the source. 0 while
     /// streaming.
     pub source_temp_bytes_max: u64,
@@ -40,9 +40,9 @@ pub struct AgentStatus {
     /// The number of times that the pipeline was rebuilt.
     pub rebuild_count: u64,
     /// The last error. It is cleared when the pipeline next starts successfully.
-    pub trouble: Option<Trouble>,
+    pub diagnostic: Option<Diagnostic>,
     /// Problems that need a fix but do not stop capture.
-    pub warnings: Vec<Trouble>,
+    pub warnings: Vec<Diagnostic>,
     /// The captured and omitted tables. `None` until the first table comparison.
     pub tables: Option<Arc<TableList>>,
     pub reader: ReaderStatus,
@@ -75,7 +75,7 @@ pub enum AgentState {
     Blocked,
     /// Waiting to retry after a transient error.
     Retrying,
-    /// Stopped until an operator intervenes. See `trouble`.
+    /// Stopped until an operator intervenes. See `diagnostic`.
     Halted,
     /// Shut down gracefully.
     Stopped,
@@ -99,7 +99,7 @@ impl AgentState {
 
 /// An error or warning as it is shown to operators.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub struct Trouble {
+pub struct Diagnostic {
     /// Stable code, such as `PGC-S04`.
     pub code: &'static str,
     /// The message with its chain of causes. It never contains a secret.
@@ -108,13 +108,13 @@ pub struct Trouble {
     pub next: String,
 }
 
-impl Trouble {
+impl Diagnostic {
     /// Builds a diagnostic from an error and its causes.
-    pub(crate) fn of(error: &dyn Error, explanation: &Explanation) -> Self {
+    pub(crate) fn of(error: &dyn Error, error_code: &ErrorCode) -> Self {
         Self {
-            code: explanation.code,
+            code: error_code.code,
             text: with_causes(error),
-            next: explanation.next.to_owned(),
+            next: error_code.next.to_owned(),
         }
     }
 }
@@ -127,11 +127,11 @@ const RAISED_MAX: usize = 5;
 pub(crate) fn raise_warning(
     source: &str,
     status: &watch::Sender<AgentStatus>,
-    explanation: &Explanation,
+    error_code: &ErrorCode,
     text: String,
 ) {
-    let (code, next) = (explanation.code, explanation.next.to_owned());
-    let warning = Trouble { code, text, next };
+    let (code, next) = (error_code.code, error_code.next.to_owned());
+    let warning = Diagnostic { code, text, next };
     if status.borrow().warnings.contains(&warning) {
         return;
     }

@@ -15,17 +15,17 @@
 use std::{sync::atomic::Ordering, time::Duration};
 
 use pgcapture_engine::{
-    cluster::{self, LetGo},
-    codes::{Explanation, source as codes},
+    cluster::{self, ForcedAdvance},
+    codes::{ErrorCode, source as codes},
     decode::{
-        decoder::{DIVERGED, declaration},
+        decoder::{DIVERGED, divergence_gap},
         plugin::Plugin,
     },
     log::batch::{Batch, BatchBuilder, EntryKind},
     lsn::Lsn,
     slot::{
-        confirm::{self, Known, LogStart, Origin},
-        history::{Branch, Found as ServerFound, History},
+        confirm::{self, LogStart, Origin, SlotPositions},
+        history::{Branch, History, HistoryMatch as ServerFound},
     },
 };
 use pgcapture_proto::pgcapture as wire;
@@ -34,12 +34,12 @@ use tokio::time::{Instant, sleep};
 use tracing::{debug, info, warn};
 
 use super::{
-    AgentSpec, Behind, Durability,
+    AgentSpec, Durability, SlotContext,
     error::AgentError,
     free_slot,
     gap::{self, Gap},
     history::{Comparison, identify},
-    lost::{Lost, Passing, declare_let_go, declare_open},
+    lost::{GapRecovery, Lost, declare_forced_advance, declare_open},
     parts::PipelineParts,
 };
 use crate::{
@@ -47,7 +47,7 @@ use crate::{
     log::{LogError, Start, Tail},
     postgres::{
         Config, Connection, PgError, Replication,
-        catalog::{self, SlotState, SourceLook, Standbys},
+        catalog::{self, SlotState, SourceProbe, Standbys},
         history::commits_between,
     },
     publisher::PublisherHandle,
@@ -55,13 +55,13 @@ use crate::{
 
 /// A low watermark before the slot may just be stale. Wait this long for newer committed positions
 /// before declaring changes lost.
-const CURSOR_PATIENCE: Duration = Duration::from_secs(2);
+const CURSOR_TIMEOUT: Duration = Duration::from_secs(2);
 
 /// The poll interval for the attested position during that wait.
-const ATTESTED_AGAIN: Duration = Duration::from_millis(50);
+const ATTESTED_POLL_INTERVAL: Duration = Duration::from_millis(50);
 
 /// The reason of a gap entry for a range that a consumer rewound to.
-const WENT_BACK: &str = "went_back";
+const REWIND_REASON: &str = "went_back";
 
 /// A slot that was taken over and may now be read.
 #[derive(Debug)]
@@ -77,11 +77,11 @@ pub(super) struct TakenSlot {
     /// The publication's OID. A dropped and recreated publication has a new one.
     pub(super) publication_oid: u32,
     /// Whether `publication_oid` is committed to the cluster state.
-    pub(super) is_publication_kept: bool,
+    pub(super) is_publication_saved: bool,
     /// The history of the server that is being read.
     pub(super) history: History,
     /// Whether `history` is committed to the cluster state.
-    pub(super) is_history_kept: bool,
+    pub(super) is_history_saved: bool,
     /// The output plugin of the existing slot.
     pub(super) plugin: Option<Plugin>,
     /// The server's synchronous standby settings and replication clients.
@@ -106,13 +106,13 @@ pub(super) struct TakeOver<'a> {
     pub(super) attested: Option<Origin>,
     /// The committed reasons for which consumers may be behind the slot, and any gap that awaits a
     /// decision.
-    pub(super) behind: Behind,
+    pub(super) slot_context: SlotContext,
     /// The OID of the publication that the source was last captured with, if known.
     pub(super) publication: Option<u32>,
     /// The history of the server that was last read, if known.
     pub(super) history: Option<History>,
     /// Whether `history` is committed to the cluster state.
-    pub(super) is_history_kept: bool,
+    pub(super) is_history_saved: bool,
     /// Whether the server was promoted since it was last read.
     pub(super) is_promoted: bool,
     /// Whether another node has captured more than this change log holds.
@@ -121,13 +121,13 @@ pub(super) struct TakeOver<'a> {
 }
 
 /// The findings from inspecting the source and this node's change log.
-struct Found {
+struct SlotFindings {
     /// The slot's position, or the reason that its changes are lost.
     position: Result<Lsn, Lost>,
     /// The gap that the change log ends with.
     declared: Option<Gap>,
     /// An unaccepted loss that is independent of the slot's position.
-    hole: Option<Lost>,
+    pending_loss: Option<Lost>,
     /// Whether the source has never been captured.
     is_new: bool,
 }
@@ -144,7 +144,7 @@ impl TakeOver<'_> {
             parts.host.record_gap(declared.to_state()).await?;
         }
         failpoint::reach("log-opened");
-        let mut look = self.look().await?;
+        let mut look = self.probe().await?;
         free_slot::check_mark(spec, &look)?;
         if !catalog::can_decode(self.connection.server_version(), &look.wal_level) {
             let what = format!("wal_level is {}, not logical", look.wal_level);
@@ -168,13 +168,13 @@ impl TakeOver<'_> {
                 return Err(declare_open(parts, self.publisher, Lost::publication(spec)).await);
             }
         };
-        let found = Found {
+        let found = SlotFindings {
             position: find_position(spec, &look, self.config.database(), is_new)?,
             declared,
-            hole: if is_other_server {
+            pending_loss: if is_other_server {
                 Some(Lost::other_server())
             } else {
-                self.find_hole(publication_oid)
+                self.find_pending_loss(publication_oid)
             },
             is_new,
         };
@@ -185,7 +185,7 @@ impl TakeOver<'_> {
         let (resume_lsn, confirmed_lsn) = begun?;
         // Commit the publication only after any gap for a replaced publication is handled.
         // Otherwise a crash in between would skip that gap silently.
-        let is_publication_kept = self.keep_publication(publication_oid).await?;
+        let is_publication_saved = self.save_publication(publication_oid).await?;
         free_slot::mark(parts, &look, &mut self.connection).await;
         // An acceptance covers only one gap.
         let is_accepted = &self.parts.decision.is_accepted;
@@ -197,9 +197,9 @@ impl TakeOver<'_> {
             attested_lsn: self.attested.unwrap_or_default().resume_lsn,
             server_end_lsn: look.flush_lsn,
             publication_oid,
-            is_publication_kept,
+            is_publication_saved,
             history: self.history.unwrap_or_default(),
-            is_history_kept: self.is_history_kept,
+            is_history_saved: self.is_history_saved,
             plugin: look.slot.and_then(|slot| slot.known_plugin()),
             standbys: look.standbys,
             is_new,
@@ -209,19 +209,19 @@ impl TakeOver<'_> {
 
     /// Probes the source in one request and frees the slot. If another session held the slot, reads
     /// the slot's state again, because it may have advanced until it was released.
-    async fn look(&mut self) -> Result<SourceLook, AgentError> {
+    async fn probe(&mut self) -> Result<SourceProbe, AgentError> {
         let spec = &self.parts.spec;
         let connection = &mut self.connection;
         let (slot, publication) = (&spec.slot, &spec.publication);
-        let mut look = catalog::look(connection, slot, publication).await?;
+        let mut look = catalog::probe_source(connection, slot, publication).await?;
         let holders = std::mem::take(&mut look.holders);
-        self.tell("checked the slot");
+        self.log_step("checked the slot");
         let name = &self.parts.name;
         let connection = &mut self.connection;
         if free_slot::free_from(connection, name, slot, holders).await? {
             look.slot = catalog::slot(connection, slot).await?;
         }
-        self.tell("no other session holds the slot");
+        self.log_step("no other session holds the slot");
         Ok(look)
     }
 
@@ -245,11 +245,11 @@ impl TakeOver<'_> {
 
     /// Returns a loss that is independent of the slot's position. Either the publication was
     /// recreated, or an owner has declared a gap that has not been accepted.
-    fn find_hole(&self, publication_oid: u32) -> Option<Lost> {
+    fn find_pending_loss(&self, publication_oid: u32) -> Option<Lost> {
         let is_remade = self
             .publication
             .is_some_and(|known| known != publication_oid);
-        let open = self.behind.open_gap.as_ref();
+        let open = self.slot_context.open_gap.as_ref();
         is_remade
             .then(|| Lost::publication(&self.parts.spec))
             .or_else(|| open.map(Lost::declared_by_another))
@@ -257,20 +257,24 @@ impl TakeOver<'_> {
 
     /// Commits the OID of the source's publication to the cluster state. Returns whether it is
     /// stored.
-    async fn keep_publication(&self, oid: u32) -> Result<bool, AgentError> {
+    async fn save_publication(&self, oid: u32) -> Result<bool, AgentError> {
         if self.publication == Some(oid) {
             return Ok(true);
         }
         let PipelineParts { host, spec, .. } = self.parts;
-        Ok(host.keep_publication(spec.epoch, oid).await?)
+        Ok(host.save_publication(spec.epoch, oid).await?)
     }
 
     /// Resumes after a gap if it is accepted. `slot` is the slot's position if the slot has all
     /// changes from there on.
-    async fn pass_gap(&mut self, lost: Lost, slot: Option<Lsn>) -> Result<(Lsn, Lsn), AgentError> {
+    async fn resume_after_gap(
+        &mut self,
+        lost: Lost,
+        slot: Option<Lsn>,
+    ) -> Result<(Lsn, Lsn), AgentError> {
         self.declare_undone().await?;
         let history = self.history.clone().unwrap_or_default();
-        let passing = Passing {
+        let passing = GapRecovery {
             config: self.config,
             publisher: self.publisher,
             tail: self.tail,
@@ -278,75 +282,81 @@ impl TakeOver<'_> {
             slot,
             is_behind: self.is_behind,
         };
-        let goes_on = passing.pass(self.parts, lost).await?;
+        let goes_on = passing.resume(self.parts, lost).await?;
         Ok((goes_on, goes_on))
     }
 
     /// Handles a slot that is ahead of the change log or lost. Resumes if no commit is missing or
     /// the gap is accepted.
-    async fn meet_gap(
+    async fn handle_gap(
         &mut self,
-        anew: Option<Origin>,
+        reset: Option<Origin>,
         lost: Lost,
         slot: Option<Lsn>,
         is_moved: bool,
     ) -> Result<(Lsn, Lsn), AgentError> {
         let mut lost = lost;
         if let Some(slot) = slot.filter(|_| is_moved) {
-            let missing = self.count_missing(anew, slot).await?;
+            let missing = self.count_missing(reset, slot).await?;
             if missing == Some(0) {
-                self.go_on_at(anew, slot).await?;
+                self.resume_at(reset, slot).await?;
                 return Ok((slot, slot));
             }
             if self.is_promoted {
                 lost = Lost::failed_over(&self.parts.spec.slot, missing);
             }
         }
-        if let Some(origin) = anew {
-            self.tail = self.publisher.start_anew(origin).await?;
+        if let Some(origin) = reset {
+            self.tail = self.publisher.reset(origin).await?;
         }
-        self.pass_gap(lost, slot).await
+        self.resume_after_gap(lost, slot).await
     }
 
     /// Prepares the change log for reading. Returns the start position and the slot's confirmed
     /// position.
-    async fn begin(&mut self, found: Found) -> Result<(Lsn, Lsn), AgentError> {
+    async fn begin(&mut self, found: SlotFindings) -> Result<(Lsn, Lsn), AgentError> {
         self.is_behind = self.is_behind();
         let (parts, tail) = (self.parts, self.tail);
-        let floor = &parts.spec.floor;
+        let low_watermark = &parts.spec.low_watermark;
         let is_whole = found.position.is_ok();
-        let is_moved = is_whole && found.hole.is_none();
+        let is_moved = is_whole && found.pending_loss.is_none();
         let (start, confirmed, lost) = match found.position {
             Ok(slot) => {
                 let start = self.decide_start(slot, found.is_new).await?;
-                match found.hole {
-                    Some(hole) => {
-                        let start = confirm::at_hole(start, tail.origin(), *floor.borrow());
-                        (start, slot, hole)
+                match found.pending_loss {
+                    Some(missing_range) => {
+                        let start =
+                            confirm::at_open_gap(start, tail.origin(), *low_watermark.borrow());
+                        (start, slot, missing_range)
                     }
                     None => (start, slot, Lost::moved(&parts.spec, slot)),
                 }
             }
             Err(lost) => {
-                let anew = confirm::before_gap(tail.origin(), *floor.borrow());
-                (LogStart::Gap(anew), Lsn::ZERO, found.hole.unwrap_or(lost))
+                let reset = confirm::before_gap(tail.origin(), *low_watermark.borrow());
+                (
+                    LogStart::Gap(reset),
+                    Lsn::ZERO,
+                    found.pending_loss.unwrap_or(lost),
+                )
             }
         };
         match start {
-            LogStart::GoOn if gap::is_open_at(&tail) => {
-                self.pass_gap(Lost::before(found.declared), None).await
+            LogStart::Resume if gap::is_open_at(&tail) => {
+                self.resume_after_gap(Lost::already_declared(found.declared), None)
+                    .await
             }
-            LogStart::GoOn => {
+            LogStart::Resume => {
                 self.attest_first(Origin::CAPTURED).await?;
                 Ok((tail.resume_lsn, confirmed))
             }
-            LogStart::Anew(origin) if self.would_lack(origin) => {
+            LogStart::Reset(origin) if self.would_lack(origin) => {
                 self.attest_first(Origin::CAPTURED).await?;
-                let anew = confirm::before_gap(tail.origin(), *floor.borrow());
-                self.leave_hole(anew, confirmed, None).await?;
+                let reset = confirm::before_gap(tail.origin(), *low_watermark.borrow());
+                self.record_missing_range(reset, confirmed, None).await?;
                 Ok((confirmed, confirmed))
             }
-            LogStart::Anew(origin) => {
+            LogStart::Reset(origin) => {
                 let is_beginning = origin.previous.is_none();
                 let first = if is_beginning {
                     origin
@@ -355,25 +365,27 @@ impl TakeOver<'_> {
                 };
                 self.attest_first(first).await?;
                 info!(source = %self.parts.spec.source, at = %origin.resume_lsn, "resetting this node's change log");
-                self.publisher.start_anew(origin).await?;
+                self.publisher.reset(origin).await?;
                 Ok((origin.resume_lsn, confirmed))
             }
-            LogStart::Gap(anew) => {
+            LogStart::Gap(reset) => {
                 self.attest_first(Origin::CAPTURED).await?;
                 let slot = Some(confirmed).filter(|_| is_whole);
-                self.meet_gap(anew, lost, slot, is_moved).await
+                self.handle_gap(reset, lost, slot, is_moved).await
             }
-            LogStart::LetGo(anew) => {
+            LogStart::ForcedAdvance(reset) => {
                 self.attest_first(Origin::CAPTURED).await?;
-                let let_go = self.behind.let_go.clone().unwrap_or_default();
-                if self.behind.keeps_holes {
-                    self.leave_hole(anew, confirmed, Some(let_go)).await?;
+                let forced_advance = self.slot_context.forced_advance.clone().unwrap_or_default();
+                if self.slot_context.stores_missing_ranges {
+                    self.record_missing_range(reset, confirmed, Some(forced_advance))
+                        .await?;
                     return Ok((confirmed, confirmed));
                 }
-                if let Some(origin) = anew {
-                    self.tail = self.publisher.start_anew(origin).await?;
+                if let Some(origin) = reset {
+                    self.tail = self.publisher.reset(origin).await?;
                 }
-                declare_let_go(parts, self.publisher, self.tail, confirmed, let_go).await?;
+                declare_forced_advance(parts, self.publisher, self.tail, confirmed, forced_advance)
+                    .await?;
                 Ok((confirmed, confirmed))
             }
         }
@@ -395,27 +407,36 @@ impl TakeOver<'_> {
     /// Decides how this node's change log continues. Waits briefly for newer cluster state before
     /// it declares changes lost.
     async fn decide_start(&mut self, slot: Lsn, is_new: bool) -> Result<LogStart, AgentError> {
-        let mut floor = self.parts.spec.floor.clone();
+        let mut low_watermark = self.parts.spec.low_watermark.clone();
         let tail = self.tail.origin();
         if self.attested.is_none() && self.parts.spec.durability == Durability::Log {
-            return Ok(confirm::only_log_start(tail, slot, *floor.borrow(), is_new));
+            return Ok(confirm::single_node_log_start(
+                tail,
+                slot,
+                *low_watermark.borrow(),
+                is_new,
+            ));
         }
-        let deadline = Instant::now() + CURSOR_PATIENCE;
+        let deadline = Instant::now() + CURSOR_TIMEOUT;
         loop {
-            let known = Known {
-                floor: *floor.borrow_and_update(),
+            let known = SlotPositions {
+                low_watermark: *low_watermark.borrow_and_update(),
                 attested: self.attested,
-                reached: self.behind.reached,
-                let_go: self.behind.let_go.as_ref().map(|let_go| let_go.to),
+                reached: self.slot_context.reached,
+                forced_advance: self
+                    .slot_context
+                    .forced_advance
+                    .as_ref()
+                    .map(|forced_advance| forced_advance.to),
             };
             let start = confirm::log_start(tail, slot, &known);
-            let is_lossy = matches!(start, LogStart::Gap(_) | LogStart::LetGo(_));
+            let is_lossy = matches!(start, LogStart::Gap(_) | LogStart::ForcedAdvance(_));
             if !is_lossy || Instant::now() > deadline {
                 return Ok(start);
             }
-            sleep(ATTESTED_AGAIN).await;
+            sleep(ATTESTED_POLL_INTERVAL).await;
             self.attested = self.parts.host.attested().await?;
-            self.behind = self.parts.host.behind().await?;
+            self.slot_context = self.parts.host.slot_context().await?;
         }
     }
 
@@ -426,7 +447,7 @@ impl TakeOver<'_> {
     /// is read. The decoder declares them to consumers where that history begins.
     ///
     /// Returns whether the server is a different system that an operator has accepted.
-    async fn follow_history(&mut self, look: &mut SourceLook) -> Result<bool, AgentError> {
+    async fn follow_history(&mut self, look: &mut SourceProbe) -> Result<bool, AgentError> {
         // Use the suspicion only once. If it were kept, it would wrongly invalidate a later
         // history.
         let suspected = self.parts.suspected.swap(0, Ordering::SeqCst);
@@ -440,8 +461,8 @@ impl TakeOver<'_> {
         history.adopt_incarnation(self.tail.resume_lsn);
         let is_all_known = self.parts.spec.durability == Durability::Log;
         let (left, is_other) = match history.compare(&found, self.reached(), is_all_known) {
-            ServerFound::AsBefore if suspected != 0 => (Some(Lsn(suspected).on_server()), false),
-            ServerFound::AsBefore => {
+            ServerFound::Compatible if suspected != 0 => (Some(Lsn(suspected).on_server()), false),
+            ServerFound::Compatible => {
                 let comparison = Comparison {
                     log: self.parts.log.as_ref(),
                     config: self.config,
@@ -451,7 +472,7 @@ impl TakeOver<'_> {
             }
             ServerFound::Diverged(at) => (Some(at), false),
             ServerFound::Older(at) => {
-                self.ask_first(&codes::OTHER_SERVER, || {
+                self.require_acceptance(&codes::OTHER_SERVER, || {
                     let (old, new) = (found.timeline, history.server.timeline);
                     format!(
                         "the server is on timeline {old}, but timeline {new} was read earlier: it is a \
@@ -461,7 +482,7 @@ impl TakeOver<'_> {
                 (Some(at), false)
             }
             ServerFound::Foreign => {
-                self.ask_first(&codes::OTHER_SERVER, || {
+                self.require_acceptance(&codes::OTHER_SERVER, || {
                     let (known, found) =
                         (history.server.system_identifier, found.system_identifier);
                     format!("the server's system identifier is {found}, but was {known} before")
@@ -477,7 +498,7 @@ impl TakeOver<'_> {
             };
             let branched = history.branch_off(at, self.reached(), undone);
             branched.map_err(|error| AgentError::WrongServer {
-                explanation: &codes::HISTORY_DIVERGED,
+                error_code: &codes::HISTORY_DIVERGED,
                 detail: error.to_string(),
             })?;
         }
@@ -486,9 +507,9 @@ impl TakeOver<'_> {
             .as_ref()
             .is_some_and(|known| known.server.timeline < promoted_to);
         history.server = found;
-        self.is_history_kept = true;
+        self.is_history_saved = true;
         if known.as_ref() != Some(&history) {
-            self.keep_history(&history, left.is_some()).await?;
+            self.save_history(&history, left.is_some()).await?;
         }
         look.flush_lsn = history.position_of_end(look.flush_lsn);
         if let Some(slot) = &mut look.slot {
@@ -502,24 +523,29 @@ impl TakeOver<'_> {
     /// Returns the highest position known to have been read.
     fn reached(&self) -> Lsn {
         let attested = self.attested.map(|origin| origin.resume_lsn);
-        let floor = self.parts.spec.floor.borrow().map(|floor| floor.lsn);
-        let passed = self.behind.reached.map(|reached| reached.lsn);
-        let others = [attested, floor, passed].into_iter().flatten();
+        let low_watermark = self
+            .parts
+            .spec
+            .low_watermark
+            .borrow()
+            .map(|low_watermark| low_watermark.lsn);
+        let passed = self.slot_context.reached.map(|reached| reached.lsn);
+        let others = [attested, low_watermark, passed].into_iter().flatten();
         others.fold(self.tail.resume_lsn, Lsn::max)
     }
 
     /// Fails unless an operator has accepted the different server, because the address may simply
     /// be wrong.
-    fn ask_first(
+    fn require_acceptance(
         &self,
-        explanation: &'static Explanation,
+        error_code: &'static ErrorCode,
         detail: impl FnOnce() -> String,
     ) -> Result<(), AgentError> {
         if self.parts.decision.is_accepted.load(Ordering::SeqCst) {
             return Ok(());
         }
         Err(AgentError::WrongServer {
-            explanation,
+            error_code,
             detail: detail(),
         })
     }
@@ -531,10 +557,10 @@ impl TakeOver<'_> {
     /// externally.
     async fn count_missing(
         &self,
-        anew: Option<Origin>,
+        reset: Option<Origin>,
         slot: Lsn,
     ) -> Result<Option<u64>, AgentError> {
-        let end = anew.map_or(self.tail.resume_lsn, |origin| origin.resume_lsn);
+        let end = reset.map_or(self.tail.resume_lsn, |origin| origin.resume_lsn);
         let history = self.history.clone().unwrap_or_default();
         let (from, to) = (history.lsn(end), history.lsn(slot));
         let count = commits_between(self.config, &history.server, from, to).await?;
@@ -550,7 +576,7 @@ impl TakeOver<'_> {
         let history = self.history.clone().unwrap_or_default();
         let now = Lsn::ZERO.in_incarnation(history.incarnation());
         for branch in history.crossed(self.tail.resume_lsn, now) {
-            let Some((checkpoint, gap)) = declaration(branch) else {
+            let Some((checkpoint, gap)) = divergence_gap(branch) else {
                 continue;
             };
             let message = wire::Message {
@@ -567,27 +593,27 @@ impl TakeOver<'_> {
 
     /// Resumes at the slot's position, given that nothing committed between the end of the change
     /// log and that position.
-    async fn go_on_at(&mut self, anew: Option<Origin>, slot: Lsn) -> Result<(), AgentError> {
+    async fn resume_at(&mut self, reset: Option<Origin>, slot: Lsn) -> Result<(), AgentError> {
         let PipelineParts { host, spec, .. } = self.parts;
-        let previous = anew.map_or(self.tail.last, |origin| origin.previous);
+        let previous = reset.map_or(self.tail.last, |origin| origin.previous);
         let origin = Origin {
             previous,
             resume_lsn: slot,
         };
         if spec.durability == Durability::Slot {
-            let floor = *spec.floor.borrow();
-            if floor.is_none() || floor >= previous {
+            let low_watermark = *spec.low_watermark.borrow();
+            if low_watermark.is_none() || low_watermark >= previous {
                 host.attest(spec.epoch, origin).await?;
             } else {
                 // A consumer still needs changes before the slot, and only this node's change log
                 // has them.
                 let reason = "slot_dropped".to_owned();
-                let let_go = LetGo { to: slot, reason };
-                host.let_go(spec.epoch, let_go).await?;
+                let forced_advance = ForcedAdvance { to: slot, reason };
+                host.force_advance(spec.epoch, forced_advance).await?;
             }
         }
-        self.tail = if anew.is_some() {
-            self.publisher.start_anew(origin).await?
+        self.tail = if reset.is_some() {
+            self.publisher.reset(origin).await?
         } else {
             self.declare_undone().await?;
             let progress = Batch::progress(slot, self.tail.commit_time);
@@ -623,10 +649,10 @@ impl TakeOver<'_> {
     ///
     /// A divergence (`is_left`) must be stored, because the next owner has to know about it. A
     /// history that merely continued need not be.
-    async fn keep_history(&mut self, history: &History, is_left: bool) -> Result<(), AgentError> {
+    async fn save_history(&mut self, history: &History, is_left: bool) -> Result<(), AgentError> {
         let parts = self.parts;
-        let kept = parts.host.keep_history(parts.spec.epoch, history).await?;
-        self.is_history_kept = kept;
+        let kept = parts.host.save_history(parts.spec.epoch, history).await?;
+        self.is_history_saved = kept;
         let source = parts.spec.source.as_str();
         let server = &history.server;
         let Some(branch) = history.branches.last().filter(|_| is_left) else {
@@ -639,7 +665,7 @@ impl TakeOver<'_> {
         };
         if !kept {
             return Err(AgentError::WrongServer {
-                explanation: &codes::HISTORY_UNKEPT,
+                error_code: &codes::HISTORY_NOT_COMMITTED,
                 detail: branch.to_string(),
             });
         }
@@ -665,16 +691,19 @@ impl TakeOver<'_> {
     /// Returns whether another node has captured more of the source than this node's change log
     /// holds.
     fn is_behind(&self) -> bool {
-        let floor = *self.parts.spec.floor.borrow();
-        let known = self.behind.captured_to;
-        self.behind.keeps_holes && (self.tail.resume_lsn < known || self.tail.last < floor)
+        let low_watermark = *self.parts.spec.low_watermark.borrow();
+        let known = self.slot_context.captured_to;
+        self.slot_context.stores_missing_ranges
+            && (self.tail.resume_lsn < known || self.tail.last < low_watermark)
     }
 
     /// Returns whether a change log that starts at `origin` would lack changes that a consumer
     /// still needs.
     fn would_lack(&self, origin: Origin) -> bool {
-        let floor = *self.parts.spec.floor.borrow();
-        self.behind.keeps_holes && floor.is_some() && floor < origin.previous
+        let low_watermark = *self.parts.spec.low_watermark.borrow();
+        self.slot_context.stores_missing_ranges
+            && low_watermark.is_some()
+            && low_watermark < origin.previous
     }
 
     /// Records a missing range between this node's change log and the slot. An earlier owner may
@@ -682,36 +711,36 @@ impl TakeOver<'_> {
     ///
     /// The change log gets a normal gap entry, but the cluster state records it as a missing range.
     /// Consumers first read the range from the earlier owner, and get the gap only if no node has
-    /// it any more. See [`pgcapture_engine::cluster::Hole`].
+    /// it any more. See [`pgcapture_engine::cluster::MissingRange`].
     ///
-    /// The change log is reset (`anew`) only if it holds nothing that consumers need. `let_go` is
+    /// The change log is reset (`reset`) only if it holds nothing that consumers need. `forced_advance` is
     /// the forced advance that caused the missing range, if any.
-    async fn leave_hole(
+    async fn record_missing_range(
         &mut self,
-        anew: Option<Origin>,
+        reset: Option<Origin>,
         slot: Lsn,
-        let_go: Option<LetGo>,
+        forced_advance: Option<ForcedAdvance>,
     ) -> Result<(), AgentError> {
-        if let Some(origin) = anew {
-            self.tail = self.publisher.start_anew(origin).await?;
+        if let Some(origin) = reset {
+            self.tail = self.publisher.reset(origin).await?;
         }
-        let reason = let_go.map(|let_go| let_go.reason);
-        let hole = Gap {
+        let reason = forced_advance.map(|forced_advance| forced_advance.reason);
+        let missing_range = Gap {
             from: self.tail.resume_lsn,
             to: Some(slot),
             reason: reason
                 .clone()
-                .unwrap_or_else(|| WENT_BACK.to_owned())
+                .unwrap_or_else(|| REWIND_REASON.to_owned())
                 .into(),
             detail: gap::ON_ANOTHER_NODE.to_owned(),
         };
-        let Some(batch) = hole.batch(&self.tail) else {
+        let Some(batch) = missing_range.batch(&self.tail) else {
             return Ok(());
         };
         let (host, spec) = (&self.parts.host, &self.parts.spec);
-        host.note_hole(spec.epoch, hole.checkpoint(), reason)
+        host.record_missing_range(spec.epoch, missing_range.checkpoint(), reason)
             .await?;
-        info!(source = %spec.source, from = %hole.from, to = %slot, "changes that consumers still need are \
+        info!(source = %spec.source, from = %missing_range.from, to = %slot, "changes that consumers still need are \
              stored on another node");
         self.publisher.publish(batch).await?;
         self.tail = self.publisher.flush().await?;
@@ -719,7 +748,7 @@ impl TakeOver<'_> {
     }
 
     /// Logs the elapsed time after each step, for diagnosing a slow takeover.
-    fn tell(&self, step: &str) {
+    fn log_step(&self, step: &str) {
         debug!(source = %self.parts.spec.source, took = ?self.began.elapsed(), "{step}");
     }
 }
@@ -727,7 +756,7 @@ impl TakeOver<'_> {
 /// Returns the slot's confirmed position, or the reason that its changes are lost.
 fn find_position(
     spec: &AgentSpec,
-    look: &SourceLook,
+    look: &SourceProbe,
     database: &str,
     is_new: bool,
 ) -> Result<Result<Lsn, Lost>, AgentError> {

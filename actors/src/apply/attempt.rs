@@ -19,7 +19,7 @@ use pgcapture_engine::{
     apply::{
         OnConflict,
         change::Change,
-        conflict::{Conflict, Found},
+        conflict::{Conflict, ConflictKind},
         effects::stale_message,
     },
     backoff::Backoff,
@@ -39,7 +39,7 @@ use tracing::warn;
 use super::{
     ApplyError, ApplyOptions, ApplyState, ApplyStatus,
     schema::{self, Schema},
-    writer::{Ended, Writer},
+    writer::{Abort, Writer},
 };
 use crate::{
     log::{LogReader, Start},
@@ -50,7 +50,7 @@ use crate::{
 /// limits how much is reread after a conflict.
 const BYTES_MAX: usize = 16 << 20;
 /// How often an idle replica is polled for the position that it has flushed to disk.
-const LOOK_AT_DISK_EVERY: Duration = Duration::from_millis(500);
+const FLUSH_POLL_INTERVAL: Duration = Duration::from_millis(500);
 /// How often the replica is polled for tables that an operator has marked for recopying.
 const POLL_STALE_INTERVAL: Duration = Duration::from_secs(2);
 /// The tolerance in microseconds for out-of-order commit times on one server, whose clock may be
@@ -83,15 +83,15 @@ pub(super) async fn run(
             position: position.checkpoint,
         });
     }
-    let mut life = Life {
+    let mut life = Attempt {
         writer: Writer::new(options, status, session, position.clone()),
         schema: Schema::default(),
-        inside: None,
+        open_transaction: None,
         transaction_count: 0,
         bytes: 0,
-        noted: None,
-        seen: position.checkpoint,
-        careful_until: None,
+        pending_position: None,
+        last_read: position.checkpoint,
+        row_by_row_until: None,
         refill: None,
         poll_stale_at: Instant::now() + POLL_STALE_INTERVAL,
     };
@@ -110,43 +110,43 @@ pub(super) async fn run(
     });
     loop {
         let Err(ended) = life.follow(backoff).await;
-        if matches!(ended, Ended::Error(_)) || life.writer.is_careful {
-            return Err(life.give_up(ended).await?);
+        if matches!(ended, Abort::Error(_)) || life.writer.is_row_by_row {
+            return Err(life.fail(ended).await?);
         }
-        life.careful_until = Some(life.seen);
-        life.begin_again().await?;
+        life.row_by_row_until = Some(life.last_read);
+        life.roll_back().await?;
     }
 }
 
 /// The state of an attempt between two change log entries.
-struct Life<'a> {
+struct Attempt<'a> {
     writer: Writer<'a>,
     schema: Schema,
     /// The commit LSN of the source transaction that is being read.
-    inside: Option<Lsn>,
+    open_transaction: Option<Lsn>,
     /// Whole source transactions that are written but not committed.
     transaction_count: u64,
     /// Bytes of change log entries in the uncommitted batch.
     bytes: usize,
     /// The position after the last whole transaction in the uncommitted batch.
-    noted: Option<Position>,
+    pending_position: Option<Position>,
     /// The last entry that was read.
-    seen: Checkpoint,
+    last_read: Checkpoint,
     /// Changes up to this checkpoint are applied in row-by-row mode.
-    careful_until: Option<Checkpoint>,
+    row_by_row_until: Option<Checkpoint>,
     /// A snapshot from which stale tables are recopied, right before the first transaction at or
     /// after its position.
     refill: Option<(Lsn, Refill)>,
     poll_stale_at: Instant,
 }
 
-impl Life<'_> {
+impl Attempt<'_> {
     /// Creates the applier's own tables in the replica and loads their contents.
     async fn prepare(&mut self) -> Result<(), ApplyError> {
         let Writer {
             options, session, ..
         } = &mut self.writer;
-        let skips = session.skips(&options.id, self.seen).await?;
+        let skips = session.skips(&options.id, self.last_read).await?;
         if options.on_conflict != OnConflict::Halt || !skips.is_empty() {
             session.prepare_conflicts().await?;
         }
@@ -164,19 +164,19 @@ impl Life<'_> {
 
     /// Returns the error that ends this attempt. A conflict is recorded in the replica, so that an
     /// operator can skip it.
-    async fn give_up(&mut self, ended: Ended) -> Result<ApplyError, ApplyError> {
-        if let Ended::Error(ApplyError::Conflict(conflict)) = &ended
+    async fn fail(&mut self, ended: Abort) -> Result<ApplyError, ApplyError> {
+        if let Abort::Error(ApplyError::Conflict(conflict)) = &ended
             && self.writer.options.upstream.is_some()
         {
             self.writer.roll_back().await?;
             let id = &self.writer.options.id;
-            self.writer.session.note_halt(id, conflict).await?;
+            self.writer.session.record_halt(id, conflict).await?;
         }
         Ok(self.error(ended))
     }
 
     /// Reads and applies the change log from the stored position.
-    async fn follow(&mut self, backoff: &mut Backoff) -> Result<Infallible, Ended> {
+    async fn follow(&mut self, backoff: &mut Backoff) -> Result<Infallible, Abort> {
         let start = Start::After(self.writer.position.checkpoint);
         let log = &self.writer.options.log;
         let mut reader = log.open_reader(start).await?;
@@ -186,7 +186,7 @@ impl Life<'_> {
                 None => {
                     // Commit only between source transactions. The rest of an open one is about to
                     // arrive, and the earlier ones in the batch wait for it.
-                    if self.inside.is_none() {
+                    if self.open_transaction.is_none() {
                         self.commit().await?;
                         if self.poll_stale_at <= Instant::now() {
                             self.poll_stale_at = Instant::now() + POLL_STALE_INTERVAL;
@@ -198,7 +198,7 @@ impl Life<'_> {
                     }
                     if !self.writer.has_stale {
                         backoff.reset();
-                        self.writer.is_well();
+                        self.writer.clear_diagnostic();
                     }
                     let Some(batch) = self.wait(&mut *reader).await? else {
                         continue;
@@ -214,23 +214,23 @@ impl Life<'_> {
 
     /// Waits for the next batch while it monitors the replica's connection and flush position.
     /// Returns `None` when it is time to poll for stale tables.
-    async fn wait(&mut self, reader: &mut dyn LogReader) -> Result<Option<Batch>, Ended> {
-        let polls = self.inside.is_none() && self.writer.options.upstream.is_some();
+    async fn wait(&mut self, reader: &mut dyn LogReader) -> Result<Option<Batch>, Abort> {
+        let polls = self.open_transaction.is_none() && self.writer.options.upstream.is_some();
         loop {
-            let looks = self.inside.is_none() && !self.writer.is_durable();
+            let probes = self.open_transaction.is_none() && !self.writer.is_durable();
             tokio::select! {
                 batch = reader.next() => return Ok(Some(batch?)),
                 () = sleep_until(self.poll_stale_at), if polls => return Ok(None),
-                Err(error) = self.writer.session.ended() => return Err(error.into()),
-                () = sleep(LOOK_AT_DISK_EVERY), if looks => {}
+                Err(error) = self.writer.session.wait_closed() => return Err(error.into()),
+                () = sleep(FLUSH_POLL_INTERVAL), if probes => {}
             }
-            self.writer.look_at_disk().await?;
+            self.writer.poll_durability().await?;
         }
     }
 
-    async fn take(&mut self, entry: &Entry<'_>) -> Result<(), Ended> {
+    async fn take(&mut self, entry: &Entry<'_>) -> Result<(), Abort> {
         let at = entry.checkpoint;
-        self.seen = at;
+        self.last_read = at;
         self.bytes += entry.payload.len();
         // Compare only LSNs. A position stored by the Go implementation or by an initial copy
         // stands for a whole transaction.
@@ -240,26 +240,28 @@ impl Life<'_> {
         if matches!(
             entry.kind,
             EntryKind::Change | EntryKind::Truncate | EntryKind::Commit
-        ) && self.inside != Some(at.lsn)
+        ) && self.open_transaction != Some(at.lsn)
         {
             return Err(self.broken());
         }
         match entry.kind {
             EntryKind::Begin => {
-                if self.inside.replace(at.lsn).is_some() {
+                if self.open_transaction.replace(at.lsn).is_some() {
                     return Err(self.broken());
                 }
                 if let Some((_, refill)) = self.refill.take_if(|(from, _)| *from <= at.lsn) {
                     self.commit().await?;
                     Box::pin(self.writer.session.refill(refill)).await?;
-                    self.writer.session.forget_prepared().await?;
+                    self.writer.session.deallocate_prepared().await?;
                     self.writer.forget_tables();
                 }
                 self.schema.reset();
-                self.writer.is_careful = self.careful_until.is_some_and(|until| at <= until);
+                self.writer.is_row_by_row = self.row_by_row_until.is_some_and(|until| at <= until);
             }
             EntryKind::Change => self.change(at, &Change::parse(entry.inner()?)?).await?,
-            EntryKind::Truncate => schema::empty(&mut self.writer, at, entry.inner()?).await?,
+            EntryKind::Truncate => {
+                schema::apply_truncate(&mut self.writer, at, entry.inner()?).await?
+            }
             EntryKind::Commit => {
                 let commit = Commit::decode(entry.inner()?).map_err(|_| MalformedBatch)?;
                 self.end(at, PgTime(commit.commit_time.cast_signed()))
@@ -267,7 +269,7 @@ impl Life<'_> {
             }
             EntryKind::Gap => {
                 let gap = Gap::decode(entry.inner()?).map_err(|_| MalformedBatch)?;
-                if self.inside.is_none() {
+                if self.open_transaction.is_none() {
                     self.commit().await?;
                 }
                 let after = self.writer.position.checkpoint;
@@ -277,8 +279,8 @@ impl Life<'_> {
             EntryKind::Logical => {
                 let message = LogicalMessage::decode(entry.inner()?).map_err(|_| MalformedBatch)?;
                 // pgcapture's own messages are always transactional.
-                if self.inside.is_some() {
-                    Box::pin(self.hear(at, &message)).await?;
+                if self.open_transaction.is_some() {
+                    Box::pin(self.handle_message(at, &message)).await?;
                 }
             }
             EntryKind::KeepAlive => {}
@@ -286,7 +288,11 @@ impl Life<'_> {
         Ok(())
     }
 
-    async fn hear(&mut self, at: Checkpoint, message: &LogicalMessage) -> Result<(), Ended> {
+    async fn handle_message(
+        &mut self,
+        at: Checkpoint,
+        message: &LogicalMessage,
+    ) -> Result<(), Abort> {
         if message.prefix == "pgcapture.ddl_lost" {
             // The event triggers also write a row that halts the applier, unless their table is
             // broken.
@@ -294,12 +300,12 @@ impl Life<'_> {
                  verify the replica");
         }
         match stale_message(&message.prefix, &message.content) {
-            Some(stale) => self.writer.take_stale_message(at, &stale).await,
+            Some(stale) => self.writer.handle_stale_message(at, &stale).await,
             None => Ok(()),
         }
     }
 
-    async fn change(&mut self, at: Checkpoint, change: &Change<'_>) -> Result<(), Ended> {
+    async fn change(&mut self, at: Checkpoint, change: &Change<'_>) -> Result<(), Abort> {
         if change.schema == "pgcapture" {
             // Apart from DDL records, the `pgcapture` schema holds the source's own state, which is
             // not replicated.
@@ -309,40 +315,40 @@ impl Life<'_> {
                 false => Ok(()),
             };
         }
-        if !self.schema.takes(&mut self.writer, change).await? {
+        if !self.schema.should_write(&mut self.writer, change).await? {
             return Ok(());
         }
         self.writer.open();
         self.writer.session.mute(change.schema, change.table);
-        match self.writer.is_careful {
+        match self.writer.is_row_by_row {
             true => self.writer.apply_one(at, change).await,
             false => self.writer.add(change).await,
         }
     }
 
     /// Records the end of a source transaction, and commits if the batch is complete.
-    async fn end(&mut self, at: Checkpoint, commit_time: PgTime) -> Result<(), Ended> {
+    async fn end(&mut self, at: Checkpoint, commit_time: PgTime) -> Result<(), Abort> {
         self.schema.end(&mut self.writer, at).await?;
         if self.schema.has_changed_defaults {
             self.writer.defaults_changed_at = commit_time;
         }
-        self.inside = None;
+        self.open_transaction = None;
         self.transaction_count += 1;
-        self.noted = Some(Position {
+        self.pending_position = Some(Position {
             checkpoint: at,
             commit_time,
         });
         let is_full = self.transaction_count >= u64::from(self.writer.options.transactions_max)
             || self.bytes >= BYTES_MAX;
-        if is_full || self.writer.is_careful || self.schema.has_changed {
+        if is_full || self.writer.is_row_by_row || self.schema.has_changed {
             self.commit().await?;
         }
         Ok(())
     }
 
     /// Commits the whole transactions that have been written.
-    async fn commit(&mut self) -> Result<(), Ended> {
-        let Some(position) = self.noted.take() else {
+    async fn commit(&mut self) -> Result<(), Abort> {
+        let Some(position) = self.pending_position.take() else {
             return Ok(());
         };
         let count = mem::take(&mut self.transaction_count);
@@ -351,30 +357,30 @@ impl Life<'_> {
     }
 
     /// Rolls back the open batch, so that it can be reread from the change log.
-    async fn begin_again(&mut self) -> Result<(), ApplyError> {
+    async fn roll_back(&mut self) -> Result<(), ApplyError> {
         self.writer.roll_back().await?;
-        self.inside = None;
+        self.open_transaction = None;
         (self.transaction_count, self.bytes) = (0, 0);
-        self.noted = None;
+        self.pending_position = None;
         Ok(())
     }
 
-    fn broken(&self) -> Ended {
+    fn broken(&self) -> Abort {
         let after = self.writer.position.checkpoint;
         ApplyError::BrokenLog { after }.into()
     }
 
     /// Converts the outcome to an error. Row-by-row mode reports a row's conflict as an error, so
     /// any remaining mismatch was raised at commit.
-    fn error(&self, ended: Ended) -> ApplyError {
+    fn error(&self, ended: Abort) -> ApplyError {
         match ended {
-            Ended::Error(error) => error,
-            Ended::Misfit => ApplyError::Conflict(Box::new(Conflict {
-                at: self.seen,
+            Abort::Error(error) => error,
+            Abort::Conflict => ApplyError::Conflict(Box::new(Conflict {
+                at: self.last_read,
                 action: "COMMIT",
                 table: String::new(),
                 key: String::new(),
-                found: Found::Refused {
+                kind: ConflictKind::Rejected {
                     what: "the server did not commit the transaction".to_owned(),
                 },
             })),

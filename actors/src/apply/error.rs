@@ -3,14 +3,14 @@
 use pgcapture_engine::{
     apply::conflict::Conflict,
     checkpoint::Checkpoint,
-    codes::{Explanation, apply as codes, source},
+    codes::{ErrorCode, apply as codes, source},
     log::batch::MalformedBatch,
 };
 
 use crate::{
-    agent::Trouble,
+    agent::Diagnostic,
     log::LogError,
-    postgres::{PgError, Remedy, apply::position::PositionError, copy::CopyError},
+    postgres::{PgError, RetryPolicy, apply::position::PositionError, copy::CopyError},
 };
 
 /// An error that ends an apply attempt.
@@ -77,63 +77,65 @@ impl From<PositionError> for ApplyError {
 
 impl ApplyError {
     #[must_use]
-    pub fn explanation(&self) -> &'static Explanation {
+    pub fn error_code(&self) -> &'static ErrorCode {
         match self {
-            Self::Postgres(error) => error.explanation(),
-            Self::Position(error) => error.explanation(),
-            Self::Log(error) => error.explanation().unwrap_or(&source::PIPELINE_REBUILT),
-            Self::Copy(error) if error.is_table_different() => &codes::RECOPY_REFUSED,
-            Self::Copy(error) => error.explanation(),
+            Self::Postgres(error) => error.error_code(),
+            Self::Position(error) => error.error_code(),
+            Self::Log(error) => error.error_code().unwrap_or(&source::PIPELINE_REBUILT),
+            Self::Copy(error) if error.is_table_different() => &codes::RECOPY_REJECTED,
+            Self::Copy(error) => error.error_code(),
             Self::ForeignPosition { .. } => &codes::FOREIGN_POSITION,
             Self::NoPosition { .. } => &codes::NO_POSITION,
             Self::Gap { .. } => &codes::GAP,
-            Self::Conflict(conflict) => conflict.explanation(),
+            Self::Conflict(conflict) => conflict.error_code(),
             Self::BrokenLog { .. } | Self::Malformed(_) => &codes::BROKEN_LOG,
         }
     }
 
     /// Returns whether a stale table rejected the rows copied from the source.
-    pub(super) fn is_recopy_refused(&self) -> bool {
+    pub(super) fn is_recopy_rejected(&self) -> bool {
         matches!(self, Self::Copy(error) if error.is_table_different())
     }
 
     /// Returns the retry policy. `Halt` stops the applier. Every other policy leads to another
     /// attempt.
     #[must_use]
-    pub fn remedy(&self) -> Remedy {
+    pub fn retry_policy(&self) -> RetryPolicy {
         match self {
             // An error on the target server never loses the position, so it does not halt the
             // applier.
-            Self::Postgres(error) if error.remedy() == Remedy::Halt => Remedy::AskOperator,
-            Self::Postgres(error) => error.remedy(),
+            Self::Postgres(error) if error.retry_policy() == RetryPolicy::Halt => {
+                RetryPolicy::AskOperator
+            }
+            Self::Postgres(error) => error.retry_policy(),
             // A terminated session may briefly keep holding the lock.
-            Self::Position(_) => Remedy::Retry,
-            Self::Copy(_) => Remedy::Rebuild,
+            Self::Position(_) => RetryPolicy::Retry,
+            Self::Copy(_) => RetryPolicy::Rebuild,
             Self::Log(error) => match error {
                 LogError::Removed { .. }
                 | LogError::Corrupt { .. }
-                | LogError::NewerVersion { .. } => Remedy::Halt,
-                LogError::Pulsar(error) if error.is_temporary() => Remedy::Rebuild,
+                | LogError::NewerVersion { .. } => RetryPolicy::Halt,
+                LogError::Pulsar(error) if error.is_temporary() => RetryPolicy::Rebuild,
                 LogError::Fenced { .. }
                 | LogError::InUse { .. }
                 | LogError::Io { .. }
-                | LogError::Pulsar(_) => Remedy::AskOperator,
-                LogError::OutOfOrder { .. } | LogError::Away { .. } | LogError::Closed { .. } => {
-                    Remedy::Rebuild
-                }
+                | LogError::Pulsar(_) => RetryPolicy::AskOperator,
+                LogError::OutOfOrder { .. }
+                | LogError::Unreachable { .. }
+                | LogError::Closed { .. } => RetryPolicy::Rebuild,
             },
             Self::NoPosition { .. }
             | Self::ForeignPosition { .. }
             | Self::Gap { .. }
             | Self::BrokenLog { .. }
             | Self::Conflict(_)
-            | Self::Malformed(_) => Remedy::Halt,
+            | Self::Malformed(_) => RetryPolicy::Halt,
         }
     }
 
     /// Returns the diagnostic for operators: the full chain of causes and the suggested fix.
     #[must_use]
-    pub fn trouble(&self) -> Trouble {
-        Trouble::of(self, self.explanation())
+    pub fn diagnostic(&self) -> Diagnostic {
+        Diagnostic::of(self, self.error_code())
     }
 }

@@ -69,7 +69,7 @@ impl ApplyOptions {
     }
 
     /// Returns whether the target was copied from the source with the complete schema.
-    pub(super) const fn is_whole(&self) -> bool {
+    pub(super) const fn is_full_copy(&self) -> bool {
         self.has_owners && self.upstream.is_some()
     }
 }

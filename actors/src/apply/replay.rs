@@ -7,10 +7,10 @@
 
 use pgcapture_engine::{
     apply::{
-        conflict::Found,
+        conflict::ConflictKind,
         ddl::{Context, with_login, without_data, without_owners},
         effects::{Effects, Object},
-        fallback::{Circumstances, Fallback, is_transient},
+        fallback::{Fallback, FallbackContext, is_transient},
     },
     checkpoint::Checkpoint,
     dump::TableName,
@@ -18,18 +18,18 @@ use pgcapture_engine::{
 use tracing::debug;
 
 use super::{
-    careful::{KEEP, MARK, shown},
-    writer::{Ended, Writer},
+    row_by_row::{RELEASE_SAVEPOINT, SAVEPOINT, redacted},
+    writer::{Abort, Writer},
 };
 use crate::postgres::{
     PgError, ServerError,
-    apply::{Replayed, RowsMade, STAND_IN},
+    apply::{REPLAY_ROLE, ReplayEffects, RowsWritten},
     catalog::published_tables,
     ddl::is_superuser,
 };
 
 /// Maximum number of objects or facts listed in a conflict.
-const NAMED_MAX: usize = 5;
+const LISTED_MAX: usize = 5;
 
 /// A statement recorded by the source's event triggers.
 pub(super) struct Statement<'a> {
@@ -60,24 +60,24 @@ struct Attempt {
     /// Whether to empty the stale tables before the statement runs.
     empties_stale: bool,
     /// Tables to mark as stale before the statement runs.
-    gives_up: Vec<TableName>,
+    marks_stale: Vec<TableName>,
 }
 
 fn listed(items: impl ExactSizeIterator<Item = String>) -> String {
-    let more = items.len().saturating_sub(NAMED_MAX);
+    let more = items.len().saturating_sub(LISTED_MAX);
     let more = (more > 0).then(|| format!("{more} more"));
-    Vec::from_iter(items.take(NAMED_MAX).chain(more)).join("; ")
+    Vec::from_iter(items.take(LISTED_MAX).chain(more)).join("; ")
 }
 
 impl Writer<'_> {
     /// Returns the inputs that select the fallbacks for a statement with this command tag.
-    pub(super) fn circumstances<'t>(&self, tag: &'t str) -> Circumstances<'t> {
-        Circumstances {
+    pub(super) fn circumstances<'t>(&self, tag: &'t str) -> FallbackContext<'t> {
+        FallbackContext {
             tag,
             can_copy: self.options.upstream.is_some(),
             has_owners: self.options.has_owners,
             has_stand_in: !self.options.has_owners && self.session.is_superuser(),
-            ..Circumstances::default()
+            ..FallbackContext::default()
         }
     }
 
@@ -86,10 +86,10 @@ impl Writer<'_> {
     pub(super) async fn replay(
         &mut self,
         statement: &Statement<'_>,
-    ) -> Result<Vec<RowsMade>, Ended> {
+    ) -> Result<Vec<RowsWritten>, Abort> {
         let Statement { at, tag, .. } = *statement;
-        let circumstances = Circumstances {
-            is_of_superuser: statement.effects.is_some_and(|it| it.superuser)
+        let circumstances = FallbackContext {
+            is_by_superuser: statement.effects.is_some_and(|it| it.superuser)
                 // Earlier releases do not record this flag. An extension script is not code of the
                 // statement's author.
                 || statement.effects.is_none() && tag.ends_with(" EXTENSION"),
@@ -97,13 +97,13 @@ impl Writer<'_> {
             ..self.circumstances(tag)
         };
         self.begin_ddl().await?;
-        if circumstances.has_stand_in && !self.has_handed_over {
-            self.hand_over(statement.relations()).await?;
+        if circumstances.has_stand_in && !self.has_transferred_ownership {
+            self.transfer_ownership(statement.relations()).await?;
         }
         let mut attempt = first_attempt(statement, &circumstances);
         let defaults = statement.effects.and_then(|it| it.defaults.as_ref());
-        let defaults =
-            defaults.filter(|it| it.began <= self.defaults_changed_at.0 && self.options.is_whole());
+        let defaults = defaults
+            .filter(|it| it.began <= self.defaults_changed_at.0 && self.options.is_full_copy());
         if let Some((defaults, author)) = defaults.zip(attempt.context.role.as_deref()) {
             attempt.sql = self
                 .session
@@ -117,37 +117,40 @@ impl Writer<'_> {
                 Err(error) => error,
             };
             let Some(fallback) = circumstances.fallback(&error.sqlstate, &tried) else {
-                let what = format!("{tag}: {}", shown(&error));
-                self.refuse_ddl(at, Found::Ddl { what }).await?;
+                let what = format!("{tag}: {}", redacted(&error));
+                self.handle_ddl_conflict(at, ConflictKind::Ddl { what })
+                    .await?;
                 return Ok(Vec::new());
             };
             debug!(
                 log = self.options.id,
                 tag,
-                error = shown(&error),
+                error = redacted(&error),
                 ?fallback,
                 "the replica rejected a DDL statement"
             );
             tried.push(fallback);
             match fallback {
                 Fallback::EmptyStaleTables => attempt.empties_stale = true,
-                Fallback::EmptyTouchedTables => attempt.gives_up.extend(statement.relations()),
+                Fallback::EmptyTouchedTables => attempt.marks_stale.extend(statement.relations()),
                 Fallback::EmptyPartitions => {
                     if self
-                        .give_up_partitions(statement, &error, &mut attempt)
+                        .add_suspect_partitions(statement, &error, &mut attempt)
                         .await?
                     {
                         tried.pop();
                     }
                 }
-                Fallback::HandOver => self.hand_over(statement.relations()).await?,
+                Fallback::TransferOwnership => {
+                    self.transfer_ownership(statement.relations()).await?
+                }
                 Fallback::AsSuperuser => {
                     attempt.context.role = None;
-                    self.has_handed_over = false;
+                    self.has_transferred_ownership = false;
                 }
                 Fallback::DropByName => attempt = drop_by_name(statement),
                 Fallback::WithoutData => attempt.sql = without_data(statement.sql),
-                Fallback::LeaveOut => return Ok(Vec::new()),
+                Fallback::Skip => return Ok(Vec::new()),
             }
         };
         self.has_stale |= attempt.empties_stale;
@@ -156,12 +159,12 @@ impl Writer<'_> {
 
     /// Adds the partitions that may have caused `error` to the tables that `attempt` empties.
     /// Returns whether any was added.
-    async fn give_up_partitions(
+    async fn add_suspect_partitions(
         &mut self,
         statement: &Statement<'_>,
         error: &ServerError,
         attempt: &mut Attempt,
-    ) -> Result<bool, Ended> {
+    ) -> Result<bool, Abort> {
         // The error for a failed cast does not name a table.
         let suspects = if error.table.is_empty() {
             statement.relations()
@@ -169,15 +172,15 @@ impl Writer<'_> {
             let (schema, table) = (error.schema.clone(), error.table.clone());
             vec![TableName { schema, table }]
         };
-        let known = attempt.gives_up.len();
+        let known = attempt.marks_stale.len();
         for table in suspects {
-            if !attempt.gives_up.contains(&table)
+            if !attempt.marks_stale.contains(&table)
                 && self.session.is_in_partition_tree(&table).await?
             {
-                attempt.gives_up.push(table);
+                attempt.marks_stale.push(table);
             }
         }
-        Ok(attempt.gives_up.len() > known)
+        Ok(attempt.marks_stale.len() > known)
     }
 
     /// Runs a DDL message recorded by the Go implementation's extension. Returns the rows that it
@@ -188,26 +191,27 @@ impl Writer<'_> {
         tag: &str,
         sql: &str,
         login: Option<String>,
-    ) -> Result<Vec<RowsMade>, Ended> {
+    ) -> Result<Vec<RowsWritten>, Abort> {
         self.begin_ddl().await?;
         let mut context = self.context_of_message(login).await?;
         let mut sql = sql.to_owned();
         if let Some(context) = context.as_mut().filter(|_| !self.options.has_owners) {
-            self.hand_over(Vec::new()).await?;
+            self.transfer_ownership(Vec::new()).await?;
             sql = without_owners(&sql);
             *context = context.clone().without_role();
-            context.role = Some(STAND_IN.to_owned());
+            context.role = Some(REPLAY_ROLE.to_owned());
         }
-        self.mark().await?;
+        self.savepoint().await?;
         let result = self.session.run_ddl(&sql, context.as_ref()).await;
-        match self.refusal(result).await? {
+        match self.undo_if_rejected(result).await? {
             Ok(replayed) => {
-                self.keep().await?;
+                self.release_savepoint().await?;
                 Ok(replayed.rows)
             }
             Err(error) => {
-                let what = format!("{tag}: {}", shown(&error));
-                self.refuse_ddl(at, Found::Ddl { what }).await?;
+                let what = format!("{tag}: {}", redacted(&error));
+                self.handle_ddl_conflict(at, ConflictKind::Ddl { what })
+                    .await?;
                 Ok(Vec::new())
             }
         }
@@ -216,7 +220,7 @@ impl Writer<'_> {
     /// Returns the context that restricts a message to the privileges of its login role. `None`
     /// means that the message runs as the replica's role. Without an upstream that is always the
     /// case, as in the Go implementation.
-    async fn context_of_message(&self, login: Option<String>) -> Result<Option<Context>, Ended> {
+    async fn context_of_message(&self, login: Option<String>) -> Result<Option<Context>, Abort> {
         let upstream = self.options.upstream.as_ref();
         let can_limit = self.options.has_owners || self.session.is_superuser();
         let Some((upstream, login)) = upstream.filter(|_| can_limit).zip(login) else {
@@ -237,60 +241,65 @@ impl Writer<'_> {
         &mut self,
         at: Checkpoint,
         effects: &Effects,
-    ) -> Result<(), Ended> {
+    ) -> Result<(), Abort> {
         self.begin_ddl().await?;
-        self.mark().await?;
+        self.savepoint().await?;
         let result = self.session.reassign(effects).await;
-        match self.refusal(result).await? {
-            Ok(()) => self.keep().await,
+        match self.undo_if_rejected(result).await? {
+            Ok(()) => self.release_savepoint().await,
             Err(error) => {
-                let what = format!("REASSIGN OWNED: {}", shown(&error));
-                self.refuse_ddl(at, Found::Ddl { what }).await
+                let what = format!("REASSIGN OWNED: {}", redacted(&error));
+                self.handle_ddl_conflict(at, ConflictKind::Ddl { what })
+                    .await
             }
         }
     }
 
-    pub(super) async fn refuse_ddl(&mut self, at: Checkpoint, found: Found) -> Result<(), Ended> {
-        self.refuse(at, "DDL", String::new(), found).await
+    pub(super) async fn handle_ddl_conflict(
+        &mut self,
+        at: Checkpoint,
+        found: ConflictKind,
+    ) -> Result<(), Abort> {
+        self.handle_conflict(at, "DDL", String::new(), found).await
     }
 
     /// Flushes the buffered changes and restores the hooks that were disabled for them.
-    async fn begin_ddl(&mut self) -> Result<(), Ended> {
+    async fn begin_ddl(&mut self) -> Result<(), Abort> {
         self.open();
-        self.settle().await?;
+        self.flush_and_wait().await?;
         self.session.unmute();
-        self.settle().await
+        self.flush_and_wait().await
     }
 
-    async fn mark(&mut self) -> Result<(), Ended> {
-        self.session.run(MARK);
-        self.settle().await
+    async fn savepoint(&mut self) -> Result<(), Abort> {
+        self.session.run(SAVEPOINT);
+        self.flush_and_wait().await
     }
 
     /// Releases the savepoint, keeping its changes.
-    async fn keep(&mut self) -> Result<(), Ended> {
-        self.session.run(KEEP);
-        self.settle().await?;
-        self.session.forget_prepared().await?;
+    async fn release_savepoint(&mut self) -> Result<(), Abort> {
+        self.session.run(RELEASE_SAVEPOINT);
+        self.flush_and_wait().await?;
+        self.session.deallocate_prepared().await?;
         self.forget_tables();
         Ok(self.session.remember_new_hooks().await?)
     }
 
     /// Rolls back to the savepoint. Also discards the prepared statements, which survive a rollback
     /// and may have been replaced.
-    async fn undo(&mut self) -> Result<(), Ended> {
-        self.take_back();
-        self.settle().await?;
+    async fn undo(&mut self) -> Result<(), Abort> {
+        self.roll_back_to_savepoint();
+        self.flush_and_wait().await?;
         self.forget_tables();
-        Ok(self.session.forget_prepared().await?)
+        Ok(self.session.deallocate_prepared().await?)
     }
 
     /// Classifies the result of a statement. A permanent server error rolls the statement back and
     /// becomes the inner error. A transient error becomes the outer error.
-    async fn refusal<T>(
+    async fn undo_if_rejected<T>(
         &mut self,
         result: Result<T, PgError>,
-    ) -> Result<Result<T, Box<ServerError>>, Ended> {
+    ) -> Result<Result<T, Box<ServerError>>, Abort> {
         match result {
             Ok(value) => Ok(Ok(value)),
             Err(PgError::Server(error)) if !is_transient(&error.sqlstate) => {
@@ -305,9 +314,9 @@ impl Writer<'_> {
     async fn try_ddl(
         &mut self,
         attempt: &Attempt,
-    ) -> Result<Result<Replayed, Box<ServerError>>, Ended> {
-        self.mark().await?;
-        for table in &attempt.gives_up {
+    ) -> Result<Result<ReplayEffects, Box<ServerError>>, Abort> {
+        self.savepoint().await?;
+        for table in &attempt.marks_stale {
             self.session.mark_stale(table, true).await?;
         }
         if attempt.empties_stale {
@@ -315,7 +324,7 @@ impl Writer<'_> {
         }
         let result = self.session.run_ddl(&attempt.sql, Some(&attempt.context));
         let result = result.await;
-        self.refusal(result).await
+        self.undo_if_rejected(result).await
     }
 
     /// Compares the outcome of a statement with the source's outcome, then keeps the statement or
@@ -323,10 +332,10 @@ impl Writer<'_> {
     async fn check(
         &mut self,
         statement: &Statement<'_>,
-        replayed: Replayed,
-    ) -> Result<Vec<RowsMade>, Ended> {
+        replayed: ReplayEffects,
+    ) -> Result<Vec<RowsWritten>, Abort> {
         let Statement { at, tag, .. } = *statement;
-        let Replayed { mut dropped, rows } = replayed;
+        let ReplayEffects { mut dropped, rows } = replayed;
         // Earlier releases do not record dropped objects. `DROP OWNED` is checked anyway, because
         // it is the only statement whose text does not name the objects that it drops.
         let is_checked = statement.effects.is_some() || tag == "DROP OWNED";
@@ -337,43 +346,45 @@ impl Writer<'_> {
             self.undo().await?;
             let objects = listed(dropped.iter().map(ToString::to_string));
             let what = format!("{tag} would drop objects that the source has kept: {objects}");
-            self.refuse_ddl(at, Found::WouldDrop { what }).await?;
+            self.handle_ddl_conflict(at, ConflictKind::WouldDrop { what })
+                .await?;
             return Ok(Vec::new());
         }
-        self.keep().await?;
+        self.release_savepoint().await?;
         let Some(effects) = statement.effects.filter(|it| it.has_facts()) else {
             return Ok(rows);
         };
         let found = self.session.facts(&effects.objects).await?;
-        let differences = effects.compare(&found, self.options.is_whole());
+        let differences = effects.compare(&found, self.options.is_full_copy());
         for table in &differences.stale {
             self.mark_stale(table).await?;
         }
         // Without an initial copy the tables were created manually and may differ on purpose.
-        if !differences.lacking.is_empty() && self.options.upstream.is_some() {
-            let facts = listed(differences.lacking.into_iter());
+        if !differences.missing.is_empty() && self.options.upstream.is_some() {
+            let facts = listed(differences.missing.into_iter());
             let what =
                 format!("after {tag}, the replica lacks definitions that the source has: {facts}");
-            self.refuse_ddl(at, Found::OtherOutcome { what }).await?;
+            self.handle_ddl_conflict(at, ConflictKind::OutcomeDiffers { what })
+                .await?;
         }
         Ok(rows)
     }
 
     /// Makes the stand-in role the owner of `relations` and of the tables that the source currently
     /// publishes.
-    async fn hand_over(&mut self, mut relations: Vec<TableName>) -> Result<(), Ended> {
+    async fn transfer_ownership(&mut self, mut relations: Vec<TableName>) -> Result<(), Abort> {
         if let Some(upstream) = &self.options.upstream {
             let mut source = upstream.connect().await?;
             let (_, tables) = published_tables(&mut source, upstream.publication()).await?;
             relations.extend(tables.into_iter().map(|table| table.name));
         }
-        self.session.hand_over(&relations).await?;
-        self.has_handed_over = true;
+        self.session.transfer_to_replay_role(&relations).await?;
+        self.has_transferred_ownership = true;
         Ok(())
     }
 }
 
-fn first_attempt(statement: &Statement<'_>, circumstances: &Circumstances<'_>) -> Attempt {
+fn first_attempt(statement: &Statement<'_>, circumstances: &FallbackContext<'_>) -> Attempt {
     // The role named in the statement does not own the replica's objects.
     if statement.tag == "DROP OWNED" && !circumstances.has_owners {
         return drop_by_name(statement);
@@ -386,7 +397,7 @@ fn first_attempt(statement: &Statement<'_>, circumstances: &Circumstances<'_>) -
     if !circumstances.has_owners {
         sql = without_owners(&sql);
         context = context.without_role();
-        context.role = circumstances.has_stand_in.then(|| STAND_IN.to_owned());
+        context.role = circumstances.has_stand_in.then(|| REPLAY_ROLE.to_owned());
     }
     if let Some(effects) = statement.effects {
         sql = with_login(&sql, &effects.login);

@@ -5,11 +5,11 @@ use std::collections::{BTreeSet, HashMap};
 
 use pgcapture_engine::{
     apply::{
-        Misfit,
+        SchemaMismatch,
         change::Change,
-        conflict::Found,
+        conflict::ConflictKind,
         ddl::{Context, DdlReader, Replay, login_of, tag_of},
-        effects::{Effects, MadeTable, NOTICE_TAG},
+        effects::{CreatedTable, Effects, NOTICE_TAG},
         truncate,
     },
     checkpoint::Checkpoint,
@@ -20,24 +20,24 @@ use pgcapture_proto::pgcapture::{Relation, Truncate};
 use prost::Message as _;
 
 use super::{
-    careful::{KEEP, MARK, shown},
     replay::Statement,
-    writer::{Ended, Writer, about_data},
+    row_by_row::{RELEASE_SAVEPOINT, SAVEPOINT, redacted},
+    writer::{Abort, Writer, into_data_error},
 };
 use crate::postgres::ddl::CREATE_EXTENSION;
-use crate::postgres::{apply::Fault, quote_ident};
+use crate::postgres::{apply::PipelineError, quote_ident};
 
 /// DDL state of the current source transaction.
 #[derive(Debug, Default)]
 pub(super) struct Schema {
     reader: DdlReader,
     /// Tables filled by a replayed statement. The change log contains the same rows.
-    made: HashMap<(String, String), Made>,
+    prefilled: HashMap<(String, String), Prefilled>,
     /// Number of `CREATE TABLE AS` statements whose table the source has not described yet. The
     /// rows of such a table arrive before its description.
     open_queries: u32,
     /// Tables whose rows were skipped because the table did not exist on the replica yet.
-    passed_over: BTreeSet<TableName>,
+    skipped_tables: BTreeSet<TableName>,
     /// Objects that the source has dropped, each as the parts of its name.
     dropped: Vec<Vec<String>>,
     /// Explicit `DROP` statements for the objects that the next statement dropped.
@@ -53,7 +53,7 @@ pub(super) struct Schema {
 
 /// How to handle change log rows for a table that a replayed statement has already filled.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-enum Made {
+enum Prefilled {
     /// The change log rows replace the existing rows. `CREATE TABLE AS` created the table, and its
     /// query may have returned different rows than on the source. If the source does not capture
     /// the new table, no rows arrive and the existing rows stay.
@@ -69,38 +69,38 @@ impl Schema {
     }
 
     /// Returns whether a change must be written. Otherwise the caller skips it.
-    pub(super) async fn takes(
+    pub(super) async fn should_write(
         &mut self,
         writer: &mut Writer<'_>,
         change: &Change<'_>,
-    ) -> Result<bool, Ended> {
+    ) -> Result<bool, Abort> {
         if self.open_queries > 0 {
             if writer.planner.table(change.schema, change.table).is_none() {
-                writer.learn(change.schema, change.table).await?;
+                writer.load_table(change.schema, change.table).await?;
             }
             let table = writer.planner.table(change.schema, change.table);
             if table.flatten().is_none() {
-                self.passed_over.insert(TableName {
+                self.skipped_tables.insert(TableName {
                     schema: change.schema.to_owned(),
                     table: change.table.to_owned(),
                 });
                 return Ok(false);
             }
         }
-        if self.made.is_empty() {
+        if self.prefilled.is_empty() {
             return Ok(true);
         }
         let name = (change.schema.to_owned(), change.table.to_owned());
-        match self.made.get_mut(&name) {
-            None | Some(Made::Already(0)) => Ok(true),
-            Some(Made::Already(count)) => {
+        match self.prefilled.get_mut(&name) {
+            None | Some(Prefilled::Already(0)) => Ok(true),
+            Some(Prefilled::Already(count)) => {
                 *count -= 1;
                 Ok(false)
             }
-            Some(Made::Replaced) => {
-                self.made.remove(&name);
+            Some(Prefilled::Replaced) => {
+                self.prefilled.remove(&name);
                 let (schema, table) = (quote_ident(&name.0), quote_ident(&name.1));
-                writer.settle().await?;
+                writer.flush_and_wait().await?;
                 writer.session.run(&format!("TRUNCATE {schema}.{table}"));
                 Ok(true)
             }
@@ -113,14 +113,16 @@ impl Schema {
         writer: &mut Writer<'_>,
         at: Checkpoint,
         change: &Change<'_>,
-    ) -> Result<(), Ended> {
+    ) -> Result<(), Abort> {
         let tag = tag_of(change);
         match (self.reader.read(change), Effects::of(change)) {
             (Replay::Nothing, _) => Ok(()),
             (Replay::Unknown, _) if writer.circumstances(&tag).is_optional() => Ok(()),
             (Replay::Unknown, _) | (Replay::Statement { .. }, Err(_)) => {
                 let what = format!("{tag}: the source could not record the statement");
-                writer.refuse_ddl(at, Found::Ddl { what }).await
+                writer
+                    .handle_ddl_conflict(at, ConflictKind::Ddl { what })
+                    .await
             }
             // The Go implementation runs this statement at every start. On the replica it would
             // collide with our `pgcapture.sources`.
@@ -133,12 +135,12 @@ impl Schema {
                     Box::pin(writer.replay_message(at, &tag, &sql, login_of(change))).await?
                 {
                     let name = (made.schema, made.table);
-                    self.made.insert(name, Made::Already(made.count));
+                    self.prefilled.insert(name, Prefilled::Already(made.count));
                 }
                 Ok(())
             }
             (Replay::Statement { context, .. }, Ok(Some(effects))) if tag == NOTICE_TAG => {
-                self.take_notice(writer, at, &context, effects).await
+                self.handle_notice(writer, at, &context, effects).await
             }
             (Replay::Statement { sql, context }, Ok(effects)) => {
                 let effects = effects.as_ref();
@@ -169,9 +171,9 @@ impl Schema {
         &mut self,
         writer: &mut Writer<'_>,
         statement: &Statement<'_>,
-    ) -> Result<(), Ended> {
+    ) -> Result<(), Abort> {
         self.has_changed = true;
-        self.made.clear();
+        self.prefilled.clear();
         self.has_changed_defaults |=
             matches!(statement.tag, "ALTER DEFAULT PRIVILEGES" | "DROP OWNED");
         let has_query = matches!(statement.tag, "CREATE TABLE AS" | "SELECT INTO");
@@ -186,12 +188,13 @@ impl Schema {
             "CREATE TABLE" | "CREATE SCHEMA" | "ALTER TABLE"
         );
         if can_make_file && self.partition_files.is_none() && writer.options.upstream.is_some() {
-            writer.settle().await?;
+            writer.flush_and_wait().await?;
             self.partition_files = Some(writer.session.partition_files().await?);
         }
         for made in Box::pin(writer.replay(statement)).await? {
             if has_query && writer.session.is_new(&made.schema, &made.table).await? {
-                self.made.insert((made.schema, made.table), Made::Replaced);
+                self.prefilled
+                    .insert((made.schema, made.table), Prefilled::Replaced);
             } else if !statement.tag.ends_with(" EXTENSION") {
                 // A function called by the statement wrote these rows, and it also wrote rows on
                 // the source.
@@ -202,23 +205,23 @@ impl Schema {
         Ok(())
     }
 
-    async fn take_notice(
+    async fn handle_notice(
         &mut self,
         writer: &mut Writer<'_>,
         at: Checkpoint,
         context: &Context,
         mut effects: Effects,
-    ) -> Result<(), Ended> {
+    ) -> Result<(), Abort> {
         self.note_drops(Some(&effects));
         if let Some(stale) = &effects.stale {
-            writer.take_stale_notice(at, stale).await?;
+            writer.handle_stale_notice(at, stale).await?;
         }
         if !effects.former_owners.is_empty() && writer.options.has_owners {
             self.has_changed = true;
             writer.owner_notices.drop_repeated(at, &mut effects.owners);
             writer.reassign(at, &effects).await?;
         }
-        let Some(MadeTable {
+        let Some(CreatedTable {
             name,
             sql,
             has_rows,
@@ -226,7 +229,7 @@ impl Schema {
         else {
             return Ok(());
         };
-        self.made.clear();
+        self.prefilled.clear();
         if writer.options.upstream.is_none() {
             return Ok(());
         }
@@ -241,7 +244,7 @@ impl Schema {
             drops: None,
         };
         self.run_statement(writer, &statement).await?;
-        if self.passed_over.remove(name) {
+        if self.skipped_tables.remove(name) {
             writer.mark_stale(name).await?;
         } else if *has_rows {
             // The table is not captured. The source sends a notice when that changes.
@@ -256,19 +259,19 @@ impl Schema {
         &mut self,
         writer: &mut Writer<'_>,
         at: Checkpoint,
-    ) -> Result<(), Ended> {
+    ) -> Result<(), Abort> {
         // The transaction that creates a partition's data file can truncate it in place, which the
         // source cannot detect.
         if let Some(known) = self.partition_files.take() {
-            writer.settle().await?;
+            writer.flush_and_wait().await?;
             for partition in writer.session.filled_partitions(&known).await? {
                 writer.mark_stale(&partition).await?;
             }
         }
-        while let Some(table) = self.passed_over.pop_first() {
-            let found = Found::Misfit(Misfit::TableMissing);
+        while let Some(table) = self.skipped_tables.pop_first() {
+            let found = ConflictKind::SchemaMismatch(SchemaMismatch::TableMissing);
             writer
-                .refuse(at, "INSERT", table.to_string(), found)
+                .handle_conflict(at, "INSERT", table.to_string(), found)
                 .await?;
         }
         Ok(())
@@ -276,11 +279,11 @@ impl Schema {
 }
 
 /// Replays a `TRUNCATE`.
-pub(super) async fn empty(
+pub(super) async fn apply_truncate(
     writer: &mut Writer<'_>,
     at: Checkpoint,
     message: &[u8],
-) -> Result<(), Ended> {
+) -> Result<(), Abort> {
     let message = Truncate::decode(message).map_err(|_| MalformedBatch)?;
     writer.open();
     let mut tables = Vec::new();
@@ -288,7 +291,7 @@ pub(super) async fn empty(
         if schema == "pgcapture" {
             continue;
         }
-        writer.settle().await?;
+        writer.flush_and_wait().await?;
         match writer.session.describe(schema, table).await? {
             Some(known) => {
                 let name = TableName {
@@ -302,7 +305,12 @@ pub(super) async fn empty(
             None => {
                 let name = format!("{schema}.{table}");
                 writer
-                    .refuse(at, "TRUNCATE", name, Found::Misfit(Misfit::TableMissing))
+                    .handle_conflict(
+                        at,
+                        "TRUNCATE",
+                        name,
+                        ConflictKind::SchemaMismatch(SchemaMismatch::TableMissing),
+                    )
                     .await?;
             }
         }
@@ -315,11 +323,11 @@ pub(super) async fn empty(
         .map(|it| format!("{}.{}", it.schema, it.name))
         .collect();
     let tables: Vec<_> = tables.iter().collect();
-    writer.session.run(MARK);
+    writer.session.run(SAVEPOINT);
     // The source truncated every table that references these tables, but lists only the published
     // ones. Use `CASCADE` only on a complete copy, where the referencing tables are known to come
     // from the source.
-    let cascade = if writer.options.is_whole() {
+    let cascade = if writer.options.is_full_copy() {
         " CASCADE"
     } else {
         ""
@@ -327,19 +335,24 @@ pub(super) async fn empty(
     writer
         .session
         .run(&(truncate(&tables, message.restart_identity) + cascade));
-    match writer.session.settle().await {
+    match writer.session.sync().await {
         Ok(()) => {
-            writer.session.run(KEEP);
+            writer.session.run(RELEASE_SAVEPOINT);
             Ok(())
         }
-        Err(Fault::Refused(error)) => {
-            let what = shown(&*about_data(error)?);
-            writer.take_back();
+        Err(PipelineError::Rejected(error)) => {
+            let what = redacted(&*into_data_error(error)?);
+            writer.roll_back_to_savepoint();
             writer
-                .refuse(at, "TRUNCATE", names.join(", "), Found::Refused { what })
+                .handle_conflict(
+                    at,
+                    "TRUNCATE",
+                    names.join(", "),
+                    ConflictKind::Rejected { what },
+                )
                 .await
         }
-        Err(Fault::Lost(error)) => Err(error.into()),
-        Err(Fault::Rows { .. }) => Ok(()),
+        Err(PipelineError::Connection(error)) => Err(error.into()),
+        Err(PipelineError::RowCountMismatch { .. }) => Ok(()),
     }
 }

@@ -9,9 +9,9 @@
 
 use pgcapture_engine::{
     apply::{
-        Misfit,
+        SchemaMismatch,
         change::{Change, Value},
-        conflict::Found,
+        conflict::ConflictKind,
         effects::StaleTable,
         table::Table,
     },
@@ -21,7 +21,7 @@ use pgcapture_engine::{
 };
 use tracing::warn;
 
-use super::writer::{Ended, Writer};
+use super::writer::{Abort, Writer};
 use crate::postgres::{
     ServerError,
     apply::Refill,
@@ -42,14 +42,14 @@ fn may_lack_default(table: &Table, change: &Change<'_>) -> bool {
 
 impl Writer<'_> {
     /// Schedules a table to be copied again, if it exists on the replica.
-    pub(super) async fn mark_stale(&mut self, table: &TableName) -> Result<(), Ended> {
+    pub(super) async fn mark_stale(&mut self, table: &TableName) -> Result<(), Abort> {
         if self.options.upstream.is_none() {
             warn!(log = self.options.id, %table, "the source table may have rows that are missing from the \
                  change log; copy the table again");
             return Ok(());
         }
         self.open();
-        self.settle().await?;
+        self.flush_and_wait().await?;
         self.has_stale = true;
         Ok(self.session.mark_stale(table, true).await?)
     }
@@ -61,7 +61,7 @@ impl Writer<'_> {
         &mut self,
         change: &Change<'_>,
         error: &ServerError,
-    ) -> Result<(), Ended> {
+    ) -> Result<(), Abort> {
         let is_partition =
             (error.schema.as_str(), error.table.as_str()) != (change.schema, change.table);
         let Some(upstream) = self.options.upstream.as_ref().filter(|_| is_partition) else {
@@ -71,7 +71,7 @@ impl Writer<'_> {
             schema: error.schema.clone(),
             table: error.table.clone(),
         };
-        self.settle().await?;
+        self.flush_and_wait().await?;
         if self.session.confirm_stale(&partition).await? {
             return Ok(());
         }
@@ -86,7 +86,7 @@ impl Writer<'_> {
     /// Handles a missing row in a partitioned table: marks the table as stale if PostgreSQL 14 may
     /// have sent NULL instead of a column's default. The slot reader cannot restore the default
     /// once the table has been rewritten.
-    pub(super) async fn suspect_lost_default(&mut self, change: &Change<'_>) -> Result<(), Ended> {
+    pub(super) async fn suspect_lost_default(&mut self, change: &Change<'_>) -> Result<(), Abort> {
         let table = self.planner.table(change.schema, change.table).flatten();
         let is_suspect = table.is_some_and(|table| may_lack_default(table, change));
         let Some(upstream) = self.options.upstream.as_ref().filter(|_| is_suspect) else {
@@ -109,21 +109,23 @@ impl Writer<'_> {
 
     /// Handles a stale-table notice from the source's event triggers. A table that joins the
     /// publication must exist on the replica.
-    pub(super) async fn take_stale_notice(
+    pub(super) async fn handle_stale_notice(
         &mut self,
         at: Checkpoint,
         stale: &StaleTable,
-    ) -> Result<(), Ended> {
+    ) -> Result<(), Abort> {
         if !self.concerns(stale) {
             return Ok(());
         }
         let name = &stale.name;
         if !stale.publication.is_empty() && self.options.upstream.is_some() {
-            self.settle().await?;
+            self.flush_and_wait().await?;
             let table = self.session.describe(&name.schema, &name.table).await?;
             if table.is_none() {
-                let found = Found::Misfit(Misfit::TableMissing);
-                return self.refuse(at, "COPY", name.to_string(), found).await;
+                let found = ConflictKind::SchemaMismatch(SchemaMismatch::TableMissing);
+                return self
+                    .handle_conflict(at, "COPY", name.to_string(), found)
+                    .await;
             }
         }
         self.mark_stale(name).await
@@ -134,11 +136,11 @@ impl Writer<'_> {
     /// The message is honoured only where notices are unavailable: before the event triggers were
     /// updated, and on a source without event triggers. On such a source the node sends the message
     /// when it publishes a table, so it is honoured once each time the table joins the publication.
-    pub(super) async fn take_stale_message(
+    pub(super) async fn handle_stale_message(
         &mut self,
         at: Checkpoint,
         stale: &StaleTable,
-    ) -> Result<(), Ended> {
+    ) -> Result<(), Abort> {
         if !self.concerns(stale) {
             return Ok(());
         }
@@ -168,7 +170,7 @@ impl Writer<'_> {
 
     /// Checks whether an operator has requested that a table be copied again. No transaction may be
     /// open.
-    pub(super) async fn poll_stale(&mut self) -> Result<(), Ended> {
+    pub(super) async fn poll_stale(&mut self) -> Result<(), Abort> {
         if self.options.upstream.is_some() && !self.has_stale {
             self.has_stale = self.session.has_stale().await?;
             let has_stale = self.has_stale;
@@ -181,7 +183,7 @@ impl Writer<'_> {
 
     /// Takes a source snapshot if any table is stale. Returns the snapshot and its change log
     /// position.
-    pub(super) async fn snapshot(&mut self) -> Result<Option<(Lsn, Refill)>, Ended> {
+    pub(super) async fn snapshot(&mut self) -> Result<Option<(Lsn, Refill)>, Abort> {
         let Some(upstream) = self.options.upstream.as_ref().filter(|_| self.has_stale) else {
             return Ok(None);
         };

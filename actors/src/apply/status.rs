@@ -4,10 +4,10 @@ use std::{collections::VecDeque, time::Duration};
 
 use pgcapture_engine::{apply::conflict::Conflict, checkpoint::Checkpoint, lsn::PgTime};
 
-use crate::agent::Trouble;
+use crate::agent::Diagnostic;
 
 /// Maximum number of conflicts kept in memory. `pgcapture.conflicts` holds more.
-pub(super) const CONFLICTS_KEPT_MAX: usize = 16;
+pub(super) const RECENT_CONFLICTS_MAX: usize = 16;
 
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct ApplyStatus {
@@ -32,7 +32,7 @@ pub struct ApplyStatus {
     /// As of `applied`, at least one table is waiting to be copied again.
     pub has_stale_tables: bool,
     /// The most recent error. Cleared by the next success.
-    pub trouble: Option<Trouble>,
+    pub diagnostic: Option<Diagnostic>,
 }
 
 /// Lifecycle state of an applier.
@@ -45,7 +45,7 @@ pub enum ApplyState {
     Applying,
     /// Waiting before the next attempt.
     Retrying,
-    /// Stopped by an error that needs an operator. See `trouble`.
+    /// Stopped by an error that needs an operator. See `diagnostic`.
     Halted,
     /// Stopped on request.
     Stopped,

@@ -9,9 +9,9 @@ use pgcapture_engine::{
     apply::{
         OnConflict,
         change::Change,
-        conflict::{Conflict, Found},
+        conflict::{Conflict, ConflictKind},
         owner_notices::OwnerNotices,
-        planner::{Added, Planner},
+        planner::{AddOutcome, Planner},
     },
     checkpoint::Checkpoint,
     codes::source,
@@ -20,28 +20,28 @@ use pgcapture_engine::{
 use tokio::sync::watch;
 use tracing::warn;
 
-use super::{ApplyError, ApplyOptions, ApplyState, ApplyStatus, status::CONFLICTS_KEPT_MAX};
+use super::{ApplyError, ApplyOptions, ApplyState, ApplyStatus, status::RECENT_CONFLICTS_MAX};
 use crate::{
     clock,
     postgres::{
         PgError, ServerError,
-        apply::{Fault, Session, position::Position},
+        apply::{PipelineError, Session, position::Position},
     },
 };
 
 /// Bytes to buffer before sending. The server processes one chunk while the next is buffered.
-const PIECE_BYTES: usize = 512 << 10;
+const FLUSH_BYTES: usize = 512 << 10;
 /// Minimum interval between queries for the target's flushed WAL position.
-const LOOK_AT_DISK_EVERY: Duration = Duration::from_millis(200);
+const DURABILITY_POLL_INTERVAL: Duration = Duration::from_millis(200);
 
 /// The reason why the open transaction will not be committed.
-pub(super) enum Ended {
+pub(super) enum Abort {
     /// Some change conflicts. Replay from the last position in row-by-row mode to find it.
-    Misfit,
+    Conflict,
     Error(ApplyError),
 }
 
-impl<E: Into<ApplyError>> From<E> for Ended {
+impl<E: Into<ApplyError>> From<E> for Abort {
     fn from(error: E) -> Self {
         Self::Error(error.into())
     }
@@ -57,7 +57,7 @@ pub(super) struct Writer<'a> {
     pub(super) position: Position,
     /// Row-by-row mode: changes are sent one at a time, and each source transaction is committed
     /// separately.
-    pub(super) is_careful: bool,
+    pub(super) is_row_by_row: bool,
     /// A transaction is open on the target.
     is_open: bool,
     /// Number of changes in the open transaction.
@@ -71,7 +71,7 @@ pub(super) struct Writer<'a> {
     pub(super) skips: Vec<Checkpoint>,
     /// The stand-in role, which replays DDL instead of the original authors, owns the replicated
     /// tables.
-    pub(super) has_handed_over: bool,
+    pub(super) has_transferred_ownership: bool,
     /// From this position on, the source's event triggers write notices and stale-table logical
     /// messages are ignored.
     pub(super) notices_since: Option<Lsn>,
@@ -86,8 +86,8 @@ pub(super) struct Writer<'a> {
     first_statement: u32,
     /// A committed checkpoint that the target may still lose in a crash, with the end of the
     /// target's WAL at that commit.
-    unsafe_until: Option<(Lsn, Checkpoint)>,
-    looked_at_disk: Instant,
+    awaiting_flush: Option<(Lsn, Checkpoint)>,
+    durability_polled_at: Instant,
 }
 
 impl<'a> Writer<'a> {
@@ -104,20 +104,20 @@ impl<'a> Writer<'a> {
             planner: Planner::default(),
             defaults_changed_at: position.commit_time,
             position,
-            is_careful: false,
+            is_row_by_row: false,
             is_open: false,
             change_count: 0,
             conflicts: Default::default(),
             has_stale: false,
             skips: Vec::new(),
-            has_handed_over: false,
+            has_transferred_ownership: false,
             notices_since: None,
             source_version: None,
             memberships: HashSet::new(),
             owner_notices: OwnerNotices::default(),
             first_statement: 0,
-            unsafe_until: None,
-            looked_at_disk: Instant::now(),
+            awaiting_flush: None,
+            durability_polled_at: Instant::now(),
         }
     }
 
@@ -130,19 +130,19 @@ impl<'a> Writer<'a> {
     }
 
     /// Buffers a change.
-    pub(super) async fn add(&mut self, change: &Change<'_>) -> Result<(), Ended> {
+    pub(super) async fn add(&mut self, change: &Change<'_>) -> Result<(), Abort> {
         self.open();
         loop {
             match self.planner.add(change) {
-                Added::Taken => break,
-                Added::DrainFirst => self.flush().await?,
-                Added::AskTable => self.learn(change.schema, change.table).await?,
-                Added::AskGuard => self.learn_guarded(change).await?,
-                Added::Misfit(_) => return Err(Ended::Misfit),
+                AddOutcome::Accepted => break,
+                AddOutcome::DrainFirst => self.flush().await?,
+                AddOutcome::NeedsTable => self.load_table(change.schema, change.table).await?,
+                AddOutcome::NeedsGuard => self.load_guarded_table(change).await?,
+                AddOutcome::SchemaMismatch(_) => return Err(Abort::Conflict),
             }
         }
         self.change_count += 1;
-        if self.planner.bytes() >= PIECE_BYTES {
+        if self.planner.bytes() >= FLUSH_BYTES {
             self.flush().await?;
         }
         Ok(())
@@ -154,25 +154,25 @@ impl<'a> Writer<'a> {
     }
 
     /// Sends the buffered changes without waiting for the result.
-    async fn flush(&mut self) -> Result<(), Ended> {
+    async fn flush(&mut self) -> Result<(), Abort> {
         self.planner.drain(self.session.statements());
         self.session.send().await?;
         Ok(())
     }
 
     /// Sends the buffered changes and waits for the result.
-    pub(super) async fn settle(&mut self) -> Result<(), Ended> {
+    pub(super) async fn flush_and_wait(&mut self) -> Result<(), Abort> {
         self.planner.drain(self.session.statements());
-        self.session.settle().await.map_err(ended)
+        self.session.sync().await.map_err(classify_fault)
     }
 
     /// Loads a table's definition from the target.
-    pub(super) async fn learn(&mut self, schema: &str, name: &str) -> Result<(), Ended> {
+    pub(super) async fn load_table(&mut self, schema: &str, name: &str) -> Result<(), Abort> {
         self.describe(schema, name, false).await
     }
 
     /// Reloads the definition of a change's table, now that its column defaults are used.
-    pub(super) async fn learn_guarded(&mut self, change: &Change<'_>) -> Result<(), Ended> {
+    pub(super) async fn load_guarded_table(&mut self, change: &Change<'_>) -> Result<(), Abort> {
         self.describe(change.schema, change.table, true).await
     }
 
@@ -181,24 +181,24 @@ impl<'a> Writer<'a> {
         schema: &str,
         name: &str,
         uses_defaults: bool,
-    ) -> Result<(), Ended> {
-        self.settle().await?;
+    ) -> Result<(), Abort> {
+        self.flush_and_wait().await?;
         if self.planner.has_many_statements(self.first_statement) {
-            self.session.forget_prepared().await?;
+            self.session.deallocate_prepared().await?;
             self.forget_tables();
         }
         let table = self
             .session
             .describe_for_writing(schema, name, uses_defaults);
         let table = Box::pin(table).await?;
-        self.planner.know(schema, name, table);
+        self.planner.register_table(schema, name, table);
         Ok(())
     }
 
     /// Clears the cached table definitions and their statements. Call this when the session's
     /// prepared statements are gone.
     pub(super) fn forget_tables(&mut self) {
-        self.planner.forget();
+        self.planner.clear_cache();
         self.first_statement = self.planner.statement_count();
     }
 
@@ -207,12 +207,12 @@ impl<'a> Writer<'a> {
         &mut self,
         position: Position,
         transactions: u64,
-    ) -> Result<(), Ended> {
+    ) -> Result<(), Abort> {
         self.open();
-        self.settle().await?;
+        self.flush_and_wait().await?;
         self.has_stale = self.has_stale && self.session.has_stale().await?;
         self.session.commit(&self.options.id, &position);
-        self.session.settle().await.map_err(ended)?;
+        self.session.sync().await.map_err(classify_fault)?;
         self.is_open = false;
         self.position = position;
         let (checkpoint, commit_time) = (self.position.checkpoint, self.position.commit_time);
@@ -230,29 +230,29 @@ impl<'a> Writer<'a> {
             status.change_count += change_count;
             status.conflict_count += conflict_count;
             status.conflicts.extend(conflicts);
-            let surplus = status.conflicts.len().saturating_sub(CONFLICTS_KEPT_MAX);
+            let surplus = status.conflicts.len().saturating_sub(RECENT_CONFLICTS_MAX);
             status.conflicts.drain(..surplus);
             status.has_stale_tables = self.has_stale;
-            status.trouble = None;
+            status.diagnostic = None;
         });
-        if self.looked_at_disk.elapsed() >= LOOK_AT_DISK_EVERY {
-            self.look_at_disk().await?;
+        if self.durability_polled_at.elapsed() >= DURABILITY_POLL_INTERVAL {
+            self.poll_durability().await?;
         }
         Ok(())
     }
 
     /// Updates the durable position, which survives a crash of the target. The session must have no
     /// pending results.
-    pub(super) async fn look_at_disk(&mut self) -> Result<(), Ended> {
+    pub(super) async fn poll_durability(&mut self) -> Result<(), Abort> {
         let (end, on_disk) = self.session.wal().await?;
-        self.looked_at_disk = Instant::now();
-        let written = self.unsafe_until.take_if(|(end, _)| *end <= on_disk);
+        self.durability_polled_at = Instant::now();
+        let written = self.awaiting_flush.take_if(|(end, _)| *end <= on_disk);
         if let Some((_, checkpoint)) = written {
             self.status
                 .send_modify(|status| status.durable = Some(checkpoint));
         }
-        if self.unsafe_until.is_none() && !self.is_durable() {
-            self.unsafe_until = Some((end, self.position.checkpoint));
+        if self.awaiting_flush.is_none() && !self.is_durable() {
+            self.awaiting_flush = Some((end, self.position.checkpoint));
         }
         Ok(())
     }
@@ -263,9 +263,9 @@ impl<'a> Writer<'a> {
     }
 
     /// Clears the last error from the status.
-    pub(super) fn is_well(&self) {
+    pub(super) fn clear_diagnostic(&self) {
         self.status
-            .send_if_modified(|status| status.trouble.take().is_some());
+            .send_if_modified(|status| status.diagnostic.take().is_some());
     }
 
     /// Rolls back the open transaction and discards the buffered changes.
@@ -276,7 +276,7 @@ impl<'a> Writer<'a> {
         self.conflicts = Default::default();
         self.is_open = false;
         self.change_count = 0;
-        self.has_handed_over = false;
+        self.has_transferred_ownership = false;
         self.memberships.clear();
         self.session.roll_back().await?;
         self.session.load_hooks().await
@@ -292,24 +292,24 @@ impl<'a> Writer<'a> {
 
     /// Handles a conflict that is not about a single row. Skips the operation if the policy allows
     /// it, and fails otherwise.
-    pub(super) async fn refuse(
+    pub(super) async fn handle_conflict(
         &mut self,
         at: Checkpoint,
         action: &'static str,
         table: String,
-        found: Found,
-    ) -> Result<(), Ended> {
+        kind: ConflictKind,
+    ) -> Result<(), Abort> {
         let conflict = Conflict {
             at,
             action,
             table,
             key: String::new(),
-            found,
+            kind,
         };
         match self.policy(at) {
             OnConflict::Skip => self.record(conflict).await,
             // Retry in row-by-row mode, so that the earlier transactions are committed first.
-            OnConflict::Halt | OnConflict::Overwrite if !self.is_careful => Err(Ended::Misfit),
+            OnConflict::Halt | OnConflict::Overwrite if !self.is_row_by_row => Err(Abort::Conflict),
             OnConflict::Halt | OnConflict::Overwrite => {
                 Err(ApplyError::Conflict(Box::new(conflict)).into())
             }
@@ -317,15 +317,15 @@ impl<'a> Writer<'a> {
     }
 
     /// Records a conflict that does not halt the applier.
-    pub(super) async fn record(&mut self, conflict: Conflict) -> Result<(), Ended> {
-        let (log, code) = (self.options.id.as_str(), conflict.explanation().code);
+    pub(super) async fn record(&mut self, conflict: Conflict) -> Result<(), Abort> {
+        let (log, code) = (self.options.id.as_str(), conflict.error_code().code);
         warn!(log, code, conflict = %conflict, "a change conflicts with the replica");
         self.open();
-        self.settle().await?;
+        self.flush_and_wait().await?;
         self.session.record(log, &conflict);
         let (count, last) = &mut self.conflicts;
         *count += 1;
-        if last.len() >= CONFLICTS_KEPT_MAX {
+        if last.len() >= RECENT_CONFLICTS_MAX {
             last.remove(0);
         }
         last.push(conflict);
@@ -334,12 +334,12 @@ impl<'a> Writer<'a> {
 }
 
 /// Converts a fault into the outcome for all statements that were sent together.
-fn ended(fault: Fault) -> Ended {
+fn classify_fault(fault: PipelineError) -> Abort {
     match fault {
-        Fault::Lost(error) => error.into(),
-        Fault::Rows { .. } => Ended::Misfit,
-        Fault::Refused(error) => match about_data(error) {
-            Ok(_) => Ended::Misfit,
+        PipelineError::Connection(error) => error.into(),
+        PipelineError::RowCountMismatch { .. } => Abort::Conflict,
+        PipelineError::Rejected(error) => match into_data_error(error) {
+            Ok(_) => Abort::Conflict,
             Err(error) => error.into(),
         },
     }
@@ -347,8 +347,8 @@ fn ended(fault: Fault) -> Ended {
 
 /// Returns `Ok` if the server rejected the data itself, and `Err` if the error is transient or
 /// needs an operator.
-pub(super) fn about_data(error: Box<ServerError>) -> Result<Box<ServerError>, PgError> {
-    if error.explanation().code == source::REFUSED.code {
+pub(super) fn into_data_error(error: Box<ServerError>) -> Result<Box<ServerError>, PgError> {
+    if error.error_code().code == source::REFUSED.code {
         return Ok(error);
     }
     Err(PgError::Server(error))

@@ -12,14 +12,14 @@ use crate::{
 };
 
 /// The server is probed when commits arrive at least `LATE_SECS` old and `PASSED_BYTES_MIN` of WAL
-/// has been read, at most once per `ASK_EVERY`. Clock skew only makes the probe happen earlier or
+/// has been read, at most once per `PROBE_INTERVAL`. Clock skew only makes the probe happen earlier or
 /// later.
 const LATE_SECS: f64 = 0.25;
 const PASSED_BYTES_MIN: u64 = 4 << 20;
-const ASK_EVERY: Duration = Duration::from_secs(1);
+const PROBE_INTERVAL: Duration = Duration::from_secs(1);
 
 /// Timeout for a probe, which delays changes while it runs.
-const ANSWER_MAX: Duration = Duration::from_secs(1);
+const PROBE_TIMEOUT: Duration = Duration::from_secs(1);
 
 /// Holds the time and the reader position of the last probe.
 pub(super) struct BacklogProbe {
@@ -40,7 +40,7 @@ impl BacklogProbe {
     /// Returns whether to probe now, given the reader's position and the commit time of its current
     /// transaction.
     pub(super) fn is_due(&mut self, at: Lsn, commit_time: PgTime) -> bool {
-        if self.when.elapsed() < ASK_EVERY {
+        if self.when.elapsed() < PROBE_INTERVAL {
             return false;
         }
         let is_due =
@@ -50,7 +50,7 @@ impl BacklogProbe {
     }
 
     /// Returns the end of the server's WAL, or zero if the probe fails.
-    pub(super) async fn ask(&mut self, config: &Config, at: Lsn) -> Lsn {
+    pub(super) async fn probe(&mut self, config: &Config, at: Lsn) -> Lsn {
         let ask = async {
             let mut session = match self.session.take() {
                 Some(session) => session,
@@ -60,9 +60,9 @@ impl BacklogProbe {
                 .await
                 .map(|info| (info.flush_lsn, session))
         };
-        let answer = timeout(ANSWER_MAX, ask).await;
+        let response = timeout(PROBE_TIMEOUT, ask).await;
         (self.when, self.at) = (Instant::now(), at);
-        let Ok(Ok((end, session))) = answer else {
+        let Ok(Ok((end, session))) = response else {
             debug!("cannot query the server's current WAL position");
             return Lsn::ZERO;
         };

@@ -16,7 +16,7 @@ use metrics::counter;
 use pgcapture_engine::{
     codes::source as codes,
     lsn::Lsn,
-    slot::mode::{SlotMode, is_about_catching_up},
+    slot::mode::{SlotMode, is_catch_up_error},
 };
 use tokio::time::timeout;
 use tokio_util::sync::CancellationToken;
@@ -24,7 +24,7 @@ use tracing::{info, warn};
 
 use crate::{
     agent::{AgentState, error::AgentError, free_slot},
-    decoder::slot_reader::{Ended, SlotReader},
+    decoder::slot_reader::{ModeExit, SlotReader},
     postgres::{
         Connection, NextChunk, PgError, Replication, SlotCopies, SlotCopy, SlotCopyError,
         SlotCopyOptions, advance_slot, catalog, keep_slot_active,
@@ -34,11 +34,11 @@ use crate::{
 /// How far the real slot may trail the change log, in bytes of WAL, before it is advanced.
 /// Advancing makes the server read that WAL again, from a restart LSN that may be tens of MiB
 /// earlier, so it should be rare. The cost is that the source retains this much extra WAL.
-const ADVANCE_EVERY: u64 = 512 << 20;
+const ADVANCE_INTERVAL_BYTES: u64 = 512 << 20;
 
 /// Under load, ask the server to log a running-transactions record after this many bytes of WAL.
 /// Every slot function call restarts decoding from such a record.
-const NOTE_EVERY: u64 = 16 << 20;
+const RUNNING_XACTS_INTERVAL_BYTES: u64 = 16 << 20;
 
 /// A WAL record that crosses the end of a chunk is read completely. Only the commit record of a
 /// transaction with hundreds of thousands of subtransactions is longer than this.
@@ -49,13 +49,13 @@ const RECORD_BYTES_MAX: u64 = 1 << 20;
 const KEEP_ACTIVE_INTERVAL: Duration = Duration::from_secs(1);
 
 /// Returns the LSN at which a chunk must end so that nothing after `safe` is read.
-const fn before_records_that_cross(safe: Lsn) -> Lsn {
+const fn safe_chunk_end(safe: Lsn) -> Lsn {
     Lsn(safe.0.saturating_sub(RECORD_BYTES_MAX))
 }
 
 /// Awaits `work`. Meanwhile advances the real slot to `advance_to`, if set, and keeps the slot
 /// active.
-async fn tending_slot<T>(
+async fn with_slot_maintenance<T>(
     control: &mut Connection,
     slot: &str,
     advance_to: Option<Lsn>,
@@ -86,9 +86,9 @@ async fn tending_slot<T>(
 
 impl SlotReader {
     /// Catches up until the reader is drained or the rest of the backlog is better streamed.
-    pub(super) async fn catch_up(&mut self) -> Result<Ended, AgentError> {
+    pub(super) async fn catch_up(&mut self) -> Result<ModeExit, AgentError> {
         let mut control = Connection::connect(&self.config, Replication::Off).await?;
-        control.end_with_us().await?;
+        control.enable_disconnect_check().await?;
         let spec = &self.spec;
         let options = SlotCopyOptions {
             binary: self.form.is_binary,
@@ -106,9 +106,9 @@ impl SlotReader {
         }
         let mut copies = match opened {
             Ok(copies) => copies,
-            Err(SlotCopyError::Pg(error)) => return self.follow_instead(error.into()),
+            Err(SlotCopyError::Pg(error)) => return self.handle_catch_up_error(error.into()),
             Err(reason @ (SlotCopyError::Unavailable { .. } | SlotCopyError::Locked { .. })) => {
-                return self.not_by_copy(&reason.to_string(), reason.explanation().code);
+                return self.fall_back_to_streaming(&reason.to_string(), reason.error_code().code);
             }
         };
         self.set_state(AgentState::CatchingUp);
@@ -120,31 +120,35 @@ impl SlotReader {
             &ended,
             Err(AgentError::Postgres(PgError::Server(_)) | AgentError::StaleCache(_))
         );
-        if may_begin_again || matches!(ended, Ok(Ended::Drained)) {
+        if may_begin_again || matches!(ended, Ok(ModeExit::Drained)) {
             // End the sessions now. After a drain the caller may drop the slot or start another
             // agent, and after an error we may restart.
             let moving = [control.backend_pid()];
-            if let Err(error) = copies.end(&self.config, &moving).await {
+            if let Err(error) = copies.terminate(&self.config, &moving).await {
                 warn!(source = %self.spec.source, %error, "cannot terminate the catch-up sessions; they will \
                      end on their own");
             }
         }
-        ended.or_else(|error| self.follow_instead(error))
+        ended.or_else(|error| self.handle_catch_up_error(error))
     }
 
     /// Falls back to streaming if `error` affects only catch-up mode.
-    fn follow_instead(&mut self, error: AgentError) -> Result<Ended, AgentError> {
-        if !error.sqlstate().is_some_and(is_about_catching_up) {
+    fn handle_catch_up_error(&mut self, error: AgentError) -> Result<ModeExit, AgentError> {
+        if !error.sqlstate().is_some_and(is_catch_up_error) {
             return Err(error);
         }
-        self.not_by_copy(&error.to_string(), error.code())
+        self.fall_back_to_streaming(&error.to_string(), error.code())
     }
 
     /// Streams the backlog instead, and retries catch-up only after a back-off.
-    fn not_by_copy(&mut self, reason: &str, why: &'static str) -> Result<Ended, AgentError> {
+    fn fall_back_to_streaming(
+        &mut self,
+        reason: &str,
+        why: &'static str,
+    ) -> Result<ModeExit, AgentError> {
         let source = self.spec.source.as_str();
         let code = codes::CATCH_UP_UNAVAILABLE.code;
-        if self.owed > Lsn::ZERO {
+        if self.must_copy_until > Lsn::ZERO {
             let slot = &self.spec.slot;
             let what = format!(
                 "slot \"{slot}\" was created with two_phase: a prepared transaction can only be read from a \
@@ -160,38 +164,38 @@ impl SlotReader {
         counter!("pgcapture_catch_up_failures_total", "source" => source, "reason" => why)
             .increment(1);
         self.mode.catch_up_failed(self.started.elapsed());
-        Ok(Ended::SwitchMode)
+        Ok(ModeExit::SwitchMode)
     }
 
     async fn copy_chunks(
         &mut self,
         copies: &mut SlotCopies,
         control: &mut Connection,
-    ) -> Result<Ended, AgentError> {
+    ) -> Result<ModeExit, AgentError> {
         let (mut advanced, mut noted) = (copies.position(), copies.position());
         copies.skip_to(self.guard.restart_point()).await?;
         loop {
             let server_end = catalog::server_info(control).await?.flush_lsn;
             self.report(self.history.position_of_end(server_end));
-            self.mode.measure(self.standing());
-            if server_end.bytes_since(noted) >= NOTE_EVERY {
+            self.mode.measure(self.read_position());
+            if server_end.bytes_since(noted) >= RUNNING_XACTS_INTERVAL_BYTES {
                 noted = server_end;
                 catalog::log_running_transactions(control).await?;
             }
             let safe = catalog::safe_on_standbys(control, &self.spec.slot).await?;
-            // The walsender has already waited for the standbys to reach `owed`, a position that it
+            // The walsender has already waited for the standbys to reach `must_copy_until`, a position that it
             // reported.
-            let read_end = safe.map_or(server_end, before_records_that_cross);
-            let read_end = read_end.max(self.owed);
+            let read_end = safe.map_or(server_end, safe_chunk_end);
+            let read_end = read_end.max(self.must_copy_until);
             if !copies.is_requested() {
-                if self.decide_mode() == SlotMode::Follow || self.takes_log() {
-                    self.settle(control).await?;
-                    return Ok(Ended::SwitchMode);
+                if self.decide_mode() == SlotMode::Follow || self.should_read_wal() {
+                    self.advance_slot_to_durable(control).await?;
+                    return Ok(ModeExit::SwitchMode);
                 }
                 let Some(upto) = self.mode.next_chunk(copies.position(), read_end) else {
                     // Stream instead: a walsender waits for the standbys automatically.
                     self.mode.catch_up_failed(self.started.elapsed());
-                    return Ok(Ended::SwitchMode);
+                    return Ok(ModeExit::SwitchMode);
                 };
                 copies.request(upto).await?;
             }
@@ -200,20 +204,20 @@ impl SlotReader {
             self.status
                 .send_modify(|status| status.source_temp_bytes_max = space);
             let confirmable = self.history.lsn(*self.confirmable.borrow());
-            let due = confirmable.bytes_since(advanced) >= ADVANCE_EVERY;
+            let due = confirmable.bytes_since(advanced) >= ADVANCE_INTERVAL_BYTES;
             advanced = if due { confirmable } else { advanced };
             let (slot, drain) = (self.spec.slot.clone(), self.drain.clone());
             self.guard
                 .begin_session(control.server_version(), copies.position());
             let chunk = Box::pin(self.copy_chunk(copies, read_end));
-            let read = tending_slot(control, &slot, due.then_some(confirmable), chunk);
+            let read = with_slot_maintenance(control, &slot, due.then_some(confirmable), chunk);
             // A drain cancels both the chunk and the slot advance, because either may take long.
             tokio::select! {
                 biased;
-                () = drain.cancelled() => return Ok(Ended::Drained),
+                () = drain.cancelled() => return Ok(ModeExit::Drained),
                 read = read => read?,
             }
-            copies.turn()?;
+            copies.swap()?;
         }
     }
 
@@ -229,11 +233,11 @@ impl SlotReader {
         let (mut chunk, next) = copies.begin().await?;
         let mut next = Some(next);
         while let Some(rows) = chunk.receive().await? {
-            if let Some(next) = next.take().filter(|_| !self.takes_log()) {
+            if let Some(next) = next.take().filter(|_| !self.should_read_wal()) {
                 self.request_next(next, read_end).await?;
             }
             for row in rows {
-                self.take_from_slot(row.lsn, row.payload).await?;
+                self.handle_slot_message(row.lsn, row.payload).await?;
                 if self.decoder.is_full() {
                     self.publish_decoded().await?;
                 }
@@ -241,10 +245,10 @@ impl SlotReader {
             self.report(Lsn::ZERO);
         }
         let reached = chunk.reached().unwrap_or_default();
-        if reached >= self.owed {
-            self.owed = Lsn::ZERO;
+        if reached >= self.must_copy_until {
+            self.must_copy_until = Lsn::ZERO;
         }
-        self.pass(reached).await?;
+        self.mark_read_up_to(reached).await?;
         let transaction_count = self.decoder.counters().transaction_count - transactions_before;
         self.mode.chunk_finished(transaction_count > 0);
         Ok(())
@@ -253,7 +257,7 @@ impl SlotReader {
     /// Asks the server to prepare the next chunk while we read the current one, if enough backlog
     /// remains.
     async fn request_next(&self, mut next: NextChunk<'_>, read_end: Lsn) -> Result<(), AgentError> {
-        let Some(position) = next.place().await? else {
+        let Some(position) = next.prepare().await? else {
             return Ok(());
         };
         if let Some(upto) = self.mode.chunk_ahead(position, read_end) {
@@ -264,10 +268,14 @@ impl SlotReader {
 
     /// Waits until everything is durable and advances the real slot to that position, so that
     /// streaming starts without delay.
-    async fn settle(&mut self, control: &mut Connection) -> Result<(), AgentError> {
+    async fn advance_slot_to_durable(
+        &mut self,
+        control: &mut Connection,
+    ) -> Result<(), AgentError> {
         let slot = self.spec.slot.clone();
         let durable =
-            tending_slot(control, &slot, None, Box::pin(self.wait_until_durable())).await?;
+            with_slot_maintenance(control, &slot, None, Box::pin(self.wait_until_durable()))
+                .await?;
         advance_slot(control, &slot, self.history.lsn(durable)).await?;
         Ok(())
     }

@@ -20,7 +20,7 @@ use std::{pin::pin, time::Duration};
 use pgcapture_engine::{
     codes::source as codes,
     lsn::Lsn,
-    slot::{history::History, progress::Keepalive, synchronous::SyncPart},
+    slot::{history::History, progress::Keepalive, synchronous::SyncRole},
 };
 use tokio::{
     sync::watch,
@@ -31,7 +31,7 @@ use crate::{
     agent::{AgentState, error::AgentError, free_slot},
     decoder::{
         backlog::BacklogProbe,
-        slot_reader::{Ended, SlotReader},
+        slot_reader::{ModeExit, SlotReader},
     },
     postgres::{
         Connection, Received, Replication, ReplicationEvent, ReplicationOptions, ReplicationStream,
@@ -46,16 +46,16 @@ const HOLD_MAX: Duration = Duration::from_millis(2);
 
 /// While we report no flush position, the slot must be advanced with SQL, which requires ending the
 /// stream. Advance it after this many bytes of WAL, about 0.1 s of work for the server.
-const MOVE_BYTES: u64 = 128 << 20;
+const ADVANCE_BYTES: u64 = 128 << 20;
 
 /// Advance the slot earlier if it retains the source's WAL limit divided by this value.
-const MOVE_PART: u64 = 8;
+const ADVANCE_LIMIT_DIVISOR: u64 = 8;
 
 /// Also advance the slot after this time, because it holds back catalog clean-up too.
-const MOVE_EVERY: Duration = Duration::from_secs(60);
+const ADVANCE_INTERVAL: Duration = Duration::from_secs(60);
 
-/// Minimum retained WAL for an advance triggered by `MOVE_EVERY`.
-const MOVE_BYTES_MIN: u64 = 1 << 20;
+/// Minimum retained WAL for an advance triggered by `ADVANCE_INTERVAL`.
+const ADVANCE_BYTES_MIN: u64 = 1 << 20;
 
 /// Maximum attempts to start streaming from a slot that another client keeps taking. A replaced
 /// agent reconnects once, after 0.1 s, and then detects this agent.
@@ -63,13 +63,13 @@ const START_ATTEMPTS_MAX: u32 = 10;
 
 impl SlotReader {
     /// Streams until the reader is drained or another mode would read the backlog better.
-    pub(super) async fn follow(&mut self) -> Result<Ended, AgentError> {
+    pub(super) async fn follow(&mut self) -> Result<ModeExit, AgentError> {
         let mut stream = self.start_stream().await?;
         crate::failpoint::reach("stream-started");
         let history = self.history.clone();
         let ways = (self.confirmable.clone(), self.sync.clone());
         let confirmer = confirm(ways, stream.status(), history);
-        let began = (Instant::now(), *self.confirmable.borrow());
+        let started = (Instant::now(), *self.confirmable.borrow());
         // Held until this function returns. Dropping the handle ends the task.
         let _confirmer = spawn(TaskKind::StatusUpdates, &self.spec.source, confirmer);
         let status = stream.status();
@@ -77,9 +77,9 @@ impl SlotReader {
         let hold = sleep_until(self.started);
         let mut hold = pin!(hold);
         let (mut is_holding, mut is_leaving) = (false, false);
-        let mut probe = BacklogProbe::new(self.standing().reached);
+        let mut probe = BacklogProbe::new(self.read_position().reached);
         loop {
-            stream.set_backlog(self.standing().backlog)?;
+            stream.set_backlog(self.read_position().backlog)?;
             let is_fast = stream.is_fast();
             // Only waiting may be cancelled, so publishing happens outside the `select!`. A batch
             // that was taken from the decoder and then dropped would be missing from the change
@@ -87,26 +87,26 @@ impl SlotReader {
             let step = tokio::select! {
                 biased;
                 () = self.drain.cancelled() => Step::Drained,
-                asked = self.asked.due() => Step::Asked(asked),
-                () = &mut hold, if is_holding => Step::HeldLong,
+                asked = self.progress_requests.due() => Step::ProgressRequested(asked),
+                () = &mut hold, if is_holding => Step::HoldExpired,
                 received = stream.receive() => Step::Received(received?),
             };
             match step {
                 Step::Drained => {
-                    self.let_go(stream).await?;
-                    return Ok(Ended::Drained);
+                    self.close_stream(stream).await?;
+                    return Ok(ModeExit::Drained);
                 }
-                Step::HeldLong => {
+                Step::HoldExpired => {
                     is_holding = false;
                     self.publish_decoded().await?;
                 }
-                Step::Asked(position) => {
+                Step::ProgressRequested(position) => {
                     is_holding = false;
                     self.publish_decoded().await?;
-                    self.tell_progress(position, &status).await?;
+                    self.report_progress(position, &status).await?;
                 }
                 Step::Received(received) => {
-                    self.take_in(received, is_leaving).await?;
+                    self.process_received(received, is_leaving).await?;
                     if !is_fast {
                         is_holding = false;
                         self.publish_decoded().await?;
@@ -114,49 +114,49 @@ impl SlotReader {
                         is_holding = true;
                         hold.as_mut().reset(Instant::now() + HOLD_MAX);
                     }
-                    self.leave_a_server_that_ends().await?;
+                    self.check_server_shutdown().await?;
                 }
             }
             is_leaving =
-                is_leaving || self.is_session_stale() || self.is_other_way_due(&mut probe).await;
+                is_leaving || self.is_session_stale() || self.is_mode_switch_due(&mut probe).await;
             // If the mode does not change, the next stream starts immediately.
-            if (is_leaving && !self.decoder.is_in_transaction()) || self.is_move_due(began) {
+            if (is_leaving && !self.decoder.is_in_transaction()) || self.is_advance_due(started) {
                 if self.is_session_stale() {
-                    self.first_start = Some(self.standing().reached);
+                    self.first_start = Some(self.read_position().reached);
                 }
                 self.decide_mode();
-                self.let_go(stream).await?;
-                return Ok(Ended::SwitchMode);
+                self.close_stream(stream).await?;
+                return Ok(ModeExit::SwitchMode);
             }
         }
     }
 
     /// Returns whether to switch modes at the end of the open transaction.
-    async fn is_other_way_due(&mut self, probe: &mut BacklogProbe) -> bool {
-        let reached = self.standing().reached;
+    async fn is_mode_switch_due(&mut self, probe: &mut BacklogProbe) -> bool {
+        let reached = self.read_position().reached;
         if probe.is_due(reached, self.decoder.commit_time()) {
-            let end = Box::pin(probe.ask(&self.config, reached)).await;
+            let end = Box::pin(probe.probe(&self.config, reached)).await;
             self.report(self.history.position_of_end(end));
-            self.mode.measure(self.standing());
+            self.mode.measure(self.read_position());
         }
-        let at = self.standing();
-        self.mode.may_catch_up(at.backlog, at.now) || self.takes_log()
+        let at = self.read_position();
+        self.mode.may_catch_up(at.backlog, at.now) || self.should_read_wal()
     }
 
     /// Returns whether the stream must end so that the slot can be advanced. Nothing else advances
-    /// the slot in `SyncPart::Abstain` mode.
-    fn is_move_due(&self, (since, from): (Instant, Lsn)) -> bool {
-        if *self.sync.borrow() != SyncPart::Abstain || self.decoder.is_in_transaction() {
+    /// the slot in `SyncRole::Abstain` mode.
+    fn is_advance_due(&self, (since, from): (Instant, Lsn)) -> bool {
+        if *self.sync.borrow() != SyncRole::Abstain || self.decoder.is_in_transaction() {
             return false;
         }
         let kept = self.confirmable.borrow().bytes_since(from);
         // The WAL that we hold back must never be the reason why the slot reaches the retained WAL
         // limit.
-        let most = match self.status.borrow().wal_outlook.limit_bytes {
-            0 => MOVE_BYTES,
-            limit => MOVE_BYTES.min(limit / MOVE_PART),
+        let most = match self.status.borrow().wal_forecast.limit_bytes {
+            0 => ADVANCE_BYTES,
+            limit => ADVANCE_BYTES.min(limit / ADVANCE_LIMIT_DIVISOR),
         };
-        kept >= most || (kept >= MOVE_BYTES_MIN && since.elapsed() >= MOVE_EVERY)
+        kept >= most || (kept >= ADVANCE_BYTES_MIN && since.elapsed() >= ADVANCE_INTERVAL)
     }
 
     /// Starts streaming. If an older agent reconnects in the meantime, it is terminated again. The
@@ -170,7 +170,7 @@ impl SlotReader {
         let spec = &self.spec;
         let options = ReplicationOptions {
             start: self.history.lsn(start),
-            backlog: self.standing().backlog,
+            backlog: self.read_position().backlog,
             binary: self.form.is_binary,
             plugin_options: self.plugin_options(),
             message_bytes_max: spec.limits.message_bytes_max(),
@@ -201,17 +201,21 @@ impl SlotReader {
     }
 
     /// Publishes a progress record, which tells change log readers that nothing is missing up to
-    /// `asked`. If the stream has not got that far, requests a keepalive from the server instead.
-    async fn tell_progress(&mut self, asked: Lsn, status: &StatusHandle) -> Result<(), AgentError> {
+    /// `progress_requests`. If the stream has not got that far, requests a keepalive from the server instead.
+    async fn report_progress(
+        &mut self,
+        asked: Lsn,
+        status: &StatusHandle,
+    ) -> Result<(), AgentError> {
         if !self.progress.want(asked) {
-            self.asked.answered();
+            self.progress_requests.mark_satisfied();
             return Ok(());
         }
-        self.hear_tail();
+        self.observe_tail();
         match self.progress.poll(self.started.elapsed()) {
             Some(progress) => self.publish(progress).await,
             None => {
-                status.ask();
+                status.request_reply();
                 Ok(())
             }
         }
@@ -221,7 +225,7 @@ impl SlotReader {
     ///
     /// With `is_leaving`, stops at the next transaction boundary, because under load a read rarely
     /// ends at one.
-    async fn take_in(
+    async fn process_received(
         &mut self,
         received: Received<'_>,
         is_leaving: bool,
@@ -238,7 +242,7 @@ impl SlotReader {
                     payload,
                 } => {
                     server_end = server_end.max(end);
-                    self.take_from_slot(wal_start, payload).await?;
+                    self.handle_slot_message(wal_start, payload).await?;
                     if self.decoder.is_full() {
                         self.publish_decoded().await?;
                     }
@@ -249,15 +253,15 @@ impl SlotReader {
                 } => {
                     server_end = server_end.max(end);
                     let end = self.history.position_of_end(end);
-                    self.decoder.reach(end);
+                    self.decoder.advance_to(end);
                     self.publish_decoded().await?;
-                    self.hear_tail();
+                    self.observe_tail();
                     let keepalive = Keepalive {
                         server_end: end,
                         // As the synchronous standby, always reply: even a commit with no captured
                         // change waits for us.
                         is_reply_requested: reply_requested
-                            || *self.sync.borrow() == SyncPart::Answer,
+                            || *self.sync.borrow() == SyncRole::Acknowledge,
                     };
                     self.probe.is_due |= reply_requested && *self.confirmable.borrow() < end;
                     let is_quiet = self.decoder.is_quiet();
@@ -278,7 +282,7 @@ impl SlotReader {
     ///
     /// In the middle of a transaction the server would first send the rest of it. In that case the
     /// connection is simply closed, since there is nothing left to confirm.
-    async fn let_go(&mut self, stream: ReplicationStream) -> Result<(), AgentError> {
+    async fn close_stream(&mut self, stream: ReplicationStream) -> Result<(), AgentError> {
         self.publish_decoded().await?;
         let durable = self.wait_until_durable().await?;
         if self.decoder.is_in_transaction() {
@@ -287,7 +291,7 @@ impl SlotReader {
         let durable = self.history.lsn(durable);
         stream.status().confirm(durable);
         let mut connection = stream.stop().await?;
-        if *self.sync.borrow() == SyncPart::Abstain {
+        if *self.sync.borrow() == SyncRole::Abstain {
             advance_slot(&mut connection, &self.spec.slot, durable).await?;
         }
         Ok(())
@@ -297,22 +301,22 @@ impl SlotReader {
 /// An event that wakes the streaming loop.
 enum Step<'a> {
     Received(Received<'a>),
-    HeldLong,
-    Asked(Lsn),
+    HoldExpired,
+    ProgressRequested(Lsn),
     Drained,
 }
 
 /// Forwards the confirmable LSN and the synchronous-standby mode to the stream. Ends when the
 /// reader ends.
 async fn confirm(
-    (mut confirmable, mut sync): (watch::Receiver<Lsn>, watch::Receiver<SyncPart>),
+    (mut confirmable, mut sync): (watch::Receiver<Lsn>, watch::Receiver<SyncRole>),
     status: StatusHandle,
     history: History,
 ) {
     loop {
         // Set the synchronous-standby mode before confirming: a reported flush LSN cannot be
         // withdrawn.
-        status.take_part(*sync.borrow_and_update());
+        status.set_sync_mode(*sync.borrow_and_update());
         status.confirm(history.lsn(*confirmable.borrow_and_update()));
         let changed = tokio::select! {
             changed = confirmable.changed() => changed,

@@ -6,7 +6,7 @@ use pgcapture_engine::{
     decode::{
         cache_guard::CacheGuard,
         old_row::{AmbiguousRow, Defaults, PrintedRow},
-        value_format::AskedForm,
+        value_format::RequestedFormat,
     },
     lsn::Lsn,
 };
@@ -33,7 +33,7 @@ const VISIBLE_POLL: Duration = Duration::from_millis(5);
 pub(super) struct Source<'a> {
     pub(super) config: &'a Config,
     pub(super) slot: &'a str,
-    pub(super) form: AskedForm,
+    pub(super) form: RequestedFormat,
     /// This reader is the synchronous standby. Commits wait for it, so it must not wait for them.
     pub(super) is_awaited: bool,
     pub(super) guard: &'a CacheGuard,
@@ -135,9 +135,10 @@ impl OldRows {
         if line.is_none() {
             self.cursor = None;
             sleep_until(self.next_cursor.unwrap_or_else(Instant::now)).await;
-            let began = Instant::now();
+            let started = Instant::now();
             let cursor = OldRowCursor::open(source.config, source.slot, commit).await?;
-            self.next_cursor = Some(Instant::now() + PAUSE_MAX.min(began.elapsed() * PAUSE_FACTOR));
+            self.next_cursor =
+                Some(Instant::now() + PAUSE_MAX.min(started.elapsed() * PAUSE_FACTOR));
             line = self.cursor.insert(cursor).find(xid, Some(lsn)).await?;
         }
         let printed = line.as_deref().and_then(PrintedRow::parse);

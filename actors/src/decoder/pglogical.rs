@@ -7,7 +7,7 @@ use std::{sync::Arc, time::Duration};
 
 use pgcapture_engine::{
     codes::source as codes,
-    decode::pglogical::{Translated, Translator, described},
+    decode::pglogical::{Translated, Translator, described_relation},
 };
 use tokio::time::{Instant, sleep};
 use tracing::{debug, info, warn};
@@ -25,7 +25,7 @@ use crate::{
 const VISIBLE_MAX: Duration = Duration::from_secs(5);
 
 /// Poll interval while waiting for visibility.
-const LOOK_EVERY: Duration = Duration::from_millis(5);
+const POLL_INTERVAL: Duration = Duration::from_millis(5);
 
 pub(crate) struct Pglogical {
     spec: Arc<AgentSpec>,
@@ -69,7 +69,7 @@ impl Pglogical {
         out: &mut Translated,
     ) -> Result<(), PgError> {
         let mut table = None;
-        if let Some(relation) = described(message) {
+        if let Some(relation) = described_relation(message) {
             Box::pin(self.wait_until_visible()).await?;
             table = catalog::table(&mut self.control, &self.spec.publication, relation).await?;
         }
@@ -78,7 +78,7 @@ impl Pglogical {
         if let Some(table) = &out.truncated {
             Box::pin(self.wait_until_visible()).await?;
             if !catalog::has_root(&mut self.control, &self.spec.publication, table).await? {
-                out.keep_truncate();
+                out.emit_truncate();
             }
         }
         if !out.untyped.is_empty() {
@@ -105,7 +105,7 @@ impl Pglogical {
         }
         let deadline = Instant::now() + VISIBLE_MAX;
         while catalog::is_running(&mut self.control, xid).await? && Instant::now() < deadline {
-            sleep(LOOK_EVERY).await;
+            sleep(POLL_INTERVAL).await;
         }
         Ok(())
     }

@@ -15,10 +15,10 @@ use pgcapture_engine::{
         cache_guard::CacheGuard,
         decoder::{DecodeError, Decoder as PgoutputDecoder},
         pglogical::Translated,
-        relations::without_key,
+        relations::full_identity_relation,
         transcode::Transcoder,
         two_phase::{self, TwoPhase},
-        value_format::AskedForm,
+        value_format::RequestedFormat,
     },
     log::batch::Batch,
     lsn::Lsn,
@@ -28,8 +28,8 @@ use pgcapture_engine::{
         history::History,
         mode::{SlotMode, SlotModeSwitch},
         progress::Progress,
-        reader_choice::{ReaderChoice, ReaderWish, Standing},
-        synchronous::SyncPart,
+        reader_choice::{ReadProgress, ReaderChoice, ReaderMode},
+        synchronous::SyncRole,
     },
 };
 use tokio::{
@@ -41,7 +41,10 @@ use tracing::{info, warn};
 
 use crate::{
     agent::{AgentHost, AgentSpec, AgentState, AgentStatus, Durability, error::AgentError},
-    decoder::{asked::Asked, meter::DecodeMeter, old_rows::OldRows, pglogical::Pglogical},
+    decoder::{
+        meter::DecodeMeter, old_rows::OldRows, pglogical::Pglogical,
+        progress_requests::ProgressRequests,
+    },
     log::Tail,
     postgres::{Config, Connection, PgError, Replication, catalog, ddl::DdlRecorder},
     publisher::PublisherHandle,
@@ -52,11 +55,11 @@ use crate::{
 const BLOCKED_PROBE_INTERVAL: Duration = Duration::from_millis(500);
 
 /// Timeout for looking up a table's key, which delays changes while it runs.
-const ANSWER_MAX: Duration = Duration::from_secs(5);
+const KEY_LOOKUP_TIMEOUT: Duration = Duration::from_secs(5);
 
 /// The reason why a read mode returned without an error.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(super) enum Ended {
+pub(super) enum ModeExit {
     /// The engine chose another mode. The reader is at a transaction boundary.
     SwitchMode,
     /// The reader was asked to stop.
@@ -69,7 +72,7 @@ pub(crate) struct SlotReader {
     pub(crate) host: Arc<dyn AgentHost>,
     pub(crate) config: Config,
     /// The format in which values are requested from the server.
-    pub(crate) form: AskedForm,
+    pub(crate) form: RequestedFormat,
     /// Converts values to the usual format when the server cannot send them in it. Few sources need
     /// this.
     pub(crate) transcoder: Option<Transcoder>,
@@ -81,7 +84,7 @@ pub(crate) struct SlotReader {
     /// ([`two_phase`]).
     pub(crate) is_prepared: bool,
     /// Up to this LSN, changes must be read from a copy of the slot. Zero if that is not required.
-    pub(crate) owed: Lsn,
+    pub(crate) must_copy_until: Lsn,
     pub(crate) decoder: PgoutputDecoder,
     /// Keys that the server's relation messages omit.
     pub(crate) keys: Keys,
@@ -99,7 +102,7 @@ pub(crate) struct SlotReader {
     /// The position that may be confirmed to PostgreSQL.
     pub(crate) confirmable: watch::Receiver<Lsn>,
     /// The synchronous-standby mode: whether commits would wait for our confirmations.
-    pub(crate) sync: watch::Receiver<SyncPart>,
+    pub(crate) sync: watch::Receiver<SyncRole>,
     pub(crate) status: Arc<watch::Sender<AgentStatus>>,
     pub(crate) drain: CancellationToken,
     pub(crate) started: Instant,
@@ -107,13 +110,13 @@ pub(crate) struct SlotReader {
     pub(crate) server_end: Lsn,
     pub(crate) meter: DecodeMeter,
     /// Progress requests from change log readers.
-    pub(crate) asked: Asked,
+    pub(crate) progress_requests: ProgressRequests,
     /// The name by which this agent identifies itself to PostgreSQL.
     pub(crate) name: Arc<AgentName>,
     /// Maps server LSNs to change log positions.
     pub(crate) history: History,
     /// The slot's confirmed position when this agent took it over.
-    pub(crate) found_at: Lsn,
+    pub(crate) takeover_lsn: Lsn,
     /// The change log position at which the first stream starts.
     pub(crate) first_start: Option<Lsn>,
     /// Start position of the last stream. A stream that is restarted in another format starts there
@@ -138,7 +141,7 @@ pub(crate) struct Keys {
     columns: HashMap<u32, Vec<String>>,
 }
 
-/// State of the probe for a server shutdown. See [`SlotReader::leave_a_server_that_ends`].
+/// State of the probe for a server shutdown. See [`SlotReader::check_server_shutdown`].
 #[derive(Debug, Default)]
 pub(crate) struct Probe {
     pub(super) is_due: bool,
@@ -158,7 +161,7 @@ impl SlotReader {
     pub(super) async fn publish(&mut self, batch: Batch) -> Result<(), AgentError> {
         self.progress.emitted(&batch, self.started.elapsed());
         self.meter.batch(&batch, self.decoder.counters());
-        self.tell_schema_changes();
+        self.report_schema_changes();
         let publisher = self.publisher.clone();
         let mut publish = pin!(publisher.publish(batch));
         let resumed_state = self.status.borrow().state;
@@ -179,7 +182,7 @@ impl SlotReader {
                 }
                 () = sleep(BLOCKED_PROBE_INTERVAL) => {
                     is_blocked = true;
-                    self.stand_blocked().await?;
+                    self.report_blocked().await?;
                 }
             }
         }
@@ -192,21 +195,21 @@ impl SlotReader {
     /// updates continue in the background. However, a server that is shutting down waits for its
     /// walsenders. This function therefore probes for a shutdown and fails as soon as it detects
     /// one, which closes the connection.
-    async fn stand_blocked(&self) -> Result<(), AgentError> {
+    async fn report_blocked(&self) -> Result<(), AgentError> {
         self.set_state(AgentState::Blocked);
         if is_shutting_down(&self.config).await {
-            return Err(AgentError::ServerShutsDown);
+            return Err(AgentError::ServerShuttingDown);
         }
         Ok(())
     }
 
     /// Reports schema changes inferred from rows, if nothing records DDL for this source.
-    fn tell_schema_changes(&mut self) {
+    fn report_schema_changes(&mut self) {
         for text in self.decoder.take_schema_changes() {
             let recorder = self.status.borrow().tables.as_ref().map(|it| it.ddl);
-            if recorder.unwrap_or_default() == DdlRecorder::Nobody {
+            if recorder.unwrap_or_default() == DdlRecorder::Disabled {
                 info!(source = self.spec.source, "{text}");
-                self.host.tell_tables(text);
+                self.host.report_tables(text);
             }
         }
     }
@@ -225,21 +228,21 @@ impl SlotReader {
     /// limited by the consumers' low watermark.
     pub(super) async fn wait_until_durable(&mut self) -> Result<Lsn, AgentError> {
         let resumed_state = self.status.borrow().state;
-        self.hear_tail();
+        self.observe_tail();
         while self.progress.is_in_flight() {
             match timeout(BLOCKED_PROBE_INTERVAL, self.tail.changed()).await {
                 Ok(changed) => changed.map_err(|_| AgentError::ActorGone("log"))?,
-                Err(_) => self.stand_blocked().await?,
+                Err(_) => self.report_blocked().await?,
             }
-            self.hear_tail();
+            self.observe_tail();
         }
         self.set_state(resumed_state);
         let durable = self.tail.borrow().origin();
         Ok(match self.spec.durability {
             Durability::Log => self.progress.confirmable(),
             Durability::Slot => {
-                let floor = *self.spec.floor.borrow();
-                let proved = confirm::proved_by_cursors(durable, floor);
+                let low_watermark = *self.spec.low_watermark.borrow();
+                let proved = confirm::proved_by_cursors(durable, low_watermark);
                 proved.max(*self.confirmable.borrow())
             }
         })
@@ -250,7 +253,7 @@ impl SlotReader {
     ///
     /// Such a server sends keepalives that request a reply. They trigger this check of whether it
     /// still accepts connections.
-    pub(super) async fn leave_a_server_that_ends(&mut self) -> Result<(), AgentError> {
+    pub(super) async fn check_server_shutdown(&mut self) -> Result<(), AgentError> {
         let is_early = |last: Instant| last.elapsed() < BLOCKED_PROBE_INTERVAL;
         if !self.probe.is_due || self.probe.last.is_some_and(is_early) {
             return Ok(());
@@ -258,35 +261,35 @@ impl SlotReader {
         self.probe.is_due = false;
         self.probe.last = Some(Instant::now());
         if is_shutting_down(&self.config).await {
-            return Err(AgentError::ServerShutsDown);
+            return Err(AgentError::ServerShuttingDown);
         }
         Ok(())
     }
 
     /// Records the change log's durable end in `progress`.
-    pub(super) fn hear_tail(&mut self) {
+    pub(super) fn observe_tail(&mut self) {
         let tail = *self.tail.borrow_and_update();
         self.progress.durable(tail.last, tail.resume_lsn);
     }
 
     /// Records that everything before the server LSN `on_server` has been read. Call only between
     /// transactions.
-    pub(super) async fn pass(&mut self, on_server: Lsn) -> Result<(), AgentError> {
+    pub(super) async fn mark_read_up_to(&mut self, on_server: Lsn) -> Result<(), AgentError> {
         let reached = self.history.position_of_end(on_server);
         self.first_start = self.first_start.map(|first| first.max(reached));
-        self.decoder.reach(reached);
+        self.decoder.advance_to(reached);
         self.publish_decoded().await?;
         self.progress.passed(reached);
-        self.hear_tail();
+        self.observe_tail();
         match self.progress.poll(self.started.elapsed()) {
             Some(progress) => self.publish(progress).await,
             None => Ok(()),
         }
     }
 
-    pub(super) fn standing(&self) -> Standing {
+    pub(super) fn read_position(&self) -> ReadProgress {
         let reached = self.progress.reached().max(self.decoder.resume_lsn());
-        Standing {
+        ReadProgress {
             reached,
             backlog: self.server_end.bytes_since(reached),
             now: self.started.elapsed(),
@@ -294,13 +297,14 @@ impl SlotReader {
     }
 
     /// Returns whether the WAL reader should take over.
-    pub(super) fn takes_log(&mut self) -> bool {
-        self.choice.takes_log(self.standing()) && self.log_is_barred().is_none()
+    pub(super) fn should_read_wal(&mut self) -> bool {
+        self.choice.should_switch_to_wal(self.read_position())
+            && self.wal_reader_blocker().is_none()
     }
 
     /// Returns the reason why the WAL reader cannot be used, as far as that is known without trying
     /// it.
-    pub(super) fn log_is_barred(&self) -> Option<&'static str> {
+    pub(super) fn wal_reader_blocker(&self) -> Option<&'static str> {
         let has_differed = self
             .status
             .borrow()
@@ -308,16 +312,19 @@ impl SlotReader {
             .iter()
             .any(|it| it.code == READER_DIFFERS.code);
         let bars = [
-            (self.spec.limits.reader == ReaderWish::Slot, "as configured"),
+            (self.spec.limits.reader == ReaderMode::Slot, "as configured"),
             (has_differed, READER_DIFFERS.title),
             (self.pglogical.is_some(), "the slot uses pglogical_output"),
-            (self.owed > Lsn::ZERO, "the slot was created with two_phase"),
+            (
+                self.must_copy_until > Lsn::ZERO,
+                "the slot was created with two_phase",
+            ),
             (
                 !self.form.is_binary || !self.form.is_converted,
                 "values are not available in binary format with UTF-8 text",
             ),
             (
-                *self.sync.borrow() == SyncPart::Answer,
+                *self.sync.borrow() == SyncRole::Acknowledge,
                 "commits wait for the slot as a synchronous standby",
             ),
         ];
@@ -325,23 +332,24 @@ impl SlotReader {
             .find_map(|(holds, why)| holds.then_some(why))
     }
 
-    pub(super) fn why_slot(&self) -> &'static str {
-        self.log_is_barred().unwrap_or("the slot is keeping up")
+    pub(super) fn slot_reason(&self) -> &'static str {
+        self.wal_reader_blocker()
+            .unwrap_or("the slot is keeping up")
     }
 
-    pub(super) fn why_log(&self) -> &'static str {
+    pub(super) fn wal_reason(&self) -> &'static str {
         match self.spec.limits.reader {
-            ReaderWish::Auto => "the slot fell behind",
-            ReaderWish::Log | ReaderWish::Slot => "as configured",
+            ReaderMode::Auto => "the slot fell behind",
+            ReaderMode::Log | ReaderMode::Slot => "as configured",
         }
     }
 
-    pub(super) fn show_reader(&self, is_log: bool, reason: &str) {
+    pub(super) fn set_reader_status(&self, is_log: bool, reason: &str) {
         self.status.send_modify(|status| {
             status.reader.name = if is_log {
-                ReaderWish::Log
+                ReaderMode::Log
             } else {
-                ReaderWish::Slot
+                ReaderMode::Slot
             }
             .as_str();
             reason.clone_into(&mut status.reader.reason);
@@ -350,8 +358,8 @@ impl SlotReader {
 
     /// Asks the engine which mode to use for the current backlog.
     pub(super) fn decide_mode(&mut self) -> SlotMode {
-        let backlog = self.standing().backlog;
-        if self.owed > Lsn::ZERO {
+        let backlog = self.read_position().backlog;
+        if self.must_copy_until > Lsn::ZERO {
             return SlotMode::CatchUp;
         }
         let is_at_boundary = !self.decoder.is_in_transaction();
@@ -388,27 +396,27 @@ impl SlotReader {
     /// Decodes one message of the slot. If it is a relation message that does not identify the key,
     /// looks up the key.
     #[inline]
-    pub(super) async fn take(&mut self, message: &[u8]) -> Result<(), AgentError> {
+    pub(super) async fn handle_message(&mut self, message: &[u8]) -> Result<(), AgentError> {
         if self.pglogical.is_some() {
             // Boxed, so that this rare path does not enlarge the future.
-            return Box::pin(self.take_translated(message)).await;
+            return Box::pin(self.handle_translated(message)).await;
         }
         self.decode(message)?;
-        if let Some(relation) = without_key(message) {
+        if let Some(relation) = full_identity_relation(message) {
             self.find_key(relation).await;
         }
         Ok(())
     }
 
     #[cold]
-    async fn take_translated(&mut self, message: &[u8]) -> Result<(), AgentError> {
+    async fn handle_translated(&mut self, message: &[u8]) -> Result<(), AgentError> {
         let mut translated = std::mem::take(&mut self.translated);
         if let Some(pglogical) = &mut self.pglogical {
             pglogical.translate(message, &mut translated).await?;
         }
         for message in translated.messages() {
             self.decode(message)?;
-            if let Some(relation) = without_key(message) {
+            if let Some(relation) = full_identity_relation(message) {
                 Box::pin(self.find_key(relation)).await;
             }
         }
@@ -420,21 +428,21 @@ impl SlotReader {
     async fn find_key(&mut self, relation: u32) {
         let is_known = self.keys.columns.contains_key(&relation);
         if !is_known || self.decoder.resume_lsn() > self.keys.until {
-            self.ask_keys(relation).await;
+            self.fetch_keys(relation).await;
         }
         if let Some(key) = self.keys.columns.get(&relation) {
-            self.decoder.name_key(relation, key);
+            self.decoder.set_key(relation, key);
         }
     }
 
     /// Fetches the keys of all such tables at once, so that the next table needs no query.
-    async fn ask_keys(&mut self, relation: u32) {
+    async fn fetch_keys(&mut self, relation: u32) {
         let ask = async {
             let mut control = Connection::connect(&self.config, Replication::Off).await?;
-            catalog::keys_of_whole_rows(&mut control, relation).await
+            catalog::full_identity_keys(&mut control, relation).await
         };
-        let answer: Result<_, PgError> = match timeout(ANSWER_MAX, ask).await {
-            Ok(answer) => answer,
+        let response: Result<_, PgError> = match timeout(KEY_LOOKUP_TIMEOUT, ask).await {
+            Ok(response) => response,
             Err(_) => {
                 let source = self.spec.source.as_str();
                 warn!(
@@ -446,7 +454,7 @@ impl SlotReader {
                 return;
             }
         };
-        match answer {
+        match response {
             Ok((until, columns)) => {
                 let until = self.history.position_of_end(until);
                 self.keys = Keys { until, columns };
@@ -463,8 +471,8 @@ impl SlotReader {
 
     /// Decodes one pgoutput message.
     fn decode(&mut self, message: &[u8]) -> Result<(), AgentError> {
-        if self.is_prepared && !two_phase::describes(message) {
-            self.is_prepared = TwoPhase::read(message) != Some(TwoPhase::Ends);
+        if self.is_prepared && !two_phase::is_relation_message(message) {
+            self.is_prepared = TwoPhase::read(message) != Some(TwoPhase::Prepare);
             return Ok(());
         }
         let usual = match &mut self.transcoder {
@@ -481,10 +489,10 @@ impl SlotReader {
     #[cold]
     fn two_phase(&mut self, message: &[u8], source: DecodeError) -> Result<(), AgentError> {
         match TwoPhase::read(message) {
-            Some(TwoPhase::Begins) => self.is_prepared = true,
+            Some(TwoPhase::BeginPrepare) => self.is_prepared = true,
             Some(TwoPhase::RolledBack) => {}
             Some(TwoPhase::Committed(end)) => return Err(AgentError::Prepared(end)),
-            Some(TwoPhase::Ends) | None => {
+            Some(TwoPhase::Prepare) | None => {
                 let slot = self.spec.slot.clone();
                 return Err(AgentError::Decode { slot, source });
             }

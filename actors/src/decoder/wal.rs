@@ -24,12 +24,12 @@ use tokio::{
 use tracing::{debug, error, info};
 
 use self::{
-    keeper::{Keeper, Leash, Stop},
+    keeper::{Keeper, KeeperControl, Stop},
     sampler::Sampler,
 };
 use crate::{
-    agent::{AgentState, Trouble, error::AgentError, free_slot},
-    decoder::slot_reader::{Ended, SlotReader},
+    agent::{AgentState, Diagnostic, error::AgentError, free_slot},
+    decoder::slot_reader::{ModeExit, SlotReader},
     postgres::{
         Connection, PgError, Replication, SlotCopyError, catalog,
         wal::{HeldSlot, WalError, WalOptions, WalStream, identity},
@@ -42,20 +42,20 @@ const TICK: Duration = Duration::from_millis(250);
 
 /// How long a drain waits for the slot to be advanced. If that times out, the next agent advances
 /// the slot.
-const LAST_MOVE_MAX: Duration = Duration::from_secs(2);
+const FINAL_ADVANCE_TIMEOUT: Duration = Duration::from_secs(2);
 
 /// The components of a running WAL reader.
-struct Reading {
+struct WalSession {
     stream: WalStream,
     sampler: Sampler,
-    leash: watch::Sender<Leash>,
+    keeper_control: watch::Sender<KeeperControl>,
     /// `None` once the task has ended.
     keeper: Option<Task<Result<(), Stop>>>,
 }
 
 impl SlotReader {
     /// Reads the WAL until the reader is drained or the slot must take over.
-    pub(super) async fn read_wal(&mut self) -> Result<Ended, AgentError> {
+    pub(super) async fn read_wal(&mut self) -> Result<ModeExit, AgentError> {
         let mut control = Connection::connect(&self.config, Replication::Off).await?;
         let (stop, furthest) = match self.begin_wal(&mut control).await {
             Err(stop) => (stop, Lsn::ZERO),
@@ -66,21 +66,21 @@ impl SlotReader {
             }
         };
         let (why, reason) = match stop {
-            Stop::Drained => return Ok(Ended::Drained),
+            Stop::Drained => return Ok(ModeExit::Drained),
             Stop::Failed(error) => return Err(error),
-            Stop::Wal(moved @ WalError::Moved(_)) => return Err(begin_anew(&moved.to_string())),
+            Stop::Wal(moved @ WalError::Moved(_)) => return Err(restart_error(&moved.to_string())),
             Stop::Chosen(Handover::Slower) => {
                 (Handover::Slower, "the WAL reader was slower".to_owned())
             }
-            Stop::Chosen(why) => (why, self.why_slot().to_owned()),
-            Stop::Differs(from, to) => (Handover::Unavailable, self.tell_difference(from, to)),
-            Stop::Wal(doubt @ (WalError::Doubt(_) | WalError::NotVisible(_))) => (
-                Handover::Doubt(self.history.position_of_end(furthest)),
-                doubt.to_string(),
+            Stop::Chosen(why) => (why, self.slot_reason().to_owned()),
+            Stop::Differs(from, to) => (Handover::Unavailable, self.report_mismatch(from, to)),
+            Stop::Wal(fallback_reason @ (WalError::Fallback(_) | WalError::NotVisible(_))) => (
+                Handover::Fallback(self.history.position_of_end(furthest)),
+                fallback_reason.to_string(),
             ),
             Stop::Wal(error) => (
                 Handover::Unavailable,
-                Trouble::of(&error, &codes::WAL_UNAVAILABLE).text,
+                Diagnostic::of(&error, &codes::WAL_UNAVAILABLE).text,
             ),
         };
         // A catalog query may have left its transaction open.
@@ -94,14 +94,14 @@ impl SlotReader {
             .increment(1);
         // Update the reader before the count, so that an observer of the new count never sees the
         // previous reader.
-        self.show_reader(false, &reason);
+        self.set_reader_status(false, &reason);
         self.status
             .send_modify(|status| status.reader.handover_count += 1);
         self.choice.handed_over(why, self.started.elapsed());
         self.decoder.restart_stream();
-        self.mode.forget_rates();
+        self.mode.reset_rates();
         self.decide_mode();
-        Ok(Ended::SwitchMode)
+        Ok(ModeExit::SwitchMode)
     }
 
     /// Checks at each handover that the server and the slot are still the ones that this agent took
@@ -112,22 +112,22 @@ impl SlotReader {
             return Err(other_server());
         }
         let ours = self
-            .standing()
+            .read_position()
             .reached
-            .max(self.found_at)
+            .max(self.takeover_lsn)
             .max(*self.confirmable.borrow());
         let slot = catalog::slot(control, &self.spec.slot).await?;
         match slot.and_then(|slot| slot.confirmed_flush_lsn) {
             Some(confirmed) if confirmed <= self.history.lsn(ours) => Ok(()),
-            _ => Err(begin_anew("another client advanced or dropped the slot")),
+            _ => Err(restart_error("another client advanced or dropped the slot")),
         }
     }
 
-    async fn begin_wal(&mut self, control: &mut Connection) -> Result<Reading, Stop> {
+    async fn begin_wal(&mut self, control: &mut Connection) -> Result<WalSession, Stop> {
         let spec = Arc::clone(&self.spec);
         let start = self
             .history
-            .lsn(self.first_start.unwrap_or(self.standing().reached));
+            .lsn(self.first_start.unwrap_or(self.read_position().reached));
         let options = WalOptions {
             slot: spec.slot.clone(),
             publication: spec.publication.clone(),
@@ -142,7 +142,7 @@ impl SlotReader {
             free_slot(control, &self.name, &spec.slot).await?;
             taken = HeldSlot::take(&self.config, &spec.slot).await;
         }
-        let mut slot = taken.map_err(|error| WalError::Unfit(error.to_string()))?;
+        let mut slot = taken.map_err(|error| WalError::Unsupported(error.to_string()))?;
         let holders = catalog::slot_holders(control, &spec.slot)
             .await
             .map_err(WalError::Pg)?;
@@ -152,32 +152,32 @@ impl SlotReader {
         self.check_source(control).await?;
         slot.check().await?;
         let (sampler, samples) = Sampler::new(spec.limits.verify_reader);
-        let leash = watch::Sender::default();
+        let keeper_control = watch::Sender::default();
         let keeper = Keeper {
             config: self.config.clone(),
             slot,
             publication: spec.publication.clone(),
             history: self.history.clone(),
             confirmable: self.confirmable.clone(),
-            leash: leash.subscribe(),
+            control: keeper_control.subscribe(),
             samples,
             status: Arc::clone(&self.status),
         };
         let keeper = Some(spawn(TaskKind::StatusUpdates, &spec.source, keeper.run()));
         self.decoder.restart_stream();
         info!(source = spec.source, %start, "reading the write-ahead log itself");
-        self.show_reader(true, self.why_log());
-        Ok(Reading {
+        self.set_reader_status(true, self.wal_reason());
+        Ok(WalSession {
             stream,
             sampler,
-            leash,
+            keeper_control,
             keeper,
         })
     }
 
     async fn pump(
         &mut self,
-        reading: &mut Reading,
+        reading: &mut WalSession,
         control: &mut Connection,
     ) -> Result<Infallible, Stop> {
         crate::failpoint::reach("stream-started");
@@ -197,9 +197,9 @@ impl SlotReader {
                 biased;
                 () = self.drain.cancelled() => return Err(Stop::Drained),
                 ended = join(&mut reading.keeper) => ended?,
-                asked = self.asked.due() => {
+                asked = self.progress_requests.due() => {
                     if !self.progress.want(asked) {
-                        self.asked.answered();
+                        self.progress_requests.mark_satisfied();
                     }
                 }
                 received = reading.stream.receive() => match received {
@@ -210,7 +210,7 @@ impl SlotReader {
             }
             while let Some(message) = reading.stream.next(control).await? {
                 reading.sampler.add(message);
-                self.take(message).await?;
+                self.handle_message(message).await?;
                 if self.decoder.is_full() {
                     self.publish_decoded().await?;
                 }
@@ -220,7 +220,7 @@ impl SlotReader {
     }
 
     /// Reports the read position to the status, the change log, the sampler and the keeper.
-    async fn after_read(&mut self, reading: &mut Reading) -> Result<(), Stop> {
+    async fn after_read(&mut self, reading: &mut WalSession) -> Result<(), Stop> {
         let stream = &mut reading.stream;
         self.report(self.history.position_of_end(stream.server_end()));
         let is_behind =
@@ -236,27 +236,27 @@ impl SlotReader {
         else {
             return Ok(());
         };
-        self.pass(passed).await?;
+        self.mark_read_up_to(passed).await?;
         let limit = reading.sampler.at_boundary(passed, &mut stream.reader);
         // Do not wake the keeper. It polls on a timer.
-        reading.leash.send_if_modified(|leash| {
+        reading.keeper_control.send_if_modified(|leash| {
             (leash.limit, leash.is_behind) = (limit, is_behind);
             false
         });
-        if self.log_is_barred().is_some() {
-            return Err(Stop::Chosen(Handover::Calm));
+        if self.wal_reader_blocker().is_some() {
+            return Err(Stop::Chosen(Handover::LowLoad));
         }
         self.choice
-            .leaves_log(self.standing())
+            .should_switch_to_slot(self.read_position())
             .map_or(Ok(()), |why| Err(Stop::Chosen(why)))
     }
 
     /// Waits until everything is durable, advances the slot to that position and releases it.
     /// Returns the final stop reason, which may differ from `stop`.
-    async fn end_wal(&mut self, reading: Reading, stop: Stop) -> Result<Stop, AgentError> {
-        let Reading {
+    async fn end_wal(&mut self, reading: WalSession, stop: Stop) -> Result<Stop, AgentError> {
+        let WalSession {
             stream,
-            leash,
+            keeper_control,
             mut keeper,
             ..
         } = reading;
@@ -267,14 +267,17 @@ impl SlotReader {
         }
         self.publish_decoded().await?;
         let durable = self.wait_until_durable().await?;
-        leash.send_modify(|leash| leash.last = Some(durable));
+        keeper_control.send_modify(|keeper_control| keeper_control.last = Some(durable));
         if keeper.is_none() {
             return Ok(stop);
         }
         if let Some(ended) = self.drain.run_until_cancelled(join(&mut keeper)).await {
             return Ok(ended.err().unwrap_or(stop));
         }
-        if !matches!(timeout(LAST_MOVE_MAX, join(&mut keeper)).await, Ok(Ok(()))) {
+        if !matches!(
+            timeout(FINAL_ADVANCE_TIMEOUT, join(&mut keeper)).await,
+            Ok(Ok(()))
+        ) {
             debug!(
                 source = self.spec.source,
                 "could not advance the slot to the end of the change log"
@@ -284,7 +287,7 @@ impl SlotReader {
     }
 
     /// Raises the warning that disables the WAL reader for the lifetime of this agent.
-    fn tell_difference(&self, from: Lsn, to: Lsn) -> String {
+    fn report_mismatch(&self, from: Lsn, to: Lsn) -> String {
         let (code, next) = (
             codes::READER_DIFFERS.code,
             codes::READER_DIFFERS.next.to_owned(),
@@ -292,7 +295,7 @@ impl SlotReader {
         let text =
             format!("the output of the WAL reader differs from pgoutput's between {from} and {to}");
         error!(source = self.spec.source, code, next, "{text}");
-        let warning = Trouble {
+        let warning = Diagnostic {
             code,
             text: text.clone(),
             next,
@@ -304,11 +307,11 @@ impl SlotReader {
 }
 
 fn other_server() -> AgentError {
-    begin_anew("the address now points to a different server or timeline")
+    restart_error("the address now points to a different server or timeline")
 }
 
 /// Returns an error that restarts the pipeline immediately.
-fn begin_anew(why: &str) -> AgentError {
+fn restart_error(why: &str) -> AgentError {
     PgError::check(&codes::CONNECTION_LOST, why).into()
 }
 

@@ -7,7 +7,7 @@ use pgcapture_engine::{
     codes::source as codes,
     decode::{cache_guard::Action, pgoutput::Message},
     lsn::Lsn,
-    slot::{mode::SlotMode, synchronous::SyncPart},
+    slot::{mode::SlotMode, synchronous::SyncRole},
 };
 use tokio::time::{Instant, sleep};
 use tracing::info;
@@ -16,7 +16,7 @@ use crate::{
     agent::{error::AgentError, raise_warning},
     decoder::{
         old_rows::{Completion, Source},
-        slot_reader::{Ended, SlotReader},
+        slot_reader::{ModeExit, SlotReader},
     },
     postgres::{Connection, Replication, catalog},
 };
@@ -29,7 +29,7 @@ const RELEASE_POLL: Duration = Duration::from_millis(5);
 impl SlotReader {
     /// Decodes one message of the slot. `lsn` is the position that the server sent with it.
     #[inline]
-    pub(super) async fn take_from_slot(
+    pub(super) async fn handle_slot_message(
         &mut self,
         lsn: Lsn,
         message: &[u8],
@@ -44,18 +44,18 @@ impl SlotReader {
             match self.guard.observe(lsn, message) {
                 Action::Decode => {}
                 Action::Restart(at) => {
-                    Box::pin(self.take(message)).await?;
+                    Box::pin(self.handle_message(message)).await?;
                     return Err(AgentError::StaleCache(at));
                 }
                 Action::CompleteOldRow(relation) => {
-                    return Box::pin(self.take_old_row(relation, lsn, message)).await;
+                    return Box::pin(self.handle_old_row(relation, lsn, message)).await;
                 }
             }
         }
-        self.take(message).await
+        self.handle_message(message).await
     }
 
-    async fn take_old_row(
+    async fn handle_old_row(
         &mut self,
         relation: u32,
         lsn: Lsn,
@@ -66,9 +66,9 @@ impl SlotReader {
         let is_new =
             |(commit, _): (Lsn, u32)| self.history.position(commit) >= self.decoder.resume_lsn();
         if !self.guard.transaction().is_some_and(is_new) {
-            return self.take(message).await;
+            return self.handle_message(message).await;
         }
-        let is_awaited = *self.sync.borrow() == SyncPart::Answer;
+        let is_awaited = *self.sync.borrow() == SyncRole::Acknowledge;
         let source = Source {
             config: &self.config,
             slot: &self.spec.slot,
@@ -80,7 +80,7 @@ impl SlotReader {
         let completion = self.drain.run_until_cancelled(completion).await;
         match completion.ok_or(AgentError::DrainedWhileBlocked)?? {
             Completion::Unchanged => {}
-            Completion::Completed(message) => return self.take(&message).await,
+            Completion::Completed(message) => return self.handle_message(&message).await,
             Completion::Unknown(reason) => {
                 let table = match self.guard.description(relation).map(Message::parse) {
                     Some(Ok(Message::Relation(it))) => format!("{}.{}", it.schema, it.table),
@@ -97,12 +97,12 @@ impl SlotReader {
                 );
             }
         }
-        self.take(message).await
+        self.handle_message(message).await
     }
 
     /// Makes the next session start at the server LSN `at`. The stale session's connection is
     /// already closed.
-    pub(super) async fn replace_session(&mut self, at: Lsn) -> Result<Ended, AgentError> {
+    pub(super) async fn replace_session(&mut self, at: Lsn) -> Result<ModeExit, AgentError> {
         info!(source = self.spec.source, %at, "reconnecting because DDL has left pgoutput's cache stale");
         for table in self.guard.take_misnamed() {
             let text = format!(
@@ -130,13 +130,13 @@ impl SlotReader {
         {
             sleep(RELEASE_POLL).await;
         }
-        Ok(Ended::SwitchMode)
+        Ok(ModeExit::SwitchMode)
     }
 
     /// Returns whether the walsender has passed DDL that was detected by polling the catalog.
     pub(super) fn is_session_stale(&self) -> bool {
         let stale_before = *self.stale_before.borrow();
         self.history.lsn(self.started_at) < stale_before
-            && self.history.lsn(self.standing().reached) >= stale_before
+            && self.history.lsn(self.read_position().reached) >= stale_before
     }
 }

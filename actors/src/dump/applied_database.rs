@@ -11,12 +11,15 @@ use pgcapture_engine::{
     tables::pattern,
 };
 
-use super::{DumpError, OpenedRows, RangeRemedy, postgres_reader::Rows};
+use super::{DumpError, OpenedRows, RangeRetryPolicy, postgres_reader::Rows};
 use crate::{
     log::ChangeLog,
     postgres::{
         Config,
-        dump::{Applied, Published, RangeRequest, ReadError, ReadLimits, Replica, ReplicaOptions},
+        dump::{
+            AppliedLog, PublishedTables, RangeRequest, ReadError, ReadLimits, Replica,
+            ReplicaOptions,
+        },
     },
 };
 
@@ -31,7 +34,7 @@ impl AppliedDatabase {
     /// `id` is the applier's row in `pgcapture.sources`. Connects on first use.
     #[must_use]
     pub fn new(config: Config, id: String, log: Arc<dyn ChangeLog>) -> Self {
-        let all_tables = Published::Matching {
+        let all_tables = PublishedTables::Matching {
             tables: Vec::new(),
             exclude: Vec::new(),
             via_root: false,
@@ -45,7 +48,7 @@ impl AppliedDatabase {
             binary: true,
             connections_max: DEFAULT_RANGES_MAX,
             limits: ReadLimits::default(),
-            applied: Some(Applied::new(vec![id.clone()], all_tables, log)),
+            applied: Some(AppliedLog::new(vec![id.clone()], all_tables, log)),
         });
         Self { id, replica }
     }
@@ -73,7 +76,7 @@ impl AppliedDatabase {
             // Report lag instead of a missing table. A gateway skips the ranges of a missing table,
             // but its CREATE TABLE may not have been applied yet.
             if matches!(problem.error, ReadError::Missing { .. }) && plan.position.at < at_least {
-                let behind = ReadError::Behind {
+                let behind = ReadError::Lagging {
                     replayed: plan.position.at,
                     wanted: at_least,
                     waited: Duration::ZERO,
@@ -85,9 +88,9 @@ impl AppliedDatabase {
         let mut heaps = plan.tables.into_iter().map(|found| found.heap);
         let heap = heaps.find(|heap| heap.name == *table);
         let heap = heap.ok_or_else(|| DumpError {
-            explanation: &codes::dump::BAD_REQUEST,
-            what: format!("{table} is partitioned: specify a leaf partition to dump pages"),
-            remedy: RangeRemedy::Fail,
+            error_code: &codes::dump::BAD_REQUEST,
+            message: format!("{table} is partitioned: specify a leaf partition to dump pages"),
+            retry_policy: RangeRetryPolicy::Fail,
         })?;
         let request = RangeRequest {
             dump: DumpId::default(),

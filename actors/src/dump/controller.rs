@@ -6,8 +6,8 @@
 //! next batch accumulates. It runs the schedule's effects (replanning or failing a table) in the
 //! background. It never reads rows.
 
-mod chronicle;
-mod errands;
+mod effects;
+mod reporter;
 
 use std::{collections::BTreeMap, sync::Arc, time::Duration};
 
@@ -17,20 +17,22 @@ use actix::{
 };
 use metrics::gauge;
 use pgcapture_engine::{
-    cluster::{Answer, Command, DumpCommand, DumpRefusal, DumpState, FinishedRange, State},
+    cluster::{
+        Command, CommandResponse, DumpCommand, DumpRejection, DumpState, FinishedRange, State,
+    },
     codes,
     dump::{
         DumpId, DumpStatus, Extent, PageRange, ReplicaFacts, ReplicaHealth, ReplicaStatus,
-        schedule::{Assignment, Errand, Schedule},
+        schedule::{Assignment, Effect, Schedule},
     },
 };
 use tokio::sync::{oneshot, watch};
 use tokio_util::sync::CancellationToken;
 
-use self::chronicle::Chronicle;
+use self::reporter::Reporter;
 use super::{
-    Delivered, DumpError, GivenUp, OtherNodes, RangeRemedy, RangeTicket,
-    hub::{Hub, away},
+    Delivered, DumpError, GiveUpReason, OtherNodes, RangeRetryPolicy, RangeTicket,
+    hub::{Hub, unavailable},
 };
 use crate::{
     clock,
@@ -44,7 +46,7 @@ use crate::{
 const CONTROLLER_MAILBOX: usize = 256;
 
 /// Delay before restarting a controller that panicked.
-const REBUILD_PAUSE: Duration = Duration::from_millis(100);
+const RESTART_DELAY: Duration = Duration::from_millis(100);
 
 /// Maximum number of finished ranges per proposal. The rest wait for the next proposal.
 const RECORDS_MAX: usize = 1_000;
@@ -53,22 +55,22 @@ const RECORDS_MAX: usize = 1_000;
 /// progress display.
 const TICK: Duration = Duration::from_millis(250);
 
-pub(super) fn start(hub: &Arc<Hub>) -> Door {
+pub(super) fn start(hub: &Arc<Hub>) -> ControllerHandle {
     let shared = Arc::clone(hub);
     let build = move |alive| DumpController::new(Arc::clone(&shared), alive);
     let stopping = hub.stopping();
-    Door {
-        addr: supervise("dump_controller", build, REBUILD_PAUSE, stopping),
+    ControllerHandle {
+        addr: supervise("dump_controller", build, RESTART_DELAY, stopping),
     }
 }
 
 /// A handle to the controller that stays valid across restarts.
 #[derive(Clone, Debug)]
-pub(super) struct Door {
+pub(super) struct ControllerHandle {
     addr: watch::Receiver<Option<Addr<DumpController>>>,
 }
 
-impl Door {
+impl ControllerHandle {
     /// Sends a message. Waits if the controller is restarting.
     pub(super) async fn send<M>(&self, order: M) -> Result<M::Result, DumpError>
     where
@@ -78,10 +80,10 @@ impl Door {
     {
         let mut addr = self.addr.clone();
         let found = addr.wait_for(Option::is_some).await;
-        let found = found.map_err(|_| away())?.clone();
-        let controller = found.ok_or_else(away)?;
+        let found = found.map_err(|_| unavailable())?.clone();
+        let controller = found.ok_or_else(unavailable)?;
         controller.send(order).await.map_err(|error| match error {
-            MailboxError::Closed | MailboxError::Timeout => away(),
+            MailboxError::Closed | MailboxError::Timeout => unavailable(),
         })
     }
 }
@@ -94,7 +96,7 @@ pub(super) struct DumpController {
     schedule: Schedule,
     /// Finished ranges that have not been proposed yet. Bounded by the number of ranges that may
     /// run.
-    ended: Vec<Ended>,
+    pending_finishes: Vec<PendingFinish>,
     is_recording: bool,
     /// Callers waiting for the last finished range to be recorded. No tickets are issued while this
     /// is `Some`.
@@ -102,17 +104,17 @@ pub(super) struct DumpController {
     /// The latest health probe result of each dump source.
     facts: BTreeMap<String, ReplicaFacts>,
     watchers: BTreeMap<DumpId, watch::Sender<Arc<DumpStatus>>>,
-    alarm: Option<(Duration, SpawnHandle)>,
-    chronicle: Chronicle,
+    timer: Option<(Duration, SpawnHandle)>,
+    reporter: Reporter,
     state_watch: Option<Task<()>>,
     _alive: Alive,
 }
 
 /// A successfully finished range, and the caller waiting for it to be recorded.
-struct Ended {
+struct PendingFinish {
     ticket: u64,
     range: FinishedRange,
-    answer: oneshot::Sender<Result<(), DumpError>>,
+    response: oneshot::Sender<Result<(), DumpError>>,
 }
 
 impl DumpController {
@@ -122,17 +124,17 @@ impl DumpController {
         let mut others = hub.node.others.clone();
         others.mark_changed();
         Self {
-            schedule: Schedule::on(&hub.node.name, hub.node.seats, hub.last_ticket()),
+            schedule: Schedule::on(&hub.node.name, hub.node.permits, hub.last_ticket()),
             state,
             others,
             hub,
-            ended: Vec::new(),
+            pending_finishes: Vec::new(),
             is_recording: false,
             draining: None,
             facts: BTreeMap::new(),
             watchers: BTreeMap::new(),
-            alarm: None,
-            chronicle: Chronicle::default(),
+            timer: None,
+            reporter: Reporter::default(),
             state_watch: None,
             _alive: alive,
         }
@@ -140,20 +142,21 @@ impl DumpController {
 
     /// Applies pending changes from the cluster state, other nodes and lost tickets. Call before
     /// making any decision.
-    fn look(&mut self) {
+    fn refresh(&mut self) {
         let now = self.hub.now();
         if self.state.has_changed().unwrap_or(false) {
             let state = Arc::clone(&self.state.borrow_and_update());
             self.schedule.sync(&state);
-            self.chronicle.state_changed(&state);
+            self.reporter.state_changed(&state);
             let active = state.dumps.values();
             let active = active.filter(|dump| dump.state == DumpState::Active);
             let asking = active.map(|dump| SubscriptionId {
                 stream: dump.stream.clone(),
                 consumer: dump.consumer.clone(),
             });
-            self.hub.set_asking(asking.collect());
-            self.facts.retain(|name, _| state.readable(name).is_some());
+            self.hub.set_active_subscriptions(asking.collect());
+            self.facts
+                .retain(|name, _| state.dump_source(name).is_some());
             self.hub.forget_replicas(&state);
         }
         let others = self.others.borrow_and_update();
@@ -162,66 +165,68 @@ impl DumpController {
         }
         drop(others);
         for ticket in self.hub.take_lost() {
-            let setback = GivenUp::Disconnected.into();
-            self.schedule.give_up(ticket, setback, now);
+            let failure = GiveUpReason::Disconnected.into();
+            self.schedule.give_up(ticket, failure, now);
         }
     }
 
     /// Reacts to a change: runs effects, sets the timer for the next deadline, and wakes all
     /// subscriptions that may pull.
     fn follow_up(&mut self, ctx: &mut Context<Self>) {
-        self.run_errands(ctx);
-        self.set_alarm(ctx);
+        self.run_effects(ctx);
+        self.set_timer(ctx);
         self.hub.wake();
     }
 
-    fn run_errands(&mut self, ctx: &mut Context<Self>) {
+    fn run_effects(&mut self, ctx: &mut Context<Self>) {
         let now = self.hub.now();
-        while let Some(errand) = self.schedule.next_errand(now) {
-            let first = self.replica_to_ask(&errand);
-            let doing = errands::run(Arc::clone(&self.hub), errand.clone(), first);
+        while let Some(effect) = self.schedule.next_effect(now) {
+            let first = self.preferred_replica(&effect);
+            let doing = effects::run(Arc::clone(&self.hub), effect.clone(), first);
             ctx.spawn(doing.into_actor(self).map(move |outcome, controller, ctx| {
-                controller.look();
+                controller.refresh();
                 let now = controller.hub.now();
                 if let Err(error) = &outcome {
-                    let (dump, table, _) = errand.about();
+                    let (dump, table, _) = effect.target();
                     tracing::warn!(
                         %dump,
                         table,
                         %error,
-                        code = error.explanation.code,
+                        code = error.error_code.code,
                         "cannot replan a dump table or mark it as failed; retrying"
                     );
                 }
                 controller
                     .schedule
-                    .errand_done(&errand, outcome.is_ok(), now);
+                    .effect_done(&effect, outcome.is_ok(), now);
                 controller.follow_up(ctx);
             }));
         }
     }
 
-    fn replica_to_ask(&self, errand: &Errand) -> Option<String> {
+    fn preferred_replica(&self, effect: &Effect) -> Option<String> {
         let state = self.state.borrow();
-        let source = &state.dumps.get(&errand.about().0)?.source;
-        self.schedule.replica_to_ask(source).map(str::to_owned)
+        let source = &state.dumps.get(&effect.target().0)?.source;
+        self.schedule
+            .replica_for_planning(source)
+            .map(str::to_owned)
     }
 
-    fn set_alarm(&mut self, ctx: &mut Context<Self>) {
+    fn set_timer(&mut self, ctx: &mut Context<Self>) {
         let now = self.hub.now();
         let due = self.schedule.next_due(now);
-        if self.alarm.as_ref().map(|(due, _)| *due) == due {
+        if self.timer.as_ref().map(|(due, _)| *due) == due {
             return;
         }
-        if let Some((_, alarm)) = self.alarm.take() {
+        if let Some((_, alarm)) = self.timer.take() {
             ctx.cancel_future(alarm);
         }
-        self.alarm = due.map(|due| {
+        self.timer = due.map(|due| {
             // Round up, so that the deadline has passed when the timer fires.
             let wait = (due - now) + Duration::from_millis(1);
             let alarm = ctx.run_later(wait, |controller, ctx| {
-                controller.alarm = None;
-                controller.look();
+                controller.timer = None;
+                controller.refresh();
                 controller.follow_up(ctx);
             });
             (due, alarm)
@@ -230,12 +235,12 @@ impl DumpController {
 
     /// Proposes the finished ranges, unless a proposal is already in flight.
     fn record(&mut self, ctx: &mut Context<Self>) {
-        if self.is_recording || self.ended.is_empty() {
+        if self.is_recording || self.pending_finishes.is_empty() {
             return;
         }
         self.is_recording = true;
-        let count = self.ended.len().min(RECORDS_MAX);
-        let batch: Vec<_> = self.ended.drain(..count).collect();
+        let count = self.pending_finishes.len().min(RECORDS_MAX);
+        let batch: Vec<_> = self.pending_finishes.drain(..count).collect();
         let ranges = batch.iter().map(|ended| ended.range).collect();
         let at = clock::now();
         let command = Command::Dump(DumpCommand::FinishRanges { ranges, at });
@@ -250,24 +255,24 @@ impl DumpController {
 
     fn recorded(
         &mut self,
-        batch: Vec<Ended>,
-        outcome: Result<Answer, ProposeError>,
+        batch: Vec<PendingFinish>,
+        outcome: Result<CommandResponse, ProposeError>,
         ctx: &mut Context<Self>,
     ) {
         self.is_recording = false;
-        self.look();
+        self.refresh();
         let now = self.hub.now();
         let failure = outcome.err().map(|error| error.to_string());
         if let Some(what) = &failure {
             tracing::warn!(
                 error = %what,
-                code = codes::dump::NOT_KEPT.code,
+                code = codes::dump::PROGRESS_NOT_SAVED.code,
                 range_count = batch.len(),
                 "cannot record finished dump ranges; they will be read again"
             );
         }
         for ended in batch {
-            let answer = match &failure {
+            let response = match &failure {
                 None => {
                     self.schedule.recorded(ended.ticket);
                     Ok(())
@@ -275,13 +280,13 @@ impl DumpController {
                 Some(what) => {
                     self.schedule.not_recorded(ended.ticket, what, now);
                     Err(DumpError {
-                        explanation: &codes::dump::NOT_KEPT,
-                        what: what.clone(),
-                        remedy: RangeRemedy::Retry,
+                        error_code: &codes::dump::PROGRESS_NOT_SAVED,
+                        message: what.clone(),
+                        retry_policy: RangeRetryPolicy::Retry,
                     })
                 }
             };
-            if ended.answer.send(answer).is_err() {
+            if ended.response.send(response).is_err() {
                 tracing::trace!(
                     ticket = ended.ticket,
                     "the caller that reported a finished range is no \
@@ -291,12 +296,12 @@ impl DumpController {
         }
         self.record(ctx);
         self.follow_up(ctx);
-        self.answer_drain();
+        self.notify_if_drained();
     }
 
-    fn answer_drain(&mut self) {
+    fn notify_if_drained(&mut self) {
         if !self.is_recording
-            && self.ended.is_empty()
+            && self.pending_finishes.is_empty()
             && let Some(waiting) = &mut self.draining
         {
             for waiter in waiting.drain(..) {
@@ -333,15 +338,15 @@ impl DumpController {
     fn status(&self, id: DumpId) -> Result<DumpStatus, DumpError> {
         let state = self.hub.state();
         let dump = state.dumps.get(&id);
-        let unknown = DumpRefusal::Unknown { id };
-        let dump = dump.ok_or_else(|| ProposeError::Refused(unknown.into()))?;
+        let unknown = DumpRejection::Unknown { id };
+        let dump = dump.ok_or_else(|| ProposeError::Rejected(unknown.into()))?;
         Ok(self.schedule.status(dump, self.hub.now()))
     }
 
     /// Notifies watchers of changes and updates the gauges. The watchers of a dump that has ended
     /// get one final update.
     fn tick(&mut self) {
-        self.look();
+        self.refresh();
         let now = self.hub.now();
         let state = self.hub.state();
         self.watchers.retain(|id, watcher| {
@@ -359,9 +364,9 @@ impl DumpController {
                 }
                 is_new
             });
-            !dump.is_over()
+            !dump.has_ended()
         });
-        self.chronicle.tick(&state, &self.schedule);
+        self.reporter.tick(&state, &self.schedule);
     }
 }
 
@@ -370,11 +375,11 @@ impl Actor for DumpController {
 
     fn started(&mut self, ctx: &mut Self::Context) {
         ctx.set_mailbox_capacity(CONTROLLER_MAILBOX);
-        self.look();
+        self.refresh();
         self.follow_up(ctx);
         let (state, controller) = (self.hub.consensus.state(), ctx.address());
         let others = self.hub.node.others.clone();
-        let watching = tell_changes(state, others, controller, self.hub.stopping());
+        let watching = notify_changes(state, others, controller, self.hub.stopping());
         self.state_watch = Some(spawn(TaskKind::DumpController, "state", watching));
         ctx.run_interval(TICK, |controller, ctx| {
             if controller.hub.stopping().is_cancelled() {
@@ -388,7 +393,7 @@ impl Actor for DumpController {
 
 /// Notifies the controller when one of its inputs changes: the cluster state, or the dump sources
 /// that other nodes can read.
-async fn tell_changes(
+async fn notify_changes(
     mut state: watch::Receiver<Arc<State>>,
     mut others: watch::Receiver<OtherNodes>,
     controller: Addr<DumpController>,
@@ -418,7 +423,7 @@ impl Handler<Changed> for DumpController {
     type Result = ();
 
     fn handle(&mut self, _: Changed, ctx: &mut Self::Context) {
-        self.look();
+        self.refresh();
         self.follow_up(ctx);
     }
 }
@@ -448,7 +453,7 @@ impl Pulled {
 impl Drop for Pulled {
     fn drop(&mut self) {
         if let Some(ticket) = &self.ticket {
-            self.hub.lose(ticket.number);
+            self.hub.return_lost_ticket(ticket.number);
         }
     }
 }
@@ -457,16 +462,16 @@ impl Handler<Pull> for DumpController {
     type Result = MessageResult<Pull>;
 
     fn handle(&mut self, Pull { id, node }: Pull, ctx: &mut Self::Context) -> Self::Result {
-        self.look();
+        self.refresh();
         if self.draining.is_some() {
             return MessageResult(None);
         }
         let now = self.hub.now();
         let assignment = self.schedule.pull((&id.stream, &id.consumer), &node, now);
-        self.set_alarm(ctx);
+        self.set_timer(ctx);
         MessageResult(assignment.map(|assignment| {
             self.hub.set_last_ticket(assignment.ticket);
-            self.chronicle.handed_out(&assignment);
+            self.reporter.assigned(&assignment);
             Pulled {
                 ticket: Some(self.ticket(assignment)),
                 hub: Arc::clone(&self.hub),
@@ -477,7 +482,7 @@ impl Handler<Pull> for DumpController {
 
 /// Notifies the controller that the server has finished reading a range. The next range can then
 /// start while the rows are still in transit.
-pub(super) async fn was_read(controller: &Door, ticket: u64) {
+pub(super) async fn mark_read(controller: &ControllerHandle, ticket: u64) {
     if let Err(error) = controller.send(Read(ticket)).await {
         tracing::debug!(ticket, %error, "a range was read, but the dump controller has stopped");
     }
@@ -492,7 +497,7 @@ impl Handler<Read> for DumpController {
     type Result = ();
 
     fn handle(&mut self, Read(ticket): Read, ctx: &mut Self::Context) {
-        self.look();
+        self.refresh();
         if self.schedule.read(ticket) {
             self.follow_up(ctx);
         }
@@ -512,7 +517,7 @@ impl Handler<Finish> for DumpController {
     type Result = ResponseFuture<Result<(), DumpError>>;
 
     fn handle(&mut self, order: Finish, ctx: &mut Self::Context) -> Self::Result {
-        self.look();
+        self.refresh();
         let now = self.hub.now();
         let Delivered { row_count, bytes } = order.delivered;
         let age = self.schedule.age(order.number, now);
@@ -520,25 +525,26 @@ impl Handler<Finish> for DumpController {
         let Some(range) = finished else {
             return Box::pin(async { Err(stale()) });
         };
-        self.chronicle.finished(&range, age.unwrap_or_default());
-        let (answer, recorded) = oneshot::channel();
-        self.ended.push(Ended {
+        self.reporter.finished(&range, age.unwrap_or_default());
+        let (response, recorded) = oneshot::channel();
+        self.pending_finishes.push(PendingFinish {
             ticket: order.number,
             range,
-            answer,
+            response,
         });
         self.record(ctx);
         self.follow_up(ctx);
-        Box::pin(async move { recorded.await.unwrap_or_else(|_| Err(away())) })
+        Box::pin(async move { recorded.await.unwrap_or_else(|_| Err(unavailable())) })
     }
 }
 
 /// Returns the error for a ticket that is not running.
 fn stale() -> DumpError {
     DumpError {
-        what: "the range was assigned before the dump controller restarted; it will be read again"
-            .to_owned(),
-        ..away()
+        message:
+            "the range was assigned before the dump controller restarted; it will be read again"
+                .to_owned(),
+        ..unavailable()
     }
 }
 
@@ -547,18 +553,18 @@ fn stale() -> DumpError {
 #[rtype(result = "()")]
 pub(super) struct GiveUp {
     pub(super) ticket: RangeTicket,
-    pub(super) reason: GivenUp,
+    pub(super) reason: GiveUpReason,
 }
 
 impl Handler<GiveUp> for DumpController {
     type Result = ();
 
     fn handle(&mut self, order: GiveUp, ctx: &mut Self::Context) {
-        self.look();
-        self.chronicle.given_up(&order.ticket, &order.reason);
+        self.refresh();
+        self.reporter.given_up(&order.ticket, &order.reason);
         let now = self.hub.now();
-        let setback = order.reason.into();
-        if self.schedule.give_up(order.ticket.number, setback, now) {
+        let failure = order.reason.into();
+        if self.schedule.give_up(order.ticket.number, failure, now) {
             self.follow_up(ctx);
         }
     }
@@ -575,7 +581,7 @@ impl Handler<Drain> for DumpController {
     fn handle(&mut self, _: Drain, _: &mut Self::Context) -> Self::Result {
         let (drained_tx, drained) = oneshot::channel();
         self.draining.get_or_insert_default().push(drained_tx);
-        self.answer_drain();
+        self.notify_if_drained();
         Box::pin(async move {
             // A controller that has crashed has nothing left to record.
             drop(drained.await);
@@ -601,27 +607,27 @@ impl Handler<Panic> for DumpController {
 /// Event: a worker has probed a dump source.
 #[derive(Message)]
 #[rtype(result = "()")]
-pub(super) struct ReplicaSeen {
+pub(super) struct ReplicaProbed {
     pub(super) replica: String,
     pub(super) lag_max: Duration,
-    pub(super) seen: Result<ReplicaFacts, DumpError>,
+    pub(super) result: Result<ReplicaFacts, DumpError>,
 }
 
-impl Handler<ReplicaSeen> for DumpController {
+impl Handler<ReplicaProbed> for DumpController {
     type Result = ();
 
-    fn handle(&mut self, event: ReplicaSeen, ctx: &mut Self::Context) {
-        self.look();
-        let health = match event.seen {
+    fn handle(&mut self, event: ReplicaProbed, ctx: &mut Self::Context) {
+        self.refresh();
+        let health = match event.result {
             Ok(facts) => {
                 let before = self.facts.insert(event.replica.clone(), facts);
-                facts.judge(event.lag_max, before.as_ref())
+                facts.health(event.lag_max, before.as_ref())
             }
             Err(error) => {
                 self.facts.remove(&event.replica);
                 ReplicaHealth::Unusable {
-                    code: error.explanation.code.to_owned(),
-                    what: error.what,
+                    code: error.error_code.code.to_owned(),
+                    what: error.message,
                 }
             }
         };
@@ -633,9 +639,9 @@ impl Handler<ReplicaSeen> for DumpController {
             gauge!("pgcapture_replica_lag_seconds", "replica" => event.replica.clone())
                 .set(lag.as_secs_f64());
         }
-        let is_news = self.chronicle.replica_seen(&event.replica, &health);
+        let is_news = self.reporter.replica_probed(&event.replica, &health);
         let may_read = matches!(health, ReplicaHealth::Ready { .. });
-        if self.state.borrow().readable(&event.replica).is_some() {
+        if self.state.borrow().dump_source(&event.replica).is_some() {
             self.hub.set_readable(&event.replica, may_read);
         }
         self.schedule.set_health(&event.replica, health);
@@ -654,7 +660,7 @@ impl Handler<Status> for DumpController {
     type Result = Result<DumpStatus, DumpError>;
 
     fn handle(&mut self, Status(id): Status, _: &mut Self::Context) -> Self::Result {
-        self.look();
+        self.refresh();
         self.status(id)
     }
 }
@@ -668,7 +674,7 @@ impl Handler<Statuses> for DumpController {
     type Result = MessageResult<Statuses>;
 
     fn handle(&mut self, _: Statuses, _: &mut Self::Context) -> Self::Result {
-        self.look();
+        self.refresh();
         let (state, now) = (self.hub.state(), self.hub.now());
         let statuses = state.dumps.values();
         MessageResult(
@@ -688,7 +694,7 @@ impl Handler<ReplicaStatuses> for DumpController {
     type Result = MessageResult<ReplicaStatuses>;
 
     fn handle(&mut self, _: ReplicaStatuses, _: &mut Self::Context) -> Self::Result {
-        self.look();
+        self.refresh();
         MessageResult(self.schedule.replica_statuses().collect())
     }
 }
@@ -702,7 +708,7 @@ impl Handler<Watch> for DumpController {
     type Result = Result<watch::Receiver<Arc<DumpStatus>>, DumpError>;
 
     fn handle(&mut self, Watch(id): Watch, _: &mut Self::Context) -> Self::Result {
-        self.look();
+        self.refresh();
         let status = Arc::new(self.status(id)?);
         let watcher = self.watchers.entry(id);
         let watcher = watcher.or_insert_with(|| watch::Sender::new(Arc::clone(&status)));

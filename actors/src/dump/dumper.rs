@@ -12,7 +12,7 @@ use std::sync::{
 use actix::{Actor, ActorContext, ActorFutureExt, AsyncContext, Context, WrapFuture};
 use futures_util::future::BoxFuture;
 use metrics::{counter, gauge};
-use pgcapture_engine::dump::{pace::RowPace, schedule::NODE_SEATS_MAX};
+use pgcapture_engine::dump::{pace::RowPace, schedule::NODE_RANGES_MAX};
 use tokio::{
     sync::{mpsc, oneshot},
     time::{Instant, sleep},
@@ -20,45 +20,45 @@ use tokio::{
 use tokio_util::sync::CancellationToken;
 
 use super::{
-    DumpError, OpenedRange, OpenedRows, ROW_BATCHES_WAITING_MAX, RangeOrder, ReadTarget, RowEvent,
-    RowReader, RowSource, hub::away,
+    DumpError, OpenedRange, OpenedRows, ROW_BATCHES_WAITING_MAX, RangeSpec, ReadTarget, RowEvent,
+    RowReader, RowSource, hub::unavailable,
 };
 use crate::supervise::{TaskKind, spawn};
 
 /// Returns the opened range to the caller.
-pub(super) type Answer = oneshot::Sender<Result<OpenedRange, DumpError>>;
+pub(super) type OpenResponder = oneshot::Sender<Result<OpenedRange, DumpError>>;
 
 /// Reads one range.
 pub(super) struct Dumper {
     /// Taken when the actor starts.
-    setup: Option<(Reading, Seat)>,
+    setup: Option<(ReadTask, Permit)>,
 }
 
 /// A permit for one running dumper. Released on drop.
 #[derive(Debug)]
-pub(super) struct Seat(Arc<AtomicU32>);
+pub(super) struct Permit(Arc<AtomicU32>);
 
-impl Seat {
+impl Permit {
     pub(super) fn take(count: &Arc<AtomicU32>) -> Option<Self> {
         let taken = count.fetch_update(Ordering::Relaxed, Ordering::Relaxed, |count| {
-            (count < NODE_SEATS_MAX).then_some(count + 1)
+            (count < NODE_RANGES_MAX).then_some(count + 1)
         });
         taken.ok().map(|_| Self(Arc::clone(count)))
     }
 }
 
-impl Drop for Seat {
+impl Drop for Permit {
     fn drop(&mut self) {
         self.0.fetch_sub(1, Ordering::Relaxed);
     }
 }
 
 /// The inputs of the reading task.
-pub(super) struct Reading {
+pub(super) struct ReadTask {
     pub(super) reader: Arc<dyn RowReader>,
     pub(super) target: ReadTarget,
-    pub(super) order: RangeOrder,
-    pub(super) answer: Answer,
+    pub(super) order: RangeSpec,
+    pub(super) response: OpenResponder,
     /// Runs once the range has been read.
     pub(super) on_read: BoxFuture<'static, ()>,
     /// Cancelled when the rows may no longer be delivered.
@@ -68,9 +68,9 @@ pub(super) struct Reading {
 }
 
 impl Dumper {
-    pub(super) fn new(reading: Reading, seat: Seat) -> Self {
+    pub(super) fn new(reading: ReadTask, permit: Permit) -> Self {
         Self {
-            setup: Some((reading, seat)),
+            setup: Some((reading, permit)),
         }
     }
 }
@@ -79,14 +79,14 @@ impl Actor for Dumper {
     type Context = Context<Self>;
 
     fn started(&mut self, ctx: &mut Self::Context) {
-        let Some((reading, seat)) = self.setup.take() else {
+        let Some((reading, permit)) = self.setup.take() else {
             return ctx.stop();
         };
         let name = format!("{} {}", reading.order.heap.name, reading.order.extent);
         let mut task = spawn(TaskKind::Dumper, &name, reading.run());
         // The future owns the task and the permit, so both are released however the actor ends.
         let ended = async move {
-            let _seat = seat;
+            let _seat = permit;
             task.join().await
         };
         ctx.spawn(ended.into_actor(self).map(|end, _, ctx| {
@@ -99,37 +99,37 @@ impl Actor for Dumper {
     }
 }
 
-impl Reading {
+impl ReadTask {
     async fn run(self) {
         let Self {
             reader,
             target,
             order,
-            mut answer,
+            mut response,
             on_read,
             stop,
             stopping,
         } = self;
-        let _counted = Counted::new(&target.replica.name);
+        let _counted = GaugeGuard::new(&target.replica.name);
         let opened = tokio::select! {
             biased;
-            () = answer.closed() => return,
-            () = stopping.cancelled() => Err(away()),
-            () = stop.cancelled() => Err(away()),
+            () = response.closed() => return,
+            () = stopping.cancelled() => Err(unavailable()),
+            () = stop.cancelled() => Err(unavailable()),
             opened = reader.open(&target, &order) => opened,
         };
         let pace = RowPace::new(order.bytes_per_second);
         let (rows_tx, rows) = mpsc::channel(ROW_BATCHES_WAITING_MAX);
         let source = match opened {
             Ok(OpenedRows { at, rows: source }) => {
-                if answer.send(Ok(OpenedRange { at, rows })).is_err() {
+                if response.send(Ok(OpenedRange { at, rows })).is_err() {
                     return;
                 }
                 source
             }
             Err(error) => {
                 // If the caller no longer waits, the error can be dropped.
-                drop(answer.send(Err(error)));
+                drop(response.send(Err(error)));
                 return;
             }
         };
@@ -138,25 +138,25 @@ impl Reading {
             () = rows_tx.closed() => false,
             () = stopping.cancelled() => {
                 // If this send fails, the session is shutting down too or sees the closed channel.
-                drop(rows_tx.try_send(RowEvent::Failed(away())));
+                drop(rows_tx.try_send(RowEvent::Failed(unavailable())));
                 false
             }
             () = stop.cancelled() => false,
-            is_read = pass_on(source, pace, &rows_tx, &target.replica.name) => is_read,
+            is_read = forward_rows(source, pace, &rows_tx, &target.replica.name) => is_read,
         };
         if is_read {
             // Run both concurrently: the consumer may be slow or disconnected, and the controller
             // may be unavailable.
-            let (told, ()) = tokio::join!(rows_tx.send(RowEvent::End), on_read);
-            drop(told);
+            let (reported, ()) = tokio::join!(rows_tx.send(RowEvent::End), on_read);
+            drop(reported);
         }
     }
 }
 
 /// Counts a range in this node's gauge of running reads until dropped.
-struct Counted(metrics::Gauge);
+struct GaugeGuard(metrics::Gauge);
 
-impl Counted {
+impl GaugeGuard {
     fn new(replica: &str) -> Self {
         let reading = gauge!("pgcapture_dump_reading_ranges", "replica" => replica.to_owned());
         reading.increment(1.0);
@@ -164,20 +164,20 @@ impl Counted {
     }
 }
 
-impl Drop for Counted {
+impl Drop for GaugeGuard {
     fn drop(&mut self) {
         self.0.decrement(1.0);
     }
 }
 
 /// Forwards rows to the channel. Returns whether the server has returned the last row.
-async fn pass_on(
+async fn forward_rows(
     mut source: Box<dyn RowSource>,
     mut pace: RowPace,
     rows: &mpsc::Sender<RowEvent>,
     replica: &str,
 ) -> bool {
-    let began = Instant::now();
+    let started = Instant::now();
     let counter = |name: &'static str| counter!(name, "replica" => replica.to_owned());
     let rows_read = counter("pgcapture_dump_rows_read_total");
     let bytes_read = counter("pgcapture_dump_bytes_read_total");
@@ -196,7 +196,7 @@ async fn pass_on(
         if rows.send(RowEvent::Rows(batch)).await.is_err() {
             return false;
         }
-        if let Some(pause) = pace.after(bytes, began.elapsed()) {
+        if let Some(pause) = pace.after(bytes, started.elapsed()) {
             sleep(pause).await;
         }
     }

@@ -6,8 +6,8 @@ use std::{collections::BTreeSet, sync::Arc, time::Duration};
 use async_trait::async_trait;
 use pgcapture_engine::{
     cluster::{
-        Answer, Command, DumpAction, DumpCommand, DumpOptions, DumpRule, NewDump, PlannedTable,
-        Source, State,
+        Command, CommandResponse, DumpAction, DumpCommand, DumpOptions, DumpRule, NewDump,
+        PlannedTable, Source, State,
     },
     codes,
     dump::{DumpId, DumpStatus, ReplicaStatus},
@@ -17,9 +17,9 @@ use tokio::sync::watch;
 use tokio_util::sync::CancellationToken;
 
 use super::{
-    Delivered, DumpError, DumpRequest, GivenUp, OpenedRange, RangeOrder, RangeReader, RangeRemedy,
-    RangeSource, RangeTicket, ReadOrder, ReadTarget, ReaderNode, RowReader, ScheduledRange,
-    TablesFound,
+    Delivered, DumpError, DumpRequest, GiveUpReason, OpenedRange, RangeReader, RangeRetryPolicy,
+    RangeSource, RangeSpec, RangeTicket, ReadRequest, ReadTarget, ReaderNode, ResolvedTables,
+    RowReader, ScheduledRange,
     controller::{self, Drain, Finish, GiveUp, Pull, ReplicaStatuses, Status, Statuses, Watch},
     hub::Hub,
     plan,
@@ -32,8 +32,8 @@ use crate::{clock, consensus::Consensus, cursors::SubscriptionId};
 #[derive(Clone, Debug)]
 pub struct DumpControllerHandle {
     hub: Arc<Hub>,
-    controller: controller::Door,
-    worker: worker::Door,
+    controller: controller::ControllerHandle,
+    worker: worker::WorkerHandle,
 }
 
 impl DumpControllerHandle {
@@ -45,7 +45,7 @@ impl DumpControllerHandle {
     /// Panics if called outside an actix `System` or a `LocalSet` on a tokio runtime.
     #[must_use]
     pub fn start(consensus: Arc<dyn Consensus>, reader: Arc<dyn RowReader>) -> Self {
-        Self::start_on(ReaderNode::alone(), consensus, reader)
+        Self::start_on(ReaderNode::single_node(), consensus, reader)
     }
 
     /// Starts the controller and the worker on a cluster node.
@@ -79,7 +79,9 @@ impl DumpControllerHandle {
         let patterns = request.tables.iter().map(|table| table.pattern.clone());
         let names: Vec<_> = patterns.collect();
         let by_hand = request.tables.iter().any(|table| !table.pages.is_empty());
-        let (source, found, spread) = self.look(&request.subscription, &names, by_hand).await?;
+        let (source, found, spread) = self
+            .resolve_tables(&request.subscription, &names, by_hand)
+            .await?;
         let tables = spread.pin(plan::tables(&request.tables, found)?);
         let dump = new_dump(request.uri, request.subscription, source, tables);
         let options = request.options;
@@ -99,7 +101,9 @@ impl DumpControllerHandle {
         subscription: &SubscriptionId,
         ranges: &[ScheduledRange],
     ) -> Result<DumpId, DumpError> {
-        let (source, found, spread) = self.look(subscription, &plan::names(ranges), true).await?;
+        let (source, found, spread) = self
+            .resolve_tables(subscription, &plan::names(ranges), true)
+            .await?;
         let tables = spread.pin(plan::scheduled(ranges, found)?);
         let dump = new_dump(uri.to_owned(), subscription.clone(), source, tables);
         self.propose_new(dump, DumpRule::Idle).await
@@ -110,7 +114,7 @@ impl DumpControllerHandle {
     pub async fn stop(&self, subscription: &SubscriptionId) -> Result<usize, DumpError> {
         let state = self.hub.state();
         let is_of = |dump: &&Arc<pgcapture_engine::cluster::Dump>| {
-            !dump.is_over()
+            !dump.has_ended()
                 && dump.stream == subscription.stream
                 && dump.consumer == subscription.consumer
         };
@@ -119,7 +123,7 @@ impl DumpControllerHandle {
             match self.act(dump.id, DumpAction::Cancel).await {
                 Ok(()) => count += 1,
                 // The dump ended before the cancellation arrived.
-                Err(error) if error.explanation.code == codes::dump::WRONG_STATE.code => {}
+                Err(error) if error.error_code.code == codes::dump::WRONG_STATE.code => {}
                 Err(error) => return Err(error),
             }
         }
@@ -208,16 +212,16 @@ impl DumpControllerHandle {
     }
 
     /// Finds a subscription's source and resolves table names on one of its dump sources.
-    async fn look(
+    async fn resolve_tables(
         &self,
         subscription: &SubscriptionId,
         names: &[String],
         by_hand: bool,
-    ) -> Result<(Source, TablesFound, Spread), DumpError> {
+    ) -> Result<(Source, ResolvedTables, Spread), DumpError> {
         let state = self.hub.state();
         let source = source_of(&state, subscription)?;
         let targets = targets::of_source(&state, &source.name, None)?;
-        let (found, spread) = spread::look(&self.hub, targets, names, by_hand).await?;
+        let (found, spread) = spread::resolve_tables(&self.hub, targets, names, by_hand).await?;
         Ok((source.clone(), found, spread))
     }
 
@@ -226,7 +230,7 @@ impl DumpControllerHandle {
     async fn end_cool_down(&self, dump: &NewDump) -> Result<(), DumpError> {
         let state = self.hub.state();
         let is_of = |other: &Arc<pgcapture_engine::cluster::Dump>| {
-            !other.is_over() && other.stream == dump.stream && other.consumer == dump.consumer
+            !other.has_ended() && other.stream == dump.stream && other.consumer == dump.consumer
         };
         let of = (dump.stream.clone(), dump.consumer.clone());
         if !state.cool_downs.contains_key(&of) || state.dumps.values().any(is_of) {
@@ -241,16 +245,18 @@ impl DumpControllerHandle {
         self.end_cool_down(&dump).await?;
         let dump = Box::new(dump);
         match self.propose(DumpCommand::Create { dump, rule }).await? {
-            Answer::DumpCreated(id) => Ok(id),
-            Answer::Done | Answer::Unchanged | Answer::Assigned(_) => Err(DumpError {
-                explanation: &codes::dump::NOT_KEPT,
-                what: "the cluster state did not assign an ID to the new dump".to_owned(),
-                remedy: RangeRemedy::Retry,
-            }),
+            CommandResponse::DumpCreated(id) => Ok(id),
+            CommandResponse::Done | CommandResponse::Unchanged | CommandResponse::Assigned(_) => {
+                Err(DumpError {
+                    error_code: &codes::dump::PROGRESS_NOT_SAVED,
+                    message: "the cluster state did not assign an ID to the new dump".to_owned(),
+                    retry_policy: RangeRetryPolicy::Retry,
+                })
+            }
         }
     }
 
-    async fn propose(&self, command: DumpCommand) -> Result<Answer, DumpError> {
+    async fn propose(&self, command: DumpCommand) -> Result<CommandResponse, DumpError> {
         let proposed = self.hub.consensus.propose(Command::Dump(command));
         Ok(proposed.await?)
     }
@@ -272,13 +278,13 @@ impl DumpControllerHandle {
 
 fn source_of<'a>(state: &'a State, id: &SubscriptionId) -> Result<&'a Source, DumpError> {
     state.source_of_stream(&id.stream).ok_or_else(|| DumpError {
-        explanation: &codes::dump::UNKNOWN_URI,
-        what: format!(
+        error_code: &codes::dump::UNKNOWN_URI,
+        message: format!(
             "unknown stream \"{}\"; known streams: {}",
             id.stream,
             state.known_streams()
         ),
-        remedy: RangeRemedy::Fail,
+        retry_policy: RangeRetryPolicy::Fail,
     })
 }
 
@@ -315,7 +321,7 @@ impl RangeSource for DumpControllerHandle {
         node: &str,
     ) -> Result<Option<RangeTicket>, DumpError> {
         // Most subscriptions have no dump. Avoid sending their requests to the controller.
-        if !self.hub.is_asking(id) {
+        if !self.hub.has_active_dump(id) {
             return Ok(None);
         }
         let (id, node) = (id.clone(), node.to_owned());
@@ -323,17 +329,17 @@ impl RangeSource for DumpControllerHandle {
         Ok(pulled.and_then(controller::Pulled::take))
     }
 
-    async fn was_read(&self, ticket: &RangeTicket) {
-        controller::was_read(&self.controller, ticket.number).await;
+    async fn mark_read(&self, ticket: &RangeTicket) {
+        controller::mark_read(&self.controller, ticket.number).await;
     }
 
     async fn open(&self, ticket: &RangeTicket, at_least: Lsn) -> Result<OpenedRange, DumpError> {
         let (controller, number) = (self.controller.clone(), ticket.number);
-        let order = ReadOrder {
+        let order = ReadRequest {
             ticket: ticket.clone(),
             at_least,
             stop: CancellationToken::new(),
-            on_read: Box::pin(async move { controller::was_read(&controller, number).await }),
+            on_read: Box::pin(async move { controller::mark_read(&controller, number).await }),
         };
         self.read(order).await
     }
@@ -343,7 +349,7 @@ impl RangeSource for DumpControllerHandle {
         self.controller.send(Finish { number, delivered }).await?
     }
 
-    async fn give_up(&self, ticket: RangeTicket, reason: GivenUp) {
+    async fn give_up(&self, ticket: RangeTicket, reason: GiveUpReason) {
         let number = ticket.number;
         if let Err(error) = self.controller.send(GiveUp { ticket, reason }).await {
             // The next controller starts without tickets, so the range is assigned again anyway.
@@ -354,8 +360,8 @@ impl RangeSource for DumpControllerHandle {
 
 #[async_trait]
 impl RangeReader for DumpControllerHandle {
-    async fn read(&self, order: ReadOrder) -> Result<OpenedRange, DumpError> {
-        let ReadOrder {
+    async fn read(&self, order: ReadRequest) -> Result<OpenedRange, DumpError> {
+        let ReadRequest {
             ticket,
             at_least,
             stop,
@@ -363,25 +369,25 @@ impl RangeReader for DumpControllerHandle {
         } = order;
         let state = self.hub.state();
         // A recently committed change may not have reached this node yet.
-        let unknown = |what: String| DumpError {
-            explanation: &codes::dump::UNKNOWN_REPLICA,
-            what,
-            remedy: RangeRemedy::Elsewhere,
+        let unknown = |message: String| DumpError {
+            error_code: &codes::dump::UNKNOWN_REPLICA,
+            message,
+            retry_policy: RangeRetryPolicy::OtherNode,
         };
-        let replica = state.readable(&ticket.replica);
+        let replica = state.dump_source(&ticket.replica);
         let replica =
             replica.ok_or_else(|| unknown(format!("unknown replica \"{}\"", ticket.replica)))?;
         let source = state.source(&ticket.source);
-        let source = source.map_err(|refusal| unknown(refusal.to_string()))?;
+        let source = source.map_err(|rejection| unknown(rejection.to_string()))?;
         if replica.source != source.name {
-            let what = format!("{} is not a replica of {}", replica.name, source.name);
-            return Err(unknown(what));
+            let message = format!("{} is not a replica of {}", replica.name, source.name);
+            return Err(unknown(message));
         }
         let target = ReadTarget {
             replica: replica.into_owned(),
             source: source.clone(),
         };
-        let order = RangeOrder {
+        let order = RangeSpec {
             dump: ticket.dump,
             heap: ticket.heap,
             extent: ticket.extent,

@@ -12,12 +12,12 @@ use std::{
 use pgcapture_engine::{
     cluster::State,
     codes,
-    dump::schedule::{NODE_SEATS_MAX, NodeReach, Setback},
+    dump::schedule::{NODE_RANGES_MAX, NodeReach, RangeFailure},
 };
 use tokio::{sync::watch, time::Instant};
 use tokio_util::sync::CancellationToken;
 
-use super::{DumpError, GivenUp, RangeRemedy, RowReader};
+use super::{DumpError, GiveUpReason, RangeRetryPolicy, RowReader};
 use crate::{
     consensus::{Consensus, ProposeError},
     cursors::SubscriptionId,
@@ -32,7 +32,7 @@ pub struct ReaderNode {
     /// The node's name. Empty on a single node.
     pub name: String,
     /// Maximum number of ranges that the node reads concurrently.
-    pub seats: u32,
+    pub permits: u32,
     /// The dump sources that other nodes can read. Maintained while this node is the leader.
     pub others: watch::Receiver<OtherNodes>,
 }
@@ -40,10 +40,10 @@ pub struct ReaderNode {
 impl ReaderNode {
     /// Returns the configuration for a single node.
     #[must_use]
-    pub fn alone() -> Self {
+    pub fn single_node() -> Self {
         Self {
             name: String::new(),
-            seats: NODE_SEATS_MAX,
+            permits: NODE_RANGES_MAX,
             // The channel is already closed, so callers do not wait.
             others: watch::channel(OtherNodes::default()).1,
         }
@@ -58,7 +58,7 @@ pub(super) struct Hub {
     /// Changes whenever a range may be available to pull.
     changes: watch::Sender<u64>,
     /// Subscriptions with an active dump. Other subscriptions need not query the controller.
-    asking: watch::Sender<Arc<BTreeSet<SubscriptionId>>>,
+    active_subscriptions: watch::Sender<Arc<BTreeSet<SubscriptionId>>>,
     /// Dump sources that this node may currently read from.
     readable: watch::Sender<Arc<BTreeSet<String>>>,
     /// The highest ticket number issued, across controller restarts.
@@ -81,7 +81,7 @@ impl Hub {
             consensus,
             reader,
             changes: watch::Sender::new(0),
-            asking: watch::Sender::default(),
+            active_subscriptions: watch::Sender::default(),
             readable: watch::Sender::default(),
             last_ticket: AtomicU64::new(0),
             lost: Mutex::default(),
@@ -112,12 +112,12 @@ impl Hub {
         self.changes.send_modify(|number| *number += 1);
     }
 
-    pub(super) fn is_asking(&self, id: &SubscriptionId) -> bool {
-        self.asking.borrow().contains(id)
+    pub(super) fn has_active_dump(&self, id: &SubscriptionId) -> bool {
+        self.active_subscriptions.borrow().contains(id)
     }
 
-    pub(super) fn set_asking(&self, asking: BTreeSet<SubscriptionId>) {
-        self.asking.send_if_modified(|known| {
+    pub(super) fn set_active_subscriptions(&self, asking: BTreeSet<SubscriptionId>) {
+        self.active_subscriptions.send_if_modified(|known| {
             let is_new = **known != asking;
             if is_new {
                 *known = Arc::new(asking);
@@ -146,7 +146,7 @@ impl Hub {
     /// Removes dump sources that are no longer in the cluster state.
     pub(super) fn forget_replicas(&self, state: &State) {
         self.readable.send_if_modified(|known| {
-            let is_known = |name: &String| state.readable(name).is_some();
+            let is_known = |name: &String| state.dump_source(name).is_some();
             let is_new = !known.iter().all(is_known);
             if is_new {
                 Arc::make_mut(known).retain(is_known);
@@ -164,7 +164,7 @@ impl Hub {
     }
 
     /// Takes back a ticket that never reached its requester.
-    pub(super) fn lose(&self, number: u64) {
+    pub(super) fn return_lost_ticket(&self, number: u64) {
         let mut lost = self.lost.lock().unwrap_or_else(PoisonError::into_inner);
         lost.push(number);
         drop(lost);
@@ -178,55 +178,56 @@ impl Hub {
 }
 
 /// Returns the error for an unavailable controller.
-pub(super) fn away() -> DumpError {
+pub(super) fn unavailable() -> DumpError {
     DumpError {
-        explanation: &codes::dump::CONTROLLER_AWAY,
-        what: "this node's dump controller is restarting, or the node is shutting down".to_owned(),
-        remedy: RangeRemedy::Retry,
+        error_code: &codes::dump::CONTROLLER_UNAVAILABLE,
+        message: "this node's dump controller is restarting, or the node is shutting down"
+            .to_owned(),
+        retry_policy: RangeRetryPolicy::Retry,
     }
 }
 
 impl From<ProposeError> for DumpError {
     fn from(error: ProposeError) -> Self {
-        use pgcapture_engine::cluster::Refusal;
-        let what = error.to_string();
-        let (explanation, remedy) = match &error {
+        use pgcapture_engine::cluster::Rejection;
+        let message = error.to_string();
+        let (error_code, retry_policy) = match &error {
             ProposeError::Store { .. } | ProposeError::Unavailable { .. } => {
-                (&codes::dump::NOT_KEPT, RangeRemedy::Retry)
+                (&codes::dump::PROGRESS_NOT_SAVED, RangeRetryPolicy::Retry)
             }
             ProposeError::TooLarge { .. } | ProposeError::StateFull { .. } => {
-                (error.explanation(), RangeRemedy::Fail)
+                (error.error_code(), RangeRetryPolicy::Fail)
             }
-            ProposeError::Refused(refusal) => {
-                let explanation = match refusal {
-                    Refusal::Dump(refusal) => refusal.explanation(),
-                    Refusal::Replica(refusal) => refusal.explanation(),
-                    Refusal::Upgrade(refusal) => refusal.explanation(),
-                    Refusal::UnknownSource { .. }
-                    | Refusal::SourceExists { .. }
-                    | Refusal::StreamTaken { .. }
-                    | Refusal::SlotTaken { .. }
-                    | Refusal::InvalidName(_)
-                    | Refusal::EpochMoved { .. }
-                    | Refusal::NodeExists { .. }
-                    | Refusal::NodeNumber { .. }
-                    | Refusal::TooManyNodes
-                    | Refusal::TooManySources
-                    | Refusal::Protocol { .. }
-                    | Refusal::LogTaken { .. } => &codes::dump::BAD_REQUEST,
+            ProposeError::Rejected(rejection) => {
+                let error_code = match rejection {
+                    Rejection::Dump(rejection) => rejection.error_code(),
+                    Rejection::Replica(rejection) => rejection.error_code(),
+                    Rejection::Upgrade(rejection) => rejection.error_code(),
+                    Rejection::UnknownSource { .. }
+                    | Rejection::SourceExists { .. }
+                    | Rejection::StreamTaken { .. }
+                    | Rejection::SlotTaken { .. }
+                    | Rejection::InvalidName(_)
+                    | Rejection::EpochMoved { .. }
+                    | Rejection::NodeExists { .. }
+                    | Rejection::NodeNumber { .. }
+                    | Rejection::TooManyNodes
+                    | Rejection::TooManySources
+                    | Rejection::Protocol { .. }
+                    | Rejection::LogTaken { .. } => &codes::dump::BAD_REQUEST,
                 };
-                (explanation, RangeRemedy::Fail)
+                (error_code, RangeRetryPolicy::Fail)
             }
         };
         Self {
-            explanation,
-            what,
-            remedy,
+            error_code,
+            message,
+            retry_policy,
         }
     }
 }
 
-impl GivenUp {
+impl GiveUpReason {
     /// Returns the stable lower-case name.
     pub(crate) const fn as_str(&self) -> &'static str {
         match self {
@@ -239,25 +240,25 @@ impl GivenUp {
     }
 }
 
-impl From<GivenUp> for Setback {
-    fn from(reason: GivenUp) -> Self {
+impl From<GiveUpReason> for RangeFailure {
+    fn from(reason: GiveUpReason) -> Self {
         match reason {
-            GivenUp::Disconnected => Self::Disconnected,
-            GivenUp::TooOld => {
+            GiveUpReason::Disconnected => Self::Disconnected,
+            GiveUpReason::TooOld => {
                 Self::TooOld("timed out waiting for a recent enough snapshot".to_owned())
             }
-            GivenUp::Requeued(reason) => Self::Consumer(format!("requeued: {reason}")),
-            GivenUp::Stalled => Self::Consumer(
+            GiveUpReason::Requeued(reason) => Self::Consumer(format!("requeued: {reason}")),
+            GiveUpReason::Stalled => Self::Consumer(
                 "timed out waiting for the consumer to receive or acknowledge rows".to_owned(),
             ),
-            GivenUp::Failed(error) => match error.remedy {
-                RangeRemedy::Retry if is_late(&error) => {
-                    Self::TooOld(format!("{}: {error}", error.explanation.code))
+            GiveUpReason::Failed(error) => match error.retry_policy {
+                RangeRetryPolicy::Retry if is_late(&error) => {
+                    Self::TooOld(format!("{}: {error}", error.error_code.code))
                 }
-                RangeRemedy::Retry => Self::Unread(error.into()),
-                RangeRemedy::Elsewhere => Self::NodeLost(error.to_string()),
-                RangeRemedy::Replan => Self::Rewritten(error.what),
-                RangeRemedy::Fail => Self::Final(error.into()),
+                RangeRetryPolicy::Retry => Self::ReadError(error.into()),
+                RangeRetryPolicy::OtherNode => Self::NodeLost(error.to_string()),
+                RangeRetryPolicy::Replan => Self::Rewritten(error.message),
+                RangeRetryPolicy::Fail => Self::Permanent(error.into()),
             },
         }
     }
@@ -267,17 +268,17 @@ impl From<GivenUp> for Setback {
 /// every range, not just this one.
 fn is_late(error: &DumpError) -> bool {
     let late = [
-        &codes::existing_rows::REPLICA_BEHIND,
+        &codes::existing_rows::REPLICA_LAGGING,
         &codes::existing_rows::SNAPSHOT_WAITS,
     ];
-    late.iter().any(|late| late.code == error.explanation.code)
+    late.iter().any(|late| late.code == error.error_code.code)
 }
 
 impl From<DumpError> for pgcapture_engine::cluster::TableFailure {
     fn from(error: DumpError) -> Self {
         Self {
-            code: error.explanation.code.to_owned(),
-            text: error.what,
+            code: error.error_code.code.to_owned(),
+            text: error.message,
         }
     }
 }

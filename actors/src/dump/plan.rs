@@ -6,12 +6,12 @@
 use std::collections::BTreeMap;
 
 use pgcapture_engine::{
-    cluster::{DumpOptions, PlannedTable, WantedPages},
+    cluster::{DumpOptions, PageSelection, PlannedTable},
     codes,
     dump::{PageRange, TableName},
 };
 
-use super::{DumpError, FoundTable, RangeRemedy, TablesFound};
+use super::{DumpError, RangeRetryPolicy, ResolvedTable, ResolvedTables};
 use crate::cursors::SubscriptionId;
 
 /// A request to create a dump.
@@ -47,7 +47,7 @@ pub struct ScheduledRange {
 /// the first table that cannot be dumped as requested.
 pub(super) fn tables(
     requests: &[TableRequest],
-    found: TablesFound,
+    found: ResolvedTables,
 ) -> Result<Vec<PlannedTable>, DumpError> {
     let tables = without_problems(found)?;
     let mut by_hand: BTreeMap<String, Vec<PageRange>> = BTreeMap::new();
@@ -67,7 +67,7 @@ pub(super) fn tables(
 /// be dumped as requested.
 pub(super) fn scheduled(
     ranges: &[ScheduledRange],
-    found: TablesFound,
+    found: ResolvedTables,
 ) -> Result<Vec<PlannedTable>, DumpError> {
     let tables = without_problems(found)?;
     let mut by_hand: BTreeMap<String, Vec<PageRange>> = BTreeMap::new();
@@ -98,25 +98,25 @@ pub(super) fn names(ranges: &[ScheduledRange]) -> Vec<String> {
     names
 }
 
-fn without_problems(found: TablesFound) -> Result<Vec<FoundTable>, DumpError> {
+fn without_problems(found: ResolvedTables) -> Result<Vec<ResolvedTable>, DumpError> {
     let count = found.problems.len();
     let mut problems = found.problems.into_iter();
     let Some(mut first) = problems.next() else {
         if found.tables.is_empty() {
             let what = "no table matches the request".to_owned();
-            return Err(refused(&codes::dump::BAD_REQUEST, what));
+            return Err(rejected(&codes::dump::BAD_REQUEST, what));
         }
         return Ok(found.tables);
     };
     if count > 1 {
-        first.what = format!("{}; and {} more cannot be dumped", first.what, count - 1);
+        first.message = format!("{}; and {} more cannot be dumped", first.message, count - 1);
     }
     Err(first)
 }
 
 /// Plans each table, removing its page ranges from `by_hand`.
 fn plan(
-    tables: Vec<FoundTable>,
+    tables: Vec<ResolvedTable>,
     by_hand: &mut BTreeMap<String, Vec<PageRange>>,
     ends_matter: bool,
 ) -> Result<Vec<PlannedTable>, DumpError> {
@@ -131,9 +131,9 @@ fn plan(
             Some(ranges) => {
                 let end = ends_matter.then_some(table.layout.pages_end);
                 check(&table.heap.name, &ranges, end)?;
-                WantedPages::Ranges(ranges)
+                PageSelection::Ranges(ranges)
             }
-            None => WantedPages::Whole,
+            None => PageSelection::Whole,
         };
         plans.push(PlannedTable {
             heap: table.heap,
@@ -152,7 +152,7 @@ fn check(table: &TableName, ranges: &[PageRange], end: Option<u32>) -> Result<()
                 "invalid page range {}-{} of {table}: the first page is after the last",
                 pages.first, pages.last
             );
-            return Err(refused(&codes::dump::PAGES_BACKWARDS, what));
+            return Err(rejected(&codes::dump::PAGES_BACKWARDS, what));
         }
         // Allow the first page of an empty table, which is about to get one.
         if let Some(end) = end.filter(|end| pages.first >= (*end).max(1)) {
@@ -160,7 +160,7 @@ fn check(table: &TableName, ranges: &[PageRange], end: Option<u32>) -> Result<()
                 "pages {pages} are beyond the end of {table}, which has {end} pages, numbered \
                  from 0"
             );
-            return Err(refused(&codes::dump::PAGES_BEYOND_END, what));
+            return Err(rejected(&codes::dump::PAGES_BEYOND_END, what));
         }
     }
     Ok(())
@@ -171,14 +171,14 @@ fn not_one_heap(name: &str) -> DumpError {
         "page ranges require a single table with its own storage, and \"{name}\" is not one: specify \
          schema.table, and list each partition of a partitioned table separately"
     );
-    refused(&codes::dump::BAD_REQUEST, what)
+    rejected(&codes::dump::BAD_REQUEST, what)
 }
 
-fn refused(explanation: &'static codes::Explanation, what: String) -> DumpError {
+fn rejected(error_code: &'static codes::ErrorCode, message: String) -> DumpError {
     DumpError {
-        explanation,
-        what,
-        remedy: RangeRemedy::Fail,
+        error_code,
+        message,
+        retry_policy: RangeRetryPolicy::Fail,
     }
 }
 
@@ -195,8 +195,8 @@ mod tests {
         }
     }
 
-    fn found(tables: &[(&str, u32, u32)]) -> TablesFound {
-        let table = |(table, oid, pages_end): &(&str, u32, u32)| FoundTable {
+    fn found(tables: &[(&str, u32, u32)]) -> ResolvedTables {
+        let table = |(table, oid, pages_end): &(&str, u32, u32)| ResolvedTable {
             heap: Heap {
                 name: name(table),
                 label: name(table),
@@ -210,7 +210,7 @@ mod tests {
             has_toast: table.starts_with("wide"),
             sharing: Default::default(),
         };
-        TablesFound {
+        ResolvedTables {
             tables: tables.iter().map(table).collect(),
             problems: Vec::new(),
         }
@@ -241,10 +241,10 @@ mod tests {
         let tables_found = found(&[("orders", 1, 10), ("wide", 2, 5), ("orders", 1, 10)]);
         let planned = tables(&requests, tables_found).unwrap();
         assert_eq!(planned.len(), 2, "one heap, one table");
-        let wanted = WantedPages::Ranges(ranges(&[(0, 4), (3, 500), (9, 9)]));
+        let wanted = PageSelection::Ranges(ranges(&[(0, 4), (3, 500), (9, 9)]));
         assert_eq!(planned[0].wanted, wanted);
         assert!(!planned[0].needs_sweep);
-        assert_eq!(planned[1].wanted, WantedPages::Whole);
+        assert_eq!(planned[1].wanted, PageSelection::Whole);
         assert!(planned[1].needs_sweep, "its changes may leave values out");
     }
 
@@ -259,7 +259,7 @@ mod tests {
         ] {
             let requests = [request("public.orders", &[pages])];
             let planned = tables(&requests, found(&[("orders", 1, pages_end)]));
-            let found_code = planned.err().map(|error| error.explanation.code);
+            let found_code = planned.err().map(|error| error.error_code.code);
             assert_eq!(found_code, code, "{pages:?} of {pages_end}");
         }
     }
@@ -269,30 +269,30 @@ mod tests {
         for pattern in ["public.*", "public.partitioned", "orders"] {
             let requests = [request(pattern, &[(0, 1)])];
             let error = tables(&requests, found(&[("orders", 1, 10)])).unwrap_err();
-            assert_eq!(error.explanation.code, "PGC-E07");
-            assert!(error.what.contains(pattern), "{}", error.what);
+            assert_eq!(error.error_code.code, "PGC-E07");
+            assert!(error.message.contains(pattern), "{}", error.message);
         }
     }
 
     #[test]
     fn what_the_replica_says_is_wrong_is_passed_on() {
         let problem = || DumpError {
-            explanation: &existing_rows::NO_SELECT,
-            what: "the role may not read table public.secret".to_owned(),
-            remedy: RangeRemedy::Fail,
+            error_code: &existing_rows::NO_SELECT,
+            message: "the role may not read table public.secret".to_owned(),
+            retry_policy: RangeRetryPolicy::Fail,
         };
-        let with_problems = |problems| TablesFound {
+        let with_problems = |problems| ResolvedTables {
             problems,
             ..found(&[("orders", 1, 10)])
         };
         let requests = [request("public.*", &[])];
         let error = tables(&requests, with_problems(vec![problem()])).unwrap_err();
-        assert_eq!(error.explanation.code, "PGC-E28");
+        assert_eq!(error.error_code.code, "PGC-E28");
         let three = vec![problem(), problem(), problem()];
         let error = tables(&requests, with_problems(three)).unwrap_err();
-        assert!(error.what.ends_with("and 2 more cannot be dumped"));
+        assert!(error.message.ends_with("and 2 more cannot be dumped"));
         let error = tables(&requests, found(&[])).unwrap_err();
-        assert_eq!(error.explanation.code, "PGC-E07");
+        assert_eq!(error.error_code.code, "PGC-E07");
     }
 
     #[test]
@@ -309,12 +309,12 @@ mod tests {
         ];
         assert_eq!(names(&schedule), ["public.b", "public.a"]);
         let planned = scheduled(&schedule, found(&[("a", 1, 0), ("b", 2, 10)])).unwrap();
-        let wanted = WantedPages::Ranges(ranges(&[(0, 9), (10, 5_000), (6_000, 6_001)]));
+        let wanted = PageSelection::Ranges(ranges(&[(0, 9), (10, 5_000), (6_000, 6_001)]));
         assert_eq!(planned[1].wanted, wanted);
 
         let partitioned = scheduled(&schedule, found(&[("b", 2, 10), ("leaf", 3, 1)]));
-        assert!(partitioned.unwrap_err().what.contains("public.a"));
+        assert!(partitioned.unwrap_err().message.contains("public.a"));
         let backwards = scheduled(&[range("b", 5, 1)], found(&[("b", 2, 10)]));
-        assert_eq!(backwards.unwrap_err().explanation.code, "PGC-E02");
+        assert_eq!(backwards.unwrap_err().error_code.code, "PGC-E02");
     }
 }

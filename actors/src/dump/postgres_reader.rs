@@ -17,12 +17,12 @@ use pgcapture_engine::{
 };
 
 use super::{
-    DumpError, FoundTable, OpenedRows, RangeOrder, RangeRemedy, ReadTarget, RowBatch, RowReader,
-    RowSource, TablesFound,
+    DumpError, OpenedRows, RangeRetryPolicy, RangeSpec, ReadTarget, ResolvedTable, ResolvedTables,
+    RowBatch, RowReader, RowSource,
 };
 use crate::postgres::{
     Config,
-    dump::{self as postgres, Applied, RangeReader, RangeRequest, ReadLimits, ReplicaOptions},
+    dump::{self as postgres, AppliedLog, RangeReader, RangeRequest, ReadLimits, ReplicaOptions},
 };
 
 /// Resolves the connection settings of a dump source, including the secret that its definition
@@ -39,7 +39,7 @@ pub trait ReplicaConfigs: Debug + Send + Sync {
     fn history(&self, source: &str) -> History;
 
     /// Returns how a logical replica relates to its source.
-    fn applied(&self, target: &ReadTarget) -> Applied;
+    fn applied(&self, target: &ReadTarget) -> AppliedLog;
 }
 
 /// Reads rows from PostgreSQL.
@@ -48,11 +48,11 @@ pub struct PostgresReader {
     configs: Arc<dyn ReplicaConfigs>,
     limits: ReadLimits,
     /// Connection pools by dump source name, at most one per dump source.
-    known: Mutex<BTreeMap<String, Known>>,
+    cache: Mutex<BTreeMap<String, CachedReplica>>,
 }
 
 #[derive(Debug)]
-struct Known {
+struct CachedReplica {
     target: ReadTarget,
     replica: postgres::Replica,
     server: Option<Server>,
@@ -65,7 +65,7 @@ impl PostgresReader {
         Self {
             configs,
             limits,
-            known: Mutex::default(),
+            cache: Mutex::default(),
         }
     }
 
@@ -86,7 +86,7 @@ impl PostgresReader {
             .replica
             .is_logical()
             .then(|| self.configs.applied(target));
-        let is_applied_alike = |known: &&Known| {
+        let is_applied_alike = |known: &&CachedReplica| {
             let both = known
                 .replica
                 .options()
@@ -95,7 +95,7 @@ impl PostgresReader {
                 .zip(applied.as_ref());
             both.is_none_or(|(known, now)| known.is_same(now))
         };
-        let mut known = self.known.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut known = self.cache.lock().unwrap_or_else(PoisonError::into_inner);
         if let Some(known) = known
             .get(name)
             .filter(|known| is_same(&known.target, target) && known.server == server)
@@ -105,9 +105,9 @@ impl PostgresReader {
         }
         let config = self.configs.config(&target.replica);
         let config = config.map_err(|what| DumpError {
-            explanation: &codes::existing_rows::REPLICA_UNREACHABLE,
-            what: format!("replica \"{name}\": {what}"),
-            remedy: RangeRemedy::Retry,
+            error_code: &codes::existing_rows::REPLICA_UNREACHABLE,
+            message: format!("replica \"{name}\": {what}"),
+            retry_policy: RangeRetryPolicy::Retry,
         })?;
         let replica = postgres::Replica::new(ReplicaOptions {
             config,
@@ -121,7 +121,7 @@ impl PostgresReader {
             applied,
         });
         let target = target.clone();
-        let entry = Known {
+        let entry = CachedReplica {
             target,
             replica: replica.clone(),
             server,
@@ -133,7 +133,7 @@ impl PostgresReader {
     /// Drops the pool of an unreachable dump source, so that the next attempt reads the secret
     /// again.
     fn forget(&self, target: &ReadTarget, error: &DumpError) {
-        if error.explanation.code == codes::existing_rows::REPLICA_UNREACHABLE.code {
+        if error.error_code.code == codes::existing_rows::REPLICA_UNREACHABLE.code {
             self.release(&target.replica.name);
         }
     }
@@ -147,13 +147,17 @@ fn is_same(known: &ReadTarget, target: &ReadTarget) -> bool {
 
 #[async_trait]
 impl RowReader for PostgresReader {
-    async fn look(&self, target: &ReadTarget, tables: &[String]) -> Result<TablesFound, DumpError> {
+    async fn resolve_tables(
+        &self,
+        target: &ReadTarget,
+        tables: &[String],
+    ) -> Result<ResolvedTables, DumpError> {
         let replica = self.replica(target)?;
         let planned = replica.plan(tables).await.map_err(DumpError::from);
         let plan = planned.inspect_err(|error| self.forget(target, error))?;
         let position = plan.position;
         let history = self.history(target);
-        let table = |table: postgres::DumpTable| FoundTable {
+        let table = |table: postgres::DumpTable| ResolvedTable {
             layout: TableLayout {
                 filenode: table.heap.filenode,
                 pages_end: table.page_count,
@@ -167,13 +171,13 @@ impl RowReader for PostgresReader {
             sharing: table.sharing,
         };
         let problems = plan.problems.into_iter();
-        Ok(TablesFound {
+        Ok(ResolvedTables {
             tables: plan.tables.into_iter().map(table).collect(),
             problems: problems.map(|problem| problem.error.into()).collect(),
         })
     }
 
-    async fn open(&self, target: &ReadTarget, order: &RangeOrder) -> Result<OpenedRows, DumpError> {
+    async fn open(&self, target: &ReadTarget, order: &RangeSpec) -> Result<OpenedRows, DumpError> {
         let replica = self.replica(target)?;
         let history = self.history(target);
         let request = RangeRequest {
@@ -193,7 +197,7 @@ impl RowReader for PostgresReader {
     }
 
     fn release(&self, replica: &str) {
-        let mut known = self.known.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut known = self.cache.lock().unwrap_or_else(PoisonError::into_inner);
         known.remove(replica);
     }
 

@@ -26,7 +26,11 @@ pub trait RowReader: Debug + Send + Sync {
     ///
     /// [`DumpError`] if the dump source cannot be queried or is not a replica of this source.
     /// Problems with individual tables are listed in the result instead.
-    async fn look(&self, target: &ReadTarget, tables: &[String]) -> Result<TablesFound, DumpError>;
+    async fn resolve_tables(
+        &self,
+        target: &ReadTarget,
+        tables: &[String],
+    ) -> Result<ResolvedTables, DumpError>;
 
     /// Takes a snapshot and opens a range in it. Waits for a lagging dump source, up to the
     /// reader's limits. Cancellation-safe: dropping the future or the result cancels the query on
@@ -35,7 +39,7 @@ pub trait RowReader: Debug + Send + Sync {
     /// # Errors
     ///
     /// [`DumpError`], whose `remedy` is the retry policy for the range.
-    async fn open(&self, target: &ReadTarget, order: &RangeOrder) -> Result<OpenedRows, DumpError>;
+    async fn open(&self, target: &ReadTarget, order: &RangeSpec) -> Result<OpenedRows, DumpError>;
 
     /// Probes the health of a dump source.
     ///
@@ -59,9 +63,9 @@ pub struct ReadTarget {
 
 /// The result of resolving table names and patterns.
 #[derive(Debug, Default)]
-pub struct TablesFound {
+pub struct ResolvedTables {
     /// Readable heaps, ordered by label and name.
-    pub tables: Vec<FoundTable>,
+    pub tables: Vec<ResolvedTable>,
     /// Requested or matched relations that cannot be dumped: missing, a view, not published, or
     /// lacking privileges.
     pub problems: Vec<DumpError>,
@@ -69,7 +73,7 @@ pub struct TablesFound {
 
 /// A heap that can be read.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub struct FoundTable {
+pub struct ResolvedTable {
     pub heap: Heap,
     pub layout: TableLayout,
     /// Whether changes to its rows may omit values because they are TOASTed.
@@ -80,7 +84,7 @@ pub struct FoundTable {
 
 /// The parameters for reading one range.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub struct RangeOrder {
+pub struct RangeSpec {
     pub dump: DumpId,
     pub heap: Heap,
     /// The part of the heap to read.

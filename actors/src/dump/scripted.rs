@@ -18,8 +18,8 @@ use pgcapture_engine::{
 use tokio::sync::{mpsc, oneshot, watch};
 
 use super::{
-    Delivered, DumpError, GivenUp, OpenedRange, ROW_BATCHES_WAITING_MAX, RangeReader, RangeRemedy,
-    RangeSource, RangeTicket, ReadOrder, RowEvent,
+    Delivered, DumpError, GiveUpReason, OpenedRange, ROW_BATCHES_WAITING_MAX, RangeReader,
+    RangeRetryPolicy, RangeSource, RangeTicket, ReadRequest, RowEvent,
 };
 use crate::{
     cursors::SubscriptionId,
@@ -34,9 +34,9 @@ pub struct ScriptedRanges {
     changes: watch::Sender<u64>,
     due: Mutex<VecDeque<(SubscriptionId, RangeTicket)>>,
     opens: mpsc::Sender<Opening>,
-    ends: mpsc::Sender<Ended>,
+    ends: mpsc::Sender<RangeOutcome>,
     /// Tasks that forward rows. Each ends when its rows end.
-    passing: Mutex<Vec<Task<()>>>,
+    forwarders: Mutex<Vec<Task<()>>>,
 }
 
 /// The test's side of a scripted range source.
@@ -44,7 +44,7 @@ pub struct ScriptedRanges {
 pub struct Script {
     pub ranges: Arc<ScriptedRanges>,
     opens: mpsc::Receiver<Opening>,
-    ends: mpsc::Receiver<Ended>,
+    ends: mpsc::Receiver<RangeOutcome>,
     last: u64,
     /// The `parallel` value for the tickets of scheduled ranges.
     pub parallel: u32,
@@ -58,14 +58,14 @@ pub struct Opening {
     pub ticket: RangeTicket,
     /// The snapshot must contain every transaction that commits before this position.
     pub at_least: Lsn,
-    answer: oneshot::Sender<Result<OpenedRange, DumpError>>,
+    response: oneshot::Sender<Result<OpenedRange, DumpError>>,
 }
 
 /// How a range ended. The `u64` is the ticket number.
 #[derive(Debug)]
-pub enum Ended {
+pub enum RangeOutcome {
     Finished(u64, Delivered),
-    GivenUp(u64, GivenUp),
+    GivenUp(u64, GiveUpReason),
     /// Read completely. Reported only by callers that read the range on another node.
     Read(u64),
 }
@@ -80,7 +80,7 @@ pub fn script() -> Script {
         due: Mutex::default(),
         opens: opens_tx,
         ends: ends_tx,
-        passing: Mutex::default(),
+        forwarders: Mutex::default(),
     });
     Script {
         ranges,
@@ -136,7 +136,7 @@ impl Script {
     }
 
     /// Waits until a range has ended.
-    pub async fn ended(&mut self) -> Option<Ended> {
+    pub async fn ended(&mut self) -> Option<RangeOutcome> {
         self.ends.recv().await
     }
 }
@@ -147,18 +147,18 @@ impl Opening {
     pub fn at(self, at: Lsn) -> mpsc::Sender<RowEvent> {
         let (sender, rows) = mpsc::channel(ROW_BATCHES_WAITING_MAX);
         // The requester may have left. The returned sender then reports a closed channel.
-        drop(self.answer.send(Ok(OpenedRange { at, rows })));
+        drop(self.response.send(Ok(OpenedRange { at, rows })));
         sender
     }
 
     /// Fails the request to open the range.
     pub fn fail(self, what: &str) {
-        drop(self.answer.send(Err(failure(what))));
+        drop(self.response.send(Err(failure(what))));
     }
 
     /// Waits until the requester stops waiting for the response.
     pub async fn cancelled(&mut self) {
-        self.answer.closed().await;
+        self.response.closed().await;
     }
 }
 
@@ -166,9 +166,9 @@ impl Opening {
 #[must_use]
 pub fn failure(what: &str) -> DumpError {
     DumpError {
-        explanation: &ROWS_LOST,
-        what: what.to_owned(),
-        remedy: RangeRemedy::Retry,
+        error_code: &ROWS_LOST,
+        message: what.to_owned(),
+        retry_policy: RangeRetryPolicy::Retry,
     }
 }
 
@@ -192,11 +192,11 @@ impl RangeSource for ScriptedRanges {
     }
 
     async fn open(&self, ticket: &RangeTicket, at_least: Lsn) -> Result<OpenedRange, DumpError> {
-        let (answer, opened) = oneshot::channel();
+        let (response, opened) = oneshot::channel();
         let opening = Opening {
             ticket: ticket.clone(),
             at_least,
-            answer,
+            response,
         };
         let gone = |_| failure("the test has ended");
         self.opens.send(opening).await.map_err(|_| gone(()))?;
@@ -204,25 +204,31 @@ impl RangeSource for ScriptedRanges {
     }
 
     async fn finish(&self, ticket: RangeTicket, delivered: Delivered) -> Result<(), DumpError> {
-        let told = self.ends.send(Ended::Finished(ticket.number, delivered));
-        told.await.map_err(|_| failure("the test has ended"))
+        let reported = self
+            .ends
+            .send(RangeOutcome::Finished(ticket.number, delivered));
+        reported.await.map_err(|_| failure("the test has ended"))
     }
 
-    async fn was_read(&self, ticket: &RangeTicket) {
+    async fn mark_read(&self, ticket: &RangeTicket) {
         // The send fails only if the test has already ended.
-        drop(self.ends.send(Ended::Read(ticket.number)).await);
+        drop(self.ends.send(RangeOutcome::Read(ticket.number)).await);
     }
 
-    async fn give_up(&self, ticket: RangeTicket, reason: GivenUp) {
+    async fn give_up(&self, ticket: RangeTicket, reason: GiveUpReason) {
         // The send fails only if the test has already ended.
-        drop(self.ends.send(Ended::GivenUp(ticket.number, reason)).await);
+        drop(
+            self.ends
+                .send(RangeOutcome::GivenUp(ticket.number, reason))
+                .await,
+        );
     }
 }
 
 #[async_trait]
 impl RangeReader for ScriptedRanges {
-    async fn read(&self, order: ReadOrder) -> Result<OpenedRange, DumpError> {
-        let ReadOrder {
+    async fn read(&self, order: ReadRequest) -> Result<OpenedRange, DumpError> {
+        let ReadRequest {
             ticket,
             at_least,
             stop,
@@ -249,7 +255,10 @@ impl RangeReader for ScriptedRanges {
                 () = stop.cancelled() => {}
             }
         });
-        let mut passing = self.passing.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut passing = self
+            .forwarders
+            .lock()
+            .unwrap_or_else(PoisonError::into_inner);
         passing.push(task);
         drop(passing);
         Ok(OpenedRange { at, rows })

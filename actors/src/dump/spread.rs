@@ -13,27 +13,27 @@ use std::{collections::BTreeMap, time::Duration};
 
 use futures_util::future::join_all;
 use pgcapture_engine::{
-    cluster::{DUMP_TABLES_MAX, Pin, PlannedTable, ReplicaKind, TableLayout, WantedPages},
+    cluster::{DUMP_TABLES_MAX, PageSelection, Pin, PlannedTable, ReplicaKind, TableLayout},
     dump::{KeyRange, ReplicaHealth, TableName},
 };
 use tokio::time::timeout;
 
-use super::{DumpError, FoundTable, ReadTarget, TablesFound, hub::Hub, targets};
+use super::{DumpError, ReadTarget, ResolvedTable, ResolvedTables, hub::Hub, targets};
 
 /// Timeout for a logical replica's health probe, so that an unresponsive replica does not delay a
 /// plan that others can serve.
-const HEALTH_MAX: Duration = Duration::from_secs(5);
+const HEALTH_TIMEOUT: Duration = Duration::from_secs(5);
 
 /// The logical replicas that have all requested tables, starting with the one used for planning.
 /// Empty if the plan uses the source's own page layout.
 #[derive(Debug, Default)]
-pub(super) struct Spread(Vec<Holder>);
+pub(super) struct Spread(Vec<ReplicaTables>);
 
 #[derive(Debug)]
-struct Holder {
+struct ReplicaTables {
     replica: String,
     /// Keyed by label, then by name.
-    tables: BTreeMap<TableName, BTreeMap<TableName, FoundTable>>,
+    tables: BTreeMap<TableName, BTreeMap<TableName, ResolvedTable>>,
 }
 
 /// Resolves table names.
@@ -41,12 +41,12 @@ struct Holder {
 /// Page numbers given by the user (`by_hand`) must always mean the same pages. They refer to the
 /// source's pages if a dump source has that layout, and otherwise to the pages of the first logical
 /// replica.
-pub(super) async fn look(
+pub(super) async fn resolve_tables(
     hub: &Hub,
     all: Vec<ReadTarget>,
     names: &[String],
     by_hand: bool,
-) -> Result<(TablesFound, Spread), DumpError> {
+) -> Result<(ResolvedTables, Spread), DumpError> {
     let has_standby = all.iter().any(|it| it.replica.kind == ReplicaKind::Standby);
     let (mut logical, physical): (Vec<_>, Vec<_>) =
         all.into_iter().partition(|it| it.replica.is_logical());
@@ -56,46 +56,46 @@ pub(super) async fn look(
         logical.truncate(1);
     }
     let mut fit = Vec::new();
-    let looks: Vec<_> = logical.iter().map(|it| is_fit(hub, it)).collect();
-    for (target, is_fit) in logical.iter().zip(join_all(looks).await) {
+    let probes: Vec<_> = logical.iter().map(|it| is_healthy(hub, it)).collect();
+    for (target, is_fit) in logical.iter().zip(join_all(probes).await) {
         fit.extend(is_fit.then_some(target));
     }
     if fit.is_empty() && physical.is_empty() {
         // Use the unhealthy replicas. The dump either waits for them or reports the problem.
         fit.extend(&logical);
     }
-    let ask = |target| targets::look(hub, std::slice::from_ref(target), names);
-    let looks: Vec<_> = fit.iter().copied().map(ask).collect();
-    let (mut holders, mut first, mut refusal) = (Vec::new(), None, None);
-    for (target, found) in fit.iter().zip(join_all(looks).await) {
+    let ask = |target| targets::resolve_tables(hub, std::slice::from_ref(target), names);
+    let probes: Vec<_> = fit.iter().copied().map(ask).collect();
+    let (mut holders, mut first, mut rejection) = (Vec::new(), None, None);
+    for (target, found) in fit.iter().zip(join_all(probes).await) {
         match found {
             Ok(found) if found.problems.is_empty() => {
-                holders.push(Holder::new(&target.replica.name, &found));
+                holders.push(ReplicaTables::new(&target.replica.name, &found));
                 first.get_or_insert(found);
             }
-            found => refusal = refusal.or(Some(found)),
+            found => rejection = rejection.or(Some(found)),
         }
     }
-    let found = match (first, refusal) {
+    let found = match (first, rejection) {
         (Some(found), _) => found,
-        (None, Some(refusal)) if physical.is_empty() => refusal?,
-        (None, _) => targets::look(hub, &physical, names).await?,
+        (None, Some(rejection)) if physical.is_empty() => rejection?,
+        (None, _) => targets::resolve_tables(hub, &physical, names).await?,
     };
     Ok((found, Spread(holders)))
 }
 
-async fn is_fit(hub: &Hub, target: &ReadTarget) -> bool {
-    let Ok(Ok(facts)) = timeout(HEALTH_MAX, hub.reader.health(target)).await else {
+async fn is_healthy(hub: &Hub, target: &ReadTarget) -> bool {
+    let Ok(Ok(facts)) = timeout(HEALTH_TIMEOUT, hub.reader.health(target)).await else {
         return false;
     };
     matches!(
-        facts.judge(target.replica.lag_max, None),
+        facts.health(target.replica.lag_max, None),
         ReplicaHealth::Ready { .. }
     )
 }
 
-impl Holder {
-    fn new(replica: &str, found: &TablesFound) -> Self {
+impl ReplicaTables {
+    fn new(replica: &str, found: &ResolvedTables) -> Self {
         let mut tables: BTreeMap<_, BTreeMap<_, _>> = BTreeMap::new();
         for table in &found.tables {
             let heaps = tables.entry(table.heap.label.clone()).or_default();
@@ -105,7 +105,7 @@ impl Holder {
         Self { replica, tables }
     }
 
-    fn find(&self, table: &PlannedTable) -> Option<(&str, &FoundTable)> {
+    fn find(&self, table: &PlannedTable) -> Option<(&str, &ResolvedTable)> {
         let found = self.tables.get(&table.heap.label)?.get(&table.heap.name)?;
         Some((&self.replica, found))
     }
@@ -143,7 +143,7 @@ impl Spread {
             let mut ranges = ranges.into_iter();
             pinned.extend(alike.into_iter().map(|(replica, found)| PlannedTable {
                 heap: found.heap.clone(),
-                wanted: WantedPages::Pinned(Box::new(Pin {
+                wanted: PageSelection::Pinned(Box::new(Pin {
                     replica: replica.to_owned(),
                     ranges: table.wanted.ranges().map(<[_]>::to_vec),
                     keys: ranges.next(),

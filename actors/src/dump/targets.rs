@@ -5,7 +5,7 @@ use pgcapture_engine::{
     codes,
 };
 
-use super::{DumpError, RangeRemedy, ReadTarget, TablesFound, hub::Hub};
+use super::{DumpError, RangeRetryPolicy, ReadTarget, ResolvedTables, hub::Hub};
 
 /// The reason why there is no dump source to query.
 #[derive(Debug)]
@@ -30,25 +30,25 @@ pub(super) fn of_source(
     source: &str,
     first: Option<&str>,
 ) -> Result<Vec<ReadTarget>, TargetError> {
-    let definition = state.source(source).map_err(|refusal| {
+    let definition = state.source(source).map_err(|rejection| {
         TargetError::NoSource(DumpError {
-            explanation: &codes::dump::UNKNOWN_URI,
-            what: refusal.to_string(),
-            remedy: RangeRemedy::Fail,
+            error_code: &codes::dump::UNKNOWN_URI,
+            message: rejection.to_string(),
+            retry_policy: RangeRetryPolicy::Fail,
         })
     })?;
     let target = |replica: &Replica| ReadTarget {
         replica: replica.clone(),
         source: definition.clone(),
     };
-    let replicas = state.all_readable().filter(|it| it.source == source);
+    let replicas = state.dump_sources().filter(|it| it.source == source);
     let mut targets: Vec<_> = replicas.map(|it| target(&it)).collect();
     targets.sort_by_key(|target| Some(target.replica.name.as_str()) != first);
     if targets.is_empty() {
         return Err(TargetError::NoReplica(DumpError {
-            explanation: &codes::dump::NO_REPLICA,
-            what: format!("source \"{source}\" has no replica"),
-            remedy: RangeRemedy::Fail,
+            error_code: &codes::dump::NO_REPLICA,
+            message: format!("source \"{source}\" has no replica"),
+            retry_policy: RangeRetryPolicy::Fail,
         }));
     }
     Ok(targets)
@@ -56,28 +56,28 @@ pub(super) fn of_source(
 
 /// Resolves table names on the first dump source that responds. Returns the last error if none
 /// does.
-pub(super) async fn look(
+pub(super) async fn resolve_tables(
     hub: &Hub,
     targets: &[ReadTarget],
     names: &[String],
-) -> Result<TablesFound, DumpError> {
+) -> Result<ResolvedTables, DumpError> {
     let mut last = None;
     for target in targets {
-        match hub.reader.look(target, names).await {
+        match hub.reader.resolve_tables(target, names).await {
             Ok(found) => return Ok(found),
             Err(error) => {
                 let replica = &target.replica.name;
-                tracing::warn!(replica, %error, code = error.explanation.code, "cannot query a replica");
+                tracing::warn!(replica, %error, code = error.error_code.code, "cannot query a replica");
                 last = Some(DumpError {
-                    what: format!("replica \"{replica}\": {}", error.what),
+                    message: format!("replica \"{replica}\": {}", error.message),
                     ..error
                 });
             }
         }
     }
     Err(last.unwrap_or_else(|| DumpError {
-        explanation: &codes::dump::NO_REPLICA,
-        what: "there is no replica to query".to_owned(),
-        remedy: RangeRemedy::Retry,
+        error_code: &codes::dump::NO_REPLICA,
+        message: "there is no replica to query".to_owned(),
+        retry_policy: RangeRetryPolicy::Retry,
     }))
 }

@@ -3,9 +3,9 @@
 //!
 //! The clock is paused, so timers fire immediately and in order.
 
+mod commands;
 mod faults;
 mod nodes;
-mod orders;
 mod script;
 
 use std::{sync::Arc, time::Duration};
@@ -17,14 +17,14 @@ use pgcapture_engine::{
 };
 use tokio::task::LocalSet;
 
-use self::script::{Agreed, Fault, Script};
+use self::script::{Fault, MemoryConsensus, Script};
 use super::*;
 
 /// A test node: the dump handle, the reader's script and the cluster state.
 struct Node {
     dumps: DumpControllerHandle,
     script: Arc<Script>,
-    agreed: Arc<Agreed>,
+    consensus: Arc<MemoryConsensus>,
 }
 
 impl Node {
@@ -32,31 +32,31 @@ impl Node {
     /// sources.
     async fn start(pages_end: u32, replicas: &[&str]) -> Self {
         let script = Arc::new(Script::new(pages_end));
-        let agreed = Arc::new(Agreed::new(replicas));
+        let agreed = Arc::new(MemoryConsensus::new(replicas));
         let node = Self::on(&script, &agreed);
-        node.until_replicas_were_asked().await;
+        node.wait_for_health_probes().await;
         node
     }
 
-    fn on(script: &Arc<Script>, agreed: &Arc<Agreed>) -> Self {
+    fn on(script: &Arc<Script>, agreed: &Arc<MemoryConsensus>) -> Self {
         let reader: Arc<dyn RowReader> = Arc::clone(script) as _;
         let consensus: Arc<dyn crate::consensus::Consensus> = Arc::clone(agreed) as _;
         Self {
             dumps: DumpControllerHandle::start(consensus, reader),
             script: Arc::clone(script),
-            agreed: Arc::clone(agreed),
+            consensus: Arc::clone(agreed),
         }
     }
 
     /// Kills the node and restarts it from the cluster state.
     async fn kill(self) -> Self {
         self.dumps.kill();
-        let node = Self::on(&self.script, &self.agreed);
-        node.until_replicas_were_asked().await;
+        let node = Self::on(&self.script, &self.consensus);
+        node.wait_for_health_probes().await;
         node
     }
 
-    async fn until_replicas_were_asked(&self) {
+    async fn wait_for_health_probes(&self) {
         let mut changes = self.dumps.changes();
         loop {
             let replicas = self.dumps.replicas().await.unwrap();
@@ -109,8 +109,8 @@ impl Node {
     /// Serves ranges like a session until the dump ends. Returns the finished extents.
     async fn serve(&self, id: DumpId) -> Vec<Extent> {
         let mut extents = Vec::new();
-        let mut state = self.agreed.state();
-        while !state.borrow_and_update().dumps[&id].is_over() {
+        let mut state = self.consensus.state();
+        while !state.borrow_and_update().dumps[&id].has_ended() {
             let ticket = tokio::select! {
                 ticket = self.pull() => ticket,
                 changed = state.changed() => {
@@ -125,14 +125,18 @@ impl Node {
                         extents.push(extent);
                     }
                 }
-                Err(error) => self.dumps.give_up(ticket, GivenUp::Failed(error)).await,
+                Err(error) => {
+                    self.dumps
+                        .give_up(ticket, GiveUpReason::Failed(error))
+                        .await
+                }
             }
         }
         extents
     }
 
     fn dump(&self, id: DumpId) -> Arc<pgcapture_engine::cluster::Dump> {
-        Arc::clone(&self.agreed.state().borrow().dumps[&id])
+        Arc::clone(&self.consensus.state().borrow().dumps[&id])
     }
 
     fn state_of(&self, id: DumpId) -> DumpState {
@@ -210,7 +214,7 @@ async fn a_consumer_that_comes_later_gets_the_rows_then() {
         let node = Node::start(8, &["r1"]).await;
         let id = node.create().await;
         let status = node.dumps.status(id).await.unwrap();
-        let waits = Some(pgcapture_engine::dump::WaitsFor::Consumer);
+        let waits = Some(pgcapture_engine::dump::WaitReason::Consumer);
         assert_eq!(status.waits_for, waits);
         tokio::time::sleep(Duration::from_hours(1)).await;
         node.serve(id).await;
@@ -242,10 +246,10 @@ async fn whenever_the_node_dies_what_was_recorded_never_runs_again() {
             let mut node = Node::start(20, &["r1"]).await;
             let id = node.create().await;
             let mut recorded: Vec<Extent> = Vec::new();
-            while !node.dump(id).is_over() {
+            while !node.dump(id).has_ended() {
                 let mut steps_left = step;
                 // Each run must be able to finish at least one range, or the dump would never end.
-                while !node.dump(id).is_over() {
+                while !node.dump(id).has_ended() {
                     let ticket = node.pull().await;
                     let extent = ticket.extent;
                     assert!(!recorded.contains(&extent), "{extent} ran again");
@@ -261,7 +265,7 @@ async fn whenever_the_node_dies_what_was_recorded_never_runs_again() {
                     node.finish(ticket, row_count).await.unwrap();
                     recorded.push(extent);
                 }
-                if node.dump(id).is_over() {
+                if node.dump(id).has_ended() {
                     break;
                 }
                 node = node.kill().await;
@@ -295,8 +299,8 @@ async fn ten_thousand_ranges_given_by_hand_come_each_once() {
             .collect();
         let id = node.dumps.schedule("shop", &shop(), &ranges).await.unwrap();
         let mut count = 0;
-        let begun = node.agreed.proposal_count();
-        while !node.dump(id).is_over() {
+        let begun = node.consensus.proposal_count();
+        while !node.dump(id).has_ended() {
             // An empty pull returns immediately, so yield to let other tasks run.
             tokio::task::yield_now().await;
             let tickets = [
@@ -314,7 +318,7 @@ async fn ten_thousand_ranges_given_by_hand_come_each_once() {
             count += first + second;
         }
         assert_eq!(count, 10_001, "with the sweep");
-        assert!(node.agreed.proposal_count() - begun <= 10_001);
+        assert!(node.consensus.proposal_count() - begun <= 10_001);
         assert_eq!(node.dump(id).tables[0].done.ranges().len(), 1);
     })
     .await;

@@ -15,7 +15,7 @@ use futures_util::future::BoxFuture;
 use pgcapture_engine::{
     cluster::{DumpState, Replica, State},
     codes,
-    dump::schedule::NODE_SEATS_MAX,
+    dump::schedule::NODE_RANGES_MAX,
 };
 use tokio::{
     sync::{oneshot, watch},
@@ -24,10 +24,10 @@ use tokio::{
 use tokio_util::sync::CancellationToken;
 
 use super::{
-    DumpError, OpenedRange, RangeOrder, RangeRemedy, ReadTarget,
-    controller::{self, ReplicaSeen},
-    dumper::{Dumper, Reading, Seat},
-    hub::{Hub, away},
+    DumpError, OpenedRange, RangeRetryPolicy, RangeSpec, ReadTarget,
+    controller::{self, ReplicaProbed},
+    dumper::{Dumper, Permit, ReadTask},
+    hub::{Hub, unavailable},
 };
 use crate::supervise::{Alive, Task, TaskKind, spawn, supervise};
 
@@ -35,14 +35,14 @@ use crate::supervise::{Alive, Task, TaskKind, spawn, supervise};
 const WORKER_MAILBOX: usize = 256;
 
 /// Delay before restarting a worker that panicked.
-const REBUILD_PAUSE: Duration = Duration::from_millis(100);
+const RESTART_DELAY: Duration = Duration::from_millis(100);
 
 /// Interval between health probes of a dump source while dumps read from it.
 const HEALTH_INTERVAL: Duration = Duration::from_secs(1);
 
 /// Number of `HEALTH_INTERVAL`s between probes while no dump reads from the dump source. Frequent
 /// enough for status output.
-const IDLE_LOOKS: u32 = 10;
+const IDLE_PROBE_INTERVALS: u32 = 10;
 
 /// A dump source that does not respond to a health probe within this time is not used for reads.
 const HEALTH_TIMEOUT: Duration = Duration::from_secs(5);
@@ -50,7 +50,7 @@ const HEALTH_TIMEOUT: Duration = Duration::from_secs(5);
 /// How often to check for added and removed dump sources.
 const SYNC_INTERVAL: Duration = Duration::from_millis(500);
 
-pub(super) fn start(hub: &Arc<Hub>, controller: &controller::Door) -> Door {
+pub(super) fn start(hub: &Arc<Hub>, controller: &controller::ControllerHandle) -> WorkerHandle {
     let (shared, controller) = (Arc::clone(hub), controller.clone());
     let dumper_count = Arc::new(AtomicU32::new(0));
     let build = move |alive| DumpWorker {
@@ -61,40 +61,40 @@ pub(super) fn start(hub: &Arc<Hub>, controller: &controller::Door) -> Door {
         _alive: alive,
     };
     let stopping = hub.stopping();
-    Door {
-        addr: supervise("dump_worker", build, REBUILD_PAUSE, stopping),
+    WorkerHandle {
+        addr: supervise("dump_worker", build, RESTART_DELAY, stopping),
     }
 }
 
 /// A handle to the worker that stays valid across restarts.
 #[derive(Clone, Debug)]
-pub(super) struct Door {
+pub(super) struct WorkerHandle {
     addr: watch::Receiver<Option<Addr<DumpWorker>>>,
 }
 
-impl Door {
+impl WorkerHandle {
     /// Starts reading a range and waits until it is open. Dropping the future or the result cancels
     /// the read.
     pub(super) async fn open(
         &self,
         target: ReadTarget,
-        order: RangeOrder,
+        order: RangeSpec,
         (stop, on_read): (CancellationToken, BoxFuture<'static, ()>),
     ) -> Result<OpenedRange, DumpError> {
         let mut addr = self.addr.clone();
         let found = addr.wait_for(Option::is_some).await;
-        let found = found.map_err(|_| away())?.clone();
-        let worker = found.ok_or_else(away)?;
-        let (answer, opened) = oneshot::channel();
+        let found = found.map_err(|_| unavailable())?.clone();
+        let worker = found.ok_or_else(unavailable)?;
+        let (response, opened) = oneshot::channel();
         let order = OpenRange {
             target,
             order,
-            answer,
+            response,
             stop,
             on_read,
         };
         worker.send(order).await.map_err(|error| match error {
-            MailboxError::Closed | MailboxError::Timeout => away(),
+            MailboxError::Closed | MailboxError::Timeout => unavailable(),
         })??;
         opened.await.unwrap_or_else(|_| Err(died()))
     }
@@ -103,15 +103,15 @@ impl Door {
 /// Returns the error for a reader that ended without a result.
 pub(super) fn died() -> DumpError {
     DumpError {
-        explanation: &codes::dump::READER_DIED,
-        what: "the reader of the range ended without a result".to_owned(),
-        remedy: RangeRemedy::Retry,
+        error_code: &codes::dump::READER_DIED,
+        message: "the reader of the range ended without a result".to_owned(),
+        retry_policy: RangeRetryPolicy::Retry,
     }
 }
 
 pub(super) struct DumpWorker {
     hub: Arc<Hub>,
-    controller: controller::Door,
+    controller: controller::ControllerHandle,
     /// Number of running dumpers. Shared across worker restarts.
     dumper_count: Arc<AtomicU32>,
     /// One probe task per dump source, with the definition that it was started for.
@@ -136,13 +136,13 @@ impl Actor for DumpWorker {
 }
 
 /// Command: read a range. Responds once the request is accepted. The opened range is returned
-/// through `answer`.
+/// through `response`.
 #[derive(Message)]
 #[rtype(result = "Result<(), DumpError>")]
 struct OpenRange {
     target: ReadTarget,
-    order: RangeOrder,
-    answer: oneshot::Sender<Result<OpenedRange, DumpError>>,
+    order: RangeSpec,
+    response: oneshot::Sender<Result<OpenedRange, DumpError>>,
     stop: CancellationToken,
     on_read: BoxFuture<'static, ()>,
 }
@@ -151,21 +151,23 @@ impl Handler<OpenRange> for DumpWorker {
     type Result = Result<(), DumpError>;
 
     fn handle(&mut self, order: OpenRange, _: &mut Self::Context) -> Self::Result {
-        let seat = Seat::take(&self.dumper_count).ok_or_else(|| DumpError {
-            explanation: &codes::dump::CONTROLLER_AWAY,
-            what: format!("this node is already reading the maximum of {NODE_SEATS_MAX} ranges"),
-            remedy: RangeRemedy::Elsewhere,
+        let permit = Permit::take(&self.dumper_count).ok_or_else(|| DumpError {
+            error_code: &codes::dump::CONTROLLER_UNAVAILABLE,
+            message: format!(
+                "this node is already reading the maximum of {NODE_RANGES_MAX} ranges"
+            ),
+            retry_policy: RangeRetryPolicy::OtherNode,
         })?;
-        let reading = Reading {
+        let reading = ReadTask {
             reader: Arc::clone(&self.hub.reader),
             target: order.target,
             order: order.order,
-            answer: order.answer,
+            response: order.response,
             on_read: order.on_read,
             stop: order.stop,
             stopping: self.hub.stopping(),
         };
-        Dumper::new(reading, seat).start();
+        Dumper::new(reading, permit).start();
         Ok(())
     }
 }
@@ -175,18 +177,18 @@ impl DumpWorker {
     fn watch_replicas(&mut self) {
         let state = self.hub.state();
         self.watches.retain(|name, (definition, task)| {
-            let is_same = state.readable(name).as_deref() == Some(&*definition);
+            let is_same = state.dump_source(name).as_deref() == Some(&*definition);
             if !is_same {
                 self.hub.reader.release(name);
             }
             is_same && !task.is_finished()
         });
-        for replica in state.all_readable() {
+        for replica in state.dump_sources() {
             let (name, replica) = (&replica.name, &*replica);
             if self.watches.contains_key(name) {
                 continue;
             }
-            let asking = ask(
+            let asking = probe_health(
                 Arc::clone(&self.hub),
                 self.controller.clone(),
                 replica.clone(),
@@ -198,7 +200,7 @@ impl DumpWorker {
 }
 
 /// Probes the health of a dump source in a loop.
-async fn ask(hub: Arc<Hub>, controller: controller::Door, replica: Replica) {
+async fn probe_health(hub: Arc<Hub>, controller: controller::ControllerHandle, replica: Replica) {
     let stopping = hub.stopping();
     loop {
         let state = hub.state();
@@ -210,37 +212,37 @@ async fn ask(hub: Arc<Hub>, controller: controller::Door, replica: Replica) {
             source: source.clone(),
         };
         let asked = timeout(HEALTH_TIMEOUT, hub.reader.health(&target)).await;
-        let event = ReplicaSeen {
+        let event = ReplicaProbed {
             replica: replica.name.clone(),
             lag_max: replica.lag_max,
-            seen: asked.unwrap_or_else(|_| Err(silent())),
+            result: asked.unwrap_or_else(|_| Err(health_timeout_error())),
         };
         // A controller that is restarting gets the result of the next probe.
         drop(controller.send(event).await);
-        for _ in 0..IDLE_LOOKS {
+        for _ in 0..IDLE_PROBE_INTERVALS {
             tokio::select! {
                 () = stopping.cancelled() => return,
                 () = sleep(HEALTH_INTERVAL) => {}
             }
-            if is_read(&hub.state(), &replica.source) {
+            if has_active_dump(&hub.state(), &replica.source) {
                 break;
             }
         }
     }
 }
 
-fn is_read(state: &State, source: &str) -> bool {
+fn has_active_dump(state: &State, source: &str) -> bool {
     let mut dumps = state.dumps.values();
     dumps.any(|dump| dump.source == source && dump.state == DumpState::Active)
 }
 
-fn silent() -> DumpError {
+fn health_timeout_error() -> DumpError {
     DumpError {
-        explanation: &codes::existing_rows::REPLICA_UNREACHABLE,
-        what: format!(
+        error_code: &codes::existing_rows::REPLICA_UNREACHABLE,
+        message: format!(
             "the replica's health check timed out after {} s",
             HEALTH_TIMEOUT.as_secs()
         ),
-        remedy: RangeRemedy::Retry,
+        retry_policy: RangeRetryPolicy::Retry,
     }
 }

@@ -15,7 +15,7 @@ use tokio::sync::watch;
 
 use super::{
     error::{CaptureError, EndReason},
-    hub::{EndSession, Hub, Seat},
+    hub::{EndSession, Hub, SessionPermit},
     report,
     session::{self, Session},
 };
@@ -31,31 +31,31 @@ const GATEWAY_MAILBOX: usize = 256;
 const SESSION_MAILBOX: usize = 2;
 
 /// Delay before restarting a gateway that panicked.
-const REBUILD_PAUSE: Duration = Duration::from_millis(100);
+const RESTART_DELAY: Duration = Duration::from_millis(100);
 
 /// Interval for updating gauges. Shorter than any scrape interval, and still cheap with 10,000
 /// subscriptions.
 const REPORT_INTERVAL: Duration = Duration::from_secs(1);
 
-pub(super) fn start(hub: &Arc<Hub>) -> Door {
+pub(super) fn start(hub: &Arc<Hub>) -> ActorHandle {
     let shared = Arc::clone(hub);
     let build = move |alive| Gateway {
         saver: None,
         hub: Arc::clone(&shared),
         _alive: alive,
     };
-    Door {
-        addr: supervise("gateway", build, REBUILD_PAUSE, hub.stopped()),
+    ActorHandle {
+        addr: supervise("gateway", build, RESTART_DELAY, hub.stopped()),
     }
 }
 
 /// A handle to the gateway actor that stays valid across restarts.
 #[derive(Clone, Debug)]
-pub(super) struct Door {
+pub(super) struct ActorHandle {
     addr: watch::Receiver<Option<Addr<Gateway>>>,
 }
 
-impl Door {
+impl ActorHandle {
     /// Sends a message. Waits if the gateway is restarting.
     pub(super) async fn send<M>(&self, order: M) -> Result<M::Result, CaptureError>
     where
@@ -93,13 +93,13 @@ impl Actor for Gateway {
 
     fn started(&mut self, ctx: &mut Self::Context) {
         ctx.set_mailbox_capacity(GATEWAY_MAILBOX);
-        let saving = keep_saving(Arc::clone(&self.hub));
+        let saving = save_cursors_loop(Arc::clone(&self.hub));
         self.saver = Some(spawn(TaskKind::CursorSaver, "cursors", saving));
     }
 }
 
 /// Task that saves cursors and updates gauges until the gateway stops.
-async fn keep_saving(hub: Arc<Hub>) {
+async fn save_cursors_loop(hub: Arc<Hub>) {
     let mut reported = Duration::ZERO;
     loop {
         if hub.now() >= reported + REPORT_INTERVAL {
@@ -135,8 +135,8 @@ impl Handler<StartSession> for Gateway {
         let key = self.hub.admit_session()?;
         let hub = Arc::clone(&self.hub);
         GatewaySession::create(|ctx| {
-            let seat = hub.seat(key, ctx.address().recipient());
-            GatewaySession::new(session, seat, key, hub)
+            let permit = hub.register_session(key, ctx.address().recipient());
+            GatewaySession::new(session, permit, key, hub)
         });
         Ok(())
     }
@@ -169,19 +169,19 @@ impl Handler<EndSessions> for Gateway {
 /// Serves one consumer.
 pub(super) struct GatewaySession {
     /// Taken when the actor starts.
-    setup: Option<(Session, Seat)>,
+    setup: Option<(Session, SessionPermit)>,
     key: u64,
     hub: Arc<Hub>,
-    order: watch::Sender<Option<EndReason>>,
+    end_reason: watch::Sender<Option<EndReason>>,
 }
 
 impl GatewaySession {
-    fn new(session: Session, seat: Seat, key: u64, hub: Arc<Hub>) -> Self {
+    fn new(session: Session, permit: SessionPermit, key: u64, hub: Arc<Hub>) -> Self {
         Self {
-            setup: Some((session, seat)),
+            setup: Some((session, permit)),
             key,
             hub,
-            order: watch::Sender::new(None),
+            end_reason: watch::Sender::new(None),
         }
     }
 }
@@ -191,19 +191,19 @@ impl Actor for GatewaySession {
 
     fn started(&mut self, ctx: &mut Self::Context) {
         ctx.set_mailbox_capacity(SESSION_MAILBOX);
-        let Some((session, seat)) = self.setup.take() else {
+        let Some((session, permit)) = self.setup.take() else {
             return ctx.stop();
         };
         let serving = session::serve(
             session,
             self.key,
             Arc::clone(&self.hub),
-            self.order.subscribe(),
+            self.end_reason.subscribe(),
         );
         let mut task = spawn(TaskKind::Session, "capture", serving);
         // The future owns the task and the permit, so both are released however the actor ends.
         let ended = async move {
-            let _seat = seat;
+            let _seat = permit;
             task.join().await
         };
         ctx.spawn(ended.into_actor(self).map(|end, _, ctx| {
@@ -221,6 +221,6 @@ impl Handler<EndSession> for GatewaySession {
     type Result = ();
 
     fn handle(&mut self, EndSession(reason): EndSession, _: &mut Self::Context) {
-        self.order.send_replace(Some(reason));
+        self.end_reason.send_replace(Some(reason));
     }
 }

@@ -14,7 +14,7 @@ use pgcapture_engine::{
     codes::gateway as codes,
     delivery::{
         filter::Filter,
-        ledger::Room,
+        ledger::Capacity,
         splice::{RangeNumber, RowsSent},
     },
     log::batch::MalformedBatch,
@@ -22,7 +22,7 @@ use pgcapture_engine::{
 use tokio::sync::mpsc;
 use tokio_util::sync::CancellationToken;
 
-use crate::dump::{DumpError, RangeRemedy, RowBatch, RowEvent};
+use crate::dump::{DumpError, RangeRetryPolicy, RowBatch, RowEvent};
 
 /// A range that is being sent to a session.
 #[derive(Debug)]
@@ -31,11 +31,11 @@ pub(super) struct Delivery {
     rows: mpsc::Receiver<RowEvent>,
     batch: Arc<RowBatch>,
     /// Number of rows of `batch` that have been processed.
-    seen: usize,
+    batch_offset: usize,
     held: Option<Bytes>,
     is_ended: bool,
     /// Number of rows returned so far.
-    place: u32,
+    row_count: u32,
     /// Cancelled when the range has ended.
     stop: CancellationToken,
 }
@@ -45,7 +45,7 @@ pub(super) struct Delivery {
 pub(super) struct DumpRows {
     pub(super) number: RangeNumber,
     /// Number of the range's rows that were sent before these.
-    pub(super) place_before: u32,
+    pub(super) rows_before: u32,
     /// Whether these rows complete the range. If so, there may be zero rows.
     pub(super) is_last: bool,
     head: Option<Bytes>,
@@ -91,10 +91,10 @@ impl Delivery {
             number,
             rows,
             batch: Arc::default(),
-            seen: 0,
+            batch_offset: 0,
             held: None,
             is_ended: false,
-            place: 0,
+            row_count: 0,
         }
     }
 
@@ -114,13 +114,13 @@ impl Delivery {
     pub(super) async fn next(
         &mut self,
         filter: &mut Filter,
-        room: Room,
+        room: Capacity,
     ) -> Result<DumpRows, DumpError> {
         loop {
             let rows = self.cut(room).map_err(|error| malformed(&error))?;
             if rows.len() > 0 || rows.is_last {
-                self.place = self
-                    .place
+                self.row_count = self
+                    .row_count
                     .saturating_add(u32::try_from(rows.len()).unwrap_or(u32::MAX));
                 return Ok(rows);
             }
@@ -129,7 +129,7 @@ impl Delivery {
                     let wanted = is_wanted(filter, &batch).map_err(|error| malformed(&error))?;
                     if wanted {
                         self.batch = Arc::new(batch);
-                        self.seen = 0;
+                        self.batch_offset = 0;
                     }
                 }
                 Some(RowEvent::End) => self.is_ended = true,
@@ -139,24 +139,24 @@ impl Delivery {
         }
     }
 
-    fn cut(&mut self, room: Room) -> Result<DumpRows, MalformedBatch> {
+    fn cut(&mut self, room: Capacity) -> Result<DumpRows, MalformedBatch> {
         let batch = Arc::clone(&self.batch);
         let mut rows = DumpRows {
             number: self.number,
-            place_before: self.place,
+            rows_before: self.row_count,
             is_last: false,
             head: None,
-            picked: self.seen..self.seen,
+            picked: self.batch_offset..self.batch_offset,
             bytes: 0,
             batch: Arc::clone(&batch),
         };
         // The newest row of this batch. The row that was held back earlier is sent as the head.
         let mut newest: Option<(u32, u32)> = None;
-        for place in batch.rows.iter().skip(self.seen) {
+        for place in batch.rows.iter().skip(self.batch_offset) {
             if rows.len() >= room.messages || rows.bytes >= room.bytes {
                 break;
             }
-            self.seen += 1;
+            self.batch_offset += 1;
             if payload(&batch, *place).is_none() {
                 return Err(MalformedBatch);
             }
@@ -172,9 +172,9 @@ impl Delivery {
             let start = offset as usize;
             self.held = Some(batch.bytes.slice(start..start + length as usize));
         }
-        if self.seen >= batch.rows.len() {
+        if self.batch_offset >= batch.rows.len() {
             self.batch = Arc::default();
-            self.seen = 0;
+            self.batch_offset = 0;
             if self.is_ended && rows.len() == 0 {
                 rows.is_last = true;
                 rows.head = self.held.take();
@@ -200,17 +200,17 @@ fn payload(batch: &RowBatch, (offset, length): (u32, u32)) -> Option<&[u8]> {
 
 fn malformed(error: &MalformedBatch) -> DumpError {
     DumpError {
-        explanation: &codes::ROWS_LOST,
-        what: format!("the reader of a range sent a malformed row: {error}"),
-        remedy: RangeRemedy::Fail,
+        error_code: &codes::ROWS_LOST,
+        message: format!("the reader of a range sent a malformed row: {error}"),
+        retry_policy: RangeRetryPolicy::Fail,
     }
 }
 
 fn lost() -> DumpError {
     DumpError {
-        explanation: &codes::ROWS_LOST,
-        what: "the reader of a range ended without a result".to_owned(),
-        remedy: RangeRemedy::Retry,
+        error_code: &codes::ROWS_LOST,
+        message: "the reader of a range ended without a result".to_owned(),
+        retry_policy: RangeRetryPolicy::Retry,
     }
 }
 
@@ -222,7 +222,7 @@ mod tests {
 
     use super::*;
 
-    const ALL: Room = Room {
+    const ALL: Capacity = Capacity {
         messages: 100,
         bytes: 1 << 20,
     };
@@ -253,7 +253,7 @@ mod tests {
     /// Delivers a whole range. Returns the row count and the `is_last` flag of each result.
     async fn deliver(
         events: Vec<RowEvent>,
-        room: Room,
+        room: Capacity,
         regex: &str,
     ) -> Result<Vec<(usize, bool)>, DumpError> {
         let (sender, rows) = mpsc::channel(events.len().max(1));
@@ -272,7 +272,7 @@ mod tests {
         let (mut counts, mut place) = (Vec::new(), 0);
         loop {
             let rows = delivery.next(&mut filter, room).await?;
-            assert_eq!(rows.place_before, place);
+            assert_eq!(rows.rows_before, place);
             place += u32::try_from(rows.len()).unwrap();
             let bytes: usize = rows.payloads().map(<[u8]>::len).sum();
             assert_eq!(bytes, rows.bytes());
@@ -301,20 +301,24 @@ mod tests {
             ),
         ];
         for (events, expected) in cases {
-            let told = format!("{events:?}");
-            assert_eq!(deliver(events, ALL, "a").await.unwrap(), expected, "{told}");
+            let reported = format!("{events:?}");
+            assert_eq!(
+                deliver(events, ALL, "a").await.unwrap(),
+                expected,
+                "{reported}"
+            );
         }
     }
 
     #[tokio::test]
     async fn no_more_goes_out_than_fits() {
         let events = vec![batch(&["a"; 5]), batch(&["a"; 4]), RowEvent::End];
-        let two = Room { messages: 2, ..ALL };
+        let two = Capacity { messages: 2, ..ALL };
         let counts = deliver(events, two, "a").await.unwrap();
         assert_eq!(counts.iter().map(|(count, _)| count).sum::<usize>(), 9);
         assert!(counts.iter().all(|(count, _)| *count <= 2), "{counts:?}");
         let events = vec![batch(&["a"; 5]), RowEvent::End];
-        let narrow = Room { bytes: 1, ..ALL };
+        let narrow = Capacity { bytes: 1, ..ALL };
         let counts = deliver(events, narrow, "a").await.unwrap();
         assert_eq!(counts.len(), 5, "one at a time");
     }
@@ -322,7 +326,7 @@ mod tests {
     #[tokio::test]
     async fn a_reader_that_dies_or_sends_rubbish_is_an_error() {
         let error = deliver(vec![batch(&["a"; 3])], ALL, "a").await.unwrap_err();
-        assert_eq!(error.remedy, RangeRemedy::Retry);
+        assert_eq!(error.retry_policy, RangeRetryPolicy::Retry);
         let beyond = RowBatch {
             bytes: Bytes::from_static(b"x"),
             rows: vec![(0, 2)],
@@ -333,7 +337,7 @@ mod tests {
         };
         for rubbish in [beyond, no_row] {
             let error = deliver(vec![RowEvent::Rows(rubbish)], ALL, "a").await;
-            assert_eq!(error.unwrap_err().remedy, RangeRemedy::Fail);
+            assert_eq!(error.unwrap_err().retry_policy, RangeRetryPolicy::Fail);
         }
     }
 }

@@ -3,9 +3,9 @@
 use std::time::Duration;
 
 use pgcapture_engine::{
-    codes::{Explanation, gateway as codes, pulsar},
+    codes::{ErrorCode, gateway as codes, pulsar},
     delivery::{
-        capture_options::OptionError, ledger::UnknownCheckpoint, subscription::ModeDiffers,
+        capture_options::OptionError, ledger::UnknownCheckpoint, subscription::ModeMismatch,
     },
 };
 
@@ -26,7 +26,7 @@ pub enum CaptureError {
     NoInit,
     /// No message arrived before the timeout.
     #[error("timed out after {0:?} waiting for init")]
-    InitTooLate(Duration),
+    InitTimeout(Duration),
     /// `init` was sent twice.
     #[error("init was sent a second time; open a separate stream for each uri")]
     SecondInit,
@@ -44,7 +44,7 @@ pub enum CaptureError {
     Log(#[from] LogError),
     /// The subscription is already in use in the other mode.
     #[error(transparent)]
-    ModeDiffers(#[from] ModeDiffers),
+    ModeDiffers(#[from] ModeMismatch),
     /// The cursor cannot be read or saved.
     #[error(transparent)]
     Cursors(#[from] CursorError),
@@ -65,11 +65,11 @@ pub enum CaptureError {
 
 impl CaptureError {
     #[must_use]
-    pub const fn explanation(&self) -> &'static Explanation {
+    pub const fn error_code(&self) -> &'static ErrorCode {
         match self {
             Self::Resolve(ResolveError::Unknown { .. }) => &codes::UNKNOWN_URI,
             Self::Resolve(ResolveError::Unavailable { .. }) => &codes::STREAM_UNAVAILABLE,
-            Self::NoInit | Self::InitTooLate(_) => &codes::NO_INIT,
+            Self::NoInit | Self::InitTimeout(_) => &codes::NO_INIT,
             Self::SecondInit => &codes::SECOND_INIT,
             Self::Parameter(_) => &codes::BAD_PARAMETER,
             Self::UnknownCheckpoint(_) => &codes::UNKNOWN_CHECKPOINT,
@@ -81,23 +81,25 @@ impl CaptureError {
             Self::Log(LogError::Corrupt { .. } | LogError::Pulsar(PulsarError::Foreign(_))) => {
                 &codes::STREAM_DAMAGED
             }
-            Self::Log(LogError::Pulsar(PulsarError::Read { .. })) => &pulsar::READ,
+            Self::Log(LogError::Pulsar(PulsarError::SubscriptionBusy { .. })) => {
+                &pulsar::SUBSCRIPTION_IN_USE
+            }
             Self::Log(
                 LogError::Fenced { .. }
                 | LogError::OutOfOrder { .. }
                 | LogError::NewerVersion { .. }
                 | LogError::InUse { .. }
                 | LogError::Io { .. }
-                | LogError::Away { .. }
+                | LogError::Unreachable { .. }
                 | LogError::Pulsar(_)
                 | LogError::Closed { .. },
             ) => &codes::STREAM_UNAVAILABLE,
             Self::ModeDiffers(_) => &codes::MODE_DIFFERS,
-            Self::Cursors(error) => error.explanation,
+            Self::Cursors(error) => error.error_code,
             Self::TooMany { .. } => &codes::TOO_MANY,
             Self::Ended(EndReason::Draining) => &codes::DRAINING,
             Self::Ended(EndReason::Moved | EndReason::Removed) => &codes::SUBSCRIPTION_MOVED,
-            Self::Ended(EndReason::Elsewhere) => &codes::HOME_ELSEWHERE,
+            Self::Ended(EndReason::OwnerChanged) => &codes::OWNER_CHANGED,
             Self::Failed => &codes::SESSION_FAILED,
         }
     }
@@ -119,7 +121,7 @@ pub enum EndReason {
     /// An operator removed the subscription.
     Removed,
     /// Another node now owns the subscription.
-    Elsewhere,
+    OwnerChanged,
 }
 
 impl EndReason {
@@ -128,7 +130,7 @@ impl EndReason {
             Self::Draining => "node is draining",
             Self::Moved => "the subscription was moved to another position",
             Self::Removed => "the subscription was removed",
-            Self::Elsewhere => "another node now owns the subscription",
+            Self::OwnerChanged => "another node now owns the subscription",
         }
     }
 }
@@ -176,14 +178,14 @@ pub enum GatewayError {
 
 impl GatewayError {
     #[must_use]
-    pub const fn explanation(&self) -> &'static Explanation {
+    pub const fn error_code(&self) -> &'static ErrorCode {
         match self {
             Self::Resolve(ResolveError::Unknown { .. }) => &codes::UNKNOWN_URI,
             Self::Log(LogError::Removed { .. }) => &codes::POSITION_REMOVED,
             Self::Resolve(ResolveError::Unavailable { .. }) | Self::Log(_) => {
                 &codes::STREAM_UNAVAILABLE
             }
-            Self::Cursors(error) => error.explanation,
+            Self::Cursors(error) => error.error_code,
             Self::Busy => &codes::SUBSCRIPTION_MOVED,
             Self::Stopped => &codes::DRAINING,
         }

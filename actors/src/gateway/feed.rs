@@ -23,7 +23,7 @@ use pgcapture_engine::{
         capture_frame::begin_commit_time,
         capture_options::StartAt,
         filter::Filter,
-        ledger::{Cursor, ParcelBody, Part, Room, Slot, before},
+        ledger::{BatchBody, Capacity, Cursor, Part, Slot, before},
     },
     log::batch::{Batch, ENTRY_HEADER_BYTES, Entries, Entry, EntryKind, MalformedBatch},
     lsn::{Lsn, PgTime},
@@ -41,7 +41,7 @@ const KEEP_ONE_IN: usize = 2;
 
 /// The next item of a feed.
 #[derive(Debug)]
-pub(super) enum Fed {
+pub(super) enum FeedItem {
     Part(Part),
     /// Everything before the limit has been returned.
     Reached,
@@ -53,7 +53,7 @@ pub(super) struct Feed {
     reader: Box<dyn LogReader>,
     rest: Batch,
     /// Ordered runs of entries that were acknowledged before the subscription was last loaded.
-    done: Vec<(Checkpoint, Checkpoint)>,
+    acked_runs: Vec<(Checkpoint, Checkpoint)>,
     /// Commit LSN and commit time of the transaction being read.
     transaction: (Lsn, PgTime),
     /// Locks other gateways out of the subscription while this gateway reads it.
@@ -70,10 +70,10 @@ impl Feed {
     /// Opens a feed of the entries that `cursor` has not acknowledged.
     pub(super) async fn open(log: Arc<dyn ChangeLog>, cursor: &Cursor) -> Result<Self, LogError> {
         Ok(Self {
-            reader: open_after(&log, cursor.floor).await?,
+            reader: open_after(&log, cursor.low_watermark).await?,
             log,
             rest: Batch::default(),
-            done: cursor.acked_above.clone(),
+            acked_runs: cursor.acked_above.clone(),
             transaction: (Lsn::ZERO, PgTime(0)),
             lease: None,
         })
@@ -86,14 +86,14 @@ impl Feed {
     pub(super) async fn next(
         &mut self,
         filter: &mut Filter,
-        room: Room,
+        room: Capacity,
         limit: Lsn,
-    ) -> Result<Fed, LogError> {
+    ) -> Result<FeedItem, LogError> {
         while self.rest.entries.is_empty() {
             if limit == NO_LIMIT {
                 self.rest = self.reader.next().await?;
             } else if !self.fill_before(limit).await? {
-                return Ok(Fed::Reached);
+                return Ok(FeedItem::Reached);
             }
         }
         self.cut(filter, room, limit)
@@ -115,7 +115,7 @@ impl Feed {
             if durable.resume_lsn >= limit {
                 return Ok(false);
             }
-            self.log.ask_progress(limit);
+            self.log.request_progress(limit);
             if tail.changed().await.is_err() {
                 // The change log is closed. The reader returns the reason.
                 self.rest = self.reader.next().await?;
@@ -124,7 +124,12 @@ impl Feed {
         }
     }
 
-    fn cut(&mut self, filter: &mut Filter, room: Room, limit: Lsn) -> Result<Fed, MalformedBatch> {
+    fn cut(
+        &mut self,
+        filter: &mut Filter,
+        room: Capacity,
+        limit: Lsn,
+    ) -> Result<FeedItem, MalformedBatch> {
         let entries = self.rest.entries.clone();
         let mut slots = Vec::with_capacity(room.messages.min(self.rest.entry_count as usize));
         let (mut taken, mut kept) = (0, 0);
@@ -143,7 +148,7 @@ impl Feed {
             taken = offset + entry.payload.len();
             let checkpoint = entry.checkpoint;
             span = Some((span.map_or(checkpoint, |(first, _)| first), checkpoint));
-            if self.is_done(checkpoint) {
+            if self.is_acked(checkpoint) {
                 has_restored = true;
             } else if filter.wants(&entry)? {
                 kept += entry.payload.len();
@@ -158,9 +163,9 @@ impl Feed {
         drop(entries);
         let bytes = self.rest.entries.split_to(taken);
         let Some((first, last)) = span else {
-            return Ok(Fed::Reached);
+            return Ok(FeedItem::Reached);
         };
-        Ok(Fed::Part(Part {
+        Ok(FeedItem::Part(Part {
             first,
             last,
             commit_time: self.rest.commit_time,
@@ -170,10 +175,10 @@ impl Feed {
     }
 
     /// Returns whether the entry was acknowledged before the subscription was last loaded.
-    fn is_done(&mut self, checkpoint: Checkpoint) -> bool {
-        while let Some((first, last)) = self.done.first() {
+    fn is_acked(&mut self, checkpoint: Checkpoint) -> bool {
+        while let Some((first, last)) = self.acked_runs.first() {
             if checkpoint > *last {
-                self.done.remove(0);
+                self.acked_runs.remove(0);
             } else {
                 return checkpoint >= *first;
             }
@@ -210,8 +215,8 @@ impl Feed {
 }
 
 /// Shares the batch's memory, or copies the delivered entries if they are only a small part of it.
-fn body(bytes: Bytes, slots: Vec<Slot>, kept: usize) -> ParcelBody {
-    let whole = ParcelBody { bytes, slots };
+fn body(bytes: Bytes, slots: Vec<Slot>, kept: usize) -> BatchBody {
+    let whole = BatchBody { bytes, slots };
     if kept * KEEP_ONE_IN >= whole.bytes.len() {
         whole
     } else {
@@ -231,7 +236,7 @@ pub(super) async fn find_position(
     log: &Arc<dyn ChangeLog>,
     start: StartAt,
 ) -> Result<Cursor, LogError> {
-    let floor = match start {
+    let low_watermark = match start {
         StartAt::Latest => end_of(log).0,
         StartAt::Earliest => find_earliest(log).await?,
         StartAt::Lsn(lsn) => {
@@ -245,7 +250,7 @@ pub(super) async fn find_position(
         }
     };
     Ok(Cursor {
-        floor,
+        low_watermark,
         acked_above: Vec::new(),
     })
 }
@@ -275,21 +280,21 @@ pub(super) fn end_of(log: &Arc<dyn ChangeLog>) -> (Checkpoint, PgTime) {
     (tail.last.unwrap_or_default(), tail.commit_time)
 }
 
-/// Opens a reader after `floor`.
+/// Opens a reader after `low_watermark`.
 ///
-/// If `floor` is immediately before the earliest entry, nothing is lost. The change log still
+/// If `low_watermark` is immediately before the earliest entry, nothing is lost. The change log still
 /// reports it as removed, because it cannot know which entries retention deleted, so this function
 /// starts at the earliest entry instead.
 async fn open_after(
     log: &Arc<dyn ChangeLog>,
-    floor: Checkpoint,
+    low_watermark: Checkpoint,
 ) -> Result<Box<dyn LogReader>, LogError> {
-    match log.open_reader(Start::After(floor)).await {
-        Err(LogError::Removed { asked, earliest }) if before(earliest) <= floor => {
+    match log.open_reader(Start::After(low_watermark)).await {
+        Err(LogError::Removed { asked, earliest }) if before(earliest) <= low_watermark => {
             let reader = log.open_reader(Start::Earliest).await?;
             // Retention may have removed more entries between the two calls.
             match log.extent().earliest {
-                Some(earliest) if before(earliest) > floor => {
+                Some(earliest) if before(earliest) > low_watermark => {
                     Err(LogError::Removed { asked, earliest })
                 }
                 _ => Ok(reader),

@@ -26,7 +26,7 @@ use super::{
     limits::GatewayLimits,
     resolve::{Resolved, UriResolver},
     subscription::SharedSubscription,
-    too_long::TooLong,
+    too_long::OversizeDetector,
 };
 use crate::{
     cursors::{Cursor, CursorError, CursorStore, SubscriptionId},
@@ -35,7 +35,7 @@ use crate::{
 
 /// Maximum number of concurrent cursor loads when checking subscriptions for staleness, for example
 /// after a rejected save. Concurrent loads share one response from the leader.
-const LOOKS_TOGETHER_MAX: usize = 256;
+const CONCURRENT_LOADS_MAX: usize = 256;
 
 /// The shared state of a gateway.
 #[derive(Debug)]
@@ -46,18 +46,18 @@ pub(super) struct Hub {
     /// Whether the range source can ever supply a range.
     pub(super) has_ranges: bool,
     pub(super) limits: GatewayLimits,
-    pub(super) too_long: TooLong,
+    pub(super) too_long: OversizeDetector,
     started: Instant,
     subscriptions: Mutex<BTreeMap<SubscriptionId, Arc<SharedSubscription>>>,
     /// Subscriptions without a session whose gauges were set in the last report.
-    pub(super) told: Mutex<BTreeSet<SubscriptionId>>,
-    sessions: Mutex<HashMap<u64, Seated>>,
+    pub(super) reported: Mutex<BTreeSet<SubscriptionId>>,
+    sessions: Mutex<HashMap<u64, SessionEntry>>,
     session_count: AtomicUsize,
     session_number: AtomicUsize,
-    is_refusing: AtomicBool,
+    is_draining: AtomicBool,
     /// Notified when a session leaves.
-    left: Notify,
-    saves_asked: AtomicU64,
+    session_left: Notify,
+    saves_requested: AtomicU64,
     saving: tokio::sync::Mutex<Saves>,
     save_soon: Notify,
     stopped: CancellationToken,
@@ -82,7 +82,7 @@ struct Saves {
 }
 
 #[derive(Debug)]
-struct Seated {
+struct SessionEntry {
     addr: Recipient<EndSession>,
     subscription: Option<Arc<SharedSubscription>>,
 }
@@ -100,16 +100,16 @@ impl Hub {
             has_ranges: ranges.changes().has_changed().is_ok(),
             ranges,
             limits,
-            too_long: TooLong::default(),
+            too_long: OversizeDetector::default(),
             started: Instant::now(),
             subscriptions: Mutex::default(),
-            told: Mutex::default(),
+            reported: Mutex::default(),
             sessions: Mutex::default(),
             session_count: AtomicUsize::new(0),
             session_number: AtomicUsize::new(0),
-            is_refusing: AtomicBool::new(false),
-            left: Notify::new(),
-            saves_asked: AtomicU64::new(0),
+            is_draining: AtomicBool::new(false),
+            session_left: Notify::new(),
+            saves_requested: AtomicU64::new(0),
             saving: tokio::sync::Mutex::new(Saves {
                 tried: 0,
                 outcome: Ok(()),
@@ -195,12 +195,12 @@ impl Hub {
         // flight.
         let _opening = subscription.opening.lock().await;
         let _saves = self.saving.lock().await;
-        if subscription.with(|state| state.books.is_open()) {
+        if subscription.with(|state| state.tracker.is_open()) {
             return Err(GatewayError::Busy);
         }
         let moved = self.cursors.seek(id, cursor.clone()).await;
         if let Ok(true) = moved {
-            subscription.with(|state| state.books.move_to(cursor, true));
+            subscription.with(|state| state.tracker.move_to(cursor, true));
             return Ok(());
         }
         // After an error the cursor may have moved. Discard the in-memory state, so that the next
@@ -231,7 +231,9 @@ impl Hub {
     /// Returns whether the stored cursor may differ from the one that this node last saved.
     async fn is_stale(&self, subscription: &SharedSubscription) -> bool {
         let kept = self.cursors.load(&subscription.id).await;
-        !kept.is_ok_and(|kept| subscription.with(|state| state.books.goes_on_from(kept.as_ref())))
+        !kept.is_ok_and(|kept| {
+            subscription.with(|state| state.tracker.continues_from(kept.as_ref()))
+        })
     }
 
     /// Returns the subscriptions whose stored cursor may differ from the one that this node last
@@ -240,12 +242,12 @@ impl Hub {
         &self,
         subscriptions: Vec<Arc<SharedSubscription>>,
     ) -> Vec<Arc<SharedSubscription>> {
-        let looks = subscriptions.into_iter().map(|subscription| async move {
+        let probes = subscriptions.into_iter().map(|subscription| async move {
             let is_stale = self.is_stale(&subscription).await;
             is_stale.then_some(subscription)
         });
-        let looks = futures_util::stream::iter(looks).buffer_unordered(LOOKS_TOGETHER_MAX);
-        looks.filter_map(std::future::ready).collect().await
+        let probes = futures_util::stream::iter(probes).buffer_unordered(CONCURRENT_LOADS_MAX);
+        probes.filter_map(std::future::ready).collect().await
     }
 
     /// Ends a subscription's sessions and discards its in-memory state, which is no longer
@@ -253,7 +255,7 @@ impl Hub {
     pub(super) fn abandon(&self, subscription: &Arc<SharedSubscription>) {
         let id = &subscription.id;
         tracing::info!(subscription = %id.consumer, "discarding the subscription's in-memory state");
-        subscription.with(|state| state.books.disown());
+        subscription.with(|state| state.tracker.disown());
         let mut all = lock(&self.subscriptions);
         if all
             .get(id)
@@ -265,26 +267,29 @@ impl Hub {
         for session in self.session_addrs(Some(id)) {
             // A full mailbox already holds this command. A closed mailbox means that the session
             // has ended.
-            if let Err(error) = session.try_send(EndSession(EndReason::Elsewhere)) {
+            if let Err(error) = session.try_send(EndSession(EndReason::OwnerChanged)) {
                 tracing::debug!(%error, "a session has already ended or been asked to stop");
             }
         }
     }
 
     /// Evicts a subscription from memory. The next session reloads it.
-    pub(super) fn let_go(&self, id: &SubscriptionId) {
+    pub(super) fn evict(&self, id: &SubscriptionId) {
         lock(&self.subscriptions).remove(id);
     }
 
     /// Stops saving a subscription's cursor, because another node owns the subscription.
     pub(super) fn disown(&self, id: &SubscriptionId) {
         if let Some(subscription) = lock(&self.subscriptions).get(id) {
-            subscription.with(|state| state.books.disown());
+            subscription.with(|state| state.tracker.disown());
         }
     }
 
     /// Removes a subscription and its stored cursor.
-    pub(super) async fn forget(&self, id: &SubscriptionId) -> Result<(), GatewayError> {
+    pub(super) async fn remove_subscription(
+        &self,
+        id: &SubscriptionId,
+    ) -> Result<(), GatewayError> {
         // Block saves meanwhile, because a save would recreate the cursor.
         let saving = self.saving.lock().await;
         self.cursors.remove(id).await?;
@@ -307,10 +312,10 @@ impl Hub {
     /// Callers that arrive during a write share the next write. Ten thousand subscriptions that
     /// open at once, or sessions that end at once, therefore cost only a few writes.
     pub(super) async fn save_cursors(&self) -> Result<(), CursorError> {
-        let ticket = self.saves_asked.fetch_add(1, Ordering::SeqCst) + 1;
+        let ticket = self.saves_requested.fetch_add(1, Ordering::SeqCst) + 1;
         let mut saves = self.saving.lock().await;
         if saves.tried < ticket {
-            let tried = self.saves_asked.load(Ordering::SeqCst);
+            let tried = self.saves_requested.load(Ordering::SeqCst);
             saves.outcome = self.write_cursors().await;
             saves.tried = tried;
         }
@@ -322,26 +327,26 @@ impl Hub {
         let mut moved = Vec::new();
         let mut cursors = Vec::new();
         for subscription in self.subscriptions() {
-            if let Some((version, cursor)) = subscription.with(|state| state.books.unsaved()) {
+            if let Some((version, cursor)) = subscription.with(|state| state.tracker.unsaved()) {
                 cursors.push((subscription.id.clone(), cursor.clone()));
                 moved.push((subscription, version, cursor));
             }
         }
         if !cursors.is_empty() {
-            let refused = self.cursors.save(cursors).await?;
-            let refused: BTreeSet<_> = refused.into_iter().collect();
+            let rejected = self.cursors.save(cursors).await?;
+            let rejected: BTreeSet<_> = rejected.into_iter().collect();
             let mut unkept = Vec::new();
             for (subscription, version, cursor) in moved {
-                if refused.contains(&subscription.id) {
-                    subscription.with(|state| state.books.refused());
+                if rejected.contains(&subscription.id) {
+                    subscription.with(|state| state.tracker.save_rejected());
                     unkept.push(subscription);
                 } else {
-                    subscription.with(|state| state.books.saved(version, cursor));
+                    subscription.with(|state| state.tracker.saved(version, cursor));
                 }
             }
             // If a subscription has sessions, this node may be about to become its owner, so
             // abandon it only if it is stale.
-            let is_used = |it: &Arc<SharedSubscription>| it.with(|state| state.books.is_open());
+            let is_used = |it: &Arc<SharedSubscription>| it.with(|state| state.tracker.is_open());
             let (used, left): (Vec<_>, Vec<_>) = unkept.into_iter().partition(is_used);
             for subscription in left.into_iter().chain(self.stale_of(used).await) {
                 self.abandon(&subscription);
@@ -349,7 +354,8 @@ impl Hub {
         }
         // If the map holds the only reference, no session is about to join.
         lock(&self.subscriptions).retain(|_, subscription| {
-            Arc::strong_count(subscription) > 1 || !subscription.with(|state| state.books.is_idle())
+            Arc::strong_count(subscription) > 1
+                || !subscription.with(|state| state.tracker.is_idle())
         });
         Ok(())
     }
@@ -361,7 +367,7 @@ impl Hub {
     /// Waits until the next save is due. Returns `false` if the gateway has stopped.
     pub(super) async fn save_is_due(&self) -> bool {
         tokio::select! {
-            () = tokio::time::sleep(self.cursors.pace()) => true,
+            () = tokio::time::sleep(self.cursors.save_interval()) => true,
             () = self.save_soon.notified() => true,
             () = self.stopped.cancelled() => false,
         }
@@ -371,8 +377,8 @@ impl Hub {
         self.session_count.load(Ordering::Relaxed)
     }
 
-    pub(super) fn is_refusing(&self) -> bool {
-        self.is_refusing.load(Ordering::SeqCst)
+    pub(super) fn is_draining(&self) -> bool {
+        self.is_draining.load(Ordering::SeqCst)
     }
 
     /// Waits until every dump range has been returned. Call this after all sessions have left.
@@ -386,8 +392,8 @@ impl Hub {
         }
     }
 
-    pub(super) fn refuse_sessions(&self) {
-        self.is_refusing.store(true, Ordering::SeqCst);
+    pub(super) fn reject_sessions(&self) {
+        self.is_draining.store(true, Ordering::SeqCst);
     }
 
     pub(super) fn stop(&self) {
@@ -400,7 +406,7 @@ impl Hub {
 
     /// Checks that another session is allowed and returns its key.
     pub(super) fn admit_session(&self) -> Result<u64, CaptureError> {
-        if self.is_refusing() {
+        if self.is_draining() {
             return Err(CaptureError::Ended(EndReason::Draining));
         }
         let count = self.session_count();
@@ -414,29 +420,33 @@ impl Hub {
     }
 
     /// Registers a session that has started.
-    pub(super) fn seat(self: &Arc<Self>, key: u64, addr: Recipient<EndSession>) -> Seat {
-        let seated = Seated {
+    pub(super) fn register_session(
+        self: &Arc<Self>,
+        key: u64,
+        addr: Recipient<EndSession>,
+    ) -> SessionPermit {
+        let seated = SessionEntry {
             addr,
             subscription: None,
         };
         let mut sessions = lock(&self.sessions);
         sessions.insert(key, seated);
         self.session_count.store(sessions.len(), Ordering::Relaxed);
-        Seat {
+        SessionPermit {
             hub: Arc::clone(self),
             key,
         }
     }
 
     /// Records which subscription a session uses.
-    pub(super) fn name_session(&self, key: u64, subscription: &Arc<SharedSubscription>) {
+    pub(super) fn bind_session(&self, key: u64, subscription: &Arc<SharedSubscription>) {
         if let Some(seated) = lock(&self.sessions).get_mut(&key) {
             seated.subscription = Some(Arc::clone(subscription));
         }
     }
 
     /// Returns the subscription that a session uses, once it has been resolved.
-    pub(super) fn named(&self, key: u64) -> Option<Arc<SharedSubscription>> {
+    pub(super) fn session_subscription(&self, key: u64) -> Option<Arc<SharedSubscription>> {
         let sessions = lock(&self.sessions);
         sessions.get(&key)?.subscription.as_ref().map(Arc::clone)
     }
@@ -456,12 +466,12 @@ impl Hub {
     /// Waits until no session remains whose subscription matches `is_meant`. The predicate gets
     /// `None` for a session that has not resolved its subscription yet.
     pub(super) async fn wait_until_left(&self, is_meant: impl Fn(Option<&SubscriptionId>) -> bool) {
-        let is_one = |seated: &Seated| {
+        let is_one = |seated: &SessionEntry| {
             let subscription = seated.subscription.as_ref();
             is_meant(subscription.map(|subscription| &subscription.id))
         };
         loop {
-            let mut left = std::pin::pin!(self.left.notified());
+            let mut left = std::pin::pin!(self.session_left.notified());
             left.as_mut().enable();
             if !lock(&self.sessions).values().any(is_one) {
                 return;
@@ -473,12 +483,12 @@ impl Hub {
 
 /// A session's registration on the node. Released on drop.
 #[derive(Debug)]
-pub(super) struct Seat {
+pub(super) struct SessionPermit {
     hub: Arc<Hub>,
     key: u64,
 }
 
-impl Drop for Seat {
+impl Drop for SessionPermit {
     fn drop(&mut self) {
         let mut sessions = lock(&self.hub.sessions);
         sessions.remove(&self.key);
@@ -486,7 +496,7 @@ impl Drop for Seat {
             .session_count
             .store(sessions.len(), Ordering::Relaxed);
         drop(sessions);
-        self.hub.left.notify_waiters();
+        self.hub.session_left.notify_waiters();
     }
 }
 

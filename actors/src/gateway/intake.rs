@@ -30,7 +30,9 @@ use super::{
 };
 use crate::{
     cursors::CURSOR_SAVE_INTERVAL,
-    dump::{Delivered, DumpError, GivenUp, OpenedRange, RangeRemedy, RangeSource, RangeTicket},
+    dump::{
+        Delivered, DumpError, GiveUpReason, OpenedRange, RangeRetryPolicy, RangeSource, RangeTicket,
+    },
 };
 
 /// No range is pulled for a consumer that lags by more than this many bytes of WAL. The range would
@@ -38,7 +40,7 @@ use crate::{
 const RANGE_LAG_MAX: u64 = 64 << 20;
 
 /// Interval for checking whether the consumer has caught up.
-const LAG_LOOK: Duration = Duration::from_millis(100);
+const LAG_POLL_INTERVAL: Duration = Duration::from_millis(100);
 
 /// Back-off after a failed pull, which means that the range source is unavailable.
 const PULL_RETRY: Duration = Duration::from_secs(1);
@@ -61,7 +63,7 @@ struct Intake {
     opening: FuturesUnordered<Opening>,
     /// Pulled ranges that have not ended, each with the guard that cancels its read.
     tickets: BTreeMap<RangeNumber, (RangeTicket, DropGuard)>,
-    concluding: FuturesUnordered<BoxFuture<'static, ()>>,
+    reporting: FuturesUnordered<BoxFuture<'static, ()>>,
     is_over: bool,
 }
 
@@ -79,11 +81,11 @@ pub(super) async fn run(subscription: Arc<SharedSubscription>, hub: Arc<Hub>) {
         pulling: None,
         opening: FuturesUnordered::new(),
         tickets: BTreeMap::new(),
-        concluding: FuturesUnordered::new(),
+        reporting: FuturesUnordered::new(),
         is_over: false,
     };
     loop {
-        intake.conclude();
+        intake.report_ended();
         if intake.is_over() {
             return;
         }
@@ -99,7 +101,7 @@ impl Drop for Intake {
         if !self.is_over {
             self.subscription.with(|state| {
                 state.has_intake = false;
-                state.books.give_up_all(now);
+                state.tracker.abandon_all(now);
                 state.take_ended();
             });
         }
@@ -111,12 +113,12 @@ impl Intake {
     async fn step(&mut self) {
         let deadline = self
             .subscription
-            .with(|state| state.books.ranges().next_deadline());
+            .with(|state| state.tracker.ranges().next_deadline());
         let due = deadline.into_iter().chain(self.pause_until).min();
         tokio::select! {
             biased;
             () = self.subscription.intake_wake.notified() => {}
-            Some(()) = self.concluding.next() => {}
+            Some(()) = self.reporting.next() => {}
             Some((number, opened)) = self.opening.next() => self.opened(number, opened),
             pulled = wait_for(&mut self.pulling) => {
                 self.pulling = None;
@@ -135,16 +137,16 @@ impl Intake {
         let now = self.hub.now();
         self.pause_until = self.pause_until.filter(|until| *until > now);
         self.subscription
-            .with(|state| state.books.give_up_overdue(now));
+            .with(|state| state.tracker.abandon_overdue(now));
     }
 
     /// Returns whether all sessions have left and all ranges have been returned.
     fn is_over(&mut self) -> bool {
         let is_idle =
-            self.tickets.is_empty() && self.pulling.is_none() && self.concluding.is_empty();
+            self.tickets.is_empty() && self.pulling.is_none() && self.reporting.is_empty();
         self.is_over = is_idle
             && self.subscription.with(|state| {
-                state.has_intake = state.books.is_open();
+                state.has_intake = state.tracker.is_open();
                 !state.has_intake
             });
         self.is_over
@@ -154,12 +156,12 @@ impl Intake {
     fn pull(&mut self) {
         let now = self.hub.now();
         let is_paused = self.pause_until.is_some_and(|until| until > now);
-        if !self.is_due || is_paused || self.pulling.is_some() || self.hub.is_refusing() {
+        if !self.is_due || is_paused || self.pulling.is_some() || self.hub.is_draining() {
             return;
         }
         let (open, all) = self
             .subscription
-            .with(|state| state.books.ranges().counts());
+            .with(|state| state.tracker.ranges().counts());
         if open >= self.open_max() || all >= RANGES_HELD_MAX {
             return;
         }
@@ -167,7 +169,7 @@ impl Intake {
             return;
         };
         if lag > RANGE_LAG_MAX {
-            self.pause_until = Some(now + LAG_LOOK);
+            self.pause_until = Some(now + LAG_POLL_INTERVAL);
             return;
         }
         // Clear the flag before pulling, because this pull may miss any later notification.
@@ -196,7 +198,7 @@ impl Intake {
             Ok(None) => {}
             Err(error) => {
                 self.is_due = true;
-                let code = error.explanation.code;
+                let code = error.error_code.code;
                 tracing::warn!(code, %error, "cannot fetch dump ranges; retrying");
                 self.pause_until = Some(self.hub.now() + PULL_RETRY);
             }
@@ -207,24 +209,24 @@ impl Intake {
     /// position.
     async fn begin(&mut self, ticket: RangeTicket) {
         let subscription = Arc::clone(&self.subscription);
-        if ticket.needs_updates && subscription.with(|state| state.books.misses_updates()) {
+        if ticket.needs_updates && subscription.with(|state| state.tracker.misses_updates()) {
             let error = updates_left_out(&ticket);
-            return self.give_up(ticket, GivenUp::Failed(error));
+            return self.give_up(ticket, GiveUpReason::Failed(error));
         }
         // Make any session that is waiting for the change log release the feed.
-        subscription.with(|state| state.books.halt(true));
+        subscription.with(|state| state.tracker.halt(true));
         let feed = subscription.feed.lock().await;
         let now = self.hub.now();
         let begun = subscription.with(|state| {
-            state.books.halt(false);
-            if self.hub.is_refusing() {
+            state.tracker.halt(false);
+            if self.hub.is_draining() {
                 return None;
             }
-            state.books.request(now)
+            state.tracker.request(now)
         });
         drop(feed);
         let Some((number, at_least)) = begun else {
-            return self.give_up(ticket, GivenUp::Disconnected);
+            return self.give_up(ticket, GiveUpReason::Disconnected);
         };
         let source = Arc::clone(&self.source);
         let stop = CancellationToken::new();
@@ -246,7 +248,7 @@ impl Intake {
         let now = self.hub.now();
         self.subscription.with(|state| match opened {
             Ok((at, rows)) => {
-                if state.books.opened(number, at, now) {
+                if state.tracker.opened(number, at, now) {
                     state.rows.insert(number, rows);
                 }
             }
@@ -255,7 +257,7 @@ impl Intake {
     }
 
     /// Reports the ranges that have ended.
-    fn conclude(&mut self) {
+    fn report_ended(&mut self) {
         let ended = self.subscription.with(State::take_ended);
         for (number, end, error) in ended {
             let Some((ticket, _)) = self.tickets.remove(&number) else {
@@ -267,18 +269,18 @@ impl Intake {
                         (Arc::clone(&self.subscription), Arc::clone(&self.hub));
                     let finishing =
                         finish(subscription, hub, Arc::clone(&self.source), ticket, rows);
-                    self.concluding.push(Box::pin(finishing));
+                    self.reporting.push(Box::pin(finishing));
                     continue;
                 }
-                RangeEnd::Disconnected => GivenUp::Disconnected,
-                RangeEnd::Requeued(reason) => GivenUp::Requeued(reason),
-                RangeEnd::Rewound => GivenUp::Requeued(
+                RangeEnd::Disconnected => GiveUpReason::Disconnected,
+                RangeEnd::Requeued(reason) => GiveUpReason::Requeued(reason),
+                RangeEnd::Rewound => GiveUpReason::Requeued(
                     "an older change is being redelivered, and the dump rows must follow it"
                         .to_owned(),
                 ),
-                RangeEnd::Stalled => GivenUp::Stalled,
-                RangeEnd::TooOld => GivenUp::TooOld,
-                RangeEnd::Failed => GivenUp::Failed(error.unwrap_or_else(unknown)),
+                RangeEnd::Stalled => GiveUpReason::Stalled,
+                RangeEnd::TooOld => GiveUpReason::TooOld,
+                RangeEnd::Failed => GiveUpReason::Failed(error.unwrap_or_else(unknown)),
             };
             self.subscription.meters.given_up(&reason);
             tracing::info!(
@@ -289,10 +291,10 @@ impl Intake {
         }
     }
 
-    fn give_up(&self, ticket: RangeTicket, reason: GivenUp) {
+    fn give_up(&self, ticket: RangeTicket, reason: GiveUpReason) {
         let source = Arc::clone(&self.source);
         let given_up = async move { source.give_up(ticket, reason).await };
-        self.concluding.push(Box::pin(given_up));
+        self.reporting.push(Box::pin(given_up));
     }
 }
 
@@ -306,16 +308,16 @@ async fn finish(
 ) {
     while let Err(error) = hub.save_cursors().await {
         tracing::error!(%error, "cannot finish a dump range until committed positions are saved");
-        if !subscription.with(|state| state.books.is_open()) {
-            source.give_up(ticket, GivenUp::Disconnected).await;
+        if !subscription.with(|state| state.tracker.is_open()) {
+            source.give_up(ticket, GiveUpReason::Disconnected).await;
             return;
         }
         tokio::time::sleep(CURSOR_SAVE_INTERVAL).await;
     }
-    if subscription.check_kept().is_err() {
+    if subscription.check_owned().is_err() {
         // The acknowledgements were not committed. Another node delivers the changes and rows
         // again.
-        source.give_up(ticket, GivenUp::Disconnected).await;
+        source.give_up(ticket, GiveUpReason::Disconnected).await;
         return;
     }
     let delivered = Delivered {
@@ -324,27 +326,27 @@ async fn finish(
     };
     let dump = ticket.dump;
     if let Err(error) = source.finish(ticket, delivered).await {
-        let code = error.explanation.code;
+        let code = error.error_code.code;
         tracing::warn!(code, %error, %dump, "cannot record a finished dump range; it may be read again");
     }
 }
 
 fn updates_left_out(ticket: &RangeTicket) -> DumpError {
     DumpError {
-        explanation: &dump::UPDATES_LEFT_OUT,
-        what: format!(
+        error_code: &dump::UPDATES_FILTERED,
+        message: format!(
             "a consumer filters out updates: rows of {} that move during the dump would be missing",
             ticket.heap.name
         ),
-        remedy: RangeRemedy::Fail,
+        retry_policy: RangeRetryPolicy::Fail,
     }
 }
 
 fn unknown() -> DumpError {
     DumpError {
-        explanation: &codes::ROWS_LOST,
-        what: "a range failed for an unknown reason".to_owned(),
-        remedy: RangeRemedy::Retry,
+        error_code: &codes::ROWS_LOST,
+        message: "a range failed for an unknown reason".to_owned(),
+        retry_policy: RangeRetryPolicy::Retry,
     }
 }
 

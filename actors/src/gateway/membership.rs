@@ -11,7 +11,7 @@ use pgcapture_engine::{
     delivery::{
         capture_options::CaptureOptions,
         filter::Filter,
-        ledger::{Ack, Cursor, Room, SessionId, Terms, UnknownCheckpoint},
+        ledger::{Ack, Capacity, Cursor, SessionId, SessionLimits, UnknownCheckpoint},
         splice::{RangeNumber, STALL_MAX},
         subscription::{Next, Subscription},
     },
@@ -22,7 +22,7 @@ use tokio::time::Instant;
 use super::{
     delivery::Delivery,
     error::CaptureError,
-    feed::{Fed, Feed, NO_LIMIT, end_of, find_position},
+    feed::{Feed, FeedItem, NO_LIMIT, end_of, find_position},
     flow::Flow,
     hub::Hub,
     intake,
@@ -37,10 +37,10 @@ use crate::{
 /// How long an opening session waits for a change log that is unavailable. This is several times
 /// longer than another node needs to take over a source. After the timeout the client reconnects,
 /// possibly to a node with newer information.
-const OPEN_MAX: Duration = Duration::from_secs(10);
+const OPEN_TIMEOUT: Duration = Duration::from_secs(10);
 
 /// How often a session reports that it is waiting for a range's reader.
-const READER_LOOK: Duration = Duration::from_secs(STALL_MAX.as_secs() / 3);
+const READER_WAIT_INTERVAL: Duration = Duration::from_secs(STALL_MAX.as_secs() / 3);
 
 /// A session's membership in its subscription. Dropping it releases everything that the session
 /// held.
@@ -71,31 +71,32 @@ impl Membership {
         subscription: &Arc<SharedSubscription>,
         hub: &Arc<Hub>,
         options: &CaptureOptions,
-        terms: Terms,
+        terms: SessionLimits,
     ) -> Result<Self, CaptureError> {
-        let mut deadline = Instant::now() + OPEN_MAX;
+        let mut deadline = Instant::now() + OPEN_TIMEOUT;
         // Other sessions may be waiting for the same change log. Include the lock in the deadline,
         // so that their timeouts do not add up.
         let opening = async { Ok(subscription.opening.lock().await) };
-        let _opening = in_time(deadline, opening).await?;
+        let _opening = with_deadline(deadline, opening).await?;
         if let Some(membership) = Self::enter(subscription, hub, options, terms, None)? {
             return Ok(membership);
         }
         // Meanwhile, no session can leave the subscription and no other session can open it.
-        let known = subscription.with(|state| state.books.left_at().cloned());
+        let known = subscription.with(|state| state.tracker.closed_cursor().cloned());
         let mut cursor = match known {
             Some(cursor) => cursor,
             None => load(subscription, hub, options, &mut deadline).await?,
         };
-        let lease = in_time(deadline, hub.resolver.lease(&subscription.id)).await?;
+        let lease = with_deadline(deadline, hub.resolver.lease(&subscription.id)).await?;
         let handed_over = lease.as_ref().and_then(|lease| lease.handed_over.as_ref());
-        if let Some(later) = handed_over.filter(|other| other.floor > cursor.floor) {
+        if let Some(later) = handed_over.filter(|other| other.low_watermark > cursor.low_watermark)
+        {
             cursor = later.clone();
-            subscription.with(|state| state.books.move_to(cursor.clone(), false));
+            subscription.with(|state| state.tracker.move_to(cursor.clone(), false));
             hub.save_soon();
         }
         let log = subscription.log();
-        let mut feed = in_time(deadline, Feed::open(Arc::clone(&log), &cursor)).await?;
+        let mut feed = with_deadline(deadline, Feed::open(Arc::clone(&log), &cursor)).await?;
         feed.lease = lease;
         let (end, _) = end_of(&log);
         *subscription.feed.lock().await = Some(feed);
@@ -112,15 +113,15 @@ impl Membership {
         subscription: &Arc<SharedSubscription>,
         hub: &Arc<Hub>,
         options: &CaptureOptions,
-        terms: Terms,
+        terms: SessionLimits,
         opened: Option<(Cursor, Checkpoint)>,
     ) -> Result<Option<Self>, CaptureError> {
         let joined = subscription.with(|state| {
-            state.check_kept()?;
+            state.check_owned()?;
             if let Some((cursor, end)) = opened {
-                state.books.open(cursor, options.mode, end);
+                state.tracker.open(cursor, options.mode, end);
             }
-            let joined = state.books.join(options, terms)?;
+            let joined = state.tracker.join(options, terms)?;
             if joined.is_some() && hub.has_ranges && !state.has_intake {
                 state.has_intake = true;
                 let intake = intake::run(Arc::clone(subscription), Arc::clone(hub));
@@ -152,8 +153,8 @@ impl Membership {
             changed.as_mut().enable();
             let (next, due) = self.next(puller, flow.credit());
             let is_waiting = matches!(next, Next::Wait);
-            if let Next::Again(rows) = next {
-                let rows = Rows::Again(rows);
+            if let Next::Redeliver(rows) = next {
+                let rows = Rows::Redelivered(rows);
                 let commit_time = PgTime(0);
                 return Ok(Pulled { rows, commit_time });
             }
@@ -174,14 +175,14 @@ impl Membership {
         let now = self.hub.now();
         let (limits, session_count) = (&self.hub.limits, self.hub.session_count());
         let share = limits.share(session_count);
-        let most = Room {
+        let most = Capacity {
             messages: credit,
             bytes: limits.copied_at_once(session_count),
         };
         self.subscription.with(|state| {
-            let next = state.books.next(self.session, share, most, now);
+            let next = state.tracker.next(self.session, share, most, now);
             // The session may have been assigned a range, or its range may have ended or stopped.
-            let range = state.books.ranges().delivering(self.session);
+            let range = state.tracker.ranges().delivering(self.session);
             if puller.delivery.as_ref().map(|delivery| delivery.number) != range {
                 puller.delivery = range.and_then(|number| state.rows.remove(&number));
             }
@@ -194,7 +195,7 @@ impl Membership {
         match next {
             Next::Changes(room) => self.changes(&mut puller.filter, room).await,
             Next::Rows(room) => Ok(self.rows(puller, room).await),
-            Next::Again(_) | Next::Wait => pending().await,
+            Next::Redeliver(_) | Next::Wait => pending().await,
         }
     }
 
@@ -203,7 +204,7 @@ impl Membership {
     async fn changes(
         &self,
         filter: &mut Filter,
-        room: Room,
+        room: Capacity,
     ) -> Result<Option<Pulled>, CaptureError> {
         let subscription = &self.subscription;
         let mut feed = subscription.feed.lock().await;
@@ -211,9 +212,9 @@ impl Membership {
             return pending().await;
         };
         // The limit cannot decrease while we hold the feed.
-        let limit = subscription.with(|state| state.books.ranges().limit());
+        let limit = subscription.with(|state| state.tracker.ranges().limit());
         let limit = limit.unwrap_or(NO_LIMIT);
-        let Fed::Part(part) = feed.next(filter, room, limit).await? else {
+        let FeedItem::Part(part) = feed.next(filter, room, limit).await? else {
             self.decide(|books, now| books.reached(limit, now));
             return Ok(None);
         };
@@ -227,7 +228,7 @@ impl Membership {
     }
 
     /// Returns the next rows of the session's range, or `None` if the range has ended.
-    async fn rows(&self, puller: &mut Puller, room: Room) -> Option<Pulled> {
+    async fn rows(&self, puller: &mut Puller, room: Capacity) -> Option<Pulled> {
         let Puller { filter, delivery } = puller;
         let delivering = delivery.as_mut()?;
         let next = loop {
@@ -235,14 +236,14 @@ impl Membership {
             tokio::select! {
                 biased;
                 next = delivering.next(filter, room) => break next,
-                () = tokio::time::sleep(READER_LOOK) => {}
+                () = tokio::time::sleep(READER_WAIT_INTERVAL) => {}
             }
         };
         let (number, now) = (delivering.number, self.hub.now());
         let rows = self.subscription.with(|state| match next {
             Ok(rows) => {
                 let (sent, is_last) = (rows.sent(), rows.is_last);
-                let books = &mut state.books;
+                let books = &mut state.tracker;
                 let is_ours = books.sent(number, self.session, sent, is_last, now);
                 is_ours.then_some(rows)
             }
@@ -270,9 +271,9 @@ impl Membership {
     }
 
     /// Records that the consumer requeued a dump row. Its range is read again later.
-    pub(super) fn refuse_row(&self, range: u32, reason: &str) -> Result<(), UnknownCheckpoint> {
+    pub(super) fn requeue_row(&self, range: u32, reason: &str) -> Result<(), UnknownCheckpoint> {
         let number = RangeNumber(range);
-        self.decide(|books, now| books.refuse_row(self.session, number, reason, now))
+        self.decide(|books, now| books.requeue_row(self.session, number, reason, now))
     }
 
     /// Requeues the session's messages that have been unacknowledged for longer than `timeout`.
@@ -296,19 +297,21 @@ impl Membership {
     fn decide<T>(&self, decide: impl FnOnce(&mut Subscription, Duration) -> T) -> T {
         let now = self.hub.now();
         self.subscription
-            .with(|state| decide(&mut state.books, now))
+            .with(|state| decide(&mut state.tracker, now))
     }
 }
 
 impl Drop for Membership {
     fn drop(&mut self) {
         let (subscription, now) = (&self.subscription, self.hub.now());
-        let first_open = subscription.with(|state| state.books.first_open());
-        self.hub.too_long.left(&subscription.id, first_open);
+        let first_open = subscription.with(|state| state.tracker.first_open());
+        self.hub
+            .too_long
+            .record_disconnect(&subscription.id, first_open);
         let released = subscription.with(|state| {
-            let released = state.books.leave(self.session, now);
+            let released = state.tracker.leave(self.session, now);
             // If the feed is locked, its holder is about to be dropped and reads no more.
-            if !state.books.is_open()
+            if !state.tracker.is_open()
                 && let Ok(mut feed) = subscription.feed.try_lock()
             {
                 *feed = None;
@@ -329,46 +332,48 @@ async fn load(
     options: &CaptureOptions,
     deadline: &mut Instant,
 ) -> Result<Cursor, CaptureError> {
-    if let Some(cursor) = off_the_clock(deadline, hub.cursors.load(&subscription.id)).await? {
-        subscription.with(|state| state.books.move_to(cursor.clone(), true));
+    if let Some(cursor) =
+        extend_deadline_during(deadline, hub.cursors.load(&subscription.id)).await?
+    {
+        subscription.with(|state| state.tracker.move_to(cursor.clone(), true));
         return Ok(cursor);
     }
-    let taken_over = hub.resolver.taken_over(&subscription.id);
-    let cursor = match in_time(*deadline, taken_over).await? {
+    let taken_over = hub.resolver.inherited_cursor(&subscription.id);
+    let cursor = match with_deadline(*deadline, taken_over).await? {
         Some(cursor) => cursor,
         None => {
             let log = subscription.log();
-            in_time(*deadline, find_position(&log, options.start)).await?
+            with_deadline(*deadline, find_position(&log, options.start)).await?
         }
     };
     // A session that is ended while opening is dropped at an await point. In this order, the
     // subscription is either both counted and stored, or neither.
-    off_the_clock(deadline, hub.count_new_subscription()).await?;
-    subscription.with(|state| state.books.move_to(cursor.clone(), false));
-    off_the_clock(deadline, hub.save_cursors()).await?;
-    subscription.check_kept()?;
+    extend_deadline_during(deadline, hub.count_new_subscription()).await?;
+    subscription.with(|state| state.tracker.move_to(cursor.clone(), false));
+    extend_deadline_during(deadline, hub.save_cursors()).await?;
+    subscription.check_owned()?;
     Ok(cursor)
 }
 
 /// Awaits a cursor store operation, which has its own timeouts, and extends the change log's
 /// deadline by the time it took. When thousands of sessions open at once, most of their time is
 /// spent here.
-async fn off_the_clock<T>(deadline: &mut Instant, asked: impl Future<Output = T>) -> T {
-    let began = Instant::now();
-    let answer = asked.await;
-    *deadline += began.elapsed();
-    answer
+async fn extend_deadline_during<T>(deadline: &mut Instant, asked: impl Future<Output = T>) -> T {
+    let started = Instant::now();
+    let response = asked.await;
+    *deadline += started.elapsed();
+    response
 }
 
 /// Awaits a change log operation for an opening session, failing at `deadline`.
-async fn in_time<T>(
+async fn with_deadline<T>(
     deadline: Instant,
     opened: impl Future<Output = Result<T, LogError>>,
 ) -> Result<T, LogError> {
     let opened = tokio::time::timeout_at(deadline, opened).await;
     opened.unwrap_or_else(|_| {
         Err(LogError::Closed {
-            reason: format!("it could not be opened within {OPEN_MAX:?}"),
+            reason: format!("it could not be opened within {OPEN_TIMEOUT:?}"),
         })
     })
 }

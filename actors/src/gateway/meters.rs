@@ -9,7 +9,7 @@ use pgcapture_engine::{
     lsn::PgTime,
 };
 
-use crate::{clock::now, cursors::SubscriptionId, dump::GivenUp};
+use crate::{clock::now, cursors::SubscriptionId, dump::GiveUpReason};
 
 #[derive(Debug)]
 pub(super) struct Meters {
@@ -21,18 +21,18 @@ pub(super) struct Meters {
     dump_rows: Counter,
     dump_bytes: Counter,
     dump_hold: Histogram,
-    pub(super) standing: Standing,
+    pub(super) lag_gauges: LagGauges,
 }
 
 /// The gauges for a subscription's lag and unacknowledged messages.
 #[derive(Debug)]
-pub(super) struct Standing {
+pub(super) struct LagGauges {
     unacked: Gauge,
     lag_bytes: Gauge,
     lag_seconds: Gauge,
 }
 
-impl Standing {
+impl LagGauges {
     pub(super) fn new(id: &SubscriptionId) -> Self {
         let labels = labels(id);
         Self {
@@ -45,7 +45,7 @@ impl Standing {
     /// Updates the gauges. An unknown lag in seconds is reported as NaN, so that it is not mistaken
     /// for zero lag.
     #[expect(clippy::cast_precision_loss, reason = "metrics are floating point")]
-    pub(super) fn show(&self, status: &SubscriptionStatus) {
+    pub(super) fn set(&self, status: &SubscriptionStatus) {
         self.unacked.set(status.unacked as f64);
         self.lag_bytes.set(status.lag_bytes.unwrap_or(0) as f64);
         let seconds = status.lag.map_or(f64::NAN, |lag| lag.as_secs_f64());
@@ -62,7 +62,7 @@ impl Standing {
 
 impl Drop for Meters {
     fn drop(&mut self) {
-        self.standing.clear();
+        self.lag_gauges.clear();
     }
 }
 
@@ -78,7 +78,7 @@ impl Meters {
             dump_rows: counter!("pgcapture_dump_rows_delivered_total", &labels),
             dump_bytes: counter!("pgcapture_dump_bytes_delivered_total", &labels),
             dump_hold: histogram!("pgcapture_dump_hold_seconds"),
-            standing: Standing::new(id),
+            lag_gauges: LagGauges::new(id),
         }
     }
 
@@ -103,7 +103,7 @@ impl Meters {
     }
 
     /// Records that a range was given up.
-    pub(super) fn given_up(&self, reason: &GivenUp) {
+    pub(super) fn given_up(&self, reason: &GiveUpReason) {
         let [stream, consumer] = labels(&self.id);
         let labels = [stream, consumer, ("reason", reason.as_str().to_owned())];
         counter!("pgcapture_dump_ranges_given_up_total", &labels).increment(1);

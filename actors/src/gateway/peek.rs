@@ -9,21 +9,21 @@ use pgcapture_engine::{
     delivery::{
         capture_options::{CaptureOptions, EndAt},
         filter::Filter,
-        ledger::Room,
+        ledger::Capacity,
     },
 };
 use tokio::sync::mpsc;
 
 use super::{
     error::CaptureError,
-    feed::{Fed, Feed, NO_LIMIT, end_of, find_position},
+    feed::{Feed, FeedItem, NO_LIMIT, end_of, find_position},
     flow::Flow,
     writer::{Chunk, FrameWriter, Rows},
 };
 use crate::log::ChangeLog;
 
 /// Maximum amount that a peek reads at a time.
-const ROOM: Room = Room {
+const ROOM: Capacity = Capacity {
     messages: 1_024,
     bytes: 256 * 1024,
 };
@@ -40,7 +40,7 @@ pub(super) async fn deliver(
         EndAt::Lsn(lsn) => Checkpoint::new(lsn, u32::MAX),
     });
     let position = find_position(log, options.start).await?;
-    let mut reached = position.floor;
+    let mut reached = position.low_watermark;
     let mut feed = Feed::open(Arc::clone(log), &position).await?;
     let mut filter = Filter::new(options.clone());
     let mut writer = FrameWriter::new(options);
@@ -53,11 +53,11 @@ pub(super) async fn deliver(
             flow.wake.notified().await;
             continue;
         }
-        let room = Room {
+        let room = Capacity {
             messages: ROOM.messages.min(credit),
             ..ROOM
         };
-        let Fed::Part(mut part) = feed.next(&mut filter, room, NO_LIMIT).await? else {
+        let FeedItem::Part(mut part) = feed.next(&mut filter, room, NO_LIMIT).await? else {
             continue;
         };
         reached = part.last;

@@ -16,13 +16,13 @@ use super::{
     error::GatewayError,
     feed::end_of,
     hub::{Hub, lock},
-    meters::{self, Standing},
+    meters::{self, LagGauges},
 };
 use crate::cursors::SubscriptionId;
 
 /// Overall timeout for finding the ends of change logs that this node is not reading. Each end is
 /// either in memory or one hop away. A listing must not wait for an unreadable change log.
-const ENDS_MAX: Duration = Duration::from_millis(250);
+const LOG_END_TIMEOUT: Duration = Duration::from_millis(250);
 
 /// Returns all subscriptions, ordered by name.
 pub(super) async fn all(hub: &Hub) -> Result<Vec<SubscriptionStatus>, GatewayError> {
@@ -35,7 +35,10 @@ pub(super) async fn all(hub: &Hub) -> Result<Vec<SubscriptionStatus>, GatewayErr
     let ends = ends(hub, streams.collect()).await;
     for (id, cursor) in stored {
         let end = ends.get(&id.stream).copied();
-        found.insert(id.clone(), SubscriptionStatus::left(id, cursor.floor, end));
+        found.insert(
+            id.clone(),
+            SubscriptionStatus::inactive(id, cursor.low_watermark, end),
+        );
     }
     Ok(found.into_values().collect())
 }
@@ -43,15 +46,15 @@ pub(super) async fn all(hub: &Hub) -> Result<Vec<SubscriptionStatus>, GatewayErr
 /// Looks up the ends of the streams' change logs concurrently. Streams whose lookup fails or times
 /// out are omitted.
 async fn ends(hub: &Hub, streams: BTreeSet<String>) -> BTreeMap<String, (Checkpoint, PgTime)> {
-    let looks = streams.into_iter().map(|stream| async {
+    let probes = streams.into_iter().map(|stream| async {
         let id = SubscriptionId {
             consumer: stream.clone(),
             stream,
         };
-        let resolved = tokio::time::timeout(ENDS_MAX, hub.resolve_id(&id)).await;
+        let resolved = tokio::time::timeout(LOG_END_TIMEOUT, hub.resolve_id(&id)).await;
         Some((id.stream, end_of(&resolved.ok()?.ok()?.log)))
     });
-    join_all(looks).await.into_iter().flatten().collect()
+    join_all(probes).await.into_iter().flatten().collect()
 }
 
 /// Updates the gauges of the subscriptions that are in memory.
@@ -67,7 +70,7 @@ pub(super) fn in_memory(hub: &Hub) {
         };
         active += served;
         standby += status.session_count - served;
-        subscription.meters.standing.show(&status);
+        subscription.meters.lag_gauges.set(&status);
     }
     meters::sessions(active, standby);
 }
@@ -75,28 +78,32 @@ pub(super) fn in_memory(hub: &Hub) {
 /// Updates the gauges of subscriptions that are not in memory, but whose change log is on this
 /// node. This makes the growing lag of a dead consumer visible. Gauges that this node no longer
 /// reports are reset to zero.
-pub(super) fn left(hub: &Hub) {
+pub(super) fn disconnected(hub: &Hub) {
     let in_memory = hub.subscriptions();
     let in_memory: BTreeSet<_> = in_memory.iter().map(|it| &it.id).collect();
     let mut ends = BTreeMap::new();
-    let mut told = BTreeSet::new();
-    for (id, floor) in hub.cursors.heard() {
+    let mut reported = BTreeSet::new();
+    for (id, low_watermark) in hub.cursors.local_positions() {
         let end = ends.entry(id.stream.clone()).or_insert_with(|| {
             let log = hub.resolver.own_log(&id.stream);
             log.as_ref().map(end_of)
         });
         if end.is_some() && !in_memory.contains(&id) {
-            Standing::new(&id).show(&SubscriptionStatus::left(id.clone(), floor, *end));
-            told.insert(id);
+            LagGauges::new(&id).set(&SubscriptionStatus::inactive(
+                id.clone(),
+                low_watermark,
+                *end,
+            ));
+            reported.insert(id);
         }
     }
-    let mut before = lock(&hub.told);
-    for gone in before.difference(&told) {
+    let mut before = lock(&hub.reported);
+    for gone in before.difference(&reported) {
         if !in_memory.contains(gone) {
-            Standing::new(gone).clear();
+            LagGauges::new(gone).clear();
         }
     }
-    *before = told;
+    *before = reported;
 }
 
 #[cfg(test)]
@@ -116,13 +123,13 @@ mod tests {
 
     /// Resolves `shop`, and hangs for every other stream.
     #[derive(Debug)]
-    struct Half {
+    struct PartialResolver {
         shop: Arc<MemoryLog>,
         asked: Mutex<Vec<String>>,
     }
 
     #[async_trait]
-    impl UriResolver for Half {
+    impl UriResolver for PartialResolver {
         async fn resolve(&self, uri: &str) -> Result<Resolved, ResolveError> {
             self.asked.lock().unwrap().push(uri.to_owned());
             if uri != "shop" {
@@ -171,19 +178,19 @@ mod tests {
 
     #[tokio::test(start_paused = true)]
     async fn logs_that_cannot_be_read_are_looked_for_once_and_hold_up_no_list() {
-        let resolver = Arc::new(Half {
+        let resolver = Arc::new(PartialResolver {
             shop: MemoryLog::new(MemoryLogOptions::default()),
             asked: Mutex::default(),
         });
         let hub = Hub::new(
-            Arc::<Half>::clone(&resolver),
+            Arc::<PartialResolver>::clone(&resolver),
             Arc::new(Stored),
             Arc::new(NoRanges),
             GatewayLimits::default(),
         );
-        let began = Instant::now();
+        let started = Instant::now();
         let listed = super::all(&hub).await.unwrap();
-        assert!(began.elapsed() <= ENDS_MAX + Duration::from_millis(2));
+        assert!(started.elapsed() <= LOG_END_TIMEOUT + Duration::from_millis(2));
         let known = listed
             .iter()
             .map(|it| (it.id.stream.as_str(), it.lag_bytes));

@@ -21,7 +21,7 @@ pub trait UriResolver: Debug + Send + Sync {
     /// # Errors
     ///
     /// Fails if that cannot be determined at the moment.
-    async fn taken_over(&self, id: &SubscriptionId) -> Result<Option<Cursor>, LogError> {
+    async fn inherited_cursor(&self, id: &SubscriptionId) -> Result<Option<Cursor>, LogError> {
         let _ = id;
         Ok(None)
     }

@@ -19,7 +19,7 @@ use futures_util::{FutureExt as _, Stream};
 use pgcapture_engine::delivery::{
     capture_options::{CaptureOptions, nearest},
     filter::Filter,
-    ledger::{Ack, Terms},
+    ledger::{Ack, SessionLimits},
 };
 use pgcapture_proto::pgcapture::CaptureInit;
 use tokio::sync::{mpsc, oneshot, watch};
@@ -41,7 +41,7 @@ const CHUNKS_WAITING_MAX: usize = 2;
 
 /// Maximum number of acknowledgements applied per lock acquisition, so that a flood of them does
 /// not delay deliveries.
-const ACKS_TOGETHER_MAX: usize = 4_096;
+const ACK_BATCH_MAX: usize = 4_096;
 
 /// Capacity of the acknowledgement buffer that an idle session keeps.
 const IDLE_ACKS: usize = 16;
@@ -54,18 +54,18 @@ const EXPIRY_CHECKS: u32 = 4;
 pub trait RequestSource: Send {
     /// Waits for requests. Received acknowledgements are appended to `acks` and precede the
     /// returned request. An error ends the session. Cancellation-safe.
-    async fn next(&mut self, acks: &mut Vec<Ack>) -> Result<Requested, RequestError>;
+    async fn next(&mut self, acks: &mut Vec<Ack>) -> Result<SessionRequest, RequestError>;
 }
 
 /// A request from a consumer.
 #[derive(Clone, Debug, PartialEq)]
-pub enum Requested {
+pub enum SessionRequest {
     /// Open the stream.
     Init(CaptureInit),
     /// Only acknowledgements were received.
     Acks,
     /// Redeliver the rows of this dump range later.
-    RefuseRow {
+    RequeueRow {
         /// The range number, which is the row's `seq`.
         range: u32,
         reason: String,
@@ -149,14 +149,14 @@ pub(super) async fn serve(
     }
     // Save the cursors first, so that a consumer that sees the end can rely on its earlier
     // acknowledgements.
-    if let Some(subscription) = hub.named(key) {
+    if let Some(subscription) = hub.session_subscription(key) {
         let saved = hub.save_cursors().await.map_err(CaptureError::from);
-        end = end.and_then(|()| saved.and_then(|()| subscription.check_kept()));
+        end = end.and_then(|()| saved.and_then(|()| subscription.check_owned()));
     }
     if let Err(error) = &end
         && !error.is_disconnect()
     {
-        let code = error.explanation().code;
+        let code = error.error_code().code;
         tracing::info!(code, %error, "ended a session");
     }
     if end_tx.send(end).is_err() {
@@ -164,7 +164,7 @@ pub(super) async fn serve(
     }
 }
 
-async fn ordered(order: &mut watch::Receiver<Option<EndReason>>) -> EndReason {
+async fn end_requested(order: &mut watch::Receiver<Option<EndReason>>) -> EndReason {
     match order.wait_for(Option::is_some).await.map(|reason| *reason) {
         Ok(Some(reason)) => reason,
         // The actor stopped without sending a command. This task is about to be dropped.
@@ -173,7 +173,7 @@ async fn ordered(order: &mut watch::Receiver<Option<EndReason>>) -> EndReason {
 }
 
 /// Waits until the `Deliveries` are dropped.
-async fn left(outbound: &mpsc::Sender<Chunk>) -> CaptureError {
+async fn disconnected(outbound: &mpsc::Sender<Chunk>) -> CaptureError {
     outbound.closed().await;
     let reason = "it cancelled the stream".to_owned();
     RequestError::Disconnected { reason }.into()
@@ -190,13 +190,13 @@ async fn run(
     // session is waiting for.
     let opened = tokio::select! {
         opened = Box::pin(open(requests, key, hub)) => opened,
-        reason = ordered(&mut order) => Err(CaptureError::Ended(reason)),
-        error = left(outbound) => return Err(error),
+        reason = end_requested(&mut order) => Err(CaptureError::Ended(reason)),
+        error = disconnected(outbound) => return Err(error),
     };
     meters::opened(
         opened
             .as_ref()
-            .map_or_else(|error| error.explanation().code, |_| "ok"),
+            .map_or_else(|error| error.error_code().code, |_| "ok"),
     );
     let (options, opened) = opened?;
     let flow = Flow::new(options.credits);
@@ -207,8 +207,8 @@ async fn run(
             tokio::select! {
                 end = Box::pin(delivered) => end,
                 end = listener.listen() => end,
-                reason = ordered(&mut order) => Err(CaptureError::Ended(reason)),
-                error = left(outbound) => Err(error),
+                reason = end_requested(&mut order) => Err(CaptureError::Ended(reason)),
+                error = disconnected(outbound) => Err(error),
             }
         }
         Opened::Member(membership) => {
@@ -237,8 +237,8 @@ async fn open(
     let mut acks = Vec::with_capacity(1);
     let first = tokio::time::timeout(deadline, requests.next(&mut acks))
         .await
-        .map_err(|_| CaptureError::InitTooLate(deadline))??;
-    let Requested::Init(init) = first else {
+        .map_err(|_| CaptureError::InitTimeout(deadline))??;
+    let SessionRequest::Init(init) = first else {
         return Err(CaptureError::NoInit);
     };
     if !acks.is_empty() {
@@ -254,9 +254,9 @@ async fn open(
         return Ok((options, Opened::Peek(resolved.log)));
     }
     let subscription = hub.subscription(resolved);
-    hub.name_session(key, &subscription);
+    hub.bind_session(key, &subscription);
     let limit = hub.limits.unacked_max;
-    let terms = Terms {
+    let terms = SessionLimits {
         unacked_max: options.max_unacked.unwrap_or(limit).min(limit) as usize,
         ack_timeout: options.ack_timeout.or(hub.limits.ack_timeout),
     };
@@ -284,15 +284,15 @@ impl Serving<'_> {
             end = listener.listen() => return end,
             () = self.expire() => return Err(CaptureError::Failed),
             error = log_failed(&log) => return Err(error.into()),
-            reason = ordered(&mut order) => reason,
-            error = left(outbound) => return listener.take_in_rest().and(Err(error)),
+            reason = end_requested(&mut order) => reason,
+            error = disconnected(outbound) => return listener.drain_requests().and(Err(error)),
         };
         if reason == EndReason::Draining {
             self.membership.withdraw_ranges();
             let grace = self.membership.hub.limits.drain_grace;
             // Wait for in-flight acknowledgements, which would otherwise be lost and cause
             // redeliveries.
-            let finished = tokio::time::timeout(grace, listener.listen_until_answered()).await;
+            let finished = tokio::time::timeout(grace, listener.listen_until_acked()).await;
             if let Ok(end) = finished {
                 end?;
             }
@@ -329,7 +329,7 @@ impl Serving<'_> {
             let pulled = poll_fn(|cx| {
                 let pulled = pull.as_mut().poll(cx);
                 if pulled.is_pending() {
-                    writer.rest();
+                    writer.release_buffer();
                 }
                 pulled
             });
@@ -404,7 +404,7 @@ impl<'a> Listener<'a> {
     }
 
     /// Processes requests until no message is unacknowledged.
-    async fn listen_until_answered(&mut self) -> Result<(), CaptureError> {
+    async fn listen_until_acked(&mut self) -> Result<(), CaptureError> {
         let is_answered = |membership: Option<&Membership>| {
             membership.is_none_or(|membership| membership.unacked() == 0)
         };
@@ -414,7 +414,7 @@ impl<'a> Listener<'a> {
 
     /// Processes the requests that had already arrived when the consumer left. It may leave right
     /// after its last acknowledgements.
-    fn take_in_rest(&mut self) -> Result<(), CaptureError> {
+    fn drain_requests(&mut self) -> Result<(), CaptureError> {
         while let Some(true) = self.step().now_or_never().transpose()? {}
         Ok(())
     }
@@ -429,20 +429,20 @@ impl<'a> Listener<'a> {
         // Apply the acknowledgements that arrived before an error, too.
         let requested = self.requests.next(&mut self.acks).await;
         if let Some(membership) = self.membership {
-            for acks in self.acks.chunks(ACKS_TOGETHER_MAX) {
+            for acks in self.acks.chunks(ACK_BATCH_MAX) {
                 membership.apply(acks)?;
             }
         }
         match requested? {
-            Requested::Init(_) => return Err(CaptureError::SecondInit),
-            Requested::End if self.membership.is_some() => return Ok(false),
+            SessionRequest::Init(_) => return Err(CaptureError::SecondInit),
+            SessionRequest::End if self.membership.is_some() => return Ok(false),
             // A peek continues after its consumer has closed the request stream.
-            Requested::End => std::future::pending::<()>().await,
-            Requested::Credit(messages) => self.flow.grant(messages),
-            Requested::Acks => self.flow.wake.notify_one(),
-            Requested::RefuseRow { range, reason } => {
+            SessionRequest::End => std::future::pending::<()>().await,
+            SessionRequest::Credit(messages) => self.flow.grant(messages),
+            SessionRequest::Acks => self.flow.wake.notify_one(),
+            SessionRequest::RequeueRow { range, reason } => {
                 if let Some(membership) = self.membership {
-                    membership.refuse_row(range, &reason)?;
+                    membership.requeue_row(range, &reason)?;
                 }
                 self.flow.wake.notify_one();
             }

@@ -48,7 +48,7 @@ pub(super) struct SharedSubscription {
 /// The state protected by the mutex.
 #[derive(Debug)]
 pub(super) struct State {
-    pub(super) books: Subscription,
+    pub(super) tracker: Subscription,
     log: Arc<dyn ChangeLog>,
     /// Rows of ranges that no session has taken yet.
     pub(super) rows: BTreeMap<RangeNumber, Delivery>,
@@ -65,7 +65,7 @@ impl SharedSubscription {
             meters: Meters::new(&id),
             id,
             state: Mutex::new(State {
-                books: Subscription::default(),
+                tracker: Subscription::default(),
                 log,
                 rows: BTreeMap::new(),
                 errors: BTreeMap::new(),
@@ -81,28 +81,28 @@ impl SharedSubscription {
 
     /// Runs `work` on the state, then wakes the affected tasks.
     ///
-    /// Poisoning is ignored. At worst, a panic happened between two calls on `books`, and every
+    /// Poisoning is ignored. At worst, a panic happened between two calls on `tracker`, and every
     /// call leaves it consistent.
     pub(super) fn with<T>(&self, work: impl FnOnce(&mut State) -> T) -> T {
         let mut state = self.state.lock().unwrap_or_else(PoisonError::into_inner);
         let done = work(&mut state);
-        let news = state.books.take_news();
+        let news = state.tracker.take_notifications();
         drop(state);
         if let Some(held) = news.held {
             self.meters.held(held);
         }
-        if news.for_sessions {
+        if news.wake_sessions {
             self.changed.notify_waiters();
         }
-        if news.for_ranges {
+        if news.wake_ranges {
             self.intake_wake.notify_one();
         }
         // Warn only for the default consumer name. An explicit name declares that its sessions
         // belong together.
-        if let Some(strangers) = news.strangers
+        if let Some(strangers) = news.conflicting_clients
             && self.id.consumer == self.id.stream
         {
-            tell_shared(&self.id.stream, &strangers);
+            warn_shared(&self.id.stream, &strangers);
         }
         done
     }
@@ -115,7 +115,7 @@ impl SharedSubscription {
     /// end when their change log ends, and the next session then installs the reopened one.
     pub(super) fn use_log(&self, log: Arc<dyn ChangeLog>) {
         self.with(|state| {
-            if !state.books.is_open() {
+            if !state.tracker.is_open() {
                 state.log = log;
             }
         });
@@ -123,7 +123,7 @@ impl SharedSubscription {
 
     /// Returns the status, or `None` if the subscription has not been loaded.
     pub(super) fn status(&self) -> Option<SubscriptionStatus> {
-        self.with(|state| state.books.status(&self.id, end_of(&state.log)))
+        self.with(|state| state.tracker.status(&self.id, end_of(&state.log)))
     }
 
     /// Returns the bytes of WAL between the last delivered position and the end of the change log.
@@ -131,7 +131,7 @@ impl SharedSubscription {
     pub(super) fn lag(&self) -> Option<u64> {
         self.with(|state| {
             let (last, _) = end_of(&state.log);
-            Some(last.lsn.bytes_since(state.books.admitted()?.lsn))
+            Some(last.lsn.bytes_since(state.tracker.admitted()?.lsn))
         })
     }
 
@@ -139,30 +139,30 @@ impl SharedSubscription {
     ///
     /// # Errors
     ///
-    /// [`EndReason::Elsewhere`] if the authoritative state is on another node, or is a state that
+    /// [`EndReason::OwnerChanged`] if the authoritative state is on another node, or is a state that
     /// this node has not loaded yet.
-    pub(super) fn check_kept(&self) -> Result<(), CaptureError> {
-        self.with(|state| state.check_kept())
+    pub(super) fn check_owned(&self) -> Result<(), CaptureError> {
+        self.with(|state| state.check_owned())
     }
 }
 
 impl State {
-    pub(super) fn check_kept(&self) -> Result<(), CaptureError> {
-        if self.books.is_kept() {
+    pub(super) fn check_owned(&self) -> Result<(), CaptureError> {
+        if self.tracker.is_owned() {
             return Ok(());
         }
-        Err(CaptureError::Ended(EndReason::Elsewhere))
+        Err(CaptureError::Ended(EndReason::OwnerChanged))
     }
 
     /// Ends a range that cannot be read.
     pub(super) fn failed(&mut self, number: RangeNumber, error: DumpError, now: Duration) {
         self.errors.entry(number).or_insert(error);
-        self.books.failed(number, now);
+        self.tracker.failed(number, now);
     }
 
     /// Takes the ranges that have ended, each with its error if it failed.
     pub(super) fn take_ended(&mut self) -> Vec<(RangeNumber, RangeEnd, Option<DumpError>)> {
-        let ended = self.books.take_ended().into_iter();
+        let ended = self.tracker.take_ended().into_iter();
         ended
             .map(|(number, end)| {
                 self.rows.remove(&number);
@@ -173,13 +173,13 @@ impl State {
 }
 
 /// Warns that two different programs share a subscription, so that each misses the other's changes.
-fn tell_shared(stream: &str, strangers: &[String; 2]) {
+fn warn_shared(stream: &str, strangers: &[String; 2]) {
     let [one, other] = strangers.each_ref().map(|name| match name.as_str() {
         "" => "an unnamed program".to_owned(),
         name => format!("{name:?}"),
     });
     tracing::warn!(
-        code = codes::SHARED_BY_CHANCE.code,
+        code = codes::ACCIDENTALLY_SHARED.code,
         stream,
         "{one} and {other} share the changes of {stream:?}: each misses the changes that the other receives; \
          next: open {stream}/NAME with a different name in each program",

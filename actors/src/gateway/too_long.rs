@@ -14,40 +14,45 @@ use pgcapture_engine::{checkpoint::Checkpoint, codes::gateway as codes};
 use crate::cursors::SubscriptionId;
 
 /// The default receive limit of gRPC libraries.
-const USUAL_BYTES_MAX: usize = 4 << 20;
+const GRPC_DEFAULT_BYTES_MAX: usize = 4 << 20;
 
 /// Number of consecutive disconnects at the same message that triggers the warning. Fewer may have
 /// other causes.
-const TIMES: u32 = 3;
+const WARN_AFTER_DISCONNECTS: u32 = 3;
 
 /// Maximum number of tracked consumers. A stuck consumer reconnects soon and is tracked again.
 const CONSUMERS_MAX: usize = 1_000;
 
 /// Per subscription: the message at which its consumer last disconnected, and how often in a row.
 #[derive(Debug, Default)]
-pub(super) struct TooLong(Mutex<BTreeMap<SubscriptionId, (Checkpoint, u32)>>);
+pub(super) struct OversizeDetector(Mutex<BTreeMap<SubscriptionId, (Checkpoint, u32)>>);
 
-impl TooLong {
+impl OversizeDetector {
     /// Records the position and size of a disconnecting consumer's first unacknowledged message.
     /// Warns if the consumer is stuck on that message.
-    pub(super) fn left(&self, id: &SubscriptionId, first_open: Option<(Checkpoint, usize)>) {
-        let Some((at, bytes)) = first_open.filter(|(_, bytes)| *bytes >= USUAL_BYTES_MAX) else {
+    pub(super) fn record_disconnect(
+        &self,
+        id: &SubscriptionId,
+        first_open: Option<(Checkpoint, usize)>,
+    ) {
+        let Some((at, bytes)) = first_open.filter(|(_, bytes)| *bytes >= GRPC_DEFAULT_BYTES_MAX)
+        else {
             self.lock().remove(id);
             return;
         };
-        if self.count(id, at) != TIMES {
+        if self.count(id, at) != WARN_AFTER_DISCONNECTS {
             return;
         }
         let SubscriptionId { stream, consumer } = id;
         tracing::warn!(
-            code = codes::TOO_LONG_FOR_CONSUMER.code,
+            code = codes::TOO_LARGE_FOR_CONSUMER.code,
             stream,
             consumer,
             position = %at,
             bytes,
             "{}; next: {}",
-            codes::TOO_LONG_FOR_CONSUMER.title,
-            codes::TOO_LONG_FOR_CONSUMER.next
+            codes::TOO_LARGE_FOR_CONSUMER.title,
+            codes::TOO_LARGE_FOR_CONSUMER.next
         );
     }
 
@@ -79,13 +84,13 @@ mod tests {
 
     #[test]
     fn leaving_at_one_long_message_is_counted() {
-        let (long, id) = (TooLong::default(), SubscriptionId::default());
+        let (long, id) = (OversizeDetector::default(), SubscriptionId::default());
         let at = |lsn| Checkpoint::new(Lsn(lsn), 1);
         assert_eq!(
             [1, 1, 2, 2, 2].map(|lsn| long.count(&id, at(lsn))),
             [1, 2, 1, 2, 3]
         );
-        long.left(&id, Some((at(2), 100)));
+        long.record_disconnect(&id, Some((at(2), 100)));
         assert_eq!(long.count(&id, at(2)), 1, "it is past it, or it is short");
     }
 }

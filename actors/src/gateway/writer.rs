@@ -8,9 +8,9 @@ use bytes::{Bytes, BytesMut};
 use pgcapture_engine::{
     checkpoint::Checkpoint,
     delivery::{
-        capture_frame::{Data, Outgoing, RowRun, push_batch, push_message, push_rows},
+        capture_frame::{CheckpointData, Outgoing, RowRun, push_batch, push_message, push_rows},
         capture_options::CaptureOptions,
-        ledger::{ParcelBody, Slot},
+        ledger::{BatchBody, Slot},
     },
     lsn::{Lsn, PgTime},
 };
@@ -31,9 +31,9 @@ pub struct Chunk {
 /// Rows to send, from one body or picked from several.
 pub(super) enum Rows {
     /// All slots of one part of the change log.
-    Part(Arc<ParcelBody>),
+    Part(Arc<BatchBody>),
     /// Redelivered rows.
-    Again(Vec<(Arc<ParcelBody>, Slot)>),
+    Redelivered(Vec<(Arc<BatchBody>, Slot)>),
     Dump(DumpRows),
 }
 
@@ -54,7 +54,7 @@ impl FrameWriter {
     }
 
     /// Frees the buffer, so that a waiting session holds no memory for its next chunk.
-    pub(super) fn rest(&mut self) {
+    pub(super) fn release_buffer(&mut self) {
         self.buffer = BytesMut::new();
     }
 
@@ -64,7 +64,9 @@ impl FrameWriter {
                 self.buffer.reserve(body.bytes.len());
                 self.write_rows(body.slots.iter().map(|slot| (&**body, slot)))
             }
-            Rows::Again(rows) => self.write_rows(rows.iter().map(|(body, slot)| (&**body, slot))),
+            Rows::Redelivered(rows) => {
+                self.write_rows(rows.iter().map(|(body, slot)| (&**body, slot)))
+            }
             Rows::Dump(rows) => self.write_dump(rows),
         };
         Chunk {
@@ -82,17 +84,17 @@ impl FrameWriter {
         if self.batch_size == 0 {
             self.write_each(rows, &payloads);
         } else {
-            let mut place_before = rows.place_before;
+            let mut rows_before = rows.rows_before;
             let mut batches = payloads.chunks(self.batch_size).peekable();
             while let Some(batch) = batches.next() {
                 let run = RowRun {
                     range: rows.number.0,
-                    place_before,
+                    rows_before,
                     is_last: rows.is_last && batches.peek().is_none(),
                 };
                 push_rows(&mut self.buffer, run, batch);
                 let length = u32::try_from(batch.len()).unwrap_or(u32::MAX);
-                place_before = place_before.saturating_add(length);
+                rows_before = rows_before.saturating_add(length);
             }
         }
         count
@@ -108,7 +110,11 @@ impl FrameWriter {
                 checkpoint,
                 payload,
                 commit_time: None,
-                data: if is_last { Data::LastRow } else { Data::None },
+                data: if is_last {
+                    CheckpointData::LastRow
+                } else {
+                    CheckpointData::None
+                },
             };
             push_message(&mut self.buffer, &message);
         }
@@ -116,7 +122,7 @@ impl FrameWriter {
 
     fn write_rows<'b>(
         &mut self,
-        rows: impl ExactSizeIterator<Item = (&'b ParcelBody, &'b Slot)>,
+        rows: impl ExactSizeIterator<Item = (&'b BatchBody, &'b Slot)>,
     ) -> usize {
         let count = rows.len();
         let with_commit_time = self.with_commit_time;
@@ -125,7 +131,7 @@ impl FrameWriter {
             payload: body.payload(slot),
             commit_time: (with_commit_time && slot.commit_time != PgTime(0))
                 .then_some(slot.commit_time),
-            data: Data::None,
+            data: CheckpointData::None,
         });
         if self.batch_size == 0 {
             for message in messages {

@@ -59,17 +59,17 @@ pub use self::{
 };
 use self::{
     files::{io_error, lock_directory},
-    queue::{Queue, Right},
+    queue::{Queue, WriterToken},
     reader::{EmbeddedReader, Position},
     recovery::{Recovered, recover},
     segments::{Segments, begin},
     shared::{LogMetrics, Shared},
     spare::Spare,
-    writer::{Room, Writer},
+    writer::{FreeSpacePolicy, Writer},
 };
 use super::{
-    ChangeLog, LogError, LogExtent, LogHealth, LogReader, LogWriter, Start, Tail, ask,
-    cache::TailCache, check_origin, removed, skip::Skip,
+    ChangeLog, LogError, LogExtent, LogHealth, LogReader, LogWriter, Start, Tail, cache::TailCache,
+    check_origin, raise_requested_progress, removed_error, skip::Skip,
 };
 use crate::clock::now;
 
@@ -157,21 +157,21 @@ impl EmbeddedLog {
         let tail = recovered.tail;
         let active = recovered.segments.back().map(Arc::clone);
         let active = active.expect("a recovered change log has a segment");
-        spare.follow(active.bytes.load(Ordering::Relaxed));
+        spare.grow_from(active.bytes.load(Ordering::Relaxed));
         let (tail_sender, tail_receiver) = watch::channel(tail);
         let (committed_sender, committed_receiver) = watch::channel(0);
         let shared = Arc::new(Shared {
             queue: Queue::new(options.queue_bytes_max, &tail),
             tail: tail_receiver,
             health: watch::Sender::default(),
-            asked: watch::Sender::default(),
+            requested_progress: watch::Sender::default(),
             committed: committed_receiver,
             segments: RwLock::new(recovered.segments),
             earliest: Mutex::default(),
             cache: Mutex::new(TailCache::new(tail.offset, options.tail_cache_bytes)),
             metrics: LogMetrics::new(&options.source),
-            is_short: AtomicBool::new(false),
-            behind: Arc::default(),
+            is_low_on_space: AtomicBool::new(false),
+            file_readers: Arc::default(),
             directory: directory.clone(),
         });
         match index::first_entry(tail.offset, &shared.segments()) {
@@ -192,7 +192,7 @@ impl EmbeddedLog {
                 bytes: options.retention_bytes,
                 micros: options.retention_time.map(micros),
             },
-            room: Room {
+            free_space: FreeSpacePolicy {
                 source: options.source,
                 keep_free_percent: options.keep_free_percent,
                 consumers: options.consumers,
@@ -227,8 +227,8 @@ impl EmbeddedLog {
     /// Returns whether disk space is low, in which case removable segments are deleted before they
     /// expire.
     #[must_use]
-    pub fn is_short(&self) -> bool {
-        self.shared.is_short.load(Ordering::Relaxed)
+    pub fn is_low_on_space(&self) -> bool {
+        self.shared.is_low_on_space.load(Ordering::Relaxed)
     }
 
     fn signal_close(&self) -> Option<JoinHandle<()>> {
@@ -240,15 +240,15 @@ impl EmbeddedLog {
     /// Resolves `start` to a reader position.
     async fn position(&self, start: Start) -> Result<Position, LogError> {
         let oldest = self.shared.oldest();
-        if let Some(floor) = oldest.previous {
-            let earliest = self.extent().earliest.unwrap_or(floor);
+        if let Some(low_watermark) = oldest.previous {
+            let earliest = self.extent().earliest.unwrap_or(low_watermark);
             // After a reset, the removed entries are only known to be older than the reset.
-            let floor_time = if oldest.starts_anew {
+            let floor_time = if oldest.is_reset {
                 oldest.created
             } else {
                 oldest.commit_time
             };
-            if let Some(error) = removed(start, floor, floor_time, earliest) {
+            if let Some(error) = removed_error(start, low_watermark, floor_time, earliest) {
                 return Err(error);
             }
         }
@@ -319,11 +319,13 @@ fn first_segment(directory: &Path, spare: &mut Spare) -> Result<Recovered, LogEr
 impl ChangeLog for EmbeddedLog {
     async fn open_writer(&self, epoch: Epoch) -> Result<Box<dyn LogWriter>, LogError> {
         let count = |error: &LogError| self.shared.metrics.count_fenced(error);
-        let (right, answer) = self.shared.queue.fence(epoch).inspect_err(count)?;
-        answer.await.map_err(|_| self.shared.queue.why_closed())?;
+        let (token, response) = self.shared.queue.fence(epoch).inspect_err(count)?;
+        response
+            .await
+            .map_err(|_| self.shared.queue.closed_error())?;
         Ok(Box::new(EmbeddedWriter {
             shared: Arc::clone(&self.shared),
-            right,
+            token,
         }))
     }
 
@@ -349,7 +351,7 @@ impl ChangeLog for EmbeddedLog {
         LogExtent {
             earliest: earliest
                 .map(|(first, _)| first)
-                .or_else(|| oldest.starts_anew.then(will_be)),
+                .or_else(|| oldest.is_reset.then(will_be)),
             earliest_time: earliest.map_or(PgTime::default(), |(_, time)| time),
             tail: *self.shared.tail.borrow(),
             bytes,
@@ -357,12 +359,12 @@ impl ChangeLog for EmbeddedLog {
         }
     }
 
-    fn ask_progress(&self, at: Lsn) {
-        ask(&self.shared.asked, at);
+    fn request_progress(&self, at: Lsn) {
+        raise_requested_progress(&self.shared.requested_progress, at);
     }
 
-    fn asked_progress(&self) -> Option<watch::Receiver<Lsn>> {
-        Some(self.shared.asked.subscribe())
+    fn requested_progress(&self) -> Option<watch::Receiver<Lsn>> {
+        Some(self.shared.requested_progress.subscribe())
     }
 }
 
@@ -370,29 +372,29 @@ impl ChangeLog for EmbeddedLog {
 #[derive(Debug)]
 struct EmbeddedWriter {
     shared: Arc<Shared>,
-    right: Right,
+    token: WriterToken,
 }
 
 #[async_trait]
 impl LogWriter for EmbeddedWriter {
     async fn append(&mut self, batch: Batch) -> Result<(), LogError> {
-        let appended = self.shared.queue.append(self.right, batch).await;
+        let appended = self.shared.queue.append(self.token, batch).await;
         appended.inspect_err(|error| self.shared.metrics.count_fenced(error))
     }
 
     async fn flush(&mut self) -> Result<Tail, LogError> {
-        let accepted = self.shared.queue.accepted(self.right)?;
+        let accepted = self.shared.queue.accepted(self.token)?;
         let mut committed = self.shared.committed.clone();
         let reached = committed.wait_for(|number| *number >= accepted).await;
-        reached.map_err(|_| self.shared.queue.why_closed())?;
-        self.shared.queue.check(self.right)?;
+        reached.map_err(|_| self.shared.queue.closed_error())?;
+        self.shared.queue.check(self.token)?;
         Ok(*self.shared.tail.borrow())
     }
 
     async fn reset(&mut self, origin: Origin) -> Result<Tail, LogError> {
         check_origin(origin, &self.flush().await?)?;
-        let answer = self.shared.queue.reset(self.right, origin)?;
-        answer.await.map_err(|_| self.shared.queue.why_closed())
+        let response = self.shared.queue.reset(self.token, origin)?;
+        response.await.map_err(|_| self.shared.queue.closed_error())
     }
 
     fn failure(&self) -> BoxFuture<'static, LogError> {
@@ -402,7 +404,7 @@ impl LogWriter for EmbeddedWriter {
             let is_failed = |health: &LogHealth| matches!(health, LogHealth::Failed { .. });
             // `shared` holds the sender, so this wait cannot fail.
             drop(health.wait_for(is_failed).await);
-            shared.queue.why_closed()
+            shared.queue.closed_error()
         })
     }
 }

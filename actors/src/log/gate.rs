@@ -14,17 +14,17 @@ use tokio::sync::{Mutex, OwnedMutexGuard, watch};
 
 use super::{ChangeLog, LogError, LogReader, view::View};
 
-/// A gate that is open unless its single `Keeper` closes it. Clones share the same gate.
+/// A gate that is open unless its single `GateGuard` closes it. Clones share the same gate.
 #[derive(Clone, Debug, Default)]
 pub struct Gate {
     limit: watch::Sender<Option<Lsn>>,
-    turn: Arc<Mutex<()>>,
+    lock: Arc<Mutex<()>>,
 }
 
 impl Gate {
     /// Wraps `log` so that its readers go through this gate.
     #[must_use]
-    pub fn before(&self, log: Arc<dyn ChangeLog>) -> Arc<dyn ChangeLog> {
+    pub fn wrap(&self, log: Arc<dyn ChangeLog>) -> Arc<dyn ChangeLog> {
         Arc::new(View {
             log,
             with: self.limit.subscribe(),
@@ -40,9 +40,9 @@ impl Gate {
 
     /// Acquires the exclusive right to close the gate. Returns `None` if another caller holds it.
     #[must_use]
-    pub fn keeper(&self) -> Option<Keeper> {
-        Some(Keeper {
-            _turn: Arc::clone(&self.turn).try_lock_owned().ok()?,
+    pub fn try_acquire(&self) -> Option<GateGuard> {
+        Some(GateGuard {
+            _lock: Arc::clone(&self.lock).try_lock_owned().ok()?,
             limit: self.limit.clone(),
         })
     }
@@ -50,12 +50,12 @@ impl Gate {
 
 /// The exclusive right to close a gate. Dropping it opens the gate.
 #[derive(Debug)]
-pub struct Keeper {
+pub struct GateGuard {
     limit: watch::Sender<Option<Lsn>>,
-    _turn: OwnedMutexGuard<()>,
+    _lock: OwnedMutexGuard<()>,
 }
 
-impl Keeper {
+impl GateGuard {
     /// Blocks every transaction that commits at or after `limit`, before its first entry.
     pub fn close_at(&self, limit: Lsn) {
         self.limit.send_replace(Some(limit));
@@ -66,7 +66,7 @@ impl Keeper {
     }
 }
 
-impl Drop for Keeper {
+impl Drop for GateGuard {
     fn drop(&mut self) {
         self.open();
     }

@@ -24,8 +24,8 @@ use pgcapture_engine::{
 use tokio::sync::{Notify, watch};
 
 use super::{
-    ChangeLog, LogError, LogExtent, LogHealth, LogReader, LogWriter, Start, Tail, ask, check_order,
-    check_origin, removed, skip::Skip,
+    ChangeLog, LogError, LogExtent, LogHealth, LogReader, LogWriter, Start, Tail, check_order,
+    check_origin, raise_requested_progress, removed_error, skip::Skip,
 };
 use crate::clock::now;
 
@@ -60,7 +60,7 @@ struct Shared {
     state: Mutex<State>,
     tail: watch::Sender<Tail>,
     health: watch::Sender<LogHealth>,
-    asked: watch::Sender<Lsn>,
+    requested_progress: watch::Sender<Lsn>,
     /// Wakes callers of `append` and `flush` on free capacity, fencing, release or failure.
     changed: Notify,
 }
@@ -77,9 +77,9 @@ struct State {
     removed: u64,
     bytes: u64,
     /// Last entry and newest commit time that retention removed.
-    floor: Option<(Checkpoint, PgTime)>,
+    last_removed: Option<(Checkpoint, PgTime)>,
     /// The position of the last reset. Used only while there is no entry after it.
-    anew: Option<Lsn>,
+    reset_at: Option<Lsn>,
     held: bool,
     failed: Option<String>,
 }
@@ -92,7 +92,7 @@ impl MemoryLog {
             state: Mutex::default(),
             tail: watch::Sender::default(),
             health: watch::Sender::default(),
-            asked: watch::Sender::default(),
+            requested_progress: watch::Sender::default(),
             changed: Notify::new(),
         };
         Arc::new(Self {
@@ -179,9 +179,9 @@ impl ChangeLog for MemoryLog {
             Start::AtLsn(lsn) => Skip::before_lsn(lsn),
             Start::AtTime(time) => Skip::Before(time),
         };
-        if let Some((floor, floor_time)) = state.floor {
-            let earliest = state.earliest().unwrap_or(floor);
-            if let Some(error) = removed(start, floor, floor_time, earliest) {
+        if let Some((low_watermark, floor_time)) = state.last_removed {
+            let earliest = state.earliest().unwrap_or(low_watermark);
+            if let Some(error) = removed_error(start, low_watermark, floor_time, earliest) {
                 return Err(error);
             }
         }
@@ -193,7 +193,7 @@ impl ChangeLog for MemoryLog {
                 Start::Latest => self.shared.tail.borrow().last,
                 Start::After(checkpoint) => Some(checkpoint),
                 Start::Earliest | Start::AtLsn(_) | Start::AtTime(_) => {
-                    state.floor.map(|(floor, _)| floor)
+                    state.last_removed.map(|(low_watermark, _)| low_watermark)
                 }
             },
             skip,
@@ -214,7 +214,7 @@ impl ChangeLog for MemoryLog {
         LogExtent {
             earliest: state
                 .earliest()
-                .or_else(|| state.anew.map(|lsn| Checkpoint::new(lsn, 0))),
+                .or_else(|| state.reset_at.map(|lsn| Checkpoint::new(lsn, 0))),
             earliest_time: first.map_or(PgTime::default(), |batch| batch.commit_time),
             tail: *self.shared.tail.borrow(),
             bytes: state.bytes,
@@ -222,12 +222,12 @@ impl ChangeLog for MemoryLog {
         }
     }
 
-    fn ask_progress(&self, at: Lsn) {
-        ask(&self.shared.asked, at);
+    fn request_progress(&self, at: Lsn) {
+        raise_requested_progress(&self.shared.requested_progress, at);
     }
 
-    fn asked_progress(&self) -> Option<watch::Receiver<Lsn>> {
-        Some(self.shared.asked.subscribe())
+    fn requested_progress(&self) -> Option<watch::Receiver<Lsn>> {
+        Some(self.shared.requested_progress.subscribe())
     }
 }
 
@@ -291,8 +291,10 @@ impl State {
         self.removed += 1;
         self.bytes -= batch.entries.len() as u64;
         if let Some((_, last)) = batch.span {
-            let time = self.floor.map_or(batch.commit_time, |(_, time)| time);
-            self.floor = Some((last, time.max(batch.commit_time)));
+            let time = self
+                .last_removed
+                .map_or(batch.commit_time, |(_, time)| time);
+            self.last_removed = Some((last, time.max(batch.commit_time)));
         }
     }
 }
@@ -350,8 +352,8 @@ impl LogWriter for MemoryWriter {
         state.removed += state.durable.len() as u64 + 1;
         state.durable.clear();
         state.bytes = 0;
-        state.floor = origin.previous.map(|previous| (previous, now()));
-        state.anew = Some(origin.resume_lsn);
+        state.last_removed = origin.previous.map(|previous| (previous, now()));
+        state.reset_at = Some(origin.resume_lsn);
         state.last_accepted = origin.previous;
         let mut tail = *self.shared.tail.borrow();
         tail.last = origin.previous;
@@ -379,8 +381,8 @@ impl MemoryReader {
         loop {
             let batch = {
                 let state = self.shared.lock();
-                let floor = state.floor.map(|(floor, _)| floor);
-                if self.next < state.removed && floor <= self.passed {
+                let low_watermark = state.last_removed.map(|(low_watermark, _)| low_watermark);
+                if self.next < state.removed && low_watermark <= self.passed {
                     self.next = state.removed;
                 }
                 let Some(index) = self.next.checked_sub(state.removed) else {
@@ -429,9 +431,9 @@ impl LogReader for MemoryReader {
 }
 
 fn overtaken(state: &State) -> LogError {
-    let floor = state.floor.unwrap_or_default().0;
+    let low_watermark = state.last_removed.unwrap_or_default().0;
     LogError::Removed {
         asked: format!("batch {}", state.removed),
-        earliest: state.earliest().unwrap_or(floor),
+        earliest: state.earliest().unwrap_or(low_watermark),
     }
 }

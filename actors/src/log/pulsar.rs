@@ -29,12 +29,11 @@ mod entry;
 mod error;
 mod follower;
 mod frame;
-mod holder;
 mod http;
+mod inspect;
 mod issuer;
 mod lease;
 mod link;
-mod look;
 mod lookup;
 mod notes;
 mod options;
@@ -48,6 +47,7 @@ mod service;
 mod shared;
 mod state_topic;
 mod subscription;
+mod subscription_manager;
 mod taken_over;
 mod takeover;
 mod token_response;
@@ -58,7 +58,7 @@ use std::{sync::Arc, time::Duration};
 
 use async_trait::async_trait;
 use pgcapture_engine::{
-    backoff::Backoff, checkpoint::Epoch, codes::Explanation, log::backend::PulsarTopic, lsn::Lsn,
+    backoff::Backoff, checkpoint::Epoch, codes::ErrorCode, log::backend::PulsarTopic, lsn::Lsn,
 };
 use tokio::{
     sync::{Mutex, watch},
@@ -68,25 +68,28 @@ use tokio::{
 pub use self::{
     access::{Access, AccessSource, Anonymous, Login, OAuth2Client},
     error::PulsarError,
+    inspect::{TopicInfo, inspect, may_write},
     issuer::TokenCache,
     lease::SubscriptionLease,
-    look::{TopicLook, look, may_write},
     options::{PulsarLogOptions, StateTopicGate},
-    taken_over::{remove_subscription, taken_over},
+    taken_over::{inherited_cursor, remove_subscription},
 };
 use self::{
-    cursor::Place,
+    cursor::EntryId,
     follower::follow,
-    holder::Holder,
     reader::TopicReader,
     service::Service,
     shared::Shared,
     subscription::{Subscriptions, own_name},
+    subscription_manager::SubscriptionManager,
     writer::TopicWriter,
 };
 use crate::supervise::{Task, TaskKind, spawn};
 
-use super::{ChangeLog, LogError, LogExtent, LogHealth, LogReader, LogWriter, Start, Tail, ask};
+use super::{
+    ChangeLog, LogError, LogExtent, LogHealth, LogReader, LogWriter, Start, Tail,
+    raise_requested_progress,
+};
 
 /// How long closing waits for the broker.
 const CLOSE_TIMEOUT: Duration = Duration::from_secs(5);
@@ -97,14 +100,14 @@ const OPEN_RETRIES_MAX: u32 = 9;
 const OPEN_BACKOFF: Backoff = Backoff::new(Duration::from_millis(100), Duration::from_secs(2));
 
 /// Reads the start and the end of the topic. Returns the id of its last entry.
-async fn read_extent(shared: &Shared) -> Result<Option<Place>, PulsarError> {
+async fn read_extent(shared: &Shared) -> Result<Option<EntryId>, PulsarError> {
     let mut backoff = OPEN_BACKOFF;
     loop {
         let read = async {
             let end = shared.read_end().await?;
-            let place = end.place;
+            let place = end.entry_id;
             shared.take_end(end);
-            shared.look_at_beginning().await?;
+            shared.read_earliest().await?;
             Ok::<_, PulsarError>(place)
         };
         match read.await {
@@ -120,7 +123,7 @@ async fn read_extent(shared: &Shared) -> Result<Option<Place>, PulsarError> {
 #[derive(Debug)]
 pub struct PulsarLog {
     shared: Arc<Shared>,
-    holder: Arc<Mutex<Holder>>,
+    holder: Arc<Mutex<SubscriptionManager>>,
     /// The task that maintains the consumers' subscriptions. It is independent of the writer,
     /// because a backlog quota that blocks the writer is freed by advancing those subscriptions.
     _holding: Task<()>,
@@ -137,7 +140,7 @@ impl PulsarLog {
     /// [`LogError::Pulsar`], which describes how to fix the problem.
     pub async fn open(options: PulsarLogOptions) -> Result<Arc<Self>, LogError> {
         let service = Service {
-            makes_topic: true,
+            creates_topic: true,
             ..Service::new(&options)
         };
         let shared = Arc::new(Shared::new(service, options).await);
@@ -148,7 +151,7 @@ impl PulsarLog {
             spawn(TaskKind::LogRoute, &topic, follow)
         });
         let holder = Arc::default();
-        let hold = holder::hold(Arc::clone(&shared), Arc::clone(&holder));
+        let hold = subscription_manager::sync_loop(Arc::clone(&shared), Arc::clone(&holder));
         Ok(Arc::new(Self {
             _holding: spawn(TaskKind::LogRoute, &topic, hold),
             _following: following,
@@ -165,7 +168,7 @@ impl PulsarLog {
 
     /// Returns the problems that need an operator although the change log works.
     #[must_use]
-    pub fn warnings(&self) -> Vec<(&'static Explanation, String)> {
+    pub fn warnings(&self) -> Vec<(&'static ErrorCode, String)> {
         self.shared.warnings()
     }
 
@@ -173,7 +176,7 @@ impl PulsarLog {
     ///
     /// # Errors
     ///
-    /// [`PulsarError::Read`] while another gateway serves the subscription. Also fails if the
+    /// [`PulsarError::SubscriptionBusy`] while another gateway serves the subscription. Also fails if the
     /// broker cannot be queried.
     pub async fn lease(&self, name: &str) -> Result<SubscriptionLease, PulsarError> {
         self.holder.lock().await.lease(&self.shared, name).await
@@ -198,7 +201,7 @@ impl PulsarLog {
 
     /// Releases the topic of a source that was removed or moved. The messages and the consumers'
     /// subscriptions are kept.
-    pub async fn let_go(&self) -> Result<(), LogError> {
+    pub async fn release_topic(&self) -> Result<(), LogError> {
         // Stop the holder only on success. After a failure, the source may be added again and use
         // this change log.
         let mut holder = self.holder.lock().await;
@@ -246,11 +249,11 @@ impl ChangeLog for PulsarLog {
         self.shared.extent()
     }
 
-    fn ask_progress(&self, at: Lsn) {
-        ask(&self.shared.asked, at);
+    fn request_progress(&self, at: Lsn) {
+        raise_requested_progress(&self.shared.requested_progress, at);
     }
 
-    fn asked_progress(&self) -> Option<watch::Receiver<Lsn>> {
-        Some(self.shared.asked.subscribe())
+    fn requested_progress(&self) -> Option<watch::Receiver<Lsn>> {
+        Some(self.shared.requested_progress.subscribe())
     }
 }

@@ -5,7 +5,7 @@
 //! after the last entry that they returned, so a session notices at most a pause.
 //!
 //! The routed log owns the task that republishes the tail and the health of the current underlying
-//! change log. It does not decide the location. Its creator supplies that as a [`Place`].
+//! change log. It does not decide the location. Its creator supplies that as a [`RouteState`].
 //!
 //! # Invariants
 //!
@@ -13,10 +13,10 @@
 //!   decoded again temporarily ends earlier, but the published entries are committed and reappear
 //!   with the same checkpoints.
 //! - Each entry is returned once and in order, and none is skipped. Otherwise the reader fails with
-//!   [`LogError::Removed`]. Missing ranges are read from the nodes that have them (`whole`).
+//!   [`LogError::Removed`]. Missing ranges are read from the nodes that have them (`filling`).
 
+mod filling;
 mod reader;
-mod whole;
 
 use std::{
     sync::{Arc, Mutex, PoisonError},
@@ -32,32 +32,35 @@ use pgcapture_engine::{
 };
 use tokio::sync::watch;
 
-use self::{reader::RoutedReader, whole::WholeReader};
+use self::{filling::FillingReader, reader::RoutedReader};
 pub use self::{
-    reader::{Place, Site},
-    whole::{Held, Holders},
+    filling::{Holders, NodeLog},
+    reader::{RouteState, Site},
 };
-use super::{ChangeLog, LogError, LogExtent, LogHealth, LogReader, LogWriter, Start, Tail, ask};
+use super::{
+    ChangeLog, LogError, LogExtent, LogHealth, LogReader, LogWriter, Start, Tail,
+    raise_requested_progress,
+};
 use crate::supervise::{Task, TaskKind, spawn};
 
 /// A read-only view of one source's change log.
 #[derive(Debug)]
 pub struct RoutedLog {
-    place: watch::Receiver<Place>,
-    shown: Arc<Shown>,
+    location: watch::Receiver<RouteState>,
+    published: Arc<PublishedState>,
     /// The nodes that may have the change log's missing ranges.
     holders: Option<Arc<dyn Holders>>,
-    /// The task that updates `place`, and the task that republishes the tail. Both end when this
+    /// The task that updates `location`, and the task that republishes the tail. Both end when this
     /// value is dropped.
     _tasks: [Task<()>; 2],
 }
 
 /// The published state of a routed change log.
 #[derive(Debug, Default)]
-struct Shown {
+struct PublishedState {
     tail: watch::Sender<Tail>,
     health: watch::Sender<LogHealth>,
-    asked: watch::Sender<Lsn>,
+    requested_progress: watch::Sender<Lsn>,
     /// The last known extent, returned while the change log is unavailable.
     extent: Mutex<LogExtent>,
     /// Whether the change log has been located at least once, so that its tail is known.
@@ -65,21 +68,21 @@ struct Shown {
 }
 
 impl RoutedLog {
-    /// Starts following `place`. The `keeper` task updates `place` and lives as long as the routed
+    /// Starts following `location`. The `keeper` task updates `location` and lives as long as the routed
     /// log. Missing ranges are read from `holders`.
     #[must_use]
     pub fn start(
         source: &str,
-        place: watch::Receiver<Place>,
+        location: watch::Receiver<RouteState>,
         keeper: Task<()>,
         holders: Option<Arc<dyn Holders>>,
     ) -> Arc<Self> {
-        let shown = Arc::new(Shown::default());
-        let show = show(place.clone(), Arc::clone(&shown));
+        let published = Arc::new(PublishedState::default());
+        let show = republish(location.clone(), Arc::clone(&published));
         let show = spawn(TaskKind::LogRoute, source, show);
         Arc::new(Self {
-            place,
-            shown,
+            location,
+            published,
             holders,
             _tasks: [keeper, show],
         })
@@ -88,22 +91,22 @@ impl RoutedLog {
     /// Waits up to `most` until the tail of the change log is known. On a timeout, returns the
     /// reason as a message for operators.
     pub async fn ready(&self, most: Duration) -> Result<(), String> {
-        let mut known = self.shown.is_known.subscribe();
+        let mut known = self.published.is_known.subscribe();
         let waited = tokio::time::timeout(most, known.wait_for(|is_known| *is_known));
         if let Ok(Ok(_)) = waited.await {
             return Ok(());
         }
-        Err(match &*self.place.borrow() {
-            Place::At(_) => "its end is not known yet".to_owned(),
-            Place::Nowhere { reason } => reason.clone(),
-            Place::Gone => "the source was removed".to_owned(),
+        Err(match &*self.location.borrow() {
+            RouteState::At(_) => "its end is not known yet".to_owned(),
+            RouteState::Unavailable { reason } => reason.clone(),
+            RouteState::Removed => "the source was removed".to_owned(),
         })
     }
 
     fn site(&self) -> Option<Site> {
-        match &*self.place.borrow() {
-            Place::At(site) => Some(site.clone()),
-            Place::Nowhere { .. } | Place::Gone => None,
+        match &*self.location.borrow() {
+            RouteState::At(deployment) => Some(deployment.clone()),
+            RouteState::Unavailable { .. } | RouteState::Removed => None,
         }
     }
 
@@ -111,7 +114,7 @@ impl RoutedLog {
     fn position(&self, start: Start) -> Option<Checkpoint> {
         match start {
             // Use the published tail, so that the start position is the same at every location.
-            Start::Latest => Some(self.shown.tail.borrow().last.unwrap_or_default()),
+            Start::Latest => Some(self.published.tail.borrow().last.unwrap_or_default()),
             Start::After(checkpoint) => Some(checkpoint),
             Start::AtLsn(lsn) => Some(before(Checkpoint::new(lsn, 0))),
             Start::Earliest | Start::AtTime(_) => None,
@@ -131,48 +134,48 @@ impl ChangeLog for RoutedLog {
     async fn open_reader(&self, start: Start) -> Result<Box<dyn LogReader>, LogError> {
         if start == Start::Latest {
             // The reader starts at the tail, so wait until the tail is known.
-            let mut known = self.shown.is_known.subscribe();
+            let mut known = self.published.is_known.subscribe();
             let waited = known.wait_for(|is_known| *is_known).await;
             waited.map_err(|_| reader::dropped())?;
         }
-        let places = (self.place.clone(), self.shown.tail.subscribe());
+        let places = (self.location.clone(), self.published.tail.subscribe());
         let position = self.position(start);
         let mut reader = RoutedReader::new(places, start, position);
         reader.open().await?;
         Ok(match &self.holders {
             Some(holders) => {
                 let holders = Arc::clone(holders);
-                Box::new(WholeReader::new(reader, holders, position))
+                Box::new(FillingReader::new(reader, holders, position))
             }
             None => Box::new(reader),
         })
     }
 
     fn tail(&self) -> watch::Receiver<Tail> {
-        self.shown.tail.subscribe()
+        self.published.tail.subscribe()
     }
 
     fn health(&self) -> watch::Receiver<LogHealth> {
-        self.shown.health.subscribe()
+        self.published.health.subscribe()
     }
 
     fn extent(&self) -> LogExtent {
         match self.site() {
-            Some(site) => self.shown.extent(&site),
-            None => *self.shown.remembered(),
+            Some(deployment) => self.published.extent(&deployment),
+            None => *self.published.last_extent(),
         }
     }
 
-    fn ask_progress(&self, at: Lsn) {
-        ask(&self.shown.asked, at);
-        if let Some(site) = self.site() {
-            site.log.ask_progress(at);
+    fn request_progress(&self, at: Lsn) {
+        raise_requested_progress(&self.published.requested_progress, at);
+        if let Some(deployment) = self.site() {
+            deployment.log.request_progress(at);
         }
     }
 }
 
-impl Shown {
-    fn show(&self, site: &Site, tail: Tail, health: &LogHealth) {
+impl PublishedState {
+    fn publish(&self, deployment: &Site, tail: Tail, health: &LogHealth) {
         self.tail.send_if_modified(|shown| {
             let is_later = *shown != tail && is_at_least(&tail, shown);
             if is_later {
@@ -182,19 +185,19 @@ impl Shown {
         });
         let health = match health {
             // The node that has the change log reopens it. Sessions on other nodes wait for that.
-            LogHealth::Failed { reason } if !site.is_here => LogHealth::Blocked {
+            LogHealth::Failed { reason } if !deployment.is_local => LogHealth::Blocked {
                 reason: reason.clone(),
             },
             LogHealth::Writable | LogHealth::Blocked { .. } | LogHealth::Failed { .. } => {
                 health.clone()
             }
         };
-        self.show_health(health);
+        self.publish_health(health);
         self.is_known
             .send_if_modified(|known| !std::mem::replace(known, true));
     }
 
-    fn show_health(&self, health: LogHealth) {
+    fn publish_health(&self, health: LogHealth) {
         self.health.send_if_modified(|shown| {
             let is_new = *shown != health;
             if is_new {
@@ -209,40 +212,40 @@ impl Shown {
     fn forget(&self) {
         self.is_known.send_replace(false);
         self.tail.send_replace(Tail::default());
-        *self.remembered() = LogExtent::default();
-        self.show_health(LogHealth::Failed {
+        *self.last_extent() = LogExtent::default();
+        self.publish_health(LogHealth::Failed {
             reason: "the source was removed".to_owned(),
         });
     }
 
-    fn extent(&self, site: &Site) -> LogExtent {
-        let extent = site.log.extent();
-        *self.remembered() = extent;
+    fn extent(&self, deployment: &Site) -> LogExtent {
+        let extent = deployment.log.extent();
+        *self.last_extent() = extent;
         extent
     }
 
     /// Ignores poisoning: a panic under the lock only leaves an older value.
-    fn remembered(&self) -> std::sync::MutexGuard<'_, LogExtent> {
+    fn last_extent(&self) -> std::sync::MutexGuard<'_, LogExtent> {
         self.extent.lock().unwrap_or_else(PoisonError::into_inner)
     }
 }
 
-/// Returns whether a change log that ends at `tail` contains everything up to `shown`.
+/// Returns whether a change log that ends at `tail` contains everything up to `published`.
 fn is_at_least(tail: &Tail, shown: &Tail) -> bool {
     tail.last >= shown.last && tail.resume_lsn >= shown.resume_lsn
 }
 
 /// Task that republishes the tail and the health of the change log at its current location.
-async fn show(mut place: watch::Receiver<Place>, shown: Arc<Shown>) {
+async fn republish(mut place: watch::Receiver<RouteState>, shown: Arc<PublishedState>) {
     loop {
         let now = place.borrow_and_update().clone();
         match now {
-            Place::At(site) => show_site(&site, &mut place, &shown).await,
-            Place::Nowhere { reason } => {
-                let reason = format!("{}: {reason}", codes::OWNER_AWAY.code);
-                shown.show_health(LogHealth::Blocked { reason });
+            RouteState::At(deployment) => republish_site(&deployment, &mut place, &shown).await,
+            RouteState::Unavailable { reason } => {
+                let reason = format!("{}: {reason}", codes::OWNER_UNREACHABLE.code);
+                shown.publish_health(LogHealth::Blocked { reason });
             }
-            Place::Gone => shown.forget(),
+            RouteState::Removed => shown.forget(),
         }
         if place.changed().await.is_err() {
             return;
@@ -251,25 +254,29 @@ async fn show(mut place: watch::Receiver<Place>, shown: Arc<Shown>) {
 }
 
 /// Republishes the state of one location. Returns when the location changes or its change log ends.
-async fn show_site(site: &Site, place: &mut watch::Receiver<Place>, shown: &Shown) {
-    let (mut tail, mut health) = (site.log.tail(), site.log.health());
-    let asked = *shown.asked.borrow();
+async fn republish_site(
+    deployment: &Site,
+    place: &mut watch::Receiver<RouteState>,
+    shown: &PublishedState,
+) {
+    let (mut tail, mut health) = (deployment.log.tail(), deployment.log.health());
+    let asked = *shown.requested_progress.borrow();
     if asked > Lsn::ZERO {
-        site.log.ask_progress(asked);
+        deployment.log.request_progress(asked);
     }
     loop {
         let (now, well) = (
             *tail.borrow_and_update(),
             health.borrow_and_update().clone(),
         );
-        shown.show(site, now, &well);
+        shown.publish(deployment, now, &well);
         let lives = tokio::select! {
             biased;
             moved = place.changed() => {
                 if moved.is_ok() {
                     place.mark_changed();
                 }
-                shown.extent(site);
+                shown.extent(deployment);
                 return;
             }
             changed = tail.changed() => changed.is_ok(),

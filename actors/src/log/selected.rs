@@ -59,7 +59,7 @@ impl SelectedReader {
                 continue;
             }
             if entry.kind == EntryKind::Truncate {
-                let truncate = self.wanted_of(entry.inner().map_err(damaged)?);
+                let truncate = self.filter_truncate(entry.inner().map_err(damaged)?);
                 let truncate = truncate.map_err(damaged)?;
                 selected.push(entry.checkpoint, entry.kind, &truncate);
             } else {
@@ -70,7 +70,7 @@ impl SelectedReader {
     }
 
     /// Removes the unselected tables from a TRUNCATE.
-    fn wanted_of(&self, truncate: &[u8]) -> Result<Vec<u8>, MalformedBatch> {
+    fn filter_truncate(&self, truncate: &[u8]) -> Result<Vec<u8>, MalformedBatch> {
         let mut truncate = Truncate::decode(truncate).map_err(|_| MalformedBatch)?;
         truncate.relations.retain(|relation| {
             let mut tables = self.tables.iter();

@@ -20,12 +20,12 @@ use super::{ChangeLog, LogError, LogWriter, Start, Tail};
 
 /// The copy fails if either change log makes no progress for this long. Otherwise a full disk or a
 /// broker quota would block it forever.
-const STALL_MAX: Duration = Duration::from_secs(30);
+const STALL_TIMEOUT: Duration = Duration::from_secs(30);
 
 /// Awaits one step of a copy. Fails with [`LogError::Closed`] if the step times out.
 pub async fn step<T>(work: impl Future<Output = Result<T, LogError>>) -> Result<T, LogError> {
-    timeout(STALL_MAX, work).await.unwrap_or_else(|_| {
-        let reason = format!("it did not respond for {} s", STALL_MAX.as_secs());
+    timeout(STALL_TIMEOUT, work).await.unwrap_or_else(|_| {
+        let reason = format!("it did not respond for {} s", STALL_TIMEOUT.as_secs());
         Err(LogError::Closed { reason })
     })
 }
@@ -64,7 +64,7 @@ pub async fn copy(
             Ok(()) => break,
         }
     }
-    let tail = go_on_after(target, after).await?;
+    let tail = resume_after(target, after).await?;
     if tail.resume_lsn < end.resume_lsn {
         step(target.append(Batch::progress(end.resume_lsn, end.commit_time))).await?;
     }
@@ -82,7 +82,7 @@ async fn copy_after(
     // Read first, so that the target is reset only once the source is known to have the following
     // entries.
     let mut next = step(reader.try_next()).await?;
-    go_on_after(target, *after).await?;
+    resume_after(target, *after).await?;
     while let Some(batch) = next {
         *after = batch.span.map_or(*after, |(_, last)| last);
         step(target.append(batch)).await?;
@@ -97,7 +97,7 @@ async fn copy_after(
 }
 
 /// Resets the target to continue after `after`, unless it already extends that far.
-async fn go_on_after(target: &mut dyn LogWriter, after: Checkpoint) -> Result<Tail, LogError> {
+async fn resume_after(target: &mut dyn LogWriter, after: Checkpoint) -> Result<Tail, LogError> {
     let tail = step(target.flush()).await?;
     if tail.last.unwrap_or_default() >= after {
         return Ok(tail);
@@ -111,7 +111,7 @@ async fn go_on_after(target: &mut dyn LogWriter, after: Checkpoint) -> Result<Ta
 
 /// Returns a cursor at which `source` can be read but `target` cannot, regardless of what is
 /// appended to `target`.
-pub async fn left_behind(
+pub async fn stranded_cursor(
     source: &dyn ChangeLog,
     target: &dyn ChangeLog,
     cursors: &BTreeSet<Checkpoint>,

@@ -40,11 +40,11 @@ impl<T: Clone + Debug + Send + Sync + 'static> ChangeLog for View<T> {
         self.log.extent()
     }
 
-    fn ask_progress(&self, at: Lsn) {
-        self.log.ask_progress(at);
+    fn request_progress(&self, at: Lsn) {
+        self.log.request_progress(at);
     }
 
-    fn asked_progress(&self) -> Option<watch::Receiver<Lsn>> {
-        self.log.asked_progress()
+    fn requested_progress(&self) -> Option<watch::Receiver<Lsn>> {
+        self.log.requested_progress()
     }
 }

@@ -26,8 +26,8 @@ pub mod repair;
 
 pub(crate) use self::hooks::hooks_of_source;
 pub use self::{
-    replay::{Replayed, RowsMade},
-    session::{Fault, Session},
+    replay::{ReplayEffects, RowsWritten},
+    session::{PipelineError, Session},
     stale::Refill,
 };
-pub use super::guard::stand_in::STAND_IN;
+pub use super::guard::replay_role::REPLAY_ROLE;

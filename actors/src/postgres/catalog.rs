@@ -5,12 +5,12 @@
 //! and tables that [`pgcapture_engine::tables::coverage`] evaluates. `plan` generates the statements for
 //! `source add`. `preflight` reports the problems that would stop a source from working.
 
-mod look;
 mod owner;
 mod partitions;
 pub mod pglogical;
 mod plan;
 mod preflight;
+mod probe;
 mod server;
 mod slots;
 mod standbys;
@@ -19,23 +19,24 @@ mod types;
 mod waits;
 
 pub use self::{
-    look::{SourceLook, Watched, look, watched},
-    owner::{DatabaseIdentity, database_identity, mark_slot_sql, slot_past},
+    owner::{DatabaseIdentity, database_identity, mark_slot_sql, slot_history},
     partitions::{cached_entries, has_had_rows, has_rows_around},
-    plan::{EVERYTHING, SourcePlan, SourceRequest, TablePlan, plan_source, plan_tables},
+    plan::{DEFAULT_TABLE_PATTERN, SourcePlan, SourceRequest, TablePlan, plan_source, plan_tables},
     preflight::{PreflightRequest, preflight},
+    probe::{DatabaseState, SourceProbe, database_state, probe_source},
     server::{Role, ServerInfo, can_decode, role, server_info, try_replication},
     slots::{
-        NOTES_FROM, SlotHolder, SlotState, create_slot, drop_slot, log_running_transactions, slot,
-        slot_holder, slot_holders, slot_in_use_error, slots, terminate_holder, terminate_walsender,
+        LOG_STANDBY_SNAPSHOT_SINCE, SlotHolder, SlotState, create_slot, drop_slot,
+        log_running_transactions, slot, slot_holder, slot_holders, slot_in_use_error, slots,
+        terminate_holder, terminate_walsender,
     },
     standbys::{Standbys, safe_on_standbys, standbys, wake_standbys},
     tables::{
-        filtered_tables, keys_of_whole_rows, publication, published_names, published_tables,
-        tables_mark,
+        filtered_tables, full_identity_keys, publication, published_names, published_tables,
+        tables_fingerprint,
     },
-    types::{TypeLayout, columns_without_binary, object_names, users_types},
-    waits::{OpenTransaction, WrittenMark, long_transactions, slot_waits_for},
+    types::{TypeLayout, columns_without_binary, object_names, user_types},
+    waits::{OpenTransaction, WriteBarrier, long_transactions, slot_waits_for},
 };
 pub(in crate::postgres) use self::{
     tables::is_key,

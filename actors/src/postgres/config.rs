@@ -198,7 +198,7 @@ impl Config {
     /// Returns one configuration per host, each restricted to SCRAM. The server must then prove
     /// that it knows the password, and receives nothing from which it could learn the password.
     #[must_use]
-    pub fn proving(&self) -> Vec<Self> {
+    pub fn scram_only_per_host(&self) -> Vec<Self> {
         let hosts = self.hosts.iter().enumerate();
         let alone = hosts.map(|(at, host)| {
             let mut config = self.clone();

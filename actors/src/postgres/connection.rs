@@ -12,10 +12,10 @@
 
 mod auth;
 pub(in crate::postgres) mod copy;
+mod endpoint;
 pub(in crate::postgres) mod framing;
-mod nap;
 mod passfile;
-mod place;
+mod read_delay;
 pub(in crate::postgres) mod reader;
 mod settings;
 mod socket;
@@ -32,8 +32,8 @@ use tokio::time::timeout;
 pub use self::{auth::Replication, copy::CopyOut, passfile::password_from_file};
 use self::{
     auth::{AS_STORED, Login},
+    endpoint::{Encryption, Endpoint, endpoints},
     framing::Inbound,
-    place::{Encryption, Place, places},
     settings::Settings,
     socket::Socket,
     tls::negotiate,
@@ -48,10 +48,10 @@ use super::{
 
 /// How often the server checks that the client is still connected while a statement produces no
 /// output. Each check costs one system call. Without it, the server notices only at its next send.
-const LOOK_FOR_US_EVERY: &str = "1s";
+const CLIENT_CHECK_INTERVAL: &str = "1s";
 /// How long the server waits for each terminated session to exit. A decoding session checks for
 /// interrupts after every WAL record.
-const END_MAX: Duration = Duration::from_secs(2);
+const TERMINATE_TIMEOUT: Duration = Duration::from_secs(2);
 
 #[derive(Debug)]
 pub struct Connection {
@@ -71,9 +71,9 @@ impl Connection {
             source: io::Error::other("the address has no host"),
         };
         for target in targets(config) {
-            for place in places(config) {
+            for place in endpoints(config) {
                 last = match place.connect(config, replication, *target).await {
-                    Err(error) if is_about_this_host(&error) => error,
+                    Err(error) if is_host_specific(&error) => error,
                     result => return result,
                 };
             }
@@ -101,8 +101,8 @@ impl Connection {
 
     /// Makes the server end this session soon after the client disconnects, even during a long
     /// statement that produces no output. This releases the session's resources.
-    pub async fn end_with_us(&mut self) -> Result<(), PgError> {
-        let look = format!("SET client_connection_check_interval = '{LOOK_FOR_US_EVERY}'");
+    pub async fn enable_disconnect_check(&mut self) -> Result<(), PgError> {
+        let look = format!("SET client_connection_check_interval = '{CLIENT_CHECK_INTERVAL}'");
         match self.query(&look).await {
             // Servers on platforms that cannot detect a disconnect reject this setting.
             Ok(_) | Err(PgError::Server(_)) => Ok(()),
@@ -115,9 +115,9 @@ impl Connection {
     /// # Errors
     ///
     /// [`PgError::Server`] if the role may not terminate them.
-    pub async fn end_sessions(&mut self, backend_pids: &[i32]) -> Result<(), PgError> {
+    pub async fn terminate_sessions(&mut self, backend_pids: &[i32]) -> Result<(), PgError> {
         let pids: Vec<String> = backend_pids.iter().map(i32::to_string).collect();
-        let (pids, wait) = (pids.join(","), END_MAX.as_millis());
+        let (pids, wait) = (pids.join(","), TERMINATE_TIMEOUT.as_millis());
         let sessions = format!("FROM unnest('{{{pids}}}'::int[]) AS session (pid)");
         let sql = format!(
             "SELECT pg_terminate_backend(pid) {sessions}; \
@@ -188,7 +188,7 @@ fn targets(config: &Config) -> &[TargetSession] {
     }
 }
 
-impl Place<'_> {
+impl Endpoint<'_> {
     /// Connects and logs in. Fails if the server does not match `target`.
     async fn connect(
         &self,
@@ -198,7 +198,7 @@ impl Place<'_> {
     ) -> Result<Connection, PgError> {
         let limit = config.connect_timeout;
         let found = timeout(limit, self.addresses(config)).await;
-        let addresses = found.map_err(|_elapsed| self.silent(limit))??;
+        let addresses = found.map_err(|_elapsed| self.timed_out(limit))??;
         let nothing = io::Error::new(
             io::ErrorKind::NotFound,
             "the host name resolves to no address",
@@ -211,9 +211,9 @@ impl Place<'_> {
                 Ok(connection)
             };
             last = match timeout(limit, login).await {
-                Ok(Err(error)) if is_about_this_host(&error) => error,
+                Ok(Err(error)) if is_host_specific(&error) => error,
                 Ok(result) => return result,
-                Err(_elapsed) => self.silent(limit),
+                Err(_elapsed) => self.timed_out(limit),
             };
         }
         Err(last)
@@ -250,17 +250,17 @@ impl Place<'_> {
             SslMode::Prefer => (Encryption::IfOffered, Some(Encryption::No)),
             SslMode::Require | SslMode::VerifyCa | SslMode::VerifyFull => (Encryption::Yes, None),
         };
-        let refused = match self.log_in_by(first, address, config, replication).await {
+        let rejected = match self.log_in_by(first, address, config, replication).await {
             Err(error) if may_differ_by_tls(&error, config) => error,
             result => return result,
         };
         let Some(second) = second else {
-            return Err(refused);
+            return Err(rejected);
         };
         match self.log_in_by(second, address, config, replication).await {
             // Both attempts failed. Report the first error, because it concerns the mode that the
             // user asked for.
-            Err(error) if may_differ_by_tls(&error, config) => Err(refused),
+            Err(error) if may_differ_by_tls(&error, config) => Err(rejected),
             result => result,
         }
     }
@@ -278,7 +278,7 @@ impl Place<'_> {
             let is_private = wire.is_unix || wire.transport.is_tls();
             let login = Login {
                 config,
-                place: self,
+                endpoint: self,
                 settings,
                 replication,
                 channel_binding,
@@ -288,7 +288,7 @@ impl Place<'_> {
             Ok::<_, PgError>(Connection { wire, session })
         };
         let mut connection = match with(Settings::All).await {
-            Err(error) if settings::are_unknown(&error) => with(Settings::Few).await?,
+            Err(error) if settings::are_unknown(&error) => with(Settings::Minimal).await?,
             result => result?,
         };
         let more = settings::after_login(config, connection.server_version());
@@ -305,7 +305,7 @@ impl Place<'_> {
         config: &Config,
     ) -> Result<(Wire, Option<Vec<u8>>), PgError> {
         let socket = Socket::connect(address, &config.tcp).await;
-        let socket = socket.map_err(|error| self.unreachable(named(address, error)))?;
+        let socket = socket.map_err(|error| self.unreachable(with_address(address, error)))?;
         let is_unix = socket.is_unix();
         let (stream, channel_binding) = match encryption {
             Encryption::No => (Stream::Plain(socket), None),
@@ -337,7 +337,7 @@ impl Place<'_> {
             | TargetSession::Standby
             | TargetSession::ReadOnly => return Ok(()),
         };
-        Err(PgError::OtherRole {
+        Err(PgError::WrongServerRole {
             target: self.host.to_string(),
             found,
         })
@@ -348,7 +348,7 @@ impl Place<'_> {
         PgError::Connect { target, source }
     }
 
-    fn silent(&self, waited: Duration) -> PgError {
+    fn timed_out(&self, waited: Duration) -> PgError {
         let target = self.host.to_string();
         PgError::ConnectTimeout { target, waited }
     }
@@ -356,14 +356,14 @@ impl Place<'_> {
 
 /// Returns whether the error is specific to this host, so that another host may succeed. A rejected
 /// login would be rejected on every host.
-fn is_about_this_host(error: &PgError) -> bool {
+fn is_host_specific(error: &PgError) -> bool {
     matches!(
         error,
         PgError::Connect { .. }
             | PgError::ConnectTimeout { .. }
             | PgError::Io(_)
             | PgError::Closed
-            | PgError::OtherRole { .. }
+            | PgError::WrongServerRole { .. }
     ) || error.has_sqlstate("57P03")
 }
 
@@ -375,7 +375,7 @@ fn may_differ_by_tls(error: &PgError, config: &Config) -> bool {
     error.has_sqlstate("28000") || has_no_tls
 }
 
-fn named(address: &SockAddr, error: io::Error) -> io::Error {
+fn with_address(address: &SockAddr, error: io::Error) -> io::Error {
     match address.as_socket() {
         Some(address) => io::Error::new(error.kind(), format!("{address}: {error}")),
         None => error,

@@ -1,15 +1,15 @@
 //! The SQL and external programs for the initial copy of a logical replica.
 //!
-//! In order of use: `look` runs the preflight checks. `snapshot` takes the source snapshot and
+//! In order of use: `preflight` runs the preflight checks. `snapshot` takes the source snapshot and
 //! finds its position. `tables` lists the tables to copy. `programs` and `archive` dump the schema.
 //! `target` manages the replica, its lock and the marker of an unfinished copy. `rows` copies the
 //! rows. `whole` adds the steps for copying the whole schema, and `resume` continues an interrupted
 //! copy. [`crate::copy`] runs these steps.
 
 mod archive;
+mod bin_dirs;
 mod error;
-mod look;
-mod places;
+mod preflight;
 mod programs;
 mod refresh;
 mod resume;
@@ -22,14 +22,14 @@ mod whole;
 pub use self::{
     archive::Archive,
     error::CopyError,
-    look::{Finding, look},
+    preflight::{Finding, preflight},
     programs::Programs,
     refresh::{MaterializedView, Refreshes},
-    resume::Unfinished,
+    resume::UnfinishedCopy,
     rows::Stream,
     snapshot::Snapshot,
     tables::{CopyTable, Plan, Scope},
     target::Target,
     whole::{Unsupported, unsupported},
 };
-pub(super) use self::{rows::pour, tables::ALL_PAGES};
+pub(super) use self::{rows::copy_pages, tables::ALL_PAGES};

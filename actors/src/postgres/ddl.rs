@@ -11,7 +11,7 @@ use pgcapture_engine::{
     apply::effects::STALE_PREFIX,
     dump::TableName,
     lsn::{Lsn, PgTime},
-    tables::coverage::Wish,
+    tables::coverage::TableSpec,
 };
 use serde_json::{Value, json};
 
@@ -58,21 +58,22 @@ pub const CREATE_EXTENSION: &str = "CREATE EXTENSION IF NOT EXISTS pgcapture";
 
 /// The comment on the DDL table if it was installed with a source. It is then removed with the last
 /// source.
-const OF_SOURCES: &str = "pgcapture: made with a source, removed with the last one";
+const INSTALLED_WITH_SOURCE_COMMENT: &str =
+    "pgcapture: made with a source, removed with the last one";
 
 /// Selects the DDL table's OID. `to_regclass` would fail for a role that may not use the schema.
 const TABLE: &str = "(SELECT c.oid FROM pg_class c JOIN pg_namespace n ON n.oid = relnamespace \
                      WHERE nspname = 'pgcapture' AND relname = 'ddl_logs')";
 
 /// Lock timeout. It is short because other sessions queue behind a waiting lock request.
-const LOCK_MAX: &str = "2s";
+const LOCK_TIMEOUT: &str = "2s";
 
 /// The mechanism that records a database's DDL.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Hash)]
 pub enum DdlRecorder {
     /// DDL is not recorded.
     #[default]
-    Nobody,
+    Disabled,
     /// The event triggers of `ddl/install.sql`.
     Triggers,
     /// The `pgcapture` extension.
@@ -84,7 +85,7 @@ impl DdlRecorder {
     #[must_use]
     pub const fn as_str(self) -> &'static str {
         match self {
-            Self::Nobody => "",
+            Self::Disabled => "",
             Self::Triggers => "triggers",
             Self::Extension => "extension",
         }
@@ -100,7 +101,7 @@ pub struct DdlCapture {
     /// Whether another publication includes the DDL table.
     pub is_shared: bool,
     /// Whether DDL capture was installed together with a source.
-    pub is_of_sources: bool,
+    pub is_installed_with_source: bool,
     /// Whether the event triggers are from an earlier release.
     pub is_outdated: bool,
 }
@@ -112,7 +113,7 @@ impl DdlCapture {
         if self.is_published {
             self.recorder
         } else {
-            DdlRecorder::Nobody
+            DdlRecorder::Disabled
         }
     }
 
@@ -125,8 +126,8 @@ impl DdlCapture {
     /// Returns whether DDL capture should be removed with the source: it was installed with a
     /// source, and no other publication uses it.
     #[must_use]
-    pub fn goes_with_source(self) -> bool {
-        self.recorder == DdlRecorder::Triggers && self.is_of_sources && !self.is_shared
+    pub fn is_removed_with_source(self) -> bool {
+        self.recorder == DdlRecorder::Triggers && self.is_installed_with_source && !self.is_shared
     }
 }
 
@@ -153,7 +154,7 @@ pub async fn ddl_capture(
          JOIN pg_namespace n ON n.oid = pronamespace WHERE nspname = 'pgcapture' AND proname = 'record_ddl' LIMIT 1)",
         published("="),
         published("<>"),
-        quote_literal(OF_SOURCES),
+        quote_literal(INSTALLED_WITH_SOURCE_COMMENT),
     );
     let rows = connection.query(&sql).await?;
     let is = |column| first_flag(&rows, column);
@@ -161,11 +162,11 @@ pub async fn ddl_capture(
         recorder: match (is(0), is(1)) {
             (true, _) => DdlRecorder::Extension,
             (false, true) => DdlRecorder::Triggers,
-            (false, false) => DdlRecorder::Nobody,
+            (false, false) => DdlRecorder::Disabled,
         },
         is_published: is(2),
         is_shared: is(3),
-        is_of_sources: is(4),
+        is_installed_with_source: is(4),
         is_outdated: !is(0) && is(1) && is(5),
     })
 }
@@ -176,7 +177,7 @@ pub async fn ddl_capture(
 ///
 /// Fails if the role lacks the privilege, or if a concurrent schema change holds a lock.
 pub async fn change_ddl_capture(connection: &mut Connection, sql: &str) -> Result<(), PgError> {
-    let limit = format!("SET lock_timeout = '{LOCK_MAX}'");
+    let limit = format!("SET lock_timeout = '{LOCK_TIMEOUT}'");
     connection.query(&limit).await?;
     // Statements sent in one simple query run in one transaction.
     connection.query(sql).await.map(drop)
@@ -184,10 +185,8 @@ pub async fn change_ddl_capture(connection: &mut Connection, sql: &str) -> Resul
 
 /// Dry-runs the installation, and returns the server's error message if it fails. A dry run is
 /// needed because managed services differ in who may create event triggers.
-pub async fn refusal_of_ddl_capture(
-    connection: &mut Connection,
-) -> Result<Option<String>, PgError> {
-    refusal_of(connection, &INSTALL).await
+pub async fn dry_run_ddl_capture(connection: &mut Connection) -> Result<Option<String>, PgError> {
+    dry_run(connection, &INSTALL).await
 }
 
 /// Returns whether the `pgcapture` extension is available on the server, can be created by this
@@ -208,7 +207,7 @@ pub async fn can_create_extension(connection: &mut Connection) -> Result<bool, P
 
 /// Runs statements in a transaction that is rolled back, and returns the server's error message if
 /// they fail.
-pub async fn refusal_of(connection: &mut Connection, sql: &str) -> Result<Option<String>, PgError> {
+pub async fn dry_run(connection: &mut Connection, sql: &str) -> Result<Option<String>, PgError> {
     Ok(roll_back_after(connection, sql).await?.err())
 }
 
@@ -216,7 +215,7 @@ async fn roll_back_after(
     connection: &mut Connection,
     sql: &str,
 ) -> Result<Result<Vec<Row>, String>, PgError> {
-    let begin = format!("BEGIN; SET LOCAL lock_timeout = '{LOCK_MAX}'");
+    let begin = format!("BEGIN; SET LOCAL lock_timeout = '{LOCK_TIMEOUT}'");
     connection.query(&begin).await?;
     let tried = connection.query(sql).await;
     connection.query("ROLLBACK").await?;
@@ -262,7 +261,7 @@ pub fn install_with_source() -> String {
     format!(
         "{}\nCOMMENT ON TABLE pgcapture.ddl_logs IS {}",
         *INSTALL,
-        quote_literal(OF_SOURCES)
+        quote_literal(INSTALLED_WITH_SOURCE_COMMENT)
     )
 }
 
@@ -287,13 +286,13 @@ pub async fn update_ddl_capture(connection: &mut Connection) -> Result<(), PgErr
 }
 
 /// Returns the statement that stores the table patterns for the event triggers. The triggers add
-/// each matching new table to the publication in the transaction that creates it. If `wish` is
+/// each matching new table to the publication in the transaction that creates it. If `spec` is
 /// `None`, no tables are added. The triggers must be [current](DdlCapture::is_current).
 #[must_use]
-pub fn set_patterns_sql(publication: &str, wish: Option<&Wish>) -> String {
-    let lists = wish
+pub fn set_patterns_sql(publication: &str, spec: Option<&TableSpec>) -> String {
+    let lists = spec
         .iter()
-        .flat_map(|wish| [(false, &wish.tables), (true, &wish.excludes)]);
+        .flat_map(|spec| [(false, &spec.tables), (true, &spec.excludes)]);
     let patterns = lists.flat_map(|(is_excluded, patterns)| {
         let likes = patterns.iter().flat_map(|it| it.likes());
         likes.map(move |(schema, table)| json!([is_excluded, schema, table]))
@@ -364,7 +363,7 @@ pub async fn maintain_ddl_capture(
 pub async fn hand_over_ddl_capture(
     (from, to): (&mut Connection, &mut Connection),
     publication: &str,
-    wish: Option<&Wish>,
+    spec: Option<&TableSpec>,
 ) -> Result<(), PgError> {
     if !ddl_capture(to, publication).await?.is_current() {
         return Ok(());
@@ -378,7 +377,7 @@ pub async fn hand_over_ddl_capture(
         "SELECT pgcapture.take_over({}::text, {}::jsonb); {}",
         quote_literal(publication),
         quote_literal(first_text(&identities, 0).unwrap_or("{}")),
-        set_patterns_sql(publication, wish)
+        set_patterns_sql(publication, spec)
     );
     to.query(&sql).await.map(drop)
 }

@@ -37,13 +37,13 @@ mod status;
 mod steps;
 
 pub use self::{
-    applied::{Applied, Published, applied_position},
+    applied::{AppliedLog, PublishedTables, applied_position},
     error::ReadError,
     options::{
-        BEHIND_MAX, IDLE_TRANSACTION_MAX, LOCK_MAX, RangeRequest, ReadLimits, ReplicaKind,
-        ReplicaOptions, SILENCE_MAX, SNAPSHOT_MAX,
+        CATCH_UP_TIMEOUT, IDLE_TIMEOUT, IDLE_TRANSACTION_TIMEOUT, LOCK_TIMEOUT, RangeRequest,
+        ReadLimits, ReplicaKind, ReplicaOptions, SNAPSHOT_TIMEOUT,
     },
-    position::Place,
+    position::PositionAccuracy,
     range::RangeReader,
     replica::Replica,
     source_catalog::SourceCatalog,

@@ -1,17 +1,17 @@
 //! PostgreSQL errors, their error codes and their retry policies.
 //!
-//! Every error has a stable code, a suggested next step and a [`Remedy`]. Server errors are
+//! Every error has a stable code, a suggested next step and a [`RetryPolicy`]. Server errors are
 //! classified mainly by SQLSTATE and by the name of the server routine, which are the same in every
 //! server language. Some cases also match the English message text. The message is passed on
 //! unchanged.
 
 use std::{io, time::Duration};
 
-use pgcapture_engine::codes::{Explanation, source};
+use pgcapture_engine::codes::{ErrorCode, source};
 
 /// How the owner of a pipeline should react to an error.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum Remedy {
+pub enum RetryPolicy {
     /// Transient: retry after a back-off.
     Retry,
     /// The connection or stream is lost, and nothing else is known to be wrong. Rebuild the
@@ -69,7 +69,7 @@ pub enum PgError {
     ConnectTimeout { target: String, waited: Duration },
     /// The server has the wrong role, for example a standby when a slot must be read.
     #[error("{target} {found}")]
-    OtherRole {
+    WrongServerRole {
         target: String,
         /// Describes the server's actual role.
         found: &'static str,
@@ -92,7 +92,7 @@ pub enum PgError {
     Closed,
     /// An expected response did not arrive in time.
     #[error("timed out: PostgreSQL sent nothing for {} s", waited.as_secs())]
-    Silent { waited: Duration },
+    IdleTimeout { waited: Duration },
     /// A protocol violation.
     #[error("PostgreSQL protocol error: {0}")]
     Protocol(String),
@@ -102,7 +102,7 @@ pub enum PgError {
     /// A check before or during reading failed.
     #[error("{what}")]
     Check {
-        explanation: &'static Explanation,
+        error_code: &'static ErrorCode,
         /// A description that names the affected objects.
         what: String,
     },
@@ -110,43 +110,43 @@ pub enum PgError {
 
 impl PgError {
     #[must_use]
-    pub fn check(explanation: &'static Explanation, what: impl Into<String>) -> Self {
+    pub fn check(error_code: &'static ErrorCode, what: impl Into<String>) -> Self {
         Self::Check {
-            explanation,
+            error_code,
             what: what.into(),
         }
     }
 
     #[must_use]
-    pub fn explanation(&self) -> &'static Explanation {
+    pub fn error_code(&self) -> &'static ErrorCode {
         match self {
             Self::Connect { .. } | Self::ConnectTimeout { .. } => &source::UNREACHABLE,
-            Self::OtherRole { .. } => &source::READ_ONLY,
+            Self::WrongServerRole { .. } => &source::READ_ONLY,
             Self::Tls { .. } => &source::TLS_FAILED,
             Self::NoPassword { .. } | Self::Authentication(_) => &source::LOGIN_REFUSED,
-            Self::Server(error) => error.explanation(),
-            Self::Io(_) | Self::Closed | Self::Silent { .. } => &source::CONNECTION_LOST,
+            Self::Server(error) => error.error_code(),
+            Self::Io(_) | Self::Closed | Self::IdleTimeout { .. } => &source::CONNECTION_LOST,
             Self::Protocol(_) => &source::PROTOCOL_BROKEN,
             Self::MessageTooLarge { .. } => &source::MESSAGE_TOO_LARGE,
-            Self::Check { explanation, .. } => explanation,
+            Self::Check { error_code, .. } => error_code,
         }
     }
 
     /// Returns the stable code, such as `PGC-S05`.
     #[must_use]
     pub fn code(&self) -> &'static str {
-        self.explanation().code
+        self.error_code().code
     }
 
     /// Returns the suggested next step for the operator.
     #[must_use]
-    pub fn next(&self) -> &'static str {
-        self.explanation().next
+    pub fn next_step(&self) -> &'static str {
+        self.error_code().next
     }
 
     #[must_use]
-    pub fn remedy(&self) -> Remedy {
-        remedy_of(self.explanation())
+    pub fn retry_policy(&self) -> RetryPolicy {
+        retry_policy_of(self.error_code())
     }
 
     /// Returns the server's error, if this is one.
@@ -156,13 +156,13 @@ impl PgError {
             Self::Server(error) => Some(error),
             Self::Connect { .. }
             | Self::ConnectTimeout { .. }
-            | Self::OtherRole { .. }
+            | Self::WrongServerRole { .. }
             | Self::Tls { .. }
             | Self::NoPassword { .. }
             | Self::Authentication(_)
             | Self::Io(_)
             | Self::Closed
-            | Self::Silent { .. }
+            | Self::IdleTimeout { .. }
             | Self::Protocol(_)
             | Self::MessageTooLarge { .. }
             | Self::Check { .. } => None,
@@ -178,7 +178,7 @@ impl PgError {
 
 impl ServerError {
     /// Maps the server error to an error code.
-    pub(crate) fn explanation(&self) -> &'static Explanation {
+    pub(crate) fn error_code(&self) -> &'static ErrorCode {
         let class = self.sqlstate.get(..2).unwrap_or_default();
         let says = |text: &str| self.message.contains(text) || self.detail.contains(text);
         let routine = self.routine.as_str();
@@ -188,7 +188,7 @@ impl ServerError {
             ("42501", _)
                 if routine.contains("WalS") || says("replication") || says("WAL sender") =>
             {
-                &source::NO_REPLICATION_RIGHT
+                &source::NO_REPLICATION_PRIVILEGE
             }
             ("42501", _) => &source::PRIVILEGE_MISSING,
             ("55000", _) if routine.contains("Requirements") || says("wal_level") => {
@@ -213,15 +213,15 @@ impl ServerError {
     }
 }
 
-fn remedy_of(explanation: &'static Explanation) -> Remedy {
-    if source::RETRY.contains(&explanation.code) {
-        Remedy::Retry
-    } else if source::REBUILD.contains(&explanation.code) {
-        Remedy::Rebuild
-    } else if source::HALT.contains(&explanation.code) {
-        Remedy::Halt
+fn retry_policy_of(error_code: &'static ErrorCode) -> RetryPolicy {
+    if source::RETRY.contains(&error_code.code) {
+        RetryPolicy::Retry
+    } else if source::REBUILD.contains(&error_code.code) {
+        RetryPolicy::Rebuild
+    } else if source::HALT.contains(&error_code.code) {
+        RetryPolicy::Halt
     } else {
-        Remedy::AskOperator
+        RetryPolicy::AskOperator
     }
 }
 
@@ -271,18 +271,21 @@ mod tests {
             ),
             ("42601", "scanner_yyerror", "…", &source::REFUSED),
         ] {
-            assert_eq!(server(sqlstate, routine, message).explanation(), code);
+            assert_eq!(server(sqlstate, routine, message).error_code(), code);
         }
     }
 
     #[test]
     fn a_lost_position_halts_and_a_lost_connection_does_not() {
-        assert_eq!(PgError::Closed.remedy(), Remedy::Rebuild);
-        assert_eq!(server("57P03", "", "").remedy(), Remedy::Retry);
+        assert_eq!(PgError::Closed.retry_policy(), RetryPolicy::Rebuild);
+        assert_eq!(server("57P03", "", "").retry_policy(), RetryPolicy::Retry);
         assert_eq!(
-            server("42704", "ReplicationSlotAcquire", "").remedy(),
-            Remedy::Halt
+            server("42704", "ReplicationSlotAcquire", "").retry_policy(),
+            RetryPolicy::Halt
         );
-        assert_eq!(server("28P01", "", "").remedy(), Remedy::AskOperator);
+        assert_eq!(
+            server("28P01", "", "").retry_policy(),
+            RetryPolicy::AskOperator
+        );
     }
 }

@@ -3,11 +3,11 @@
 //! [`pgcapture_engine::apply::guard`] decides which tables are guarded, from the result of `guard/inspect.sql`.
 //! `guard/install.sql` has the functions that change the role. Everything that this module creates is temporary.
 
-pub(super) mod stand_in;
+pub(super) mod replay_role;
 
 use pgcapture_engine::{
     apply::{
-        guard::{Exposure, Guard, Owner, Writing},
+        guard::{Exposure, Guard, Owner, WriteMode},
         muting::Muting,
     },
     dump::TableName,
@@ -25,7 +25,7 @@ const INSPECT: &str = include_str!("guard/inspect.sql");
 const INSTALL: &str = include_str!("guard/install.sql");
 
 /// Hides the temporary objects from ordinary event triggers and from DDL capture.
-const QUIET: &str =
+const SUPPRESS_EVENT_TRIGGERS: &str =
     "SET LOCAL session_replication_role = replica; SET LOCAL pgcapture.replaying = on";
 
 /// PostgreSQL's column limit for a view.
@@ -46,7 +46,7 @@ pub(super) const PORTABLE_TEXT: &str = "SET LOCAL lc_monetary = 'C'";
 
 /// A table as `guard/inspect.sql` describes it.
 #[derive(Debug)]
-pub(super) struct Inspected {
+pub(super) struct InspectedTable {
     pub(super) oid: u32,
     pub(super) exposure: Exposure,
     owner: u32,
@@ -57,7 +57,7 @@ pub(super) struct Inspected {
     column_count: u32,
 }
 
-impl Inspected {
+impl InspectedTable {
     fn of(row: &Row) -> Result<Self, PgError> {
         let malformed = || PgError::Protocol("a malformed table description".to_owned());
         let owner = match text(row, 5) {
@@ -109,19 +109,23 @@ impl Inspected {
 pub(super) async fn inspect(
     wire: &mut Wire,
     tables: &[&TableName],
-) -> Result<Vec<Inspected>, PgError> {
+) -> Result<Vec<InspectedTable>, PgError> {
     let names = tables.iter().map(|name| quote_literal(&sql_name(name)));
     let names = format!("ARRAY[{}]", Vec::from_iter(names).join(", "));
     let sql = format!(
         "SET LOCAL jit = off; {}",
         INSPECT.replace("$tables", &names)
     );
-    wire.query(&sql).await?.iter().map(Inspected::of).collect()
+    wire.query(&sql)
+        .await?
+        .iter()
+        .map(InspectedTable::of)
+        .collect()
 }
 
 /// The outcome of [`prepare`].
 #[derive(Debug, Default)]
-pub(super) struct Prepared {
+pub(super) struct PreparedGuard {
     /// `None` if the table is written directly.
     pub(super) guard: Option<Guard>,
     /// Columns that are not omitted now, but would require a guard if they were.
@@ -139,41 +143,42 @@ pub(super) async fn prepare(
     name: &TableName,
     is_omitted: impl Fn(&str) -> bool,
     mut has_owners: bool,
-) -> Result<Prepared, PgError> {
+) -> Result<PreparedGuard, PgError> {
     loop {
         let Some(table) = inspect(wire, &[name]).await?.pop() else {
-            return Ok(Prepared::default());
+            return Ok(PreparedGuard::default());
         };
-        match table.exposure.writing(&is_omitted, has_owners) {
-            Writing::Directly => {
+        match table.exposure.write_mode(&is_omitted, has_owners) {
+            WriteMode::Directly => {
                 let exposure = &table.exposure;
                 let mut unsafe_defaults = exposure.unsafe_defaults.clone();
                 unsafe_defaults.retain(|column| {
-                    exposure.writing(|it| it == column.as_str(), has_owners) != Writing::Directly
+                    exposure.write_mode(|it| it == column.as_str(), has_owners)
+                        != WriteMode::Directly
                 });
-                return Ok(Prepared {
+                return Ok(PreparedGuard {
                     guard: None,
                     unsafe_defaults,
                 });
             }
-            Writing::Unguarded => {
+            WriteMode::Unguarded => {
                 tracing::warn!(
                     table = %name,
                     owner = table.owner_name,
                     "the replica's role cannot act as the table's owner, so the table's functions run with \
                      the privileges of the replica's role"
                 );
-                return Ok(Prepared::default());
+                return Ok(PreparedGuard::default());
             }
-            Writing::AsStandIn => {
+            WriteMode::AsStandIn => {
                 let root = format!("SELECT 'pg_class'::regclass::oid, {}::oid", table.oid);
-                let statements = stand_in::hand_over_statements(wire, &root).await?;
+                let statements = replay_role::transfer_ownership_sql(wire, &root).await?;
                 run_ddl(wire, muting, statements).await?;
                 has_owners = true;
             }
-            Writing::AsOwner => {
-                return Ok(Prepared {
-                    guard: Some(admit(wire, muting, name, &table).await?),
+            WriteMode::AsOwner => {
+                return Ok(PreparedGuard {
+                    guard: Some(install_guard(wire, muting, name, &table).await?),
                     unsafe_defaults: Vec::new(),
                 });
             }
@@ -181,11 +186,11 @@ pub(super) async fn prepare(
     }
 }
 
-async fn admit(
+async fn install_guard(
     wire: &mut Wire,
     muting: &Muting,
     name: &TableName,
-    table: &Inspected,
+    table: &InspectedTable,
 ) -> Result<Guard, PgError> {
     let is_installed = "SELECT to_regclass('pg_temp.pgcapture_row_count') IS NOT NULL";
     let mut statements = Vec::new();
@@ -276,6 +281,9 @@ pub(super) fn staging_sql(guard: &Guard, columns: &str) -> (String, String) {
 }
 
 async fn run_ddl(wire: &mut Wire, muting: &Muting, statements: Vec<String>) -> Result<(), PgError> {
-    let sql = format!("{QUIET}; {}", muting.around_ddl(statements).join("; "));
+    let sql = format!(
+        "{SUPPRESS_EVENT_TRIGGERS}; {}",
+        muting.around_ddl(statements).join("; ")
+    );
     wire.query(&sql).await.map(drop)
 }

@@ -26,7 +26,7 @@ const SCANNED_MAX: u64 = 1 << 30;
 
 /// What the server's WAL contains at an LSN.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum AtPlace {
+pub enum WalRecordAt {
     /// A commit record with this timestamp.
     Commit(PgTime),
     /// Another record, or nothing yet.
@@ -46,7 +46,7 @@ pub async fn switches(connection: &mut Connection, timeline: u32) -> Result<Vec<
         .query(&format!("TIMELINE_HISTORY {timeline}"))
         .await?;
     let file = first_text(&rows, 1);
-    let switches = file.and_then(Server::read_switches);
+    let switches = file.and_then(Server::parse_switches);
     switches.ok_or_else(|| {
         PgError::Protocol(format!("the history of timeline {timeline} cannot be read"))
     })
@@ -57,27 +57,31 @@ pub async fn switches(connection: &mut Connection, timeline: u32) -> Result<Vec<
 /// # Errors
 ///
 /// Fails if the connection is lost. If the server refuses to send the WAL, the result is
-/// [`AtPlace::Unknown`].
-pub async fn at_place(config: &Config, server: &Server, at: Lsn) -> Result<AtPlace, PgError> {
+/// [`WalRecordAt::Unknown`].
+pub async fn wal_record_at(
+    config: &Config,
+    server: &Server,
+    at: Lsn,
+) -> Result<WalRecordAt, PgError> {
     let mut connection = Connection::connect(config, Replication::Database).await?;
-    let place = place(&mut connection).await?;
+    let place = wal_info(&mut connection).await?;
     if place.end <= at {
-        return Ok(AtPlace::Other);
+        return Ok(WalRecordAt::Other);
     }
-    let Some(mut log) = RawLog::open(connection, server, at).await? else {
-        return Ok(AtPlace::Unknown);
+    let Some(mut log) = RawWalStream::open(connection, server, at).await? else {
+        return Ok(WalRecordAt::Unknown);
     };
     let wanted = place.end.bytes_since(at).min(COMMIT_BYTES_MAX as u64);
     let mut bytes = Vec::new();
     while (bytes.len() as u64) < wanted {
         match log.next().await? {
-            Piece::Bytes(piece) => bytes.extend(piece),
-            Piece::End => break,
-            Piece::Refused => return Ok(AtPlace::Unknown),
+            WalChunk::Bytes(piece) => bytes.extend(piece),
+            WalChunk::End => break,
+            WalChunk::Refused => return Ok(WalRecordAt::Unknown),
         }
     }
     let time = commit_time(at, place.layout.page_bytes, &bytes);
-    Ok(time.map_or(AtPlace::Other, AtPlace::Commit))
+    Ok(time.map_or(WalRecordAt::Other, WalRecordAt::Commit))
 }
 
 /// Counts the transactions of the configured database that committed between two LSNs. Returns
@@ -95,21 +99,21 @@ pub async fn commits_between(
     let mut at = from;
     while at < to {
         let mut connection = Connection::connect(config, Replication::Database).await?;
-        let place = place(&mut connection).await?;
+        let place = wal_info(&mut connection).await?;
         let scan = scan.get_or_insert_with(|| CommitScan::new(place.layout, place.database, from));
-        let Some(mut log) = RawLog::open(connection, server, at).await? else {
+        let Some(mut log) = RawWalStream::open(connection, server, at).await? else {
             return Ok(None);
         };
         while scan.reached() < to && scan.count().is_some() {
             match log.next().await? {
-                Piece::Bytes(piece) => {
+                WalChunk::Bytes(piece) => {
                     let left = usize::try_from(to.bytes_since(scan.reached()));
                     let wanted = piece.len().min(left.unwrap_or(usize::MAX));
                     scan.feed(piece.get(..wanted).unwrap_or_default());
                 }
                 // Continue on the next timeline.
-                Piece::End => break,
-                Piece::Refused => return Ok(None),
+                WalChunk::End => break,
+                WalChunk::Refused => return Ok(None),
             }
         }
         if scan.reached() <= at || scan.count().is_none() {
@@ -122,13 +126,13 @@ pub async fn commits_between(
 
 /// The server properties needed to read its WAL.
 #[derive(Debug)]
-pub(super) struct Place {
+pub(super) struct WalInfo {
     pub(super) layout: WalLayout,
     pub(super) database: u32,
     pub(super) end: Lsn,
 }
 
-pub(super) async fn place(connection: &mut Connection) -> Result<Place, PgError> {
+pub(super) async fn wal_info(connection: &mut Connection) -> Result<WalInfo, PgError> {
     let asked = "SELECT current_setting('wal_block_size'), \
                  pg_size_bytes(current_setting('wal_segment_size')), \
                  (SELECT oid FROM pg_database WHERE datname = current_database()), \
@@ -148,7 +152,7 @@ pub(super) async fn place(connection: &mut Connection) -> Result<Place, PgError>
         page_bytes,
         segment_bytes,
     };
-    Ok(Place {
+    Ok(WalInfo {
         layout,
         database,
         end,
@@ -156,19 +160,19 @@ pub(super) async fn place(connection: &mut Connection) -> Result<Place, PgError>
 }
 
 /// A stream of raw WAL on one timeline, starting at a given LSN.
-struct RawLog {
+struct RawWalStream {
     wire: Wire,
 }
 
 /// The next item of a raw WAL stream.
-enum Piece {
+enum WalChunk {
     Bytes(Vec<u8>),
     /// The timeline ends here.
     End,
     Refused,
 }
 
-impl RawLog {
+impl RawWalStream {
     /// Starts streaming. Returns `None` if the server refuses to send its WAL.
     async fn open(
         connection: Connection,
@@ -188,22 +192,22 @@ impl RawLog {
         Ok(Some(Self { wire }))
     }
 
-    async fn next(&mut self) -> Result<Piece, PgError> {
+    async fn next(&mut self) -> Result<WalChunk, PgError> {
         loop {
             let frame = self.wire.frame().await?;
             match (frame.tag, frame.body.first()) {
                 (b'd', Some(b'w')) => {
                     let bytes = frame.body.get(DATA_HEADER_BYTES..).unwrap_or_default();
-                    return Ok(Piece::Bytes(bytes.to_vec()));
+                    return Ok(WalChunk::Bytes(bytes.to_vec()));
                 }
                 // Keepalives are not answered. The server tolerates this until
                 // `wal_sender_timeout`.
                 (b'd', _) => {}
-                (b'c', _) => return Ok(Piece::End),
+                (b'c', _) => return Ok(WalChunk::End),
                 _ => {
                     let error = error_in(frame);
                     tracing::debug!(%error, "the server refused to stream its WAL at that position");
-                    return Ok(Piece::Refused);
+                    return Ok(WalChunk::Refused);
                 }
             }
         }

@@ -68,7 +68,7 @@ impl OldRowCursor {
     /// Starts at the transaction that commits at `commit`.
     pub(crate) async fn open(config: &Config, slot: &str, commit: Lsn) -> Result<Self, PgError> {
         let mut connection = Connection::connect(config, Replication::Off).await?;
-        connection.end_with_us().await?;
+        connection.enable_disconnect_check().await?;
         let (slot, copy) = (
             quote_literal(slot),
             format!("pgcapture_old_rows_{}", connection.backend_pid()),

@@ -41,10 +41,10 @@ use crate::supervise::Task;
 /// requested every second. However, during a transaction whose tables are not published, the server
 /// replies only at half its `wal_sender_timeout` (30 s by default), and early releases of 14 do not
 /// reply at all. TCP detects a dead host sooner.
-const SILENCE_MAX: Duration = Duration::from_secs(120);
+const IDLE_TIMEOUT: Duration = Duration::from_secs(120);
 /// Time allowed for the server to end the stream on request. It first finishes decoding the current
 /// transaction, so stop between transactions.
-const STOP_MAX: Duration = Duration::from_secs(10);
+const STOP_TIMEOUT: Duration = Duration::from_secs(10);
 
 #[derive(Clone, Debug)]
 pub struct ReplicationOptions {
@@ -61,7 +61,7 @@ pub struct ReplicationOptions {
     /// A larger message is an error.
     pub message_bytes_max: usize,
     /// How long the stream may receive nothing before the server is considered dead.
-    pub silence_max: Duration,
+    pub idle_timeout: Duration,
     /// Read pacing for TCP. Unix sockets have their own default.
     pub pace: ReadPaceOptions,
     /// Bytes of WAL waiting to be sent.
@@ -81,7 +81,7 @@ impl ReplicationOptions {
             messages: true,
             plugin_options: None,
             message_bytes_max: FRAME_BYTES_MAX,
-            silence_max: SILENCE_MAX,
+            idle_timeout: IDLE_TIMEOUT,
             pace: ReadPaceOptions::TCP,
             backlog: 0,
         }
@@ -162,11 +162,11 @@ impl Connection {
             return Err(error_in(frame));
         }
         wire.inbound.limit_frames(options.message_bytes_max);
-        let cut = CutOnDrop(Some(wire.transport.clone()));
+        let shutdown_guard = ShutdownOnDrop(Some(wire.transport.clone()));
         let stop = CancellationToken::new();
         let status = StatusHandle::new(options.start);
         let status_task = status::spawn(&options.slot, status.clone(), &wire, stop.clone());
-        let mut reader = Reader::new(wire, options.pace, options.silence_max);
+        let mut reader = Reader::new(wire, options.pace, options.idle_timeout);
         if let Some(bytes) = narrowed {
             reader.pace.narrowed(bytes);
         }
@@ -177,7 +177,7 @@ impl Connection {
             status_task,
             stop,
             session,
-            cut,
+            shutdown_guard,
         })
     }
 }
@@ -192,7 +192,7 @@ pub struct ReplicationStream {
     status_task: Task<Result<(), PgError>>,
     stop: CancellationToken,
     session: Session,
-    cut: CutOnDrop,
+    shutdown_guard: ShutdownOnDrop,
 }
 
 impl ReplicationStream {
@@ -229,21 +229,25 @@ impl ReplicationStream {
     ///
     /// # Errors
     ///
-    /// A server error, a lost connection, or [`PgError::Silent`] if nothing arrives despite reply
+    /// A server error, a lost connection, or [`PgError::IdleTimeout`] if nothing arrives despite reply
     /// requests. The stream is unusable after an error.
     pub async fn receive(&mut self) -> Result<Received<'_>, PgError> {
         let done = std::mem::take(&mut self.handed_out);
         self.reader.wire.inbound.consume(done);
         loop {
-            let Scan { bytes, seen, other } = scan(&self.reader.wire.inbound)?;
+            let Scan {
+                bytes,
+                summary,
+                other,
+            } = scan(&self.reader.wire.inbound)?;
             if bytes > 0 {
-                self.status.heard(&seen);
+                self.status.record_events(&summary);
                 self.handed_out = bytes;
                 return Ok(Received::new(self.handed_out()));
             }
             match other {
                 None => self.reader.fill().await?,
-                Some(tag) => self.take_other(tag).await?,
+                Some(tag) => self.handle_control_frame(tag).await?,
             }
         }
     }
@@ -260,7 +264,7 @@ impl ReplicationStream {
     }
 
     /// Handles the first unread frame, which is complete and is not an event.
-    async fn take_other(&mut self, tag: u8) -> Result<(), PgError> {
+    async fn handle_control_frame(&mut self, tag: u8) -> Result<(), PgError> {
         let wire = &mut self.reader.wire;
         let frame = wire.inbound.next(&wire.transport).await?;
         match tag {
@@ -280,7 +284,7 @@ impl ReplicationStream {
     ///
     /// # Errors
     ///
-    /// A server error, or [`PgError::Silent`] if the server does not end the stream in time. The
+    /// A server error, or [`PgError::IdleTimeout`] if the server does not end the stream in time. The
     /// connection is then closed.
     pub async fn stop(mut self) -> Result<Connection, PgError> {
         self.stop.cancel();
@@ -291,9 +295,11 @@ impl ReplicationStream {
         let wire = &mut self.reader.wire;
         wire.send(&copy_done()).await?;
         wire.inbound.consume(std::mem::take(&mut self.handed_out));
-        let ended = tokio::time::timeout(STOP_MAX, until_ready(wire)).await;
-        ended.map_err(|_elapsed| PgError::Silent { waited: STOP_MAX })??;
-        self.cut.0 = None;
+        let ended = tokio::time::timeout(STOP_TIMEOUT, until_ready(wire)).await;
+        ended.map_err(|_elapsed| PgError::IdleTimeout {
+            waited: STOP_TIMEOUT,
+        })??;
+        self.shutdown_guard.0 = None;
         let Self {
             reader, session, ..
         } = self;
@@ -318,9 +324,9 @@ async fn until_ready(wire: &mut Wire) -> Result<(), PgError> {
 /// Shuts the connection down when the stream is dropped, even though the status task still holds
 /// it.
 #[derive(Debug)]
-struct CutOnDrop(Option<Transport>);
+struct ShutdownOnDrop(Option<Transport>);
 
-impl Drop for CutOnDrop {
+impl Drop for ShutdownOnDrop {
     fn drop(&mut self) {
         if let Some(transport) = &self.0 {
             transport.shutdown();

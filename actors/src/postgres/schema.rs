@@ -30,7 +30,7 @@ const TABLESPACES: &str = "SELECT quote_ident(spcname) FROM pg_tablespace \
      AND oid NOT IN (SELECT dattablespace FROM pg_database WHERE datname = current_database())";
 
 /// Keeps event triggers from firing for a probe, if the role has the privilege.
-const QUIET: &str = "DO $$ BEGIN SET LOCAL pgcapture.replaying = on; SET LOCAL session_replication_role = replica; \
+const SUPPRESS_EVENT_TRIGGERS: &str = "DO $$ BEGIN SET LOCAL pgcapture.replaying = on; SET LOCAL session_replication_role = replica; \
      EXCEPTION WHEN insufficient_privilege THEN NULL; END $$";
 
 /// Prints the temporary object that a probe has created.
@@ -118,7 +118,7 @@ pub async fn compare(
 
 /// Returns `None` when the server rejects the probe, for example because it names a missing column.
 async fn reprint(connection: &mut Connection, probe: &str) -> Result<Option<String>, PgError> {
-    let sql = format!("BEGIN READ WRITE; {SETTINGS}; {QUIET}; {probe}; {PROBED}");
+    let sql = format!("BEGIN READ WRITE; {SETTINGS}; {SUPPRESS_EVENT_TRIGGERS}; {probe}; {PROBED}");
     let printed = connection.query(&sql).await;
     connection.query("ROLLBACK").await?;
     match printed {

@@ -9,10 +9,10 @@ use super::{
 
 /// Maximum number of sequences per query. The server holds a lock on each until the transaction
 /// ends.
-const TOGETHER_MAX: usize = 200;
+const BATCH_SIZE: usize = 200;
 
 /// A sequence that a migration has locked is left for the next round.
-const LOCK_MAX: &str = "SET lock_timeout = '2s'";
+const LOCK_TIMEOUT_SQL: &str = "SET lock_timeout = '2s'";
 
 /// Selects the application's sequences, and whether the role may read each.
 const SEQUENCES: &str = "SELECT format('\"%s\".\"%s\"', replace(nspname, '\"', '\"\"'), replace(relname, '\"', '\"\"')), \
@@ -86,7 +86,7 @@ async fn open(config: &Config) -> Result<(Connection, BTreeSet<String>), PgError
         .on_primary();
     let mut connection = Connection::connect(&config, Replication::Off).await?;
     let rows = connection
-        .query(&format!("{LOCK_MAX}; {SEQUENCES}"))
+        .query(&format!("{LOCK_TIMEOUT_SQL}; {SEQUENCES}"))
         .await?;
     let readable = rows.iter().filter(|row| flag(row, 1));
     Ok((connection, readable.map(|row| owned(row, 0)).collect()))
@@ -98,7 +98,7 @@ async fn statements(
     write: impl Fn(&str, i64, bool) -> String,
 ) -> Result<Vec<String>, PgError> {
     let mut messages = Vec::new();
-    for names in names.chunks(TOGETHER_MAX) {
+    for names in names.chunks(BATCH_SIZE) {
         let read: String = names
             .iter()
             .map(|name| format!("SELECT last_value, is_called FROM {name};"))

@@ -10,7 +10,7 @@
 //! up to `work_mem`, then in temporary files (see [`SlotCopy::temp_bytes_max`]). [`SlotCopies`] has
 //! the server decode the next chunk while it sends the current one. After a client disconnects, the
 //! server would keep decoding and hold the lock, the copy and the temporary space. The session
-//! therefore enables the client disconnect check, and [`SlotCopies::end`] terminates it
+//! therefore enables the client disconnect check, and [`SlotCopies::terminate`] terminates it
 //! immediately.
 
 mod copies;
@@ -19,7 +19,7 @@ mod rows;
 use std::time::Duration;
 
 use pgcapture_engine::{
-    codes::{Explanation, source},
+    codes::{ErrorCode, source},
     lsn::Lsn,
     slot::read_pace::ReadPaceOptions,
 };
@@ -41,7 +41,7 @@ const LOCK_CLASS: i32 = 0x7067_6370;
 /// How long a read may receive nothing before the server is considered dead. The server sends
 /// nothing while it decodes a chunk, which takes long if the chunk ends in a huge transaction. TCP
 /// keepalive detects a dead host.
-const SILENCE_MAX: Duration = Duration::from_secs(3_600);
+const IDLE_TIMEOUT: Duration = Duration::from_secs(3_600);
 
 /// Why a backlog cannot be read with COPY.
 #[derive(Debug, thiserror::Error)]
@@ -63,11 +63,11 @@ pub enum SlotCopyError {
 
 impl SlotCopyError {
     #[must_use]
-    pub fn explanation(&self) -> &'static Explanation {
+    pub fn error_code(&self) -> &'static ErrorCode {
         match self {
             Self::Unavailable { .. } => &source::CATCH_UP_UNAVAILABLE,
             Self::Locked { .. } => &source::SLOT_IN_USE,
-            Self::Pg(error) => error.explanation(),
+            Self::Pg(error) => error.error_code(),
         }
     }
 }
@@ -143,7 +143,7 @@ impl SlotCopy {
         let backend_pid = connection.backend_pid();
         let (wire, _session) = connection.into_parts();
         Self {
-            reader: Reader::new(wire, options.pace, SILENCE_MAX),
+            reader: Reader::new(wire, options.pace, IDLE_TIMEOUT),
             backend_pid,
             // A temporary slot's name only needs to be unique on this server while the slot exists.
             name: copy_name(&options.slot, backend_pid),
@@ -190,7 +190,7 @@ impl SlotCopy {
     /// Requests a chunk without waiting for it.
     async fn request(&mut self, upto: Lsn) -> Result<(), PgError> {
         let sql = self.command(upto);
-        self.reader.restart_silence();
+        self.reader.reset_idle_timeout();
         self.reader.wire.send_query(&sql).await?;
         self.is_requested = true;
         Ok(())
@@ -201,8 +201,8 @@ impl SlotCopy {
         let wire = &mut self.reader.wire;
         wire.inbound.limit_frames(self.options.message_bytes_max);
         self.is_requested = false;
-        copy::begun(wire).await?;
-        self.reader.restart_silence();
+        copy::wait_started(wire).await?;
+        self.reader.reset_idle_timeout();
         Ok(ChunkReader {
             copy: self,
             handed_out: 0,
@@ -230,7 +230,7 @@ impl SlotCopy {
         )
     }
 
-    async fn ask_position(&mut self) -> Result<Lsn, PgError> {
+    async fn query_position(&mut self) -> Result<Lsn, PgError> {
         let sql = format!(
             "SELECT confirmed_flush_lsn FROM pg_replication_slots WHERE slot_name = {}",
             quote_literal(&self.name)
@@ -250,7 +250,7 @@ pub(super) fn plugin_arguments(options: &[(&str, String)]) -> String {
 /// Opens a session that the server ends soon after the client disconnects.
 async fn connect(config: &Config, options: &SlotCopyOptions) -> Result<Connection, PgError> {
     let mut connection = Connection::connect(config, Replication::Off).await?;
-    connection.end_with_us().await?;
+    connection.enable_disconnect_check().await?;
     if !options.is_converted {
         connection.read_as_stored().await?;
     }
@@ -307,7 +307,7 @@ impl ChunkReader<'_> {
                     let wire: &mut Wire = &mut self.copy.reader.wire;
                     copy::end(wire).await?;
                     self.is_done = true;
-                    self.copy.position = self.copy.ask_position().await?;
+                    self.copy.position = self.copy.query_position().await?;
                     return Ok(None);
                 }
             }

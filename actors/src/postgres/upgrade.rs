@@ -8,8 +8,8 @@ mod globals;
 mod inventory;
 mod keyless;
 mod pgbouncer;
+mod privileges;
 mod publication;
-mod rights;
 
 pub use self::{
     database::{Database, FailedRefresh},

@@ -27,8 +27,8 @@ use super::{Config, Connection, PgError, ReplicationEvent, ReplicationStream};
 
 /// How long to wait for a commit to become visible. A commit is in the WAL before other sessions
 /// see it, for microseconds or until a synchronous standby has it.
-const VISIBLE_MAX: Duration = Duration::from_secs(2);
-const VISIBLE_LOOK: Duration = Duration::from_millis(2);
+const VISIBILITY_TIMEOUT: Duration = Duration::from_secs(2);
+const VISIBILITY_POLL_INTERVAL: Duration = Duration::from_millis(2);
 
 #[derive(Clone, Debug)]
 pub struct WalOptions {
@@ -64,15 +64,15 @@ impl WalStream {
         control: &mut Connection,
         mut options: WalOptions,
     ) -> Result<Self, WalError> {
-        let server = WalServer::look(config, control).await?;
+        let server = WalServer::probe(config, control).await?;
         let walsender = server.connect(None).await?;
         let slot = facts::slot(control, &options.slot).await?;
         options.start = options.start.max(slot.confirmed);
         let facts = facts::read(control, &options.publication, &slot).await?;
         let reader = WalReaderOptions {
             format: server.format,
-            layout: server.place.layout,
-            database: server.place.database,
+            layout: server.info.layout,
+            database: server.info.database,
             restart: slot.restart,
             start: options.start,
             buffer_bytes_max: options.buffer_bytes_max,
@@ -80,11 +80,11 @@ impl WalStream {
         let reader = WalReader::new(reader, &facts);
         Ok(Self {
             stream: walsender
-                .start_physical(&options.slot, reader.wanted())
+                .start_physical(&options.slot, reader.next_lsn())
                 .await?,
             reader,
             pieces: VecDeque::new(),
-            server_end: server.place.end,
+            server_end: server.info.end,
             is_from_standby: false,
             sender_end: Lsn::ZERO,
             server,
@@ -125,14 +125,14 @@ impl WalStream {
     /// After an error, the stream continues unchanged.
     pub async fn read_from_standby(&mut self, standby: Config) -> Result<(), WalError> {
         self.server
-            .check_standby(&standby, &self.options.slot, self.reader.wanted())
+            .check_standby(&standby, &self.options.slot, self.reader.next_lsn())
             .await?;
-        self.begin_anew(Some(&standby)).await
+        self.reconnect(Some(&standby)).await
     }
 
     /// Switches the stream to the primary. Can also be called after a standby has failed.
     pub async fn read_from_primary(&mut self) -> Result<(), WalError> {
-        self.begin_anew(None).await
+        self.reconnect(None).await
     }
 
     /// Waits for more WAL or a keepalive. Call this when [`Self::next`] returns `None`.
@@ -172,46 +172,48 @@ impl WalStream {
                 Step::Read => drop(self.pieces.pop_front()),
                 // Only the primary is guaranteed to have retained the earlier WAL.
                 Step::Rewind => Box::pin(self.read_from_primary()).await?,
-                Step::Learn(xid) => Box::pin(self.learn(control, xid, true)).await?,
-                Step::LearnIfCommitted(xid) => Box::pin(self.learn(control, xid, false)).await?,
+                Step::LoadCatalog(xid) => Box::pin(self.reload_catalog(control, xid, true)).await?,
+                Step::LoadCatalogIfCommitted(xid) => {
+                    Box::pin(self.reload_catalog(control, xid, false)).await?
+                }
             }
         }
         Ok(None)
     }
 
-    async fn begin_anew(&mut self, standby: Option<&Config>) -> Result<(), WalError> {
+    async fn reconnect(&mut self, standby: Option<&Config>) -> Result<(), WalError> {
         let walsender = self.server.connect(standby).await?;
         self.stream = walsender
-            .start_physical(&self.options.slot, self.reader.wanted())
+            .start_physical(&self.options.slot, self.reader.next_lsn())
             .await?;
         self.pieces.clear();
         (self.is_from_standby, self.sender_end) = (standby.is_some(), Lsn::ZERO);
         Ok(())
     }
 
-    async fn learn(
+    async fn reload_catalog(
         &mut self,
         control: &mut Connection,
         xid: u32,
         is_committed: bool,
     ) -> Result<(), WalError> {
-        let began = Instant::now();
+        let started = Instant::now();
         while !facts::snapshot(control).await?.sees(xid) {
             if !is_committed && facts::cannot_have_committed(control, xid).await? {
                 self.reader.dismiss(xid);
                 return Ok(());
             }
-            if began.elapsed() > VISIBLE_MAX {
+            if started.elapsed() > VISIBILITY_TIMEOUT {
                 return Err(WalError::NotVisible(xid));
             }
-            sleep(VISIBLE_LOOK.max(began.elapsed() / 4)).await;
+            sleep(VISIBILITY_POLL_INTERVAL.max(started.elapsed() / 4)).await;
         }
         let slot = facts::slot(control, &self.options.slot).await?;
         if slot.confirmed > self.reader.passed().max(self.options.start) {
             return Err(WalError::Moved(slot.confirmed));
         }
         self.reader
-            .learn(&facts::read(control, &self.options.publication, &slot).await?);
+            .load_catalog(&facts::read(control, &self.options.publication, &slot).await?);
         Ok(())
     }
 }

@@ -11,13 +11,13 @@ use std::{
 
 use async_trait::async_trait;
 use pgcapture_actors::{
-    agent::{self, AgentHandle, AgentHost, AgentSpec, Behind, Durability, HostError},
+    agent::{self, AgentHandle, AgentHost, AgentSpec, Durability, HostError, SlotContext},
     log::{ChangeLog, embedded::RealDisk},
     postgres::{Config, Connection, Replication, ReplicationOptions, ReplicationStream},
 };
 use pgcapture_engine::{
     checkpoint::{Checkpoint, Epoch},
-    cluster::{Gap, LetGo, State},
+    cluster::{ForcedAdvance, Gap, State},
     codes,
     lsn::Lsn,
     slot::{confirm::Origin, fence::ClusterId},
@@ -25,20 +25,20 @@ use pgcapture_engine::{
 use tempfile::TempDir;
 use tokio::sync::watch;
 
-use super::world::{World, open};
+use super::world::{Harness, open};
 use crate::support::{server::Address as _, wait::watch_for};
 
 /// The test cluster's ID.
-pub(crate) const OURS: ClusterId = ClusterId(0xC1);
+pub(crate) const CLUSTER_ID: ClusterId = ClusterId(0xC1);
 
 /// The fake cluster state for one source.
 #[derive(Debug)]
-pub(crate) struct Agreed {
+pub(crate) struct FakeClusterState {
     config: Config,
     attested: watch::Sender<(Epoch, Option<Origin>)>,
-    behind: Mutex<Behind>,
+    behind: Mutex<SlotContext>,
     pub(crate) attest_count: AtomicUsize,
-    pub(crate) floor: watch::Sender<Option<Checkpoint>>,
+    pub(crate) low_watermark: watch::Sender<Option<Checkpoint>>,
     pub(crate) gaps: Mutex<Vec<Gap>>,
     /// The OID of the source's publication.
     pub(crate) publication: watch::Sender<Option<u32>>,
@@ -48,16 +48,16 @@ pub(crate) struct Agreed {
     pub(crate) keep_failures: AtomicUsize,
 }
 
-impl Agreed {
-    pub(crate) fn behind(&self) -> Behind {
+impl FakeClusterState {
+    pub(crate) fn behind(&self) -> SlotContext {
         let behind = self.behind.lock().expect("no test panics under it").clone();
         // Use the real cluster state's logic to find the open gap.
         let mut state = State::default();
         state.gaps.insert(String::new(), self.declared());
-        let let_go = behind.let_go.clone().map(|it| (String::new(), it));
-        state.let_go.extend(let_go);
+        let forced_advance = behind.forced_advance.clone().map(|it| (String::new(), it));
+        state.forced_advances.extend(forced_advance);
         let open_gap = state.open_gap("").cloned();
-        Behind { open_gap, ..behind }
+        SlotContext { open_gap, ..behind }
     }
 
     pub(crate) fn declared(&self) -> Vec<Gap> {
@@ -67,7 +67,7 @@ impl Agreed {
     /// Simulates a consumer that seeks backwards. Lowers the low watermark to `to`, and records the
     /// position that it had reached.
     pub(crate) fn seek(&self, to: Checkpoint) {
-        let before = self.floor.send_replace(Some(to));
+        let before = self.low_watermark.send_replace(Some(to));
         let mut behind = self.behind.lock().expect("no test panics under it");
         behind.reached = behind.reached.max(before);
     }
@@ -78,7 +78,7 @@ impl Agreed {
 }
 
 #[async_trait]
-impl AgentHost for Agreed {
+impl AgentHost for FakeClusterState {
     async fn connection(&self) -> Result<Config, HostError> {
         Ok(self.config.clone())
     }
@@ -100,7 +100,7 @@ impl AgentHost for Agreed {
     async fn attest(&self, epoch: Epoch, origin: Origin) -> Result<(), HostError> {
         if epoch < self.attested.borrow().0 {
             return Err(HostError {
-                explanation: &codes::source::NOT_ATTESTED,
+                error_code: &codes::source::NOT_ATTESTED,
                 text: format!("epoch {epoch} is over"),
             });
         }
@@ -113,7 +113,7 @@ impl AgentHost for Agreed {
         Ok(*self.publication.borrow())
     }
 
-    async fn keep_publication(&self, _: Epoch, oid: u32) -> Result<bool, HostError> {
+    async fn save_publication(&self, _: Epoch, oid: u32) -> Result<bool, HostError> {
         let failures = &self.keep_failures;
         let fails = |left: usize| left.checked_sub(1);
         if failures
@@ -121,7 +121,7 @@ impl AgentHost for Agreed {
             .is_ok()
         {
             return Err(HostError {
-                explanation: &codes::cluster::NO_QUORUM,
+                error_code: &codes::cluster::NO_QUORUM,
                 text: "nobody agrees".to_owned(),
             });
         }
@@ -132,42 +132,46 @@ impl AgentHost for Agreed {
         Ok(is_kept)
     }
 
-    async fn behind(&self) -> Result<Behind, HostError> {
+    async fn slot_context(&self) -> Result<SlotContext, HostError> {
         Ok(Self::behind(self))
     }
 
-    async fn let_go(&self, _: Epoch, let_go: LetGo) -> Result<(), HostError> {
+    async fn force_advance(
+        &self,
+        _: Epoch,
+        forced_advance: ForcedAdvance,
+    ) -> Result<(), HostError> {
         let mut behind = self.behind.lock().expect("no test panics under it");
-        behind.let_go = Some(let_go);
+        behind.forced_advance = Some(forced_advance);
         Ok(())
     }
 }
 
-/// Derefs to a [`World`], whose change log is that of the selected node.
+/// Derefs to a [`Harness`], whose change log is that of the selected node.
 pub(crate) struct Cluster {
-    pub(crate) world: World,
-    pub(crate) agreed: Arc<Agreed>,
+    pub(crate) harness: Harness,
+    pub(crate) state: Arc<FakeClusterState>,
     pub(crate) logs: [Arc<dyn ChangeLog>; 2],
     _directories: [TempDir; 2],
 }
 
 impl Deref for Cluster {
-    type Target = World;
+    type Target = Harness;
 
-    fn deref(&self) -> &World {
-        &self.world
+    fn deref(&self) -> &Harness {
+        &self.harness
     }
 }
 
 impl Cluster {
     pub(crate) async fn new() -> Self {
-        let world = World::new().await;
-        let agreed = Agreed {
-            config: world.server.config("postgres"),
+        let harness = Harness::new().await;
+        let agreed = FakeClusterState {
+            config: harness.server.config("postgres"),
             attested: watch::Sender::default(),
             behind: Mutex::default(),
             attest_count: AtomicUsize::new(0),
-            floor: watch::Sender::new(None),
+            low_watermark: watch::Sender::new(None),
             gaps: Mutex::default(),
             publication: watch::Sender::new(None),
             keeps_publication: AtomicBool::new(true),
@@ -180,12 +184,12 @@ impl Cluster {
             log as Arc<dyn ChangeLog>
         });
         let mut cluster = Self {
-            world,
-            agreed: Arc::new(agreed),
+            harness,
+            state: Arc::new(agreed),
             logs,
             _directories: directories,
         };
-        cluster.look_at(0);
+        cluster.select_node(0);
         cluster
     }
 
@@ -194,18 +198,18 @@ impl Cluster {
     }
 
     /// Selects the node whose change log the harness inspects.
-    pub(crate) fn look_at(&mut self, node: usize) {
-        self.world.log = self.log(node);
+    pub(crate) fn select_node(&mut self, node: usize) {
+        self.harness.log = self.log(node);
     }
 
     pub(crate) fn spec(&self, node: usize, epoch: u64) -> AgentSpec {
         AgentSpec {
             node: format!("n{node}"),
             epoch: Epoch(epoch),
-            cluster: OURS,
+            cluster: CLUSTER_ID,
             durability: Durability::Slot,
-            floor: self.agreed.floor.subscribe(),
-            ..World::spec()
+            low_watermark: self.state.low_watermark.subscribe(),
+            ..Harness::spec()
         }
     }
 
@@ -224,15 +228,15 @@ impl Cluster {
     }
 
     pub(crate) fn start_with(&mut self, node: usize, spec: AgentSpec) -> AgentHandle {
-        self.look_at(node);
-        let host = Arc::<Agreed>::clone(&self.agreed);
+        self.select_node(node);
+        let host = Arc::<FakeClusterState>::clone(&self.state);
         agent::start(spec, host, self.log(node))
     }
 
     /// Marks everything in the change log as consumed by every consumer.
     pub(crate) fn consume_all(&self) -> Checkpoint {
         let last = self.log.tail().borrow().last.expect("an entry");
-        self.agreed.floor.send_replace(Some(last));
+        self.state.low_watermark.send_replace(Some(last));
         last
     }
 
@@ -242,7 +246,7 @@ impl Cluster {
         let is_beyond = |(_, origin): &(Epoch, Option<Origin>)| {
             origin.is_some_and(|origin| origin.resume_lsn > lsn)
         };
-        watch_for(self.agreed.attested.subscribe(), is_beyond).await;
+        watch_for(self.state.attested.subscribe(), is_beyond).await;
     }
 
     /// Simulates a hung client: streams the slot under `application_name` without reading.

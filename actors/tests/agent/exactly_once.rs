@@ -19,30 +19,30 @@ use pgcapture_engine::{
 use pgcapture_harness::Stop;
 use tokio::sync::watch;
 
-use super::world::{World, wait_for};
+use super::world::{Harness, wait_for};
 use crate::support::{
     runtime::on_node_runtime,
-    server::{Address as _, Sql as _, stops_at_once},
-    wait::{soon, watch_for},
+    server::{Address as _, Sql as _, assert_stops_promptly},
+    wait::{watch_for, with_timeout},
 };
 
 #[test]
 fn a_committed_row_reaches_the_log_and_frees_wal() {
     on_node_runtime(async {
-        let world = World::new().await;
-        let agent = world.start(World::spec());
-        world.sql("INSERT INTO t VALUES (1, 'one')").await;
-        world.write("UPDATE t SET v = 'uno'; DELETE FROM t").await;
-        let entries = world.entries().await;
+        let harness = Harness::new().await;
+        let agent = harness.start(Harness::spec());
+        harness.sql("INSERT INTO t VALUES (1, 'one')").await;
+        harness.write("UPDATE t SET v = 'uno'; DELETE FROM t").await;
+        let entries = harness.entries().await;
         let changes = entries.iter().filter(|it| it.1 == EntryKind::Change);
         assert_eq!((changes.count(), entries[0].1), (3, EntryKind::Begin));
         agent.drain().await;
-        let rows = world
+        let rows = harness
             .sql("SELECT confirmed_flush_lsn, active FROM pg_replication_slots")
             .await;
         let confirmed = rows[0][0].as_deref().unwrap().parse().unwrap();
         assert_eq!(
-            world.log.tail().borrow().resume_lsn,
+            harness.log.tail().borrow().resume_lsn,
             confirmed,
             "draining confirms everything"
         );
@@ -58,16 +58,16 @@ fn a_committed_row_reaches_the_log_and_frees_wal() {
 #[test]
 fn what_readers_ask_about_an_idle_source_is_told_each_time() {
     on_node_runtime(async {
-        let world = World::new().await;
-        let agent = world.start(World::spec());
+        let harness = Harness::new().await;
+        let agent = harness.start(Harness::spec());
         wait_for(&agent, AgentState::Following).await;
         for _ in 0..100 {
             // Generate WAL that contains no captured changes.
-            world.sql("SELECT txid_current()").await;
-            let at = world.wal_end().await;
-            world.log.ask_progress(at);
-            world.log.ask_progress(Lsn(at.0 + 1));
-            world.reached(at).await;
+            harness.sql("SELECT txid_current()").await;
+            let at = harness.wal_end().await;
+            harness.log.request_progress(at);
+            harness.log.request_progress(Lsn(at.0 + 1));
+            harness.reached(at).await;
         }
         agent.drain().await;
     });
@@ -76,21 +76,21 @@ fn what_readers_ask_about_an_idle_source_is_told_each_time() {
 #[test]
 fn nothing_is_lost_or_doubled_when_the_server_goes_away() {
     on_node_runtime(async {
-        let mut world = World::new().await;
-        let agent = world.start(World::spec());
-        world.insert(1..=5_000).await;
+        let mut harness = Harness::new().await;
+        let agent = harness.start(Harness::spec());
+        harness.insert(1..=5_000).await;
         wait_for(&agent, AgentState::Following).await;
-        world
+        harness
             .sql("SELECT pg_terminate_backend(active_pid) FROM pg_replication_slots")
             .await;
-        world.insert(5_001..=10_000).await;
-        world.server.restart(Stop::Immediate).await.unwrap();
-        world.insert(10_001..=15_000).await;
-        world.server.restart(Stop::Kill).await.unwrap();
-        world.insert(15_001..=20_000).await;
-        world.caught_up().await;
+        harness.insert(5_001..=10_000).await;
+        harness.server.restart(Stop::Immediate).await.unwrap();
+        harness.insert(10_001..=15_000).await;
+        harness.server.restart(Stop::Kill).await.unwrap();
+        harness.insert(15_001..=20_000).await;
+        harness.caught_up().await;
         assert_eq!(
-            world.inserted_ids().await,
+            harness.inserted_ids().await,
             (1..=20_000).collect::<Vec<i64>>()
         );
         agent.drain().await;
@@ -99,7 +99,7 @@ fn nothing_is_lost_or_doubled_when_the_server_goes_away() {
 
 /// Limits under which a backlog of a few MiB is read with COPY, in several chunks.
 fn by_copy() -> AgentSpec {
-    let mut spec = World::spec();
+    let mut spec = Harness::spec();
     spec.limits = AgentLimits {
         catch_up_above: 1 << 20,
         read_log_above: u64::MAX,
@@ -113,19 +113,19 @@ fn by_copy() -> AgentSpec {
 #[test]
 fn a_backlog_is_read_by_copy_and_then_followed() {
     on_node_runtime(async {
-        let world = World::new().await;
+        let harness = Harness::new().await;
         let rows = "INSERT INTO t SELECT i, repeat('x', 100) FROM generate_series";
         for first in [1, 20_001, 40_001] {
-            world
+            harness
                 .sql(&format!("{rows}({first}, {}) i", first + 19_999))
                 .await;
         }
-        let agent = world.start(by_copy());
+        let agent = harness.start(by_copy());
         wait_for(&agent, AgentState::CatchingUp).await;
         wait_for(&agent, AgentState::Following).await;
-        world.write(&format!("{rows}(60001, 60010) i")).await;
+        harness.write(&format!("{rows}(60001, 60010) i")).await;
         assert_eq!(
-            world.inserted_ids().await,
+            harness.inserted_ids().await,
             (1..=60_010).collect::<Vec<i64>>()
         );
         agent.drain().await;
@@ -137,19 +137,19 @@ fn a_backlog_is_read_by_copy_and_then_followed() {
 #[test]
 fn a_drain_in_the_middle_of_a_chunk_leaves_nothing_behind_on_the_server() {
     on_node_runtime(async {
-        let (world, memory) = World::in_memory().await;
+        let (harness, memory) = Harness::in_memory().await;
         for step in 0..10 {
             let first = step * 20_000;
             let rows = format!("generate_series({first}, {}) i", first + 19_999);
             let sql = format!("INSERT INTO t SELECT i, repeat('x', 100) FROM {rows}");
-            world.sql(&sql).await;
+            harness.sql(&sql).await;
         }
-        let agent = world.start(by_copy());
+        let agent = harness.start(by_copy());
         wait_for(&agent, AgentState::CatchingUp).await;
         memory.hold();
         wait_for(&agent, AgentState::Blocked).await;
         // This lock keeps any further chunk from being fully decoded.
-        let mut holder = world.server.connect("postgres").await;
+        let mut holder = harness.server.connect("postgres").await;
         let lock = "ALTER PUBLICATION p SET (publish = 'insert, update, delete'); \
                     BEGIN; LOCK TABLE pg_publication";
         for statement in lock.split("; ") {
@@ -158,31 +158,31 @@ fn a_drain_in_the_middle_of_a_chunk_leaves_nothing_behind_on_the_server() {
         memory.release();
         let waits = "SELECT FROM pg_locks JOIN pg_stat_activity USING (pid) \
                      WHERE NOT granted AND query LIKE 'COPY %'";
-        let waits = async { while world.sql(waits).await.is_empty() {} };
-        soon("a chunk is being collected", waits).await;
+        let waits = async { while harness.sql(waits).await.is_empty() {} };
+        with_timeout("a chunk is being collected", waits).await;
         agent.drain().await;
         let left = "SELECT slot_name FROM pg_replication_slots WHERE temporary OR active \
                     UNION ALL SELECT pid::text FROM pg_locks WHERE locktype = 'advisory'";
-        assert_eq!(world.sql(left).await, [[None; 0]; 0]);
+        assert_eq!(harness.sql(left).await, [[None; 0]; 0]);
     });
 }
 
 #[test]
 fn a_blocked_log_does_not_delay_a_shutdown_of_the_server() {
     on_node_runtime(async {
-        let (mut world, memory) = World::in_memory().await;
-        let agent = world.start(World::spec());
+        let (mut harness, memory) = Harness::in_memory().await;
+        let agent = harness.start(Harness::spec());
         wait_for(&agent, AgentState::Following).await;
         memory.hold();
-        world
+        harness
             .sql("INSERT INTO t SELECT i, repeat('x', 500) FROM generate_series(1, 300000) i")
             .await;
         wait_for(&agent, AgentState::Blocked).await;
-        stops_at_once(&mut world.server).await;
+        assert_stops_promptly(&mut harness.server).await;
         memory.release();
-        world.server.start_again().await.expect("it starts");
-        world.caught_up().await;
-        assert_eq!(world.inserted_ids().await.len(), 300_000);
+        harness.server.start_again().await.expect("it starts");
+        harness.caught_up().await;
+        assert_eq!(harness.inserted_ids().await.len(), 300_000);
         agent.drain().await;
     });
 }
@@ -192,35 +192,35 @@ fn a_blocked_log_does_not_delay_a_shutdown_of_the_server() {
 #[test]
 fn a_wait_for_the_last_batch_does_not_delay_a_shutdown_of_the_server() {
     on_node_runtime(async {
-        let (mut world, memory) = World::in_memory().await;
-        let agent = world.start(World::spec());
+        let (mut harness, memory) = Harness::in_memory().await;
+        let agent = harness.start(Harness::spec());
         wait_for(&agent, AgentState::Following).await;
         memory.hold();
-        world.insert(1..=1).await;
+        harness.insert(1..=1).await;
         watch_for(agent.status(), |status| status.row_count == 1).await;
         let shutdown = async {
             wait_for(&agent, AgentState::Blocked).await;
-            stops_at_once(&mut world.server).await;
+            assert_stops_promptly(&mut harness.server).await;
         };
-        tokio::join!(soon("the agent ends", agent.drain()), shutdown);
+        tokio::join!(with_timeout("the agent ends", agent.drain()), shutdown);
     });
 }
 
 #[test]
 fn a_panicking_publisher_is_rebuilt_and_loses_nothing() {
     on_node_runtime(async {
-        let mut world = World::new().await;
+        let mut harness = Harness::new().await;
         let panics = Arc::new(AtomicBool::new(false));
-        world.log = Arc::new(PanickingLog {
-            log: Arc::clone(&world.log),
+        harness.log = Arc::new(PanickingLog {
+            log: Arc::clone(&harness.log),
             panics: Arc::clone(&panics),
         });
-        let agent = world.start(World::spec());
-        world.write("INSERT INTO t VALUES (1, 'one')").await;
+        let agent = harness.start(Harness::spec());
+        harness.write("INSERT INTO t VALUES (1, 'one')").await;
         panics.store(true, Ordering::SeqCst);
-        world.write("INSERT INTO t VALUES (2, 'two')").await;
+        harness.write("INSERT INTO t VALUES (2, 'two')").await;
         assert!(!panics.load(Ordering::SeqCst), "it panicked");
-        assert_eq!(world.inserted_ids().await, [1, 2]);
+        assert_eq!(harness.inserted_ids().await, [1, 2]);
         assert_eq!(agent.status().borrow().rebuild_count, 1);
         agent.drain().await;
     });

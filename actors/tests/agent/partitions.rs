@@ -5,15 +5,17 @@ use std::sync::Arc;
 
 use async_trait::async_trait;
 use pgcapture_actors::{
-    agent::{AgentHandle, AgentHost, AgentSpec, HostError, Trouble, Wanted},
+    agent::{AgentHandle, AgentHost, AgentSpec, CaptureSpec, Diagnostic, HostError},
     log::memory::MemoryLog,
     postgres::{Config, ddl::INSTALL},
 };
-use pgcapture_engine::{cluster::Gap, slot::reader_choice::ReaderWish, tables::coverage::Wish};
+use pgcapture_engine::{
+    cluster::Gap, slot::reader_choice::ReaderMode, tables::coverage::TableSpec,
+};
 use pgcapture_harness::{Server, ServerSetup};
 use pgcapture_proto::pgcapture::{Field, field::Value};
 
-use super::world::World;
+use super::world::Harness;
 use crate::support::{runtime::on_node_runtime, server::Address as _, wait::watch_for};
 
 const TABLES: &str = "CREATE SCHEMA app; CREATE TABLE app.plain (id int PRIMARY KEY); \
@@ -49,11 +51,11 @@ impl AgentHost for WatchingHost {
         Ok(self.0.clone())
     }
 
-    fn wanted(&self) -> Option<Wanted> {
-        Some(Wanted {
-            wish: Wish::default(),
+    fn capture_spec(&self) -> Option<CaptureSpec> {
+        Some(CaptureSpec {
+            selection: TableSpec::default(),
             owns_publication: false,
-            has_followers: false,
+            has_replicas: false,
             stream: "test".to_owned(),
         })
     }
@@ -67,31 +69,31 @@ fn version_14() -> Option<ServerSetup> {
     Server::setup().with_major(..=14).unwrap()
 }
 
-fn spec(slot: &str, reader: ReaderWish) -> AgentSpec {
-    let mut spec = World::spec();
+fn spec(slot: &str, reader: ReaderMode) -> AgentSpec {
+    let mut spec = Harness::spec();
     (spec.slot, spec.limits.reader) = (slot.to_owned(), reader);
     spec
 }
 
 /// Returns a harness whose slot `s` was created after these tables.
-async fn world(setup: ServerSetup, tables: &str, captures_ddl: bool) -> World {
-    let world = World::with_server(setup).await;
-    world.sql(tables).await;
+async fn start_harness(setup: ServerSetup, tables: &str, captures_ddl: bool) -> Harness {
+    let harness = Harness::with_server(setup).await;
+    harness.sql(tables).await;
     if captures_ddl {
-        world.sql(&INSTALL).await;
-        world
+        harness.sql(&INSTALL).await;
+        harness
             .sql("ALTER PUBLICATION p ADD TABLE pgcapture.ddl_logs")
             .await;
     }
-    world.sql("SELECT pg_drop_replication_slot('s')").await;
-    world
+    harness.sql("SELECT pg_drop_replication_slot('s')").await;
+    harness
         .sql("SELECT pg_create_logical_replication_slot('s', 'pgoutput')")
         .await;
-    world
+    harness
 }
 
-async fn copy_slot(world: &World, name: &str) {
-    world
+async fn copy_slot(harness: &Harness, name: &str) {
+    harness
         .sql(&format!(
             "SELECT pg_copy_logical_replication_slot('s', '{name}')"
         ))
@@ -99,15 +101,15 @@ async fn copy_slot(world: &World, name: &str) {
 }
 
 /// Starts an agent and waits until it has compared the tables once.
-async fn start_watching(world: &World) -> AgentHandle {
-    let host = Arc::new(WatchingHost(world.server.config("postgres")));
-    let agent = world.start_at(spec("s", ReaderWish::Slot), host);
+async fn start_watching(harness: &Harness) -> AgentHandle {
+    let host = Arc::new(WatchingHost(harness.server.config("postgres")));
+    let agent = harness.start_at(spec("s", ReaderMode::Slot), host);
     watch_for(agent.status(), |it| it.tables.is_some()).await;
     agent
 }
 
 async fn warning(agent: &AgentHandle, code: &str) -> String {
-    let is_it = |warning: &Trouble| warning.code == code;
+    let is_it = |warning: &Diagnostic| warning.code == code;
     let status = watch_for(agent.status(), |it| it.warnings.iter().any(is_it)).await;
     status.warnings.into_iter().find(is_it).unwrap().text
 }
@@ -119,8 +121,8 @@ fn number(field: &Field) -> Option<i32> {
     Some(i32::from_be_bytes(bytes.as_ref().try_into().unwrap()))
 }
 
-async fn inserted(world: &World) -> String {
-    let changes = world.changes().await;
+async fn inserted(harness: &Harness) -> String {
+    let changes = harness.changes().await;
     let rows = changes.iter().filter(|it| it.schema != "pgcapture");
     let rows = rows.map(|it| format!("{}.{}:{}", it.schema, it.table, number(&it.new[0]).unwrap()));
     rows.collect::<Vec<_>>().join(" ")
@@ -128,40 +130,40 @@ async fn inserted(world: &World) -> String {
 
 /// Reads the same WAL again with each spec, and compares every entry and checkpoint with the
 /// harness's change log.
-async fn is_the_same_with(world: &mut World, specs: impl IntoIterator<Item = AgentSpec>) {
-    let (expected, end) = (world.entries().await, world.wal_end().await);
+async fn assert_same_log_with(harness: &mut Harness, specs: impl IntoIterator<Item = AgentSpec>) {
+    let (expected, end) = (harness.entries().await, harness.wal_end().await);
     for spec in specs {
         let slot = spec.slot.clone();
-        world.log = MemoryLog::new(Default::default()) as Arc<_>;
-        let agent = world.start(spec);
-        world.reached(end).await;
-        assert!(world.entries().await == expected, "{slot}");
+        harness.log = MemoryLog::new(Default::default()) as Arc<_>;
+        let agent = harness.start(spec);
+        harness.reached(end).await;
+        assert!(harness.entries().await == expected, "{slot}");
         agent.drain().await;
     }
 }
 
 async fn migrates(setup: ServerSetup) {
-    let mut world = world(setup, TABLES, true).await;
+    let mut harness = start_harness(setup, TABLES, true).await;
     for name in ["backlog", "by_copy", "wal"] {
-        copy_slot(&world, name).await;
+        copy_slot(&harness, name).await;
     }
-    let agent = world.start(spec("s", ReaderWish::Slot));
+    let agent = harness.start(spec("s", ReaderMode::Slot));
     for transaction in MIGRATION.lines() {
-        world.sql(transaction).await;
+        harness.sql(transaction).await;
     }
-    world.caught_up().await;
-    assert_eq!(inserted(&world).await, MIGRATED_ROWS);
+    harness.caught_up().await;
+    assert_eq!(inserted(&harness).await, MIGRATED_ROWS);
     let status = agent.status().borrow().clone();
     assert_eq!((status.warnings, status.rebuild_count), (vec![], 0));
     agent.drain().await;
-    let mut by_copy = spec("by_copy", ReaderWish::Slot);
+    let mut by_copy = spec("by_copy", ReaderMode::Slot);
     (by_copy.limits.catch_up_above, by_copy.limits.follow_below) = (4 << 10, 1 << 10);
     let others = [
-        spec("backlog", ReaderWish::Slot),
+        spec("backlog", ReaderMode::Slot),
         by_copy,
-        spec("wal", ReaderWish::Log),
+        spec("wal", ReaderMode::Log),
     ];
-    is_the_same_with(&mut world, others).await;
+    assert_same_log_with(&mut harness, others).await;
 }
 
 #[test]
@@ -190,18 +192,18 @@ fn rows_follow_renames_and_partition_changes_on_18() {
 #[test]
 fn without_ddl_capture_a_rename_is_corrected_late_with_a_warning() {
     on_node_runtime(async {
-        let world = world(Server::setup(), TABLES, false).await;
-        let agent = start_watching(&world).await;
-        world.sql("INSERT INTO events VALUES (1)").await;
-        world.sql("ALTER TABLE events RENAME TO renamed").await;
+        let harness = start_harness(Server::setup(), TABLES, false).await;
+        let agent = start_watching(&harness).await;
+        harness.sql("INSERT INTO events VALUES (1)").await;
+        harness.sql("ALTER TABLE events RENAME TO renamed").await;
         let text = warning(&agent, "PGC-S37").await;
         assert!(
             text.ends_with("public.renamed was renamed or altered"),
             "{text}"
         );
-        world.caught_up().await;
-        world.write("INSERT INTO renamed VALUES (2)").await;
-        assert_eq!(inserted(&world).await, "public.events:1 public.renamed:2");
+        harness.caught_up().await;
+        harness.write("INSERT INTO renamed VALUES (2)").await;
+        assert_eq!(inserted(&harness).await, "public.events:1 public.renamed:2");
         agent.drain().await;
     });
 }
@@ -213,9 +215,9 @@ fn a_partition_whose_rows_14_may_have_left_out_is_named_and_then_captured() {
             let Some(setup) = version_14() else {
                 return;
             };
-            let world = world(setup, TABLES, captures_ddl).await;
-            let agent = start_watching(&world).await;
-            world
+            let harness = start_harness(setup, TABLES, captures_ddl).await;
+            let agent = start_watching(&harness).await;
+            harness
                 .sql(
                     "CREATE TABLE born PARTITION OF events FOR VALUES FROM (10) TO (20); INSERT INTO born VALUES (10); \
                      CREATE TABLE empty (LIKE events); ALTER TABLE events ATTACH PARTITION empty FOR VALUES FROM (20) TO (30); \
@@ -228,9 +230,12 @@ fn a_partition_whose_rows_14_may_have_left_out_is_named_and_then_captured() {
                 text.ends_with("misnamed: public.loaded was attached"),
                 "{text}"
             );
-            world.caught_up().await;
-            world.write("INSERT INTO events VALUES (32)").await;
-            assert_eq!(inserted(&world).await, "public.events:10 public.events:32");
+            harness.caught_up().await;
+            harness.write("INSERT INTO events VALUES (32)").await;
+            assert_eq!(
+                inserted(&harness).await,
+                "public.events:10 public.events:32"
+            );
             agent.drain().await;
         }
     });
@@ -251,12 +256,12 @@ fn old_rows_of_partitions_have_their_defaults_on_14_and_keep_their_nulls() {
         let Some(setup) = version_14() else {
             return;
         };
-        let mut world = world(setup, WITH_DEFAULT, false).await;
-        copy_slot(&world, "wal").await;
-        let agent = world.start(spec("s", ReaderWish::Slot));
-        world.sql("UPDATE events SET d = NULL WHERE id = 1").await;
-        world.write("DELETE FROM events").await;
-        let changes = world.changes().await;
+        let mut harness = start_harness(setup, WITH_DEFAULT, false).await;
+        copy_slot(&harness, "wal").await;
+        let agent = harness.start(spec("s", ReaderMode::Slot));
+        harness.sql("UPDATE events SET d = NULL WHERE id = 1").await;
+        harness.write("DELETE FROM events").await;
+        let changes = harness.changes().await;
         let old = changes.iter().map(|it| {
             (
                 number(&it.old[0]).unwrap(),
@@ -270,9 +275,9 @@ fn old_rows_of_partitions_have_their_defaults_on_14_and_keep_their_nulls() {
             .chain([(1, None), (9000, Some(8))]);
         assert_eq!(old.collect::<Vec<_>>(), expected.collect::<Vec<_>>());
         let copies = "SELECT count(*) FROM pg_replication_slots WHERE temporary";
-        world.server.until(copies, "0").await.unwrap();
+        harness.server.until(copies, "0").await.unwrap();
         agent.drain().await;
-        is_the_same_with(&mut world, [spec("wal", ReaderWish::Log)]).await;
+        assert_same_log_with(&mut harness, [spec("wal", ReaderMode::Log)]).await;
     });
 }
 
@@ -282,17 +287,17 @@ fn old_rows_that_cannot_be_completed_come_with_a_warning() {
         let Some(setup) = version_14() else {
             return;
         };
-        let world = world(
+        let harness = start_harness(
             setup.setting("max_replication_slots", "1"),
             WITH_DEFAULT,
             false,
         )
         .await;
-        let agent = world.start(spec("s", ReaderWish::Slot));
-        world.write("DELETE FROM events WHERE id = 1").await;
+        let agent = harness.start(spec("s", ReaderMode::Slot));
+        harness.write("DELETE FROM events WHERE id = 1").await;
         let text = warning(&agent, "PGC-S38").await;
         assert!(text.contains("public.events"), "{text}");
-        assert_eq!(world.changes().await.len(), 1);
+        assert_eq!(harness.changes().await.len(), 1);
         agent.drain().await;
     });
 }

@@ -13,21 +13,21 @@ use pgcapture_engine::{
 };
 
 use super::{
-    cluster::{Agreed, Cluster},
-    world::{World, code_when, wait_for},
+    cluster::{Cluster, FakeClusterState},
+    world::{Harness, code_when, wait_for},
 };
 use crate::support::{runtime::on_node_runtime, wait::watch_for};
 
 /// Recreates the publication, writing row 2 while it does not exist.
-async fn remake_publication(world: &World) {
-    world.sql("DROP PUBLICATION p").await;
-    world.sql("INSERT INTO t VALUES (2)").await;
-    world.sql("CREATE PUBLICATION p FOR TABLE t").await;
+async fn recreate_publication(harness: &Harness) {
+    harness.sql("DROP PUBLICATION p").await;
+    harness.sql("INSERT INTO t VALUES (2)").await;
+    harness.sql("CREATE PUBLICATION p FOR TABLE t").await;
 }
 
 /// Moves the source to the second node, expects it to halt with `code`, then accepts the gap and
 /// resumes.
-async fn halts_and_goes_on(cluster: &mut Cluster, cursor: Option<Checkpoint>, code: &str) {
+async fn halt_and_resume(cluster: &mut Cluster, cursor: Option<Checkpoint>, code: &str) {
     let agent = cluster.start(1, 2);
     assert_eq!(code_when(&agent, AgentState::Halted).await, code);
     assert_eq!(cluster.inserted_ids().await, Vec::<i64>::new());
@@ -49,11 +49,11 @@ async fn halts_and_goes_on(cluster: &mut Cluster, cursor: Option<Checkpoint>, co
     cluster.consume_all();
     agent.drain().await;
     // The gap stays accepted for every later owner.
-    let before = cluster.agreed.declared().len();
+    let before = cluster.state.declared().len();
     let agent = cluster.start(0, 4);
     wait_for(&agent, AgentState::Following).await;
     cluster.write("INSERT INTO t VALUES (10)").await;
-    assert_eq!(cluster.agreed.declared().len(), before);
+    assert_eq!(cluster.state.declared().len(), before);
     agent.drain().await;
 }
 
@@ -62,13 +62,13 @@ fn a_publication_remade_while_a_source_moves_is_a_declared_gap() {
     on_node_runtime(async {
         let mut cluster = Cluster::new().await;
         let cursor = cluster.captured_one().await;
-        let before = *cluster.agreed.publication.borrow();
-        remake_publication(&cluster.world).await;
+        let before = *cluster.state.publication.borrow();
+        recreate_publication(&cluster.harness).await;
         let code = codes::source::PUBLICATION_DROPPED.code;
-        halts_and_goes_on(&mut cluster, Some(cursor), code).await;
-        let gaps = cluster.agreed.declared();
+        halt_and_resume(&mut cluster, Some(cursor), code).await;
+        let gaps = cluster.state.declared();
         assert!(gaps.iter().all(|gap| gap.reason == "publication_dropped"));
-        let after = *cluster.agreed.publication.borrow();
+        let after = *cluster.state.publication.borrow();
         assert!(before.is_some() && after.is_some() && before != after);
     });
 }
@@ -78,14 +78,14 @@ fn a_decision_counts_until_the_gap_is_passed() {
     on_node_runtime(async {
         let mut cluster = Cluster::new().await;
         cluster.captured_one().await;
-        remake_publication(&cluster.world).await;
+        recreate_publication(&cluster.harness).await;
         let agent = cluster.start(1, 2);
         wait_for(&agent, AgentState::Halted).await;
         // The slot is recreated, and then committing the publication's OID fails once.
-        cluster.agreed.keep_failures.store(1, Ordering::SeqCst);
+        cluster.state.keep_failures.store(1, Ordering::SeqCst);
         assert!(agent.accept_gap());
         wait_for(&agent, AgentState::Following).await;
-        assert_eq!(cluster.agreed.keep_failures.load(Ordering::SeqCst), 0);
+        assert_eq!(cluster.state.keep_failures.load(Ordering::SeqCst), 0);
         cluster.write("INSERT INTO t VALUES (9)").await;
         assert_eq!(cluster.inserted_ids().await, [9]);
         let gaps = cluster.gaps().await;
@@ -99,14 +99,14 @@ fn a_publication_that_could_not_be_kept_is_kept_later() {
     on_node_runtime(async {
         let mut cluster = Cluster::new().await;
         // Simulate the cluster state of an earlier version, during an upgrade of the cluster.
-        let agreed = Arc::clone(&cluster.agreed);
+        let agreed = Arc::clone(&cluster.state);
         agreed.keeps_publication.store(false, Ordering::SeqCst);
         let agent = cluster.start(0, 1);
         cluster.write("INSERT INTO t VALUES (1)").await;
-        assert_eq!(*cluster.agreed.publication.borrow(), None);
+        assert_eq!(*cluster.state.publication.borrow(), None);
         agreed.keeps_publication.store(true, Ordering::SeqCst);
         // The OID is stored without restarting the agent.
-        watch_for(cluster.agreed.publication.subscribe(), Option::is_some).await;
+        watch_for(cluster.state.publication.subscribe(), Option::is_some).await;
         assert_eq!(agent.status().borrow().state, AgentState::Following);
         agent.drain().await;
     });
@@ -129,13 +129,13 @@ fn a_publication_that_was_altered_is_the_same() {
         let agent = cluster.start(1, 2);
         wait_for(&agent, AgentState::Following).await;
         cluster.write("INSERT INTO t VALUES (2)").await;
-        assert_eq!(cluster.agreed.declared().len(), 0);
+        assert_eq!(cluster.state.declared().len(), 0);
         agent.drain().await;
     });
 }
 
 /// Adds an open gap, as if an owner had declared it and then died along with its change log.
-fn declare_open(agreed: &Agreed, cursor: Checkpoint) {
+fn declare_open(agreed: &FakeClusterState, cursor: Checkpoint) {
     let mut gaps = agreed.gaps.lock().expect("no test panics under it");
     gaps.push(Gap {
         from: cursor.lsn,
@@ -150,9 +150,9 @@ fn a_gap_that_nobody_accepted_halts_the_next_owner() {
     on_node_runtime(async {
         let mut cluster = Cluster::new().await;
         let cursor = cluster.captured_one().await;
-        declare_open(&cluster.agreed, cursor);
+        declare_open(&cluster.state, cursor);
         let code = codes::source::POSITION_AHEAD.code;
-        halts_and_goes_on(&mut cluster, Some(cursor), code).await;
+        halt_and_resume(&mut cluster, Some(cursor), code).await;
     });
 }
 
@@ -161,10 +161,10 @@ fn a_gap_that_nobody_accepted_is_there_without_consumers_too() {
     on_node_runtime(async {
         let mut cluster = Cluster::new().await;
         let cursor = cluster.captured_one().await;
-        cluster.agreed.floor.send_replace(None);
-        declare_open(&cluster.agreed, cursor);
+        cluster.state.low_watermark.send_replace(None);
+        declare_open(&cluster.state, cursor);
         let code = codes::source::POSITION_AHEAD.code;
-        halts_and_goes_on(&mut cluster, None, code).await;
+        halt_and_resume(&mut cluster, None, code).await;
     });
 }
 
@@ -173,15 +173,15 @@ fn a_publication_remade_while_a_single_node_is_down_is_a_declared_gap() {
     on_node_runtime(async {
         let cluster = Cluster::new().await;
         let start = |epoch| {
-            let mut spec = World::spec();
+            let mut spec = Harness::spec();
             spec.epoch = Epoch(epoch);
-            let host = Arc::<Agreed>::clone(&cluster.agreed);
-            cluster.world.start_at(spec, host)
+            let host = Arc::<FakeClusterState>::clone(&cluster.state);
+            cluster.harness.start_at(spec, host)
         };
         let agent = start(1);
         cluster.write("INSERT INTO t VALUES (1)").await;
         agent.drain().await;
-        remake_publication(&cluster.world).await;
+        recreate_publication(&cluster.harness).await;
         let agent = start(2);
         let code = codes::source::PUBLICATION_DROPPED.code;
         assert_eq!(code_when(&agent, AgentState::Halted).await, code);

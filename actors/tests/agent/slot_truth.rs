@@ -18,23 +18,23 @@ use pgcapture_engine::{
 
 use super::{
     cluster::Cluster,
-    world::{World, code_when, wait_for},
+    world::{Harness, code_when, wait_for},
 };
-use crate::support::{runtime::on_node_runtime, server::stops_at_once, wait::watch_for};
+use crate::support::{runtime::on_node_runtime, server::assert_stops_promptly, wait::watch_for};
 
 /// Writes WAL without captured changes, and returns its end minus the attestation threshold.
-async fn void(world: &World) -> Lsn {
-    world
+async fn write_uncaptured_wal(harness: &Harness) -> Lsn {
+    harness
         .sql("CREATE TABLE IF NOT EXISTS elsewhere (v text)")
         .await;
-    world
+    harness
         .sql("INSERT INTO elsewhere SELECT repeat('x', 1000) FROM generate_series(1, 3000)")
         .await;
-    near(world.wal_end().await)
+    minus_attest_threshold(harness.wal_end().await)
 }
 
 /// Progress of less than 1 MiB beyond the committed positions is not recorded in the cluster state.
-const fn near(end: Lsn) -> Lsn {
+const fn minus_attest_threshold(end: Lsn) -> Lsn {
     Lsn(end.0 - (1 << 20))
 }
 
@@ -58,17 +58,17 @@ fn consumers_hold_the_slot_and_let_it_go() {
         watch_for(agent.status(), |status| status.confirmed_lsn >= last.lsn).await;
         // The table is now idle, so the slot advances over the remaining WAL once that has been
         // attested.
-        let end = void(&cluster.world).await;
+        let end = write_uncaptured_wal(&cluster.harness).await;
         let freed = watch_for(agent.status(), |status| status.confirmed_lsn >= end).await;
         assert!(freed.confirmed_lsn <= freed.durable_lsn);
-        let attested = cluster.agreed.attested().expect("it is agreed on");
+        let attested = cluster.state.attested().expect("it is agreed on");
         assert!(
             attested.resume_lsn >= end && attested.previous == Some(last),
             "{attested:?}"
         );
         agent.drain().await;
         assert!(cluster.confirmed().await >= end);
-        assert_eq!(cluster.agreed.declared().len(), 0);
+        assert_eq!(cluster.state.declared().len(), 0);
     });
 }
 
@@ -81,7 +81,7 @@ fn an_idle_source_moves_to_a_node_without_its_log() {
             .write("INSERT INTO t SELECT generate_series(1, 10)")
             .await;
         let cursor = cluster.consume_all();
-        let end = void(&cluster.world).await;
+        let end = write_uncaptured_wal(&cluster.harness).await;
         watch_for(agent.status(), |status| status.confirmed_lsn >= end).await;
         agent.drain().await;
         assert!(
@@ -91,16 +91,16 @@ fn an_idle_source_moves_to_a_node_without_its_log() {
 
         let agent = cluster.start(1, 2);
         wait_for(&agent, AgentState::Following).await;
-        assert_eq!(cluster.agreed.declared().len(), 0);
+        assert_eq!(cluster.state.declared().len(), 0);
         cluster.write("INSERT INTO t VALUES (11)").await;
         let log = &cluster.log;
         assert!(cluster.next_after(cursor).await.entry_count >= 3);
         // An earlier start position is rejected, never silently moved forward.
         let before = Checkpoint::new(cursor.lsn, cursor.seq - 1);
-        let refused = log.open_reader(Start::After(before)).await.err();
+        let rejected = log.open_reader(Start::After(before)).await.err();
         assert!(
-            matches!(refused, Some(LogError::Removed { .. })),
-            "{refused:?}"
+            matches!(rejected, Some(LogError::Removed { .. })),
+            "{rejected:?}"
         );
         assert_eq!(cluster.inserted_ids().await, [11]);
         agent.drain().await;
@@ -172,18 +172,18 @@ fn a_consumer_that_went_back_is_refused_by_the_next_owner_and_halts_nothing() {
         cluster.write("INSERT INTO t VALUES (2)").await;
         let late = cluster.consume_all();
         watch_for(agent.status(), |status| status.confirmed_lsn >= late.lsn).await;
-        cluster.agreed.seek(early);
+        cluster.state.seek(early);
         cluster.write("INSERT INTO t VALUES (3)").await;
         agent.drain().await;
         let agent = cluster.start(1, 2);
         wait_for(&agent, AgentState::Following).await;
         cluster.caught_up().await;
-        assert_eq!(cluster.agreed.declared().len(), 0);
+        assert_eq!(cluster.state.declared().len(), 0);
         let log = &cluster.log;
-        let refused = log.open_reader(Start::After(early)).await.err();
+        let rejected = log.open_reader(Start::After(early)).await.err();
         assert!(
-            matches!(refused, Some(LogError::Removed { .. })),
-            "{refused:?}"
+            matches!(rejected, Some(LogError::Removed { .. })),
+            "{rejected:?}"
         );
         // The other consumers miss nothing.
         assert_eq!(cluster.inserted_ids().await.last(), Some(&3));
@@ -213,9 +213,13 @@ fn a_budget_that_spills_frees_the_slot_and_tells_the_slow_consumer() {
             .write("INSERT INTO t SELECT i, repeat('x', 1000) FROM generate_series(8001, 11000) i")
             .await;
         let freed = watch_for(agent.status(), |status| status.confirmed_lsn > lost.lsn).await;
-        let let_go = cluster.agreed.behind().let_go.expect("it is agreed on");
-        assert_eq!(let_go.reason, "wal_guard");
-        assert!(freed.confirmed_lsn <= let_go.to && let_go.to <= freed.durable_lsn);
+        let forced_advance = cluster
+            .state
+            .behind()
+            .forced_advance
+            .expect("it is agreed on");
+        assert_eq!(forced_advance.reason, "wal_guard");
+        assert!(freed.confirmed_lsn <= forced_advance.to && forced_advance.to <= freed.durable_lsn);
         // On this node, the slow consumer continues without a gap.
         assert_ne!(cluster.kind_after(slow).await, EntryKind::Gap);
         assert_eq!(cluster.gaps().await.len(), 0);
@@ -249,9 +253,9 @@ fn without_subscriptions_the_log_counts() {
         cluster
             .write("INSERT INTO t SELECT i, repeat('x', 500) FROM generate_series(1, 10000) i")
             .await;
-        let end = void(&cluster.world).await;
+        let end = write_uncaptured_wal(&cluster.harness).await;
         watch_for(agent.status(), |status| status.confirmed_lsn >= end).await;
-        assert!(cluster.agreed.attest_count.load(Ordering::SeqCst) >= 2);
+        assert!(cluster.state.attest_count.load(Ordering::SeqCst) >= 2);
         assert!(Some(end) > cluster.log.tail().borrow().last.map(|last| last.lsn));
         agent.drain().await;
         let agent = cluster.start(1, 2);
@@ -273,8 +277,13 @@ fn a_held_slot_does_not_delay_a_shutdown_of_the_server() {
             .write("INSERT INTO t SELECT generate_series(2, 1000)")
             .await;
         assert!(agent.status().borrow().confirmed_lsn <= cursor.lsn);
-        stops_at_once(&mut cluster.world.server).await;
-        cluster.world.server.start_again().await.expect("it starts");
+        assert_stops_promptly(&mut cluster.harness.server).await;
+        cluster
+            .harness
+            .server
+            .start_again()
+            .await
+            .expect("it starts");
         cluster.write("INSERT INTO t VALUES (1001)").await;
         assert_eq!(
             cluster.inserted_ids().await,

@@ -76,10 +76,10 @@ fn on_one_log_no_entry_of_the_older_epoch_follows_the_newer() {
             cluster.inserted_ids().await,
             (1..=3_000).collect::<Vec<i64>>()
         );
-        let refused = cluster.log.open_writer(Epoch(1)).await.err();
+        let rejected = cluster.log.open_writer(Epoch(1)).await.err();
         assert!(
-            matches!(refused, Some(LogError::Fenced { .. })),
-            "{refused:?}"
+            matches!(rejected, Some(LogError::Fenced { .. })),
+            "{rejected:?}"
         );
         new.drain().await;
         old.drain().await;
@@ -170,7 +170,7 @@ fn a_catch_up_of_an_older_epoch_is_ended_with_its_copies() {
         let (mut chunk, mut next) = copies.begin().await.expect("a chunk");
         assert!(chunk.receive().await.expect("rows").is_some());
         assert!(
-            next.place()
+            next.prepare()
                 .await
                 .expect("a place")
                 .is_some_and(|lsn| lsn > Lsn::ZERO)
@@ -214,9 +214,9 @@ fn a_drained_agent_gives_the_slot_back_at_once() {
             let id = i64::try_from(epoch).expect("small");
             cluster.insert(id..=id).await;
             cluster.caught_up().await;
-            let began = tokio::time::Instant::now();
+            let started = tokio::time::Instant::now();
             agent.drain().await;
-            let took = began.elapsed();
+            let took = started.elapsed();
             assert_eq!(cluster.holder().await, None);
             // A stream that does not stop gracefully times out after this long.
             assert!(took < Duration::from_secs(10), "{took:?}");

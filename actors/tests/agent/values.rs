@@ -12,14 +12,14 @@ use pgcapture_actors::{
 use pgcapture_harness::{Server, Stop};
 use pgcapture_proto::pgcapture::{Change, field::Value};
 
-use super::world::{World, wait_for};
+use super::world::{Harness, wait_for};
 use crate::support::{
     runtime::on_node_runtime,
     server::{Address as _, Sql as _},
 };
 
 /// Limits that make the agent read every backlog with COPY and then switch to streaming.
-fn caught_up() -> AgentLimits {
+fn catch_up_limits() -> AgentLimits {
     AgentLimits {
         catch_up_above: 1,
         follow_below: 1,
@@ -28,7 +28,7 @@ fn caught_up() -> AgentLimits {
     }
 }
 
-fn followed() -> AgentLimits {
+fn streaming_limits() -> AgentLimits {
     AgentLimits {
         catch_up_above: u64::MAX,
         ..AgentLimits::default()
@@ -36,20 +36,20 @@ fn followed() -> AgentLimits {
 }
 
 /// A separate database on the harness's server, with a publication and a slot both named `odd`.
-struct Odd {
-    world: World,
+struct TestDatabase {
+    harness: Harness,
     sql: Connection,
 }
 
-impl Odd {
+impl TestDatabase {
     async fn new(encoding: &str) -> Self {
-        let world = World::new().await;
+        let harness = Harness::new().await;
         let create = format!(
             "CREATE DATABASE odd ENCODING '{encoding}' LC_COLLATE 'C' LC_CTYPE 'C' TEMPLATE template0"
         );
-        world.sql(&create).await;
-        let sql = world.server.connect("odd").await;
-        let mut odd = Self { world, sql };
+        harness.sql(&create).await;
+        let sql = harness.server.connect("odd").await;
+        let mut odd = Self { harness, sql };
         odd.run("CREATE PUBLICATION odd FOR ALL TABLES").await;
         odd.run("SELECT pg_create_logical_replication_slot('odd', 'pgoutput')")
             .await;
@@ -65,10 +65,10 @@ impl Odd {
             slot: "odd".to_owned(),
             publication: "odd".to_owned(),
             limits,
-            ..World::spec()
+            ..Harness::spec()
         };
-        let config = self.world.server.config("odd");
-        self.world.start_at(spec, Arc::new(config))
+        let config = self.harness.server.config("odd");
+        self.harness.start_at(spec, Arc::new(config))
     }
 
     /// Starts a new agent and returns all committed changes that it captures.
@@ -76,13 +76,13 @@ impl Odd {
         let agent = self.start(limits);
         self.caught_up().await;
         agent.drain().await;
-        self.world.changes().await
+        self.harness.changes().await
     }
 
     async fn caught_up(&mut self) {
         self.run("SELECT pg_logical_emit_message(true, 'mark', '')")
             .await;
-        self.world.reached(self.world.wal_end().await).await;
+        self.harness.reached(self.harness.wal_end().await).await;
     }
 }
 
@@ -96,15 +96,15 @@ fn values(change: &Change) -> Vec<Vec<u8>> {
     change.new.iter().map(|field| value(&field.value)).collect()
 }
 
-fn holds(value: &[u8], bytes: &[u8]) -> bool {
+fn contains_bytes(value: &[u8], bytes: &[u8]) -> bool {
     value.windows(bytes.len()).any(|window| window == bytes)
 }
 
 #[test]
 fn a_database_without_encoding_never_stops() {
     on_node_runtime(async {
-        for limits in [followed(), caught_up()] {
-            let mut odd = Odd::new("SQL_ASCII").await;
+        for limits in [streaming_limits(), catch_up_limits()] {
+            let mut odd = TestDatabase::new("SQL_ASCII").await;
             // The statement is UTF-8, so a table name that is not valid UTF-8 needs dynamic SQL.
             odd.run(
                 "CREATE TABLE t (id int, v text); INSERT INTO t VALUES (1, 'é'), (2, E'caf\\xe9'); \
@@ -128,8 +128,8 @@ fn texts_without_translation_stop_nothing_and_change_no_other() {
             ("WIN1252", "groß €", "\\x81", &b"\xc2\x81"[..]),
             ("EUC_JP", "日本", "\\xfe\\xfe", b"\xfe\xfe"),
         ] {
-            for limits in [followed(), caught_up()] {
-                let mut odd = Odd::new(encoding).await;
+            for limits in [streaming_limits(), catch_up_limits()] {
+                let mut odd = TestDatabase::new(encoding).await;
                 odd.run(&format!(
                     "CREATE TYPE kind AS ENUM ('{text}'); CREATE TYPE pair AS (n int, v text); \
                      CREATE DOMAIN label AS text; \
@@ -160,7 +160,7 @@ fn texts_without_translation_stop_nothing_and_change_no_other() {
                     let values = values(change);
                     assert_eq!((&values[1][..], &values[2][..]), (v, text));
                     assert!(
-                        values[3..].iter().all(|value| holds(value, text)),
+                        values[3..].iter().all(|value| contains_bytes(value, text)),
                         "{values:x?}"
                     );
                 }
@@ -173,8 +173,8 @@ fn texts_without_translation_stop_nothing_and_change_no_other() {
 #[test]
 fn a_type_that_is_made_while_texts_are_translated_is_asked_for() {
     on_node_runtime(async {
-        let mut odd = Odd::new("WIN1252").await;
-        let agent = odd.start(followed());
+        let mut odd = TestDatabase::new("WIN1252").await;
+        let agent = odd.start(streaming_limits());
         odd.run("CREATE TABLE t (v text); INSERT INTO t VALUES (E'\\x81')")
             .await;
         odd.caught_up().await;
@@ -182,7 +182,7 @@ fn a_type_that_is_made_while_texts_are_translated_is_asked_for() {
             .await;
         odd.caught_up().await;
         agent.drain().await;
-        let changes = odd.world.changes().await;
+        let changes = odd.harness.changes().await;
         assert_eq!(values(&changes[1]), ["é".as_bytes(), "groß".as_bytes()]);
     });
 }
@@ -190,8 +190,8 @@ fn a_type_that_is_made_while_texts_are_translated_is_asked_for() {
 #[test]
 fn a_type_without_binary_form_comes_as_text_alone() {
     on_node_runtime(async {
-        for limits in [followed(), caught_up()] {
-            let mut odd = Odd::new("UTF8").await;
+        for limits in [streaming_limits(), catch_up_limits()] {
+            let mut odd = TestDatabase::new("UTF8").await;
             odd.run(
                 "CREATE TYPE pair AS (n int, who aclitem); CREATE DOMAIN pairs AS pair[]; \
                  CREATE TABLE t (id int, who aclitem); INSERT INTO t VALUES (1, 'postgres=r/postgres')",
@@ -207,7 +207,7 @@ fn a_type_without_binary_form_comes_as_text_alone() {
             .await;
             odd.caught_up().await;
             agent.drain().await;
-            let changes = odd.world.changes().await;
+            let changes = odd.harness.changes().await;
             let first = [&[0, 0, 0, 1][..], b"text postgres=r/postgres"];
             assert_eq!(values(&changes[0]), first);
             // Still, only that column is in text format.
@@ -232,8 +232,8 @@ fn key(change: &Change) -> Vec<&str> {
 #[test]
 fn changes_tell_the_key_of_their_table_whatever_its_identity_is() {
     on_node_runtime(async {
-        for limits in [followed(), caught_up()] {
-            let mut odd = Odd::new("UTF8").await;
+        for limits in [streaming_limits(), catch_up_limits()] {
+            let mut odd = TestDatabase::new("UTF8").await;
             let agent = odd.start(limits.clone());
             odd.run(
                 "CREATE TABLE pair (note text, b int, a int, PRIMARY KEY (a, b) INCLUDE (note)); \
@@ -251,7 +251,7 @@ fn changes_tell_the_key_of_their_table_whatever_its_identity_is() {
             odd.run("INSERT INTO whole VALUES ('x', 1, 2)").await;
             odd.caught_up().await;
             agent.drain().await;
-            let changes = odd.world.changes().await;
+            let changes = odd.harness.changes().await;
             let keys: Vec<_> = changes.iter().map(key).collect();
             let both = vec!["b", "a"];
             assert_eq!(keys, [both.clone(), both.clone(), vec![], both, vec!["b"]]);
@@ -262,24 +262,24 @@ fn changes_tell_the_key_of_their_table_whatever_its_identity_is() {
 #[test]
 fn a_backlog_comes_where_the_server_limits_temporary_files() {
     on_node_runtime(async {
-        let world = World::new().await;
+        let harness = Harness::new().await;
         for sql in [
             "INSERT INTO t SELECT g, repeat('x', 1000) FROM generate_series(1, 5000) g",
             "ALTER ROLE postgres SET temp_file_limit = '64kB'",
             "ALTER ROLE postgres SET work_mem = '64kB'",
         ] {
-            world.sql(sql).await;
+            harness.sql(sql).await;
         }
-        let agent = world.start(AgentSpec {
+        let agent = harness.start(AgentSpec {
             limits: AgentLimits {
                 catch_up_chunk: 1 << 30,
-                ..caught_up()
+                ..catch_up_limits()
             },
-            ..World::spec()
+            ..Harness::spec()
         });
-        world.caught_up().await;
+        harness.caught_up().await;
         agent.drain().await;
-        assert_eq!(world.inserted_ids().await.len(), 5_000);
+        assert_eq!(harness.inserted_ids().await.len(), 5_000);
         assert_eq!(agent.status().borrow().rebuild_count, 0);
     });
 }
@@ -287,38 +287,38 @@ fn a_backlog_comes_where_the_server_limits_temporary_files() {
 #[test]
 fn prepared_transactions_come_when_they_are_committed() {
     on_node_runtime(async {
-        for limits in [followed(), caught_up()] {
-            let mut world = World::new().await;
-            world
+        for limits in [streaming_limits(), catch_up_limits()] {
+            let mut harness = Harness::new().await;
+            harness
                 .sql("ALTER SYSTEM SET max_prepared_transactions = 5")
                 .await;
-            world.server.restart(Stop::Fast).await.expect("it starts");
-            world
+            harness.server.restart(Stop::Fast).await.expect("it starts");
+            harness
                 .sql("SELECT pg_create_logical_replication_slot('two', 'pgoutput', false, true)")
                 .await;
             let spec = || AgentSpec {
                 slot: "two".to_owned(),
                 limits: limits.clone(),
-                ..World::spec()
+                ..Harness::spec()
             };
-            let agent = world.start(spec());
+            let agent = harness.start(spec());
             for (id, gid) in [(1, "kept"), (2, "undone"), (3, "late")] {
                 let prepare =
                     format!("BEGIN; INSERT INTO t VALUES ({id}); PREPARE TRANSACTION '{gid}'");
-                world.sql(&prepare).await;
+                harness.sql(&prepare).await;
             }
-            world.write("INSERT INTO t VALUES (4)").await;
-            assert_eq!(world.inserted_ids().await, [4]);
-            world.sql("COMMIT PREPARED 'kept'").await;
-            world.sql("ROLLBACK PREPARED 'undone'").await;
-            world.write("INSERT INTO t VALUES (5)").await;
-            assert_eq!(world.inserted_ids().await, [4, 1, 5]);
+            harness.write("INSERT INTO t VALUES (4)").await;
+            assert_eq!(harness.inserted_ids().await, [4]);
+            harness.sql("COMMIT PREPARED 'kept'").await;
+            harness.sql("ROLLBACK PREPARED 'undone'").await;
+            harness.write("INSERT INTO t VALUES (5)").await;
+            assert_eq!(harness.inserted_ids().await, [4, 1, 5]);
             agent.drain().await;
             // Commit a transaction that was prepared before the next agent starts.
-            world.sql("COMMIT PREPARED 'late'").await;
-            let agent = world.start(spec());
-            world.write("INSERT INTO t VALUES (6)").await;
-            assert_eq!(world.inserted_ids().await, [4, 1, 5, 3, 6]);
+            harness.sql("COMMIT PREPARED 'late'").await;
+            let agent = harness.start(spec());
+            harness.write("INSERT INTO t VALUES (6)").await;
+            assert_eq!(harness.inserted_ids().await, [4, 1, 5, 3, 6]);
             assert_eq!(agent.status().borrow().rebuild_count, 0);
             agent.drain().await;
         }
@@ -332,7 +332,7 @@ fn a_backlog_waits_for_the_standbys_that_postgresql_waits_for() {
         let Some(setup) = Server::setup().with_major(17..).unwrap() else {
             return;
         };
-        let world = World::with_server(setup).await;
+        let harness = Harness::with_server(setup).await;
         for sql in [
             "SELECT pg_create_physical_replication_slot('standby', true)",
             "SELECT pg_create_logical_replication_slot('safe', 'pgoutput', failover => true)",
@@ -342,20 +342,20 @@ fn a_backlog_waits_for_the_standbys_that_postgresql_waits_for() {
             // position.
             "INSERT INTO t SELECT g, repeat('x', 1000) FROM generate_series(1, 3000) g",
         ] {
-            world.sql(sql).await;
+            harness.sql(sql).await;
         }
-        let agent = world.start(AgentSpec {
+        let agent = harness.start(AgentSpec {
             slot: "safe".to_owned(),
-            limits: caught_up(),
-            ..World::spec()
+            limits: catch_up_limits(),
+            ..Harness::spec()
         });
         wait_for(&agent, AgentState::Following).await;
-        assert_eq!(world.inserted_ids().await, [0_i64; 0]);
-        world
+        assert_eq!(harness.inserted_ids().await, [0_i64; 0]);
+        harness
             .sql("ALTER SYSTEM RESET synchronized_standby_slots")
             .await;
-        world.write("SELECT pg_reload_conf()").await;
-        assert_eq!(world.inserted_ids().await.len(), 3_000);
+        harness.write("SELECT pg_reload_conf()").await;
+        assert_eq!(harness.inserted_ids().await.len(), 3_000);
         agent.drain().await;
     });
 }

@@ -29,13 +29,13 @@ use crate::support::{
     wait::watch_for,
 };
 
-pub(crate) struct World {
+pub(crate) struct Harness {
     pub(crate) server: Server,
     pub(crate) log: Arc<dyn ChangeLog>,
     directory: TempDir,
 }
 
-impl World {
+impl Harness {
     /// Starts a server with table `t`, publication `p` and slot `s`, and opens an empty embedded
     /// change log.
     pub(crate) async fn new() -> Self {
@@ -56,26 +56,26 @@ impl World {
         let directory = tempfile::tempdir().expect("a temporary directory can be made");
         let log = open(directory.path(), disk).expect("a new log opens");
         let server = setup.start().await.expect("it starts");
-        let world = Self {
+        let harness = Self {
             server,
             log,
             directory,
         };
-        world
+        harness
             .sql("CREATE TABLE t (id bigint PRIMARY KEY, v text)")
             .await;
-        world.sql("CREATE PUBLICATION p FOR TABLE t").await;
-        world
+        harness.sql("CREATE PUBLICATION p FOR TABLE t").await;
+        harness
             .sql("SELECT pg_create_logical_replication_slot('s', 'pgoutput')")
             .await;
-        world
+        harness
     }
 
     /// Like `new`, with an in-memory change log that the test can block.
     pub(crate) async fn in_memory() -> (Self, Arc<MemoryLog>) {
-        let (mut world, memory) = (Self::new().await, MemoryLog::new(Default::default()));
-        world.log = Arc::<MemoryLog>::clone(&memory);
-        (world, memory)
+        let (mut harness, memory) = (Self::new().await, MemoryLog::new(Default::default()));
+        harness.log = Arc::<MemoryLog>::clone(&memory);
+        (harness, memory)
     }
 
     /// Reopens the change log on a working disk, as a restarted node would.
@@ -100,7 +100,7 @@ impl World {
             accepts_gap: false,
             cluster: ClusterId::default(),
             durability: Durability::Log,
-            floor: tokio::sync::watch::channel(None).1,
+            low_watermark: tokio::sync::watch::channel(None).1,
             lease: Lease::permanent(),
             wal_guard: None,
             limits: AgentLimits::default(),
@@ -248,11 +248,16 @@ pub(crate) async fn wait_for(agent: &AgentHandle, state: AgentState) -> AgentSta
 
 /// Waits until the agent reaches `state` and returns the error code of its diagnostic.
 pub(crate) async fn code_when(agent: &AgentHandle, state: AgentState) -> &'static str {
-    wait_for(agent, state).await.trouble.expect("a reason").code
+    wait_for(agent, state)
+        .await
+        .diagnostic
+        .expect("a reason")
+        .code
 }
 
 /// Waits until the agent reports a diagnostic with `code`, in any state, and returns its status.
 pub(crate) async fn wait_for_code(agent: &AgentHandle, code: &str) -> AgentStatus {
-    let is_told = |status: &AgentStatus| status.trouble.as_ref().is_some_and(|it| it.code == code);
-    watch_for(agent.status(), is_told).await
+    let is_reported =
+        |status: &AgentStatus| status.diagnostic.as_ref().is_some_and(|it| it.code == code);
+    watch_for(agent.status(), is_reported).await
 }

@@ -37,7 +37,7 @@ fn a_conflict_halts_before_its_transaction_and_names_the_row() {
             text.ends_with("the row does not exist") && !text.contains("hidden"),
             "{text}"
         );
-        assert_eq!(status.trouble.unwrap().code, "PGC-A06");
+        assert_eq!(status.diagnostic.unwrap().code, "PGC-A06");
         let rows = pair.target.run("SELECT id FROM a WHERE v = 'w'").await;
         assert_eq!(
             rows,
@@ -68,13 +68,13 @@ fn conflicts_are_skipped_with_a_record() {
         let mut pair = differing().await;
         let applier = with_policy(&mut pair, OnConflict::Skip).await;
         let status = pair.applied(&applier).await;
-        let told: Vec<_> = status
+        let reported: Vec<_> = status
             .conflicts
             .iter()
             .map(|it| (it.action, it.key.as_str()))
             .collect();
         assert_eq!(
-            told,
+            reported,
             [("UPDATE", "id=2"), ("DELETE", "id=3"), ("INSERT", "id=10")]
         );
         assert_eq!(status.conflict_count, 3);
@@ -112,9 +112,9 @@ fn a_missing_table_and_a_missing_column_are_told() {
             pair.run("INSERT INTO a VALUES (1, 'v', 'hidden')").await;
             let applier = pair.apply();
             let status = wait_for(&applier, ApplyState::Halted).await;
-            let trouble = status.trouble.unwrap();
-            assert!(trouble.text.contains(text), "{trouble:?}");
-            assert!(!trouble.text.contains("hidden"), "{trouble:?}");
+            let diagnostic = status.diagnostic.unwrap();
+            assert!(diagnostic.text.contains(text), "{diagnostic:?}");
+            assert!(!diagnostic.text.contains("hidden"), "{diagnostic:?}");
         }
     });
 }

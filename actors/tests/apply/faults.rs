@@ -7,7 +7,7 @@ use super::pair::{LOG, Pair, wait_for};
 use crate::support::{
     runtime::on_node_runtime,
     server::Sql as _,
-    wait::{soon, watch_for},
+    wait::{watch_for, with_timeout},
 };
 
 /// `seen` has no key, so a change that is applied twice leaves a duplicate row.
@@ -57,7 +57,7 @@ fn sessions_that_are_ended_again_and_again_lose_and_double_nothing() {
                 // termination.
                 while pair.target.run(&end).await.is_empty() {}
             };
-            soon("a session to end", ended).await;
+            with_timeout("a session to end", ended).await;
         }
         assert_equal(pair, &applier).await;
     });
@@ -89,7 +89,7 @@ fn a_server_that_crashes_is_applied_to_again() {
         let applier = pair.apply();
         for _ in 0..3 {
             pair.run(WORK).await;
-            pair.world.server.restart(Stop::Immediate).await.unwrap();
+            pair.harness.server.restart(Stop::Immediate).await.unwrap();
             pair.reconnect().await;
         }
         pair.run(WORK).await;
@@ -108,11 +108,11 @@ fn a_second_applier_waits_and_says_for_whom() {
         pair.applied(&first).await;
         let second = pair.apply();
         let status = wait_for(&second, ApplyState::Retrying).await;
-        let trouble = status.trouble.unwrap();
-        assert_eq!(trouble.code, "PGC-A01");
+        let diagnostic = status.diagnostic.unwrap();
+        assert_eq!(diagnostic.code, "PGC-A01");
         assert!(
-            trouble.text.contains("pgcapture applier shop"),
-            "{trouble:?}"
+            diagnostic.text.contains("pgcapture applier shop"),
+            "{diagnostic:?}"
         );
         drop(first);
         pair.run(WORK).await;
@@ -128,7 +128,7 @@ fn a_database_without_a_position_is_not_guessed_about() {
         options.start = None;
         let mut applier = Applier::start(options);
         let ended = applier.join().await.unwrap().unwrap_err();
-        assert_eq!(ended.explanation().code, "PGC-A02");
+        assert_eq!(ended.error_code().code, "PGC-A02");
         let mut stopped = pair.apply();
         stopped.stop();
         stopped.join().await.unwrap().unwrap();

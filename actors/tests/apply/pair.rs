@@ -9,7 +9,7 @@ use pgcapture_actors::{
 };
 
 use crate::{
-    agent::world::World,
+    agent::world::Harness,
     support::{
         server::{Address as _, Sql as _},
         wait::watch_for,
@@ -20,7 +20,7 @@ use crate::{
 pub(crate) const LOG: &str = "shop";
 
 pub(crate) struct Pair {
-    pub(crate) world: World,
+    pub(crate) harness: Harness,
     pub(crate) source: Connection,
     pub(crate) target: Connection,
     _agent: AgentHandle,
@@ -29,18 +29,18 @@ pub(crate) struct Pair {
 impl Pair {
     /// Creates both databases with the same tables.
     pub(crate) async fn new(tables: &str) -> Self {
-        let world = World::new().await;
-        world.sql("CREATE DATABASE replica").await;
-        world.sql("DROP PUBLICATION p").await;
-        world.sql("CREATE PUBLICATION p FOR ALL TABLES").await;
-        let mut source = world.server.connect("postgres").await;
-        let mut target = world.server.connect("replica").await;
+        let harness = Harness::new().await;
+        harness.sql("CREATE DATABASE replica").await;
+        harness.sql("DROP PUBLICATION p").await;
+        harness.sql("CREATE PUBLICATION p FOR ALL TABLES").await;
+        let mut source = harness.server.connect("postgres").await;
+        let mut target = harness.server.connect("replica").await;
         for connection in [&mut source, &mut target] {
             connection.run(tables).await;
         }
-        let agent = world.start(World::spec());
+        let agent = harness.start(Harness::spec());
         Self {
-            world,
+            harness,
             source,
             target,
             _agent: agent,
@@ -49,14 +49,14 @@ impl Pair {
 
     /// Reconnects after a server crash.
     pub(crate) async fn reconnect(&mut self) {
-        self.source = self.world.server.connect("postgres").await;
-        self.target = self.world.server.connect("replica").await;
+        self.source = self.harness.server.connect("postgres").await;
+        self.target = self.harness.server.connect("replica").await;
     }
 
     /// Options for an empty target.
     pub(crate) fn options(&self) -> ApplyOptions {
-        let target = self.world.server.config("replica");
-        let mut options = ApplyOptions::new(Arc::clone(&self.world.log), target, LOG);
+        let target = self.harness.server.config("replica");
+        let mut options = ApplyOptions::new(Arc::clone(&self.harness.log), target, LOG);
         options.start = Some(Position::default());
         options
     }
@@ -71,8 +71,8 @@ impl Pair {
 
     /// Waits until all transactions committed so far are applied.
     pub(crate) async fn applied(&self, applier: &Applier) -> ApplyStatus {
-        self.world.caught_up().await;
-        let last = self.world.log.tail().borrow().last;
+        self.harness.caught_up().await;
+        let last = self.harness.log.tail().borrow().last;
         let has_ended = |it: &ApplyStatus| it.applied >= last || it.state == ApplyState::Halted;
         let status = watch_for(applier.status(), has_ended).await;
         assert!(status.applied >= last, "wanted {last:?}, got {status:?}");

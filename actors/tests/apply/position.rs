@@ -43,7 +43,7 @@ async fn a_position_is_read_as_it_was_written() {
     let seek = "SELECT convert_from(mid, 'UTF8') FROM pgcapture.sources";
     let seek = session.run(seek).await;
     assert_eq!(seek, [[Some("2026-07-16T12:00:00.123457Z".to_owned())]]);
-    position::forget(&mut session, "it's").await.unwrap();
+    position::delete(&mut session, "it's").await.unwrap();
     assert_eq!(position::read(&mut session, "it's").await.unwrap(), None);
 }
 
@@ -69,21 +69,21 @@ async fn one_applier_serves_a_database() {
     let server = Server::start().await.unwrap();
     let (mut first, mut second) = (session(&server).await, session(&server).await);
     position::lock(&mut first).await.unwrap();
-    let refused = position::lock(&mut second).await.unwrap_err();
-    assert_eq!(refused.explanation().code, "PGC-A01");
+    let rejected = position::lock(&mut second).await.unwrap_err();
+    assert_eq!(rejected.error_code().code, "PGC-A01");
     let PositionError::Held {
         database,
         holder,
         backend_pid,
-    } = refused
+    } = rejected
     else {
-        panic!("{refused}");
+        panic!("{rejected}");
     };
     assert_eq!(
         (database.as_str(), backend_pid),
         ("postgres", first.backend_pid())
     );
     assert_eq!(holder, format!("process {backend_pid} (\"first\")"));
-    second.end_sessions(&[backend_pid]).await.unwrap();
+    second.terminate_sessions(&[backend_pid]).await.unwrap();
     position::lock(&mut second).await.unwrap();
 }

@@ -55,7 +55,7 @@ fn rows_are_found_by_every_kind_of_key() {
             pair.run(statements).await;
         }
         let status = pair.applied(&applier).await;
-        assert_eq!((status.conflict_count, status.trouble), (0, None));
+        assert_eq!((status.conflict_count, status.diagnostic), (0, None));
         for table in [
             "one",
             "\"Two Parts\"",

@@ -117,13 +117,13 @@ fn a_statement_that_fails_here_halts_before_its_transaction_or_is_left_out() {
         .await;
         let applier = pair.apply();
         let status = wait_for(&applier, ApplyState::Halted).await;
-        let trouble = status.trouble.unwrap();
-        assert_eq!(trouble.code, "PGC-A10");
+        let diagnostic = status.diagnostic.unwrap();
+        assert_eq!(diagnostic.code, "PGC-A10");
         assert!(
-            trouble
+            diagnostic
                 .text
                 .contains("ALTER TABLE: relation \"none\" does not exist"),
-            "{trouble:?}"
+            "{diagnostic:?}"
         );
         let rows = pair.target.run("SELECT id FROM base").await;
         assert_eq!(rows, [[Some("1".to_owned())]]);

@@ -11,7 +11,7 @@ use pgcapture_actors::{
 use pgcapture_engine::apply::initial_copy::{CopyProgress, CopyStep};
 use tokio::sync::watch;
 
-use super::world::{World, rows, until_unlocked};
+use super::world::{Harness, rows, until_unlocked};
 use crate::support::server::{Address as _, Sql as _};
 
 const LEDGER: &str = "CREATE TABLE ledger (id bigserial PRIMARY KEY, xid bigint DEFAULT txid_current(), note text); \
@@ -22,19 +22,19 @@ const LEDGER: &str = "CREATE TABLE ledger (id bigserial PRIMARY KEY, xid bigint 
 /// comparison for the commit LSN.
 ///
 /// A `Begin` message holds the tag `B`, the commit LSN, the commit time and the xid.
-const BEGUN: &str = "SELECT ('x' || encode(substr(data, 18, 4), 'hex'))::bit(32)::bigint \
+const STREAM_XIDS: &str = "SELECT ('x' || encode(substr(data, 18, 4), 'hex'))::bit(32)::bigint \
      FROM pg_logical_slot_peek_binary_changes('seen', NULL, NULL, 'proto_version', '1', \
      'publication_names', 'p') WHERE get_byte(data, 0) = 66 \
      AND ('x' || encode(substr(data, 2, 8), 'hex'))::bit(64)::bigint";
 
 #[tokio::test]
 async fn the_copy_holds_exactly_the_transactions_before_its_position() {
-    let mut world = World::start(LEDGER).await;
+    let mut harness = Harness::start(LEDGER).await;
     let slot = "SELECT pg_create_logical_replication_slot('seen', 'pgoutput')";
-    world.shop.run(slot).await;
+    harness.shop.run(slot).await;
     let is_over = Cell::new(false);
     let writers = join_all((0..4).map(|_| async {
-        let mut writer = world.server.connect("shop").await;
+        let mut writer = harness.server.connect("shop").await;
         while !is_over.get() {
             let insert = "INSERT INTO ledger (note) VALUES ('new')";
             writer.run(insert).await;
@@ -44,8 +44,8 @@ async fn the_copy_holds_exactly_the_transactions_before_its_position() {
         let mut copies = Vec::new();
         for number in 0..5 {
             let name = format!("copy_{number}");
-            let replica = world.replica(&name).await;
-            copies.push((replica, world.copy(&name).await.unwrap()));
+            let replica = harness.replica(&name).await;
+            copies.push((replica, harness.copy(&name).await.unwrap()));
         }
         is_over.set(true);
         copies
@@ -54,7 +54,10 @@ async fn the_copy_holds_exactly_the_transactions_before_its_position() {
     let mut last_count = 0;
     for (mut replica, position) in copies {
         let until = position.checkpoint.lsn.0;
-        let before = world.shop.column(&format!("{BEGUN} <= {until}")).await;
+        let before = harness
+            .shop
+            .column(&format!("{STREAM_XIDS} <= {until}"))
+            .await;
         let copied = "SELECT xid FROM ledger WHERE xid > 0";
         let copied = replica.column(copied).await;
         assert!(copied.len() > last_count, "writers were at work");
@@ -67,36 +70,36 @@ async fn the_copy_holds_exactly_the_transactions_before_its_position() {
 
 #[tokio::test]
 async fn a_copy_that_is_cut_off_at_any_step_is_finished_by_the_next() {
-    let mut world = World::start(LEDGER).await;
-    let mut replica = world.replica("r").await;
+    let mut harness = Harness::start(LEDGER).await;
+    let mut replica = harness.replica("r").await;
     let theirs = "CREATE TABLE theirs (id int); INSERT INTO theirs VALUES (7)";
     replica.run(theirs).await;
     for last in [CopyStep::Schema, CopyStep::Rows, CopyStep::Indexes] {
-        until_unlocked(&world.server).await;
+        until_unlocked(&harness.server).await;
         let (progress, mut seen) = watch::channel(CopyProgress::default());
-        let options = world.options("r");
+        let options = harness.options("r");
         tokio::select! {
             biased;
             step = seen.wait_for(|progress| progress.step >= last) => drop(step.unwrap()),
             copied = copy(&options, &progress, async |at| Ok(at)) => panic!("{copied:?}"),
         }
     }
-    world.shop.run("DELETE FROM ledger WHERE id < 100").await;
+    harness.shop.run("DELETE FROM ledger WHERE id < 100").await;
     // The server can take a second to notice that the last attempt's sessions have no client.
     let is_held = "SELECT pg_terminate_backend(pid, 10000) FROM pg_stat_activity \
          WHERE application_name = 'pgcapture/copy'";
     replica.run(is_held).await;
-    world.copy("r").await.unwrap();
+    harness.copy("r").await.unwrap();
     assert_eq!(
         rows(&mut replica, "ledger").await,
-        rows(&mut world.shop, "ledger").await
+        rows(&mut harness.shop, "ledger").await
     );
     assert_eq!(rows(&mut replica, "theirs").await, ["(7)"]);
     assert!(rows(&mut replica, "pgcapture.copies").await.is_empty());
 }
 
 /// Interrupts a copy after all rows and before any index, and terminates its sessions.
-async fn cut_off(options: &CopyOptions, replica: &mut Connection) {
+async fn interrupt_copy(options: &CopyOptions, replica: &mut Connection) {
     let (progress, mut seen) = watch::channel(CopyProgress::default());
     tokio::select! {
         biased;
@@ -113,12 +116,12 @@ async fn a_copy_that_goes_on_keeps_the_pieces_that_have_not_changed() {
          CREATE TYPE s.e AS ENUM (); CREATE CAST (s.e AS text) WITH INOUT; CREATE VIEW s.v AS SELECT id FROM ledger; \
          CREATE TABLE parted (id int) PARTITION BY LIST (id); CREATE TYPE r AS RANGE (subtype = s.e); \
          CREATE FOREIGN DATA WRAPPER w; CREATE AGGREGATE a (int) (sfunc = int4pl, stype = int)";
-    let mut world = World::start(&format!("{LEDGER}; {more}")).await;
-    let mut replica = world.replica("r").await;
-    let mut options = world.options("r");
+    let mut harness = Harness::start(&format!("{LEDGER}; {more}")).await;
+    let mut replica = harness.replica("r").await;
+    let mut options = harness.options("r");
     options.scope.is_whole = true;
     let writers = "SELECT xmin FROM ledger WHERE id IN (1, 5000, 10000, 15000) ORDER BY id";
-    cut_off(&options, &mut replica).await;
+    interrupt_copy(&options, &mut replica).await;
     for (change, kept) in [
         (
             "DELETE FROM ledger WHERE id = 2; UPDATE ledger SET note = '' WHERE id = 10000",
@@ -132,13 +135,13 @@ async fn a_copy_that_goes_on_keeps_the_pieces_that_have_not_changed() {
         ("ALTER TABLE ledger DROP note, ADD note text", [false; 4]),
     ] {
         let before = replica.column(writers).await;
-        world.shop.run(change).await;
-        cut_off(&options, &mut replica).await;
+        harness.shop.run(change).await;
+        interrupt_copy(&options, &mut replica).await;
         let after = replica.column(writers).await;
         let same: Vec<_> = before.iter().zip(&after).map(|(a, b)| a == b).collect();
         assert_eq!(same, kept, "{change}");
         assert!(
-            rows(&mut replica, "ledger").await == rows(&mut world.shop, "ledger").await,
+            rows(&mut replica, "ledger").await == rows(&mut harness.shop, "ledger").await,
             "{change}"
         );
     }

@@ -15,7 +15,7 @@ use pgcapture_engine::{
 use pgcapture_harness::Server;
 use tokio::sync::watch;
 
-use super::world::World;
+use super::world::Harness;
 use crate::support::server::{Address as _, Sql as _};
 
 /// Pairs of a statement to run on the source and the difference that it causes.
@@ -68,19 +68,19 @@ async fn prepare(server: &Server, tablespaces: &[&str]) {
 
 #[tokio::test]
 async fn a_copy_has_the_same_schema_and_every_change_is_named() {
-    let (mut world, newer) = tokio::join!(World::start(""), Server::setup().newer().start());
+    let (mut harness, newer) = tokio::join!(Harness::start(""), Server::setup().newer().start());
     let newer = newer.unwrap();
-    prepare(&world.server, &["fast", "slow"]).await;
+    prepare(&harness.server, &["fast", "slow"]).await;
     prepare(&newer, &["fast"]).await;
-    world.shop.run(include_str!("comparison.sql")).await;
+    harness.shop.run(include_str!("comparison.sql")).await;
     let mut options = CopyOptions {
         target: newer.config("postgres"),
-        ..world.options("postgres")
+        ..harness.options("postgres")
     };
     options.scope.is_whole = true;
     let (progress, _) = watch::channel(CopyProgress::default());
     copy(&options, &progress, async |at| Ok(at)).await.unwrap();
-    let (source, replica) = (&mut world.shop, &mut newer.connect("postgres").await);
+    let (source, replica) = (&mut harness.shop, &mut newer.connect("postgres").await);
     assert_eq!(differences(source, replica, Scope::Whole).await, "");
     let (ours, theirs) = (
         read(replica, Scope::Whole).await,

@@ -3,7 +3,7 @@
 use pgcapture_engine::tables::pattern::TablePattern;
 use tokio::sync::watch;
 
-use super::world::{World, rows};
+use super::world::{Harness, rows};
 use crate::support::server::Sql as _;
 
 const SCHEMA: &str = "\
@@ -38,23 +38,23 @@ const TABLES: [&str; 5] = [
 
 #[tokio::test]
 async fn tables_come_with_what_they_need_and_nothing_else() {
-    let mut world = World::start(SCHEMA).await;
-    let mut replica = world.replica("r").await;
-    world.copy("r").await.unwrap();
+    let mut harness = Harness::start(SCHEMA).await;
+    let mut replica = harness.replica("r").await;
+    harness.copy("r").await.unwrap();
     for table in TABLES {
-        let expected = rows(&mut world.shop, table).await;
+        let expected = rows(&mut harness.shop, table).await;
         assert_eq!(rows(&mut replica, table).await, expected, "{table}");
     }
     let relations = "SELECT relname FROM pg_class WHERE relnamespace IN \
          ('public'::regnamespace, 'app'::regnamespace) AND relname NOT IN ('secret', 'seen') ORDER BY 1";
-    let expected = world.shop.column(relations).await;
+    let expected = harness.shop.column(relations).await;
     assert_eq!(replica.column(relations).await, expected);
     assert_eq!(replica.column("SELECT to_regclass('secret')").await, [""]);
     let constraints = "SELECT conname || pg_get_constraintdef(oid) FROM pg_constraint \
          WHERE conrelid IS DISTINCT FROM to_regclass('secret') AND connamespace <> 'pg_catalog'::regnamespace \
          AND connamespace <> 'information_schema'::regnamespace AND connamespace::regnamespace::text <> 'pgcapture' \
          ORDER BY 1";
-    let expected = world.shop.column(constraints).await;
+    let expected = harness.shop.column(constraints).await;
     assert_eq!(replica.column(constraints).await, expected);
     let next = "INSERT INTO lines (order_id) VALUES (1) RETURNING id";
     assert_eq!(replica.column(next).await, ["51"], "sequences go on");
@@ -62,9 +62,9 @@ async fn tables_come_with_what_they_need_and_nothing_else() {
 
 #[tokio::test]
 async fn only_wanted_tables_come_and_partitions_with_their_root() {
-    let world = World::start(SCHEMA).await;
-    let mut replica = world.replica("r").await;
-    let mut options = world.options("r");
+    let harness = Harness::start(SCHEMA).await;
+    let mut replica = harness.replica("r").await;
+    let mut options = harness.options("r");
     options.scope.tables = vec![TablePattern::parse("public.event*").unwrap()];
     let (progress, _) = watch::channel(Default::default());
     let copied = pgcapture_actors::copy::copy(&options, &progress, async |at| Ok(at));

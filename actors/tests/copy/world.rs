@@ -11,12 +11,12 @@ use tokio::sync::watch;
 
 use crate::support::server::{Address as _, Sql as _};
 
-pub(crate) struct World {
+pub(crate) struct Harness {
     pub(crate) server: Server,
     pub(crate) shop: Connection,
 }
 
-impl World {
+impl Harness {
     pub(crate) async fn start(schema: &str) -> Self {
         let server = Server::start().await.unwrap();
         server.sql("CREATE DATABASE shop").await.unwrap();

@@ -2,26 +2,26 @@
 //! format.
 
 use pgcapture_actors::{
-    dump::RangeRemedy,
+    dump::RangeRetryPolicy,
     postgres::dump::{Replica, ReplicaKind, ReplicaOptions},
 };
 use pgcapture_proto::pgcapture::{Change, field::Value};
 
-use super::world::{World, read, rest, table, whole};
+use super::world::{Harness, read, read_remaining, table, whole};
 use crate::support::server::{Address as _, Sql as _, connect};
 
 /// Creates a separate database that publishes all tables, runs `setup` in it and returns it as a
 /// dump source.
-async fn replica(world: &mut World, encoding: &str, setup: &str) -> Replica {
+async fn replica(harness: &mut Harness, encoding: &str, setup: &str) -> Replica {
     let create = format!(
         "CREATE DATABASE odd ENCODING '{encoding}' LC_COLLATE 'C' LC_CTYPE 'C' TEMPLATE template0"
     );
-    world.run(&[&create]).await;
-    let config = world.source.config("odd");
+    harness.run(&[&create]).await;
+    let config = harness.source.config("odd");
     let mut sql = connect(&config).await;
     sql.run("CREATE PUBLICATION p FOR ALL TABLES").await;
     sql.run(setup).await;
-    let options = world.options(ReplicaKind::Source).await;
+    let options = harness.options(ReplicaKind::Source).await;
     Replica::new(ReplicaOptions { config, ..options })
 }
 
@@ -36,14 +36,14 @@ fn binary(bytes: impl AsRef<[u8]>) -> Option<Value> {
 
 #[tokio::test]
 async fn a_text_without_translation_costs_one_more_try() {
-    let mut world = World::of(&[]).await;
+    let mut harness = Harness::of(&[]).await;
     let setup = "CREATE DOMAIN label AS text; CREATE TABLE \"Größe\" (\"Maß\" label, a text[]); \
                  INSERT INTO \"Größe\" VALUES ('é', NULL), (E'\\x81', '{ö}')";
-    let replica = replica(&mut world, "WIN1252", setup).await;
+    let replica = replica(&mut harness, "WIN1252", setup).await;
     let table = table(&replica, "public.Größe").await;
     let mut reader = replica.open(whole(&table)).await.unwrap();
-    let error = rest(&mut reader).await.unwrap_err();
-    assert_eq!(error.remedy(), RangeRemedy::Retry, "{error}");
+    let error = read_remaining(&mut reader).await.unwrap_err();
+    assert_eq!(error.retry_policy(), RangeRetryPolicy::Retry, "{error}");
     let rows = read(&replica, whole(&table)).await.unwrap();
     assert_eq!((&*rows[0].table, &*rows[0].new[0].name), ("Größe", "Maß"));
     assert_eq!(values(&rows, 0), [binary("é"), binary("\u{81}")]);
@@ -55,14 +55,14 @@ async fn a_text_without_translation_costs_one_more_try() {
 
 #[tokio::test]
 async fn texts_without_encoding_come_as_their_bytes() {
-    let mut world = World::of(&[]).await;
+    let mut harness = Harness::of(&[]).await;
     // An array of a type without a binary format is sent as text. Here that text is not valid
     // UTF-8.
     let setup = "CREATE TABLE t (v text, who aclitem[], n int); \
                  DO $$ BEGIN EXECUTE format('CREATE ROLE %I', E'\\xe9'); END $$; \
                  INSERT INTO t VALUES (E'caf\\xe9', ARRAY[format('%I=r/postgres', E'\\xe9')]::aclitem[], 7), \
                  ('é', '{postgres=r/postgres}', 8)";
-    let replica = replica(&mut world, "SQL_ASCII", setup).await;
+    let replica = replica(&mut harness, "SQL_ASCII", setup).await;
     let table = table(&replica, "public.t").await;
     let rows = read(&replica, whole(&table)).await.unwrap();
     assert_eq!(values(&rows, 0), [binary(b"caf\xe9"), binary("é")]);

@@ -4,12 +4,14 @@
 use std::time::Duration;
 
 use pgcapture_actors::{
-    dump::{DumpError, RangeRemedy},
+    dump::{DumpError, RangeRetryPolicy},
     postgres::dump::{RangeReader, RangeRequest, ReadError, Replica, ReplicaKind},
 };
 use pgcapture_harness::{Server, Stop};
 
-use super::world::{World, in_steps, names, pages, plan, read, read_again, rest, table, whole};
+use super::world::{
+    Harness, in_steps, names, pages, plan, read, read_remaining, read_with_retry, table, whole,
+};
 use crate::support::server::{Address as _, Sql as _};
 
 /// A table of 60 MiB, which exceeds the buffers between the server and the reader.
@@ -26,34 +28,43 @@ const SMALL: &[&str] = &[
 ];
 
 /// Makes WAL replay cancel conflicting queries almost immediately.
-const HASTY_REPLAY: &[(&str, &str)] = &[("max_standby_streaming_delay", "10ms")];
+const SHORT_REPLAY_DELAY: &[(&str, &str)] = &[("max_standby_streaming_delay", "10ms")];
 
-fn assert_is(error: ReadError, code: &str, remedy: RangeRemedy) {
-    assert_eq!(error.explanation().code, code, "{}", error.what());
-    assert_eq!(error.remedy(), remedy, "{}", error.what());
+fn assert_is(error: ReadError, code: &str, remedy: RangeRetryPolicy) {
+    assert_eq!(error.error_code().code, code, "{}", error.message());
+    assert_eq!(error.retry_policy(), remedy, "{}", error.message());
     let error = DumpError::from(error);
     assert!(
-        !error.what.contains("two"),
+        !error.message.contains("two"),
         "no value of a row: {}",
-        error.what
+        error.message
     );
 }
 
 /// Asserts that the read was aborted for WAL replay. The server cancels the statement. It cannot do
 /// so in the middle of a row, and then we terminate the session.
-fn assert_gave_way(error: &ReadError) {
-    let code = error.explanation().code;
-    assert!(["PGC-E30", "PGC-E31"].contains(&code), "{}", error.what());
-    assert_eq!(error.remedy(), RangeRemedy::Retry, "{}", error.what());
+fn assert_aborted_for_replay(error: &ReadError) {
+    let code = error.error_code().code;
+    assert!(
+        ["PGC-E30", "PGC-E31"].contains(&code),
+        "{}",
+        error.message()
+    );
+    assert_eq!(
+        error.retry_policy(),
+        RangeRetryPolicy::Retry,
+        "{}",
+        error.message()
+    );
 }
 
-async fn fails(replica: &Replica, request: &RangeRequest, code: &str, remedy: RangeRemedy) {
+async fn fails(replica: &Replica, request: &RangeRequest, code: &str, remedy: RangeRetryPolicy) {
     let error = read(replica, request.clone()).await.unwrap_err();
     assert_is(error, code, remedy);
 }
 
 /// Opens a COPY reader and a rate-limited reader of the range, and reads the first batch from each.
-async fn both_begun(replica: &Replica, request: &RangeRequest) -> [RangeReader; 2] {
+async fn start_both_readers(replica: &Replica, request: &RangeRequest) -> [RangeReader; 2] {
     let mut by_copy = replica.open(request.clone()).await.unwrap();
     let mut by_steps = replica.open(in_steps(request.clone())).await.unwrap();
     for reader in [&mut by_copy, &mut by_steps] {
@@ -63,7 +74,7 @@ async fn both_begun(replica: &Replica, request: &RangeRequest) -> [RangeReader; 
 }
 
 /// Waits for the standby to catch up while polling its health, as a running dump does.
-async fn catch_up_watched(world: &World, replica: &Replica) {
+async fn catch_up_watched(harness: &Harness, replica: &Replica) {
     let watched = async {
         loop {
             if let Err(error) = replica.health().await {
@@ -71,14 +82,14 @@ async fn catch_up_watched(world: &World, replica: &Replica) {
                 assert!(
                     matches!(&error, ReadError::Unreachable { source, .. } if source.has_sqlstate("40001")),
                     "{}",
-                    error.what()
+                    error.message()
                 );
             }
             tokio::time::sleep(Duration::from_millis(100)).await;
         }
     };
     tokio::select! {
-        () = world.catch_up() => {}
+        () = harness.catch_up() => {}
         () = watched => {}
     }
 }
@@ -87,8 +98,8 @@ async fn catch_up_watched(world: &World, replica: &Replica) {
 /// Without our intervention, replay would wait until the reader continues.
 #[tokio::test]
 async fn replay_does_not_wait_for_a_reader_that_stands_still() {
-    let mut world = World::with_standby_settings(
-        HASTY_REPLAY,
+    let mut harness = Harness::with_standby_settings(
+        SHORT_REPLAY_DELAY,
         &[
             "CREATE TABLE t (id int PRIMARY KEY, v text)",
             "ALTER TABLE t ALTER v SET STORAGE EXTERNAL",
@@ -97,53 +108,57 @@ async fn replay_does_not_wait_for_a_reader_that_stands_still() {
         ],
     )
     .await;
-    let mut options = world.options(ReplicaKind::Standby).await;
+    let mut options = harness.options(ReplicaKind::Standby).await;
     options.limits.row_bytes_max = 64 << 20;
     let replica = Replica::new(options);
     let t = table(&replica, "t").await;
     let mut reader = replica.open(whole(&t)).await.unwrap();
-    world.run(&["DELETE FROM t WHERE id > 1", "VACUUM t"]).await;
-    catch_up_watched(&world, &replica).await;
-    let error = rest(&mut reader).await.unwrap_err();
-    assert_is(error, "PGC-E31", RangeRemedy::Retry);
+    harness
+        .run(&["DELETE FROM t WHERE id > 1", "VACUUM t"])
+        .await;
+    catch_up_watched(&harness, &replica).await;
+    let error = read_remaining(&mut reader).await.unwrap_err();
+    assert_is(error, "PGC-E31", RangeRetryPolicy::Retry);
 }
 
 #[tokio::test]
 async fn a_conflict_with_replay_ends_the_range() {
-    let mut world = World::with_standby_settings(HASTY_REPLAY, LARGE).await;
-    let replica = world.replica(ReplicaKind::Standby).await;
+    let mut harness = Harness::with_standby_settings(SHORT_REPLAY_DELAY, LARGE).await;
+    let replica = harness.replica(ReplicaKind::Standby).await;
     let t = table(&replica, "t").await;
-    let mut readers = both_begun(&replica, &whole(&t)).await;
-    world.run(&["DELETE FROM t WHERE id > 3", "VACUUM t"]).await;
-    catch_up_watched(&world, &replica).await;
+    let mut readers = start_both_readers(&replica, &whole(&t)).await;
+    harness
+        .run(&["DELETE FROM t WHERE id > 3", "VACUUM t"])
+        .await;
+    catch_up_watched(&harness, &replica).await;
     for reader in &mut readers {
-        assert_gave_way(&rest(reader).await.unwrap_err());
+        assert_aborted_for_replay(&read_remaining(reader).await.unwrap_err());
     }
     // The same for a lock conflict: the readers stay idle while the table is dropped.
-    world
+    harness
         .run(&["INSERT INTO t SELECT i, repeat('x', 60000) FROM generate_series(4, 1000) i"])
         .await;
-    world.catch_up().await;
+    harness.catch_up().await;
     drop(readers);
-    readers = both_begun(&replica, &whole(&t)).await;
-    world.run(&["DROP TABLE t"]).await;
-    catch_up_watched(&world, &replica).await;
+    readers = start_both_readers(&replica, &whole(&t)).await;
+    harness.run(&["DROP TABLE t"]).await;
+    catch_up_watched(&harness, &replica).await;
     for reader in &mut readers {
-        assert_gave_way(&rest(reader).await.unwrap_err());
+        assert_aborted_for_replay(&read_remaining(reader).await.unwrap_err());
     }
     // A reader holds its pool permit even after its session was terminated.
     drop(readers);
-    fails(&replica, &whole(&t), "PGC-E25", RangeRemedy::Fail).await;
+    fails(&replica, &whole(&t), "PGC-E25", RangeRetryPolicy::Fail).await;
 }
 
 #[tokio::test]
 async fn a_cancelled_or_ended_statement_ends_the_range() {
-    let mut world = World::of(LARGE).await;
+    let mut harness = Harness::of(LARGE).await;
     // The role's default timeout must not apply to dump sessions.
-    world
+    harness
         .run(&["ALTER ROLE postgres SET statement_timeout = '1ms'"])
         .await;
-    let replica = world.replica(ReplicaKind::Source).await;
+    let replica = harness.replica(ReplicaKind::Source).await;
     let t = table(&replica, "t").await;
     assert_eq!(read(&replica, whole(&t)).await.unwrap().len(), 1_000);
     let ours = "FROM pg_stat_activity WHERE application_name = 'pgcapture/dump/d-41'";
@@ -154,166 +169,171 @@ async fn a_cancelled_or_ended_statement_ends_the_range() {
     ] {
         let mut reader = replica.open(request).await.unwrap();
         assert!(reader.next().await.unwrap().is_some());
-        world.run(&[&format!("SELECT {how}(pid) {ours}")]).await;
-        let error = rest(&mut reader).await.unwrap_err();
-        assert_is(error, code, RangeRemedy::Retry);
+        harness.run(&[&format!("SELECT {how}(pid) {ours}")]).await;
+        let error = read_remaining(&mut reader).await.unwrap_err();
+        assert_is(error, code, RangeRetryPolicy::Retry);
     }
 }
 
 #[tokio::test]
 async fn a_standby_that_is_killed_ends_the_range_and_serves_the_next_when_it_is_back() {
-    let mut world = World::with_standby(LARGE).await;
-    let replica = world.replica(ReplicaKind::Standby).await;
+    let mut harness = Harness::with_standby(LARGE).await;
+    let replica = harness.replica(ReplicaKind::Standby).await;
     let position = plan(&replica, "t").await.position;
     let t = table(&replica, "t").await;
     read(&replica, pages(&t, 0, 0)).await.unwrap();
     let mut reader = replica.open(whole(&t)).await.unwrap();
     assert!(reader.next().await.unwrap().is_some());
-    world.standby_mut().stop(Stop::Immediate).await.unwrap();
-    let error = rest(&mut reader).await.unwrap_err();
-    assert_is(error, "PGC-E31", RangeRemedy::Retry);
-    fails(&replica, &whole(&t), "PGC-E20", RangeRemedy::Retry).await;
+    harness.standby_mut().stop(Stop::Immediate).await.unwrap();
+    let error = read_remaining(&mut reader).await.unwrap_err();
+    assert_is(error, "PGC-E31", RangeRetryPolicy::Retry);
+    fails(&replica, &whole(&t), "PGC-E20", RangeRetryPolicy::Retry).await;
     let error = replica.health().await.unwrap_err();
-    assert_is(error, "PGC-E20", RangeRemedy::Retry);
-    world.standby_mut().start_again().await.unwrap();
+    assert_is(error, "PGC-E20", RangeRetryPolicy::Retry);
+    harness.standby_mut().start_again().await.unwrap();
     // A restarted standby accepts queries before it has replayed back to its previous position.
     let mut request = whole(&t);
     request.at_least = position.at;
     let count = async || read(&replica, request.clone()).await.unwrap().len();
     assert_eq!(count().await, 1_000);
     // A pooled session that broke while idle is replaced.
-    world.standby_mut().restart(Stop::Fast).await.unwrap();
+    harness.standby_mut().restart(Stop::Fast).await.unwrap();
     assert_eq!(count().await, 1_000);
     replica.health().await.unwrap();
 }
 
 #[tokio::test]
 async fn a_promoted_standby_is_read_no_more() {
-    let mut world = World::with_standby(SMALL).await;
-    let replica = world.replica(ReplicaKind::Standby).await;
+    let mut harness = Harness::with_standby(SMALL).await;
+    let replica = harness.replica(ReplicaKind::Standby).await;
     let request = whole(&table(&replica, "t").await);
     assert_eq!(read(&replica, request.clone()).await.unwrap().len(), 2);
     replica.health().await.unwrap();
-    world.standby().promote().await.unwrap();
+    harness.standby().promote().await.unwrap();
     // The promotion is detected by the pooled session, a new session, planning and the health
     // check.
-    fails(&replica, &request, "PGC-E21", RangeRemedy::Retry).await;
-    fails(&replica, &request, "PGC-E21", RangeRemedy::Retry).await;
+    fails(&replica, &request, "PGC-E21", RangeRetryPolicy::Retry).await;
+    fails(&replica, &request, "PGC-E21", RangeRetryPolicy::Retry).await;
     for error in [
         replica.plan(&[]).await.unwrap_err(),
         replica.health().await.unwrap_err(),
     ] {
-        assert_is(error, "PGC-E21", RangeRemedy::Retry);
+        assert_is(error, "PGC-E21", RangeRetryPolicy::Retry);
     }
 }
 
 #[tokio::test]
 async fn a_server_that_is_no_replica_of_the_source_is_refused() {
-    let mut world = World::with_standby(SMALL).await;
+    let mut harness = Harness::with_standby(SMALL).await;
     let other = Server::start().await.unwrap();
-    let mut options = world.options(ReplicaKind::Standby).await;
+    let mut options = harness.options(ReplicaKind::Standby).await;
     options.config = other.config("postgres");
     let replica = Replica::new(options.clone());
     let error = replica.plan(&[]).await.unwrap_err();
-    assert_is(error, "PGC-E22", RangeRemedy::Retry);
+    assert_is(error, "PGC-E22", RangeRetryPolicy::Retry);
     let subscribe = "CREATE SUBSCRIPTION s CONNECTION '' PUBLICATION p WITH (connect = false)";
     other.connect("postgres").await.run(subscribe).await;
     let error = replica.plan(&[]).await.unwrap_err();
     assert!(error.is_about_replica());
-    assert_is(error, "PGC-E35", RangeRemedy::Retry);
+    assert_is(error, "PGC-E35", RangeRetryPolicy::Retry);
     // A server is rejected unless its role matches the configured kind.
-    options.config = world.source.config("postgres");
+    options.config = harness.source.config("postgres");
     let error = Replica::new(options.clone()).plan(&[]).await.unwrap_err();
-    assert_is(error, "PGC-E21", RangeRemedy::Retry);
-    options.config = world.standby().config("postgres");
+    assert_is(error, "PGC-E21", RangeRetryPolicy::Retry);
+    options.config = harness.standby().config("postgres");
     options.kind = ReplicaKind::Source;
     let error = Replica::new(options.clone()).plan(&[]).await.unwrap_err();
-    assert_is(error, "PGC-S06", RangeRemedy::Retry);
-    options.config = world.source.config("nowhere");
+    assert_is(error, "PGC-S06", RangeRetryPolicy::Retry);
+    options.config = harness.source.config("nowhere");
     let error = Replica::new(options).plan(&[]).await.unwrap_err();
-    assert_is(error, "PGC-E20", RangeRemedy::Retry);
+    assert_is(error, "PGC-E20", RangeRetryPolicy::Retry);
 }
 
 /// Each case: setup before planning, a statement run after planning, and the range's expected error
 /// code and retry policy.
-const CHANGES: &[(&str, &str, &str, RangeRemedy)] = &[
-    ("", "VACUUM FULL t", "PGC-E24", RangeRemedy::Replan),
-    ("", "CLUSTER t USING t_pkey", "PGC-E24", RangeRemedy::Replan),
-    ("", "TRUNCATE t", "PGC-E24", RangeRemedy::Replan),
+const CHANGES: &[(&str, &str, &str, RangeRetryPolicy)] = &[
+    ("", "VACUUM FULL t", "PGC-E24", RangeRetryPolicy::Replan),
+    (
+        "",
+        "CLUSTER t USING t_pkey",
+        "PGC-E24",
+        RangeRetryPolicy::Replan,
+    ),
+    ("", "TRUNCATE t", "PGC-E24", RangeRetryPolicy::Replan),
     (
         "",
         "ALTER TABLE t ALTER id TYPE bigint",
         "PGC-E24",
-        RangeRemedy::Replan,
+        RangeRetryPolicy::Replan,
     ),
     (
         "",
         "ALTER TABLE t RENAME TO u",
         "PGC-E26",
-        RangeRemedy::Replan,
+        RangeRetryPolicy::Replan,
     ),
     (
         "ALTER TABLE u RENAME TO t; CREATE SCHEMA s",
         "ALTER TABLE t SET SCHEMA s",
         "PGC-E26",
-        RangeRemedy::Replan,
+        RangeRetryPolicy::Replan,
     ),
     (
         "ALTER TABLE s.t SET SCHEMA public",
         "ALTER PUBLICATION p DROP TABLE t",
         "PGC-E27",
-        RangeRemedy::Fail,
+        RangeRetryPolicy::Fail,
     ),
     (
         "ALTER PUBLICATION p ADD TABLE t",
         "DROP TABLE t; CREATE TABLE t (id int, v text); ALTER PUBLICATION p ADD TABLE t",
         "PGC-E26",
-        RangeRemedy::Replan,
+        RangeRetryPolicy::Replan,
     ),
     (
         "",
         "ALTER TABLE root ATTACH PARTITION t FOR VALUES IN (1)",
         "PGC-E26",
-        RangeRemedy::Replan,
+        RangeRetryPolicy::Replan,
     ),
-    ("", "DROP TABLE t", "PGC-E25", RangeRemedy::Fail),
+    ("", "DROP TABLE t", "PGC-E25", RangeRetryPolicy::Fail),
 ];
 
 #[tokio::test]
 async fn a_table_that_changed_since_the_plan_is_planned_anew_or_fails() {
-    let mut world = World::with_standby(SMALL).await;
-    world
+    let mut harness = Harness::with_standby(SMALL).await;
+    harness
         .run(&[
             "CREATE TABLE root (id int, v text) PARTITION BY LIST (id)",
             "ALTER PUBLICATION p ADD TABLE root",
             "ALTER PUBLICATION p SET (publish_via_partition_root)",
         ])
         .await;
-    let source = world.replica(ReplicaKind::Source).await;
-    let standby = world.replica(ReplicaKind::Standby).await;
+    let source = harness.replica(ReplicaKind::Source).await;
+    let standby = harness.replica(ReplicaKind::Standby).await;
     for (before, after, code, remedy) in CHANGES {
-        change(&mut world, before).await;
+        change(&mut harness, before).await;
         let request = whole(&table(&standby, "*.t").await);
-        change(&mut world, after).await;
+        change(&mut harness, after).await;
         for replica in [&source, &standby] {
             fails(replica, &request, code, *remedy).await;
         }
     }
 }
 
-async fn change(world: &mut World, sql: &str) {
+async fn change(harness: &mut Harness, sql: &str) {
     for statement in sql.split("; ").filter(|statement| !statement.is_empty()) {
-        world.run(&[statement]).await;
+        harness.run(&[statement]).await;
     }
-    world.catch_up().await;
+    harness.catch_up().await;
 }
 
 #[tokio::test]
 async fn a_column_that_was_added_is_there_and_a_dropped_one_is_not() {
-    let mut world = World::of(SMALL).await;
-    let replica = world.replica(ReplicaKind::Source).await;
+    let mut harness = Harness::of(SMALL).await;
+    let replica = harness.replica(ReplicaKind::Source).await;
     let request = whole(&table(&replica, "t").await);
-    world
+    harness
         .run(&["ALTER TABLE t ADD w int DEFAULT 7", "ALTER TABLE t DROP v"])
         .await;
     let rows = read(&replica, request).await.unwrap();
@@ -322,57 +342,57 @@ async fn a_column_that_was_added_is_there_and_a_dropped_one_is_not() {
 
 #[tokio::test]
 async fn a_locked_table_is_waited_for_and_given_up_in_time() {
-    let mut world = World::with_standby(SMALL).await;
-    world.run(&["CREATE TABLE noise (id int)"]).await;
-    let mut holder = world.source.connect("postgres").await;
+    let mut harness = Harness::with_standby(SMALL).await;
+    harness.run(&["CREATE TABLE noise (id int)"]).await;
+    let mut holder = harness.source.connect("postgres").await;
     for kind in [ReplicaKind::Source, ReplicaKind::Standby] {
-        let replica = world.replica(kind).await;
+        let replica = harness.replica(kind).await;
         let request = whole(&table(&replica, "t").await);
         holder.run("BEGIN; LOCK TABLE t").await;
         // The lock's WAL record reaches the standby with the next commit.
-        world.run(&["INSERT INTO noise VALUES (1)"]).await;
-        world.catch_up().await;
-        let impatient = world.impatient(kind).await;
+        harness.run(&["INSERT INTO noise VALUES (1)"]).await;
+        harness.catch_up().await;
+        let impatient = harness.with_short_timeouts(kind).await;
         let error = read(&impatient, request.clone()).await.unwrap_err();
         assert!(
-            matches!(error.explanation().code, "PGC-E30" | "PGC-E32"),
+            matches!(error.error_code().code, "PGC-E30" | "PGC-E32"),
             "{}",
-            error.what()
+            error.message()
         );
         holder.run("ROLLBACK").await;
-        world.catch_up().await;
-        assert_eq!(read_again(&impatient, &request).await.len(), 2);
+        harness.catch_up().await;
+        assert_eq!(read_with_retry(&impatient, &request).await.len(), 2);
         assert_eq!(read(&replica, request).await.unwrap().len(), 2);
     }
 }
 
 #[tokio::test]
 async fn rights_that_are_missing_have_a_name_each() {
-    let mut world = World::with_settings(&[("max_replication_slots", "1")], SMALL).await;
-    world.run(&["CREATE ROLE reader LOGIN REPLICATION"]).await;
-    let mut options = world.options(ReplicaKind::Source).await;
-    options.config = world.source.config_as("reader", "postgres");
+    let mut harness = Harness::with_settings(&[("max_replication_slots", "1")], SMALL).await;
+    harness.run(&["CREATE ROLE reader LOGIN REPLICATION"]).await;
+    let mut options = harness.options(ReplicaKind::Source).await;
+    options.config = harness.source.config_as("reader", "postgres");
     let replica = Replica::new(options);
     let plan = plan(&replica, "t").await;
-    assert_eq!(plan.problems[0].error.explanation().code, "PGC-E28");
-    let owner = world.replica(ReplicaKind::Source).await;
+    assert_eq!(plan.problems[0].error.error_code().code, "PGC-E28");
+    let owner = harness.replica(ReplicaKind::Source).await;
     let request = whole(&table(&owner, "t").await);
-    fails(&replica, &request, "PGC-E28", RangeRemedy::Fail).await;
-    world.run(&["GRANT SELECT ON t TO reader"]).await;
+    fails(&replica, &request, "PGC-E28", RangeRetryPolicy::Fail).await;
+    harness.run(&["GRANT SELECT ON t TO reader"]).await;
     assert_eq!(read(&replica, request.clone()).await.unwrap().len(), 2);
-    world
+    harness
         .run(&["ALTER TABLE t ENABLE ROW LEVEL SECURITY"])
         .await;
-    fails(&replica, &request, "PGC-E29", RangeRemedy::Fail).await;
-    world.run(&["ALTER ROLE reader BYPASSRLS"]).await;
+    fails(&replica, &request, "PGC-E29", RangeRetryPolicy::Fail).await;
+    harness.run(&["ALTER ROLE reader BYPASSRLS"]).await;
     assert_eq!(read(&replica, request.clone()).await.unwrap().len(), 2);
-    world
+    harness
         .run(&["SELECT pg_create_physical_replication_slot('taken')"])
         .await;
-    fails(&replica, &request, "PGC-E33", RangeRemedy::Retry).await;
+    fails(&replica, &request, "PGC-E33", RangeRetryPolicy::Retry).await;
     replica.close_idle();
-    world.run(&["ALTER ROLE reader NOREPLICATION"]).await;
-    fails(&replica, &request, "PGC-E20", RangeRemedy::Retry).await;
+    harness.run(&["ALTER ROLE reader NOREPLICATION"]).await;
+    fails(&replica, &request, "PGC-E20", RangeRetryPolicy::Retry).await;
 }
 
 #[tokio::test]
@@ -380,17 +400,17 @@ async fn a_row_that_cannot_be_read_fails_the_table_with_the_servers_words() {
     let Some(setup) = Server::setup().with_major(15..).unwrap() else {
         return;
     };
-    let mut world = World::with_server(setup, &[]).await;
-    world
+    let mut harness = Harness::with_server(setup, &[]).await;
+    harness
         .run(&[
             "CREATE TABLE t (id int)",
             "INSERT INTO t VALUES (0)",
             "CREATE PUBLICATION p FOR TABLE t WHERE (1 / id > 0) WITH (publish = 'insert')",
         ])
         .await;
-    let replica = world.replica(ReplicaKind::Source).await;
+    let replica = harness.replica(ReplicaKind::Source).await;
     let request = whole(&table(&replica, "t").await);
     let error = read(&replica, request).await.unwrap_err();
-    assert!(error.what().contains("zero"), "{}", error.what());
-    assert_is(error, "PGC-E36", RangeRemedy::Fail);
+    assert!(error.message().contains("zero"), "{}", error.message());
+    assert_is(error, "PGC-E36", RangeRetryPolicy::Fail);
 }

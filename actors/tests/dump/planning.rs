@@ -3,7 +3,7 @@
 use pgcapture_actors::postgres::dump::ReplicaKind;
 use pgcapture_harness::until;
 
-use super::world::{World, plan};
+use super::world::{Harness, plan};
 use crate::support::server::{Address as _, Sql as _};
 
 const TABLES: &[&str] = &[
@@ -32,12 +32,12 @@ const TABLES: &[&str] = &[
 
 #[tokio::test]
 async fn names_and_patterns_lead_to_heaps_under_their_labels() {
-    let mut world = World::with_standby(TABLES).await;
+    let mut harness = Harness::with_standby(TABLES).await;
     for via_root in [false, true] {
         let set = format!("ALTER PUBLICATION p SET (publish_via_partition_root = {via_root})");
-        world.run(&[&set]).await;
-        world.catch_up().await;
-        let replica = world.replica(ReplicaKind::Standby).await;
+        harness.run(&[&set]).await;
+        harness.catch_up().await;
+        let replica = harness.replica(ReplicaKind::Standby).await;
         let mut found = Vec::new();
         for name in [
             "*",
@@ -86,16 +86,19 @@ async fn names_and_patterns_lead_to_heaps_under_their_labels() {
 
 #[tokio::test]
 async fn tables_are_measured_and_the_moment_is_told() {
-    let mut world = World::with_standby(TABLES).await;
+    let mut harness = Harness::with_standby(TABLES).await;
     for kind in [ReplicaKind::Source, ReplicaKind::Standby] {
-        let replica = world.replica(kind).await;
+        let replica = harness.replica(kind).await;
         let plan = plan(&replica, "public.t").await;
         let t = &plan.tables[0];
-        let pages = world.sql.value("SELECT pg_relation_size('t') / 8192").await;
+        let pages = harness
+            .sql
+            .value("SELECT pg_relation_size('t') / 8192")
+            .await;
         assert_eq!(t.page_count.to_string(), pages);
         assert_eq!(
             t.byte_count.to_string(),
-            world.sql.value("SELECT pg_table_size('t')").await
+            harness.sql.value("SELECT pg_table_size('t')").await
         );
         assert_eq!(
             (t.row_estimate, t.has_toast, plan.page_bytes),
@@ -103,10 +106,10 @@ async fn tables_are_measured_and_the_moment_is_told() {
         );
         assert_eq!(
             t.heap.oid.to_string(),
-            world.sql.value("SELECT 't'::regclass::oid").await
+            harness.sql.value("SELECT 't'::regclass::oid").await
         );
         assert!(plan.position.since_xid > 700);
-        assert!(plan.position.at <= world.insert_lsn().await);
+        assert!(plan.position.at <= harness.insert_lsn().await);
         // The plan's position can include WAL that the source has not flushed or the standby has
         // not replayed yet.
         let reached = until("the position of the plan", async || {
@@ -124,9 +127,9 @@ async fn tables_are_measured_and_the_moment_is_told() {
 
 #[tokio::test]
 async fn what_cannot_be_dumped_is_told_apart() {
-    let mut world = World::of(TABLES).await;
-    world.run(&["CREATE TEMPORARY TABLE temp (id int)"]).await;
-    let replica = world.replica(ReplicaKind::Source).await;
+    let mut harness = Harness::of(TABLES).await;
+    harness.run(&["CREATE TEMPORARY TABLE temp (id int)"]).await;
+    let replica = harness.replica(ReplicaKind::Source).await;
     for (name, code, word) in [
         ("public.nothing", "PGC-E25", "public.nothing"),
         ("nowhere.*", "PGC-E25", "nowhere.*"),
@@ -146,18 +149,18 @@ async fn what_cannot_be_dumped_is_told_apart() {
         let [problem] = &plan.problems[..] else {
             panic!("{name}: {:?}", plan.problems);
         };
-        let text = problem.error.what();
-        assert_eq!(problem.error.explanation().code, code, "{text}");
+        let text = problem.error.message();
+        assert_eq!(problem.error.error_code().code, code, "{text}");
         assert!(text.contains(word), "{text}");
     }
 }
 
 #[tokio::test]
 async fn waiting_and_long_statements_of_others_are_seen() {
-    let mut world = World::of(TABLES).await;
-    let replica = world.replica(ReplicaKind::Source).await;
-    world.run(&["BEGIN", "LOCK TABLE t"]).await;
-    let mut waits = world.source.connect("postgres").await;
+    let mut harness = Harness::of(TABLES).await;
+    let replica = harness.replica(ReplicaKind::Source).await;
+    harness.run(&["BEGIN", "LOCK TABLE t"]).await;
+    let mut waits = harness.source.connect("postgres").await;
     let waiting = waits.query("SELECT FROM t");
     let look = async {
         loop {
@@ -174,6 +177,6 @@ async fn waiting_and_long_statements_of_others_are_seen() {
     };
     assert_eq!(health.active_count, 1);
     assert!(health.longest_statement.is_some());
-    world.run(&["COMMIT"]).await;
+    harness.run(&["COMMIT"]).await;
     waiting.await.unwrap();
 }

@@ -11,13 +11,13 @@ use std::{
 use pgcapture_actors::{
     postgres::{
         catalog,
-        dump::{Place, ReadError, ReplicaKind},
+        dump::{PositionAccuracy, ReadError, ReplicaKind},
     },
     supervise::{self, Task, TaskKind},
 };
 use pgcapture_engine::lsn::Lsn;
 
-use super::world::{World, changes_in, number, read_again, rest, table, whole};
+use super::world::{Harness, changes_in, number, read_remaining, read_with_retry, table, whole};
 use crate::support::server::{Address as _, Sql as _, connect};
 
 const WRITERS: i32 = 6;
@@ -28,9 +28,9 @@ const EMPTY: &[&str] = &[
 ];
 
 /// Starts the writers. Each increments its own row, once per transaction.
-fn write(world: &World, stop: &Arc<AtomicBool>) -> Vec<Task<()>> {
+fn write(harness: &Harness, stop: &Arc<AtomicBool>) -> Vec<Task<()>> {
     let start = |id: i32| {
-        let (stop, config) = (Arc::clone(stop), world.source.config("postgres"));
+        let (stop, config) = (Arc::clone(stop), harness.source.config("postgres"));
         supervise::spawn(TaskKind::Tool, "writer", async move {
             let mut sql = connect(&config).await;
             let statement = format!("UPDATE t SET n = n + 1 WHERE id = {id}");
@@ -43,27 +43,27 @@ fn write(world: &World, stop: &Arc<AtomicBool>) -> Vec<Task<()>> {
 }
 
 /// Reads the slot and returns the commit LSNs of each row, in order.
-async fn commits(world: &mut World) -> BTreeMap<i32, Vec<Lsn>> {
+async fn commits(harness: &mut Harness) -> BTreeMap<i32, Vec<Lsn>> {
     let mut commits: BTreeMap<i32, Vec<Lsn>> = BTreeMap::new();
-    for (lsn, change) in world.changes(true, None).await {
+    for (lsn, change) in harness.changes(true, None).await {
         commits.entry(number(&change.new[0])).or_default().push(lsn);
     }
     commits
 }
 
 async fn is_a_prefix(kind: ReplicaKind, reads: usize) {
-    let mut world = World::with_standby(&[
+    let mut harness = Harness::with_standby(&[
         "CREATE TABLE t (id int PRIMARY KEY, n int)",
         "INSERT INTO t SELECT i, 0 FROM generate_series(0, 5) i",
         "CREATE PUBLICATION p FOR TABLE t",
     ])
     .await;
-    catalog::create_slot(&mut world.sql, "s").await.unwrap();
-    world.catch_up().await;
-    let replica = world.replica(kind).await;
+    catalog::create_slot(&mut harness.sql, "s").await.unwrap();
+    harness.catch_up().await;
+    let replica = harness.replica(kind).await;
     let request = whole(&table(&replica, "t").await);
     let stop = Arc::new(AtomicBool::new(false));
-    let writers = write(&world, &stop);
+    let writers = write(&harness, &stop);
     let mut seen = Vec::new();
     let mut at_least = Lsn::ZERO;
     while seen.len() < reads {
@@ -80,18 +80,21 @@ async fn is_a_prefix(kind: ReplicaKind, reads: usize) {
             .map(|row| (number(&row.new[0]), number(&row.new[1])))
             .collect();
         assert_eq!(rows.len(), 6);
-        seen.push((reader.at(), reader.place(), rows));
-        at_least = world.insert_lsn().await;
+        seen.push((reader.at(), reader.accuracy(), rows));
+        at_least = harness.insert_lsn().await;
     }
     let at_work = "SELECT count(*) FROM t WHERE n > 0";
-    world.sql.until(at_work, &WRITERS.to_string()).await;
+    harness.sql.until(at_work, &WRITERS.to_string()).await;
     stop.store(true, Ordering::Relaxed);
     for mut writer in writers {
         writer.join().await.unwrap();
     }
-    let commits = commits(&mut world).await;
+    let commits = commits(&mut harness).await;
     let count = |wanted| seen.iter().filter(|(_, place, _)| *place == wanted).count();
-    let (exact, loose) = (count(Place::Exact), count(Place::LowerBound));
+    let (exact, loose) = (
+        count(PositionAccuracy::Exact),
+        count(PositionAccuracy::LowerBound),
+    );
     assert!(loose * 2 < reads, "{loose} of {reads} were not exact");
     assert!(
         exact * 10 > reads,
@@ -104,7 +107,7 @@ async fn is_a_prefix(kind: ReplicaKind, reads: usize) {
             // The snapshot must always include every commit before its position.
             assert!(n >= before, "row {id} at {at}: {n} of {before}");
             assert!(
-                place != Place::Exact || n == before,
+                place != PositionAccuracy::Exact || n == before,
                 "row {id} at {at}: {n} instead of {before}"
             );
         }
@@ -120,19 +123,22 @@ async fn rows_of_a_standby_are_a_prefix_of_the_stream() {
 /// this.
 #[tokio::test]
 async fn a_place_is_sure_only_while_nothing_more_was_received() {
-    let mut world = World::with_standby(EMPTY).await;
-    let replica = world.replica(ReplicaKind::Standby).await;
+    let mut harness = Harness::with_standby(EMPTY).await;
+    let replica = harness.replica(ReplicaKind::Standby).await;
     let request = whole(&table(&replica, "t").await);
     let idle = replica.open(request.clone()).await.unwrap();
-    assert_eq!((idle.place(), idle.snapshot_tries()), (Place::Exact, 1));
+    assert_eq!(
+        (idle.accuracy(), idle.snapshot_tries()),
+        (PositionAccuracy::Exact, 1)
+    );
     drop(idle);
-    world.standby().pause_replay().await.unwrap();
-    world.run(&["INSERT INTO t VALUES (1)"]).await;
-    let sent = world.insert_lsn().await;
+    harness.standby().pause_replay().await.unwrap();
+    harness.run(&["INSERT INTO t VALUES (1)"]).await;
+    let sent = harness.insert_lsn().await;
     let question = format!("SELECT pg_last_wal_receive_lsn() >= '{sent}'");
-    world.standby().until(&question, "t").await.unwrap();
+    harness.standby().until(&question, "t").await.unwrap();
     let behind = replica.open(request).await.unwrap();
-    assert_eq!(behind.place(), Place::Probable);
+    assert_eq!(behind.accuracy(), PositionAccuracy::Probable);
     assert!(behind.snapshot_tries() > 1);
 }
 
@@ -143,59 +149,59 @@ async fn rows_of_the_source_are_a_prefix_of_the_stream() {
 
 #[tokio::test]
 async fn a_range_waits_for_a_standby_that_is_behind_and_gives_up_in_time() {
-    let mut world = World::with_standby(EMPTY).await;
-    let replica = world.replica(ReplicaKind::Standby).await;
+    let mut harness = Harness::with_standby(EMPTY).await;
+    let replica = harness.replica(ReplicaKind::Standby).await;
     let mut request = whole(&table(&replica, "t").await);
-    world.standby().pause_replay().await.unwrap();
-    world.run(&["INSERT INTO t VALUES (1)"]).await;
-    request.at_least = world.insert_lsn().await;
-    let impatient = world.impatient(ReplicaKind::Standby).await;
+    harness.standby().pause_replay().await.unwrap();
+    harness.run(&["INSERT INTO t VALUES (1)"]).await;
+    request.at_least = harness.insert_lsn().await;
+    let impatient = harness.with_short_timeouts(ReplicaKind::Standby).await;
     let error = impatient.open(request.clone()).await.unwrap_err();
-    let ReadError::Behind {
+    let ReadError::Lagging {
         replayed, wanted, ..
     } = &error
     else {
         panic!("{error}");
     };
     assert!(replayed < wanted && *wanted == request.at_least);
-    assert_eq!(error.explanation().code, "PGC-E23");
+    assert_eq!(error.error_code().code, "PGC-E23");
     assert!(error.is_about_replica());
     assert!(replica.health().await.unwrap().is_replay_paused);
     // Resume replay while a range is waiting for it.
     let opened = replica.open(request.clone());
     tokio::pin!(opened);
     assert!(futures_util::poll!(&mut opened).is_pending());
-    let (opened, resumed) = tokio::join!(opened, world.standby().resume_replay());
+    let (opened, resumed) = tokio::join!(opened, harness.standby().resume_replay());
     resumed.unwrap();
     let mut reader = opened.unwrap();
-    assert!(reader.at() >= request.at_least && reader.place() == Place::Exact);
-    assert_eq!(rest(&mut reader).await.unwrap().len(), 1);
+    assert!(reader.at() >= request.at_least && reader.accuracy() == PositionAccuracy::Exact);
+    assert_eq!(read_remaining(&mut reader).await.unwrap().len(), 1);
 }
 
 #[tokio::test]
 async fn an_open_transaction_holds_up_the_source_and_is_named() {
-    let mut world = World::with_settings(&[("max_prepared_transactions", "2")], EMPTY).await;
-    let replica = world.replica(ReplicaKind::Source).await;
+    let mut harness = Harness::with_settings(&[("max_prepared_transactions", "2")], EMPTY).await;
+    let replica = harness.replica(ReplicaKind::Source).await;
     let request = whole(&table(&replica, "t").await);
-    let mut open = world.source.connect("postgres").await;
+    let mut open = harness.source.connect("postgres").await;
     open.run("BEGIN; INSERT INTO t VALUES (1)").await;
-    let impatient = world.impatient(ReplicaKind::Source).await;
+    let impatient = harness.with_short_timeouts(ReplicaKind::Source).await;
     let error = impatient.open(request.clone()).await.unwrap_err();
-    assert_eq!(error.explanation().code, "PGC-E32", "{error}");
+    assert_eq!(error.error_code().code, "PGC-E32", "{error}");
     let pid = open.backend_pid().to_string();
     assert!(error.to_string().contains(&pid), "{error} names {pid}");
     // A read-only transaction does not delay the read.
     open.run("COMMIT; BEGIN ISOLATION LEVEL REPEATABLE READ; SELECT * FROM t")
         .await;
-    assert_eq!(read_again(&impatient, &request).await.len(), 1);
+    assert_eq!(read_with_retry(&impatient, &request).await.len(), 1);
     open.run("COMMIT; BEGIN; INSERT INTO t VALUES (2); PREPARE TRANSACTION 'two'")
         .await;
     let error = impatient.open(request.clone()).await.unwrap_err();
     assert!(error.to_string().contains("\"two\""), "{error}");
     open.run("COMMIT PREPARED 'two'").await;
-    assert_eq!(read_again(&impatient, &request).await.len(), 2);
+    assert_eq!(read_with_retry(&impatient, &request).await.len(), 2);
     // The temporary slots were dropped with their sessions.
-    world
+    harness
         .sql
         .until("SELECT count(*) FROM pg_replication_slots", "0")
         .await;

@@ -6,7 +6,9 @@ use std::time::Duration;
 use pgcapture_actors::postgres::dump::{ReadError, Replica, ReplicaKind};
 use pgcapture_engine::dump::{Extent, PageRange};
 
-use super::world::{World, in_steps, numbers, pages, plan, read, request, rest, table, whole};
+use super::world::{
+    Harness, in_steps, numbers, pages, plan, read, read_remaining, request, table, whole,
+};
 use crate::support::{
     process::test_alone,
     server::{Address as _, Sql as _, V15},
@@ -21,11 +23,11 @@ const TABLE: &[&str] = &[
 
 #[tokio::test]
 async fn ranges_side_by_side_have_every_row_once() {
-    let mut world = World::with_standby(TABLE).await;
-    world.run(&["DELETE FROM t WHERE id % 10 = 0"]).await;
-    world.catch_up().await;
+    let mut harness = Harness::with_standby(TABLE).await;
+    harness.run(&["DELETE FROM t WHERE id % 10 = 0"]).await;
+    harness.catch_up().await;
     for kind in [ReplicaKind::Source, ReplicaKind::Standby] {
-        let replica = world.replica(kind).await;
+        let replica = harness.replica(kind).await;
         let t = table(&replica, "t").await;
         assert!(t.page_count > 50, "{t:?}");
         let mut ids = Vec::new();
@@ -56,11 +58,11 @@ async fn ranges_side_by_side_have_every_row_once() {
 
 #[tokio::test]
 async fn a_range_beyond_the_end_backwards_or_of_an_empty_table_is_whole_and_empty() {
-    let mut world = World::of(TABLE).await;
-    world
+    let mut harness = Harness::of(TABLE).await;
+    harness
         .run(&["CREATE TABLE e (id int)", "ALTER PUBLICATION p ADD TABLE e"])
         .await;
-    let replica = world.replica(ReplicaKind::Source).await;
+    let replica = harness.replica(ReplicaKind::Source).await;
     let (t, e) = (table(&replica, "t").await, table(&replica, "e").await);
     assert_eq!(
         (e.page_count, e.row_estimate, e.has_toast),
@@ -79,15 +81,17 @@ async fn a_range_beyond_the_end_backwards_or_of_an_empty_table_is_whole_and_empt
 
 #[tokio::test]
 async fn a_sweep_has_what_was_written_since_the_plan_wherever_it_lies() {
-    let mut world = World::with_standby(TABLE).await;
-    world.run(&["VACUUM FREEZE t"]).await;
+    let mut harness = Harness::with_standby(TABLE).await;
+    harness.run(&["VACUUM FREEZE t"]).await;
     // This transaction is open during planning, and its xid is older than that of a transaction
     // that commits before the plan.
-    let mut open = world.source.connect("postgres").await;
+    let mut open = harness.source.connect("postgres").await;
     open.run("BEGIN; INSERT INTO t VALUES (9001, 'open')").await;
-    world.run(&["INSERT INTO t VALUES (9000, 'before')"]).await;
-    world.catch_up().await;
-    let replica = world.replica(ReplicaKind::Standby).await;
+    harness
+        .run(&["INSERT INTO t VALUES (9000, 'before')"])
+        .await;
+    harness.catch_up().await;
+    let replica = harness.replica(ReplicaKind::Standby).await;
     let position = plan(&replica, "t").await.position;
     let t = table(&replica, "t").await;
     open.run(
@@ -95,18 +99,18 @@ async fn a_sweep_has_what_was_written_since_the_plan_wherever_it_lies() {
          UPDATE t SET v = 'moved' WHERE id = 7; COMMIT",
     )
     .await;
-    world
+    harness
         .run(&[
             "DELETE FROM t WHERE id = 8",
             "UPDATE t SET v = 'late' WHERE id = 9",
         ])
         .await;
-    world.catch_up().await;
+    harness.catch_up().await;
     for kind in [ReplicaKind::Source, ReplicaKind::Standby] {
         let since_xid = position.since_xid;
         let mut sweep = request(&t, Extent::Sweep { since_xid });
         sweep.at_least = position.at;
-        let rows = read(&world.replica(kind).await, sweep).await.unwrap();
+        let rows = read(&harness.replica(kind).await, sweep).await.unwrap();
         // Row 9000 is included because its xid is newer than the open transaction's. Extra rows are
         // harmless.
         assert_eq!(numbers(&rows, "id"), [7, 9, 9_000, 9_001, 9_002]);
@@ -115,11 +119,11 @@ async fn a_sweep_has_what_was_written_since_the_plan_wherever_it_lies() {
 
 #[tokio::test]
 async fn a_sweep_whose_start_is_beyond_comparison_reads_everything() {
-    let mut world = World::of(TABLE).await;
-    let replica = world.replica(ReplicaKind::Source).await;
+    let mut harness = Harness::of(TABLE).await;
+    let replica = harness.replica(ReplicaKind::Source).await;
     let t = table(&replica, "t").await;
     // Because of wraparound, an xid more than 2^31 transactions old appears to be in the future.
-    let now = world.sql.value("SELECT txid_current()").await;
+    let now = harness.sql.value("SELECT txid_current()").await;
     let since_xid = now.parse::<u32>().unwrap() + 1_000;
     let rows = read(&replica, request(&t, Extent::Sweep { since_xid }))
         .await
@@ -129,25 +133,25 @@ async fn a_sweep_whose_start_is_beyond_comparison_reads_everything() {
 
 #[tokio::test]
 async fn only_the_pages_of_a_range_are_read_on_each_major() {
-    let mut world = World::of(TABLE).await;
-    let replica = world.replica(ReplicaKind::Source).await;
+    let mut harness = Harness::of(TABLE).await;
+    let replica = harness.replica(ReplicaKind::Source).await;
     let t = table(&replica, "t").await;
     let fetched = "SELECT heap_blks_read + heap_blks_hit FROM pg_statio_user_tables \
                    WHERE relname = 't'";
-    if world.sql.server_version() >= V15 {
-        world.run(&["SELECT pg_stat_force_next_flush()"]).await;
+    if harness.sql.server_version() >= V15 {
+        harness.run(&["SELECT pg_stat_force_next_flush()"]).await;
     } else {
-        begin_counters_anew(&mut world).await;
+        reset_table_stats(&mut harness).await;
     }
     for request in [pages(&t, 10, 19), in_steps(pages(&t, 20, 29))] {
-        let before: u32 = world.sql.value(fetched).await.parse().unwrap();
+        let before: u32 = harness.sql.value(fetched).await.parse().unwrap();
         let mut reader = replica.open(request).await.unwrap();
-        rest(&mut reader).await.unwrap();
+        read_remaining(&mut reader).await.unwrap();
         replica.close_idle();
         let mut after = before;
         // The statistics are updated once the session has ended.
         while after == before {
-            after = world.sql.value(fetched).await.parse().unwrap();
+            after = harness.sql.value(fetched).await.parse().unwrap();
         }
         assert_eq!(after - before, 10);
     }
@@ -155,10 +159,10 @@ async fn only_the_pages_of_a_range_are_read_on_each_major() {
 
 #[tokio::test]
 async fn the_server_of_a_range_at_a_rate_waits_as_long_as_its_reader() {
-    let mut world = World::of(TABLE).await;
-    let t = table(&world.replica(ReplicaKind::Source).await, "t").await;
-    let mut options = world.options(ReplicaKind::Source).await;
-    options.limits.idle_transaction_max = Duration::from_secs(1);
+    let mut harness = Harness::of(TABLE).await;
+    let t = table(&harness.replica(ReplicaKind::Source).await, "t").await;
+    let mut options = harness.options(ReplicaKind::Source).await;
+    options.limits.idle_transaction_timeout = Duration::from_secs(1);
     let replica = Replica::new(options);
     let mut reader = replica.open(in_steps(whole(&t))).await.unwrap();
     let first = reader.next().await.unwrap().unwrap();
@@ -171,7 +175,7 @@ async fn the_server_of_a_range_at_a_rate_waits_as_long_as_its_reader() {
                  WHERE application_name = 'pgcapture/dump/d-41' \
                  AND state = 'idle in transaction' AND query LIKE 'FETCH%' \
                  AND clock_timestamp() > state_change + interval '2 s'";
-    world.sql.until(waits, "1").await;
+    harness.sql.until(waits, "1").await;
     while reader.next().await.unwrap().is_some() {}
     assert_eq!(reader.row_count(), 5_000);
 }
@@ -180,36 +184,36 @@ async fn the_server_of_a_range_at_a_rate_waits_as_long_as_its_reader() {
 ///
 /// There a session sends its counters when it ends, and the statistics collector processes messages
 /// in order. Once the reset is visible, no earlier counters are in flight.
-async fn begin_counters_anew(world: &mut World) {
-    let before = world.sql.backend_pid();
-    world.sql = world.source.connect("postgres").await;
+async fn reset_table_stats(harness: &mut Harness) {
+    let before = harness.sql.backend_pid();
+    harness.sql = harness.source.connect("postgres").await;
     let ended = format!("SELECT count(*) FROM pg_stat_activity WHERE pid = {before}");
-    world.sql.until(&ended, "0").await;
+    harness.sql.until(&ended, "0").await;
     let rows = "SELECT n_tup_ins FROM pg_stat_user_tables WHERE relname = 't'";
-    world.sql.until(rows, "5000").await;
-    world
+    harness.sql.until(rows, "5000").await;
+    harness
         .run(&["SELECT pg_stat_reset_single_table_counters('t'::regclass)"])
         .await;
-    world.sql.until(rows, "0").await;
+    harness.sql.until(rows, "0").await;
 }
 
 #[tokio::test]
 async fn sessions_are_named_used_again_and_end_with_a_dropped_reader() {
-    let mut world = World::of(TABLE).await;
+    let mut harness = Harness::of(TABLE).await;
     let sessions = "SELECT coalesce(string_agg(application_name, ' '), '') FROM pg_stat_activity \
                     WHERE application_name LIKE 'pgcapture/dump/%'";
-    let replica = world.replica(ReplicaKind::Source).await;
+    let replica = harness.replica(ReplicaKind::Source).await;
     let t = table(&replica, "t").await;
     let pid =
         "SELECT max(pid) FROM pg_stat_activity WHERE application_name LIKE 'pgcapture/dump/%'";
     read(&replica, whole(&t)).await.unwrap();
-    let first = world.sql.value(pid).await;
+    let first = harness.sql.value(pid).await;
     read(&replica, whole(&t)).await.unwrap();
-    assert_eq!(world.sql.value(pid).await, first);
-    assert_eq!(world.sql.value(sessions).await, "pgcapture/dump/d-41");
+    assert_eq!(harness.sql.value(pid).await, first);
+    assert_eq!(harness.sql.value(sessions).await, "pgcapture/dump/d-41");
     let slots = "SELECT count(*) FROM pg_replication_slots";
     assert_eq!(
-        world.sql.value(slots).await,
+        harness.sql.value(slots).await,
         "0",
         "the slot goes before the rows"
     );
@@ -217,7 +221,7 @@ async fn sessions_are_named_used_again_and_end_with_a_dropped_reader() {
     let mut one = replica.open(whole(&t)).await.unwrap();
     let two = replica.open(whole(&t)).await.unwrap();
     assert_eq!(
-        world.sql.value(sessions).await,
+        harness.sql.value(sessions).await,
         "pgcapture/dump/d-41 pgcapture/dump/d-41"
     );
     let third = replica.open(whole(&t));
@@ -225,9 +229,9 @@ async fn sessions_are_named_used_again_and_end_with_a_dropped_reader() {
     assert!(futures_util::poll!(&mut third).is_pending());
     drop(two);
     let mut third = third.await.unwrap();
-    assert_eq!(rest(&mut one).await.unwrap().len(), 5_000);
-    assert_eq!(rest(&mut third).await.unwrap().len(), 5_000);
-    while world.sql.value(sessions).await.split(' ').count() > 2 {}
+    assert_eq!(read_remaining(&mut one).await.unwrap().len(), 5_000);
+    assert_eq!(read_remaining(&mut third).await.unwrap().len(), 5_000);
+    while harness.sql.value(sessions).await.split(' ').count() > 2 {}
 }
 
 #[tokio::test]
@@ -242,14 +246,14 @@ async fn rows_flow_with_flat_memory_and_a_row_above_the_limit_is_refused() {
         assert!(said.contains("ok. 1 passed"), "{output:?}");
         return;
     }
-    let mut world = World::of(&[
+    let mut harness = Harness::of(&[
         "CREATE TABLE t (id int, v text)",
         "ALTER TABLE t ALTER v SET STORAGE EXTERNAL",
         "INSERT INTO t SELECT i, repeat('x', 500000) FROM generate_series(1, 400) i",
         "CREATE PUBLICATION p FOR TABLE t WITH (publish = 'insert')",
     ])
     .await;
-    let replica = world.replica(ReplicaKind::Source).await;
+    let replica = harness.replica(ReplicaKind::Source).await;
     let t = table(&replica, "t").await;
     assert!(t.has_toast && t.byte_count > 200_000_000, "{t:?}");
     let mut reader = replica.open(whole(&t)).await.unwrap();
@@ -266,16 +270,16 @@ async fn rows_flow_with_flat_memory_and_a_row_above_the_limit_is_refused() {
     assert!(bytes > 200_000_000);
     let grown = resident_bytes().saturating_sub(first.unwrap());
     assert!(grown < 100 << 20, "{grown} bytes more");
-    world
+    harness
         .run(&["INSERT INTO t VALUES (401, repeat('x', 1100000))"])
         .await;
     let error = read(&replica, whole(&t)).await.unwrap_err();
     assert!(matches!(error, ReadError::RowUnreadable { .. }), "{error}");
-    world
+    harness
         .run(&["INSERT INTO t VALUES (402, repeat('x', 5000000))"])
         .await;
     let error = read(&replica, whole(&t)).await.unwrap_err();
-    assert_eq!(error.explanation().code, "PGC-E34", "{error}");
+    assert_eq!(error.error_code().code, "PGC-E34", "{error}");
 }
 
 fn resident_bytes() -> usize {

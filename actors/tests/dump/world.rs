@@ -21,19 +21,19 @@ use pgcapture_engine::{
     dump::{DumpId, Extent, PageRange},
     lsn::Lsn,
 };
-use pgcapture_harness::{PATIENCE, Server, ServerSetup, until_within};
+use pgcapture_harness::{Server, ServerSetup, TIMEOUT, until_within};
 use pgcapture_proto::pgcapture::{Change, Field, Message, field::Value, message::Type};
 use prost::Message as _;
 
 use crate::support::server::{Address as _, Sql as _};
 
-pub(crate) struct World {
+pub(crate) struct Harness {
     pub(crate) sql: Connection,
     pub(crate) standby: Option<Server>,
     pub(crate) source: Server,
 }
 
-impl World {
+impl Harness {
     /// Starts a source and runs `statements` on it.
     pub(crate) async fn of(statements: &[&str]) -> Self {
         Self::with_settings(&[], statements).await
@@ -45,13 +45,13 @@ impl World {
 
     pub(crate) async fn with_server(setup: ServerSetup, statements: &[&str]) -> Self {
         let source = setup.start().await.unwrap();
-        let mut world = Self {
+        let mut harness = Self {
             sql: source.connect("postgres").await,
             standby: None,
             source,
         };
-        world.run(statements).await;
-        world
+        harness.run(statements).await;
+        harness
     }
 
     /// Starts a source and a standby, runs `statements` and waits until the standby has replayed
@@ -64,13 +64,13 @@ impl World {
         settings: &[(&str, &str)],
         statements: &[&str],
     ) -> Self {
-        let mut world = Self::with_settings(&[("wal_keep_size", "256MB")], &[]).await;
+        let mut harness = Self::with_settings(&[("wal_keep_size", "256MB")], &[]).await;
         // Use PostgreSQL's default, under which replay can conflict with a query.
         let settings = [&[("hot_standby_feedback", "off")], settings].concat();
-        world.standby = Some(world.source.standby_with(&settings).await.unwrap());
-        world.run(statements).await;
-        world.catch_up().await;
-        world
+        harness.standby = Some(harness.source.standby_with(&settings).await.unwrap());
+        harness.run(statements).await;
+        harness.catch_up().await;
+        harness
     }
 
     pub(crate) async fn run(&mut self, statements: &[&str]) {
@@ -117,9 +117,9 @@ impl World {
             binary: true,
             connections_max: 2,
             limits: ReadLimits {
-                behind_max: PATIENCE,
-                snapshot_max: PATIENCE,
-                lock_max: PATIENCE,
+                catch_up_timeout: TIMEOUT,
+                snapshot_timeout: TIMEOUT,
+                lock_timeout: TIMEOUT,
                 row_bytes_max: 1 << 20,
                 ..ReadLimits::default()
             },
@@ -167,12 +167,12 @@ impl World {
     }
 
     /// Returns a dump source with short timeouts, for reads that must time out. On a busy machine
-    /// other reads can time out too: see [`read_again`].
-    pub(crate) async fn impatient(&mut self, kind: ReplicaKind) -> Replica {
+    /// other reads can time out too: see [`read_with_retry`].
+    pub(crate) async fn with_short_timeouts(&mut self, kind: ReplicaKind) -> Replica {
         let mut options = self.options(kind).await;
-        options.limits.behind_max = Duration::from_millis(300);
-        options.limits.snapshot_max = Duration::from_millis(700);
-        options.limits.lock_max = Duration::from_millis(300);
+        options.limits.catch_up_timeout = Duration::from_millis(300);
+        options.limits.snapshot_timeout = Duration::from_millis(700);
+        options.limits.lock_timeout = Duration::from_millis(300);
         Replica::new(options)
     }
 }
@@ -220,7 +220,7 @@ pub(crate) fn changes_in(batch: &RowBatch) -> Vec<Change> {
     batch.rows.iter().map(change).collect()
 }
 
-pub(crate) async fn rest(reader: &mut RangeReader) -> Result<Vec<Change>, ReadError> {
+pub(crate) async fn read_remaining(reader: &mut RangeReader) -> Result<Vec<Change>, ReadError> {
     let mut changes = Vec::new();
     while let Some(batch) = reader.next().await? {
         assert!(batch.rows.len() <= 1_024);
@@ -252,8 +252,8 @@ pub(crate) async fn read(
     let by_steps = read_once(replica, in_steps(request)).await;
     match (&by_copy, &by_steps) {
         (Err(one), Err(other)) => {
-            assert_eq!(one.explanation().code, other.explanation().code, "{other}");
-            assert_eq!(one.remedy(), other.remedy());
+            assert_eq!(one.error_code().code, other.error_code().code, "{other}");
+            assert_eq!(one.retry_policy(), other.retry_policy());
         }
         (one, other) => assert!(one.as_ref().ok() == other.as_ref().ok(), "{other:?}"),
     }
@@ -262,19 +262,19 @@ pub(crate) async fn read(
 
 /// Reads from a dump source with short timeouts. Retries on a timeout and panics on any other
 /// error.
-pub(crate) async fn read_again(replica: &Replica, request: &RangeRequest) -> Vec<Change> {
+pub(crate) async fn read_with_retry(replica: &Replica, request: &RangeRequest) -> Vec<Change> {
     let attempt = async || match read_once(replica, request.clone()).await {
-        Err(error) if matches!(error.explanation().code, "PGC-E30" | "PGC-E32") => {
+        Err(error) if matches!(error.error_code().code, "PGC-E30" | "PGC-E32") => {
             Err(error.to_string())
         }
         rows => Ok(rows.unwrap()),
     };
-    until_within("rows", PATIENCE, attempt).await.unwrap()
+    until_within("rows", TIMEOUT, attempt).await.unwrap()
 }
 
 async fn read_once(replica: &Replica, request: RangeRequest) -> Result<Vec<Change>, ReadError> {
     let mut reader = replica.open(request).await?;
-    rest(&mut reader).await
+    read_remaining(&mut reader).await
 }
 
 /// Decodes an `int4` field.

@@ -4,11 +4,11 @@ use pgcapture_actors::postgres::{
     catalog,
     dump::{Replica, ReplicaKind},
 };
-use pgcapture_engine::decode::{transcode::Transcoder, value_format::AskedForm};
+use pgcapture_engine::decode::{transcode::Transcoder, value_format::RequestedFormat};
 use pgcapture_proto::pgcapture::{Change, field};
 use prost::Message as _;
 
-use super::world::{World, names, numbers, pages, plan, read, table, whole};
+use super::world::{Harness, names, numbers, pages, plan, read, table, whole};
 use crate::support::server::{V15, V18};
 
 /// Tables and rows of every kind. Every table has a column `touched`.
@@ -82,32 +82,36 @@ const TABLES: &[(&str, usize)] = &[
     ("\"leaf C\"", 1),
 ];
 
-async fn zoo(world: &mut World, publication: &str) {
-    world.run(ZOO).await;
+async fn zoo(harness: &mut Harness, publication: &str) {
+    harness.run(ZOO).await;
     // Since PostgreSQL 18, a replica identity must not contain an unpublished generated column.
     let has_key = |table| ["columns", "chosen"].contains(&table);
     let without_key = TABLES.iter().filter(|(table, _)| !has_key(*table));
     for (table, _) in without_key {
         let sql = format!("ALTER TABLE {table} REPLICA IDENTITY FULL");
-        world.run(&[&sql]).await;
+        harness.run(&[&sql]).await;
     }
-    world
+    harness
         .run(&["ALTER TABLE root REPLICA IDENTITY FULL", publication])
         .await;
-    catalog::create_slot(&mut world.sql, "s").await.unwrap();
+    catalog::create_slot(&mut harness.sql, "s").await.unwrap();
 }
 
 /// Runs a no-op update on every row and returns the slot's changes without their old rows.
-async fn streamed(world: &mut World, binary: bool, transcoder: Option<Transcoder>) -> Vec<Change> {
+async fn streamed(
+    harness: &mut Harness,
+    binary: bool,
+    transcoder: Option<Transcoder>,
+) -> Vec<Change> {
     for (table, _) in TABLES {
         let sql = format!("UPDATE ONLY {table} SET touched = touched");
-        world.run(&[&sql]).await;
+        harness.run(&[&sql]).await;
     }
     let without_old = |(_, change)| Change {
         old: Vec::new(),
         ..change
     };
-    let changes = world.changes(binary, transcoder).await;
+    let changes = harness.changes(binary, transcoder).await;
     changes.into_iter().map(without_old).collect()
 }
 
@@ -143,21 +147,21 @@ fn assert_same(dumped: &[Change], streamed: &[Change]) {
 }
 
 async fn agrees(publication: &str, binary: bool) -> Vec<Change> {
-    let mut world = World::with_settings(&[("wal_keep_size", "256MB")], &[]).await;
-    agree(&mut world, publication, binary).await
+    let mut harness = Harness::with_settings(&[("wal_keep_size", "256MB")], &[]).await;
+    agree(&mut harness, publication, binary).await
 }
 
-async fn agree(world: &mut World, publication: &str, binary: bool) -> Vec<Change> {
-    zoo(world, publication).await;
-    let standby = world.source.standby().await.unwrap();
-    world.standby = Some(standby);
-    let mut options = world.options(ReplicaKind::Source).await;
+async fn agree(harness: &mut Harness, publication: &str, binary: bool) -> Vec<Change> {
+    zoo(harness, publication).await;
+    let standby = harness.source.standby().await.unwrap();
+    harness.standby = Some(standby);
+    let mut options = harness.options(ReplicaKind::Source).await;
     options.binary = binary;
     let from_source = dumped(&Replica::new(options)).await;
-    let mut options = world.options(ReplicaKind::Standby).await;
+    let mut options = harness.options(ReplicaKind::Standby).await;
     options.binary = binary;
     let from_standby = dumped(&Replica::new(options)).await;
-    let streamed = streamed(world, binary, None).await;
+    let streamed = streamed(harness, binary, None).await;
     assert_same(&from_source, &streamed);
     assert_same(&from_standby, &streamed);
     from_source
@@ -201,29 +205,29 @@ async fn rows_are_those_of_the_stream_in_text_form() {
 
 /// Columns whose types have a binary form only if PostgreSQL sends one: geometric types, network
 /// types, arrays and the like.
-const RARE: &[&str] = &[
+const UNCOMMON_TYPE_COLUMNS: &[&str] = &[
     "d", "e", "f", "g", "h", "l", "m", "n", "p", "q", "r", "s", "t", "u", "v", "w", "x", "y", "z",
     "aa", "ac", "ah", "am", "at", "au", "av", "aw", "ax",
 ];
 
 #[tokio::test]
 async fn a_stream_of_texts_has_the_binary_form_of_common_types() {
-    let mut world = World::of(&[]).await;
-    zoo(&mut world, "CREATE PUBLICATION p FOR ALL TABLES").await;
-    let binary = streamed(&mut world, true, None).await;
-    let form = AskedForm {
+    let mut harness = Harness::of(&[]).await;
+    zoo(&mut harness, "CREATE PUBLICATION p FOR ALL TABLES").await;
+    let binary = streamed(&mut harness, true, None).await;
+    let form = RequestedFormat {
         is_binary: false,
         is_converted: true,
     };
-    let transcoder = world.sql.transcoder(form).await.unwrap();
-    let texts = streamed(&mut world, false, transcoder).await;
+    let transcoder = harness.sql.transcoder(form).await.unwrap();
+    let texts = streamed(&mut harness, false, transcoder).await;
     // The second read returns the changes of both rounds of updates.
     assert_eq!(texts.len(), binary.len() * 2);
     for (binary, text) in binary.iter().zip(&texts) {
         for (binary, text) in binary.new.iter().zip(&text.new) {
             let is_text = matches!(text.value, Some(field::Value::Text(_)));
             assert!(
-                binary == text || is_text && RARE.contains(&&*text.name),
+                binary == text || is_text && UNCOMMON_TYPE_COLUMNS.contains(&&*text.name),
                 "{binary:?} {text:?}"
             );
         }
@@ -233,21 +237,21 @@ async fn a_stream_of_texts_has_the_binary_form_of_common_types() {
 /// Generated columns appear in the stream and in the dump only if the publication includes them.
 #[tokio::test]
 async fn generated_columns_are_dumped_where_they_are_published_on_each_major() {
-    let mut world = World::with_settings(&[("wal_keep_size", "256MB")], &[]).await;
-    let can_publish = world.sql.server_version() >= V18;
+    let mut harness = Harness::with_settings(&[("wal_keep_size", "256MB")], &[]).await;
+    let can_publish = harness.sql.server_version() >= V18;
     let publication = if can_publish {
         "CREATE PUBLICATION p FOR ALL TABLES WITH (publish_generated_columns = stored)"
     } else {
         "CREATE PUBLICATION p FOR ALL TABLES"
     };
-    let rows = agree(&mut world, publication, true).await;
+    let rows = agree(&mut harness, publication, true).await;
     let has_made = rows.iter().any(|row| names(row).contains(&"made"));
     assert_eq!(has_made, can_publish);
 }
 
 #[tokio::test]
 async fn column_lists_and_row_filters_are_those_of_the_publication_on_each_major() {
-    let mut world = World::of(&[
+    let mut harness = Harness::of(&[
         "CREATE SCHEMA other",
         "CREATE TABLE other.t (secret text, id int PRIMARY KEY, \"Ab c\" text, more int)",
         "INSERT INTO other.t VALUES ('s', 1, 'x', 1), ('s', 2, 'y', NULL), ('s', 3, 'x', 3)",
@@ -257,7 +261,7 @@ async fn column_lists_and_row_filters_are_those_of_the_publication_on_each_major
         "INSERT INTO root SELECT i, 1 FROM generate_series(1, 9) i",
     ])
     .await;
-    let has_lists = world.sql.server_version() >= V15;
+    let has_lists = harness.sql.server_version() >= V15;
     // PostgreSQL 14 publishes only whole tables, so expect every row and every column, in the
     // root's column order.
     let (tables, columns, ids, leaf_ids): (_, &[&str], &[i32], &[i32]) = if has_lists {
@@ -274,8 +278,8 @@ async fn column_lists_and_row_filters_are_those_of_the_publication_on_each_major
     };
     let options = "publish = 'insert', publish_via_partition_root";
     let publication = format!("CREATE PUBLICATION p FOR TABLE {tables} WITH ({options})");
-    world.run(&[&publication]).await;
-    let replica = world.replica(ReplicaKind::Source).await;
+    harness.run(&[&publication]).await;
+    let replica = harness.replica(ReplicaKind::Source).await;
     let rows = read(&replica, whole(&table(&replica, "other.t").await))
         .await
         .unwrap();

@@ -9,12 +9,12 @@ use futures_util::StreamExt as _;
 use pgcapture_actors::{
     cursors::NoCursors,
     dump::{
-        GivenUp, ROW_BATCHES_WAITING_MAX, RowBatch, RowEvent,
-        scripted::{Ended, Script, script},
+        GiveUpReason, ROW_BATCHES_WAITING_MAX, RowBatch, RowEvent,
+        scripted::{RangeOutcome, Script, script},
     },
     gateway::{
-        Deliveries, GatewayHandle, GatewayLimits, RequestError, RequestSource, Requested,
-        ResolveError, Resolved, UriResolver,
+        Deliveries, GatewayHandle, GatewayLimits, RequestError, RequestSource, ResolveError,
+        Resolved, SessionRequest, UriResolver,
     },
     log::{
         ChangeLog as _, LogWriter,
@@ -44,10 +44,10 @@ const SLACK: Duration = Duration::from_millis(500);
 const BATCH_ROWS: usize = 100;
 
 #[derive(Debug)]
-struct Shop(Arc<MemoryLog>);
+struct ShopResolver(Arc<MemoryLog>);
 
 #[async_trait]
-impl UriResolver for Shop {
+impl UriResolver for ShopResolver {
     async fn resolve(&self, _: &str) -> Result<Resolved, ResolveError> {
         let log: Arc<MemoryLog> = Arc::clone(&self.0);
         Ok(Resolved {
@@ -58,43 +58,43 @@ impl UriResolver for Shop {
 }
 
 /// A consumer's request stream.
-struct Requests(mpsc::Receiver<Result<Ack, Requested>>);
+struct Requests(mpsc::Receiver<Result<Ack, SessionRequest>>);
 
 #[async_trait]
 impl RequestSource for Requests {
-    async fn next(&mut self, acks: &mut Vec<Ack>) -> Result<Requested, RequestError> {
+    async fn next(&mut self, acks: &mut Vec<Ack>) -> Result<SessionRequest, RequestError> {
         Ok(match self.0.recv().await {
             Some(Ok(ack)) => {
                 acks.push(ack);
-                Requested::Acks
+                SessionRequest::Acks
             }
             Some(Err(requested)) => requested,
-            None => Requested::End,
+            None => SessionRequest::End,
         })
     }
 }
 
 struct Consumer {
-    requests: mpsc::Sender<Result<Ack, Requested>>,
+    requests: mpsc::Sender<Result<Ack, SessionRequest>>,
     deliveries: Deliveries,
     /// Messages that were received but not yet returned by `next`.
-    rest: Vec<CaptureMessage>,
+    buffered: Vec<CaptureMessage>,
 }
 
 impl Consumer {
     /// Returns the next message. The paused clock advances until it arrives.
     async fn next(&mut self) -> CaptureMessage {
-        while self.rest.is_empty() {
+        while self.buffered.is_empty() {
             let chunk = self.deliveries.next().await.unwrap().unwrap();
             let mut bytes = &chunk.bytes[..];
             while let [0, a, b, c, d, after @ ..] = bytes {
                 let length = u32::from_be_bytes([*a, *b, *c, *d]) as usize;
-                self.rest
+                self.buffered
                     .push(CaptureMessage::decode(&after[..length]).unwrap());
                 bytes = &after[length..];
             }
         }
-        self.rest.remove(0)
+        self.buffered.remove(0)
     }
 
     /// Returns the LSN of the next message, which must be a change and not a dumped row.
@@ -119,36 +119,36 @@ impl Consumer {
 }
 
 /// A gateway whose range source is controlled by the test.
-struct World {
+struct Harness {
     gateway: GatewayHandle,
     writer: Box<dyn LogWriter>,
     script: Script,
 }
 
-impl World {
+impl Harness {
     /// Schedules one range and publishes a change at LSN 10.
     async fn new() -> Self {
-        Self::wanting(DumpOptions::DEFAULT_PARALLEL).await
+        Self::with_parallel(DumpOptions::DEFAULT_PARALLEL).await
     }
 
     /// Like `new`, for a dump that reads `parallel` ranges concurrently.
-    async fn wanting(parallel: u32) -> Self {
+    async fn with_parallel(parallel: u32) -> Self {
         let log = MemoryLog::new(MemoryLogOptions::default());
         let mut script = script();
         script.parallel = parallel;
         script.schedule(&shop());
         let ranges = Arc::clone(&script.ranges);
-        let resolver = Arc::new(Shop(Arc::clone(&log)));
+        let resolver = Arc::new(ShopResolver(Arc::clone(&log)));
         let limits = GatewayLimits::default();
         let gateway = GatewayHandle::start(resolver, Arc::new(NoCursors), ranges, limits);
         let writer = log.open_writer(Epoch(1)).await.unwrap();
-        let mut world = Self {
+        let mut harness = Self {
             gateway,
             writer,
             script,
         };
-        world.publish(10).await;
-        world
+        harness.publish(10).await;
+        harness
     }
 
     /// Appends a transaction with a single change.
@@ -179,12 +179,15 @@ impl World {
             }),
         };
         let (requests, queue) = mpsc::channel(1_000);
-        requests.send(Err(Requested::Init(init))).await.unwrap();
+        requests
+            .send(Err(SessionRequest::Init(init)))
+            .await
+            .unwrap();
         let deliveries = self.gateway.capture(Box::new(Requests(queue))).await;
         Consumer {
             requests,
             deliveries: deliveries.unwrap(),
-            rest: Vec::new(),
+            buffered: Vec::new(),
         }
     }
 
@@ -205,11 +208,11 @@ impl World {
     }
 
     /// Waits until the range is abandoned. Returns the reason and the time since `since`.
-    async fn given_up(&mut self, since: Instant) -> (GivenUp, Duration) {
+    async fn wait_abandoned(&mut self, since: Instant) -> (GiveUpReason, Duration) {
         match self.script.ended().await.unwrap() {
-            Ended::GivenUp(_, reason) => (reason, since.elapsed()),
-            Ended::Finished(number, _) => panic!("{number} was finished"),
-            Ended::Read(number) => panic!("{number} was read elsewhere"),
+            RangeOutcome::GivenUp(_, reason) => (reason, since.elapsed()),
+            RangeOutcome::Finished(number, _) => panic!("{number} was finished"),
+            RangeOutcome::Read(number) => panic!("{number} was read elsewhere"),
         }
     }
 }
@@ -249,20 +252,20 @@ const EARLIEST: (&str, &str) = ("Start", "earliest");
 #[test]
 fn a_lone_consumer_that_takes_nothing_loses_its_range_in_time() {
     run(async {
-        let mut world = World::new().await;
-        let mut consumer = world.join(&[EARLIEST]).await;
+        let mut harness = Harness::new().await;
+        let mut consumer = harness.join(&[EARLIEST]).await;
         assert_eq!(consumer.change_at().await, 10);
-        let sender = world.open(11).await;
+        let sender = harness.open(11).await;
         let since = Instant::now();
         let sending = async {
             // Send until the receiver is dropped.
             while sender.send(rows(100_000)).await.is_ok() {}
         };
-        let ((reason, took), ()) = tokio::join!(world.given_up(since), sending);
-        assert!(matches!(reason, GivenUp::Stalled), "{reason:?}");
+        let ((reason, took), ()) = tokio::join!(harness.wait_abandoned(since), sending);
+        assert!(matches!(reason, GiveUpReason::Stalled), "{reason:?}");
         assert_about(took, STALL_ALONE_MAX);
         // The consumer receives the rows that were in flight, then the changes.
-        world.publish(20).await;
+        harness.publish(20).await;
         let mut lsn = 0;
         while lsn == 0 {
             lsn = consumer.next().await.checkpoint.unwrap().lsn;
@@ -274,10 +277,10 @@ fn a_lone_consumer_that_takes_nothing_loses_its_range_in_time() {
 #[test]
 fn a_lone_consumer_that_takes_and_answers_slowly_keeps_its_range() {
     run(async {
-        let mut world = World::new().await;
-        let mut consumer = world.join(&[EARLIEST]).await;
+        let mut harness = Harness::new().await;
+        let mut consumer = harness.join(&[EARLIEST]).await;
         assert_eq!(consumer.change_at().await, 10);
-        let sender = world.open(11).await;
+        let sender = harness.open(11).await;
         sender.send(rows(1)).await.unwrap();
         sender.send(RowEvent::End).await.unwrap();
         // Acknowledge only at the end, long after the stall timeout of a shared subscription.
@@ -292,37 +295,42 @@ fn a_lone_consumer_that_takes_and_answers_slowly_keeps_its_range() {
             };
             consumer.requests.send(Ok(ack)).await.unwrap();
         }
-        let ended = world.script.ended().await.unwrap();
-        assert!(matches!(ended, Ended::Finished(1, delivered) if delivered.row_count == 100));
+        let ended = harness.script.ended().await.unwrap();
+        assert!(
+            matches!(ended, RangeOutcome::Finished(1, delivered) if delivered.row_count == 100)
+        );
     });
 }
 
 #[test]
 fn a_consumer_that_waits_for_a_silent_reader_keeps_its_range() {
     run(async {
-        let mut world = World::new().await;
-        let mut consumer = world.join(&[EARLIEST]).await;
+        let mut harness = Harness::new().await;
+        let mut consumer = harness.join(&[EARLIEST]).await;
         assert_eq!(consumer.change_at().await, 10);
-        let _other = world.join(&[]).await;
-        world.until_joined(2).await;
-        let sender = world.open(11).await;
+        let _other = harness.join(&[]).await;
+        harness.until_joined(2).await;
+        let sender = harness.open(11).await;
         // Simulates a sweep that finds no rows.
         let end = async {
             tokio::time::sleep(STALL_ALONE_MAX * 3).await;
             sender.send(RowEvent::End).await.unwrap();
         };
-        let (ended, ()) = tokio::join!(world.script.ended(), end);
-        assert!(matches!(ended, Some(Ended::Finished(1, _))), "{ended:?}");
+        let (ended, ()) = tokio::join!(harness.script.ended(), end);
+        assert!(
+            matches!(ended, Some(RangeOutcome::Finished(1, _))),
+            "{ended:?}"
+        );
     });
 }
 
 #[test]
 fn beside_another_a_consumer_that_answers_nothing_loses_its_range_sooner() {
     run(async {
-        let mut world = World::new().await;
-        let mut silent = world.join(&[EARLIEST]).await;
+        let mut harness = Harness::new().await;
+        let mut silent = harness.join(&[EARLIEST]).await;
         assert_eq!(silent.change_at().await, 10);
-        let sender = world.open(11).await;
+        let sender = harness.open(11).await;
         sender.send(rows(1)).await.unwrap();
         sender.send(RowEvent::End).await.unwrap();
         for _ in 1..BATCH_ROWS {
@@ -330,13 +338,13 @@ fn beside_another_a_consumer_that_answers_nothing_loses_its_range_sooner() {
         }
         silent.row(false).await;
         let since = Instant::now();
-        let mut other = world.join(&[]).await;
-        world.until_joined(2).await;
+        let mut other = harness.join(&[]).await;
+        harness.until_joined(2).await;
         // The first session was already waiting for a change. On its own stream the change follows
         // the rows.
-        world.publish(20).await;
+        harness.publish(20).await;
         assert_eq!(silent.change_at().await, 20);
-        world.publish(30).await;
+        harness.publish(30).await;
         // Any session with capacity can get this change, but only after the rows are acknowledged
         // or abandoned.
         let change = async {
@@ -346,8 +354,8 @@ fn beside_another_a_consumer_that_answers_nothing_loses_its_range_sooner() {
             };
             (lsn, since.elapsed())
         };
-        let ((reason, took), (lsn, held)) = tokio::join!(world.given_up(since), change);
-        assert!(matches!(reason, GivenUp::Stalled), "{reason:?}");
+        let ((reason, took), (lsn, held)) = tokio::join!(harness.wait_abandoned(since), change);
+        assert!(matches!(reason, GiveUpReason::Stalled), "{reason:?}");
         assert_about(took, STALL_MAX);
         assert_about(held, STALL_MAX);
         assert_eq!(lsn, 30);
@@ -357,10 +365,10 @@ fn beside_another_a_consumer_that_answers_nothing_loses_its_range_sooner() {
 #[test]
 fn a_session_with_a_time_out_loses_rows_that_it_leaves_unanswered() {
     run(async {
-        let mut world = World::new().await;
-        let mut consumer = world.join(&[EARLIEST, ("AckTimeout", "20s")]).await;
+        let mut harness = Harness::new().await;
+        let mut consumer = harness.join(&[EARLIEST, ("AckTimeout", "20s")]).await;
         assert_eq!(consumer.change_at().await, 10);
-        let sender = world.open(11).await;
+        let sender = harness.open(11).await;
         let since = Instant::now();
         sender.send(rows(1)).await.unwrap();
         sender.send(RowEvent::End).await.unwrap();
@@ -368,8 +376,8 @@ fn a_session_with_a_time_out_loses_rows_that_it_leaves_unanswered() {
             consumer.row(true).await;
         }
         consumer.row(false).await;
-        let (reason, took) = world.given_up(since).await;
-        assert!(matches!(reason, GivenUp::Stalled), "{reason:?}");
+        let (reason, took) = harness.wait_abandoned(since).await;
+        assert!(matches!(reason, GiveUpReason::Stalled), "{reason:?}");
         // The timeout is checked four times per period.
         let range = Duration::from_secs(20)..Duration::from_secs(26);
         assert!(range.contains(&took), "{took:?}");
@@ -379,22 +387,22 @@ fn a_session_with_a_time_out_loses_rows_that_it_leaves_unanswered() {
 #[test]
 fn changes_wait_for_a_range_to_be_opened_only_so_long() {
     run(async {
-        let mut world = World::new().await;
-        let mut consumer = world.join(&[EARLIEST]).await;
+        let mut harness = Harness::new().await;
+        let mut consumer = harness.join(&[EARLIEST]).await;
         assert_eq!(consumer.change_at().await, 10);
-        let mut opening = world.script.opening().await.unwrap();
+        let mut opening = harness.script.opening().await.unwrap();
         assert_eq!(opening.at_least, Lsn(11));
-        world.publish(20).await;
+        harness.publish(20).await;
         let since = Instant::now();
         let change = async { (consumer.change_at().await, since.elapsed()) };
-        let ((reason, took), (lsn, waited)) = tokio::join!(world.given_up(since), change);
-        assert!(matches!(reason, GivenUp::TooOld), "{reason:?}");
+        let ((reason, took), (lsn, waited)) = tokio::join!(harness.wait_abandoned(since), change);
+        assert!(matches!(reason, GiveUpReason::TooOld), "{reason:?}");
         assert_about(took, HOLD_MAX);
         assert_about(waited, HOLD_MAX);
         assert_eq!(lsn, 20);
         // The task that opens the range is notified of the cancellation.
         opening.cancelled().await;
-        world.publish(30).await;
+        harness.publish(30).await;
         assert_eq!(consumer.change_at().await, 30);
         assert!(
             since.elapsed() < HOLD_MAX + SLACK,
@@ -406,17 +414,17 @@ fn changes_wait_for_a_range_to_be_opened_only_so_long() {
 #[test]
 fn a_range_waits_for_the_changes_before_it_only_so_long() {
     run(async {
-        let mut world = World::new().await;
-        let mut consumer = world.join(&[EARLIEST]).await;
+        let mut harness = Harness::new().await;
+        let mut consumer = harness.join(&[EARLIEST]).await;
         assert_eq!(consumer.change_at().await, 10);
         // The change log never reaches this LSN.
         let since = Instant::now();
-        let sender = world.open(1_000).await;
-        let (reason, took) = world.given_up(since).await;
-        assert!(matches!(reason, GivenUp::Stalled), "{reason:?}");
+        let sender = harness.open(1_000).await;
+        let (reason, took) = harness.wait_abandoned(since).await;
+        assert!(matches!(reason, GiveUpReason::Stalled), "{reason:?}");
         assert_about(took, WAIT_MAX);
         sender.closed().await;
-        world.publish(20).await;
+        harness.publish(20).await;
         assert_eq!(consumer.change_at().await, 20);
     });
 }
@@ -425,17 +433,17 @@ fn a_range_waits_for_the_changes_before_it_only_so_long() {
 fn as_many_ranges_are_read_as_the_dump_wants_and_a_stuck_consumer_stops_them_all() {
     const RANGES: usize = 6;
     run(async {
-        let mut world = World::wanting(4).await;
+        let mut harness = Harness::with_parallel(4).await;
         for _ in 1..RANGES {
-            world.script.schedule(&shop());
+            harness.script.schedule(&shop());
         }
-        let mut consumer = world.join(&[EARLIEST]).await;
+        let mut consumer = harness.join(&[EARLIEST]).await;
         assert_eq!(consumer.change_at().await, 10);
         let mut readers = Vec::new();
         for _ in 0..4 {
-            readers.push(world.open(11).await);
+            readers.push(harness.open(11).await);
         }
-        let fifth = tokio::time::timeout(SLACK, world.script.opening()).await;
+        let fifth = tokio::time::timeout(SLACK, harness.script.opening()).await;
         assert!(fifth.is_err(), "more are open than are wanted");
         // The consumer reads nothing, so each range can buffer only a bounded number of batches.
         for reader in &readers[1..] {
@@ -448,7 +456,7 @@ fn as_many_ranges_are_read_as_the_dump_wants_and_a_stuck_consumer_stops_them_all
         for index in 0..RANGES {
             let reader = match readers.get(index) {
                 Some(reader) => reader.clone(),
-                None => world.open(11).await,
+                None => harness.open(11).await,
             };
             let mut batches = ROW_BATCHES_WAITING_MAX;
             if !(1..4).contains(&index) {
@@ -460,13 +468,13 @@ fn as_many_ranges_are_read_as_the_dump_wants_and_a_stuck_consumer_stops_them_all
                     consumer.row(true).await;
                 }
             };
-            let (told, ()) = tokio::join!(reader.send(RowEvent::End), taking);
-            told.unwrap();
-            let told = match world.script.ended().await.unwrap() {
-                Ended::Finished(ticket, delivered) => (ticket, delivered.row_count),
-                other @ (Ended::GivenUp(..) | Ended::Read(_)) => panic!("{other:?}"),
+            let (reported, ()) = tokio::join!(reader.send(RowEvent::End), taking);
+            reported.unwrap();
+            let reported = match harness.script.ended().await.unwrap() {
+                RangeOutcome::Finished(ticket, delivered) => (ticket, delivered.row_count),
+                other @ (RangeOutcome::GivenUp(..) | RangeOutcome::Read(_)) => panic!("{other:?}"),
             };
-            assert_eq!(told, (index as u64 + 1, (batches * BATCH_ROWS) as u64));
+            assert_eq!(reported, (index as u64 + 1, (batches * BATCH_ROWS) as u64));
         }
     });
 }

@@ -10,9 +10,9 @@ use pgcapture_actors::{
     dump::NoRanges,
     gateway::{
         CaptureError, Deliveries, EndReason, GatewayHandle, GatewayLimits, RequestError,
-        RequestSource, Requested, ResolveError, Resolved, UriResolver,
+        RequestSource, ResolveError, Resolved, SessionRequest, UriResolver,
     },
-    log::routed::{Place, RoutedLog},
+    log::routed::{RouteState, RoutedLog},
     supervise::{TaskKind, spawn},
 };
 use pgcapture_engine::delivery::ledger::Ack;
@@ -25,14 +25,14 @@ use tokio::{
 use super::paused::{run, shop};
 
 /// Longer than any failover, but shorter than a client is expected to wait.
-const SILENT_MAX: Duration = Duration::from_secs(15);
+const RESPONSE_TIMEOUT: Duration = Duration::from_secs(15);
 
 /// A store that has a committed position for every subscription and signals each load.
 #[derive(Debug, Default)]
-struct Loaded(Arc<Notify>);
+struct NotifyingCursorStore(Arc<Notify>);
 
 #[async_trait]
-impl CursorStore for Loaded {
+impl CursorStore for NotifyingCursorStore {
     async fn load(&self, _: &SubscriptionId) -> Result<Option<Cursor>, CursorError> {
         self.0.notify_one();
         Ok(Some(Cursor::default()))
@@ -56,15 +56,15 @@ impl CursorStore for Loaded {
 
 /// Resolves every URI to a change log that no node hosts.
 #[derive(Debug)]
-struct Lost {
+struct UnavailableLog {
     log: Arc<RoutedLog>,
-    _place: watch::Sender<Place>,
+    _place: watch::Sender<RouteState>,
 }
 
-impl Lost {
+impl UnavailableLog {
     fn new() -> Self {
         let reason = "no node runs the source".to_owned();
-        let (tell, place) = watch::channel(Place::Nowhere { reason });
+        let (tell, place) = watch::channel(RouteState::Unavailable { reason });
         let keeper = spawn(TaskKind::LogRoute, "shop", std::future::pending());
         Self {
             log: RoutedLog::start("shop", place, keeper, None),
@@ -74,7 +74,7 @@ impl Lost {
 }
 
 #[async_trait]
-impl UriResolver for Lost {
+impl UriResolver for UnavailableLog {
     async fn resolve(&self, _: &str) -> Result<Resolved, ResolveError> {
         let log: Arc<RoutedLog> = Arc::clone(&self.log);
         Ok(Resolved {
@@ -85,13 +85,13 @@ impl UriResolver for Lost {
 }
 
 /// A request stream that sends only the init request for `shop`.
-struct Asks(Option<CaptureInit>);
+struct InitOnly(Option<CaptureInit>);
 
 #[async_trait]
-impl RequestSource for Asks {
-    async fn next(&mut self, _: &mut Vec<Ack>) -> Result<Requested, RequestError> {
+impl RequestSource for InitOnly {
+    async fn next(&mut self, _: &mut Vec<Ack>) -> Result<SessionRequest, RequestError> {
         match self.0.take() {
-            Some(init) => Ok(Requested::Init(init)),
+            Some(init) => Ok(SessionRequest::Init(init)),
             None => std::future::pending().await,
         }
     }
@@ -99,15 +99,15 @@ impl RequestSource for Asks {
 
 /// Starts a gateway and a session that waits for the change log.
 async fn opening() -> (GatewayHandle, Deliveries) {
-    let cursors = Loaded::default();
+    let cursors = NotifyingCursorStore::default();
     let loaded = Arc::clone(&cursors.0);
-    let (resolver, limits) = (Arc::new(Lost::new()), GatewayLimits::default());
+    let (resolver, limits) = (Arc::new(UnavailableLog::new()), GatewayLimits::default());
     let gateway = GatewayHandle::start(resolver, Arc::new(cursors), Arc::new(NoRanges), limits);
     let init = CaptureInit {
         uri: "shop".to_owned(),
         parameters: None,
     };
-    let asks = Box::new(Asks(Some(init)));
+    let asks = Box::new(InitOnly(Some(init)));
     let deliveries = gateway.capture(asks).await.unwrap();
     loaded.notified().await;
     (gateway, deliveries)
@@ -121,10 +121,14 @@ async fn end(mut deliveries: Deliveries) -> CaptureError {
 fn who_waits_for_a_log_that_is_nowhere_is_told_to_come_again() {
     run(async {
         let (_gateway, deliveries) = opening().await;
-        let began = Instant::now();
+        let started = Instant::now();
         let error = end(deliveries).await;
-        assert_eq!(error.explanation().code, "PGC-G10", "{error}");
-        assert!(began.elapsed() < SILENT_MAX, "{:?}", began.elapsed());
+        assert_eq!(error.error_code().code, "PGC-G10", "{error}");
+        assert!(
+            started.elapsed() < RESPONSE_TIMEOUT,
+            "{:?}",
+            started.elapsed()
+        );
     });
 }
 
@@ -132,9 +136,9 @@ fn who_waits_for_a_log_that_is_nowhere_is_told_to_come_again() {
 fn a_node_that_stops_does_not_wait_for_sessions_that_open() {
     run(async {
         let (gateway, deliveries) = opening().await;
-        let began = Instant::now();
+        let started = Instant::now();
         gateway.drain().await.unwrap();
-        assert!(began.elapsed() < Duration::from_secs(1));
+        assert!(started.elapsed() < Duration::from_secs(1));
         let error = end(deliveries).await;
         assert!(
             matches!(error, CaptureError::Ended(EndReason::Draining)),

@@ -11,13 +11,13 @@ use pgcapture_engine::checkpoint::Epoch;
 use tokio::sync::watch;
 
 #[derive(Debug)]
-pub(crate) struct Apart {
+pub(crate) struct SplitLog {
     pub(crate) written: Arc<dyn ChangeLog>,
     pub(crate) read: Arc<dyn ChangeLog>,
 }
 
 #[async_trait]
-impl ChangeLog for Apart {
+impl ChangeLog for SplitLog {
     async fn open_writer(&self, epoch: Epoch) -> Result<Box<dyn LogWriter>, LogError> {
         self.written.open_writer(epoch).await
     }

@@ -87,16 +87,16 @@ pub(crate) async fn flush_returns_the_tail_of_what_was_accepted(log: Log) {
 
 pub(crate) async fn an_older_epoch_is_refused(log: Log) {
     log.open_writer(Epoch(5)).await.unwrap();
-    let refused = log.open_writer(Epoch(4)).await.err();
+    let rejected = log.open_writer(Epoch(4)).await.err();
     assert!(
         matches!(
-            refused,
+            rejected,
             Some(LogError::Fenced {
                 asked: Epoch(4),
                 held: Epoch(5)
             })
         ),
-        "{refused:?}"
+        "{rejected:?}"
     );
     assert_eq!(log.tail().borrow().epoch, Epoch(5));
 }
@@ -105,16 +105,16 @@ pub(crate) async fn a_newer_epoch_fences_the_writer_before(log: Log) {
     let mut old = log.open_writer(Epoch(1)).await.unwrap();
     append_all(&mut old, 1..=1, 1).await;
     let mut new = log.open_writer(Epoch(2)).await.unwrap();
-    let refused = old.append(transaction(2, 1)).await;
+    let rejected = old.append(transaction(2, 1)).await;
     assert!(
         matches!(
-            refused,
+            rejected,
             Err(LogError::Fenced {
                 asked: Epoch(1),
                 held: Epoch(2)
             })
         ),
-        "{refused:?}"
+        "{rejected:?}"
     );
     assert!(matches!(old.flush().await, Err(LogError::Fenced { .. })));
     append_all(&mut new, 2..=2, 1).await;
@@ -124,10 +124,10 @@ pub(crate) async fn a_newer_epoch_fences_the_writer_before(log: Log) {
 pub(crate) async fn the_same_epoch_opened_again_fences_the_writer_before(log: Log) {
     let mut old = log.open_writer(Epoch(1)).await.unwrap();
     let mut new = log.open_writer(Epoch(1)).await.unwrap();
-    let refused = old.append(transaction(1, 1)).await;
+    let rejected = old.append(transaction(1, 1)).await;
     assert!(
-        matches!(refused, Err(LogError::Fenced { .. })),
-        "{refused:?}"
+        matches!(rejected, Err(LogError::Fenced { .. })),
+        "{rejected:?}"
     );
     append_all(&mut new, 1..=1, 1).await;
 }
@@ -137,10 +137,10 @@ pub(crate) async fn a_batch_that_does_not_follow_is_refused(log: Log) {
     append_all(&mut writer, [5], 1).await;
     for number in [5, 4] {
         let mut writer = log.open_writer(Epoch(1)).await.unwrap();
-        let refused = writer.append(transaction(number, 1)).await;
+        let rejected = writer.append(transaction(number, 1)).await;
         assert!(
-            matches!(refused, Err(LogError::OutOfOrder { last, .. }) if last == Checkpoint::new(commit_lsn(5), 2)),
-            "{refused:?}"
+            matches!(rejected, Err(LogError::OutOfOrder { last, .. }) if last == Checkpoint::new(commit_lsn(5), 2)),
+            "{rejected:?}"
         );
     }
     let mut writer = log.open_writer(Epoch(1)).await.unwrap();
@@ -292,16 +292,19 @@ pub(crate) async fn readers_of_a_log_started_anew_are_told_or_go_on(log: Log) {
     let mut ahead = log.open_reader(ahead).await.unwrap();
     assert_eq!(ahead.try_next().await.unwrap(), None);
     let waiting = at_the_tail.next();
-    let (told, _) = tokio::join!(waiting, writer.reset(before(50)));
-    assert!(matches!(told, Err(LogError::Removed { .. })), "{told:?}");
+    let (reported, _) = tokio::join!(waiting, writer.reset(before(50)));
+    assert!(
+        matches!(reported, Err(LogError::Removed { .. })),
+        "{reported:?}"
+    );
     // The reader may still return batches that it had already read, and then gets the error.
-    let told = loop {
+    let reported = loop {
         match behind.next().await {
             Ok(_) => {}
             Err(error) => break error,
         }
     };
-    assert!(matches!(told, LogError::Removed { .. }), "{told:?}");
+    assert!(matches!(reported, LogError::Removed { .. }), "{reported:?}");
     assert_eq!(ahead.try_next().await.unwrap(), None);
 
     // If the reset skips no entries, a reader at the tail misses nothing and continues.
@@ -327,35 +330,35 @@ pub(crate) async fn readers_of_a_log_started_anew_are_told_or_go_on(log: Log) {
             let first = batch.span.map(|(first, _)| first);
             assert_eq!(first, Some(Checkpoint::new(commit_lsn(52), 1)));
         }
-        Err(told) => assert!(matches!(told, LogError::Removed { .. }), "{told:?}"),
+        Err(reported) => assert!(matches!(reported, LogError::Removed { .. }), "{reported:?}"),
     }
 }
 
 pub(crate) async fn a_log_is_started_anew_only_ahead_and_by_its_writer(log: Log) {
     let mut old = log.open_writer(Epoch(1)).await.unwrap();
     append_all(&mut old, 1..=30, 1).await;
-    let refused = old.reset(before(30)).await;
+    let rejected = old.reset(before(30)).await;
     assert!(
-        matches!(refused, Err(LogError::OutOfOrder { .. })),
-        "{refused:?}"
+        matches!(rejected, Err(LogError::OutOfOrder { .. })),
+        "{rejected:?}"
     );
     let mut new = log.open_writer(Epoch(2)).await.unwrap();
-    let refused = old.reset(before(50)).await;
+    let rejected = old.reset(before(50)).await;
     assert!(
-        matches!(refused, Err(LogError::Fenced { .. })),
-        "{refused:?}"
+        matches!(rejected, Err(LogError::Fenced { .. })),
+        "{rejected:?}"
     );
-    let refused = new.append(transaction(30, 1)).await;
+    let rejected = new.append(transaction(30, 1)).await;
     assert!(
-        matches!(refused, Err(LogError::OutOfOrder { .. })),
-        "{refused:?}"
+        matches!(rejected, Err(LogError::OutOfOrder { .. })),
+        "{rejected:?}"
     );
     let mut new = log.open_writer(Epoch(2)).await.unwrap();
     assert_eq!(new.reset(before(50)).await.unwrap().epoch, Epoch(2));
-    let refused = new.append(transaction(49, 1)).await;
+    let rejected = new.append(transaction(49, 1)).await;
     assert!(
-        matches!(refused, Err(LogError::OutOfOrder { .. })),
-        "{refused:?}"
+        matches!(rejected, Err(LogError::OutOfOrder { .. })),
+        "{rejected:?}"
     );
     let mut new = log.open_writer(Epoch(2)).await.unwrap();
     append_all(&mut new, 50..=50, 1).await;

@@ -84,19 +84,19 @@ async fn what_was_durable_survives_kill_nine() {
     let mut random = StdRng::seed_from_u64(seed);
     let mut verified = 0;
     for round in 1..=ROUNDS {
-        let told = run_and_kill(directory.path(), random.random_range(0..60));
-        let why = format!("round {round} of seed {seed}, told {told}");
+        let reported = run_and_kill(directory.path(), random.random_range(0..60));
+        let why = format!("round {round} of seed {seed}, told {reported}");
 
-        let began = Instant::now();
+        let started = Instant::now();
         let log = open(directory.path()).unwrap_or_else(|error| panic!("{why}: {error}"));
         assert!(
-            began.elapsed().as_secs() < 30,
+            started.elapsed().as_secs() < 30,
             "{why}: recovery took {:?}",
-            began.elapsed()
+            started.elapsed()
         );
         let tail = *log.tail().borrow();
         let newest = number_of(tail.last);
-        assert!(newest >= told, "{why}: only {newest} is there");
+        assert!(newest >= reported, "{why}: only {newest} is there");
         assert_eq!(tail.epoch, Epoch(u64::from(round)), "{why}");
         // Check all new transactions and a few that were already verified.
         let from = verified.max(1_u64).saturating_sub(20).max(1);
@@ -129,13 +129,13 @@ fn expected(from: u64, to: u64) -> Vec<Checkpoint> {
 fn run_and_kill(directory: &Path, lines: usize) -> u64 {
     let mut child = start_writer(module_path!(), directory);
     let mut output = BufReader::new(child.stdout.take().unwrap());
-    let mut told = 0;
+    let mut reported = 0;
     let mut seen = 0;
     let mut line = String::new();
     // The test runner prints its own lines before the first report.
     while seen <= lines && output.read_line(&mut line).unwrap() > 0 {
         if let Some(number) = durable(&line) {
-            told = number;
+            reported = number;
             seen += 1;
             if seen == 1 {
                 let error = open(directory).unwrap_err();
@@ -150,7 +150,7 @@ fn run_and_kill(directory: &Path, lines: usize) -> u64 {
     output.read_to_string(&mut rest).unwrap();
     // The last line may be truncated.
     let whole = rest.rsplit_once('\n').map_or("", |(whole, _)| whole);
-    whole.lines().filter_map(durable).fold(told, u64::max)
+    whole.lines().filter_map(durable).fold(reported, u64::max)
 }
 
 /// Parses `durable 7`, which may follow output of the test runner on the same line.

@@ -104,7 +104,7 @@ fn flip(file: &Path, place: u64) {
 
 /// Asserts that the log opens with the first `kept` transactions, accepts more, and still has all
 /// of them after reopening.
-async fn is_whole_up_to(directory: &Path, kept: u64, what: &str) {
+async fn assert_intact_up_to(directory: &Path, kept: u64, what: &str) {
     let log = open(directory).unwrap_or_else(|error| panic!("{what}: {error}"));
     assert_eq!(
         read(&*log, Start::Earliest).await,
@@ -128,7 +128,7 @@ async fn is_whole_up_to(directory: &Path, kept: u64, what: &str) {
     assert_eq!(log.tail().borrow().epoch, Epoch(2));
 }
 
-fn is_corrupt_at(directory: &Path, place: u64, what: &str) {
+fn assert_corrupt_at(directory: &Path, place: u64, what: &str) {
     match open(directory) {
         Err(LogError::Corrupt { offset, .. }) => assert_eq!(offset, place, "{what}"),
         Err(other) => panic!("{what}: {other}"),
@@ -144,9 +144,9 @@ async fn a_write_cut_at_any_byte_leaves_the_blocks_before_it() {
     for cut in header.chain((start..end).step_by(97)).chain([end - 1]) {
         let copy = copy_of(original.path());
         writable(&last_segment(copy.path())).set_len(cut).unwrap();
-        is_whole_up_to(copy.path(), WRITTEN - 1, &format!("cut at {cut}")).await;
+        assert_intact_up_to(copy.path(), WRITTEN - 1, &format!("cut at {cut}")).await;
     }
-    is_whole_up_to(original.path(), WRITTEN, "cut nowhere").await;
+    assert_intact_up_to(original.path(), WRITTEN, "cut nowhere").await;
 }
 
 #[tokio::test]
@@ -158,7 +158,7 @@ async fn any_damage_in_the_last_unattested_block_cuts_it() {
     for place in (start..start + 96).step_by(4).chain([start + 96, end - 1]) {
         let copy = copy_of(original.path());
         flip(&last_segment(copy.path()), place);
-        is_whole_up_to(copy.path(), WRITTEN - 1, &format!("flip at {place}")).await;
+        assert_intact_up_to(copy.path(), WRITTEN - 1, &format!("flip at {place}")).await;
     }
 }
 
@@ -173,7 +173,7 @@ async fn damage_below_a_later_block_is_corruption() {
         {
             let copy = copy_of(original.path());
             flip(&last_segment(copy.path()), place);
-            is_corrupt_at(copy.path(), places[block], &format!("flip at {place}"));
+            assert_corrupt_at(copy.path(), places[block], &format!("flip at {place}"));
         }
     }
 }
@@ -186,13 +186,13 @@ async fn damage_below_the_mark_of_a_log_at_rest_is_corruption() {
     for place in [start, start + 12, start + 96, end - 1] {
         let copy = copy_of(original.path());
         flip(&last_segment(copy.path()), place);
-        is_corrupt_at(copy.path(), start, &format!("flip at {place}"));
+        assert_corrupt_at(copy.path(), start, &format!("flip at {place}"));
     }
     for cut in [HEADER_PAGE_BYTES, start, start + 50, end - 1] {
         let copy = copy_of(original.path());
         writable(&last_segment(copy.path())).set_len(cut).unwrap();
         let place = places.iter().rfind(|place| **place <= cut).unwrap();
-        is_corrupt_at(copy.path(), *place, &format!("cut at {cut}"));
+        assert_corrupt_at(copy.path(), *place, &format!("cut at {cut}"));
     }
 }
 
@@ -313,7 +313,7 @@ async fn a_missing_or_shortened_segment_is_seen_at_once() {
     let short = &segments(directory.path())[1];
     let length = short.metadata().unwrap().len();
     writable(short).set_len(length - 1).unwrap();
-    is_corrupt_at(directory.path(), length - 1, "one byte short");
+    assert_corrupt_at(directory.path(), length - 1, "one byte short");
 }
 
 fn copy_of(directory: &Path) -> TempDir {

@@ -32,7 +32,7 @@ use super::rows::{
     append_all, checkpoints, commit_lsn, commit_time, push_transaction, read, read_durable,
     transaction,
 };
-use crate::support::wait::{soon, watch_for};
+use crate::support::wait::{watch_for, with_timeout};
 
 /// A small dedicated filesystem for one log.
 struct Mounted {
@@ -44,7 +44,7 @@ struct Mounted {
 impl Mounted {
     fn new(size: &str) -> Self {
         let folder = tempfile::tempdir().unwrap();
-        let disk = Disk::over(folder.path(), size).unwrap();
+        let disk = Disk::mount(folder.path(), size).unwrap();
         Self { disk, folder }
     }
 
@@ -106,7 +106,7 @@ async fn a_full_disk_blocks_and_the_log_goes_on_when_there_is_space() {
 
     mounted.disk.empty().unwrap();
     watch_for(log.health(), |health| *health == LogHealth::Writable).await;
-    soon("the writing", writing.join()).await.unwrap();
+    with_timeout("the writing", writing.join()).await.unwrap();
     assert_eq!(
         read_durable(&mut reader).await,
         checkpoints(numbers + 1..=1_000, 5)
@@ -137,7 +137,7 @@ async fn a_log_closed_on_a_full_disk_keeps_what_was_durable() {
     });
     watch_for(log.health(), is_blocked).await;
     log.close().await;
-    let error = soon("the writing", writing.join()).await.unwrap();
+    let error = with_timeout("the writing", writing.join()).await.unwrap();
     assert!(matches!(error, LogError::Closed { .. }), "{error}");
     let tail = *log.tail().borrow();
     drop(log);
@@ -159,7 +159,7 @@ async fn a_log_with_a_size_limit_never_fills_its_disk() {
     };
     let log = EmbeddedLog::open(mounted.log_directory(), options).unwrap();
     let mut writer = log.open_writer(Epoch(1)).await.unwrap();
-    soon("the writing", append_all(&mut writer, 1..=5_000, 5)).await;
+    with_timeout("the writing", append_all(&mut writer, 1..=5_000, 5)).await;
     let extent = log.extent();
     assert!(extent.bytes <= 640 << 10, "{extent:?}");
     assert_eq!(*log.health().borrow(), LogHealth::Writable);
@@ -167,10 +167,10 @@ async fn a_log_with_a_size_limit_never_fills_its_disk() {
 
 /// Reports that all consumers have processed everything up to this transaction number.
 #[derive(Debug, Default)]
-struct UpTo(AtomicU64);
+struct ConsumedUpTo(AtomicU64);
 
-impl Consumers for UpTo {
-    fn done_with(&self, _: &str) -> Option<Checkpoint> {
+impl Consumers for ConsumedUpTo {
+    fn consumed_through(&self, _: &str) -> Option<Checkpoint> {
         Some(Checkpoint::new(
             commit_lsn(self.0.load(Ordering::SeqCst)),
             u32::MAX,
@@ -181,18 +181,18 @@ impl Consumers for UpTo {
 #[tokio::test]
 async fn a_disk_smaller_than_the_retention_keeps_what_a_consumer_lacks_and_no_more() {
     let mounted = Mounted::new("2m");
-    let consumers = Arc::new(UpTo::default());
+    let consumers = Arc::new(ConsumedUpTo::default());
     let options = EmbeddedLogOptions {
-        consumers: Arc::<UpTo>::clone(&consumers),
+        consumers: Arc::<ConsumedUpTo>::clone(&consumers),
         ..options()
     };
     let log = EmbeddedLog::open(mounted.log_directory(), options).unwrap();
     let mut writer = log.open_writer(Epoch(1)).await.unwrap();
     // These transactions exceed the disk's capacity.
     consumers.0.store(2_000, Ordering::SeqCst);
-    soon("the writing", append_all(&mut writer, 1..=2_000, 5)).await;
+    with_timeout("the writing", append_all(&mut writer, 1..=2_000, 5)).await;
     assert_eq!(*log.health().borrow(), LogHealth::Writable);
-    assert!(log.is_short());
+    assert!(log.is_low_on_space());
     assert!(log.extent().earliest.unwrap().lsn > commit_lsn(1));
     // Entries that a consumer still needs are not removed. The writer blocks instead.
     let mut writing = spawn(TaskKind::Tool, "writing", async move {
@@ -201,7 +201,7 @@ async fn a_disk_smaller_than_the_retention_keeps_what_a_consumer_lacks_and_no_mo
     watch_for(log.health(), is_blocked).await;
     assert!(log.extent().earliest.unwrap().lsn <= commit_lsn(2_001));
     consumers.0.store(5_000, Ordering::SeqCst);
-    soon("the writing", writing.join()).await.unwrap();
+    with_timeout("the writing", writing.join()).await.unwrap();
     watch_for(log.health(), |health| *health == LogHealth::Writable).await;
 }
 
@@ -217,14 +217,17 @@ async fn an_epoch_waits_for_space_and_fences_all_the_same() {
         async move { log.open_writer(Epoch(2)).await.map(drop) }
     });
     watch_for(log.health(), is_blocked).await;
-    let refused = old.append(transaction(4, 5)).await;
+    let rejected = old.append(transaction(4, 5)).await;
     assert!(
-        matches!(refused, Err(LogError::Fenced { .. })),
-        "{refused:?}"
+        matches!(rejected, Err(LogError::Fenced { .. })),
+        "{rejected:?}"
     );
     assert_eq!(log.tail().borrow().epoch, Epoch(1), "not durable yet");
     mounted.disk.empty().unwrap();
-    soon("the opening", opening.join()).await.unwrap().unwrap();
+    with_timeout("the opening", opening.join())
+        .await
+        .unwrap()
+        .unwrap();
     assert_eq!(log.tail().borrow().epoch, Epoch(2));
     log.close().await;
     drop(log);
@@ -341,7 +344,7 @@ async fn a_write_that_fails_ends_the_log_and_loses_nothing_durable() {
     let durable = log.tail().borrow().last.unwrap().lsn.0 / 100;
     let mut last = 20;
     let end = loop {
-        match soon("a batch", reader.next()).await {
+        match with_timeout("a batch", reader.next()).await {
             Ok(batch) => last = batch.span.unwrap().1.lsn.0 / 100,
             Err(error) => break error,
         }

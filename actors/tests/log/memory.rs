@@ -43,9 +43,9 @@ async fn retention_removes_the_oldest_and_tells_readers() {
     let mut writer = log.open_writer(Epoch(1)).await.unwrap();
     let mut overtaken = log.open_reader(Start::Earliest).await.unwrap();
     append_all(&mut writer, 1..=10, 1).await;
-    let floor = Checkpoint::new(commit_lsn(5), 2);
+    let low_watermark = Checkpoint::new(commit_lsn(5), 2);
     assert_eq!(
-        read(&*log, Start::After(floor)).await,
+        read(&*log, Start::After(low_watermark)).await,
         checkpoints(6..=10, 1)
     );
     let missing = Start::After(Checkpoint::new(commit_lsn(5), 1));
@@ -73,10 +73,10 @@ async fn a_failed_log_loses_what_was_accepted_only() {
     log.hold();
     writer.append(transaction(2, 1)).await.unwrap();
     log.fail("the test says so");
-    let refused = writer.append(transaction(3, 1)).await;
+    let rejected = writer.append(transaction(3, 1)).await;
     assert!(
-        matches!(refused, Err(LogError::Closed { .. })),
-        "{refused:?}"
+        matches!(rejected, Err(LogError::Closed { .. })),
+        "{rejected:?}"
     );
     assert!(matches!(writer.flush().await, Err(LogError::Closed { .. })));
     assert_eq!(read(&*log, Start::Earliest).await, checkpoints([1], 1));

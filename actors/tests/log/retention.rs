@@ -110,7 +110,9 @@ async fn size_removes_whole_segments_and_the_start_tells_so() {
             Start::AtTime(commit_time(first - 1)),
         ] {
             match log.open_reader(start).await.map(drop) {
-                Err(LogError::Removed { earliest: told, .. }) => assert_eq!(told, earliest),
+                Err(LogError::Removed {
+                    earliest: reported, ..
+                }) => assert_eq!(reported, earliest),
                 other => panic!("{start:?}: {other:?}"),
             }
         }

@@ -7,7 +7,7 @@ use pgcapture_actors::{
     log::{
         ChangeLog as _, LogError, LogHealth, LogReader, LogWriter, Start,
         memory::{MemoryLog, MemoryLogOptions},
-        routed::{Place, RoutedLog, Site},
+        routed::{RouteState, RoutedLog, Site},
     },
     supervise::{TaskKind, spawn},
 };
@@ -18,28 +18,28 @@ use pgcapture_engine::{
 use tokio::sync::watch;
 
 use super::{
-    apart::Apart,
+    apart::SplitLog,
     checks::{self, Log},
     rows::{append_all, checkpoints, collect, commit_lsn, commit_time, transaction},
 };
 use crate::support::wait::watch_for;
 
-fn routed() -> Option<(Log, World)> {
+fn routed() -> Option<(Log, Harness)> {
     let written = memory();
-    let world = World::at(&written, 1, true);
-    let read = Arc::<RoutedLog>::clone(&world.routed);
-    Some((Arc::new(Apart { written, read }), world))
+    let harness = Harness::at(&written, 1, true);
+    let read = Arc::<RoutedLog>::clone(&harness.routed);
+    Some((Arc::new(SplitLog { written, read }), harness))
 }
 
 checks::contract!(contract, routed());
 
 /// A routed log and the channel that sets its location.
-struct World {
+struct Harness {
     routed: Arc<RoutedLog>,
-    place: watch::Sender<Place>,
+    place: watch::Sender<RouteState>,
 }
 
-impl World {
+impl Harness {
     fn at(log: &Arc<MemoryLog>, epoch: u64, is_here: bool) -> Self {
         let (place, places) = watch::channel(site(log, epoch, is_here));
         let keeper = spawn(TaskKind::Tool, "keeper", std::future::pending());
@@ -53,17 +53,17 @@ impl World {
         self.place.send_replace(site(log, epoch, is_here));
     }
 
-    fn nowhere(&self) {
+    fn make_unavailable(&self) {
         let reason = "nobody runs it".to_owned();
-        self.place.send_replace(Place::Nowhere { reason });
+        self.place.send_replace(RouteState::Unavailable { reason });
     }
 }
 
-fn site(log: &Arc<MemoryLog>, epoch: u64, is_here: bool) -> Place {
-    Place::At(Site {
+fn site(log: &Arc<MemoryLog>, epoch: u64, is_local: bool) -> RouteState {
+    RouteState::At(Site {
         log: Arc::<MemoryLog>::clone(log),
         epoch: Epoch(epoch),
-        is_here,
+        is_local,
     })
 }
 
@@ -96,14 +96,14 @@ async fn read_until(reader: &mut Box<dyn LogReader>, seen: &mut Vec<Checkpoint>,
 #[tokio::test]
 async fn a_reader_goes_on_at_the_new_place_with_what_it_has_not_returned() {
     let (first, _writer) = filled(3, 1).await;
-    let world = World::at(&first, 1, true);
-    let mut reader = world.routed.open_reader(Start::Earliest).await.unwrap();
+    let harness = Harness::at(&first, 1, true);
+    let mut reader = harness.routed.open_reader(Start::Earliest).await.unwrap();
     let mut seen = Vec::new();
     read_until(&mut reader, &mut seen, checkpoints(1..=3, 3).len()).await;
     // The new owner decodes again from the second transaction.
     let second = memory();
     let mut writer = writer(&second, 2).await;
-    world.move_to(&second, 2, false);
+    harness.move_to(&second, 2, false);
     append_all(&mut writer, 2..=3, 3).await;
     assert!(reader.next().now_or_never().is_none(), "nothing new");
     append_all(&mut writer, 4..=5, 3).await;
@@ -112,7 +112,7 @@ async fn a_reader_goes_on_at_the_new_place_with_what_it_has_not_returned() {
     // Move the log back to this node.
     let third = memory();
     let mut writer = self::writer(&third, 3).await;
-    world.move_to(&third, 3, true);
+    harness.move_to(&third, 3, true);
     append_all(&mut writer, 5..=7, 3).await;
     read_until(&mut reader, &mut seen, checkpoints(1..=7, 3).len()).await;
     assert_eq!(seen, checkpoints(1..=7, 3));
@@ -134,15 +134,15 @@ async fn a_move_in_the_middle_of_a_transaction_neither_repeats_nor_skips() {
     old.append(half.finish(commit_lsn(1), commit_time(1)))
         .await
         .unwrap();
-    let world = World::at(&first, 1, false);
-    let mut reader = world.routed.open_reader(Start::Earliest).await.unwrap();
+    let harness = Harness::at(&first, 1, false);
+    let mut reader = harness.routed.open_reader(Start::Earliest).await.unwrap();
     let mut seen = Vec::new();
     next(&mut reader, &mut seen).await;
     assert_eq!(seen.last(), Some(&middle));
     let mut new = writer(&second, 2).await;
     new.append(whole).await.unwrap();
     new.flush().await.unwrap();
-    world.move_to(&second, 2, false);
+    harness.move_to(&second, 2, false);
     read_until(&mut reader, &mut seen, checkpoints([1], 9).len()).await;
     assert_eq!(seen, checkpoints([1], 9));
 }
@@ -150,31 +150,31 @@ async fn a_move_in_the_middle_of_a_transaction_neither_repeats_nor_skips() {
 #[tokio::test(start_paused = true)]
 async fn while_the_log_is_nowhere_readers_wait_and_its_health_says_why() {
     let (first, _writer) = filled(2, 1).await;
-    let world = World::at(&first, 1, false);
-    let mut reader = world.routed.open_reader(Start::Latest).await.unwrap();
-    world.nowhere();
+    let harness = Harness::at(&first, 1, false);
+    let mut reader = harness.routed.open_reader(Start::Latest).await.unwrap();
+    harness.make_unavailable();
     let is_blocked = |health: &LogHealth| matches!(health, LogHealth::Blocked { .. });
-    let blocked = watch_for(world.routed.health(), is_blocked).await;
+    let blocked = watch_for(harness.routed.health(), is_blocked).await;
     assert!(format!("{blocked:?}").contains("PGC-L09: nobody runs it"));
     assert!(reader.next().now_or_never().is_none());
-    let tail = *world.routed.tail().borrow();
+    let tail = *harness.routed.tail().borrow();
     assert_eq!(tail.last, first.extent().tail.last, "what is known stays");
-    assert_eq!(world.routed.extent().tail.last, tail.last);
+    assert_eq!(harness.routed.extent().tail.last, tail.last);
     let (second, _writer) = filled(4, 2).await;
-    world.move_to(&second, 2, true);
+    harness.move_to(&second, 2, true);
     let mut seen = Vec::new();
     read_until(&mut reader, &mut seen, checkpoints(3..=4, 3).len()).await;
     assert_eq!(seen, checkpoints(3..=4, 3));
     let writable = |health: &LogHealth| *health == LogHealth::Writable;
-    watch_for(world.routed.health(), writable).await;
+    watch_for(harness.routed.health(), writable).await;
 }
 
 #[tokio::test(start_paused = true)]
 async fn what_was_shown_as_the_end_comes_before_nothing_is_reported() {
     let (first, _writer) = filled(3, 1).await;
-    let world = World::at(&first, 1, false);
-    world.routed.ready(Duration::from_secs(1)).await.unwrap();
-    let mut reader = world
+    let harness = Harness::at(&first, 1, false);
+    harness.routed.ready(Duration::from_secs(1)).await.unwrap();
+    let mut reader = harness
         .routed
         .open_reader(Start::After(Checkpoint::new(commit_lsn(1), 9)))
         .await
@@ -182,7 +182,7 @@ async fn what_was_shown_as_the_end_comes_before_nothing_is_reported() {
     let second = memory();
     let mut writer = writer(&second, 2).await;
     append_all(&mut writer, 1..=2, 3).await;
-    world.move_to(&second, 2, false);
+    harness.move_to(&second, 2, false);
     // Whichever location serves the entries, the reader must not return `None` before the third
     // transaction.
     let mut seen = Vec::new();
@@ -199,33 +199,35 @@ async fn what_was_shown_as_the_end_comes_before_nothing_is_reported() {
         }
     );
     assert_eq!(read, checkpoints(2..=3, 3));
-    let shown = world.routed.tail().borrow().last;
+    let shown = harness.routed.tail().borrow().last;
     assert_eq!(shown, first.extent().tail.last, "the end never goes back");
 }
 
 #[tokio::test(start_paused = true)]
 async fn removed_is_told_with_the_earliest_entry() {
     let (first, _writer) = filled(2, 1).await;
-    let world = World::at(&first, 1, false);
-    let mut reader = world.routed.open_reader(Start::Earliest).await.unwrap();
+    let harness = Harness::at(&first, 1, false);
+    let mut reader = harness.routed.open_reader(Start::Earliest).await.unwrap();
     let mut seen = Vec::new();
     read_until(&mut reader, &mut seen, checkpoints(1..=2, 3).len()).await;
     let (second, mut writer) = filled(6, 2).await;
     second.retain(2);
     // The new agent has not opened the log yet, so removals from an earlier epoch must not produce
     // an error.
-    world.move_to(&second, 3, false);
+    harness.move_to(&second, 3, false);
     assert!(reader.next().now_or_never().is_none());
     drop(second.open_writer(Epoch(3)).await.unwrap());
     let earliest = Checkpoint::new(commit_lsn(5), 0);
     match reader.next().await {
-        Err(LogError::Removed { earliest: told, .. }) => assert_eq!(told, earliest),
+        Err(LogError::Removed {
+            earliest: reported, ..
+        }) => assert_eq!(reported, earliest),
         other => panic!("{other:?}"),
     }
     assert!(writer.flush().await.is_err(), "it was fenced");
     // A reader that starts right before the earliest entry misses nothing.
     let before = pgcapture_engine::delivery::ledger::before(earliest);
-    let mut reader = world
+    let mut reader = harness
         .routed
         .open_reader(Start::After(before))
         .await
@@ -238,13 +240,13 @@ async fn removed_is_told_with_the_earliest_entry() {
 #[tokio::test(start_paused = true)]
 async fn a_log_that_is_closed_is_found_again_when_it_is_opened_anew() {
     let (first, _writer) = filled(2, 1).await;
-    let world = World::at(&first, 1, true);
-    let mut reader = world.routed.open_reader(Start::Latest).await.unwrap();
+    let harness = Harness::at(&first, 1, true);
+    let mut reader = harness.routed.open_reader(Start::Latest).await.unwrap();
     first.fail("reset");
     let (second, _writer) = filled(3, 1).await;
     let (batch, ()) = tokio::join!(reader.next(), async {
         tokio::task::yield_now().await;
-        world.move_to(&second, 1, true);
+        harness.move_to(&second, 1, true);
     });
     let mut seen = Vec::new();
     collect(&batch.unwrap(), &mut seen);
@@ -254,43 +256,43 @@ async fn a_log_that_is_closed_is_found_again_when_it_is_opened_anew() {
 #[tokio::test(start_paused = true)]
 async fn a_source_that_was_removed_ends_its_readers() {
     let (first, _writer) = filled(1, 1).await;
-    let world = World::at(&first, 1, true);
-    let mut reader = world.routed.open_reader(Start::Latest).await.unwrap();
-    world.place.send_replace(Place::Gone);
+    let harness = Harness::at(&first, 1, true);
+    let mut reader = harness.routed.open_reader(Start::Latest).await.unwrap();
+    harness.place.send_replace(RouteState::Removed);
     let ended = reader.next().await;
     assert!(matches!(ended, Err(LogError::Closed { .. })), "{ended:?}");
-    let mut health = world.routed.health();
+    let mut health = harness.routed.health();
     let failed = health.wait_for(|health| matches!(health, LogHealth::Failed { .. }));
     drop(failed.await.unwrap());
-    let refused = world.routed.open_writer(Epoch(1)).await;
-    assert!(matches!(refused, Err(LogError::Closed { .. })));
+    let rejected = harness.routed.open_writer(Epoch(1)).await;
+    assert!(matches!(rejected, Err(LogError::Closed { .. })));
     // A later source with the same name is a different source.
     let other = memory();
     let mut writer = writer(&other, 1).await;
     append_all(&mut writer, [1], 0).await;
-    world.move_to(&other, 1, true);
-    world.routed.ready(Duration::from_secs(1)).await.unwrap();
-    assert_eq!(*world.routed.tail().borrow(), other.extent().tail);
+    harness.move_to(&other, 1, true);
+    harness.routed.ready(Duration::from_secs(1)).await.unwrap();
+    assert_eq!(*harness.routed.tail().borrow(), other.extent().tail);
 }
 
 #[tokio::test]
 async fn what_is_asked_for_reaches_the_log_wherever_it_is() {
     let (first, _writer) = filled(1, 1).await;
-    let world = World::at(&first, 1, true);
-    world.routed.ask_progress(Lsn(500));
-    watch_for(first.asked_progress().unwrap(), |at| *at == Lsn(500)).await;
+    let harness = Harness::at(&first, 1, true);
+    harness.routed.request_progress(Lsn(500));
+    watch_for(first.requested_progress().unwrap(), |at| *at == Lsn(500)).await;
     let (second, _writer) = filled(1, 2).await;
-    world.move_to(&second, 2, false);
-    watch_for(second.asked_progress().unwrap(), |at| *at == Lsn(500)).await;
+    harness.move_to(&second, 2, false);
+    watch_for(second.requested_progress().unwrap(), |at| *at == Lsn(500)).await;
 }
 
 #[tokio::test(start_paused = true)]
 async fn a_log_that_was_nowhere_from_the_beginning_says_why() {
     let log = memory();
-    let world = World::at(&log, 1, true);
-    world.nowhere();
-    let reason = world.routed.ready(Duration::from_secs(1)).await;
+    let harness = Harness::at(&log, 1, true);
+    harness.make_unavailable();
+    let reason = harness.routed.ready(Duration::from_secs(1)).await;
     assert_eq!(reason, Err("nobody runs it".to_owned()));
-    world.move_to(&log, 1, true);
-    world.routed.ready(Duration::from_secs(1)).await.unwrap();
+    harness.move_to(&log, 1, true);
+    harness.routed.ready(Duration::from_secs(1)).await.unwrap();
 }

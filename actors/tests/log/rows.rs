@@ -92,10 +92,10 @@ pub(crate) async fn read(log: &dyn ChangeLog, start: Start) -> Vec<Checkpoint> {
 
 /// Asserts that opening a reader at `start` fails with `LogError::Removed`.
 pub(crate) async fn assert_removed(log: &dyn ChangeLog, start: Start) {
-    let refused = log.open_reader(start).await.err();
+    let rejected = log.open_reader(start).await.err();
     assert!(
-        matches!(refused, Some(LogError::Removed { .. })),
-        "{start:?}: {refused:?}"
+        matches!(rejected, Some(LogError::Removed { .. })),
+        "{start:?}: {rejected:?}"
     );
 }
 

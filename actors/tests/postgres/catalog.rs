@@ -6,11 +6,11 @@ use pgcapture_actors::postgres::{
     Config, Connection, PgError, Replication, Secret,
     catalog::{self, PreflightRequest, SourceRequest},
 };
-use pgcapture_engine::tables::coverage::{Why, Wish, judge};
+use pgcapture_engine::tables::coverage::{MissingReason, TableSpec, evaluate};
 use pgcapture_harness::{Server, until};
 
-use super::source::{Source, hand_over, with_password};
-use crate::support::server::{Address as _, Sql as _, V18, connect, refusal};
+use super::source::{Source, chown_to_server, with_password};
+use crate::support::server::{Address as _, Sql as _, V18, connect, connect_error};
 
 fn request(must_exist: bool) -> PreflightRequest {
     PreflightRequest {
@@ -91,7 +91,7 @@ async fn rights_slots_and_walsenders_that_lack_have_their_codes() {
     let mut source = Source::start_with(&settings).await;
     source.run("CREATE ROLE plain LOGIN").await;
     let plain = source.server.config_as("plain", "postgres");
-    let error = refusal(&plain, Replication::Database).await;
+    let error = connect_error(&plain, Replication::Database).await;
     assert_eq!(error.code(), "PGC-S08", "{error}");
     let error = catalog::create_slot(&mut source.sql, "second")
         .await
@@ -104,7 +104,7 @@ async fn rights_slots_and_walsenders_that_lack_have_their_codes() {
         connected.map_err(|error| error.to_string())
     };
     let _first = until("a free walsender", first).await.unwrap();
-    let error = refusal(&config, Replication::Database).await;
+    let error = connect_error(&config, Replication::Database).await;
     assert_eq!(error.code(), "PGC-S11", "{error}");
 }
 
@@ -131,7 +131,7 @@ async fn a_plan_makes_the_publication_before_the_slot_and_leaves_bad_tables_out(
     assert!(plan.statements[0].starts_with("CREATE PUBLICATION \"all\" FOR TABLE"));
     assert!(plan.statements[1].contains("pg_create_logical_replication_slot"));
     let left_out = plan.coverage.missing.iter();
-    let left_out = left_out.filter(|missing| missing.why != Why::NotPublished);
+    let left_out = left_out.filter(|missing| missing.reason != MissingReason::NotPublished);
     let left_out: Vec<_> = left_out.map(|it| it.table.table.as_str()).collect();
     assert_eq!(left_out, ["t", "u"]);
     assert_eq!(plan.coverage.unmatched, ["nowhere.*"]);
@@ -184,13 +184,13 @@ async fn tables_whose_updates_fail_are_found_and_mended_on_each_major() {
     let (publication, all) = catalog::published_tables(&mut source.sql, "p")
         .await
         .unwrap();
-    let found = judge(publication.as_ref(), &Wish::default(), &all);
+    let found = evaluate(publication.as_ref(), &TableSpec::default(), &all);
     let harmed = found
         .captured
         .iter()
-        .map(|it| (it.table.table.as_str(), !it.harmed.is_empty()));
+        .map(|it| (it.table.table.as_str(), !it.write_blocked.is_empty()));
     assert_eq!(harmed.collect::<Vec<_>>(), tables);
-    for (_, help) in found.captured.iter().flat_map(|it| &it.harmed) {
+    for (_, help) in found.captured.iter().flat_map(|it| &it.write_blocked) {
         source.run(help.as_ref().unwrap()).await;
     }
     for (table, _) in tables {
@@ -246,7 +246,7 @@ async fn scram_md5_and_clear_passwords_log_in_over_tls_with_every_mode() {
     let roles = "CREATE ROLE clear LOGIN PASSWORD 'pw'; SET password_encryption = md5; \
                  CREATE ROLE hashed LOGIN PASSWORD 'pw'";
     sql.run(roles).await;
-    let certificate = certify(&server);
+    let certificate = install_certificate(&server);
     sql.run("ALTER SYSTEM SET ssl = on").await;
     sql.run("SELECT pg_reload_conf()").await;
     let password = Secret::new("it's ünïcode");
@@ -281,7 +281,7 @@ async fn scram_md5_and_clear_passwords_log_in_over_tls_with_every_mode() {
         }
     }
     let untrusted = Config::parse(&url("postgres", "sslmode=verify-full")).unwrap();
-    let error = refusal(&untrusted, Replication::Off).await;
+    let error = connect_error(&untrusted, Replication::Off).await;
     assert_eq!(error.code(), "PGC-S04", "{error}");
     let by_address = format!("{}?sslmode=verify-full&{root}", server.url("postgres"));
     let error = Connection::connect(&Config::parse(&by_address).unwrap(), Replication::Off).await;
@@ -290,12 +290,12 @@ async fn scram_md5_and_clear_passwords_log_in_over_tls_with_every_mode() {
     let clear = Config::parse(&clear)
         .unwrap()
         .with_password(Secret::new("pw"));
-    let error = refusal(&clear, Replication::Off).await;
+    let error = connect_error(&clear, Replication::Off).await;
     assert!(matches!(error, PgError::Authentication(_)), "{error}");
 }
 
 /// Installs a certificate for `localhost` on the server and returns its path.
-fn certify(server: &Server) -> String {
+fn install_certificate(server: &Server) -> String {
     let data = server.data();
     let file = data.join("server.crt").display().to_string();
     let request = "req -new -x509 -nodes -days 2 -subj /CN=localhost -newkey rsa:2048 \
@@ -312,15 +312,15 @@ fn certify(server: &Server) -> String {
         "{}",
         String::from_utf8_lossy(&status.stderr)
     );
-    hand_over(server, "server.key");
-    hand_over(server, "server.crt");
+    chown_to_server(server, "server.key");
+    chown_to_server(server, "server.crt");
     file
 }
 
 #[tokio::test]
 async fn the_mark_of_the_tables_changes_with_them_and_with_nothing_else() {
     let mut source = Source::start().await;
-    let mut mark = catalog::tables_mark(&mut source.sql).await.unwrap();
+    let mut mark = catalog::tables_fingerprint(&mut source.sql).await.unwrap();
     let steps = [
         ("CREATE TABLE u (id int NOT NULL)", true),
         ("INSERT INTO u SELECT generate_series(1, 9)", false),
@@ -339,7 +339,7 @@ async fn the_mark_of_the_tables_changes_with_them_and_with_nothing_else() {
     ];
     for (statement, is_change) in steps {
         source.run(statement).await;
-        let now = catalog::tables_mark(&mut source.sql).await.unwrap();
+        let now = catalog::tables_fingerprint(&mut source.sql).await.unwrap();
         assert_eq!(now != mark, is_change, "{statement}");
         mark = now;
     }

@@ -8,7 +8,7 @@ use pgcapture_actors::postgres::{
 use pgcapture_engine::lsn::Lsn;
 
 use super::source::Source;
-use crate::support::server::{Address as _, Sql as _, connect, refusal};
+use crate::support::server::{Address as _, Sql as _, connect, connect_error};
 
 /// Since PostgreSQL 18, a missing publication only causes a warning in the server log. The agent's
 /// monitoring detects it with SQL.
@@ -62,7 +62,7 @@ async fn copied_in_turns(copies: &mut SlotCopies, end: Lsn, chunk: u64) -> (Mess
         let mut next = Some(next);
         while let Some(rows) = reader.receive().await.unwrap() {
             if let Some(mut next) = next.take()
-                && let Some(from) = next.place().await.unwrap().filter(|from| *from < end)
+                && let Some(from) = next.prepare().await.unwrap().filter(|from| *from < end)
             {
                 let upto = Lsn((from.0 + chunk).min(end.0));
                 next.request(upto).await.unwrap();
@@ -70,7 +70,7 @@ async fn copied_in_turns(copies: &mut SlotCopies, end: Lsn, chunk: u64) -> (Mess
             }
             messages.extend(rows.map(|row| (row.lsn, row.payload.to_vec())));
         }
-        copies.turn().unwrap();
+        copies.swap().unwrap();
     }
     (messages, ahead_count)
 }
@@ -270,7 +270,7 @@ async fn without_a_free_slot_it_says_unavailable_and_the_slot_can_be_followed() 
         matches!(error, SlotCopyError::Unavailable { .. }),
         "{error}"
     );
-    assert_eq!(error.explanation().code, "PGC-S30");
+    assert_eq!(error.error_code().code, "PGC-S30");
     source.insert("x").await;
     assert!(!followed(&source, 1).await.is_empty());
 }
@@ -313,6 +313,6 @@ async fn an_error_inside_a_chunk_is_told_and_the_real_slot_stays_on_each_major()
     }
     assert_eq!(source.slot().await.confirmed_flush_lsn, before);
     let config = source.server.config("nowhere");
-    let error = refusal(&config, Replication::Off).await;
+    let error = connect_error(&config, Replication::Off).await;
     assert_eq!(error.code(), "PGC-S05", "{error}");
 }

@@ -16,7 +16,7 @@ use tokio::{
     net::{TcpListener, TcpStream},
 };
 
-use super::source::hand_over;
+use super::source::chown_to_server;
 use crate::support::server::{Address as _, Sql as _, connect};
 
 fn certificate(name: &str) -> PathBuf {
@@ -25,9 +25,9 @@ fn certificate(name: &str) -> PathBuf {
 }
 
 /// Copies a certificate or key fixture into the server's data directory.
-fn give(server: &Server, from: &str, to: &str) {
+fn install_fixture(server: &Server, from: &str, to: &str) {
     fs::copy(certificate(from), server.data().join(to)).unwrap();
-    hand_over(server, to);
+    chown_to_server(server, to);
 }
 
 /// Starts a server that requires TLS, except for the role `plain`.
@@ -42,8 +42,8 @@ async fn server_with_tls() -> Server {
         .unwrap();
     let map = server.data().join("pg_ident.conf");
     fs::write(map, "signed postgres signed\n").unwrap();
-    give(&server, "server.key", "server.key");
-    give(&server, "root.crt", "root.crt");
+    install_fixture(&server, "server.key", "server.key");
+    install_fixture(&server, "root.crt", "root.crt");
     let unix = server.unix_config("postgres");
     let mut sql = connect(&unix).await;
     let statements = [
@@ -63,7 +63,7 @@ async fn server_with_tls() -> Server {
 /// Restarts the server with another certificate.
 async fn present(server: &mut Server, certificate: &str) {
     server.stop(Stop::Fast).await.unwrap();
-    give(server, certificate, "server.crt");
+    install_fixture(server, certificate, "server.crt");
     server.start_again().await.unwrap();
 }
 
@@ -104,7 +104,7 @@ async fn certificates_as_the_manual_makes_them_are_taken_and_checked() {
                     format!("sslmode={mode} sslrootcert={root} ssl_max_protocol_version={version}");
                 let found = log_in(&server, &more).await;
                 let is_right = match &found {
-                    Ok(spoken) => is_trusted && spoken == version,
+                    Ok(versions) => is_trusted && versions == version,
                     Err(error) => !is_trusted && error.code() == "PGC-S04",
                 };
                 assert!(is_right, "{shown}, {more}: {found:?}");
@@ -269,7 +269,7 @@ async fn the_wanted_one_of_several_servers_is_found() {
             }
             (Err(error), Err(reason)) => {
                 assert!(error.to_string().contains(reason), "{address}: {error}");
-                assert_eq!(error.remedy(), pgcapture_actors::postgres::Remedy::Retry);
+                assert_eq!(error.retry_policy(), pgcapture_actors::postgres::RetryPolicy::Retry);
             } (found, _) => panic!("{address}: {found:?}"), } });
     join_all(asked).await;
 }
@@ -329,17 +329,17 @@ async fn what_a_role_has_set_changes_nothing_on_each_major() {
 
 /// A proxy that behaves like a connection pooler: it rejects any startup message that has a
 /// parameter in `unknown`.
-async fn pass_on(listener: TcpListener, port: u16, unknown: &[&str]) {
+async fn run_pooler(listener: TcpListener, port: u16, unknown: &[&str]) {
     while let Ok((mut client, _)) = listener.accept().await {
         let length = client.read_u32().await.unwrap();
         let mut message = vec![0; length as usize - 4];
         client.read_exact(&mut message).await.unwrap();
         let words = message.split(|byte| *byte == 0);
-        let refused = words.map(String::from_utf8_lossy);
-        let refused = refused
+        let rejected = words.map(String::from_utf8_lossy);
+        let rejected = rejected
             .into_iter()
             .find(|word| unknown.contains(&word.as_ref()));
-        if let Some(word) = refused {
+        if let Some(word) = rejected {
             let text = format!("SFATAL\0C08P01\0Munsupported startup parameter: {word}\0\0");
             client.write_u8(b'E').await.unwrap();
             client.write_u32(text.len() as u32 + 4).await.unwrap();
@@ -373,7 +373,7 @@ async fn the_search_path_is_pinned_whatever_the_url_says_or_a_pooler_refuses() {
                 };
                 let called = tokio::select! {
                     called = called => called,
-                    () = pass_on(listener, server.port(), unknown) => panic!("nobody listens"),
+                    () = run_pooler(listener, server.port(), unknown) => panic!("nobody listens"),
                 };
                 assert_eq!(called, "A", "{unknown:?} {options} {protocol:?}");
             }
@@ -399,7 +399,7 @@ async fn a_pooler_is_told_before_anything_is_made() {
         };
         let asked = tokio::select! {
             asked = asked => asked,
-            () = pass_on(listener, server.port(), unknown) => panic!("nobody listens"),
+            () = run_pooler(listener, server.port(), unknown) => panic!("nobody listens"),
         };
         assert_eq!(
             asked.as_ref().err().map(PgError::code),

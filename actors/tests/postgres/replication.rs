@@ -4,14 +4,14 @@
 use std::time::Duration;
 
 use pgcapture_actors::postgres::{
-    Connection, PgError, Remedy, Replication, ReplicationEvent, ReplicationOptions,
-    ReplicationStream, catalog,
+    Connection, PgError, Replication, ReplicationEvent, ReplicationOptions, ReplicationStream,
+    RetryPolicy, catalog,
 };
 use pgcapture_engine::lsn::Lsn;
 use pgcapture_harness::Stop;
 
 use super::source::{Source, cutting_proxy};
-use crate::support::server::{Address as _, Sql as _, refusal, stops_at_once};
+use crate::support::server::{Address as _, Sql as _, assert_stops_promptly, connect_error};
 
 /// Reads until the transaction that inserted `marker` has been seen, and returns the payloads.
 async fn read_until(stream: &mut ReplicationStream, marker: &str) -> Result<Vec<Vec<u8>>, PgError> {
@@ -33,14 +33,17 @@ async fn read_until(stream: &mut ReplicationStream, marker: &str) -> Result<Vec<
 }
 
 /// Reads until the stream fails, and asserts that the error is recoverable with a new stream.
-async fn ends_for_a_while(stream: &mut ReplicationStream) {
+async fn assert_recoverable_failure(stream: &mut ReplicationStream) {
     let error = loop {
         if let Err(error) = stream.receive().await {
             break error;
         }
     };
     assert!(
-        matches!(error.remedy(), Remedy::Retry | Remedy::Rebuild),
+        matches!(
+            error.retry_policy(),
+            RetryPolicy::Retry | RetryPolicy::Rebuild
+        ),
         "{error}"
     );
 }
@@ -150,7 +153,7 @@ async fn a_take_over_ends_the_walsender_and_its_client_hears_of_it() {
         .await
         .unwrap();
     assert!(holder.is_some());
-    ends_for_a_while(&mut stream).await;
+    assert_recoverable_failure(&mut stream).await;
     source.stream(&config).await.unwrap();
 }
 
@@ -161,9 +164,9 @@ async fn a_killed_postmaster_is_an_error_that_rebuilds_and_the_stream_goes_on_af
     let mut stream = source.stream(&config).await.unwrap();
     source.insert("before").await;
     source.server.stop(Stop::Kill).await.expect("it dies");
-    ends_for_a_while(&mut stream).await;
-    let refused = refusal(&config, Replication::Off).await;
-    assert_eq!(refused.remedy(), Remedy::Retry, "{refused}");
+    assert_recoverable_failure(&mut stream).await;
+    let rejected = connect_error(&config, Replication::Off).await;
+    assert_eq!(rejected.retry_policy(), RetryPolicy::Retry, "{rejected}");
     source.server.start_again().await.unwrap();
     source.reconnect().await;
     source.insert("after").await;
@@ -194,7 +197,7 @@ async fn a_fast_shutdown_is_not_delayed_by_a_drained_stream() {
             }
         }
     };
-    let (error, ()) = tokio::join!(reader, stops_at_once(&mut source.server));
+    let (error, ()) = tokio::join!(reader, assert_stops_promptly(&mut source.server));
     assert!(
         matches!(error, PgError::Closed | PgError::Server(_)),
         "{error}"
@@ -239,7 +242,11 @@ async fn a_connection_cut_at_any_byte_is_an_error_and_nothing_is_lost() {
             Ok(mut stream) => read_until(&mut stream, "end").await.unwrap_err(),
             Err(error) => error,
         };
-        assert_eq!(error.remedy(), Remedy::Rebuild, "{bytes}: {error}");
+        assert_eq!(
+            error.retry_policy(),
+            RetryPolicy::Rebuild,
+            "{bytes}: {error}"
+        );
     }
     source.wait_free().await;
     let mut stream = source.stream(&direct).await.unwrap();
@@ -264,7 +271,7 @@ async fn a_message_above_the_limit_is_a_clear_error() {
         matches!(error, PgError::MessageTooLarge { limit: 100_000, .. }),
         "{error}"
     );
-    assert_eq!(error.remedy(), Remedy::Halt);
+    assert_eq!(error.retry_policy(), RetryPolicy::Halt);
 }
 
 #[tokio::test]
@@ -290,8 +297,8 @@ async fn an_old_position_is_forwarded_and_a_missing_slot_halts() {
     let options = ReplicationOptions::new("nowhere", "p");
     let error = connection.start_replication(&options).await.unwrap_err();
     assert_eq!(
-        (error.code(), error.remedy()),
-        ("PGC-S13", Remedy::Halt),
+        (error.code(), error.retry_policy()),
+        ("PGC-S13", RetryPolicy::Halt),
         "{error}"
     );
 }

@@ -4,7 +4,7 @@
 use std::collections::BTreeMap;
 
 use pgcapture_actors::postgres::catalog::{self, SourceRequest};
-use pgcapture_engine::tables::coverage::{Coverage, Why};
+use pgcapture_engine::tables::coverage::{Coverage, MissingReason};
 
 use super::source::Source;
 use crate::support::server::{Address as _, Sql as _, V18, connect};
@@ -142,7 +142,7 @@ fn request() -> SourceRequest {
     }
 }
 
-async fn works(source: &mut Source, shapes: &[&Shape], when: &str) {
+async fn assert_workload_succeeds(source: &mut Source, shapes: &[&Shape], when: &str) {
     for shape in shapes {
         let done = source.sql.query(shape.work).await;
         assert!(done.is_ok(), "{when}: {}: {done:?}", shape.name);
@@ -184,9 +184,9 @@ async fn the_application_works_on_tables_of_every_shape_on_each_major() {
     for shape in &shapes {
         source.run(shape.make).await;
     }
-    works(&mut source, &shapes, "before").await;
+    assert_workload_succeeds(&mut source, &shapes, "before").await;
     let coverage = set_up(&mut source, &request()).await;
-    works(&mut source, &shapes, "after").await;
+    assert_workload_succeeds(&mut source, &shapes, "after").await;
     let wanted = shapes.iter();
     let wanted = wanted.flat_map(|shape| shape.captured.split_whitespace());
     let mut wanted: Vec<_> = wanted.collect();
@@ -196,14 +196,19 @@ async fn the_application_works_on_tables_of_every_shape_on_each_major() {
     }
     wanted.sort_unstable();
     assert_eq!(names(&coverage), wanted);
-    assert!(coverage.captured.iter().all(|it| it.harmed.is_empty()));
+    assert!(
+        coverage
+            .captured
+            .iter()
+            .all(|it| it.write_blocked.is_empty())
+    );
 
     for shape in &shapes {
         source.run(shape.later).await;
     }
-    works(&mut source, &shapes, "later").await;
+    assert_workload_succeeds(&mut source, &shapes, "later").await;
     set_up(&mut source, &request()).await;
-    works(&mut source, &shapes, "what came later is captured too").await;
+    assert_workload_succeeds(&mut source, &shapes, "what came later is captured too").await;
 }
 
 /// Running the statement suggested for an uncaptured table must get the table captured and keep the
@@ -226,7 +231,7 @@ async fn what_is_advised_leads_to_a_captured_table() {
             };
             assert!(help.ends_with(';'), "{help}");
             source.run(&help).await;
-            advised.insert(missing.table.table, missing.why);
+            advised.insert(missing.table.table, missing.reason);
         }
     }
     let coverage = set_up(&mut source, &request()).await;
@@ -240,7 +245,7 @@ async fn what_is_advised_leads_to_a_captured_table() {
             "{table}: {names:?}"
         );
     }
-    works(&mut source, &shapes, "after what was advised").await;
+    assert_workload_succeeds(&mut source, &shapes, "after what was advised").await;
 }
 
 /// A role that may not publish a table gets a statement to pass to a role that may.
@@ -265,7 +270,7 @@ async fn a_table_of_another_owner_is_published_by_what_is_advised() {
     let plan = catalog::plan_source(&mut reader, &request()).await.unwrap();
     assert_eq!(names(&plan.coverage), ["ours"]);
     let missing = &plan.coverage.missing[0];
-    assert_eq!(missing.why, Why::OtherOwner("app".to_owned()));
+    assert_eq!(missing.reason, MissingReason::OtherOwner("app".to_owned()));
     source.run(missing.help.as_ref().unwrap()).await;
     let plan = catalog::plan_source(&mut reader, &request()).await.unwrap();
     assert_eq!(names(&plan.coverage), ["ours", "theirs"]);

@@ -105,7 +105,7 @@ pub(crate) async fn with_password(setup: pgcapture_harness::ServerSetup, passwor
 }
 
 /// Makes a file in the data directory private to the server's OS user, which may differ from ours.
-pub(crate) fn hand_over(server: &Server, name: &str) {
+pub(crate) fn chown_to_server(server: &Server, name: &str) {
     let (file, owner) = (
         server.data().join(name),
         fs::metadata(server.data()).unwrap(),

@@ -1,16 +1,16 @@
 //! Compares the WAL reader with pgoutput on the same WAL. Each transaction must either have
 //! identical bytes or cause a fallback to the slot.
 
-mod both;
+mod harness;
 mod random;
 
 use std::process::Stdio;
 
-use pgcapture_engine::decode::wal::Doubt;
+use pgcapture_engine::decode::wal::FallbackReason;
 use pgcapture_harness::{EDGE_VALUES, Regression, Result, Stop};
 use tokio::io::{AsyncBufReadExt as _, AsyncWriteExt as _, BufReader};
 
-use self::both::Both;
+use self::harness::Harness;
 use crate::support::server::Address as _;
 
 const TABLES: &str = "CREATE TYPE mood AS ENUM ('a'); CREATE TYPE pair AS (x int, y int); CREATE SCHEMA app; \
@@ -23,7 +23,7 @@ const ROWS: &str = "INSERT INTO app.t DEFAULT VALUES; INSERT INTO other DEFAULT 
 
 #[tokio::test]
 async fn every_built_in_type_is_sent_as_the_server_sends_it() -> Result<()> {
-    let mut both = Both::start(&format!(
+    let mut both = Harness::start(&format!(
         "{EDGE_VALUES} CREATE PUBLICATION p FOR ALL TABLES"
     ))
     .await?;
@@ -39,9 +39,9 @@ async fn every_built_in_type_is_sent_as_the_server_sends_it() -> Result<()> {
         both.sql(&format!("UPDATE {table} SET round = 1")).await?;
     }
     let found = both.compare().await?;
-    let left = found.doubts.iter().map(|doubt| {
-        let Doubt::Value { table, .. } = doubt else {
-            panic!("{doubt}")
+    let left = found.fallbacks.iter().map(|fallback_reason| {
+        let FallbackReason::Value { table, .. } = fallback_reason else {
+            panic!("{fallback_reason}")
         };
         table.trim_start_matches("public.of ")
     });
@@ -57,7 +57,7 @@ async fn every_built_in_type_is_sent_as_the_server_sends_it() -> Result<()> {
 /// the old definition there.
 #[tokio::test]
 async fn rows_that_are_older_than_the_catalog_are_never_guessed() -> Result<()> {
-    let mut both = Both::start(TABLES).await?;
+    let mut both = Harness::start(TABLES).await?;
     for change in [
         "ALTER TABLE app.t ADD c int DEFAULT 7",
         "ALTER TABLE app.t DROP c",
@@ -88,7 +88,7 @@ async fn rows_that_are_older_than_the_catalog_are_never_guessed() -> Result<()> 
             .await
             .map_err(|error| error.context(change))?;
         assert!(
-            !found.doubts.is_empty() && found.messages >= 2,
+            !found.fallbacks.is_empty() && found.messages >= 2,
             "{change}: {found:?}"
         );
     }
@@ -97,7 +97,7 @@ async fn rows_that_are_older_than_the_catalog_are_never_guessed() -> Result<()> 
 
 #[tokio::test]
 async fn a_reader_that_keeps_up_follows_changes_of_the_schema_by_itself() -> Result<()> {
-    let mut both = Both::start(TABLES).await?;
+    let mut both = Harness::start(TABLES).await?;
     for change in [
         "ANALYZE; CREATE TEMP TABLE scratch AS TABLE other",
         "VACUUM FULL pg_attribute",
@@ -127,13 +127,13 @@ async fn a_reader_that_keeps_up_follows_changes_of_the_schema_by_itself() -> Res
             "{TABLES}; {ROWS}; TRUNCATE other; SELECT pg_logical_emit_message(false, 'a', 'b')"
         ))
         .await?;
-    assert_eq!(both.compare().await?.doubts, []);
+    assert_eq!(both.compare().await?.fallbacks, []);
     Ok(())
 }
 
 #[tokio::test]
 async fn a_message_that_pgoutput_sends_behind_a_later_row_is_left_to_it() -> Result<()> {
-    let mut both = Both::start(TABLES).await?;
+    let mut both = Harness::start(TABLES).await?;
     let (row, message) = (
         "INSERT INTO calm DEFAULT VALUES",
         "SELECT pg_logical_emit_message(true, 'a', 'b')",
@@ -146,13 +146,13 @@ async fn a_message_that_pgoutput_sends_behind_a_later_row_is_left_to_it() -> Res
         "BEGIN; {row}; SAVEPOINT s; {message}; {row}; COMMIT"
     ))
     .await?;
-    assert_eq!(both.compare().await?.doubts, [Doubt::Order]);
+    assert_eq!(both.compare().await?.fallbacks, [FallbackReason::Order]);
     Ok(())
 }
 
 #[tokio::test]
 async fn no_reader_begins_behind_a_change_of_the_schema_that_is_not_visible_yet() -> Result<()> {
-    let mut both = Both::start(TABLES).await?;
+    let mut both = Harness::start(TABLES).await?;
     both.sql("ALTER SYSTEM SET synchronous_standby_names = 'away'")
         .await?;
     both.restart(Stop::Fast).await?;
@@ -163,8 +163,11 @@ async fn no_reader_begins_behind_a_change_of_the_schema_that_is_not_visible_yet(
             .until(&format!("SELECT count(*) {waiting}"), "1")
             .await?;
         both.settle().await?;
-        let refused = both.read().await.unwrap_err();
-        assert!(refused.to_string().contains("not visible yet"), "{refused}");
+        let rejected = both.read().await.unwrap_err();
+        assert!(
+            rejected.to_string().contains("not visible yet"),
+            "{rejected}"
+        );
         both.sql(&format!("SELECT pg_cancel_backend(pid) {waiting}"))
             .await
     };
@@ -177,7 +180,7 @@ async fn no_reader_begins_behind_a_change_of_the_schema_that_is_not_visible_yet(
 
 #[tokio::test]
 async fn a_reloaded_catalog_includes_every_commit_that_was_read() -> Result<()> {
-    let mut both = Both::start(TABLES).await?;
+    let mut both = Harness::start(TABLES).await?;
     both.sql("ALTER SYSTEM SET synchronous_standby_names = 'away'")
         .await?;
     both.sql("ALTER SYSTEM SET synchronous_commit = local")
@@ -196,8 +199,11 @@ async fn a_reloaded_catalog_includes_every_commit_that_was_read() -> Result<()> 
         // The reader has not loaded `pay`, so the rename alone does not stop it. The unknown file causes a reload.
         both.read().await?;
         both.sql("CREATE TABLE late AS SELECT 1").await?;
-        let refused = both.read().await.unwrap_err();
-        assert!(refused.to_string().contains("not visible yet"), "{refused}");
+        let rejected = both.read().await.unwrap_err();
+        assert!(
+            rejected.to_string().contains("not visible yet"),
+            "{rejected}"
+        );
         both.sql(&format!("SELECT pg_cancel_backend(pid) {waiting}"))
             .await
     };
@@ -210,7 +216,7 @@ async fn a_reloaded_catalog_includes_every_commit_that_was_read() -> Result<()> 
 
 #[tokio::test]
 async fn transactions_that_cannot_have_changed_the_schema_do_not_stop_the_reader() -> Result<()> {
-    let mut both = Both::start(TABLES).await?;
+    let mut both = Harness::start(TABLES).await?;
     both.sql("CREATE DATABASE elsewhere").await?;
     both.sql("ALTER SYSTEM SET synchronous_standby_names = 'away'")
         .await?;
@@ -229,7 +235,7 @@ async fn transactions_that_cannot_have_changed_the_schema_do_not_stop_the_reader
         both.settle().await?;
         both.sql(ROWS).await?;
         let found = both.compare().await?;
-        assert_eq!((found.messages, found.doubts), (3, vec![]));
+        assert_eq!((found.messages, found.fallbacks), (3, vec![]));
         both.sql(&format!("SELECT pg_cancel_backend(pid) {waiting}"))
             .await
     };
@@ -238,7 +244,7 @@ async fn transactions_that_cannot_have_changed_the_schema_do_not_stop_the_reader
 
 #[tokio::test]
 async fn other_access_methods_and_changed_send_functions_are_left_to_the_slot() -> Result<()> {
-    let mut both = Both::start(&format!(
+    let mut both = Harness::start(&format!(
         "{TABLES}; CREATE ACCESS METHOD own TYPE TABLE HANDLER heap_tableam_handler; \
          CREATE TABLE odd (id int) USING own; ALTER TABLE odd REPLICA IDENTITY FULL; \
          ALTER PUBLICATION p ADD TABLE odd"
@@ -253,7 +259,7 @@ async fn other_access_methods_and_changed_send_functions_are_left_to_the_slot() 
         both.sql(sql).await?;
         both.read().await?;
     }
-    let doubts = both.compare().await?.doubts;
+    let doubts = both.compare().await?.fallbacks;
     let expected = [
         "public.odd uses a table access method other than heap",
         "only the server can encode a value of app.t, column v",
@@ -267,7 +273,7 @@ async fn other_access_methods_and_changed_send_functions_are_left_to_the_slot() 
 
 #[tokio::test]
 async fn what_a_crash_has_cut_off_never_comes() -> Result<()> {
-    let mut both = Both::start(TABLES).await?;
+    let mut both = Harness::start(TABLES).await?;
     both.sql(&format!("BEGIN; {ROWS}; PREPARE TRANSACTION 'kept'"))
         .await?;
     // The record is larger than the WAL buffers, so its start is written before the crash but its
@@ -279,18 +285,18 @@ async fn what_a_crash_has_cut_off_never_comes() -> Result<()> {
     both.restart(Stop::Immediate).await?;
     both.sql("COMMIT PREPARED 'kept'").await?;
     let found = both.compare().await?;
-    assert_eq!((found.messages, found.doubts), (3, vec![]));
+    assert_eq!((found.messages, found.fallbacks), (3, vec![]));
     Ok(())
 }
 
 #[tokio::test]
 async fn a_standby_of_another_history_with_the_same_timeline_does_not_send() -> Result<()> {
-    let mut both = Both::start(TABLES).await?;
+    let mut both = Harness::start(TABLES).await?;
     let copy = both.server.copy_data().await?;
     let standby = both.server.standby().await?;
     both.server.sql(ROWS).await?;
     standby.caught_up(&both.server).await?;
-    standby.hold().await?;
+    standby.stop_streaming().await?;
     both.server.restore(&copy).await?;
     both.restart(Stop::Fast).await?;
     // Write until the primary's WAL is longer than the standby's.
@@ -298,13 +304,13 @@ async fn a_standby_of_another_history_with_the_same_timeline_does_not_send() -> 
     both.sql(&more.repeat(4)).await?;
     both.read().await?;
     let stream = both.stream.as_mut().unwrap();
-    let refused = stream
+    let rejected = stream
         .read_from_standby(standby.config("postgres"))
         .await
         .unwrap_err();
     assert!(
-        refused.to_string().contains("matches the primary's"),
-        "{refused}"
+        rejected.to_string().contains("matches the primary's"),
+        "{rejected}"
     );
     both.compare().await.map(drop)
 }
@@ -312,7 +318,7 @@ async fn a_standby_of_another_history_with_the_same_timeline_does_not_send() -> 
 /// Reads after every statement, because most tables in these tests are short-lived.
 #[tokio::test]
 async fn the_regression_tests_of_postgres_are_read_as_pgoutput_reads_them() -> Result<()> {
-    let mut both = Both::start(&format!(
+    let mut both = Harness::start(&format!(
         "{} CREATE PUBLICATION p FOR ALL TABLES",
         Regression::HARNESS
     ))
@@ -345,7 +351,7 @@ async fn the_regression_tests_of_postgres_are_read_as_pgoutput_reads_them() -> R
             }
             found => found.map_err(|error| error.context(name.clone()))?,
         };
-        (messages, doubts) = (messages + found.messages, doubts + found.doubts.len());
+        (messages, doubts) = (messages + found.messages, doubts + found.fallbacks.len());
         eprintln!(
             "{name}: {messages} equal messages so far, {doubts} transactions left to the slot"
         );

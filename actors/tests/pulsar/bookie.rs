@@ -12,13 +12,13 @@ use pgcapture_actors::log::{
     pulsar::{PulsarLog, PulsarLogOptions},
 };
 use pgcapture_engine::checkpoint::Epoch;
-use pgcapture_harness::{Disk, Pulsar, judge_topic, until};
+use pgcapture_harness::{Disk, Pulsar, check_topic, until};
 use pulsar::{ProducerOptions, TokioExecutor, producer::Message};
 use serde_json::Value;
 use tokio::runtime::{Builder, Runtime};
 
 use super::{
-    broker::{OWNER, open, options, stored, until_shown},
+    broker::{OWNER, open, options, stored, wait_for_stats},
     faults::write,
 };
 use crate::log::rows::{append_all, checkpoints, transaction};
@@ -27,7 +27,7 @@ use crate::log::rows::{append_all, checkpoints, transaction};
 #[tokio::test]
 async fn a_bookie_in_trouble_loses_and_doubles_nothing() {
     let folder = tempfile::tempdir().unwrap();
-    let disk = Disk::over(folder.path(), "256m").unwrap();
+    let disk = Disk::mount(folder.path(), "256m").unwrap();
     let Some(pulsar) = Pulsar::setup()
         .ledgers_in(folder.path())
         .start()
@@ -43,8 +43,8 @@ async fn a_bookie_in_trouble_loses_and_doubles_nothing() {
     finds_late_entries_behind_an_abandoned_claim(&pulsar).await;
 }
 
-async fn holds(pulsar: &Pulsar, topic: &str, count: u64) {
-    assert_eq!(judge_topic(&pulsar.messages(topic).await.unwrap()), []);
+async fn assert_topic_contents(pulsar: &Pulsar, topic: &str, count: u64) {
+    assert_eq!(check_topic(&pulsar.messages(topic).await.unwrap()), []);
     assert_eq!(
         stored(&pulsar.topic(topic)).await,
         checkpoints(1..=count, 1)
@@ -57,7 +57,7 @@ async fn waits_for_room(pulsar: &Pulsar, disk: &Disk) {
     append_all(&mut writer, [1], 1).await;
     disk.fill().unwrap();
     let mut number = 1;
-    let refused = until("the bookie to refuse", async || {
+    let rejected = until("the bookie to refuse", async || {
         number += 1;
         writer.append(transaction(number, 1)).await.unwrap();
         writer
@@ -66,11 +66,11 @@ async fn waits_for_room(pulsar: &Pulsar, disk: &Disk) {
             .err()
             .ok_or_else(|| "it stores".to_owned())
     });
-    refused.await.unwrap();
+    rejected.await.unwrap();
     assert!(matches!(*log.health().borrow(), LogHealth::Blocked { .. }));
     disk.empty().unwrap();
     write(&log, Epoch(1), 1..=number + 3).await;
-    holds(pulsar, "full", number + 3).await;
+    assert_topic_contents(pulsar, "full", number + 3).await;
 }
 
 /// Freezes the bookie and sends a transaction as a previous writer. Shutting down the returned
@@ -109,14 +109,14 @@ async fn send_to_stopped_bookie(pulsar: &Pulsar, topic: &str) -> Runtime {
         }
         std::future::pending::<()>().await;
     });
-    on_their_way(pulsar, topic, 3).await;
+    wait_for_pending_adds(pulsar, topic, 3).await;
     runtime
 }
 
 /// Opens a writer that reads the end of the topic before the bookie resumes.
 async fn take_over(pulsar: &Pulsar, log: &PulsarLog, topic: &str) -> Box<dyn LogWriter> {
     let resume = async {
-        on_their_way(pulsar, &format!("{topic}-pgcapture-state"), 1).await;
+        wait_for_pending_adds(pulsar, &format!("{topic}-pgcapture-state"), 1).await;
         pulsar.resume_bookie().unwrap();
     };
     tokio::join!(log.open_writer(Epoch(2)), resume).0.unwrap()
@@ -126,14 +126,14 @@ async fn finds_late_entries_of_a_lost_producer(pulsar: &Pulsar) {
     let (topic, log) = ("lost", open(&pulsar.topic("lost")).await);
     let earlier = send_to_stopped_bookie(pulsar, topic).await;
     earlier.shutdown_background();
-    until_shown(pulsar, topic, "stats", |it| it["publishers"][0].is_null()).await;
+    wait_for_stats(pulsar, topic, "stats", |it| it["publishers"][0].is_null()).await;
     let mut writer = take_over(pulsar, &log, topic).await;
     assert_eq!(log.tail().borrow().last, None);
     writer.append(transaction(1, 1)).await.unwrap();
-    let refused = writer.flush().await.unwrap_err().to_string();
-    assert!(refused.contains("arrived late"), "{refused}");
+    let rejected = writer.flush().await.unwrap_err().to_string();
+    assert!(rejected.contains("arrived late"), "{rejected}");
     write(&log, Epoch(2), 1..=3).await;
-    holds(pulsar, topic, 3).await;
+    assert_topic_contents(pulsar, topic, 3).await;
 }
 
 async fn finds_late_entries_of_a_fenced_producer(pulsar: &Pulsar) {
@@ -143,7 +143,7 @@ async fn finds_late_entries_of_a_fenced_producer(pulsar: &Pulsar) {
     earlier.shutdown_background();
     assert_eq!(log.tail().borrow().last, checkpoints([1], 1).pop());
     append_all(&mut writer, 2..=3, 1).await;
-    holds(pulsar, topic, 3).await;
+    assert_topic_contents(pulsar, topic, 3).await;
 }
 
 /// A writer without a state topic dies while its claim is in flight, so the topic ends with a stale
@@ -158,17 +158,17 @@ async fn finds_late_entries_behind_an_abandoned_claim(pulsar: &Pulsar) {
     let earlier = send_to_stopped_bookie(pulsar, topic).await;
     tokio::select! {
         opened = log.open_writer(Epoch(2)) => panic!("opened without a bookie: {:?}", opened.err()),
-        () = on_their_way(pulsar, topic, 4) => (),
+        () = wait_for_pending_adds(pulsar, topic, 4) => (),
     }
     earlier.shutdown_background();
     pulsar.resume_bookie().unwrap();
-    on_their_way(pulsar, topic, 0).await;
+    wait_for_pending_adds(pulsar, topic, 0).await;
     write(&*open(&url).await, Epoch(3), 1..=3).await;
-    holds(pulsar, topic, 3).await;
+    assert_topic_contents(pulsar, topic, 3).await;
 }
 
 /// Waits until `count` entries are in flight to the bookie.
-async fn on_their_way(pulsar: &Pulsar, topic: &str, count: u64) {
+async fn wait_for_pending_adds(pulsar: &Pulsar, topic: &str, count: u64) {
     let is_so = |stats: &Value| stats["pendingAddEntriesCount"] == count;
-    until_shown(pulsar, topic, "internalStats", is_so).await;
+    wait_for_stats(pulsar, topic, "internalStats", is_so).await;
 }

@@ -47,9 +47,9 @@ pub(crate) async fn secured() -> Option<&'static Pulsar> {
 
 /// A node's configuration that a test can change.
 #[derive(Debug, Default)]
-pub(crate) struct Configured(Mutex<Access>);
+pub(crate) struct MutableAccess(Mutex<Access>);
 
-impl Configured {
+impl MutableAccess {
     pub(crate) fn new(access: Access) -> Arc<Self> {
         Arc::new(Self(Mutex::new(access)))
     }
@@ -59,7 +59,7 @@ impl Configured {
     }
 }
 
-impl AccessSource for Configured {
+impl AccessSource for MutableAccess {
     fn access(&self) -> Result<Access, String> {
         let access = self.0.lock().unwrap_or_else(PoisonError::into_inner);
         Ok(access.clone())
@@ -68,9 +68,9 @@ impl AccessSource for Configured {
 
 /// Returns options that trust the cluster's certificate and know its admin API.
 pub(crate) fn options_as(pulsar: &Pulsar, url: &str, login: Login) -> PulsarLogOptions {
-    let access = Configured::new(Access {
+    let access = MutableAccess::new(Access {
         login,
-        authority: Some(pulsar.certificate()),
+        ca_file: Some(pulsar.certificate()),
         certificate: None,
         admin: Some(pulsar.admin()),
     });
@@ -127,7 +127,7 @@ pub(crate) async fn stored(url: &str) -> Vec<Checkpoint> {
 }
 
 /// Polls a topic's admin endpoint, such as `stats`, until `is_wanted` accepts the response.
-pub(crate) async fn until_shown(
+pub(crate) async fn wait_for_stats(
     pulsar: &Pulsar,
     topic: &str,
     page: &str,

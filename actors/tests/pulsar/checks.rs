@@ -1,7 +1,7 @@
 //! Tests that preflight checks change nothing on the broker, under every setting of automatic topic
 //! creation.
 
-use pgcapture_actors::log::pulsar::{Login, PulsarLogOptions, look, may_write};
+use pgcapture_actors::log::pulsar::{Login, PulsarLogOptions, inspect, may_write};
 use pgcapture_harness::{Pulsar, until};
 use serde_json::{Value, json};
 
@@ -54,7 +54,10 @@ async fn a_check_creates_no_topic_and_a_log_creates_one_without_partitions() {
         let namespace = namespace_with(pulsar, &policy).await;
         for service in services(pulsar) {
             let options = options(pulsar, &service, &namespace);
-            assert!(!look(&options).await.unwrap().exists, "{service} {policy}");
+            assert!(
+                !inspect(&options).await.unwrap().exists,
+                "{service} {policy}"
+            );
             may_write(&options).await.unwrap();
             assert_eq!(topics(pulsar, &namespace).await, [""; 0], "{policy}");
         }
@@ -79,10 +82,10 @@ async fn a_check_reports_a_missing_namespace_and_a_partitioned_topic() {
     let path = format!("/admin/v2/persistent/{namespace}/shop/partitions");
     pulsar.put(&path, 2).await.unwrap();
     for service in services(pulsar) {
-        let partitioned = look(&options(pulsar, &service, &namespace)).await;
+        let partitioned = inspect(&options(pulsar, &service, &namespace)).await;
         let error = partitioned.unwrap_err();
-        assert_eq!(error.explanation().code, "PGC-P03", "{service}: {error}");
-        let missing = look(&options(pulsar, &service, "public/missing")).await;
+        assert_eq!(error.error_code().code, "PGC-P03", "{service}: {error}");
+        let missing = inspect(&options(pulsar, &service, "public/missing")).await;
         let error = missing.unwrap_err().to_string();
         assert!(
             error.to_lowercase().contains("namespace"),
@@ -101,7 +104,7 @@ async fn the_trial_producer_leaves_an_existing_topic_unchanged() {
     pulsar.put(&path, json!({})).await.unwrap();
     for service in services(pulsar) {
         let options = options(pulsar, &service, &namespace);
-        assert!(look(&options).await.unwrap().exists);
+        assert!(inspect(&options).await.unwrap().exists);
         may_write(&options).await.unwrap();
     }
     let stats = until("the readers to disconnect", async || {

@@ -3,13 +3,13 @@
 
 use std::{collections::BTreeMap, sync::Arc};
 
-use pgcapture_actors::log::pulsar::{Login, PulsarLog, PulsarLogOptions, look, may_write};
+use pgcapture_actors::log::pulsar::{Login, PulsarLog, PulsarLogOptions, inspect, may_write};
 use pgcapture_harness::{Pulsar, until};
 use serde_json::json;
 
 use super::{
     broker::{name, namespace, options_as, round_trip, secured},
-    kept::Readers,
+    broker_retention::Readers,
 };
 
 fn superuser(pulsar: &Pulsar, url: &str) -> PulsarLogOptions {
@@ -44,14 +44,14 @@ async fn a_proxy_reaches_both_brokers_with_and_without_tls() {
         let proxy = pulsar.proxy_url(scheme).unwrap();
         for topic in topic_on_each_broker(pulsar).await {
             let options = superuser(pulsar, &format!("{proxy}/{topic}"));
-            assert!(!look(&options).await.unwrap().exists);
+            assert!(!inspect(&options).await.unwrap().exists);
             round_trip(&options).await;
         }
         for token in [pulsar.bad_token(), pulsar.token_of("unauthorized")] {
             let url = format!("{proxy}/{}", name());
-            let refused = look(&options_as(pulsar, &url, Login::Token(token))).await;
-            let error = refused.unwrap_err();
-            assert_eq!(error.explanation().code, "PGC-P02", "{error}");
+            let rejected = inspect(&options_as(pulsar, &url, Login::Token(token))).await;
+            let error = rejected.unwrap_err();
+            assert_eq!(error.error_code().code, "PGC-P02", "{error}");
         }
     }
 }
@@ -68,8 +68,8 @@ async fn an_http_service_url_finds_the_owner_of_a_topic() {
         }
         let url = format!("{service}/{}", name());
         let login = Login::Token(pulsar.bad_token());
-        let error = look(&options_as(pulsar, &url, login)).await.unwrap_err();
-        assert_eq!(error.explanation().code, "PGC-P02", "{error}");
+        let error = inspect(&options_as(pulsar, &url, login)).await.unwrap_err();
+        assert_eq!(error.error_code().code, "PGC-P02", "{error}");
     }
 }
 
@@ -89,7 +89,7 @@ async fn a_listener_name_selects_the_advertised_address() {
         round_trip(&with_listener("external")).await;
         let closed = pulsar.closed_listener();
         for (listener, expected) in [("closed", closed.as_str()), ("misspelt", "misspelt")] {
-            let error = look(&with_listener(listener)).await.unwrap_err();
+            let error = inspect(&with_listener(listener)).await.unwrap_err();
             assert!(error.to_string().contains(expected), "{scheme}: {error}");
         }
     }
@@ -113,12 +113,12 @@ async fn produce_and_consume_permissions_suffice() {
         return;
     };
     let options = limited_role(pulsar, &namespace(pulsar).await).await;
-    let found = look(&options).await.unwrap();
+    let found = inspect(&options).await.unwrap();
     assert!(found.policy.is_none() && found.policy_denial.is_some());
     round_trip(&options).await;
-    let found = look(&options).await.unwrap();
+    let found = inspect(&options).await.unwrap();
     assert!(found.exists && found.policy_denial.is_some());
-    let found = look(&superuser(pulsar, &options.topic.to_string())).await;
+    let found = inspect(&superuser(pulsar, &options.topic.to_string())).await;
     assert!(found.unwrap().policy.is_some());
 }
 
@@ -131,12 +131,12 @@ async fn the_prefix_starts_the_names_of_our_own_subscriptions() {
     let mut options = limited_role(pulsar, &namespace).await;
     let mode = format!("/admin/v2/namespaces/{namespace}/subscriptionAuthMode");
     pulsar.post(&mode, "Prefix").await.unwrap();
-    let refused = until("a refusal without the prefix", async || {
+    let rejected = until("a refusal without the prefix", async || {
         let opened = PulsarLog::open(options.clone()).await;
         opened.err().ok_or_else(|| "the log opens".to_owned())
     });
-    let refused = refused.await.unwrap().to_string();
-    assert!(refused.contains("prefix"), "{refused}");
+    let rejected = rejected.await.unwrap().to_string();
+    assert!(rejected.contains("prefix"), "{rejected}");
 
     options.subscription_prefix = Some("app".to_owned());
     may_write(&options).await.unwrap();

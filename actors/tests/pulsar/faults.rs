@@ -8,8 +8,8 @@ use pgcapture_harness::{Pulsar, until};
 
 use super::{
     broker::{name, open, open_for, options, shared, stored},
-    kept::Readers,
-    taken_over::has_open,
+    broker_retention::Readers,
+    takeover::wait_for_backlog,
 };
 use crate::log::rows::{append_all, checkpoints, read_durable, transaction};
 
@@ -74,10 +74,10 @@ async fn a_writer_that_was_replaced_elsewhere_writes_nothing_more() {
         old.flush().await
     };
     late.await.unwrap_err();
-    let refused = old_log.open_writer(Epoch(1)).await.err();
+    let rejected = old_log.open_writer(Epoch(1)).await.err();
     assert!(
-        matches!(refused, Some(LogError::Fenced { held: Epoch(2), .. })),
-        "{refused:?}"
+        matches!(rejected, Some(LogError::Fenced { held: Epoch(2), .. })),
+        "{rejected:?}"
     );
     append_all(&mut new, 4..=5, 1).await;
     assert_eq!(stored(&url).await, checkpoints(1..=5, 1));
@@ -104,7 +104,7 @@ async fn a_broker_that_dies_is_waited_for() {
     assert_eq!(stored(&url).await, checkpoints(1..=60, 1));
     // Acknowledgements made in the meantime reach the broker.
     readers.set("mail", 60);
-    has_open(&pulsar, "shop", "mail", 0).await;
+    wait_for_backlog(&pulsar, "shop", "mail", 0).await;
 }
 
 /// The broker accepts the connection but never responds.
@@ -120,6 +120,6 @@ async fn a_broker_that_hangs_is_given_up() {
     };
     let (opened, _stream) = tokio::join!(PulsarLog::open(options(&url)), hang);
     let error = opened.unwrap_err();
-    assert_eq!(error.explanation().unwrap().code, "PGC-P01");
+    assert_eq!(error.error_code().unwrap().code, "PGC-P01");
     assert!(error.to_string().contains("stopped responding"), "{error}");
 }

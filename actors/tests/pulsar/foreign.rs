@@ -16,7 +16,7 @@ use pgcapture_harness::Pulsar;
 use pulsar::{Producer, ProducerOptions, TokioExecutor, producer::Message};
 use serde_json::Value;
 
-use super::broker::{follow, name, open, options, shared, stored, until_shown};
+use super::broker::{follow, name, open, options, shared, stored, wait_for_stats};
 use crate::log::rows::{append_all, checkpoints, collect, commit_lsn, read, transaction};
 
 /// Creates a producer with the `pulsar` crate, independent of our own client.
@@ -58,7 +58,7 @@ pub(crate) async fn write_in_go_format(
 }
 
 fn code(error: Option<LogError>) -> &'static str {
-    error.unwrap().explanation().unwrap().code
+    error.unwrap().error_code().unwrap().code
 }
 
 #[tokio::test]
@@ -73,22 +73,22 @@ async fn a_topic_that_is_no_log_is_refused_and_left_as_it_is() {
         .await
         .unwrap();
     drop(producer);
-    let refused = PulsarLog::open(options(&pulsar.topic(&topic))).await.err();
-    assert_eq!(code(refused), "PGC-P06");
+    let rejected = PulsarLog::open(options(&pulsar.topic(&topic))).await.err();
+    assert_eq!(code(rejected), "PGC-P06");
 
     let parted = name();
     let path = format!("/admin/v2/persistent/public/default/{parted}/partitions");
     pulsar.put(&path, 3).await.unwrap();
-    let refused = PulsarLog::open(options(&pulsar.topic(&parted))).await.err();
+    let rejected = PulsarLog::open(options(&pulsar.topic(&parted))).await.err();
     assert!(
         matches!(
-            refused,
+            rejected,
             Some(LogError::Pulsar(PulsarError::Partitioned {
                 partitions: 3,
                 ..
             }))
         ),
-        "{refused:?}"
+        "{rejected:?}"
     );
 }
 
@@ -104,8 +104,8 @@ async fn a_strange_producer_is_not_thrown_out() {
             ..ProducerOptions::default()
         };
         let mut producer = other_producer(pulsar, &topic, options).await;
-        let refused = log.open_writer(Epoch(1)).await.err();
-        assert_eq!(code(refused), "PGC-P04", "{access_mode}");
+        let rejected = log.open_writer(Epoch(1)).await.err();
+        assert_eq!(code(rejected), "PGC-P04", "{access_mode}");
         assert_eq!(
             code(may_write(&ours).await.err().map(Into::into)),
             "PGC-P04"
@@ -216,8 +216,8 @@ async fn a_topic_that_is_written_elsewhere_is_followed() {
 
     // A log that only follows the topic must not remove the writer's retention subscription.
     let is_held = |stats: &Value| stats["subscriptions"].get("pgcapture:log").is_some();
-    until_shown(pulsar, &name, "stats", is_held).await;
-    theirs.let_go().await.unwrap();
+    wait_for_stats(pulsar, &name, "stats", is_held).await;
+    theirs.release_topic().await.unwrap();
     let stats = format!("/admin/v2/persistent/public/default/{name}/stats");
     assert!(is_held(&pulsar.get(&stats).await.unwrap()));
 }

@@ -10,13 +10,13 @@ use pgcapture_engine::checkpoint::Epoch;
 use pgcapture_harness::{Pulsar, until};
 
 use super::{
-    broker::{Configured, name, options, secured},
+    broker::{MutableAccess, name, options, secured},
     faults::write,
 };
 use crate::log::rows::{append_all, checkpoints, read, transaction};
 
-async fn open_as(url: &str, access: &Arc<Configured>) -> Result<Arc<PulsarLog>, LogError> {
-    let access = Arc::<Configured>::clone(access);
+async fn open_as(url: &str, access: &Arc<MutableAccess>) -> Result<Arc<PulsarLog>, LogError> {
+    let access = Arc::<MutableAccess>::clone(access);
     PulsarLog::open(PulsarLogOptions {
         access,
         ..options(url)
@@ -26,10 +26,10 @@ async fn open_as(url: &str, access: &Arc<Configured>) -> Result<Arc<PulsarLog>, 
 
 /// A test case: name, topic URL, credentials and the expected result, which is success or an error
 /// text.
-type Try = (&'static str, String, Access, Result<(), &'static str>);
+type LoginCase = (&'static str, String, Access, Result<(), &'static str>);
 
 #[expect(clippy::too_many_lines, reason = "a table of cases")]
-fn tries(pulsar: &Pulsar) -> Vec<Try> {
+fn login_cases(pulsar: &Pulsar) -> Vec<LoginCase> {
     let (plain, tls) = (pulsar.topic(&name()), pulsar.tls_url().unwrap());
     let tls = format!("{tls}/public/default/{}", name());
     let token = |token| Access {
@@ -44,10 +44,7 @@ fn tries(pulsar: &Pulsar) -> Vec<Try> {
         },
         ..Access::default()
     };
-    let with = |authority: Option<PathBuf>, access: Access| Access {
-        authority,
-        ..access
-    };
+    let with = |ca_file: Option<PathBuf>, access: Access| Access { ca_file, ..access };
     let (certificate, key) = pulsar.client_certificate();
     let mutual = Access {
         certificate: Some((certificate.clone(), key.clone())),
@@ -121,8 +118,8 @@ async fn whoever_may_come_in_does_and_the_others_are_told_why() {
     let Some(pulsar) = secured().await else {
         return;
     };
-    for (what, url, access, wanted) in tries(pulsar) {
-        let access = Configured::new(access);
+    for (what, url, access, wanted) in login_cases(pulsar) {
+        let access = MutableAccess::new(access);
         let opened = open_as(&url, &access).await;
         match (opened, wanted) {
             (Ok(log), Ok(())) => {
@@ -135,7 +132,7 @@ async fn whoever_may_come_in_does_and_the_others_are_told_why() {
                 append_all(&mut writer, [next], 1).await;
             }
             (Err(error), Err(code)) => {
-                let (explained, text) = (error.explanation().unwrap(), error.to_string());
+                let (explained, text) = (error.error_code().unwrap(), error.to_string());
                 assert_eq!(explained.code, code, "{what}: {text}");
                 let secrets = ["canary", "eyJ"];
                 assert!(
@@ -152,10 +149,10 @@ async fn whoever_may_come_in_does_and_the_others_are_told_why() {
 
 /// Opens a writer with a token that expires in a few seconds. Retries with a new token if it
 /// expires before a slow broker responds.
-async fn writer_whose_token_ends(
+async fn writer_with_expiring_token(
     pulsar: &Pulsar,
     log: &PulsarLog,
-    access: &Configured,
+    access: &MutableAccess,
 ) -> Box<dyn LogWriter> {
     let opened = until("a writer", async || {
         access.set_token(pulsar.token_for(Duration::from_secs(4)));
@@ -167,18 +164,18 @@ async fn writer_whose_token_ends(
 
 async fn waits_for_a_token_that_is_renewed_late(pulsar: &Pulsar) {
     let url = pulsar.topic(&name());
-    let access = Configured::new(Access::default());
+    let access = MutableAccess::new(Access::default());
     access.set_token(pulsar.token());
     let log = open_as(&url, &access).await.unwrap();
     write(&log, Epoch(1), 1..=10).await;
     let mut health = log.health();
-    let mut writer = writer_whose_token_ends(pulsar, &log, &access).await;
+    let mut writer = writer_with_expiring_token(pulsar, &log, &access).await;
     let blocked = health.wait_for(|health| matches!(health, LogHealth::Blocked { .. }));
     let reason = format!("{:?}", *blocked.await.unwrap());
     assert!(reason.contains("PGC-P02"), "{reason}");
     writer.append(transaction(11, 1)).await.unwrap_err();
-    let refused = log.open_writer(Epoch(1)).await.err().unwrap();
-    assert_eq!(refused.explanation().unwrap().code, "PGC-P02");
+    let rejected = log.open_writer(Epoch(1)).await.err().unwrap();
+    assert_eq!(rejected.error_code().unwrap().code, "PGC-P02");
     access.set_token(pulsar.token());
     write(&log, Epoch(1), 11..=20).await;
     assert_eq!(read(&*log, Start::Earliest).await, checkpoints(1..=20, 1));
@@ -186,10 +183,10 @@ async fn waits_for_a_token_that_is_renewed_late(pulsar: &Pulsar) {
 
 /// The broker sends an authentication challenge when the token expires.
 async fn is_kept_by_a_token_that_was_renewed_in_time(pulsar: &Pulsar) {
-    let access = Configured::new(Access::default());
+    let access = MutableAccess::new(Access::default());
     access.set_token(pulsar.token());
     let log = open_as(&pulsar.topic(&name()), &access).await.unwrap();
-    let mut writer = writer_whose_token_ends(pulsar, &log, &access).await;
+    let mut writer = writer_with_expiring_token(pulsar, &log, &access).await;
     access.set_token(pulsar.token());
     // Keep writing beyond the expiry of the original token.
     let end = tokio::time::Instant::now() + Duration::from_secs(8);

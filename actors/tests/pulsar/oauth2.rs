@@ -4,10 +4,10 @@ use std::{sync::Arc, time::Duration};
 
 use pgcapture_actors::log::{
     ChangeLog as _,
-    pulsar::{Login, OAuth2Client, PulsarLog, PulsarLogOptions, look},
+    pulsar::{Login, OAuth2Client, PulsarLog, PulsarLogOptions, inspect},
 };
 use pgcapture_engine::checkpoint::Epoch;
-use pgcapture_harness::{OAuth2Issuer, PATIENCE, Pulsar, until, until_within};
+use pgcapture_harness::{OAuth2Issuer, Pulsar, TIMEOUT, until, until_within};
 
 use super::broker::{name, namespace, options_as, round_trip, secured};
 use crate::log::rows::transaction;
@@ -42,7 +42,7 @@ async fn all_connections_share_one_token() {
             tokens: Arc::clone(&tokens),
             ..options_as(pulsar, &url, login)
         };
-        let (first, second) = tokio::join!(look(&options), look(&options));
+        let (first, second) = tokio::join!(inspect(&options), inspect(&options));
         assert!(first.unwrap().policy.is_some() && second.is_ok());
         round_trip(&options).await;
     }
@@ -79,7 +79,7 @@ async fn a_writer_outlives_its_token() {
     let outlive = async |service: String| {
         // These brokers wait only a second for the response to a challenge, which a busy machine can miss. Without
         // a refresh, every attempt fails.
-        let outlived = until_within(&service, 3 * PATIENCE, async || {
+        let outlived = until_within(&service, 3 * TIMEOUT, async || {
             let written = write_past_expiry(pulsar, &service).await;
             written.map_err(|error| format!("{error:#}"))
         });
@@ -104,9 +104,9 @@ async fn issuer_errors_name_the_cause_and_no_secret() {
     ] {
         let login = login(issuer, "canary-wrong");
         let options = options_as(pulsar, &pulsar.topic(&name()), login);
-        let error = look(&options).await.unwrap_err();
+        let error = inspect(&options).await.unwrap_err();
         let text = format!("{error} {error:?} {options:?}");
-        assert_eq!(error.explanation().code, "PGC-P21", "{text}");
+        assert_eq!(error.error_code().code, "PGC-P21", "{text}");
         assert_eq!(error.is_temporary(), is_temporary, "{text}");
         assert!(text.contains(expected), "{text}");
         assert!(!text.contains("canary"), "{text}");

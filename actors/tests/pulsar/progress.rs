@@ -13,9 +13,11 @@ use pgcapture_proto::pgcapture::message::Type;
 use serde_json::{Value, json};
 
 use super::{
-    broker::{follow, name, namespace, open, open_for, options, shared, until_shown, warnings_of},
+    broker::{
+        follow, name, namespace, open, open_for, options, shared, wait_for_stats, warnings_of,
+    },
+    broker_retention::Readers,
     faults::write,
-    kept::Readers,
 };
 use crate::log::rows::{append_all, checkpoints, commit_time, read};
 
@@ -143,7 +145,7 @@ async fn closing_moves_the_subscriptions_and_removes_our_own() {
     let mut writer = log.open_writer(Epoch(1)).await.unwrap();
     append_all(&mut writer, 1..=3, 1).await;
     let is_held = |stats: &Value| stats["subscriptions"].get("pgcapture:log").is_some();
-    until_shown(pulsar, &topic, "stats", is_held).await;
+    wait_for_stats(pulsar, &topic, "stats", is_held).await;
     readers.set("mail", 3);
     log.close().await;
     let stats = format!("/admin/v2/persistent/public/default/{topic}/stats");

@@ -51,7 +51,7 @@ pub(crate) async fn connect(config: &Config) -> Connection {
 }
 
 /// Attempts a connection that must fail and returns the error.
-pub(crate) async fn refusal(config: &Config, protocol: Replication) -> PgError {
+pub(crate) async fn connect_error(config: &Config, protocol: Replication) -> PgError {
     Connection::connect(config, protocol).await.unwrap_err()
 }
 
@@ -89,10 +89,10 @@ impl Sql for Connection {
 }
 
 /// Stops the server and asserts that its walsender did not delay the shutdown.
-pub(crate) async fn stops_at_once(server: &mut Server) {
-    let began = Instant::now();
+pub(crate) async fn assert_stops_promptly(server: &mut Server) {
+    let started = Instant::now();
     server.stop(Stop::Fast).await.expect("it stops");
-    let took = began.elapsed();
+    let took = started.elapsed();
     assert!(
         took.as_secs() < 30,
         "the default wal_sender_timeout is 60 s; it took {took:?}"

@@ -40,7 +40,7 @@ struct File {
     /// Imported paths, keyed by their local name.
     imports: BTreeMap<String, Vec<String>>,
     /// Names that are only re-exported.
-    handed_on: BTreeSet<String>,
+    reexported: BTreeSet<String>,
     defined: BTreeSet<String>,
     /// The source without imports, tests, comments and string literals.
     code: String,
@@ -74,7 +74,7 @@ impl Files {
     }
 
     /// Describes every use that is part of a cycle.
-    pub(super) fn circles(&self) -> Vec<String> {
+    pub(super) fn cycles(&self) -> Vec<String> {
         let uses = self.uses();
         let leads = |from: &str, to: &str| {
             let (mut seen, mut next) = (BTreeSet::new(), vec![from]);
@@ -87,14 +87,14 @@ impl Files {
             seen.contains(to)
         };
         let circle = uses.iter().filter(|((user, used), _)| leads(used, user));
-        let told = circle.map(|((user, used), names)| {
+        let reported = circle.map(|((user, used), names)| {
             let names = Vec::from_iter(names.iter().map(String::as_str)).join(", ");
             format!(
                 "{} uses {names} of {}",
                 self.0[user].path, self.0[used].path
             )
         });
-        told.collect()
+        reported.collect()
     }
 
     /// Returns the used names, keyed by the using module and the defining module.
@@ -105,7 +105,7 @@ impl Files {
             let used = file
                 .imports
                 .iter()
-                .filter(|(name, _)| !file.handed_on.contains(*name));
+                .filter(|(name, _)| !file.reexported.contains(*name));
             let paths = named.chain(used.map(|(_, path)| path.clone()));
             let items = paths.filter_map(|path| self.find(module, &path));
             found.extend(items.map(|(used, name)| (module, used, name)));
@@ -166,17 +166,17 @@ impl File {
         let ours =
             BTreeSet::from_iter(children.chain(["crate", "self", "super"].map(str::to_owned)));
         let code = MODULE.replace_all(text, "");
-        let (mut imports, mut handed_on) = (BTreeMap::new(), BTreeSet::new());
+        let (mut imports, mut reexported) = (BTreeMap::new(), BTreeSet::new());
         let code = IMPORT.replace_all(&code, |import: &regex::Captures<'_>| {
             let mut found = BTreeMap::new();
             add_imports(&import[2], &[], &mut found);
             found.retain(|_, path| path.first().is_some_and(|first| ours.contains(first)));
-            handed_on.extend(found.keys().filter(|_| import.get(1).is_some()).cloned());
+            reexported.extend(found.keys().filter(|_| import.get(1).is_some()).cloned());
             imports.append(&mut found);
             ""
         });
         for word in code.split(|sign: char| !sign.is_alphanumeric() && sign != '_') {
-            handed_on.remove(word);
+            reexported.remove(word);
         }
         let defined = DEFINITION.captures_iter(&code);
         let defined = defined.map(|item| item[1].to_owned()).collect();
@@ -184,7 +184,7 @@ impl File {
         Self {
             path,
             imports,
-            handed_on,
+            reexported,
             defined,
             code,
         }

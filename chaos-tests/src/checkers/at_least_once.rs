@@ -11,7 +11,7 @@
 use std::collections::{HashMap, HashSet};
 
 use super::{evidence::Evidence, findings::Findings};
-use crate::history::event::{Entry, Event, Item, Place, Reader};
+use crate::history::event::{Entry, Event, Item, MessagePosition, Reader};
 
 /// How long a session must keep delivering after an ack for the ack to be settled. A node persists
 /// its committed positions ten times a second.
@@ -34,7 +34,7 @@ struct Delivery {
     session: u32,
     /// The session's `delivering_us` at the time of the ack.
     acked_at: Option<u64>,
-    is_sent_back: bool,
+    is_requeued: bool,
 }
 
 /// Reports rows that were never delivered and rows that were redelivered without a reason.
@@ -42,7 +42,7 @@ pub fn check(evidence: &Evidence, findings: &mut Findings) {
     never_delivered(evidence, findings);
     let mut judge = Redeliveries::default();
     for entry in &evidence.entries {
-        judge.see(entry, findings);
+        judge.observe(entry, findings);
     }
 }
 
@@ -75,7 +75,7 @@ struct Redeliveries {
 }
 
 impl Redeliveries {
-    fn see(&mut self, entry: &Entry, findings: &mut Findings) {
+    fn observe(&mut self, entry: &Entry, findings: &mut Findings) {
         if let Event::Delivered { place, item } = &entry.event {
             if is_row(place, item) {
                 self.delivered(entry.at_us, place, findings);
@@ -87,7 +87,7 @@ impl Redeliveries {
             }
         } else if let Event::Nacked(place) = &entry.event {
             if let Some(delivery) = self.deliveries.get_mut(&place.checkpoint()) {
-                delivery.is_sent_back = true;
+                delivery.is_requeued = true;
             }
         } else if let Event::Ended {
             reader: Reader::Consumer,
@@ -99,7 +99,7 @@ impl Redeliveries {
         }
     }
 
-    fn delivered(&mut self, at_us: u64, place: &Place, findings: &mut Findings) {
+    fn delivered(&mut self, at_us: u64, place: &MessagePosition, findings: &mut Findings) {
         let clock = self.clocks.entry(place.session).or_insert(Clock {
             last_delivery_us: at_us,
             delivering_us: 0,
@@ -110,12 +110,12 @@ impl Redeliveries {
         let now = Delivery {
             session: place.session,
             acked_at: None,
-            is_sent_back: false,
+            is_requeued: false,
         };
         let Some(before) = self.deliveries.insert(place.checkpoint(), now) else {
             return;
         };
-        if before.is_sent_back {
+        if before.is_requeued {
             return;
         }
         let is_after_the_end =
@@ -140,6 +140,6 @@ impl Redeliveries {
     }
 }
 
-fn is_row(place: &Place, item: &Item) -> bool {
+fn is_row(place: &MessagePosition, item: &Item) -> bool {
     place.reader == Reader::Consumer && matches!(item, Item::Change { .. })
 }

@@ -7,11 +7,11 @@
 use std::collections::HashMap;
 
 use super::{evidence::Evidence, findings::Findings};
-use crate::history::event::{Item, Place, Reader};
+use crate::history::event::{Item, MessagePosition, Reader};
 
 /// Reports torn transactions.
 pub fn check(evidence: &Evidence, findings: &mut Findings) {
-    let mut open: Option<&Place> = None;
+    let mut open: Option<&MessagePosition> = None;
     for (place, item) in evidence.delivered(Reader::Log) {
         match item {
             Item::Begin => {

@@ -10,7 +10,7 @@ use anyhow::Result;
 
 use crate::{
     history::{
-        event::{Entry, Event, FaultOutcome, Item, Load, Place, Reader, RunHeader},
+        event::{Entry, Event, FaultOutcome, Item, Load, MessagePosition, Reader, RunHeader},
         recorder::read_lines,
         row::{Operation, Row, Table},
     },
@@ -28,13 +28,13 @@ pub struct Evidence {
     pub entries: Vec<Entry>,
     /// The writers' transactions.
     pub journal: Vec<Transaction>,
-    writes: HashMap<WriteKey, Known>,
+    writes: HashMap<WriteKey, IndexedWrite>,
     sightings: HashMap<WriteKey, Vec<(u64, u32)>>,
 }
 
 /// A write and the index of its transaction in the journal.
 #[derive(Clone, Copy, Debug)]
-struct Known {
+struct IndexedWrite {
     index: usize,
     write: Write,
     is_kept: bool,
@@ -42,7 +42,7 @@ struct Known {
 
 /// A write from the journal, with its transaction.
 #[derive(Clone, Copy, Debug)]
-pub struct Written<'a> {
+pub struct JournalWrite<'a> {
     pub transaction: &'a Transaction,
     pub write: Write,
     /// False if the write was rolled back to a savepoint.
@@ -107,7 +107,7 @@ impl Evidence {
                     let key = WriteKey::of_write(transaction.writer, write);
                     // A delete may be rolled back and repeated later. The delete that took effect
                     // wins.
-                    let known = Known {
+                    let known = IndexedWrite {
                         index,
                         write: *write,
                         is_kept,
@@ -139,7 +139,7 @@ impl Evidence {
     }
 
     /// Iterates over the items delivered to a reader, in order.
-    pub fn delivered(&self, by: Reader) -> impl Iterator<Item = (&Place, &Item)> {
+    pub fn delivered(&self, by: Reader) -> impl Iterator<Item = (&MessagePosition, &Item)> {
         self.entries.iter().filter_map(move |entry| {
             if let Event::Delivered { place, item } = &entry.event
                 && place.reader == by
@@ -151,7 +151,7 @@ impl Evidence {
     }
 
     /// Iterates over the rows delivered to a reader, in order.
-    pub fn changes(&self, by: Reader) -> impl Iterator<Item = (&Place, Operation, &Row)> {
+    pub fn changes(&self, by: Reader) -> impl Iterator<Item = (&MessagePosition, Operation, &Row)> {
         self.delivered(by).filter_map(|(place, item)| match item {
             Item::Change { op, row } => Some((place, *op, row)),
             Item::Begin | Item::Commit { .. } | Item::Gap { .. } | Item::Other { .. } => None,
@@ -159,7 +159,9 @@ impl Evidence {
     }
 
     /// Iterates over the change log's ledger rows that have a matching write in the journal.
-    pub(crate) fn known_changes(&self) -> impl Iterator<Item = (&Place, &Row, Written<'_>)> {
+    pub(crate) fn known_changes(
+        &self,
+    ) -> impl Iterator<Item = (&MessagePosition, &Row, JournalWrite<'_>)> {
         self.changes(Reader::Log)
             .filter_map(|(place, op, row)| Some((place, row, self.write(&ledger_key(op, row)?)?)))
     }
@@ -200,9 +202,9 @@ impl Evidence {
 
     /// Looks up a write in the journal.
     #[must_use]
-    pub fn write(&self, key: &WriteKey) -> Option<Written<'_>> {
+    pub fn write(&self, key: &WriteKey) -> Option<JournalWrite<'_>> {
         let known = self.writes.get(key)?;
-        Some(Written {
+        Some(JournalWrite {
             transaction: self.journal.get(known.index)?,
             write: known.write,
             is_kept: known.is_kept,

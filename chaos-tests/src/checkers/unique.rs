@@ -32,6 +32,6 @@ pub fn check(evidence: &Evidence, findings: &mut Findings) {
 }
 
 /// Returns the number of duplicates found.
-pub(crate) fn doubles(findings: &Findings) -> u64 {
+pub(crate) fn duplicate_count(findings: &Findings) -> u64 {
     findings.count("unique/position_twice") + findings.count("unique/write_twice")
 }

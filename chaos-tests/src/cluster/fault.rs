@@ -9,7 +9,7 @@ use crate::{nemesis::Kind, schedule::name_of};
 const FIRST: [Kind; 4] = [Kind::Kill, Kind::Restart, Kind::Freeze, Kind::KillStarting];
 
 /// How long a killed node stays down. The maximum exceeds the other nodes' failure detection time.
-const AWAY_MS: std::ops::Range<u64> = 0..3_000;
+const DOWN_MS: std::ops::Range<u64> = 0..3_000;
 
 /// How long a node is frozen. Only the longer freezes are detected as failures.
 const FROZEN_MS: std::ops::Range<u64> = 200..6_000;
@@ -26,7 +26,7 @@ pub(super) struct Fault {
     /// Whether to move the source to the victim first, so that the fault hits its agent.
     pub(super) with_source: bool,
     /// How long the victim is down, frozen or starting, in milliseconds.
-    pub(super) lasts_ms: u64,
+    pub(super) duration_ms: u64,
 }
 
 impl Fault {
@@ -40,8 +40,8 @@ impl Fault {
         };
         let first = FIRST.get(number as usize);
         let kind = first.copied().unwrap_or(drawn);
-        let lasts_ms = match kind {
-            Kind::Kill => rng.random_range(AWAY_MS),
+        let duration_ms = match kind {
+            Kind::Kill => rng.random_range(DOWN_MS),
             Kind::KillStarting => rng.random_range(STARTING_MS),
             Kind::Restart => 0,
             Kind::Freeze => rng.random_range(FROZEN_MS),
@@ -52,7 +52,7 @@ impl Fault {
             // Sources do not move back automatically. Without this, the third node would soon own
             // the source permanently.
             with_source: number < 4 || rng.random_bool(0.8),
-            lasts_ms,
+            duration_ms,
         }
     }
 

@@ -5,15 +5,15 @@ use serde::Serialize;
 use super::fault::OWNER;
 use crate::{
     checkers::{
-        OF_LOG,
+        LOG_CHECKS,
         evidence::Evidence,
         findings::{Findings, Violation},
         sound, unique,
     },
     history::event::{Entry, Event, Reader},
     nemesis::Kind,
+    run_result::Tally,
     schedule::name_of,
-    verdict::Tally,
     workload::journal::Outcome,
 };
 
@@ -55,13 +55,13 @@ impl Report {
     /// Runs the checkers and builds the report.
     #[must_use]
     pub fn of(evidence: &Evidence) -> Self {
-        let findings = judge(evidence);
+        let findings = check_all(evidence);
         let is_opening = |entry: &&Entry| matches!(entry.event, Event::Opened { .. });
         let mut report = Self {
             seconds: evidence.load.busy_ms / 1000,
-            owner_struck: owner_struck(evidence) as u64,
+            owner_struck: owner_fault_count(evidence) as u64,
             lost: findings.count("no_loss/lost"),
-            doubled: unique::doubles(&findings),
+            doubled: unique::duplicate_count(&findings),
             out_of_order: findings.count("ordered/step_back")
                 + findings.count("ordered/writer_step_back"),
             sessions: evidence.entries.iter().filter(is_opening).count() as u64,
@@ -96,25 +96,25 @@ impl Tally for Report {
 }
 
 /// Runs all checkers on the stream, which the history records as `Reader::Log`.
-fn judge(evidence: &Evidence) -> Findings {
+fn check_all(evidence: &Evidence) -> Findings {
     let mut findings = Findings::default();
     sound::check(evidence, &[Reader::Log], &mut findings);
-    check_strikes(evidence, &mut findings);
+    check_fault_targets(evidence, &mut findings);
     check_unbroken(evidence, &mut findings);
-    for check in OF_LOG {
+    for check in LOG_CHECKS {
         check(evidence, &mut findings);
     }
     findings
 }
 
-fn owner_struck(evidence: &Evidence) -> usize {
+fn owner_fault_count(evidence: &Evidence) -> usize {
     let faults = evidence.faults();
     faults.filter(|(name, _)| name.ends_with(OWNER)).count()
 }
 
 /// A run proves nothing about failover if most faults hit a node that does not own the source.
-fn check_strikes(evidence: &Evidence, findings: &mut Findings) {
-    let (all, of_owner) = (evidence.faults().count(), owner_struck(evidence));
+fn check_fault_targets(evidence: &Evidence, findings: &mut Findings) {
+    let (all, of_owner) = (evidence.faults().count(), owner_fault_count(evidence));
     if of_owner * 2 < all {
         findings.add("sound/followers_struck", || {
             format!("only {of_owner} of {all} faults hit the node that owned the source")

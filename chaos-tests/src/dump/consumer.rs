@@ -19,33 +19,33 @@ use tokio::time::{Instant, timeout};
 
 use super::copy::Copy;
 use crate::{
-    consumer::{Manner, Told, send},
+    consumer::{Behavior, ProgressSender, send},
     history::row::marker_of,
 };
 
 /// One in this many acknowledgements is delayed.
-const HELD_ONE_IN: u32 = 101;
+const DELAYED_ACK_ONE_IN: u32 = 101;
 
 /// A delayed acknowledgement is sent after this many further messages, or when the stream has been
 /// idle for `QUIET`.
-const HELD_BEHIND: u64 = 60;
+const ACK_DELAY_MESSAGES: u64 = 60;
 const QUIET: Duration = Duration::from_millis(50);
 
 /// Progress is reported once per this many messages, and when the stream is idle.
-const TELL_EVERY: u64 = 64;
+const REPORT_INTERVAL_MESSAGES: u64 = 64;
 
 /// The rate limit is checked once per this many dumped rows.
 const PACED_ROWS: u64 = 256;
 
 /// Options of the copying consumer.
 #[derive(Clone, Copy, Debug)]
-pub struct Manners {
+pub struct CopyingOptions {
     /// Seed for its random choices.
     pub seed: u64,
     /// Maximum number of dumped rows to requeue.
-    pub sent_back_max: u32,
+    pub requeue_max: u32,
     /// One in this many dumped rows is requeued.
-    pub sent_back_one_in: u32,
+    pub requeue_one_in: u32,
     /// Messages per batch; 0 for a legacy consumer.
     pub batch: u32,
     /// Maximum dumped rows read per second; 0 for no limit.
@@ -56,25 +56,25 @@ pub struct Manners {
 #[derive(Debug)]
 pub struct Copying {
     pub copy: Copy,
-    manners: Manners,
+    options: CopyingOptions,
     rng: StdRng,
     messages: u64,
     marker: i64,
-    sent_back: u32,
+    requeued: u32,
     paced_since: Option<(Instant, u64)>,
     paced_at: u64,
 }
 
 impl Copying {
     #[must_use]
-    pub fn new(manners: Manners, copy: Copy) -> Self {
+    pub fn new(options: CopyingOptions, copy: Copy) -> Self {
         Self {
             copy,
-            manners,
-            rng: StdRng::seed_from_u64(manners.seed),
+            options,
+            rng: StdRng::seed_from_u64(options.seed),
             messages: 0,
             marker: 0,
-            sent_back: 0,
+            requeued: 0,
             paced_since: None,
             paced_at: 0,
         }
@@ -86,31 +86,31 @@ impl Copying {
         let Some(batch) = message.batch.take() else {
             return Some(vec![self.take(message)?]);
         };
-        let sent_back = self.sent_back;
-        let answers = batch.messages.into_iter().map(|one| self.take(one));
-        let mut answers = answers.collect::<Option<Vec<_>>>()?;
-        if self.sent_back == sent_back {
+        let sent_back = self.requeued;
+        let responses = batch.messages.into_iter().map(|one| self.take(one));
+        let mut responses = responses.collect::<Option<Vec<_>>>()?;
+        if self.requeued == sent_back {
             // Nothing was requeued, so one cumulative acknowledgement covers the batch.
-            answers.drain(..answers.len().saturating_sub(1));
-            for answer in &mut answers {
-                answer.cumulative = true;
+            responses.drain(..responses.len().saturating_sub(1));
+            for response in &mut responses {
+                response.cumulative = true;
             }
         }
-        Some(answers)
+        Some(responses)
     }
 
     /// Applies a message to the copy and returns its acknowledgement.
     fn take(&mut self, message: CaptureMessage) -> Option<CaptureAck> {
         let (checkpoint, change) = (message.checkpoint?, message.change?);
         let is_existing = checkpoint.lsn == 0;
-        self.copy.take(&change, is_existing);
+        self.copy.apply(&change, is_existing);
         self.marker = self.marker.max(marker_of(&change));
         self.messages += 1;
-        let manners = &self.manners;
+        let manners = &self.options;
         let sends_back = is_existing
-            && self.sent_back < manners.sent_back_max
-            && self.rng.random_ratio(1, manners.sent_back_one_in.max(1));
-        self.sent_back += u32::from(sends_back);
+            && self.requeued < manners.requeue_max
+            && self.rng.random_ratio(1, manners.requeue_one_in.max(1));
+        self.requeued += u32::from(sends_back);
         let requeue_reason = if sends_back { "chaos" } else { "" };
         Some(CaptureAck {
             checkpoint: Some(checkpoint),
@@ -121,8 +121,8 @@ impl Copying {
 
     /// Sleeps while dumped rows arrive faster than the rate limit.
     async fn pace(&mut self) {
-        let wanted = self.manners.rows_per_second;
-        let rows = self.copy.existing_rows;
+        let wanted = self.options.rows_per_second;
+        let rows = self.copy.dumped_rows;
         if wanted == 0 || rows < self.paced_at + PACED_ROWS {
             return;
         }
@@ -132,25 +132,25 @@ impl Copying {
         tokio::time::sleep_until(since + Duration::from_secs_f64(seconds)).await;
     }
 
-    fn tell(&self, told: &Told) {
-        told.send_modify(|progress| {
+    fn report_progress(&self, reported: &ProgressSender) {
+        reported.send_modify(|progress| {
             progress.messages = self.messages;
-            progress.existing_rows = self.copy.existing_rows;
+            progress.dumped_rows = self.copy.dumped_rows;
             progress.marker = self.marker;
-            progress.sent_back = self.sent_back;
+            progress.requeued = self.requeued;
         });
     }
 }
 
-impl Manner for Copying {
-    fn wishes(&self) -> Vec<(&'static str, Value)> {
-        match self.manners.batch {
+impl Behavior for Copying {
+    fn parameters(&self) -> Vec<(&'static str, Value)> {
+        match self.options.batch {
             0 => Vec::new(),
             batch => vec![("BatchSize", f64::from(batch).into())],
         }
     }
 
-    async fn read(&mut self, mut stream: Capture, told: &Told) -> Result<String> {
+    async fn read(&mut self, mut stream: Capture, reported: &ProgressSender) -> Result<String> {
         self.copy.begin_session();
         self.paced_since = None;
         let mut held = VecDeque::new();
@@ -159,36 +159,40 @@ impl Manner for Copying {
                 Ok(Ok(message)) => message,
                 Ok(Err(status)) => return Ok(status.to_string()),
                 Err(_) => {
-                    self.tell(told);
-                    while let Some((_, answer)) = held.pop_front() {
-                        if let Some(error) = send(&stream, answer).await {
+                    self.report_progress(reported);
+                    while let Some((_, response)) = held.pop_front() {
+                        if let Some(error) = send(&stream, response).await {
                             return Ok(error);
                         }
                     }
                     continue;
                 }
             };
-            let Some(answers) = self.take_all(message) else {
+            let Some(responses) = self.take_all(message) else {
                 return Ok("a message without checkpoint or change".to_owned());
             };
-            if self.messages >= told.borrow().messages + TELL_EVERY {
-                self.tell(told);
+            if self.messages >= reported.borrow().messages + REPORT_INTERVAL_MESSAGES {
+                self.report_progress(reported);
             }
             self.pace().await;
             let due = held.front().is_some_and(|(at, _)| *at <= self.messages);
             let late = due.then(|| held.pop_front()).flatten();
-            for answer in late.map(|(_, answer)| answer).into_iter().chain(answers) {
-                if self.rng.random_ratio(1, HELD_ONE_IN) {
-                    held.push_back((self.messages + HELD_BEHIND, answer));
-                } else if let Some(error) = send(&stream, answer).await {
+            for response in late
+                .map(|(_, response)| response)
+                .into_iter()
+                .chain(responses)
+            {
+                if self.rng.random_ratio(1, DELAYED_ACK_ONE_IN) {
+                    held.push_back((self.messages + ACK_DELAY_MESSAGES, response));
+                } else if let Some(error) = send(&stream, response).await {
                     return Ok(error);
                 }
             }
         }
     }
 
-    fn ended(&mut self, _: Option<&str>, told: &Told) -> Result<()> {
-        self.tell(told);
+    fn on_session_end(&mut self, _: Option<&str>, reported: &ProgressSender) -> Result<()> {
+        self.report_progress(reported);
         Ok(())
     }
 }

@@ -61,7 +61,7 @@ pub struct Copy {
     /// nothing.
     is_bystander: bool,
     /// Dumped rows received.
-    pub existing_rows: u64,
+    pub dumped_rows: u64,
     /// Changes of the table received.
     pub changes: u64,
     /// Violations found in the stream.
@@ -84,25 +84,25 @@ impl Copy {
     }
 
     /// Applies a message. `is_existing` marks a dumped row, whose checkpoint has no LSN.
-    pub fn take(&mut self, change: &Change, is_existing: bool) {
+    pub fn apply(&mut self, change: &Change, is_existing: bool) {
         let name = (change.schema.as_str(), change.table.as_str());
         if self.is_bystander {
             self.changes += u64::from(!is_existing);
-            self.existing_rows += u64::from(is_existing);
+            self.dumped_rows += u64::from(is_existing);
             if is_existing {
                 let name = format!("{}.{}", change.schema, change.table);
                 self.findings.add("isolation/row_of_another_uri", || name);
             }
         } else if is_existing {
-            self.existing_rows += 1;
-            self.take_existing(change, name == (SCHEMA, TABLE));
+            self.dumped_rows += 1;
+            self.apply_dumped(change, name == (SCHEMA, TABLE));
         } else if name == (SCHEMA, TABLE) {
             self.changes += 1;
-            self.take_change(change);
+            self.apply_change(change);
         }
     }
 
-    fn take_existing(&mut self, change: &Change, is_ours: bool) {
+    fn apply_dumped(&mut self, change: &Change, is_ours: bool) {
         if !is_ours {
             let name = format!("{}.{}", change.schema, change.table);
             self.findings.add("isolation/row_not_asked_for", || name);
@@ -129,7 +129,7 @@ impl Copy {
         }
     }
 
-    fn take_change(&mut self, change: &Change) {
+    fn apply_change(&mut self, change: &Change) {
         let old_id = change
             .old
             .iter()

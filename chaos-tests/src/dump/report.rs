@@ -2,11 +2,11 @@
 
 use serde::Serialize;
 
-use crate::{checkers::findings::Violation, verdict::Tally};
+use crate::{checkers::findings::Violation, run_result::Tally};
 
 /// Number of faults injected per target.
 #[derive(Clone, Copy, Debug, Default, Serialize)]
-pub(super) struct Struck {
+pub(super) struct FaultCounts {
     /// SIGKILL, sometimes repeated during startup.
     pub(super) node: u32,
     /// SIGKILL to the postmaster, followed by a start after a delay.
@@ -15,7 +15,7 @@ pub(super) struct Struck {
     pub(super) consumer: u32,
 }
 
-impl Struck {
+impl FaultCounts {
     pub(super) const fn total(self) -> u32 {
         self.node + self.standby + self.consumer
     }
@@ -31,7 +31,7 @@ pub struct Report {
     /// Rows that were compared, byte by byte.
     pub(super) rows_compared: u64,
     /// Faults injected while a dump was running.
-    pub(super) kills: Struck,
+    pub(super) kills: FaultCounts,
     /// Dumped rows that the consumers received.
     pub(super) existing_rows: u64,
     /// Dumped rows that the consumers requeued.
@@ -85,7 +85,7 @@ impl Tally for Report {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::verdict::Verdict;
+    use crate::run_result::RunResult;
 
     #[test]
     fn one_bad_run_fails_all_and_an_error_of_the_harness_excuses_nothing() {
@@ -94,7 +94,7 @@ mod tests {
             count: 1,
             examples: Vec::new(),
         };
-        let judged = |all: &Report, ended| Verdict::new(None, 7, all.clone(), ended);
+        let judged = |all: &Report, ended| RunResult::new(None, 7, all.clone(), ended);
         let counts = |all: &Report| (judged(all, Ok(())).verdict, all.runs, all.passed);
         let mut all = Report::default();
         all.add(Report::of_run(Vec::new()));

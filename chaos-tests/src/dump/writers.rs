@@ -13,13 +13,13 @@ use pgcapture_harness::Session;
 use rand::{Rng, SeedableRng, rngs::StdRng};
 use tokio::{sync::watch, time::Instant};
 
-use crate::crew::{Crew, Shift};
+use crate::task_group::{PhaseSignal, TaskGroup};
 
 /// Number of statements per transaction.
 const STATEMENTS: std::ops::RangeInclusive<u32> = 1..=12;
 
 /// Pause between two vacuums.
-const CLEAN_EVERY: Duration = Duration::from_secs(2);
+const VACUUM_INTERVAL: Duration = Duration::from_secs(2);
 
 /// Length of a key range that one statement updates.
 const RUN: i64 = 400;
@@ -66,14 +66,14 @@ pub struct Plan {
 /// Handle of the running writers.
 #[derive(Debug)]
 pub struct Writers {
-    pub crew: Crew,
-    written: watch::Sender<Written>,
+    pub tasks: TaskGroup,
+    written: watch::Sender<WriteStats>,
     began: Instant,
 }
 
 /// Statistics of the writers.
 #[derive(Clone, Copy, Debug, Default)]
-pub struct Written {
+pub struct WriteStats {
     /// Committed rows.
     pub rows: u64,
     pub rows_per_second: u64,
@@ -83,32 +83,32 @@ pub struct Written {
 
 struct Writer {
     number: i64,
-    of: i64,
+    writer_count: i64,
     plan: Plan,
     rng: StdRng,
-    written: watch::Sender<Written>,
+    written: watch::Sender<WriteStats>,
     next_key: i64,
 }
 
 impl Writers {
     #[must_use]
     pub fn start(plan: &Plan) -> Self {
-        let (mut crew, written) = (Crew::default(), watch::Sender::default());
-        let of = i64::from(plan.writers.max(1));
-        for number in 0..of {
+        let (mut tasks, written) = (TaskGroup::default(), watch::Sender::default());
+        let writer_count = i64::from(plan.writers.max(1));
+        for number in 0..writer_count {
             let writer = Writer {
                 number,
-                of,
+                writer_count,
                 plan: plan.clone(),
                 rng: StdRng::seed_from_u64(plan.seed.wrapping_add(number.unsigned_abs())),
                 written: written.clone(),
-                next_key: plan.keys - plan.keys % of + of + number,
+                next_key: plan.keys - plan.keys % writer_count + writer_count + number,
             };
-            crew.spawn(|shift| writer.run(shift));
+            tasks.spawn(|shift| writer.run(shift));
         }
-        crew.spawn(|shift| clean(plan.dsn.clone(), shift));
+        tasks.spawn(|shift| vacuum_loop(plan.dsn.clone(), shift));
         Self {
-            crew,
+            tasks,
             written,
             began: Instant::now(),
         }
@@ -119,11 +119,11 @@ impl Writers {
     /// # Errors
     ///
     /// Fails if a writer failed, which invalidates the run.
-    pub async fn stop(mut self) -> Result<Written> {
+    pub async fn stop(mut self) -> Result<WriteStats> {
         let seconds = self.began.elapsed().as_secs_f64().max(0.001);
         let rows = self.written.borrow().rows;
-        self.crew.stop().await?;
-        Ok(Written {
+        self.tasks.stop().await?;
+        Ok(WriteStats {
             rows_per_second: (rows as f64 / seconds) as u64,
             ..*self.written.borrow()
         })
@@ -131,18 +131,18 @@ impl Writers {
 }
 
 impl Writer {
-    async fn run(mut self, shift: Shift) -> Result<()> {
-        let sql = Session::connect_again(&self.plan.dsn).await?;
+    async fn run(mut self, shift: PhaseSignal) -> Result<()> {
+        let sql = Session::connect_with_retry(&self.plan.dsn).await?;
         // Force index scans, because any other read of the table on the source counts as a
         // violation.
         let settings = "SET enable_seqscan = off; SET enable_bitmapscan = off";
         sql.client.batch_execute(settings).await?;
-        let per_second = f64::from(self.plan.rows_per_second) / self.of as f64;
-        let began = Instant::now();
+        let per_second = f64::from(self.plan.rows_per_second) / self.writer_count as f64;
+        let started = Instant::now();
         let mut written = 0;
         while shift.may_work().await {
             written += self.transaction(&sql).await?;
-            let due = began + Duration::from_secs_f64(written as f64 / per_second.max(1.0));
+            let due = started + Duration::from_secs_f64(written as f64 / per_second.max(1.0));
             tokio::time::sleep_until(due.min(Instant::now() + Duration::from_secs(1))).await;
         }
         Ok(())
@@ -182,7 +182,7 @@ impl Writer {
                 sql.execute(MOVE, &[&key, &new]).await
             }
             _ => {
-                let run = [RUN, self.of, self.number];
+                let run = [RUN, self.writer_count, self.number];
                 sql.execute(REWRITE, &[&key, &run[0], &run[1], &run[2]])
                     .await
             }
@@ -193,26 +193,26 @@ impl Writer {
     /// Picks one of this writer's keys, which may have no row. The choice is biased toward a small
     /// set of hot keys.
     fn key(&mut self) -> i64 {
-        let top = self.next_key / self.of;
+        let top = self.next_key / self.writer_count;
         let among = if self.rng.random_bool(0.3) {
             top.min(2_000)
         } else {
             top
         };
-        self.rng.random_range(0..among.max(1)) * self.of + self.number
+        self.rng.random_range(0..among.max(1)) * self.writer_count + self.number
     }
 
     fn new_key(&mut self) -> i64 {
         let key = self.next_key;
-        self.next_key += self.of;
+        self.next_key += self.writer_count;
         self.written.send_modify(|all| all.keys = all.keys.max(key));
         key
     }
 }
 
-async fn clean(dsn: String, shift: Shift) -> Result<()> {
-    let sql = Session::connect_again(&dsn).await?;
-    while shift.lasts(CLEAN_EVERY).await {
+async fn vacuum_loop(dsn: String, shift: PhaseSignal) -> Result<()> {
+    let sql = Session::connect_with_retry(&dsn).await?;
+    while shift.sleep(VACUUM_INTERVAL).await {
         sql.sql("VACUUM public.dumped").await?;
     }
     Ok(())

@@ -35,11 +35,11 @@ pub enum Event {
         cause: String,
     },
     /// A reader received a message.
-    Delivered { place: Place, item: Item },
+    Delivered { place: MessagePosition, item: Item },
     /// A reader acknowledged a message.
-    Acked(Place),
+    Acked(MessagePosition),
     /// A reader requeued a message.
-    Nacked(Place),
+    Nacked(MessagePosition),
     /// A sample of the slot's position and, read after it, the change log's position.
     Sampled {
         /// `confirmed_flush_lsn` of the slot, read first.
@@ -97,7 +97,7 @@ pub enum Reader {
 
 /// The reader, session and checkpoint of a delivered message.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
-pub struct Place {
+pub struct MessagePosition {
     pub reader: Reader,
     pub session: u32,
     /// Commit LSN of the transaction.
@@ -106,7 +106,7 @@ pub struct Place {
     pub seq: u32,
 }
 
-impl Place {
+impl MessagePosition {
     /// Returns the message's checkpoint, which is the same for all readers.
     #[must_use]
     pub const fn checkpoint(&self) -> (u64, u32) {

@@ -11,21 +11,21 @@ use prost_types::Value;
 use tokio::time::timeout;
 
 use super::{
-    event::{Event, Item, Place, Reader},
+    event::{Event, Item, MessagePosition, Reader},
     recorder::Recorder,
     row::{hash_text, marker_of, read_change},
 };
-use crate::consumer::{Manner, Told, open, send};
+use crate::consumer::{Behavior, ProgressSender, open, send};
 
 /// Timeout for the next message while scanning to a marker that is known to be in the change log.
-const SCAN_SILENCE_MAX: Duration = Duration::from_secs(30);
+const SCAN_IDLE_TIMEOUT: Duration = Duration::from_secs(30);
 
 /// One in this many rows is requeued on its first delivery.
 const NACK_ONE_IN: u64 = 997;
 
 /// Within a transaction, send a cumulative acknowledgement after this many messages. This is far
 /// below a session's in-flight limit.
-const ACK_EVERY: u32 = 100;
+const ACK_INTERVAL_MESSAGES: u32 = 100;
 
 /// Consumer behavior that records every message in the history.
 #[derive(Debug)]
@@ -33,7 +33,7 @@ pub struct Recording {
     /// The reader under which messages are recorded.
     reader: Reader,
     recorder: Arc<Recorder>,
-    sent_back: HashSet<(u64, u32)>,
+    requeued: HashSet<(u64, u32)>,
     awaited: HashSet<(u64, u32)>,
     /// Highest marker id received. Its transaction may not have ended yet.
     marker: i64,
@@ -46,7 +46,7 @@ impl Recording {
         Self {
             reader: Reader::Consumer,
             recorder: Arc::clone(recorder),
-            sent_back: HashSet::new(),
+            requeued: HashSet::new(),
             awaited: HashSet::new(),
             marker: 0,
         }
@@ -65,30 +65,30 @@ impl Recording {
         &mut self,
         message: CaptureMessage,
         session: u32,
-        told: &Told,
+        reported: &ProgressSender,
     ) -> Result<Option<CaptureAck>> {
         let item = item_of(&message);
         let checkpoint = message.checkpoint;
         let checkpoint = checkpoint.context("protocol violation: a message has no checkpoint")?;
-        let place = place_of(self.reader, session, &checkpoint);
+        let place = position_of(self.reader, session, &checkpoint);
         let is_of_rows = self.reader == Reader::Consumer;
         let is_end = is_of_rows || !matches!(item, Item::Begin | Item::Change { .. });
         self.recorder.record(Event::Delivered { place, item })?;
-        let is_sent_back = is_of_rows && self.sends_back(place)?;
+        let is_sent_back = is_of_rows && self.decide_requeue(place)?;
         let marker = message.change.as_ref().map_or(0, marker_of);
         self.marker = self.marker.max(marker);
         // Report progress before acknowledging, because the slot must never be ahead of the
         // reported LSN.
-        told.send_modify(|progress| {
+        reported.send_modify(|progress| {
             progress.messages += 1;
             progress.lsn = progress.lsn.max(place.lsn);
-            progress.sent_back += u32::from(is_sent_back);
+            progress.requeued += u32::from(is_sent_back);
             progress.awaited = self.awaited.len();
             if is_end {
                 progress.marker = self.marker;
             }
         });
-        let is_due = is_end || place.seq % ACK_EVERY == ACK_EVERY - 1;
+        let is_due = is_end || place.seq % ACK_INTERVAL_MESSAGES == ACK_INTERVAL_MESSAGES - 1;
         Ok(is_due.then(|| CaptureAck {
             checkpoint: Some(checkpoint),
             requeue_reason: if is_sent_back { "chaos" } else { "" }.to_owned(),
@@ -97,10 +97,10 @@ impl Recording {
     }
 
     /// Decides whether to acknowledge or requeue a row, and records the decision.
-    fn sends_back(&mut self, place: Place) -> Result<bool> {
+    fn decide_requeue(&mut self, place: MessagePosition) -> Result<bool> {
         let at = place.checkpoint();
         let dice = hash_text(format!("{at:?}").as_bytes());
-        let is_sent_back = dice.is_multiple_of(NACK_ONE_IN) && self.sent_back.insert(at);
+        let is_sent_back = dice.is_multiple_of(NACK_ONE_IN) && self.requeued.insert(at);
         if is_sent_back {
             self.awaited.insert(at);
             self.recorder.record(Event::Nacked(place))?;
@@ -112,31 +112,31 @@ impl Recording {
     }
 }
 
-impl Manner for Recording {
-    fn wishes(&self) -> Vec<(&'static str, Value)> {
+impl Behavior for Recording {
+    fn parameters(&self) -> Vec<(&'static str, Value)> {
         match self.reader {
             Reader::Consumer => Vec::new(),
             Reader::Log => vec![("Boundaries", true.into()), ("Gaps", true.into())],
         }
     }
 
-    async fn read(&mut self, mut stream: Capture, told: &Told) -> Result<String> {
-        let (reader, session) = (self.reader, told.borrow().sessions);
+    async fn read(&mut self, mut stream: Capture, reported: &ProgressSender) -> Result<String> {
+        let (reader, session) = (self.reader, reported.borrow().sessions);
         self.recorder.record(Event::Opened { reader, session })?;
         loop {
             let message = match stream.try_next().await {
                 Ok(message) => message,
                 Err(status) => return Ok(status.to_string()),
             };
-            if let Some(answer) = self.take(message, session, told)?
-                && let Some(cause) = send(&stream, answer).await
+            if let Some(response) = self.take(message, session, reported)?
+                && let Some(cause) = send(&stream, response).await
             {
                 return Ok(cause);
             }
         }
     }
 
-    fn ended(&mut self, cause: Option<&str>, told: &Told) -> Result<()> {
+    fn on_session_end(&mut self, cause: Option<&str>, reported: &ProgressSender) -> Result<()> {
         // Any recorded end of this stream counts as a violation, so do not record a deliberate
         // stop.
         if cause.is_none() && self.reader == Reader::Log {
@@ -144,7 +144,7 @@ impl Manner for Recording {
         }
         self.recorder.record(Event::Ended {
             reader: self.reader,
-            session: told.borrow().sessions,
+            session: reported.borrow().sessions,
             cause: cause.unwrap_or("the reader left").to_owned(),
         })
     }
@@ -170,11 +170,11 @@ pub async fn scan(address: &str, uri: &str, recorder: &Recorder, marker: i64) ->
     let mut count = 0;
     let mut has_marker = false;
     loop {
-        let next = timeout(SCAN_SILENCE_MAX, stream.try_next()).await;
+        let next = timeout(SCAN_IDLE_TIMEOUT, stream.try_next()).await;
         let message = next.context("timed out before reaching the end of the change log")?;
         let message = message.context("the node ended the scan")?;
         let checkpoint = message.checkpoint.clone().unwrap_or_default();
-        let place = place_of(reader, session, &checkpoint);
+        let place = position_of(reader, session, &checkpoint);
         let item = item_of(&message);
         count += 1;
         has_marker |= message.change.as_ref().map(marker_of) == Some(marker);
@@ -186,8 +186,8 @@ pub async fn scan(address: &str, uri: &str, recorder: &Recorder, marker: i64) ->
     }
 }
 
-const fn place_of(reader: Reader, session: u32, checkpoint: &Checkpoint) -> Place {
-    Place {
+const fn position_of(reader: Reader, session: u32, checkpoint: &Checkpoint) -> MessagePosition {
+    MessagePosition {
         reader,
         session,
         lsn: checkpoint.lsn,

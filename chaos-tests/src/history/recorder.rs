@@ -65,7 +65,7 @@ impl Recorder {
     }
 
     /// Prints and records a violation.
-    pub(crate) fn trouble(&self, property: &str, what: String) -> Result<()> {
+    pub(crate) fn record_violation(&self, property: &str, what: String) -> Result<()> {
         eprintln!("violation: {property}: {what}");
         let property = property.to_owned();
         self.record(Event::Trouble { property, what })
@@ -93,7 +93,7 @@ pub fn read_lines<T: serde::de::DeserializeOwned>(path: &Path) -> Result<Vec<T>>
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::history::event::{Item, Place, Reader};
+    use crate::history::event::{Item, MessagePosition, Reader};
     use crate::history::row::{Operation, Row};
 
     #[test]
@@ -101,7 +101,7 @@ mod tests {
         let dir = tempfile::tempdir().unwrap();
         let path = dir.path().join("history.jsonl");
         let recorder = Recorder::create(&path).unwrap();
-        let place = Place {
+        let place = MessagePosition {
             reader: Reader::Log,
             session: 1,
             lsn: u64::MAX,

@@ -14,15 +14,15 @@ use pgcapture_harness::{Session, page};
 use tokio::{sync::watch, time::timeout};
 
 use super::{event::Event, recorder::Recorder};
-use crate::{consumer::Progress, crew::Shift};
+use crate::{consumer::Progress, task_group::PhaseSignal};
 
 /// Timeout for fetching the durable LSN.
-const ANSWER_WITHIN: Duration = Duration::from_secs(2);
+const METRICS_TIMEOUT: Duration = Duration::from_secs(2);
 
 const DURABLE_METRIC: &str = "pgcapture_log_durable_lsn_bytes";
 
 /// The default sampling interval.
-pub(crate) const OFTEN: Duration = Duration::from_millis(50);
+pub(crate) const DEFAULT_INTERVAL: Duration = Duration::from_millis(50);
 
 /// Selects the highest confirmed LSN of the persistent logical slots, as an integer. A temporary
 /// slot is a reader's copy and is dropped with its session, so it confirms nothing permanently.
@@ -43,7 +43,7 @@ impl Durable {
     async fn lsn(&self) -> Option<u64> {
         let lsn = match self {
             Self::InLog(metrics) => {
-                let page = timeout(ANSWER_WITHIN, page(metrics, "/metrics")).await;
+                let page = timeout(METRICS_TIMEOUT, page(metrics, "/metrics")).await;
                 metric(&page.ok()?.ok()?, DURABLE_METRIC)?
             }
             Self::Consumed(progress) => progress.borrow().lsn,
@@ -58,9 +58,9 @@ pub(crate) async fn sample(
     durable: Durable,
     every: Duration,
     recorder: Arc<Recorder>,
-    shift: Shift,
+    shift: PhaseSignal,
 ) -> Result<()> {
-    let mut sql = Session::connect_again(&dsn).await?;
+    let mut sql = Session::connect_with_retry(&dsn).await?;
     let mut pending: Option<u64> = None;
     loop {
         match sql.client.query_one(CONFIRMED, &[]).await {
@@ -68,7 +68,7 @@ pub(crate) async fn sample(
                 let confirmed: Option<i64> = row.try_get(0)?;
                 pending = pending.max(confirmed.map(i64::unsigned_abs));
             }
-            Err(_) if sql.client.is_closed() => sql = Session::connect_again(&dsn).await?,
+            Err(_) if sql.client.is_closed() => sql = Session::connect_with_retry(&dsn).await?,
             // The server is terminating this session. The next poll will find it closed.
             Err(_) => {}
         }
@@ -78,7 +78,7 @@ pub(crate) async fn sample(
             recorder.record(Event::Sampled { confirmed, durable })?;
             pending = None;
         }
-        if !shift.lasts(every).await {
+        if !shift.sleep(every).await {
             return Ok(());
         }
     }

@@ -6,7 +6,7 @@
 use std::{fmt, pin::pin, time::Duration};
 
 use anyhow::{Context as _, Result};
-use pgcapture_harness::{PATIENCE, Server, Session};
+use pgcapture_harness::{Server, Session, TIMEOUT};
 use tokio::time::{Instant, timeout};
 use tokio_postgres::{SimpleQueryMessage, error::SqlState};
 
@@ -55,7 +55,7 @@ impl fmt::Display for Outcome {
             Self::Succeeded(counts) => write!(f, "succeeds with row counts {counts:?}"),
             Self::Failed { sqlstate, message } => write!(f, "fails with {sqlstate} ({message})"),
             Self::Blocked => f.write_str("waits for another transaction"),
-            Self::Hung => write!(f, "does not finish within {PATIENCE:?}"),
+            Self::Hung => write!(f, "does not finish within {TIMEOUT:?}"),
         }
     }
 }
@@ -96,21 +96,21 @@ impl Clients {
         );
         let client = &self.session(message.session)?.client;
         let mut response = pin!(client.simple_query(&message.sql));
-        let began = Instant::now();
+        let started = Instant::now();
         let response = loop {
             if let Ok(response) = timeout(POLL_INTERVAL, &mut response).await {
                 break response;
             }
-            if began.elapsed() >= grace && self.observer.value(&is_blocked).await? == "t" {
+            if started.elapsed() >= grace && self.observer.value(&is_blocked).await? == "t" {
                 let cancel = format!("SELECT pg_cancel_backend({pid})");
                 self.observer.sql(&cancel).await?;
                 // A second cancel could hit the next message.
-                match timeout(PATIENCE, &mut response).await {
+                match timeout(TIMEOUT, &mut response).await {
                     Ok(response) => break response,
                     Err(_elapsed) => return Ok(Outcome::Hung),
                 }
             }
-            if began.elapsed() >= PATIENCE {
+            if started.elapsed() >= TIMEOUT {
                 return Ok(Outcome::Hung);
             }
         };

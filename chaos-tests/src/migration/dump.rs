@@ -3,7 +3,7 @@
 use std::collections::BTreeMap;
 
 use anyhow::{Context as _, Result, ensure};
-use pgcapture_harness::{Ended, Server};
+use pgcapture_harness::{CommandOutput, Server};
 use tokio::process::Command;
 
 /// Maximum number of differing lines quoted in a finding.
@@ -35,9 +35,9 @@ impl Dump {
             "-d",
         ]);
         command.arg(server.url(database)).kill_on_drop(true);
-        let ended = Ended::of(command).await?;
-        ensure!(ended.is_good(), "pg_dump failed: {}", ended.talk);
-        Ok(Self::parse(&ended.data))
+        let ended = CommandOutput::of(command).await?;
+        ensure!(ended.is_success(), "pg_dump failed: {}", ended.stderr);
+        Ok(Self::parse(&ended.stdout))
     }
 
     fn parse(text: &str) -> Self {

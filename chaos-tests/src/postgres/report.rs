@@ -2,14 +2,14 @@
 
 use std::{collections::BTreeMap, time::Duration};
 
-use pgcapture_harness::{Findings, Verdict as Compared};
+use pgcapture_harness::{CheckResult as Compared, Findings};
 use serde::Serialize;
 
 use super::fault::Fault;
-use crate::verdict::Tally;
+use crate::run_result::Tally;
 
 /// Maximum number of findings in the output. All findings are counted.
-const FINDINGS_SHOWN: usize = 20;
+const FINDINGS_MAX: usize = 20;
 
 /// The scenario's fields in the JSON output.
 #[derive(Debug, Default, Serialize)]
@@ -75,14 +75,14 @@ impl Round {
     /// Describes the round's violations, if any.
     fn findings(&self) -> Option<String> {
         let mut wrong = Vec::new();
-        if let Err(told) = &self.end {
-            wrong.push(format!("the consumer did not catch up: {told}"));
+        if let Err(reported) = &self.end {
+            wrong.push(format!("the consumer did not catch up: {reported}"));
         }
         let mut compared = self.compared.clone();
         if self.is_loss_accepted && self.declared > 0 {
             compared.lost = Findings::default();
         }
-        if let Err(error) = compared.good() {
+        if let Err(error) = compared.ensure_ok() {
             wrong.push(error.to_string());
         }
         if self.compared.others > 0 && !self.is_node_killed {
@@ -105,7 +105,7 @@ impl Report {
         let Compared {
             arrived,
             lost,
-            doubled,
+            duplicated,
             undone,
             undeclared,
             ..
@@ -116,7 +116,7 @@ impl Report {
         } else {
             self.lost += lost.count;
         }
-        self.doubled += doubled.count;
+        self.doubled += duplicated.count;
         self.undone += undone;
         self.undeclared += undeclared.count;
         if let Ok(took) = &round.end {
@@ -131,7 +131,7 @@ impl Report {
             return true;
         };
         eprintln!("round {number}, {:?}: {text}", round.fault);
-        if self.findings.len() < FINDINGS_SHOWN {
+        if self.findings.len() < FINDINGS_MAX {
             self.findings.push(Finding {
                 round: number,
                 fault: round.fault,
@@ -150,10 +150,12 @@ impl Tally for Report {
 
 #[cfg(test)]
 mod tests {
-    use pgcapture_harness::{Event, Got, History, Item, Outcome, Transaction, judge};
+    use pgcapture_harness::{
+        Delivery, Event, History, Item, Outcome, Transaction, check_deliveries,
+    };
 
     use super::*;
-    use crate::verdict::Verdict;
+    use crate::run_result::RunResult;
 
     /// Builds a round with one written transaction, in which the consumer received `items`.
     fn round(surviving: &[i64], items: &[Item]) -> Round {
@@ -166,14 +168,14 @@ mod tests {
             outcome: Outcome::Confirmed,
         };
         let history = History::new([transaction], surviving.iter().copied());
-        let got = items.iter().map(|item| Got {
+        let got = items.iter().map(|item| Delivery {
             item: *item,
             session: 1,
         });
         let is_declared = |item: &&Item| **item == Item::Declared;
         Round {
             fault: Fault::FailOver,
-            compared: judge(&history, &got.collect::<Vec<_>>()),
+            compared: check_deliveries(&history, &got.collect::<Vec<_>>()),
             declared: items.iter().filter(is_declared).count(),
             is_loss_accepted: false,
             is_node_killed: false,
@@ -189,7 +191,7 @@ mod tests {
         let mut report = Report::default();
         assert!(report.add(&round(&[1], &[WRITTEN, COMMITTED])));
         assert!(report.add(&round(&[], &[WRITTEN, COMMITTED, Item::Declared])));
-        let Verdict { verdict, tally, .. } = Verdict::new(None, 1, report, Ok(()));
+        let RunResult { verdict, tally, .. } = RunResult::new(None, 1, report, Ok(()));
         let counts = (verdict, tally.arrived, tally.undone);
         assert_eq!(counts, ("pass", 2, 2));
         let wanted = Rounds {
@@ -227,7 +229,7 @@ mod tests {
             assert!(!report.add(&round), "{words}");
             assert!(report.add(&good()), "a good one does not make it good");
             let broken_off = Err(anyhow::anyhow!("no room for the next round"));
-            let Verdict { verdict, tally, .. } = Verdict::new(None, 1, report, broken_off);
+            let RunResult { verdict, tally, .. } = RunResult::new(None, 1, report, broken_off);
             assert_eq!(verdict, "fail", "nor does an error of the harness");
             let text = tally.findings.first().map(|found| found.text.as_str());
             assert!(text.is_some_and(|text| text.contains(words)), "{text:?}");

@@ -2,13 +2,13 @@
 //! represent.
 
 use anyhow::Result;
-use pgcapture_harness::{TopicMessage, judge_topic};
+use pgcapture_harness::{TopicMessage, check_topic};
 use pgcapture_proto::pgcapture::{CaptureMessage, message::Type};
 
 use crate::{
     checkers::{at_least_once, durable, evidence::Evidence, findings::Findings, ordered},
     history::{
-        event::{Entry, Event, Place, Reader},
+        event::{Entry, Event, MessagePosition, Reader},
         reader::item_of,
         recorder::Recorder,
     },
@@ -17,18 +17,18 @@ use crate::{
 /// Records the topic's messages and any ordering violations.
 ///
 /// A history has only one consumer. The entries of the gateway's consumer are therefore passed as
-/// `of_gateway` and checked here against the same change log.
+/// `gateway_recorder` and checked here against the same change log.
 pub(super) fn record(
     messages: Vec<TopicMessage>,
     mut of_gateway: Vec<Entry>,
     recorder: &Recorder,
 ) -> Result<()> {
-    for (property, what) in judge_topic(&messages) {
-        recorder.trouble(property, what)?;
+    for (property, what) in check_topic(&messages) {
+        recorder.record_violation(property, what)?;
     }
     let is_keepalive = |it: &&TopicMessage| matches!(it.content, Type::KeepAlive(_));
     if let Some(found) = messages.iter().find(is_keepalive) {
-        recorder.trouble("topic/keepalive", format!("at {:?}", found.position))?;
+        recorder.record_violation("topic/keepalive", format!("at {:?}", found.position))?;
     }
     for event in messages.into_iter().filter_map(event_of) {
         recorder.record(event.clone())?;
@@ -40,7 +40,7 @@ pub(super) fn record(
     }
     findings.violations().into_iter().try_for_each(|found| {
         let what = format!("{} times: {}", found.count, found.examples.join("; "));
-        recorder.trouble(&format!("gateway/{}", found.kind), what)
+        recorder.record_violation(&format!("gateway/{}", found.kind), what)
     })
 }
 
@@ -57,7 +57,7 @@ fn event_of(stored: TopicMessage) -> Option<Event> {
     }
     let (lsn, seq) = stored.position;
     Some(Event::Delivered {
-        place: Place {
+        place: MessagePosition {
             reader: Reader::Log,
             session: 1,
             lsn,

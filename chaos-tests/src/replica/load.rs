@@ -4,11 +4,11 @@
 use std::time::Duration;
 
 use anyhow::{Context as _, Result};
-use pgcapture_harness::{Session, leaves_open};
+use pgcapture_harness::{Session, is_outcome_unknown};
 use rand::{Rng as _, SeedableRng as _, rngs::StdRng};
 use tokio::{sync::watch, time::sleep};
 
-use crate::crew::Shift;
+use crate::task_group::PhaseSignal;
 
 /// Pause of a writer after each transaction.
 const PAUSE: Duration = Duration::from_millis(10);
@@ -54,10 +54,10 @@ pub(super) async fn write(
     url: String,
     seed: u64,
     commits: watch::Sender<u64>,
-    shift: Shift,
+    shift: PhaseSignal,
 ) -> Result<()> {
     let mut random = StdRng::seed_from_u64(seed);
-    let mut session = Session::connect_again(&url).await?;
+    let mut session = Session::connect_with_retry(&url).await?;
     while shift.may_work().await {
         match session
             .client
@@ -65,7 +65,9 @@ pub(super) async fn write(
             .await
         {
             Ok(()) => commits.send_modify(|count| *count += 1),
-            Err(error) if leaves_open(&error) => session = Session::connect_again(&url).await?,
+            Err(error) if is_outcome_unknown(&error) => {
+                session = Session::connect_with_retry(&url).await?
+            }
             Err(error) => return Err(error).context("write to the source"),
         }
         sleep(PAUSE).await;

@@ -6,11 +6,11 @@
 use std::time::Duration;
 
 use anyhow::{Context, Result};
-use pgcapture_harness::{Session, leaves_open};
+use pgcapture_harness::{Session, is_outcome_unknown};
 use rand::{Rng, rngs::StdRng};
 
 use super::schema::{ACCOUNTS, BALANCE};
-use crate::crew::Shift;
+use crate::task_group::PhaseSignal;
 
 /// Pause between two transfers.
 const PAUSE: Duration = Duration::from_millis(20);
@@ -31,13 +31,15 @@ pub(super) async fn transfer(
     dsn: String,
     pause_factor: u32,
     mut rng: StdRng,
-    shift: Shift,
+    shift: PhaseSignal,
 ) -> Result<()> {
-    let mut sql = Session::connect_again(&dsn).await?;
+    let mut sql = Session::connect_with_retry(&dsn).await?;
     while shift.may_work().await {
         match transfer_once(&sql, &mut rng).await {
             Ok(()) => {}
-            Err(error) if leaves_open(&error) => sql = Session::connect_again(&dsn).await?,
+            Err(error) if is_outcome_unknown(&error) => {
+                sql = Session::connect_with_retry(&dsn).await?
+            }
             Err(error) => return Err(error).context("transfer"),
         }
         tokio::time::sleep(PAUSE * pause_factor).await;

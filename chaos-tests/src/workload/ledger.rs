@@ -6,7 +6,7 @@
 use std::{ops::Range, sync::Arc, time::Duration};
 
 use anyhow::{Context, Result, ensure};
-use pgcapture_harness::{Session, leaves_open};
+use pgcapture_harness::{Session, is_outcome_unknown};
 use rand::rngs::StdRng;
 use tokio::{sync::watch, time::Instant};
 use tokio_postgres::{Error, types::ToSql};
@@ -16,8 +16,8 @@ use super::{
     plan::{Ending, Planner, Step, pad},
 };
 use crate::{
-    crew::Shift,
     history::{event::Load, recorder::Lines, row::Operation},
+    task_group::PhaseSignal,
 };
 
 /// Writer id of the large transactions.
@@ -47,10 +47,10 @@ impl Ledger {
         writer: i32,
         rows_per_second: f64,
         mut rng: StdRng,
-        shift: Shift,
+        shift: PhaseSignal,
     ) -> Result<()> {
         let mut planner = Planner::new(writer.into());
-        let mut sql = Session::connect_again(&self.dsn).await?;
+        let mut sql = Session::connect_with_retry(&self.dsn).await?;
         let mut due = Instant::now();
         while shift.may_work().await {
             let plan = planner.next(&mut rng);
@@ -70,9 +70,9 @@ impl Ledger {
         self: Arc<Self>,
         rows: i64,
         pause_factor: u32,
-        shift: Shift,
+        shift: PhaseSignal,
     ) -> Result<()> {
-        let mut sql = Session::connect_again(&self.dsn).await?;
+        let mut sql = Session::connect_with_retry(&self.dsn).await?;
         let mut tx = 0;
         while shift.may_work().await {
             let numbers = tx * rows + 1..(tx + 1) * rows + 1;
@@ -87,7 +87,7 @@ impl Ledger {
                 undone: Vec::new(),
             };
             self.settle(&mut sql, transaction).await?;
-            shift.lasts(LARGE_PAUSE * pause_factor).await;
+            shift.sleep(LARGE_PAUSE * pause_factor).await;
         }
         Ok(())
     }
@@ -104,7 +104,7 @@ impl Ledger {
         }
         self.journal.append(|| Line::Transaction(transaction))?;
         if sql.client.is_closed() || outcome == Outcome::Unknown {
-            *sql = Session::connect_again(&self.dsn).await?;
+            *sql = Session::connect_with_retry(&self.dsn).await?;
         }
         Ok(())
     }
@@ -185,7 +185,7 @@ async fn end(sql: &Session, written: Result<(), Error>, ending: Ending) -> Resul
 fn survived(result: Result<(), Error>, doing: &'static str) -> Result<bool> {
     match result {
         Ok(()) => Ok(true),
-        Err(error) if leaves_open(&error) => Ok(false),
+        Err(error) if is_outcome_unknown(&error) => Ok(false),
         Err(error) => Err(error).context(doing),
     }
 }

@@ -17,8 +17,8 @@ use super::{
     ledger::{self, Ledger},
 };
 use crate::{
-    crew::{Crew, Phase, Shift},
     history::{event::Load, recorder::Lines},
+    task_group::{Phase, PhaseSignal, TaskGroup},
 };
 
 /// Durations of the busy and idle phases. Idle phases are needed because an idle slot is confirmed
@@ -36,7 +36,7 @@ pub struct LoadPlan {
     /// Rows in the occasional large transaction; 0 disables it.
     pub large_transaction_rows: u32,
     /// Whether the writers have idle phases.
-    pub with_rests: bool,
+    pub with_idle_phases: bool,
     /// Multiplies the pauses between transfers and between large transactions.
     pub pause_factor: u32,
 }
@@ -44,7 +44,7 @@ pub struct LoadPlan {
 /// Handle of the running writers.
 #[derive(Debug)]
 pub struct RunningLoad {
-    pub writers: Crew,
+    pub writers: TaskGroup,
     ledger: Arc<Ledger>,
     journal: PathBuf,
 }
@@ -52,13 +52,13 @@ pub struct RunningLoad {
 impl RunningLoad {
     /// Creates the accounts and starts the writers. Call it once, after capture has started.
     pub async fn start(plan: &LoadPlan, dsn: String, seed: u64, journal: &Path) -> Result<Self> {
-        bank::open_accounts(&Session::connect_again(&dsn).await?).await?;
+        bank::open_accounts(&Session::connect_with_retry(&dsn).await?).await?;
         let ledger = Arc::new(Ledger {
             dsn: dsn.clone(),
             journal: Lines::create(journal)?,
             done: watch::Sender::default(),
         });
-        let mut writers = Crew::default();
+        let mut writers = TaskGroup::default();
         let rate = f64::from(plan.rows_per_second) / f64::from(plan.writers.max(1));
         for writer in 1..=plan.writers {
             let rng = StdRng::seed_from_u64(seed.wrapping_add(writer.into()));
@@ -72,7 +72,9 @@ impl RunningLoad {
         let rng = StdRng::seed_from_u64(seed ^ 0xBA4C);
         writers.spawn(|shift| bank::transfer(dsn, factor, rng, shift));
         let rng = StdRng::seed_from_u64(seed ^ 0xC0);
-        writers.spawn(|shift| conduct(ledger.done.clone(), plan.with_rests, rng, shift));
+        writers.spawn(|shift| {
+            alternate_phases(ledger.done.clone(), plan.with_idle_phases, rng, shift)
+        });
         Ok(Self {
             writers,
             ledger,
@@ -93,7 +95,7 @@ impl RunningLoad {
 
     /// Queries the source for each transaction with an unknown outcome and journals the result.
     pub async fn resolve_unknown(self) -> Result<()> {
-        let sql = Session::connect_again(&self.ledger.dsn).await?;
+        let sql = Session::connect_with_retry(&self.ledger.dsn).await?;
         for transaction in read_journal(&self.journal)? {
             if transaction.outcome == Outcome::Unknown {
                 let line = ledger::witness(&sql, transaction.writer, transaction.tx).await?;
@@ -105,23 +107,23 @@ impl RunningLoad {
 }
 
 /// Alternates busy and idle phases until stopped, and counts the busy milliseconds.
-async fn conduct(
+async fn alternate_phases(
     done: watch::Sender<Load>,
     with_rests: bool,
     mut rng: StdRng,
-    shift: Shift,
+    shift: PhaseSignal,
 ) -> Result<()> {
     while shift.may_work().await {
         let busy = Duration::from_millis(rng.random_range(BUSY_MS));
         let idle = Duration::from_millis(rng.random_range(IDLE_MS));
-        let began = Instant::now();
-        shift.lasts(busy).await;
-        let busy_ms = u64::try_from(began.elapsed().as_millis())?;
+        let started = Instant::now();
+        shift.sleep(busy).await;
+        let busy_ms = u64::try_from(started.elapsed().as_millis())?;
         done.send_modify(|done| done.busy_ms += busy_ms);
         if with_rests {
-            shift.turn_to(Phase::Idle);
-            shift.lasts(idle).await;
-            shift.turn_to(Phase::Busy);
+            shift.set(Phase::Idle);
+            shift.sleep(idle).await;
+            shift.set(Phase::Busy);
         }
     }
     Ok(())

@@ -5,18 +5,20 @@ use pgcapture_chaos_tests::{
     checkers::evidence::Evidence,
     cluster::report::Report,
     history::event::{Entry, Event, Reader},
-    verdict::Verdict,
+    run_result::RunResult,
 };
 
-use crate::story::{Story, assert_fails_by, change, commit, fault, spaced, verdict};
+use crate::synthetic_run::{
+    SyntheticRun, assert_fails_by, change, commit, fault, run_result, spaced,
+};
 
 /// Microseconds between two history entries.
 const LINE_US: u64 = 1_000;
 
-/// A cluster run based on the good `Story`. Its change log was delivered as one stream during three
+/// A cluster run based on the good `SyntheticRun`. Its change log was delivered as one stream during three
 /// node faults.
 struct Run {
-    story: Story,
+    base: SyntheticRun,
     faults: Vec<&'static str>,
     /// Additional events, appended at the end.
     more: Vec<Event>,
@@ -25,7 +27,7 @@ struct Run {
 impl Run {
     fn good() -> Self {
         Self {
-            story: Story::good(),
+            base: SyntheticRun::good(),
             faults: vec!["kill n1 owner", "restart n2 owner", "freeze n1 follower"],
             more: Vec::new(),
         }
@@ -33,11 +35,11 @@ impl Run {
 
     fn entries(&self) -> Vec<Entry> {
         let reader = Reader::Log;
-        let mut header = self.story.header.clone();
+        let mut header = self.base.header.clone();
         header.faults_wanted = 3;
         let mut events = vec![Event::Run(header), Event::Opened { reader, session: 1 }];
         events.extend(self.faults.iter().map(|name| fault(name)));
-        let of_story = self.story.events();
+        let of_story = self.base.events();
         let is_load = |event: &&Event| matches!(event, Event::Load(_));
         let is_stream = |event: &&Event| {
             let is_of_log =
@@ -51,12 +53,12 @@ impl Run {
     }
 
     fn report(&self, entries: Vec<Entry>) -> Report {
-        Report::of(&Evidence::new(entries, self.story.journal.clone()))
+        Report::of(&Evidence::new(entries, self.base.journal.clone()))
     }
 
     #[track_caller]
     fn must_fail_by(&self, kind: &str) -> Report {
-        let Verdict { verdict, tally, .. } = verdict(self.report(self.entries()));
+        let RunResult { verdict, tally, .. } = run_result(self.report(self.entries()));
         assert_fails_by(kind, verdict, &tally.violations);
         tally
     }
@@ -65,7 +67,7 @@ impl Run {
 #[test]
 fn a_good_stream_passes() {
     let run = Run::good();
-    let judged = verdict(run.report(run.entries()));
+    let judged = run_result(run.report(run.entries()));
     let tally = &judged.tally;
     assert_eq!(tally.violations, []);
     assert_eq!(judged.verdict, "pass");
@@ -81,7 +83,7 @@ fn a_good_stream_passes() {
 #[test]
 fn a_lost_transaction_is_caught() {
     let mut run = Run::good();
-    run.story.log.retain(|at| at.0 != 300);
+    run.base.log.retain(|at| at.0 != 300);
     let tally = run.must_fail_by("no_loss/lost");
     assert_eq!((tally.lost, tally.delivered), (2, 2));
 }
@@ -89,8 +91,8 @@ fn a_lost_transaction_is_caught() {
 #[test]
 fn a_lost_row_is_caught() {
     let mut run = Run::good();
-    let at = run.story.position(200, 2);
-    run.story.log.remove(at);
+    let at = run.base.position(200, 2);
+    run.base.log.remove(at);
     run.must_fail_by("no_loss/lost");
     run.must_fail_by("atomic/hole");
 }
@@ -98,9 +100,9 @@ fn a_lost_row_is_caught() {
 #[test]
 fn a_transaction_that_comes_again_after_a_failover_is_caught() {
     let mut run = Run::good();
-    let (first, end) = (run.story.position(300, 0), run.story.position(400, 0));
-    let again = run.story.log[first..end].to_vec();
-    run.story.log.splice(end..end, again);
+    let (first, end) = (run.base.position(300, 0), run.base.position(400, 0));
+    let again = run.base.log[first..end].to_vec();
+    run.base.log.splice(end..end, again);
     let tally = run.must_fail_by("unique/position_twice");
     assert_eq!(tally.doubled, 4);
     run.must_fail_by("ordered/step_back");
@@ -109,37 +111,37 @@ fn a_transaction_that_comes_again_after_a_failover_is_caught() {
 #[test]
 fn the_same_rows_under_new_positions_are_caught() {
     let mut run = Run::good();
-    let doubled = run.story.journal[0].kept[0];
-    commit(&mut run.story.log, 700, vec![change(1, doubled)]);
+    let doubled = run.base.journal[0].kept[0];
+    commit(&mut run.base.log, 700, vec![change(1, doubled)]);
     run.must_fail_by("unique/write_twice");
 }
 
 #[test]
 fn a_step_back_is_caught() {
     let mut run = Run::good();
-    run.story.step_back();
+    run.base.step_back();
     assert!(run.must_fail_by("ordered/step_back").out_of_order > 0);
 }
 
 #[test]
 fn half_a_transaction_at_a_failover_is_caught() {
     let mut run = Run::good();
-    let at = run.story.position(300, 2);
-    run.story.log.drain(at..at + 2);
+    let at = run.base.position(300, 2);
+    run.base.log.drain(at..at + 2);
     run.must_fail_by("atomic/no_commit");
 }
 
 #[test]
 fn a_gap_is_caught() {
     let mut run = Run::good();
-    run.story.declare_gap();
+    run.base.declare_gap();
     run.must_fail_by("no_loss/gap_without_cause");
 }
 
 #[test]
 fn a_slot_beyond_what_the_consumer_has_is_caught() {
     let mut run = Run::good();
-    run.story.samples.push((401, 300));
+    run.base.samples.push((401, 300));
     run.must_fail_by("confirmed/ahead_of_durable");
 }
 
@@ -181,12 +183,12 @@ fn a_run_that_proves_nothing_is_no_pass() {
     few.faults.truncate(2);
     few.must_fail_by("sound/too_few_faults");
     let mut idle = Run::good();
-    idle.story.header.transactions_per_second_min = 50;
+    idle.base.header.transactions_per_second_min = 50;
     idle.must_fail_by("sound/too_little_load");
     let mut short = Run::good();
-    short.story.log.retain(|at| at.0 != 600);
+    short.base.log.retain(|at| at.0 != 600);
     short.must_fail_by("sound/not_read_to_the_end");
     let mut blind = Run::good();
-    blind.story.samples.clear();
+    blind.base.samples.clear();
     blind.must_fail_by("sound/no_samples");
 }

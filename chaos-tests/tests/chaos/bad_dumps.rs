@@ -9,17 +9,17 @@ use pgcapture_proto::pgcapture::{Change, Field, change::Operation, field::Value}
 
 /// A table row with plain values instead of hashes.
 #[derive(Clone, Copy)]
-struct Clear {
+struct PlainRow {
     id: i64,
     version: i64,
     doc: &'static str,
 }
 
-const fn clear(id: i64, version: i64, doc: &'static str) -> Clear {
-    Clear { id, version, doc }
+const fn plain_row(id: i64, version: i64, doc: &'static str) -> PlainRow {
+    PlainRow { id, version, doc }
 }
 
-impl Clear {
+impl PlainRow {
     fn value(&self, column: &str) -> Option<Vec<u8>> {
         match column {
             "id" => Some(self.id.to_be_bytes().to_vec()),
@@ -64,21 +64,21 @@ fn of_table(op: Operation, new: Vec<Field>, old: Vec<Field>) -> Change {
 }
 
 fn key(id: i64) -> Vec<Field> {
-    let mut fields = clear(id, 0, "").fields();
+    let mut fields = plain_row(id, 0, "").fields();
     fields.truncate(1);
     fields
 }
 
 /// Returns the fields of an update that leaves both wide columns unchanged.
-fn narrow(row: Clear) -> Vec<Field> {
+fn narrow(row: PlainRow) -> Vec<Field> {
     let mut fields = row.fields();
     fields.retain(|field| field.name != "doc" && field.name != "data");
     fields
 }
 
 /// Returns a dumped row.
-pub(crate) fn existing_row(id: i64) -> Change {
-    of_table(Operation::Update, clear(id, 0, "").fields(), Vec::new())
+pub(crate) fn dumped_row(id: i64) -> Change {
+    of_table(Operation::Update, plain_row(id, 0, "").fields(), Vec::new())
 }
 
 /// A step of a stream.
@@ -89,15 +89,15 @@ enum Step {
     Existing(Change),
 }
 
-fn insert(row: Clear) -> Step {
+fn insert(row: PlainRow) -> Step {
     Step::Change(of_table(Operation::Insert, row.fields(), Vec::new()))
 }
 
-fn update(row: Clear) -> Step {
+fn update(row: PlainRow) -> Step {
     Step::Change(of_table(Operation::Update, narrow(row), Vec::new()))
 }
 
-fn moved(from: i64, row: Clear) -> Step {
+fn moved(from: i64, row: PlainRow) -> Step {
     Step::Change(of_table(Operation::Update, narrow(row), key(from)))
 }
 
@@ -105,18 +105,18 @@ fn delete(id: i64) -> Step {
     Step::Change(of_table(Operation::Delete, Vec::new(), key(id)))
 }
 
-fn existing(row: Clear) -> Step {
+fn existing(row: PlainRow) -> Step {
     Step::Existing(of_table(Operation::Update, row.fields(), Vec::new()))
 }
 
 /// Applies a stream, compares the copy with `table` and returns the kinds of violations.
-fn kinds(mut copy: Copy, steps: &[Step], table: &[Clear]) -> Vec<String> {
+fn kinds(mut copy: Copy, steps: &[Step], table: &[PlainRow]) -> Vec<String> {
     copy.begin_session();
     for step in steps {
         match step {
             Step::Session => copy.begin_session(),
-            Step::Change(change) => copy.take(change, false),
-            Step::Existing(change) => copy.take(change, true),
+            Step::Change(change) => copy.apply(change, false),
+            Step::Existing(change) => copy.apply(change, true),
         }
     }
     for row in table {
@@ -127,7 +127,7 @@ fn kinds(mut copy: Copy, steps: &[Step], table: &[Clear]) -> Vec<String> {
     found.into_iter().map(str::to_owned).collect()
 }
 
-fn judged(steps: &[Step], table: &[Clear]) -> Vec<String> {
+fn violation_kinds(steps: &[Step], table: &[PlainRow]) -> Vec<String> {
     kinds(Copy::default(), steps, table)
 }
 
@@ -136,28 +136,28 @@ fn judged(steps: &[Step], table: &[Clear]) -> Vec<String> {
 /// Row 1 changes before the dump reads it and row 2 afterwards. Row 3 moves to key 4, and row 5 is
 /// deleted. Row 6 moves from an unread page to one that was already read, so only the sweep
 /// delivers its wide column.
-fn good() -> (Vec<Step>, Vec<Clear>) {
+fn good() -> (Vec<Step>, Vec<PlainRow>) {
     let steps = vec![
-        update(clear(1, 11, "one")),
-        existing(clear(1, 11, "one")),
-        existing(clear(2, 0, "two")),
-        existing(clear(3, 0, "three")),
-        existing(clear(5, 0, "five")),
-        update(clear(2, 12, "two")),
-        moved(3, clear(4, 13, "three")),
+        update(plain_row(1, 11, "one")),
+        existing(plain_row(1, 11, "one")),
+        existing(plain_row(2, 0, "two")),
+        existing(plain_row(3, 0, "three")),
+        existing(plain_row(5, 0, "five")),
+        update(plain_row(2, 12, "two")),
+        moved(3, plain_row(4, 13, "three")),
         delete(5),
-        update(clear(6, 14, "six")),
-        insert(clear(5, 15, "again")),
-        existing(clear(6, 14, "six")),
-        existing(clear(2, 12, "two")),
-        existing(clear(4, 13, "three")),
+        update(plain_row(6, 14, "six")),
+        insert(plain_row(5, 15, "again")),
+        existing(plain_row(6, 14, "six")),
+        existing(plain_row(2, 12, "two")),
+        existing(plain_row(4, 13, "three")),
     ];
     let table = vec![
-        clear(1, 11, "one"),
-        clear(2, 12, "two"),
-        clear(4, 13, "three"),
-        clear(5, 15, "again"),
-        clear(6, 14, "six"),
+        plain_row(1, 11, "one"),
+        plain_row(2, 12, "two"),
+        plain_row(4, 13, "three"),
+        plain_row(5, 15, "again"),
+        plain_row(6, 14, "six"),
     ];
     (steps, table)
 }
@@ -165,7 +165,7 @@ fn good() -> (Vec<Step>, Vec<Clear>) {
 #[test]
 fn a_good_stream_makes_the_table() {
     let (steps, table) = good();
-    assert_eq!(judged(&steps, &table), Vec::<String>::new());
+    assert_eq!(violation_kinds(&steps, &table), Vec::<String>::new());
 }
 
 #[test]
@@ -176,7 +176,11 @@ fn changes_that_come_again_after_a_disconnect_are_no_finding() {
         let mut all = steps[..cut].to_vec();
         all.push(Step::Session);
         all.extend(steps.iter().cloned());
-        assert_eq!(judged(&all, &table), Vec::<String>::new(), "cut at {cut}");
+        assert_eq!(
+            violation_kinds(&all, &table),
+            Vec::<String>::new(),
+            "cut at {cut}"
+        );
     }
     // The dump had finished, so only changes are redelivered.
     let is_change = |step: &&Step| matches!(step, Step::Change(_));
@@ -184,24 +188,28 @@ fn changes_that_come_again_after_a_disconnect_are_no_finding() {
         let mut all = steps.clone();
         all.push(Step::Session);
         all.extend(steps[from..].iter().filter(is_change).cloned());
-        assert_eq!(judged(&all, &table), Vec::<String>::new(), "from {from}");
+        assert_eq!(
+            violation_kinds(&all, &table),
+            Vec::<String>::new(),
+            "from {from}"
+        );
     }
 }
 
 #[test]
 fn a_range_that_is_sent_back_comes_again_with_newer_rows() {
     let (mut steps, table) = good();
-    let newer = existing(clear(2, 12, "two"));
-    steps.extend([existing(clear(1, 11, "one")), newer]);
-    assert_eq!(judged(&steps, &table), Vec::<String>::new());
+    let newer = existing(plain_row(2, 12, "two"));
+    steps.extend([existing(plain_row(1, 11, "one")), newer]);
+    assert_eq!(violation_kinds(&steps, &table), Vec::<String>::new());
 }
 
 #[test]
 fn a_row_behind_a_newer_change_is_caught() {
     let (mut steps, table) = good();
     // Row 2 as it was before version 12.
-    steps.push(existing(clear(2, 0, "two")));
-    let found = judged(&steps, &table);
+    steps.push(existing(plain_row(2, 0, "two")));
+    let found = violation_kinds(&steps, &table);
     assert!(found.contains(&"splice/row_behind_newer_change".to_owned()));
     assert!(found.contains(&"copy/row_outdated".to_owned()));
 }
@@ -209,9 +217,9 @@ fn a_row_behind_a_newer_change_is_caught() {
 #[test]
 fn a_row_that_comes_back_after_its_delete_is_caught() {
     let (mut steps, mut table) = good();
-    steps.extend([delete(1), existing(clear(1, 11, "one"))]);
+    steps.extend([delete(1), existing(plain_row(1, 11, "one"))]);
     table.remove(0);
-    let found = judged(&steps, &table);
+    let found = violation_kinds(&steps, &table);
     assert!(found.contains(&"splice/row_behind_newer_change".to_owned()));
     assert!(found.contains(&"copy/row_too_many".to_owned()));
 }
@@ -219,8 +227,8 @@ fn a_row_that_comes_back_after_its_delete_is_caught() {
 #[test]
 fn a_row_that_comes_back_under_the_key_it_was_moved_from_is_caught() {
     let (mut steps, table) = good();
-    steps.push(existing(clear(3, 0, "three")));
-    let found = judged(&steps, &table);
+    steps.push(existing(plain_row(3, 0, "three")));
+    let found = violation_kinds(&steps, &table);
     assert!(found.contains(&"splice/row_behind_newer_change".to_owned()));
     assert!(found.contains(&"copy/row_too_many".to_owned()));
 }
@@ -229,8 +237,8 @@ fn a_row_that_comes_back_under_the_key_it_was_moved_from_is_caught() {
 fn a_change_behind_a_row_that_has_it_already_is_caught() {
     let (mut steps, table) = good();
     // The dumped row already has version 12.
-    steps.insert(5, existing(clear(2, 12, "two")));
-    let found = judged(&steps, &table);
+    steps.insert(5, existing(plain_row(2, 12, "two")));
+    let found = violation_kinds(&steps, &table);
     assert_eq!(found, ["splice/change_after_newer_row"]);
 }
 
@@ -238,7 +246,7 @@ fn a_change_behind_a_row_that_has_it_already_is_caught() {
 fn a_moved_row_that_no_range_and_no_sweep_saw_is_caught() {
     let (mut steps, table) = good();
     steps.remove(10);
-    assert_eq!(judged(&steps, &table), ["copy/row_incomplete"]);
+    assert_eq!(violation_kinds(&steps, &table), ["copy/row_incomplete"]);
 }
 
 #[test]
@@ -246,21 +254,24 @@ fn a_range_that_is_short_is_caught() {
     let (mut steps, table) = good();
     // An earlier update of row 1 was delivered, so only its wide column is missing.
     steps.remove(1);
-    assert_eq!(judged(&steps, &table), ["copy/row_incomplete"]);
+    assert_eq!(violation_kinds(&steps, &table), ["copy/row_incomplete"]);
     steps.remove(0);
-    assert_eq!(judged(&steps, &table), ["copy/row_missing"]);
+    assert_eq!(violation_kinds(&steps, &table), ["copy/row_missing"]);
 }
 
 #[test]
 fn a_value_that_differs_in_one_byte_is_caught() {
     let (mut steps, table) = good();
-    steps.push(existing(clear(1, 11, "onf")));
-    assert_eq!(judged(&steps, &table), ["copy/row_different"]);
+    steps.push(existing(plain_row(1, 11, "onf")));
+    assert_eq!(violation_kinds(&steps, &table), ["copy/row_different"]);
 }
 
 #[test]
 fn a_row_for_a_uri_that_asked_for_nothing_is_caught() {
-    let steps = [update(clear(1, 11, "one")), existing(clear(1, 11, "one"))];
+    let steps = [
+        update(plain_row(1, 11, "one")),
+        existing(plain_row(1, 11, "one")),
+    ];
     let found = kinds(Copy::bystander(), &steps, &[]);
     assert_eq!(found, ["isolation/row_of_another_uri"]);
 }
@@ -273,12 +284,15 @@ fn a_row_of_a_table_that_was_not_asked_for_is_caught() {
         ..of_table(Operation::Update, key(1), Vec::new())
     };
     steps.push(Step::Existing(other));
-    assert_eq!(judged(&steps, &table), ["isolation/row_not_asked_for"]);
+    assert_eq!(
+        violation_kinds(&steps, &table),
+        ["isolation/row_not_asked_for"]
+    );
 }
 
 #[test]
 fn rows_of_another_shape_than_the_changes_are_caught() {
-    let whole = clear(1, 20, "one");
+    let whole = plain_row(1, 20, "one");
     let mut text = whole.fields();
     text[3].value = Some(Value::Text("one".to_owned()));
     let mut typed = whole.fields();
@@ -307,7 +321,7 @@ fn rows_of_another_shape_than_the_changes_are_caught() {
     for (change, kind) in cases {
         let mut copy = Copy::default();
         copy.begin_session();
-        copy.take(&change, true);
+        copy.apply(&change, true);
         let kind = format!("shape/{kind}");
         assert!(
             copy.findings.count(&kind) > 0,

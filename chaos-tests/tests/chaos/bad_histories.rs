@@ -8,16 +8,18 @@ use pgcapture_chaos_tests::{
         recorder::{Lines, Recorder, read_lines},
         row::Operation,
     },
-    report::{Report, judge_files},
-    verdict::Verdict,
+    report::{Report, check_files},
+    run_result::RunResult,
     workload::journal::{Line, read_journal},
 };
 
-use crate::story::{MARKER, Story, at_consumer, change, commit, marker, spaced, verdict, write};
+use crate::synthetic_run::{
+    MARKER, SyntheticRun, at_consumer, change, commit, marker, run_result, spaced, write,
+};
 
 #[test]
 fn a_good_history_passes() {
-    let Verdict { verdict, tally, .. } = Story::good().judged();
+    let RunResult { verdict, tally, .. } = SyntheticRun::good().check();
     assert_eq!(tally.violations, []);
     assert_eq!(verdict, "pass");
     assert_eq!((tally.committed, tally.delivered), (4, 6));
@@ -27,7 +29,7 @@ fn a_good_history_passes() {
 
 #[test]
 fn a_lost_row_is_caught() {
-    let mut story = Story::good();
+    let mut story = SyntheticRun::good();
     // Renumber the next entry, so that only the loss itself is detectable.
     let at = story.position(200, 2);
     story.log.remove(at);
@@ -38,7 +40,7 @@ fn a_lost_row_is_caught() {
 
 #[test]
 fn a_lost_transaction_is_caught() {
-    let mut story = Story::good();
+    let mut story = SyntheticRun::good();
     story.log.retain(|at| at.0 != 300);
     assert_eq!(story.must_fail_by("no_loss/lost").lost, 2);
     // The consumer had already received it, so it was delivered without being durable.
@@ -47,7 +49,7 @@ fn a_lost_transaction_is_caught() {
 
 #[test]
 fn a_row_of_a_rolled_back_transaction_is_caught() {
-    let mut story = Story::good();
+    let mut story = SyntheticRun::good();
     let rolled_back = story.journal[1].kept[0];
     commit(&mut story.log, 700, vec![change(2, rolled_back)]);
     story.must_fail_by("no_loss/rolled_back_row_present");
@@ -55,7 +57,7 @@ fn a_row_of_a_rolled_back_transaction_is_caught() {
 
 #[test]
 fn a_row_that_a_savepoint_took_back_is_caught() {
-    let mut story = Story::good();
+    let mut story = SyntheticRun::good();
     let undone = story.journal[2].undone[0];
     commit(&mut story.log, 700, vec![change(3, undone)]);
     story.must_fail_by("no_loss/rolled_back_row_present");
@@ -63,7 +65,7 @@ fn a_row_that_a_savepoint_took_back_is_caught() {
 
 #[test]
 fn a_row_that_nobody_wrote_is_caught() {
-    let mut story = Story::good();
+    let mut story = SyntheticRun::good();
     let phantom = write(Operation::Insert, 77, 77);
     commit(&mut story.log, 700, vec![change(9, phantom)]);
     story.must_fail_by("no_loss/never_written");
@@ -71,14 +73,14 @@ fn a_row_that_nobody_wrote_is_caught() {
 
 #[test]
 fn an_unknown_transaction_may_be_absent_but_not_half_there() {
-    let mut absent = Story::good();
+    let mut absent = SyntheticRun::good();
     absent.log.retain(|at| at.0 != 500);
     absent.consumer.retain(
         |event| !matches!(event, Event::Delivered { place, .. } | Event::Acked(place) if place.lsn == 500),
     );
-    assert_eq!(absent.judged().tally.violations, []);
+    assert_eq!(absent.check().tally.violations, []);
 
-    let mut half = Story::good();
+    let mut half = SyntheticRun::good();
     let at = half.position(500, 2);
     half.log.remove(at);
     half.log[at].1 = 2;
@@ -87,14 +89,14 @@ fn an_unknown_transaction_may_be_absent_but_not_half_there() {
 
 #[test]
 fn a_gap_is_caught() {
-    let mut story = Story::good();
+    let mut story = SyntheticRun::good();
     story.declare_gap();
     story.must_fail_by("no_loss/gap_without_cause");
 }
 
 #[test]
 fn a_position_twice_in_the_log_is_caught() {
-    let mut story = Story::good();
+    let mut story = SyntheticRun::good();
     let at = story.position(300, 0);
     let again = story.log[at..at + 4].to_vec();
     story.log.splice(at..at, again);
@@ -104,7 +106,7 @@ fn a_position_twice_in_the_log_is_caught() {
 
 #[test]
 fn a_write_under_two_positions_is_caught() {
-    let mut story = Story::good();
+    let mut story = SyntheticRun::good();
     let doubled = story.journal[0].kept[0];
     commit(&mut story.log, 700, vec![change(1, doubled)]);
     assert_eq!(story.must_fail_by("unique/write_twice").duplicated, 1);
@@ -112,7 +114,7 @@ fn a_write_under_two_positions_is_caught() {
 
 #[test]
 fn transactions_in_the_wrong_order_are_caught() {
-    let mut story = Story::good();
+    let mut story = SyntheticRun::good();
     story.step_back();
     story.must_fail_by("ordered/step_back");
     story.must_fail_by("ordered/writer_step_back");
@@ -120,7 +122,7 @@ fn transactions_in_the_wrong_order_are_caught() {
 
 #[test]
 fn a_consumer_that_is_taken_back_within_a_session_is_caught() {
-    let mut story = Story::good();
+    let mut story = SyntheticRun::good();
     let place = at_consumer(2, 200, 1);
     let item = change(1, story.journal[0].kept[0]);
     let at = story.consumer.len() - 1;
@@ -130,7 +132,7 @@ fn a_consumer_that_is_taken_back_within_a_session_is_caught() {
 
 #[test]
 fn a_torn_transaction_is_caught() {
-    let mut story = Story::good();
+    let mut story = SyntheticRun::good();
     let at = story.position(300, 2);
     let torn = [
         (300, 2, Item::Commit { end_lsn: 308 }),
@@ -146,7 +148,7 @@ fn a_torn_transaction_is_caught() {
 
 #[test]
 fn a_transaction_without_its_commit_is_caught() {
-    let mut story = Story::good();
+    let mut story = SyntheticRun::good();
     let at = story.position(300, 3);
     story.log.remove(at);
     story.must_fail_by("atomic/no_commit");
@@ -154,7 +156,7 @@ fn a_transaction_without_its_commit_is_caught() {
 
 #[test]
 fn a_hole_in_a_transaction_is_caught() {
-    let mut story = Story::good();
+    let mut story = SyntheticRun::good();
     let at = story.position(400, 1);
     story.log.remove(at);
     story.must_fail_by("atomic/hole");
@@ -163,7 +165,7 @@ fn a_hole_in_a_transaction_is_caught() {
 
 #[test]
 fn a_garbled_value_is_caught() {
-    let mut story = Story::good();
+    let mut story = SyntheticRun::good();
     let at = story.position(200, 1);
     if let Item::Change { row, .. } = &mut story.log[at].2 {
         row.pad = Some(1);
@@ -173,7 +175,7 @@ fn a_garbled_value_is_caught() {
 
 #[test]
 fn a_row_under_another_key_is_caught() {
-    let mut story = Story::good();
+    let mut story = SyntheticRun::good();
     let at = story.position(300, 1);
     if let Item::Change { row, .. } = &mut story.log[at].2 {
         row.id = Some(2);
@@ -184,7 +186,7 @@ fn a_row_under_another_key_is_caught() {
 
 #[test]
 fn a_row_that_the_consumer_never_got_is_caught() {
-    let mut story = Story::good();
+    let mut story = SyntheticRun::good();
     let is_of = |event: &Event| matches!(event, Event::Delivered { place, .. } | Event::Acked(place) if place.checkpoint() == (400, 1));
     story.consumer.retain(|event| !is_of(event));
     story.must_fail_by("at_least_once/never_delivered");
@@ -192,26 +194,26 @@ fn a_row_that_the_consumer_never_got_is_caught() {
 
 #[test]
 fn a_redelivery_needs_a_cause() {
-    let again = |story: &mut Story| {
+    let again = |story: &mut SyntheticRun| {
         let place = at_consumer(2, 600, 1);
         let at = story.consumer.len() - 1;
         let item = marker(MARKER);
         story.consumer.insert(at, Event::Delivered { place, item });
     };
-    let mut without = Story::good();
+    let mut without = SyntheticRun::good();
     again(&mut without);
     without.must_fail_by("at_least_once/again_without_cause");
 
-    let mut sent_back = Story::good();
+    let mut sent_back = SyntheticRun::good();
     let at = sent_back.consumer.len() - 1;
     sent_back.consumer[at - 1] = Event::Nacked(at_consumer(2, 600, 1));
     again(&mut sent_back);
-    assert_eq!(sent_back.judged().tally.violations, []);
+    assert_eq!(sent_back.check().tally.violations, []);
 }
 
 #[test]
 fn a_settled_ack_must_not_be_forgotten() {
-    let mut story = Story::good();
+    let mut story = SyntheticRun::good();
     let is_second = |event: &Event| matches!(event, Event::Opened { session: 2, .. });
     let opened = story.consumer.iter().position(is_second).unwrap();
     let (place, item) = (at_consumer(2, 50, 1), marker(1));
@@ -226,7 +228,7 @@ fn a_settled_ack_must_not_be_forgotten() {
 
 #[test]
 fn a_silence_settles_no_ack() {
-    let story = Story::good();
+    let story = SyntheticRun::good();
     // Only one row followed the redelivered one, six seconds later.
     let entries = spaced(story.events(), 3_000_000);
     let tally = Report::of(&Evidence::new(entries, story.journal));
@@ -235,36 +237,36 @@ fn a_silence_settles_no_ack() {
 
 #[test]
 fn a_slot_that_is_ahead_of_the_log_is_caught() {
-    let mut story = Story::good();
+    let mut story = SyntheticRun::good();
     // Only the LSN is ahead. No transaction committed in between, as on an idle database.
     story.samples.push((399, 300));
-    assert_eq!(story.judged().tally.violations, []);
+    assert_eq!(story.check().tally.violations, []);
     story.samples.push((408, 300));
     story.must_fail_by("confirmed/ahead_of_durable");
 }
 
 #[test]
 fn a_run_that_proves_nothing_is_no_pass() {
-    let mut idle = Story::good();
+    let mut idle = SyntheticRun::good();
     idle.load.rows = 0;
     idle.must_fail_by("sound/too_little_load");
-    let mut tame = Story::good();
+    let mut tame = SyntheticRun::good();
     tame.header.faults_wanted = 2;
     tame.must_fail_by("sound/too_few_faults");
-    let mut blind = Story::good();
+    let mut blind = SyntheticRun::good();
     blind.samples.clear();
     blind.must_fail_by("sound/no_samples");
-    let mut short = Story::good();
+    let mut short = SyntheticRun::good();
     short.log.retain(|at| at.0 != 600);
     short.must_fail_by("sound/not_read_to_the_end");
-    let mut deaf = Story::good();
+    let mut deaf = SyntheticRun::good();
     deaf.consumer.clear();
     deaf.must_fail_by("at_least_once/nothing_delivered");
 }
 
 #[test]
 fn a_stored_run_is_judged_as_the_fresh_one_was() {
-    let mut story = Story::good();
+    let mut story = SyntheticRun::good();
     story.log.retain(|at| at.0 != 300);
     let dir = tempfile::tempdir().unwrap();
     let (history, journal) = (dir.path().join("history"), dir.path().join("journal"));
@@ -280,7 +282,10 @@ fn a_stored_run_is_judged_as_the_fresh_one_was() {
     writer.finish().unwrap();
     let (entries, written) = (read_lines(&history), read_journal(&journal));
     let fresh = Evidence::new(entries.unwrap(), written.unwrap());
-    let (stored, fresh) = (judge_files(&history, &journal), verdict(Report::of(&fresh)));
+    let (stored, fresh) = (
+        check_files(&history, &journal),
+        run_result(Report::of(&fresh)),
+    );
     assert_eq!(stored.to_line().unwrap(), fresh.to_line().unwrap());
     assert!(stored.to_line().unwrap().contains("\"lost\":2"));
 }

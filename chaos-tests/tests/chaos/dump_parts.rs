@@ -6,18 +6,18 @@ use std::{collections::BTreeMap, sync::atomic::Ordering};
 use pgcapture_chaos_tests::{
     consumer::{Consumer, Progress},
     dump::{
-        consumer::{Copying, Manners},
+        consumer::{Copying, CopyingOptions},
         copy::Copy,
         table::{self, Row},
         writers::{Plan, Writers},
     },
 };
-use pgcapture_harness::{PATIENCE, Server, Session, Stop, until};
+use pgcapture_harness::{Server, Session, Stop, TIMEOUT, until};
 use pgcapture_proto::pgcapture::{CaptureMessage, Checkpoint};
 use tokio::{sync::watch, time::timeout};
 
 use crate::{
-    bad_dumps::existing_row,
+    bad_dumps::dumped_row,
     scripted::{Call, Gateway, row},
 };
 
@@ -50,7 +50,7 @@ async fn writers_rewrite_the_table_and_a_standby_follows() {
     let counted = "SELECT n_tup_upd - n_tup_hot_upd > 200 AND n_tup_hot_upd > 200
         AND n_tup_del > 50 AND n_tup_ins > 4050
         FROM pg_stat_user_tables WHERE relname = 'dumped'";
-    let busy = writers.crew.beside(server.until(counted, "t"));
+    let busy = writers.tasks.run_alongside(server.until(counted, "t"));
     busy.await.unwrap();
     standby.stop(Stop::Kill).await.unwrap();
     standby.start_again().await.unwrap();
@@ -69,7 +69,7 @@ async fn writers_rewrite_the_table_and_a_standby_follows() {
 }
 
 /// An acknowledgement: the range number, the checkpoint's data and the requeue reason.
-type Answer = (u32, Vec<u8>, String);
+type RecordedAck = (u32, Vec<u8>, String);
 
 fn existing(id: i64, is_last: bool) -> CaptureMessage {
     let data = if is_last { vec![1] } else { vec![] };
@@ -79,14 +79,14 @@ fn existing(id: i64, is_last: bool) -> CaptureMessage {
             seq: 9,
             data: data.into(),
         }),
-        change: Some(existing_row(id)),
+        change: Some(dumped_row(id)),
         ..CaptureMessage::default()
     }
 }
 
 /// Delivers a range of two rows and a marker. A requeued row or a new session causes the range to
 /// be delivered again.
-async fn script(mut call: Call, answers: watch::Sender<Vec<Answer>>) {
+async fn script(mut call: Call, responses: watch::Sender<Vec<RecordedAck>>) {
     let range = || [existing(1, false), existing(2, true)];
     for message in range().into_iter().chain([row(100, "marker", 5)]) {
         call.messages.send(Ok(message)).await.ok();
@@ -94,8 +94,8 @@ async fn script(mut call: Call, answers: watch::Sender<Vec<Answer>>) {
     while let Some(ack) = call.acks.next().await {
         let checkpoint = ack.checkpoint.unwrap();
         let is_sent_back = !ack.requeue_reason.is_empty();
-        let answer = (checkpoint.seq, checkpoint.data.to_vec(), ack.requeue_reason);
-        answers.send_modify(|answers| answers.push(answer));
+        let response = (checkpoint.seq, checkpoint.data.to_vec(), ack.requeue_reason);
+        responses.send_modify(|responses| responses.push(response));
         for message in range().into_iter().filter(|_| is_sent_back) {
             call.messages.send(Ok(message)).await.ok();
         }
@@ -104,33 +104,33 @@ async fn script(mut call: Call, answers: watch::Sender<Vec<Answer>>) {
 
 #[tokio::test]
 async fn the_consumer_echoes_sends_back_and_comes_back_with_its_copy() {
-    let (noted, mut answers) = watch::channel(Vec::new());
+    let (noted, mut responses) = watch::channel(Vec::new());
     let gateway = Gateway::start(move |call| script(call, noted.clone())).await;
     let mut answered = async |count| {
-        let enough = answers.wait_for(|answers| answers.len() >= count);
-        timeout(PATIENCE, enough).await.unwrap().unwrap().clone()
+        let enough = responses.wait_for(|responses| responses.len() >= count);
+        timeout(TIMEOUT, enough).await.unwrap().unwrap().clone()
     };
-    let manners = Manners {
+    let manners = CopyingOptions {
         seed: 1,
-        sent_back_max: 1,
-        sent_back_one_in: 1,
+        requeue_max: 1,
+        requeue_one_in: 1,
         batch: 0,
         rows_per_second: 0,
     };
     let manner = Copying::new(manners, Copy::default());
     let mut consumer = Consumer::start(gateway.address.clone(), "shop/copy", manner);
-    let has_twice = |now: &Progress| (now.marker, now.existing_rows, now.sent_back) == (5, 4, 1);
-    consumer.reaches(PATIENCE, has_twice).await.unwrap();
+    let has_twice = |now: &Progress| (now.marker, now.dumped_rows, now.requeued) == (5, 4, 1);
+    consumer.wait_for(TIMEOUT, has_twice).await.unwrap();
     answered(5).await;
-    consumer.cut();
-    let has_again = |now: &Progress| now.sessions == 2 && now.existing_rows == 6;
-    consumer.reaches(PATIENCE, has_again).await.unwrap();
-    let answers = answered(8).await;
+    consumer.disconnect();
+    let has_again = |now: &Progress| now.sessions == 2 && now.dumped_rows == 6;
+    consumer.wait_for(TIMEOUT, has_again).await.unwrap();
+    let responses = answered(8).await;
     let (Copying { mut copy, .. }, _) = consumer.stop().await.unwrap();
     assert_eq!(gateway.sessions.load(Ordering::Relaxed), 2);
-    assert_eq!(answers[0], (9, vec![], "chaos".to_owned()));
-    let last = |answer: &&Answer| answer.1 == [1] && answer.2.is_empty();
-    assert_eq!(answers.iter().filter(last).count(), 3, "{answers:?}");
+    assert_eq!(responses[0], (9, vec![], "chaos".to_owned()));
+    let last = |response: &&RecordedAck| response.1 == [1] && response.2.is_empty();
+    assert_eq!(responses.iter().filter(last).count(), 3, "{responses:?}");
     copy.finish_comparison();
     assert_eq!(copy.findings.kinds(), ["copy/row_too_many"]);
     assert_eq!(copy.findings.count("copy/row_too_many"), 2);

@@ -33,7 +33,7 @@ fn harness(words: &str) -> Command {
 
 /// Runs the harness and returns its JSON output. Asserts the exit code and that there was no
 /// harness error.
-fn ends_with(code: i32, harness: &mut Command) -> Value {
+fn run_expecting(code: i32, harness: &mut Command) -> Value {
     let output = harness.output().unwrap();
     let said = String::from_utf8_lossy(&output.stdout);
     let talk = String::from_utf8_lossy(&output.stderr);
@@ -48,13 +48,13 @@ fn ends_with(code: i32, harness: &mut Command) -> Value {
 /// Runs a scenario and asserts that it passes. The node is `PGCAPTURE_BIN`, or else the one built
 /// with the harness.
 fn passes(words: &str) -> Value {
-    let verdict = ends_with(0, &mut harness(words));
+    let verdict = run_expecting(0, &mut harness(words));
     assert_eq!(verdict["verdict"], "pass");
     verdict
 }
 
 /// Runs a small scenario against the stand-in with the given bug.
-fn planted(bug: &str, seed: u64, code: i32) -> Value {
+fn run_with_bug(bug: &str, seed: u64, code: i32) -> Value {
     // A failed run keeps its files, so put them in a temporary directory that PostgreSQL's OS user
     // can enter.
     let dir = tempfile::tempdir().unwrap();
@@ -64,7 +64,7 @@ fn planted(bug: &str, seed: u64, code: i32) -> Value {
     ));
     harness.arg("--binary").arg(example("stand_in"));
     harness.env("STAND_IN_BUG", bug).env("TMPDIR", dir.path());
-    let verdict = ends_with(code, &mut harness);
+    let verdict = run_expecting(code, &mut harness);
     assert_eq!(verdict.get("error"), None);
     verdict
 }
@@ -153,20 +153,20 @@ fn a_replica_equals_its_source_after_faults_in_copy_and_apply() {
 
 #[test]
 fn a_right_node_passes() {
-    let verdict = planted("", 1, 0);
+    let verdict = run_with_bug("", 1, 0);
     assert_eq!(verdict["kills"], 4);
     assert_eq!(verdict["committed"], verdict["delivered"]);
 }
 
 #[test]
 fn confirming_before_writing_is_caught() {
-    let kinds = planted("early", 2, 1)["violations"].to_string();
+    let kinds = run_with_bug("early", 2, 1)["violations"].to_string();
     assert!(kinds.contains("confirmed/ahead_of_durable"));
 }
 
 #[test]
 fn keeping_half_a_transaction_is_caught() {
-    assert_ne!(planted("torn", 3, 1)["lost"], 0);
+    assert_ne!(run_with_bug("torn", 3, 1)["lost"], 0);
 }
 
 #[test]

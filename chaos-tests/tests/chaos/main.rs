@@ -15,4 +15,4 @@ mod experiments;
 mod readers;
 mod real_postgres;
 mod scripted;
-mod story;
+mod synthetic_run;

@@ -16,7 +16,7 @@ use pgcapture_chaos_tests::{
         recorder::{Recorder, read_lines},
     },
 };
-use pgcapture_harness::PATIENCE;
+use pgcapture_harness::TIMEOUT;
 use pgcapture_proto::pgcapture::{Begin, CaptureMessage, Commit};
 use tempfile::NamedTempFile;
 use tonic::Status;
@@ -94,7 +94,7 @@ async fn the_consumer_comes_back_until_it_has_everything() {
     let manner = Recording::of_rows(&recorder);
     let mut consumer = Consumer::start(gateway.address.clone(), "shop/checker", manner);
     let has_all = |now: &Progress| now.marker == MARKER && now.awaited == 0;
-    consumer.reaches(PATIENCE, has_all).await.unwrap();
+    consumer.wait_for(TIMEOUT, has_all).await.unwrap();
     consumer.stop().await.unwrap();
     recorder.finish().unwrap();
 

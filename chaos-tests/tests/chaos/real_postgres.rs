@@ -23,7 +23,7 @@ async fn writers_journal_what_the_server_has_after_crashes() {
         writers: 3,
         rows_per_second: 2_000,
         large_transaction_rows: 3_000,
-        with_rests: true,
+        with_idle_phases: true,
         pause_factor: 1,
     };
     let load = RunningLoad::start(&plan, server.url("postgres"), 11, &path);
@@ -36,7 +36,7 @@ async fn writers_journal_what_the_server_has_after_crashes() {
         }
         Ok(grown_beyond(&server, seen + 150).await)
     };
-    load.writers.beside(crashes).await.unwrap();
+    load.writers.run_alongside(crashes).await.unwrap();
     let done = load.stop().await.unwrap();
     assert!(done.rows > 600 && done.busy_ms > 0, "{done:?}");
 

@@ -6,7 +6,7 @@
 //! # Invariants
 //!
 //! - At most one group per key is in flight.
-//! - An added change is kept until `answered` is called with `None` for its group.
+//! - An added change is kept until `complete` is called with `None` for its group.
 
 use std::{
     collections::{HashMap, VecDeque},
@@ -19,7 +19,7 @@ use tokio::time::Instant;
 /// A group of changes of one key that can be merged into a single change.
 pub(super) trait Merge: Sized {
     /// Whether this group, which arrived after `other`, is also ordered after it.
-    fn is_behind(&self, other: &Self) -> bool;
+    fn is_after(&self, other: &Self) -> bool;
     /// Whether a single change can represent both groups.
     fn can_merge(&self, later: &Self) -> bool;
     /// Merges a group that arrived later into this one.
@@ -33,7 +33,7 @@ struct Slot<G> {
     /// Oldest first. Holds several groups only if they cannot be merged.
     waiting: VecDeque<G>,
     /// The id and weight of the group that is in flight.
-    out: Option<(u64, usize)>,
+    in_flight: Option<(u64, usize)>,
     is_due: bool,
 }
 
@@ -90,7 +90,7 @@ pub(super) struct Pending<K, G> {
     /// Keys whose changes are ready for delivery.
     due: VecDeque<K>,
     /// Keys of the groups in flight, by group id.
-    out: HashMap<u64, K>,
+    in_flight: HashMap<u64, K>,
     next_id: u64,
     waiting: usize,
 }
@@ -102,7 +102,7 @@ impl<K: Clone + Eq + Hash, G: Merge> Pending<K, G> {
             slots: HashMap::new(),
             timers: VecDeque::new(),
             due: VecDeque::new(),
-            out: HashMap::new(),
+            in_flight: HashMap::new(),
             next_id: 0,
             waiting: 0,
         }
@@ -115,14 +115,14 @@ impl<K: Clone + Eq + Hash, G: Merge> Pending<K, G> {
 
     /// Whether no change is waiting or in flight.
     pub(super) fn is_idle(&self) -> bool {
-        self.waiting == 0 && self.out.is_empty()
+        self.waiting == 0 && self.in_flight.is_empty()
     }
 
     pub(super) fn add(&mut self, key: K, group: G, now: Instant) {
         self.waiting += group.weight();
         let slot = self.slots.entry(key.clone()).or_insert(Slot {
             waiting: VecDeque::new(),
-            out: None,
+            in_flight: None,
             is_due: false,
         });
         if slot.waiting.is_empty() {
@@ -131,7 +131,7 @@ impl<K: Clone + Eq + Hash, G: Merge> Pending<K, G> {
             return;
         }
         let mut waiting = slot.waiting.iter();
-        let place = waiting.position(|other| !group.is_behind(other));
+        let place = waiting.position(|other| !group.is_after(other));
         let place = place.unwrap_or(slot.waiting.len());
         self.waiting -= slot.join(place, group);
     }
@@ -170,7 +170,7 @@ impl<K: Clone + Eq + Hash, G: Merge> Pending<K, G> {
                 continue;
             };
             // A key with a group in flight is queued again when that group completes.
-            if slot.out.is_some() {
+            if slot.in_flight.is_some() {
                 continue;
             }
             let Some(group) = slot.waiting.pop_front() else {
@@ -180,9 +180,9 @@ impl<K: Clone + Eq + Hash, G: Merge> Pending<K, G> {
             self.next_id += 1;
             // Groups that could not be merged follow as soon as this one is acknowledged.
             slot.is_due = !slot.waiting.is_empty();
-            slot.out = Some((id, group.weight()));
+            slot.in_flight = Some((id, group.weight()));
             self.waiting -= group.weight();
-            self.out.insert(id, key);
+            self.in_flight.insert(id, key);
             return Some((id, group));
         }
         None
@@ -190,14 +190,14 @@ impl<K: Clone + Eq + Hash, G: Merge> Pending<K, G> {
 
     /// Completes a group. `returned` is `None` if it was acknowledged, and otherwise holds the
     /// group for redelivery.
-    pub(super) fn answered(&mut self, id: u64, returned: Option<G>, now: Instant) {
-        let Some(key) = self.out.remove(&id) else {
+    pub(super) fn complete(&mut self, id: u64, returned: Option<G>, now: Instant) {
+        let Some(key) = self.in_flight.remove(&id) else {
             return;
         };
         let Some(slot) = self.slots.get_mut(&key) else {
             return;
         };
-        slot.out = None;
+        slot.in_flight = None;
         if let Some(group) = returned {
             self.waiting += group.weight();
             if slot.waiting.is_empty() {
@@ -224,7 +224,7 @@ mod tests {
 
     /// Numbers within the same hundred can be merged.
     impl Merge for Vec<u32> {
-        fn is_behind(&self, other: &Self) -> bool {
+        fn is_after(&self, other: &Self) -> bool {
             self.first() >= other.last()
         }
 
@@ -267,7 +267,7 @@ mod tests {
         let (id, _) = pending.next_due(start + INTERVAL).unwrap();
         pending.add("a", vec![2], start + INTERVAL);
         assert!(pending.next_due(start + INTERVAL * 5).is_none());
-        pending.answered(id, None, start + INTERVAL * 5);
+        pending.complete(id, None, start + INTERVAL * 5);
         assert_eq!(pending.next_due(start + INTERVAL * 5).unwrap().1, [2]);
     }
 
@@ -278,15 +278,15 @@ mod tests {
         pending.add("a", vec![1], start);
         let (id, group) = pending.next_due(start + INTERVAL).unwrap();
         pending.add("a", vec![2], start + INTERVAL);
-        pending.answered(id, Some(group), start + INTERVAL);
+        pending.complete(id, Some(group), start + INTERVAL);
         assert!(pending.next_due(start + INTERVAL).is_none());
         let (id, group) = pending.next_due(start + INTERVAL * 2).unwrap();
         assert_eq!(group, [1, 2]);
-        pending.answered(id, Some(group), start + INTERVAL * 3);
+        pending.complete(id, Some(group), start + INTERVAL * 3);
         assert!(pending.next_due(start + INTERVAL * 3).is_none());
         let (id, group) = pending.next_due(start + INTERVAL * 4).unwrap();
         assert_eq!(group, [1, 2]);
-        pending.answered(id, None, start + INTERVAL * 4);
+        pending.complete(id, None, start + INTERVAL * 4);
         assert!(pending.slots.is_empty() && pending.held() == 0);
         assert!(pending.deadline().is_none());
     }
@@ -303,19 +303,19 @@ mod tests {
         let (first, group) = pending.next_due(now).unwrap();
         assert_eq!(group, [1, 2]);
         assert!(pending.next_due(now).is_none(), "one of a key at a time");
-        pending.answered(first, None, now);
+        pending.complete(first, None, now);
         let (second, group) = pending.next_due(now).unwrap();
         assert_eq!(group, [101, 102]);
         // A returned group is redelivered before later groups.
-        pending.answered(second, Some(group), now);
+        pending.complete(second, Some(group), now);
         assert!(pending.next_due(now).is_none());
         let now = now + INTERVAL;
         let (second, group) = pending.next_due(now).unwrap();
         assert_eq!(group, [101, 102]);
-        pending.answered(second, None, now);
+        pending.complete(second, None, now);
         let (third, group) = pending.next_due(now).unwrap();
         assert_eq!(group, [201]);
-        pending.answered(third, None, now);
+        pending.complete(third, None, now);
         assert!(pending.slots.is_empty() && pending.is_idle());
     }
 

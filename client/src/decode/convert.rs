@@ -55,11 +55,11 @@ static STAND_INS: [Type; 18] = [
 ];
 
 /// Scratch buffer for a number of the widest type.
-type Room = [u8; 8];
+type Scratch = [u8; 8];
 
 /// Reads a value of a built-in type that `T` does not accept directly.
 pub(super) fn widened<T: for<'a> FromSql<'a>>(known: &Type, bytes: &[u8]) -> Result<T, ValueError> {
-    let mut room = Room::default();
+    let mut room = Scratch::default();
     if let Some(to) = wider(known, T::accepts) {
         return read(to, widen(known, to, bytes, &mut room)?);
     }
@@ -68,7 +68,7 @@ pub(super) fn widened<T: for<'a> FromSql<'a>>(known: &Type, bytes: &[u8]) -> Res
     };
     let to = wider(member, |to| T::accepts(&array_of(to))).ok_or(ValueError::Mismatch)?;
     let rewritten = each_element(bytes, |element, out| {
-        let mut room = Room::default();
+        let mut room = Scratch::default();
         out.extend_from_slice(widen(member, to, element, &mut room)?);
         Ok(())
     })?;
@@ -76,10 +76,10 @@ pub(super) fn widened<T: for<'a> FromSql<'a>>(known: &Type, bytes: &[u8]) -> Res
 }
 
 /// Reads a value of a type that is not built in.
-pub(super) fn unnamed<T: for<'a> FromSql<'a>>(bytes: &[u8]) -> Result<T, ValueError> {
-    let mut room = Room::default();
+pub(super) fn read_custom_type<T: for<'a> FromSql<'a>>(bytes: &[u8]) -> Result<T, ValueError> {
+    let mut room = Scratch::default();
     if let Some(to) = stand_in::<T>(bytes) {
-        return read(&to, stand_for(&to, bytes, &mut room)?);
+        return read(&to, reinterpret(&to, bytes, &mut room)?);
     }
     if let Some(to) = member_of::<T>(range_of) {
         return read(&range_of(to), bytes);
@@ -96,8 +96,8 @@ pub(super) fn unnamed<T: for<'a> FromSql<'a>>(bytes: &[u8]) -> Result<T, ValueEr
     }
     let to = member_of::<T>(array_of).ok_or(ValueError::Mismatch)?;
     let rewritten = each_element(bytes, |element, out| {
-        let mut room = Room::default();
-        out.extend_from_slice(stand_for(to, element, &mut room)?);
+        let mut room = Scratch::default();
+        out.extend_from_slice(reinterpret(to, element, &mut room)?);
         Ok(())
     })?;
     read(&array_of(to), &rewritten)
@@ -144,21 +144,21 @@ fn widen<'a>(
     from: &Type,
     to: &Type,
     bytes: &'a [u8],
-    room: &'a mut Room,
+    room: &'a mut Scratch,
 ) -> Result<&'a [u8], ValueError> {
     match (from, to) {
         (&Type::OID, _) => {
-            let number = <[u8; 4]>::try_from(bytes).map_err(|_| size())?;
+            let number = <[u8; 4]>::try_from(bytes).map_err(|_| length_error())?;
             *room = i64::from(u32::from_be_bytes(number)).to_be_bytes();
             Ok(room)
         }
         (_, &Type::INT4 | &Type::INT8) => integer(to, bytes, room),
         (_, &Type::FLOAT8) => {
-            let number = <[u8; 4]>::try_from(bytes).map_err(|_| size())?;
+            let number = <[u8; 4]>::try_from(bytes).map_err(|_| length_error())?;
             *room = f64::from(f32::from_be_bytes(number)).to_be_bytes();
             Ok(room)
         }
-        (&Type::JSONB, _) => bytes.strip_prefix(&[1]).ok_or_else(size),
+        (&Type::JSONB, _) => bytes.strip_prefix(&[1]).ok_or_else(length_error),
         // A zero byte is the empty `"char"`.
         (&Type::CHAR, _) if bytes == [0] => Ok(&[]),
         _ => Ok(bytes),
@@ -169,7 +169,11 @@ fn widen<'a>(
 ///
 /// Rejects bytes that are implausible for that type. For example, a domain over a number must not
 /// be read as text, nor an integer as a float.
-fn stand_for<'a>(to: &Type, bytes: &'a [u8], room: &'a mut Room) -> Result<&'a [u8], ValueError> {
+fn reinterpret<'a>(
+    to: &Type,
+    bytes: &'a [u8],
+    room: &'a mut Scratch,
+) -> Result<&'a [u8], ValueError> {
     let plausible = match *to {
         Type::INT2 | Type::INT4 | Type::INT8 => return integer(to, bytes, room),
         Type::TEXT => {
@@ -199,7 +203,7 @@ const NAN_4: u32 = 0x7FC0_0000;
 const NAN_8: u64 = 0x7FF8_0000_0000_0000;
 
 /// Converts an integer of two, four or eight bytes to the size of `to`.
-fn integer<'a>(to: &Type, bytes: &[u8], room: &'a mut Room) -> Result<&'a [u8], ValueError> {
+fn integer<'a>(to: &Type, bytes: &[u8], room: &'a mut Scratch) -> Result<&'a [u8], ValueError> {
     let number = if let Ok(two) = <[u8; 2]>::try_from(bytes) {
         i64::from(i16::from_be_bytes(two))
     } else if let Ok(four) = <[u8; 4]>::try_from(bytes) {
@@ -237,11 +241,11 @@ fn each_element(
     };
     let dimensions = number(0).and_then(|count| usize::try_from(count).ok());
     let header = dimensions.and_then(|count| count.checked_mul(8)?.checked_add(12));
-    let header = header.ok_or_else(size)?;
-    let mut out = bytes.get(..header).ok_or_else(size)?.to_vec();
+    let header = header.ok_or_else(length_error)?;
+    let mut out = bytes.get(..header).ok_or_else(length_error)?.to_vec();
     let mut at = header;
     while at < bytes.len() {
-        let length = number(at).ok_or_else(size)?;
+        let length = number(at).ok_or_else(length_error)?;
         at += 4;
         let Ok(length) = usize::try_from(length) else {
             out.extend_from_slice(&(-1_i32).to_be_bytes());
@@ -250,8 +254,8 @@ fn each_element(
         let element = at.checked_add(length).and_then(|end| bytes.get(at..end));
         let place = out.len();
         out.extend_from_slice(&[0; 4]);
-        write(element.ok_or_else(size)?, &mut out)?;
-        let written = i32::try_from(out.len() - place - 4).map_err(|_| size())?;
+        write(element.ok_or_else(length_error)?, &mut out)?;
+        let written = i32::try_from(out.len() - place - 4).map_err(|_| length_error())?;
         if let Some(prefix) = out.get_mut(place..place + 4) {
             prefix.copy_from_slice(&written.to_be_bytes());
         }
@@ -260,6 +264,6 @@ fn each_element(
     Ok(out)
 }
 
-fn size() -> ValueError {
+fn length_error() -> ValueError {
     ValueError::Invalid("its length is invalid for the type".into())
 }

@@ -51,7 +51,7 @@ pub(super) fn to_binary(target: &Type, text: &str, out: &mut Vec<u8>) -> Result<
         Type::DATE => date(text).and_then(|days| put(out, &days.to_be_bytes())),
         Type::TIME => time(text).and_then(|micros| put(out, &micros.to_be_bytes())),
         Type::TIMESTAMP | Type::TIMESTAMPTZ => {
-            moment(text).and_then(|micros| put(out, &micros.to_be_bytes()))
+            timestamp(text).and_then(|micros| put(out, &micros.to_be_bytes()))
         }
         Type::INTERVAL => interval(text, out),
         Type::INET | Type::CIDR => inet(text, out),
@@ -175,7 +175,7 @@ fn time(text: &str) -> Result<i64, BoxError> {
 }
 
 /// Parses a timestamp into microseconds since 2000-01-01 00:00 UTC. A missing time zone means UTC.
-fn moment(text: &str) -> Result<i64, BoxError> {
+fn timestamp(text: &str) -> Result<i64, BoxError> {
     match text {
         "infinity" => return Ok(i64::MAX),
         "-infinity" => return Ok(i64::MIN),
@@ -262,7 +262,7 @@ fn member(known: &Type, text: Option<&str>, out: &mut Vec<u8>) -> Result<(), Val
 
 /// Reads an array element or range bound up to one of `ends`, removing quotes and escapes. Also
 /// returns whether it was quoted, because only an unquoted `NULL` or empty string is special.
-fn piece(text: &mut std::str::Chars<'_>, ends: &[char]) -> (String, bool) {
+fn read_element(text: &mut std::str::Chars<'_>, ends: &[char]) -> (String, bool) {
     let (mut taken, mut is_quoted, mut is_open) = (String::new(), false, false);
     while let Some(next) = text.clone().next() {
         if !is_open && ends.contains(&next) {
@@ -312,7 +312,7 @@ fn array(known: &Type, text: &str, out: &mut Vec<u8>) -> Result<(), ValueError> 
                 }
             }
             _ => {
-                let (element, is_quoted) = piece(&mut rest, &[',', '}']);
+                let (element, is_quoted) = read_element(&mut rest, &[',', '}']);
                 let is_null = !is_quoted && element == "NULL";
                 elements.push((!is_null).then_some(element));
                 *counts.get_mut(depth.wrapping_sub(1)).ok_or_else(broken)? += 1;
@@ -348,9 +348,9 @@ fn range(known: &Type, text: &str, out: &mut Vec<u8>) -> Result<(), ValueError> 
     }
     let mut rest = text.chars();
     let begin = rest.next();
-    let (lower, is_lower_quoted) = piece(&mut rest, &[',']);
+    let (lower, is_lower_quoted) = read_element(&mut rest, &[',']);
     rest.next();
-    let (upper, is_upper_quoted) = piece(&mut rest, &[']', ')']);
+    let (upper, is_upper_quoted) = read_element(&mut rest, &[']', ')']);
     let end = rest.next();
     let (has_lower, has_upper) = (
         is_lower_quoted || !lower.is_empty(),

@@ -96,10 +96,10 @@ impl From<Dump> for DumpProgress {
     fn from(dump: Dump) -> Self {
         let progress = dump.progress.unwrap_or_default();
         let eta = u64::try_from(progress.eta_micros).unwrap_or(0);
-        let trouble = dump.trouble.map(|trouble| DumpTrouble {
-            code: trouble.code,
-            text: trouble.text,
-            next: trouble.next,
+        let diagnostic = dump.trouble.map(|diagnostic| DumpTrouble {
+            code: diagnostic.code,
+            text: diagnostic.text,
+            next: diagnostic.next,
         });
         Self {
             state: DumpState::read(&dump.state),
@@ -112,7 +112,7 @@ impl From<Dump> for DumpProgress {
             eta: (eta > 0).then(|| Duration::from_micros(eta)),
             retries: progress.retry_count,
             waiting_for: Some(progress.waiting_for).filter(|text| !text.is_empty()),
-            trouble,
+            trouble: diagnostic,
         }
     }
 }

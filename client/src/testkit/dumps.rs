@@ -28,14 +28,14 @@ pub(super) struct Service {
     pub(super) shared: Arc<Shared>,
 }
 
-type Answer = Result<Response<Dump>, Status>;
+type DumpResult = Result<Response<Dump>, Status>;
 
 impl Service {
     fn dump(&self, id: &str) -> Result<Dump, Status> {
-        look(&self.shared, id)
+        dump_status(&self.shared, id)
     }
 
-    fn change(&self, id: &str, change: impl FnOnce(&mut MockDump)) -> Answer {
+    fn change(&self, id: &str, change: impl FnOnce(&mut MockDump)) -> DumpResult {
         {
             let mut log = self.shared.log();
             let index = index_of(id)?;
@@ -58,7 +58,7 @@ fn index_of(id: &str) -> Result<usize, Status> {
         .ok_or_else(unknown)
 }
 
-fn look(shared: &Shared, id: &str) -> Result<Dump, Status> {
+fn dump_status(shared: &Shared, id: &str) -> Result<Dump, Status> {
     let log = shared.log();
     let dump = log.started.get(index_of(id)?).ok_or_else(unknown)?;
     let is_finished = log.is_finished(&dump.request.uri, dump.range);
@@ -105,7 +105,7 @@ impl Watcher {
         }
         loop {
             self.version.borrow_and_update();
-            let dump = match look(&self.shared, &self.id) {
+            let dump = match dump_status(&self.shared, &self.id) {
                 Ok(dump) => dump,
                 Err(status) => return Some(Err(status)),
             };
@@ -127,7 +127,7 @@ impl Watcher {
 impl Dumps for Service {
     type WatchDumpStream = Pin<Box<dyn Stream<Item = Result<Dump, Status>> + Send>>;
 
-    async fn start_dump(&self, request: Request<StartDumpRequest>) -> Answer {
+    async fn start_dump(&self, request: Request<StartDumpRequest>) -> DumpResult {
         let request = request.into_inner();
         let id = {
             let mut log = self.shared.log();
@@ -166,7 +166,7 @@ impl Dumps for Service {
         Ok(Response::new(ListDumpsResponse { dumps }))
     }
 
-    async fn get_dump(&self, request: Request<GetDumpRequest>) -> Answer {
+    async fn get_dump(&self, request: Request<GetDumpRequest>) -> DumpResult {
         self.dump(&request.into_inner().id).map(Response::new)
     }
 
@@ -186,19 +186,19 @@ impl Dumps for Service {
         Ok(Response::new(Box::pin(stream::unfold(watcher, next))))
     }
 
-    async fn pause_dump(&self, request: Request<PauseDumpRequest>) -> Answer {
+    async fn pause_dump(&self, request: Request<PauseDumpRequest>) -> DumpResult {
         self.change(&request.into_inner().id, |dump| dump.is_paused = true)
     }
 
-    async fn resume_dump(&self, request: Request<ResumeDumpRequest>) -> Answer {
+    async fn resume_dump(&self, request: Request<ResumeDumpRequest>) -> DumpResult {
         self.change(&request.into_inner().id, |dump| dump.is_paused = false)
     }
 
-    async fn cancel_dump(&self, request: Request<CancelDumpRequest>) -> Answer {
+    async fn cancel_dump(&self, request: Request<CancelDumpRequest>) -> DumpResult {
         self.change(&request.into_inner().id, |dump| dump.is_cancelled = true)
     }
 
-    async fn retry_dump(&self, request: Request<RetryDumpRequest>) -> Answer {
+    async fn retry_dump(&self, request: Request<RetryDumpRequest>) -> DumpResult {
         self.dump(&request.into_inner().id).map(Response::new)
     }
 }

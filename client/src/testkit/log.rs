@@ -41,7 +41,7 @@ pub struct Answer {
 #[derive(Debug, Default)]
 pub(super) struct Position {
     next: usize,
-    again: VecDeque<usize>,
+    requeued: VecDeque<usize>,
     acked: HashSet<usize>,
     /// Pairs of session id and entry index, in delivery order.
     in_flight: VecDeque<(u64, usize)>,
@@ -50,25 +50,25 @@ pub(super) struct Position {
 impl Position {
     /// Schedules these entries for redelivery. For a dumped row, requeues its whole range and
     /// discards the range's in-flight and acknowledged state.
-    fn give_back(&mut self, entries: &[CaptureMessage], returned: Vec<usize>) {
+    fn requeue(&mut self, entries: &[CaptureMessage], returned: Vec<usize>) {
         let range = |entry: &usize| range_of(entries.get(*entry)?.checkpoint.as_ref()?);
         for entry in returned {
             let Some(range) = range(&entry) else {
-                self.again.push_back(entry);
+                self.requeued.push_back(entry);
                 continue;
             };
             let rows: Vec<usize> = rows_of(entries, range).collect();
             self.in_flight.retain(|(_, entry)| !rows.contains(entry));
             self.acked.retain(|entry| !rows.contains(entry));
-            self.again.retain(|entry| !rows.contains(entry));
-            self.again.extend(rows);
+            self.requeued.retain(|entry| !rows.contains(entry));
+            self.requeued.extend(rows);
         }
     }
 }
 
 /// Stores a dumped row's index in its checkpoint, as a real gateway does for sessions with batches.
 /// The mock uses the row's index in the log. The last row of a range keeps its end marker instead.
-pub(super) fn put_place(message: &mut CaptureMessage, entry: usize) {
+pub(super) fn set_row_index(message: &mut CaptureMessage, entry: usize) {
     if let Some(checkpoint) = &mut message.checkpoint
         && range_of(checkpoint).is_some()
         && checkpoint.data.is_empty()
@@ -78,7 +78,7 @@ pub(super) fn put_place(message: &mut CaptureMessage, entry: usize) {
     }
 }
 
-fn place_in(checkpoint: &Checkpoint) -> Option<usize> {
+fn row_index(checkpoint: &Checkpoint) -> Option<usize> {
     range_of(checkpoint)?;
     let place: [u8; 4] = checkpoint.data.as_ref().try_into().ok()?;
     usize::try_from(u32::from_be_bytes(place)).ok()
@@ -217,7 +217,7 @@ impl Log {
         for position in self.positions.values_mut() {
             let in_flight = std::mem::take(&mut position.in_flight);
             let returned: Vec<usize> = in_flight.into_iter().map(|(_, entry)| entry).collect();
-            position.give_back(&self.entries, returned);
+            position.requeue(&self.entries, returned);
         }
     }
 
@@ -245,7 +245,7 @@ impl Log {
     }
 
     /// Ends a session and schedules its in-flight messages for redelivery.
-    pub(super) fn leave(&mut self, uri: &str, session: u64) {
+    pub(super) fn end_session(&mut self, uri: &str, session: u64) {
         let Some(position) = self.positions.get_mut(uri) else {
             return;
         };
@@ -257,9 +257,9 @@ impl Log {
             }
             stays
         });
-        returned.extend(position.again.drain(..));
+        returned.extend(position.requeued.drain(..));
         returned.sort_unstable();
-        position.give_back(&self.entries, returned);
+        position.requeue(&self.entries, returned);
     }
 
     /// Takes the next message that passes the `wanted` filter, unless the session has reached
@@ -281,7 +281,7 @@ impl Log {
             return None;
         }
         loop {
-            let entry = match position.again.pop_front() {
+            let entry = match position.requeued.pop_front() {
                 Some(entry) => entry,
                 None => {
                     position.next += 1;
@@ -302,10 +302,10 @@ impl Log {
         }
     }
 
-    pub(super) fn answer(&mut self, uri: &str, session: u64, ack: CaptureAck) {
+    pub(super) fn handle_ack(&mut self, uri: &str, session: u64, ack: CaptureAck) {
         let checkpoint = ack.checkpoint.unwrap_or_default();
         let position = self.positions.entry(uri.to_owned()).or_default();
-        let place = place_in(&checkpoint);
+        let place = row_index(&checkpoint);
         let found = position.in_flight.iter().position(|(owner, entry)| {
             let at = self.entries.get(*entry).and_then(|m| m.checkpoint.as_ref());
             let is_at = match place {
@@ -329,7 +329,7 @@ impl Log {
             if ack.requeue_reason.is_empty() {
                 position.acked.extend(answered);
             } else {
-                position.give_back(&self.entries, answered);
+                position.requeue(&self.entries, answered);
             }
         }
         self.answers.push(Answer {

@@ -12,7 +12,7 @@ use tokio::sync::watch;
 use tokio_util::sync::CancellationToken;
 use tonic::{Request, Response, Status, Streaming};
 
-use super::{Shared, log::put_place};
+use super::{Shared, log::set_row_index};
 
 #[derive(Debug)]
 pub(super) struct Service {
@@ -20,16 +20,16 @@ pub(super) struct Service {
     pub(super) down: CancellationToken,
 }
 
-type Answers = Pin<Box<dyn Stream<Item = Result<CaptureMessage, Status>> + Send>>;
+type MessageStream = Pin<Box<dyn Stream<Item = Result<CaptureMessage, Status>> + Send>>;
 
 #[tonic::async_trait]
 impl DbLogGateway for Service {
-    type CaptureStream = Answers;
+    type CaptureStream = MessageStream;
 
     async fn capture(
         &self,
         request: Request<Streaming<CaptureRequest>>,
-    ) -> Result<Response<Answers>, Status> {
+    ) -> Result<Response<MessageStream>, Status> {
         let authorization = request.metadata().get("authorization").cloned();
         let authorization = authorization.and_then(|value| value.to_str().map(str::to_owned).ok());
         let mut inbound = request.into_inner();
@@ -51,7 +51,7 @@ impl DbLogGateway for Service {
             return Err(Status::new(code, message));
         }
         let session = Session {
-            wants: Wants::read(&init),
+            params: Params::read(&init),
             uri: init.uri,
             session,
             inbound,
@@ -63,14 +63,14 @@ impl DbLogGateway for Service {
         };
         Ok(Response::new(Box::pin(stream::unfold(
             session,
-            |mut session| async move { session.next().await.map(|answer| (answer, session)) },
+            |mut session| async move { session.next().await.map(|response| (response, session)) },
         ))))
     }
 }
 
 /// The session's parsed `Capture` parameters.
 #[derive(Debug)]
-struct Wants {
+struct Params {
     tables: Vec<String>,
     operations: Vec<String>,
     boundaries: bool,
@@ -81,7 +81,7 @@ struct Wants {
     max_unacked: usize,
 }
 
-impl Wants {
+impl Params {
     fn read(init: &CaptureInit) -> Self {
         let value = |key: &str| init.parameters.as_ref()?.fields.get(key)?.kind.clone();
         let flag = |key: &str| matches!(value(key), Some(Kind::BoolValue(true)));
@@ -111,7 +111,7 @@ impl Wants {
         }
     }
 
-    fn wants(&self, message: &CaptureMessage) -> bool {
+    fn matches(&self, message: &CaptureMessage) -> bool {
         if let Some(change) = &message.change {
             let name = format!("{}.{}", change.schema, change.table);
             let op = Operation::try_from(change.op)
@@ -127,7 +127,7 @@ impl Wants {
 }
 
 struct Session {
-    wants: Wants,
+    params: Params,
     uri: String,
     session: u64,
     inbound: Streaming<CaptureRequest>,
@@ -172,13 +172,13 @@ impl Session {
 
     fn deliver(&mut self) -> Option<CaptureMessage> {
         let mut log = self.shared.log();
-        let wants = &self.wants;
+        let wants = &self.params;
         let mut next = || {
-            let wanted = |message: &CaptureMessage| wants.wants(message);
+            let wanted = |message: &CaptureMessage| wants.matches(message);
             let next = log.next(&self.uri, self.session, wants.max_unacked, wanted);
             let (entry, mut message) = next?;
             if wants.batch > 0 {
-                put_place(&mut message, entry);
+                set_row_index(&mut message, entry);
             }
             if !wants.commit_time {
                 message.commit_time = 0;
@@ -203,7 +203,7 @@ impl Session {
             return;
         };
         if let Some(Type::Ack(ack)) = request.r#type {
-            self.shared.log().answer(&self.uri, self.session, ack);
+            self.shared.log().handle_ack(&self.uri, self.session, ack);
             self.shared.touch();
         }
     }
@@ -211,7 +211,7 @@ impl Session {
 
 impl Drop for Session {
     fn drop(&mut self) {
-        self.shared.log().leave(&self.uri, self.session);
+        self.shared.log().end_session(&self.uri, self.session);
         self.shared.touch();
     }
 }

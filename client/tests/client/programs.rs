@@ -34,7 +34,7 @@ const PAGE: &str = include_str!("../../../docs/consumers.md");
 
 /// Long enough to download and build on a busy machine. The tests wait for conditions, so this
 /// timeout only ends a hang.
-const PATIENCE: Duration = Duration::from_secs(900);
+const TIMEOUT: Duration = Duration::from_secs(900);
 
 /// The gateway address that the commands on the docs page use.
 const ADDRESS: &str = "127.0.0.1:7700";
@@ -73,7 +73,7 @@ async fn shell(folder: &Path, script: &str) -> Output {
     let mut command = Command::new("sh");
     command.args(["-ec", script]).current_dir(folder);
     command.stdin(Stdio::null()).kill_on_drop(true);
-    let output = tokio::time::timeout(PATIENCE, command.output()).await;
+    let output = tokio::time::timeout(TIMEOUT, command.output()).await;
     output.expect("it ends in time").unwrap()
 }
 
@@ -122,7 +122,7 @@ async fn reads_until_the_gap(folder: &Path, run: &str) -> (String, String) {
 
 /// Sends a value that the program's language cannot represent. The program must exit, name the
 /// column and not acknowledge the change.
-async fn ends_at_what_does_not_fit(folder: &Path, run: &str, (known, bytes): (Type, &[u8])) {
+async fn exits_on_undecodable_value(folder: &Path, run: &str, (known, bytes): (Type, &[u8])) {
     let gateway = Gateway::start().await;
     let unfit = row("public.orders").binary("id", known.oid(), bytes);
     gateway.insert(unfit).insert(order(8)).commit();
@@ -166,7 +166,7 @@ async fn quickstart_consumer_in_python() {
     let wanted = format!("INSERT orders {row}\nUPDATE orders {row}\nDELETE orders {{'id': 7}}\n");
     assert_eq!(printed, wanted);
     let infinity = (Type::TIMESTAMPTZ, &i64::MAX.to_be_bytes()[..]);
-    ends_at_what_does_not_fit(&folder, run, infinity).await;
+    exits_on_undecodable_value(&folder, run, infinity).await;
 }
 
 #[tokio::test]
@@ -180,7 +180,7 @@ async fn quickstart_consumer_in_go() {
     let row = "map[id:7 note:<nil> tags:[a <nil>] total:{1250 -2 false finite true}]";
     let wanted = format!("INSERT orders {row}\nUPDATE orders {row}\nDELETE orders map[id:7]\n");
     assert_eq!(printed, wanted);
-    ends_at_what_does_not_fit(&folder, run, (Type::INT4, &[1, 2, 3])).await;
+    exits_on_undecodable_value(&folder, run, (Type::INT4, &[1, 2, 3])).await;
 }
 
 #[tokio::test]
@@ -209,10 +209,10 @@ async fn the_consumer_in_rust_ends_before_it_would_lose_something() {
     let gateway = Gateway::start().await;
     gateway.insert(order(8)).insert(whole(9)).commit();
     let ended = consumer::follow(&gateway.endpoints(), "orders").await;
-    let said = ended.unwrap_err().to_string();
+    let output = ended.unwrap_err().to_string();
     assert!(
-        said.contains("column status (not sent) of public.orders"),
-        "{said}"
+        output.contains("column status (not sent) of public.orders"),
+        "{output}"
     );
     assert_eq!(gateway.acked(), 0);
 }

@@ -46,7 +46,7 @@ fn value<T: Clone + Copy + Debug + Eq>() {}
 fn key<T: Clone + Debug + Eq + Hash + Ord + Default + Display>() {}
 fn error<T: std::error::Error>() {}
 fn stream<T: Stream + Debug>() {}
-fn shown<T: Debug>() {}
+fn debug<T: Debug>() {}
 
 fn traits() {
     plain::<(Change<Order>, Changed, Client, ClientBuilder, Consumer)>();
@@ -64,7 +64,7 @@ fn traits() {
     stream::<Events<Order>>();
     stream::<RawEvents>();
     stream::<DumpEvents>();
-    shown::<(Handlers, Event<Order>, RawEvent, Unanswered, Columns<'_>)>();
+    debug::<(Handlers, Event<Order>, RawEvent, Unanswered, Columns<'_>)>();
     is::<fn(&str) -> Result<Lsn, ParseLsnError>>(Lsn::from_str);
     is::<fn(DecodeError) -> Error>(Error::from);
     is::<fn(u64) -> Lsn>(Lsn::new);
@@ -381,10 +381,10 @@ async fn test_gateway() {
     is::<(String, Vec<Option<String>>)>((gateway.endpoints(), gateway.authorizations()));
     is::<(usize, usize)>((gateway.acked(), gateway.finished_ranges()));
     is::<Vec<String>>(gateway.inits().into_iter().map(|it| it.uri).collect());
-    for answer in gateway.answers() {
-        is::<Answer>(answer.clone());
-        is::<(String, u64, u32)>((answer.uri, answer.lsn, answer.seq));
-        is::<(Bytes, String, bool)>((answer.data, answer.requeue_reason, answer.cumulative));
+    for response in gateway.answers() {
+        is::<Answer>(response.clone());
+        is::<(String, u64, u32)>((response.uri, response.lsn, response.seq));
+        is::<(Bytes, String, bool)>((response.data, response.requeue_reason, response.cumulative));
     }
     gateway.wait_for_acks(1).await;
     gateway.wait_until(|it| it.acked() > 0).await;

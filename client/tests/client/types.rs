@@ -47,9 +47,9 @@ fn read<T: for<'a> FromSql<'a>>(oid: u32, hex: &str) -> Result<T, ValueError> {
 
 /// The lines of the type table that have been tested.
 #[derive(Default)]
-struct Seen(BTreeSet<String>);
+struct TestedLines(BTreeSet<String>);
 
-impl Seen {
+impl TestedLines {
     /// Decodes a value, compares it with `wanted`, and marks `line` as tested. A line is identified
     /// by its first column.
     fn is<T>(&mut self, line: &str, oid: u32, hex: &str, wanted: T)
@@ -260,7 +260,7 @@ impl Seen {
 
 #[test]
 fn every_line_of_the_table_holds() {
-    let mut seen = Seen::default();
+    let mut seen = TestedLines::default();
     seen.numbers();
     seen.texts();
     seen.times();
@@ -277,7 +277,7 @@ fn every_line_of_the_table_holds() {
 
 #[test]
 fn what_does_not_fit_is_refused_and_never_guessed() {
-    let refused = |result: Result<String, ValueError>| result.unwrap_err().to_string();
+    let rejected = |result: Result<String, ValueError>| result.unwrap_err().to_string();
     // A domain over an integer type must not decode as text or as a float.
     assert!(matches!(
         read::<String>(AGE, "0000002a"),
@@ -304,7 +304,7 @@ fn what_does_not_fit_is_refused_and_never_guessed() {
         read::<i32>(AGE, "0000000000000001"),
         Err(ValueError::Mismatch)
     ));
-    assert!(refused(read(25, "fc")).contains("SQL_ASCII"));
+    assert!(rejected(read(25, "fc")).contains("SQL_ASCII"));
     let with_null = "00000001000000010000001900000002000000010000000161ffffffff";
     let error = read::<Vec<String>>(1009, with_null).unwrap_err();
     assert!(

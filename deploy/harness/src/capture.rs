@@ -11,7 +11,7 @@ use tokio::{sync::mpsc, time::timeout};
 use tokio_stream::{StreamExt as _, wrappers::ReceiverStream};
 use tonic::{Code, Status, Streaming, transport::Channel};
 
-use crate::{consumer::text, wait::PATIENCE};
+use crate::{consumer::text, wait::TIMEOUT};
 
 /// The limit that legacy clients set, because a row can be large.
 const MESSAGE_BYTES_MAX: usize = 256 << 20;
@@ -98,26 +98,27 @@ impl Capture {
     ///
     /// Fails on a timeout or if the stream ends.
     pub async fn next(&mut self) -> Result<CaptureMessage> {
-        let message = timeout(PATIENCE, self.try_next()).await;
+        let message = timeout(TIMEOUT, self.try_next()).await;
         Ok(message.context("timed out waiting for a message")??)
     }
 
     /// Acknowledges one message.
     pub async fn ack(&self, message: &CaptureMessage) -> Result<()> {
-        self.answer(message.checkpoint.clone(), "", false).await
+        self.send_ack(message.checkpoint.clone(), "", false).await
     }
 
     /// Acknowledges a message and all earlier messages (a cumulative acknowledgement).
     pub async fn ack_up_to(&self, message: &CaptureMessage) -> Result<()> {
-        self.answer(message.checkpoint.clone(), "", true).await
+        self.send_ack(message.checkpoint.clone(), "", true).await
     }
 
     /// Requeues a message for redelivery.
-    pub async fn send_back(&self, message: &CaptureMessage, reason: &str) -> Result<()> {
-        self.answer(message.checkpoint.clone(), reason, false).await
+    pub async fn requeue(&self, message: &CaptureMessage, reason: &str) -> Result<()> {
+        self.send_ack(message.checkpoint.clone(), reason, false)
+            .await
     }
 
-    pub(crate) async fn answer(
+    pub(crate) async fn send_ack(
         &self,
         checkpoint: Option<Checkpoint>,
         reason: &str,
@@ -156,7 +157,7 @@ impl Capture {
     /// # Errors
     ///
     /// Fails if the stream ends, or if no message arrives in time.
-    pub async fn take_on(&mut self) -> Result<()> {
+    pub async fn take_forever(&mut self) -> Result<()> {
         loop {
             self.take().await?;
         }
@@ -175,7 +176,7 @@ impl Capture {
                 }
             }
         };
-        timeout(PATIENCE, end)
+        timeout(TIMEOUT, end)
             .await
             .context("timed out waiting for the stream to end")
     }
@@ -191,7 +192,7 @@ impl Capture {
     /// # Errors
     ///
     /// Fails if the stream does not end in time.
-    pub async fn hang_up(&mut self) -> Result<Status> {
+    pub async fn finish_and_wait(&mut self) -> Result<Status> {
         self.finish();
         self.end().await
     }
@@ -202,7 +203,7 @@ impl Capture {
     ///
     /// Fails unless the stream ends with status OK.
     pub async fn close(mut self) -> Result<()> {
-        let status = self.hang_up().await?;
+        let status = self.finish_and_wait().await?;
         ensure!(status.code() == Code::Ok, "{status}");
         Ok(())
     }

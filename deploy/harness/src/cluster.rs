@@ -91,7 +91,7 @@ impl Cluster {
             if owner.map_err(|error| format!("{error:#}"))? == to {
                 return Ok(());
             }
-            let moved = self.node(asked).ask(&line).await;
+            let moved = self.node(asked).output(&line).await;
             Err(format!("{moved:?}"))
         })
         .await
@@ -107,10 +107,10 @@ impl Cluster {
             is_alive.then_some((leader, term))
         };
         until("a leader", async || {
-            let health = self.node(seen_by).ask("cluster health -o json").await;
+            let health = self.node(seen_by).output("cluster health -o json").await;
             let health = health.map_err(|error| format!("{error:#}"))?;
-            let answer = serde_json::from_str(&health.data).unwrap_or_default();
-            leads(&answer).ok_or_else(|| format!("{health:?}"))
+            let response = serde_json::from_str(&health.stdout).unwrap_or_default();
+            leads(&response).ok_or_else(|| format!("{health:?}"))
         })
         .await
     }

@@ -15,10 +15,12 @@ use tokio::{sync::watch, task::JoinSet, time::timeout};
 
 pub use self::message::{Message, text};
 use self::session::{Target, read};
-use crate::{History, Node, Server, Verdict, Writer, judge, judge::Got, wait::PATIENCE};
+use crate::{
+    CheckResult, History, Node, Server, Writer, check_deliveries, checker::Delivery, wait::TIMEOUT,
+};
 
 /// Prefix of the logical messages that are written as markers in the stream.
-const MARK: &str = "pgcapture-harness";
+const MARKER_PREFIX: &str = "pgcapture-harness";
 
 /// Builder for a `Consumer`.
 #[derive(Clone, Debug)]
@@ -38,7 +40,7 @@ impl ConsumerSetup {
     /// Clears all parameters, like a legacy client. The consumer starts at the end of the change
     /// log and receives only changes.
     #[must_use]
-    pub fn old(mut self) -> Self {
+    pub fn legacy(mut self) -> Self {
         self.parameters.clear();
         self
     }
@@ -61,8 +63,8 @@ impl ConsumerSetup {
             Arc::clone(&received),
         ));
         let node = nodes.first().context("a consumer needs a node")?;
-        let trouble = || received.borrow().trouble.clone();
-        node.until_joined(&uri).await.with_context(trouble)?;
+        let diagnostic = || received.borrow().last_error.clone();
+        node.until_joined(&uri).await.with_context(diagnostic)?;
         Ok(Consumer { received, reading })
     }
 }
@@ -80,7 +82,7 @@ struct Received {
     /// The highest marker number received.
     mark: u64,
     /// The error that ended the last session or prevented a connection.
-    trouble: String,
+    last_error: String,
 }
 
 impl Consumer {
@@ -107,13 +109,13 @@ impl Consumer {
 
     /// Disconnects and returns all messages received. Another consumer can then continue the
     /// subscription.
-    pub async fn leave(mut self) -> Vec<Message> {
+    pub async fn disconnect(mut self) -> Vec<Message> {
         self.reading.shutdown().await;
         self.received.send_replace(Received::default()).messages
     }
 
     /// Discards the messages received so far, to bound memory in long runs.
-    pub fn forget(&self) {
+    pub fn clear(&self) {
         self.received
             .send_modify(|received| received.messages.clear());
     }
@@ -136,14 +138,14 @@ impl Consumer {
             found.is_some()
         });
         // The mutable borrow of `found` by `look` ends on this line.
-        let is_in_time = timeout(PATIENCE, look).await.is_ok();
+        let is_in_time = timeout(TIMEOUT, look).await.is_ok();
         let seen = || {
             let received = self.received.borrow();
             let (count, last) = (received.messages.len(), received.messages.last());
-            let trouble = &received.trouble;
+            let diagnostic = &received.last_error;
             format!(
-                "timed out after {PATIENCE:?} waiting for {what}; received {count} messages, the last one \
-                 {last:?}; last error: {trouble}"
+                "timed out after {TIMEOUT:?} waiting for {what}; received {count} messages, the last one \
+                 {last:?}; last error: {diagnostic}"
             )
         };
         found.filter(|_| is_in_time).with_context(seen)
@@ -153,19 +155,19 @@ impl Consumer {
     /// a marker and waits for the marker to arrive.
     pub async fn caught_up(&self, server: &Server) -> Result<()> {
         let mark = session::next_mark();
-        let write = format!("SELECT pg_logical_emit_message(true, '{MARK}', '{mark}')");
+        let write = format!("SELECT pg_logical_emit_message(true, '{MARKER_PREFIX}', '{mark}')");
         server.sql(&write).await?;
         let is_there = |received: &Received| received.mark >= mark;
         let mut received = self.received.subscribe();
-        let is_in_time = timeout(PATIENCE, received.wait_for(is_there)).await.is_ok();
-        let trouble = || {
+        let is_in_time = timeout(TIMEOUT, received.wait_for(is_there)).await.is_ok();
+        let diagnostic = || {
             let received = self.received.borrow();
-            let (count, trouble) = (received.messages.len(), &received.trouble);
+            let (count, diagnostic) = (received.messages.len(), &received.last_error);
             format!(
-                "received {count} messages, but not the marker that follows them; last error: {trouble}"
+                "received {count} messages, but not the marker that follows them; last error: {diagnostic}"
             )
         };
-        is_in_time.then_some(()).with_context(trouble)
+        is_in_time.then_some(()).with_context(diagnostic)
     }
 
     /// Returns the rows written to `table`, in order, as maps from column name to text value.
@@ -183,21 +185,21 @@ impl Consumer {
     ///
     /// Fails, with counts and examples, if a change was lost, duplicated or reordered, or if it was
     /// undone and the node did not declare that.
-    pub async fn compare(&self, writer: &Writer, server: &Server) -> Result<Verdict> {
+    pub async fn compare(&self, writer: &Writer, server: &Server) -> Result<CheckResult> {
         let history = writer.history(server).await?;
         let caught_up = self.caught_up(server).await;
-        let verdict = self.judge(&history);
+        let verdict = self.check(&history);
         // The list of missing changes is more useful than the timeout error alone.
         caught_up.with_context(|| verdict.to_string())?;
-        verdict.good()
+        verdict.ensure_ok()
     }
 
     /// Checks the messages received so far against `history`.
     #[must_use]
-    pub fn judge(&self, history: &History) -> Verdict {
+    pub fn check(&self, history: &History) -> CheckResult {
         let received = self.received.borrow();
         let messages = received.messages.iter();
-        let got: Vec<Got> = messages.filter_map(Message::as_got).collect();
-        judge(history, &got)
+        let got: Vec<Delivery> = messages.filter_map(Message::as_delivery).collect();
+        check_deliveries(history, &got)
     }
 }

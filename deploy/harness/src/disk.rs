@@ -20,15 +20,15 @@ pub struct Disk(PathBuf);
 
 impl Disk {
     /// Mounts a tmpfs of the given size, such as `24m`.
-    pub fn over(folder: &Path, size: &str) -> Result<Self> {
+    pub fn mount(folder: &Path, size: &str) -> Result<Self> {
         let options = ["-t", "tmpfs", "-o", &format!("size={size}"), "tmpfs"];
-        done(Command::new("mount").args(options).arg(folder))?;
+        run_checked(Command::new("mount").args(options).arg(folder))?;
         Ok(Self(folder.to_owned()))
     }
 
     /// Remounts the filesystem read-only.
     pub fn make_read_only(&self) -> Result<()> {
-        done(
+        run_checked(
             Command::new("mount")
                 .args(["-o", "remount,ro"])
                 .arg(&self.0),
@@ -62,7 +62,7 @@ impl Disk {
 
 impl Drop for Disk {
     fn drop(&mut self) {
-        if let Err(error) = done(Command::new("umount").arg("--lazy").arg(&self.0)) {
+        if let Err(error) = run_checked(Command::new("umount").arg("--lazy").arg(&self.0)) {
             eprintln!("{error:#}");
         }
     }
@@ -70,11 +70,11 @@ impl Drop for Disk {
 
 /// An `LD_PRELOAD` library that makes a node's sync calls fail or stall on the test's request.
 #[derive(Debug)]
-pub struct Syncs {
+pub struct SyncFaults {
     folder: TempDir,
 }
 
-impl Syncs {
+impl SyncFaults {
     /// Compiles the library with `cc`, which rustc already requires.
     pub fn new() -> Result<Self> {
         let folder = tempfile::tempdir().context("create a directory")?;
@@ -83,13 +83,13 @@ impl Syncs {
         let mut compiler = Command::new("cc");
         compiler.args(["-shared", "-fPIC", "-Wall", "-Werror", "-o"]);
         compiler.arg(folder.path().join("refuse_sync.so"));
-        done(compiler.arg(source))?;
+        run_checked(compiler.arg(source))?;
         Ok(Self { folder })
     }
 
     /// Configures `node` to preload the library.
     #[must_use]
-    pub fn of(&self, node: NodeSetup) -> NodeSetup {
+    pub fn preload(&self, node: NodeSetup) -> NodeSetup {
         let folder = self.folder.path().display().to_string();
         let library = format!("{folder}/refuse_sync.so");
         let node = node.environment("LD_PRELOAD", &library);
@@ -99,12 +99,12 @@ impl Syncs {
     /// Returns the path of a control file, which either requests a fault or records that the fault
     /// was injected. See `refuse_sync.c`.
     #[must_use]
-    pub fn order(&self, call: &str) -> PathBuf {
+    pub fn control_file(&self, call: &str) -> PathBuf {
         self.folder.path().join(call)
     }
 }
 
-fn done(command: &mut Command) -> Result<()> {
+fn run_checked(command: &mut Command) -> Result<()> {
     let output = command
         .output()
         .with_context(|| format!("run {command:?}"))?;

@@ -24,11 +24,11 @@ use tempfile::TempDir;
 
 /// If this variable is set to any value, directories are kept and their paths are printed, so that
 /// logs can be inspected after a failure.
-const KEEP: &str = "PGCAPTURE_WORLD_KEEP";
+const KEEP: &str = "PGCAPTURE_TEST_KEEP";
 
 /// Subdirectory with one PID file per process. Each holds the PID, the signal that terminates the
 /// process, and its start time.
-const NOTES: &str = "processes";
+const PID_DIR: &str = "processes";
 
 /// A Unix socket path can have at most 107 bytes, and fewer than 40 are appended to the directory
 /// path.
@@ -39,7 +39,7 @@ const PATH_BYTES_MAX: usize = 60;
 /// The start time guards against PID reuse. SIGCONT is sent because a stopped process handles no
 /// signal until it continues. Nested directories have their own watchdogs, but are scanned too,
 /// because they may be removed before those watchdogs have read the PID files.
-const CARETAKER: &str = r#"
+const WATCHDOG_SCRIPT: &str = r#"
 born() { sed 's/.*) //' "/proc/$1/stat" 2>/dev/null | cut -d ' ' -f 20; }
 is_there() { kill -0 "$1" 2>/dev/null && [ "$(born "$1")" = "$2" ]; }
 read -r _ && exit 0
@@ -59,12 +59,12 @@ until rm -rf "$1" || [ $((tries -= 1)) -eq 0 ]; do sleep 0.1; done
 /// A watchdog that cleans up if this process is killed: it terminates the processes registered
 /// under a path and removes the path. Dropping it stops the watchdog without any cleanup.
 #[derive(Debug)]
-pub struct Caretaker {
+pub struct Watchdog {
     shell: Child,
     pipe: Option<ChildStdin>,
 }
 
-impl Caretaker {
+impl Watchdog {
     /// Starts a watchdog for a directory or file that no other process needs.
     pub fn of(path: &Path) -> io::Result<Self> {
         Self::watch(path, false)
@@ -72,7 +72,7 @@ impl Caretaker {
 
     fn watch(path: &Path, stays: bool) -> io::Result<Self> {
         let mut shell = Command::new("/bin/sh")
-            .args(["-c", CARETAKER, "pgcapture-caretaker"])
+            .args(["-c", WATCHDOG_SCRIPT, "pgcapture-caretaker"])
             .arg(path)
             .arg(stays.to_string())
             .current_dir("/")
@@ -88,7 +88,7 @@ impl Caretaker {
     }
 }
 
-impl Drop for Caretaker {
+impl Drop for Watchdog {
     fn drop(&mut self) {
         // Ignore write errors: the shell may have been killed too.
         if let Some(mut pipe) = self.pipe.take() {
@@ -104,7 +104,7 @@ impl Drop for Caretaker {
 #[derive(Debug)]
 pub struct Folder {
     // Declared first, so that it is dropped before the directory.
-    _caretaker: Caretaker,
+    _watchdog: Watchdog,
     directory: TempDir,
 }
 
@@ -129,9 +129,10 @@ impl Folder {
             .disable_cleanup(stays || env::var_os(KEEP).is_some())
             .tempdir_in(&parent)
             .with_context(|| format!("create a directory in {}", parent.display()))?;
-        fs::create_dir(directory.path().join(NOTES)).context("create a directory for PID files")?;
+        fs::create_dir(directory.path().join(PID_DIR))
+            .context("create a directory for PID files")?;
         Ok(Self {
-            _caretaker: Caretaker::watch(directory.path(), stays)
+            _watchdog: Watchdog::watch(directory.path(), stays)
                 .context("start the watchdog process")?,
             directory,
         })
@@ -143,8 +144,8 @@ impl Folder {
     }
 
     /// Returns the path of a process's PID file.
-    pub(crate) fn note_of(&self, process: u32) -> PathBuf {
-        self.path().join(NOTES).join(process.to_string())
+    pub(crate) fn pid_file(&self, process: u32) -> PathBuf {
+        self.path().join(PID_DIR).join(process.to_string())
     }
 }
 
@@ -183,7 +184,7 @@ mod tests {
     use rustix::process::Signal;
 
     use super::*;
-    use crate::{process::Process, wait::PATIENCE};
+    use crate::{process::Process, wait::TIMEOUT};
 
     fn sleeper(folder: &Folder) -> Process {
         let mut sleep = Command::new("sleep");
@@ -196,8 +197,8 @@ mod tests {
         let mut process = sleeper(&folder);
         // Close the pipe, as the OS does when the test process dies. This test uses SIGTERM because
         // a shell that runs the tests in the background makes them ignore SIGQUIT.
-        drop(folder._caretaker.pipe.take());
-        let status = process.ended(PATIENCE).await.unwrap();
+        drop(folder._watchdog.pipe.take());
+        let status = process.wait(TIMEOUT).await.unwrap();
         assert_eq!(status.signal(), Some(Signal::TERM.as_raw()));
     }
 
@@ -207,6 +208,6 @@ mod tests {
         let mut process = sleeper(&folder);
         drop(folder);
         let moment = Duration::from_millis(100);
-        process.ended(moment).await.unwrap_err();
+        process.wait(moment).await.unwrap_err();
     }
 }

@@ -10,7 +10,7 @@ use std::{
 
 /// The transaction ids and keys of a lane (a writer connection) start at the lane number times this
 /// value. The ranges of different lanes do not overlap and are too large to run out.
-pub(crate) const OF_LANE: i64 = 1 << 40;
+pub(crate) const IDS_PER_LANE: i64 = 1 << 40;
 
 /// The outcome of a commit, as the client saw it.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -18,7 +18,7 @@ pub enum Outcome {
     /// PostgreSQL confirmed the commit. A failover may still undo it.
     Confirmed,
     /// PostgreSQL reported that the transaction did not commit.
-    Refused,
+    Rejected,
     /// The connection was lost before the response, so the transaction may or may not have
     /// committed.
     Unknown,
@@ -76,8 +76,8 @@ impl Event {
     /// Returns the lane that produced this event.
     pub(crate) const fn lane(self) -> i64 {
         match self {
-            Self::Written { by, .. } | Self::Committed { by } => by / OF_LANE,
-            Self::Deleted { key } => key / OF_LANE,
+            Self::Written { by, .. } | Self::Committed { by } => by / IDS_PER_LANE,
+            Self::Deleted { key } => key / IDS_PER_LANE,
         }
     }
 }
@@ -103,7 +103,7 @@ impl History {
         let surviving = surviving.into_iter();
         Self {
             surviving: surviving
-                .filter(|id| lanes.contains(&(id / OF_LANE)))
+                .filter(|id| lanes.contains(&(id / IDS_PER_LANE)))
                 .collect(),
             transactions,
             lanes,
@@ -161,7 +161,7 @@ impl History {
             None => Some(format!(
                 "transaction {id} exists on the server but was never written"
             )),
-            Some(Outcome::Refused) => Some(format!(
+            Some(Outcome::Rejected) => Some(format!(
                 "transaction {id} was rejected but exists on the server"
             )),
             Some(Outcome::Confirmed | Outcome::Unknown) => None,
@@ -205,13 +205,13 @@ mod tests {
 
     #[test]
     fn a_server_that_has_what_it_refused_contradicts_itself() {
-        let mut refused = transaction(1, 1..2, &[], &[]);
-        refused.outcome = Outcome::Refused;
+        let mut rejected = transaction(1, 1..2, &[], &[]);
+        rejected.outcome = Outcome::Rejected;
         let unknown = Transaction {
             outcome: Outcome::Unknown,
             ..transaction(2, 2..3, &[], &[])
         };
-        let written = [refused, unknown];
+        let written = [rejected, unknown];
         assert_eq!(History::new(written.clone(), [2]).contradictions().len(), 0);
         assert_eq!(History::new(written, [1, 2, 9]).contradictions().len(), 2);
     }

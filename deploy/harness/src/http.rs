@@ -10,12 +10,12 @@ use tokio::{
 };
 
 /// Much longer than any request takes.
-const PAGE_WITHIN: Duration = Duration::from_secs(20);
+const REQUEST_TIMEOUT: Duration = Duration::from_secs(20);
 
 /// Sends a GET request for `path` to `address`, with a timeout.
 pub async fn page(address: &str, path: &str) -> Result<String> {
     let fetch = async { get(TcpStream::connect(address).await?, path, "").await };
-    let page = timeout(PAGE_WITHIN, fetch).await;
+    let page = timeout(REQUEST_TIMEOUT, fetch).await;
     let what = || format!("GET {path} at {address}");
     page.with_context(what)?.with_context(what)
 }
@@ -29,7 +29,7 @@ pub async fn get(
 ) -> io::Result<String> {
     let request = format!("GET {path} HTTP/1.1\r\nHost: node\r\nConnection: close\r\n{more}\r\n");
     stream.write_all(request.as_bytes()).await?;
-    let mut answer = Vec::new();
-    stream.read_to_end(&mut answer).await?;
-    Ok(String::from_utf8_lossy(&answer).into_owned())
+    let mut response = Vec::new();
+    stream.read_to_end(&mut response).await?;
+    Ok(String::from_utf8_lossy(&response).into_owned())
 }

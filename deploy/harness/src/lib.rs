@@ -11,14 +11,14 @@
 //!
 //! ```no_run
 //! # const PROGRAM: &str = "pgcapture";
-//! use pgcapture_harness::{Result, Stop, World};
+//! use pgcapture_harness::{Result, Stop, Harness};
 //!
 //! # async fn test() -> Result<()> {
-//! let mut world = World::start(PROGRAM).await?; // env!("CARGO_BIN_EXE_pgcapture")
-//! let consumer = world.consumer().await?;
-//! let mut writer = world.writer().await?;
+//! let mut harness = Harness::start(PROGRAM).await?; // env!("CARGO_BIN_EXE_pgcapture")
+//! let consumer = harness.consumer().await?;
+//! let mut writer = harness.writer().await?;
 //! for stop in [Stop::Fast, Stop::Immediate] {
-//!     world.server.restart(stop).await?;
+//!     harness.server.restart(stop).await?;
 //!     writer.commits(50).await?;
 //! }
 //! writer.stop().await?;
@@ -38,16 +38,16 @@
 //! | [`Node`] | A pgcapture process, standalone or in a cluster, with its status, events, log and HTTP endpoints |
 //! | [`Shell`] | Runs CLI commands and checks their results; every node is also a shell |
 //! | [`Writer`], [`History`] | A recorded write workload, and which of its transactions a server still has |
-//! | [`Consumer`], [`judge()`] | Records delivered messages in order, and checks them against the history |
+//! | [`Consumer`], [`check_deliveries`] | Records delivered messages in order, and checks them against the history |
 //! | [`Numbers`], [`Capture`] | Rows numbered 1, 2, 3 …; a stream that the test drives directly |
 //! | [`EDGE_VALUES`], [`Regression`] | SQL for edge values of every type; PostgreSQL's regression tests |
-//! | [`Disk`], [`Syncs`] | Disks that are full, read-only, slow or failing |
+//! | [`Disk`], [`SyncFaults`] | Disks that are full, read-only, slow or failing |
 //! | [`Pulsar`] | Apache Pulsar: brokers and a bookie that can stop, crash and restart; a proxy; an [`OAuth2Issuer`] |
-//! | [`Folder`], [`Caretaker`] | Cleanup of directories and processes, even if this process is killed |
-//! | [`World`] | A server, a link and a node, connected |
+//! | [`Folder`], [`Watchdog`] | Cleanup of directories and processes, even if this process is killed |
+//! | [`Harness`] | A server, a link and a node, connected |
 //! | [`Cluster`] | A server and three nodes |
 //! | [`Network`] | Cluster nodes whose network can be partitioned and healed |
-//! | [`ServerSetup::start_kept`], [`NodeSetup::start_kept`], [`PulsarSetup::start_kept`] | Start from archived data that a released version wrote |
+//! | [`ServerSetup::start_from_archive`], [`NodeSetup::start_from_archive`], [`PulsarSetup::start_from_archive`] | Start from archived data that a released version wrote |
 //!
 //! `PGCAPTURE_PG_BIN` sets the directory of the PostgreSQL binaries. The default is the newest
 //! major version installed.
@@ -58,18 +58,19 @@
 //! | expects different results on different major versions | has a name ending in `_on_each_major`, so that CI also runs it on 14 and 18 |
 //! | cannot run for another reason | calls [`skip()`] before it returns |
 //!
-//! `PGCAPTURE_WORLD_KEEP=1` keeps the temporary directories, with all logs.
+//! `PGCAPTURE_TEST_KEEP=1` keeps the temporary directories, with all logs.
 //! `PGCAPTURE__AGENT__READER=log` is passed on to the nodes.
 
 mod archive;
 mod capture;
+mod checker;
 mod cluster;
 mod consumer;
 mod disk;
 mod folder;
+mod harness;
 mod history;
 mod http;
-mod judge;
 mod link;
 mod network;
 mod node;
@@ -83,32 +84,31 @@ mod shell;
 mod skip;
 mod sql;
 mod wait;
-mod world;
 mod writer;
 
 pub use anyhow::Result;
 
 pub use self::{
     capture::{Capture, id},
+    checker::{CheckResult, Delivery, Findings, Item, check_deliveries},
     cluster::Cluster,
     consumer::{Consumer, ConsumerSetup, Message, text},
-    disk::{Disk, Syncs},
-    folder::{Caretaker, Folder},
+    disk::{Disk, SyncFaults},
+    folder::{Folder, Watchdog},
+    harness::{Harness, SOURCE},
     history::{Event, History, Outcome, Transaction},
     http::{get, page},
-    judge::{Findings, Got, Item, Verdict, judge},
     link::Link,
     network::Network,
     node::{Node, NodeSetup},
     pgbouncer::PgBouncer,
     port::Port,
-    pulsar::{EntryId, OAuth2Issuer, Pulsar, PulsarSetup, TopicMessage, judge_topic},
+    pulsar::{EntryId, OAuth2Issuer, Pulsar, PulsarSetup, TopicMessage, check_topic},
     samples::{EDGE_VALUES, Regression},
     server::{DataCopy, NoPrograms, Server, ServerSetup, Stop},
-    shell::{Ended, Running, Shell},
+    shell::{CommandOutput, Running, Shell},
     skip::skip,
-    sql::{Rows, Session, leaves_open},
-    wait::{PATIENCE, until, until_within},
-    world::{SOURCE, World},
+    sql::{Rows, Session, is_outcome_unknown},
+    wait::{TIMEOUT, until, until_within},
     writer::{Load, Numbers, Writer},
 };

@@ -14,7 +14,7 @@ use tokio::{
 use crate::{
     port::{Port, stop_listening},
     server::url,
-    wait::PATIENCE,
+    wait::TIMEOUT,
 };
 
 /// The maximum number of concurrent connections. Further connections wait in the listen backlog.
@@ -24,18 +24,18 @@ const CONNECTIONS_MAX: usize = 256;
 #[derive(Debug)]
 pub struct Link {
     port: u16,
-    wanted: watch::Sender<Way>,
-    reached: watch::Receiver<u64>,
+    wanted: watch::Sender<Route>,
+    applied: watch::Receiver<u64>,
     _accepting: JoinSet<()>,
 }
 
 /// The link's current target and state.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-struct Way {
+struct Route {
     target: u16,
     state: State,
     /// Incremented on every change, so that redirecting to the same target also counts as a change.
-    change: u64,
+    generation: u64,
 }
 
 /// How a link treats connections.
@@ -51,19 +51,19 @@ impl Link {
     pub fn to(target: u16) -> Result<Self> {
         let port = Port::reserve()?;
         let number = port.number();
-        let (wanted, seen) = watch::channel(Way {
+        let (wanted, seen) = watch::channel(Route {
             target,
             state: State::Open,
-            change: 0,
+            generation: 0,
         });
-        let (at, reached) = watch::channel(0);
+        let (at, applied) = watch::channel(0);
         let listener = port.listen()?;
         let mut accepting = JoinSet::new();
         accepting.spawn(accept(port, listener, seen, at));
         Ok(Self {
             port: number,
             wanted,
-            reached,
+            applied,
             _accepting: accepting,
         })
     }
@@ -81,7 +81,7 @@ impl Link {
     }
 
     /// Redirects the link to another port and opens it. Closes existing connections.
-    pub async fn lead_to(&self, target: u16) -> Result<()> {
+    pub async fn redirect(&self, target: u16) -> Result<()> {
         self.change(|way| (way.target, way.state) = (target, State::Open))
             .await
     }
@@ -111,15 +111,15 @@ impl Link {
     }
 
     /// Applies a change, and returns once it is in effect for new connections.
-    async fn change(&self, change: impl FnOnce(&mut Way)) -> Result<()> {
+    async fn change(&self, change: impl FnOnce(&mut Route)) -> Result<()> {
         self.wanted.send_modify(|way| {
             change(way);
-            way.change += 1;
+            way.generation += 1;
         });
-        let wanted = self.wanted.borrow().change;
-        let mut reached = self.reached.clone();
+        let wanted = self.wanted.borrow().generation;
+        let mut reached = self.applied.clone();
         let follows = reached.wait_for(|at| *at >= wanted);
-        let follows = tokio::time::timeout(PATIENCE, follows).await;
+        let follows = tokio::time::timeout(TIMEOUT, follows).await;
         follows
             .context("timed out waiting for a link to change state")?
             .context("the link's task has exited")?;
@@ -131,7 +131,7 @@ impl Link {
 async fn accept(
     port: Port,
     listener: TcpListener,
-    mut wanted: watch::Receiver<Way>,
+    mut wanted: watch::Receiver<Route>,
     reached: watch::Sender<u64>,
 ) {
     let mut listener = Some(listener);
@@ -149,7 +149,7 @@ async fn accept(
                 Err(error) => eprintln!("cannot reopen a link: {error:#}"),
             }
         }
-        reached.send_replace(way.change);
+        reached.send_replace(way.generation);
         let Some(open) = &listener else {
             if wanted.changed().await.is_err() {
                 return;
@@ -162,7 +162,7 @@ async fn accept(
             Some(_) = carried.join_next() => (),
             accepted = open.accept(), if carried.len() < CONNECTIONS_MAX => {
                 if let Ok((inbound, _)) = accepted {
-                    carried.spawn(carry(inbound, way, wanted.clone()));
+                    carried.spawn(proxy_connection(inbound, way, wanted.clone()));
                 }
             },
         }
@@ -171,18 +171,18 @@ async fn accept(
 
 /// Proxies one connection until either side closes it or the link changes. A silenced connection is
 /// held open until the link is no longer silent.
-async fn carry(mut inbound: TcpStream, way: Way, mut seen: watch::Receiver<Way>) {
+async fn proxy_connection(mut inbound: TcpStream, way: Route, mut seen: watch::Receiver<Route>) {
     // Owned here, so that the outbound connection stays open when silencing the link drops the
     // future below.
     let mut outbound = None;
     if way.state == State::Open {
-        let changed = seen.wait_for(|now| now.change != way.change);
+        let changed = seen.wait_for(|now| now.generation != way.generation);
         let state = tokio::select! {
             biased;
             changed = changed => changed.map_or(State::Refused, |now| now.state),
             // One side closed the connection or the target is unreachable. Close the other side
             // too.
-            _ = flow(&mut inbound, &mut outbound, way.target) => return,
+            _ = forward(&mut inbound, &mut outbound, way.target) => return,
         };
         if state != State::Silent {
             return;
@@ -192,7 +192,7 @@ async fn carry(mut inbound: TcpStream, way: Way, mut seen: watch::Receiver<Way>)
     drop(seen.wait_for(|now| now.state != State::Silent).await);
 }
 
-async fn flow(
+async fn forward(
     inbound: &mut TcpStream,
     outbound: &mut Option<TcpStream>,
     target: u16,
@@ -212,7 +212,7 @@ mod tests {
     use super::*;
 
     /// Starts a server that sends the byte `name` to every client.
-    async fn speaker(name: u8) -> (u16, JoinSet<()>) {
+    async fn name_server(name: u8) -> (u16, JoinSet<()>) {
         let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
         let port = listener.local_addr().unwrap().port();
         let mut task = JoinSet::new();
@@ -227,7 +227,7 @@ mod tests {
         (port, task)
     }
 
-    async fn hear(link: &Link) -> io::Result<(TcpStream, u8)> {
+    async fn read_name(link: &Link) -> io::Result<(TcpStream, u8)> {
         let mut stream = TcpStream::connect(("127.0.0.1", link.port())).await?;
         let name = stream.read_u8().await?;
         Ok((stream, name))
@@ -235,32 +235,32 @@ mod tests {
 
     #[tokio::test]
     async fn a_link_wanders_refuses_falls_silent_and_heals() {
-        let (first, _one) = speaker(1).await;
-        let (second, _two) = speaker(2).await;
+        let (first, _one) = name_server(1).await;
+        let (second, _two) = name_server(2).await;
         let link = Link::to(first).unwrap();
-        let (mut old, name) = hear(&link).await.unwrap();
+        let (mut old, name) = read_name(&link).await.unwrap();
         assert_eq!(name, 1);
 
-        link.lead_to(second).await.unwrap();
+        link.redirect(second).await.unwrap();
         assert_eq!(
             old.read(&mut [0]).await.unwrap(),
             0,
             "what was there is closed"
         );
-        let (mut held, name) = hear(&link).await.unwrap();
+        let (mut held, name) = read_name(&link).await.unwrap();
         assert_eq!(name, 2);
 
         link.silence().await.unwrap();
         let moment = Duration::from_millis(50);
-        let unanswered = tokio::time::timeout(moment, hear(&link)).await;
+        let unanswered = tokio::time::timeout(moment, read_name(&link)).await;
         assert!(unanswered.is_err(), "nobody answers");
         let open = tokio::time::timeout(moment, held.read(&mut [0])).await;
         assert!(open.is_err(), "and nobody hangs up");
 
         link.refuse().await.unwrap();
-        let refused = hear(&link).await.unwrap_err();
-        assert_eq!(refused.kind(), ErrorKind::ConnectionRefused);
+        let rejected = read_name(&link).await.unwrap_err();
+        assert_eq!(rejected.kind(), ErrorKind::ConnectionRefused);
         link.heal().await.unwrap();
-        assert_eq!(hear(&link).await.unwrap().1, 2);
+        assert_eq!(read_name(&link).await.unwrap().1, 2);
     }
 }

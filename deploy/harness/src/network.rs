@@ -19,7 +19,7 @@ const ROUTES: &str = "PGCAPTURE_DEV_ROUTES";
 
 /// The nodes, indexed from 0, and the links between them.
 ///
-/// Call [`Self::arrange`] to update the links after stopping or starting a node, or after changing
+/// Call [`Self::update_links`] to update the links after stopping or starting a node, or after changing
 /// `groups`.
 #[derive(Debug)]
 pub struct Network {
@@ -34,7 +34,7 @@ pub struct Network {
 impl Network {
     /// Starts the nodes as one cluster and waits until they are ready.
     pub async fn start(setups: &[NodeSetup]) -> Result<Self> {
-        let mut network = Self::make(setups)?;
+        let mut network = Self::create(setups)?;
         network.nodes.iter_mut().try_for_each(Node::launch)?;
         for node in &mut network.nodes {
             node.ready().await?;
@@ -43,13 +43,13 @@ impl Network {
     }
 
     /// Creates the nodes and the links between them, without starting any node.
-    pub fn make(setups: &[NodeSetup]) -> Result<Self> {
+    pub fn create(setups: &[NodeSetup]) -> Result<Self> {
         let mut network = Self {
             nodes: Vec::new(),
             groups: Vec::new(),
             links: BTreeMap::new(),
         };
-        for node in NodeSetup::make_together(setups)? {
+        for node in NodeSetup::create_together(setups)? {
             network.connect(node)?;
         }
         Ok(network)
@@ -57,7 +57,7 @@ impl Network {
 
     /// Starts an additional node, which joins the cluster, and waits until it is ready.
     pub async fn add(&mut self, setup: &NodeSetup) -> Result<()> {
-        let node = setup.make_beside(&self.nodes)?;
+        let node = setup.create_joining(&self.nodes)?;
         self.connect(node)?;
         self.start_again(self.nodes.len() - 1).await
     }
@@ -70,7 +70,7 @@ impl Network {
     pub async fn start_again(&mut self, node: usize) -> Result<()> {
         self.nodes.get_mut(node).context("no such node")?.launch()?;
         // The node cannot become ready until the other nodes can reach it.
-        self.arrange().await?;
+        self.update_links().await?;
         let started = self.nodes.get_mut(node).context("no such node")?;
         started.ready().await
     }
@@ -84,7 +84,7 @@ impl Network {
 
     /// Opens the links within each partition, silences the links between partitions, and makes the
     /// links to stopped nodes refuse connections.
-    pub async fn arrange(&self) -> Result<()> {
+    pub async fn update_links(&self) -> Result<()> {
         for ((from, to), link) in &self.links {
             let is_dead = self
                 .nodes

@@ -27,7 +27,7 @@ use crate::{
     port::Port,
     process::{self, Process},
     shell::{Shell, missing},
-    wait::{PATIENCE, until},
+    wait::{TIMEOUT, until},
 };
 
 /// The name of the process and of its log file.
@@ -36,7 +36,7 @@ const NAME: &str = "pgcapture";
 const CONFIG: &str = "pgcapture.toml";
 
 /// Timeout of one admin request.
-const ANSWER_WITHIN: Duration = Duration::from_secs(10);
+const REQUEST_TIMEOUT: Duration = Duration::from_secs(10);
 
 /// Builder for a `Node`.
 #[derive(Clone, Debug)]
@@ -88,13 +88,13 @@ impl NodeSetup {
     }
 
     /// Creates a standalone node without starting it.
-    pub fn make(&self) -> Result<Node> {
-        self.make_in("n1", self.port()?, &[])
+    pub fn create(&self) -> Result<Node> {
+        self.create_configured("n1", self.port()?, &[])
     }
 
     /// Starts a standalone node and waits until it is ready.
     pub async fn start(self) -> Result<Node> {
-        let mut node = self.make()?;
+        let mut node = self.create()?;
         node.start_again().await?;
         Ok(node)
     }
@@ -108,7 +108,7 @@ impl NodeSetup {
 
     /// Starts a cluster with one node per setup, and waits until the nodes are ready.
     pub async fn start_together(setups: Vec<Self>) -> Result<Vec<Node>> {
-        let mut nodes = Self::make_together(&setups)?;
+        let mut nodes = Self::create_together(&setups)?;
         // Launch all nodes first, because no node becomes ready without its peers.
         nodes.iter_mut().try_for_each(Node::launch)?;
         for node in &mut nodes {
@@ -118,27 +118,29 @@ impl NodeSetup {
     }
 
     /// Creates the nodes of a cluster without starting them.
-    pub(crate) fn make_together(setups: &[Self]) -> Result<Vec<Node>> {
+    pub(crate) fn create_together(setups: &[Self]) -> Result<Vec<Node>> {
         let ports: Vec<Port> = setups.iter().map(Self::port).collect::<Result<_>>()?;
         let peers: Vec<_> = ports.iter().map(Port::address).collect();
         let made = (1..).zip(setups.iter().zip(ports));
-        made.map(|(number, (setup, port))| setup.make_in(&format!("n{number}"), port, &peers))
-            .collect()
+        made.map(|(number, (setup, port))| {
+            setup.create_configured(&format!("n{number}"), port, &peers)
+        })
+        .collect()
     }
 
     /// Starts an additional node, which joins `cluster` automatically, and waits until it is ready.
     pub async fn join(&self, cluster: &[Node]) -> Result<Node> {
-        let mut node = self.make_beside(cluster)?;
+        let mut node = self.create_joining(cluster)?;
         node.start_again().await?;
         Ok(node)
     }
 
     /// Creates an additional node for `cluster` without starting it.
-    pub(crate) fn make_beside(&self, cluster: &[Node]) -> Result<Node> {
+    pub(crate) fn create_joining(&self, cluster: &[Node]) -> Result<Node> {
         let port = self.port()?;
         let peers = cluster.iter().map(Node::address);
         let peers: Vec<_> = peers.chain([port.address()]).collect();
-        self.make_in(&format!("n{}", peers.len()), port, &peers)
+        self.create_configured(&format!("n{}", peers.len()), port, &peers)
     }
 
     /// Reserves the gRPC port.
@@ -156,10 +158,15 @@ impl NodeSetup {
     /// # Errors
     ///
     /// Fails if a port is in use or a node does not become ready.
-    pub async fn start_kept(self, archive: &Path, nodes: &[(&str, u16, u16)]) -> Result<Vec<Node>> {
+    pub async fn start_from_archive(
+        self,
+        archive: &Path,
+        nodes: &[(&str, u16, u16)],
+    ) -> Result<Vec<Node>> {
         let mut started = Vec::new();
         for (name, grpc, http) in nodes {
-            let mut node = self.place(Port::take(*grpc)?, Port::take(*http)?, name)?;
+            let mut node =
+                self.create_unconfigured(Port::take(*grpc)?, Port::take(*http)?, name)?;
             let mut tar = Command::new("tar");
             tar.current_dir(node.file(""));
             let config = format!("{name}.toml");
@@ -175,9 +182,9 @@ impl NodeSetup {
         Ok(started)
     }
 
-    fn make_in(&self, name: &str, grpc: Port, peers: &[String]) -> Result<Node> {
+    fn create_configured(&self, name: &str, grpc: Port, peers: &[String]) -> Result<Node> {
         let http = self.ports.map(|(_, http)| Port::take(http));
-        let node = self.place(grpc, http.unwrap_or_else(Port::reserve)?, "data")?;
+        let node = self.create_unconfigured(grpc, http.unwrap_or_else(Port::reserve)?, "data")?;
         let peers = match peers {
             [] => String::new(),
             peers => format!("peers = {peers:?}\n"),
@@ -195,7 +202,7 @@ impl NodeSetup {
 
     /// Creates a node's directory and shell, without a configuration file. `data` is the name of
     /// its data directory.
-    fn place(&self, grpc: Port, http: Port, data: &str) -> Result<Node> {
+    fn create_unconfigured(&self, grpc: Port, http: Port, data: &str) -> Result<Node> {
         let mut shell = Shell::within(&self.program, Folder::within(self.within.as_deref())?)?;
         shell.set("PGCAPTURE_ENDPOINT", &grpc.address());
         let config = shell.file(CONFIG).display().to_string();
@@ -207,7 +214,7 @@ impl NodeSetup {
             grpc,
             http,
             data: data.to_owned(),
-            begun: 0,
+            log_offset: 0,
             shell,
         })
     }
@@ -217,7 +224,7 @@ impl NodeSetup {
 ///
 /// It dereferences to a [`Shell`] whose commands are sent to this node. The commands get the node's
 /// address from the environment, the path of its configuration file in `$CONFIG`, and, in a
-/// [`crate::World`], the server's URL in `$URL`.
+/// [`crate::Harness`], the server's URL in `$URL`.
 #[derive(Debug)]
 pub struct Node {
     // Declared first, so that it is dropped before the directory.
@@ -229,7 +236,7 @@ pub struct Node {
     /// The name of the data directory.
     data: String,
     /// The length of the log file at the last start, in bytes.
-    begun: usize,
+    log_offset: usize,
     shell: Shell,
 }
 
@@ -310,7 +317,7 @@ impl Node {
     #[must_use]
     pub fn log(&self) -> String {
         let log = process::read_log(&self.log_file());
-        log.get(self.begun..).unwrap_or_default().to_owned()
+        log.get(self.log_offset..).unwrap_or_default().to_owned()
     }
 
     /// Returns the path of the log file, which holds the output of all runs.
@@ -321,7 +328,7 @@ impl Node {
 
     /// Returns the last lines of the log file, for an error message.
     #[must_use]
-    pub fn last_words(&self) -> String {
+    pub fn log_tail(&self) -> String {
         format!(
             "last lines of the log file:\n{}",
             process::tail(&self.log_file())
@@ -353,8 +360,8 @@ impl Node {
     /// Fails if the node is not running, does not exit in time or exits with a failure status.
     pub async fn stop(&mut self) -> Result<String> {
         let process = self.process.take().context("the node is not running")?;
-        let status = process.end(Signal::TERM, PATIENCE).await?;
-        let log = self.last_words();
+        let status = process.terminate(Signal::TERM, TIMEOUT).await?;
+        let log = self.log_tail();
         ensure!(status.success(), "the node exited with {status}; {log}");
         Ok(self.log())
     }
@@ -362,7 +369,7 @@ impl Node {
     /// Kills the node with SIGKILL to simulate a crash.
     pub async fn kill(&mut self) -> Result<()> {
         let process = self.process.take().context("the node is not running")?;
-        process.end(Signal::KILL, PATIENCE).await?;
+        process.terminate(Signal::KILL, TIMEOUT).await?;
         Ok(())
     }
 
@@ -395,13 +402,13 @@ impl Node {
     /// Fails if the node is already running.
     pub fn launch(&mut self) -> Result<()> {
         ensure!(self.process.is_none(), "the node is already running");
-        self.begun = process::read_log(&self.log_file()).len();
+        self.log_offset = process::read_log(&self.log_file()).len();
         let mut command = Command::new(self.program());
         command.args(self.command.split(' '));
         command.arg("-c").arg(self.config_file());
         command.current_dir(self.folder.path());
         // The test process's own environment must not configure the node.
-        for (name, _) in env::vars_os().filter(|(name, _)| is_ours(name)) {
+        for (name, _) in env::vars_os().filter(|(name, _)| is_node_config_var(name)) {
             command.env_remove(name);
         }
         let environment = self.environment.iter();
@@ -430,7 +437,7 @@ impl Node {
             Some(status) => bail!("the node exited with {status}"),
             None => Ok(()),
         });
-        ready.with_context(|| self.last_words())
+        ready.with_context(|| self.log_tail())
     }
 
     fn config_file(&self) -> PathBuf {
@@ -438,7 +445,7 @@ impl Node {
     }
 }
 
-fn is_ours(variable: &OsStr) -> bool {
+fn is_node_config_var(variable: &OsStr) -> bool {
     // Pass `PGCAPTURE_PG_BIN` on, because nodes need the `pg_dump` of the major version under test.
     variable.to_string_lossy().starts_with("PGCAPTURE_")
         && variable != "PGCAPTURE_PG_BIN"
@@ -453,8 +460,8 @@ impl Node {
     }
 
     /// Returns a lazily connected gRPC channel with a request timeout, for admin requests.
-    pub fn questions(&self) -> Result<Channel> {
-        let endpoint = self.endpoint()?.timeout(ANSWER_WITHIN);
+    pub fn admin_channel(&self) -> Result<Channel> {
+        let endpoint = self.endpoint()?.timeout(REQUEST_TIMEOUT);
         Ok(endpoint.connect_lazy())
     }
 
@@ -491,7 +498,7 @@ impl Node {
 
     /// Waits until the subscription of `uri` has at least one session.
     pub async fn until_joined(&self, uri: &str) -> Result<()> {
-        let mut client = AdminClient::new(self.questions()?);
+        let mut client = AdminClient::new(self.admin_channel()?);
         until(&format!("a session of {uri}"), async || {
             let uri = uri.to_owned();
             let request = admin::GetConsumerRequest { uri };
@@ -509,7 +516,7 @@ impl Node {
     pub async fn source(&self, name: &str) -> Result<admin::Source> {
         let name = name.to_owned();
         let request = admin::GetSourceRequest { name };
-        let source = AdminClient::new(self.questions()?)
+        let source = AdminClient::new(self.admin_channel()?)
             .get_source(request)
             .await;
         Ok(source.context("get the source")?.into_inner())
@@ -550,24 +557,24 @@ impl Node {
     /// # Errors
     ///
     /// Fails on a timeout, or if the diagnostic suggests no next step.
-    pub async fn until_trouble(&self, name: &str, code: &str) -> Result<admin::Trouble> {
+    pub async fn until_diagnostic(&self, name: &str, code: &str) -> Result<admin::Trouble> {
         let what = format!("{name} to report diagnostic {code}");
         let has_code = |status: &admin::SourceStatus| {
-            let trouble = status.trouble.as_ref();
-            trouble.is_some_and(|trouble| trouble.code == code)
+            let diagnostic = status.trouble.as_ref();
+            diagnostic.is_some_and(|diagnostic| diagnostic.code == code)
         };
         let status = self.until_source(name, &what, has_code).await?;
-        let trouble = status
+        let diagnostic = status
             .trouble
             .context("the diagnostic is missing from the status")?;
-        ensure!(!trouble.next.is_empty(), "no next step: {trouble:?}");
-        Ok(trouble)
+        ensure!(!diagnostic.next.is_empty(), "no next step: {diagnostic:?}");
+        Ok(diagnostic)
     }
 
     /// Returns the recent events that `cluster events` shows, oldest first.
     pub async fn events(&self) -> Result<Vec<admin::ClusterEvent>> {
         let request = admin::ListEventsRequest { limit: 0 };
-        let mut client = ClusterClient::new(self.questions()?);
+        let mut client = ClusterClient::new(self.admin_channel()?);
         let events = client.list_events(request).await;
         Ok(events.context("list events")?.into_inner().events)
     }

@@ -30,7 +30,7 @@ impl PgBouncer {
     /// # Errors
     ///
     /// Fails if PgBouncer is not installed or does not start.
-    pub async fn before(server: &Server) -> Result<Self> {
+    pub async fn start(server: &Server) -> Result<Self> {
         let path = env::var_os("PATH").unwrap_or_default();
         let places = env::split_paths(&path).chain([PathBuf::from("/usr/sbin")]);
         let program = places
@@ -47,7 +47,7 @@ impl PgBouncer {
         let folder = pooler.folder.path();
         fs::write(folder.join("users"), format!("\"{USER}\" \"\"\n"))?;
         // Like PostgreSQL, PgBouncer refuses to run as root.
-        server.programs.give(folder)?;
+        server.programs.chown(folder)?;
         let mut command = server.programs.command(&program.to_string_lossy(), folder);
         let process = Process::spawn(
             "pgbouncer",
@@ -56,7 +56,7 @@ impl PgBouncer {
             Signal::KILL,
         );
         pooler.process = Some(process?);
-        Session::connect_again(&pooler.url()).await?;
+        Session::connect_with_retry(&pooler.url()).await?;
         Ok(pooler)
     }
 

@@ -95,8 +95,8 @@ mod tests {
         let port = Port::reserve().unwrap();
         let connect = async || TcpStream::connect(("127.0.0.1", port.number())).await;
         for _ in 0..3 {
-            let refused = connect().await.unwrap_err();
-            assert_eq!(refused.kind(), ErrorKind::ConnectionRefused);
+            let rejected = connect().await.unwrap_err();
+            assert_eq!(rejected.kind(), ErrorKind::ConnectionRefused);
             let listener = port.listen().unwrap();
             connect().await.unwrap();
             stop_listening(listener).unwrap();

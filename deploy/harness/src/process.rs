@@ -18,25 +18,25 @@ use crate::{
 };
 
 /// The number of log lines included in an error message.
-const LINES_SHOWN: usize = 25;
+const TAIL_LINES: usize = 25;
 
 /// A child process, running or exited.
 #[derive(Debug)]
 pub(crate) struct Process {
     name: String,
     child: Child,
-    farewell: Signal,
-    note: PathBuf,
+    drop_signal: Signal,
+    pid_file: PathBuf,
 }
 
 impl Process {
-    /// Starts a process with its output appended to a log file in `folder`. The signal `farewell`
+    /// Starts a process with its output appended to a log file in `folder`. The signal `drop_signal`
     /// terminates it on drop.
     pub(crate) fn spawn(
         name: &str,
         folder: &Folder,
         command: &mut Command,
-        farewell: Signal,
+        drop_signal: Signal,
     ) -> Result<Self> {
         let log = log_of(folder, name);
         let log = File::options().create(true).append(true).open(&log);
@@ -50,16 +50,16 @@ impl Process {
         // Report only the program name, because the command's environment may contain a password.
         let program = command.get_program().display();
         let child = child.with_context(|| format!("start {name}: {program}"))?;
-        let note = folder.note_of(child.id());
+        let pid_file = folder.pid_file(child.id());
         let process = Self {
             name: name.to_owned(),
             child,
-            farewell,
-            note,
+            drop_signal,
+            pid_file,
         };
         let id = process.id();
-        let text = format!("{id} {} {}\n", farewell.as_raw(), born(id));
-        fs::write(&process.note, text).context("write the PID file")?;
+        let text = format!("{id} {} {}\n", drop_signal.as_raw(), start_time(id));
+        fs::write(&process.pid_file, text).context("write the PID file")?;
         Ok(process)
     }
 
@@ -96,13 +96,13 @@ impl Process {
     }
 
     /// Sends a signal and waits for the process to exit.
-    pub(crate) async fn end(mut self, signal: Signal, limit: Duration) -> Result<ExitStatus> {
+    pub(crate) async fn terminate(mut self, signal: Signal, limit: Duration) -> Result<ExitStatus> {
         self.signal(signal)?;
-        self.ended(limit).await
+        self.wait(limit).await
     }
 
     /// Waits for the process to exit, without signalling it.
-    pub(crate) async fn ended(&mut self, limit: Duration) -> Result<ExitStatus> {
+    pub(crate) async fn wait(&mut self, limit: Duration) -> Result<ExitStatus> {
         let what = format!("{} to exit", self.name);
         until_within(&what, limit, async || {
             let status = self.status().map_err(|error| format!("{error:#}"))?;
@@ -117,7 +117,7 @@ impl Drop for Process {
         if !matches!(self.child.try_wait(), Ok(Some(_))) {
             // Also send SIGCONT, because a stopped process does not handle other signals until it
             // continues.
-            for signal in [self.farewell, Signal::CONT] {
+            for signal in [self.drop_signal, Signal::CONT] {
                 if let Err(error) = self.signal(signal) {
                     eprintln!("{error:#}");
                 }
@@ -128,7 +128,7 @@ impl Drop for Process {
         }
         // Errors are harmless: with a stale PID file, the watchdog only looks for a process that no
         // longer exists.
-        drop(fs::remove_file(&self.note));
+        drop(fs::remove_file(&self.pid_file));
     }
 }
 
@@ -157,12 +157,12 @@ pub(crate) fn read_log(path: &Path) -> String {
 pub(crate) fn tail(path: &Path) -> String {
     let text = read_log(path);
     let lines: Vec<&str> = text.lines().collect();
-    let first = lines.len().saturating_sub(LINES_SHOWN);
+    let first = lines.len().saturating_sub(TAIL_LINES);
     lines.get(first..).unwrap_or_default().join("\n")
 }
 
 /// Returns the process's start time from `/proc`, or an empty string if it is not available.
-fn born(id: u32) -> String {
+fn start_time(id: u32) -> String {
     let facts = fs::read_to_string(format!("/proc/{id}/stat")).unwrap_or_default();
     // The command name can contain any character, including a parenthesis, so split from the right.
     let behind_name = facts.rsplit(") ").next().unwrap_or_default();

@@ -6,9 +6,9 @@
 //! and read it back, because its port opens much earlier.
 
 mod admin;
+mod component;
 mod distribution;
 mod issuer;
-mod part;
 mod scan;
 mod settings;
 mod tls;
@@ -32,14 +32,14 @@ use tokio::{
 };
 
 use self::{
+    component::Component,
     distribution::{Distribution, Memory},
-    part::Part,
     settings::{BrokerPorts, Common},
     token::{PASSWORD, SUPERUSER, Secret},
 };
 pub use self::{
     issuer::OAuth2Issuer,
-    topic::{EntryId, TopicMessage, judge_topic},
+    topic::{EntryId, TopicMessage, check_topic},
 };
 use crate::{archive::unpack, folder::Folder, port::Port, process};
 
@@ -52,7 +52,7 @@ const HEALTH: &str = "/admin/v2/brokers/health";
 
 /// Timeout of a four-letter command. While ZooKeeper starts, it may accept a connection and never
 /// respond.
-const WORD_WITHIN: Duration = Duration::from_secs(1);
+const ZOOKEEPER_PROBE_TIMEOUT: Duration = Duration::from_secs(1);
 
 // Java main classes with their arguments. File paths are relative to the cluster's directory.
 const ZOOKEEPER: &str = "org.apache.zookeeper.server.quorum.QuorumPeerMain zookeeper.cfg";
@@ -174,7 +174,7 @@ impl PulsarSetup {
     /// # Errors
     ///
     /// Fails like [`Self::start`], or if a port is in use.
-    pub async fn start_kept(
+    pub async fn start_from_archive(
         self,
         archive: &Path,
         broker: u16,
@@ -183,8 +183,8 @@ impl PulsarSetup {
         let Some(home) = distribution::find_or_skip()? else {
             return Ok(None);
         };
-        let mut pulsar = self.describe(Distribution::open(&home, self.is_optimized)?)?;
-        named(&mut pulsar.brokers, 0)?.port = Port::take(broker)?;
+        let mut pulsar = self.build(Distribution::open(&home, self.is_optimized)?)?;
+        broker_at(&mut pulsar.brokers, 0)?.port = Port::take(broker)?;
         pulsar.bookie_port = Port::take(bookie)?;
         let mut tar = Command::new("tar");
         tar.current_dir(pulsar.folder.path());
@@ -196,10 +196,10 @@ impl PulsarSetup {
     }
 
     async fn start_from(self, home: PathBuf) -> Result<Pulsar> {
-        let mut pulsar = self.describe(Distribution::open(&home, self.is_optimized)?)?;
+        let mut pulsar = self.build(Distribution::open(&home, self.is_optimized)?)?;
         self.write_settings(&pulsar)?;
         pulsar.start_zookeeper().await?;
-        pulsar.make_metadata().await?;
+        pulsar.init_metadata().await?;
         pulsar.start_brokers_and_bookie().await?;
         Ok(pulsar)
     }
@@ -220,7 +220,7 @@ impl PulsarSetup {
         shared.map(Some).map_err(|error| anyhow!("{error}"))
     }
 
-    fn describe(&self, distribution: Distribution) -> Result<Pulsar> {
+    fn build(&self, distribution: Distribution) -> Result<Pulsar> {
         let server = |part| {
             Ok(Broker {
                 part,
@@ -233,15 +233,15 @@ impl PulsarSetup {
         let broker = |index| {
             let name = format!("broker-{index}");
             let program = format!("{BROKER} {name}.conf");
-            server(Part::new(&name, BROKER_MEMORY, &program))
+            server(Component::new(&name, BROKER_MEMORY, &program))
         };
-        let proxy = || server(Part::new("proxy", PROXY_MEMORY, PROXY));
+        let proxy = || server(Component::new("proxy", PROXY_MEMORY, PROXY));
         Ok(Pulsar {
             proxy: self.has_proxy.then(proxy).transpose()?,
             closed_listener: Port::reserve()?,
             brokers: (0..self.brokers).map(broker).collect::<Result<_>>()?,
-            bookie: Part::new("bookie", BOOKIE_MEMORY, BOOKIE),
-            zookeeper: Part::new("zookeeper", ZOOKEEPER_MEMORY, ZOOKEEPER),
+            bookie: Component::new("bookie", BOOKIE_MEMORY, BOOKIE),
+            zookeeper: Component::new("zookeeper", ZOOKEEPER_MEMORY, ZOOKEEPER),
             bookie_port: Port::reserve()?,
             zookeeper_port: Port::reserve()?,
             secret: Secret::new(),
@@ -269,7 +269,7 @@ impl PulsarSetup {
             proxy_more += &pulsar.secret.proxy_settings();
         }
         if self.has_tls {
-            let certificates = tls::certify(folder)?;
+            let certificates = tls::generate_certificates(folder)?;
             more += &certificates;
             proxy_more += &certificates;
         }
@@ -292,7 +292,7 @@ impl PulsarSetup {
 /// A broker or the proxy, with the ports that it keeps for the lifetime of the cluster.
 #[derive(Debug)]
 struct Broker {
-    part: Part,
+    part: Component,
     port: Port,
     web: Port,
     tls: Option<Port>,
@@ -320,16 +320,16 @@ impl Broker {
         Some(format!("{scheme}://{}", port.address()))
     }
 
-    const fn runs(&self) -> bool {
+    const fn is_running(&self) -> bool {
         self.part.process.is_some()
     }
 
     /// Waits until the health check passes: the broker has stored a message and read it back.
-    async fn serves(&mut self, folder: &Folder, secret: Secret) -> Result<()> {
+    async fn wait_healthy(&mut self, folder: &Folder, secret: Secret) -> Result<()> {
         let (address, token) = (self.web.address(), secret.token(SUPERUSER));
         let is_healthy = async || {
-            let said = admin::ask(&address, &token, "GET", HEALTH, None).await?;
-            ensure!(said == "ok", "the health check returned {said}");
+            let output = admin::request(&address, &token, "GET", HEALTH, None).await?;
+            ensure!(output == "ok", "the health check returned {output}");
             Ok(())
         };
         self.part.ready(folder, is_healthy).await
@@ -343,8 +343,8 @@ pub struct Pulsar {
     // The processes are declared first, so that they are dropped before the directory.
     proxy: Option<Broker>,
     brokers: Vec<Broker>,
-    bookie: Part,
-    zookeeper: Part,
+    bookie: Component,
+    zookeeper: Component,
     closed_listener: Port,
     bookie_port: Port,
     zookeeper_port: Port,
@@ -516,22 +516,22 @@ impl Pulsar {
     ///
     /// Fails if no broker responds or the request is rejected, with the response body.
     pub async fn get(&self, path: &str) -> Result<Value> {
-        self.ask("GET", path, None).await
+        self.request("GET", path, None).await
     }
 
     /// Like [`Self::get`], with PUT and a JSON body.
     pub async fn put(&self, path: &str, json: impl Into<Value>) -> Result<Value> {
-        self.ask("PUT", path, Some(json.into())).await
+        self.request("PUT", path, Some(json.into())).await
     }
 
     /// Like [`Self::get`], with POST and a JSON body.
     pub async fn post(&self, path: &str, json: impl Into<Value>) -> Result<Value> {
-        self.ask("POST", path, Some(json.into())).await
+        self.request("POST", path, Some(json.into())).await
     }
 
     /// Like [`Self::get`], with DELETE.
     pub async fn delete(&self, path: &str) -> Result<Value> {
-        self.ask("DELETE", path, None).await
+        self.request("DELETE", path, None).await
     }
 
     /// Sets unlimited retention on a namespace, so that it keeps messages that all subscriptions
@@ -601,18 +601,18 @@ impl Pulsar {
     ///
     /// The tool reports every ten seconds. The rate comes from the second report, because the first
     /// includes JIT warm-up.
-    pub async fn bare_producer(&self, message_bytes: u64) -> Result<f64> {
+    pub async fn baseline_producer_rate(&self, message_bytes: u64) -> Result<f64> {
         let name = format!("perf-{:08x}", rand::random::<u32>());
         let program = format!(
             "{PERF} --size {message_bytes} --service-url {} {name}",
             self.url()
         );
-        let mut perf = Part::new(&name, PERF_MEMORY, &program);
+        let mut perf = Component::new(&name, PERF_MEMORY, &program);
         perf.spawn(&self.distribution, &self.folder)?;
         let log = process::log_of(&self.folder, &name);
         let rate = || {
-            let said = process::read_log(&log);
-            let report = said.split("Throughput produced:").nth(2);
+            let output = process::read_log(&log);
+            let report = output.split("Throughput produced:").nth(2);
             let rate = report.and_then(|it| {
                 it.split_once(" msg/s")?
                     .0
@@ -643,26 +643,26 @@ impl Pulsar {
     /// Kills a broker with SIGKILL. The other brokers notice when its ZooKeeper session expires,
     /// after 5 s.
     pub async fn kill_broker(&mut self, index: usize) -> Result<()> {
-        let broker = named(&mut self.brokers, index)?;
-        broker.part.end(Signal::KILL).await
+        let broker = broker_at(&mut self.brokers, index)?;
+        broker.part.terminate(Signal::KILL).await
     }
 
     /// Shuts a broker down gracefully, so that it hands over its topics first.
     pub async fn stop_broker(&mut self, index: usize) -> Result<()> {
-        let broker = named(&mut self.brokers, index)?;
-        broker.part.end(Signal::TERM).await
+        let broker = broker_at(&mut self.brokers, index)?;
+        broker.part.terminate(Signal::TERM).await
     }
 
     /// Restarts a stopped broker and waits until its health check passes.
     pub async fn start_broker(&mut self, index: usize) -> Result<()> {
-        let broker = named(&mut self.brokers, index)?;
+        let broker = broker_at(&mut self.brokers, index)?;
         broker.part.spawn(&self.distribution, &self.folder)?;
-        broker.serves(&self.folder, self.secret).await
+        broker.wait_healthy(&self.folder, self.secret).await
     }
 
     /// Kills the bookie with SIGKILL, so that no write can succeed.
     pub async fn kill_bookie(&mut self) -> Result<()> {
-        self.bookie.end(Signal::KILL).await
+        self.bookie.terminate(Signal::KILL).await
     }
 
     /// Starts the stopped bookie and waits until the health checks of all running brokers pass.
@@ -674,19 +674,19 @@ impl Pulsar {
             Ok(())
         };
         self.bookie.ready(&self.folder, listens).await?;
-        for broker in self.brokers.iter_mut().filter(|broker| broker.runs()) {
-            broker.serves(&self.folder, self.secret).await?;
+        for broker in self.brokers.iter_mut().filter(|broker| broker.is_running()) {
+            broker.wait_healthy(&self.folder, self.secret).await?;
         }
         Ok(())
     }
 
-    async fn ask(&self, method: &str, path: &str, body: Option<Value>) -> Result<Value> {
+    async fn request(&self, method: &str, path: &str, body: Option<Value>) -> Result<Value> {
         let (address, token) = (self.admin_address(), self.token());
-        admin::ask(&address, &token, method, path, body.as_ref()).await
+        admin::request(&address, &token, method, path, body.as_ref()).await
     }
 
     fn admin_address(&self) -> String {
-        let running = self.brokers.iter().find(|broker| broker.runs());
+        let running = self.brokers.iter().find(|broker| broker.is_running());
         let broker = running.or(self.brokers.first());
         let address = broker.map(|broker| broker.web.address());
         address.unwrap_or_default()
@@ -696,7 +696,11 @@ impl Pulsar {
         self.zookeeper.spawn(&self.distribution, &self.folder)?;
         let address = self.zookeeper_port.address();
         let is_ok = async || {
-            let word = timeout(WORD_WITHIN, four_letters(&address, "ruok")).await??;
+            let word = timeout(
+                ZOOKEEPER_PROBE_TIMEOUT,
+                four_letter_command(&address, "ruok"),
+            )
+            .await??;
             ensure!(word == "imok", "ZooKeeper responded with {word:?}");
             Ok(())
         };
@@ -711,12 +715,12 @@ impl Pulsar {
         self.start_bookie().await?;
         match &mut self.proxy {
             // The proxy forwards the health check to a broker, and opens its HTTP port last.
-            Some(proxy) => proxy.serves(&self.folder, self.secret).await,
+            Some(proxy) => proxy.wait_healthy(&self.folder, self.secret).await,
             None => Ok(()),
         }
     }
 
-    async fn make_metadata(&self) -> Result<()> {
+    async fn init_metadata(&self) -> Result<()> {
         let folder = self.folder.path();
         let distribution = &self.distribution;
         let mut command = distribution.command(folder, ZOOKEEPER_MEMORY, METADATA);
@@ -733,15 +737,15 @@ impl Pulsar {
     }
 }
 
-fn named(brokers: &mut [Broker], index: usize) -> Result<&mut Broker> {
+fn broker_at(brokers: &mut [Broker], index: usize) -> Result<&mut Broker> {
     let broker = brokers.get_mut(index);
     broker.with_context(|| format!("broker {index} does not exist"))
 }
 
-async fn four_letters(address: &str, word: &str) -> Result<String> {
+async fn four_letter_command(address: &str, word: &str) -> Result<String> {
     let mut stream = TcpStream::connect(address).await?;
     stream.write_all(word.as_bytes()).await?;
-    let mut said = String::new();
-    stream.read_to_string(&mut said).await?;
-    Ok(said)
+    let mut output = String::new();
+    stream.read_to_string(&mut output).await?;
+    Ok(output)
 }

@@ -11,14 +11,14 @@ use crate::{folder::Folder, process, server::Server, skip::skip};
 pub const EDGE_VALUES: &str = include_str!("samples/types.sql");
 
 /// This regression test is never run, because it tries to connect to servers outside the test.
-const NEVER: &str = "subscription";
+const EXCLUDED_TEST: &str = "subscription";
 
 /// PostgreSQL's regression test scripts, which `deploy/lib/regress.sh` downloads.
 #[derive(Debug)]
 pub struct Regression {
     /// The names of the scripts to run, in order.
     pub names: Vec<String>,
-    home: PathBuf,
+    root: PathBuf,
     /// The directory where the server reads the scripts' data and writes their results.
     files: Folder,
 }
@@ -32,9 +32,9 @@ impl Regression {
     /// version, reports the test as skipped and returns `None`.
     pub async fn of(server: &Server, usual: &str) -> Result<Option<Self>> {
         let major = server.major().to_string();
-        let home =
-            env::var_os("PGCAPTURE_REGRESS_HOME").map(|home| PathBuf::from(home).join(&major));
-        let Some(home) = home.filter(|home| home.is_dir()) else {
+        let root =
+            env::var_os("PGCAPTURE_REGRESS_HOME").map(|root| PathBuf::from(root).join(&major));
+        let Some(root) = root.filter(|root| root.is_dir()) else {
             skip(&format!(
                 "no regression test SQL found for PostgreSQL {major}"
             ))?;
@@ -44,24 +44,24 @@ impl Regression {
         let is_wanted = |name: &str| {
             name == "test_setup" || wanted.split(' ').any(|it| it == "all" || it == name)
         };
-        let schedule = fs::read_to_string(home.join("parallel_schedule"))?;
+        let schedule = fs::read_to_string(root.join("parallel_schedule"))?;
         let groups = schedule
             .lines()
             .filter_map(|line| line.strip_prefix("test:"));
         let names = groups
             .flat_map(str::split_whitespace)
-            .filter(|name| *name != NEVER && is_wanted(name));
+            .filter(|name| *name != EXCLUDED_TEST && is_wanted(name));
         let files = Folder::new(None)?;
         let mut copy = Command::new("sh");
         copy.args([
             "-c",
             "cp -r \"$0/data\" . && mkdir -m 777 results && chmod -R a+rX .",
         ]);
-        copy.arg(&home).current_dir(files.path());
+        copy.arg(&root).current_dir(files.path());
         process::run("the copy of the regression data", copy.into_std()).await?;
         Ok(Some(Self {
             names: names.map(str::to_owned).collect(),
-            home,
+            root,
             files,
         }))
     }
@@ -69,7 +69,7 @@ impl Regression {
     /// Returns the path of a script.
     #[must_use]
     pub fn script(&self, name: &str) -> PathBuf {
-        self.home.join(format!("sql/{name}.sql"))
+        self.root.join(format!("sql/{name}.sql"))
     }
 
     /// Builds the command that runs a script as `pg_regress` does. Many statements in the scripts

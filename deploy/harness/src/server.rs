@@ -31,14 +31,14 @@ use crate::{
 };
 
 /// A start normally takes 0.1 s, but crash recovery after load takes much longer.
-const START_WITHIN: Duration = Duration::from_secs(300);
+const START_TIMEOUT: Duration = Duration::from_secs(300);
 
 /// A client that does not read delays a fast shutdown by `wal_sender_timeout`.
-const STOP_WITHIN: Duration = Duration::from_secs(90);
+const STOP_TIMEOUT: Duration = Duration::from_secs(90);
 
 /// The error that a starting server logs while processes of a crashed server still hold its shared
 /// memory.
-const HELD: &str = "pre-existing shared memory block";
+const SHARED_MEMORY_IN_USE: &str = "pre-existing shared memory block";
 
 /// Environment variables with the binary directories of the newest and the oldest major version
 /// under test. `deploy/quickstart test` sets both.
@@ -164,7 +164,7 @@ impl ServerSetup {
 
     /// Initializes the data directory and starts the server.
     pub async fn start(self) -> Result<Server> {
-        let mut server = self.place(Port::reserve()?)?;
+        let mut server = self.create(Port::reserve()?)?;
         server.initdb().await?;
         server.launch().await?;
         Ok(server)
@@ -172,8 +172,8 @@ impl ServerSetup {
 
     /// Starts a server on the `postgres` directory of an archive, on the port that the archived
     /// server used. The directory must come from a stopped server of the same major version.
-    pub async fn start_kept(self, archive: &Path, port: u16) -> Result<Server> {
-        let mut server = self.place(Port::take(port)?)?;
+    pub async fn start_from_archive(self, archive: &Path, port: u16) -> Result<Server> {
+        let mut server = self.create(Port::take(port)?)?;
         let folder = server.folder.path();
         let tar = server.programs.command("/bin/tar", folder);
         unpack(tar, archive, &["postgres"]).await?;
@@ -183,7 +183,7 @@ impl ServerSetup {
     }
 
     /// Creates a server with its binaries and directory, but no data directory yet.
-    fn place(self, port: Port) -> Result<Server> {
+    fn create(self, port: Port) -> Result<Server> {
         let server = Server {
             process: None,
             programs: Programs::find(self.programs.as_deref())?,
@@ -191,7 +191,7 @@ impl ServerSetup {
             folder: Folder::within(self.within.as_deref())?,
             setup: self,
         };
-        server.programs.give(server.folder.path())?;
+        server.programs.chown(server.folder.path())?;
         Ok(server)
     }
 }
@@ -322,7 +322,7 @@ impl Server {
             Stop::Immediate => Signal::QUIT,
             Stop::Kill => Signal::KILL,
         };
-        process.end(signal, STOP_WITHIN).await?;
+        process.terminate(signal, STOP_TIMEOUT).await?;
         Ok(())
     }
 
@@ -352,7 +352,7 @@ impl Server {
         process::log_of(&self.folder, NAME)
     }
 
-    async fn make_data(&self) -> Result<()> {
+    async fn create_data_dir(&self) -> Result<()> {
         let is_usual = self.setup.initdb.is_empty();
         if let Some(template) = Template::of(&self.programs).filter(|_| is_usual) {
             return template.write(&self.programs, &self.data());
@@ -363,13 +363,13 @@ impl Server {
         command.arg("--no-sync").args(&self.setup.initdb);
         process::run("initdb", command).await?;
         if is_usual {
-            Template::note(&self.programs, &self.data())?;
+            Template::record(&self.programs, &self.data())?;
         }
         Ok(())
     }
 
     async fn initdb(&self) -> Result<()> {
-        self.make_data().await?;
+        self.create_data_dir().await?;
         let settings = SETTINGS.iter().map(|(name, value)| (*name, *value));
         let given = self.setup.settings.iter();
         let given = given.map(|(name, value)| (name.as_str(), value.as_str()));
@@ -399,7 +399,7 @@ impl Server {
         let mut process = self.spawn()?;
         let started = until_within(
             "PostgreSQL to accept connections",
-            START_WITHIN,
+            START_TIMEOUT,
             async || {
                 let ended = process.status().map_err(|error| format!("{error:#}"))?;
                 let Some(status) = ended else {
@@ -410,12 +410,15 @@ impl Server {
                 // Search all new log output, because the crashed server's processes write to the same
                 // log as they exit.
                 let log = self.log();
-                if !log.get(begun..).is_some_and(|said| said.contains(HELD)) {
+                if !log
+                    .get(begun..)
+                    .is_some_and(|output| output.contains(SHARED_MEMORY_IN_USE))
+                {
                     return Ok(Err(anyhow!("PostgreSQL exited with {status}")));
                 }
                 begun = log.len();
                 process = self.spawn().map_err(|error| format!("{error:#}"))?;
-                Err(HELD.to_owned())
+                Err(SHARED_MEMORY_IN_USE.to_owned())
             },
         );
         let started = started.await.and_then(|started| started);

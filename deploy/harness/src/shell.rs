@@ -15,7 +15,7 @@ use tokio::{process::Command, time::timeout};
 use crate::{
     folder::Folder,
     process::{self, Process},
-    wait::{PATIENCE, until},
+    wait::{TIMEOUT, until},
 };
 
 /// The output of a failed command must contain one of these pointers to a next step or to help.
@@ -45,7 +45,7 @@ impl Shell {
 
     pub(crate) fn within(program: &Path, folder: Folder) -> Result<Self> {
         let mut shell = Self {
-            program: whole(program),
+            program: absolute(program),
             variables: Vec::new(),
             folder,
         };
@@ -63,7 +63,7 @@ impl Shell {
     }
 
     pub(crate) fn replace_program(&mut self, program: impl AsRef<Path>) {
-        self.program = whole(program.as_ref());
+        self.program = absolute(program.as_ref());
     }
 
     pub(crate) fn program(&self) -> &Path {
@@ -100,8 +100,8 @@ impl Shell {
     /// # Errors
     ///
     /// Fails if the command cannot be started or times out.
-    pub async fn ask(&self, line: &str) -> Result<Ended> {
-        Ended::of(self.command(line)).await
+    pub async fn output(&self, line: &str) -> Result<CommandOutput> {
+        CommandOutput::of(self.command(line)).await
     }
 
     /// Runs one command per line and returns the output of the last.
@@ -113,14 +113,14 @@ impl Shell {
     /// # Errors
     ///
     /// Fails at the first command that does not meet its expectation, with that command's output.
-    pub async fn run(&self, lines: &str) -> Result<Ended> {
+    pub async fn run(&self, lines: &str) -> Result<CommandOutput> {
         let mut last = None;
         let lines = lines.lines().map(str::trim);
         for line in lines.filter(|line| !line.is_empty()) {
             let (command, comment) = line.split_once(" # ").unwrap_or((line, ""));
             let (exit, words) = comment.split_once(": ").unwrap_or((comment, ""));
             let wanted = exit.parse().map_or((0, comment), |exit| (exit, words));
-            let ended = self.ask(command).await?;
+            let ended = self.output(command).await?;
             last = Some(ended.expect(wanted).with_context(|| line.to_owned())?);
         }
         last.context("no command was given")
@@ -134,7 +134,7 @@ impl Shell {
     /// Runs a command with `-o ndjson` and parses its output, one value per line.
     pub async fn rows(&self, line: &str) -> Result<Vec<Value>> {
         let ended = self.run(&format!("{line} -o ndjson")).await?;
-        let rows = ended.data.lines().map(serde_json::from_str);
+        let rows = ended.stdout.lines().map(serde_json::from_str);
         let rows: serde_json::Result<_> = rows.collect();
         rows.with_context(|| format!("no JSON: {ended:#?}"))
     }
@@ -142,11 +142,11 @@ impl Shell {
     /// Reruns a command until its JSON output satisfies `is_wanted`.
     pub async fn until(&self, line: &str, is_wanted: impl Fn(&Value) -> bool) -> Result<Value> {
         until(line, async || {
-            let answer = self.json(line).await;
-            let answer = answer.map_err(|error| format!("{error:#}"))?;
-            let is_wanted = is_wanted(&answer);
-            let seen = answer.to_string();
-            is_wanted.then_some(answer).ok_or(seen)
+            let response = self.json(line).await;
+            let response = response.map_err(|error| format!("{error:#}"))?;
+            let is_wanted = is_wanted(&response);
+            let seen = response.to_string();
+            is_wanted.then_some(response).ok_or(seen)
         })
         .await
     }
@@ -166,37 +166,37 @@ impl Shell {
 
 /// The exit code and output of a finished command.
 #[derive(Clone, Debug)]
-pub struct Ended {
+pub struct CommandOutput {
     /// `None` if a signal terminated the command.
     pub exit: Option<i32>,
     /// The standard output.
-    pub data: String,
+    pub stdout: String,
     /// The standard error output.
-    pub talk: String,
+    pub stderr: String,
 }
 
-impl Ended {
+impl CommandOutput {
     /// Runs a command to completion, with a timeout.
     pub async fn of(mut command: Command) -> Result<Self> {
-        let output = timeout(PATIENCE, command.output()).await;
+        let output = timeout(TIMEOUT, command.output()).await;
         let output = output.with_context(|| format!("command timed out: {command:?}"))?;
         let output = output.with_context(|| format!("start {command:?}"))?;
         Ok(Self {
             exit: output.status.code(),
-            data: String::from_utf8_lossy(&output.stdout).into_owned(),
-            talk: String::from_utf8_lossy(&output.stderr).into_owned(),
+            stdout: String::from_utf8_lossy(&output.stdout).into_owned(),
+            stderr: String::from_utf8_lossy(&output.stderr).into_owned(),
         })
     }
 
     /// Returns whether the exit code is 0.
     #[must_use]
-    pub fn is_good(&self) -> bool {
+    pub fn is_success(&self) -> bool {
         self.exit == Some(0)
     }
 
     /// Parses stdout as JSON.
     pub fn json(&self) -> Result<Value> {
-        let value = serde_json::from_str(&self.data);
+        let value = serde_json::from_str(&self.stdout);
         value.with_context(|| format!("no JSON: {self:#?}"))
     }
 
@@ -205,12 +205,12 @@ impl Ended {
             self.exit == Some(exit),
             "expected exit code {exit}: {self:#?}"
         );
-        let said = if exit == 0 { &self.data } else { "" };
-        let said = format!("{}{said}", self.talk);
-        if let Some(word) = missing(&said, words) {
+        let output = if exit == 0 { &self.stdout } else { "" };
+        let output = format!("{}{output}", self.stderr);
+        if let Some(word) = missing(&output, words) {
             anyhow::bail!("\"{word}\" not found in {self:#?}");
         }
-        let says_next = exit == 0 || NEXT.iter().any(|next| said.contains(next));
+        let says_next = exit == 0 || NEXT.iter().any(|next| output.contains(next));
         ensure!(says_next, "no next step in {self:#?}");
         Ok(self)
     }
@@ -226,18 +226,18 @@ pub struct Running {
 impl Running {
     /// Returns the output so far, from both stdout and stderr.
     #[must_use]
-    pub fn said(&self) -> String {
+    pub fn output(&self) -> String {
         process::read_log(&self.log)
     }
 
     /// Waits until the output contains all phrases in `words`, not necessarily adjacent, and
     /// returns the whole output.
-    pub async fn until_said(&self, words: &str) -> Result<String> {
+    pub async fn until_output(&self, words: &str) -> Result<String> {
         until(words, async || {
-            let said = self.said();
-            let is_said = missing(&said, words).is_none();
+            let output = self.output();
+            let is_said = missing(&output, words).is_none();
             is_said
-                .then_some(said)
+                .then_some(output)
                 .ok_or_else(|| process::tail(&self.log))
         })
         .await
@@ -253,9 +253,9 @@ impl Running {
     }
 
     /// Sends a signal, waits for the command to exit, and returns its exit code.
-    pub async fn end(&mut self, signal: Signal) -> Result<Option<i32>> {
+    pub async fn terminate(&mut self, signal: Signal) -> Result<Option<i32>> {
         self.signal(signal)?;
-        Ok(self.process.ended(PATIENCE).await?.code())
+        Ok(self.process.wait(TIMEOUT).await?.code())
     }
 }
 
@@ -266,7 +266,7 @@ pub(crate) fn missing<'a>(text: &str, words: &'a str) -> Option<&'a str> {
 
 /// Makes the path absolute, because commands may run in another directory. A bare name is left
 /// unchanged and is looked up in the `PATH`.
-fn whole(program: &Path) -> PathBuf {
+fn absolute(program: &Path) -> PathBuf {
     fs::canonicalize(program).unwrap_or_else(|_| program.to_owned())
 }
 
@@ -283,7 +283,7 @@ mod tests {
             -c 'echo next: go on >&2; exit 3' # 3: go on
             -c 'echo \"*\"'
         ";
-        assert_eq!(shell.run(good).await?.data, "*\n");
+        assert_eq!(shell.run(good).await?.stdout, "*\n");
         for bad in [
             "-c 'exit 3'",
             "-c 'exit 3' # 3",

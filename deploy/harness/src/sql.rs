@@ -11,7 +11,7 @@ use tokio_postgres::{
     Client, Error, NoTls, SimpleQueryMessage, Statement, error::SqlState, types::ToSql,
 };
 
-use crate::wait::{LOOK_EVERY, PATIENCE};
+use crate::wait::{POLL_INTERVAL, TIMEOUT};
 
 /// Result rows, with every value as text.
 pub type Rows = Vec<Vec<Option<String>>>;
@@ -39,13 +39,13 @@ impl Session {
     }
 
     /// Connects, retrying until the server accepts the connection or the timeout expires.
-    pub async fn connect_again(dsn: &str) -> Result<Self> {
+    pub async fn connect_with_retry(dsn: &str) -> Result<Self> {
         // `until` cannot be used: spawned tasks call this function, and the future of `until` is
         // not `Send` there.
-        let deadline = Instant::now() + PATIENCE;
+        let deadline = Instant::now() + TIMEOUT;
         loop {
             match Self::connect(dsn).await {
-                Err(_) if Instant::now() < deadline => sleep(LOOK_EVERY).await,
+                Err(_) if Instant::now() < deadline => sleep(POLL_INTERVAL).await,
                 session => return session.context("the server does not accept connections"),
             }
         }
@@ -73,9 +73,9 @@ impl Session {
 
     /// Runs one or more statements and returns all rows.
     pub async fn sql(&self, statement: &str) -> Result<Rows> {
-        let answer = self.client.simple_query(statement).await;
-        let answer = answer.with_context(|| format!("run {statement}"))?;
-        let rows = answer.iter().filter_map(|message| {
+        let response = self.client.simple_query(statement).await;
+        let response = response.with_context(|| format!("run {statement}"))?;
+        let rows = response.iter().filter_map(|message| {
             let SimpleQueryMessage::Row(row) = message else {
                 return None;
             };
@@ -93,9 +93,9 @@ impl Session {
     }
 
     /// Runs statements as one simple query, and returns the number of rows that each one affected.
-    pub(crate) async fn touched(&self, statements: &str) -> Result<Vec<u64>, Error> {
-        let answer = self.client.simple_query(statements).await?;
-        let counts = answer.iter().filter_map(|message| {
+    pub(crate) async fn affected_rows(&self, statements: &str) -> Result<Vec<u64>, Error> {
+        let response = self.client.simple_query(statements).await?;
+        let counts = response.iter().filter_map(|message| {
             let SimpleQueryMessage::CommandComplete(count) = message else {
                 return None;
             };
@@ -108,14 +108,14 @@ impl Session {
 /// Returns whether an error leaves the outcome of a commit unknown: the connection was lost, or the
 /// server reported that it is shutting down.
 #[must_use]
-pub fn leaves_open(error: &Error) -> bool {
-    const GOING: [SqlState; 3] = [
+pub fn is_outcome_unknown(error: &Error) -> bool {
+    const SHUTDOWN_CODES: [SqlState; 3] = [
         SqlState::ADMIN_SHUTDOWN,
         SqlState::CRASH_SHUTDOWN,
         SqlState::CANNOT_CONNECT_NOW,
     ];
     match error.code() {
-        Some(code) => GOING.contains(code),
+        Some(code) => SHUTDOWN_CODES.contains(code),
         None => {
             let cause = std::error::Error::source(error);
             error.is_closed() || cause.is_some_and(|cause| cause.is::<std::io::Error>())

@@ -7,18 +7,18 @@ use anyhow::{Result, bail};
 use tokio::time::Instant;
 
 /// The default timeout. It is much longer than any operation takes, and only ends a hung test.
-pub const PATIENCE: Duration = Duration::from_secs(60);
+pub const TIMEOUT: Duration = Duration::from_secs(60);
 
 /// The interval for polling a condition. Short compared with anything that tests wait for.
-pub(crate) const LOOK_EVERY: Duration = Duration::from_millis(20);
+pub(crate) const POLL_INTERVAL: Duration = Duration::from_millis(20);
 
 /// Polls `look` until it returns `Ok`.
 ///
 /// # Errors
 ///
-/// Fails after [`PATIENCE`], with the description `what` and the last state that `look` reported.
+/// Fails after [`TIMEOUT`], with the description `what` and the last state that `look` reported.
 pub async fn until<T>(what: &str, look: impl AsyncFnMut() -> Result<T, String>) -> Result<T> {
-    until_within(what, PATIENCE, look).await
+    until_within(what, TIMEOUT, look).await
 }
 
 /// Like `until`, with the timeout `limit`.
@@ -34,7 +34,7 @@ pub async fn until_within<T>(
             Err(seen) if Instant::now() >= deadline => {
                 bail!("timed out after {limit:?} waiting for {what}; last seen: {seen}")
             }
-            Err(_) => tokio::time::sleep(LOOK_EVERY).await,
+            Err(_) => tokio::time::sleep(POLL_INTERVAL).await,
         }
     }
 }

@@ -23,9 +23,9 @@ use tokio::{sync::watch, task::JoinSet, time::timeout};
 use self::lane::Lane;
 pub use self::numbers::Numbers;
 use crate::{
-    history::{History, OF_LANE, Outcome, Transaction},
+    history::{History, IDS_PER_LANE, Outcome, Transaction},
     server::Server,
-    wait::PATIENCE,
+    wait::TIMEOUT,
 };
 
 /// The writer's tables. They must exist before a source is added.
@@ -68,23 +68,23 @@ impl Default for Load {
 /// A workload that runs until it is stopped.
 #[derive(Debug)]
 pub struct Writer {
-    memory: Arc<watch::Sender<Memory>>,
+    record: Arc<watch::Sender<WriteRecord>>,
     stop: watch::Sender<bool>,
     lanes: JoinSet<Result<()>>,
 }
 
 /// The record of transactions that all lanes share.
 #[derive(Debug, Default)]
-struct Memory {
+struct WriteRecord {
     transactions: Vec<Transaction>,
     confirmed: usize,
     /// The most recent transaction or connection error.
-    trouble: String,
+    last_error: String,
 }
 
 impl Writer {
     /// Creates the writer's tables.
-    pub async fn make_tables(server: &Server) -> Result<()> {
+    pub async fn create_tables(server: &Server) -> Result<()> {
         server.sql(SCHEMA).await?;
         Ok(())
     }
@@ -93,16 +93,16 @@ impl Writer {
     /// workload must follow a change of server.
     #[must_use]
     pub fn start(url: &str, load: Load) -> Self {
-        let memory = Arc::new(watch::Sender::new(Memory::default()));
+        let record = Arc::new(watch::Sender::new(WriteRecord::default()));
         let stop = watch::Sender::new(false);
         let mut lanes = JoinSet::new();
         for _ in 0..load.lanes {
             let number = LANES.fetch_add(1, Ordering::Relaxed);
-            let lane = Lane::new(number, url, load.pause, Arc::clone(&memory));
+            let lane = Lane::new(number, url, load.pause, Arc::clone(&record));
             lanes.spawn(lane.write(stop.subscribe()));
         }
         Self {
-            memory,
+            record,
             stop,
             lanes,
         }
@@ -114,16 +114,16 @@ impl Writer {
     ///
     /// Fails on a timeout, with the most recent error.
     pub async fn commits(&self, count: usize) -> Result<()> {
-        let mut memory = self.memory.subscribe();
+        let mut memory = self.record.subscribe();
         let wanted = memory.borrow_and_update().confirmed + count;
         let reached = memory.wait_for(|memory| memory.confirmed >= wanted);
-        let is_reached = timeout(PATIENCE, reached).await.is_ok();
-        let memory = self.memory.borrow();
-        let (confirmed, trouble) = (memory.confirmed, &memory.trouble);
+        let is_reached = timeout(TIMEOUT, reached).await.is_ok();
+        let memory = self.record.borrow();
+        let (confirmed, diagnostic) = (memory.confirmed, &memory.last_error);
         ensure!(
             is_reached,
-            "timed out after {PATIENCE:?} waiting for {wanted} confirmed transactions, got {confirmed}; last \
-             error: {trouble}"
+            "timed out after {TIMEOUT:?} waiting for {wanted} confirmed transactions, got {confirmed}; last \
+             error: {diagnostic}"
         );
         Ok(())
     }
@@ -144,7 +144,7 @@ impl Writer {
     /// Returns the number of transactions with this outcome.
     #[must_use]
     pub fn count(&self, outcome: Outcome) -> usize {
-        let memory = self.memory.borrow();
+        let memory = self.record.borrow();
         let transactions = memory.transactions.iter();
         transactions.filter(|one| one.outcome == outcome).count()
     }
@@ -160,11 +160,11 @@ impl Writer {
         let session = server.session("postgres").await?;
         let commits = numbers(session.sql("SELECT id, id FROM world_commits").await?)?;
         let rows = numbers(session.sql("SELECT id, txn FROM world_rows").await?)?;
-        let transactions = self.memory.borrow().transactions.clone();
+        let transactions = self.record.borrow().transactions.clone();
         let history = History::new(transactions, commits.into_keys());
         let rows = rows.into_iter();
         let rows = rows
-            .filter(|(key, _)| history.has_lane(key / OF_LANE))
+            .filter(|(key, _)| history.has_lane(key / IDS_PER_LANE))
             .collect();
         let contradictions = history.contradictions();
         ensure!(contradictions.is_empty(), "{contradictions:?}");

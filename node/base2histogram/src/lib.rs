@@ -8,12 +8,12 @@
 use std::{fmt, marker::PhantomData};
 
 /// The number of buckets: one for zero and one for each number of significant bits.
-const PLACES: usize = u64::BITS as usize + 1;
+const BUCKETS: usize = u64::BITS as usize + 1;
 
 /// Counts of recorded values by bucket. `T` is the type of associated data, which is unused here.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Histogram<T = ()> {
-    counts: [u64; PLACES],
+    counts: [u64; BUCKETS],
     data: PhantomData<T>,
 }
 
@@ -27,7 +27,7 @@ impl<T> Histogram<T> {
     #[must_use]
     pub const fn new() -> Self {
         Self {
-            counts: [0; PLACES],
+            counts: [0; BUCKETS],
             data: PhantomData,
         }
     }

@@ -47,7 +47,7 @@ const VARIABLES: [(&str, &str); 25] = [
 const SYSTEM_DIRECTORIES: [&str; 2] = ["/etc/postgresql-common", "/etc"];
 
 /// The environment of the user who runs the CLI.
-struct Person<'a> {
+struct UserEnv<'a> {
     variable: &'a dyn Fn(&str) -> Option<String>,
 }
 
@@ -66,33 +66,33 @@ enum AddressError {
 
 /// Fills in the parameters that a connection string omits. Explicit parameters take precedence.
 pub fn complete(typed: &str) -> Result<String, Failure> {
-    let person = Person {
+    let person = UserEnv {
         variable: &|name| std::env::var(name).ok().filter(|value| !value.is_empty()),
     };
     person.complete(typed).map_err(|error| {
-        let explanation = &pgcapture_engine::codes::source::BAD_URL;
+        let error_code = &pgcapture_engine::codes::source::BAD_URL;
         Failure {
             // The same exit code as when the node rejects the URL.
             exit: 3,
-            code: explanation.code.to_owned(),
+            code: error_code.code.to_owned(),
             text: error.to_string(),
-            next: explanation.next.to_owned(),
+            next: error_code.next.to_owned(),
         }
     })
 }
 
-impl Person<'_> {
+impl UserEnv<'_> {
     fn complete(&self, typed: &str) -> Result<String, AddressError> {
         let mut address = TypedAddress::read(typed)?;
         let service = address.value("service").map(str::to_owned);
-        if let Some(service) = service.or_else(|| self.ask("PGSERVICE")) {
+        if let Some(service) = service.or_else(|| self.var("PGSERVICE")) {
             for (name, value) in self.service(&service)? {
                 address.add(&name, &value);
             }
         }
         for (name, variable) in VARIABLES {
-            if let Some(value) = self.ask(variable) {
-                address.add(name, &from_here(name, value));
+            if let Some(value) = self.var(variable) {
+                address.add(name, &absolute_if_file(name, value));
             }
         }
         if typed.trim().is_empty()
@@ -102,25 +102,25 @@ impl Person<'_> {
         {
             return Err(AddressError::Nothing);
         }
-        if let Some(user) = self.ask("USER").or_else(|| self.ask("LOGNAME")) {
+        if let Some(user) = self.var("USER").or_else(|| self.var("LOGNAME")) {
             address.add("user", &user);
         }
         self.add_password(&mut address)?;
         Ok(address.finish())
     }
 
-    fn ask(&self, variable: &str) -> Option<String> {
+    fn var(&self, variable: &str) -> Option<String> {
         (self.variable)(variable)
     }
 
     fn home(&self, file: &str) -> Option<PathBuf> {
-        self.ask("HOME").map(|home| Path::new(&home).join(file))
+        self.var("HOME").map(|home| Path::new(&home).join(file))
     }
 
     /// Adds the password from the user's password file, unless the connection string has a password
     /// or names a `passfile` on the node.
     fn add_password(&self, address: &mut TypedAddress) -> Result<(), AddressError> {
-        let file = self.ask("PGPASSFILE").map(PathBuf::from);
+        let file = self.var("PGPASSFILE").map(PathBuf::from);
         let file = file
             .or_else(|| self.home(".pgpass"))
             .filter(|file| file.is_file());
@@ -135,8 +135,8 @@ impl Person<'_> {
             Ok(Some(password)) => address.add("password", password.expose()),
             Ok(None) => {}
             // Only warn, as libpq does, because the login may not need a password.
-            Err(PgError::Authentication(why)) => output::talk(&format!("warning: {why}\n")),
-            Err(error) => output::talk(&format!("warning: {error}\n")),
+            Err(PgError::Authentication(why)) => output::stderr(&format!("warning: {why}\n")),
+            Err(error) => output::stderr(&format!("warning: {error}\n")),
         }
         Ok(())
     }
@@ -144,9 +144,9 @@ impl Person<'_> {
     /// Returns a service's parameters. The user's service file takes precedence over the
     /// system-wide one.
     fn service(&self, service: &str) -> Result<Vec<(String, String)>, AddressError> {
-        let own = self.ask("PGSERVICEFILE").map(PathBuf::from);
+        let own = self.var("PGSERVICEFILE").map(PathBuf::from);
         let own = own.or_else(|| self.home(".pg_service.conf"));
-        let directory = self.ask("PGSYSCONFDIR").map(PathBuf::from);
+        let directory = self.var("PGSYSCONFDIR").map(PathBuf::from);
         let directories = match directory {
             Some(directory) => vec![directory],
             None => SYSTEM_DIRECTORIES.iter().map(PathBuf::from).collect(),
@@ -178,7 +178,7 @@ impl Person<'_> {
 
 /// Makes the value of a file parameter an absolute path, so that it does not depend on the working
 /// directory.
-fn from_here(name: &str, value: String) -> String {
+fn absolute_if_file(name: &str, value: String) -> String {
     let is_file = matches!(
         name,
         "sslcert" | "sslkey" | "sslrootcert" | "sslcrl" | "sslcrldir"
@@ -217,7 +217,7 @@ mod tests {
     fn complete(typed: &str, variables: &[(&str, &str)]) -> Result<String, AddressError> {
         let variables: BTreeMap<_, _> = variables.iter().copied().collect();
         let variable = |name: &str| variables.get(name).map(|&value| value.to_owned());
-        let person = Person {
+        let person = UserEnv {
             variable: &variable,
         };
         person.complete(typed)
@@ -241,8 +241,8 @@ mod tests {
         let config = Config::parse(&complete("", &variables).unwrap()).unwrap();
         let expected = "postgres://cdc@db:5433/cdc?sslmode=require";
         assert_eq!(config.redacted(), expected);
-        let said = "postgres://u@h:1/d?sslmode=disable";
-        assert_eq!(complete(said, &variables).unwrap(), said);
+        let output = "postgres://u@h:1/d?sslmode=disable";
+        assert_eq!(complete(output, &variables).unwrap(), output);
         let nothing = complete("", &[("USER", "me")]).unwrap_err();
         assert!(nothing.to_string().contains("PGHOST"), "{nothing}");
     }

@@ -14,19 +14,19 @@ use clap::{Args, Subcommand};
 use pgcapture_engine::cluster::check_name;
 
 use self::{
-    authority::{Authority, Issued, Role},
+    authority::{CertificateAuthority, Issued, Role},
     files::Pair,
 };
 use crate::{
     Failure, Global,
-    show::{certificate::MadeView, output},
+    show::{certificate::CreatedCertificateView, output},
 };
 
 /// The base name of the CA's own files.
-const AUTHORITY: &str = "ca";
+const CA_NAME: &str = "ca";
 
 /// Ten years, because replacing the CA means replacing every certificate.
-const AUTHORITY_DAYS: u16 = 3_650;
+const CA_DAYS: u16 = 3_650;
 
 /// The maximum validity that browsers accept. A certificate that is not renewed expires while
 /// people still remember it.
@@ -64,7 +64,7 @@ pub struct InitArgs {
     #[command(flatten)]
     folder: FolderArgs,
     /// Validity period of the CA, in days.
-    #[arg(long, default_value_t = AUTHORITY_DAYS, value_parser = clap::value_parser!(u16).range(1..=36_500))]
+    #[arg(long, default_value_t = CA_DAYS, value_parser = clap::value_parser!(u16).range(1..=36_500))]
     days: u16,
 }
 
@@ -100,14 +100,14 @@ pub fn run(global: &Global, command: CertCommand) -> Result<(), Failure> {
 }
 
 fn init(global: &Global, args: &InitArgs) -> Result<(), Failure> {
-    let pair = Pair::at(&args.folder.dir, AUTHORITY)?;
-    pair.refuse_existing(args.folder.force)?;
-    let made = Authority::make(args.days)?;
+    let pair = Pair::at(&args.folder.dir, CA_NAME)?;
+    pair.reject_existing(args.folder.force)?;
+    let made = CertificateAuthority::generate(args.days)?;
     pair.write(&made, args.folder.force)?;
-    let view = view_of(AUTHORITY, &pair, pair.cert.clone(), made);
+    let view = view_of(CA_NAME, &pair, pair.cert.clone(), made);
     output::one(global, &view)?;
     if !global.quiet {
-        output::talk(&format!(
+        output::stderr(&format!(
             "keep {} on the machine that issues certificates; do not copy it to any node\n  next: pgcapture \
              cert issue NODE --host HOST --dir {}\n",
             pair.key.display(),
@@ -119,20 +119,20 @@ fn init(global: &Global, args: &InitArgs) -> Result<(), Failure> {
 
 fn issue(global: &Global, args: &IssueArgs) -> Result<(), Failure> {
     check_name("certificate", &args.name).map_err(|error| Failure::usage(error.to_string()))?;
-    if args.name == AUTHORITY {
-        let text = format!("the name \"{AUTHORITY}\" is reserved for the CA's own files");
+    if args.name == CA_NAME {
+        let text = format!("the name \"{CA_NAME}\" is reserved for the CA's own files");
         return Err(Failure::usage(text));
     }
     let role = role_of(args)?;
     let folder = &args.folder;
     let pair = Pair::at(&folder.dir, &args.name)?;
-    pair.refuse_existing(folder.force)?;
-    let ca = Pair::at(&folder.dir, AUTHORITY)?;
+    pair.reject_existing(folder.force)?;
+    let ca = Pair::at(&folder.dir, CA_NAME)?;
     let (cert, key) = ca.read().map_err(|failure| {
         let dir = folder.dir.display();
         failure.next(format!("pgcapture cert init --dir {dir}"))
     })?;
-    let issued = Authority::load(&cert, &key)?.issue(&args.name, &role, args.days)?;
+    let issued = CertificateAuthority::load(&cert, &key)?.issue(&args.name, &role, args.days)?;
     pair.write(&issued, folder.force)?;
     let view = view_of(&args.name, &pair, ca.cert, issued);
     show(global, &view, &role)
@@ -160,8 +160,8 @@ fn role_of(args: &IssueArgs) -> Result<Role, Failure> {
     Ok(Role::Node { hosts })
 }
 
-fn view_of(name: &str, pair: &Pair, ca: PathBuf, issued: Issued) -> MadeView {
-    MadeView {
+fn view_of(name: &str, pair: &Pair, ca: PathBuf, issued: Issued) -> CreatedCertificateView {
+    CreatedCertificateView {
         name: name.to_owned(),
         cert: pair.cert.clone(),
         key: pair.key.clone(),
@@ -173,8 +173,8 @@ fn view_of(name: &str, pair: &Pair, ca: PathBuf, issued: Issued) -> MadeView {
 
 /// Prints the result. Human-readable output is a configuration snippet to paste and the next step;
 /// other formats print the value.
-fn show(global: &Global, view: &MadeView, role: &Role) -> Result<(), Failure> {
-    if !global.output.is_for_people() {
+fn show(global: &Global, view: &CreatedCertificateView, role: &Role) -> Result<(), Failure> {
+    if !global.output.is_human_readable() {
         return Ok(output::one(global, view)?);
     }
     let (cert, key, ca) = (view.cert.display(), view.key.display(), view.ca.display());
@@ -197,7 +197,7 @@ fn show(global: &Global, view: &MadeView, role: &Role) -> Result<(), Failure> {
         ),
     };
     output::data(&block)?;
-    output::tell(
+    output::notice(
         global,
         &format!("valid until {}\n  next: {next}\n", view.expires),
     );

@@ -11,9 +11,9 @@ use pgcapture_proto::admin::v1::{
 
 use crate::{
     Failure, Global, connect,
-    removal::{self, Consent},
+    removal::{self, ConfirmArgs},
     show::{
-        cluster::{ClusterView, EventView, HashView, Verdict, verdict},
+        cluster::{ClusterView, EventView, HashComparison, HashView, compare_hashes},
         output,
     },
     watch::{self, WatchArgs},
@@ -45,7 +45,7 @@ pub struct RemoveArgs {
     /// Name of the node to remove.
     name: String,
     #[command(flatten)]
-    consent: Consent,
+    consent: ConfirmArgs,
 }
 
 /// Arguments of `cluster transfer`.
@@ -82,7 +82,7 @@ async fn status(global: &Global, args: WatchArgs) -> Result<(), Failure> {
         let status = client.clone().get_cluster(GetClusterRequest {}).await?;
         Ok::<_, Failure>(ClusterView::from(status.into_inner()))
     };
-    if !global.output.is_for_people() {
+    if !global.output.is_human_readable() {
         return watch::show(global, args, true, async || Ok(vec![fetch().await?])).await;
     }
     // Human-readable output is the member table, with a one-line summary of the group below it.
@@ -107,8 +107,8 @@ async fn remove(global: &Global, args: RemoveArgs) -> Result<(), Failure> {
     removal::run(&what, args.consent, async |dry_run| {
         let name = args.name.clone();
         let request = RemoveNodeRequest { name, dry_run };
-        let answer = client.clone().remove_node(request).await?;
-        Ok(answer.into_inner().actions)
+        let response = client.clone().remove_node(request).await?;
+        Ok(response.into_inner().actions)
     })
     .await
 }
@@ -125,7 +125,7 @@ async fn transfer(global: &Global, args: TransferArgs) -> Result<(), Failure> {
         let status = client.get_cluster(GetClusterRequest {}).await?.into_inner();
         if status.leader == args.name {
             let (leader, term) = (status.leader, status.term);
-            output::tell(global, &format!("{leader} is the leader in term {term}\n"));
+            output::notice(global, &format!("{leader} is the leader in term {term}\n"));
             return Ok(());
         }
         if tokio::time::Instant::now() >= deadline {
@@ -144,15 +144,15 @@ async fn transfer(global: &Global, args: TransferArgs) -> Result<(), Failure> {
 async fn events(global: &Global, args: &EventsArgs) -> Result<(), Failure> {
     let mut client = connect::cluster(global).await?;
     let limit = args.limit;
-    let answer = client
+    let response = client
         .list_events(ListEventsRequest { limit })
         .await?
         .into_inner();
-    let events: Vec<EventView> = answer.events.into_iter().map(EventView::from).collect();
+    let events: Vec<EventView> = response.events.into_iter().map(EventView::from).collect();
     output::list(global, &events)?;
-    output::tell_unreachable(
+    output::report_unreachable(
         global,
-        &answer.unreachable,
+        &response.unreachable,
         "events from unreachable nodes are missing",
     );
     Ok(())
@@ -160,21 +160,21 @@ async fn events(global: &Global, args: &EventsArgs) -> Result<(), Failure> {
 
 async fn hash(global: &Global) -> Result<(), Failure> {
     let mut client = connect::cluster(global).await?;
-    let answer = client.get_hash(GetHashRequest {}).await?.into_inner();
-    let hashes: Vec<HashView> = answer.nodes.into_iter().map(HashView::from).collect();
+    let response = client.get_hash(GetHashRequest {}).await?.into_inner();
+    let hashes: Vec<HashView> = response.nodes.into_iter().map(HashView::from).collect();
     output::list(global, &hashes)?;
-    match verdict(&hashes) {
-        Verdict::Equal(said) => {
-            output::tell(global, &format!("{said}\n"));
+    match compare_hashes(&hashes) {
+        HashComparison::Equal(output) => {
+            output::notice(global, &format!("{output}\n"));
             Ok(())
         }
-        Verdict::Differ(said) => Err(Failure::new(3, &codes::node::NOT_HEALTHY, said).next(
+        HashComparison::Differ(output) => Err(Failure::new(3, &codes::node::NOT_HEALTHY, output).next(
             "remove one of these nodes and rejoin it with an empty data directory; report this as a bug",
         )),
-        Verdict::Unknown(said) => Err(Failure {
+        HashComparison::Unknown(output) => Err(Failure {
             exit: 6,
             code: String::new(),
-            text: said,
+            text: output,
             next: "run the command again; `pgcapture cluster status` shows which nodes are not responding".to_owned(),
         }),
     }

@@ -19,7 +19,7 @@ use crate::{
 };
 
 /// The interval between calls that existing scripts expect.
-const AGAIN_AFTER: Duration = Duration::from_secs(5);
+const RESEND_INTERVAL: Duration = Duration::from_secs(5);
 
 /// Arguments of `configure`.
 #[derive(Args, Debug)]
@@ -138,30 +138,30 @@ pub async fn run(global: &Global, args: ConfigureArgs) -> Result<(), Failure> {
     let parameters = args.parameters();
     let poke = async {
         loop {
-            let told = tell(&global, &parameters).await;
+            let reported = send_config(&global, &parameters).await;
             if args.once {
-                let report = told?;
+                let report = reported?;
                 return Ok(output::data(&format!("{report}\n"))?);
             }
-            output::talk(&match told {
+            output::stderr(&match reported {
                 Ok(report) => format!("Success {report}\n"),
                 Err(failure) => {
                     let (code, text, next) = (&failure.code, plain(&failure.text), &failure.next);
                     format!("Err {code} {text}; next: {next}\n")
                 }
             });
-            sleep(AGAIN_AFTER).await;
+            sleep(RESEND_INTERVAL).await;
         }
     };
     until_interrupted(poke).await
 }
 
-async fn tell(global: &Global, parameters: &Struct) -> Result<String, Failure> {
+async fn send_config(global: &Global, parameters: &Struct) -> Result<String, Failure> {
     let request = AgentConfigRequest {
         parameters: Some(parameters.clone()),
     };
-    let answer = connect::agent(global).await?.configure(request).await?;
-    let report = answer.into_inner().report.unwrap_or_default();
+    let response = connect::agent(global).await?.configure(request).await?;
+    let report = response.into_inner().report.unwrap_or_default();
     let fields = report.fields.into_iter().map(|(name, value)| {
         let value = match value.kind {
             Some(Kind::StringValue(text)) => json!(text),

@@ -25,19 +25,19 @@ use tonic::{
     transport::{Certificate, Channel, ClientTlsConfig, Endpoint, Identity},
 };
 
-use self::probe::Shown;
+use self::probe::ClientTls;
 use crate::{Failure, Global};
 
 /// The maximum size of a response. A row can be as large as the node's row size limit.
-const ANSWER_BYTES_MAX: usize = 1 << 30;
+const RESPONSE_BYTES_MAX: usize = 1 << 30;
 
 /// The HTTP/2 keepalive interval and timeout, which detect a dead node on an open stream.
 const KEEPALIVE: Duration = Duration::from_secs(10);
 
 /// The next endpoint is tried if one does not accept the connection within this time.
-const CONNECT_MAX: Duration = Duration::from_secs(5);
+const CONNECT_TIMEOUT: Duration = Duration::from_secs(5);
 
-/// The maximum number of addresses in `--endpoint`. Each can cost [`CONNECT_MAX`], and no cluster
+/// The maximum number of addresses in `--endpoint`. Each can cost [`CONNECT_TIMEOUT`], and no cluster
 /// has more voters than this.
 const ENDPOINTS_MAX: usize = 16;
 
@@ -65,21 +65,21 @@ impl Interceptor for Token {
 pub async fn admin(global: &Global) -> Result<AdminClient<Authorised>, Failure> {
     let channel = connect(global, Some(global.timeout.0)).await?;
     let client = AdminClient::with_interceptor(channel, token(global)?);
-    Ok(client.max_decoding_message_size(ANSWER_BYTES_MAX))
+    Ok(client.max_decoding_message_size(RESPONSE_BYTES_MAX))
 }
 
 /// Connects to the cluster API. Each call times out after `--timeout`.
 pub(super) async fn cluster(global: &Global) -> Result<ClusterClient<Authorised>, Failure> {
     let channel = connect(global, Some(global.timeout.0)).await?;
     let client = ClusterClient::with_interceptor(channel, token(global)?);
-    Ok(client.max_decoding_message_size(ANSWER_BYTES_MAX))
+    Ok(client.max_decoding_message_size(RESPONSE_BYTES_MAX))
 }
 
 /// Connects to the replicas API. Each call times out after `--timeout`.
 pub(super) async fn replicas(global: &Global) -> Result<ReplicasClient<Authorised>, Failure> {
     let channel = connect(global, Some(global.timeout.0)).await?;
     let client = ReplicasClient::with_interceptor(channel, token(global)?);
-    Ok(client.max_decoding_message_size(ANSWER_BYTES_MAX))
+    Ok(client.max_decoding_message_size(RESPONSE_BYTES_MAX))
 }
 
 /// Connects to the upgrades API. Each call times out after `--timeout`.
@@ -92,7 +92,7 @@ pub(super) async fn upgrades(global: &Global) -> Result<UpgradesClient<Authorise
 pub(super) async fn dumps(global: &Global) -> Result<DumpsClient<Authorised>, Failure> {
     let channel = connect(global, Some(global.timeout.0)).await?;
     let client = DumpsClient::with_interceptor(channel, token(global)?);
-    Ok(client.max_decoding_message_size(ANSWER_BYTES_MAX))
+    Ok(client.max_decoding_message_size(RESPONSE_BYTES_MAX))
 }
 
 /// Connects to the agent API of a node or of the Go implementation. Each call times out after
@@ -106,33 +106,33 @@ pub(super) async fn agent(global: &Global) -> Result<AgentClient<Authorised>, Fa
 pub(super) async fn dump_watch(global: &Global) -> Result<DumpsClient<Authorised>, Failure> {
     let channel = connect(global, None).await?;
     let client = DumpsClient::with_interceptor(channel, token(global)?);
-    Ok(client.max_decoding_message_size(ANSWER_BYTES_MAX))
+    Ok(client.max_decoding_message_size(RESPONSE_BYTES_MAX))
 }
 
 /// Connects to the stream API of one node, without a call timeout.
 pub(super) async fn gateway(
     global: &Global,
-    place: &Place,
+    place: &NodeEndpoint,
 ) -> Result<DbLogGatewayClient<Authorised>, Failure> {
     let channel = place.connect(None).await?;
     let client = DbLogGatewayClient::with_interceptor(channel, token(global)?);
-    Ok(client.max_decoding_message_size(ANSWER_BYTES_MAX))
+    Ok(client.max_decoding_message_size(RESPONSE_BYTES_MAX))
 }
 
 /// Connects to the first endpoint that accepts the connection.
 async fn connect(global: &Global, limit: Option<Duration>) -> Result<Channel, Failure> {
     let mut failures = Vec::new();
-    for place in places(global)? {
+    for place in endpoints(global)? {
         match place.connect(limit).await {
             Ok(channel) => return Ok(channel),
             Err(failure) => failures.push(failure),
         }
     }
-    Err(together(failures))
+    Err(combine_failures(failures))
 }
 
 /// Combines the failures of all endpoints: returns the first failure, with the messages of all.
-fn together(failures: Vec<Failure>) -> Failure {
+fn combine_failures(failures: Vec<Failure>) -> Failure {
     let texts: Vec<String> = failures.iter().map(|it| it.text.clone()).collect();
     let mut failures = failures.into_iter();
     let mut first = failures
@@ -144,14 +144,14 @@ fn together(failures: Vec<Failure>) -> Failure {
 
 /// One of the nodes in `--endpoint`.
 #[derive(Clone, Debug)]
-pub(super) struct Place {
+pub(super) struct NodeEndpoint {
     /// The address as the user wrote it.
     pub(super) name: String,
     endpoint: Endpoint,
-    shown: Option<Shown>,
+    client_tls: Option<ClientTls>,
 }
 
-impl Place {
+impl NodeEndpoint {
     /// Connects. If `limit` is set, each call on the channel times out after it.
     async fn connect(&self, limit: Option<Duration>) -> Result<Channel, Failure> {
         let endpoint = match limit {
@@ -160,9 +160,9 @@ impl Place {
         };
         let channel = endpoint.connect().await.map_err(|error| {
             let text = format!("cannot reach {}: {}", self.name, with_causes(&error));
-            match tls::distrust(&error) {
+            match tls::certificate_rejection(&error) {
                 Some(_) => Failure::new(5, &codes::config::UNTRUSTED, text),
-                None if tls::speaks_none(&error) => {
+                None if tls::is_plaintext_peer(&error) => {
                     let text = format!("{} does not use TLS, but this command does", self.name);
                     Failure::new(5, &codes::config::ONE_SIDED_TLS, text)
                 }
@@ -177,29 +177,31 @@ impl Place {
     /// report.
     async fn check_trust(&self) -> Result<(), Failure> {
         let uri = self.endpoint.uri().clone();
-        let (Some(shown), Some(host)) = (self.shown.clone(), uri.host().map(str::to_owned)) else {
+        let (Some(shown), Some(host)) = (self.client_tls.clone(), uri.host().map(str::to_owned))
+        else {
             return Ok(());
         };
         let host = host.trim_matches(['[', ']']).to_owned();
         let port = uri.port_u16().unwrap_or(HTTPS_PORT);
-        let asked = tokio::task::spawn_blocking(move || probe::distrust(&host, port, &shown)).await;
+        let asked =
+            tokio::task::spawn_blocking(move || probe::trust_error(&host, port, &shown)).await;
         let Some(error) = asked.ok().flatten() else {
             return Ok(());
         };
-        let said = tls::distrust(&error).unwrap_or_else(|| error.to_string());
-        let text = format!("{}: {said}", self.name);
+        let output = tls::certificate_rejection(&error).unwrap_or_else(|| error.to_string());
+        let text = format!("{}: {output}", self.name);
         Err(Failure::new(5, &codes::config::UNTRUSTED, text))
     }
 }
 
 /// Parses `--endpoint`, a comma-separated list of addresses. An address's scheme also applies to
 /// the addresses after it.
-pub(super) fn places(global: &Global) -> Result<Vec<Place>, Failure> {
-    places_with(global, &Files::read(global)?)
+pub(super) fn endpoints(global: &Global) -> Result<Vec<NodeEndpoint>, Failure> {
+    endpoints_with(global, &TlsFiles::read(global)?)
 }
 
-fn places_with(global: &Global, files: &Files) -> Result<Vec<Place>, Failure> {
-    let shown = files.shown();
+fn endpoints_with(global: &Global, files: &TlsFiles) -> Result<Vec<NodeEndpoint>, Failure> {
+    let shown = files.client_tls();
     let has_tls = files.ca.is_some() || files.identity.is_some();
     let mut scheme = if has_tls { "https" } else { "http" };
     let mut places = Vec::new();
@@ -220,14 +222,14 @@ fn places_with(global: &Global, files: &Files) -> Result<Vec<Place>, Failure> {
         let is_https = scheme == "https";
         let url = format!("{scheme}://{address}");
         let endpoint = endpoint(global, &url, is_https.then_some(files))?;
-        if global.token_file.is_some() && !is_https && !is_here(&endpoint) {
+        if global.token_file.is_some() && !is_https && !is_loopback(&endpoint) {
             let text = format!("the token would be sent to {address} unencrypted");
             return Err(Failure::new(2, &codes::config::CLEAR_TOKEN, text));
         }
-        places.push(Place {
+        places.push(NodeEndpoint {
             name: name.to_owned(),
             endpoint,
-            shown: shown.clone().filter(|_| is_https),
+            client_tls: shown.clone().filter(|_| is_https),
         });
     }
     match places.len() {
@@ -241,19 +243,19 @@ fn places_with(global: &Global, files: &Files) -> Result<Vec<Place>, Failure> {
 
 /// Returns whether an endpoint is on loopback. Such traffic does not leave the machine, so it needs
 /// no TLS.
-fn is_here(endpoint: &Endpoint) -> bool {
+fn is_loopback(endpoint: &Endpoint) -> bool {
     let host = endpoint.uri().host().unwrap_or_default();
     let address = host.trim_matches(['[', ']']).parse::<IpAddr>();
     host == "localhost" || address.is_ok_and(|address| address.is_loopback())
 }
 
-fn endpoint(global: &Global, url: &str, files: Option<&Files>) -> Result<Endpoint, Failure> {
+fn endpoint(global: &Global, url: &str, files: Option<&TlsFiles>) -> Result<Endpoint, Failure> {
     let bad = |error: tonic::transport::Error| {
         Failure::usage(format!("endpoint \"{url}\" cannot be used: {error}"))
     };
     let endpoint = Endpoint::from_shared(url.to_owned())
         .map_err(bad)?
-        .connect_timeout(global.timeout.0.min(CONNECT_MAX))
+        .connect_timeout(global.timeout.0.min(CONNECT_TIMEOUT))
         .http2_keep_alive_interval(KEEPALIVE)
         .keep_alive_timeout(KEEPALIVE)
         .tcp_nodelay(true);
@@ -264,13 +266,13 @@ fn endpoint(global: &Global, url: &str, files: Option<&Files>) -> Result<Endpoin
 }
 
 /// The contents of the `--ca`, `--cert` and `--key` files, read once for all endpoints.
-struct Files {
+struct TlsFiles {
     ca: Option<Vec<u8>>,
     /// The client certificate and its key.
     identity: Option<(Vec<u8>, Vec<u8>)>,
 }
 
-impl Files {
+impl TlsFiles {
     fn read(global: &Global) -> Result<Self, Failure> {
         let ca = global.ca.as_deref().map(read).transpose()?;
         let identity = match (&global.cert, &global.key) {
@@ -292,8 +294,8 @@ impl Files {
     }
 
     /// Returns the CA and the client certificate for the TLS probe, or `None` if no CA is set.
-    fn shown(&self) -> Option<Shown> {
-        Some(Shown {
+    fn client_tls(&self) -> Option<ClientTls> {
+        Some(ClientTls {
             ca: self.ca.clone()?,
             identity: self.identity.clone(),
         })
@@ -337,7 +339,7 @@ mod tests {
     }
 
     fn urls(endpoint: &str) -> Vec<String> {
-        let places = places(&global(endpoint)).unwrap();
+        let places = endpoints(&global(endpoint)).unwrap();
         let urls = places.iter().map(|place| place.endpoint.uri().to_string());
         urls.collect()
     }
@@ -351,10 +353,14 @@ mod tests {
         let secure = urls("https://n1:7700,n2:7700");
         assert_eq!(secure, ["https://n1:7700/", "https://n2:7700/"]);
         for bad in ["", ",", "ftp://n1:7700", "n1 n2"] {
-            assert_eq!(places(&global(bad)).map(drop).unwrap_err().exit, 2, "{bad}");
+            assert_eq!(
+                endpoints(&global(bad)).map(drop).unwrap_err().exit,
+                2,
+                "{bad}"
+            );
         }
         let many = vec!["n:1"; ENDPOINTS_MAX + 1].join(",");
-        assert_eq!(places(&global(&many)).map(drop).unwrap_err().exit, 2);
+        assert_eq!(endpoints(&global(&many)).map(drop).unwrap_err().exit, 2);
     }
 
     #[test]
@@ -368,7 +374,7 @@ mod tests {
         ] {
             let mut global = global(endpoint);
             global.token_file = Some("/token".into());
-            let places = places(&global).map(drop);
+            let places = endpoints(&global).map(drop);
             assert_eq!(places.is_ok(), is_good, "{endpoint}");
             if let Err(failure) = places {
                 assert_eq!((failure.exit, failure.code.as_str()), (2, "PGC-C012"));
@@ -384,12 +390,12 @@ mod tests {
         fs::write(&authority, key.cert.pem()).unwrap();
         let mut global = global("n1:7700,n2:7700,n3:7700");
         global.ca = Some(authority.clone());
-        let files = Files::read(&global).unwrap();
+        let files = TlsFiles::read(&global).unwrap();
         fs::remove_file(&authority).unwrap();
-        let places = places_with(&global, &files).unwrap();
+        let places = endpoints_with(&global, &files).unwrap();
         assert_eq!(places.len(), 3);
-        assert!(places.iter().all(|place| place.shown.is_some()));
-        let failure = super::places(&global).map(drop).unwrap_err();
+        assert!(places.iter().all(|place| place.client_tls.is_some()));
+        let failure = super::endpoints(&global).map(drop).unwrap_err();
         assert!(failure.text.contains("cannot read"), "{failure:?}");
     }
 

@@ -90,13 +90,13 @@ async fn list(global: &Global, args: ListArgs) -> Result<(), Failure> {
     watch::show(global, args.watch, false, async || {
         let stream = args.stream.clone().unwrap_or_default();
         let request = ListConsumersRequest { stream };
-        let answer = client.clone().list_consumers(request).await?.into_inner();
-        output::tell_unreachable(
+        let response = client.clone().list_consumers(request).await?.into_inner();
+        output::report_unreachable(
             global,
-            &answer.unreachable,
+            &response.unreachable,
             "consumers on unreachable nodes are missing or out of date",
         );
-        let consumers = answer.consumers.into_iter();
+        let consumers = response.consumers.into_iter();
         Ok(consumers.map(ConsumerView::from).collect())
     })
     .await
@@ -120,8 +120,8 @@ async fn seek(global: &Global, args: SeekArgs) -> Result<(), Failure> {
         to: args.to.clone(),
         dry_run: args.dry_run || !args.yes,
     };
-    let answer = client.seek_consumer(request).await?.into_inner();
-    let (uri, before) = (&args.uri, answer.before.map(position_text));
+    let response = client.seek_consumer(request).await?.into_inner();
+    let (uri, before) = (&args.uri, response.before.map(position_text));
     let plan = match &before {
         Some(before) => format!("{uri} would move from {before} to {}", args.to),
         None => format!("{uri} does not exist and would be created at {}", args.to),
@@ -132,7 +132,9 @@ async fn seek(global: &Global, args: SeekArgs) -> Result<(), Failure> {
     if !args.yes {
         return Err(Failure::needs_yes(&plan));
     }
-    let after = answer.after.map_or_else(|| args.to.clone(), position_text);
+    let after = response
+        .after
+        .map_or_else(|| args.to.clone(), position_text);
     let done = match before {
         Some(before) => format!("{uri} moved from {before} to {after}\n"),
         None => format!("{uri} was created at {after}\n"),
@@ -146,18 +148,18 @@ async fn remove(global: &Global, args: RemoveArgs) -> Result<(), Failure> {
         uri: args.uri.clone(),
         dry_run: !args.yes,
     };
-    let answer = client.remove_consumer(request).await?.into_inner();
-    let floor = answer
+    let response = client.remove_consumer(request).await?.into_inner();
+    let low_watermark = response
         .floor
         .map_or_else(|| "nothing".to_owned(), position_text);
     if !args.yes {
         return Err(Failure::needs_yes(&format!(
-            "{} (acknowledged up to {floor}) would be removed",
+            "{} (acknowledged up to {low_watermark}) would be removed",
             args.uri
         )));
     }
     Ok(output::data(&format!(
-        "{} removed (was at {floor})\n",
+        "{} removed (was at {low_watermark})\n",
         args.uri
     ))?)
 }

@@ -114,8 +114,8 @@ async fn list(global: &Global, args: ListArgs) -> Result<(), Failure> {
             uri: String::new(),
             only_open: args.open,
         };
-        let answer = client.clone().list_dumps(request).await?;
-        let dumps = answer.into_inner().dumps.into_iter();
+        let response = client.clone().list_dumps(request).await?;
+        let dumps = response.into_inner().dumps.into_iter();
         let views = dumps.map(|dump| DumpView::from(dump).listed());
         Ok(views.collect())
     })
@@ -126,8 +126,8 @@ async fn show(global: &Global, args: ShowArgs) -> Result<(), Failure> {
     let client = connect::dumps(global).await?;
     watch::show(global, args.watch, true, async || {
         let id = args.id.clone();
-        let answer = client.clone().get_dump(GetDumpRequest { id }).await?;
-        Ok(vec![DumpView::from(answer.into_inner())])
+        let response = client.clone().get_dump(GetDumpRequest { id }).await?;
+        Ok(vec![DumpView::from(response.into_inner())])
     })
     .await
 }

@@ -1,7 +1,7 @@
 //! `pgcapture explain CODE`: prints the full description of an error code.
 
 use clap::{Args, ValueEnum};
-use pgcapture_engine::codes::{self, Explanation, node};
+use pgcapture_engine::codes::{self, ErrorCode, node};
 use serde::Serialize;
 
 use crate::{
@@ -52,8 +52,8 @@ impl View for CodeView {
     }
 }
 
-impl From<&'static Explanation> for CodeView {
-    fn from(known: &'static Explanation) -> Self {
+impl From<&'static ErrorCode> for CodeView {
+    fn from(known: &'static ErrorCode) -> Self {
         Self {
             code: known.code,
             title: known.title,

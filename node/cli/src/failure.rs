@@ -3,7 +3,7 @@
 use std::{fmt::Write as _, io, process::ExitCode};
 
 use pgcapture_config::tls;
-use pgcapture_engine::codes::{Explanation, config, dump, node};
+use pgcapture_engine::codes::{ErrorCode, config, dump, node};
 use tonic::{Code, Status};
 
 use crate::{
@@ -25,7 +25,7 @@ pub const EXIT_CODES: [(u8, &str); 9] = [
 ];
 
 /// The suggested next step after a timeout. The node is reachable and received the request.
-const LATE: &str = "the node may still complete the request, so check the result before you retry; use \
+const TIMEOUT_NEXT_STEP: &str = "the node may still complete the request, so check the result before you retry; use \
                     --timeout to wait longer";
 
 /// The error that a command exits with.
@@ -45,12 +45,12 @@ pub struct Failure {
 impl Failure {
     /// Creates a failure with a known error code and that code's next step.
     #[must_use]
-    pub fn new(exit: u8, explanation: &Explanation, text: impl Into<String>) -> Self {
+    pub fn new(exit: u8, error_code: &ErrorCode, text: impl Into<String>) -> Self {
         Self {
             exit,
-            code: explanation.code.to_owned(),
+            code: error_code.code.to_owned(),
             text: text.into(),
-            next: explanation.next.to_owned(),
+            next: error_code.next.to_owned(),
         }
     }
 
@@ -108,7 +108,7 @@ impl Failure {
                 out.push_str(&self.next);
                 out.push('\n');
             }
-            output::talk_after(&red, &out);
+            output::stderr_with_prefix(&red, &out);
         }
         ExitCode::from(self.exit)
     }
@@ -123,11 +123,13 @@ impl From<Status> for Failure {
         let is_answer = status
             .metadata()
             .contains_key(pgcapture_proto::status::CODE_KEY);
-        let distrust = (!is_answer).then(|| tls::distrust(&status)).flatten();
-        if let Some(said) = distrust {
-            return Self::new(5, &config::UNTRUSTED, said);
+        let distrust = (!is_answer)
+            .then(|| tls::certificate_rejection(&status))
+            .flatten();
+        if let Some(output) = distrust {
+            return Self::new(5, &config::UNTRUSTED, output);
         }
-        let (exit, explanation) = match status.code() {
+        let (exit, error_code) = match status.code() {
             Code::NotFound => (4, Some(&node::NOT_FOUND)),
             Code::Unauthenticated | Code::PermissionDenied => (5, Some(&node::DENIED)),
             Code::Unavailable | Code::DeadlineExceeded | Code::Cancelled => {
@@ -144,22 +146,22 @@ impl From<Status> for Failure {
             | Code::Internal
             | Code::DataLoss => (1, None),
         };
-        let told = |key: &str| {
+        let reported = |key: &str| {
             let value = status.metadata().get(key)?;
             Some(value.to_str().ok()?.to_owned())
         };
-        let code = told(pgcapture_proto::status::CODE_KEY);
+        let code = reported(pgcapture_proto::status::CODE_KEY);
         // A dump in the wrong state for the command is reported to users as a conflict.
         let is_conflict = code.as_deref() == Some(dump::WRONG_STATE.code);
         let exit = if is_conflict { 7 } else { exit };
         let known = code.as_deref().and_then(pgcapture_engine::codes::find);
-        let explanation = known.or(explanation);
-        let code = explanation.map_or("", |known| known.code);
+        let error_code = known.or(error_code);
+        let code = error_code.map_or("", |known| known.code);
         let is_late = matches!(status.code(), Code::DeadlineExceeded | Code::Cancelled);
         let next = if is_late && known.is_none() {
-            LATE
+            TIMEOUT_NEXT_STEP
         } else {
-            explanation.map_or("check the node's log output", |known| known.next)
+            error_code.map_or("check the node's log output", |known| known.next)
         };
         // pgcapture's own status messages have the form `CODE: what; next: step`.
         let message = status.message();
@@ -204,11 +206,14 @@ mod tests {
             Status::deadline_exceeded(""),
         ] {
             let failure = Failure::from(late);
-            assert_eq!((failure.exit, failure.next.as_str()), (6, LATE));
+            assert_eq!(
+                (failure.exit, failure.next.as_str()),
+                (6, TIMEOUT_NEXT_STEP)
+            );
         }
         let away = Failure::from(Status::unavailable("refused"));
         assert_eq!((away.exit, away.next.as_str()), (6, node::UNREACHABLE.next));
-        let own = pgcapture_proto::status::status(node::OWNER_AWAY.code, "n2", "wait");
+        let own = pgcapture_proto::status::status(node::OWNER_UNREACHABLE.code, "n2", "wait");
         assert_eq!(Failure::from(own).next, "wait");
     }
 

@@ -85,7 +85,7 @@ pub enum Format {
 impl Format {
     /// Returns whether the format is human-readable rather than machine-readable.
     #[must_use]
-    pub const fn is_for_people(self) -> bool {
+    pub const fn is_human_readable(self) -> bool {
         matches!(self, Self::Table | Self::Wide)
     }
 }

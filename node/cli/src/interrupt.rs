@@ -29,7 +29,7 @@ impl Interrupt {
     }
 
     /// Returns once a signal has arrived since the previous call. Cancellation-safe.
-    pub async fn heard(&mut self) {
+    pub async fn recv(&mut self) {
         tokio::select! {
             _ = self.interrupt.recv() => (),
             _ = self.terminate.recv() => (),
@@ -48,7 +48,7 @@ pub(super) async fn until_interrupted(
     let mut interrupt = Interrupt::listen()?;
     tokio::select! {
         done = work => done,
-        () = interrupt.heard() => Err(Failure::interrupted()),
+        () = interrupt.recv() => Err(Failure::interrupted()),
     }
 }
 
@@ -66,8 +66,8 @@ mod tests {
             kill_process(getpid(), signal).unwrap();
             // Once the other listener has the signal, it has arrived before `interrupt` starts
             // waiting.
-            other.heard().await;
-            interrupt.heard().await;
+            other.recv().await;
+            interrupt.recv().await;
         }
     }
 

@@ -38,7 +38,7 @@ pub mod replica;
 
 pub mod upgrade;
 
-pub mod ask;
+pub mod remote;
 
 pub mod configure;
 

@@ -7,7 +7,7 @@ use crate::{Failure, show::output};
 
 /// Flags that confirm an irreversible action.
 #[derive(Args, Clone, Copy, Debug)]
-pub(super) struct Consent {
+pub(super) struct ConfirmArgs {
     /// Confirm the action and carry it out.
     #[arg(long)]
     yes: bool,
@@ -22,7 +22,7 @@ pub(super) struct Consent {
 /// `source "shop"`.
 pub(super) async fn run(
     what: &str,
-    consent: Consent,
+    consent: ConfirmArgs,
     remove: impl AsyncFn(bool) -> Result<Vec<String>, Failure>,
 ) -> Result<(), Failure> {
     let plan = remove(true).await?;
@@ -30,7 +30,7 @@ pub(super) async fn run(
         let done = remove(false).await?;
         return Ok(output::data(&output::bullets(&done))?);
     }
-    output::talk("would:\n");
+    output::stderr("would:\n");
     output::data(&output::bullets(&plan))?;
     if consent.dry_run {
         return Ok(());

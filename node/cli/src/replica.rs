@@ -13,7 +13,7 @@ use pgcapture_proto::admin::v1::{
 
 use crate::{
     Failure, Global, connect,
-    removal::{self, Consent},
+    removal::{self, ConfirmArgs},
     show::{output, replica::ReplicaView},
     watch::{self, WatchArgs},
 };
@@ -80,7 +80,7 @@ pub struct RemoveArgs {
     /// Name of the replica.
     name: String,
     #[command(flatten)]
-    consent: Consent,
+    consent: ConfirmArgs,
 }
 
 /// Runs a `replica` subcommand.
@@ -118,8 +118,8 @@ async fn list(global: &Global, args: ListArgs) -> Result<(), Failure> {
     watch::show(global, args.watch, false, async || {
         let source = args.source.clone().unwrap_or_default();
         let request = ListReplicasRequest { source };
-        let answer = client.clone().list_replicas(request).await?;
-        let replicas = answer.into_inner().replicas.into_iter();
+        let response = client.clone().list_replicas(request).await?;
+        let replicas = response.into_inner().replicas.into_iter();
         Ok(replicas.map(ReplicaView::from).collect())
     })
     .await
@@ -130,8 +130,8 @@ async fn show(global: &Global, args: ShowArgs) -> Result<(), Failure> {
     watch::show(global, args.watch, true, async || {
         let name = args.name.clone();
         let request = GetReplicaRequest { name };
-        let answer = client.clone().get_replica(request).await?;
-        Ok(vec![ReplicaView::from(answer.into_inner())])
+        let response = client.clone().get_replica(request).await?;
+        Ok(vec![ReplicaView::from(response.into_inner())])
     })
     .await
 }
@@ -142,8 +142,8 @@ async fn remove(global: &Global, args: RemoveArgs) -> Result<(), Failure> {
     removal::run(&what, args.consent, async |dry_run| {
         let name = args.name.clone();
         let request = RemoveReplicaRequest { name, dry_run };
-        let answer = client.clone().remove_replica(request).await?;
-        Ok(answer.into_inner().actions)
+        let response = client.clone().remove_replica(request).await?;
+        Ok(response.into_inner().actions)
     })
     .await
 }

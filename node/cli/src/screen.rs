@@ -15,7 +15,7 @@ use crate::{
 };
 
 /// Interval between plain progress lines, long enough that they do not flood a log.
-const LINE_EVERY: Duration = Duration::from_secs(2);
+const LINE_INTERVAL: Duration = Duration::from_secs(2);
 
 const STEPS: u64 = 1_000;
 
@@ -33,17 +33,17 @@ pub(crate) trait Progress: Serialize {
 
 /// Writes progress to stderr. With `-o ndjson`, progress records are data and also go to stdout.
 #[derive(Debug)]
-pub(crate) struct Screen<'a> {
+pub(crate) struct ProgressDisplay<'a> {
     global: &'a Global,
     bar: Option<ProgressBar>,
     line_at: Option<Instant>,
     /// The blocking reason in the last line printed.
     waits_for: Option<String>,
-    is_headed: bool,
-    is_away: bool,
+    heading_printed: bool,
+    is_unreachable: bool,
 }
 
-impl<'a> Screen<'a> {
+impl<'a> ProgressDisplay<'a> {
     pub(crate) fn new(global: &'a Global) -> Self {
         let is_terminal = io::stderr().is_terminal() && !global.quiet;
         let bar = is_terminal.then(|| ProgressBar::new(STEPS));
@@ -60,15 +60,15 @@ impl<'a> Screen<'a> {
             bar,
             line_at: None,
             waits_for: None,
-            is_headed: false,
-            is_away: false,
+            heading_printed: false,
+            is_unreachable: false,
         }
     }
 
     pub(crate) fn show(&mut self, thing: &impl Progress) {
-        self.is_away = false;
-        if !self.is_headed {
-            self.is_headed = true;
+        self.is_unreachable = false;
+        if !self.heading_printed {
+            self.heading_printed = true;
             self.line(&thing.heading());
         }
         if self.global.output == Format::Ndjson {
@@ -81,7 +81,7 @@ impl<'a> Screen<'a> {
                 bar.set_message(plain(&thing.text()).into_owned());
             }
             None => {
-                let is_due = self.line_at.is_none_or(|at| at.elapsed() >= LINE_EVERY);
+                let is_due = self.line_at.is_none_or(|at| at.elapsed() >= LINE_INTERVAL);
                 // Print a changed blocking reason immediately: the next update may take a long
                 // time.
                 if is_due || self.waits_for.as_deref() != thing.waits_for() {
@@ -94,9 +94,9 @@ impl<'a> Screen<'a> {
     }
 
     /// Reports that the node is unreachable, once per outage.
-    pub(crate) fn away(&mut self, text: &str) {
-        if !self.is_away {
-            self.is_away = true;
+    pub(crate) fn report_unreachable(&mut self, text: &str) {
+        if !self.is_unreachable {
+            self.is_unreachable = true;
             self.line(&format!("  the node is unreachable ({text}); retrying"));
         }
     }
@@ -106,7 +106,7 @@ impl<'a> Screen<'a> {
         match &self.bar {
             _ if self.global.quiet => (),
             Some(bar) => bar.println(text.as_ref()),
-            None => output::talk(&format!("{text}\n")),
+            None => output::stderr(&format!("{text}\n")),
         }
     }
 

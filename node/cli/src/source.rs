@@ -13,7 +13,7 @@ use pgcapture_proto::admin::v1::{
 
 use crate::{
     Failure, Global, connect,
-    removal::{self, Consent},
+    removal::{self, ConfirmArgs},
     show::{output, source::SourceView},
     watch::{self, WatchArgs},
 };
@@ -76,7 +76,7 @@ pub struct RemoveArgs {
     /// Name of the source.
     name: String,
     #[command(flatten)]
-    consent: Consent,
+    consent: ConfirmArgs,
     /// Leave the slot and publication in PostgreSQL; the slot continues to retain WAL.
     #[arg(long)]
     keep_slot: bool,
@@ -112,8 +112,8 @@ pub async fn run(global: &Global, command: SourceCommand) -> Result<(), Failure>
 async fn list(global: &Global, args: WatchArgs) -> Result<(), Failure> {
     let client = connect::admin(global).await?;
     watch::show(global, args, false, async || {
-        let answer = client.clone().list_sources(ListSourcesRequest {}).await?;
-        let sources = answer.into_inner().sources.into_iter();
+        let response = client.clone().list_sources(ListSourcesRequest {}).await?;
+        let sources = response.into_inner().sources.into_iter();
         Ok(sources.map(SourceView::from).collect())
     })
     .await
@@ -123,8 +123,8 @@ async fn show(global: &Global, args: ShowArgs) -> Result<(), Failure> {
     let client = connect::admin(global).await?;
     watch::show(global, args.watch, true, async || {
         let name = args.name.clone();
-        let answer = client.clone().get_source(GetSourceRequest { name }).await?;
-        Ok(vec![SourceView::from(answer.into_inner())])
+        let response = client.clone().get_source(GetSourceRequest { name }).await?;
+        Ok(vec![SourceView::from(response.into_inner())])
     })
     .await
 }
@@ -138,8 +138,8 @@ async fn remove(global: &Global, args: RemoveArgs) -> Result<(), Failure> {
             dry_run,
             keep_slot: args.keep_slot,
         };
-        let answer = client.clone().remove_source(request).await?;
-        Ok(answer.into_inner().actions)
+        let response = client.clone().remove_source(request).await?;
+        Ok(response.into_inner().actions)
     })
     .await
 }

@@ -33,8 +33,8 @@ pub async fn run(global: &Global, command: StreamCommand) -> Result<(), Failure>
     match command {
         StreamCommand::Ls(args) => {
             watch::show(global, args, false, async || {
-                let answer = client.clone().list_streams(ListStreamsRequest {}).await?;
-                let streams = answer.into_inner().streams.into_iter();
+                let response = client.clone().list_streams(ListStreamsRequest {}).await?;
+                let streams = response.into_inner().streams.into_iter();
                 Ok(streams.map(StreamView::from).collect())
             })
             .await
@@ -42,8 +42,8 @@ pub async fn run(global: &Global, command: StreamCommand) -> Result<(), Failure>
         StreamCommand::Show(args) => {
             watch::show(global, args.watch, true, async || {
                 let name = args.stream.clone();
-                let answer = client.clone().get_stream(GetStreamRequest { name }).await?;
-                Ok(vec![StreamView::from(answer.into_inner())])
+                let response = client.clone().get_stream(GetStreamRequest { name }).await?;
+                Ok(vec![StreamView::from(response.into_inner())])
             })
             .await
         }

@@ -6,10 +6,10 @@
 //! current position on the node that responds.
 
 mod decode;
+mod display_value;
 mod guess;
 mod line;
 mod printer;
-mod shown;
 mod template;
 mod types;
 
@@ -27,7 +27,7 @@ use prost_types::{ListValue, Struct, Value, value::Kind};
 use tonic::{Code, Status};
 
 use self::{
-    line::{Lines, SHOWN_MAX},
+    line::{Lines, VALUE_CHARS_MAX},
     printer::Printer,
     template::Template,
 };
@@ -44,10 +44,10 @@ const BATCH_SIZE: f64 = 256.0;
 const ROUNDS_MAX: usize = 10;
 
 /// Back-off added for each consecutive endpoint that delivered nothing.
-const PAUSE_STEP: Duration = Duration::from_millis(100);
+const BACKOFF_STEP: Duration = Duration::from_millis(100);
 
 /// Maximum back-off. It is short because the command is interactive.
-const PAUSE_MAX: Duration = Duration::from_secs(1);
+const BACKOFF_MAX: Duration = Duration::from_secs(1);
 
 /// Arguments of `tail`.
 #[derive(Args, Debug)]
@@ -90,7 +90,7 @@ pub async fn run(global: &Global, args: TailArgs) -> Result<(), Failure> {
     let shown = async {
         tokio::select! {
             done = tail(global, &args) => done,
-            () = printer::reader_left() => Ok(()),
+            () = printer::stdout_closed() => Ok(()),
         }
     };
     interrupt::until_interrupted(shown).await
@@ -103,16 +103,16 @@ async fn tail(global: &Global, args: &TailArgs) -> Result<(), Failure> {
         (None, Format::Json | Format::Ndjson | Format::Yaml | Format::Env) => None,
     };
     let is_cut = !args.full && io::stdout().is_terminal();
-    let mut shown = Seen {
-        lines: Lines::new(template, is_cut.then_some(SHOWN_MAX)),
+    let mut shown = TailState {
+        lines: Lines::new(template, is_cut.then_some(VALUE_CHARS_MAX)),
         printer: Printer::start()?,
-        left: args.count.unwrap_or(u64::MAX),
+        remaining: args.count.unwrap_or(u64::MAX),
         last: None,
         failures: 0,
     };
-    let places = connect::places(global)?;
+    let places = connect::endpoints(global)?;
     let mut place = places.iter().cycle();
-    while shown.left > 0 {
+    while shown.remaining > 0 {
         let Some(node) = place.next() else {
             return Err(Failure::usage("no endpoint"));
         };
@@ -127,12 +127,12 @@ async fn tail(global: &Global, args: &TailArgs) -> Result<(), Failure> {
             return Err(failure);
         }
         if !global.quiet {
-            output::talk(&format!(
+            output::stderr(&format!(
                 "{}: {}; trying the next node\n",
                 node.name, failure.text
             ));
         }
-        let pause = PAUSE_STEP.saturating_mul(shown.failures).min(PAUSE_MAX);
+        let pause = BACKOFF_STEP.saturating_mul(shown.failures).min(BACKOFF_MAX);
         shown.failures += 1;
         tokio::time::sleep(pause).await;
     }
@@ -140,18 +140,18 @@ async fn tail(global: &Global, args: &TailArgs) -> Result<(), Failure> {
 }
 
 /// Output state, preserved across failovers between nodes.
-struct Seen {
+struct TailState {
     lines: Lines,
     printer: Printer,
     /// Number of changes still to print.
-    left: u64,
+    remaining: u64,
     /// The last checkpoint received. After a failover, output resumes after it.
     last: Option<(u64, u32)>,
     /// Number of consecutive nodes that delivered nothing.
     failures: u32,
 }
 
-impl Seen {
+impl TailState {
     /// Prints the messages that have not been printed yet.
     async fn show(&mut self, messages: Vec<CaptureMessage>) -> Result<(), Failure> {
         let mut out = String::new();
@@ -164,10 +164,10 @@ impl Seen {
             self.last = place.or(self.last);
             self.failures = 0;
             if let Some(warning) = missing_rows(&message) {
-                output::talk(&warning);
+                output::stderr(&warning);
             }
-            if self.left > 0 && self.lines.write(&mut out, &message) {
-                self.left -= 1;
+            if self.remaining > 0 && self.lines.write(&mut out, &message) {
+                self.remaining -= 1;
             }
         }
         Ok(self.printer.print(out).await?)
@@ -188,9 +188,9 @@ fn missing_rows(message: &CaptureMessage) -> Option<String> {
 /// Prints changes from one node until the count is reached or the stream ends.
 async fn follow(
     global: &Global,
-    node: &connect::Place,
+    node: &connect::NodeEndpoint,
     args: &TailArgs,
-    shown: &mut Seen,
+    shown: &mut TailState,
 ) -> Result<(), Failure> {
     let mut client = connect::gateway(global, node).await?;
     let init = CaptureRequest {
@@ -204,24 +204,24 @@ async fn follow(
         futures_util::stream::once(std::future::ready(init)),
         futures_util::stream::pending(),
     );
-    let opened = client.capture(requests).await.map_err(cut)?;
+    let opened = client.capture(requests).await.map_err(stream_failure)?;
     let mut messages = opened.into_inner();
-    while shown.left > 0 {
-        let Some(message) = messages.message().await.map_err(cut)? else {
-            return ended(args);
+    while shown.remaining > 0 {
+        let Some(message) = messages.message().await.map_err(stream_failure)? else {
+            return check_stream_end(args);
         };
         let messages = unpack(message);
         let types = &mut shown.lines.types;
         // Types belong to the stream, so ignore a `/consumer` suffix.
         let stream = args.stream.split('/').next().unwrap_or_default();
-        types.learn(global, stream, &messages).await;
+        types.fetch_missing(global, stream, &messages).await;
         shown.show(messages).await?;
     }
     Ok(())
 }
 
 /// Maps a broken connection to an unreachable node. A status that the node itself sent is kept.
-fn cut(status: Status) -> Failure {
+fn stream_failure(status: Status) -> Failure {
     let is_own = status.metadata().contains_key(CODE_KEY);
     let breaks = matches!(
         status.code(),
@@ -234,7 +234,7 @@ fn cut(status: Status) -> Failure {
 }
 
 /// Handles the end of the stream, which is an error unless an end position was requested.
-fn ended(args: &TailArgs) -> Result<(), Failure> {
+fn check_stream_end(args: &TailArgs) -> Result<(), Failure> {
     if args.exit_at_end || args.to.is_some() {
         return Ok(());
     }

@@ -1,19 +1,19 @@
 //! `pgcapture upgrade …`: move a source to another major version or another host, and back.
 
+mod selector;
 mod switchover;
-mod which;
 
 use clap::{Args, Subcommand};
 use pgcapture_engine::cluster::SwitchoverKind;
 use pgcapture_proto::admin::v1::{FinishUpgradeRequest, StartUpgradeRequest, UpgradeRequest};
 
 use self::{
+    selector::{UpgradeSelector, fetch_upgrade},
     switchover::SwitchoverArgs,
-    which::{Which, look},
 };
 use crate::{
     Failure, Global, address, connect,
-    removal::{self, Consent},
+    removal::{self, ConfirmArgs},
     replica::follow,
     show::{check::Checks, output, upgrade::UpgradeView},
     watch::{self, WatchArgs},
@@ -78,7 +78,7 @@ pub struct StartArgs {
 #[derive(Args, Debug)]
 pub struct StatusArgs {
     #[command(flatten)]
-    which: Which,
+    which: UpgradeSelector,
     #[command(flatten)]
     watch: WatchArgs,
 }
@@ -87,9 +87,9 @@ pub struct StatusArgs {
 #[derive(Args, Debug)]
 pub struct FinishArgs {
     #[command(flatten)]
-    which: Which,
+    which: UpgradeSelector,
     #[command(flatten)]
-    consent: Consent,
+    consent: ConfirmArgs,
 }
 
 /// Runs an `upgrade` subcommand.
@@ -118,9 +118,9 @@ async fn plan(global: &Global, args: PlanArgs, dry_run: bool) -> Result<UpgradeV
         dry_run,
     };
     let mut client = connect::upgrades(global).await?;
-    let answer = client.start_upgrade(request).await?.into_inner();
-    Checks::from(answer.checks).report(global, dry_run)?;
-    Ok(answer.upgrade.unwrap_or_default().into())
+    let response = client.start_upgrade(request).await?.into_inner();
+    Checks::from(response.checks).report(global, dry_run)?;
+    Ok(response.upgrade.unwrap_or_default().into())
 }
 
 async fn start(global: &Global, args: StartArgs) -> Result<(), Failure> {
@@ -130,14 +130,14 @@ async fn start(global: &Global, args: StartArgs) -> Result<(), Failure> {
         let give_up = format!("upgrade finish {source}");
         follow::until_following(global, &upgrade.replica.name, &give_up).await?;
         let url = String::new();
-        upgrade = look(global, &UpgradeRequest { source, url }).await?;
+        upgrade = fetch_upgrade(global, &UpgradeRequest { source, url }).await?;
     }
     Ok(output::one(global, &upgrade)?)
 }
 
 async fn status(global: &Global, args: StatusArgs) -> Result<(), Failure> {
     let which = args.which.request()?;
-    let fetch = async || Ok(vec![look(global, &which).await?]);
+    let fetch = async || Ok(vec![fetch_upgrade(global, &which).await?]);
     watch::show(global, args.watch, true, fetch).await
 }
 
@@ -148,8 +148,8 @@ async fn finish(global: &Global, args: FinishArgs) -> Result<(), Failure> {
     removal::run(&what, args.consent, async |dry_run| {
         let upgrade = Some(which.clone());
         let request = FinishUpgradeRequest { upgrade, dry_run };
-        let answer = client.clone().finish_upgrade(request).await?;
-        Ok(answer.into_inner().actions)
+        let response = client.clone().finish_upgrade(request).await?;
+        Ok(response.into_inner().actions)
     })
     .await
 }

@@ -10,7 +10,7 @@ use crate::{
     Failure, Global,
     interrupt::until_interrupted,
     show::{
-        awaited::{Awaited, Until},
+        awaited::{Until, WaitTarget},
         output::{self, View},
     },
 };
@@ -32,7 +32,7 @@ pub(super) const UNTIL_INTERVAL: Span = Span(std::time::Duration::from_millis(20
 
 /// Prints the result of `fetch` according to the flags. With `is_one`, prints the first item alone
 /// instead of a list.
-pub(super) async fn show<T: Awaited>(
+pub(super) async fn show<T: WaitTarget>(
     global: &Global,
     args: WatchArgs,
     is_one: bool,
@@ -41,7 +41,7 @@ pub(super) async fn show<T: Awaited>(
     until_interrupted(show_each(global, args, is_one, fetch)).await
 }
 
-async fn show_each<T: Awaited>(
+async fn show_each<T: WaitTarget>(
     global: &Global,
     args: WatchArgs,
     is_one: bool,
@@ -60,7 +60,7 @@ async fn show_each<T: Awaited>(
             return print(global, is_one, &items);
         };
         if args.watch.is_some() {
-            let is_screen = global.output.is_for_people() && std::io::stdout().is_terminal();
+            let is_screen = global.output.is_human_readable() && std::io::stdout().is_terminal();
             if is_screen {
                 output::raw("\u{1b}[H\u{1b}[2J")?;
             }

@@ -6,9 +6,9 @@
 
 pub mod store;
 
-mod knock;
+mod tcp_probe;
 
-pub mod vital;
+pub mod heartbeat_runtime;
 
 pub mod peers;
 
@@ -20,13 +20,13 @@ pub mod logs;
 
 pub mod peer_log;
 
-pub mod floors;
+pub mod low_watermarks;
 
 pub mod routes;
 
 pub mod resolver;
 
-pub mod homes;
+pub mod owners;
 
 pub mod peer_ranges;
 

@@ -28,25 +28,25 @@ use tokio::{sync::watch, time::Instant};
 
 pub use self::{
     confirmations::Confirmations,
-    reporter::{Reachable, Reporter, Standing},
+    reporter::{LeaseStatus, ReportSource, Reporter},
 };
 
 /// The latest heartbeats of all nodes, kept only while this node is the leader. Cheap to clone.
 #[derive(Clone)]
-pub struct Book {
+pub struct LivenessTable {
     began: Instant,
     open: Arc<Mutex<Option<Liveness>>>,
     changes: watch::Sender<u64>,
 }
 
-impl fmt::Debug for Book {
+impl fmt::Debug for LivenessTable {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         let is_open = self.lock().is_some();
         f.debug_struct("Book").field("is_open", &is_open).finish()
     }
 }
 
-impl Default for Book {
+impl Default for LivenessTable {
     fn default() -> Self {
         Self {
             began: Instant::now(),
@@ -56,40 +56,40 @@ impl Default for Book {
     }
 }
 
-impl Book {
+impl LivenessTable {
     /// Starts an empty table when this node becomes the leader.
     pub fn open(&self) {
         *self.lock() = Some(Liveness::new(self.now()));
-        self.has_changed();
+        self.notify();
     }
 
     /// Discards the table when this node is no longer the leader. Idempotent.
     pub fn close(&self) {
         if self.lock().take().is_some() {
-            self.has_changed();
+            self.notify();
         }
     }
 
     /// Records a heartbeat. Returns `false` if this node is not the leader.
-    pub fn heard(&self, node: &str, report: NodeReport) -> bool {
+    pub fn record(&self, node: &str, report: NodeReport) -> bool {
         let now = self.now();
         let mut open = self.lock();
         let Some(liveness) = open.as_mut() else {
             return false;
         };
-        if liveness.heard(node, report, now) {
+        if liveness.record_heartbeat(node, report, now) {
             drop(open);
-            self.has_changed();
+            self.notify();
         }
         true
     }
 
     /// Marks a node's process as proven to be down.
-    pub fn gone(&self, node: &str) {
+    pub fn mark_down(&self, node: &str) {
         if let Some(liveness) = self.lock().as_mut() {
-            liveness.gone(node);
+            liveness.mark_gone(node);
         }
-        self.has_changed();
+        self.notify();
     }
 
     /// Calls `read` with the table and the current time on the table's clock. Returns `None` if
@@ -103,7 +103,7 @@ impl Book {
     /// `false` if this node is not the leader.
     #[must_use]
     pub fn is_stranded(&self, state: &State, node: &str) -> bool {
-        self.read(|liveness, now| liveness.is_stranded(state, node, now))
+        self.read(|liveness, now| liveness.has_no_successor(state, node, now))
             .unwrap_or(false)
     }
 
@@ -115,7 +115,7 @@ impl Book {
 
     /// Converts a time on the table's clock to an `Instant`.
     #[must_use]
-    pub fn moment(&self, at: Duration) -> Instant {
+    pub fn instant_at(&self, at: Duration) -> Instant {
         self.began + at
     }
 
@@ -123,7 +123,7 @@ impl Book {
         self.began.elapsed()
     }
 
-    fn has_changed(&self) {
+    fn notify(&self) {
         self.changes.send_modify(|number| *number += 1);
     }
 

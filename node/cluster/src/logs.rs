@@ -20,19 +20,19 @@ use pgcapture_actors::log::{
     ChangeLog, LogError,
     embedded::{Consumers, EmbeddedLog, EmbeddedLogOptions, UnknownConsumers},
     pulsar::{
-        self, PulsarError, PulsarLog, PulsarLogOptions, StateTopicGate, TokenCache, TopicLook,
+        self, PulsarError, PulsarLog, PulsarLogOptions, StateTopicGate, TokenCache, TopicInfo,
     },
 };
 use pgcapture_config::config::{Config, PulsarAccess};
 use pgcapture_engine::{
     checkpoint::{Checkpoint, Epoch},
     cluster::{Cursor, State},
-    log::backend::{LogPlace, PulsarTopic},
+    log::backend::{LogBackend, PulsarTopic},
     lsn::Lsn,
 };
 use tokio::sync::watch;
 
-pub use self::open::Open;
+pub use self::open::OpenedLog;
 use self::open::{ClusterProtocol, Login};
 
 /// The subdirectory of the data directory that holds local metadata (notes) about Pulsar topics.
@@ -46,9 +46,9 @@ pub struct Logs {
     pulsar: PulsarAccess,
     pulsar_tokens: Arc<TokenCache>,
     /// This lock is never held while waiting for a disk or a broker.
-    open: Mutex<BTreeMap<String, Open>>,
+    open: Mutex<BTreeMap<String, OpenedLog>>,
     /// The locks of the change logs that have an operation in progress.
-    slots: Mutex<BTreeMap<String, Arc<Slot>>>,
+    locks: Mutex<BTreeMap<String, Arc<LogLocks>>>,
     changes: watch::Sender<u64>,
     consumers: OnceLock<Arc<dyn Consumers>>,
     state_topic: OnceLock<Arc<dyn StateTopicGate>>,
@@ -57,12 +57,12 @@ pub struct Logs {
 
 /// The locks that serialize operations on one change log.
 #[derive(Debug, Default)]
-struct Slot {
+struct LogLocks {
     /// Held while the change log is being opened.
     opening: Mutex<()>,
     /// Held from inspecting a change log until acting on the result. Otherwise a change log opened
     /// in between could be removed in place of the inspected one.
-    judging: tokio::sync::Mutex<()>,
+    lifecycle: tokio::sync::Mutex<()>,
 }
 
 impl Logs {
@@ -83,7 +83,7 @@ impl Logs {
             pulsar: config.pulsar.clone(),
             pulsar_tokens: Arc::default(),
             open: Mutex::default(),
-            slots: Mutex::default(),
+            locks: Mutex::default(),
             changes: watch::Sender::default(),
             consumers: OnceLock::new(),
             state_topic: OnceLock::new(),
@@ -101,7 +101,7 @@ impl Logs {
 
     /// Sets the provider of consumer progress for change logs that are opened later. Only the first
     /// call has an effect.
-    pub fn ask_of_consumers(&self, consumers: Arc<dyn Consumers>) {
+    pub fn set_consumers(&self, consumers: Arc<dyn Consumers>) {
         self.consumers.get_or_init(|| consumers);
     }
 
@@ -118,14 +118,14 @@ impl Logs {
         self.changes.subscribe()
     }
 
-    fn tell(&self) {
+    fn notify(&self) {
         self.changes.send_modify(|number| *number += 1);
     }
 
     /// Opens a source's embedded change log, or returns the change log that is already open. A
     /// failed change log is reopened, which validates its contents. Blocks for a few milliseconds.
     pub fn open(&self, source: &str) -> Result<Arc<dyn ChangeLog>, LogError> {
-        let slot = self.slot(source);
+        let slot = self.locks_for(source);
         let _opening = lock(&slot.opening);
         let open = self.lock().get(source).cloned();
         if let Some(open) = open.filter(|open| !open.has_failed()) {
@@ -133,7 +133,7 @@ impl Logs {
         }
         let directory = self.directory.join(source);
         let log = EmbeddedLog::open(directory, self.embedded_options(source))?;
-        self.insert(source, Open::Embedded(Arc::clone(&log)));
+        self.insert(source, OpenedLog::Embedded(Arc::clone(&log)));
         Ok(log)
     }
 
@@ -148,9 +148,9 @@ impl Logs {
         options
     }
 
-    fn insert(&self, source: &str, open: Open) {
+    fn insert(&self, source: &str, open: OpenedLog) {
         self.lock().insert(source.to_owned(), open);
-        self.tell();
+        self.notify();
     }
 
     /// Opens a source's change log in a Pulsar topic, unless it is already open. `owner` is the
@@ -158,18 +158,18 @@ impl Logs {
     pub async fn open_topic(
         &self,
         source: &str,
-        place: &LogPlace,
+        place: &LogBackend,
         owner: &str,
     ) -> Result<(), LogError> {
         if place.topic().is_none() {
             return Ok(());
         }
-        let slot = self.slot(source);
-        let _judging = slot.judging.lock().await;
+        let slot = self.locks_for(source);
+        let _judging = slot.lifecycle.lock().await;
         if self.is_usable(source) && self.is_at(source, place) {
             return Ok(());
         }
-        let log = self.open_beside(source, place, owner).await?;
+        let log = self.open_unregistered(source, place, owner).await?;
         self.close_one(source).await;
         self.insert(source, log);
         Ok(())
@@ -177,18 +177,18 @@ impl Logs {
 
     /// Opens a source's change log on a backend that the source does not use yet. The change log is
     /// not registered, so it is private to the caller, who must close it.
-    pub async fn open_beside(
+    pub async fn open_unregistered(
         &self,
         source: &str,
-        place: &LogPlace,
+        place: &LogBackend,
         owner: &str,
-    ) -> Result<Open, LogError> {
+    ) -> Result<OpenedLog, LogError> {
         let topic = match place {
-            LogPlace::Pulsar(topic) | LogPlace::Followed(topic) => topic,
-            LogPlace::Embedded => {
-                let slot = self.slot(source);
-                let _judging = slot.judging.lock().await;
-                return self.open_files(source).await.map(Open::Embedded);
+            LogBackend::Pulsar(topic) | LogBackend::Followed(topic) => topic,
+            LogBackend::Embedded => {
+                let slot = self.locks_for(source);
+                let _judging = slot.lifecycle.lock().await;
+                return self.open_files(source).await.map(OpenedLog::Embedded);
             }
         };
         let options = PulsarLogOptions {
@@ -197,7 +197,7 @@ impl Logs {
             notes_directory: self.notes_directory.clone(),
             ..self.topic_options(topic, owner)
         };
-        PulsarLog::open(options).await.map(Open::Pulsar)
+        PulsarLog::open(options).await.map(OpenedLog::Pulsar)
     }
 
     async fn open_files(&self, source: &str) -> Result<Arc<EmbeddedLog>, LogError> {
@@ -208,7 +208,7 @@ impl Logs {
 
     /// Returns a source's open change log, with its backend.
     #[must_use]
-    pub fn opened(&self, source: &str) -> Option<Open> {
+    pub fn opened(&self, source: &str) -> Option<OpenedLog> {
         self.lock().get(source).cloned()
     }
 
@@ -235,12 +235,12 @@ impl Logs {
     }
 
     /// Checks whether a topic can serve as a source's change log, without changing the topic.
-    pub async fn look_at_topic(
+    pub async fn probe_topic(
         &self,
         topic: &PulsarTopic,
         owner: &str,
-    ) -> Result<TopicLook, PulsarError> {
-        pulsar::look(&self.topic_options(topic, owner)).await
+    ) -> Result<TopicInfo, PulsarError> {
+        pulsar::inspect(&self.topic_options(topic, owner)).await
     }
 
     /// Checks whether a topic would currently accept this cluster's producer.
@@ -256,9 +256,9 @@ impl Logs {
         consumer: &str,
     ) -> Result<Option<Cursor>, LogError> {
         let options = self.topic_options(topic, "");
-        let taken_over = pulsar::taken_over(&options, consumer).await?;
+        let taken_over = pulsar::inherited_cursor(&options, consumer).await?;
         if let Some(cursor) = &taken_over {
-            let floor = cursor.floor;
+            let floor = cursor.low_watermark;
             tracing::info!(%topic, consumer, %floor, "resuming from an existing subscription on the topic");
         }
         Ok(taken_over)
@@ -281,9 +281,9 @@ impl Logs {
         source: &str,
         is_former: impl Fn(Epoch) -> bool,
     ) -> Result<(), LogError> {
-        let slot = self.slot(source);
-        let _judging = slot.judging.lock().await;
-        if !self.is_at(source, &LogPlace::Embedded) {
+        let slot = self.locks_for(source);
+        let _judging = slot.lifecycle.lock().await;
+        if !self.is_at(source, &LogBackend::Embedded) {
             self.close_one(source).await;
         }
         let epoch = self.epoch_of(source).await?;
@@ -299,15 +299,15 @@ impl Logs {
     /// obsolete. Returns whether it was removed.
     ///
     /// An unreadable change log counts as epoch 0. A change log that was closed before the call is
-    /// closed afterwards. A change log in a topic is never removed; see [`Self::let_go_topics`].
+    /// closed afterwards. A change log in a topic is never removed; see [`Self::release_topics`].
     pub async fn remove_former(
         self: &Arc<Self>,
         source: &str,
         is_former: impl Fn(Epoch) -> bool,
     ) -> Result<bool, LogError> {
-        let slot = self.slot(source);
-        let _judging = slot.judging.lock().await;
-        let is_topic = |open: &Open| open.topic().is_some();
+        let slot = self.locks_for(source);
+        let _judging = slot.lifecycle.lock().await;
+        let is_topic = |open: &OpenedLog| open.topic().is_some();
         if self.lock().get(source).is_some_and(is_topic) {
             return Ok(false);
         }
@@ -334,7 +334,7 @@ impl Logs {
     ///
     /// Returns [`LogError::Removed`] if this node has no copy, or only one from an earlier source
     /// of the same name. Otherwise fails like [`EmbeddedLog::open`].
-    pub async fn held(
+    pub async fn local_copy(
         self: &Arc<Self>,
         source: &str,
         state: &watch::Receiver<Arc<State>>,
@@ -343,8 +343,8 @@ impl Logs {
             asked: "the log".to_owned(),
             earliest: Checkpoint::new(Lsn(u64::MAX), u32::MAX),
         };
-        let slot = self.slot(source);
-        let _judging = slot.judging.lock().await;
+        let slot = self.locks_for(source);
+        let _judging = slot.lifecycle.lock().await;
         if self.get(source).is_none() && !self.directory.join(source).exists() {
             return Err(nothing());
         }
@@ -384,7 +384,7 @@ impl Logs {
 
     /// Releases the topics of removed sources and closes their change logs. Returns whether all of
     /// them were released.
-    pub async fn let_go_topics(&self, is_known: impl Fn(&str) -> bool) -> bool {
+    pub async fn release_topics(&self, is_known: impl Fn(&str) -> bool) -> bool {
         let mut is_done = true;
         let mut gone = Vec::new();
         for (name, open) in &*self.lock() {
@@ -400,9 +400,9 @@ impl Logs {
             }
         }
         for (source, log) in gone {
-            let slot = self.slot(&source);
-            let _judging = slot.judging.lock().await;
-            match log.let_go().await {
+            let slot = self.locks_for(&source);
+            let _judging = slot.lifecycle.lock().await;
+            match log.release_topic().await {
                 Ok(()) => {
                     tracing::info!(source, "released the topic of a removed source");
                     self.close_one(&source).await;
@@ -423,9 +423,9 @@ impl Logs {
         let open: Vec<String> = self.lock().keys().cloned().collect();
         let mut is_done = true;
         for source in open.iter().filter(|source| unwanted(source)) {
-            let slot = self.slot(source);
-            let _judging = slot.judging.lock().await;
-            let is_unused = self.lock().get(source).is_none_or(Open::is_unused);
+            let slot = self.locks_for(source);
+            let _judging = slot.lifecycle.lock().await;
+            let is_unused = self.lock().get(source).is_none_or(OpenedLog::is_unused);
             // Check `unwanted` again, because the answer may have changed while waiting for the
             // lock.
             if is_unused && unwanted(source) {
@@ -439,7 +439,7 @@ impl Logs {
     async fn close_one(&self, source: &str) {
         let log = self.lock().remove(source);
         if let Some(log) = log {
-            self.tell();
+            self.notify();
             log.close().await;
         }
     }
@@ -477,29 +477,29 @@ impl Logs {
     /// Returns `false` if a source's change log is open on a backend other than `place`, because
     /// the change log or its brokers have moved.
     #[must_use]
-    pub fn is_at(&self, source: &str, place: &LogPlace) -> bool {
+    pub fn is_at(&self, source: &str, place: &LogBackend) -> bool {
         self.lock().get(source).is_none_or(|open| open.is_at(place))
     }
 
     /// Returns a source's change log only if it is open on the backend `place`. After a move, the
     /// old backend receives no more changes.
     #[must_use]
-    pub fn get_at(&self, source: &str, place: &LogPlace) -> Option<Arc<dyn ChangeLog>> {
+    pub fn get_at(&self, source: &str, place: &LogBackend) -> Option<Arc<dyn ChangeLog>> {
         let open = self.opened(source).filter(|open| open.is_at(place));
-        open.as_ref().map(Open::log)
+        open.as_ref().map(OpenedLog::log)
     }
 
     /// Returns the reason (`PGC-L01: …`) if a source's change log currently blocks writes without
     /// having failed.
     #[must_use]
     pub fn blocked(&self, source: &str) -> Option<String> {
-        self.lock().get(source).and_then(Open::blocked)
+        self.lock().get(source).and_then(OpenedLog::blocked)
     }
 
     /// Returns the Pulsar log of a source if it is open on this node.
     #[must_use]
     pub fn topic_log(&self, source: &str) -> Option<Arc<PulsarLog>> {
-        self.lock().get(source).and_then(Open::topic).cloned()
+        self.lock().get(source).and_then(OpenedLog::topic).cloned()
     }
 
     /// Returns whether any change log on this node's disk currently blocks writes. They all share
@@ -507,20 +507,22 @@ impl Logs {
     #[must_use]
     pub fn is_any_blocked(&self) -> bool {
         let open = self.lock();
-        let mut here = open.values().filter(|open| open.is_here());
+        let mut here = open.values().filter(|open| open.is_embedded());
         here.any(|open| open.blocked().is_some())
     }
 
     /// Returns whether the disk of a source's change log is low on space.
     #[must_use]
-    pub fn is_short(&self, source: &str) -> bool {
-        self.lock().get(source).is_some_and(Open::is_short)
+    pub fn is_low_on_space(&self, source: &str) -> bool {
+        self.lock()
+            .get(source)
+            .is_some_and(OpenedLog::is_low_on_space)
     }
 
     /// Returns a source's change log if it is open.
     #[must_use]
     pub fn get(&self, source: &str) -> Option<Arc<dyn ChangeLog>> {
-        self.lock().get(source).map(Open::log)
+        self.lock().get(source).map(OpenedLog::log)
     }
 
     /// Closes all change logs. On return, every accepted batch is durable.
@@ -529,13 +531,13 @@ impl Logs {
         join_all(logs.values().map(|log| log.close())).await;
     }
 
-    fn lock(&self) -> MutexGuard<'_, BTreeMap<String, Open>> {
+    fn lock(&self) -> MutexGuard<'_, BTreeMap<String, OpenedLog>> {
         lock(&self.open)
     }
 
     /// Returns a change log's locks, and discards the locks that are no longer in use.
-    fn slot(&self, source: &str) -> Arc<Slot> {
-        let mut slots = lock(&self.slots);
+    fn locks_for(&self, source: &str) -> Arc<LogLocks> {
+        let mut slots = lock(&self.locks);
         slots.retain(|_, slot| Arc::strong_count(slot) > 1);
         Arc::clone(slots.entry(source.to_owned()).or_default())
     }
@@ -576,7 +578,7 @@ mod tests {
             pulsar: PulsarAccess::default(),
             pulsar_tokens: Arc::default(),
             open: Mutex::default(),
-            slots: Mutex::default(),
+            locks: Mutex::default(),
             changes: watch::Sender::default(),
             consumers: OnceLock::new(),
             state_topic: OnceLock::new(),
@@ -634,9 +636,9 @@ mod tests {
         let folder = tempfile::tempdir().unwrap();
         let logs = logs(folder.path(), EmbeddedLogOptions::default());
         // Hold the lock, as an open on an unresponsive disk would.
-        let slot = logs.slot("slow");
+        let slot = logs.locks_for("slow");
         let (held, is_held) = tokio::sync::oneshot::channel();
-        let (answer, answered) = std::sync::mpsc::channel();
+        let (response, answered) = std::sync::mpsc::channel();
         let disk = tokio::task::spawn_blocking(move || {
             let _opening = lock(&slot.opening);
             held.send(()).unwrap();
@@ -649,12 +651,12 @@ mod tests {
         assert!(logs.is_usable("shop"));
         assert!(logs.get("slow").is_none());
         assert!(!logs.remove_former("none", |_| true).await.unwrap());
-        answer.send(()).unwrap();
+        response.send(()).unwrap();
         disk.await.unwrap();
         slow.await.unwrap().unwrap();
         assert!(logs.is_usable("slow"));
-        drop(logs.slot("shop"));
-        assert!(lock(&logs.slots).len() <= 1, "nobody works on the others");
+        drop(logs.locks_for("shop"));
+        assert!(lock(&logs.locks).len() <= 1, "nobody works on the others");
     }
 
     #[tokio::test]

@@ -43,7 +43,7 @@ pub struct RemoteLog {
     tail: watch::Receiver<Tail>,
     health: watch::Receiver<LogHealth>,
     extent: Arc<Mutex<LogExtent>>,
-    asked: watch::Sender<Lsn>,
+    requested_progress: watch::Sender<Lsn>,
     ended: watch::Receiver<Option<String>>,
     _task: Task<()>,
 }
@@ -53,7 +53,7 @@ impl RemoteLog {
     ///
     /// # Errors
     ///
-    /// Returns [`LogError::Away`] if the node is unreachable or does not run the source in that
+    /// Returns [`LogError::Unreachable`] if the node is unreachable or does not run the source in that
     /// epoch. Otherwise returns the error that the node reports for the change log.
     pub async fn connect(
         channel: PeerChannel,
@@ -70,28 +70,30 @@ impl RemoteLog {
             log: Some(peer.name.clone()),
         };
         let opened = async {
-            let answer = peer.client.clone().watch_log(request).await;
-            let mut news = answer.map_err(|status| peer.away(&status))?.into_inner();
-            let first = peer.next_news(&mut news).await?;
+            let response = peer.client.clone().watch_log(request).await;
+            let mut news = response
+                .map_err(|status| peer.rpc_error(&status))?
+                .into_inner();
+            let first = peer.next_update(&mut news).await?;
             Ok::<_, LogError>((news, first))
         };
-        let (news, (extent, health)) = peer.in_time(opened).await?;
+        let (news, (extent, health)) = peer.with_timeout(opened).await?;
         let (tail_sender, tail) = watch::channel(extent.tail);
         let (health_sender, health) = watch::channel(health);
         let (ended_sender, ended) = watch::channel(None);
         let extent = Arc::new(Mutex::new(extent));
-        let asked = watch::Sender::default();
-        let shown = Shown {
+        let requested_progress = watch::Sender::default();
+        let shown = Published {
             tail: tail_sender,
             health: health_sender,
             extent: Arc::clone(&extent),
         };
         let (listening, asking) = (peer.clone(), peer.clone());
-        let progress = asked.subscribe();
+        let progress = requested_progress.subscribe();
         let task = spawn(TaskKind::PeerReader, node, async move {
             let error = tokio::select! {
                 error = listening.listen(news, shown) => error,
-                error = asking.ask(progress) => error,
+                error = asking.forward_progress_requests(progress) => error,
             };
             ended_sender.send_replace(Some(error.to_string()));
         });
@@ -100,7 +102,7 @@ impl RemoteLog {
             tail,
             health,
             extent,
-            asked,
+            requested_progress,
             ended,
             _task: task,
         }))
@@ -117,7 +119,7 @@ impl RemoteLog {
 }
 
 /// The state that the background task publishes.
-struct Shown {
+struct Published {
     tail: watch::Sender<Tail>,
     health: watch::Sender<LogHealth>,
     extent: Arc<Mutex<LogExtent>>,
@@ -125,29 +127,33 @@ struct Shown {
 
 /// The RPCs of a [`RemoteLog`]'s background task.
 impl Peer {
-    async fn next_news(
+    async fn next_update(
         &self,
         news: &mut Streaming<LogNews>,
     ) -> Result<(LogExtent, LogHealth), LogError> {
-        let message = news.message().await.map_err(|status| self.away(&status))?;
-        let message = message.ok_or_else(|| self.silent("the node closed the stream"))?;
+        let message = news
+            .message()
+            .await
+            .map_err(|status| self.rpc_error(&status))?;
+        let message = message.ok_or_else(|| self.unavailable("the node closed the stream"))?;
         match message.kind {
-            Some(log_news::Kind::Refusal(refusal)) => Err(wire::to_error(&self.node, refusal)),
+            Some(log_news::Kind::Refusal(rejection)) => Err(wire::to_error(&self.node, rejection)),
             Some(log_news::Kind::State(state)) => {
                 self.check(message.log.as_ref())?;
                 Ok(wire::to_state(&state))
             }
             None => {
-                Err(self.silent("the node sent a response that this version does not recognize"))
+                Err(self
+                    .unavailable("the node sent a response that this version does not recognize"))
             }
         }
     }
 
     /// Publishes the node's updates until the stream fails, and returns the error.
-    async fn listen(self, mut news: Streaming<LogNews>, shown: Shown) -> LogError {
+    async fn listen(self, mut news: Streaming<LogNews>, shown: Published) -> LogError {
         loop {
-            let (extent, health) = match self.next_news(&mut news).await {
-                Ok(told) => told,
+            let (extent, health) = match self.next_update(&mut news).await {
+                Ok(reported) => reported,
                 Err(error) => return error,
             };
             *lock(&shown.extent) = extent;
@@ -165,17 +171,17 @@ impl Peer {
     }
 
     /// Forwards the readers' progress requests. Returns only when a request fails.
-    async fn ask(mut self, mut asked: watch::Receiver<Lsn>) -> LogError {
+    async fn forward_progress_requests(mut self, mut asked: watch::Receiver<Lsn>) -> LogError {
         while asked.changed().await.is_ok() {
             let request = AskProgressRequest {
                 log: Some(self.name.clone()),
                 lsn: asked.borrow_and_update().0,
             };
-            let answer = self.client.ask_progress(request).await;
-            match answer.map(|answer| answer.into_inner().refusal) {
+            let response = self.client.ask_progress(request).await;
+            match response.map(|response| response.into_inner().refusal) {
                 Ok(None) => {}
-                Ok(Some(refusal)) => return wire::to_error(&self.node, refusal),
-                Err(status) => return self.away(&status),
+                Ok(Some(rejection)) => return wire::to_error(&self.node, rejection),
+                Err(status) => return self.rpc_error(&status),
             }
         }
         // The `RemoteLog` was dropped, which also aborts this task.
@@ -200,7 +206,7 @@ impl ChangeLog for RemoteLog {
 
     async fn open_reader(&self, start: Start) -> Result<Box<dyn LogReader>, LogError> {
         let opened = RemoteReader::open(self.peer.clone(), start);
-        Ok(Box::new(self.peer.in_time(opened).await?))
+        Ok(Box::new(self.peer.with_timeout(opened).await?))
     }
 
     fn tail(&self) -> watch::Receiver<Tail> {
@@ -215,8 +221,8 @@ impl ChangeLog for RemoteLog {
         *lock(&self.extent)
     }
 
-    fn ask_progress(&self, at: Lsn) {
-        self.asked.send_if_modified(|furthest| {
+    fn request_progress(&self, at: Lsn) {
+        self.requested_progress.send_if_modified(|furthest| {
             let is_further = *furthest < at;
             *furthest = at.max(*furthest);
             is_further

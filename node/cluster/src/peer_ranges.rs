@@ -10,7 +10,7 @@
 
 pub mod frames;
 
-mod leadership;
+mod context;
 
 mod link;
 
@@ -29,15 +29,17 @@ use std::{
 use async_trait::async_trait;
 use pgcapture_actors::{
     cursors::SubscriptionId,
-    dump::{Delivered, DumpError, GivenUp, OpenedRange, RangeSource, RangeTicket, ReadOrder},
+    dump::{
+        Delivered, DumpError, GiveUpReason, OpenedRange, RangeSource, RangeTicket, ReadRequest,
+    },
     supervise::{Task, TaskKind, spawn},
 };
 use pgcapture_engine::lsn::Lsn;
 use tokio::sync::{oneshot, watch};
 use tokio_util::task::TaskTracker;
 
-use self::link::{Follower, Link, follow, hear_of_dumps};
-pub use self::{frames::OPEN_PATH, leadership::Leadership};
+use self::link::{LeaderTracker, Link, follow, watch_dumps};
+pub use self::{context::RangesContext, frames::OPEN_PATH};
 
 /// A `RangeSource` backed by the leader's dump controller.
 #[derive(Debug)]
@@ -48,8 +50,8 @@ pub struct PeerRanges {
 
 #[derive(Debug)]
 struct Inner {
-    follower: Arc<Follower>,
-    taken: Mutex<HashMap<u64, Taken>>,
+    tracker: Arc<LeaderTracker>,
+    taken: Mutex<HashMap<u64, HeldTicket>>,
     number: AtomicU64,
     /// Calls that must run to completion even if the caller is cancelled.
     calls: TaskTracker,
@@ -57,7 +59,7 @@ struct Inner {
 
 /// A ticket with the controller's original number, and the membership that pulled it.
 #[derive(Clone, Debug)]
-struct Taken {
+struct HeldTicket {
     link: Link,
     ticket: RangeTicket,
 }
@@ -65,17 +67,17 @@ struct Taken {
 impl PeerRanges {
     /// Starts the tasks that track the leader.
     #[must_use]
-    pub fn start(leadership: Leadership) -> Self {
+    pub fn start(leadership: RangesContext) -> Self {
         let node = leadership.node.clone();
-        let follower = Arc::new(Follower::new(leadership));
-        let following = follow(Arc::clone(&follower));
+        let tracker = Arc::new(LeaderTracker::new(leadership));
+        let following = follow(Arc::clone(&tracker));
         let mut tasks = vec![spawn(TaskKind::PeerRanges, &node, following)];
-        if let Some(state) = follower.leadership.state.clone() {
-            let hearing = hear_of_dumps(Arc::clone(&follower), state);
+        if let Some(state) = tracker.context.state.clone() {
+            let hearing = watch_dumps(Arc::clone(&tracker), state);
             tasks.push(spawn(TaskKind::PeerRanges, "dumps", hearing));
         }
         let inner = Arc::new(Inner {
-            follower,
+            tracker,
             taken: Mutex::default(),
             number: AtomicU64::new(0),
             calls: TaskTracker::new(),
@@ -89,28 +91,28 @@ impl PeerRanges {
 
 impl Inner {
     /// Ignores lock poisoning, because a panic leaves the map consistent.
-    fn taken(&self) -> MutexGuard<'_, HashMap<u64, Taken>> {
+    fn taken(&self) -> MutexGuard<'_, HashMap<u64, HeldTicket>> {
         self.taken.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
-    fn find(&self, ticket: &RangeTicket) -> Result<Taken, DumpError> {
+    fn find(&self, ticket: &RangeTicket) -> Result<HeldTicket, DumpError> {
         let found = self.taken().get(&ticket.number).cloned();
-        found.ok_or_else(|| wire::away("the range has already ended"))
+        found.ok_or_else(|| wire::unavailable("the range has already ended"))
     }
 
-    fn is_asking(&self, id: &SubscriptionId) -> bool {
-        self.follower.leadership.state.as_ref().is_none_or(|state| {
+    fn should_pull(&self, id: &SubscriptionId) -> bool {
+        self.tracker.context.state.as_ref().is_none_or(|state| {
             let state = state.borrow();
             let mut dumps = state.dumps.values();
             dumps.any(|dump| {
-                !dump.is_over() && dump.stream == id.stream && dump.consumer == id.consumer
+                !dump.has_ended() && dump.stream == id.stream && dump.consumer == id.consumer
             })
         })
     }
 
     /// Pulls a range and gives its ticket a local number.
     async fn pull(&self, id: &SubscriptionId) -> Result<Option<RangeTicket>, DumpError> {
-        let Some(link) = self.follower.link.borrow().clone() else {
+        let Some(link) = self.tracker.link.borrow().clone() else {
             return Ok(None);
         };
         let Some(ticket) = link.pull(id).await? else {
@@ -121,7 +123,7 @@ impl Inner {
             number,
             ..ticket.clone()
         };
-        self.taken().insert(number, Taken { link, ticket });
+        self.taken().insert(number, HeldTicket { link, ticket });
         Ok(Some(shown))
     }
 
@@ -129,7 +131,7 @@ impl Inner {
     /// that rejects the call assigns the range again. If the controller does not respond, the
     /// membership ends and all its ranges are given up.
     async fn finish(&self, ticket: &RangeTicket, delivered: Delivered) -> Result<(), DumpError> {
-        let Taken {
+        let HeldTicket {
             link,
             ticket: taken,
         } = self.find(ticket)?;
@@ -138,9 +140,9 @@ impl Inner {
         finished
     }
 
-    async fn give_up(&self, ticket: &RangeTicket, reason: GivenUp) {
+    async fn give_up(&self, ticket: &RangeTicket, reason: GiveUpReason) {
         let taken = self.taken().remove(&ticket.number);
-        if let Some(Taken { link, ticket }) = taken {
+        if let Some(HeldTicket { link, ticket }) = taken {
             link.give_up(ticket, reason).await;
         }
     }
@@ -149,48 +151,48 @@ impl Inner {
 #[async_trait]
 impl RangeSource for PeerRanges {
     fn changes(&self) -> watch::Receiver<u64> {
-        self.inner.follower.changes.subscribe()
+        self.inner.tracker.changes.subscribe()
     }
 
     /// Runs to completion even if the caller is cancelled. In that case the ticket is returned to
     /// the controller.
     async fn pull(&self, id: &SubscriptionId) -> Result<Option<RangeTicket>, DumpError> {
-        if !self.inner.is_asking(id) {
+        if !self.inner.should_pull(id) {
             return Ok(None);
         }
-        let (answer, pulled) = oneshot::channel();
+        let (response, pulled) = oneshot::channel();
         let (inner, id) = (Arc::clone(&self.inner), id.clone());
         self.inner.calls.spawn(async move {
             let pulled = inner.pull(&id).await;
-            if let Err(Ok(Some(ticket))) = answer.send(pulled) {
-                inner.give_up(&ticket, GivenUp::Disconnected).await;
+            if let Err(Ok(Some(ticket))) = response.send(pulled) {
+                inner.give_up(&ticket, GiveUpReason::Disconnected).await;
             }
         });
-        let gone = |_| Err(wire::away("the node is shutting down"));
+        let gone = |_| Err(wire::unavailable("the node is shutting down"));
         pulled.await.unwrap_or_else(gone)
     }
 
     async fn open(&self, ticket: &RangeTicket, at_least: Lsn) -> Result<OpenedRange, DumpError> {
-        let Taken { link, ticket } = self.inner.find(ticket)?;
-        let leadership = &self.inner.follower.leadership;
+        let HeldTicket { link, ticket } = self.inner.find(ticket)?;
+        let leadership = &self.inner.tracker.context;
         let is_here = ticket.node.is_empty() || ticket.node == leadership.node;
-        let (told, taken) = (link.clone(), ticket.clone());
-        let order = ReadOrder {
+        let (reported, taken) = (link.clone(), ticket.clone());
+        let order = ReadRequest {
             ticket,
             at_least,
             stop: link.gone,
-            on_read: Box::pin(async move { told.was_read(&taken).await }),
+            on_read: Box::pin(async move { reported.was_read(&taken).await }),
         };
         let gone = order.stop.clone();
         let opening = async {
             if is_here {
                 return leadership.reader.read(order).await;
             }
-            let Leadership { peers, cluster, .. } = leadership;
+            let RangesContext { peers, cluster, .. } = leadership;
             rows::open(peers, cluster, order, &self.inner.calls).await
         };
         let opened = gone.run_until_cancelled(opening).await;
-        opened.unwrap_or_else(|| Err(wire::away("another node is now the leader")))
+        opened.unwrap_or_else(|| Err(wire::unavailable("another node is now the leader")))
     }
 
     /// Like [`Self::pull`], runs to completion even if the caller is cancelled.
@@ -198,11 +200,11 @@ impl RangeSource for PeerRanges {
         let inner = Arc::clone(&self.inner);
         let finishing = async move { inner.finish(&ticket, delivered).await };
         let finished = self.inner.calls.spawn(finishing).await;
-        finished.unwrap_or_else(|_| Err(wire::away("the node is shutting down")))
+        finished.unwrap_or_else(|_| Err(wire::unavailable("the node is shutting down")))
     }
 
     /// Runs to completion even if the caller is cancelled.
-    async fn give_up(&self, ticket: RangeTicket, reason: GivenUp) {
+    async fn give_up(&self, ticket: RangeTicket, reason: GiveUpReason) {
         let inner = Arc::clone(&self.inner);
         let giving = async move { inner.give_up(&ticket, reason).await };
         if self.inner.calls.spawn(giving).await.is_err() {

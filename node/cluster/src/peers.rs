@@ -7,7 +7,7 @@
 
 mod routes;
 
-pub mod vital;
+pub mod heartbeat;
 
 use std::{
     collections::BTreeMap,
@@ -23,7 +23,7 @@ use http::Uri;
 use hyper_util::rt::TokioIo;
 use pgcapture_config::{
     config::{Config, read_secret},
-    tls::{Secure, Tls},
+    tls::{Tls, TlsContext},
 };
 use pgcapture_engine::codes;
 use tokio::{net::TcpStream, runtime::Handle};
@@ -38,7 +38,7 @@ use self::routes::Routes;
 pub use self::routes::VARIABLE as ROUTES_VARIABLE;
 
 /// A peer that does not accept a connection within this time counts as unreachable for now.
-const CONNECT_MAX: Duration = Duration::from_millis(500);
+const CONNECT_TIMEOUT: Duration = Duration::from_millis(500);
 
 /// The interval of HTTP/2 keepalive pings to an idle peer, and also the timeout of a ping.
 const KEEPALIVE: Duration = Duration::from_secs(1);
@@ -65,7 +65,7 @@ pub struct Peers {
 }
 
 #[derive(Clone, Debug, Default)]
-struct Way {
+struct ConnectOptions {
     tls: Tls,
     token: PeerToken,
     routes: Routes,
@@ -73,9 +73,9 @@ struct Way {
 
 #[derive(Debug, Default)]
 struct Inner {
-    way: Way,
+    options: ConnectOptions,
     /// The runtime that drives the connections. Set only if they are dedicated to heartbeats.
-    vital: Option<Handle>,
+    heartbeat_runtime: Option<Handle>,
     /// Channels by address, each with the hash of the TLS files at the time it was created.
     channels: Mutex<BTreeMap<String, ([u8; 32], Channel)>>,
 }
@@ -103,21 +103,21 @@ impl Peers {
     /// Fails if a file or the token cannot be read, or if the routes file of `pgcapture dev` is
     /// invalid.
     pub fn new(config: &Config) -> anyhow::Result<Self> {
-        Self::secured(config, Tls::read(config)?)
+        Self::with_tls(config, Tls::read(config)?)
     }
 
     /// Like `new`, with certificates that are reloaded when they change.
-    pub fn secured(config: &Config, tls: Tls) -> anyhow::Result<Self> {
+    pub fn with_tls(config: &Config, tls: Tls) -> anyhow::Result<Self> {
         let token = config.auth.token.as_ref().map(read_secret).transpose()?;
         let token = token.map(|token| bearer(&token)).transpose()?;
-        let way = Way {
+        let options = ConnectOptions {
             tls,
             token: PeerToken(token),
             routes: Routes::from_environment()?,
         };
         Ok(Self {
             inner: Arc::new(Inner {
-                way,
+                options,
                 ..Inner::default()
             }),
         })
@@ -126,11 +126,11 @@ impl Peers {
     /// Returns a separate set of connections to the same nodes, dedicated to heartbeats and driven
     /// by `runtime`.
     #[must_use]
-    pub fn vital(&self, runtime: Handle) -> Self {
+    pub fn for_heartbeats(&self, runtime: Handle) -> Self {
         Self {
             inner: Arc::new(Inner {
-                way: self.inner.way.clone(),
-                vital: Some(runtime),
+                options: self.inner.options.clone(),
+                heartbeat_runtime: Some(runtime),
                 channels: Mutex::default(),
             }),
         }
@@ -145,7 +145,7 @@ impl Peers {
         // Ignore lock poisoning, because a panic leaves the map consistent.
         let channels = self.inner.channels.lock();
         let mut channels = channels.unwrap_or_else(PoisonError::into_inner);
-        let now = self.inner.way.tls.now();
+        let now = self.inner.options.tls.current();
         let known = channels.get(address).filter(|(hash, _)| *hash == now.hash);
         let channel = if let Some((_, channel)) = known {
             channel.clone()
@@ -154,16 +154,16 @@ impl Peers {
             channels.insert(address.to_owned(), (now.hash, channel.clone()));
             channel
         };
-        let token = self.inner.way.token.clone();
+        let token = self.inner.options.token.clone();
         Ok(InterceptedService::new(channel, token))
     }
 
     fn connect(
         &self,
         address: &str,
-        secure: Option<&Secure>,
+        secure: Option<&TlsContext>,
     ) -> Result<Channel, tonic::transport::Error> {
-        let routes = &self.inner.way.routes;
+        let routes = &self.inner.options.routes;
         let scheme = secure.map_or("http", |_| "https");
         let target = routes.target(address);
         let target = target.unwrap_or_else(|error| {
@@ -171,7 +171,7 @@ impl Peers {
             address.to_owned()
         });
         let endpoint = Endpoint::from_shared(format!("{scheme}://{target}"))?
-            .connect_timeout(CONNECT_MAX)
+            .connect_timeout(CONNECT_TIMEOUT)
             .http2_keep_alive_interval(KEEPALIVE)
             .keep_alive_timeout(KEEPALIVE)
             .keep_alive_while_idle(true)
@@ -183,7 +183,7 @@ impl Peers {
             Some(secure) => endpoint.tls_config(secure.client.clone())?,
             None => endpoint,
         };
-        let Some(runtime) = &self.inner.vital else {
+        let Some(runtime) = &self.inner.heartbeat_runtime else {
             return Ok(endpoint.connect_lazy());
         };
         let _there = runtime.enter();
@@ -207,7 +207,7 @@ impl tower::Service<Uri> for Dial {
     }
 
     fn call(&mut self, _: Uri) -> Self::Future {
-        let dialled = vital::dial(self.target.clone());
+        let dialled = heartbeat::dial(self.target.clone());
         Box::pin(async move { dialled.await.map(TokioIo::new) })
     }
 }

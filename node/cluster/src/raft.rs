@@ -19,7 +19,7 @@ mod types;
 
 mod wire;
 
-mod pace;
+mod timing;
 
 mod log;
 
@@ -29,21 +29,21 @@ mod machine;
 
 mod network;
 
-mod together;
+mod single_flight;
 
 mod propose;
 
-mod attend;
+mod leader_watch;
 
 mod leadership;
 
 mod protocol;
 
-mod pulse;
+mod heartbeat;
 
 mod members;
 
-mod yielding;
+mod step_down;
 
 mod bootstrap;
 
@@ -61,7 +61,7 @@ mod serve;
 
 mod recover;
 
-mod door;
+mod endpoint;
 
 mod error;
 
@@ -74,20 +74,20 @@ use tokio_util::sync::CancellationToken;
 pub use self::{
     bootstrap::bootstrap,
     compare::compare_peers,
-    door::Door,
+    endpoint::PeerEndpoint,
     error::RaftError,
-    identify::Wish,
-    join::enter,
-    members::{AgreedHash, GroupStatus, LetIn, Member},
+    identify::NodeSpec,
+    join::join_or_bootstrap,
+    members::{GroupStatus, JoinOutcome, Member, StateHash},
     network::MESSAGE_BYTES_MAX,
-    pace::Pace,
     recover::{Recovery, plan as plan_recovery, recover},
-    serve::{Call, refused},
+    serve::{Call, rejection},
+    timing::RaftTiming,
     types::{ENTRY_BYTES_MAX, cluster_of},
 };
 use self::{
-    leadership::Reign, log::Log, machine::Raft, network::Network, pulse::Pulse,
-    snapshot::Snapshots, together::Together,
+    heartbeat::Heartbeat, leadership::LeaderTerm, log::Log, machine::Raft, network::Network,
+    single_flight::SingleFlight, snapshot::Snapshots,
 };
 use crate::{
     peers::Peers,
@@ -108,23 +108,23 @@ struct Inner {
     snapshots: Snapshots,
     identity: Identity,
     /// The ids that the cluster had before it was recovered.
-    former: Vec<ClusterId>,
+    former_cluster_ids: Vec<ClusterId>,
     peers: Peers,
     network: Network,
     leadership: watch::Sender<Leadership>,
     /// The reason, if openraft has stopped on its own.
-    ended: watch::Sender<Option<String>>,
+    fatal_error: watch::Sender<Option<String>>,
     /// While this node is the leader: the nodes that do not support the next protocol version.
     holding_back: watch::Sender<Vec<String>>,
     /// The leader that this node believes to be down.
-    lost: watch::Sender<Option<Reign>>,
+    lost_leader: watch::Sender<Option<LeaderTerm>>,
     /// Tracks whether the other nodes keep confirming this node's leadership.
-    pulse: Pulse,
+    heartbeat: Heartbeat,
     /// Held while a joining node is being admitted.
     joining: tokio::sync::Mutex<()>,
     /// Coalesces concurrent requests for the read index (the position up to which the Raft log is
     /// committed).
-    read_index: Together<Result<Option<u64>, String>>,
+    read_index: SingleFlight<Result<Option<u64>, String>>,
     /// Cancelled when this node shuts down without a quorum, so that no operation waits for a
     /// quorum.
     given_up: CancellationToken,
@@ -148,7 +148,7 @@ impl RaftConsensus {
     /// failure is permanent, because the disk's contents are unknown after a failed write.
     pub async fn failed(&self) -> String {
         let mut failure = self.inner.store.failure();
-        let mut ended = self.inner.ended.subscribe();
+        let mut ended = self.inner.fatal_error.subscribe();
         tokio::select! {
             Ok(failure) = failure.wait_for(Option::is_some) => {
                 failure.clone().unwrap_or_default()

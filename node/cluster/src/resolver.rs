@@ -21,7 +21,7 @@ use crate::routes::Routes;
 
 /// How long a new session waits for a change log whose agent is failing over. After that the client
 /// must retry.
-const READY_MAX: Duration = Duration::from_secs(3);
+const READY_TIMEOUT: Duration = Duration::from_secs(3);
 
 /// Resolves URIs against the cluster's sources.
 #[derive(Clone, Debug)]
@@ -40,7 +40,7 @@ impl StreamResolver {
     fn topic_of(&self, id: &SubscriptionId) -> Option<PulsarTopic> {
         let state = self.state.borrow();
         let source = state.source_of_stream(&id.stream)?;
-        state.log_place(&source.name).topic().cloned()
+        state.log_backend(&source.name).topic().cloned()
     }
 
     /// Returns the followed topic of a subscription that independent gateways may share.
@@ -49,7 +49,7 @@ impl StreamResolver {
     fn shared_topic_of(&self, id: &SubscriptionId) -> Option<Arc<PulsarLog>> {
         let state = Arc::clone(&self.state.borrow());
         let source = state.source_of_stream(&id.stream)?;
-        let is_shared = state.log_place(&source.name).is_followed() && state.nodes.len() <= 1;
+        let is_shared = state.log_backend(&source.name).is_followed() && state.nodes.len() <= 1;
         self.routes
             .logs()
             .topic_log(&source.name)
@@ -93,7 +93,7 @@ impl UriResolver for StreamResolver {
             known: state.known_streams(),
         })?;
         let log = self.routes.log(&source.name);
-        let ready = log.ready(READY_MAX).await;
+        let ready = log.ready(READY_TIMEOUT).await;
         ready.map_err(|reason| ResolveError::Unavailable {
             stream: subscription.stream.clone(),
             reason,
@@ -101,7 +101,7 @@ impl UriResolver for StreamResolver {
         Ok(Resolved { subscription, log })
     }
 
-    async fn taken_over(&self, id: &SubscriptionId) -> Result<Option<Cursor>, LogError> {
+    async fn inherited_cursor(&self, id: &SubscriptionId) -> Result<Option<Cursor>, LogError> {
         match self.topic_of(id) {
             Some(topic) => self.routes.logs().taken_over(&topic, &id.consumer).await,
             None => Ok(None),

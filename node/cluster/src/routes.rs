@@ -6,8 +6,8 @@
 //! Otherwise it connects to the owner, retrying with back-off. This module never reads a change log
 //! itself.
 
+mod context;
 mod holders;
-mod known;
 
 use std::{
     collections::BTreeMap,
@@ -18,7 +18,7 @@ use std::{
 use pgcapture_actors::{
     log::{
         ChangeLog,
-        routed::{Place, RoutedLog, Site},
+        routed::{RouteState, RoutedLog, Site},
     },
     supervise::{TaskKind, spawn},
 };
@@ -30,29 +30,29 @@ use pgcapture_engine::{
 use pgcapture_proto::peer::v1::LogName;
 use tokio::sync::watch;
 
-pub use self::known::Known;
-use self::{holders::SourceHolders, known::connect};
+pub use self::context::RouteContext;
+use self::{context::connect, holders::SourceHolders};
 use crate::{logs::Logs, peer_log::RemoteLog};
 
 /// The initial back-off after a failed connection. An owner that restarts is back within a second.
-const CONNECT_FIRST: Duration = Duration::from_millis(10);
+const CONNECT_BACKOFF_MIN: Duration = Duration::from_millis(10);
 
 /// The maximum back-off. A change of owner interrupts the wait.
-const CONNECT_MAX: Duration = Duration::from_millis(500);
+const CONNECT_BACKOFF_MAX: Duration = Duration::from_millis(500);
 
 /// A node's routes to the change logs. Cheap to clone.
 #[derive(Clone, Debug)]
 pub struct Routes {
-    known: Arc<Known>,
+    context: Arc<RouteContext>,
     logs: Arc<Mutex<BTreeMap<String, Weak<RoutedLog>>>>,
 }
 
 impl Routes {
     /// Creates an empty set. A route is tracked only once it is requested.
     #[must_use]
-    pub fn new(known: Known) -> Self {
+    pub fn new(known: RouteContext) -> Self {
         Self {
-            known: Arc::new(known),
+            context: Arc::new(known),
             logs: Arc::default(),
         }
     }
@@ -68,17 +68,17 @@ impl Routes {
         }
         logs.retain(|_, log| log.strong_count() > 0);
         let reason = "the change log is still being located".to_owned();
-        let (place, places) = watch::channel(Place::Nowhere { reason });
-        let follower = Follower {
-            known: Arc::clone(&self.known),
+        let (location, places) = watch::channel(RouteState::Unavailable { reason });
+        let follower = RouteTracker {
+            context: Arc::clone(&self.context),
             source: source.to_owned(),
-            state: self.known.state.clone(),
-            opened: self.known.logs.changes(),
-            place,
+            state: self.context.state.clone(),
+            opened: self.context.logs.changes(),
+            location,
         };
         let keeper = spawn(TaskKind::LogRoute, source, follower.run());
         let holders = SourceHolders {
-            known: Arc::clone(&self.known),
+            context: Arc::clone(&self.context),
             source: source.to_owned(),
         };
         let log = RoutedLog::start(source, places, keeper, Some(Arc::new(holders)));
@@ -88,46 +88,50 @@ impl Routes {
 
     /// Returns the registry of this node's own change logs.
     pub(crate) fn logs(&self) -> &Logs {
-        &self.known.logs
+        &self.context.logs
     }
 
     /// Returns a source's change log if its agent runs on this node.
     #[must_use]
     pub fn own_log(&self, source: &str) -> Option<Arc<dyn ChangeLog>> {
-        let route = self.known.state.borrow().route(source, &self.known.node);
-        let is_here = matches!(route, Route::Here { .. });
-        is_here.then(|| self.known.logs.get(source)).flatten()
+        let route = self
+            .context
+            .state
+            .borrow()
+            .route(source, &self.context.node);
+        let is_here = matches!(route, Route::Local { .. });
+        is_here.then(|| self.context.logs.get(source)).flatten()
     }
 }
 
 /// Tracks the location of one source's change log.
-struct Follower {
-    known: Arc<Known>,
+struct RouteTracker {
+    context: Arc<RouteContext>,
     source: String,
     state: watch::Receiver<Arc<State>>,
     opened: watch::Receiver<u64>,
-    place: watch::Sender<Place>,
+    location: watch::Sender<RouteState>,
 }
 
-impl Follower {
+impl RouteTracker {
     /// The tracking task. Ends when the cluster state channel closes.
     async fn run(mut self) {
         loop {
             let route = self.route();
             let lives = match &route {
-                Route::Here { epoch } => self.here(&route, *epoch).await,
-                Route::There {
+                Route::Local { epoch } => self.serve_local(&route, *epoch).await,
+                Route::Remote {
                     node,
                     address,
                     epoch,
-                } => self.there(&route, (node, address), *epoch).await,
-                Route::Nobody { .. } => {
-                    self.nowhere("no node runs the source".to_owned());
-                    self.moved(&route).await
+                } => self.serve_remote(&route, (node, address), *epoch).await,
+                Route::Unassigned { .. } => {
+                    self.set_unavailable("no node runs the source".to_owned());
+                    self.route_changed(&route).await
                 }
                 Route::Unknown => {
-                    self.place.send_replace(Place::Gone);
-                    self.moved(&route).await
+                    self.location.send_replace(RouteState::Removed);
+                    self.route_changed(&route).await
                 }
             };
             if !lives {
@@ -137,56 +141,62 @@ impl Follower {
     }
 
     fn route(&self) -> Route {
-        let state = self.known.state.borrow();
-        state.route(&self.source, &self.known.node)
+        let state = self.context.state.borrow();
+        state.route(&self.source, &self.context.node)
     }
 
     /// Waits until the route changes. Returns `false` if the node is shutting down.
-    async fn moved(&mut self, route: &Route) -> bool {
-        let (source, node) = (&self.source, &self.known.node);
+    async fn route_changed(&mut self, route: &Route) -> bool {
+        let (source, node) = (&self.source, &self.context.node);
         let is_other = |state: &Arc<State>| state.route(source, node) != *route;
         self.state.wait_for(is_other).await.is_ok()
     }
 
-    fn nowhere(&self, reason: String) {
-        self.place.send_replace(Place::Nowhere { reason });
+    fn set_unavailable(&self, reason: String) {
+        self.location
+            .send_replace(RouteState::Unavailable { reason });
     }
 
     /// Publishes the local change log each time it is opened, until the route changes.
-    async fn here(&mut self, route: &Route, epoch: Epoch) -> bool {
+    async fn serve_local(&mut self, route: &Route, epoch: Epoch) -> bool {
         let mut shown: Option<Arc<dyn ChangeLog>> = None;
         let mut opened = self.opened.clone();
         loop {
             opened.borrow_and_update();
-            let place = self.state.borrow().log_place(&self.source).clone();
-            match self.known.logs.get_at(&self.source, &place) {
+            let place = self.state.borrow().log_backend(&self.source).clone();
+            match self.context.logs.get_at(&self.source, &place) {
                 Some(log) if shown.as_ref().is_some_and(|shown| Arc::ptr_eq(shown, &log)) => {}
                 Some(log) => {
                     shown = Some(Arc::clone(&log));
-                    self.place.send_replace(Place::At(Site {
+                    self.location.send_replace(RouteState::At(Site {
                         log,
                         epoch,
-                        is_here: true,
+                        is_local: true,
                     }));
                 }
                 // The change log was closed, and its readers already know that.
                 None if shown.is_some() => {}
-                None => self.nowhere("the source's change log is not open yet".to_owned()),
+                None => self.set_unavailable("the source's change log is not open yet".to_owned()),
             }
             tokio::select! {
-                lives = self.moved(route) => return lives,
+                lives = self.route_changed(route) => return lives,
                 changed = opened.changed() => if changed.is_err() {
-                    return self.moved(route).await;
+                    return self.route_changed(route).await;
                 },
             }
         }
     }
 
     /// Publishes another node's change log, reconnecting as needed, until the route changes.
-    async fn there(&mut self, route: &Route, (node, address): (&str, &str), epoch: Epoch) -> bool {
-        let mut backoff = Backoff::new(CONNECT_FIRST, CONNECT_MAX);
+    async fn serve_remote(
+        &mut self,
+        route: &Route,
+        (node, address): (&str, &str),
+        epoch: Epoch,
+    ) -> bool {
+        let mut backoff = Backoff::new(CONNECT_BACKOFF_MIN, CONNECT_BACKOFF_MAX);
         loop {
-            let known = Arc::clone(&self.known);
+            let known = Arc::clone(&self.context);
             let name = LogName {
                 cluster: known.cluster.clone(),
                 source: self.source.clone(),
@@ -195,19 +205,19 @@ impl Follower {
             };
             let connected = tokio::select! {
                 connected = connect(&known.peers, (node, address), name) => connected,
-                lives = self.moved(route) => return lives,
+                lives = self.route_changed(route) => return lives,
             };
             let reason = match connected {
                 Ok(log) => {
                     backoff.reset();
-                    self.place.send_replace(Place::At(Site {
+                    self.location.send_replace(RouteState::At(Site {
                         log: Arc::<RemoteLog>::clone(&log),
                         epoch,
-                        is_here: false,
+                        is_local: false,
                     }));
                     tokio::select! {
                         reason = log.ended() => reason,
-                        lives = self.moved(route) => return lives,
+                        lives = self.route_changed(route) => return lives,
                     }
                 }
                 Err(error) => error.to_string(),
@@ -218,11 +228,11 @@ impl Follower {
                 reason,
                 "lost the connection to a remote change log"
             );
-            self.nowhere(reason);
+            self.set_unavailable(reason);
             let pause = backoff.next_delay(rand::random());
             tokio::select! {
                 () = tokio::time::sleep(pause) => {}
-                lives = self.moved(route) => return lives,
+                lives = self.route_changed(route) => return lives,
             }
         }
     }

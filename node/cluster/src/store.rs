@@ -1,7 +1,7 @@
 //! A node's durable store: the replicated cluster state and this node's copy of the Raft log.
 //!
 //! The store is one redb file in the data directory, guarded by a lock on `node.lock`. It holds
-//! rows of bytes and one value, [`Agreed`]. `crate::raft` decides what is written and when. The
+//! rows of bytes and one value, [`ReplicatedState`]. `crate::raft` decides what is written and when. The
 //! store never holds a secret: a source only refers to where its password is.
 //!
 //! # Invariants
@@ -9,7 +9,7 @@
 //! - Raft log entries and the vote count only once their transaction is on disk. Applied state is
 //!   written without a sync, because the Raft log is durable and is replayed after a crash.
 //!   Everything is in one file, so a crash leaves a consistent point in time.
-//! - Writes wait while the disk is full (`patient`). After any other write failure nothing more is
+//! - Writes wait while the disk is full (`disk_full`). After any other write failure nothing more is
 //!   written, because the disk's contents are unknown.
 //! - On open, every page is verified, and the file must contain the last write that was reported as
 //!   durable (`attested`). A corrupt file is rejected and never applied.
@@ -18,15 +18,15 @@
 //! - Each dump, each table of a dump and each committed position has its own row. An entry writes
 //!   only the rows that it changed.
 
-mod agreed;
+mod apply;
 mod attested;
+mod disk_full;
 mod dumps;
 mod error;
 mod format;
 mod lock;
 mod log;
-mod marks;
-mod patient;
+mod meta;
 mod private;
 mod rows;
 mod tables;
@@ -42,18 +42,18 @@ use std::{
     },
 };
 
-use pgcapture_engine::cluster::{Agreed, CursorTable, State};
+use pgcapture_engine::cluster::{CursorTable, ReplicatedState, State};
 use redb::{Database, Durability, WriteTransaction, backends::FileBackend};
 use tokio::sync::watch;
 
 pub(crate) use self::{
-    agreed::Batch, log::LogWrite, marks::Mark, rows::Row, value::VALUE_BYTES_MAX,
+    apply::Batch, log::LogWrite, meta::MetaKey, rows::Row, value::VALUE_BYTES_MAX,
 };
 use self::{
     attested::Attested,
+    disk_full::{DiskSpace, RetryingBackend},
     error::failed,
     lock::DirectoryLock,
-    patient::{PatientFile, Space},
     value::encode,
 };
 pub use self::{
@@ -75,15 +75,15 @@ pub struct Store {
 struct Inner {
     database: Database,
     directory: PathBuf,
-    agreed: Mutex<Agreed>,
+    replicated: Mutex<ReplicatedState>,
     state: watch::Sender<Arc<State>>,
     /// The latest state in which the route to some change log changed.
-    ways: watch::Sender<Arc<State>>,
+    routes: watch::Sender<Arc<State>>,
     /// Incremented whenever a committed position changes.
     cursor_moves: watch::Sender<u64>,
     /// The error of the first failed write.
     failure: watch::Sender<Option<String>>,
-    space: Space,
+    space: DiskSpace,
     attested: Attested,
     /// The encoded size of the cluster state at its last write.
     state_bytes: AtomicUsize,
@@ -104,7 +104,7 @@ impl Store {
             source,
         })?;
         let lock = DirectoryLock::take(directory)?;
-        private::close(directory);
+        private::restrict(directory);
         let path = directory.join("node.redb");
         let file = fs::OpenOptions::new()
             .read(true)
@@ -127,18 +127,18 @@ impl Store {
         lock: DirectoryLock,
     ) -> Result<Self, StoreError> {
         let path = directory.join("node.redb");
-        let space = Space::default();
+        let space = DiskSpace::default();
         let (attested, promised) =
             Attested::open(directory).map_err(|source| StoreError::Unwritable {
                 action: "open",
                 path: directory.join("node.attested"),
                 source,
             })?;
-        let file = PatientFile::new(backend, space.clone());
+        let file = RetryingBackend::new(backend, space.clone());
         let opened = without_panic(|| {
             let database = open_checked(file, &path)?;
             let agreed = format::read_or_create(&database, &path)?;
-            let written = marks::writes(&database)?;
+            let written = meta::writes(&database)?;
             if written < promised {
                 let what = format!(
                     "the last write in the store is {written}, but write {promised} was on disk: data \
@@ -152,15 +152,15 @@ impl Store {
         let (database, agreed) = opened.map_err(|error| error.in_file(&path))?;
         let state_bytes = encode(&*agreed.state)?.len();
         let (state, _) = watch::channel(Arc::clone(&agreed.state));
-        let (ways, _) = watch::channel(Arc::clone(&agreed.state));
+        let (routes, _) = watch::channel(Arc::clone(&agreed.state));
         let (failure, _) = watch::channel(None);
         let store = Self {
             inner: Arc::new(Inner {
                 database,
                 directory: directory.to_owned(),
-                agreed: Mutex::new(agreed),
+                replicated: Mutex::new(agreed),
                 state,
-                ways,
+                routes,
                 cursor_moves: watch::Sender::default(),
                 failure,
                 space,
@@ -169,7 +169,7 @@ impl Store {
                 _lock: lock,
             }),
         };
-        store.inner.note_state(state_bytes);
+        store.inner.record_state_size(state_bytes);
         Ok(store)
     }
 
@@ -192,8 +192,8 @@ impl Store {
     /// Watches the cluster state, but notifies only when the route to some source's change log
     /// changes.
     #[must_use]
-    pub(crate) fn ways(&self) -> watch::Receiver<Arc<State>> {
-        self.inner.ways.subscribe()
+    pub(crate) fn routes(&self) -> watch::Receiver<Arc<State>> {
+        self.inner.routes.subscribe()
     }
 
     /// Watches a counter that is incremented whenever a committed position changes.
@@ -232,21 +232,23 @@ impl Store {
     /// Calls `look` with the current committed positions. It runs under a lock, so it must be
     /// quick.
     pub fn with_cursors<T>(&self, look: impl FnOnce(&CursorTable) -> T) -> T {
-        look(&self.inner.agreed().cursors)
+        look(&self.inner.replicated().cursors)
     }
 }
 
 impl Inner {
-    fn agreed(&self) -> MutexGuard<'_, Agreed> {
+    fn replicated(&self) -> MutexGuard<'_, ReplicatedState> {
         // Ignore lock poisoning, because each request is applied completely or not at all.
-        self.agreed.lock().unwrap_or_else(PoisonError::into_inner)
+        self.replicated
+            .lock()
+            .unwrap_or_else(PoisonError::into_inner)
     }
 
     /// Publishes a new state. Routes are published first, so that anyone who sees a source in the
     /// state can also find the route to its change log.
-    fn show(&self, state: Arc<State>) {
-        self.ways.send_if_modified(|before| {
-            let is_new = !state.has_ways_of(before);
+    fn publish(&self, state: Arc<State>) {
+        self.routes.send_if_modified(|before| {
+            let is_new = !state.has_same_routes(before);
             if is_new {
                 *before = Arc::clone(&state);
             }
@@ -256,7 +258,7 @@ impl Inner {
     }
 
     /// Records the size of the encoded state.
-    fn note_state(&self, bytes: usize) {
+    fn record_state_size(&self, bytes: usize) {
         self.state_bytes.store(bytes, Ordering::Relaxed);
         metrics::gauge!("pgcapture_raft_state_bytes").set(bytes as f64);
     }
@@ -275,7 +277,7 @@ impl Inner {
             let transaction = begin(&self.database, durability).map_err(failed)?;
             let done = work(&transaction)?;
             let is_durable = matches!(durability, Durability::Immediate);
-            let number = is_durable.then(|| marks::count_write(&transaction));
+            let number = is_durable.then(|| meta::count_write(&transaction));
             let number = number.transpose()?;
             transaction.commit().map_err(|error| failed(error.into()))?;
             if let Some(number) = number {
@@ -303,7 +305,7 @@ fn begin(database: &Database, durability: Durability) -> Result<WriteTransaction
 
 /// Opens the database and verifies every page. A transaction that a crash interrupted is discarded.
 fn open_checked(
-    file: PatientFile<impl redb::StorageBackend>,
+    file: RetryingBackend<impl redb::StorageBackend>,
     path: &Path,
 ) -> Result<Database, StoreError> {
     let mut builder = Database::builder();

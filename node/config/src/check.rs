@@ -2,11 +2,11 @@
 
 use std::{borrow::Cow, fmt};
 
-use pgcapture_engine::codes::Explanation;
+use pgcapture_engine::codes::ErrorCode;
 
 /// The severity of a check result.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum Verdict {
+pub enum CheckSeverity {
     Ok,
     /// Informational: nothing is wrong.
     Note,
@@ -16,7 +16,7 @@ pub enum Verdict {
     Error,
 }
 
-impl Verdict {
+impl CheckSeverity {
     /// Returns the stable name used in output.
     #[must_use]
     pub const fn as_str(self) -> &'static str {
@@ -34,7 +34,7 @@ impl Verdict {
 pub struct Check {
     /// The subject of the check. Empty if the context makes it clear.
     pub name: String,
-    pub verdict: Verdict,
+    pub severity: CheckSeverity,
     /// The error code, or empty.
     pub code: Cow<'static, str>,
     /// The finding. Empty if `name` already describes it.
@@ -48,7 +48,7 @@ impl Check {
     pub fn passed(text: impl Into<String>) -> Self {
         Self {
             name: String::new(),
-            verdict: Verdict::Ok,
+            severity: CheckSeverity::Ok,
             code: Cow::default(),
             text: text.into(),
             next: String::new(),
@@ -57,9 +57,13 @@ impl Check {
 
     /// Creates a result for a known problem. The error code supplies the next step.
     #[must_use]
-    pub fn found(verdict: Verdict, problem: &'static Explanation, text: impl Into<String>) -> Self {
+    pub fn with_code(
+        severity: CheckSeverity,
+        problem: &'static ErrorCode,
+        text: impl Into<String>,
+    ) -> Self {
         Self {
-            verdict,
+            severity,
             code: problem.code.into(),
             next: problem.next.to_owned(),
             ..Self::passed(text)
@@ -68,17 +72,17 @@ impl Check {
 
     /// Creates a result whose name alone describes the problem.
     #[must_use]
-    pub fn named(verdict: Verdict, name: impl Into<String>) -> Self {
+    pub fn named(severity: CheckSeverity, name: impl Into<String>) -> Self {
         Self {
             name: name.into(),
-            verdict,
+            severity,
             ..Self::passed("")
         }
     }
 
     /// Sets the subject of the check.
     #[must_use]
-    pub fn of(mut self, name: impl Into<String>) -> Self {
+    pub fn with_name(mut self, name: impl Into<String>) -> Self {
         self.name = name.into();
         self
     }
@@ -92,7 +96,7 @@ impl Check {
 
     #[must_use]
     pub fn is_error(&self) -> bool {
-        self.verdict == Verdict::Error
+        self.severity == CheckSeverity::Error
     }
 
     /// Formats the result without the next step.
@@ -126,7 +130,8 @@ mod tests {
     #[test]
     fn a_line_has_what_there_is_to_say() {
         let (code, next) = (DISK_FULL.code, DISK_FULL.next);
-        let check = Check::found(Verdict::Error, &DISK_FULL, "no room").of("source shop blocked");
+        let check = Check::with_code(CheckSeverity::Error, &DISK_FULL, "no room")
+            .with_name("source shop blocked");
         assert_eq!(
             check.to_string(),
             format!("source shop blocked: {code} no room; next: {next}")
@@ -135,9 +140,9 @@ mod tests {
             check.finding(),
             format!("source shop blocked: {code} no room")
         );
-        let check = Check::found(Verdict::Error, &DISK_FULL, "").of("the disk");
+        let check = Check::with_code(CheckSeverity::Error, &DISK_FULL, "").with_name("the disk");
         assert_eq!(check.finding(), format!("the disk: {code}"));
-        let check = Check::named(Verdict::Warning, "two nodes").next("add a third one");
+        let check = Check::named(CheckSeverity::Warning, "two nodes").next("add a third one");
         assert_eq!(check.to_string(), "two nodes; next: add a third one");
         assert_eq!(Check::passed("all is well").to_string(), "all is well");
     }

@@ -17,7 +17,7 @@ pub fn start(level: &str, is_plain: bool) {
     let filter = std::env::var(FILTER_VARIABLE)
         .ok()
         .and_then(|text| EnvFilter::try_new(text).ok())
-        .unwrap_or_else(|| EnvFilter::new(of_level(level)));
+        .unwrap_or_else(|| EnvFilter::new(default_filter(level)));
     let builder = tracing_subscriber::fmt()
         .with_env_filter(filter)
         .with_writer(io::stderr)
@@ -34,7 +34,7 @@ pub fn start(level: &str, is_plain: bool) {
 }
 
 /// Builds the default filter. The `pgcapture` prefix matches all of our crates.
-fn of_level(level: &str) -> String {
+fn default_filter(level: &str) -> String {
     let others = if level == "error" { "error" } else { "warn" };
     format!("{others},openraft=error,pgcapture={level}")
 }
@@ -47,7 +47,7 @@ mod tests {
     use super::*;
 
     fn with_level(level: &str, check: impl FnOnce()) {
-        let subscriber = tracing_subscriber::registry().with(EnvFilter::new(of_level(level)));
+        let subscriber = tracing_subscriber::registry().with(EnvFilter::new(default_filter(level)));
         tracing::subscriber::with_default(subscriber, check);
     }
 

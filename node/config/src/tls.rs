@@ -34,13 +34,13 @@ use crate::config::{Config, Tls as Files};
 
 /// rustls messages for a certificate rejected by either side. HTTP/2 preserves only the text of the
 /// error.
-const DISTRUST: [&str; 2] = ["invalid peer certificate", "received fatal alert"];
+const CERTIFICATE_ERRORS: [&str; 2] = ["invalid peer certificate", "received fatal alert"];
 
 /// rustls message for a response that is not TLS.
 const NO_TLS: &str = "InvalidContentType";
 
 /// Seconds between warnings about an expiring certificate.
-const TOLD_EVERY: i64 = 86_400;
+const EXPIRY_WARNING_INTERVAL: i64 = 86_400;
 
 /// Handle to the node's current TLS configuration. Cheap to clone. The default has TLS disabled.
 #[derive(Clone, Debug, Default)]
@@ -48,23 +48,23 @@ pub struct Tls {
     files: Arc<Files>,
     /// A roles file is configured, so a client may present a token instead of a certificate.
     has_roles: bool,
-    now: watch::Sender<Arc<Now>>,
+    current: watch::Sender<Arc<TlsSnapshot>>,
     /// Time of the last expiry warning for each certificate.
-    told: Arc<Mutex<BTreeMap<&'static str, i64>>>,
+    last_warned: Arc<Mutex<BTreeMap<&'static str, i64>>>,
 }
 
 /// A snapshot of the TLS files.
 #[derive(Debug, Default)]
-pub struct Now {
+pub struct TlsSnapshot {
     /// Hash of the file contents, used to detect changes.
     pub hash: [u8; 32],
     /// `None` without TLS.
-    pub secure: Option<Secure>,
+    pub secure: Option<TlsContext>,
 }
 
 /// The server and client configurations built from the TLS files.
 #[derive(Debug)]
-pub struct Secure {
+pub struct TlsContext {
     /// For incoming gRPC connections. With a CA, the handshake fails without a client certificate
     /// from that CA, unless a roles file is configured.
     pub grpc: Arc<ServerConfig>,
@@ -73,7 +73,7 @@ pub struct Secure {
     /// For connections to other nodes.
     pub client: ClientTlsConfig,
     /// The trusted CAs. `None` if client certificates are not required.
-    pub authority: Option<Arc<RootCertStore>>,
+    pub ca_roots: Option<Arc<RootCertStore>>,
     /// Validity periods of the node certificate and the CA certificate.
     pub validity: Vec<(&'static str, Validity)>,
 }
@@ -86,18 +86,18 @@ impl Tls {
     /// Fails if a file is unreadable or the files do not match each other.
     pub fn read(config: &Config) -> anyhow::Result<Self> {
         let has_roles = config.auth.roles.is_some();
-        let now = Now::read(&config.tls, has_roles)?;
+        let now = TlsSnapshot::read(&config.tls, has_roles)?;
         Ok(Self {
             files: Arc::new(config.tls.clone()),
             has_roles,
-            now: watch::Sender::new(Arc::new(now)),
-            told: Arc::default(),
+            current: watch::Sender::new(Arc::new(now)),
+            last_warned: Arc::default(),
         })
     }
 
     /// Returns the configuration to use for a new connection.
-    pub fn now(&self) -> Arc<Now> {
-        Arc::clone(&self.now.borrow())
+    pub fn current(&self) -> Arc<TlsSnapshot> {
+        Arc::clone(&self.current.borrow())
     }
 
     /// Reloads the files and returns whether they changed. Blocking.
@@ -106,10 +106,10 @@ impl Tls {
     ///
     /// As for [`Self::read`]. The previous configuration stays in use.
     pub(crate) fn refresh(&self) -> anyhow::Result<bool> {
-        let read = Now::read(&self.files, self.has_roles)?;
-        let is_new = read.hash != self.now.borrow().hash;
+        let read = TlsSnapshot::read(&self.files, self.has_roles)?;
+        let is_new = read.hash != self.current.borrow().hash;
         if is_new {
-            self.now.send_replace(Arc::new(read));
+            self.current.send_replace(Arc::new(read));
         }
         Ok(is_new)
     }
@@ -122,9 +122,9 @@ impl Tls {
     /// # Errors
     ///
     /// As for [`Self::read`]. The previous configuration stays in use.
-    pub fn take_up(&self) -> anyhow::Result<()> {
+    pub fn reload(&self) -> anyhow::Result<()> {
         let refreshed = self.refresh();
-        let now = self.now();
+        let now = self.current();
         let time = clock::now().unix_micros() / 1_000_000;
         for (whose, validity) in now.secure.iter().flat_map(|secure| &secure.validity) {
             #[expect(
@@ -134,11 +134,14 @@ impl Tls {
             let until = validity.until as f64;
             metrics::gauge!("pgcapture_certificate_expires_timestamp_seconds", "certificate" => *whose)
                 .set(until);
-            let (is_new, end) = (matches!(refreshed, Ok(true)), validity.end(time));
+            let (is_new, end) = (
+                matches!(refreshed, Ok(true)),
+                validity.describe_expiry(time),
+            );
             if is_new {
                 tracing::info!(certificate = whose, "loaded a new certificate: it {end}");
             }
-            if validity.is_near_end(time) && self.may_tell(whose, time) {
+            if validity.expires_soon(time) && self.should_warn(whose, time) {
                 let expiring = &codes::config::EXPIRING;
                 let (code, next) = (expiring.code, expiring.next);
                 tracing::warn!(code, next, certificate = whose, "a certificate {end}");
@@ -149,17 +152,22 @@ impl Tls {
 
     /// Limits expiry warnings to one a day: often enough to be noticed, but not so often that they
     /// get filtered out.
-    fn may_tell(&self, whose: &'static str, time: i64) -> bool {
-        let mut told = self.told.lock().unwrap_or_else(PoisonError::into_inner);
-        let may = told.get(whose).is_none_or(|last| time - last >= TOLD_EVERY);
+    fn should_warn(&self, whose: &'static str, time: i64) -> bool {
+        let mut reported = self
+            .last_warned
+            .lock()
+            .unwrap_or_else(PoisonError::into_inner);
+        let may = reported
+            .get(whose)
+            .is_none_or(|last| time - last >= EXPIRY_WARNING_INTERVAL);
         if may {
-            told.insert(whose, time);
+            reported.insert(whose, time);
         }
         may
     }
 }
 
-impl Now {
+impl TlsSnapshot {
     fn read(files: &Files, has_roles: bool) -> anyhow::Result<Self> {
         let (Some(cert), Some(key)) = (&files.cert, &files.key) else {
             return Ok(Self::default());
@@ -172,7 +180,7 @@ impl Now {
             hash.update(text);
         }
         let code = codes::config::TLS.code;
-        let secure = Secure::new((&cert, &key), ca.as_deref(), has_roles);
+        let secure = TlsContext::new((&cert, &key), ca.as_deref(), has_roles);
         Ok(Self {
             hash: hash.finalize().into(),
             secure: Some(secure.with_context(|| format!("{code}: cannot set up TLS"))?),
@@ -180,7 +188,7 @@ impl Now {
     }
 }
 
-impl Secure {
+impl TlsContext {
     fn new(
         (cert, key): (&[u8], &[u8]),
         ca: Option<&[u8]>,
@@ -221,7 +229,7 @@ impl Secure {
             grpc: server(has_roles, b"h2")?,
             web: server(true, b"http/1.1")?,
             client,
-            authority: authority.clone(),
+            ca_roots: authority.clone(),
             validity,
         })
     }
@@ -253,15 +261,15 @@ fn roots(ca: &[u8]) -> anyhow::Result<RootCertStore> {
 }
 
 /// Returns the reason if a call failed because either side rejected the other's certificate.
-pub fn distrust(error: &(dyn Error + 'static)) -> Option<String> {
+pub fn certificate_rejection(error: &(dyn Error + 'static)) -> Option<String> {
     let mut cause = Some(error);
     while let Some(error) = cause {
         let text = error.to_string();
-        let found = DISTRUST.iter().find_map(|words| text.find(words));
-        if let Some(said) = found.and_then(|at| text.get(at..)) {
-            return Some(match said.strip_prefix("received fatal alert: ") {
+        let found = CERTIFICATE_ERRORS.iter().find_map(|words| text.find(words));
+        if let Some(output) = found.and_then(|at| text.get(at..)) {
+            return Some(match output.strip_prefix("received fatal alert: ") {
                 Some(alert) => format!("the peer rejected the certificate ({alert})"),
-                None => said.replacen("peer certificate", "certificate of the other side", 1),
+                None => output.replacen("peer certificate", "certificate of the other side", 1),
             });
         }
         cause = error.source();
@@ -270,7 +278,7 @@ pub fn distrust(error: &(dyn Error + 'static)) -> Option<String> {
 }
 
 /// Returns whether a call failed because the peer does not use TLS.
-pub fn speaks_none(error: &(dyn Error + 'static)) -> bool {
+pub fn is_plaintext_peer(error: &(dyn Error + 'static)) -> bool {
     let mut cause = Some(error);
     while let Some(error) = cause {
         if error.to_string().contains(NO_TLS) {
@@ -296,14 +304,17 @@ mod tests {
     fn only_what_is_about_certificates_is_distrust() {
         let alert = io::Error::other("received fatal alert: UnknownCA");
         let wrapped = tonic::Status::from_error(Box::new(alert));
-        let said = distrust(&wrapped).unwrap();
-        assert!(said.contains("UnknownCA"), "{said}");
+        let output = certificate_rejection(&wrapped).unwrap();
+        assert!(output.contains("UnknownCA"), "{output}");
         let name = io::Error::other("invalid peer certificate: NotValidForName");
-        let said = distrust(&name).unwrap();
+        let output = certificate_rejection(&name).unwrap();
         assert_eq!(
-            said,
+            output,
             "invalid certificate of the other side: NotValidForName"
         );
-        assert_eq!(distrust(&io::Error::other("connection refused")), None);
+        assert_eq!(
+            certificate_rejection(&io::Error::other("connection refused")),
+            None
+        );
     }
 }

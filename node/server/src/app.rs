@@ -4,8 +4,7 @@
 //! gRPC, HTTP, readiness. [`Node::stop`] stops them in reverse order under a single deadline. This
 //! module only sequences the components.
 
-mod agreeing;
-mod begin;
+mod bootstrap;
 mod capture;
 mod check;
 mod context;
@@ -18,6 +17,7 @@ mod lanes;
 mod membership;
 mod options;
 mod plain;
+mod quorum_loss;
 mod server;
 mod services;
 
@@ -33,20 +33,20 @@ use futures_util::{
     future::{LocalBoxFuture, join_all, pending},
 };
 use pgcapture_actors::{clock, supervise::Task};
-use pgcapture_cluster::{liveness::Standing, vital::VitalThread};
+use pgcapture_cluster::{heartbeat_runtime::HeartbeatRuntime, liveness::LeaseStatus};
 use pgcapture_config::config::Config;
 use tokio::{net::TcpListener, sync::watch, task::JoinHandle, time::timeout};
 
 use self::{
-    agreeing::Leaderless,
-    begin::Begun,
-    context::{Context, Stops},
+    bootstrap::Bootstrap,
+    context::{Context, ShutdownTokens},
     credentials::Credentials,
-    membership::{take_part, watch_leader},
+    membership::{start_cluster_tasks, watch_leader},
+    quorum_loss::Leaderless,
 };
-pub use self::{check::check, exposure::refuse_open_listener, options::Options};
+pub use self::{check::check, exposure::reject_insecure_listener, options::Options};
 use crate::{
-    http::{self, Access, Pages},
+    http::{self, Access, HttpState},
     replicas::Replicas,
     rpc::admin::NodeInfo,
     sources::Sources,
@@ -56,7 +56,7 @@ use crate::{
 ///
 /// A responsive client closes within milliseconds. A frozen client, or one whose host is down,
 /// never does, so its connection is dropped. It loses only data that would be redelivered anyway.
-const GOODBYE_MAX: Duration = Duration::from_secs(1);
+const CONNECTION_CLOSE_TIMEOUT: Duration = Duration::from_secs(1);
 
 /// A running node.
 #[derive(Debug)]
@@ -72,7 +72,7 @@ pub struct Node {
     deadline: Duration,
     reconciler: JoinHandle<()>,
     /// Background tasks, mostly for the cluster.
-    part: Vec<Task<()>>,
+    background_tasks: Vec<Task<()>>,
     /// Whether no other node could take over this node's sources.
     stranded: watch::Receiver<bool>,
     /// Whether the cluster has been without a leader for some time.
@@ -81,7 +81,7 @@ pub struct Node {
     health: server::Health,
     servers: Vec<Task<()>>,
     /// Declared last so that it is dropped after everything that runs on it.
-    _vital: VitalThread,
+    _heartbeat_thread: HeartbeatRuntime,
 }
 
 /// Starts a node and returns once it is serving. A node with peers waits for them, possibly
@@ -117,7 +117,7 @@ pub fn start(config: &Config) -> LocalBoxFuture<'_, anyhow::Result<Node>> {
 /// # Panics
 ///
 /// See [`start`].
-pub fn start_unless<'a>(
+pub fn start_unless_stopped<'a>(
     config: &'a Config,
     options: Options,
     stopped: LocalBoxFuture<'a, ()>,
@@ -139,22 +139,26 @@ async fn start_node(
         None => None,
     };
 
-    let thread = VitalThread::start().context("start the heartbeat thread")?;
+    let thread = HeartbeatRuntime::start().context("start the heartbeat thread")?;
     let mut begun = tokio::select! {
-        begun = Begun::begin(config, (&grpc_listener, &thread), &credentials) => begun?,
+        begun = Bootstrap::join(config, (&grpc_listener, &thread), &credentials) => begun?,
         () = stopped => return Ok(None),
     };
-    let stops = Stops::default();
-    let (leader, watching) = watch_leader(&begun.raft, stops.part.clone());
+    let stops = ShutdownTokens::default();
+    let (leader, watching) = watch_leader(&begun.raft, stops.background.clone());
     let guard = credentials.guard.clone();
     let context = Context::start((config, options), &begun, guard, (leader, stops)).await;
 
-    let (Standing { lease, stranded }, mut part) = take_part(&context, (&begun.signs, &thread));
-    part.extend([watching, heap::keep_small(context.stops.part.clone())]);
+    let (LeaseStatus { lease, stranded }, mut background_tasks) =
+        start_cluster_tasks(&context, (&begun.heartbeat_peers, &thread));
+    background_tasks.extend([
+        watching,
+        heap::spawn_trimmer(context.stops.background.clone()),
+    ]);
     let leaderless = Leaderless::watch(context.consensus.as_ref());
     let agents = &context.stops.agents;
-    part.push(context.followers.start(lease.clone(), agents.clone()));
-    part.push(context.upgrades.serve(context.stops.part.clone()));
+    background_tasks.push(context.followers.start(lease.clone(), agents.clone()));
+    background_tasks.push(context.upgrades.serve(context.stops.background.clone()));
     let reconciler = context.sources.start(lease, agents.clone());
 
     let (ready, is_ready) = watch::channel(false);
@@ -168,20 +172,20 @@ async fn start_node(
         plain::serve(listener, &context, &credentials)
     });
     let (plain, clients) = plain.transpose()?.unzip();
-    let pages = Pages {
+    let pages = HttpState {
         ready: is_ready,
         sources: Arc::clone(&context.sources),
         gateway: context.gateway.clone(),
         access: Access::new(config, credentials.guard),
     };
-    let listener = (http_listener, &credentials.doors);
+    let listener = (http_listener, &credentials.acceptor);
     let (metrics, http) = http::serve(listener, pages, context.stops.servers.clone())?;
 
-    let peers = begun.leave_address().await;
+    let peers = begun.release_listener().await;
     add_configured(config, &context);
     health.serving().await;
     ready.send_replace(true);
-    tell_ready(config, listen, metrics);
+    log_ready(config, listen, metrics);
     Ok(Some(Node {
         listen,
         metrics,
@@ -190,17 +194,17 @@ async fn start_node(
         _peers: peers,
         deadline: config.node.drain_timeout.0,
         reconciler,
-        part,
+        background_tasks,
         stranded,
         leaderless,
         ready,
         health,
         servers: [grpc, signs, http].into_iter().chain(clients).collect(),
-        _vital: thread,
+        _heartbeat_thread: thread,
     }))
 }
 
-fn tell_ready(config: &Config, listen: SocketAddr, metrics: SocketAddr) {
+fn log_ready(config: &Config, listen: SocketAddr, metrics: SocketAddr) {
     tracing::info!(
         node = config.node.name,
         %listen,
@@ -229,18 +233,18 @@ impl Node {
     /// other nodes, drain dumps and agents, close the change logs. Anything unfinished at the
     /// deadline is aborted, without losing durable data.
     pub fn stop(self) -> LocalBoxFuture<'static, bool> {
-        Box::pin(self.stop_in_order())
+        Box::pin(self.shut_down())
     }
 
-    async fn stop_in_order(self) -> bool {
+    async fn shut_down(self) -> bool {
         let deadline = self.deadline;
-        let began = Instant::now();
+        let started = Instant::now();
         self.ready.send_replace(false);
         self.health.not_serving().await;
         tracing::info!("stopping: draining sessions and agents");
         let is_clean = timeout(deadline, Box::pin(self.drain())).await;
         let is_clean = is_clean.unwrap_or(false);
-        let took = began.elapsed().as_millis();
+        let took = started.elapsed().as_millis();
         if is_clean {
             tracing::info!(took_ms = u64::try_from(took).unwrap_or(u64::MAX), "stopped");
         } else {
@@ -265,7 +269,7 @@ impl Node {
         let name = raft.identity().name.clone();
         // On quorum loss, fail pending proposals instead of waiting for commits that cannot happen.
         let hopeless = async {
-            leaderless.for_good(&raft, &name, raft.is_alone()).await;
+            leaderless.quorum_lost(&raft, &name, raft.is_alone()).await;
             tracing::warn!("no quorum; skipping the shutdown steps that need one");
             raft.give_up();
             std::future::pending().await
@@ -279,34 +283,34 @@ impl Node {
     async fn drain_in_order(mut self) -> bool {
         let mut is_clean = true;
         let Context { stops, .. } = &self.context;
-        self.context.raft.step_aside().await;
+        self.context.raft.step_down().await;
         stops.dumps.cancel();
-        self.context.homes.stop().cancel();
+        self.context.owners.stop().cancel();
         if let Err(error) = self.context.gateway.drain().await {
             tracing::error!(%error, "cannot save the last acknowledgements");
             is_clean = false;
         }
         // Release subscriptions before sources, so that other nodes serve the consumers while the
         // sources move.
-        if let Err(error) = self.context.homes.drain().await {
+        if let Err(error) = self.context.owners.drain().await {
             tracing::warn!(%error, "cannot release ownership of subscriptions");
         }
         self.context.sources.hand_over(self.stranded.clone()).await;
-        stops.part.cancel();
-        self.context.sources.give_up_setups();
-        self.context.orders.close();
-        self.context.orders.wait().await;
+        stops.background.cancel();
+        self.context.sources.abort_setups();
+        self.context.operations.close();
+        self.context.operations.wait().await;
         self.context.dumps.drain().await;
         stops.agents.cancel();
         is_clean &= self.reconciler.await.is_ok();
-        for task in &mut self.part {
+        for task in &mut self.background_tasks {
             is_clean &= task.join().await.is_ok();
         }
         self.context.logs.close().await;
-        self.context.door.close();
+        self.context.raft_gate.close();
         stops.servers.cancel();
         let ends = self.servers.iter_mut().map(Task::join);
-        match timeout(GOODBYE_MAX, join_all(ends)).await {
+        match timeout(CONNECTION_CLOSE_TIMEOUT, join_all(ends)).await {
             Ok(ends) => is_clean &= ends.iter().all(Result::is_ok),
             Err(_) => tracing::info!("some clients are not responding; closing their connections"),
         }
@@ -320,7 +324,7 @@ impl Node {
 /// This runs in tracked background tasks, so that a failing setup does not block startup.
 fn add_configured(config: &Config, context: &Context) {
     let (sources, replicas) = (Arc::clone(&context.sources), Arc::clone(&context.replicas));
-    let (orders, stop) = (&context.orders, &context.stops.part);
+    let (orders, stop) = (&context.operations, &context.stops.background);
     let (wanted_sources, wanted_replicas) = (config.source.clone(), config.replica.clone());
     let (added, stop, uris) = (orders.clone(), stop.clone(), Arc::clone(&context.uris));
     orders.spawn(async move {

@@ -22,11 +22,11 @@ const EVENTS_MAX: usize = 1_000;
 /// This node's event history. Cheap to clone.
 #[derive(Clone, Debug, Default)]
 pub struct Events {
-    memory: Arc<Mutex<Memory>>,
+    history: Arc<Mutex<EventHistory>>,
 }
 
 #[derive(Debug, Default)]
-struct Memory {
+struct EventHistory {
     events: VecDeque<Event>,
     /// The most recent failover of each source to this node.
     failovers: BTreeMap<String, Failover>,
@@ -165,8 +165,8 @@ impl Events {
     }
 
     /// Ignores lock poisoning: the history is still readable after a panic.
-    fn lock(&self) -> MutexGuard<'_, Memory> {
-        self.memory.lock().unwrap_or_else(PoisonError::into_inner)
+    fn lock(&self) -> MutexGuard<'_, EventHistory> {
+        self.history.lock().unwrap_or_else(PoisonError::into_inner)
     }
 }
 

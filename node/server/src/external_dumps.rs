@@ -21,7 +21,7 @@ use futures_util::future::join_all;
 use pgcapture_actors::{
     cursors::SubscriptionId,
     dump::{
-        Delivered, DumpError, GivenUp, OpenedRange, ROW_BATCHES_WAITING_MAX, RangeSource,
+        Delivered, DumpError, GiveUpReason, OpenedRange, ROW_BATCHES_WAITING_MAX, RangeSource,
         RangeTicket,
     },
 };
@@ -30,7 +30,7 @@ use tokio::sync::{mpsc, watch};
 use tokio_util::{sync::CancellationToken, task::TaskTracker};
 
 use self::offers::{Offers, is_external};
-use crate::resolver::{DumpSource, ExternalDumps, SourceResolver, limited};
+use crate::resolver::{DumpSource, ExternalDumps, SourceResolver, with_timeout};
 
 /// Back-off for retrying a failed resolver call.
 const RESOLVER_BACKOFF: Backoff = Backoff::new(Duration::from_secs(1), Duration::from_secs(30));
@@ -96,7 +96,7 @@ impl CombinedRanges {
     async fn external_sources(&self, id: &SubscriptionId) -> Vec<ExternalDumps> {
         let mut backoff = RESOLVER_BACKOFF;
         loop {
-            match limited(self.resolver.dumps(id)).await {
+            match with_timeout(self.resolver.dumps(id)).await {
                 Ok(DumpSource::External(sources)) => return sources,
                 Ok(DumpSource::Registered | DumpSource::Database { .. }) => return Vec::new(),
                 Err(error) => tracing::warn!(
@@ -139,9 +139,9 @@ impl RangeSource for CombinedRanges {
         }
     }
 
-    async fn was_read(&self, ticket: &RangeTicket) {
+    async fn mark_read(&self, ticket: &RangeTicket) {
         if !is_external(ticket) {
-            self.local.was_read(ticket).await;
+            self.local.mark_read(ticket).await;
         }
     }
 
@@ -166,16 +166,18 @@ impl RangeSource for CombinedRanges {
         Ok(())
     }
 
-    async fn give_up(&self, ticket: RangeTicket, reason: GivenUp) {
+    async fn give_up(&self, ticket: RangeTicket, reason: GiveUpReason) {
         let Some(offers) = self.offers_of(&ticket) else {
             return self.local.give_up(ticket, reason).await;
         };
         let reason = match reason {
-            GivenUp::Disconnected => "the consumer disconnected".to_owned(),
-            GivenUp::Requeued(reason) => format!("requeued: {reason}"),
-            GivenUp::Stalled => "the consumer stalled".to_owned(),
-            GivenUp::TooOld => "the changes before the range were not delivered in time".to_owned(),
-            GivenUp::Failed(error) => format!("{}: {error}", error.explanation.code),
+            GiveUpReason::Disconnected => "the consumer disconnected".to_owned(),
+            GiveUpReason::Requeued(reason) => format!("requeued: {reason}"),
+            GiveUpReason::Stalled => "the consumer stalled".to_owned(),
+            GiveUpReason::TooOld => {
+                "the changes before the range were not delivered in time".to_owned()
+            }
+            GiveUpReason::Failed(error) => format!("{}: {error}", error.error_code.code),
         };
         offers.end(ticket.number, reason);
     }

@@ -8,10 +8,10 @@ mod catalog;
 mod hosted;
 mod operations;
 mod repair;
+mod spec;
 mod status;
 mod upstream;
 mod verify;
-mod wish;
 mod worker;
 
 use std::{
@@ -27,8 +27,8 @@ use pgcapture_engine::cluster::{Follower, State};
 use self::status::Running;
 pub use self::{
     operations::AddedFollower,
+    spec::FollowerSpec,
     status::{FollowerState, FollowerStatus},
-    wish::FollowerWish,
 };
 use crate::sources::{Secrets, SourceError, Sources};
 
@@ -86,7 +86,9 @@ impl Followers {
     pub fn status(&self, follower: &Follower) -> FollowerStatus {
         let running = self.running();
         // A worker that is about to be replaced would report the state from before a resume.
-        let current = running.get(&follower.name).filter(|it| it.fits(follower));
+        let current = running
+            .get(&follower.name)
+            .filter(|it| it.matches(follower));
         match current.map(Running::status) {
             Some(status) => status,
             None if follower.is_paused => FollowerStatus::of(FollowerState::Paused),

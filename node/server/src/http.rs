@@ -39,39 +39,39 @@ use pgcapture_actors::{
     supervise::{Task, TaskKind, spawn},
 };
 use pgcapture_config::version;
-use pgcapture_engine::metrics::{Kind, PARTS};
+use pgcapture_engine::metrics::{GROUPS, Kind};
 use tokio::{net::TcpListener, sync::watch};
 use tokio_util::sync::CancellationToken;
 
 pub(crate) use self::access::Access;
 use crate::{
-    doors::{Caller, Connection, Doors},
+    acceptor::{Acceptor, Caller, Connection},
     sources::Sources,
 };
 
 /// Histogram buckets for durations, in seconds. They range from commit-to-delivery latency on
 /// loopback to a one-minute outage.
-const SECONDS: [f64; 16] = [
+const DURATION_BUCKETS: [f64; 16] = [
     0.0001, 0.00025, 0.0005, 0.001, 0.0025, 0.005, 0.01, 0.025, 0.05, 0.1, 0.25, 0.5, 1.0, 5.0,
     15.0, 60.0,
 ];
 
 /// How often duration samples are aggregated into buckets. Until then, every sample stays in
 /// memory.
-const UPKEEP_EVERY: Duration = Duration::from_secs(5);
+const UPKEEP_INTERVAL: Duration = Duration::from_secs(5);
 
 /// Timeout for receiving request headers. It also closes a connection that is idle between
 /// requests.
-const HEAD_MAX: Duration = Duration::from_secs(30);
+const HEADER_READ_TIMEOUT: Duration = Duration::from_secs(30);
 
 /// Maximum concurrent connections, well above the needs of scrapers and probes.
-const READERS_MAX: usize = 256;
+const CONNECTIONS_MAX: usize = 256;
 
 static RECORDER: OnceLock<Option<PrometheusHandle>> = OnceLock::new();
 
 /// Shared state of the HTTP handlers.
 #[derive(Clone, Debug)]
-pub struct Pages {
+pub struct HttpState {
     /// Whether the node accepts sessions.
     pub ready: watch::Receiver<bool>,
     pub sources: Arc<Sources>,
@@ -84,7 +84,7 @@ pub struct Pages {
 pub fn install_metrics() {
     RECORDER.get_or_init(|| {
         let builder = PrometheusBuilder::new()
-            .set_buckets_for_metric(Matcher::Suffix("_seconds".to_owned()), &SECONDS);
+            .set_buckets_for_metric(Matcher::Suffix("_seconds".to_owned()), &DURATION_BUCKETS);
         // An embedding program may have installed its own recorder. It then has to expose the
         // metrics itself.
         let handle = builder.ok()?.install_recorder().ok()?;
@@ -97,19 +97,19 @@ pub fn install_metrics() {
 
 /// Registers the description of each metric.
 fn describe() {
-    for known in PARTS.iter().flat_map(|part| part.metrics) {
+    for known in GROUPS.iter().flat_map(|part| part.metrics) {
         match known.kind {
-            Kind::Counter => metrics::describe_counter!(known.name, known.text),
-            Kind::Gauge => metrics::describe_gauge!(known.name, known.text),
-            Kind::Histogram => metrics::describe_histogram!(known.name, known.text),
+            Kind::Counter => metrics::describe_counter!(known.name, known.help),
+            Kind::Gauge => metrics::describe_gauge!(known.name, known.help),
+            Kind::Histogram => metrics::describe_histogram!(known.name, known.help),
         }
     }
 }
 
 /// Serves until `stop`. Returns the bound address.
 pub(crate) fn serve(
-    (listener, doors): (TcpListener, &Doors),
-    pages: Pages,
+    (listener, acceptor): (TcpListener, &Acceptor),
+    pages: HttpState,
     stop: CancellationToken,
 ) -> std::io::Result<(SocketAddr, Task<()>)> {
     let address = listener.local_addr()?;
@@ -118,34 +118,37 @@ pub(crate) fn serve(
         .route("/healthz", get(|| async { "ok\n" }))
         .route("/readyz", get(ready_page))
         .with_state(pages);
-    Ok((address, run((listener, doors), router, stop)))
+    Ok((address, run((listener, acceptor), router, stop)))
 }
 
 /// Serves connections, and runs the recorder's upkeep even if `/metrics` is never scraped.
 fn run(
-    (listener, doors): (TcpListener, &Doors),
+    (listener, acceptor): (TcpListener, &Acceptor),
     router: Router,
     stop: CancellationToken,
 ) -> Task<()> {
-    let readers = doors.readers(listener);
+    let readers = acceptor.monitoring_connections(listener);
     spawn(TaskKind::Server, "http", async move {
         let readers = readers.take_until(stop.clone().cancelled_owned());
-        let served = readers.for_each_concurrent(READERS_MAX, |connection| {
-            read(connection, router.clone(), stop.clone())
+        let served = readers.for_each_concurrent(CONNECTIONS_MAX, |connection| {
+            serve_connection(connection, router.clone(), stop.clone())
         });
         tokio::select! {
             () = served => (),
-            never = keep_up() => match never {},
+            never = run_upkeep() => match never {},
         }
     })
 }
 
 /// Serves one connection.
-async fn read(connection: Connection, router: Router, stop: CancellationToken) {
+async fn serve_connection(connection: Connection, router: Router, stop: CancellationToken) {
     let router = router.layer(Extension(connection.caller().clone()));
     let mut server = auto::Builder::new(TokioExecutor::new()).http1_only();
     let timer = TokioTimer::new();
-    server.http1().timer(timer).header_read_timeout(HEAD_MAX);
+    server
+        .http1()
+        .timer(timer)
+        .header_read_timeout(HEADER_READ_TIMEOUT);
     let service = TowerToHyperService::new(router);
     let mut served = std::pin::pin!(server.serve_connection(TokioIo::new(connection), service));
     let ended = tokio::select! {
@@ -160,9 +163,9 @@ async fn read(connection: Connection, router: Router, stop: CancellationToken) {
     }
 }
 
-async fn keep_up() -> Infallible {
+async fn run_upkeep() -> Infallible {
     loop {
-        tokio::time::sleep(UPKEEP_EVERY).await;
+        tokio::time::sleep(UPKEEP_INTERVAL).await;
         if let Some(handle) = recorder() {
             handle.run_upkeep();
         }
@@ -174,15 +177,15 @@ fn recorder() -> Option<&'static PrometheusHandle> {
 }
 
 async fn metrics_page(
-    State(pages): State<Pages>,
+    State(pages): State<HttpState>,
     Extension(caller): Extension<Caller>,
     headers: HeaderMap,
 ) -> (StatusCode, String) {
     if !pages
         .access
-        .has_metrics(&caller, headers.get(AUTHORIZATION))
+        .may_see_metrics(&caller, headers.get(AUTHORIZATION))
     {
-        return (StatusCode::FORBIDDEN, access::REFUSAL.to_owned());
+        return (StatusCode::FORBIDDEN, access::FORBIDDEN_BODY.to_owned());
     }
     pages.sources.report_metrics();
     pages.gateway.report_metrics();
@@ -195,19 +198,19 @@ async fn metrics_page(
 }
 
 async fn ready_page(
-    State(pages): State<Pages>,
+    State(pages): State<HttpState>,
     Extension(caller): Extension<Caller>,
     headers: HeaderMap,
 ) -> (StatusCode, String) {
     let mut lines = Vec::new();
     if pages
         .access
-        .has_reasons(&caller, headers.get(AUTHORIZATION))
+        .may_see_details(&caller, headers.get(AUTHORIZATION))
     {
-        let complaints = pages.sources.complaints();
+        let complaints = pages.sources.problems();
         lines.extend(complaints.iter().map(ToString::to_string));
     }
-    let is_ready = *pages.ready.borrow() && !pages.sources.should_be_spared();
+    let is_ready = *pages.ready.borrow() && !pages.sources.should_shed_consumers();
     lines.insert(0, if is_ready { "ready" } else { "not ready" }.to_owned());
     let status = if is_ready {
         StatusCode::OK
@@ -227,12 +230,12 @@ mod tests {
         install_metrics();
         let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
         let mut server = run(
-            (listener, &Doors::new(Tls::default(), 1_024)),
+            (listener, &Acceptor::new(Tls::default(), 1_024)),
             Router::new(),
             CancellationToken::new(),
         );
         metrics::histogram!("unasked_seconds").record(1.0);
-        let served = tokio::time::timeout(2 * UPKEEP_EVERY, server.join()).await;
+        let served = tokio::time::timeout(2 * UPKEEP_INTERVAL, server.join()).await;
         assert!(served.is_err(), "it serves on");
         // Only the recorder's `Debug` output distinguishes buckets from raw samples.
         let recorder = format!("{:?}", recorder().unwrap());

@@ -2,7 +2,7 @@
 //!
 //! The modules are listed in startup order. `app` starts and stops all of them.
 
-mod doors;
+mod acceptor;
 
 pub mod sources;
 

@@ -11,8 +11,10 @@ use pgcapture_actors::{
     consensus::{Consensus, ProposeError},
     supervise::{Task, TaskKind, spawn},
 };
-use pgcapture_cluster::liveness::{Book, probe::look_for_all};
-use pgcapture_engine::cluster::{Answer, Command, State, liveness::Life, placement};
+use pgcapture_cluster::liveness::{LivenessTable, probe::probe_all_nodes};
+use pgcapture_engine::cluster::{
+    Command, CommandResponse, State, liveness::NodeLiveness, placement,
+};
 use tokio::time::{Instant, sleep, sleep_until};
 use tokio_util::sync::CancellationToken;
 
@@ -28,7 +30,7 @@ const RETRY_AFTER: std::time::Duration = std::time::Duration::from_millis(200);
 #[must_use]
 pub fn start(
     consensus: Arc<dyn Consensus>,
-    book: Book,
+    book: LivenessTable,
     events: Events,
     stop: CancellationToken,
 ) -> Task<()> {
@@ -40,7 +42,7 @@ pub fn start(
     })
 }
 
-async fn run(consensus: &dyn Consensus, book: &Book, events: &Events) {
+async fn run(consensus: &dyn Consensus, book: &LivenessTable, events: &Events) {
     let mut leadership = consensus.leadership();
     loop {
         book.close();
@@ -51,7 +53,7 @@ async fn run(consensus: &dyn Consensus, book: &Book, events: &Events) {
         tracing::info!("this node is the leader; assigning sources to nodes");
         tokio::select! {
             ((), ()) = async {
-                tokio::join!(lead(consensus, book, events), look_for_all(consensus, book))
+                tokio::join!(lead(consensus, book, events), probe_all_nodes(consensus, book))
             } => (),
             ended = leadership.wait_for(|now| !now.is_me) => if ended.is_err() { return },
         }
@@ -60,15 +62,17 @@ async fn run(consensus: &dyn Consensus, book: &Book, events: &Events) {
 }
 
 /// Proposes assignments as they become due, while this node is the leader.
-async fn lead(consensus: &dyn Consensus, book: &Book, events: &Events) {
+async fn lead(consensus: &dyn Consensus, book: &LivenessTable, events: &Events) {
     let mut lives = BTreeMap::new();
     let (mut state, mut changes) = (consensus.state(), book.changes());
     loop {
         let agreed = Arc::clone(&state.borrow_and_update());
         changes.borrow_and_update();
         let decided = book.read(|liveness, now| {
-            note_lives(&mut lives, &agreed, events, |node| liveness.life(node, now));
-            let next = liveness.next_look(&agreed, now);
+            record_liveness_changes(&mut lives, &agreed, events, |node| {
+                liveness.node_liveness(node, now)
+            });
+            let next = liveness.next_deadline(&agreed, now);
             (placement::due(&agreed, liveness, now), next)
         });
         let Some((commands, next)) = decided else {
@@ -78,7 +82,7 @@ async fn lead(consensus: &dyn Consensus, book: &Book, events: &Events) {
         let next_look = async {
             match next {
                 _ if has_failed => sleep(RETRY_AFTER).await,
-                Some(at) => sleep_until(book.moment(at)).await,
+                Some(at) => sleep_until(book.instant_at(at)).await,
                 None => std::future::pending().await,
             }
         };
@@ -91,26 +95,31 @@ async fn lead(consensus: &dyn Consensus, book: &Book, events: &Events) {
 }
 
 /// Records events for nodes that went down or came back since the last evaluation.
-fn note_lives(
-    lives: &mut BTreeMap<String, Life>,
+fn record_liveness_changes(
+    lives: &mut BTreeMap<String, NodeLiveness>,
     state: &State,
     events: &Events,
-    life: impl Fn(&str) -> Life,
+    life: impl Fn(&str) -> NodeLiveness,
 ) {
     lives.retain(|node, _| state.nodes.contains_key(node));
     for node in state.nodes.keys() {
         let now = life(node);
-        if now == Life::Silent && !lives.contains_key(node) {
+        if now == NodeLiveness::Silent && !lives.contains_key(node) {
             // The node has just joined and has not sent a heartbeat yet.
             continue;
         }
         let before = lives.insert(node.clone(), now);
-        let was_there = before.is_none_or(|before| before.is_there());
+        let was_there = before.is_none_or(|before| before.is_up());
         match now {
-            Life::Gone if was_there => events.node_gone(node, "its address refuses connections"),
-            Life::Silent if was_there => events.node_gone(node, "its heartbeats timed out"),
-            Life::Alive if !was_there => events.node_back(node),
-            Life::Alive | Life::Silent | Life::Gone | Life::Draining => {}
+            NodeLiveness::Gone if was_there => {
+                events.node_gone(node, "its address refuses connections")
+            }
+            NodeLiveness::Silent if was_there => events.node_gone(node, "its heartbeats timed out"),
+            NodeLiveness::Alive if !was_there => events.node_back(node),
+            NodeLiveness::Alive
+            | NodeLiveness::Silent
+            | NodeLiveness::Gone
+            | NodeLiveness::Draining => {}
         }
     }
 }
@@ -118,20 +127,20 @@ fn note_lives(
 /// Proposes assignments concurrently. Returns whether any must be retried.
 async fn propose(consensus: &dyn Consensus, commands: Vec<Command>) -> bool {
     let proposals = commands.into_iter().map(|command| async move {
-        let began = Instant::now();
+        let started = Instant::now();
         let Command::Assign { name, node, .. } = &command else {
             return false;
         };
         let (source, node) = (name.clone(), node.clone());
         match consensus.propose(command).await {
-            Ok(Answer::Assigned(epoch)) => {
-                let took_ms = began.elapsed().as_millis();
+            Ok(CommandResponse::Assigned(epoch)) => {
+                let took_ms = started.elapsed().as_millis();
                 tracing::info!(source, node, epoch = epoch.0, took_ms, "assigned a source");
                 false
             }
             // A concurrent change won. The next state update determines which assignments are still
             // due.
-            Ok(_) | Err(ProposeError::Refused(_)) => false,
+            Ok(_) | Err(ProposeError::Rejected(_)) => false,
             Err(error) => {
                 tracing::warn!(source, node, %error, "cannot assign a source");
                 true
@@ -159,13 +168,13 @@ mod tests {
         };
         state.apply(Command::AddNode(node)).unwrap();
         let (mut lives, events) = (BTreeMap::new(), Events::default());
-        let mut told = |life| {
-            note_lives(&mut lives, &state, &events, |_| life);
+        let mut reported = |life| {
+            record_liveness_changes(&mut lives, &state, &events, |_| life);
             events.list().len()
         };
-        assert_eq!(told(Life::Silent), 0);
-        assert_eq!(told(Life::Alive), 0);
-        assert_eq!(told(Life::Silent), 1);
-        assert_eq!(told(Life::Alive), 2);
+        assert_eq!(reported(NodeLiveness::Silent), 0);
+        assert_eq!(reported(NodeLiveness::Alive), 0);
+        assert_eq!(reported(NodeLiveness::Silent), 1);
+        assert_eq!(reported(NodeLiveness::Alive), 2);
     }
 }

@@ -17,7 +17,7 @@ use pgcapture_config::{
     units::Rate,
 };
 use pgcapture_engine::cluster::{
-    Command, Dump, PROTOCOL_SIXTH, Proposal, Refusal, Replica, ReplicaRefusal, State,
+    Command, Dump, PROTOCOL_LOGICAL_REPLICAS, Proposal, Rejection, Replica, ReplicaRejection, State,
 };
 
 pub use self::{definition::ReplicaDefinition, login::reader};
@@ -58,7 +58,7 @@ impl Replicas {
     ///
     /// # Errors
     ///
-    /// Returns a [`Refusal`] that lists the existing replicas if `name` is unknown.
+    /// Returns a [`Rejection`] that lists the existing replicas if `name` is unknown.
     pub fn get(&self, name: &str) -> Result<Replica, SourceError> {
         Ok(self.state().replica(name)?.clone())
     }
@@ -93,19 +93,23 @@ impl Replicas {
                 None => "the replica is already registered with the requested settings",
             });
             if !dry_run {
-                self.agree_rate(&definition.name, definition.rate).await?;
+                self.commit_rate(&definition.name, definition.rate).await?;
             }
             let checks = plan.checks;
             return Ok(AddedReplica { checks, replica });
         }
         if !definition.is_configured {
             let password = definition.password.as_ref();
-            self.sources.check_named(&definition.url, password).await?;
+            self.sources
+                .check_credentials(&definition.url, password)
+                .await?;
         }
         let config = definition.connection()?;
         let found = if definition.is_logical() {
-            self.sources.wait_for_protocol(PROTOCOL_SIXTH).await;
-            let ids = self.state().log_place(&source.name).applied_ids();
+            self.sources
+                .wait_for_protocol(PROTOCOL_LOGICAL_REPLICAS)
+                .await;
+            let ids = self.state().log_backend(&source.name).applied_ids();
             checks::run_logical(&config, &source, &ids).await
         } else {
             let source_config = self.sources.connection_of(&source)?;
@@ -119,7 +123,7 @@ impl Replicas {
             return Ok(AddedReplica { checks, replica });
         };
         if let Some(password) = definition.inline.take() {
-            let kept = self.secrets.keep(&definition.name, password.expose());
+            let kept = self.secrets.store(&definition.name, password.expose());
             definition.replica.password = Some(kept.map_err(SourceError::of_secret)?);
         }
         let now = clock::now();
@@ -127,7 +131,7 @@ impl Replicas {
         let replica = definition.into_replica(now, system_identifier);
         let command = Command::AddReplica(Box::new(replica.clone()));
         self.consensus.propose(command).await?;
-        self.agree_rate(&replica.name, rate).await?;
+        self.commit_rate(&replica.name, rate).await?;
         tracing::info!(
             replica = replica.name,
             source = replica.source,
@@ -175,7 +179,7 @@ impl Replicas {
             }
             Err(error) => tracing::error!(
                 replica = name,
-                code = error.explanation().code,
+                code = error.error_code().code,
                 next = error.next(),
                 "cannot add a replica from the configuration file: {error}"
             ),
@@ -198,10 +202,10 @@ impl Replicas {
         if state.wait_for(can_be_set).await.is_err() {
             return;
         }
-        if let Err(error) = self.agree_rate(name, wanted).await {
+        if let Err(error) = self.commit_rate(name, wanted).await {
             tracing::error!(
                 replica = name,
-                code = error.explanation().code,
+                code = error.error_code().code,
                 next = error.next(),
                 "cannot set the rate of a replica from the configuration file: {error}"
             );
@@ -212,15 +216,15 @@ impl Replicas {
     ///
     /// # Errors
     ///
-    /// Returns a [`Refusal`] that lists the existing replicas if `name` is unknown.
+    /// Returns a [`Rejection`] that lists the existing replicas if `name` is unknown.
     pub fn removal_plan(&self, name: &str) -> Result<Vec<String>, SourceError> {
         let replica = self.get(name)?;
         let state = self.state();
-        let is_reading = |dump: &&Arc<Dump>| dump.source == replica.source && !dump.is_over();
+        let is_reading = |dump: &&Arc<Dump>| dump.source == replica.source && !dump.has_ended();
         let dumps: Vec<_> = state.dumps.values().filter(is_reading).collect();
         let mut actions = vec![format!("stop reading dumps from replica {name}")];
         let is_last = state
-            .all_readable()
+            .dump_sources()
             .filter(|it| it.source == replica.source)
             .count()
             == 1;
@@ -286,7 +290,7 @@ impl Replicas {
     }
 
     /// Commits the replica's rate limit to the cluster state.
-    async fn agree_rate(&self, name: &str, rate: Option<u64>) -> Result<(), SourceError> {
+    async fn commit_rate(&self, name: &str, rate: Option<u64>) -> Result<(), SourceError> {
         if let Some(change) = self.change_rate(name, rate) {
             self.consensus.propose(change).await?;
         }
@@ -299,7 +303,9 @@ impl Replicas {
         let state = self.state();
         if state.follower(&definition.name).is_ok() {
             let name = definition.name.clone();
-            return Some(Err(Refusal::from(ReplicaRefusal::Exists { name }).into()));
+            return Some(Err(
+                Rejection::from(ReplicaRejection::Exists { name }).into()
+            ));
         }
         let existing = state.replicas.get(&definition.name)?;
         let wanted = definition.clone();
@@ -313,7 +319,7 @@ impl Replicas {
             Ok(existing.clone())
         } else {
             let name = definition.name.clone();
-            Err(Refusal::from(ReplicaRefusal::Exists { name }).into())
+            Err(Rejection::from(ReplicaRejection::Exists { name }).into())
         })
     }
 }

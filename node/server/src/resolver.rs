@@ -10,7 +10,7 @@ pub use pgcapture_config::config::SourceSection;
 pub use pgcapture_engine::cluster::{ReplicaKind, SecretRef};
 
 /// A resolver call that takes longer than this fails.
-const CALL_MAX: Duration = Duration::from_secs(10);
+const CALL_TIMEOUT: Duration = Duration::from_secs(10);
 
 /// Decides where the changes and dumps of a uri come from.
 ///
@@ -77,7 +77,9 @@ pub struct ExternalDumps {
 }
 
 /// Applies the timeout to a resolver call.
-pub(crate) async fn limited<T>(call: impl Future<Output = anyhow::Result<T>>) -> anyhow::Result<T> {
-    let answer = tokio::time::timeout(CALL_MAX, call).await;
-    answer.with_context(|| format!("no response within {CALL_MAX:?}"))?
+pub(crate) async fn with_timeout<T>(
+    call: impl Future<Output = anyhow::Result<T>>,
+) -> anyhow::Result<T> {
+    let response = tokio::time::timeout(CALL_TIMEOUT, call).await;
+    response.with_context(|| format!("no response within {CALL_TIMEOUT:?}"))?
 }

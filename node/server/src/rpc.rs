@@ -39,7 +39,7 @@ use futures_util::FutureExt as _;
 use http::{HeaderMap, HeaderValue};
 use pgcapture_actors::dump::DumpError;
 use pgcapture_cluster::raft::RaftError;
-use pgcapture_engine::codes::{self, Explanation};
+use pgcapture_engine::codes::{self, ErrorCode};
 use pgcapture_proto::status::status;
 use tokio::sync::oneshot;
 use tokio_util::task::TaskTracker;
@@ -48,7 +48,7 @@ use tonic::Status;
 use crate::sources::SourceError;
 
 /// Runs a mutating operation to completion, even if the caller disconnects.
-async fn order<T, E>(
+async fn run_operation<T, E>(
     orders: &TaskTracker,
     work: impl Future<Output = Result<T, E>> + Send + 'static,
 ) -> Result<T, Status>
@@ -78,7 +78,7 @@ trait IntoStatus {
 
 impl From<SourceError> for Status {
     fn from(error: SourceError) -> Self {
-        status(error.explanation().code, &error, error.next())
+        status(error.error_code().code, &error, error.next())
     }
 }
 
@@ -90,13 +90,13 @@ impl IntoStatus for SourceError {
 
 impl IntoStatus for DumpError {
     fn into_status(self) -> Status {
-        coded(self.explanation, &self)
+        coded(self.error_code, &self)
     }
 }
 
 impl IntoStatus for RaftError {
     fn into_status(self) -> Status {
-        coded(self.explanation(), self.text())
+        coded(self.error_code(), self.text())
     }
 }
 
@@ -107,8 +107,8 @@ impl IntoStatus for Status {
 }
 
 /// Builds a status with the default next step of the error code.
-fn coded(explanation: &Explanation, what: impl Display) -> Status {
-    status(explanation.code, what, explanation.next)
+fn coded(error_code: &ErrorCode, what: impl Display) -> Status {
+    status(error_code.code, what, error_code.next)
 }
 
 /// Converts a duration to the microseconds used in responses.

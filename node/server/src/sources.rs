@@ -6,7 +6,7 @@
 //! status and reachability.
 
 mod adding;
-mod again;
+mod allowlist;
 mod capture;
 mod change;
 mod changing;
@@ -15,13 +15,13 @@ mod credentials;
 mod ddl;
 mod definition;
 mod error;
+mod existing;
 mod host;
 mod hosted;
+mod locks;
 mod login;
 mod logs;
 mod moving;
-mod named;
-mod of_topic;
 mod operations;
 mod reach;
 mod reader;
@@ -33,7 +33,7 @@ mod secrets;
 mod setup;
 mod slot_waits;
 mod status;
-mod turns;
+mod topic_capture;
 
 use std::{
     collections::BTreeMap,
@@ -43,63 +43,66 @@ use std::{
 };
 
 use pgcapture_actors::{
-    agent::{AgentLimits, Trouble},
+    agent::{AgentLimits, Diagnostic},
     consensus::Consensus,
     postgres,
 };
 use pgcapture_cluster::{
-    floors::Done, logs::Logs, peer_log::readers::RemoteReaders, routes::Routes,
+    logs::Logs, low_watermarks::ConsumerProgress, peer_log::readers::RemoteReaders, routes::Routes,
 };
 use pgcapture_config::config::Config;
 use pgcapture_engine::{
     checkpoint::Epoch,
     cluster::{Source, SourceRecord, State, liveness::NodeReport, protocol_for_log},
     codes,
-    log::backend::LogPlace,
+    log::backend::LogBackend,
     slot::{fence::ClusterId, mark::SlotMark, wal_guard::WalGuard},
 };
 use tokio::{sync::watch, time::timeout};
 use tokio_util::sync::CancellationToken;
 
+use self::{
+    allowlist::SecretAllowlist, host::Shared, locks::SourceLocks, running::Running,
+    slot_waits::SlotWaits,
+};
 pub use self::{
     change::Change,
     changing::Changed,
-    definition::{DdlWish, Definition},
+    definition::{DdlMode, Definition},
     error::SourceError,
-    of_topic::{PLUGIN, TopicCapture},
     setup::SourcePlan,
+    topic_capture::{PLUGIN, TopicCapture},
 };
 pub(crate) use self::{
-    error::{trouble, word},
+    error::{diagnostic, parse_optional},
     login::{connection, is_same_address, split_password},
-    operations::FIRST_STATUS_MAX,
+    operations::FIRST_STATUS_TIMEOUT,
     secrets::Secrets,
     status::{lag, lag_bytes},
 };
-use self::{host::Shared, named::Named, running::Running, slot_waits::SlotWaits, turns::Turns};
-pub use pgcapture_cluster::floors::Floors;
+pub use pgcapture_cluster::low_watermarks::LowWatermarks;
 
 /// Time to wait for a protocol version. A single node, or a cluster whose nodes all run one
 /// version, commits it within a second or two.
-const AGREED_MAX: Duration = Duration::from_secs(10);
+const PROTOCOL_WAIT_TIMEOUT: Duration = Duration::from_secs(10);
 
 /// Manages the sources on this node.
 #[derive(Debug)]
 pub struct Sources {
     consensus: Arc<dyn Consensus>,
-    floors: Arc<dyn Floors>,
+    low_watermarks: Arc<dyn LowWatermarks>,
     readers: RemoteReaders,
     logs: Arc<Logs>,
     /// Routes for reading complete change logs, wherever their parts are stored.
     routes: OnceLock<Routes>,
     /// Per-source lock, held while the change log is being moved.
-    moves: Turns,
+    moves: SourceLocks,
     /// Per-source lock, held while the agent is starting or must not be started.
-    starts: Turns,
+    starts: SourceLocks,
     cluster: ClusterId,
     secrets: Secrets,
     /// The secrets and files that commands may reference.
-    named: Named,
+    allowlist: SecretAllowlist,
     /// Where the last applied configuration of the sources is stored.
     configured: PathBuf,
     /// The transactions that block slot creation for sources being added.
@@ -111,12 +114,12 @@ pub struct Sources {
     /// The retained WAL limit for sources that do not set their own.
     guard: WalGuard,
     running: watch::Sender<BTreeMap<String, Running>>,
-    troubles: Mutex<BTreeMap<String, Trouble>>,
+    diagnostics: Mutex<BTreeMap<String, Diagnostic>>,
     /// Epochs that an agent has already used, including before this node restarted.
-    used: Mutex<BTreeMap<String, Epoch>>,
+    used_epochs: Mutex<BTreeMap<String, Epoch>>,
     report: watch::Sender<NodeReport>,
     /// Cancelled to abandon the setups in progress.
-    leaving: CancellationToken,
+    cancel_setups: CancellationToken,
 }
 
 impl Sources {
@@ -125,7 +128,7 @@ impl Sources {
     pub fn new(
         config: &Config,
         consensus: Arc<dyn Consensus>,
-        floors: Arc<dyn Floors>,
+        low_watermarks: Arc<dyn LowWatermarks>,
         cluster: ClusterId,
         logs: Arc<Logs>,
     ) -> Self {
@@ -133,22 +136,22 @@ impl Sources {
         let used = consensus.state().borrow().epochs.clone();
         let readers = RemoteReaders::default();
         logs.follow_protocol(consensus.state());
-        logs.ask_of_consumers(Arc::new(Done {
+        logs.set_consumers(Arc::new(ConsumerProgress {
             consensus: Arc::clone(&consensus),
-            floors: Arc::clone(&floors),
+            low_watermarks: Arc::clone(&low_watermarks),
             readers: readers.clone(),
         }));
         Self {
             consensus,
-            floors,
+            low_watermarks,
             readers,
             cluster,
             logs,
             routes: OnceLock::new(),
-            moves: Turns::default(),
-            starts: Turns::default(),
+            moves: SourceLocks::default(),
+            starts: SourceLocks::default(),
             secrets: Secrets::new(config.node.data_dir.join("secrets")),
-            named: Named::new(config),
+            allowlist: SecretAllowlist::new(config),
             configured: config.node.data_dir.join("configured"),
             slot_waits: SlotWaits::default(),
             shared: Shared::new(Secrets::of_replicas(config)),
@@ -164,12 +167,12 @@ impl Sources {
                 verify_reader: agent.verify_reader.map(|every| every.0),
                 ..AgentLimits::default()
             },
-            guard: agent.wal_guard.of_node(),
+            guard: agent.wal_guard.with_defaults(),
             running: watch::Sender::default(),
-            troubles: Mutex::default(),
-            used: Mutex::new(used),
+            diagnostics: Mutex::default(),
+            used_epochs: Mutex::new(used),
             report: watch::Sender::default(),
-            leaving: CancellationToken::new(),
+            cancel_setups: CancellationToken::new(),
         }
     }
 
@@ -207,7 +210,7 @@ impl Sources {
     pub(crate) fn connection_of(&self, source: &Source) -> Result<postgres::Config, SourceError> {
         if !source.has_database() {
             return Err(SourceError::Checks {
-                explanation: &codes::node::CONFLICT,
+                error_code: &codes::node::CONFLICT,
                 text: format!(
                     "source \"{}\" has no database in this cluster: another program writes its change log",
                     source.name
@@ -226,16 +229,16 @@ impl Sources {
     /// defaults. `None` means no limit.
     #[must_use]
     pub fn guard_of(&self, state: &State, name: &str) -> Option<WalGuard> {
-        let wish = state.wal_wishes.get(name).copied();
-        wish.unwrap_or_default().or(self.guard)
+        let spec = state.wal_wishes.get(name).copied();
+        spec.unwrap_or_default().or(self.guard)
     }
 
     /// Returns the mark that records that this installation owns, or has released, a slot.
-    fn slot_mark(&self, slot: &str, is_left: bool) -> SlotMark {
+    fn slot_mark(&self, slot: &str, is_released: bool) -> SlotMark {
         SlotMark {
             installation: self.cluster,
             slot: slot.to_owned(),
-            is_left,
+            is_released,
         }
     }
 
@@ -243,32 +246,36 @@ impl Sources {
         state.owner(&source.name) == Some(self.node.as_str())
     }
 
-    fn set_trouble(&self, name: &str, trouble: Trouble) {
-        let before = self.troubles().insert(name.to_owned(), trouble.clone());
-        if before.as_ref() != Some(&trouble) {
+    fn set_diagnostic(&self, name: &str, diagnostic: Diagnostic) {
+        let before = self
+            .diagnostics()
+            .insert(name.to_owned(), diagnostic.clone());
+        if before.as_ref() != Some(&diagnostic) {
             tracing::error!(
                 source = name,
-                code = trouble.code,
-                next = trouble.next,
+                code = diagnostic.code,
+                next = diagnostic.next,
                 "cannot capture: {}",
-                trouble.text
+                diagnostic.text
             );
         }
     }
 
-    fn keep_troubles_of(&self, state: &State) {
-        self.troubles()
+    fn prune_diagnostics(&self, state: &State) {
+        self.diagnostics()
             .retain(|name, _| state.sources.contains_key(name));
     }
 
     /// Ignores lock poisoning: a panic leaves the map unchanged.
-    fn troubles(&self) -> std::sync::MutexGuard<'_, BTreeMap<String, Trouble>> {
-        self.troubles.lock().unwrap_or_else(PoisonError::into_inner)
+    fn diagnostics(&self) -> std::sync::MutexGuard<'_, BTreeMap<String, Diagnostic>> {
+        self.diagnostics
+            .lock()
+            .unwrap_or_else(PoisonError::into_inner)
     }
 
     /// Waits until the cluster's protocol version supports this change log backend.
-    async fn wait_for_log(&self, log: &LogPlace) {
-        if *log != LogPlace::Embedded {
+    async fn wait_for_log(&self, log: &LogBackend) {
+        if *log != LogBackend::Embedded {
             self.wait_for_protocol(protocol_for_log(log)).await;
         }
     }
@@ -280,7 +287,7 @@ impl Sources {
     pub(crate) async fn wait_for_protocol(&self, version: u32) {
         let mut state = self.consensus.state();
         let agreed = state.wait_for(|state| state.protocol() >= version);
-        if timeout(AGREED_MAX, agreed).await.is_err() {
+        if timeout(PROTOCOL_WAIT_TIMEOUT, agreed).await.is_err() {
             tracing::debug!("the cluster has not committed the newest protocol version yet");
         }
     }

@@ -6,21 +6,21 @@ use async_trait::async_trait;
 use pgcapture_actors::consensus::{Consensus, Leadership, ProposeError};
 use pgcapture_engine::{
     checkpoint::Epoch,
-    cluster::{Answer, Command, Node, OnGap, Origin, Source, State},
+    cluster::{Command, CommandResponse, Node, OnGap, Origin, Source, State},
     lsn::PgTime,
 };
 use tokio::{net::TcpSocket, sync::watch};
 
 /// A fake `Consensus` whose state the test controls. It commits every proposal immediately.
 #[derive(Debug, Default)]
-pub(crate) struct Given {
+pub(crate) struct FakeConsensus {
     pub(crate) state: watch::Sender<Arc<State>>,
     pub(crate) leadership: watch::Sender<Leadership>,
     /// If set, proposals and leadership confirmations fail with this error.
-    pub(crate) refusal: Mutex<Option<fn() -> ProposeError>>,
+    pub(crate) rejection: Mutex<Option<fn() -> ProposeError>>,
 }
 
-impl Given {
+impl FakeConsensus {
     pub(crate) fn apply(&self, commands: impl IntoIterator<Item = Command>) {
         self.state.send_modify(|state| {
             for command in commands {
@@ -29,20 +29,20 @@ impl Given {
         });
     }
 
-    fn refuse(&self) -> Result<(), ProposeError> {
-        let refusal = *self.refusal.lock().unwrap();
-        refusal.map_or(Ok(()), |refusal| Err(refusal()))
+    fn check_rejection(&self) -> Result<(), ProposeError> {
+        let rejection = *self.rejection.lock().unwrap();
+        rejection.map_or(Ok(()), |rejection| Err(rejection()))
     }
 }
 
 #[async_trait]
-impl Consensus for Given {
-    async fn propose(&self, command: Command) -> Result<Answer, ProposeError> {
-        self.refuse()?;
-        let mut answer = None;
+impl Consensus for FakeConsensus {
+    async fn propose(&self, command: Command) -> Result<CommandResponse, ProposeError> {
+        self.check_rejection()?;
+        let mut response = None;
         self.state
-            .send_modify(|state| answer = Some(Arc::make_mut(state).apply(command)));
-        Ok(answer.unwrap()?)
+            .send_modify(|state| response = Some(Arc::make_mut(state).apply(command)));
+        Ok(response.unwrap()?)
     }
 
     fn state(&self) -> watch::Receiver<Arc<State>> {
@@ -54,7 +54,7 @@ impl Consensus for Given {
     }
 
     async fn confirm_leadership(&self) -> Result<(), ProposeError> {
-        self.refuse()
+        self.check_rejection()
     }
 }
 

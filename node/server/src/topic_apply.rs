@@ -11,7 +11,7 @@ use std::{
 };
 
 use pgcapture_actors::{
-    agent::Trouble,
+    agent::Diagnostic,
     apply::{Applier, ApplyOptions, OnConflict},
     causes::with_causes,
     dump::AppliedDatabase,
@@ -21,10 +21,10 @@ use pgcapture_cluster::logs::Logs;
 use pgcapture_engine::{
     apply::recovery::recovered_until,
     codes::{self, node::BAD_REQUEST},
-    log::backend::{LogPlace, PulsarTopic, object_name},
+    log::backend::{LogBackend, PulsarTopic, object_name},
 };
 
-use crate::sources::trouble;
+use crate::sources::diagnostic;
 
 /// Maximum number of bytes read from the end of the server log.
 const SERVER_LOG_BYTES_MAX: u64 = 256 << 20;
@@ -50,9 +50,9 @@ pub struct TopicApply {
 impl TopicApply {
     /// Opens the topic and starts applying it. Returns the applier and a reader of its database for
     /// dumps.
-    pub async fn start(self, logs: &Logs) -> Result<(Applier, AppliedDatabase), Trouble> {
+    pub async fn start(self, logs: &Logs) -> Result<(Applier, AppliedDatabase), Diagnostic> {
         let topic = PulsarTopic::new(&self.service, &self.topic);
-        let topic = topic.map_err(|error| trouble(&BAD_REQUEST, error.to_string()))?;
+        let topic = topic.map_err(|error| diagnostic(&BAD_REQUEST, error.to_string()))?;
         // Without a stored position, start at the oldest message, as the Go version does.
         let start = match self.server_log {
             None => Position::default(),
@@ -60,11 +60,11 @@ impl TopicApply {
         };
         // The topic belongs to no source, so it maintains no subscriptions.
         let opened = logs
-            .open_beside("", &LogPlace::Followed(topic), "pgcapture/pulsar2pg")
+            .open_unregistered("", &LogBackend::Followed(topic), "pgcapture/pulsar2pg")
             .await;
         let opened = opened.map_err(|error| {
-            trouble(
-                error.explanation().unwrap_or(&codes::pulsar::UNREACHABLE),
+            diagnostic(
+                error.error_code().unwrap_or(&codes::pulsar::UNREACHABLE),
                 with_causes(&error),
             )
         })?;
@@ -79,7 +79,7 @@ impl TopicApply {
 }
 
 /// Parses a promoted standby's server log for the position up to which it has its source's changes.
-async fn recovered(file: PathBuf) -> Result<Position, Trouble> {
+async fn recovered(file: PathBuf) -> Result<Position, Diagnostic> {
     let name = file.display().to_string();
     let read = move || read_end(&file).map(|text| recovered_until(&String::from_utf8_lossy(&text)));
     let read = tokio::task::spawn_blocking(read)
@@ -91,7 +91,7 @@ async fn recovered(file: PathBuf) -> Result<Position, Trouble> {
         Ok(None) => format!("{name} contains no record of a recovery"),
         Err(error) => format!("cannot read {name}: {error}"),
     };
-    Err(trouble(&BAD_REQUEST, text))
+    Err(diagnostic(&BAD_REQUEST, text))
 }
 
 fn read_end(path: &Path) -> io::Result<Vec<u8>> {

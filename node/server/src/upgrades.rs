@@ -33,10 +33,10 @@ use pgcapture_config::config::Config;
 use pgcapture_engine::{
     apply::schema::Difference,
     cluster::{
-        Command, Follower, Pooler, Remark, Source, State, Switchover, SwitchoverStep, Upgrade,
-        UpgradeCommand,
+        Command, Follower, OperatorMessage, Pooler, Source, State, Switchover, SwitchoverStep,
+        Upgrade, UpgradeCommand,
     },
-    codes::Explanation,
+    codes::ErrorCode,
 };
 
 use self::journal::Journal;
@@ -141,7 +141,7 @@ impl Upgrades {
         Arc::clone(&self.consensus.state().borrow())
     }
 
-    async fn agree(&self, name: &str, command: UpgradeCommand) -> Result<(), SourceError> {
+    async fn commit(&self, name: &str, command: UpgradeCommand) -> Result<(), SourceError> {
         let name = name.to_owned();
         let command = Command::Upgrade { name, command };
         Ok(self.consensus.propose(command).await.map(drop)?)
@@ -154,7 +154,7 @@ impl Upgrades {
         step: SwitchoverStep,
     ) -> Result<(), SourceError> {
         let began_at = switchover.began_at;
-        self.agree(name, UpgradeCommand::Advance { began_at, step })
+        self.commit(name, UpgradeCommand::Advance { began_at, step })
             .await
     }
 
@@ -203,14 +203,14 @@ impl Run {
     }
 }
 
-fn failure(explanation: &'static Explanation, text: impl Into<String>) -> SourceError {
+fn failure(error_code: &'static ErrorCode, text: impl Into<String>) -> SourceError {
     let text = text.into();
-    SourceError::Postgres { explanation, text }
+    SourceError::Postgres { error_code, text }
 }
 
-fn remark(error: &SourceError) -> Remark {
-    Remark {
+fn remark(error: &SourceError) -> OperatorMessage {
+    OperatorMessage {
         next: error.next().to_owned(),
-        ..Remark::new(error.explanation(), &error.to_string())
+        ..OperatorMessage::new(error.error_code(), &error.to_string())
     }
 }

@@ -72,7 +72,7 @@ enum BenchCommand {
         #[command(flatten)]
         args: log::LogArgs,
         #[command(flatten)]
-        place: node_side::LogPlaceArgs,
+        place: node_side::LogBackendArgs,
     },
     /// Compare delivery to consumers on a remote node with delivery on the agent's node.
     Remote(log::LogArgs),
@@ -108,16 +108,16 @@ pub(super) async fn run(global: &Global, args: BenchArgs) -> Result<(), Failure>
         return work().await.map_err(|error| failure(&error));
     }
     if cfg!(debug_assertions) {
-        output::talk(
+        output::stderr(
             "WARNING: this is a debug build, so its results are not meaningful. Use cargo build --release.\n",
         );
     }
     let data = args.data.unwrap_or_else(std::env::temp_dir);
-    warn_of_memory(&data);
+    warn_if_tmpfs(&data);
     let mut interrupt = Interrupt::listen()?;
     let report = tokio::select! {
         report = Box::pin(measure(args.command, Bench::new(global, data))) => report,
-        () = interrupt.heard() => return Err(Failure::interrupted()),
+        () = interrupt.recv() => return Err(Failure::interrupted()),
     };
     let printed = report.and_then(|report| Ok(report.print(global)?));
     printed.map_err(|error| failure(&error))
@@ -133,7 +133,7 @@ async fn measure(command: BenchCommand, bench: Bench) -> anyhow::Result<Report> 
         BenchCommand::Dump(args) => dump::run(&args, &bench).await,
         BenchCommand::Apply(args) => replica::apply(&args, &bench).await,
         BenchCommand::Copy(args) => replica::copy(&args, &bench).await,
-        BenchCommand::Log { args, place } => log::near(&args, &place, &bench).await,
+        BenchCommand::Log { args, place } => log::local(&args, &place, &bench).await,
         BenchCommand::Remote(args) => log::remote(&args, &bench).await,
         BenchCommand::Failover(args) => failover::run(&args, &bench).await,
         BenchCommand::Cluster(args) => cluster::run(&args, &bench).await,
@@ -155,10 +155,10 @@ async fn work() -> anyhow::Result<()> {
     child::parent_ended().await
 }
 
-fn warn_of_memory(data: &Path) {
+fn warn_if_tmpfs(data: &Path) {
     let found = rustix::fs::statfs(data);
     if found.is_ok_and(|found| found.f_type == TMPFS) {
-        output::talk(&format!(
+        output::stderr(&format!(
             "WARNING: {} is in memory, so the change log is not written to disk. Use --data.\n",
             data.display()
         ));
@@ -166,7 +166,7 @@ fn warn_of_memory(data: &Path) {
 }
 
 fn failure(error: &anyhow::Error) -> Failure {
-    let postgres = error.downcast_ref::<PgError>().map(PgError::explanation);
+    let postgres = error.downcast_ref::<PgError>().map(PgError::error_code);
     let server = error.downcast_ref::<NoServer>().map(|server| server.0);
     let explanation = postgres.or(server);
     match explanation {

@@ -18,7 +18,7 @@ use tokio::net::TcpStream;
 use super::config::{FileArgs, cannot_start};
 
 /// Timeout of the TCP probe for a running node.
-const LOOK_MAX: Duration = Duration::from_millis(500);
+const PROBE_TIMEOUT: Duration = Duration::from_millis(500);
 
 /// Cluster commands.
 #[derive(Debug, Subcommand)]
@@ -61,13 +61,13 @@ async fn recover(global: &Global, args: RecoverArgs) -> Result<(), Failure> {
         let text = format!("{} contains no node data", directory.display());
         return Err(Failure::new(4, &codes::cluster::NOTHING_TO_RECOVER, text));
     }
-    let store = Store::open(&directory).map_err(|error| refused(error.into()))?;
-    let plan = raft::plan_recovery(&store).map_err(refused)?;
-    let alive = look_for(&plan).await;
+    let store = Store::open(&directory).map_err(|error| recovery_failure(error.into()))?;
+    let plan = raft::plan_recovery(&store).map_err(recovery_failure)?;
+    let alive = probe_dropped_nodes(&plan).await;
     if !args.yes || args.dry_run {
-        output::talk("would:\n");
+        output::stderr("would:\n");
         output::data(&output::bullets(&lines(&plan)))?;
-        output::talk(&output::bullets(&alive));
+        output::stderr(&output::bullets(&alive));
         if args.dry_run {
             return Ok(());
         }
@@ -84,10 +84,10 @@ async fn recover(global: &Global, args: RecoverArgs) -> Result<(), Failure> {
             alive.join("; "),
         ));
     }
-    let done = raft::recover(&store).map_err(refused)?;
+    let done = raft::recover(&store).map_err(recovery_failure)?;
     output::data(&output::bullets(&lines(&done)))?;
     if !global.quiet {
-        output::talk(
+        output::stderr(
             "done\n  next: start this node; then, for every dropped node, give it an empty data directory, \
              list this node in its [node] peers, and start it so that it joins\n",
         );
@@ -125,10 +125,10 @@ fn lines(plan: &Recovery) -> Vec<String> {
 }
 
 /// Returns a warning for each node to be dropped that still accepts connections.
-async fn look_for(plan: &Recovery) -> Vec<String> {
-    let looks = plan.dropped.iter().map(|node| async {
+async fn probe_dropped_nodes(plan: &Recovery) -> Vec<String> {
+    let probes = plan.dropped.iter().map(|node| async {
         let connected = TcpStream::connect(&node.address);
-        let connected = tokio::time::timeout(LOOK_MAX, connected).await;
+        let connected = tokio::time::timeout(PROBE_TIMEOUT, connected).await;
         let is_alive = matches!(connected, Ok(Ok(_)));
         is_alive.then(|| {
             format!(
@@ -137,12 +137,12 @@ async fn look_for(plan: &Recovery) -> Vec<String> {
             )
         })
     });
-    let found = futures_util::future::join_all(looks).await;
+    let found = futures_util::future::join_all(probes).await;
     found.into_iter().flatten().collect()
 }
 
-fn refused(error: RaftError) -> Failure {
-    let is_conflict = error.explanation().code == codes::node::DATA_DIR_IN_USE.code;
+fn recovery_failure(error: RaftError) -> Failure {
+    let is_conflict = error.error_code().code == codes::node::DATA_DIR_IN_USE.code;
     let mut failure = cannot_start(&error.into());
     if is_conflict {
         failure.exit = 7;

@@ -6,7 +6,7 @@ use clap::{Args, Subcommand};
 use pgcapture_cli::{Failure, Format, Global, show::output};
 use pgcapture_cluster::raft::RaftError;
 use pgcapture_config::config::{Config, ConfigError, FlagSetting};
-use pgcapture_engine::codes::{self, Explanation};
+use pgcapture_engine::codes::{self, ErrorCode};
 use pgcapture_server::app;
 
 /// Configuration commands.
@@ -34,7 +34,7 @@ pub struct FileArgs {
 
 impl FileArgs {
     /// Describes which files are read, in order.
-    fn told(&self) -> String {
+    fn describe(&self) -> String {
         let named = self.config.iter().map(|file| {
             let whole = std::path::absolute(file);
             format!("reading {}\n", whole.as_ref().unwrap_or(file).display())
@@ -69,7 +69,8 @@ impl FileArgs {
             ));
         }
         flags.extend_from_slice(more);
-        Config::load_over(defaults, &self.config, &flags).map_err(|error| refused(&error))
+        Config::load_over(defaults, &self.config, &flags)
+            .map_err(|error| report_config_error(&error))
     }
 }
 
@@ -82,8 +83,8 @@ pub(super) fn check(config: &Config) -> Result<(), Failure> {
 }
 
 /// Prints configuration errors. Their text already includes codes and next steps.
-fn refused(error: &ConfigError) -> Failure {
-    output::talk(&format!("{error}\n"));
+fn report_config_error(error: &ConfigError) -> Failure {
+    output::stderr(&format!("{error}\n"));
     Failure::silent(2)
 }
 
@@ -91,13 +92,14 @@ pub(super) fn run(global: &Global, command: ConfigCommand) -> Result<(), Failure
     match command {
         ConfigCommand::Check(files) => {
             if !global.quiet {
-                output::talk(&files.told());
+                output::stderr(&files.describe());
             }
             let config = files.load(&[])?;
-            app::refuse_open_listener(&config, false).map_err(|error| refused(&error))?;
+            app::reject_insecure_listener(&config, false)
+                .map_err(|error| report_config_error(&error))?;
             check(&config)?;
             if !global.quiet {
-                output::talk(&format!(
+                output::stderr(&format!(
                     "the configuration is valid: node {}, listens on {}, {} source(s)\n",
                     config.node.name,
                     config.node.listen,
@@ -128,13 +130,13 @@ pub(super) fn run(global: &Global, command: ConfigCommand) -> Result<(), Failure
 /// them.
 pub(super) fn cannot_start(error: &anyhow::Error) -> Failure {
     let text = format!("{error:#}");
-    let explanation: Option<&Explanation> = match error.downcast_ref::<RaftError>() {
-        Some(error) => Some(error.explanation()),
+    let error_code: Option<&ErrorCode> = match error.downcast_ref::<RaftError>() {
+        Some(error) => Some(error.error_code()),
         None => text
             .split_once(": ")
             .and_then(|(code, _)| codes::find(code)),
     };
-    let Some(explanation) = explanation else {
+    let Some(error_code) = error_code else {
         return Failure {
             exit: 1,
             code: String::new(),
@@ -142,7 +144,7 @@ pub(super) fn cannot_start(error: &anyhow::Error) -> Failure {
             next: "check the output above".to_owned(),
         };
     };
-    let text = text.strip_prefix(explanation.code).unwrap_or(&text);
+    let text = text.strip_prefix(error_code.code).unwrap_or(&text);
     let text = text.strip_prefix(": ").unwrap_or(text);
-    Failure::new(1, explanation, text)
+    Failure::new(1, error_code, text)
 }

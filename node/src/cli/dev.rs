@@ -36,7 +36,7 @@ use self::{
     servers::{Servers, ServersArgs, no_server},
     shop::{Load, Shop, start_load},
 };
-use super::{config::cannot_start, orders, start::start_telemetry};
+use super::{admin_calls, config::cannot_start, start::start_telemetry};
 
 /// Name of the source and its stream.
 const STREAM: &str = "orders";
@@ -128,13 +128,13 @@ pub(super) async fn run(global: &Global, args: DevArgs) -> Result<(), Failure> {
         return commands::run(global, command).await;
     }
     start_telemetry(global, "warn");
-    let began = Instant::now();
+    let started = Instant::now();
     let mut interrupt = Interrupt::listen()?;
     let mut dev = tokio::select! {
         dev = Box::pin(Dev::start(global, &args)) => dev?,
-        () = interrupt.heard() => return Err(Failure::interrupted()),
+        () = interrupt.recv() => return Err(Failure::interrupted()),
     };
-    dev.serve(&args, began, &mut interrupt).await;
+    dev.serve(&args, started, &mut interrupt).await;
     dev.stop().await
 }
 
@@ -191,7 +191,7 @@ impl Dev {
         };
         // Do not install event triggers on a user-supplied server.
         let ddl = if self.source.is_some() { "auto" } else { "off" };
-        orders::add_source_with_ddl(&first, definition, ddl).await?;
+        admin_calls::add_source_with_ddl(&first, definition, ddl).await?;
         let (source, own) = ((first.as_str(), STREAM, url), self.source.as_ref());
         self.servers.start(&args.servers, source, own).await?;
         if matches!(self.nodes, Nodes::Several(_)) {
@@ -209,12 +209,12 @@ impl Dev {
     }
 
     /// Prints the addresses and generates the load until interrupted.
-    async fn serve(&mut self, args: &DevArgs, began: Instant, interrupt: &mut Interrupt) {
+    async fn serve(&mut self, args: &DevArgs, started: Instant, interrupt: &mut Interrupt) {
         let Some(shop) = &self.shop else { return };
         // The address block is this command's data, so it goes to stdout for scripts. A closed
         // stdout is not a reason to exit.
-        if let Err(error) = output::data(&self.block(shop, began)) {
-            output::talk(&format!("cannot print the addresses: {error}\n"));
+        if let Err(error) = output::data(&self.block(shop, started)) {
+            output::stderr(&format!("cannot print the addresses: {error}\n"));
         }
         let stop_load = CancellationToken::new();
         let moved = self.servers.upgrade_url().and_then(|url| shop.at(&url));
@@ -224,12 +224,12 @@ impl Dev {
             .map(|load| start_load(load, shops, stop_load.clone()));
         match (&mut self.nodes, &self.control) {
             (Nodes::Several(cluster), Some(control)) => tokio::select! {
-                () = interrupt.heard() => (),
+                () = interrupt.recv() => (),
                 () = cluster.serve(control) => (),
             },
-            _ => interrupt.heard().await,
+            _ => interrupt.recv().await,
         }
-        output::talk("stopping …\n");
+        output::stderr("stopping …\n");
         stop_load.cancel();
         if let Some(load) = &mut load
             && let Err(end) = load.join().await
@@ -245,8 +245,8 @@ impl Dev {
         started.or_else(named).unwrap_or_default()
     }
 
-    fn block(&self, shop: &Shop, began: Instant) -> String {
-        let seconds = began.elapsed().as_secs_f64();
+    fn block(&self, shop: &Shop, started: Instant) -> String {
+        let seconds = started.elapsed().as_secs_f64();
         let dev = format!("pgcapture {} dev", env!("CARGO_PKG_VERSION"));
         let ready =
             format!("data in a temporary folder (deleted on exit)    ready in {seconds:.1} s");
@@ -311,7 +311,7 @@ impl Dev {
     async fn stop(mut self) -> Result<(), Failure> {
         self.control = None;
         let cleaned = match &self.shop {
-            Some(shop) if self.source.is_none() => self.leave_foreign_server(shop).await,
+            Some(shop) if self.source.is_none() => self.clean_foreign_server(shop).await,
             _ => Ok(()),
         };
         let stopped = self.nodes.stop().await;
@@ -324,9 +324,9 @@ impl Dev {
     }
 
     /// Drops the objects created on a user-supplied server, through any running node.
-    async fn leave_foreign_server(&self, shop: &Shop) -> Result<(), Failure> {
+    async fn clean_foreign_server(&self, shop: &Shop) -> Result<(), Failure> {
         let removed = match self.nodes.view().into_iter().find(NodeView::is_running) {
-            Some(node) => orders::remove_source(&node.endpoint, STREAM).await,
+            Some(node) => admin_calls::remove_source(&node.endpoint, STREAM).await,
             None => Err(Failure::usage(format!(
                 "no node is running: slot and publication {FOREIGN_NAME} were not dropped"
             ))
@@ -334,7 +334,7 @@ impl Dev {
         };
         let dropped = shop.drop().await.map_err(|error| {
             let text = format!("{error}: the sample schema was not dropped");
-            Failure::new(1, error.explanation(), text)
+            Failure::new(1, error.error_code(), text)
         });
         removed.and(dropped)
     }
@@ -379,7 +379,7 @@ async fn start_nodes(global: &Global, args: &DevArgs, folder: &Path) -> Result<N
         return Ok(Nodes::Several(Box::new(cluster)));
     }
     let mut config = Config::from_text("dev", "").map_err(|error| {
-        output::talk(&format!("{error}\n"));
+        output::stderr(&format!("{error}\n"));
         Failure::silent(2)
     })?;
     NAME.clone_into(&mut config.node.name);

@@ -19,7 +19,7 @@ use pgcapture_cluster::resolver::subscription_of;
 use pgcapture_config::config::{Config, FlagSetting, SourceSection};
 use pgcapture_engine::{
     delivery::uris::{Followed, ResolverEntry},
-    log::backend::LogPlace,
+    log::backend::LogBackend,
 };
 use pgcapture_server::{
     app::{Node, Options},
@@ -28,7 +28,7 @@ use pgcapture_server::{
 use serde_json::Value;
 
 use super::{
-    own_node::{OwnNode, ignored},
+    own_node::{OwnNode, warn_ignored},
     start::{Parent, serve, start_telemetry},
 };
 
@@ -141,7 +141,7 @@ impl SourceResolver for AgentResolver {
 pub(super) async fn agent(global: &Global, args: AgentArgs) -> Result<(), Failure> {
     start_telemetry(global, "info");
     if args.renice.is_some() {
-        ignored("--Renice", "process priorities are not changed");
+        warn_ignored("--Renice", "process priorities are not changed");
     }
     let mut more = vec![setting("plain_configure", "true".to_owned())];
     if args.exports_metrics {
@@ -172,7 +172,7 @@ pub(super) async fn gateway(global: &Global, args: GatewayArgs) -> Result<(), Fa
     config.uris.extend(args.uris.followed.uris);
     for (stream, topic) in args.uris.followed.streams {
         let section = SourceSection {
-            log: Some(LogPlace::Followed(topic)),
+            log: Some(LogBackend::Followed(topic)),
             ..SourceSection::default()
         };
         config.source.entry(stream).or_insert(section);
@@ -184,7 +184,7 @@ async fn run(global: &Global, config: &Config, options: Options) -> Result<(), F
     serve(
         global,
         (config, options),
-        Parent::nobody(),
+        Parent::detached(),
         async |_: &Node| pending().await,
     )
     .await

@@ -30,13 +30,13 @@ impl OwnNode {
     /// `more` holds the settings from the command's other flags.
     pub(super) fn config(&self, name: &str, more: Vec<FlagSetting>) -> Result<Config, Failure> {
         if self.profiler.is_some() {
-            ignored("--ProfilerListenAddr", "there is no profiler");
+            warn_ignored("--ProfilerListenAddr", "there is no profiler");
         }
         let mut flags = more;
         flags.extend(self.node.settings());
         let config = self.files.load_over(&defaults(name), &flags)?;
-        if let Err(error) = app::refuse_open_listener(&config, self.node.insecure) {
-            output::talk(&format!("{error}\n"));
+        if let Err(error) = app::reject_insecure_listener(&config, self.node.insecure) {
+            output::stderr(&format!("{error}\n"));
             return Err(Failure::silent(1));
         }
         Ok(config)
@@ -66,6 +66,6 @@ fn defaults(name: &str) -> [FlagSetting; 3] {
 }
 
 /// Warns that a flag of the Go implementation has no effect, and why.
-pub(super) fn ignored(flag: &str, why: &str) {
-    output::talk(&format!("warning: {flag} has no effect: {why}\n"));
+pub(super) fn warn_ignored(flag: &str, why: &str) {
+    output::stderr(&format!("warning: {flag} has no effect: {why}\n"));
 }

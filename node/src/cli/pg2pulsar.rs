@@ -63,8 +63,8 @@ fn on_gap(text: &str) -> Result<OnGap, String> {
 pub(super) async fn run(global: &Global, args: Pg2PulsarArgs) -> Result<(), Failure> {
     start_telemetry(global, "info");
     let capture = TopicCapture {
-        url: address::complete(&args.url).map_err(as_ever)?,
-        replication_url: address::complete(&args.replication_url).map_err(as_ever)?,
+        url: address::complete(&args.url).map_err(with_go_exit_code)?,
+        replication_url: address::complete(&args.replication_url).map_err(with_go_exit_code)?,
         service: args.service,
         topic: args.topic,
         plugin: args.plugin,
@@ -77,32 +77,32 @@ pub(super) async fn run(global: &Global, args: Pg2PulsarArgs) -> Result<(), Fail
     let definitions = capture
         .definitions(&section, Origin::Config)
         .map_err(|error| {
-            Failure::new(1, error.explanation(), error.to_string()).next(error.next())
+            Failure::new(1, error.error_code(), error.to_string()).next(error.next())
         })?;
     let config = args.node.config(&capture.name(), Vec::new())?;
     let work = async |node: &Node| {
-        let trouble = node.capture(definitions).await;
-        let next = match source::GAP.contains(&trouble.code) {
+        let diagnostic = node.capture(definitions).await;
+        let next = match source::GAP.contains(&diagnostic.code) {
             true => format!(
                 "to continue after the lost changes and report the gap to consumers, run the same command \
                  with --on-gap continue. Otherwise: {}",
-                trouble.next
+                diagnostic.next
             ),
-            false => trouble.next,
+            false => diagnostic.next,
         };
-        let explanation = codes::find(trouble.code).unwrap_or(&codes::node::CONFLICT);
-        Failure::new(1, explanation, trouble.text).next(next)
+        let error_code = codes::find(diagnostic.code).unwrap_or(&codes::node::CONFLICT);
+        Failure::new(1, error_code, diagnostic.text).next(next)
     };
     serve(
         global,
         (&config, Options::default()),
-        Parent::nobody(),
+        Parent::detached(),
         work,
     )
     .await
 }
 
 /// Sets exit code 1: supervisors of the Go implementation expect only 0 or 1.
-fn as_ever(failure: Failure) -> Failure {
+fn with_go_exit_code(failure: Failure) -> Failure {
     Failure { exit: 1, ..failure }
 }

@@ -14,12 +14,12 @@ use pgcapture_actors::{
 };
 use pgcapture_cli::{Failure, Global, address, interrupt::Interrupt, show::output};
 use pgcapture_cluster::logs::Logs;
-use pgcapture_engine::codes::{self, Explanation, source};
+use pgcapture_engine::codes::{self, ErrorCode, source};
 use pgcapture_server::topic_apply::TopicApply;
 
 use super::{
     config::FileArgs,
-    own_node::{ignored, state_directory},
+    own_node::{state_directory, warn_ignored},
     start::start_telemetry,
 };
 
@@ -105,7 +105,7 @@ pub(super) async fn run(global: &Global, args: Pulsar2PgArgs) -> Result<(), Fail
         ),
     ] {
         if is_said {
-            ignored(flag, why);
+            warn_ignored(flag, why);
         }
     }
     let url = address::complete(&args.url).map_err(|failure| Failure { exit: 1, ..failure })?;
@@ -115,7 +115,7 @@ pub(super) async fn run(global: &Global, args: Pulsar2PgArgs) -> Result<(), Fail
         config.pulsar.subscription_prefix = Some(prefix);
     }
     let logs = Logs::new(&config).with_notes_in(args.data_dir.or_else(state_directory));
-    let wish = TopicApply {
+    let spec = TopicApply {
         target,
         service: args.service,
         topic: args.topic,
@@ -124,42 +124,42 @@ pub(super) async fn run(global: &Global, args: Pulsar2PgArgs) -> Result<(), Fail
         on_conflict: args.on_conflict,
     };
     let started = tokio::select! {
-        () = interrupt.heard() => return Ok(()),
-        started = wish.start(&logs) => started,
+        () = interrupt.recv() => return Ok(()),
+        started = spec.start(&logs) => started,
     };
-    let (mut applier, _) = started.map_err(|trouble| {
-        let explanation = codes::find(trouble.code).unwrap_or(&codes::node::BAD_REQUEST);
-        Failure::new(1, explanation, trouble.text)
+    let (mut applier, _) = started.map_err(|diagnostic| {
+        let error_code = codes::find(diagnostic.code).unwrap_or(&codes::node::BAD_REQUEST);
+        Failure::new(1, error_code, diagnostic.text)
     })?;
     let ended = tokio::select! {
-        () = interrupt.heard() => {
+        () = interrupt.recv() => {
             applier.stop();
             applier.join().await
         }
         ended = applier.join() => ended,
     };
-    tell(global, &applier.status().borrow());
+    print_summary(global, &applier.status().borrow());
     match ended {
         Ok(Ok(())) => Ok(()),
-        Ok(Err(error)) if error.explanation().code == codes::log::REMOVED.code => Err(Failure {
+        Ok(Err(error)) if error.error_code().code == codes::log::REMOVED.code => Err(Failure {
             next: AFTER_LOSS.to_owned(),
-            ..failed(error.explanation(), &error)
+            ..failed(error.error_code(), &error)
         }),
-        Ok(Err(error)) => Err(failed(error.explanation(), &error)),
+        Ok(Err(error)) => Err(failed(error.error_code(), &error)),
         Err(end) => Err(failed(&codes::node::STORE_FAILED, &end)),
     }
 }
 
-fn tell(global: &Global, status: &ApplyStatus) {
+fn print_summary(global: &Global, status: &ApplyStatus) {
     if !global.quiet {
         let (transactions, changes) = (status.transaction_count, status.change_count);
-        output::talk(&format!(
+        output::stderr(&format!(
             "applied {transactions} transactions with {changes} changes\n"
         ));
     }
 }
 
 /// Always uses exit code 1: supervisors of the Go implementation expect only 0 or 1.
-fn failed(explanation: &Explanation, error: &dyn std::error::Error) -> Failure {
-    Failure::new(1, explanation, with_causes(error))
+fn failed(error_code: &ErrorCode, error: &dyn std::error::Error) -> Failure {
+    Failure::new(1, error_code, with_causes(error))
 }

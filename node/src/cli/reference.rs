@@ -14,7 +14,7 @@ use serde_json::Value;
 const HELP_WIDTH: usize = 100;
 
 /// The required keys of a source and a replica, with example values. All other keys have defaults.
-const NEEDED: [(&str, &str); 3] = [
+const REQUIRED_KEYS: [(&str, &str); 3] = [
     ("source.NAME.url", "postgres://host/shop"),
     ("replica.NAME.source", "NAME"),
     ("replica.NAME.url", "postgres://host/shop"),
@@ -58,7 +58,8 @@ macro_rules! add {
 }
 
 fn config() -> String {
-    let needed = NEEDED.map(|(key, value)| (String::new(), key.to_owned(), value.to_owned()));
+    let needed =
+        REQUIRED_KEYS.map(|(key, value)| (String::new(), key.to_owned(), value.to_owned()));
     let config =
         Config::load_from(&[], std::iter::empty(), &needed).expect("all required keys are set");
     let defaults = serde_json::to_value(config).expect("the configuration serializes to JSON");
@@ -120,7 +121,7 @@ fn section(page: &mut String, root: &Value, (path, schema): (&str, &Value), defa
 /// does when the default depends on something else.
 fn default_text(path: &str, about: &str, default: &Value) -> String {
     let is_nothing = default.is_null() || default.as_array().is_some_and(Vec::is_empty);
-    if NEEDED.iter().any(|(key, _)| *key == path) {
+    if REQUIRED_KEYS.iter().any(|(key, _)| *key == path) {
         "must be set".to_owned()
     } else if is_nothing || about.contains("default:") {
         String::new()
@@ -167,9 +168,9 @@ fn cli(line: Command) -> String {
 fn help(page: &mut String, command: &Command, name: &str) {
     let is_first = command.get_bin_name().is_none_or(|it| !it.contains(' '));
     let mut shown = command.clone().mut_args(|arg| {
-        let is_told = arg.is_global_set() && !is_first;
+        let is_reported = arg.is_global_set() && !is_first;
         let is_usual = ["help", "version"].contains(&arg.get_id().as_str());
-        let is_hidden = arg.is_hide_set() || is_told || is_usual;
+        let is_hidden = arg.is_hide_set() || is_reported || is_usual;
         arg.hide(is_hidden).hide_env_values(true)
     });
     let text = shown.render_long_help().to_string();
@@ -204,7 +205,7 @@ fn metrics() -> String {
     let mut page = "# Metrics\n\nA node exposes these Prometheus metrics at `/metrics`. See \
                     [Monitoring](../monitoring.md#metrics-and-health)\nfor who may read them.\n"
         .to_owned();
-    for part in metrics::PARTS {
+    for part in metrics::GROUPS {
         add!(
             page,
             "\n## {}\n\n| metric | type | labels | meaning |\n| --- | --- | --- | --- |",
@@ -212,7 +213,7 @@ fn metrics() -> String {
         );
         for known in part.metrics {
             let kind = format!("{:?}", known.kind).to_lowercase();
-            let (name, labels, text) = (known.name, known.labels.join(", "), known.text);
+            let (name, labels, text) = (known.name, known.labels.join(", "), known.help);
             add!(page, "| `{name}` | {kind} | {labels} | {text} |");
         }
     }

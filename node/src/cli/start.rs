@@ -66,24 +66,24 @@ impl NodeFlags {
             ("--listen", "node.listen", address(self.listen)),
             ("--metrics", "node.metrics", address(self.metrics)),
         ];
-        let said = flags
+        let output = flags
             .into_iter()
             .filter_map(|(flag, key, value)| Some((flag.to_owned(), key.to_owned(), value?)));
-        said.collect()
+        output.collect()
     }
 }
 
 pub(super) async fn run(global: &Global, args: StartArgs, options: Options) -> Result<(), Failure> {
     start_telemetry(global, "info");
     let config = args.files.load(&args.node.settings())?;
-    if let Err(error) = app::refuse_open_listener(&config, args.node.insecure) {
-        output::talk(&format!("{error}\n"));
+    if let Err(error) = app::reject_insecure_listener(&config, args.node.insecure) {
+        output::stderr(&format!("{error}\n"));
         return Err(Failure::silent(2));
     }
     if args.check {
         check(&config)?;
         if !global.quiet {
-            output::talk("the configuration is valid\n");
+            output::stderr("the configuration is valid\n");
         }
         return Ok(());
     }
@@ -105,8 +105,8 @@ pub(super) async fn serve(
     process::keep_files_private();
     let mut interrupt = Interrupt::listen()?;
     let started = tokio::select! {
-        started = app::start_unless(config, options, Box::pin(interrupt.heard())) => started,
-        () = parent.gone() => return Err(Failure::interrupted()),
+        started = app::start_unless_stopped(config, options, Box::pin(interrupt.recv())) => started,
+        () = parent.exited() => return Err(Failure::interrupted()),
     };
     let Some(node) = started.map_err(|error| cannot_start(&error))? else {
         tracing::info!("stopped before it was ready");
@@ -114,7 +114,7 @@ pub(super) async fn serve(
     };
     if !global.quiet {
         let plain = node.plain.map(|plain| format!(", plain text {plain}"));
-        output::talk(&format!(
+        output::stderr(&format!(
             "node {} is ready: gRPC {}{}, metrics http://{}/metrics\n",
             config.node.name,
             node.listen,
@@ -123,9 +123,9 @@ pub(super) async fn serve(
         ));
     }
     let failed = tokio::select! {
-        () = interrupt.heard() => None,
+        () = interrupt.recv() => None,
         // No need to drain: the data is deleted with the parent's directory.
-        () = parent.gone() => return Err(Failure::interrupted()),
+        () = parent.exited() => return Err(Failure::interrupted()),
         // The state on disk is unknown, so nothing that a drain saves could be trusted. The next
         // start determines the state.
         reason = node.failed() => {

@@ -42,7 +42,7 @@ fn is_name(line: &str) -> bool {
 
 /// Returns the parse error of a command line, if any. Placeholders are parsed literally, except for
 /// those that need a typed value.
-fn mistake(line: &str) -> Option<String> {
+fn parse_error(line: &str) -> Option<String> {
     let words = line.split_whitespace();
     let words = words.map(|word| match word {
         "ID" | "PID" => "1",
@@ -63,7 +63,8 @@ fn the_next_step_of_every_code_can_be_typed() {
         let lines = commands(known.next).into_iter();
         lines.map(|line| (known.code, line))
     });
-    let mistakes = lines.filter_map(|(code, line)| Some(format!("{code}: {}", mistake(&line)?)));
+    let mistakes =
+        lines.filter_map(|(code, line)| Some(format!("{code}: {}", parse_error(&line)?)));
     let mistakes: Vec<_> = mistakes.collect();
     assert!(mistakes.is_empty(), "{}", mistakes.join("\n"));
 }
@@ -95,7 +96,7 @@ fn the_commands_of_the_pages_can_be_typed() {
         let between = page.split("```").step_by(2).flat_map(commands);
         let lines: Vec<_> = lines.chain(between).collect();
         assert!(!lines.is_empty(), "{page}");
-        let mistakes: Vec<_> = lines.iter().filter_map(|line| mistake(line)).collect();
+        let mistakes: Vec<_> = lines.iter().filter_map(|line| parse_error(line)).collect();
         assert!(mistakes.is_empty(), "{}", mistakes.join("\n"));
     }
 }
@@ -121,7 +122,7 @@ fn a_command_that_the_program_names_while_it_runs_can_be_typed() {
     assert!(literals.len() > 1_000, "{}", literals.len());
     let mistakes = literals.iter().flat_map(|literal| {
         let lines = commands(&filled(&literal.text)).into_iter();
-        let mistakes = lines.filter_map(|line| mistake(&line));
+        let mistakes = lines.filter_map(|line| parse_error(&line));
         mistakes.map(|mistake| format!("{}: {mistake}", literal.file))
     });
     let mistakes: Vec<_> = mistakes.collect();
@@ -137,7 +138,7 @@ fn every_metric_that_is_counted_is_explained() {
         calls.iter().any(|call| before.ends_with(call))
     });
     let counted: BTreeSet<_> = counted.map(|literal| literal.text).collect();
-    let known = metrics::PARTS.iter().flat_map(|part| part.metrics);
+    let known = metrics::GROUPS.iter().flat_map(|part| part.metrics);
     let known: BTreeSet<_> = known.map(|known| known.name.to_owned()).collect();
     assert_eq!(counted, known);
 }
@@ -174,12 +175,12 @@ fn open_statement(text: &str) -> Option<String> {
 fn a_statement_that_is_told_can_be_pasted() {
     let known = codes::all().map(|known| (known.code.to_owned(), known.next.to_owned()));
     let literals = texts::literals().into_iter();
-    let told = literals.filter(|literal| {
+    let reported = literals.filter(|literal| {
         let before = literal.before.rsplit([';', '{']).next().unwrap_or_default();
         before.contains("next") || literal.text.contains("next: ")
     });
-    let told = told.map(|literal| (literal.file, literal.text));
-    let open = known.chain(told);
+    let reported = reported.map(|literal| (literal.file, literal.text));
+    let open = known.chain(reported);
     let open =
         open.filter_map(|(place, text)| Some(format!("{place}: {}", open_statement(&text)?)));
     let open: Vec<_> = open.collect();

@@ -3,13 +3,13 @@
 
 use pgcapture_harness::{Node, Result};
 
-use super::work::{LIMITS, PARALLEL, TABLE_COUNT, Work};
-use crate::{PROGRAM, support::facts::has_metrics};
+use super::dump_fixture::{DumpFixture, LIMITS, PARALLEL, TABLE_COUNT};
+use crate::{PROGRAM, support::assertions::has_metrics};
 
 #[tokio::test(flavor = "multi_thread")]
 async fn a_dump_outlives_a_node_that_reads_and_a_new_node_takes_its_part() -> Result<()> {
-    let mut work = Work::start().await?;
-    let (leader, victim) = (work.leader, 3 - work.leader - work.home);
+    let mut work = DumpFixture::start().await?;
+    let (leader, victim) = (work.leader, 3 - work.leader - work.consumer_node);
     work.until_read_by(victim).await?;
     work.cluster.nodes[victim].kill().await?;
     work.until_nodes(2).await?;
@@ -33,12 +33,12 @@ async fn a_dump_outlives_a_node_that_reads_and_a_new_node_takes_its_part() -> Re
 
 #[tokio::test(flavor = "multi_thread")]
 async fn a_dump_goes_on_at_the_next_leader() -> Result<()> {
-    let mut work = Work::start().await?;
+    let mut work = DumpFixture::start().await?;
     let leader = work.leader;
     work.take_some(TABLE_COUNT / 4).await?;
     work.until_recorded().await?;
     work.cluster.nodes[leader].kill().await?;
-    let (next, _) = work.cluster.leader(work.home).await?;
+    let (next, _) = work.cluster.leader(work.consumer_node).await?;
     assert_ne!(next, leader);
     let ended = work.take_all().await?;
     // Only the ranges that were open and being delivered when the leader died may be started again.

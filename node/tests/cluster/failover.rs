@@ -11,8 +11,8 @@ use serde_json::Value;
 use tonic::Code;
 
 use crate::support::{
+    assertions::until_runs,
     clusters::{captured, memory, take_in_order, three, three_within},
-    facts::until_runs,
 };
 
 #[tokio::test(flavor = "multi_thread")]
@@ -43,7 +43,7 @@ async fn a_stream_on_another_node_goes_on_when_owners_die() -> Result<()> {
 #[tokio::test(flavor = "multi_thread")]
 async fn a_cluster_that_loses_the_node_with_the_source_loses_and_doubles_nothing() -> Result<()> {
     let mut cluster = three().await?;
-    Writer::make_tables(&cluster.server).await?;
+    Writer::create_tables(&cluster.server).await?;
     cluster.captures("", "").await?;
     let nodes: Vec<_> = cluster.nodes.iter().collect();
     let consumer = Consumer::of(SOURCE).open(&nodes).await?;
@@ -77,7 +77,7 @@ async fn a_source_that_goes_to_another_node_is_added_as_soon_as_that_node_reads_
 
     // Any node forwards these commands to the leader.
     let (leader, term) = cluster.leader(0).await?;
-    let (heir, asked) = ((leader + 1) % 3, cluster.node((leader + 2) % 3));
+    let (successor, asked) = ((leader + 1) % 3, cluster.node((leader + 2) % 3));
     // A node that stalls briefly loses its sources and is assigned none, which changes the planned
     // moves. Retry in that case.
     until("two of three sources to leave n1", async || {
@@ -85,10 +85,10 @@ async fn a_source_that_goes_to_another_node_is_added_as_soon_as_that_node_reads_
         spread.map_err(|error| format!("{error:#}"))
     })
     .await?;
-    let name = format!("n{}", heir + 1);
+    let name = format!("n{}", successor + 1);
     let transfer = format!("cluster transfer {name} # {name} is the leader in term");
     until_runs(asked, &transfer).await?;
-    let (_, next) = cluster.leader(heir).await?;
+    let (_, next) = cluster.leader(successor).await?;
     assert!(next > term, "term {next} after {term}");
     let all_follow =
         |slots: &Value| (0..3).all(|index: usize| slots[index]["state"] == "following");
@@ -139,7 +139,7 @@ async fn a_consumer_can_be_shown_moved_and_removed_when_the_node_that_kept_it_is
         )
         .await?;
     let listed = asked.run("consumer ls -o json # shop/moved").await?;
-    assert!(!listed.data.contains("shop/removed"), "{}", listed.data);
+    assert!(!listed.stdout.contains("shop/removed"), "{}", listed.stdout);
     writer.stop().await?;
     Ok(())
 }
@@ -200,9 +200,9 @@ async fn a_consumer_that_went_back_halts_no_next_owner_and_is_told_what_is_left(
     drop(consumer);
     lose(&mut cluster, owner, reader).await?;
     let mut consumer = cluster.node(reader).capture("shop", &[]).await?;
-    let told = consumer.end().await?;
-    assert_eq!(told.code(), Code::OutOfRange, "{told}");
-    assert!(told.message().starts_with("PGC-G06"), "{told}");
+    let reported = consumer.end().await?;
+    assert_eq!(reported.code(), Code::OutOfRange, "{reported}");
+    assert!(reported.message().starts_with("PGC-G06"), "{reported}");
     // Other consumers are not blocked.
     let start = [("Start", "earliest".into())];
     let mut other = cluster.node(reader).capture("shop/other", &start).await?;
@@ -215,7 +215,7 @@ async fn a_consumer_that_went_back_halts_no_next_owner_and_is_told_what_is_left(
 pub(crate) const SPILLS: &str = "--wal-budget 8MiB --wal-alert 25% --wal-policy spill";
 
 /// Tests whether the slot has advanced past all but the most recent WAL.
-pub(crate) const IS_FREE: &str =
+pub(crate) const SLOT_HAS_ADVANCED: &str =
     "SELECT confirmed_flush_lsn >= pg_current_wal_lsn() - 4000000 FROM pg_replication_slots";
 
 #[tokio::test(flavor = "multi_thread")]
@@ -231,7 +231,7 @@ async fn a_budget_that_spills_frees_the_source_and_a_slow_consumer_is_told_of_it
             format!("INSERT INTO t SELECT i, repeat('x', 1000) FROM generate_series({rows}) i");
         cluster.server.sql(&insert).await?;
         // The slot advances even though no consumer has read these changes.
-        cluster.server.until(IS_FREE, "t").await?;
+        cluster.server.until(SLOT_HAS_ADVANCED, "t").await?;
     }
     lose(&mut cluster, owner, reader).await?;
     let mut slow = cluster.node(reader).capture("shop/slow", &gaps).await?;

@@ -4,7 +4,8 @@
 use std::time::Duration;
 
 use pgcapture_harness::{
-    Consumer, Load, Node, Numbers, Port, Pulsar, Result, Running, SOURCE, World, Writer, id, until,
+    Consumer, Harness, Load, Node, Numbers, Port, Pulsar, Result, Running, SOURCE, Writer, id,
+    until,
 };
 
 use super::topics::topic;
@@ -35,10 +36,10 @@ async fn a_log_goes_to_a_topic_and_back_under_load() -> Result<()> {
     let Some(pulsar) = Pulsar::shared().await? else {
         return Ok(());
     };
-    let world = World::start(PROGRAM).await?;
-    let (node, server) = (&world.node, &world.server);
-    let awake = world.consumer().await?;
-    Consumer::of(SLOW).open(&[node]).await?.leave().await;
+    let harness = Harness::start(PROGRAM).await?;
+    let (node, server) = (&harness.node, &harness.server);
+    let awake = harness.consumer().await?;
+    Consumer::of(SLOW).open(&[node]).await?.disconnect().await;
     let load = Load {
         lanes: 2,
         pause: Duration::from_millis(40),
@@ -67,7 +68,7 @@ async fn a_log_goes_to_a_topic_and_back_under_load() -> Result<()> {
     until("the files of the log to go", is_gone).await?;
 
     let nobody = Port::reserve()?;
-    let refused = format!(
+    let rejected = format!(
         "source add other --url '{}'
          source set other --log {first} # 3: PGC-L11 … has not written
          source set other --log {second} # 7: PGC-N11
@@ -77,7 +78,7 @@ async fn a_log_goes_to_a_topic_and_back_under_load() -> Result<()> {
         server.url("postgres"),
         nobody.address()
     );
-    node.run(&refused).await.map(drop)
+    node.run(&rejected).await.map(drop)
 }
 
 #[tokio::test(flavor = "multi_thread")]
@@ -85,8 +86,8 @@ async fn a_node_that_is_killed_while_it_moves_a_log_loses_nothing() -> Result<()
     let Some(pulsar) = Pulsar::shared().await? else {
         return Ok(());
     };
-    let mut world = World::of(PROGRAM, T).await?;
-    let mut numbers = Numbers::start(&world.server.url("postgres"));
+    let mut harness = Harness::of(PROGRAM, T).await?;
+    let mut numbers = Numbers::start(&harness.server.url("postgres"));
     let (topic, mut next) = (topic(pulsar), 1);
     // Each of these messages is logged at the start of a step.
     let (copying, switching) = ("copying the change log", "draining the agent");
@@ -95,15 +96,15 @@ async fn a_node_that_is_killed_while_it_moves_a_log_loses_nothing() -> Result<()
         ("embedded", switching),
         (&topic, copying),
     ] {
-        visit(&world.node, next, next).await?;
+        visit(&harness.node, next, next).await?;
         next += 1;
         numbers.more().await?;
-        let _command = begin_move(&world.node, log, step).await?;
-        world.node.crash().await?;
-        world.node.until_state(SOURCE, "following").await?;
-        move_to(&world.node, log).await?;
+        let _command = begin_move(&harness.node, log, step).await?;
+        harness.node.crash().await?;
+        harness.node.until_state(SOURCE, "following").await?;
+        move_to(&harness.node, log).await?;
     }
-    visit(&world.node, next, numbers.stop().await?).await
+    visit(&harness.node, next, numbers.stop().await?).await
 }
 
 /// Starts the move on the owner and returns once the owner has logged `step`.
@@ -114,7 +115,7 @@ async fn begin_move(owner: &Node, log: &str, step: &str) -> Result<Running> {
     until(step, async || {
         (count() > before)
             .then_some(())
-            .ok_or_else(|| command.said())
+            .ok_or_else(|| command.output())
     })
     .await?;
     Ok(command)
@@ -139,7 +140,7 @@ async fn a_consumer_that_is_behind_outlives_moves_and_their_owners() -> Result<(
         .await?;
     let third = cluster.node(3 - first - second);
     let mut awake = third.join(SOURCE, &[]).await?;
-    let began = id(&awake.take().await?);
+    let started = id(&awake.take().await?);
     for log in [&log, "embedded"] {
         move_to(third, log).await?;
         numbers.more().await?;
@@ -152,7 +153,7 @@ async fn a_consumer_that_is_behind_outlives_moves_and_their_owners() -> Result<(
     move_to(third, &topic(pulsar)).await?;
     numbers.more().await?;
     let last = numbers.stop().await?;
-    take_in_order(&mut awake, began + 1, last).await?;
+    take_in_order(&mut awake, started + 1, last).await?;
     cluster.nodes[second].stop().await?;
     visit(cluster.node(first), 5, last).await
 }

@@ -4,10 +4,10 @@
 use pgcapture_harness::{Node, Result, id};
 use serde_json::Value;
 
-use crate::support::{clusters::captured, facts::speaks};
+use crate::support::{assertions::until_protocol, clusters::captured};
 
 /// Waits until `source show` reports `state`, and returns its output.
-pub(crate) async fn shows(node: &Node, state: &str) -> Result<Value> {
+pub(crate) async fn wait_for_state(node: &Node, state: &str) -> Result<Value> {
     let is_so = |shown: &Value| shown["state"] == state;
     node.until("source show shop", is_so).await
 }
@@ -19,7 +19,7 @@ async fn a_publication_remade_while_its_source_moves_is_a_declared_gap() -> Resu
     let asked = cluster.node(third);
     let parameters = [("Gaps", true.into()), ("Start", "earliest".into())];
     let mut watcher = asked.join("shop/watcher", &parameters).await?;
-    speaks(asked, 2).await?;
+    until_protocol(asked, 2).await?;
     // From this protocol version on, every owner records the publication in the cluster state
     // before it reads.
     cluster.move_source(third, first).await?;
@@ -40,10 +40,10 @@ async fn a_publication_remade_while_its_source_moves_is_a_declared_gap() -> Resu
     let resume = format!("slot move shop n{}\nsource resume shop", first + 1);
     asked.run(&resume).await?;
 
-    let shown = shows(asked, "halted").await?;
+    let shown = wait_for_state(asked, "halted").await?;
     assert_eq!(shown["trouble"]["code"], "PGC-S33", "{shown}");
     asked.run("source resume shop --accept-gap").await?;
-    shows(asked, "following").await?;
+    wait_for_state(asked, "following").await?;
     server.sql("INSERT INTO t VALUES (9)").await?;
     let mut gaps = Vec::new();
     let row = loop {

@@ -8,7 +8,7 @@ use serde_json::{Value, json};
 
 use crate::{
     PROGRAM,
-    support::{clusters::captured, facts::until_runs},
+    support::{assertions::until_runs, clusters::captured},
 };
 
 /// Reads and acknowledges rows up to `last`. Rows acknowledged just before a node died may be
@@ -23,7 +23,7 @@ async fn take(consumer: &mut Capture, seen: &mut i64, last: i64) -> Result<()> {
 }
 
 /// Checks that a node lists the source and the consumer.
-async fn knows_all(node: &Node) -> Result<()> {
+async fn check_state(node: &Node) -> Result<()> {
     let (sources, consumers) = (
         node.json("source ls").await?,
         node.json("consumer ls").await?,
@@ -48,7 +48,7 @@ async fn a_survivor_goes_on_and_others_join_it() -> Result<()> {
     let mut seen = 0;
     take(&mut consumer, &mut seen, written).await?;
     consumer.close().await?;
-    knows_all(cluster.node(2)).await?;
+    check_state(cluster.node(2)).await?;
     let last = writer.stop().await?;
 
     let [first, second, survivor] = cluster.nodes.get_disjoint_mut([0, 1, 2])?;
@@ -57,13 +57,13 @@ async fn a_survivor_goes_on_and_others_join_it() -> Result<()> {
         .await?;
     survivor.kill().await?;
     // The other nodes are up, so recovery is rejected and nothing changes.
-    let refused = "cluster recover -c $CONFIG --yes # 7: PGC-R17 … is n1 still running?";
-    survivor.run(refused).await?;
+    let rejected = "cluster recover -c $CONFIG --yes # 7: PGC-R17 … is n1 still running?";
+    survivor.run(rejected).await?;
     first.kill().await?;
     second.kill().await?;
     std::fs::remove_dir_all(first.data())?;
 
-    let plan = survivor.ask("cluster recover -c $CONFIG").await?;
+    let plan = survivor.output("cluster recover -c $CONFIG").await?;
     assert_eq!(plan.exit, Some(7), "{plan:?}");
     for words in [
         "make node n3 a single-node cluster",
@@ -71,7 +71,7 @@ async fn a_survivor_goes_on_and_others_join_it() -> Result<()> {
         "drop n1 (",
         "n2 (",
     ] {
-        assert!(plan.data.contains(words), "{plan:?}");
+        assert!(plan.stdout.contains(words), "{plan:?}");
     }
     survivor
         .run(
@@ -81,7 +81,7 @@ async fn a_survivor_goes_on_and_others_join_it() -> Result<()> {
         )
         .await?;
     survivor.start_again().await?;
-    knows_all(survivor).await?;
+    check_state(survivor).await?;
     survivor.run(HEALTHY).await?;
     let mut consumer = survivor.capture("shop/index", &[]).await?;
     take(&mut consumer, &mut seen, last).await?;
@@ -107,13 +107,13 @@ async fn a_survivor_goes_on_and_others_join_it() -> Result<()> {
 
 #[tokio::test]
 async fn what_is_no_survivor_is_refused() -> Result<()> {
-    let mut node = Node::setup(PROGRAM).make()?;
+    let mut node = Node::setup(PROGRAM).create()?;
     node.run("cluster recover -c $CONFIG --yes # 4: PGC-R16")
         .await?;
     assert!(!node.data().exists());
     node.start_again().await?;
     node.stop().await?;
-    let refused = "cluster recover -c $CONFIG --yes # 1: PGC-R16 … the cluster's only member";
-    node.run(refused).await?;
+    let rejected = "cluster recover -c $CONFIG --yes # 1: PGC-R16 … the cluster's only member";
+    node.run(rejected).await?;
     node.start_again().await
 }

@@ -10,7 +10,7 @@ use tonic::Code;
 use crate::support::clusters::captured;
 
 /// A stream that delivers nothing for this long while rows are being written is considered hung.
-const SILENT_MAX: Duration = Duration::from_secs(20);
+const HANG_TIMEOUT: Duration = Duration::from_secs(20);
 
 /// Number of times that a subscription owner is stopped.
 const ROUNDS: usize = 6;
@@ -31,7 +31,7 @@ async fn take_all(mut consumer: Capture) -> i64 {
     last
 }
 
-/// Reopens the URI until a row arrives, which must happen within `SILENT_MAX`.
+/// Reopens the URI until a row arrives, which must happen within `HANG_TIMEOUT`.
 async fn reopen(node: &Node, uri: &str) -> Result<i64> {
     let first = async {
         loop {
@@ -42,7 +42,7 @@ async fn reopen(node: &Node, uri: &str) -> Result<i64> {
             }
         }
     };
-    timeout(SILENT_MAX, first).await?
+    timeout(HANG_TIMEOUT, first).await?
 }
 
 #[tokio::test(flavor = "multi_thread")]

@@ -3,7 +3,7 @@
 //! missing rows.
 
 use pgcapture::{Client, RawEvents, RawMessage};
-use pgcapture_harness::{Cluster, Numbers, PATIENCE, Result};
+use pgcapture_harness::{Cluster, Numbers, Result, TIMEOUT};
 use tokio::time::timeout;
 
 use crate::support::clusters::captured;
@@ -12,7 +12,7 @@ use crate::support::clusters::captured;
 /// connection, but none may be missing.
 async fn take(events: &mut RawEvents, seen: &mut i64, last: i64) -> Result<()> {
     while *seen < last {
-        let event = timeout(PATIENCE, events.next()).await?;
+        let event = timeout(TIMEOUT, events.next()).await?;
         let event = event.expect("the stream goes on")?;
         let RawMessage::Change(change) = event.message() else {
             panic!("no change: {event:?}");
@@ -88,7 +88,7 @@ async fn commands_and_tail_take_the_next_node() -> Result<()> {
     let tail = second.run("tail shop --from earliest -n 1000 -f '%k\\n'");
     let (seen, _) = tokio::try_join!(tail, faults)?;
     let wanted: Vec<String> = (1..=1000).map(|id| format!("id={id}")).collect();
-    let shown: Vec<&str> = seen.data.lines().collect();
+    let shown: Vec<&str> = seen.stdout.lines().collect();
     assert_eq!(shown, wanted, "a hole, or a row twice");
     writer.stop().await?;
     Ok(())

@@ -2,7 +2,7 @@
 
 use std::fs;
 
-use pgcapture_harness::{Cluster, Node, Result, Server, Syncs};
+use pgcapture_harness::{Cluster, Node, Result, Server, SyncFaults};
 
 use crate::{PROGRAM, T, support::clusters::memory};
 
@@ -18,29 +18,32 @@ const ELECTIONS_MAX: u64 = 2;
 
 #[tokio::test(flavor = "multi_thread")]
 async fn a_slow_disk_of_the_leader_causes_no_storm_of_elections() -> Result<()> {
-    let syncs = [Syncs::new()?, Syncs::new()?, Syncs::new()?];
+    let syncs = [SyncFaults::new()?, SyncFaults::new()?, SyncFaults::new()?];
     // Use an in-memory directory so that syncs take only the injected delay.
     let memory = memory()?;
     let node = Node::setup(PROGRAM).within(memory.path());
-    let nodes = syncs.iter().map(|syncs| syncs.of(node.clone()));
+    let nodes = syncs.iter().map(|syncs| syncs.preload(node.clone()));
     let cluster = Cluster::start(Server::setup(), nodes.collect()).await?;
     cluster.captures(T, "").await?;
     let (leading, before) = cluster.leader(0).await?;
     let asked = (leading + 1) % 3;
-    fs::write(syncs[leading].order("slow"), SLOW_MS)?;
+    fs::write(syncs[leading].control_file("slow"), SLOW_MS)?;
     cluster.node(asked).run(&CHANGES.repeat(TIMES)).await?;
     let (_, after) = cluster.leader(asked).await?;
-    assert!(syncs[leading].order("was_slow").exists());
+    assert!(syncs[leading].control_file("was_slow").exists());
     let terms = after - before;
     assert!(terms <= ELECTIONS_MAX, "{terms} terms with a slow leader");
     // The same holds when every disk is slow.
     for syncs in &syncs {
-        fs::write(syncs.order("slow"), "150")?;
+        fs::write(syncs.control_file("slow"), "150")?;
     }
     cluster.node(asked).run(&CHANGES.repeat(TIMES)).await?;
     let (_, last) = cluster.leader(asked).await?;
     for syncs in &syncs {
-        assert!(syncs.order("was_slow").exists(), "every disk was slow");
+        assert!(
+            syncs.control_file("was_slow").exists(),
+            "every disk was slow"
+        );
     }
     let terms = last - after;
     assert!(terms <= ELECTIONS_MAX, "{terms} terms with slow disks");

@@ -3,23 +3,23 @@
 use pgcapture_harness::{Capture, Result};
 use tonic::Code;
 
-use crate::support::{clusters::lonely, facts::until_runs};
+use crate::support::{assertions::until_runs, clusters::node_without_peer};
 
 #[tokio::test(flavor = "multi_thread")]
 async fn a_node_without_its_cluster_says_what_it_waits_for() -> Result<()> {
-    let (node, other) = lonely()?;
+    let (node, other) = node_without_peer()?;
     let waits = format!(
         "node n1 is starting and is waiting for {} to respond",
         other.address()
     );
     until_runs(&node, &format!("cluster status # 6: {waits}")).await?;
     for command in ["cluster health", "tail shop", "dump ls"] {
-        let told = format!("{command} # 6: PGC-R09 … {waits}");
-        node.run(&told).await?;
+        let reported = format!("{command} # 6: PGC-R09 … {waits}");
+        node.run(&reported).await?;
     }
     // Consumers get a retryable status.
-    let refused = Capture::open(node.channel()?, "shop", &[]).await;
-    let end = refused.map(drop).unwrap_err();
+    let rejected = Capture::open(node.channel()?, "shop", &[]).await;
+    let end = rejected.map(drop).unwrap_err();
     assert_eq!(end.code(), Code::Unavailable, "{end}");
     Ok(())
 }

@@ -5,7 +5,7 @@ use std::time::Duration;
 use pgcapture_harness::Result;
 use tokio::time::timeout;
 
-use crate::support::clusters::{captured_within, lonely, memory};
+use crate::support::clusters::{captured_within, memory, node_without_peer};
 
 /// A shutdown takes a few tenths of a second, while waiting for unreachable peers would take nine
 /// seconds. This limit leaves room for a busy machine.
@@ -13,7 +13,7 @@ const STOP_MAX: Duration = Duration::from_secs(6);
 
 #[tokio::test]
 async fn a_node_that_waits_for_peers_stops_at_once() -> Result<()> {
-    let (mut node, _other) = lonely()?;
+    let (mut node, _other) = node_without_peer()?;
     node.until_logged("waiting for peers").await?;
     // The peer never starts, so a shutdown that waited for it would hang.
     let log = node.stop().await?;

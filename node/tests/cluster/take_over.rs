@@ -10,22 +10,22 @@ use std::{env, fs, path::Path, time::Duration};
 
 use anyhow::Context as _;
 use pgcapture_harness::{
-    Cluster, Consumer, Load, Node, Pulsar, Result, SOURCE, Server, Writer, judge_topic, until,
+    Cluster, Consumer, Load, Node, Pulsar, Result, SOURCE, Server, Writer, check_topic, until,
 };
 use rustix::process::Signal;
 
-use self::Fate::{Frozen, Killed};
+use self::Fault::{Frozen, Killed};
 use super::topics::capture_into;
 use crate::PROGRAM;
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-enum Fate {
+enum Fault {
     Killed,
     Frozen,
 }
 
 /// The failpoints in order, each with the default fault for the owner and for its successor.
-const STEPS: [(&str, (Fate, Fate)); 6] = [
+const STEPS: [(&str, (Fault, Fault)); 6] = [
     ("epoch-checked", (Killed, Frozen)),
     ("topic-fenced", (Frozen, Killed)),
     ("end-read", (Frozen, Frozen)),
@@ -69,7 +69,7 @@ async fn a_topic_has_everything_once_wherever_a_take_over_stops() -> Result<()> 
     let consumer = Consumer::of(SOURCE).open(&[cluster.node(0)]).await?;
     consumer.compare(&writer, &cluster.server).await?;
     let messages = pulsar.messages("take-over").await?;
-    assert_eq!(judge_topic(&messages), []);
+    assert_eq!(check_topic(&messages), []);
     let epochs = messages.chunk_by(|one, next| one.epoch == next.epoch);
     // Each step ends with a change in a new epoch. The first owner may be stopped before it has
     // written any.
@@ -81,7 +81,7 @@ async fn stop_at(
     cluster: &mut Cluster,
     orders: &Path,
     step: &str,
-    fates: (Fate, Fate),
+    fates: (Fault, Fault),
 ) -> Result<()> {
     let owner = cluster.owner().await?;
     fs::write(orders.join(step), "")?;
@@ -90,39 +90,33 @@ async fn stop_at(
         Frozen => cluster.nodes[owner].signal(Signal::STOP)?,
     }
     let has_stopped = |node: &Node| {
-        let told = node.process().map(|id| orders.join(id.to_string()));
-        told.is_some_and(|told| fs::remove_file(told).is_ok())
+        let reported = node.process().map(|id| orders.join(id.to_string()));
+        reported.is_some_and(|reported| fs::remove_file(reported).is_ok())
     };
-    let heir = until("an heir at the failpoint", async || {
-        let heir = cluster.nodes.iter().position(has_stopped);
-        heir.ok_or_else(|| "nobody".to_owned())
+    let successor = until("an heir at the failpoint", async || {
+        let successor = cluster.nodes.iter().position(has_stopped);
+        successor.ok_or_else(|| "nobody".to_owned())
     });
-    let heir = heir.await?;
+    let successor = successor.await?;
     let since = cluster.server.value("SELECT now()").await?;
     if fates.1 == Killed {
-        cluster.nodes[heir].kill().await?;
+        cluster.nodes[successor].kill().await?;
     }
     bring_back(&mut cluster.nodes[owner], fates.0).await?;
     let readers = format!(
         "SELECT count(*) FROM pg_stat_replication WHERE state = 'streaming' AND backend_start > '{since}'"
     );
     cluster.server.until(&readers, "1").await?;
-    bring_back(&mut cluster.nodes[heir], fates.1).await?;
+    bring_back(&mut cluster.nodes[successor], fates.1).await?;
     // All three nodes have recovered once a change reaches a consumer on the successor.
     let late =
         Consumer::of(&format!("shop/late-{}", rand::random::<u32>())).parameter("Start", "latest");
-    let late = late.open(&[cluster.node(heir)]).await?;
-    let logs = || {
-        cluster
-            .nodes
-            .iter()
-            .map(Node::last_words)
-            .collect::<String>()
-    };
+    let late = late.open(&[cluster.node(successor)]).await?;
+    let logs = || cluster.nodes.iter().map(Node::log_tail).collect::<String>();
     late.caught_up(&cluster.server).await.with_context(logs)
 }
 
-async fn bring_back(node: &mut Node, fate: Fate) -> Result<()> {
+async fn bring_back(node: &mut Node, fate: Fault) -> Result<()> {
     match fate {
         Killed => node.start_again().await,
         Frozen => node.signal(Signal::CONT),

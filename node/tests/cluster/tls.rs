@@ -15,7 +15,7 @@ use tonic::{
 use crate::PROGRAM;
 
 /// Creates a CA and an operator certificate. All files are in the returned shell's directory.
-pub(crate) async fn authority() -> Result<Shell> {
+pub(crate) async fn create_ca() -> Result<Shell> {
     let certs = Shell::new(PROGRAM)?;
     certs
         .run(
@@ -29,7 +29,7 @@ pub(crate) async fn authority() -> Result<Shell> {
 /// Issues a node certificate and returns the configuration block for it.
 pub(crate) async fn issue(certs: &Shell, name: &str) -> Result<String> {
     let issue = format!("cert issue {name} --host localhost --dir $FOLDER");
-    Ok(certs.run(&issue).await?.data)
+    Ok(certs.run(&issue).await?.stdout)
 }
 
 /// Returns CLI flags that present a certificate from the CA in `shows` and trust the CA in
@@ -70,7 +70,7 @@ fn mode(file: &Path) -> Result<u32> {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn files_are_made_as_they_must_be_and_never_replaced_by_accident() -> Result<()> {
-    let certs = authority().await?;
+    let certs = create_ca().await?;
     let key = certs.file("ca.key");
     assert_eq!(mode(&key)?, 0o600);
     let before = fs::read(&key)?;
@@ -96,8 +96,8 @@ async fn files_are_made_as_they_must_be_and_never_replaced_by_accident() -> Resu
         )
         .await?;
     let empty = Shell::new(PROGRAM)?;
-    let refused = "cert issue n1 --client --dir $FOLDER # 1: PGC-C008 … next: pgcapture cert init";
-    empty.run(refused).await?;
+    let rejected = "cert issue n1 --client --dir $FOLDER # 1: PGC-C008 … next: pgcapture cert init";
+    empty.run(rejected).await?;
     assert!(!empty.file("n1.key").exists());
     Ok(())
 }
@@ -122,7 +122,7 @@ async fn captures(cluster: &Cluster) -> Result<()> {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn nodes_and_clients_know_each_other_by_their_authority() -> Result<()> {
-    let (certs, others) = tokio::try_join!(authority(), authority())?;
+    let (certs, others) = tokio::try_join!(create_ca(), create_ca())?;
     let mut setups = Vec::new();
     for name in ["n1", "n2", "n3"] {
         let tls = issue(&certs, name).await?;
@@ -149,7 +149,7 @@ async fn nodes_and_clients_know_each_other_by_their_authority() -> Result<()> {
     .await?;
 
     // The Rust client reports the same errors.
-    for (shows, trusts, said) in [
+    for (shows, trusts, output) in [
         (&others, &certs, "this client's certificate"),
         (&certs, &others, "certificate of the node"),
     ] {
@@ -157,19 +157,19 @@ async fn nodes_and_clients_know_each_other_by_their_authority() -> Result<()> {
             .await
             .unwrap_err()
             .to_string();
-        let is_told = error.contains(said) && error.contains("identity_files");
-        assert!(is_told, "{error}");
+        let is_reported = error.contains(output) && error.contains("identity_files");
+        assert!(is_reported, "{error}");
     }
 
     // Clients may not call the peer API.
     for (name, code) in [("operator", Some(Code::Unauthenticated)), ("n1", None)] {
-        let refused = identify(node, &certs, name).await?;
-        assert_eq!(refused.map(|status| status.code()), code, "{name}");
+        let rejected = identify(node, &certs, name).await?;
+        assert_eq!(rejected.map(|status| status.code()), code, "{name}");
     }
 
     // A node with a certificate from another CA is rejected and logs the reason.
     let tls = issue(&others, "n4").await?;
-    let mut stranger = Node::setup(PROGRAM).config(&tls).make()?;
+    let mut stranger = Node::setup(PROGRAM).config(&tls).create()?;
     let peers = cluster.nodes.iter().map(|node| node.address());
     let peers: Vec<_> = peers.chain([stranger.address()]).collect();
     let name = format!("name = \"n4\"\npeers = {peers:?}");
@@ -178,7 +178,7 @@ async fn nodes_and_clients_know_each_other_by_their_authority() -> Result<()> {
     stranger.launch()?;
     stranger.until_logged("\"code\":\"PGC-C009\"").await?;
     let members = node.run("cluster members $OPERATOR").await?;
-    assert!(!members.data.contains("n4"), "{members:?}");
+    assert!(!members.stdout.contains("n4"), "{members:?}");
     stranger.kill().await?;
 
     // A stream rereads its certificate files when it reconnects.
@@ -187,12 +187,12 @@ async fn nodes_and_clients_know_each_other_by_their_authority() -> Result<()> {
         fs::copy(others.file(file), certs.file(file))?;
     }
     cluster.nodes[1].kill().await?;
-    let refused = loop {
+    let rejected = loop {
         match stream.next().await.expect("it says why it ends") {
             Ok(event) => event.ack().await?,
             Err(error) => break error.to_string(),
         }
     };
-    assert!(refused.contains("this client's certificate"), "{refused}");
+    assert!(rejected.contains("this client's certificate"), "{rejected}");
     Ok(())
 }

@@ -3,8 +3,8 @@
 use std::time::Duration;
 
 use pgcapture_harness::{
-    Cluster, Consumer, Load, Node, NodeSetup, Pulsar, Result, SOURCE, Server, Stop, World, Writer,
-    judge_topic, until,
+    Cluster, Consumer, Harness, Load, Node, NodeSetup, Pulsar, Result, SOURCE, Server, Stop,
+    Writer, check_topic, until,
 };
 use pgcapture_proto::pgcapture::message::Type;
 use serde_json::json;
@@ -12,9 +12,9 @@ use serde_json::json;
 use crate::{
     PROGRAM,
     support::{
+        assertions::{until_protocol, until_runs},
         clusters::three,
-        facts::{speaks, until_runs},
-        worlds::{captured_with, strangers, topic_name, with_tables},
+        setups::{captured_with, topic_name, with_tables, without_source},
     },
 };
 
@@ -33,8 +33,8 @@ async fn captured(topic: &str) -> Result<Cluster> {
 /// Change logs in topics require cluster protocol version 5, which new nodes take a moment to
 /// commit.
 pub(crate) async fn capture_into(cluster: &Cluster, topic: &str) -> Result<()> {
-    Writer::make_tables(&cluster.server).await?;
-    speaks(cluster.node(0), 5).await?;
+    Writer::create_tables(&cluster.server).await?;
+    until_protocol(cluster.node(0), 5).await?;
     cluster.captures("", &format!("--log {topic}")).await
 }
 
@@ -92,9 +92,9 @@ async fn a_failover_of_postgresql_is_declared_in_the_topic() -> Result<()> {
     let Some(pulsar) = Pulsar::shared().await? else {
         return Ok(());
     };
-    let mut world = strangers().await?;
-    Writer::make_tables(&world.server).await?;
-    world
+    let mut harness = without_source().await?;
+    Writer::create_tables(&harness.server).await?;
+    harness
         .captures("", &format!("--log {}", pulsar.topic("promoted")))
         .await?;
     let follower = Node::start(PROGRAM).await?;
@@ -105,31 +105,31 @@ async fn a_failover_of_postgresql_is_declared_in_the_topic() -> Result<()> {
         ))
         .await?;
     let consumers = [
-        world.consumer().await?,
+        harness.consumer().await?,
         Consumer::of(SOURCE).open(&[&follower]).await?,
     ];
-    let standby = world.server.standby().await?;
-    standby.hold().await?;
-    let mut undone = world.writer().await?;
+    let standby = harness.server.standby().await?;
+    standby.stop_streaming().await?;
+    let mut undone = harness.writer().await?;
     undone.stop().await?;
-    world.caught_up().await?;
-    world.server.stop(Stop::Immediate).await?;
+    harness.caught_up().await?;
+    harness.server.stop(Stop::Immediate).await?;
     standby.promote().await?;
-    world.link.lead_to(standby.port()).await?;
+    harness.link.redirect(standby.port()).await?;
     let readers = "SELECT count(*) FROM pg_stat_replication WHERE state = 'streaming'";
     standby.until(readers, "1").await?;
     for consumer in &consumers {
         let verdict = consumer.compare(&undone, &standby).await?;
         assert!(verdict.undone > 0, "{verdict}");
-        consumer.forget();
+        consumer.clear();
     }
-    let mut writer = world.writer().await?;
+    let mut writer = harness.writer().await?;
     writer.stop().await?;
     for consumer in &consumers {
         consumer.compare(&writer, &standby).await?;
     }
     let mut messages = pulsar.messages("promoted").await?;
-    assert_eq!(judge_topic(&messages), []);
+    assert_eq!(check_topic(&messages), []);
     messages.retain(|it| matches!(&it.content, Type::Gap(gap) if gap.reason == "history_diverged"));
     assert_eq!(messages.len(), 1, "{messages:?}");
     Ok(())
@@ -147,25 +147,25 @@ async fn a_dry_run_tells_of_policies_that_lose_and_of_another_writer() -> Result
     pulsar
         .post(&format!("{namespace}/backlogQuota"), quota)
         .await?;
-    let world = strangers().await?;
-    let mut other = asking(pulsar).start().await?;
-    other.set("URL", &world.server.url("postgres"));
-    world.server.sql(crate::T).await?;
+    let harness = without_source().await?;
+    let mut other = with_admin_api(pulsar).start().await?;
+    other.set("URL", &harness.server.url("postgres"));
+    harness.server.sql(crate::T).await?;
     let log = format!("--log {}/public/lossy/shop", pulsar.url());
     let ask = format!("source add other --url $URL {log} --dry-run");
     let risks = "expire after 600 s … backlog quota removes … removed at once";
     other.run(&format!("{ask} # {risks}")).await?;
-    world.captures("", &log).await?;
-    world.caught_up().await?;
-    let told = other.run(&format!("{ask} # 3: 1 check(s) failed")).await?;
+    harness.captures("", &log).await?;
+    harness.caught_up().await?;
+    let reported = other.run(&format!("{ask} # 3: 1 check(s) failed")).await?;
     for words in risks.split(" … ").chain(["PGC-P07", "PGC-P04"]) {
-        assert!(told.data.contains(words), "{words}: {told:?}");
+        assert!(reported.stdout.contains(words), "{words}: {reported:?}");
     }
-    world.caught_up().await
+    harness.caught_up().await
 }
 
 /// Returns the setup for a node that also uses Pulsar's admin REST API.
-fn asking(pulsar: &Pulsar) -> NodeSetup {
+fn with_admin_api(pulsar: &Pulsar) -> NodeSetup {
     let admin = pulsar.admin();
     Node::setup(PROGRAM).config(&format!(
         "[pulsar]\nbrokers = [\"127.0.0.1\"]\nadmin = \"{admin}\""
@@ -180,14 +180,14 @@ async fn existing_rows_join_a_stream_from_a_topic() -> Result<()> {
     };
     let rows =
         "CREATE TABLE t (id bigint PRIMARY KEY); INSERT INTO t SELECT generate_series(1, 500)";
-    let world = captured_with(rows, &format!("--log {}", topic(pulsar))).await?;
+    let harness = captured_with(rows, &format!("--log {}", topic(pulsar))).await?;
     let replica = "replica add itself --source shop --url $URL --kind source";
-    world.node.run(replica).await?;
-    let consumer = world.consumer().await?;
-    world.server.sql("INSERT INTO t VALUES (501)").await?;
-    world.node.run("dump start shop --table public.t").await?;
-    world.server.sql("INSERT INTO t VALUES (502)").await?;
-    consumer.caught_up(&world.server).await?;
+    harness.node.run(replica).await?;
+    let consumer = harness.consumer().await?;
+    harness.server.sql("INSERT INTO t VALUES (501)").await?;
+    harness.node.run("dump start shop --table public.t").await?;
+    harness.server.sql("INSERT INTO t VALUES (502)").await?;
+    consumer.caught_up(&harness.server).await?;
     let ids = consumer
         .rows("t")
         .into_iter()
@@ -209,11 +209,11 @@ async fn what_stands_against_a_topic_is_said_before_anything_is_made() -> Result
     let Some(pulsar) = Pulsar::shared().await? else {
         return Ok(());
     };
-    let world = with_tables("CREATE TABLE t (id bigint PRIMARY KEY)").await?;
+    let harness = with_tables("CREATE TABLE t (id bigint PRIMARY KEY)").await?;
     let parted = topic_name();
     let partitions = format!("/admin/v2/persistent/public/default/{parted}/partitions");
     pulsar.put(&partitions, 2).await?;
-    let port = world.server.port();
+    let port = harness.server.port();
     for (log, code, exit) in [
         (pulsar.topic(&parted), "PGC-P03", 3),
         (format!("{}/no/such/topic", pulsar.url()), "PGC-P05", 3),
@@ -222,10 +222,10 @@ async fn what_stands_against_a_topic_is_said_before_anything_is_made() -> Result
         (format!("kafka://127.0.0.1:{port}/t"), "PGC-N12", 2),
     ] {
         let add = format!("source add shop --url $URL --log {log} # {exit}: {code}");
-        world.node.run(&add).await?;
+        harness.node.run(&add).await?;
     }
     let left = "SELECT count(*) FROM pg_replication_slots";
-    assert_eq!(world.server.value(left).await?, "0");
+    assert_eq!(harness.server.value(left).await?, "0");
     Ok(())
 }
 
@@ -236,7 +236,7 @@ async fn a_source_that_is_removed_lets_go_of_its_topic() -> Result<()> {
     };
     let name = topic_name();
     let log = format!("--log {}", pulsar.topic(&name));
-    let world = captured_with("CREATE TABLE t (id bigint PRIMARY KEY)", &log).await?;
+    let harness = captured_with("CREATE TABLE t (id bigint PRIMARY KEY)", &log).await?;
     let stats = format!("/admin/v2/persistent/public/default/{name}/stats");
     let holds = async |count: usize| {
         until("the subscriptions of the topic", async || {
@@ -252,7 +252,7 @@ async fn a_source_that_is_removed_lets_go_of_its_topic() -> Result<()> {
         .await
     };
     holds(1).await?;
-    world.node.run("source rm shop --yes").await?;
+    harness.node.run("source rm shop --yes").await?;
     holds(0).await
 }
 
@@ -271,32 +271,32 @@ async fn a_token_that_ends_costs_a_pause() -> Result<()> {
         token.display()
     );
     let node = Node::setup(PROGRAM).config(&access);
-    let world = World::bare(Server::setup(), node).await?;
+    let harness = Harness::bare(Server::setup(), node).await?;
     let schema = "CREATE TABLE t (id bigint PRIMARY KEY)";
     let log = format!("--log {}", topic(&pulsar));
-    world.captures(schema, &log).await?;
-    let consumer = world.consumer().await?;
+    harness.captures(schema, &log).await?;
+    let consumer = harness.consumer().await?;
     // Make the node reconnect with a token that expires soon.
     std::fs::write(&token, pulsar.token_for(Duration::from_secs(8)))?;
-    world
+    harness
         .node
         .run("source pause shop\nsource resume shop")
         .await?;
     // On a slow machine the token may expire before the source reaches `following`.
-    world
+    harness
         .node
         .until_source("shop", "an agent with the short token", |status| {
-            let trouble = status.trouble.as_ref();
-            status.state == "following" || trouble.is_some_and(|it| it.code == "PGC-P02")
+            let diagnostic = status.trouble.as_ref();
+            status.state == "following" || diagnostic.is_some_and(|it| it.code == "PGC-P02")
         })
         .await?;
-    world.server.sql("INSERT INTO t VALUES (1)").await?;
-    let trouble = world.node.until_trouble("shop", "PGC-P02").await?;
-    assert!(trouble.next.contains("[pulsar]"), "{trouble:?}");
-    world.server.sql("INSERT INTO t VALUES (2)").await?;
+    harness.server.sql("INSERT INTO t VALUES (1)").await?;
+    let diagnostic = harness.node.until_diagnostic("shop", "PGC-P02").await?;
+    assert!(diagnostic.next.contains("[pulsar]"), "{diagnostic:?}");
+    harness.server.sql("INSERT INTO t VALUES (2)").await?;
     std::fs::write(&token, pulsar.token())?;
-    world.node.until_state("shop", "following").await?;
-    consumer.caught_up(&world.server).await?;
+    harness.node.until_state("shop", "following").await?;
+    consumer.caught_up(&harness.server).await?;
     assert_eq!(consumer.rows("t").len(), 2);
     Ok(())
 }
@@ -310,32 +310,32 @@ async fn a_source_finds_its_topic_at_brokers_that_have_moved() -> Result<()> {
     let brokers: Vec<_> = urls.trim_start_matches("pulsar://").split(',').collect();
     let log = |broker| format!("--log pulsar://{broker}/public/default/shop");
     let schema = "CREATE TABLE t (id bigint PRIMARY KEY)";
-    let world = captured_with(schema, &log(brokers[0])).await?;
-    let consumer = world.consumer().await?;
-    world.server.sql("INSERT INTO t VALUES (1)").await?;
-    consumer.caught_up(&world.server).await?;
-    is_asked_about_topics_of_both(&pulsar).await?;
+    let harness = captured_with(schema, &log(brokers[0])).await?;
+    let consumer = harness.consumer().await?;
+    harness.server.sql("INSERT INTO t VALUES (1)").await?;
+    consumer.caught_up(&harness.server).await?;
+    check_admin_redirects(&pulsar).await?;
     pulsar.kill_broker(0).await?;
     // The other broker may have served the topic all along, so force a reconnect.
-    world
+    harness
         .node
         .run("source pause shop\nsource resume shop")
         .await?;
-    world.node.until_trouble("shop", "PGC-P01").await?;
-    world.server.sql("INSERT INTO t VALUES (2)").await?;
+    harness.node.until_diagnostic("shop", "PGC-P01").await?;
+    harness.server.sql("INSERT INTO t VALUES (2)").await?;
     let set = format!("source set shop {}", log(brokers[1]));
     // The surviving broker takes over the dead broker's topics after a few seconds.
-    until_runs(&world.node, &set).await?;
-    world.node.until_state("shop", "following").await?;
-    consumer.caught_up(&world.server).await?;
+    until_runs(&harness.node, &set).await?;
+    harness.node.until_state("shop", "following").await?;
+    consumer.caught_up(&harness.server).await?;
     assert_eq!(consumer.rows("t").len(), 2);
     Ok(())
 }
 
 /// Checks admin requests for topics on both brokers. A namespace is spread over both, and a broker
 /// redirects a request to the topic's owner.
-async fn is_asked_about_topics_of_both(pulsar: &Pulsar) -> Result<()> {
-    let node = asking(pulsar).start().await?;
+async fn check_admin_redirects(pulsar: &Pulsar) -> Result<()> {
+    let node = with_admin_api(pulsar).start().await?;
     for name in ["a", "b", "c", "d", "e", "f"] {
         pulsar
             .put(

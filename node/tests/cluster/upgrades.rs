@@ -20,9 +20,9 @@ async fn a_cutover_survives_its_node_and_a_consumer_that_is_behind() -> Result<(
     holder.sql("BEGIN; SELECT pg_current_xact_id()").await?;
     let cutover = "upgrade cutover shop --max-downtime 60s";
     let killed = cluster.node(other).start(cutover)?;
-    killed.until_said("set the sequences").await?;
+    killed.until_output("set the sequences").await?;
     cluster.nodes[owner].kill().await?;
-    killed.until_said("PGC-U08").await?;
+    killed.until_output("PGC-U08").await?;
     drop(holder);
     cluster.server.sql("INSERT INTO t VALUES (1)").await?;
     cluster.nodes[owner].start_again().await?;

@@ -12,8 +12,8 @@ async fn dev_shows_its_parts_and_leaves_nothing_behind() -> Result<()> {
     let mut shell = shell()?;
     let start = "dev --port 0 --data $DATA --load orders:100/s";
     let mut dev = serve(&mut shell, start, DEV).await?;
-    let said = dev.said();
-    assert!(said.contains("try:  pgcapture tail orders"), "{said}");
+    let output = dev.output();
+    assert!(output.contains("try:  pgcapture tail orders"), "{output}");
     shell
         .run(
             "dev status -o env # PGCAPTURE_STREAM='orders' … PGCAPTURE_READY=true
@@ -28,7 +28,7 @@ async fn dev_shows_its_parts_and_leaves_nothing_behind() -> Result<()> {
         .await?;
     assert_eq!(shell.json("slot ls").await?[0]["slot"], "orders_pgcapture");
     let tail = "tail orders --from earliest -n 20 --table orders # INSERT public.orders id=";
-    let seen = shell.run(tail).await?.data;
+    let seen = shell.run(tail).await?.stdout;
     assert_eq!(seen.lines().count(), 20, "{seen}");
     shell
         .run(
@@ -45,7 +45,7 @@ async fn dev_shows_its_parts_and_leaves_nothing_behind() -> Result<()> {
              source rm orders --yes # 4",
         )
         .await?;
-    assert_eq!(dev.end(Signal::TERM).await?, Some(0));
+    assert_eq!(dev.terminate(Signal::TERM).await?, Some(0));
     assert_eq!(entries(&shell.file("data")), [""; 0]);
     shell.run("--timeout 1s source ls # 6").await?;
     Ok(())
@@ -79,7 +79,7 @@ async fn a_killed_dev_leaves_no_server_and_no_folder() -> Result<()> {
 async fn commands_that_need_no_node_work_alone() -> Result<()> {
     let (mut alone, nobody) = (shell()?, Port::reserve()?);
     alone.set("PGCAPTURE_ENDPOINT", &nobody.address());
-    let explained = alone.run("explain c005").await?.data;
+    let explained = alone.run("explain c005").await?.stdout;
     assert!(
         explained.starts_with("PGC-C005: unknown key"),
         "{explained}"
@@ -110,15 +110,15 @@ async fn config_check_tells_what_is_wrong() -> Result<()> {
     let open = "[node]\nlisten = \"0.0.0.0:7700\"\n".to_owned();
     let inside = format!("[node]\ndata_dir = \"{path}/data\"\n");
     let misspelt = good.replace("limits", "limit");
-    for (text, told) in [
+    for (text, reported) in [
         (open, "PGC-C006"),
         (inside, "PGC-N03"),
         (misspelt, "did you mean \"limits.sessions\"?"),
     ] {
         fs::write(&file, text)?;
         for command in ["config check", "start --check"] {
-            let refused = format!("{command} -c {path} # 2: {told}");
-            shell.run(&refused).await?;
+            let rejected = format!("{command} -c {path} # 2: {reported}");
+            shell.run(&rejected).await?;
         }
     }
     shell
@@ -136,9 +136,9 @@ async fn two_nodes_on_one_directory_are_refused() -> Result<()> {
     let start = "start --listen 127.0.0.1:0 --metrics 127.0.0.1:0 --data-dir";
     let first = format!("{start} $FOLDER/data");
     let mut running = serve(&mut shell, &first, "is ready: gRPC").await?;
-    let refused = format!("{first} # 1: PGC-N01\n{start} /proc/nowhere # 1: PGC-N03");
-    shell.run(&refused).await?;
-    assert_eq!(running.end(Signal::TERM).await?, Some(0));
+    let rejected = format!("{first} # 1: PGC-N01\n{start} /proc/nowhere # 1: PGC-N03");
+    shell.run(&rejected).await?;
+    assert_eq!(running.terminate(Signal::TERM).await?, Some(0));
     Ok(())
 }
 
@@ -180,6 +180,6 @@ async fn bench_compare_runs_both_programs_in_pairs() -> Result<()> {
     let report = shell.run(&compare("rows")).await?.json()?;
     assert_eq!(report["verdict"], "not told apart");
     assert_eq!(report["ratio_interval"]["median"], 1.0);
-    let refused = compare("speed") + " # 1: not a positive number";
-    shell.run(&refused).await.map(drop)
+    let rejected = compare("speed") + " # 1: not a positive number";
+    shell.run(&rejected).await.map(drop)
 }

@@ -32,7 +32,7 @@ async fn processes(shell: &Shell) -> Result<Vec<Pid>> {
 }
 
 /// Returns whether a process is running. A zombie does not count.
-fn lives(pid: Pid) -> bool {
+fn is_running(pid: Pid) -> bool {
     let status = fs::read_to_string(format!("/proc/{}/stat", pid.as_raw_nonzero()));
     let is_dead = status.is_ok_and(|text| text.contains(") Z "));
     !is_dead && test_kill_process(pid).is_ok()
@@ -69,8 +69,8 @@ async fn nodes_are_broken_and_mended_and_leave_nothing_behind() -> Result<()> {
 
     let processes = processes(&shell).await?;
     assert_eq!(processes.len(), 3);
-    assert_eq!(dev.end(Signal::TERM).await?, Some(0));
-    assert!(!processes.into_iter().any(lives));
+    assert_eq!(dev.terminate(Signal::TERM).await?, Some(0));
+    assert!(!processes.into_iter().any(is_running));
     assert_eq!(entries(&shell.temporary()), [""; 0]);
     shell.run("dev kill 1 # 6").await?;
     Ok(())
@@ -88,11 +88,11 @@ async fn a_killed_dev_takes_its_nodes_along_even_a_frozen_one() -> Result<()> {
     let (shell, dev) = start(&format!("--data {}", data.path().display())).await?;
     shell.run("dev pause 3").await?;
     let processes = processes(&shell).await?;
-    assert!(processes.iter().all(|pid| lives(*pid)));
+    assert!(processes.iter().all(|pid| is_running(*pid)));
     dev.signal(Signal::KILL)?;
     until("the end of the nodes and of the files", async || {
         let left = [entries(&shell.temporary()), entries(data.path())].concat();
-        let is_gone = left.is_empty() && !processes.iter().any(|pid| lives(*pid));
+        let is_gone = left.is_empty() && !processes.iter().any(|pid| is_running(*pid));
         is_gone.then_some(()).ok_or(format!("{left:?}"))
     })
     .await
@@ -112,8 +112,8 @@ async fn a_dev_that_cannot_be_given_orders_leaves_nothing_on_a_server_of_others(
     let taken = format!("pgcapture-dev-{port}.sock");
     fs::create_dir(shell.temporary().join(&taken))?;
     shell.set("URL", &server.url("postgres"));
-    let refused = format!("dev --nodes 2 --port {port} --pg $URL # 1: cannot create a socket at");
-    shell.run(&refused).await?;
+    let rejected = format!("dev --nodes 2 --port {port} --pg $URL # 1: cannot create a socket at");
+    shell.run(&rejected).await?;
     assert_eq!(entries(&shell.temporary()), [taken]);
     let left = "SELECT slot_name FROM pg_replication_slots \
                 UNION ALL SELECT pubname FROM pg_publication";
@@ -133,10 +133,10 @@ fn inserted(seen: &str) -> Vec<u64> {
 }
 
 /// Waits until `tail` has printed 20 more orders.
-async fn goes_on(tail: &Running) -> Result<()> {
-    let wanted = inserted(&tail.said()).len() + 20;
+async fn wait_for_more_orders(tail: &Running) -> Result<()> {
+    let wanted = inserted(&tail.output()).len() + 20;
     until("more orders", async || {
-        let count = inserted(&tail.said()).len();
+        let count = inserted(&tail.output()).len();
         let is_there = count >= wanted;
         is_there.then_some(()).ok_or(format!("{count} of {wanted}"))
     })
@@ -157,12 +157,12 @@ async fn a_stream_goes_on_on_another_node_while_its_owner_dies() -> Result<()> {
         )
         .await?;
     let mut tail = shell.start("tail orders --table orders $THIRD")?;
-    tail.until_said("INSERT public.orders").await?;
+    tail.until_output("INSERT public.orders").await?;
 
     shell.run("dev kill 1").await?;
     let has_moved = |slots: &Value| slots[0]["owner"] != "n1" && slots[0]["state"] == "following";
     shell.until("slot ls $THIRD", has_moved).await?;
-    goes_on(&tail).await?;
+    wait_for_more_orders(&tail).await?;
     // A command that names the first node, as is the default, uses the next node, provided that
     // `dev` lists its running nodes in time.
     let is_listed = |slots: &Value| slots[0]["source"] == "orders";
@@ -174,12 +174,12 @@ async fn a_stream_goes_on_on_another_node_while_its_owner_dies() -> Result<()> {
              cluster health --until healthy $THIRD",
         )
         .await?;
-    goes_on(&tail).await?;
-    assert_eq!(tail.end(Signal::INT).await?, Some(130));
+    wait_for_more_orders(&tail).await?;
+    assert_eq!(tail.terminate(Signal::INT).await?, Some(130));
     // The load inserts consecutive ids, so a missing or duplicate row is visible.
-    let ids = inserted(&tail.said());
+    let ids = inserted(&tail.output());
     let is_next = |pair: &[u64]| pair[0] + 1 == pair[1];
     assert!(ids.windows(2).all(is_next), "{ids:?}");
-    assert_eq!(dev.end(Signal::TERM).await?, Some(0));
+    assert_eq!(dev.terminate(Signal::TERM).await?, Some(0));
     Ok(())
 }

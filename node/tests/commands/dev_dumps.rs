@@ -42,20 +42,20 @@ async fn existing_rows_arrive_between_the_changes_of_a_live_shop() -> Result<()>
     let start = "dev --port 0 --data $DATA --replicas 1 --load orders:200/s";
     let mut dev = serve(&mut shell, start, DEV).await?;
     let advice = "r1 on : … pgcapture dump start orders --table public.orders";
-    dev.until_said(advice).await?;
+    dev.until_output(advice).await?;
     let ready = "replica ls --until healthy -o json # \"kind\": \"standby\"";
     shell.run(ready).await?;
 
     let dump = shell.start("dump start orders --table public.orders --consumer search")?;
-    dump.until_said("waiting for a consumer of orders/search")
+    dump.until_output("waiting for a consumer of orders/search")
         .await?;
-    let endpoint = crate::address(&dev.said()).expect("an address");
+    let endpoint = crate::address(&dev.output()).expect("an address");
     let stream = consume(&endpoint).await?;
     let ended = "dump d-1  orders/search … dump d-1 finished in ";
-    dump.until_said(ended).await?;
+    dump.until_output(ended).await?;
     drop(stream);
     shell.run("dump ls --until done # 100 %").await?;
-    assert_eq!(dev.end(Signal::TERM).await?, Some(0));
+    assert_eq!(dev.terminate(Signal::TERM).await?, Some(0));
     Ok(())
 }
 
@@ -65,16 +65,17 @@ async fn an_interrupted_watcher_leaves_the_dump_running() -> Result<()> {
     let words = format!("the source itself … {DEV}");
     let mut dev = serve(&mut shell, "dev --port 0 --data $DATA", &words).await?;
     let mut dump = shell.start("dump start orders --table public.orders")?;
-    dump.until_said("waiting for a consumer of orders").await?;
-    assert_eq!(dump.end(Signal::INT).await?, Some(130));
+    dump.until_output("waiting for a consumer of orders")
+        .await?;
+    assert_eq!(dump.terminate(Signal::INT).await?, Some(130));
     let advice = "pgcapture dump watch d-1 … pgcapture dump cancel d-1 --yes";
-    dump.until_said(advice).await?;
+    dump.until_output(advice).await?;
     shell
         .run(
             "dump show d-1 -o json # \"state\": \"active\"
              dump cancel d-1 --yes",
         )
         .await?;
-    assert_eq!(dev.end(Signal::TERM).await?, Some(0));
+    assert_eq!(dev.terminate(Signal::TERM).await?, Some(0));
     Ok(())
 }

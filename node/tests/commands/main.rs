@@ -38,14 +38,14 @@ fn shell() -> Result<Shell> {
 /// address.
 async fn serve(shell: &mut Shell, line: &str, words: &str) -> Result<Running> {
     let running = shell.start(line)?;
-    let said = running.until_said(words).await?;
-    shell.set("PGCAPTURE_ENDPOINT", &address(&said).expect("an address"));
+    let output = running.until_output(words).await?;
+    shell.set("PGCAPTURE_ENDPOINT", &address(&output).expect("an address"));
     Ok(running)
 }
 
 /// Returns `127.0.0.1:PORT` from a line `gRPC   127.0.0.1:PORT`.
-fn address(said: &str) -> Option<String> {
-    let after = said.lines().filter_map(|line| line.split_once("gRPC"));
+fn address(output: &str) -> Option<String> {
+    let after = output.lines().filter_map(|line| line.split_once("gRPC"));
     let words = after.filter_map(|(_, after)| after.split_whitespace().next());
     let mut addresses = words.map(|word| word.trim_end_matches(','));
     let is_one = |word: &&str| word.parse::<std::net::SocketAddr>().is_ok();

@@ -51,7 +51,7 @@ fn processes_that_name(place: &Path) -> Vec<String> {
 
 /// Returns `env` arguments that unset the variables cargo sets for a test. A user's shell does not
 /// have them, and they would rerun some build scripts and so trigger a full rebuild.
-fn forget_cargo() -> String {
+fn unset_cargo_vars() -> String {
     let keep = [
         "CARGO_HOME",
         "CARGO_TARGET_DIR",
@@ -71,15 +71,19 @@ async fn quickstart_shows_changes_to_a_new_user_and_leaves_nothing_behind() -> R
     let temporary = terminal.temporary();
     fs::set_permissions(&temporary, fs::Permissions::from_mode(0o777))?;
     let quickstart = root().join("deploy/quickstart");
-    let run = format!("{}{} run --port 0", forget_cargo(), quickstart.display());
+    let run = format!(
+        "{}{} run --port 0",
+        unset_cargo_vars(),
+        quickstart.display()
+    );
     let mut dev = terminal.start(&run)?;
     let address = until_within("the block of addresses", BUILD_MAX, async || {
         let ended = dev.status().map_err(|error| format!("{error:#}"))?;
-        let said = dev.said();
-        match address(&said) {
+        let output = dev.output();
+        match address(&output) {
             Some(address) => Ok(Ok(address)),
-            None if ended.is_some() => Ok(Err(said)),
-            None => Err(said),
+            None if ended.is_some() => Ok(Err(output)),
+            None => Err(output),
         }
     })
     .await?;
@@ -101,15 +105,15 @@ async fn quickstart_shows_changes_to_a_new_user_and_leaves_nothing_behind() -> R
         "changes and an INSERT among them",
         VISIBLE_MAX,
         async || {
-            let said = tail.said();
-            let is_enough = said.lines().count() >= CHANGES && said.contains("INSERT");
-            is_enough.then_some(()).ok_or(said)
+            let output = tail.output();
+            let is_enough = output.lines().count() >= CHANGES && output.contains("INSERT");
+            is_enough.then_some(()).ok_or(output)
         },
     )
     .await?;
-    tail.end(Signal::INT).await?;
+    tail.terminate(Signal::INT).await?;
 
-    let status = dev.end(Signal::INT).await?;
+    let status = dev.terminate(Signal::INT).await?;
     let is_orderly = matches!(status, Some(0 | 130));
     assert!(is_orderly, "Ctrl-C is an orderly end: {status:?}");
     assert_eq!(entries(&temporary), [""; 0], "left behind");

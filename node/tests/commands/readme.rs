@@ -4,7 +4,7 @@
 use std::{collections::BTreeSet, path::Path};
 
 use futures_util::{StreamExt as _, TryStreamExt as _, stream};
-use pgcapture_harness::{Ended, Result, Running, Server, Shell, until};
+use pgcapture_harness::{CommandOutput, Result, Running, Server, Shell, until};
 use rustix::process::Signal;
 
 use crate::{DEV, PROGRAM, entries, measure, serve, shell};
@@ -105,20 +105,20 @@ async fn every_measurement_of_the_figures_runs() -> Result<()> {
 struct Terminal {
     shell: Shell,
     /// Substitutions: text in the documentation, and its replacement in the test.
-    places: Vec<(&'static str, String)>,
+    substitutions: Vec<(&'static str, String)>,
 }
 
 impl Terminal {
     /// Prepares a line to run in the shell's directory. Returns the `sh` arguments that run it.
     fn line(&mut self, line: &str) -> &'static str {
-        let places = self.places.iter();
+        let places = self.substitutions.iter();
         let line = places.fold(line.to_owned(), |line, (from, to)| line.replace(from, to));
         self.shell.set("LINE", &format!("cd $FOLDER; {line}"));
         "-c \"$LINE\""
     }
 
     /// Runs a line to completion and requires it to succeed.
-    async fn run(&mut self, line: &str) -> Result<Ended> {
+    async fn run(&mut self, line: &str) -> Result<CommandOutput> {
         let line = self.line(line);
         self.shell.run(line).await
     }
@@ -149,7 +149,7 @@ async fn every_line_of_the_pages_does_what_it_says() -> Result<()> {
     shell.set("PATH", &format!("{}:{path}", programs.display()));
     let mut terminal = Terminal {
         shell,
-        places: vec![
+        substitutions: vec![
             ("target/release/pgcapture", "pgcapture".to_owned()),
             ("postgres://pgcapture@db.internal/shop", own),
             ("postgres://pgcapture@standby.internal/shop", copy),
@@ -172,11 +172,11 @@ async fn every_line_of_the_pages_does_what_it_says() -> Result<()> {
                 let members = terminal.run("pgcapture cluster members -o json").await?;
                 let second = members.json()?[1]["address"].clone();
                 let second = second.as_str().unwrap_or_default().to_owned();
-                terminal.places.push(("127.0.0.1:7702", second));
+                terminal.substitutions.push(("127.0.0.1:7702", second));
             }
             ["pgcapture", "tail", ..] => {
                 let tail = format!("{line} --from earliest -n 1");
-                let seen = terminal.run(&tail).await?.data;
+                let seen = terminal.run(&tail).await?.stdout;
                 assert!(seen.contains(" public."), "{line}: {seen}");
             }
             // The dump would wait for a consumer, so detach. It continues without a watcher.
@@ -201,7 +201,7 @@ async fn every_line_of_the_pages_does_what_it_says() -> Result<()> {
         }
     }
     for mut program in running {
-        let ended = program.end(Signal::TERM).await?;
+        let ended = program.terminate(Signal::TERM).await?;
         assert!(matches!(ended, Some(0 | 130)), "{ended:?}");
     }
     Ok(())
@@ -210,7 +210,7 @@ async fn every_line_of_the_pages_does_what_it_says() -> Result<()> {
 #[tokio::test(flavor = "multi_thread")]
 async fn the_example_of_the_help_runs() -> Result<()> {
     let mut shell = shell()?;
-    let help = shell.run("--help").await?.data;
+    let help = shell.run("--help").await?.stdout;
     let example = help.lines().find(|line| line.starts_with("Start here:"));
     let commands: Vec<_> = example
         .unwrap_or_default()
@@ -224,6 +224,6 @@ async fn the_example_of_the_help_runs() -> Result<()> {
     let mut dev = serve(&mut shell, &format!("{dev} --port 0"), DEV).await?;
     let seen = format!("{} -n 1 # public.", tail.trim());
     shell.run(&seen).await?;
-    assert_eq!(dev.end(Signal::TERM).await?, Some(0));
+    assert_eq!(dev.terminate(Signal::TERM).await?, Some(0));
     Ok(())
 }

@@ -1,9 +1,9 @@
 //! Rejected dumps and invalid dump sources: exit code, error code and next step.
 
-use pgcapture_harness::{Port, Result, Server, Stop, World, id};
+use pgcapture_harness::{Harness, Port, Result, Server, Stop, id};
 use serde_json::{Value, json};
 
-use super::dumps::{dump_when, finished, is_dump_row, start_dump, world_with_rows};
+use super::dumps::{dump_when, finished, harness_with_rows, is_dump_row, start_dump};
 use crate::{PROGRAM, T};
 
 #[tokio::test(flavor = "multi_thread")]
@@ -13,9 +13,9 @@ async fn what_cannot_be_dumped_says_why_and_what_next() -> Result<()> {
          CREATE UNLOGGED TABLE fast (id bigint PRIMARY KEY); CREATE EXTENSION postgres_fdw; \
          CREATE SERVER away FOREIGN DATA WRAPPER postgres_fdw; \
          CREATE FOREIGN TABLE foreign_t (id bigint) SERVER away; CREATE SEQUENCE s";
-    let world = World::of(PROGRAM, schema).await?;
-    let World { server, node, .. } = &world;
-    let standby = super::dumps::replica(&world).await?;
+    let harness = Harness::of(PROGRAM, schema).await?;
+    let Harness { server, node, .. } = &harness;
+    let standby = super::dumps::replica(&harness).await?;
     // If the table had a key, the node would add it to the publication on its next poll.
     let late = "CREATE TABLE uncaptured (id bigint)";
     server.sql(late).await?;
@@ -39,7 +39,7 @@ async fn what_cannot_be_dumped_says_why_and_what_next() -> Result<()> {
          dump start nope --table t # 4: unknown uri \"nope\"; known streams: shop",
     )
     .await?;
-    let dump = start_dump(&world, "--table public.t").await?;
+    let dump = start_dump(&harness, "--table public.t").await?;
     let second = format!(
         "dump start shop --detach --table public.t # 7: PGC-E04 … {dump}
          dump start shop --detach --table public.t --consumer other
@@ -58,23 +58,23 @@ async fn what_cannot_be_dumped_says_why_and_what_next() -> Result<()> {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn an_empty_table_is_finished_without_rows() -> Result<()> {
-    let (world, standby) = world_with_rows().await?;
-    world.server.sql("TRUNCATE t").await?;
-    standby.caught_up(&world.server).await?;
-    let dump = start_dump(&world, "--table public.t").await?;
-    let consumer = world.node.join("shop", &[]).await?;
-    finished(&world, &dump, 0).await?;
+    let (harness, standby) = harness_with_rows().await?;
+    harness.server.sql("TRUNCATE t").await?;
+    standby.caught_up(&harness.server).await?;
+    let dump = start_dump(&harness, "--table public.t").await?;
+    let consumer = harness.node.join("shop", &[]).await?;
+    finished(&harness, &dump, 0).await?;
     consumer.close().await
 }
 
 #[tokio::test(flavor = "multi_thread")]
 async fn a_role_without_rights_is_told_what_to_grant() -> Result<()> {
-    let mut world = World::of(PROGRAM, T).await?;
-    world.server.sql("CREATE ROLE reader LOGIN").await?;
-    let standby = world.server.standby().await?;
+    let mut harness = Harness::of(PROGRAM, T).await?;
+    harness.server.sql("CREATE ROLE reader LOGIN").await?;
+    let standby = harness.server.standby().await?;
     let reader = standby.url("postgres").replace("postgres@", "reader@");
-    world.node.set("READER", &reader);
-    world
+    harness.node.set("READER", &reader);
+    harness
         .node
         .run(
             "replica add r1 --source shop --url $READER # PGC-E28 … GRANT SELECT ON public.t
@@ -86,10 +86,10 @@ async fn a_role_without_rights_is_told_what_to_grant() -> Result<()> {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn only_a_replica_of_the_source_is_taken() -> Result<()> {
-    let mut world = World::of(PROGRAM, T).await?;
-    let (other, standby) = tokio::try_join!(Server::start(), world.server.standby())?;
+    let mut harness = Harness::of(PROGRAM, T).await?;
+    let (other, standby) = tokio::try_join!(Server::start(), harness.server.standby())?;
     other.sql("CREATE TABLE t (id bigint PRIMARY KEY)").await?;
-    let (node, gone) = (&mut world.node, Port::reserve()?);
+    let (node, gone) = (&mut harness.node, Port::reserve()?);
     for (name, url) in [
         ("GONE", gone.address()),
         ("OTHER", other.url("postgres")),
@@ -138,8 +138,8 @@ async fn only_a_replica_of_the_source_is_taken() -> Result<()> {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn a_promoted_or_lost_standby_is_told() -> Result<()> {
-    let (world, mut standby) = world_with_rows().await?;
-    let node = &world.node;
+    let (harness, mut standby) = harness_with_rows().await?;
+    let node = &harness.node;
     standby.promote().await?;
     let is_unusable = |replica: &Value| replica["state"] == "unusable";
     let shown = node.until("replica show r1", is_unusable).await?;
@@ -148,7 +148,7 @@ async fn a_promoted_or_lost_standby_is_told() -> Result<()> {
     let is_lost = |replica: &Value| replica["trouble"]["code"] == "PGC-E20";
     let lost = node.until("replica show r1", is_lost).await?;
     assert!(lost["trouble"]["next"].is_string(), "{lost}");
-    let second = world.server.standby().await?;
+    let second = harness.server.standby().await?;
     let url = second.url("postgres");
     let add = format!("replica add r2 --source shop --url {url}");
     node.run(&add).await?;
@@ -158,54 +158,54 @@ async fn a_promoted_or_lost_standby_is_told() -> Result<()> {
 }
 
 /// Kills and restarts the node, then checks the dump's state and row count.
-async fn crash(world: &mut World, dump: &str, state: &str, rows: i64) -> Result<()> {
-    world.node.crash().await?;
-    let told = world.node.json(&format!("dump show {dump}")).await?;
-    let found = (&told["state"], &told["rows"]);
-    assert_eq!(found, (&json!(state), &json!(rows)), "{told}");
+async fn crash(harness: &mut Harness, dump: &str, state: &str, rows: i64) -> Result<()> {
+    harness.node.crash().await?;
+    let reported = harness.node.json(&format!("dump show {dump}")).await?;
+    let found = (&reported["state"], &reported["rows"]);
+    assert_eq!(found, (&json!(state), &json!(rows)), "{reported}");
     Ok(())
 }
 
 #[tokio::test(flavor = "multi_thread")]
 async fn a_node_that_is_killed_at_any_step_goes_on_with_the_dump_as_it_was() -> Result<()> {
-    let (mut world, _standby) = world_with_rows().await?;
-    let dump = start_dump(&world, "--table public.t").await?;
-    crash(&mut world, &dump, "active", 0).await?;
+    let (mut harness, _standby) = harness_with_rows().await?;
+    let dump = start_dump(&harness, "--table public.t").await?;
+    crash(&mut harness, &dump, "active", 0).await?;
 
     // Some rows delivered and acknowledged.
-    let mut consumer = world.node.join("shop", &[]).await?;
+    let mut consumer = harness.node.join("shop", &[]).await?;
     for _ in 0..100 {
         consumer.take().await?;
     }
-    crash(&mut world, &dump, "active", 0).await?;
+    crash(&mut harness, &dump, "active", 0).await?;
     drop(consumer);
-    world.node.run(&format!("dump pause {dump}")).await?;
-    crash(&mut world, &dump, "paused", 0).await?;
-    world.node.run(&format!("dump resume {dump}")).await?;
+    harness.node.run(&format!("dump pause {dump}")).await?;
+    crash(&mut harness, &dump, "paused", 0).await?;
+    harness.node.run(&format!("dump resume {dump}")).await?;
 
     // All rows delivered and none acknowledged: all are delivered again.
-    let mut consumer = world.node.join("shop", &[]).await?;
+    let mut consumer = harness.node.join("shop", &[]).await?;
     for _ in 0..500 {
         consumer.next().await?;
     }
-    crash(&mut world, &dump, "active", 0).await?;
+    crash(&mut harness, &dump, "active", 0).await?;
     drop(consumer);
-    let mut consumer = world.node.join("shop", &[]).await?;
+    let mut consumer = harness.node.join("shop", &[]).await?;
     for _ in 0..500 {
         consumer.take().await?;
     }
-    dump_when(&world, &dump, |dump| dump["state"] == "finished").await?;
-    crash(&mut world, &dump, "finished", 500).await?;
+    dump_when(&harness, &dump, |dump| dump["state"] == "finished").await?;
+    crash(&mut harness, &dump, "finished", 500).await?;
     drop(consumer);
 
     // A finished dump is not delivered again, and a cancelled dump stays cancelled.
-    let mut consumer = world.node.join("shop", &[]).await?;
+    let mut consumer = harness.node.join("shop", &[]).await?;
     let insert = "INSERT INTO t VALUES (1001, 'after')";
-    world.server.sql(insert).await?;
+    harness.server.sql(insert).await?;
     let next = consumer.next().await?;
     assert!(!is_dump_row(&next) && id(&next) == 1_001, "{next:?}");
-    let second = start_dump(&world, "--table public.t --consumer other").await?;
+    let second = start_dump(&harness, "--table public.t --consumer other").await?;
     let cancel = format!("dump cancel {second} --yes");
-    world.node.run(&cancel).await?;
-    crash(&mut world, &second, "cancelled", 0).await
+    harness.node.run(&cancel).await?;
+    crash(&mut harness, &second, "cancelled", 0).await
 }

@@ -1,58 +1,61 @@
 //! Databases that cannot be captured as configured. They are rejected with an error code and a next
 //! step, nothing is left behind, and capture works once the problem is fixed.
 
-use pgcapture_harness::{Node, Port, Result, Server, World};
+use pgcapture_harness::{Harness, Node, Port, Result, Server};
 use tokio::{
     io::{AsyncReadExt as _, AsyncWriteExt as _},
     net::TcpStream,
 };
 
-use crate::{PROGRAM, T, support::worlds::with_tables};
+use crate::{PROGRAM, T, support::setups::with_tables};
 
 const ADD: &str = "source add shop --url $URL";
 
 /// Starts a server with one extra setting and the test table, and a node with no source.
-async fn with_setting(name: &str, value: &str) -> Result<World> {
+async fn with_setting(name: &str, value: &str) -> Result<Harness> {
     let server = Server::setup().setting(name, value);
-    let world = World::bare(server, Node::setup(PROGRAM)).await?;
-    world.server.sql(T).await?;
-    Ok(world)
+    let harness = Harness::bare(server, Node::setup(PROGRAM)).await?;
+    harness.server.sql(T).await?;
+    Ok(harness)
 }
 
 /// Checks that the server has no publication or slot of ours, and that the node has no source.
-async fn nothing_was_made(world: &World) -> Result<()> {
+async fn assert_nothing_created(harness: &Harness) -> Result<()> {
     let left = "SELECT 1 FROM pg_publication UNION ALL \
                 SELECT 2 FROM pg_replication_slots WHERE slot_name = 'shop_pgcapture' \
                 AND plugin = 'pgoutput' AND database = 'postgres'";
-    assert!(world.server.sql(left).await?.is_empty());
-    world.node.run("source show shop # 4").await?;
+    assert!(harness.server.sql(left).await?.is_empty());
+    harness.node.run("source show shop # 4").await?;
     Ok(())
 }
 
 #[tokio::test(flavor = "multi_thread")]
 async fn wal_level_replica_is_refused() -> Result<()> {
-    let world = with_setting("wal_level", "replica").await?;
+    let harness = with_setting("wal_level", "replica").await?;
     // PostgreSQL 19 and later raise the WAL level automatically when the first logical slot is
     // created.
-    if world.server.major() >= 19 {
-        world.node.run(ADD).await?;
+    if harness.server.major() >= 19 {
+        harness.node.run(ADD).await?;
         return Ok(());
     }
-    let refused = format!("{ADD} # 3: PGC-S07 … ALTER SYSTEM SET wal_level = logical");
-    world.node.run(&refused).await?;
-    nothing_was_made(&world).await
+    let rejected = format!("{ADD} # 3: PGC-S07 … ALTER SYSTEM SET wal_level = logical");
+    harness.node.run(&rejected).await?;
+    assert_nothing_created(&harness).await
 }
 
 #[tokio::test(flavor = "multi_thread")]
 async fn missing_rights_databases_tables_and_servers_are_refused() -> Result<()> {
-    let mut world = with_tables(T).await?;
-    world.server.sql("CREATE ROLE plain LOGIN").await?;
-    let plain = world.server.url("postgres").replace("postgres@", "plain@");
-    world.node.set("PLAIN", &plain);
+    let mut harness = with_tables(T).await?;
+    harness.server.sql("CREATE ROLE plain LOGIN").await?;
+    let plain = harness
+        .server
+        .url("postgres")
+        .replace("postgres@", "plain@");
+    harness.node.set("PLAIN", &plain);
     let gone = Port::reserve()?;
-    world.node.set("GONE", &gone.address());
-    world.node.set("NOWHERE", &world.server.url("nowhere"));
-    world
+    harness.node.set("GONE", &gone.address());
+    harness.node.set("NOWHERE", &harness.server.url("nowhere"));
+    harness
         .node
         .run(
             "source add shop --url $PLAIN # 3: PGC-S08 … REPLICATION
@@ -62,13 +65,13 @@ async fn missing_rights_databases_tables_and_servers_are_refused() -> Result<()>
              source add shop --url mysql://$GONE/shop # 3: PGC-S01",
         )
         .await?;
-    nothing_was_made(&world).await
+    assert_nothing_created(&harness).await
 }
 
 #[tokio::test(flavor = "multi_thread")]
 async fn slots_that_are_not_ours_are_refused() -> Result<()> {
-    let world = with_setting("max_replication_slots", "1").await?;
-    let World { server, node, .. } = &world;
+    let harness = with_setting("max_replication_slots", "1").await?;
+    let Harness { server, node, .. } = &harness;
     let slot = |plugin: &str| {
         format!("SELECT pg_create_logical_replication_slot('shop_pgcapture', '{plugin}')")
     };
@@ -87,11 +90,11 @@ async fn slots_that_are_not_ours_are_refused() -> Result<()> {
         .sql(&slot("pgoutput"))
         .await?;
     node.run(&format!("{ADD} # 3: PGC-S16 … database")).await?;
-    nothing_was_made(&world).await
+    assert_nothing_created(&harness).await
 }
 
 /// Opens a replication connection as an unrelated client and sends `command`, unless it is empty.
-async fn somebody(server: &Server, command: &str) -> Result<TcpStream> {
+async fn foreign_client(server: &Server, command: &str) -> Result<TcpStream> {
     let ready = [b'Z', 0, 0, 0, 5, b'I'];
     let mut stream = TcpStream::connect(("127.0.0.1", server.port())).await?;
     let who =
@@ -99,9 +102,9 @@ async fn somebody(server: &Server, command: &str) -> Result<TcpStream> {
     stream.write_u32(8 + u32::try_from(who.len())?).await?;
     stream.write_u32(3 << 16).await?;
     stream.write_all(who.as_bytes()).await?;
-    let mut said = Vec::new();
-    while !said.ends_with(&ready) {
-        anyhow::ensure!(stream.read_buf(&mut said).await? > 0, "{said:?}");
+    let mut output = Vec::new();
+    while !output.ends_with(&ready) {
+        anyhow::ensure!(stream.read_buf(&mut output).await? > 0, "{output:?}");
     }
     if !command.is_empty() {
         stream.write_u8(b'Q').await?;
@@ -114,52 +117,52 @@ async fn somebody(server: &Server, command: &str) -> Result<TcpStream> {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn a_slot_in_use_by_somebody_else_is_left_to_them_and_taken_when_they_go() -> Result<()> {
-    let world = World::of(PROGRAM, T).await?;
-    let World { server, node, .. } = &world;
+    let harness = Harness::of(PROGRAM, T).await?;
+    let Harness { server, node, .. } = &harness;
     node.run("source pause shop").await?;
     let read = "START_REPLICATION SLOT shop_pgcapture LOGICAL 0/0 \
                 (proto_version '1', publication_names 'pgcapture_shop')";
-    let foreign = somebody(server, read).await?;
+    let foreign = foreign_client(server, read).await?;
     let holder = "SELECT application_name FROM pg_replication_slots \
                   JOIN pg_stat_replication ON pid = active_pid";
     server.until(holder, "somebody").await?;
     server.sql("INSERT INTO t VALUES (1)").await?;
     node.run("source resume shop").await?;
-    let trouble = node.until_trouble("shop", "PGC-S12").await?;
-    assert!(trouble.text.contains("somebody"), "{trouble:?}");
+    let diagnostic = node.until_diagnostic("shop", "PGC-S12").await?;
+    assert!(diagnostic.text.contains("somebody"), "{diagnostic:?}");
     node.run("source show shop # PGC-S12 … next: ").await?;
     let ready = node.page("/readyz").await?;
     assert!(ready.contains("PGC-S12"), "{ready}");
     assert_eq!(server.value(holder).await?, "somebody");
     drop(foreign);
     node.until_state("shop", "following").await?;
-    assert_eq!(world.logged_ids().await?, [1]);
+    assert_eq!(harness.logged_ids().await?, [1]);
     Ok(())
 }
 
 #[tokio::test(flavor = "multi_thread")]
 async fn without_a_free_walsender_the_source_waits_for_one() -> Result<()> {
-    let world = with_setting("max_wal_senders", "1").await?;
-    let World { server, node, .. } = &world;
-    let taken = somebody(server, "").await?;
-    let added = node.ask(ADD).await?;
-    assert!((added.talk + &added.data).contains("PGC-S11"));
+    let harness = with_setting("max_wal_senders", "1").await?;
+    let Harness { server, node, .. } = &harness;
+    let taken = foreign_client(server, "").await?;
+    let added = node.output(ADD).await?;
+    assert!((added.stderr + &added.stdout).contains("PGC-S11"));
     drop(taken);
     let theirs = "SELECT count(*) FROM pg_stat_replication WHERE application_name = 'somebody'";
     server.until(theirs, "0").await?;
-    if !node.ask("source show shop").await?.is_good() {
+    if !node.output("source show shop").await?.is_success() {
         node.run(ADD).await?;
     }
     node.until_state("shop", "following").await?;
     server.sql("INSERT INTO t VALUES (1)").await?;
-    assert_eq!(world.logged_ids().await?, [1]);
+    assert_eq!(harness.logged_ids().await?, [1]);
     Ok(())
 }
 
 #[tokio::test(flavor = "multi_thread")]
 async fn a_table_without_replica_identity_is_left_out_and_stays_usable() -> Result<()> {
-    let world = with_tables(T).await?;
-    let World { server, node, .. } = &world;
+    let harness = with_tables(T).await?;
+    let Harness { server, node, .. } = &harness;
     server.sql("CREATE TABLE bare (id int)").await?;
     let added = format!("{ADD} # PGC-S19 … bare … REPLICA IDENTITY FULL");
     node.run(&added).await?;
@@ -171,15 +174,15 @@ async fn a_table_without_replica_identity_is_left_out_and_stays_usable() -> Resu
     ] {
         server.sql(statement).await?;
     }
-    assert_eq!(world.logged_ids().await?, [1]);
-    assert_eq!(world.tail().await?.len(), 1);
+    assert_eq!(harness.logged_ids().await?, [1]);
+    assert_eq!(harness.tail().await?.len(), 1);
     Ok(())
 }
 
 #[tokio::test(flavor = "multi_thread")]
 async fn a_publication_that_breaks_updates_of_the_application_is_refused() -> Result<()> {
-    let world = with_tables(T).await?;
-    let World { server, node, .. } = &world;
+    let harness = with_tables(T).await?;
+    let Harness { server, node, .. } = &harness;
     server.sql("CREATE TABLE bare (id int)").await?;
     let publish = "CREATE PUBLICATION mine FOR TABLE t, bare";
     server.sql(publish).await?;
@@ -197,8 +200,8 @@ async fn a_publication_that_breaks_updates_of_the_application_is_refused() -> Re
 
 #[tokio::test(flavor = "multi_thread")]
 async fn a_slot_older_than_its_publication_never_loses_silently() -> Result<()> {
-    let world = with_tables(T).await?;
-    let World { server, node, .. } = &world;
+    let harness = with_tables(T).await?;
+    let Harness { server, node, .. } = &harness;
     let make = "SELECT pg_create_logical_replication_slot('shop_pgcapture', 'pgoutput')";
     server.sql(make).await?;
     server.sql("INSERT INTO t VALUES (1)").await?;
@@ -210,6 +213,6 @@ async fn a_slot_older_than_its_publication_never_loses_silently() -> Result<()> 
     server.sql(free).await?;
     node.run(ADD).await?;
     server.sql("INSERT INTO t VALUES (2)").await?;
-    assert_eq!(world.logged_ids().await?, [2]);
+    assert_eq!(harness.logged_ids().await?, [2]);
     Ok(())
 }

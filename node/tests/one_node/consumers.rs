@@ -1,7 +1,7 @@
 //! Misbehaving consumers against the real binary: they violate the protocol, never read, or never
 //! acknowledge.
 
-use pgcapture_harness::{Capture, Result, World, id};
+use pgcapture_harness::{Capture, Harness, Result, id};
 use pgcapture_proto::pgcapture::{
     CaptureAck, CaptureInit, CaptureRequest, Checkpoint, capture_request::Type,
     db_log_gateway_client::DbLogGatewayClient,
@@ -20,15 +20,15 @@ fn check(status: &Status, code: Code, says: &str) {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn what_breaks_the_contract_ends_its_own_session_only() -> Result<()> {
-    let world = World::of(PROGRAM, T).await?;
-    let World { server, node, .. } = &world;
+    let harness = Harness::of(PROGRAM, T).await?;
+    let Harness { server, node, .. } = &harness;
     let mut good = node.join("shop/good", &[]).await?;
     let mut stranger = node.capture("shoop", &[]).await?;
     let end = stranger.end().await?;
     check(&end, Code::NotFound, "known streams: shop");
 
     let mut silent = Capture::without_init(node.channel()?).await?;
-    let end = silent.hang_up().await?;
+    let end = silent.finish_and_wait().await?;
     check(&end, Code::InvalidArgument, "must be init");
 
     let mut twice = node.join("shop/twice", &[]).await?;
@@ -53,13 +53,13 @@ async fn what_breaks_the_contract_ends_its_own_session_only() -> Result<()> {
         ..CaptureAck::default()
     };
     unknown.send(Type::Ack(ack)).await?;
-    let refused = unknown.end().await?;
-    assert!(refused.message().contains("next: "), "{refused}");
+    let rejected = unknown.end().await?;
+    assert!(rejected.message().contains("next: "), "{rejected}");
 
     let large = "u".repeat(32 << 20);
-    let refused = node.capture(&large, &[]).await?.end().await?.code();
-    let is_too_large = matches!(refused, Code::OutOfRange | Code::ResourceExhausted);
-    assert!(is_too_large, "{refused:?}");
+    let rejected = node.capture(&large, &[]).await?.end().await?.code();
+    let is_too_large = matches!(rejected, Code::OutOfRange | Code::ResourceExhausted);
+    assert!(is_too_large, "{rejected:?}");
 
     let message = good.next().await?;
     for _ in 0..3 {
@@ -74,8 +74,8 @@ async fn what_breaks_the_contract_ends_its_own_session_only() -> Result<()> {
 #[tokio::test(flavor = "multi_thread")]
 async fn consumers_that_never_read_or_never_acknowledge_hold_up_nobody_and_no_memory() -> Result<()>
 {
-    let world = World::of(PROGRAM, T).await?;
-    let World { server, node, .. } = &world;
+    let harness = Harness::of(PROGRAM, T).await?;
+    let Harness { server, node, .. } = &harness;
     let never_reads = node.join("shop/never-reads", &[]).await?;
     let mut never_acks = node.join("shop/never-acks", &[]).await?;
     let mut good = node.join("shop/good", &[]).await?;
@@ -103,12 +103,12 @@ async fn consumers_that_never_read_or_never_acknowledge_hold_up_nobody_and_no_me
 /// node sees the whole problem.
 #[tokio::test(flavor = "multi_thread")]
 async fn a_consumer_that_cannot_get_past_a_long_row_is_named() -> Result<()> {
-    let world = World::of(PROGRAM, T).await?;
-    let World { server, node, .. } = &world;
+    let harness = Harness::of(PROGRAM, T).await?;
+    let Harness { server, node, .. } = &harness;
     node.join("shop", &[]).await?.close().await?;
     let row = "INSERT INTO t VALUES (1, repeat('x', 5000000))";
     server.sql(row).await?;
-    world.caught_up().await?;
+    harness.caught_up().await?;
     let warned = "PGC-G21";
     for _ in 0..3 {
         assert!(!node.log().contains(warned), "once may have other reasons");
@@ -122,8 +122,8 @@ async fn a_consumer_that_cannot_get_past_a_long_row_is_named() -> Result<()> {
         let r#type = Some(Type::Init(init));
         requests.send(CaptureRequest { r#type }).await?;
         let stream = client.capture(ReceiverStream::new(outbound)).await?;
-        let refused = stream.into_inner().message().await;
-        assert_eq!(refused.unwrap_err().code(), Code::OutOfRange);
+        let rejected = stream.into_inner().message().await;
+        assert_eq!(rejected.unwrap_err().code(), Code::OutOfRange);
     }
     node.until_logged(warned).await.map(drop)
 }

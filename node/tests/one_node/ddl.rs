@@ -3,13 +3,13 @@
 
 use std::process::Command;
 
-use pgcapture_harness::{Result, Server, Session, World};
+use pgcapture_harness::{Harness, Result, Server, Session};
 use pgcapture_proto::admin::v1::SourceStatus;
 use tokio_postgres::error::SqlState;
 
 use crate::{
     T,
-    support::worlds::{strangers, with_tables},
+    support::setups::{with_tables, without_source},
 };
 
 /// Query messages, each with the statements expected to be recorded for it.
@@ -47,27 +47,27 @@ async fn send_extended(session: &Session, message: &str) -> Result<()> {
 
 /// Starts a source with DDL capture, and creates databases that record DDL with the same
 /// installation script.
-async fn recording(databases: &[&str]) -> Result<(World, Vec<Session>)> {
-    let world = with_tables(T).await?;
+async fn recording(databases: &[&str]) -> Result<(Harness, Vec<Session>)> {
+    let harness = with_tables(T).await?;
     let install = "source add shop --url $URL --ddl off
                    source ddl install shop";
-    world.node.run(install).await?;
-    let script = world
+    harness.node.run(install).await?;
+    let script = harness
         .node
         .run("source ddl install shop --print")
         .await?
-        .data;
+        .stdout;
     let mut sessions = Vec::new();
     for database in databases {
-        world
+        harness
             .server
             .sql(&format!("CREATE DATABASE {database}"))
             .await?;
-        let session = world.server.session(database).await?;
+        let session = harness.server.session(database).await?;
         session.sql(&script).await?;
         sessions.push(session);
     }
-    Ok((world, sessions))
+    Ok((harness, sessions))
 }
 
 /// Returns the schema as dumped by `pg_dump`, or `None` if the server's distribution lacks that
@@ -97,7 +97,7 @@ fn is_recorded(status: &SourceStatus) -> bool {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn statements_are_recorded_word_for_word_and_make_the_same_schema() -> Result<()> {
-    let (world, sessions) = recording(&["by_message", "by_statement"]).await?;
+    let (harness, sessions) = recording(&["by_message", "by_statement"]).await?;
     let [simple, extended] = sessions.as_slice() else {
         unreachable!("two were asked for");
     };
@@ -123,10 +123,14 @@ async fn statements_are_recorded_word_for_word_and_make_the_same_schema() -> Res
     extended.client.execute(bound, &[&7]).await?;
     assert_eq!(extended.sql(RECORDED).await?[0][0].as_deref(), Some(bound));
 
-    let remove = world.node.run("source ddl remove shop --print").await?.data;
+    let remove = harness
+        .node
+        .run("source ddl remove shop --print")
+        .await?
+        .stdout;
     simple.sql(&remove).await?;
-    world.server.sql("CREATE DATABASE replayed").await?;
-    let replica = world.server.session("replayed").await?;
+    harness.server.sql("CREATE DATABASE replayed").await?;
+    let replica = harness.server.session("replayed").await?;
     for row in &rows {
         let [query, path, role] =
             [0, 1, 2].map(|column| row[column].as_deref().unwrap_or_default());
@@ -136,7 +140,7 @@ async fn statements_are_recorded_word_for_word_and_make_the_same_schema() -> Res
         replica.sql(&before).await?;
         replica.sql(query).await?;
     }
-    let schemas = ["by_message", "replayed"].map(|database| schema(&world.server, database));
+    let schemas = ["by_message", "replayed"].map(|database| schema(&harness.server, database));
     let [made, replayed] = schemas;
     assert_eq!(made?, replayed?);
     Ok(())
@@ -146,13 +150,13 @@ async fn statements_are_recorded_word_for_word_and_make_the_same_schema() -> Res
 /// DDL.
 #[tokio::test(flavor = "multi_thread")]
 async fn a_statement_stands_at_its_place_in_the_stream() -> Result<()> {
-    let World { server, node, .. } = &strangers().await?;
+    let Harness { server, node, .. } = &without_source().await?;
     server.sql(T).await?;
     let add = node.run("source add shop --url $URL --ddl require").await?;
     assert!(
-        add.talk.contains("ddl install") || add.talk.contains("more lines"),
+        add.stderr.contains("ddl install") || add.stderr.contains("more lines"),
         "{}",
-        add.talk
+        add.stderr
     );
     server
         .sql(
@@ -160,13 +164,16 @@ async fn a_statement_stands_at_its_place_in_the_stream() -> Result<()> {
              INSERT INTO t VALUES (2, 'b'); COMMIT",
         )
         .await?;
-    let with = node.run("tail shop --from earliest -n 3 --ddl").await?.data;
+    let with = node
+        .run("tail shop --from earliest -n 3 --ddl")
+        .await?
+        .stdout;
     let lines: Vec<_> = with.lines().collect();
     assert!(lines[0].contains(" public.t id=1 "), "{with}");
     let statement = r#""query":"ALTER TABLE t ADD late int /* \u001b[2J */ DEFAULT 3""#;
     assert!(lines[1].contains(statement), "{with}");
     assert!(lines[2].contains(" public.t id=2 "), "{with}");
-    let without = node.run("tail shop --from earliest -n 2").await?.data;
+    let without = node.run("tail shop --from earliest -n 2").await?.stdout;
     assert!(!without.contains("ddl_logs"), "{without}");
 
     node.until_source("shop", "who records its DDL", is_recorded)
@@ -182,25 +189,31 @@ async fn a_statement_stands_at_its_place_in_the_stream() -> Result<()> {
 /// administrator can do.
 #[tokio::test(flavor = "multi_thread")]
 async fn an_administrator_installs_what_the_source_may_not() -> Result<()> {
-    let mut world = strangers().await?;
+    let mut harness = without_source().await?;
     let role = "CREATE ROLE plain LOGIN REPLICATION; GRANT CREATE ON DATABASE postgres TO plain; \
                 GRANT CREATE ON SCHEMA public TO plain; SET ROLE plain";
-    world.server.sql(&format!("{role}; {T}")).await?;
-    let plain = world.server.url("postgres").replace("postgres@", "plain@");
-    world.node.set("PLAIN", &plain);
-    let World { server, node, .. } = &world;
+    harness.server.sql(&format!("{role}; {T}")).await?;
+    let plain = harness
+        .server
+        .url("postgres")
+        .replace("postgres@", "plain@");
+    harness.node.set("PLAIN", &plain);
+    let Harness { server, node, .. } = &harness;
     node.run(
         "source add shop --url $PLAIN --ddl require # 3: PGC-S84 … event trigger
          source add shop --url $PLAIN
          source ddl install shop # 3: PGC-S84 … --print",
     )
     .await?;
-    let script = node.run("source ddl install shop --print").await?.data;
+    let script = node.run("source ddl install shop --print").await?.stdout;
     server.sql(&script).await?;
     server
         .sql("SET ROLE plain; ALTER TABLE t ADD late int")
         .await?;
-    let tail = node.run("tail shop --from earliest -n 1 --ddl").await?.data;
+    let tail = node
+        .run("tail shop --from earliest -n 1 --ddl")
+        .await?
+        .stdout;
     assert!(
         tail.contains(r#""query":"ALTER TABLE t ADD late int""#),
         "{tail}"

@@ -2,35 +2,36 @@
 
 use std::{fs, path::Path};
 
-use pgcapture_harness::{Disk, Node, Port, Result, Server, World};
+use pgcapture_harness::{Disk, Harness, Node, Port, Result, Server};
 
-use crate::{PROGRAM, T, support::facts::until_runs};
+use crate::{PROGRAM, T, support::assertions::until_runs};
 
 /// Starts a server and a node that has a dedicated small disk and small segments.
-pub(crate) async fn world_on_disk() -> Result<(World, Disk)> {
+pub(crate) async fn harness_on_disk() -> Result<(Harness, Disk)> {
     let node = Node::setup(PROGRAM).config("[log]\nsegment = \"1MiB\"\nqueue = \"1MiB\"");
-    let mut node = node.make()?;
+    let mut node = node.create()?;
     fs::create_dir(node.data())?;
-    let disk = Disk::over(&node.data(), "24m")?;
+    let disk = Disk::mount(&node.data(), "24m")?;
     node.start_again().await?;
-    Ok((World::with(Server::start().await?, node)?, disk))
+    Ok((Harness::with(Server::start().await?, node)?, disk))
 }
 
 #[tokio::test(flavor = "multi_thread")]
 async fn a_full_disk_blocks_the_source_and_loses_nothing() -> Result<()> {
-    let (mut world, disk) = world_on_disk().await?;
-    world.captures(T, "").await?;
-    let World { server, node, .. } = &world;
+    let (mut harness, disk) = harness_on_disk().await?;
+    harness.captures(T, "").await?;
+    let Harness { server, node, .. } = &harness;
     server.sql("INSERT INTO t VALUES (1)").await?;
-    world.caught_up().await?;
+    harness.caught_up().await?;
     // Without a consumer that still needs the rows, the change log would delete them early.
     let _lacking = node.join("shop", &[]).await?;
     disk.fill()?;
     let insert = "INSERT INTO t SELECT i, repeat('x', 1000) FROM generate_series(2, 8000) i";
     server.sql(insert).await?;
-    node.until_trouble("shop", "PGC-L01").await?;
-    let told = "cluster health # 3: source shop is blocked: PGC-L01 … the disk of node n1 is full";
-    until_runs(node, told).await?;
+    node.until_diagnostic("shop", "PGC-L01").await?;
+    let reported =
+        "cluster health # 3: source shop is blocked: PGC-L01 … the disk of node n1 is full";
+    until_runs(node, reported).await?;
     let ready = node.page("/readyz").await?;
     assert!(
         ready.contains("the disk of this node is full: PGC-L01"),
@@ -41,16 +42,16 @@ async fn a_full_disk_blocks_the_source_and_loses_nothing() -> Result<()> {
     let status = node.source("shop").await?.status.unwrap_or_default();
     assert_eq!(status.confirmed_lsn, confirmed);
     disk.empty()?;
-    assert!(world.logged_ids().await?.into_iter().eq(1..=8_000));
-    world.node.stop().await?;
+    assert!(harness.logged_ids().await?.into_iter().eq(1..=8_000));
+    harness.node.stop().await?;
     Ok(())
 }
 
 #[tokio::test(flavor = "multi_thread")]
 async fn a_read_only_directory_is_refused_with_its_path() -> Result<()> {
-    let node = Node::setup(PROGRAM).make()?;
+    let node = Node::setup(PROGRAM).create()?;
     fs::create_dir(node.data())?;
-    let disk = Disk::over(&node.data(), "4m")?;
+    let disk = Disk::mount(&node.data(), "4m")?;
     disk.make_read_only()?;
     let data = node.data().display().to_string();
     let start = format!("start -c $CONFIG # 1: PGC-N03 … {data}");
@@ -80,7 +81,7 @@ fn set_format(file: &Path, version: u32) -> Result<()> {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn a_configuration_that_cannot_work_is_told_with_its_place() -> Result<()> {
-    let node = Node::setup(PROGRAM).make()?;
+    let node = Node::setup(PROGRAM).create()?;
     let bare = node.configuration()?;
     let nobody = Port::reserve()?;
     let url = format!("postgres://u:canary@{}/d", nobody.address());
@@ -102,9 +103,9 @@ async fn a_configuration_that_cannot_work_is_told_with_its_place() -> Result<()>
     ] {
         node.configure(&format!("{bare}{more}"))?;
         for command in ["start", "config check"] {
-            let refused = format!("{command} -c $CONFIG # 2: pgcapture.toml: … {says}");
-            let refused = node.run(&refused).await?;
-            assert!(!refused.talk.contains("canary"), "{refused:?}");
+            let rejected = format!("{command} -c $CONFIG # 2: pgcapture.toml: … {says}");
+            let rejected = node.run(&rejected).await?;
+            assert!(!rejected.stderr.contains("canary"), "{rejected:?}");
         }
     }
     assert!(!node.data().exists(), "nothing was started");

@@ -3,15 +3,15 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use pgcapture_harness::{Capture, Node, Result, Server, World, id, until};
+use pgcapture_harness::{Capture, Harness, Node, Result, Server, id, until};
 use pgcapture_proto::pgcapture::{CaptureMessage, field};
 use serde_json::Value;
 
 use super::{
-    disk::world_on_disk,
+    disk::harness_on_disk,
     dumps::{RANGES, dump_when, finished, is_dump_row, ranges, replica, start_dump},
 };
-use crate::{PROGRAM, T, support::worlds::strangers};
+use crate::{PROGRAM, T, support::setups::without_source};
 
 /// Rows of 1 MiB each, 1 GiB in total.
 const WIDE_ROWS: i64 = 1_024;
@@ -32,19 +32,19 @@ fn body(message: &CaptureMessage) -> &[u8] {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn a_gibibyte_in_one_range_flows_whole_through_flat_memory() -> Result<()> {
-    let world = strangers().await?;
+    let harness = without_source().await?;
     // The server compresses the rows: 1 GiB on the wire but only a few megabytes on disk.
     let schema = format!(
         "CREATE TABLE wide (id bigint PRIMARY KEY, body bytea); \
          INSERT INTO wide SELECT n, convert_to(repeat(chr(97 + n % 26), {WIDE_BYTES}), 'UTF8') \
          FROM generate_series(1, {WIDE_ROWS}) AS n"
     );
-    world.captures(&schema, "").await?;
-    let _standby = replica(&world).await?;
-    let node = &world.node;
+    harness.captures(&schema, "").await?;
+    let _standby = replica(&harness).await?;
+    let node = &harness.node;
     let mut consumer = node.join("shop", &[]).await?;
     let before = node.rss()?;
-    let dump = start_dump(&world, "--table public.wide --pages 0-").await?;
+    let dump = start_dump(&harness, "--table public.wide --pages 0-").await?;
     let bodies = (b'a'..=b'z').map(|letter| vec![letter; WIDE_BYTES]);
     let bodies: Vec<_> = bodies.collect();
     let (mut ids, mut highest) = (BTreeSet::new(), before);
@@ -59,7 +59,7 @@ async fn a_gibibyte_in_one_range_flows_whole_through_flat_memory() -> Result<()>
         highest = highest.max(node.rss()?);
     }
     assert!(ids.into_iter().eq(1..=WIDE_ROWS), "each row once");
-    let ended = finished(&world, &dump, WIDE_ROWS).await?;
+    let ended = finished(&harness, &dump, WIDE_ROWS).await?;
     assert_eq!(ended["ranges_finished"], 1);
     let grown = highest - before;
     println!("the node grew by {} MiB", grown >> 20);
@@ -69,13 +69,13 @@ async fn a_gibibyte_in_one_range_flows_whole_through_flat_memory() -> Result<()>
 
 /// Everything that a consumer has received.
 #[derive(Debug, Default)]
-struct Taken {
+struct Received {
     /// Delivery count of each dumped row, by table and id.
     rows: BTreeMap<String, BTreeMap<i64, u32>>,
     changes: BTreeSet<i64>,
 }
 
-impl Taken {
+impl Received {
     async fn take(&mut self, consumer: &mut Capture) -> Result<()> {
         let message = consumer.next().await?;
         if is_dump_row(&message) {
@@ -97,15 +97,15 @@ impl Taken {
 /// rejected with an error code and leave nothing behind.
 async fn refused_by_the_full_disk(node: &Node) -> Result<()> {
     until("a refusal", async || {
-        let refused = async {
+        let rejected = async {
             let count = node.rows("dump ls").await?.len();
             let order = format!("dump start shop --table public.* --detach --consumer c{count}");
-            let is_taken = node.ask(&order).await?.is_good();
-            let refused = format!("{order} # 6: PGC-E12 … PGC-N04 … the disk may be full");
+            let is_taken = node.output(&order).await?.is_success();
+            let rejected = format!("{order} # 6: PGC-E12 … PGC-N04 … the disk may be full");
             anyhow::ensure!(!is_taken, "{count} dumps were taken");
-            node.run(&refused).await
+            node.run(&rejected).await
         };
-        refused.await.map_err(|error| format!("{error:#}"))
+        rejected.await.map_err(|error| format!("{error:#}"))
     })
     .await?;
     Ok(())
@@ -113,19 +113,19 @@ async fn refused_by_the_full_disk(node: &Node) -> Result<()> {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn a_dump_waits_while_the_disk_is_full_and_goes_on_by_itself() -> Result<()> {
-    let (mut world, disk) = world_on_disk().await?;
+    let (mut harness, disk) = harness_on_disk().await?;
     let schema = format!("{}{T}", ranges(&RANGES));
-    world.captures(&schema, "").await?;
-    let _standby = replica(&world).await?;
-    let World { server, node, .. } = &world;
+    harness.captures(&schema, "").await?;
+    let _standby = replica(&harness).await?;
+    let Harness { server, node, .. } = &harness;
     let mut consumer = node.join("shop", &[]).await?;
-    let dump = start_dump(&world, "--table a,b,c,d --parallel 1").await?;
-    let mut taken = Taken::default();
+    let dump = start_dump(&harness, "--table a,b,c,d --parallel 1").await?;
+    let mut taken = Received::default();
     while taken.row_count() < 20 {
         taken.take(&mut consumer).await?;
     }
     let is_begun = |dump: &Value| dump["ranges_finished"].as_u64() >= Some(1);
-    dump_when(&world, &dump, is_begun).await?;
+    dump_when(&harness, &dump, is_begun).await?;
 
     disk.fill()?;
     let insert = "INSERT INTO t SELECT i, repeat('x', 1000) FROM generate_series(1, 8000) i";
@@ -141,7 +141,7 @@ async fn a_dump_waits_while_the_disk_is_full_and_goes_on_by_itself() -> Result<(
     }
     // A range whose completion could not be stored is delivered again.
     let ended = {
-        let mut finished = std::pin::pin!(finished(&world, &dump, 80));
+        let mut finished = std::pin::pin!(finished(&harness, &dump, 80));
         loop {
             tokio::select! {
                 ended = &mut finished => break ended?,
@@ -160,9 +160,9 @@ async fn a_dump_waits_while_the_disk_is_full_and_goes_on_by_itself() -> Result<(
     let is_kept = taken.rows.values().any(came_once);
     assert!(is_kept, "what was finished before does not run again");
     // The store accepts commands again without a restart.
-    start_dump(&world, "--table public.a --consumer later").await?;
+    start_dump(&harness, "--table public.a --consumer later").await?;
     consumer.close().await?;
-    world.node.stop().await?;
+    harness.node.stop().await?;
     Ok(())
 }
 
@@ -187,33 +187,33 @@ async fn the_source_executes_no_statement_of_a_dump_that_reads_a_standby() -> Re
         .setting("log_statement", "all")
         .setting("log_replication_commands", "on")
         .setting("log_line_prefix", "<%a> ");
-    let world = World::bare(server, Node::setup(PROGRAM)).await?;
+    let harness = Harness::bare(server, Node::setup(PROGRAM)).await?;
     let schema = "CREATE TABLE watched (id bigint PRIMARY KEY, v text); \
          ALTER TABLE watched ALTER v SET STORAGE EXTERNAL; \
          INSERT INTO watched SELECT n, repeat('x', 3000) FROM generate_series(1, 300) AS n";
-    world.captures(schema, "").await?;
-    let standby = replica(&world).await?;
+    harness.captures(schema, "").await?;
+    let standby = replica(&harness).await?;
     let is_ready = |replica: &Value| replica["state"] == "ready";
-    world.node.until("replica show r1", is_ready).await?;
-    let mut consumer = world.node.join("shop", &[]).await?;
-    let before = world.server.log().len();
+    harness.node.until("replica show r1", is_ready).await?;
+    let mut consumer = harness.node.join("shop", &[]).await?;
+    let before = harness.server.log().len();
 
-    let dump = start_dump(&world, "--table public.watched").await?;
-    let mut taken = Taken::default();
+    let dump = start_dump(&harness, "--table public.watched").await?;
+    let mut taken = Received::default();
     while taken.row_count() <= 10 {
         taken.take(&mut consumer).await?;
     }
     // Move some rows so that the sweep has something to deliver.
     let update = "/* by hand */ UPDATE watched SET id = id + 1000 WHERE id <= 5";
-    world.server.sql(update).await?;
+    harness.server.sql(update).await?;
     let is_finished = |dump: &Value| dump["state"] == "finished";
     let ended = tokio::select! {
-        ended = dump_when(&world, &dump, is_finished) => ended?,
-        ended = consumer.take_on() => return ended,
+        ended = dump_when(&harness, &dump, is_finished) => ended?,
+        ended = consumer.take_forever() => return ended,
     };
     assert!(ended["rows"].as_u64() >= Some(300), "{ended}");
 
-    let log = world.server.log();
+    let log = harness.server.log();
     let on_source = statements(&log[before..]);
     for (name, statement) in &on_source {
         let is_by_hand = statement.contains("/* by hand */");
@@ -234,9 +234,9 @@ async fn the_source_executes_no_statement_of_a_dump_that_reads_a_standby() -> Re
 
 #[tokio::test(flavor = "multi_thread")]
 async fn a_declared_replica_has_the_rate_of_the_file() -> Result<()> {
-    let mut world = World::of(PROGRAM, T).await?;
-    let standby = world.server.standby().await?;
-    let bare = world.node.configuration()?;
+    let mut harness = Harness::of(PROGRAM, T).await?;
+    let standby = harness.server.standby().await?;
+    let bare = harness.node.configuration()?;
     let url = standby.url("postgres");
     let declared = format!("{bare}[replica.r1]\nsource = \"shop\"\nurl = \"{url}\"\n");
     for (line, wanted) in [
@@ -245,10 +245,10 @@ async fn a_declared_replica_has_the_rate_of_the_file() -> Result<()> {
         // Removing the key keeps the previously configured rate.
         ("", 1 << 20),
     ] {
-        world.node.configure(&format!("{declared}{line}"))?;
-        world.node.crash().await?;
+        harness.node.configure(&format!("{declared}{line}"))?;
+        harness.node.crash().await?;
         let has_rate = |all: &Value| all[0]["bytes_per_second"] == wanted;
-        world.node.until("replica ls", has_rate).await?;
+        harness.node.until("replica ls", has_rate).await?;
     }
     Ok(())
 }

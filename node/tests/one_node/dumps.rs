@@ -2,7 +2,7 @@
 
 use std::process::Stdio;
 
-use pgcapture_harness::{Capture, Node, PATIENCE, Result, Server, World, id, until};
+use pgcapture_harness::{Capture, Harness, Node, Result, Server, TIMEOUT, id, until};
 use pgcapture_proto::pgcapture::{CaptureMessage, change::Operation};
 use serde_json::{Value, json};
 use tokio::{
@@ -30,48 +30,48 @@ pub(crate) fn ranges(tables: &[&str]) -> String {
 }
 
 /// Creates a standby, waits until it has caught up, and registers it as replica `r1`.
-pub(crate) async fn replica(world: &World) -> Result<Server> {
-    let standby = world.server.standby().await?;
+pub(crate) async fn replica(harness: &Harness) -> Result<Server> {
+    let standby = harness.server.standby().await?;
     // A standby that has not replayed the rows yet would deliver them again in the sweep.
-    standby.caught_up(&world.server).await?;
+    standby.caught_up(&harness.server).await?;
     let url = standby.url("postgres");
     let add = format!("replica add r1 --source shop --url {url}");
-    let added = world.node.json(&add).await?;
+    let added = harness.node.json(&add).await?;
     let kind = (&added["name"], &added["kind"]);
     assert_eq!(kind, (&json!("r1"), &json!("standby")));
     Ok(standby)
 }
 
 /// Starts a harness that captures a filled table `t`, with a standby as replica `r1`.
-pub(crate) async fn world_with_rows() -> Result<(World, Server)> {
+pub(crate) async fn harness_with_rows() -> Result<(Harness, Server)> {
     let rows = format!("{T}; INSERT INTO t SELECT n, 'old' FROM generate_series(1, {ROW_COUNT}) n");
-    let world = World::of(PROGRAM, &format!("{rows}; ANALYZE t")).await?;
-    let standby = replica(&world).await?;
-    Ok((world, standby))
+    let harness = Harness::of(PROGRAM, &format!("{rows}; ANALYZE t")).await?;
+    let standby = replica(&harness).await?;
+    Ok((harness, standby))
 }
 
 /// Starts a dump in the background and returns its id.
-pub(crate) async fn start_dump(world: &World, options: &str) -> Result<String> {
+pub(crate) async fn start_dump(harness: &Harness, options: &str) -> Result<String> {
     let start = format!("dump start shop --detach {options}");
-    let started = world.node.json(&start).await?;
+    let started = harness.node.json(&start).await?;
     Ok(started["id"].as_str().unwrap_or_default().to_owned())
 }
 
 /// Waits until the dump's status satisfies `is_wanted`.
 pub(crate) async fn dump_when(
-    world: &World,
+    harness: &Harness,
     id: &str,
     is_wanted: impl Fn(&Value) -> bool,
 ) -> Result<Value> {
-    world
+    harness
         .node
         .until(&format!("dump show {id}"), is_wanted)
         .await
 }
 
 /// Waits until a dump has finished and checks its row count.
-pub(crate) async fn finished(world: &World, id: &str, rows: i64) -> Result<Value> {
-    let ended = dump_when(world, id, |dump| dump["state"] == "finished").await?;
+pub(crate) async fn finished(harness: &Harness, id: &str, rows: i64) -> Result<Value> {
+    let ended = dump_when(harness, id, |dump| dump["state"] == "finished").await?;
     assert_eq!(ended["rows"], rows, "{ended}");
     Ok(ended)
 }
@@ -82,8 +82,8 @@ pub(crate) async fn until_metrics(node: &Node, wanted: &[&str]) -> Result<()> {
     until("the metrics of dumps", async || {
         let page = node.page("/metrics").await;
         let page = page.map_err(|error| format!("{error:#}"))?;
-        let lacking = wanted.iter().find(|words| !page.contains(**words));
-        lacking.map_or(Ok(()), |words| Err(format!("no {words}: {page}")))
+        let missing = wanted.iter().find(|words| !page.contains(**words));
+        missing.map_or(Ok(()), |words| Err(format!("no {words}: {page}")))
     })
     .await
 }
@@ -115,9 +115,9 @@ async fn take_range(consumer: &mut Capture) -> Result<Vec<i64>> {
 }
 
 /// Inserts a row and checks that it is the next message, delivered as a change.
-async fn a_change_comes(world: &World, consumer: &mut Capture, number: i64) -> Result<()> {
+async fn expect_change(harness: &Harness, consumer: &mut Capture, number: i64) -> Result<()> {
     let insert = format!("INSERT INTO t VALUES ({number}, 'new')");
-    world.server.sql(&insert).await?;
+    harness.server.sql(&insert).await?;
     let message = consumer.take().await?;
     assert_eq!((is_dump_row(&message), id(&message)), (false, number));
     Ok(())
@@ -125,20 +125,20 @@ async fn a_change_comes(world: &World, consumer: &mut Capture, number: i64) -> R
 
 #[tokio::test(flavor = "multi_thread")]
 async fn rows_of_a_standby_arrive_between_changes() -> Result<()> {
-    let (world, _standby) = world_with_rows().await?;
-    let node = &world.node;
+    let (harness, _standby) = harness_with_rows().await?;
+    let node = &harness.node;
     let mut consumer = node.join("shop/search", &[]).await?;
-    a_change_comes(&world, &mut consumer, 1_001).await?;
-    let dump = start_dump(&world, "--table public.t --consumer search").await?;
+    expect_change(&harness, &mut consumer, 1_001).await?;
+    let dump = start_dump(&harness, "--table public.t --consumer search").await?;
     let rows = take_range(&mut consumer).await?;
     let wanted = (1..=ROW_COUNT).chain([1_001]);
     assert!(
         rows.into_iter().eq(wanted),
         "what was committed before is a part of the snapshot"
     );
-    a_change_comes(&world, &mut consumer, 1_002).await?;
+    expect_change(&harness, &mut consumer, 1_002).await?;
 
-    let ended = finished(&world, &dump, ROW_COUNT + 1).await?;
+    let ended = finished(&harness, &dump, ROW_COUNT + 1).await?;
     assert_eq!(ended["uri"], "shop/search");
     assert_eq!(ended["progress_ratio"], 1.0, "{ended}");
     node.run("dump ls # finished … public.t").await?;
@@ -159,12 +159,12 @@ async fn rows_of_a_standby_arrive_between_changes() -> Result<()> {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn a_consumer_that_comes_later_gets_the_rows_then() -> Result<()> {
-    let (world, _standby) = world_with_rows().await?;
-    let dump = start_dump(&world, "--table t").await?;
+    let (harness, _standby) = harness_with_rows().await?;
+    let dump = start_dump(&harness, "--table t").await?;
     let waits = |dump: &Value| dump["waiting_for"] == "a consumer of shop";
-    dump_when(&world, &dump, waits).await?;
-    let mut consumer = world.node.join("shop", &[]).await?;
-    let open = world.node.json("consumer show shop").await?;
+    dump_when(&harness, &dump, waits).await?;
+    let mut consumer = harness.node.join("shop", &[]).await?;
+    let open = harness.node.json("consumer show shop").await?;
     assert_eq!(open["open_dumps"], json!([dump]));
     assert!(
         take_range(&mut consumer)
@@ -172,40 +172,40 @@ async fn a_consumer_that_comes_later_gets_the_rows_then() -> Result<()> {
             .into_iter()
             .eq(1..=ROW_COUNT)
     );
-    finished(&world, &dump, ROW_COUNT).await?;
+    finished(&harness, &dump, ROW_COUNT).await?;
     Ok(())
 }
 
 #[tokio::test(flavor = "multi_thread")]
 async fn the_source_itself_may_be_the_replica() -> Result<()> {
-    let world = World::of(PROGRAM, T).await?;
+    let harness = Harness::of(PROGRAM, T).await?;
     let insert = "INSERT INTO t SELECT n, 'old' FROM generate_series(1, 50) AS n";
-    world.server.sql(insert).await?;
-    world.caught_up().await?;
-    world
+    harness.server.sql(insert).await?;
+    harness.caught_up().await?;
+    harness
         .node
         .run(
             "dump start shop --table public.t # 3: PGC-E01 … next: add a dump source: pgcapture replica add
              replica add self --source shop --url $URL --kind source",
         )
         .await?;
-    let mut consumer = world.node.join("shop", &[]).await?;
-    let dump = start_dump(&world, "--table public.*").await?;
+    let mut consumer = harness.node.join("shop", &[]).await?;
+    let dump = start_dump(&harness, "--table public.*").await?;
     assert_eq!(take_range(&mut consumer).await?.len(), 50);
-    finished(&world, &dump, 50).await?;
+    finished(&harness, &dump, 50).await?;
     Ok(())
 }
 
 #[tokio::test(flavor = "multi_thread")]
 async fn a_dump_rests_goes_on_and_is_given_up() -> Result<()> {
-    let (world, _standby) = world_with_rows().await?;
-    let node = &world.node;
-    let dump = start_dump(&world, "--table public.t").await?;
+    let (harness, _standby) = harness_with_rows().await?;
+    let node = &harness.node;
+    let dump = start_dump(&harness, "--table public.t").await?;
     let paused = node.json(&format!("dump pause {dump}")).await?;
     assert_eq!(paused["state"], "paused");
     let mut consumer = node.join("shop", &[]).await?;
     // No dumped rows arrive while the dump is paused.
-    a_change_comes(&world, &mut consumer, 1_001).await?;
+    expect_change(&harness, &mut consumer, 1_001).await?;
     node.run(&format!("dump resume {dump}")).await?;
     assert!(is_dump_row(&consumer.next().await?));
     let unconfirmed = format!("dump cancel {dump} # 7: nothing was done");
@@ -219,25 +219,25 @@ async fn a_dump_rests_goes_on_and_is_given_up() -> Result<()> {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn what_failed_is_tried_again() -> Result<()> {
-    let (world, standby) = world_with_rows().await?;
-    let World { server, node, .. } = &world;
-    let dump = start_dump(&world, "--table public.t").await?;
+    let (harness, standby) = harness_with_rows().await?;
+    let Harness { server, node, .. } = &harness;
+    let dump = start_dump(&harness, "--table public.t").await?;
     let remove = "ALTER TABLE t RENAME TO u; DROP TABLE u";
     server.sql(remove).await?;
     standby.caught_up(server).await?;
     let consumer = node.join("shop", &[]).await?;
     let is_failed = |dump: &Value| dump["state"] == "failed";
-    let failed = dump_when(&world, &dump, is_failed).await?;
+    let failed = dump_when(&harness, &dump, is_failed).await?;
     let code = failed["trouble"]["code"].as_str().unwrap_or_default();
     assert!(code.starts_with("PGC-E"), "{failed}");
-    let told = format!(
+    let reported = format!(
         "dump watch {dump} # 1: {code} … pgcapture dump retry {dump}
          dump ls # {code}"
     );
-    node.run(&told).await?;
+    node.run(&reported).await?;
     let retried = node.json(&format!("dump retry {dump}")).await?;
     assert_eq!(retried["state"], "active", "{retried}");
-    dump_when(&world, &dump, is_failed).await?;
+    dump_when(&harness, &dump, is_failed).await?;
     let table = "CREATE TABLE after_all (id bigint PRIMARY KEY)";
     server.sql(table).await?;
     let status = node.source("shop").await?.status.unwrap_or_default();
@@ -247,19 +247,19 @@ async fn what_failed_is_tried_again() -> Result<()> {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn a_killed_node_goes_on_where_ranges_were_finished() -> Result<()> {
-    let mut world = World::of(PROGRAM, &ranges(&RANGES[..3])).await?;
-    let _standby = replica(&world).await?;
-    let mut consumer = world.node.join("shop", &[]).await?;
-    let dump = start_dump(&world, "--table public.* --parallel 1").await?;
+    let mut harness = Harness::of(PROGRAM, &ranges(&RANGES[..3])).await?;
+    let _standby = replica(&harness).await?;
+    let mut consumer = harness.node.join("shop", &[]).await?;
+    let dump = start_dump(&harness, "--table public.* --parallel 1").await?;
     take_range(&mut consumer).await?;
     let is_begun = |dump: &Value| dump["ranges_finished"] == 1;
-    dump_when(&world, &dump, is_begun).await?;
+    dump_when(&harness, &dump, is_begun).await?;
     let half = consumer.next().await?;
     assert!(is_dump_row(&half));
 
-    world.node.crash().await?;
+    harness.node.crash().await?;
     drop(consumer);
-    let mut consumer = world.node.join("shop", &[]).await?;
+    let mut consumer = harness.node.join("shop", &[]).await?;
     let mut tables = Vec::new();
     for _ in 0..2 {
         let first = consumer.take().await?;
@@ -271,17 +271,17 @@ async fn a_killed_node_goes_on_where_ranges_were_finished() -> Result<()> {
         tables.contains(&table),
         "what was not acknowledged comes again: {tables:?}"
     );
-    let ended = finished(&world, &dump, 60).await?;
+    let ended = finished(&harness, &dump, 60).await?;
     assert_eq!(ended["ranges_finished"], 3);
     Ok(())
 }
 
 #[tokio::test(flavor = "multi_thread")]
 async fn a_followed_dump_is_shown_to_its_end() -> Result<()> {
-    let (world, _standby) = world_with_rows().await?;
-    let mut consumer = world.node.join("shop", &[]).await?;
+    let (harness, _standby) = harness_with_rows().await?;
+    let mut consumer = harness.node.join("shop", &[]).await?;
     let order = "dump start shop --table public.t -o ndjson";
-    let mut order = world.node.command(order);
+    let mut order = harness.node.command(order);
     let mut child = order
         .stdout(Stdio::piped())
         .stderr(Stdio::piped())
@@ -289,22 +289,22 @@ async fn a_followed_dump_is_shown_to_its_end() -> Result<()> {
     let mut talk = BufReader::new(child.stderr.take().expect("it is piped"));
     // Consume no rows until the heading is printed: a dump that has already finished at the first
     // poll gets no heading.
-    let mut said = String::new();
-    while !said.contains("dump d-1  shop") {
-        let count = timeout(PATIENCE, talk.read_line(&mut said)).await??;
-        assert!(count > 0, "no heading: {said}");
+    let mut output = String::new();
+    while !output.contains("dump d-1  shop") {
+        let count = timeout(TIMEOUT, talk.read_line(&mut output)).await??;
+        assert!(count > 0, "no heading: {output}");
     }
     let followed = tokio::select! {
-        followed = timeout(PATIENCE, child.wait_with_output()) => followed??,
-        ended = consumer.take_on() => return ended,
+        followed = timeout(TIMEOUT, child.wait_with_output()) => followed??,
+        ended = consumer.take_forever() => return ended,
     };
     assert!(followed.status.success(), "{followed:?}");
     let data = String::from_utf8(followed.stdout)?;
     let last = data.lines().last().unwrap_or_default();
     let last: Value = serde_json::from_str(last)?;
-    let told = (&last["state"], &last["rows"]);
-    assert_eq!(told, (&json!("finished"), &json!(ROW_COUNT)));
-    let again = world.node.run("dump watch d-1").await?.data;
+    let reported = (&last["state"], &last["rows"]);
+    assert_eq!(reported, (&json!("finished"), &json!(ROW_COUNT)));
+    let again = harness.node.run("dump watch d-1").await?.stdout;
     assert!(again.starts_with("dump d-1 finished in "), "{again}");
     Ok(())
 }

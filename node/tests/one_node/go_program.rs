@@ -26,7 +26,7 @@ use super::pglogical;
 use crate::{PROGRAM, T};
 
 /// An installation set up as for the Go implementation.
-struct Old {
+struct GoSetup {
     pulsar: &'static Pulsar,
     server: Server,
     shell: Shell,
@@ -37,7 +37,7 @@ struct Old {
 }
 
 /// Creates the installation. Returns `None` if Pulsar is not available.
-async fn old() -> Result<Option<Old>> {
+async fn go_setup() -> Result<Option<GoSetup>> {
     let Some(pulsar) = Pulsar::shared().await? else {
         return Ok(None);
     };
@@ -55,7 +55,7 @@ async fn old() -> Result<Option<Old>> {
         "STATE_DIRECTORY",
         &shell.file("state").display().to_string(),
     );
-    Ok(Some(Old {
+    Ok(Some(GoSetup {
         pulsar,
         server,
         shell,
@@ -67,11 +67,11 @@ async fn old() -> Result<Option<Old>> {
 const CAPTURE: &str =
     "pg2pulsar --PGConnURL $DB --PGReplURL=$REPL --PulsarURL=$PULSAR --PulsarTopic $TOPIC";
 
-impl Old {
+impl GoSetup {
     /// Starts `pg2pulsar` as a systemd unit would.
     async fn capture(&self) -> Result<Running> {
         let running = self.shell.start(CAPTURE)?;
-        running.until_said("starting the agent").await?;
+        running.until_output("starting the agent").await?;
         Ok(running)
     }
 
@@ -91,10 +91,10 @@ impl Old {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn a_slot_of_the_go_program_is_gone_on_with() -> Result<()> {
-    let Some(old) = old().await? else {
+    let Some(old) = go_setup().await? else {
         return Ok(());
     };
-    Writer::make_tables(&old.server).await?;
+    Writer::create_tables(&old.server).await?;
     // Recreate the state that the Go implementation leaves: the publication includes a table
     // without a key, and the slot has been read.
     let (server, name) = (&old.server, &old.name);
@@ -116,7 +116,7 @@ async fn a_slot_of_the_go_program_is_gone_on_with() -> Result<()> {
     let mut writer = Writer::start(&server.url("postgres"), Load::LIGHT);
     for signal in [Signal::TERM, Signal::KILL, Signal::INT] {
         writer.commits(30).await?;
-        let exit = running.end(signal).await?;
+        let exit = running.terminate(signal).await?;
         assert_eq!(exit, (signal != Signal::KILL).then_some(0), "{signal:?}");
         writer.commits(30).await?;
         running = old.capture().await?;
@@ -128,7 +128,7 @@ async fn a_slot_of_the_go_program_is_gone_on_with() -> Result<()> {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn an_empty_database_is_captured_with_the_tables_that_come() -> Result<()> {
-    let Some(old) = old().await? else {
+    let Some(old) = go_setup().await? else {
         return Ok(());
     };
     let _running = old.capture().await?;
@@ -146,7 +146,7 @@ async fn an_empty_database_is_captured_with_the_tables_that_come() -> Result<()>
 
 #[tokio::test(flavor = "multi_thread")]
 async fn what_cannot_be_captured_ends_with_the_next_step() -> Result<()> {
-    let Some(mut old) = old().await? else {
+    let Some(mut old) = go_setup().await? else {
         return Ok(());
     };
     let nobody = Port::reserve()?;
@@ -168,14 +168,14 @@ async fn what_cannot_be_captured_ends_with_the_next_step() -> Result<()> {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn an_agent_is_told_what_to_capture_and_never_says_a_password() -> Result<()> {
-    let Some(mut old) = old().await? else {
+    let Some(mut old) = go_setup().await? else {
         return Ok(());
     };
     let port = Port::reserve()?;
     old.shell.set("AGENT", &port.address());
     let mut agent = old.shell.start("agent --ListenAddr $AGENT --Renice -10")?;
     agent
-        .until_said("--Renice has no effect … is ready")
+        .until_output("--Renice has no effect … is ready")
         .await?;
     let say = "configure --once --AgentAddr $AGENT --PGConnURL $DB --PGReplURL $REPL --PulsarURL $PULSAR --PulsarTopic \
                $TOPIC --AgentCommand";
@@ -194,12 +194,12 @@ async fn an_agent_is_told_what_to_capture_and_never_says_a_password() -> Result<
     let tracker = format!("{path}/subscription/pulsar-subscription-tracker-consumer");
     old.pulsar.put(&tracker, serde_json::Value::Null).await?;
     let capture = format!("{say} pg2pulsar --PulsarTracker pulsarSub");
-    let told = old.shell.run(&capture).await?;
+    let reported = old.shell.run(&capture).await?;
     let subscriptions = old.pulsar.get(&format!("{path}/subscriptions")).await?;
     assert!(!subscriptions.to_string().contains("tracker"));
     assert!(
-        told.data.contains("SourceTxCounter") && !told.data.contains("canary"),
-        "{told:?}"
+        reported.stdout.contains("SourceTxCounter") && !reported.stdout.contains("canary"),
+        "{reported:?}"
     );
     old.server.sql("INSERT INTO t VALUES (1)").await?;
     let asked = format!("{say} status");
@@ -213,8 +213,8 @@ async fn an_agent_is_told_what_to_capture_and_never_says_a_password() -> Result<
     // Use another address for the same brokers.
     let moved = old.pulsar.url().replace("127.0.0.1", "localhost");
     old.shell.set("PULSAR", &moved);
-    let told = old.shell.run(&format!("{say} pg2pulsar")).await?;
-    assert!(told.data.contains("localhost"), "{told:?}");
+    let reported = old.shell.run(&format!("{say} pg2pulsar")).await?;
+    assert!(reported.stdout.contains("localhost"), "{reported:?}");
     old.server.sql("INSERT INTO t VALUES (2)").await?;
     let counted = old.shell.until(&asked, |report| {
         report["SourceTxCounter"]
@@ -225,22 +225,22 @@ async fn an_agent_is_told_what_to_capture_and_never_says_a_password() -> Result<
     // This listener serves neither the admin API nor the peer API.
     let endpoint = format!("http://{}", port.address());
     let mut admin = AdminClient::connect(endpoint.clone()).await?;
-    let refused = admin.list_sources(ListSourcesRequest::default()).await;
-    assert_eq!(refused.unwrap_err().code(), tonic::Code::Unimplemented);
-    assert_eq!(agent.end(Signal::TERM).await?, Some(0));
+    let rejected = admin.list_sources(ListSourcesRequest::default()).await;
+    assert_eq!(rejected.unwrap_err().code(), tonic::Code::Unimplemented);
+    assert_eq!(agent.terminate(Signal::TERM).await?, Some(0));
 
     // A node started by another command rejects `Configure` calls.
     let line = format!("controller --ListenAddr {}", port.address());
     let controller = old.shell.start(&line)?;
-    controller.until_said("is ready").await?;
+    controller.until_output("is ready").await?;
     let mut agent = AgentClient::connect(endpoint).await?;
-    let refused = agent.configure(AgentConfigRequest::default()).await;
-    assert_eq!(refused.unwrap_err().code(), tonic::Code::Unauthenticated);
+    let rejected = agent.configure(AgentConfigRequest::default()).await;
+    assert_eq!(rejected.unwrap_err().code(), tonic::Code::Unauthenticated);
     Ok(())
 }
 
 /// Starts a gateway as a systemd unit would, with one URI per subscription.
-async fn gateway(old: &mut Old, subscriptions: &[&str]) -> Result<(Running, Port)> {
+async fn gateway(old: &mut GoSetup, subscriptions: &[&str]) -> Result<(Running, Port)> {
     let entry = |subscription: &str| serde_json::json!({"PulsarURL": old.pulsar.url(), "PulsarTopic": old.topic, "PulsarSubscription": subscription});
     let entries = subscriptions.iter();
     let uris: BTreeMap<_, _> = entries
@@ -250,12 +250,12 @@ async fn gateway(old: &mut Old, subscriptions: &[&str]) -> Result<(Running, Port
     old.shell.set("URIS", &serde_json::to_string(&uris)?);
     let line = "gateway --ResolverConfig=\"$URIS\" --ListenAddr";
     let gateway = old.shell.start(&format!("{line} {}", port.address()))?;
-    gateway.until_said("is ready").await?;
+    gateway.until_output("is ready").await?;
     Ok((gateway, port))
 }
 
 /// Creates a table and waits until it is captured.
-async fn captured_table(old: &Old) -> Result<()> {
+async fn captured_table(old: &GoSetup) -> Result<()> {
     let published = "SELECT count(*) FROM pg_publication_tables WHERE tablename = 't'";
     old.server
         .sql("CREATE TABLE t (id int PRIMARY KEY)")
@@ -280,7 +280,7 @@ async fn first(port: &Port, uri: &str, start: Option<&str>) -> Result<(Capture, 
 
 #[tokio::test(flavor = "multi_thread")]
 async fn a_consumer_goes_on_with_the_subscription_of_its_old_gateway() -> Result<()> {
-    let Some(mut old) = old().await? else {
+    let Some(mut old) = go_setup().await? else {
         return Ok(());
     };
     let _running = old.capture().await?;
@@ -366,7 +366,7 @@ async fn the_host_that_an_old_gateway_dials_names_the_source() -> Result<()> {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn consumers_of_an_old_gateway_keep_their_uris() -> Result<()> {
-    let Some(mut old) = old().await? else {
+    let Some(mut old) = go_setup().await? else {
         return Ok(());
     };
     let _running = old.capture().await?;
@@ -382,7 +382,7 @@ async fn consumers_of_an_old_gateway_keep_their_uris() -> Result<()> {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn a_topic_is_applied_to_a_database_from_where_either_program_has_ended() -> Result<()> {
-    let Some(mut old) = old().await? else {
+    let Some(mut old) = go_setup().await? else {
         return Ok(());
     };
     let table = "CREATE TABLE t (id int PRIMARY KEY, v text)";
@@ -411,7 +411,7 @@ async fn a_topic_is_applied_to_a_database_from_where_either_program_has_ended() 
             (found == wanted).then_some(()).ok_or(found)
         });
         same.await?;
-        assert_eq!(applier.end(Signal::TERM).await?, Some(0));
+        assert_eq!(applier.terminate(Signal::TERM).await?, Some(0));
         // Write the position as the Go implementation does: with a message id instead of a
         // timestamp.
         let noted =
@@ -428,7 +428,7 @@ async fn a_topic_is_applied_to_a_database_from_where_either_program_has_ended() 
 }
 
 /// Checks that a node that knows only the topic can dump the replica's 60 rows.
-async fn is_dumped_from(old: &Old) -> Result<()> {
+async fn is_dumped_from(old: &GoSetup) -> Result<()> {
     let node = old.reader().await?;
     let [other, replica] = ["postgres", "replica"].map(|name| old.server.url(name));
     node.run(&format!(
@@ -448,7 +448,7 @@ async fn is_dumped_from(old: &Old) -> Result<()> {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn a_slot_of_pglogical_is_gone_on_with_though_it_has_no_publication() -> Result<()> {
-    let Some(mut old) = old().await? else {
+    let Some(mut old) = go_setup().await? else {
         return Ok(());
     };
     if !pglogical::preload(&mut old.server).await? {
@@ -473,7 +473,7 @@ async fn a_slot_of_pglogical_is_gone_on_with_though_it_has_no_publication() -> R
     let running = old
         .shell
         .start(&format!("{CAPTURE} --DecodePlugin pglogical_output"))?;
-    running.until_said("reading the slot").await?;
+    running.until_output("reading the slot").await?;
     server.sql("INSERT INTO t VALUES (2)").await?;
     let reader = old.reader().await?;
     let mut consumer = reader
@@ -485,7 +485,7 @@ async fn a_slot_of_pglogical_is_gone_on_with_though_it_has_no_publication() -> R
 
 #[tokio::test(flavor = "multi_thread")]
 async fn an_agent_is_told_what_to_apply() -> Result<()> {
-    let Some(mut old) = old().await? else {
+    let Some(mut old) = go_setup().await? else {
         return Ok(());
     };
     let replica = Server::start().await?;
@@ -501,7 +501,7 @@ async fn an_agent_is_told_what_to_apply() -> Result<()> {
     let mut agent = old
         .shell
         .start("agent --ListenAddr $AGENT --ExportPrometheus --PrometheusAddr $METRICS")?;
-    agent.until_said("is ready").await?;
+    agent.until_output("is ready").await?;
     assert!(
         page(&metrics.address(), "/metrics")
             .await?
@@ -523,8 +523,8 @@ async fn an_agent_is_told_what_to_apply() -> Result<()> {
         .sql("INSERT INTO t VALUES (2, 'in the way')")
         .await?;
     old.server.sql("INSERT INTO t VALUES (2)").await?;
-    agent.until_said("the applier has halted").await?;
-    assert!(!old.shell.ask(say).await?.is_good());
+    agent.until_output("the applier has halted").await?;
+    assert!(!old.shell.output(say).await?.is_success());
     replica.sql("DELETE FROM t WHERE id = 2").await?;
     old.shell
         .until(say, |report| lag(report) >= Some(0.0))
@@ -535,6 +535,6 @@ async fn an_agent_is_told_what_to_apply() -> Result<()> {
             .await?,
         "2"
     );
-    assert_eq!(agent.end(Signal::TERM).await?, Some(0));
+    assert_eq!(agent.terminate(Signal::TERM).await?, Some(0));
     old.shell.run("version # version: ").await.map(drop)
 }

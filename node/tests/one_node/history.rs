@@ -1,7 +1,7 @@
 //! The source server is promoted, restored or recreated. Every row of its new history arrives once,
 //! and rolled-back changes are declared.
 
-use pgcapture_harness::{Message, Node, Result, SOURCE, Server, Stop, World, Writer};
+use pgcapture_harness::{Harness, Message, Node, Result, SOURCE, Server, Stop, Writer};
 use pgcapture_proto::admin::v1::SourceStatus;
 
 use crate::PROGRAM;
@@ -21,17 +21,17 @@ fn undone(messages: &[Message]) -> Vec<u64> {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn a_restored_server_gives_every_row_of_its_new_history() -> Result<()> {
-    let mut world = World::start(PROGRAM).await?;
-    let consumer = world.consumer().await?;
-    let mut writer = world.writer().await?;
+    let mut harness = Harness::start(PROGRAM).await?;
+    let consumer = harness.consumer().await?;
+    let mut writer = harness.writer().await?;
     writer.commits(20).await?;
-    let old = world.server.copy_data().await?;
+    let old = harness.server.copy_data().await?;
     writer.commits(40).await?;
-    consumer.caught_up(&world.server).await?;
-    world.server.restore(&old).await?;
+    consumer.caught_up(&harness.server).await?;
+    harness.server.restore(&old).await?;
     writer.commits(40).await?;
     writer.stop().await?;
-    let verdict = consumer.compare(&writer, &world.server).await?;
+    let verdict = consumer.compare(&writer, &harness.server).await?;
     assert!(verdict.undone > 0, "{verdict}");
     let undone = undone(&consumer.received());
     assert!(undone.len() == 1 && undone[0] >= 40, "{undone:?}");
@@ -40,16 +40,16 @@ async fn a_restored_server_gives_every_row_of_its_new_history() -> Result<()> {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn a_restored_server_that_is_idle_is_noticed_too() -> Result<()> {
-    let mut world = World::start(PROGRAM).await?;
-    let consumer = world.consumer().await?;
-    let old = world.server.copy_data().await?;
-    let mut writer = world.writer().await?;
+    let mut harness = Harness::start(PROGRAM).await?;
+    let consumer = harness.consumer().await?;
+    let old = harness.server.copy_data().await?;
+    let mut writer = harness.writer().await?;
     writer.stop().await?;
-    consumer.caught_up(&world.server).await?;
-    world.server.restore(&old).await?;
+    consumer.caught_up(&harness.server).await?;
+    harness.server.restore(&old).await?;
     let is_declared = |messages: &[Message]| (!undone(messages).is_empty()).then_some(());
     consumer.until("what was undone", is_declared).await?;
-    consumer.compare(&writer, &world.server).await?;
+    consumer.compare(&writer, &harness.server).await?;
     Ok(())
 }
 
@@ -67,25 +67,25 @@ async fn fail_over(lags: bool) -> Result<()> {
     let Some(setup) = Server::setup().with_major(FAILOVER_SLOTS_SINCE..)? else {
         return Ok(());
     };
-    let mut world = World::bare(setup, Node::setup(PROGRAM)).await?;
-    Writer::make_tables(&world.server).await?;
-    world.captures("", "").await?;
-    let consumer = world.consumer().await?;
-    let mut writer = world.writer().await?;
-    let standby = world.server.standby().await?;
-    standby.has_slot("shop_pgcapture", &world.server).await?;
+    let mut harness = Harness::bare(setup, Node::setup(PROGRAM)).await?;
+    Writer::create_tables(&harness.server).await?;
+    harness.captures("", "").await?;
+    let consumer = harness.consumer().await?;
+    let mut writer = harness.writer().await?;
+    let standby = harness.server.standby().await?;
+    standby.has_slot("shop_pgcapture", &harness.server).await?;
     if lags {
-        standby.hold().await?;
+        standby.stop_streaming().await?;
         writer.commits(50).await?;
-        consumer.caught_up(&world.server).await?;
+        consumer.caught_up(&harness.server).await?;
     } else {
         writer.stop().await?;
-        consumer.caught_up(&world.server).await?;
-        standby.caught_up(&world.server).await?;
+        consumer.caught_up(&harness.server).await?;
+        standby.caught_up(&harness.server).await?;
     }
-    world.server.stop(Stop::Immediate).await?;
+    harness.server.stop(Stop::Immediate).await?;
     standby.promote().await?;
-    world.link.lead_to(standby.port()).await?;
+    harness.link.redirect(standby.port()).await?;
     if lags {
         writer.commits(50).await?;
         writer.stop().await?;
@@ -98,22 +98,22 @@ async fn fail_over(lags: bool) -> Result<()> {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn a_server_that_was_made_anew_is_read_once_that_was_accepted() -> Result<()> {
-    let mut world = World::start(PROGRAM).await?;
-    let consumer = world.consumer().await?;
-    let mut writer = world.writer().await?;
+    let mut harness = Harness::start(PROGRAM).await?;
+    let consumer = harness.consumer().await?;
+    let mut writer = harness.writer().await?;
     writer.stop().await?;
-    consumer.caught_up(&world.server).await?;
-    world.server.rebuild().await?;
-    Writer::make_tables(&world.server).await?;
+    consumer.caught_up(&harness.server).await?;
+    harness.server.rebuild().await?;
+    Writer::create_tables(&harness.server).await?;
     let publish = "CREATE PUBLICATION pgcapture_shop FOR ALL TABLES";
-    world.server.sql(publish).await?;
-    world.node.until_trouble(SOURCE, "PGC-S28").await?;
-    world.node.run("source resume shop --accept-gap").await?;
-    world.node.until_state(SOURCE, "following").await?;
-    let mut writer = world.writer().await?;
+    harness.server.sql(publish).await?;
+    harness.node.until_diagnostic(SOURCE, "PGC-S28").await?;
+    harness.node.run("source resume shop --accept-gap").await?;
+    harness.node.until_state(SOURCE, "following").await?;
+    let mut writer = harness.writer().await?;
     writer.stop().await?;
-    consumer.caught_up(&world.server).await?;
-    let verdict = consumer.judge(&writer.history(&world.server).await?);
+    consumer.caught_up(&harness.server).await?;
+    let verdict = consumer.check(&writer.history(&harness.server).await?);
     assert!(verdict.arrived > 0 && verdict.lost.count == 0, "{verdict}");
     Ok(())
 }
@@ -122,25 +122,25 @@ async fn a_server_that_was_made_anew_is_read_once_that_was_accepted() -> Result<
 /// history.
 #[tokio::test(flavor = "multi_thread")]
 async fn a_standby_of_the_history_that_was_left_is_not_read() -> Result<()> {
-    let mut world = World::start(PROGRAM).await?;
-    let left = world.server.standby().await?;
-    let promoted = world.server.standby().await?;
-    promoted.hold().await?;
+    let mut harness = Harness::start(PROGRAM).await?;
+    let left = harness.server.standby().await?;
+    let promoted = harness.server.standby().await?;
+    promoted.stop_streaming().await?;
     let url = left.url("postgres");
     let add = format!("replica add r1 --source shop --url {url}");
-    world.node.run(&add).await?;
-    let mut writer = world.writer().await?;
+    harness.node.run(&add).await?;
+    let mut writer = harness.writer().await?;
     writer.stop().await?;
-    left.caught_up(&world.server).await?;
-    world.server.stop(Stop::Immediate).await?;
+    left.caught_up(&harness.server).await?;
+    harness.server.stop(Stop::Immediate).await?;
     promoted.promote().await?;
-    world.link.lead_to(promoted.port()).await?;
+    harness.link.redirect(promoted.port()).await?;
     let follows =
         |status: &SourceStatus| status.state == "following" && status.durable_lsn >= SECOND_HISTORY;
     let what = "the new primary to be followed";
-    world.node.until_source(SOURCE, what, follows).await?;
+    harness.node.until_source(SOURCE, what, follows).await?;
     let dump = "dump start shop --table public.world_rows --consumer copy --detach";
-    let refused = format!("{dump} # 3: PGC-E22 … timeline");
-    world.node.run(&refused).await?;
+    let rejected = format!("{dump} # 3: PGC-E22 … timeline");
+    harness.node.run(&rejected).await?;
     Ok(())
 }

@@ -3,7 +3,7 @@
 
 use std::collections::BTreeMap;
 
-use pgcapture_harness::{Capture, Result, Server, Stop, World, id, until};
+use pgcapture_harness::{Capture, Harness, Result, Server, Stop, id, until};
 use pgcapture_proto::pgcapture::Field;
 use serde_json::{Value, json};
 
@@ -41,21 +41,22 @@ fn of_shares(dump: &Value, field: &str) -> Vec<Value> {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn followers_share_a_table_while_the_source_is_down() -> Result<()> {
-    let (mut world, mut replicas) = tokio::try_join!(World::of(PROGRAM, TABLES), Server::start())?;
-    let mut consumer = world.node.join("shop", &[]).await?;
+    let (mut harness, mut replicas) =
+        tokio::try_join!(Harness::of(PROGRAM, TABLES), Server::start())?;
+    let mut consumer = harness.node.join("shop", &[]).await?;
     let insert = format!(
         "INSERT INTO t SELECT n, 'n' || n, 'glad', ARRAY[('sad', n)::pair] FROM generate_series(1, {ROWS}) n"
     );
-    world.server.sql(&insert).await?;
+    harness.server.sql(&insert).await?;
     let changes = take(&mut consumer, false).await?;
     for (name, tables) in [("r1", "--tables t"), ("r2", "")] {
         replicas.sql(&format!("CREATE DATABASE {name}")).await?;
         let url = replicas.url(name);
         let add = format!("replica add {name} --source shop --follow --url {url} {tables}");
-        world.node.run(&add).await?;
+        harness.node.run(&add).await?;
     }
     // Only `r2` has all tables.
-    let all = world
+    let all = harness
         .node
         .json("dump start shop --table public.* --consumer all --detach")
         .await?;
@@ -64,13 +65,13 @@ async fn followers_share_a_table_while_the_source_is_down() -> Result<()> {
          CREATE INDEX backwards ON t_all (id DESC); CLUSTER t_all USING backwards";
     replicas.session("r2").await?.sql(other_pages).await?;
 
-    world.server.stop(Stop::Fast).await?;
-    let dump = start_dump(&world, "--table t").await?;
+    harness.server.stop(Stop::Fast).await?;
+    let dump = start_dump(&harness, "--table t").await?;
     assert!(
         take(&mut consumer, true).await? == changes,
         "rows differ from their changes"
     );
-    let ended = finished(&world, &dump, ROWS).await?;
+    let ended = finished(&harness, &dump, ROWS).await?;
     assert_eq!(of_shares(&ended, "replica"), ["r1", "r2"], "{ended}");
     assert!(
         of_shares(&ended, "rows")
@@ -81,8 +82,8 @@ async fn followers_share_a_table_while_the_source_is_down() -> Result<()> {
 
     // A removed replica's share is read from another replica. Page numbers are meaningless after a
     // restart.
-    let dump = start_dump(&world, "--table t --consumer late").await?;
-    world
+    let dump = start_dump(&harness, "--table t --consumer late").await?;
+    harness
         .node
         .run(
             "dump start shop --table t --consumer late --detach # 7: PGC-E04
@@ -91,7 +92,7 @@ async fn followers_share_a_table_while_the_source_is_down() -> Result<()> {
          replica add r3 --source shop --kind logical --url $URL # 3: PGC-E35 … --follow",
         )
         .await?;
-    dump_when(&world, &dump, |dump| {
+    dump_when(&harness, &dump, |dump| {
         of_shares(dump, "replica") == ["r1", "r1"]
     })
     .await?;
@@ -103,12 +104,12 @@ async fn followers_share_a_table_while_the_source_is_down() -> Result<()> {
     })
     .await?;
     replicas.restart(Stop::Fast).await?;
-    let mut late = world.node.join("shop/late", &[]).await?;
+    let mut late = harness.node.join("shop/late", &[]).await?;
     assert!(
         take(&mut late, true).await? == changes,
         "rows differ from their changes"
     );
-    let ended = finished(&world, &dump, ROWS).await?;
+    let ended = finished(&harness, &dump, ROWS).await?;
     assert_eq!(of_shares(&ended, "replans")[1], json!(2), "{ended}");
     Ok(())
 }

@@ -1,24 +1,24 @@
 //! Source URLs: a URL that temporarily points to a standby, and connection settings that the user
 //! omits.
 
-use pgcapture_harness::{Consumer, Node, Result, SOURCE, Server, World, Writer};
+use pgcapture_harness::{Consumer, Harness, Node, Result, SOURCE, Server, Writer};
 
 use crate::PROGRAM;
 
 #[tokio::test(flavor = "multi_thread")]
 async fn an_address_that_leads_to_a_standby_for_a_moment_is_no_lost_slot() -> Result<()> {
-    let world = World::start(PROGRAM).await?;
-    let standby = world.server.standby().await?;
-    let consumer = world.consumer().await?;
-    let mut writer = world.writer().await?;
-    world.link.lead_to(standby.port()).await?;
-    let trouble = world.node.until_trouble(SOURCE, "PGC-S06").await?;
-    assert!(trouble.text.contains("is a standby"), "{trouble:?}");
-    world.node.until_state(SOURCE, "retrying").await?;
-    world.link.lead_to(world.server.port()).await?;
+    let harness = Harness::start(PROGRAM).await?;
+    let standby = harness.server.standby().await?;
+    let consumer = harness.consumer().await?;
+    let mut writer = harness.writer().await?;
+    harness.link.redirect(standby.port()).await?;
+    let diagnostic = harness.node.until_diagnostic(SOURCE, "PGC-S06").await?;
+    assert!(diagnostic.text.contains("is a standby"), "{diagnostic:?}");
+    harness.node.until_state(SOURCE, "retrying").await?;
+    harness.link.redirect(harness.server.port()).await?;
     writer.commits(50).await?;
     writer.stop().await?;
-    consumer.compare(&writer, &world.server).await?;
+    consumer.compare(&writer, &harness.server).await?;
     Ok(())
 }
 
@@ -28,7 +28,7 @@ async fn what_is_left_out_is_taken_from_whoever_types_the_command() -> Result<()
     let (server, mut node) = tokio::try_join!(server.start(), Node::start(PROGRAM))?;
     let role = "CREATE ROLE keeper SUPERUSER LOGIN PASSWORD 'a:b'";
     server.sql(role).await?;
-    Writer::make_tables(&server).await?;
+    Writer::create_tables(&server).await?;
     let (services, passwords) = (node.file("services"), node.file("passwords"));
     let port = server.port();
     std::fs::write(&services, format!("[shop]\nhost=127.0.0.1\nport={port}\n"))?;

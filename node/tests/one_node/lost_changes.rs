@@ -1,7 +1,7 @@
 //! Changes that PostgreSQL can no longer provide are declared as a gap to operators and consumers,
 //! never silently skipped.
 
-use pgcapture_harness::{Capture, Node, Pulsar, Result, Server, World, id, until};
+use pgcapture_harness::{Capture, Harness, Node, Pulsar, Result, Server, id, until};
 use pgcapture_proto::pgcapture::Gap;
 use rustix::process::Signal;
 use serde_json::Value;
@@ -9,8 +9,8 @@ use serde_json::Value;
 use crate::{
     PROGRAM, T,
     support::{
-        facts::has_metrics,
-        worlds::{captured_with, topic_name},
+        assertions::has_metrics,
+        setups::{captured_with, topic_name},
     },
 };
 
@@ -25,11 +25,11 @@ async fn next_gap(consumer: &mut Capture) -> Result<Gap> {
 }
 
 /// Drops the slot while it is being read. Retries, because the reader may reacquire it first.
-async fn drop_slot(world: &World) -> Result<()> {
+async fn drop_slot(harness: &Harness) -> Result<()> {
     let drop_it = "SELECT pg_terminate_backend(active_pid, 5000) FROM pg_replication_slots \
                    WHERE active; SELECT pg_drop_replication_slot('shop_pgcapture')";
     until("the end of the slot", async || {
-        let dropped = world.server.sql(drop_it).await;
+        let dropped = harness.server.sql(drop_it).await;
         dropped.map(drop).map_err(|error| format!("{error:#}"))
     })
     .await
@@ -43,8 +43,8 @@ fn lsn(shown: &Value) -> Option<u64> {
 }
 
 /// Returns the gaps in `source show` as (from, to, reason).
-async fn shown_gaps(world: &World) -> Result<Vec<(Option<u64>, Option<u64>, String)>> {
-    let shown = world.node.json("source show shop").await?;
+async fn listed_gaps(harness: &Harness) -> Result<Vec<(Option<u64>, Option<u64>, String)>> {
+    let shown = harness.node.json("source show shop").await?;
     let gaps = shown["gaps"].as_array().into_iter().flatten();
     let gaps = gaps.map(|gap| {
         let reason = gap["reason"].as_str().unwrap_or_default().to_owned();
@@ -55,44 +55,44 @@ async fn shown_gaps(world: &World) -> Result<Vec<(Option<u64>, Option<u64>, Stri
 
 /// Captures row 1, causes a loss with `lose`, accepts the gap and captures row 9.
 async fn lost_and_accepted(
-    mut world: World,
-    lose: impl AsyncFn(&World) -> Result<()>,
+    mut harness: Harness,
+    lose: impl AsyncFn(&Harness) -> Result<()>,
     code: &str,
     reason: &str,
 ) -> Result<()> {
-    let mut old = world.node.join("shop/old", &[]).await?;
+    let mut old = harness.node.join("shop/old", &[]).await?;
     let parameters = [("Gaps", true.into()), ("Start", "earliest".into())];
-    let mut watcher = world.node.capture("shop/watcher", &parameters).await?;
-    world.server.sql("INSERT INTO t VALUES (1)").await?;
+    let mut watcher = harness.node.capture("shop/watcher", &parameters).await?;
+    harness.server.sql("INSERT INTO t VALUES (1)").await?;
     assert_eq!(watcher.take_until(1).await?, [1]);
     // The counter exists beforehand, so that the first gap shows up as an increase.
     let counted = format!("pgcapture_gaps_total{{source=\"shop\",reason=\"{reason}\"}}");
-    has_metrics(&world.node, &[&format!("{counted} 0\n")]).await?;
-    lose(&world).await?;
-    world.node.until_state("shop", "halted").await?;
-    let trouble = world.node.until_trouble("shop", code).await?;
+    has_metrics(&harness.node, &[&format!("{counted} 0\n")]).await?;
+    lose(&harness).await?;
+    harness.node.until_state("shop", "halted").await?;
+    let diagnostic = harness.node.until_diagnostic("shop", code).await?;
     let command = format!("pgcapture {ACCEPT}");
-    assert!(trouble.next.contains(&command), "{trouble:?}");
+    assert!(diagnostic.next.contains(&command), "{diagnostic:?}");
     let shown = format!("source show shop # halted … {command}");
-    world.node.run(&shown).await?;
+    harness.node.run(&shown).await?;
     let gap = next_gap(&mut watcher).await?;
-    let told = (gap.reason.as_str(), gap.to_lsn);
-    assert_eq!(told, (reason, 0), "its end is not known");
-    has_metrics(&world.node, &[&format!("{counted} 1\n")]).await?;
+    let reported = (gap.reason.as_str(), gap.to_lsn);
+    assert_eq!(reported, (reason, 0), "its end is not known");
+    has_metrics(&harness.node, &[&format!("{counted} 1\n")]).await?;
     let from = Some(gap.from_lsn);
     let open = (from, None, reason.to_owned());
-    assert_eq!(shown_gaps(&world).await?, [open]);
+    assert_eq!(listed_gaps(&harness).await?, [open]);
 
     // A plain resume does not accept the gap, so the source stays halted.
-    world.node.run("source resume shop").await?;
-    world.node.until_state("shop", "halted").await?;
-    world.node.run(ACCEPT).await?;
-    world.node.until_state("shop", "following").await?;
-    world.server.sql("INSERT INTO t VALUES (9)").await?;
+    harness.node.run("source resume shop").await?;
+    harness.node.until_state("shop", "halted").await?;
+    harness.node.run(ACCEPT).await?;
+    harness.node.until_state("shop", "following").await?;
+    harness.server.sql("INSERT INTO t VALUES (9)").await?;
     let gap = next_gap(&mut watcher).await?;
     assert!(gap.to_lsn > gap.from_lsn && gap.from_lsn > 0, "{gap:?}");
     let closed = (from, Some(gap.to_lsn), reason.to_owned());
-    assert_eq!(shown_gaps(&world).await?, std::slice::from_ref(&closed));
+    assert_eq!(listed_gaps(&harness).await?, std::slice::from_ref(&closed));
     assert_eq!(watcher.take_until(9).await?, [9]);
     let mut seen = old.take_until(9).await?;
     seen.dedup();
@@ -100,15 +100,15 @@ async fn lost_and_accepted(
 
     // Acceptance applies to one gap only. The next loss halts the source again, and a node restart
     // does not accept it.
-    world.node.crash().await?;
-    world.node.until_state("shop", "following").await?;
-    assert_eq!(shown_gaps(&world).await?, std::slice::from_ref(&closed));
-    world.server.sql("INSERT INTO t VALUES (10)").await?;
-    world.caught_up().await?;
-    drop_slot(&world).await?;
-    world.node.until_state("shop", "halted").await?;
-    let gaps = shown_gaps(&world).await?;
-    let log = world.node.log();
+    harness.node.crash().await?;
+    harness.node.until_state("shop", "following").await?;
+    assert_eq!(listed_gaps(&harness).await?, std::slice::from_ref(&closed));
+    harness.server.sql("INSERT INTO t VALUES (10)").await?;
+    harness.caught_up().await?;
+    drop_slot(&harness).await?;
+    harness.node.until_state("shop", "halted").await?;
+    let gaps = listed_gaps(&harness).await?;
+    let log = harness.node.log();
     assert_eq!(gaps.first(), Some(&closed), "{log}");
     assert_eq!(gaps.get(1).map(|gap| gap.1), Some(None), "{gaps:?} {log}");
     Ok(())
@@ -116,67 +116,67 @@ async fn lost_and_accepted(
 
 #[tokio::test(flavor = "multi_thread")]
 async fn a_slot_dropped_while_running_halts_until_the_gap_is_accepted() -> Result<()> {
-    let world = World::of(PROGRAM, T).await?;
-    lost_and_accepted(world, drop_slot, "PGC-S13", "slot_dropped").await
+    let harness = Harness::of(PROGRAM, T).await?;
+    lost_and_accepted(harness, drop_slot, "PGC-S13", "slot_dropped").await
 }
 
 #[tokio::test(flavor = "multi_thread")]
 async fn a_publication_dropped_while_running_halts_until_the_gap_is_accepted() -> Result<()> {
-    let lose = async |world: &World| {
+    let lose = async |harness: &Harness| {
         for statement in [
             "DROP PUBLICATION pgcapture_shop",
             "INSERT INTO t VALUES (2)",
             "CREATE PUBLICATION pgcapture_shop FOR TABLE t",
         ] {
-            world.server.sql(statement).await?;
+            harness.server.sql(statement).await?;
         }
         Ok(())
     };
-    let world = World::of(PROGRAM, T).await?;
-    lost_and_accepted(world, lose, "PGC-S33", "publication_dropped").await
+    let harness = Harness::of(PROGRAM, T).await?;
+    lost_and_accepted(harness, lose, "PGC-S33", "publication_dropped").await
 }
 
 #[tokio::test(flavor = "multi_thread")]
 async fn a_slot_invalidated_while_running_halts_until_the_gap_is_accepted() -> Result<()> {
     let server = Server::setup().setting("max_slot_wal_keep_size", "1MB");
-    let world = World::bare(server, Node::setup(PROGRAM)).await?;
-    world.captures(T, "").await?;
+    let harness = Harness::bare(server, Node::setup(PROGRAM)).await?;
+    harness.captures(T, "").await?;
     // A paused node confirms nothing while the WAL retained by its slot grows.
-    let lose = async |world: &World| {
-        world.node.signal(Signal::STOP)?;
+    let lose = async |harness: &Harness| {
+        harness.node.signal(Signal::STOP)?;
         // None of this is captured, so the walsender has nothing to send and can be terminated.
         for number in 0..4 {
             let table = format!("CREATE TABLE other_{number} ()");
-            world.server.sql(&table).await?;
-            world.server.sql("SELECT pg_switch_wal()").await?;
+            harness.server.sql(&table).await?;
+            harness.server.sql("SELECT pg_switch_wal()").await?;
         }
-        world.server.sql("CHECKPOINT").await?;
+        harness.server.sql("CHECKPOINT").await?;
         let lost = "SELECT count(*) FROM pg_replication_slots WHERE wal_status = 'lost'";
-        assert_eq!(world.server.value(lost).await?, "1");
-        world.node.signal(Signal::CONT)
+        assert_eq!(harness.server.value(lost).await?, "1");
+        harness.node.signal(Signal::CONT)
     };
-    lost_and_accepted(world, lose, "PGC-S14", "slot_invalidated").await
+    lost_and_accepted(harness, lose, "PGC-S14", "slot_invalidated").await
 }
 
 #[tokio::test(flavor = "multi_thread")]
 async fn a_slot_read_by_somebody_else_halts_until_the_gap_is_accepted() -> Result<()> {
-    let world = World::of(PROGRAM, T).await?;
-    let World { server, node, .. } = &world;
+    let harness = Harness::of(PROGRAM, T).await?;
+    let Harness { server, node, .. } = &harness;
     server.sql("INSERT INTO t VALUES (1)").await?;
-    world.caught_up().await?;
+    harness.caught_up().await?;
     node.run("source pause shop").await?;
     server.sql("INSERT INTO t VALUES (2)").await?;
     let read = "SELECT pg_replication_slot_advance('shop_pgcapture', pg_current_wal_flush_lsn())";
     server.sql(read).await?;
     node.run("source resume shop").await?;
     node.until_state("shop", "halted").await?;
-    node.until_trouble("shop", "PGC-S29").await?;
+    node.until_diagnostic("shop", "PGC-S29").await?;
     node.run(ACCEPT).await?;
     node.until_state("shop", "following").await?;
     let mut consumer = node.join("shop", &[]).await?;
     server.sql("INSERT INTO t VALUES (3)").await?;
     assert_eq!(id(&consumer.next().await?), 3);
-    assert_eq!(world.logged_ids().await?, [1, 3]);
+    assert_eq!(harness.logged_ids().await?, [1, 3]);
     Ok(())
 }
 
@@ -189,22 +189,22 @@ async fn a_topic_that_is_deleted_while_running_is_a_loss_for_lagging_consumers()
     };
     let topic = topic_name();
     let log = format!("--log {}", pulsar.topic(&topic));
-    let world = captured_with(T, &log).await?;
-    let World { server, node, .. } = &world;
+    let harness = captured_with(T, &log).await?;
+    let Harness { server, node, .. } = &harness;
     let parameters = [("Gaps", true.into())];
     let mut consumer = node.join("shop", &parameters).await?;
     server.sql("INSERT INTO t VALUES (1)").await?;
     assert_eq!(consumer.take_until(1).await?, [1]);
     consumer.close().await?;
     server.sql("INSERT INTO t VALUES (2)").await?;
-    world.caught_up().await?;
+    harness.caught_up().await?;
     let delete = format!("/admin/v2/persistent/public/default/{topic}?force=true");
     pulsar.delete(&delete).await?;
     server.sql("INSERT INTO t VALUES (9)").await?;
-    world.caught_up().await?;
-    let refused = async { node.capture("shop", &parameters).await?.take().await };
-    let refused = format!("{:#}", refused.await.unwrap_err());
-    assert!(refused.contains("PGC-G06"), "{refused}");
+    harness.caught_up().await?;
+    let rejected = async { node.capture("shop", &parameters).await?.take().await };
+    let rejected = format!("{:#}", rejected.await.unwrap_err());
+    assert!(rejected.contains("PGC-G06"), "{rejected}");
     let rows = node.rows("tail shop --from earliest --exit-at-end").await?;
     assert_eq!(rows.len(), 1, "{rows:?}");
     Ok(())
@@ -212,28 +212,28 @@ async fn a_topic_that_is_deleted_while_running_is_a_loss_for_lagging_consumers()
 
 #[tokio::test(flavor = "multi_thread")]
 async fn a_damaged_log_that_was_moved_away_halts_until_the_gap_is_accepted() -> Result<()> {
-    let mut world = World::of(PROGRAM, T).await?;
-    let mut consumer = world.node.join("shop", &[]).await?;
-    world.server.sql("INSERT INTO t VALUES (1)").await?;
+    let mut harness = Harness::of(PROGRAM, T).await?;
+    let mut consumer = harness.node.join("shop", &[]).await?;
+    harness.server.sql("INSERT INTO t VALUES (1)").await?;
     assert_eq!(consumer.take_until(1).await?, [1]);
     consumer.close().await?;
-    world.server.sql("INSERT INTO t VALUES (2)").await?;
-    world.caught_up().await?;
-    world.node.stop().await?;
-    let log = world.node.data().join("logs/shop");
+    harness.server.sql("INSERT INTO t VALUES (2)").await?;
+    harness.caught_up().await?;
+    harness.node.stop().await?;
+    let log = harness.node.data().join("logs/shop");
     for file in std::fs::read_dir(&log)? {
         let path = file?.path();
         if path.extension().is_some_and(|it| it == "segment") {
             std::fs::write(path, "damaged")?;
         }
     }
-    world.node.start_again().await?;
-    let World { server, node, .. } = &world;
-    let trouble = node.until_trouble("shop", "PGC-N15").await?;
-    assert!(trouble.next.contains("--accept-gap"), "{trouble:?}");
+    harness.node.start_again().await?;
+    let Harness { server, node, .. } = &harness;
+    let diagnostic = node.until_diagnostic("shop", "PGC-N15").await?;
+    assert!(diagnostic.next.contains("--accept-gap"), "{diagnostic:?}");
     std::fs::rename(&log, node.data().join("damaged"))?;
     node.until_state("shop", "halted").await?;
-    node.until_trouble("shop", "PGC-S29").await?;
+    node.until_diagnostic("shop", "PGC-S29").await?;
     node.run(ACCEPT).await?;
     node.until_state("shop", "following").await?;
     server.sql("INSERT INTO t VALUES (9)").await?;

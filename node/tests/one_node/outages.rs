@@ -6,7 +6,7 @@ use std::sync::{
     atomic::{AtomicUsize, Ordering},
 };
 
-use pgcapture_harness::{Numbers, Result, SOURCE, Stop, World};
+use pgcapture_harness::{Harness, Numbers, Result, SOURCE, Stop};
 use pgcapture_proto::admin::v1::SourceStatus;
 use rustix::process::{Pid, Signal, kill_process};
 use tokio::{
@@ -15,42 +15,42 @@ use tokio::{
     task::JoinSet,
 };
 
-use crate::{PROGRAM, T, support::worlds::strangers};
+use crate::{PROGRAM, T, support::setups::without_source};
 
 #[tokio::test(flavor = "multi_thread")]
 async fn a_server_that_restarts_under_load_loses_and_doubles_nothing() -> Result<()> {
-    let mut world = World::start(PROGRAM).await?;
-    let consumer = world.consumer().await?;
-    let mut writer = world.writer().await?;
+    let mut harness = Harness::start(PROGRAM).await?;
+    let consumer = harness.consumer().await?;
+    let mut writer = harness.writer().await?;
     for stop in [Stop::Fast, Stop::Immediate] {
-        world.server.restart(stop).await?;
+        harness.server.restart(stop).await?;
         writer.commits(50).await?;
     }
     writer.stop().await?;
-    consumer.compare(&writer, &world.server).await?;
+    consumer.compare(&writer, &harness.server).await?;
     Ok(())
 }
 
 #[tokio::test(flavor = "multi_thread")]
 async fn nothing_is_lost_or_doubled_whatever_happens_to_the_server() -> Result<()> {
-    let mut world = World::of(PROGRAM, T).await?;
-    let mut consumer = world.node.join("shop", &[]).await?;
-    let mut writer = Numbers::start(&world.link.url("postgres"));
+    let mut harness = Harness::of(PROGRAM, T).await?;
+    let mut consumer = harness.node.join("shop", &[]).await?;
+    let mut writer = Numbers::start(&harness.link.url("postgres"));
     writer.more().await?;
     let end_walsender = "SELECT pg_terminate_backend(pid) FROM pg_stat_replication";
-    world.server.sql(end_walsender).await?;
-    let mut rebuilds = mended(&world, &mut writer, 0).await?;
+    harness.server.sql(end_walsender).await?;
+    let mut rebuilds = wait_for_recovery(&harness, &mut writer, 0).await?;
     for stop in [Stop::Fast, Stop::Immediate] {
-        world.server.restart(stop).await?;
-        rebuilds = mended(&world, &mut writer, rebuilds).await?;
+        harness.server.restart(stop).await?;
+        rebuilds = wait_for_recovery(&harness, &mut writer, rebuilds).await?;
     }
     // Killing a backend makes the server run crash recovery.
     let walsender = "SELECT pid FROM pg_stat_replication";
-    let walsender = Pid::from_raw(world.server.value(walsender).await?.parse()?);
+    let walsender = Pid::from_raw(harness.server.value(walsender).await?.parse()?);
     kill_process(walsender.expect("a walsender"), Signal::KILL)?;
-    rebuilds = mended(&world, &mut writer, rebuilds).await?;
-    world.server.restart(Stop::Kill).await?;
-    mended(&world, &mut writer, rebuilds).await?;
+    rebuilds = wait_for_recovery(&harness, &mut writer, rebuilds).await?;
+    harness.server.restart(Stop::Kill).await?;
+    wait_for_recovery(&harness, &mut writer, rebuilds).await?;
     let last = writer.stop().await?;
     let mut seen = consumer.take_until(last).await?;
     seen.sort_unstable();
@@ -59,7 +59,7 @@ async fn nothing_is_lost_or_doubled_whatever_happens_to_the_server() -> Result<(
         seen.into_iter().eq(1..=last),
         "the consumer got each at least once"
     );
-    let logged = world.logged_ids().await?;
+    let logged = harness.logged_ids().await?;
     assert!(
         logged.into_iter().eq(1..=last),
         "the log has each once, in order"
@@ -70,11 +70,11 @@ async fn nothing_is_lost_or_doubled_whatever_happens_to_the_server() -> Result<(
 /// Waits until a fault has restarted the pipeline, the source is being read again and more rows are
 /// written. Takes the previous rebuild count and returns the new one, because one fault may cause
 /// several rebuilds.
-async fn mended(world: &World, writer: &mut Numbers, before: u64) -> Result<u64> {
+async fn wait_for_recovery(harness: &Harness, writer: &mut Numbers, before: u64) -> Result<u64> {
     let is_mended =
         |status: &SourceStatus| status.rebuild_count > before && status.state == "following";
     let what = format!("the source to be read after more than {before} rebuilds");
-    let status = world.node.until_source(SOURCE, &what, is_mended).await?;
+    let status = harness.node.until_source(SOURCE, &what, is_mended).await?;
     writer.more().await?;
     Ok(status.rebuild_count)
 }
@@ -147,23 +147,23 @@ async fn pass(
 
 #[tokio::test(flavor = "multi_thread")]
 async fn a_connection_cut_inside_messages_loses_and_doubles_nothing() -> Result<()> {
-    let world = strangers().await?;
-    let proxy = CuttingProxy::start(world.server.port()).await?;
-    world.link.lead_to(proxy.port).await?;
-    world.captures(T, "").await?;
-    let mut consumer = world.node.join("shop", &[]).await?;
+    let harness = without_source().await?;
+    let proxy = CuttingProxy::start(harness.server.port()).await?;
+    harness.link.redirect(proxy.port).await?;
+    harness.captures(T, "").await?;
+    let mut consumer = harness.node.join("shop", &[]).await?;
     for rows in ["1, 5000", "5001, 10000"] {
         let insert =
             format!("INSERT INTO t SELECT i, repeat('x', 700) FROM generate_series({rows}) i");
-        world.server.sql(&insert).await?;
+        harness.server.sql(&insert).await?;
     }
     let large = "INSERT INTO t VALUES (10001, repeat('y', 3000000))";
-    world.server.sql(large).await?;
+    harness.server.sql(large).await?;
     let mut seen = consumer.take_until(10_001).await?;
     seen.sort_unstable();
     seen.dedup();
     assert!(seen.into_iter().eq(1..=10_001));
-    assert!(world.logged_ids().await?.into_iter().eq(1..=10_001));
+    assert!(harness.logged_ids().await?.into_iter().eq(1..=10_001));
     assert_eq!(proxy.cut_count.load(Ordering::SeqCst), CUTS.len());
     Ok(())
 }

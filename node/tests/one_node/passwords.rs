@@ -3,7 +3,7 @@
 
 use std::fs;
 
-use pgcapture_harness::{Node, Result, Server, World, id};
+use pgcapture_harness::{Harness, Node, Result, Server, id};
 
 use crate::{PROGRAM, T};
 
@@ -12,19 +12,19 @@ const CANARY: &str = "canary-5d1e88";
 
 /// Starts a server that requires a password for `reader`, and a node whose secrets allowlist
 /// contains its directory.
-async fn world() -> Result<World> {
+async fn start_harness() -> Result<Harness> {
     let server = Server::setup().hba("host all,replication reader all scram-sha-256");
     let node = Node::setup(PROGRAM).config("secrets = [\"$FOLDER\"]");
     // Log at the most verbose level.
     let node = node.environment("PGCAPTURE_LOG", "warn,pgcapture=trace");
-    let mut world = World::bare(server, node).await?;
-    world.server.sql(T).await?;
+    let mut harness = Harness::bare(server, node).await?;
+    harness.server.sql(T).await?;
     let role = format!("CREATE ROLE reader LOGIN REPLICATION SUPERUSER PASSWORD '{CANARY}-1'");
-    world.server.sql(&role).await?;
-    let reader = world.link.url("postgres").replace("postgres@", "reader@");
-    world.node.set("READER", &reader);
-    fs::write(world.node.file("password"), format!("{CANARY}-1\n"))?;
-    Ok(world)
+    harness.server.sql(&role).await?;
+    let reader = harness.link.url("postgres").replace("postgres@", "reader@");
+    harness.node.set("READER", &reader);
+    fs::write(harness.node.file("password"), format!("{CANARY}-1\n"))?;
+    Ok(harness)
 }
 
 /// Returns every file in the node's data directory that contains the canary.
@@ -52,8 +52,8 @@ const FILE: &str = "--password file:$FOLDER/password";
 
 #[tokio::test(flavor = "multi_thread")]
 async fn a_password_that_stops_working_is_told_without_being_told() -> Result<()> {
-    let mut world = world().await?;
-    let World { server, node, .. } = &world;
+    let mut harness = start_harness().await?;
+    let Harness { server, node, .. } = &harness;
     let add = format!("source add shop --url $READER {FILE}");
     node.run(&add).await?;
     let mut consumer = node.join("shop", &[]).await?;
@@ -61,44 +61,44 @@ async fn a_password_that_stops_working_is_told_without_being_told() -> Result<()
     server.sql(&change).await?;
     let end = "SELECT pg_terminate_backend(pid) FROM pg_stat_replication";
     server.sql(end).await?;
-    let trouble = node.until_trouble("shop", "PGC-S03").await?;
+    let diagnostic = node.until_diagnostic("shop", "PGC-S03").await?;
     server.sql("INSERT INTO t VALUES (1)").await?;
     fs::write(node.file("password"), format!("{CANARY}-2\n"))?;
     // A running agent keeps the password that it started with, so restart it.
     node.run("source pause shop\nsource resume shop").await?;
     assert_eq!(id(&consumer.next().await?), 1, "nothing was lost");
-    let said = [
-        format!("{trouble:?}"),
-        node.run("source show shop -o json").await?.data,
-        node.run("slot ls -o yaml").await?.data,
+    let output = [
+        format!("{diagnostic:?}"),
+        node.run("source show shop -o json").await?.stdout,
+        node.run("slot ls -o yaml").await?.stdout,
         node.page("/metrics").await?,
         node.page("/readyz").await?,
     ];
-    assert!(!said.concat().contains(CANARY));
-    let log = world.node.stop().await?;
+    assert!(!output.concat().contains(CANARY));
+    let log = harness.node.stop().await?;
     assert!(!log.contains(CANARY), "{log}");
-    assert_eq!(files_with_canary(&world.node)?, [""; 0]);
+    assert_eq!(files_with_canary(&harness.node)?, [""; 0]);
     Ok(())
 }
 
 #[tokio::test(flavor = "multi_thread")]
 async fn a_wrong_password_is_refused() -> Result<()> {
-    let mut world = world().await?;
+    let mut harness = start_harness().await?;
     let reader = format!("reader:{CANARY}@");
-    let wrong = world.link.url("postgres").replace("postgres@", &reader);
-    world.node.set("WRONG", &wrong);
-    let refused = "source add shop --url $WRONG # 3: PGC-S03 … password";
-    let refused = world.node.run(refused).await?;
-    assert!(!refused.talk.contains(CANARY), "{refused:?}");
-    assert_eq!(files_with_canary(&world.node)?, [""; 0]);
-    assert!(!world.node.log().contains(CANARY));
+    let wrong = harness.link.url("postgres").replace("postgres@", &reader);
+    harness.node.set("WRONG", &wrong);
+    let rejected = "source add shop --url $WRONG # 3: PGC-S03 … password";
+    let rejected = harness.node.run(rejected).await?;
+    assert!(!rejected.stderr.contains(CANARY), "{rejected:?}");
+    assert_eq!(files_with_canary(&harness.node)?, [""; 0]);
+    assert!(!harness.node.log().contains(CANARY));
     Ok(())
 }
 
 #[tokio::test(flavor = "multi_thread")]
 async fn a_changed_password_is_found_in_its_file() -> Result<()> {
-    let world = world().await?;
-    let World { server, node, .. } = &world;
+    let harness = start_harness().await?;
+    let Harness { server, node, .. } = &harness;
     let add = format!("source add shop --url $READER {FILE}");
     node.run(&add).await?;
     node.until_state("shop", "following").await?;
@@ -108,27 +108,27 @@ async fn a_changed_password_is_found_in_its_file() -> Result<()> {
     let end =
         "SELECT pg_terminate_backend(pid, 5000) FROM pg_stat_activity WHERE usename = 'reader'";
     server.sql(end).await?;
-    let trouble = node.until_trouble("shop", "PGC-S03").await?;
-    assert!(trouble.next.contains("password"), "{trouble:?}");
-    assert!(!trouble.text.contains(CANARY), "{trouble:?}");
+    let diagnostic = node.until_diagnostic("shop", "PGC-S03").await?;
+    assert!(diagnostic.next.contains("password"), "{diagnostic:?}");
+    assert!(!diagnostic.text.contains(CANARY), "{diagnostic:?}");
     let file = node.file("password");
     fs::remove_file(&file)?;
-    let trouble = node.until_trouble("shop", "PGC-C007").await?;
-    assert!(trouble.text.contains("password"), "{trouble:?}");
+    let diagnostic = node.until_diagnostic("shop", "PGC-C007").await?;
+    assert!(diagnostic.text.contains("password"), "{diagnostic:?}");
     fs::write(&file, format!("{CANARY}-2\n"))?;
     node.until_state("shop", "following").await?;
     server.sql("INSERT INTO t VALUES (1)").await?;
-    assert_eq!(world.logged_ids().await?, [1]);
+    assert_eq!(harness.logged_ids().await?, [1]);
     Ok(())
 }
 
 #[tokio::test(flavor = "multi_thread")]
 async fn a_command_brings_no_file_of_the_node_and_no_password_of_others_to_a_server() -> Result<()>
 {
-    let mut world = world().await?;
+    let mut harness = start_harness().await?;
     let other = Server::start().await?;
-    world.node.set("OTHER", &other.url("postgres"));
-    let node = &world.node;
+    harness.node.set("OTHER", &other.url("postgres"));
+    let node = &harness.node;
     let own = "$FOLDER/data/node.lock";
     fs::write(node.data().join("node.lock"), CANARY)?;
     for options in [
@@ -139,9 +139,9 @@ async fn a_command_brings_no_file_of_the_node_and_no_password_of_others_to_a_ser
         format!("--url \"host=/nowhere user=u dbname=d passfile={own}\""),
     ] {
         for more in ["--dry-run", ""] {
-            let refused =
+            let rejected =
                 format!("source add shop {options} {more} # 5: PGC-C010 … [node] secrets");
-            node.run(&refused).await?;
+            node.run(&rejected).await?;
         }
     }
 
@@ -153,40 +153,40 @@ async fn a_command_brings_no_file_of_the_node_and_no_password_of_others_to_a_ser
         "source set shop --url $OTHER".to_owned(),
         format!("replica add r1 --source shop --url $OTHER {FILE}"),
     ] {
-        let refused = format!("{command} # 3: belongs to other servers … SCRAM");
-        node.run(&refused).await?;
+        let rejected = format!("{command} # 3: belongs to other servers … SCRAM");
+        node.run(&rejected).await?;
     }
     Ok(())
 }
 
 #[tokio::test(flavor = "multi_thread")]
 async fn the_password_of_a_follower_goes_to_no_other_server() -> Result<()> {
-    let mut world = world().await?;
+    let mut harness = start_harness().await?;
     let other = Server::start().await?;
-    world.node.set("OTHER", &other.url("postgres"));
+    harness.node.set("OTHER", &other.url("postgres"));
     let story = format!(
         "source add shop --url $URL
          replica add r1 --source shop --follow --url $OTHER {FILE}
          source add second --url $URL {FILE} # 3: belongs to other servers … SCRAM"
     );
-    world.node.run(&story).await?;
+    harness.node.run(&story).await?;
     Ok(())
 }
 
 /// A password given in a URL is stored in one file that only the node can read, and nowhere else.
 #[tokio::test(flavor = "multi_thread")]
 async fn a_password_reaches_no_state_log_error_or_answer() -> Result<()> {
-    let mut world = world().await?;
-    let node = &mut world.node;
+    let mut harness = start_harness().await?;
+    let node = &mut harness.node;
     for (name, password) in [
         ("GOOD", format!("{CANARY}-1")),
         ("BAD", format!("{CANARY}-x")),
     ] {
         let reader = format!("reader:{password}@");
-        let url = world.link.url("postgres").replace("postgres@", &reader);
+        let url = harness.link.url("postgres").replace("postgres@", &reader);
         node.set(name, &url);
     }
-    let mut said = String::new();
+    let mut output = String::new();
     for line in [
         "source add bad --url $BAD # 3",
         "source add shop --url $GOOD --dry-run",
@@ -199,16 +199,16 @@ async fn a_password_reaches_no_state_log_error_or_answer() -> Result<()> {
         "slot ls -o yaml",
     ] {
         let ended = node.run(line).await?;
-        said.push_str(&(ended.data + &ended.talk));
+        output.push_str(&(ended.stdout + &ended.stderr));
     }
-    assert!(!said.contains(CANARY), "{said}");
+    assert!(!output.contains(CANARY), "{output}");
     assert_eq!(files_with_canary(node)?, ["secrets/shop"]);
 
     node.run("source rm shop --yes # drop slot shop_pgcapture")
         .await?;
     let left =
         "SELECT slot_name FROM pg_replication_slots UNION ALL SELECT pubname FROM pg_publication";
-    let left = world.server.sql(left).await?;
+    let left = harness.server.sql(left).await?;
     assert!(left.is_empty(), "{left:?}");
     assert_eq!(files_with_canary(node)?, [""; 0]);
     let log = node.stop().await?;

@@ -1,7 +1,7 @@
 //! Slots that use `pglogical_output` yield the same changes as pgoutput, and the plugin's
 //! limitations are reported up front.
 
-use pgcapture_harness::{Consumer, Node, Result, Server, Stop, World, skip};
+use pgcapture_harness::{Consumer, Harness, Node, Result, Server, Stop, skip};
 use pgcapture_proto::pgcapture::CaptureMessage;
 
 use crate::{PROGRAM, T};
@@ -25,14 +25,14 @@ pub(crate) async fn preload(server: &mut Server) -> Result<bool> {
     Ok(true)
 }
 
-async fn world() -> Result<Option<World>> {
+async fn start_harness() -> Result<Option<Harness>> {
     let mut server = Server::start().await?;
     if !preload(&mut server).await? {
         return Ok(None);
     }
     let sizes = "[agent]\ncatch_up_above = \"2MiB\"\nfollow_below = \"1MiB\"";
     let node = Node::setup(PROGRAM).config(sizes).start().await?;
-    World::with(server, node).map(Some)
+    Harness::with(server, node).map(Some)
 }
 
 const SCHEMA: &str = r#"
@@ -78,10 +78,10 @@ async fn before_row(consumer: &Consumer, id: u32) -> Result<Vec<CaptureMessage>>
 
 #[tokio::test(flavor = "multi_thread")]
 async fn both_plugins_give_the_same_log() -> Result<()> {
-    let Some(world) = world().await? else {
+    let Some(harness) = start_harness().await? else {
         return Ok(());
     };
-    let (server, node) = (&world.server, &world.node);
+    let (server, node) = (&harness.server, &harness.node);
     server.sql(&format!("{NODE}; {T}; {SCHEMA}")).await?;
     node.run(&format!("{ADD}\nsource add shop --url $URL"))
         .await?;
@@ -126,10 +126,10 @@ async fn both_plugins_give_the_same_log() -> Result<()> {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn the_replication_set_follows_the_source_and_what_it_lacks_is_said() -> Result<()> {
-    let Some(world) = world().await? else {
+    let Some(harness) = start_harness().await? else {
         return Ok(());
     };
-    let (server, node) = (&world.server, &world.node);
+    let (server, node) = (&harness.server, &harness.node);
     server.sql(T).await?;
     node.run(&format!(
         "{ADD} # 3: PGC-S95 … create_node\n{ADD}s # 2: PGC-N12"

@@ -5,12 +5,12 @@ mod bad_input;
 mod messages;
 mod migrations;
 mod pair;
+mod privileges;
 mod regression;
 mod repair;
-mod rights;
 mod schema;
 
-use pgcapture_harness::{Result, Server, World};
+use pgcapture_harness::{Harness, Result, Server};
 
 use crate::PROGRAM;
 
@@ -21,42 +21,42 @@ const ALL: &str = "SELECT md5(concat(\
 
 #[tokio::test(flavor = "multi_thread")]
 async fn a_replica_has_every_row_and_gets_every_change() -> Result<()> {
-    let mut world = World::start(PROGRAM).await?;
+    let mut harness = Harness::start(PROGRAM).await?;
     let replica = Server::start().await?;
-    world.node.set("REPLICA", &replica.url("postgres"));
-    let mut writer = world.writer().await?;
+    harness.node.set("REPLICA", &replica.url("postgres"));
+    let mut writer = harness.writer().await?;
     writer.commits(50).await?;
     let add = "replica add r1 --source shop --follow --url $REPLICA";
-    world.node.run(&format!("{add} --dry-run\n{add}")).await?;
-    let shown = world.node.rows("replica ls").await?;
+    harness.node.run(&format!("{add} --dry-run\n{add}")).await?;
+    let shown = harness.node.rows("replica ls").await?;
     assert_eq!(shown[0]["state"], "following", "{shown:?}");
     writer.commits(50).await?;
 
-    world.node.kill().await?;
+    harness.node.kill().await?;
     writer.commits(50).await?;
-    world.node.start_again().await?;
+    harness.node.start_again().await?;
     writer.commits(50).await?;
 
-    world.node.run("replica pause r1").await?;
+    harness.node.run("replica pause r1").await?;
     writer.commits(50).await?;
-    world.node.run("replica resume r1").await?;
+    harness.node.run("replica resume r1").await?;
     writer.stop().await?;
-    let expected = world.server.value(ALL).await?;
+    let expected = harness.server.value(ALL).await?;
     replica.until(ALL, &expected).await?;
     let caught_up = "replica show r1 --until caught-up";
-    world.node.run(caught_up).await?;
+    harness.node.run(caught_up).await?;
 
-    world.node.run("replica rm r1 --yes").await?;
+    harness.node.run("replica rm r1 --yes").await?;
     assert_eq!(replica.value(ALL).await?, expected, "its rows stay");
     let ours =
         "SELECT to_regnamespace('pgcapture') IS NOT NULL OR EXISTS (TABLE pg_replication_origin)";
     assert_eq!(replica.value(ours).await?, "f");
-    let consumers = world.node.rows("consumer ls").await?;
+    let consumers = harness.node.rows("consumer ls").await?;
     assert!(
         consumers.iter().all(|it| it["uri"] != "shop/replica:r1"),
         "{consumers:?}"
     );
     let again = format!("{add} # 3: PGC-I02 … world_rows");
-    world.node.run(&again).await?;
+    harness.node.run(&again).await?;
     Ok(())
 }

@@ -39,7 +39,7 @@ async fn each_tenant_gets_the_changes_and_dumps_of_its_own_database() -> Result<
     let mut node = shell.start(&format!(
         "--data-dir $FOLDER/data --listen {address} --metrics 127.0.0.1:0"
     ))?;
-    node.until_said("is ready").await?;
+    node.until_output("is ready").await?;
     let channel = Endpoint::from_shared(format!("http://{address}"))?.connect_lazy();
     for (tenant, row) in [("acme", 10), ("globex", 20)] {
         server.sql(&format!("CREATE DATABASE {tenant}")).await?;
@@ -79,6 +79,6 @@ async fn each_tenant_gets_the_changes_and_dumps_of_its_own_database() -> Result<
         let mut consumer = Capture::open(channel.clone(), uri, &[]).await?;
         assert_eq!(consumer.end().await?.code(), code, "{uri}");
     }
-    assert_eq!(node.end(Signal::TERM).await?, Some(0));
+    assert_eq!(node.terminate(Signal::TERM).await?, Some(0));
     Ok(())
 }

@@ -1,10 +1,10 @@
 //! End-to-end delivery of all kinds of rows, from SQL to `tail` and to consumers.
 
-use pgcapture_harness::{Node, Result, World, id};
+use pgcapture_harness::{Harness, Node, Result, id};
 use pgcapture_proto::pgcapture::{CaptureMessage, field::Value};
 use serde_json::json;
 
-use crate::{PROGRAM, T, support::worlds::captured_by};
+use crate::{PROGRAM, T, support::setups::captured_by};
 
 /// A row that exceeds the test's size limit and does not compress.
 const LARGE_ROW: &str = "INSERT INTO t SELECT 2, string_agg(md5(i::text), '') \
@@ -16,7 +16,7 @@ async fn types_come_through_as_they_were_written() -> Result<()> {
          CREATE TABLE kinds (id bigint PRIMARY KEY, n numeric, j jsonb, a int[], m mood, \
          at timestamptz, b bytea, f boolean, u uuid, d date, missing text, large text); \
          ALTER TABLE kinds ALTER large SET STORAGE EXTERNAL";
-    let world = World::of(PROGRAM, kinds).await?;
+    let harness = Harness::of(PROGRAM, kinds).await?;
     for statement in [
         "INSERT INTO kinds VALUES (1, 12345678901234567890.000123, '{\"k\": [1, null]}', \
          '{1,NULL,3}', 'happy', '2026-01-31 08:00:00.123456+00', '\\x00ff', true, \
@@ -25,10 +25,10 @@ async fn types_come_through_as_they_were_written() -> Result<()> {
         "ALTER TABLE kinds REPLICA IDENTITY FULL",
         "UPDATE kinds SET n = 'NaN'",
     ] {
-        world.server.sql(statement).await?;
+        harness.server.sql(statement).await?;
     }
-    world.caught_up().await?;
-    let lines = world.tail().await?;
+    harness.caught_up().await?;
+    let lines = harness.tail().await?;
     let new = &lines[0]["new"];
     let number = new["n"].to_string();
     assert_eq!(number.trim_matches('"'), "12345678901234567890.000123");
@@ -67,8 +67,8 @@ fn value(message: &CaptureMessage, index: usize) -> Option<Value> {
 #[tokio::test(flavor = "multi_thread")]
 async fn a_type_without_binary_form_comes_as_text_alone() -> Result<()> {
     let table = "CREATE TABLE t (id bigint PRIMARY KEY, acl aclitem, more aclitem[])";
-    let world = World::of(PROGRAM, table).await?;
-    let World { server, node, .. } = &world;
+    let harness = Harness::of(PROGRAM, table).await?;
+    let Harness { server, node, .. } = &harness;
     let mut consumer = node.join("shop", &[]).await?;
     let row = "INSERT INTO t VALUES (7, 'postgres=r/postgres', '{postgres=r/postgres}')";
     server.sql(row).await?;
@@ -95,8 +95,8 @@ async fn a_type_without_binary_form_comes_as_text_alone() -> Result<()> {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn boundaries_truncates_and_messages_come_to_those_who_ask() -> Result<()> {
-    let world = World::of(PROGRAM, T).await?;
-    let World { server, node, .. } = &world;
+    let harness = Harness::of(PROGRAM, T).await?;
+    let Harness { server, node, .. } = &harness;
     let all = ["Boundaries", "Truncate", "LogicalMessages"].map(|name| (name, true.into()));
     let all = [&all[..], &[("Start", "earliest".into())]].concat();
     let mut curious = node.capture("shop/curious", &all).await?;
@@ -105,7 +105,7 @@ async fn boundaries_truncates_and_messages_come_to_those_who_ask() -> Result<()>
          SELECT pg_logical_emit_message(true, 'app', 'hello'); TRUNCATE t; COMMIT";
     server.sql(transaction).await?;
     server.sql("INSERT INTO t VALUES (2)").await?;
-    let (mut kinds, mut said) = (Vec::new(), None);
+    let (mut kinds, mut output) = (Vec::new(), None);
     while !(kinds.contains(&"change") && kinds.ends_with(&["commit"])) {
         let message = curious.take().await?;
         kinds.push(if message.begin.is_some() {
@@ -119,13 +119,13 @@ async fn boundaries_truncates_and_messages_come_to_those_who_ask() -> Result<()>
         } else {
             "change"
         });
-        said = said.or(message.logical);
+        output = output.or(message.logical);
     }
     let wanted = ["begin", "change", "logical", "truncate", "commit"];
     assert!(kinds.ends_with(&wanted), "{kinds:?}");
-    let said = said.unwrap_or_default();
-    let said = (said.prefix.as_str(), said.content.as_ref());
-    assert_eq!(said, ("app", &b"hello"[..]));
+    let output = output.unwrap_or_default();
+    let output = (output.prefix.as_str(), output.content.as_ref());
+    assert_eq!(output, ("app", &b"hello"[..]));
     let ids = [id(&old.next().await?), id(&old.next().await?)];
     assert_eq!(ids, [1, 2], "an old client sees changes only");
     Ok(())
@@ -134,27 +134,27 @@ async fn boundaries_truncates_and_messages_come_to_those_who_ask() -> Result<()>
 #[tokio::test(flavor = "multi_thread")]
 async fn a_row_above_the_limit_halts_by_name_and_passes_once_the_limit_is_raised() -> Result<()> {
     let node = Node::setup(PROGRAM).config("[limits]\nmax_row = \"1MiB\"");
-    let mut world = captured_by(node).await?;
+    let mut harness = captured_by(node).await?;
     for row in [
         "INSERT INTO t VALUES (1)",
         LARGE_ROW,
         "INSERT INTO t VALUES (3)",
     ] {
-        world.server.sql(row).await?;
+        harness.server.sql(row).await?;
     }
-    let status = world.node.until_state("shop", "halted").await?;
-    let trouble = status.trouble.unwrap_or_default();
-    let names_limit = trouble.text.contains("1048576") || trouble.text.contains("1 MiB");
+    let status = harness.node.until_state("shop", "halted").await?;
+    let diagnostic = status.trouble.unwrap_or_default();
+    let names_limit = diagnostic.text.contains("1048576") || diagnostic.text.contains("1 MiB");
     assert!(
-        names_limit && trouble.text.contains("public.t"),
-        "{trouble:?}"
+        names_limit && diagnostic.text.contains("public.t"),
+        "{diagnostic:?}"
     );
-    assert!(trouble.next.contains("limits.max_row"), "{trouble:?}");
-    let raised = world.node.configuration()?.replace("1MiB", "4MiB");
-    world.node.configure(&raised)?;
-    world.node.crash().await?;
-    world.node.until_state("shop", "following").await?;
-    assert_eq!(world.logged_ids().await?, [1, 2, 3]);
+    assert!(diagnostic.next.contains("limits.max_row"), "{diagnostic:?}");
+    let raised = harness.node.configuration()?.replace("1MiB", "4MiB");
+    harness.node.configure(&raised)?;
+    harness.node.crash().await?;
+    harness.node.until_state("shop", "following").await?;
+    assert_eq!(harness.logged_ids().await?, [1, 2, 3]);
     Ok(())
 }
 
@@ -162,8 +162,8 @@ async fn a_row_above_the_limit_halts_by_name_and_passes_once_the_limit_is_raised
 async fn a_huge_transaction_passes_with_flat_memory() -> Result<()> {
     let rows = std::env::var("PGCAPTURE_TEST_TX_ROWS");
     let rows: i64 = rows.map_or(Ok(1_000_000), |text| text.parse())?;
-    let world = World::of(PROGRAM, T).await?;
-    let World { server, node, .. } = &world;
+    let harness = Harness::of(PROGRAM, T).await?;
+    let Harness { server, node, .. } = &harness;
     let parameters = [("BatchSize", 1_000.0.into()), ("Start", "earliest".into())];
     let mut consumer = node.capture("shop", &parameters).await?;
     server.sql("INSERT INTO t VALUES (0)").await?;

@@ -1,6 +1,6 @@
 //! The node's sessions never execute objects that another role has planted in `public`.
 
-use pgcapture_harness::{Consumer, Node, Result, SOURCE, Server, World};
+use pgcapture_harness::{Consumer, Harness, Node, Result, SOURCE, Server};
 
 use crate::PROGRAM;
 
@@ -22,33 +22,38 @@ const SCHEMA: &str = "CREATE ROLE app; GRANT CREATE ON SCHEMA public TO app; SET
 
 #[tokio::test(flavor = "multi_thread")]
 async fn capture_dumps_and_tail_call_no_function_of_the_application() -> Result<()> {
-    let world = World::bare(Server::setup(), Node::setup(PROGRAM)).await?;
-    world.captures(SCHEMA, "").await?;
-    let consumer = Consumer::of(SOURCE).open(&[&world.node]).await?;
+    let harness = Harness::bare(Server::setup(), Node::setup(PROGRAM)).await?;
+    harness.captures(SCHEMA, "").await?;
+    let consumer = Consumer::of(SOURCE).open(&[&harness.node]).await?;
     let insert = "INSERT INTO t VALUES (2, 'new', 't')";
-    world.server.sql(insert).await?;
+    harness.server.sql(insert).await?;
     let commands = "replica add own --source shop --kind source --url $URL
                     dump start shop --table public.t
                     source show shop
                     source set shop --tables public.t";
-    world.node.run(commands).await?;
+    harness.node.run(commands).await?;
     let has_both = |got: &[_]| (got.len() >= 2).then_some(());
     consumer.until("the change and the dump", has_both).await?;
-    world.caught_up().await?;
-    let rows = world.tail().await?;
+    harness.caught_up().await?;
+    let rows = harness.tail().await?;
     let inserted = rows.iter().find(|row| row["op"] == "INSERT");
     let link = inserted.map(|row| &row["new"]["link"]);
     assert_eq!(link.and_then(|it| it.as_str()), Some("t"), "{rows:?}");
     drop(consumer);
-    world
+    harness
         .node
         .run("replica rm own --yes\nsource rm shop --yes")
         .await?;
 
-    let log = world.server.log();
+    let log = harness.server.log();
     assert!(!log.contains("WARNING:  intercepted"), "{log}");
     // The application's own sessions do call them.
-    world.server.sql("SELECT unnest('{a}'::text[])").await?;
-    assert!(world.server.log().contains("WARNING:  intercepted unnest"));
+    harness.server.sql("SELECT unnest('{a}'::text[])").await?;
+    assert!(
+        harness
+            .server
+            .log()
+            .contains("WARNING:  intercepted unnest")
+    );
     Ok(())
 }

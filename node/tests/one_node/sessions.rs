@@ -4,7 +4,7 @@
 //! of one service share a subscription.
 
 use futures_util::future::{join_all, select_all, try_join_all};
-use pgcapture_harness::{Capture, Node, Result, World, id, until};
+use pgcapture_harness::{Capture, Harness, Node, Result, id, until};
 use pgcapture_proto::admin::v1::{ListConsumersRequest, admin_client::AdminClient};
 use rustix::process::{Resource, getrlimit, setrlimit};
 use tokio::time::Instant;
@@ -76,14 +76,14 @@ async fn ten_thousand_idle_sessions_are_held_and_served() -> Result<()> {
     let mut limit = getrlimit(Resource::Nofile);
     limit.current = limit.maximum;
     setrlimit(Resource::Nofile, limit)?;
-    let world = World::of(PROGRAM, T).await?;
-    let World { server, node, .. } = &world;
+    let harness = Harness::of(PROGRAM, T).await?;
+    let Harness { server, node, .. } = &harness;
     let before = node.rss()?;
-    let began = Instant::now();
+    let started = Instant::now();
     let uris = (SHARING..SESSIONS).map(|number| format!("shop/idle-{number}"));
     let workers = (0..SHARING).map(|_| "shop/workers".to_owned());
     let mut consumers = open_all(node, workers.chain(uris).collect()).await?;
-    let took = began.elapsed();
+    let took = started.elapsed();
     let held = node.rss()?;
     let each = held.saturating_sub(before) / SESSIONS as u64;
     let [before, held] = [before, held].map(|bytes| bytes >> 20);
@@ -104,8 +104,8 @@ async fn ten_thousand_idle_sessions_are_held_and_served() -> Result<()> {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn what_consumers_took_while_they_worked_is_given_back() -> Result<()> {
-    let world = World::of(PROGRAM, T).await?;
-    let World { server, node, .. } = &world;
+    let harness = Harness::of(PROGRAM, T).await?;
+    let Harness { server, node, .. } = &harness;
     let uris = (0..WORKING).map(|number| format!("shop/w{number}"));
     let mut consumers = open_all(node, uris.collect()).await?;
     let before = node.rss()?;
@@ -137,8 +137,8 @@ async fn what_consumers_took_while_they_worked_is_given_back() -> Result<()> {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn a_consumer_that_hangs_holds_up_no_stop() -> Result<()> {
-    let mut world = World::of(PROGRAM, T).await?;
-    let address = format!("http://{}", world.node.address());
+    let mut harness = Harness::of(PROGRAM, T).await?;
+    let address = format!("http://{}", harness.node.address());
     let (opened, is_open) = tokio::sync::oneshot::channel();
     let (_thaw, thawed) = std::sync::mpsc::channel::<()>();
     // Simulate a paused process: the kernel keeps the connection open, but nothing reads or
@@ -158,10 +158,10 @@ async fn a_consumer_that_hangs_holds_up_no_stop() -> Result<()> {
         opened.send(()).expect("the test waits");
         thawed.recv().unwrap_err();
     });
-    world.node.until_joined("shop").await?;
-    world.server.sql("INSERT INTO t VALUES (1)").await?;
+    harness.node.until_joined("shop").await?;
+    harness.server.sql("INSERT INTO t VALUES (1)").await?;
     is_open.await?;
     // A shutdown that waited for this consumer would exceed `drain_timeout` and fail.
-    world.node.stop().await?;
+    harness.node.stop().await?;
     Ok(())
 }

@@ -1,19 +1,19 @@
 //! Changes to an existing source: a moved server, a new password, an externally managed
 //! publication, a slot claimed by two installations, and a dropped database.
 
-use pgcapture_harness::{Node, Port, Result, SOURCE, Server, Stop, World};
+use pgcapture_harness::{Harness, Node, Port, Result, SOURCE, Server, Stop};
 
 use crate::PROGRAM;
 
 #[tokio::test(flavor = "multi_thread")]
 async fn a_source_goes_on_at_another_address_and_with_another_publication() -> Result<()> {
-    let mut world = World::start(PROGRAM).await?;
-    let (other, url) = (Server::start().await?, world.server.url("postgres"));
-    world.node.set("OTHER", &other.url("postgres"));
-    world.node.set("STRAIGHT", &url);
-    let (server, node) = (&world.server, &world.node);
-    let consumer = world.consumer().await?;
-    let mut writer = world.writer().await?;
+    let mut harness = Harness::start(PROGRAM).await?;
+    let (other, url) = (Server::start().await?, harness.server.url("postgres"));
+    harness.node.set("OTHER", &other.url("postgres"));
+    harness.node.set("STRAIGHT", &url);
+    let (server, node) = (&harness.server, &harness.node);
+    let consumer = harness.consumer().await?;
+    let mut writer = harness.writer().await?;
     node.run(
         "source set shop --url $OTHER # 3: PGC-S28 … --other-server
          source set shop --url $STRAIGHT",
@@ -68,37 +68,37 @@ async fn what_changes_in_the_configuration_is_applied_once() -> Result<()> {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn two_installations_never_share_a_slot() -> Result<()> {
-    let mut world = World::start(PROGRAM).await?;
-    let consumer = world.consumer().await?;
-    let mut writer = world.writer().await?;
+    let mut harness = Harness::start(PROGRAM).await?;
+    let consumer = harness.consumer().await?;
+    let mut writer = harness.writer().await?;
     let mut staging = Node::start(PROGRAM).await?;
-    staging.set("URL", &world.server.url("postgres"));
-    world.node.stop().await?;
-    let refused = "source add shop --url $URL # 3: PGC-S70 … --take-slot";
-    staging.run(refused).await?;
-    world.node.start_again().await?;
+    staging.set("URL", &harness.server.url("postgres"));
+    harness.node.stop().await?;
+    let rejected = "source add shop --url $URL # 3: PGC-S70 … --take-slot";
+    staging.run(rejected).await?;
+    harness.node.start_again().await?;
     writer.commits(20).await?;
     writer.stop().await?;
-    consumer.compare(&writer, &world.server).await?;
+    consumer.compare(&writer, &harness.server).await?;
 
     // With `--take-slot` the slot is taken over. The first installation does not reclaim it, even
     // while the second is not reading.
-    world.node.stop().await?;
+    harness.node.stop().await?;
     staging
         .run("source add shop --url $URL --take-slot")
         .await?;
     staging.until_state(SOURCE, "following").await?;
     staging.run("source pause shop").await?;
-    world.node.start_again().await?;
-    world.node.until_trouble(SOURCE, "PGC-S70").await?;
+    harness.node.start_again().await?;
+    harness.node.until_diagnostic(SOURCE, "PGC-S70").await?;
     Ok(())
 }
 
 #[tokio::test(flavor = "multi_thread")]
 async fn a_source_whose_server_never_answers_can_be_removed() -> Result<()> {
-    let world = World::start(PROGRAM).await?;
-    world.link.silence().await?;
-    world
+    let harness = Harness::start(PROGRAM).await?;
+    harness.link.silence().await?;
+    harness
         .node
         .run(
             "source rm shop --yes # 3: PGC-S02 … slot shop_pgcapture … --keep-slot
@@ -111,10 +111,10 @@ async fn a_source_whose_server_never_answers_can_be_removed() -> Result<()> {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn the_place_of_a_log_is_checked_and_shown() -> Result<()> {
-    let (mut world, nobody) = (World::start(PROGRAM).await?, Port::reserve()?);
-    world.node.set("URL", &world.server.url("postgres"));
-    world.node.set("NOBODY", &nobody.address());
-    let node = &world.node;
+    let (mut harness, nobody) = (Harness::start(PROGRAM).await?, Port::reserve()?);
+    harness.node.set("URL", &harness.server.url("postgres"));
+    harness.node.set("NOBODY", &nobody.address());
+    let node = &harness.node;
     node.run(
         "source set shop --log embedded
          source set shop --log follow:pulsar://$NOBODY/shop # 2: PGC-N12 … cannot be moved
@@ -131,55 +131,60 @@ async fn the_place_of_a_log_is_checked_and_shown() -> Result<()> {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn the_reader_is_changed_under_load_and_shown() -> Result<()> {
-    let mut world = World::start(PROGRAM).await?;
-    world.node.set("STRAIGHT", &world.server.url("postgres"));
-    let (consumer, mut writer) = (world.consumer().await?, world.writer().await?);
+    let mut harness = Harness::start(PROGRAM).await?;
+    harness
+        .node
+        .set("STRAIGHT", &harness.server.url("postgres"));
+    let (consumer, mut writer) = (harness.consumer().await?, harness.writer().await?);
     for reader in ["log", "slot", "log"] {
-        world
+        harness
             .node
             .run(&format!("source set shop --reader {reader}"))
             .await?;
-        world
+        harness
             .node
             .until("source show shop", |it| it["reader"] == reader)
             .await?;
         writer.commits(50).await?;
-        world.server.restart(Stop::Fast).await?;
+        harness.server.restart(Stop::Fast).await?;
         writer.commits(50).await?;
     }
-    world
+    harness
         .node
         .run(
             "source add second --url $STRAIGHT --reader log
              source set second --reader wal # 2: slot, log, auto",
         )
         .await?;
-    world
+    harness
         .node
         .until("source show second", |it| it["reader"] == "log")
         .await?;
     let without_replication = "local all all trust\nhost all all all trust";
-    std::fs::write(world.server.data().join("pg_hba.conf"), without_replication)?;
-    world.server.restart(Stop::Fast).await?;
-    let lacking = "source add third --url $STRAIGHT --reader log --dry-run # PGC-S35 … pg_hba.conf";
-    world.node.run(lacking).await?;
+    std::fs::write(
+        harness.server.data().join("pg_hba.conf"),
+        without_replication,
+    )?;
+    harness.server.restart(Stop::Fast).await?;
+    let missing = "source add third --url $STRAIGHT --reader log --dry-run # PGC-S35 … pg_hba.conf";
+    harness.node.run(missing).await?;
     writer.commits(50).await?;
     writer.stop().await?;
-    consumer.compare(&writer, &world.server).await.map(drop)
+    consumer.compare(&writer, &harness.server).await.map(drop)
 }
 
 #[tokio::test(flavor = "multi_thread")]
 async fn a_standby_sends_the_log_while_it_keeps_up() -> Result<()> {
-    let mut world = World::start(PROGRAM).await?;
-    let usual = world.node.configuration()?;
-    world
+    let mut harness = Harness::start(PROGRAM).await?;
+    let usual = harness.node.configuration()?;
+    harness
         .node
         .configure(&format!("{usual}[agent]\nread_log_from_standby = true"))?;
-    world.node.crash().await?;
-    let standby = world.server.standby().await?;
-    world.node.set("STANDBY", &standby.url("postgres"));
-    let (consumer, mut writer) = (world.consumer().await?, world.writer().await?);
-    let (server, node) = (&world.server, &world.node);
+    harness.node.crash().await?;
+    let standby = harness.server.standby().await?;
+    harness.node.set("STANDBY", &standby.url("postgres"));
+    let (consumer, mut writer) = (harness.consumer().await?, harness.writer().await?);
+    let (server, node) = (&harness.server, &harness.node);
     node.run(
         "replica add r1 --source shop --url $STANDBY
          source set shop --reader log",
@@ -191,7 +196,7 @@ async fn a_standby_sends_the_log_while_it_keeps_up() -> Result<()> {
         writer.commits(50).await
     };
     shows("from standby r1").await?;
-    standby.hold().await?;
+    standby.stop_streaming().await?;
     shows("not from a standby").await?;
     standby.follow(server).await?;
     shows("from standby r1").await?;

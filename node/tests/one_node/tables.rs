@@ -1,9 +1,9 @@
 //! Which tables are captured and under which names. The application keeps working whatever the
 //! capture plan is.
 
-use pgcapture_harness::{Consumer, Result, World};
+use pgcapture_harness::{Consumer, Harness, Result};
 
-use crate::support::worlds::with_tables;
+use crate::support::setups::with_tables;
 
 /// Changes and dumped rows of a partitioned table use the parent's name and columns, whichever
 /// partition holds them and whenever it was created.
@@ -12,7 +12,7 @@ async fn rows_of_partitions_come_under_the_name_that_was_asked_for() -> Result<(
     let tables = "CREATE TABLE orders (id int PRIMARY KEY, v text) PARTITION BY RANGE (id); \
          CREATE TABLE low PARTITION OF orders FOR VALUES FROM (0) TO (10); \
          CREATE TABLE mixed (gone int, v text, id int PRIMARY KEY); ALTER TABLE mixed DROP COLUMN gone";
-    let World { server, node, .. } = &with_tables(tables).await?;
+    let Harness { server, node, .. } = &with_tables(tables).await?;
     node.run(
         "source add shop --url $URL --tables public.orders
          replica add r1 --source shop --kind source --url $URL",
@@ -44,7 +44,7 @@ async fn a_publication_of_others_is_used_as_it_is() -> Result<()> {
     let tables = "CREATE TABLE a (id int PRIMARY KEY); CREATE TABLE b (id int PRIMARY KEY); \
          CREATE TABLE bare (id int); CREATE PUBLICATION theirs FOR TABLE a; \
          CREATE PUBLICATION everything FOR ALL TABLES";
-    let World { server, node, .. } = &with_tables(tables).await?;
+    let Harness { server, node, .. } = &with_tables(tables).await?;
     let held = "SELECT string_agg(prrelid::regclass::text, ' ') FROM pg_publication_rel";
     let add = "source add some --url $URL --publication theirs";
     for _ in 0..2 {
@@ -77,11 +77,11 @@ async fn what_source_add_advises_works_when_it_is_pasted() -> Result<()> {
          CREATE TABLE late (id int PRIMARY KEY DEFERRABLE); \
          CREATE TABLE log (id int) PARTITION BY RANGE (id); \
          CREATE TABLE log_1 PARTITION OF log FOR VALUES FROM (0) TO (10)";
-    let world = with_tables(tables).await?;
-    let World { server, node, .. } = &world;
+    let harness = with_tables(tables).await?;
+    let Harness { server, node, .. } = &harness;
     let add = "source add shop --url $URL";
     let added = node.run(add).await?;
-    let advice = added.talk.lines().filter_map(|line| {
+    let advice = added.stderr.lines().filter_map(|line| {
         let (statement, _) = line.trim().strip_prefix("next: ")?.split_once(';')?;
         Some(statement)
     });
@@ -91,7 +91,7 @@ async fn what_source_add_advises_works_when_it_is_pasted() -> Result<()> {
         server.sql(statement).await?;
     }
     node.run(add).await?;
-    let consumer = world.consumer().await?;
+    let consumer = harness.consumer().await?;
     for table in ["bare", "late", "log"] {
         let write = format!(
             "INSERT INTO {table} VALUES (1); UPDATE {table} SET id = 2; DELETE FROM {table}"
@@ -111,14 +111,14 @@ async fn what_source_add_advises_works_when_it_is_pasted() -> Result<()> {
 async fn names_with_dots_are_found() -> Result<()> {
     let tables = "CREATE SCHEMA \"my.app\"; CREATE TABLE \"my.app\".\"a*b\" (id int PRIMARY KEY); \
          CREATE TABLE \"my.app\".orders (id int PRIMARY KEY); CREATE TABLE \"my.app\".other (id int PRIMARY KEY)";
-    let world = with_tables(tables).await?;
-    let World { server, node, .. } = &world;
+    let harness = with_tables(tables).await?;
+    let Harness { server, node, .. } = &harness;
     let add = "source add shop --url $URL --tables '\"my.app\".\"a*b\",my.app.orders'";
     node.run(add).await?;
     let rows =
         "INSERT INTO \"my.app\".\"a*b\" VALUES (1); INSERT INTO \"my.app\".orders VALUES (1)";
     server.sql(rows).await?;
-    world.consumer().await?.caught_up(server).await?;
+    harness.consumer().await?.caught_up(server).await?;
     for table in [
         "\"my.app\".orders",
         "my.app.orders",
@@ -129,8 +129,8 @@ async fn names_with_dots_are_found() -> Result<()> {
         let shown = node.rows(&tail).await?;
         assert_eq!(shown.len(), 1, "{table}: {shown:?}");
     }
-    let refused =
+    let rejected =
         "source add other --url $URL --tables '\"my.app.orders' # 3: is not a table pattern";
-    node.run(refused).await?;
+    node.run(rejected).await?;
     Ok(())
 }

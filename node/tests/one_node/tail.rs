@@ -3,7 +3,7 @@
 
 use std::process::Stdio;
 
-use pgcapture_harness::{Node, PATIENCE, Result, World};
+use pgcapture_harness::{Harness, Node, Result, TIMEOUT};
 use rustix::process::{Pid, Signal, kill_process};
 use tokio::{
     io::{AsyncBufReadExt as _, BufReader},
@@ -17,32 +17,32 @@ use crate::PROGRAM;
 const EVIL: &str = "U&\"a\\001b[2J\\000ab\\202e\"";
 
 /// Starts a node that captures a table with `rows` and an empty table named `EVIL`.
-async fn captured(rows: &str) -> Result<World> {
+async fn captured(rows: &str) -> Result<Harness> {
     let tables = format!(
         "CREATE TABLE t (id int PRIMARY KEY, note text); CREATE TABLE {EVIL} (id int PRIMARY KEY)"
     );
-    let world = World::of(PROGRAM, &tables).await?;
-    world.server.sql(&format!("INSERT INTO t {rows}")).await?;
-    Ok(world)
+    let harness = Harness::of(PROGRAM, &tables).await?;
+    harness.server.sql(&format!("INSERT INTO t {rows}")).await?;
+    Ok(harness)
 }
 
 /// Starts `tail` and reads its first line.
-async fn begun(node: &Node) -> Result<(Child, BufReader<ChildStdout>)> {
+async fn start_tail(node: &Node) -> Result<(Child, BufReader<ChildStdout>)> {
     let mut command = node.command("tail shop --from earliest");
     let mut tail = command.stdout(Stdio::piped()).spawn()?;
     let mut lines = BufReader::with_capacity(64, tail.stdout.take().expect("it is piped"));
     let mut line = String::new();
-    timeout(PATIENCE, lines.read_line(&mut line)).await??;
+    timeout(TIMEOUT, lines.read_line(&mut line)).await??;
     assert!(line.contains("INSERT public.t id=1 "), "{line}");
     Ok((tail, lines))
 }
 
 #[tokio::test(flavor = "multi_thread")]
 async fn a_reader_that_leaves_ends_it_at_once() -> Result<()> {
-    let world = captured("VALUES (1, 'a')").await?;
-    let (mut tail, lines) = begun(&world.node).await?;
+    let harness = captured("VALUES (1, 'a')").await?;
+    let (mut tail, lines) = start_tail(&harness.node).await?;
     drop(lines);
-    let ended = timeout(PATIENCE, tail.wait()).await??;
+    let ended = timeout(TIMEOUT, tail.wait()).await??;
     assert_eq!(ended.code(), Some(0));
     Ok(())
 }
@@ -50,22 +50,22 @@ async fn a_reader_that_leaves_ends_it_at_once() -> Result<()> {
 #[tokio::test(flavor = "multi_thread")]
 async fn a_reader_that_stops_reading_does_not_keep_it() -> Result<()> {
     let many = "SELECT i, repeat('x', 10000) FROM generate_series(1, 1000) i";
-    let world = captured(many).await?;
-    let (mut tail, _lines) = begun(&world.node).await?;
+    let harness = captured(many).await?;
+    let (mut tail, _lines) = start_tail(&harness.node).await?;
     let pid = tail.id().and_then(|id| Pid::from_raw(id.cast_signed()));
     kill_process(pid.expect("it runs"), Signal::TERM)?;
-    let ended = timeout(PATIENCE, tail.wait()).await??;
+    let ended = timeout(TIMEOUT, tail.wait()).await??;
     assert_eq!(ended.code(), Some(130));
     Ok(())
 }
 
 #[tokio::test(flavor = "multi_thread")]
 async fn names_and_values_act_on_no_terminal() -> Result<()> {
-    let world = captured("VALUES (1, E'\\x1b[2J\\r\\n')").await?;
-    let World { server, node, .. } = &world;
+    let harness = captured("VALUES (1, E'\\x1b[2J\\r\\n')").await?;
+    let Harness { server, node, .. } = &harness;
     let insert = format!("INSERT INTO {EVIL} VALUES (7)");
     server.sql(&insert).await?;
-    let lines = node.run("tail shop --from earliest -n 2").await?.data;
+    let lines = node.run("tail shop --from earliest -n 2").await?.stdout;
     assert_eq!(lines.lines().count(), 2, "{lines:?}");
     assert!(
         lines.contains("public.a\\u001b[2J\\nb\\u202e id=7 "),
@@ -76,9 +76,9 @@ async fn names_and_values_act_on_no_terminal() -> Result<()> {
         "source show shop -o json",
         "source rm shop --dry-run",
     ] {
-        let said = node.run(command).await?;
-        let said = said.data + &said.talk;
-        assert!(!said.contains(['\u{1b}', '\u{202e}']), "{said:?}");
+        let output = node.run(command).await?;
+        let output = output.stdout + &output.stderr;
+        assert!(!output.contains(['\u{1b}', '\u{202e}']), "{output:?}");
     }
     Ok(())
 }

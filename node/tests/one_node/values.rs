@@ -1,6 +1,6 @@
 //! Every value that a database can hold is delivered, and `tail` displays it as PostgreSQL does.
 
-use pgcapture_harness::{Node, Result, Server, World};
+use pgcapture_harness::{Harness, Node, Result, Server};
 use serde_json::json;
 
 use crate::PROGRAM;
@@ -10,13 +10,13 @@ async fn a_database_without_encoding_is_captured_from_byte_to_byte() -> Result<(
     let server = Server::setup()
         .initdb("--encoding=SQL_ASCII")
         .initdb("--locale=C");
-    let world = World::bare(server, Node::setup(PROGRAM)).await?;
+    let harness = Harness::bare(server, Node::setup(PROGRAM)).await?;
     let table = "CREATE TABLE odd (id int PRIMARY KEY, note text)";
-    world.captures(table, "").await?;
-    let consumer = world.consumer().await?;
+    harness.captures(table, "").await?;
+    let consumer = harness.consumer().await?;
     let insert = "INSERT INTO odd VALUES (1, 'é'), (2, E'caf\\xe9'), (3, 'after')";
-    world.server.sql(insert).await?;
-    consumer.caught_up(&world.server).await?;
+    harness.server.sql(insert).await?;
+    consumer.caught_up(&harness.server).await?;
     let rows = consumer.rows("odd").into_iter();
     let notes: Vec<_> = rows.filter_map(|row| row["note"].clone()).collect();
     assert_eq!(notes, ["é", "\\x636166e9", "after"]);
@@ -158,7 +158,7 @@ async fn tail_shows_what_the_table_shows() -> Result<()> {
          CREATE TABLE kinds (id int PRIMARY KEY, {})",
         types.join(", ")
     );
-    let World { server, node, .. } = &World::of(PROGRAM, &schema).await?;
+    let Harness { server, node, .. } = &Harness::of(PROGRAM, &schema).await?;
     let values = COLUMNS
         .iter()
         .map(|(_, text)| format!("'{}'", text.replace('\'', "''")));
@@ -168,7 +168,7 @@ async fn tail_shows_what_the_table_shows() -> Result<()> {
     let line = node
         .run("tail shop/app --from earliest -n 1 -o json")
         .await?
-        .data;
+        .stdout;
     let session = server.session("postgres").await?;
     session.sql("SET timezone = 'UTC'").await?;
     let mut wrong = Vec::new();

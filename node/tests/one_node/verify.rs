@@ -3,10 +3,10 @@
 
 use std::time::Duration;
 
-use pgcapture_harness::{Load, Node, Result, Server, World, Writer};
+use pgcapture_harness::{Harness, Load, Node, Result, Server, Writer};
 use serde_json::{Value, json};
 
-use crate::{PROGRAM, support::worlds::strangers};
+use crate::{PROGRAM, support::setups::without_source};
 
 const ADD: &str = "replica add r1 --source shop --follow --url $REPLICA";
 
@@ -52,18 +52,18 @@ fn counts(report: &Value, name: &str) -> [u64; 3] {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn differences_are_found_and_repaired_while_writes_go_on() -> Result<()> {
-    let (mut world, replica) = tokio::try_join!(strangers(), Server::start())?;
-    Writer::make_tables(&world.server).await?;
-    world.captures(TABLES, "").await?;
+    let (mut harness, replica) = tokio::try_join!(without_source(), Server::start())?;
+    Writer::create_tables(&harness.server).await?;
+    harness.captures(TABLES, "").await?;
     replica.sql(OTHER_SETTINGS).await?;
-    world.node.set("REPLICA", &replica.url("postgres"));
-    let (node, equal) = (&world.node, "replica verify r1 # all equal");
+    harness.node.set("REPLICA", &replica.url("postgres"));
+    let (node, equal) = (&harness.node, "replica verify r1 # all equal");
     node.run(&format!("{ADD}\n{equal}")).await?;
     let load = Load {
         lanes: 2,
         pause: Duration::from_millis(40),
     };
-    let mut writer = Writer::start(&world.server.url("postgres"), load);
+    let mut writer = Writer::start(&harness.server.url("postgres"), load);
     writer.commits(10).await?;
     for _ in 0..3 {
         node.run(equal).await?;
@@ -92,7 +92,7 @@ async fn differences_are_found_and_repaired_while_writes_go_on() -> Result<()> {
     writer.commits(20).await?;
     writer.stop().await?;
     node.run(equal).await?;
-    assert_eq!(replica.value(ALL).await?, world.server.value(ALL).await?);
+    assert_eq!(replica.value(ALL).await?, harness.server.value(ALL).await?);
 
     let refusing = "UPDATE kinds SET note = 'kept' WHERE id = 1; \
          ALTER TABLE kinds ADD CHECK (note = 'kept') NOT VALID; ALTER TABLE world_rows DROP filler; \
@@ -101,7 +101,7 @@ async fn differences_are_found_and_repaired_while_writes_go_on() -> Result<()> {
     let shown = node
         .run("replica verify r1 --repair # 3: 1 different … 2 unknown … 1 repaired")
         .await?
-        .data;
+        .stdout;
     for problem in ["kinds_note_check", "no column filler", "no such table"] {
         assert!(shown.contains(problem), "{shown}");
     }
@@ -122,13 +122,13 @@ async fn differences_are_found_and_repaired_while_writes_go_on() -> Result<()> {
 #[tokio::test(flavor = "multi_thread")]
 async fn another_encoding_and_a_table_that_is_emptied_meanwhile_are_no_difference() -> Result<()> {
     let latin = Server::setup().initdb("--encoding=LATIN1");
-    let mut world = World::bare(latin, Node::setup(PROGRAM)).await?;
+    let mut harness = Harness::bare(latin, Node::setup(PROGRAM)).await?;
     let tables = "CREATE TABLE a (v text PRIMARY KEY); CREATE TABLE z (LIKE a INCLUDING ALL); \
          INSERT INTO a VALUES ('ä'); INSERT INTO z VALUES ('ö')";
-    world.captures(tables, "").await?;
+    harness.captures(tables, "").await?;
     let replica = Server::start().await?;
-    world.node.set("REPLICA", &replica.url("postgres"));
-    let World { server, node, .. } = &world;
+    harness.node.set("REPLICA", &replica.url("postgres"));
+    let Harness { server, node, .. } = &harness;
     node.run(ADD).await?;
 
     let locker = replica.session("postgres").await?;
@@ -162,16 +162,17 @@ async fn another_encoding_and_a_table_that_is_emptied_meanwhile_are_no_differenc
 
 #[tokio::test(flavor = "multi_thread")]
 async fn uncaptured_tables_and_schema_differences_are_named() -> Result<()> {
-    let (mut world, replica) = tokio::try_join!(strangers(), Server::setup().newer().start())?;
+    let (mut harness, replica) =
+        tokio::try_join!(without_source(), Server::setup().newer().start())?;
     let schema = "CREATE TABLE a (id int PRIMARY KEY, v text DEFAULT 'x' CHECK (v IN ('x', 'y'))); \
          CREATE INDEX by_v ON a (v); CREATE VIEW shown AS SELECT id FROM a; \
          CREATE TABLE keyless (v text); CREATE UNLOGGED TABLE cache (id int PRIMARY KEY); \
          CREATE SCHEMA other; CREATE TABLE other.unasked (v text)";
-    world.captures(schema, "--tables public.*").await?;
+    harness.captures(schema, "--tables public.*").await?;
     replica.sql("CREATE DATABASE part").await?;
-    world.node.set("REPLICA", &replica.url("postgres"));
-    world.node.set("PART", &replica.url("part"));
-    let node = &world.node;
+    harness.node.set("REPLICA", &replica.url("postgres"));
+    harness.node.set("PART", &replica.url("part"));
+    let node = &harness.node;
     let uncaptured = format!(
         "{ADD} --whole-schema
          replica add r2 --source shop --follow --url $PART --tables a
@@ -179,7 +180,7 @@ async fn uncaptured_tables_and_schema_differences_are_named() -> Result<()> {
          replica verify r2 # 1 table(s) … all equal
          replica verify r1 --tables keyless # 3: 1 uncaptured"
     );
-    let shown = node.run(&uncaptured).await?.data;
+    let shown = node.run(&uncaptured).await?.stdout;
     assert!(shown.contains("REPLICA IDENTITY FULL"), "{shown}");
 
     let part = replica.session("part").await?;

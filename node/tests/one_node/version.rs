@@ -24,12 +24,12 @@ fn expected_commit() -> String {
 async fn the_command_line_and_the_metrics_name_version_and_commit() -> Result<()> {
     let node = Node::start(PROGRAM).await?;
     let number = env!("CARGO_PKG_VERSION");
-    let line = node.run("--version").await?.data;
+    let line = node.run("--version").await?.stdout;
     let commit = line.strip_prefix(&format!("pgcapture {number} ("));
     let commit = commit.and_then(|rest| rest.strip_suffix(")\n"));
     let commit = commit.unwrap_or_else(|| panic!("{line}"));
     assert_eq!(commit, expected_commit());
-    let for_scripts = node.run("version").await?.data;
+    let for_scripts = node.run("version").await?.stdout;
     assert_eq!(for_scripts, format!("version: {number} ({commit})"));
     let metric = format!("pgcapture_build_info{{version=\"{number}\",commit=\"{commit}\"}} 1");
     let page = node.page("/metrics").await?;

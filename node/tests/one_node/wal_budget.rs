@@ -1,51 +1,53 @@
 //! The limit on a source's retained WAL: its configuration, forecast and alerts, and the action of
 //! each policy.
 
-use pgcapture_harness::{Node, Result, Session, World};
+use pgcapture_harness::{Harness, Node, Result, Session};
 use pgcapture_proto::admin::v1::{SourceStatus, WalOutlook};
 
 use crate::{
     PROGRAM, T,
     support::{
-        facts::until_runs,
-        worlds::{captured_by, captured_with, with_tables},
+        assertions::until_runs,
+        setups::{captured_by, captured_with, with_tables},
     },
 };
 
 /// An open transaction makes every slot retain WAL from the transaction's start.
-async fn open_transaction(world: &World) -> Result<Session> {
-    let open = world.server.session("postgres").await?;
+async fn open_transaction(harness: &Harness) -> Result<Session> {
+    let open = harness.server.session("postgres").await?;
     open.sql("BEGIN; INSERT INTO t VALUES (0)").await?;
     Ok(open)
 }
 
 /// Writes 12 MB of WAL that produces no changes in the stream.
-async fn fill(world: &World) -> Result<()> {
+async fn fill(harness: &Harness) -> Result<()> {
     let fill = "SELECT pg_logical_emit_message(false, 'fill', repeat('x', 12000000))";
-    world.server.sql(fill).await?;
+    harness.server.sql(fill).await?;
     Ok(())
 }
 
 /// Waits until the source's WAL budget satisfies `is_wanted`.
 async fn until_budget(
-    world: &World,
+    harness: &Harness,
     is_wanted: impl Fn(Option<&WalOutlook>) -> bool,
 ) -> Result<WalOutlook> {
     let is_wanted = |status: &SourceStatus| is_wanted(status.wal.as_ref());
-    let status = world.node.until_source("shop", "another budget", is_wanted);
+    let status = harness
+        .node
+        .until_source("shop", "another budget", is_wanted);
     Ok(status.await?.wal.unwrap_or_default())
 }
 
 #[tokio::test(flavor = "multi_thread")]
 async fn a_budget_that_is_reached_is_told_everywhere_and_can_be_changed() -> Result<()> {
-    let world = captured_with(T, "--wal-budget 8MiB --wal-alert 25%").await?;
-    let World { server, node, .. } = &world;
-    let open = open_transaction(&world).await?;
+    let harness = captured_with(T, "--wal-budget 8MiB --wal-alert 25%").await?;
+    let Harness { server, node, .. } = &harness;
+    let open = open_transaction(&harness).await?;
     server.sql("INSERT INTO t VALUES (1)").await?;
-    world.caught_up().await?;
-    fill(&world).await?;
+    harness.caught_up().await?;
+    fill(&harness).await?;
     let is_reached = |wal: Option<&WalOutlook>| wal.is_some_and(|wal| wal.level == "reached");
-    let wal = until_budget(&world, is_reached).await?;
+    let wal = until_budget(&harness, is_reached).await?;
     assert_eq!((wal.limit_bytes, wal.policy.as_str()), (8 << 20, "alert"));
     node.run("source show shop # PGC-S51 … 8 MiB (alert), reached")
         .await?;
@@ -60,40 +62,40 @@ async fn a_budget_that_is_reached_is_told_everywhere_and_can_be_changed() -> Res
     }
     let kept = page.matches("pgcapture_slot_wal_retained_bytes{").count();
     assert_eq!(kept, 1, "{page}");
-    let told = "cluster events # has reached the limit of 8 MiB";
-    until_runs(node, told).await?;
+    let reported = "cluster events # has reached the limit of 8 MiB";
+    until_runs(node, reported).await?;
     // The policy only alerts, so the stream continues.
     node.until_state("shop", "following").await?;
     open.sql("ROLLBACK").await?;
     server.sql("INSERT INTO t VALUES (2)").await?;
-    assert_eq!(world.logged_ids().await?, [1, 2]);
+    assert_eq!(harness.logged_ids().await?, [1, 2]);
     // Add the same source again with another limit.
     let add = "source add shop --url $URL --wal-budget";
     node.run(&format!("{add} 1GiB")).await?;
     let is_larger = |wal: Option<&WalOutlook>| {
         wal.is_some_and(|wal| wal.level == "within" && wal.limit_bytes == 1 << 30)
     };
-    until_budget(&world, is_larger).await?;
+    until_budget(&harness, is_larger).await?;
     node.run(&format!("{add} 0B")).await?;
-    until_budget(&world, |wal| wal.is_none()).await?;
+    until_budget(&harness, |wal| wal.is_none()).await?;
     Ok(())
 }
 
 #[tokio::test(flavor = "multi_thread")]
 async fn a_budget_that_protects_the_source_lets_the_slot_go_with_a_gap() -> Result<()> {
     let budget = "--wal-budget 8MiB --wal-policy drop_with_gap";
-    let world = captured_with(T, budget).await?;
-    let World { server, node, .. } = &world;
+    let harness = captured_with(T, budget).await?;
+    let Harness { server, node, .. } = &harness;
     let parameters = [("Gaps", true.into()), ("Start", "earliest".into())];
     let mut watcher = node.capture("shop/watcher", &parameters).await?;
-    let open = open_transaction(&world).await?;
+    let open = open_transaction(&harness).await?;
     server.sql("INSERT INTO t VALUES (1)").await?;
     assert_eq!(watcher.take_until(1).await?, [1]);
-    fill(&world).await?;
+    fill(&harness).await?;
     node.until_state("shop", "halted").await?;
-    let trouble = node.until_trouble("shop", "PGC-S51").await?;
+    let diagnostic = node.until_diagnostic("shop", "PGC-S51").await?;
     let command = "pgcapture source resume shop --accept-gap";
-    assert!(trouble.next.contains(command), "{trouble:?}");
+    assert!(diagnostic.next.contains(command), "{diagnostic:?}");
     // The slot is dropped, which frees the source's disk, and the consumer receives a gap.
     let slots = "SELECT count(*) FROM pg_replication_slots";
     server.until(slots, "0").await?;
@@ -103,7 +105,7 @@ async fn a_budget_that_protects_the_source_lets_the_slot_go_with_a_gap() -> Resu
     node.run("source resume shop --accept-gap").await?;
     node.until_state("shop", "following").await?;
     server.sql("INSERT INTO t VALUES (9)").await?;
-    assert_eq!(world.logged_ids().await?, [1, 9]);
+    assert_eq!(harness.logged_ids().await?, [1, 9]);
     Ok(())
 }
 
@@ -111,24 +113,24 @@ async fn a_budget_that_protects_the_source_lets_the_slot_go_with_a_gap() -> Resu
 async fn a_budget_of_the_configuration_counts_where_the_source_says_nothing() -> Result<()> {
     let config = "[agent]\nwal_guard = { limit = \"3GiB\", policy = \"spill\" }";
     let node = Node::setup(PROGRAM).config(config);
-    let world = captured_by(node).await?;
+    let harness = captured_by(node).await?;
     let is_known = |wal: Option<&WalOutlook>| wal.is_some_and(|wal| wal.limit_bytes > 0);
-    let wal = until_budget(&world, is_known).await?;
-    let said = (wal.limit_bytes, wal.alert_percent, wal.policy.as_str());
-    assert_eq!(said, (3 << 30, 50, "spill"));
+    let wal = until_budget(&harness, is_known).await?;
+    let output = (wal.limit_bytes, wal.alert_percent, wal.policy.as_str());
+    assert_eq!(output, (3 << 30, 50, "spill"));
     let own = "source add shop --url $URL --wal-policy drop_with_gap";
-    world.node.run(own).await?;
+    harness.node.run(own).await?;
     let is_own = |wal: Option<&WalOutlook>| {
         wal.is_some_and(|wal| wal.policy == "drop_with_gap" && wal.limit_bytes == 3 << 30)
     };
-    until_budget(&world, is_own).await?;
+    until_budget(&harness, is_own).await?;
     Ok(())
 }
 
 #[tokio::test(flavor = "multi_thread")]
 async fn a_budget_that_is_none_is_refused_with_what_was_meant() -> Result<()> {
-    let world = with_tables(T).await?;
-    world
+    let harness = with_tables(T).await?;
+    harness
         .node
         .run(
             "source add shop --url $URL --wal-policy drop_with_gab # 2: --wal-policy … drop_with_gap … alert … spill

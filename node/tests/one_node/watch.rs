@@ -3,13 +3,13 @@
 
 use std::time::{Duration, Instant};
 
-use pgcapture_harness::{Node, Result, SOURCE, Server, World, until};
+use pgcapture_harness::{Harness, Node, Result, SOURCE, Server, until};
 use pgcapture_proto::admin::v1::{SourceStatus, Trouble};
 
 use crate::PROGRAM;
 
 /// Makes every WAL-streaming client eligible as a synchronous standby.
-const EVERYBODY: &str = "ALTER SYSTEM SET synchronous_standby_names = '*'";
+const ALL_SYNCHRONOUS: &str = "ALTER SYSTEM SET synchronous_standby_names = '*'";
 
 /// Lists the clients that PostgreSQL treats as synchronous standbys, labelled as ours or not.
 const SYNCHRONOUS: &str = "SELECT string_agg(CASE WHEN application_name LIKE 'pgcapture/%' \
@@ -27,7 +27,7 @@ fn warning<'a>(status: &'a SourceStatus, code: &str) -> Option<&'a Trouble> {
 }
 
 /// Waits for an event whose text contains `words`.
-async fn until_told(node: &Node, words: &str) -> Result<()> {
+async fn until_event(node: &Node, words: &str) -> Result<()> {
     until(&format!("an event with \"{words}\""), async || {
         let events = node.events().await.map_err(|error| format!("{error:#}"))?;
         let is_there = events.iter().any(|event| event.text.contains(words));
@@ -37,10 +37,10 @@ async fn until_told(node: &Node, words: &str) -> Result<()> {
 }
 
 /// Waits until the warning that commits may wait for pgcapture appears or disappears.
-async fn until_warned(world: &World, is_warned: bool) -> Result<SourceStatus> {
+async fn until_warned(harness: &Harness, is_warned: bool) -> Result<SourceStatus> {
     let is_so = |status: &SourceStatus| warning(status, "PGC-S82").is_some() == is_warned;
     let what = format!("PGC-S82: {is_warned}");
-    world.node.until_source(SOURCE, &what, is_so).await
+    harness.node.until_source(SOURCE, &what, is_so).await
 }
 
 async fn reload(server: &Server) -> Result<()> {
@@ -50,10 +50,10 @@ async fn reload(server: &Server) -> Result<()> {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn tables_that_a_migration_puts_in_place_are_captured_by_themselves() -> Result<()> {
-    let world = World::start(PROGRAM).await?;
+    let harness = Harness::start(PROGRAM).await?;
     // Event triggers would publish the tables before the node does.
-    world.node.run("source ddl remove shop").await?;
-    let (server, consumer) = (&world.server, world.consumer().await?);
+    harness.node.run("source ddl remove shop").await?;
+    let (server, consumer) = (&harness.server, harness.consumer().await?);
     let both = published(&["orders", "users"]);
     for table in ["orders", "users"] {
         let make = format!("CREATE TABLE {table} (id int PRIMARY KEY)");
@@ -61,7 +61,7 @@ async fn tables_that_a_migration_puts_in_place_are_captured_by_themselves() -> R
     }
     server.until(&both, "2").await?;
     let advice = "pgcapture dump start shop --table 'public.orders'";
-    until_told(&world.node, advice).await?;
+    until_event(&harness.node, advice).await?;
     server.sql("INSERT INTO orders VALUES (1)").await?;
     // One table is recreated and the other is swapped in by renames.
     for migration in [
@@ -85,8 +85,8 @@ async fn tables_that_a_migration_puts_in_place_are_captured_by_themselves() -> R
 
 #[tokio::test(flavor = "multi_thread")]
 async fn what_leaves_the_publication_is_shown_until_the_statement_mends_it() -> Result<()> {
-    let world = World::start(PROGRAM).await?;
-    let server = &world.server;
+    let harness = Harness::start(PROGRAM).await?;
+    let server = &harness.server;
     server.sql("CREATE TABLE c (id int PRIMARY KEY)").await?;
     // The node detects that a table was removed from the publication only if it has seen that table
     // captured.
@@ -95,7 +95,7 @@ async fn what_leaves_the_publication_is_shown_until_the_statement_mends_it() -> 
         captured.any(|table| table == "public.c")
     };
     let what = "c to be captured";
-    world.node.until_source(SOURCE, what, has_c).await?;
+    harness.node.until_source(SOURCE, what, has_c).await?;
     for statement in [
         "CREATE TABLE parted (id int PRIMARY KEY) PARTITION BY RANGE (id)",
         "CREATE TABLE keyless (id int)",
@@ -104,7 +104,7 @@ async fn what_leaves_the_publication_is_shown_until_the_statement_mends_it() -> 
     ] {
         server.sql(statement).await?;
     }
-    let is_told = |status: &SourceStatus| {
+    let is_reported = |status: &SourceStatus| {
         let missing = warning(status, "PGC-S80").map_or("", |it| it.text.as_str());
         let is_partial = warning(status, "PGC-S81").is_some();
         let is_renamed = warning(status, "PGC-S83").is_some();
@@ -114,7 +114,7 @@ async fn what_leaves_the_publication_is_shown_until_the_statement_mends_it() -> 
             && missing.contains("public.keyless ")
     };
     let what = "warnings of c, keyless, publish and the names of partitions";
-    let status = world.node.until_source(SOURCE, what, is_told).await?;
+    let status = harness.node.until_source(SOURCE, what, is_reported).await?;
     // The node has not re-added `c`, nor added `keyless`, whose UPDATEs would then fail.
     server.until(&published(&["c", "keyless"]), "0").await?;
     for warning in &status.warnings {
@@ -122,8 +122,8 @@ async fn what_leaves_the_publication_is_shown_until_the_statement_mends_it() -> 
     }
     let is_settled = |status: &SourceStatus| status.warnings.is_empty();
     let what = "no warning once the statements ran";
-    world.node.until_source(SOURCE, what, is_settled).await?;
-    until_told(&world.node, "PGC-S81 is resolved").await?;
+    harness.node.until_source(SOURCE, what, is_settled).await?;
+    until_event(&harness.node, "PGC-S81 is resolved").await?;
     server.until(&published(&["c", "keyless"]), "2").await?;
     let write = "INSERT INTO keyless VALUES (1); UPDATE keyless SET id = 2";
     server.sql(write).await?;
@@ -132,16 +132,16 @@ async fn what_leaves_the_publication_is_shown_until_the_statement_mends_it() -> 
 
 #[tokio::test(flavor = "multi_thread")]
 async fn no_commit_waits_for_us_while_a_standby_is_there() -> Result<()> {
-    let world = World::start(PROGRAM).await?;
+    let harness = Harness::start(PROGRAM).await?;
     let budget = "source add shop --url $URL --wal-budget 64MiB";
-    world.node.run(budget).await?;
-    let server = &world.server;
-    let consumer = world.consumer().await?;
+    harness.node.run(budget).await?;
+    let server = &harness.server;
+    let consumer = harness.consumer().await?;
     let _standby = server.standby().await?;
-    server.sql(EVERYBODY).await?;
+    server.sql(ALL_SYNCHRONOUS).await?;
     reload(server).await?;
     server.until(SYNCHRONOUS, "standby").await?;
-    let status = until_warned(&world, true).await?;
+    let status = until_warned(&harness, true).await?;
     // The slot still advances.
     let stands = "SELECT confirmed_flush_lsn FROM pg_replication_slots WHERE slot_type = 'logical'";
     let before = server.value(stands).await?;
@@ -157,30 +157,30 @@ async fn no_commit_waits_for_us_while_a_standby_is_there() -> Result<()> {
     for statement in next.split_inclusive(';') {
         server.sql(statement).await?;
     }
-    until_warned(&world, false).await?;
+    until_warned(&harness, false).await?;
     server.until(SYNCHRONOUS, "standby").await
 }
 
 #[tokio::test(flavor = "multi_thread")]
 async fn commits_that_have_nobody_else_to_wait_for_are_answered_at_once() -> Result<()> {
-    let world = World::start(PROGRAM).await?;
-    let server = &world.server;
+    let harness = Harness::start(PROGRAM).await?;
+    let server = &harness.server;
     server.sql("CREATE TABLE t (id int PRIMARY KEY)").await?;
-    server.sql(EVERYBODY).await?;
+    server.sql(ALL_SYNCHRONOUS).await?;
     reload(server).await?;
-    until_warned(&world, true).await?;
+    until_warned(&harness, true).await?;
     let session = server.session("postgres").await?;
     let insert = "INSERT INTO t SELECT count(*) FROM t";
     // Otherwise the position would be reported only twice a second, and ten consecutive commits
     // could never be this fast. Each commit waits for a sync of the change log, so some attempts
     // may still be slow.
     until("ten commits in a row within three seconds", async || {
-        let began = Instant::now();
+        let started = Instant::now();
         for _ in 0..10 {
             let written = session.sql(insert).await;
             written.map_err(|error| format!("{error:#}"))?;
         }
-        let took = began.elapsed();
+        let took = started.elapsed();
         let is_quick = took < Duration::from_secs(3);
         is_quick.then_some(()).ok_or_else(|| format!("{took:?}"))
     })

@@ -19,7 +19,7 @@ pub(crate) fn list(text: &str) -> List {
 
 /// Fails if an item of the release is missing or has changed. New items are allowed.
 #[track_caller]
-pub(crate) fn assert_kept(released: &str, now: &List) {
+pub(crate) fn assert_compatible(released: &str, now: &List) {
     let gone: Vec<String> = list(released)
         .into_iter()
         .filter(|(thing, how)| now.get(thing) != Some(how))

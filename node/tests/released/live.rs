@@ -6,8 +6,8 @@ use pgcapture_harness::{Consumer, Result, until};
 use serde_json::Value;
 
 use super::{
-    kept::{Kept, ONE},
-    lists::{List, assert_kept, list},
+    fixture::{ONE, ReleaseFixture},
+    lists::{List, assert_compatible, list},
     releases::{RELEASES, V0_2},
 };
 
@@ -94,7 +94,7 @@ pub(super) fn keys(path: &str, value: &Value, now: &mut List) {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn answers_keep_their_keys_and_metrics_their_names() -> Result<()> {
-    let Some(kept) = Kept::start(V0_2, "one", &ONE).await? else {
+    let Some(kept) = ReleaseFixture::start(V0_2, "one", &ONE).await? else {
         return Ok(());
     };
     kept.caught_up(&["shop", "bank", "lost"]).await?;
@@ -104,7 +104,7 @@ async fn answers_keep_their_keys_and_metrics_their_names() -> Result<()> {
     kept.server.session("depot").await?.sql(row).await?;
     // One consumer lags and has a half-finished dump.
     let consumers = ["shopping/dumped", "shopping"].map(|uri| async {
-        let consumer = Consumer::of(uri).old().open(&[kept.node()]).await?;
+        let consumer = Consumer::of(uri).legacy().open(&[kept.node()]).await?;
         let change = consumer.until("a change", |got| (!got.is_empty()).then_some(()));
         change.await?;
         anyhow::Ok(consumer)
@@ -136,11 +136,11 @@ async fn answers_keep_their_keys_and_metrics_their_names() -> Result<()> {
     });
     is_whole.await?;
     for released in &json {
-        assert_kept(released, &last);
+        assert_compatible(released, &last);
     }
     for path in ["/healthz", "/readyz"] {
-        let answer = kept.node().page(path).await?;
-        assert!(answer.starts_with("HTTP/1.1 200"), "{path}: {answer}");
+        let response = kept.node().page(path).await?;
+        assert!(response.starts_with("HTTP/1.1 200"), "{path}: {response}");
     }
     // Some gauges appear only after the node has polled its sources.
     until("all metrics", async || {

@@ -13,7 +13,7 @@ use crate::PROGRAM;
 const COMMITS: usize = 50;
 
 /// Waits until the cluster has committed the newest protocol version.
-pub(crate) async fn speaks_newest(node: &Node) -> Result<()> {
+pub(crate) async fn until_newest_protocol(node: &Node) -> Result<()> {
     let is_newest = |status: &Value| status["protocol"] == formats::PROTOCOL;
     node.until("cluster status", is_newest).await?;
     Ok(())
@@ -34,7 +34,7 @@ async fn nodes_of_a_release_are_upgraded_one_by_one() -> Result<()> {
 
 async fn replace_nodes(old: &Path) -> Result<()> {
     let server = Server::start().await?;
-    Writer::make_tables(&server).await?;
+    Writer::create_tables(&server).await?;
     let mut nodes = Node::setup(old).start_cluster(3).await?;
     let url = server.url("postgres");
     let add = format!("source add shop --url {url}");
@@ -55,7 +55,7 @@ async fn replace_nodes(old: &Path) -> Result<()> {
         writer.commits(COMMITS).await?;
         consumer.caught_up(&server).await?;
     }
-    speaks_newest(&nodes[0]).await?;
+    until_newest_protocol(&nodes[0]).await?;
     writer.commits(COMMITS).await?;
     writer.stop().await?;
     consumer.compare(&writer, &server).await?;

@@ -8,9 +8,9 @@ use pgcapture_harness::{Consumer, Message, Node, Result, text, until};
 use serde_json::{Value, json};
 
 use super::{
-    kept::{Kept, ONE, THREE, holds},
+    fixture::{ONE, ReleaseFixture, THREE, contains_all},
     releases::{Release, V0_1, V0_2},
-    rolling::speaks_newest,
+    rolling::until_newest_protocol,
 };
 
 /// The command to list, and its key in `expected.json`.
@@ -29,25 +29,25 @@ fn ids(messages: &[Message]) -> Vec<i64> {
 }
 
 /// Returns a message's checkpoint. The LSN is 0 for a dumped row.
-fn place(message: &Message) -> (u64, u32) {
+fn position_of(message: &Message) -> (u64, u32) {
     let checkpoint = message.message.checkpoint.clone().unwrap_or_default();
     (checkpoint.lsn, checkpoint.seq)
 }
 
 fn is_dumped(message: &Message) -> bool {
-    place(message).0 == 0
+    position_of(message).0 == 0
 }
 
 /// Parses checkpoints from `expected.json`.
-fn places(noted: &Value) -> Vec<(u64, u32)> {
+fn parse_positions(noted: &Value) -> Vec<(u64, u32)> {
     serde_json::from_value(noted.clone()).expect("pairs of numbers")
 }
 
-impl Kept {
+impl ReleaseFixture {
     /// Opens a legacy consumer, which sends only its URI and no parameters.
-    async fn old(&self, uri: &str) -> Result<Consumer> {
+    async fn legacy_consumer(&self, uri: &str) -> Result<Consumer> {
         let nodes: Vec<&Node> = self.nodes.iter().collect();
-        Consumer::of(uri).old().open(&nodes).await
+        Consumer::of(uri).legacy().open(&nodes).await
     }
 
     async fn keeps_what_was_set_up(&self) -> Result<()> {
@@ -56,20 +56,23 @@ impl Kept {
             until(list, async || {
                 let rows = self.node().rows(&format!("{noun} ls")).await;
                 let rows = rows.map_err(|error| format!("{error:#}"))?;
-                let is_missing = |old: &&Value| !rows.iter().any(|row| holds(row, old));
+                let is_missing = |old: &&Value| !rows.iter().any(|row| contains_all(row, old));
                 let missing = before.iter().find(is_missing);
                 missing.map_or(Ok(()), |old| Err(format!("{old} is not in {rows:?}")))
             })
             .await?;
         }
         let rows = self.node().rows("consumer ls").await?;
-        let floors = rows.iter().map(|row| {
+        let low_watermarks = rows.iter().map(|row| {
             let uri = row["uri"].as_str().unwrap_or_default();
             (uri.to_owned(), row["floor"].clone())
         });
-        let floors = Value::Object(floors.collect());
+        let low_watermarks = Value::Object(low_watermarks.collect());
         let before = &self.expected["consumers"];
-        assert!(holds(&floors, before), "{floors} {before}");
+        assert!(
+            contains_all(&low_watermarks, before),
+            "{low_watermarks} {before}"
+        );
         let rows = self.node().rows("dump ls").await?;
         for (dump, state) in self.expected["dumps"].as_object().expect("states") {
             let row = rows.iter().find(|row| row["id"] == dump.as_str());
@@ -95,7 +98,10 @@ impl Kept {
                 if let Some(row) = before.get_mut("new").and_then(Value::as_object_mut) {
                     row.remove("span");
                 }
-                assert!(holds(now, &before), "{stream}: {now}, before {before}");
+                assert!(
+                    contains_all(now, &before),
+                    "{stream}: {now}, before {before}"
+                );
             }
         }
         Ok(())
@@ -103,11 +109,11 @@ impl Kept {
 
     /// Checks that two sources deliver new rows, and that accepted gaps and acknowledgements from
     /// before the upgrade still apply.
-    async fn goes_on(&self) -> Result<()> {
-        let behind = self.old("shopping/behind").await?;
-        let never = self.old("shopping/never").await?;
-        let current = self.old("shopping").await?;
-        let reader = Consumer::of("lost/reader").old().parameter("Gaps", true);
+    async fn resumes_capture(&self) -> Result<()> {
+        let behind = self.legacy_consumer("shopping/behind").await?;
+        let never = self.legacy_consumer("shopping/never").await?;
+        let current = self.legacy_consumer("shopping").await?;
+        let reader = Consumer::of("lost/reader").legacy().parameter("Gaps", true);
         let reader = reader.open(&self.nodes.iter().collect::<Vec<_>>()).await?;
         let rows = "INSERT INTO item (id, label) SELECT i, 'new' FROM generate_series(50001, 50100) i; \
                     UPDATE item SET label = 'newer' WHERE id = 50001; INSERT INTO part VALUES (50001, 'eu')";
@@ -116,8 +122,8 @@ impl Kept {
         self.server.session("lost").await?.sql(row).await?;
         let new: Vec<i64> = (50_001..=50_100).chain([50_001, 50_001]).collect();
         for (consumer, before) in [
-            (&behind, places(&self.expected["behind"])),
-            (&never, places(&self.expected["never"])),
+            (&behind, parse_positions(&self.expected["behind"])),
+            (&never, parse_positions(&self.expected["never"])),
             (&current, Vec::new()),
         ] {
             let count = before.len() + new.len();
@@ -126,10 +132,10 @@ impl Kept {
             });
             let got = got.await?;
             let (old, now) = got.split_at(before.len());
-            let old: BTreeSet<_> = old.iter().map(place).collect();
+            let old: BTreeSet<_> = old.iter().map(position_of).collect();
             assert_eq!(old, before.into_iter().collect());
             assert_eq!(ids(now), new);
-            assert!(now.iter().map(place).is_sorted(), "{now:?}");
+            assert!(now.iter().map(position_of).is_sorted(), "{now:?}");
         }
         let got = reader.until("the newest row", |got| {
             let is_last = got.last().and_then(id) == Some(300);
@@ -153,7 +159,7 @@ impl Kept {
 
     async fn finishes_its_dumps(&self) -> Result<()> {
         let half = self.expected["half"].as_str().expect("an id");
-        let dumped = self.old("shopping/dumped").await?;
+        let dumped = self.legacy_consumer("shopping/dumped").await?;
         self.finished(half).await?;
         let got = dumped.received().into_iter().filter(is_dumped);
         let mut rows = ids(&got.collect::<Vec<_>>());
@@ -180,7 +186,7 @@ impl Kept {
 
     /// Waits until a consumer has received each row on these pages exactly once.
     async fn dumps_pages(&self, uri: &str, first: u32, last: u32) -> Result<()> {
-        let consumer = Consumer::of(uri).old();
+        let consumer = Consumer::of(uri).legacy();
         let consumer = if uri.ends_with("ledger") {
             consumer
                 .parameter("Mode", "ordered")
@@ -239,7 +245,7 @@ impl Kept {
     async fn starts_on_what_it_wrote(&mut self) -> Result<()> {
         try_join_all(self.nodes.iter_mut().map(Node::stop)).await?;
         try_join_all(self.nodes.iter_mut().map(Node::start_again)).await?;
-        let current = self.old("shopping").await?;
+        let current = self.legacy_consumer("shopping").await?;
         let row = "INSERT INTO item (id, label) VALUES (60001, 'last')";
         self.server.session("shop").await?.sql(row).await?;
         let first = current.until("the next row", |got| got.first().and_then(id));
@@ -250,13 +256,13 @@ impl Kept {
     async fn check(mut self) -> Result<()> {
         self.caught_up(&["shop", "bank", "lost"]).await?;
         // Until then, a node that took over a source knows only its own change log.
-        speaks_newest(self.node()).await?;
+        until_newest_protocol(self.node()).await?;
         self.keeps_what_was_set_up().await?;
         self.keeps_its_streams().await?;
         if self.expected["streams"].get("depot").is_some() {
             self.keeps_its_logical_replicas().await?;
         }
-        self.goes_on().await?;
+        self.resumes_capture().await?;
         self.finishes_its_dumps().await?;
         self.node().run("source resume still").await?;
         self.caught_up(&["still"]).await?;
@@ -265,7 +271,7 @@ impl Kept {
 }
 
 async fn check(release: Release, set: &str, nodes: &[(&str, u16, u16)]) -> Result<()> {
-    match Kept::start(release, set, nodes).await? {
+    match ReleaseFixture::start(release, set, nodes).await? {
         Some(kept) => kept.check().await,
         None => Ok(()),
     }

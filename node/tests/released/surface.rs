@@ -12,7 +12,7 @@ use prost_types::{
 use serde_json::Value;
 
 use super::{
-    lists::{List, assert_kept, list},
+    lists::{List, assert_compatible, list},
     releases::RELEASES,
 };
 use crate::PROGRAM;
@@ -120,7 +120,7 @@ fn every_code_is_explained() {
     let codes = codes.filter_map(|row| row["code"].as_str());
     let now: List = codes.map(|code| (code.to_owned(), String::new())).collect();
     for release in RELEASES {
-        assert_kept(&release.surface("codes.txt"), &now);
+        assert_compatible(&release.surface("codes.txt"), &now);
     }
 }
 
@@ -155,7 +155,7 @@ fn every_key_of_the_configuration_is_read() {
     let mut now = List::new();
     keys(&schema, "", &schema, &mut now);
     for release in RELEASES {
-        assert_kept(&release.surface("config.txt"), &now);
+        assert_compatible(&release.surface("config.txt"), &now);
     }
 }
 
@@ -202,15 +202,15 @@ fn values(scope: &str, names: &EnumDescriptorProto, now: &mut List) {
 }
 
 fn service(package: &str, service: &ServiceDescriptorProto, now: &mut List) {
-    let said = |name: &str, is_stream: bool| {
+    let output = |name: &str, is_stream: bool| {
         let stream = if is_stream { "stream " } else { "" };
         format!("({stream}{})", name.trim_start_matches('.'))
     };
     for method in &service.method {
-        let asked = said(method.input_type(), method.client_streaming());
-        let answer = said(method.output_type(), method.server_streaming());
+        let asked = output(method.input_type(), method.client_streaming());
+        let response = output(method.output_type(), method.server_streaming());
         let name = format!("rpc {package}.{}/{}", service.name(), method.name());
-        now.insert(name, format!("{asked} returns {answer}"));
+        now.insert(name, format!("{asked} returns {response}"));
     }
 }
 
@@ -231,6 +231,6 @@ fn every_call_and_field_of_grpc_is_there() {
         }
     }
     for release in RELEASES {
-        assert_kept(&release.surface("grpc.txt"), &now);
+        assert_compatible(&release.surface("grpc.txt"), &now);
     }
 }

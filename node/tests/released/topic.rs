@@ -3,10 +3,10 @@
 //! The topic has rows 1 to 10 of the table `item`. The consumer `shop/search` has acknowledged the first four. Row 11
 //! was committed after the node had stopped.
 
-use pgcapture_harness::{Consumer, Pulsar, Result, judge_topic, text};
+use pgcapture_harness::{Consumer, Pulsar, Result, check_topic, text};
 
 use super::{
-    kept::{expected, holds, server_setup, start_nodes},
+    fixture::{contains_all, expected, server_setup, start_nodes},
     releases::V0_2,
 };
 
@@ -22,20 +22,23 @@ async fn a_topic_that_0_2_wrote_is_read_and_continued() -> Result<()> {
         return Ok(());
     };
     let archive = V0_2.file("topic.tar.xz");
-    let Some(pulsar) = Pulsar::setup().start_kept(&archive, BROKER, BOOKIE).await? else {
+    let Some(pulsar) = Pulsar::setup()
+        .start_from_archive(&archive, BROKER, BOOKIE)
+        .await?
+    else {
         return Ok(());
     };
-    let server = setup.start_kept(&archive, SERVER).await?;
+    let server = setup.start_from_archive(&archive, SERVER).await?;
     let nodes = start_nodes(&archive, &NODE).await?;
     let (node, expected) = (&nodes[0], expected(&archive)?);
     node.until_state("shop", "following").await?;
-    let is_same = |shown: &_| holds(shown, &expected["source"]);
+    let is_same = |shown: &_| contains_all(shown, &expected["source"]);
     let shown = node.until("source show shop", is_same).await?;
     assert_eq!(shown["gaps"].as_array().map(Vec::len), Some(0), "{shown}");
 
     let insert = "INSERT INTO item VALUES (12)";
     server.session("shop").await?.sql(insert).await?;
-    let consumer = Consumer::of("shop/search").old().open(&[node]).await?;
+    let consumer = Consumer::of("shop/search").legacy().open(&[node]).await?;
     let ids = consumer.until("the newest row", |got| {
         let changes = got.iter().filter_map(|it| it.message.change.as_ref());
         let ids = changes.filter_map(|change| text(change.new.first()?)?.parse().ok());
@@ -49,8 +52,8 @@ async fn a_topic_that_0_2_wrote_is_read_and_continued() -> Result<()> {
     let before = expected["stream"].as_array().expect("rows");
     assert_eq!(before.len(), 10);
     for (now, before) in rows.iter().zip(before) {
-        assert!(holds(now, before), "{now}, before {before}");
+        assert!(contains_all(now, before), "{now}, before {before}");
     }
-    assert_eq!(judge_topic(&pulsar.messages("shop").await?), []);
+    assert_eq!(check_topic(&pulsar.messages("shop").await?), []);
     Ok(())
 }

@@ -7,7 +7,7 @@ use pgcapture_harness::{Result, Server};
 use serde_json::Value;
 
 use super::{
-    kept::{expected, holds, server_setup, start_nodes},
+    fixture::{contains_all, expected, server_setup, start_nodes},
     lists::List,
     live::keys,
     releases::V0_2,
@@ -19,7 +19,7 @@ const NEW_SERVER: u16 = 24_131;
 const NODE: [(&str, u16, u16); 1] = [("solo", 24_132, 24_133)];
 
 /// Keeps a switchover from being aborted on a busy machine.
-const PATIENT: &str = "--max-downtime 60s";
+const LONG_DOWNTIME: &str = "--max-downtime 60s";
 
 const INSERT: &str = "INSERT INTO item DEFAULT VALUES RETURNING id";
 const IDS: &str = "SELECT string_agg(id::text, ' ' ORDER BY id) FROM item";
@@ -35,15 +35,21 @@ async fn upgrades_that_0_2_started_are_cut_over_rolled_back_and_finished() -> Re
     };
     let archive = V0_2.file("upgrade.tar.xz");
     let target = V0_2.file("upgrade-target.tar.xz");
-    let old = setup.clone().start_kept(&archive, OLD_SERVER).await?;
-    let new = setup.start_kept(&target, NEW_SERVER).await?;
+    let old = setup
+        .clone()
+        .start_from_archive(&archive, OLD_SERVER)
+        .await?;
+    let new = setup.start_from_archive(&target, NEW_SERVER).await?;
     let nodes = start_nodes(&archive, &NODE).await?;
     let (node, expected) = (&nodes[0], expected(&archive)?);
     for source in ["shop", "bank"] {
         let status = format!("upgrade status {source}");
         node.run(&format!("{status} --until healthy")).await?;
         let shown = node.json(&status).await?;
-        assert!(holds(&shown, &expected["settings"][source]), "{shown}");
+        assert!(
+            contains_all(&shown, &expected["settings"][source]),
+            "{shown}"
+        );
     }
     // The status of `bank` has every field, because it was recorded after a switchover.
     let mut released = List::new();
@@ -61,7 +67,7 @@ async fn upgrades_that_0_2_started_are_cut_over_rolled_back_and_finished() -> Re
         ("bank", "rollback", &new, &old),
     ] {
         assert!(value(to, source, INSERT).await.is_err(), "{source}: fenced");
-        node.run(&format!("upgrade {command} {source} {PATIENT}"))
+        node.run(&format!("upgrade {command} {source} {LONG_DOWNTIME}"))
             .await?;
         assert!(value(from, source, INSERT).await.is_err(), "{source}");
         assert_eq!(value(to, source, INSERT).await?, "4", "{source}");

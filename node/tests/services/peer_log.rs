@@ -11,5 +11,5 @@ mod rows;
 mod cluster;
 mod contract;
 mod failover;
-mod holes;
-mod refusals;
+mod missing_ranges;
+mod rejections;

@@ -1,16 +1,16 @@
 //! Dump ranges that the leader's controller assigns to sessions on another node. The rows come from
 //! the node named in the ticket.
 
-mod forms;
 mod harness;
-mod unanswered;
+mod lost_responses;
+mod wire_compat;
 use std::{sync::Arc, time::Duration};
 
 use harness::{Leader, batch, id, member, member_knowing, member_with, pull};
 use pgcapture_actors::dump::{
-    Delivered, DumpError, GivenUp, OpenedRange, RangeRemedy, RangeSource as _, RangeTicket,
-    RowEvent,
-    scripted::{Ended, script},
+    Delivered, DumpError, GiveUpReason, OpenedRange, RangeRetryPolicy, RangeSource as _,
+    RangeTicket, RowEvent,
+    scripted::{RangeOutcome, script},
 };
 use pgcapture_engine::{
     cluster::{Dump, DumpOptions, DumpState, State},
@@ -21,10 +21,10 @@ use pgcapture_harness::Port;
 use pgcapture_node::{peer_log::credit::READ_WINDOW_BYTES, peer_ranges::PeerRanges};
 use tokio::sync::{mpsc, watch};
 
-use crate::wait::soon;
+use crate::wait::with_timeout;
 
 /// Returns a leader with one scheduled range, and a member of its cluster.
-async fn led() -> (watch::Sender<Option<String>>, Leader, PeerRanges) {
+async fn leader_and_member() -> (watch::Sender<Option<String>>, Leader, PeerRanges) {
     let (leading, _) = watch::channel(None);
     let mut leader = Leader::start(&leading).await;
     leading.send_replace(Some(leader.address.to_string()));
@@ -45,7 +45,7 @@ async fn a_range_goes_its_whole_way() {
     let (mut range, rows) = leader.opens(&ranges, &ticket, Lsn(11)).await;
     assert_eq!(range.at, Lsn(30));
     rows.send(batch(5)).await.unwrap();
-    match soon("rows", range.rows.recv()).await {
+    match with_timeout("rows", range.rows.recv()).await {
         Some(RowEvent::Rows(batch)) => {
             assert_eq!(
                 (&batch.bytes[..], &batch.rows[..]),
@@ -56,37 +56,44 @@ async fn a_range_goes_its_whole_way() {
     }
     rows.send(RowEvent::End).await.unwrap();
     assert!(matches!(
-        soon("the end", range.rows.recv()).await,
+        with_timeout("the end", range.rows.recv()).await,
         Some(RowEvent::End)
     ));
     let delivered = Delivered {
         row_count: 1,
         bytes: 5,
     };
-    assert!(matches!(leader.ended().await, Ended::Read(_)));
+    assert!(matches!(leader.ended().await, RangeOutcome::Read(_)));
     ranges.finish(ticket.clone(), delivered).await.unwrap();
-    assert!(matches!(leader.ended().await, Ended::Finished(_, told) if told == delivered));
+    assert!(
+        matches!(leader.ended().await, RangeOutcome::Finished(_, reported) if reported == delivered)
+    );
     let again = ranges.finish(ticket, delivered).await.unwrap_err();
-    assert!(again.what.contains("has already ended"), "{again}");
+    assert!(again.message.contains("has already ended"), "{again}");
 }
 
 #[tokio::test]
 async fn failures_and_reasons_arrive_as_they_are() {
-    let (_leading, mut leader, ranges) = led().await;
+    let (_leading, mut leader, ranges) = leader_and_member().await;
     let ticket = pull(&ranges).await;
     let refusing = async {
-        let opening = soon("opening", leader.script.opening()).await.unwrap();
+        let opening = with_timeout("opening", leader.script.opening())
+            .await
+            .unwrap();
         opening.fail("no such replica");
     };
-    let (refused, ()) = tokio::join!(ranges.open(&ticket, Lsn(1)), refusing);
-    let refused = refused.unwrap_err();
-    assert!(refused.what.contains("no such replica"), "{refused}");
+    let (rejected, ()) = tokio::join!(ranges.open(&ticket, Lsn(1)), refusing);
+    let rejected = rejected.unwrap_err();
+    assert!(rejected.message.contains("no such replica"), "{rejected}");
     ranges
-        .give_up(ticket, GivenUp::Requeued("busy".to_owned()))
+        .give_up(ticket, GiveUpReason::Requeued("busy".to_owned()))
         .await;
     match leader.ended().await {
-        Ended::GivenUp(_, GivenUp::Requeued(why)) => assert_eq!(why, "busy"),
-        other @ (Ended::Finished(..) | Ended::GivenUp(..) | Ended::Read(_)) => panic!("{other:?}"),
+        RangeOutcome::GivenUp(_, GiveUpReason::Requeued(why)) => assert_eq!(why, "busy"),
+        other
+        @ (RangeOutcome::Finished(..) | RangeOutcome::GivenUp(..) | RangeOutcome::Read(_)) => {
+            panic!("{other:?}")
+        }
     }
 }
 
@@ -101,9 +108,9 @@ async fn the_leaders_death_ends_the_rows_and_the_next_one_serves() {
     let ticket = pull(&ranges).await;
     let (mut range, rows) = first.opens(&ranges, &ticket, Lsn(1)).await;
     rows.send(batch(5)).await.unwrap();
-    assert!(soon("rows", range.rows.recv()).await.is_some());
+    assert!(with_timeout("rows", range.rows.recv()).await.is_some());
     first.stop.cancel();
-    let last = soon("the end of the rows", range.rows.recv()).await;
+    let last = with_timeout("the end of the rows", range.rows.recv()).await;
     let is_broken = matches!(last, None | Some(RowEvent::Failed(_)));
     assert!(is_broken, "no end was said: {last:?}");
     leading.send_replace(Some(second.address.to_string()));
@@ -111,20 +118,20 @@ async fn the_leaders_death_ends_the_rows_and_the_next_one_serves() {
     // The same range number on another controller is a different range.
     let other = pull(&ranges).await;
     assert_ne!(other.number, ticket.number);
-    let refused = ranges.finish(ticket.clone(), Delivered::default()).await;
-    refused.unwrap_err();
+    let rejected = ranges.finish(ticket.clone(), Delivered::default()).await;
+    rejected.unwrap_err();
     ranges
         .give_up(
             ticket,
-            GivenUp::Failed(pgcapture_node::peer_ranges::wire::away("gone")),
+            GiveUpReason::Failed(pgcapture_node::peer_ranges::wire::unavailable("gone")),
         )
         .await;
     ranges.finish(other, Delivered::default()).await.unwrap();
-    assert!(matches!(second.ended().await, Ended::Finished(..)));
+    assert!(matches!(second.ended().await, RangeOutcome::Finished(..)));
     assert!(
         matches!(
             first.ended().await,
-            Ended::GivenUp(_, GivenUp::Disconnected)
+            RangeOutcome::GivenUp(_, GiveUpReason::Disconnected)
         ),
         "what the member held is given up with it"
     );
@@ -132,19 +139,19 @@ async fn the_leaders_death_ends_the_rows_and_the_next_one_serves() {
 
 #[tokio::test]
 async fn a_node_that_goes_away_gives_up_what_it_held() {
-    let (_leading, mut leader, ranges) = led().await;
+    let (_leading, mut leader, ranges) = leader_and_member().await;
     pull(&ranges).await;
     drop(ranges);
     let ended = leader.ended().await;
     assert!(
-        matches!(ended, Ended::GivenUp(_, GivenUp::Disconnected)),
+        matches!(ended, RangeOutcome::GivenUp(_, GiveUpReason::Disconnected)),
         "{ended:?}"
     );
 }
 
 #[tokio::test]
 async fn a_consumer_that_reads_nothing_stops_the_reading() {
-    let (_leading, mut leader, ranges) = led().await;
+    let (_leading, mut leader, ranges) = leader_and_member().await;
     let ticket = pull(&ranges).await;
     let (mut range, rows) = leader.opens(&ranges, &ticket, Lsn(1)).await;
     let length = 256 << 10;
@@ -160,7 +167,7 @@ async fn a_consumer_that_reads_nothing_stops_the_reading() {
     };
     let read = async {
         let mut count = 0;
-        while let Some(RowEvent::Rows(_)) = soon("rows", range.rows.recv()).await {
+        while let Some(RowEvent::Rows(_)) = with_timeout("rows", range.rows.recv()).await {
             count += 1;
         }
         count
@@ -177,8 +184,8 @@ async fn a_node_that_leads_asks_itself() {
     own.schedule(&id());
     let ticket = pull(&ranges).await;
     ranges.finish(ticket, Delivered::default()).await.unwrap();
-    let ended = soon("the end", own.ended()).await;
-    assert!(matches!(ended, Some(Ended::Finished(..))));
+    let ended = with_timeout("the end", own.ended()).await;
+    assert!(matches!(ended, Some(RangeOutcome::Finished(..))));
     // A node that is not the leader accepts no members.
     let leader = Leader::start(&leading).await;
     let (wrong, _) = watch::channel(Some(leader.address.to_string()));
@@ -194,17 +201,20 @@ async fn a_node_that_lost_the_lead_gives_up_what_is_acknowledged_too_late() {
     own.schedule(&id());
     let ticket = pull(&ranges).await;
     let opened = async {
-        let opening = soon("opening", own.opening()).await;
+        let opening = with_timeout("opening", own.opening()).await;
         opening.unwrap().at(Lsn(30))
     };
     let (range, _rows) = tokio::join!(ranges.open(&ticket, Lsn(11)), opened);
     leading.send_replace(None);
-    let last = soon("the end of the rows", range.unwrap().rows.recv()).await;
+    let last = with_timeout("the end of the rows", range.unwrap().rows.recv()).await;
     assert!(last.is_none(), "{last:?}");
     let late = ranges.finish(ticket, Delivered::default()).await;
     late.unwrap_err();
-    let ended = soon("the end", own.ended()).await;
-    let is_free = matches!(ended, Some(Ended::GivenUp(_, GivenUp::Disconnected)));
+    let ended = with_timeout("the end", own.ended()).await;
+    let is_free = matches!(
+        ended,
+        Some(RangeOutcome::GivenUp(_, GiveUpReason::Disconnected))
+    );
     assert!(
         is_free,
         "it is handed out once this node leads again: {ended:?}"
@@ -222,16 +232,16 @@ async fn rows_come_straight_from_the_node_that_reads() {
     assert_eq!(range.at, Lsn(30));
     rows.send(batch(5)).await.unwrap();
     rows.send(RowEvent::End).await.unwrap();
-    let first = soon("rows", range.rows.recv()).await;
+    let first = with_timeout("rows", range.rows.recv()).await;
     assert!(matches!(first, Some(RowEvent::Rows(_))), "{first:?}");
     assert!(
-        matches!(leader.ended().await, Ended::Read(_)),
+        matches!(leader.ended().await, RangeOutcome::Read(_)),
         "the leader hears it"
     );
-    let last = soon("the end", range.rows.recv()).await;
+    let last = with_timeout("the end", range.rows.recv()).await;
     assert!(matches!(last, Some(RowEvent::End)), "{last:?}");
     ranges.finish(ticket, Delivered::default()).await.unwrap();
-    assert!(matches!(leader.ended().await, Ended::Finished(..)));
+    assert!(matches!(leader.ended().await, RangeOutcome::Finished(..)));
 }
 
 /// Returns a leader and a second node that reads the rows.
@@ -254,14 +264,18 @@ async fn read_at(
     let (range, rows) = tokio::join!(ranges.open(&ticket, Lsn(11)), worker.open(30));
     let mut range = range.unwrap();
     rows.send(batch(5)).await.unwrap();
-    assert!(soon("rows", range.rows.recv()).await.is_some());
+    assert!(with_timeout("rows", range.rows.recv()).await.is_some());
     (ticket, range, rows)
 }
 
 /// Checks the error for a range whose reading node has failed.
 fn assert_lost(error: &DumpError) {
-    let told = (error.explanation.code, error.remedy);
-    assert_eq!(told, ("PGC-E18", RangeRemedy::Elsewhere), "{error}");
+    let reported = (error.error_code.code, error.retry_policy);
+    assert_eq!(
+        reported,
+        ("PGC-E18", RangeRetryPolicy::OtherNode),
+        "{error}"
+    );
 }
 
 #[tokio::test]
@@ -270,18 +284,18 @@ async fn a_node_that_dies_while_it_reads_is_at_fault_and_not_the_range() {
     let ranges = member(&leading, "b:1");
     let (ticket, mut range, _rows) = read_at(&mut leader, &mut worker, &ranges).await;
     worker.stop.cancel();
-    match soon("the end", range.rows.recv()).await {
+    match with_timeout("the end", range.rows.recv()).await {
         Some(RowEvent::Failed(error)) => assert_lost(&error),
         other => panic!("{other:?}"),
     }
-    ranges.give_up(ticket, GivenUp::Disconnected).await;
-    assert!(matches!(leader.ended().await, Ended::GivenUp(..)));
+    ranges.give_up(ticket, GiveUpReason::Disconnected).await;
+    assert!(matches!(leader.ended().await, RangeOutcome::GivenUp(..)));
     // Nothing listens at the worker's address.
     let nobody = Port::reserve().unwrap();
     leader.script.schedule_on(&id(), "w", &nobody.address());
     let ticket = pull(&ranges).await;
-    let refused = soon("an answer", ranges.open(&ticket, Lsn(11))).await;
-    assert_lost(&refused.unwrap_err());
+    let rejected = with_timeout("an answer", ranges.open(&ticket, Lsn(11))).await;
+    assert_lost(&rejected.unwrap_err());
 }
 
 #[tokio::test]
@@ -290,11 +304,11 @@ async fn rows_of_an_old_leaders_ticket_end_with_its_leadership() {
     let ranges = member(&leading, "b:1");
     let (ticket, mut range, rows) = read_at(&mut leader, &mut worker, &ranges).await;
     leading.send_replace(None);
-    let last = soon("the end of the rows", range.rows.recv()).await;
+    let last = with_timeout("the end of the rows", range.rows.recv()).await;
     assert!(last.is_none(), "no end was said: {last:?}");
     let late = ranges.finish(ticket, Delivered::default()).await;
     late.unwrap_err();
-    soon("the reading", rows.closed()).await;
+    with_timeout("the reading", rows.closed()).await;
 }
 
 #[tokio::test]
@@ -306,7 +320,9 @@ async fn a_dump_that_the_leader_knew_first_is_asked_for_once_it_is_known_here() 
     let ranges = member_knowing(&leading, "b:1", &script().ranges, Some(state));
     leader.schedule();
     let mut changes = ranges.changes();
-    soon("the membership", changes.changed()).await.unwrap();
+    with_timeout("the membership", changes.changed())
+        .await
+        .unwrap();
     assert_eq!(ranges.pull(&id()).await.unwrap(), None, "no dump is known");
     let dump = Dump {
         id: DumpId(1),
@@ -324,6 +340,6 @@ async fn a_dump_that_the_leader_knew_first_is_asked_for_once_it_is_known_here() 
     agreed.send_modify(|state| {
         Arc::make_mut(state).dumps.insert(DumpId(1), Arc::new(dump));
     });
-    soon("a wake-up", changes.changed()).await.unwrap();
+    with_timeout("a wake-up", changes.changed()).await.unwrap();
     pull(&ranges).await;
 }

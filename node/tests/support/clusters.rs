@@ -51,8 +51,8 @@ async fn capturing(cluster: Cluster, options: &str) -> Result<(Cluster, usize, u
 }
 
 /// Launches a node whose only peer never starts.
-pub(crate) fn lonely() -> Result<(Node, Port)> {
-    let (mut node, other) = (Node::setup(PROGRAM).make()?, Port::reserve()?);
+pub(crate) fn node_without_peer() -> Result<(Node, Port)> {
+    let (mut node, other) = (Node::setup(PROGRAM).create()?, Port::reserve()?);
     let peers = [node.address(), other.address()];
     node.configure(&format!("{}peers = {peers:?}", node.configuration()?))?;
     node.launch()?;

@@ -55,15 +55,15 @@ impl<'a> Change<'a> {
         let mut rest = bytes;
         while !rest.is_empty() {
             match next(&mut rest)? {
-                (1, Part::Number(0)) => change.operation = Operation::Insert,
-                (1, Part::Number(1)) => change.operation = Operation::Update,
-                (1, Part::Number(2)) => change.operation = Operation::Delete,
+                (1, WireValue::Number(0)) => change.operation = Operation::Insert,
+                (1, WireValue::Number(1)) => change.operation = Operation::Update,
+                (1, WireValue::Number(2)) => change.operation = Operation::Delete,
                 (1, _) => return Err(MalformedBatch),
-                (2, Part::Bytes(schema)) => change.schema = text(schema)?,
-                (3, Part::Bytes(table)) => change.table = text(table)?,
-                (4, Part::Bytes(field)) => change.new.push(Field::parse(field)?),
-                (5, Part::Bytes(field)) => change.old.push(Field::parse(field)?),
-                (6, Part::Bytes(name)) => change.unchanged.push(text(name)?),
+                (2, WireValue::Bytes(schema)) => change.schema = text(schema)?,
+                (3, WireValue::Bytes(table)) => change.table = text(table)?,
+                (4, WireValue::Bytes(field)) => change.new.push(Field::parse(field)?),
+                (5, WireValue::Bytes(field)) => change.old.push(Field::parse(field)?),
+                (6, WireValue::Bytes(name)) => change.unchanged.push(text(name)?),
                 _ => {}
             }
         }
@@ -92,13 +92,13 @@ impl<'a> Field<'a> {
         let mut rest = bytes;
         while !rest.is_empty() {
             match next(&mut rest)? {
-                (1, Part::Bytes(name)) => field.name = text(name)?,
-                (2, Part::Number(oid)) => {
+                (1, WireValue::Bytes(name)) => field.name = text(name)?,
+                (2, WireValue::Number(oid)) => {
                     field.type_oid = u32::try_from(oid).map_err(|_| MalformedBatch)?;
                 }
-                (3, Part::Bytes(value)) => field.value = Value::Binary(value),
-                (4, Part::Bytes(value)) => field.value = Value::Text(value),
-                (5, Part::Number(is_key)) => field.is_key = is_key != 0,
+                (3, WireValue::Bytes(value)) => field.value = Value::Binary(value),
+                (4, WireValue::Bytes(value)) => field.value = Value::Text(value),
+                (5, WireValue::Number(is_key)) => field.is_key = is_key != 0,
                 _ => {}
             }
         }
@@ -107,23 +107,23 @@ impl<'a> Field<'a> {
 }
 
 /// The value of a protobuf field.
-enum Part<'a> {
+enum WireValue<'a> {
     Number(u64),
     Bytes(&'a [u8]),
 }
 
 /// Consumes the next protobuf field. Only the varint and length-delimited wire types occur.
 #[inline]
-fn next<'a>(rest: &mut &'a [u8]) -> Result<(u64, Part<'a>), MalformedBatch> {
+fn next<'a>(rest: &mut &'a [u8]) -> Result<(u64, WireValue<'a>), MalformedBatch> {
     let tag = number(rest)?;
     let value = number(rest)?;
     let part = match tag & 7 {
-        0 => Part::Number(value),
+        0 => WireValue::Number(value),
         2 => {
             let length = usize::try_from(value).map_err(|_| MalformedBatch)?;
             let (bytes, after) = rest.split_at_checked(length).ok_or(MalformedBatch)?;
             *rest = after;
-            Part::Bytes(bytes)
+            WireValue::Bytes(bytes)
         }
         _ => return Err(MalformedBatch),
     };

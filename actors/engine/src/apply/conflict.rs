@@ -5,11 +5,11 @@ use std::fmt;
 
 use super::{
     change::{Change, Field},
-    plan::Misfit,
+    plan::SchemaMismatch,
 };
 use crate::{
     checkpoint::Checkpoint,
-    codes::{Explanation, apply as codes},
+    codes::{ErrorCode, apply as codes},
     decode::relations::Operation,
 };
 
@@ -27,31 +27,31 @@ pub enum OnConflict {
 
 /// The way in which the replica differs from the state that a change expects.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub enum Found {
+pub enum ConflictKind {
     /// No row has the change's key.
     NoRow,
     /// The number of rows that have the change's key, when exactly one was expected.
     Rows(u64),
     /// The new row collides with an existing row.
-    Taken {
+    RowExists {
         /// The server's error message, which names the constraint.
         what: String,
     },
     /// The server rejected the row's values.
-    Refused {
+    Rejected {
         /// The SQLSTATE, and the server's message if it cannot contain row data, as for a
         /// constraint violation.
         what: String,
     },
     /// The replica lacks the table or one of its columns.
-    Misfit(Misfit),
+    SchemaMismatch(SchemaMismatch),
     /// A DDL statement failed, or its text is unknown.
     Ddl {
         /// The kind of statement and the cause of the failure.
         what: String,
     },
     /// A replayed statement left its objects different from the source's.
-    OtherOutcome {
+    OutcomeDiffers {
         /// The kind of statement, and the facts that the replica lacks.
         what: String,
     },
@@ -74,16 +74,16 @@ pub struct Conflict {
     pub table: String,
     /// The row's key, such as `id=7`. Empty if the table has no key.
     pub key: String,
-    pub found: Found,
+    pub kind: ConflictKind,
 }
 
 /// The applier's action for a conflict.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum Answer {
+pub enum Resolution {
     /// Stop the applier.
     Halt,
     /// Skip the change and continue.
-    Leave,
+    Skip,
     /// Insert the row that an UPDATE did not find.
     Insert,
     /// Delete the existing row, then insert the new one.
@@ -119,44 +119,46 @@ pub fn key_of<'a>(change: &Change<'a>, table_key: &[String]) -> Vec<Field<'a>> {
 
 /// Decides how to resolve a conflict under `policy`.
 #[must_use]
-pub fn answer(policy: OnConflict, change: &Change<'_>, found: &Found) -> Answer {
+pub fn resolve(policy: OnConflict, change: &Change<'_>, found: &ConflictKind) -> Resolution {
     match (policy, found) {
-        (OnConflict::Halt, _) => Answer::Halt,
-        (OnConflict::Skip, _) => Answer::Leave,
-        (OnConflict::Overwrite, Found::NoRow) => match change.operation {
-            Operation::Delete => Answer::Leave,
+        (OnConflict::Halt, _) => Resolution::Halt,
+        (OnConflict::Skip, _) => Resolution::Skip,
+        (OnConflict::Overwrite, ConflictKind::NoRow) => match change.operation {
+            Operation::Delete => Resolution::Skip,
             // The row can be inserted only if the change carries the values of all columns.
-            Operation::Update if change.unchanged.is_empty() => Answer::Insert,
-            Operation::Insert | Operation::Update => Answer::Halt,
+            Operation::Update if change.unchanged.is_empty() => Resolution::Insert,
+            Operation::Insert | Operation::Update => Resolution::Halt,
         },
-        (OnConflict::Overwrite, Found::Taken { .. }) if change.operation == Operation::Insert => {
-            Answer::Replace
+        (OnConflict::Overwrite, ConflictKind::RowExists { .. })
+            if change.operation == Operation::Insert =>
+        {
+            Resolution::Replace
         }
         (
             OnConflict::Overwrite,
-            Found::Taken { .. }
-            | Found::Rows(_)
-            | Found::Refused { .. }
-            | Found::Misfit(_)
-            | Found::Ddl { .. }
-            | Found::OtherOutcome { .. }
-            | Found::WouldDrop { .. },
-        ) => Answer::Halt,
+            ConflictKind::RowExists { .. }
+            | ConflictKind::Rows(_)
+            | ConflictKind::Rejected { .. }
+            | ConflictKind::SchemaMismatch(_)
+            | ConflictKind::Ddl { .. }
+            | ConflictKind::OutcomeDiffers { .. }
+            | ConflictKind::WouldDrop { .. },
+        ) => Resolution::Halt,
     }
 }
 
 impl Conflict {
     /// Returns the error code for this conflict.
     #[must_use]
-    pub const fn explanation(&self) -> &'static Explanation {
-        match &self.found {
-            Found::NoRow | Found::Rows(_) => &codes::ROW_MISSING,
-            Found::Taken { .. } => &codes::ROW_EXISTS,
-            Found::Refused { .. } => &codes::VALUES_REFUSED,
-            Found::Misfit(_) => &codes::TABLE_DIFFERS,
-            Found::Ddl { .. } => &codes::DDL_FAILED,
-            Found::OtherOutcome { .. } => &codes::DDL_OUTCOME_DIFFERS,
-            Found::WouldDrop { .. } => &codes::DDL_WOULD_DROP,
+    pub const fn error_code(&self) -> &'static ErrorCode {
+        match &self.kind {
+            ConflictKind::NoRow | ConflictKind::Rows(_) => &codes::ROW_MISSING,
+            ConflictKind::RowExists { .. } => &codes::ROW_EXISTS,
+            ConflictKind::Rejected { .. } => &codes::VALUES_REJECTED,
+            ConflictKind::SchemaMismatch(_) => &codes::TABLE_DIFFERS,
+            ConflictKind::Ddl { .. } => &codes::DDL_FAILED,
+            ConflictKind::OutcomeDiffers { .. } => &codes::DDL_OUTCOME_DIFFERS,
+            ConflictKind::WouldDrop { .. } => &codes::DDL_WOULD_DROP,
         }
     }
 }
@@ -168,23 +170,25 @@ impl fmt::Display for Conflict {
             action,
             table,
             key,
-            found,
+            kind,
         } = self;
         f.write_str(action)?;
         for word in [table, key].into_iter().filter(|word| !word.is_empty()) {
             write!(f, " {word}")?;
         }
         write!(f, " at {at}: ")?;
-        match found {
-            Found::NoRow => f.write_str("the row does not exist"),
-            Found::Rows(count) => write!(f, "{count} rows have this key"),
-            Found::Taken { what }
-            | Found::Refused { what }
-            | Found::Ddl { what }
-            | Found::OtherOutcome { what }
-            | Found::WouldDrop { what } => f.write_str(what),
-            Found::Misfit(Misfit::TableMissing) => f.write_str("there is no such table"),
-            Found::Misfit(Misfit::ColumnMissing(name)) => {
+        match kind {
+            ConflictKind::NoRow => f.write_str("the row does not exist"),
+            ConflictKind::Rows(count) => write!(f, "{count} rows have this key"),
+            ConflictKind::RowExists { what }
+            | ConflictKind::Rejected { what }
+            | ConflictKind::Ddl { what }
+            | ConflictKind::OutcomeDiffers { what }
+            | ConflictKind::WouldDrop { what } => f.write_str(what),
+            ConflictKind::SchemaMismatch(SchemaMismatch::TableMissing) => {
+                f.write_str("there is no such table")
+            }
+            ConflictKind::SchemaMismatch(SchemaMismatch::ColumnMissing(name)) => {
                 write!(f, "the table has no column \"{name}\"")
             }
         }

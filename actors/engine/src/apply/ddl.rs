@@ -49,13 +49,13 @@ impl Context {
 /// Reads the `pgcapture.ddl_logs` rows of one source transaction.
 #[derive(Clone, Debug, Default)]
 pub struct DdlReader {
-    before: Option<String>,
+    previous_query: Option<String>,
 }
 
 impl DdlReader {
     /// Resets the reader for the next transaction.
     pub fn reset(&mut self) {
-        self.before = None;
+        self.previous_query = None;
     }
 
     /// Returns the SQL to replay for a newly inserted row.
@@ -80,10 +80,10 @@ impl DdlReader {
                 },
             };
         }
-        if self.before.as_deref() == Some(query) {
+        if self.previous_query.as_deref() == Some(query) {
             return Replay::Nothing;
         }
-        self.before = Some(query.to_owned());
+        self.previous_query = Some(query.to_owned());
         let statements = statements_to_run(query);
         match statements.is_empty() {
             true => Replay::Nothing,

@@ -44,11 +44,11 @@ pub struct Effects {
     /// Notice: a table has rows that are missing from the change log.
     pub stale: Option<StaleTable>,
     /// Notice: `CREATE TABLE AS` has created a table.
-    pub made: Option<MadeTable>,
+    pub made: Option<CreatedTable>,
     /// Notice: objects of these roles may have changed owner, as after `REASSIGN OWNED`.
     pub former_owners: Vec<String>,
     /// The current owners of the objects that may have belonged to `former_owners`.
-    pub owners: Vec<Owned>,
+    pub owners: Vec<OwnedObject>,
 }
 
 /// The default privileges that a statement gave to new objects.
@@ -108,7 +108,7 @@ pub struct StaleTable {
 
 /// A table created by `CREATE TABLE AS` or `SELECT INTO`.
 #[derive(Clone, Debug, PartialEq, Eq, Deserialize)]
-pub struct MadeTable {
+pub struct CreatedTable {
     #[serde(flatten)]
     pub name: TableName,
     /// A statement that creates the table without running the query.
@@ -119,7 +119,7 @@ pub struct MadeTable {
 
 /// An object and its owner.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Hash, Deserialize)]
-pub struct Owned {
+pub struct OwnedObject {
     /// The object type as written in `ALTER`, such as `MATERIALIZED VIEW`.
     pub keyword: String,
     /// The object's name as written in SQL.
@@ -132,7 +132,7 @@ pub struct Owned {
 
 /// An object that a replayed statement has dropped on the replica.
 #[derive(Clone, Debug, PartialEq, Eq, Deserialize)]
-pub struct Dropped {
+pub struct DroppedObject {
     /// For example, `relation` or `column`.
     pub kind: String,
     /// The parts of the object's qualified name.
@@ -142,7 +142,7 @@ pub struct Dropped {
     pub is_member: bool,
 }
 
-impl fmt::Display for Dropped {
+impl fmt::Display for DroppedObject {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         write!(f, "{} {}", self.kind, self.names.join("."))
     }
@@ -152,7 +152,7 @@ impl fmt::Display for Dropped {
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Differences {
     /// Facts that the replica lacks, each with the name of its object.
-    pub lacking: Vec<String>,
+    pub missing: Vec<String>,
     /// Tables whose existing rows received different values than on the source.
     pub stale: Vec<TableName>,
 }
@@ -197,14 +197,14 @@ impl Effects {
             if found.is_empty() && !is_whole {
                 continue;
             }
-            let lacking = object.facts.iter().filter(|it| !found.contains(&it.text));
-            for fact in lacking {
+            let missing = object.facts.iter().filter(|it| !found.contains(&it.text));
+            for fact in missing {
                 match fact.class {
                     FactClass::Detail if !is_whole => {}
                     FactClass::Shape | FactClass::Detail => {
                         let Object { schema, name, .. } = object;
                         let text = format!("{schema}.{name}: {}", fact.text);
-                        differences.lacking.push(text);
+                        differences.missing.push(text);
                     }
                     FactClass::Value => differences.stale.extend(object.relation()),
                     FactClass::Unknown => {}
@@ -218,15 +218,15 @@ impl Effects {
     /// Returns the objects in `on_replica` that belong to a former owner and have a different owner
     /// on the source. Each result carries the source's owner.
     #[must_use]
-    pub fn reassigned(&self, on_replica: Vec<Owned>) -> Vec<Owned> {
+    pub fn reassigned(&self, on_replica: Vec<OwnedObject>) -> Vec<OwnedObject> {
         let owners = self.owners.iter();
         let owners: std::collections::HashMap<_, _> = owners
             .map(|it| ((it.keyword.as_str(), it.identity.as_str()), &it.owner))
             .collect();
-        let reassign = |object: Owned| {
+        let reassign = |object: OwnedObject| {
             let owner = *owners.get(&(object.keyword.as_str(), object.identity.as_str()))?;
             let is_moved = self.former_owners.contains(&object.owner) && *owner != object.owner;
-            is_moved.then(|| Owned {
+            is_moved.then(|| OwnedObject {
                 owner: owner.clone(),
                 ..object
             })
@@ -281,22 +281,22 @@ mod tests {
 
         let found = [texts(&["column a", "a {2}"])];
         let whole = effects.compare(&found, true);
-        assert_eq!(whole.lacking, ["s.t: index i"]);
+        assert_eq!(whole.missing, ["s.t: index i"]);
         assert_eq!(whole.stale, [effects.objects[0].relation().unwrap()]);
-        assert!(effects.compare(&found, false).lacking.is_empty());
+        assert!(effects.compare(&found, false).missing.is_empty());
 
         let absent = [Vec::new()];
         assert_eq!(effects.compare(&absent, false), Differences::default());
-        assert_eq!(effects.compare(&absent, true).lacking.len(), 2);
+        assert_eq!(effects.compare(&absent, true).missing.len(), 2);
     }
 
     #[test]
     fn only_objects_of_former_owners_are_reassigned() {
-        let owned = |identity: &str, owner: &str| Owned {
+        let owned = |identity: &str, owner: &str| OwnedObject {
             keyword: "TABLE".to_owned(),
             identity: identity.to_owned(),
             owner: owner.to_owned(),
-            ..Owned::default()
+            ..OwnedObject::default()
         };
         let effects = Effects {
             former_owners: texts(&["leaver"]),

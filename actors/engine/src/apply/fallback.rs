@@ -27,7 +27,7 @@ pub enum Fallback {
     EmptyPartitions,
     /// Transfer ownership of the replicated tables to the unprivileged role that replays
     /// statements.
-    HandOver,
+    TransferOwnership,
     /// Run the statement as the replica's superuser, because a superuser ran it on the source.
     AsSuperuser,
     /// Drop the objects that the source dropped, if they exist on the replica.
@@ -36,12 +36,12 @@ pub enum Fallback {
     /// only the source has refreshed.
     WithoutData,
     /// Skip the statement, because this replica does not replicate privileges and comments.
-    LeaveOut,
+    Skip,
 }
 
 /// The inputs that determine which fallbacks apply to a statement.
 #[derive(Clone, Copy, Debug, Default)]
-pub struct Circumstances<'a> {
+pub struct FallbackContext<'a> {
     /// The statement's command tag.
     pub tag: &'a str,
     /// Whether tables can be copied from the source.
@@ -52,7 +52,7 @@ pub struct Circumstances<'a> {
     /// source.
     pub has_stand_in: bool,
     /// Whether a superuser ran the statement on the source.
-    pub is_of_superuser: bool,
+    pub is_by_superuser: bool,
     /// Whether the source recorded the names of the dropped objects.
     pub names_drops: bool,
 }
@@ -63,7 +63,7 @@ pub fn is_transient(sqlstate: &str) -> bool {
     TRANSIENT.iter().any(|it| sqlstate.starts_with(it))
 }
 
-impl Circumstances<'_> {
+impl FallbackContext<'_> {
     /// Returns the next fallback to try after an error. `None` means that the statement is a
     /// conflict.
     #[must_use]
@@ -80,17 +80,17 @@ impl Circumstances<'_> {
                 is_of_rows && sqlstate == FOREIGN_KEY_VIOLATION,
             ),
             (Fallback::EmptyPartitions, is_of_rows),
-            (Fallback::HandOver, is_denied_to_stand_in),
+            (Fallback::TransferOwnership, is_denied_to_stand_in),
             (
                 Fallback::AsSuperuser,
-                is_denied_to_stand_in && self.is_of_superuser,
+                is_denied_to_stand_in && self.is_by_superuser,
             ),
             (Fallback::DropByName, lacks_object && is_drop),
             (
                 Fallback::WithoutData,
                 sqlstate == NOT_POPULATED && self.tag == "CREATE MATERIALIZED VIEW",
             ),
-            (Fallback::LeaveOut, self.is_optional()),
+            (Fallback::Skip, self.is_optional()),
         ];
         let mut possible = fallbacks.into_iter().filter(|(_, applies)| *applies);
         possible
@@ -113,7 +113,7 @@ impl Circumstances<'_> {
 mod tests {
     use super::{Fallback::*, *};
 
-    fn all(circumstances: Circumstances<'_>, sqlstate: &str) -> Vec<Fallback> {
+    fn all(circumstances: FallbackContext<'_>, sqlstate: &str) -> Vec<Fallback> {
         let mut tried = Vec::new();
         while let Some(next) = circumstances.fallback(sqlstate, &tried) {
             tried.push(next);
@@ -123,13 +123,13 @@ mod tests {
 
     #[test]
     fn rows_are_given_up_only_where_they_can_be_copied_again() {
-        let alter = Circumstances {
+        let alter = FallbackContext {
             tag: "ALTER TABLE",
             has_owners: true,
-            ..Circumstances::default()
+            ..FallbackContext::default()
         };
         assert_eq!(all(alter, "23503"), []);
-        let alter = Circumstances {
+        let alter = FallbackContext {
             can_copy: true,
             ..alter
         };
@@ -143,34 +143,34 @@ mod tests {
 
     #[test]
     fn only_a_statement_of_a_superuser_runs_as_one() {
-        let create = Circumstances {
+        let create = FallbackContext {
             tag: "CREATE EXTENSION",
             has_stand_in: true,
-            ..Circumstances::default()
+            ..FallbackContext::default()
         };
-        assert_eq!(all(create, "42501"), [HandOver]);
-        let create = Circumstances {
-            is_of_superuser: true,
+        assert_eq!(all(create, "42501"), [TransferOwnership]);
+        let create = FallbackContext {
+            is_by_superuser: true,
             ..create
         };
-        assert_eq!(all(create, "42501"), [HandOver, AsSuperuser]);
+        assert_eq!(all(create, "42501"), [TransferOwnership, AsSuperuser]);
     }
 
     #[test]
     fn what_a_replica_lacks_need_not_be_dropped_or_granted() {
-        let drop = Circumstances {
+        let drop = FallbackContext {
             tag: "DROP VIEW",
             names_drops: true,
-            ..Circumstances::default()
+            ..FallbackContext::default()
         };
         assert_eq!(all(drop, "42P01"), [DropByName]);
         assert_eq!(all(drop, "2BP01"), []);
-        let grant = |has_owners| Circumstances {
+        let grant = |has_owners| FallbackContext {
             tag: "GRANT",
             has_owners,
-            ..Circumstances::default()
+            ..FallbackContext::default()
         };
-        assert_eq!(all(grant(false), "42704"), [LeaveOut]);
+        assert_eq!(all(grant(false), "42704"), [Skip]);
         assert_eq!(all(grant(true), "42704"), []);
     }
 }

@@ -34,7 +34,7 @@ pub struct Exposure {
 
 /// The role under which a table is written.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum Writing {
+pub enum WriteMode {
     /// As the session's role, because that is safe.
     Directly,
     /// As the table's owner.
@@ -55,13 +55,13 @@ impl Exposure {
 
     /// Decides under which role to write the table. If `has_owners` is false, the session's role
     /// owns tables that a different role controls on the source.
-    pub fn writing(&self, is_omitted: impl Fn(&str) -> bool, has_owners: bool) -> Writing {
+    pub fn write_mode(&self, is_omitted: impl Fn(&str) -> bool, has_owners: bool) -> WriteMode {
         match self.owner {
-            _ if !self.has_code(is_omitted) => Writing::Directly,
-            Owner::SessionSuperuser if !has_owners => Writing::AsStandIn,
-            Owner::SessionSuperuser | Owner::Trusted => Writing::Directly,
-            Owner::Other => Writing::AsOwner,
-            Owner::Unreachable => Writing::Unguarded,
+            _ if !self.has_code(is_omitted) => WriteMode::Directly,
+            Owner::SessionSuperuser if !has_owners => WriteMode::AsStandIn,
+            Owner::SessionSuperuser | Owner::Trusted => WriteMode::Directly,
+            Owner::Other => WriteMode::AsOwner,
+            Owner::Unreachable => WriteMode::Unguarded,
         }
     }
 }
@@ -140,9 +140,9 @@ mod tests {
             owner,
         };
         let (other, own) = (exposure(Owner::Other), exposure(Owner::SessionSuperuser));
-        assert_eq!(other.writing(|it| it == "id", true), Writing::Directly);
-        assert_eq!(other.writing(|it| it == "v", true), Writing::AsOwner);
-        assert_eq!(own.writing(|_| true, true), Writing::Directly);
-        assert_eq!(own.writing(|_| true, false), Writing::AsStandIn);
+        assert_eq!(other.write_mode(|it| it == "id", true), WriteMode::Directly);
+        assert_eq!(other.write_mode(|it| it == "v", true), WriteMode::AsOwner);
+        assert_eq!(own.write_mode(|_| true, true), WriteMode::Directly);
+        assert_eq!(own.write_mode(|_| true, false), WriteMode::AsStandIn);
     }
 }

@@ -12,7 +12,7 @@ mod pieces;
 mod progress;
 
 pub use self::{
-    archive::{Needed, ObjectId, choose, choose_all, statements, without_tablespaces},
+    archive::{ObjectId, RequiredObjects, choose, choose_all, statements, without_tablespaces},
     pieces::{PIECE_BYTES, Piece, TableSize, cut},
     progress::{CopyProgress, CopyStep},
 };

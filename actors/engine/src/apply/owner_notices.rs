@@ -6,7 +6,7 @@
 
 use std::collections::{HashSet, VecDeque};
 
-use super::effects::Owned;
+use super::effects::OwnedObject;
 use crate::checkpoint::Checkpoint;
 
 /// Number of recent notices to remember.
@@ -14,11 +14,11 @@ const NOTICES_MAX: usize = 32;
 
 /// The most recent notices, each with its checkpoint in the change log.
 #[derive(Debug, Default)]
-pub struct OwnerNotices(VecDeque<(Checkpoint, HashSet<Owned>)>);
+pub struct OwnerNotices(VecDeque<(Checkpoint, HashSet<OwnedObject>)>);
 
 impl OwnerNotices {
     /// Removes from the notice at `at` the owners that an earlier notice has reported for the same version of an object.
-    pub fn drop_repeated(&mut self, at: Checkpoint, owners: &mut Vec<Owned>) {
+    pub fn drop_repeated(&mut self, at: Checkpoint, owners: &mut Vec<OwnedObject>) {
         // Drop notices at or after `at`, because the applier rereads the change log after a
         // rollback.
         self.0.retain(|(position, _)| *position < at);
@@ -43,9 +43,9 @@ mod tests {
     fn an_owner_counts_once_for_each_version_of_an_object() {
         let mut notices = OwnerNotices::default();
         let mut counts = |lsn, version: &str| {
-            let mut owners = vec![Owned {
+            let mut owners = vec![OwnedObject {
                 version: version.to_owned(),
-                ..Owned::default()
+                ..OwnedObject::default()
             }];
             notices.drop_repeated(Checkpoint::new(Lsn(lsn), 0), &mut owners);
             !owners.is_empty()

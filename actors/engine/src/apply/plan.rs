@@ -34,14 +34,14 @@ pub struct Statement {
 
 /// The part of the schema that a change needs and the replica lacks.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub enum Misfit {
+pub enum SchemaMismatch {
     TableMissing,
     ColumnMissing(String),
 }
 
 /// How the target row of a change is located.
 #[derive(Clone, Debug, PartialEq, Eq)]
-enum FoundBy {
+enum RowLookup {
     /// The row is being inserted, or its key is taken from the new row.
     New,
     /// By these columns of the old row, which the change log marks as the key.
@@ -74,7 +74,7 @@ pub(super) struct Parameter {
 
 /// The statement that applies many rows at once.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub(super) enum Many {
+pub(super) enum BulkStatement {
     /// A COPY of the rows.
     Copy(Arc<Statement>),
     /// A statement with one array parameter per column, and the element type OID of each array.
@@ -86,30 +86,30 @@ pub(super) enum Many {
 pub(super) struct Plan {
     operation: Operation,
     new: Vec<(String, u32, bool)>,
-    found_by: FoundBy,
+    lookup: RowLookup,
     replaces: bool,
     pub(super) parameters: Vec<Parameter>,
     /// Indexes of the key columns in `parameters`. Empty if rows cannot be distinguished.
     pub(super) key: Vec<usize>,
     pub(super) one: Arc<Statement>,
-    pub(super) many: Option<Many>,
+    pub(super) many: Option<BulkStatement>,
 }
 
 impl Plan {
     /// Returns whether this plan can be used for `change`.
-    pub(super) fn fits(&self, table: &Table, change: &Change<'_>) -> bool {
+    pub(super) fn matches(&self, table: &Table, change: &Change<'_>) -> bool {
         let is_same = |(field, (name, type_oid, is_key)): (&Field<'_>, &(String, u32, bool))| {
             field.name == name && field.type_oid == *type_oid && field.is_key == *is_key
         };
         self.operation == change.operation
             && self.new.len() == change.new.len()
             && change.new.iter().zip(&self.new).all(is_same)
-            && match &self.found_by {
-                FoundBy::Marked(names) => {
+            && match &self.lookup {
+                RowLookup::Marked(names) => {
                     marked(table, &change.old).eq(names.iter().map(String::as_str))
                 }
-                known @ (FoundBy::New | FoundBy::TableKey | FoundBy::Row) => {
-                    found_by(table, change) == *known
+                known @ (RowLookup::New | RowLookup::TableKey | RowLookup::Row) => {
+                    row_lookup(table, change) == *known
                 }
             }
             && self.replaces == replaces(table, change)
@@ -133,20 +133,20 @@ impl Plan {
         table: &Table,
         change: &Change<'_>,
         mut next_id: impl FnMut() -> u32,
-    ) -> Result<Self, Misfit> {
-        let found_by = found_by(table, change);
+    ) -> Result<Self, SchemaMismatch> {
+        let lookup = row_lookup(table, change);
         let replaces = replaces(table, change);
-        let written = written(table, change, replaces)?;
-        let found = found(table, change, &found_by)?;
-        let key = match (change.operation, &found_by) {
-            (_, FoundBy::Row) => Vec::new(),
+        let written = written_parameters(table, change, replaces)?;
+        let found = lookup_parameters(table, change, &lookup)?;
+        let key = match (change.operation, &lookup) {
+            (_, RowLookup::Row) => Vec::new(),
             (Operation::Insert, _) => key_of_insert(&written, &found),
             _ => (written.len()..written.len() + found.len()).collect(),
         };
         let is_insert = change.operation == Operation::Insert;
         let (one, many) = match is_insert {
-            true => texts_of_insert(table, &written),
-            false => texts(table, change, replaces, &written, &found, &found_by),
+            true => insert_sql(table, &written),
+            false => update_or_delete_sql(table, change, replaces, &written, &found, &lookup),
         };
         let parameters: Vec<_> = match is_insert {
             true => written,
@@ -162,7 +162,7 @@ impl Plan {
         let many = match many {
             None => None,
             Some(copy) if is_insert && table.guard.is_none() => {
-                Some(Many::Copy(statement(copy, Vec::new())))
+                Some(BulkStatement::Copy(statement(copy, Vec::new())))
             }
             Some(_) if !parameters.iter().all(Parameter::fits_array) => None,
             Some(many) => {
@@ -170,7 +170,7 @@ impl Plan {
                 let elements = parameters.iter().map(|it| it.type_oid).collect();
                 let literals = parameters.iter().map(Parameter::array_literal);
                 let many = sql::finish(table, &many, &Vec::from_iter(literals));
-                Some(Many::Arrays(statement(many, arrays), elements))
+                Some(BulkStatement::Arrays(statement(many, arrays), elements))
             }
         };
         Ok(Self {
@@ -180,7 +180,7 @@ impl Plan {
                 .iter()
                 .map(|field| (field.name.to_owned(), field.type_oid, field.is_key))
                 .collect(),
-            found_by,
+            lookup,
             replaces,
             parameters,
             key,
@@ -191,7 +191,7 @@ impl Plan {
 }
 
 /// Returns the single-row SQL for an INSERT, and the multi-row SQL if one is possible.
-fn texts_of_insert(table: &Table, written: &[Parameter]) -> (String, Option<String>) {
+fn insert_sql(table: &Table, written: &[Parameter]) -> (String, Option<String>) {
     let columns: Vec<_> = written.iter().map(|it| it.column.name.as_str()).collect();
     let fits_copy = |it: &Parameter| it.is_exact() && !it.is_text_only();
     let is_copied = written.iter().all(fits_copy) && !columns.is_empty();
@@ -204,18 +204,18 @@ fn texts_of_insert(table: &Table, written: &[Parameter]) -> (String, Option<Stri
 }
 
 /// Returns the single-row SQL for an UPDATE or DELETE, and the multi-row SQL if one is possible.
-fn texts(
+fn update_or_delete_sql(
     table: &Table,
     change: &Change<'_>,
     replaces: bool,
     written: &[Parameter],
     found: &[Parameter],
-    found_by: &FoundBy,
+    found_by: &RowLookup,
 ) -> (String, Option<String>) {
-    let find = sql::Find {
+    let find = sql::RowFilter {
         columns: found.iter().map(|it| (&it.column, it.is_exact())).collect(),
         first: written.len() + 1,
-        is_whole_row: *found_by == FoundBy::Row,
+        is_whole_row: *found_by == RowLookup::Row,
     };
     let set: Vec<_> = written.iter().map(|it| it.column.name.as_str()).collect();
     if replaces {
@@ -304,23 +304,23 @@ fn has_all(fields: &[Field<'_>], names: &[String]) -> bool {
     !names.is_empty() && names.iter().all(has)
 }
 
-fn found_by(table: &Table, change: &Change<'_>) -> FoundBy {
+fn row_lookup(table: &Table, change: &Change<'_>) -> RowLookup {
     let Change { new, old, .. } = change;
     match change.operation {
-        Operation::Insert => return FoundBy::New,
+        Operation::Insert => return RowLookup::New,
         // `old` is also empty for a row that is all NULLs, but such a row has no key.
         Operation::Update if old.is_empty() => {
             if marked(table, new).next().is_some() || has_all(new, &table.key) {
-                return FoundBy::New;
+                return RowLookup::New;
             }
         }
         Operation::Update | Operation::Delete => {}
     }
     let names: Vec<_> = marked(table, old).map(str::to_owned).collect();
     match names.is_empty() {
-        false => FoundBy::Marked(names),
-        true if has_all(old, &table.key) => FoundBy::TableKey,
-        true => FoundBy::Row,
+        false => RowLookup::Marked(names),
+        true if has_all(old, &table.key) => RowLookup::TableKey,
+        true => RowLookup::Row,
     }
 }
 
@@ -344,7 +344,11 @@ fn replaces(table: &Table, change: &Change<'_>) -> bool {
 }
 
 /// Returns the parameters for the columns that are written.
-fn written(table: &Table, change: &Change<'_>, replaces: bool) -> Result<Vec<Parameter>, Misfit> {
+fn written_parameters(
+    table: &Table,
+    change: &Change<'_>,
+    replaces: bool,
+) -> Result<Vec<Parameter>, SchemaMismatch> {
     let is_update = change.operation == Operation::Update;
     let mut written = Vec::with_capacity(change.new.len());
     let has_marks = marked(table, &change.new).next().is_some();
@@ -354,7 +358,7 @@ fn written(table: &Table, change: &Change<'_>, replaces: bool) -> Result<Vec<Par
     };
     for (at, field) in change.new.iter().enumerate() {
         let Some(column) = table.column(field.name) else {
-            return Err(Misfit::ColumnMissing(field.name.to_owned()));
+            return Err(SchemaMismatch::ColumnMissing(field.name.to_owned()));
         };
         let stays = is_update
             && !replaces
@@ -368,10 +372,14 @@ fn written(table: &Table, change: &Change<'_>, replaces: bool) -> Result<Vec<Par
 
 /// Returns the parameters for the columns that locate the row. For an INSERT, these are the columns
 /// that will locate the row in later changes.
-fn found(table: &Table, change: &Change<'_>, found_by: &FoundBy) -> Result<Vec<Parameter>, Misfit> {
+fn lookup_parameters(
+    table: &Table,
+    change: &Change<'_>,
+    found_by: &RowLookup,
+) -> Result<Vec<Parameter>, SchemaMismatch> {
     let column = |name: &str| {
         let column = table.column(name);
-        column.ok_or_else(|| Misfit::ColumnMissing(name.to_owned()))
+        column.ok_or_else(|| SchemaMismatch::ColumnMissing(name.to_owned()))
     };
     let old = |name: &String| {
         let field = change.old.iter().find(|field| field.name == *name);
@@ -383,9 +391,9 @@ fn found(table: &Table, change: &Change<'_>, found_by: &FoundBy) -> Result<Vec<P
         ))
     };
     match found_by {
-        FoundBy::Marked(names) => names.iter().map(old).collect(),
-        FoundBy::TableKey => table.key.iter().map(old).collect(),
-        FoundBy::Row => {
+        RowLookup::Marked(names) => names.iter().map(old).collect(),
+        RowLookup::TableKey => table.key.iter().map(old).collect(),
+        RowLookup::Row => {
             // An UPDATE lists every column. A DELETE lists only the non-NULL columns.
             let is_named = |name: &str| {
                 change.operation == Operation::Delete
@@ -393,13 +401,13 @@ fn found(table: &Table, change: &Change<'_>, found_by: &FoundBy) -> Result<Vec<P
                     || change.unchanged.contains(&name)
             };
             if let Some(field) = change.old.iter().find(|it| table.column(it.name).is_none()) {
-                return Err(Misfit::ColumnMissing(field.name.to_owned()));
+                return Err(SchemaMismatch::ColumnMissing(field.name.to_owned()));
             }
             let columns = table.columns.iter().filter(|it| !it.is_generated);
             let columns = columns.filter(|column| is_named(&column.name));
             columns.map(|column| old(&column.name)).collect()
         }
-        FoundBy::New => {
+        RowLookup::New => {
             let has_marks = marked(table, &change.new).next().is_some();
             if !has_marks && !has_all(&change.new, &table.key) {
                 return Ok(Vec::new());
@@ -424,7 +432,7 @@ fn found(table: &Table, change: &Change<'_>, found_by: &FoundBy) -> Result<Vec<P
     }
 }
 
-/// Returns the indexes of an inserted row's key columns in `written`. Returns none if a key column
+/// Returns the indexes of an inserted row's key columns in `written_parameters`. Returns none if a key column
 /// is generated: it is not written, so the key is unknown.
 fn key_of_insert(written: &[Parameter], found: &[Parameter]) -> Vec<usize> {
     let place = |key: &Parameter| {

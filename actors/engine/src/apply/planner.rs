@@ -18,20 +18,20 @@ use std::{collections::HashMap, mem, ops::Range};
 
 use super::{
     change::{Change, Value},
-    plan::{Many, Misfit, Plan, Statement},
+    plan::{BulkStatement, Plan, SchemaMismatch, Statement},
     table::Table,
 };
 use crate::decode::relations::Operation;
 
 /// Minimum number of rows for which one bulk statement is cheaper than one statement per row.
-const TOGETHER_MIN: usize = 3;
+const BULK_ROWS_MIN: usize = 3;
 /// A larger row is written on its own, because grouping would only add a copy.
 const ROW_BYTES_MAX: usize = 64 << 10;
 /// Maximum number of prepared statements that a session keeps.
 const STATEMENTS_MAX: u32 = 2_000;
 
 /// Receives statements in execution order.
-pub trait Statements {
+pub trait StatementSink {
     /// Runs a statement. `values` holds its length-prefixed parameters (length -1 is NULL). `texts`
     /// lists the indexes of the parameters in text format.
     fn run(&mut self, statement: &Statement, texts: &[usize], values: &[u8], row_count: usize);
@@ -42,25 +42,25 @@ pub trait Statements {
 
 /// The result of adding a change to the planner.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub enum Added {
+pub enum AddOutcome {
     /// The change was added to a group.
-    Taken,
+    Accepted,
     /// The caller must drain the pending changes, then add this change again.
     DrainFirst,
     /// The table is unknown. The caller must register it, then add the change again.
-    AskTable,
+    NeedsTable,
     /// The change omits a column whose default runs owner-controlled code. The caller must register
     /// the table with a guard, then add the change again.
-    AskGuard,
+    NeedsGuard,
     /// The replica lacks the table or a column.
-    Misfit(Misfit),
+    SchemaMismatch(SchemaMismatch),
 }
 
 /// Collects and groups the changes of one replica transaction.
 #[derive(Debug, Default)]
 pub struct Planner {
-    places: HashMap<String, usize>,
-    tables: Vec<Known>,
+    table_indexes: HashMap<String, usize>,
+    tables: Vec<TableState>,
     /// Indexes of the tables that have groups, in the order of their first change.
     pending: Vec<usize>,
     /// Whether the last change was to a table with triggers.
@@ -73,13 +73,13 @@ pub struct Planner {
 
 /// A table with its cached plans and pending changes.
 #[derive(Debug, Default)]
-struct Known {
+struct TableState {
     /// `None` if the table does not exist on the replica.
     table: Option<Table>,
     plans: Vec<Plan>,
     groups: Vec<Group>,
     /// Groups before this index accept no more changes.
-    floor: usize,
+    first_open_group: usize,
     /// For each key, the group and row index of its latest change.
     rows: HashMap<Box<[u8]>, (usize, usize)>,
 }
@@ -104,44 +104,48 @@ struct Scratch {
 }
 
 impl Planner {
-    pub fn add(&mut self, change: &Change<'_>) -> Added {
-        let Some(place) = self.place(change.schema, change.table) else {
-            return Added::AskTable;
+    pub fn add(&mut self, change: &Change<'_>) -> AddOutcome {
+        let Some(place) = self.table_index(change.schema, change.table) else {
+            return AddOutcome::NeedsTable;
         };
         let Some(known) = self.tables.get_mut(place) else {
-            return Added::AskTable;
+            return AddOutcome::NeedsTable;
         };
         let Some(table) = &known.table else {
-            return Added::Misfit(Misfit::TableMissing);
+            return AddOutcome::SchemaMismatch(SchemaMismatch::TableMissing);
         };
         if needs_guard(table, change) {
-            return Added::AskGuard;
+            return AddOutcome::NeedsGuard;
         }
         if (table.has_triggers || self.is_ordered) && !self.pending.is_empty() {
-            return Added::DrainFirst;
+            return AddOutcome::DrainFirst;
         }
         self.is_ordered = table.has_triggers;
         let plan = match plan_of(table, &mut known.plans, &mut self.statement_count, change) {
             Ok(plan) => plan,
-            Err(misfit) => return Added::Misfit(misfit),
+            Err(misfit) => return AddOutcome::SchemaMismatch(misfit),
         };
         if known.groups.is_empty() {
             self.pending.push(place);
         }
-        self.bytes += known.gather(plan, change, &mut self.scratch);
-        Added::Taken
+        self.bytes += known.add_to_group(plan, change, &mut self.scratch);
+        AddOutcome::Accepted
     }
 
     /// Writes a single change immediately, ignoring the pending groups.
     ///
     /// # Errors
     ///
-    /// Returns [`Misfit`] if the replica lacks the table or a column.
-    pub fn one(&mut self, change: &Change<'_>, out: &mut impl Statements) -> Result<(), Misfit> {
-        let place = self.place(change.schema, change.table);
+    /// Returns [`SchemaMismatch`] if the replica lacks the table or a column.
+    pub fn write_one(
+        &mut self,
+        change: &Change<'_>,
+        out: &mut impl StatementSink,
+    ) -> Result<(), SchemaMismatch> {
+        let place = self.table_index(change.schema, change.table);
         let known = place.and_then(|place| self.tables.get_mut(place));
-        let known = known.ok_or(Misfit::TableMissing)?;
-        let table = known.table.as_ref().ok_or(Misfit::TableMissing)?;
+        let known = known.ok_or(SchemaMismatch::TableMissing)?;
+        let table = known.table.as_ref().ok_or(SchemaMismatch::TableMissing)?;
         let plan = plan_of(table, &mut known.plans, &mut self.statement_count, change)?;
         if let Some(plan) = known.plans.get(plan) {
             self.scratch.fill(plan, change);
@@ -152,12 +156,12 @@ impl Planner {
     }
 
     /// Registers a table's definition. `None` records that the replica has no such table.
-    pub fn know(&mut self, schema: &str, name: &str, table: Option<Table>) {
-        self.places
+    pub fn register_table(&mut self, schema: &str, name: &str, table: Option<Table>) {
+        self.table_indexes
             .insert(full_name(schema, name), self.tables.len());
-        self.tables.push(Known {
+        self.tables.push(TableState {
             table,
-            ..Known::default()
+            ..TableState::default()
         });
     }
 
@@ -165,13 +169,13 @@ impl Planner {
     /// lacks it.
     #[must_use]
     pub fn table(&mut self, schema: &str, name: &str) -> Option<Option<&Table>> {
-        let place = self.place(schema, name)?;
+        let place = self.table_index(schema, name)?;
         self.tables.get(place).map(|known| known.table.as_ref())
     }
 
     /// Clears all cached tables and statements, because the schema may have changed. No changes may
     /// be pending.
-    pub fn forget(&mut self) {
+    pub fn clear_cache(&mut self) {
         let statement_count = self.statement_count;
         *self = Self::default();
         // Keep the counter, so that statement IDs are never reused.
@@ -198,7 +202,7 @@ impl Planner {
     }
 
     /// Writes all pending groups to `out`.
-    pub fn drain(&mut self, out: &mut impl Statements) {
+    pub fn drain(&mut self, out: &mut impl StatementSink) {
         for place in mem::take(&mut self.pending) {
             let Some(known) = self.tables.get_mut(place) else {
                 continue;
@@ -208,7 +212,7 @@ impl Planner {
                     group.write(plan, &mut self.scratch.values, out);
                 }
             }
-            known.floor = 0;
+            known.first_open_group = 0;
             known.rows.clear();
         }
         self.is_ordered = false;
@@ -220,7 +224,7 @@ impl Planner {
         for place in mem::take(&mut self.pending) {
             if let Some(known) = self.tables.get_mut(place) {
                 known.groups.clear();
-                known.floor = 0;
+                known.first_open_group = 0;
                 known.rows.clear();
             }
         }
@@ -228,12 +232,12 @@ impl Planner {
         self.bytes = 0;
     }
 
-    fn place(&mut self, schema: &str, name: &str) -> Option<usize> {
+    fn table_index(&mut self, schema: &str, name: &str) -> Option<usize> {
         self.name.clear();
         self.name.push_str(schema);
         self.name.push('\0');
         self.name.push_str(name);
-        self.places.get(self.name.as_str()).copied()
+        self.table_indexes.get(self.name.as_str()).copied()
     }
 }
 
@@ -257,8 +261,8 @@ fn plan_of(
     plans: &mut Vec<Plan>,
     statement_count: &mut u32,
     change: &Change<'_>,
-) -> Result<usize, Misfit> {
-    if let Some(known) = plans.iter().position(|plan| plan.fits(table, change)) {
+) -> Result<usize, SchemaMismatch> {
+    if let Some(known) = plans.iter().position(|plan| plan.matches(table, change)) {
         return Ok(known);
     }
     plans.push(Plan::new(table, change, || {
@@ -268,10 +272,10 @@ fn plan_of(
     Ok(plans.len() - 1)
 }
 
-impl Known {
+impl TableState {
     /// Adds a change to a group where it preserves the required order, and returns its size in
     /// bytes.
-    fn gather(&mut self, at: usize, change: &Change<'_>, scratch: &mut Scratch) -> usize {
+    fn add_to_group(&mut self, at: usize, change: &Change<'_>, scratch: &mut Scratch) -> usize {
         let Some(plan) = self.plans.get(at) else {
             return 0;
         };
@@ -284,12 +288,17 @@ impl Known {
             || plan.changes_key(change);
         if is_alone {
             self.open(at, scratch);
-            self.floor = self.groups.len();
+            self.first_open_group = self.groups.len();
             self.rows.clear();
             return scratch.values.len();
         }
         let is_strict = self.table.as_ref().is_some_and(|table| table.is_strict);
-        let groups = self.groups.iter().enumerate().skip(self.floor).rev();
+        let groups = self
+            .groups
+            .iter()
+            .enumerate()
+            .skip(self.first_open_group)
+            .rev();
         let mut groups = groups.take(if is_strict { 1 } else { usize::MAX });
         let group = groups.find(|(_, group)| group.plan == at);
         let group = group.map(|(place, _)| place);
@@ -353,15 +362,15 @@ impl Group {
         }
     }
 
-    fn write(&self, plan: &Plan, buffer: &mut Vec<u8>, out: &mut impl Statements) {
+    fn write(&self, plan: &Plan, buffer: &mut Vec<u8>, out: &mut impl StatementSink) {
         buffer.clear();
         match &plan.many {
-            Some(many) if self.rows.len() >= TOGETHER_MIN => match many {
-                Many::Copy(statement) => {
+            Some(many) if self.rows.len() >= BULK_ROWS_MIN => match many {
+                BulkStatement::Copy(statement) => {
                     self.put_rows(plan.parameters.len(), buffer);
                     out.copy(statement, buffer, self.rows.len());
                 }
-                Many::Arrays(statement, elements) => {
+                BulkStatement::Arrays(statement, elements) => {
                     self.put_arrays(elements, buffer);
                     out.run(statement, &[], buffer, self.rows.len());
                 }

@@ -16,7 +16,7 @@ use crate::{dump::TableName, tables::coverage::sql_name};
 const NAMED_MAX: usize = 20;
 
 /// Aspects whose values appear in messages. Other definitions can be long or contain secrets.
-const SHOWN_ASPECTS: [&str; 7] = [
+const PRINTABLE_ASPECTS: [&str; 7] = [
     "owner",
     "grants",
     "MAINTAIN grants",
@@ -149,7 +149,7 @@ impl fmt::Display for Difference {
             }
         }
         write!(f, "{} {}", key.kind, key.identity)?;
-        if SHOWN_ASPECTS.contains(&key.aspect.as_str()) {
+        if PRINTABLE_ASPECTS.contains(&key.aspect.as_str()) {
             let [source, replica] = [&self.source, &self.replica]
                 .map(|entry| entry.as_ref().map_or("the default", |it| &it.definition));
             return write!(f, ": [{source}] in the source, [{replica}] in the replica");

@@ -11,7 +11,7 @@ use super::{
 use crate::tables::coverage::quote_ident;
 
 /// The columns that locate the target rows.
-pub(super) struct Find<'a> {
+pub(super) struct RowFilter<'a> {
     /// Each column, and whether its parameter has the column's own type.
     pub(super) columns: Vec<(&'a Column, bool)>,
     /// Number of the first parameter.
@@ -108,7 +108,7 @@ fn is_equal(column: &Column, value: &str) -> String {
     }
 }
 
-impl Find<'_> {
+impl RowFilter<'_> {
     /// Returns the parts that locate one row of table `t`: the `WITH` clause, the `FROM` item and
     /// the condition.
     fn one(&self, table: &Table) -> (String, &'static str, String) {
@@ -169,7 +169,7 @@ impl Find<'_> {
     }
 }
 
-pub(super) fn update(table: &Table, set: &[&str], find: &Find<'_>) -> String {
+pub(super) fn update(table: &Table, set: &[&str], find: &RowFilter<'_>) -> String {
     let (with, from, condition) = find.one(table);
     let from = if from.is_empty() {
         String::new()
@@ -185,7 +185,7 @@ pub(super) fn update(table: &Table, set: &[&str], find: &Find<'_>) -> String {
 
 /// Returns the `SET` list. If the row has only key columns, assigns them to themselves, so that the
 /// row count still shows whether the row exists.
-fn assignments(set: &[&str], find: &Find<'_>, value: fn(usize) -> String) -> String {
+fn assignments(set: &[&str], find: &RowFilter<'_>, value: fn(usize) -> String) -> String {
     if set.is_empty() {
         return list(&find.columns, ", ", |(column, _)| {
             let name = quote_ident(&column.name);
@@ -198,7 +198,7 @@ fn assignments(set: &[&str], find: &Find<'_>, value: fn(usize) -> String) -> Str
     })
 }
 
-pub(super) fn update_many(table: &Table, set: &[&str], find: &Find<'_>) -> Option<String> {
+pub(super) fn update_many(table: &Table, set: &[&str], find: &RowFilter<'_>) -> Option<String> {
     let set = assignments(set, find, |at| format!("v.p{at}"));
     (!find.is_whole_row).then(|| {
         let (rows, values, condition) = (rows_of(table), find.values(), find.many());
@@ -206,7 +206,7 @@ pub(super) fn update_many(table: &Table, set: &[&str], find: &Find<'_>) -> Optio
     })
 }
 
-pub(super) fn delete(table: &Table, find: &Find<'_>) -> String {
+pub(super) fn delete(table: &Table, find: &RowFilter<'_>) -> String {
     let (with, from, condition) = find.one(table);
     let using = if from.is_empty() {
         String::new()
@@ -219,7 +219,7 @@ pub(super) fn delete(table: &Table, find: &Find<'_>) -> String {
     )
 }
 
-pub(super) fn delete_many(table: &Table, find: &Find<'_>) -> Option<String> {
+pub(super) fn delete_many(table: &Table, find: &RowFilter<'_>) -> Option<String> {
     (!find.is_whole_row).then(|| {
         let (rows, values, condition) = (rows_of(table), find.values(), find.many());
         format!("DELETE FROM {rows} AS t USING {values} WHERE {condition}")
@@ -228,7 +228,7 @@ pub(super) fn delete_many(table: &Table, find: &Find<'_>) -> Option<String> {
 
 /// Applies an update to a column that UPDATE cannot set, by deleting and reinserting the row.
 /// Columns that the change omits are copied from the old row.
-pub(super) fn replace(table: &Table, set: &[&str], find: &Find<'_>) -> String {
+pub(super) fn replace(table: &Table, set: &[&str], find: &RowFilter<'_>) -> String {
     let columns = || table.columns.iter().filter(|column| !column.is_generated);
     let names = list(columns(), ", ", |column| quote_ident(&column.name));
     let values = list(columns(), ", ", |column| {

@@ -87,7 +87,7 @@ pub enum Form {
 
 /// The OIDs of the types that an array, composite or domain is built from.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub enum MadeOf {
+pub enum TypeStructure {
     /// An array of this type.
     Elements(u32),
     /// Members of these types.
@@ -99,25 +99,25 @@ pub enum MadeOf {
 impl Form {
     /// Returns the form of a type. `types` must contain every type that is built from other types.
     #[must_use]
-    pub fn of(type_oid: u32, types: &HashMap<u32, MadeOf>) -> Self {
+    pub fn of(type_oid: u32, types: &HashMap<u32, TypeStructure>) -> Self {
         Self::within(type_oid, types, DEPTH_MAX)
     }
 
-    fn within(type_oid: u32, types: &HashMap<u32, MadeOf>, depth: u32) -> Self {
+    fn within(type_oid: u32, types: &HashMap<u32, TypeStructure>, depth: u32) -> Self {
         let Some(depth) = depth.checked_sub(1) else {
             return Self::Plain;
         };
         match types.get(&type_oid) {
             None => Self::Plain,
-            Some(MadeOf::Base(base)) => Self::within(*base, types, depth),
-            Some(MadeOf::Elements(element)) => {
+            Some(TypeStructure::Base(base)) => Self::within(*base, types, depth),
+            Some(TypeStructure::Elements(element)) => {
                 let form = Self::within(*element, types, depth);
                 if form.is_plain() && *element < FIRST_USER_OID {
                     return Self::Plain;
                 }
                 Self::Array(*element, Box::new(form))
             }
-            Some(MadeOf::Members(members)) => {
+            Some(TypeStructure::Members(members)) => {
                 let member = |oid: &u32| (*oid, Self::within(*oid, types, depth));
                 Self::Composite(members.iter().map(member).collect())
             }
@@ -212,10 +212,10 @@ mod tests {
     #[test]
     fn numbers_of_types_become_those_of_the_database() {
         let types = HashMap::from([
-            (20_001, MadeOf::Elements(20_000)),
-            (20_000, MadeOf::Members(vec![23, 20_002])),
-            (20_003, MadeOf::Base(1007)),
-            (1007, MadeOf::Elements(23)),
+            (20_001, TypeStructure::Elements(20_000)),
+            (20_000, TypeStructure::Members(vec![23, 20_002])),
+            (20_003, TypeStructure::Base(1007)),
+            (1007, TypeStructure::Elements(23)),
         ]);
         assert_eq!(
             Form::of(20_003, &types),

@@ -6,7 +6,7 @@
 
 use std::collections::BTreeMap;
 
-use crate::codes::{Explanation, upgrade as codes};
+use crate::codes::{ErrorCode, upgrade as codes};
 
 /// Maximum names listed in one message. The rest are only counted.
 const NAMES_MAX: usize = 10;
@@ -24,7 +24,7 @@ pub enum Topic {
     /// Inheriting tables whose columns `pg_dump` reorders.
     Reordered,
     /// Columns that store OIDs, such as `regclass`.
-    ObjectNumbers,
+    OidColumns,
     /// Logical slots other than the source's.
     OtherSlots,
     /// Privileges that the role lacks for fencing writes, and writers that would bypass the fence.
@@ -56,7 +56,7 @@ pub enum Topic {
     /// The setting that makes the database read-only, if it is set.
     ReadOnly,
     /// Privileges that a switchover needs and the role lacks.
-    MissingRights,
+    MissingPrivileges,
     /// Published tables whose replica identity has a generated column.
     GeneratedIdentities,
     /// The server's `major` version.
@@ -106,7 +106,7 @@ impl Inventory {
 /// An error that blocks a switchover, or a warning about one.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Obstacle {
-    pub explanation: &'static Explanation,
+    pub error_code: &'static ErrorCode,
     /// Describes the finding and names the affected objects.
     pub text: String,
     /// Whether the finding must be fixed before a switchover.
@@ -137,18 +137,18 @@ pub fn obstacles(source: &Inventory, other: &Inventory, is_partial: bool) -> Vec
         true => source.names(Topic::GeneratedIdentities),
         false => Vec::new(),
     };
-    let rights = (&codes::NO_RIGHT, true);
+    let rights = (&codes::NO_PRIVILEGE, true);
     let left = (&codes::LEFT_BEHIND, !is_partial);
     let (fence, missing) = ((&codes::CANNOT_FENCE, true), (&codes::MISSING, true));
-    let (differs, stays) = ((&codes::DIFFERS, false), (&codes::NOT_FOLLOWED, false));
+    let (differs, stays) = ((&codes::DIFFERS, false), (&codes::NOT_REPLICATED, false));
     #[rustfmt::skip]
     let rules = [
         (left, "tables that are not captured", source.names(Topic::Uncaptured)),
         (left, "tables that are only partially captured", source.names(Topic::Filtered)),
         (left, "large objects owned by these roles", source.names(Topic::LargeObjects)),
         (left, "options of user mappings that the source's role may not read", source.names(Topic::HiddenMappings)),
-        (rights, "privileges that the role lacks in the source", source.names(Topic::MissingRights)),
-        (rights, "privileges that the role lacks in the other database", other.names(Topic::MissingRights)),
+        (rights, "privileges that the role lacks in the source", source.names(Topic::MissingPrivileges)),
+        (rights, "privileges that the role lacks in the other database", other.names(Topic::MissingPrivileges)),
         (fence, "the source is already read-only", source.names(Topic::ReadOnly)),
         (fence, "in the source", source.names(Topic::Unfenceable)),
         (fence, "in the other database", other.names(Topic::Unfenceable)),
@@ -161,15 +161,15 @@ pub fn obstacles(source: &Inventory, other: &Inventory, is_partial: bool) -> Vec
         (differs, "server settings that will change", changing(Topic::ServerSettings, Topic::ServerSettings)),
         (differs, "the stream will include stored generated columns, because PostgreSQL 18 requires them for \
                    updates", generated),
-        (differs, "columns that store OIDs, which differ in the other database", source.names(Topic::ObjectNumbers)),
+        (differs, "columns that store OIDs, which differ in the other database", source.names(Topic::OidColumns)),
         (differs, "tables whose inherited columns will move to the front", source.names(Topic::Reordered)),
         (stays, "unlogged tables, whose rows are not copied", source.names(Topic::Unlogged)),
         (stays, "other logical slots, which are not copied", source.names(Topic::OtherSlots)),
         (stays, "other publications and subscriptions, which are not copied", lacking(Topic::OtherReplication, Topic::OtherReplication)),
     ];
     let broken = rules.into_iter().filter(|(_, _, names)| !names.is_empty());
-    let obstacles = broken.map(|((explanation, is_error), what, names)| Obstacle {
-        explanation,
+    let obstacles = broken.map(|((error_code, is_error), what, names)| Obstacle {
+        error_code,
         text: format!("{what}: {}", listed(&names)),
         is_error,
     });
@@ -189,7 +189,7 @@ pub fn listed(names: &[String]) -> String {
 mod tests {
     use super::*;
 
-    fn told(source: &Inventory, other: &Inventory, is_partial: bool) -> Vec<(bool, String)> {
+    fn findings(source: &Inventory, other: &Inventory, is_partial: bool) -> Vec<(bool, String)> {
         let found = obstacles(source, other, is_partial).into_iter();
         found.map(|it| (it.is_error, it.text)).collect()
     }
@@ -201,8 +201,8 @@ mod tests {
             source.add(Topic::Uncaptured, &name.to_string(), "");
         }
         let text = "tables that are not captured: a, b, c, d, e, f, g, h, i, j and 2 more";
-        assert_eq!(told(&source, &other, false), [(true, text.to_owned())]);
-        assert_eq!(told(&source, &other, true), [(false, text.to_owned())]);
+        assert_eq!(findings(&source, &other, false), [(true, text.to_owned())]);
+        assert_eq!(findings(&source, &other, true), [(false, text.to_owned())]);
     }
 
     #[test]
@@ -213,7 +213,7 @@ mod tests {
             inventory.add(Topic::GeneratedIdentities, "posts", "");
             inventory
         };
-        let count = |from, to| told(&server(from), &server(to), false).len();
+        let count = |from, to| findings(&server(from), &server(to), false).len();
         assert_eq!(
             [count("15", "18"), count("15", "17"), count("18", "19")],
             [1, 0, 0]
@@ -240,6 +240,6 @@ mod tests {
                 "extensions that will change: citext from 1.6 to 1.8".to_owned(),
             ),
         ];
-        assert_eq!(told(&source, &other, true), expected);
+        assert_eq!(findings(&source, &other, true), expected);
     }
 }

@@ -16,7 +16,7 @@ use std::{
 };
 
 pub use self::{
-    report::{Difference, KEYS_SHOWN_MAX, TableReport, Verdict},
+    report::{Difference, KEYS_LISTED_MAX, TableReport, VerifyResult},
     structure::{SchemaDifference, SchemaReport},
     verification::Verification,
 };
@@ -41,7 +41,7 @@ pub struct VerifyOptions {
     /// Maximum time to wait for the replica to reach the source's position.
     pub wait_max: Duration,
     /// Also report the tables that the source should capture but does not.
-    pub names_uncaptured: bool,
+    pub reports_uncaptured: bool,
     /// Also compare the schemas.
     pub compares_schema: bool,
 }
@@ -53,7 +53,7 @@ impl Default for VerifyOptions {
             repair: false,
             parallel: 1,
             wait_max: Duration::from_secs(600),
-            names_uncaptured: false,
+            reports_uncaptured: false,
             compares_schema: false,
         }
     }
@@ -63,7 +63,7 @@ impl Default for VerifyOptions {
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct VerifyProgress {
     /// A description of the current step.
-    pub doing: String,
+    pub step: String,
     /// Estimated size of all tables in this pass.
     pub bytes: u64,
     /// Estimated size of the tables compared so far.

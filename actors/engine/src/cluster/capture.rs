@@ -22,15 +22,15 @@
 use serde::{Deserialize, Serialize};
 
 use super::{
-    protocol::{PROTOCOL_SECOND, PROTOCOL_SEVENTH, PROTOCOL_THIRD},
-    refusal::{Refusal, SOURCES_MAX},
+    protocol::{PROTOCOL_PUBLICATION_OID, PROTOCOL_READER_MODE, PROTOCOL_SERVER_HISTORY},
+    rejection::{Rejection, SOURCES_MAX},
     source::{OnGap, SecretRef, Source, check_name},
-    state::{Answer, Gap, LetGo, State, changed},
+    state::{CommandResponse, ForcedAdvance, Gap, State, changed},
 };
 use crate::{
     checkpoint::{Checkpoint, Epoch},
     lsn::Lsn,
-    slot::{history::History, reader_choice::ReaderWish, wal_guard::WalWish},
+    slot::{history::History, reader_choice::ReaderMode, wal_guard::WalGuardOptions},
 };
 
 /// Maximum declared gaps per source. The oldest are dropped first. Every gap is a serious incident,
@@ -64,19 +64,19 @@ pub struct NewPublication {
 }
 
 impl State {
-    pub(super) fn add_source(&mut self, mut source: Source) -> Result<Answer, Refusal> {
+    pub(super) fn add_source(&mut self, mut source: Source) -> Result<CommandResponse, Rejection> {
         check_name("source", &source.name)?;
         check_name("stream", &source.stream)?;
         source.epoch = self.epochs.get(&source.name).copied().unwrap_or_default();
         if let Some(existing) = self.sources.get(&source.name) {
             return if existing.is_same_capture(&source) {
-                Ok(Answer::Unchanged)
+                Ok(CommandResponse::Unchanged)
             } else {
-                Err(Refusal::SourceExists { name: source.name })
+                Err(Rejection::SourceExists { name: source.name })
             };
         }
         if let Some(other) = self.source_of_stream(&source.stream) {
-            return Err(Refusal::StreamTaken {
+            return Err(Rejection::StreamTaken {
                 stream: source.stream,
                 source_name: other.name.clone(),
             });
@@ -84,20 +84,20 @@ impl State {
         let same_slot = |other: &&Source| other.url == source.url && other.slot == source.slot;
         let mut others = self.sources.values().filter(|_| source.has_database());
         if let Some(other) = others.find(same_slot) {
-            return Err(Refusal::SlotTaken {
+            return Err(Rejection::SlotTaken {
                 slot: source.slot,
                 source_name: other.name.clone(),
             });
         }
         if self.sources.len() >= SOURCES_MAX {
-            return Err(Refusal::TooManySources);
+            return Err(Rejection::TooManySources);
         }
         self.since.insert(source.name.clone(), source.epoch);
         self.sources.insert(source.name.clone(), source);
-        Ok(Answer::Done)
+        Ok(CommandResponse::Done)
     }
 
-    pub(super) fn remove_source(&mut self, name: &str) -> Result<Answer, Refusal> {
+    pub(super) fn remove_source(&mut self, name: &str) -> Result<CommandResponse, Rejection> {
         let source = self
             .sources
             .remove(name)
@@ -108,10 +108,10 @@ impl State {
         self.since.remove(name);
         self.attested.remove(name);
         self.wal_wishes.remove(name);
-        self.let_go.remove(name);
+        self.forced_advances.remove(name);
         self.added.publications.remove(name);
         self.added_third.histories.remove(name);
-        self.added_fourth.holes.remove(name);
+        self.added_fourth.missing_ranges.remove(name);
         self.added_fifth.logs.remove(name);
         let followers = &mut self.added_sixth.followers;
         followers.retain(|_, follower| follower.source != name);
@@ -123,11 +123,16 @@ impl State {
         let (rates, replicas) = (&mut self.added.replica_rates, &self.replicas);
         rates.retain(|replica, _| replicas.contains_key(replica));
         self.dumps.retain(|_, dump| dump.source != name);
-        self.homes.retain(|id, _| id.stream != source.stream);
-        Ok(Answer::Done)
+        self.subscription_owners
+            .retain(|id, _| id.stream != source.stream);
+        Ok(CommandResponse::Done)
     }
 
-    pub(super) fn set_paused(&mut self, name: &str, paused: bool) -> Result<Answer, Refusal> {
+    pub(super) fn set_paused(
+        &mut self,
+        name: &str,
+        paused: bool,
+    ) -> Result<CommandResponse, Rejection> {
         let before = std::mem::replace(&mut self.source_mut(name)?.paused, paused);
         Ok(changed(before != paused))
     }
@@ -137,7 +142,7 @@ impl State {
         name: &str,
         url: String,
         password: Option<SecretRef>,
-    ) -> Result<Answer, Refusal> {
+    ) -> Result<CommandResponse, Rejection> {
         let source = self.source_mut(name)?;
         let is_new = source.url != url || source.password != password;
         (source.url, source.password) = (url, password);
@@ -151,8 +156,8 @@ impl State {
         &mut self,
         name: &str,
         change: SourceChange,
-    ) -> Result<Answer, Refusal> {
-        self.check_agreed(PROTOCOL_THIRD)?;
+    ) -> Result<CommandResponse, Rejection> {
+        self.require_protocol(PROTOCOL_SERVER_HISTORY)?;
         let source = self.source_mut(name)?;
         let before = source.clone();
         if let Some(tables) = change.tables {
@@ -176,22 +181,26 @@ impl State {
         Ok(changed(is_new))
     }
 
-    pub(super) fn set_wal_guard(&mut self, name: &str, wish: WalWish) -> Result<Answer, Refusal> {
+    pub(super) fn set_wal_guard(
+        &mut self,
+        name: &str,
+        spec: WalGuardOptions,
+    ) -> Result<CommandResponse, Rejection> {
         self.source(name)?;
-        let before = if wish == WalWish::default() {
+        let before = if spec == WalGuardOptions::default() {
             self.wal_wishes.remove(name)
         } else {
-            self.wal_wishes.insert(name.to_owned(), wish)
+            self.wal_wishes.insert(name.to_owned(), spec)
         };
-        Ok(changed(before.unwrap_or_default() != wish))
+        Ok(changed(before.unwrap_or_default() != spec))
     }
 
     pub(super) fn set_reader(
         &mut self,
         name: String,
-        reader: ReaderWish,
-    ) -> Result<Answer, Refusal> {
-        self.check_agreed(PROTOCOL_SEVENTH)?;
+        reader: ReaderMode,
+    ) -> Result<CommandResponse, Rejection> {
+        self.require_protocol(PROTOCOL_READER_MODE)?;
         self.source(&name)?;
         Ok(changed(
             self.added_seventh.readers.insert(name, reader) != Some(reader),
@@ -200,39 +209,39 @@ impl State {
 
     /// Returns the reader mode of a source, if one was set explicitly.
     #[must_use]
-    pub fn reader(&self, name: &str) -> Option<ReaderWish> {
+    pub fn reader(&self, name: &str) -> Option<ReaderMode> {
         self.added_seventh.readers.get(name).copied()
     }
 
     /// Records a forced slot advance. The recorded position never moves back.
-    pub(super) fn let_slot_go(
+    pub(super) fn record_forced_advance(
         &mut self,
         name: &str,
         epoch: Epoch,
-        let_go: LetGo,
-    ) -> Result<Answer, Refusal> {
+        forced_advance: ForcedAdvance,
+    ) -> Result<CommandResponse, Rejection> {
         self.source_at(name, epoch)?;
-        let known = self.let_go.entry(name.to_owned()).or_default();
-        let is_further = let_go.to > known.to;
+        let known = self.forced_advances.entry(name.to_owned()).or_default();
+        let is_further = forced_advance.to > known.to;
         if is_further {
-            *known = let_go;
+            *known = forced_advance;
         }
         Ok(changed(is_further))
     }
 
     /// Records that all consumers of a stream have reached `at`, before a consumer moves below that
     /// position. Returns whether the state changed.
-    pub(super) fn reach(&mut self, stream: &str, at: Checkpoint) -> bool {
-        let is_news = self.is_further(stream, at);
+    pub(super) fn record_reached(&mut self, stream: &str, at: Checkpoint) -> bool {
+        let is_news = self.is_past_reached(stream, at);
         if is_news {
             self.reached.insert(stream.to_owned(), at);
         }
         is_news
     }
 
-    /// Returns whether [`Self::reach`] would change the state. A stream without a source has no
+    /// Returns whether [`Self::record_reached`] would change the state. A stream without a source has no
     /// slot, so nothing is recorded for it.
-    pub(super) fn is_further(&self, stream: &str, at: Checkpoint) -> bool {
+    pub(super) fn is_past_reached(&self, stream: &str, at: Checkpoint) -> bool {
         self.reached.get(stream).is_none_or(|known| *known < at)
             && self.source_of_stream(stream).is_some()
     }
@@ -248,23 +257,30 @@ impl State {
         let newest = gaps.last()?;
         let open = gaps.iter().rev().take_while(|gap| gap.to.is_none());
         let furthest = open.map(|gap| gap.from).max()?;
-        let let_go = self.let_go.get(name).map_or(Lsn::ZERO, |let_go| let_go.to);
-        (let_go <= furthest).then_some(newest)
+        let forced_advance = self
+            .forced_advances
+            .get(name)
+            .map_or(Lsn::ZERO, |forced_advance| forced_advance.to);
+        (forced_advance <= furthest).then_some(newest)
     }
 
-    pub(super) fn keep_publication(
+    pub(super) fn record_publication(
         &mut self,
         name: &str,
         epoch: Epoch,
         oid: u32,
-    ) -> Result<Answer, Refusal> {
+    ) -> Result<CommandResponse, Rejection> {
         self.source_at(name, epoch)?;
-        self.check_agreed(PROTOCOL_SECOND)?;
+        self.require_protocol(PROTOCOL_PUBLICATION_OID)?;
         let before = self.added.publications.insert(name.to_owned(), oid);
         Ok(changed(before != Some(oid)))
     }
 
-    pub(super) fn declare_gap(&mut self, name: &str, gap: Gap) -> Result<Answer, Refusal> {
+    pub(super) fn declare_gap(
+        &mut self,
+        name: &str,
+        gap: Gap,
+    ) -> Result<CommandResponse, Rejection> {
         self.source(name)?;
         let gaps = self.gaps.entry(name.to_owned()).or_default();
         let is_known = |known: &&mut Gap| known.from == gap.from && known.reason == gap.reason;
@@ -279,7 +295,7 @@ impl State {
             gaps.remove(0);
         }
         self.bound_gaps();
-        Ok(Answer::Done)
+        Ok(CommandResponse::Done)
     }
 
     /// Drops one gap if the total exceeds `GAPS_TOTAL_MAX`.
@@ -299,14 +315,14 @@ impl State {
         self.added_third.histories.get(name)
     }
 
-    pub(super) fn keep_history(
+    pub(super) fn record_history(
         &mut self,
         name: &str,
         epoch: Epoch,
         history: History,
-    ) -> Result<Answer, Refusal> {
+    ) -> Result<CommandResponse, Rejection> {
         self.source_at(name, epoch)?;
-        self.check_agreed(PROTOCOL_THIRD)?;
+        self.require_protocol(PROTOCOL_SERVER_HISTORY)?;
         let histories = &mut self.added_third.histories;
         let is_new = histories.get(name) != Some(&history);
         if is_new {

@@ -86,9 +86,9 @@ impl CursorTable {
     /// Returns the stream's low watermark: the lowest committed position of its subscriptions.
     /// `None` if it has no subscriptions.
     #[must_use]
-    pub fn floor(&self, stream: &str) -> Option<Checkpoint> {
+    pub fn low_watermark(&self, stream: &str) -> Option<Checkpoint> {
         let of_stream = self.of_stream(stream);
-        of_stream.map(|(_, cursor)| cursor.floor).min()
+        of_stream.map(|(_, cursor)| cursor.low_watermark).min()
     }
 
     /// Returns the consumer name and cursor of each subscription of a stream.
@@ -103,13 +103,13 @@ impl CursorTable {
     /// Returns whether saving `cursor` could lower the stream's low watermark: either it moves an
     /// existing cursor back, or it is a new cursor below all others.
     #[must_use]
-    pub fn falls_back(&self, id: &SubscriptionId, cursor: &Cursor) -> bool {
+    pub fn moves_back(&self, id: &SubscriptionId, cursor: &Cursor) -> bool {
         match self.cursors.get(id) {
-            Some(known) => cursor.floor < known.floor,
+            Some(known) => cursor.low_watermark < known.low_watermark,
             // Most new subscriptions start at the tail, so this usually stops at the first cursor.
             None => !self
                 .of_stream(&id.stream)
-                .any(|(_, other)| other.floor <= cursor.floor),
+                .any(|(_, other)| other.low_watermark <= cursor.low_watermark),
         }
     }
 
@@ -154,7 +154,7 @@ mod tests {
 
     fn cursor(lsn: u64) -> Cursor {
         Cursor {
-            floor: Checkpoint::new(Lsn(lsn), 1),
+            low_watermark: Checkpoint::new(Lsn(lsn), 1),
             acked_above: Vec::new(),
         }
     }
@@ -173,12 +173,16 @@ mod tests {
             (id("orders2", "a"), cursor(1)),
             (id("order", "z"), cursor(2)),
         ]));
-        let floor = |table: &CursorTable, stream| table.floor(stream).map(|floor| floor.lsn);
-        assert_eq!(floor(&table, "orders"), Some(Lsn(5)));
-        assert_eq!(floor(&table, "nope"), None);
+        let low_watermark = |table: &CursorTable, stream| {
+            table
+                .low_watermark(stream)
+                .map(|low_watermark| low_watermark.lsn)
+        };
+        assert_eq!(low_watermark(&table, "orders"), Some(Lsn(5)));
+        assert_eq!(low_watermark(&table, "nope"), None);
         table.apply(CursorCommand::Remove(id("orders", "b")));
         table.apply(CursorCommand::Remove(id("orders", "b")));
-        assert_eq!(floor(&table, "orders"), Some(Lsn(9)));
+        assert_eq!(low_watermark(&table, "orders"), Some(Lsn(9)));
     }
 
     #[test]

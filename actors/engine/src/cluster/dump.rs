@@ -12,13 +12,13 @@
 
 mod apply;
 
-mod refusal;
+mod rejection;
 
 use std::{sync::Arc, time::Duration};
 
 use serde::{Deserialize, Serialize};
 
-pub use self::refusal::DumpRefusal;
+pub use self::rejection::DumpRejection;
 
 use crate::{
     dump::{DumpId, Extent, Heap, KeyRange, PageRange, PageSet},
@@ -29,7 +29,7 @@ use crate::{
 pub const DUMPS_OPEN_MAX: usize = 1_000;
 
 /// Number of ended dumps kept for inspection. The oldest are dropped first.
-pub const DUMPS_KEPT_MAX: usize = 1_000;
+pub const DUMPS_RETAINED_MAX: usize = 1_000;
 
 /// Maximum tables per dump. Enough for years of daily partitions.
 pub const DUMP_TABLES_MAX: usize = 10_000;
@@ -71,7 +71,7 @@ pub struct Dump {
 impl Dump {
     /// Returns whether the dump has finished, failed or been cancelled.
     #[must_use]
-    pub const fn is_over(&self) -> bool {
+    pub const fn has_ended(&self) -> bool {
         matches!(
             self.state,
             DumpState::Finished | DumpState::Failed | DumpState::Cancelled
@@ -168,7 +168,7 @@ impl DumpState {
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct DumpTable {
     pub heap: Heap,
-    pub wanted: WantedPages,
+    pub wanted: PageSelection,
     /// The table's physical layout at planning time.
     pub layout: TableLayout,
     /// Whether a final sweep must look for rows that moved between ranges. This is needed if the
@@ -237,7 +237,7 @@ impl DumpTable {
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct PlannedTable {
     pub heap: Heap,
-    pub wanted: WantedPages,
+    pub wanted: PageSelection,
     pub layout: TableLayout,
     /// Whether a final sweep must look for rows that moved during the dump.
     pub needs_sweep: bool,
@@ -245,7 +245,7 @@ pub struct PlannedTable {
 
 /// The pages of a table to dump.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
-pub enum WantedPages {
+pub enum PageSelection {
     /// All pages. pgcapture splits them into ranges.
     Whole,
     /// Explicit ranges, each assigned exactly as given.
@@ -255,7 +255,7 @@ pub enum WantedPages {
     Pinned(Box<Pin>),
 }
 
-impl WantedPages {
+impl PageSelection {
     /// Returns the explicit ranges, or `None` if all pages are requested.
     #[must_use]
     pub fn ranges(&self) -> Option<&[PageRange]> {
@@ -411,7 +411,7 @@ pub enum DumpCommand {
 impl DumpCommand {
     /// Returns whether the command involves pinned tables, which only nodes that support logical
     /// replicas can decode.
-    pub(super) fn is_about_pins(&self) -> bool {
+    pub(super) fn uses_pins(&self) -> bool {
         let is_pinned = |table: &PlannedTable| table.wanted.pin().is_some();
         matches!(self, Self::RepinTable { .. })
             || matches!(self, Self::Create { dump, .. } if dump.tables.iter().any(is_pinned))

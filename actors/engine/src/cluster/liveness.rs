@@ -8,10 +8,10 @@
 //! # Invariants
 //!
 //! - A node holds its lease for at most [`LEASE`] after sending a heartbeat that the leader
-//!   acknowledged. The leader declares the node down only [`SILENCE_MAX`] after receiving a
+//!   acknowledged. The leader declares the node down only [`HEARTBEAT_TIMEOUT`] after receiving a
 //!   heartbeat. Each side uses its own monotonic clock, so clocks are never compared across nodes.
 //! - A leader acknowledges a heartbeat only if a quorum confirmed its leadership, in a round that
-//!   began at most [`CONFIRMED_MAX`] before the heartbeat arrived. The next leader is elected after
+//!   began at most [`QUORUM_AGE_MAX`] before the heartbeat arrived. The next leader is elected after
 //!   that round began. It therefore declares no node down until the leases renewed by its
 //!   predecessor have expired.
 
@@ -23,7 +23,7 @@ use std::{
 use crate::{cluster::State, dump::schedule::NodeReach};
 
 /// Interval between heartbeats. A node also sends one immediately when its status changes.
-pub const REPORT_INTERVAL: Duration = Duration::from_millis(250);
+pub const HEARTBEAT_INTERVAL: Duration = Duration::from_millis(250);
 
 /// How long a node keeps its agents without an acknowledged heartbeat. Long enough for a few lost
 /// heartbeats and a Raft election.
@@ -31,12 +31,12 @@ pub const LEASE: Duration = Duration::from_millis(1_200);
 
 /// A node is declared down after this long without a heartbeat. Longer than [`LEASE`], so that its
 /// agents stop before their replacements start.
-pub const SILENCE_MAX: Duration = Duration::from_millis(1_500);
+pub const HEARTBEAT_TIMEOUT: Duration = Duration::from_millis(1_500);
 
 /// Maximum age of the quorum round that allows the leader to acknowledge a heartbeat, from the
 /// round's start to the heartbeat's arrival. This is the margin between a lease's expiry and the
 /// earliest time at which a new leader may declare the node down.
-pub const CONFIRMED_MAX: Duration = SILENCE_MAX.saturating_sub(LEASE);
+pub const QUORUM_AGE_MAX: Duration = HEARTBEAT_TIMEOUT.saturating_sub(LEASE);
 
 /// A source that its owner cannot reach for this long moves to a node that can reach it. A server
 /// restart takes less time.
@@ -57,7 +57,7 @@ pub struct NodeReport {
 
 /// A node's liveness, as determined by the leader.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum Life {
+pub enum NodeLiveness {
     /// Heartbeats are arriving.
     Alive,
     /// Heartbeats have timed out.
@@ -68,10 +68,10 @@ pub enum Life {
     Draining,
 }
 
-impl Life {
+impl NodeLiveness {
     /// Returns whether the node is still doing its work.
     #[must_use]
-    pub const fn is_there(self) -> bool {
+    pub const fn is_up(self) -> bool {
         matches!(self, Self::Alive | Self::Draining)
     }
 
@@ -91,13 +91,13 @@ impl Life {
 #[derive(Clone, Debug)]
 pub struct Liveness {
     began: Duration,
-    nodes: BTreeMap<String, Seen>,
+    nodes: BTreeMap<String, NodeEntry>,
 }
 
 #[derive(Clone, Debug, Default)]
-struct Seen {
+struct NodeEntry {
     /// Time of the last heartbeat. `None` before the first one.
-    heard: Option<Duration>,
+    last_heartbeat: Option<Duration>,
     is_gone: bool,
     report: NodeReport,
     /// When the node first reported a full disk.
@@ -119,43 +119,43 @@ impl Liveness {
 
     /// Records a heartbeat. Returns whether anything changed: the node was not known to be alive,
     /// or its report differs from the previous one.
-    pub fn heard(&mut self, node: &str, report: NodeReport, now: Duration) -> bool {
+    pub fn record_heartbeat(&mut self, node: &str, report: NodeReport, now: Duration) -> bool {
         let was_alive = self.is_alive(node, now);
         let seen = self.nodes.entry(node.to_owned()).or_default();
-        let is_news = !was_alive || seen.heard.is_none() || seen.report != report;
+        let is_news = !was_alive || seen.last_heartbeat.is_none() || seen.report != report;
         let before = std::mem::take(&mut seen.unreachable_since);
         let since = |name: &String| (name.clone(), before.get(name).copied().unwrap_or(now));
         seen.unreachable_since = report.unreachable.iter().map(since).collect();
         let full_since = seen.full_since.unwrap_or(now);
         seen.full_since = report.is_full.then_some(full_since);
-        seen.heard = seen.heard.max(Some(now));
+        seen.last_heartbeat = seen.last_heartbeat.max(Some(now));
         seen.is_gone = false;
         seen.report = report;
         is_news
     }
 
     /// Records proof that a node's process has exited. The node's next heartbeat clears it.
-    pub fn gone(&mut self, node: &str) {
+    pub fn mark_gone(&mut self, node: &str) {
         self.nodes.entry(node.to_owned()).or_default().is_gone = true;
     }
 
     #[must_use]
     pub fn is_alive(&self, node: &str, now: Duration) -> bool {
         let Some(seen) = self.nodes.get(node) else {
-            return now.saturating_sub(self.began) < SILENCE_MAX;
+            return now.saturating_sub(self.began) < HEARTBEAT_TIMEOUT;
         };
-        let heard = seen.heard.unwrap_or(self.began);
-        !seen.is_gone && now.saturating_sub(heard) < SILENCE_MAX
+        let heard = seen.last_heartbeat.unwrap_or(self.began);
+        !seen.is_gone && now.saturating_sub(heard) < HEARTBEAT_TIMEOUT
     }
 
     #[must_use]
-    pub fn life(&self, node: &str, now: Duration) -> Life {
+    pub fn node_liveness(&self, node: &str, now: Duration) -> NodeLiveness {
         let seen = self.nodes.get(node);
         match seen {
-            Some(seen) if seen.is_gone => Life::Gone,
-            _ if !self.is_alive(node, now) => Life::Silent,
-            Some(seen) if seen.report.is_draining => Life::Draining,
-            _ => Life::Alive,
+            Some(seen) if seen.is_gone => NodeLiveness::Gone,
+            _ if !self.is_alive(node, now) => NodeLiveness::Silent,
+            Some(seen) if seen.report.is_draining => NodeLiveness::Draining,
+            _ => NodeLiveness::Alive,
         }
     }
 
@@ -166,7 +166,7 @@ impl Liveness {
     pub fn is_candidate(&self, node: &str, source: &str, now: Duration) -> bool {
         self.is_alive(node, now)
             && self.nodes.get(node).is_some_and(|seen| {
-                seen.heard.is_some()
+                seen.last_heartbeat.is_some()
                     && !seen.report.is_draining
                     && !seen.report.is_full
                     && !seen.report.unreachable.contains(source)
@@ -175,7 +175,7 @@ impl Liveness {
 
     /// Returns the nodes that report a full disk.
     #[must_use]
-    pub fn full(&self) -> BTreeSet<String> {
+    pub fn disk_full_nodes(&self) -> BTreeSet<String> {
         let full = self.nodes.iter().filter(|(_, seen)| seen.report.is_full);
         full.map(|(node, _)| node.clone()).collect()
     }
@@ -185,7 +185,7 @@ impl Liveness {
     #[must_use]
     pub fn readers(&self, state: &State, now: Duration) -> BTreeMap<String, NodeReach> {
         let reports = self.nodes.iter().filter(|(node, seen)| {
-            let is_there = seen.heard.is_some() && self.is_alive(node, now);
+            let is_there = seen.last_heartbeat.is_some() && self.is_alive(node, now);
             is_there && !seen.report.is_draining && state.nodes.contains_key(*node)
         });
         reports
@@ -197,7 +197,7 @@ impl Liveness {
     /// It loses the source after `UNREACHABLE_MAX` without access to the source's server or with a
     /// full disk.
     #[must_use]
-    pub fn keeps(&self, node: &str, source: &str, now: Duration) -> bool {
+    pub fn keeps_source(&self, node: &str, source: &str, now: Duration) -> bool {
         let Some(seen) = self.nodes.get(node) else {
             return self.is_alive(node, now);
         };
@@ -210,19 +210,22 @@ impl Liveness {
     /// Returns whether no other node could take over from `node`, because all others are down or
     /// draining. A node that has not had time to send a heartbeat counts as available.
     #[must_use]
-    pub fn is_stranded(&self, state: &State, node: &str, now: Duration) -> bool {
+    pub fn has_no_successor(&self, state: &State, node: &str, now: Duration) -> bool {
         let mut others = state.nodes.keys().filter(|other| *other != node);
-        others.all(|other| self.life(other, now) != Life::Alive)
+        others.all(|other| self.node_liveness(other, now) != NodeLiveness::Alive)
     }
 
     /// Returns the next time at which a node's heartbeat or an unreachable source times out.
     /// Placement must be re-evaluated then, unless a heartbeat arrives earlier.
     #[must_use]
-    pub fn next_look(&self, state: &State, now: Duration) -> Option<Duration> {
+    pub fn next_deadline(&self, state: &State, now: Duration) -> Option<Duration> {
         let silence = state.nodes.keys().filter_map(|node| {
             let seen = self.nodes.get(node);
-            let heard = seen.and_then(|seen| seen.heard).unwrap_or(self.began);
-            (!seen.is_some_and(|seen| seen.is_gone)).then(|| heard.saturating_add(SILENCE_MAX))
+            let heard = seen
+                .and_then(|seen| seen.last_heartbeat)
+                .unwrap_or(self.began);
+            (!seen.is_some_and(|seen| seen.is_gone))
+                .then(|| heard.saturating_add(HEARTBEAT_TIMEOUT))
         });
         let distance = self.nodes.values().flat_map(|seen| {
             let since = seen.unreachable_since.values().chain(&seen.full_since);
@@ -272,20 +275,20 @@ mod tests {
         let liveness = Liveness::new(ms(100));
         assert!(liveness.is_alive("n1", ms(100)));
         assert!(!liveness.is_candidate("n1", "shop", ms(100)), "unheard");
-        assert!(!liveness.is_alive("n1", ms(100) + SILENCE_MAX));
+        assert!(!liveness.is_alive("n1", ms(100) + HEARTBEAT_TIMEOUT));
     }
 
     #[test]
     fn silence_and_proof_end_a_node_and_a_report_brings_it_back() {
         let mut liveness = Liveness::new(ms(0));
-        liveness.heard("n1", NodeReport::default(), ms(10));
+        liveness.record_heartbeat("n1", NodeReport::default(), ms(10));
         assert!(liveness.is_candidate("n1", "shop", ms(1_000)));
-        assert!(!liveness.is_alive("n1", ms(10) + SILENCE_MAX));
-        liveness.heard("n1", NodeReport::default(), ms(3_000));
+        assert!(!liveness.is_alive("n1", ms(10) + HEARTBEAT_TIMEOUT));
+        liveness.record_heartbeat("n1", NodeReport::default(), ms(3_000));
         assert!(liveness.is_alive("n1", ms(3_000)));
-        liveness.gone("n1");
+        liveness.mark_gone("n1");
         assert!(!liveness.is_alive("n1", ms(3_000)));
-        liveness.heard("n1", NodeReport::default(), ms(3_010));
+        liveness.record_heartbeat("n1", NodeReport::default(), ms(3_010));
         assert!(liveness.is_alive("n1", ms(3_010)));
     }
 
@@ -298,22 +301,28 @@ mod tests {
             is_draining: true,
             ..NodeReport::default()
         };
-        liveness.heard("n1", stops.clone(), ms(10));
-        liveness.heard("n2", stops.clone(), ms(10));
-        assert!(!liveness.is_stranded(&state, "n1", ms(10)), "n3 is unheard");
-        liveness.heard("n3", NodeReport::default(), ms(10));
-        assert!(!liveness.is_stranded(&state, "n1", ms(10)));
-        assert!(liveness.is_stranded(&state, "n3", ms(10)));
-        let silent = ms(10) + SILENCE_MAX;
-        liveness.heard("n1", stops.clone(), silent);
-        assert!(liveness.is_stranded(&state, "n1", silent), "n3 is silent");
-        liveness.heard("n3", stops, silent);
-        assert!(liveness.is_stranded(&state, "n1", silent), "all stop");
-        liveness.heard("n2", NodeReport::default(), silent);
-        assert!(!liveness.is_stranded(&state, "n1", silent));
-        liveness.gone("n2");
-        assert!(liveness.is_stranded(&state, "n1", silent));
-        assert!(Liveness::new(ms(0)).is_stranded(&State::default(), "n1", ms(0)));
+        liveness.record_heartbeat("n1", stops.clone(), ms(10));
+        liveness.record_heartbeat("n2", stops.clone(), ms(10));
+        assert!(
+            !liveness.has_no_successor(&state, "n1", ms(10)),
+            "n3 is unheard"
+        );
+        liveness.record_heartbeat("n3", NodeReport::default(), ms(10));
+        assert!(!liveness.has_no_successor(&state, "n1", ms(10)));
+        assert!(liveness.has_no_successor(&state, "n3", ms(10)));
+        let silent = ms(10) + HEARTBEAT_TIMEOUT;
+        liveness.record_heartbeat("n1", stops.clone(), silent);
+        assert!(
+            liveness.has_no_successor(&state, "n1", silent),
+            "n3 is silent"
+        );
+        liveness.record_heartbeat("n3", stops, silent);
+        assert!(liveness.has_no_successor(&state, "n1", silent), "all stop");
+        liveness.record_heartbeat("n2", NodeReport::default(), silent);
+        assert!(!liveness.has_no_successor(&state, "n1", silent));
+        liveness.mark_gone("n2");
+        assert!(liveness.has_no_successor(&state, "n1", silent));
+        assert!(Liveness::new(ms(0)).has_no_successor(&State::default(), "n1", ms(0)));
     }
 
     #[test]
@@ -321,7 +330,7 @@ mod tests {
         let mut state = State::default();
         add_nodes(&mut state, &["n1", "n2", "n3"]);
         let reach = NodeReach {
-            seats: 4,
+            ranges_max: 4,
             replicas: BTreeSet::from(["r1".to_owned()]),
         };
         let report = |is_draining| NodeReport {
@@ -332,13 +341,17 @@ mod tests {
         let mut liveness = Liveness::new(ms(0));
         assert!(liveness.readers(&state, ms(1)).is_empty(), "unheard");
         for node in ["n1", "n2", "n3", "stranger"] {
-            liveness.heard(node, report(false), ms(10));
+            liveness.record_heartbeat(node, report(false), ms(10));
         }
-        liveness.heard("n2", report(true), ms(20));
-        liveness.gone("n3");
+        liveness.record_heartbeat("n2", report(true), ms(20));
+        liveness.mark_gone("n3");
         let wanted = BTreeMap::from([("n1".to_owned(), reach.clone())]);
         assert_eq!(liveness.readers(&state, ms(20)), wanted);
-        assert!(liveness.readers(&state, ms(10) + SILENCE_MAX).is_empty());
+        assert!(
+            liveness
+                .readers(&state, ms(10) + HEARTBEAT_TIMEOUT)
+                .is_empty()
+        );
     }
 
     #[test]
@@ -348,15 +361,15 @@ mod tests {
             unreachable: BTreeSet::from(["shop".to_owned()]),
             ..NodeReport::default()
         };
-        liveness.heard("n1", report.clone(), ms(0));
-        assert!(liveness.keeps("n1", "shop", ms(10)));
+        liveness.record_heartbeat("n1", report.clone(), ms(0));
+        assert!(liveness.keeps_source("n1", "shop", ms(10)));
         assert!(!liveness.is_candidate("n1", "shop", ms(10)));
         let later = UNREACHABLE_MAX + ms(1);
-        liveness.heard("n1", report, later);
-        assert!(!liveness.keeps("n1", "shop", later));
-        assert!(liveness.keeps("n1", "other", later));
-        liveness.heard("n1", NodeReport::default(), later);
-        assert!(liveness.keeps("n1", "shop", later));
+        liveness.record_heartbeat("n1", report, later);
+        assert!(!liveness.keeps_source("n1", "shop", later));
+        assert!(liveness.keeps_source("n1", "other", later));
+        liveness.record_heartbeat("n1", NodeReport::default(), later);
+        assert!(liveness.keeps_source("n1", "shop", later));
     }
 
     #[test]
@@ -366,14 +379,14 @@ mod tests {
             is_full: true,
             ..NodeReport::default()
         };
-        liveness.heard("n1", report.clone(), ms(10));
+        liveness.record_heartbeat("n1", report.clone(), ms(10));
         assert!(!liveness.is_candidate("n1", "shop", ms(10)));
-        assert!(liveness.keeps("n1", "shop", ms(10)), "it may pass");
+        assert!(liveness.keeps_source("n1", "shop", ms(10)), "it may pass");
         let later = UNREACHABLE_MAX + ms(10);
-        liveness.heard("n1", report, later);
-        assert!(!liveness.keeps("n1", "shop", later));
-        liveness.heard("n1", NodeReport::default(), later);
-        assert!(liveness.keeps("n1", "shop", later));
+        liveness.record_heartbeat("n1", report, later);
+        assert!(!liveness.keeps_source("n1", "shop", later));
+        liveness.record_heartbeat("n1", NodeReport::default(), later);
+        assert!(liveness.keeps_source("n1", "shop", later));
         assert!(liveness.is_candidate("n1", "shop", later));
     }
 
@@ -387,7 +400,7 @@ mod tests {
             received_after in 0_u64..=300,
             travel in 0_u64..1_000,
         ) {
-            prop_assert_eq!(CONFIRMED_MAX, ms(300));
+            prop_assert_eq!(QUORUM_AGE_MAX, ms(300));
             let next = Liveness::new(ms(round + elected_after));
             let mut lease = Lease::default();
             lease.renewed(ms((round + received_after).saturating_sub(travel)));
@@ -407,7 +420,7 @@ mod tests {
             for (pause, travel, is_answered) in trips {
                 now += ms(pause);
                 let received = now + ms(travel);
-                liveness.heard("n1", NodeReport::default(), received + ms(skew));
+                liveness.record_heartbeat("n1", NodeReport::default(), received + ms(skew));
                 is_heard = true;
                 if is_answered {
                     lease.renewed(now);

@@ -13,7 +13,7 @@ pub const VOTERS_MAX: usize = 5;
 
 /// The current Raft membership, as the leader sees it.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
-pub struct Present {
+pub struct CurrentMembers {
     /// The leader's node ID.
     pub leader: u64,
     /// The address of every member, by node ID.
@@ -23,38 +23,38 @@ pub struct Present {
     pub caught_up: BTreeSet<u64>,
     /// Whether Raft is in joint consensus. Until the change is finished, a commit needs a quorum of
     /// the old voters *and* a quorum of the new voters.
-    pub is_half_changed: bool,
+    pub is_joint: bool,
 }
 
 /// One membership change.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum Step {
     /// Transfers leadership, because the leader is being removed.
-    HandOver {
+    TransferLeadership {
         /// The new leader.
         to: u64,
     },
     /// Demotes a voter that is being removed to a learner.
-    TakeVote(u64),
+    Demote(u64),
     /// Removes a learner.
     Remove(u64),
     /// Adds a node as a learner.
-    Add(u64),
+    AddLearner(u64),
     /// Promotes a learner to a voter.
-    GiveVote(u64),
+    Promote(u64),
     /// Updates a member's address.
-    Readdress(u64),
+    UpdateAddress(u64),
     /// Leaves joint consensus. The change was started by a leader that died, or by this leader
     /// while a node was unresponsive.
-    Finish,
+    LeaveJoint,
 }
 
 /// Returns the next step, or `None` if the membership is as desired or no step is possible now.
 /// `wanted` maps every desired node to its address.
 #[must_use]
-pub fn next_step(wanted: &BTreeMap<u64, String>, present: &Present) -> Option<Step> {
-    if present.is_half_changed {
-        return Some(Step::Finish);
+pub fn next_step(wanted: &BTreeMap<u64, String>, present: &CurrentMembers) -> Option<Step> {
+    if present.is_joint {
+        return Some(Step::LeaveJoint);
     }
     let mut going = present
         .addresses
@@ -62,12 +62,12 @@ pub fn next_step(wanted: &BTreeMap<u64, String>, present: &Present) -> Option<St
         .filter(|id| !wanted.contains_key(id));
     let stays = |id: &&u64| wanted.contains_key(id) && **id != present.leader;
     match going.find(|id| **id != present.leader) {
-        Some(id) if present.voters.contains(id) => return Some(Step::TakeVote(*id)),
+        Some(id) if present.voters.contains(id) => return Some(Step::Demote(*id)),
         Some(id) => return Some(Step::Remove(*id)),
         None => {}
     }
     if let Some(id) = wanted.keys().find(|id| !present.addresses.contains_key(id)) {
-        return Some(Step::Add(*id));
+        return Some(Step::AddLearner(*id));
     }
     let has_moved = |(id, address): &(&u64, &String)| wanted.get(id) != Some(address);
     let known = present
@@ -75,26 +75,26 @@ pub fn next_step(wanted: &BTreeMap<u64, String>, present: &Present) -> Option<St
         .iter()
         .filter(|(id, _)| wanted.contains_key(id));
     if let Some((id, _)) = known.clone().find(has_moved) {
-        return Some(Step::Readdress(*id));
+        return Some(Step::UpdateAddress(*id));
     }
     let ready =
         |(id, _): &(&u64, &String)| !present.voters.contains(id) && present.caught_up.contains(id);
     if present.voters.len() < VOTERS_MAX
         && let Some((id, _)) = known.clone().find(ready)
     {
-        return Some(Step::GiveVote(*id));
+        return Some(Step::Promote(*id));
     }
     if wanted.contains_key(&present.leader) {
         return None;
     }
     let mut heirs = present.voters.iter().filter(stays);
-    let heir = heirs.find(|id| present.caught_up.contains(id))?;
-    Some(Step::HandOver { to: *heir })
+    let successor = heirs.find(|id| present.caught_up.contains(id))?;
+    Some(Step::TransferLeadership { to: *successor })
 }
 
 /// A node's advertised address and its configured peer list.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
-pub struct Told {
+pub struct PeerConfig {
     /// The advertised address. Empty if the node does not report one.
     pub address: String,
     /// The peer addresses, in configured order.
@@ -131,7 +131,7 @@ pub enum Difference {
 impl Difference {
     /// Returns whether the mismatch matters only before the cluster is bootstrapped.
     #[must_use]
-    pub const fn is_about_beginning(&self) -> bool {
+    pub const fn is_bootstrap_only(&self) -> bool {
         matches!(self, Self::First { .. })
     }
 }
@@ -139,7 +139,7 @@ impl Difference {
 /// Compares this node's peer configuration with that of the peer at `listed`. A peer that reports
 /// no address runs an older version and is not compared.
 #[must_use]
-pub fn differences(ours: &Told, listed: &str, theirs: &Told) -> Vec<Difference> {
+pub fn differences(ours: &PeerConfig, listed: &str, theirs: &PeerConfig) -> Vec<Difference> {
     if theirs.address.is_empty() {
         return Vec::new();
     }
@@ -150,7 +150,7 @@ pub fn differences(ours: &Told, listed: &str, theirs: &Told) -> Vec<Difference> 
             advertised: theirs.address.clone(),
         });
     }
-    let names = |told: &Told| told.peers.iter().cloned().collect::<BTreeSet<_>>();
+    let names = |reported: &PeerConfig| reported.peers.iter().cloned().collect::<BTreeSet<_>>();
     let peer = listed.to_owned();
     if names(ours) != names(theirs) {
         found.push(Difference::List {
@@ -159,7 +159,7 @@ pub fn differences(ours: &Told, listed: &str, theirs: &Told) -> Vec<Difference> 
             ours: ours.peers.clone(),
         });
     } else if ours.peers.first() != theirs.peers.first() {
-        let first = |told: &Told| told.peers.first().cloned().unwrap_or_default();
+        let first = |reported: &PeerConfig| reported.peers.first().cloned().unwrap_or_default();
         found.push(Difference::First {
             peer,
             theirs: first(theirs),
@@ -180,8 +180,8 @@ fn joined(addresses: &[String]) -> String {
 mod tests {
     use super::*;
 
-    fn told(address: &str, peers: &[&str]) -> Told {
-        Told {
+    fn peer_config(address: &str, peers: &[&str]) -> PeerConfig {
+        PeerConfig {
             address: address.to_owned(),
             peers: peers.iter().map(|peer| (*peer).to_owned()).collect(),
         }
@@ -189,39 +189,39 @@ mod tests {
 
     #[test]
     fn equal_lists_differ_in_nothing() {
-        let ours = told("a:1", &["a:1", "b:1"]);
-        let theirs = told("b:1", &["a:1", "b:1"]);
+        let ours = peer_config("a:1", &["a:1", "b:1"]);
+        let theirs = peer_config("b:1", &["a:1", "b:1"]);
         assert_eq!(differences(&ours, "b:1", &theirs), []);
         // An older version reports no peer configuration.
-        assert_eq!(differences(&ours, "b:1", &Told::default()), []);
+        assert_eq!(differences(&ours, "b:1", &PeerConfig::default()), []);
     }
 
     #[test]
     fn other_addresses_lists_and_orders_are_told_apart() {
-        let ours = told("a:1", &["a:1", "b:1"]);
-        let texts = |theirs: &Told| -> Vec<String> {
+        let ours = peer_config("a:1", &["a:1", "b:1"]);
+        let texts = |theirs: &PeerConfig| -> Vec<String> {
             let found = differences(&ours, "b:1", theirs);
             found.iter().map(ToString::to_string).collect()
         };
         assert_eq!(
-            texts(&told("127.0.0.1:1", &["a:1", "b:1"])),
+            texts(&peer_config("127.0.0.1:1", &["a:1", "b:1"])),
             ["the peer listed as b:1 advertises the address 127.0.0.1:1"]
         );
         assert_eq!(
-            texts(&told("b:1", &["a:1", "b:1", "c:1"])),
+            texts(&peer_config("b:1", &["a:1", "b:1", "c:1"])),
             ["b:1 lists the peers a:1, b:1, c:1, but this node lists a:1, b:1"]
         );
         assert_eq!(
-            texts(&told("b:1", &[])),
+            texts(&peer_config("b:1", &[])),
             ["b:1 lists the peers nobody, but this node lists a:1, b:1"]
         );
-        let order = told("b:1", &["b:1", "a:1"]);
+        let order = peer_config("b:1", &["b:1", "a:1"]);
         assert_eq!(
             texts(&order),
             ["b:1 lists b:1 as the first peer, but this node lists a:1"]
         );
         let found = differences(&ours, "b:1", &order);
-        assert!(found.iter().all(Difference::is_about_beginning));
+        assert!(found.iter().all(Difference::is_bootstrap_only));
     }
 
     fn address(id: u64) -> String {
@@ -232,13 +232,13 @@ mod tests {
         ids.into_iter().map(|id| (id, address(id))).collect()
     }
 
-    fn present(members: u64, voters: u64) -> Present {
-        Present {
+    fn present(members: u64, voters: u64) -> CurrentMembers {
+        CurrentMembers {
             leader: 1,
             addresses: nodes(1..=members),
             voters: (1..=voters).collect(),
             caught_up: (1..=members).collect(),
-            is_half_changed: false,
+            is_joint: false,
         }
     }
 
@@ -246,19 +246,19 @@ mod tests {
     fn a_change_of_votes_that_was_begun_is_ended_before_anything_else() {
         for (wanted, members) in [(3, 3), (4, 3), (2, 3)] {
             let mut now = present(members, members);
-            now.is_half_changed = true;
-            assert_eq!(next_step(&nodes(1..=wanted), &now), Some(Step::Finish));
+            now.is_joint = true;
+            assert_eq!(next_step(&nodes(1..=wanted), &now), Some(Step::LeaveJoint));
         }
     }
 
     #[test]
     fn a_new_node_learns_and_votes_once_it_has_caught_up() {
         let mut now = present(1, 1);
-        assert_eq!(next_step(&nodes(1..=2), &now), Some(Step::Add(2)));
+        assert_eq!(next_step(&nodes(1..=2), &now), Some(Step::AddLearner(2)));
         now.addresses = nodes(1..=2);
         assert_eq!(next_step(&nodes(1..=2), &now), None);
         now.caught_up.insert(2);
-        assert_eq!(next_step(&nodes(1..=2), &now), Some(Step::GiveVote(2)));
+        assert_eq!(next_step(&nodes(1..=2), &now), Some(Step::Promote(2)));
         now.voters.insert(2);
         assert_eq!(next_step(&nodes(1..=2), &now), None);
     }
@@ -268,21 +268,27 @@ mod tests {
         let now = present(6, 5);
         assert_eq!(next_step(&nodes(1..=6), &now), None);
         let without_three = nodes([1, 2, 4, 5, 6]);
-        assert_eq!(next_step(&without_three, &now), Some(Step::TakeVote(3)));
+        assert_eq!(next_step(&without_three, &now), Some(Step::Demote(3)));
         let mut now = present(6, 5);
         now.voters.remove(&3);
         assert_eq!(next_step(&without_three, &now), Some(Step::Remove(3)));
         now.addresses.remove(&3);
-        assert_eq!(next_step(&without_three, &now), Some(Step::GiveVote(6)));
+        assert_eq!(next_step(&without_three, &now), Some(Step::Promote(6)));
     }
 
     #[test]
     fn a_leader_that_is_to_go_hands_over_first() {
         let mut now = present(3, 3);
         let others = nodes([2, 3]);
-        assert_eq!(next_step(&others, &now), Some(Step::HandOver { to: 2 }));
+        assert_eq!(
+            next_step(&others, &now),
+            Some(Step::TransferLeadership { to: 2 })
+        );
         now.caught_up = BTreeSet::from([1, 3]);
-        assert_eq!(next_step(&others, &now), Some(Step::HandOver { to: 3 }));
+        assert_eq!(
+            next_step(&others, &now),
+            Some(Step::TransferLeadership { to: 3 })
+        );
         // The last voter stays, because the cluster could not commit anything without it.
         assert_eq!(next_step(&nodes([]), &present(1, 1)), None);
     }
@@ -291,6 +297,9 @@ mod tests {
     fn a_node_that_moved_is_told_to_everybody() {
         let mut wanted = nodes(1..=2);
         wanted.insert(2, "elsewhere:7700".to_owned());
-        assert_eq!(next_step(&wanted, &present(2, 2)), Some(Step::Readdress(2)));
+        assert_eq!(
+            next_step(&wanted, &present(2, 2)),
+            Some(Step::UpdateAddress(2))
+        );
     }
 }

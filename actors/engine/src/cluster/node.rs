@@ -3,10 +3,10 @@
 use std::collections::BTreeSet;
 
 use super::{
-    protocol::PROTOCOL_FOURTH,
-    refusal::{NODES_MAX, Refusal},
+    protocol::PROTOCOL_MISSING_RANGES,
+    rejection::{NODES_MAX, Rejection},
     source::check_name,
-    state::{Answer, Node, State, changed},
+    state::{CommandResponse, Node, State, changed},
 };
 use crate::{checkpoint::Epoch, slot::confirm::Origin};
 
@@ -16,18 +16,18 @@ use crate::{checkpoint::Epoch, slot::confirm::Origin};
 pub const RECOVERY_EPOCHS: u64 = 1_000;
 
 impl State {
-    pub(super) fn add_node(&mut self, node: Node) -> Result<Answer, Refusal> {
+    pub(super) fn add_node(&mut self, node: Node) -> Result<CommandResponse, Rejection> {
         check_name("node", &node.name)?;
         if let Some(known) = self.nodes.get_mut(&node.name) {
             if known.id != node.id {
-                return Err(Refusal::NodeExists { name: node.name });
+                return Err(Rejection::NodeExists { name: node.name });
             }
             let is_new = known.address != node.address;
             known.address = node.address;
             return Ok(changed(is_new));
         }
         if self.nodes.len() >= NODES_MAX {
-            return Err(Refusal::TooManyNodes);
+            return Err(Rejection::TooManyNodes);
         }
         // Require the next ID in sequence. A proposer with stale state could otherwise give two
         // nodes the same ID, and so the same vote.
@@ -37,23 +37,24 @@ impl State {
         let is_renamed = self.nodes.is_empty() && node.id == self.last_node;
         if node.id != next && !is_renamed {
             let Node { name, id, .. } = node;
-            return Err(Refusal::NodeNumber { name, id, next });
+            return Err(Rejection::NodeNumber { name, id, next });
         }
         self.last_node = node.id;
         self.nodes.insert(node.name.clone(), node);
-        Ok(Answer::Done)
+        Ok(CommandResponse::Done)
     }
 
     /// Removes a node. Its sources have no owner until they are reassigned.
-    pub(super) fn remove_node(&mut self, name: &str) -> Answer {
+    pub(super) fn remove_node(&mut self, name: &str) -> CommandResponse {
         self.owners.retain(|_, owner| owner != name);
-        self.homes.retain(|_, home| home != name);
+        self.subscription_owners.retain(|_, home| home != name);
         let removed = self.nodes.remove(name);
         if let Some(node) = &removed {
-            let all = &mut self.added_fourth.holes;
-            all.values_mut()
-                .for_each(|holes| holes.retain(|hole| hole.node != node.id));
-            all.retain(|_, holes| !holes.is_empty());
+            let all = &mut self.added_fourth.missing_ranges;
+            all.values_mut().for_each(|missing_ranges| {
+                missing_ranges.retain(|missing_range| missing_range.node != node.id)
+            });
+            all.retain(|_, missing_ranges| !missing_ranges.is_empty());
         }
         changed(removed.is_some())
     }
@@ -81,32 +82,32 @@ impl State {
         name: &str,
         node: String,
         after: Epoch,
-    ) -> Result<Answer, Refusal> {
+    ) -> Result<CommandResponse, Rejection> {
         self.source_at(name, after)?;
         let epoch = Epoch(after.0 + 1);
         self.source_mut(name)?.epoch = epoch;
         self.epochs.insert(name.to_owned(), epoch);
         self.owners.insert(name.to_owned(), node);
-        Ok(Answer::Assigned(epoch))
+        Ok(CommandResponse::Assigned(epoch))
     }
 
     pub(super) fn raise_protocol(
         &mut self,
         to: u32,
         nodes: &BTreeSet<u64>,
-    ) -> Result<Answer, Refusal> {
-        let agreed = self.protocol();
-        if to <= agreed {
-            return Ok(Answer::Unchanged);
+    ) -> Result<CommandResponse, Rejection> {
+        let active = self.protocol();
+        if to <= active {
+            return Ok(CommandResponse::Unchanged);
         }
         // A node that joined after the proposer's check may not support the new version.
         let are_asked = self.nodes.values().all(|node| nodes.contains(&node.id));
-        if to != agreed + 1 || !are_asked {
-            return Err(Refusal::Protocol { wanted: to, agreed });
+        if to != active + 1 || !are_asked {
+            return Err(Rejection::Protocol { wanted: to, active });
         }
         self.added.protocol = to;
-        if to == PROTOCOL_FOURTH {
-            self.doubt_gaps();
+        if to == PROTOCOL_MISSING_RANGES {
+            self.migrate_gaps_to_missing_ranges();
         }
         Ok(changed(true))
     }
@@ -117,10 +118,10 @@ impl State {
         name: &str,
         epoch: Epoch,
         origin: Origin,
-    ) -> Result<Answer, Refusal> {
+    ) -> Result<CommandResponse, Rejection> {
         self.source_at(name, epoch)?;
         let before = self.attested.insert(name.to_owned(), origin);
-        self.forget_holes(name, origin.previous);
+        self.prune_missing_ranges(name, origin.previous);
         Ok(changed(before != Some(origin)))
     }
 }

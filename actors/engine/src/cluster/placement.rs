@@ -22,7 +22,7 @@ pub fn due(state: &State, liveness: &Liveness, now: Duration) -> Vec<Command> {
     for source in state.sources.values() {
         let owner = state.owner(&source.name);
         let is_kept = owner.is_some_and(|owner| {
-            state.nodes.contains_key(owner) && liveness.keeps(owner, &source.name, now)
+            state.nodes.contains_key(owner) && liveness.keeps_source(owner, &source.name, now)
         });
         if is_kept {
             continue;

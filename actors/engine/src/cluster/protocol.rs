@@ -16,25 +16,25 @@ use std::{collections::BTreeMap, fmt};
 use crate::formats;
 
 /// The version of a cluster that has never raised its protocol.
-pub const PROTOCOL_FIRST: u32 = 1;
+pub const PROTOCOL_BASE: u32 = 1;
 
 /// Adds the OID of each source's publication, and read rate limits for dump sources.
-pub const PROTOCOL_SECOND: u32 = 2;
+pub const PROTOCOL_PUBLICATION_OID: u32 = 2;
 
 /// Adds the server history that each source is read from.
-pub const PROTOCOL_THIRD: u32 = 3;
+pub const PROTOCOL_SERVER_HISTORY: u32 = 3;
 
 /// Adds missing ranges: changes that the owner's change log lacks and other nodes may hold.
-pub const PROTOCOL_FOURTH: u32 = 4;
+pub const PROTOCOL_MISSING_RANGES: u32 = 4;
 
 /// Adds change logs stored in a Pulsar topic that every node reads.
-pub const PROTOCOL_FIFTH: u32 = 5;
+pub const PROTOCOL_PULSAR_LOG: u32 = 5;
 
 /// Adds logical replicas.
-pub const PROTOCOL_SIXTH: u32 = 6;
+pub const PROTOCOL_LOGICAL_REPLICAS: u32 = 6;
 
 /// Adds the per-source reader mode.
-pub const PROTOCOL_SEVENTH: u32 = 7;
+pub const PROTOCOL_READER_MODE: u32 = 7;
 
 /// Allows changing a logical replica's conflict rule.
 pub const PROTOCOL_CONFLICT_RULE: u32 = 8;
@@ -47,22 +47,22 @@ pub(super) const PROTOCOL_HTTP_LOOKUP: u32 = 8;
 
 /// The protocol versions that a node supports. A contiguous range allows rolling upgrades.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub struct Spoken {
+pub struct VersionRange {
     pub oldest: u32,
     pub newest: u32,
 }
 
-impl Spoken {
+impl VersionRange {
     /// The versions that this binary supports.
     pub const OURS: Self = Self {
-        oldest: PROTOCOL_FIRST,
+        oldest: PROTOCOL_BASE,
         newest: formats::PROTOCOL,
     };
 
     /// Builds a peer's range from the versions that it reported. A peer that supports only one
     /// version may report 0 as `newest`.
     #[must_use]
-    pub fn told(version: u32, newest: u32) -> Self {
+    pub fn from_reported(version: u32, newest: u32) -> Self {
         Self {
             oldest: version,
             newest: newest.max(version),
@@ -70,7 +70,7 @@ impl Spoken {
     }
 
     #[must_use]
-    pub const fn has(self, version: u32) -> bool {
+    pub const fn contains(self, version: u32) -> bool {
         self.oldest <= version && version <= self.newest
     }
 
@@ -78,12 +78,12 @@ impl Spoken {
     /// range. A new node does not know the committed version yet, and a lagging node may know only
     /// an older one.
     #[must_use]
-    pub fn said(self, agreed: u32) -> u32 {
+    pub fn wire_version(self, agreed: u32) -> u32 {
         agreed.clamp(self.oldest, self.newest.max(self.oldest))
     }
 }
 
-impl fmt::Display for Spoken {
+impl fmt::Display for VersionRange {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         let Self { oldest, newest } = self;
         if oldest == newest {
@@ -98,9 +98,10 @@ impl fmt::Display for Spoken {
 /// a node that did not respond. Such a node blocks the upgrade, because it may come back with the
 /// older binary.
 #[must_use]
-pub fn next_protocol(agreed: u32, nodes: &BTreeMap<u64, Option<Spoken>>) -> Option<u32> {
+pub fn next_protocol(agreed: u32, nodes: &BTreeMap<u64, Option<VersionRange>>) -> Option<u32> {
     let next = agreed + 1;
-    let speaks = |spoken: &Option<Spoken>| spoken.is_some_and(|spoken| spoken.has(next));
+    let speaks =
+        |versions: &Option<VersionRange>| versions.is_some_and(|versions| versions.contains(next));
     (!nodes.is_empty() && nodes.values().all(speaks)).then_some(next)
 }
 
@@ -109,10 +110,12 @@ mod tests {
     use proptest::prelude::*;
 
     use super::*;
-    use crate::cluster::{Added, Answer, Command, Proposal, Refusal, State, fixtures::add_nodes};
+    use crate::cluster::{
+        Added, Command, CommandResponse, Proposal, Rejection, State, fixtures::add_nodes,
+    };
 
-    fn spoken(oldest: u32, newest: u32) -> Spoken {
-        Spoken { oldest, newest }
+    fn versions(oldest: u32, newest: u32) -> VersionRange {
+        VersionRange { oldest, newest }
     }
 
     fn raise(to: u32, nodes: impl IntoIterator<Item = u64>) -> Command {
@@ -127,11 +130,11 @@ mod tests {
         let mut state = State::default();
         add_nodes(&mut state, &["n1", "n2"]);
         assert_eq!(state.protocol(), 1);
-        let refused = Err(Refusal::Protocol {
+        let rejected = Err(Rejection::Protocol {
             wanted: 2,
-            agreed: 1,
+            active: 1,
         });
-        assert_eq!(state.apply(raise(2, [1])), refused, "n2 joined meanwhile");
+        assert_eq!(state.apply(raise(2, [1])), rejected, "n2 joined meanwhile");
         assert!(state.apply(raise(3, [1, 2])).is_err());
         assert_eq!(state.added, Added::default(), "no trace");
         assert!(state.check_readable(&Proposal::State(raise(2, []))).is_ok());
@@ -140,9 +143,12 @@ mod tests {
                 .check_readable(&Proposal::State(raise(3, [])))
                 .is_err()
         );
-        assert_eq!(state.apply(raise(2, [1, 2])), Ok(Answer::Done));
-        assert_eq!(state.apply(raise(2, [1])), Ok(Answer::Unchanged));
-        assert_eq!(state.apply(raise(1, [1, 2])), Ok(Answer::Unchanged));
+        assert_eq!(state.apply(raise(2, [1, 2])), Ok(CommandResponse::Done));
+        assert_eq!(state.apply(raise(2, [1])), Ok(CommandResponse::Unchanged));
+        assert_eq!(
+            state.apply(raise(1, [1, 2])),
+            Ok(CommandResponse::Unchanged)
+        );
         assert_eq!(state.protocol(), 2);
         state.recover(1);
         assert_eq!(state.protocol(), 2);
@@ -150,17 +156,21 @@ mod tests {
 
     #[test]
     fn a_node_talks_in_the_agreed_version_as_far_as_it_speaks_it() {
-        let ours = spoken(2, 3);
-        assert_eq!([1, 2, 3, 4].map(|agreed| ours.said(agreed)), [2, 2, 3, 3]);
+        let ours = versions(2, 3);
+        assert_eq!(
+            [1, 2, 3, 4].map(|agreed| ours.wire_version(agreed)),
+            [2, 2, 3, 3]
+        );
         // An older binary reports only one version.
-        assert_eq!(Spoken::told(1, 0), spoken(1, 1));
-        assert_eq!(Spoken::told(1, 2), spoken(1, 2));
-        let shown = [spoken(1, 1), spoken(1, 2)].map(|it| it.to_string());
+        assert_eq!(VersionRange::from_reported(1, 0), versions(1, 1));
+        assert_eq!(VersionRange::from_reported(1, 2), versions(1, 2));
+        let shown = [versions(1, 1), versions(1, 2)].map(|it| it.to_string());
         assert_eq!(shown, ["1", "1 to 2"]);
     }
 
-    fn any_spoken() -> impl Strategy<Value = Option<Spoken>> {
-        let spoken = (1..6_u32, 0..3_u32).prop_map(|(oldest, more)| spoken(oldest, oldest + more));
+    fn any_versions() -> impl Strategy<Value = Option<VersionRange>> {
+        let spoken =
+            (1..6_u32, 0..3_u32).prop_map(|(oldest, more)| versions(oldest, oldest + more));
         proptest::option::weighted(0.9, spoken)
     }
 
@@ -168,9 +178,9 @@ mod tests {
         #[test]
         fn a_raised_version_is_spoken_by_all(
             agreed in 1..6_u32,
-            nodes in proptest::collection::btree_map(1..9_u64, any_spoken(), 0..5),
+            nodes in proptest::collection::btree_map(1..9_u64, any_versions(), 0..5),
         ) {
-            let all = |version| nodes.values().all(|it| it.is_some_and(|it| it.has(version)));
+            let all = |version| nodes.values().all(|it| it.is_some_and(|it| it.contains(version)));
             match next_protocol(agreed, &nodes) {
                 Some(next) => prop_assert!(next == agreed + 1 && all(next)),
                 None => prop_assert!(nodes.is_empty() || !all(agreed + 1)),

@@ -12,7 +12,7 @@ use serde::{Deserialize, Serialize};
 
 use super::source::{InvalidName, SecretRef};
 use crate::{
-    codes::{self, Explanation},
+    codes::{self, ErrorCode},
     lsn::PgTime,
 };
 
@@ -95,7 +95,7 @@ impl ReplicaKind {
 /// The reason why a command on a dump source or logical replica was rejected. The state is
 /// unchanged.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize, thiserror::Error)]
-pub enum ReplicaRefusal {
+pub enum ReplicaRejection {
     #[error("unknown replica \"{name}\"; known replicas: {known}")]
     Unknown {
         name: String,
@@ -112,10 +112,10 @@ pub enum ReplicaRefusal {
     TooMany,
 }
 
-impl ReplicaRefusal {
+impl ReplicaRejection {
     /// Returns the error code for this rejection.
     #[must_use]
-    pub const fn explanation(&self) -> &'static Explanation {
+    pub const fn error_code(&self) -> &'static ErrorCode {
         match self {
             Self::Unknown { .. } => &codes::dump::UNKNOWN_REPLICA,
             Self::Exists { .. } | Self::RangesMax { .. } | Self::InvalidName(_) | Self::TooMany => {

@@ -10,19 +10,19 @@ use crate::checkpoint::Epoch;
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum Route {
     /// The local node holds the change log.
-    Here {
+    Local {
         /// The epoch of the assignment.
         epoch: Epoch,
     },
     /// Another node holds the change log.
-    There {
+    Remote {
         node: String,
         address: String,
         /// The epoch of the assignment.
         epoch: Epoch,
     },
     /// The source has no owner.
-    Nobody {
+    Unassigned {
         /// The source's current epoch.
         epoch: Epoch,
     },
@@ -35,7 +35,7 @@ impl Route {
     #[must_use]
     pub const fn epoch(&self) -> Option<Epoch> {
         match self {
-            Self::Here { epoch } | Self::There { epoch, .. } | Self::Nobody { epoch } => {
+            Self::Local { epoch } | Self::Remote { epoch, .. } | Self::Unassigned { epoch } => {
                 Some(*epoch)
             }
             Self::Unknown => None,
@@ -54,22 +54,22 @@ impl State {
         let is_alone = self.nodes.keys().all(|node| node == me);
         let owner = self.owner(source);
         if is_alone || owner == Some(me) {
-            return Route::Here { epoch };
+            return Route::Local { epoch };
         }
         match owner.and_then(|owner| self.nodes.get(owner)) {
-            Some(node) => Route::There {
+            Some(node) => Route::Remote {
                 node: node.name.clone(),
                 address: node.address.clone(),
                 epoch,
             },
-            None => Route::Nobody { epoch },
+            None => Route::Unassigned { epoch },
         }
     }
 
     /// Returns whether all routes are the same as in `other`. Compares nodes, sources, epochs,
     /// owners, missing ranges and change log backends.
     #[must_use]
-    pub fn has_ways_of(&self, other: &Self) -> bool {
+    pub fn has_same_routes(&self, other: &Self) -> bool {
         let (sources, others) = (self.sources.iter(), other.sources.iter());
         let epochs = sources.map(|(name, source)| (name, source.epoch));
         let has_epochs = epochs.eq(others.map(|(name, source)| (name, source.epoch)));
@@ -112,20 +112,20 @@ mod tests {
         assert_eq!(state.route("shop", "a"), Route::Unknown);
         state.apply(add_source("shop")).unwrap();
         let (none, first) = (Epoch(0), Epoch(1));
-        assert_eq!(state.route("shop", "a"), Route::Here { epoch: none });
+        assert_eq!(state.route("shop", "a"), Route::Local { epoch: none });
         state.apply(assign_to("shop", "old-name", 0)).unwrap();
         state.apply(Command::AddNode(node("a", 1))).unwrap();
         assert_eq!(
             state.route("shop", "a"),
-            Route::Here { epoch: first },
+            Route::Local { epoch: first },
             "it is alone"
         );
         state.apply(Command::AddNode(node("b", 2))).unwrap();
-        assert_eq!(state.route("shop", "a"), Route::Nobody { epoch: first });
+        assert_eq!(state.route("shop", "a"), Route::Unassigned { epoch: first });
         state.apply(assign_to("shop", "b", 1)).unwrap();
         let second = Epoch(2);
-        assert_eq!(state.route("shop", "b"), Route::Here { epoch: second });
-        let there = Route::There {
+        assert_eq!(state.route("shop", "b"), Route::Local { epoch: second });
+        let there = Route::Remote {
             node: "b".to_owned(),
             address: "b:7700".to_owned(),
             epoch: second,
@@ -178,7 +178,7 @@ mod tests {
                 stream: "shop".to_owned(),
                 consumer: "c".to_owned(),
             };
-            after.homes.insert(id, "a".to_owned());
+            after.subscription_owners.insert(id, "a".to_owned());
             after
                 .reached
                 .insert("shop".to_owned(), crate::checkpoint::Checkpoint::default());
@@ -199,8 +199,8 @@ mod tests {
         ] {
             let before = state.clone();
             state.apply(command.clone()).unwrap();
-            assert!(!state.has_ways_of(&before), "{command:?}");
-            assert!(claim(&state).has_ways_of(&state), "{command:?}");
+            assert!(!state.has_same_routes(&before), "{command:?}");
+            assert!(claim(&state).has_same_routes(&state), "{command:?}");
         }
     }
 }

@@ -133,10 +133,10 @@ impl fmt::Display for SecretRef {
 /// itself.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 #[error("a secret must be given as a reference: env:NAME or file:/path")]
-pub struct NotAReference;
+pub struct InvalidSecretRef;
 
 impl FromStr for SecretRef {
-    type Err = NotAReference;
+    type Err = InvalidSecretRef;
 
     fn from_str(text: &str) -> Result<Self, Self::Err> {
         let unbraced = text
@@ -146,7 +146,7 @@ impl FromStr for SecretRef {
             (Some(("env", name)), _) if !name.is_empty() => Ok(Self::Env(name.to_owned())),
             (Some(("file", path)), _) if !path.is_empty() => Ok(Self::File(path.to_owned())),
             (_, Some(name)) if !name.is_empty() => Ok(Self::Env(name.to_owned())),
-            _ => Err(NotAReference),
+            _ => Err(InvalidSecretRef),
         }
     }
 }

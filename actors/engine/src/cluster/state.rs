@@ -16,18 +16,18 @@ use super::{
     cursor::SubscriptionId,
     dump::Dump,
     follower::Follower,
-    protocol::PROTOCOL_FIRST,
-    refusal::Refusal,
+    protocol::PROTOCOL_BASE,
+    rejection::Rejection,
     replica::Replica,
     source::Source,
-    upgrade::{Seam, Upgrade},
+    upgrade::{CutoverPoint, Upgrade},
 };
 use crate::{
     checkpoint::{Checkpoint, Epoch},
     dump::DumpId,
-    log::backend::LogPlace,
+    log::backend::LogBackend,
     lsn::{Lsn, PgTime},
-    slot::{confirm, history::History, reader_choice::ReaderWish, wal_guard::WalWish},
+    slot::{confirm, history::History, reader_choice::ReaderMode, wal_guard::WalGuardOptions},
 };
 
 /// The cluster state, replicated through Raft.
@@ -55,11 +55,11 @@ pub struct State {
     /// agent.
     pub attested: BTreeMap<String, confirm::Origin>,
     /// The owner node of every subscription that has sessions.
-    pub homes: Homes,
+    pub subscription_owners: SubscriptionOwners,
     /// The WAL retention settings of each source.
-    pub wal_wishes: BTreeMap<String, WalWish>,
+    pub wal_wishes: BTreeMap<String, WalGuardOptions>,
     /// The latest forced slot advance of each source.
-    pub let_go: BTreeMap<String, LetGo>,
+    pub forced_advances: BTreeMap<String, ForcedAdvance>,
     /// For each stream, the low watermark at the time when a consumer moved back or started below
     /// it.
     pub reached: BTreeMap<String, Checkpoint>,
@@ -117,7 +117,7 @@ pub struct Gap {
 
 /// A range of changes that were captured but are missing from one node's change log.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
-pub struct Hole {
+pub struct MissingRange {
     /// ID of the node whose change log lacks the range.
     pub node: u64,
     /// Checkpoint of the gap entry that marks the range in that change log. It is the last entry
@@ -128,7 +128,7 @@ pub struct Hole {
     pub reason: Option<String>,
 }
 
-impl Hole {
+impl MissingRange {
     /// Returns the LSN at which the change log resumes after the range.
     #[must_use]
     pub const fn end(&self) -> Lsn {
@@ -138,7 +138,7 @@ impl Hole {
 
 /// A deliberate advance of a slot past changes that consumers may not have received.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
-pub struct LetGo {
+pub struct ForcedAdvance {
     /// The LSN to which the slot was advanced.
     pub to: Lsn,
     /// The gap reason reported to consumers that missed changes before `to`.
@@ -168,7 +168,7 @@ pub struct AddedThird {
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct AddedFourth {
     /// The missing ranges of each source, oldest first. A source without any has no entry.
-    pub holes: BTreeMap<String, Vec<Hole>>,
+    pub missing_ranges: BTreeMap<String, Vec<MissingRange>>,
 }
 
 /// State added by protocol version 5.
@@ -176,7 +176,7 @@ pub struct AddedFourth {
 pub struct AddedFifth {
     /// The change log backend of each source. No entry means the embedded change log on the agent's
     /// node.
-    pub logs: BTreeMap<String, LogPlace>,
+    pub logs: BTreeMap<String, LogBackend>,
 }
 
 /// State added by protocol version 6.
@@ -187,22 +187,22 @@ pub struct AddedSixth {
     /// Unfinished upgrades by source name.
     pub upgrades: BTreeMap<String, Upgrade>,
     /// For each source, the point at which its change log last switched to another database.
-    pub seams: BTreeMap<String, Seam>,
+    pub seams: BTreeMap<String, CutoverPoint>,
 }
 
 /// State added by protocol version 7.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct AddedSeventh {
     /// The reader mode of each source. No entry means the node's configuration applies.
-    pub readers: BTreeMap<String, ReaderWish>,
+    pub readers: BTreeMap<String, ReaderMode>,
 }
 
 /// The owner node of every subscription that has sessions. Copy-on-write, because every Raft entry
 /// is applied to a clone of the state and there can be tens of thousands of subscriptions.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
-pub struct Homes(Arc<BTreeMap<SubscriptionId, String>>);
+pub struct SubscriptionOwners(Arc<BTreeMap<SubscriptionId, String>>);
 
-impl Deref for Homes {
+impl Deref for SubscriptionOwners {
     type Target = BTreeMap<SubscriptionId, String>;
 
     fn deref(&self) -> &Self::Target {
@@ -210,27 +210,27 @@ impl Deref for Homes {
     }
 }
 
-impl DerefMut for Homes {
+impl DerefMut for SubscriptionOwners {
     fn deref_mut(&mut self) -> &mut Self::Target {
         Arc::make_mut(&mut self.0)
     }
 }
 
-impl Serialize for Homes {
+impl Serialize for SubscriptionOwners {
     fn serialize<S: Serializer>(&self, serializer: S) -> Result<S::Ok, S::Error> {
         self.0.as_ref().serialize(serializer)
     }
 }
 
-impl<'de> Deserialize<'de> for Homes {
+impl<'de> Deserialize<'de> for SubscriptionOwners {
     fn deserialize<D: Deserializer<'de>>(deserializer: D) -> Result<Self, D::Error> {
-        BTreeMap::deserialize(deserializer).map(|homes| Self(Arc::new(homes)))
+        BTreeMap::deserialize(deserializer).map(|owners| Self(Arc::new(owners)))
     }
 }
 
 /// The result of an accepted command.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
-pub enum Answer {
+pub enum CommandResponse {
     /// The state changed.
     Done,
     /// The command was a no-op.
@@ -249,17 +249,17 @@ impl State {
     }
 
     /// Looks up a source. The error lists the known sources.
-    pub fn source(&self, name: &str) -> Result<&Source, Refusal> {
+    pub fn source(&self, name: &str) -> Result<&Source, Rejection> {
         self.sources.get(name).ok_or_else(|| self.unknown(name))
     }
 
     /// Looks up a source and checks that `epoch` is current. This fences agents that have been
     /// replaced.
-    pub(super) fn source_at(&self, name: &str, epoch: Epoch) -> Result<&Source, Refusal> {
+    pub(super) fn source_at(&self, name: &str, epoch: Epoch) -> Result<&Source, Rejection> {
         let source = self.source(name)?;
         if source.epoch != epoch {
             let (name, epoch) = (name.to_owned(), source.epoch);
-            return Err(Refusal::EpochMoved { name, epoch });
+            return Err(Rejection::EpochMoved { name, epoch });
         }
         Ok(source)
     }
@@ -276,14 +276,14 @@ impl State {
         join(self.sources.values().map(|source| source.stream.as_str()))
     }
 
-    pub(super) fn unknown(&self, name: &str) -> Refusal {
-        Refusal::UnknownSource {
+    pub(super) fn unknown(&self, name: &str) -> Rejection {
+        Rejection::UnknownSource {
             name: name.to_owned(),
             known: self.known_sources(),
         }
     }
 
-    pub(super) fn source_mut(&mut self, name: &str) -> Result<&mut Source, Refusal> {
+    pub(super) fn source_mut(&mut self, name: &str) -> Result<&mut Source, Rejection> {
         // Build the list of all source names only if the error needs it.
         let known = if self.sources.contains_key(name) {
             String::new()
@@ -292,7 +292,7 @@ impl State {
         };
         self.sources
             .get_mut(name)
-            .ok_or_else(|| Refusal::UnknownSource {
+            .ok_or_else(|| Rejection::UnknownSource {
                 name: name.to_owned(),
                 known,
             })
@@ -308,24 +308,24 @@ impl State {
     /// Returns the cluster's committed protocol version.
     #[must_use]
     pub fn protocol(&self) -> u32 {
-        self.added.protocol.max(PROTOCOL_FIRST)
+        self.added.protocol.max(PROTOCOL_BASE)
     }
 
     /// Checks that the committed protocol version is at least `wanted`.
-    pub(super) fn check_agreed(&self, wanted: u32) -> Result<(), Refusal> {
-        let agreed = self.protocol();
-        if wanted > agreed {
-            return Err(Refusal::Protocol { wanted, agreed });
+    pub(super) fn require_protocol(&self, wanted: u32) -> Result<(), Rejection> {
+        let active = self.protocol();
+        if wanted > active {
+            return Err(Rejection::Protocol { wanted, active });
         }
         Ok(())
     }
 }
 
-pub(super) const fn changed(is_changed: bool) -> Answer {
+pub(super) const fn changed(is_changed: bool) -> CommandResponse {
     if is_changed {
-        Answer::Done
+        CommandResponse::Done
     } else {
-        Answer::Unchanged
+        CommandResponse::Unchanged
     }
 }
 

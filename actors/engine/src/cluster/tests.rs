@@ -3,11 +3,11 @@
 use super::{fixtures::*, *};
 use crate::lsn::Lsn;
 
-fn add(state: &mut State, source: Source) -> Result<Answer, Refusal> {
+fn add(state: &mut State, source: Source) -> Result<CommandResponse, Rejection> {
     state.apply(Command::AddSource(Box::new(source)))
 }
 
-fn assign(state: &mut State, name: &str) -> Result<Answer, Refusal> {
+fn assign(state: &mut State, name: &str) -> Result<CommandResponse, Rejection> {
     let after = state.sources.get(name).map_or(Epoch(0), |it| it.epoch);
     state.apply(assign_to(name, "n1", after.0))
 }
@@ -15,15 +15,18 @@ fn assign(state: &mut State, name: &str) -> Result<Answer, Refusal> {
 #[test]
 fn the_same_source_is_added_once() {
     let mut state = State::default();
-    assert_eq!(add(&mut state, source("shop")), Ok(Answer::Done));
-    assert_eq!(add(&mut state, source("shop")), Ok(Answer::Unchanged));
+    assert_eq!(add(&mut state, source("shop")), Ok(CommandResponse::Done));
+    assert_eq!(
+        add(&mut state, source("shop")),
+        Ok(CommandResponse::Unchanged)
+    );
     let other = Source {
         slot: "other".to_owned(),
         ..source("shop")
     };
     assert_eq!(
         add(&mut state, other),
-        Err(Refusal::SourceExists {
+        Err(Rejection::SourceExists {
             name: "shop".to_owned()
         })
     );
@@ -32,11 +35,23 @@ fn the_same_source_is_added_once() {
 #[test]
 fn epochs_grow_even_across_a_removal() {
     let mut state = with_sources(&["shop"]);
-    assert_eq!(assign(&mut state, "shop"), Ok(Answer::Assigned(Epoch(1))));
-    assert_eq!(assign(&mut state, "shop"), Ok(Answer::Assigned(Epoch(2))));
-    assert_eq!(state.apply(remove_source("shop")), Ok(Answer::Done));
+    assert_eq!(
+        assign(&mut state, "shop"),
+        Ok(CommandResponse::Assigned(Epoch(1)))
+    );
+    assert_eq!(
+        assign(&mut state, "shop"),
+        Ok(CommandResponse::Assigned(Epoch(2)))
+    );
+    assert_eq!(
+        state.apply(remove_source("shop")),
+        Ok(CommandResponse::Done)
+    );
     add(&mut state, source("shop")).unwrap();
-    assert_eq!(assign(&mut state, "shop"), Ok(Answer::Assigned(Epoch(3))));
+    assert_eq!(
+        assign(&mut state, "shop"),
+        Ok(CommandResponse::Assigned(Epoch(3)))
+    );
 }
 
 #[test]
@@ -53,10 +68,16 @@ fn a_recovery_keeps_one_node_and_makes_every_epoch_older() {
     assert_eq!(state.last_node, 3);
     assert_eq!(state.owner("shop"), None);
     let next = Epoch(RECOVERY_EPOCHS + 2);
-    assert_eq!(assign(&mut state, "shop"), Ok(Answer::Assigned(next)));
+    assert_eq!(
+        assign(&mut state, "shop"),
+        Ok(CommandResponse::Assigned(next))
+    );
     // A reused source name also continues from the recovered epoch.
     add(&mut state, source("audit")).unwrap();
-    assert_eq!(assign(&mut state, "audit"), Ok(Answer::Assigned(next)));
+    assert_eq!(
+        assign(&mut state, "audit"),
+        Ok(CommandResponse::Assigned(next))
+    );
 }
 
 #[test]
@@ -68,7 +89,7 @@ fn streams_and_slots_have_one_reader() {
     };
     assert!(matches!(
         add(&mut state, same_stream),
-        Err(Refusal::StreamTaken { .. })
+        Err(Rejection::StreamTaken { .. })
     ));
     let same_slot = Source {
         url: source("shop").url,
@@ -77,7 +98,7 @@ fn streams_and_slots_have_one_reader() {
     };
     assert!(matches!(
         add(&mut state, same_slot),
-        Err(Refusal::SlotTaken { .. })
+        Err(Rejection::SlotTaken { .. })
     ));
 }
 
@@ -111,9 +132,9 @@ fn an_unknown_source_is_told_with_the_known_ones() {
     );
     add(&mut state, source("shop")).unwrap();
     add(&mut state, source("audit")).unwrap();
-    let refusal = assign(&mut state, "nope").unwrap_err();
+    let rejection = assign(&mut state, "nope").unwrap_err();
     assert_eq!(
-        refusal.to_string(),
+        rejection.to_string(),
         "unknown source \"nope\"; known sources: audit, shop"
     );
 }
@@ -122,10 +143,10 @@ fn an_unknown_source_is_told_with_the_known_ones() {
 fn a_gap_is_declared_once_and_bounded() {
     let mut state = with_sources(&["shop"]);
     let gap = |from, to| declare_gap("shop", "slot_lost", from, to);
-    assert_eq!(state.apply(gap(1, None)), Ok(Answer::Done));
-    assert_eq!(state.apply(gap(1, None)), Ok(Answer::Unchanged));
-    assert_eq!(state.apply(gap(1, Some(9))), Ok(Answer::Done));
-    assert_eq!(state.apply(gap(1, None)), Ok(Answer::Unchanged));
+    assert_eq!(state.apply(gap(1, None)), Ok(CommandResponse::Done));
+    assert_eq!(state.apply(gap(1, None)), Ok(CommandResponse::Unchanged));
+    assert_eq!(state.apply(gap(1, Some(9))), Ok(CommandResponse::Done));
+    assert_eq!(state.apply(gap(1, None)), Ok(CommandResponse::Unchanged));
     assert_eq!(state.gaps["shop"][0].to, Some(Lsn(9)));
     for from in 2..2_000 {
         state.apply(gap(from, None)).unwrap();
@@ -149,7 +170,7 @@ fn gaps_are_bounded_over_all_sources() {
         }
     }
     add(&mut state, source("quiet")).unwrap();
-    assert_eq!(declare(&mut state, "quiet", 7), Ok(Answer::Done));
+    assert_eq!(declare(&mut state, "quiet", 7), Ok(CommandResponse::Done));
     let total = |state: &State| state.gaps.values().map(Vec::len).sum::<usize>();
     assert_eq!(total(&state), GAPS_TOTAL_MAX);
     assert_eq!(state.gaps["quiet"].len(), 1, "the loud ones pay");
@@ -191,10 +212,10 @@ fn names_are_file_names() {
 fn of_two_who_act_on_the_same_knowledge_one_succeeds() {
     let mut state = with_sources(&["shop"]);
     let first = state.apply(assign_to("shop", "n1", 0));
-    assert_eq!(first, Ok(Answer::Assigned(Epoch(1))));
+    assert_eq!(first, Ok(CommandResponse::Assigned(Epoch(1))));
     assert_eq!(state.owner("shop"), Some("n1"));
     let second = state.apply(assign_to("shop", "n1", 0));
-    let moved = Refusal::EpochMoved {
+    let moved = Rejection::EpochMoved {
         name: "shop".to_owned(),
         epoch: Epoch(1),
     };
@@ -206,15 +227,15 @@ fn a_removed_node_owns_nothing() {
     let mut state = with_sources(&["shop"]);
     assert_eq!(
         state.apply(Command::AddNode(node("n1", 1))),
-        Ok(Answer::Done)
+        Ok(CommandResponse::Done)
     );
     let again = state.apply(Command::AddNode(node("n1", 1)));
-    assert_eq!(again, Ok(Answer::Unchanged));
+    assert_eq!(again, Ok(CommandResponse::Unchanged));
     assign(&mut state, "shop").unwrap();
     let name = || "n1".to_owned();
     let removal = Command::RemoveNode { name: name() };
-    assert_eq!(state.apply(removal.clone()), Ok(Answer::Done));
-    assert_eq!(state.apply(removal), Ok(Answer::Unchanged));
+    assert_eq!(state.apply(removal.clone()), Ok(CommandResponse::Done));
+    assert_eq!(state.apply(removal), Ok(CommandResponse::Unchanged));
     assert_eq!(state.owner("shop"), None);
     assert_eq!(state.sources["shop"].epoch, Epoch(1));
 }
@@ -223,8 +244,8 @@ fn a_removed_node_owns_nothing() {
 fn two_nodes_of_one_name_are_refused() {
     let mut state = State::default();
     state.apply(Command::AddNode(node("n1", 1))).unwrap();
-    let refused = state.apply(Command::AddNode(node("n1", 2)));
-    assert!(matches!(refused, Err(Refusal::NodeExists { .. })));
+    let rejected = state.apply(Command::AddNode(node("n1", 2)));
+    assert!(matches!(rejected, Err(Rejection::NodeExists { .. })));
 }
 
 #[test]
@@ -235,13 +256,13 @@ fn two_nodes_never_get_one_number() {
     }
     let before = state.clone();
     for taken in [0, 1, 2, 4] {
-        let refused = state.apply(Command::AddNode(node("y", taken)));
-        let number = Refusal::NodeNumber {
+        let rejected = state.apply(Command::AddNode(node("y", taken)));
+        let number = Rejection::NodeNumber {
             name: "y".to_owned(),
             id: taken,
             next: 3,
         };
-        assert_eq!(refused, Err(number));
+        assert_eq!(rejected, Err(number));
     }
     assert_eq!(state, before);
     // The ID of a removed node is not reused.
@@ -258,6 +279,6 @@ fn a_node_that_was_always_alone_may_change_its_name() {
     let name = "old".to_owned();
     state.apply(Command::RemoveNode { name }).unwrap();
     let added = state.apply(Command::AddNode(node("new", 1)));
-    assert_eq!(added, Ok(Answer::Done));
+    assert_eq!(added, Ok(CommandResponse::Done));
     assert_eq!(state.last_node, 1);
 }

@@ -24,7 +24,7 @@ use serde::{Deserialize, Serialize};
 use super::source::SecretRef;
 use crate::{
     checkpoint::Checkpoint,
-    codes::{self, Explanation},
+    codes::{self, ErrorCode},
     lsn::{Lsn, PgTime},
     slot::history::Server,
 };
@@ -46,7 +46,7 @@ pub struct Upgrade {
 impl Upgrade {
     /// Returns the switchover in progress, if any.
     #[must_use]
-    pub fn under_way(&self) -> Option<&Switchover> {
+    pub fn in_progress(&self) -> Option<&Switchover> {
         let newest = self.switchover.as_ref();
         newest.filter(|it| it.phase != Phase::Ended)
     }
@@ -66,9 +66,9 @@ pub struct Switchover {
     /// How long writes were blocked.
     pub downtime: Option<Duration>,
     /// The reason why the switchover was aborted.
-    pub failure: Option<Remark>,
+    pub failure: Option<OperatorMessage>,
     /// Follow-up tasks for the operator.
-    pub warnings: Vec<Remark>,
+    pub warnings: Vec<OperatorMessage>,
 }
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
@@ -134,7 +134,7 @@ pub struct Pooler {
 
 /// A failure or warning for the operator.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
-pub struct Remark {
+pub struct OperatorMessage {
     /// The stable error code.
     pub code: String,
     /// The message.
@@ -143,17 +143,17 @@ pub struct Remark {
     pub next: String,
 }
 
-impl Remark {
+impl OperatorMessage {
     /// Maximum message length, in characters, that is stored in the cluster state.
     const TEXT_MAX: usize = 2_000;
 
     /// Creates a message with the error code's default next step.
     #[must_use]
-    pub fn new(explanation: &Explanation, text: &str) -> Self {
+    pub fn new(error_code: &ErrorCode, text: &str) -> Self {
         Self {
-            code: explanation.code.to_owned(),
+            code: error_code.code.to_owned(),
             text: text.chars().take(Self::TEXT_MAX).collect(),
-            next: explanation.next.to_owned(),
+            next: error_code.next.to_owned(),
         }
     }
 }
@@ -161,14 +161,14 @@ impl Remark {
 /// The point at which a change log switches from one database to another. No row changed between
 /// the two positions.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
-pub struct Seam {
+pub struct CutoverPoint {
     /// The last commit of the previous database.
     pub from: Lsn,
     /// The start of the next database's slot.
     pub to: Lsn,
 }
 
-impl Seam {
+impl CutoverPoint {
     /// Returns whether a change log that resumes at `resume_lsn` has all changes of the previous
     /// database and none of the next.
     #[must_use]
@@ -180,7 +180,7 @@ impl Seam {
 /// The data for swapping the two databases, collected while they are identical and neither accepts
 /// writes.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
-pub struct Exchange {
+pub struct RoleSwap {
     /// The end of the change log's last transaction, which both databases have.
     pub drained: Checkpoint,
     /// The server that becomes the source.
@@ -228,22 +228,22 @@ pub enum SwitchoverStep {
     /// Writes may be blocked from this time on.
     Fence(PgTime),
     /// The source and the replica swap roles.
-    Exchange(Box<Exchange>),
+    Exchange(Box<RoleSwap>),
     /// The roles stay as they are, with the failure that caused this, if any. Ignored if the
     /// outcome is already decided.
-    Stay(Option<Remark>),
+    Stay(Option<OperatorMessage>),
     /// The source accepts writes again.
     End {
         /// When writes were enabled.
         opened_at: PgTime,
         /// See [`Switchover::warnings`].
-        warnings: Vec<Remark>,
+        warnings: Vec<OperatorMessage>,
     },
 }
 
 /// The reason why an upgrade command was rejected.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize, thiserror::Error)]
-pub enum UpgradeRefusal {
+pub enum UpgradeRejection {
     #[error("source \"{0}\" has no upgrade")]
     Unknown(String),
     /// A switchover is in progress.
@@ -272,14 +272,14 @@ pub enum UpgradeRefusal {
     TooManyBranches,
 }
 
-impl UpgradeRefusal {
+impl UpgradeRejection {
     /// Returns the error code for this rejection.
     #[must_use]
-    pub const fn explanation(&self) -> &'static Explanation {
+    pub const fn error_code(&self) -> &'static ErrorCode {
         if matches!(self, Self::Unknown(_)) {
             &codes::upgrade::UNKNOWN
         } else {
-            &codes::upgrade::NOT_NOW
+            &codes::upgrade::WRONG_STATE
         }
     }
 }

@@ -1,25 +1,25 @@
 //! Error codes `PGC-A01` to `PGC-A19`: applying a change log to a logical replica.
 
-use super::Explanation;
+use super::ErrorCode;
 
-pub const ALL: &[&Explanation] = &[
+pub const ALL: &[&ErrorCode] = &[
     &SECOND_APPLIER,
     &NO_POSITION,
-    &NO_RIGHT,
+    &NO_PRIVILEGE,
     &GAP,
     &BROKEN_LOG,
     &ROW_MISSING,
     &ROW_EXISTS,
-    &VALUES_REFUSED,
+    &VALUES_REJECTED,
     &TABLE_DIFFERS,
     &DDL_FAILED,
     &FOREIGN_POSITION,
     &DDL_OUTCOME_DIFFERS,
     &DDL_WOULD_DROP,
-    &RECOPY_REFUSED,
+    &RECOPY_REJECTED,
 ];
 
-pub const SECOND_APPLIER: Explanation = Explanation {
+pub const SECOND_APPLIER: ErrorCode = ErrorCode {
     code: "PGC-A01",
     title: "another applier is writing to the database",
     text: "A database can have only one applier, whether from this pgcapture or from the Go pgcapture. The \
@@ -28,7 +28,7 @@ pub const SECOND_APPLIER: Explanation = Explanation {
            the message names",
 };
 
-pub const NO_POSITION: Explanation = Explanation {
+pub const NO_POSITION: ErrorCode = ErrorCode {
     code: "PGC-A02",
     title: "the database has no position in this change log",
     text: "`pgcapture.sources` has no row for the change log, so the applier cannot determine which changes \
@@ -38,7 +38,7 @@ pub const NO_POSITION: Explanation = Explanation {
            position if you know it",
 };
 
-pub const NO_RIGHT: Explanation = Explanation {
+pub const NO_PRIVILEGE: ErrorCode = ErrorCode {
     code: "PGC-A03",
     title: "the role lacks the privilege to apply changes",
     text: "Triggers and foreign keys have already run on the source and must not run again, so the applier \
@@ -47,7 +47,7 @@ pub const NO_RIGHT: Explanation = Explanation {
     next: "connect as a superuser, or run: GRANT SET ON PARAMETER session_replication_role TO ROLE;",
 };
 
-pub const GAP: Explanation = Explanation {
+pub const GAP: ErrorCode = ErrorCode {
     code: "PGC-A04",
     title: "the change log has a gap",
     text: "Changes were lost before they reached the change log, or the source was reverted to an earlier \
@@ -55,7 +55,7 @@ pub const GAP: Explanation = Explanation {
     next: "copy the source into an empty database again",
 };
 
-pub const BROKEN_LOG: Explanation = Explanation {
+pub const BROKEN_LOG: ErrorCode = ErrorCode {
     code: "PGC-A05",
     title: "the change log contains an incomplete transaction",
     text: "The change log contains changes without the BEGIN of their transaction, or an entry that is not a \
@@ -64,7 +64,7 @@ pub const BROKEN_LOG: Explanation = Explanation {
            empty database again",
 };
 
-pub const ROW_MISSING: Explanation = Explanation {
+pub const ROW_MISSING: ErrorCode = ErrorCode {
     code: "PGC-A06",
     title: "the row to change is missing or not unique",
     text: "An UPDATE or DELETE from the source matches no row in the database, or more than one. Another \
@@ -72,7 +72,7 @@ pub const ROW_MISSING: Explanation = Explanation {
     next: "correct the row named in the message, or choose another conflict rule",
 };
 
-pub const ROW_EXISTS: Explanation = Explanation {
+pub const ROW_EXISTS: ErrorCode = ErrorCode {
     code: "PGC-A07",
     title: "a new row conflicts with an existing row",
     text: "A row from the source cannot be written, because the database has a row with the same key, or \
@@ -80,21 +80,21 @@ pub const ROW_EXISTS: Explanation = Explanation {
     next: "delete the conflicting row, or choose another conflict rule",
 };
 
-pub const VALUES_REFUSED: Explanation = Explanation {
+pub const VALUES_REJECTED: ErrorCode = ErrorCode {
     code: "PGC-A08",
     title: "the database rejected the values of a change",
     text: "The column has a different type than on the source, or a constraint that the source does not have.",
     next: "alter the table to match the source's table",
 };
 
-pub const TABLE_DIFFERS: Explanation = Explanation {
+pub const TABLE_DIFFERS: ErrorCode = ErrorCode {
     code: "PGC-A09",
     title: "the database lacks a table or column that a change needs",
     text: "The table or a column is missing. Schema changes are applied only if the source captures DDL.",
     next: "alter the table to match the source's table",
 };
 
-pub const DDL_FAILED: Explanation = Explanation {
+pub const DDL_FAILED: ErrorCode = ErrorCode {
     code: "PGC-A10",
     title: "a schema change could not be replayed",
     text: "The statement succeeded on the source but fails on the replica, or its text is unknown. All \
@@ -103,7 +103,7 @@ pub const DDL_FAILED: Explanation = Explanation {
            or setting",
 };
 
-pub const FOREIGN_POSITION: Explanation = Explanation {
+pub const FOREIGN_POSITION: ErrorCode = ErrorCode {
     code: "PGC-A11",
     title: "the database's position belongs to another source",
     text: "The position stored under this name in `pgcapture.sources` is beyond the end of the change log, \
@@ -113,7 +113,7 @@ pub const FOREIGN_POSITION: Explanation = Explanation {
            database",
 };
 
-pub const DDL_OUTCOME_DIFFERS: Explanation = Explanation {
+pub const DDL_OUTCOME_DIFFERS: ErrorCode = ErrorCode {
     code: "PGC-A12",
     title: "a schema change has a different result on the replica",
     text: "After each replayed statement, the affected objects are compared with a fingerprint from the \
@@ -124,7 +124,7 @@ pub const DDL_OUTCOME_DIFFERS: Explanation = Explanation {
            the object manually",
 };
 
-pub const DDL_WOULD_DROP: Explanation = Explanation {
+pub const DDL_WOULD_DROP: ErrorCode = ErrorCode {
     code: "PGC-A13",
     title: "a schema change would drop objects that the source has kept",
     text: "A replayed statement may drop only the objects that it dropped on the source. On the replica it \
@@ -134,7 +134,7 @@ pub const DDL_WOULD_DROP: Explanation = Explanation {
            with `pgcapture replica skip`",
 };
 
-pub const RECOPY_REFUSED: Explanation = Explanation {
+pub const RECOPY_REJECTED: ErrorCode = ErrorCode {
     code: "PGC-A14",
     title: "the replica's table rejects the source's rows",
     text: "The table cannot be copied again, because its columns, types or constraints differ from the \

@@ -1,8 +1,8 @@
 //! Error codes `PGC-R…`: Raft consensus and cluster membership.
 
-use super::Explanation;
+use super::ErrorCode;
 
-pub const NO_QUORUM: Explanation = Explanation {
+pub const NO_QUORUM: ErrorCode = ErrorCode {
     code: "PGC-R01",
     title: "the cluster has no quorum",
     text: "A change to the cluster state is committed once a quorum (a majority of the voters) has stored \
@@ -11,14 +11,14 @@ pub const NO_QUORUM: Explanation = Explanation {
     next: "run `pgcapture cluster status` on several nodes, start the nodes that are down, and retry",
 };
 
-pub const TOO_LARGE: Explanation = Explanation {
+pub const TOO_LARGE: ErrorCode = ErrorCode {
     code: "PGC-R02",
     title: "the change to the cluster state is too large",
     text: "Each change is replicated as one Raft log entry, and entries have a size limit. Nothing was changed.",
     next: "make the change smaller: use fewer tables per dump, or patterns instead of lists",
 };
 
-pub const OTHER_CLUSTER: Explanation = Explanation {
+pub const OTHER_CLUSTER: ErrorCode = ErrorCode {
     code: "PGC-R03",
     title: "the node belongs to another cluster",
     text: "Every cluster gets a unique ID when it is created. A node with data from one cluster never \
@@ -27,14 +27,14 @@ pub const OTHER_CLUSTER: Explanation = Explanation {
            cluster and give it an empty [node] data_dir",
 };
 
-pub const OTHER_PROTOCOL: Explanation = Explanation {
+pub const OTHER_PROTOCOL: ErrorCode = ErrorCode {
     code: "PGC-R04",
     title: "the node uses an incompatible version of the peer protocol",
     text: "The versions of the two nodes are too far apart to work together.",
     next: "upgrade the older node",
 };
 
-pub const NAME_TAKEN: Explanation = Explanation {
+pub const NAME_TAKEN: ErrorCode = ErrorCode {
     code: "PGC-R05",
     title: "a node with that name is already a member of the cluster",
     text: "Either two nodes have the same name, or a node has lost its data directory. A node that has lost \
@@ -44,28 +44,28 @@ pub const NAME_TAKEN: Explanation = Explanation {
            NAME` and restart the node",
 };
 
-pub const REMOVED: Explanation = Explanation {
+pub const REMOVED: ErrorCode = ErrorCode {
     code: "PGC-R06",
     title: "the node is no longer a member of the cluster",
     text: "The node was removed from the cluster that its data directory belongs to.",
     next: "give the node an empty [node] data_dir to rejoin",
 };
 
-pub const NAME_CHANGED: Explanation = Explanation {
+pub const NAME_CHANGED: ErrorCode = ErrorCode {
     code: "PGC-R07",
     title: "the node's name differs from its name in the cluster",
     text: "A node must keep the name that it joined with, because sources are assigned to nodes by name.",
     next: "set [node] name to the name in the message, or rejoin with an empty [node] data_dir",
 };
 
-pub const BAD_CHANGE: Explanation = Explanation {
+pub const BAD_MEMBERSHIP_CHANGE: ErrorCode = ErrorCode {
     code: "PGC-R08",
     title: "the cluster membership change is not allowed",
     text: "The node is unknown, is the last voter, or is not a voter yet.",
     next: "run `pgcapture cluster status` to list the members and their roles",
 };
 
-pub const NOT_JOINED: Explanation = Explanation {
+pub const NOT_JOINED: ErrorCode = ErrorCode {
     code: "PGC-R09",
     title: "the node has not joined its cluster",
     text: "The node serves no requests until it has joined. With an empty data directory, it contacts the \
@@ -75,7 +75,7 @@ pub const NOT_JOINED: Explanation = Explanation {
     next: "start the other nodes in [node] peers, and check that every node lists the same addresses",
 };
 
-pub const NOT_LEADING: Explanation = Explanation {
+pub const NOT_LEADER: ErrorCode = ErrorCode {
     code: "PGC-R12",
     title: "the node is not the cluster leader",
     text: "The Raft leader performs the cluster-wide tasks: it tracks heartbeats and assigns work. Nodes \
@@ -83,7 +83,7 @@ pub const NOT_LEADING: Explanation = Explanation {
     next: "find the leader with `pgcapture cluster status` and send the request there",
 };
 
-pub const RECOVERED: Explanation = Explanation {
+pub const RECOVERED: ErrorCode = ErrorCode {
     code: "PGC-R15",
     title: "the cluster was recovered without this node",
     text: "`pgcapture cluster recover` made another node continue as a single-node cluster. This node's \
@@ -91,7 +91,7 @@ pub const RECOVERED: Explanation = Explanation {
     next: "to rejoin, give the node an empty [node] data_dir and list the recovered nodes in [node] peers",
 };
 
-pub const NOTHING_TO_RECOVER: Explanation = Explanation {
+pub const NOTHING_TO_RECOVER: ErrorCode = ErrorCode {
     code: "PGC-R16",
     title: "there is nothing to recover",
     text: "Recovery lets one surviving node continue alone after quorum loss. The data directory must belong \
@@ -100,7 +100,7 @@ pub const NOTHING_TO_RECOVER: Explanation = Explanation {
            member, start it",
 };
 
-pub const STILL_ALIVE: Explanation = Explanation {
+pub const STILL_ALIVE: ErrorCode = ErrorCode {
     code: "PGC-R17",
     title: "a node that recovery would remove may still be up",
     text: "A process accepts connections at that node's address. If a quorum is still up, the cluster still \
@@ -110,7 +110,7 @@ pub const STILL_ALIVE: Explanation = Explanation {
            stop the process that listens at that address, or pass --force",
 };
 
-pub const STATE_FULL: Explanation = Explanation {
+pub const STATE_FULL: ErrorCode = ErrorCode {
     code: "PGC-R18",
     title: "the cluster state has no room for more sources, replicas or consumers",
     text: "The cluster state, apart from committed positions and dumps, is stored as one value of at most 16 \
@@ -122,7 +122,7 @@ pub const STATE_FULL: Explanation = Explanation {
            unneeded sessions, or split the sources between two clusters",
 };
 
-pub const PEERS_DIFFER: Explanation = Explanation {
+pub const PEERS_DIFFER: ErrorCode = ErrorCode {
     code: "PGC-R13",
     title: "the nodes are configured with different peer lists",
     text: "Every node must have the same [node] peers, which lists each node by its advertised address. \
@@ -133,7 +133,7 @@ pub const PEERS_DIFFER: Explanation = Explanation {
            address in that list; then restart the nodes whose lists differed",
 };
 
-pub const ALL: &[&Explanation] = &[
+pub const ALL: &[&ErrorCode] = &[
     &NO_QUORUM,
     &TOO_LARGE,
     &OTHER_CLUSTER,
@@ -141,9 +141,9 @@ pub const ALL: &[&Explanation] = &[
     &NAME_TAKEN,
     &REMOVED,
     &NAME_CHANGED,
-    &BAD_CHANGE,
+    &BAD_MEMBERSHIP_CHANGE,
     &NOT_JOINED,
-    &NOT_LEADING,
+    &NOT_LEADER,
     &RECOVERED,
     &NOTHING_TO_RECOVER,
     &STILL_ALIVE,

@@ -1,15 +1,15 @@
 //! Error codes `PGC-C…`: configuration, TLS and authorization.
 
-use super::Explanation;
+use super::ErrorCode;
 
-pub const UNREADABLE: Explanation = Explanation {
+pub const UNREADABLE: ErrorCode = ErrorCode {
     code: "PGC-C001",
     title: "the configuration file cannot be read",
     text: "The file given with -c does not exist, or this user lacks permission to read it.",
     next: "check the path and its permissions; `pgcapture config show` prints the defaults",
 };
 
-pub const SYNTAX: Explanation = Explanation {
+pub const SYNTAX: ErrorCode = ErrorCode {
     code: "PGC-C002",
     title: "the configuration is not valid TOML",
     text: "The configuration file has a TOML syntax error at the marked location. The rest of the file was \
@@ -17,7 +17,7 @@ pub const SYNTAX: Explanation = Explanation {
     next: "fix the syntax error and run `pgcapture config check` again",
 };
 
-pub const BAD_VALUE: Explanation = Explanation {
+pub const BAD_VALUE: ErrorCode = ErrorCode {
     code: "PGC-C003",
     title: "a configuration value is invalid",
     text: "The key exists, but its value has the wrong type or is out of range. Sizes are written as \
@@ -25,7 +25,7 @@ pub const BAD_VALUE: Explanation = Explanation {
     next: "correct the value as described in the message; `pgcapture config schema` lists every key",
 };
 
-pub const RELATION: Explanation = Explanation {
+pub const CONFLICTING_VALUES: ErrorCode = ErrorCode {
     code: "PGC-C004",
     title: "two configuration values conflict",
     text: "Each value is valid alone, but the combination is not. Examples are a threshold above its limit, \
@@ -33,7 +33,7 @@ pub const RELATION: Explanation = Explanation {
     next: "change one of the two values as described in the message",
 };
 
-pub const UNKNOWN_KEY: Explanation = Explanation {
+pub const UNKNOWN_KEY: ErrorCode = ErrorCode {
     code: "PGC-C005",
     title: "unknown key",
     text: "Unknown keys are rejected rather than ignored, so that a typo never silently leaves a default in \
@@ -41,7 +41,7 @@ pub const UNKNOWN_KEY: Explanation = Explanation {
     next: "use the suggested key, or remove the unknown key; `pgcapture config schema` lists every key",
 };
 
-pub const INSECURE_LISTEN: Explanation = Explanation {
+pub const INSECURE_LISTEN: ErrorCode = ErrorCode {
     code: "PGC-C006",
     title: "the node would listen on a non-loopback address without protection",
     text: "Any client that can reach the port could read every captured row and remove sources. The node \
@@ -51,7 +51,7 @@ pub const INSECURE_LISTEN: Explanation = Explanation {
            set [tls]; or listen on 127.0.0.1, or pass --insecure if the network is trusted",
 };
 
-pub const SECRET: Explanation = Explanation {
+pub const SECRET: ErrorCode = ErrorCode {
     code: "PGC-C007",
     title: "a secret reference cannot be resolved",
     text: "Secrets are given by reference: env:NAME for an environment variable, file:/path for a file. The \
@@ -60,7 +60,7 @@ pub const SECRET: Explanation = Explanation {
     next: "use env:NAME or file:/path, and make sure that the node's user can read the secret",
 };
 
-pub const TLS: Explanation = Explanation {
+pub const TLS: ErrorCode = ErrorCode {
     code: "PGC-C008",
     title: "a certificate or key cannot be used",
     text: "The files named in [tls] cannot be read, are not in PEM format, or do not match each other.",
@@ -68,7 +68,7 @@ pub const TLS: Explanation = Explanation {
            them with `openssl x509 -in CERT -noout -text`",
 };
 
-pub const UNTRUSTED: Explanation = Explanation {
+pub const UNTRUSTED: ErrorCode = ErrorCode {
     code: "PGC-C009",
     title: "a certificate is not trusted",
     text: "With [tls] client_ca, both sides of a connection present a certificate (mutual TLS). Each side \
@@ -78,7 +78,7 @@ pub const UNTRUSTED: Explanation = Explanation {
            adding --client for a client; then pass --ca, --cert and --key",
 };
 
-pub const NOT_NAMED: Explanation = Explanation {
+pub const SECRET_NOT_ALLOWED: ErrorCode = ErrorCode {
     code: "PGC-C010",
     title: "a command is not allowed to reference this secret",
     text: "The user who adds a source chooses the server that receives the password, so an unrestricted \
@@ -91,7 +91,7 @@ pub const NOT_NAMED: Explanation = Explanation {
            on every node and restart the nodes",
 };
 
-pub const ONE_SIDED_TLS: Explanation = Explanation {
+pub const ONE_SIDED_TLS: ErrorCode = ErrorCode {
     code: "PGC-C011",
     title: "only one side of the connection uses TLS",
     text: "A node with a certificate in [tls] accepts only TLS connections. A node without one does not use \
@@ -101,7 +101,7 @@ pub const ONE_SIDED_TLS: Explanation = Explanation {
            http:// or the bare address",
 };
 
-pub const CLEAR_TOKEN: Explanation = Explanation {
+pub const CLEAR_TOKEN: ErrorCode = ErrorCode {
     code: "PGC-C012",
     title: "a token cannot be sent without TLS",
     text: "Anyone who can observe the connection could read the token and use it. The token is therefore \
@@ -110,7 +110,7 @@ pub const CLEAR_TOKEN: Explanation = Explanation {
            --token-file",
 };
 
-pub const NO_ROLE: Explanation = Explanation {
+pub const NO_ROLE: ErrorCode = ErrorCode {
     code: "PGC-C013",
     title: "the caller's roles do not allow this operation",
     text: "The [auth] roles file on the node grants roles to each certificate and token: read (for the \
@@ -119,7 +119,7 @@ pub const NO_ROLE: Explanation = Explanation {
            roles file on every node; the change takes effect within seconds",
 };
 
-pub const EXPIRING: Explanation = Explanation {
+pub const EXPIRING: ErrorCode = ErrorCode {
     code: "PGC-C014",
     title: "a certificate expires soon",
     text: "An expired certificate is rejected: nodes cannot connect to each other, and clients cannot \
@@ -129,17 +129,17 @@ pub const EXPIRING: Explanation = Explanation {
            files",
 };
 
-pub const ALL: &[&Explanation] = &[
+pub const ALL: &[&ErrorCode] = &[
     &UNREADABLE,
     &SYNTAX,
     &BAD_VALUE,
-    &RELATION,
+    &CONFLICTING_VALUES,
     &UNKNOWN_KEY,
     &INSECURE_LISTEN,
     &SECRET,
     &TLS,
     &UNTRUSTED,
-    &NOT_NAMED,
+    &SECRET_NOT_ALLOWED,
     &ONE_SIDED_TLS,
     &CLEAR_TOKEN,
     &NO_ROLE,

@@ -1,8 +1,8 @@
 //! Error codes `PGC-E01` to `PGC-E19`: dump jobs. The higher `E` codes cover reading a dump's rows.
 
-use super::Explanation;
+use super::ErrorCode;
 
-pub const NO_REPLICA: Explanation = Explanation {
+pub const NO_REPLICA: ErrorCode = ErrorCode {
     code: "PGC-E01",
     title: "the source has no replica to read from",
     text: "A dump reads rows from a replica of the source (a dump source), to keep the load off the source. \
@@ -10,7 +10,7 @@ pub const NO_REPLICA: Explanation = Explanation {
     next: "add a dump source: pgcapture replica add NAME --source SOURCE --url URL",
 };
 
-pub const PAGES_BACKWARDS: Explanation = Explanation {
+pub const PAGES_BACKWARDS: ErrorCode = ErrorCode {
     code: "PGC-E02",
     title: "a page range is reversed",
     text: "The first page of a range is greater than its last page. Ranges are inclusive: 0-999 is the first \
@@ -18,7 +18,7 @@ pub const PAGES_BACKWARDS: Explanation = Explanation {
     next: "give the smaller number first",
 };
 
-pub const PAGES_BEYOND_END: Explanation = Explanation {
+pub const PAGES_BEYOND_END: ErrorCode = ErrorCode {
     code: "PGC-E03",
     title: "a page range begins beyond the end of the table",
     text: "The table has fewer pages on the replica. Pages are numbered from 0, so a table of N pages has \
@@ -26,7 +26,7 @@ pub const PAGES_BEYOND_END: Explanation = Explanation {
     next: "omit --pages to dump the whole table, or specify pages that exist",
 };
 
-pub const ALREADY_ACTIVE: Explanation = Explanation {
+pub const ALREADY_ACTIVE: ErrorCode = ErrorCode {
     code: "PGC-E04",
     title: "another dump of this uri is still active",
     text: "Two dumps of one table into the same subscription would deliver its rows twice. A Schedule \
@@ -34,28 +34,28 @@ pub const ALREADY_ACTIVE: Explanation = Explanation {
     next: "wait for the other dump to finish, or cancel it: pgcapture dump cancel ID",
 };
 
-pub const UNKNOWN: Explanation = Explanation {
+pub const UNKNOWN: ErrorCode = ErrorCode {
     code: "PGC-E05",
     title: "there is no such dump",
     text: "The dump ID was never assigned, or the dump ended so long ago that its record was removed.",
     next: "list the dumps: pgcapture dump ls",
 };
 
-pub const WRONG_STATE: Explanation = Explanation {
+pub const WRONG_STATE: ErrorCode = ErrorCode {
     code: "PGC-E06",
     title: "the dump's state does not allow this action",
     text: "A dump that has ended cannot be paused or resumed. Only failed work can be retried.",
     next: "check its state: pgcapture dump show ID; start a new dump if this one has ended",
 };
 
-pub const BAD_REQUEST: Explanation = Explanation {
+pub const BAD_REQUEST: ErrorCode = ErrorCode {
     code: "PGC-E07",
     title: "the dump request is invalid",
     text: "No table matches, a value is out of range, or there are too many dumps, tables or ranges.",
     next: "correct the value named in the message",
 };
 
-pub const REWRITTEN_TOO_OFTEN: Explanation = Explanation {
+pub const REWRITTEN_TOO_OFTEN: ErrorCode = ErrorCode {
     code: "PGC-E08",
     title: "the table was rewritten too often during the dump",
     text: "Each rewrite restarts the dump of the table. After a few restarts the table is marked as failed, \
@@ -64,7 +64,7 @@ pub const REWRITTEN_TOO_OFTEN: Explanation = Explanation {
            run: pgcapture dump retry ID",
 };
 
-pub const DROPPED: Explanation = Explanation {
+pub const DROPPED: ErrorCode = ErrorCode {
     code: "PGC-E09",
     title: "the table was dropped during the dump",
     text: "The table no longer exists, or another table now has its name. The rows already delivered were \
@@ -72,7 +72,7 @@ pub const DROPPED: Explanation = Explanation {
     next: "start a new dump if a new table has that name",
 };
 
-pub const RANGE_FAILED: Explanation = Explanation {
+pub const RANGE_FAILED: ErrorCode = ErrorCode {
     code: "PGC-E10",
     title: "a range of the table could not be read after repeated retries",
     text: "Every attempt failed, with increasing back-off between retries. The dump continues with the other \
@@ -80,7 +80,7 @@ pub const RANGE_FAILED: Explanation = Explanation {
     next: "fix the cause named in the message, then run: pgcapture dump retry ID",
 };
 
-pub const CONTROLLER_AWAY: Explanation = Explanation {
+pub const CONTROLLER_UNAVAILABLE: ErrorCode = ErrorCode {
     code: "PGC-E11",
     title: "the dump controller is not ready",
     text: "The controller is restarting after a failure, or the node is shutting down. No completed work is \
@@ -88,7 +88,7 @@ pub const CONTROLLER_AWAY: Explanation = Explanation {
     next: "retry in a second; use another node if this one is shutting down",
 };
 
-pub const NOT_KEPT: Explanation = Explanation {
+pub const PROGRESS_NOT_SAVED: ErrorCode = ErrorCode {
     code: "PGC-E12",
     title: "the progress of a dump could not be recorded",
     text: "The node's store or the cluster did not accept the update. Ranges whose completion was not \
@@ -97,28 +97,28 @@ pub const NOT_KEPT: Explanation = Explanation {
            writes",
 };
 
-pub const READER_DIED: Explanation = Explanation {
+pub const READER_DIED: ErrorCode = ErrorCode {
     code: "PGC-E13",
     title: "the reader of a range stopped unexpectedly",
     text: "This is a bug in pgcapture. The range is read again.",
     next: "report the bug and include the log lines around this message",
 };
 
-pub const UNKNOWN_URI: Explanation = Explanation {
+pub const UNKNOWN_URI: ErrorCode = ErrorCode {
     code: "PGC-E14",
     title: "the uri does not match any stream",
     text: "A dump requires a uri whose stream belongs to a source.",
     next: "list the streams: pgcapture stream ls",
 };
 
-pub const UNKNOWN_REPLICA: Explanation = Explanation {
+pub const UNKNOWN_REPLICA: ErrorCode = ErrorCode {
     code: "PGC-E15",
     title: "there is no such replica",
     text: "A replica is identified by the name that it was added with.",
     next: "list the replicas: pgcapture replica ls",
 };
 
-pub const BAD_REPLICA: Explanation = Explanation {
+pub const BAD_REPLICA: ErrorCode = ErrorCode {
     code: "PGC-E16",
     title: "the replica cannot be added as requested",
     text: "Another replica has that name, the name is invalid, a value is out of range, or there are too \
@@ -126,7 +126,7 @@ pub const BAD_REPLICA: Explanation = Explanation {
     next: "correct the value named in the message; to replace a replica, remove the existing one first",
 };
 
-pub const PAGES_MOVED: Explanation = Explanation {
+pub const PAGES_MOVED: ErrorCode = ErrorCode {
     code: "PGC-E17",
     title: "the table was rewritten during a dump with explicit page ranges",
     text: "VACUUM FULL, CLUSTER, TRUNCATE and some forms of ALTER TABLE move every row to a new file. The \
@@ -134,7 +134,7 @@ pub const PAGES_MOVED: Explanation = Explanation {
     next: "start a new dump of the whole table, or with page ranges for the rewritten table",
 };
 
-pub const READER_AWAY: Explanation = Explanation {
+pub const READER_UNAVAILABLE: ErrorCode = ErrorCode {
     code: "PGC-E18",
     title: "the node that was reading a range is down or unreachable",
     text: "All nodes that can reach the replica share the ranges of a dump. One of these nodes has stopped, \
@@ -143,7 +143,7 @@ pub const READER_AWAY: Explanation = Explanation {
     next: "no action is needed, the dump continues; to see which node is down, run: pgcapture cluster status",
 };
 
-pub const UPDATES_LEFT_OUT: Explanation = Explanation {
+pub const UPDATES_FILTERED: ErrorCode = ErrorCode {
     code: "PGC-E19",
     title: "the consumer filters out updates, which a dump of this table needs",
     text: "An update can move a row from a page that the dump has not read yet to a page that it has already \
@@ -153,7 +153,7 @@ pub const UPDATES_LEFT_OUT: Explanation = Explanation {
            then run: pgcapture dump retry ID",
 };
 
-pub const ALL: &[&Explanation] = &[
+pub const ALL: &[&ErrorCode] = &[
     &NO_REPLICA,
     &PAGES_BACKWARDS,
     &PAGES_BEYOND_END,
@@ -164,13 +164,13 @@ pub const ALL: &[&Explanation] = &[
     &REWRITTEN_TOO_OFTEN,
     &DROPPED,
     &RANGE_FAILED,
-    &CONTROLLER_AWAY,
-    &NOT_KEPT,
+    &CONTROLLER_UNAVAILABLE,
+    &PROGRESS_NOT_SAVED,
     &READER_DIED,
     &UNKNOWN_URI,
     &UNKNOWN_REPLICA,
     &BAD_REPLICA,
     &PAGES_MOVED,
-    &READER_AWAY,
-    &UPDATES_LEFT_OUT,
+    &READER_UNAVAILABLE,
+    &UPDATES_FILTERED,
 ];

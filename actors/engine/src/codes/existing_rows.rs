@@ -1,12 +1,12 @@
 //! Error codes `PGC-E20` to `PGC-E40`: reading rows from a dump source.
 
-use super::Explanation;
+use super::ErrorCode;
 
-pub const ALL: &[&Explanation] = &[
+pub const ALL: &[&ErrorCode] = &[
     &REPLICA_UNREACHABLE,
     &NOT_A_STANDBY,
     &OTHER_SYSTEM,
-    &REPLICA_BEHIND,
+    &REPLICA_LAGGING,
     &TABLE_REWRITTEN,
     &TABLE_MISSING,
     &TABLE_CHANGED,
@@ -26,7 +26,7 @@ pub const ALL: &[&Explanation] = &[
     &EXTERNAL_FAILED,
 ];
 
-pub const REPLICA_UNREACHABLE: Explanation = Explanation {
+pub const REPLICA_UNREACHABLE: ErrorCode = ErrorCode {
     code: "PGC-E20",
     title: "the replica is unreachable",
     text: "The connection or the login failed. The replica's ranges wait, or are reassigned to another \
@@ -34,7 +34,7 @@ pub const REPLICA_UNREACHABLE: Explanation = Explanation {
     next: "check that the replica is running, and check its URL and pg_hba.conf; the dump resumes automatically",
 };
 
-pub const NOT_A_STANDBY: Explanation = Explanation {
+pub const NOT_A_STANDBY: ErrorCode = ErrorCode {
     code: "PGC-E21",
     title: "the replica is not a standby, or was promoted",
     text: "A standby replays the source's WAL, and its replay LSN gives the position of the dumped rows. A \
@@ -43,7 +43,7 @@ pub const NOT_A_STANDBY: Explanation = Explanation {
     next: "remove the replica and add a standby of the current source server",
 };
 
-pub const OTHER_SYSTEM: Explanation = Explanation {
+pub const OTHER_SYSTEM: ErrorCode = ErrorCode {
     code: "PGC-E22",
     title: "the replica belongs to another source",
     text: "The replica's system identifier differs from the source's: the replica was created from another \
@@ -53,7 +53,7 @@ pub const OTHER_SYSTEM: Explanation = Explanation {
            pg_basebackup or pg_rewind if necessary",
 };
 
-pub const REPLICA_BEHIND: Explanation = Explanation {
+pub const REPLICA_LAGGING: ErrorCode = ErrorCode {
     code: "PGC-E23",
     title: "the replica is lagging",
     text: "The replica has not yet replayed changes that the consumer has already received. Older rows would \
@@ -62,7 +62,7 @@ pub const REPLICA_BEHIND: Explanation = Explanation {
            (pg_wal_replay_resume) or blocked by a long query (max_standby_streaming_delay)",
 };
 
-pub const TABLE_REWRITTEN: Explanation = Explanation {
+pub const TABLE_REWRITTEN: ErrorCode = ErrorCode {
     code: "PGC-E24",
     title: "the table was rewritten after the dump was planned",
     text: "VACUUM FULL, CLUSTER, TRUNCATE or an ALTER TABLE moved the table to a new file, in which the page \
@@ -70,14 +70,14 @@ pub const TABLE_REWRITTEN: Explanation = Explanation {
     next: "no action is needed: the dump of the table is planned again automatically",
 };
 
-pub const TABLE_MISSING: Explanation = Explanation {
+pub const TABLE_MISSING: ErrorCode = ErrorCode {
     code: "PGC-E25",
     title: "there is no such table",
     text: "The table does not exist on the replica, or was dropped during the dump.",
     next: "correct the name; if the table was dropped on purpose, cancel the dump",
 };
 
-pub const TABLE_CHANGED: Explanation = Explanation {
+pub const TABLE_CHANGED: ErrorCode = ErrorCode {
     code: "PGC-E26",
     title: "the table changed after the dump was planned",
     text: "The table was renamed, moved to another schema, attached to or detached from a partitioned table, \
@@ -87,14 +87,14 @@ pub const TABLE_CHANGED: Explanation = Explanation {
            new name",
 };
 
-pub const NOT_PUBLISHED: Explanation = Explanation {
+pub const NOT_PUBLISHED: ErrorCode = ErrorCode {
     code: "PGC-E27",
     title: "the table is not in the source's publication",
     text: "The table's changes are not in the stream, so the dumped rows would never be kept up to date.",
     next: "add the table to the publication, then start the dump again: ALTER PUBLICATION … ADD TABLE …;",
 };
 
-pub const NO_SELECT: Explanation = Explanation {
+pub const NO_SELECT: ErrorCode = ErrorCode {
     code: "PGC-E28",
     title: "the role lacks the privileges to read the table",
     text: "A dump requires the SELECT privilege on the table and USAGE on its schema. The change stream \
@@ -102,7 +102,7 @@ pub const NO_SELECT: Explanation = Explanation {
     next: "run on the source: GRANT USAGE ON SCHEMA … TO …; GRANT SELECT ON TABLE … TO …;",
 };
 
-pub const ROW_SECURITY: Explanation = Explanation {
+pub const ROW_SECURITY: ErrorCode = ErrorCode {
     code: "PGC-E29",
     title: "row-level security hides rows of the table from the role",
     text: "A dump that omitted the hidden rows would still appear complete. The change stream is not subject \
@@ -110,7 +110,7 @@ pub const ROW_SECURITY: Explanation = Explanation {
     next: "connect as the table's owner, or run on the source: ALTER ROLE … BYPASSRLS;",
 };
 
-pub const READ_CANCELLED: Explanation = Explanation {
+pub const READ_CANCELLED: ErrorCode = ErrorCode {
     code: "PGC-E30",
     title: "the replica cancelled the query for a range",
     text: "The cause is a recovery conflict (a standby waits for queries for at most \
@@ -120,14 +120,14 @@ pub const READ_CANCELLED: Explanation = Explanation {
            max_standby_streaming_delay on the replica, or use smaller ranges",
 };
 
-pub const REPLICA_LOST: Explanation = Explanation {
+pub const REPLICA_LOST: ErrorCode = ErrorCode {
     code: "PGC-E31",
     title: "the connection to the replica was lost while reading a range",
     text: "The replica was stopped, restarted or killed, or the network failed. The range is read again.",
     next: "no action is needed if this happens once; otherwise check the replica's server log",
 };
 
-pub const SNAPSHOT_WAITS: Explanation = Explanation {
+pub const SNAPSHOT_WAITS: ErrorCode = ErrorCode {
     code: "PGC-E32",
     title: "the source cannot create a snapshot while a transaction is open",
     text: "When a dump reads from the source itself, a snapshot with a known position must wait for every \
@@ -135,7 +135,7 @@ pub const SNAPSHOT_WAITS: Explanation = Explanation {
     next: "end that transaction, or add a standby as the dump source; snapshots on a standby do not wait",
 };
 
-pub const NO_SNAPSHOT_SLOT: Explanation = Explanation {
+pub const NO_SNAPSHOT_SLOT: ErrorCode = ErrorCode {
     code: "PGC-E33",
     title: "the source has no free slot or walsender for a snapshot",
     text: "When a dump reads from the source itself, each range uses a temporary slot for a few \
@@ -144,7 +144,7 @@ pub const NO_SNAPSHOT_SLOT: Explanation = Explanation {
            add a standby as the dump source",
 };
 
-pub const ROW_UNREADABLE: Explanation = Explanation {
+pub const ROW_UNREADABLE: ErrorCode = ErrorCode {
     code: "PGC-E34",
     title: "a row of the table cannot be delivered",
     text: "A row exceeds the source's size limit, or a text value is not valid UTF-8. A change to the same \
@@ -153,7 +153,7 @@ pub const ROW_UNREADABLE: Explanation = Explanation {
            repair the row; then retry the dump",
 };
 
-pub const LOGICAL_REPLICA: Explanation = Explanation {
+pub const LOGICAL_REPLICA: ErrorCode = ErrorCode {
     code: "PGC-E35",
     title: "the logical replica cannot be read",
     text: "A dump can read a logical replica only if the source's change log is applied to it by a node, by \
@@ -164,7 +164,7 @@ pub const LOGICAL_REPLICA: Explanation = Explanation {
            node applies changes to the replica, check `pgcapture replica show NAME`",
 };
 
-pub const READ_REFUSED: Explanation = Explanation {
+pub const READ_REFUSED: ErrorCode = ErrorCode {
     code: "PGC-E36",
     title: "the replica returned an error while reading the table",
     text: "PostgreSQL returned an error that has no dedicated PGC code. The message quotes the error. \
@@ -172,7 +172,7 @@ pub const READ_REFUSED: Explanation = Explanation {
     next: "fix the error that the server reports, then retry the dump",
 };
 
-pub const NO_HEAP: Explanation = Explanation {
+pub const NO_HEAP: ErrorCode = ErrorCode {
     code: "PGC-E37",
     title: "the relation has no rows of its own to dump",
     text: "The relation is a view, a materialized view, a foreign table, a sequence or an index. Only tables \
@@ -180,7 +180,7 @@ pub const NO_HEAP: Explanation = Explanation {
     next: "specify the tables instead",
 };
 
-pub const NOT_IN_WAL: Explanation = Explanation {
+pub const NOT_IN_WAL: ErrorCode = ErrorCode {
     code: "PGC-E38",
     title: "the table is temporary or unlogged",
     text: "The table's rows are not written to the WAL, so no standby has them and the stream contains no \
@@ -188,14 +188,14 @@ pub const NOT_IN_WAL: Explanation = Explanation {
     next: "exclude the table, or add it to the publication after running: ALTER TABLE … SET LOGGED;",
 };
 
-pub const REPLICA_TOO_OLD: Explanation = Explanation {
+pub const REPLICA_TOO_OLD: ErrorCode = ErrorCode {
     code: "PGC-E39",
     title: "the replica runs a PostgreSQL version older than 14",
     text: "Reading a page range without scanning the whole table requires PostgreSQL 14 or later.",
     next: "upgrade the replica",
 };
 
-pub const EXTERNAL_FAILED: Explanation = Explanation {
+pub const EXTERNAL_FAILED: ErrorCode = ErrorCode {
     code: "PGC-E40",
     title: "the gateway's controller or agent is unavailable",
     text: "A gateway pulls ranges from the controller at --ControllerAddr and reads their rows from the \

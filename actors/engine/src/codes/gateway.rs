@@ -1,8 +1,8 @@
 //! Error codes `PGC-G…`: consumers and their gateway sessions.
 
-use super::Explanation;
+use super::ErrorCode;
 
-pub const ALL: &[&Explanation] = &[
+pub const ALL: &[&ErrorCode] = &[
     &UNKNOWN_URI,
     &NO_INIT,
     &SECOND_INIT,
@@ -15,18 +15,18 @@ pub const ALL: &[&Explanation] = &[
     &STREAM_UNAVAILABLE,
     &SUBSCRIPTION_MOVED,
     &STREAM_DAMAGED,
-    &CURSOR_NOT_KEPT,
+    &CURSOR_NOT_SAVED,
     &SESSION_FAILED,
     &MALFORMED_REQUEST,
     &MODE_DIFFERS,
     &ROWS_LOST,
-    &HOME_ELSEWHERE,
-    &HOME_LOST,
-    &SHARED_BY_CHANCE,
-    &TOO_LONG_FOR_CONSUMER,
+    &OWNER_CHANGED,
+    &OWNER_LOST,
+    &ACCIDENTALLY_SHARED,
+    &TOO_LARGE_FOR_CONSUMER,
 ];
 
-pub const UNKNOWN_URI: Explanation = Explanation {
+pub const UNKNOWN_URI: ErrorCode = ErrorCode {
     code: "PGC-G01",
     title: "unknown uri",
     text: "The uri of a Capture stream is a stream name, or stream/consumer. This node has no stream with \
@@ -34,7 +34,7 @@ pub const UNKNOWN_URI: Explanation = Explanation {
     next: "list the streams with `pgcapture source ls`, and correct the uri",
 };
 
-pub const NO_INIT: Explanation = Explanation {
+pub const NO_INIT: ErrorCode = ErrorCode {
     code: "PGC-G02",
     title: "missing init message",
     text: "The first message of a Capture stream must be init. The init message was not sent, arrived too \
@@ -42,14 +42,14 @@ pub const NO_INIT: Explanation = Explanation {
     next: "send CaptureInit with the uri as the first message",
 };
 
-pub const SECOND_INIT: Explanation = Explanation {
+pub const SECOND_INIT: ErrorCode = ErrorCode {
     code: "PGC-G03",
     title: "duplicate init message",
     text: "A Capture stream serves one uri for its whole lifetime.",
     next: "open a separate stream for each uri",
 };
 
-pub const BAD_PARAMETER: Explanation = Explanation {
+pub const BAD_PARAMETER: ErrorCode = ErrorCode {
     code: "PGC-G04",
     title: "invalid parameter",
     text: "A parameter of init is unknown or has an invalid value. No messages were delivered and no \
@@ -58,7 +58,7 @@ pub const BAD_PARAMETER: Explanation = Explanation {
            under CaptureInit",
 };
 
-pub const UNKNOWN_CHECKPOINT: Explanation = Explanation {
+pub const UNKNOWN_CHECKPOINT: ErrorCode = ErrorCode {
     code: "PGC-G05",
     title: "unknown checkpoint",
     text: "A consumer acknowledged a message that was never delivered on its subscription, so it may be \
@@ -67,7 +67,7 @@ pub const UNKNOWN_CHECKPOINT: Explanation = Explanation {
     next: "echo checkpoints exactly as they were received, on the stream they came from",
 };
 
-pub const POSITION_REMOVED: Explanation = Explanation {
+pub const POSITION_REMOVED: ErrorCode = ErrorCode {
     code: "PGC-G06",
     title: "position removed by retention",
     text: "Retention has removed part of the change log that the consumer had not read. The changes between \
@@ -77,7 +77,7 @@ pub const POSITION_REMOVED: Explanation = Explanation {
            --yes`; increase the retention",
 };
 
-pub const REQUEST_TOO_LARGE: Explanation = Explanation {
+pub const REQUEST_TOO_LARGE: ErrorCode = ErrorCode {
     code: "PGC-G07",
     title: "request too large",
     text: "A request exceeds the gateway's size limit. Valid requests are small: one init message, then \
@@ -85,7 +85,7 @@ pub const REQUEST_TOO_LARGE: Explanation = Explanation {
     next: "send shorter parameters",
 };
 
-pub const TOO_MANY: Explanation = Explanation {
+pub const TOO_MANY: ErrorCode = ErrorCode {
     code: "PGC-G08",
     title: "too many sessions or subscriptions",
     text: "The node has reached its limit on sessions or subscriptions.",
@@ -93,7 +93,7 @@ pub const TOO_MANY: Explanation = Explanation {
            raise the limit",
 };
 
-pub const DRAINING: Explanation = Explanation {
+pub const DRAINING: ErrorCode = ErrorCode {
     code: "PGC-G09",
     title: "node is draining",
     text: "The node is shutting down. The acknowledgements that it received are durable.",
@@ -101,28 +101,28 @@ pub const DRAINING: Explanation = Explanation {
            position",
 };
 
-pub const STREAM_UNAVAILABLE: Explanation = Explanation {
+pub const STREAM_UNAVAILABLE: ErrorCode = ErrorCode {
     code: "PGC-G10",
     title: "stream unavailable",
     text: "This node cannot read the stream's change log at the moment.",
     next: "check `pgcapture source show NAME` and retry",
 };
 
-pub const SUBSCRIPTION_MOVED: Explanation = Explanation {
+pub const SUBSCRIPTION_MOVED: ErrorCode = ErrorCode {
     code: "PGC-G11",
     title: "subscription moved",
     text: "An operator moved or removed the subscription while sessions were using it.",
     next: "reconnect; delivery resumes from the new position",
 };
 
-pub const STREAM_DAMAGED: Explanation = Explanation {
+pub const STREAM_DAMAGED: ErrorCode = ErrorCode {
     code: "PGC-G12",
     title: "stored data is corrupt",
     text: "A checksum in the change log does not match. No corrupt data was delivered.",
     next: "find the file name in the node's log and restore the file, or declare the gap and reload the tables",
 };
 
-pub const CURSOR_NOT_KEPT: Explanation = Explanation {
+pub const CURSOR_NOT_SAVED: ErrorCode = ErrorCode {
     code: "PGC-G13",
     title: "committed position cannot be stored",
     text: "The node's store cannot read or save committed positions. Acknowledgements are not durable until \
@@ -130,7 +130,7 @@ pub const CURSOR_NOT_KEPT: Explanation = Explanation {
     next: "check the free space and the permissions of the data directory",
 };
 
-pub const SESSION_FAILED: Explanation = Explanation {
+pub const SESSION_FAILED: ErrorCode = ErrorCode {
     code: "PGC-G14",
     title: "session failed",
     text: "A bug ended this session. Its unacknowledged messages are delivered again. Other sessions are not \
@@ -138,21 +138,21 @@ pub const SESSION_FAILED: Explanation = Explanation {
     next: "reconnect; if it happens again, report it and include the node's log",
 };
 
-pub const MALFORMED_REQUEST: Explanation = Explanation {
+pub const MALFORMED_REQUEST: ErrorCode = ErrorCode {
     code: "PGC-G15",
     title: "malformed request",
     text: "The request is not a valid pgcapture.CaptureRequest in a gRPC frame.",
     next: "check the client's version of pgcapture.proto",
 };
 
-pub const MODE_DIFFERS: Explanation = Explanation {
+pub const MODE_DIFFERS: ErrorCode = ErrorCode {
     code: "PGC-G16",
     title: "subscription mode mismatch",
     text: "All sessions of a subscription must use the same mode, either shared or ordered.",
     next: "use the same Mode in all consumers of the uri, or use a different consumer name",
 };
 
-pub const ROWS_LOST: Explanation = Explanation {
+pub const ROWS_LOST: ErrorCode = ErrorCode {
     code: "PGC-G17",
     title: "dump range ended early",
     text: "The rows of a dump range stopped arriving before the server reported the end of the range. The \
@@ -160,7 +160,7 @@ pub const ROWS_LOST: Explanation = Explanation {
     next: "check `pgcapture dump show ID`; if it happens again, report it and include the node's log",
 };
 
-pub const HOME_ELSEWHERE: Explanation = Explanation {
+pub const OWNER_CHANGED: ErrorCode = ErrorCode {
     code: "PGC-G18",
     title: "subscription owned by another node",
     text: "One node, the subscription owner, tracks all sessions of a subscription. Another node took over \
@@ -168,7 +168,7 @@ pub const HOME_ELSEWHERE: Explanation = Explanation {
     next: "reconnect to any node; delivery resumes from the committed position",
 };
 
-pub const HOME_LOST: Explanation = Explanation {
+pub const OWNER_LOST: ErrorCode = ErrorCode {
     code: "PGC-G19",
     title: "the subscription owner is down or unreachable",
     text: "The session was connected to one node, and another node owned its subscription. The owner became \
@@ -177,7 +177,7 @@ pub const HOME_LOST: Explanation = Explanation {
     next: "reconnect to any node; delivery resumes from the committed position",
 };
 
-pub const TOO_LONG_FOR_CONSUMER: Explanation = Explanation {
+pub const TOO_LARGE_FOR_CONSUMER: ErrorCode = ErrorCode {
     code: "PGC-G21",
     title: "a consumer repeatedly disconnects at the same large message",
     text: "By default, gRPC libraries reject messages larger than 4 MiB. The stream ends, and the consumer \
@@ -188,7 +188,7 @@ pub const TOO_LONG_FOR_CONSUMER: Explanation = Explanation {
            the message",
 };
 
-pub const SHARED_BY_CHANCE: Explanation = Explanation {
+pub const ACCIDENTALLY_SHARED: ErrorCode = ErrorCode {
     code: "PGC-G20",
     title: "different programs share one subscription",
     text: "Sessions that open the same uri share its changes: each change is delivered to only one of them. \

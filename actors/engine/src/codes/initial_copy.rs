@@ -1,11 +1,11 @@
 //! Error codes `PGC-I…`: the initial copy of a logical replica.
 
-use super::Explanation;
+use super::ErrorCode;
 
-pub const ALL: &[&Explanation] = &[
+pub const ALL: &[&ErrorCode] = &[
     &NO_TOOLS,
     &NOT_EMPTY,
-    &SCHEMA_REFUSED,
+    &SCHEMA_REJECTED,
     &REWRITTEN,
     &ENCODING,
     &NOT_WRITABLE,
@@ -14,13 +14,13 @@ pub const ALL: &[&Explanation] = &[
     &NOTHING_TO_COPY,
     &SNAPSHOT_WAITS,
     &SCHEMA_UNREADABLE,
-    &LOG_TOO_YOUNG,
+    &LOG_STARTS_TOO_LATE,
     &ROLE_MISSING,
     &REFERS_TO_UNCAPTURED,
-    &DATABASE_RIGHTS,
+    &DATABASE_PRIVILEGES,
 ];
 
-pub const NO_TOOLS: Explanation = Explanation {
+pub const NO_TOOLS: ErrorCode = ErrorCode {
     code: "PGC-I01",
     title: "pg_dump and pg_restore were not found for the source's version",
     text: "The schema is copied with pg_dump and pg_restore, on the node that runs the source. Their major \
@@ -31,7 +31,7 @@ pub const NO_TOOLS: Explanation = Explanation {
            PGCAPTURE_PG_BIN to it",
 };
 
-pub const NOT_EMPTY: Explanation = Explanation {
+pub const NOT_EMPTY: ErrorCode = ErrorCode {
     code: "PGC-I02",
     title: "an object with that name already exists in the replica's database",
     text: "The initial copy creates the tables and their dependencies itself. It never writes to a table \
@@ -39,7 +39,7 @@ pub const NOT_EMPTY: Explanation = Explanation {
     next: "specify an empty database in the url, or drop or rename the object named in the message",
 };
 
-pub const SCHEMA_REFUSED: Explanation = Explanation {
+pub const SCHEMA_REJECTED: ErrorCode = ErrorCode {
     code: "PGC-I03",
     title: "the replica rejected the source's schema",
     text: "A statement that creates a type, table, index or constraint failed on the replica. The whole step \
@@ -48,7 +48,7 @@ pub const SCHEMA_REFUSED: Explanation = Explanation {
            `pgcapture replica resume`",
 };
 
-pub const REWRITTEN: Explanation = Explanation {
+pub const REWRITTEN: ErrorCode = ErrorCode {
     code: "PGC-I04",
     title: "a table was rewritten during the initial copy",
     text: "TRUNCATE, VACUUM FULL, CLUSTER or an ALTER TABLE moved the table to a new file, which may appear \
@@ -56,7 +56,7 @@ pub const REWRITTEN: Explanation = Explanation {
     next: "no action is needed: the copy restarts automatically; avoid such statements until it has finished",
 };
 
-pub const ENCODING: Explanation = Explanation {
+pub const ENCODING: ErrorCode = ErrorCode {
     code: "PGC-I05",
     title: "the replica's database encoding cannot represent all of the source's text",
     text: "The replica's database must have the source's encoding, or UTF8, which can represent every other \
@@ -66,7 +66,7 @@ pub const ENCODING: Explanation = Explanation {
            encoding named in the message",
 };
 
-pub const NOT_WRITABLE: Explanation = Explanation {
+pub const NOT_WRITABLE: ErrorCode = ErrorCode {
     code: "PGC-I06",
     title: "the role cannot create tables on the replica",
     text: "The server is a standby or is read-only, or the role in the url lacks the CREATE privilege on the \
@@ -76,7 +76,7 @@ pub const NOT_WRITABLE: Explanation = Explanation {
            TO ROLE; GRANT CREATE ON SCHEMA NAME TO ROLE;",
 };
 
-pub const EXTENSION_MISSING: Explanation = Explanation {
+pub const EXTENSION_MISSING: ErrorCode = ErrorCode {
     code: "PGC-I07",
     title: "the replica's server lacks an extension",
     text: "A column, default or index of a captured table depends on an extension that is not installed on \
@@ -85,7 +85,7 @@ pub const EXTENSION_MISSING: Explanation = Explanation {
            itself",
 };
 
-pub const SAME_DATABASE: Explanation = Explanation {
+pub const SAME_DATABASE: ErrorCode = ErrorCode {
     code: "PGC-I08",
     title: "the replica is the source's own database",
     text: "Every captured change is written to a logical replica. Writing to the source's own database would \
@@ -93,7 +93,7 @@ pub const SAME_DATABASE: Explanation = Explanation {
     next: "specify another database or server in the url",
 };
 
-pub const NOTHING_TO_COPY: Explanation = Explanation {
+pub const NOTHING_TO_COPY: ErrorCode = ErrorCode {
     code: "PGC-I09",
     title: "no captured table matches",
     text: "A replica contains the tables that its source captures, or the subset that --tables selects. No \
@@ -102,7 +102,7 @@ pub const NOTHING_TO_COPY: Explanation = Explanation {
            with `pgcapture source set`",
 };
 
-pub const SNAPSHOT_WAITS: Explanation = Explanation {
+pub const SNAPSHOT_WAITS: ErrorCode = ErrorCode {
     code: "PGC-I10",
     title: "the initial copy is waiting for open transactions on the source",
     text: "The copy's snapshot can be created only after all earlier write transactions have ended. A \
@@ -110,7 +110,7 @@ pub const SNAPSHOT_WAITS: Explanation = Explanation {
     next: "end the transaction named in the message; the copy is retried automatically",
 };
 
-pub const SCHEMA_UNREADABLE: Explanation = Explanation {
+pub const SCHEMA_UNREADABLE: ErrorCode = ErrorCode {
     code: "PGC-I11",
     title: "pg_dump cannot read the source's schema",
     text: "pg_dump failed with the error quoted in the message. It connects as the source's role, which must \
@@ -119,7 +119,7 @@ pub const SCHEMA_UNREADABLE: Explanation = Explanation {
            `pgcapture replica resume`",
 };
 
-pub const LOG_TOO_YOUNG: Explanation = Explanation {
+pub const LOG_STARTS_TOO_LATE: ErrorCode = ErrorCode {
     code: "PGC-I12",
     title: "the source's change log does not reach back to the copy's snapshot",
     text: "Changes are applied starting at the copy's snapshot, but the source's change log begins later or \
@@ -128,7 +128,7 @@ pub const LOG_TOO_YOUNG: Explanation = Explanation {
            check `pgcapture source show NAME`",
 };
 
-pub const ROLE_MISSING: Explanation = Explanation {
+pub const ROLE_MISSING: ErrorCode = ErrorCode {
     code: "PGC-I13",
     title: "a role of the source does not exist on the replica's server",
     text: "A whole-schema copy includes owners, grants and policies. Roles belong to the server rather than \
@@ -137,7 +137,7 @@ pub const ROLE_MISSING: Explanation = Explanation {
            statements",
 };
 
-pub const REFERS_TO_UNCAPTURED: Explanation = Explanation {
+pub const REFERS_TO_UNCAPTURED: ErrorCode = ErrorCode {
     code: "PGC-I14",
     title: "a captured table references a table that is not captured",
     text: "A whole-schema copy creates uncaptured tables without rows, so a foreign key that references one \
@@ -145,7 +145,7 @@ pub const REFERS_TO_UNCAPTURED: Explanation = Explanation {
     next: "capture the other table too, with `pgcapture source set`; or omit --whole-schema",
 };
 
-pub const DATABASE_RIGHTS: Explanation = Explanation {
+pub const DATABASE_PRIVILEGES: ErrorCode = ErrorCode {
     code: "PGC-I15",
     title: "a role has fewer privileges on the replica's database than on the source's",
     text: "DDL is replayed as the role that originally ran it. The database's owner and grants are not \

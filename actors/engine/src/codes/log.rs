@@ -1,8 +1,8 @@
 //! Error codes `PGC-L…`: the change log.
 
-use super::Explanation;
+use super::ErrorCode;
 
-pub const DISK_FULL: Explanation = Explanation {
+pub const DISK_FULL: ErrorCode = ErrorCode {
     code: "PGC-L01",
     title: "no space left for the change log",
     text: "The change log's disk is full, or its quota is exhausted. Nothing is lost: changes that are not \
@@ -12,7 +12,7 @@ pub const DISK_FULL: Explanation = Explanation {
            second",
 };
 
-pub const DISK_SHORT: Explanation = Explanation {
+pub const DISK_LOW: ErrorCode = ErrorCode {
     code: "PGC-L10",
     title: "the change log's disk is nearly full",
     text: "Free disk space is below `log.retention.free`. The change log removes entries earlier than \
@@ -22,7 +22,7 @@ pub const DISK_SHORT: Explanation = Explanation {
            consumers are lagging",
 };
 
-pub const WRITE_FAILED: Explanation = Explanation {
+pub const WRITE_FAILED: ErrorCode = ErrorCode {
     code: "PGC-L02",
     title: "the change log cannot be written",
     text: "A write or fsync failed. After a failed fsync, the kernel may have discarded the data and marked \
@@ -32,7 +32,7 @@ pub const WRITE_FAILED: Explanation = Explanation {
            source resume NAME`, or restart the node, to reopen and verify the change log",
 };
 
-pub const CORRUPT: Explanation = Explanation {
+pub const CORRUPT: ErrorCode = ErrorCode {
     code: "PGC-L03",
     title: "the change log is corrupt",
     text: "Data that was durable fails its checksum or is missing. Corrupt data is never delivered. A write \
@@ -41,7 +41,7 @@ pub const CORRUPT: Explanation = Explanation {
            source, in which case consumers see a declared gap",
 };
 
-pub const IN_USE: Explanation = Explanation {
+pub const IN_USE: ErrorCode = ErrorCode {
     code: "PGC-L04",
     title: "the change log is in use by another process",
     text: "Only one process at a time can use a change log directory. That process holds a lock on the \
@@ -49,14 +49,14 @@ pub const IN_USE: Explanation = Explanation {
     next: "stop the other pgcapture process, or give this one its own directory",
 };
 
-pub const NEWER_VERSION: Explanation = Explanation {
+pub const NEWER_VERSION: ErrorCode = ErrorCode {
     code: "PGC-L05",
     title: "the change log was written by a newer pgcapture",
     text: "A segment has a newer format version than this binary supports.",
     next: "run the newer version again, or move the change log's directory away",
 };
 
-pub const REMOVED: Explanation = Explanation {
+pub const REMOVED: ErrorCode = ErrorCode {
     code: "PGC-L06",
     title: "retention has removed the position",
     text: "The requested position is no longer in the change log. Size-based or time-based retention has \
@@ -65,7 +65,7 @@ pub const REMOVED: Explanation = Explanation {
            consumers stay disconnected for long periods",
 };
 
-pub const FENCED: Explanation = Explanation {
+pub const FENCED: ErrorCode = ErrorCode {
     code: "PGC-L07",
     title: "a newer writer has taken over the change log",
     text: "Every writer of a change log has an epoch, and a newer epoch fences off the older ones. This \
@@ -74,7 +74,7 @@ pub const FENCED: Explanation = Explanation {
            two agents running the same source",
 };
 
-pub const UNUSABLE: Explanation = Explanation {
+pub const UNUSABLE: ErrorCode = ErrorCode {
     code: "PGC-L08",
     title: "the change log's directory cannot be used",
     text: "A file or the directory could not be created, read or written.",
@@ -82,7 +82,7 @@ pub const UNUSABLE: Explanation = Explanation {
            read-only",
 };
 
-pub const OWNER_AWAY: Explanation = Explanation {
+pub const OWNER_UNREACHABLE: ErrorCode = ErrorCode {
     code: "PGC-L09",
     title: "the node that runs the source is unreachable",
     text: "A source's change log is stored on the node that runs its agent, and other nodes read it from \
@@ -92,7 +92,7 @@ pub const OWNER_AWAY: Explanation = Explanation {
            `pgcapture source show NAME` and check that node",
 };
 
-pub const NOT_MOVED: Explanation = Explanation {
+pub const NOT_MOVED: ErrorCode = ErrorCode {
     code: "PGC-L11",
     title: "the change log was not moved",
     text: "A change log is copied to its new backend while capture continues, and the move takes effect only \
@@ -101,9 +101,9 @@ pub const NOT_MOVED: Explanation = Explanation {
     next: "fix the cause named in the message, and run the same command again",
 };
 
-pub const ALL: &[&Explanation] = &[
+pub const ALL: &[&ErrorCode] = &[
     &DISK_FULL,
-    &DISK_SHORT,
+    &DISK_LOW,
     &WRITE_FAILED,
     &CORRUPT,
     &IN_USE,
@@ -111,6 +111,6 @@ pub const ALL: &[&Explanation] = &[
     &REMOVED,
     &FENCED,
     &UNUSABLE,
-    &OWNER_AWAY,
+    &OWNER_UNREACHABLE,
     &NOT_MOVED,
 ];

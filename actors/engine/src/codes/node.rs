@@ -1,8 +1,8 @@
 //! Error codes `PGC-N…`: the node and its CLI.
 
-use super::Explanation;
+use super::ErrorCode;
 
-pub const DATA_DIR_IN_USE: Explanation = Explanation {
+pub const DATA_DIR_IN_USE: ErrorCode = ErrorCode {
     code: "PGC-N01",
     title: "the data directory is in use by another node",
     text: "A node holds a lock on node.lock in its data directory. Two nodes that shared a directory would \
@@ -10,7 +10,7 @@ pub const DATA_DIR_IN_USE: Explanation = Explanation {
     next: "stop the other node, or give this one its own [node] data_dir",
 };
 
-pub const NEWER_STORE: Explanation = Explanation {
+pub const NEWER_STORE: ErrorCode = ErrorCode {
     code: "PGC-N02",
     title: "the data directory was written by a newer pgcapture",
     text: "Storage formats cannot be downgraded: an older binary would misread data written by a newer one. \
@@ -18,7 +18,7 @@ pub const NEWER_STORE: Explanation = Explanation {
     next: "run the newer version again, or restore the directory from a backup taken before the upgrade",
 };
 
-pub const DATA_DIR_UNWRITABLE: Explanation = Explanation {
+pub const DATA_DIR_UNWRITABLE: ErrorCode = ErrorCode {
     code: "PGC-N03",
     title: "the data directory cannot be written",
     text: "The directory cannot be created, is on a read-only file system, or belongs to another \
@@ -26,7 +26,7 @@ pub const DATA_DIR_UNWRITABLE: Explanation = Explanation {
     next: "check the owner and mount options of [node] data_dir, or specify another directory",
 };
 
-pub const STORE_FAILED: Explanation = Explanation {
+pub const STORE_FAILED: ErrorCode = ErrorCode {
     code: "PGC-N04",
     title: "the node's store cannot be written",
     text: "The data directory's disk is full or has failed. Until it accepts writes again, acknowledgements \
@@ -35,7 +35,7 @@ pub const STORE_FAILED: Explanation = Explanation {
            replace it and restart the node",
 };
 
-pub const STORE_DAMAGED: Explanation = Explanation {
+pub const STORE_DAMAGED: ErrorCode = ErrorCode {
     code: "PGC-N05",
     title: "the node's store is corrupt",
     text: "node.redb does not contain the data that the node wrote: a page fails its checksum, the file is \
@@ -49,14 +49,14 @@ pub const STORE_DAMAGED: Explanation = Explanation {
            consumers' committed positions",
 };
 
-pub const ADDRESS_IN_USE: Explanation = Explanation {
+pub const ADDRESS_IN_USE: ErrorCode = ErrorCode {
     code: "PGC-N06",
     title: "the node cannot listen on an address",
     text: "Another process is listening on the address, or the address does not belong to this machine.",
     next: "choose another [node] listen or metrics address, or stop the other process",
 };
 
-pub const UNREACHABLE: Explanation = Explanation {
+pub const UNREACHABLE: ErrorCode = ErrorCode {
     code: "PGC-N07",
     title: "the node is unreachable",
     text: "The connection to the endpoint failed, or the node did not respond within --timeout.",
@@ -64,28 +64,28 @@ pub const UNREACHABLE: Explanation = Explanation {
            address with --endpoint",
 };
 
-pub const DENIED: Explanation = Explanation {
+pub const DENIED: ErrorCode = ErrorCode {
     code: "PGC-N08",
     title: "access denied",
     text: "The node requires a token, and the request had no token or an invalid one.",
     next: "pass --token-file FILE or set PGCAPTURE_TOKEN_FILE",
 };
 
-pub const NEEDS_YES: Explanation = Explanation {
+pub const NEEDS_YES: ErrorCode = ErrorCode {
     code: "PGC-N09",
     title: "the command is destructive and was not confirmed",
     text: "The command printed what it would do and changed nothing.",
     next: "run the command again with --yes",
 };
 
-pub const NOT_FOUND: Explanation = Explanation {
+pub const NOT_FOUND: ErrorCode = ErrorCode {
     code: "PGC-N10",
     title: "no object has that name",
     text: "The node has no source, stream, slot or consumer with that name.",
     next: "list the existing names with `pgcapture source ls`, `pgcapture stream ls` or `pgcapture consumer ls`",
 };
 
-pub const CONFLICT: Explanation = Explanation {
+pub const CONFLICT: ErrorCode = ErrorCode {
     code: "PGC-N11",
     title: "the change conflicts with an existing object",
     text: "A source, stream or slot with that name already exists with a different definition, or the \
@@ -94,14 +94,14 @@ pub const CONFLICT: Explanation = Explanation {
            choose another name or stop the clients that use it",
 };
 
-pub const BAD_REQUEST: Explanation = Explanation {
+pub const BAD_REQUEST: ErrorCode = ErrorCode {
     code: "PGC-N12",
     title: "the request is invalid",
     text: "A name, position, pattern or url in the request has invalid syntax.",
     next: "correct the value named in the message; `--help` shows the syntax of every argument",
 };
 
-pub const NO_POSTGRES: Explanation = Explanation {
+pub const NO_POSTGRES: ErrorCode = ErrorCode {
     code: "PGC-N13",
     title: "PostgreSQL could not be started",
     text: "`pgcapture dev` starts its own PostgreSQL server from the installed binaries, but found no \
@@ -110,7 +110,7 @@ pub const NO_POSTGRES: Explanation = Explanation {
            or use a running server with --pg URL",
 };
 
-pub const UNCLEAN_STOP: Explanation = Explanation {
+pub const UNCLEAN_STOP: ErrorCode = ErrorCode {
     code: "PGC-N14",
     title: "graceful shutdown timed out",
     text: "Sessions or agents did not stop before the shutdown timeout and were terminated. Nothing is lost: \
@@ -118,7 +118,7 @@ pub const UNCLEAN_STOP: Explanation = Explanation {
     next: "check the preceding log lines to see which sessions or agents did not stop",
 };
 
-pub const LOG_DAMAGED: Explanation = Explanation {
+pub const LOG_DAMAGED: ErrorCode = ErrorCode {
     code: "PGC-N15",
     title: "a source's change log cannot be opened",
     text: "Durable data in the change log is corrupt or missing. Capture of the source is stopped until an \
@@ -128,7 +128,7 @@ pub const LOG_DAMAGED: Explanation = Explanation {
            Do not remove the source: that drops its slot and its consumers' committed positions",
 };
 
-pub const NO_DEV: Explanation = Explanation {
+pub const NO_DEV: ErrorCode = ErrorCode {
     code: "PGC-N16",
     title: "no `pgcapture dev` cluster is running on that port",
     text: "`pgcapture dev --nodes 3` listens on a socket in the temporary directory, named after the port of \
@@ -136,14 +136,14 @@ pub const NO_DEV: Explanation = Explanation {
     next: "run `pgcapture dev --nodes 3`, or specify the first node's port with --port",
 };
 
-pub const DEV_NODE: Explanation = Explanation {
+pub const DEV_NODE: ErrorCode = ErrorCode {
     code: "PGC-N17",
     title: "a `pgcapture dev` node is in the wrong state for this command",
     text: "There is no such node, the node is already down, frozen or up, or it failed to start.",
     next: "`pgcapture dev status` shows all nodes",
 };
 
-pub const NO_PULSAR: Explanation = Explanation {
+pub const NO_PULSAR: ErrorCode = ErrorCode {
     code: "PGC-N20",
     title: "Apache Pulsar could not be started",
     text: "`pgcapture dev --pulsar` starts its own Apache Pulsar from an unpacked distribution, but found no \
@@ -152,7 +152,7 @@ pub const NO_PULSAR: Explanation = Explanation {
            unpacked distribution",
 };
 
-pub const OWNER_AWAY: Explanation = Explanation {
+pub const OWNER_UNREACHABLE: ErrorCode = ErrorCode {
     code: "PGC-N18",
     title: "the node responsible for the request is unreachable",
     text: "Only one node can handle this request: the node that runs the source's agent, the subscription \
@@ -163,7 +163,7 @@ pub const OWNER_AWAY: Explanation = Explanation {
     next: "retry in a few seconds; `pgcapture cluster status` shows which nodes are up",
 };
 
-pub const NOT_HEALTHY: Explanation = Explanation {
+pub const NOT_HEALTHY: ErrorCode = ErrorCode {
     code: "PGC-N19",
     title: "the cluster is not healthy",
     text: "A cluster is healthy when it has a known leader, every member is up, and every source that is not \
@@ -172,7 +172,7 @@ pub const NOT_HEALTHY: Explanation = Explanation {
            --until healthy`",
 };
 
-pub const ALL: &[&Explanation] = &[
+pub const ALL: &[&ErrorCode] = &[
     &DATA_DIR_IN_USE,
     &NEWER_STORE,
     &DATA_DIR_UNWRITABLE,
@@ -191,6 +191,6 @@ pub const ALL: &[&Explanation] = &[
     &NO_DEV,
     &DEV_NODE,
     &NO_PULSAR,
-    &OWNER_AWAY,
+    &OWNER_UNREACHABLE,
     &NOT_HEALTHY,
 ];

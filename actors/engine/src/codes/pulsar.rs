@@ -1,8 +1,8 @@
 //! Error codes `PGC-P…`: change logs stored in an Apache Pulsar topic.
 
-use super::Explanation;
+use super::ErrorCode;
 
-pub const UNREACHABLE: Explanation = Explanation {
+pub const UNREACHABLE: ErrorCode = ErrorCode {
     code: "PGC-P01",
     title: "no Pulsar broker is reachable",
     text: "The source's change log is stored in a topic, and no broker that serves the topic responds. \
@@ -12,7 +12,7 @@ pub const UNREACHABLE: Explanation = Explanation {
            every node must be able to reach",
 };
 
-pub const LOGIN: Explanation = Explanation {
+pub const LOGIN: ErrorCode = ErrorCode {
     code: "PGC-P02",
     title: "Pulsar rejected this node's login",
     text: "The broker does not accept the token, password or certificate in this node's configuration, or \
@@ -21,7 +21,7 @@ pub const LOGIN: Explanation = Explanation {
            it needs produce and consume on the namespace",
 };
 
-pub const PARTITIONED: Explanation = Explanation {
+pub const PARTITIONED: ErrorCode = ErrorCode {
     code: "PGC-P03",
     title: "the topic is partitioned",
     text: "A change log is totally ordered. A partitioned topic preserves order only within each partition, \
@@ -29,7 +29,7 @@ pub const PARTITIONED: Explanation = Explanation {
     next: "specify a non-partitioned topic; `pulsar-admin topics create TOPIC` creates one",
 };
 
-pub const HELD: Explanation = Explanation {
+pub const OTHER_PRODUCER: ErrorCode = ErrorCode {
     code: "PGC-P04",
     title: "another producer is writing to the topic",
     text: "A change log has a single writer. Another program or another cluster has a producer on the topic, \
@@ -39,7 +39,7 @@ pub const HELD: Explanation = Explanation {
            identifies the producer",
 };
 
-pub const REFUSED: Explanation = Explanation {
+pub const REFUSED: ErrorCode = ErrorCode {
     code: "PGC-P05",
     title: "the broker rejected a request",
     text: "The message quotes the broker's response. Typical causes are an exhausted quota, a topic that may \
@@ -47,7 +47,7 @@ pub const REFUSED: Explanation = Explanation {
     next: "fix the error that the broker reports; the source then resumes automatically",
 };
 
-pub const FOREIGN: Explanation = Explanation {
+pub const FOREIGN_MESSAGE: ErrorCode = ErrorCode {
     code: "PGC-P06",
     title: "the topic contains an unrecognized message",
     text: "A message in the topic is not a change from a source, or is corrupt. No messages are written or \
@@ -56,7 +56,7 @@ pub const FOREIGN: Explanation = Explanation {
            written to it",
 };
 
-pub const OCCUPIED: Explanation = Explanation {
+pub const OTHER_SLOT: ErrorCode = ErrorCode {
     code: "PGC-P07",
     title: "the topic contains changes from another slot",
     text: "A new slot starts at the server's current position. The changes between the end of the topic and \
@@ -65,7 +65,7 @@ pub const OCCUPIED: Explanation = Explanation {
            --publication to specify the slot that was captured into this topic",
 };
 
-pub const REMOVES: Explanation = Explanation {
+pub const UNSAFE_RETENTION: ErrorCode = ErrorCode {
     code: "PGC-P08",
     title: "brokers may remove messages that consumers have not received",
     text: "A message TTL, an evicting backlog quota, or a namespace without retention lets brokers remove \
@@ -75,7 +75,7 @@ pub const REMOVES: Explanation = Explanation {
            namespaces policies TENANT/NAMESPACE`",
 };
 
-pub const READ: Explanation = Explanation {
+pub const SUBSCRIPTION_IN_USE: ErrorCode = ErrorCode {
     code: "PGC-P09",
     title: "another gateway is reading the subscription",
     text: "Another gateway is connected to this consumer's subscription: a gateway of the Go pgcapture, or a \
@@ -85,7 +85,7 @@ pub const READ: Explanation = Explanation {
            session has ended, any gateway continues where that session stopped",
 };
 
-pub const TLS: Explanation = Explanation {
+pub const TLS: ErrorCode = ErrorCode {
     code: "PGC-P10",
     title: "the TLS connection between this node and a broker failed",
     text: "The node or the broker rejects the other's certificate, or the port in a pulsar+ssl:// address \
@@ -95,7 +95,7 @@ pub const TLS: Explanation = Explanation {
            broker requires; also check that the broker's host name in the address matches its certificate",
 };
 
-pub const SUBSCRIPTION_FAILED: Explanation = Explanation {
+pub const SUBSCRIPTION_FAILED: ErrorCode = ErrorCode {
     code: "PGC-P11",
     title: "a subscription of the topic cannot be created or updated",
     text: "Each consumer has a subscription, which makes the broker retain the messages that the consumer still needs. \
@@ -104,7 +104,7 @@ pub const SUBSCRIPTION_FAILED: Explanation = Explanation {
            subscription, or raise the limit of subscriptions; the node retries automatically",
 };
 
-pub const NO_STATE_TOPIC: Explanation = Explanation {
+pub const NO_STATE_TOPIC: ErrorCode = ErrorCode {
     code: "PGC-P12",
     title: "the state topic cannot be used",
     text: "A source records its progress in a second topic, TOPIC-pgcapture-state. That topic cannot be \
@@ -116,7 +116,7 @@ pub const NO_STATE_TOPIC: Explanation = Explanation {
            node's role produce and consume on it; the source uses it within a minute",
 };
 
-pub const UNVERIFIED: Explanation = Explanation {
+pub const UNVERIFIED: ErrorCode = ErrorCode {
     code: "PGC-P13",
     title: "a reader cannot verify that no change was removed",
     text: "The broker has removed the last message that a reader had processed. This is normal without retention. The \
@@ -128,7 +128,7 @@ pub const UNVERIFIED: Explanation = Explanation {
            or give the namespace a retention longer than any downtime",
 };
 
-pub const POLICIES_UNCHECKED: Explanation = Explanation {
+pub const POLICIES_UNCHECKED: ErrorCode = ErrorCode {
     code: "PGC-P20",
     title: "the policies of the topic could not be checked",
     text: "The node's role lacks permission to read the retention, message TTL and backlog quota from \
@@ -138,7 +138,7 @@ pub const POLICIES_UNCHECKED: Explanation = Explanation {
            pulsar.admin from the node's configuration",
 };
 
-pub const OAUTH2: Explanation = Explanation {
+pub const OAUTH2: ErrorCode = ErrorCode {
     code: "PGC-P21",
     title: "the OAuth2 issuer returns no access token",
     text: "The node has no valid access token for Pulsar, and the issuer is unreachable or rejects the \
@@ -147,16 +147,16 @@ pub const OAUTH2: Explanation = Explanation {
            reach the issuer",
 };
 
-pub const ALL: &[&Explanation] = &[
+pub const ALL: &[&ErrorCode] = &[
     &UNREACHABLE,
     &LOGIN,
     &PARTITIONED,
-    &HELD,
+    &OTHER_PRODUCER,
     &REFUSED,
-    &FOREIGN,
-    &OCCUPIED,
-    &REMOVES,
-    &READ,
+    &FOREIGN_MESSAGE,
+    &OTHER_SLOT,
+    &UNSAFE_RETENTION,
+    &SUBSCRIPTION_IN_USE,
     &TLS,
     &SUBSCRIPTION_FAILED,
     &NO_STATE_TOPIC,

@@ -1,8 +1,8 @@
 //! Error codes `PGC-S…`: sources, including their PostgreSQL server, slot and publication.
 
-use super::Explanation;
+use super::ErrorCode;
 
-pub const ALL: &[&Explanation] = &[
+pub const ALL: &[&ErrorCode] = &[
     &BAD_URL,
     &UNREACHABLE,
     &LOGIN_REFUSED,
@@ -10,7 +10,7 @@ pub const ALL: &[&Explanation] = &[
     &DATABASE_MISSING,
     &READ_ONLY,
     &WAL_LEVEL,
-    &NO_REPLICATION_RIGHT,
+    &NO_REPLICATION_PRIVILEGE,
     &PRIVILEGE_MISSING,
     &NO_FREE_SLOT,
     &NO_FREE_WALSENDER,
@@ -53,11 +53,11 @@ pub const ALL: &[&Explanation] = &[
     &WAL_GUARD,
     &LEASE_LOST,
     &NOT_ATTESTED,
-    &SLOT_OF_ANOTHER,
+    &FOREIGN_SLOT,
     &OPEN_TRANSACTION,
     &POOLER,
     &HISTORY_DIVERGED,
-    &HISTORY_UNKEPT,
+    &HISTORY_NOT_COMMITTED,
     &TABLES_MISSING,
     &PUBLICATION_PARTIAL,
     &SYNCHRONOUS,
@@ -98,7 +98,7 @@ pub const GAP: &[&str] = &[
 /// it with its source's name.
 pub const NAME: &str = "NAME";
 
-pub const BAD_URL: Explanation = Explanation {
+pub const BAD_URL: ErrorCode = ErrorCode {
     code: "PGC-S01",
     title: "the source's URL is invalid",
     text: "A source is specified by a URL in libpq format. No connection was made and nothing was changed.",
@@ -106,7 +106,7 @@ pub const BAD_URL: Explanation = Explanation {
            file:).",
 };
 
-pub const UNREACHABLE: Explanation = Explanation {
+pub const UNREACHABLE: ErrorCode = ErrorCode {
     code: "PGC-S02",
     title: "PostgreSQL is unreachable",
     text: "No host in the URL accepted a connection before the timeout. The slot retains WAL in the \
@@ -116,7 +116,7 @@ pub const UNREACHABLE: Explanation = Explanation {
            --url URL`.",
 };
 
-pub const LOGIN_REFUSED: Explanation = Explanation {
+pub const LOGIN_REFUSED: ErrorCode = ErrorCode {
     code: "PGC-S03",
     title: "PostgreSQL rejected the login",
     text: "The password is wrong, the user is unknown, or no pg_hba.conf entry allows this user, database \
@@ -127,7 +127,7 @@ pub const LOGIN_REFUSED: Explanation = Explanation {
            automatically.",
 };
 
-pub const TLS_FAILED: Explanation = Explanation {
+pub const TLS_FAILED: ErrorCode = ErrorCode {
     code: "PGC-S04",
     title: "the TLS connection to PostgreSQL failed",
     text: "The URL requires TLS, but the server does not support it, or its certificate is not trusted or is \
@@ -135,7 +135,7 @@ pub const TLS_FAILED: Explanation = Explanation {
     next: "Check sslmode, sslrootcert and the server's ssl settings.",
 };
 
-pub const DATABASE_MISSING: Explanation = Explanation {
+pub const DATABASE_MISSING: ErrorCode = ErrorCode {
     code: "PGC-S05",
     title: "the database does not exist",
     text: "The server is reachable, but the database in the URL does not exist.",
@@ -143,7 +143,7 @@ pub const DATABASE_MISSING: Explanation = Explanation {
            URL`. If the database was dropped permanently, run `pgcapture source rm NAME --keep-slot --yes`.",
 };
 
-pub const READ_ONLY: Explanation = Explanation {
+pub const READ_ONLY: ErrorCode = ErrorCode {
     code: "PGC-S06",
     title: "the server is read-only",
     text: "The server is a standby, or all its sessions are read-only. Slots are created and advanced on a \
@@ -151,14 +151,14 @@ pub const READ_ONLY: Explanation = Explanation {
     next: "If the error persists, specify the primary, or all hosts of the PostgreSQL cluster.",
 };
 
-pub const WAL_LEVEL: Explanation = Explanation {
+pub const WAL_LEVEL: ErrorCode = ErrorCode {
     code: "PGC-S07",
     title: "wal_level is not logical",
     text: "Without wal_level = logical, the WAL lacks the information that logical decoding needs.",
     next: "Run this on the source and restart PostgreSQL: ALTER SYSTEM SET wal_level = logical;",
 };
 
-pub const NO_REPLICATION_RIGHT: Explanation = Explanation {
+pub const NO_REPLICATION_PRIVILEGE: ErrorCode = ErrorCode {
     code: "PGC-S08",
     title: "the role lacks the replication privilege",
     text: "Only a superuser or a role with the REPLICATION attribute can read a slot.",
@@ -166,21 +166,21 @@ pub const NO_REPLICATION_RIGHT: Explanation = Explanation {
            replication role (rds_replication, …).",
 };
 
-pub const PRIVILEGE_MISSING: Explanation = Explanation {
+pub const PRIVILEGE_MISSING: ErrorCode = ErrorCode {
     code: "PGC-S09",
     title: "a privilege is missing",
     text: "PostgreSQL rejected a statement because the role lacks a required privilege.",
     next: "Grant the privilege named in the message, or run the printed SQL as the owner.",
 };
 
-pub const NO_FREE_SLOT: Explanation = Explanation {
+pub const NO_FREE_SLOT: ErrorCode = ErrorCode {
     code: "PGC-S10",
     title: "no replication slot is free",
     text: "All max_replication_slots are in use. An inactive slot also retains WAL indefinitely.",
     next: "Drop an unused slot (pg_replication_slots), or raise max_replication_slots and restart PostgreSQL.",
 };
 
-pub const NO_FREE_WALSENDER: Explanation = Explanation {
+pub const NO_FREE_WALSENDER: ErrorCode = ErrorCode {
     code: "PGC-S11",
     title: "no walsender is free",
     text: "All max_wal_senders are in use.",
@@ -188,14 +188,14 @@ pub const NO_FREE_WALSENDER: Explanation = Explanation {
            restart PostgreSQL.",
 };
 
-pub const SLOT_IN_USE: Explanation = Explanation {
+pub const SLOT_IN_USE: ErrorCode = ErrorCode {
     code: "PGC-S12",
     title: "the slot is in use",
     text: "Only one client at a time can read a slot. The message names the process that holds it.",
     next: "Stop the other client. If it is no longer needed, run: SELECT pg_terminate_backend(PID);",
 };
 
-pub const SLOT_MISSING: Explanation = Explanation {
+pub const SLOT_MISSING: ErrorCode = ErrorCode {
     code: "PGC-S13",
     title: "the slot does not exist",
     text: "The slot was never created, it was dropped, or the server was rebuilt. A new slot starts at a \
@@ -204,7 +204,7 @@ pub const SLOT_MISSING: Explanation = Explanation {
            --accept-gap. If the source has not captured anything yet, remove it and add it again.",
 };
 
-pub const SLOT_INVALIDATED: Explanation = Explanation {
+pub const SLOT_INVALIDATED: ErrorCode = ErrorCode {
     code: "PGC-S14",
     title: "the slot was invalidated",
     text: "The server removed WAL that the slot still needed (max_slot_wal_keep_size, \
@@ -214,7 +214,7 @@ pub const SLOT_INVALIDATED: Explanation = Explanation {
            --accept-gap; then dump the tables to fill the gap.",
 };
 
-pub const SLOT_OTHER_PLUGIN: Explanation = Explanation {
+pub const SLOT_OTHER_PLUGIN: ErrorCode = ErrorCode {
     code: "PGC-S15",
     title: "the slot uses an unsupported output plugin",
     text: "pgcapture reads slots that use pgoutput or pglogical_output. This slot was created for another \
@@ -222,7 +222,7 @@ pub const SLOT_OTHER_PLUGIN: Explanation = Explanation {
     next: "Choose another slot name.",
 };
 
-pub const PGLOGICAL_UNUSABLE: Explanation = Explanation {
+pub const PGLOGICAL_UNUSABLE: ErrorCode = ErrorCode {
     code: "PGC-S95",
     title: "pglogical_output cannot be used in this database",
     text: "The plugin must be installed, and pglogical must be in shared_preload_libraries. The database \
@@ -233,7 +233,7 @@ pub const PGLOGICAL_UNUSABLE: Explanation = Explanation {
            EXTENSION pglogical; SELECT pglogical.create_node('provider', 'dbname=' || current_database());",
 };
 
-pub const PGLOGICAL_TABLES: Explanation = Explanation {
+pub const PGLOGICAL_TABLES: ErrorCode = ErrorCode {
     code: "PGC-S96",
     title: "pglogical_output handles tables differently from the publication",
     text: "The plugin sends the tables of a replication set, which is kept in sync with the publication. A \
@@ -243,7 +243,7 @@ pub const PGLOGICAL_TABLES: Explanation = Explanation {
            a primary key and REPLICA IDENTITY DEFAULT, or exclude it with --exclude.",
 };
 
-pub const TYPE_UNKNOWN: Explanation = Explanation {
+pub const TYPE_UNKNOWN: ErrorCode = ErrorCode {
     code: "PGC-S97",
     title: "a column's type is no longer known",
     text: "pglogical_output does not send column types, so they are looked up when a change is read. The \
@@ -253,21 +253,21 @@ pub const TYPE_UNKNOWN: Explanation = Explanation {
            change, or use pgoutput.",
 };
 
-pub const SLOT_OTHER_DATABASE: Explanation = Explanation {
+pub const SLOT_OTHER_DATABASE: ErrorCode = ErrorCode {
     code: "PGC-S16",
     title: "the slot belongs to another database",
     text: "A logical slot sees the changes of one database only.",
     next: "Choose another slot name, or correct the database in the URL.",
 };
 
-pub const SLOT_EXISTS: Explanation = Explanation {
+pub const SLOT_EXISTS: ErrorCode = ErrorCode {
     code: "PGC-S17",
     title: "a slot with that name already exists",
     text: "The slot may belong to another client, and its position is not the start position of this source.",
     next: "Choose another slot name, or drop the slot if it is no longer needed.",
 };
 
-pub const PUBLICATION_MISSING: Explanation = Explanation {
+pub const PUBLICATION_MISSING: ErrorCode = ErrorCode {
     code: "PGC-S18",
     title: "the publication does not exist",
     text: "The slot cannot be decoded without the publication. On PostgreSQL 14 to 17, decoding fails \
@@ -278,7 +278,7 @@ pub const PUBLICATION_MISSING: Explanation = Explanation {
            written, drop and recreate the slot too.",
 };
 
-pub const IDENTITY_MISSING: Explanation = Explanation {
+pub const IDENTITY_MISSING: ErrorCode = ErrorCode {
     code: "PGC-S19",
     title: "a table has no replica identity",
     text: "If a table without a usable replica identity is in a publication that publishes UPDATE and \
@@ -289,7 +289,7 @@ pub const IDENTITY_MISSING: Explanation = Explanation {
            18, a table with generated columns needs a key as its identity.",
 };
 
-pub const BINARY_MISSING: Explanation = Explanation {
+pub const BINARY_MISSING: ErrorCode = ErrorCode {
     code: "PGC-S20",
     title: "a column type has no binary format",
     text: "PostgreSQL sends columns of such a type as text, and other columns in binary format. However, an \
@@ -300,7 +300,7 @@ pub const BINARY_MISSING: Explanation = Explanation {
     next: "No action is needed. Exclude the table if you need uncommon types in other tables in binary format.",
 };
 
-pub const CONNECTION_LOST: Explanation = Explanation {
+pub const CONNECTION_LOST: ErrorCode = ErrorCode {
     code: "PGC-S21",
     title: "the connection to PostgreSQL was lost",
     text: "The server stopped, the network failed, or the connection timed out. Reading resumes from the \
@@ -309,7 +309,7 @@ pub const CONNECTION_LOST: Explanation = Explanation {
            server log.",
 };
 
-pub const SERVER_UNAVAILABLE: Explanation = Explanation {
+pub const SERVER_UNAVAILABLE: ErrorCode = ErrorCode {
     code: "PGC-S22",
     title: "PostgreSQL is temporarily unavailable",
     text: "The server is starting, shutting down or recovering, or has run out of connections or memory.",
@@ -317,7 +317,7 @@ pub const SERVER_UNAVAILABLE: Explanation = Explanation {
            server log.",
 };
 
-pub const MESSAGE_TOO_LARGE: Explanation = Explanation {
+pub const MESSAGE_TOO_LARGE: ErrorCode = ErrorCode {
     code: "PGC-S23",
     title: "a change is larger than the limit",
     text: "A row in the stream is larger than the configured limit. Skipping it would leave a gap, so the \
@@ -325,7 +325,7 @@ pub const MESSAGE_TOO_LARGE: Explanation = Explanation {
     next: "Raise limits.max_row in the node's configuration and restart the node.",
 };
 
-pub const PROTOCOL_BROKEN: Explanation = Explanation {
+pub const PROTOCOL_BROKEN: ErrorCode = ErrorCode {
     code: "PGC-S24",
     title: "PostgreSQL sent an invalid protocol message",
     text: "The received data violates the protocol. An intermediary, such as a proxy or pooler, uses a \
@@ -333,21 +333,21 @@ pub const PROTOCOL_BROKEN: Explanation = Explanation {
     next: "Connect directly to PostgreSQL, not through a connection pooler.",
 };
 
-pub const REFUSED: Explanation = Explanation {
+pub const REFUSED: ErrorCode = ErrorCode {
     code: "PGC-S25",
     title: "PostgreSQL rejected a statement",
     text: "The message quotes the server's error.",
     next: "Read the error message. The server log contains the statement.",
 };
 
-pub const VERSION_TOO_OLD: Explanation = Explanation {
+pub const VERSION_TOO_OLD: ErrorCode = ErrorCode {
     code: "PGC-S26",
     title: "the server is too old",
     text: "pgcapture requires PostgreSQL 14 or newer, because version 14 introduced binary decoding.",
     next: "Upgrade the source.",
 };
 
-pub const STANDBY: Explanation = Explanation {
+pub const STANDBY: ErrorCode = ErrorCode {
     code: "PGC-S27",
     title: "the source is a standby",
     text: "Publications cannot be created on a standby. Before PostgreSQL 16, logical slots cannot be \
@@ -355,7 +355,7 @@ pub const STANDBY: Explanation = Explanation {
     next: "Specify the primary.",
 };
 
-pub const OTHER_SERVER: Explanation = Explanation {
+pub const OTHER_SERVER: ErrorCode = ErrorCode {
     code: "PGC-S28",
     title: "the source now points to a different server",
     text: "The server's system identifier differs from that of the server that was captured before. This \
@@ -365,7 +365,7 @@ pub const OTHER_SERVER: Explanation = Explanation {
            --accept-gap.",
 };
 
-pub const POSITION_AHEAD: Explanation = Explanation {
+pub const POSITION_AHEAD: ErrorCode = ErrorCode {
     code: "PGC-S29",
     title: "the slot has advanced past the end of the change log",
     text: "The slot's confirmed position is after the end of the change log. Another client has read the \
@@ -374,7 +374,7 @@ pub const POSITION_AHEAD: Explanation = Explanation {
            source resume NAME --accept-gap.",
 };
 
-pub const CATCH_UP_UNAVAILABLE: Explanation = Explanation {
+pub const CATCH_UP_UNAVAILABLE: ErrorCode = ErrorCode {
     code: "PGC-S30",
     title: "the backlog cannot be read with COPY",
     text: "Catching up with COPY needs a second free slot and the slot functions. The source is read through \
@@ -382,7 +382,7 @@ pub const CATCH_UP_UNAVAILABLE: Explanation = Explanation {
     next: "Raise max_replication_slots by one to catch up faster.",
 };
 
-pub const WAL_UNAVAILABLE: Explanation = Explanation {
+pub const WAL_UNAVAILABLE: ErrorCode = ErrorCode {
     code: "PGC-S35",
     title: "the WAL reader cannot be used",
     text: "The WAL reader needs a UTF8 database, a pgoutput slot, and a physical replication connection, \
@@ -392,7 +392,7 @@ pub const WAL_UNAVAILABLE: Explanation = Explanation {
            --reader slot.",
 };
 
-pub const READER_DIFFERS: Explanation = Explanation {
+pub const READER_DIFFERS: ErrorCode = ErrorCode {
     code: "PGC-S36",
     title: "the WAL reader's output differs from pgoutput",
     text: "agent.verify_reader found a difference in a sample. Changes are now decoded through the slot \
@@ -401,7 +401,7 @@ pub const READER_DIFFERS: Explanation = Explanation {
            the bug with the positions and the server version.",
 };
 
-pub const STALE_CACHE: Explanation = Explanation {
+pub const STALE_CACHE: ErrorCode = ErrorCode {
     code: "PGC-S37",
     title: "rows may be missing or misnamed after a change to a partitioned table or a schema",
     text: "PostgreSQL's pgoutput does not notice when a partitioned table is renamed or moved. Versions \
@@ -414,7 +414,7 @@ pub const STALE_CACHE: Explanation = Explanation {
            and `pgcapture source resume NAME` clear this warning.",
 };
 
-pub const OLD_ROW_DEFAULTS: Explanation = Explanation {
+pub const OLD_ROW_DEFAULTS: ErrorCode = ErrorCode {
     code: "PGC-S38",
     title: "old rows of a partitioned table may have NULL instead of a default",
     text: "With REPLICA IDENTITY FULL, PostgreSQL 14 sends NULL for a column that was added with a default after \
@@ -425,7 +425,7 @@ pub const OLD_ROW_DEFAULTS: Explanation = Explanation {
            `pgcapture source resume NAME` clear this warning.",
 };
 
-pub const NO_BINARIES: Explanation = Explanation {
+pub const NO_BINARIES: ErrorCode = ErrorCode {
     code: "PGC-S31",
     title: "no PostgreSQL binaries were found",
     text: "A temporary server needs initdb, postgres and pg_ctl.",
@@ -433,14 +433,14 @@ pub const NO_BINARIES: Explanation = Explanation {
            bin directory.",
 };
 
-pub const LOCAL_SERVER: Explanation = Explanation {
+pub const LOCAL_SERVER: ErrorCode = ErrorCode {
     code: "PGC-S32",
     title: "the temporary PostgreSQL server failed to start",
     text: "The message includes the server's output.",
     next: "Read the error message. Check that the temporary directory is writable and has about 100 MB free.",
 };
 
-pub const PUBLICATION_DROPPED: Explanation = Explanation {
+pub const PUBLICATION_DROPPED: ErrorCode = ErrorCode {
     code: "PGC-S33",
     title: "the publication was dropped or changed during capture",
     text: "Changes that were written without the publication are missing from the stream.",
@@ -448,7 +448,7 @@ pub const PUBLICATION_DROPPED: Explanation = Explanation {
            pgcapture source resume NAME --accept-gap.",
 };
 
-pub const PIPELINE_REBUILT: Explanation = Explanation {
+pub const PIPELINE_REBUILT: ErrorCode = ErrorCode {
     code: "PGC-S34",
     title: "the pipeline was restarted after a component failed",
     text: "An actor or task panicked, or the change log closed. The pipeline restarts from the durable end \
@@ -456,7 +456,7 @@ pub const PIPELINE_REBUILT: Explanation = Explanation {
     next: "report the message if it recurs: it indicates a bug in pgcapture",
 };
 
-pub const FENCED: Explanation = Explanation {
+pub const FENCED: ErrorCode = ErrorCode {
     code: "PGC-S50",
     title: "a newer agent of this cluster has taken over the slot",
     text: "The source was reassigned to another node with a newer epoch while this agent was paused or \
@@ -466,7 +466,7 @@ pub const FENCED: Explanation = Explanation {
            two clusters with the same cluster ID.",
 };
 
-pub const WAL_GUARD: Explanation = Explanation {
+pub const WAL_GUARD: ErrorCode = ErrorCode {
     code: "PGC-S51",
     title: "the slot's retained WAL exceeds the wal_guard limit",
     text: "The wal_guard policy determines the action at the limit. alert: the condition is only reported, \
@@ -480,7 +480,7 @@ pub const WAL_GUARD: Explanation = Explanation {
            run `pgcapture source set NAME --wal-budget SIZE`.",
 };
 
-pub const LEASE_LOST: Explanation = Explanation {
+pub const LEASE_LOST: ErrorCode = ErrorCode {
     code: "PGC-S52",
     title: "the node cannot renew its lease on the source",
     text: "The node cannot reach a quorum of the cluster. The agent has disconnected from the slot. It \
@@ -488,7 +488,7 @@ pub const LEASE_LOST: Explanation = Explanation {
     next: "No action is needed. If the error persists, check the network between the nodes.",
 };
 
-pub const NOT_ATTESTED: Explanation = Explanation {
+pub const NOT_ATTESTED: ErrorCode = ErrorCode {
     code: "PGC-S53",
     title: "a slot position cannot be committed to the cluster state",
     text: "When durability depends on the slot, the cluster must record the slot's new position before the \
@@ -496,7 +496,7 @@ pub const NOT_ATTESTED: Explanation = Explanation {
     next: "Check that the cluster has a quorum. The operation is retried automatically.",
 };
 
-pub const PGOUTPUT_VIOLATION: Explanation = Explanation {
+pub const PGOUTPUT_VIOLATION: ErrorCode = ErrorCode {
     code: "PGC-S40",
     title: "the stream violates the pgoutput protocol",
     text: "A message was corrupt or arrived out of sequence. No part of it was written. The source \
@@ -505,7 +505,7 @@ pub const PGOUTPUT_VIOLATION: Explanation = Explanation {
            pgcapture and PostgreSQL, and check that the server's major version is supported.",
 };
 
-pub const ROW_TOO_LARGE: Explanation = Explanation {
+pub const ROW_TOO_LARGE: ErrorCode = ErrorCode {
     code: "PGC-S41",
     title: "a row is larger than the limit",
     text: "A row (or logical message) exceeds the source's size limit. The source stops before that row: no \
@@ -514,7 +514,7 @@ pub const ROW_TOO_LARGE: Explanation = Explanation {
            restart the node: nothing is lost.",
 };
 
-pub const TEXT_NOT_UTF8: Explanation = Explanation {
+pub const TEXT_NOT_UTF8: ErrorCode = ErrorCode {
     code: "PGC-S42",
     title: "a text value cannot be converted to UTF-8",
     text: "The database encoding is not UTF-8, and the database contains a text value that PostgreSQL cannot \
@@ -524,7 +524,7 @@ pub const TEXT_NOT_UTF8: Explanation = Explanation {
     next: "No action is needed. Optionally, correct the value in the database.",
 };
 
-pub const TOO_MANY_RELATIONS: Explanation = Explanation {
+pub const TOO_MANY_RELATIONS: ErrorCode = ErrorCode {
     code: "PGC-S43",
     title: "too many tables on one connection",
     text: "PostgreSQL described more relations than one connection is allowed to hold in memory. The source \
@@ -533,7 +533,7 @@ pub const TOO_MANY_RELATIONS: Explanation = Explanation {
            the tables over several publications and sources.",
 };
 
-pub const TOO_MANY_CHANGES: Explanation = Explanation {
+pub const TOO_MANY_CHANGES: ErrorCode = ErrorCode {
     code: "PGC-S44",
     title: "a transaction has more than four billion changes",
     text: "The sequence number within a transaction has 32 bits, for compatibility with older consumers. The \
@@ -542,7 +542,7 @@ pub const TOO_MANY_CHANGES: Explanation = Explanation {
            the future.",
 };
 
-pub const HISTORY_DIVERGED: Explanation = Explanation {
+pub const HISTORY_DIVERGED: ErrorCode = ErrorCode {
     code: "PGC-S65",
     title: "the server's history has diverged",
     text: "A lagging standby was promoted, or a data directory was restored, so some captured transactions \
@@ -552,7 +552,7 @@ pub const HISTORY_DIVERGED: Explanation = Explanation {
            and make PostgreSQL wait for its standbys (synchronized_standby_slots, PostgreSQL 17 and later).",
 };
 
-pub const HISTORY_UNKEPT: Explanation = Explanation {
+pub const HISTORY_NOT_COMMITTED: ErrorCode = ErrorCode {
     code: "PGC-S66",
     title: "the server's new history cannot be committed to the cluster state yet",
     text: "The server was promoted or restored and lacks some captured transactions. Nodes that run an older \
@@ -561,7 +561,7 @@ pub const HISTORY_UNKEPT: Explanation = Explanation {
     next: "Finish upgrading the cluster; `pgcapture cluster status` shows which node still needs the upgrade.",
 };
 
-pub const SLOT_OF_ANOTHER: Explanation = Explanation {
+pub const FOREIGN_SLOT: ErrorCode = ErrorCode {
     code: "PGC-S70",
     title: "the slot belongs to another installation",
     text: "If two installations read one slot, both lose changes: each receives only the changes that the \
@@ -572,7 +572,7 @@ pub const SLOT_OF_ANOTHER: Explanation = Explanation {
            that installation no longer exists, run `pgcapture source set NAME --take-slot`.",
 };
 
-pub const OPEN_TRANSACTION: Explanation = Explanation {
+pub const OPEN_TRANSACTION: ErrorCode = ErrorCode {
     code: "PGC-S71",
     title: "an open transaction is blocking slot creation",
     text: "To create a logical slot, PostgreSQL waits for every transaction that was already open, in all \
@@ -581,7 +581,7 @@ pub const OPEN_TRANSACTION: Explanation = Explanation {
            pg_terminate_backend(PID);",
 };
 
-pub const POOLER: Explanation = Explanation {
+pub const POOLER: ErrorCode = ErrorCode {
     code: "PGC-S72",
     title: "the address points to a connection pooler",
     text: "The pooler forwards SQL but rejects replication connections, as pgbouncer does before 1.23. A \
@@ -590,7 +590,7 @@ pub const POOLER: Explanation = Explanation {
     next: "Specify PostgreSQL's own host and port, not the pooler's.",
 };
 
-pub const TABLES_MISSING: Explanation = Explanation {
+pub const TABLES_MISSING: ErrorCode = ErrorCode {
     code: "PGC-S80",
     title: "tables that match --tables are not captured",
     text: "The tables are not in the publication. They were removed from it, they were created by a role \
@@ -601,7 +601,7 @@ pub const TABLES_MISSING: Explanation = Explanation {
            NAME --table SCHEMA.TABLE. Add tables that should not be captured to --exclude.",
 };
 
-pub const PUBLICATION_PARTIAL: Explanation = Explanation {
+pub const PUBLICATION_PARTIAL: ErrorCode = ErrorCode {
     code: "PGC-S81",
     title: "the publication omits some changes of captured tables",
     text: "The publication's publish option lacks INSERT, UPDATE, DELETE or TRUNCATE, or a table has a row \
@@ -609,7 +609,7 @@ pub const PUBLICATION_PARTIAL: Explanation = Explanation {
     next: "To capture all changes, run the statement shown in the warning.",
 };
 
-pub const SYNCHRONOUS: Explanation = Explanation {
+pub const SYNCHRONOUS: ErrorCode = ErrorCode {
     code: "PGC-S82",
     title: "synchronous_standby_names counts pgcapture as a standby",
     text: "With *, every client that reads WAL counts as a synchronous standby, and commits may wait for it. \
@@ -620,7 +620,7 @@ pub const SYNCHRONOUS: Explanation = Explanation {
            synchronous_standby_names = '…'; SELECT pg_reload_conf();",
 };
 
-pub const PARTITIONS_RENAMED: Explanation = Explanation {
+pub const PARTITIONS_RENAMED: ErrorCode = ErrorCode {
     code: "PGC-S83",
     title: "rows of partitioned tables are now delivered under different table names",
     text: "The publication's publish_via_partition_root option was changed. When it is on, rows carry the \
@@ -629,7 +629,7 @@ pub const PARTITIONS_RENAMED: Explanation = Explanation {
     next: "Run the statement shown in the warning, or update the consumers.",
 };
 
-pub const DDL_OUTDATED: Explanation = Explanation {
+pub const DDL_OUTDATED: ErrorCode = ErrorCode {
     code: "PGC-S90",
     title: "the event triggers are from an earlier release",
     text: "The node normally updates the event triggers itself, but its role lacks the privileges to do so \
@@ -639,7 +639,7 @@ pub const DDL_OUTDATED: Explanation = Explanation {
     next: "Ask a database administrator to run the SQL printed by: pgcapture source ddl install NAME --print.",
 };
 
-pub const DDL_MISSING: Explanation = Explanation {
+pub const DDL_MISSING: ErrorCode = ErrorCode {
     code: "PGC-S84",
     title: "the source's DDL is not captured",
     text: "Event triggers record every statement that changes the schema. Only a superuser can create them \

@@ -1,33 +1,33 @@
 //! Error codes `PGC-U…`: PostgreSQL upgrades and switchovers.
 
-use super::Explanation;
+use super::ErrorCode;
 
-pub const ALL: &[&Explanation] = &[
+pub const ALL: &[&ErrorCode] = &[
     &UNKNOWN,
-    &NOT_NOW,
+    &WRONG_STATE,
     &LEFT_BEHIND,
     &MISSING,
     &DIFFERS,
     &CANNOT_FENCE,
     &TOO_SLOW,
-    &GIVEN_UP,
+    &ABORTED,
     &POOLER,
     &LEFT_OVER,
-    &NOT_FOLLOWED,
+    &NOT_REPLICATED,
     &SAME_SERVER,
-    &NO_RIGHT,
+    &NO_PRIVILEGE,
     &SCHEMA_DIFFERS,
     &NOT_COPIED,
 ];
 
-pub const UNKNOWN: Explanation = Explanation {
+pub const UNKNOWN: ErrorCode = ErrorCode {
     code: "PGC-U01",
     title: "the source has no upgrade in progress",
     text: "An upgrade is in progress from `upgrade start` until `upgrade finish`.",
     next: "start an upgrade: pgcapture upgrade start SOURCE --to URL",
 };
 
-pub const NOT_NOW: Explanation = Explanation {
+pub const WRONG_STATE: ErrorCode = ErrorCode {
     code: "PGC-U02",
     title: "the upgrade's current state does not allow this operation",
     text: "Only one switchover runs at a time. It requires that the other database is following the source \
@@ -37,7 +37,7 @@ pub const NOT_NOW: Explanation = Explanation {
            finish, or cancel them",
 };
 
-pub const LEFT_BEHIND: Explanation = Explanation {
+pub const LEFT_BEHIND: ErrorCode = ErrorCode {
     code: "PGC-U03",
     title: "some data would not be copied to the other database",
     text: "The other database receives only the data that the source captures. The stream does not contain \
@@ -49,7 +49,7 @@ pub const LEFT_BEHIND: Explanation = Explanation {
            `upgrade start` with --partial",
 };
 
-pub const MISSING: Explanation = Explanation {
+pub const MISSING: ErrorCode = ErrorCode {
     code: "PGC-U04",
     title: "the other server lacks a type or collation that the database uses",
     text: "Built-in types and operating system collations are provided by the server, so they are not copied \
@@ -58,7 +58,7 @@ pub const MISSING: Explanation = Explanation {
            pg_import_system_collations), or change the columns that use it",
 };
 
-pub const DIFFERS: Explanation = Explanation {
+pub const DIFFERS: ErrorCode = ErrorCode {
     code: "PGC-U05",
     title: "the two databases differ",
     text: "No data is lost, but the application may behave differently. For example, text may sort in a \
@@ -66,7 +66,7 @@ pub const DIFFERS: Explanation = Explanation {
     next: "remove the difference before the cutover if you can, and test the application against the other database",
 };
 
-pub const CANNOT_FENCE: Explanation = Explanation {
+pub const CANNOT_FENCE: ErrorCode = ErrorCode {
     code: "PGC-U06",
     title: "a database cannot be fenced",
     text: "A switchover fences the database: it makes the database read-only, blocks writes to its tables \
@@ -76,7 +76,7 @@ pub const CANNOT_FENCE: Explanation = Explanation {
            session_replication_role; disable subscriptions, and commit or roll back prepared transactions",
 };
 
-pub const TOO_SLOW: Explanation = Explanation {
+pub const TOO_SLOW: ErrorCode = ErrorCode {
     code: "PGC-U07",
     title: "the switchover timed out and was aborted",
     text: "The source still uses the original database, which accepts writes again. The error names the step \
@@ -86,7 +86,7 @@ pub const TOO_SLOW: Explanation = Explanation {
     next: "fix the cause of the delay in that step and retry the switchover, or increase --max-downtime",
 };
 
-pub const GIVEN_UP: Explanation = Explanation {
+pub const ABORTED: ErrorCode = ErrorCode {
     code: "PGC-U08",
     title: "the switchover was aborted",
     text: "The switchover was cancelled, its node went down, or the tables changed while it was running. The \
@@ -95,7 +95,7 @@ pub const GIVEN_UP: Explanation = Explanation {
            the lock: see pg_locks and pg_prepared_xacts",
 };
 
-pub const POOLER: Explanation = Explanation {
+pub const POOLER: ErrorCode = ErrorCode {
     code: "PGC-U09",
     title: "PgBouncer does not route to the expected database",
     text: "PgBouncer's admin console can pause a pool's queries, but only its configuration file sets the \
@@ -105,7 +105,7 @@ pub const POOLER: Explanation = Explanation {
            pgbouncer.ini before the switchover, and let the switchover run the RELOAD",
 };
 
-pub const LEFT_OVER: Explanation = Explanation {
+pub const LEFT_OVER: ErrorCode = ErrorCode {
     code: "PGC-U10",
     title: "objects created for an upgrade or a replica remain in a database",
     text: "A leftover slot retains WAL. Leftover triggers add a few microseconds to each statement. The \
@@ -115,7 +115,7 @@ pub const LEFT_OVER: Explanation = Explanation {
            pg_drop_replication_slot('SLOT');",
 };
 
-pub const NOT_FOLLOWED: Explanation = Explanation {
+pub const NOT_REPLICATED: ErrorCode = ErrorCode {
     code: "PGC-U11",
     title: "some objects or changes are not replicated to the other database",
     text: "The following stay on their own server: rows of unlogged tables, schema changes made without DDL \
@@ -126,7 +126,7 @@ pub const NOT_FOLLOWED: Explanation = Explanation {
            finished",
 };
 
-pub const SAME_SERVER: Explanation = Explanation {
+pub const SAME_SERVER: ErrorCode = ErrorCode {
     code: "PGC-U12",
     title: "the new database is on the same server as the source",
     text: "During a switchover, both databases have a slot with the name of the source's slot. Slot names \
@@ -134,7 +134,7 @@ pub const SAME_SERVER: Explanation = Explanation {
     next: "specify a database on a different server in --to",
 };
 
-pub const NO_RIGHT: Explanation = Explanation {
+pub const NO_PRIVILEGE: ErrorCode = ErrorCode {
     code: "PGC-U13",
     title: "the role lacks privileges that a switchover requires",
     text: "In both databases, a switchover creates triggers and a publication, sets sequences, refreshes \
@@ -145,7 +145,7 @@ pub const NO_RIGHT: Explanation = Explanation {
            --print) and do not change the schema",
 };
 
-pub const SCHEMA_DIFFERS: Explanation = Explanation {
+pub const SCHEMA_DIFFERS: ErrorCode = ErrorCode {
     code: "PGC-U14",
     title: "the schemas of the two databases differ",
     text: "DDL capture does not record some changes, such as user mappings, event triggers and REINDEX. The \
@@ -155,7 +155,7 @@ pub const SCHEMA_DIFFERS: Explanation = Explanation {
            again; or accept the differences with --accept-schema-differences",
 };
 
-pub const NOT_COPIED: Explanation = Explanation {
+pub const NOT_COPIED: ErrorCode = ErrorCode {
     code: "PGC-U15",
     title: "a role or a setting cannot be copied",
     text: "Roles and settings are copied in one transaction, so nothing was changed. Only a superuser may \

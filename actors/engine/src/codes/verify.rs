@@ -1,10 +1,16 @@
 //! Error codes `PGC-V…`: verification of a logical replica against its source.
 
-use super::Explanation;
+use super::ErrorCode;
 
-pub const ALL: &[&Explanation] = &[&DIFFERENT, &NOT_THERE, &UNDER_WAY, &NO_TABLE, &NO_SNAPSHOT];
+pub const ALL: &[&ErrorCode] = &[
+    &DIFFERENT,
+    &POSITION_NOT_REACHED,
+    &IN_PROGRESS,
+    &NO_TABLE,
+    &NO_SNAPSHOT,
+];
 
-pub const DIFFERENT: Explanation = Explanation {
+pub const DIFFERENT: ErrorCode = ErrorCode {
     code: "PGC-V01",
     title: "the replica differs from its source",
     text: "At the same change log position, the replica and the source have different rows or schemas, a \
@@ -15,7 +21,7 @@ pub const DIFFERENT: Explanation = Explanation {
            repair the replica's rows from the source: `pgcapture replica verify NAME --repair`",
 };
 
-pub const NOT_THERE: Explanation = Explanation {
+pub const POSITION_NOT_REACHED: ErrorCode = ErrorCode {
     code: "PGC-V02",
     title: "the replica cannot reach the position to be compared",
     text: "Both databases are compared at the source's current position, so the replica must reach that \
@@ -25,21 +31,21 @@ pub const NOT_THERE: Explanation = Explanation {
            changes; use --wait to give a lagging replica more time",
 };
 
-pub const UNDER_WAY: Explanation = Explanation {
+pub const IN_PROGRESS: ErrorCode = ErrorCode {
     code: "PGC-V03",
     title: "the replica is already being verified",
     text: "Each verification briefly pauses the replica at a specific position, so only one can run at a time.",
     next: "wait for the other command to finish, or stop it with Ctrl-C",
 };
 
-pub const NO_TABLE: Explanation = Explanation {
+pub const NO_TABLE: ErrorCode = ErrorCode {
     code: "PGC-V04",
     title: "no table of the replica matches",
     text: "Use the table names that consumers see. Only tables that are replicated to the replica are compared.",
     next: "correct --tables; `pgcapture source show NAME` lists the captured tables",
 };
 
-pub const NO_SNAPSHOT: Explanation = Explanation {
+pub const NO_SNAPSHOT: ErrorCode = ErrorCode {
     code: "PGC-V05",
     title: "verification is waiting for open transactions on the source",
     text: "A snapshot with a known position can start only after every earlier write transaction has ended.",

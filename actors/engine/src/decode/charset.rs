@@ -92,15 +92,15 @@ impl Charset {
     #[must_use]
     pub fn name(self, bytes: &[u8]) -> Cow<'_, str> {
         match self.text(bytes) {
-            Cow::Borrowed(bytes) => readable(bytes),
-            Cow::Owned(text) => Cow::Owned(readable(&text).into_owned()),
+            Cow::Borrowed(bytes) => escape_invalid_utf8(bytes),
+            Cow::Owned(text) => Cow::Owned(escape_invalid_utf8(&text).into_owned()),
         }
     }
 }
 
 /// Escapes each byte that is not valid UTF-8, as in `\xE9`.
 #[must_use]
-pub fn readable(bytes: &[u8]) -> Cow<'_, str> {
+pub fn escape_invalid_utf8(bytes: &[u8]) -> Cow<'_, str> {
     if let Ok(text) = std::str::from_utf8(bytes) {
         return Cow::Borrowed(text);
     }

@@ -28,7 +28,7 @@ pub use error::DecodeError;
 use crate::{
     checkpoint::Checkpoint,
     decode::{
-        charset::readable,
+        charset::escape_invalid_utf8,
         encode::{ChangeLength, RowChange, RowScratch, put_change},
         pgoutput::{Begin, Commit, Logical, Message, OldTuple, ParseError, Truncate, Tuple},
         relations::{Operation, Relation, Relations},
@@ -75,7 +75,7 @@ pub struct Decoder {
     /// According to the change log, no transaction commits between its last entry and this LSN.
     quiet_until: Lsn,
     /// The last checkpoint written by the Go program, whose `seq` counts only rows.
-    rows_until: Option<Checkpoint>,
+    legacy_tail: Option<Checkpoint>,
 }
 
 /// The transaction between Begin and Commit.
@@ -84,7 +84,7 @@ struct OpenTransaction {
     begin: Begin,
     /// `seq` of the last change received. 0 before the first.
     seq: u32,
-    /// Rows received so far. Counted only in the transaction that contains `rows_until`.
+    /// Rows received so far. Counted only in the transaction that contains `legacy_tail`.
     rows: u32,
 }
 
@@ -140,7 +140,7 @@ impl Decoder {
             counters: DecoderCounters::default(),
             history: History::default(),
             quiet_until: resume_lsn,
-            rows_until: None,
+            legacy_tail: None,
         }
     }
 
@@ -148,8 +148,8 @@ impl Decoder {
     /// change log ends inside a transaction, the normal numbering would duplicate one row for each
     /// earlier TRUNCATE in it.
     #[must_use]
-    pub const fn after_rows(mut self) -> Self {
-        self.rows_until = self.last;
+    pub const fn after_legacy_log(mut self) -> Self {
+        self.legacy_tail = self.last;
         self
     }
 
@@ -181,8 +181,8 @@ impl Decoder {
     pub fn decode(&mut self, message: &[u8]) -> Result<(), DecodeError> {
         self.counters.byte_count += message.len() as u64;
         match Message::parse(message) {
-            Ok(parsed) => self.take_in(parsed),
-            Err(ParseError::NotUtf8 { .. }) => self.with_readable_names(message),
+            Ok(parsed) => self.handle(parsed),
+            Err(ParseError::NotUtf8 { .. }) => self.decode_with_escaped_names(message),
             Err(source) => Err(self.malformed(source)),
         }
     }
@@ -193,13 +193,13 @@ impl Decoder {
     }
 
     /// Sets the key columns of a relation that the server described without a key. See
-    /// [`crate::decode::relations::without_key`].
-    pub fn name_key(&mut self, relation: u32, key: &[String]) {
-        self.relations.name_key(relation, key);
+    /// [`crate::decode::relations::full_identity_relation`].
+    pub fn set_key(&mut self, relation: u32, key: &[String]) {
+        self.relations.set_key(relation, key);
     }
 
     #[inline]
-    fn take_in(&mut self, parsed: Message<'_>) -> Result<(), DecodeError> {
+    fn handle(&mut self, parsed: Message<'_>) -> Result<(), DecodeError> {
         match parsed {
             Message::Insert(insert) => self.row(
                 insert.relation_id,
@@ -223,7 +223,7 @@ impl Decoder {
             Message::Commit(commit) => self.commit(commit),
             Message::Relation(relation) => {
                 let relation = Relation::new(&relation);
-                self.schema.look(&relation);
+                self.schema.observe(&relation);
                 self.relations
                     .insert(relation)
                     .map_err(|source| DecodeError::TooManyRelations {
@@ -244,10 +244,10 @@ impl Decoder {
     /// Decodes a message whose identifiers are not valid UTF-8, after escaping the invalid bytes.
     /// This occurs in databases that do not enforce an encoding.
     #[cold]
-    fn with_readable_names(&mut self, message: &[u8]) -> Result<(), DecodeError> {
-        let readable = with_names(message, readable).unwrap_or_default();
+    fn decode_with_escaped_names(&mut self, message: &[u8]) -> Result<(), DecodeError> {
+        let readable = with_names(message, escape_invalid_utf8).unwrap_or_default();
         match Message::parse(&readable) {
-            Ok(parsed) => self.take_in(parsed),
+            Ok(parsed) => self.handle(parsed),
             Err(source) => Err(self.malformed(source)),
         }
     }
@@ -261,7 +261,7 @@ impl Decoder {
     /// Records that the server has sent everything before `to`. Between transactions, this may
     /// cross into another branch of the server's history. A gap entry then notifies consumers,
     /// unless no transaction was undone.
-    pub fn reach(&mut self, to: Lsn) {
+    pub fn advance_to(&mut self, to: Lsn) {
         let reached = self
             .last
             .map_or(Lsn::ZERO, |last| last.lsn)
@@ -271,7 +271,7 @@ impl Decoder {
         }
         let crossed: Vec<Branch> = self.history.crossed(reached, to).cloned().collect();
         for branch in crossed {
-            if let Some((checkpoint, gap)) = declaration(&branch) {
+            if let Some((checkpoint, gap)) = divergence_gap(&branch) {
                 self.push(checkpoint, EntryKind::Gap, wire::message::Type::Gap(gap));
             }
             self.resume_lsn = self.resume_lsn.max(branch.position());
@@ -356,7 +356,7 @@ impl Decoder {
                 previous,
             });
         }
-        self.reach(begin.final_lsn);
+        self.advance_to(begin.final_lsn);
         self.transaction = Some(OpenTransaction {
             begin,
             seq: 0,
@@ -494,7 +494,7 @@ impl Decoder {
     /// Returns whether the Go program has already written or skipped the current change, based on
     /// its row count. New entries use the normal `seq`, which is never lower than that count.
     #[cold]
-    fn is_in_rows(&mut self, end: Checkpoint, is_row: bool) -> bool {
+    fn is_in_legacy_log(&mut self, end: Checkpoint, is_row: bool) -> bool {
         let open = self.transaction.as_mut();
         let Some(open) = open.filter(|open| open.begin.final_lsn == end.lsn) else {
             return false;
@@ -524,7 +524,7 @@ impl Decoder {
             ..logical
         };
         let own_place = Lsn(logical.lsn.0.saturating_sub(1));
-        self.reach(own_place);
+        self.advance_to(own_place);
         self.logical(Checkpoint::new(own_place, 1), logical)?;
         self.resume_lsn = self.resume_lsn.max(logical.lsn);
         Ok(())
@@ -601,16 +601,16 @@ impl Decoder {
     /// Returns whether a change is already in the change log, and if so counts it as dropped.
     #[inline]
     fn drops(&mut self, checkpoint: Checkpoint, is_row: bool) -> bool {
-        if let Some(end) = self.rows_until
-            && self.is_in_rows(end, is_row)
+        if let Some(end) = self.legacy_tail
+            && self.is_in_legacy_log(end, is_row)
         {
             return true;
         }
-        self.has(checkpoint)
+        self.is_duplicate(checkpoint)
     }
 
     #[inline]
-    fn has(&mut self, checkpoint: Checkpoint) -> bool {
+    fn is_duplicate(&mut self, checkpoint: Checkpoint) -> bool {
         let is_old = self.last.is_some_and(|last| checkpoint <= last);
         self.counters.dropped_count += u64::from(is_old);
         is_old
@@ -623,7 +623,7 @@ impl Decoder {
         kind: EntryKind,
         message: wire::message::Type,
     ) -> bool {
-        if self.has(checkpoint) {
+        if self.is_duplicate(checkpoint) {
             return false;
         }
         self.write(checkpoint, kind, message);
@@ -647,7 +647,7 @@ impl Decoder {
 /// Returns the gap entry, and its checkpoint, that marks the change log's switch to `branch`.
 /// Returns `None` if no transaction was undone.
 #[must_use]
-pub fn declaration(branch: &Branch) -> Option<(Checkpoint, wire::Gap)> {
+pub fn divergence_gap(branch: &Branch) -> Option<(Checkpoint, wire::Gap)> {
     if branch.undone == Some(0) {
         return None;
     }

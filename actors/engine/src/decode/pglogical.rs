@@ -3,7 +3,7 @@
 //!
 //! Both plugins thus share one decoder and produce the same change log, at no cost to sources that
 //! use pgoutput. pglogical sends column names without types, so the caller looks up the types when
-//! [`described`] returns a relation. pglogical reports TRUNCATE as a row of its `pglogical.queue`
+//! [`described_relation`] returns a relation. pglogical reports TRUNCATE as a row of its `pglogical.queue`
 //! table. No input causes a panic.
 
 mod relation;
@@ -14,7 +14,7 @@ use serde::Deserialize;
 
 pub use self::relation::{CatalogColumn, CatalogTable};
 use self::relation::{Relation, Role, put_head};
-use crate::decode::{relations::RELATIONS_MAX, transcode::pieces::Pieces};
+use crate::decode::{relations::RELATIONS_MAX, transcode::byte_reader::ByteReader};
 
 /// The relation ID used for a truncated table. The queue row holds only the table's name, and no
 /// real table has this OID.
@@ -35,7 +35,7 @@ pub struct Translated {
     /// Columns whose type is unknown from this message on, as `schema.table.column`.
     pub untyped: Vec<String>,
     /// The table that the message truncates. The TRUNCATE is emitted only if
-    /// [`Self::keep_truncate`] is called.
+    /// [`Self::emit_truncate`] is called.
     pub truncated: Option<Truncated>,
 }
 
@@ -57,7 +57,7 @@ impl Translated {
 
     /// Emits the TRUNCATE. To match pgoutput, the caller skips this for a partition whose rows are
     /// published under another name.
-    pub fn keep_truncate(&mut self) {
+    pub fn emit_truncate(&mut self) {
         let Some(table) = self.truncated.take() else {
             return;
         };
@@ -71,8 +71,8 @@ impl Translated {
 
 /// Returns the relation ID if `message` is a Relation message.
 #[must_use]
-pub fn described(message: &[u8]) -> Option<u32> {
-    Pieces(message.strip_prefix(b"R")?.get(1..)?).u32()
+pub fn described_relation(message: &[u8]) -> Option<u32> {
+    ByteReader(message.strip_prefix(b"R")?.get(1..)?).u32()
 }
 
 /// Translates the messages of one slot.
@@ -133,7 +133,7 @@ impl Translator {
         catalog: Option<&CatalogTable>,
         out: &mut Translated,
     ) -> Option<()> {
-        let id = described(message)?;
+        let id = described_relation(message)?;
         let relation = Relation::read(message, catalog, self.relations.get(&id))?;
         if relation.role == Role::Captured {
             relation.put(id, &mut out.relation)?;
@@ -144,7 +144,7 @@ impl Translator {
     }
 
     fn row(&mut self, kind: u8, message: &[u8], out: &mut Translated) -> Option<()> {
-        let mut pieces = Pieces(message.get(2..)?);
+        let mut pieces = ByteReader(message.get(2..)?);
         let id = pieces.u32()?;
         let relation = self.relations.get_mut(&id)?;
         if relation.role == Role::Ignored {
@@ -168,14 +168,14 @@ impl Translator {
             let count = u16::try_from(relation.columns.len()).ok()?;
             out.message.extend_from_slice(&count.to_be_bytes());
             for column in &mut relation.columns {
-                let (kind, place) = self.values.get(column.place)?;
-                is_retyped |= *kind == b'b' && column.loses_type(place.len());
+                let (kind, place) = self.values.get(column.index)?;
+                is_retyped |= *kind == b'b' && column.clear_mismatched_type(place.len());
                 put_value(&mut out.message, *kind, message.get(place.clone())?)?;
             }
         }
         if relation.role == Role::Queue {
             out.message.clear();
-            let value = |name| message.get(self.values.get(relation.place_of(name)?)?.1.clone());
+            let value = |name| message.get(self.values.get(relation.index_of(name)?)?.1.clone());
             if kind == b'I' && value("message_type")? == b"T" {
                 out.truncated = Some(serde_json::from_slice(value("message")?).ok()?);
             }
@@ -187,9 +187,9 @@ impl Translator {
     }
 }
 
-/// Locates the values of a tuple. `pieces` is the unread remainder of a message of `length` bytes.
+/// Locates the values of a tuple. `byte_reader` is the unread remainder of a message of `length` bytes.
 fn read_values(
-    pieces: &mut Pieces<'_>,
+    pieces: &mut ByteReader<'_>,
     length: usize,
     values: &mut Vec<(u8, Range<usize>)>,
 ) -> Option<()> {
@@ -199,8 +199,8 @@ fn read_values(
         let start = length - pieces.0.len() + size_of::<u32>();
         let place = match kind {
             b'n' | b'u' => 0..0,
-            b'b' => start..start + pieces.counted()??.len(),
-            b't' => start..start + pieces.counted()??.strip_suffix(b"\0")?.len(),
+            b'b' => start..start + pieces.length_prefixed()??.len(),
+            b't' => start..start + pieces.length_prefixed()??.strip_suffix(b"\0")?.len(),
             _ => return None,
         };
         values.push((kind, place));

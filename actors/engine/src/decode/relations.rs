@@ -46,17 +46,17 @@ pub struct Column {
     pub name: String,
     pub type_oid: u32,
     /// Whether the column is part of the replica identity. With `REPLICA IDENTITY FULL`, the key
-    /// comes from [`Relations::name_key`] instead.
+    /// comes from [`Relations::set_key`] instead.
     pub is_key: bool,
     /// The encoded `name`, `oid` and `key` of the column's protobuf field.
     pub(crate) prefix: Box<[u8]>,
     /// `prefix` in a fixed-size template, with room for a tag and a length before it and for the
     /// value's tag and length after it. `None` if the name is too long.
-    pub(crate) piece: Option<[u8; PIECE_BYTES]>,
+    pub(crate) template: Option<[u8; TEMPLATE_BYTES]>,
 }
 
 /// Size of a field template. Names of up to 18 bytes fit, and a copy takes one or two instructions.
-pub(crate) const PIECE_BYTES: usize = 32;
+pub(crate) const TEMPLATE_BYTES: usize = 32;
 
 /// The kind of a row change. The discriminants are those of `Change.Operation`.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
@@ -116,7 +116,7 @@ impl Column {
             name,
             type_oid,
             is_key,
-            piece: piece(&prefix),
+            template: field_template(&prefix),
             prefix,
         }
     }
@@ -126,7 +126,7 @@ impl Column {
 /// message flags all columns and so does not identify the key.
 #[must_use]
 #[inline]
-pub fn without_key(message: &[u8]) -> Option<u32> {
+pub fn full_identity_relation(message: &[u8]) -> Option<u32> {
     let (id, rest) = message.strip_prefix(b"R")?.split_first_chunk()?;
     // The replica identity follows the namespace and the name.
     let identity = rest.splitn(3, |byte| *byte == 0).nth(2)?.first()?;
@@ -134,8 +134,8 @@ pub fn without_key(message: &[u8]) -> Option<u32> {
 }
 
 /// Builds a field template with two free bytes before and after the prefix.
-fn piece(prefix: &[u8]) -> Option<[u8; PIECE_BYTES]> {
-    let mut piece = [0; PIECE_BYTES];
+fn field_template(prefix: &[u8]) -> Option<[u8; TEMPLATE_BYTES]> {
+    let mut piece = [0; TEMPLATE_BYTES];
     let (place, after) = piece.get_mut(2..)?.split_at_mut_checked(prefix.len())?;
     if after.len() < 2 {
         return None;
@@ -183,11 +183,11 @@ fn put_string(tag: u32, text: &str, bytes: &mut Vec<u8>) {
 /// All relations of one connection.
 #[derive(Debug, Default)]
 pub struct Relations {
-    places: HashMap<u32, usize, BuildHasherDefault<IdHasher>>,
+    indexes: HashMap<u32, usize, BuildHasherDefault<IdHasher>>,
     relations: Vec<Relation>,
     /// Index of the most recently requested relation, cached because rows of one table arrive in
     /// runs.
-    last_place: usize,
+    last_index: usize,
 }
 
 /// One connection described more than [`RELATIONS_MAX`] relations.
@@ -204,14 +204,14 @@ impl Relations {
     /// cache.
     pub fn insert(&mut self, relation: Relation) -> Result<(), TooManyRelations> {
         let place = *self
-            .places
+            .indexes
             .entry(relation.id)
             .or_insert(self.relations.len());
         match self.relations.get_mut(place) {
             Some(known) => *known = relation,
             None if place < RELATIONS_MAX => self.relations.push(relation),
             None => {
-                self.places.remove(&relation.id);
+                self.indexes.remove(&relation.id);
                 return Err(TooManyRelations);
             }
         }
@@ -220,8 +220,8 @@ impl Relations {
 
     /// Marks the key columns in a relation's latest description. Does nothing if a key column is
     /// missing, because a partial key could match two different rows.
-    pub fn name_key(&mut self, id: u32, key: &[String]) {
-        let place = self.places.get(&id);
+    pub fn set_key(&mut self, id: u32, key: &[String]) {
+        let place = self.indexes.get(&id);
         let Some(relation) = place.and_then(|place| self.relations.get_mut(*place)) else {
             return;
         };
@@ -242,12 +242,12 @@ impl Relations {
     pub fn get(&mut self, id: u32) -> Option<&Relation> {
         let is_same = self
             .relations
-            .get(self.last_place)
+            .get(self.last_index)
             .is_some_and(|relation| relation.id == id);
         if !is_same {
-            self.last_place = *self.places.get(&id)?;
+            self.last_index = *self.indexes.get(&id)?;
         }
-        self.relations.get(self.last_place)
+        self.relations.get(self.last_index)
     }
 
     #[must_use]
@@ -262,7 +262,7 @@ impl Relations {
 
     /// Clears the cache for a new connection.
     pub fn clear(&mut self) {
-        self.places.clear();
+        self.indexes.clear();
         self.relations.clear();
     }
 }
@@ -328,14 +328,14 @@ mod tests {
     #[test]
     fn the_key_of_a_whole_row_as_identity_is_told_apart() {
         let message = b"R\0\0\0\x01s\0t\0f\0\x02\x01a\0\0\0\0\x17\xff\xff\xff\xff\x01b\0\0\0\0\x17\xff\xff\xff\xff";
-        assert_eq!(without_key(message), Some(1));
-        assert_eq!(without_key(b"R\0\0\0\x01s\0t\0d\0\0"), None);
-        assert_eq!(without_key(b"R\0\0"), None);
+        assert_eq!(full_identity_relation(message), Some(1));
+        assert_eq!(full_identity_relation(b"R\0\0\0\x01s\0t\0d\0\0"), None);
+        assert_eq!(full_identity_relation(b"R\0\0"), None);
         let mut relations = Relations::default();
         relations.insert(described(message)).unwrap();
         let mut keys = |names: &[&str]| {
             let names: Vec<_> = names.iter().map(ToString::to_string).collect();
-            relations.name_key(1, &names);
+            relations.set_key(1, &names);
             let columns = &relations.get(1).unwrap().columns;
             let fields = columns.iter().map(|it| Field::decode(&*it.prefix).unwrap());
             fields.map(|field| field.key).collect::<Vec<_>>()

@@ -29,7 +29,7 @@ struct Shape {
 
 impl SchemaWatch {
     /// Compares a description with the previous one and queues a report if they differ.
-    pub fn look(&mut self, relation: &Relation) {
+    pub fn observe(&mut self, relation: &Relation) {
         let columns = relation.columns.iter();
         let now = Shape {
             name: format!("{}.{}", relation.schema, relation.table),

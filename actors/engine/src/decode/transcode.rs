@@ -5,15 +5,15 @@
 //! are converted from text format to binary format. The rewritten message then goes through the
 //! normal decoder, so the path for other sources is unaffected.
 
+pub(crate) mod byte_reader;
 mod from_text;
 mod names;
-pub(crate) mod pieces;
 mod types;
 mod values;
 
 use std::collections::HashMap;
 
-use self::pieces::Pieces;
+use self::byte_reader::ByteReader;
 pub use self::{
     names::with_names,
     types::{Shape, Shapes},
@@ -49,7 +49,7 @@ impl Transcoder {
 
     /// Sets a fallback layout for a type that no longer exists on the server. A known type is left
     /// unchanged.
-    pub fn settle(&mut self, oid: u32, shape: Shape) {
+    pub fn set_fallback_shape(&mut self, oid: u32, shape: Shape) {
         if !self.shapes.has(oid) {
             self.shapes.insert(oid, shape);
         }
@@ -57,7 +57,7 @@ impl Transcoder {
 
     /// Replaces the type OID `oid` with `to` inside arrays and composites. Rows read from a logical
     /// replica must carry the source's OIDs.
-    pub fn renumber(&mut self, oid: u32, to: u32) {
+    pub fn remap_oid(&mut self, oid: u32, to: u32) {
         self.shapes.renumbered.insert(oid, to);
     }
 
@@ -86,10 +86,10 @@ impl Transcoder {
     /// `None` for a column that was cast to text.
     pub fn copy_row(&mut self, row: &[u8], columns: &[Option<u32>]) -> Option<&[u8]> {
         self.message.clear();
-        let mut pieces = Pieces(row);
+        let mut pieces = ByteReader(row);
         self.message.extend_from_slice(pieces.take(2)?);
         for column in columns {
-            let Some(value) = pieces.counted()? else {
+            let Some(value) = pieces.length_prefixed()? else {
                 self.message.extend_from_slice(&(-1_i32).to_be_bytes());
                 continue;
             };
@@ -123,7 +123,7 @@ impl Transcoder {
 
     /// Rewrites a row change. Returns `None` if it is malformed or its relation is unknown.
     fn row(&mut self, message: &[u8]) -> Option<()> {
-        let mut pieces = Pieces(message);
+        let mut pieces = ByteReader(message);
         let head = pieces.take(5)?;
         let id = u32::from_be_bytes(*head.last_chunk::<4>()?);
         // Remove the entry temporarily, because writing the values borrows `self` mutably.
@@ -138,7 +138,7 @@ impl Transcoder {
     }
 
     /// Writes a tuple's kind byte and its columns.
-    fn tuple(&mut self, pieces: &mut Pieces<'_>, columns: &[u32]) -> Option<()> {
+    fn tuple(&mut self, pieces: &mut ByteReader<'_>, columns: &[u32]) -> Option<()> {
         let head = pieces.take(3)?;
         self.message.extend_from_slice(head);
         let count = usize::from(u16::from_be_bytes(*head.last_chunk::<2>()?));
@@ -146,12 +146,12 @@ impl Transcoder {
             let kind = pieces.take(1)?;
             match kind {
                 b"b" => {
-                    let value = pieces.counted()??;
+                    let value = pieces.length_prefixed()??;
                     self.message.push(b'b');
                     self.value(Some(*columns.get(place)?), value);
                 }
                 b"t" => {
-                    let value = pieces.counted()??;
+                    let value = pieces.length_prefixed()??;
                     self.text(*columns.get(place)?, value);
                 }
                 _ => self.message.extend_from_slice(kind),

@@ -14,9 +14,9 @@ use crate::lsn::Lsn;
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum TwoPhase {
     /// Begin Prepare: the changes of a prepared, uncommitted transaction follow.
-    Begins,
+    BeginPrepare,
     /// Prepare: the end of those changes.
-    Ends,
+    Prepare,
     /// A prepared transaction was committed. Holds the end LSN of the commit record.
     Committed(Lsn),
     /// A prepared transaction was rolled back.
@@ -31,8 +31,8 @@ impl TwoPhase {
     #[must_use]
     pub fn read(message: &[u8]) -> Option<Self> {
         match message.first()? {
-            b'b' => Some(Self::Begins),
-            b'P' => Some(Self::Ends),
+            b'b' => Some(Self::BeginPrepare),
+            b'P' => Some(Self::Prepare),
             b'r' => Some(Self::RolledBack),
             b'K' => {
                 let end = message.get(BEFORE_END..)?.first_chunk()?;
@@ -46,7 +46,7 @@ impl TwoPhase {
 /// Returns whether `message` is a Relation message. It is needed even inside a skipped prepared
 /// transaction, because the server describes a relation only once.
 #[must_use]
-pub fn describes(message: &[u8]) -> bool {
+pub fn is_relation_message(message: &[u8]) -> bool {
     message.first() == Some(&b'R')
 }
 
@@ -59,7 +59,7 @@ mod tests {
         let commit = b"K\0\0\0\0\0\0\0\0\x07\0\0\0\0\0\0\0\x09\0\0\0\0\0\0\0\0\0\0\0\x01gid\0";
         assert_eq!(TwoPhase::read(commit), Some(TwoPhase::Committed(Lsn(9))));
         assert_eq!(TwoPhase::read(&commit[..17]), None);
-        assert_eq!(TwoPhase::read(b"b"), Some(TwoPhase::Begins));
+        assert_eq!(TwoPhase::read(b"b"), Some(TwoPhase::BeginPrepare));
         assert_eq!(TwoPhase::read(b"I"), None);
         assert_eq!(TwoPhase::read(b""), None);
     }

@@ -9,7 +9,7 @@
 
 /// The value format requested from the server.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub struct AskedForm {
+pub struct RequestedFormat {
     /// Request binary format. Only a value whose type has no binary format then arrives as text.
     pub is_binary: bool,
     /// Have the server convert text to UTF-8. Otherwise text arrives in the database's encoding
@@ -19,27 +19,27 @@ pub struct AskedForm {
 
 /// The kind of value that the server could not send.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum Refused {
+pub enum FormatFailure {
     /// Text that cannot be converted to UTF-8.
     Text,
     /// An array, composite or range over a type that has no binary format.
     Binary,
 }
 
-impl AskedForm {
+impl RequestedFormat {
     /// Switches to another format if the server error `sqlstate` shows that the current one failed,
     /// and returns the cause. Returns `None` if another format would not help.
-    pub fn refused(&mut self, sqlstate: &str) -> Option<Refused> {
+    pub fn fall_back(&mut self, sqlstate: &str) -> Option<FormatFailure> {
         match sqlstate {
             // untranslatable_character, character_not_in_repertoire
             "22P05" | "22021" if self.is_converted => {
                 self.is_converted = false;
-                Some(Refused::Text)
+                Some(FormatFailure::Text)
             }
             // undefined_function: the type has no send function.
             "42883" if self.is_binary => {
                 self.is_binary = false;
-                Some(Refused::Binary)
+                Some(FormatFailure::Binary)
             }
             _ => None,
         }
@@ -52,15 +52,15 @@ mod tests {
 
     #[test]
     fn each_form_is_given_up_once_and_alone() {
-        let mut form = AskedForm {
+        let mut form = RequestedFormat {
             is_binary: true,
             is_converted: true,
         };
-        assert_eq!(form.refused("57014"), None);
-        assert_eq!(form.refused("22021"), Some(Refused::Text));
+        assert_eq!(form.fall_back("57014"), None);
+        assert_eq!(form.fall_back("22021"), Some(FormatFailure::Text));
         assert!(form.is_binary && !form.is_converted);
-        assert_eq!(form.refused("22P05"), None);
-        assert_eq!(form.refused("42883"), Some(Refused::Binary));
-        assert_eq!(form.refused("42883"), None);
+        assert_eq!(form.fall_back("22P05"), None);
+        assert_eq!(form.fall_back("42883"), Some(FormatFailure::Binary));
+        assert_eq!(form.fall_back("42883"), None);
     }
 }

@@ -1,13 +1,13 @@
 //! The WAL reader: decodes PostgreSQL's physical WAL into the messages that pgoutput would send.
 //!
 //! The modules are listed in data flow order, and [`WalReader`] combines them. The reader never
-//! guesses. On any uncertainty it returns a [`Doubt`], and the caller falls back to the slot from
+//! guesses. On any uncertainty it returns a [`FallbackReason`], and the caller falls back to the slot from
 //! the same position.
 //!
 //! All positions here are the server's own LSNs. The record layouts are those of a little-endian
 //! server with 8-byte alignment. WAL from any other server fails at its first page.
 
-mod doubt;
+mod fallback;
 
 mod fields;
 
@@ -19,7 +19,7 @@ mod event;
 
 mod reorder;
 
-pub mod facts;
+pub mod catalog_rows;
 
 mod validity;
 
@@ -42,7 +42,7 @@ pub mod commit;
 pub mod scan;
 
 pub use self::{
-    doubt::Doubt,
+    fallback::FallbackReason,
     format::{Format, WalLayout},
     reader::{Step, WalReader, WalReaderOptions},
 };

@@ -33,7 +33,7 @@ pub const LAST_ROW: u8 = 1;
 
 /// The contents of `Checkpoint.data`.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
-pub enum Data {
+pub enum CheckpointData {
     #[default]
     None,
     /// A dump row's 1-based index in its range, so that a cumulative acknowledgement can identify
@@ -43,7 +43,7 @@ pub enum Data {
     LastRow,
 }
 
-impl Data {
+impl CheckpointData {
     /// Returns the encoded size, including tag and length.
     const fn length(self) -> usize {
         match self {
@@ -62,7 +62,7 @@ pub struct Outgoing<'a> {
     pub payload: &'a [u8],
     /// The commit time to attach. `None` if the consumer did not request it.
     pub commit_time: Option<PgTime>,
-    pub data: Data,
+    pub data: CheckpointData,
 }
 
 impl Outgoing<'_> {
@@ -99,12 +99,12 @@ impl Outgoing<'_> {
             encode_varint(u64::from(seq), out);
         }
         match self.data {
-            Data::None => {}
-            Data::Row(place) => {
+            CheckpointData::None => {}
+            CheckpointData::Row(place) => {
                 out.put_slice(&[DATA_TAG, 4]);
                 out.put_u32(place);
             }
-            Data::LastRow => out.put_slice(&[DATA_TAG, 1, LAST_ROW]),
+            CheckpointData::LastRow => out.put_slice(&[DATA_TAG, 1, LAST_ROW]),
         }
         out.put_u8(capture_tag(*log_tag));
         out.extend_from_slice(rest);
@@ -149,7 +149,7 @@ pub fn push_batch(out: &mut BytesMut, messages: &[Outgoing<'_>]) -> usize {
 pub struct RowRun {
     pub range: u32,
     /// Number of rows of this range that were already sent.
-    pub place_before: u32,
+    pub rows_before: u32,
     /// Whether these rows include the range's last row.
     pub is_last: bool,
 }
@@ -159,24 +159,27 @@ pub struct RowRun {
 pub fn push_rows(out: &mut BytesMut, run: RowRun, payloads: &[&[u8]]) {
     let before_data = checkpoint_length(Checkpoint::new(Lsn::ZERO, run.range));
     // The payload's tag is replaced by the `CaptureMessage` tag, which has the same length.
-    let length = |payload: &[u8], data: Data| 2 + before_data + data.length() + payload.len();
+    let length =
+        |payload: &[u8], data: CheckpointData| 2 + before_data + data.length() + payload.len();
     let (last, others) = match payloads.split_last() {
         Some((last, others)) if run.is_last => (Some(*last), others),
         _ => (None, payloads),
     };
-    let of_places = others.iter().map(|payload| length(payload, Data::Row(0)));
-    let of_last = last.map(|payload| length(payload, Data::LastRow));
+    let of_places = others
+        .iter()
+        .map(|payload| length(payload, CheckpointData::Row(0)));
+    let of_last = last.map(|payload| length(payload, CheckpointData::LastRow));
     let lengths = of_places.chain(of_last);
     let inner = lengths.map(|length| 1 + encoded_len_varint(length as u64) + length);
     let inner = inner.sum::<usize>();
     push_header(out, 1 + encoded_len_varint(inner as u64) + inner);
     out.put_u8(BATCH_TAG);
     encode_varint(inner as u64, out);
-    let data = |(payload, place)| (payload, Data::Row(place));
-    let places = run.place_before.saturating_add(1)..=u32::MAX;
+    let data = |(payload, place)| (payload, CheckpointData::Row(place));
+    let places = run.rows_before.saturating_add(1)..=u32::MAX;
     let places = others.iter().copied().zip(places).map(data);
-    for (payload, data) in places.chain(last.map(|payload| (payload, Data::LastRow))) {
-        let mut lead = Lead::default();
+    for (payload, data) in places.chain(last.map(|payload| (payload, CheckpointData::LastRow))) {
+        let mut lead = RowPrefix::default();
         lead.push(&[FIRST_FIELD_TAG]);
         lead.push_varint(length(payload, data) as u64);
         lead.push(&[FIRST_FIELD_TAG]);
@@ -186,12 +189,12 @@ pub fn push_rows(out: &mut BytesMut, run: RowRun, payloads: &[&[u8]]) {
             lead.push_varint(run.range.into());
         }
         match data {
-            Data::None => {}
-            Data::Row(place) => {
+            CheckpointData::None => {}
+            CheckpointData::Row(place) => {
                 lead.push(&[DATA_TAG, 4]);
                 lead.push(&place.to_be_bytes());
             }
-            Data::LastRow => lead.push(&[DATA_TAG, 1, LAST_ROW]),
+            CheckpointData::LastRow => lead.push(&[DATA_TAG, 1, LAST_ROW]),
         }
         let (log_tag, fields) = payload.split_first().unwrap_or((&0, &[]));
         lead.push(&[capture_tag(*log_tag)]);
@@ -202,16 +205,16 @@ pub fn push_rows(out: &mut BytesMut, run: RowRun, payloads: &[&[u8]]) {
 
 /// Maximum size of a row's prefix: the message's tag and length, the checkpoint's tag and length,
 /// the range number, the checkpoint data and the change's tag.
-const LEAD_BYTES_MAX: usize = (1 + 10) + (1 + 1) + (1 + 5) + 6 + 1;
+const ROW_PREFIX_BYTES_MAX: usize = (1 + 10) + (1 + 1) + (1 + 5) + 6 + 1;
 
 /// A stack buffer for the bytes that precede a row's fields.
 #[derive(Default)]
-struct Lead {
-    bytes: [u8; LEAD_BYTES_MAX],
+struct RowPrefix {
+    bytes: [u8; ROW_PREFIX_BYTES_MAX],
     length: usize,
 }
 
-impl Lead {
+impl RowPrefix {
     #[inline]
     fn push(&mut self, bytes: &[u8]) {
         let end = self.length + bytes.len();
@@ -352,28 +355,28 @@ mod tests {
             .map(|size| [vec![EntryKind::Change.tag()], vec![7; size]].concat())
             .collect();
         let payloads: Vec<&[u8]> = payloads.iter().map(Vec::as_slice).collect();
-        for (range, place_before) in [(0, 0), (1, 5), (127, 255), (128, 1 << 20), (u32::MAX, 9)] {
+        for (range, rows_before) in [(0, 0), (1, 5), (127, 255), (128, 1 << 20), (u32::MAX, 9)] {
             for is_last in [false, true] {
                 for count in 0..=payloads.len() {
                     let payloads = &payloads[..count];
                     let (mut out, mut expected) = (BytesMut::new(), BytesMut::new());
                     let run = RowRun {
                         range,
-                        place_before,
+                        rows_before,
                         is_last,
                     };
                     push_rows(&mut out, run, payloads);
-                    let messages = payloads.iter().zip(place_before + 1..);
+                    let messages = payloads.iter().zip(rows_before + 1..);
                     let mut messages: Vec<_> = messages
                         .map(|(payload, place)| Outgoing {
                             checkpoint: Checkpoint::new(Lsn::ZERO, range),
                             payload,
                             commit_time: None,
-                            data: Data::Row(place),
+                            data: CheckpointData::Row(place),
                         })
                         .collect();
                     if let Some(last) = messages.last_mut().filter(|_| is_last) {
-                        last.data = Data::LastRow;
+                        last.data = CheckpointData::LastRow;
                     }
                     push_batch(&mut expected, &messages);
                     assert_eq!(out, expected, "{run:?} {count}");
@@ -385,19 +388,19 @@ mod tests {
     #[test]
     fn frames_are_what_prost_would_write() {
         let datas = [
-            Data::None,
-            Data::Row(258),
-            Data::LastRow,
-            Data::Row(u32::MAX),
+            CheckpointData::None,
+            CheckpointData::Row(258),
+            CheckpointData::LastRow,
+            CheckpointData::Row(u32::MAX),
         ];
         let positions = [(0, 0), (0, 1), (300, 0), (u64::MAX, u32::MAX)];
         for (checkpoint, data) in positions.into_iter().zip(datas) {
             let checkpoint = Checkpoint::new(Lsn(checkpoint.0), checkpoint.1);
             let wire_data: &'static [u8] = match data {
-                Data::None => &[],
-                Data::Row(258) => &[0, 0, 1, 2],
-                Data::Row(_) => &[255; 4],
-                Data::LastRow => &[1],
+                CheckpointData::None => &[],
+                CheckpointData::Row(258) => &[0, 0, 1, 2],
+                CheckpointData::Row(_) => &[255; 4],
+                CheckpointData::LastRow => &[1],
             };
             for commit_time in [None, Some(PgTime(1)), Some(PgTime(-1))] {
                 let mut all = Vec::new();

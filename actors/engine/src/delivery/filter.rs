@@ -31,7 +31,7 @@ use crate::{
 
 /// Maximum cached tables. The cache is cleared when full, so a database with more tables is only
 /// slower.
-const REMEMBERED_TABLES_MAX: usize = 4_096;
+const CACHED_TABLES_MAX: usize = 4_096;
 
 /// The schema and table in which DDL is recorded.
 const DDL_LOGS: (&[u8], &[u8]) = (b"pgcapture", b"ddl_logs");
@@ -46,7 +46,7 @@ pub struct Filter {
     /// Whether the session's filters name `ddl_logs` explicitly.
     names_ddl_logs: bool,
     /// Cached results, keyed by the encoded schema and table fields.
-    remembered: HashMap<Box<[u8]>, bool>,
+    cache: HashMap<Box<[u8]>, bool>,
     /// The previous change's encoded name and result. Rows of one table usually arrive
     /// consecutively.
     last: (Vec<u8>, bool),
@@ -69,7 +69,7 @@ impl Filter {
         Self {
             names_ddl_logs: names_ddl_logs(&options),
             options,
-            remembered: HashMap::new(),
+            cache: HashMap::new(),
             last: (Vec::new(), false),
         }
     }
@@ -134,14 +134,14 @@ impl Filter {
         if self.last.0 == peek.encoded_name {
             return self.last.1;
         }
-        let verdict = if let Some(verdict) = self.remembered.get(peek.encoded_name) {
+        let verdict = if let Some(verdict) = self.cache.get(peek.encoded_name) {
             *verdict
         } else {
             let verdict = self.decide(peek.schema, peek.table);
-            if self.remembered.len() >= REMEMBERED_TABLES_MAX {
-                self.remembered.clear();
+            if self.cache.len() >= CACHED_TABLES_MAX {
+                self.cache.clear();
             }
-            self.remembered.insert(peek.encoded_name.into(), verdict);
+            self.cache.insert(peek.encoded_name.into(), verdict);
             verdict
         };
         self.last.0.clear();

@@ -15,9 +15,9 @@
 //!   adjacent ones are merged.
 
 mod acks;
-mod books;
 mod cursor;
-mod parcel;
+mod in_flight;
+mod in_flight_batch;
 mod redelivery;
 mod taken_over;
 
@@ -29,16 +29,16 @@ use std::{
 
 pub use self::{
     acks::{ALL_ROWS, Ack, AckKind, Applied},
-    books::{Room, SessionId, Terms},
     cursor::{ACKED_RUNS_MAX, Cursor, after, before},
-    parcel::{ParcelBody, Slot},
+    in_flight::{Capacity, SessionId, SessionLimits},
+    in_flight_batch::{BatchBody, Slot},
     redelivery::{REQUEUE_DELAY_MAX, REQUEUE_DELAY_MIN},
-    taken_over::TakenOver,
+    taken_over::CursorImport,
 };
 use self::{
-    books::Books,
     cursor::Collector,
-    parcel::{Owner, Parcel},
+    in_flight::InFlightState,
+    in_flight_batch::{InFlightBatch, Owner},
 };
 use crate::{checkpoint::Checkpoint, lsn::PgTime};
 
@@ -51,18 +51,18 @@ pub struct Ledger {
     is_ordered: bool,
     /// All entries up to here are acknowledged. The exact low watermark may be later, inside the
     /// first in-flight batch.
-    floor: Checkpoint,
+    low_watermark: Checkpoint,
     /// Commit time of the newest transaction at the low watermark, or zero if unknown.
-    floor_time: PgTime,
+    low_watermark_time: PgTime,
     /// The last entry read from the change log.
     admitted: Checkpoint,
-    /// Contiguous spans that cover the range from `floor` to `admitted`, keyed by first checkpoint.
+    /// Contiguous spans that cover the range from `low_watermark` to `admitted`, keyed by first checkpoint.
     spans: BTreeMap<Checkpoint, Span>,
     /// The redelivery queue, ordered by due time.
     requeued: BTreeSet<(Duration, Checkpoint)>,
     /// In ordered mode, no message is redelivered before this time.
     ordered_pause_until: Duration,
-    sessions: BTreeMap<SessionId, Books>,
+    sessions: BTreeMap<SessionId, InFlightState>,
     /// Ranges above the low watermark that were acknowledged before the ledger was restored.
     restored: Vec<(Checkpoint, Checkpoint)>,
     open_count: usize,
@@ -81,7 +81,7 @@ pub struct Part {
     /// Commit time of the newest transaction in the range.
     pub commit_time: PgTime,
     /// The entries to deliver.
-    pub body: Arc<ParcelBody>,
+    pub body: Arc<BatchBody>,
     /// Whether entries were omitted because they were acknowledged before the ledger was restored.
     pub has_restored: bool,
 }
@@ -93,7 +93,7 @@ pub struct UnknownCheckpoint(pub Checkpoint);
 
 #[derive(Debug)]
 enum Span {
-    Open(Parcel),
+    Open(InFlightBatch),
     Done {
         last: Checkpoint,
         commit_time: PgTime,
@@ -106,9 +106,9 @@ impl Ledger {
     pub fn restore(cursor: Cursor, is_ordered: bool) -> Self {
         Self {
             is_ordered,
-            floor: cursor.floor,
-            floor_time: PgTime(0),
-            admitted: cursor.floor,
+            low_watermark: cursor.low_watermark,
+            low_watermark_time: PgTime(0),
+            admitted: cursor.low_watermark,
             spans: BTreeMap::new(),
             requeued: BTreeSet::new(),
             ordered_pause_until: Duration::ZERO,
@@ -129,16 +129,16 @@ impl Ledger {
         for span in self.spans.values() {
             match span {
                 Span::Done { .. } => collector.has_done = true,
-                Span::Open(parcel) => {
-                    for (mark, slot) in parcel.marks.iter().zip(&parcel.body.slots) {
+                Span::Open(in_flight) => {
+                    for (mark, slot) in in_flight.states.iter().zip(&in_flight.body.slots) {
                         // Compaction may have removed acknowledged entries before any remaining
                         // slot.
-                        collector.has_done |= parcel.is_compacted || mark.owner == Owner::Done;
+                        collector.has_done |= in_flight.is_compacted || mark.owner == Owner::Done;
                         if mark.owner != Owner::Done {
                             collector.open(slot.checkpoint, runs_max);
                         }
                     }
-                    collector.has_done |= parcel.is_compacted;
+                    collector.has_done |= in_flight.is_compacted;
                 }
             }
         }
@@ -148,7 +148,7 @@ impl Ledger {
             has_done,
             mut runs,
         } = collector;
-        let floor = first_open.map_or(self.admitted, before);
+        let low_watermark = first_open.map_or(self.admitted, before);
         if let Some(open) = last_open
             && has_done
             && open < self.admitted
@@ -162,15 +162,15 @@ impl Ledger {
         runs.extend(ahead.map(|(first, last)| ((*first).max(after(self.admitted)), *last)));
         runs.truncate(runs_max);
         Cursor {
-            floor: floor.max(self.floor),
+            low_watermark: low_watermark.max(self.low_watermark),
             acked_above: runs,
         }
     }
 
     /// Registers a session.
-    pub fn join(&mut self, session: SessionId, terms: Terms) {
-        let books = Books {
-            terms,
+    pub fn join(&mut self, session: SessionId, limits: SessionLimits) {
+        let books = InFlightState {
+            limits,
             unacked: 0,
             bytes: 0,
             held: BTreeMap::new(),
@@ -189,14 +189,14 @@ impl Ledger {
     /// Returns the session's remaining capacity. `bytes_max` is the session's share of the node's
     /// memory.
     #[must_use]
-    pub fn room(&self, session: SessionId, bytes_max: usize) -> Room {
+    pub fn capacity(&self, session: SessionId, bytes_max: usize) -> Capacity {
         self.sessions.get(&session).map_or(
-            Room {
+            Capacity {
                 messages: 0,
                 bytes: 0,
             },
-            |books| Room {
-                messages: books.terms.unacked_max.saturating_sub(books.unacked),
+            |books| Capacity {
+                messages: books.limits.unacked_max.saturating_sub(books.unacked),
                 bytes: bytes_max.saturating_sub(books.bytes),
             },
         )
@@ -218,20 +218,20 @@ impl Ledger {
                 commit_time: part.commit_time,
             };
             self.spans.insert(key, done);
-            self.settle(key);
+            self.merge_done_span(key);
             return;
         }
-        let mut parcel = Parcel::new(part.body, part.last, part.commit_time, session);
-        parcel.is_compacted = part.has_restored;
-        self.open_count += parcel.open_count;
-        self.open_bytes += parcel.open_bytes;
-        self.retained_bytes += parcel.body.bytes.len();
+        let mut in_flight = InFlightBatch::new(part.body, part.last, part.commit_time, session);
+        in_flight.is_compacted = part.has_restored;
+        self.open_count += in_flight.open_count;
+        self.open_bytes += in_flight.open_bytes;
+        self.retained_bytes += in_flight.body.bytes.len();
         if let Some(books) = self.sessions.get_mut(&session) {
-            books.take(key, parcel.open_count, parcel.open_bytes, now);
+            books.hold(key, in_flight.open_count, in_flight.open_bytes, now);
         } else {
             debug_assert!(false, "a session must join before it receives messages");
         }
-        self.spans.insert(key, Span::Open(parcel));
+        self.spans.insert(key, Span::Open(in_flight));
         self.shrink_if_needed();
     }
 
@@ -255,8 +255,8 @@ impl Ledger {
 
     /// Returns the commit time of the newest fully acknowledged transaction, or zero if unknown.
     #[must_use]
-    pub const fn floor_time(&self) -> PgTime {
-        self.floor_time
+    pub const fn low_watermark_time(&self) -> PgTime {
+        self.low_watermark_time
     }
 
     /// Returns the checkpoint of the first unacknowledged message.
@@ -269,10 +269,10 @@ impl Ledger {
     #[must_use]
     pub fn first_open_length(&self) -> Option<(Checkpoint, usize)> {
         // Leading `Done` spans are merged into the low watermark, so the first span is open.
-        let Some(Span::Open(parcel)) = self.spans.values().next() else {
+        let Some(Span::Open(in_flight)) = self.spans.values().next() else {
             return None;
         };
-        let pairs = parcel.marks.iter().zip(&parcel.body.slots);
+        let pairs = in_flight.states.iter().zip(&in_flight.body.slots);
         let mut open = pairs.filter(|(mark, _)| mark.owner != Owner::Done);
         open.next()
             .map(|(_, slot)| (slot.checkpoint, slot.length as usize))
@@ -285,13 +285,15 @@ impl Ledger {
     }
 
     /// Returns whether the checkpoint is in a fully acknowledged range.
-    fn is_past(&self, checkpoint: Checkpoint) -> bool {
+    fn is_acked(&self, checkpoint: Checkpoint) -> bool {
         if checkpoint > self.admitted {
             return false;
         }
         match self.spans.range(..=checkpoint).next_back() {
             // An entry that compaction removed was already acknowledged.
-            Some((_, Span::Open(parcel))) => checkpoint > parcel.last || parcel.is_compacted,
+            Some((_, Span::Open(in_flight))) => {
+                checkpoint > in_flight.last || in_flight.is_compacted
+            }
             Some((_, Span::Done { .. })) | None => true,
         }
     }
@@ -303,10 +305,14 @@ impl Ledger {
         session: SessionId,
         is_selected: impl Fn(Checkpoint) -> bool,
     ) -> Vec<usize> {
-        let Some(Span::Open(parcel)) = self.spans.get(&key) else {
+        let Some(Span::Open(in_flight)) = self.spans.get(&key) else {
             return Vec::new();
         };
-        let pairs = parcel.marks.iter().zip(&parcel.body.slots).enumerate();
+        let pairs = in_flight
+            .states
+            .iter()
+            .zip(&in_flight.body.slots)
+            .enumerate();
         pairs
             .filter(|(_, (mark, slot))| {
                 mark.owner == Owner::Session(session) && is_selected(slot.checkpoint)
@@ -318,10 +324,10 @@ impl Ledger {
     /// Marks a slot as acknowledged. Returns `false` if it already was.
     #[inline]
     fn finish_slot(&mut self, key: Checkpoint, index: usize) -> bool {
-        let Some(Span::Open(parcel)) = self.spans.get_mut(&key) else {
+        let Some(Span::Open(in_flight)) = self.spans.get_mut(&key) else {
             return false;
         };
-        let Some((owner, length)) = parcel.finish(index) else {
+        let Some((owner, length)) = in_flight.finish(index) else {
             return false;
         };
         self.open_count -= 1;
@@ -329,23 +335,23 @@ impl Ledger {
         if let Owner::Session(owner) = owner
             && let Some(books) = self.sessions.get_mut(&owner)
         {
-            books.give(key, length);
+            books.release(key, length);
         }
-        if parcel.open_count == 0 {
-            self.retained_bytes -= parcel.body.bytes.len();
+        if in_flight.open_count == 0 {
+            self.retained_bytes -= in_flight.body.bytes.len();
             let done = Span::Done {
-                last: parcel.last,
-                commit_time: parcel.commit_time,
+                last: in_flight.last,
+                commit_time: in_flight.commit_time,
             };
             self.spans.insert(key, done);
-            self.settle(key);
+            self.merge_done_span(key);
         }
         true
     }
 
     /// Merges a `Done` span with adjacent `Done` spans. A leading span advances the low watermark
     /// instead.
-    fn settle(&mut self, key: Checkpoint) {
+    fn merge_done_span(&mut self, key: Checkpoint) {
         let Some(Span::Done {
             mut last,
             mut commit_time,
@@ -368,8 +374,8 @@ impl Ledger {
         }
         match self.spans.range_mut(..key).next_back() {
             None => {
-                self.floor = last;
-                self.floor_time = self.floor_time.max(commit_time);
+                self.low_watermark = last;
+                self.low_watermark_time = self.low_watermark_time.max(commit_time);
             }
             Some((
                 _,
@@ -392,9 +398,9 @@ impl Ledger {
         }
         let mut retained = 0;
         for span in self.spans.values_mut() {
-            if let Span::Open(parcel) = span {
-                parcel.shrink();
-                retained += parcel.body.bytes.len();
+            if let Span::Open(in_flight) = span {
+                in_flight.shrink();
+                retained += in_flight.body.bytes.len();
             }
         }
         self.retained_bytes = retained;
@@ -407,12 +413,12 @@ fn find_open(
     spans: &mut BTreeMap<Checkpoint, Span>,
     checkpoint: Checkpoint,
     hint: usize,
-) -> Option<(Checkpoint, &mut Parcel, usize)> {
+) -> Option<(Checkpoint, &mut InFlightBatch, usize)> {
     let (key, span) = spans.range_mut(..=checkpoint).next_back()?;
     match span {
-        Span::Open(parcel) if checkpoint <= parcel.last => {
-            let index = parcel.find(checkpoint, hint)?;
-            Some((*key, parcel, index))
+        Span::Open(in_flight) if checkpoint <= in_flight.last => {
+            let index = in_flight.find(checkpoint, hint)?;
+            Some((*key, in_flight, index))
         }
         Span::Open(_) | Span::Done { .. } => None,
     }

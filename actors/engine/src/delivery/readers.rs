@@ -14,14 +14,14 @@ use crate::delivery::capture_options::CaptureOptions;
 
 /// Maximum number of reader kinds to report while a subscription is in use. Further reports would
 /// add nothing.
-const TOLD_MAX: usize = 64;
+const REPORTED_MAX: usize = 64;
 
 /// A kind of reader, identified by its client name and a hash of its filter options. Flow control
 /// options are ignored.
 #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub struct Reader {
     client: String,
-    wants: u64,
+    filter_hash: u64,
 }
 
 impl Reader {
@@ -45,7 +45,7 @@ impl Reader {
         }
         Self {
             client: options.client.clone(),
-            wants: wants.finish(),
+            filter_hash: wants.finish(),
         }
     }
 
@@ -60,7 +60,7 @@ impl Reader {
 #[derive(Debug, Default)]
 pub struct Readers {
     connected: BTreeMap<Reader, usize>,
-    told: BTreeSet<Reader>,
+    reported: BTreeSet<Reader>,
 }
 
 impl Readers {
@@ -69,7 +69,7 @@ impl Readers {
     pub fn join(&mut self, reader: &Reader) -> Option<&Reader> {
         *self.connected.entry(reader.clone()).or_default() += 1;
         let other = self.connected.keys().find(|other| *other != reader)?;
-        let is_new = self.told.len() < TOLD_MAX && self.told.insert(reader.clone());
+        let is_new = self.reported.len() < REPORTED_MAX && self.reported.insert(reader.clone());
         is_new.then_some(other)
     }
 
@@ -82,7 +82,7 @@ impl Readers {
             }
         }
         if self.connected.is_empty() {
-            self.told.clear();
+            self.reported.clear();
         }
     }
 

@@ -97,7 +97,7 @@ pub struct Splice {
     ranges: BTreeMap<RangeNumber, Range>,
     last_number: u32,
     /// The number of ranges assigned to sessions so far.
-    turns: u64,
+    assigned_count: u64,
     /// The connected sessions, each with the highest range number that it was sent.
     sessions: BTreeMap<SessionId, RangeNumber>,
     /// All changes before this LSN were delivered.
@@ -134,7 +134,7 @@ impl Splice {
     }
 
     /// Abandons all ranges, for when no task is left to complete them.
-    pub fn give_up_all(&mut self, now: Duration) {
+    pub fn abandon_all(&mut self, now: Duration) {
         self.end_all(&RangeEnd::Disconnected, now, |_| true);
     }
 
@@ -266,9 +266,9 @@ impl Splice {
             Some((at, *number, range))
         });
         let (at, number, range) = due.min_by_key(|(at, number, _)| (*at, *number))?;
-        self.turns += 1;
+        self.assigned_count += 1;
         range.stage = Stage::Delivering { at, session };
-        range.turn = self.turns;
+        range.assigned_order = self.assigned_count;
         range.since = now;
         let highest = self.sessions.entry(session).or_default();
         *highest = number.max(*highest);
@@ -292,7 +292,7 @@ impl Splice {
         let Some(at) = range.delivering_to(session) else {
             return false;
         };
-        range.note(rows, now);
+        range.record_sent(rows, now);
         if is_last {
             range.stage = Stage::Sent { at, session };
             self.released_at = now;
@@ -324,12 +324,12 @@ impl Splice {
             RowAck::UpTo(row) => range.ack_up_to(row, now)?,
             RowAck::All => range.ack_all(now)?,
         };
-        let (turn, at) = (range.turn, range.at());
+        let (turn, at) = (range.assigned_order, range.at());
         if ack == RowAck::One {
             return Ok((acked, None));
         }
         for range in self.ranges.values_mut() {
-            if range.session() == Some(session) && range.turn < turn {
+            if range.session() == Some(session) && range.assigned_order < turn {
                 acked += range.ack_rest(now);
             }
         }
@@ -413,7 +413,7 @@ impl Splice {
         rows
     }
 
-    /// Returns the next time at which [`Self::give_up_overdue`] must be called.
+    /// Returns the next time at which [`Self::abandon_overdue`] must be called.
     #[must_use]
     pub fn next_deadline(&self) -> Option<Duration> {
         let deadlines = self.ranges.values();
@@ -421,7 +421,7 @@ impl Splice {
     }
 
     /// Abandons the ranges that have blocked other sessions or a dump source for too long.
-    pub fn give_up_overdue(&mut self, now: Duration) {
+    pub fn abandon_overdue(&mut self, now: Duration) {
         let ranges = self.ranges.iter();
         let overdue: Vec<_> = ranges
             .filter(|(_, range)| self.deadline(range).is_some_and(|at| at <= now))

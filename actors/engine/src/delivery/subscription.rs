@@ -4,7 +4,7 @@
 //! A subscription holds the [`Ledger`] of changes, the [`Splice`] that inserts dump rows between
 //! them, the connected readers, and the save state of its cursor. It does no I/O and has no clock.
 //! The gateway executes the result of [`Subscription::next`] and reports sends, acknowledgements
-//! and the current time. It then wakes the tasks that [`Subscription::take_news`] indicates.
+//! and the current time. It then wakes the tasks that [`Subscription::take_notifications`] indicates.
 //!
 //! # The feed limit
 //!
@@ -30,8 +30,8 @@ use crate::{
     delivery::{
         capture_options::{CaptureOptions, Mode},
         ledger::{
-            ACKED_RUNS_MAX, ALL_ROWS, Ack, AckKind, Applied, Cursor, Ledger, ParcelBody, Part,
-            Room, SessionId, Slot, Terms, UnknownCheckpoint, before,
+            ACKED_RUNS_MAX, ALL_ROWS, Ack, AckKind, Applied, BatchBody, Capacity, Cursor, Ledger,
+            Part, SessionId, SessionLimits, Slot, UnknownCheckpoint, before,
         },
         readers::{Reader, Readers},
         splice::{RangeEnd, RangeNumber, RowAck, RowsSent, Splice, UnknownRows},
@@ -48,7 +48,7 @@ const TAKE_MAX: usize = 1_024;
 
 /// The save state of the cursor.
 #[derive(Debug, Default)]
-struct Saving {
+struct SaveState {
     /// Incremented whenever the cursor may have moved.
     version: u64,
     saved_version: u64,
@@ -58,10 +58,10 @@ struct Saving {
     /// join.
     is_disowned: bool,
     /// The last save of the cursor was rejected.
-    is_refused: bool,
+    is_rejected: bool,
 }
 
-impl Saving {
+impl SaveState {
     /// Records that the cursor may have moved.
     fn moved(&mut self) {
         self.version += 1;
@@ -88,42 +88,42 @@ pub struct Subscription {
     /// Set while a range is about to be requested. No session may acquire the feed.
     is_halted: bool,
     redelivered_count: u64,
-    saving: Saving,
-    news: News,
+    saving: SaveState,
+    notifications: Notifications,
 }
 
 /// A session's next action.
 #[derive(Debug)]
 pub enum Next {
     /// Redeliver these messages.
-    Again(Vec<(Arc<ParcelBody>, Slot)>),
+    Redeliver(Vec<(Arc<BatchBody>, Slot)>),
     /// Send rows of the range returned by [`Splice::delivering`].
-    Rows(Room),
+    Rows(Capacity),
     /// Take the next part of the change log before [`Splice::limit`].
-    Changes(Room),
+    Changes(Capacity),
     /// Wait for a notification.
     Wait,
 }
 
 /// The wake-ups and reports that recent state changes require.
 #[derive(Debug, Default)]
-pub struct News {
+pub struct Notifications {
     /// Wake the waiting sessions. A session may have become active, or may have messages from a
     /// source other than the change log.
-    pub for_sessions: bool,
+    pub wake_sessions: bool,
     /// Wake the task that supplies ranges. A range has ended, there is capacity for another, or a
     /// deadline has changed.
-    pub for_ranges: bool,
+    pub wake_ranges: bool,
     /// Set when a hold ends: how long changes were held for a range.
     pub held: Option<Duration>,
     /// The client names of two incompatible readers that take each other's changes.
-    pub strangers: Option<[String; 2]>,
+    pub conflicting_clients: Option<[String; 2]>,
 }
 
 /// A session requested a different mode than the subscription's other sessions.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
 #[error("the subscription is in use with Mode {}; all its sessions must use the same mode", .0.as_str())]
-pub struct ModeDiffers(pub Mode);
+pub struct ModeMismatch(pub Mode);
 
 impl Subscription {
     /// Opens the ledger for the next session to join, with that session's mode. Delivery resumes
@@ -141,17 +141,17 @@ impl Subscription {
     ///
     /// # Errors
     ///
-    /// Returns [`ModeDiffers`] if the connected sessions use another mode.
+    /// Returns [`ModeMismatch`] if the connected sessions use another mode.
     pub fn join(
         &mut self,
         options: &CaptureOptions,
-        terms: Terms,
-    ) -> Result<Option<SessionId>, ModeDiffers> {
+        terms: SessionLimits,
+    ) -> Result<Option<SessionId>, ModeMismatch> {
         let Some(ledger) = &mut self.ledger else {
             return Ok(None);
         };
         if options.mode != self.mode {
-            return Err(ModeDiffers(self.mode));
+            return Err(ModeMismatch(self.mode));
         }
         self.last_session += 1;
         let session = SessionId(self.last_session);
@@ -159,10 +159,11 @@ impl Subscription {
         self.splice.join(session, self.mode == Mode::Ordered);
         self.misses_updates |= !options.operations.has_updates();
         // With a second session, unacknowledged rows get a deadline.
-        self.news.for_ranges = true;
+        self.notifications.wake_ranges = true;
         let reader = Reader::of(options);
         if let Some(other) = self.readers.join(&reader) {
-            self.news.strangers = Some([other, &reader].map(|it| it.client().to_owned()));
+            self.notifications.conflicting_clients =
+                Some([other, &reader].map(|it| it.client().to_owned()));
         }
         self.sessions.insert(session, reader);
         Ok(Some(session))
@@ -183,8 +184,8 @@ impl Subscription {
         {
             self.cursor = Some(ledger.cursor(ACKED_RUNS_MAX));
         }
-        self.news.for_sessions = true;
-        self.news.for_ranges = true;
+        self.notifications.wake_sessions = true;
+        self.notifications.wake_ranges = true;
         released
     }
 
@@ -202,7 +203,7 @@ impl Subscription {
 
     /// Returns the committed position while the ledger is closed, or `None` if it is not loaded.
     #[must_use]
-    pub const fn left_at(&self) -> Option<&Cursor> {
+    pub const fn closed_cursor(&self) -> Option<&Cursor> {
         self.cursor.as_ref()
     }
 
@@ -216,7 +217,7 @@ impl Subscription {
         &mut self,
         session: SessionId,
         share: usize,
-        most: Room,
+        most: Capacity,
         now: Duration,
     ) -> (Next, Option<Duration>) {
         let Some(ledger) = &mut self.ledger else {
@@ -228,7 +229,7 @@ impl Subscription {
             TAKE_MAX
         };
         let (rows, bytes) = self.splice.unacked(session);
-        let mut room = ledger.room(session, share);
+        let mut room = ledger.capacity(session, share);
         room.messages = room.messages.saturating_sub(rows).min(most.messages);
         room.messages = room.messages.min(take_max);
         room.bytes = room.bytes.saturating_sub(bytes).min(most.bytes);
@@ -238,7 +239,7 @@ impl Subscription {
         let again = ledger.take_requeued(session, room, now);
         if !again.is_empty() {
             self.redelivered_count += again.len() as u64;
-            return (Next::Again(again), None);
+            return (Next::Redeliver(again), None);
         }
         let due = ledger.next_due();
         if ledger.is_rewinding() || self.is_halted {
@@ -280,9 +281,9 @@ impl Subscription {
     pub fn reached(&mut self, limit: Lsn, now: Duration) {
         self.splice.reached(limit, now);
         self.settle(now);
-        self.news.for_sessions = true;
+        self.notifications.wake_sessions = true;
         // The ranges' deadlines start now.
-        self.news.for_ranges = true;
+        self.notifications.wake_ranges = true;
     }
 
     /// Applies acknowledgements of changes and of dump rows, in order.
@@ -322,7 +323,7 @@ impl Subscription {
             }
         }
         self.settle(now);
-        self.news.for_sessions |= all.requeued_count > 0;
+        self.notifications.wake_sessions |= all.requeued_count > 0;
         Ok(all)
     }
 
@@ -331,17 +332,17 @@ impl Subscription {
     /// # Errors
     ///
     /// Returns [`UnknownCheckpoint`] if the range was not sent to this session.
-    pub fn refuse_row(
+    pub fn requeue_row(
         &mut self,
         session: SessionId,
         number: RangeNumber,
         reason: &str,
         now: Duration,
     ) -> Result<(), UnknownCheckpoint> {
-        let refused = self.splice.requeue(session, number, reason, now);
+        let rejected = self.splice.requeue(session, number, reason, now);
         self.settle(now);
-        self.news.for_sessions = true;
-        refused.map_err(|UnknownRows| UnknownCheckpoint(Checkpoint::new(Lsn::ZERO, number.0)))
+        self.notifications.wake_sessions = true;
+        rejected.map_err(|UnknownRows| UnknownCheckpoint(Checkpoint::new(Lsn::ZERO, number.0)))
     }
 
     /// Expires the session's overdue messages and returns the number of changes queued for
@@ -351,7 +352,7 @@ impl Subscription {
         let ledger = self.ledger.as_mut();
         let expired = ledger.map_or(0, |ledger| ledger.expire(session, now));
         self.settle(now);
-        self.news.for_sessions |= expired > 0;
+        self.notifications.wake_sessions |= expired > 0;
         expired
     }
 
@@ -372,7 +373,7 @@ impl Subscription {
     /// Blocks sessions from acquiring the feed before a range is requested, or unblocks them.
     pub fn halt(&mut self, is_halted: bool) {
         self.is_halted = is_halted;
-        self.news.for_sessions = true;
+        self.notifications.wake_sessions = true;
     }
 
     /// Starts a range. Returns its number and the minimum position of its snapshot, or `None` if no
@@ -386,7 +387,7 @@ impl Subscription {
     pub fn opened(&mut self, number: RangeNumber, at: Lsn, now: Duration) -> bool {
         let is_wanted = self.splice.opened(number, at, now);
         self.settle(now);
-        self.news.for_sessions = true;
+        self.notifications.wake_sessions = true;
         is_wanted
     }
 
@@ -409,8 +410,8 @@ impl Subscription {
         let is_wanted = self.splice.sent(number, session, rows, is_last, now);
         self.settle(now);
         // The next range may now be requested or delivered.
-        self.news.for_sessions |= is_last || !is_wanted;
-        self.news.for_ranges |= is_last || !is_wanted;
+        self.notifications.wake_sessions |= is_last || !is_wanted;
+        self.notifications.wake_ranges |= is_last || !is_wanted;
         is_wanted
     }
 
@@ -418,8 +419,8 @@ impl Subscription {
     pub fn failed(&mut self, number: RangeNumber, now: Duration) {
         self.splice.failed(number, now);
         self.settle(now);
-        self.news.for_sessions = true;
-        self.news.for_ranges = true;
+        self.notifications.wake_sessions = true;
+        self.notifications.wake_ranges = true;
     }
 
     /// Abandons every range that is not fully sent, because the node is shutting down.
@@ -429,14 +430,14 @@ impl Subscription {
     }
 
     /// Abandons the ranges that have blocked other sessions or a dump source for too long.
-    pub fn give_up_overdue(&mut self, now: Duration) {
-        self.splice.give_up_overdue(now);
+    pub fn abandon_overdue(&mut self, now: Duration) {
+        self.splice.abandon_overdue(now);
         self.settle(now);
     }
 
     /// Abandons all ranges, for when no task is left to complete them.
-    pub fn give_up_all(&mut self, now: Duration) {
-        self.splice.give_up_all(now);
+    pub fn abandon_all(&mut self, now: Duration) {
+        self.splice.abandon_all(now);
         self.settle(now);
         self.halt(false);
     }
@@ -447,8 +448,8 @@ impl Subscription {
     }
 
     /// Takes the notifications that have accumulated since the last call.
-    pub fn take_news(&mut self) -> News {
-        std::mem::take(&mut self.news)
+    pub fn take_notifications(&mut self) -> Notifications {
+        std::mem::take(&mut self.notifications)
     }
 
     /// Updates the ranges and notifications after any event that may end a range or a hold. Has no
@@ -464,9 +465,9 @@ impl Subscription {
             splice.settle(|| ledger.first_open(), now);
         }
         let held = splice.hold_ended(now);
-        self.news.for_ranges |= splice.has_ended();
-        self.news.for_sessions |= splice.has_ended() || held.is_some();
-        self.news.held = held.or(self.news.held);
+        self.notifications.wake_ranges |= splice.has_ended();
+        self.notifications.wake_sessions |= splice.has_ended() || held.is_some();
+        self.notifications.held = held.or(self.notifications.held);
     }
 
     /// Sets the cursor, forwards or backwards, while the ledger is closed. `is_saved` means that
@@ -505,12 +506,12 @@ impl Subscription {
         let saving = &mut self.saving;
         saving.saved_version = saving.saved_version.max(version);
         saving.saved = Some(cursor);
-        saving.is_refused = false;
+        saving.is_rejected = false;
     }
 
     /// Records that saving the cursor was rejected.
-    pub fn refused(&mut self) {
-        self.saving.is_refused = true;
+    pub fn save_rejected(&mut self) {
+        self.saving.is_rejected = true;
     }
 
     /// Stops saving the cursor, because another node owns the subscription.
@@ -522,14 +523,14 @@ impl Subscription {
     /// if another node owns the subscription, or if the last save was rejected because the store
     /// has state that this node has not loaded.
     #[must_use]
-    pub const fn is_kept(&self) -> bool {
-        !self.saving.is_disowned && !self.saving.is_refused
+    pub const fn is_owned(&self) -> bool {
+        !self.saving.is_disowned && !self.saving.is_rejected
     }
 
     /// Returns whether the in-memory state continues from the stored cursor `kept`. That is the
     /// case if this node saved that cursor or has not loaded any yet.
     #[must_use]
-    pub fn goes_on_from(&self, kept: Option<&Cursor>) -> bool {
+    pub fn continues_from(&self, kept: Option<&Cursor>) -> bool {
         let is_loaded = self.ledger.is_some() || self.cursor.is_some();
         !is_loaded || self.saving.saved.as_ref() == kept
     }
@@ -555,8 +556,8 @@ fn apply_row(
     let unknown = |UnknownRows| UnknownCheckpoint(ack.checkpoint);
     let row_ack = match ack.kind {
         AckKind::Requeue => {
-            let refused = splice.requeue(session, number, "", now);
-            return refused.map(|()| None).map_err(unknown);
+            let rejected = splice.requeue(session, number, "", now);
+            return rejected.map(|()| None).map_err(unknown);
         }
         AckKind::Done | AckKind::UpTo => RowAck::One,
         AckKind::UpToRow(ALL_ROWS) => RowAck::All,

@@ -11,7 +11,7 @@ use std::collections::BTreeMap;
 
 use crate::{
     cluster::check_name,
-    log::backend::{InvalidLogPlace, PulsarTopic, object_name},
+    log::backend::{InvalidLogBackend, PulsarTopic, object_name},
 };
 
 /// Maximum length of an alias.
@@ -33,7 +33,7 @@ impl Uris {
 
     /// Resolves an alias. Any other URI is returned unchanged.
     #[must_use]
-    pub fn meant<'a>(&'a self, uri: &'a str) -> &'a str {
+    pub fn resolve<'a>(&'a self, uri: &'a str) -> &'a str {
         self.0.get(uri).map_or(uri, String::as_str)
     }
 }
@@ -79,8 +79,8 @@ impl Followed {
     ///
     /// # Errors
     ///
-    /// Returns [`InvalidLogPlace`] for an invalid service URL or topic name.
-    pub fn new(entries: BTreeMap<String, ResolverEntry>) -> Result<Self, InvalidLogPlace> {
+    /// Returns [`InvalidLogBackend`] for an invalid service URL or topic name.
+    pub fn new(entries: BTreeMap<String, ResolverEntry>) -> Result<Self, InvalidLogBackend> {
         let mut followed = Self::default();
         for (uri, entry) in entries {
             let topic = PulsarTopic::new(&entry.service, &entry.topic)?;
@@ -140,9 +140,9 @@ mod tests {
         let names = [("database|subscription", "shop/search"), ("orders", "shop")];
         let names = names.map(|(name, uri)| (name.to_owned(), uri.to_owned()));
         let uris = Uris::new(names.into());
-        assert_eq!(uris.meant("database|subscription"), "shop/search");
-        assert_eq!(uris.meant("orders"), "shop");
-        assert_eq!(uris.meant("orders/mail"), "orders/mail", "no name");
+        assert_eq!(uris.resolve("database|subscription"), "shop/search");
+        assert_eq!(uris.resolve("orders"), "shop");
+        assert_eq!(uris.resolve("orders/mail"), "orders/mail", "no name");
         for (name, uri, is_good) in [
             ("a b|c/ü", "shop/a/b", true),
             ("", "shop", false),

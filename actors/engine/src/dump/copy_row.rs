@@ -94,7 +94,7 @@ pub enum CopyRowError {
     AfterTrailer { bytes: usize },
     /// The COPY ended without its trailer.
     #[error("the COPY ended before all rows were received")]
-    Cut,
+    Truncated,
 }
 
 /// Converts the output of one COPY into batches of encoded rows.
@@ -103,7 +103,7 @@ pub struct RowEncoder {
     /// The encoded operation, schema and table, padded to whole blocks.
     head: Box<[u8]>,
     head_bytes: usize,
-    columns: Box<[Prepared]>,
+    columns: Box<[PreparedColumn]>,
     row_bytes_max: usize,
     stage: Stage,
     /// The start of a header or row that is not complete yet.
@@ -115,12 +115,12 @@ pub struct RowEncoder {
     rows: Vec<(u32, u32)>,
     /// Set when the next row does not fit into the current batch.
     is_closed: bool,
-    texts: Option<Texts>,
+    texts: Option<TextConversion>,
 }
 
 /// State for converting the rows' text values to UTF-8.
 #[derive(Debug)]
-struct Texts {
+struct TextConversion {
     transcoder: Transcoder,
     /// The type OID of each column. `None` for columns requested in text format.
     types: Box<[Option<u32>]>,
@@ -134,7 +134,7 @@ enum Stage {
 }
 
 /// The result of scanning the front of the input.
-enum Piece {
+enum Scanned {
     /// A complete row. `size` is its size in the COPY, and `change` is its encoded size without tag
     /// and length.
     Row {
@@ -155,7 +155,7 @@ impl RowEncoder {
         Self {
             head_bytes: head.len(),
             head: padded(&head),
-            columns: columns.iter().map(Prepared::new).collect(),
+            columns: columns.iter().map(PreparedColumn::new).collect(),
             row_bytes_max,
             stage: Stage::Header,
             carry: Vec::new(),
@@ -187,7 +187,7 @@ impl RowEncoder {
             ValueForm::Text => None,
         };
         let types = columns.iter().map(type_of).collect();
-        self.texts = Some(Texts { transcoder, types });
+        self.texts = Some(TextConversion { transcoder, types });
         self
     }
 
@@ -195,10 +195,10 @@ impl RowEncoder {
     ///
     /// # Errors
     ///
-    /// Returns [`CopyRowError::Cut`] if the last row is incomplete.
+    /// Returns [`CopyRowError::Truncated`] if the last row is incomplete.
     pub fn end_rows(&mut self) -> Result<(), CopyRowError> {
         if self.stage == Stage::Header || !self.carry.is_empty() {
-            return Err(CopyRowError::Cut);
+            return Err(CopyRowError::Truncated);
         }
         self.stage = Stage::Done;
         Ok(())
@@ -216,7 +216,7 @@ impl RowEncoder {
             if self.stage == Stage::Rows && self.carry.is_empty() {
                 rest = self.rows_in_place(rest)?;
             } else {
-                rest = self.piece_by_piece(rest)?;
+                rest = self.fill_carry(rest)?;
             }
         }
         Ok(chunk.len() - rest.len())
@@ -249,12 +249,12 @@ impl RowEncoder {
         self.stage == Stage::Done
     }
 
-    /// Returns [`CopyRowError::Cut`] if the trailer has not arrived.
+    /// Returns [`CopyRowError::Truncated`] if the trailer has not arrived.
     pub fn finish(&self) -> Result<(), CopyRowError> {
         if self.is_done() {
             Ok(())
         } else {
-            Err(CopyRowError::Cut)
+            Err(CopyRowError::Truncated)
         }
     }
 
@@ -262,8 +262,8 @@ impl RowEncoder {
     /// incomplete last row is moved to `carry`.
     fn rows_in_place<'a>(&mut self, mut rest: &'a [u8]) -> Result<&'a [u8], CopyRowError> {
         while !rest.is_empty() && !self.is_full() {
-            match self.piece(rest)? {
-                Piece::Row { size, change } => {
+            match self.scan(rest)? {
+                Scanned::Row { size, change } => {
                     let Some((row, after)) = rest.split_at_checked(size) else {
                         break;
                     };
@@ -272,11 +272,11 @@ impl RowEncoder {
                     }
                     rest = after;
                 }
-                Piece::Trailer => {
+                Scanned::Trailer => {
                     self.stage = Stage::Done;
                     return Ok(rest.get(2..).unwrap_or_default());
                 }
-                Piece::More(_) => {
+                Scanned::More(_) => {
                     self.carry.extend_from_slice(rest);
                     return Ok(&[]);
                 }
@@ -287,36 +287,36 @@ impl RowEncoder {
 
     /// Appends to `carry` the bytes that its header or row still needs, and encodes it once it is
     /// complete.
-    fn piece_by_piece<'a>(&mut self, rest: &'a [u8]) -> Result<&'a [u8], CopyRowError> {
+    fn fill_carry<'a>(&mut self, rest: &'a [u8]) -> Result<&'a [u8], CopyRowError> {
         if self.is_done() {
             let bytes = rest.len();
             return Err(CopyRowError::AfterTrailer { bytes });
         }
-        let needed = self.settle()?;
+        let needed = self.flush_carry()?;
         self.check_size(self.carry.len().saturating_add(needed))?;
         let (front, after) = rest.split_at_checked(needed).unwrap_or((rest, &[]));
         self.carry.extend_from_slice(front);
         if after.is_empty() {
             // Encode a completed row now, because more input may never arrive.
-            self.settle()?;
+            self.flush_carry()?;
         }
         Ok(after)
     }
 
     /// Encodes `carry` if it is complete. Returns the minimum number of bytes still needed, or 0 if
     /// it was consumed or must wait for the next batch.
-    fn settle(&mut self) -> Result<usize, CopyRowError> {
+    fn flush_carry(&mut self) -> Result<usize, CopyRowError> {
         let carry = std::mem::take(&mut self.carry);
         let needed = match self.stage {
             Stage::Header => self.header(&carry)?,
-            Stage::Rows => match self.piece(&carry)? {
-                Piece::Row { change, .. } if self.put_row(&carry, change)? => return Ok(0),
-                Piece::Row { .. } => 0,
-                Piece::Trailer => {
+            Stage::Rows => match self.scan(&carry)? {
+                Scanned::Row { change, .. } if self.put_row(&carry, change)? => return Ok(0),
+                Scanned::Row { .. } => 0,
+                Scanned::Trailer => {
                     self.stage = Stage::Done;
                     return Ok(0);
                 }
-                Piece::More(needed) => needed,
+                Scanned::More(needed) => needed,
             },
             Stage::Done => 0,
         };
@@ -350,9 +350,9 @@ impl RowEncoder {
 
     /// First pass over the row at the front of `bytes`: validates it and computes its encoded size.
     #[inline]
-    fn piece(&self, bytes: &[u8]) -> Result<Piece, CopyRowError> {
+    fn scan(&self, bytes: &[u8]) -> Result<Scanned, CopyRowError> {
         let Some((count, mut rest)) = bytes.split_first_chunk::<2>() else {
-            return Ok(Piece::More(2 - bytes.len()));
+            return Ok(Scanned::More(2 - bytes.len()));
         };
         let count = i16::from_be_bytes(*count);
         if usize::try_from(count) != Ok(self.columns.len()) {
@@ -361,7 +361,7 @@ impl RowEncoder {
         let mut change = self.head_bytes;
         for column in &self.columns {
             let Some((length, after)) = rest.split_first_chunk::<4>() else {
-                return Ok(Piece::More(4 - rest.len()));
+                return Ok(Scanned::More(4 - rest.len()));
             };
             let length = i32::from_be_bytes(*length);
             let Ok(size) = usize::try_from(length) else {
@@ -374,19 +374,19 @@ impl RowEncoder {
             };
             let Some((_, after)) = after.split_at_checked(size) else {
                 self.check_size(bytes.len() - after.len() + size)?;
-                return Ok(Piece::More(size - after.len()));
+                return Ok(Scanned::More(size - after.len()));
             };
             change += field_bytes(column, size);
             rest = after;
         }
         let size = bytes.len() - rest.len();
-        Ok(Piece::Row { size, change })
+        Ok(Scanned::Row { size, change })
     }
 
     #[cold]
-    fn no_row(&self, count: i16) -> Result<Piece, CopyRowError> {
+    fn no_row(&self, count: i16) -> Result<Scanned, CopyRowError> {
         if count == TRAILER {
-            return Ok(Piece::Trailer);
+            return Ok(Scanned::Trailer);
         }
         let expected = self.columns.len();
         let found = count;
@@ -401,7 +401,7 @@ impl RowEncoder {
         Ok(())
     }
 
-    /// Writes a row that [`Self::piece`] has validated, converting its text first if needed.
+    /// Writes a row that [`Self::scan`] has validated, converting its text first if needed.
     /// Returns false and closes the batch if the row does not fit.
     #[inline]
     fn put_row(&mut self, row: &[u8], change: usize) -> Result<bool, CopyRowError> {
@@ -414,14 +414,14 @@ impl RowEncoder {
     #[cold]
     fn put_translated(
         &mut self,
-        mut texts: Texts,
+        mut texts: TextConversion,
         row: &[u8],
         change: usize,
     ) -> Result<bool, CopyRowError> {
         let put = match texts.transcoder.copy_row(row, &texts.types) {
-            Some(translated) => match self.piece(translated)? {
-                Piece::Row { change, .. } => self.put(translated, change),
-                Piece::Trailer | Piece::More(_) => self.put(row, change),
+            Some(translated) => match self.scan(translated)? {
+                Scanned::Row { change, .. } => self.put(translated, change),
+                Scanned::Trailer | Scanned::More(_) => self.put(row, change),
             },
             None => self.put(row, change),
         };
@@ -429,7 +429,7 @@ impl RowEncoder {
         put
     }
 
-    /// Second pass: writes a row that [`Self::piece`] has validated. Returns false and closes the
+    /// Second pass: writes a row that [`Self::scan`] has validated. Returns false and closes the
     /// batch if the row does not fit.
     #[inline]
     fn put(&mut self, row: &[u8], change: usize) -> Result<bool, CopyRowError> {
@@ -504,7 +504,7 @@ impl RowEncoder {
 
 /// A column with the constant parts of its encoding precomputed.
 #[derive(Debug)]
-struct Prepared {
+struct PreparedColumn {
     name: String,
     form: ValueForm,
     /// The complete encoded field for NULL: tag, length, name and type.
@@ -520,7 +520,7 @@ struct Prepared {
 
 /// Returns the encoded size of a non-NULL field, including its tag and length.
 #[inline]
-const fn field_bytes(column: &Prepared, value_bytes: usize) -> usize {
+const fn field_bytes(column: &PreparedColumn, value_bytes: usize) -> usize {
     if column.prefix_bytes + 2 + value_bytes < ONE_BYTE_LENGTH {
         return 2 + column.prefix_bytes + 2 + value_bytes;
     }
@@ -528,7 +528,7 @@ const fn field_bytes(column: &Prepared, value_bytes: usize) -> usize {
     1 + encoded_len_varint(inner as u64) + inner
 }
 
-impl Prepared {
+impl PreparedColumn {
     fn new(column: &RowColumn) -> Self {
         let prefix = field_prefix(&column.name, column.type_oid, column.is_key);
         let tag = match column.form {

@@ -25,7 +25,7 @@ use crate::{
 const CORRECTION_MAX: u64 = 8;
 
 /// Minimum finished pages before the delivered bytes are used to correct the estimate.
-const SEEN_PAGES_MIN: u64 = 16;
+const SAMPLE_PAGES_MIN: u64 = 16;
 
 /// Minimum allowance for a table's growth during a dump, however small the table: 8 MiB.
 const GROWTH_PAGES_MIN: u32 = 1_024;
@@ -51,9 +51,9 @@ pub struct Cutter {
     /// For a whole table: the pages that are already assigned or finished.
     taken: PageSet,
     /// For explicit ranges: the index of the next range to consider.
-    looked_at: usize,
+    next_index: usize,
     /// Explicit ranges to skip. Each entry skips one occurrence.
-    left_out: Vec<PageRange>,
+    skipped: Vec<PageRange>,
 }
 
 impl Cutter {
@@ -62,21 +62,21 @@ impl Cutter {
     pub fn new(table: &DumpTable) -> Self {
         Self {
             taken: table.done.clone(),
-            looked_at: 0,
-            left_out: Vec::new(),
+            next_index: 0,
+            skipped: Vec::new(),
         }
     }
 
     /// Skips a range that is already being read.
-    pub fn leave_out(&mut self, table: &DumpTable, pages: PageRange) {
+    pub fn skip(&mut self, table: &DumpTable, pages: PageRange) {
         match table.wanted.ranges() {
             None => drop(self.taken.insert(pages)),
-            Some(_) => self.left_out.push(pages),
+            Some(_) => self.skipped.push(pages),
         }
     }
 
     /// Skips the pages that have finished since, including ranges that another cutter produced.
-    pub fn leave_out_done(&mut self, table: &DumpTable) {
+    pub fn skip_done(&mut self, table: &DumpTable) {
         if table.wanted.ranges().is_none() {
             self.taken.insert_all(&table.done);
         }
@@ -87,11 +87,11 @@ impl Cutter {
         match table.wanted.ranges() {
             None => self.next_of_whole(table, range_bytes),
             Some(ranges) => loop {
-                let pages = *ranges.get(self.looked_at)?;
-                self.looked_at += 1;
-                let left_out = self.left_out.iter().position(|known| *known == pages);
+                let pages = *ranges.get(self.next_index)?;
+                self.next_index += 1;
+                let left_out = self.skipped.iter().position(|known| *known == pages);
                 if let Some(index) = left_out {
-                    self.left_out.swap_remove(index);
+                    self.skipped.swap_remove(index);
                 } else if !table.done.contains(pages) {
                     return Some(pages);
                 }
@@ -104,8 +104,8 @@ impl Cutter {
         match table.wanted.ranges() {
             None => self.taken.first_gap(0).is_some(),
             Some(ranges) => {
-                let mut left_out = self.left_out.clone();
-                let mut rest = ranges.get(self.looked_at..).unwrap_or_default().iter();
+                let mut left_out = self.skipped.clone();
+                let mut rest = ranges.get(self.next_index..).unwrap_or_default().iter();
                 rest.any(|pages| {
                     let known = left_out.iter().position(|known| known == pages);
                     known.map(|index| left_out.swap_remove(index)).is_none()
@@ -191,7 +191,7 @@ pub fn stretch(options: &DumpOptions, stretch: u32, took: Duration) -> u32 {
 
 /// Estimates the bytes in a page range. Pages past the table's planned end count as empty.
 #[must_use]
-pub fn guess_bytes(table: &DumpTable, pages: PageRange) -> u64 {
+pub fn estimate_bytes(table: &DumpTable, pages: PageRange) -> u64 {
     let end = u64::from(pages.last)
         .saturating_add(1)
         .min(u64::from(table.layout.pages_end));
@@ -201,7 +201,7 @@ pub fn guess_bytes(table: &DumpTable, pages: PageRange) -> u64 {
 
 /// Estimates the bytes in the requested pages that are not finished.
 #[must_use]
-pub fn guess_bytes_left(table: &DumpTable) -> u64 {
+pub fn estimate_bytes_left(table: &DumpTable) -> u64 {
     let (done, total) = page_counts(table);
     total
         .saturating_sub(done)
@@ -237,7 +237,7 @@ fn bytes_per_page(table: &DumpTable) -> u64 {
         pages => (table.layout.bytes / u64::from(pages)).max(1),
     };
     let seen_pages = table.done.count_below(table.layout.pages_end);
-    if seen_pages < SEEN_PAGES_MIN {
+    if seen_pages < SAMPLE_PAGES_MIN {
         return planned;
     }
     let least = (planned / CORRECTION_MAX).max(1);
@@ -250,7 +250,7 @@ mod tests {
     use proptest::prelude::*;
 
     use super::{super::schedule::fixtures::table, *};
-    use crate::cluster::WantedPages;
+    use crate::cluster::PageSelection;
 
     const MIB: u64 = 1 << 20;
 
@@ -383,7 +383,7 @@ mod tests {
         let mut table = table(1_000);
         let given =
             [(0, 9), (5, 14), (990, 2_000), (0, 9)].map(|(first, last)| PageRange { first, last });
-        table.wanted = WantedPages::Ranges(given.to_vec());
+        table.wanted = PageSelection::Ranges(given.to_vec());
         let cut = cut_all(&table, 1);
         assert_eq!(cut, given.map(|pages| (pages.first, pages.last)));
         finish(&mut table, 5, 14, 0);
@@ -397,13 +397,13 @@ mod tests {
         let pages = |first, last| PageRange { first, last };
         let mut table = table(1_000);
         let mut cutter = Cutter::new(&table);
-        cutter.leave_out(&table, pages(0, 127));
+        cutter.skip(&table, pages(0, 127));
         assert_eq!(cutter.next(&table, MIB), Some(pages(128, 255)));
 
-        table.wanted = WantedPages::Ranges(vec![pages(0, 9), pages(0, 9), pages(10, 19)]);
+        table.wanted = PageSelection::Ranges(vec![pages(0, 9), pages(0, 9), pages(10, 19)]);
         let mut cutter = Cutter::new(&table);
-        cutter.leave_out(&table, pages(0, 9));
-        cutter.leave_out(&table, pages(10, 19));
+        cutter.skip(&table, pages(0, 9));
+        cutter.skip(&table, pages(10, 19));
         assert!(cutter.has_next(&table));
         assert_eq!(cutter.next(&table, MIB), Some(pages(0, 9)));
         assert!(!cutter.has_next(&table));

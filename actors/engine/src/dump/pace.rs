@@ -84,7 +84,7 @@ impl StepSize {
     }
 
     /// Adjusts the step size from the result of the last step. An empty step changes nothing.
-    pub fn brought(&mut self, rows: u64, bytes: u64) {
+    pub fn record(&mut self, rows: u64, bytes: u64) {
         if rows == 0 {
             return;
         }
@@ -137,7 +137,7 @@ mod tests {
     fn steps(size: &mut StepSize, row_bytes: u64, count: usize) -> Vec<(u64, u64)> {
         let step = |_| {
             let rows = u64::from(size.rows());
-            size.brought(rows, rows * row_bytes);
+            size.record(rows, rows * row_bytes);
             (rows, rows * row_bytes)
         };
         (0..count).map(step).collect()
@@ -166,9 +166,9 @@ mod tests {
             let (_, bytes) = *steps(&mut size, 64, 12).last().unwrap();
             let bounds = STEP_BYTES_MIN - 64..=STEP_BYTES_MAX;
             assert!(bounds.contains(&bytes), "{rate}: {bytes}");
-            size.brought(0, 0);
-            size.brought(1, 0);
-            size.brought(u64::MAX, u64::MAX);
+            size.record(0, 0);
+            size.record(1, 0);
+            size.record(u64::MAX, u64::MAX);
             assert!(size.rows() >= 1);
         }
     }

@@ -50,7 +50,7 @@ pub enum RelayError {
 
 /// The gateway's next action.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub enum Turn {
+pub enum RelayAction {
     /// Deliver this range, then report it with [`Relay::end`].
     Range(TablePages),
     /// Poll again after this delay.
@@ -112,9 +112,9 @@ impl Relay {
 
     /// Assigns a range to a gateway. `idle_for` is the time since that gateway's previous range
     /// ended.
-    pub fn take(&mut self, uri: &str, idle_for: Option<Duration>) -> Turn {
+    pub fn take(&mut self, uri: &str, idle_for: Option<Duration>) -> RelayAction {
         let Some(schedule) = self.schedules.get_mut(uri) else {
-            return Turn::Idle;
+            return RelayAction::Idle;
         };
         let backoff = match schedule.failure_count {
             0 => Duration::ZERO,
@@ -123,13 +123,13 @@ impl Relay {
         let pause = schedule.cool_down.saturating_add(backoff);
         let left = idle_for.map_or(Duration::ZERO, |idle_for| pause.saturating_sub(idle_for));
         if !left.is_zero() {
-            return Turn::Pause(left);
+            return RelayAction::Pause(left);
         }
         let Some(range) = schedule.waiting.pop_front() else {
-            return Turn::Idle;
+            return RelayAction::Idle;
         };
         schedule.running_count += 1;
-        Turn::Range(range)
+        RelayAction::Range(range)
     }
 
     /// Records the end of a range that [`Self::take`] returned. Returns whether this ended the
@@ -181,12 +181,12 @@ mod tests {
         let mut relay = relay_of(&[1, 2]);
         let again = relay.schedule("a", vec![page(3)]);
         assert_eq!(again, Err(RelayError::AlreadyScheduled));
-        assert_eq!(relay.take("b", None), Turn::Idle);
-        assert_eq!(relay.take("a", None), Turn::Range(page(1)));
+        assert_eq!(relay.take("b", None), RelayAction::Idle);
+        assert_eq!(relay.take("a", None), RelayAction::Range(page(1)));
         assert!(!relay.end("a", page(1), Outcome::Disconnected));
-        assert_eq!(relay.take("a", NOW), Turn::Range(page(1)));
-        assert_eq!(relay.take("a", NOW), Turn::Range(page(2)));
-        assert_eq!(relay.take("a", NOW), Turn::Idle);
+        assert_eq!(relay.take("a", NOW), RelayAction::Range(page(1)));
+        assert_eq!(relay.take("a", NOW), RelayAction::Range(page(2)));
+        assert_eq!(relay.take("a", NOW), RelayAction::Idle);
         assert!(!relay.end("a", page(2), Outcome::Done));
         assert!(relay.end("a", page(1), Outcome::Done));
         assert_eq!(relay.schedule("a", vec![page(3)]), Ok(()));
@@ -198,23 +198,26 @@ mod tests {
         relay.set_cool_down("a", Duration::from_secs(1));
         for (turn, seconds) in (0..).zip([2, 4, 8, 16, 32, 64, 128, 256, 512, 512]) {
             let range = page(1 + turn % 2);
-            assert_eq!(relay.take("a", None), Turn::Range(range.clone()));
+            assert_eq!(relay.take("a", None), RelayAction::Range(range.clone()));
             relay.end("a", range, Outcome::Failed);
             let pause = Duration::from_secs(seconds + 1);
-            assert_eq!(relay.take("a", NOW), Turn::Pause(pause));
+            assert_eq!(relay.take("a", NOW), RelayAction::Pause(pause));
         }
         let long_ago = Some(Duration::from_secs(513));
-        assert_eq!(relay.take("a", long_ago), Turn::Range(page(1)));
+        assert_eq!(relay.take("a", long_ago), RelayAction::Range(page(1)));
         relay.end("a", page(1), Outcome::Done);
-        assert_eq!(relay.take("a", NOW), Turn::Pause(Duration::from_secs(1)));
+        assert_eq!(
+            relay.take("a", NOW),
+            RelayAction::Pause(Duration::from_secs(1))
+        );
     }
 
     #[test]
     fn a_stopped_schedule_ends_with_its_running_range() {
         let mut relay = relay_of(&[1, 2]);
-        assert_eq!(relay.take("a", None), Turn::Range(page(1)));
+        assert_eq!(relay.take("a", None), RelayAction::Range(page(1)));
         relay.stop("a");
-        assert_eq!(relay.take("a", None), Turn::Idle);
+        assert_eq!(relay.take("a", None), RelayAction::Idle);
         assert!(relay.end("a", page(1), Outcome::Failed));
     }
 

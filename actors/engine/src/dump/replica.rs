@@ -28,10 +28,10 @@ impl ReplicaFacts {
     /// A lag of `HOLD_MAX` or more also pauses dumps, regardless of `lag_max`. Changes are held
     /// back for a range at most that long, so no range would arrive in time.
     #[must_use]
-    pub fn judge(&self, lag_max: Duration, before: Option<&Self>) -> ReplicaHealth {
+    pub fn health(&self, lag_max: Duration, before: Option<&Self>) -> ReplicaHealth {
         let lag = self.lag;
         if lag > lag_max || lag >= HOLD_MAX {
-            return ReplicaHealth::Behind { lag };
+            return ReplicaHealth::Lagging { lag };
         }
         let waited_before = before.is_some_and(|before| before.waiting_count > 0);
         if self.waiting_count > 0 && waited_before {
@@ -51,11 +51,11 @@ impl ReplicaFacts {
 /// is blocked writing to a client. A stalled consumer could therefore block the standby's replay
 /// forever.
 #[derive(Clone, Copy, Debug, Default)]
-pub struct ReplayStand {
+pub struct ReplayStall {
     since: Option<(Lsn, Duration)>,
 }
 
-impl ReplayStand {
+impl ReplayStall {
     /// Records a poll of the standby. Returns whether replay has made no progress, with WAL
     /// pending, for longer than the server's limit `allowed`. `None` means that the server lets
     /// replay wait indefinitely.
@@ -93,7 +93,7 @@ mod tests {
             waiting_count,
         };
         for (seconds, limit, word) in [(4, 30, "ready"), (5, 30, "behind"), (4, 3, "behind")] {
-            let health = facts(seconds, 0).judge(Duration::from_secs(limit), None);
+            let health = facts(seconds, 0).health(Duration::from_secs(limit), None);
             assert_eq!(
                 health.as_str(),
                 word,
@@ -109,14 +109,14 @@ mod tests {
             (facts(31, 3), Some(facts(0, 1)), "behind"),
             (facts(0, 0), Some(facts(0, 1)), "ready"),
         ] {
-            let health = now.judge(limit, before.as_ref());
+            let health = now.health(limit, before.as_ref());
             assert_eq!(health.as_str(), word, "{now:?} after {before:?}");
         }
     }
 
     #[test]
     fn replay_is_overdue_when_it_stands_before_more_for_longer_than_allowed() {
-        let mut stand = ReplayStand::default();
+        let mut stand = ReplayStall::default();
         let allowed = Some(Duration::from_secs(30));
         let mut look = |replayed, received: Option<u64>, allowed, second| {
             let received = received.map(Lsn);

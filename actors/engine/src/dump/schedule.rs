@@ -19,13 +19,13 @@
 //! - A range is read only from a dump source that has the pages it was planned on.
 //! - A range that is waiting for a retry blocks no other range.
 
-mod books;
 #[cfg(test)]
 pub(crate) mod fixtures;
-mod look;
 mod outcome;
-mod places;
+mod placement;
 mod rates;
+mod report;
+mod state;
 mod stranded;
 
 use std::{
@@ -35,14 +35,14 @@ use std::{
 };
 
 pub use self::{
-    books::Errand,
-    outcome::{RANGE_TRIES_MAX, Setback},
-    places::{NODE_SEATS_MAX, NodeReach, OWN_RANGES_MORE},
+    outcome::{RANGE_ATTEMPTS_MAX, RangeFailure},
+    placement::{LOCAL_RANGES_BIAS, NODE_RANGES_MAX, NodeReach},
+    state::Effect,
 };
 use self::{
-    books::{Job, Order, ReplicaBook, Tries},
-    places::{Nodes, Place},
+    placement::{Nodes, Placement},
     rates::Share,
+    state::{Attempts, Job, QueuedEffect, ReplicaState},
 };
 use super::{DumpId, Extent, Heap, KeyRange, ReplicaHealth};
 use crate::{
@@ -53,19 +53,19 @@ use crate::{
 
 /// How long the next free dump source is reserved for a dump that found none. Longer than a
 /// session's delay before it polls again, and short enough to be harmless if the session is gone.
-const HUNGER: Duration = Duration::from_secs(1);
+const RESERVATION_TIMEOUT: Duration = Duration::from_secs(1);
 
 /// The scheduler's state: assigned ranges and pending work.
 #[derive(Debug, Default)]
 pub struct Schedule {
     jobs: BTreeMap<DumpId, Job>,
-    replicas: BTreeMap<String, ReplicaBook>,
+    replicas: BTreeMap<String, ReplicaState>,
     nodes: Nodes,
     /// Assigned ranges by ticket.
     running: BTreeMap<u64, Running>,
     /// Finished ranges that are not yet committed to the cluster state, by ticket.
     recording: BTreeMap<u64, Running>,
-    errands: VecDeque<Order>,
+    effects: VecDeque<QueuedEffect>,
     last_ticket: u64,
 }
 
@@ -101,7 +101,7 @@ struct Running {
     table: u32,
     generation: u32,
     extent: Extent,
-    place: Place,
+    placement: Placement,
     since: Duration,
     /// Bytes charged against the dump's rate limit.
     charged: u64,
@@ -111,7 +111,7 @@ struct Running {
     share: u64,
     /// The server has returned the range's last row.
     is_read: bool,
-    tries: Tries,
+    attempts: Attempts,
 }
 
 impl Running {
@@ -131,15 +131,15 @@ impl Schedule {
     /// tickets from an earlier controller are not mistaken for current ones.
     #[must_use]
     pub fn new(last_ticket: u64) -> Self {
-        Self::on("", NODE_SEATS_MAX, last_ticket)
+        Self::on("", NODE_RANGES_MAX, last_ticket)
     }
 
-    /// Like `new`, on the node named `node`, which reads at most `seats` ranges concurrently.
+    /// Like `new`, on the node named `node`, which reads at most `permits` ranges concurrently.
     #[must_use]
-    pub fn on(node: &str, seats: u32, last_ticket: u64) -> Self {
+    pub fn on(node: &str, permits: u32, last_ticket: u64) -> Self {
         Self {
             last_ticket,
-            nodes: Nodes::new(node, seats),
+            nodes: Nodes::new(node, permits),
             ..Self::default()
         }
     }
@@ -147,9 +147,9 @@ impl Schedule {
     /// Updates the schedule from the cluster state. Cheap when little has changed.
     pub fn sync(&mut self, state: &State) {
         self.jobs
-            .retain(|id, _| state.dumps.get(id).is_some_and(|dump| !dump.is_over()));
+            .retain(|id, _| state.dumps.get(id).is_some_and(|dump| !dump.has_ended()));
         for (id, dump) in &state.dumps {
-            if dump.is_over() {
+            if dump.has_ended() {
                 continue;
             }
             let running = &self.running;
@@ -160,26 +160,26 @@ impl Schedule {
             job.cool_down = dump.cool_down(state);
         }
         self.replicas
-            .retain(|name, _| state.readable(name).is_some());
-        for replica in state.all_readable() {
+            .retain(|name, _| state.dump_source(name).is_some());
+        for replica in state.dump_sources() {
             let (name, replica) = (&replica.name, &*replica);
             let book = self.replicas.entry(name.clone()).or_default();
             // The definition changed, so this may be a different server. Reset its health until it
             // is probed again.
             if book.definition.as_ref() != Some(replica) {
-                *book = ReplicaBook {
+                *book = ReplicaState {
                     definition: Some(replica.clone()),
                     reading: book.reading,
                     rates: book.rates.clone(),
-                    ..ReplicaBook::default()
+                    ..ReplicaState::default()
                 };
                 self.nodes.set_own(name, false);
             }
             book.rates.set_limit(state.replica_rate(name));
         }
         self.nodes
-            .forget_replicas(|name| state.readable(name).is_some());
-        self.drop_done_errands();
+            .forget_replicas(|name| state.dump_source(name).is_some());
+        self.drop_stale_effects();
     }
 
     /// Records a dump source's health as probed by this node.
@@ -204,8 +204,8 @@ impl Schedule {
         };
         let mut turns = Vec::new();
         for job in self.jobs.values_mut().filter(is_asked) {
-            job.asked_at = Some(now);
-            turns.push((job.turn(), job.dump.id));
+            job.pulled_at = Some(now);
+            turns.push((job.sort_key(), job.dump.id));
         }
         turns.sort_unstable();
         turns
@@ -218,9 +218,10 @@ impl Schedule {
         if !job.may_begin(now) || !job.has_work(now) {
             return None;
         }
-        let tries = job.next_retry(now).map(|retry| retry.tries.clone());
-        let Some(place) = self.free_place((id, asking), &tries.unwrap_or_default(), now) else {
-            self.set_hungry(id, now);
+        let tries = job.next_retry(now).map(|retry| retry.attempts.clone());
+        let Some(place) = self.choose_placement((id, asking), &tries.unwrap_or_default(), now)
+        else {
+            self.mark_starved(id, now);
             return None;
         };
         let share = self.share(&place.replica, now);
@@ -228,7 +229,7 @@ impl Schedule {
         let work = job.take_work(self.replicas.get(&place.replica)?, share, now)?;
         let charged = job.charge(&work, now);
         self.last_ticket += 1;
-        job.hungry_until = None;
+        job.starved_until = None;
         job.last_ticket = self.last_ticket;
         job.reading += 1;
         let rates = job.rate_share().into_iter().chain(share);
@@ -246,13 +247,13 @@ impl Schedule {
             table: work.table,
             generation: table.generation,
             extent: work.extent,
-            place: place.clone(),
+            placement: place.clone(),
             since: now,
             charged,
             replica_charged,
             share: share.unwrap_or(0),
             is_read: false,
-            tries: work.tries,
+            attempts: work.attempts,
         };
         self.running.insert(self.last_ticket, running);
         Some(Assignment {
@@ -273,10 +274,10 @@ impl Schedule {
     }
 
     /// Drops queued effects whose dump has ended, or whose table has failed or been replanned.
-    fn drop_done_errands(&mut self) {
+    fn drop_stale_effects(&mut self) {
         let jobs = &self.jobs;
-        self.errands.retain(|order| {
-            let (dump, table, generation) = order.errand.about();
+        self.effects.retain(|order| {
+            let (dump, table, generation) = order.effect.target();
             let table = jobs.get(&dump).and_then(|job| job.dump.table(table));
             table.is_some_and(|table| table.generation == generation && table.failure.is_none())
         });
@@ -294,7 +295,7 @@ impl Schedule {
     pub fn reading_by_node(&self) -> BTreeMap<&str, u32> {
         let mut counts = BTreeMap::new();
         for range in self.running.values().filter(|range| !range.is_read) {
-            *counts.entry(range.place.node.as_str()).or_default() += 1;
+            *counts.entry(range.placement.node.as_str()).or_default() += 1;
         }
         counts
     }
@@ -307,7 +308,7 @@ impl Schedule {
 
     /// Returns a dump source's cluster-wide health. If this node cannot probe it, it counts as
     /// ready when another node reports that it is.
-    fn health(&self, name: &str, book: &ReplicaBook) -> ReplicaHealth {
+    fn health(&self, name: &str, book: &ReplicaState) -> ReplicaHealth {
         let is_ready = matches!(book.health, ReplicaHealth::Ready { .. });
         if !is_ready && self.is_ready(name, book) {
             // Node reports do not include the lag, only that it is within the limit.
@@ -317,18 +318,18 @@ impl Schedule {
         book.health.clone()
     }
 
-    fn is_ready(&self, name: &str, book: &ReplicaBook) -> bool {
+    fn is_ready(&self, name: &str, book: &ReplicaState) -> bool {
         match book.health {
             ReplicaHealth::Ready { .. } => true,
             ReplicaHealth::Unknown | ReplicaHealth::Unusable { .. } => {
                 self.nodes.is_reached_elsewhere(name)
             }
-            ReplicaHealth::Behind { .. } | ReplicaHealth::Busy { .. } => false,
+            ReplicaHealth::Lagging { .. } | ReplicaHealth::Busy { .. } => false,
         }
     }
 
     /// Returns how many more ranges may be read concurrently from a dump source.
-    fn free_ranges(&self, name: &str, book: &ReplicaBook) -> u32 {
+    fn free_ranges(&self, name: &str, book: &ReplicaState) -> u32 {
         if self.is_ready(name, book) {
             book.ranges_max().saturating_sub(book.reading)
         } else {
@@ -337,7 +338,7 @@ impl Schedule {
     }
 
     /// Like `free_ranges`, but also applies the dump source's rate limit at time `now`.
-    fn free_now(&self, name: &str, book: &ReplicaBook, now: Duration) -> u32 {
+    fn free_now(&self, name: &str, book: &ReplicaState, now: Duration) -> u32 {
         let free = self.free_ranges(name, book);
         match self.share_of(book, now) {
             Share::Unlimited => free,
@@ -355,8 +356,8 @@ impl Schedule {
         }
     }
 
-    fn share_of(&self, book: &ReplicaBook, now: Duration) -> Share {
-        if book.rates.rested_at().is_none() {
+    fn share_of(&self, book: &ReplicaState, now: Duration) -> Share {
+        if book.rates.available_at().is_none() {
             return Share::Unlimited;
         }
         let Some(definition) = &book.definition else {
@@ -389,17 +390,19 @@ impl Schedule {
     /// while another is idle. The session's own node is preferred, which saves a network hop,
     /// unless it is reading many more ranges than another node. Otherwise the node with the most
     /// free capacity is chosen, down to the dump's last range.
-    fn free_place(
+    fn choose_placement(
         &self,
         (id, asking): (DumpId, &str),
-        tries: &Tries,
+        tries: &Attempts,
         now: Duration,
-    ) -> Option<Place> {
+    ) -> Option<Placement> {
         let job = self.jobs.get(&id)?;
         let taken = self.reading_by_node();
         let is_reached = |replica: &str| {
             let mut nodes = self.nodes.reaching(replica);
-            nodes.any(|(node, reach)| reach.seats > taken.get(node).copied().unwrap_or_default())
+            nodes.any(|(node, reach)| {
+                reach.ranges_max > taken.get(node).copied().unwrap_or_default()
+            })
         };
         let usable = || {
             let books = self.replicas.iter();
@@ -410,36 +413,36 @@ impl Schedule {
         let free: u32 = usable()
             .map(|(name, book)| self.free_now(name, book, now))
             .sum();
-        let before = self.hungry_before(job, now);
+        let before = self.starved_before(job, now);
         if u32::try_from(before).is_ok_and(|before| free <= before) {
             return None;
         }
-        let rank = |(name, book): &(&String, &ReplicaBook)| {
+        let rank = |(name, book): &(&String, &ReplicaState)| {
             let is_avoided = tries.avoid.as_ref() == Some(*name);
             (is_avoided, book.load(), book.last_ticket)
         };
         let (replica, _) = usable().min_by_key(rank)?;
-        let node = self.free_node(replica, asking, tries)?;
-        Some(Place {
+        let node = self.choose_node(replica, asking, tries)?;
+        Some(Placement {
             replica: replica.clone(),
             node,
         })
     }
 
     /// Chooses the node that reads a range from `replica` for a session on node `asking`.
-    fn free_node(&self, replica: &str, asking: &str, tries: &Tries) -> Option<String> {
+    fn choose_node(&self, replica: &str, asking: &str, tries: &Attempts) -> Option<String> {
         let taken = self.reading_by_node();
         let taken = |node: &str| taken.get(node).copied().unwrap_or_default();
         let free = || {
             let nodes = self.nodes.reaching(replica);
-            nodes.filter(|(node, reach)| reach.seats > taken(node))
+            nodes.filter(|(node, reach)| reach.ranges_max > taken(node))
         };
         let fewest = free().map(|(node, _)| taken(node)).min()?;
         let rank = |(node, reach): &(&str, &NodeReach)| {
             let is_avoided = tries.avoid_node.as_deref() == Some(*node);
-            let is_asking = *node == asking && taken(node) < fewest + OWN_RANGES_MORE;
-            let free = u64::from(reach.seats.saturating_sub(taken(node)));
-            let load = 1_000 - free * 1_000 / u64::from(reach.seats.max(1));
+            let is_asking = *node == asking && taken(node) < fewest + LOCAL_RANGES_BIAS;
+            let free = u64::from(reach.ranges_max.saturating_sub(taken(node)));
+            let load = 1_000 - free * 1_000 / u64::from(reach.ranges_max.max(1));
             let last_ticket = self.nodes.last_tickets.get(*node).copied();
             (is_avoided, !is_asking, load, last_ticket)
         };
@@ -447,18 +450,18 @@ impl Schedule {
     }
 
     /// Counts the starved dumps of the same source that are ahead of `job` in line.
-    fn hungry_before(&self, job: &Job, now: Duration) -> usize {
+    fn starved_before(&self, job: &Job, now: Duration) -> usize {
         let is_before = |other: &&Job| {
             other.dump.id != job.dump.id
                 && other.dump.source == job.dump.source
-                && other.is_hungry(now)
-                && other.turn() < job.turn()
+                && other.is_starved(now)
+                && other.sort_key() < job.sort_key()
         };
         self.jobs.values().filter(is_before).count()
     }
 
     /// Reserves the next free dump source for a dump, if any suitable one is ready.
-    fn set_hungry(&mut self, id: DumpId, now: Duration) {
+    fn mark_starved(&mut self, id: DumpId, now: Duration) {
         let Some(job) = self.jobs.get(&id) else {
             return;
         };
@@ -466,7 +469,7 @@ impl Schedule {
         let may_come =
             books.any(|(name, book)| job.has_work_on(book, now) && self.is_ready(name, book));
         if may_come && let Some(job) = self.jobs.get_mut(&id) {
-            job.hungry_until = Some(now + HUNGER);
+            job.starved_until = Some(now + RESERVATION_TIMEOUT);
         }
     }
 
@@ -474,10 +477,10 @@ impl Schedule {
     #[must_use]
     pub fn next_due(&self, now: Duration) -> Option<Duration> {
         let jobs = self.jobs.values().filter(|job| job.is_active());
-        let of_jobs = jobs.flat_map(|job| job.dues());
-        let of_errands = self.errands.iter().map(|order| order.due);
+        let of_jobs = jobs.flat_map(|job| job.due_times());
+        let of_errands = self.effects.iter().map(|order| order.due);
         let of_replicas = self.replicas.values();
-        let of_replicas = of_replicas.filter_map(|book| book.rates.rested_at());
+        let of_replicas = of_replicas.filter_map(|book| book.rates.available_at());
         let all = of_jobs.chain(of_errands).chain(of_replicas);
         all.filter(|due| *due > now).min()
     }
@@ -505,10 +508,10 @@ fn new_job(
     let is_of = |range: &&Running| range.dump == dump.id;
     for range in running.values().filter(is_of) {
         job.reading += u32::from(!range.is_read);
-        job.leave_out(range.table, range.generation, range.extent);
+        job.skip(range.table, range.generation, range.extent);
     }
     for range in recording.values().filter(is_of) {
-        job.leave_out(range.table, range.generation, range.extent);
+        job.skip(range.table, range.generation, range.extent);
     }
     job
 }

@@ -32,22 +32,22 @@ pub struct DumpStatus {
     pub remaining: Option<Duration>,
     /// Ranges being read or delivered.
     pub running_count: u32,
-    /// The running ranges, oldest first. At most [`READINGS_SHOWN_MAX`].
+    /// The running ranges, oldest first. At most [`READINGS_LISTED_MAX`].
     pub readings: Vec<RangeReading>,
     /// Failed or requeued ranges that are waiting for a retry, most attempts first. At most
-    /// [`RETRIES_SHOWN_MAX`].
+    /// [`RETRIES_LISTED_MAX`].
     pub retries: Vec<RangeRetry>,
     /// Total number of ranges waiting for a retry.
     pub retry_count: u32,
     /// Ranges returned unfinished since this controller started.
     pub given_up_count: u64,
     /// The reason why no range is being assigned although work remains.
-    pub waits_for: Option<WaitsFor>,
+    pub waits_for: Option<WaitReason>,
 }
 
-pub const RETRIES_SHOWN_MAX: usize = 20;
+pub const RETRIES_LISTED_MAX: usize = 20;
 
-pub const READINGS_SHOWN_MAX: usize = 20;
+pub const READINGS_LISTED_MAX: usize = 20;
 
 /// A running range.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -135,7 +135,7 @@ pub struct RangeRetry {
 
 /// The reason why a dump is not assigning ranges although work remains.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub enum WaitsFor {
+pub enum WaitReason {
     /// No session has pulled a range recently.
     Consumer,
     /// No dump source is ready. The text describes the problem with each one.
@@ -168,7 +168,7 @@ pub enum ReplicaHealth {
         lag: Duration,
     },
     /// The replication lag is too high.
-    Behind {
+    Lagging {
         lag: Duration,
     },
     /// Dumps are paused to give the server's own clients priority.
@@ -192,7 +192,7 @@ impl ReplicaHealth {
         match self {
             Self::Unknown => "unknown",
             Self::Ready { .. } => "ready",
-            Self::Behind { .. } => "behind",
+            Self::Lagging { .. } => "behind",
             Self::Busy { .. } => "busy",
             Self::Unusable { .. } => "unusable",
         }
@@ -202,7 +202,7 @@ impl ReplicaHealth {
     #[must_use]
     pub const fn lag(&self) -> Option<Duration> {
         match self {
-            Self::Ready { lag } | Self::Behind { lag } | Self::Busy { lag, .. } => Some(*lag),
+            Self::Ready { lag } | Self::Lagging { lag } | Self::Busy { lag, .. } => Some(*lag),
             Self::Unknown | Self::Unusable { .. } => None,
         }
     }

@@ -22,7 +22,7 @@ const BROKERS_BYTES_MAX: usize = 1024;
 
 /// The backend that stores a source's change log.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
-pub enum LogPlace {
+pub enum LogBackend {
     /// Files on the node that runs the source's agent.
     #[default]
     Embedded,
@@ -106,18 +106,18 @@ pub struct PulsarTopic {
 /// A change log address that failed to parse.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 #[error(
-    "\"{text}\" is not a valid change log address: {why}; use embedded, {EXAMPLE} or {FOLLOW}{EXAMPLE}"
+    "\"{text}\" is not a valid change log address: {reason}; use embedded, {EXAMPLE} or {FOLLOW}{EXAMPLE}"
 )]
-pub struct InvalidLogPlace {
+pub struct InvalidLogBackend {
     /// The input text.
     pub text: String,
-    pub why: &'static str,
+    pub reason: &'static str,
 }
 
 /// Example address for error messages.
 const EXAMPLE: &str = "pulsar://BROKER:6650/TENANT/NAMESPACE/TOPIC";
 
-impl LogPlace {
+impl LogBackend {
     /// Returns the IDs under which `pulsar2pg` may have recorded this change log in a logical
     /// replica. The ID depends on how the topic name was spelled for `pulsar2pg`.
     #[must_use]
@@ -156,7 +156,7 @@ impl LogPlace {
     }
 }
 
-impl fmt::Display for LogPlace {
+impl fmt::Display for LogBackend {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         match self {
             Self::Embedded => f.write_str("embedded"),
@@ -166,8 +166,8 @@ impl fmt::Display for LogPlace {
     }
 }
 
-impl FromStr for LogPlace {
-    type Err = InvalidLogPlace;
+impl FromStr for LogBackend {
+    type Err = InvalidLogBackend;
 
     fn from_str(text: &str) -> Result<Self, Self::Err> {
         if text == "embedded" {
@@ -183,24 +183,24 @@ impl FromStr for LogPlace {
 impl PulsarTopic {
     /// Parses a service URL, `pulsar://HOST:PORT`, and a topic name. As in Pulsar's own tools, the
     /// name is `persistent://TENANT/NAMESPACE/TOPIC` or just `TOPIC`.
-    pub fn new(service: &str, topic: &str) -> Result<Self, InvalidLogPlace> {
-        let invalid = |text: &str, why| InvalidLogPlace {
+    pub fn new(service: &str, topic: &str) -> Result<Self, InvalidLogBackend> {
+        let invalid = |text: &str, reason| InvalidLogBackend {
             text: text.to_owned(),
-            why,
+            reason,
         };
         let (scheme, hosts) = service.split_once("://").unwrap_or_default();
         let Some(scheme) = Scheme::ALL.into_iter().find(|it| it.as_str() == scheme) else {
-            let why = "it does not begin with pulsar://, pulsar+ssl://, http:// or https://";
-            return Err(invalid(&shown(service), why));
+            let reason = "it does not begin with pulsar://, pulsar+ssl://, http:// or https://";
+            return Err(invalid(&redacted(service), reason));
         };
         if hosts.contains('@') {
-            let why = "credentials belong in the node's configuration file";
-            return Err(invalid(&shown(service), why));
+            let reason = "credentials belong in the node's configuration file";
+            return Err(invalid(&redacted(service), reason));
         }
         if hosts.len() > BROKERS_BYTES_MAX {
-            let why =
+            let reason =
                 "the broker list is longer than 1024 bytes (a subset of the brokers is enough)";
-            return Err(invalid(service, why));
+            return Err(invalid(service, reason));
         }
         let port = scheme.default_port();
         let hosts = hosts.trim_end_matches('/').split(',');
@@ -208,11 +208,12 @@ impl PulsarTopic {
         let brokers =
             brokers.ok_or_else(|| invalid(service, "each broker must be HOST or HOST:PORT"))?;
         if topic.starts_with("non-persistent://") {
-            let why = "a non-persistent topic loses messages that are not consumed immediately";
-            return Err(invalid(topic, why));
+            let reason = "a non-persistent topic loses messages that are not consumed immediately";
+            return Err(invalid(topic, reason));
         }
         let path = topic.strip_prefix("persistent://").unwrap_or(topic);
-        let [tenant, namespace, name] = parts(path).map_err(|why| invalid(topic, why))?;
+        let [tenant, namespace, name] =
+            split_topic_path(path).map_err(|reason| invalid(topic, reason))?;
         Ok(Self {
             scheme,
             brokers,
@@ -275,7 +276,7 @@ fn with_port(host: &str, port: u16) -> Option<String> {
 }
 
 /// Splits a topic path into tenant, namespace and name.
-fn parts(path: &str) -> Result<[&str; 3], &'static str> {
+fn split_topic_path(path: &str) -> Result<[&str; 3], &'static str> {
     let parts: Vec<&str> = path.split('/').collect();
     let [tenant, namespace] = DEFAULT_NAMESPACE;
     let parts = match *parts.as_slice() {
@@ -316,12 +317,12 @@ impl fmt::Display for PulsarTopic {
 }
 
 impl FromStr for PulsarTopic {
-    type Err = InvalidLogPlace;
+    type Err = InvalidLogBackend;
 
     fn from_str(text: &str) -> Result<Self, Self::Err> {
-        let invalid = |why| InvalidLogPlace {
-            text: shown(text),
-            why,
+        let invalid = |reason| InvalidLogBackend {
+            text: redacted(text),
+            reason,
         };
         let (scheme, rest) = text
             .split_once("://")
@@ -334,12 +335,12 @@ impl FromStr for PulsarTopic {
                 "credentials belong in the node's configuration file",
             ));
         }
-        Self::new(&format!("{scheme}://{hosts}"), topic).map_err(|error| invalid(error.why))
+        Self::new(&format!("{scheme}://{hosts}"), topic).map_err(|error| invalid(error.reason))
     }
 }
 
 /// Returns `text` with any credentials redacted.
-fn shown(text: &str) -> String {
+fn redacted(text: &str) -> String {
     match (text.split_once("://"), text.rsplit_once('@')) {
         (Some((scheme, _)), Some((_, rest))) => format!("{scheme}://…@{rest}"),
         _ => text.to_owned(),
@@ -373,7 +374,7 @@ mod tests {
                 "pulsar+ssl://one:6651,two:7000,[::1]:6651/acme/cdc/shop-1",
             ),
         ] {
-            let place: LogPlace = text.parse().unwrap();
+            let place: LogBackend = text.parse().unwrap();
             assert_eq!(place.to_string(), printed);
             assert_eq!(printed.parse(), Ok(place));
         }
@@ -397,7 +398,7 @@ mod tests {
             ("pulsar://b/a?b/default/shop", "a-z"),
             ("pulsar://me:secret@b/shop", "configuration"),
         ] {
-            let error = text.parse::<LogPlace>().unwrap_err().to_string();
+            let error = text.parse::<LogBackend>().unwrap_err().to_string();
             assert!(error.contains(why), "{text}: {error}");
             assert!(!error.contains("secret"), "{error}");
         }
@@ -407,7 +408,7 @@ mod tests {
 
     #[test]
     fn brokers_may_move_and_topics_may_not() {
-        let place = |text: &str| text.parse::<LogPlace>().unwrap();
+        let place = |text: &str| text.parse::<LogBackend>().unwrap();
         let shop = place("pulsar://a/cdc/shop/changes");
         for (other, has_moved) in [
             ("pulsar://a/cdc/shop/changes", false),

@@ -26,13 +26,13 @@ pub const RETRY_MAX: Duration = Duration::from_millis(250);
 
 /// Maximum retries for a closed change log on this node, about two seconds in total. After that the
 /// log is not expected to reopen.
-pub const CLOSED_TRIES_MAX: u32 = 12;
+pub const CLOSED_RETRIES_MAX: u32 = 12;
 
 /// The reason that a read failed.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum Trouble {
+pub enum ReadFailure {
     /// The node is unreachable or does not currently run the source.
-    Away,
+    Unavailable,
     /// The node closed the change log.
     Closed,
     /// Retention has removed the entries after the reader's position.
@@ -41,19 +41,19 @@ pub enum Trouble {
         earliest: Checkpoint,
     },
     /// Corruption or an operating system error. A retry cannot help.
-    Definite,
+    Permanent,
 }
 
 /// The location and epochs of the change log when the read failed.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub struct Standing {
+pub struct LogLocation {
     /// Whether the change log is stored on this node.
-    pub is_here: bool,
+    pub is_local: bool,
     /// The epoch under which the source was assigned to the node that stores the change log.
-    pub assigned: Epoch,
-    /// The epoch of the change log's writer. It is lower than `assigned` until the agent has taken
+    pub assigned_epoch: Epoch,
+    /// The epoch of the change log's writer. It is lower than `assigned_epoch` until the agent has taken
     /// over the log.
-    pub written: Epoch,
+    pub writer_epoch: Epoch,
 }
 
 /// The reader's next action after a failure.
@@ -118,16 +118,21 @@ impl Follow {
     }
 
     /// Decides how to handle a failed read. `jitter` is a random number from 0 to 1.
-    pub fn on_trouble(&mut self, trouble: Trouble, standing: Standing, jitter: f64) -> Step {
-        match trouble {
-            Trouble::Away => self.pause(jitter),
-            Trouble::Closed => {
-                if standing.is_here && self.backoff.failure_count() >= CLOSED_TRIES_MAX {
+    pub fn on_failure(
+        &mut self,
+        diagnostic: ReadFailure,
+        standing: LogLocation,
+        jitter: f64,
+    ) -> Step {
+        match diagnostic {
+            ReadFailure::Unavailable => self.pause(jitter),
+            ReadFailure::Closed => {
+                if standing.is_local && self.backoff.failure_count() >= CLOSED_RETRIES_MAX {
                     return Step::Fail;
                 }
                 self.pause(jitter)
             }
-            Trouble::Removed { earliest } => {
+            ReadFailure::Removed { earliest } => {
                 if self.position.is_some_and(|at| before(earliest) <= at) {
                     self.must_begin = Some(earliest);
                     return Step::FromEarliest;
@@ -135,12 +140,12 @@ impl Follow {
                 // An older epoch identifies a change log left by an earlier assignment. After a
                 // move, wait for the new agent to take that log over. A reader that has not moved
                 // accepts the log's response as final.
-                if self.has_moved && standing.written < standing.assigned {
+                if self.has_moved && standing.writer_epoch < standing.assigned_epoch {
                     return self.pause(jitter);
                 }
                 Step::Fail
             }
-            Trouble::Definite => Step::Fail,
+            ReadFailure::Permanent => Step::Fail,
         }
     }
 
@@ -175,20 +180,20 @@ mod tests {
         Checkpoint::new(Lsn(lsn), seq)
     }
 
-    const THERE: Standing = Standing {
-        is_here: false,
-        assigned: Epoch(3),
-        written: Epoch(3),
+    const THERE: LogLocation = LogLocation {
+        is_local: false,
+        assigned_epoch: Epoch(3),
+        writer_epoch: Epoch(3),
     };
 
-    const HERE: Standing = Standing {
-        is_here: true,
+    const HERE: LogLocation = LogLocation {
+        is_local: true,
         ..THERE
     };
 
     /// The agent has not taken over the change log yet.
-    const TAKING_OVER: Standing = Standing {
-        written: Epoch(1),
+    const TAKING_OVER: LogLocation = LogLocation {
+        writer_epoch: Epoch(1),
         ..HERE
     };
 
@@ -196,7 +201,7 @@ mod tests {
     fn a_node_that_is_away_is_tried_for_ever() {
         let mut follow = Follow::new(None);
         for _ in 0..1_000 {
-            let step = follow.on_trouble(Trouble::Away, THERE, 1.0);
+            let step = follow.on_failure(ReadFailure::Unavailable, THERE, 1.0);
             assert!(matches!(step, Step::Pause(pause) if pause <= RETRY_MAX));
         }
     }
@@ -204,63 +209,66 @@ mod tests {
     #[test]
     fn a_closed_log_of_this_node_is_given_up_after_some_tries() {
         let mut follow = Follow::new(Some(at(1, 0)));
-        for _ in 0..CLOSED_TRIES_MAX {
-            let step = follow.on_trouble(Trouble::Closed, HERE, 0.0);
+        for _ in 0..CLOSED_RETRIES_MAX {
+            let step = follow.on_failure(ReadFailure::Closed, HERE, 0.0);
             assert!(matches!(step, Step::Pause(_)));
         }
-        assert_eq!(follow.on_trouble(Trouble::Closed, HERE, 0.0), Step::Fail);
+        assert_eq!(
+            follow.on_failure(ReadFailure::Closed, HERE, 0.0),
+            Step::Fail
+        );
         assert!(matches!(
-            follow.on_trouble(Trouble::Closed, THERE, 0.0),
+            follow.on_failure(ReadFailure::Closed, THERE, 0.0),
             Step::Pause(_)
         ));
         follow.moved();
-        let first = follow.on_trouble(Trouble::Closed, HERE, 1.0);
+        let first = follow.on_failure(ReadFailure::Closed, HERE, 1.0);
         assert_eq!(first, Step::Pause(RETRY_FIRST), "a new place is a new try");
     }
 
     #[test]
     fn removed_is_an_error_only_when_something_is_missing() {
-        let removed = |seq| Trouble::Removed {
+        let removed = |seq| ReadFailure::Removed {
             earliest: at(9, seq),
         };
         let mut follow = Follow::new(Some(at(9, 3)));
         assert_eq!(
-            follow.on_trouble(removed(4), THERE, 0.0),
+            follow.on_failure(removed(4), THERE, 0.0),
             Step::FromEarliest,
             "nothing lies between"
         );
-        assert_eq!(follow.on_trouble(removed(5), THERE, 0.0), Step::Fail);
+        assert_eq!(follow.on_failure(removed(5), THERE, 0.0), Step::Fail);
         let mut unknown = Follow::new(None);
-        assert_eq!(unknown.on_trouble(removed(5), THERE, 0.0), Step::Fail);
+        assert_eq!(unknown.on_failure(removed(5), THERE, 0.0), Step::Fail);
     }
 
     #[test]
     fn a_log_that_its_agent_has_not_taken_over_removes_nothing() {
-        let trouble = Trouble::Removed { earliest: at(9, 5) };
+        let diagnostic = ReadFailure::Removed { earliest: at(9, 5) };
         let mut follow = Follow::new(Some(at(3, 0)));
         assert_eq!(
-            follow.on_trouble(trouble, TAKING_OVER, 0.0),
+            follow.on_failure(diagnostic, TAKING_OVER, 0.0),
             Step::Fail,
             "who begins here takes what the log says"
         );
         follow.moved();
         assert!(matches!(
-            follow.on_trouble(trouble, TAKING_OVER, 0.0),
+            follow.on_failure(diagnostic, TAKING_OVER, 0.0),
             Step::Pause(_)
         ));
-        assert_eq!(follow.on_trouble(trouble, HERE, 0.0), Step::Fail);
+        assert_eq!(follow.on_failure(diagnostic, HERE, 0.0), Step::Fail);
     }
 
     #[test]
     fn retention_that_goes_on_meanwhile_is_noticed() {
         let mut follow = Follow::new(Some(at(9, 3)));
-        let trouble = Trouble::Removed { earliest: at(9, 4) };
-        follow.on_trouble(trouble, THERE, 0.0);
+        let diagnostic = ReadFailure::Removed { earliest: at(9, 4) };
+        follow.on_failure(diagnostic, THERE, 0.0);
         assert_eq!(
             follow.admit(at(12, 0), at(12, 5)),
             Admission::Removed(at(12, 0))
         );
-        follow.on_trouble(trouble, THERE, 0.0);
+        follow.on_failure(diagnostic, THERE, 0.0);
         assert_eq!(follow.admit(at(9, 4), at(9, 5)), Admission::Whole);
     }
 
@@ -282,6 +290,9 @@ mod tests {
     #[test]
     fn trouble_that_time_does_not_mend_is_told() {
         let mut follow = Follow::new(None);
-        assert_eq!(follow.on_trouble(Trouble::Definite, THERE, 0.0), Step::Fail);
+        assert_eq!(
+            follow.on_failure(ReadFailure::Permanent, THERE, 0.0),
+            Step::Fail
+        );
     }
 }

@@ -35,7 +35,7 @@ pub struct Shortage {
     /// The number of bytes to free.
     pub bytes: u64,
     /// The checkpoint that every consumer has acknowledged. `None` if unknown.
-    pub done: Option<Checkpoint>,
+    pub acked: Option<Checkpoint>,
 }
 
 /// The segments to delete.
@@ -67,7 +67,7 @@ impl Retention {
             let age = now.0.saturating_sub(segment.closed.0);
             let too_old = self.micros.is_some_and(|limit| age > limit);
             if !too_many && !too_old {
-                if missing == 0 || segment.last > shortage.done {
+                if missing == 0 || segment.last > shortage.acked {
                     break;
                 }
                 expired.early += 1;
@@ -87,7 +87,7 @@ mod tests {
 
     const ENOUGH: Shortage = Shortage {
         bytes: 0,
-        done: None,
+        acked: None,
     };
 
     fn at(lsn: i64) -> Checkpoint {
@@ -104,8 +104,8 @@ mod tests {
 
     #[test]
     fn a_short_disk_takes_what_all_have_done_with_and_no_more_than_it_lacks() {
-        let removed = |bytes, done| {
-            let shortage = Shortage { bytes, done };
+        let removed = |bytes, acked| {
+            let shortage = Shortage { bytes, acked };
             let expired = Retention::default().expired(&segments(), 50, PgTime(0), shortage);
             assert_eq!(expired.count, expired.early);
             expired.count

@@ -38,7 +38,7 @@ pub const MARK_BYTES: usize = 12;
 
 const SEGMENT_MAGIC: &[u8; 8] = b"PGCAPLOG";
 const HAS_PREVIOUS: u32 = 1;
-const STARTS_ANEW: u32 = 2;
+const IS_RESET: u32 = 2;
 
 /// The header at the start of every segment file.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
@@ -60,7 +60,7 @@ pub struct SegmentHeader {
     pub created: PgTime,
     /// Whether the change log was reset at this segment. Older segments left behind by a crash are
     /// not part of the log.
-    pub starts_anew: bool,
+    pub is_reset: bool,
 }
 
 /// The file does not start with a readable segment header.
@@ -83,8 +83,7 @@ impl SegmentHeader {
     pub fn encode(&self) -> [u8; SEGMENT_HEADER_BYTES] {
         let previous = self.previous.unwrap_or_default();
         let flag = |is_set: bool, flag: u32| if is_set { flag } else { 0 };
-        let flags =
-            flag(self.previous.is_some(), HAS_PREVIOUS) | flag(self.starts_anew, STARTS_ANEW);
+        let flags = flag(self.previous.is_some(), HAS_PREVIOUS) | flag(self.is_reset, IS_RESET);
         let mut bytes = [0; SEGMENT_HEADER_BYTES];
         let mut at = Fields::new(&mut bytes);
         at.put(SEGMENT_MAGIC);
@@ -143,7 +142,7 @@ impl SegmentHeader {
             resume_lsn: Lsn(at.u64()?),
             commit_time: PgTime(at.i64()?),
             created: PgTime(at.i64()?),
-            starts_anew: flags & STARTS_ANEW != 0,
+            is_reset: flags & IS_RESET != 0,
         })
     }
 }
@@ -202,7 +201,7 @@ pub enum Damage {
 /// in the file. A damaged block below it had been synced. A block at or above it belongs to the
 /// last group, whose fsync is not recorded.
 #[must_use]
-pub const fn judge_damage(offset: u64, known_durable: u64) -> Damage {
+pub const fn classify_damage(offset: u64, known_durable: u64) -> Damage {
     if offset < known_durable {
         Damage::Corruption
     } else {
@@ -309,7 +308,7 @@ mod tests {
             resume_lsn: Lsn(10),
             commit_time: PgTime(-5),
             created: PgTime(77),
-            starts_anew: true,
+            is_reset: true,
         }
     }
 
@@ -359,8 +358,8 @@ mod tests {
 
     #[test]
     fn only_what_may_have_been_acknowledged_is_corruption() {
-        assert_eq!(judge_damage(99, 100), Damage::Corruption);
-        assert_eq!(judge_damage(100, 100), Damage::TornTail);
+        assert_eq!(classify_damage(99, 100), Damage::Corruption);
+        assert_eq!(classify_damage(100, 100), Damage::TornTail);
     }
 
     #[test]

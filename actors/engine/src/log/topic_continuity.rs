@@ -87,7 +87,7 @@ impl LedgerEnds {
     /// Checks whether messages are missing between `position`, the reader's last checkpoint, and
     /// `entry`, the first entry of `ledger`.
     #[must_use]
-    pub fn judge(&self, position: Checkpoint, ledger: u64, entry: &EntrySummary) -> Continuity {
+    pub fn check(&self, position: Checkpoint, ledger: u64, entry: &EntrySummary) -> Continuity {
         if before(entry.first) <= position {
             return Continuity::Intact;
         }
@@ -182,7 +182,7 @@ mod tests {
             (at(10, 2), middle, Lost),
             (at(20, 0), middle, Intact),
         ] {
-            let found = LedgerEnds::default().judge(position, 5, &entry);
+            let found = LedgerEnds::default().check(position, 5, &entry);
             assert_eq!(found, wanted, "{position} {entry:?}");
         }
     }
@@ -202,7 +202,7 @@ mod tests {
             (at(10, 2), 0, Unknown),
             (at(12, 2), 12, Unknown),
         ] {
-            let found = ends.judge(position, 5, &transaction(20, sequence_id));
+            let found = ends.check(position, 5, &transaction(20, sequence_id));
             assert_eq!(found, wanted, "{position} {sequence_id}");
         }
     }
@@ -213,14 +213,14 @@ mod tests {
         let mut open = transaction(10, 0);
         open.ends_in_transaction = true;
         ends.record(4, open);
-        assert_eq!(ends.judge(at(10, 2), 5, &transaction(20, 0)), Lost);
+        assert_eq!(ends.check(at(10, 2), 5, &transaction(20, 0)), Lost);
     }
 
     #[test]
     fn records_of_a_deleted_topic_are_ignored() {
         let mut ends = LedgerEnds::default();
         ends.record(4, transaction(900, 0));
-        assert_eq!(ends.judge(at(0, 0), 5, &transaction(20, 0)), Unknown);
+        assert_eq!(ends.check(at(0, 0), 5, &transaction(20, 0)), Unknown);
     }
 
     #[test]

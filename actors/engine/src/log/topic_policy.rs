@@ -31,7 +31,7 @@ pub enum TopicRisk {
 impl TopicRisk {
     /// Returns whether an existing consumer can lose changes.
     #[must_use]
-    pub const fn loses(self) -> bool {
+    pub const fn can_lose_changes(self) -> bool {
         match self {
             Self::Expiry(_) | Self::Eviction => true,
             Self::NoRetention => false,
@@ -68,7 +68,10 @@ mod tests {
             TopicRisk::NoRetention,
         ];
         assert_eq!(risks, all);
-        assert_eq!(risks.iter().filter(|risk| risk.loses()).count(), 2);
+        assert_eq!(
+            risks.iter().filter(|risk| risk.can_lose_changes()).count(),
+            2
+        );
         let kept = TopicPolicy {
             retains: true,
             ..TopicPolicy::default()

@@ -23,8 +23,8 @@
 //!   the owner's change log.
 //! - The slot was force-advanced, by an operator or by the limit on retained WAL.
 //!
-//! The cluster state records both cases (see [`Known`]). A new owner lacks those changes but does
-//! not halt. Its change log gets a missing range (`cluster::Hole`), which is read from the earlier
+//! The cluster state records both cases (see [`SlotPositions`]). A new owner lacks those changes but does
+//! not halt. Its change log gets a missing range (`cluster::MissingRange`), which is read from the earlier
 //! owner.
 //!
 //! # Invariants
@@ -61,12 +61,12 @@ pub struct Origin {
     pub resume_lsn: Lsn,
 }
 
-/// Returns the LSN up to which all durable entries are consumed. `floor` is the low watermark.
+/// Returns the LSN up to which all durable entries are consumed. `low_watermark` is the low watermark.
 /// `None` means that there are no subscriptions to wait for.
 #[must_use]
-pub fn consumed(durable: Origin, floor: Option<Checkpoint>) -> Lsn {
-    match floor {
-        Some(_) if floor < durable.previous => proved_by_cursors(durable, floor),
+pub fn consumed(durable: Origin, low_watermark: Option<Checkpoint>) -> Lsn {
+    match low_watermark {
+        Some(_) if low_watermark < durable.previous => proved_by_cursors(durable, low_watermark),
         Some(_) | None => durable.resume_lsn,
     }
 }
@@ -74,8 +74,10 @@ pub fn consumed(durable: Origin, floor: Option<Checkpoint>) -> Lsn {
 /// Returns the LSN that the cursors alone prove to be consumed. It can be confirmed without an
 /// attestation.
 #[must_use]
-pub fn proved_by_cursors(durable: Origin, floor: Option<Checkpoint>) -> Lsn {
-    floor.map_or(Lsn::ZERO, |floor| floor.lsn.min(durable.resume_lsn))
+pub fn proved_by_cursors(durable: Origin, low_watermark: Option<Checkpoint>) -> Lsn {
+    low_watermark.map_or(Lsn::ZERO, |low_watermark| {
+        low_watermark.lsn.min(durable.resume_lsn)
+    })
 }
 
 /// Tracks the LSN that is confirmed to PostgreSQL.
@@ -86,7 +88,7 @@ pub struct Confirmation {
     attested: Option<Lsn>,
     last_attested: Option<Duration>,
     /// Target of a forced advance, which overrides the cursors.
-    let_go: Lsn,
+    force_advance: Lsn,
 }
 
 impl Origin {
@@ -105,7 +107,7 @@ impl Confirmation {
             confirmed: at,
             attested: None,
             last_attested: None,
-            let_go: Lsn::ZERO,
+            force_advance: Lsn::ZERO,
         }
     }
 
@@ -117,19 +119,21 @@ impl Confirmation {
             confirmed: at,
             attested: Some(attested),
             last_attested: None,
-            let_go: Lsn::ZERO,
+            force_advance: Lsn::ZERO,
         }
     }
 
     /// Returns the LSN that may be confirmed, given the change log's durable end and the low
     /// watermark.
-    pub fn advance(&mut self, durable: Origin, floor: Option<Checkpoint>) -> Lsn {
+    pub fn advance(&mut self, durable: Origin, low_watermark: Option<Checkpoint>) -> Lsn {
         let allowed = match self.attested {
             None => durable.resume_lsn,
             Some(attested) => {
-                let proved = attested.max(proved_by_cursors(durable, floor));
-                let let_go = self.let_go.min(durable.resume_lsn);
-                consumed(durable, floor).min(proved).max(let_go)
+                let proved = attested.max(proved_by_cursors(durable, low_watermark));
+                let forced_advance = self.force_advance.min(durable.resume_lsn);
+                consumed(durable, low_watermark)
+                    .min(proved)
+                    .max(forced_advance)
             }
         };
         self.confirmed = self.confirmed.max(allowed);
@@ -142,11 +146,13 @@ impl Confirmation {
     pub fn attest(
         &mut self,
         durable: Origin,
-        floor: Option<Checkpoint>,
+        low_watermark: Option<Checkpoint>,
         now: Duration,
     ) -> Option<Origin> {
-        let consumed = consumed(durable, floor);
-        let proved = self.attested?.max(proved_by_cursors(durable, floor));
+        let consumed = consumed(durable, low_watermark);
+        let proved = self
+            .attested?
+            .max(proved_by_cursors(durable, low_watermark));
         let is_due = self
             .last_attested
             .is_none_or(|last| now.saturating_sub(last) >= ATTEST_INTERVAL);
@@ -170,8 +176,8 @@ impl Confirmation {
 
     /// Applies a committed forced advance to `to`, capped at the change log's durable end. Has no
     /// effect if the change log is the source of truth.
-    pub fn let_go(&mut self, to: Lsn) {
-        self.let_go = self.let_go.max(to);
+    pub fn force_advance(&mut self, to: Lsn) {
+        self.force_advance = self.force_advance.max(to);
     }
 
     #[must_use]
@@ -184,36 +190,36 @@ impl Confirmation {
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum LogStart {
     /// The change log is at or past the slot. Resume at its end.
-    GoOn,
+    Resume,
     /// Another node owned the source in the meantime. Reset the change log to this origin. Nothing
     /// is missing.
-    Anew(Origin),
+    Reset(Origin),
     /// The slot has passed changes that a consumer has not received. If the change log ends before
     /// that consumer's cursor, it is first reset to the given origin, so that every consumer reads
     /// the gap.
     Gap(Option<Origin>),
     /// Like `Gap`, but caused by a forced advance. The gap is declared and does not need to be
     /// accepted again.
-    LetGo(Option<Origin>),
+    ForcedAdvance(Option<Origin>),
 }
 
 /// The positions in the cluster state that can explain a slot's position.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
-pub struct Known {
+pub struct SlotPositions {
     /// The low watermark: the lowest committed position.
-    pub floor: Option<Checkpoint>,
+    pub low_watermark: Option<Checkpoint>,
     /// The latest attestation.
     pub attested: Option<Origin>,
     /// The low watermark before a consumer moved back or started below it.
     pub reached: Option<Checkpoint>,
     /// Target of the latest forced advance.
-    pub let_go: Option<Lsn>,
+    pub forced_advance: Option<Lsn>,
 }
 
-impl Known {
+impl SlotPositions {
     /// Returns whether all consumers had consumed everything before `slot` at some point. Any
     /// consumer that is behind it now has moved there deliberately.
-    fn was_done(&self, slot: Lsn) -> bool {
+    fn was_consumed(&self, slot: Lsn) -> bool {
         let Some(reached) = self.reached else {
             return false;
         };
@@ -228,18 +234,18 @@ impl Known {
 /// the slot's confirmed LSN. A source with nothing attested, captured or consumed starts at the
 /// slot.
 #[must_use]
-pub fn log_start(tail: Origin, slot: Lsn, known: &Known) -> LogStart {
-    let Known {
-        floor,
+pub fn log_start(tail: Origin, slot: Lsn, known: &SlotPositions) -> LogStart {
+    let SlotPositions {
+        low_watermark,
         attested,
-        let_go,
+        forced_advance,
         ..
     } = *known;
     if slot <= tail.resume_lsn {
-        return LogStart::GoOn;
+        return LogStart::Resume;
     }
-    if attested.is_none() && tail == Origin::default() && floor.is_none_or(is_beginning) {
-        return LogStart::Anew(Origin {
+    if attested.is_none() && tail == Origin::default() && low_watermark.is_none_or(is_beginning) {
+        return LogStart::Reset(Origin {
             previous: None,
             resume_lsn: slot,
         });
@@ -256,16 +262,16 @@ pub fn log_start(tail: Origin, slot: Lsn, known: &Known) -> LogStart {
         }
         Some(_) | None => unknown,
     };
-    if floor.is_some() && floor < previous && !known.was_done(slot) {
-        let anew = before_gap(tail, floor);
-        let is_let_go = let_go.is_some_and(|to| slot <= to);
+    if low_watermark.is_some() && low_watermark < previous && !known.was_consumed(slot) {
+        let reset = before_gap(tail, low_watermark);
+        let is_let_go = forced_advance.is_some_and(|to| slot <= to);
         return if is_let_go {
-            LogStart::LetGo(anew)
+            LogStart::ForcedAdvance(reset)
         } else {
-            LogStart::Gap(anew)
+            LogStart::Gap(reset)
         };
     }
-    LogStart::Anew(Origin {
+    LogStart::Reset(Origin {
         previous: previous.max(tail.previous),
         resume_lsn: slot,
     })
@@ -277,21 +283,21 @@ pub fn log_start(tail: Origin, slot: Lsn, known: &Known) -> LogStart {
 /// An empty change log counts as a fresh start only if the source `is_new` and nothing has been
 /// consumed. Otherwise the change log was lost.
 #[must_use]
-pub fn only_log_start(
+pub fn single_node_log_start(
     tail: Origin,
     slot: Lsn,
-    floor: Option<Checkpoint>,
+    low_watermark: Option<Checkpoint>,
     is_new: bool,
 ) -> LogStart {
     if slot <= tail.resume_lsn {
-        LogStart::GoOn
-    } else if is_new && floor.is_none_or(is_beginning) {
-        LogStart::Anew(Origin {
+        LogStart::Resume
+    } else if is_new && low_watermark.is_none_or(is_beginning) {
+        LogStart::Reset(Origin {
             previous: None,
             resume_lsn: slot,
         })
     } else {
-        LogStart::Gap(before_gap(tail, floor))
+        LogStart::Gap(before_gap(tail, low_watermark))
     }
 }
 
@@ -299,20 +305,20 @@ pub fn only_log_start(
 /// publication was recreated. The gap is also declared in this node's change log, after the entries
 /// that every consumer has received. Nothing is read until an operator accepts it.
 #[must_use]
-pub fn at_hole(start: LogStart, tail: Origin, floor: Option<Checkpoint>) -> LogStart {
-    let before = before_gap(tail, floor);
+pub fn at_open_gap(start: LogStart, tail: Origin, low_watermark: Option<Checkpoint>) -> LogStart {
+    let before = before_gap(tail, low_watermark);
     LogStart::Gap(match start {
-        LogStart::GoOn => before,
-        LogStart::Anew(origin) => before.or(Some(origin)),
-        LogStart::Gap(anew) | LogStart::LetGo(anew) => anew,
+        LogStart::Resume => before,
+        LogStart::Reset(origin) => before.or(Some(origin)),
+        LogStart::Gap(reset) | LogStart::ForcedAdvance(reset) => reset,
     })
 }
 
 /// If the change log ends before the low watermark, returns the origin to reset it to before
 /// declaring a gap. The gap then follows the entries that every consumer has received.
 #[must_use]
-pub fn before_gap(tail: Origin, floor: Option<Checkpoint>) -> Option<Origin> {
-    let cursor = floor.filter(|_| tail.previous < floor)?;
+pub fn before_gap(tail: Origin, low_watermark: Option<Checkpoint>) -> Option<Origin> {
+    let cursor = low_watermark.filter(|_| tail.previous < low_watermark)?;
     // The cursor is at a declared gap. The next gap needs a different checkpoint.
     let after = if cursor.seq == SEQ_LAST {
         Lsn(cursor.lsn.0.saturating_add(1))
@@ -320,7 +326,7 @@ pub fn before_gap(tail: Origin, floor: Option<Checkpoint>) -> Option<Origin> {
         cursor.lsn
     };
     Some(Origin {
-        previous: floor,
+        previous: low_watermark,
         resume_lsn: after.max(tail.resume_lsn),
     })
 }

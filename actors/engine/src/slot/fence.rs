@@ -99,7 +99,7 @@ impl AgentName {
 
     /// Classifies the client whose `application_name` is `name`.
     #[must_use]
-    pub fn judge(&self, name: &str) -> Holder {
+    pub fn classify(&self, name: &str) -> Holder {
         match Self::parse(name) {
             Some(other) if other.cluster != self.cluster => Holder::Foreign,
             Some(other) if other.epoch < self.epoch => Holder::Older,
@@ -145,16 +145,16 @@ mod tests {
             ("pg_recvlogical", Holder::Foreign),
             ("", Holder::Foreign),
         ] {
-            assert_eq!(me.judge(holder), wanted, "{holder}");
+            assert_eq!(me.classify(holder), wanted, "{holder}");
         }
     }
 
     #[test]
     fn a_single_node_knows_its_older_version() {
         let me = AgentName::new("n1", Epoch(5), ClusterId::default());
-        assert_eq!(me.judge("pgcapture/n1/4"), Holder::Older);
-        assert_eq!(me.judge("pgcapture/n1/4/00000000"), Holder::Older);
-        assert_eq!(me.judge("pgcapture/n1/4/00000001"), Holder::Foreign);
+        assert_eq!(me.classify("pgcapture/n1/4"), Holder::Older);
+        assert_eq!(me.classify("pgcapture/n1/4/00000000"), Holder::Older);
+        assert_eq!(me.classify("pgcapture/n1/4/00000001"), Holder::Foreign);
     }
 
     proptest! {

@@ -121,9 +121,9 @@ pub struct TooManyBranches;
 
 /// The result of comparing a server with the history that the change log has followed.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum Found {
+pub enum HistoryMatch {
     /// The server has everything that the change log holds.
-    AsBefore,
+    Compatible,
     /// The server has lost the WAL from this LSN on.
     Diverged(Lsn),
     /// The server is on an older timeline than the one that was read. It is a former primary that
@@ -138,7 +138,7 @@ impl Server {
     /// Parses a timeline history file. Each line holds an earlier timeline's number, its end LSN
     /// and a reason.
     #[must_use]
-    pub fn read_switches(file: &str) -> Option<Vec<Switch>> {
+    pub fn parse_switches(file: &str) -> Option<Vec<Switch>> {
         let lines = file.lines().map(str::trim);
         let lines = lines.filter(|line| !line.is_empty() && !line.starts_with('#'));
         let switch = |line: &str| {
@@ -157,7 +157,7 @@ impl Server {
             return Shared::Nothing;
         }
         let mut common = Lsn::ZERO;
-        let (mut ours, mut theirs) = (self.stretches(), other.stretches());
+        let (mut ours, mut theirs) = (self.timelines(), other.timelines());
         loop {
             return match (ours.next(), theirs.next()) {
                 (Some(our), Some(their)) if our.0 == their.0 => match (our.1, their.1) {
@@ -182,7 +182,7 @@ impl Server {
     }
 
     /// Iterates over all timelines with their end LSNs. The current timeline has no end.
-    fn stretches(&self) -> impl Iterator<Item = (u32, Option<Lsn>)> {
+    fn timelines(&self) -> impl Iterator<Item = (u32, Option<Lsn>)> {
         let ended = self.switches.iter();
         let ended = ended.map(|switch| (switch.timeline, Some(switch.end)));
         ended.chain([(self.timeline, None)])
@@ -230,13 +230,15 @@ impl History {
     /// other nodes may have read further. In that case a timeline that has ended counts as
     /// diverged, whether or not any transaction was lost.
     #[must_use]
-    pub fn compare(&self, found: &Server, reached: Lsn, is_all_known: bool) -> Found {
+    pub fn compare(&self, found: &Server, reached: Lsn, is_all_known: bool) -> HistoryMatch {
         match self.server.shared_with(found) {
-            Shared::Nothing => Found::Foreign,
-            Shared::All => Found::AsBefore,
-            Shared::UpTo(end) if found.timeline < self.server.timeline => Found::Older(end),
-            Shared::UpTo(end) if is_all_known && self.lsn(reached) <= end => Found::AsBefore,
-            Shared::UpTo(end) => Found::Diverged(end),
+            Shared::Nothing => HistoryMatch::Foreign,
+            Shared::All => HistoryMatch::Compatible,
+            Shared::UpTo(end) if found.timeline < self.server.timeline => HistoryMatch::Older(end),
+            Shared::UpTo(end) if is_all_known && self.lsn(reached) <= end => {
+                HistoryMatch::Compatible
+            }
+            Shared::UpTo(end) => HistoryMatch::Diverged(end),
         }
     }
 

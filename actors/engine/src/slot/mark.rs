@@ -24,12 +24,12 @@ pub struct SlotMark {
     pub installation: ClusterId,
     pub slot: String,
     /// Whether the installation has released the slot, so that any client may take it.
-    pub is_left: bool,
+    pub is_released: bool,
 }
 
 /// Evidence about the past use of a slot that already exists when a source is added.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
-pub struct SlotPast {
+pub struct SlotHistory {
     /// The publication's comment.
     pub comment: Option<String>,
     /// Whether changes were read from the slot since the server's statistics were last reset.
@@ -40,7 +40,7 @@ pub struct SlotPast {
 
 /// The owner of a slot.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum Whose {
+pub enum SlotOwner {
     /// This installation used the slot before.
     Ours,
     /// The slot has no owner. It was created for this installation, or was released.
@@ -56,7 +56,7 @@ impl SlotMark {
     #[must_use]
     pub fn parse(comment: &str) -> Option<Self> {
         let rest = comment.strip_prefix(PREFIX)?;
-        let (installation, slot, is_left) = match rest.split_once(READS) {
+        let (installation, slot, is_released) = match rest.split_once(READS) {
             Some((installation, slot)) => (installation, slot, false),
             None => rest
                 .split_once(LEFT)
@@ -68,38 +68,38 @@ impl SlotMark {
         Some(Self {
             installation: ClusterId(id.filter(|_| is_id)?),
             slot: slot.to_owned(),
-            is_left,
+            is_released,
         })
     }
 
     /// Returns the slot's owner if the comment assigns the slot to another installation.
     #[must_use]
-    pub fn other(comment: Option<&str>, us: ClusterId, slot: &str) -> Option<ClusterId> {
+    pub fn other_owner(comment: Option<&str>, us: ClusterId, slot: &str) -> Option<ClusterId> {
         let mark = Self::parse(comment?)?;
-        let is_other = mark.slot == slot && mark.installation != us && !mark.is_left;
+        let is_other = mark.slot == slot && mark.installation != us && !mark.is_released;
         is_other.then_some(mark.installation)
     }
 }
 
 impl fmt::Display for SlotMark {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        let verb = if self.is_left { LEFT } else { READS };
+        let verb = if self.is_released { LEFT } else { READS };
         write!(f, "{PREFIX}{}{verb}{}", self.installation, self.slot)
     }
 }
 
-impl SlotPast {
+impl SlotHistory {
     /// Determines the slot's owner.
     #[must_use]
-    pub fn judge(&self, us: ClusterId, slot: &str) -> Whose {
+    pub fn owner(&self, us: ClusterId, slot: &str) -> SlotOwner {
         let mark = self.comment.as_deref().and_then(SlotMark::parse);
         match mark.filter(|mark| mark.slot == slot) {
-            Some(mark) if mark.installation == us => Whose::Ours,
-            Some(mark) if mark.is_left => Whose::Free,
-            Some(mark) => Whose::Another(mark.installation),
-            None if !self.was_read => Whose::Free,
-            None if self.is_known_here => Whose::Ours,
-            None => Whose::Unknown,
+            Some(mark) if mark.installation == us => SlotOwner::Ours,
+            Some(mark) if mark.is_released => SlotOwner::Free,
+            Some(mark) => SlotOwner::Another(mark.installation),
+            None if !self.was_read => SlotOwner::Free,
+            None if self.is_known_here => SlotOwner::Ours,
+            None => SlotOwner::Unknown,
         }
     }
 }
@@ -111,12 +111,12 @@ mod tests {
     const US: ClusterId = ClusterId(0xabcd);
     const THEM: ClusterId = ClusterId(7);
 
-    fn mark(installation: ClusterId, is_left: bool) -> Option<String> {
+    fn mark(installation: ClusterId, is_released: bool) -> Option<String> {
         let slot = "shop_pgcapture".to_owned();
         let mark = SlotMark {
             installation,
             slot,
-            is_left,
+            is_released,
         };
         assert_eq!(SlotMark::parse(&mark.to_string()), Some(mark.clone()));
         Some(mark.to_string())
@@ -125,28 +125,33 @@ mod tests {
     #[test]
     fn a_slot_is_taken_without_a_question_only_if_nobody_else_has_read_it() {
         let judge = |comment: Option<String>, was_read, is_known_here| {
-            let past = SlotPast {
+            let past = SlotHistory {
                 comment,
                 was_read,
                 is_known_here,
             };
-            past.judge(US, "shop_pgcapture")
+            past.owner(US, "shop_pgcapture")
         };
         for (comment, was_read, is_known_here, wanted) in [
             // Created for this installation by the administrator.
-            (None, false, false, Whose::Free),
-            (Some("shop's changes".to_owned()), false, false, Whose::Free),
+            (None, false, false, SlotOwner::Free),
+            (
+                Some("shop's changes".to_owned()),
+                false,
+                false,
+                SlotOwner::Free,
+            ),
             // Owned by this installation before `source rm --keep-slot`.
-            (mark(US, true), true, true, Whose::Ours),
-            (mark(US, false), true, false, Whose::Ours),
-            (None, true, true, Whose::Ours),
+            (mark(US, true), true, true, SlotOwner::Ours),
+            (mark(US, false), true, false, SlotOwner::Ours),
+            (None, true, true, SlotOwner::Ours),
             // Released by another installation.
-            (mark(THEM, true), true, false, Whose::Free),
+            (mark(THEM, true), true, false, SlotOwner::Free),
             // Owned by another client, even if that client has read nothing yet or this
             // installation once had a source with the same name.
-            (mark(THEM, false), false, false, Whose::Another(THEM)),
-            (mark(THEM, false), true, true, Whose::Another(THEM)),
-            (None, true, false, Whose::Unknown),
+            (mark(THEM, false), false, false, SlotOwner::Another(THEM)),
+            (mark(THEM, false), true, true, SlotOwner::Another(THEM)),
+            (None, true, false, SlotOwner::Unknown),
         ] {
             let found = judge(comment.clone(), was_read, is_known_here);
             assert_eq!(found, wanted, "{comment:?} {was_read} {is_known_here}");
@@ -156,11 +161,11 @@ mod tests {
     #[test]
     fn a_mark_speaks_of_its_own_slot_only() {
         let theirs = mark(THEM, false);
-        let other = |slot| SlotMark::other(theirs.as_deref(), US, slot);
+        let other = |slot| SlotMark::other_owner(theirs.as_deref(), US, slot);
         assert_eq!(other("shop_pgcapture"), Some(THEM));
         assert_eq!(other("second"), None);
         assert_eq!(
-            SlotMark::other(mark(US, false).as_deref(), US, "shop_pgcapture"),
+            SlotMark::other_owner(mark(US, false).as_deref(), US, "shop_pgcapture"),
             None
         );
         for text in [

@@ -10,7 +10,7 @@
 
 use std::time::Duration;
 
-use crate::{lsn::Lsn, slot::reader_choice::Standing};
+use crate::{lsn::Lsn, slot::reader_choice::ReadProgress};
 
 /// Minimum periods for measuring the rate of a walsender and of COPY. The COPY window spans several
 /// chunks.
@@ -23,7 +23,7 @@ const SLOW_WINDOWS_MAX: u32 = 1;
 
 /// How far ahead a growing backlog is extrapolated. Also the back-off after COPY was measured to be
 /// slower.
-const FORESIGHT: Duration = Duration::from_secs(30);
+const FORECAST_HORIZON: Duration = Duration::from_secs(30);
 
 /// Maximum growth factor of the chunk size, which doubles after each chunk without transactions.
 ///
@@ -40,7 +40,7 @@ pub const RETRY_GROWTH_MAX: u32 = 16;
 /// These are the limits on temporary files, statement or transaction time, locks and memory. They
 /// do not apply to a walsender, which runs no statement.
 #[must_use]
-pub fn is_about_catching_up(sqlstate: &str) -> bool {
+pub fn is_catch_up_error(sqlstate: &str) -> bool {
     let class = sqlstate.get(..2).unwrap_or_default();
     matches!(class, "53" | "54") || matches!(sqlstate, "57014" | "25P03" | "25P04" | "55P03")
 }
@@ -90,10 +90,10 @@ pub struct SlotModeSwitch {
     retry_growth: u32,
     chunk_growth: u64,
     /// The sample at the start of the current measurement window.
-    window: Option<Standing>,
+    window: Option<ReadProgress>,
     /// The rate of the lagging walsender just before the mode changed, in bytes of WAL per second.
     follow_rate: u64,
-    /// Predicted growth of the backlog in bytes within [`FORESIGHT`] from the start of `window`.
+    /// Predicted growth of the backlog in bytes within [`FORECAST_HORIZON`] from the start of `window`.
     growth: u64,
     /// Consecutive windows in which COPY was slower than `follow_rate`.
     slow_windows: u32,
@@ -137,7 +137,7 @@ impl SlotModeSwitch {
                 (self.mode, self.chunk_growth, self.window) = (SlotMode::CatchUp, 1, None);
             }
             SlotMode::CatchUp if self.slow_windows > SLOW_WINDOWS_MAX => {
-                self.not_before = Some(now + FORESIGHT);
+                self.not_before = Some(now + FORECAST_HORIZON);
                 self.follow();
             }
             SlotMode::CatchUp if backlog < self.options.follow_below => self.follow(),
@@ -148,7 +148,7 @@ impl SlotModeSwitch {
 
     /// Records the progress of a lagging reader. Call this each time the server reports its WAL
     /// end.
-    pub fn measure(&mut self, at: Standing) {
+    pub fn measure(&mut self, at: ReadProgress) {
         let from = *self.window.get_or_insert(at);
         let elapsed = at.now.saturating_sub(from.now);
         let per_second = |bytes: u64| (bytes as f64 / elapsed.as_secs_f64()) as u64;
@@ -157,7 +157,7 @@ impl SlotModeSwitch {
             SlotMode::Follow if elapsed >= FOLLOW_WINDOW => {
                 let growth = per_second(at.backlog.saturating_sub(from.backlog));
                 (self.follow_rate, self.growth) =
-                    (rate, growth.saturating_mul(FORESIGHT.as_secs()));
+                    (rate, growth.saturating_mul(FORECAST_HORIZON.as_secs()));
             }
             SlotMode::CatchUp if elapsed >= COPY_WINDOW => {
                 let is_slow = rate < self.follow_rate / 4 * 3;
@@ -169,7 +169,7 @@ impl SlotModeSwitch {
     }
 
     /// Discards the measurements, which are stale after another reader has been active.
-    pub const fn forget_rates(&mut self) {
+    pub const fn reset_rates(&mut self) {
         (
             self.window,
             self.follow_rate,
@@ -180,7 +180,7 @@ impl SlotModeSwitch {
 
     const fn follow(&mut self) {
         self.mode = SlotMode::Follow;
-        self.forget_rates();
+        self.reset_rates();
     }
 
     /// Records that catching up failed. The slot is streamed until the back-off has elapsed.
@@ -211,7 +211,7 @@ impl SlotModeSwitch {
 
     /// Switches to catching up regardless of the backlog, for when the walsender cannot send the
     /// required data.
-    pub const fn must_catch_up(&mut self) {
+    pub const fn force_catch_up(&mut self) {
         self.mode = SlotMode::CatchUp;
     }
 
@@ -244,7 +244,7 @@ impl SlotModeSwitch {
         let is_worth_it = backlog / 2 > self.options.follow_below;
         // The prediction can be stale, because nothing is measured while the reader is stalled or
         // caught up.
-        let is_recent = |from: Standing| now.saturating_sub(from.now) < FORESIGHT;
+        let is_recent = |from: ReadProgress| now.saturating_sub(from.now) < FORECAST_HORIZON;
         let counts = is_worth_it && self.window.is_some_and(is_recent);
         let coming = backlog.saturating_add(if counts { self.growth } else { 0 });
         coming > self.options.catch_up_above && self.not_before.is_none_or(|start| now >= start)
@@ -301,7 +301,7 @@ mod tests {
             (64, 2_040, 900, CatchUp),
         ] {
             let (reached, now) = (Lsn(reached), Duration::from_secs(seconds));
-            switch.measure(Standing {
+            switch.measure(ReadProgress {
                 reached,
                 backlog,
                 now,
@@ -314,14 +314,14 @@ mod tests {
     fn a_growth_that_was_measured_long_ago_foretells_nothing() {
         let mut switch = switch();
         for (seconds, backlog) in [(0, 50), (2, 60)] {
-            switch.measure(Standing {
+            switch.measure(ReadProgress {
                 reached: Lsn(seconds),
                 backlog,
                 now: Duration::from_secs(seconds),
             });
         }
-        let late = Duration::from_secs(2) + FORESIGHT;
-        assert!(switch.may_catch_up(60, FORESIGHT));
+        let late = Duration::from_secs(2) + FORECAST_HORIZON;
+        assert!(switch.may_catch_up(60, FORECAST_HORIZON));
         assert_eq!(switch.decide(60, true, late), Follow);
         assert_eq!(switch.decide(101, true, late), CatchUp);
     }
@@ -341,11 +341,11 @@ mod tests {
     fn limits_of_a_statement_do_not_end_a_source() {
         // temp_file_limit, disk full, statement_timeout, transaction_timeout
         for sqlstate in ["53400", "53100", "57014", "25P04"] {
-            assert!(is_about_catching_up(sqlstate), "{sqlstate}");
+            assert!(is_catch_up_error(sqlstate), "{sqlstate}");
         }
         // admin_shutdown, cannot_connect_now, slot in use, slot invalidated
         for sqlstate in ["57P01", "57P03", "55006", "55000", ""] {
-            assert!(!is_about_catching_up(sqlstate), "{sqlstate}");
+            assert!(!is_catch_up_error(sqlstate), "{sqlstate}");
         }
     }
 

@@ -211,7 +211,11 @@ mod tests {
     const START: Duration = Duration::ZERO;
 
     /// Feeds a keepalive and marks the resulting progress batch as emitted.
-    fn hear(progress: &mut Progress, keepalive: Keepalive, now: Duration) -> Option<Batch> {
+    fn feed_keepalive(
+        progress: &mut Progress,
+        keepalive: Keepalive,
+        now: Duration,
+    ) -> Option<Batch> {
         let due = progress.keepalive(keepalive, true, now);
         if let Some(batch) = &due {
             progress.emitted(batch, now);
@@ -265,34 +269,38 @@ mod tests {
     #[test]
     fn progress_keeps_its_interval_unless_the_server_waits() {
         let mut progress = progress();
-        assert!(hear(&mut progress, keepalive(20), START).is_some());
+        assert!(feed_keepalive(&mut progress, keepalive(20), START).is_some());
         progress.durable(None, Lsn(20));
         let soon = PROGRESS_INTERVAL / 2;
-        assert_eq!(hear(&mut progress, keepalive(30), soon), None);
+        assert_eq!(feed_keepalive(&mut progress, keepalive(30), soon), None);
         let waiting = Keepalive {
             is_reply_requested: true,
             ..keepalive(30)
         };
-        assert!(hear(&mut progress, waiting, soon).is_some());
+        assert!(feed_keepalive(&mut progress, waiting, soon).is_some());
         progress.durable(None, Lsn(30));
-        assert_eq!(hear(&mut progress, waiting, soon), None, "no news");
-        assert_eq!(hear(&mut progress, keepalive(40), soon), None);
+        assert_eq!(
+            feed_keepalive(&mut progress, waiting, soon),
+            None,
+            "no news"
+        );
+        assert_eq!(feed_keepalive(&mut progress, keepalive(40), soon), None);
         assert!(progress.poll(soon + PROGRESS_INTERVAL).is_some());
     }
 
     #[test]
     fn what_readers_wait_for_is_told_at_once_and_nothing_less() {
         let mut progress = progress();
-        assert!(hear(&mut progress, keepalive(20), START).is_some());
+        assert!(feed_keepalive(&mut progress, keepalive(20), START).is_some());
         progress.durable(None, Lsn(20));
         assert!(!progress.want(Lsn(20)));
         assert!(progress.want(Lsn(40)));
-        assert_eq!(hear(&mut progress, keepalive(39), START), None);
-        let batch = hear(&mut progress, keepalive(45), START).unwrap();
+        assert_eq!(feed_keepalive(&mut progress, keepalive(39), START), None);
+        let batch = feed_keepalive(&mut progress, keepalive(45), START).unwrap();
         assert_eq!(batch.resume_lsn, Lsn(45));
         assert!(!progress.want(Lsn(40)));
         progress.durable(None, Lsn(45));
-        let more = hear(&mut progress, keepalive(50), START);
+        let more = feed_keepalive(&mut progress, keepalive(50), START);
         assert_eq!(more, None, "no more is wanted");
     }
 

@@ -16,7 +16,7 @@ mod trial;
 
 use std::time::Duration;
 
-use self::trial::NapTrial;
+use self::trial::DelayTrial;
 
 /// Backlog in bytes of WAL above which longer read delays are tried. The changes have then already
 /// waited longer than any delay.
@@ -61,13 +61,13 @@ pub struct ReadPaceOptions {
     /// How long a fast stream must be slow before reads on readiness resume. A server that is
     /// descheduled for a few milliseconds must not count as slow. After falling back to one segment
     /// per message, it recovers slowly (measured: a third of the rate for the rest of a backlog).
-    pub patience: Duration,
+    pub slow_window: Duration,
     /// Shortest read delay. In measurements over TCP, the window did not fill in less than 1.5 ms.
-    pub nap_min: Duration,
+    pub delay_min: Duration,
     /// Longest read delay, which is the maximum latency added to a fast stream.
-    pub nap_max: Duration,
+    pub delay_max: Duration,
     /// The adjustment of the delay from one read to the next.
-    pub nap_step: Duration,
+    pub delay_step: Duration,
     /// If a delay yields fewer bytes, the window did not fill, and the next delay is longer.
     pub read_bytes_min: usize,
     /// If a delay yields more bytes, the server may have blocked, and the next delay is shorter.
@@ -79,10 +79,10 @@ impl ReadPaceOptions {
         fast_from: 8_000_000,
         slow_below: 4_000_000,
         window: Duration::from_millis(4),
-        patience: Duration::from_millis(20),
-        nap_min: Duration::from_millis(2),
-        nap_max: Duration::from_millis(5),
-        nap_step: Duration::from_micros(500),
+        slow_window: Duration::from_millis(20),
+        delay_min: Duration::from_millis(2),
+        delay_max: Duration::from_millis(5),
+        delay_step: Duration::from_micros(500),
         read_bytes_min: 48 * 1024,
         read_bytes_max: 256 * 1024,
     };
@@ -99,9 +99,9 @@ impl ReadPaceOptions {
     /// 277 messages of 170 bytes (about 48 KB), or 100 KB of 2 KB messages. A delay should yield a
     /// quarter to a half of the 48 KB, so that the server never blocks.
     pub const UNIX: Self = Self {
-        nap_min: Duration::from_micros(50),
-        nap_max: Duration::from_micros(400),
-        nap_step: Duration::from_micros(25),
+        delay_min: Duration::from_micros(50),
+        delay_max: Duration::from_micros(400),
+        delay_step: Duration::from_micros(25),
         read_bytes_min: 12 * 1024,
         read_bytes_max: 24 * 1024,
         ..Self::TCP
@@ -114,7 +114,7 @@ pub enum Pace {
     /// Read again immediately, because more data is pending.
     Now,
     /// Sleep, then read the available data without waiting for readiness.
-    Nap(Duration),
+    Delay(Duration),
     /// Wait until the socket is readable.
     OnReadiness,
 }
@@ -124,12 +124,12 @@ pub enum Pace {
 pub struct ReadPace {
     options: ReadPaceOptions,
     is_fast: bool,
-    nap: Duration,
+    delay: Duration,
     window_start: Option<Duration>,
     window_bytes: u64,
     /// Bytes read since the last delay.
-    nap_bytes: usize,
-    trial: NapTrial,
+    bytes_since_delay: usize,
+    trial: DelayTrial,
     is_trying: bool,
     /// The receive buffer size while it is narrowed.
     narrow_bytes: Option<usize>,
@@ -142,11 +142,11 @@ impl ReadPace {
         Self {
             options,
             is_fast: false,
-            nap: options.nap_min,
+            delay: options.delay_min,
             window_start: None,
             window_bytes: 0,
-            nap_bytes: 0,
-            trial: NapTrial::default(),
+            bytes_since_delay: 0,
+            trial: DelayTrial::default(),
             is_trying: false,
             narrow_bytes: None,
         }
@@ -185,14 +185,14 @@ impl ReadPace {
             .is_some_and(|bytes| bytes_read >= bytes / 4 * 3);
         let buffer_was_filled = buffer_was_filled || is_shut;
         self.window_bytes += bytes_read as u64;
-        self.nap_bytes = self.nap_bytes.saturating_add(bytes_read);
+        self.bytes_since_delay = self.bytes_since_delay.saturating_add(bytes_read);
         self.measure(now);
         if self.is_trying {
             self.trial.count(bytes_read, !buffer_was_filled, now);
-            match self.trial.nap() {
+            match self.trial.delay() {
                 Some(_) if bytes_read == 0 => return Pace::OnReadiness,
                 Some(_) if buffer_was_filled => return Pace::Now,
-                Some(nap) => return Pace::Nap(nap),
+                Some(delay) => return Pace::Delay(delay),
                 None => {}
             }
         }
@@ -203,9 +203,9 @@ impl ReadPace {
             return Pace::OnReadiness;
         }
         if bytes_read > 0 {
-            self.steer();
+            self.adjust_delay();
         }
-        Pace::Nap(self.nap)
+        Pace::Delay(self.delay)
     }
 
     /// Returns whether timed reads are in use.
@@ -222,7 +222,7 @@ impl ReadPace {
         };
         let elapsed = now.saturating_sub(start);
         let window = if self.is_fast {
-            self.options.patience
+            self.options.slow_window
         } else {
             self.options.window
         };
@@ -238,23 +238,23 @@ impl ReadPace {
         let was_fast = self.is_fast;
         self.is_fast = rate >= u128::from(threshold);
         if self.is_fast && !was_fast {
-            self.nap = self.options.nap_min;
-            self.nap_bytes = 0;
+            self.delay = self.options.delay_min;
+            self.bytes_since_delay = 0;
         }
         self.window_start = Some(now);
         self.window_bytes = 0;
     }
 
     /// Adjusts the delay according to the bytes that the last delay yielded.
-    fn steer(&mut self) {
-        let brought = std::mem::take(&mut self.nap_bytes);
+    fn adjust_delay(&mut self) {
+        let brought = std::mem::take(&mut self.bytes_since_delay);
         if brought < self.options.read_bytes_min {
-            self.nap = (self.nap + self.options.nap_step).min(self.options.nap_max);
+            self.delay = (self.delay + self.options.delay_step).min(self.options.delay_max);
         } else if brought > self.options.read_bytes_max {
-            self.nap = self
-                .nap
-                .saturating_sub(self.options.nap_step)
-                .max(self.options.nap_min);
+            self.delay = self
+                .delay
+                .saturating_sub(self.options.delay_step)
+                .max(self.options.delay_min);
         }
     }
 }
@@ -293,7 +293,7 @@ mod tests {
         let (mut pace, mut now) = (ReadPace::new(ReadPaceOptions::TCP), Duration::ZERO);
         // One 150-byte message per wake-up, as with reads on readiness: 15 MB/s.
         let paces = feed(&mut pace, &mut now, 1_000, MICROS(10), 150);
-        let first_nap = paces.iter().position(|pace| matches!(pace, Pace::Nap(_)));
+        let first_nap = paces.iter().position(|pace| matches!(pace, Pace::Delay(_)));
         assert!(first_nap.is_some_and(|place| place <= 800), "{first_nap:?}");
     }
 
@@ -302,15 +302,21 @@ mod tests {
         let (mut pace, mut now) = (ReadPace::new(ReadPaceOptions::TCP), Duration::ZERO);
         feed(&mut pace, &mut now, 1_000, MICROS(10), 150);
         let naps = feed(&mut pace, &mut now, 20, MICROS(1_500), 30_000);
-        assert_eq!(naps.last(), Some(&Pace::Nap(ReadPaceOptions::TCP.nap_max)));
+        assert_eq!(
+            naps.last(),
+            Some(&Pace::Delay(ReadPaceOptions::TCP.delay_max))
+        );
         let naps = feed(&mut pace, &mut now, 20, MICROS(1_500), 100_000);
         assert_eq!(
             naps.last(),
-            Some(&Pace::Nap(ReadPaceOptions::TCP.nap_max)),
+            Some(&Pace::Delay(ReadPaceOptions::TCP.delay_max)),
             "held"
         );
         let naps = feed(&mut pace, &mut now, 20, MICROS(1_500), 400_000);
-        assert_eq!(naps.last(), Some(&Pace::Nap(ReadPaceOptions::TCP.nap_min)));
+        assert_eq!(
+            naps.last(),
+            Some(&Pace::Delay(ReadPaceOptions::TCP.delay_min))
+        );
     }
 
     #[test]
@@ -318,9 +324,9 @@ mod tests {
         let (mut pace, mut now) = (ReadPace::new(ReadPaceOptions::TCP), Duration::ZERO);
         feed(&mut pace, &mut now, 1_000, MICROS(10), 150);
         let naps = feed(&mut pace, &mut now, 4, MICROS(2_000), 0);
-        assert!(naps.iter().all(|pace| matches!(pace, Pace::Nap(_))));
+        assert!(naps.iter().all(|pace| matches!(pace, Pace::Delay(_))));
         let naps = feed(&mut pace, &mut now, 20, MICROS(2_000), 150_000);
-        assert!(naps.iter().all(|pace| matches!(pace, Pace::Nap(_))));
+        assert!(naps.iter().all(|pace| matches!(pace, Pace::Delay(_))));
     }
 
     #[test]
@@ -341,8 +347,7 @@ mod tests {
     #[test]
     fn long_naps_end_with_the_backlog() {
         let (mut pace, mut now) = (ReadPace::new(ReadPaceOptions::TCP), Duration::ZERO);
-        let is_long =
-            |pace: &Pace| matches!(pace, Pace::Nap(nap) if *nap > ReadPaceOptions::TCP.nap_max);
+        let is_long = |pace: &Pace| matches!(pace, Pace::Delay(delay) if *delay > ReadPaceOptions::TCP.delay_max);
         for (backlog, has_long) in [(TRIAL_ABOVE + 1, true), (TRIAL_ABOVE, false)] {
             assert!(!pace.set_backlog(backlog), "it was never narrow");
             let paces = feed(&mut pace, &mut now, 200, MICROS(2_000), 30_000);
@@ -378,18 +383,21 @@ mod tests {
         assert!(pace.is_fast());
         // The stream delivers 100 MB/s regardless of the delay. The delay must settle where reads
         // are within the size limits.
-        let mut nap = ReadPaceOptions::UNIX.nap_min;
+        let mut delay = ReadPaceOptions::UNIX.delay_min;
         for _ in 0..50 {
-            now += nap;
-            let bytes = usize::try_from(nap.as_micros()).unwrap() * 100;
-            let Pace::Nap(next) = pace.after_read(bytes, false, now) else {
+            now += delay;
+            let bytes = usize::try_from(delay.as_micros()).unwrap() * 100;
+            let Pace::Delay(next) = pace.after_read(bytes, false, now) else {
                 panic!("a fast stream is read by the clock");
             };
-            nap = next;
+            delay = next;
         }
-        assert!((MICROS(120)..=MICROS(250)).contains(&nap), "{nap:?}");
+        assert!((MICROS(120)..=MICROS(250)).contains(&delay), "{delay:?}");
         let naps = feed(&mut pace, &mut now, 50, MICROS(500), 47_000);
-        assert_eq!(naps.last(), Some(&Pace::Nap(ReadPaceOptions::UNIX.nap_min)));
+        assert_eq!(
+            naps.last(),
+            Some(&Pace::Delay(ReadPaceOptions::UNIX.delay_min))
+        );
     }
 
     #[test]

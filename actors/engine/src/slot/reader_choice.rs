@@ -17,7 +17,7 @@ use crate::lsn::Lsn;
 const WINDOW: Duration = Duration::from_secs(15);
 
 /// A WAL rate in bytes/s that any walsender can keep up with.
-const CALM_RATE: u64 = 2 << 20;
+const LOW_LOAD_RATE: u64 = 2 << 20;
 
 /// The slot's assumed throughput in bytes/s until it has been measured.
 const SLOT_RATE_ASSUMED: u64 = 16 << 20;
@@ -29,7 +29,7 @@ const PAUSE_MAX: Duration = Duration::from_secs(300);
 
 /// The configured reader mode of a source.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
-pub enum ReaderWish {
+pub enum ReaderMode {
     /// Use the WAL reader during a backlog or sustained load.
     #[default]
     Auto,
@@ -39,7 +39,7 @@ pub enum ReaderWish {
     Slot,
 }
 
-impl ReaderWish {
+impl ReaderMode {
     /// Returns the stable lowercase name.
     #[must_use]
     pub const fn as_str(self) -> &'static str {
@@ -51,7 +51,7 @@ impl ReaderWish {
     }
 }
 
-impl fmt::Display for ReaderWish {
+impl fmt::Display for ReaderMode {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         f.write_str(self.as_str())
     }
@@ -62,19 +62,19 @@ impl fmt::Display for ReaderWish {
 #[error("{0:?} is not a valid reader; use auto, log or slot")]
 pub struct UnknownReader(String);
 
-impl FromStr for ReaderWish {
+impl FromStr for ReaderMode {
     type Err = UnknownReader;
 
     fn from_str(text: &str) -> Result<Self, Self::Err> {
         let mut all = [Self::Auto, Self::Log, Self::Slot].into_iter();
-        let found = all.find(|wish| wish.as_str() == text);
+        let found = all.find(|spec| spec.as_str() == text);
         found.ok_or_else(|| UnknownReader(text.to_owned()))
     }
 }
 
 /// A sample of a reader's progress.
 #[derive(Clone, Copy, Debug)]
-pub struct Standing {
+pub struct ReadProgress {
     /// All WAL before this LSN has been read.
     pub reached: Lsn,
     /// Bytes of WAL after `reached`.
@@ -87,12 +87,12 @@ pub struct Standing {
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Handover {
     /// The load has ended.
-    Calm,
+    LowLoad,
     /// The WAL reader's throughput is below the slot's. The network is slow, or most of the WAL is
     /// irrelevant to the source.
     Slower,
     /// The WAL reader cannot decode the WAL that ends at this LSN.
-    Doubt(Lsn),
+    Fallback(Lsn),
     /// The server does not stream its WAL.
     Unavailable,
 }
@@ -102,9 +102,9 @@ impl Handover {
     #[must_use]
     pub const fn as_str(self) -> &'static str {
         match self {
-            Self::Calm => "calm",
+            Self::LowLoad => "calm",
             Self::Slower => "slower",
-            Self::Doubt(_) => "doubt",
+            Self::Fallback(_) => "doubt",
             Self::Unavailable => "unavailable",
         }
     }
@@ -113,22 +113,22 @@ impl Handover {
 /// The state for switching one source between the slot and the WAL reader.
 #[derive(Clone, Debug)]
 pub struct ReaderChoice {
-    wish: ReaderWish,
+    mode: ReaderMode,
     log_above: u64,
     /// The slot stays in use until both this LSN and this time have passed.
     held_until: (Lsn, Duration),
     pause: Duration,
     /// The sample at the start of the window, with `backlog` lowered to the minimum seen since.
-    window: Option<Standing>,
+    window: Option<ReadProgress>,
     slot_rate: u64,
 }
 
 impl ReaderChoice {
     /// `log_above` is the backlog in bytes above which `auto` switches to the WAL reader.
     #[must_use]
-    pub const fn new(wish: ReaderWish, log_above: u64) -> Self {
+    pub const fn new(mode: ReaderMode, log_above: u64) -> Self {
         Self {
-            wish,
+            mode,
             log_above,
             held_until: (Lsn::ZERO, Duration::ZERO),
             pause: PAUSE_MIN,
@@ -138,14 +138,14 @@ impl ReaderChoice {
     }
 
     /// Returns whether the slot reader must hand over to the WAL reader.
-    pub fn takes_log(&mut self, at: Standing) -> bool {
+    pub fn should_switch_to_wal(&mut self, at: ReadProgress) -> bool {
         if let Some((rate, true)) = self.measure(at) {
             self.slot_rate = rate;
         }
-        let is_wanted = match self.wish {
-            ReaderWish::Auto => at.backlog > self.log_above,
-            ReaderWish::Log => true,
-            ReaderWish::Slot => false,
+        let is_wanted = match self.mode {
+            ReaderMode::Auto => at.backlog > self.log_above,
+            ReaderMode::Log => true,
+            ReaderMode::Slot => false,
         };
         let takes = is_wanted && at.reached >= self.held_until.0 && at.now >= self.held_until.1;
         self.window.take_if(|_| takes);
@@ -154,28 +154,28 @@ impl ReaderChoice {
 
     /// Returns the reason if the WAL reader must hand over to the slot. Call this between
     /// transactions.
-    pub fn leaves_log(&mut self, at: Standing) -> Option<Handover> {
+    pub fn should_switch_to_slot(&mut self, at: ReadProgress) -> Option<Handover> {
         let (rate, was_behind) = self.measure(at)?;
-        let is_auto = self.wish == ReaderWish::Auto;
+        let is_auto = self.mode == ReaderMode::Auto;
         // Require a clear margin. If the change log is the bottleneck, both readers are equally
         // fast, and the WAL reader puts less load on the source.
         if is_auto && was_behind && rate < self.slot_rate / 3 * 2 {
             return Some(Handover::Slower);
         }
         self.pause = PAUSE_MIN;
-        (is_auto && !was_behind && rate < CALM_RATE && at.backlog <= self.log_above)
-            .then_some(Handover::Calm)
+        (is_auto && !was_behind && rate < LOW_LOAD_RATE && at.backlog <= self.log_above)
+            .then_some(Handover::LowLoad)
     }
 
     /// Records that the slot reader has taken over.
     pub fn handed_over(&mut self, why: Handover, now: Duration) {
         let (until, pause) = match why {
-            Handover::Calm => (Lsn::ZERO, Duration::ZERO),
+            Handover::LowLoad => (Lsn::ZERO, Duration::ZERO),
             // Keep the slot long enough to measure its rate.
             Handover::Slower => (Lsn::ZERO, self.pause.max(2 * WINDOW)),
-            Handover::Doubt(until) => (until, self.pause),
+            Handover::Fallback(until) => (until, self.pause),
             // Back off for the maximum time, because each attempt interrupts a lagging slot.
-            Handover::Unavailable if self.wish == ReaderWish::Auto => (Lsn::ZERO, PAUSE_MAX),
+            Handover::Unavailable if self.mode == ReaderMode::Auto => (Lsn::ZERO, PAUSE_MAX),
             Handover::Unavailable => (Lsn::ZERO, self.pause),
         };
         self.held_until = (until, now + pause);
@@ -185,7 +185,7 @@ impl ReaderChoice {
 
     /// If a window ends now, returns its rate and whether the backlog stayed above `log_above`
     /// throughout.
-    fn measure(&mut self, at: Standing) -> Option<(u64, bool)> {
+    fn measure(&mut self, at: ReadProgress) -> Option<(u64, bool)> {
         let window = self.window.get_or_insert(at);
         window.backlog = window.backlog.min(at.backlog);
         let elapsed = Some(at.now.saturating_sub(window.now)).filter(|it| *it >= WINDOW)?;
@@ -198,18 +198,18 @@ impl ReaderChoice {
 /// Paces slot advances while the WAL reader is active. Each advance makes the server reread the WAL
 /// from the slot's `restart_lsn`.
 #[derive(Clone, Copy, Debug, Default)]
-pub struct MovePace {
+pub struct AdvancePace {
     ended: Duration,
     took: Duration,
 }
 
-impl MovePace {
+impl AdvancePace {
     /// Advances should use about 1/N of one server CPU.
-    const PART_OF_TIME: u32 = 50;
+    const CPU_SHARE_DIVISOR: u32 = 50;
     /// Maximum interval between advances.
     const PAUSE_MAX: Duration = Duration::from_secs(30);
     /// An advance is always due once it would release 1/N of the source's retained WAL limit.
-    const PART_OF_WAL: u64 = 8;
+    const WAL_LIMIT_DIVISOR: u64 = 8;
 
     /// Returns whether to advance the slot by `bytes` now. `allowed` is the retained WAL limit in
     /// bytes, or 0 for no limit.
@@ -217,15 +217,15 @@ impl MovePace {
     pub fn is_due(&self, bytes: u64, allowed: u64, is_behind: bool, now: Duration) -> bool {
         let pause = match is_behind {
             true => Self::PAUSE_MAX,
-            false => Self::PAUSE_MAX.min(self.took * Self::PART_OF_TIME),
+            false => Self::PAUSE_MAX.min(self.took * Self::CPU_SHARE_DIVISOR),
         };
-        let is_much = allowed > 0 && bytes >= allowed / Self::PART_OF_WAL;
+        let is_much = allowed > 0 && bytes >= allowed / Self::WAL_LIMIT_DIVISOR;
         bytes > 0 && (is_much || now >= self.ended + pause)
     }
 
     /// Records the start and end time of an advance.
-    pub const fn moved(&mut self, began: Duration, ended: Duration) {
-        (self.ended, self.took) = (ended, ended.saturating_sub(began));
+    pub const fn record_advance(&mut self, started: Duration, ended: Duration) {
+        (self.ended, self.took) = (ended, ended.saturating_sub(started));
     }
 }
 
@@ -242,7 +242,7 @@ pub struct StandbyWatch {
 
 impl StandbyWatch {
     /// A lagging standby delays changes by at most twice this interval.
-    const LOOK_EVERY: Duration = Duration::from_secs(1);
+    const PROBE_INTERVAL: Duration = Duration::from_secs(1);
 
     /// Returns whether it is time to probe the current standby or to try one.
     #[must_use]
@@ -273,11 +273,12 @@ impl StandbyWatch {
     ) -> bool {
         // This probe is late, so this node was stalled and the standby's data may be waiting in the
         // socket. Skip the comparison.
-        self.last.take_if(|_| now > self.due + Self::LOOK_EVERY / 2);
+        self.last
+            .take_if(|_| now > self.due + Self::PROBE_INTERVAL / 2);
         if now > self.since + PAUSE_MAX {
             self.failures = 0;
         }
-        self.due = now + Self::LOOK_EVERY;
+        self.due = now + Self::PROBE_INTERVAL;
         let last = self.last.replace((read, primary_end));
         last.is_none_or(|(before, owed)| read >= owed || (read != before && read < standby_end))
     }
@@ -295,8 +296,8 @@ mod tests {
     use super::*;
 
     /// Arguments are in MiB, MiB and seconds.
-    fn at(reached: u64, backlog: u64, now: u64) -> Standing {
-        Standing {
+    fn at(reached: u64, backlog: u64, now: u64) -> ReadProgress {
+        ReadProgress {
             reached: Lsn(reached << 20),
             backlog: backlog << 20,
             now: Duration::from_secs(now),
@@ -305,18 +306,21 @@ mod tests {
 
     #[test]
     fn auto_takes_the_log_for_a_backlog_and_keeps_it_while_the_load_lasts() {
-        let mut choice = ReaderChoice::new(ReaderWish::Auto, 32 << 20);
-        assert!(!choice.takes_log(at(0, 32, 0)));
-        assert!(choice.takes_log(at(0, 33, 1)));
-        assert_eq!(choice.leaves_log(at(0, 33, 1)), None);
-        assert_eq!(choice.leaves_log(at(100, 0, 16)), None);
-        assert_eq!(choice.leaves_log(at(101, 0, 31)), Some(Handover::Calm));
+        let mut choice = ReaderChoice::new(ReaderMode::Auto, 32 << 20);
+        assert!(!choice.should_switch_to_wal(at(0, 32, 0)));
+        assert!(choice.should_switch_to_wal(at(0, 33, 1)));
+        assert_eq!(choice.should_switch_to_slot(at(0, 33, 1)), None);
+        assert_eq!(choice.should_switch_to_slot(at(100, 0, 16)), None);
+        assert_eq!(
+            choice.should_switch_to_slot(at(101, 0, 31)),
+            Some(Handover::LowLoad)
+        );
     }
 
     #[test]
     fn a_dear_move_delays_the_next_unless_the_kept_wal_nears_its_limit() {
-        let (mut pace, seconds) = (MovePace::default(), Duration::from_secs);
-        pace.moved(Duration::from_millis(800), seconds(1));
+        let (mut pace, seconds) = (AdvancePace::default(), Duration::from_secs);
+        pace.record_advance(Duration::from_millis(800), seconds(1));
         assert!(!pace.is_due(99, 800, false, seconds(10)));
         assert!(pace.is_due(99, 800, false, seconds(11)));
         assert!(!pace.is_due(99, 0, true, seconds(30)));
@@ -338,7 +342,7 @@ mod tests {
                     Lsn(read),
                     Lsn(standby_end),
                     Lsn(90),
-                    StandbyWatch::LOOK_EVERY
+                    StandbyWatch::PROBE_INTERVAL
                 ),
                 stays,
                 "{read}"
@@ -349,25 +353,28 @@ mod tests {
     #[test]
     fn on_a_slow_line_the_one_that_was_measured_faster_stays() {
         for (slot_mib, then) in [(150, Some(Handover::Slower)), (30, None)] {
-            let mut choice = ReaderChoice::new(ReaderWish::Auto, 0);
-            choice.leaves_log(at(0, 999, 0));
-            assert_eq!(choice.leaves_log(at(60, 999, 15)), Some(Handover::Slower));
+            let mut choice = ReaderChoice::new(ReaderMode::Auto, 0);
+            choice.should_switch_to_slot(at(0, 999, 0));
+            assert_eq!(
+                choice.should_switch_to_slot(at(60, 999, 15)),
+                Some(Handover::Slower)
+            );
             choice.handed_over(Handover::Slower, WINDOW);
-            assert!(!choice.takes_log(at(60, 999, 30)));
-            assert!(choice.takes_log(at(60 + slot_mib, 999, 45)));
-            choice.leaves_log(at(300, 999, 45));
-            assert_eq!(choice.leaves_log(at(360, 999, 60)), then);
+            assert!(!choice.should_switch_to_wal(at(60, 999, 30)));
+            assert!(choice.should_switch_to_wal(at(60 + slot_mib, 999, 45)));
+            choice.should_switch_to_slot(at(300, 999, 45));
+            assert_eq!(choice.should_switch_to_slot(at(360, 999, 60)), then);
         }
     }
 
     #[test]
     fn after_a_doubt_the_slot_passes_it_and_keeps_the_source_longer_each_time() {
-        let mut choice = ReaderChoice::new(ReaderWish::Log, 0);
+        let mut choice = ReaderChoice::new(ReaderMode::Log, 0);
         for pause in [1, 2, 4, 8, 16, 32, 64, 128, 256, 300, 300] {
-            choice.handed_over(Handover::Doubt(Lsn(5 << 20)), Duration::ZERO);
-            assert!(!choice.takes_log(at(5, 0, pause - 1)));
-            assert!(!choice.takes_log(at(4, 0, pause)));
-            assert!(choice.takes_log(at(5, 0, pause)));
+            choice.handed_over(Handover::Fallback(Lsn(5 << 20)), Duration::ZERO);
+            assert!(!choice.should_switch_to_wal(at(5, 0, pause - 1)));
+            assert!(!choice.should_switch_to_wal(at(4, 0, pause)));
+            assert!(choice.should_switch_to_wal(at(5, 0, pause)));
         }
     }
 }

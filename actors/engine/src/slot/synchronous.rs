@@ -12,7 +12,7 @@
 
 /// The role of pgcapture's replication connection in synchronous replication.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
-pub enum SyncPart {
+pub enum SyncRole {
     /// No commit waits for pgcapture. Positions are reported periodically.
     #[default]
     None,
@@ -21,10 +21,10 @@ pub enum SyncPart {
     Abstain,
     /// pgcapture matches the setting, and commits have too few other standbys to wait for. It
     /// reports durable positions immediately.
-    Answer,
+    Acknowledge,
 }
 
-impl SyncPart {
+impl SyncRole {
     /// Returns whether PostgreSQL counts pgcapture among the standbys that a commit may wait for.
     #[must_use]
     pub const fn is_counted(self) -> bool {
@@ -111,15 +111,15 @@ impl StandbyNames {
     /// Returns the role of the client named `ours`. `others` are the connected replication clients,
     /// excluding pgcapture's own.
     #[must_use]
-    pub fn part<'a>(&self, ours: &str, others: impl IntoIterator<Item = &'a str>) -> SyncPart {
+    pub fn role<'a>(&self, ours: &str, others: impl IntoIterator<Item = &'a str>) -> SyncRole {
         if !self.counts(ours) {
-            return SyncPart::None;
+            return SyncRole::None;
         }
         let others = others.into_iter().filter(|name| self.counts(name));
         if others.count() >= self.needed {
-            SyncPart::Abstain
+            SyncRole::Abstain
         } else {
-            SyncPart::Answer
+            SyncRole::Acknowledge
         }
     }
 }
@@ -208,25 +208,25 @@ mod tests {
     #[test]
     fn we_abstain_while_enough_true_standbys_are_there() {
         for (setting, others, part) in [
-            ("", &["s1"][..], SyncPart::None),
-            ("s1", &["s1"], SyncPart::None),
-            ("*", &["s1"], SyncPart::Abstain),
-            ("*", &[], SyncPart::Answer),
-            ("FIRST 2 (*)", &["s1"], SyncPart::Answer),
-            ("FIRST 2 (*)", &["s1", "s2"], SyncPart::Abstain),
+            ("", &["s1"][..], SyncRole::None),
+            ("s1", &["s1"], SyncRole::None),
+            ("*", &["s1"], SyncRole::Abstain),
+            ("*", &[], SyncRole::Acknowledge),
+            ("FIRST 2 (*)", &["s1"], SyncRole::Acknowledge),
+            ("FIRST 2 (*)", &["s1", "s2"], SyncRole::Abstain),
             (
                 "ANY 1 (s1, \"PGCapture/n1/5/0000abcd\")",
                 &["s2"],
-                SyncPart::Answer,
+                SyncRole::Acknowledge,
             ),
             (
                 "ANY 1 (s1, \"PGCapture/n1/5/0000abcd\")",
                 &["S1"],
-                SyncPart::Abstain,
+                SyncRole::Abstain,
             ),
         ] {
             let names = StandbyNames::parse(setting);
-            let found = names.part(US, others.iter().copied());
+            let found = names.role(US, others.iter().copied());
             assert_eq!(found, part, "{setting} with {others:?}");
             assert_eq!(found.is_counted(), names.counts(US));
         }

@@ -24,7 +24,7 @@ const SECONDS_MAX: u64 = 10 * 365 * 24 * 3_600;
 
 /// Minimum forced advance. A smaller one is not worth a write to the cluster state, because
 /// PostgreSQL removes WAL in 16 MiB segments.
-const LET_GO_BYTES: u64 = 1 << 20;
+const FORCED_ADVANCE_BYTES_MIN: u64 = 1 << 20;
 
 /// What happens when the limit is reached.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
@@ -87,7 +87,7 @@ pub struct WalGuard {
 
 impl WalGuard {
     /// Returns the alert threshold in bytes for `limit_bytes`.
-    fn alert_of(self, limit_bytes: u64) -> u64 {
+    fn alert_bytes(self, limit_bytes: u64) -> u64 {
         let alert = u128::from(limit_bytes) * u128::from(self.alert_percent.min(100)) / 100;
         u64::try_from(alert).unwrap_or(limit_bytes)
     }
@@ -99,16 +99,16 @@ impl WalGuard {
     /// position after any earlier advance. Returns `None` if the advance would be too small to be
     /// worthwhile.
     #[must_use]
-    pub fn let_go_to(self, server_end: Lsn, durable: Lsn, before: Lsn) -> Option<Lsn> {
-        let kept = self.alert_of(self.limit_bytes);
+    pub fn forced_advance_target(self, server_end: Lsn, durable: Lsn, before: Lsn) -> Option<Lsn> {
+        let kept = self.alert_bytes(self.limit_bytes);
         let to = Lsn(server_end.0.saturating_sub(kept)).min(durable);
-        (to.bytes_since(before) >= LET_GO_BYTES).then_some(to)
+        (to.bytes_since(before) >= FORCED_ADVANCE_BYTES_MIN).then_some(to)
     }
 }
 
 /// Per-source overrides of the WAL limit. Unset fields use the node's defaults.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
-pub struct WalWish {
+pub struct WalGuardOptions {
     /// Maximum retained WAL. 0 means no limit.
     pub limit_bytes: Option<u64>,
     /// The alert threshold as a percentage of the limit.
@@ -116,7 +116,7 @@ pub struct WalWish {
     pub policy: Option<WalPolicy>,
 }
 
-impl WalWish {
+impl WalGuardOptions {
     /// Fills unset fields from the previous settings.
     #[must_use]
     pub fn over(self, before: Self) -> Self {
@@ -165,7 +165,7 @@ impl WalLevel {
 
 /// The level and forecast after a probe.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
-pub struct WalOutlook {
+pub struct WalForecast {
     pub level: WalLevel,
     /// The lower of pgcapture's limit and the server's own limit.
     pub limit_bytes: u64,
@@ -193,7 +193,12 @@ impl WalBudget {
 
     /// Records a probe. `retained` is the retained WAL in bytes. The server invalidates the slot
     /// after `safe_bytes` more, or never if that is `None`.
-    pub fn observe(&mut self, now: Duration, retained: u64, safe_bytes: Option<u64>) -> WalOutlook {
+    pub fn observe(
+        &mut self,
+        now: Duration,
+        retained: u64,
+        safe_bytes: Option<u64>,
+    ) -> WalForecast {
         self.samples.push_back((now, retained));
         let is_old = |sample: &(Duration, u64)| now.saturating_sub(sample.0) > WINDOW;
         while self.samples.len() > SAMPLES_MAX || self.samples.front().is_some_and(is_old) {
@@ -201,7 +206,7 @@ impl WalBudget {
         }
         let servers = safe_bytes.map_or(u64::MAX, |safe| retained.saturating_add(safe));
         let limit_bytes = self.guard.limit_bytes.min(servers);
-        let alert = self.guard.alert_of(limit_bytes);
+        let alert = self.guard.alert_bytes(limit_bytes);
         // The server enforces its own limit. The policy applies only to pgcapture's limit.
         let level = if retained >= self.guard.limit_bytes {
             WalLevel::Reached
@@ -210,7 +215,7 @@ impl WalBudget {
         } else {
             WalLevel::Within
         };
-        WalOutlook {
+        WalForecast {
             level,
             limit_bytes,
             seconds_to_limit: self.seconds_to(limit_bytes, retained),
@@ -252,28 +257,28 @@ mod tests {
         })
     }
 
-    const fn look(number: u64) -> Duration {
+    const fn probe_time(number: u64) -> Duration {
         Duration::from_secs(number * 3)
     }
 
     #[test]
     fn a_slot_that_stands_reaches_the_limit_in_time() {
         let mut budget = budget(1_000 * MIB);
-        let first = budget.observe(look(0), 0, None);
+        let first = budget.observe(probe_time(0), 0, None);
         assert_eq!(
             (first.level, first.seconds_to_limit),
             (WalLevel::Within, None)
         );
         // 30 MiB per probe is 10 MiB/s.
         for number in 1..=10 {
-            let outlook = budget.observe(look(number), number * 30 * MIB, None);
-            assert_eq!(outlook.seconds_to_limit, Some(100 - number * 3));
+            let forecast = budget.observe(probe_time(number), number * 30 * MIB, None);
+            assert_eq!(forecast.seconds_to_limit, Some(100 - number * 3));
         }
         assert_eq!(
-            budget.observe(look(17), 510 * MIB, None).level,
+            budget.observe(probe_time(17), 510 * MIB, None).level,
             WalLevel::Warning
         );
-        let reached = budget.observe(look(34), 1_020 * MIB, None);
+        let reached = budget.observe(probe_time(34), 1_020 * MIB, None);
         assert_eq!(
             (reached.level, reached.seconds_to_limit),
             (WalLevel::Reached, Some(0))
@@ -284,16 +289,16 @@ mod tests {
     fn a_saw_that_does_not_rise_has_no_end() {
         let mut budget = budget(1_000 * MIB);
         for number in 0..200 {
-            let outlook = budget.observe(look(number), (number % 5) * 100 * MIB, None);
+            let forecast = budget.observe(probe_time(number), (number % 5) * 100 * MIB, None);
             if number > 20 {
-                assert_eq!(outlook.seconds_to_limit, None, "look {number}");
+                assert_eq!(forecast.seconds_to_limit, None, "look {number}");
             }
         }
         // Then the slot stalls.
         let ends = (0..60).map(|number| {
             let retained = number * 10 * MIB;
-            let outlook = budget.observe(look(200 + number), retained, None);
-            outlook.seconds_to_limit
+            let forecast = budget.observe(probe_time(200 + number), retained, None);
+            forecast.seconds_to_limit
         });
         assert!(ends.last().flatten().is_some());
     }
@@ -301,17 +306,17 @@ mod tests {
     #[test]
     fn the_limit_of_the_server_counts_when_it_comes_first() {
         let mut budget = budget(1_000 * MIB);
-        let outlook = budget.observe(look(0), 100 * MIB, Some(50 * MIB));
+        let forecast = budget.observe(probe_time(0), 100 * MIB, Some(50 * MIB));
         assert_eq!(
-            (outlook.level, outlook.limit_bytes),
+            (forecast.level, forecast.limit_bytes),
             (WalLevel::Warning, 150 * MIB)
         );
-        let outlook = budget.observe(look(1), 100 * MIB, Some(2_000 * MIB));
+        let forecast = budget.observe(probe_time(1), 100 * MIB, Some(2_000 * MIB));
         assert_eq!(
-            (outlook.level, outlook.limit_bytes),
+            (forecast.level, forecast.limit_bytes),
             (WalLevel::Within, 1_000 * MIB)
         );
-        let lost = budget.observe(look(2), 100 * MIB, Some(0));
+        let lost = budget.observe(probe_time(2), 100 * MIB, Some(0));
         assert_eq!(
             (lost.level, lost.seconds_to_limit),
             (WalLevel::Warning, Some(0))
@@ -330,19 +335,19 @@ mod tests {
     #[test]
     fn what_a_source_does_not_say_the_node_says() {
         let default = budget(1_000 * MIB).guard;
-        let said = WalWish {
+        let output = WalGuardOptions {
             policy: Some(WalPolicy::Spill),
-            ..WalWish::default()
+            ..WalGuardOptions::default()
         };
         let spill = WalGuard {
             policy: WalPolicy::Spill,
             ..default
         };
-        assert_eq!(WalWish::default().or(default), Some(default));
-        assert_eq!(said.or(default), Some(spill));
-        let none = WalWish {
+        assert_eq!(WalGuardOptions::default().or(default), Some(default));
+        assert_eq!(output.or(default), Some(spill));
+        let none = WalGuardOptions {
             limit_bytes: Some(0),
-            ..said
+            ..output
         };
         assert_eq!(none.or(default), None);
     }
@@ -358,7 +363,7 @@ mod tests {
             (200, 5, 10, None),
             (20, 20, 0, None),
         ] {
-            let to = guard.let_go_to(mib(end), mib(durable), mib(before));
+            let to = guard.forced_advance_target(mib(end), mib(durable), mib(before));
             assert_eq!(to, wanted.map(mib), "{end} {durable} {before}");
         }
     }
@@ -374,13 +379,13 @@ mod tests {
             let (mut now, mut lowest) = (Duration::ZERO, u64::MAX);
             for (millis, retained) in samples {
                 now += Duration::from_millis(millis);
-                let outlook = budget.observe(now, retained, None);
-                prop_assert_eq!(outlook.level == WalLevel::Reached, retained >= 1_000);
-                prop_assert_eq!(outlook.level == WalLevel::Within, retained < 500);
+                let forecast = budget.observe(now, retained, None);
+                prop_assert_eq!(forecast.level == WalLevel::Reached, retained >= 1_000);
+                prop_assert_eq!(forecast.level == WalLevel::Within, retained < 500);
                 prop_assert!(budget.samples.len() <= SAMPLES_MAX);
                 lowest = lowest.min(retained);
                 if retained < 1_000 && retained == lowest {
-                    prop_assert_eq!(outlook.seconds_to_limit, None, "nothing grew");
+                    prop_assert_eq!(forecast.seconds_to_limit, None, "nothing grew");
                 }
             }
         }

@@ -1,7 +1,7 @@
 //! Table coverage: which tables a publication captures, which it should capture, and why some are
 //! missing.
 //!
-//! [`judge`] compares three inputs, each of which can change: the requested table patterns, the
+//! [`evaluate`] compares three inputs, each of which can change: the requested table patterns, the
 //! tables in the catalog and the current publication. `source add` plans from the result,
 //! `source show` displays it, and the watcher of a running source compares it with the previous
 //! result.
@@ -20,15 +20,15 @@
 //!   it.
 
 mod change;
+mod evaluate;
 #[cfg(test)]
 pub(crate) mod fixtures;
-mod judge;
 
 use std::collections::BTreeSet;
 
 pub use self::{
     change::{Changes, changes, create_publication, create_publication_for_all},
-    judge::{OWN_SCHEMA, judge},
+    evaluate::{OWN_SCHEMA, evaluate},
 };
 use crate::{dump::TableName, tables::pattern::TablePattern};
 
@@ -57,7 +57,7 @@ pub struct Identity {
     /// The index named by `REPLICA IDENTITY USING INDEX`.
     pub chosen: Key,
     /// An index without generated or nullable columns that could be used as the replica identity.
-    pub spare: Option<String>,
+    pub candidate_index: Option<String>,
     /// The table's generated columns, which matter from PostgreSQL 18 on.
     pub generated: Generated,
 }
@@ -137,14 +137,14 @@ pub struct Publication {
 
 /// The tables that the user asked to capture.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
-pub struct Wish {
+pub struct TableSpec {
     /// Tables to capture. Empty means the publication's tables.
     pub tables: Vec<TablePattern>,
     /// Tables to exclude.
     pub excludes: Vec<TablePattern>,
 }
 
-impl Wish {
+impl TableSpec {
     /// Parses a source's stored patterns. An invalid pattern, which older versions accepted,
     /// matches nothing.
     #[must_use]
@@ -160,7 +160,7 @@ impl Wish {
     }
 }
 
-/// The result of [`judge`].
+/// The result of [`evaluate`].
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Coverage {
     /// Tables that are captured, sorted by name.
@@ -168,7 +168,7 @@ pub struct Coverage {
     /// Requested tables that are not captured, sorted by name.
     pub missing: Vec<Missing>,
     /// Tables that are published but were not requested.
-    pub unasked: Vec<TableName>,
+    pub unrequested: Vec<TableName>,
     /// Partitioned tables that are captured partition by partition, and why.
     pub split: Vec<Split>,
     /// Patterns that match nothing.
@@ -183,21 +183,21 @@ pub struct Captured {
     pub label: Option<TableName>,
     /// The partitions, or the table itself, on which publishing makes the application's UPDATE and
     /// DELETE fail. Each comes with the SQL that fixes it, if known.
-    pub harmed: Vec<(TableName, Option<String>)>,
+    pub write_blocked: Vec<(TableName, Option<String>)>,
 }
 
 /// A requested table that is not captured.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Missing {
     pub table: TableName,
-    pub why: Why,
+    pub reason: MissingReason,
     /// Ready-to-run SQL that makes the table capturable or captured.
     pub help: Option<String>,
 }
 
 /// Why a table is not captured.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
-pub enum Why {
+pub enum MissingReason {
     /// The table could be captured, but is not in the publication yet.
     #[error("it is not in the publication")]
     NotPublished,
@@ -223,12 +223,12 @@ pub enum Why {
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Split {
     pub table: TableName,
-    pub why: WhySplit,
+    pub reason: SplitReason,
 }
 
 /// Why a partitioned table is not captured as a whole.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
-pub enum WhySplit {
+pub enum SplitReason {
     /// Partitions created later would reject UPDATE and DELETE.
     #[error("it has no primary key that later partitions would inherit")]
     NoKey,
@@ -247,7 +247,7 @@ impl Coverage {
     /// Returns the tables that the connected role can add to the publication now.
     pub fn addable(&self) -> impl Iterator<Item = &TableName> {
         let missing = self.missing.iter();
-        let addable = missing.filter(|missing| missing.why == Why::NotPublished);
+        let addable = missing.filter(|missing| missing.reason == MissingReason::NotPublished);
         addable.map(|missing| &missing.table)
     }
 
@@ -255,8 +255,12 @@ impl Coverage {
     /// now.
     pub fn publishable(&self) -> impl Iterator<Item = &TableName> {
         let missing = self.missing.iter();
-        let publishable =
-            missing.filter(|missing| matches!(missing.why, Why::NotPublished | Why::OtherOwner(_)));
+        let publishable = missing.filter(|missing| {
+            matches!(
+                missing.reason,
+                MissingReason::NotPublished | MissingReason::OtherOwner(_)
+            )
+        });
         publishable.map(|missing| &missing.table)
     }
 }
@@ -306,11 +310,11 @@ impl Identity {
     /// Returns SQL that gives the table a usable replica identity. Returns `None` if the user must
     /// first design a key without generated columns.
     #[must_use]
-    pub fn remedy(&self, table: &TableName, publication: Option<&Publication>) -> Option<String> {
+    pub fn fix_sql(&self, table: &TableName, publication: Option<&Publication>) -> Option<String> {
         let publishes_generated = publication.is_some_and(|it| it.generated);
         let setting = if self.primary.is_usable(publishes_generated) {
             "DEFAULT".to_owned()
-        } else if let Some(index) = &self.spare {
+        } else if let Some(index) = &self.candidate_index {
             format!("USING INDEX {}", quote_ident(index))
         } else if self.full_is_usable(publishes_generated) {
             "FULL".to_owned()

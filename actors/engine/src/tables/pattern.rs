@@ -18,7 +18,7 @@ const PIECES_MAX: usize = 128;
 pub struct TablePattern {
     text: String,
     /// The possible `(schema, table)` splits, one for each dot that could be the separator.
-    ways: Vec<(Part, Part)>,
+    splits: Vec<(Part, Part)>,
 }
 
 /// The text is not a valid table pattern.
@@ -80,25 +80,25 @@ impl TablePattern {
     ///
     /// Returns [`ParsePatternError`] if a part is empty or a quote is unterminated.
     pub fn parse(text: &str) -> Result<Self, ParsePatternError> {
-        let refused = || ParsePatternError(text.to_owned());
+        let rejected = || ParsePatternError(text.to_owned());
         let pieces = pieces(text)
             .filter(|pieces| pieces.len() <= PIECES_MAX)
-            .ok_or_else(refused)?;
-        let mut ways: Vec<_> = (1..pieces.len())
+            .ok_or_else(rejected)?;
+        let mut splits: Vec<_> = (1..pieces.len())
             .filter_map(|dot| {
                 let (schema, table) = pieces.split_at(dot);
                 Some((joined(schema)?, joined(table)?))
             })
             .collect();
         if let [table] = pieces.as_slice() {
-            ways.push((Part::Glob("*".to_owned()), table.part()));
+            splits.push((Part::Glob("*".to_owned()), table.part()));
         }
-        if ways.is_empty() {
-            return Err(refused());
+        if splits.is_empty() {
+            return Err(rejected());
         }
         Ok(Self {
             text: text.to_owned(),
-            ways,
+            splits,
         })
     }
 
@@ -107,25 +107,25 @@ impl TablePattern {
     pub fn lenient(text: &str) -> Self {
         Self::parse(text).unwrap_or_else(|ParsePatternError(text)| Self {
             text,
-            ways: Vec::new(),
+            splits: Vec::new(),
         })
     }
 
     #[must_use]
     pub fn matches(&self, schema: &str, table: &str) -> bool {
-        let mut ways = self.ways.iter();
+        let mut ways = self.splits.iter();
         ways.any(|way| way.0.matches(schema) && way.1.matches(table))
     }
 
     /// Returns `(schema, table)` pairs of SQL `LIKE` patterns that together match the same tables.
     pub fn likes(&self) -> impl Iterator<Item = (String, String)> {
-        self.ways.iter().map(|way| (way.0.like(), way.1.like()))
+        self.splits.iter().map(|way| (way.0.like(), way.1.like()))
     }
 
     /// Returns the literal `(schema, table)` names in the pattern. The schema is `None` if it has a
     /// wildcard or was omitted.
     pub fn names(&self) -> impl Iterator<Item = (Option<&str>, &str)> {
-        let ways = self.ways.iter();
+        let ways = self.splits.iter();
         ways.filter_map(|(schema, table)| Some((schema.name(), table.name()?)))
     }
 }

@@ -2,7 +2,7 @@
 //!
 //! PostgreSQL sends no notification when a table leaves a publication. Capture silently stops when
 //! a migration recreates a table or swaps two tables by renaming, or when a user alters the
-//! publication. [`TableWatch::look`] compares the result of [`crate::tables::coverage::judge`] with the
+//! publication. [`TableWatch::poll`] compares the result of [`crate::tables::coverage::judge`] with the
 //! previous poll.
 //!
 //! # Invariants
@@ -17,7 +17,8 @@ use std::collections::{BTreeMap, BTreeSet};
 use crate::{
     dump::TableName,
     tables::coverage::{
-        Changes, Coverage, Missing, Publication, Table, TableKind, Why, Wish, quote_ident, sql_name,
+        Changes, Coverage, Missing, MissingReason, Publication, Table, TableKind, TableSpec,
+        quote_ident, sql_name,
     },
 };
 
@@ -27,29 +28,29 @@ pub struct TableWatch {
     /// Whether the source was just added. If so, any capturable table that is not captured became
     /// capturable after the tables were selected.
     is_new: bool,
-    known: Option<Known>,
+    previous: Option<PreviousPoll>,
     /// Tables that the server refused to publish.
     refused: BTreeSet<u32>,
 }
 
 #[derive(Clone, Debug)]
-struct Known {
+struct PreviousPoll {
     /// Tables that were captured.
     captured: BTreeMap<u32, TableName>,
     /// Capturable tables that are deliberately not captured.
-    left: BTreeSet<u32>,
+    excluded: BTreeSet<u32>,
     /// Tables that are no longer in an administrator's publication.
     gone: BTreeSet<TableName>,
     /// The changes that an administrator's publication omitted at the first poll, which count as
     /// intentional.
-    meant: Partial,
+    intended: Partial,
     /// The value of `publish_via_partition_root` at the first poll.
     via_root: bool,
 }
 
 /// The state of a publication and of its database's tables at one poll.
 #[derive(Clone, Copy, Debug)]
-pub struct Found<'a> {
+pub struct PublicationSnapshot<'a> {
     pub publication: &'a Publication,
     /// Published tables with a row filter or a column list.
     pub filtered: &'a BTreeSet<u32>,
@@ -58,7 +59,7 @@ pub struct Found<'a> {
     /// All tables of the database.
     pub tables: &'a [Table],
     /// The configured table selection.
-    pub wish: &'a Wish,
+    pub selection: &'a TableSpec,
     /// The coverage computed from the publication, the selection and the tables.
     pub coverage: &'a Coverage,
     /// Whether pgcapture created the publication and so may add tables to it.
@@ -76,7 +77,7 @@ pub struct Outcome {
     pub partial: Partial,
     /// The statement that restores `publish_via_partition_root` to its value at the first poll, if
     /// it changed.
-    pub names_back: Option<String>,
+    pub restore_via_root: Option<String>,
 }
 
 /// Changes that a publication omits for the tables that it contains.
@@ -95,25 +96,25 @@ impl TableWatch {
     }
 
     /// Compares the current state with the previous poll.
-    pub fn look(&mut self, found: &Found<'_>) -> Outcome {
+    pub fn poll(&mut self, found: &PublicationSnapshot<'_>) -> Outcome {
         let tables = found.tables.iter();
         let oids: BTreeMap<_, _> = tables.map(|table| (&table.name, table.oid)).collect();
         let captured = found.coverage.captured.iter();
         let captured = captured.filter_map(|it| Some((*oids.get(&it.table)?, it.table.clone())));
         let captured: BTreeMap<u32, TableName> = captured.collect();
-        let (mut left, mut add) = (BTreeSet::new(), Vec::new());
+        let (mut excluded, mut add) = (BTreeSet::new(), Vec::new());
         for name in found.coverage.addable() {
             let Some(oid) = oids.get(name).copied() else {
                 continue;
             };
-            if !found.is_ours || self.is_left(oid, found) {
-                left.insert(oid);
+            if !found.is_ours || self.is_excluded(oid, found) {
+                excluded.insert(oid);
             } else {
                 add.push(name.clone());
             }
         }
-        self.refused.retain(|oid| left.contains(oid));
-        let mut gone = self.came_before(found);
+        self.refused.retain(|oid| excluded.contains(oid));
+        let mut gone = self.previously_captured(found);
         gone.retain(|name| {
             oids.get(name)
                 .is_some_and(|oid| !captured.contains_key(oid))
@@ -125,19 +126,19 @@ impl TableWatch {
                 .map(|table| missing_again(table, found.publication)),
         );
         let partial = Partial::of(found);
-        let via_root = self.known.as_ref().map(|known| known.via_root);
+        let via_root = self.previous.as_ref().map(|known| known.via_root);
         let via_root = via_root.unwrap_or(found.publication.via_root);
-        let meant = match self.known.take() {
+        let intended = match self.previous.take() {
             _ if found.is_ours => Partial::default(),
-            Some(known) => known.meant,
+            Some(known) => known.intended,
             None => partial.clone(),
         };
-        let is_meant = partial == meant;
-        self.known = Some(Known {
+        let is_meant = partial == intended;
+        self.previous = Some(PreviousPoll {
             captured,
-            left,
+            excluded,
             gone,
-            meant,
+            intended,
             via_root,
         });
         Outcome {
@@ -148,34 +149,34 @@ impl TableWatch {
             } else {
                 partial
             },
-            names_back: names_back(found, via_root),
+            restore_via_root: restore_via_root(found, via_root),
         }
     }
 
     /// Records tables that the server refused to publish. They are reported from now on and are not
     /// retried.
-    pub fn refused(&mut self, refused: &[TableName], tables: &[Table]) {
-        let refused = tables.iter().filter(|table| refused.contains(&table.name));
-        self.refused.extend(refused.map(|table| table.oid));
+    pub fn refused(&mut self, rejected: &[TableName], tables: &[Table]) {
+        let rejected = tables.iter().filter(|table| rejected.contains(&table.name));
+        self.refused.extend(rejected.map(|table| table.oid));
     }
 
     /// Returns whether a capturable table is deliberately not captured. Before the first poll, the
     /// only evidence is the OID: a table older than the publication existed when the tables were
     /// selected.
-    fn is_left(&self, oid: u32, found: &Found<'_>) -> bool {
-        match &self.known {
+    fn is_excluded(&self, oid: u32, found: &PublicationSnapshot<'_>) -> bool {
+        match &self.previous {
             _ if self.refused.contains(&oid) => true,
             _ if found.waiting.contains(&oid) => false,
-            Some(known) => known.left.contains(&oid) || known.captured.contains_key(&oid),
+            Some(known) => known.excluded.contains(&oid) || known.captured.contains_key(&oid),
             None => !self.is_new && oid < found.publication.oid,
         }
     }
 
     /// Returns the tables that were captured at earlier polls. Empty if table patterns define the
     /// selection.
-    fn came_before(&self, found: &Found<'_>) -> BTreeSet<TableName> {
-        let known = self.known.as_ref();
-        let Some(known) = known.filter(|_| found.wish.tables.is_empty()) else {
+    fn previously_captured(&self, found: &PublicationSnapshot<'_>) -> BTreeSet<TableName> {
+        let known = self.previous.as_ref();
+        let Some(known) = known.filter(|_| found.selection.tables.is_empty()) else {
             return BTreeSet::new();
         };
         known
@@ -187,7 +188,7 @@ impl TableWatch {
     }
 }
 
-fn names_back(found: &Found<'_>, via_root: bool) -> Option<String> {
+fn restore_via_root(found: &PublicationSnapshot<'_>, via_root: bool) -> Option<String> {
     let is_partitioned = |table: &Table| table.kind == TableKind::Partitioned;
     let is_changed =
         found.publication.via_root != via_root && found.tables.iter().any(is_partitioned);
@@ -199,7 +200,7 @@ fn names_back(found: &Found<'_>, via_root: bool) -> Option<String> {
 fn missing_again(table: &TableName, publication: &Publication) -> Missing {
     Missing {
         table: table.clone(),
-        why: Why::NotPublished,
+        reason: MissingReason::NotPublished,
         help: Some(add_statement(
             &publication.name,
             std::slice::from_ref(table),
@@ -219,7 +220,7 @@ pub fn add_statement(publication: &str, tables: &[TableName]) -> String {
 }
 
 impl Partial {
-    fn of(found: &Found<'_>) -> Self {
+    fn of(found: &PublicationSnapshot<'_>) -> Self {
         let publication = found.publication;
         let operations = [
             ("INSERT", publication.inserts),
@@ -245,7 +246,7 @@ impl Partial {
     /// Returns the statements that publish the omitted changes, or an empty string if none are
     /// omitted.
     #[must_use]
-    pub fn remedy(&self, publication: &str) -> String {
+    pub fn fix_sql(&self, publication: &str) -> String {
         let name = quote_ident(publication);
         let mut statements = Vec::new();
         if !self.operations.is_empty() {

@@ -18,7 +18,7 @@ const OPTIONS: DecoderOptions = DecoderOptions {
 };
 
 /// Longer values are printed as their length only.
-const SHOWN_BYTES_MAX: usize = 64;
+const PRINTED_BYTES_MAX: usize = 64;
 
 /// Returns the values of a `COPY … (FORMAT binary)` file with a single non-null column.
 fn copied_values(file: &[u8]) -> Vec<&[u8]> {
@@ -37,7 +37,7 @@ fn copied_values(file: &[u8]) -> Vec<&[u8]> {
     values
 }
 
-fn shown(file: &[u8]) -> String {
+fn decode_to_text(file: &[u8]) -> String {
     let mut decoder = Decoder::new(OPTIONS, None, Lsn::ZERO);
     for message in copied_values(file) {
         decoder.decode(message).unwrap();
@@ -84,11 +84,11 @@ fn show_change(change: &Change) -> String {
 fn show_field(field: &Field) -> String {
     let value = match &field.value {
         None => "NULL".to_owned(),
-        Some(field::Value::Text(text)) if text.len() > SHOWN_BYTES_MAX => {
+        Some(field::Value::Text(text)) if text.len() > PRINTED_BYTES_MAX => {
             format!("text of {} bytes", text.len())
         }
         Some(field::Value::Text(text)) => format!("text {text:?}"),
-        Some(field::Value::Binary(bytes)) if bytes.len() > SHOWN_BYTES_MAX => {
+        Some(field::Value::Binary(bytes)) if bytes.len() > PRINTED_BYTES_MAX => {
             format!("binary of {} bytes", bytes.len())
         }
         Some(field::Value::Binary(bytes)) => format!("binary {bytes:02x}"),
@@ -98,8 +98,8 @@ fn show_field(field: &Field) -> String {
 
 /// On a mismatch, prints the decoded text so that it can be reviewed and saved as the new
 /// expectation.
-fn assert_shown(file: &[u8], expected: &str) {
-    let shown = shown(file);
+fn assert_decodes_to(file: &[u8], expected: &str) {
+    let shown = decode_to_text(file);
     assert!(
         shown == expected,
         "decoded otherwise than expected:\n{shown}"
@@ -108,7 +108,7 @@ fn assert_shown(file: &[u8], expected: &str) {
 
 #[test]
 fn a_stream_of_postgres_15_in_binary_form_decodes_as_expected() {
-    assert_shown(
+    assert_decodes_to(
         include_bytes!("../../fixtures/postgres-15-binary.copy"),
         include_str!("../../fixtures/postgres-15-binary.expected"),
     );
@@ -116,7 +116,7 @@ fn a_stream_of_postgres_15_in_binary_form_decodes_as_expected() {
 
 #[test]
 fn a_stream_of_postgres_15_in_text_form_decodes_as_expected() {
-    assert_shown(
+    assert_decodes_to(
         include_bytes!("../../fixtures/postgres-15-text.copy"),
         include_str!("../../fixtures/postgres-15-text.expected"),
     );

@@ -146,7 +146,7 @@ fn a_log_of_the_go_program_is_gone_on_with_by_its_count_of_rows() {
     ];
     // The Go implementation numbers the second row 2 and omits both TRUNCATEs.
     let mut decoder = Decoder::new(OPTIONS, Some(Checkpoint::new(Lsn(100), 2)), Lsn(100));
-    decoder = decoder.after_rows();
+    decoder = decoder.after_legacy_log();
     feed(&mut decoder, &messages);
     let wanted = [
         (EntryKind::Truncate, 100, 4),
@@ -416,7 +416,7 @@ fn a_row_larger_than_the_limit_names_its_table() {
     );
     let wide = server::insert(7, &[number(2), text(&"x".repeat(200))]);
     let error = decoder.decode(&wide).unwrap_err();
-    assert!(error.is_definite());
+    assert!(error.is_permanent());
     let shown = error.to_string();
     assert!(
         shown.contains("PGC-S41") && shown.contains("shop.orders"),
@@ -514,11 +514,11 @@ fn broken_rules_are_typed_errors_with_a_known_code() {
             .unwrap_err();
         let shown = error.to_string();
         assert!(shown.contains(expected), "{shown}");
-        assert!(!error.is_definite(), "{shown}");
+        assert!(!error.is_permanent(), "{shown}");
         assert_eq!(
-            codes::find(error.explanation().code),
-            Some(error.explanation())
+            codes::find(error.error_code().code),
+            Some(error.error_code())
         );
-        assert!(shown.starts_with(error.explanation().code), "{shown}");
+        assert!(shown.starts_with(error.error_code().code), "{shown}");
     }
 }

@@ -10,14 +10,14 @@ use pgcapture_engine::{
     checkpoint::Epoch,
     decode::{
         decoder::{Decoder as PgoutputDecoder, DecoderOptions},
-        value_format::AskedForm,
+        value_format::RequestedFormat,
     },
     log::batch::Batch,
     slot::{
         fence::{AgentName, ClusterId},
         mode::{SlotModeOptions, SlotModeSwitch},
         progress::Progress,
-        reader_choice::{ReaderChoice, ReaderWish},
+        reader_choice::{ReaderChoice, ReaderMode},
     },
 };
 use tokio::time::advance;
@@ -29,7 +29,7 @@ use super::{
 };
 use crate::{
     agent::{AgentSpec, AgentStatus, Lease},
-    decoder::{asked::Asked, meter::DecodeMeter, slot_reader::Probe},
+    decoder::{meter::DecodeMeter, progress_requests::ProgressRequests, slot_reader::Probe},
     log::{
         ChangeLog as _, LogReader, Start,
         memory::{MemoryLog, MemoryLogOptions},
@@ -44,7 +44,7 @@ const MILLI: Duration = Duration::from_millis(1);
 const FAST_BYTES: usize = 64 << 10;
 
 /// Runs a test on a single-threaded actor system in which only [`advance`] moves the clock.
-fn without_time(test: impl Future<Output = ()>) {
+fn with_paused_clock(test: impl Future<Output = ()>) {
     let system = actix_rt::System::with_tokio_rt(|| {
         let mut builder = tokio::runtime::Builder::new_current_thread();
         builder.enable_all().start_paused(true).build().unwrap()
@@ -61,7 +61,7 @@ fn without_time(test: impl Future<Output = ()>) {
 }
 
 /// Test harness: a scripted walsender, a slot reader that streams from it, and the change log.
-struct World {
+struct Harness {
     walsender: Walsender,
     log: Arc<MemoryLog>,
     reader: Box<dyn LogReader>,
@@ -71,7 +71,7 @@ struct World {
     _folder: tempfile::TempDir,
 }
 
-impl World {
+impl Harness {
     async fn new() -> Self {
         let folder = tempfile::tempdir().unwrap();
         let listening = Listening::new(folder.path());
@@ -88,7 +88,7 @@ impl World {
         let (status_tx, status) = watch::channel(AgentStatus::default());
         let drain = CancellationToken::new();
         let reader = SlotReader {
-            asked: Asked::new(log.asked_progress()),
+            progress_requests: ProgressRequests::new(log.requested_progress()),
             meter: DecodeMeter::new("test", *decoder.counters()),
             decoder,
             keys: Default::default(),
@@ -97,24 +97,24 @@ impl World {
             stale_before: watch::channel(Lsn::ZERO).1,
             progress: Progress::new(None, Lsn::ZERO, Default::default()),
             mode: SlotModeSwitch::new(SlotModeOptions::default()),
-            choice: ReaderChoice::new(ReaderWish::Slot, 0),
+            choice: ReaderChoice::new(ReaderMode::Slot, 0),
             publisher,
             tail: log.tail(),
             confirmable,
-            sync: watch::channel(SyncPart::None).1,
+            sync: watch::channel(SyncRole::None).1,
             status: Arc::new(status_tx),
             drain: drain.clone(),
             started: Instant::now(),
             server_end: Lsn::ZERO,
             history: History::default(),
-            found_at: Lsn::ZERO,
+            takeover_lsn: Lsn::ZERO,
             first_start: None,
             started_at: Lsn::ZERO,
             name: Arc::new(AgentName::new("n1", Epoch(1), ClusterId::default())),
             walsender: None,
             probe: Probe::default(),
             spec: Arc::new(AgentSpec::example()),
-            form: AskedForm {
+            form: RequestedFormat {
                 is_binary: true,
                 is_converted: true,
             },
@@ -122,7 +122,7 @@ impl World {
             pglogical: None,
             translated: pgcapture_engine::decode::pglogical::Translated::default(),
             is_prepared: false,
-            owed: Lsn::ZERO,
+            must_copy_until: Lsn::ZERO,
             config: listening.config.clone(),
             host: Arc::new(listening.config.clone()),
         };
@@ -147,7 +147,7 @@ impl World {
     }
 
     /// Makes the stream count as fast by sending transactions at LSNs 1 to 3.
-    async fn hurry(&mut self) {
+    async fn make_stream_fast(&mut self) {
         self.commit(Lsn(1), 1).await;
         // A slow stream is not held: the batch arrives although the clock is paused.
         assert_eq!(commits(&self.batch().await), [1]);
@@ -158,15 +158,15 @@ impl World {
             self.commit(Lsn(lsn), FAST_BYTES).await;
         }
         advance(HOLD_MAX).await;
-        assert_eq!(self.told_after(Lsn(3)).await, Lsn(4));
+        assert_eq!(self.wait_for_position_after(Lsn(3)).await, Lsn(4));
         self.reader = self.log.open_reader(Start::Latest).await.unwrap();
     }
 
     /// Waits until the change log reports a position after `before`, and returns that position.
-    async fn told_after(&self, before: Lsn) -> Lsn {
+    async fn wait_for_position_after(&self, before: Lsn) -> Lsn {
         let mut tail = self.log.tail();
-        let told = tail.wait_for(|tail| tail.resume_lsn > before).await;
-        told.unwrap().resume_lsn
+        let reported = tail.wait_for(|tail| tail.resume_lsn > before).await;
+        reported.unwrap().resume_lsn
     }
 
     /// Waits for the next batch of the change log.
@@ -192,71 +192,80 @@ fn commits(batch: &Batch) -> Vec<u64> {
 
 #[test]
 fn of_several_keepalives_in_one_read_none_keeps_the_others_from_the_log() {
-    without_time(async {
-        let world = World::new().await;
+    with_paused_clock(async {
+        let harness = Harness::new().await;
         let both = [keepalive(Lsn(1_000), false), keepalive(Lsn(2_000), false)];
-        world.walsender.send(&both).await;
-        assert_eq!(world.told_after(Lsn::ZERO).await, Lsn(1_000));
+        harness.walsender.send(&both).await;
+        assert_eq!(harness.wait_for_position_after(Lsn::ZERO).await, Lsn(1_000));
         // The second keepalive is delayed only by the progress interval.
         advance(pgcapture_engine::slot::progress::PROGRESS_INTERVAL).await;
-        world.walsender.send(&[keepalive(Lsn(2_000), false)]).await;
-        assert_eq!(world.told_after(Lsn(1_000)).await, Lsn(2_000));
+        harness
+            .walsender
+            .send(&[keepalive(Lsn(2_000), false)])
+            .await;
+        assert_eq!(
+            harness.wait_for_position_after(Lsn(1_000)).await,
+            Lsn(2_000)
+        );
         // A keepalive that requests a reply is not delayed.
         let both = [keepalive(Lsn(3_000), true), keepalive(Lsn(4_000), true)];
-        world.walsender.send(&both).await;
-        assert_eq!(world.told_after(Lsn(3_000)).await, Lsn(4_000));
-        world.drained().await;
+        harness.walsender.send(&both).await;
+        assert_eq!(
+            harness.wait_for_position_after(Lsn(3_000)).await,
+            Lsn(4_000)
+        );
+        harness.drained().await;
     });
 }
 
 #[test]
 fn a_fast_stream_is_held_for_a_moment_and_comes_in_one_batch() {
-    without_time(async {
-        let mut world = World::new().await;
-        world.hurry().await;
-        world.commit(Lsn(10), 1).await;
+    with_paused_clock(async {
+        let mut harness = Harness::new().await;
+        harness.make_stream_fast().await;
+        harness.commit(Lsn(10), 1).await;
         advance(HOLD_MAX - MILLI).await;
-        world.commit(Lsn(20), 1).await;
-        assert_eq!(world.log.tail().borrow().resume_lsn, Lsn(4), "held");
+        harness.commit(Lsn(20), 1).await;
+        assert_eq!(harness.log.tail().borrow().resume_lsn, Lsn(4), "held");
         // The second transaction does not restart the hold timer.
         advance(MILLI).await;
-        assert_eq!(commits(&world.batch().await), [10, 20]);
+        assert_eq!(commits(&harness.batch().await), [10, 20]);
         // A full batch does not wait.
-        world.commit(Lsn(30), 512 << 10).await;
-        assert_eq!(commits(&world.batch().await), [30]);
-        world.drained().await;
+        harness.commit(Lsn(30), 512 << 10).await;
+        assert_eq!(commits(&harness.batch().await), [30]);
+        harness.drained().await;
     });
 }
 
 #[test]
 fn what_is_held_goes_out_before_a_keepalive_counts_and_when_drained() {
-    without_time(async {
-        let mut world = World::new().await;
-        world.hurry().await;
-        world.commit(Lsn(10), 1).await;
-        world.walsender.send(&[keepalive(Lsn(50), true)]).await;
-        assert_eq!(commits(&world.batch().await), [10]);
-        assert_eq!(world.told_after(Lsn(11)).await, Lsn(50));
-        world.commit(Lsn(60), 1).await;
-        let log = Arc::clone(&world.log);
+    with_paused_clock(async {
+        let mut harness = Harness::new().await;
+        harness.make_stream_fast().await;
+        harness.commit(Lsn(10), 1).await;
+        harness.walsender.send(&[keepalive(Lsn(50), true)]).await;
+        assert_eq!(commits(&harness.batch().await), [10]);
+        assert_eq!(harness.wait_for_position_after(Lsn(11)).await, Lsn(50));
+        harness.commit(Lsn(60), 1).await;
+        let log = Arc::clone(&harness.log);
         assert_eq!(log.tail().borrow().resume_lsn, Lsn(50), "held");
-        world.drained().await;
+        harness.drained().await;
         assert_eq!(log.tail().borrow().resume_lsn, Lsn(61));
     });
 }
 
 #[test]
 fn a_stream_that_is_slow_again_is_held_no_more() {
-    without_time(async {
-        let mut world = World::new().await;
-        world.hurry().await;
+    with_paused_clock(async {
+        let mut harness = Harness::new().await;
+        harness.make_stream_fast().await;
         advance(100 * MILLI).await;
         // The rate is measured over a window, so the read that ends the window is still held.
-        world.commit(Lsn(10), 1).await;
+        harness.commit(Lsn(10), 1).await;
         advance(HOLD_MAX).await;
-        assert_eq!(commits(&world.batch().await), [10]);
-        world.commit(Lsn(20), 1).await;
-        assert_eq!(commits(&world.batch().await), [20]);
-        world.drained().await;
+        assert_eq!(commits(&harness.batch().await), [10]);
+        harness.commit(Lsn(20), 1).await;
+        assert_eq!(commits(&harness.batch().await), [20]);
+        harness.drained().await;
     });
 }

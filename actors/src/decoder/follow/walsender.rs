@@ -56,7 +56,7 @@ impl Listening {
     pub(super) async fn accept(&self) -> Walsender {
         let (client, _) = self.listener.accept().await.unwrap();
         let (mut from_client, mut to_client) = client.into_split();
-        rest(&mut from_client).await;
+        read_body(&mut from_client).await;
         let parameter = |name: &str, value: &str| frame(b'S', [name, "\0", value, "\0"].concat());
         let login = [
             frame(b'R', "\0\0\0\0"),
@@ -67,21 +67,25 @@ impl Listening {
         ];
         to_client.write_all(&login.concat()).await.unwrap();
         assert_eq!(from_client.read_u8().await.unwrap(), b'Q');
-        let setting = rest(&mut from_client).await;
+        let setting = read_body(&mut from_client).await;
         assert!(setting.starts_with(b"SET search_path"), "{setting:?}");
         let done = [frame(b'C', "SET\0"), frame(b'Z', "I")];
         to_client.write_all(&done.concat()).await.unwrap();
         assert_eq!(from_client.read_u8().await.unwrap(), b'Q');
-        let command = rest(&mut from_client).await;
+        let command = read_body(&mut from_client).await;
         assert!(command.starts_with(b"START_REPLICATION"), "{command:?}");
         to_client.write_all(COPY_BOTH).await.unwrap();
         let (writes, written) = mpsc::channel(WRITES_MAX);
-        let reader = listen(from_client, writes.clone());
+        let reader = read_loop(from_client, writes.clone());
         Walsender {
             writes,
             _tasks: [
                 spawn(TaskKind::Tool, "walsender reads", reader),
-                spawn(TaskKind::Tool, "walsender writes", talk(to_client, written)),
+                spawn(
+                    TaskKind::Tool,
+                    "walsender writes",
+                    write_loop(to_client, written),
+                ),
             ],
         }
     }
@@ -128,7 +132,7 @@ fn frame(tag: u8, body: impl AsRef<[u8]>) -> Vec<u8> {
 }
 
 /// Reads a message's length and body, and returns the body.
-async fn rest(client: &mut OwnedReadHalf) -> Vec<u8> {
+async fn read_body(client: &mut OwnedReadHalf) -> Vec<u8> {
     let length = client.read_u32().await.unwrap();
     let mut body = vec![0; length as usize - 4];
     client.read_exact(&mut body).await.unwrap();
@@ -136,9 +140,9 @@ async fn rest(client: &mut OwnedReadHalf) -> Vec<u8> {
 }
 
 /// Reads client messages until the client disconnects. Ends the stream when the client ends it.
-async fn listen(mut client: OwnedReadHalf, writes: mpsc::Sender<Vec<u8>>) {
+async fn read_loop(mut client: OwnedReadHalf, writes: mpsc::Sender<Vec<u8>>) {
     while let Ok(tag) = client.read_u8().await {
-        rest(&mut client).await;
+        read_body(&mut client).await;
         if tag == b'c' {
             let ended = [frame(b'c', ""), frame(b'C', "COPY 0\0"), frame(b'Z', "I")];
             drop(writes.send(ended.concat()).await);
@@ -146,7 +150,7 @@ async fn listen(mut client: OwnedReadHalf, writes: mpsc::Sender<Vec<u8>>) {
     }
 }
 
-async fn talk(mut client: OwnedWriteHalf, mut written: mpsc::Receiver<Vec<u8>>) {
+async fn write_loop(mut client: OwnedWriteHalf, mut written: mpsc::Receiver<Vec<u8>>) {
     while let Some(bytes) = written.recv().await {
         if client.write_all(&bytes).await.is_err() {
             return;

@@ -10,7 +10,7 @@ use pgcapture_engine::{
     lsn::Lsn,
     slot::{
         history::History,
-        reader_choice::{Handover, MovePace},
+        reader_choice::{AdvancePace, Handover},
     },
 };
 use tokio::{
@@ -29,10 +29,10 @@ use crate::{
 };
 
 /// How often to check that we still hold the slot, and whether to advance it.
-const LOOK_EVERY: Duration = Duration::from_millis(500);
+const POLL_INTERVAL: Duration = Duration::from_millis(500);
 
 /// How often to probe for a smart shutdown, which waits for our sessions without notifying them.
-const PROBE_EVERY: Duration = Duration::from_secs(5);
+const SHUTDOWN_PROBE_INTERVAL: Duration = Duration::from_secs(5);
 
 /// The reason why the WAL reader stops.
 #[derive(Debug)]
@@ -60,7 +60,7 @@ impl From<AgentError> for Stop {
 
 /// State that the reader passes to the keeper. Only the final update wakes the keeper.
 #[derive(Clone, Copy, Debug, Default)]
-pub(super) struct Leash {
+pub(super) struct KeeperControl {
     /// The slot must retain the WAL from this server LSN on, even if later changes are durable.
     pub(super) limit: Lsn,
     pub(super) is_behind: bool,
@@ -74,42 +74,45 @@ pub(super) struct Keeper {
     pub(super) publication: String,
     pub(super) history: History,
     pub(super) confirmable: watch::Receiver<Lsn>,
-    pub(super) leash: watch::Receiver<Leash>,
+    pub(super) control: watch::Receiver<KeeperControl>,
     pub(super) samples: mpsc::Receiver<Sample>,
     pub(super) status: Arc<watch::Sender<AgentStatus>>,
 }
 
 impl Keeper {
     pub(super) async fn run(mut self) -> Result<(), Stop> {
-        let (started, mut pace, mut sample) = (Instant::now(), MovePace::default(), None);
+        let (started, mut pace, mut sample) = (Instant::now(), AdvancePace::default(), None);
         let mut probed = started;
-        while timeout(LOOK_EVERY, self.leash.changed()).await.is_err() {
+        while timeout(POLL_INTERVAL, self.control.changed())
+            .await
+            .is_err()
+        {
             self.slot.check().await?;
-            if probed.elapsed() >= PROBE_EVERY {
+            if probed.elapsed() >= SHUTDOWN_PROBE_INTERVAL {
                 probed = Instant::now();
                 if is_shutting_down(&self.config).await {
-                    return Err(AgentError::ServerShutsDown.into());
+                    return Err(AgentError::ServerShuttingDown.into());
                 }
             }
             // Read the limit before checking for a sample. The reader sends a sample before it
             // moves the limit past the sample's start.
-            let leash = *self.leash.borrow();
+            let leash = *self.control.borrow();
             sample = sample.or_else(|| self.samples.try_recv().ok());
             let limit = sample
                 .as_ref()
                 .map_or(leash.limit, |sample: &Sample| sample.from);
             let to = self.history.lsn(*self.confirmable.borrow()).min(limit);
             let (kept, now) = (to.bytes_since(self.slot.position()), started.elapsed());
-            let allowed = self.status.borrow().wal_outlook.limit_bytes;
+            let allowed = self.status.borrow().wal_forecast.limit_bytes;
             if pace.is_due(kept, allowed, leash.is_behind, now) {
                 self.slot.advance(to).await?;
-                pace.moved(now, started.elapsed());
+                pace.record_advance(now, started.elapsed());
             }
             if let Some(sample) = sample.take_if(|sample| sample.from == self.slot.position()) {
                 self.compare(&sample).await?;
             }
         }
-        let Leash { limit, last, .. } = *self.leash.borrow();
+        let KeeperControl { limit, last, .. } = *self.control.borrow();
         self.slot
             .advance(self.history.lsn(last.unwrap_or_default()).min(limit))
             .await?;

@@ -10,7 +10,7 @@ use tokio::{sync::mpsc, time::Instant};
 
 /// A sample ends at the first transaction boundary after this time or after `SAMPLE_WAL_BYTES` of
 /// WAL.
-const SAMPLE_FOR: Duration = Duration::from_secs(1);
+const SAMPLE_DURATION: Duration = Duration::from_secs(1);
 const SAMPLE_WAL_BYTES: u64 = 1 << 20;
 
 /// A sample is discarded if a large transaction grows it beyond this size, because the server's
@@ -26,7 +26,7 @@ pub(super) struct Sample {
 }
 
 pub(super) struct Sampler {
-    every: Option<Duration>,
+    interval: Option<Duration>,
     began: Option<Instant>,
     /// [`WalReader::incomparable_count`] at the last transaction boundary.
     incomparable_count: u64,
@@ -35,11 +35,11 @@ pub(super) struct Sampler {
 }
 
 impl Sampler {
-    pub(super) fn new(every: Option<Duration>) -> (Self, mpsc::Receiver<Sample>) {
+    pub(super) fn new(interval: Option<Duration>) -> (Self, mpsc::Receiver<Sample>) {
         let (samples, taken) = mpsc::channel(1);
         (
             Self {
-                every,
+                interval,
                 began: None,
                 incomparable_count: 0,
                 open: None,
@@ -65,13 +65,14 @@ impl Sampler {
         if std::mem::replace(&mut self.incomparable_count, count) != count {
             self.open = None;
         }
-        let is_older = |age| self.began.is_none_or(|began| began.elapsed() >= age);
-        let is_whole =
-            |from| at > from && (is_older(SAMPLE_FOR) || at.bytes_since(from) >= SAMPLE_WAL_BYTES);
+        let is_older = |age| self.began.is_none_or(|started| started.elapsed() >= age);
+        let is_whole = |from| {
+            at > from && (is_older(SAMPLE_DURATION) || at.bytes_since(from) >= SAMPLE_WAL_BYTES)
+        };
         if let Some((sample, permit)) = self.open.take_if(|(sample, _)| is_whole(sample.from)) {
             permit.send(Sample { to: at, ..sample });
         }
-        if self.every.is_some_and(is_older)
+        if self.interval.is_some_and(is_older)
             && let Ok(permit) = self.samples.clone().try_reserve_owned()
         {
             reader.describe_again();

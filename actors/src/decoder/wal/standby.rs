@@ -37,7 +37,7 @@ impl SlotReader {
             None if stream.is_from_standby() => {
                 let primary_end = catalog::server_info(control).await?.flush_lsn;
                 if watch.keeps_up(
-                    stream.reader.wanted(),
+                    stream.reader.next_lsn(),
                     stream.sender_end(),
                     primary_end,
                     now,
@@ -49,7 +49,7 @@ impl SlotReader {
             None => match self.try_standby(stream, watch.failures()).await {
                 Ok(name) => {
                     watch.began(now);
-                    self.show_sender(&format!("from standby {name}"));
+                    self.set_sender_status(&format!("from standby {name}"));
                     return Ok(());
                 }
                 Err(why) => why,
@@ -59,7 +59,7 @@ impl SlotReader {
         if stream.is_from_standby() {
             stream.read_from_primary().await?;
         }
-        self.show_sender(&format!("not from a standby: {why}"));
+        self.set_sender_status(&format!("not from a standby: {why}"));
         Ok(())
     }
 
@@ -78,11 +78,11 @@ impl SlotReader {
         }
     }
 
-    fn show_sender(&self, sender: &str) {
-        let reason = format!("{}, {sender}", self.why_log());
+    fn set_sender_status(&self, sender: &str) {
+        let reason = format!("{}, {sender}", self.wal_reason());
         if self.status.borrow().reader.reason != reason {
             info!(source = self.spec.source, "streaming WAL, {sender}");
-            self.show_reader(true, &reason);
+            self.set_reader_status(true, &reason);
         }
     }
 }

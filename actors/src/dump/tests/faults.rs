@@ -3,26 +3,26 @@
 use futures_util::FutureExt as _;
 use pgcapture_engine::{
     cluster::Command,
-    codes::{Explanation, existing_rows},
+    codes::{ErrorCode, existing_rows},
     dump::{ReplicaFacts, ReplicaHealth},
 };
 
 use super::*;
 
-fn error(explanation: &'static Explanation, remedy: RangeRemedy) -> DumpError {
+fn error(error_code: &'static ErrorCode, retry_policy: RangeRetryPolicy) -> DumpError {
     DumpError {
-        explanation,
-        what: "on purpose".to_owned(),
-        remedy,
+        error_code,
+        message: "on purpose".to_owned(),
+        retry_policy,
     }
 }
 
 fn cancelled() -> DumpError {
-    error(&existing_rows::READ_CANCELLED, RangeRemedy::Retry)
+    error(&existing_rows::READ_CANCELLED, RangeRetryPolicy::Retry)
 }
 
 fn rewritten() -> DumpError {
-    error(&existing_rows::TABLE_REWRITTEN, RangeRemedy::Replan)
+    error(&existing_rows::TABLE_REWRITTEN, RangeRetryPolicy::Replan)
 }
 
 /// Serves a dump whose first ranges hit `faults`. Returns the node and the dump's id after the dump
@@ -65,17 +65,17 @@ async fn what_never_passes_fails_the_table_after_many_tries() {
     on_local_set(async {
         let node = Node::start(24, &["r1"]).await;
         let id = node.create().await;
-        let options = pgcapture_engine::dump::schedule::RANGE_TRIES_MAX;
+        let options = pgcapture_engine::dump::schedule::RANGE_ATTEMPTS_MAX;
         let bad = node.pull().await;
         let (extent, mut tries) = (bad.extent, 1);
-        let failed = GivenUp::Failed(cancelled());
+        let failed = GiveUpReason::Failed(cancelled());
         node.dumps.give_up(bad, failed).await;
-        let mut state = node.agreed.state();
+        let mut state = node.consensus.state();
         while tries < options {
             let ticket = node.pull().await;
             if ticket.extent == extent {
                 tries += 1;
-                let failed = GivenUp::Failed(cancelled());
+                let failed = GiveUpReason::Failed(cancelled());
                 node.dumps.give_up(ticket, failed).await;
             } else {
                 node.finish(ticket, 1).await.unwrap();
@@ -96,7 +96,7 @@ async fn what_never_passes_fails_the_table_after_many_tries() {
 #[tokio::test(start_paused = true)]
 async fn what_lasts_fails_the_table_at_once() {
     on_local_set(async {
-        let fault = error(&existing_rows::NO_SELECT, RangeRemedy::Fail);
+        let fault = error(&existing_rows::NO_SELECT, RangeRetryPolicy::Fail);
         let (node, id) = served_with(vec![Fault::Open(fault)]).await;
         assert_eq!(node.state_of(id), DumpState::Failed);
         assert_eq!(failure_code(&node, id), "PGC-E28");
@@ -111,7 +111,7 @@ async fn a_rewritten_table_is_planned_anew_and_read_whole() {
         let id = node.create().await;
         let first = node.pull().await;
         node.finish(first, 8).await.unwrap();
-        *node.script.found.lock().unwrap() = vec![script::found(1, 2, 16)];
+        *node.script.tables.lock().unwrap() = vec![script::resolved_table(1, 2, 16)];
         node.script.add(Fault::Midway(rewritten()));
         let extents = node.serve(id).await;
         assert_eq!(extents, [pages(0, 7), pages(8, u32::MAX), SWEEP]);
@@ -126,14 +126,14 @@ async fn a_rewritten_table_is_planned_anew_and_read_whole() {
 #[tokio::test(start_paused = true)]
 async fn a_dropped_table_fails_with_a_clear_word() {
     on_local_set(async {
-        let missing = || error(&existing_rows::TABLE_MISSING, RangeRemedy::Fail);
+        let missing = || error(&existing_rows::TABLE_MISSING, RangeRetryPolicy::Fail);
         for (found, problems, code) in [
             (vec![], vec![missing()], "PGC-E25"),
-            (vec![script::found(9, 9, 5)], vec![], "PGC-E09"),
+            (vec![script::resolved_table(9, 9, 5)], vec![], "PGC-E09"),
         ] {
             let node = Node::start(24, &["r1"]).await;
             let id = node.create().await;
-            *node.script.found.lock().unwrap() = found;
+            *node.script.tables.lock().unwrap() = found;
             *node.script.problems.lock().unwrap() = problems;
             node.script.add(Fault::Open(rewritten()));
             node.serve(id).await;
@@ -160,17 +160,17 @@ async fn planning_anew_waits_for_a_replica_that_answers() {
     on_local_set(async {
         let node = Node::start(24, &["r1"]).await;
         let id = node.create().await;
-        let away = error(&existing_rows::REPLICA_UNREACHABLE, RangeRemedy::Retry);
+        let away = error(&existing_rows::REPLICA_UNREACHABLE, RangeRetryPolicy::Retry);
         let key = "r1".to_owned();
-        node.script.away.lock().unwrap().insert(key, away);
+        node.script.lookup_errors.lock().unwrap().insert(key, away);
         let ticket = node.pull().await;
         node.dumps
-            .give_up(ticket, GivenUp::Failed(rewritten()))
+            .give_up(ticket, GiveUpReason::Failed(rewritten()))
             .await;
         tokio::time::sleep(Duration::from_mins(1)).await;
         assert_eq!(node.dumps.pull(&shop()).await.unwrap(), None);
         assert_eq!(node.dump(id).tables[0].replan_count, 0);
-        node.script.away.lock().unwrap().clear();
+        node.script.lookup_errors.lock().unwrap().clear();
         node.serve(id).await;
         assert_eq!(node.state_of(id), DumpState::Finished);
     })
@@ -201,19 +201,19 @@ async fn who_stops_waiting_or_reading_ends_the_reading() {
         let second = Duration::from_secs(1);
         let opening = tokio::time::timeout(second, node.dumps.open(&ticket, Lsn(1)));
         assert!(opening.await.is_err());
-        node.script.until_nothing_is_read().await;
+        node.script.wait_until_idle().await;
 
         node.script.add(Fault::Silence);
         let opened = node.dumps.open(&ticket, Lsn(1)).await.unwrap();
         drop(opened);
-        node.script.until_nothing_is_read().await;
+        node.script.wait_until_idle().await;
 
         // The range has more rows than the channel holds. The read waits for its consumer and ends
         // when the consumer is dropped.
         let opened = node.dumps.open(&ticket, Lsn(1)).await.unwrap();
         tokio::time::sleep(second).await;
         drop(opened);
-        node.script.until_nothing_is_read().await;
+        node.script.wait_until_idle().await;
     })
     .await;
 }
@@ -225,14 +225,14 @@ async fn a_node_reads_so_many_ranges_at_once_and_no_more() {
         node.create().await;
         let ticket = node.pull().await;
         let mut opened = Vec::new();
-        for _ in 0..pgcapture_engine::dump::schedule::NODE_SEATS_MAX {
+        for _ in 0..pgcapture_engine::dump::schedule::NODE_RANGES_MAX {
             node.script.add(Fault::Silence);
             opened.push(node.dumps.open(&ticket, Lsn(1)).await.unwrap());
         }
         let error = node.dumps.open(&ticket, Lsn(1)).await.unwrap_err();
-        assert!(error.what.contains("256 ranges"), "{error}");
+        assert!(error.message.contains("256 ranges"), "{error}");
         drop(opened);
-        node.script.until_nothing_is_read().await;
+        node.script.wait_until_idle().await;
         tokio::task::yield_now().await;
         while node.dumps.open(&ticket, Lsn(1)).await.is_err() {
             tokio::task::yield_now().await;
@@ -268,8 +268,8 @@ async fn a_controller_that_panics_is_built_anew_from_the_state() {
         node.finish(first, 8).await.unwrap();
         node.dumps.panic_controller().await;
         let stale = node.finish(second.clone(), 8).await.unwrap_err();
-        assert_eq!(stale.explanation.code, "PGC-E11");
-        node.dumps.give_up(second, GivenUp::Disconnected).await;
+        assert_eq!(stale.error_code.code, "PGC-E11");
+        node.dumps.give_up(second, GiveUpReason::Disconnected).await;
         let extents = node.serve(id).await;
         assert_eq!(extents, [pages(8, 15), pages(16, u32::MAX), SWEEP]);
         assert_eq!(node.state_of(id), DumpState::Finished);
@@ -283,11 +283,11 @@ async fn an_end_that_cannot_be_recorded_is_told_and_the_range_comes_again() {
         let node = Node::start(8, &["r1"]).await;
         let id = node.create().await;
         let ticket = node.pull().await;
-        *node.agreed.broken.lock().unwrap() = Some("PGC-N04: the disk is full".to_owned());
+        *node.consensus.broken.lock().unwrap() = Some("PGC-N04: the disk is full".to_owned());
         let error = node.finish(ticket.clone(), 8).await.unwrap_err();
-        assert_eq!(error.explanation.code, "PGC-E12");
-        assert!(error.what.contains("the disk is full"), "{error}");
-        *node.agreed.broken.lock().unwrap() = None;
+        assert_eq!(error.error_code.code, "PGC-E12");
+        assert!(error.message.contains("the disk is full"), "{error}");
+        *node.consensus.broken.lock().unwrap() = None;
         let again = node.pull().await;
         assert_eq!(again.extent, ticket.extent);
         node.finish(again, 8).await.unwrap();
@@ -304,13 +304,13 @@ async fn a_replica_that_lags_or_cannot_be_used_is_not_read_and_says_why() {
         node.create().await;
         node.pull().await;
         let lag = Duration::from_secs(40);
-        let promoted = || error(&existing_rows::NOT_A_STANDBY, RangeRemedy::Retry);
+        let promoted = || error(&existing_rows::NOT_A_STANDBY, RangeRetryPolicy::Retry);
         let behind = ReplicaFacts {
             lag,
             ..ReplicaFacts::default()
         };
         for (health, wanted) in [
-            (Ok(behind), ReplicaHealth::Behind { lag }),
+            (Ok(behind), ReplicaHealth::Lagging { lag }),
             (
                 Err(promoted()),
                 ReplicaHealth::Unusable {
@@ -341,11 +341,15 @@ async fn a_replica_that_is_taken_away_gives_its_ranges_to_the_others() {
         let id = node.create().await;
         let ticket = node.pull().await;
         let name = ticket.replica.clone();
-        node.agreed.apply(Command::RemoveReplica { name }).unwrap();
+        node.consensus
+            .apply(Command::RemoveReplica { name })
+            .unwrap();
         let error = node.dumps.open(&ticket, Lsn(1)).await.unwrap_err();
-        assert_eq!(error.remedy, RangeRemedy::Elsewhere);
+        assert_eq!(error.retry_policy, RangeRetryPolicy::OtherNode);
         let replica = ticket.replica.clone();
-        node.dumps.give_up(ticket, GivenUp::Failed(error)).await;
+        node.dumps
+            .give_up(ticket, GiveUpReason::Failed(error))
+            .await;
         assert_ne!(node.pull().await.replica, replica);
         node.dumps.act(id, DumpAction::Cancel).await.unwrap();
     })
@@ -361,7 +365,7 @@ async fn a_row_that_is_sent_back_for_ever_holds_up_no_other_range_and_is_shown()
         for _ in 0..40 {
             let ticket = node.pull().await;
             if ticket.extent == poisoned {
-                let reason = GivenUp::Requeued("no such customer".to_owned());
+                let reason = GiveUpReason::Requeued("no such customer".to_owned());
                 node.dumps.give_up(ticket, reason).await;
             } else {
                 node.finish(ticket, 8).await.unwrap();

@@ -13,7 +13,7 @@ use super::*;
 /// Returns the reports of other nodes that can reach dump source `r1`.
 fn others(names: &[&str]) -> OtherNodes {
     let reach = NodeReach {
-        seats: 4,
+        ranges_max: 4,
         replicas: ["r1".to_owned()].into(),
     };
     let named = names.iter().map(|name| ((*name).to_owned(), reach.clone()));
@@ -21,12 +21,12 @@ fn others(names: &[&str]) -> OtherNodes {
 }
 
 impl Node {
-    /// Starts leader `n1`, which reads up to `seats` ranges concurrently. Also returns the sender
+    /// Starts leader `n1`, which reads up to `permits` ranges concurrently. Also returns the sender
     /// that notifies it of other nodes.
-    async fn leading(seats: u32) -> (Self, watch::Sender<OtherNodes>) {
+    async fn leading(permits: u32) -> (Self, watch::Sender<OtherNodes>) {
         let (tell, known) = watch::channel(OtherNodes::default());
         let script = Arc::new(Script::new(24));
-        let agreed = Arc::new(Agreed::new(&["r1"]));
+        let agreed = Arc::new(MemoryConsensus::new(&["r1"]));
         for (name, id) in [("n1", 1), ("n2", 2)] {
             let member = Member {
                 name: name.to_owned(),
@@ -38,7 +38,7 @@ impl Node {
         }
         let node = ReaderNode {
             name: "n1".to_owned(),
-            seats,
+            permits,
             others: known,
         };
         let reader: Arc<dyn RowReader> = Arc::clone(&script) as _;
@@ -46,9 +46,9 @@ impl Node {
         let node = Self {
             dumps: DumpControllerHandle::start_on(node, consensus, reader),
             script,
-            agreed,
+            consensus: agreed,
         };
-        node.until_replicas_were_asked().await;
+        node.wait_for_health_probes().await;
         (node, tell)
     }
 }
@@ -71,17 +71,17 @@ async fn a_node_that_comes_has_the_range_that_waits_and_one_that_fails_loses_it(
         let (second, _) = tokio::join!(waiting, coming);
         assert_eq!(at(&second), ("n2", "n2:7701"));
         let readings = node.dumps.status(id).await.unwrap().readings;
-        let told: Vec<_> = readings.iter().map(|it| it.node.as_str()).collect();
-        assert_eq!(told, ["n1", "n2"]);
+        let reported: Vec<_> = readings.iter().map(|it| it.node.as_str()).collect();
+        assert_eq!(reported, ["n1", "n2"]);
 
         node.finish(first, 8).await.unwrap();
         let lost = DumpError {
-            explanation: &pgcapture_engine::codes::dump::READER_AWAY,
-            what: "on purpose".to_owned(),
-            remedy: RangeRemedy::Elsewhere,
+            error_code: &pgcapture_engine::codes::dump::READER_UNAVAILABLE,
+            message: "on purpose".to_owned(),
+            retry_policy: RangeRetryPolicy::OtherNode,
         };
         let (number, extent) = (second.number, second.extent);
-        node.dumps.give_up(second, GivenUp::Failed(lost)).await;
+        node.dumps.give_up(second, GiveUpReason::Failed(lost)).await;
         let again = node.dumps.pull(&shop()).await.unwrap().unwrap();
         assert_eq!(
             (again.extent, again.node.as_str()),
@@ -110,7 +110,7 @@ async fn a_range_is_read_where_its_session_is() {
         let (second, _) = tokio::join!(node.pull(), coming);
         assert_eq!((at(&first).0, at(&second).0), ("n1", "n2"));
         for ticket in [first, second] {
-            node.dumps.give_up(ticket, GivenUp::Disconnected).await;
+            node.dumps.give_up(ticket, GiveUpReason::Disconnected).await;
         }
         // In round-robin order, `n1` would be next.
         let pulled = node.dumps.pull_for(&shop(), "n2").await;
@@ -137,7 +137,9 @@ async fn a_node_says_which_replicas_it_may_read_from() {
         *node.script.health.lock().unwrap() = Ok(ReplicaFacts::default());
         readable.wait_for(is_r1).await.unwrap();
         let name = "r1".to_owned();
-        node.agreed.apply(Command::RemoveReplica { name }).unwrap();
+        node.consensus
+            .apply(Command::RemoveReplica { name })
+            .unwrap();
         readable.wait_for(|names| names.is_empty()).await.unwrap();
     })
     .await;
@@ -153,7 +155,7 @@ async fn a_reading_that_is_stopped_ends_without_an_end() {
             let opens = matches!(fault, Fault::Silence);
             node.script.add(fault);
             let stop = tokio_util::sync::CancellationToken::new();
-            let reading = node.dumps.read(ReadOrder {
+            let reading = node.dumps.read(ReadRequest {
                 ticket: ticket.clone(),
                 at_least: Lsn(60),
                 stop: stop.clone(),
@@ -166,10 +168,10 @@ async fn a_reading_that_is_stopped_ends_without_an_end() {
                 stopping.await;
                 assert!(opened.rows.recv().await.is_none());
             } else {
-                let (refused, ()) = tokio::join!(reading, stopping);
-                refused.unwrap_err();
+                let (rejected, ()) = tokio::join!(reading, stopping);
+                rejected.unwrap_err();
             }
-            node.script.until_nothing_is_read().await;
+            node.script.wait_until_idle().await;
         }
     })
     .await;
@@ -181,14 +183,14 @@ async fn a_controller_that_is_slow_hears_that_a_range_was_read_though_its_rows_a
         let node = Node::start(8, &["r1"]).await;
         node.create().await;
         let ticket = node.pull().await;
-        let (told, heard) = tokio::sync::oneshot::channel();
-        let reading = node.dumps.read(ReadOrder {
+        let (reported, heard) = tokio::sync::oneshot::channel();
+        let reading = node.dumps.read(ReadRequest {
             ticket,
             at_least: Lsn(60),
             stop: tokio_util::sync::CancellationToken::new(),
             on_read: Box::pin(async {
                 tokio::time::sleep(Duration::from_secs(1)).await;
-                told.send(()).unwrap();
+                reported.send(()).unwrap();
             }),
         });
         let mut opened = reading.await.unwrap();

@@ -12,15 +12,17 @@ use async_trait::async_trait;
 use bytes::Bytes;
 use pgcapture_engine::{
     checkpoint::Epoch,
-    cluster::{Answer, Command, OnGap, Origin, Replica, ReplicaKind, Source, State, TableLayout},
+    cluster::{
+        Command, CommandResponse, OnGap, Origin, Replica, ReplicaKind, Source, State, TableLayout,
+    },
     dump::{Extent, Heap, ReplicaFacts, TableName},
     lsn::{Lsn, PgTime},
 };
 use tokio::sync::{Notify, watch};
 
 use super::super::{
-    DumpError, FoundTable, OpenedRows, RangeOrder, ReadTarget, RowBatch, RowReader, RowSource,
-    TablesFound,
+    DumpError, OpenedRows, RangeSpec, ReadTarget, ResolvedTable, ResolvedTables, RowBatch,
+    RowReader, RowSource,
 };
 use crate::consensus::{Consensus, Leadership, ProposeError};
 
@@ -44,14 +46,14 @@ pub(super) enum Fault {
 /// A scripted dump source with one table, `public.orders`, that has one row per page.
 #[derive(Debug)]
 pub(super) struct Script {
-    pub(super) found: Mutex<Vec<FoundTable>>,
+    pub(super) tables: Mutex<Vec<ResolvedTable>>,
     pub(super) problems: Mutex<Vec<DumpError>>,
     pub(super) faults: Mutex<VecDeque<Fault>>,
     /// Errors to return from table lookups, by dump source.
-    pub(super) away: Mutex<BTreeMap<String, DumpError>>,
+    pub(super) lookup_errors: Mutex<BTreeMap<String, DumpError>>,
     /// The health probe result for every dump source.
     pub(super) health: Mutex<Result<ReplicaFacts, DumpError>>,
-    orders: Mutex<Vec<RangeOrder>>,
+    orders: Mutex<Vec<RangeSpec>>,
     /// Number of reads in progress.
     reading: Arc<AtomicUsize>,
     ended: Arc<Notify>,
@@ -66,14 +68,14 @@ pub(super) fn orders_name() -> TableName {
 
 pub(super) fn copy(error: &DumpError) -> DumpError {
     DumpError {
-        explanation: error.explanation,
-        what: error.what.clone(),
-        remedy: error.remedy,
+        error_code: error.error_code,
+        message: error.message.clone(),
+        retry_policy: error.retry_policy,
     }
 }
 
-pub(super) fn found(oid: u32, filenode: u32, pages_end: u32) -> FoundTable {
-    FoundTable {
+pub(super) fn resolved_table(oid: u32, filenode: u32, pages_end: u32) -> ResolvedTable {
+    ResolvedTable {
         heap: Heap {
             name: orders_name(),
             label: orders_name(),
@@ -96,10 +98,10 @@ pub(super) fn found(oid: u32, filenode: u32, pages_end: u32) -> FoundTable {
 impl Script {
     pub(super) fn new(pages_end: u32) -> Self {
         Self {
-            found: Mutex::new(vec![found(1, 1, pages_end)]),
+            tables: Mutex::new(vec![resolved_table(1, 1, pages_end)]),
             problems: Mutex::default(),
             faults: Mutex::default(),
-            away: Mutex::default(),
+            lookup_errors: Mutex::default(),
             health: Mutex::new(Ok(ReplicaFacts::default())),
             orders: Mutex::default(),
             reading: Arc::default(),
@@ -111,12 +113,12 @@ impl Script {
         self.faults.lock().unwrap().push_back(fault);
     }
 
-    pub(super) fn orders(&self) -> Vec<RangeOrder> {
+    pub(super) fn orders(&self) -> Vec<RangeSpec> {
         self.orders.lock().unwrap().clone()
     }
 
     /// Waits until no read is in progress.
-    pub(super) async fn until_nothing_is_read(&self) {
+    pub(super) async fn wait_until_idle(&self) {
         loop {
             let ended = self.ended.notified();
             if self.reading.load(Ordering::SeqCst) == 0 {
@@ -129,9 +131,9 @@ impl Script {
 
 /// Counts a read as in progress until dropped.
 #[derive(Debug)]
-struct Reading(Arc<AtomicUsize>, Arc<Notify>);
+struct ReadGuard(Arc<AtomicUsize>, Arc<Notify>);
 
-impl Drop for Reading {
+impl Drop for ReadGuard {
     fn drop(&mut self) {
         self.0.fetch_sub(1, Ordering::SeqCst);
         self.1.notify_waiters();
@@ -140,22 +142,26 @@ impl Drop for Reading {
 
 #[async_trait]
 impl RowReader for Script {
-    async fn look(&self, target: &ReadTarget, names: &[String]) -> Result<TablesFound, DumpError> {
-        if let Some(error) = self.away.lock().unwrap().get(&target.replica.name) {
+    async fn resolve_tables(
+        &self,
+        target: &ReadTarget,
+        names: &[String],
+    ) -> Result<ResolvedTables, DumpError> {
+        if let Some(error) = self.lookup_errors.lock().unwrap().get(&target.replica.name) {
             return Err(copy(error));
         }
         let is_asked = names.iter().any(|name| name == "public.orders");
-        let tables = self.found.lock().unwrap().clone();
+        let tables = self.tables.lock().unwrap().clone();
         let problems = self.problems.lock().unwrap();
-        Ok(TablesFound {
+        Ok(ResolvedTables {
             tables: if is_asked { tables } else { Vec::new() },
             problems: problems.iter().map(copy).collect(),
         })
     }
 
-    async fn open(&self, _: &ReadTarget, order: &RangeOrder) -> Result<OpenedRows, DumpError> {
+    async fn open(&self, _: &ReadTarget, order: &RangeSpec) -> Result<OpenedRows, DumpError> {
         self.reading.fetch_add(1, Ordering::SeqCst);
-        let reading = Reading(Arc::clone(&self.reading), Arc::clone(&self.ended));
+        let reading = ReadGuard(Arc::clone(&self.reading), Arc::clone(&self.ended));
         self.orders.lock().unwrap().push(order.clone());
         let fault = self.faults.lock().unwrap().pop_front();
         match fault {
@@ -165,7 +171,7 @@ impl RowReader for Script {
             _ => {}
         }
         let end = self
-            .found
+            .tables
             .lock()
             .unwrap()
             .first()
@@ -195,7 +201,7 @@ impl RowReader for Script {
 struct ScriptedRows {
     left: u32,
     fault: Option<Fault>,
-    _reading: Reading,
+    _reading: ReadGuard,
 }
 
 #[async_trait]
@@ -222,14 +228,14 @@ impl RowSource for ScriptedRows {
 
 /// An in-memory cluster state.
 #[derive(Debug)]
-pub(super) struct Agreed {
+pub(super) struct MemoryConsensus {
     state: watch::Sender<Arc<State>>,
     /// If set, every proposal fails with this store error.
     pub(super) broken: Mutex<Option<String>>,
     proposals: AtomicUsize,
 }
 
-impl Agreed {
+impl MemoryConsensus {
     pub(super) fn new(replicas: &[&str]) -> Self {
         let mut state = State::default();
         let source = Source {
@@ -268,11 +274,11 @@ impl Agreed {
         self.state.subscribe()
     }
 
-    pub(super) fn apply(&self, command: Command) -> Result<Answer, ProposeError> {
+    pub(super) fn apply(&self, command: Command) -> Result<CommandResponse, ProposeError> {
         let mut state = State::clone(&self.state.borrow());
-        let answer = state.apply(command)?;
+        let response = state.apply(command)?;
         self.state.send_replace(Arc::new(state));
-        Ok(answer)
+        Ok(response)
     }
 }
 
@@ -291,8 +297,8 @@ pub(super) fn replica(name: &str) -> Replica {
 }
 
 #[async_trait]
-impl Consensus for Agreed {
-    async fn propose(&self, command: Command) -> Result<Answer, ProposeError> {
+impl Consensus for MemoryConsensus {
+    async fn propose(&self, command: Command) -> Result<CommandResponse, ProposeError> {
         self.proposals.fetch_add(1, Ordering::SeqCst);
         // Yield like a real disk write, so that other tasks run meanwhile.
         tokio::task::yield_now().await;
@@ -307,7 +313,7 @@ impl Consensus for Agreed {
     }
 
     fn leadership(&self) -> watch::Receiver<Leadership> {
-        watch::channel(Leadership::alone("n1")).1
+        watch::channel(Leadership::single_node("n1")).1
     }
 
     async fn confirm_leadership(&self) -> Result<(), ProposeError> {

@@ -8,7 +8,7 @@ use tokio::sync::watch;
 use super::*;
 use crate::{
     cursors::{CursorError, CursorStore, SubscriptionId},
-    dump::{Delivered, DumpError, GivenUp, NoRanges, OpenedRange, RangeSource, RangeTicket},
+    dump::{Delivered, DumpError, GiveUpReason, NoRanges, OpenedRange, RangeSource, RangeTicket},
     gateway::{GatewayLimits, ResolveError, Resolved, UriResolver},
     log::memory::{MemoryLog, MemoryLogOptions},
 };
@@ -20,25 +20,25 @@ const ROUNDS: usize = 30_000;
 
 /// A store without cursors, in which each load takes `load_takes`.
 #[derive(Debug, Default)]
-struct Nothing {
+struct EmptyStore {
     load_takes: Duration,
 }
 
 #[async_trait]
-impl UriResolver for Nothing {
+impl UriResolver for EmptyStore {
     async fn resolve(&self, _: &str) -> Result<Resolved, ResolveError> {
         std::future::pending().await
     }
 
     /// Takes a moment, like a real change log.
-    async fn taken_over(&self, _: &SubscriptionId) -> Result<Option<Cursor>, LogError> {
+    async fn inherited_cursor(&self, _: &SubscriptionId) -> Result<Option<Cursor>, LogError> {
         tokio::time::sleep(Duration::from_millis(1)).await;
         Ok(None)
     }
 }
 
 #[async_trait]
-impl CursorStore for Nothing {
+impl CursorStore for EmptyStore {
     async fn load(&self, _: &SubscriptionId) -> Result<Option<Cursor>, CursorError> {
         tokio::time::sleep(self.load_takes).await;
         Ok(None)
@@ -70,7 +70,7 @@ fn subscription(hub: &Hub, consumer: &str) -> Arc<SharedSubscription> {
     })
 }
 
-const TERMS: Terms = Terms {
+const TERMS: SessionLimits = SessionLimits {
     unacked_max: 10,
     ack_timeout: None,
 };
@@ -81,8 +81,8 @@ fn hub(load_takes: Duration) -> Arc<Hub> {
 
 fn hub_with(load_takes: Duration, ranges: Arc<dyn RangeSource>) -> Arc<Hub> {
     Arc::new(Hub::new(
-        Arc::new(Nothing::default()),
-        Arc::new(Nothing { load_takes }),
+        Arc::new(EmptyStore::default()),
+        Arc::new(EmptyStore { load_takes }),
         ranges,
         GatewayLimits::default(),
     ))
@@ -90,13 +90,13 @@ fn hub_with(load_takes: Duration, ranges: Arc<dyn RangeSource>) -> Arc<Hub> {
 
 /// Announces a range during a pull that started too early to see it.
 #[derive(Debug, Default)]
-struct Early {
+struct RacingRanges {
     changes: watch::Sender<u64>,
     pulls: watch::Sender<u64>,
 }
 
 #[async_trait]
-impl RangeSource for Early {
+impl RangeSource for RacingRanges {
     fn changes(&self) -> watch::Receiver<u64> {
         self.changes.subscribe()
     }
@@ -119,13 +119,13 @@ impl RangeSource for Early {
         Ok(())
     }
 
-    async fn give_up(&self, _: RangeTicket, _: GivenUp) {}
+    async fn give_up(&self, _: RangeTicket, _: GiveUpReason) {}
 }
 
 #[tokio::test(start_paused = true)]
 async fn a_range_that_is_told_of_during_a_pull_is_pulled() {
-    let ranges = Arc::new(Early::default());
-    let source: Arc<dyn RangeSource> = Arc::<Early>::clone(&ranges);
+    let ranges = Arc::new(RacingRanges::default());
+    let source: Arc<dyn RangeSource> = Arc::<RacingRanges>::clone(&ranges);
     let hub = hub_with(Duration::ZERO, source);
     let options = CaptureOptions::default();
     let subscription = subscription(&hub, "shop");
@@ -152,7 +152,7 @@ async fn who_comes_as_the_last_one_leaves_is_served() {
             .unwrap();
         left.await.unwrap();
         assert!(
-            subscription.with(|state| state.books.is_open()),
+            subscription.with(|state| state.tracker.is_open()),
             "round {round}"
         );
         assert!(subscription.feed.lock().await.is_some(), "round {round}");
@@ -168,14 +168,14 @@ async fn many_books_are_looked_up_in_the_time_of_one() {
         .map(|number| subscription(&hub, &number.to_string()))
         .collect();
     let ids: Vec<_> = known.iter().map(|it| it.id.clone()).collect();
-    let began = tokio::time::Instant::now();
+    let started = tokio::time::Instant::now();
     hub.renew(&ids).await;
-    assert!(began.elapsed() < one * 2, "{:?}", began.elapsed());
+    assert!(started.elapsed() < one * 2, "{:?}", started.elapsed());
 }
 
 #[tokio::test(start_paused = true)]
 async fn a_slow_store_is_not_taken_for_a_log_that_is_nowhere() {
-    let (hub, options) = (hub(OPEN_MAX * 2), CaptureOptions::default());
+    let (hub, options) = (hub(OPEN_TIMEOUT * 2), CaptureOptions::default());
     Membership::join(&subscription(&hub, "shop"), &hub, &options, TERMS)
         .await
         .unwrap();
@@ -188,8 +188,8 @@ async fn a_session_that_comes_as_its_subscription_is_removed_must_come_again() {
     let _session = Membership::join(&removed, &hub, &options, TERMS)
         .await
         .unwrap();
-    hub.forget(&removed.id).await.unwrap();
-    removed.check_kept().unwrap_err();
+    hub.remove_subscription(&removed.id).await.unwrap();
+    removed.check_owned().unwrap_err();
     let next = subscription(&hub, "shop");
     Membership::join(&next, &hub, &options, TERMS)
         .await

@@ -28,7 +28,7 @@ const CHANGE: Checkpoint = Checkpoint {
 
 /// How the consumer leaves.
 #[derive(Clone, Copy, Debug)]
-enum Goodbye {
+enum Disconnect {
     /// The transport reports the disconnect together with the acknowledgement.
     Reported,
     /// The `Deliveries` are dropped while the acknowledgement is pending.
@@ -56,25 +56,25 @@ impl UriResolver for Shop {
 struct Requests {
     init: Option<CaptureInit>,
     has_change: Arc<Notify>,
-    goodbye: Goodbye,
+    disconnect: Disconnect,
 }
 
 #[async_trait]
 impl RequestSource for Requests {
-    async fn next(&mut self, acks: &mut Vec<Ack>) -> Result<Requested, RequestError> {
+    async fn next(&mut self, acks: &mut Vec<Ack>) -> Result<SessionRequest, RequestError> {
         if let Some(init) = self.init.take() {
-            return Ok(Requested::Init(init));
+            return Ok(SessionRequest::Init(init));
         }
         self.has_change.notified().await;
         acks.push(Ack {
             checkpoint: CHANGE,
             kind: AckKind::Done,
         });
-        match self.goodbye {
-            Goodbye::Reported => Err(RequestError::Disconnected {
+        match self.disconnect {
+            Disconnect::Reported => Err(RequestError::Disconnected {
                 reason: "cancelled".to_owned(),
             }),
-            Goodbye::Dropped => Ok(Requested::Acks),
+            Disconnect::Dropped => Ok(SessionRequest::Acks),
         }
     }
 }
@@ -101,7 +101,7 @@ async fn log() -> Arc<MemoryLog> {
 }
 
 /// Returns the committed position after a consumer has disconnected in the given way.
-async fn floor_after(goodbye: Goodbye) -> Option<Checkpoint> {
+async fn low_watermark_after(disconnect: Disconnect) -> Option<Checkpoint> {
     let resolver = Arc::new(Shop(log().await));
     let limits = GatewayLimits::default();
     let hub = Hub::new(resolver, Arc::new(NoCursors), Arc::new(NoRanges), limits);
@@ -117,14 +117,14 @@ async fn floor_after(goodbye: Goodbye) -> Option<Checkpoint> {
             }),
         }),
         has_change: Arc::clone(&has_change),
-        goodbye,
+        disconnect,
     };
     let (session, mut deliveries) = pair(Box::new(requests));
     let (_order, orders) = watch::channel(None);
     let leaving = async {
         std::future::poll_fn(|cx| Pin::new(&mut deliveries).poll_next(cx)).await;
         has_change.notify_one();
-        if matches!(goodbye, Goodbye::Dropped) {
+        if matches!(disconnect, Disconnect::Dropped) {
             drop(deliveries);
         }
         pending::<()>().await;
@@ -134,14 +134,17 @@ async fn floor_after(goodbye: Goodbye) -> Option<Checkpoint> {
         () = leaving => {}
     }
     let subscription = hub.subscriptions().remove(0);
-    subscription.status().map(|status| status.floor)
+    subscription.status().map(|status| status.low_watermark)
 }
 
 #[tokio::test]
 async fn the_last_acknowledgements_count_however_the_consumer_leaves() {
-    assert_eq!(floor_after(Goodbye::Reported).await, Some(CHANGE));
+    assert_eq!(
+        low_watermark_after(Disconnect::Reported).await,
+        Some(CHANGE)
+    );
     // `select!` polls its branches in random order, so repeat the test.
     for _ in 0..50 {
-        assert_eq!(floor_after(Goodbye::Dropped).await, Some(CHANGE));
+        assert_eq!(low_watermark_after(Disconnect::Dropped).await, Some(CHANGE));
     }
 }

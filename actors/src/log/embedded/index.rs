@@ -24,7 +24,7 @@ use super::{
 use crate::log::{LogError, skip::Skip};
 
 /// Distance between index entries, equal to the size of one read.
-const INDEX_EVERY_BYTES: u64 = CHUNK_BYTES;
+const INDEX_INTERVAL_BYTES: u64 = CHUNK_BYTES;
 
 /// A segment of the change log.
 #[derive(Debug)]
@@ -50,22 +50,22 @@ impl Segment {
 /// The sparse index of one segment.
 #[derive(Debug)]
 pub(super) struct SegmentIndex {
-    places: Vec<Place>,
+    entries: Vec<IndexEntry>,
     /// The point up to which the segment has been scanned.
-    walked: Place,
+    walked: IndexEntry,
     /// First entry and its block's commit time.
     first: Option<(Checkpoint, PgTime)>,
 }
 
 /// The state of the change log just before a block.
 #[derive(Clone, Copy, Debug)]
-struct Place {
+struct IndexEntry {
     offset: u64,
     previous: Option<Checkpoint>,
     commit_time: PgTime,
 }
 
-impl Place {
+impl IndexEntry {
     /// Returns whether every entry that `skip` keeps is at or after this point.
     fn is_before(&self, skip: Skip) -> bool {
         match skip {
@@ -79,8 +79,8 @@ impl Place {
 impl SegmentIndex {
     pub(super) const fn new(header: &SegmentHeader) -> Self {
         Self {
-            places: Vec::new(),
-            walked: Place {
+            entries: Vec::new(),
+            walked: IndexEntry {
                 offset: header.base_offset,
                 previous: header.previous,
                 commit_time: header.commit_time,
@@ -120,9 +120,9 @@ impl SegmentIndex {
     }
 
     fn add(&mut self, span: Option<(Checkpoint, Checkpoint)>, time: PgTime, end: u64) {
-        let newest = self.places.last().map(|place| place.offset);
-        if newest.is_none_or(|newest| self.walked.offset >= newest + INDEX_EVERY_BYTES) {
-            self.places.push(self.walked);
+        let newest = self.entries.last().map(|place| place.offset);
+        if newest.is_none_or(|newest| self.walked.offset >= newest + INDEX_INTERVAL_BYTES) {
+            self.entries.push(self.walked);
         }
         self.walked.offset = end;
         if let Some((first, last)) = span {
@@ -146,7 +146,7 @@ pub(super) fn damaged(segment: &Segment, offset: u64, bad: BadBlock) -> LogError
 ///
 /// The caller must read the durable offset `durable` before it looks up `segments`.
 pub(super) fn seek(durable: u64, segments: &[Arc<Segment>], skip: Skip) -> Result<u64, LogError> {
-    let starts = |segment: &SegmentHeader| Place {
+    let starts = |segment: &SegmentHeader| IndexEntry {
         offset: segment.base_offset,
         previous: segment.previous,
         commit_time: segment.commit_time,
@@ -168,8 +168,8 @@ pub(super) fn seek(durable: u64, segments: &[Arc<Segment>], skip: Skip) -> Resul
         Err(LogError::Io { source, .. }) if source.kind() == io::ErrorKind::NotFound => {}
         walked => walked?,
     }
-    let after = index.places.partition_point(|place| place.is_before(skip));
-    let place = index.places.get(after.saturating_sub(1));
+    let after = index.entries.partition_point(|place| place.is_before(skip));
+    let place = index.entries.get(after.saturating_sub(1));
     Ok(place.map_or(segment.header.base_offset, |place| place.offset))
 }
 

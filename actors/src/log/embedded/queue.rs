@@ -26,7 +26,7 @@ const UNIT_BYTES: usize = 1_024;
 
 /// A command for the writer thread. Commands run in queue order.
 #[derive(Debug)]
-pub(super) enum Order {
+pub(super) enum WriterCommand {
     /// Write this batch.
     Append(Accepted),
     /// Make the epoch durable, then reply.
@@ -49,12 +49,12 @@ pub(super) struct Accepted {
     pub(super) number: u64,
     pub(super) since: Instant,
     /// Holds the batch's queue capacity until it is durable.
-    _room: OwnedSemaphorePermit,
+    _permit: OwnedSemaphorePermit,
 }
 
 /// Permission to append, granted by one `open_writer` call.
 #[derive(Clone, Copy, Debug)]
-pub(super) struct Right {
+pub(super) struct WriterToken {
     pub(super) epoch: Epoch,
     generation: u64,
 }
@@ -64,13 +64,13 @@ pub(super) struct Queue {
     state: Mutex<State>,
     /// Wakes the writer thread.
     wake: Condvar,
-    room: Arc<Semaphore>,
+    capacity: Arc<Semaphore>,
     units: u32,
 }
 
 #[derive(Debug)]
 struct State {
-    orders: VecDeque<Order>,
+    commands: VecDeque<WriterCommand>,
     held: Epoch,
     generation: u64,
     last: Option<Checkpoint>,
@@ -86,7 +86,7 @@ impl Queue {
         let units = units.clamp(1, 1 << 28);
         Self {
             state: Mutex::new(State {
-                orders: VecDeque::new(),
+                commands: VecDeque::new(),
                 held: tail.epoch,
                 generation: 0,
                 last: tail.last,
@@ -95,14 +95,17 @@ impl Queue {
                 closed: None,
             }),
             wake: Condvar::new(),
-            room: Arc::new(Semaphore::new(units as usize)),
+            capacity: Arc::new(Semaphore::new(units as usize)),
             units,
         }
     }
 
     /// Fences earlier writers and grants permission to append. Await the returned receiver before
     /// using the permission.
-    pub(super) fn fence(&self, epoch: Epoch) -> Result<(Right, oneshot::Receiver<Tail>), LogError> {
+    pub(super) fn fence(
+        &self,
+        epoch: Epoch,
+    ) -> Result<(WriterToken, oneshot::Receiver<Tail>), LogError> {
         let mut state = self.lock();
         state.check_open()?;
         if epoch < state.held {
@@ -113,23 +116,25 @@ impl Queue {
         }
         state.held = epoch;
         state.generation += 1;
-        let (reply, answer) = oneshot::channel();
-        state.orders.push_back(Order::Fence { epoch, reply });
+        let (reply, response) = oneshot::channel();
+        state
+            .commands
+            .push_back(WriterCommand::Fence { epoch, reply });
         self.wake.notify_one();
         let generation = state.generation;
-        Ok((Right { epoch, generation }, answer))
+        Ok((WriterToken { epoch, generation }, response))
     }
 
     /// Accepts a batch, waiting while the queue is full. Cancellation-safe: a dropped call has
     /// accepted nothing.
-    pub(super) async fn append(&self, right: Right, batch: Batch) -> Result<(), LogError> {
+    pub(super) async fn append(&self, right: WriterToken, batch: Batch) -> Result<(), LogError> {
         self.lock().check(right)?;
         let units = u32::try_from(batch.entries.len().div_ceil(UNIT_BYTES)).unwrap_or(u32::MAX);
         let units = units.clamp(1, self.units);
-        let room = Arc::clone(&self.room).acquire_many_owned(units).await;
+        let room = Arc::clone(&self.capacity).acquire_many_owned(units).await;
         let mut state = self.lock();
         state.check(right)?;
-        let room = room.map_err(|_| state.why_closed())?;
+        let room = room.map_err(|_| state.closed_error())?;
         check_order(&batch, state.last)?;
         state.last = batch.span.map(|(_, last)| last).or(state.last);
         state.accepted += 1;
@@ -138,9 +143,9 @@ impl Queue {
             epoch: right.epoch,
             number: state.accepted,
             since: Instant::now(),
-            _room: room,
+            _permit: room,
         };
-        state.orders.push_back(Order::Append(accepted));
+        state.commands.push_back(WriterCommand::Append(accepted));
         self.wake.notify_one();
         Ok(())
     }
@@ -148,36 +153,38 @@ impl Queue {
     /// Queues a reset after all accepted batches. The caller must await the returned receiver.
     pub(super) fn reset(
         &self,
-        right: Right,
+        right: WriterToken,
         origin: Origin,
     ) -> Result<oneshot::Receiver<Tail>, LogError> {
         let mut state = self.lock();
         state.check(right)?;
         state.last = origin.previous.max(state.last);
-        let (reply, answer) = oneshot::channel();
-        state.orders.push_back(Order::Reset { origin, reply });
+        let (reply, response) = oneshot::channel();
+        state
+            .commands
+            .push_back(WriterCommand::Reset { origin, reply });
         self.wake.notify_one();
-        Ok(answer)
+        Ok(response)
     }
 
     /// Returns the number of the last accepted batch.
-    pub(super) fn accepted(&self, right: Right) -> Result<u64, LogError> {
+    pub(super) fn accepted(&self, right: WriterToken) -> Result<u64, LogError> {
         let state = self.lock();
         state.check(right).map(|()| state.accepted)
     }
 
     /// Checks that `right` may still append.
-    pub(super) fn check(&self, right: Right) -> Result<(), LogError> {
+    pub(super) fn check(&self, right: WriterToken) -> Result<(), LogError> {
         self.lock().check(right)
     }
 
     /// Waits up to `timeout` for commands. Returns all queued commands, and whether the change log
     /// is closing.
-    pub(super) fn take(&self, timeout: Duration) -> (VecDeque<Order>, bool) {
-        let idle = |state: &mut State| state.orders.is_empty() && !state.closing;
+    pub(super) fn take(&self, timeout: Duration) -> (VecDeque<WriterCommand>, bool) {
+        let idle = |state: &mut State| state.commands.is_empty() && !state.closing;
         let waited = self.wake.wait_timeout_while(self.lock(), timeout, idle);
         let (mut state, _) = waited.expect("no code panics under this lock");
-        (std::mem::take(&mut state.orders), state.closing)
+        (std::mem::take(&mut state.commands), state.closing)
     }
 
     /// Waits up to `timeout` for the change log to start closing. Returns whether it is closing.
@@ -196,20 +203,20 @@ impl Queue {
             .closed
             .get_or_insert_with(|| "it was closed".to_owned());
         self.wake.notify_one();
-        self.room.close();
+        self.capacity.close();
     }
 
     /// Rejects further batches and drops the queued ones. Called when the writer thread has exited.
     pub(super) fn fail(&self, reason: &str) {
         let mut state = self.lock();
         state.closed.get_or_insert_with(|| reason.to_owned());
-        state.orders.clear();
-        self.room.close();
+        state.commands.clear();
+        self.capacity.close();
     }
 
     /// Returns the error that explains why the queue is closed.
-    pub(super) fn why_closed(&self) -> LogError {
-        self.lock().why_closed()
+    pub(super) fn closed_error(&self) -> LogError {
+        self.lock().closed_error()
     }
 
     fn lock(&self) -> MutexGuard<'_, State> {
@@ -221,11 +228,11 @@ impl State {
     fn check_open(&self) -> Result<(), LogError> {
         match self.closed {
             None => Ok(()),
-            Some(_) => Err(self.why_closed()),
+            Some(_) => Err(self.closed_error()),
         }
     }
 
-    fn check(&self, right: Right) -> Result<(), LogError> {
+    fn check(&self, right: WriterToken) -> Result<(), LogError> {
         self.check_open()?;
         if right.generation == self.generation {
             return Ok(());
@@ -236,7 +243,7 @@ impl State {
         })
     }
 
-    fn why_closed(&self) -> LogError {
+    fn closed_error(&self) -> LogError {
         let reason = self.closed.as_deref().unwrap_or("its writer has stopped");
         LogError::Closed {
             reason: reason.to_owned(),

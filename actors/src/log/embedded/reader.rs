@@ -44,9 +44,9 @@ pub(super) struct EmbeddedReader {
     tail: watch::Receiver<Tail>,
     position: Position,
     ready: VecDeque<Batch>,
-    reading: Option<JoinHandle<Result<Piece, LogError>>>,
-    /// A clone of [`Shared::behind`], held while this reader reads from the files.
-    behind: Option<Arc<()>>,
+    reading: Option<JoinHandle<Result<ReadOutput, LogError>>>,
+    /// A clone of [`Shared::file_readers`], held while this reader reads from the files.
+    file_reader_guard: Option<Arc<()>>,
 }
 
 /// A reader's position.
@@ -61,7 +61,7 @@ pub(super) struct Position {
 
 /// The batches that were read, and the reader's position after them.
 #[derive(Debug)]
-struct Piece {
+struct ReadOutput {
     batches: VecDeque<Batch>,
     position: Position,
 }
@@ -74,7 +74,7 @@ impl EmbeddedReader {
             position,
             ready: VecDeque::new(),
             reading: None,
-            behind: None,
+            file_reader_guard: None,
         }
     }
 
@@ -95,26 +95,26 @@ impl EmbeddedReader {
             }
             let durable = self.tail.borrow_and_update().offset;
             if self.position.offset >= durable {
-                self.behind = None;
+                self.file_reader_guard = None;
                 return Ok(None);
             }
             let cached = self.shared.cache().read(self.position.offset);
             if let Some((batches, next)) = cached {
-                self.behind = None;
+                self.file_reader_guard = None;
                 let piece = self.position.take_cached(batches, next);
                 let piece = piece.map_err(|error| self.malformed(error))?;
                 self.accept(piece);
                 continue;
             }
             let (shared, position) = (Arc::clone(&self.shared), self.position);
-            self.behind
-                .get_or_insert_with(|| Arc::clone(&shared.behind));
+            self.file_reader_guard
+                .get_or_insert_with(|| Arc::clone(&shared.file_readers));
             let read = move || read_piece(&shared, position, durable);
             self.reading = Some(tokio::task::spawn_blocking(read));
         }
     }
 
-    fn accept(&mut self, piece: Piece) {
+    fn accept(&mut self, piece: ReadOutput) {
         self.position = piece.position;
         self.ready = piece.batches;
     }
@@ -144,7 +144,7 @@ impl LogReader for EmbeddedReader {
                 return Ok(batch);
             }
             if self.tail.changed().await.is_err() {
-                return Err(self.shared.queue.why_closed());
+                return Err(self.shared.queue.closed_error());
             }
         }
     }
@@ -156,13 +156,13 @@ impl LogReader for EmbeddedReader {
 
 impl Position {
     /// Advances over `batches`, which end at offset `next`.
-    fn take_cached(mut self, batches: Vec<Batch>, next: u64) -> Result<Piece, MalformedBatch> {
+    fn take_cached(mut self, batches: Vec<Batch>, next: u64) -> Result<ReadOutput, MalformedBatch> {
         let mut merger = Merger::default();
         for batch in batches {
             self.take(batch, &mut merger)?;
         }
         self.offset = next;
-        Ok(Piece {
+        Ok(ReadOutput {
             batches: merger.finish(),
             position: self,
         })
@@ -178,7 +178,11 @@ impl Position {
 }
 
 /// Reads the blocks of one chunk. Blocks the thread.
-fn read_piece(shared: &Shared, mut position: Position, durable: u64) -> Result<Piece, LogError> {
+fn read_piece(
+    shared: &Shared,
+    mut position: Position,
+    durable: u64,
+) -> Result<ReadOutput, LogError> {
     loop {
         let Located { segment, end } = match shared.locate(position.offset) {
             Some(located) => located,
@@ -186,7 +190,7 @@ fn read_piece(shared: &Shared, mut position: Position, durable: u64) -> Result<P
                 position = after_removal(shared, position)?;
                 if position.offset >= durable {
                     let batches = VecDeque::new();
-                    return Ok(Piece { batches, position });
+                    return Ok(ReadOutput { batches, position });
                 }
                 continue;
             }
@@ -204,7 +208,7 @@ fn read_piece(shared: &Shared, mut position: Position, durable: u64) -> Result<P
             Err(error) => return Err(io_error("open", &segment.path)(error)),
         };
         let end = end.unwrap_or(durable).min(durable);
-        let share = READING_BYTES_MAX / Arc::strong_count(&shared.behind) as u64;
+        let share = READING_BYTES_MAX / Arc::strong_count(&shared.file_readers) as u64;
         let length = share.clamp(CHUNK_BYTES_MIN, CHUNK_BYTES);
         return read_chunk(&segment, &file, position, end, length);
     }
@@ -214,15 +218,15 @@ fn read_piece(shared: &Shared, mut position: Position, durable: u64) -> Result<P
 /// `LogError::Removed`.
 fn after_removal(shared: &Shared, position: Position) -> Result<Position, LogError> {
     let oldest = shared.oldest();
-    let floor = oldest.previous;
-    if floor <= position.passed {
+    let low_watermark = oldest.previous;
+    if low_watermark <= position.passed {
         return Ok(Position {
             offset: oldest.base_offset,
             ..position
         });
     }
     let earliest = *shared.earliest();
-    let earliest = earliest.map(|(first, _)| first).or(floor);
+    let earliest = earliest.map(|(first, _)| first).or(low_watermark);
     Err(LogError::Removed {
         asked: match position.passed {
             Some(passed) => passed.to_string(),
@@ -238,7 +242,7 @@ fn read_chunk(
     mut position: Position,
     end: u64,
     mut length: u64,
-) -> Result<Piece, LogError> {
+) -> Result<ReadOutput, LogError> {
     let base = segment.header.base_offset;
     let mut merger = Merger::default();
     let before = position.offset;
@@ -269,7 +273,7 @@ fn read_chunk(
             }
         }
     }
-    Ok(Piece {
+    Ok(ReadOutput {
         batches: merger.finish(),
         position,
     })

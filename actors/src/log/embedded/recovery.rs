@@ -5,7 +5,7 @@
 //! where that data ends.
 //!
 //! The last segment is scanned up to the first invalid block. The remainder is truncated if it
-//! cannot have been reported as durable. Otherwise the change log fails to open. [`judge_damage`]
+//! cannot have been reported as durable. Otherwise the change log fails to open. [`classify_damage`]
 //! explains the reasoning.
 //!
 //! Valid blocks that are not known to have been synced are rewritten and synced before they count
@@ -24,7 +24,7 @@ use pgcapture_engine::{
     checkpoint::{Checkpoint, Epoch},
     log::segment::{
         BLOCK_MAGIC, BadBlock, BlockHeader, Damage, HEADER_PAGE_BYTES, MARK_AT, MARK_BYTES,
-        SegmentHeader, decode_mark, judge_damage,
+        SegmentHeader, classify_damage, decode_mark,
     },
 };
 
@@ -63,7 +63,7 @@ pub(super) fn recover(directory: &Path) -> Result<Option<Recovered>, LogError> {
         let path = segment_path(directory, number);
         headers.push((read_header(&path, number)?, path));
     }
-    remove_before_anew(directory, &mut headers)?;
+    remove_before_reset(directory, &mut headers)?;
     let mut segments = VecDeque::with_capacity(headers.len());
     for (at, (header, path)) in headers.iter().enumerate() {
         let length = path.metadata().map_err(io_error("inspect", path))?.len();
@@ -84,12 +84,12 @@ pub(super) fn recover(directory: &Path) -> Result<Option<Recovered>, LogError> {
 }
 
 /// Removes segments from before the last reset, which a crash may have left behind.
-fn remove_before_anew(
+fn remove_before_reset(
     directory: &Path,
     headers: &mut Vec<(SegmentHeader, PathBuf)>,
 ) -> Result<(), LogError> {
-    let anew = headers.iter().rposition(|(header, _)| header.starts_anew);
-    let old: Vec<_> = headers.drain(..anew.unwrap_or(0)).collect();
+    let reset = headers.iter().rposition(|(header, _)| header.is_reset);
+    let old: Vec<_> = headers.drain(..reset.unwrap_or(0)).collect();
     for (_, path) in &old {
         fs::remove_file(path).map_err(io_error("remove", path))?;
     }
@@ -132,9 +132,9 @@ fn recover_last(segment: &Segment) -> Result<(Tail, File), LogError> {
     let length = file.metadata().map_err(io_error("inspect", path))?.len();
     let mut walk = walk(segment, &file, length)?;
     let end = walk.tail.offset;
-    let rest = look_beyond(segment, &file, end)?;
+    let rest = scan_trailing_data(segment, &file, end)?;
     walk.attested = walk.attested.max(rest.attested);
-    if judge_damage(end, walk.attested) == Damage::Corruption {
+    if classify_damage(end, walk.attested) == Damage::Corruption {
         return Err(LogError::Corrupt {
             file: path.clone(),
             offset: HEADER_PAGE_BYTES + (end - segment.header.base_offset),
@@ -154,7 +154,7 @@ fn recover_last(segment: &Segment) -> Result<(Tail, File), LogError> {
             tracing::warn!(file = %path.display(), "cannot allocate the rest of a segment");
         }
     }
-    write_again(
+    rewrite(
         segment,
         &file,
         walk.attested.max(segment.header.base_offset),
@@ -246,7 +246,7 @@ pub(super) fn advance(tail: &mut Tail, block: &BlockHeader) {
 
 /// A summary of the data after the last valid block.
 #[derive(Debug, Default)]
-struct Beyond {
+struct TrailingData {
     /// The highest durable offset recorded by a block header in that data.
     attested: u64,
     /// Whether that data contains non-zero bytes.
@@ -255,10 +255,10 @@ struct Beyond {
 
 /// Searches for block headers after the first invalid position. Payloads are ignored, because a
 /// valid header alone proves which offset was durable when it was written.
-fn look_beyond(segment: &Segment, file: &File, from: u64) -> Result<Beyond, LogError> {
+fn scan_trailing_data(segment: &Segment, file: &File, from: u64) -> Result<TrailingData, LogError> {
     let base = segment.header.base_offset;
     let overlap = pgcapture_engine::log::segment::BLOCK_HEADER_BYTES as u64;
-    let (mut at, mut beyond) = (from, Beyond::default());
+    let (mut at, mut beyond) = (from, TrailingData::default());
     loop {
         let chunk = Chunk::read(file, base, at, CHUNK_BYTES);
         let chunk = chunk.map_err(io_error("read", &segment.path))?;
@@ -297,7 +297,7 @@ fn find_magic(bytes: &[u8], from: usize) -> Option<usize> {
 }
 
 /// Makes the pages of `from..end` dirty again, so that the next sync writes them.
-fn write_again(segment: &Segment, file: &File, from: u64, end: u64) -> Result<(), LogError> {
+fn rewrite(segment: &Segment, file: &File, from: u64, end: u64) -> Result<(), LogError> {
     let base = segment.header.base_offset;
     let mut at = from;
     while at < end {

@@ -41,7 +41,7 @@ const SLICES_MAX: usize = 1_024;
 
 /// The next segment is prepared once the active one is 1/N full, where N is this value. That is
 /// late enough to know the write rate, and early enough to finish in time.
-const PREPARE_AT_PART: u64 = 4;
+const PREPARE_AT_DIVISOR: u64 = 4;
 
 #[derive(Debug)]
 pub(super) struct Segments {
@@ -117,7 +117,7 @@ impl Segments {
     pub(super) fn prepare_next(&mut self) {
         let capacity = self.active.segment.bytes.load(Ordering::Relaxed);
         let used = self.active.end - self.active.segment.header.base_offset;
-        if used < capacity / PREPARE_AT_PART {
+        if used < capacity / PREPARE_AT_DIVISOR {
             return;
         }
         let micros = u64::try_from(self.active.began.elapsed().as_micros()).unwrap_or(u64::MAX);
@@ -125,7 +125,7 @@ impl Segments {
     }
 
     /// Removes the spare segment to free disk space.
-    pub(super) fn give_back(&mut self) {
+    pub(super) fn discard_spare(&mut self) {
         self.spare.discard();
     }
 
@@ -141,14 +141,14 @@ impl Segments {
     ) -> Result<(Arc<Segment>, Arc<Segment>), LogError> {
         if needed == 0 {
             let length = self.active.segment.bytes.load(Ordering::Relaxed);
-            self.spare.stay(length);
+            self.spare.limit_size(length);
         }
         self.begin(tail, needed, false)
     }
 
     /// Durably resets the change log with a new segment at `tail`. The old segments are not removed
     /// yet.
-    pub(super) fn begin_anew(&mut self, tail: &Tail) -> Result<Arc<Segment>, LogError> {
+    pub(super) fn reset(&mut self, tail: &Tail) -> Result<Arc<Segment>, LogError> {
         self.spare.start_small();
         self.begin(tail, 0, true).map(|(_, segment)| segment)
     }
@@ -170,7 +170,7 @@ impl Segments {
         &mut self,
         tail: &Tail,
         needed: u64,
-        starts_anew: bool,
+        is_reset: bool,
     ) -> Result<(Arc<Segment>, Arc<Segment>), LogError> {
         let header = SegmentHeader {
             number: self.active.segment.header.number + 1,
@@ -180,7 +180,7 @@ impl Segments {
             resume_lsn: tail.resume_lsn,
             commit_time: tail.commit_time,
             created: now(),
-            starts_anew,
+            is_reset,
         };
         let (segment, file) = begin(&self.directory, &mut self.spare, header, needed)?;
         let closed = std::mem::replace(

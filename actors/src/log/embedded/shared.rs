@@ -38,7 +38,7 @@ pub(super) struct Shared {
     pub(super) tail: watch::Receiver<Tail>,
     pub(super) health: watch::Sender<LogHealth>,
     /// The position up to which readers have requested a progress record.
-    pub(super) asked: watch::Sender<Lsn>,
+    pub(super) requested_progress: watch::Sender<Lsn>,
     /// The [`Queue`] sequence number of the last durable batch. Closed when the writer thread has
     /// exited.
     pub(super) committed: watch::Receiver<u64>,
@@ -48,10 +48,10 @@ pub(super) struct Shared {
     pub(super) cache: Mutex<TailCache<u64>>,
     pub(super) metrics: LogMetrics,
     /// Whether free disk space is below the target.
-    pub(super) is_short: AtomicBool,
+    pub(super) is_low_on_space: AtomicBool,
     /// Each reader that is reading from the files holds a clone, so the reference count gives their
     /// number.
-    pub(super) behind: Arc<()>,
+    pub(super) file_readers: Arc<()>,
 }
 
 impl Shared {

@@ -56,13 +56,13 @@ impl Spare {
     }
 
     /// Derives the next segment's size from the size of the active segment.
-    pub(super) fn follow(&mut self, segment_bytes: u64) {
+    pub(super) fn grow_from(&mut self, segment_bytes: u64) {
         self.bytes = next_segment_bytes(segment_bytes, self.bytes_max);
     }
 
     /// Limits the next segment to the size of the active one, unless a spare is already being
     /// prepared.
-    pub(super) fn stay(&mut self, segment_bytes: u64) {
+    pub(super) fn limit_size(&mut self, segment_bytes: u64) {
         if self.preparing.is_none() {
             self.bytes = self.bytes.min(segment_bytes);
         }
@@ -71,7 +71,7 @@ impl Spare {
     /// Discards the prepared file and returns to the smallest segment size.
     pub(super) fn start_small(&mut self) {
         self.discard();
-        self.follow(0);
+        self.grow_from(0);
     }
 
     /// Starts preparing a file, unless one is ready or in preparation.
@@ -112,7 +112,7 @@ impl Spare {
             // error and reports it.
             None | Some(Ok(Err(_)) | Err(_)) => create_allocated(&self.path, bytes, None)?,
         };
-        self.follow(bytes);
+        self.grow_from(bytes);
         Ok((file, bytes))
     }
 

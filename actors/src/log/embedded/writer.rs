@@ -30,7 +30,7 @@ use tokio::sync::watch;
 use super::{
     files::{Lock, is_full},
     index,
-    queue::Order,
+    queue::WriterCommand,
     segments::{Active, Segments},
     shared::Shared,
 };
@@ -45,10 +45,10 @@ use crate::{
 const MARK_AFTER: Duration = Duration::from_millis(100);
 
 /// How often an idle writer checks for expired segments.
-const RETENTION_EVERY: Duration = Duration::from_secs(2);
+const RETENTION_INTERVAL: Duration = Duration::from_secs(2);
 
 /// How often a writer that is blocked by a full disk retries.
-const RETRY_FULL_EVERY: Duration = Duration::from_millis(250);
+const DISK_FULL_RETRY_INTERVAL: Duration = Duration::from_millis(250);
 
 /// State of the writer thread.
 #[derive(Debug)]
@@ -58,7 +58,7 @@ pub(super) struct Writer {
     pub(super) tail: watch::Sender<Tail>,
     pub(super) committed: watch::Sender<u64>,
     pub(super) retention: Retention,
-    pub(super) room: Room,
+    pub(super) free_space: FreeSpacePolicy,
     /// Held until the thread ends.
     pub(super) _lock: Lock,
 }
@@ -68,7 +68,7 @@ pub(super) struct Writer {
 pub trait Consumers: Debug + Send + Sync {
     /// Returns the last entry of a source's change log that no consumer needs any more, or `None`
     /// if unknown. Called on the writer thread, so it must not block.
-    fn done_with(&self, source: &str) -> Option<Checkpoint>;
+    fn consumed_through(&self, source: &str) -> Option<Checkpoint>;
 
     /// Returns the name and cursor of each consumer of a source, or `None` if unknown. Must not
     /// block.
@@ -83,14 +83,14 @@ pub trait Consumers: Debug + Send + Sync {
 pub struct UnknownConsumers;
 
 impl Consumers for UnknownConsumers {
-    fn done_with(&self, _: &str) -> Option<Checkpoint> {
+    fn consumed_through(&self, _: &str) -> Option<Checkpoint> {
         None
     }
 }
 
 /// The free disk space target, and the consumers whose unread data takes priority over it.
 #[derive(Debug)]
-pub(super) struct Room {
+pub(super) struct FreeSpacePolicy {
     pub(super) source: String,
     pub(super) keep_free_percent: u8,
     pub(super) consumers: Arc<dyn Consumers>,
@@ -102,7 +102,7 @@ impl Writer {
         let mut looked = Instant::now();
         loop {
             let idle = if self.segments.active.is_marked() {
-                RETENTION_EVERY
+                RETENTION_INTERVAL
             } else {
                 MARK_AFTER
             };
@@ -118,7 +118,7 @@ impl Writer {
                 self.fail(&error);
                 return;
             }
-            if looked.elapsed() >= RETENTION_EVERY {
+            if looked.elapsed() >= RETENTION_INTERVAL {
                 looked = Instant::now();
                 self.retain(false);
             }
@@ -134,18 +134,18 @@ impl Writer {
 
     /// Executes all commands, waiting while the disk is full. Stops waiting only if the change log
     /// is closed.
-    fn write(&mut self, orders: &mut VecDeque<Order>) -> Result<(), LogError> {
+    fn write(&mut self, orders: &mut VecDeque<WriterCommand>) -> Result<(), LogError> {
         while let Err(error) = self.try_write(orders) {
             if !is_full(&error) {
                 return Err(error);
             }
             // Free the spare segment's space for use now.
-            self.segments.give_back();
+            self.segments.discard_spare();
             if self.retain(true) {
                 continue;
             }
             self.block(&error);
-            if self.shared.queue.wait_for_close(RETRY_FULL_EVERY) {
+            if self.shared.queue.wait_for_close(DISK_FULL_RETRY_INTERVAL) {
                 orders.clear();
                 return Ok(());
             }
@@ -159,24 +159,24 @@ impl Writer {
 
     /// Executes commands from the front of the queue. Commands that remain in the queue were not
     /// executed.
-    fn try_write(&mut self, orders: &mut VecDeque<Order>) -> Result<(), LogError> {
+    fn try_write(&mut self, orders: &mut VecDeque<WriterCommand>) -> Result<(), LogError> {
         while let Some(order) = orders.front() {
             match order {
-                Order::Append(_) => self.write_group(orders)?,
-                Order::Reset { origin, .. } => {
-                    let tail = self.begin_anew(*origin)?;
-                    if let Some(Order::Reset { reply, .. }) = orders.pop_front() {
+                WriterCommand::Append(_) => self.write_group(orders)?,
+                WriterCommand::Reset { origin, .. } => {
+                    let tail = self.reset(*origin)?;
+                    if let Some(WriterCommand::Reset { reply, .. }) = orders.pop_front() {
                         reply.send(tail).ok();
                     }
                 }
-                Order::Fence { epoch, .. } => {
+                WriterCommand::Fence { epoch, .. } => {
                     let mut tail = *self.tail.borrow();
                     if *epoch > tail.epoch {
                         tail.epoch = *epoch;
                         self.rotate(&tail, 0)?;
                         self.tail.send_replace(tail);
                     }
-                    if let Some(Order::Fence { reply, .. }) = orders.pop_front() {
+                    if let Some(WriterCommand::Fence { reply, .. }) = orders.pop_front() {
                         // The requester may have left. The epoch takes effect anyway.
                         reply.send(tail).ok();
                     }
@@ -187,17 +187,17 @@ impl Writer {
     }
 
     /// Durably writes as many batches from the front of the queue as fit into the segment.
-    fn write_group(&mut self, orders: &mut VecDeque<Order>) -> Result<(), LogError> {
+    fn write_group(&mut self, orders: &mut VecDeque<WriterCommand>) -> Result<(), LogError> {
         let mut tail = *self.tail.borrow();
         let batches = orders.iter().map_while(|order| match order {
-            Order::Append(accepted) => Some((&accepted.batch, accepted.epoch)),
-            Order::Fence { .. } | Order::Reset { .. } => None,
+            WriterCommand::Append(accepted) => Some((&accepted.batch, accepted.epoch)),
+            WriterCommand::Fence { .. } | WriterCommand::Reset { .. } => None,
         });
         let group = self.segments.active.frame(batches, &tail)?;
         let Some(needed) = group.blocked_by() else {
-            let began = Instant::now();
+            let started = Instant::now();
             self.segments.write(&group)?;
-            self.shared.metrics.fsync_seconds.record(began.elapsed());
+            self.shared.metrics.fsync_seconds.record(started.elapsed());
             self.publish(group.ends(), orders, &mut tail);
             self.segments.prepare_next();
             return Ok(());
@@ -207,12 +207,12 @@ impl Writer {
 
     /// Publishes the newly durable batches: first to the cache, then to readers and to callers of
     /// `flush`.
-    fn publish(&mut self, ends: Vec<u64>, orders: &mut VecDeque<Order>, tail: &mut Tail) {
+    fn publish(&mut self, ends: Vec<u64>, orders: &mut VecDeque<WriterCommand>, tail: &mut Tail) {
         let (mut number, mut oldest, mut first) = (0, None, None);
         {
             let mut cache = self.shared.cache();
             for end in ends {
-                let Some(Order::Append(accepted)) = orders.pop_front() else {
+                let Some(WriterCommand::Append(accepted)) = orders.pop_front() else {
                     break;
                 };
                 let batch = accepted.batch;
@@ -256,14 +256,14 @@ impl Writer {
 
     /// Resets the change log to continue after `origin`. The reset is committed once the new
     /// segment's name is durable. The older segments are removed afterwards.
-    fn begin_anew(&mut self, origin: Origin) -> Result<Tail, LogError> {
+    fn reset(&mut self, origin: Origin) -> Result<Tail, LogError> {
         let mut tail = *self.tail.borrow();
         tail.last = origin.previous;
         tail.resume_lsn = origin.resume_lsn;
         // Skip one byte, so that no reader is at the new offset and each must check whether it has
         // missed entries.
         tail.offset += 1;
-        let segment = self.segments.begin_anew(&tail)?;
+        let segment = self.segments.reset(&tail)?;
         let removed = {
             let mut segments = self.shared.segments.write();
             let segments = segments.as_mut().expect("no code panics under this lock");
@@ -291,21 +291,23 @@ impl Writer {
             }
         };
         // On a very large disk, cap the target at the most that the change log could ever use.
-        let share = space.bytes / 100 * u64::from(self.room.keep_free_percent);
+        let share = space.bytes / 100 * u64::from(self.free_space.keep_free_percent);
         let wanted = next.max(share.min(self.retention.bytes.unwrap_or(u64::MAX)));
         let missing = wanted.saturating_sub(space.free);
         let bytes = if is_full { missing.max(next) } else { missing };
         let is_short = bytes > 0;
-        let was_short = self.shared.is_short.load(Ordering::Relaxed);
+        let was_short = self.shared.is_low_on_space.load(Ordering::Relaxed);
         // Hysteresis: each removed segment frees some space, but that does not mean that the
         // shortage is over.
         if is_short || space.free > 2 * wanted {
-            self.shared.is_short.store(is_short, Ordering::Relaxed);
+            self.shared
+                .is_low_on_space
+                .store(is_short, Ordering::Relaxed);
         }
         if is_short && !was_short {
-            let codes::Explanation { code, next, .. } = codes::log::DISK_SHORT;
+            let codes::ErrorCode { code, next, .. } = codes::log::DISK_LOW;
             tracing::warn!(
-                source = self.room.source,
+                source = self.free_space.source,
                 code,
                 next,
                 free = space.free,
@@ -313,10 +315,14 @@ impl Writer {
                  them"
             );
         }
-        let done = || self.room.consumers.done_with(&self.room.source);
+        let done = || {
+            self.free_space
+                .consumers
+                .consumed_through(&self.free_space.source)
+        };
         Shortage {
             bytes,
-            done: is_short.then(done).flatten(),
+            acked: is_short.then(done).flatten(),
         }
     }
 
@@ -372,6 +378,6 @@ impl Drop for Writer {
 }
 
 /// Formats the error code, its title and the full chain of causes.
-fn reason(code: &codes::Explanation, error: &LogError) -> String {
+fn reason(code: &codes::ErrorCode, error: &LogError) -> String {
     format!("{}: {}: {}", code.code, code.title, with_causes(error))
 }

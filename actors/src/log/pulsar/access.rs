@@ -38,7 +38,7 @@ impl AccessSource for Anonymous {
 pub struct Access {
     pub login: Login,
     /// File with the CA certificates to trust. `None` uses the system CAs.
-    pub authority: Option<PathBuf>,
+    pub ca_file: Option<PathBuf>,
     /// Files with the client certificate and its key.
     pub certificate: Option<(PathBuf, PathBuf)>,
     /// Address of the admin REST API: `http://HOST:PORT`.
@@ -102,7 +102,7 @@ impl Access {
     /// Returns the TLS settings for brokers and proxies. Reads the certificate files.
     pub(super) fn tls(&self) -> Result<Arc<ClientConfig>, PulsarError> {
         let wrong = |what: String| PulsarError::Access { what };
-        let config = self.trust(self.authority.is_none())?;
+        let config = self.trust(self.ca_file.is_none())?;
         let config = match &self.certificate {
             None => config.with_no_client_auth(),
             Some((chain, key)) => {
@@ -121,7 +121,7 @@ impl Access {
     ) -> Result<ConfigBuilder<ClientConfig, WantsClientCert>, PulsarError> {
         let wrong = |what: String| PulsarError::Access { what };
         let mut roots = RootCertStore::empty();
-        if let Some(path) = &self.authority {
+        if let Some(path) = &self.ca_file {
             for certificate in certificates(path)? {
                 let added = roots.add(certificate);
                 added.map_err(|error| wrong(format!("{}: {error}", path.display())))?;

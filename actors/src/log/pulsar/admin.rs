@@ -22,10 +22,10 @@ pub(super) async fn policy(
     let (tenant, namespace) = (&topic.tenant, &topic.namespace);
     let base = format!("/admin/v2/{}", rest::topic_path(topic));
     let applied =
-        async |what| ask(api, &format!("{base}/{what}?applied=true"), authenticator).await;
+        async |what| get(api, &format!("{base}/{what}?applied=true"), authenticator).await;
     let retention = match applied("retention").await {
         // Topic-level policies are disabled, which is the default in Pulsar 2.10.
-        Err(PulsarError::Refused {
+        Err(PulsarError::Rejected {
             error: ServerError::NotAllowedError,
             ..
         }) => None,
@@ -39,7 +39,7 @@ pub(super) async fn policy(
         }
         None => {
             let path = format!("/admin/v2/namespaces/{tenant}/{namespace}");
-            let all = ask(api, &path, authenticator).await?.unwrap_or_default();
+            let all = get(api, &path, authenticator).await?.unwrap_or_default();
             let take = |key: &str| all.get(key).cloned().unwrap_or_default();
             (
                 take("retention_policies"),
@@ -67,7 +67,7 @@ pub(super) async fn policy(
 }
 
 /// Sends a GET request. Returns `None` for status 404.
-async fn ask(
+async fn get(
     api: &str,
     path: &str,
     authenticator: &Authenticator,

@@ -7,31 +7,33 @@
 
 use pulsar::proto::{KeyValue, MessageMetadata};
 
-const BEHIND: &str = "pgcapture.behind";
+const AFTER_PROPERTY: &str = "pgcapture.behind";
 
 #[derive(Clone, Copy, Debug)]
 pub(super) struct Claim {
     /// Ledger id and entry id of the last entry that the writer saw. `None` if the topic appeared
     /// empty.
-    pub(super) behind: Option<(u64, u64)>,
+    pub(super) after: Option<(u64, u64)>,
 }
 
 impl Claim {
     /// Parses the claim from an entry's metadata. Returns `None` if the entry is not a claim.
     pub(super) fn of(metadata: &MessageMetadata) -> Option<Self> {
-        let property = metadata.properties.iter().find(|it| it.key == BEHIND)?;
+        let property = metadata
+            .properties
+            .iter()
+            .find(|it| it.key == AFTER_PROPERTY)?;
         let numbers = property.value.split_once(':');
-        let behind =
-            numbers.and_then(|(ledger, entry)| ledger.parse().ok().zip(entry.parse().ok()));
-        Some(Self { behind })
+        let after = numbers.and_then(|(ledger, entry)| ledger.parse().ok().zip(entry.parse().ok()));
+        Some(Self { after })
     }
 
     pub(super) fn property(self) -> KeyValue {
         let value = self
-            .behind
+            .after
             .map(|(ledger, entry)| format!("{ledger}:{entry}"));
         KeyValue {
-            key: BEHIND.to_owned(),
+            key: AFTER_PROPERTY.to_owned(),
             value: value.unwrap_or_default(),
         }
     }
@@ -39,7 +41,7 @@ impl Claim {
     /// Returns whether the claim's own id, `place`, proves that no entry was stored between the
     /// named end and the claim.
     pub(super) fn is_proven_at(self, place: (u64, u64)) -> bool {
-        self.behind
+        self.after
             .is_some_and(|(ledger, entry)| (ledger, entry.saturating_add(1)) == place)
     }
 }

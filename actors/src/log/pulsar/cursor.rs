@@ -33,10 +33,10 @@ const READ_TIMEOUT: Duration = Duration::from_secs(30);
 const POLL_REQUESTS: u64 = 1 << 48;
 
 /// The ledger id and the entry id of an entry.
-pub(super) type Place = (u64, u64);
+pub(super) type EntryId = (u64, u64);
 
 /// Pulsar's id for the position after the last message.
-const LATEST: Place = (i64::MAX.unsigned_abs(), i64::MAX.unsigned_abs());
+const LATEST: EntryId = (i64::MAX.unsigned_abs(), i64::MAX.unsigned_abs());
 
 /// The position at which a cursor starts.
 #[derive(Clone, Debug)]
@@ -44,14 +44,14 @@ pub(super) enum From {
     /// At the oldest retained message.
     Earliest,
     /// At this entry.
-    Entry(Place),
+    Entry(EntryId),
     /// At the messages published this many seconds ago.
     Ago(u64),
 }
 
 /// An entry of the topic.
 #[derive(Debug)]
-pub(super) struct Found {
+pub(super) struct TopicEntry {
     pub(super) id: MessageIdData,
     pub(super) metadata: MessageMetadata,
     pub(super) payload: Bytes,
@@ -62,7 +62,7 @@ pub(super) struct Found {
 
 /// The frames that a reader waits for.
 enum Received {
-    Entry(Box<Found>),
+    Entry(Box<TopicEntry>),
     LastId(Box<CommandGetLastMessageIdResponse>),
 }
 
@@ -70,7 +70,7 @@ enum Received {
 pub(super) struct Backlog {
     pub(super) cursor: Cursor,
     /// All entries up to this one are acknowledged.
-    pub(super) done: Option<Place>,
+    pub(super) acked_through: Option<EntryId>,
     /// Approximate number of unacknowledged entries.
     pub(super) entries: u64,
 }
@@ -86,9 +86,9 @@ pub(super) struct Cursor {
     /// A partially received chunked message.
     chunks: Option<Chunks>,
     /// An entry that has been read but not returned yet.
-    peeked: Option<Found>,
+    peeked: Option<TopicEntry>,
     /// The last entry that was received.
-    received: Option<Place>,
+    received: Option<EntryId>,
     /// The request id of the last poll.
     poll: u64,
 }
@@ -138,7 +138,7 @@ impl Cursor {
         };
         match Self::subscribe(service, about).await {
             Ok(_) => Ok(false),
-            Err(PulsarError::Refused {
+            Err(PulsarError::Rejected {
                 error: ServerError::NotAllowedError,
                 message,
             }) if message.contains(IS_DURABLE) => Ok(true),
@@ -158,7 +158,7 @@ impl Cursor {
             ..CommandSubscribe::default()
         };
         let mut cursor = Self::subscribe(service, about).await?;
-        let (_, done) = cursor.last_id().await?;
+        let (_, acked_through) = cursor.last_id().await?;
         let stats = cursor.link.request(|request_id| BaseCommand {
             r#type: Type::ConsumerStats.into(),
             consumer_stats: Some(CommandConsumerStats {
@@ -171,7 +171,7 @@ impl Cursor {
         cursor.permit(PERMITS);
         Ok(Backlog {
             cursor,
-            done,
+            acked_through,
             entries: stats.msg_backlog.unwrap_or(u64::MAX),
         })
     }
@@ -187,7 +187,7 @@ impl Cursor {
                 sub_type: SubType::Exclusive.into(),
                 consumer_id: CONSUMER,
                 request_id,
-                force_topic_creation: Some(service.makes_topic),
+                force_topic_creation: Some(service.creates_topic),
                 ..about
             }),
             ..BaseCommand::default()
@@ -204,36 +204,36 @@ impl Cursor {
     }
 
     /// Returns the last entry of the topic, or `None` if it is empty.
-    pub(super) async fn last(service: &Service) -> Result<Option<Place>, PulsarError> {
+    pub(super) async fn last(service: &Service) -> Result<Option<EntryId>, PulsarError> {
         let mut cursor = Self::open(service, &From::Entry(LATEST)).await?;
         Ok(cursor.last_id().await?.0)
     }
 
     /// Returns the last entry of the topic, and the entry through which everything is acknowledged.
-    async fn last_id(&mut self) -> Result<(Option<Place>, Option<Place>), PulsarError> {
-        let answer = self.link.request(|id| get_last_id_of(CONSUMER, id)).await?;
-        let answer = answer.get_last_message_id_response.unwrap_or_default();
-        let done = answer.consumer_mark_delete_position.as_ref();
-        Ok((entry_of(&answer.last_message_id), done.and_then(entry_of)))
+    async fn last_id(&mut self) -> Result<(Option<EntryId>, Option<EntryId>), PulsarError> {
+        let response = self.link.request(|id| get_last_id_of(CONSUMER, id)).await?;
+        let response = response.get_last_message_id_response.unwrap_or_default();
+        let done = response.consumer_mark_delete_position.as_ref();
+        Ok((entry_of(&response.last_message_id), done.and_then(entry_of)))
     }
 
     /// Returns the next complete message, waiting at the end of the topic. Cancellation-safe.
-    pub(super) async fn next(&mut self) -> Result<Found, PulsarError> {
+    pub(super) async fn next(&mut self) -> Result<TopicEntry, PulsarError> {
         loop {
             let found = self.next_or_chunk().await?;
-            if let Some(found) = self.whole(found) {
+            if let Some(found) = self.reassemble(found) {
                 return Ok(found);
             }
         }
     }
 
     /// Returns the next complete message, or `None` at the end of the topic. Cancellation-safe.
-    pub(super) async fn next_stored(&mut self) -> Result<Option<Found>, PulsarError> {
+    pub(super) async fn next_stored(&mut self) -> Result<Option<TopicEntry>, PulsarError> {
         if let Some(peeked) = self.peeked.take() {
             return Ok(Some(peeked));
         }
         while let Some(found) = self.next_through(LATEST).await? {
-            if let Some(found) = self.whole(found) {
+            if let Some(found) = self.reassemble(found) {
                 return Ok(Some(found));
             }
         }
@@ -241,7 +241,7 @@ impl Cursor {
     }
 
     /// Returns the message that [`Self::next_stored`] returns next.
-    pub(super) async fn peek(&mut self) -> Result<Option<&Found>, PulsarError> {
+    pub(super) async fn peek(&mut self) -> Result<Option<&TopicEntry>, PulsarError> {
         self.peeked = self.next_stored().await?;
         Ok(self.peeked.as_ref())
     }
@@ -252,16 +252,19 @@ impl Cursor {
     /// Receiving nothing does not prove that the end is reached, because a bookie may be slow. The
     /// cursor therefore acknowledges the entries that it has received and polls its subscription's
     /// position. The broker advances that position over markers and removed entries.
-    pub(super) async fn next_through(&mut self, end: Place) -> Result<Option<Found>, PulsarError> {
+    pub(super) async fn next_through(
+        &mut self,
+        end: EntryId,
+    ) -> Result<Option<TopicEntry>, PulsarError> {
         let (deadline, older_polls) = (Instant::now() + READ_TIMEOUT, self.poll);
         let mut delay = POLL_FIRST;
         while self.received < Some(end) {
             match timeout(delay, self.receive()).await.ok().transpose()? {
                 Some(Received::Entry(found)) => {
-                    return Ok((place_of(&found.id) <= end).then_some(*found));
+                    return Ok((entry_id_of(&found.id) <= end).then_some(*found));
                 }
-                Some(Received::LastId(answer)) => {
-                    if answer.request_id > older_polls && self.is_through(&answer, end) {
+                Some(Received::LastId(response)) => {
+                    if response.request_id > older_polls && self.is_through(&response, end) {
                         break;
                     }
                 }
@@ -277,14 +280,17 @@ impl Cursor {
 
     /// Returns whether a poll response shows that no entry up to and including `end` is left to
     /// deliver.
-    fn is_through(&self, answer: &CommandGetLastMessageIdResponse, end: Place) -> bool {
-        let Some(last) = entry_of(&answer.last_message_id) else {
+    fn is_through(&self, response: &CommandGetLastMessageIdResponse, end: EntryId) -> bool {
+        let Some(last) = entry_of(&response.last_message_id) else {
             return true;
         };
         let end = end.min(last);
         // The entry id is -1 before the first entry of a ledger.
-        let signed = |(ledger, entry): Place| (ledger.cast_signed(), entry.cast_signed());
-        let done = answer.consumer_mark_delete_position.as_ref().map(place_of);
+        let signed = |(ledger, entry): EntryId| (ledger.cast_signed(), entry.cast_signed());
+        let done = response
+            .consumer_mark_delete_position
+            .as_ref()
+            .map(entry_id_of);
         self.received >= Some(end) || done.is_some_and(|done| signed(done) >= signed(end))
     }
 
@@ -306,7 +312,7 @@ impl Cursor {
     }
 
     /// Returns the next entry or chunk, waiting at the end of the topic. Acknowledges nothing.
-    pub(super) async fn next_or_chunk(&mut self) -> Result<Found, PulsarError> {
+    pub(super) async fn next_or_chunk(&mut self) -> Result<TopicEntry, PulsarError> {
         loop {
             if let Received::Entry(found) = self.receive().await? {
                 return Ok(*found);
@@ -318,13 +324,13 @@ impl Cursor {
         loop {
             let frame = self.link.next().await?;
             if let Some(error) = frame.command.error {
-                return Err(PulsarError::refused(error.error, error.message));
+                return Err(PulsarError::from_broker(error.error, error.message));
             }
             if frame.command.close_consumer.is_some() {
                 return Err(PulsarError::Closed { what: "reader" });
             }
-            if let Some(answer) = frame.command.get_last_message_id_response {
-                return Ok(Received::LastId(Box::new(answer)));
+            if let Some(response) = frame.command.get_last_message_id_response {
+                return Ok(Received::LastId(Box::new(response)));
             }
             let (Some(about), Some(raw)) = (frame.command.message, frame.message) else {
                 continue;
@@ -335,9 +341,9 @@ impl Cursor {
                 let taken = mem::take(&mut self.taken);
                 self.permit(taken);
             }
-            self.received = Some(place_of(&about.message_id));
+            self.received = Some(entry_id_of(&about.message_id));
             let RawMessage { metadata, payload } = raw;
-            return Ok(Received::Entry(Box::new(Found {
+            return Ok(Received::Entry(Box::new(TopicEntry {
                 id: about.message_id,
                 metadata,
                 payload,
@@ -346,7 +352,7 @@ impl Cursor {
         }
     }
 
-    fn whole(&mut self, mut found: Found) -> Option<Found> {
+    fn reassemble(&mut self, mut found: TopicEntry) -> Option<TopicEntry> {
         found.payload = self.join(&found.metadata, found.payload)?;
         Some(found)
     }
@@ -389,7 +395,7 @@ impl Cursor {
     }
 }
 
-pub(super) fn message_id((ledger_id, entry_id): Place) -> MessageIdData {
+pub(super) fn message_id((ledger_id, entry_id): EntryId) -> MessageIdData {
     MessageIdData {
         ledger_id,
         entry_id,
@@ -397,13 +403,13 @@ pub(super) fn message_id((ledger_id, entry_id): Place) -> MessageIdData {
     }
 }
 
-pub(super) const fn place_of(id: &MessageIdData) -> Place {
+pub(super) const fn entry_id_of(id: &MessageIdData) -> EntryId {
     (id.ledger_id, id.entry_id)
 }
 
 /// Converts a message id. Returns `None` if either part is -1, which means no entry.
-fn entry_of(id: &MessageIdData) -> Option<Place> {
-    (id.ledger_id != u64::MAX && id.entry_id != u64::MAX).then_some(place_of(id))
+fn entry_of(id: &MessageIdData) -> Option<EntryId> {
+    (id.ledger_id != u64::MAX && id.entry_id != u64::MAX).then_some(entry_id_of(id))
 }
 
 pub(super) fn get_last_id_of(consumer_id: u64, request_id: u64) -> BaseCommand {

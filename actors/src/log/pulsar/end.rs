@@ -9,7 +9,7 @@ use pgcapture_engine::{
 
 use super::{
     claim::Claim,
-    cursor::{Cursor, Found, From, Place, place_of},
+    cursor::{Cursor, EntryId, From, TopicEntry, entry_id_of},
     entry::{Decoder, Label, Stored, key_of},
     error::PulsarError,
     service::Service,
@@ -25,9 +25,9 @@ const LOOK_BACK_ENTRIES: u64 = 256;
 pub(super) struct End {
     pub(super) tail: Tail,
     /// The last entry that is no longer valid, and the time at which it was invalidated.
-    pub(super) floor: Option<(Checkpoint, PgTime)>,
+    pub(super) last_removed: Option<(Checkpoint, PgTime)>,
     /// The last entry of the data topic.
-    pub(super) place: Option<Place>,
+    pub(super) entry_id: Option<EntryId>,
     /// Whether that entry is a chunk of a row.
     pub(super) is_chunk: bool,
     /// The ledger id and the summary of the last entry that contains changes.
@@ -46,7 +46,7 @@ impl End {
                 commit_time: label.commit_time,
                 offset: label.offset,
             },
-            floor: label.floor,
+            last_removed: label.last_removed,
             ..Self::default()
         }
     }
@@ -54,21 +54,21 @@ impl End {
     /// Combines this end with one from the state topic or from the node's notes.
     pub(super) fn with_saved(mut self, saved: &Self) -> Self {
         let epoch = self.tail.epoch.max(saved.tail.epoch);
-        let saved_floor = saved.floor.map(|(floor, _)| floor);
+        let saved_floor = saved.last_removed.map(|(low_watermark, _)| low_watermark);
         match end_source(self.tail.last, saved.tail.last, saved_floor) {
             EndSource::Topic => {}
             EndSource::Both => {
                 self.tail.resume_lsn = self.tail.resume_lsn.max(saved.tail.resume_lsn);
                 self.tail.commit_time = self.tail.commit_time.max(saved.tail.commit_time);
-                if !self.tail.is_of_go_program() {
+                if !self.tail.is_written_by_go() {
                     self.tail.offset = self.tail.offset.max(saved.tail.offset);
                 }
-                self.floor = self.floor.max(saved.floor);
+                self.last_removed = self.last_removed.max(saved.last_removed);
             }
             EndSource::Saved => {
                 self.tail = saved.tail;
                 let removed = saved.tail.last.map(|last| (last, saved.tail.commit_time));
-                self.floor = saved.floor.max(removed);
+                self.last_removed = saved.last_removed.max(removed);
             }
         }
         self.tail.epoch = epoch;
@@ -86,33 +86,36 @@ pub(super) async fn read_end(service: &Service, owner: &str) -> Result<End, Puls
     };
     let Some(mut last) = last_visible(service, place).await? else {
         return Ok(End {
-            place: Some(place),
+            entry_id: Some(place),
             ..End::default()
         });
     };
     let mut epoch = own_epoch(&last, owner);
-    let claimed_at = place_of(&last.id);
+    let claimed_at = entry_id_of(&last.id);
     if let Some(claim) = Claim::of(&last.metadata).filter(|claim| !claim.is_proven_at(claimed_at)) {
-        let from = claim.behind.map_or(From::Earliest, From::Entry);
+        let from = claim.after.map_or(From::Earliest, From::Entry);
         let mut cursor = Cursor::open(service, &from).await?;
         while let Some(found) = cursor.next_through(claimed_at).await? {
             epoch = epoch.max(own_epoch(&found, owner));
-            if Some(place_of(&found.id)) > claim.behind && Claim::of(&found.metadata).is_none() {
+            if Some(entry_id_of(&found.id)) > claim.after && Claim::of(&found.metadata).is_none() {
                 last = found;
             }
         }
     }
     let mut end = decode_end(last)?;
-    end.place = Some(place);
+    end.entry_id = Some(place);
     end.tail.epoch = epoch;
     Ok(end)
 }
 
-/// Returns the last entry at or before `place` that the broker delivers.
+/// Returns the last entry at or before `entry_id` that the broker delivers.
 ///
 /// Brokers before 3.0.5 report a marker as the last message, although readers never receive
 /// markers.
-async fn last_visible(service: &Service, place: Place) -> Result<Option<Found>, PulsarError> {
+async fn last_visible(
+    service: &Service,
+    place: EntryId,
+) -> Result<Option<TopicEntry>, PulsarError> {
     let nearby = (place.0, place.1.saturating_sub(LOOK_BACK_ENTRIES));
     for from in [From::Entry(place), From::Entry(nearby), From::Earliest] {
         let mut cursor = Cursor::open(service, &from).await?;
@@ -130,29 +133,29 @@ async fn last_visible(service: &Service, place: Place) -> Result<Option<Found>, 
 /// Returns whether the topic has a message after `seen` and before the marker at `barrier`.
 pub(super) async fn has_grown(
     service: &Service,
-    seen: Option<Place>,
-    barrier: Place,
+    seen: Option<EntryId>,
+    barrier: EntryId,
 ) -> Result<bool, PulsarError> {
     if seen.is_some_and(|(ledger, entry)| (ledger, entry + 1) == barrier) {
         return Ok(false);
     }
     let mut cursor = Cursor::open(service, &seen.map_or(From::Earliest, From::Entry)).await?;
     while let Some(found) = cursor.next_through(barrier).await? {
-        if Some(place_of(&found.id)) > seen {
+        if Some(entry_id_of(&found.id)) > seen {
             return Ok(true);
         }
     }
     Ok(false)
 }
 
-fn own_epoch(found: &Found, owner: &str) -> Epoch {
+fn own_epoch(found: &TopicEntry, owner: &str) -> Epoch {
     let producer = &found.metadata.producer_name;
     let is_ours = producer.starts_with(&format!("{owner}/"));
     let label = Label::of(&found.metadata).filter(|_| is_ours);
     label.map_or(Epoch(0), |label| label.epoch)
 }
 
-fn decode_end(found: Found) -> Result<End, PulsarError> {
+fn decode_end(found: TopicEntry) -> Result<End, PulsarError> {
     let published = i64::try_from(found.metadata.publish_time).unwrap_or_default();
     let published = PgTime::from_unix_micros(published.saturating_mul(1_000));
     if found.metadata.num_chunks_from_msg() > 1 {
@@ -177,7 +180,7 @@ fn decode_end(found: Found) -> Result<End, PulsarError> {
 
 /// Returns the end when the last entry is a chunk of a row. The row is part of the change log only
 /// if this is its last chunk.
-fn end_at_chunk(found: &Found) -> Result<End, PulsarError> {
+fn end_at_chunk(found: &TopicEntry) -> Result<End, PulsarError> {
     let metadata = &found.metadata;
     let foreign = PulsarError::Foreign("a message chunk has no position");
     let (Some(label), Some(key)) = (Label::of(metadata), key_of(metadata)) else {

@@ -5,7 +5,7 @@
 //!
 //! Pulsar entries that we write also have a [`Label`] in their properties. It names the preceding
 //! change log entry, so that a missing entry is detected, and the position at which replication
-//! resumes. A [`mark`] is a progress record that carries only a label, with a `KeepAlive` as its
+//! resumes. A [`progress_record`] is a progress record that carries only a label, with a `KeepAlive` as its
 //! payload.
 
 use bytes::{BufMut, Bytes, BytesMut};
@@ -40,7 +40,7 @@ const AFTER: &str = "pgcapture.after";
 const RESUME: &str = "pgcapture.resume";
 const TIME: &str = "pgcapture.time";
 const OFFSET: &str = "pgcapture.offset";
-const FLOOR: &str = "pgcapture.floor";
+const LAST_REMOVED: &str = "pgcapture.floor";
 
 /// The metadata that we attach to each Pulsar entry.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
@@ -57,7 +57,7 @@ pub(super) struct Label {
     pub(super) offset: u64,
     /// The entry after which the change log was reset, and the time of the reset. Everything before
     /// the reset is invalid.
-    pub(super) floor: Option<(Checkpoint, PgTime)>,
+    pub(super) last_removed: Option<(Checkpoint, PgTime)>,
 }
 
 /// A decoded Pulsar entry.
@@ -78,7 +78,7 @@ pub(super) struct Encoder {
     plain: BytesMut,
     /// Encoded table name and operation of the last change. `properties` holds their encoded
     /// properties.
-    named: (Vec<u8>, u32),
+    properties_for: (Vec<u8>, u32),
     properties: Vec<u8>,
 }
 
@@ -95,7 +95,7 @@ impl Encoder {
         Ok(Self {
             compressor: Compressor::new(ZSTD_LEVEL).map_err(PulsarError::Zstd)?,
             plain: BytesMut::new(),
-            named: (Vec::new(), u32::MAX),
+            properties_for: (Vec::new(), u32::MAX),
             properties: Vec::new(),
         })
     }
@@ -111,7 +111,7 @@ impl Encoder {
         let mut key = Key::default();
         for entry in batch {
             let entry = entry?;
-            self.name(&entry)?;
+            self.prepare_properties(&entry)?;
             self.put(&entry, key.of(entry.checkpoint));
         }
         let metadata = MessageMetadata {
@@ -152,12 +152,13 @@ impl Encoder {
 
     /// Prepares the properties of a message. They are reused while the table and the operation stay
     /// the same.
-    fn name(&mut self, entry: &Entry<'_>) -> Result<(), PulsarError> {
+    fn prepare_properties(&mut self, entry: &Entry<'_>) -> Result<(), PulsarError> {
         if entry.kind != EntryKind::Change {
             return Ok(());
         }
         let change = peek_change(entry.inner()?)?;
-        if self.named.0 == change.encoded_name && self.named.1 == change.operation {
+        if self.properties_for.0 == change.encoded_name && self.properties_for.1 == change.operation
+        {
             return Ok(());
         }
         let operation: &[u8] = match change.operation {
@@ -165,7 +166,7 @@ impl Encoder {
             1 => b"UPDATE",
             _ => b"DELETE",
         };
-        self.named = (change.encoded_name.to_vec(), change.operation);
+        self.properties_for = (change.encoded_name.to_vec(), change.operation);
         self.properties.clear();
         let table = [change.schema, b".", change.table].concat();
         put_property(&mut self.properties, b"table", &table);
@@ -194,7 +195,7 @@ impl Encoder {
 }
 
 /// Builds a progress record, a message that carries only the change log's position.
-pub(super) fn mark(at: Checkpoint, label: &Label) -> (MessageMetadata, Vec<u8>) {
+pub(super) fn progress_record(at: Checkpoint, label: &Label) -> (MessageMetadata, Vec<u8>) {
     let metadata = MessageMetadata {
         properties: label.properties(),
         partition_key: Some(at.to_string()),
@@ -265,10 +266,10 @@ impl Label {
             one(OFFSET, self.offset.to_string()),
         ];
         all.extend(self.after.map(|after| one(AFTER, after.to_string())));
-        let floor = self
-            .floor
-            .map(|(floor, time)| format!("{floor} {}", time.0));
-        all.extend(floor.map(|floor| one(FLOOR, floor)));
+        let low_watermark = self
+            .last_removed
+            .map(|(low_watermark, time)| format!("{low_watermark} {}", time.0));
+        all.extend(low_watermark.map(|low_watermark| one(LAST_REMOVED, low_watermark)));
         all
     }
 
@@ -286,9 +287,9 @@ impl Label {
             resume_lsn: find(RESUME)?.parse().ok()?,
             commit_time: PgTime(find(TIME)?.parse().ok()?),
             offset: find(OFFSET)?.parse().ok()?,
-            floor: find(FLOOR).and_then(|text| {
-                let (floor, time) = text.split_once(' ')?;
-                Some((floor.parse().ok()?, PgTime(time.parse().ok()?)))
+            last_removed: find(LAST_REMOVED).and_then(|text| {
+                let (low_watermark, time) = text.split_once(' ')?;
+                Some((low_watermark.parse().ok()?, PgTime(time.parse().ok()?)))
             }),
         })
     }

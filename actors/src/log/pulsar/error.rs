@@ -3,7 +3,7 @@
 use std::io;
 
 use pgcapture_engine::{
-    codes::{Explanation, pulsar as codes},
+    codes::{ErrorCode, pulsar as codes},
     log::batch::MalformedBatch,
 };
 use pulsar::proto::ServerError;
@@ -16,7 +16,7 @@ pub enum PulsarError {
     Unreachable { address: String, source: io::Error },
     /// A broker stopped responding.
     #[error("the broker {address} stopped responding")]
-    Silent { address: String },
+    Unresponsive { address: String },
     /// One side rejected the other's certificate, or the broker does not use TLS at this address.
     #[error("TLS with the broker {address} failed: {what}")]
     Tls { address: String, what: String },
@@ -43,13 +43,13 @@ pub enum PulsarError {
     Partitioned { topic: String, partitions: u32 },
     /// Another producer is writing to the topic.
     #[error("another producer is writing to the topic: {message}")]
-    Held {
+    ProducerBusy {
         /// The broker's error message.
         message: String,
     },
     /// Another consumer is reading the subscription.
     #[error("another program is reading the topic's subscription {subscription}")]
-    Read { subscription: String },
+    SubscriptionBusy { subscription: String },
     /// The broker did not deliver a stored message in time.
     #[error("timed out waiting for the broker to deliver a stored message")]
     ReadTimeout,
@@ -58,7 +58,7 @@ pub enum PulsarError {
     WriteTimeout,
     /// Entries of the previous writer were stored after this writer had read the end of the topic.
     #[error("entries of the previous writer arrived late; reading the end of the topic again")]
-    Grown,
+    LateEntries,
     /// The topic is moving to another broker, or this writer was replaced.
     #[error("the broker closed the {what}")]
     Closed {
@@ -67,7 +67,7 @@ pub enum PulsarError {
     },
     /// The broker rejected a request.
     #[error("the broker rejected the request: {message} ({error:?})")]
-    Refused {
+    Rejected {
         /// The broker's error code.
         error: ServerError,
         /// The broker's error message.
@@ -90,15 +90,15 @@ impl PulsarError {
     pub const fn is_temporary(&self) -> bool {
         match self {
             Self::Unreachable { .. }
-            | Self::Silent { .. }
+            | Self::Unresponsive { .. }
             | Self::ReadTimeout
             | Self::WriteTimeout
-            | Self::Grown
+            | Self::LateEntries
             | Self::Closed { .. }
-            | Self::Read { .. }
+            | Self::SubscriptionBusy { .. }
             | Self::Protocol { .. } => true,
             Self::OAuth2 { is_temporary, .. } => *is_temporary,
-            Self::Refused { error, .. } => matches!(
+            Self::Rejected { error, .. } => matches!(
                 error,
                 ServerError::ServiceNotReady
                     | ServerError::TooManyRequests
@@ -111,7 +111,7 @@ impl PulsarError {
             | Self::Login { .. }
             | Self::Access { .. }
             | Self::Partitioned { .. }
-            | Self::Held { .. }
+            | Self::ProducerBusy { .. }
             | Self::Foreign(_)
             | Self::Zstd(_) => false,
         }
@@ -122,7 +122,7 @@ impl PulsarError {
         matches!(
             self,
             Self::Closed { .. }
-                | Self::Refused {
+                | Self::Rejected {
                     error: ServerError::ServiceNotReady,
                     ..
                 }
@@ -133,7 +133,7 @@ impl PulsarError {
     pub(super) const fn is_missing(&self) -> bool {
         matches!(
             self,
-            Self::Refused {
+            Self::Rejected {
                 error: ServerError::TopicNotFound,
                 ..
             }
@@ -144,7 +144,7 @@ impl PulsarError {
     pub(super) const fn is_quota(&self) -> bool {
         matches!(
             self,
-            Self::Refused {
+            Self::Rejected {
                 error: ServerError::ProducerBlockedQuotaExceededError
                     | ServerError::ProducerBlockedQuotaExceededException,
                 ..
@@ -156,7 +156,7 @@ impl PulsarError {
     pub(super) const fn is_not_allowed(&self) -> bool {
         matches!(
             self,
-            Self::Refused {
+            Self::Rejected {
                 error: ServerError::NotAllowedError,
                 ..
             }
@@ -164,28 +164,28 @@ impl PulsarError {
     }
 
     #[must_use]
-    pub const fn explanation(&self) -> &'static Explanation {
+    pub const fn error_code(&self) -> &'static ErrorCode {
         match self {
             Self::Unreachable { .. }
-            | Self::Silent { .. }
+            | Self::Unresponsive { .. }
             | Self::ReadTimeout
             | Self::WriteTimeout
-            | Self::Grown
+            | Self::LateEntries
             | Self::Closed { .. }
             | Self::Protocol { .. } => &codes::UNREACHABLE,
             Self::Tls { .. } => &codes::TLS,
             Self::Login { .. } | Self::Access { .. } => &codes::LOGIN,
             Self::OAuth2 { .. } => &codes::OAUTH2,
             Self::Partitioned { .. } => &codes::PARTITIONED,
-            Self::Held { .. } => &codes::HELD,
-            Self::Read { .. } => &codes::READ,
-            Self::Refused { .. } => &codes::REFUSED,
-            Self::Foreign(_) | Self::Zstd(_) => &codes::FOREIGN,
+            Self::ProducerBusy { .. } => &codes::OTHER_PRODUCER,
+            Self::SubscriptionBusy { .. } => &codes::SUBSCRIPTION_IN_USE,
+            Self::Rejected { .. } => &codes::REFUSED,
+            Self::Foreign(_) | Self::Zstd(_) => &codes::FOREIGN_MESSAGE,
         }
     }
 
     /// Converts a broker's error response.
-    pub(super) fn refused(error: i32, message: String) -> Self {
+    pub(super) fn from_broker(error: i32, message: String) -> Self {
         let error = ServerError::try_from(error).unwrap_or(ServerError::UnknownError);
         let is_login = matches!(
             error,
@@ -198,9 +198,9 @@ impl PulsarError {
         if is_login {
             Self::Login { message }
         } else if is_held {
-            Self::Held { message }
+            Self::ProducerBusy { message }
         } else {
-            Self::Refused { error, message }
+            Self::Rejected { error, message }
         }
     }
 }

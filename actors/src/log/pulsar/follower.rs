@@ -11,7 +11,7 @@ use pgcapture_engine::{
 use tokio::{sync::watch, time::sleep};
 
 use super::{
-    cursor::{Cursor, Found, From, Place, place_of},
+    cursor::{Cursor, EntryId, From, TopicEntry, entry_id_of},
     end::read_end,
     entry::{Decoder, Label, Stored},
     error::PulsarError,
@@ -33,18 +33,18 @@ const STATE_RETRY_MAX: Duration = Duration::from_secs(15);
 struct Follower {
     shared: Arc<Shared>,
     /// The last entry that was read.
-    place: Option<Place>,
+    entry_id: Option<EntryId>,
     /// The newest progress record of the state topic.
     record: watch::Receiver<Option<Label>>,
     backoff: Backoff,
 }
 
-/// Follows the topic from the entry at `place`, until the future is dropped.
-pub(super) async fn follow(shared: Arc<Shared>, place: Option<Place>) {
+/// Follows the topic from the entry at `entry_id`, until the future is dropped.
+pub(super) async fn follow(shared: Arc<Shared>, entry_id: Option<EntryId>) {
     let (records, record) = watch::channel(None);
     let follower = Follower {
         shared: Arc::clone(&shared),
-        place,
+        entry_id,
         record,
         backoff: Backoff::new(RETRY_FIRST, RETRY_MAX),
     };
@@ -55,7 +55,7 @@ impl Follower {
     async fn run(mut self) {
         loop {
             let Err(error) = self.read().await;
-            let reason = format!("{}: {error}", error.explanation().code);
+            let reason = format!("{}: {error}", error.error_code().code);
             let topic = &self.shared.service.topic;
             tracing::warn!(%topic, reason, "cannot follow a topic; retrying");
             let blocked = LogHealth::Blocked { reason };
@@ -65,7 +65,7 @@ impl Follower {
     }
 
     async fn read(&mut self) -> Result<Infallible, PulsarError> {
-        let from = self.place.map_or(From::Earliest, From::Entry);
+        let from = self.entry_id.map_or(From::Earliest, From::Entry);
         let mut cursor = Cursor::open(&self.shared.service, &from).await?;
         let mut decoder = Decoder::new()?;
         self.shared.health.send_replace(LogHealth::Writable);
@@ -79,15 +79,15 @@ impl Follower {
         }
     }
 
-    fn take_entry(&mut self, decoder: &mut Decoder, found: Found) -> Result<(), PulsarError> {
-        let (shared, place) = (&self.shared, place_of(&found.id));
+    fn take_entry(&mut self, decoder: &mut Decoder, found: TopicEntry) -> Result<(), PulsarError> {
+        let (shared, place) = (&self.shared, entry_id_of(&found.id));
         let before = *shared.tail.borrow();
         let Stored {
             batch,
             label,
             summary,
         } = decoder.decode(&found.metadata, found.payload, before.last)?;
-        let previous = self.place.replace(place);
+        let previous = self.entry_id.replace(place);
         if previous < Some(place) {
             self.backoff.reset();
         }
@@ -95,10 +95,11 @@ impl Follower {
         if let Some(label) = label.filter(|_| after > before.last) {
             // The writer has reset the change log, or the broker has removed entries before they
             // were read.
-            shared.skip_to(label.after, label.floor);
+            shared.skip_to(label.after, label.last_removed);
         } else if let (None, Some(summary), Some(position)) = (after, &summary, before.last)
             && previous.is_none_or(|(ledger, _)| ledger != place.0)
-            && shared.judge(position, place.0, summary, previous.is_some()) == Continuity::Lost
+            && shared.check_continuity(position, place.0, summary, previous.is_some())
+                == Continuity::Lost
         {
             shared.skip_to(Some(ledger::before(summary.first)), None);
         }
@@ -115,7 +116,7 @@ impl Follower {
         };
         if tail != before {
             if let Some(last) = tail.last {
-                shared.note_place(last, place);
+                shared.record_entry_id(last, place);
             }
             shared.commit(batch, tail);
         }
@@ -128,9 +129,9 @@ impl Follower {
             return;
         };
         let before = *self.shared.tail.borrow();
-        let floor = record.floor.map(|(floor, _)| floor);
-        if record.after > before.last && floor == record.after {
-            self.shared.skip_to(record.after, record.floor);
+        let low_watermark = record.last_removed.map(|(low_watermark, _)| low_watermark);
+        if record.after > before.last && low_watermark == record.after {
+            self.shared.skip_to(record.after, record.last_removed);
         } else if record.after != before.last || record.resume_lsn <= before.resume_lsn {
             return;
         }
@@ -151,12 +152,12 @@ async fn follow_state(shared: &Shared, records: &watch::Sender<Option<Label>>) {
     let mut backoff = Backoff::new(RETRY_FIRST, STATE_RETRY_MAX);
     loop {
         let read = async {
-            let newest = read_end(&service, "").await?.place;
+            let newest = read_end(&service, "").await?.entry_id;
             let from = newest.map_or(From::Earliest, From::Entry);
             let mut cursor = Cursor::open(&service, &from).await?;
             loop {
                 let found = cursor.next().await?;
-                if Some(place_of(&found.id)) > newest {
+                if Some(entry_id_of(&found.id)) > newest {
                     backoff.reset();
                 }
                 records.send_replace(Label::of(&found.metadata));

@@ -95,7 +95,7 @@ pub(super) fn take_frame(input: &mut BytesMut) -> Result<Option<Frame>, PulsarEr
     };
     let length = u32::from_be_bytes(*length) as usize;
     if length > FRAME_BYTES_MAX {
-        return Err(broken("the server is not a Pulsar broker"));
+        return Err(protocol_error("the server is not a Pulsar broker"));
     }
     if input.len() < LENGTH_BYTES + length {
         input.reserve(LENGTH_BYTES + length - input.len());
@@ -105,7 +105,7 @@ pub(super) fn take_frame(input: &mut BytesMut) -> Result<Option<Frame>, PulsarEr
     let mut frame = input.split_to(length).freeze();
     let encoded_command = take_part(&mut frame)?;
     let command = BaseCommand::decode(&*encoded_command);
-    let command = command.map_err(|_| broken("a command is malformed"))?;
+    let command = command.map_err(|_| protocol_error("a command is malformed"))?;
     let message = if command.message.is_some() {
         Some(take_message(frame)?)
     } else {
@@ -121,16 +121,16 @@ pub(super) fn take_frame(input: &mut BytesMut) -> Result<Option<Frame>, PulsarEr
 fn take_message(mut rest: Bytes) -> Result<RawMessage, PulsarError> {
     if rest.first_chunk::<2>() == Some(&MAGIC_CHECKSUM.to_be_bytes()) {
         rest.advance(2);
-        let said = rest
+        let output = rest
             .try_get_u32()
-            .map_err(|_| broken("a message is truncated"))?;
-        if crc32c::crc32c(&rest) != said {
-            return Err(broken("a message does not match its checksum"));
+            .map_err(|_| protocol_error("a message is truncated"))?;
+        if crc32c::crc32c(&rest) != output {
+            return Err(protocol_error("a message does not match its checksum"));
         }
     }
     let metadata = take_part(&mut rest)?;
     let metadata = MessageMetadata::decode(metadata)
-        .map_err(|_| broken("a message's metadata is malformed"))?;
+        .map_err(|_| protocol_error("a message's metadata is malformed"))?;
     Ok(RawMessage {
         metadata,
         payload: rest,
@@ -141,14 +141,14 @@ fn take_message(mut rest: Bytes) -> Result<RawMessage, PulsarError> {
 pub(super) fn take_part(rest: &mut Bytes) -> Result<Bytes, PulsarError> {
     let length = rest
         .try_get_u32()
-        .map_err(|_| broken("a frame is truncated"))? as usize;
+        .map_err(|_| protocol_error("a frame is truncated"))? as usize;
     if length > rest.len() {
-        return Err(broken("a frame is truncated"));
+        return Err(protocol_error("a frame is truncated"));
     }
     Ok(rest.split_to(length))
 }
 
-fn broken(what: &'static str) -> PulsarError {
+fn protocol_error(what: &'static str) -> PulsarError {
     PulsarError::Protocol { what }
 }
 

@@ -47,7 +47,7 @@ pub(super) async fn send(
     head.uri = path.map_or_else(Uri::default, Uri::from);
     let request = Request::from_parts(head, Full::new(Bytes::from(body)));
     let response = timeout(RESPONSE_TIMEOUT, exchange(&address, tls, request)).await;
-    response.map_err(|_| PulsarError::Silent { address })?
+    response.map_err(|_| PulsarError::Unresponsive { address })?
 }
 
 async fn exchange(

@@ -19,7 +19,7 @@ use pgcapture_engine::delivery::ledger::Cursor;
 use tokio::time::sleep;
 
 use super::{
-    error::PulsarError, shared::Shared, subscription::Subscriptions, taken_over::taken_over,
+    error::PulsarError, shared::Shared, subscription::Subscriptions, taken_over::inherited_cursor,
 };
 
 /// Delay before the one retry. An idle gateway connects to a subscription for a few milliseconds at
@@ -41,10 +41,10 @@ pub struct SubscriptionLease {
 
 /// The leases of this gateway, by subscription.
 #[derive(Debug, Default)]
-pub(super) struct Leases(BTreeMap<String, Held>);
+pub(super) struct Leases(BTreeMap<String, LeaseState>);
 
 #[derive(Debug, Default)]
-struct Held {
+struct LeaseState {
     user: Weak<()>,
     idle_rounds: u32,
 }
@@ -59,18 +59,18 @@ impl Leases {
         let mut handed_over = None;
         if !connection.is_reserved(name) {
             if shared.lock().served_elsewhere.contains(name) {
-                handed_over = taken_over(&shared.options, name).await?;
+                handed_over = inherited_cursor(&shared.options, name).await?;
             }
             if !reserve(connection, name).await? {
                 shared.lock().served_elsewhere.insert(name.to_owned());
                 let subscription = name.to_owned();
-                return Err(PulsarError::Read { subscription });
+                return Err(PulsarError::SubscriptionBusy { subscription });
             }
             shared.lock().served_elsewhere.remove(name);
         }
         let held = self.0.entry(name.to_owned()).or_default();
         let user = held.user.upgrade().unwrap_or_default();
-        *held = Held {
+        *held = LeaseState {
             user: Arc::downgrade(&user),
             idle_rounds: 0,
         };

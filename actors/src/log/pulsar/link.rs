@@ -38,7 +38,7 @@ use super::{
 use crate::supervise::{Task, TaskKind, spawn};
 
 /// Request timeout. A broker responds within milliseconds, unless it has to load the topic.
-const ANSWER_WITHIN: Duration = Duration::from_secs(30);
+const RESPONSE_TIMEOUT: Duration = Duration::from_secs(30);
 
 /// After this long without input we send a ping. After twice as long, the broker is considered
 /// down.
@@ -75,7 +75,7 @@ pub(super) struct Broker {
     /// `host:port`.
     pub(super) address: String,
     /// `host:port` of the target broker, when `address` is a proxy.
-    pub(super) behind: Option<String>,
+    pub(super) proxy_target: Option<String>,
 }
 
 /// A connection to a broker.
@@ -91,7 +91,7 @@ pub(super) struct Link {
     pub(super) output: BytesMut,
     next_request: u64,
     /// A ping has been sent, and nothing has been received since.
-    is_asked: bool,
+    is_ping_pending: bool,
     /// The largest message that the broker accepts, including metadata.
     pub(super) message_bytes_max: usize,
     pub(super) server: ServerFeatures,
@@ -114,7 +114,7 @@ impl Link {
             input: BytesMut::new(),
             output: BytesMut::new(),
             next_request: 1,
-            is_asked: false,
+            is_ping_pending: false,
             message_bytes_max: MESSAGE_BYTES_MAX,
             server: ServerFeatures::default(),
         };
@@ -126,7 +126,7 @@ impl Link {
                 auth_method_name,
                 auth_data,
                 protocol_version: Some(PROTOCOL_VERSION),
-                proxy_to_broker_url: broker.behind.clone(),
+                proxy_to_broker_url: broker.proxy_target.clone(),
                 feature_flags: Some(FeatureFlags {
                     supports_auth_refresh: Some(true),
                     ..FeatureFlags::default()
@@ -135,14 +135,16 @@ impl Link {
             }),
             ..BaseCommand::default()
         });
-        let answer = link.answer(|command| command.connected.is_some()).await;
-        if matches!(answer, Err(PulsarError::Login { .. })) {
+        let response = link
+            .wait_for_frame(|command| command.connected.is_some())
+            .await;
+        if matches!(response, Err(PulsarError::Login { .. })) {
             authenticator.rejected(&credentials).await;
         }
-        let answer = answer?;
-        let connected = answer.command.connected.unwrap_or_default();
+        let response = response?;
+        let connected = response.command.connected.unwrap_or_default();
         link.server = ServerFeatures {
-            supports_pip344: pip344::is_supported(&answer.encoded_command)?,
+            supports_pip344: pip344::is_supported(&response.encoded_command)?,
             supports_fencing: supports_fencing(&connected.server_version),
         };
         link.message_bytes_max = connected
@@ -181,18 +183,21 @@ impl Link {
     async fn response(&mut self) -> Result<BaseCommand, PulsarError> {
         let number = self.next_request;
         self.next_request += 1;
-        let frame = self.answer(|command| answered(command) == Some(number));
+        let frame = self.wait_for_frame(|command| request_id_of(command) == Some(number));
         Ok(frame.await?.command)
     }
 
-    async fn answer(&mut self, is_it: impl Fn(&BaseCommand) -> bool) -> Result<Frame, PulsarError> {
-        let deadline = Instant::now() + ANSWER_WITHIN;
+    async fn wait_for_frame(
+        &mut self,
+        is_it: impl Fn(&BaseCommand) -> bool,
+    ) -> Result<Frame, PulsarError> {
+        let deadline = Instant::now() + RESPONSE_TIMEOUT;
         loop {
             let next = timeout_at(deadline, self.next()).await;
-            let frame = next.map_err(|_| self.silent())??;
+            let frame = next.map_err(|_| self.unresponsive())??;
             let command = &frame.command;
             if let Some(error) = &command.error {
-                return Err(PulsarError::refused(error.error, error.message.clone()));
+                return Err(PulsarError::from_broker(error.error, error.message.clone()));
             }
             if is_it(command) {
                 return Ok(frame);
@@ -207,7 +212,7 @@ impl Link {
     pub(super) async fn next(&mut self) -> Result<Frame, PulsarError> {
         loop {
             while let Some(frame) = take_frame(&mut self.input)? {
-                if !self.take_care(&frame.command) {
+                if !self.handle_control_command(&frame.command) {
                     return Ok(frame);
                 }
             }
@@ -226,11 +231,11 @@ impl Link {
                 }
             };
             match driven {
-                Ok(Ok(())) => self.is_asked = false,
+                Ok(Ok(())) => self.is_ping_pending = false,
                 Ok(Err(source)) => return Err(connection_error(&self.address, source)),
-                Err(_) if self.is_asked => return Err(self.silent()),
+                Err(_) if self.is_ping_pending => return Err(self.unresponsive()),
                 Err(_) => {
-                    self.is_asked = true;
+                    self.is_ping_pending = true;
                     self.put(BaseCommand {
                         r#type: Type::Ping.into(),
                         ping: Some(CommandPing {}),
@@ -243,7 +248,7 @@ impl Link {
 
     /// Handles connection-level commands: ping, pong and authentication challenge. Returns whether
     /// `command` was one of them.
-    fn take_care(&mut self, command: &BaseCommand) -> bool {
+    fn handle_control_command(&mut self, command: &BaseCommand) -> bool {
         if command.ping.is_some() {
             self.put(BaseCommand {
                 r#type: Type::Pong.into(),
@@ -261,8 +266,8 @@ impl Link {
         true
     }
 
-    fn silent(&self) -> PulsarError {
-        PulsarError::Silent {
+    fn unresponsive(&self) -> PulsarError {
+        PulsarError::Unresponsive {
             address: self.address.clone(),
         }
     }
@@ -338,7 +343,7 @@ fn auth_response(credentials: &Credentials) -> BaseCommand {
 }
 
 /// Returns the id of the request that a command responds to.
-fn answered(command: &BaseCommand) -> Option<u64> {
+fn request_id_of(command: &BaseCommand) -> Option<u64> {
     let success = command.success.as_ref().map(|it| it.request_id);
     let producer = command.producer_success.as_ref().map(|it| it.request_id);
     let lookup = command.lookup_topic_response.as_ref();

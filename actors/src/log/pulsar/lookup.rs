@@ -39,7 +39,7 @@ impl Lookup<'_> {
         let first = Broker {
             is_tls: self.topic.scheme.is_tls(),
             address,
-            behind: None,
+            proxy_target: None,
         };
         let mut link = Link::connect(&first, self.authenticator).await?;
         let (mut current, mut is_authoritative) = (first.clone(), false);
@@ -52,7 +52,7 @@ impl Lookup<'_> {
             let owner = self.broker_address(plain, tls)?;
             let mut next = first.clone();
             if response.proxy_through_service_url() {
-                next.behind = Some(owner);
+                next.proxy_target = Some(owner);
             } else {
                 next.address = owner;
             }
@@ -90,7 +90,10 @@ impl Lookup<'_> {
         let response = response.unwrap_or_default();
         if response.response() == LookupType::Failed {
             let error = response.error.unwrap_or_default();
-            return Err(PulsarError::refused(error, response.message().to_owned()));
+            return Err(PulsarError::from_broker(
+                error,
+                response.message().to_owned(),
+            ));
         }
         Ok(response)
     }

@@ -37,7 +37,7 @@ pub(super) struct Notes {
 impl Notes {
     pub(super) const fn new(tail: &Tail, ledgers: LedgerEnds) -> Self {
         Self {
-            version: formats::TOPIC_NOTES,
+            version: formats::TOPIC_METADATA,
             last: tail.last,
             resume_lsn: tail.resume_lsn,
             commit_time: tail.commit_time,
@@ -64,7 +64,7 @@ impl Notes {
 
     fn parse(bytes: &[u8]) -> io::Result<Self> {
         let notes: Self = serde_json::from_slice(bytes)?;
-        if notes.version > formats::TOPIC_NOTES {
+        if notes.version > formats::TOPIC_METADATA {
             return Err(io::Error::other(
                 "the file was written by a newer version of pgcapture",
             ));

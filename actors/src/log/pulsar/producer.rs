@@ -14,9 +14,9 @@ use tokio::time::timeout;
 
 use super::{
     claim::Claim,
-    cursor::Place,
+    cursor::EntryId,
     end::End,
-    entry::{Label, mark},
+    entry::{Label, progress_record},
     error::PulsarError,
     frame::put_message,
     link::Link,
@@ -92,7 +92,7 @@ fn command(
 /// The request specifies an epoch that every broker rejects. The broker checks the epoch last,
 /// after permissions, quota and other producers. A rejection of the epoch therefore means that all
 /// other checks passed.
-pub(super) async fn try_out(service: &Service, owner: &str) -> Result<(), PulsarError> {
+pub(super) async fn probe_producer(service: &Service, owner: &str) -> Result<(), PulsarError> {
     /// The broker reads this as -2. A topic that never had an exclusive producer has epoch -1.
     const REJECTED_EPOCH: u64 = u64::MAX - 1;
     /// For a topic without an epoch, the broker fails while formatting the rejection and returns
@@ -110,12 +110,12 @@ pub(super) async fn try_out(service: &Service, owner: &str) -> Result<(), Pulsar
     let epoch = Some(REJECTED_EPOCH);
     let made = link.request(|request_id| command(service, &name, access, epoch, request_id));
     match made.await {
-        Err(PulsarError::Held { message })
+        Err(PulsarError::ProducerBusy { message })
             if message.contains(EPOCH_IS_OVER) || message.contains(&format!("{owner}/")) =>
         {
             Ok(())
         }
-        Err(PulsarError::Refused { message, .. }) if message.contains(NO_EPOCH) => Ok(()),
+        Err(PulsarError::Rejected { message, .. }) if message.contains(NO_EPOCH) => Ok(()),
         Err(error) => Err(error),
         Ok(_) => close(link).await,
     }
@@ -144,7 +144,7 @@ impl Producer {
                         next: next.unwrap_or_default(),
                     });
                 }
-                Err(PulsarError::Held { message })
+                Err(PulsarError::ProducerBusy { message })
                     if access == ProducerAccessMode::Exclusive
                         && link.server.supports_fencing
                         && message.contains(&format!("{owner}/")) =>
@@ -187,14 +187,14 @@ impl Producer {
 
     /// Waits for the next receipt. Returns the sequence id of the now durable message and its id in
     /// the topic.
-    async fn receipt(&mut self) -> Result<(u64, Place), PulsarError> {
+    async fn receipt(&mut self) -> Result<(u64, EntryId), PulsarError> {
         loop {
             let command = self.link.next().await?.command;
             if let Some(error) = command.send_error {
-                return Err(PulsarError::refused(error.error, error.message));
+                return Err(PulsarError::from_broker(error.error, error.message));
             }
             if let Some(error) = command.error {
-                return Err(PulsarError::refused(error.error, error.message));
+                return Err(PulsarError::from_broker(error.error, error.message));
             }
             if command.close_producer.is_some() {
                 return Err(PulsarError::Closed { what: "producer" });
@@ -219,7 +219,7 @@ impl Producer {
         metadata: MessageMetadata,
         payload: &[u8],
         form: Form,
-    ) -> Result<Place, PulsarError> {
+    ) -> Result<EntryId, PulsarError> {
         let sent = self.put(metadata, payload, form);
         let receipt = timeout(WRITE_TIMEOUT, self.receipt()).await;
         match receipt.map_err(|_| PulsarError::WriteTimeout)?? {
@@ -237,15 +237,16 @@ impl Producer {
     pub(super) async fn store_progress(
         &mut self,
         tail: &Tail,
-        floor: Option<(Checkpoint, PgTime)>,
-    ) -> Result<Place, PulsarError> {
-        let (metadata, payload) = mark(place(tail), &label(tail, tail.last, floor));
+        low_watermark: Option<(Checkpoint, PgTime)>,
+    ) -> Result<EntryId, PulsarError> {
+        let (metadata, payload) =
+            progress_record(progress_key(tail), &label(tail, tail.last, low_watermark));
         self.store(metadata, &payload, Form::Whole).await
     }
 
     /// Stores an entry that no reader receives. Once it is stored, every earlier entry of the topic
     /// is stored too.
-    pub(super) async fn store_marker(&mut self) -> Result<Place, PulsarError> {
+    pub(super) async fn store_marker(&mut self) -> Result<EntryId, PulsarError> {
         let metadata = MessageMetadata {
             marker_type: Some(MARKER_TYPE),
             // Do not replicate the marker to other Pulsar clusters.
@@ -258,9 +259,11 @@ impl Producer {
     /// Stores a claim, whose epoch fences older writers. Returns whether the claim is proven to
     /// follow `end` directly.
     pub(super) async fn claim(&mut self, end: &End) -> Result<bool, PulsarError> {
-        let claim = Claim { behind: end.place };
-        let label = label(&end.tail, end.tail.last, end.floor);
-        let (mut metadata, payload) = mark(place(&end.tail), &label);
+        let claim = Claim {
+            after: end.entry_id,
+        };
+        let label = label(&end.tail, end.tail.last, end.last_removed);
+        let (mut metadata, payload) = progress_record(progress_key(&end.tail), &label);
         metadata.properties.push(claim.property());
         let place = self.store(metadata, &payload, Form::Whole).await?;
         Ok(claim.is_proven_at(place))
@@ -288,7 +291,7 @@ async fn close(mut link: Link) -> Result<(), PulsarError> {
 pub(super) const fn label(
     tail: &Tail,
     after: Option<Checkpoint>,
-    floor: Option<(Checkpoint, PgTime)>,
+    last_removed: Option<(Checkpoint, PgTime)>,
 ) -> Label {
     Label {
         epoch: tail.epoch,
@@ -296,13 +299,13 @@ pub(super) const fn label(
         resume_lsn: tail.resume_lsn,
         commit_time: tail.commit_time,
         offset: tail.offset,
-        floor,
+        last_removed,
     }
 }
 
 /// Returns the key for a progress record. Any writer that resumes from this key, including the Go
 /// implementation, restarts at the right position and drops no new change.
-fn place(tail: &Tail) -> Checkpoint {
+fn progress_key(tail: &Tail) -> Checkpoint {
     let before = Checkpoint::new(Lsn(tail.resume_lsn.0.saturating_sub(1)), 0);
     tail.last.unwrap_or_default().max(before)
 }

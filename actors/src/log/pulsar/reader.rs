@@ -16,7 +16,7 @@ use pgcapture_engine::{
 use tokio::sync::watch;
 
 use super::{
-    cursor::{Cursor, From, Place, place_of},
+    cursor::{Cursor, EntryId, From, entry_id_of},
     entry::{Decoder, Stored},
     error::PulsarError,
     seek::seek,
@@ -29,7 +29,7 @@ use crate::{
 
 /// Allowance for clock skew when seeking by time. The broker knows only the publish time, which is
 /// later than the commit time unless the clocks differ.
-const CLOCKS_DIFFER_SECS: f64 = 120.0;
+const CLOCK_SKEW_SECS: f64 = 120.0;
 
 type Opening = Pin<Box<dyn Future<Output = Result<Cursor, PulsarError>> + Send>>;
 
@@ -39,7 +39,7 @@ pub(super) struct TopicReader {
     /// Entries up to and including this one can be removed without the reader missing any.
     passed: Option<Checkpoint>,
     /// Any first entry is acceptable, because the start position did not refer to a specific entry.
-    is_anywhere: bool,
+    accepts_any_start: bool,
     skip: Skip,
     start: Start,
     ready: VecDeque<Batch>,
@@ -60,9 +60,11 @@ impl TopicReader {
         shared.check_start(start)?;
         let tail = shared.tail.subscribe();
         let end = *tail.borrow();
-        let floor = shared.floor().map(|(floor, _)| floor);
+        let low_watermark = shared
+            .last_removed()
+            .map(|(low_watermark, _)| low_watermark);
         let (passed, skip) = match start {
-            Start::Earliest => (floor, Skip::Nothing),
+            Start::Earliest => (low_watermark, Skip::Nothing),
             Start::Latest => (end.last, Skip::Nothing),
             // The time is after the newest entry, so start at the tail. A seek on the broker would
             // wait for the next message, even if the caller does not want to wait.
@@ -71,15 +73,15 @@ impl TopicReader {
             Start::AtLsn(lsn) => {
                 let passed = lsn.0.checked_sub(1);
                 let passed = passed.map(|lsn| Checkpoint::new(Lsn(lsn), u32::MAX));
-                (passed.max(floor), Skip::before_lsn(lsn))
+                (passed.max(low_watermark), Skip::before_lsn(lsn))
             }
-            Start::AtTime(time) => (floor, Skip::Before(time)),
+            Start::AtTime(time) => (low_watermark, Skip::Before(time)),
         };
         Ok(Self {
             shared,
             tail,
             passed,
-            is_anywhere: matches!(start, Start::Earliest | Start::AtTime(_)),
+            accepts_any_start: matches!(start, Start::Earliest | Start::AtTime(_)),
             skip,
             start,
             ready: VecDeque::new(),
@@ -102,7 +104,7 @@ impl TopicReader {
             let cached = self.shared.lock().cache.read(self.passed);
             if let Some((batches, _)) = cached {
                 self.source = Source::Memory;
-                self.is_anywhere = false;
+                self.accepts_any_start = false;
                 self.take_all(batches)?;
                 continue;
             }
@@ -117,9 +119,9 @@ impl TopicReader {
                 Source::Topic(cursor, decoder) => match cursor.next_stored().await {
                     Ok(Some(found)) => {
                         let stored = decoder.decode(&found.metadata, found.payload, self.passed)?;
-                        self.take(stored, place_of(&found.id))?;
+                        self.take(stored, entry_id_of(&found.id))?;
                     }
-                    Ok(None) if self.is_anywhere => self.passed = tail.last,
+                    Ok(None) if self.accepts_any_start => self.passed = tail.last,
                     // The change log has more entries, but the topic no longer contains them.
                     Ok(None) => {
                         let last = tail.last.unwrap_or_default();
@@ -138,16 +140,16 @@ impl TopicReader {
     fn seek(&self) -> Opening {
         let shared = Arc::clone(&self.shared);
         let (passed, start) = (self.passed, self.start);
-        let is_anywhere = self.is_anywhere;
+        let is_anywhere = self.accepts_any_start;
         Box::pin(async move {
             let service = &shared.service;
             match (passed, start) {
                 (_, Start::AtTime(time)) if is_anywhere => {
-                    let ago = seconds_since(time) + CLOCKS_DIFFER_SECS;
+                    let ago = seconds_since(time) + CLOCK_SKEW_SECS;
                     Cursor::open(service, &From::Ago(ago as u64)).await
                 }
                 (Some(passed), _) if !shared.is_near_beginning(passed) => {
-                    match shared.place_near(passed) {
+                    match shared.entry_id_near(passed) {
                         Some(place) => Cursor::open(service, &From::Entry(place)).await,
                         None => seek(service, passed, shared.idle()).await,
                     }
@@ -158,7 +160,7 @@ impl TopicReader {
     }
 
     /// Accepts a topic entry. Fails if entries are missing before it.
-    fn take(&mut self, stored: Stored, place: Place) -> Result<(), LogError> {
+    fn take(&mut self, stored: Stored, place: EntryId) -> Result<(), LogError> {
         let Stored {
             batch,
             label,
@@ -167,14 +169,16 @@ impl TopicReader {
         let after = label.and_then(|label| label.after);
         let position = self.passed.unwrap_or_default();
         let is_lost = match (after, &summary) {
-            _ if self.is_anywhere => false,
+            _ if self.accepts_any_start => false,
             (Some(after), _) => after > position,
             (None, Some(summary)) if self.ledger != Some(place.0) => {
                 // A label without a predecessor marks our first entry. Trust it unless the reader
                 // has seen an earlier entry.
                 let is_first = label.is_some() && position.seq == u32::MAX;
                 let is_expected = self.ledger.is_some() || is_first;
-                self.shared.judge(position, place.0, summary, is_expected) == Continuity::Lost
+                self.shared
+                    .check_continuity(position, place.0, summary, is_expected)
+                    == Continuity::Lost
             }
             (None, _) => false,
         };
@@ -186,12 +190,12 @@ impl TopicReader {
             self.source = Source::Memory;
             return Err(LogError::Removed { asked, earliest });
         }
-        self.is_anywhere = false;
+        self.accepts_any_start = false;
         self.passed = self.passed.max(after);
         self.ledger = Some(place.0);
         self.shared.note_entry(place.0, summary);
         if let Some((_, last)) = batch.span {
-            self.shared.note_place(last, place);
+            self.shared.record_entry_id(last, place);
             self.take_all(vec![batch])?;
         }
         Ok(())

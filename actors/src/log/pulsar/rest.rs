@@ -91,7 +91,7 @@ fn parse(url: &str, response: &Response<Vec<u8>>) -> Result<Value, PulsarError> 
         Some(reason) => format!("{message}: {:.REASON_CHARS_MAX$}", reason.trim()),
         None => message,
     };
-    Err(PulsarError::Refused { error, message })
+    Err(PulsarError::Rejected { error, message })
 }
 
 #[cfg(test)]

@@ -24,7 +24,7 @@ use tokio::{
 };
 
 use super::{
-    cursor::Place,
+    cursor::EntryId,
     entry::Encoder,
     error::PulsarError,
     producer::{Form, label},
@@ -43,10 +43,10 @@ use crate::{
 const LINGER: Duration = Duration::from_millis(4);
 
 /// Work that the writer has accepted.
-pub(super) struct Order {
+pub(super) struct WriterCommand {
     pub(super) work: Work,
     /// Released when the work is durable.
-    pub(super) _room: OwnedSemaphorePermit,
+    pub(super) _permit: OwnedSemaphorePermit,
 }
 
 pub(super) enum Work {
@@ -59,7 +59,7 @@ pub(super) enum Work {
 
 /// The task's progress.
 #[derive(Clone, Debug, Default)]
-pub(super) struct Done {
+pub(super) struct SenderProgress {
     /// Number of commands that are durable.
     pub(super) count: u64,
     /// The reason why the task ended.
@@ -71,10 +71,10 @@ pub(super) struct Sender {
     encoder: Encoder,
     shared: Arc<Shared>,
     generation: u64,
-    orders: mpsc::Receiver<Order>,
-    done: watch::Sender<Done>,
+    commands: mpsc::Receiver<WriterCommand>,
+    done: watch::Sender<SenderProgress>,
     tail: Tail,
-    floor: Option<(Checkpoint, PgTime)>,
+    last_removed: Option<(Checkpoint, PgTime)>,
     limit: EntryLimit,
     durable_lsn: Gauge,
     append_seconds: Histogram,
@@ -84,11 +84,11 @@ impl Sender {
     pub(super) fn new(
         producers: Producers,
         shared: Arc<Shared>,
-        orders: mpsc::Receiver<Order>,
-        done: watch::Sender<Done>,
+        commands: mpsc::Receiver<WriterCommand>,
+        done: watch::Sender<SenderProgress>,
         generation: u64,
     ) -> Result<Self, PulsarError> {
-        let (tail, floor) = (*shared.tail.borrow(), shared.floor());
+        let (tail, last_removed) = (*shared.tail.borrow(), shared.last_removed());
         let source = [("source", shared.options.source.clone())];
         let durable_lsn = gauge!("pgcapture_log_durable_lsn_bytes", &source);
         durable_lsn.set(tail.last.unwrap_or_default().lsn.0 as f64);
@@ -100,10 +100,10 @@ impl Sender {
             encoder: Encoder::new()?,
             shared,
             generation,
-            orders,
+            commands,
             done,
             tail,
-            floor,
+            last_removed,
         })
     }
 
@@ -113,7 +113,7 @@ impl Sender {
             return;
         };
         let topic = &self.shared.service.topic;
-        let code = error.explanation().code;
+        let code = error.error_code().code;
         tracing::warn!(%topic, code, %error, "the topic's writer has failed");
         let reason = format!("{code}: {error}");
         if self.shared.lock().generation == self.generation {
@@ -133,9 +133,9 @@ impl Sender {
                 error = self.producers.failure() => return Err(error),
                 _ = refresh.tick() => {
                     self.limit.grow();
-                    self.producers.refresh(&self.tail, self.floor).await?;
+                    self.producers.refresh(&self.tail, self.last_removed).await?;
                 }
-                order = self.orders.recv() => match order {
+                order = self.commands.recv() => match order {
                     Some(order) => self.take_queued(order).await?,
                     None => return Ok(()),
                 },
@@ -144,11 +144,15 @@ impl Sender {
     }
 
     /// Executes `first` and the commands queued after it, up to one full batch.
-    async fn take_queued(&mut self, first: Order) -> Result<(), PulsarError> {
+    async fn take_queued(&mut self, first: WriterCommand) -> Result<(), PulsarError> {
         let (mut merger, mut rooms) = (Merger::default(), Vec::new());
         let (mut entries, mut bytes, mut next) = (0, 0, Some(first));
         let (mut reset, mut is_sync) = (None, false);
-        while let Some(Order { work, _room: room }) = next.take() {
+        while let Some(WriterCommand {
+            work,
+            _permit: room,
+        }) = next.take()
+        {
             rooms.push(room);
             match work {
                 Work::Append(batch) => {
@@ -156,20 +160,20 @@ impl Sender {
                     bytes += batch.entries.len();
                     merger.push(batch);
                     if entries < BATCH_ENTRIES_MAX && bytes < BATCH_BYTES_TARGET {
-                        next = self.orders.try_recv().ok();
+                        next = self.commands.try_recv().ok();
                     }
                 }
                 Work::Reset(origin) => reset = Some(origin),
                 Work::Sync => is_sync = true,
             }
         }
-        let linger = self.orders.is_empty().then(|| Instant::now() + LINGER);
+        let linger = self.commands.is_empty().then(|| Instant::now() + LINGER);
         self.store_all(merger.finish()).await?;
         if let Some(origin) = reset {
             self.reset(origin).await?;
         }
         if is_sync {
-            self.producers.sync(&self.tail, self.floor).await?;
+            self.producers.sync(&self.tail, self.last_removed).await?;
         }
         let count = rooms.len() as u64;
         self.done.send_modify(|done| done.count += count);
@@ -192,7 +196,7 @@ impl Sender {
             };
             if batch.span.is_none() {
                 tail.resume_lsn = tail.resume_lsn.max(self.tail.resume_lsn);
-                self.producers.record(&tail, self.floor).await?;
+                self.producers.record(&tail, self.last_removed).await?;
             } else if !self.store(&batch, &tail).await? {
                 for part in halves(batch)?.into_iter().rev() {
                     batches.push_front(part);
@@ -209,7 +213,7 @@ impl Sender {
     /// Stores a batch that ends at `tail`. Returns `false` if it must be resent in smaller pieces.
     async fn store(&mut self, batch: &Batch, tail: &Tail) -> Result<bool, PulsarError> {
         self.producers.pass_barrier().await?;
-        let label = label(tail, self.tail.last, self.floor);
+        let label = label(tail, self.tail.last, self.last_removed);
         let (metadata, payload) = self.encoder.batch(batch, &label)?;
         let size = payload.len().min(self.limit.bytes());
         let was_reduced = self.limit.is_reduced();
@@ -225,7 +229,7 @@ impl Sender {
         match stored {
             Ok(place) => {
                 let last = tail.last.unwrap_or_default();
-                self.shared.note_place(last, place);
+                self.shared.record_entry_id(last, place);
                 self.durable_lsn.set(last.lsn.0 as f64);
                 Ok(true)
             }
@@ -245,12 +249,12 @@ impl Sender {
         &mut self,
         metadata: &MessageMetadata,
         payload: &[u8],
-    ) -> Result<Place, PulsarError> {
+    ) -> Result<EntryId, PulsarError> {
         let chunks = payload.chunks(self.limit.bytes());
         let count = chunks.len();
         let uuid = format!("{:032x}", rand::random::<u128>());
         let as_i32 = |number: usize| i32::try_from(number).unwrap_or(i32::MAX);
-        let mut place = Place::default();
+        let mut place = EntryId::default();
         for (index, chunk) in chunks.enumerate() {
             let metadata = MessageMetadata {
                 uuid: Some(uuid.clone()),
@@ -272,10 +276,10 @@ impl Sender {
             offset: self.tail.offset + 1,
             ..self.tail
         };
-        self.floor = origin.previous.map(|previous| (previous, now()));
-        self.producers.record(&tail, self.floor).await?;
+        self.last_removed = origin.previous.map(|previous| (previous, now()));
+        self.producers.record(&tail, self.last_removed).await?;
         self.tail = tail;
-        self.shared.start_anew(origin, tail);
+        self.shared.reset(origin, tail);
         Ok(())
     }
 }

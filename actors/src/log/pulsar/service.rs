@@ -27,7 +27,7 @@ pub(super) struct Service {
     pub(super) topic: PulsarTopic,
     pub(super) authenticator: Authenticator,
     /// Whether a reader creates the topic if it does not exist.
-    pub(super) makes_topic: bool,
+    pub(super) creates_topic: bool,
     pub(super) listener_name: Option<String>,
     pub(super) subscription_prefix: Option<String>,
     /// Set once a broker without PIP-344 has confirmed that the topic exists and has no partitions.
@@ -43,7 +43,7 @@ impl Service {
                 source: Arc::clone(&options.access),
                 tokens: Arc::clone(&options.tokens),
             },
-            makes_topic: false,
+            creates_topic: false,
             listener_name: options.listener_name.clone(),
             subscription_prefix: options.subscription_prefix.clone(),
             is_verified: Arc::default(),
@@ -105,7 +105,7 @@ impl Service {
         let response = link.request_encoded(build).await?;
         let response = response.partition_metadata_response.unwrap_or_default();
         if let Some(error) = response.error {
-            let error = PulsarError::refused(error, response.message.unwrap_or_default());
+            let error = PulsarError::from_broker(error, response.message.unwrap_or_default());
             return if error.is_missing() {
                 Ok(())
             } else {

@@ -10,7 +10,7 @@ use std::{
 
 use pgcapture_engine::{
     checkpoint::{Checkpoint, Epoch},
-    codes::{Explanation, pulsar as codes},
+    codes::{ErrorCode, pulsar as codes},
     delivery::ledger,
     log::{
         batch::Batch,
@@ -22,7 +22,7 @@ use pgcapture_engine::{
 use tokio::sync::watch;
 
 use super::{
-    cursor::{Cursor, From, Place},
+    cursor::{Cursor, EntryId, From},
     end::{End, read_end},
     entry::{Decoder, Stored},
     error::PulsarError,
@@ -33,15 +33,15 @@ use super::{
 };
 use crate::{
     clock::now,
-    log::{LogError, LogExtent, LogHealth, Start, Tail, cache::TailCache, removed},
+    log::{LogError, LogExtent, LogHealth, Start, Tail, cache::TailCache, removed_error},
 };
 
 /// Maximum number of entries without a valid change to skip when searching for the first change.
-const MARKS_MAX: usize = 1_000;
+const SKIPPED_ENTRIES_MAX: usize = 1_000;
 
 /// Maximum number of remembered entry ids. Beyond it, every second id is dropped, so subscriptions
 /// advance in larger steps.
-const PLACES_MAX: usize = 8_192;
+const ENTRY_IDS_MAX: usize = 8_192;
 
 /// Reading up to this many entries is faster than searching for a position.
 const NEAR_ENTRIES_MAX: u64 = 256;
@@ -52,7 +52,7 @@ pub(super) struct Shared {
     pub(super) options: PulsarLogOptions,
     pub(super) tail: watch::Sender<Tail>,
     pub(super) health: watch::Sender<LogHealth>,
-    pub(super) asked: watch::Sender<Lsn>,
+    pub(super) requested_progress: watch::Sender<Lsn>,
     pub(super) notes_file: Option<NotesFile>,
     state: Mutex<State>,
 }
@@ -70,11 +70,11 @@ pub(super) struct State {
     earliest: Option<(Checkpoint, PgTime)>,
     /// The last entry that is no longer valid, and the time at which it was invalidated. Either
     /// retention removed it, or the change log was reset after it.
-    pub(super) floor: Option<(Checkpoint, PgTime)>,
+    pub(super) last_removed: Option<(Checkpoint, PgTime)>,
     /// Publish time of the last entry.
     published: PgTime,
     /// Pulsar entry ids, keyed by the last change log entry that each contains.
-    places: BTreeMap<Checkpoint, Place>,
+    entry_ids: BTreeMap<Checkpoint, EntryId>,
     /// The last entry that the state topic covers. `None` without a state topic.
     pub(super) recorded: Option<Checkpoint>,
     /// The last entry according to the state topic when it was read. The Go implementation may have
@@ -88,7 +88,7 @@ pub(super) struct State {
     /// The content of the notes file.
     notes: Notes,
     /// Problems that need an operator, by error code.
-    warnings: BTreeMap<&'static str, (&'static Explanation, String)>,
+    warnings: BTreeMap<&'static str, (&'static ErrorCode, String)>,
 }
 
 impl Shared {
@@ -104,9 +104,9 @@ impl Shared {
             generation: 0,
             cache: TailCache::new(None, options.tail_cache_bytes),
             earliest: None,
-            floor: None,
+            last_removed: None,
             published: PgTime::default(),
-            places: BTreeMap::new(),
+            entry_ids: BTreeMap::new(),
             recorded: None,
             saved_last: None,
             removed_before: None,
@@ -120,7 +120,7 @@ impl Shared {
             options,
             tail: watch::Sender::default(),
             health: watch::Sender::default(),
-            asked: watch::Sender::default(),
+            requested_progress: watch::Sender::default(),
             notes_file,
             state: Mutex::new(state),
         }
@@ -131,9 +131,9 @@ impl Shared {
         self.state.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
-    /// Returns the current [`State::floor`].
-    pub(super) fn floor(&self) -> Option<(Checkpoint, PgTime)> {
-        self.lock().floor
+    /// Returns the current [`State::last_removed`].
+    pub(super) fn last_removed(&self) -> Option<(Checkpoint, PgTime)> {
+        self.lock().last_removed
     }
 
     /// Reads the end of the change log from the data topic, the state topic, the notes and memory.
@@ -146,7 +146,7 @@ impl Shared {
         let noted = self.lock().notes.end();
         let known = End {
             tail: *self.tail.borrow(),
-            floor: self.floor(),
+            last_removed: self.last_removed(),
             ..End::default()
         };
         let end = read_end(service, owner).await?;
@@ -161,14 +161,14 @@ impl Shared {
     pub(super) fn take_end(&self, end: End) {
         let mut state = self.lock();
         state.cache.restart(end.tail.last);
-        state.raise_floor(end.floor);
+        state.raise_last_removed(end.last_removed);
         state.published = end.published;
         state.epoch = end.tail.epoch.max(state.epoch);
         drop(state);
         // Do not record the id of a chunk: acknowledging it would remove part of the row for other
         // readers.
-        if let (Some(last), Some(place), false) = (end.tail.last, end.place, end.is_chunk) {
-            self.note_place(last, place);
+        if let (Some(last), Some(place), false) = (end.tail.last, end.entry_id, end.is_chunk) {
+            self.record_entry_id(last, place);
         }
         if let Some((ledger, summary)) = end.summary {
             self.note_entry(ledger, Some(summary));
@@ -178,25 +178,29 @@ impl Shared {
 
     /// Continues after entries that this node has not seen. Readers that need those entries fall
     /// back to the topic, where the loss is detected.
-    pub(super) fn skip_to(&self, after: Option<Checkpoint>, floor: Option<(Checkpoint, PgTime)>) {
+    pub(super) fn skip_to(
+        &self,
+        after: Option<Checkpoint>,
+        low_watermark: Option<(Checkpoint, PgTime)>,
+    ) {
         let mut state = self.lock();
         state.cache.restart(after);
-        state.raise_floor(floor);
+        state.raise_last_removed(low_watermark);
     }
 
     /// Records that the broker has removed every entry up to and including `last`.
     pub(super) fn note_removed(&self, last: Checkpoint, commit_time: PgTime) {
-        self.lock().raise_floor(Some((last, commit_time)));
+        self.lock().raise_last_removed(Some((last, commit_time)));
     }
 
     /// Reads the oldest retained entry.
-    pub(super) async fn look_at_beginning(&self) -> Result<(), PulsarError> {
-        if self.tail.borrow().last <= self.floor().map(|(floor, _)| floor) {
+    pub(super) async fn read_earliest(&self) -> Result<(), PulsarError> {
+        if self.tail.borrow().last <= self.last_removed().map(|(low_watermark, _)| low_watermark) {
             return Ok(());
         }
         let mut cursor = Cursor::open(&self.service, &From::Earliest).await?;
         let mut decoder = Decoder::new()?;
-        for number in 0..MARKS_MAX {
+        for number in 0..SKIPPED_ENTRIES_MAX {
             let Some(found) = cursor.next_stored().await? else {
                 break;
             };
@@ -205,8 +209,12 @@ impl Shared {
             if number == 0 {
                 state.take_first(found.id.ledger_id, &stored);
             }
-            let floor = state.floor.map(|(floor, _)| floor);
-            if let Some((first, _)) = stored.batch.span.filter(|(_, last)| Some(*last) > floor) {
+            let low_watermark = state.last_removed.map(|(low_watermark, _)| low_watermark);
+            if let Some((first, _)) = stored
+                .batch
+                .span
+                .filter(|(_, last)| Some(*last) > low_watermark)
+            {
                 state.earliest = Some((first, stored.batch.commit_time));
                 break;
             }
@@ -216,13 +224,20 @@ impl Shared {
 
     /// Rejects a start position before the retained entries.
     pub(super) fn check_start(&self, start: Start) -> Result<(), LogError> {
-        let (floor, earliest) = (self.floor(), self.extent().earliest);
+        let (low_watermark, earliest) = (self.last_removed(), self.extent().earliest);
         let by_time = self.lock().removed_before;
         let by_time = by_time.filter(|_| matches!(start, Start::AtTime(_)));
         let by_time = by_time.map(|time| (Checkpoint::default(), time));
-        let refuse = |(floor, time)| removed(start, floor, time, earliest.unwrap_or(floor));
-        let refused = floor.into_iter().chain(by_time).find_map(refuse);
-        refused.map_or(Ok(()), Err)
+        let refuse = |(low_watermark, time)| {
+            removed_error(
+                start,
+                low_watermark,
+                time,
+                earliest.unwrap_or(low_watermark),
+            )
+        };
+        let rejected = low_watermark.into_iter().chain(by_time).find_map(refuse);
+        rejected.map_or(Ok(()), Err)
     }
 
     /// Remembers an entry as evidence for [`Self::judge`].
@@ -237,14 +252,14 @@ impl Shared {
     ///
     /// Warns if there is no evidence either way. The warning is suppressed if the entry
     /// `is_expected`, for example because the reader has just read the previous ledger.
-    pub(super) fn judge(
+    pub(super) fn check_continuity(
         &self,
         position: Checkpoint,
         ledger: u64,
         entry: &EntrySummary,
         is_expected: bool,
     ) -> Continuity {
-        let continuity = self.lock().ledgers.judge(position, ledger, entry);
+        let continuity = self.lock().ledgers.check(position, ledger, entry);
         let is_resuming = !is_expected && position != Checkpoint::default();
         if continuity == Continuity::Unknown && is_resuming {
             tracing::warn!(
@@ -276,8 +291,8 @@ impl Shared {
     }
 
     /// Raises or clears a warning. A new warning is logged once.
-    pub(super) fn set_warning(&self, explanation: &'static Explanation, text: Option<String>) {
-        let (code, warnings) = (explanation.code, &mut self.lock().warnings);
+    pub(super) fn set_warning(&self, error_code: &'static ErrorCode, text: Option<String>) {
+        let (code, warnings) = (error_code.code, &mut self.lock().warnings);
         let Some(text) = text else {
             warnings.remove(code);
             return;
@@ -285,17 +300,17 @@ impl Shared {
         if !warnings.contains_key(code) {
             tracing::warn!(code, topic = %self.service.topic, "{text}");
         }
-        warnings.insert(code, (explanation, text));
+        warnings.insert(code, (error_code, text));
     }
 
-    pub(super) fn warnings(&self) -> Vec<(&'static Explanation, String)> {
+    pub(super) fn warnings(&self) -> Vec<(&'static ErrorCode, String)> {
         self.lock().warnings.values().cloned().collect()
     }
 
     /// Fails if entries after `passed` have been removed by retention or by a reset.
     pub(super) fn check_passed(&self, passed: Option<Checkpoint>) -> Result<(), LogError> {
-        let floor = self.floor().map(|(floor, _)| floor);
-        if floor <= passed {
+        let low_watermark = self.last_removed().map(|(low_watermark, _)| low_watermark);
+        if low_watermark <= passed {
             return Ok(());
         }
         Err(self.removed(passed))
@@ -309,12 +324,12 @@ impl Shared {
     }
 
     /// Records the id of the Pulsar entry whose last change log entry is `last`.
-    pub(super) fn note_place(&self, last: Checkpoint, place: Place) {
+    pub(super) fn record_entry_id(&self, last: Checkpoint, place: EntryId) {
         let mut state = self.lock();
-        state.places.insert(last, place);
-        if state.places.len() > PLACES_MAX {
+        state.entry_ids.insert(last, place);
+        if state.entry_ids.len() > ENTRY_IDS_MAX {
             let mut number = 0_usize;
-            state.places.retain(|_, _| {
+            state.entry_ids.retain(|_, _| {
                 number += 1;
                 number.is_multiple_of(2)
             });
@@ -322,34 +337,38 @@ impl Shared {
     }
 
     /// Returns the newest known Pulsar entry that contains nothing after `done`.
-    pub(super) fn place_of(&self, done: Checkpoint) -> Option<Place> {
+    pub(super) fn entry_id_through(&self, done: Checkpoint) -> Option<EntryId> {
         let state = self.lock();
-        let mut before = state.places.range(..=done);
+        let mut before = state.entry_ids.range(..=done);
         before.next_back().map(|(_, place)| *place)
     }
 
     /// Returns whether the entry after `done` is known to be among the first entries of the topic.
     pub(super) fn is_near_beginning(&self, done: Checkpoint) -> bool {
         let state = self.lock();
-        state.floor.is_none() && state.earliest.is_some_and(|(first, _)| done <= first)
+        state.last_removed.is_none() && state.earliest.is_some_and(|(first, _)| done <= first)
     }
 
     /// Returns a known Pulsar entry shortly before the change log entry that follows `done`.
-    pub(super) fn place_near(&self, done: Checkpoint) -> Option<Place> {
-        let before = self.place_of(done)?;
-        let (ledger, entry) = *self.lock().places.range(done..).next()?.1;
+    pub(super) fn entry_id_near(&self, done: Checkpoint) -> Option<EntryId> {
+        let before = self.entry_id_through(done)?;
+        let (ledger, entry) = *self.lock().entry_ids.range(done..).next()?.1;
         (ledger == before.0 && entry.abs_diff(before.1) <= NEAR_ENTRIES_MAX).then_some(before)
     }
 
     /// Returns the known Pulsar entries that are entirely within a run of change log entries.
-    pub(super) fn places_in(&self, (first, last): (Checkpoint, Checkpoint)) -> Vec<Place> {
+    pub(super) fn entry_ids_in(&self, (first, last): (Checkpoint, Checkpoint)) -> Vec<EntryId> {
         if first > last {
             return Vec::new();
         }
         let state = self.lock();
-        let mut before = state.places.range(..first).next_back().map(|(at, _)| *at);
+        let mut before = state
+            .entry_ids
+            .range(..first)
+            .next_back()
+            .map(|(at, _)| *at);
         let mut places = Vec::new();
-        for (at, place) in state.places.range(first..=last) {
+        for (at, place) in state.entry_ids.range(first..=last) {
             // A Pulsar entry contains at most the change log entries after the previous known
             // Pulsar entry.
             if before >= Some(ledger::before(first)) {
@@ -362,12 +381,12 @@ impl Shared {
 
     /// Returns how far the writer's own subscription may advance when all readers have finished
     /// with `done`.
-    pub(super) fn place_to_release(&self, done: Checkpoint) -> Option<Place> {
+    pub(super) fn releasable_entry_id(&self, done: Checkpoint) -> Option<EntryId> {
         let last = self.tail.borrow().last?;
         // Without a state topic, keep the last entry. It is the only record of where the change log
         // ends.
         let limit = self.lock().recorded.unwrap_or(ledger::before(last));
-        self.place_of(done.min(limit))
+        self.entry_id_through(done.min(limit))
     }
 
     /// Returns whether the state topic records the current end of the change log.
@@ -389,11 +408,11 @@ impl Shared {
     }
 
     /// Publishes a reset of the change log that has become durable.
-    pub(super) fn start_anew(&self, origin: Origin, tail: Tail) {
+    pub(super) fn reset(&self, origin: Origin, tail: Tail) {
         let mut state = self.lock();
         state.published = now();
         state.cache.restart(origin.previous);
-        state.floor = origin.previous.map(|previous| (previous, now()));
+        state.last_removed = origin.previous.map(|previous| (previous, now()));
         state.earliest = None;
         drop(state);
         self.tail.send_replace(tail);
@@ -422,10 +441,12 @@ impl Shared {
 }
 
 impl State {
-    fn raise_floor(&mut self, floor: Option<(Checkpoint, PgTime)>) {
-        self.floor = self.floor.max(floor);
-        let floor = self.floor.map(|(floor, _)| floor);
-        self.earliest = self.earliest.filter(|(first, _)| Some(*first) > floor);
+    fn raise_last_removed(&mut self, low_watermark: Option<(Checkpoint, PgTime)>) {
+        self.last_removed = self.last_removed.max(low_watermark);
+        let low_watermark = self.last_removed.map(|(low_watermark, _)| low_watermark);
+        self.earliest = self
+            .earliest
+            .filter(|(first, _)| Some(*first) > low_watermark);
     }
 
     /// Uses the topic's first entry, which is in `ledger`, to infer which entries the broker has
@@ -438,6 +459,6 @@ impl State {
             removed = self.ledgers.last_removed(ledger, summary, self.saved_last);
             self.removed_before = (summary.sequence_id > 0).then_some(time);
         }
-        self.raise_floor(removed.map(|last| (last, time)));
+        self.raise_last_removed(removed.map(|last| (last, time)));
     }
 }

@@ -15,12 +15,12 @@ use pgcapture_engine::{
 use pulsar::proto::ServerError;
 
 use super::{
-    cursor::Place,
+    cursor::EntryId,
     end::{End, read_end},
     error::PulsarError,
     producer::{Producer, producer_name},
     service::Service,
-    subscription::{Standing, Subscriptions, own_name},
+    subscription::{AckState, Subscriptions, own_name},
 };
 use crate::log::Tail;
 
@@ -35,7 +35,7 @@ pub(super) const REFRESH_INTERVAL: Duration = Duration::from_secs(5);
 pub(super) fn service_of(data: &Service) -> Service {
     let mut service = data.clone();
     service.topic.name.push_str(SUFFIX);
-    service.makes_topic = false;
+    service.creates_topic = false;
     service.is_verified = Arc::default();
     service
 }
@@ -47,7 +47,7 @@ pub(super) const fn is_unavailable(error: &PulsarError) -> bool {
         error,
         PulsarError::Login { .. }
             | PulsarError::Partitioned { .. }
-            | PulsarError::Refused {
+            | PulsarError::Rejected {
                 error: ServerError::TopicNotFound | ServerError::NotAllowedError,
                 ..
             }
@@ -80,8 +80,8 @@ pub(super) struct StateWriter {
     producer: Producer,
     subscriptions: Subscriptions,
     subscription: String,
-    newest: Option<Place>,
-    previous: Option<Place>,
+    newest: Option<EntryId>,
+    previous: Option<EntryId>,
 }
 
 impl StateWriter {
@@ -92,17 +92,17 @@ impl StateWriter {
         epoch: Epoch,
     ) -> Result<Self, PulsarError> {
         let mut service = service_of(data);
-        service.makes_topic = true;
+        service.creates_topic = true;
         let mut subscriptions = Subscriptions::connect(&service).await?;
         let subscription = own_name(&service);
-        let mut standing = Standing::default();
+        let mut standing = AckState::default();
         subscriptions.advance(&subscription, &standing).await?;
         let open = async || Producer::open(&service, owner, producer_name(owner, epoch)).await;
         let producer = match open().await {
             // After a long downtime, the retained record exceeds an age-based backlog quota. The
             // caller has already read that record, so acknowledge it.
             Err(error) if error.is_quota() => {
-                standing.done = read_end(&service, owner).await?.place;
+                standing.acked_through = read_end(&service, owner).await?.entry_id;
                 subscriptions.advance(&subscription, &standing).await?;
                 open().await?
             }
@@ -121,9 +121,9 @@ impl StateWriter {
     pub(super) async fn record(
         &mut self,
         tail: &Tail,
-        floor: Option<(Checkpoint, PgTime)>,
+        low_watermark: Option<(Checkpoint, PgTime)>,
     ) -> Result<(), PulsarError> {
-        let place = self.producer.store_progress(tail, floor).await?;
+        let place = self.producer.store_progress(tail, low_watermark).await?;
         self.previous = self.newest.replace(place);
         Ok(())
     }
@@ -138,9 +138,9 @@ impl StateWriter {
 
     /// Lets the broker remove every record but the newest.
     pub(super) async fn trim(&mut self) -> Result<(), PulsarError> {
-        let standing = Standing {
-            done: self.previous,
-            ..Standing::default()
+        let standing = AckState {
+            acked_through: self.previous,
+            ..AckState::default()
         };
         let advanced = self.subscriptions.advance(&self.subscription, &standing);
         advanced.await.map(drop)

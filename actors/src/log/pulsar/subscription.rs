@@ -14,7 +14,7 @@ use pulsar::proto::{
 };
 
 use super::{
-    cursor::{Place, get_last_id_of, message_id},
+    cursor::{EntryId, get_last_id_of, message_id},
     error::PulsarError,
     link::Link,
     service::Service,
@@ -27,18 +27,18 @@ pub(super) fn own_name(service: &Service) -> String {
 
 /// The acknowledgement state of a subscription.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
-pub(super) struct Standing {
+pub(super) struct AckState {
     /// All entries up to this one are acknowledged. `None` if unknown.
-    pub(super) done: Option<Place>,
-    /// Individually acknowledged entries after `done`.
-    pub(super) single: Vec<Place>,
+    pub(super) acked_through: Option<EntryId>,
+    /// Individually acknowledged entries after `acked_through`.
+    pub(super) acked_individually: Vec<EntryId>,
 }
 
 /// A connection to a topic's broker for managing subscriptions.
 pub(super) struct Subscriptions {
     link: Link,
     topic: String,
-    makes_topic: bool,
+    creates_topic: bool,
     consumers: u64,
     /// The exclusive consumer id of each reserved subscription.
     reserved: BTreeMap<String, u64>,
@@ -55,7 +55,7 @@ impl Subscriptions {
         Ok(Self {
             link: service.connect().await?,
             topic: service.topic.full_name(),
-            makes_topic: service.makes_topic,
+            creates_topic: service.creates_topic,
             consumers: 0,
             reserved: BTreeMap::new(),
         })
@@ -66,18 +66,22 @@ impl Subscriptions {
     pub(super) async fn advance(
         &mut self,
         name: &str,
-        standing: &Standing,
+        standing: &AckState,
     ) -> Result<bool, PulsarError> {
         // The Failover type allows cumulative acknowledgements, and lets another node make the same
         // call concurrently.
         let Some(consumer_id) = self.subscribe(name, SubType::Failover).await? else {
             return Ok(false);
         };
-        if let Some(done) = standing.done {
+        if let Some(done) = standing.acked_through {
             self.acknowledge(consumer_id, AckType::Cumulative, &[done]);
         }
-        if !standing.single.is_empty() {
-            self.acknowledge(consumer_id, AckType::Individual, &standing.single);
+        if !standing.acked_individually.is_empty() {
+            self.acknowledge(
+                consumer_id,
+                AckType::Individual,
+                &standing.acked_individually,
+            );
         }
         if self.reserved.contains_key(name) {
             // Fails if the broker has closed the consumer.
@@ -105,7 +109,7 @@ impl Subscriptions {
         loop {
             match self.link.next().await.map(|frame| frame.command.error) {
                 Ok(None) => {}
-                Ok(Some(error)) => return PulsarError::refused(error.error, error.message),
+                Ok(Some(error)) => return PulsarError::from_broker(error.error, error.message),
                 Err(error) => return error,
             }
         }
@@ -134,7 +138,7 @@ impl Subscriptions {
         closed.await.map(drop)
     }
 
-    fn acknowledge(&mut self, consumer_id: u64, ack_type: AckType, entries: &[Place]) {
+    fn acknowledge(&mut self, consumer_id: u64, ack_type: AckType, entries: &[EntryId]) {
         let ids = entries.iter().copied().map(message_id);
         self.link.put(BaseCommand {
             r#type: Type::Ack.into(),
@@ -182,7 +186,7 @@ impl Subscriptions {
                 consumer_id,
                 request_id,
                 durable: Some(true),
-                force_topic_creation: Some(self.makes_topic),
+                force_topic_creation: Some(self.creates_topic),
                 initial_position: Some(InitialPosition::Earliest.into()),
                 ..CommandSubscribe::default()
             }),
@@ -190,7 +194,7 @@ impl Subscriptions {
         });
         match subscribed.await {
             Ok(_) => Ok(Some(consumer_id)),
-            Err(PulsarError::Refused {
+            Err(PulsarError::Rejected {
                 error: ServerError::ConsumerBusy,
                 ..
             }) => Ok(None),

@@ -19,13 +19,13 @@ use std::time::Duration;
 
 use pgcapture_engine::{
     checkpoint::Checkpoint,
-    delivery::ledger::{Cursor as Position, TakenOver},
+    delivery::ledger::{Cursor as Position, CursorImport},
 };
 use pulsar::proto::ServerError;
 use tokio::time::timeout;
 
 use super::{
-    cursor::{Backlog, Cursor, Found, Place, place_of},
+    cursor::{Backlog, Cursor, EntryId, TopicEntry, entry_id_of},
     end::read_end,
     entry::{Decoder, key_of},
     error::PulsarError,
@@ -36,20 +36,20 @@ use super::{
 };
 
 /// Timeout for the next backlog entry. A broker that has an entry sends it within milliseconds.
-const NOTHING_AFTER: Duration = Duration::from_secs(2);
+const BACKLOG_READ_TIMEOUT: Duration = Duration::from_secs(2);
 
 /// The broker's default limit on unacknowledged messages per subscription
 /// (`maxUnackedMessagesPerSubscription`). No message can be acknowledged after this many
 /// unacknowledged ones.
-const OPEN_MAX: u64 = 200_000;
+const UNACKED_MAX: u64 = 200_000;
 
 /// Returns the position of the subscription with this name, or `None` if it does not exist.
 ///
 /// # Errors
 ///
-/// [`PulsarError::Read`] while another program is reading the subscription. Also fails if the topic
+/// [`PulsarError::SubscriptionBusy`] while another program is reading the subscription. Also fails if the topic
 /// cannot be read.
-pub async fn taken_over(
+pub async fn inherited_cursor(
     options: &PulsarLogOptions,
     name: &str,
 ) -> Result<Option<Position>, PulsarError> {
@@ -61,22 +61,22 @@ pub async fn taken_over(
         Err(error) => return Err(error),
     }
     let mut backlog = match Cursor::of_subscription(&service, name).await {
-        Err(PulsarError::Refused {
+        Err(PulsarError::Rejected {
             error: ServerError::ConsumerBusy,
             ..
         }) => {
             let subscription = name.to_owned();
-            return Err(PulsarError::Read { subscription });
+            return Err(PulsarError::SubscriptionBusy { subscription });
         }
         opened => opened?,
     };
     // Read before the backlog: entries that arrive later must not count as acknowledged.
     let saved = state_topic::read(&service, "").await?;
     let end = read_end(&service, "").await?.with_saved(&saved);
-    let mut taken = TakenOver::default();
-    let is_complete = match end.place {
-        Some(last) if backlog.done < Some(last) => {
-            read_open(&mut backlog, last, &mut taken).await?
+    let mut taken = CursorImport::default();
+    let is_complete = match end.entry_id {
+        Some(last) if backlog.acked_through < Some(last) => {
+            read_unacked(&mut backlog, last, &mut taken).await?
         }
         Some(_) | None => true,
     };
@@ -99,22 +99,22 @@ pub async fn remove_subscription(
 
 /// Reads the unacknowledged entries up to `last` into `taken`. Returns whether all remaining
 /// entries up to `last` are known to be acknowledged.
-async fn read_open(
+async fn read_unacked(
     backlog: &mut Backlog,
-    last: Place,
-    taken: &mut TakenOver,
+    last: EntryId,
+    taken: &mut CursorImport,
 ) -> Result<bool, PulsarError> {
     let mut decoder = Decoder::new()?;
     let (mut entries, mut messages) = (0, 0);
-    let (mut before, mut has_done): (Option<Place>, _) = (None, false);
-    while messages <= OPEN_MAX && !taken.is_full() {
-        let Ok(found) = timeout(NOTHING_AFTER, backlog.cursor.next_or_chunk()).await else {
+    let (mut before, mut has_done): (Option<EntryId>, _) = (None, false);
+    while messages <= UNACKED_MAX && !taken.is_full() {
+        let Ok(found) = timeout(BACKLOG_READ_TIMEOUT, backlog.cursor.next_or_chunk()).await else {
             // A timeout alone may only mean that the broker is slow, so also check its backlog
             // count.
             return Ok(entries >= backlog.entries);
         };
         let found = found?;
-        let at = place_of(&found.id);
+        let at = entry_id_of(&found.id);
         if at > last {
             return Ok(true);
         }
@@ -140,7 +140,7 @@ async fn read_open(
 /// unacknowledged.
 fn messages_of(
     decoder: &mut Decoder,
-    found: Found,
+    found: TopicEntry,
 ) -> Result<Vec<(Checkpoint, bool)>, PulsarError> {
     // A chunk cannot be decoded on its own, but its key identifies the row.
     if found.metadata.num_chunks_from_msg() > 1 {

@@ -19,7 +19,7 @@ use pgcapture_engine::{
 use tokio::time::Instant;
 
 use super::{
-    cursor::Place,
+    cursor::EntryId,
     end::{End, has_grown},
     error::PulsarError,
     producer::{Producer, producer_name},
@@ -38,7 +38,7 @@ const ATTEMPTS_MAX: usize = 3;
 /// How long to wait before trying an unavailable state topic again.
 const STATE_TOPIC_RETRY: Duration = Duration::from_secs(30);
 
-type Floor = Option<(Checkpoint, PgTime)>;
+type LastRemoved = Option<(Checkpoint, PgTime)>;
 
 /// The producers of one writer.
 pub(super) struct Producers {
@@ -54,7 +54,7 @@ pub(super) struct Producers {
 #[derive(Clone, Copy)]
 enum Barrier {
     /// The topic appeared to end at this entry, but that is not confirmed yet.
-    Pending(Option<Place>),
+    Pending(Option<EntryId>),
     Passed,
 }
 
@@ -73,7 +73,7 @@ impl Producers {
                 // the state topic has recorded, so record the end.
                 (Err(error), Some(state)) if error.is_quota() => {
                     let end = end_for(shared, epoch).await?.with_saved(&seen);
-                    state.record(&end.tail, end.floor).await?;
+                    state.record(&end.tail, end.last_removed).await?;
                     shared.lock().recorded = end.tail.last;
                     shared.take_end(end);
                     return Err(error.into());
@@ -85,8 +85,8 @@ impl Producers {
             failpoint::reach("end-read");
             let (barrier, is_end) = match &mut state {
                 Some(state) => {
-                    state.record(&end.tail, end.floor).await?;
-                    (Barrier::Pending(end.place), true)
+                    state.record(&end.tail, end.last_removed).await?;
+                    (Barrier::Pending(end.entry_id), true)
                 }
                 None => {
                     let is_proven = data.claim(&end).await?;
@@ -136,7 +136,7 @@ impl Producers {
         if let Barrier::Pending(seen) = self.barrier {
             let marker = self.data.store_marker().await?;
             if has_grown(&self.shared.service, seen, marker).await? {
-                return Err(PulsarError::Grown);
+                return Err(PulsarError::LateEntries);
             }
             self.barrier = Barrier::Passed;
         }
@@ -144,14 +144,18 @@ impl Producers {
     }
 
     /// Stores a progress record durably.
-    pub(super) async fn record(&mut self, tail: &Tail, floor: Floor) -> Result<(), PulsarError> {
+    pub(super) async fn record(
+        &mut self,
+        tail: &Tail,
+        low_watermark: LastRemoved,
+    ) -> Result<(), PulsarError> {
         if let Some(state) = &mut self.state {
-            state.record(tail, floor).await?;
+            state.record(tail, low_watermark).await?;
             self.shared.lock().recorded = tail.last;
         } else {
-            let place = self.data.store_progress(tail, floor).await?;
+            let place = self.data.store_progress(tail, low_watermark).await?;
             if let Some(last) = tail.last {
-                self.shared.note_place(last, place);
+                self.shared.record_entry_id(last, place);
             }
         }
         self.recorded = *tail;
@@ -159,22 +163,30 @@ impl Producers {
     }
 
     /// Records `tail` in the state topic, unless it is already recorded.
-    pub(super) async fn sync(&mut self, tail: &Tail, floor: Floor) -> Result<(), PulsarError> {
+    pub(super) async fn sync(
+        &mut self,
+        tail: &Tail,
+        low_watermark: LastRemoved,
+    ) -> Result<(), PulsarError> {
         if self.state.is_none() || self.recorded == *tail {
             return Ok(());
         }
-        self.record(tail, floor).await
+        self.record(tail, low_watermark).await
     }
 
     /// Rewrites the newest record, and switches to the state topic once that is possible.
-    pub(super) async fn refresh(&mut self, tail: &Tail, floor: Floor) -> Result<(), PulsarError> {
+    pub(super) async fn refresh(
+        &mut self,
+        tail: &Tail,
+        low_watermark: LastRemoved,
+    ) -> Result<(), PulsarError> {
         let is_allowed = self.shared.options.state_topic.is_allowed();
         if self.state.is_none() && is_allowed && Instant::now() >= self.state_retry_at {
             self.state = open_state(&self.shared, tail.epoch).await?;
             self.state_retry_at = Instant::now() + STATE_TOPIC_RETRY;
         }
         if self.state.is_some() {
-            self.record(tail, floor).await?;
+            self.record(tail, low_watermark).await?;
         }
         match &mut self.state {
             Some(state) => state.trim().await,

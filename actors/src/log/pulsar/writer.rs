@@ -15,7 +15,7 @@ use pgcapture_engine::{
 use tokio::sync::{OwnedSemaphorePermit, Semaphore, mpsc, watch};
 
 use super::{
-    sender::{Done, Order, Sender, Work},
+    sender::{Sender, SenderProgress, Work, WriterCommand},
     shared::Shared,
     takeover::Producers,
 };
@@ -25,21 +25,21 @@ use crate::{
 };
 
 /// Maximum number of queued commands. Their total size is bounded by `queue_bytes_max`.
-const ORDERS_MAX: usize = 1_024;
+const COMMANDS_MAX: usize = 1_024;
 
 /// Overhead per command, so that empty commands also count against the limit.
-const ORDER_BYTES: usize = 256;
+const COMMAND_OVERHEAD_BYTES: usize = 256;
 
 pub(super) struct TopicWriter {
     shared: Arc<Shared>,
     epoch: Epoch,
     generation: u64,
     last_accepted: Option<Checkpoint>,
-    orders: mpsc::Sender<Order>,
+    commands: mpsc::Sender<WriterCommand>,
     /// Remaining queue capacity in bytes.
-    room: Arc<Semaphore>,
+    capacity: Arc<Semaphore>,
     accepted: u64,
-    done: watch::Receiver<Done>,
+    done: watch::Receiver<SenderProgress>,
     _task: Task<()>,
 }
 
@@ -56,18 +56,18 @@ impl TopicWriter {
         };
         shared.take_end(end);
         shared.health.send_replace(LogHealth::Writable);
-        let (orders, waiting) = mpsc::channel(ORDERS_MAX);
-        let (done, watched) = watch::channel(Done::default());
+        let (commands, waiting) = mpsc::channel(COMMANDS_MAX);
+        let (done, watched) = watch::channel(SenderProgress::default());
         let sender = Sender::new(producers, Arc::clone(&shared), waiting, done, generation)?;
         let topic = shared.service.topic.full_name();
         Ok(Self {
-            room: Arc::new(Semaphore::new(shared.options.queue_bytes_max)),
+            capacity: Arc::new(Semaphore::new(shared.options.queue_bytes_max)),
             _task: spawn(TaskKind::TopicWriter, &topic, sender.run()),
             shared,
             epoch,
             generation,
             last_accepted: tail.last,
-            orders,
+            commands,
             accepted: 0,
             done: watched,
         })
@@ -88,10 +88,13 @@ impl TopicWriter {
         }
     }
 
-    async fn order(&mut self, work: Work, bytes: usize) -> Result<(), LogError> {
+    async fn enqueue(&mut self, work: Work, bytes: usize) -> Result<(), LogError> {
         let room = self.reserve(bytes).await?;
-        let order = Order { work, _room: room };
-        if self.orders.send(order).await.is_err() {
+        let order = WriterCommand {
+            work,
+            _permit: room,
+        };
+        if self.commands.send(order).await.is_err() {
             self.check()?;
             return Err(closed("its writer task has exited"));
         }
@@ -101,9 +104,9 @@ impl TopicWriter {
 
     /// Waits for queue capacity. A batch that is larger than the whole queue reserves all of it.
     async fn reserve(&mut self, bytes: usize) -> Result<OwnedSemaphorePermit, LogError> {
-        let bytes = (bytes + ORDER_BYTES).min(self.shared.options.queue_bytes_max);
+        let bytes = (bytes + COMMAND_OVERHEAD_BYTES).min(self.shared.options.queue_bytes_max);
         let bytes = u32::try_from(bytes).unwrap_or(u32::MAX);
-        let room = Arc::clone(&self.room).acquire_many_owned(bytes);
+        let room = Arc::clone(&self.capacity).acquire_many_owned(bytes);
         let room = tokio::select! {
             room = room => room.ok(),
             _ = self.done.wait_for(|done| done.ended.is_some()) => None,
@@ -126,15 +129,15 @@ impl LogWriter for TopicWriter {
         check_order(&batch, self.last_accepted)?;
         let last = batch.span.map(|(_, last)| last);
         let bytes = batch.entries.len();
-        self.order(Work::Append(batch), bytes).await?;
+        self.enqueue(Work::Append(batch), bytes).await?;
         self.last_accepted = last.or(self.last_accepted);
         Ok(())
     }
 
     async fn flush(&mut self) -> Result<Tail, LogError> {
-        self.order(Work::Sync, 0).await?;
+        self.enqueue(Work::Sync, 0).await?;
         let accepted = self.accepted;
-        let is_over = |done: &Done| done.count >= accepted || done.ended.is_some();
+        let is_over = |done: &SenderProgress| done.count >= accepted || done.ended.is_some();
         let waited = self.done.wait_for(is_over).await;
         waited.map_err(|_| closed("its writer task has exited"))?;
         self.check()?;
@@ -143,7 +146,7 @@ impl LogWriter for TopicWriter {
 
     async fn reset(&mut self, origin: Origin) -> Result<Tail, LogError> {
         check_origin(origin, &self.flush().await?)?;
-        self.order(Work::Reset(origin), 0).await?;
+        self.enqueue(Work::Reset(origin), 0).await?;
         self.last_accepted = origin.previous;
         self.flush().await
     }

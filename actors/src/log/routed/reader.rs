@@ -15,7 +15,7 @@ use pgcapture_engine::{
     checkpoint::{Checkpoint, Epoch},
     log::{
         batch::Batch,
-        follow::{Admission, Follow, Standing, Step, Trouble},
+        follow::{Admission, Follow, LogLocation, ReadFailure, Step},
     },
 };
 use tokio::{sync::watch, time::Sleep};
@@ -24,16 +24,16 @@ use crate::log::{ChangeLog, LogError, LogReader, Start, Tail};
 
 /// The location at which a source's change log can be read.
 #[derive(Clone)]
-pub enum Place {
+pub enum RouteState {
     /// Readable through this site.
     At(Site),
     /// Currently unavailable: no node runs the source, or the node that does is unreachable.
-    Nowhere {
+    Unavailable {
         /// The reason, for operators.
         reason: String,
     },
     /// Permanently unavailable: the source was removed.
-    Gone,
+    Removed,
 }
 
 /// A readable change log on a particular node.
@@ -44,16 +44,18 @@ pub struct Site {
     /// The epoch under which the source was assigned to that node.
     pub epoch: Epoch,
     /// Whether that node is the local node.
-    pub is_here: bool,
+    pub is_local: bool,
 }
 
-impl fmt::Debug for Place {
+impl fmt::Debug for RouteState {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         match self {
-            Self::At(site) if site.is_here => write!(f, "here, epoch {}", site.epoch),
-            Self::At(site) => write!(f, "on another node, epoch {}", site.epoch),
-            Self::Nowhere { reason } => write!(f, "nowhere: {reason}"),
-            Self::Gone => f.write_str("gone"),
+            Self::At(deployment) if deployment.is_local => {
+                write!(f, "here, epoch {}", deployment.epoch)
+            }
+            Self::At(deployment) => write!(f, "on another node, epoch {}", deployment.epoch),
+            Self::Unavailable { reason } => write!(f, "nowhere: {reason}"),
+            Self::Removed => f.write_str("gone"),
         }
     }
 }
@@ -61,9 +63,9 @@ impl fmt::Debug for Place {
 type Opening = BoxFuture<'static, Result<Box<dyn LogReader>, LogError>>;
 
 pub(super) struct RoutedReader {
-    place: watch::Receiver<Place>,
+    location: watch::Receiver<RouteState>,
     /// The published tail of the routed log.
-    shown: watch::Receiver<Tail>,
+    published_tail: watch::Receiver<Tail>,
     /// The requested start. Used until the position is known.
     start: Start,
     follow: Follow,
@@ -83,13 +85,13 @@ enum Inner {
 
 impl RoutedReader {
     pub(super) fn new(
-        (place, shown): (watch::Receiver<Place>, watch::Receiver<Tail>),
+        (location, published_tail): (watch::Receiver<RouteState>, watch::Receiver<Tail>),
         start: Start,
         position: Option<Checkpoint>,
     ) -> Self {
         Self {
-            place,
-            shown,
+            location,
+            published_tail,
             start,
             follow: Follow::new(position),
             from_earliest: false,
@@ -109,21 +111,21 @@ impl RoutedReader {
                 }
                 Inner::Pausing(pause) => tokio::select! {
                     biased;
-                    moved = self.place.changed() => Some(moved.is_ok()),
+                    moved = self.location.changed() => Some(moved.is_ok()),
                     () = pause => None,
                 }
                 .map_or(Change::Again, Change::Moved),
                 Inner::Opening(opening) => tokio::select! {
                     biased;
                     opened = opening => Change::Opened(opened),
-                    moved = self.place.changed() => Change::Moved(moved.is_ok()),
+                    moved = self.location.changed() => Change::Moved(moved.is_ok()),
                 },
             };
             match opened {
                 Change::Opened(Ok(reader)) => self.inner = Inner::Open(reader),
                 Change::Opened(Err(error)) => self.on_error(error)?,
                 Change::Again => self.inner = Inner::Closed,
-                Change::Moved(true) => self.move_on(),
+                Change::Moved(true) => self.on_moved(),
                 Change::Moved(false) => return Err(dropped()),
             }
         }
@@ -131,16 +133,16 @@ impl RoutedReader {
 
     /// Starts opening the change log at its current location.
     async fn begin(&mut self) -> Result<(), LogError> {
-        let place = self.place.borrow_and_update().clone();
-        let site = match place {
-            Place::At(site) => site,
-            Place::Gone => {
+        let place = self.location.borrow_and_update().clone();
+        let deployment = match place {
+            RouteState::At(deployment) => deployment,
+            RouteState::Removed => {
                 return Err(LogError::Closed {
                     reason: "the source was removed".to_owned(),
                 });
             }
-            Place::Nowhere { .. } => {
-                self.place.changed().await.map_err(|_| dropped())?;
+            RouteState::Unavailable { .. } => {
+                self.location.changed().await.map_err(|_| dropped())?;
                 self.follow.moved();
                 return Ok(());
             }
@@ -150,13 +152,13 @@ impl RoutedReader {
             Some(position) => Start::After(position),
             None => self.start,
         };
-        let log = Arc::clone(&site.log);
+        let log = Arc::clone(&deployment.log);
         self.inner = Inner::Opening(Box::pin(async move { log.open_reader(start).await }));
-        self.site = Some(site);
+        self.site = Some(deployment);
         Ok(())
     }
 
-    fn move_on(&mut self) {
+    fn on_moved(&mut self) {
         self.follow.moved();
         self.from_earliest = false;
         self.inner = Inner::Closed;
@@ -165,17 +167,17 @@ impl RoutedReader {
     /// Handles a failure of the inner reader. Returns the error if it must be passed to the caller.
     fn on_error(&mut self, error: LogError) -> Result<(), LogError> {
         self.inner = Inner::Closed;
-        let Some(site) = &self.site else {
+        let Some(deployment) = &self.site else {
             return Err(error);
         };
-        let standing = Standing {
-            is_here: site.is_here,
-            assigned: site.epoch,
-            written: site.log.tail().borrow().epoch,
+        let standing = LogLocation {
+            is_local: deployment.is_local,
+            assigned_epoch: deployment.epoch,
+            writer_epoch: deployment.log.tail().borrow().epoch,
         };
         match self
             .follow
-            .on_trouble(trouble(&error), standing, rand::random())
+            .on_failure(classify_error(&error), standing, rand::random())
         {
             Step::Pause(pause) => {
                 tracing::debug!(%error, ?pause, "reading the change log failed; retrying");
@@ -192,7 +194,7 @@ impl RoutedReader {
         match read {
             Read::Batch(Ok(batch)) => return self.accept(batch),
             Read::Batch(Err(error)) => self.on_error(error)?,
-            Read::Moved(true) => self.move_on(),
+            Read::Moved(true) => self.on_moved(),
             Read::Moved(false) => return Err(dropped()),
             Read::Nothing => {}
         }
@@ -250,7 +252,7 @@ impl LogReader for RoutedReader {
             let read = tokio::select! {
                 biased;
                 batch = reader.next() => Read::Batch(batch),
-                moved = self.place.changed() => Read::Moved(moved.is_ok()),
+                moved = self.location.changed() => Read::Moved(moved.is_ok()),
             };
             if let Some(batch) = self.take(read)? {
                 return Ok(batch);
@@ -261,13 +263,13 @@ impl LogReader for RoutedReader {
     /// Returns `None` only after every entry up to the published tail, even if those entries must
     /// first be decoded again.
     async fn try_next(&mut self) -> Result<Option<Batch>, LogError> {
-        let wanted = self.shown.borrow().last;
+        let wanted = self.published_tail.borrow().last;
         loop {
             self.open().await?;
-            let (Inner::Open(reader), Some(site)) = (&mut self.inner, &self.site) else {
+            let (Inner::Open(reader), Some(deployment)) = (&mut self.inner, &self.site) else {
                 continue;
             };
-            let mut tail = site.log.tail();
+            let mut tail = deployment.log.tail();
             // Read the tail before trying to read a batch.
             let has_all = tail.borrow_and_update().last >= wanted;
             let read = match reader.try_next().await {
@@ -275,7 +277,7 @@ impl LogReader for RoutedReader {
                 Ok(None) => tokio::select! {
                     biased;
                     batch = reader.next() => Read::Batch(batch),
-                    moved = self.place.changed() => Read::Moved(moved.is_ok()),
+                    moved = self.location.changed() => Read::Moved(moved.is_ok()),
                     changed = tail.changed() => match changed {
                         Ok(()) => Read::Nothing,
                         Err(_) => Read::Batch(Err(dropped())),
@@ -291,12 +293,12 @@ impl LogReader for RoutedReader {
     }
 }
 
-fn trouble(error: &LogError) -> Trouble {
+fn classify_error(error: &LogError) -> ReadFailure {
     match error {
-        LogError::Away { .. } => Trouble::Away,
-        LogError::Pulsar(error) if error.is_temporary() => Trouble::Away,
-        LogError::Closed { .. } => Trouble::Closed,
-        LogError::Removed { earliest, .. } => Trouble::Removed {
+        LogError::Unreachable { .. } => ReadFailure::Unavailable,
+        LogError::Pulsar(error) if error.is_temporary() => ReadFailure::Unavailable,
+        LogError::Closed { .. } => ReadFailure::Closed,
+        LogError::Removed { earliest, .. } => ReadFailure::Removed {
             earliest: *earliest,
         },
         LogError::Fenced { .. }
@@ -305,7 +307,7 @@ fn trouble(error: &LogError) -> Trouble {
         | LogError::NewerVersion { .. }
         | LogError::InUse { .. }
         | LogError::Io { .. }
-        | LogError::Pulsar(_) => Trouble::Definite,
+        | LogError::Pulsar(_) => ReadFailure::Permanent,
     }
 }
 

@@ -2,12 +2,12 @@
 
 use std::collections::{HashSet, VecDeque};
 
-use pgcapture_engine::apply::{Statement, planner::Statements};
+use pgcapture_engine::apply::{Statement, planner::StatementSink};
 
 /// Header of a binary COPY: the signature, no flags and no header extension.
-const COPY_HEAD: &[u8] = b"PGCOPY\n\xff\r\n\0\0\0\0\0\0\0\0\0";
+const COPY_HEADER: &[u8] = b"PGCOPY\n\xff\r\n\0\0\0\0\0\0\0\0\0";
 /// Trailer of a binary COPY.
-const COPY_END: &[u8] = &[0xff, 0xff];
+const COPY_TRAILER: &[u8] = &[0xff, 0xff];
 
 /// An expected response.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -31,10 +31,10 @@ pub(super) struct Outbox {
 }
 
 impl Outbox {
-    /// Adds a simple query whose statements produce the responses in `answers`.
-    pub(super) fn query(&mut self, sql: &str, answers: &[Expected]) {
+    /// Adds a simple query whose statements produce the responses in `responses`.
+    pub(super) fn query(&mut self, sql: &str, responses: &[Expected]) {
         self.message(b'Q', |bytes| put_text(sql, bytes));
-        self.expected.extend(answers);
+        self.expected.extend(responses);
         self.expected.push_back(Expected::Ready);
     }
 
@@ -52,7 +52,7 @@ impl Outbox {
 
     /// Adds a query for the text form of values of the given types. Each value in `values` is
     /// prefixed with its length.
-    pub(super) fn ask_texts(&mut self, types: &[u32], values: &[u8]) {
+    pub(super) fn query_texts(&mut self, types: &[u32], values: &[u8]) {
         let columns: Vec<_> = (1..=types.len()).map(|at| format!("${at}::text")).collect();
         self.parse("", &format!("SELECT {}", columns.join(", ")), types);
         self.bind("", types.len(), &[], values);
@@ -112,7 +112,7 @@ impl Outbox {
     }
 }
 
-impl Statements for Outbox {
+impl StatementSink for Outbox {
     fn run(&mut self, statement: &Statement, texts: &[usize], values: &[u8], row_count: usize) {
         let name = self.prepare(statement);
         self.bind(&name, statement.types.len(), texts, values);
@@ -123,9 +123,9 @@ impl Statements for Outbox {
         let name = self.prepare(statement);
         self.bind(&name, 0, &[], &[]);
         self.message(b'd', |bytes| {
-            bytes.extend_from_slice(COPY_HEAD);
+            bytes.extend_from_slice(COPY_HEADER);
             bytes.extend_from_slice(rows);
-            bytes.extend_from_slice(COPY_END);
+            bytes.extend_from_slice(COPY_TRAILER);
         });
         self.message(b'c', |_| {});
         self.expected.push_back(Expected::Rows(row_count as u64));

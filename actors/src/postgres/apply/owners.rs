@@ -5,7 +5,7 @@
 //! DDL and must therefore own the replicated objects.
 
 use pgcapture_engine::{
-    apply::effects::{Effects, Owned},
+    apply::effects::{Effects, OwnedObject},
     dump::TableName,
     tables::coverage::sql_name,
 };
@@ -14,7 +14,7 @@ use super::{Session, session::array_sql};
 use crate::postgres::{
     PgError,
     ddl::OWNED,
-    guard::{self, stand_in::hand_over_statements},
+    guard::{self, replay_role::transfer_ownership_sql},
     quote_ident,
     row::owned,
 };
@@ -30,11 +30,11 @@ impl Session {
             array_sql(&effects.former_owners)
         );
         let rows = self.wire.query(&sql).await?;
-        let found = rows.iter().map(|row| Owned {
+        let found = rows.iter().map(|row| OwnedObject {
             keyword: owned(row, 0),
             identity: owned(row, 1),
             owner: owned(row, 2),
-            ..Owned::default()
+            ..OwnedObject::default()
         });
         let moved = effects.reassigned(found.collect()).into_iter();
         let statements = moved.map(|it| {
@@ -48,13 +48,16 @@ impl Session {
 
     /// Creates the `pgcapture_replay` role and makes it the owner of `relations` and their
     /// dependencies. Only objects that the session's role owns are transferred.
-    pub(crate) async fn hand_over(&mut self, relations: &[TableName]) -> Result<(), PgError> {
+    pub(crate) async fn transfer_to_replay_role(
+        &mut self,
+        relations: &[TableName],
+    ) -> Result<(), PgError> {
         let roots = format!(
             "SELECT 'pg_class'::regclass::oid, to_regclass(name)::oid FROM unnest({}) name",
             array_sql(relations.iter().map(sql_name))
         );
-        self.wire.query(&Self::usual_plans_sql()).await?;
-        let statements = hand_over_statements(&mut self.wire, &roots).await?;
+        self.wire.query(&Self::default_plans_sql()).await?;
+        let statements = transfer_ownership_sql(&mut self.wire, &roots).await?;
         self.set_up().await?;
         self.run_own_ddl(statements).await
     }

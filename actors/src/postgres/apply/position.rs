@@ -10,7 +10,7 @@
 
 use pgcapture_engine::{
     checkpoint::Checkpoint,
-    codes::{Explanation, apply as codes},
+    codes::{ErrorCode, apply as codes},
     lsn::{Lsn, PgTime},
 };
 
@@ -30,7 +30,7 @@ const TABLE: &str = "CREATE TABLE pgcapture.sources (id text PRIMARY KEY, commit
      commit_ts timestamptz, mid bytea, apply_ts timestamptz DEFAULT current_timestamp)";
 
 /// The epoch of PostgreSQL's microsecond timestamps.
-const ORIGIN_OF_TIME: &str = "timestamptz '2000-01-01 00:00:00+00'";
+const POSTGRES_EPOCH: &str = "timestamptz '2000-01-01 00:00:00+00'";
 
 /// The timestamp format that the Go implementation parses.
 const RFC_3339: &str = "'YYYY-MM-DD\"T\"HH24:MI:SS.US\"Z\"'";
@@ -86,10 +86,10 @@ pub enum PositionError {
 
 impl PositionError {
     #[must_use]
-    pub fn explanation(&self) -> &'static Explanation {
+    pub fn error_code(&self) -> &'static ErrorCode {
         match self {
             Self::Held { .. } => &codes::SECOND_APPLIER,
-            Self::Postgres(error) => error.explanation(),
+            Self::Postgres(error) => error.error_code(),
         }
     }
 }
@@ -160,7 +160,7 @@ pub async fn read(connection: &mut Connection, id: &str) -> Result<Option<Positi
 pub(super) async fn read_by(wire: &mut Wire, id: &str) -> Result<Option<Position>, PgError> {
     let sql = format!(
         "SELECT commit, coalesce(seq, 0), \
-         (extract(epoch FROM commit_ts - {ORIGIN_OF_TIME}) * 1000000)::bigint \
+         (extract(epoch FROM commit_ts - {POSTGRES_EPOCH}) * 1000000)::bigint \
          FROM pgcapture.sources WHERE id = {} AND commit IS NOT NULL",
         quote_literal(id)
     );
@@ -190,7 +190,7 @@ pub fn write_sql(id: &str, position: &Position) -> String {
     let seq = seq.min(SEQ_MAX);
     let time = match position.commit_time {
         PgTime(0) => "NULL::timestamptz".to_owned(),
-        PgTime(micros) => format!("{ORIGIN_OF_TIME} + {micros} * interval '1 microsecond'"),
+        PgTime(micros) => format!("{POSTGRES_EPOCH} + {micros} * interval '1 microsecond'"),
     };
     format!(
         "INSERT INTO pgcapture.sources AS s (id, commit, seq, commit_ts, mid, apply_ts) \
@@ -220,7 +220,7 @@ pub async fn write(
 /// # Errors
 ///
 /// Same as [`read`].
-pub async fn forget(connection: &mut Connection, id: &str) -> Result<(), PgError> {
+pub async fn delete(connection: &mut Connection, id: &str) -> Result<(), PgError> {
     let id = quote_literal(id);
     let sql = format!("DELETE FROM pgcapture.sources WHERE id = {id}");
     connection.query(&sql).await.map(drop)

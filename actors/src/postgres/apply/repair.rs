@@ -94,7 +94,11 @@ impl Session {
     }
 
     /// Records the conflict at which the applier of change log `id` halts, for [`request_skip`].
-    pub(crate) async fn note_halt(&mut self, id: &str, conflict: &Conflict) -> Result<(), PgError> {
+    pub(crate) async fn record_halt(
+        &mut self,
+        id: &str,
+        conflict: &Conflict,
+    ) -> Result<(), PgError> {
         let sql = format!(
             "{SKIPS}; INSERT INTO pgcapture.skips VALUES ({}, '{}', {}, {}, false) ON CONFLICT DO NOTHING",
             quote_literal(id),

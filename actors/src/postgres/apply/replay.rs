@@ -6,7 +6,7 @@
 
 use pgcapture_engine::apply::{
     ddl::Context,
-    effects::{Dropped, Object},
+    effects::{DroppedObject, Object},
 };
 use serde_json::json;
 
@@ -83,7 +83,7 @@ const FACT_SETTINGS: &str = "SET LOCAL TimeZone = 'UTC'; SET LOCAL DateStyle = '
 
 /// Rows that a DDL statement wrote to a table as a side effect.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub struct RowsMade {
+pub struct RowsWritten {
     pub schema: String,
     pub table: String,
     pub count: u64,
@@ -92,11 +92,11 @@ pub struct RowsMade {
 
 /// The effects of a replayed statement on the replica.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
-pub struct Replayed {
+pub struct ReplayEffects {
     /// Dropped objects, excluding those that are part of another object.
-    pub dropped: Vec<Dropped>,
+    pub dropped: Vec<DroppedObject>,
     /// The tables that the statement wrote to.
-    pub rows: Vec<RowsMade>,
+    pub rows: Vec<RowsWritten>,
 }
 
 /// These methods require a session with an open transaction and no statements in flight.
@@ -110,18 +110,18 @@ impl Session {
     /// # Errors
     ///
     /// [`PgError::Server`] if the statement fails. The caller must then roll back to a savepoint
-    /// and call [`Self::forget_prepared`].
+    /// and call [`Self::deallocate_prepared`].
     pub async fn run_ddl(
         &mut self,
         sql: &str,
         context: Option<&Context>,
-    ) -> Result<Replayed, PgError> {
+    ) -> Result<ReplayEffects, PgError> {
         let before = self.rows_written().await?;
         let mut muting = self.muting.clone();
         self.run_all(&muting.before_ddl()).await?;
         let drops = guard::drops(&mut self.wire).await?;
         self.run_all(&drops).await?;
-        self.wire.query(&Self::usual_plans_sql()).await?;
+        self.wire.query(&Self::default_plans_sql()).await?;
         let mut temporary = Vec::new();
         let dropped = match context {
             Some(context) => {
@@ -146,7 +146,7 @@ impl Session {
         if context.is_some() {
             self.clean_up(&temporary).await?;
         }
-        self.forget_prepared().await?;
+        self.deallocate_prepared().await?;
         self.run_all(&muting.restore()).await?;
         let rows = self
             .rows_written()
@@ -157,13 +157,17 @@ impl Session {
                 now.count = now.count.saturating_sub(known.map_or(0, |it| it.count));
                 (now.count > 0).then_some(now)
             });
-        Ok(Replayed {
+        Ok(ReplayEffects {
             dropped,
             rows: rows.collect(),
         })
     }
 
-    async fn run_wrapped(&mut self, sql: &str, context: &Context) -> Result<Vec<Dropped>, PgError> {
+    async fn run_wrapped(
+        &mut self,
+        sql: &str,
+        context: &Context,
+    ) -> Result<Vec<DroppedObject>, PgError> {
         if let Some(role) = &context.role {
             let role = quote_ident(role);
             let give = format!("ALTER FUNCTION {SIGNATURE} OWNER TO {role}");
@@ -195,9 +199,9 @@ impl Session {
         self.wire.query(&sql).await.map(drop)
     }
 
-    async fn rows_written(&mut self) -> Result<Vec<RowsMade>, PgError> {
+    async fn rows_written(&mut self) -> Result<Vec<RowsWritten>, PgError> {
         let rows = self.wire.query(ROWS_WRITTEN).await?;
-        let made = rows.iter().map(|row| RowsMade {
+        let made = rows.iter().map(|row| RowsWritten {
             schema: owned(row, 0),
             table: owned(row, 1),
             count: parsed(row, 2).unwrap_or(0),

@@ -2,7 +2,7 @@
 //! `pgcapture.conflicts`.
 //!
 //! Statements are sent without waiting for earlier responses. Responses are read while sending, so
-//! that neither side blocks on the other. `Session::settle` waits for all responses and reports the
+//! that neither side blocks on the other. `Session::sync` waits for all responses and reports the
 //! first unexpected one.
 
 #![expect(
@@ -14,7 +14,7 @@ use std::{convert::Infallible, mem, pin::pin};
 
 use fallible_iterator::FallibleIterator as _;
 use pgcapture_engine::{
-    apply::{conflict::Conflict, muting::Muting, planner::Statements, table::Table},
+    apply::{conflict::Conflict, muting::Muting, planner::StatementSink, table::Table},
     codes::apply as codes,
     dump::TableName,
     lsn::Lsn,
@@ -29,7 +29,7 @@ use super::{
 use crate::postgres::{
     Config, Connection, PgError, Replication, ServerError,
     connection::wire::{Wire, parse, server_error},
-    guard::{self, Prepared},
+    guard::{self, PreparedGuard},
     quote_literal,
     row::{Row, first_flag, first_parsed, first_text},
 };
@@ -37,14 +37,14 @@ use crate::postgres::{
 /// Session settings for applying changes. Triggers and foreign keys are off because they already
 /// ran on the source. Asynchronous commit is safe: a crash loses the position together with the
 /// rows it covers, and those rows are applied again.
-const ROLE: &str = "SET session_replication_role = replica; SET synchronous_commit = off; \
+const APPLY_SETTINGS: &str = "SET session_replication_role = replica; SET synchronous_commit = off; \
      SET row_security = off; SET check_function_bodies = off; SET default_transaction_read_only = off; \
      SET statement_timeout = 0; SET lock_timeout = 0; SET idle_in_transaction_session_timeout = 0; SET jit = off; \
      SET xmloption = content; SET search_path = pg_catalog, pg_temp; SET pgcapture.replaying = on";
 
 /// Planner settings that force key lookups, even if a table was small when the statement was
 /// planned.
-const PLANS: [(&str, &str); 6] = [
+const PLANNER_SETTINGS: [(&str, &str); 6] = [
     ("plan_cache_mode", "force_generic_plan"),
     ("enable_seqscan", "off"),
     ("enable_bitmapscan", "off"),
@@ -59,7 +59,7 @@ const CHANGED_SETTINGS: &str = "SELECT 'SELECT ' || concat(string_agg(\
      current_setting('is_superuser')::boolean FROM pg_catalog.pg_settings WHERE source = 'session'";
 
 /// Maximum number of conflict records. The oldest are deleted first.
-const CONFLICTS_KEPT_MAX: u32 = 100_000;
+const CONFLICT_RECORDS_MAX: u32 = 100_000;
 
 const CONFLICTS: &str = "CREATE TABLE IF NOT EXISTS pgcapture.conflicts (\
      id bigint GENERATED ALWAYS AS IDENTITY PRIMARY KEY, at timestamptz NOT NULL DEFAULT now(), \
@@ -77,8 +77,8 @@ pub struct Session {
     pub(super) wire: Wire,
     outbox: Outbox,
     backend_pid: i32,
-    /// The first unexpected response since the last call to `settle`.
-    fault: Option<Fault>,
+    /// The first unexpected response since the last call to `sync`.
+    first_error: Option<PipelineError>,
     /// The last data row received.
     row: Row,
     is_superuser: bool,
@@ -92,16 +92,16 @@ pub struct Session {
 
 /// Why the pipelined statements did not complete.
 #[derive(Debug, thiserror::Error)]
-pub enum Fault {
+pub enum PipelineError {
     /// The connection failed.
     #[error(transparent)]
-    Lost(#[from] PgError),
+    Connection(#[from] PgError),
     /// The server rejected a statement.
     #[error("PostgreSQL: {0}")]
-    Refused(Box<ServerError>),
+    Rejected(Box<ServerError>),
     /// A statement affected an unexpected number of rows.
     #[error("{found} rows instead of {expected}")]
-    Rows { expected: u64, found: u64 },
+    RowCountMismatch { expected: u64, found: u64 },
 }
 
 impl Session {
@@ -121,10 +121,10 @@ impl Session {
         let name = format!("pgcapture applier {id}");
         let config = config.clone().with_application_name(name).on_primary();
         let mut connection = Connection::connect(&config, Replication::Off).await?;
-        connection.end_with_us().await?;
+        connection.enable_disconnect_check().await?;
         match position::lock(&mut connection).await {
             Err(PositionError::Held { backend_pid, .. }) if Some(backend_pid) == former => {
-                connection.end_sessions(&[backend_pid]).await?;
+                connection.terminate_sessions(&[backend_pid]).await?;
                 position::lock(&mut connection).await?;
             }
             result => result?,
@@ -137,7 +137,7 @@ impl Session {
             wire,
             outbox: Outbox::default(),
             backend_pid,
-            fault: None,
+            first_error: None,
             row: Vec::new(),
             is_superuser: first_flag(&found, 1),
             settings_sql: first_text(&found, 0).unwrap_or_default().to_owned(),
@@ -150,7 +150,7 @@ impl Session {
                     "role \"{}\" may not set session_replication_role",
                     config.user()
                 );
-                return Err(PgError::check(&codes::NO_RIGHT, what).into());
+                return Err(PgError::check(&codes::NO_PRIVILEGE, what).into());
             }
             result => result?,
         }
@@ -159,14 +159,21 @@ impl Session {
     }
 
     pub(super) async fn set_up(&mut self) -> Result<(), PgError> {
-        let plans = PLANS.map(|(name, value)| format!("SET {name} = {value}"));
-        let sql = format!("{}; {ROLE}; {}", self.settings_sql, plans.join("; "));
+        let plans = PLANNER_SETTINGS.map(|(name, value)| format!("SET {name} = {value}"));
+        let sql = format!(
+            "{}; {APPLY_SETTINGS}; {}",
+            self.settings_sql,
+            plans.join("; ")
+        );
         self.wire.query(&sql).await.map(drop)
     }
 
     /// Returns statements that restore default query planning until the next [`Self::set_up`].
-    pub(super) fn usual_plans_sql() -> String {
-        PLANS.map(|(name, _)| format!("RESET {name}; ")).concat() + "RESET row_security"
+    pub(super) fn default_plans_sql() -> String {
+        PLANNER_SETTINGS
+            .map(|(name, _)| format!("RESET {name}; "))
+            .concat()
+            + "RESET row_security"
     }
 
     /// Runs the statements immediately, outside the pipeline. No statements may be in flight.
@@ -219,8 +226,8 @@ impl Session {
         position::read_by(&mut self.wire, id).await
     }
 
-    /// Returns the statement queue, which [`Self::send`] and [`Self::settle`] flush.
-    pub fn statements(&mut self) -> &mut impl Statements {
+    /// Returns the statement queue, which [`Self::send`] and [`Self::sync`] flush.
+    pub fn statements(&mut self) -> &mut impl StatementSink {
         &mut self.outbox
     }
 
@@ -250,9 +257,9 @@ impl Session {
 
     /// Waits until the server closes the session, and returns the reason as an error.
     /// Cancellation-safe. No statements may be in flight.
-    pub async fn ended(&mut self) -> Result<Infallible, PgError> {
+    pub async fn wait_closed(&mut self) -> Result<Infallible, PgError> {
         loop {
-            self.answer().await?;
+            self.read_response().await?;
         }
     }
 
@@ -265,7 +272,7 @@ impl Session {
     ///
     /// # Errors
     ///
-    /// Fails if the connection is lost. A rejected statement is reported later, by `settle`.
+    /// Fails if the connection is lost. A rejected statement is reported later, by `sync`.
     pub async fn send(&mut self) -> Result<(), PgError> {
         let mut bytes = mem::take(&mut self.outbox.bytes);
         let transport = self.wire.transport.clone();
@@ -274,7 +281,7 @@ impl Session {
             loop {
                 tokio::select! {
                     result = &mut written => break result.map_err(PgError::Io)?,
-                    answer = self.answer() => answer?,
+                    response = self.read_response() => response?,
                 }
             }
         }
@@ -287,8 +294,8 @@ impl Session {
     ///
     /// # Errors
     ///
-    /// Returns the first unexpected response as a [`Fault`].
-    pub async fn settle(&mut self) -> Result<(), Fault> {
+    /// Returns the first unexpected response as a [`PipelineError`].
+    pub async fn sync(&mut self) -> Result<(), PipelineError> {
         if self
             .outbox
             .expected
@@ -299,13 +306,13 @@ impl Session {
         }
         self.send().await?;
         while !self.outbox.expected.is_empty() {
-            self.answer().await?;
+            self.read_response().await?;
         }
-        self.fault.take().map_or(Ok(()), Err)
+        self.first_error.take().map_or(Ok(()), Err)
     }
 
     /// Reads and handles one server message. Cancellation-safe.
-    async fn answer(&mut self) -> Result<(), PgError> {
+    async fn read_response(&mut self) -> Result<(), PgError> {
         let frame = self.wire.frame().await?;
         // Rows are written by the thousand, so parse only the messages that carry a result.
         if !matches!(frame.tag, b'C' | b'D' | b'E' | b'Z') {
@@ -317,7 +324,7 @@ impl Session {
                 PgError::Server(error) if error.severity != "ERROR" => {
                     return Err(PgError::Server(error));
                 }
-                PgError::Server(error) => Some(Fault::Refused(error)),
+                PgError::Server(error) => Some(PipelineError::Rejected(error)),
                 error => return Err(error),
             },
             Message::ReadyForQuery(_) => {
@@ -343,7 +350,8 @@ impl Session {
                     Some(Expected::Rows(expected)) => {
                         let found = tag.rsplit(' ').next().and_then(|count| count.parse().ok());
                         let found = found.unwrap_or(0);
-                        (found != expected).then_some(Fault::Rows { expected, found })
+                        (found != expected)
+                            .then_some(PipelineError::RowCountMismatch { expected, found })
                     }
                     Some(Expected::Commit) if tag != "COMMIT" => {
                         let what = "a transaction was rolled back instead of committed";
@@ -354,20 +362,20 @@ impl Session {
             }
             _ => None,
         };
-        if self.fault.is_none() {
-            self.fault = fault;
+        if self.first_error.is_none() {
+            self.first_error = fault;
         }
         Ok(())
     }
 
     /// Rolls back the transaction, including any queued or failed statements.
     pub async fn roll_back(&mut self) -> Result<(), PgError> {
-        match self.settle().await {
-            Err(Fault::Lost(error)) => Err(error),
-            Ok(()) | Err(Fault::Refused(_) | Fault::Rows { .. }) => {
+        match self.sync().await {
+            Err(PipelineError::Connection(error)) => Err(error),
+            Ok(()) | Err(PipelineError::Rejected(_) | PipelineError::RowCountMismatch { .. }) => {
                 self.wire.query("ROLLBACK").await?;
                 // Statements that were queued for preparation after an error were never prepared.
-                self.forget_prepared().await
+                self.deallocate_prepared().await
             }
         }
     }
@@ -414,7 +422,7 @@ impl Session {
         &mut self,
         name: &TableName,
         is_omitted: impl Fn(&str) -> bool,
-    ) -> Result<Prepared, PgError> {
+    ) -> Result<PreparedGuard, PgError> {
         let (wire, muting) = (&mut self.wire, &self.muting);
         guard::prepare(wire, muting, name, is_omitted, self.has_owners).await
     }
@@ -423,16 +431,16 @@ impl Session {
     ///
     /// # Errors
     ///
-    /// [`Fault::Refused`] if the values are not of the given types.
-    pub async fn texts(&mut self, types: &[u32], values: &[u8]) -> Result<Row, Fault> {
+    /// [`PipelineError::Rejected`] if the values are not of the given types.
+    pub async fn texts(&mut self, types: &[u32], values: &[u8]) -> Result<Row, PipelineError> {
         self.row.clear();
-        self.outbox.ask_texts(types, values);
-        self.settle().await?;
+        self.outbox.query_texts(types, values);
+        self.sync().await?;
         Ok(mem::take(&mut self.row))
     }
 
     /// Deallocates the session's prepared statements. No statements may be in flight.
-    pub async fn forget_prepared(&mut self) -> Result<(), PgError> {
+    pub async fn deallocate_prepared(&mut self) -> Result<(), PgError> {
         self.outbox.forget_prepared();
         self.wire.query("DEALLOCATE ALL").await.map(drop)
     }
@@ -456,18 +464,11 @@ impl Session {
             ..
         } = conflict;
         let message = conflict.to_string();
-        let texts: [&str; 6] = [
-            id,
-            action,
-            table,
-            key,
-            conflict.explanation().code,
-            &message,
-        ];
+        let texts: [&str; 6] = [id, action, table, key, conflict.error_code().code, &message];
         self.run(&format!(
             "WITH new AS (INSERT INTO pgcapture.conflicts (commit, seq, source, action, table_name, key, code, message) \
              VALUES ('{}', {}, {}) RETURNING id) \
-             DELETE FROM pgcapture.conflicts WHERE id <= (SELECT id - {CONFLICTS_KEPT_MAX} FROM new)",
+             DELETE FROM pgcapture.conflicts WHERE id <= (SELECT id - {CONFLICT_RECORDS_MAX} FROM new)",
             at.lsn, at.seq, texts.map(quote_literal).join(", ")
         ));
     }

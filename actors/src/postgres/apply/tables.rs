@@ -4,7 +4,7 @@ use std::collections::HashMap;
 
 use pgcapture_engine::apply::{
     muting::Muting,
-    table::{Column, Equality, FIRST_USER_OID, Form, MadeOf, Table},
+    table::{Column, Equality, FIRST_USER_OID, Form, Table, TypeStructure},
 };
 
 use crate::postgres::{
@@ -65,7 +65,7 @@ pub(super) async fn describe(
     let users_types: Vec<u32> = users_types.filter(|oid| *oid >= FIRST_USER_OID).collect();
     let types = match users_types.is_empty() {
         true => HashMap::new(),
-        false => made_of(wire, &users_types).await?,
+        false => component_types(wire, &users_types).await?,
     };
     Ok(Some(Table {
         schema: schema.to_owned(),
@@ -113,7 +113,7 @@ pub(super) async fn use_bound_types(
         return Ok(());
     }
     let bound = guard::bound_types(wire, muting, &types).await?;
-    let parts = made_of(wire, &Vec::from_iter(bound.iter().map(|it| it.oid))).await?;
+    let parts = component_types(wire, &Vec::from_iter(bound.iter().map(|it| it.oid))).await?;
     for (column, bound) in columns.iter_mut().zip(bound) {
         column.type_oid = bound.oid;
         column.array_oid = bound.array_oid;
@@ -124,7 +124,10 @@ pub(super) async fn use_bound_types(
 }
 
 /// Returns the component types of `types`, recursively.
-async fn made_of(wire: &mut Wire, types: &[u32]) -> Result<HashMap<u32, MadeOf>, PgError> {
+async fn component_types(
+    wire: &mut Wire,
+    types: &[u32],
+) -> Result<HashMap<u32, TypeStructure>, PgError> {
     let types: Vec<_> = types.iter().map(u32::to_string).collect();
     let sql = format!(
         "WITH RECURSIVE part (oid) AS (SELECT unnest('{{{}}}'::oid[]) UNION SELECT x.oid FROM part p \
@@ -143,9 +146,12 @@ async fn made_of(wire: &mut Wire, types: &[u32]) -> Result<HashMap<u32, MadeOf>,
             let oids = text(row, 3)?.split(',').map(str::parse);
             oids.collect::<Result<Vec<u32>, _>>().ok()
         };
-        let made = part(1).map(MadeOf::Base);
-        let made = made.or_else(|| part(2).map(MadeOf::Elements));
-        Some((part(0)?, made.or_else(|| members().map(MadeOf::Members))?))
+        let made = part(1).map(TypeStructure::Base);
+        let made = made.or_else(|| part(2).map(TypeStructure::Elements));
+        Some((
+            part(0)?,
+            made.or_else(|| members().map(TypeStructure::Members))?,
+        ))
     });
     Ok(made.collect())
 }

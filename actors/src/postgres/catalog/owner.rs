@@ -1,7 +1,7 @@
 //! Reads the evidence of slot ownership: the publication's comment, and whether the slot has ever
 //! decoded anything. The engine's `slot_mark` module evaluates both.
 
-use pgcapture_engine::slot::mark::{SlotMark, SlotPast};
+use pgcapture_engine::slot::mark::{SlotHistory, SlotMark};
 
 use crate::postgres::{
     Connection, PgError, quote_ident, quote_literal,
@@ -9,11 +9,11 @@ use crate::postgres::{
 };
 
 /// Returns the database's evidence of earlier readers of a slot.
-pub async fn slot_past(
+pub async fn slot_history(
     connection: &mut Connection,
     slot: &str,
     publication: &str,
-) -> Result<SlotPast, PgError> {
+) -> Result<SlotHistory, PgError> {
     let sql = format!(
         "SELECT (SELECT obj_description(oid, 'pg_publication') FROM pg_publication \
          WHERE pubname = {publication}), \
@@ -23,7 +23,7 @@ pub async fn slot_past(
     );
     let rows = connection.query(&sql).await?;
     let row = rows.first();
-    Ok(SlotPast {
+    Ok(SlotHistory {
         comment: row.and_then(|row| text(row, 0)).map(str::to_owned),
         was_read: row.is_some_and(|row| flag(row, 1)),
         is_known_here: false,

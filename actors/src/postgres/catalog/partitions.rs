@@ -15,7 +15,7 @@ use crate::postgres::{
 };
 
 /// Timeout for queries that lock or read an application's table.
-const PROBE_LIMIT: &str = "SET LOCAL statement_timeout = '1s'";
+const PROBE_TIMEOUT_SQL: &str = "SET LOCAL statement_timeout = '1s'";
 
 const MEMBER_SCHEMAS: &str =
     "SELECT pnnspid FROM pg_publication_namespace JOIN source ON pnpubid = publication";
@@ -113,7 +113,7 @@ pub async fn cached_entries(
 ///
 /// [`PgError::Server`] if the table is locked for more than a second.
 pub async fn has_had_rows(connection: &mut Connection, table: u32) -> Result<bool, PgError> {
-    let sql = format!("{PROBE_LIMIT}; SELECT pg_relation_size({table}::oid) > 0");
+    let sql = format!("{PROBE_TIMEOUT_SQL}; SELECT pg_relation_size({table}::oid) > 0");
     Ok(first_flag(&connection.query(&sql).await?, 0))
 }
 
@@ -131,7 +131,7 @@ pub async fn has_rows_around(
     let rows = format!("SELECT FROM ONLY {table} WHERE xmin = '{xid}'::xid AND cmin::text::int8");
     // With row security off, a policy causes an error and none of its code runs.
     let sql = format!(
-        "{PROBE_LIMIT}; SET LOCAL row_security = off; SELECT EXISTS ({rows} < {command}) AND EXISTS ({rows} > {command})"
+        "{PROBE_TIMEOUT_SQL}; SET LOCAL row_security = off; SELECT EXISTS ({rows} < {command}) AND EXISTS ({rows} > {command})"
     );
     Ok(first_flag(&connection.query(&sql).await?, 0))
 }

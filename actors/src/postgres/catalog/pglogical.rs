@@ -21,7 +21,7 @@ use crate::postgres::{
 
 /// Lock timeout. Adding a table to a replication set blocks the table's writers, even while waiting
 /// for the lock.
-const LOCK_MAX: &str = "2s";
+const LOCK_TIMEOUT: &str = "2s";
 
 /// SQL condition: table `c` has an index as its replica identity. A replication set accepts only
 /// such tables.
@@ -124,7 +124,7 @@ pub async fn try_plugin(
         }
     };
     let sql = format!(
-        "SET lock_timeout = '{LOCK_MAX}'; \
+        "SET lock_timeout = '{LOCK_TIMEOUT}'; \
          SELECT count(*) FROM pg_logical_slot_peek_binary_changes({name}, '0/1', 1, {}); \
          SELECT pg_drop_replication_slot(slot_name) FROM pg_replication_slots \
          WHERE temporary AND active_pid = pg_backend_pid()",
@@ -171,7 +171,7 @@ pub fn mirror_sql(set: &str, publication: &str) -> String {
     let set = quote_literal(set);
     format!(
         "-- Give replication set {set} the tables of the publication.\n\
-         SET LOCAL lock_timeout = '{LOCK_MAX}'; LOCK pglogical.local_node IN SHARE UPDATE EXCLUSIVE MODE;\n\
+         SET LOCAL lock_timeout = '{LOCK_TIMEOUT}'; LOCK pglogical.local_node IN SHARE UPDATE EXCLUSIVE MODE;\n\
          SELECT pglogical.replication_set_add_table({set}, c.oid) FROM {published} \
          AND {HAS_IDENTITY} AND c.oid NOT IN ({members});\n\
          SELECT pglogical.replication_set_remove_table({set}, m.oid) FROM ({members}) m (oid) \
@@ -225,7 +225,10 @@ pub async fn mirror(
 }
 
 /// Returns the `tables`, given as SQL names, that a replication set cannot accept.
-pub async fn unfit(connection: &mut Connection, tables: &[String]) -> Result<Vec<String>, PgError> {
+pub async fn ineligible_tables(
+    connection: &mut Connection,
+    tables: &[String],
+) -> Result<Vec<String>, PgError> {
     let names: Vec<_> = tables.iter().map(|table| quote_literal(table)).collect();
     let sql = format!(
         "SELECT name FROM unnest(ARRAY[{}]::text[]) name JOIN pg_class c ON c.oid = to_regclass(name) \

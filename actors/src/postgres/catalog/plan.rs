@@ -5,7 +5,8 @@ use pgcapture_engine::{
     decode::plugin::Plugin,
     dump::TableName,
     tables::coverage::{
-        Changes, Coverage, OWN_SCHEMA, Publication, Why, Wish, changes, create_publication, judge,
+        Changes, Coverage, MissingReason, OWN_SCHEMA, Publication, TableSpec, changes,
+        create_publication, evaluate,
     },
 };
 
@@ -16,7 +17,7 @@ use crate::postgres::{
 };
 
 /// The default table pattern of a source.
-pub const EVERYTHING: &str = "public.*";
+pub const DEFAULT_TABLE_PATTERN: &str = "public.*";
 
 /// The desired slot, publication and tables of a source.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -26,7 +27,7 @@ pub struct SourceRequest {
     pub plugin: Plugin,
     pub publication: String,
     /// Patterns of tables to capture. If empty, an existing publication keeps its tables and a new
-    /// one gets [`EVERYTHING`].
+    /// one gets [`DEFAULT_TABLE_PATTERN`].
     pub tables: Vec<String>,
     /// Patterns of tables to exclude.
     pub excludes: Vec<String>,
@@ -71,10 +72,10 @@ pub async fn plan_source(
     let (publication, tables) = published_tables(connection, &request.publication).await?;
     let mut patterns = request.tables.clone();
     if patterns.is_empty() && publication.is_none() {
-        patterns.push(EVERYTHING.to_owned());
+        patterns.push(DEFAULT_TABLE_PATTERN.to_owned());
     }
-    let wish = Wish::new(&patterns, &request.excludes);
-    let mut coverage = judge(publication.as_ref(), &wish, &tables);
+    let spec = TableSpec::new(&patterns, &request.excludes);
+    let mut coverage = evaluate(publication.as_ref(), &spec, &tables);
     // Publishing the DDL table is up to its creator. Do not add it to an existing publication,
     // unless it belongs to the extension, whose users expect it there.
     let recorder = ddl_capture(connection, &request.publication)
@@ -83,7 +84,7 @@ pub async fn plan_source(
     let is_wanted = publication.is_none() || recorder == DdlRecorder::Extension;
     coverage.missing.retain(|missing| {
         missing.table.schema != OWN_SCHEMA
-            || is_wanted && !matches!(missing.why, Why::OtherOwner(_))
+            || is_wanted && !matches!(missing.reason, MissingReason::OtherOwner(_))
     });
     let slot = super::slot(connection, &request.slot).await?;
     // Include tables of other owners, who can run the statements themselves.
@@ -116,20 +117,20 @@ pub async fn plan_source(
 pub async fn plan_tables(
     connection: &mut Connection,
     publication: &str,
-    wish: &Wish,
+    spec: &TableSpec,
     only_add: bool,
 ) -> Result<Option<TablePlan>, PgError> {
     let (found, tables) = published_tables(connection, publication).await?;
     let Some(publication) = found else {
         return Ok(None);
     };
-    let mut changes = changes(&publication, wish, &tables);
+    let mut changes = changes(&publication, spec, &tables);
     if only_add {
         changes.drop.clear();
     }
     Ok(Some(TablePlan {
         statements: changes.statements(&publication.name),
-        coverage: judge(Some(&publication), wish, &tables),
+        coverage: evaluate(Some(&publication), spec, &tables),
         publication,
     }))
 }

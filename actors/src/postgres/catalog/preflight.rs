@@ -38,7 +38,7 @@ pub async fn preflight(
     let role = role(connection).await?;
     if !role.may_replicate {
         let what = format!("role \"{}\" lacks the replication privilege", role.name);
-        problems.push(PgError::check(&source::NO_REPLICATION_RIGHT, what));
+        problems.push(PgError::check(&source::NO_REPLICATION_PRIVILEGE, what));
     }
     slot_problems(connection, &info, request, &mut problems).await?;
     publication_problems(connection, request, &role, &mut problems).await?;
@@ -47,7 +47,7 @@ pub async fn preflight(
 
 fn server_problems(info: &ServerInfo, request: &PreflightRequest) -> Vec<PgError> {
     let mut problems = Vec::new();
-    let mut add = |explanation, what| problems.push(PgError::check(explanation, what));
+    let mut add = |error_code, what| problems.push(PgError::check(error_code, what));
     if info.version < VERSION_MIN {
         let major = info.version / 10_000;
         add(

@@ -12,10 +12,10 @@ use crate::postgres::{
 };
 
 /// Time allowed for a terminated walsender to release its slot. Measured: 30 to 62 ms.
-const RELEASE_MAX: Duration = Duration::from_secs(5);
+const RELEASE_TIMEOUT: Duration = Duration::from_secs(5);
 /// Poll interval while waiting for the release, because PostgreSQL sends no notification. Each poll
 /// costs the server a millisecond, which is acceptable for a single operator command.
-const LOOK_EVERY: Duration = Duration::from_millis(2);
+const POLL_INTERVAL: Duration = Duration::from_millis(2);
 
 /// A slot as reported by `pg_replication_slots`.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -129,13 +129,13 @@ impl SlotState {
 }
 
 /// First version that can log running transactions on request.
-pub const NOTES_FROM: u32 = 160_000;
+pub const LOG_STANDBY_SNAPSHOT_SINCE: u32 = 160_000;
 
 /// Asks the server to write a running-transactions record to the WAL (PostgreSQL 16 and later, if
 /// the role is allowed to). A slot's restart LSN advances only to such records, and the server
 /// otherwise writes one every 15 seconds.
 pub async fn log_running_transactions(connection: &mut Connection) -> Result<(), PgError> {
-    if connection.server_version() < NOTES_FROM {
+    if connection.server_version() < LOG_STANDBY_SNAPSHOT_SINCE {
         return Ok(());
     }
     let sql = "SELECT pg_log_standby_snapshot() \
@@ -182,7 +182,7 @@ pub async fn drop_slot(
     }
     let sql = format!("SELECT pg_drop_replication_slot({})", quote_literal(name));
     match connection.query(&sql).await {
-        Err(error) if error.explanation() == &source::SLOT_MISSING => Ok(()),
+        Err(error) if error.error_code() == &source::SLOT_MISSING => Ok(()),
         Err(error) if error.has_sqlstate("55006") => Err(in_use(connection, name, error).await),
         result => result.map(|_| ()),
     }
@@ -294,7 +294,7 @@ pub async fn terminate_walsender(
     connection: &mut Connection,
     name: &str,
 ) -> Result<Option<SlotHolder>, PgError> {
-    let deadline = Instant::now() + RELEASE_MAX;
+    let deadline = Instant::now() + RELEASE_TIMEOUT;
     let mut first = None;
     while let Some(holder) = slot_holder(connection, name).await? {
         if Instant::now() > deadline {
@@ -305,7 +305,7 @@ pub async fn terminate_walsender(
             .query(&format!("SELECT pg_terminate_backend({})", holder.pid))
             .await?;
         first.get_or_insert(holder);
-        tokio::time::sleep(LOOK_EVERY).await;
+        tokio::time::sleep(POLL_INTERVAL).await;
     }
     tracing::debug!(slot = name, lock = lock_key(name), "the slot is free");
     Ok(first)

@@ -5,7 +5,7 @@ use pgcapture_engine::{
     lsn::Lsn,
     slot::{
         fence::APPLICATION_PREFIX,
-        synchronous::{StandbyNames, SyncPart},
+        synchronous::{StandbyNames, SyncRole},
     },
 };
 
@@ -38,7 +38,7 @@ pub struct Standbys {
 pub async fn standbys(connection: &mut Connection) -> Result<Standbys, PgError> {
     let mut standbys = Standbys::default();
     for row in connection.query(QUERY).await? {
-        standbys.take(&row);
+        standbys.add_row(&row);
     }
     Ok(standbys)
 }
@@ -51,7 +51,7 @@ pub async fn wake_standbys(connection: &mut Connection) -> Result<(), PgError> {
 }
 
 impl Standbys {
-    pub(super) fn take(&mut self, row: &Row) {
+    pub(super) fn add_row(&mut self, row: &Row) {
         self.setting = owned(row, 0);
         // Other pgcapture agents are not standbys either.
         let reader = text(row, 1).filter(|name| !name.starts_with(APPLICATION_PREFIX));
@@ -60,14 +60,14 @@ impl Standbys {
 
     /// Returns the part that the client named `ours` plays in synchronous replication.
     #[must_use]
-    pub fn part(&self, ours: &str) -> SyncPart {
+    pub fn part(&self, ours: &str) -> SyncRole {
         let names = StandbyNames::parse(&self.setting);
-        names.part(ours, self.readers.iter().map(String::as_str))
+        names.role(ours, self.readers.iter().map(String::as_str))
     }
 
     /// Returns the statements that make commits wait only for real standbys, not for `ours`.
     #[must_use]
-    pub fn remedy(&self, ours: &str) -> String {
+    pub fn fix_sql(&self, ours: &str) -> String {
         let names = StandbyNames::parse(&self.setting);
         let names = names.without(ours, self.readers.iter().map(String::as_str));
         let names = quote_literal(&names);

@@ -187,7 +187,7 @@ fn table(row: &Row, minds_generated: bool) -> Table {
         },
         primary: key(8),
         chosen: key(9),
-        spare: text(row, 10).map(str::to_owned),
+        candidate_index: text(row, 10).map(str::to_owned),
         generated: match text(row, 11) {
             Some("v") if minds_generated => Generated::Virtual,
             Some(_) if minds_generated => Generated::Stored,
@@ -212,7 +212,7 @@ fn table(row: &Row, minds_generated: bool) -> Table {
 ///
 /// A statement never updates a catalog row in place, so every changed row gets a newer `xmin`. The
 /// row count and the sum of `xmin` therefore detect anything that was added, dropped or altered.
-pub async fn tables_mark(connection: &mut Connection) -> Result<String, PgError> {
+pub async fn tables_fingerprint(connection: &mut Connection) -> Result<String, PgError> {
     let has_schemas = connection.server_version() >= SCHEMAS_SINCE;
     let catalogs = CATALOGS.iter();
     let catalogs = catalogs.filter(|it| has_schemas || **it != "pg_publication_namespace");
@@ -258,7 +258,7 @@ pub(in crate::postgres) fn is_key(identity: &str) -> String {
 
 /// Returns the primary keys of `relation` and of all tables with `REPLICA IDENTITY FULL`, and the
 /// LSN up to which the result is current.
-pub async fn keys_of_whole_rows(
+pub async fn full_identity_keys(
     connection: &mut Connection,
     relation: u32,
 ) -> Result<(Lsn, HashMap<u32, Vec<String>>), PgError> {

@@ -4,7 +4,7 @@
 use pgcapture_engine::decode::{
     charset::Charset,
     transcode::{Shape, Shapes, Transcoder},
-    value_format::AskedForm,
+    value_format::RequestedFormat,
 };
 
 use crate::postgres::{
@@ -28,7 +28,7 @@ pub(in crate::postgres) const PARTS: &str = "SELECT t.typbasetype WHERE t.typbas
 /// format. PostgreSQL sends a column as text if its own type has none. A type that only contains
 /// such a type does have a send function, but that function fails.
 pub(in crate::postgres) fn lacks_binary(oid: &str) -> String {
-    is_made_of(oid, "t.typsend = 0")
+    contains_type(oid, "t.typsend = 0")
 }
 
 /// Returns an expression that is true if values of type `oid` must be sent to another database as
@@ -42,10 +42,10 @@ pub(in crate::postgres) fn is_bound_to_database(oid: &str) -> String {
          OR EXISTS (SELECT FROM pg_catalog.pg_attribute m WHERE t.typrelid <> 0 \
          AND m.attrelid = t.typrelid AND m.attnum > 0 AND m.atttypid >= {FIRST_NORMAL_OID})"
     );
-    is_made_of(oid, &holds_users_type)
+    contains_type(oid, &holds_users_type)
 }
 
-fn is_made_of(oid: &str, condition: &str) -> String {
+fn contains_type(oid: &str, condition: &str) -> String {
     format!(
         "EXISTS (WITH RECURSIVE part (oid) AS (SELECT {oid} UNION SELECT x.oid FROM part p \
          JOIN pg_catalog.pg_type t ON t.oid = p.oid CROSS JOIN LATERAL ({PARTS}) x (oid)) \
@@ -79,7 +79,7 @@ pub async fn columns_without_binary(
 /// form. Returns `None` if no conversion is needed.
 pub(in crate::postgres) async fn transcoder(
     wire: &mut Wire,
-    form: AskedForm,
+    form: RequestedFormat,
 ) -> Result<Option<Transcoder>, PgError> {
     let charset = if form.is_converted {
         Charset::NONE
@@ -96,9 +96,9 @@ pub(in crate::postgres) async fn transcoder(
             oid,
             kind,
             send,
-            made_of,
+            base_type,
         } = layout(row);
-        (oid, Shape::of(&kind, &send, made_of))
+        (oid, Shape::of(&kind, &send, base_type))
     };
     let shapes: Shapes = types.iter().map(shape).collect();
     Ok(Some(Transcoder::new(charset, shapes)))
@@ -106,7 +106,10 @@ pub(in crate::postgres) async fn transcoder(
 
 impl Connection {
     /// Returns a transcoder from `form` to the standard form, or `None` if no conversion is needed.
-    pub async fn transcoder(&mut self, form: AskedForm) -> Result<Option<Transcoder>, PgError> {
+    pub async fn transcoder(
+        &mut self,
+        form: RequestedFormat,
+    ) -> Result<Option<Transcoder>, PgError> {
         transcoder(&mut self.wire, form).await
     }
 }
@@ -126,7 +129,7 @@ pub struct TypeLayout {
     /// Name of the type's send function; empty if it has none.
     pub send: String,
     /// A domain's base type or a range's subtype; otherwise 0.
-    pub made_of: u32,
+    pub base_type: u32,
 }
 
 fn layout(row: &Row) -> TypeLayout {
@@ -134,12 +137,12 @@ fn layout(row: &Row) -> TypeLayout {
         oid: parsed(row, 0).unwrap_or_default(),
         kind: owned(row, 1),
         send: owned(row, 2),
-        made_of: parsed(row, 3).unwrap_or_default(),
+        base_type: parsed(row, 3).unwrap_or_default(),
     }
 }
 
 /// Returns every type that is not built in.
-pub async fn users_types(connection: &mut Connection) -> Result<Vec<TypeLayout>, PgError> {
+pub async fn user_types(connection: &mut Connection) -> Result<Vec<TypeLayout>, PgError> {
     let sql = format!("{LAYOUTS} WHERE t.oid >= {FIRST_NORMAL_OID}");
     Ok(connection.query(&sql).await?.iter().map(layout).collect())
 }
@@ -148,7 +151,7 @@ pub async fn users_types(connection: &mut Connection) -> Result<Vec<TypeLayout>,
 const FIRST_NORMAL_OID: u32 = 16_384;
 
 /// The OID alias types.
-const REFERENCES: &[(u32, &str)] = &[
+const OID_ALIAS_TYPES: &[(u32, &str)] = &[
     (24, "regproc"),
     (2202, "regprocedure"),
     (2203, "regoper"),
@@ -169,7 +172,7 @@ pub async fn object_names(
     references: &[(u32, u32)],
 ) -> Result<Vec<String>, PgError> {
     let casts = references.iter().map(|(type_oid, oid)| {
-        let known = REFERENCES.iter().find(|(known, _)| known == type_oid);
+        let known = OID_ALIAS_TYPES.iter().find(|(known, _)| known == type_oid);
         let name = known.map_or("oid", |(_, name)| name);
         format!("{oid}::pg_catalog.oid::pg_catalog.{name}::pg_catalog.text")
     });

@@ -14,7 +14,7 @@ use crate::postgres::{
 };
 
 /// Maximum number of transactions to report. Listing more adds nothing.
-const NAMED_MAX: u32 = 5;
+const REPORTED_MAX: u32 = 5;
 
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct OpenTransaction {
@@ -29,7 +29,7 @@ pub struct OpenTransaction {
     pub since: String,
     /// `idle in transaction`, or the first word of the current statement. The rest is omitted
     /// because it may contain data values.
-    pub doing: String,
+    pub activity: String,
 }
 
 impl OpenTransaction {
@@ -54,8 +54,8 @@ impl fmt::Display for OpenTransaction {
             write!(f, ", application \"{}\"", self.application)?;
         }
         write!(f, ", open since {}", self.since)?;
-        if !self.doing.is_empty() {
-            write!(f, ", {}", self.doing)?;
+        if !self.activity.is_empty() {
+            write!(f, ", {}", self.activity)?;
         }
         write!(f, ")")
     }
@@ -78,7 +78,7 @@ fn transaction(row: &Row) -> OpenTransaction {
         user: owned(row, 2),
         application: owned(row, 3),
         since: owned(row, 4),
-        doing: owned(row, 5),
+        activity: owned(row, 5),
     }
 }
 
@@ -100,7 +100,7 @@ pub async fn slot_waits_for(
          SELECT {SESSION} FROM pg_stat_activity a JOIN blocking USING (pid) \
          UNION ALL SELECT {PREPARED} FROM pg_prepared_xacts p JOIN pg_locks l \
          ON l.locktype = 'transactionid' AND l.transactionid = p.transaction AND NOT l.granted \
-         JOIN making m ON m.pid = l.pid LIMIT {NAMED_MAX}"
+         JOIN making m ON m.pid = l.pid LIMIT {REPORTED_MAX}"
     );
     let rows = connection.query(&sql).await?;
     Ok(rows.iter().map(transaction).collect())
@@ -114,7 +114,7 @@ pub async fn long_transactions(
     let sql = format!(
         "SELECT * FROM (SELECT {SESSION} FROM pg_stat_activity a WHERE a.backend_xid IS NOT NULL \
          AND a.pid <> pg_backend_pid() AND a.xact_start < clock_timestamp() - interval '1 second' \
-         UNION ALL SELECT {PREPARED} FROM pg_prepared_xacts p) o ORDER BY 5 LIMIT {NAMED_MAX}"
+         UNION ALL SELECT {PREPARED} FROM pg_prepared_xacts p) o ORDER BY 5 LIMIT {REPORTED_MAX}"
     );
     let rows = connection.query(&sql).await?;
     Ok(rows.iter().map(transaction).collect())
@@ -122,12 +122,12 @@ pub async fn long_transactions(
 
 /// A barrier after all write transactions that had started when it was taken.
 #[derive(Clone, Copy, Debug)]
-pub struct WrittenMark {
+pub struct WriteBarrier {
     /// The ID of the newest transaction that had started.
     newest: u64,
 }
 
-impl WrittenMark {
+impl WriteBarrier {
     /// Takes a barrier now.
     pub async fn of(connection: &mut Connection) -> Result<Self, PgError> {
         let rows = connection.query("SELECT pg_current_xact_id()").await?;

@@ -19,7 +19,7 @@ pub(super) struct Address {
     /// libpq parameter names with decoded values.
     pub(super) parameters: Vec<(String, String)>,
     /// The URL without its passwords, otherwise unchanged. `None` for the `name=value` form.
-    pub(super) open_url: Option<String>,
+    pub(super) redacted_url: Option<String>,
 }
 
 /// Splits the scheme off a PostgreSQL URL.
@@ -40,7 +40,7 @@ impl Address {
         }
         Ok(Self {
             parameters: read_pairs(text)?,
-            open_url: None,
+            redacted_url: None,
         })
     }
 
@@ -93,7 +93,7 @@ fn read_url(scheme: &str, rest: &str) -> Result<Address, ConfigError> {
             address.set(&name, value);
         }
     }
-    address.open_url = Some(open);
+    address.redacted_url = Some(open);
     Ok(address)
 }
 

@@ -124,9 +124,9 @@ pub(in crate::postgres) struct TlsOptions {
     /// A reference to the secret that holds `key_password`.
     pub(in crate::postgres) key_password_reference: Option<SecretRef>,
     /// Never send the client certificate.
-    pub(in crate::postgres) hides_certificate: bool,
+    pub(in crate::postgres) disables_client_cert: bool,
     /// Do not send the server's name in cleartext (SNI).
-    pub(in crate::postgres) hides_name: bool,
+    pub(in crate::postgres) disables_sni: bool,
     /// Start TLS directly, without an `SSLRequest` (PostgreSQL 17 and later).
     pub(in crate::postgres) is_direct: bool,
     pub(in crate::postgres) version_min: TlsVersion,

@@ -1,6 +1,6 @@
 //! Connection string errors.
 
-use pgcapture_engine::codes::{Explanation, source};
+use pgcapture_engine::codes::{ErrorCode, source};
 
 /// An invalid connection string. Never contains a password.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
@@ -46,12 +46,12 @@ pub enum ConfigError {
     },
     /// Two parameters that contradict each other.
     #[error("{0}")]
-    Together(&'static str),
+    Conflict(&'static str),
 }
 
 impl ConfigError {
     #[must_use]
-    pub const fn explanation(&self) -> &'static Explanation {
+    pub const fn error_code(&self) -> &'static ErrorCode {
         &source::BAD_URL
     }
 }

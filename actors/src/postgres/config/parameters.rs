@@ -19,7 +19,7 @@ const LONGEST_CONNECT_TIMEOUT: Duration = Duration::from_secs(600);
 
 /// Parameters that can be resolved only after all others have been read.
 #[derive(Default)]
-struct Place {
+struct DeferredParameters {
     hosts: String,
     addresses: String,
     ports: String,
@@ -45,7 +45,7 @@ impl Config {
     /// key.
     pub fn split_password(address: &str) -> Result<(String, Option<Secret>), ConfigError> {
         let address = Address::read(address)?;
-        let open_url = address.open_url.clone();
+        let open_url = address.redacted_url.clone();
         let mut config = build(address)?;
         if config.tls.key_password.is_some() {
             return Err(ConfigError::Unsupported {
@@ -59,7 +59,7 @@ impl Config {
 }
 
 fn build(address: Address) -> Result<Config, ConfigError> {
-    let mut place = Place::default();
+    let mut place = DeferredParameters::default();
     let mut config = Config::empty();
     let mut before = String::new();
     for (name, value) in address.parameters {
@@ -96,7 +96,7 @@ fn is_secret(name: &str) -> bool {
 fn set(
     name: &str,
     value: String,
-    place: &mut Place,
+    place: &mut DeferredParameters,
     config: &mut Config,
 ) -> Result<(), ConfigError> {
     match name {
@@ -110,7 +110,8 @@ fn set(
         "fallback_application_name" => place.fallback_name = value,
         "options" => config.options = value,
         "target_session_attrs" => {
-            config.target = word("target_session_attrs", &value, TargetSession::find, TARGETS)?;
+            config.target =
+                parse_enum("target_session_attrs", &value, TargetSession::find, TARGETS)?;
         }
         "load_balance_hosts" => {
             config.is_shuffled = choice("load_balance_hosts", &value, "disable", "random")?;
@@ -149,7 +150,7 @@ fn set_gss(name: &str, value: &str) -> Result<(), ConfigError> {
             reason: "connections are encrypted with TLS; use sslmode",
         }),
         ("gssencmode", "disable" | "prefer" | "") => Ok(()),
-        ("gssencmode", _) => Err(bad("gssencmode", value, "disable or prefer")),
+        ("gssencmode", _) => Err(bad_value("gssencmode", value, "disable or prefer")),
         ("gsslib" | "gssdelegation" | "krbsrvname", _) => Ok(()),
         _ => Err(ConfigError::UnknownParameter(name.to_owned())),
     }
@@ -160,7 +161,7 @@ fn set_tls(name: &str, value: String, config: &mut Config) -> Result<(), ConfigE
     let file = |value: String| Some(value).filter(|it| !it.is_empty()).map(PathBuf::from);
     let tls = &mut config.tls;
     match name {
-        "sslmode" => tls.mode = word("sslmode", &value, SslMode::find, MODES)?,
+        "sslmode" => tls.mode = parse_enum("sslmode", &value, SslMode::find, MODES)?,
         "sslrootcert" => tls.root_cert = file(value),
         "sslcrl" => tls.crl = file(value),
         "sslcrldir" => tls.crl_dir = file(value),
@@ -180,11 +181,11 @@ fn set_tls(name: &str, value: String, config: &mut Config) -> Result<(), ConfigE
                          clientcert=verify-full in the server's pg_hba.conf",
                 });
             }
-            "disable" => tls.hides_certificate = true,
-            "allow" | "" => tls.hides_certificate = false,
-            _ => return Err(bad("sslcertmode", &value, "disable or allow")),
+            "disable" => tls.disables_client_cert = true,
+            "allow" | "" => tls.disables_client_cert = false,
+            _ => return Err(bad_value("sslcertmode", &value, "disable or allow")),
         },
-        "sslsni" => tls.hides_name = !flag("sslsni", &value, true)?,
+        "sslsni" => tls.disables_sni = !flag("sslsni", &value, true)?,
         "sslnegotiation" => {
             tls.is_direct = choice("sslnegotiation", &value, "postgres", "direct")?;
         }
@@ -208,7 +209,7 @@ fn set_tls(name: &str, value: String, config: &mut Config) -> Result<(), ConfigE
 fn tls_version(name: &'static str, value: &str) -> Result<Option<TlsVersion>, ConfigError> {
     let known = Some(value).filter(|it| !it.is_empty());
     let read =
-        |value| TlsVersion::find(value).ok_or_else(|| bad(name, value, "TLSv1.2 or TLSv1.3"));
+        |value| TlsVersion::find(value).ok_or_else(|| bad_value(name, value, "TLSv1.2 or TLSv1.3"));
     known.map(read).transpose()
 }
 
@@ -220,7 +221,7 @@ fn set_login(name: &str, value: String, config: &mut Config) -> Result<(), Confi
         "channel_binding" => {
             let expected = "disable, prefer or require";
             login.channel_binding =
-                word("channel_binding", &value, ChannelBinding::find, expected)?;
+                parse_enum("channel_binding", &value, ChannelBinding::find, expected)?;
         }
         "require_auth" => login.methods = methods(&value)?,
         "connect_timeout" => {
@@ -263,23 +264,23 @@ fn methods(value: &str) -> Result<Vec<AuthMethod>, ConfigError> {
     if value.trim().is_empty() {
         return Ok(Vec::new());
     }
-    let refused = words.iter().filter(|word| word.starts_with('!')).count();
-    if refused != 0 && refused != words.len() {
-        return Err(bad("require_auth", value, expected));
+    let rejected = words.iter().filter(|word| word.starts_with('!')).count();
+    if rejected != 0 && rejected != words.len() {
+        return Err(bad_value("require_auth", value, expected));
     }
     let named = words.iter().map(|word| {
         let method = AuthMethod::find(word.trim_start_matches('!'));
-        method.ok_or_else(|| bad("require_auth", value, expected))
+        method.ok_or_else(|| bad_value("require_auth", value, expected))
     });
     let named = named.collect::<Result<Vec<_>, _>>()?;
-    if refused == 0 {
+    if rejected == 0 {
         return Ok(named);
     }
     let others = ALL.into_iter().filter(|method| !named.contains(method));
     Ok(others.collect())
 }
 
-fn bad(name: &'static str, value: &str, expected: &'static str) -> ConfigError {
+fn bad_value(name: &'static str, value: &str, expected: &'static str) -> ConfigError {
     ConfigError::BadValue {
         name,
         value: value.to_owned(),
@@ -288,7 +289,7 @@ fn bad(name: &'static str, value: &str, expected: &'static str) -> ConfigError {
 }
 
 /// Parses an enumerated value. An empty value selects the default, as in libpq.
-fn word<T: Default>(
+fn parse_enum<T: Default>(
     name: &'static str,
     value: &str,
     find: impl Fn(&str) -> Option<T>,
@@ -297,7 +298,7 @@ fn word<T: Default>(
     if value.is_empty() {
         return Ok(T::default());
     }
-    find(value).ok_or_else(|| bad(name, value, expected))
+    find(value).ok_or_else(|| bad_value(name, value, expected))
 }
 
 /// Parses a two-valued parameter: true for `is`, false for `other` or an empty value.
@@ -310,7 +311,7 @@ fn choice(
     match value {
         _ if value == is => Ok(true),
         _ if value == other || value.is_empty() => Ok(false),
-        _ => Err(bad(name, value, is)),
+        _ => Err(bad_value(name, value, is)),
     }
 }
 
@@ -319,7 +320,7 @@ fn flag(name: &'static str, value: &str, default: bool) -> Result<bool, ConfigEr
         "" => Ok(default),
         "0" => Ok(false),
         "1" => Ok(true),
-        _ => Err(bad(name, value, "0 or 1")),
+        _ => Err(bad_value(name, value, "0 or 1")),
     }
 }
 
@@ -331,13 +332,13 @@ fn number(name: &'static str, value: &str) -> Result<Option<u32>, ConfigError> {
     }
     let number: u32 = value
         .parse()
-        .map_err(|_| bad(name, value, "a whole number"))?;
+        .map_err(|_| bad_value(name, value, "a whole number"))?;
     Ok(Some(number).filter(|number| *number > 0))
 }
 
 /// Combines the host, address and port lists. They must have equal lengths, except that a single
 /// port applies to all hosts.
-fn set_hosts(place: &Place, config: &mut Config) -> Result<(), ConfigError> {
+fn set_hosts(place: &DeferredParameters, config: &mut Config) -> Result<(), ConfigError> {
     let list = |text: &str| match text {
         "" => Vec::new(),
         text => text.split(',').map(|it| it.trim().to_owned()).collect(),
@@ -402,14 +403,14 @@ fn check_tls(tls: &mut TlsOptions) -> Result<(), ConfigError> {
     );
     if tls.is_direct && is_optional {
         let what = "sslnegotiation=direct needs sslmode=require, verify-ca or verify-full";
-        return Err(ConfigError::Together(what));
+        return Err(ConfigError::Conflict(what));
     }
     if tls.version_max.is_some_and(|max| max < tls.version_min) {
         let what = "ssl_max_protocol_version is below ssl_min_protocol_version";
-        return Err(ConfigError::Together(what));
+        return Err(ConfigError::Conflict(what));
     }
     if tls.certificate.is_some() != tls.key.is_some() {
-        return Err(ConfigError::Together(
+        return Err(ConfigError::Conflict(
             "sslcert and sslkey must be set together",
         ));
     }

@@ -37,8 +37,8 @@ impl TypedAddress {
     /// Returns a parameter's value, or `None` if it is unset or empty.
     #[must_use]
     pub fn value(&self, name: &str) -> Option<&str> {
-        let mut said = self.parameters.iter().rev();
-        let (_, value) = said.find(|(said, _)| said == name)?;
+        let mut output = self.parameters.iter().rev();
+        let (_, value) = output.find(|(output, _)| output == name)?;
         Some(value.as_str()).filter(|value| !value.is_empty())
     }
 
@@ -60,8 +60,8 @@ impl TypedAddress {
         match split_scheme(&self.text) {
             Some((scheme, rest)) => finish_url(scheme, rest, added),
             None => {
-                let said = self.parameters.iter().filter(|(name, _)| name != "service");
-                let pairs = said.map(|(name, value)| {
+                let output = self.parameters.iter().filter(|(name, _)| name != "service");
+                let pairs = output.map(|(name, value)| {
                     let value = value.replace('\\', "\\\\").replace('\'', "\\'");
                     format!("{name}='{value}'")
                 });
@@ -76,13 +76,13 @@ fn finish_url(scheme: &str, rest: &str, added: &[(String, String)]) -> String {
     let (login, rest) = split_login(rest).unwrap_or((None, rest));
     let login = login.map(|login| format!("{login}@")).unwrap_or_default();
     let (before_query, query) = rest.split_once('?').unwrap_or((rest, ""));
-    let said = query.split('&').filter(|pair| {
+    let output = query.split('&').filter(|pair| {
         let name = pair.split('=').next().unwrap_or_default();
         !name.is_empty() && name != "service"
     });
     let added = added.iter().filter(|(name, _)| name != "service");
     let added = added.map(|(name, value)| format!("{name}={}", encode(value)));
-    let query: Vec<_> = said.map(str::to_owned).chain(added).collect();
+    let query: Vec<_> = output.map(str::to_owned).chain(added).collect();
     let separator = if query.is_empty() { "" } else { "?" };
     format!(
         "{scheme}{login}{before_query}{separator}{}",

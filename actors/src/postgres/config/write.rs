@@ -114,8 +114,8 @@ fn write_tls(config: &Config, query: &mut Query) {
     if let Some(reference) = &tls.key_password_reference {
         query.add("sslpassword", &reference.to_string());
     }
-    query.add_if(tls.hides_certificate, "sslcertmode", "disable");
-    query.add_if(tls.hides_name, "sslsni", "0");
+    query.add_if(tls.disables_client_cert, "sslcertmode", "disable");
+    query.add_if(tls.disables_sni, "sslsni", "0");
     query.add_if(tls.is_direct, "sslnegotiation", "direct");
     let (min, max) = (tls.version_min, tls.version_max);
     let is_other = min != TlsVersion::default();

@@ -25,9 +25,9 @@ use postgres_protocol::{
 };
 
 use super::{
+    endpoint::Endpoint,
     framing::unwritable,
     passfile,
-    place::Place,
     settings::{self, Settings},
     wire::{Session, Wire},
 };
@@ -56,7 +56,7 @@ pub enum Replication {
 /// The inputs to one login attempt.
 pub(super) struct Login<'a> {
     pub(super) config: &'a Config,
-    pub(super) place: &'a Place<'a>,
+    pub(super) endpoint: &'a Endpoint<'a>,
     pub(super) settings: Settings,
     pub(super) replication: Replication,
     /// The certificate hash for channel binding; `None` without TLS.
@@ -118,12 +118,12 @@ impl Login<'_> {
                 frontend::password_message(self.password()?.expose().as_bytes(), &mut out)
             }
             Message::AuthenticationCleartextPassword => {
-                return Err(refused(
+                return Err(auth_error(
                     "the server requested a cleartext password without TLS",
                 ));
             }
             _ => {
-                return Err(refused(
+                return Err(auth_error(
                     "the server requested an unsupported authentication method",
                 ));
             }
@@ -148,12 +148,12 @@ impl Login<'_> {
         let login = &self.config.login;
         if !login.allows(method) {
             let method = method.as_str();
-            return Err(refused(&format!(
+            return Err(auth_error(&format!(
                 "the server uses authentication method \"{method}\", which require_auth does not allow"
             )));
         }
         if login.channel_binding == Binding::Require && method != AuthMethod::Scram {
-            return Err(refused(
+            return Err(auth_error(
                 "channel_binding=require is set, but the server does not use SCRAM authentication",
             ));
         }
@@ -168,22 +168,22 @@ impl Login<'_> {
             has_scram |= mechanism == SCRAM_SHA_256;
             has_plus |= mechanism == SCRAM_SHA_256_PLUS;
         }
-        let wish = self.config.login.channel_binding;
+        let spec = self.config.login.channel_binding;
         let hash = self.channel_binding.as_ref();
-        let (binding, mechanism) = match hash.filter(|_| wish != Binding::Disable) {
+        let (binding, mechanism) = match hash.filter(|_| spec != Binding::Disable) {
             Some(hash) if has_plus => {
                 let binding = ChannelBinding::tls_server_end_point(hash.clone());
                 (binding, SCRAM_SHA_256_PLUS)
             }
-            _ if wish == Binding::Require => {
-                return Err(refused(
+            _ if spec == Binding::Require => {
+                return Err(auth_error(
                     "channel_binding=require is set, but the connection has no TLS or the server does not \
                      offer channel binding",
                 ));
             }
             Some(_) if has_scram => (ChannelBinding::unrequested(), SCRAM_SHA_256),
             None if has_scram => (ChannelBinding::unsupported(), SCRAM_SHA_256),
-            _ => return Err(refused("the server offers no supported SCRAM mechanism")),
+            _ => return Err(auth_error("the server offers no supported SCRAM mechanism")),
         };
         let password = self.password()?;
         let password = password.expose().as_bytes();
@@ -193,20 +193,20 @@ impl Login<'_> {
             .map_err(|error| unwritable(&error))?;
         wire.send(&out).await?;
         let Message::AuthenticationSaslContinue(body) = wire.message().await? else {
-            return Err(refused("the server aborted the SCRAM exchange"));
+            return Err(auth_error("the server aborted the SCRAM exchange"));
         };
         scram
             .update(body.data())
-            .map_err(|error| refused(&error.to_string()))?;
+            .map_err(|error| auth_error(&error.to_string()))?;
         out.clear();
         frontend::sasl_response(scram.message(), &mut out).map_err(|error| unwritable(&error))?;
         wire.send(&out).await?;
         let Message::AuthenticationSaslFinal(body) = wire.message().await? else {
-            return Err(refused("the server aborted the SCRAM exchange"));
+            return Err(auth_error("the server aborted the SCRAM exchange"));
         };
         scram
             .finish(body.data())
-            .map_err(|error| refused(&error.to_string()))?;
+            .map_err(|error| auth_error(&error.to_string()))?;
         expect_ok(wire).await
     }
 
@@ -215,11 +215,11 @@ impl Login<'_> {
             return Ok(Cow::Borrowed(password));
         }
         let found = match &self.config.login.passfile {
-            Some(file) => passfile::read(file, self.place, self.config)?,
+            Some(file) => passfile::read(file, self.endpoint, self.config)?,
             None => None,
         };
         found.map(Cow::Owned).ok_or_else(|| PgError::NoPassword {
-            target: self.place.host.to_string(),
+            target: self.endpoint.host.to_string(),
         })
     }
 }
@@ -227,10 +227,10 @@ impl Login<'_> {
 async fn expect_ok(wire: &mut Wire) -> Result<(), PgError> {
     match wire.message().await? {
         Message::AuthenticationOk => Ok(()),
-        _ => Err(refused("the server did not complete the login")),
+        _ => Err(auth_error("the server did not complete the login")),
     }
 }
 
-fn refused(what: &str) -> PgError {
+fn auth_error(what: &str) -> PgError {
     PgError::Authentication(what.to_owned())
 }

@@ -30,11 +30,11 @@ pub(super) async fn start<'a>(wire: &'a mut Wire, sql: &str) -> Result<CopyOut<'
 /// Sends the statement and waits for the first row or an error.
 pub(in crate::postgres) async fn begin(wire: &mut Wire, sql: &str) -> Result<(), PgError> {
     wire.send_query(sql).await?;
-    begun(wire).await
+    wait_started(wire).await
 }
 
 /// Waits for the first row or an error, after the statement has been sent.
-pub(in crate::postgres) async fn begun(wire: &mut Wire) -> Result<(), PgError> {
+pub(in crate::postgres) async fn wait_started(wire: &mut Wire) -> Result<(), PgError> {
     loop {
         return match parse(wire.frame().await?)? {
             Message::CopyOutResponse(_) => Ok(()),

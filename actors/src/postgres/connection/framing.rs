@@ -12,7 +12,7 @@ use crate::postgres::error::PgError;
 /// Size of the tag and the length field.
 pub(in crate::postgres) const HEADER_BYTES: usize = 5;
 /// Initial buffer size. A low-traffic connection stays at this size.
-const BUFFER_BYTES_FIRST: usize = 128 << 10;
+const BUFFER_BYTES_INITIAL: usize = 128 << 10;
 /// The buffer doubles up to this size while reads keep filling it. Only a single larger frame grows
 /// it further. A timer-driven reader receives about 100 KiB to 1 MiB per read.
 const BUFFER_BYTES_MAX: usize = 4 << 20;
@@ -40,7 +40,7 @@ pub(in crate::postgres) struct Inbound {
     end: usize,
     frame_bytes_max: usize,
     /// The target buffer size, based on recent reads.
-    usual_bytes: usize,
+    target_bytes: usize,
     small_reads: u32,
 }
 
@@ -51,7 +51,7 @@ impl Inbound {
             start: 0,
             end: 0,
             frame_bytes_max: FRAME_BYTES_MAX,
-            usual_bytes: BUFFER_BYTES_FIRST,
+            target_bytes: BUFFER_BYTES_INITIAL,
             small_reads: 0,
         }
     }
@@ -86,11 +86,11 @@ impl Inbound {
 
     /// Returns the free space to read into. It is large enough for at least the rest of the first
     /// frame.
-    pub(in crate::postgres) fn room(&mut self) -> Result<&mut [u8], PgError> {
+    pub(in crate::postgres) fn spare_capacity(&mut self) -> Result<&mut [u8], PgError> {
         let needed = frame_bytes(self.unread(), self.frame_bytes_max)?.unwrap_or(HEADER_BYTES);
         if self.start == self.end {
             (self.start, self.end) = (0, 0);
-            if self.buffer.len() > self.usual_bytes {
+            if self.buffer.len() > self.target_bytes {
                 // Release the memory after one huge row or a drained backlog.
                 self.buffer = Vec::new();
             }
@@ -100,7 +100,7 @@ impl Inbound {
             self.buffer.copy_within(self.start..self.end, 0);
             (self.start, self.end) = (0, self.end - self.start);
         }
-        let wanted = needed.max(self.usual_bytes);
+        let wanted = needed.max(self.target_bytes);
         if self.buffer.len() < wanted {
             self.grow(wanted);
         }
@@ -118,24 +118,24 @@ impl Inbound {
         self.buffer = larger;
     }
 
-    /// Records that `count` bytes were read into [`Self::room`].
+    /// Records that `count` bytes were read into [`Self::spare_capacity`].
     pub(in crate::postgres) fn filled(&mut self, count: usize) {
         self.end = (self.end + count).min(self.buffer.len());
-        self.fit();
+        self.adjust_target_size();
     }
 
     /// Adjusts the target size based on how full the last read left the buffer.
-    fn fit(&mut self) {
+    fn adjust_target_size(&mut self) {
         let size = self.buffer.len();
         if size - self.end < size / 4 {
-            self.usual_bytes = (self.usual_bytes * 2).min(BUFFER_BYTES_MAX);
+            self.target_bytes = (self.target_bytes * 2).min(BUFFER_BYTES_MAX);
             self.small_reads = 0;
         } else if self.end > size / 8 {
             self.small_reads = 0;
         } else {
             self.small_reads += 1;
             if self.small_reads > SMALL_READS_MAX {
-                self.usual_bytes = (self.usual_bytes / 2).max(BUFFER_BYTES_FIRST);
+                self.target_bytes = (self.target_bytes / 2).max(BUFFER_BYTES_INITIAL);
                 self.small_reads = 0;
             }
         }
@@ -150,7 +150,10 @@ impl Inbound {
             if let Some(size) = self.complete()? {
                 break size;
             }
-            let count = transport.read(self.room()?).await.map_err(PgError::Io)?;
+            let count = transport
+                .read(self.spare_capacity()?)
+                .await
+                .map_err(PgError::Io)?;
             if count == 0 {
                 return Err(PgError::Closed);
             }
@@ -223,7 +226,7 @@ mod tests {
     use super::*;
 
     fn feed(inbound: &mut Inbound, bytes: &[u8]) {
-        inbound.room().unwrap()[..bytes.len()].copy_from_slice(bytes);
+        inbound.spare_capacity().unwrap()[..bytes.len()].copy_from_slice(bytes);
         inbound.filled(bytes.len());
     }
 
@@ -249,32 +252,35 @@ mod tests {
         );
         let mut left = size - HEADER_BYTES;
         while left > 0 {
-            let room = inbound.room().unwrap().len().min(left);
+            let room = inbound.spare_capacity().unwrap().len().min(left);
             inbound.filled(room);
             left -= room;
         }
         assert_eq!(inbound.complete().unwrap(), Some(size));
         inbound.consume(size);
-        assert!(inbound.room().unwrap().len() <= BUFFER_BYTES_MAX);
+        assert!(inbound.spare_capacity().unwrap().len() <= BUFFER_BYTES_MAX);
     }
 
     #[test]
     fn a_buffer_grows_while_reads_fill_it_and_halves_when_they_are_small() {
         let mut inbound = Inbound::new();
-        assert_eq!(inbound.room().unwrap().len(), BUFFER_BYTES_FIRST);
+        assert_eq!(
+            inbound.spare_capacity().unwrap().len(),
+            BUFFER_BYTES_INITIAL
+        );
         for _ in 0..10 {
-            let bytes = inbound.room().unwrap().len();
+            let bytes = inbound.spare_capacity().unwrap().len();
             inbound.filled(bytes);
             inbound.consume(bytes);
         }
-        assert_eq!(inbound.room().unwrap().len(), BUFFER_BYTES_MAX);
+        assert_eq!(inbound.spare_capacity().unwrap().len(), BUFFER_BYTES_MAX);
         let mut sizes = Vec::new();
         for _ in 0..10 * SMALL_READS_MAX {
-            sizes.push(inbound.room().unwrap().len());
+            sizes.push(inbound.spare_capacity().unwrap().len());
             inbound.filled(100);
             inbound.consume(100);
         }
-        assert_eq!(sizes.last(), Some(&BUFFER_BYTES_FIRST));
+        assert_eq!(sizes.last(), Some(&BUFFER_BYTES_INITIAL));
         assert!(
             sizes
                 .windows(2)
@@ -286,9 +292,12 @@ mod tests {
     fn a_stream_that_needs_what_it_has_keeps_it() {
         let mut inbound = Inbound::new();
         for _ in 0..1_000 {
-            assert_eq!(inbound.room().unwrap().len(), BUFFER_BYTES_FIRST);
-            inbound.filled(BUFFER_BYTES_FIRST / 2);
-            inbound.consume(BUFFER_BYTES_FIRST / 2);
+            assert_eq!(
+                inbound.spare_capacity().unwrap().len(),
+                BUFFER_BYTES_INITIAL
+            );
+            inbound.filled(BUFFER_BYTES_INITIAL / 2);
+            inbound.consume(BUFFER_BYTES_INITIAL / 2);
         }
     }
 

@@ -5,7 +5,7 @@
 
 use std::{fs, os::unix::fs::MetadataExt as _, path::Path};
 
-use super::place::{Place, places};
+use super::endpoint::{Endpoint, endpoints};
 use crate::postgres::{
     config::{Config, Host},
     error::PgError,
@@ -13,7 +13,7 @@ use crate::postgres::{
 };
 
 /// Permission bits for group and others.
-const RIGHTS_OF_OTHERS: u32 = 0o077;
+const GROUP_OTHER_PERMISSIONS: u32 = 0o077;
 
 /// Looks up the password for the configuration's first host in a file such as `~/.pgpass`.
 ///
@@ -21,27 +21,27 @@ const RIGHTS_OF_OTHERS: u32 = 0o077;
 ///
 /// Fails if the file cannot be read or is accessible to other users.
 pub fn password_from_file(file: &Path, config: &Config) -> Result<Option<Secret>, PgError> {
-    let place = places(config).into_iter().next();
+    let place = endpoints(config).into_iter().next();
     place.map_or(Ok(None), |place| read(file, &place, config))
 }
 
 /// Looks up the password for a login.
 pub(super) fn read(
     file: &Path,
-    place: &Place<'_>,
+    place: &Endpoint<'_>,
     config: &Config,
 ) -> Result<Option<Secret>, PgError> {
-    let refused = |why: String| PgError::Authentication(format!("{}: {why}", file.display()));
-    let metadata = fs::metadata(file).map_err(|error| refused(error.to_string()))?;
+    let rejected = |why: String| PgError::Authentication(format!("{}: {why}", file.display()));
+    let metadata = fs::metadata(file).map_err(|error| rejected(error.to_string()))?;
     if !metadata.is_file() {
-        return Err(refused("not a regular file".to_owned()));
+        return Err(rejected("not a regular file".to_owned()));
     }
-    if metadata.mode() & RIGHTS_OF_OTHERS != 0 {
+    if metadata.mode() & GROUP_OTHER_PERMISSIONS != 0 {
         let why =
             "the file is not used because other users can access it; run chmod 600".to_owned();
-        return Err(refused(why));
+        return Err(rejected(why));
     }
-    let text = fs::read_to_string(file).map_err(|error| refused(error.to_string()))?;
+    let text = fs::read_to_string(file).map_err(|error| rejected(error.to_string()))?;
     Ok(find(&text, place.host, place.name, config))
 }
 
@@ -61,15 +61,15 @@ fn find(text: &str, host: &Host, name: &str, config: &Config) -> Option<Secret> 
         let [host, given_port, database, user, password] = fields(line)?;
         // In libpq, "localhost" matches the default socket directory. That directory varies between
         // systems, so match any.
-        let is_host = fits(&host, &name) || is_local && host == "localhost";
-        let is_login = fits(&given_port, &port)
-            && fits(&database, &config.database)
-            && fits(&user, &config.user);
+        let is_host = field_matches(&host, &name) || is_local && host == "localhost";
+        let is_login = field_matches(&given_port, &port)
+            && field_matches(&database, &config.database)
+            && field_matches(&user, &config.user);
         (is_host && is_login).then(|| Secret::new(password))
     })
 }
 
-fn fits(given: &str, value: &str) -> bool {
+fn field_matches(given: &str, value: &str) -> bool {
     given == "*" || given == value
 }
 

@@ -8,28 +8,28 @@ use std::time::Duration;
 use pgcapture_engine::slot::read_pace::{Pace, ReadPace, ReadPaceOptions};
 use tokio::time::Instant;
 
-use super::{nap::Nap, wire::Wire};
+use super::{read_delay::ReadDelay, wire::Wire};
 use crate::postgres::error::PgError;
 
 /// If the buffer has less free space than this, return the buffered data before reading more.
-const ROOM_BYTES_MIN: usize = 64 * 1024;
+const SPARE_BYTES_MIN: usize = 64 * 1024;
 
 /// A connection with its read pacing state.
 #[derive(Debug)]
 pub(in crate::postgres) struct Reader {
     pub(in crate::postgres) wire: Wire,
     pub(in crate::postgres) pace: ReadPace,
-    nap: Nap,
+    delay: ReadDelay,
     started: Instant,
     last_arrival: Instant,
-    silence_max: Duration,
+    idle_timeout: Duration,
 }
 
 impl Reader {
     pub(in crate::postgres) fn new(
         wire: Wire,
         pace: ReadPaceOptions,
-        silence_max: Duration,
+        idle_timeout: Duration,
     ) -> Self {
         // Adapt the default pacing to the transport. Any other pacing was configured explicitly.
         let pace = if wire.is_unix && pace == ReadPaceOptions::TCP {
@@ -40,34 +40,34 @@ impl Reader {
         Self {
             wire,
             pace: ReadPace::new(pace),
-            nap: Nap::default(),
+            delay: ReadDelay::default(),
             started: Instant::now(),
             last_arrival: Instant::now(),
-            silence_max,
+            idle_timeout,
         }
     }
 
     /// Restarts the inactivity timeout, for a caller that begins to wait for a response.
-    pub(in crate::postgres) fn restart_silence(&mut self) {
+    pub(in crate::postgres) fn reset_idle_timeout(&mut self) {
         self.last_arrival = Instant::now();
     }
 
     /// Performs one paced read, which may find no data after a read delay. Cancellation-safe.
     pub(in crate::postgres) async fn fill(&mut self) -> Result<(), PgError> {
-        if self.nap.is_begun() {
-            self.nap.end().await.map_err(PgError::Io)?;
+        if self.delay.is_started() {
+            self.delay.wait().await.map_err(PgError::Io)?;
             let (count, was_filled) = self.drain(0)?;
             return self.after_read(count, was_filled);
         }
         let transport = &self.wire.transport;
-        let room = self.wire.inbound.room()?;
+        let room = self.wire.inbound.spare_capacity()?;
         let room_bytes = room.len();
-        let deadline = self.last_arrival + self.silence_max;
+        let deadline = self.last_arrival + self.idle_timeout;
         let count = match tokio::time::timeout_at(deadline, transport.read(room)).await {
             Ok(count) => count.map_err(PgError::Io)?,
             Err(_elapsed) => {
-                let waited = self.silence_max;
-                return Err(PgError::Silent { waited });
+                let waited = self.idle_timeout;
+                return Err(PgError::IdleTimeout { waited });
             }
         };
         if count == 0 {
@@ -85,9 +85,9 @@ impl Reader {
     /// The loop is needed because TLS returns one record per read.
     fn drain(&mut self, mut total: usize) -> Result<(usize, bool), PgError> {
         loop {
-            let room = self.wire.inbound.room()?;
+            let room = self.wire.inbound.spare_capacity()?;
             let room_bytes = room.len();
-            if total > 0 && room_bytes < ROOM_BYTES_MIN {
+            if total > 0 && room_bytes < SPARE_BYTES_MIN {
                 return Ok((total, true));
             }
             let count = match self.wire.transport.try_read(room).map_err(PgError::Io)? {
@@ -110,9 +110,9 @@ impl Reader {
             self.last_arrival = now;
         }
         let pace = self.pace.after_read(count, was_filled, now - self.started);
-        if let Pace::Nap(nap) = pace {
+        if let Pace::Delay(delay) = pace {
             // Start the delay now, so that the time spent handling the events counts towards it.
-            self.nap.begin(nap).map_err(PgError::Io)?;
+            self.delay.start(delay).map_err(PgError::Io)?;
             self.wire.transport.ignore_wakeups();
         }
         Ok(())

@@ -2,7 +2,7 @@
 //!
 //! They are sent in the startup message, so they apply immediately and cost no round trip. Settings
 //! that only some major versions have follow in a `SET`. Some poolers and proxies reject unknown
-//! startup parameters, and the login is then retried with a minimal set ([`Settings::Few`]). Others
+//! startup parameters, and the login is then retried with a minimal set ([`Settings::Minimal`]). Others
 //! drop them silently, so the search path is also set after every login.
 
 use crate::postgres::{
@@ -15,8 +15,8 @@ use crate::postgres::{
 pub(super) enum Settings {
     /// All settings that PostgreSQL 14 and later support.
     All,
-    /// Omit the settings in [`STEADY`].
-    Few,
+    /// Omit the settings in [`PINNED_SETTINGS`].
+    Minimal,
 }
 
 /// Excludes every schema that other roles can write to. Otherwise a function or operator created
@@ -26,7 +26,7 @@ const SEARCH_PATH: &str = "pg_catalog, pg_temp";
 
 /// Disables timeouts that would cancel our statements, and pins defaults that would change their
 /// meaning. A caller that wants a timeout sets it after login.
-const STEADY: [(&str, &str); 8] = [
+const PINNED_SETTINGS: [(&str, &str); 8] = [
     ("statement_timeout", "0"),
     ("lock_timeout", "0"),
     ("idle_in_transaction_session_timeout", "0"),
@@ -44,7 +44,7 @@ pub(super) fn at_login(config: &Config, settings: Settings) -> Vec<(&str, &str)>
         parameters.push(("options", config.options.as_str()));
     }
     if settings == Settings::All {
-        parameters.extend(STEADY);
+        parameters.extend(PINNED_SETTINGS);
         // This would make every server appear writable, so a read-only target would never match.
         if config.target != TargetSession::ReadOnly {
             parameters.push(("default_transaction_read_only", "off"));
@@ -94,7 +94,7 @@ mod tests {
         assert_eq!(sent.first(), Some(&("options", "-c geqo=off")));
         assert_eq!(sent.last(), Some(&("statement_timeout", "7s")));
         assert_eq!(
-            at_login(&config, Settings::Few),
+            at_login(&config, Settings::Minimal),
             [("options", "-c geqo=off"), ("statement_timeout", "7s")]
         );
     }

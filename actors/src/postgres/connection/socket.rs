@@ -33,7 +33,7 @@ const KEEPALIVE_PROBES: u32 = 3;
 /// How long sent bytes may remain unacknowledged by the peer's kernel. A status update is sent
 /// every second, so this detects a host that has disappeared. A server that is merely slow cannot
 /// trigger it.
-const UNACKED_MAX: Duration = Duration::from_secs(15);
+const TCP_USER_TIMEOUT: Duration = Duration::from_secs(15);
 
 /// A connected, non-blocking socket.
 #[derive(Debug)]
@@ -70,15 +70,15 @@ impl Socket {
         };
         match socket.io.connect(address) {
             Ok(()) => return Ok(socket),
-            Err(error) if is_under_way(&error) => {}
+            Err(error) if is_in_progress(&error) => {}
             Err(error) => return Err(error),
         }
         let writable = watch(&socket.io, Interest::WRITABLE)?;
         // On loopback the connection is already established, and timing the wait would only measure
         // the runtime's latency.
-        let began = socket.io.peer_addr().is_err().then(Instant::now);
+        let started = socket.io.peer_addr().is_err().then(Instant::now);
         drop(writable.writable().await?);
-        socket.round_trip = began.map_or(Duration::ZERO, |began| began.elapsed());
+        socket.round_trip = started.map_or(Duration::ZERO, |started| started.elapsed());
         match socket.io.take_error()? {
             Some(error) => Err(error),
             None => {
@@ -120,7 +120,7 @@ impl Socket {
     }
 }
 
-fn is_under_way(error: &io::Error) -> bool {
+fn is_in_progress(error: &io::Error) -> bool {
     let in_progress = rustix::io::Errno::INPROGRESS.raw_os_error();
     error.raw_os_error() == Some(in_progress) || error.kind() == io::ErrorKind::WouldBlock
 }
@@ -136,7 +136,7 @@ fn tune_tcp(io: &socket2::Socket, tcp: &TcpOptions) -> io::Result<()> {
         io.set_tcp_keepalive(&keepalive)?;
     }
     #[cfg(target_os = "linux")]
-    SockRef::from(io).set_tcp_user_timeout(Some(tcp.user_timeout.unwrap_or(UNACKED_MAX)))?;
+    SockRef::from(io).set_tcp_user_timeout(Some(tcp.user_timeout.unwrap_or(TCP_USER_TIMEOUT)))?;
     Ok(())
 }
 

@@ -19,7 +19,7 @@ use tokio_rustls::TlsConnector;
 
 use self::certificate::der_element;
 use super::{
-    place::{Encryption, Place},
+    endpoint::{Encryption, Endpoint},
     socket::Socket,
     transport::Stream,
 };
@@ -28,7 +28,7 @@ use crate::postgres::{config::Config, error::PgError};
 /// Negotiates TLS. Returns the stream and, if it is encrypted, the hash for channel binding.
 pub(super) async fn negotiate(
     mut socket: Socket,
-    place: &Place<'_>,
+    place: &Endpoint<'_>,
     config: &Config,
     encryption: Encryption,
 ) -> Result<(Stream, Option<Vec<u8>>), PgError> {
@@ -58,14 +58,14 @@ async fn is_offered(socket: &mut Socket) -> Result<bool, PgError> {
     let mut request = bytes::BytesMut::new();
     postgres_protocol::message::frontend::ssl_request(&mut request);
     socket.write_all(&request).await.map_err(PgError::Io)?;
-    let answer = socket.read_u8().await.map_err(|error| {
+    let response = socket.read_u8().await.map_err(|error| {
         if error.kind() == io::ErrorKind::UnexpectedEof {
             PgError::Closed
         } else {
             PgError::Io(error)
         }
     })?;
-    match answer {
+    match response {
         b'S' => Ok(true),
         b'N' => Ok(false),
         other => Err(PgError::Protocol(format!(

@@ -15,7 +15,7 @@ use postgres_protocol::message::{
     frontend,
 };
 
-use pgcapture_engine::decode::charset::readable;
+use pgcapture_engine::decode::charset::escape_invalid_utf8;
 
 use super::{
     framing::{Frame, HEADER_BYTES, Inbound, malformed, unwritable},
@@ -82,7 +82,7 @@ impl Wire {
             if let Some(size) = self.inbound.complete()? {
                 return Ok(size);
             }
-            let room = self.inbound.room()?;
+            let room = self.inbound.spare_capacity()?;
             let count = self.transport.read(room).await.map_err(PgError::Io)?;
             if count == 0 {
                 return Err(PgError::Closed);
@@ -131,10 +131,10 @@ impl Wire {
     /// error.
     pub(in crate::postgres) async fn query(&mut self, sql: &str) -> Result<Vec<Row>, PgError> {
         self.send_query(sql).await?;
-        self.answer().await
+        self.read_response().await
     }
 
-    /// Pipelines several simple queries. Call [`Self::answer`] once for each. Every query runs even
+    /// Pipelines several simple queries. Call [`Self::read_response`] once for each. Every query runs even
     /// if an earlier one fails.
     pub(in crate::postgres) async fn send_queries(&self, queries: &[&str]) -> Result<(), PgError> {
         let mut out = BytesMut::new();
@@ -145,7 +145,7 @@ impl Wire {
     }
 
     /// Receives the rows of a query that has been sent.
-    pub(in crate::postgres) async fn answer(&mut self) -> Result<Vec<Row>, PgError> {
+    pub(in crate::postgres) async fn read_response(&mut self) -> Result<Vec<Row>, PgError> {
         let mut rows = Vec::new();
         let mut failed = None;
         loop {
@@ -155,7 +155,7 @@ impl Wire {
                     let mut ranges = body.ranges();
                     while let Some(range) = ranges.next().map_err(|error| unwritable(&error))? {
                         let bytes = range.and_then(|range| body.buffer().get(range));
-                        row.push(bytes.map(|text| readable(text).into_owned()));
+                        row.push(bytes.map(|text| escape_invalid_utf8(text).into_owned()));
                     }
                     rows.push(row);
                 }

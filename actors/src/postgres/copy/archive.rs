@@ -9,11 +9,11 @@ use super::{
     CopyError, Plan, Snapshot,
     programs::{Programs, run},
 };
-use crate::postgres::{Config, dump::LOCK_MAX};
+use crate::postgres::{Config, dump::LOCK_TIMEOUT};
 
 /// Options that omit the parts restored only with the whole schema. Privileges and owners refer to
 /// roles of another server.
-const LEFT_OUT: [&str; 4] = [
+const PARTIAL_SCHEMA_OPTIONS: [&str; 4] = [
     "--no-owner",
     "--no-privileges",
     "--no-comments",
@@ -64,7 +64,7 @@ impl Archive {
         if !plan.has_labels {
             dump.arg("--no-security-labels");
         }
-        dump.arg(format!("--lock-wait-timeout={}", LOCK_MAX.as_millis()));
+        dump.arg(format!("--lock-wait-timeout={}", LOCK_TIMEOUT.as_millis()));
         dump.arg(format!("--snapshot={}", snapshot.name()));
         // pg_dump locks every table that is not excluded.
         dump.args(
@@ -104,7 +104,7 @@ impl Archive {
         let mut command = self.programs.command("pg_restore");
         command.arg(format!("--section={name}"));
         if !self.is_whole {
-            command.args(LEFT_OUT);
+            command.args(PARTIAL_SCHEMA_OPTIONS);
         }
         command.arg("--use-list").arg(&self.list);
         command.arg("--file=-").arg(&self.file);

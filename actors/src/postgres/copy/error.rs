@@ -2,7 +2,7 @@
 
 use std::io;
 
-use pgcapture_engine::codes::{Explanation, initial_copy as codes, node};
+use pgcapture_engine::codes::{ErrorCode, initial_copy as codes, node};
 
 use crate::postgres::PgError;
 
@@ -43,16 +43,16 @@ pub enum CopyError {
     /// A precondition of the copy is not met.
     #[error("{what}")]
     Check {
-        explanation: &'static Explanation,
+        error_code: &'static ErrorCode,
         /// A description that names the affected objects.
         what: String,
     },
 }
 
 impl CopyError {
-    pub(super) fn check(explanation: &'static Explanation, what: impl Into<String>) -> Self {
+    pub(super) fn check(error_code: &'static ErrorCode, what: impl Into<String>) -> Self {
         Self::Check {
-            explanation,
+            error_code,
             what: what.into(),
         }
     }
@@ -85,12 +85,12 @@ impl CopyError {
     }
 
     #[must_use]
-    pub fn explanation(&self) -> &'static Explanation {
+    pub fn error_code(&self) -> &'static ErrorCode {
         match self {
-            Self::Source { source, .. } | Self::Target { source, .. } => source.explanation(),
+            Self::Source { source, .. } | Self::Target { source, .. } => source.error_code(),
             Self::Program { .. } => &codes::SCHEMA_UNREADABLE,
             Self::Io { .. } => &node::STORE_FAILED,
-            Self::Check { explanation, .. } => explanation,
+            Self::Check { error_code, .. } => error_code,
         }
     }
 }

@@ -9,7 +9,7 @@ use pgcapture_engine::codes::initial_copy as codes;
 use tokio::process::Command;
 
 use super::CopyError;
-use super::places::{client_places, library_path};
+use super::bin_dirs::{client_bin_dirs, library_path};
 
 /// Maximum bytes of a program's output to include in an error.
 const TAIL_BYTES: usize = 2_000;
@@ -31,7 +31,7 @@ impl Programs {
     pub async fn find(server_version: u32) -> Result<Self, CopyError> {
         let wanted = server_version / 10_000;
         let mut found = Vec::new();
-        for directory in client_places() {
+        for directory in client_bin_dirs() {
             if let Some(major) = major(&directory).await {
                 found.push(Self { directory, major });
                 if major == wanted {

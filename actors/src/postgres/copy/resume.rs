@@ -28,12 +28,12 @@ use crate::postgres::{
 /// Transaction IDs wrap around, so a row's age is meaningless after this many transactions.
 const TRANSACTIONS_MAX: u64 = 1 << 30;
 
-const NOTES: &str =
+const COPIED_PIECES: &str =
     "SELECT place, first_page, file, row_count, horizon, xmin FROM pgcapture.copied_pieces";
 
 /// An interrupted copy that can be resumed.
 #[derive(Debug)]
-pub struct Unfinished {
+pub struct UnfinishedCopy {
     /// The table sizes that were used to split the copy into pieces.
     pub sizes: Vec<TableSize>,
 }
@@ -61,7 +61,7 @@ impl Target {
         (snapshot, at): (&Snapshot, Lsn),
         plan: &Plan,
         schema: &str,
-    ) -> Result<Option<Unfinished>, CopyError> {
+    ) -> Result<Option<UnfinishedCopy>, CopyError> {
         let sql = format!(
             "WITH ours AS (UPDATE pgcapture.copies SET snapshot = {}, at = '{at}' WHERE id = {} \
              AND signature = {} AND at BETWEEN '{}' AND '{at}' RETURNING pages, bytes) \
@@ -85,7 +85,7 @@ impl Target {
         let sizes: Option<Vec<_>> = sizes.collect();
         Ok(sizes
             .filter(|sizes| !sizes.is_empty())
-            .map(|sizes| Unfinished { sizes }))
+            .map(|sizes| UnfinishedCopy { sizes }))
     }
 
     /// Deletes the pieces that have changed on the source, and returns the pieces that still need
@@ -99,7 +99,7 @@ impl Target {
         let doing = "resume an unfinished copy";
         let notes = self
             .connection
-            .query(NOTES)
+            .query(COPIED_PIECES)
             .await
             .map_err(CopyError::on_target(doing))?;
         let notes: BTreeMap<(Option<usize>, Option<u32>), &Row> = notes
@@ -125,7 +125,7 @@ impl Target {
                 }
             }
             if !changed.is_empty() {
-                let sql = take_out_sql(table, &changed, keeps_some);
+                let sql = delete_pieces_sql(table, &changed, keeps_some);
                 self.connection
                     .query(&sql)
                     .await
@@ -166,7 +166,7 @@ async fn is_unchanged(
 }
 
 /// Returns a transaction that deletes the rows written by the replica transactions in `writers`.
-fn take_out_sql(table: &CopyTable, writers: &[String], keeps_some: bool) -> String {
+fn delete_pieces_sql(table: &CopyTable, writers: &[String], keeps_some: bool) -> String {
     let name = sql_name(&table.name);
     let theirs = format!("xmin = ANY ('{{{}}}'::xid[])", writers.join(","));
     let rows = match keeps_some {

@@ -24,9 +24,9 @@ use crate::postgres::{
 };
 
 /// Tag of `CopyData`, in both directions.
-const ROWS: u8 = b'd';
+const COPY_DATA: u8 = b'd';
 /// Tag of `CopyInResponse`: the server is ready for rows.
-const TAKES_ROWS: u8 = b'G';
+const COPY_IN_RESPONSE: u8 = b'G';
 /// Tag of `ErrorResponse`.
 const ERROR: u8 = b'E';
 
@@ -60,7 +60,7 @@ impl Stream {
     /// # Errors
     ///
     /// After an error on either side, the stream cannot be reused.
-    pub async fn bring(
+    pub async fn copy_piece(
         &mut self,
         snapshot: &Snapshot,
         table: &CopyTable,
@@ -68,12 +68,12 @@ impl Stream {
     ) -> Result<(), CopyError> {
         let writing = || CopyError::on_target(format!("write {}", table.name));
         self.target.query("BEGIN").await.map_err(writing())?;
-        // The source's triggers and rules do not exist here yet, and `Target::hand_over` has set
+        // The source's triggers and rules do not exist here yet, and `Target::transfer_to_replay_role` has set
         // the owners.
         let (wire, muting) = (&mut self.target.wire, Muting::default());
         let prepared = guard::prepare(wire, &muting, &table.name, |it| table.omits(it), true).await;
         let guard = prepared.map_err(writing())?.guard;
-        let (file, row_count) = pour(
+        let (file, row_count) = copy_pages(
             &mut self.source,
             wire,
             snapshot,
@@ -92,7 +92,7 @@ impl Stream {
 
 /// Copies the rows of `pages`, as of `snapshot`, into the target table of the same name. Returns
 /// the table's file number on the source and the row count. The target must be in a transaction.
-pub(in crate::postgres) async fn pour(
+pub(in crate::postgres) async fn copy_pages(
     source: &mut Connection,
     target: &mut Wire,
     snapshot: &Snapshot,
@@ -125,15 +125,15 @@ pub(in crate::postgres) async fn pour(
     begin_writing(target, &write).await.map_err(writing())?;
     let begun = copy::begin(source, &read).await;
     begun.map_err(reading())?;
-    while source.peek_tag().await.map_err(reading())? == ROWS {
+    while source.peek_tag().await.map_err(reading())? == COPY_DATA {
         let size = whole_rows(source).map_err(reading())?;
         let rows = source.inbound.unread().get(..size).unwrap_or_default();
         target.send(rows).await.map_err(writing())?;
         source.inbound.consume(size);
-        if has_refused(target).map_err(writing())? {
+        if has_pending_error(target).map_err(writing())? {
             // The target would discard all further rows.
-            let refused = target.answer().await;
-            return Err(writing()(refused.err().unwrap_or(PgError::Closed)));
+            let rejected = target.read_response().await;
+            return Err(writing()(rejected.err().unwrap_or(PgError::Closed)));
         }
     }
     copy::end(source).await.map_err(reading())?;
@@ -157,7 +157,7 @@ async fn end_writing(wire: &mut Wire) -> Result<u64, PgError> {
         let tag = body.tag().map_err(PgError::Io)?;
         count = tag.strip_prefix("COPY ").and_then(|it| it.parse().ok());
     }
-    wire.answer().await?;
+    wire.read_response().await?;
     count.ok_or_else(|| PgError::Protocol("a COPY without a row count".to_owned()))
 }
 
@@ -165,8 +165,8 @@ async fn end_writing(wire: &mut Wire) -> Result<u64, PgError> {
 async fn begin_writing(wire: &mut Wire, sql: &str) -> Result<(), PgError> {
     wire.send_query(sql).await?;
     match wire.peek_tag().await? {
-        TAKES_ROWS => wire.frame().await.map(drop),
-        _ => Err(wire.answer().await.err().unwrap_or(PgError::Closed)),
+        COPY_IN_RESPONSE => wire.frame().await.map(drop),
+        _ => Err(wire.read_response().await.err().unwrap_or(PgError::Closed)),
     }
 }
 
@@ -177,15 +177,15 @@ fn whole_rows(wire: &Wire) -> Result<usize, PgError> {
     loop {
         let rest = unread.get(used..).unwrap_or_default();
         match frame_bytes(rest, wire.inbound.frame_bytes_max())? {
-            Some(size) if size <= rest.len() && rest.first() == Some(&ROWS) => used += size,
+            Some(size) if size <= rest.len() && rest.first() == Some(&COPY_DATA) => used += size,
             Some(_) | None => return Ok(used),
         }
     }
 }
 
 /// Checks, without blocking, whether the server has sent an error.
-fn has_refused(wire: &mut Wire) -> Result<bool, PgError> {
-    let room = wire.inbound.room()?;
+fn has_pending_error(wire: &mut Wire) -> Result<bool, PgError> {
+    let room = wire.inbound.spare_capacity()?;
     let count = wire.transport.try_read(room).map_err(PgError::Io)?;
     match count {
         Some(0) => return Err(PgError::Closed),

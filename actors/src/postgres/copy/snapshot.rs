@@ -21,7 +21,7 @@ use crate::postgres::{
 
 /// How long to wait for open write transactions. After this time they are reported and the copy is
 /// retried.
-const WAIT_MAX: Duration = Duration::from_secs(60);
+const SNAPSHOT_TIMEOUT: Duration = Duration::from_secs(60);
 
 /// A snapshot that other sessions can join.
 #[derive(Debug)]
@@ -47,7 +47,7 @@ impl Snapshot {
         let mut keeper = keeper.map_err(CopyError::on_source("connect"))?;
         // A temporary slot's name only needs to be unique on this server while the slot exists.
         let slot = format!("pgcapture_copy_{}", keeper.backend_pid());
-        match timeout(WAIT_MAX, make(&mut keeper, &slot)).await {
+        match timeout(SNAPSHOT_TIMEOUT, export_slot_snapshot(&mut keeper, &slot)).await {
             Ok(Ok((at, name, horizon))) => Ok(Self {
                 horizon,
                 _keeper: keeper,
@@ -55,7 +55,7 @@ impl Snapshot {
                 name,
             }),
             Ok(Err(error)) => Err(CopyError::on_source(doing)(error)),
-            Err(_elapsed) => Err(waits(&config, &slot).await),
+            Err(_elapsed) => Err(blocked_error(&config, &slot).await),
         }
     }
 
@@ -98,8 +98,11 @@ impl Snapshot {
     }
 }
 
-async fn make(keeper: &mut Connection, slot: &str) -> Result<(Lsn, String, u64), PgError> {
-    keeper.end_with_us().await?;
+async fn export_slot_snapshot(
+    keeper: &mut Connection,
+    slot: &str,
+) -> Result<(Lsn, String, u64), PgError> {
+    keeper.enable_disconnect_check().await?;
     let slot = quote_ident(slot);
     let begin = "BEGIN ISOLATION LEVEL REPEATABLE READ READ ONLY";
     let create = format!("CREATE_REPLICATION_SLOT {slot} TEMPORARY LOGICAL pgoutput USE_SNAPSHOT");
@@ -121,7 +124,7 @@ async fn make(keeper: &mut Connection, slot: &str) -> Result<(Lsn, String, u64),
 }
 
 /// Builds an error that names the transactions blocking the snapshot.
-async fn waits(config: &Config, slot: &str) -> CopyError {
+async fn blocked_error(config: &Config, slot: &str) -> CopyError {
     let asked = async {
         let mut connection = Connection::connect(config, Replication::Off).await?;
         slot_waits_for(&mut connection, slot).await
@@ -142,7 +145,7 @@ async fn waits(config: &Config, slot: &str) -> CopyError {
         &codes::SNAPSHOT_WAITS,
         format!(
             "timed out after {} s waiting for a snapshot, blocked by open transactions: {named}",
-            WAIT_MAX.as_secs()
+            SNAPSHOT_TIMEOUT.as_secs()
         ),
     )
 }

@@ -1,7 +1,7 @@
 //! Plans the initial copy: the heaps of the captured tables, and every object that they depend on.
 
 use pgcapture_engine::{
-    apply::initial_copy::{Needed, TableSize},
+    apply::initial_copy::{RequiredObjects, TableSize},
     dump::{PageRange, TableName},
     tables::{
         coverage::{quote_ident, sql_name},
@@ -54,7 +54,7 @@ pub struct CopyTable {
     row_filter: Option<String>,
     /// The columns' `attnum` values. They reveal a column that was dropped and re-added under the
     /// same name.
-    numbers: String,
+    attnums: String,
 }
 
 impl CopyTable {
@@ -76,7 +76,7 @@ impl CopyTable {
         format!(
             "{} {} {}\n",
             self.oid,
-            self.numbers,
+            self.attnums,
             self.read_sql(ALL_PAGES)
         )
     }
@@ -175,13 +175,13 @@ pub struct Plan {
     /// The heaps to copy, ordered by name.
     pub tables: Vec<CopyTable>,
     /// The objects to restore from the `pg_dump` archive.
-    pub needed: Needed,
+    pub needed: RequiredObjects,
     /// Schemas that must exist.
     pub schemas: Vec<String>,
     /// Extensions that must exist.
     pub extensions: Vec<String>,
     /// Relations that the `pg_dump` archive creates, except indexes.
-    pub made: Vec<TableName>,
+    pub created: Vec<TableName>,
     /// Quoted sequence names.
     pub(super) sequences: Vec<String>,
     /// Quoted names of the tables that the role cannot read, which are not copied.
@@ -253,7 +253,7 @@ impl Plan {
                         self.sequences.push(sql_name(&relation));
                     }
                     if !matches!(kind, "i" | "I") {
-                        self.made.push(relation.clone());
+                        self.created.push(relation.clone());
                     }
                     self.needed.relations.insert(relation);
                 }
@@ -327,7 +327,7 @@ fn table(row: &Row, page_bytes: u64) -> CopyTable {
         oid: parsed(row, 4).unwrap_or_default(),
         columns: owned(row, 7),
         is_text: flag(row, 8),
-        numbers: owned(row, 12),
+        attnums: owned(row, 12),
         row_filter: text(row, 9).map(str::to_owned),
     }
 }

@@ -22,15 +22,15 @@ use crate::postgres::{
         hooks::remember_new_hooks_sql,
         position::{self, Position, PositionError},
     },
-    guard::{self, stand_in::hand_over_statements},
+    guard::{self, replay_role::transfer_ownership_sql},
     quote_literal,
     row::{Row, first_flag, flag, owned},
 };
 
 /// Maximum number of conflicting tables to name in an error.
-const NAMED_MAX: usize = 10;
+const REPORTED_MAX: usize = 10;
 
-const MARKS: &str = "CREATE TABLE IF NOT EXISTS pgcapture.copies \
+const CREATE_PROGRESS_TABLES: &str = "CREATE TABLE IF NOT EXISTS pgcapture.copies \
      (id text PRIMARY KEY, catalogs oid[] NOT NULL, objects oid[] NOT NULL, \
      is_whole boolean NOT NULL, signature bytea NOT NULL, snapshot text NOT NULL, at pg_lsn NOT NULL, \
      pages bigint[] NOT NULL, bytes bigint[] NOT NULL, made_at timestamptz NOT NULL DEFAULT current_timestamp); \
@@ -38,7 +38,7 @@ const MARKS: &str = "CREATE TABLE IF NOT EXISTS pgcapture.copies \
      row_count bigint NOT NULL, horizon bigint NOT NULL, PRIMARY KEY (place, first_page))";
 
 /// The order matters: the first DELETE waits for pieces that are being committed.
-const NO_MARKS: &str = "DELETE FROM pgcapture.copies; DELETE FROM pgcapture.copied_pieces";
+const CLEAR_PROGRESS: &str = "DELETE FROM pgcapture.copies; DELETE FROM pgcapture.copied_pieces";
 
 /// Catalogs of the objects that belong to no schema and are copied only with the whole schema.
 const OUTSIDE_SCHEMAS: [&str; 8] = [
@@ -54,7 +54,7 @@ const OUTSIDE_SCHEMAS: [&str; 8] = [
 
 /// Lists the remaining objects of unfinished copies in a valid drop order: tables first, then the
 /// objects that they used, newest first.
-const LEFT: &str = "SELECT CASE i.type WHEN 'statistics object' THEN 'statistics' \
+const LEFTOVER_OBJECTS: &str = "SELECT CASE i.type WHEN 'statistics object' THEN 'statistics' \
      ELSE replace(i.type, '-', ' ') END, i.identity, c.is_whole FROM pgcapture.copies c \
      CROSS JOIN LATERAL unnest(c.catalogs, c.objects) o (catalog, object) \
      CROSS JOIN LATERAL pg_identify_object(o.catalog, o.object, 0) i WHERE i.identity IS NOT NULL \
@@ -83,7 +83,7 @@ impl Target {
             Ok(()) => {}
             Err(PositionError::Postgres(error)) => return Err(CopyError::on_target(doing)(error)),
             Err(held @ PositionError::Held { .. }) => {
-                return Err(CopyError::check(held.explanation(), held.to_string()));
+                return Err(CopyError::check(held.error_code(), held.to_string()));
             }
         }
         let prepared = async {
@@ -92,7 +92,7 @@ impl Target {
                 .query("SET session_replication_role = replica; SET pgcapture.replaying = on")
                 .await?;
             position::prepare(&mut connection).await?;
-            connection.query(MARKS).await
+            connection.query(CREATE_PROGRESS_TABLES).await
         };
         prepared
             .await
@@ -114,7 +114,7 @@ impl Target {
     /// Fails if other objects now depend on them.
     pub async fn clear(&mut self) -> Result<(), CopyError> {
         let doing = "drop the objects left by an unfinished copy";
-        let left = self.connection.query(LEFT).await;
+        let left = self.connection.query(LEFTOVER_OBJECTS).await;
         let left = left.map_err(CopyError::on_target(doing))?;
         // With the whole schema, any object may depend on any other.
         let cascade = if left.iter().any(|row| flag(row, 2)) {
@@ -127,7 +127,7 @@ impl Target {
             format!("DROP {kind} IF EXISTS {name}{cascade}; ")
         });
         let drops: String = drop_tables_together(&left, cascade).chain(drops).collect();
-        let sql = format!("BEGIN; {drops}{NO_MARKS}; COMMIT");
+        let sql = format!("BEGIN; {drops}{CLEAR_PROGRESS}; COMMIT");
         self.run(&sql).await.map_err(CopyError::on_target(doing))
     }
 
@@ -142,7 +142,7 @@ impl Target {
         if let Some(error) = obstacles.into_iter().next() {
             return Err(error);
         }
-        let found = in_the_way(&mut self.connection, &plan.made).await;
+        let found = conflicting_relations(&mut self.connection, &plan.created).await;
         let found = found.map_err(CopyError::on_target("check for existing objects"))?;
         match found {
             None => Ok(()),
@@ -157,18 +157,18 @@ impl Target {
         plan: &mut Plan,
     ) -> Result<(), CopyError> {
         if plan.is_whole {
-            let lacking = whole::unsupported(source, &mut self.connection).await;
-            let lacking = lacking.map_err(CopyError::on_target(
+            let missing = whole::unsupported(source, &mut self.connection).await;
+            let missing = missing.map_err(CopyError::on_target(
                 "look for tablespaces and label providers",
             ))?;
-            plan.has_labels = lacking.label_providers.is_empty();
-            plan.missing_tablespaces = lacking.tablespaces;
+            plan.has_labels = missing.label_providers.is_empty();
+            plan.missing_tablespaces = missing.tablespaces;
         }
         Ok(())
     }
 
     /// Creates the tables and the marker row in one transaction. On error, nothing is created.
-    pub async fn make_tables(
+    pub async fn create_tables(
         &mut self,
         id: &str,
         (snapshot, at): (&Snapshot, Lsn),
@@ -198,15 +198,17 @@ impl Target {
             quote_literal(snapshot.name()),
             each(|table| table.size.pages.to_string(), ","),
             each(|table| table.size.bytes.to_string(), ","),
-            made_sql(plan.is_whole),
+            created_objects_sql(plan.is_whole),
         );
-        self.run(&sql).await.map_err(refused("create the tables"))
+        self.run(&sql)
+            .await
+            .map_err(schema_error("create the tables"))
     }
 
     /// Transfers the copied objects to the `pgcapture_replay` role. This is done only if a
     /// superuser owns them in place of the source's roles, and a table contains code chosen by such
     /// a role. The check runs on the source, because the replica has no indexes yet.
-    pub async fn hand_over(
+    pub async fn transfer_to_replay_role(
         &mut self,
         source: &mut Connection,
         plan: &Plan,
@@ -231,7 +233,7 @@ impl Target {
         // Transfer all objects, because a function may call others by name, and those may be
         // SECURITY DEFINER.
         let made = "SELECT unnest(catalogs), unnest(objects) FROM pgcapture.copies";
-        let statements = hand_over_statements(&mut self.connection.wire, made).await;
+        let statements = transfer_ownership_sql(&mut self.connection.wire, made).await;
         let statements = statements.map_err(CopyError::on_target(doing))?;
         let sql = format!("BEGIN; {}; COMMIT", statements.join("; "));
         self.run(&sql).await.map_err(CopyError::on_target(doing))
@@ -246,11 +248,13 @@ impl Target {
         position: &Position,
     ) -> Result<(), CopyError> {
         let sql = format!(
-            "{SETTINGS}BEGIN;\n{sql}\n; {}; {}; {NO_MARKS}; COMMIT",
+            "{SETTINGS}BEGIN;\n{sql}\n; {}; {}; {CLEAR_PROGRESS}; COMMIT",
             remember_new_hooks_sql(),
             position::write_sql(id, position)
         );
-        self.run(&sql).await.map_err(refused("create the indexes"))
+        self.run(&sql)
+            .await
+            .map_err(schema_error("create the indexes"))
     }
 
     async fn run(&mut self, sql: &str) -> Result<(), PgError> {
@@ -289,7 +293,7 @@ pub(super) fn signature_sql(plan: &Plan, schema: &str) -> String {
 
 /// Returns a query for the objects that the open transaction created, found through their
 /// dependency on a schema. Excludes extension members and internal parts of other objects.
-fn made_sql(is_whole: bool) -> String {
+fn created_objects_sql(is_whole: bool) -> String {
     let is_new = "xmin = pg_current_xact_id()::xid";
     let others = OUTSIDE_SCHEMAS.iter().filter(|_| is_whole).map(|catalog| {
         format!(
@@ -319,15 +323,15 @@ pub(super) async fn connect(config: &Config) -> Result<Connection, CopyError> {
     let config = config.clone().with_application_name("pgcapture/copy");
     let connected = async {
         let mut connection = Connection::connect(&config, Replication::Off).await?;
-        connection.end_with_us().await?;
+        connection.enable_disconnect_check().await?;
         Ok(connection)
     };
     connected.await.map_err(CopyError::on_target("connect"))
 }
 
-/// Returns a message that names the relations in `made` that already exist. Ignores the objects of
+/// Returns a message that names the relations in `created` that already exist. Ignores the objects of
 /// an unfinished copy, which are recreated.
-pub(super) async fn in_the_way(
+pub(super) async fn conflicting_relations(
     connection: &mut Connection,
     made: &[TableName],
 ) -> Result<Option<String>, PgError> {
@@ -349,10 +353,10 @@ pub(super) async fn in_the_way(
     let rows = connection.query(&sql).await?;
     let named: Vec<_> = rows
         .iter()
-        .take(NAMED_MAX)
+        .take(REPORTED_MAX)
         .map(|row| owned(row, 0))
         .collect();
-    let more = match rows.len().saturating_sub(NAMED_MAX) {
+    let more = match rows.len().saturating_sub(REPORTED_MAX) {
         0 => String::new(),
         more => format!(" and {more} more"),
     };
@@ -360,12 +364,12 @@ pub(super) async fn in_the_way(
 }
 
 /// Maps a server error from a schema statement to an error code.
-fn refused(doing: &'static str) -> impl FnOnce(PgError) -> CopyError {
+fn schema_error(doing: &'static str) -> impl FnOnce(PgError) -> CopyError {
     move |error| {
         let Some(server) = error.server_error() else {
             return CopyError::on_target(doing)(error);
         };
-        let explanation = match server.sqlstate.as_str() {
+        let error_code = match server.sqlstate.as_str() {
             // A relation, function, type or other object already exists.
             "42P07" | "42723" | "42710" | "42P06" => &codes::NOT_EMPTY,
             "42501" | "25006" => &codes::NOT_WRITABLE,
@@ -373,8 +377,8 @@ fn refused(doing: &'static str) -> impl FnOnce(PgError) -> CopyError {
             _ if server.sqlstate.starts_with("57") || server.sqlstate.starts_with("53") => {
                 return CopyError::on_target(doing)(error);
             }
-            _ => &codes::SCHEMA_REFUSED,
+            _ => &codes::SCHEMA_REJECTED,
         };
-        CopyError::check(explanation, format!("cannot {doing}: {server}"))
+        CopyError::check(error_code, format!("cannot {doing}: {server}"))
     }
 }

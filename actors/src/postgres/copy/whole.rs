@@ -10,7 +10,7 @@ use crate::postgres::{
 };
 
 /// Maximum number of names in one message.
-const NAMED_MAX: usize = 20;
+const REPORTED_MAX: usize = 20;
 
 /// Selects every relation except indexes, with whether it is a sequence and whether it belongs to
 /// an extension.
@@ -107,7 +107,7 @@ impl Plan {
                 self.sequences.push(sql_name(&name));
             }
             if !flag(&row, 3) && !self.needed.relations.contains(&name) {
-                self.made.push(name);
+                self.created.push(name);
             }
         }
         let extensions = source.query(EXTENSIONS).await?;
@@ -160,10 +160,10 @@ pub(super) async fn obstacles(
         .await
         .map_err(CopyError::on_target("look up roles"))?;
     let keys = source
-        .query(&loose_keys_sql(plan))
+        .query(&uncaptured_foreign_keys_sql(plan))
         .await
         .map_err(CopyError::on_source("list the foreign keys"))?;
-    let closed = closed_tables(source, replica, plan).await?;
+    let closed = unwritable_tables(source, replica, plan).await?;
     let marked = |at| {
         roles
             .iter()
@@ -200,21 +200,21 @@ pub(super) async fn obstacles(
         ),
     ];
     let found = found.into_iter().filter(|(_, _, names)| !names.is_empty());
-    let errors = found.map(|(explanation, text, mut names)| {
-        let more = if names.len() > NAMED_MAX {
+    let errors = found.map(|(error_code, text, mut names)| {
+        let more = if names.len() > REPORTED_MAX {
             " and more"
         } else {
             ""
         };
-        names.truncate(NAMED_MAX);
-        CopyError::check(explanation, format!("{text} {}{more}", names.join(", ")))
+        names.truncate(REPORTED_MAX);
+        CopyError::check(error_code, format!("{text} {}{more}", names.join(", ")))
     });
     Ok(errors.collect())
 }
 
 /// Returns the copied tables that the replica's role could not write to once they have the source's
 /// grants.
-async fn closed_tables(
+async fn unwritable_tables(
     source: &mut Connection,
     replica: &mut Connection,
     plan: &Plan,
@@ -242,7 +242,7 @@ async fn closed_tables(
 
 /// Returns the statements that give roles the create privileges that they have on the source's
 /// database but lack on the replica's.
-pub(super) async fn lacking_database_rights(
+pub(super) async fn missing_database_privileges(
     source: &mut Connection,
     replica: &mut Connection,
 ) -> Result<Vec<String>, PgError> {
@@ -282,7 +282,7 @@ fn role_sql(role: &Row) -> String {
     )
 }
 
-fn loose_keys_sql(plan: &Plan) -> String {
+fn uncaptured_foreign_keys_sql(plan: &Plan) -> String {
     let copied: Vec<_> = plan
         .tables
         .iter()

@@ -26,21 +26,21 @@ use crate::{
 
 /// Relates a logical replica to its source's change log.
 #[derive(Clone, Debug)]
-pub struct Applied {
+pub struct AppliedLog {
     /// The IDs that the change log may have in `pgcapture.sources`.
     pub(super) ids: Vec<String>,
-    pub(super) published: Published,
+    pub(super) published: PublishedTables,
     log: Arc<dyn ChangeLog>,
     /// An earlier end of the change log that the replica had not reached, and when this was
     /// observed.
-    lacked: Arc<Mutex<Option<(Lsn, Instant)>>>,
+    lagging_since: Arc<Mutex<Option<(Lsn, Instant)>>>,
 }
 
 /// How to determine which tables of a logical replica are in the change stream.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub enum Published {
+pub enum PublishedTables {
     /// The node records them in the replica; see [`super::SourceCatalog`].
-    Noted,
+    Recorded,
     /// Another program writes the replica, so the source's table patterns are used.
     Matching {
         /// Tables to include. Empty means all.
@@ -52,12 +52,12 @@ pub enum Published {
     },
 }
 
-impl Published {
+impl PublishedTables {
     /// Returns a subquery that substitutes for `pg_publication_tables`.
     pub(super) fn sql(&self, publication: &str) -> String {
         let publication = quote_literal(publication);
         let kinds = match self {
-            Self::Noted => {
+            Self::Recorded => {
                 return format!(
                     "(SELECT {publication}::name AS pubname, schema::name AS schemaname, \
                      name::name AS tablename, omitted FROM pgcapture.source_catalog WHERE kind = 'table')"
@@ -87,15 +87,15 @@ impl Published {
     }
 }
 
-impl Applied {
+impl AppliedLog {
     /// Describes a replica to which `log` is applied under one of `ids`.
     #[must_use]
-    pub fn new(ids: Vec<String>, published: Published, log: Arc<dyn ChangeLog>) -> Self {
+    pub fn new(ids: Vec<String>, published: PublishedTables, log: Arc<dyn ChangeLog>) -> Self {
         Self {
             ids,
             published,
             log,
-            lacked: Arc::default(),
+            lagging_since: Arc::default(),
         }
     }
 
@@ -107,13 +107,13 @@ impl Applied {
 
     /// Returns whether a replica at `position` has every transaction committed before `wanted`.
     pub(super) async fn has_all(&self, position: Checkpoint, wanted: Lsn) -> Result<bool, PgError> {
-        if behind(position) >= wanted {
+        if lsn_after(position) >= wanted {
             return Ok(true);
         }
-        self.log.ask_progress(wanted);
+        self.log.request_progress(wanted);
         match complete_before(&*self.log, position).await {
             Ok(complete) => Ok(complete >= wanted),
-            Err(error) => Err(unfit(format!(
+            Err(error) => Err(unusable_replica(format!(
                 "the change log cannot be read from the replica's position: {error}"
             ))),
         }
@@ -123,13 +123,17 @@ impl Applied {
     /// starts with a search.
     pub(super) fn must_read(&self, position: Checkpoint, wanted: Lsn) -> bool {
         let last = self.log.tail().borrow().last;
-        behind(position) < wanted && last.is_some_and(|last| last.lsn > position.lsn)
+        lsn_after(position) < wanted && last.is_some_and(|last| last.lsn > position.lsn)
     }
 
     /// Returns how long the replica is known to have been missing changes. The time of its last
     /// commit is not used, because it would make every idle source appear to lag.
     pub(super) async fn lag(&self, position: Checkpoint) -> Result<Duration, PgError> {
-        let lacked = || self.lacked.lock().unwrap_or_else(PoisonError::into_inner);
+        let lacked = || {
+            self.lagging_since
+                .lock()
+                .unwrap_or_else(PoisonError::into_inner)
+        };
         let before = *lacked();
         if let Some((end, since)) = before
             && !self.has_all(position, end).await?
@@ -138,14 +142,14 @@ impl Applied {
         }
         let tail = *self.log.tail().borrow();
         let has_more = tail.last.is_some_and(|last| last.lsn > position.lsn);
-        let end = behind(tail.last.unwrap_or_default()).min(tail.resume_lsn);
+        let end = lsn_after(tail.last.unwrap_or_default()).min(tail.resume_lsn);
         *lacked() = has_more.then(|| (end, Instant::now()));
         Ok(Duration::ZERO)
     }
 }
 
 /// Returns the LSN just after the commit of the replica's last transaction.
-pub(super) const fn behind(position: Checkpoint) -> Lsn {
+pub(super) const fn lsn_after(position: Checkpoint) -> Lsn {
     Lsn(position.lsn.0.saturating_add(1))
 }
 
@@ -169,15 +173,15 @@ pub(super) async fn position(wire: &mut Wire, ids: &[String]) -> Result<Checkpoi
          FROM pgcapture.sources WHERE id = ANY (ARRAY[{ids}]::text[]) AND commit IS NOT NULL \
          ORDER BY commit DESC LIMIT 1"
     );
-    let row = ask(wire, &sql).await?.unwrap_or_default();
+    let row = query_row(wire, &sql).await?.unwrap_or_default();
     let Some((lsn, seq)) = parsed(&row, 0).zip(parsed(&row, 1)) else {
-        return Err(unfit(format!(
+        return Err(unusable_replica(format!(
             "pgcapture.sources has no position with the id {ids}"
         )));
     };
     let stale = "SELECT 1 FROM pgcapture.stale_tables WHERE is_due LIMIT 1";
-    if flag(&row, 2) && ask(wire, stale).await?.is_some() {
-        return Err(unfit(
+    if flag(&row, 2) && query_row(wire, stale).await?.is_some() {
+        return Err(unusable_replica(
             "some of its tables are being copied again".to_owned(),
         ));
     }
@@ -186,12 +190,12 @@ pub(super) async fn position(wire: &mut Wire, ids: &[String]) -> Result<Checkpoi
 
 /// Runs a query for one row. Maps errors about a missing or inaccessible pgcapture table, so that
 /// they are not blamed on the table being dumped.
-async fn ask(wire: &mut Wire, sql: &str) -> Result<Option<Row>, PgError> {
+async fn query_row(wire: &mut Wire, sql: &str) -> Result<Option<Row>, PgError> {
     match wire.query(sql).await {
         Err(PgError::Server(server))
             if matches!(server.sqlstate.as_str(), "42P01" | "3F000" | "42501") =>
         {
-            Err(unfit(format!(
+            Err(unusable_replica(format!(
                 "cannot read the replica's position: {}",
                 server.message
             )))
@@ -200,7 +204,7 @@ async fn ask(wire: &mut Wire, sql: &str) -> Result<Option<Row>, PgError> {
     }
 }
 
-pub(super) fn unfit(what: String) -> PgError {
+pub(super) fn unusable_replica(what: String) -> PgError {
     PgError::check(&LOGICAL_REPLICA, what)
 }
 

@@ -3,14 +3,14 @@
 use std::time::Duration;
 
 use pgcapture_engine::{
-    codes::{Explanation, existing_rows as codes, source as source_codes},
+    codes::{ErrorCode, existing_rows as codes, source as source_codes},
     dump::TableName,
     lsn::Lsn,
 };
 
 use crate::{
     causes::with_causes,
-    dump::{DumpError, RangeRemedy},
+    dump::{DumpError, RangeRetryPolicy},
     postgres::PgError,
 };
 
@@ -68,14 +68,14 @@ pub enum ReadError {
         wanted.bytes_since(*replayed),
         waited.as_secs()
     )]
-    Behind {
+    Lagging {
         replayed: Lsn,
         wanted: Lsn,
         waited: Duration,
     },
     /// An open transaction blocks the snapshot on the source.
     #[error("timed out after {} s waiting for a snapshot: {blocker}", waited.as_secs())]
-    SnapshotWaits {
+    SnapshotBlocked {
         waited: Duration,
         /// Describes the transaction. Never includes its statement.
         blocker: String,
@@ -98,11 +98,11 @@ pub enum ReadError {
     #[error("table {table} does not exist")]
     Missing { table: TableName },
     /// The table has changed since planning.
-    #[error("table {table} has changed since the dump was planned: {what}")]
+    #[error("table {table} has changed since the dump was planned: {message}")]
     Changed {
         table: TableName,
         /// Describes the difference.
-        what: String,
+        message: String,
     },
     #[error("table {table} is not in publication \"{publication}\"")]
     NotPublished {
@@ -136,16 +136,16 @@ pub enum ReadError {
         source: PgError,
     },
     #[error("the connection was lost while reading table {table}")]
-    Lost {
+    ConnectionLost {
         table: TableName,
         #[source]
         source: PgError,
     },
-    #[error("a row of table {table} cannot be delivered: {what}")]
-    RowUnreadable { table: TableName, what: String },
+    #[error("a row of table {table} cannot be delivered: {message}")]
+    RowUnreadable { table: TableName, message: String },
     /// Any other server error.
     #[error("table {table} cannot be read")]
-    Refused {
+    Rejected {
         table: TableName,
         #[source]
         source: PgError,
@@ -154,7 +154,7 @@ pub enum ReadError {
 
 impl ReadError {
     #[must_use]
-    pub const fn explanation(&self) -> &'static Explanation {
+    pub const fn error_code(&self) -> &'static ErrorCode {
         match self {
             Self::Unreachable { .. } => &codes::REPLICA_UNREACHABLE,
             Self::NotAStandby { .. } => &codes::NOT_A_STANDBY,
@@ -162,8 +162,8 @@ impl ReadError {
             Self::OtherSystem { .. } | Self::OtherHistory { .. } => &codes::OTHER_SYSTEM,
             Self::LogicalReplica { .. } | Self::NotApplied(_) => &codes::LOGICAL_REPLICA,
             Self::TooOld { .. } => &codes::REPLICA_TOO_OLD,
-            Self::Behind { .. } => &codes::REPLICA_BEHIND,
-            Self::SnapshotWaits { .. } => &codes::SNAPSHOT_WAITS,
+            Self::Lagging { .. } => &codes::REPLICA_LAGGING,
+            Self::SnapshotBlocked { .. } => &codes::SNAPSHOT_WAITS,
             Self::NoSlot { .. } => &codes::NO_SNAPSHOT_SLOT,
             Self::Rewritten { .. } => &codes::TABLE_REWRITTEN,
             Self::Missing { .. } => &codes::TABLE_MISSING,
@@ -174,15 +174,15 @@ impl ReadError {
             Self::NoHeap { .. } => &codes::NO_HEAP,
             Self::NotInWal { .. } => &codes::NOT_IN_WAL,
             Self::Cancelled { .. } => &codes::READ_CANCELLED,
-            Self::Lost { .. } => &codes::REPLICA_LOST,
+            Self::ConnectionLost { .. } => &codes::REPLICA_LOST,
             Self::RowUnreadable { .. } => &codes::ROW_UNREADABLE,
-            Self::Refused { .. } => &codes::READ_REFUSED,
+            Self::Rejected { .. } => &codes::READ_REFUSED,
         }
     }
 
     /// Returns whether to retry the range, replan it or fail it.
     #[must_use]
-    pub const fn remedy(&self) -> RangeRemedy {
+    pub const fn retry_policy(&self) -> RangeRetryPolicy {
         match self {
             Self::Unreachable { .. }
             | Self::NotAStandby { .. }
@@ -192,12 +192,12 @@ impl ReadError {
             | Self::LogicalReplica { .. }
             | Self::NotApplied(_)
             | Self::TooOld { .. }
-            | Self::Behind { .. }
-            | Self::SnapshotWaits { .. }
+            | Self::Lagging { .. }
+            | Self::SnapshotBlocked { .. }
             | Self::NoSlot { .. }
             | Self::Cancelled { .. }
-            | Self::Lost { .. } => RangeRemedy::Retry,
-            Self::Rewritten { .. } | Self::Changed { .. } => RangeRemedy::Replan,
+            | Self::ConnectionLost { .. } => RangeRetryPolicy::Retry,
+            Self::Rewritten { .. } | Self::Changed { .. } => RangeRetryPolicy::Replan,
             Self::Missing { .. }
             | Self::NotPublished { .. }
             | Self::NoSelect { .. }
@@ -205,7 +205,7 @@ impl ReadError {
             | Self::NoHeap { .. }
             | Self::NotInWal { .. }
             | Self::RowUnreadable { .. }
-            | Self::Refused { .. } => RangeRemedy::Fail,
+            | Self::Rejected { .. } => RangeRetryPolicy::Fail,
         }
     }
 
@@ -223,26 +223,26 @@ impl ReadError {
                 | Self::LogicalReplica { .. }
                 | Self::NotApplied(_)
                 | Self::TooOld { .. }
-                | Self::Behind { .. }
-                | Self::SnapshotWaits { .. }
+                | Self::Lagging { .. }
+                | Self::SnapshotBlocked { .. }
                 | Self::NoSlot { .. }
-                | Self::Lost { .. }
+                | Self::ConnectionLost { .. }
         )
     }
 
     /// Classifies an error that occurred while reading `table`.
     #[must_use]
     pub(super) fn while_reading(table: &TableName, source: PgError) -> Self {
-        if source.explanation() == &codes::LOGICAL_REPLICA {
+        if source.error_code() == &codes::LOGICAL_REPLICA {
             return Self::NotApplied(source);
         }
         let table = table.clone();
         if matches!(source, PgError::MessageTooLarge { .. }) {
-            let what = source.to_string();
-            return Self::RowUnreadable { table, what };
+            let message = source.to_string();
+            return Self::RowUnreadable { table, message };
         }
         let Some(server) = source.server_error() else {
-            return Self::Lost { table, source };
+            return Self::ConnectionLost { table, source };
         };
         let class = server.sqlstate.get(..2).unwrap_or_default();
         match (server.sqlstate.as_str(), class) {
@@ -253,20 +253,20 @@ impl ReadError {
             ("22P05" | "22021", _) => Self::Cancelled { table, source },
             // A column or type was dropped between the snapshot and the lock.
             ("42703" | "42704", _) => {
-                let what = server.message.clone();
-                Self::Changed { table, what }
+                let message = server.message.clone();
+                Self::Changed { table, message }
             }
             ("40001" | "40P01" | "57014" | "55P03" | "25P03" | "25P04", _) | (_, "53") => {
                 Self::Cancelled { table, source }
             }
-            (_, "57" | "08") => Self::Lost { table, source },
-            _ => Self::Refused { table, source },
+            (_, "57" | "08") => Self::ConnectionLost { table, source },
+            _ => Self::Rejected { table, source },
         }
     }
 
     /// Formats the error and all its causes as one line.
     #[must_use]
-    pub fn what(&self) -> String {
+    pub fn message(&self) -> String {
         with_causes(self)
     }
 }
@@ -274,9 +274,9 @@ impl ReadError {
 impl From<ReadError> for DumpError {
     fn from(error: ReadError) -> Self {
         Self {
-            explanation: error.explanation(),
-            what: error.what(),
-            remedy: error.remedy(),
+            error_code: error.error_code(),
+            message: error.message(),
+            retry_policy: error.retry_policy(),
         }
     }
 }

@@ -25,7 +25,7 @@ use pgcapture_engine::{
 
 use super::{
     RangeRequest, ReadError, ReplicaOptions,
-    applied::{hash_sql, unfit},
+    applied::{hash_sql, unusable_replica},
     source_catalog::TYPE_NAME,
     steps::CURSOR,
 };
@@ -54,29 +54,29 @@ pub(super) struct Facts {
     /// The condition that selects this range's share of the keys.
     key_filter: Option<String>,
     /// The user-defined types in the rows, which have different OIDs on the source.
-    types: Vec<UsersType>,
+    types: Vec<UserType>,
 }
 
 #[derive(Debug)]
-struct UsersType {
+struct UserType {
     oid: u32,
     source_oid: u32,
     shape: Shape,
 }
 
-/// Returns the statements that prepare [`questions`] in a new session. Planning them for each range
+/// Returns the statements that prepare [`queries`] in a new session. Planning them for each range
 /// would take longer than reading a small range.
 pub(super) fn preparation(version: u32, options: &ReplicaOptions) -> String {
     let publication = quote_literal(&options.publication);
     let is_physical = options.applied.is_none();
-    let (filter, listed) = if options.has_notes() {
+    let (filter, listed) = if options.has_source_catalog() {
         ("NULL", "AND a.attname <> ALL (p.omitted)")
     } else if is_physical && version >= FILTERS_SINCE {
         ("p.rowfilter", "AND a.attname = ANY (p.attnames)")
     } else {
         ("NULL", "")
     };
-    let generated = if options.has_notes() || (is_physical && version >= GENERATED_SINCE) {
+    let generated = if options.has_source_catalog() || (is_physical && version >= GENERATED_SINCE) {
         "a.attgenerated <> 'v'"
     } else {
         "a.attgenerated = ''"
@@ -99,7 +99,7 @@ pub(super) fn preparation(version: u32, options: &ReplicaOptions) -> String {
     let is_key = is_key("p.relreplident");
     let then = options.layout_sql("c.relfilenode");
     let now = options.layout_sql("pg_catalog.pg_relation_filenode(c.oid)");
-    let types = match options.has_notes() {
+    let types = match options.has_source_catalog() {
         true => types_preparation(),
         false => String::new(),
     };
@@ -135,23 +135,23 @@ fn types_preparation() -> String {
     )
 }
 
-/// Returns the query to run after [`questions`] on a replica that has a copy of the source's
+/// Returns the query to run after [`queries`] on a replica that has a copy of the source's
 /// catalog.
-pub(super) fn types_question(request: &RangeRequest, options: &ReplicaOptions) -> String {
-    match options.has_notes() {
+pub(super) fn types_query(request: &RangeRequest, options: &ReplicaOptions) -> String {
+    match options.has_source_catalog() {
         true => format!("; EXECUTE pgcapture_types ({})", request.heap.oid),
         false => String::new(),
     }
 }
 
-impl UsersType {
+impl UserType {
     fn read(row: &Row) -> Result<Self, ReadError> {
         let unknown = || {
             let what = format!(
                 "the source's OID of type {} has not been recorded yet",
                 owned(row, 6)
             );
-            ReadError::NotApplied(unfit(what))
+            ReadError::NotApplied(unusable_replica(what))
         };
         Ok(Self {
             oid: parsed(row, 1).unwrap_or_default(),
@@ -166,7 +166,7 @@ impl UsersType {
 }
 
 /// Returns the queries whose rows [`Facts::read`] parses. The table must be locked.
-pub(super) fn questions(request: &RangeRequest) -> String {
+pub(super) fn queries(request: &RangeRequest) -> String {
     let oid = request.heap.oid;
     let age = match request.extent {
         Extent::Sweep { since_xid } => format!("; SELECT 'age', age('{since_xid}'::xid) < 0"),
@@ -190,8 +190,8 @@ impl Facts {
         let heap_row = of_kind("heap").next();
         match check_heap(heap_row, &request.heap) {
             Err(ReadError::Rewritten { table, .. }) if options.applied.is_some() => {
-                let what = "it was rewritten, or its server has restarted".to_owned();
-                return Err(ReadError::Changed { table, what });
+                let message = "it was rewritten, or its server has restarted".to_owned();
+                return Err(ReadError::Changed { table, message });
             }
             checked => checked?,
         }
@@ -204,7 +204,7 @@ impl Facts {
             since_is_too_old: of_kind("age").any(|row| flag(row, 1)),
             key_filter: None,
             types: of_kind("type")
-                .map(UsersType::read)
+                .map(UserType::read)
                 .collect::<Result<_, _>>()?,
         };
         for row in of_kind("column") {
@@ -234,7 +234,7 @@ impl Facts {
         if let Some(keys) = &request.keys {
             let filter = facts.filter_of(keys).ok_or_else(|| ReadError::Changed {
                 table: request.heap.name.clone(),
-                what: "its key has changed".to_owned(),
+                message: "its key has changed".to_owned(),
             });
             facts.key_filter = Some(filter?);
         }
@@ -282,8 +282,8 @@ impl Facts {
         let mut transcoder =
             transcoder.unwrap_or_else(|| Transcoder::new(Charset::NONE, Shapes::default()));
         for known in &self.types {
-            transcoder.settle(known.oid, known.shape);
-            transcoder.renumber(known.oid, known.source_oid);
+            transcoder.set_fallback_shape(known.oid, known.shape);
+            transcoder.remap_oid(known.oid, known.source_oid);
         }
         Some(transcoder)
     }
@@ -331,20 +331,20 @@ fn check_heap(row: Option<&Row>, heap: &Heap) -> Result<(), ReadError> {
     let table = heap.name.clone();
     let Some(row) = row else {
         // The lock succeeded, so the name exists, but with a different OID.
-        let what = "it was dropped and recreated".to_owned();
-        return Err(ReadError::Changed { table, what });
+        let message = "it was dropped and recreated".to_owned();
+        return Err(ReadError::Changed { table, message });
     };
     let name = TableName {
         schema: owned(row, 1),
         table: owned(row, 2),
     };
     if name != table {
-        let what = format!("it was renamed to {name}");
-        return Err(ReadError::Changed { table, what });
+        let message = format!("it was renamed to {name}");
+        return Err(ReadError::Changed { table, message });
     }
     if text(row, 3) != Some("r") {
-        let what = "it has no rows of its own".to_owned();
-        return Err(ReadError::Changed { table, what });
+        let message = "it has no rows of its own".to_owned();
+        return Err(ReadError::Changed { table, message });
     }
     // Check the file both as of the snapshot and now.
     for column in [4, 5] {
@@ -372,8 +372,8 @@ fn check_label(row: Option<&Row>, heap: &Heap, options: &ReplicaOptions) -> Resu
         table: owned(row, 2),
     };
     if label != heap.label {
-        let what = format!("it is published as {label}, not as {}", heap.label);
-        return Err(ReadError::Changed { table, what });
+        let message = format!("it is published as {label}, not as {}", heap.label);
+        return Err(ReadError::Changed { table, message });
     }
     Ok(())
 }

@@ -8,32 +8,35 @@ use tokio::time::{Instant, sleep};
 
 use super::{
     RangeRequest, ReadError, ReplicaOptions,
-    applied::{self, Applied},
+    applied::{self, AppliedLog},
     facts::{self, Facts},
-    position::{Place, Snapshot, missing},
+    position::{PositionAccuracy, Snapshot, missing},
     session::Session,
 };
 
 /// Initial poll interval while the applier lags.
-const LOOK_FIRST: Duration = Duration::from_millis(1);
+const POLL_INTERVAL_MIN: Duration = Duration::from_millis(1);
 /// Maximum poll interval, which bounds how much longer than necessary a range waits.
-const LOOK_MAX: Duration = Duration::from_millis(50);
+const POLL_INTERVAL_MAX: Duration = Duration::from_millis(50);
 /// An applier that has not advanced for this long may have nothing to apply. Only then is the
 /// change log read to check.
-const STANDSTILL: Duration = Duration::from_millis(500);
+const APPLIER_IDLE_THRESHOLD: Duration = Duration::from_millis(500);
 
 /// Takes a snapshot at or after the required position. First waits for the applier without holding
 /// a lock, because the applier may need to alter the table to reach that position.
 pub(super) async fn logical_snapshot(
     session: &mut Session,
-    (options, applied): (&ReplicaOptions, &Applied),
+    (options, applied): (&ReplicaOptions, &AppliedLog),
     request: &RangeRequest,
 ) -> Result<Snapshot, ReadError> {
     let table = &request.heap.name;
     let lost = |source| ReadError::while_reading(table, source);
-    let (started, mut backoff) = (Instant::now(), Backoff::new(LOOK_FIRST, LOOK_MAX));
-    let (wanted, waited) = (request.at_least, options.limits.behind_max);
-    let behind = |replayed| ReadError::Behind {
+    let (started, mut backoff) = (
+        Instant::now(),
+        Backoff::new(POLL_INTERVAL_MIN, POLL_INTERVAL_MAX),
+    );
+    let (wanted, waited) = (request.at_least, options.limits.catch_up_timeout);
+    let behind = |replayed| ReadError::Lagging {
         replayed,
         wanted,
         waited,
@@ -46,7 +49,8 @@ pub(super) async fn logical_snapshot(
         if stands.0 != Some(position) {
             stands = (Some(position), Instant::now());
         }
-        let is_coming = stands.1.elapsed() < STANDSTILL && applied.must_read(position, wanted);
+        let is_coming =
+            stands.1.elapsed() < APPLIER_IDLE_THRESHOLD && applied.must_read(position, wanted);
         if !is_coming && applied.has_all(position, wanted).await.map_err(lost)? {
             break position;
         }
@@ -61,8 +65,8 @@ pub(super) async fn logical_snapshot(
         "BEGIN ISOLATION LEVEL REPEATABLE READ READ ONLY; {}LOCK TABLE ONLY {} IN ACCESS SHARE MODE; {}{}",
         session.name_for(request.dump),
         sql_name(table),
-        facts::questions(request),
-        facts::types_question(request, options)
+        facts::queries(request),
+        facts::types_query(request, options)
     );
     let inside = match session.wire.query(&sql).await.map_err(lost) {
         Err(ReadError::Missing { .. }) => return Err(missing(session, request).await),
@@ -75,8 +79,8 @@ pub(super) async fn logical_snapshot(
         return Err(behind(position.lsn));
     }
     Ok(Snapshot {
-        at: applied::behind(position).max(wanted),
-        place: Place::Exact,
+        at: applied::lsn_after(position).max(wanted),
+        accuracy: PositionAccuracy::Exact,
         tries: 1,
         facts: Facts::read(&inside, request, options)?,
     })

@@ -9,29 +9,29 @@ use pgcapture_engine::{
     slot::history::Server,
 };
 
-use super::applied::{Applied, Published};
+use super::applied::{AppliedLog, PublishedTables};
 use crate::postgres::Config;
 
 /// How long a range waits for a dump source to reach the required position. A streaming standby
 /// lags by milliseconds. One that lags more is better used for other work meanwhile.
-pub const BEHIND_MAX: Duration = Duration::from_secs(10);
+pub const CATCH_UP_TIMEOUT: Duration = Duration::from_secs(10);
 /// How long a snapshot on the source waits for open write transactions. It is shorter than
 /// [`pgcapture_engine::delivery::splice::HOLD_MAX`], so that the range fails with an error that names the
 /// open transaction.
-pub const SNAPSHOT_MAX: Duration = Duration::from_secs(4);
+pub const SNAPSHOT_TIMEOUT: Duration = Duration::from_secs(4);
 /// How long a range waits for its table lock, for example during ALTER TABLE or VACUUM FULL.
-pub const LOCK_MAX: Duration = Duration::from_secs(30);
+pub const LOCK_TIMEOUT: Duration = Duration::from_secs(30);
 /// How long our transaction may be idle before the server ends it. The queries that set up a
 /// snapshot are less than a millisecond apart, unless we hang. The limit does not apply while rows
 /// are read, because the consumer may take any amount of time.
-pub const IDLE_TRANSACTION_MAX: Duration = Duration::from_secs(60);
+pub const IDLE_TRANSACTION_TIMEOUT: Duration = Duration::from_secs(60);
 /// How long a read may receive no data before the dump source is considered dead. A sweep that
 /// finds nothing in a large table sends no data for a long time. TCP keepalive detects a dead host
 /// much sooner.
-pub const SILENCE_MAX: Duration = Duration::from_secs(3_600);
+pub const IDLE_TIMEOUT: Duration = Duration::from_secs(3_600);
 /// The same limit for a page range, which is read in seconds. Its consumer's changes are held back
 /// during the read.
-pub(super) const PAGES_SILENCE_MAX: Duration = Duration::from_secs(300);
+pub(super) const PAGES_IDLE_TIMEOUT: Duration = Duration::from_secs(300);
 
 /// The configuration of a dump source.
 #[derive(Clone, Debug)]
@@ -51,7 +51,7 @@ pub struct ReplicaOptions {
     pub connections_max: u32,
     pub limits: ReadLimits,
     /// Set for a logical replica, whose positions are change log positions rather than server LSNs.
-    pub applied: Option<Applied>,
+    pub applied: Option<AppliedLog>,
 }
 
 impl ReplicaOptions {
@@ -64,10 +64,10 @@ impl ReplicaOptions {
     }
 
     /// Returns whether the replica has a copy of its source's catalog.
-    pub(super) fn has_notes(&self) -> bool {
+    pub(super) fn has_source_catalog(&self) -> bool {
         self.applied
             .as_ref()
-            .is_some_and(|it| it.published == Published::Noted)
+            .is_some_and(|it| it.published == PublishedTables::Recorded)
     }
 
     /// Returns an expression whose value changes whenever a file's pages may hold different rows.
@@ -82,16 +82,16 @@ impl ReplicaOptions {
 /// Read limits. The defaults are this module's constants.
 #[derive(Clone, Copy, Debug)]
 pub struct ReadLimits {
-    /// See [`BEHIND_MAX`].
-    pub behind_max: Duration,
-    /// See [`SNAPSHOT_MAX`].
-    pub snapshot_max: Duration,
-    /// See [`LOCK_MAX`].
-    pub lock_max: Duration,
-    /// See [`IDLE_TRANSACTION_MAX`].
-    pub idle_transaction_max: Duration,
-    /// See [`SILENCE_MAX`].
-    pub silence_max: Duration,
+    /// See [`CATCH_UP_TIMEOUT`].
+    pub catch_up_timeout: Duration,
+    /// See [`SNAPSHOT_TIMEOUT`].
+    pub snapshot_timeout: Duration,
+    /// See [`LOCK_TIMEOUT`].
+    pub lock_timeout: Duration,
+    /// See [`IDLE_TRANSACTION_TIMEOUT`].
+    pub idle_transaction_timeout: Duration,
+    /// See [`IDLE_TIMEOUT`].
+    pub idle_timeout: Duration,
     /// Maximum encoded row size in bytes. A larger row is an error, as it is in the source's
     /// decoder.
     pub row_bytes_max: usize,
@@ -100,11 +100,11 @@ pub struct ReadLimits {
 impl Default for ReadLimits {
     fn default() -> Self {
         Self {
-            behind_max: BEHIND_MAX,
-            snapshot_max: SNAPSHOT_MAX,
-            lock_max: LOCK_MAX,
-            idle_transaction_max: IDLE_TRANSACTION_MAX,
-            silence_max: SILENCE_MAX,
+            catch_up_timeout: CATCH_UP_TIMEOUT,
+            snapshot_timeout: SNAPSHOT_TIMEOUT,
+            lock_timeout: LOCK_TIMEOUT,
+            idle_transaction_timeout: IDLE_TRANSACTION_TIMEOUT,
+            idle_timeout: IDLE_TIMEOUT,
             row_bytes_max: 64 << 20,
         }
     }

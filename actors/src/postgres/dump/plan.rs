@@ -16,7 +16,7 @@ use tokio::time::{Instant, sleep};
 use super::{
     DumpTable, PlanPosition, ReadError, Replica, ReplicaKind, ReplicaOptions, Sharing, TablePlan,
     TableProblem,
-    applied::{applied_position, behind, hash_sql, unfit},
+    applied::{applied_position, hash_sql, lsn_after, unusable_replica},
     replica::connect,
     session::{IDENTITY, check_history, identity, unreachable},
 };
@@ -28,7 +28,7 @@ use crate::postgres::{
 };
 
 /// How often to check whether a new replica has its copy of the source's catalog.
-const LOOK_EVERY: Duration = Duration::from_millis(50);
+const POLL_INTERVAL: Duration = Duration::from_millis(50);
 
 /// A heap of the publication.
 struct Candidate {
@@ -36,7 +36,7 @@ struct Candidate {
     label: TableName,
     oid: u32,
     /// The heap's partition ancestors.
-    above: Vec<TableName>,
+    ancestors: Vec<TableName>,
 }
 
 impl Replica {
@@ -54,14 +54,14 @@ impl Replica {
         let position = catalog.position().await?;
         let candidates = catalog.candidates().await?;
         let mut chosen = Vec::new();
-        let mut problems = catalog.lacking(names).await?;
+        let mut problems = catalog.unreplicated_tables(names).await?;
         for name in names {
             let pattern = TablePattern::lenient(name);
             let matches = |candidate: &&Candidate| {
                 let names = [&candidate.name, &candidate.label];
                 names
                     .into_iter()
-                    .chain(&candidate.above)
+                    .chain(&candidate.ancestors)
                     .any(|name| pattern.matches(&name.schema, &name.table))
             };
             let found: Vec<u32> = candidates
@@ -70,7 +70,7 @@ impl Replica {
                 .map(|each| each.oid)
                 .collect();
             if found.is_empty() {
-                problems.extend(catalog.why_nothing(&pattern).await?);
+                problems.extend(catalog.explain_no_match(&pattern).await?);
             }
             chosen.extend(found);
         }
@@ -115,15 +115,15 @@ impl<'a> Catalog<'a> {
             connection,
             options,
         };
-        let rows = catalog.ask(IDENTITY).await?;
+        let rows = catalog.query(IDENTITY).await?;
         identity(rows.first(), version, options)?;
         check_history(options).await?;
-        if options.has_notes() {
-            catalog.wait_for_notes().await?;
+        if options.has_source_catalog() {
+            catalog.wait_for_source_catalog().await?;
         }
-        let lock_timeout = options.limits.lock_max.as_millis().max(1);
+        let lock_timeout = options.limits.lock_timeout.as_millis().max(1);
         catalog
-            .ask(&format!(
+            .query(&format!(
                 "SET statement_timeout = 0; SET lock_timeout = {lock_timeout}; \
                  SET search_path = ''; BEGIN ISOLATION LEVEL REPEATABLE READ READ ONLY"
             ))
@@ -131,7 +131,7 @@ impl<'a> Catalog<'a> {
         Ok(catalog)
     }
 
-    async fn ask(&mut self, sql: &str) -> Result<Vec<Row>, ReadError> {
+    async fn query(&mut self, sql: &str) -> Result<Vec<Row>, ReadError> {
         let rows = self.connection.query(sql).await;
         rows.map_err(|source| unreachable(self.options, source))
     }
@@ -146,12 +146,12 @@ impl<'a> Catalog<'a> {
             ReplicaKind::Logical => "NULL",
         };
         let xmin = "SELECT pg_snapshot_xmin(pg_current_snapshot())";
-        let rows = self.ask(&format!("{xmin}; SELECT {at}")).await?;
+        let rows = self.query(&format!("{xmin}; SELECT {at}")).await?;
         let xmin: u64 = first_parsed(&rows, 0).unwrap_or_default();
         let at = match &self.options.applied {
             Some(applied) => {
                 let position = applied_position(&mut self.connection, &applied.ids).await;
-                behind(position.map_err(|source| unreachable(self.options, source))?)
+                lsn_after(position.map_err(|source| unreachable(self.options, source))?)
             }
             None => rows
                 .get(1)
@@ -195,12 +195,12 @@ impl<'a> Catalog<'a> {
             };
             names.map(name).collect()
         };
-        let rows = self.ask(&sql).await?;
+        let rows = self.query(&sql).await?;
         let candidate = |row: &Row| Candidate {
             name: name(row, 0),
             label: name(row, 2),
             oid: parsed(row, 4).unwrap_or_default(),
-            above: above(row),
+            ancestors: above(row),
         };
         let applied = self.options.applied.as_ref();
         let is_published =
@@ -210,29 +210,32 @@ impl<'a> Catalog<'a> {
 
     /// The catalog copy is written concurrently with the initial copy, which may finish slightly
     /// earlier.
-    async fn wait_for_notes(&mut self) -> Result<(), ReadError> {
-        let deadline = Instant::now() + self.options.limits.behind_max;
+    async fn wait_for_source_catalog(&mut self) -> Result<(), ReadError> {
+        let deadline = Instant::now() + self.options.limits.catch_up_timeout;
         let noted = "SELECT 1 WHERE to_regclass('pgcapture.source_catalog') IS NOT NULL";
-        while self.ask(noted).await?.is_empty() {
+        while self.query(noted).await?.is_empty() {
             if Instant::now() >= deadline {
                 let what =
                     "pgcapture.source_catalog does not exist; see the node's log for the reason";
-                return Err(ReadError::NotApplied(unfit(what.to_owned())));
+                return Err(ReadError::NotApplied(unusable_replica(what.to_owned())));
             }
-            sleep(LOOK_EVERY).await;
+            sleep(POLL_INTERVAL).await;
         }
         Ok(())
     }
 
     /// Reports the requested published tables that this logical replica does not hold. A pattern
     /// must not silently match fewer tables here than on the source.
-    async fn lacking(&mut self, names: &[String]) -> Result<Vec<TableProblem>, ReadError> {
-        if !self.options.has_notes() {
+    async fn unreplicated_tables(
+        &mut self,
+        names: &[String],
+    ) -> Result<Vec<TableProblem>, ReadError> {
+        if !self.options.has_source_catalog() {
             return Ok(Vec::new());
         }
         let sql = "SELECT schema, name FROM pgcapture.source_catalog WHERE kind = 'other' \
              OR kind = 'table' AND to_regclass(format('%I.%I', schema, name)) IS NULL ORDER BY 1, 2";
-        let rows = self.ask(sql).await?;
+        let rows = self.query(sql).await?;
         let patterns: Vec<_> = names.iter().map(|it| TablePattern::lenient(it)).collect();
         let names = rows.iter().map(|row| TableName {
             schema: owned(row, 0),
@@ -244,7 +247,9 @@ impl<'a> Catalog<'a> {
                 .any(|it| it.matches(&name.schema, &name.table))
         });
         let problem = |name| TableProblem {
-            error: ReadError::NotApplied(unfit(format!("the replica does not replicate {name}"))),
+            error: ReadError::NotApplied(unusable_replica(format!(
+                "the replica does not replicate {name}"
+            ))),
             name,
         };
         Ok(wanted.map(problem).collect())
@@ -264,11 +269,11 @@ impl<'a> Catalog<'a> {
             oids.join(","),
             is_key("c.relreplident")
         );
-        for row in self.ask(&sql).await? {
+        for row in self.query(&sql).await? {
             let Some(table) = parsed::<usize>(&row, 0).and_then(|at| tables.get_mut(at)) else {
                 continue;
             };
-            table.sharing.likeness.push_str(&owned(&row, 1));
+            table.sharing.signature.push_str(&owned(&row, 1));
             if parsed(&row, 3).is_some_and(|oid| hash_sql("", oid).is_some()) {
                 table.sharing.key.push(owned(&row, 2));
             }
@@ -289,14 +294,14 @@ impl<'a> Catalog<'a> {
             self.options.layout_sql("pg_relation_filenode(c.oid)"),
             list.join(",")
         );
-        let mut rows = self.ask(&sql).await?;
+        let mut rows = self.query(&sql).await?;
         let page_bytes = first_parsed(&rows, 0).unwrap_or(8_192);
         Ok((page_bytes, rows.split_off(1.min(rows.len()))))
     }
 
     /// Explains why a pattern matched nothing. Returns `None` for a partitioned table without
     /// partitions.
-    async fn why_nothing(
+    async fn explain_no_match(
         &mut self,
         pattern: &TablePattern,
     ) -> Result<Option<TableProblem>, ReadError> {
@@ -317,7 +322,7 @@ impl<'a> Catalog<'a> {
              WHERE {} ORDER BY c.relkind = 'r' DESC LIMIT 1",
             named.join(" OR ")
         );
-        let rows = self.ask(&sql).await?;
+        let rows = self.query(&sql).await?;
         let Some(row) = rows.first() else {
             let table = missing_name(pattern);
             let error = ReadError::Missing {

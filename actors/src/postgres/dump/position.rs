@@ -65,16 +65,16 @@ use crate::postgres::{
 const TRIES_MAX: u32 = 8;
 /// Maximum attempts to get a provably exact snapshot. A standby that does not keep up never yields
 /// one.
-const SURE_TRIES_MAX: u32 = 5;
-/// Initial poll interval while replay lags. It doubles up to [`LOOK_PAUSE_MAX`].
-const LOOK_PAUSE_MIN: Duration = Duration::from_millis(1);
+const EXACT_TRIES_MAX: u32 = 5;
+/// Initial poll interval while replay lags. It doubles up to [`POLL_INTERVAL_MAX`].
+const POLL_INTERVAL_MIN: Duration = Duration::from_millis(1);
 /// Maximum poll interval, which bounds how much longer than necessary a range waits.
-const LOOK_PAUSE_MAX: Duration = Duration::from_millis(50);
+const POLL_INTERVAL_MAX: Duration = Duration::from_millis(50);
 
 /// How accurately a snapshot's position is known. The snapshot always contains everything committed
 /// before that position.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum Place {
+pub enum PositionAccuracy {
     /// The snapshot contains no later transaction.
     Exact,
     /// The snapshot contains no later transaction, unless the replay process stalled within a
@@ -88,13 +88,13 @@ pub enum Place {
 #[derive(Debug)]
 pub(super) struct Snapshot {
     pub(super) at: Lsn,
-    pub(super) place: Place,
+    pub(super) accuracy: PositionAccuracy,
     /// The number of snapshots taken to get this one.
     pub(super) tries: u32,
     pub(super) facts: Facts,
 }
 
-const PLACE: &str =
+const POSITION_COLUMNS: &str =
     "'at', pg_last_wal_replay_lsn(), pg_is_in_recovery(), pg_last_wal_receive_lsn()";
 
 const REPLAYED: &str = "SELECT pg_last_wal_replay_lsn()";
@@ -115,9 +115,9 @@ pub(super) async fn standby_snapshot(
     let snapshot = format!(
         "BEGIN ISOLATION LEVEL REPEATABLE READ READ ONLY; \
          LOCK TABLE ONLY {} IN ACCESS SHARE MODE; \
-         SELECT {PLACE}; SELECT {PLACE}; {}",
+         SELECT {POSITION_COLUMNS}; SELECT {POSITION_COLUMNS}; {}",
         sql_name(table),
-        facts::questions(request)
+        facts::queries(request)
     );
     let mut tries = 0;
     loop {
@@ -125,8 +125,8 @@ pub(super) async fn standby_snapshot(
         let wire = &mut session.wire;
         let questions = [question.as_str(), &snapshot];
         wire.send_queries(&questions).await.map_err(lost)?;
-        let before = wire.answer().await.map_err(lost);
-        let inside = wire.answer().await.map_err(lost);
+        let before = wire.read_response().await.map_err(lost);
+        let inside = wire.read_response().await.map_err(lost);
         let at: Lsn = first_parsed(&before?, 0).unwrap_or_default();
         if at < request.at_least {
             // The snapshot is too old. Ignore its result, since the table may not even exist yet.
@@ -140,12 +140,12 @@ pub(super) async fn standby_snapshot(
             Err(ReadError::Missing { .. }) => return Err(missing(session, request).await),
             inside => inside?,
         };
-        let place = check_places(&inside, at, replica)?;
-        let tries_max = match place {
-            Place::Exact => 0,
-            Place::Probable if receives(&inside) => SURE_TRIES_MAX,
-            Place::Probable => 0,
-            Place::LowerBound => TRIES_MAX,
+        let accuracy = position_accuracy(&inside, at, replica)?;
+        let tries_max = match accuracy {
+            PositionAccuracy::Exact => 0,
+            PositionAccuracy::Probable if is_streaming(&inside) => EXACT_TRIES_MAX,
+            PositionAccuracy::Probable => 0,
+            PositionAccuracy::LowerBound => TRIES_MAX,
         };
         if tries < tries_max {
             question = format!("ROLLBACK; {REPLAYED}");
@@ -153,7 +153,7 @@ pub(super) async fn standby_snapshot(
         }
         return Ok(Snapshot {
             at,
-            place,
+            accuracy,
             tries,
             facts: Facts::read(&inside, request, options)?,
         });
@@ -162,7 +162,11 @@ pub(super) async fn standby_snapshot(
 
 /// Determines the snapshot's accuracy from the LSNs read inside it. Fails if the server was not a
 /// standby.
-fn check_places(rows: &[Row], at: Lsn, replica: &Replica) -> Result<Place, ReadError> {
+fn position_accuracy(
+    rows: &[Row],
+    at: Lsn,
+    replica: &Replica,
+) -> Result<PositionAccuracy, ReadError> {
     let mut places = rows
         .iter()
         .filter(|row| text(row, 0) == Some("at"))
@@ -178,14 +182,14 @@ fn check_places(rows: &[Row], at: Lsn, replica: &Replica) -> Result<Place, ReadE
         was_all |= parsed(row, 3) == Some(at);
     }
     Ok(match (stood_still, was_all) {
-        (true, true) => Place::Exact,
-        (true, false) => Place::Probable,
-        (false, _) => Place::LowerBound,
+        (true, true) => PositionAccuracy::Exact,
+        (true, false) => PositionAccuracy::Probable,
+        (false, _) => PositionAccuracy::LowerBound,
     })
 }
 
 /// Returns whether the standby streams WAL from its source rather than reading an archive.
-fn receives(rows: &[Row]) -> bool {
+fn is_streaming(rows: &[Row]) -> bool {
     rows.iter()
         .any(|row| text(row, 0) == Some("at") && text(row, 3).is_some())
 }
@@ -197,9 +201,9 @@ async fn wait_for(
     request: &RangeRequest,
 ) -> Result<(), ReadError> {
     let options = replica.options();
-    let behind_max = options.limits.behind_max;
+    let behind_max = options.limits.catch_up_timeout;
     let started = Instant::now();
-    let mut pause = LOOK_PAUSE_MIN;
+    let mut pause = POLL_INTERVAL_MIN;
     loop {
         let question = "SELECT pg_last_wal_replay_lsn(), pg_is_in_recovery()";
         let rows = session.wire.query(question).await;
@@ -214,14 +218,14 @@ async fn wait_for(
             return Ok(());
         }
         if started.elapsed() >= behind_max {
-            return Err(ReadError::Behind {
+            return Err(ReadError::Lagging {
                 replayed,
                 wanted: request.at_least,
                 waited: behind_max,
             });
         }
         tokio::time::sleep(pause).await;
-        pause = (pause * 2).min(LOOK_PAUSE_MAX);
+        pause = (pause * 2).min(POLL_INTERVAL_MAX);
     }
 }
 
@@ -239,7 +243,7 @@ pub(super) async fn missing(session: &mut Session, request: &RangeRequest) -> Re
     {
         Some(name) => ReadError::Changed {
             table,
-            what: format!("it was renamed to {name}"),
+            message: format!("it was renamed to {name}"),
         },
         None => ReadError::Missing { table },
     }

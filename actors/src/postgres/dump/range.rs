@@ -7,7 +7,7 @@
 
 use bytes::Bytes;
 use pgcapture_engine::{
-    decode::value_format::AskedForm,
+    decode::value_format::RequestedFormat,
     dump::{
         Extent,
         copy_row::{CopyRowError, EncodedRows, RowColumn, RowEncoder},
@@ -19,8 +19,8 @@ use pgcapture_engine::{
 use super::{
     RangeRequest, ReadError, Replica, ReplicaKind,
     logical_snapshot::logical_snapshot,
-    options::PAGES_SILENCE_MAX,
-    position::{Place, Snapshot, standby_snapshot},
+    options::PAGES_IDLE_TIMEOUT,
+    position::{PositionAccuracy, Snapshot, standby_snapshot},
     session::{Lease, LeaseRest},
     slot_snapshot::source_snapshot,
     steps::Steps,
@@ -39,20 +39,20 @@ use crate::{
 };
 
 /// The format used after the server has failed to convert a text value.
-const AS_STORED: AskedForm = AskedForm {
+const AS_STORED: RequestedFormat = RequestedFormat {
     is_binary: true,
     is_converted: false,
 };
 
 /// Extra frame size above the row limit, for the server's errors and notices.
-const FRAME_BYTES_MORE: usize = 1 << 20;
+const FRAME_BYTES_MARGIN: usize = 1 << 20;
 
 /// A range that is being read. Dropping it before its end cancels the read by closing the
 /// connection.
 #[derive(Debug)]
 pub struct RangeReader {
     /// The session; `None` once the range has ended.
-    source: Option<Open>,
+    source: Option<OpenSession>,
     encoder: RowEncoder,
     /// Set for a rate-limited range.
     steps: Option<Steps>,
@@ -68,18 +68,18 @@ pub struct RangeReader {
 }
 
 #[derive(Debug)]
-struct Open {
+struct OpenSession {
     reader: Reader,
     /// The lease without its wire, which `reader` holds.
     rest: LeaseRest,
 }
 
 /// Why encoding of the received rows stopped.
-enum Front {
+enum StopReason {
     /// The batch is full.
     Full,
     /// The buffer has no complete frame.
-    Nothing,
+    Incomplete,
     /// The next frame is not a row.
     Other,
 }
@@ -91,7 +91,7 @@ impl Replica {
     pub async fn open(&self, request: RangeRequest) -> Result<RangeReader, ReadError> {
         let mut lease = self.pool().lease(self.options()).await?;
         let mut opened = self.snapshot(&mut lease, &request).await;
-        if lease.is_reused && matches!(opened, Err(ReadError::Lost { .. })) {
+        if lease.is_reused && matches!(opened, Err(ReadError::ConnectionLost { .. })) {
             // The pooled session is stale: the server has restarted or closed idle connections.
             lease = self.pool().renew(self.options(), lease).await?;
             opened = self.snapshot(&mut lease, &request).await;
@@ -126,7 +126,7 @@ impl RangeReader {
     ) -> Result<Self, ReadError> {
         let limits = replica.options().limits;
         let (mut wire, rest) = lease.split();
-        let frame_bytes_max = limits.row_bytes_max.saturating_add(FRAME_BYTES_MORE);
+        let frame_bytes_max = limits.row_bytes_max.saturating_add(FRAME_BYTES_MARGIN);
         wire.inbound.limit_frames(frame_bytes_max);
         let (label, columns) = (&request.heap.label, &snapshot.facts.source_columns());
         let mut sql = snapshot.facts.statement(&request);
@@ -138,27 +138,27 @@ impl RangeReader {
             // still converted. It lasts until the transaction ends.
             sql.insert_str(0, "SET LOCAL client_encoding = 'SQL_ASCII'; ");
         }
-        let (began, encoder, pace) = if request.bytes_per_second.is_some() {
-            let began = wire.query(&sql).await.map(drop);
+        let (started, encoder, pace) = if request.bytes_per_second.is_some() {
+            let started = wire.query(&sql).await.map(drop);
             let encoder = RowEncoder::of_rows(label, columns, limits.row_bytes_max);
-            (began, encoder, ReadPaceOptions::READINESS)
+            (started, encoder, ReadPaceOptions::READINESS)
         } else {
-            let began = copy::begin(&mut wire, &sql).await;
+            let started = copy::begin(&mut wire, &sql).await;
             let encoder = RowEncoder::new(label, columns, limits.row_bytes_max);
-            (began, encoder, ReadPaceOptions::TCP)
+            (started, encoder, ReadPaceOptions::TCP)
         };
-        began.map_err(|source| request.while_reading(source))?;
+        started.map_err(|source| request.while_reading(source))?;
         let encoder = match snapshot.facts.renumbering(transcoder) {
             Some(transcoder) => encoder.with_transcoder(transcoder, &snapshot.facts.columns),
             None => encoder,
         };
         let silence_max = match request.extent {
-            Extent::Pages(_) => limits.silence_max.min(PAGES_SILENCE_MAX),
-            Extent::Sweep { .. } => limits.silence_max,
+            Extent::Pages(_) => limits.idle_timeout.min(PAGES_IDLE_TIMEOUT),
+            Extent::Sweep { .. } => limits.idle_timeout,
         };
         let reader = Reader::new(wire, pace, silence_max);
         Ok(Self {
-            source: Some(Open { reader, rest }),
+            source: Some(OpenSession { reader, rest }),
             encoder,
             steps: request.bytes_per_second.map(Steps::new),
             body_used: 0,
@@ -182,8 +182,8 @@ impl RangeReader {
     /// changes, from the last milliseconds before the snapshot, are delivered again after the rows.
     /// This is harmless (see `position`).
     #[must_use]
-    pub const fn place(&self) -> Place {
-        self.snapshot.place
+    pub const fn accuracy(&self) -> PositionAccuracy {
+        self.snapshot.accuracy
     }
 
     /// Returns how many snapshots were taken to get an exact or acceptable one.
@@ -224,25 +224,25 @@ impl RangeReader {
             let Some(open) = &mut self.source else {
                 return Ok(None);
             };
-            if let Some(sql) = self.steps.as_mut().and_then(Steps::due) {
+            if let Some(sql) = self.steps.as_mut().and_then(Steps::next_statement) {
                 // Ignore a send error. If the server closed the session, its error message is read
                 // before EOF.
                 if let Err(error) = open.reader.wire.send_query(&sql).await {
                     tracing::debug!(%error, "lost the connection to the server while reading a dump range");
                 }
-                open.reader.restart_silence();
+                open.reader.reset_idle_timeout();
             }
             let row_tag = if self.steps.is_some() { b'D' } else { b'd' };
             let (encoder, used) = (&mut self.encoder, &mut self.body_used);
             let front = advance(&mut open.reader, row_tag, encoder, used);
-            match front.map_err(|fault| fault.about(&self.request))? {
-                Front::Full => return Ok(self.take()),
-                Front::Nothing => {
+            match front.map_err(|fault| fault.into_read_error(&self.request))? {
+                StopReason::Full => return Ok(self.take()),
+                StopReason::Incomplete => {
                     let filled = open.reader.fill().await;
                     filled.map_err(|error| self.broken(error))?;
                 }
-                Front::Other => {
-                    if self.other().await? {
+                StopReason::Other => {
+                    if self.handle_control_frame().await? {
                         let rows = self.take();
                         if self.is_over()? || rows.is_some() {
                             return Ok(rows);
@@ -255,7 +255,7 @@ impl RangeReader {
 
     /// Handles a frame that is not a row, and returns whether the server is ready for the next
     /// statement.
-    async fn other(&mut self) -> Result<bool, ReadError> {
+    async fn handle_control_frame(&mut self) -> Result<bool, ReadError> {
         let Some(open) = &mut self.source else {
             return Ok(false);
         };
@@ -280,8 +280,8 @@ impl RangeReader {
             Some(steps) if self.failed.is_none() => match steps.ready(handed_out) {
                 Some(false) => return Ok(false),
                 Some(true) => {
-                    let whole = self.encoder.end_rows().map_err(Fault::Row);
-                    whole.map_err(|fault| fault.about(&self.request))?;
+                    let whole = self.encoder.end_rows().map_err(DecodeError::Row);
+                    whole.map_err(|fault| fault.into_read_error(&self.request))?;
                 }
                 None => return Err(self.request.while_reading(malformed("end of a FETCH"))),
             },
@@ -294,7 +294,7 @@ impl RangeReader {
     /// connection error.
     fn broken(&mut self, error: PgError) -> ReadError {
         let error = self.failed.take().unwrap_or(error);
-        self.replica.heed(&error);
+        self.replica.observe_error(&error);
         self.request.while_reading(error)
     }
 
@@ -304,12 +304,12 @@ impl RangeReader {
             self.source = None;
             return Err(self.broken(failed));
         }
-        let whole = self.encoder.finish().map_err(Fault::Row);
-        whole.map_err(|fault| fault.about(&self.request))?;
-        if let Some(Open { reader, rest }) = self.source.take() {
+        let whole = self.encoder.finish().map_err(DecodeError::Row);
+        whole.map_err(|fault| fault.into_read_error(&self.request))?;
+        if let Some(OpenSession { reader, rest }) = self.source.take() {
             let mut wire = reader.wire;
             wire.inbound.limit_frames(FRAME_BYTES_MAX);
-            self.replica.pool().give_back(rest.join(wire));
+            self.replica.pool().release(rest.join(wire));
         }
         Ok(())
     }
@@ -323,18 +323,18 @@ impl RangeReader {
 }
 
 /// An error in the received data.
-enum Fault {
+enum DecodeError {
     Pg(PgError),
     Row(CopyRowError),
 }
 
-impl Fault {
-    fn about(self, request: &RangeRequest) -> ReadError {
+impl DecodeError {
+    fn into_read_error(self, request: &RangeRequest) -> ReadError {
         match self {
             Self::Pg(source) => request.while_reading(source),
             Self::Row(error @ CopyRowError::TooLarge { .. }) => ReadError::RowUnreadable {
                 table: request.heap.name.clone(),
-                what: error.to_string(),
+                message: error.to_string(),
             },
             Self::Row(error) => request.while_reading(malformed(&format!("rows: {error}"))),
         }
@@ -353,30 +353,30 @@ fn advance(
     row_tag: u8,
     encoder: &mut RowEncoder,
     body_used: &mut usize,
-) -> Result<Front, Fault> {
+) -> Result<StopReason, DecodeError> {
     let inbound = &mut reader.wire.inbound;
     let limit = inbound.frame_bytes_max();
     let unread = inbound.unread();
     let mut used = 0;
     let front = loop {
         let rest = unread.get(used..).unwrap_or_default();
-        let size = match frame_bytes(rest, limit).map_err(Fault::Pg)? {
+        let size = match frame_bytes(rest, limit).map_err(DecodeError::Pg)? {
             Some(size) if size <= rest.len() => size,
-            Some(_) | None => break Front::Nothing,
+            Some(_) | None => break StopReason::Incomplete,
         };
         let (tag, body) = (rest.first().copied(), rest.get(HEADER_BYTES..size));
         if tag != Some(row_tag) {
-            break Front::Other;
+            break StopReason::Other;
         }
         let body = body.unwrap_or_default();
         let left = body.get(*body_used..).unwrap_or_default();
-        *body_used += encoder.feed(left).map_err(Fault::Row)?;
+        *body_used += encoder.feed(left).map_err(DecodeError::Row)?;
         if *body_used == body.len() {
             used += size;
             *body_used = 0;
         }
         if encoder.is_full() {
-            break Front::Full;
+            break StopReason::Full;
         }
     };
     inbound.consume(used);

@@ -9,8 +9,8 @@ use std::{
 };
 
 use pgcapture_engine::{
-    decode::value_format::{AskedForm, Refused},
-    dump::ReplayStand,
+    decode::value_format::{FormatFailure, RequestedFormat},
+    dump::ReplayStall,
 };
 
 use super::{
@@ -44,7 +44,7 @@ const HEALTH: &str = "WITH others AS (SELECT * FROM pg_stat_activity \
 
 /// Terminates the range sessions that are blocked on a slow reader. Limited to our own role,
 /// because other roles' wait events are hidden.
-const END_BLOCKED: &str = "SELECT pg_terminate_backend(pid) FROM pg_stat_activity \
+const TERMINATE_BLOCKED: &str = "SELECT pg_terminate_backend(pid) FROM pg_stat_activity \
      WHERE application_name LIKE 'pgcapture/dump/%' AND usename = current_user \
      AND wait_event = 'ClientWrite'";
 
@@ -63,7 +63,7 @@ struct Shared {
     /// Set once the server has failed to convert a text value to UTF-8.
     reads_as_stored: AtomicBool,
     began: Instant,
-    stand: Mutex<ReplayStand>,
+    replay_stall: Mutex<ReplayStall>,
 }
 
 impl Replica {
@@ -79,7 +79,7 @@ impl Replica {
                 control,
                 reads_as_stored: AtomicBool::new(false),
                 began: Instant::now(),
-                stand: Mutex::default(),
+                replay_stall: Mutex::default(),
             }),
         }
     }
@@ -96,15 +96,15 @@ impl Replica {
 
     /// Inspects the error that ended a range. After an encoding conversion error, later ranges read
     /// text as stored, because they would otherwise fail too.
-    pub(super) fn heed(&self, error: &PgError) {
-        let mut form = AskedForm {
+    pub(super) fn observe_error(&self, error: &PgError) {
+        let mut form = RequestedFormat {
             is_binary: true,
             is_converted: !self.reads_as_stored(),
         };
-        let refused = error
+        let rejected = error
             .server_error()
-            .and_then(|server| form.refused(&server.sqlstate));
-        if refused == Some(Refused::Text) {
+            .and_then(|server| form.fall_back(&server.sqlstate));
+        if rejected == Some(FormatFailure::Text) {
             self.shared.reads_as_stored.store(true, Ordering::Relaxed);
         }
     }
@@ -119,7 +119,7 @@ impl Replica {
         // A panic under the lock leaves the last observation intact, so ignore poisoning.
         let mut stand = self
             .shared
-            .stand
+            .replay_stall
             .lock()
             .unwrap_or_else(PoisonError::into_inner);
         let (replayed, received) = (health.replayed, health.received);
@@ -139,16 +139,18 @@ impl Replica {
     /// Checks the dump source's health over a dedicated, persistent connection.
     ///
     /// Also terminates any range that blocks replay while its consumer is not reading, because the
-    /// server does not (see [`pgcapture_engine::dump::ReplayStand`]).
+    /// server does not (see [`pgcapture_engine::dump::ReplayStall`]).
     ///
     /// # Errors
     ///
     /// Returns only errors about the dump source itself, including that a standby was promoted.
     pub async fn health(&self) -> Result<ReplicaHealth, ReadError> {
-        self.ask_control(async |connection, options| {
+        self.with_control_connection(async |connection, options| {
             let health = health(connection, options).await?;
             if self.is_replay_overdue(&health) {
-                let ended = asked(connection, options, END_BLOCKED).await?.len();
+                let ended = run_query(connection, options, TERMINATE_BLOCKED)
+                    .await?
+                    .len();
                 if ended > 0 {
                     let replica = options.config.redacted();
                     tracing::warn!(
@@ -164,7 +166,7 @@ impl Replica {
     }
 
     /// Runs queries over the control connection, which is closed after an error.
-    async fn ask_control<T>(
+    async fn with_control_connection<T>(
         &self,
         ask: impl AsyncFnOnce(&mut Connection, &ReplicaOptions) -> Result<T, ReadError>,
     ) -> Result<T, ReadError> {
@@ -176,9 +178,9 @@ impl Replica {
             Some(connection) => connection,
             None => connect(options).await?,
         };
-        let answer = ask(&mut connection, options).await?;
+        let response = ask(&mut connection, options).await?;
         *control = Some(connection);
-        Ok(answer)
+        Ok(response)
     }
 }
 
@@ -190,11 +192,11 @@ pub(super) async fn connect(options: &ReplicaOptions) -> Result<Connection, Read
     let mut connection = connected.map_err(|source| unreachable(options, source))?;
     // JIT compilation of the publication queries took 0.4 s on one server, while running them takes
     // a few milliseconds.
-    asked(&mut connection, options, "SET jit = off").await?;
+    run_query(&mut connection, options, "SET jit = off").await?;
     Ok(connection)
 }
 
-async fn asked(
+async fn run_query(
     connection: &mut Connection,
     options: &ReplicaOptions,
     sql: &str,
@@ -207,7 +209,7 @@ async fn health(
     connection: &mut Connection,
     options: &ReplicaOptions,
 ) -> Result<ReplicaHealth, ReadError> {
-    let rows = asked(connection, options, HEALTH).await?;
+    let rows = run_query(connection, options, HEALTH).await?;
     let nothing = || PgError::Protocol("a response with no rows".to_owned());
     let row = rows
         .first()

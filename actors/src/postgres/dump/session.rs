@@ -24,7 +24,7 @@ use crate::postgres::{
 };
 
 /// Sessions are closed after this much idle time, because dumps are rare.
-const IDLE_MAX: Duration = Duration::from_secs(60);
+const POOL_IDLE_TIMEOUT: Duration = Duration::from_secs(60);
 
 /// Seconds of inactivity before the server probes our host. A stalled range holds its snapshot
 /// until the server notices that the node is down.
@@ -151,7 +151,7 @@ impl Pool {
     }
 
     /// Returns a session to the pool after a successful range.
-    pub(super) fn give_back(&self, lease: Lease) {
+    pub(super) fn release(&self, lease: Lease) {
         let since = Instant::now();
         let Lease {
             session, permit, ..
@@ -166,7 +166,7 @@ impl Pool {
 
     fn take_idle(&self) -> Option<Session> {
         let mut idle = self.lock();
-        idle.retain(|idle| idle.since.elapsed() < IDLE_MAX);
+        idle.retain(|idle| idle.since.elapsed() < POOL_IDLE_TIMEOUT);
         idle.pop().map(|idle| idle.session)
     }
 
@@ -190,8 +190,8 @@ impl Session {
         let rows = rows.map_err(|source| unreachable(options, source))?;
         identity(rows.first(), version, options)?;
         check_history(options).await?;
-        let told = connection.end_with_us().await;
-        told.map_err(|source| unreachable(options, source))?;
+        let reported = connection.enable_disconnect_check().await;
+        reported.map_err(|source| unreachable(options, source))?;
         let backend_pid = connection.backend_pid();
         let (wire, _session) = connection.into_parts();
         Ok(Self {
@@ -259,7 +259,7 @@ pub(super) async fn check_history(options: &ReplicaOptions) -> Result<(), ReadEr
     let Some(server) = switched.filter(|_| options.kind == ReplicaKind::Standby) else {
         return Ok(());
     };
-    let (timeline, at) = match place(options).await {
+    let (timeline, at) = match timeline_and_lsn(options).await {
         Ok(place) => place,
         Err(error) => {
             tracing::debug!(%error, "cannot determine a standby's timeline");
@@ -278,7 +278,7 @@ pub(super) async fn check_history(options: &ReplicaOptions) -> Result<(), ReadEr
     })
 }
 
-async fn place(options: &ReplicaOptions) -> Result<(u32, Lsn), PgError> {
+async fn timeline_and_lsn(options: &ReplicaOptions) -> Result<(u32, Lsn), PgError> {
     let config = options
         .config
         .clone()
@@ -300,15 +300,15 @@ const fn protocol(kind: ReplicaKind) -> Replication {
 
 fn settings(version: u32, options: &ReplicaOptions) -> String {
     let ReadLimits {
-        idle_transaction_max,
-        lock_max,
-        snapshot_max,
+        idle_transaction_timeout,
+        lock_timeout: lock_max,
+        snapshot_timeout,
         ..
     } = options.limits;
     // A snapshot on the source waits for open transactions through their locks.
     let lock_timeout = match options.kind {
         ReplicaKind::Standby | ReplicaKind::Logical => lock_max,
-        ReplicaKind::Source => snapshot_max,
+        ReplicaKind::Source => snapshot_timeout,
     };
     let mut settings = format!(
         "SET tcp_keepalives_idle = {KEEPALIVE_IDLE_SECONDS}; SET tcp_keepalives_interval = 10; \
@@ -318,7 +318,7 @@ fn settings(version: u32, options: &ReplicaOptions) -> String {
          SET row_security = off; SET enable_tidscan = on; SET jit = off; \
          SET max_parallel_workers_per_gather = 0; ",
         lock_timeout.as_millis().max(1),
-        idle_transaction_max.as_millis().max(1)
+        idle_transaction_timeout.as_millis().max(1)
     );
     if version >= 170_000 {
         settings.push_str("SET transaction_timeout = 0; ");
@@ -329,7 +329,7 @@ fn settings(version: u32, options: &ReplicaOptions) -> String {
 }
 
 pub(super) fn unreachable(options: &ReplicaOptions, source: PgError) -> ReadError {
-    if source.explanation() == &LOGICAL_REPLICA {
+    if source.error_code() == &LOGICAL_REPLICA {
         return ReadError::NotApplied(source);
     }
     let target = options.config.redacted();

@@ -27,7 +27,7 @@ use pgcapture_engine::{lsn::Lsn, tables::coverage::sql_name};
 use super::{
     RangeRequest, ReadError, Replica,
     facts::{self, Facts},
-    position::{Place, Snapshot, missing},
+    position::{PositionAccuracy, Snapshot, missing},
     replica::connect,
     session::Session,
 };
@@ -51,12 +51,12 @@ pub(super) async fn source_snapshot(
     replica: &Replica,
     request: &RangeRequest,
 ) -> Result<Snapshot, ReadError> {
-    let waited = replica.options().limits.snapshot_max;
+    let waited = replica.options().limits.snapshot_timeout;
     let taken = tokio::time::timeout(waited, take(session, replica, request)).await;
     match taken {
-        Ok(Err(ReadError::SnapshotWaits { .. })) | Err(_) => {
+        Ok(Err(ReadError::SnapshotBlocked { .. })) | Err(_) => {
             let blocker = blocker(replica).await;
-            Err(ReadError::SnapshotWaits { waited, blocker })
+            Err(ReadError::SnapshotBlocked { waited, blocker })
         }
         Ok(taken) => taken,
     }
@@ -83,20 +83,20 @@ async fn take(
     let inside = format!(
         "LOCK TABLE ONLY {} IN ACCESS SHARE MODE; {}",
         sql_name(table),
-        facts::questions(request)
+        facts::queries(request)
     );
     let wire = &mut session.wire;
     // Send nothing after the CREATE: a walsender that is waiting for WAL treats another query as a
     // protocol violation.
     wire.send_queries(&[&begin, &create]).await.map_err(lost)?;
-    wire.answer().await.map_err(lost)?;
-    let created = wire.answer().await;
+    wire.read_response().await.map_err(lost)?;
+    let created = wire.read_response().await;
     let created = created.map_err(|error| no_slot(table, error))?;
     wire.send_queries(&[&drop_slot, &inside])
         .await
         .map_err(lost)?;
-    wire.answer().await.map_err(lost)?;
-    let inside = wire.answer().await.map_err(lost);
+    wire.read_response().await.map_err(lost)?;
+    let inside = wire.read_response().await.map_err(lost);
     let inside = match inside {
         Err(ReadError::Missing { .. }) => return Err(missing(session, request).await),
         inside => inside?,
@@ -104,7 +104,7 @@ async fn take(
     let at: Lsn = first_parsed(&created, 1).unwrap_or_default();
     if at < request.at_least {
         // The source can lag its own change stream only if it is no longer the same server.
-        return Err(ReadError::Behind {
+        return Err(ReadError::Lagging {
             replayed: at,
             wanted: request.at_least,
             waited: std::time::Duration::ZERO,
@@ -112,7 +112,7 @@ async fn take(
     }
     Ok(Snapshot {
         at,
-        place: Place::Exact,
+        accuracy: PositionAccuracy::Exact,
         tries: 1,
         facts: Facts::read(&inside, request, options)?,
     })
@@ -122,7 +122,7 @@ async fn take(
 fn no_slot(table: &pgcapture_engine::dump::TableName, source: PgError) -> ReadError {
     let sqlstate = source.server_error().map(|server| server.sqlstate.as_str());
     match sqlstate {
-        Some("55P03") => ReadError::SnapshotWaits {
+        Some("55P03") => ReadError::SnapshotBlocked {
             waited: std::time::Duration::ZERO,
             blocker: String::new(),
         },

@@ -10,7 +10,7 @@ use pgcapture_engine::tables::pattern::TablePattern;
 
 use crate::postgres::{
     Config, Connection, PgError, Replication,
-    catalog::tables_mark,
+    catalog::tables_fingerprint,
     quote_literal,
     row::{Row, first_flag, owned},
 };
@@ -20,7 +20,7 @@ use crate::postgres::{
 pub(super) const TYPE_NAME: &str = "coalesce((SELECT e.typname || '[]' FROM pg_catalog.pg_type e \
      WHERE e.oid = t.typelem AND e.typarray = t.oid), t.typname::text)";
 
-const USERS_TYPES: &str = "pg_type t JOIN pg_namespace n ON n.oid = t.typnamespace \
+const USER_TYPES: &str = "pg_type t JOIN pg_namespace n ON n.oid = t.typnamespace \
      WHERE t.oid >= 16384 AND n.nspname NOT LIKE 'pg\\_%'";
 
 const TABLE: &str = "CREATE TABLE IF NOT EXISTS pgcapture.source_catalog \
@@ -30,7 +30,7 @@ const TABLE: &str = "CREATE TABLE IF NOT EXISTS pgcapture.source_catalog \
 #[derive(Debug)]
 pub struct SourceCatalog {
     source: Connection,
-    noted: Option<String>,
+    fingerprint: Option<String>,
 }
 
 impl SourceCatalog {
@@ -40,24 +40,24 @@ impl SourceCatalog {
         source.query("SET jit = off").await?;
         Ok(Self {
             source,
-            noted: None,
+            fingerprint: None,
         })
     }
 
     /// Updates the replica's copy if the source's catalog has changed. The replica holds the tables
     /// that match `held`, or all tables if `held` is empty. Returns false while the replica has no
     /// `pgcapture` schema yet.
-    pub async fn keep(
+    pub async fn sync(
         &mut self,
         replica: &Config,
         publication: &str,
         held: &[TablePattern],
     ) -> Result<bool, PgError> {
-        let types = format!("SELECT count(*), sum(t.xmin::text::int8) FROM {USERS_TYPES}");
+        let types = format!("SELECT count(*), sum(t.xmin::text::int8) FROM {USER_TYPES}");
         let types = self.source.query(&types).await?;
-        let tables = tables_mark(&mut self.source).await?;
+        let tables = tables_fingerprint(&mut self.source).await?;
         let mark = Some(format!("{publication} {tables} {types:?}"));
-        if mark == self.noted {
+        if mark == self.fingerprint {
             return Ok(true);
         }
         let mut replica = connect(replica).await?;
@@ -83,7 +83,7 @@ impl SourceCatalog {
             "SET session_replication_role = replica; {TABLE}; DELETE FROM pgcapture.source_catalog; {insert}"
         );
         replica.query(&sql).await?;
-        self.noted = mark;
+        self.fingerprint = mark;
         Ok(true)
     }
 }
@@ -106,7 +106,7 @@ fn catalog_sql(version: u32, publication: &str) -> String {
          FROM pg_publication_tables p JOIN pg_namespace n ON n.nspname = p.schemaname \
          JOIN pg_class c ON c.relname = p.tablename AND c.relnamespace = n.oid \
          WHERE p.pubname = {} AND p.schemaname <> 'pgcapture' \
-         UNION ALL SELECT 'type', n.nspname::text, {TYPE_NAME}, t.oid, '{{}}' FROM {USERS_TYPES}",
+         UNION ALL SELECT 'type', n.nspname::text, {TYPE_NAME}, t.oid, '{{}}' FROM {USER_TYPES}",
         quote_literal(publication)
     )
 }

@@ -82,7 +82,7 @@ pub struct Sharing {
     pub key: Vec<String>,
     /// The other properties that determine which rows fall in a key range: key types, encoding,
     /// byte order and partition bounds.
-    pub likeness: String,
+    pub signature: String,
 }
 
 /// A requested table that cannot be dumped.

@@ -24,11 +24,11 @@ enum Stage {
     /// The next FETCH is due.
     Between,
     /// A FETCH for `rows` rows was sent. `had` is the count that the server reported.
-    Asked { rows: u32, had: Option<u64> },
+    Fetching { rows: u32, had: Option<u64> },
     /// The last rows were fetched, and COMMIT is due.
-    AllTaken,
+    Exhausted,
     /// COMMIT was sent.
-    Ending,
+    Committing,
 }
 
 impl Steps {
@@ -42,24 +42,24 @@ impl Steps {
 
     /// Returns the statement to send now and marks it as sent. Returns `None` while a statement is
     /// running.
-    pub(super) fn due(&mut self) -> Option<String> {
+    pub(super) fn next_statement(&mut self) -> Option<String> {
         match self.stage {
             Stage::Between => {
                 let rows = self.size.rows();
-                self.stage = Stage::Asked { rows, had: None };
+                self.stage = Stage::Fetching { rows, had: None };
                 Some(format!("FETCH FORWARD {rows} FROM {CURSOR}"))
             }
-            Stage::AllTaken => {
-                self.stage = Stage::Ending;
+            Stage::Exhausted => {
+                self.stage = Stage::Committing;
                 Some("COMMIT".to_owned())
             }
-            Stage::Asked { .. } | Stage::Ending => None,
+            Stage::Fetching { .. } | Stage::Committing => None,
         }
     }
 
     /// Records the row count from a command tag such as `FETCH 120`.
     pub(super) fn completed(&mut self, tag: &[u8]) {
-        if let Stage::Asked { had, .. } = &mut self.stage {
+        if let Stage::Fetching { had, .. } = &mut self.stage {
             let tag = std::str::from_utf8(tag).unwrap_or_default();
             let count = tag.trim_end_matches('\0').strip_prefix("FETCH ");
             *had = count.and_then(|count| count.parse().ok());
@@ -70,18 +70,18 @@ impl Steps {
     /// and bytes returned so far. Returns whether the range has ended, or `None` if the server
     /// reported no row count for the FETCH.
     pub(super) fn ready(&mut self, handed_out: (u64, u64)) -> Option<bool> {
-        if let Stage::Asked { rows, had } = self.stage {
+        if let Stage::Fetching { rows, had } = self.stage {
             let had = had?;
             let bytes = handed_out.1.saturating_sub(self.before.1);
-            self.size.brought(had, bytes);
+            self.size.record(had, bytes);
             self.before = handed_out;
             self.stage = if had < u64::from(rows) {
-                Stage::AllTaken
+                Stage::Exhausted
             } else {
                 Stage::Between
             };
         }
-        Some(matches!(self.stage, Stage::Ending))
+        Some(matches!(self.stage, Stage::Committing))
     }
 }
 
@@ -92,18 +92,21 @@ mod tests {
     #[test]
     fn steps_follow_one_another_until_one_is_short() {
         let mut steps = Steps::new(1 << 20);
-        assert_eq!(steps.due().unwrap(), "FETCH FORWARD 16 FROM pgcapture_rows");
-        assert_eq!(steps.due(), None, "one at a time");
+        assert_eq!(
+            steps.next_statement().unwrap(),
+            "FETCH FORWARD 16 FROM pgcapture_rows"
+        );
+        assert_eq!(steps.next_statement(), None, "one at a time");
         steps.completed(b"FETCH 16\0");
         assert_eq!(steps.ready((16, 1_600)), Some(false));
         assert_eq!(
-            steps.due().unwrap(),
+            steps.next_statement().unwrap(),
             "FETCH FORWARD 128 FROM pgcapture_rows"
         );
         steps.completed(b"FETCH 127\0");
         assert_eq!(steps.ready((143, 14_300)), Some(false));
-        assert_eq!(steps.due().unwrap(), "COMMIT");
-        assert_eq!(steps.due(), None);
+        assert_eq!(steps.next_statement().unwrap(), "COMMIT");
+        assert_eq!(steps.next_statement(), None);
         steps.completed(b"COMMIT\0");
         assert_eq!(steps.ready((143, 14_300)), Some(true));
     }
@@ -111,17 +114,17 @@ mod tests {
     #[test]
     fn a_step_without_rows_is_the_last() {
         let mut steps = Steps::new(1 << 20);
-        assert!(steps.due().is_some());
+        assert!(steps.next_statement().is_some());
         steps.completed(b"FETCH 0\0");
         assert_eq!(steps.ready((0, 0)), Some(false));
-        assert_eq!(steps.due().unwrap(), "COMMIT");
+        assert_eq!(steps.next_statement().unwrap(), "COMMIT");
     }
 
     #[test]
     fn a_server_that_does_not_say_what_a_step_had_is_not_believed() {
         for tag in [None, Some("SELECT 3\0"), Some("FETCH\0"), Some("FETCH x\0")] {
             let mut steps = Steps::new(1 << 20);
-            assert!(steps.due().is_some());
+            assert!(steps.next_statement().is_some());
             if let Some(tag) = tag {
                 steps.completed(tag.as_bytes());
             }

@@ -83,7 +83,7 @@ fn event(body: &[u8]) -> Option<ReplicationEvent<'_>> {
 
 /// A summary of the events that [`scan`] found.
 #[derive(Clone, Copy, Debug, Default)]
-pub(super) struct Seen {
+pub(super) struct EventSummary {
     /// The highest LSN.
     pub(super) received: Lsn,
     pub(super) reply_requested: bool,
@@ -94,7 +94,7 @@ pub(super) struct Seen {
 pub(super) struct Scan {
     /// Their total size.
     pub(super) bytes: usize,
-    pub(super) seen: Seen,
+    pub(super) summary: EventSummary,
     /// The tag of the next complete frame, if it is not an event.
     pub(super) other: Option<u8>,
 }
@@ -119,14 +119,14 @@ pub(super) fn scan(inbound: &Inbound) -> Result<Scan, PgError> {
         }
         match frame.get(HEADER_BYTES..).and_then(event) {
             Some(ReplicationEvent::Data { wal_start, .. }) => {
-                scan.seen.received = scan.seen.received.max(wal_start);
+                scan.summary.received = scan.summary.received.max(wal_start);
             }
             Some(ReplicationEvent::KeepAlive {
                 server_end,
                 reply_requested,
             }) => {
-                scan.seen.received = scan.seen.received.max(server_end);
-                scan.seen.reply_requested |= reply_requested;
+                scan.summary.received = scan.summary.received.max(server_end);
+                scan.summary.reply_requested |= reply_requested;
             }
             None if scan.bytes > 0 => return Ok(scan),
             None => return Err(malformed("replication message")),
@@ -165,7 +165,7 @@ mod tests {
 
     fn inbound(bytes: &[u8]) -> Inbound {
         let mut inbound = Inbound::new();
-        inbound.room().unwrap()[..bytes.len()].copy_from_slice(bytes);
+        inbound.spare_capacity().unwrap()[..bytes.len()].copy_from_slice(bytes);
         inbound.filled(bytes.len());
         inbound
     }
@@ -200,7 +200,7 @@ mod tests {
         let bytes = [data(5, b"x"), frame(b'E', b"\0"), data(6, b"y")].concat();
         let scan = scan(&inbound(&bytes)).unwrap();
         assert_eq!((scan.bytes, scan.other), (31, Some(b'E')));
-        assert_eq!(scan.seen.received, Lsn(5));
+        assert_eq!(scan.summary.received, Lsn(5));
     }
 
     #[test]

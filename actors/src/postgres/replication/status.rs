@@ -16,7 +16,7 @@ use std::{
 
 use pgcapture_engine::{
     lsn::{Lsn, PgTime},
-    slot::synchronous::SyncPart,
+    slot::synchronous::SyncRole,
 };
 use tokio::{
     sync::Notify,
@@ -24,7 +24,7 @@ use tokio::{
 };
 use tokio_util::sync::CancellationToken;
 
-use super::received::Seen;
+use super::received::EventSummary;
 use crate::{
     clock::now,
     postgres::{
@@ -35,24 +35,24 @@ use crate::{
 };
 
 /// Maximum interval between status updates.
-const REPORT_EVERY: Duration = Duration::from_secs(1);
+const REPORT_INTERVAL: Duration = Duration::from_secs(1);
 /// Minimum interval between updates of an advancing LSN. An update costs a busy walsender more than
 /// its few bytes suggest: at 50 per second, a backlog was measured to stream at half the rate. An
 /// LSN that is half a second old retains negligible WAL.
-const CONFIRM_EVERY: Duration = Duration::from_millis(500);
+const CONFIRM_INTERVAL: Duration = Duration::from_millis(500);
 
 #[derive(Debug, Default)]
 struct Shared {
     received: AtomicU64,
     confirmed: AtomicU64,
     reply_requested: AtomicBool,
-    was_heard: AtomicBool,
+    has_received: AtomicBool,
     /// The next update should request the server's position.
-    is_asking: AtomicBool,
+    wants_reply: AtomicBool,
     /// Report no flush LSN, so that PostgreSQL waits for other standbys.
     is_abstaining: AtomicBool,
     /// Commits wait for our confirmations, so report them immediately.
-    is_prompt: AtomicBool,
+    is_synchronous: AtomicBool,
     wake: Notify,
 }
 
@@ -90,10 +90,10 @@ impl StatusHandle {
 
     /// Sets how to report to a server that may treat this client as a synchronous standby. A client
     /// that abstains must advance the slot with SQL after the stream has ended.
-    pub fn take_part(&self, part: SyncPart) {
-        let (abstains, is_prompt) = (part == SyncPart::Abstain, part == SyncPart::Answer);
+    pub fn set_sync_mode(&self, part: SyncRole) {
+        let (abstains, is_prompt) = (part == SyncRole::Abstain, part == SyncRole::Acknowledge);
         let abstained = self.shared.is_abstaining.swap(abstains, Ordering::AcqRel);
-        let was_prompt = self.shared.is_prompt.swap(is_prompt, Ordering::AcqRel);
+        let was_prompt = self.shared.is_synchronous.swap(is_prompt, Ordering::AcqRel);
         if abstains != abstained || is_prompt != was_prompt {
             // Report now, because the previous update blocks commits until it is replaced.
             self.shared.reply_requested.store(true, Ordering::Release);
@@ -102,8 +102,8 @@ impl StatusHandle {
     }
 
     /// Requests the server's position now. The server responds with a keepalive.
-    pub fn ask(&self) {
-        self.shared.is_asking.store(true, Ordering::Release);
+    pub fn request_reply(&self) {
+        self.shared.wants_reply.store(true, Ordering::Release);
         self.shared.wake.notify_one();
     }
 
@@ -112,9 +112,9 @@ impl StatusHandle {
         Lsn(self.shared.confirmed.load(Ordering::Acquire))
     }
 
-    pub(super) fn heard(&self, seen: &Seen) {
+    pub(super) fn record_events(&self, seen: &EventSummary) {
         self.received(seen.received);
-        self.shared.was_heard.store(true, Ordering::Relaxed);
+        self.shared.has_received.store(true, Ordering::Relaxed);
         if seen.reply_requested {
             self.shared.reply_requested.store(true, Ordering::Release);
             self.shared.wake.notify_one();
@@ -163,9 +163,9 @@ impl Reporter {
         loop {
             let is_moved = self.shared.confirmed.load(Ordering::Acquire) > self.reported;
             let pause = match is_moved {
-                true if self.shared.is_prompt.load(Ordering::Acquire) => Duration::ZERO,
-                true => CONFIRM_EVERY,
-                false => REPORT_EVERY,
+                true if self.shared.is_synchronous.load(Ordering::Acquire) => Duration::ZERO,
+                true => CONFIRM_INTERVAL,
+                false => REPORT_INTERVAL,
             };
             let due = self.last + pause;
             tokio::select! {
@@ -174,13 +174,13 @@ impl Reporter {
                 () = stop.cancelled() => return self.report(false).await,
                 () = self.shared.wake.notified() => {
                     let is_answer = self.shared.reply_requested.swap(false, Ordering::AcqRel);
-                    let is_asking = self.shared.is_asking.swap(false, Ordering::AcqRel);
+                    let is_asking = self.shared.wants_reply.swap(false, Ordering::AcqRel);
                     if is_answer || is_asking {
                         self.report(is_asking).await?;
                     }
                 }
                 () = sleep_until(due) => {
-                    let ask = !self.shared.was_heard.swap(false, Ordering::Relaxed);
+                    let ask = !self.shared.has_received.swap(false, Ordering::Relaxed);
                     self.report(ask && !is_moved).await?;
                 }
             }

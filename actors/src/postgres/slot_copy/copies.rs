@@ -17,12 +17,12 @@ use crate::postgres::{Config, Connection, PgError, Replication, quote_literal};
 pub struct SlotCopies {
     /// The copies swap roles, so either session may be the one that holds the lock.
     current: SlotCopy,
-    ahead: Option<Ahead>,
+    ahead: Option<PrefetchCopy>,
 }
 
 /// The prefetching copy.
 #[derive(Debug)]
-struct Ahead {
+struct PrefetchCopy {
     copy: SlotCopy,
     has_slot: bool,
 }
@@ -40,7 +40,7 @@ impl SlotCopies {
         let mut copy = SlotCopy::without_slot(connection, options);
         copy.position = current.position();
         let has_slot = false;
-        let ahead = Some(Ahead { copy, has_slot });
+        let ahead = Some(PrefetchCopy { copy, has_slot });
         Ok(Self { current, ahead })
     }
 
@@ -51,7 +51,7 @@ impl SlotCopies {
     /// # Errors
     ///
     /// Fails if the request cannot be made. The server then detects the disconnect on its own.
-    pub async fn end(self, config: &Config, others: &[i32]) -> Result<(), PgError> {
+    pub async fn terminate(self, config: &Config, others: &[i32]) -> Result<(), PgError> {
         let ahead = self.ahead.as_ref().map(|ahead| ahead.copy.backend_pid);
         let ours = [Some(self.current.backend_pid), ahead];
         let pids: Vec<i32> = ours
@@ -60,7 +60,7 @@ impl SlotCopies {
             .chain(others.iter().copied())
             .collect();
         let mut connection = Connection::connect(config, Replication::Off).await?;
-        connection.end_sessions(&pids).await
+        connection.terminate_sessions(&pids).await
     }
 
     /// Skips the transactions committed before `to`. Call this before the first chunk.
@@ -72,7 +72,7 @@ impl SlotCopies {
                 quote_literal(&copy.name)
             );
             copy.reader.wire.query(&sql).await?;
-            copy.position = copy.ask_position().await?;
+            copy.position = copy.query_position().await?;
         }
         Ok(())
     }
@@ -107,7 +107,7 @@ impl SlotCopies {
     /// After an error, open new copies.
     pub async fn begin(&mut self) -> Result<(ChunkReader<'_>, NextChunk<'_>), PgError> {
         let next = NextChunk {
-            behind: self.current.name.clone(),
+            current_slot: self.current.name.clone(),
             from: self.current.position(),
             ahead: &mut self.ahead,
         };
@@ -119,7 +119,7 @@ impl SlotCopies {
     /// # Errors
     ///
     /// [`PgError::Protocol`] if that chunk starts after the end of the previous one.
-    pub fn turn(&mut self) -> Result<(), PgError> {
+    pub fn swap(&mut self) -> Result<(), PgError> {
         let reached = self.current.position();
         let Some(ahead) = self.ahead.as_mut().filter(|ahead| ahead.copy.is_requested) else {
             return Ok(());
@@ -139,21 +139,21 @@ impl SlotCopies {
 /// A handle for prefetching the chunk after the current one.
 #[derive(Debug)]
 pub struct NextChunk<'a> {
-    behind: String,
+    current_slot: String,
     /// The start of the current chunk.
     from: Lsn,
-    ahead: &'a mut Option<Ahead>,
+    ahead: &'a mut Option<PrefetchCopy>,
 }
 
 impl NextChunk<'_> {
     /// Recreates the second copy at the end of the current chunk, and returns its position. Call
     /// this after the chunk's first rows have arrived. Returns `None` if the next chunk cannot be
     /// prefetched. If the second copy could not be created, it is not tried again.
-    pub async fn place(&mut self) -> Result<Option<Lsn>, PgError> {
+    pub async fn prepare(&mut self) -> Result<Option<Lsn>, PgError> {
         let Some(ahead) = self.ahead.as_mut() else {
             return Ok(None);
         };
-        match ahead.place(&self.behind).await {
+        match ahead.recreate_from(&self.current_slot).await {
             Ok(position) if position > self.from => Ok(Some(position)),
             // The server sent rows before advancing the copy, so a prefetch would read the same
             // chunk again.
@@ -176,8 +176,8 @@ impl NextChunk<'_> {
     }
 }
 
-impl Ahead {
-    async fn place(&mut self, behind: &str) -> Result<Lsn, SlotCopyError> {
+impl PrefetchCopy {
+    async fn recreate_from(&mut self, behind: &str) -> Result<Lsn, SlotCopyError> {
         let copy = &mut self.copy;
         if std::mem::take(&mut self.has_slot) {
             let name = quote_literal(&copy.name);

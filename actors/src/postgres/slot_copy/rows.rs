@@ -158,7 +158,7 @@ mod tests {
 
     fn inbound(bytes: &[u8]) -> Inbound {
         let mut inbound = Inbound::new();
-        inbound.room().unwrap()[..bytes.len()].copy_from_slice(bytes);
+        inbound.spare_capacity().unwrap()[..bytes.len()].copy_from_slice(bytes);
         inbound.filled(bytes.len());
         inbound
     }

@@ -20,24 +20,24 @@ use crate::postgres::{
 const REPLICA_TABLES: &str = "'sources', 'copies', 'copied_pieces', 'conflicts', 'stale_tables', 'skips', 'hooks', 'source_catalog'";
 
 /// How long to wait for a stopped applier's session to end.
-const APPLIER_END_MAX: Duration = Duration::from_secs(5);
+const APPLIER_EXIT_TIMEOUT: Duration = Duration::from_secs(5);
 
 const POLL_INTERVAL: Duration = Duration::from_millis(20);
 
 /// A running `pg_dump` holds locks on our tables, and other sessions queue behind a waiting `DROP`.
-const LOCK_MAX: &str = "SET LOCAL lock_timeout = '2s'";
+const LOCK_TIMEOUT_SQL: &str = "SET LOCAL lock_timeout = '2s'";
 
 impl Database {
     /// Removes the position and the replication origin of a change log whose applier has been
     /// stopped, then calls [`Self::remove_unused`].
     pub async fn remove_replica(&mut self, log: &str) -> Result<(), PgError> {
-        let deadline = Instant::now() + APPLIER_END_MAX;
+        let deadline = Instant::now() + APPLIER_EXIT_TIMEOUT;
         // An applier that still holds the lock at the deadline serves another change log.
         while !self.try_applier_lock().await? && Instant::now() < deadline {
             sleep(POLL_INTERVAL).await;
         }
         if self.has_table("sources").await? {
-            position::forget(&mut self.connection, log).await?;
+            position::delete(&mut self.connection, log).await?;
         }
         let origin = quote_literal(&format!("pgcapture_{log}"));
         let has_origin = format!("SELECT FROM pg_replication_origin WHERE roname = {origin}");
@@ -83,7 +83,7 @@ impl Database {
             && !self.has_row("sources", "true").await?
             && !self.has_unfinished_copy().await?
         {
-            let drop = format!("{LOCK_MAX}; DROP TABLE {}", tables.join(", "));
+            let drop = format!("{LOCK_TIMEOUT_SQL}; DROP TABLE {}", tables.join(", "));
             self.run_ddl(&drop).await?;
         }
         let is_empty = format!(
@@ -92,7 +92,7 @@ impl Database {
              OR (classid, objid) = (pg_namespace.tableoid, pg_namespace.oid))"
         );
         if self.exists(&is_empty).await? {
-            self.run_ddl(&format!("{LOCK_MAX}; DROP SCHEMA pgcapture"))
+            self.run_ddl(&format!("{LOCK_TIMEOUT_SQL}; DROP SCHEMA pgcapture"))
                 .await?;
         }
         Ok(())
@@ -103,7 +103,7 @@ impl Database {
     pub async fn remove_ddl_capture(&mut self, publication: &str) -> Result<(), PgError> {
         let found = ddl::ddl_capture(&mut self.connection, publication).await?;
         if found.recorder == DdlRecorder::Triggers && !found.is_shared {
-            self.run_ddl(&format!("{LOCK_MAX}; {}", ddl::REMOVE))
+            self.run_ddl(&format!("{LOCK_TIMEOUT_SQL}; {}", ddl::REMOVE))
                 .await?;
         }
         Ok(())

@@ -34,7 +34,7 @@ pub(super) const FIRING_TRIGGERS: &str = "FROM pg_event_trigger WHERE evtenabled
 
 /// Poll interval for server state that has no notification. It is short because the application is
 /// waiting.
-pub(super) const LOOK_EVERY: Duration = Duration::from_millis(2);
+pub(super) const POLL_INTERVAL: Duration = Duration::from_millis(2);
 
 /// The two keys of the switchover's advisory lock: "pgcu" and 1.
 const LOCK: &str = "1885823861, 1";
@@ -49,7 +49,7 @@ const SESSION: &str = "SET pgcapture.replaying = on; SET search_path = ''; SET j
 
 /// The lock timeout of each attempt, in milliseconds. The application queues behind the waiting
 /// request. The last one exceeds the default `deadlock_timeout`, after which autovacuum yields.
-const LOCK_WAITS: [u64; 5] = [50, 50, 200, 200, 1_500];
+const LOCK_TIMEOUTS_MS: [u64; 5] = [50, 50, 200, 200, 1_500];
 
 /// A session in one database. Its calls have no timeout, so the caller must apply one.
 #[derive(Debug)]
@@ -90,7 +90,7 @@ impl Database {
         let config = config.clone().with_application_name("pgcapture/upgrade");
         let config = config.on_primary();
         let mut connection = Connection::connect(&config, Replication::Off).await?;
-        connection.end_with_us().await?;
+        connection.enable_disconnect_check().await?;
         connection.query(SESSION).await?;
         let is_replica_role = match connection
             .query("SET session_replication_role = replica")
@@ -110,7 +110,7 @@ impl Database {
     /// Connects as the only session that may fence and unfence the database, and terminates the
     /// previous one. A node that was frozen during a switchover thus resumes without its
     /// connection.
-    pub async fn take(config: &Config) -> Result<Self, PgError> {
+    pub async fn connect_exclusive(config: &Config) -> Result<Self, PgError> {
         let mut database = Self::connect(config).await?;
         let take = format!(
             "SELECT pg_terminate_backend(pid) FROM pg_locks JOIN pg_database d ON d.oid = database \
@@ -187,7 +187,7 @@ impl Database {
     ) -> Result<(), PgError> {
         let mute = self.mute().await?;
         'statements: for statement in self.column(statements).await? {
-            for wait in LOCK_WAITS {
+            for wait in LOCK_TIMEOUTS_MS {
                 let limited = format!(
                     "SET LOCAL synchronous_commit = off; SET LOCAL lock_timeout = {wait}; {settings}{}",
                     mute.around(&statement)
@@ -203,7 +203,7 @@ impl Database {
                 }
             }
             let what = format!("a long-running transaction holds a lock on the table: {statement}");
-            return Err(PgError::check(&codes::GIVEN_UP, what));
+            return Err(PgError::check(&codes::ABORTED, what));
         }
         Ok(())
     }
@@ -211,7 +211,7 @@ impl Database {
     /// Creates the `pgcapture` schema with the position table, then runs `sql`. Grants the database
     /// owner read access to the tables, because `pg_dump` fails without it. DDL capture manages the
     /// grants of its own tables.
-    pub(super) async fn create_own(&mut self, sql: &str) -> Result<(), PgError> {
+    pub(super) async fn create_pgcapture_objects(&mut self, sql: &str) -> Result<(), PgError> {
         let grants = "SELECT 'GRANT USAGE ON SCHEMA pgcapture TO pg_database_owner;' FROM pg_namespace \
              WHERE nspname = 'pgcapture' AND pg_has_role(nspowner, 'USAGE') \
              UNION ALL SELECT format('GRANT SELECT ON %s TO pg_database_owner;', oid::regclass) FROM pg_class \
@@ -295,14 +295,14 @@ impl Database {
 
     /// Waits until this database has applied a transaction that committed at or after change log
     /// position `at`, and no table is being copied again.
-    pub async fn applied(&mut self, log: &str, at: Lsn) -> Result<Position, PgError> {
+    pub async fn wait_applied(&mut self, log: &str, at: Lsn) -> Result<Position, PgError> {
         loop {
             let applied = position::read(&mut self.connection, log).await?;
             match applied.filter(|applied| applied.checkpoint.lsn >= at) {
                 Some(applied) if !self.has_row("stale_tables", "is_due").await? => {
                     return Ok(applied);
                 }
-                Some(_) | None => sleep(LOOK_EVERY).await,
+                Some(_) | None => sleep(POLL_INTERVAL).await,
             }
         }
     }
@@ -321,12 +321,12 @@ impl Database {
         }
         loop {
             match position::lock(&mut self.connection).await {
-                Ok(()) => return position::forget(&mut self.connection, log).await,
+                Ok(()) => return position::delete(&mut self.connection, log).await,
                 Err(PositionError::Postgres(error)) => return Err(error),
                 Err(PositionError::Held { backend_pid, .. }) => {
                     let end = format!("SELECT pg_terminate_backend({backend_pid})");
                     self.run(&end).await?;
-                    sleep(LOOK_EVERY).await;
+                    sleep(POLL_INTERVAL).await;
                 }
             }
         }
@@ -339,7 +339,7 @@ impl Database {
 
     /// Returns the server's identity and timeline history.
     pub async fn server(&mut self) -> Result<Server, PgError> {
-        let look = catalog::look(&mut self.connection, "", "").await?;
+        let look = catalog::probe_source(&mut self.connection, "", "").await?;
         // This also verifies that an agent will be able to connect.
         let mut walsender = Connection::connect(&self.config, Replication::Database).await?;
         Ok(Server {

@@ -10,7 +10,7 @@ use std::time::Duration;
 use pgcapture_engine::codes::upgrade as codes;
 use tokio::time::{Instant, sleep};
 
-use super::database::{Database, LOOK_EVERY, RELATIONS};
+use super::database::{Database, POLL_INTERVAL, RELATIONS};
 use crate::postgres::{PgError, quote_ident, quote_literal};
 
 /// Grace period for write transactions to commit. A client that is terminated during its commit
@@ -18,10 +18,10 @@ use crate::postgres::{PgError, quote_ident, quote_literal};
 const GRACE: Duration = Duration::from_millis(250);
 
 /// How long to wait for the transactions of sessions that the role may not terminate.
-const SUPERUSER_WAIT_MAX: Duration = Duration::from_secs(2);
+const SUPERUSER_TIMEOUT: Duration = Duration::from_secs(2);
 
 /// Only a superuser may terminate a superuser's session.
-const MAY_END: &str = "(current_setting('is_superuser') = 'on' OR usesysid NOT IN (SELECT oid FROM pg_roles WHERE rolsuper))";
+const MAY_TERMINATE: &str = "(current_setting('is_superuser') = 'on' OR usesysid NOT IN (SELECT oid FROM pg_roles WHERE rolsuper))";
 
 /// Returns a row if the database is fenced.
 pub(super) const FENCED: &str = "SELECT FROM pg_db_role_setting JOIN pg_database d ON d.oid = setdatabase \
@@ -40,14 +40,14 @@ const STARTING: &str = "FROM pg_locks JOIN pg_database d ON d.oid = objid WHERE 
 
 impl Database {
     /// Adds the fence trigger to every table. It does nothing until the database is fenced.
-    pub async fn guard(&mut self) -> Result<(), PgError> {
+    pub async fn install_fence_triggers(&mut self) -> Result<(), PgError> {
         let function = format!(
             "CREATE OR REPLACE FUNCTION pgcapture.refuse_writes() RETURNS trigger LANGUAGE plpgsql \
              SET search_path = pg_catalog, pg_temp AS $$ BEGIN IF EXISTS ({FENCED}) THEN \
              RAISE read_only_sql_transaction USING MESSAGE = 'this database takes no writes during its upgrade', \
              HINT = 'Connect to the one that pgcapture upgrade status names.'; END IF; RETURN NULL; END $$"
         );
-        self.create_own(&function).await?;
+        self.create_pgcapture_objects(&function).await?;
         // A statement fires only the triggers of the table that it names, so partitions need their
         // own. An extension's tables need one if they are published.
         self.alter_each(&format!(
@@ -62,7 +62,7 @@ impl Database {
     }
 
     /// Removes the triggers and their function.
-    pub async fn unguard(&mut self) -> Result<(), PgError> {
+    pub async fn remove_fence_triggers(&mut self) -> Result<(), PgError> {
         let function = "SELECT f.oid FROM pg_proc f JOIN pg_namespace n ON n.oid = pronamespace \
                         WHERE nspname = 'pgcapture' AND proname = 'refuse_writes'";
         if !self.exists(function).await? {
@@ -87,12 +87,12 @@ impl Database {
             .alter_database("SET default_transaction_read_only = on")
             .await?;
         let writers = format!("SELECT {SESSIONS} AND backend_xid IS NOT NULL");
-        let began = Instant::now();
-        while began.elapsed() < GRACE && self.exists(&writers).await? {
-            sleep(LOOK_EVERY).await;
+        let started = Instant::now();
+        while started.elapsed() < GRACE && self.exists(&writers).await? {
+            sleep(POLL_INTERVAL).await;
         }
-        self.end_sessions(&since).await?;
-        self.outwait_superusers().await?;
+        self.terminate_sessions(&since).await?;
+        self.wait_for_superusers().await?;
         let prepared = "SELECT gid FROM pg_prepared_xacts WHERE database = current_database()";
         match self.column(prepared).await?.first() {
             Some(gid) => {
@@ -109,7 +109,7 @@ impl Database {
         let since = self
             .alter_database("RESET default_transaction_read_only")
             .await?;
-        self.end_sessions(&since).await
+        self.terminate_sessions(&since).await
     }
 
     /// Alters a database setting, and returns the time from which new sessions have it.
@@ -122,11 +122,11 @@ impl Database {
 
     /// Terminates every application session that may have started before `before`, and waits for
     /// them to exit.
-    async fn end_sessions(&mut self, before: &str) -> Result<(), PgError> {
+    async fn terminate_sessions(&mut self, before: &str) -> Result<(), PgError> {
         let starting = self.column(&format!("SELECT pid {STARTING}")).await?;
         self.until_gone(STARTING, &starting).await?;
         let end = format!(
-            "SELECT pid, pg_terminate_backend(pid) {SESSIONS} AND {MAY_END} \
+            "SELECT pid, pg_terminate_backend(pid) {SESSIONS} AND {MAY_TERMINATE} \
              AND coalesce(backend_start <= {}, true)",
             quote_literal(before)
         );
@@ -136,19 +136,19 @@ impl Database {
 
     /// Waits until the sessions that the role may not terminate have no snapshot and no writes.
     /// After that, the triggers reject their writes.
-    async fn outwait_superusers(&mut self) -> Result<(), PgError> {
+    async fn wait_for_superusers(&mut self) -> Result<(), PgError> {
         let busy = format!(
-            "SELECT format('process %s of superuser %I', pid, usename) {SESSIONS} AND NOT {MAY_END} \
+            "SELECT format('process %s of superuser %I', pid, usename) {SESSIONS} AND NOT {MAY_TERMINATE} \
              AND (backend_xid IS NOT NULL OR backend_xmin IS NOT NULL)"
         );
-        let began = Instant::now();
+        let started = Instant::now();
         while let Some(session) = self.column(&busy).await?.first() {
-            if began.elapsed() > SUPERUSER_WAIT_MAX {
+            if started.elapsed() > SUPERUSER_TIMEOUT {
                 let what =
                     format!("{session} is in a transaction, and only a superuser may terminate it");
                 return Err(PgError::check(&codes::CANNOT_FENCE, what));
             }
-            sleep(LOOK_EVERY).await;
+            sleep(POLL_INTERVAL).await;
         }
         Ok(())
     }
@@ -156,7 +156,7 @@ impl Database {
     async fn until_gone(&mut self, from: &str, pids: &[String]) -> Result<(), PgError> {
         let left = format!("SELECT {from} AND pid IN ({})", pids.join(", "));
         while !pids.is_empty() && self.exists(&left).await? {
-            sleep(LOOK_EVERY).await;
+            sleep(POLL_INTERVAL).await;
         }
         Ok(())
     }

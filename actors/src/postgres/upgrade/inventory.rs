@@ -5,7 +5,7 @@ use pgcapture_engine::apply::upgrade::{Inventory, Topic};
 use super::{
     database::{Database, NAME, RELATIONS},
     fence::FENCED,
-    rights::missing_rights,
+    privileges::missing_privileges,
 };
 use crate::postgres::{PgError, quote_literal, row::text};
 
@@ -77,7 +77,7 @@ pub(super) fn generated_identities(publication: &str) -> String {
 }
 
 /// Returns the queries that find data missing from the change stream.
-pub(super) fn left_behind(version: u32, publication: &str) -> [(Topic, String); 3] {
+pub(super) fn uncaptured_data_queries(version: u32, publication: &str) -> [(Topic, String); 3] {
     let uncaptured = uncaptured(publication);
     let publication = quote_literal(publication);
     let has_filter = match version {
@@ -100,7 +100,7 @@ pub(super) fn left_behind(version: u32, publication: &str) -> [(Topic, String); 
 
 /// Returns the inventory queries for a database that is, or would be, captured through this slot
 /// and publication.
-fn questions(slot: &str, publication: &str) -> Vec<(Topic, String)> {
+fn inventory_queries(slot: &str, publication: &str) -> Vec<(Topic, String)> {
     let relations = |condition| format!("SELECT {NAME} FROM {RELATIONS} WHERE {condition}");
     let columns = format!("{RELATIONS} JOIN pg_attribute ON attrelid = c.oid AND attnum > 0");
     let used = format!(
@@ -136,7 +136,7 @@ fn questions(slot: &str, publication: &str) -> Vec<(Topic, String)> {
         (Topic::Reordered, relations(REORDERED)),
         (Topic::OtherSlots, slots),
         (Topic::Unfenceable, UNFENCEABLE.to_owned()),
-        (Topic::ObjectNumbers, numbers),
+        (Topic::OidColumns, numbers),
         (Topic::Used, used),
         (Topic::Offered, OFFERED.to_owned()),
         (Topic::Extensions, extensions.to_owned()),
@@ -147,7 +147,7 @@ fn questions(slot: &str, publication: &str) -> Vec<(Topic, String)> {
         (Topic::OtherReplication, replication),
         (Topic::ReadOnly, read_only),
         (Topic::Version, major.to_owned()),
-        (Topic::MissingRights, missing_rights(publication)),
+        (Topic::MissingPrivileges, missing_privileges(publication)),
         (
             Topic::GeneratedIdentities,
             generated_identities(publication),
@@ -157,7 +157,7 @@ fn questions(slot: &str, publication: &str) -> Vec<(Topic, String)> {
 
 impl Database {
     /// Runs queries whose rows consist of a name and an optional value.
-    pub(super) async fn ask(
+    pub(super) async fn query_inventory(
         &mut self,
         questions: impl IntoIterator<Item = (Topic, String)>,
     ) -> Result<Inventory, PgError> {
@@ -178,9 +178,12 @@ impl Database {
 
     /// Inspects a database that is, or would be, captured through this slot and publication.
     pub async fn inventory(&mut self, slot: &str, publication: &str) -> Result<Inventory, PgError> {
-        let mut questions = questions(slot, publication);
-        questions.extend(left_behind(self.connection.server_version(), publication));
-        let mut inventory = self.ask(questions).await?;
+        let mut questions = inventory_queries(slot, publication);
+        questions.extend(uncaptured_data_queries(
+            self.connection.server_version(),
+            publication,
+        ));
+        let mut inventory = self.query_inventory(questions).await?;
         self.add_globals(&mut inventory).await?;
         if !self.is_replica_role {
             let what = "the role may not set session_replication_role";

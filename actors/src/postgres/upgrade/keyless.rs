@@ -2,7 +2,7 @@
 //!
 //! Each database lists these tables with their former setting in `pgcapture.upgrade_identities`.
 
-use pgcapture_engine::tables::coverage::{Why, Wish, sql_name};
+use pgcapture_engine::tables::coverage::{MissingReason, TableSpec, sql_name};
 
 use super::database::{Database, NAME};
 use crate::postgres::{PgError, catalog, quote_literal, row::owned};
@@ -35,14 +35,14 @@ impl Database {
     pub async fn keyless_tables(
         &mut self,
         publication: &str,
-        wish: &Wish,
+        spec: &TableSpec,
     ) -> Result<Vec<String>, PgError> {
-        let plan = catalog::plan_tables(&mut self.connection, publication, wish, true).await?;
+        let plan = catalog::plan_tables(&mut self.connection, publication, spec, true).await?;
         let Some(plan) = plan else {
             return Ok(Vec::new());
         };
         let missing = plan.coverage.missing.iter();
-        let keyless = missing.filter(|it| it.why == Why::NoIdentity);
+        let keyless = missing.filter(|it| it.reason == MissingReason::NoIdentity);
         // PostgreSQL 18 would reject UPDATE on a table with an unpublished generated column.
         let unusable = match (self.connection.server_version(), plan.publication.generated) {
             (..180_000, _) => "false",
@@ -62,7 +62,7 @@ impl Database {
     pub async fn set_full_identity(&mut self, tables: &[String]) -> Result<(), PgError> {
         let tables = regclasses(tables.iter().cloned());
         let tables = format!("FROM pg_class WHERE oid = ANY ({tables}) AND relreplident <> 'f'");
-        self.create_own(&format!(
+        self.create_pgcapture_objects(&format!(
             "{TABLE}; INSERT INTO pgcapture.upgrade_identities SELECT oid, relreplident {tables} \
              ON CONFLICT (relation) DO UPDATE SET former = excluded.former"
         ))
@@ -100,7 +100,7 @@ impl Database {
             let (table, setting) = (quote_literal(&it.table), quote_literal(&it.setting));
             format!("(to_regclass({table}), {setting})")
         });
-        self.create_own(&format!(
+        self.create_pgcapture_objects(&format!(
             "{TABLE}; INSERT INTO pgcapture.upgrade_identities SELECT * FROM (VALUES {}) v (relation, former) \
              WHERE relation IS NOT NULL ON CONFLICT DO NOTHING",
             values.collect::<Vec<_>>().join(", ")

@@ -19,15 +19,15 @@ impl PgBouncer {
         "pgbouncer".clone_into(&mut console.database);
         let console = Connection::connect(&console, Replication::Off).await;
         Ok(Self {
-            console: console.map_err(of_pooler)?,
+            console: console.map_err(pooler_error)?,
             pool: config.database().to_owned(),
         })
     }
 
     /// Returns the pool's target as `host:port/database`.
-    pub async fn leads_to(&mut self) -> Result<String, PgError> {
+    pub async fn target(&mut self) -> Result<String, PgError> {
         let rows = self.console.query("SHOW DATABASES").await;
-        let rows = rows.map_err(of_pooler)?;
+        let rows = rows.map_err(pooler_error)?;
         let Some(row) = rows.iter().find(|row| text(row, 0) == Some(&self.pool)) else {
             let what = format!("PgBouncer has no database \"{}\"", self.pool);
             return Err(PgError::check(&codes::POOLER, what));
@@ -45,7 +45,7 @@ impl PgBouncer {
     /// Reloads PgBouncer's configuration, and fails if the pool's target is still `before`.
     pub async fn redirect(&mut self, before: &str) -> Result<(), PgError> {
         self.run("RELOAD").await?;
-        if self.leads_to().await? != before {
+        if self.target().await? != before {
             return Ok(());
         }
         let what =
@@ -59,20 +59,20 @@ impl PgBouncer {
         match self.console.query(&resume).await {
             // PgBouncer uses one SQLSTATE for all errors, so match the message.
             Err(PgError::Server(error)) if error.message.ends_with("is not paused") => Ok(()),
-            answer => answer.map(drop).map_err(of_pooler),
+            response => response.map(drop).map_err(pooler_error),
         }
     }
 
     async fn run(&mut self, command: &str) -> Result<(), PgError> {
-        let answer = self.console.query(command).await;
-        answer.map(drop).map_err(of_pooler)
+        let response = self.console.query(command).await;
+        response.map(drop).map_err(pooler_error)
     }
 }
 
 /// Reclassifies a server error, because the advice for PostgreSQL errors would mislead here.
-fn of_pooler(error: PgError) -> PgError {
+fn pooler_error(error: PgError) -> PgError {
     match error.server_error() {
-        Some(said) => PgError::check(&codes::POOLER, format!("PgBouncer: {}", said.message)),
+        Some(output) => PgError::check(&codes::POOLER, format!("PgBouncer: {}", output.message)),
         None => error,
     }
 }

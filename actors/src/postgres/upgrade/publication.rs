@@ -4,7 +4,7 @@ use pgcapture_engine::apply::upgrade::Inventory;
 
 use super::{
     database::Database,
-    inventory::{generated_identities, left_behind},
+    inventory::{generated_identities, uncaptured_data_queries},
 };
 use crate::postgres::{
     PgError, catalog,
@@ -20,7 +20,7 @@ pub struct Capture {
     statement: String,
     has_generated: bool,
     has_ddl: bool,
-    left_behind: Inventory,
+    uncaptured: Inventory,
 }
 
 impl Database {
@@ -33,8 +33,10 @@ impl Database {
         Ok(Capture {
             statement: first_column(&rows).concat(),
             has_generated: first_flag(&rows, 1),
-            has_ddl: recorded.captured_by() != DdlRecorder::Nobody,
-            left_behind: self.ask(left_behind(version, publication)).await?,
+            has_ddl: recorded.captured_by() != DdlRecorder::Disabled,
+            uncaptured: self
+                .query_inventory(uncaptured_data_queries(version, publication))
+                .await?,
         })
     }
 
@@ -42,7 +44,7 @@ impl Database {
     /// publication's OID.
     pub async fn publish(&mut self, publication: &str, capture: &Capture) -> Result<u32, PgError> {
         let recorded = ddl::ddl_capture(&mut self.connection, publication).await?;
-        if capture.has_ddl && recorded.recorder == DdlRecorder::Nobody {
+        if capture.has_ddl && recorded.recorder == DdlRecorder::Disabled {
             self.run_ddl(&ddl::install_with_source()).await?;
         }
         let name = quote_ident(publication);

@@ -9,11 +9,11 @@ use bytes::BytesMut;
 use pgcapture_engine::{
     apply::{
         muting::Muting,
-        verify::{Checksums, Difference, SchemaDifference, TableReport, Verdict},
+        verify::{Checksums, Difference, SchemaDifference, TableReport, VerifyResult},
     },
     dump::TableName,
     lsn::Lsn,
-    tables::coverage::{OWN_SCHEMA, Wish, judge, sql_name},
+    tables::coverage::{OWN_SCHEMA, TableSpec, evaluate, sql_name},
 };
 use postgres_protocol::message::frontend;
 
@@ -38,13 +38,13 @@ const UNDO: &str = "ROLLBACK TO one_table; RELEASE one_table";
 
 /// SQLSTATEs that indicate concurrent DDL: undefined table, schema or column, lock timeout, and
 /// deadlock.
-const OF_ALTERED: [&str; 5] = ["42P01", "3F000", "42703", "55P03", "40P01"];
+const CONCURRENT_DDL_SQLSTATES: [&str; 5] = ["42P01", "3F000", "42703", "55P03", "40P01"];
 
 /// Rows are forwarded in batches of this size.
 const SEND_BYTES: usize = 256 << 10;
 
 /// Tag of `CopyInResponse`: the server is ready for rows.
-const TAKES_ROWS: u8 = b'G';
+const COPY_IN_RESPONSE: u8 = b'G';
 
 /// Why the work on a table ended early.
 enum Stop {
@@ -60,7 +60,9 @@ impl From<CopyError> for Stop {
             return Self::Failed(error);
         };
         match source.server_error() {
-            Some(server) if OF_ALTERED.contains(&server.sqlstate.as_str()) => Self::Altered,
+            Some(server) if CONCURRENT_DDL_SQLSTATES.contains(&server.sqlstate.as_str()) => {
+                Self::Altered
+            }
             Some(server) => Self::Problem(format!("{error}: {}", server.message)),
             None => Self::Failed(error),
         }
@@ -115,7 +117,7 @@ impl Pair {
             muting: Muting::default(),
             has_owners: true,
         };
-        let (one, other) = pair.ask(HASH_PROBE, HASH_PROBE).await?;
+        let (one, other) = pair.query_both(HASH_PROBE, HASH_PROBE).await?;
         if one == other {
             pair.hash = Hash::Native;
         }
@@ -125,20 +127,20 @@ impl Pair {
     /// Lists the tables of a publication.
     pub(crate) async fn tables(&mut self, publication: &str) -> Result<Vec<Table>, CopyError> {
         let sql = Table::all_sql(self.source.connection.server_version(), publication);
-        let rows = self.source.ask("list the captured tables", &sql).await?;
+        let rows = self.source.query("list the captured tables", &sql).await?;
         Ok(Table::all(&rows))
     }
 
-    /// Reports the tables that `wish` selects but the publication does not include.
+    /// Reports the tables that `spec` selects but the publication does not include.
     pub(crate) async fn uncaptured(
         &mut self,
         publication: &str,
-        wish: &Wish,
+        spec: &TableSpec,
     ) -> Result<Vec<TableReport>, CopyError> {
         let failed = self.source.failed("list the tables");
         let listed = catalog::published_tables(&mut self.source.connection, publication).await;
         let (publication, tables) = listed.map_err(failed)?;
-        let missing = judge(publication.as_ref(), wish, &tables)
+        let missing = evaluate(publication.as_ref(), spec, &tables)
             .missing
             .into_iter();
         let of_users = missing.filter(|it| it.table.schema != OWN_SCHEMA);
@@ -182,15 +184,15 @@ impl Pair {
     }
 
     /// Queries both sides concurrently, and reads both responses even if one fails.
-    async fn ask(
+    async fn query_both(
         &mut self,
         source: &str,
         replica: &str,
     ) -> Result<(Vec<Row>, Vec<Row>), CopyError> {
         let doing = "read a table";
         let both = tokio::join!(
-            self.source.ask(doing, source),
-            self.replica.ask(doing, replica)
+            self.source.query(doing, source),
+            self.replica.query(doing, replica)
         );
         Ok((both.0?, both.1?))
     }
@@ -206,7 +208,7 @@ impl Pair {
                 BTreeSet::new()
             }
         };
-        self.ask(UNDO, UNDO).await?;
+        self.query_both(UNDO, UNDO).await?;
         Ok(Outcome {
             table,
             report,
@@ -222,21 +224,21 @@ impl Pair {
     ) -> Result<BTreeSet<i64>, Stop> {
         let relations = self.lock(table, false).await?;
         let sql = relations.each_ref().map(Relation::checksums_sql);
-        let (source, replica) = self.ask(&sql[0], &sql[1]).await?;
+        let (source, replica) = self.query_both(&sql[0], &sql[1]).await?;
         let source = checksums(&source).ok_or_else(|| self.source.malformed())?;
         let replica = checksums(&replica).ok_or_else(|| self.replica.malformed())?;
         (report.source_rows, report.replica_rows) = (source.row_count(), replica.row_count());
         let ranges = source.differing(&replica);
         if ranges.is_empty() {
-            report.verdict = Verdict::Equal;
+            report.result = VerifyResult::Equal;
             return Ok(ranges);
         }
-        report.verdict = Verdict::Different;
+        report.result = VerifyResult::Different;
         let mut merge = self.declare(&relations, &ranges).await?;
         while let Some(rows) = merge.next(&mut self.source, &mut self.replica).await? {
             for wrong in rows {
                 let key = wrong.source.or(wrong.replica).map(|row| row.key);
-                report.note(wrong.difference, || {
+                report.record(wrong.difference, || {
                     table.key_text(&key.unwrap_or_default())
                 });
             }
@@ -252,7 +254,7 @@ impl Pair {
         inserts: bool,
     ) -> Result<[Relation<'a>; 2], Stop> {
         let sql = format!("{BEGIN}; {}", table.relation_sql());
-        let (source, replica) = self.ask(&sql, &sql).await?;
+        let (source, replica) = self.query_both(&sql, &sql).await?;
         let source = Relation::of(table, self.hash, table.row_filter.as_deref(), &source);
         let source = source.ok_or(Stop::Altered)?;
         let Some(mut replica) = Relation::of(table, self.hash, None, &replica) else {
@@ -265,7 +267,9 @@ impl Pair {
         {
             return Err(Stop::Problem(format!("the replica has no column {name}")));
         }
-        let (one, other) = self.ask(&source.lock_sql(), &replica.lock_sql()).await?;
+        let (one, other) = self
+            .query_both(&source.lock_sql(), &replica.lock_sql())
+            .await?;
         let is_same = |rows: &[Row]| first_flag(rows, 0);
         if !(is_same(&one) && is_same(&other)) {
             return Err(Stop::Altered);
@@ -289,7 +293,7 @@ impl Pair {
             let query = relation.rows_sql(ranges);
             relation.run_sql(format!("DECLARE {CURSOR} SCROLL CURSOR FOR {query}"))
         });
-        self.ask(&source, &replica).await?;
+        self.query_both(&source, &replica).await?;
         Ok(Merge::default())
     }
 
@@ -307,7 +311,7 @@ impl Pair {
             quote_literal(id)
         );
         let doing = "begin a repair";
-        self.replica.ask(doing, &sql).await?;
+        self.replica.query(doing, &sql).await?;
         let muting = read_hooks(&mut self.replica.connection.wire).await;
         self.muting = muting.map_err(self.replica.failed(doing))?;
         self.has_owners = has_owners;
@@ -325,7 +329,7 @@ impl Pair {
             Ok(()) => (None, "RELEASE one_table"),
             Err(stop) => (Some(stop.problem()?), UNDO),
         };
-        self.ask(UNDO, end).await?;
+        self.query_both(UNDO, end).await?;
         Ok(problem.map(|problem| format!("not repaired: {problem}")))
     }
 
@@ -346,7 +350,7 @@ impl Pair {
             mute.extend(muting.before_ddl());
         }
         let doing = "disable the source's triggers";
-        self.replica.ask(doing, &mute.join("; ")).await?;
+        self.replica.query(doing, &mute.join("; ")).await?;
         let own = replica
             .columns
             .iter()
@@ -363,12 +367,12 @@ impl Pair {
             for condition in conditions {
                 let sql = format!("DELETE FROM {} WHERE {condition}", replica.from);
                 self.replica
-                    .ask("delete rows", &replica.run_sql(sql))
+                    .query("delete rows", &replica.run_sql(sql))
                     .await?;
             }
         }
         let rewind = format!("MOVE ABSOLUTE 0 IN {CURSOR}");
-        self.ask(&rewind, &rewind).await?;
+        self.query_both(&rewind, &rewind).await?;
         let mut merge = Merge::default();
         while let Some(rows) = merge.next(&mut self.source, &mut self.replica).await? {
             let conditions = conditions(rows.into_iter().filter_map(|wrong| wrong.source));
@@ -379,7 +383,7 @@ impl Pair {
         }
         let end = format!("CLOSE {CURSOR}; {}", muting.restore().join("; "));
         self.replica
-            .ask("enable the source's triggers", &end)
+            .query("enable the source's triggers", &end)
             .await?;
         Ok(())
     }
@@ -398,27 +402,27 @@ impl Pair {
                 false => format!("COPY {name} ({columns}) FROM STDIN"),
             };
             let read = format!("COPY (SELECT {columns} FROM {rows}) TO STDOUT");
-            return self.bring(&read, &write).await;
+            return self.pipe_copy(&read, &write).await;
         };
         let (before, after) = staging_sql(guard, &columns);
-        self.replica.ask("insert rows", &before).await?;
+        self.replica.query("insert rows", &before).await?;
         let read = format!("COPY (SELECT ROW({columns})::text FROM {rows}) TO STDOUT");
-        self.bring(&read, COPY_TO_STAGE).await?;
-        self.replica.ask("insert rows", &after).await?;
+        self.pipe_copy(&read, COPY_TO_STAGE).await?;
+        self.replica.query("insert rows", &after).await?;
         Ok(())
     }
 
     /// Pipes the rows of one COPY into another.
-    async fn bring(&mut self, read: &str, write: &str) -> Result<(), Stop> {
+    async fn pipe_copy(&mut self, read: &str, write: &str) -> Result<(), Stop> {
         let writing = self.replica.failed("insert rows");
         let failed = self.source.failed("read rows");
         // A read error is fatal, because it leaves the replica's session in the middle of a COPY.
         let reading = |error| Stop::Failed(failed(error));
         let wire = &mut self.replica.connection.wire;
         wire.send_query(write).await.map_err(&writing)?;
-        if wire.peek_tag().await.map_err(&writing)? != TAKES_ROWS {
-            let refusal = wire.answer().await.err();
-            return Err(writing(refusal.unwrap_or(PgError::Closed)).into());
+        if wire.peek_tag().await.map_err(&writing)? != COPY_IN_RESPONSE {
+            let rejection = wire.read_response().await.err();
+            return Err(writing(rejection.unwrap_or(PgError::Closed)).into());
         }
         wire.frame().await.map_err(&writing)?;
         let rows = self.source.connection.copy_out(read).await;
@@ -432,7 +436,7 @@ impl Pair {
         }
         frontend::copy_done(&mut piece);
         wire.send(&piece).await.map_err(&writing)?;
-        wire.answer().await.map_err(&writing)?;
+        wire.read_response().await.map_err(&writing)?;
         Ok(())
     }
 }

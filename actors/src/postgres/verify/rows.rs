@@ -20,7 +20,7 @@ pub(super) const CURSOR: &str = "pgcapture_rows";
 
 /// The hash, physical location and key of a row on one side.
 #[derive(Debug)]
-pub(super) struct Located {
+pub(super) struct LocatedRow {
     hash: RowHash,
     /// The table or partition that holds it.
     heap: u32,
@@ -28,7 +28,7 @@ pub(super) struct Located {
     pub(super) key: String,
 }
 
-impl Located {
+impl LocatedRow {
     fn of(row: &Row) -> Option<Self> {
         Some(Self {
             hash: RowHash {
@@ -44,15 +44,15 @@ impl Located {
 
 /// A mismatched row, with its version on each side.
 #[derive(Debug)]
-pub(super) struct Wrong {
+pub(super) struct RowMismatch {
     pub(super) difference: Difference,
-    pub(super) source: Option<Located>,
-    pub(super) replica: Option<Located>,
+    pub(super) source: Option<LocatedRow>,
+    pub(super) replica: Option<LocatedRow>,
 }
 
 #[derive(Debug, Default)]
 struct Page {
-    rows: VecDeque<Located>,
+    rows: VecDeque<LocatedRow>,
     is_last: bool,
 }
 
@@ -60,15 +60,15 @@ impl Page {
     async fn peek(&mut self, side: &mut Side) -> Result<Option<RowHash>, CopyError> {
         if self.rows.is_empty() && !self.is_last {
             let fetch = format!("FETCH {PAGE_ROWS} FROM {CURSOR}");
-            let rows = side.ask("read rows", &fetch).await?;
+            let rows = side.query("read rows", &fetch).await?;
             self.is_last = rows.len() < PAGE_ROWS;
-            let rows: Option<_> = rows.iter().map(Located::of).collect();
+            let rows: Option<_> = rows.iter().map(LocatedRow::of).collect();
             self.rows = rows.ok_or_else(|| side.malformed())?;
         }
         Ok(self.rows.front().map(|row| row.hash))
     }
 
-    fn take_if(&mut self, is_used: bool) -> Option<Located> {
+    fn take_if(&mut self, is_used: bool) -> Option<LocatedRow> {
         is_used.then(|| self.rows.pop_front()).flatten()
     }
 }
@@ -86,7 +86,7 @@ impl Merge {
         &mut self,
         source: &mut Side,
         replica: &mut Side,
-    ) -> Result<Option<Vec<Wrong>>, CopyError> {
+    ) -> Result<Option<Vec<RowMismatch>>, CopyError> {
         let mut wrong = Vec::new();
         while wrong.len() < PAGE_ROWS {
             // Avoid `try_join`: a session with an unread response cannot be used again.
@@ -99,7 +99,7 @@ impl Merge {
             let replica = self
                 .replica
                 .take_if(difference != Some(Difference::Missing));
-            wrong.extend(difference.map(|difference| Wrong {
+            wrong.extend(difference.map(|difference| RowMismatch {
                 difference,
                 source,
                 replica,
@@ -110,7 +110,7 @@ impl Merge {
 }
 
 /// Returns conditions that together select exactly these rows, one for each heap.
-pub(super) fn conditions(rows: impl Iterator<Item = Located>) -> Vec<String> {
+pub(super) fn conditions(rows: impl Iterator<Item = LocatedRow>) -> Vec<String> {
     let mut heaps: BTreeMap<u32, Vec<String>> = BTreeMap::new();
     for row in rows {
         let ctid = quote_literal(&row.ctid);

@@ -16,7 +16,7 @@ const CANONICAL: &str = "SET timezone = 'UTC'; SET lc_monetary = 'C'; SET search
 
 /// Lock timeout. A table that is locked for longer is assumed to be under DDL, and is compared in a
 /// later pass.
-const LOCK_MAX: &str = "30s";
+const LOCK_TIMEOUT: &str = "30s";
 
 /// A session on one of the two databases.
 #[derive(Debug)]
@@ -54,21 +54,21 @@ impl Side {
         // to group it.
         let sql = format!(
             "SET application_name = 'pgcapture/verify'; {CANONICAL}; SET row_security = off; \
-             SET client_min_messages = error; SET lock_timeout = '{LOCK_MAX}'; SET jit = off; \
+             SET client_min_messages = error; SET lock_timeout = '{LOCK_TIMEOUT}'; SET jit = off; \
              SET enable_sort = off; SET enable_hashagg = on; SET enable_tidscan = on; \
              SET parallel_tuple_cost = 0; SET max_parallel_workers_per_gather = {}",
             parallel.saturating_sub(1)
         );
-        side.ask("connect", &sql).await?;
-        let told = side.connection.end_with_us().await;
-        told.map_err(side.failed("connect"))?;
+        side.query("connect", &sql).await?;
+        let reported = side.connection.enable_disconnect_check().await;
+        reported.map_err(side.failed("connect"))?;
         Ok(side)
     }
 
     /// Takes a new snapshot on the replica, and returns the position of change log `id` in it.
     pub(crate) async fn snapshot(&mut self, id: &str) -> Result<Option<Checkpoint>, CopyError> {
         let doing = "read the applied position";
-        self.ask(doing, "BEGIN ISOLATION LEVEL REPEATABLE READ")
+        self.query(doing, "BEGIN ISOLATION LEVEL REPEATABLE READ")
             .await?;
         let position = position::read(&mut self.connection, id).await;
         let position = position.map_err(self.failed(doing))?;
@@ -82,7 +82,11 @@ impl Side {
             "SELECT 1 WHERE to_regclass('pgcapture.stale_tables') IS NOT NULL",
             "SELECT 1 FROM pgcapture.stale_tables WHERE is_due LIMIT 1",
         ] {
-            if self.ask("read the applied position", sql).await?.is_empty() {
+            if self
+                .query("read the applied position", sql)
+                .await?
+                .is_empty()
+            {
                 return Ok(false);
             }
         }
@@ -90,10 +94,10 @@ impl Side {
     }
 
     pub(crate) async fn commit(&mut self) -> Result<(), CopyError> {
-        self.ask("commit", "COMMIT").await.map(drop)
+        self.query("commit", "COMMIT").await.map(drop)
     }
 
-    pub(super) async fn ask(
+    pub(super) async fn query(
         &mut self,
         doing: &'static str,
         sql: &str,

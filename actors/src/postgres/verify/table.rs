@@ -113,7 +113,7 @@ impl Table {
 
     /// Returns whether `other` is the same table in another snapshot, even if it was renamed or
     /// recreated.
-    pub(crate) fn is(&self, other: &Self) -> bool {
+    pub(crate) fn is_same_table(&self, other: &Self) -> bool {
         self.oid == other.oid || self.name == other.name
     }
 

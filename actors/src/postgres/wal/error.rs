@@ -1,6 +1,6 @@
 //! Errors that stop the WAL reader.
 
-use pgcapture_engine::{decode::wal::Doubt, lsn::Lsn};
+use pgcapture_engine::{decode::wal::FallbackReason, lsn::Lsn};
 
 use crate::postgres::PgError;
 
@@ -8,10 +8,10 @@ use crate::postgres::PgError;
 pub enum WalError {
     /// The WAL contains something that the reader cannot decode with certainty.
     #[error(transparent)]
-    Doubt(#[from] Doubt),
+    Fallback(#[from] FallbackReason),
     /// The server, the database or the slot is not suitable for the WAL reader.
     #[error("{0}")]
-    Unfit(String),
+    Unsupported(String),
     /// The catalog cannot be read until this transaction is visible.
     #[error("transaction {0} may have changed the schema, and is not visible yet")]
     NotVisible(u32),
@@ -24,7 +24,7 @@ pub enum WalError {
 }
 
 impl WalError {
-    pub(super) fn unfit(why: impl Into<String>) -> Self {
-        Self::Unfit(why.into())
+    pub(super) fn unsupported(why: impl Into<String>) -> Self {
+        Self::Unsupported(why.into())
     }
 }

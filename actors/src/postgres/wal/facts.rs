@@ -6,8 +6,8 @@
 use std::collections::BTreeMap;
 
 use pgcapture_engine::{
-    decode::wal::facts::{
-        Attribute, Class, Facts, FileNode, Member, Publication, Snapshot, Storage, Type,
+    decode::wal::catalog_rows::{
+        Attribute, CatalogRows, Class, FileNode, Member, Publication, Snapshot, Storage, Type,
     },
     lsn::Lsn,
 };
@@ -66,13 +66,13 @@ pub(super) async fn slot(control: &mut Connection, name: &str) -> Result<Slot, W
     );
     let row = control.query(&sql).await?.pop().unwrap_or_default();
     match (parsed(&row, 0), parsed(&row, 1), parsed(&row, 2)) {
-        _ if flag(&row, 3) => Err(WalError::unfit("the slot was created with two_phase")),
+        _ if flag(&row, 3) => Err(WalError::unsupported("the slot was created with two_phase")),
         (Some(restart), Some(confirmed), Some(catalog_xmin)) => Ok(Slot {
             restart,
             confirmed,
             catalog_xmin,
         }),
-        _ => Err(WalError::unfit("the slot is missing or invalidated")),
+        _ => Err(WalError::unsupported("the slot is missing or invalidated")),
     }
 }
 
@@ -117,20 +117,20 @@ pub(super) async fn read(
     control: &mut Connection,
     publication: &str,
     slot: &Slot,
-) -> Result<Facts, WalError> {
+) -> Result<CatalogRows, WalError> {
     control.query(BEGIN).await?;
-    let mut facts = Facts {
+    let mut facts = CatalogRows {
         snapshot: snapshot(control).await?,
         publication: read_publication(control, publication, slot).await?,
         classes: read_classes(control, slot).await?,
-        ..Facts::default()
+        ..CatalogRows::default()
     };
     // Each iteration loads one more level of nested types.
     while read_attributes(control, slot, &mut facts).await?
         | read_types(control, slot, &mut facts).await?
     {}
     let has_schemas = control.server_version() >= FILTERS_SINCE;
-    facts.publication.has_lost_none = has_no_dead_rows(control, "pg_publication_rel").await?
+    facts.publication.has_no_removals = has_no_dead_rows(control, "pg_publication_rel").await?
         && (!has_schemas || has_no_dead_rows(control, "pg_publication_namespace").await?);
     control.query("COMMIT").await?;
     Ok(facts)
@@ -152,7 +152,7 @@ async fn read_publication(
         .query(&sql)
         .await?
         .pop()
-        .ok_or_else(|| WalError::unfit("the publication no longer exists"))?;
+        .ok_or_else(|| WalError::unsupported("the publication no longer exists"))?;
     let oid = number(&row, 0);
     let (filters, schemas) = match control.server_version() >= FILTERS_SINCE {
         true => (
@@ -180,7 +180,7 @@ async fn read_publication(
         operations: owned(&row, 5),
         tables: control.query(&tables).await?.iter().map(member).collect(),
         schemas: schemas.iter().map(member).collect(),
-        has_lost_none: false,
+        has_no_removals: false,
     })
 }
 
@@ -203,7 +203,7 @@ async fn read_classes(
     );
     let rows = control.query(&sql).await?;
     if rows.len() == CLASSES_MAX {
-        return Err(WalError::unfit(format!(
+        return Err(WalError::unsupported(format!(
             "the database has {CLASSES_MAX} relations or more"
         )));
     }
@@ -231,9 +231,9 @@ async fn read_classes(
 async fn read_attributes(
     control: &mut Connection,
     slot: &Slot,
-    facts: &mut Facts,
+    facts: &mut CatalogRows,
 ) -> Result<bool, PgError> {
-    let Some(oids) = ask_for(&facts.lacking_attributes(), &mut facts.attributes) else {
+    let Some(oids) = oids_to_load(&facts.missing_attributes(), &mut facts.attributes) else {
         return Ok(false);
     };
     // `attmissingval` is a one-element array, whose element starts after 24 bytes in binary format.
@@ -266,9 +266,9 @@ async fn read_attributes(
 async fn read_types(
     control: &mut Connection,
     slot: &Slot,
-    facts: &mut Facts,
+    facts: &mut CatalogRows,
 ) -> Result<bool, PgError> {
-    let Some(oids) = ask_for(&facts.lacking_types(), &mut facts.types) else {
+    let Some(oids) = oids_to_load(&facts.missing_types(), &mut facts.types) else {
         return Ok(false);
     };
     let sql = format!(
@@ -314,7 +314,7 @@ async fn has_no_dead_rows(control: &mut Connection, catalog: &str) -> Result<boo
 
 /// Returns the OIDs as a SQL array, or `None` if there are none. Marks them as known, even if the
 /// query then finds no row for them.
-fn ask_for<T: Default>(oids: &[u32], known: &mut BTreeMap<u32, T>) -> Option<String> {
+fn oids_to_load<T: Default>(oids: &[u32], known: &mut BTreeMap<u32, T>) -> Option<String> {
     known.extend(oids.iter().map(|oid| (*oid, T::default())));
     (!oids.is_empty()).then(|| format!("ARRAY{oids:?}::oid[]"))
 }

@@ -11,7 +11,7 @@ use crate::postgres::{
 
 /// An advance frees only the WAL before the slot's previous position. An advance of at least this
 /// distance is therefore done in two steps.
-const FAR_BYTES: u64 = 64 << 20;
+const TWO_STEP_ADVANCE_BYTES: u64 = 64 << 20;
 
 /// Maximum number of messages to fetch for a sample. The WAL reader never takes a sample with this
 /// many.
@@ -34,7 +34,7 @@ impl HeldSlot {
     /// [`SlotCopyError::Locked`] if another session holds the lock.
     pub async fn take(config: &Config, slot: &str) -> Result<Self, SlotCopyError> {
         let mut connection = Connection::connect(config, Replication::Off).await?;
-        connection.end_with_us().await?;
+        connection.enable_disconnect_check().await?;
         take_lock(&mut connection, slot).await?;
         let position = advance_slot(&mut connection, slot, Lsn(1)).await?;
         Ok(Self {
@@ -63,7 +63,7 @@ impl HeldSlot {
         self.step(self.position).await?;
         keep_slot_active(&mut self.connection, &self.slot).await?;
         match catalog::safe_on_standbys(&mut self.connection, &self.slot).await? {
-            Some(_) => Err(WalError::unfit(
+            Some(_) => Err(WalError::unsupported(
                 "the slot waits for synchronized_standby_slots",
             )),
             None => Ok(()),
@@ -72,7 +72,7 @@ impl HeldSlot {
 
     /// Advances the slot to `to`, which must be durable in the change log.
     pub async fn advance(&mut self, to: Lsn) -> Result<(), WalError> {
-        if to.bytes_since(self.position) >= FAR_BYTES {
+        if to.bytes_since(self.position) >= TWO_STEP_ADVANCE_BYTES {
             self.step(Lsn(to.0 - 1)).await?;
         }
         self.step(to.max(self.position)).await

@@ -7,7 +7,7 @@ use pgcapture_engine::{decode::wal::Format, lsn::Lsn};
 use super::error::WalError;
 use crate::postgres::{
     Config, Connection, PgError, Replication, ReplicationEvent,
-    history::{Place, place},
+    history::{WalInfo, wal_info},
     row::{only, parsed, text},
 };
 
@@ -17,25 +17,25 @@ const COMPARED_BYTES: usize = 8 << 10;
 
 /// Even a standby that keeps up is slightly behind the reader, so poll it this many times, with the
 /// following pause.
-const BEHIND_LOOKS_MAX: u32 = 10;
-const BEHIND_PAUSE: Duration = Duration::from_millis(20);
+const STANDBY_POLLS_MAX: u32 = 10;
+const STANDBY_POLL_INTERVAL: Duration = Duration::from_millis(20);
 
 /// A server whose WAL format is supported.
 #[derive(Debug)]
 pub(super) struct WalServer {
     pub(super) format: Format,
-    pub(super) place: Place,
+    pub(super) info: WalInfo,
     /// System identifier and timeline.
     identity: (Option<u64>, Option<u32>),
     config: Config,
 }
 
 impl WalServer {
-    pub(super) async fn look(config: &Config, control: &mut Connection) -> Result<Self, WalError> {
+    pub(super) async fn probe(config: &Config, control: &mut Connection) -> Result<Self, WalError> {
         let version = control.server_version();
         let unknown = || {
             let (major, minor) = (version / 10_000, version % 10_000);
-            WalError::unfit(format!(
+            WalError::unsupported(format!(
                 "the WAL reader supports PostgreSQL from 14.18, 15.13, 16.9 and 17.5 up to 19, not \
                  {major}.{minor}"
             ))
@@ -43,11 +43,11 @@ impl WalServer {
         let format = Format::of(version).ok_or_else(unknown)?;
         let row = only(control.query("SHOW server_encoding").await?)?;
         if text(&row, 0) != Some("UTF8") {
-            return Err(WalError::unfit("the database's encoding is not UTF8"));
+            return Err(WalError::unsupported("the database's encoding is not UTF8"));
         }
         Ok(Self {
             format,
-            place: place(control).await?,
+            info: wal_info(control).await?,
             identity: identity(control).await?,
             config: config.clone(),
         })
@@ -66,12 +66,12 @@ impl WalServer {
             Connection::connect(standby.unwrap_or(&self.config), Replication::Physical).await?;
         let row = only(walsender.query("IDENTIFY_SYSTEM").await?)?;
         if (parsed(&row, 0), parsed(&row, 1)) != self.identity {
-            return Err(WalError::unfit(
+            return Err(WalError::unsupported(
                 "the address points to a different server or timeline than the slot's",
             ));
         }
         if standby.is_some() && !walsender.is_standby().await? {
-            return Err(WalError::unfit("the server is not a standby"));
+            return Err(WalError::unsupported("the server is not a standby"));
         }
         Ok((walsender, parsed(&row, 2).unwrap_or_default()))
     }
@@ -85,9 +85,9 @@ impl WalServer {
         wanted: Lsn,
     ) -> Result<(), WalError> {
         let (mut theirs, mut end) = self.identified(Some(standby)).await?;
-        for _ in 0..BEHIND_LOOKS_MAX {
+        for _ in 0..STANDBY_POLLS_MAX {
             if end < wanted {
-                tokio::time::sleep(BEHIND_PAUSE).await;
+                tokio::time::sleep(STANDBY_POLL_INTERVAL).await;
                 end = parsed(&only(theirs.query("IDENTIFY_SYSTEM").await?)?, 2).unwrap_or(end);
             }
         }
@@ -101,10 +101,10 @@ impl WalServer {
             if theirs == ours && ours.iter().any(|byte| *byte != 0) {
                 return (end >= wanted)
                     .then_some(())
-                    .ok_or_else(|| WalError::unfit("the standby is lagging"));
+                    .ok_or_else(|| WalError::unsupported("the standby is lagging"));
             }
         }
-        Err(WalError::unfit(format!(
+        Err(WalError::unsupported(format!(
             "cannot verify that the standby's WAL before {end} matches the primary's"
         )))
     }
@@ -135,7 +135,7 @@ pub async fn identity(control: &mut Connection) -> Result<(Option<u64>, Option<u
 
 /// Tests whether a server's WAL can be read. The error names the missing requirement.
 pub async fn try_wal(config: &Config, control: &mut Connection) -> Result<(), WalError> {
-    WalServer::look(config, control)
+    WalServer::probe(config, control)
         .await?
         .connect(None)
         .await

@@ -1,7 +1,7 @@
 //! Tests of the WAL reader with random schemas and workloads. Set `PGCAPTURE_SEEDS=100..9000` to
 //! run other seeds, which takes hours.
 
-use pgcapture_engine::decode::wal::Doubt;
+use pgcapture_engine::decode::wal::FallbackReason;
 use pgcapture_harness::{Result, Session};
 use rand::{
     Rng as _, SeedableRng as _,
@@ -9,7 +9,7 @@ use rand::{
     seq::{IndexedRandom as _, SliceRandom as _},
 };
 
-use super::both::Both;
+use super::harness::Harness;
 
 const SEEDS: &str = "0..8";
 const TABLES: usize = 3;
@@ -199,7 +199,7 @@ impl Workload {
     }
 }
 
-async fn run(both: &mut Both, sessions: &[Session], seed: u64) -> Result<usize> {
+async fn run(both: &mut Harness, sessions: &[Session], seed: u64) -> Result<usize> {
     let mut workload = Workload {
         random: StdRng::seed_from_u64(seed),
         major: both.server.major(),
@@ -233,7 +233,10 @@ async fn run(both: &mut Both, sessions: &[Session], seed: u64) -> Result<usize> 
         if step % (STEPS / 2) == 0 {
             let found = both.compare().await?;
             anyhow::ensure!(
-                found.doubts.iter().all(|it| *it == Doubt::Order),
+                found
+                    .fallbacks
+                    .iter()
+                    .all(|it| *it == FallbackReason::Order),
                 "{found:?}"
             );
             messages += found.messages;
@@ -244,7 +247,7 @@ async fn run(both: &mut Both, sessions: &[Session], seed: u64) -> Result<usize> 
 
 #[tokio::test]
 async fn random_workloads_are_read_as_pgoutput_reads_them_on_each_major() -> Result<()> {
-    let mut both = Both::start(SETUP).await?;
+    let mut both = Harness::start(SETUP).await?;
     let mut sessions = Vec::new();
     let habits: [&str; SESSIONS] = [
         "SELECT",

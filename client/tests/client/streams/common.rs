@@ -10,7 +10,7 @@ use pgcapture::{
 use tokio::net::TcpSocket;
 
 /// Longer than any of these tests takes. Makes a hanging test fail.
-const PATIENCE: Duration = Duration::from_secs(60);
+const TIMEOUT: Duration = Duration::from_secs(60);
 
 #[derive(Clone, Debug, PartialEq, Row)]
 #[pgcapture(table = "public.orders")]
@@ -79,7 +79,7 @@ pub(crate) async fn gateway_with(ids: impl IntoIterator<Item = i64>) -> Gateway 
 
 /// Returns an address that refuses connections until the socket is dropped. The socket is bound but
 /// does not listen.
-pub(crate) fn nobody() -> (String, TcpSocket) {
+pub(crate) fn refusing_address() -> (String, TcpSocket) {
     let socket = TcpSocket::new_v4().expect("a socket");
     socket
         .bind(([127, 0, 0, 1], 0).into())
@@ -101,7 +101,7 @@ pub(crate) async fn next(events: &mut Events<Order>) -> Event<Order> {
 /// Polls the debouncer with the clock paused, so that it buffers all changes that arrived when the
 /// stream opened. No debounce interval can then expire between two of these changes, however slow
 /// the machine is.
-pub(crate) fn take_in_at_once(events: &mut Debounced<Order, i64>) {
+pub(crate) fn buffer_with_clock_paused(events: &mut Debounced<Order, i64>) {
     tokio::time::pause();
     let early = events.next().now_or_never();
     tokio::time::resume();
@@ -120,7 +120,7 @@ pub(crate) async fn ids(events: &mut Events<Order>, count: usize) -> Vec<i64> {
 }
 
 pub(crate) async fn within<F: Future>(future: F) -> F::Output {
-    tokio::time::timeout(PATIENCE, future)
+    tokio::time::timeout(TIMEOUT, future)
         .await
         .expect("it happens in time")
 }

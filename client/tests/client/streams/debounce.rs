@@ -8,7 +8,9 @@ use pgcapture::{
     testkit::{Gateway, row},
 };
 
-use super::common::{Order, client, id_of, order_row, subscribed, take_in_at_once, within};
+use super::common::{
+    Order, buffer_with_clock_paused, client, id_of, order_row, subscribed, within,
+};
 
 const INTERVAL: Duration = Duration::from_millis(30);
 
@@ -27,7 +29,7 @@ async fn the_newest_of_a_key_stands_for_all_and_keeps_columns_it_left_out() {
         .insert(order_row(2, "eve", "x"))
         .commit();
     let mut events = debounced(&gateway).await;
-    take_in_at_once(&mut events);
+    buffer_with_clock_paused(&mut events);
     let event = within(events.try_next()).await.unwrap().unwrap();
     let Change::Update { new, .. } = event.change() else {
         panic!("{event:?}")
@@ -97,7 +99,7 @@ async fn what_is_not_answered_is_delivered_to_the_next_session() {
     events.stop().await.unwrap();
     assert_eq!(gateway.acked(), 0);
     let mut events = debounced(&gateway).await;
-    take_in_at_once(&mut events);
+    buffer_with_clock_paused(&mut events);
     let event = within(events.try_next()).await.unwrap().unwrap();
     event.ack().await.unwrap();
     events.stop().await.unwrap();
@@ -122,7 +124,7 @@ async fn truncate_waits_for_what_came_before_it() {
 }
 
 /// Returns the old and the new key of an event, which must be an update.
-fn move_of(event: &pgcapture::Event<Order>) -> (i64, i64) {
+fn old_and_new_key(event: &pgcapture::Event<Order>) -> (i64, i64) {
     let Change::Update { new, old, .. } = event.change() else {
         panic!("a move: {event:?}")
     };
@@ -141,12 +143,12 @@ async fn a_delete_behind_a_move_comes_as_a_change_of_its_own() {
         .delete(key(2))
         .commit();
     let mut events = debounced(&gateway).await;
-    take_in_at_once(&mut events);
+    buffer_with_clock_paused(&mut events);
     let event = within(events.try_next()).await.unwrap().unwrap();
-    assert_eq!(move_of(&event), (8, 2));
+    assert_eq!(old_and_new_key(&event), (8, 2));
     event.nack("not now").await.unwrap();
     let event = within(events.try_next()).await.unwrap().unwrap();
-    assert_eq!(move_of(&event), (8, 2), "before the delete, again");
+    assert_eq!(old_and_new_key(&event), (8, 2), "before the delete, again");
     event.ack().await.unwrap();
     gateway.wait_for_acks(2).await;
     let event = within(events.try_next()).await.unwrap().unwrap();
@@ -165,12 +167,12 @@ async fn rows_that_come_to_one_key_tell_both_keys_that_they_left() {
         .update_from(key(7), key(2).set("customer", "eve"))
         .commit();
     let mut events = debounced(&gateway).await;
-    take_in_at_once(&mut events);
+    buffer_with_clock_paused(&mut events);
     let event = within(events.try_next()).await.unwrap().unwrap();
-    assert_eq!(move_of(&event), (8, 2));
+    assert_eq!(old_and_new_key(&event), (8, 2));
     event.ack().await.unwrap();
     let event = within(events.try_next()).await.unwrap().unwrap();
-    assert_eq!(move_of(&event), (7, 2));
+    assert_eq!(old_and_new_key(&event), (7, 2));
     let Change::Update { new, .. } = event.change() else {
         panic!("{event:?}")
     };

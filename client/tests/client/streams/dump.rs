@@ -4,7 +4,7 @@ use std::time::Duration;
 
 use pgcapture::{Client, Code, DumpState, Error, testkit::Gateway};
 
-use super::common::{Order, client, ids, nobody, order_row, within};
+use super::common::{Order, client, ids, order_row, refusing_address, within};
 
 async fn gateway_with_rows() -> Gateway {
     let gateway = Gateway::start().await;
@@ -95,7 +95,7 @@ async fn what_cannot_be_is_said_at_once() {
     assert!(matches!(no_table, Error::Config(_)), "{no_table}");
     let no_stream = client.dump("").tables(["t"]).start().await.unwrap_err();
     assert!(matches!(no_stream, Error::Config(_)), "{no_stream}");
-    let (address, _held) = nobody();
+    let (address, _held) = refusing_address();
     let nowhere = Client::builder(format!("http://{address}"))
         .build()
         .unwrap();

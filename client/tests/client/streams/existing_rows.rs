@@ -12,7 +12,7 @@ use pgcapture::{
 };
 
 use super::common::{
-    Order, client, id_of, ids, in_batches, order_row, subscribed, take_in_at_once, within,
+    Order, buffer_with_clock_paused, client, id_of, ids, in_batches, order_row, subscribed, within,
 };
 
 /// A gateway that sends two changes, a dump range of three rows, and two more changes.
@@ -50,8 +50,8 @@ async fn existing_rows_are_marked_and_their_checkpoints_echoed_untouched() {
     let echoed: Vec<_> = gateway
         .answers()
         .into_iter()
-        .filter(|answer| answer.lsn == 0)
-        .map(|answer| (answer.seq, answer.data.to_vec()))
+        .filter(|response| response.lsn == 0)
+        .map(|response| (response.seq, response.data.to_vec()))
         .collect();
     assert_eq!(echoed, [(1, vec![]), (1, vec![]), (1, vec![1])]);
 }
@@ -81,9 +81,9 @@ async fn in_batches_rows_and_changes_are_acknowledged_together() {
     assert_eq!(ids(&mut events, 7).await, [1, 2, 11, 12, 13, 3, 4]);
     gateway.wait_for_acks(7).await;
     assert_eq!(gateway.finished_ranges(), 1);
-    let answers = gateway.answers();
-    assert_eq!(answers.len(), 1, "{answers:?}");
-    assert!(answers[0].cumulative && answers[0].lsn == 0x200);
+    let responses = gateway.answers();
+    assert_eq!(responses.len(), 1, "{responses:?}");
+    assert!(responses[0].cumulative && responses[0].lsn == 0x200);
 }
 
 #[tokio::test]
@@ -187,7 +187,7 @@ async fn debounced_they_are_written_over_what_waits_and_under_what_follows() {
     let stream = client(&gateway).consumer("c").stream("orders");
     let events = subscribed(stream).await;
     let mut events = events.debounce(Duration::from_millis(30), |row| row.get::<i64>("id"));
-    take_in_at_once(&mut events);
+    buffer_with_clock_paused(&mut events);
     let first = within(events.try_next()).await.unwrap().unwrap();
     let Change::Update { new, .. } = first.change() else {
         panic!("{first:?}")

@@ -93,7 +93,7 @@ async fn an_error_of_a_handler_asks_again_and_other_tables_are_acknowledged() {
     let reasons: Vec<_> = gateway
         .answers()
         .into_iter()
-        .map(|answer| answer.requeue_reason)
+        .map(|response| response.requeue_reason)
         .collect();
     assert_eq!(
         reasons
@@ -162,7 +162,7 @@ async fn a_truncate_is_requeued_when_the_first_of_its_handlers_fails() {
         .on(|_: Event<Item>| async { Ok::<_, Infallible>(Ack) })
         .run_until(gateway.wait_for_acks(1));
     within(run).await.unwrap();
-    let answers = gateway.answers().into_iter();
-    let reasons: Vec<_> = answers.map(|answer| answer.requeue_reason).collect();
+    let responses = gateway.answers().into_iter();
+    let reasons: Vec<_> = responses.map(|response| response.requeue_reason).collect();
     assert_eq!(reasons, ["index is down", ""]);
 }

@@ -6,7 +6,7 @@ use std::time::Duration;
 use pgcapture::{Client, Code, Error, testkit::Gateway};
 
 use super::common::{
-    Order, client, gateway_with, ids, nobody, order_row, orders, subscribed, within,
+    Order, client, gateway_with, ids, order_row, orders, refusing_address, subscribed, within,
 };
 
 #[tokio::test]
@@ -119,12 +119,12 @@ async fn a_stream_can_give_up() {
 
 #[tokio::test]
 async fn no_node_is_an_error_of_connect_and_subscribe() {
-    let (address, _held) = nobody();
+    let (address, _held) = refusing_address();
     let error = Client::builder(&address).connect().await.unwrap_err();
     assert!(matches!(&error, Error::Connect { endpoint, .. } if endpoint.contains(&address)));
     let client = Client::builder(&address).build().unwrap();
-    let refused = client.stream("orders").subscribe::<Order>().await;
-    assert!(refused.unwrap_err().is_retryable());
+    let rejected = client.stream("orders").subscribe::<Order>().await;
+    assert!(rejected.unwrap_err().is_retryable());
 }
 
 #[tokio::test]

@@ -125,7 +125,7 @@ async fn a_negative_answer_reaches_the_gateway_and_the_change_comes_again() {
     let reasons: Vec<_> = gateway
         .answers()
         .into_iter()
-        .map(|answer| answer.requeue_reason)
+        .map(|response| response.requeue_reason)
         .collect();
     assert!(reasons.contains(&"index is down".to_owned()));
 }
@@ -260,7 +260,7 @@ async fn batches_are_events_of_their_own_and_ordered_acknowledgements_travel_tog
     assert_eq!(ids(&mut events, 100).await, (1..=100).collect::<Vec<_>>());
     gateway.wait_for_acks(100).await;
     assert_eq!(gateway.answers().len(), 2, "{:?}", gateway.answers());
-    assert!(gateway.answers().iter().all(|answer| answer.cumulative));
+    assert!(gateway.answers().iter().all(|response| response.cumulative));
 }
 
 #[tokio::test]

@@ -5,8 +5,8 @@ use std::{collections::BTreeMap, time::Instant};
 use pgcapture_proto::pgcapture::{CaptureMessage, Change, Field, change::Operation, field};
 
 use crate::{
+    checker::{Delivery, Item},
     history::Event,
-    judge::{Got, Item},
 };
 
 /// OIDs of the types that `text` decodes, besides integers. Other types are shown as hexadecimal
@@ -54,14 +54,14 @@ impl Message {
 
     /// Converts the message to checker input. Returns `None` unless it is a gap or a change to the
     /// writer's tables.
-    pub(super) fn as_got(&self) -> Option<Got> {
+    pub(super) fn as_delivery(&self) -> Option<Delivery> {
         let session = self.session;
         let item = match &self.message.change {
             Some(change) => Item::Change(event(change)?),
             None if self.message.gap.is_some() => Item::Declared,
             None => return None,
         };
-        Some(Got { item, session })
+        Some(Delivery { item, session })
     }
 }
 

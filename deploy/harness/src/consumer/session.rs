@@ -13,13 +13,13 @@ use prost_types::Value;
 use tokio::sync::watch;
 use tonic::transport::Endpoint;
 
-use super::{MARK, Message, Received};
+use super::{MARKER_PREFIX, Message, Received};
 use crate::Capture;
 
-const CONNECT_WITHIN: Duration = Duration::from_secs(5);
+const CONNECT_TIMEOUT: Duration = Duration::from_secs(5);
 
 /// Delay before reconnecting. Short compared with a node's startup time.
-const AGAIN_AFTER: Duration = Duration::from_millis(50);
+const RECONNECT_DELAY: Duration = Duration::from_millis(50);
 
 /// The marker counter is process-wide, because several consumers may read from one server.
 static MARKS: AtomicU64 = AtomicU64::new(1);
@@ -43,10 +43,10 @@ pub(super) async fn read(target: Target, received: Arc<watch::Sender<Received>>)
     for address in target.addresses.iter().cycle() {
         session += 1;
         if let Err(error) = read_at(address, &target, session, &received).await {
-            let trouble = format!("session {session} at {address}: {error:#}");
-            received.send_modify(|received| received.trouble = trouble);
+            let diagnostic = format!("session {session} at {address}: {error:#}");
+            received.send_modify(|received| received.last_error = diagnostic);
         }
-        tokio::time::sleep(AGAIN_AFTER).await;
+        tokio::time::sleep(RECONNECT_DELAY).await;
     }
 }
 
@@ -58,7 +58,7 @@ async fn read_at(
     received: &watch::Sender<Received>,
 ) -> Result<()> {
     let endpoint = Endpoint::from_shared(format!("http://{address}"))?;
-    let channel = endpoint.connect_timeout(CONNECT_WITHIN).connect().await?;
+    let channel = endpoint.connect_timeout(CONNECT_TIMEOUT).connect().await?;
     let mut capture = Capture::open(channel, &target.uri, &target.parameters).await?;
     loop {
         let message = capture.try_next().await?;
@@ -68,11 +68,11 @@ async fn read_at(
             session,
             at: Instant::now(),
         };
-        let mark = message.mark(MARK);
+        let mark = message.mark(MARKER_PREFIX);
         received.send_modify(|received| {
             received.mark = received.mark.max(mark.unwrap_or_default());
             received.messages.push(message);
         });
-        capture.answer(checkpoint, "", false).await?;
+        capture.send_ack(checkpoint, "", false).await?;
     }
 }

@@ -11,7 +11,7 @@ use tokio::{
 };
 
 /// Much longer than any request takes, and longer than the broker's own health check timeout.
-const ANSWER_WITHIN: Duration = Duration::from_secs(90);
+const REQUEST_TIMEOUT: Duration = Duration::from_secs(90);
 
 /// A broker redirects a request to the resource's owner, which may have lost ownership in the
 /// meantime and redirect again.
@@ -19,7 +19,7 @@ const REDIRECTS_MAX: usize = 5;
 
 /// Sends a request to a broker and follows redirects. A body that is not JSON is returned as a
 /// string, and an empty body as null.
-pub(crate) async fn ask(
+pub(crate) async fn request(
     address: &str,
     token: &str,
     method: &str,
@@ -37,13 +37,13 @@ pub(crate) async fn ask(
         let (mut address, mut path) = (address.to_owned(), path.to_owned());
         for _ in 0..REDIRECTS_MAX {
             let head = format!("{method} {path} HTTP/1.0\r\nHost: {address}\r\n");
-            let answer = exchange(&address, &(head + &rest)).await?;
-            match answer_in(&answer)
-                .with_context(|| format!("invalid HTTP response: {answer:?}"))?
+            let response = exchange(&address, &(head + &rest)).await?;
+            match parse_response(&response)
+                .with_context(|| format!("invalid HTTP response: {response:?}"))?
             {
-                Answer::Good(body) => return Ok(value_of(body)),
-                Answer::Refused(status, body) => bail!("{status}: {body}"),
-                Answer::Elsewhere(place) => {
+                Response::Success(body) => return Ok(value_of(body)),
+                Response::Rejected(status, body) => bail!("{status}: {body}"),
+                Response::Redirect(place) => {
                     let parts = place.strip_prefix("http://");
                     let parts = parts.and_then(|place| place.split_once('/'));
                     let (host, rest) =
@@ -54,36 +54,36 @@ pub(crate) async fn ask(
         }
         bail!("redirected between brokers {REDIRECTS_MAX} times")
     };
-    let answer = timeout(ANSWER_WITHIN, follow).await;
-    answer.with_context(what)?.with_context(what)
+    let response = timeout(REQUEST_TIMEOUT, follow).await;
+    response.with_context(what)?.with_context(what)
 }
 
 #[derive(Debug, PartialEq, Eq)]
-enum Answer<'a> {
-    Good(&'a str),
-    Elsewhere(&'a str),
+enum Response<'a> {
+    Success(&'a str),
+    Redirect(&'a str),
     /// The HTTP status and the response body.
-    Refused(&'a str, &'a str),
+    Rejected(&'a str, &'a str),
 }
 
 async fn exchange(address: &str, request: &str) -> Result<String> {
     let mut stream = TcpStream::connect(address).await?;
     stream.write_all(request.as_bytes()).await?;
-    let mut answer = Vec::new();
-    stream.read_to_end(&mut answer).await?;
-    Ok(String::from_utf8_lossy(&answer).into_owned())
+    let mut response = Vec::new();
+    stream.read_to_end(&mut response).await?;
+    Ok(String::from_utf8_lossy(&response).into_owned())
 }
 
-fn answer_in(text: &str) -> Option<Answer<'_>> {
+fn parse_response(text: &str) -> Option<Response<'_>> {
     let (head, body) = text.split_once("\r\n\r\n")?;
     let mut lines = head.lines();
     let (_, status) = lines.next()?.split_once(' ')?;
     let mut headers = lines.filter_map(|line| line.split_once(": "));
     let place = headers.find(|(name, _)| name.eq_ignore_ascii_case("location"));
     Some(match (status.chars().next()?, place) {
-        ('2', _) => Answer::Good(body),
-        ('3', Some((_, place))) => Answer::Elsewhere(place),
-        _ => Answer::Refused(status, body),
+        ('2', _) => Response::Success(body),
+        ('3', Some((_, place))) => Response::Redirect(place),
+        _ => Response::Rejected(status, body),
     })
 }
 
@@ -101,13 +101,16 @@ mod tests {
     #[test]
     fn an_answer_is_good_elsewhere_or_refused() {
         let good = "HTTP/1.1 200 OK\r\nContent-Length: 2\r\n\r\nok";
-        assert_eq!(answer_in(good), Some(Answer::Good("ok")));
+        assert_eq!(parse_response(good), Some(Response::Success("ok")));
         let moved = "HTTP/1.1 307 Temporary Redirect\r\nLocation: http://h:1/p\r\n\r\n";
-        assert_eq!(answer_in(moved), Some(Answer::Elsewhere("http://h:1/p")));
-        let refused = "HTTP/1.1 409 Conflict\r\n\r\n{\"reason\":\"x\"}";
-        let wanted = Answer::Refused("409 Conflict", "{\"reason\":\"x\"}");
-        assert_eq!(answer_in(refused), Some(wanted));
-        assert_eq!(answer_in("HTTP/1.1 200 OK"), None);
+        assert_eq!(
+            parse_response(moved),
+            Some(Response::Redirect("http://h:1/p"))
+        );
+        let rejected = "HTTP/1.1 409 Conflict\r\n\r\n{\"reason\":\"x\"}";
+        let wanted = Response::Rejected("409 Conflict", "{\"reason\":\"x\"}");
+        assert_eq!(parse_response(rejected), Some(wanted));
+        assert_eq!(parse_response("HTTP/1.1 200 OK"), None);
     }
 
     #[test]

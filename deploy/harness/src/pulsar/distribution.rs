@@ -28,7 +28,7 @@ const OLDEST_JAVA: u32 = 17;
 
 /// From this Java version on, the JVM warns about the unsafe memory access of Netty and RocksDB
 /// unless a flag allows it.
-const ASKS_FOR_UNSAFE: u32 = 23;
+const UNSAFE_FLAG_MIN_JAVA: u32 = 23;
 
 /// JDK packages whose internals the libraries access, passed to `--add-opens`.
 const OPENED: [&str; 7] = [
@@ -141,7 +141,7 @@ impl Distribution {
         for opened in OPENED {
             command.args(["--add-opens", &format!("{opened}=ALL-UNNAMED")]);
         }
-        if self.java_major >= ASKS_FOR_UNSAFE {
+        if self.java_major >= UNSAFE_FLAG_MIN_JAVA {
             command.arg("--sun-misc-unsafe-memory-access=allow");
         }
         if !self.is_optimized {
@@ -185,8 +185,8 @@ fn version_in(folder: &str) -> Option<Vec<u32>> {
 
 /// Parses the major version from a line like `openjdk version "17.0.15" 2025-04-15`, ignoring any
 /// preceding output.
-fn java_major_in(said: &str) -> Option<u32> {
-    let version = said.split_once("version \"")?.1;
+fn java_major_in(output: &str) -> Option<u32> {
+    let version = output.split_once("version \"")?.1;
     let digits = version.split(|c: char| !c.is_ascii_digit()).next()?;
     digits.parse().ok()
 }
@@ -207,8 +207,8 @@ mod tests {
     #[test]
     fn the_major_is_read_from_what_java_says() {
         let picked = "Picked up JAVA_TOOL_OPTIONS: -Xmx1g\n";
-        let said = format!("{picked}openjdk version \"17.0.15\" 2025-04-15\n");
-        assert_eq!(java_major_in(&said), Some(17));
+        let output = format!("{picked}openjdk version \"17.0.15\" 2025-04-15\n");
+        assert_eq!(java_major_in(&output), Some(17));
         assert_eq!(java_major_in("java version \"1.8.0_402\""), Some(1));
         assert_eq!(java_major_in("nothing"), None);
     }

@@ -15,7 +15,7 @@ use tokio::{
 };
 
 use super::topic::{EntryId, TopicMessage};
-use crate::wait::PATIENCE;
+use crate::wait::TIMEOUT;
 
 // Values of `BaseCommand.Type`.
 const CONNECT: i32 = 2;
@@ -46,7 +46,7 @@ struct Command {
     #[prost(message, optional, tag = 11)]
     flow: Option<Flow>,
     #[prost(message, optional, tag = 14)]
-    error: Option<Refusal>,
+    error: Option<CommandError>,
     #[prost(message, optional, tag = 19)]
     pong: Option<()>,
 }
@@ -100,7 +100,7 @@ struct Flow {
 }
 
 #[derive(Message)]
-struct Refusal {
+struct CommandError {
     #[prost(string, tag = 3)]
     message: String,
 }
@@ -204,9 +204,9 @@ impl Wire {
             loop {
                 let mut frame = vec![0; self.0.read_u32().await? as usize];
                 self.0.read_exact(&mut frame).await?;
-                let (command, rest) = sized::<Command>(&frame)?;
-                if let Some(refusal) = command.error {
-                    bail!("the broker rejected the request: {}", refusal.message);
+                let (command, rest) = decode_length_prefixed::<Command>(&frame)?;
+                if let Some(rejection) = command.error {
+                    bail!("the broker rejected the request: {}", rejection.message);
                 } else if command.kind == kind {
                     return Ok((command, rest.to_vec()));
                 } else if command.kind == PING {
@@ -214,7 +214,7 @@ impl Wire {
                 }
             }
         };
-        timeout(PATIENCE, read)
+        timeout(TIMEOUT, read)
             .await
             .context("timed out waiting for the broker")?
     }
@@ -223,7 +223,7 @@ impl Wire {
 /// Appends the messages of an entry. `chunks` collects the payload of a message that spans several entries.
 fn unpack(entry: &[u8], chunks: &mut Vec<u8>, messages: &mut Vec<TopicMessage>) -> Result<()> {
     let checked = entry.strip_prefix(&CHECKSUM).and_then(|rest| rest.get(4..));
-    let (metadata, payload) = sized::<Metadata>(checked.unwrap_or(entry))?;
+    let (metadata, payload) = decode_length_prefixed::<Metadata>(checked.unwrap_or(entry))?;
     if metadata.chunk == 0 {
         chunks.clear();
     }
@@ -245,7 +245,7 @@ fn unpack(entry: &[u8], chunks: &mut Vec<u8>, messages: &mut Vec<TopicMessage>) 
     };
     let mut rest = payload.as_slice();
     for _ in 0..count {
-        let (about, behind) = sized::<Batched>(rest)?;
+        let (about, behind) = decode_length_prefixed::<Batched>(rest)?;
         let (payload, behind) = behind
             .split_at_checked(about.bytes as usize)
             .context("truncated message")?;
@@ -256,7 +256,7 @@ fn unpack(entry: &[u8], chunks: &mut Vec<u8>, messages: &mut Vec<TopicMessage>) 
 }
 
 /// Decodes a length-prefixed protobuf message, and returns it with the remaining bytes.
-fn sized<T: Message + Default>(bytes: &[u8]) -> Result<(T, &[u8])> {
+fn decode_length_prefixed<T: Message + Default>(bytes: &[u8]) -> Result<(T, &[u8])> {
     let (length, rest) = bytes.split_first_chunk().context("truncated frame")?;
     let parts = rest.split_at_checked(u32::from_be_bytes(*length) as usize);
     let (part, rest) = parts.context("truncated frame")?;

@@ -13,7 +13,7 @@ use rcgen::{CertificateParams, DnType, KeyPair};
 use super::token::SUPERUSER;
 
 /// Generates the certificates for one test run, and returns the settings that refer to them.
-pub(crate) fn certify(folder: &Path) -> Result<String> {
+pub(crate) fn generate_certificates(folder: &Path) -> Result<String> {
     let names = ["127.0.0.1", "localhost"].map(str::to_owned);
     let made = rcgen::generate_simple_self_signed(names).context("generate a certificate")?;
     let (certificate, key) = (certificate_in(folder), folder.join("broker.key"));

@@ -87,14 +87,14 @@ impl Secret {
     fn sign(self, claims: &serde_json::Value) -> String {
         let encode = |bytes: &[u8]| general_purpose::URL_SAFE_NO_PAD.encode(bytes);
         let claims = claims.to_string();
-        let said = format!(
+        let output = format!(
             "{}.{}",
             encode(br#"{"alg":"HS256"}"#),
             encode(claims.as_bytes())
         );
         let mut mac =
             Hmac::<Sha256>::new_from_slice(&self.0).expect("HMAC accepts a key of any length");
-        mac.update(said.as_bytes());
-        format!("{said}.{}", encode(&mac.finalize().into_bytes()))
+        mac.update(output.as_bytes());
+        format!("{output}.{}", encode(&mac.finalize().into_bytes()))
     }
 }

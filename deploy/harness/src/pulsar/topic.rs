@@ -42,7 +42,7 @@ fn position(key: &str) -> Option<(u64, u32)> {
 /// Checks a topic for duplicate or reordered messages, and for a message from an older epoch after
 /// one from a newer epoch. Returns each violation with the name of the violated property.
 #[must_use]
-pub fn judge_topic(messages: &[TopicMessage]) -> Vec<(&'static str, String)> {
+pub fn check_topic(messages: &[TopicMessage]) -> Vec<(&'static str, String)> {
     let (mut findings, mut last, mut newest) = (Vec::new(), None, None);
     for TopicMessage {
         position,
@@ -86,7 +86,7 @@ mod tests {
         ] {
             let first = TopicMessage::read("1/A|f", Some(2), &BEGIN).unwrap();
             let next = TopicMessage::read(key, Some(epoch), &payload).unwrap();
-            let found = judge_topic(&[first, next]).pop();
+            let found = check_topic(&[first, next]).pop();
             assert_eq!(found.map(|(kind, _)| kind), wanted, "{key} {epoch}");
         }
     }

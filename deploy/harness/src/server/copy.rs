@@ -21,7 +21,7 @@ const NOT_IN_BACKUP: [&str; 5] = [
 ];
 
 /// Files that belong to the running postmaster and are never copied.
-const OF_PROCESS: [&str; 2] = ["postmaster.pid", "postmaster.opts"];
+const POSTMASTER_FILES: [&str; 2] = ["postmaster.pid", "postmaster.opts"];
 
 /// A snapshot of a server's data directory.
 #[derive(Debug)]
@@ -73,7 +73,7 @@ impl Server {
         let label = session.value(stop).await?;
         let file = to.join("backup_label");
         fs::write(&file, label).context("write backup_label")?;
-        self.programs.give(&file)
+        self.programs.chown(&file)
     }
 }
 
@@ -96,7 +96,7 @@ fn copy_folder(programs: &Programs, from: &Path, to: &Path, emptied: &[&str]) ->
     let rights = fs::metadata(from).with_context(what)?.permissions();
     // PostgreSQL rejects a data directory that other users can read.
     fs::set_permissions(to, rights).with_context(what)?;
-    programs.give(to)?;
+    programs.chown(to)?;
     if is_one_of(emptied, from) {
         return Ok(());
     }
@@ -105,9 +105,9 @@ fn copy_folder(programs: &Programs, from: &Path, to: &Path, emptied: &[&str]) ->
         let (path, copy) = (entry.path(), to.join(entry.file_name()));
         if path.is_dir() {
             copy_folder(programs, &path, &copy, emptied)?;
-        } else if !is_one_of(&OF_PROCESS, &path) {
+        } else if !is_one_of(&POSTMASTER_FILES, &path) {
             match fs::copy(&path, &copy) {
-                Ok(_) => programs.give(&copy)?,
+                Ok(_) => programs.chown(&copy)?,
                 Err(error) if error.kind() == ErrorKind::NotFound => (),
                 Err(error) => return Err(error).with_context(what),
             }

@@ -24,11 +24,11 @@ const VERSIONED: [&str; 5] = [
 ];
 
 /// The default location for a build from source.
-const PLAIN: &str = "/usr/local/pgsql/bin";
+const SOURCE_BUILD_BIN: &str = "/usr/local/pgsql/bin";
 
 /// Environment variables meant for the product's connections, which must not affect the server's
 /// tools.
-const OF_CLIENTS: [&str; 7] = [
+const CLIENT_ENV_VARS: [&str; 7] = [
     "PGDATA",
     "PGHOST",
     "PGPORT",
@@ -41,12 +41,15 @@ const OF_CLIENTS: [&str; 7] = [
 /// Error: no PostgreSQL binaries were found.
 #[derive(Debug)]
 pub struct NoPrograms {
-    places: Vec<PathBuf>,
+    searched: Vec<PathBuf>,
 }
 
 impl fmt::Display for NoPrograms {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        let places = self.places.iter().map(|place| place.display().to_string());
+        let places = self
+            .searched
+            .iter()
+            .map(|place| place.display().to_string());
         let places: Vec<String> = places.collect();
         write!(f, "no PostgreSQL binaries found in {}", places.join(", "))
     }
@@ -77,14 +80,14 @@ impl Programs {
     /// newest installation.
     pub(crate) fn find(given: Option<&Path>) -> Result<Self> {
         let named = env::var_os(BIN).map(PathBuf::from);
-        let places = match given.map(Path::to_owned).or(named) {
+        let searched = match given.map(Path::to_owned).or(named) {
             // Do not fall back to other locations if a directory was specified.
             Some(bin) => vec![bin],
-            None => usual_places(),
+            None => default_search_path(),
         };
-        let found = places.iter().find(|place| has_programs(place));
+        let found = searched.iter().find(|place| has_programs(place));
         let Some(bin) = found.cloned() else {
-            return Err(NoPrograms { places }.into());
+            return Err(NoPrograms { searched }.into());
         };
         // A `postgres` on the `PATH` may be a lone symlink, with the other binaries next to its
         // target.
@@ -100,7 +103,7 @@ impl Programs {
             major: 0,
             account: is_root.then(account).transpose()?,
         };
-        programs.major = programs.ask_major()?;
+        programs.major = programs.query_major()?;
         Ok(programs)
     }
 
@@ -117,7 +120,7 @@ impl Programs {
     pub(crate) fn command(&self, program: &str, folder: &Path) -> Command {
         let mut command = Command::new(self.bin.join(program));
         command.current_dir(folder).env("LC_ALL", "C");
-        for name in OF_CLIENTS {
+        for name in CLIENT_ENV_VARS {
             command.env_remove(name);
         }
         match &self.libraries {
@@ -131,7 +134,7 @@ impl Programs {
     }
 
     /// Makes the server's user the owner of a file or directory.
-    pub(crate) fn give(&self, path: &Path) -> Result<()> {
+    pub(crate) fn chown(&self, path: &Path) -> Result<()> {
         if let Some(Account { user, group }) = self.account {
             let given = std::os::unix::fs::chown(path, Some(user), Some(group));
             given.with_context(|| format!("change the owner of {}", path.display()))?;
@@ -139,7 +142,7 @@ impl Programs {
         Ok(())
     }
 
-    fn ask_major(&self) -> Result<u32> {
+    fn query_major(&self) -> Result<u32> {
         let mut command = self.command("postgres", Path::new("/"));
         let output = command.arg("--version").output();
         let output = output.context("run postgres --version")?;
@@ -149,8 +152,8 @@ impl Programs {
 }
 
 /// Parses the major version from `postgres (PostgreSQL) 15.18 (Debian …)` or `… 19beta1`.
-fn major_in(said: &str) -> Option<u32> {
-    let version = said.split_once(") ")?.1;
+fn major_in(output: &str) -> Option<u32> {
+    let version = output.split_once(") ")?.1;
     let digits = version.split(|c: char| !c.is_ascii_digit()).next()?;
     digits.parse().ok()
 }
@@ -168,7 +171,7 @@ fn has_programs(directory: &Path) -> bool {
 }
 
 /// Returns the default search path: the system's packages, newest first, then the `PATH`.
-fn usual_places() -> Vec<PathBuf> {
+fn default_search_path() -> Vec<PathBuf> {
     let packages = VERSIONED
         .iter()
         .flat_map(|parent| versions(Path::new(parent)));
@@ -176,7 +179,7 @@ fn usual_places() -> Vec<PathBuf> {
     let on_path = env::split_paths(&path).filter(|place| !place.as_os_str().is_empty());
     packages
         .chain(on_path)
-        .chain([PathBuf::from(PLAIN)])
+        .chain([PathBuf::from(SOURCE_BUILD_BIN)])
         .collect()
 }
 
@@ -239,8 +242,8 @@ mod tests {
 
     #[test]
     fn the_major_is_read_from_what_postgres_says() {
-        let said = "postgres (PostgreSQL) 15.18 (Debian 15.18-0+deb12u1)\n";
-        assert_eq!(major_in(said), Some(15));
+        let output = "postgres (PostgreSQL) 15.18 (Debian 15.18-0+deb12u1)\n";
+        assert_eq!(major_in(output), Some(15));
         assert_eq!(major_in("postgres (PostgreSQL) 19beta1\n"), Some(19));
         assert_eq!(major_in("nothing"), None);
     }

@@ -26,8 +26,8 @@ impl Server {
             folder: Folder::within(self.setup.within.as_deref())?,
             setup: self.setup.clone(),
         };
-        standby.programs.give(standby.folder.path())?;
-        self.make_slot_of(&standby).await?;
+        standby.programs.chown(standby.folder.path())?;
+        self.create_slot_for(&standby).await?;
         self.back_up(standby.data()).await?;
         fs::write(standby.data().join("standby.signal"), "").context("create standby.signal")?;
         let conninfo = self.conninfo();
@@ -50,7 +50,7 @@ impl Server {
 
     /// Disconnects this standby from its primary, so that it lags. It keeps the WAL that it has
     /// already received.
-    pub async fn hold(&self) -> Result<()> {
+    pub async fn stop_streaming(&self) -> Result<()> {
         self.follow_at("").await?;
         self.until("SELECT count(*) FROM pg_stat_wal_receiver", "0")
             .await
@@ -59,7 +59,7 @@ impl Server {
     /// Points this standby at `primary` and waits until it streams. `primary` can be its previous
     /// primary or another server with the same history.
     pub async fn follow(&self, primary: &Self) -> Result<()> {
-        primary.make_slot_of(self).await?;
+        primary.create_slot_for(self).await?;
         self.follow_at(&primary.conninfo()).await?;
         self.until("SELECT status FROM pg_stat_wal_receiver", "streaming")
             .await
@@ -119,7 +119,7 @@ impl Server {
     }
 
     /// Stops a standby of this server and drops its slot, which would otherwise retain WAL forever.
-    pub async fn dismiss(&self, standby: Self) -> Result<()> {
+    pub async fn remove_standby(&self, standby: Self) -> Result<()> {
         let slot = standby.slot();
         drop(standby);
         let is_used = format!(
@@ -132,7 +132,7 @@ impl Server {
     }
 
     /// Creates the physical slot that retains WAL for a standby, unless it exists.
-    async fn make_slot_of(&self, standby: &Self) -> Result<()> {
+    async fn create_slot_for(&self, standby: &Self) -> Result<()> {
         let slot = standby.slot();
         let make = format!(
             "SELECT pg_create_physical_replication_slot('{slot}', true) WHERE NOT EXISTS \

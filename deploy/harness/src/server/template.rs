@@ -15,10 +15,10 @@ use super::programs::Programs;
 
 /// The output is cached at this `initdb` run. The cache takes 40 MiB, which must not inflate the
 /// memory figures of `dev` and `bench`; they start only a few servers.
-const REMEMBERED_FROM: usize = 3;
+const CACHE_AT_RUN: usize = 3;
 
 /// The offset of the system identifier in the first page of a WAL segment.
-const SYSTEM_IN_WAL: usize = 24;
+const WAL_SYSTEM_ID_OFFSET: usize = 24;
 
 /// For each binary directory: the number of `initdb` runs and the cached output.
 type Templates = BTreeMap<PathBuf, (usize, Option<Arc<Template>>)>;
@@ -37,12 +37,12 @@ impl Template {
         templates().get(programs.folder())?.1.clone()
     }
 
-    /// Counts an `initdb` run, and caches its output at run `REMEMBERED_FROM`.
-    pub(super) fn note(programs: &Programs, data: &Path) -> Result<()> {
+    /// Counts an `initdb` run, and caches its output at run `CACHE_AT_RUN`.
+    pub(super) fn record(programs: &Programs, data: &Path) -> Result<()> {
         let mut templates = templates();
         let (count, template) = templates.entry(programs.folder().to_owned()).or_default();
         *count += 1;
-        if *count == REMEMBERED_FROM {
+        if *count == CACHE_AT_RUN {
             let mut read = Self(Vec::new());
             read.add(data, PathBuf::new())?;
             *template = Some(Arc::new(read));
@@ -74,11 +74,11 @@ impl Template {
                     )?;
                 }
                 Some(bytes) if name.starts_with("pg_wal") => {
-                    fs::write(&path, with(bytes, SYSTEM_IN_WAL, &system))?;
+                    fs::write(&path, patched(bytes, WAL_SYSTEM_ID_OFFSET, &system))?;
                 }
                 Some(bytes) => fs::write(&path, bytes)?,
             }
-            programs.give(&path)?;
+            programs.chown(&path)?;
         }
         Ok(())
     }
@@ -93,11 +93,11 @@ fn control(bytes: &[u8], system: [u8; 8]) -> Option<Vec<u8>> {
         bytes.get(*end..).and_then(<[u8]>::first_chunk).copied() == checksum(bytes, *end)
     };
     let end = (system.len()..bytes.len()).find(is_end)?;
-    let bytes = with(bytes, 0, &system);
-    Some(with(&bytes, end, &checksum(&bytes, end)?))
+    let bytes = patched(bytes, 0, &system);
+    Some(patched(&bytes, end, &checksum(&bytes, end)?))
 }
 
-fn with(bytes: &[u8], at: usize, other: &[u8]) -> Vec<u8> {
+fn patched(bytes: &[u8], at: usize, other: &[u8]) -> Vec<u8> {
     let mut bytes = bytes.to_vec();
     bytes.splice(at..at + other.len(), other.iter().copied());
     bytes

@@ -9,24 +9,24 @@ use tokio::{
     time::{sleep, timeout},
 };
 
-use super::{Memory, plan::Plan};
+use super::{WriteRecord, plan::Plan};
 use crate::{
-    history::{OF_LANE, Outcome, Transaction},
-    sql::{Session, leaves_open},
+    history::{IDS_PER_LANE, Outcome, Transaction},
+    sql::{Session, is_outcome_unknown},
 };
 
 /// Timeout for connecting and for each transaction, because a connection can hang forever.
-const ANSWER_WITHIN: Duration = Duration::from_secs(10);
+const REQUEST_TIMEOUT: Duration = Duration::from_secs(10);
 
 /// Delay before reconnecting. Short compared with any outage.
-const AGAIN_AFTER: Duration = Duration::from_millis(20);
+const RECONNECT_DELAY: Duration = Duration::from_millis(20);
 
 #[derive(Debug)]
 pub(super) struct Lane {
     number: i64,
     dsn: String,
     pause: Duration,
-    memory: Arc<watch::Sender<Memory>>,
+    record: Arc<watch::Sender<WriteRecord>>,
     plan: Plan,
     random: StdRng,
 }
@@ -36,14 +36,14 @@ impl Lane {
         number: i64,
         url: &str,
         pause: Duration,
-        memory: Arc<watch::Sender<Memory>>,
+        record: Arc<watch::Sender<WriteRecord>>,
     ) -> Self {
         let mark = if url.contains('?') { '&' } else { '?' };
         Self {
             number,
             dsn: format!("{url}{mark}application_name=world-lane-{number}"),
             pause,
-            memory,
+            record,
             plan: Plan::new(number),
             // A fixed seed gives the same rows in every run, provided that the outages are the
             // same.
@@ -54,16 +54,16 @@ impl Lane {
     /// Writes until `stop` is set. Fails only if the server returns an impossible result.
     pub(super) async fn write(mut self, stop: watch::Receiver<bool>) -> Result<()> {
         while !*stop.borrow() {
-            let session = timeout(ANSWER_WITHIN, self.connect()).await;
+            let session = timeout(REQUEST_TIMEOUT, self.connect()).await;
             match session
                 .context("connection timed out")
                 .and_then(|session| session)
             {
                 Ok(session) => self.write_in(&session, &stop).await?,
-                Err(error) => self.note_trouble(&format!("{error:#}")),
+                Err(error) => self.record_error(&format!("{error:#}")),
             }
             if !*stop.borrow() {
-                sleep(AGAIN_AFTER).await;
+                sleep(RECONNECT_DELAY).await;
             }
         }
         Ok(())
@@ -77,13 +77,13 @@ impl Lane {
                    WHERE pid <> pg_backend_pid() \
                    AND application_name = current_setting('application_name')";
         while session.value(end).await? != "0" {
-            sleep(AGAIN_AFTER).await;
+            sleep(RECONNECT_DELAY).await;
         }
-        let (first, last) = (self.number * OF_LANE, (self.number + 1) * OF_LANE);
+        let (first, last) = (self.number * IDS_PER_LANE, (self.number + 1) * IDS_PER_LANE);
         let query = format!("SELECT id FROM world_rows WHERE id >= {first} AND id < {last}");
         let rows = session.sql(&query).await?.into_iter().flatten().flatten();
         let keys: Result<Vec<i64>, _> = rows.map(|key| key.parse()).collect();
-        self.plan.learn(keys?);
+        self.plan.reset_rows(keys?);
         Ok(session)
     }
 
@@ -92,8 +92,8 @@ impl Lane {
         while !*stop.borrow() {
             let mut transaction = self.plan.next(&mut self.random);
             let statements = statements(&transaction);
-            let answer = timeout(ANSWER_WITHIN, session.touched(&statements)).await;
-            let (outcome, trouble) = match answer {
+            let response = timeout(REQUEST_TIMEOUT, session.affected_rows(&statements)).await;
+            let (outcome, diagnostic) = match response {
                 Ok(Ok(touched)) => {
                     let (wanted, id) = (counts(&transaction), transaction.id);
                     ensure!(
@@ -103,22 +103,22 @@ impl Lane {
                     (Outcome::Confirmed, None)
                 }
                 Ok(Err(error)) => {
-                    let outcome = if leaves_open(&error) {
+                    let outcome = if is_outcome_unknown(&error) {
                         Outcome::Unknown
                     } else {
-                        Outcome::Refused
+                        Outcome::Rejected
                     };
                     (outcome, Some(format!("{:#}", anyhow::Error::from(error))))
                 }
                 Err(_) => (Outcome::Unknown, Some("transaction timed out".to_owned())),
             };
             transaction.outcome = outcome;
-            self.memory.send_modify(|memory| {
+            self.record.send_modify(|memory| {
                 memory.transactions.push(transaction);
                 memory.confirmed += usize::from(outcome == Outcome::Confirmed);
             });
-            if let Some(trouble) = trouble {
-                self.note_trouble(&trouble);
+            if let Some(diagnostic) = diagnostic {
+                self.record_error(&diagnostic);
                 return Ok(());
             }
             sleep(self.pause).await;
@@ -126,9 +126,9 @@ impl Lane {
         Ok(())
     }
 
-    fn note_trouble(&self, trouble: &str) {
-        let note = |memory: &mut Memory| trouble.clone_into(&mut memory.trouble);
-        self.memory.send_modify(note);
+    fn record_error(&self, diagnostic: &str) {
+        let note = |memory: &mut WriteRecord| diagnostic.clone_into(&mut memory.last_error);
+        self.record.send_modify(note);
     }
 }
 

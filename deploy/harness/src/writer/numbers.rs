@@ -10,12 +10,12 @@ use tokio::{
     time::{sleep, timeout},
 };
 
-use crate::{sql::Session, wait::PATIENCE};
+use crate::{sql::Session, wait::TIMEOUT};
 
 /// The number of rows that [`Numbers::more`] waits for.
 const MORE: i64 = 50;
 
-const AGAIN_AFTER: Duration = Duration::from_millis(5);
+const RECONNECT_DELAY: Duration = Duration::from_millis(5);
 
 /// Inserts into the table `t`, whose first column is the key, until stopped. An insert with an
 /// unknown outcome is retried.
@@ -30,10 +30,10 @@ impl Numbers {
     /// Starts writing to the URL of a [`crate::Server`] or a [`crate::Link`].
     #[must_use]
     pub fn start(url: &str) -> Self {
-        let (told, written) = watch::channel(0);
+        let (reported, written) = watch::channel(0);
         let stop = watch::Sender::new(false);
         let mut writing = JoinSet::new();
-        writing.spawn(write(url.to_owned(), told, stop.subscribe()));
+        writing.spawn(write(url.to_owned(), reported, stop.subscribe()));
         Self {
             written,
             stop,
@@ -51,7 +51,7 @@ impl Numbers {
     pub async fn more(&mut self) -> Result<i64> {
         let wanted = *self.written.borrow() + MORE;
         let reached = self.written.wait_for(|written| *written >= wanted);
-        let reached = timeout(PATIENCE, reached).await;
+        let reached = timeout(TIMEOUT, reached).await;
         Ok(*reached.context("timed out waiting for rows to be written")??)
     }
 
@@ -72,7 +72,7 @@ async fn write(url: String, written: watch::Sender<i64>, stop: watch::Receiver<b
     let mut next = 1;
     while !*stop.borrow() {
         let Ok(session) = Session::connect(&url).await else {
-            sleep(AGAIN_AFTER).await;
+            sleep(RECONNECT_DELAY).await;
             continue;
         };
         while !*stop.borrow() {

@@ -4,7 +4,7 @@ use std::collections::BTreeSet;
 
 use rand::{Rng as _, rngs::StdRng, seq::IteratorRandom as _};
 
-use crate::history::{OF_LANE, Outcome, Transaction};
+use crate::history::{IDS_PER_LANE, Outcome, Transaction};
 
 /// The approximate number of rows that a lane keeps, so that the table stays small however long the
 /// lane writes.
@@ -39,8 +39,8 @@ impl Plan {
     pub(super) const fn new(lane: i64) -> Self {
         Self {
             lane,
-            next_id: lane * OF_LANE + 1,
-            next_key: lane * OF_LANE + 1,
+            next_id: lane * IDS_PER_LANE + 1,
+            next_key: lane * IDS_PER_LANE + 1,
             rows: BTreeSet::new(),
             finished: BTreeSet::new(),
         }
@@ -48,7 +48,7 @@ impl Plan {
 
     /// Replaces the known rows with those that the server has. After a lost connection they are
     /// unknown, and the new connection may reach another server with different rows.
-    pub(super) fn learn(&mut self, rows: impl IntoIterator<Item = i64>) {
+    pub(super) fn reset_rows(&mut self, rows: impl IntoIterator<Item = i64>) {
         let rows = rows.into_iter();
         self.rows = rows.filter(|key| !self.finished.contains(key)).collect();
     }
@@ -112,7 +112,7 @@ mod tests {
             if round % 50 == 49 {
                 // Simulate an undone transaction: its deleted rows are back and its inserted rows
                 // are gone.
-                plan.learn(before);
+                plan.reset_rows(before);
             }
             assert!(plan.rows.len() <= ROWS_WANTED + 2 * LARGE as usize);
         }

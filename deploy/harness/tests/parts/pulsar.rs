@@ -32,9 +32,9 @@ async fn a_cluster_is_as_it_was_described_and_survives_the_loss_of_its_parts() -
     let limit = [0x18, 0x80, 0x80, 0x40];
     let has_limit = connected.windows(limit.len()).any(|bytes| bytes == limit);
     assert!(has_limit, "{connected:?}");
-    let refused = connect(&pulsar, &pulsar.bad_token()).await?;
-    let refused = String::from_utf8_lossy(&refused).into_owned();
-    assert!(refused.contains("Failed to authenticate"), "{refused}");
+    let rejected = connect(&pulsar, &pulsar.bad_token()).await?;
+    let rejected = String::from_utf8_lossy(&rejected).into_owned();
+    assert!(rejected.contains("Failed to authenticate"), "{rejected}");
     let address = pulsar.admin().replace("http://", "");
     for token in [pulsar.bad_token(), pulsar.token_of("somebody")] {
         let header = format!("Authorization: Bearer {token}\r\n");
@@ -84,9 +84,9 @@ async fn connect(pulsar: &Pulsar, token: &str) -> Result<Vec<u8>> {
     let size = u32::try_from(command.len())?;
     let frame = [&(size + 4).to_be_bytes(), &size.to_be_bytes(), &command[..]].concat();
     stream.write_all(&frame).await?;
-    let mut answer = vec![0; stream.read_u32().await? as usize];
-    stream.read_exact(&mut answer).await?;
-    Ok(answer)
+    let mut response = vec![0; stream.read_u32().await? as usize];
+    stream.read_exact(&mut response).await?;
+    Ok(response)
 }
 
 /// Encodes a length-delimited protobuf field of fewer than 16,384 bytes.

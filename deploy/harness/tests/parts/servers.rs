@@ -60,19 +60,19 @@ async fn a_copy_that_is_put_back_undoes_what_came_later() -> Result<()> {
 async fn a_standby_that_is_held_lags_follows_again_and_is_promoted() -> Result<()> {
     let server = with_table().await?;
     let standby = server.standby().await?;
-    standby.hold().await?;
+    standby.stop_streaming().await?;
     server.sql("INSERT INTO t VALUES (2)").await?;
     assert_eq!(standby.value(COUNT).await?, "1");
     standby.follow(&server).await?;
     standby.caught_up(&server).await?;
     assert_eq!(standby.value(COUNT).await?, "2");
     let second = server.standby().await?;
-    server.dismiss(second).await?;
+    server.remove_standby(second).await?;
     let slots = "SELECT count(*) FROM pg_replication_slots";
     assert_eq!(server.value(slots).await?, "1");
     standby.promote().await?;
     standby.sql("INSERT INTO t VALUES (3)").await?;
-    // A promoted server that was once disconnected with `hold` can have its own standby.
+    // A promoted server that was once disconnected with `stop_streaming` can have its own standby.
     let next = standby.standby().await?;
     next.caught_up(&standby).await?;
     assert_eq!(next.value(COUNT).await?, "3");
@@ -103,19 +103,19 @@ async fn a_failover_slot_survives_a_promotion() -> Result<()> {
 #[tokio::test]
 async fn a_writer_knows_what_a_promotion_has_undone() -> Result<()> {
     let mut server = Server::start().await?;
-    Writer::make_tables(&server).await?;
+    Writer::create_tables(&server).await?;
     let standby = server.standby().await?;
     let link = pgcapture_harness::Link::to(server.port())?;
     let mut writer = Writer::start(&link.url("postgres"), Load::default());
     writer.commits(30).await?;
     standby.caught_up(&server).await?;
-    standby.hold().await?;
+    standby.stop_streaming().await?;
     // Each lane may still receive the confirmation of one commit that the standby already has, so
     // wait for one extra commit per lane.
     writer.commits(30 + Load::default().lanes).await?;
     server.stop(Stop::Immediate).await?;
     standby.promote().await?;
-    link.lead_to(standby.port()).await?;
+    link.redirect(standby.port()).await?;
     writer.commits(30).await?;
     writer.stop().await?;
 
@@ -154,6 +154,6 @@ async fn a_setting_that_cannot_be_is_told_with_the_servers_words() {
         .setting("wal_level", "sideways")
         .start()
         .await;
-    let said = format!("{:#}", started.expect_err("no such level"));
-    assert!(said.contains("sideways"), "{said}");
+    let output = format!("{:#}", started.expect_err("no such level"));
+    assert!(output.contains("sideways"), "{output}");
 }

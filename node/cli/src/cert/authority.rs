@@ -46,18 +46,18 @@ pub(super) enum Role {
 }
 
 /// The CA that signs certificates.
-pub(super) struct Authority {
+pub(super) struct CertificateAuthority {
     issuer: Issuer<'static, KeyPair>,
     /// The contents of ca.crt, which all nodes and clients trust.
     cert: CertificateDer<'static>,
 }
 
-impl Authority {
+impl CertificateAuthority {
     /// Generates a new CA.
-    pub(super) fn make(days: u16) -> Result<Issued, Failure> {
+    pub(super) fn generate(days: u16) -> Result<Issued, Failure> {
         let key = KeyPair::generate().map_err(failed)?;
         let mut params = params_of(&key)?;
-        let (first, last) = span(days)?;
+        let (first, last) = validity_dates(days)?;
         set_dates(&mut params, first, last);
         let cert = params.self_signed(&key).map_err(failed)?;
         Ok(Issued {
@@ -97,7 +97,7 @@ impl Authority {
         params.key_usages = vec![KeyUsagePurpose::DigitalSignature];
         params.extended_key_usages = usages;
         params.use_authority_key_identifier_extension = true;
-        let (first, last) = span(days)?;
+        let (first, last) = validity_dates(days)?;
         set_dates(&mut params, first, last);
         let key = KeyPair::generate().map_err(failed)?;
         let cert = params.signed_by(&key, &self.issuer).map_err(failed)?;
@@ -150,7 +150,7 @@ fn params_of(key: &KeyPair) -> Result<CertificateParams, Failure> {
 }
 
 /// Returns the first and the last day of validity. The first is yesterday, to allow for clock skew.
-fn span(days: u16) -> Result<(Date, Date), Failure> {
+fn validity_dates(days: u16) -> Result<(Date, Date), Failure> {
     let now = Timestamp::from_microsecond(clock::now().unix_micros());
     let now = now.map_err(|error| Failure::usage(format!("invalid system clock time: {error}")))?;
     let today = now.to_zoned(TimeZone::UTC).date();
@@ -185,9 +185,9 @@ fn unusable(file: &str, error: &dyn std::fmt::Display) -> Failure {
 mod tests {
     use super::*;
 
-    fn authority() -> (Issued, Authority) {
-        let made = Authority::make(10).unwrap();
-        let loaded = Authority::load(&made.cert, &made.key).unwrap();
+    fn authority() -> (Issued, CertificateAuthority) {
+        let made = CertificateAuthority::generate(10).unwrap();
+        let loaded = CertificateAuthority::load(&made.cert, &made.key).unwrap();
         (made, loaded)
     }
 
@@ -204,20 +204,20 @@ mod tests {
             assert!(issued.key.contains("PRIVATE KEY"));
             assert!(!issued.cert.contains("PRIVATE KEY"));
         }
-        let other = Authority::make(10).unwrap();
-        let mixed = Authority::load(&other.cert, &first.key).unwrap();
-        let refused = mixed.issue("n1", &Role::Client, 5).map(drop).unwrap_err();
-        assert_eq!(refused.code, config::TLS.code);
-        assert!(refused.text.contains("ca.crt"), "{refused:?}");
+        let other = CertificateAuthority::generate(10).unwrap();
+        let mixed = CertificateAuthority::load(&other.cert, &first.key).unwrap();
+        let rejected = mixed.issue("n1", &Role::Client, 5).map(drop).unwrap_err();
+        assert_eq!(rejected.code, config::TLS.code);
+        assert!(rejected.text.contains("ca.crt"), "{rejected:?}");
     }
 
     #[test]
     fn what_cannot_be_used_is_told() {
         let (made, authority) = authority();
         let hosts = vec!["not a host".to_owned()];
-        let refused = authority.issue("n1", &Role::Node { hosts }, 5);
-        assert_eq!(refused.map(drop).unwrap_err().exit, 2);
-        assert!(Authority::load(&made.cert, "no key").is_err());
-        assert!(Authority::load("no certificate", &made.key).is_err());
+        let rejected = authority.issue("n1", &Role::Node { hosts }, 5);
+        assert_eq!(rejected.map(drop).unwrap_err().exit, 2);
+        assert!(CertificateAuthority::load(&made.cert, "no key").is_err());
+        assert!(CertificateAuthority::load("no certificate", &made.key).is_err());
     }
 }

@@ -46,10 +46,12 @@ impl Pair {
     }
 
     /// Fails if either file exists, unless `is_forced` is set.
-    pub(super) fn refuse_existing(&self, is_forced: bool) -> Result<(), Failure> {
+    pub(super) fn reject_existing(&self, is_forced: bool) -> Result<(), Failure> {
         let found = [&self.key, &self.cert].into_iter().find(|it| it.exists());
         match found {
-            Some(path) if !is_forced => Err(taken(format!("{} already exists", path.display()))),
+            Some(path) if !is_forced => {
+                Err(already_exists(format!("{} already exists", path.display())))
+            }
             _ => Ok(()),
         }
     }
@@ -92,7 +94,7 @@ impl Pair {
         match kept {
             Ok(_) => Ok(()),
             Err(error) if error.error.kind() == io::ErrorKind::AlreadyExists => {
-                Err(taken(format!("{} already exists", path.display())))
+                Err(already_exists(format!("{} already exists", path.display())))
             }
             Err(error) => Err(failed("write", path, &error.error)),
         }
@@ -105,7 +107,7 @@ fn failed(action: &str, path: &Path, error: &io::Error) -> Failure {
 }
 
 /// Returns the error for a file that already exists.
-fn taken(text: String) -> Failure {
+fn already_exists(text: String) -> Failure {
     Failure::new(7, &node::CONFLICT, text).next(
         "use another --dir or name, or replace the file with --force; certificates signed with a replaced \
          key become unusable",
@@ -129,19 +131,19 @@ mod tests {
     fn a_key_is_its_owners_alone_and_is_not_replaced_by_accident() {
         let folder = tempfile::tempdir().unwrap();
         let pair = Pair::at(&folder.path().join("certs"), "n1").unwrap();
-        pair.refuse_existing(false).unwrap();
+        pair.reject_existing(false).unwrap();
         pair.write(&issued("one"), false).unwrap();
         let mode = |path: &Path| fs::metadata(path).unwrap().permissions().mode() & 0o777;
         assert_eq!((mode(&pair.key), mode(&pair.cert)), (0o600, 0o644));
         assert_eq!(mode(&pair.folder), 0o700);
 
-        assert_eq!(pair.refuse_existing(false).unwrap_err().exit, 7);
+        assert_eq!(pair.reject_existing(false).unwrap_err().exit, 7);
         // Simulate another process creating the file between the check and the write.
         assert_eq!(pair.write(&issued("two"), false).unwrap_err().exit, 7);
         let (cert, key) = pair.read().unwrap();
         assert_eq!((cert.as_str(), key.as_str()), ("cert one", "key one"));
 
-        pair.refuse_existing(true).unwrap();
+        pair.reject_existing(true).unwrap();
         pair.write(&issued("two"), true).unwrap();
         assert_eq!(pair.read().unwrap().1, "key two");
         assert_eq!(mode(&pair.key), 0o600);

@@ -7,7 +7,7 @@ use std::{
 
 use clap::Args;
 use pgcapture_actors::clock;
-use pgcapture_config::tls::certificate::{Validity, date, named};
+use pgcapture_config::tls::certificate::{Validity, date, subject};
 use pgcapture_engine::codes::config;
 use rustls::pki_types::{CertificateDer, pem::PemObject as _};
 
@@ -37,14 +37,18 @@ pub(super) fn run(global: &Global, args: &ShowArgs) -> Result<(), Failure> {
         let text = fs::read(&file).map_err(|error| unusable(&file, &error))?;
         let first = CertificateDer::from_pem_slice(&text);
         let first = first.map_err(|error| unusable(&file, &error))?;
-        let whose = named(&first).map_err(|error| unusable(&file, &error))?;
+        let whose = subject(&first).map_err(|error| unusable(&file, &error))?;
         let validity = Validity::of(&first).map_err(|error| unusable(&file, &error))?;
-        let ends_soon = validity.is_near_end(now);
+        let ends_soon = validity.expires_soon(now);
         if ends_soon {
-            warnings.push(format!("{} {}", file.display(), validity.end(now)));
+            warnings.push(format!(
+                "{} {}",
+                file.display(),
+                validity.describe_expiry(now)
+            ));
         }
         views.push(CertificateView {
-            role: match (whose.is_authority, whose.is_node) {
+            role: match (whose.is_ca, whose.is_node) {
                 (true, _) => "authority",
                 (false, true) => "node",
                 (false, false) => "client",
@@ -61,7 +65,7 @@ pub(super) fn run(global: &Global, args: &ShowArgs) -> Result<(), Failure> {
     if !warnings.is_empty() && !global.quiet {
         let expiring = &config::EXPIRING;
         let lines: String = warnings.iter().map(|text| format!("! {text}\n")).collect();
-        output::talk(&format!("{lines}  next: {}\n", expiring.next));
+        output::stderr(&format!("{lines}  next: {}\n", expiring.next));
     }
     Ok(())
 }

@@ -16,9 +16,9 @@ pub(super) async fn run(global: &Global, args: WatchArgs) -> Result<(), Failure>
 }
 
 async fn show(global: &Global, args: WatchArgs) -> Result<(), Failure> {
-    let began = tokio::time::Instant::now();
+    let started = tokio::time::Instant::now();
     let mut last = HealthView::default();
-    let is_table = global.output.is_for_people();
+    let is_table = global.output.is_human_readable();
     let fetch = async || {
         // Reconnect for every poll, so that a node that was down can respond again.
         let mut cluster = connect::cluster(global).await?;
@@ -36,7 +36,7 @@ async fn show(global: &Global, args: WatchArgs) -> Result<(), Failure> {
         Ok::<_, Failure>(HealthView::new(&members, &sources, consumers.as_ref()))
     };
     // `watch::show` cannot be used, because `--until` must keep polling through errors.
-    let deadline = began + global.timeout.0;
+    let deadline = started + global.timeout.0;
     loop {
         let outcome = fetch().await;
         let is_over = tokio::time::Instant::now() >= deadline;
@@ -52,7 +52,12 @@ async fn show(global: &Global, args: WatchArgs) -> Result<(), Failure> {
             (None, wait) => wait,
         };
         if wait.is_none() || args.watch.is_some() {
-            print(global, &last, is_table, args.until.map(|_| began.elapsed()))?;
+            print(
+                global,
+                &last,
+                is_table,
+                args.until.map(|_| started.elapsed()),
+            )?;
         }
         let Some(wait) = wait else {
             break;
@@ -80,6 +85,6 @@ fn print(
     });
     output::data(&format!("{}{waited}\n", view.line()))?;
     let warnings = view.warnings.iter().map(|text| format!("! {text}\n"));
-    output::tell(global, &warnings.collect::<String>());
+    output::notice(global, &warnings.collect::<String>());
     Ok(())
 }

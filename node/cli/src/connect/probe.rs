@@ -18,18 +18,18 @@ use rustls::{
 };
 
 /// If the node sends nothing within this time, it has not rejected the certificate.
-const SILENCE_MAX: Duration = Duration::from_secs(1);
+const PROBE_TIMEOUT: Duration = Duration::from_secs(1);
 
 /// The trusted CA and the client certificate, in PEM format.
 #[derive(Clone)]
-pub(super) struct Shown {
+pub(super) struct ClientTls {
     pub(super) ca: Vec<u8>,
     /// The client certificate and its key.
     pub(super) identity: Option<(Vec<u8>, Vec<u8>)>,
 }
 
 /// Omits the fields, because the key is a secret.
-impl fmt::Debug for Shown {
+impl fmt::Debug for ClientTls {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         f.debug_struct("Shown").finish_non_exhaustive()
     }
@@ -37,7 +37,7 @@ impl fmt::Debug for Shown {
 
 /// Returns the TLS error if either side does not trust the other. Returns `None` if they do, or if
 /// the probe is inconclusive. Blocking.
-pub(super) fn distrust(host: &str, port: u16, shown: &Shown) -> Option<rustls::Error> {
+pub(super) fn trust_error(host: &str, port: u16, shown: &ClientTls) -> Option<rustls::Error> {
     let config = config(shown)?;
     let name = ServerName::try_from(host.to_owned()).ok()?;
     let mut tls = ClientConnection::new(Arc::new(config), name).ok()?;
@@ -50,9 +50,9 @@ pub(super) fn distrust(host: &str, port: u16, shown: &Shown) -> Option<rustls::E
 fn wait(host: &str, port: u16, tls: &mut ClientConnection) -> io::Result<()> {
     let address = (host, port).to_socket_addrs()?.next();
     let address = address.ok_or(io::ErrorKind::NotFound)?;
-    let mut socket = TcpStream::connect_timeout(&address, SILENCE_MAX)?;
-    socket.set_read_timeout(Some(SILENCE_MAX))?;
-    socket.set_write_timeout(Some(SILENCE_MAX))?;
+    let mut socket = TcpStream::connect_timeout(&address, PROBE_TIMEOUT)?;
+    socket.set_read_timeout(Some(PROBE_TIMEOUT))?;
+    socket.set_write_timeout(Some(PROBE_TIMEOUT))?;
     while tls.is_handshaking() {
         tls.complete_io(&mut socket)?;
     }
@@ -67,7 +67,7 @@ fn wait(host: &str, port: u16, tls: &mut ClientConnection) -> io::Result<()> {
     Ok(())
 }
 
-fn config(shown: &Shown) -> Option<ClientConfig> {
+fn config(shown: &ClientTls) -> Option<ClientConfig> {
     let mut roots = RootCertStore::empty();
     for root in CertificateDer::pem_slice_iter(&shown.ca) {
         roots.add(root.ok()?).ok()?;

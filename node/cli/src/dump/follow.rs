@@ -13,27 +13,27 @@ use tonic::{Code, Status, Streaming};
 use crate::{
     Failure, Format, Global, connect,
     interrupt::Interrupt,
-    screen::{Progress, Screen},
+    screen::{Progress, ProgressDisplay},
     show::{dump::DumpView, output, plain::plain},
 };
 
 /// The delay before retrying an unreachable node.
-const ASK_AGAIN_AFTER: Duration = Duration::from_millis(500);
+const RETRY_DELAY: Duration = Duration::from_millis(500);
 
 /// Shows a dump's progress until it ends.
 pub(super) async fn run(global: &Global, id: &str) -> Result<(), Failure> {
     let mut interrupt = Interrupt::listen()?;
-    let mut screen = Screen::new(global);
+    let mut screen = ProgressDisplay::new(global);
     let ended = tokio::select! {
         ended = follow(global, id, &mut screen) => ended,
-        () = interrupt.heard() => Err(None),
+        () = interrupt.recv() => Err(None),
     };
     screen.clear();
     match ended {
         Ok(dump) => finish(global, &dump),
         Err(Some(failure)) => Err(failure),
         Err(None) => {
-            output::talk(&format!(
+            output::stderr(&format!(
                 "dump {id} continues in the background; watch it again with: pgcapture dump watch {id}\n  or \
                  cancel it with: pgcapture dump cancel {id} --yes\n"
             ));
@@ -47,7 +47,7 @@ pub(super) async fn run(global: &Global, id: &str) -> Result<(), Failure> {
 async fn follow(
     global: &Global,
     id: &str,
-    screen: &mut Screen<'_>,
+    screen: &mut ProgressDisplay<'_>,
 ) -> Result<DumpView, Option<Failure>> {
     let mut seen_at = Instant::now();
     loop {
@@ -69,8 +69,8 @@ async fn follow(
             );
             return Err(Some(failure.next(next)));
         }
-        screen.away(&failure.text);
-        tokio::time::sleep(ASK_AGAIN_AFTER).await;
+        screen.report_unreachable(&failure.text);
+        tokio::time::sleep(RETRY_DELAY).await;
     }
 }
 
@@ -85,7 +85,7 @@ async fn open(global: &Global, id: &str) -> Result<Streaming<Dump>, Failure> {
 
 async fn read(
     stream: &mut Streaming<Dump>,
-    screen: &mut Screen<'_>,
+    screen: &mut ProgressDisplay<'_>,
     seen_at: &mut Instant,
 ) -> Result<DumpView, Status> {
     let broken = |status: Status| {
@@ -123,18 +123,21 @@ fn finish(global: &Global, dump: &DumpView) -> Result<(), Failure> {
     if dump.state == "finished" {
         return Ok(());
     }
-    let text = match dump.trouble() {
-        Some(trouble) => plain(&trouble.text).into_owned(),
+    let text = match dump.diagnostic() {
+        Some(diagnostic) => plain(&diagnostic.text).into_owned(),
         None => format!("dump {} was {}", dump.id, dump.state),
     };
-    let explanation = dump
-        .trouble()
-        .and_then(|trouble| codes::find(&trouble.code));
-    let next = match dump.trouble() {
-        Some(trouble) => format!("{}; then: pgcapture dump retry {}", trouble.next, dump.id),
+    let error_code = dump
+        .diagnostic()
+        .and_then(|diagnostic| codes::find(&diagnostic.code));
+    let next = match dump.diagnostic() {
+        Some(diagnostic) => format!(
+            "{}; then: pgcapture dump retry {}",
+            diagnostic.next, dump.id
+        ),
         None => format!("see the details with: pgcapture dump show {}", dump.id),
     };
-    let code = explanation.map_or("", |known| known.code).to_owned();
+    let code = error_code.map_or("", |known| known.code).to_owned();
     Err(Failure {
         exit: 1,
         code,

@@ -113,7 +113,7 @@ pub(super) async fn run(global: &Global, args: StartArgs) -> Result<(), Failure>
     let dump = DumpView::from(client.start_dump(request).await?.into_inner());
     if args.detach {
         if !global.quiet {
-            output::talk(&format!(
+            output::stderr(&format!(
                 "follow it with: pgcapture dump watch {}\n",
                 dump.id
             ));
@@ -134,10 +134,10 @@ mod tests {
         assert_eq!("1000-".parse(), pages(1_000, None));
         assert_eq!("7".parse(), pages(7, Some(7)));
         for bad in ["", "-", "-5", "a-b", "1-2-3", "0-4294967296"] {
-            let refused = bad.parse::<Pages>().unwrap_err();
+            let rejected = bad.parse::<Pages>().unwrap_err();
             assert!(
-                refused.contains("not a valid page range"),
-                "{bad}: {refused}"
+                rejected.contains("not a valid page range"),
+                "{bad}: {rejected}"
             );
         }
         let backwards = "9-3".parse::<Pages>().unwrap_err();

@@ -62,7 +62,7 @@ pub struct AddArgs {
     /// Limit the combined read rate of all dumps from this replica, such as 50MiB/s.
     ///
     /// The value none removes the limit. If the replica already exists, its limit is updated.
-    #[arg(long, value_name = "SIZE/s", value_parser = limit)]
+    #[arg(long, value_name = "SIZE/s", value_parser = parse_rate_limit)]
     rate: Option<u64>,
     /// Run the checks without adding the replica.
     #[arg(long)]
@@ -70,7 +70,7 @@ pub struct AddArgs {
 }
 
 /// Parses a rate limit. Returns 0 for `none`.
-fn limit(text: &str) -> Result<u64, String> {
+fn parse_rate_limit(text: &str) -> Result<u64, String> {
     if text == "none" {
         return Ok(0);
     }
@@ -145,9 +145,9 @@ pub(super) async fn run(global: &Global, args: AddArgs) -> Result<(), Failure> {
         definition: Some(definition),
         dry_run: args.dry_run,
     };
-    let answer = client.add_replica(request).await?.into_inner();
-    Checks::from(answer.checks).report(global, args.dry_run)?;
-    match answer.replica {
+    let response = client.add_replica(request).await?.into_inner();
+    Checks::from(response.checks).report(global, args.dry_run)?;
+    match response.replica {
         Some(replica) => {
             let mut view = ReplicaView::from(replica);
             if args.follow && !args.detach {

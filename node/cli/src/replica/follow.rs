@@ -11,11 +11,11 @@ use tokio::time::{Instant, sleep};
 use crate::{
     Failure, Global, connect,
     interrupt::Interrupt,
-    screen::{Progress, Screen},
+    screen::{Progress, ProgressDisplay},
     show::{output, replica::ReplicaView},
 };
 
-const LOOK_EVERY: Duration = Duration::from_millis(250);
+const POLL_INTERVAL: Duration = Duration::from_millis(250);
 
 /// Shows progress until the replica is `following`. `give_up` is the command that would remove it.
 pub(crate) async fn until_following(
@@ -24,16 +24,16 @@ pub(crate) async fn until_following(
     give_up: &str,
 ) -> Result<ReplicaView, Failure> {
     let mut interrupt = Interrupt::listen()?;
-    let mut screen = Screen::new(global);
+    let mut screen = ProgressDisplay::new(global);
     let ended = tokio::select! {
         ended = follow(global, name, &mut screen) => Some(ended),
-        () = interrupt.heard() => None,
+        () = interrupt.recv() => None,
     };
     screen.clear();
     match ended {
         Some(followed) => followed,
         None => {
-            output::talk(&format!(
+            output::stderr(&format!(
                 "the initial copy of {name} continues in the background; watch it with: pgcapture replica \
                  show {name} --watch\n  or cancel it with: pgcapture {give_up} --yes\n"
             ));
@@ -45,11 +45,11 @@ pub(crate) async fn until_following(
 async fn follow(
     global: &Global,
     name: &str,
-    screen: &mut Screen<'_>,
+    screen: &mut ProgressDisplay<'_>,
 ) -> Result<ReplicaView, Failure> {
     let mut seen_at = Instant::now();
     loop {
-        match look(global, name).await {
+        match poll(global, name).await {
             Ok(replica) => {
                 seen_at = Instant::now();
                 if replica.state == "following" {
@@ -70,13 +70,13 @@ async fn follow(
                 );
                 return Err(failure.next(next));
             }
-            Err(failure) => screen.away(&failure.text),
+            Err(failure) => screen.report_unreachable(&failure.text),
         }
-        sleep(LOOK_EVERY).await;
+        sleep(POLL_INTERVAL).await;
     }
 }
 
-async fn look(global: &Global, name: &str) -> Result<ReplicaView, Failure> {
+async fn poll(global: &Global, name: &str) -> Result<ReplicaView, Failure> {
     let name = name.to_owned();
     let mut client = connect::replicas(global).await?;
     let replica = client.get_replica(GetReplicaRequest { name }).await?;
@@ -97,6 +97,6 @@ impl Progress for ReplicaView {
     }
 
     fn waits_for(&self) -> Option<&str> {
-        self.trouble_code()
+        self.diagnostic_code()
     }
 }

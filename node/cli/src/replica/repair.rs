@@ -35,7 +35,7 @@ pub(super) async fn skip(global: &Global, name: String) -> Result<(), Failure> {
     let mut client = connect::replicas(global).await?;
     let request = SkipChangeRequest { name: name.clone() };
     let skipped = client.skip_change(request).await?.into_inner().skipped;
-    if !global.output.is_for_people() {
+    if !global.output.is_human_readable() {
         let result = json!({"replica": name, "skipped": skipped});
         return Ok(output::value(global, &result)?);
     }
@@ -43,7 +43,7 @@ pub(super) async fn skip(global: &Global, name: String) -> Result<(), Failure> {
     let advice = format!(
         "{name} may now differ from its source; check it: pgcapture replica verify {name}\n"
     );
-    output::tell(global, &advice);
+    output::notice(global, &advice);
     Ok(())
 }
 
@@ -55,7 +55,7 @@ pub(super) async fn recopy(global: &Global, args: RecopyArgs) -> Result<(), Fail
         tables,
     };
     let tables = client.recopy_tables(request).await?.into_inner().tables;
-    if !global.output.is_for_people() {
+    if !global.output.is_human_readable() {
         let result = json!({"replica": name, "tables": tables});
         return Ok(output::value(global, &result)?);
     }
@@ -64,7 +64,7 @@ pub(super) async fn recopy(global: &Global, args: RecopyArgs) -> Result<(), Fail
         output::bullets(&tables)
     ))?;
     let advice = format!("watch the copy: pgcapture replica show {name} --watch\n");
-    output::tell(global, &advice);
+    output::notice(global, &advice);
     Ok(())
 }
 

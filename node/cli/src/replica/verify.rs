@@ -10,7 +10,7 @@ use serde::Serialize;
 use crate::{
     Failure, Global, connect,
     interrupt::Interrupt,
-    screen::{Progress, Screen},
+    screen::{Progress, ProgressDisplay},
     show::{output, plain::plain, verification::VerificationView},
 };
 
@@ -40,10 +40,10 @@ pub struct VerifyArgs {
 
 pub(super) async fn run(global: &Global, args: VerifyArgs) -> Result<(), Failure> {
     let mut interrupt = Interrupt::listen()?;
-    let mut screen = Screen::new(global);
+    let mut screen = ProgressDisplay::new(global);
     let ended = tokio::select! {
-        ended = ask(global, &args, &mut screen) => ended,
-        () = interrupt.heard() => Err(Failure::interrupted()),
+        ended = request_verification(global, &args, &mut screen) => ended,
+        () = interrupt.recv() => Err(Failure::interrupted()),
     };
     screen.clear();
     let view = VerificationView::new(&args.name, ended?);
@@ -53,16 +53,16 @@ pub(super) async fn run(global: &Global, args: VerifyArgs) -> Result<(), Failure
     if !view.equal {
         return Err(Failure::new(3, &codes::verify::DIFFERENT, summary).next(view.advice()));
     }
-    if global.output.is_for_people() && !global.quiet {
-        output::talk(&format!("{summary}\n"));
+    if global.output.is_human_readable() && !global.quiet {
+        output::stderr(&format!("{summary}\n"));
     }
     Ok(printed?)
 }
 
-async fn ask(
+async fn request_verification(
     global: &Global,
     args: &VerifyArgs,
-    screen: &mut Screen<'_>,
+    screen: &mut ProgressDisplay<'_>,
 ) -> Result<VerifyReport, Failure> {
     let request = VerifyReplicaRequest {
         name: args.name.clone(),
@@ -74,16 +74,16 @@ async fn ask(
     };
     // `--timeout` applies only until the response stream starts.
     let mut client = connect::replicas(global).await?;
-    let mut answers = client.verify_replica(request).await?.into_inner();
-    while let Some(answer) = answers.message().await? {
-        if let Some(report) = answer.report {
+    let mut responses = client.verify_replica(request).await?.into_inner();
+    while let Some(response) = responses.message().await? {
+        if let Some(report) = response.report {
             return Ok(report);
         }
         screen.show(&Verifying {
             replica: &args.name,
-            doing: answer.doing,
-            bytes: answer.bytes,
-            bytes_done: answer.bytes_done,
+            doing: response.doing,
+            bytes: response.bytes,
+            bytes_done: response.bytes_done,
         });
     }
     let text = "the node stopped before the comparison was finished";

@@ -16,7 +16,7 @@ pub(crate) enum Until {
 }
 
 /// A view that can be tested against an `--until` condition.
-pub(crate) trait Awaited: View {
+pub(crate) trait WaitTarget: View {
     /// Returns whether the condition is met.
     fn reaches(&self, until: Until) -> bool;
 }

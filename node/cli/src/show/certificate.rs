@@ -8,7 +8,7 @@ use crate::show::output::{self, Column, View};
 
 /// A newly created certificate and its files.
 #[derive(Serialize)]
-pub(crate) struct MadeView {
+pub(crate) struct CreatedCertificateView {
     pub(crate) name: String,
     pub(crate) cert: PathBuf,
     pub(crate) key: PathBuf,
@@ -17,7 +17,7 @@ pub(crate) struct MadeView {
     pub(crate) expires: String,
 }
 
-impl View for MadeView {
+impl View for CreatedCertificateView {
     const COLUMNS: &'static [Column] = &[
         ("NAME", false),
         ("CERT", false),

@@ -1,6 +1,6 @@
 //! Output of a node's preflight checks, in human-readable and machine-readable form.
 
-use pgcapture_config::check::{Check, Verdict};
+use pgcapture_config::check::{Check, CheckSeverity};
 use pgcapture_proto::admin::v1::{self as proto, check::Severity};
 
 use crate::{
@@ -13,14 +13,14 @@ use crate::{
 pub(crate) struct Checks(Vec<Check>);
 
 impl From<Vec<proto::Check>> for Checks {
-    fn from(told: Vec<proto::Check>) -> Self {
-        let checks = told.into_iter().map(|check| Check {
+    fn from(reported: Vec<proto::Check>) -> Self {
+        let checks = reported.into_iter().map(|check| Check {
             name: String::new(),
-            verdict: match check.severity() {
-                Severity::Ok => Verdict::Ok,
-                Severity::Note => Verdict::Note,
-                Severity::Warning => Verdict::Warning,
-                Severity::Error => Verdict::Error,
+            severity: match check.severity() {
+                Severity::Ok => CheckSeverity::Ok,
+                Severity::Note => CheckSeverity::Note,
+                Severity::Warning => CheckSeverity::Warning,
+                Severity::Error => CheckSeverity::Error,
             },
             code: check.code.into(),
             text: check.text,
@@ -31,25 +31,25 @@ impl From<Vec<proto::Check>> for Checks {
 }
 
 impl Checks {
-    fn count(&self, verdict: Verdict) -> usize {
+    fn count(&self, verdict: CheckSeverity) -> usize {
         let checks = self.0.iter();
-        checks.filter(|check| check.verdict == verdict).count()
+        checks.filter(|check| check.severity == verdict).count()
     }
 
     /// Human-readable form: a line of totals, then the checks that need attention.
     pub(crate) fn lines(&self) -> String {
         let mut out = format!(
             "checks: {} passed, {} warnings, {} errors\n",
-            self.count(Verdict::Ok) + self.count(Verdict::Note),
-            self.count(Verdict::Warning),
-            self.count(Verdict::Error)
+            self.count(CheckSeverity::Ok) + self.count(CheckSeverity::Note),
+            self.count(CheckSeverity::Warning),
+            self.count(CheckSeverity::Error)
         );
         for check in &self.0 {
-            let sign = match check.verdict {
-                Verdict::Ok => continue,
-                Verdict::Note => "i",
-                Verdict::Warning => "!",
-                Verdict::Error => "✗",
+            let sign = match check.severity {
+                CheckSeverity::Ok => continue,
+                CheckSeverity::Note => "i",
+                CheckSeverity::Warning => "!",
+                CheckSeverity::Error => "✗",
             };
             out.push_str(&format!(" {sign} {} {}\n", check.code, plain(&check.text)));
             if !check.next.is_empty() {
@@ -63,7 +63,7 @@ impl Checks {
     pub(crate) fn value(&self) -> Vec<serde_json::Value> {
         let value = |check: &Check| {
             serde_json::json!({
-                "severity": check.verdict.as_str(),
+                "severity": check.severity.as_str(),
                 "code": check.code, "text": check.text, "next": check.next,
             })
         };
@@ -73,12 +73,12 @@ impl Checks {
     /// Prints the checks, as data in a dry run and to stderr otherwise. Fails if any check failed.
     pub(crate) fn report(&self, global: &Global, dry_run: bool) -> Result<(), Failure> {
         output::plan(global, dry_run, &self.value().into(), &self.lines())?;
-        self.refuse_errors()
+        self.fail_on_errors()
     }
 
     /// Fails with exit code 3 if any check failed.
-    pub(crate) fn refuse_errors(&self) -> Result<(), Failure> {
-        let errors = self.count(Verdict::Error);
+    pub(crate) fn fail_on_errors(&self) -> Result<(), Failure> {
+        let errors = self.count(CheckSeverity::Error);
         if errors == 0 {
             return Ok(());
         }

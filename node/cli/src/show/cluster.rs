@@ -9,12 +9,12 @@ use pgcapture_proto::admin::v1::{ClusterEvent, ClusterMember, ClusterStatus, Nod
 use serde::Serialize;
 
 use crate::show::{
-    awaited::{Awaited, Until},
+    awaited::{Until, WaitTarget},
     output::{Column, View, joined},
 };
 
 /// Number of hash digits shown in tables.
-const HASH_SHOWN: usize = 16;
+const HASH_DISPLAY_LEN: usize = 16;
 
 #[derive(Clone, Debug, Serialize)]
 pub(crate) struct ClusterView {
@@ -162,7 +162,7 @@ impl View for ClusterView {
     }
 }
 
-impl Awaited for ClusterView {
+impl WaitTarget for ClusterView {
     fn reaches(&self, until: Until) -> bool {
         let is_behind = self.members.iter().any(|member| !member.reaches(until));
         self.is_healthy() && !is_behind
@@ -215,7 +215,7 @@ impl View for MemberView {
     }
 }
 
-impl Awaited for MemberView {
+impl WaitTarget for MemberView {
     fn reaches(&self, until: Until) -> bool {
         match until {
             Until::Healthy => self.is_alive(),
@@ -309,7 +309,7 @@ impl View for HashView {
 
     fn cells(&self) -> Vec<String> {
         let shown = if self.error.is_empty() {
-            self.hash.chars().take(HASH_SHOWN).collect()
+            self.hash.chars().take(HASH_DISPLAY_LEN).collect()
         } else {
             format!("! {}", self.error)
         };
@@ -319,7 +319,7 @@ impl View for HashView {
 
 /// Result of comparing state hashes, with a human-readable message.
 #[derive(Debug, PartialEq, Eq)]
-pub(crate) enum Verdict {
+pub(crate) enum HashComparison {
     /// All nodes have the same applied index and the same hash.
     Equal(String),
     /// Some nodes have the same applied index but different hashes.
@@ -329,7 +329,7 @@ pub(crate) enum Verdict {
 }
 
 /// Compares the hashes of nodes that have the same applied index.
-pub(crate) fn verdict(hashes: &[HashView]) -> Verdict {
+pub(crate) fn compare_hashes(hashes: &[HashView]) -> HashComparison {
     let mut of_index: BTreeMap<u64, Vec<&HashView>> = BTreeMap::new();
     let known = hashes.iter().filter(|it| it.error.is_empty());
     for hash in known.clone() {
@@ -343,22 +343,22 @@ pub(crate) fn verdict(hashes: &[HashView]) -> Verdict {
         if !is_equal {
             let names: Vec<&str> = nodes.iter().map(|it| it.node.as_str()).collect();
             let names = names.join(", ");
-            return Verdict::Differ(format!(
+            return HashComparison::Differ(format!(
                 "{names} have different state hashes at applied index {index}"
             ));
         }
     }
     let (known, all) = (known.count(), hashes.len());
     if of_index.len() > 1 {
-        return Verdict::Unknown(
+        return HashComparison::Unknown(
             "cannot compare the hashes: entries were applied during the check".to_owned(),
         );
     }
-    let said = format!("{known} of {all} nodes responded, and their hashes are equal");
+    let output = format!("{known} of {all} nodes responded, and their hashes are equal");
     if known == all {
-        Verdict::Equal(said)
+        HashComparison::Equal(output)
     } else {
-        Verdict::Unknown(said)
+        HashComparison::Unknown(output)
     }
 }
 
@@ -377,19 +377,20 @@ mod tests {
 
     #[test]
     fn only_equal_indexes_are_compared() {
-        let equal = verdict(&[hash("n1", 5, "aa"), hash("n2", 5, "aa")]);
-        let said = "2 of 2 nodes responded, and their hashes are equal".to_owned();
-        assert_eq!(equal, Verdict::Equal(said));
-        let moving = verdict(&[hash("n1", 5, "aa"), hash("n2", 6, "bb")]);
-        assert!(matches!(moving, Verdict::Unknown(_)), "{moving:?}");
-        let differ = verdict(&[hash("n1", 5, "aa"), hash("n2", 6, "b"), hash("n3", 5, "cc")]);
-        let said = "n1, n3 have different state hashes at applied index 5".to_owned();
-        assert_eq!(differ, Verdict::Differ(said));
+        let equal = compare_hashes(&[hash("n1", 5, "aa"), hash("n2", 5, "aa")]);
+        let output = "2 of 2 nodes responded, and their hashes are equal".to_owned();
+        assert_eq!(equal, HashComparison::Equal(output));
+        let moving = compare_hashes(&[hash("n1", 5, "aa"), hash("n2", 6, "bb")]);
+        assert!(matches!(moving, HashComparison::Unknown(_)), "{moving:?}");
+        let differ =
+            compare_hashes(&[hash("n1", 5, "aa"), hash("n2", 6, "b"), hash("n3", 5, "cc")]);
+        let output = "n1, n3 have different state hashes at applied index 5".to_owned();
+        assert_eq!(differ, HashComparison::Differ(output));
         let mut away = hash("n2", 0, "");
         away.error = "does not answer".to_owned();
-        let partly = verdict(&[hash("n1", 5, "aa"), away]);
-        let said = "1 of 2 nodes responded, and their hashes are equal".to_owned();
-        assert_eq!(partly, Verdict::Unknown(said));
+        let partly = compare_hashes(&[hash("n1", 5, "aa"), away]);
+        let output = "1 of 2 nodes responded, and their hashes are equal".to_owned();
+        assert_eq!(partly, HashComparison::Unknown(output));
     }
 
     #[test]

@@ -7,7 +7,7 @@ use pgcapture_proto::admin::v1::Consumer;
 use serde::Serialize;
 
 use crate::show::{
-    awaited::{Awaited, Until},
+    awaited::{Until, WaitTarget},
     output::{self, Column, View},
     stream::position_text,
 };
@@ -80,7 +80,7 @@ impl View for ConsumerView {
         vec![
             self.uri.clone(),
             self.stream.clone(),
-            self.shared(),
+            self.sessions_text(),
             self.unacked.to_string(),
             or_dash(self.lag_bytes.map(human_bytes)),
             or_dash(self.lag_seconds.map(behind)),
@@ -95,7 +95,7 @@ impl View for ConsumerView {
 
 impl ConsumerView {
     /// Formats the session count and whether the sessions split the changes between them.
-    fn shared(&self) -> String {
+    fn sessions_text(&self) -> String {
         let Self { sessions, mode, .. } = self;
         match (sessions, self.reader_kinds, mode.as_str()) {
             (0 | 1, ..) => sessions.to_string(),
@@ -106,7 +106,7 @@ impl ConsumerView {
     }
 }
 
-impl Awaited for ConsumerView {
+impl WaitTarget for ConsumerView {
     fn reaches(&self, until: Until) -> bool {
         match until {
             Until::Healthy => self.sessions > 0,

@@ -7,15 +7,15 @@ use pgcapture_proto::admin::v1::{Dump, DumpProgress, DumpReading, DumpTable, Pag
 use serde::Serialize;
 
 use crate::show::{
-    awaited::{Awaited, Until},
+    awaited::{Until, WaitTarget},
     output::{Column, View, joined},
     plain::plain,
-    source::{TroubleView, trouble_text},
+    source::{DiagnosticView, diagnostic_text},
     stream::time_text,
 };
 
 /// Maximum number of failed tables that are listed individually. The rest are only counted.
-const FAILED_SHOWN_MAX: usize = 20;
+const FAILED_LISTED_MAX: usize = 20;
 
 #[derive(Clone, Debug, Serialize)]
 pub(crate) struct DumpView {
@@ -48,7 +48,7 @@ pub(crate) struct DumpView {
     table_progress: Vec<TableView>,
     reading: Vec<ReadingView>,
     waiting: Vec<RetryView>,
-    trouble: Option<TroubleView>,
+    trouble: Option<DiagnosticView>,
     /// The dump is shown in a list, so its hints cover only problems.
     #[serde(skip)]
     is_listed: bool,
@@ -72,7 +72,7 @@ struct TableView {
     ranges_waiting: u32,
     replans: u32,
     replica: Option<String>,
-    trouble: Option<TroubleView>,
+    trouble: Option<DiagnosticView>,
 }
 
 /// A range that is in progress.
@@ -140,7 +140,7 @@ impl From<DumpTable> for TableView {
             ranges_waiting: table.ranges_waiting,
             replans: table.replan_count,
             replica: Some(table.replica).filter(|name| !name.is_empty()),
-            trouble: table.trouble.map(TroubleView::from),
+            trouble: table.trouble.map(DiagnosticView::from),
         }
     }
 }
@@ -194,7 +194,7 @@ impl From<Dump> for DumpView {
                 .collect(),
             reading: dump.readings.into_iter().map(ReadingView::from).collect(),
             waiting: waiting.collect(),
-            trouble: dump.trouble.map(TroubleView::from),
+            trouble: dump.trouble.map(DiagnosticView::from),
             is_listed: false,
             took: (dump.ended_at > 0).then(|| span(dump.ended_at.saturating_sub(dump.created_at))),
         }
@@ -284,20 +284,20 @@ impl DumpView {
         )
     }
 
-    pub(crate) const fn trouble(&self) -> Option<&TroubleView> {
+    pub(crate) const fn diagnostic(&self) -> Option<&DiagnosticView> {
         self.trouble.as_ref()
     }
 
     /// Lists the failed tables, each with its error.
     fn failure_lines(&self) -> Vec<String> {
         let failed = |table: &TableView| {
-            let TroubleView { code, text, next } = table.trouble.as_ref()?;
-            let said = format!("! {}.{}: {code} {text}", table.schema, table.table);
-            Some(format!("{}\n  next: {}", plain(&said), plain(next)))
+            let DiagnosticView { code, text, next } = table.trouble.as_ref()?;
+            let output = format!("! {}.{}: {code} {text}", table.schema, table.table);
+            Some(format!("{}\n  next: {}", plain(&output), plain(next)))
         };
         let mut lines: Vec<_> = self.table_progress.iter().filter_map(failed).collect();
-        let more = lines.len().saturating_sub(FAILED_SHOWN_MAX);
-        lines.truncate(FAILED_SHOWN_MAX);
+        let more = lines.len().saturating_sub(FAILED_LISTED_MAX);
+        lines.truncate(FAILED_LISTED_MAX);
         if more > 0 {
             lines.push(format!(
                 "! {more} more tables have failed; -o json shows them"
@@ -380,7 +380,7 @@ impl View for DumpView {
     fn hint(&self) -> Option<String> {
         let mut lines = self.failure_lines();
         if lines.is_empty() {
-            lines.extend(trouble_text(&self.id, self.trouble.as_ref()));
+            lines.extend(diagnostic_text(&self.id, self.trouble.as_ref()));
         }
         if !self.is_listed {
             lines.extend(self.reading.iter().map(ReadingView::line));
@@ -393,7 +393,7 @@ impl View for DumpView {
     }
 }
 
-impl Awaited for DumpView {
+impl WaitTarget for DumpView {
     fn reaches(&self, until: Until) -> bool {
         match until {
             Until::Healthy => self.trouble.is_none() && self.state != "failed",
@@ -445,8 +445,8 @@ mod tests {
             ..Dump::default()
         };
         let view = DumpView::from(dump);
-        let told = "public.orders pages 0-511: read by n2 from r1, for 1.2s";
-        assert_eq!(view.hint().as_deref(), Some(told));
+        let reported = "public.orders pages 0-511: read by n2 from r1, for 1.2s";
+        assert_eq!(view.hint().as_deref(), Some(reported));
         assert_eq!(view.listed().hint(), None);
     }
 

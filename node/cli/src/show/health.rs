@@ -1,6 +1,6 @@
 //! Cluster health: runs the health checks and summarizes the results.
 
-use pgcapture_config::check::{Check, Verdict};
+use pgcapture_config::check::{Check, CheckSeverity};
 use pgcapture_engine::{cluster::membership::VOTERS_MAX, codes};
 use pgcapture_proto::admin::v1::{
     ClusterStatus, ListConsumersResponse, ListSourcesResponse, Source, Trouble,
@@ -10,7 +10,7 @@ use serde::Serialize;
 use crate::{
     Failure,
     show::{
-        awaited::{Awaited, Until},
+        awaited::{Until, WaitTarget},
         output::{Column, View},
     },
 };
@@ -44,15 +44,15 @@ impl HealthView {
         sources: &ListSourcesResponse,
         consumers: Result<&ListConsumersResponse, &tonic::Status>,
     ) -> Self {
-        let votes = Votes::of(cluster);
-        let mut checks = of_nodes(cluster);
+        let votes = Quorum::of(cluster);
+        let mut checks = check_nodes(cluster);
         checks.extend(votes.checks(cluster));
-        checks.extend(sources.sources.iter().flat_map(of_source));
+        checks.extend(sources.sources.iter().flat_map(check_source));
         // Consumers cannot be listed without a quorum. Report that as a health problem, not as a
         // failure of the command.
         checks.extend(consumers.as_ref().err().map(|status| {
             let Failure { text, next, .. } = Failure::from((*status).clone());
-            let check = Check::named(Verdict::Error, "consumers").next(next);
+            let check = Check::named(CheckSeverity::Error, "consumers").next(next);
             Check { text, ..check }
         }));
         let (errors, warnings): (Vec<_>, Vec<_>) = checks.iter().partition(|it| it.is_error());
@@ -104,13 +104,13 @@ impl HealthView {
 
 /// Fault tolerance of the cluster. It depends on whether the voters still form a quorum after one
 /// more failure, not on the total number of nodes that are up.
-struct Votes {
+struct Quorum {
     all: usize,
     alive: usize,
     may_lose: Option<usize>,
 }
 
-impl Votes {
+impl Quorum {
     fn of(cluster: &ClusterStatus) -> Self {
         let voters = || cluster.members.iter().filter(|it| it.role == "voter");
         let (all, alive) = (
@@ -133,23 +133,23 @@ impl Votes {
         if self.all < members.len().min(VOTERS_MAX) {
             let learners = members.iter().filter(|it| it.role != "voter");
             let name = learners.map(|it| format!("node {} is not a voter yet", it.name));
-            found.extend(name.map(|name| Check::named(Verdict::Error, name)));
+            found.extend(name.map(|name| Check::named(CheckSeverity::Error, name)));
         }
         let Self { all, alive, .. } = self;
         if self.may_lose == Some(0) && members.len() > 2 {
             let name = format!("{alive} of {all} voters are up; one more failure loses quorum");
-            found.push(Check::named(Verdict::Error, name));
+            found.push(Check::named(CheckSeverity::Error, name));
         }
         if members.len() == 2 && *all == 2 {
             let name = "a two-node cluster loses quorum if either node fails";
-            found.push(Check::named(Verdict::Warning, name).next("add a third node"));
+            found.push(Check::named(CheckSeverity::Warning, name).next("add a third node"));
         }
         found
     }
 }
 
 /// Checks the leader and the state of each node.
-fn of_nodes(cluster: &ClusterStatus) -> Vec<Check> {
+fn check_nodes(cluster: &ClusterStatus) -> Vec<Check> {
     let (mut errors, leader) = (Vec::new(), &cluster.leader);
     if leader.is_empty() {
         errors.push("no leader is known".to_owned());
@@ -168,9 +168,9 @@ fn of_nodes(cluster: &ClusterStatus) -> Vec<Check> {
         }
     }
     let errors = errors.into_iter();
-    let errors = errors.map(|name| Check::named(Verdict::Error, name));
+    let errors = errors.map(|name| Check::named(CheckSeverity::Error, name));
     let warnings = cluster.warnings.iter();
-    let warnings = warnings.map(|name| Check::named(Verdict::Warning, name));
+    let warnings = warnings.map(|name| Check::named(CheckSeverity::Warning, name));
     errors.chain(warnings).collect()
 }
 
@@ -184,34 +184,34 @@ fn is_streaming(state: &str) -> bool {
 }
 
 /// Returns the warnings of a source and, if it is not streaming, the reason.
-fn of_source(source: &Source) -> Vec<Check> {
+fn check_source(source: &Source) -> Vec<Check> {
     let name = source.definition.as_ref().map_or("", |it| it.name.as_str());
     let (status, state) = (source.status.clone().unwrap_or_default(), state_of(source));
-    let found = |verdict, name: String, trouble: Trouble| Check {
+    let found = |severity, name: String, diagnostic: Trouble| Check {
         name,
-        verdict,
-        code: trouble.code.into(),
-        text: trouble.text,
-        next: trouble.next,
+        severity,
+        code: diagnostic.code.into(),
+        text: diagnostic.text,
+        next: diagnostic.next,
     };
     let warnings = status.warnings.into_iter();
     let warnings = warnings.map(|it| {
         // The source streams, but the broker may remove changes that a consumer still needs.
         let is_error = it.code == codes::pulsar::SUBSCRIPTION_FAILED.code;
-        let verdict = if is_error {
-            Verdict::Error
+        let severity = if is_error {
+            CheckSeverity::Error
         } else {
-            Verdict::Warning
+            CheckSeverity::Warning
         };
-        found(verdict, format!("source {name}"), it)
+        found(severity, format!("source {name}"), it)
     });
     let mut checks: Vec<_> = warnings.collect();
     if !is_streaming(state) && state != "paused" {
-        let trouble = status.trouble.unwrap_or_default();
+        let diagnostic = status.trouble.unwrap_or_default();
         checks.push(found(
-            Verdict::Error,
+            CheckSeverity::Error,
             format!("source {name} is {state}"),
-            trouble,
+            diagnostic,
         ));
     }
     checks
@@ -225,7 +225,7 @@ impl View for HealthView {
     }
 }
 
-impl Awaited for HealthView {
+impl WaitTarget for HealthView {
     fn reaches(&self, _until: Until) -> bool {
         self.healthy
     }
@@ -322,8 +322,8 @@ mod tests {
             ..Trouble::default()
         };
         source.status.as_mut().unwrap().warnings = vec![warning("PGC-P11"), warning("PGC-P12")];
-        let verdicts: Vec<_> = of_source(&source).iter().map(|it| it.verdict).collect();
-        assert_eq!(verdicts, [Verdict::Error, Verdict::Warning]);
+        let verdicts: Vec<_> = check_source(&source).iter().map(|it| it.severity).collect();
+        assert_eq!(verdicts, [CheckSeverity::Error, CheckSeverity::Warning]);
     }
 
     #[test]

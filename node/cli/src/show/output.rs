@@ -33,7 +33,7 @@ pub fn list<T: View>(global: &Global, items: &[T]) -> io::Result<()> {
         Format::Table | Format::Wide => {
             data(&table(items, global.output == Format::Wide))?;
             let hints = items.iter().filter_map(View::hint);
-            tell(global, &hints.map(|hint| hint + "\n").collect::<String>());
+            notice(global, &hints.map(|hint| hint + "\n").collect::<String>());
             Ok(())
         }
         Format::Json | Format::Ndjson | Format::Yaml | Format::Env => value(global, items),
@@ -54,7 +54,7 @@ pub fn one<T: View>(global: &Global, item: &T) -> io::Result<()> {
             }
             data(&out)?;
             if let Some(hint) = item.hint().filter(|_| !global.quiet) {
-                talk(&format!("{hint}\n"));
+                stderr(&format!("{hint}\n"));
             }
             Ok(())
         }
@@ -116,23 +116,23 @@ pub(crate) fn raw(text: &str) -> io::Result<()> {
 }
 
 /// Writes to stderr. Write errors are ignored because there is nowhere to report them.
-pub fn talk(text: &str) {
-    talk_after("", text);
+pub fn stderr(text: &str) {
+    stderr_with_prefix("", text);
 }
 
 /// Writes to stderr unless `--quiet` is set.
-pub(crate) fn tell(global: &Global, text: &str) {
+pub(crate) fn notice(global: &Global, text: &str) {
     if !global.quiet {
-        talk(text);
+        stderr(text);
     }
 }
 
 /// Prints a command's plan: to stdout in a dry run, otherwise to stderr.
 pub(crate) fn plan(global: &Global, dry_run: bool, json: &Value, text: &str) -> io::Result<()> {
     if !dry_run {
-        tell(global, text);
+        notice(global, text);
         Ok(())
-    } else if global.output.is_for_people() {
+    } else if global.output.is_human_readable() {
         data(text)
     } else {
         value(global, json)
@@ -140,7 +140,7 @@ pub(crate) fn plan(global: &Global, dry_run: bool, json: &Value, text: &str) -> 
 }
 
 /// Writes `text` to stderr after an unescaped prefix produced by [`style`].
-pub(crate) fn talk_after(styled: &str, text: &str) {
+pub(crate) fn stderr_with_prefix(styled: &str, text: &str) {
     let text = format!("{styled}{}", plain_lines(text));
     drop(io::stderr().lock().write_all(text.as_bytes()));
 }
@@ -159,10 +159,10 @@ pub(crate) fn style(global: &Global, sgr: &str, text: &str) -> String {
 }
 
 /// Warns that a list is incomplete because `nodes` did not respond.
-pub(crate) fn tell_unreachable(global: &Global, nodes: &[String], what: &str) {
+pub(crate) fn report_unreachable(global: &Global, nodes: &[String], what: &str) {
     if !nodes.is_empty() && !global.quiet {
         let nodes = nodes.join(", ");
-        talk(&format!(
+        stderr(&format!(
             "! no response from {nodes}: {what}\n  next: pgcapture cluster status\n"
         ));
     }

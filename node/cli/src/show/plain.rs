@@ -9,16 +9,16 @@ use std::borrow::Cow;
 
 /// Escapes every terminal control character in JSON string syntax, including newlines and tabs.
 pub(crate) fn plain(text: &str) -> Cow<'_, str> {
-    written_out(text, |_| false)
+    escape(text, |_| false)
 }
 
 /// Like `plain`, but keeps newlines and tabs. For multi-line text.
 pub(crate) fn plain_lines(text: &str) -> Cow<'_, str> {
-    written_out(text, |character| matches!(character, '\n' | '\t'))
+    escape(text, |character| matches!(character, '\n' | '\t'))
 }
 
-fn written_out(text: &str, is_kept: impl Fn(char) -> bool) -> Cow<'_, str> {
-    let acts = |character: char| acts(character) && !is_kept(character);
+fn escape(text: &str, is_kept: impl Fn(char) -> bool) -> Cow<'_, str> {
+    let acts = |character: char| is_terminal_control(character) && !is_kept(character);
     // Fast path: values of tens of megabytes are usually printable ASCII.
     let is_harmless = text.bytes().all(|byte| matches!(byte, b' '..=b'~'));
     if is_harmless || !text.contains(acts) {
@@ -39,7 +39,7 @@ fn written_out(text: &str, is_kept: impl Fn(char) -> bool) -> Cow<'_, str> {
 }
 
 /// Matches C0 and C1 control characters, Unicode line separators and bidirectional controls.
-const fn acts(character: char) -> bool {
+const fn is_terminal_control(character: char) -> bool {
     matches!(
         character,
         '\0'..='\u{1f}'

@@ -10,9 +10,9 @@ use serde::Serialize;
 use crate::{
     Failure,
     show::{
-        awaited::{Awaited, Until},
+        awaited::{Until, WaitTarget},
         output::{Column, View, joined},
-        source::{TroubleView, trouble_text},
+        source::{DiagnosticView, diagnostic_text},
     },
 };
 
@@ -31,7 +31,7 @@ pub(crate) struct ReplicaView {
     max_ranges: u32,
     max_lag_seconds: f64,
     bytes_per_second: Option<u64>,
-    trouble: Option<TroubleView>,
+    trouble: Option<DiagnosticView>,
     /// Set only for a logical replica that pgcapture writes.
     follower: Option<FollowerView>,
 }
@@ -121,7 +121,7 @@ impl ReplicaView {
         self.follower.as_ref()?.copy.as_ref()
     }
 
-    fn of_follower(&self, cell: impl Fn(&FollowerView) -> String) -> String {
+    fn follower_cell(&self, cell: impl Fn(&FollowerView) -> String) -> String {
         self.follower.as_ref().map_or_else(|| "-".to_owned(), cell)
     }
 
@@ -134,7 +134,7 @@ impl ReplicaView {
     pub(crate) fn progress_text(&self) -> String {
         let copy = match (self.copy(), &self.trouble) {
             (Some(copy), _) => copy,
-            (None, Some(trouble)) => return format!("{}: {}", self.state, trouble.text),
+            (None, Some(diagnostic)) => return format!("{}: {}", self.state, diagnostic.text),
             (None, None) => return self.state.clone(),
         };
         match copy.step.as_str() {
@@ -152,19 +152,21 @@ impl ReplicaView {
         }
     }
 
-    pub(crate) fn trouble_code(&self) -> Option<&str> {
-        self.trouble.as_ref().map(|trouble| trouble.code.as_str())
+    pub(crate) fn diagnostic_code(&self) -> Option<&str> {
+        self.trouble
+            .as_ref()
+            .map(|diagnostic| diagnostic.code.as_str())
     }
 
     /// Returns the error that halted the replica, or `None` if it is not halted.
     pub(crate) fn halted(&self) -> Option<Failure> {
-        let trouble = self.trouble.as_ref().filter(|_| self.state == "halted")?;
-        let code = codes::find(&trouble.code).map_or("", |known| known.code);
+        let diagnostic = self.trouble.as_ref().filter(|_| self.state == "halted")?;
+        let code = codes::find(&diagnostic.code).map_or("", |known| known.code);
         Some(Failure {
             exit: 1,
             code: code.to_owned(),
-            text: trouble.text.clone(),
-            next: trouble.next.clone(),
+            text: diagnostic.text.clone(),
+            next: diagnostic.next.clone(),
         })
     }
 }
@@ -192,7 +194,7 @@ impl From<Replica> for ReplicaView {
             max_ranges: definition.max_ranges,
             max_lag_seconds: seconds(definition.max_lag_micros),
             bytes_per_second: definition.bytes_per_second,
-            trouble: replica.trouble.map(TroubleView::from),
+            trouble: replica.trouble.map(DiagnosticView::from),
         }
     }
 }
@@ -242,12 +244,12 @@ impl View for ReplicaView {
                 None => span(self.max_lag_seconds),
             },
             self.url.clone(),
-            self.of_follower(|it| match it.tables.as_slice() {
+            self.follower_cell(|it| match it.tables.as_slice() {
                 [] => "all".to_owned(),
                 tables => joined(tables),
             }),
-            self.of_follower(|it| it.on_conflict.clone()),
-            self.of_follower(|it| {
+            self.follower_cell(|it| it.on_conflict.clone()),
+            self.follower_cell(|it| {
                 let changes = human_count(it.changes);
                 let at = it.applied.as_deref().unwrap_or("-");
                 format!("{changes} changes, up to {at}")
@@ -256,11 +258,11 @@ impl View for ReplicaView {
     }
 
     fn hint(&self) -> Option<String> {
-        trouble_text(&self.name, self.trouble.as_ref())
+        diagnostic_text(&self.name, self.trouble.as_ref())
     }
 }
 
-impl Awaited for ReplicaView {
+impl WaitTarget for ReplicaView {
     fn reaches(&self, until: Until) -> bool {
         let is_usable = matches!(self.state.as_str(), "ready" | "following");
         match until {

@@ -7,7 +7,7 @@ use pgcapture_proto::admin::v1::{Source, SourceMove, SourceStatus};
 use serde::Serialize;
 
 use crate::show::{
-    awaited::{Awaited, Until},
+    awaited::{Until, WaitTarget},
     output::{Column, View},
     source::{FailoverView, SourceView, failover_text, lag_text, mark, owner_text},
 };
@@ -95,7 +95,7 @@ impl View for SlotView {
     }
 }
 
-impl Awaited for SlotView {
+impl WaitTarget for SlotView {
     fn reaches(&self, until: Until) -> bool {
         self.source_view.reaches(until)
     }
@@ -138,13 +138,13 @@ mod tests {
 
     #[test]
     fn a_slot_warns_of_the_wal_that_it_keeps() {
-        let outlook = WalOutlook {
+        let forecast = WalOutlook {
             level: "warning".to_owned(),
             limit_bytes: 8 << 30,
             ..WalOutlook::default()
         };
         let status = SourceStatus {
-            wal: Some(outlook),
+            wal: Some(forecast),
             ..SourceStatus::default()
         };
         let source = Source {

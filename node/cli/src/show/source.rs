@@ -4,12 +4,12 @@ use std::time::Duration;
 
 use pgcapture_actors::clock;
 use pgcapture_config::units::{human_bytes, human_duration};
-use pgcapture_engine::{codes::source, log::backend::LogPlace, lsn::Lsn};
+use pgcapture_engine::{codes::source, log::backend::LogBackend, lsn::Lsn};
 use pgcapture_proto::admin::v1::{Failover, Source, SourceStatus, Trouble, WalOutlook};
 use serde::Serialize;
 
 use crate::show::{
-    awaited::{Awaited, Until},
+    awaited::{Until, WaitTarget},
     output::{Column, View, joined},
     plain::plain,
 };
@@ -45,13 +45,13 @@ pub(crate) struct SourceView {
     rows: u64,
     transactions: u64,
     rebuilds: u64,
-    trouble: Option<TroubleView>,
+    trouble: Option<DiagnosticView>,
     gaps: Vec<GapView>,
     replicas: Vec<String>,
-    warnings: Vec<TroubleView>,
+    warnings: Vec<DiagnosticView>,
     /// Filled in by `source show`. A source listing has only the table count.
     captured_tables: Vec<String>,
-    tables_left_out: Vec<LeftOutView>,
+    tables_left_out: Vec<UncapturedTableView>,
     /// The recorder that captures DDL. Empty if DDL is not captured.
     ddl: String,
     /// The active reader: `log` (the WAL reader) or `slot`. Empty if nothing is decoding.
@@ -72,13 +72,13 @@ pub(crate) struct WalBudgetView {
 }
 
 impl From<WalOutlook> for WalBudgetView {
-    fn from(outlook: WalOutlook) -> Self {
+    fn from(forecast: WalOutlook) -> Self {
         Self {
-            level: outlook.level,
-            limit_bytes: outlook.limit_bytes,
-            seconds_to_limit: outlook.seconds_to_limit,
-            alert_percent: outlook.alert_percent,
-            policy: outlook.policy,
+            level: forecast.level,
+            limit_bytes: forecast.limit_bytes,
+            seconds_to_limit: forecast.seconds_to_limit,
+            alert_percent: forecast.alert_percent,
+            policy: forecast.policy,
         }
     }
 }
@@ -113,19 +113,19 @@ fn budget_warning(name: &str, kept: u64, budget: Option<&WalBudgetView>) -> Opti
 
 /// A table that matches the patterns but is not captured.
 #[derive(Clone, Debug, Serialize)]
-struct LeftOutView {
+struct UncapturedTableView {
     table: String,
     reason: String,
     next: String,
 }
 
 /// Maximum number of table names in one cell. `-o json` lists all of them.
-const NAMED_MAX: usize = 20;
+const LISTED_TABLES_MAX: usize = 20;
 
 /// Formats the table count followed by the first few names.
 fn tables_text(count: u32, names: impl ExactSizeIterator<Item = String>) -> String {
-    let more = names.len().saturating_sub(NAMED_MAX);
-    let mut names: Vec<String> = names.take(NAMED_MAX).collect();
+    let more = names.len().saturating_sub(LISTED_TABLES_MAX);
+    let mut names: Vec<String> = names.take(LISTED_TABLES_MAX).collect();
     if more > 0 {
         names.push(format!("{more} more"));
     }
@@ -137,15 +137,15 @@ fn tables_text(count: u32, names: impl ExactSizeIterator<Item = String>) -> Stri
 
 /// A diagnostic: error code, description and suggested next step.
 #[derive(Clone, Debug, Serialize)]
-pub(crate) struct TroubleView {
+pub(crate) struct DiagnosticView {
     pub(crate) code: String,
     pub(crate) text: String,
     pub(crate) next: String,
 }
 
-impl From<Trouble> for TroubleView {
-    fn from(trouble: Trouble) -> Self {
-        let Trouble { code, text, next } = trouble;
+impl From<Trouble> for DiagnosticView {
+    fn from(diagnostic: Trouble) -> Self {
+        let Trouble { code, text, next } = diagnostic;
         Self { code, text, next }
     }
 }
@@ -209,7 +209,7 @@ impl From<Source> for SourceView {
             publication: definition.publication,
             // An older node supports only the embedded backend and leaves this field empty.
             log: match definition.log {
-                log if log.is_empty() => LogPlace::Embedded.to_string(),
+                log if log.is_empty() => LogBackend::Embedded.to_string(),
                 log => log,
             },
             tables: definition.tables,
@@ -230,7 +230,7 @@ impl From<Source> for SourceView {
             rows: status.row_count,
             transactions: status.transaction_count,
             rebuilds: status.rebuild_count,
-            trouble: status.trouble.clone().map(TroubleView::from),
+            trouble: status.trouble.clone().map(DiagnosticView::from),
             gaps: source
                 .gaps
                 .into_iter()
@@ -246,7 +246,7 @@ impl From<Source> for SourceView {
             tables_left_out: tables
                 .left_out
                 .into_iter()
-                .map(|table| LeftOutView {
+                .map(|table| UncapturedTableView {
                     table: table.table,
                     reason: table.reason,
                     next: table.next,
@@ -276,7 +276,7 @@ impl SourceView {
         }
     }
 
-    fn left_out_text(&self) -> String {
+    fn uncaptured_text(&self) -> String {
         let tables = self.status.tables.as_ref();
         let count = tables.map_or(0, |tables| tables.left_out_count);
         if count == 0 {
@@ -340,7 +340,7 @@ impl View for SourceView {
             failover_text(self.last_failover.as_ref(), clock::now().unix_micros()),
             budget_text(self.wal_budget.as_ref()),
             self.captured_text(),
-            self.left_out_text(),
+            self.uncaptured_text(),
             self.ddl_text(),
             match self.reader.as_str() {
                 "" => "-".to_owned(),
@@ -352,17 +352,17 @@ impl View for SourceView {
     fn hint(&self) -> Option<String> {
         let budget = self.wal_budget.as_ref();
         let lines = [
-            trouble_text(&self.name, self.trouble.as_ref()),
+            diagnostic_text(&self.name, self.trouble.as_ref()),
             budget_warning(&self.name, self.wal_retained_bytes, budget),
         ];
         let warnings = self.warnings.iter();
-        let warnings = warnings.map(|warning| trouble_text(&self.name, Some(warning)));
+        let warnings = warnings.map(|warning| diagnostic_text(&self.name, Some(warning)));
         let lines: Vec<_> = lines.into_iter().chain(warnings).flatten().collect();
         (!lines.is_empty()).then(|| lines.join("\n"))
     }
 }
 
-impl Awaited for SourceView {
+impl WaitTarget for SourceView {
     fn reaches(&self, until: Until) -> bool {
         let is_reading = matches!(self.state.as_str(), "following" | "catching_up");
         match until {
@@ -394,13 +394,13 @@ pub(crate) fn lag_text(status: &SourceStatus) -> (String, String) {
 }
 
 /// Formats a diagnostic and its next step for display below a table.
-pub(crate) fn trouble_text(name: &str, trouble: Option<&TroubleView>) -> Option<String> {
-    let trouble = trouble?;
+pub(crate) fn diagnostic_text(name: &str, diagnostic: Option<&DiagnosticView>) -> Option<String> {
+    let diagnostic = diagnostic?;
     Some(format!(
         "! {name}: {} {}\n  next: {}",
-        trouble.code,
-        plain(&trouble.text),
-        plain(&trouble.next)
+        diagnostic.code,
+        plain(&diagnostic.text),
+        plain(&diagnostic.next)
     ))
 }
 
@@ -422,10 +422,10 @@ mod tests {
         assert_eq!(budget_text(None), "–");
         assert_eq!(budget_warning("shop", 1, Some(&within)), None);
         let soon = budget("warning", Some(130));
-        let told = budget_warning("shop", 12 << 30, Some(&soon)).unwrap();
-        assert!(told.starts_with("! shop: PGC-S51 "), "{told}");
-        assert!(told.contains("20 GiB (alert), in 2m10s"), "{told}");
-        assert!(told.contains("next: "), "{told}");
+        let reported = budget_warning("shop", 12 << 30, Some(&soon)).unwrap();
+        assert!(reported.starts_with("! shop: PGC-S51 "), "{reported}");
+        assert!(reported.contains("20 GiB (alert), in 2m10s"), "{reported}");
+        assert!(reported.contains("next: "), "{reported}");
         let reached = budget("reached", Some(0));
         assert!(budget_text(Some(&reached)).starts_with("! "));
     }

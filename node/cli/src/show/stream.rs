@@ -6,7 +6,7 @@ use pgcapture_proto::admin::v1::{Position, Stream};
 use serde::Serialize;
 
 use crate::show::{
-    awaited::{Awaited, Until},
+    awaited::{Until, WaitTarget},
     output::{Column, View},
 };
 
@@ -94,7 +94,7 @@ impl View for StreamView {
     }
 }
 
-impl Awaited for StreamView {
+impl WaitTarget for StreamView {
     fn reaches(&self, until: Until) -> bool {
         match until {
             Until::Healthy | Until::CaughtUp | Until::Done => self.health == "writable",

@@ -10,11 +10,11 @@ use serde::Serialize;
 use crate::{
     Failure,
     show::{
-        awaited::{Awaited, Until},
+        awaited::{Until, WaitTarget},
         output::{Column, View},
         plain::plain,
         replica::ReplicaView,
-        source::TroubleView,
+        source::DiagnosticView,
     },
 };
 
@@ -34,8 +34,8 @@ struct SwitchoverView {
     kind: String,
     phase: String,
     downtime_seconds: Option<f64>,
-    failure: Option<TroubleView>,
-    warnings: Vec<TroubleView>,
+    failure: Option<DiagnosticView>,
+    warnings: Vec<DiagnosticView>,
     steps: Vec<StepView>,
 }
 
@@ -59,18 +59,22 @@ impl From<Upgrade> for UpgradeView {
 }
 
 impl From<Switchover> for SwitchoverView {
-    fn from(told: Switchover) -> Self {
+    fn from(reported: Switchover) -> Self {
         let seconds = |micros| Duration::from_micros(micros).as_secs_f64();
-        let steps = told.steps.into_iter().map(|step| StepView {
+        let steps = reported.steps.into_iter().map(|step| StepView {
             name: step.name,
             seconds: step.took_micros.map(seconds),
         });
         Self {
-            kind: told.kind,
-            phase: told.phase,
-            downtime_seconds: told.downtime_micros.map(seconds),
-            failure: told.failure.map(TroubleView::from),
-            warnings: told.warnings.into_iter().map(TroubleView::from).collect(),
+            kind: reported.kind,
+            phase: reported.phase,
+            downtime_seconds: reported.downtime_micros.map(seconds),
+            failure: reported.failure.map(DiagnosticView::from),
+            warnings: reported
+                .warnings
+                .into_iter()
+                .map(DiagnosticView::from)
+                .collect(),
             steps: steps.collect(),
         }
     }
@@ -102,12 +106,12 @@ impl UpgradeView {
         // If the pooler still holds queries, the application cannot reach a database, so treat this
         // warning as a failure.
         let held = switchover.warnings.iter().find(|it| it.code == POOLER.code);
-        let trouble = switchover.failure.as_ref().or(held)?.clone();
+        let diagnostic = switchover.failure.as_ref().or(held)?.clone();
         Some(Failure {
             exit: 1,
-            code: trouble.code,
-            text: trouble.text,
-            next: trouble.next,
+            code: diagnostic.code,
+            text: diagnostic.text,
+            next: diagnostic.next,
         })
     }
 
@@ -169,7 +173,7 @@ impl View for UpgradeView {
     }
 }
 
-impl Awaited for UpgradeView {
+impl WaitTarget for UpgradeView {
     fn reaches(&self, until: Until) -> bool {
         !self.is_switching() && self.replica.reaches(until)
     }

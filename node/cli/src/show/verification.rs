@@ -102,7 +102,7 @@ impl VerificationView {
     }
 
     pub(crate) fn print(&self, global: &Global) -> io::Result<()> {
-        if !global.output.is_for_people() {
+        if !global.output.is_human_readable() {
             return output::value(global, self);
         }
         output::list(global, &self.tables)?;

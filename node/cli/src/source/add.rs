@@ -5,7 +5,7 @@ use std::{convert::Infallible, time::Duration};
 use clap::Args;
 use pgcapture_engine::{
     codes::{node, source},
-    log::backend::LogPlace,
+    log::backend::LogBackend,
 };
 use pgcapture_proto::admin::v1::{
     AddSourceRequest, GetSetupRequest, OpenTransaction, PlanSourceRequest, Source,
@@ -21,7 +21,7 @@ use crate::{
 };
 
 /// Interval for polling the node for transactions that block slot creation.
-const LOOK_EVERY: Duration = Duration::from_secs(1);
+const POLL_INTERVAL: Duration = Duration::from_secs(1);
 
 /// Arguments of `source add`.
 #[derive(Args, Debug)]
@@ -117,7 +117,7 @@ pub(super) async fn run(global: &Global, args: AddArgs) -> Result<(), Failure> {
         ddl: ddl.clone(),
     };
     let plan = client.plan_source(request).await?.into_inner();
-    refuse_unheard(&definition, plan.definition.as_ref())?;
+    reject_ignored_options(&definition, plan.definition.as_ref())?;
     if args.ddl == DdlArg::Require && plan.ddl != ddl {
         let text =
             "the node runs an older version that does not support DDL capture; nothing was added";
@@ -126,7 +126,7 @@ pub(super) async fn run(global: &Global, args: AddArgs) -> Result<(), Failure> {
     }
     let checks = Checks::from(plan.checks);
     show_plan(global, (&checks, &plan.sql, &plan.tables), args.dry_run)?;
-    checks.refuse_errors()?;
+    checks.fail_on_errors()?;
     if args.dry_run {
         return Ok(());
     }
@@ -138,7 +138,7 @@ pub(super) async fn run(global: &Global, args: AddArgs) -> Result<(), Failure> {
     let source = add(global, client, request).await?;
     let view = SourceView::from(source);
     if !global.quiet {
-        output::talk(&format!(
+        output::stderr(&format!(
             "source {} is being captured; see it with: pgcapture tail {}\n",
             view.name, view.name
         ));
@@ -148,14 +148,15 @@ pub(super) async fn run(global: &Global, args: AddArgs) -> Result<(), Failure> {
 
 /// Returns whether another process writes the change log. Such a source has no database.
 fn is_followed(log: &str) -> bool {
-    log.parse().is_ok_and(|place: LogPlace| place.is_followed())
+    log.parse()
+        .is_ok_and(|place: LogBackend| place.is_followed())
 }
 
 /// Fails if the node ignored the log backend, plugin or reader setting.
 ///
 /// An older node drops fields that it does not know. For example, it would silently use the
 /// embedded backend.
-fn refuse_unheard(
+fn reject_ignored_options(
     wanted: &SourceDefinition,
     heard: Option<&SourceDefinition>,
 ) -> Result<(), Failure> {
@@ -183,7 +184,7 @@ async fn add(
     let name = definition.map_or_else(String::new, |it| it.name.clone());
     let mut waits_for = Vec::new();
     let added = {
-        let watched = tell_waits(global, client.clone(), name, &mut waits_for);
+        let watched = report_blockers(global, client.clone(), name, &mut waits_for);
         tokio::select! {
             added = client.add_source(request) => added,
             never = watched => match never {},
@@ -206,23 +207,23 @@ async fn add(
 }
 
 /// Polls for transactions that block slot creation and reports each new one.
-async fn tell_waits(
+async fn report_blockers(
     global: &Global,
     mut client: AdminClient<Authorised>,
     name: String,
     known: &mut Vec<OpenTransaction>,
 ) -> Infallible {
     loop {
-        tokio::time::sleep(LOOK_EVERY).await;
+        tokio::time::sleep(POLL_INTERVAL).await;
         let request = GetSetupRequest { name: name.clone() };
         // An older node does not implement this call. Adding the source still works.
-        let Ok(answer) = client.get_setup(request).await else {
+        let Ok(response) = client.get_setup(request).await else {
             continue;
         };
-        let now = answer.into_inner().waits_for;
+        let now = response.into_inner().waits_for;
         for OpenTransaction { text, end } in now.iter().filter(|open| !known.contains(open)) {
             let (text, end) = (plain(text), plain(end));
-            output::tell(global, &format!("waiting for {text}\n  next: {end}\n"));
+            output::notice(global, &format!("waiting for {text}\n  next: {end}\n"));
         }
         *known = now;
     }

@@ -65,7 +65,7 @@ pub(super) async fn run(global: &Global, command: DdlCommand) -> Result<(), Fail
         return Ok(output::data(&script(&sql))?);
     }
     if !global.quiet {
-        output::talk(&match (captured, sql.is_empty()) {
+        output::stderr(&match (captured, sql.is_empty()) {
             (true, false) => format!(
                 "DDL capture is enabled; see the statements with: pgcapture tail {name} --ddl\n"
             ),

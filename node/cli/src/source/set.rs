@@ -117,23 +117,23 @@ pub(super) async fn run(global: &Global, args: SetArgs) -> Result<(), Failure> {
     }
     let dry_run = request.dry_run;
     let mut client = connect::admin(global).await?;
-    let answer = client.change_source(request).await?.into_inner();
-    let mut told = String::new();
-    let has_checks = !answer.checks.is_empty();
-    let checks = Checks::from(answer.checks);
+    let response = client.change_source(request).await?.into_inner();
+    let mut reported = String::new();
+    let has_checks = !response.checks.is_empty();
+    let checks = Checks::from(response.checks);
     if has_checks {
-        told.push_str(&checks.lines());
+        reported.push_str(&checks.lines());
     }
-    told.push_str(&output::bullets(&answer.changes));
-    told.push_str(&output::bullets(&answer.sql));
-    if answer.changes.is_empty() {
-        told.push_str("nothing to change: the source already has these settings\n");
+    reported.push_str(&output::bullets(&response.changes));
+    reported.push_str(&output::bullets(&response.sql));
+    if response.changes.is_empty() {
+        reported.push_str("nothing to change: the source already has these settings\n");
     }
-    let (changes, sql) = (&answer.changes, &answer.sql);
+    let (changes, sql) = (&response.changes, &response.sql);
     let value = serde_json::json!({"checks": checks.value(), "changes": changes, "sql": sql});
-    output::plan(global, dry_run, &value, &told)?;
-    checks.refuse_errors()?;
-    match answer.source {
+    output::plan(global, dry_run, &value, &reported)?;
+    checks.fail_on_errors()?;
+    match response.source {
         Some(source) => Ok(output::one(global, &SourceView::from(source))?),
         None => Ok(()),
     }

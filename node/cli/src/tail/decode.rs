@@ -4,36 +4,36 @@
 //! an unknown type is shown as `\x…`, because bytes that look like text may not be text. Decoding
 //! never fails: a malformed value is also shown in hexadecimal.
 
-mod forms;
+mod builtin;
 mod nested;
 mod times;
 
 use pgcapture_proto::pgcapture::{Field, field};
 
-use self::forms::Bytes;
-use super::{shown::Shown, types::Types};
+use self::builtin::Bytes;
+use super::{display_value::DisplayValue, types::Types};
 
 /// Maximum number of array dimensions in PostgreSQL.
 const DIMENSIONS_MAX: usize = 6;
 
 /// Decodes the value of a column.
-pub(super) fn value(types: &Types, field: &Field) -> Shown {
+pub(super) fn value(types: &Types, field: &Field) -> DisplayValue {
     match &field.value {
-        None => Shown::Null,
-        Some(field::Value::Text(text)) => Shown::Text(text.clone()),
+        None => DisplayValue::Null,
+        Some(field::Value::Text(text)) => DisplayValue::Text(text.clone()),
         Some(field::Value::Binary(bytes)) => binary(types, field.oid, bytes),
     }
 }
 
-fn binary(types: &Types, oid: u32, bytes: &[u8]) -> Shown {
+fn binary(types: &Types, oid: u32, bytes: &[u8]) -> DisplayValue {
     let base = types.base(oid);
     built_in(types, base, bytes)
-        .or_else(|| users(types, base, bytes))
-        .unwrap_or_else(|| Shown::Bytes(hex(bytes)))
+        .or_else(|| user_defined(types, base, bytes))
+        .unwrap_or_else(|| DisplayValue::Bytes(hex(bytes)))
 }
 
 /// Decodes a value of a user-defined or extension type.
-fn users(types: &Types, oid: u32, bytes: &[u8]) -> Option<Shown> {
+fn user_defined(types: &Types, oid: u32, bytes: &[u8]) -> Option<DisplayValue> {
     let layout = types.layout(oid)?;
     let text = match (&*layout.kind, &*layout.send) {
         ("c", _) => composite(types, bytes)?,
@@ -45,59 +45,61 @@ fn users(types: &Types, oid: u32, bytes: &[u8]) -> Option<Shown> {
         ("e", _) | (_, "textsend" | "varcharsend" | "bpcharsend" | "citextsend") => text(bytes)?,
         _ => return None,
     };
-    Some(Shown::Text(text))
+    Some(DisplayValue::Text(text))
 }
 
-fn built_in(types: &Types, oid: u32, bytes: &[u8]) -> Option<Shown> {
+fn built_in(types: &Types, oid: u32, bytes: &[u8]) -> Option<DisplayValue> {
     Some(match oid {
-        16 => Shown::Bool(*bytes.first()? != 0),
-        17 => Shown::Bytes(hex(bytes)),
-        21 => Shown::number(i16::from_be_bytes(bytes.try_into().ok()?)),
-        23 => Shown::number(i32::from_be_bytes(bytes.try_into().ok()?)),
-        20 => Shown::number(i64::from_be_bytes(bytes.try_into().ok()?)),
-        26 => Shown::number(u32::from_be_bytes(bytes.try_into().ok()?)),
+        16 => DisplayValue::Bool(*bytes.first()? != 0),
+        17 => DisplayValue::Bytes(hex(bytes)),
+        21 => DisplayValue::number(i16::from_be_bytes(bytes.try_into().ok()?)),
+        23 => DisplayValue::number(i32::from_be_bytes(bytes.try_into().ok()?)),
+        20 => DisplayValue::number(i64::from_be_bytes(bytes.try_into().ok()?)),
+        26 => DisplayValue::number(u32::from_be_bytes(bytes.try_into().ok()?)),
         700 => {
             let number = f32::from_be_bytes(bytes.try_into().ok()?);
-            Shown::float(number.is_finite(), forms::single(number))
+            DisplayValue::float(number.is_finite(), builtin::single(number))
         }
         701 => {
             let number = f64::from_be_bytes(bytes.try_into().ok()?);
-            Shown::float(number.is_finite(), forms::double(number))
+            DisplayValue::float(number.is_finite(), builtin::double(number))
         }
-        18 => Shown::Text(forms::character(bytes)?),
-        19 | 25 | 142 | 1042 | 1043 | 1790 => Shown::Text(text(bytes)?),
-        114 => Shown::Document(text(bytes)?),
-        3802 => Shown::Document(text(bytes.strip_prefix(&[1])?)?),
-        1082 => Shown::Moment(times::date(i32::from_be_bytes(bytes.try_into().ok()?))),
-        1083 => Shown::Text(times::time(i64::from_be_bytes(bytes.try_into().ok()?))?),
+        18 => DisplayValue::Text(builtin::character(bytes)?),
+        19 | 25 | 142 | 1042 | 1043 | 1790 => DisplayValue::Text(text(bytes)?),
+        114 => DisplayValue::Document(text(bytes)?),
+        3802 => DisplayValue::Document(text(bytes.strip_prefix(&[1])?)?),
+        1082 => DisplayValue::Timestamp(times::date(i32::from_be_bytes(bytes.try_into().ok()?))),
+        1083 => DisplayValue::Text(times::time(i64::from_be_bytes(bytes.try_into().ok()?))?),
         1114 | 1184 => {
             let micros = i64::from_be_bytes(bytes.try_into().ok()?);
-            Shown::Moment(times::timestamp(micros, oid == 1184))
+            DisplayValue::Timestamp(times::timestamp(micros, oid == 1184))
         }
-        1700 => Shown::Text(forms::numeric(bytes)?),
-        2950 => Shown::Text(forms::uuid(bytes)?),
+        1700 => DisplayValue::Text(builtin::numeric(bytes)?),
+        2950 => DisplayValue::Text(builtin::uuid(bytes)?),
         24 | 2202..=2206 | 3734 | 3769 | 4089 | 4096 | 4191 => {
             let object = u32::from_be_bytes(bytes.try_into().ok()?);
             let name = types.name(oid, object);
-            Shown::Text(name.map_or_else(|| object.to_string(), str::to_owned))
+            DisplayValue::Text(name.map_or_else(|| object.to_string(), str::to_owned))
         }
         22 | 30 => {
-            let Shown::List(items) = array(types, bytes)? else {
+            let DisplayValue::List(items) = array(types, bytes)? else {
                 return None;
             };
-            Shown::Text(nested::vector(&items))
+            DisplayValue::Text(nested::vector(&items))
         }
-        3904 | 3906 | 3908 | 3910 | 3912 | 3926 => Shown::Text(range(types, bound(oid)?, bytes)?),
-        4451 | 4532..=4536 => Shown::Text(multirange(types, bound(oid)?, bytes)?),
-        _ => match forms::text(oid, bytes) {
-            Some(text) => Shown::Text(text),
+        3904 | 3906 | 3908 | 3910 | 3912 | 3926 => {
+            DisplayValue::Text(range(types, range_subtype(oid)?, bytes)?)
+        }
+        4451 | 4532..=4536 => DisplayValue::Text(multirange(types, range_subtype(oid)?, bytes)?),
+        _ => match builtin::text(oid, bytes) {
+            Some(text) => DisplayValue::Text(text),
             None => return array(types, bytes),
         },
     })
 }
 
 /// Returns the subtype OID of a built-in range or multirange type.
-const fn bound(range: u32) -> Option<u32> {
+const fn range_subtype(range: u32) -> Option<u32> {
     Some(match range {
         3904 | 4451 => 23,
         3906 | 4532 => 1700,
@@ -127,7 +129,7 @@ fn hex(bytes: &[u8]) -> String {
 
 /// Decodes an array: `ndim, flags, element OID`, the length and lower bound of each dimension, then
 /// the elements.
-fn array(types: &Types, bytes: &[u8]) -> Option<Shown> {
+fn array(types: &Types, bytes: &[u8]) -> Option<DisplayValue> {
     let mut rest = bytes;
     let dimensions = usize::try_from(take_i32(&mut rest)?).ok()?;
     let _flags = take_i32(&mut rest)?;
@@ -141,13 +143,18 @@ fn array(types: &Types, bytes: &[u8]) -> Option<Shown> {
         let _lower_bound = take_i32(&mut rest)?;
     }
     if lengths.is_empty() {
-        return rest.is_empty().then(|| Shown::List(Vec::new()));
+        return rest.is_empty().then(|| DisplayValue::List(Vec::new()));
     }
     let value = array_level(types, &mut rest, oid, &lengths)?;
     rest.is_empty().then_some(value)
 }
 
-fn array_level(types: &Types, rest: &mut &[u8], oid: u32, lengths: &[usize]) -> Option<Shown> {
+fn array_level(
+    types: &Types,
+    rest: &mut &[u8],
+    oid: u32,
+    lengths: &[usize],
+) -> Option<DisplayValue> {
     let (length, inner) = lengths.split_first()?;
     // Each element takes at least four bytes, so a length above the remaining size is corrupt.
     if *length > rest.len() {
@@ -160,7 +167,7 @@ fn array_level(types: &Types, rest: &mut &[u8], oid: u32, lengths: &[usize]) -> 
             continue;
         }
         match usize::try_from(take_i32(rest)?) {
-            Err(_) => items.push(Shown::Null),
+            Err(_) => items.push(DisplayValue::Null),
             Ok(length) => {
                 let (element, after) = rest.split_at_checked(length)?;
                 *rest = after;
@@ -168,7 +175,7 @@ fn array_level(types: &Types, rest: &mut &[u8], oid: u32, lengths: &[usize]) -> 
             }
         }
     }
-    Some(Shown::List(items))
+    Some(DisplayValue::List(items))
 }
 
 fn take_i32(rest: &mut &[u8]) -> Option<i32> {
@@ -190,7 +197,7 @@ fn composite(types: &Types, bytes: &[u8]) -> Option<String> {
     let mut members = Vec::new();
     for _ in 0..bytes.u32()? {
         let oid = bytes.u32()?;
-        let member = bytes.counted()?;
+        let member = bytes.length_prefixed()?;
         members.push(member.map_or_else(String::new, |member| {
             nested::quoted(&text_inside(types, oid, member), |c| "\"\\(),".contains(c))
         }));
@@ -213,7 +220,7 @@ fn range(types: &Types, oid: u32, bytes: &[u8]) -> Option<String> {
         if is_missing {
             return Some(String::new());
         }
-        let bound = text_inside(types, oid, bytes.counted()??);
+        let bound = text_inside(types, oid, bytes.length_prefixed()??);
         Some(nested::quoted(&bound, |c| "\"\\()[],".contains(c)))
     };
     let (lower, upper) = (bound(has(NO_LOWER))?, bound(has(NO_UPPER))?);
@@ -225,7 +232,7 @@ fn range(types: &Types, oid: u32, bytes: &[u8]) -> Option<String> {
 /// Formats a multirange such as `{[1,3),[7,9)}`.
 fn multirange(types: &Types, oid: u32, bytes: &[u8]) -> Option<String> {
     let mut bytes = Bytes(bytes);
-    let ranges = (0..bytes.u32()?).map(|_| range(types, oid, bytes.counted()??));
+    let ranges = (0..bytes.u32()?).map(|_| range(types, oid, bytes.length_prefixed()??));
     let ranges = ranges.collect::<Option<Vec<_>>>()?;
     Some(format!("{{{}}}", ranges.join(",")))
 }

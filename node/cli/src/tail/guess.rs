@@ -10,13 +10,13 @@ use pgcapture_proto::pgcapture::{Change, Field, change::Operation, field};
 const TABLES_MAX: usize = 10_000;
 
 /// PostgreSQL never TOASTs a smaller value, so an UPDATE cannot omit one.
-const APART_BYTES_MIN: usize = 20;
+const TOAST_BYTES_MIN: usize = 20;
 
 #[derive(Clone, Debug)]
 struct Column {
     name: String,
     /// Whether the column has held a value large enough to be TOASTed.
-    may_be_apart: bool,
+    may_be_toasted: bool,
 }
 
 /// Columns and keys of each table, as inferred from its changes.
@@ -36,7 +36,7 @@ impl Guess {
         let is_sent = |column: &Column| change.new.iter().any(|it| it.name == column.name);
         // A missing column with only small values was dropped or renamed.
         let left_out = columns.into_iter().flatten();
-        let left_out = left_out.filter(|it| it.may_be_apart && !is_sent(it));
+        let left_out = left_out.filter(|it| it.may_be_toasted && !is_sent(it));
         left_out.map(|column| column.name.clone()).collect()
     }
 
@@ -70,10 +70,10 @@ impl Guess {
             return;
         }
         let known = self.columns.entry(table).or_default();
-        let was_apart = |name: &str| known.iter().any(|it| it.name == name && it.may_be_apart);
+        let was_apart = |name: &str| known.iter().any(|it| it.name == name && it.may_be_toasted);
         let seen = change.new.iter().map(|field| Column {
             name: field.name.clone(),
-            may_be_apart: size(field) >= APART_BYTES_MIN || was_apart(&field.name),
+            may_be_toasted: size(field) >= TOAST_BYTES_MIN || was_apart(&field.name),
         });
         let seen: Vec<Column> = seen.collect();
         if change.op() == Operation::Insert || seen.len() > known.len() {
@@ -82,7 +82,7 @@ impl Guess {
         }
         for column in known.iter_mut() {
             let now = seen.iter().find(|it| it.name == column.name);
-            column.may_be_apart = now.map_or(column.may_be_apart, |now| now.may_be_apart);
+            column.may_be_toasted = now.map_or(column.may_be_toasted, |now| now.may_be_toasted);
         }
     }
 }

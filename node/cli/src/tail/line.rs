@@ -8,8 +8,8 @@ use pgcapture_proto::pgcapture::{CaptureMessage, Change, Checkpoint, Field};
 
 use super::{
     decode,
+    display_value::{DisplayValue, write_text},
     guess::Guess,
-    shown::{Shown, write_text},
     template::{Part, Template},
     types::Types,
 };
@@ -24,7 +24,7 @@ const UNCHANGED_JSON: &str = "{\"unchanged\":true}";
 
 /// Maximum characters per value on a terminal. Longer values would push other columns off the
 /// screen.
-pub(super) const SHOWN_MAX: usize = 1_000;
+pub(super) const VALUE_CHARS_MAX: usize = 1_000;
 
 /// Formats messages as output lines.
 #[derive(Debug)]
@@ -37,7 +37,7 @@ pub(super) struct Lines {
 }
 
 /// Column names and values.
-type Row = Vec<(String, Shown)>;
+type Row = Vec<(String, DisplayValue)>;
 
 impl Lines {
     /// Without a template, each line is a JSON object.
@@ -55,9 +55,9 @@ impl Lines {
         let Some(change) = &message.change else {
             return self.write_other(out, message);
         };
-        let is_told = change.new.iter().chain(&change.old).any(|field| field.key);
-        let (key, unchanged) = if is_told {
-            (told_key(change), change.unchanged.clone())
+        let is_reported = change.new.iter().chain(&change.old).any(|field| field.key);
+        let (key, unchanged) = if is_reported {
+            (marked_key(change), change.unchanged.clone())
         } else {
             let unchanged = self.guess.unchanged(change);
             (self.guess.key(change), unchanged)
@@ -108,8 +108,10 @@ impl Lines {
         out.push_str(",\"old\":");
         write_object(out, &self.row(&change.old), &[]);
         out.push_str(",\"unchanged\":");
-        let names = unchanged.iter().map(|name| Shown::Text(name.clone()));
-        Shown::List(names.collect()).write(out);
+        let names = unchanged
+            .iter()
+            .map(|name| DisplayValue::Text(name.clone()));
+        DisplayValue::List(names.collect()).write(out);
         out.push_str("}\n");
     }
 
@@ -157,7 +159,7 @@ impl Lines {
     fn key_text(&self, key: &Row) -> String {
         let pairs = key
             .iter()
-            .map(|(name, value)| format!("{}={}", plain(name), self.cut(value.bare())));
+            .map(|(name, value)| format!("{}={}", plain(name), self.truncate(value.bare())));
         pairs.collect::<Vec<_>>().join(",")
     }
 
@@ -167,13 +169,13 @@ impl Lines {
         let columns = row.iter().map(|(name, value)| {
             let mut shown = String::new();
             value.write(&mut shown);
-            (name, self.cut(shown))
+            (name, self.truncate(shown))
         });
         let unchanged = unchanged.iter().map(|name| (name, UNCHANGED.to_owned()));
         write_pairs(out, columns.chain(unchanged));
     }
 
-    fn cut(&self, mut shown: String) -> String {
+    fn truncate(&self, mut shown: String) -> String {
         let max = self.value_max.unwrap_or(usize::MAX);
         let Some((end, _)) = shown.char_indices().nth(max) else {
             return shown;
@@ -187,7 +189,7 @@ impl Lines {
 
 /// Returns the fields that the node marked as key. An unchanged TOASTed key value is found in the
 /// old row.
-fn told_key(change: &Change) -> Vec<&Field> {
+fn marked_key(change: &Change) -> Vec<&Field> {
     let is_new = |field: &&Field| change.new.iter().any(|it| it.name == field.name);
     let old = change.old.iter().filter(|field| !is_new(field));
     change
@@ -227,7 +229,8 @@ fn write_texts<const N: usize>(out: &mut String, texts: [(&str, Option<String>);
         out.push(if at == 0 { '{' } else { ',' });
         write_text(name, out);
         out.push(':');
-        text.map_or(Shown::Null, Shown::Text).write(out);
+        text.map_or(DisplayValue::Null, DisplayValue::Text)
+            .write(out);
     }
 }
 

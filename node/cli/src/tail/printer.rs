@@ -43,7 +43,7 @@ impl Printer {
 
 /// Returns when the reader of stdout has closed it, as `| head -1` does. Never returns if that
 /// cannot be detected.
-pub(super) async fn reader_left() {
+pub(super) async fn stdout_closed() {
     let watched = io::stdout().as_fd().try_clone_to_owned();
     // The descriptor is only polled, never written. A regular file cannot be polled and does not
     // need to be.

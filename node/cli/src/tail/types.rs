@@ -23,10 +23,10 @@ const FIRST_NORMAL_OID: u32 = 16_384;
 const NAMES_MAX: usize = 1_000;
 
 /// Back-off after a failed lookup, so that an unreachable database does not delay every change.
-const ASK_AGAIN_AFTER: Duration = Duration::from_secs(5);
+const RETRY_DELAY: Duration = Duration::from_secs(5);
 
 /// OID alias types such as `regclass`, whose values are shown as object names.
-const NAMED: &[u32] = &[
+const OID_ALIAS_TYPES: &[u32] = &[
     24, 2202, 2203, 2204, 2205, 2206, 3734, 3769, 4089, 4096, 4191,
 ];
 
@@ -39,7 +39,7 @@ pub(super) struct Types {
     /// layout.
     unknown: HashSet<u32>,
     /// Time of the last failed lookup.
-    silent_since: Option<Instant>,
+    failed_at: Option<Instant>,
 }
 
 impl Types {
@@ -53,7 +53,7 @@ impl Types {
     }
 
     /// Fetches the types and names that `messages` need and that are not cached.
-    pub(super) async fn learn(
+    pub(super) async fn fetch_missing(
         &mut self,
         global: &Global,
         stream: &str,
@@ -64,9 +64,7 @@ impl Types {
             self.need(change, &mut needed);
         }
         let (types, names) = needed;
-        let is_asked = self
-            .silent_since
-            .is_some_and(|at| at.elapsed() < ASK_AGAIN_AFTER);
+        let is_asked = self.failed_at.is_some_and(|at| at.elapsed() < RETRY_DELAY);
         if is_asked || types.is_empty() && names.is_empty() {
             return;
         }
@@ -79,24 +77,27 @@ impl Types {
             stream: stream.to_owned(),
             references: references.collect(),
         };
-        let answer = match connect::admin(global).await {
+        let response = match connect::admin(global).await {
             Ok(mut admin) => admin.explain_oids(request).await,
             Err(_) => Err(Status::unavailable("")),
         };
         // An older node does not implement this call, and the database may be unreachable. Values
         // are still shown in both cases.
-        let answer = match answer {
-            Ok(answer) => answer.into_inner(),
+        let response = match response {
+            Ok(response) => response.into_inner(),
             Err(status) if status.code() == Code::Unimplemented => ExplainOidsResponse::default(),
             Err(_) => {
-                self.silent_since = Some(Instant::now());
+                self.failed_at = Some(Instant::now());
                 return;
             }
         };
-        let layouts = answer.types.into_iter().map(|layout| (layout.oid, layout));
+        let layouts = response
+            .types
+            .into_iter()
+            .map(|layout| (layout.oid, layout));
         self.layouts.extend(layouts);
         self.unknown.extend(types);
-        let mut found = answer.names.into_iter();
+        let mut found = response.names.into_iter();
         for (type_oid, oid) in names {
             let name = found.next().unwrap_or_else(|| oid.to_string());
             self.names.insert((type_oid, oid), name);
@@ -148,5 +149,7 @@ fn reference(field: &Field) -> Option<(u32, u32)> {
         return None;
     };
     let oid = u32::from_be_bytes(bytes.as_ref().try_into().ok()?);
-    NAMED.contains(&field.oid).then_some((field.oid, oid))
+    OID_ALIAS_TYPES
+        .contains(&field.oid)
+        .then_some((field.oid, oid))
 }

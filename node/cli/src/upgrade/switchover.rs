@@ -11,20 +11,20 @@ use pgcapture_engine::cluster::SwitchoverKind;
 use pgcapture_proto::admin::v1::{BeginSwitchoverRequest, UpgradeRequest};
 use tokio::time::{Instant, sleep};
 
-use super::which::{Which, look};
+use super::selector::{UpgradeSelector, fetch_upgrade};
 use crate::{
     Failure, Global, address, connect,
     interrupt::Interrupt,
     show::{output, upgrade::UpgradeView},
 };
 
-const LOOK_EVERY: Duration = Duration::from_millis(100);
+const POLL_INTERVAL: Duration = Duration::from_millis(100);
 
 /// Arguments of a switchover.
 #[derive(Args, Debug)]
 pub struct SwitchoverArgs {
     #[command(flatten)]
-    which: Which,
+    which: UpgradeSelector,
     /// Cancel the switchover and allow writes again once they have been blocked for this long.
     #[arg(long, value_name = "TIME", default_value = "10s")]
     max_downtime: Span,
@@ -70,12 +70,12 @@ pub(super) async fn run(
     let mut ended = Box::pin(watch(global, &which));
     let upgrade = tokio::select! {
         upgrade = &mut ended => upgrade?,
-        () = interrupt.heard() => {
-            output::talk("cancelling the switchover, unless the databases have already switched roles …\n");
+        () = interrupt.recv() => {
+            output::stderr("cancelling the switchover, unless the databases have already switched roles …\n");
             client.cancel_switchover(which.clone()).await?;
             tokio::select! {
                 upgrade = ended => upgrade?,
-                () = interrupt.heard() => return Err(Failure::interrupted()),
+                () = interrupt.recv() => return Err(Failure::interrupted()),
             }
         }
     };
@@ -87,7 +87,7 @@ pub(super) async fn run(
 async fn watch(global: &Global, which: &UpgradeRequest) -> Result<UpgradeView, Failure> {
     let (mut seen_at, mut shown) = (Instant::now(), Vec::new());
     loop {
-        match look(global, which).await {
+        match fetch_upgrade(global, which).await {
             Ok(upgrade) => {
                 seen_at = Instant::now();
                 let lines = upgrade.progress_lines();
@@ -95,7 +95,7 @@ async fn watch(global: &Global, which: &UpgradeRequest) -> Result<UpgradeView, F
                     .iter()
                     .filter(|it| !global.quiet && !shown.contains(*it))
                 {
-                    output::talk(line);
+                    output::stderr(line);
                 }
                 shown = lines;
                 if !upgrade.is_switching() {
@@ -113,6 +113,6 @@ async fn watch(global: &Global, which: &UpgradeRequest) -> Result<UpgradeView, F
                 )));
             }
         }
-        sleep(LOOK_EVERY).await;
+        sleep(POLL_INTERVAL).await;
     }
 }

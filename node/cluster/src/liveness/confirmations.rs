@@ -18,13 +18,13 @@ pub struct Confirmations {
 #[derive(Debug)]
 struct Inner {
     consensus: Arc<dyn Consensus>,
-    known: Mutex<Known>,
+    last_rounds: Mutex<LastRounds>,
     /// Held for the duration of a round.
-    turn: tokio::sync::Mutex<()>,
+    round_lock: tokio::sync::Mutex<()>,
 }
 
 #[derive(Debug, Default)]
-struct Known {
+struct LastRounds {
     /// The start time of the last successful round.
     began: Option<Instant>,
     /// The end time and the error of the last failed round.
@@ -37,8 +37,8 @@ impl Confirmations {
         Self {
             inner: Arc::new(Inner {
                 consensus,
-                known: Mutex::default(),
-                turn: tokio::sync::Mutex::default(),
+                last_rounds: Mutex::default(),
+                round_lock: tokio::sync::Mutex::default(),
             }),
         }
     }
@@ -50,27 +50,27 @@ impl Confirmations {
     ///
     /// Returns the reason why the round failed.
     pub async fn since(&self, at: Instant) -> Result<(), String> {
-        if self.is_known_since(at) {
+        if self.is_confirmed_since(at) {
             return Ok(());
         }
         let asked = Instant::now();
-        let _turn = self.inner.turn.lock().await;
+        let _turn = self.inner.round_lock.lock().await;
         // The previous holder of the lock may have run a round that serves this call too. Reuse its
         // success or its failure.
-        if self.is_known_since(at) {
+        if self.is_confirmed_since(at) {
             return Ok(());
         }
-        if let Some((ended, reason)) = &self.known().failed
+        if let Some((ended, reason)) = &self.last_rounds().failed
             && *ended >= asked
         {
             return Err(reason.clone());
         }
-        let began = Instant::now();
+        let started = Instant::now();
         let confirmed = self.inner.consensus.confirm_leadership().await;
-        let mut known = self.known();
+        let mut known = self.last_rounds();
         match confirmed {
             Ok(()) => {
-                known.began = known.began.max(Some(began));
+                known.began = known.began.max(Some(started));
                 Ok(())
             }
             Err(error) => {
@@ -81,14 +81,16 @@ impl Confirmations {
         }
     }
 
-    fn is_known_since(&self, at: Instant) -> bool {
-        self.known().began.is_some_and(|began| began >= at)
+    fn is_confirmed_since(&self, at: Instant) -> bool {
+        self.last_rounds()
+            .began
+            .is_some_and(|started| started >= at)
     }
 
     /// Ignores lock poisoning, because a panic leaves the earlier results intact.
-    fn known(&self) -> MutexGuard<'_, Known> {
+    fn last_rounds(&self) -> MutexGuard<'_, LastRounds> {
         self.inner
-            .known
+            .last_rounds
             .lock()
             .unwrap_or_else(PoisonError::into_inner)
     }

@@ -6,11 +6,11 @@ use futures_util::future::join_all;
 use pgcapture_actors::consensus::Consensus;
 use tokio::time::sleep;
 
-use super::Book;
-use crate::knock::{Knock, knock};
+use super::LivenessTable;
+use crate::tcp_probe::{ProbeResult, tcp_probe};
 
 /// A probe that is neither accepted nor refused within this time is inconclusive.
-const PROBE_MAX: Duration = Duration::from_millis(300);
+const PROBE_TIMEOUT: Duration = Duration::from_millis(300);
 
 /// The maximum number of probes while connections are accepted. A dying process closes its sockets
 /// one by one, so its listener may still accept connections just after its other connections broke.
@@ -20,23 +20,23 @@ const PROBES: u32 = 5;
 const PROBE_PAUSE: Duration = Duration::from_millis(20);
 
 /// How often a node that is shutting down checks whether the other nodes are still up.
-const DESERTED_PAUSE: Duration = Duration::from_millis(100);
+const PEERS_DOWN_POLL_INTERVAL: Duration = Duration::from_millis(100);
 
 /// Probes a node, and marks it as down if its address refuses connections. No other result proves
 /// that it is down.
-pub async fn look_for(consensus: &dyn Consensus, book: &Book, node: &str) {
+pub async fn probe_node(consensus: &dyn Consensus, book: &LivenessTable, node: &str) {
     let state = Arc::clone(&consensus.state().borrow());
     let Some(known) = state.nodes.get(node) else {
         return;
     };
     let address = &known.address;
     for _ in 0..PROBES {
-        match knock(address, PROBE_MAX).await {
-            Knock::Refused => {
+        match tcp_probe(address, PROBE_TIMEOUT).await {
+            ProbeResult::Refused => {
                 tracing::debug!(node, address, "the node's address refuses connections");
-                return book.gone(node);
+                return book.mark_down(node);
             }
-            Knock::Unknown(error) => {
+            ProbeResult::Unknown(error) => {
                 tracing::debug!(
                     node,
                     address,
@@ -45,40 +45,40 @@ pub async fn look_for(consensus: &dyn Consensus, book: &Book, node: &str) {
                 );
                 return;
             }
-            Knock::Taken => sleep(PROBE_PAUSE).await,
+            ProbeResult::Accepted => sleep(PROBE_PAUSE).await,
         }
     }
 }
 
 /// Probes every node. A new leader has no heartbeat streams that could break, so otherwise it would
 /// detect a node that died with the old leader only by timeout.
-pub async fn look_for_all(consensus: &dyn Consensus, book: &Book) {
+pub async fn probe_all_nodes(consensus: &dyn Consensus, book: &LivenessTable) {
     let state = Arc::clone(&consensus.state().borrow());
-    let looks = state.nodes.keys();
-    join_all(looks.map(|node| look_for(consensus, book, node))).await;
+    let probes = state.nodes.keys();
+    join_all(probes.map(|node| probe_node(consensus, book, node))).await;
 }
 
 /// Returns once the addresses of all other nodes refuse connections, so that no handover is
 /// possible. A host that does not respond does not count as down.
-pub async fn deserted(consensus: &dyn Consensus, node: &str) {
+pub async fn until_peers_down(consensus: &dyn Consensus, node: &str) {
     loop {
         let state = Arc::clone(&consensus.state().borrow());
         let others = state.nodes.values().filter(|other| other.name != node);
-        if nobody_listens(others.map(|other| other.address.as_str())).await {
+        if all_refuse(others.map(|other| other.address.as_str())).await {
             return;
         }
-        sleep(DESERTED_PAUSE).await;
+        sleep(PEERS_DOWN_POLL_INTERVAL).await;
     }
 }
 
-async fn nobody_listens(addresses: impl Iterator<Item = &str>) -> bool {
-    let looks = addresses.map(|address| knock(address, PROBE_MAX));
-    join_all(looks).await.iter().all(Knock::is_refused)
+async fn all_refuse(addresses: impl Iterator<Item = &str>) -> bool {
+    let probes = addresses.map(|address| tcp_probe(address, PROBE_TIMEOUT));
+    join_all(probes).await.iter().all(ProbeResult::is_refused)
 }
 
 #[cfg(test)]
 mod tests {
-    use pgcapture_engine::cluster::liveness::Life;
+    use pgcapture_engine::cluster::liveness::NodeLiveness;
 
     use super::*;
     use crate::{
@@ -90,10 +90,12 @@ mod tests {
     /// would eventually time out instead.
     async fn is_gone_at(address: &str) -> bool {
         let group = Group::of(&[("n2", address)]);
-        let book = Book::default();
+        let book = LivenessTable::default();
         book.open();
-        look_for_all(&group, &book).await;
-        book.read(|liveness, now| liveness.life("n2", now)).unwrap() == Life::Gone
+        probe_all_nodes(&group, &book).await;
+        book.read(|liveness, now| liveness.node_liveness("n2", now))
+            .unwrap()
+            == NodeLiveness::Gone
     }
 
     #[tokio::test]
@@ -115,13 +117,10 @@ mod tests {
     #[tokio::test]
     async fn nobody_is_left_once_every_address_refuses() {
         let ((_listener, alive), gone) = (listening(), refusing());
-        let is_deserted = async |addresses: [&str; 2]| nobody_listens(addresses.into_iter()).await;
+        let is_deserted = async |addresses: [&str; 2]| all_refuse(addresses.into_iter()).await;
         assert!(!is_deserted([&alive, &alive]).await);
         assert!(!is_deserted([gone, &alive]).await, "the second one lives");
         assert!(is_deserted([gone, gone]).await);
-        assert!(
-            nobody_listens(std::iter::empty()).await,
-            "there are no others"
-        );
+        assert!(all_refuse(std::iter::empty()).await, "there are no others");
     }
 }

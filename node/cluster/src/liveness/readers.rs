@@ -4,28 +4,28 @@
 use std::{num::NonZero, sync::Arc, thread::available_parallelism};
 
 use pgcapture_actors::{consensus::Consensus, dump::OtherNodes};
-use pgcapture_engine::dump::schedule::NODE_SEATS_MAX;
+use pgcapture_engine::dump::schedule::NODE_RANGES_MAX;
 use tokio::{sync::watch, time::sleep_until};
 
-use super::Book;
+use super::LivenessTable;
 
 /// Concurrent dump ranges per CPU. A range uses only part of a CPU, and spends the rest of the time
 /// waiting for its dump source or its consumer.
-const SEATS_A_PROCESSOR: u32 = 8;
+const PERMITS_PER_CPU: u32 = 8;
 
 /// Returns the maximum number of dump ranges that this machine reads concurrently.
 #[must_use]
-pub fn seats() -> u32 {
+pub fn permits() -> u32 {
     let count = available_parallelism().map_or(1, NonZero::get);
     let count = u32::try_from(count).unwrap_or(u32::MAX);
-    count.saturating_mul(SEATS_A_PROCESSOR).min(NODE_SEATS_MAX)
+    count.saturating_mul(PERMITS_PER_CPU).min(NODE_RANGES_MAX)
 }
 
 /// Keeps the dump controller informed of what the other nodes can read. Publishes an empty set
 /// while this node is not the leader.
-pub async fn tell_controller(
+pub async fn notify_controller(
     consensus: Arc<dyn Consensus>,
-    book: Book,
+    book: LivenessTable,
     others: watch::Sender<OtherNodes>,
 ) {
     let (mut state, mut changes) = (consensus.state(), book.changes());
@@ -33,7 +33,7 @@ pub async fn tell_controller(
         let agreed = Arc::clone(&state.borrow_and_update());
         changes.borrow_and_update();
         let seen = book.read(|liveness, now| {
-            let next = liveness.next_look(&agreed, now);
+            let next = liveness.next_deadline(&agreed, now);
             (liveness.readers(&agreed, now), next)
         });
         let (readers, next) = seen.unwrap_or_default();
@@ -46,7 +46,7 @@ pub async fn tell_controller(
         });
         let next_look = async {
             match next {
-                Some(at) => sleep_until(book.moment(at)).await,
+                Some(at) => sleep_until(book.instant_at(at)).await,
                 None => std::future::pending().await,
             }
         };

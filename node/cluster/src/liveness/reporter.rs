@@ -2,7 +2,7 @@
 //!
 //! A node's agents may write only while it holds the lease. Each response from the leader renews
 //! the lease, counted from the time the heartbeat was sent. The leader renews its own lease only
-//! after a quorum has confirmed its leadership. [`Reachable`] supplies the contents of the
+//! after a quorum has confirmed its leadership. [`ReportSource`] supplies the contents of the
 //! heartbeats.
 
 use std::{collections::VecDeque, fmt::Debug, sync::Arc};
@@ -11,7 +11,7 @@ use pgcapture_actors::{
     consensus::Consensus,
     supervise::{Task, TaskKind, spawn},
 };
-use pgcapture_engine::cluster::liveness::{Lease, NodeReport, REPORT_INTERVAL};
+use pgcapture_engine::cluster::liveness::{HEARTBEAT_INTERVAL, Lease, NodeReport};
 use pgcapture_proto::peer::v1::{self as proto, liveness_client::LivenessClient};
 use tokio::{
     sync::{mpsc, watch},
@@ -20,7 +20,7 @@ use tokio::{
 use tokio_stream::wrappers::ReceiverStream;
 use tokio_util::sync::CancellationToken;
 
-use super::{Book, Confirmations};
+use super::{Confirmations, LivenessTable};
 use crate::peers::Peers;
 
 /// The maximum number of queued or unanswered heartbeats. A leader that lags further behind counts
@@ -28,7 +28,7 @@ use crate::peers::Peers;
 const REPORTS_WAITING_MAX: usize = 8;
 
 /// The source of this node's heartbeat contents.
-pub trait Reachable: Debug + Send + Sync {
+pub trait ReportSource: Debug + Send + Sync {
     /// Watches the contents of the next heartbeat.
     fn report(&self) -> watch::Receiver<NodeReport>;
 }
@@ -39,7 +39,7 @@ pub struct Reporter {
     node: String,
     consensus: Arc<dyn Consensus>,
     peers: Peers,
-    book: Book,
+    liveness: LivenessTable,
     confirmations: Confirmations,
     report: watch::Receiver<NodeReport>,
     lease: watch::Sender<Option<Instant>>,
@@ -48,7 +48,7 @@ pub struct Reporter {
 
 /// This node's status, as derived from the responses to its heartbeats.
 #[derive(Clone, Debug)]
-pub struct Standing {
+pub struct LeaseStatus {
     /// Whether this node holds its lease.
     pub lease: watch::Receiver<bool>,
     /// Whether no other node could take over what this node owns.
@@ -56,9 +56,9 @@ pub struct Standing {
 }
 
 /// The reason why sending heartbeats to a leader stopped.
-enum Ended {
+enum StopReason {
     /// The leader changed.
-    Moved,
+    LeaderChanged,
     /// The connection failed, or the peer responded that it is not the leader.
     Broken(String),
 }
@@ -70,14 +70,14 @@ impl Reporter {
         node: String,
         consensus: Arc<dyn Consensus>,
         peers: Peers,
-        (book, confirmations): (Book, Confirmations),
-        reachable: &dyn Reachable,
+        (liveness, confirmations): (LivenessTable, Confirmations),
+        reachable: &dyn ReportSource,
     ) -> Self {
         Self {
             node,
             consensus,
             peers,
-            book,
+            liveness,
             confirmations,
             report: reachable.report(),
             lease: watch::Sender::new(None),
@@ -88,9 +88,9 @@ impl Reporter {
     /// Sends heartbeats until `stop` is cancelled. Returns watches of the resulting status, and the
     /// tasks.
     #[must_use]
-    pub fn start(self, stop: CancellationToken) -> (Standing, [Task<()>; 2]) {
+    pub fn start(self, stop: CancellationToken) -> (LeaseStatus, [Task<()>; 2]) {
         let (held_tx, lease) = watch::channel(false);
-        let standing = Standing {
+        let standing = LeaseStatus {
             lease,
             stranded: self.stranded.subscribe(),
         };
@@ -119,13 +119,13 @@ impl Reporter {
                     if leadership.changed().await.is_err() {
                         return;
                     }
-                    Ended::Moved
+                    StopReason::LeaderChanged
                 }
             };
-            if let Ended::Broken(reason) = ended {
+            if let StopReason::Broken(reason) = ended {
                 tracing::debug!(reason, "cannot send heartbeats to the leader");
                 tokio::select! {
-                    () = sleep(REPORT_INTERVAL) => (),
+                    () = sleep(HEARTBEAT_INTERVAL) => (),
                     changed = leadership.changed() => if changed.is_err() { return },
                 }
             }
@@ -137,25 +137,25 @@ impl Reporter {
     async fn report_to_self(
         &mut self,
         leadership: &mut watch::Receiver<pgcapture_actors::consensus::Leadership>,
-    ) -> Ended {
+    ) -> StopReason {
         loop {
             let sent = Instant::now();
             let report = self.report.borrow_and_update().clone();
-            self.book.heard(&self.node, report);
+            self.liveness.record(&self.node, report);
             let state = Arc::clone(&self.consensus.state().borrow());
-            self.strand(self.book.is_stranded(&state, &self.node));
+            self.set_stranded(self.liveness.is_stranded(&state, &self.node));
             match self.confirmations.since(sent).await {
                 Ok(()) => self.renew(sent),
-                Err(reason) => return Ended::Broken(reason),
+                Err(reason) => return StopReason::Broken(reason),
             }
             tokio::select! {
-                () = sleep_until(sent + REPORT_INTERVAL) => (),
+                () = sleep_until(sent + HEARTBEAT_INTERVAL) => (),
                 changed = self.report.changed() => if changed.is_err() {
-                    sleep_until(sent + REPORT_INTERVAL).await;
+                    sleep_until(sent + HEARTBEAT_INTERVAL).await;
                 },
                 changed = leadership.changed() => {
                     if changed.is_err() || !leadership.borrow().is_me {
-                        return Ended::Moved;
+                        return StopReason::LeaderChanged;
                     }
                 }
             }
@@ -167,18 +167,18 @@ impl Reporter {
         &mut self,
         leader: &str,
         leadership: &mut watch::Receiver<pgcapture_actors::consensus::Leadership>,
-    ) -> Ended {
+    ) -> StopReason {
         let address = {
             let state = self.consensus.state();
             let state = state.borrow();
             state.nodes.get(leader).map(|node| node.address.clone())
         };
         let Some(address) = address else {
-            return Ended::Broken(format!("the address of node {leader} is not known yet"));
+            return StopReason::Broken(format!("the address of node {leader} is not known yet"));
         };
         let channel = match self.peers.channel(&address) {
             Ok(channel) => channel,
-            Err(error) => return Ended::Broken(error.to_string()),
+            Err(error) => return StopReason::Broken(error.to_string()),
         };
         let (reports, waiting) = mpsc::channel(REPORTS_WAITING_MAX);
         let mut number = 0;
@@ -190,36 +190,36 @@ impl Reporter {
         let mut call = call;
         let opened = tokio::select! {
             opened = call.report(ReceiverStream::new(waiting)) => opened,
-            _ = leadership.changed() => return Ended::Moved,
+            _ = leadership.changed() => return StopReason::LeaderChanged,
         };
-        let mut answers = match opened {
+        let mut responses = match opened {
             Ok(opened) => opened.into_inner(),
-            Err(status) => return Ended::Broken(status.to_string()),
+            Err(status) => return StopReason::Broken(status.to_string()),
         };
-        let mut tick = interval(REPORT_INTERVAL);
+        let mut tick = interval(HEARTBEAT_INTERVAL);
         tick.set_missed_tick_behavior(MissedTickBehavior::Delay);
         tick.reset();
         loop {
             tokio::select! {
-                answer = answers.message() => match answer {
-                    Ok(Some(answer)) => {
-                        self.strand(answer.stranded);
-                        self.answered(answer.number, &mut sent);
+                response = responses.message() => match response {
+                    Ok(Some(response)) => {
+                        self.set_stranded(response.stranded);
+                        self.on_response(response.number, &mut sent);
                     }
-                    Ok(None) => return Ended::Broken("the stream has ended".to_owned()),
-                    Err(status) => return Ended::Broken(status.to_string()),
+                    Ok(None) => return StopReason::Broken("the stream has ended".to_owned()),
+                    Err(status) => return StopReason::Broken(status.to_string()),
                 },
                 _ = tick.tick() => self.send(&reports, &mut number, &mut sent),
                 changed = self.report.changed() => {
                     if changed.is_err() {
-                        return Ended::Moved;
+                        return StopReason::LeaderChanged;
                     }
                     self.send(&reports, &mut number, &mut sent);
                 }
                 changed = leadership.changed() => {
                     let is_same = leadership.borrow().leader.as_deref() == Some(leader);
                     if changed.is_err() || !is_same {
-                        return Ended::Moved;
+                        return StopReason::LeaderChanged;
                     }
                 }
             }
@@ -246,7 +246,7 @@ impl Reporter {
             full: report.is_full,
             unreachable_sources: report.unreachable.into_iter().collect(),
             readable_replicas: report.reach.replicas.into_iter().collect(),
-            dump_seats: report.reach.seats,
+            dump_seats: report.reach.ranges_max,
         };
         let at = Instant::now();
         if reports.try_send(report).is_ok() {
@@ -255,7 +255,7 @@ impl Reporter {
     }
 
     /// Handles a response, which also acknowledges all earlier heartbeats.
-    fn answered(&self, number: u64, sent: &mut VecDeque<(u64, Instant)>) {
+    fn on_response(&self, number: u64, sent: &mut VecDeque<(u64, Instant)>) {
         while let Some((oldest, at)) = sent.front().copied() {
             if oldest > number {
                 break;
@@ -267,7 +267,7 @@ impl Reporter {
         }
     }
 
-    fn strand(&self, is_stranded: bool) {
+    fn set_stranded(&self, is_stranded: bool) {
         self.stranded
             .send_if_modified(|before| std::mem::replace(before, is_stranded) != is_stranded);
     }
@@ -285,20 +285,20 @@ impl Reporter {
 
 /// Publishes whether the lease is held, based on the send time of the last acknowledged heartbeat.
 async fn keep_lease(mut renewed: watch::Receiver<Option<Instant>>, held: watch::Sender<bool>) {
-    let began = Instant::now();
+    let started = Instant::now();
     let mut lease = Lease::default();
     loop {
         if let Some(sent) = *renewed.borrow_and_update() {
-            lease.renewed(sent.saturating_duration_since(began));
+            lease.renewed(sent.saturating_duration_since(started));
         }
-        let is_held = lease.is_held(began.elapsed());
+        let is_held = lease.is_held(started.elapsed());
         held.send_if_modified(|before| std::mem::replace(before, is_held) != is_held);
         tokio::select! {
             changed = renewed.changed() => if changed.is_err() {
                 held.send_replace(false);
                 return;
             },
-            () = sleep_until(began + lease.until()), if is_held => {}
+            () = sleep_until(started + lease.until()), if is_held => {}
         }
     }
 }

@@ -11,7 +11,7 @@ use futures_util::{
 };
 use pgcapture_actors::consensus::Consensus;
 use pgcapture_engine::{
-    cluster::liveness::{CONFIRMED_MAX, NodeReport},
+    cluster::liveness::{NodeReport, QUORUM_AGE_MAX},
     codes,
     dump::schedule::NodeReach,
 };
@@ -24,11 +24,11 @@ use tokio_stream::wrappers::ReceiverStream;
 use tokio_util::{sync::CancellationToken, task::TaskTracker};
 use tonic::{Request, Response, Status, Streaming};
 
-use crate::liveness::{Book, Confirmations, probe::look_for};
+use crate::liveness::{Confirmations, LivenessTable, probe::probe_node};
 
 /// The capacity of a stream's response queue. A node reads responses much faster than it sends
 /// heartbeats.
-const ANSWERS_WAITING_MAX: usize = 8;
+const RESPONSES_WAITING_MAX: usize = 8;
 
 /// Receives heartbeats.
 #[derive(Clone, Debug)]
@@ -36,11 +36,11 @@ pub struct LivenessService {
     /// Provides the current leader and the node addresses.
     pub consensus: Arc<dyn Consensus>,
     /// Records the heartbeats.
-    pub book: Book,
+    pub liveness: LivenessTable,
     /// Confirms this node's leadership before it responds.
     pub confirmations: Confirmations,
     /// Tracks the tasks that serve the streams.
-    pub orders: TaskTracker,
+    pub tasks: TaskTracker,
     /// Cancelled to end the streams.
     pub stop: CancellationToken,
 }
@@ -57,16 +57,16 @@ impl Liveness for LivenessService {
         if !self.consensus.leadership().borrow().is_me {
             return Err(not_leading());
         }
-        let (answers, answered) = mpsc::channel(ANSWERS_WAITING_MAX);
+        let (responses, answered) = mpsc::channel(RESPONSES_WAITING_MAX);
         let (service, stop) = (self.clone(), self.stop.clone());
-        self.orders.spawn(async move {
+        self.tasks.spawn(async move {
             let mut node = None;
             tokio::select! {
-                () = service.hear(&mut reports, &answers, &mut node) => (),
+                () = service.serve_stream(&mut reports, &responses, &mut node) => (),
                 () = stop.cancelled() => return,
             }
             if let Some((node, false)) = node {
-                look_for(service.consensus.as_ref(), &service.book, &node).await;
+                probe_node(service.consensus.as_ref(), &service.liveness, &node).await;
             }
         });
         Ok(Response::new(ReceiverStream::new(answered)))
@@ -76,16 +76,16 @@ impl Liveness for LivenessService {
 impl LivenessService {
     /// Serves one node's heartbeats until the stream ends or this node is no longer the leader.
     /// Sets `node` to the sender's name and to whether the sender reported that it is draining.
-    async fn hear(
+    async fn serve_stream(
         &self,
         reports: &mut Streaming<proto::NodeReport>,
-        answers: &mpsc::Sender<Result<proto::ReportAnswer, Status>>,
+        responses: &mpsc::Sender<Result<proto::ReportAnswer, Status>>,
         node: &mut Option<(String, bool)>,
     ) {
         let mut unanswered = None;
         let mut answering = pin!(Fuse::terminated());
         loop {
-            let answer = tokio::select! {
+            let response = tokio::select! {
                 report = reports.message() => {
                     let Ok(Some(report)) = report else {
                         return;
@@ -93,13 +93,13 @@ impl LivenessService {
                     *node = Some((report.node.clone(), report.draining));
                     unanswered = Some((report.node.clone(), report.number, Instant::now()));
                     // Record the heartbeat immediately, even if its response has to wait.
-                    (!self.hear_one(report)).then(|| Err(not_leading()))
+                    (!self.record(report)).then(|| Err(not_leading()))
                 }
-                answer = &mut answering, if !answering.is_terminated() => Some(answer),
+                response = &mut answering, if !answering.is_terminated() => Some(response),
             };
-            if let Some(answer) = answer {
-                let is_over = answer.is_err();
-                if answers.send(answer).await.is_err() || is_over {
+            if let Some(response) = response {
+                let is_over = response.is_err();
+                if responses.send(response).await.is_err() || is_over {
                     return;
                 }
             }
@@ -108,48 +108,48 @@ impl LivenessService {
             if answering.is_terminated()
                 && let Some((name, number, received)) = unanswered.take()
             {
-                answering.set(self.answer(name, number, received).fuse());
+                answering.set(self.respond(name, number, received).fuse());
             }
         }
     }
 
     /// Records a heartbeat in the liveness table. Returns `false` if this node is not the leader.
-    fn hear_one(&self, report: proto::NodeReport) -> bool {
+    fn record(&self, report: proto::NodeReport) -> bool {
         let heard = NodeReport {
             is_draining: report.draining,
             is_full: report.full,
             unreachable: BTreeSet::from_iter(report.unreachable_sources),
             reach: NodeReach {
-                seats: report.dump_seats,
+                ranges_max: report.dump_seats,
                 replicas: BTreeSet::from_iter(report.readable_replicas),
             },
         };
-        self.book.heard(&report.node, heard)
+        self.liveness.record(&report.node, heard)
     }
 
     /// Builds the response to a heartbeat. The response renews the sender's lease, so a quorum must
     /// have confirmed this node's leadership first.
-    async fn answer(
+    async fn respond(
         &self,
         node: String,
         number: u64,
         received: Instant,
     ) -> Result<proto::ReportAnswer, Status> {
-        let since = received.checked_sub(CONFIRMED_MAX).unwrap_or(received);
+        let since = received.checked_sub(QUORUM_AGE_MAX).unwrap_or(received);
         let confirmed = self.confirmations.since(since).await;
         confirmed.map_err(|reason| {
             tracing::debug!(reason, "cannot confirm leadership; rejecting the heartbeat");
             not_leading()
         })?;
         let state = Arc::clone(&self.consensus.state().borrow());
-        let stranded = self.book.is_stranded(&state, &node);
+        let stranded = self.liveness.is_stranded(&state, &node);
         Ok(proto::ReportAnswer { number, stranded })
     }
 }
 
 fn not_leading() -> Status {
-    let explanation = &codes::cluster::NOT_LEADING;
-    status(explanation.code, explanation.title, explanation.next)
+    let error_code = &codes::cluster::NOT_LEADER;
+    status(error_code.code, error_code.title, error_code.next)
 }
 
 #[cfg(test)]
@@ -171,14 +171,19 @@ mod tests {
     /// Starts a leader's liveness service, and a client that has sent its first heartbeat.
     async fn reporting(
         group: &Arc<Group>,
-    ) -> (Book, Reports, Streaming<proto::ReportAnswer>, Task<()>) {
-        let book = Book::default();
+    ) -> (
+        LivenessTable,
+        Reports,
+        Streaming<proto::ReportAnswer>,
+        Task<()>,
+    ) {
+        let book = LivenessTable::default();
         book.open();
         let service = LivenessService {
             consensus: Arc::<Group>::clone(group),
-            book: book.clone(),
+            liveness: book.clone(),
             confirmations: Confirmations::new(Arc::<Group>::clone(group)),
-            orders: TaskTracker::new(),
+            tasks: TaskTracker::new(),
             stop: CancellationToken::new(),
         };
         let (listener, address) = listening();
@@ -192,8 +197,8 @@ mod tests {
             .unwrap();
         let (reports, waiting) = mpsc::channel(8);
         reports.send(report(1)).await.unwrap();
-        let answers = client.report(ReceiverStream::new(waiting)).await;
-        (book, reports, answers.unwrap().into_inner(), task)
+        let responses = client.report(ReceiverStream::new(waiting)).await;
+        (book, reports, responses.unwrap().into_inner(), task)
     }
 
     fn report(number: u64) -> proto::NodeReport {
@@ -207,24 +212,24 @@ mod tests {
     #[tokio::test]
     async fn a_leader_that_was_deposed_renews_no_lease() {
         let group = Arc::new(Group::of(&[("n2", "n2")]));
-        let (_book, reports, mut answers, _server) = reporting(&group).await;
-        assert_eq!(answers.message().await.unwrap().unwrap().number, 1);
+        let (_book, reports, mut responses, _server) = reporting(&group).await;
+        assert_eq!(responses.message().await.unwrap().unwrap().number, 1);
         // The leader does not know yet that it was deposed. It may use a recent confirmation for at
-        // most `CONFIRMED_MAX`.
+        // most `QUORUM_AGE_MAX`.
         group.is_deposed.store(true, Ordering::SeqCst);
         let deposed = Instant::now();
         let ended = async {
             for number in 2.. {
                 reports.send(report(number)).await.unwrap();
                 let sent = Instant::now();
-                match answers.message().await {
-                    Ok(_) => assert!(sent < deposed + CONFIRMED_MAX, "renewed too late"),
+                match responses.message().await {
+                    Ok(_) => assert!(sent < deposed + QUORUM_AGE_MAX, "renewed too late"),
                     Err(status) => return status,
                 }
             }
             unreachable!("numbers end")
         };
-        let status = tokio::time::timeout(CONFIRMED_MAX * 100, ended).await;
+        let status = tokio::time::timeout(QUORUM_AGE_MAX * 100, ended).await;
         let status = status.expect("a deposed leader answers on and on");
         assert!(status.message().starts_with("PGC-R"), "{status}");
     }
@@ -232,9 +237,9 @@ mod tests {
     #[tokio::test]
     async fn a_report_is_heard_while_its_answer_waits_for_a_majority() {
         let mut group = Group::of(&[("n2", "n2")]);
-        group.may_answer = tokio::sync::Semaphore::new(0);
+        group.may_respond = tokio::sync::Semaphore::new(0);
         let group = Arc::new(group);
-        let (book, reports, mut answers, _server) = reporting(&group).await;
+        let (book, reports, mut responses, _server) = reporting(&group).await;
         let mut changes = book.changes();
         let mut second = report(2);
         second.unreachable_sources = vec!["shop".to_owned()];
@@ -245,10 +250,10 @@ mod tests {
         while !book.read(is_heard).unwrap() {
             changes.changed().await.unwrap();
         }
-        group.may_answer.add_permits(2);
+        group.may_respond.add_permits(2);
         let mut last = 0;
         while last < 2 {
-            last = answers.message().await.unwrap().unwrap().number;
+            last = responses.message().await.unwrap().unwrap().number;
         }
     }
 }

@@ -6,7 +6,7 @@ use std::sync::atomic::{AtomicBool, AtomicUsize, Ordering};
 use async_trait::async_trait;
 use pgcapture_actors::consensus::{Consensus, Leadership, ProposeError};
 use pgcapture_engine::{
-    cluster::{Answer, Command, Node, State},
+    cluster::{Command, CommandResponse, Node, State},
     lsn::PgTime,
 };
 use tokio::sync::Semaphore;
@@ -23,7 +23,7 @@ pub(crate) struct Group {
     /// The number of confirmation rounds so far.
     pub(crate) rounds: AtomicUsize,
     /// Each round needs one permit, so that a test can delay rounds.
-    pub(crate) may_answer: Semaphore,
+    pub(crate) may_respond: Semaphore,
 }
 
 impl Group {
@@ -40,18 +40,18 @@ impl Group {
         }
         Self {
             state: watch::Sender::new(Arc::new(state)),
-            leadership: watch::Sender::new(Leadership::alone("n1")),
+            leadership: watch::Sender::new(Leadership::single_node("n1")),
             is_deposed: AtomicBool::new(false),
             rounds: AtomicUsize::new(0),
-            may_answer: Semaphore::new(Semaphore::MAX_PERMITS),
+            may_respond: Semaphore::new(Semaphore::MAX_PERMITS),
         }
     }
 }
 
 #[async_trait]
 impl Consensus for Group {
-    async fn propose(&self, _: Command) -> Result<Answer, ProposeError> {
-        Err(no_majority())
+    async fn propose(&self, _: Command) -> Result<CommandResponse, ProposeError> {
+        Err(no_quorum())
     }
 
     fn state(&self) -> watch::Receiver<Arc<State>> {
@@ -64,16 +64,16 @@ impl Consensus for Group {
 
     async fn confirm_leadership(&self) -> Result<(), ProposeError> {
         self.rounds.fetch_add(1, Ordering::SeqCst);
-        let permit = self.may_answer.acquire().await;
+        let permit = self.may_respond.acquire().await;
         permit.unwrap().forget();
         if self.is_deposed.load(Ordering::SeqCst) {
-            return Err(no_majority());
+            return Err(no_quorum());
         }
         Ok(())
     }
 }
 
-fn no_majority() -> ProposeError {
+fn no_quorum() -> ProposeError {
     ProposeError::Unavailable {
         reason: "another node leads".to_owned(),
     }
@@ -85,8 +85,8 @@ async fn one_round_serves_all_that_ask_and_an_older_one_does_not() {
     let confirmations = Confirmations::new(Arc::<Group>::clone(&group));
     let at = Instant::now();
     let asked = (0..8).map(|_| confirmations.since(at));
-    for answer in futures_util::future::join_all(asked).await {
-        answer.unwrap();
+    for response in futures_util::future::join_all(asked).await {
+        response.unwrap();
     }
     assert_eq!(group.rounds.load(Ordering::SeqCst), 1);
     confirmations.since(at).await.unwrap();
@@ -98,19 +98,19 @@ async fn one_round_serves_all_that_ask_and_an_older_one_does_not() {
 #[tokio::test]
 async fn one_round_in_vain_serves_all_that_wait_and_the_next_one_is_asked_again() {
     let mut group = Group::of(&[]);
-    group.may_answer = Semaphore::new(0);
+    group.may_respond = Semaphore::new(0);
     let group = Arc::new(group);
     group.is_deposed.store(true, Ordering::SeqCst);
     let confirmations = Confirmations::new(Arc::<Group>::clone(&group));
     let at = Instant::now();
     let asked = (0..8).map(|_| confirmations.since(at));
-    let answered = async { group.may_answer.add_permits(1) };
-    let (answers, ()) = tokio::join!(futures_util::future::join_all(asked), answered);
-    for answer in answers {
-        answer.unwrap_err();
+    let answered = async { group.may_respond.add_permits(1) };
+    let (responses, ()) = tokio::join!(futures_util::future::join_all(asked), answered);
+    for response in responses {
+        response.unwrap_err();
     }
     assert_eq!(group.rounds.load(Ordering::SeqCst), 1);
     group.is_deposed.store(false, Ordering::SeqCst);
-    group.may_answer.add_permits(1);
+    group.may_respond.add_permits(1);
     confirmations.since(at).await.unwrap();
 }

@@ -7,25 +7,25 @@ use pgcapture_actors::log::{ChangeLog as _, LogError};
 use pgcapture_engine::checkpoint::Epoch;
 use tokio::time::{Instant, sleep};
 
-use super::{Logs, open::Open};
+use super::{Logs, open::OpenedLog};
 
 /// How long to wait for readers to leave a change log after a move. Only the readers of stalled
 /// consumers stay longer.
-const LEFT_AFTER: Duration = Duration::from_secs(2);
+const READER_DRAIN_TIMEOUT: Duration = Duration::from_secs(2);
 
-const LOOK_EVERY: Duration = Duration::from_millis(20);
+const POLL_INTERVAL: Duration = Duration::from_millis(20);
 
 impl Logs {
     /// Removes the files of a source's change log if `is_left`, given their newest epoch, reports
     /// that the change log has moved to another backend. Files that are open are kept. Returns
     /// whether no files remain.
-    pub async fn remove_left(
+    pub async fn remove_moved(
         &self,
         source: &str,
         is_left: impl Fn(Epoch) -> bool,
     ) -> Result<bool, LogError> {
-        let slot = self.slot(source);
-        let _judging = slot.judging.lock().await;
+        let slot = self.locks_for(source);
+        let _judging = slot.lifecycle.lock().await;
         if !self.directory.join(source).exists() {
             return Ok(true);
         }
@@ -47,27 +47,27 @@ impl Logs {
 
     /// Registers the copy that a move created as the source's change log. A topic stays open, so it
     /// keeps its knowledge of where its entries are.
-    pub async fn adopt(&self, source: &str, copy: Open) {
-        let slot = self.slot(source);
-        let _judging = slot.judging.lock().await;
+    pub async fn adopt(&self, source: &str, copy: OpenedLog) {
+        let slot = self.locks_for(source);
+        let _judging = slot.lifecycle.lock().await;
         self.close_one(source).await;
         self.insert(source, copy);
     }
 
     /// Removes pgcapture's subscriptions from a topic that a change log has moved away from.
     /// Otherwise the brokers would retain the topic's messages for them.
-    pub async fn leave(&self, left: Open, consumers: &[String]) {
+    pub async fn leave_topic(&self, left: OpenedLog, consumers: &[String]) {
         let Some(log) = left.topic() else {
             return;
         };
         // Wait for the change log's users to finish, because it recreates the subscriptions while
         // it is open.
-        let deadline = Instant::now() + LEFT_AFTER;
+        let deadline = Instant::now() + READER_DRAIN_TIMEOUT;
         while !left.is_unused() && Instant::now() < deadline {
-            sleep(LOOK_EVERY).await;
+            sleep(POLL_INTERVAL).await;
         }
         let topic = log.topic().clone();
-        if let Err(error) = log.let_go().await {
+        if let Err(error) = log.release_topic().await {
             tracing::warn!(%topic, %error, "cannot release the change log's previous topic; the broker still \
                  retains it");
             return;

@@ -10,20 +10,20 @@ use pgcapture_actors::log::{
 use pgcapture_config::config::PulsarAccess;
 use pgcapture_engine::{
     cluster::{PROTOCOL_STATE_TOPIC, State},
-    log::backend::{LogPlace, PulsarTopic},
+    log::backend::{LogBackend, PulsarTopic},
 };
 use tokio::sync::watch;
 
 /// An open change log on either backend.
 #[derive(Clone, Debug)]
-pub enum Open {
+pub enum OpenedLog {
     /// Stored on this node's disk.
     Embedded(Arc<EmbeddedLog>),
     /// Stored in a Pulsar topic.
     Pulsar(Arc<PulsarLog>),
 }
 
-impl Open {
+impl OpenedLog {
     /// Returns a shared reference to the change log.
     #[must_use]
     pub fn log(&self) -> Arc<dyn ChangeLog> {
@@ -48,11 +48,11 @@ impl Open {
         }
     }
 
-    pub(super) fn is_at(&self, place: &LogPlace) -> bool {
+    pub(super) fn is_at(&self, place: &LogBackend) -> bool {
         self.topic().map(|log| log.topic()) == place.topic()
     }
 
-    pub(super) const fn is_here(&self) -> bool {
+    pub(super) const fn is_embedded(&self) -> bool {
         matches!(self, Self::Embedded(_))
     }
 
@@ -69,9 +69,9 @@ impl Open {
     }
 
     /// Returns whether the change log's disk is low on space.
-    pub(super) fn is_short(&self) -> bool {
+    pub(super) fn is_low_on_space(&self) -> bool {
         match self {
-            Self::Embedded(log) => log.is_short(),
+            Self::Embedded(log) => log.is_low_on_space(),
             Self::Pulsar(_) => false,
         }
     }
@@ -111,7 +111,7 @@ impl AccessSource for Login {
             .map_err(|error| error.to_string())?;
         Ok(Access {
             login,
-            authority: access.tls_ca.clone(),
+            ca_file: access.tls_ca.clone(),
             certificate: access.tls_cert.clone().zip(access.tls_key.clone()),
             admin: access.admin.clone(),
         })

@@ -62,9 +62,9 @@ impl Allowance {
 
 /// Credit that the reader has consumed and not yet returned to the sender.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
-pub struct Owed(u64);
+pub struct OwedCredit(u64);
 
-impl Owed {
+impl OwedCredit {
     /// Adds the cost of a consumed batch.
     pub fn take(&mut self, length: usize) {
         self.0 = self.0.saturating_add(charge(length));
@@ -114,7 +114,7 @@ mod tests {
     #[test]
     fn a_reader_that_takes_everything_never_starves_the_sender() {
         let mut allowance = Allowance::new(READ_WINDOW_BYTES);
-        let mut owed = Owed::default();
+        let mut owed = OwedCredit::default();
         for step in 0..10_000_usize {
             assert!(allowance.is_open(), "{step}");
             let length = step * 7_919 % 300_000;

@@ -11,7 +11,7 @@ use crate::peers::PeerChannel;
 /// A node that does not respond to an open request within this time counts as unreachable. During
 /// this time the node may be waiting to learn that the source was assigned to it; see
 /// `rpc::peer_log`.
-const OPEN_MAX: Duration = Duration::from_secs(2);
+const OPEN_TIMEOUT: Duration = Duration::from_secs(2);
 
 /// A change log's name and a client for the node that has it.
 #[derive(Clone, Debug)]
@@ -23,26 +23,28 @@ pub(super) struct Peer {
 }
 
 impl Peer {
-    pub(super) fn away(&self, status: &Status) -> LogError {
-        LogError::Away {
+    pub(super) fn rpc_error(&self, status: &Status) -> LogError {
+        LogError::Unreachable {
             node: self.node.clone(),
             reason: status.message().to_owned(),
         }
     }
 
-    pub(super) fn silent(&self, what: &str) -> LogError {
-        LogError::Away {
+    pub(super) fn unavailable(&self, what: &str) -> LogError {
+        LogError::Unreachable {
             node: self.node.clone(),
             reason: what.to_owned(),
         }
     }
 
-    pub(super) async fn in_time<T>(
+    pub(super) async fn with_timeout<T>(
         &self,
         opened: impl Future<Output = Result<T, LogError>>,
     ) -> Result<T, LogError> {
-        let opened = tokio::time::timeout(OPEN_MAX, opened).await;
-        opened.unwrap_or_else(|_| Err(self.silent(&format!("no response within {OPEN_MAX:?}"))))
+        let opened = tokio::time::timeout(OPEN_TIMEOUT, opened).await;
+        opened.unwrap_or_else(|_| {
+            Err(self.unavailable(&format!("no response within {OPEN_TIMEOUT:?}")))
+        })
     }
 
     /// Rejects a response that is about another change log or epoch.
@@ -50,6 +52,6 @@ impl Peer {
         if name == Some(&self.name) {
             return Ok(());
         }
-        Err(self.silent("the node responded for a different change log or epoch"))
+        Err(self.unavailable("the node responded for a different change log or epoch"))
     }
 }

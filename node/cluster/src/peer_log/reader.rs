@@ -18,7 +18,7 @@ use tokio_stream::wrappers::ReceiverStream;
 use tonic::Streaming;
 
 use super::{
-    credit::{MESSAGES_WAITING_MAX, Owed, READ_WINDOW_BYTES},
+    credit::{MESSAGES_WAITING_MAX, OwedCredit, READ_WINDOW_BYTES},
     peer::Peer,
     wire,
 };
@@ -28,21 +28,21 @@ const REQUESTS_WAITING_MAX: usize = 8;
 
 /// After receiving nothing for this long, a reader returns all credit to report that it has
 /// consumed everything. Under load, the regular credit portions report its progress often enough.
-const QUIET: Duration = Duration::from_millis(100);
+const IDLE_TIMEOUT: Duration = Duration::from_millis(100);
 
 #[derive(Debug)]
 pub(super) struct RemoteReader {
     peer: Peer,
     requests: mpsc::Sender<ReadLogRequest>,
-    arrived: mpsc::Receiver<Result<Arrived, LogError>>,
-    owed: Owed,
+    arrived: mpsc::Receiver<Result<Incoming, LogError>>,
+    owed: OwedCredit,
     /// The sequence number of the last probe sent.
     probe: u64,
     _task: Task<()>,
 }
 
 #[derive(Debug)]
-enum Arrived {
+enum Incoming {
     Batch(Batch),
     /// All batches that were durable when the node received this probe have arrived.
     Reached(u64),
@@ -59,29 +59,31 @@ impl RemoteReader {
         });
         let open = ReadLogRequest { kind: Some(open) };
         if requests.try_send(open).is_err() {
-            return Err(peer.silent("the newly created request queue is full"));
+            return Err(peer.unavailable("the newly created request queue is full"));
         }
-        let answer = peer.client.read_log(ReceiverStream::new(outbound)).await;
-        let mut answers = answer.map_err(|status| peer.away(&status))?.into_inner();
-        match next(&peer, &mut answers).await? {
+        let response = peer.client.read_log(ReceiverStream::new(outbound)).await;
+        let mut responses = response
+            .map_err(|status| peer.rpc_error(&status))?
+            .into_inner();
+        match next(&peer, &mut responses).await? {
             read_log_answer::Kind::Opened(_) => {}
-            read_log_answer::Kind::Refusal(refusal) => {
-                return Err(wire::to_error(&peer.node, refusal));
+            read_log_answer::Kind::Refusal(rejection) => {
+                return Err(wire::to_error(&peer.node, rejection));
             }
             read_log_answer::Kind::Batch(_) | read_log_answer::Kind::Reached(_) => {
-                return Err(
-                    peer.silent("the node sent data before confirming that the reader was opened")
-                );
+                return Err(peer.unavailable(
+                    "the node sent data before confirming that the reader was opened",
+                ));
             }
         }
         let (sender, arrived) = mpsc::channel(MESSAGES_WAITING_MAX);
-        let intake = take_in(peer.clone(), answers, sender);
+        let intake = receive_loop(peer.clone(), responses, sender);
         let task = spawn(TaskKind::PeerReader, &peer.name.source, intake);
         Ok(Self {
             peer,
             requests,
             arrived,
-            owed: Owed::default(),
+            owed: OwedCredit::default(),
             probe: 0,
             _task: task,
         })
@@ -106,9 +108,9 @@ impl RemoteReader {
 
     /// Waits for the next message. If none arrives for a while, returns all owed credit, so that
     /// the other node learns that everything was consumed.
-    async fn arrived(&mut self) -> Result<Arrived, LogError> {
+    async fn arrived(&mut self) -> Result<Incoming, LogError> {
         if let Some(owed) = self.owed.all() {
-            match timeout(QUIET, self.arrived.recv()).await {
+            match timeout(IDLE_TIMEOUT, self.arrived.recv()).await {
                 Ok(arrived) => return self.or_ended(arrived),
                 Err(_) => self.grant(owed),
             }
@@ -117,8 +119,8 @@ impl RemoteReader {
         self.or_ended(arrived)
     }
 
-    fn or_ended(&self, arrived: Option<Result<Arrived, LogError>>) -> Result<Arrived, LogError> {
-        arrived.unwrap_or_else(|| Err(self.peer.silent("the stream ended")))
+    fn or_ended(&self, arrived: Option<Result<Incoming, LogError>>) -> Result<Incoming, LogError> {
+        arrived.unwrap_or_else(|| Err(self.peer.unavailable("the stream ended")))
     }
 }
 
@@ -126,7 +128,7 @@ impl RemoteReader {
 impl LogReader for RemoteReader {
     async fn next(&mut self) -> Result<Batch, LogError> {
         loop {
-            if let Arrived::Batch(batch) = self.arrived().await? {
+            if let Incoming::Batch(batch) = self.arrived().await? {
                 return Ok(self.accept(batch));
             }
         }
@@ -136,7 +138,7 @@ impl LogReader for RemoteReader {
     /// batches that were durable on that node when the call began.
     async fn try_next(&mut self) -> Result<Option<Batch>, LogError> {
         while let Ok(arrived) = self.arrived.try_recv() {
-            if let Arrived::Batch(batch) = arrived? {
+            if let Incoming::Batch(batch) = arrived? {
                 return Ok(Some(self.accept(batch)));
             }
         }
@@ -150,26 +152,28 @@ impl LogReader for RemoteReader {
         });
         loop {
             match self.arrived().await? {
-                Arrived::Batch(batch) => return Ok(Some(self.accept(batch))),
-                Arrived::Reached(probe) if probe >= self.probe => return Ok(None),
-                Arrived::Reached(_) => {}
+                Incoming::Batch(batch) => return Ok(Some(self.accept(batch))),
+                Incoming::Reached(probe) if probe >= self.probe => return Ok(None),
+                Incoming::Reached(_) => {}
             }
         }
     }
 }
 
 /// The receive task: queues incoming messages until the stream ends or the reader is dropped.
-async fn take_in(
+async fn receive_loop(
     peer: Peer,
-    mut answers: Streaming<ReadLogAnswer>,
-    sender: mpsc::Sender<Result<Arrived, LogError>>,
+    mut responses: Streaming<ReadLogAnswer>,
+    sender: mpsc::Sender<Result<Incoming, LogError>>,
 ) {
     loop {
-        let arrived = match next(&peer, &mut answers).await {
+        let arrived = match next(&peer, &mut responses).await {
             Ok(read_log_answer::Kind::Opened(_)) => continue,
-            Ok(read_log_answer::Kind::Batch(batch)) => Ok(Arrived::Batch(wire::to_batch(batch))),
-            Ok(read_log_answer::Kind::Reached(probe)) => Ok(Arrived::Reached(probe)),
-            Ok(read_log_answer::Kind::Refusal(refusal)) => Err(wire::to_error(&peer.node, refusal)),
+            Ok(read_log_answer::Kind::Batch(batch)) => Ok(Incoming::Batch(wire::to_batch(batch))),
+            Ok(read_log_answer::Kind::Reached(probe)) => Ok(Incoming::Reached(probe)),
+            Ok(read_log_answer::Kind::Refusal(rejection)) => {
+                Err(wire::to_error(&peer.node, rejection))
+            }
             Err(error) => Err(error),
         };
         let is_end = arrived.is_err();
@@ -181,17 +185,17 @@ async fn take_in(
 
 async fn next(
     peer: &Peer,
-    answers: &mut Streaming<ReadLogAnswer>,
+    responses: &mut Streaming<ReadLogAnswer>,
 ) -> Result<read_log_answer::Kind, LogError> {
-    let answer = answers.message().await;
-    let answer = answer.map_err(|status| peer.away(&status))?;
-    let answer = answer.ok_or_else(|| peer.silent("the node closed the stream"))?;
-    let kind = answer.kind;
+    let response = responses.message().await;
+    let response = response.map_err(|status| peer.rpc_error(&status))?;
+    let response = response.ok_or_else(|| peer.unavailable("the node closed the stream"))?;
+    let kind = response.kind;
     let kind = kind.ok_or_else(|| {
-        peer.silent("the node sent a response that this version does not recognize")
+        peer.unavailable("the node sent a response that this version does not recognize")
     })?;
     if !matches!(kind, read_log_answer::Kind::Refusal(_)) {
-        peer.check(answer.log.as_ref())?;
+        peer.check(response.log.as_ref())?;
     }
     Ok(kind)
 }

@@ -23,30 +23,30 @@ pub struct RemoteReaders {
 
 #[derive(Debug, Default)]
 struct Inner {
-    sources: Mutex<BTreeMap<String, Places>>,
+    sources: Mutex<BTreeMap<String, ReaderPositions>>,
 }
 
 /// The positions of one source's readers.
 #[derive(Debug, Default)]
-struct Places {
+struct ReaderPositions {
     readers: BTreeMap<u64, Checkpoint>,
     /// The minimum of the readers' positions.
-    floor: watch::Sender<Option<Checkpoint>>,
+    low_watermark: watch::Sender<Option<Checkpoint>>,
 }
 
 /// Tracks one reader's position. Dropping it unregisters the reader.
 #[derive(Debug)]
-pub struct ReaderPlace {
+pub struct ReaderTracker {
     inner: Arc<Inner>,
     source: String,
     number: u64,
-    sent: Sent,
+    sent: InFlight,
 }
 
 /// Batches that were sent but are not known to be consumed, each with its last checkpoint and its
 /// cost in credit.
 #[derive(Debug, Default)]
-struct Sent {
+struct InFlight {
     batches: VecDeque<(Checkpoint, u64)>,
     /// Credit already returned toward the first batch.
     credit: u64,
@@ -55,28 +55,28 @@ struct Sent {
 impl RemoteReaders {
     /// Registers a reader that has consumed everything up to `at`.
     #[must_use]
-    pub fn enter(&self, source: &str, at: Checkpoint) -> ReaderPlace {
+    pub fn register(&self, source: &str, at: Checkpoint) -> ReaderTracker {
         let number = self.inner.change(source, |readers| {
             let last = readers.last_key_value();
             let number = last.map_or(0, |(number, _)| number.saturating_add(1));
             readers.insert(number, at);
             number
         });
-        ReaderPlace {
+        ReaderTracker {
             inner: Arc::clone(&self.inner),
             source: source.to_owned(),
             number,
-            sent: Sent::default(),
+            sent: InFlight::default(),
         }
     }
 
     /// Watches the position up to which all of a source's readers have consumed. It is `None` while
     /// there are no readers.
     #[must_use]
-    pub fn floor(&self, source: &str) -> watch::Receiver<Option<Checkpoint>> {
+    pub fn low_watermark(&self, source: &str) -> watch::Receiver<Option<Checkpoint>> {
         let mut sources = self.inner.sources();
         let places = sources.entry(source.to_owned()).or_default();
-        places.floor.subscribe()
+        places.low_watermark.subscribe()
     }
 }
 
@@ -92,21 +92,21 @@ impl Inner {
         let changed = change(&mut places.readers);
         let least = places.readers.values().min().copied();
         places
-            .floor
+            .low_watermark
             .send_if_modified(|before| std::mem::replace(before, least) != least);
-        if places.readers.is_empty() && places.floor.receiver_count() == 0 {
+        if places.readers.is_empty() && places.low_watermark.receiver_count() == 0 {
             sources.remove(source);
         }
         changed
     }
 
     /// Ignores lock poisoning, because a panic leaves the map consistent.
-    fn sources(&self) -> MutexGuard<'_, BTreeMap<String, Places>> {
+    fn sources(&self) -> MutexGuard<'_, BTreeMap<String, ReaderPositions>> {
         self.sources.lock().unwrap_or_else(PoisonError::into_inner)
     }
 }
 
-impl ReaderPlace {
+impl ReaderTracker {
     /// Returns the checkpoint of the last entry sent, or the reader's start position.
     #[must_use]
     pub fn at(&self) -> Checkpoint {
@@ -134,7 +134,7 @@ impl ReaderPlace {
     }
 }
 
-impl Sent {
+impl InFlight {
     /// Applies returned credit. Returns the last checkpoint of the last batch that is now fully
     /// consumed.
     fn credited(&mut self, bytes: u64) -> Option<Checkpoint> {
@@ -155,7 +155,7 @@ impl Sent {
     }
 }
 
-impl Drop for ReaderPlace {
+impl Drop for ReaderTracker {
     fn drop(&mut self) {
         self.inner
             .change(&self.source, |readers| readers.remove(&self.number));
@@ -175,31 +175,31 @@ mod tests {
     #[test]
     fn the_slowest_reader_counts_until_it_leaves() {
         let readers = RemoteReaders::default();
-        let mut least = readers.floor("shop");
-        let mut floor = || *least.borrow_and_update();
-        assert_eq!(floor(), None);
-        let mut slow = readers.enter("shop", at(1));
-        let mut fast = readers.enter("shop", at(5));
-        drop(readers.enter("shop2", at(0)));
-        assert_eq!(floor(), Some(at(1)));
+        let mut least = readers.low_watermark("shop");
+        let mut low_watermark = || *least.borrow_and_update();
+        assert_eq!(low_watermark(), None);
+        let mut slow = readers.register("shop", at(1));
+        let mut fast = readers.register("shop", at(5));
+        drop(readers.register("shop2", at(0)));
+        assert_eq!(low_watermark(), Some(at(1)));
         slow.sent(at(7), 10_000);
         slow.sent(at(8), 10_000);
         slow.credited(15_000);
-        assert_eq!(floor(), Some(at(5)), "the first is taken");
+        assert_eq!(low_watermark(), Some(at(5)), "the first is taken");
         fast.sent(at(9), 1);
         fast.credited(charge(1));
-        assert_eq!(floor(), Some(at(7)));
+        assert_eq!(low_watermark(), Some(at(7)));
         drop(slow);
-        assert_eq!(floor(), Some(at(9)));
+        assert_eq!(low_watermark(), Some(at(9)));
         drop(fast);
-        assert_eq!(floor(), None);
+        assert_eq!(low_watermark(), None);
         assert!(readers.inner.sources().contains_key("shop"), "watched");
         assert!(!readers.inner.sources().contains_key("shop2"));
     }
 
     #[test]
     fn credit_for_more_than_was_sent_counts_for_nothing_later() {
-        let mut sent = Sent::default();
+        let mut sent = InFlight::default();
         assert_eq!(sent.credited(1 << 20), None);
         sent.batches.push_back((at(3), 4_096));
         assert_eq!(sent.credited(4_095), None);

@@ -1,7 +1,7 @@
 //! Conversions between change log types and their protobuf messages in the peer API.
 //!
 //! Messages from other nodes are validated here. An incomplete message becomes a
-//! [`LogError::Away`], never a default value. This module does no I/O.
+//! [`LogError::Unreachable`], never a default value. This module does no I/O.
 
 use pgcapture_actors::log::{LogError, LogExtent, LogHealth, Start, Tail};
 use pgcapture_engine::{
@@ -134,7 +134,7 @@ pub fn to_state(sent: &LogState) -> (LogExtent, LogHealth) {
 
 /// Encodes a change log error.
 #[must_use]
-pub fn refusal(error: &LogError) -> LogRefusal {
+pub fn rejection(error: &LogError) -> LogRefusal {
     let kind = match error {
         LogError::Removed { asked, earliest } => log_refusal::Kind::Removed(Removed {
             asked: asked.clone(),
@@ -156,7 +156,7 @@ pub fn refusal(error: &LogError) -> LogRefusal {
         | LogError::NewerVersion { .. }
         | LogError::InUse { .. }
         | LogError::Pulsar(_)
-        | LogError::Away { .. } => log_refusal::Kind::Io(Io {
+        | LogError::Unreachable { .. } => log_refusal::Kind::Io(Io {
             reason: error.to_string(),
         }),
     };
@@ -177,7 +177,7 @@ pub fn not_owner(epoch: Epoch, owner: &str) -> LogRefusal {
 /// Decodes a rejection from `node` into an error.
 #[must_use]
 pub fn to_error(node: &str, sent: LogRefusal) -> LogError {
-    let away = |reason: String| LogError::Away {
+    let away = |reason: String| LogError::Unreachable {
         node: node.to_owned(),
         reason,
     };
@@ -289,7 +289,7 @@ mod tests {
             asked: "1/1|0".to_owned(),
             earliest: at(5, 0),
         };
-        let arrived = to_error("b", refusal(&removed));
+        let arrived = to_error("b", rejection(&removed));
         assert_eq!(arrived.to_string(), removed.to_string());
         assert!(matches!(arrived, LogError::Removed { earliest, .. } if earliest == at(5, 0)));
         let corrupt = LogError::Corrupt {
@@ -297,29 +297,29 @@ mod tests {
             offset: 5,
             what: "checksum".to_owned(),
         };
-        let arrived = to_error("b", refusal(&corrupt));
+        let arrived = to_error("b", rejection(&corrupt));
         assert!(matches!(arrived, LogError::Corrupt { offset: 5, .. }));
         assert!(arrived.to_string().contains("b:seg"), "{arrived}");
         let closed = LogError::Closed {
             reason: "bye".to_owned(),
         };
-        let arrived = to_error("b", refusal(&closed));
+        let arrived = to_error("b", rejection(&closed));
         assert_eq!(arrived.to_string(), closed.to_string());
         let io = LogError::Io {
             action: "read",
             path: "seg".into(),
             source: std::io::Error::other("disk"),
         };
-        let told = to_error("b", refusal(&io)).to_string();
-        assert!(told.contains("cannot read seg: disk"), "{told}");
+        let reported = to_error("b", rejection(&io)).to_string();
+        assert!(reported.contains("cannot read seg: disk"), "{reported}");
     }
 
     #[test]
     fn refusals_say_who_and_what() {
-        let told = |refusal| to_error("b", refusal).to_string();
-        let refused = told(not_owner(Epoch(7), "c"));
-        assert!(refused.contains("c is the owner in epoch 7"), "{refused}");
-        assert!(told(not_owner(Epoch(7), "")).contains("epoch 7 has no owner"));
+        let reported = |rejection| to_error("b", rejection).to_string();
+        let rejected = reported(not_owner(Epoch(7), "c"));
+        assert!(rejected.contains("c is the owner in epoch 7"), "{rejected}");
+        assert!(reported(not_owner(Epoch(7), "")).contains("epoch 7 has no owner"));
         for (kind, expected) in [
             (
                 Some(log_refusal::Kind::Malformed("x".to_owned())),
@@ -335,8 +335,8 @@ mod tests {
             ),
             (None, "a reason that this version does not recognize"),
         ] {
-            let told = told(LogRefusal { kind });
-            assert!(told.contains(expected), "{told}");
+            let reported = reported(LogRefusal { kind });
+            assert!(reported.contains(expected), "{reported}");
         }
     }
 }

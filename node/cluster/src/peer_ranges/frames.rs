@@ -93,7 +93,7 @@ fn put_varint(head: &mut Vec<u8>, mut value: u32) {
 
 /// A decoded message from the node that reads a range.
 #[derive(Debug)]
-pub enum Answer {
+pub enum RangeResponse {
     Rows(RowBatch),
     /// Any message other than rows.
     Other(open_range_answer::Kind),
@@ -107,9 +107,9 @@ pub struct Malformed;
 /// chunk. A message is smaller than 4 GiB because its length has 32 bits, and a rows message can be
 /// as large as its largest row.
 #[derive(Debug, Default)]
-pub struct Received(Pieces);
+pub struct ReceiveBuffer(Chunks);
 
-impl Received {
+impl ReceiveBuffer {
     /// Appends a received chunk.
     pub fn push(&mut self, piece: Bytes) {
         self.0.push(piece);
@@ -126,7 +126,7 @@ impl Received {
     /// # Errors
     ///
     /// After [`Malformed`], the rest of the stream cannot be decoded.
-    pub fn take(&mut self) -> Result<Option<Answer>, Malformed> {
+    pub fn take(&mut self) -> Result<Option<RangeResponse>, Malformed> {
         let Some(header) = self.0.peek_header() else {
             return Ok(None);
         };
@@ -143,28 +143,28 @@ impl Received {
     }
 }
 
-fn read(message: &Pieces) -> Result<Answer, Malformed> {
+fn read(message: &Chunks) -> Result<RangeResponse, Malformed> {
     if let Some(batch) = read_rows(message.clone()) {
         return is_inside(&batch)
-            .then_some(Answer::Rows(batch))
+            .then_some(RangeResponse::Rows(batch))
             .ok_or(Malformed);
     }
     // The fast path for rows does not apply, so fall back to the generated decoder.
-    let answer = OpenRangeAnswer::decode(message.clone()).map_err(|_| Malformed)?;
-    match answer.kind.ok_or(Malformed)? {
+    let response = OpenRangeAnswer::decode(message.clone()).map_err(|_| Malformed)?;
+    match response.kind.ok_or(Malformed)? {
         open_range_answer::Kind::Rows(rows) => {
             let batch = wire::to_rows(rows).ok_or(Malformed)?;
-            Ok(Answer::Rows(batch))
+            Ok(RangeResponse::Rows(batch))
         }
         kind @ (open_range_answer::Kind::OpenedAt(_)
         | open_range_answer::Kind::End(_)
-        | open_range_answer::Kind::Failure(_)) => Ok(Answer::Other(kind)),
+        | open_range_answer::Kind::Failure(_)) => Ok(RangeResponse::Other(kind)),
     }
 }
 
 /// Decodes a rows message with its two fields in either order. Returns `None` for any other
 /// message.
-fn read_rows(mut message: Pieces) -> Option<RowBatch> {
+fn read_rows(mut message: Chunks) -> Option<RowBatch> {
     if message.chunk().first() != Some(&ROWS) {
         return None;
     }
@@ -182,7 +182,7 @@ fn read_rows(mut message: Pieces) -> Option<RowBatch> {
         match key {
             BYTES if batch.bytes.is_empty() => batch.bytes = message.copy_to_bytes(length),
             PLACES if batch.rows.is_empty() => {
-                batch.rows = read_places(&message.copy_to_bytes(length))?;
+                batch.rows = read_row_spans(&message.copy_to_bytes(length))?;
             }
             _ => return None,
         }
@@ -190,7 +190,7 @@ fn read_rows(mut message: Pieces) -> Option<RowBatch> {
     Some(batch)
 }
 
-fn read_places(mut packed: &[u8]) -> Option<Vec<(u32, u32)>> {
+fn read_row_spans(mut packed: &[u8]) -> Option<Vec<(u32, u32)>> {
     // Count the varints: only the last byte of each has the high bit clear.
     let count = packed.iter().filter(|byte| **byte < 0x80).count();
     let mut places = Vec::with_capacity(count / 2);
@@ -210,12 +210,12 @@ fn is_inside(batch: &RowBatch) -> bool {
 
 /// A byte buffer made of the non-empty chunks in which the data arrived.
 #[derive(Clone, Debug, Default)]
-struct Pieces {
+struct Chunks {
     pieces: VecDeque<Bytes>,
     length: usize,
 }
 
-impl Pieces {
+impl Chunks {
     fn push(&mut self, piece: Bytes) {
         if !piece.is_empty() {
             self.length += piece.len();
@@ -254,7 +254,7 @@ impl Pieces {
     }
 }
 
-impl Buf for Pieces {
+impl Buf for Chunks {
     fn remaining(&self) -> usize {
         self.length
     }
@@ -325,22 +325,22 @@ mod tests {
     }
 
     /// Decodes `sent`, delivered in chunks of at most `most` bytes.
-    fn receive(sent: &[u8], most: usize) -> Result<Vec<Answer>, Malformed> {
-        let (mut received, mut answers) = (Received::default(), Vec::new());
+    fn receive(sent: &[u8], most: usize) -> Result<Vec<RangeResponse>, Malformed> {
+        let (mut received, mut responses) = (ReceiveBuffer::default(), Vec::new());
         for piece in sent.chunks(most) {
             received.push(Bytes::copy_from_slice(piece));
-            while let Some(answer) = received.take()? {
-                answers.push(answer);
+            while let Some(response) = received.take()? {
+                responses.push(response);
             }
         }
         assert!(received.is_empty());
-        Ok(answers)
+        Ok(responses)
     }
 
-    fn only_rows(answers: Vec<Answer>) -> Vec<RowBatch> {
-        let rows = answers.into_iter().map(|answer| match answer {
-            Answer::Rows(batch) => batch,
-            Answer::Other(kind) => panic!("{kind:?}"),
+    fn only_rows(responses: Vec<RangeResponse>) -> Vec<RowBatch> {
+        let rows = responses.into_iter().map(|response| match response {
+            RangeResponse::Rows(batch) => batch,
+            RangeResponse::Other(kind) => panic!("{kind:?}"),
         });
         rows.collect()
     }
@@ -381,7 +381,7 @@ mod tests {
             sent in proptest::collection::vec(any::<u8>(), 0..300),
             most in 1_usize..50,
         ) {
-            let mut received = Received::default();
+            let mut received = ReceiveBuffer::default();
             // A valid header, so that the random bytes are decoded as a complete message.
             received.push(Bytes::from(vec![0, 0, 0, 0, u8::try_from(sent.len() % 256).unwrap()]));
             for piece in sent.chunks(most) {
@@ -396,12 +396,14 @@ mod tests {
         let sent = batch(&[100; 50]);
         let [head, bytes] = rows(sent.clone());
         assert_eq!(bytes.as_ptr(), sent.bytes.as_ptr());
-        let mut received = Received::default();
+        let mut received = ReceiveBuffer::default();
         received.push(head);
         assert!(received.take().unwrap().is_none());
         received.push(bytes);
         match received.take().unwrap() {
-            Some(Answer::Rows(arrived)) => assert_eq!(arrived.bytes.as_ptr(), sent.bytes.as_ptr()),
+            Some(RangeResponse::Rows(arrived)) => {
+                assert_eq!(arrived.bytes.as_ptr(), sent.bytes.as_ptr())
+            }
             other => panic!("{other:?}"),
         }
         // The old format is not copied either if it arrives in one chunk.
@@ -409,7 +411,7 @@ mod tests {
         let memory = old.as_ptr_range();
         received.push(old);
         match received.take().unwrap() {
-            Some(Answer::Rows(arrived)) => assert!(memory.contains(&arrived.bytes.as_ptr())),
+            Some(RangeResponse::Rows(arrived)) => assert!(memory.contains(&arrived.bytes.as_ptr())),
             other => panic!("{other:?}"),
         }
     }
@@ -428,9 +430,9 @@ mod tests {
         let sent: Vec<_> = kinds.iter().cloned().map(other).collect();
         for most in [1, 3, 1_000] {
             let arrived = receive(&sent.concat(), most).unwrap();
-            let arrived = arrived.into_iter().map(|answer| match answer {
-                Answer::Other(kind) => kind,
-                Answer::Rows(batch) => panic!("{batch:?}"),
+            let arrived = arrived.into_iter().map(|response| match response {
+                RangeResponse::Other(kind) => kind,
+                RangeResponse::Rows(batch) => panic!("{batch:?}"),
             });
             assert_eq!(arrived.collect::<Vec<_>>(), kinds);
         }

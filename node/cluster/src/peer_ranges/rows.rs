@@ -14,7 +14,7 @@ use http::{HeaderValue, Method, Uri, Version, header};
 use http_body::Frame;
 use http_body_util::{BodyExt as _, StreamBody};
 use pgcapture_actors::dump::{
-    DumpError, OpenedRange, ROW_BATCHES_WAITING_MAX, ReadOrder, RowEvent,
+    DumpError, OpenedRange, ROW_BATCHES_WAITING_MAX, ReadRequest, RowEvent,
 };
 use pgcapture_engine::lsn::Lsn;
 use pgcapture_proto::peer::v1::{
@@ -27,11 +27,11 @@ use tonic::{Status, body::Body};
 use tower::Service as _;
 
 use super::{
-    frames::{self, Answer, OPEN_PATH, Received},
+    frames::{self, OPEN_PATH, RangeResponse, ReceiveBuffer},
     wire,
 };
 use crate::{
-    peer_log::credit::{Owed, READ_WINDOW_BYTES},
+    peer_log::credit::{OwedCredit, READ_WINDOW_BYTES},
     peers::{PeerChannel, Peers},
 };
 
@@ -43,11 +43,11 @@ const REQUESTS_WAITING_MAX: usize = 8;
 pub(super) async fn open(
     peers: &Peers,
     cluster: &str,
-    order: ReadOrder,
+    order: ReadRequest,
     calls: &TaskTracker,
 ) -> Result<OpenedRange, DumpError> {
     let node = order.ticket.node.clone();
-    let away = |why: &str| wire::reader_away(&node, why);
+    let away = |why: &str| wire::reader_unavailable(&node, why);
     let channel = peers.channel(&order.ticket.address);
     let channel = channel.map_err(|error| away(&error.to_string()))?;
     let (requests, outbound) = mpsc::channel(REQUESTS_WAITING_MAX);
@@ -58,58 +58,60 @@ pub(super) async fn open(
         credit: READ_WINDOW_BYTES,
     }));
     if requests.try_send(open).is_err() {
-        return Err(wire::away("the newly created request queue is full"));
+        return Err(wire::unavailable("the newly created request queue is full"));
     }
     let body = call(channel, outbound).await.map_err(|why| away(&why))?;
-    let mut answers = Answers {
+    let mut responses = ResponseStream {
         node,
         body,
-        received: Received::default(),
+        received: ReceiveBuffer::default(),
     };
-    let at = match answers.next().await? {
-        Answer::Other(open_range_answer::Kind::OpenedAt(at)) => Lsn(at),
-        Answer::Other(open_range_answer::Kind::Failure(failure)) => {
+    let at = match responses.next().await? {
+        RangeResponse::Other(open_range_answer::Kind::OpenedAt(at)) => Lsn(at),
+        RangeResponse::Other(open_range_answer::Kind::Failure(failure)) => {
             return Err(wire::to_error(&failure));
         }
-        Answer::Rows(_) | Answer::Other(_) => return Err(wire::away(wire::MALFORMED)),
+        RangeResponse::Rows(_) | RangeResponse::Other(_) => {
+            return Err(wire::unavailable(wire::MALFORMED));
+        }
     };
     let (events, rows) = mpsc::channel(ROW_BATCHES_WAITING_MAX);
-    calls.spawn(take_in(answers, requests, events, order));
+    calls.spawn(forward_rows(responses, requests, events, order));
     Ok(OpenedRange { at, rows })
 }
 
 /// Forwards rows until the range ends, the receiver is dropped or the ticket becomes invalid. In
 /// the last case the channel closes without an end marker.
-async fn take_in(
-    mut answers: Answers,
+async fn forward_rows(
+    mut responses: ResponseStream,
     requests: mpsc::Sender<Bytes>,
     events: mpsc::Sender<RowEvent>,
-    order: ReadOrder,
+    order: ReadRequest,
 ) {
-    let ReadOrder { stop, on_read, .. } = order;
-    let mut owed = Owed::default();
+    let ReadRequest { stop, on_read, .. } = order;
+    let mut owed = OwedCredit::default();
     loop {
-        let answer = tokio::select! {
-            answer = answers.next() => answer,
+        let response = tokio::select! {
+            response = responses.next() => response,
             () = events.closed() => return,
             () = stop.cancelled() => return,
         };
-        let (event, length) = match answer {
-            Ok(Answer::Rows(batch)) => {
+        let (event, length) = match response {
+            Ok(RangeResponse::Rows(batch)) => {
                 let length = batch.bytes.len();
                 (RowEvent::Rows(batch), length)
             }
-            Ok(Answer::Other(open_range_answer::Kind::End(_))) => {
+            Ok(RangeResponse::Other(open_range_answer::Kind::End(_))) => {
                 // Run both concurrently, because the consumer may be slow and the leader may be
                 // unreachable.
-                let (told, ()) = tokio::join!(events.send(RowEvent::End), on_read);
-                return drop(told);
+                let (reported, ()) = tokio::join!(events.send(RowEvent::End), on_read);
+                return drop(reported);
             }
-            Ok(Answer::Other(open_range_answer::Kind::Failure(failure))) => {
+            Ok(RangeResponse::Other(open_range_answer::Kind::Failure(failure))) => {
                 let failed = RowEvent::Failed(wire::to_error(&failure));
                 return drop(events.send(failed).await);
             }
-            Ok(Answer::Other(_)) => continue,
+            Ok(RangeResponse::Other(_)) => continue,
             Err(error) => return drop(events.send(RowEvent::Failed(error)).await),
         };
         let sent = tokio::select! {
@@ -144,12 +146,12 @@ async fn call(mut channel: PeerChannel, requests: mpsc::Receiver<Bytes>) -> Resu
     let grpc = HeaderValue::from_static("application/grpc");
     headers.insert(header::CONTENT_TYPE, grpc);
     headers.insert(header::TE, HeaderValue::from_static("trailers"));
-    let answer = async {
+    let response = async {
         poll_fn(|cx| channel.poll_ready(cx)).await?;
         channel.call(request).await
     };
-    let answer = answer.await.map_err(|error| error.to_string())?;
-    let (head, body) = answer.into_parts();
+    let response = response.await.map_err(|error| error.to_string())?;
+    let (head, body) = response.into_parts();
     match Status::from_header_map(&head.headers) {
         Some(status) => Err(status.message().to_owned()),
         None => Ok(Body::new(body)),
@@ -157,20 +159,20 @@ async fn call(mut channel: PeerChannel, requests: mpsc::Receiver<Bytes>) -> Resu
 }
 
 /// The response stream from the node that reads a range.
-struct Answers {
+struct ResponseStream {
     node: String,
     body: Body,
-    received: Received,
+    received: ReceiveBuffer,
 }
 
-impl Answers {
+impl ResponseStream {
     /// Cancellation-safe.
-    async fn next(&mut self) -> Result<Answer, DumpError> {
+    async fn next(&mut self) -> Result<RangeResponse, DumpError> {
         loop {
             match self.received.take() {
-                Ok(Some(answer)) => return Ok(answer),
+                Ok(Some(response)) => return Ok(response),
                 Ok(None) => {}
-                Err(frames::Malformed) => return Err(wire::away(wire::MALFORMED)),
+                Err(frames::Malformed) => return Err(wire::unavailable(wire::MALFORMED)),
             }
             let why = match self.body.frame().await {
                 Some(Ok(frame)) => match frame.into_data() {
@@ -178,18 +180,18 @@ impl Answers {
                         self.received.push(piece);
                         continue;
                     }
-                    Err(frame) => ended(frame.trailers_ref()),
+                    Err(frame) => end_reason(frame.trailers_ref()),
                 },
                 Some(Err(status)) => status.message().to_owned(),
-                None => ended(None),
+                None => end_reason(None),
             };
-            return Err(wire::reader_away(&self.node, &why));
+            return Err(wire::reader_unavailable(&self.node, &why));
         }
     }
 }
 
 /// Returns the reason why a stream ended, from its trailers.
-fn ended(trailers: Option<&http::HeaderMap>) -> String {
+fn end_reason(trailers: Option<&http::HeaderMap>) -> String {
     let status = trailers.and_then(Status::from_header_map);
     let message = status.map(|status| status.message().to_owned());
     let message = message.filter(|message| !message.is_empty());

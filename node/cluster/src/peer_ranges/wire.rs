@@ -1,7 +1,7 @@
 //! Conversions between dump range types and their protobuf messages in the peer API. Does no I/O.
 
 use bytes::Bytes;
-use pgcapture_actors::dump::{DumpError, GivenUp, RangeRemedy, RangeTicket, RowBatch};
+use pgcapture_actors::dump::{DumpError, GiveUpReason, RangeRetryPolicy, RangeTicket, RowBatch};
 use pgcapture_engine::{
     cluster::DumpOptions,
     codes::{self, dump as dump_codes},
@@ -20,37 +20,37 @@ pub const MALFORMED: &str = "received a malformed message from the leader";
 
 /// Returns a transient error, after which the range is retried.
 #[must_use]
-pub fn away(what: impl Into<String>) -> DumpError {
+pub fn unavailable(what: impl Into<String>) -> DumpError {
     DumpError {
-        explanation: &dump_codes::CONTROLLER_AWAY,
-        what: what.into(),
-        remedy: RangeRemedy::Retry,
+        error_code: &dump_codes::CONTROLLER_UNAVAILABLE,
+        message: what.into(),
+        retry_policy: RangeRetryPolicy::Retry,
     }
 }
 
 /// Returns the error for when the node that reads a range is unreachable. The range is retried on
 /// another node.
 #[must_use]
-pub fn reader_away(node: &str, why: &str) -> DumpError {
+pub fn reader_unavailable(node: &str, why: &str) -> DumpError {
     DumpError {
-        explanation: &dump_codes::READER_AWAY,
-        what: format!("node {node} stopped reading the range: {why}"),
-        remedy: RangeRemedy::Elsewhere,
+        error_code: &dump_codes::READER_UNAVAILABLE,
+        message: format!("node {node} stopped reading the range: {why}"),
+        retry_policy: RangeRetryPolicy::OtherNode,
     }
 }
 
 /// Encodes an error.
 #[must_use]
 pub fn failure(error: &DumpError) -> RangeFailure {
-    let remedy = match error.remedy {
-        RangeRemedy::Retry => RangeFailureRemedy::Retry,
-        RangeRemedy::Elsewhere => RangeFailureRemedy::Elsewhere,
-        RangeRemedy::Replan => RangeFailureRemedy::Replan,
-        RangeRemedy::Fail => RangeFailureRemedy::Fail,
+    let remedy = match error.retry_policy {
+        RangeRetryPolicy::Retry => RangeFailureRemedy::Retry,
+        RangeRetryPolicy::OtherNode => RangeFailureRemedy::Elsewhere,
+        RangeRetryPolicy::Replan => RangeFailureRemedy::Replan,
+        RangeRetryPolicy::Fail => RangeFailureRemedy::Fail,
     };
     RangeFailure {
-        code: error.explanation.code.to_owned(),
-        what: error.what.clone(),
+        code: error.error_code.code.to_owned(),
+        what: error.message.clone(),
         remedy: remedy.into(),
     }
 }
@@ -59,13 +59,13 @@ pub fn failure(error: &DumpError) -> RangeFailure {
 #[must_use]
 pub fn to_error(sent: &RangeFailure) -> DumpError {
     DumpError {
-        explanation: codes::find(&sent.code).unwrap_or(&dump_codes::RANGE_FAILED),
-        what: sent.what.clone(),
-        remedy: match sent.remedy() {
-            RangeFailureRemedy::Retry => RangeRemedy::Retry,
-            RangeFailureRemedy::Elsewhere => RangeRemedy::Elsewhere,
-            RangeFailureRemedy::Replan => RangeRemedy::Replan,
-            RangeFailureRemedy::Fail => RangeRemedy::Fail,
+        error_code: codes::find(&sent.code).unwrap_or(&dump_codes::RANGE_FAILED),
+        message: sent.what.clone(),
+        retry_policy: match sent.remedy() {
+            RangeFailureRemedy::Retry => RangeRetryPolicy::Retry,
+            RangeFailureRemedy::Elsewhere => RangeRetryPolicy::OtherNode,
+            RangeFailureRemedy::Replan => RangeRetryPolicy::Replan,
+            RangeFailureRemedy::Fail => RangeRetryPolicy::Fail,
         },
     }
 }
@@ -188,25 +188,25 @@ pub fn to_rows(sent: Rows) -> Option<RowBatch> {
 
 /// Encodes the reason for giving up a range.
 #[must_use]
-pub fn reason(reason: GivenUp) -> Reason {
+pub fn reason(reason: GiveUpReason) -> Reason {
     match reason {
-        GivenUp::Disconnected => Reason::Disconnected(Disconnected {}),
-        GivenUp::Requeued(why) => Reason::Requeued(why),
-        GivenUp::Stalled => Reason::Stalled(Stalled {}),
-        GivenUp::TooOld => Reason::TooOld(TooOld {}),
-        GivenUp::Failed(error) => Reason::Failed(failure(&error)),
+        GiveUpReason::Disconnected => Reason::Disconnected(Disconnected {}),
+        GiveUpReason::Requeued(why) => Reason::Requeued(why),
+        GiveUpReason::Stalled => Reason::Stalled(Stalled {}),
+        GiveUpReason::TooOld => Reason::TooOld(TooOld {}),
+        GiveUpReason::Failed(error) => Reason::Failed(failure(&error)),
     }
 }
 
 /// Decodes the reason for giving up a range.
 #[must_use]
-pub fn to_reason(sent: Option<Reason>) -> GivenUp {
+pub fn to_reason(sent: Option<Reason>) -> GiveUpReason {
     match sent {
-        Some(Reason::Disconnected(_)) | None => GivenUp::Disconnected,
-        Some(Reason::Requeued(why)) => GivenUp::Requeued(why),
-        Some(Reason::Stalled(_)) => GivenUp::Stalled,
-        Some(Reason::TooOld(_)) => GivenUp::TooOld,
-        Some(Reason::Failed(error)) => GivenUp::Failed(to_error(&error)),
+        Some(Reason::Disconnected(_)) | None => GiveUpReason::Disconnected,
+        Some(Reason::Requeued(why)) => GiveUpReason::Requeued(why),
+        Some(Reason::Stalled(_)) => GiveUpReason::Stalled,
+        Some(Reason::TooOld(_)) => GiveUpReason::TooOld,
+        Some(Reason::Failed(error)) => GiveUpReason::Failed(to_error(&error)),
     }
 }
 
@@ -270,33 +270,36 @@ mod tests {
 
     #[test]
     fn errors_and_reasons_arrive_whole() {
-        for remedy in [
-            RangeRemedy::Retry,
-            RangeRemedy::Elsewhere,
-            RangeRemedy::Replan,
-            RangeRemedy::Fail,
+        for retry_policy in [
+            RangeRetryPolicy::Retry,
+            RangeRetryPolicy::OtherNode,
+            RangeRetryPolicy::Replan,
+            RangeRetryPolicy::Fail,
         ] {
             let sent = DumpError {
-                explanation: &dump_codes::PAGES_MOVED,
-                what: "moved".to_owned(),
-                remedy,
+                error_code: &dump_codes::PAGES_MOVED,
+                message: "moved".to_owned(),
+                retry_policy,
             };
             let arrived = to_error(&failure(&sent));
-            assert_eq!(arrived.explanation, sent.explanation);
-            assert_eq!((arrived.what, arrived.remedy), (sent.what, remedy));
+            assert_eq!(arrived.error_code, sent.error_code);
+            assert_eq!(
+                (arrived.message, arrived.retry_policy),
+                (sent.message, retry_policy)
+            );
         }
         let foreign = to_error(&RangeFailure::default());
-        assert_eq!(foreign.explanation, &dump_codes::RANGE_FAILED);
+        assert_eq!(foreign.error_code, &dump_codes::RANGE_FAILED);
         for sent in [
-            GivenUp::Disconnected,
-            GivenUp::Requeued("why".to_owned()),
-            GivenUp::Stalled,
-            GivenUp::TooOld,
-            GivenUp::Failed(away("away")),
+            GiveUpReason::Disconnected,
+            GiveUpReason::Requeued("why".to_owned()),
+            GiveUpReason::Stalled,
+            GiveUpReason::TooOld,
+            GiveUpReason::Failed(unavailable("away")),
         ] {
-            let told = format!("{sent:?}");
-            assert_eq!(format!("{:?}", to_reason(Some(reason(sent)))), told);
+            let reported = format!("{sent:?}");
+            assert_eq!(format!("{:?}", to_reason(Some(reason(sent)))), reported);
         }
-        assert!(matches!(to_reason(None), GivenUp::Disconnected));
+        assert!(matches!(to_reason(None), GiveUpReason::Disconnected));
     }
 }

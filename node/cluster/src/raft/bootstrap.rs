@@ -10,7 +10,7 @@ use super::{
     RaftError,
     types::{LogId, Peer, StoredMembership, to_bytes},
 };
-use crate::store::{ClusterId, Identity, Mark, Store};
+use crate::store::{ClusterId, Identity, MetaKey, Store};
 
 /// Makes a store the first node of a new cluster, with the store's contents as the initial cluster
 /// state. Does nothing if the store already belongs to a cluster.
@@ -51,10 +51,10 @@ pub fn bootstrap(store: &Store, name: &str, address: &str) -> Result<(), RaftErr
     let members = Membership::new(vec![[identity.id].into()], nodes);
     let members = members.map_err(RaftError::broken)?;
     let marks = [
-        (Mark::Purged, to_bytes(&first)?),
-        (Mark::Applied, to_bytes(&Some(first))?),
+        (MetaKey::Purged, to_bytes(&first)?),
+        (MetaKey::Applied, to_bytes(&Some(first))?),
         (
-            Mark::Membership,
+            MetaKey::Membership,
             to_bytes(&StoredMembership::new(Some(first), members))?,
         ),
     ];

@@ -8,29 +8,29 @@ use std::{collections::BTreeSet, time::Duration};
 
 use futures_util::future::join_all;
 use pgcapture_engine::{
-    cluster::membership::{Difference, Told, differences},
+    cluster::membership::{Difference, PeerConfig, differences},
     codes,
 };
 use pgcapture_proto::peer::v1::IdentifyResponse;
 
-use super::identify::{Wish, identify};
+use super::identify::{NodeSpec, identify};
 use crate::peers::Peers;
 
 /// The retry interval for peers that did not respond. Short enough to see a late node soon, and
 /// long enough that a permanently removed node costs almost nothing.
-const ASK_AGAIN: Duration = Duration::from_secs(5);
+const RETRY_INTERVAL: Duration = Duration::from_secs(5);
 
 /// Compares this node's configuration with one peer's response.
-pub(super) fn with(wish: &Wish, listed: &str, answer: IdentifyResponse) -> Vec<Difference> {
-    let theirs = Told {
-        address: answer.address,
-        peers: answer.peers,
+pub(super) fn with(spec: &NodeSpec, listed: &str, response: IdentifyResponse) -> Vec<Difference> {
+    let theirs = PeerConfig {
+        address: response.address,
+        peers: response.peers,
     };
-    differences(&wish.told(), listed, &theirs)
+    differences(&spec.peer_config(), listed, &theirs)
 }
 
 /// Logs the differences that prevent a new cluster from being bootstrapped.
-pub(super) fn tell(found: &[Difference]) {
+pub(super) fn log_differences(found: &[Difference]) {
     let differ = &codes::cluster::PEERS_DIFFER;
     for difference in found {
         tracing::error!(
@@ -43,20 +43,20 @@ pub(super) fn tell(found: &[Difference]) {
 
 /// Asks every other node in the peer list for its configuration, and logs the differences from this
 /// node's. Returns when all have responded.
-pub async fn compare_peers(wish: &Wish, peers: &Peers) -> Vec<Difference> {
-    let others = wish.peers.iter().filter(|it| **it != wish.address);
+pub async fn compare_peers(spec: &NodeSpec, peers: &Peers) -> Vec<Difference> {
+    let others = spec.peers.iter().filter(|it| **it != spec.address);
     let mut silent: BTreeSet<String> = others.cloned().collect();
     let mut all = Vec::new();
     while !silent.is_empty() {
         let asked: Vec<_> = silent.iter().cloned().collect();
-        let answers = asked
+        let responses = asked
             .iter()
-            .map(|address| identify(address, wish, None, peers));
-        for (address, answer) in asked.iter().zip(join_all(answers).await) {
-            let Ok(answer) = answer else { continue };
+            .map(|address| identify(address, spec, None, peers));
+        for (address, response) in asked.iter().zip(join_all(responses).await) {
+            let Ok(response) = response else { continue };
             silent.remove(address);
-            let mut found = with(wish, address, answer);
-            found.retain(|difference| !difference.is_about_beginning());
+            let mut found = with(spec, address, response);
+            found.retain(|difference| !difference.is_bootstrap_only());
             let differ = &codes::cluster::PEERS_DIFFER;
             for difference in &found {
                 tracing::warn!(code = differ.code, next = differ.next, "{difference}");
@@ -64,7 +64,7 @@ pub async fn compare_peers(wish: &Wish, peers: &Peers) -> Vec<Difference> {
             all.append(&mut found);
         }
         if !silent.is_empty() {
-            tokio::time::sleep(ASK_AGAIN).await;
+            tokio::time::sleep(RETRY_INTERVAL).await;
         }
     }
     all

@@ -5,16 +5,16 @@ use std::{future::Future, time::Duration};
 use tonic::{Response, Status};
 
 /// Awaits a gRPC call, and fails with `DEADLINE_EXCEEDED` after `limit`.
-pub(super) async fn within<T>(
+pub(super) async fn with_timeout<T>(
     limit: Duration,
     call: impl Future<Output = Result<Response<T>, Status>>,
 ) -> Result<T, Status> {
-    let answer = tokio::time::timeout(limit, call).await;
-    answer
-        .unwrap_or_else(|_| Err(late()))
+    let response = tokio::time::timeout(limit, call).await;
+    response
+        .unwrap_or_else(|_| Err(timed_out()))
         .map(Response::into_inner)
 }
 
-pub(super) fn late() -> Status {
+pub(super) fn timed_out() -> Status {
     Status::deadline_exceeded("request timed out")
 }

@@ -2,7 +2,7 @@
 
 use std::io;
 
-use pgcapture_engine::codes::{self, Explanation};
+use pgcapture_engine::codes::{self, ErrorCode};
 
 use crate::store::StoreError;
 
@@ -12,9 +12,9 @@ pub enum RaftError {
     #[error(transparent)]
     Store(#[from] StoreError),
     /// An error with a pgcapture error code.
-    #[error("{}: {text}", explanation.code)]
+    #[error("{}: {text}", error_code.code)]
     Coded {
-        explanation: &'static Explanation,
+        error_code: &'static ErrorCode,
         /// The details of this occurrence.
         text: String,
     },
@@ -23,10 +23,10 @@ pub enum RaftError {
 impl RaftError {
     /// Returns the error code, with its meaning and next step.
     #[must_use]
-    pub const fn explanation(&self) -> &'static Explanation {
+    pub const fn error_code(&self) -> &'static ErrorCode {
         match self {
-            Self::Store(error) => error.explanation(),
-            Self::Coded { explanation, .. } => explanation,
+            Self::Store(error) => error.error_code(),
+            Self::Coded { error_code, .. } => error_code,
         }
     }
 
@@ -34,13 +34,13 @@ impl RaftError {
     #[must_use]
     pub fn text(&self) -> String {
         let text = self.to_string();
-        let text = text.strip_prefix(self.explanation().code).unwrap_or(&text);
+        let text = text.strip_prefix(self.error_code().code).unwrap_or(&text);
         text.strip_prefix(": ").unwrap_or(text).to_owned()
     }
 
     pub(super) fn broken(what: impl std::fmt::Display) -> Self {
         Self::Coded {
-            explanation: &codes::node::STORE_FAILED,
+            error_code: &codes::node::STORE_FAILED,
             text: what.to_string(),
         }
     }

@@ -11,7 +11,7 @@ use std::{collections::BTreeSet, fmt::Write as _, fs, path::Path};
 
 use openraft::{entry::RaftEntry as _, impls::leader_id_adv::LeaderId};
 use pgcapture_engine::{
-    cluster::{Agreed, Proposal, Refusal, Request, RequestId, State},
+    cluster::{Proposal, Rejection, ReplicatedState, Request, RequestId, State},
     formats,
 };
 
@@ -64,7 +64,7 @@ const ROWS_SINCE: [&str; 7] = [
 ];
 
 /// Reads a fixture file.
-pub(super) fn kept(name: &str) -> String {
+pub(super) fn read_fixture(name: &str) -> String {
     let folder = Path::new(env!("CARGO_MANIFEST_DIR")).join("fixtures");
     fs::read_to_string(folder.join(name)).unwrap()
 }
@@ -84,7 +84,7 @@ fn unhex(text: &str) -> Vec<u8> {
 
 /// Parses a fixture file into names and bytes.
 fn lines(file: &str) -> Vec<(String, Vec<u8>)> {
-    let text = kept(file);
+    let text = read_fixture(file);
     let lines = text.lines().map(|line| line.split_once(' ').unwrap());
     lines
         .map(|(name, bytes)| (name.to_owned(), unhex(bytes)))
@@ -99,7 +99,7 @@ fn assert_same(file: &str, written: &[(String, Vec<u8>)]) {
     let text: String = lines
         .map(|(name, bytes)| format!("{name} {}\n", hex(bytes)))
         .collect();
-    let before = kept(file);
+    let before = read_fixture(file);
     if text == before {
         return;
     }
@@ -162,9 +162,9 @@ fn every_command_has_a_sample() {
 /// decode back to the same values.
 fn check_requests(
     file: &str,
-    agreed: &mut Agreed,
+    agreed: &mut ReplicatedState,
     requests: &[(String, Request)],
-    refusals: Vec<Refusal>,
+    refusals: Vec<Rejection>,
 ) {
     let mut written = Vec::new();
     for (name, request) in requests {
@@ -173,8 +173,8 @@ fn check_requests(
         let outcome = Reply(Some(outcome));
         written.push((format!("reply:{name}"), to_bytes(&outcome).unwrap()));
     }
-    for refusal in refusals {
-        let reply = Reply(Some(Err(refusal)));
+    for rejection in refusals {
+        let reply = Reply(Some(Err(rejection)));
         written.push(("reply:refused".to_owned(), to_bytes(&reply).unwrap()));
     }
     assert_same(file, &written);
@@ -194,15 +194,15 @@ fn check_requests(
 
 #[test]
 fn requests_and_answers_keep_their_form() {
-    let mut agreed = Agreed::default();
-    check_requests(REQUESTS, &mut agreed, &requests(), samples::refusals());
+    let mut agreed = ReplicatedState::default();
+    check_requests(REQUESTS, &mut agreed, &requests(), samples::rejections());
     assert_eq!(agreed.state.protocol(), 1);
     let versions = requests_since().into_iter().zip(REQUESTS_SINCE);
     for ((newer, file), protocol) in versions.zip(2..) {
         let refusals = match protocol {
-            2 => samples::refusals_of_2(),
-            5 => samples::refusals_of_5(),
-            6 => samples::refusals_of_upgrades(),
+            2 => samples::rejections_of_2(),
+            5 => samples::rejections_of_5(),
+            6 => samples::rejections_of_upgrades(),
             _ => Vec::new(),
         };
         check_requests(file, &mut agreed, &newer, refusals);
@@ -222,7 +222,7 @@ fn rows(store: &Store) -> Vec<(String, Vec<u8>)> {
             Row::Cursor(..) => "cursor",
             Row::Dump(..) => "dump",
             Row::DumpTable(..) => "dump_table",
-            Row::Answered(..) => "answered",
+            Row::CachedResponse(..) => "answered",
             Row::Added(..) => "added",
             Row::AddedThird(..) => "added_third",
             Row::AddedFourth(..) => "added_fourth",
@@ -263,7 +263,7 @@ fn a_whole_state_keeps_its_form() {
     let apply = |requests: Vec<(String, Request)>| {
         let batch = Batch {
             requests: requests.into_iter().map(|it| it.1).collect(),
-            marks: Vec::new(),
+            meta: Vec::new(),
         };
         store.apply(batch).unwrap();
     };

@@ -14,7 +14,7 @@ use futures_util::future::join_all;
 use pgcapture_actors::consensus::Consensus as _;
 use pgcapture_config::tls;
 use pgcapture_engine::{
-    cluster::{Command, Node, Spoken, membership::Difference},
+    cluster::{Command, Node, VersionRange, membership::Difference},
     codes,
     lsn::PgTime,
 };
@@ -24,25 +24,25 @@ use pgcapture_proto::peer::v1::{
 use tonic::{Code, Status};
 
 use super::{
-    Door, RaftConsensus, RaftError, bootstrap, compare,
-    deadline::within,
-    identify::{Wish, identify},
-    network::PROPOSE_MAX,
+    PeerEndpoint, RaftConsensus, RaftError, bootstrap, compare,
+    deadline::with_timeout,
+    identify::{NodeSpec, identify},
+    network::PROPOSE_TIMEOUT,
     types::{cluster_of, from_bytes, to_bytes},
 };
 use crate::{
     peers::Peers,
-    store::{Identity, LogWrite, Mark, Store, StoreError},
+    store::{Identity, LogWrite, MetaKey, Store, StoreError},
 };
 
 /// The delay between discovery rounds.
-const ASK_EVERY: Duration = Duration::from_millis(100);
+const DISCOVERY_INTERVAL: Duration = Duration::from_millis(100);
 
 /// The reason for waiting is logged once per this many rounds.
-const ROUNDS_TOLD: u32 = 50;
+const ROUNDS_PER_LOG: u32 = 50;
 
 /// The result of a discovery round.
-enum Found {
+enum Discovery {
     /// A cluster exists. Holds the addresses of its leaders, then of members that may know the
     /// leader.
     Cluster(Vec<String>),
@@ -66,77 +66,82 @@ enum Found {
 /// # Errors
 ///
 /// Fails if the cluster rejects this node, or if the store belongs to another node.
-pub async fn enter(
+pub async fn join_or_bootstrap(
     store: &Store,
-    wish: &Wish,
+    spec: &NodeSpec,
     peers: &Peers,
-    door: &Door,
+    door: &PeerEndpoint,
 ) -> Result<(), RaftError> {
     if let Some(identity) = store.identity()? {
-        let identity = named(store, identity, wish)?;
-        return check_recovered(store, &identity, wish, peers).await;
+        let identity = check_name(store, identity, spec)?;
+        return check_recovered(store, &identity, spec, peers).await;
     }
-    find(store, wish, peers, door).await?;
+    discover(store, spec, peers, door).await?;
     if let Some(identity) = store.identity()? {
-        door.belongs_to(identity.cluster);
+        door.set_cluster(identity.cluster);
     }
     Ok(())
 }
 
 /// Joins or bootstraps a cluster, for a store that does not belong to one.
-async fn find(store: &Store, wish: &Wish, peers: &Peers, door: &Door) -> Result<(), RaftError> {
-    let others: Vec<String> = wish
+async fn discover(
+    store: &Store,
+    spec: &NodeSpec,
+    peers: &Peers,
+    door: &PeerEndpoint,
+) -> Result<(), RaftError> {
+    let others: Vec<String> = spec
         .peers
         .iter()
-        .filter(|it| **it != wish.address)
+        .filter(|it| **it != spec.address)
         .cloned()
         .collect();
     if others.is_empty() || !store.is_empty() {
-        return bootstrap(store, &wish.name, &wish.address);
+        return bootstrap(store, &spec.name, &spec.address);
     }
-    let is_first = wish.peers.first() == Some(&wish.address);
+    let is_first = spec.peers.first() == Some(&spec.address);
     let mut round = 0;
     loop {
-        match ask_all(&others, wish, peers).await? {
-            Found::Cluster(members) => {
-                door.now_waits(format!(
+        match identify_all(&others, spec, peers).await? {
+            Discovery::Cluster(members) => {
+                door.set_waiting_for(format!(
                     "for {} to accept its join request",
                     members.join(" or ")
                 ));
-                if join(store, wish, peers, &members, door.spoken()).await? {
+                if join(store, spec, peers, &members, door.versions()).await? {
                     return Ok(());
                 }
             }
-            Found::AllWait if is_first => {
+            Discovery::AllWait if is_first => {
                 tracing::info!("all peers are waiting; this node is bootstrapping the cluster");
-                return bootstrap(store, &wish.name, &wish.address);
+                return bootstrap(store, &spec.name, &spec.address);
             }
-            Found::AllWait => {
-                let first = wish.peers.first().map_or("nobody", String::as_str);
-                door.now_waits(format!("for {first} to bootstrap the cluster"));
+            Discovery::AllWait => {
+                let first = spec.peers.first().map_or("nobody", String::as_str);
+                door.set_waiting_for(format!("for {first} to bootstrap the cluster"));
             }
-            Found::NotYet {
+            Discovery::NotYet {
                 silent,
                 distrust,
                 differ,
             } => {
-                door.now_waits(if silent.is_empty() {
+                door.set_waiting_for(if silent.is_empty() {
                     "for all nodes to have the same list of peers".to_owned()
                 } else {
                     format!("for {} to respond", silent.join(", "))
                 });
-                if round % ROUNDS_TOLD == 0 {
-                    compare::tell(&differ);
-                    tell_silent(&silent, distrust.as_deref());
+                if round % ROUNDS_PER_LOG == 0 {
+                    compare::log_differences(&differ);
+                    log_unreachable(&silent, distrust.as_deref());
                 }
             }
         }
         round += 1;
-        tokio::time::sleep(ASK_EVERY).await;
+        tokio::time::sleep(DISCOVERY_INTERVAL).await;
     }
 }
 
-fn tell_silent(silent: &[String], distrust: Option<&str>) {
+fn log_unreachable(silent: &[String], distrust: Option<&str>) {
     if silent.is_empty() {
         return;
     }
@@ -154,23 +159,23 @@ fn tell_silent(silent: &[String], distrust: Option<&str>) {
 /// Checks the configured name against the stored one. Only a node that has always been standalone
 /// may be renamed. The store's identity is updated even if the cluster state already has the new
 /// name, because other nodes may have joined in the meantime.
-fn named(store: &Store, identity: Identity, wish: &Wish) -> Result<Identity, RaftError> {
+fn check_name(store: &Store, identity: Identity, spec: &NodeSpec) -> Result<Identity, RaftError> {
     let state = Arc::clone(&store.state().borrow());
     let me = state.nodes.values().find(|node| node.id == identity.id);
     // Prefer the name in the cluster state, because the name in the store's identity may be older.
     let found = me.map_or_else(|| identity.name.clone(), |me| me.name.clone());
     let is_alone = state.last_node <= 1;
-    if found != wish.name && !is_alone {
+    if found != spec.name && !is_alone {
         return Err(RaftError::Store(StoreError::OtherNode {
             found,
-            wanted: wish.name.clone(),
+            wanted: spec.name.clone(),
         }));
     }
-    if identity.name == wish.name {
+    if identity.name == spec.name {
         return Ok(identity);
     }
     let renamed = Identity {
-        name: wish.name.clone(),
+        name: spec.name.clone(),
         ..identity
     };
     store.become_member(&renamed, None, &[])?;
@@ -183,24 +188,26 @@ fn named(store: &Store, identity: Identity, wish: &Wish) -> Result<Identity, Raf
 async fn check_recovered(
     store: &Store,
     identity: &Identity,
-    wish: &Wish,
+    spec: &NodeSpec,
     peers: &Peers,
 ) -> Result<(), RaftError> {
     let state = Arc::clone(&store.state().borrow());
     let known = state.nodes.values().filter(|node| node.id != identity.id);
     let mut others: BTreeSet<&str> = known.map(|node| node.address.as_str()).collect();
-    others.extend(wish.peers.iter().map(String::as_str));
-    others.remove(wish.address.as_str());
+    others.extend(spec.peers.iter().map(String::as_str));
+    others.remove(spec.address.as_str());
     let asked = others
         .into_iter()
-        .map(|address| identify(address, wish, Some(identity), peers));
-    let answers = join_all(asked).await;
-    let mut refusals = answers.iter().filter_map(|answer| answer.as_ref().err());
+        .map(|address| identify(address, spec, Some(identity), peers));
+    let responses = join_all(asked).await;
+    let mut refusals = responses
+        .iter()
+        .filter_map(|response| response.as_ref().err());
     let is_recovered =
         |error: &&Status| error.message().starts_with(codes::cluster::RECOVERED.code);
     refusals
         .find(is_recovered)
-        .map_or(Ok(()), |error| Err(refusal(error)))
+        .map_or(Ok(()), |error| Err(rejection_error(error)))
 }
 
 impl RaftConsensus {
@@ -210,7 +217,7 @@ impl RaftConsensus {
     /// # Errors
     ///
     /// Fails if this node was removed from the cluster.
-    pub async fn introduce(&self, wish: &Wish) -> Result<(), RaftError> {
+    pub async fn introduce(&self, spec: &NodeSpec) -> Result<(), RaftError> {
         let identity = self.identity();
         let state = self.state();
         let known = state
@@ -221,24 +228,24 @@ impl RaftConsensus {
             .cloned();
         if known.is_none() && !self.is_alone() {
             return Err(RaftError::Coded {
-                explanation: &codes::cluster::REMOVED,
+                error_code: &codes::cluster::REMOVED,
                 text: format!("node \"{}\" was removed from its cluster", identity.name),
             });
         }
-        let is_new = |node: &Node| node.name != wish.name || node.address != wish.address;
+        let is_new = |node: &Node| node.name != spec.name || node.address != spec.address;
         if known.as_ref().is_some_and(|node| !is_new(node)) {
             return Ok(());
         }
         let mut commands = Vec::new();
-        if let Some(old) = known.as_ref().filter(|node| node.name != wish.name) {
+        if let Some(old) = known.as_ref().filter(|node| node.name != spec.name) {
             let name = old.name.clone();
             commands.push(Command::RemoveNode { name });
         }
         let joined_at = known.map_or(PgTime(0), |node| node.joined_at);
         commands.push(Command::AddNode(Node {
-            name: wish.name.clone(),
+            name: spec.name.clone(),
             id: identity.id,
-            address: wish.address.clone(),
+            address: spec.address.clone(),
             joined_at,
         }));
         for command in commands {
@@ -250,43 +257,49 @@ impl RaftConsensus {
     }
 }
 
-async fn ask_all(others: &[String], wish: &Wish, peers: &Peers) -> Result<Found, RaftError> {
+async fn identify_all(
+    others: &[String],
+    spec: &NodeSpec,
+    peers: &Peers,
+) -> Result<Discovery, RaftError> {
     let asked = others
         .iter()
-        .map(|address| identify(address, wish, None, peers));
-    let answers = join_all(asked).await;
-    judge(wish, others.iter().zip(answers))
+        .map(|address| identify(address, spec, None, peers));
+    let responses = join_all(asked).await;
+    evaluate(spec, others.iter().zip(responses))
 }
 
 /// Evaluates the responses of all other nodes in the peer list.
-fn judge<'a>(
-    wish: &Wish,
-    answers: impl Iterator<Item = (&'a String, Result<IdentifyResponse, Status>)>,
-) -> Result<Found, RaftError> {
+fn evaluate<'a>(
+    spec: &NodeSpec,
+    responses: impl Iterator<Item = (&'a String, Result<IdentifyResponse, Status>)>,
+) -> Result<Discovery, RaftError> {
     let (mut members, mut silent, mut differ) = (Vec::new(), Vec::new(), Vec::new());
     let mut distrust = None;
-    for (address, answer) in answers {
-        match answer {
-            Ok(answer) if !answer.cluster.is_empty() => {
-                if !answer.leader.is_empty() {
-                    members.insert(0, answer.leader);
+    for (address, response) in responses {
+        match response {
+            Ok(response) if !response.cluster.is_empty() => {
+                if !response.leader.is_empty() {
+                    members.insert(0, response.leader);
                 }
                 members.push(address.clone());
             }
-            Ok(answer) => differ.extend(compare::with(wish, address, answer)),
-            Err(error) if error.code() == Code::FailedPrecondition => return Err(refusal(&error)),
+            Ok(response) => differ.extend(compare::with(spec, address, response)),
+            Err(error) if error.code() == Code::FailedPrecondition => {
+                return Err(rejection_error(&error));
+            }
             Err(error) => {
                 silent.push(address.clone());
-                distrust = distrust.or_else(|| distrusted(&error));
+                distrust = distrust.or_else(|| auth_failure(&error));
             }
         }
     }
     Ok(if !members.is_empty() {
-        Found::Cluster(members)
+        Discovery::Cluster(members)
     } else if silent.is_empty() && differ.is_empty() {
-        Found::AllWait
+        Discovery::AllWait
     } else {
-        Found::NotYet {
+        Discovery::NotYet {
             silent,
             distrust,
             differ,
@@ -295,37 +308,37 @@ fn judge<'a>(
 }
 
 /// Returns the reason if the error is due to a certificate, a token or a role.
-fn distrusted(error: &Status) -> Option<String> {
+fn auth_failure(error: &Status) -> Option<String> {
     let is_denied = matches!(error.code(), Code::Unauthenticated | Code::PermissionDenied);
-    tls::distrust(error).or_else(|| is_denied.then(|| error.message().to_owned()))
+    tls::certificate_rejection(error).or_else(|| is_denied.then(|| error.message().to_owned()))
 }
 
 /// Sends a join request to the members in turn, leaders first. Returns whether one of them admitted
 /// this node.
 async fn join(
     store: &Store,
-    wish: &Wish,
+    spec: &NodeSpec,
     peers: &Peers,
     members: &[String],
-    spoken: Spoken,
+    versions: VersionRange,
 ) -> Result<bool, RaftError> {
-    let request = request_of(store)?;
+    let request = join_request_id(store)?;
     let mut asked = members.to_vec();
     while let Some(address) = (!asked.is_empty()).then(|| asked.remove(0)) {
         let request = JoinRequest {
-            protocol: spoken.oldest,
-            name: wish.name.clone(),
-            address: wish.address.clone(),
+            protocol: versions.oldest,
+            name: spec.name.clone(),
+            address: spec.address.clone(),
             request: request.to_vec().into(),
-            newest: spoken.newest,
+            newest: versions.newest,
         };
         let Ok(channel) = peers.channel(&address) else {
             continue;
         };
         let mut rpc = RaftClient::new(channel);
-        match within(PROPOSE_MAX, rpc.join(request))
+        match with_timeout(PROPOSE_TIMEOUT, rpc.join(request))
             .await
-            .map(|answer| answer.end)
+            .map(|response| response.end)
         {
             Ok(Some(join_response::End::Joined(joined))) => {
                 let cluster = cluster_of(&joined.cluster);
@@ -334,13 +347,15 @@ async fn join(
                         RaftError::broken("the join response has no valid cluster id")
                     })?,
                     id: joined.id,
-                    name: wish.name.clone(),
+                    name: spec.name.clone(),
                 };
                 store.become_member(&identity, None, &[])?;
                 tracing::info!(cluster = %identity.cluster, id = identity.id, "joined");
                 return Ok(true);
             }
-            Err(error) if error.code() == Code::FailedPrecondition => return Err(refusal(&error)),
+            Err(error) if error.code() == Code::FailedPrecondition => {
+                return Err(rejection_error(&error));
+            }
             Ok(Some(join_response::End::NotLeader(_)) | None) => {}
             Err(error) => {
                 tracing::debug!(%address, %error, "a member has not accepted this node's join request yet");
@@ -352,27 +367,27 @@ async fn join(
 
 /// Returns the request id that makes joining idempotent. It is persisted, so that it survives a
 /// crash between being admitted and recording that.
-fn request_of(store: &Store) -> Result<[u8; 16], RaftError> {
-    if let Some(bytes) = store.mark(Mark::Joining)? {
+fn join_request_id(store: &Store) -> Result<[u8; 16], RaftError> {
+    if let Some(bytes) = store.meta(MetaKey::Joining)? {
         return Ok(from_bytes(&bytes)?);
     }
     let request: [u8; 16] = rand::random();
-    store.write_log(&[LogWrite::Set(Mark::Joining, to_bytes(&request)?)])?;
+    store.write_log(&[LogWrite::Set(MetaKey::Joining, to_bytes(&request)?)])?;
     Ok(request)
 }
 
 /// Converts a peer's rejection to a `RaftError` with the peer's error code.
-fn refusal(error: &Status) -> RaftError {
+fn rejection_error(error: &Status) -> RaftError {
     let message = error.message();
     let coded = message.split_once(": ");
-    let explanation = coded.and_then(|(code, _)| codes::find(code));
-    let text = match (explanation, coded) {
+    let error_code = coded.and_then(|(code, _)| codes::find(code));
+    let text = match (error_code, coded) {
         (Some(_), Some((_, text))) => text,
         _ => message,
     };
     let text = text.rsplit_once("; next: ").map_or(text, |(text, _)| text);
     RaftError::Coded {
-        explanation: explanation.unwrap_or(&codes::cluster::NOT_JOINED),
+        error_code: error_code.unwrap_or(&codes::cluster::NOT_JOINED),
         text: text.to_owned(),
     }
 }
@@ -381,15 +396,15 @@ fn refusal(error: &Status) -> RaftError {
 mod tests {
     use super::*;
 
-    fn wish() -> Wish {
-        Wish {
+    fn spec() -> NodeSpec {
+        NodeSpec {
             name: "n1".to_owned(),
             address: "a:1".to_owned(),
             peers: vec!["a:1".to_owned(), "b:1".to_owned()],
         }
     }
 
-    fn answer(peers: &[&str]) -> IdentifyResponse {
+    fn response(peers: &[&str]) -> IdentifyResponse {
         IdentifyResponse {
             address: "b:1".to_owned(),
             peers: peers.iter().map(|peer| (*peer).to_owned()).collect(),
@@ -397,22 +412,22 @@ mod tests {
         }
     }
 
-    fn judged(answer: Result<IdentifyResponse, Status>) -> Found {
-        judge(&wish(), std::iter::once((&"b:1".to_owned(), answer))).unwrap()
+    fn evaluated(response: Result<IdentifyResponse, Status>) -> Discovery {
+        evaluate(&spec(), std::iter::once((&"b:1".to_owned(), response))).unwrap()
     }
 
     #[test]
     fn a_cluster_is_begun_only_when_all_wait_with_the_same_list() {
-        let same = judged(Ok(answer(&["a:1", "b:1"])));
-        assert!(matches!(same, Found::AllWait));
+        let same = evaluated(Ok(response(&["a:1", "b:1"])));
+        assert!(matches!(same, Discovery::AllWait));
         // With the first of these lists, both nodes would bootstrap a cluster.
         for list in [&["b:1", "a:1"][..], &["a:1", "b:1", "c:1"], &[]] {
-            let Found::NotYet { silent, differ, .. } = judged(Ok(answer(list))) else {
+            let Discovery::NotYet { silent, differ, .. } = evaluated(Ok(response(list))) else {
                 panic!("{list:?}")
             };
             assert_eq!((silent.len(), differ.len()), (0, 1));
         }
-        let Found::NotYet { silent, .. } = judged(Err(Status::unavailable("away"))) else {
+        let Discovery::NotYet { silent, .. } = evaluated(Err(Status::unavailable("away"))) else {
             panic!("nobody answers")
         };
         assert_eq!(silent, ["b:1"]);
@@ -423,9 +438,9 @@ mod tests {
         let member = IdentifyResponse {
             cluster: vec![1; 16].into(),
             leader: "c:1".to_owned(),
-            ..answer(&["c:1"])
+            ..response(&["c:1"])
         };
-        let Found::Cluster(members) = judged(Ok(member)) else {
+        let Discovery::Cluster(members) = evaluated(Ok(member)) else {
             panic!("a member")
         };
         assert_eq!(members, ["c:1", "b:1"]);

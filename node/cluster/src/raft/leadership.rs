@@ -9,13 +9,13 @@ use crate::store::Store;
 
 /// A leader and its term.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(super) struct Reign {
+pub(super) struct LeaderTerm {
     pub(super) leader: u64,
     pub(super) term: u64,
 }
 
 /// The task that publishes every leadership change.
-pub(super) async fn tell_leadership(
+pub(super) async fn publish_leadership(
     raft: Raft,
     store: Store,
     leadership: watch::Sender<Leadership>,

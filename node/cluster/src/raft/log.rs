@@ -26,7 +26,7 @@ use pgcapture_actors::supervise::{Task, TaskKind, spawn};
 use tokio::sync::{mpsc, oneshot};
 
 use super::types::{ENTRY_BYTES_MAX, Entry, LogId, Types, Vote, from_bytes, to_bytes};
-use crate::store::{LogWrite, Mark, Store, StoreError};
+use crate::store::{LogWrite, MetaKey, Store, StoreError};
 
 /// The capacity of the write queue. It is rarely full, because openraft appends all available
 /// entries in one call.
@@ -63,10 +63,10 @@ struct Write {
     what: Vec<LogWrite>,
     /// The first and last index of the entries in this write.
     entries: Option<(u64, u64)>,
-    done: Done,
+    done: Completion,
 }
 
-enum Done {
+enum Completion {
     Flushed(IOFlushed<Types>),
     Waiting(oneshot::Sender<io::Result<()>>),
 }
@@ -98,7 +98,7 @@ impl Log {
         let write = Write {
             what,
             entries: None,
-            done: Done::Waiting(done),
+            done: Completion::Waiting(done),
         };
         let closed = || io::Error::other("the Raft log writer task has exited");
         self.writes.send(write).await.map_err(|_| closed())?;
@@ -190,7 +190,7 @@ impl RaftLogReader<Types> for Log {
     }
 
     async fn read_vote(&mut self) -> Result<Option<Vote>, io::Error> {
-        let bytes = self.shared.store.mark(Mark::Vote);
+        let bytes = self.shared.store.meta(MetaKey::Vote);
         let bytes = bytes.map_err(io::Error::other)?;
         bytes.map(|bytes| from_bytes(&bytes)).transpose()
     }
@@ -200,7 +200,7 @@ impl RaftLogStorage<Types> for Log {
     type LogReader = Self;
 
     async fn get_log_state(&mut self) -> Result<LogState<Types>, io::Error> {
-        let purged = self.shared.store.mark(Mark::Purged);
+        let purged = self.shared.store.meta(MetaKey::Purged);
         let purged = purged.map_err(io::Error::other)?;
         let purged: Option<LogId> = purged.map(|bytes| from_bytes(&bytes)).transpose()?;
         Ok(LogState {
@@ -214,7 +214,7 @@ impl RaftLogStorage<Types> for Log {
     }
 
     async fn save_vote(&mut self, vote: &Vote) -> Result<(), io::Error> {
-        let vote = LogWrite::Set(Mark::Vote, to_bytes(vote)?);
+        let vote = LogWrite::Set(MetaKey::Vote, to_bytes(vote)?);
         self.write(vec![vote]).await
     }
 
@@ -237,7 +237,7 @@ impl RaftLogStorage<Types> for Log {
         let write = Write {
             what: vec![LogWrite::Append(rows)],
             entries: ends,
-            done: Done::Flushed(callback),
+            done: Completion::Flushed(callback),
         };
         let sent = self.writes.send(write).await;
         sent.map_err(|_| io::Error::other("the Raft log writer task has exited"))
@@ -249,7 +249,7 @@ impl RaftLogStorage<Types> for Log {
     }
 
     async fn purge(&mut self, log_id: LogId) -> Result<(), io::Error> {
-        let mark = LogWrite::Set(Mark::Purged, to_bytes(&log_id)?);
+        let mark = LogWrite::Set(MetaKey::Purged, to_bytes(&log_id)?);
         self.write(vec![LogWrite::Purge(log_id.index()), mark])
             .await
     }
@@ -271,8 +271,8 @@ async fn write_all(shared: Arc<Shared>, mut queue: mpsc::Receiver<Write>) {
             })
             .flatten();
         if let Err(error) = &written {
-            let explanation = error.explanation();
-            tracing::error!(%error, code = explanation.code, next = explanation.next, "cannot write the Raft log");
+            let error_code = error.error_code();
+            tracing::error!(%error, code = error_code.code, next = error_code.next, "cannot write the Raft log");
         }
         let outcome = written.map_err(|error| error.to_string());
         for write in batch.drain(..) {
@@ -284,9 +284,9 @@ async fn write_all(shared: Arc<Shared>, mut queue: mpsc::Receiver<Write>) {
             }
             let outcome = outcome.clone().map_err(io::Error::other);
             match write.done {
-                Done::Flushed(flushed) => flushed.io_completed(outcome),
+                Completion::Flushed(flushed) => flushed.io_completed(outcome),
                 // The caller may have been cancelled.
-                Done::Waiting(waiting) => drop(waiting.send(outcome)),
+                Completion::Waiting(waiting) => drop(waiting.send(outcome)),
             }
         }
     }

@@ -16,10 +16,10 @@ use pgcapture_engine::codes;
 use tokio::{task::spawn_blocking, time::sleep};
 
 use super::{
-    snapshot::{Snapshot, SnapshotFile, Snapshots, passes},
-    types::{LogId, Reply, SnapshotMeta, StoredMembership, Types, place, to_bytes},
+    snapshot::{Snapshot, SnapshotFile, Snapshots, is_transient},
+    types::{LogId, Reply, SnapshotMeta, StoredMembership, Types, read_applied_state, to_bytes},
 };
-use crate::store::{Batch, Mark, Store};
+use crate::store::{Batch, MetaKey, Store};
 
 /// The maximum number of entries applied in one transaction.
 const APPLY_CHUNK: usize = 256;
@@ -44,24 +44,24 @@ impl StateMachine {
 
     /// Runs a snapshot operation, retrying while disk space or file descriptors are exhausted.
     /// These errors are transient, but openraft treats every error as fatal to the node.
-    async fn patiently<T: Send + 'static>(
+    async fn retry_transient<T: Send + 'static>(
         &self,
         work: impl Fn(&Store, &Snapshots) -> io::Result<T> + Send + Sync + 'static,
     ) -> io::Result<T> {
         let work = Arc::new(work);
-        let mut is_told = false;
+        let mut is_reported = false;
         loop {
             let (machine, work) = (self.clone(), Arc::clone(&work));
             let done = spawn_blocking(move || work(&machine.store, &machine.snapshots)).await;
             let done = done.map_err(io::Error::other)?;
             match &done {
-                Err(error) if passes(error) && !self.store.has_given_up() => {
-                    if !is_told {
+                Err(error) if is_transient(error) && !self.store.has_given_up() => {
+                    if !is_reported {
                         let full = &codes::node::STORE_FAILED;
                         tracing::warn!(code = full.code, %error, "a snapshot of the cluster state is waiting \
                              for disk space");
                     }
-                    is_told = true;
+                    is_reported = true;
                     sleep(RETRY_AFTER).await;
                 }
                 Ok(_) | Err(_) => return done,
@@ -83,14 +83,14 @@ impl StateMachine {
                 }
                 EntryPayload::Membership(membership) => {
                     let stored = StoredMembership::new(Some(log_id), membership);
-                    batch.marks.push((Mark::Membership, to_bytes(&stored)?));
+                    batch.meta.push((MetaKey::Membership, to_bytes(&stored)?));
                     false
                 }
                 EntryPayload::Blank => false,
             };
             waiting.push((is_request, responder));
         }
-        batch.marks.push((Mark::Applied, to_bytes(&last)?));
+        batch.meta.push((MetaKey::Applied, to_bytes(&last)?));
         let applied_index = last.map_or(0, |last| last.index());
         let store = self.store.clone();
         let applied = spawn_blocking(move || store.apply(batch)).await;
@@ -114,7 +114,7 @@ impl RaftStateMachine<Types> for StateMachine {
     type SnapshotBuilder = Self;
 
     async fn applied_state(&mut self) -> io::Result<(Option<LogId>, StoredMembership)> {
-        place(|mark| self.store.mark(mark).map_err(io::Error::other))
+        read_applied_state(|mark| self.store.meta(mark).map_err(io::Error::other))
     }
 
     async fn apply<Strm>(&mut self, entries: Strm) -> io::Result<()>
@@ -139,12 +139,13 @@ impl RaftStateMachine<Types> for StateMachine {
         snapshot: SnapshotFile,
     ) -> io::Result<()> {
         let meta = meta.clone();
-        self.patiently(move |store, snapshots| snapshots.install(store, &meta, &snapshot))
+        self.retry_transient(move |store, snapshots| snapshots.install(store, &meta, &snapshot))
             .await
     }
 
     async fn get_current_snapshot(&mut self) -> io::Result<Option<Snapshot>> {
-        self.patiently(|_, snapshots| snapshots.newest()).await
+        self.retry_transient(|_, snapshots| snapshots.newest())
+            .await
     }
 }
 
@@ -152,7 +153,7 @@ impl RaftSnapshotBuilder<Types> for StateMachine {
     type SnapshotData = SnapshotFile;
 
     async fn build_snapshot(&mut self) -> io::Result<Snapshot> {
-        self.patiently(|store, snapshots| snapshots.build(store))
+        self.retry_transient(|store, snapshots| snapshots.build(store))
             .await
     }
 }

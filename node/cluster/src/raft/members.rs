@@ -15,8 +15,8 @@ use pgcapture_actors::{
 };
 use pgcapture_engine::{
     cluster::{
-        Command, Node, Proposal, Refusal, Request, RequestId, Spoken,
-        membership::{Present, Step, next_step},
+        Command, Node, Proposal, Rejection, Request, RequestId, VersionRange,
+        membership::{CurrentMembers, Step, next_step},
     },
     codes,
 };
@@ -25,24 +25,24 @@ use sha2::{Digest as _, Sha256};
 
 use super::{
     Inner, RaftConsensus, RaftError,
-    deadline::within,
-    types::{Peer, place, to_bytes},
+    deadline::with_timeout,
+    types::{Peer, read_applied_state, to_bytes},
 };
 use crate::store::StoreError;
 
 /// A node that lags by at most this many entries may become a voter, because it catches up within
 /// milliseconds.
-const CAUGHT_UP: u64 = 64;
+const CAUGHT_UP_LAG_MAX: u64 = 64;
 
 /// How often the leader checks that Raft's membership matches the cluster state.
-const LOOK_EVERY: Duration = Duration::from_millis(200);
+const POLL_INTERVAL: Duration = Duration::from_millis(200);
 
 /// The maximum number of attempts to assign a node id. A rejection reveals that another leader has
 /// assigned the id in the meantime. That takes an election, so a few attempts are enough.
-const NUMBER_TRIES: usize = 5;
+const NODE_ID_ATTEMPTS: usize = 5;
 
 /// A membership step that does not finish within this time is retried.
-const STEP_MAX: Duration = Duration::from_secs(10);
+const STEP_TIMEOUT: Duration = Duration::from_secs(10);
 
 /// A member of the cluster.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -78,7 +78,7 @@ pub struct GroupStatus {
 /// A hash of the replicated state at one Raft log index. It is the same on every node at that
 /// index.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub struct AgreedHash {
+pub struct StateHash {
     /// The applied index that the hash covers.
     pub applied: u64,
     /// SHA-256.
@@ -87,7 +87,7 @@ pub struct AgreedHash {
 
 /// The outcome of a join request.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum LetIn {
+pub enum JoinOutcome {
     /// The node was admitted with this id.
     Joined(u64),
     /// The node was admitted earlier and has since been removed.
@@ -143,7 +143,7 @@ impl RaftConsensus {
         }
     }
 
-    /// Waits until the group's status on this node satisfies `is_so`.
+    /// Waits until the group's status on this node satisfies `is_leaderless`.
     pub async fn wait_until(&self, mut is_so: impl FnMut(&GroupStatus) -> bool + Send) {
         let mut state = self.state();
         let mut metrics = self.inner.raft.metrics();
@@ -159,11 +159,12 @@ impl RaftConsensus {
     }
 
     /// Computes the hash of the replicated state. Reads the whole store.
-    pub async fn hash(&self) -> Result<AgreedHash, RaftError> {
+    pub async fn hash(&self) -> Result<StateHash, RaftError> {
         let store = self.inner.store.clone();
         let hash = tokio::task::spawn_blocking(move || {
             let view = store.view()?;
-            let (applied, _) = place(|mark| view.mark(mark).map_err(std::io::Error::other))?;
+            let (applied, _) =
+                read_applied_state(|mark| view.meta(mark).map_err(std::io::Error::other))?;
             let mut hasher = Sha256::new();
             view.each(|row| {
                 let bytes = to_bytes(&row).unwrap_or_default();
@@ -171,7 +172,7 @@ impl RaftConsensus {
                 hasher.update(bytes);
                 Ok::<_, StoreError>(())
             })?;
-            Ok(AgreedHash {
+            Ok(StateHash {
                 applied: applied.map_or(0, |id| id.index()),
                 sum: hasher.finalize().into(),
             })
@@ -207,37 +208,37 @@ impl RaftConsensus {
     /// Fails if the node is not a voter or does not become the leader within a few seconds.
     pub async fn transfer(&self, name: &str) -> Result<(), RaftError> {
         let members = self.members();
-        let heir = members
+        let successor = members
             .iter()
             .find(|it| it.node.name == name && it.is_voter);
-        if heir.is_none() {
+        if successor.is_none() {
             return Err(bad_change(format!("node \"{name}\" is not a voter")));
         }
         let mut leadership = self.leadership();
-        let transferred = self.while_there_is_hope(async {
+        let transferred = self.with_quorum_timeout(async {
             loop {
-                self.ask_transfer(name).await;
+                self.request_transfer(name).await;
                 let leads = leadership.wait_for(|now| now.leader.as_deref() == Some(name));
-                if tokio::time::timeout(LOOK_EVERY, leads).await.is_ok() {
+                if tokio::time::timeout(POLL_INTERVAL, leads).await.is_ok() {
                     return;
                 }
             }
         });
         transferred.await.ok_or_else(|| RaftError::Coded {
-            explanation: &codes::cluster::NO_QUORUM,
+            error_code: &codes::cluster::NO_QUORUM,
             text: format!("timed out waiting for node \"{name}\" to become the leader"),
         })
     }
 
     /// Transfers leadership if this node is the leader and another node can take over. Used for
     /// graceful shutdown.
-    pub async fn step_aside(&self) {
+    pub async fn step_down(&self) {
         let members = self.members();
         let is_mine = self.leadership().borrow().is_me;
-        let first = self.inner.heirs().first().copied();
-        let heir = members.iter().find(|it| Some(it.node.id) == first);
-        if let (true, Some(heir)) = (is_mine, heir)
-            && let Err(error) = self.transfer(&heir.node.name).await
+        let first = self.inner.transfer_candidates().first().copied();
+        let successor = members.iter().find(|it| Some(it.node.id) == first);
+        if let (true, Some(successor)) = (is_mine, successor)
+            && let Err(error) = self.transfer(&successor.node.name).await
         {
             tracing::warn!(%error, "leadership transfer failed; the other nodes will detect the loss of the \
                  leader");
@@ -245,7 +246,7 @@ impl RaftConsensus {
     }
 
     /// Asks the current leader to transfer leadership to the named node.
-    async fn ask_transfer(&self, name: &str) {
+    async fn request_transfer(&self, name: &str) {
         if self.transfer_here(name).await {
             return;
         }
@@ -258,8 +259,8 @@ impl RaftConsensus {
             name: name.to_owned(),
         };
         if let Ok(mut rpc) = client.rpc()
-            && let Ok(answer) = within(LOOK_EVERY, rpc.transfer(request)).await
-            && !matches!(answer.end, Some(transfer_response::End::Begun(true)))
+            && let Ok(response) = with_timeout(POLL_INTERVAL, rpc.transfer(request)).await
+            && !matches!(response.end, Some(transfer_response::End::Begun(true)))
         {
             tracing::debug!(%name, "the node that was asked to transfer leadership is not the leader");
         }
@@ -271,15 +272,15 @@ impl RaftConsensus {
         if !self.leadership().borrow().is_me {
             return false;
         }
-        let (members, heirs) = (self.members(), self.inner.heirs());
-        if let Some(heir) = members
+        let (members, heirs) = (self.members(), self.inner.transfer_candidates());
+        if let Some(successor) = members
             .iter()
             .find(|it| it.node.name == name && heirs.contains(&it.node.id))
             && let Err(error) = self
                 .inner
                 .raft
                 .trigger()
-                .transfer_leader(heir.node.id)
+                .transfer_leader(successor.node.id)
                 .await
         {
             tracing::warn!(%error, "cannot transfer leadership");
@@ -289,43 +290,43 @@ impl RaftConsensus {
 
     /// Admits a node with the given name, address and supported protocol versions. The id `request`
     /// makes retries idempotent.
-    pub async fn let_in(
+    pub async fn add_member(
         &self,
         name: &str,
         address: &str,
         request: RequestId,
-        spoken: Spoken,
-    ) -> Result<LetIn, ProposeError> {
+        versions: VersionRange,
+    ) -> Result<JoinOutcome, ProposeError> {
         // Admit one node at a time, because each needs a unique id.
         let _order = self.inner.joining.lock().await;
         if !self.leadership().borrow().is_me {
-            return Ok(LetIn::NotLeader);
+            return Ok(JoinOutcome::NotLeader);
         }
         // Catch up first: a protocol upgrade that timed out, or that the previous leader proposed,
         // may already be committed.
         self.catch_up().await?;
         let agreed = self.state().borrow().protocol();
-        if !spoken.has(agreed) {
-            return Ok(LetIn::OtherProtocol(agreed));
+        if !versions.contains(agreed) {
+            return Ok(JoinOutcome::OtherProtocol(agreed));
         }
         let mut id = self.state().borrow().last_node + 1;
-        for _ in 1..NUMBER_TRIES {
-            match self.let_in_as(id, name, address, request).await {
-                Err(ProposeError::Refused(Refusal::NodeNumber { next, .. })) => id = next,
+        for _ in 1..NODE_ID_ATTEMPTS {
+            match self.add_member_with_id(id, name, address, request).await {
+                Err(ProposeError::Rejected(Rejection::NodeNumber { next, .. })) => id = next,
                 ended => return ended,
             }
         }
-        self.let_in_as(id, name, address, request).await
+        self.add_member_with_id(id, name, address, request).await
     }
 
     /// Proposes adding the node with the given id.
-    pub(super) async fn let_in_as(
+    pub(super) async fn add_member_with_id(
         &self,
         id: u64,
         name: &str,
         address: &str,
         request: RequestId,
-    ) -> Result<LetIn, ProposeError> {
+    ) -> Result<JoinOutcome, ProposeError> {
         let node = Node {
             name: name.to_owned(),
             id,
@@ -336,12 +337,12 @@ impl RaftConsensus {
             id: request,
             proposal: Proposal::State(Command::AddNode(node)),
         };
-        self.agree_as(request).await?;
+        self.commit_request(request).await?;
         // An earlier attempt may have admitted the node with another id, so look it up. The id of a
         // removed node is never reused.
         let state = self.state();
         let node = state.borrow().nodes.get(name).map(|node| node.id);
-        Ok(node.map_or(LetIn::Removed, LetIn::Joined))
+        Ok(node.map_or(JoinOutcome::Removed, JoinOutcome::Joined))
     }
 
     /// Returns the leader, or `None` if the leader is this node or unknown.
@@ -359,16 +360,17 @@ impl RaftConsensus {
 impl Inner {
     /// The task that reconciles Raft's membership with the cluster state while this node is the
     /// leader.
-    pub(super) async fn keep_members(&self) {
+    pub(super) async fn reconcile_members(&self) {
         let mut state = self.store.state();
         loop {
-            while let Some((wanted, present)) = self.look() {
+            while let Some((wanted, present)) = self.poll_membership() {
                 let addresses = wanted.iter().map(|(id, peer)| (*id, peer.address.clone()));
                 let Some(step) = next_step(&addresses.collect(), &present) else {
                     break;
                 };
                 tracing::info!(?step, "changing the cluster membership");
-                let taken = tokio::time::timeout(STEP_MAX, self.take(step, &wanted)).await;
+                let taken =
+                    tokio::time::timeout(STEP_TIMEOUT, self.apply_step(step, &wanted)).await;
                 match taken {
                     Ok(Ok(())) => {}
                     Ok(Err(error)) => {
@@ -379,7 +381,7 @@ impl Inner {
                 }
             }
             tokio::select! {
-                () = tokio::time::sleep(LOOK_EVERY) => {}
+                () = tokio::time::sleep(POLL_INTERVAL) => {}
                 changed = state.changed() => if changed.is_err() {
                     return;
                 }
@@ -390,7 +392,7 @@ impl Inner {
     /// Returns the desired and the current membership. Returns `None` if this node is not the
     /// leader, or if the previous change is not committed yet, since no other change can start
     /// until then.
-    fn look(&self) -> Option<(BTreeMap<u64, Peer>, Present)> {
+    fn poll_membership(&self) -> Option<(BTreeMap<u64, Peer>, CurrentMembers)> {
         let state = self.store.state();
         let peer = |node: &Node| Peer {
             name: node.name.clone(),
@@ -413,9 +415,10 @@ impl Inner {
         let members = metrics.membership_config.membership();
         let last = metrics.last_log_index.unwrap_or(0);
         let known = metrics.replication.iter().flatten();
-        let caught_up =
-            known.filter(|(_, matched)| matched.is_some_and(|id| id.index() + CAUGHT_UP >= last));
-        let present = Present {
+        let caught_up = known.filter(|(_, matched)| {
+            matched.is_some_and(|id| id.index() + CAUGHT_UP_LAG_MAX >= last)
+        });
+        let present = CurrentMembers {
             leader: self.identity.id,
             addresses: members
                 .nodes()
@@ -423,27 +426,27 @@ impl Inner {
                 .collect(),
             voters: members.voter_ids().collect(),
             caught_up: caught_up.map(|(id, _)| *id).collect(),
-            is_half_changed: members.get_joint_config().len() > 1,
+            is_joint: members.get_joint_config().len() > 1,
         };
         Some((wanted, present))
     }
 
-    async fn take(&self, step: Step, wanted: &BTreeMap<u64, Peer>) -> Result<(), String> {
+    async fn apply_step(&self, step: Step, wanted: &BTreeMap<u64, Peer>) -> Result<(), String> {
         let of = |id: u64| wanted.get(&id).map(|peer| [(id, peer.clone())].into());
         let (change, retain) = match step {
-            Step::HandOver { to } => {
+            Step::TransferLeadership { to } => {
                 let handed = self.raft.trigger().transfer_leader(to).await;
-                tokio::time::sleep(LOOK_EVERY).await;
+                tokio::time::sleep(POLL_INTERVAL).await;
                 return handed.map_err(|error| error.to_string());
             }
-            Step::TakeVote(id) => (ChangeMembers::RemoveVoters([id].into()), false),
+            Step::Demote(id) => (ChangeMembers::RemoveVoters([id].into()), false),
             Step::Remove(id) => (ChangeMembers::RemoveNodes([id].into()), false),
-            Step::GiveVote(id) => (ChangeMembers::AddVoterIds([id].into()), true),
-            Step::Add(id) => (ChangeMembers::AddNodes(of(id).unwrap_or_default()), true),
-            Step::Readdress(id) => (ChangeMembers::SetNodes(of(id).unwrap_or_default()), true),
+            Step::Promote(id) => (ChangeMembers::AddVoterIds([id].into()), true),
+            Step::AddLearner(id) => (ChangeMembers::AddNodes(of(id).unwrap_or_default()), true),
+            Step::UpdateAddress(id) => (ChangeMembers::SetNodes(of(id).unwrap_or_default()), true),
             // Adding no voters makes openraft complete the joint consensus change. The next step
             // removes any node that lost its vote.
-            Step::Finish => (ChangeMembers::AddVoterIds([].into()), true),
+            Step::LeaveJoint => (ChangeMembers::AddVoterIds([].into()), true),
         };
         let changed = self.raft.change_membership(change, retain).await;
         changed.map(drop).map_err(|error| error.to_string())
@@ -452,22 +455,22 @@ impl Inner {
 
 fn bad_change(text: String) -> RaftError {
     RaftError::Coded {
-        explanation: &codes::cluster::BAD_CHANGE,
+        error_code: &codes::cluster::BAD_MEMBERSHIP_CHANGE,
         text,
     }
 }
 
 fn propose_error(error: ProposeError) -> RaftError {
-    let explanation = match &error {
-        ProposeError::Refused(Refusal::NodeExists { .. }) => &codes::cluster::NAME_TAKEN,
-        ProposeError::Refused(_) => &codes::cluster::BAD_CHANGE,
+    let error_code = match &error {
+        ProposeError::Rejected(Rejection::NodeExists { .. }) => &codes::cluster::NAME_TAKEN,
+        ProposeError::Rejected(_) => &codes::cluster::BAD_MEMBERSHIP_CHANGE,
         ProposeError::Unavailable { .. }
         | ProposeError::TooLarge { .. }
         | ProposeError::StateFull { .. }
-        | ProposeError::Store { .. } => error.explanation(),
+        | ProposeError::Store { .. } => error.error_code(),
     };
     let text = error.to_string();
-    let text = text.strip_prefix(explanation.code).unwrap_or(&text);
+    let text = text.strip_prefix(error_code.code).unwrap_or(&text);
     let text = text.strip_prefix(": ").unwrap_or(text).to_owned();
-    RaftError::Coded { explanation, text }
+    RaftError::Coded { error_code, text }
 }

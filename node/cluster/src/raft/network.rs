@@ -26,7 +26,7 @@ use openraft::{
 };
 use pgcapture_config::tls;
 use pgcapture_engine::{
-    cluster::{Outcome, Spoken, State},
+    cluster::{Outcome, State, VersionRange},
     codes,
 };
 use pgcapture_proto::peer::v1::{
@@ -37,10 +37,10 @@ use tokio::sync::watch;
 use tonic::{Request, Response, Status};
 
 use super::{
-    deadline::{late, within},
+    deadline::{timed_out, with_timeout},
     snapshot::{Snapshot, SnapshotFile},
     types::{Peer, SnapshotMeta, Types, Vote, from_bytes},
-    wire::{self, Said},
+    wire::{self, WireMessage},
 };
 use crate::{
     peers::{PeerChannel, Peers},
@@ -52,33 +52,38 @@ use crate::{
 pub const MESSAGE_BYTES_MAX: usize = 4 << 20;
 
 /// The size of a snapshot chunk.
-const PIECE_BYTES: usize = 512 << 10;
+const CHUNK_BYTES: usize = 512 << 10;
 
 /// The maximum number of snapshot chunks queued for sending.
-const PIECES_MAX: usize = 2;
+const CHUNKS_MAX: usize = 2;
 
 /// Entries are resent if a follower has not written them to disk within this time.
-const APPEND_MAX: Duration = Duration::from_secs(1);
+const APPEND_TIMEOUT: Duration = Duration::from_secs(1);
 
 /// A proposal fails if it is not committed within this time, which is longer than two elections.
-pub(super) const PROPOSE_MAX: Duration = Duration::from_secs(5);
+pub(super) const PROPOSE_TIMEOUT: Duration = Duration::from_secs(5);
 
 /// openraft's network factory.
 #[derive(Clone, Debug)]
 pub(crate) struct Network {
     identity: Identity,
     peers: Peers,
-    spoken: Spoken,
+    versions: VersionRange,
     /// The cluster state, which holds the committed protocol version.
     state: watch::Receiver<Arc<State>>,
 }
 
 impl Network {
-    pub(super) fn new(identity: Identity, peers: Peers, spoken: Spoken, store: &Store) -> Self {
+    pub(super) fn new(
+        identity: Identity,
+        peers: Peers,
+        versions: VersionRange,
+        store: &Store,
+    ) -> Self {
         Self {
             identity,
             peers,
-            spoken,
+            versions,
             state: store.state(),
         }
     }
@@ -89,18 +94,18 @@ impl Network {
             to: target,
             address: node.address.clone(),
             network: self.clone(),
-            is_told: Arc::default(),
+            is_logged: Arc::default(),
         }
     }
 
     /// Returns the protocol versions that this node accepts.
-    pub(super) const fn spoken(&self) -> Spoken {
-        self.spoken
+    pub(super) const fn versions(&self) -> VersionRange {
+        self.versions
     }
 
     /// Returns the protocol version in which this node currently sends messages.
-    pub(super) fn said(&self) -> u32 {
-        self.spoken.said(self.state.borrow().protocol())
+    pub(super) fn send_version(&self) -> u32 {
+        self.versions.wire_version(self.state.borrow().protocol())
     }
 }
 
@@ -119,7 +124,7 @@ pub(crate) struct Client {
     address: String,
     network: Network,
     /// Whether a rejection has already been logged.
-    is_told: Arc<AtomicBool>,
+    is_logged: Arc<AtomicBool>,
 }
 
 /// The result of a proposal that was forwarded to the leader.
@@ -148,7 +153,7 @@ impl Client {
     pub(super) fn envelope(&self) -> Envelope {
         let identity = &self.network.identity;
         Envelope {
-            protocol: self.network.said(),
+            protocol: self.network.send_version(),
             cluster: identity.cluster.0.to_be_bytes().to_vec().into(),
             from: identity.id,
             to: self.to,
@@ -162,8 +167,8 @@ impl Client {
             request: request.to_vec().into(),
         };
         let mut rpc = self.rpc()?;
-        let answer = within(PROPOSE_MAX, rpc.propose(request)).await?;
-        match answer.end {
+        let response = with_timeout(PROPOSE_TIMEOUT, rpc.propose(request)).await?;
+        match response.end {
             Some(propose_response::End::Done(done)) => Ok(Forwarded::Done {
                 outcome: from_bytes(&done.outcome).map_err(unreadable)?,
                 index: done.index,
@@ -181,14 +186,14 @@ impl Client {
             envelope: Some(self.envelope()),
         };
         let mut rpc = self.rpc()?;
-        let answer = within(PROPOSE_MAX, rpc.read_index(request)).await?;
-        Ok(match answer.end {
+        let response = with_timeout(PROPOSE_TIMEOUT, rpc.read_index(request)).await?;
+        Ok(match response.end {
             Some(read_index_response::End::Index(index)) => Some(index),
             Some(read_index_response::End::NotLeader(_)) | None => None,
         })
     }
 
-    fn message<T: Said>(&self, body: &T) -> Result<RaftMessage, Status> {
+    fn message<T: WireMessage>(&self, body: &T) -> Result<RaftMessage, Status> {
         let envelope = self.envelope();
         let body = wire::write(body, envelope.protocol).map_err(unreadable)?;
         Ok(RaftMessage {
@@ -205,25 +210,25 @@ impl Client {
         method: impl FnOnce(RaftClient<PeerChannel>, RaftMessage) -> F,
     ) -> Result<R, Status>
     where
-        T: Said,
-        R: Said,
+        T: WireMessage,
+        R: WireMessage,
         F: Future<Output = Result<Response<RaftMessage>, Status>>,
     {
         let message = self.message(body)?;
-        let answer = within(limit, method(self.rpc()?, message)).await?;
-        wire::read(&answer.body).map_err(unreadable)
+        let response = with_timeout(limit, method(self.rpc()?, message)).await?;
+        wire::read(&response.body).map_err(unreadable)
     }
 
     /// Like `call`, with errors converted to openraft's `RPCError`.
-    async fn ask<T, R, F>(
+    async fn raft_rpc<T, R, F>(
         &self,
         body: &T,
         (action, limit): (RPCTypes, Duration),
         method: impl FnOnce(RaftClient<PeerChannel>, RaftMessage) -> F,
     ) -> Result<R, RPCError<Types>>
     where
-        T: Said,
-        R: Said,
+        T: WireMessage,
+        R: WireMessage,
         F: Future<Output = Result<Response<RaftMessage>, Status>>,
     {
         let called = self.call(body, limit, method).await;
@@ -237,7 +242,7 @@ impl Client {
     ) -> Result<SnapshotResponse<Types>, Status> {
         let envelope = self.envelope();
         let head = wire::write(head, envelope.protocol).map_err(unreadable)?;
-        let (pieces, queue) = tokio::sync::mpsc::channel(PIECES_MAX);
+        let (pieces, queue) = tokio::sync::mpsc::channel(CHUNKS_MAX);
         let read = async move {
             let first = SnapshotPiece {
                 envelope: Some(envelope),
@@ -250,7 +255,7 @@ impl Client {
             let mut offset = 0;
             loop {
                 let file = file.clone();
-                let piece = move || file.piece(offset, PIECE_BYTES);
+                let piece = move || file.read_chunk(offset, CHUNK_BYTES);
                 let bytes = tokio::task::spawn_blocking(piece).await;
                 let bytes = bytes.map_err(io::Error::other)??;
                 offset += bytes.len() as u64;
@@ -265,26 +270,26 @@ impl Client {
         };
         let mut rpc = self.rpc()?;
         let stream = tokio_stream::wrappers::ReceiverStream::new(queue);
-        let (sent, answer) = tokio::join!(read, rpc.install_snapshot(Request::new(stream)));
+        let (sent, response) = tokio::join!(read, rpc.install_snapshot(Request::new(stream)));
         sent.map_err(unreadable)?;
-        wire::read(&answer?.into_inner().body).map_err(unreadable)
+        wire::read(&response?.into_inner().body).map_err(unreadable)
     }
 
     fn failed(&self, error: &Status) -> Unreachable<Types> {
-        let refused = matches!(
+        let rejected = matches!(
             error.code(),
             tonic::Code::FailedPrecondition | tonic::Code::Unauthenticated
         );
-        let distrust = tls::distrust(error);
+        let distrust = tls::certificate_rejection(error);
         // Log only once, because the call is retried continuously.
         if let Some(reason) = &distrust
-            && !self.is_told.swap(true, Ordering::Relaxed)
+            && !self.is_logged.swap(true, Ordering::Relaxed)
         {
             let (address, untrusted) = (&self.address, &codes::config::UNTRUSTED);
             tracing::error!(%address, code = untrusted.code, next = untrusted.next, reason, "TLS certificate verification failed \
                  between this node and a peer");
         }
-        if refused && !self.is_told.swap(true, Ordering::Relaxed) {
+        if rejected && !self.is_logged.swap(true, Ordering::Relaxed) {
             let (address, text) = (&self.address, error.message());
             tracing::error!(%address, "a peer rejected this node: {text}");
         }
@@ -317,10 +322,10 @@ impl RaftNetworkV2<Types> for Client {
         let limit = if rpc.entries.is_empty() {
             option.soft_ttl()
         } else {
-            option.soft_ttl().max(APPEND_MAX)
+            option.soft_ttl().max(APPEND_TIMEOUT)
         };
         let asked = (RPCTypes::AppendEntries, limit);
-        self.ask(&rpc, asked, |mut client, message| async move {
+        self.raft_rpc(&rpc, asked, |mut client, message| async move {
             client.append_entries(message).await
         })
         .await
@@ -332,7 +337,7 @@ impl RaftNetworkV2<Types> for Client {
         option: RPCOption,
     ) -> Result<VoteResponse<Types>, RPCError<Types>> {
         let asked = (RPCTypes::Vote, option.soft_ttl());
-        self.ask(&rpc, asked, |mut client, message| async move {
+        self.raft_rpc(&rpc, asked, |mut client, message| async move {
             client.vote(message).await
         })
         .await
@@ -344,7 +349,7 @@ impl RaftNetworkV2<Types> for Client {
         option: RPCOption,
     ) -> Result<VoteResponse<Types>, RPCError<Types>> {
         let asked = (RPCTypes::Vote, option.soft_ttl());
-        self.ask(&rpc, asked, |mut client, message| async move {
+        self.raft_rpc(&rpc, asked, |mut client, message| async move {
             client.pre_vote(message).await
         })
         .await
@@ -362,7 +367,7 @@ impl RaftNetworkV2<Types> for Client {
         tokio::select! {
             closed = cancel => Err(StreamingError::Closed(closed)),
             sent = tokio::time::timeout(option.soft_ttl(), sent) => {
-                let sent = sent.unwrap_or_else(|_| Err(late()));
+                let sent = sent.unwrap_or_else(|_| Err(timed_out()));
                 sent.map_err(|error| StreamingError::Unreachable(self.failed(&error)))
             }
         }
@@ -374,7 +379,7 @@ impl RaftNetworkV2<Types> for Client {
         option: RPCOption,
     ) -> Result<TransferLeaderResponse<Types>, RPCError<Types>> {
         let asked = (RPCTypes::TransferLeader, option.soft_ttl());
-        self.ask(&request, asked, |mut client, message| async move {
+        self.raft_rpc(&request, asked, |mut client, message| async move {
             client.transfer_leader(message).await
         })
         .await

@@ -22,7 +22,8 @@ use pgcapture_actors::{
 use pgcapture_engine::{
     checkpoint::Checkpoint,
     cluster::{
-        Answer, Command, CursorCommand, HomeCommand, Outcome, Proposal, Request, RequestId, State,
+        Command, CommandResponse, CursorCommand, Outcome, OwnershipCommand, Proposal, Request,
+        RequestId, State,
     },
     codes,
 };
@@ -30,23 +31,23 @@ use tokio::sync::watch;
 
 use super::{
     RaftConsensus,
-    network::{Forwarded, PROPOSE_MAX},
+    network::{Forwarded, PROPOSE_TIMEOUT},
     types::{ENTRY_BYTES_MAX, Peer, to_bytes},
 };
 use crate::{
-    floors::Floors,
+    low_watermarks::LowWatermarks,
     store::{Identity, VALUE_BYTES_MAX},
 };
 
 /// If a quorum does not confirm the leader within this time, it may have elected another one.
-const CONFIRM_MAX: Duration = Duration::from_secs(1);
+const CONFIRM_TIMEOUT: Duration = Duration::from_secs(1);
 
 /// The maximum delay before a retry while no leader is available.
 const RETRY_AFTER: Duration = Duration::from_millis(50);
 
 /// In a cluster, the interval for saving committed positions that no caller waits for. Every save
 /// adds an entry to every node's Raft log.
-const CLUSTER_PACE: Duration = Duration::from_secs(1);
+const CLUSTER_SAVE_INTERVAL: Duration = Duration::from_secs(1);
 
 /// The approximate maximum size of the committed positions in one entry. More are split over
 /// several entries.
@@ -59,20 +60,23 @@ pub(super) const STATE_BYTES_MAX: usize = VALUE_BYTES_MAX / 4 * 3;
 
 /// The location of the leader.
 enum Route {
-    Here,
-    There(u64, Peer),
-    Nowhere,
+    Local,
+    Remote(u64, Peer),
+    NoLeader,
 }
 
 impl RaftConsensus {
     /// Commits a proposal under a new request id.
-    async fn agree(&self, proposal: Proposal) -> Result<Answer, ProposeError> {
+    async fn commit(&self, proposal: Proposal) -> Result<CommandResponse, ProposeError> {
         let id = RequestId(rand::random());
-        self.agree_as(Request { id, proposal }).await
+        self.commit_request(Request { id, proposal }).await
     }
 
     /// Commits a request. It is applied only once, however often this is called with the same id.
-    pub(super) async fn agree_as(&self, request: Request) -> Result<Answer, ProposeError> {
+    pub(super) async fn commit_request(
+        &self,
+        request: Request,
+    ) -> Result<CommandResponse, ProposeError> {
         let broken = |error: std::io::Error| ProposeError::Store {
             reason: error.to_string(),
         };
@@ -84,13 +88,13 @@ impl RaftConsensus {
             });
         }
         self.state().borrow().check_readable(&request.proposal)?;
-        room_for(&request.proposal, self.inner.store.state_bytes())?;
+        check_state_size(&request.proposal, self.inner.store.state_bytes())?;
         let mut seen = String::new();
         let driven = self.drive(&request, &bytes, &mut seen);
-        match self.while_there_is_hope(driven).await {
+        match self.with_quorum_timeout(driven).await {
             Some(outcome) => Ok(outcome??),
             None => {
-                self.refuse_when_full()?;
+                self.reject_if_full()?;
                 Err(ProposeError::Unavailable { reason: seen })
             }
         }
@@ -98,14 +102,14 @@ impl RaftConsensus {
 
     /// Awaits an operation that needs a quorum. Returns `None` on a timeout, or after `give_up` was
     /// called.
-    pub(super) async fn while_there_is_hope<T>(&self, work: impl Future<Output = T>) -> Option<T> {
-        let work = tokio::time::timeout(PROPOSE_MAX, work);
+    pub(super) async fn with_quorum_timeout<T>(&self, work: impl Future<Output = T>) -> Option<T> {
+        let work = tokio::time::timeout(PROPOSE_TIMEOUT, work);
         let done = self.inner.given_up.run_until_cancelled(work).await;
         done.and_then(Result::ok)
     }
 
     /// Fails if this node's store is waiting for disk space, because nothing can be committed then.
-    fn refuse_when_full(&self) -> Result<(), ProposeError> {
+    fn reject_if_full(&self) -> Result<(), ProposeError> {
         if !self.inner.store.is_full() {
             return Ok(());
         }
@@ -124,12 +128,12 @@ impl RaftConsensus {
     ) -> Result<Outcome, ProposeError> {
         loop {
             match self.route() {
-                Route::Here => {
+                Route::Local => {
                     if let Some((outcome, _)) = self.propose_here(request.clone()).await? {
                         return Ok(outcome);
                     }
                 }
-                Route::There(id, peer) => {
+                Route::Remote(id, peer) => {
                     let client = self.inner.network.client(id, &peer);
                     match client.propose(bytes).await {
                         Ok(Forwarded::Done { outcome, index }) => {
@@ -145,7 +149,7 @@ impl RaftConsensus {
                         Err(error) => *seen = format!("node {}: {error}", peer.name),
                     }
                 }
-                Route::Nowhere => "no leader is known".clone_into(seen),
+                Route::NoLeader => "no leader is known".clone_into(seen),
             }
             self.wait_for_change().await;
         }
@@ -156,7 +160,7 @@ impl RaftConsensus {
         &self,
         request: Request,
     ) -> Result<Option<(Outcome, u64)>, ProposeError> {
-        self.refuse_when_full()?;
+        self.reject_if_full()?;
         // Check again here, because the forwarding node may support a newer protocol version than
         // other nodes.
         self.state().borrow().check_readable(&request.proposal)?;
@@ -197,10 +201,14 @@ impl RaftConsensus {
         if self.is_alone() {
             return Ok(());
         }
-        let asked = self.while_there_is_hope(async {
+        let asked = self.with_quorum_timeout(async {
             loop {
                 // Callers that arrive while a request is in flight share the next request.
-                let asked = self.inner.read_index.ask(|| self.ask_read_index()).await;
+                let asked = self
+                    .inner
+                    .read_index
+                    .call(|| self.request_read_index())
+                    .await;
                 let broken = |reason| ProposeError::Store { reason };
                 if let Some(index) = asked.map_err(broken)? {
                     return self.wait_applied(index).await;
@@ -216,22 +224,22 @@ impl RaftConsensus {
     }
 
     /// Asks the leader once for the read index. Returns `None` if no leader can provide it now.
-    async fn ask_read_index(&self) -> Result<Option<u64>, String> {
+    async fn request_read_index(&self) -> Result<Option<u64>, String> {
         Ok(match self.route() {
-            Route::Here => self
+            Route::Local => self
                 .read_index_here()
                 .await
                 .map_err(|error| error.to_string())?,
-            Route::There(id, peer) => {
+            Route::Remote(id, peer) => {
                 let client = self.inner.network.client(id, &peer);
                 client.read_index().await.ok().flatten()
             }
-            Route::Nowhere => None,
+            Route::NoLeader => None,
         })
     }
 
     async fn wait_applied(&self, index: u64) -> Result<(), ProposeError> {
-        let wait = self.inner.raft.wait(Some(PROPOSE_MAX));
+        let wait = self.inner.raft.wait(Some(PROPOSE_TIMEOUT));
         let applied = wait.applied_index_at_least(Some(index), "the entry is applied on this node");
         applied
             .await
@@ -260,20 +268,20 @@ impl RaftConsensus {
             by: self.name_now(),
             cursors: cursors.clone(),
         };
-        let agreed = self.agree(Proposal::Cursors(save)).await;
+        let agreed = self.commit(Proposal::Cursors(save)).await;
         agreed.map_err(cursor_error)?;
-        Ok(self.refused_of(cursors))
+        Ok(self.rejected_cursors(cursors))
     }
 
     /// Returns the subscriptions whose stored position differs from the proposed one. This node
     /// must already have applied the entry.
-    fn refused_of(&self, cursors: Vec<(SubscriptionId, Cursor)>) -> Vec<SubscriptionId> {
+    fn rejected_cursors(&self, cursors: Vec<(SubscriptionId, Cursor)>) -> Vec<SubscriptionId> {
         self.inner.store.with_cursors(|known| {
             let is_refused = |(id, cursor): &(SubscriptionId, Cursor)| {
                 known.get(id).is_none_or(|known| **known != *cursor)
             };
-            let refused = cursors.into_iter().filter(is_refused);
-            refused.map(|(id, _)| id).collect()
+            let rejected = cursors.into_iter().filter(is_refused);
+            rejected.map(|(id, _)| id).collect()
         })
     }
 
@@ -281,15 +289,15 @@ impl RaftConsensus {
         let metrics = self.inner.raft.server_metrics();
         let metrics = metrics.borrow_watched();
         let Some(id) = metrics.current_leader else {
-            return Route::Nowhere;
+            return Route::NoLeader;
         };
         if id == self.inner.identity.id {
-            return Route::Here;
+            return Route::Local;
         }
         let members = metrics.membership_config.membership();
         members
             .get_node(&id)
-            .map_or(Route::Nowhere, |peer| Route::There(id, peer.clone()))
+            .map_or(Route::NoLeader, |peer| Route::Remote(id, peer.clone()))
     }
 
     /// Waits for a leadership change, for at most `RETRY_AFTER`.
@@ -311,9 +319,12 @@ impl RaftConsensus {
 /// # Errors
 ///
 /// Returns [`ProposeError::StateFull`] if the proposal is not allowed.
-pub(super) fn room_for(proposal: &Proposal, state_bytes: usize) -> Result<(), ProposeError> {
+pub(super) fn check_state_size(
+    proposal: &Proposal,
+    state_bytes: usize,
+) -> Result<(), ProposeError> {
     let adds = match proposal {
-        Proposal::State(Command::Home(HomeCommand::Claim { claims, .. })) => {
+        Proposal::State(Command::Ownership(OwnershipCommand::Claim { claims, .. })) => {
             claims.iter().all(|claim| claim.instead_of.is_none())
         }
         Proposal::State(command) => matches!(
@@ -337,16 +348,16 @@ pub(super) fn room_for(proposal: &Proposal, state_bytes: usize) -> Result<(), Pr
 
 #[async_trait]
 impl Consensus for RaftConsensus {
-    async fn propose(&self, command: Command) -> Result<Answer, ProposeError> {
-        self.agree(Proposal::State(command)).await
+    async fn propose(&self, command: Command) -> Result<CommandResponse, ProposeError> {
+        self.commit(Proposal::State(command)).await
     }
 
     fn state(&self) -> watch::Receiver<std::sync::Arc<State>> {
         self.inner.store.state()
     }
 
-    fn ways(&self) -> watch::Receiver<std::sync::Arc<State>> {
-        self.inner.store.ways()
+    fn routes(&self) -> watch::Receiver<std::sync::Arc<State>> {
+        self.inner.store.routes()
     }
 
     fn leadership(&self) -> watch::Receiver<Leadership> {
@@ -354,10 +365,10 @@ impl Consensus for RaftConsensus {
     }
 
     async fn confirm_leadership(&self) -> Result<(), ProposeError> {
-        if self.inner.pulse.is_confirmed().await {
+        if self.inner.heartbeat.is_confirmed().await {
             return Ok(());
         }
-        let confirmed = tokio::time::timeout(CONFIRM_MAX, self.read_index_here());
+        let confirmed = tokio::time::timeout(CONFIRM_TIMEOUT, self.read_index_here());
         match confirmed.await {
             Ok(read) => read?.map(drop).ok_or_else(|| ProposeError::Unavailable {
                 reason: "this node is not the leader".to_owned(),
@@ -369,11 +380,11 @@ impl Consensus for RaftConsensus {
     }
 }
 
-impl Floors for RaftConsensus {
-    fn floor(&self, stream: &str) -> Option<Checkpoint> {
+impl LowWatermarks for RaftConsensus {
+    fn low_watermark(&self, stream: &str) -> Option<Checkpoint> {
         self.inner
             .store
-            .with_cursors(|cursors| cursors.floor(stream))
+            .with_cursors(|cursors| cursors.low_watermark(stream))
     }
 
     fn cursors(&self, stream: &str) -> Vec<(String, Arc<Cursor>)> {
@@ -402,21 +413,21 @@ impl CursorStore for RaftConsensus {
         &self,
         cursors: Vec<(SubscriptionId, Cursor)>,
     ) -> Result<Vec<SubscriptionId>, CursorError> {
-        let mut refused = Vec::new();
+        let mut rejected = Vec::new();
         let mut part = Vec::new();
         let mut bytes = 0;
         for (id, mut cursor) in cursors {
             cursor.acked_above.truncate(ACKED_RUNS_MAX);
             let length = to_bytes(&(&id, &cursor)).map_or(0, |bytes| bytes.len());
             if bytes + length > CURSOR_BYTES_MAX && !part.is_empty() {
-                refused.extend(self.save_part(std::mem::take(&mut part)).await?);
+                rejected.extend(self.save_part(std::mem::take(&mut part)).await?);
                 bytes = 0;
             }
             bytes += length;
             part.push((id, cursor));
         }
-        refused.extend(self.save_part(part).await?);
-        Ok(refused)
+        rejected.extend(self.save_part(part).await?);
+        Ok(rejected)
     }
 
     async fn seek(&self, id: &SubscriptionId, mut cursor: Cursor) -> Result<bool, CursorError> {
@@ -426,14 +437,14 @@ impl CursorStore for RaftConsensus {
             by: self.name_now(),
             cursors: cursors.clone(),
         };
-        let agreed = self.agree(Proposal::Cursors(seek)).await;
+        let agreed = self.commit(Proposal::Cursors(seek)).await;
         agreed.map_err(cursor_error)?;
-        Ok(self.refused_of(cursors).is_empty())
+        Ok(self.rejected_cursors(cursors).is_empty())
     }
 
     async fn remove(&self, id: &SubscriptionId) -> Result<(), CursorError> {
         let remove = CursorCommand::Remove(id.clone());
-        self.agree(Proposal::Cursors(remove))
+        self.commit(Proposal::Cursors(remove))
             .await
             .map(drop)
             .map_err(cursor_error)
@@ -449,20 +460,20 @@ impl CursorStore for RaftConsensus {
         }))
     }
 
-    fn heard(&self) -> Vec<(SubscriptionId, Checkpoint)> {
+    fn local_positions(&self) -> Vec<(SubscriptionId, Checkpoint)> {
         self.inner.store.with_cursors(|cursors| {
-            let floor = |(id, cursor): (&SubscriptionId, &std::sync::Arc<Cursor>)| {
-                (id.clone(), cursor.floor)
+            let low_watermark = |(id, cursor): (&SubscriptionId, &std::sync::Arc<Cursor>)| {
+                (id.clone(), cursor.low_watermark)
             };
-            cursors.iter().map(floor).collect()
+            cursors.iter().map(low_watermark).collect()
         })
     }
 
-    fn pace(&self) -> Duration {
+    fn save_interval(&self) -> Duration {
         if self.is_alone() {
             CURSOR_SAVE_INTERVAL
         } else {
-            CLUSTER_PACE
+            CLUSTER_SAVE_INTERVAL
         }
     }
 }
@@ -472,14 +483,14 @@ impl CursorStore for RaftConsensus {
     reason = "map_err passes the error by value"
 )]
 fn cursor_error(error: ProposeError) -> CursorError {
-    let explanation = match error {
-        ProposeError::Refused(_) | ProposeError::Store { .. } => &codes::gateway::CURSOR_NOT_KEPT,
+    let error_code = match error {
+        ProposeError::Rejected(_) | ProposeError::Store { .. } => &codes::gateway::CURSOR_NOT_SAVED,
         ProposeError::Unavailable { .. }
         | ProposeError::TooLarge { .. }
-        | ProposeError::StateFull { .. } => error.explanation(),
+        | ProposeError::StateFull { .. } => error.error_code(),
     };
     CursorError {
-        explanation,
+        error_code,
         reason: error.text(),
     }
 }

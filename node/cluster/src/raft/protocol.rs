@@ -14,29 +14,31 @@ use std::{
 
 use futures_util::future::join_all;
 use openraft::async_runtime::watch::WatchReceiver as _;
-use pgcapture_engine::cluster::{Command, Proposal, Request, RequestId, Spoken, next_protocol};
+use pgcapture_engine::cluster::{
+    Command, Proposal, Request, RequestId, VersionRange, next_protocol,
+};
 use pgcapture_proto::peer::v1::{IdentifyRequest, raft_client::RaftClient};
 
-use super::{Inner, RaftConsensus, deadline::within};
+use super::{Inner, RaftConsensus, deadline::with_timeout};
 
 /// The interval for polling nodes while some may not support the next version. An upgrade needs the
 /// same result from the same nodes twice, so that the last nodes of a new cluster have time to
 /// join.
-const ASK_EVERY: Duration = Duration::from_secs(1);
+const POLL_INTERVAL: Duration = Duration::from_secs(1);
 
 /// A node that does not respond within this time counts as unreachable.
-const ANSWER_MAX: Duration = Duration::from_millis(500);
+const RESPONSE_TIMEOUT: Duration = Duration::from_millis(500);
 
 /// A version upgrade that is not committed within this time is proposed again.
-const RAISE_MAX: Duration = Duration::from_secs(10);
+const RAISE_TIMEOUT: Duration = Duration::from_secs(10);
 
 impl RaftConsensus {
     /// Upgrades to the newest version immediately, for a standalone node, which has no peers to
     /// ask. If that fails, the background task retries.
-    pub async fn speak_newest(&self) {
+    pub async fn raise_to_newest_protocol(&self) {
         let inner = &self.inner;
         let agreed = inner.store.state().borrow().protocol();
-        for to in agreed + 1..=inner.network.spoken().newest {
+        for to in agreed + 1..=inner.network.versions().newest {
             if !inner.raise(to, [inner.identity.id].into()).await {
                 return;
             }
@@ -45,19 +47,19 @@ impl RaftConsensus {
 }
 
 /// The supported versions of each node, or `None` for a node that did not report them.
-type Heard = BTreeMap<u64, Option<Spoken>>;
+type NodeVersions = BTreeMap<u64, Option<VersionRange>>;
 
 impl Inner {
     /// The task that upgrades the cluster's protocol version while this node is the leader, once
     /// every node supports the next version.
-    pub(super) async fn keep_protocol(&self) {
+    pub(super) async fn negotiate_protocol(&self) {
         let mut leadership = self.leadership.subscribe();
         let mut state = self.store.state();
         let mut before = None;
         loop {
             let is_leader = leadership.borrow_and_update().is_me;
             let agreed = state.borrow_and_update().protocol();
-            if !is_leader || agreed >= self.network.spoken().newest {
+            if !is_leader || agreed >= self.network.versions().newest {
                 before = None;
                 self.holding_back.send_if_modified(|names| {
                     let was_any = !names.is_empty();
@@ -70,21 +72,21 @@ impl Inner {
                 }
                 continue;
             }
-            let heard = self.hear_all().await;
+            let heard = self.poll_versions().await;
             self.holding_back
-                .send_replace(self.names_of(&heard, agreed + 1));
+                .send_replace(self.nodes_lacking(&heard, agreed + 1));
             if before.as_ref() == Some(&heard) {
                 self.raise_for_all(agreed, &heard).await;
                 before = None;
             } else {
                 before = Some(heard);
             }
-            tokio::time::sleep(ASK_EVERY).await;
+            tokio::time::sleep(POLL_INTERVAL).await;
         }
     }
 
     /// Upgrades to the newest version that all nodes support.
-    async fn raise_for_all(&self, mut agreed: u32, heard: &Heard) {
+    async fn raise_for_all(&self, mut agreed: u32, heard: &NodeVersions) {
         let nodes: BTreeSet<u64> = heard.keys().copied().collect();
         while let Some(to) = next_protocol(agreed, heard) {
             if !self.raise(to, nodes.clone()).await {
@@ -100,7 +102,7 @@ impl Inner {
 
     /// Polls the supported versions of every node that is in the cluster state or still in the Raft
     /// membership.
-    async fn hear_all(&self) -> Heard {
+    async fn poll_versions(&self) -> NodeVersions {
         let mut places: BTreeMap<u64, (String, String)> = {
             let metrics = self.raft.server_metrics();
             let metrics = metrics.borrow_watched();
@@ -114,33 +116,34 @@ impl Inner {
         let known = state.nodes.values();
         places.extend(known.map(|node| (node.id, (node.name.clone(), node.address.clone()))));
         let asked = places.iter().map(|(id, (name, address))| async move {
-            let spoken = if *id == self.identity.id {
-                Some(self.network.spoken())
+            let versions = if *id == self.identity.id {
+                Some(self.network.versions())
             } else {
-                self.hear(name, address).await
+                self.poll_version(name, address).await
             };
-            (*id, spoken)
+            (*id, versions)
         });
         join_all(asked).await.into_iter().collect()
     }
 
     /// Polls one node. Returns `None` if it does not respond, or if a different node responds at
     /// its address.
-    async fn hear(&self, name: &str, address: &str) -> Option<Spoken> {
+    async fn poll_version(&self, name: &str, address: &str) -> Option<VersionRange> {
         let cluster = self.identity.cluster.0.to_be_bytes();
         let request = IdentifyRequest {
-            protocol: self.network.said(),
+            protocol: self.network.send_version(),
             name: self.identity.name.clone(),
             cluster: cluster.to_vec().into(),
         };
         let channel = self.peers.channel(address).ok()?;
-        let answer = within(ANSWER_MAX, RaftClient::new(channel).identify(request)).await;
-        let answer = answer.ok()?;
-        let is_it = answer.cluster.as_ref() == cluster && answer.name == name;
-        is_it.then(|| Spoken::told(answer.protocol, answer.newest))
+        let response =
+            with_timeout(RESPONSE_TIMEOUT, RaftClient::new(channel).identify(request)).await;
+        let response = response.ok()?;
+        let is_it = response.cluster.as_ref() == cluster && response.name == name;
+        is_it.then(|| VersionRange::from_reported(response.protocol, response.newest))
     }
 
-    fn names_of(&self, heard: &Heard, next: u32) -> Vec<String> {
+    fn nodes_lacking(&self, heard: &NodeVersions, next: u32) -> Vec<String> {
         let state = self.store.state();
         let state = state.borrow();
         let speaks = |id| {
@@ -148,7 +151,7 @@ impl Inner {
                 .get(id)
                 .copied()
                 .flatten()
-                .is_some_and(|it| it.has(next))
+                .is_some_and(|it| it.contains(next))
         };
         let behind = state.nodes.values().filter(|node| !speaks(&node.id));
         behind.map(|node| node.name.clone()).collect()
@@ -162,7 +165,7 @@ impl Inner {
             id: RequestId(rand::random()),
             proposal: Proposal::State(Command::RaiseProtocol { to, nodes }),
         };
-        let raised = tokio::time::timeout(RAISE_MAX, self.raft.client_write(request)).await;
+        let raised = tokio::time::timeout(RAISE_TIMEOUT, self.raft.client_write(request)).await;
         match raised {
             Ok(Ok(written)) if matches!(written.data.0, Some(Ok(_))) => return true,
             Ok(Ok(written)) => {

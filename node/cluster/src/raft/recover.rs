@@ -20,9 +20,9 @@ use pgcapture_engine::codes;
 
 use super::{
     RaftError,
-    types::{Entry, LogId, Peer, StoredMembership, from_bytes, place, to_bytes},
+    types::{Entry, LogId, Peer, StoredMembership, from_bytes, read_applied_state, to_bytes},
 };
-use crate::store::{Batch, ClusterId, Identity, Mark, Store};
+use crate::store::{Batch, ClusterId, Identity, MetaKey, Store};
 
 /// The number of entries applied in one transaction, the same as the maximum on a running node.
 const APPLY_CHUNK: u64 = 256;
@@ -67,7 +67,7 @@ pub fn plan(store: &Store) -> Result<Recovery, RaftError> {
     let state = state.borrow();
     let others = state.nodes.values().filter(|node| node.id != identity.id);
     let dropped: Vec<Node> = others.cloned().collect();
-    let (_, members) = place(|mark| store.mark(mark).map_err(io::Error::other))?;
+    let (_, members) = read_applied_state(|mark| store.meta(mark).map_err(io::Error::other))?;
     let is_alone = members.voter_ids().all(|id| id == identity.id);
     if dropped.is_empty() && is_alone {
         let name = &identity.name;
@@ -120,19 +120,19 @@ pub fn recover(store: &Store) -> Result<Recovery, RaftError> {
     former.drain(..forgotten);
     // As for the first node of a new cluster: everything is applied, and the Raft log is empty.
     let marks = [
-        (Mark::Purged, to_bytes(&last)?),
-        (Mark::Applied, to_bytes(&Some(last))?),
+        (MetaKey::Purged, to_bytes(&last)?),
+        (MetaKey::Applied, to_bytes(&Some(last))?),
         (
-            Mark::Membership,
+            MetaKey::Membership,
             to_bytes(&StoredMembership::new(Some(last), members))?,
         ),
-        (Mark::Former, to_bytes(&former)?),
+        (MetaKey::FormerClusterIds, to_bytes(&former)?),
     ];
     let identity = Identity {
         cluster: successor(before.cluster),
         ..before
     };
-    store.begin_anew(&identity, state, last.index(), &marks)?;
+    store.reset_as_sole_member(&identity, state, last.index(), &marks)?;
     // The snapshots contain the old cluster id, so they are useless now.
     match fs::remove_dir_all(store.directory().join("snapshots")) {
         Err(error) if error.kind() != io::ErrorKind::NotFound => Err(error.into()),
@@ -142,7 +142,7 @@ pub fn recover(store: &Store) -> Result<Recovery, RaftError> {
 
 /// Returns the ids that the store's cluster had before it was recovered.
 pub(super) fn former(store: &Store) -> Result<Vec<ClusterId>, RaftError> {
-    let bytes = store.mark(Mark::Former)?;
+    let bytes = store.meta(MetaKey::FormerClusterIds)?;
     let former = bytes.map(|bytes| from_bytes(&bytes)).transpose()?;
     Ok(former.unwrap_or_default())
 }
@@ -155,7 +155,7 @@ fn successor(before: ClusterId) -> ClusterId {
 
 /// Returns the store's last log id, applied or not.
 fn last(store: &Store) -> Result<Option<LogId>, RaftError> {
-    let (applied, _) = place(|mark| store.mark(mark).map_err(io::Error::other))?;
+    let (applied, _) = read_applied_state(|mark| store.meta(mark).map_err(io::Error::other))?;
     let entry = store.last_entry()?;
     let entry = entry.map(|(_, bytes)| Ok::<_, io::Error>(from_bytes::<Entry>(&bytes)?.log_id()));
     let entry = entry.transpose()?;
@@ -165,7 +165,7 @@ fn last(store: &Store) -> Result<Option<LogId>, RaftError> {
 /// Applies all Raft log entries that have not been applied yet.
 fn apply_rest(store: &Store) -> Result<(), RaftError> {
     loop {
-        let (applied, _) = place(|mark| store.mark(mark).map_err(io::Error::other))?;
+        let (applied, _) = read_applied_state(|mark| store.meta(mark).map_err(io::Error::other))?;
         let first = applied.map_or(0, |id| id.index() + 1);
         let rows = store.entries((first, first + APPLY_CHUNK), READ_BYTES_MAX)?;
         let mut batch = Batch::default();
@@ -181,14 +181,14 @@ fn apply_rest(store: &Store) -> Result<(), RaftError> {
         if reached.is_none() {
             return Ok(());
         }
-        batch.marks.push((Mark::Applied, to_bytes(&reached)?));
+        batch.meta.push((MetaKey::Applied, to_bytes(&reached)?));
         store.apply(batch)?;
     }
 }
 
 fn nothing(why: &str) -> RaftError {
     RaftError::Coded {
-        explanation: &codes::cluster::NOTHING_TO_RECOVER,
+        error_code: &codes::cluster::NOTHING_TO_RECOVER,
         text: format!("there is nothing to recover: {why}"),
     }
 }

@@ -16,7 +16,7 @@ use openraft::{
 };
 use pgcapture_engine::{
     cluster::{Outcome, Request},
-    codes::{self, Explanation},
+    codes::{self, ErrorCode},
 };
 use pgcapture_proto::{peer::v1::Envelope, status::status};
 use tonic::Status;
@@ -25,7 +25,7 @@ use super::{
     RaftConsensus,
     snapshot::{Snapshot, SnapshotFile, Snapshots},
     types::{SnapshotMeta, Types, Vote, cluster_of, from_bytes, to_bytes},
-    wire::{self, Said},
+    wire::{self, WireMessage},
 };
 use crate::store::ClusterId;
 
@@ -63,22 +63,22 @@ impl RaftConsensus {
         let envelope =
             envelope.ok_or_else(|| Status::invalid_argument("the request has no envelope"))?;
         let identity = &self.inner.identity;
-        let spoken = self.inner.network.spoken();
-        if !spoken.has(envelope.protocol) {
+        let versions = self.inner.network.versions();
+        if !versions.contains(envelope.protocol) {
             let what = format!(
-                "node {} supports protocol version {spoken}, but the caller uses {}",
+                "node {} supports protocol version {versions}, but the caller uses {}",
                 identity.name, envelope.protocol
             );
-            return Err(refused(&codes::cluster::OTHER_PROTOCOL, &what));
+            return Err(rejection(&codes::cluster::OTHER_PROTOCOL, &what));
         }
         let cluster = cluster_of(&envelope.cluster);
-        self.refuse_former(cluster)?;
+        self.reject_former_cluster(cluster)?;
         if cluster != Some(identity.cluster) {
             let what = format!(
                 "node {} belongs to cluster {}",
                 identity.name, identity.cluster
             );
-            return Err(refused(&codes::cluster::OTHER_CLUSTER, &what));
+            return Err(rejection(&codes::cluster::OTHER_CLUSTER, &what));
         }
         if envelope.to != identity.id {
             let what = format!(
@@ -91,13 +91,13 @@ impl RaftConsensus {
     }
 
     /// Rejects a node whose data is from before the cluster was recovered.
-    pub fn refuse_former(&self, cluster: Option<ClusterId>) -> Result<(), Status> {
-        if !cluster.is_some_and(|cluster| self.inner.former.contains(&cluster)) {
+    pub fn reject_former_cluster(&self, cluster: Option<ClusterId>) -> Result<(), Status> {
+        if !cluster.is_some_and(|cluster| self.inner.former_cluster_ids.contains(&cluster)) {
             return Ok(());
         }
         let name = &self.inner.identity.name;
         let what = format!("node {name} and its cluster were recovered without this node");
-        Err(refused(&codes::cluster::RECOVERED, &what))
+        Err(rejection(&codes::cluster::RECOVERED, &what))
     }
 
     /// Like [`Self::admit`], and also rejects a node that was removed.
@@ -109,7 +109,7 @@ impl RaftConsensus {
         if is_known {
             return Ok(());
         }
-        Err(refused(
+        Err(rejection(
             &codes::cluster::REMOVED,
             &format!("node id {from} is not a cluster member"),
         ))
@@ -121,19 +121,19 @@ impl RaftConsensus {
         match call {
             Call::Append => {
                 let rpc: AppendEntriesRequest<Types> = read(body)?;
-                answer(raft.append_entries(rpc).await, protocol)
+                encode_response(raft.append_entries(rpc).await, protocol)
             }
             Call::Vote => {
                 let mut rpc: VoteRequest<Types> = read(body)?;
                 // If this node knows that the leader is down, it can vote without waiting for the
                 // leader's lease to expire.
                 rpc.leadership_transfer |= self.has_lost_leader();
-                answer(raft.vote(rpc).await, protocol)
+                encode_response(raft.vote(rpc).await, protocol)
             }
-            Call::PreVote => answer(raft.pre_vote(read(body)?).await, protocol),
+            Call::PreVote => encode_response(raft.pre_vote(read(body)?).await, protocol),
             Call::Transfer => {
                 let rpc: TransferLeaderRequest<Types> = read(body)?;
-                answer(raft.handle_transfer_leader(rpc).await, protocol)
+                encode_response(raft.handle_transfer_leader(rpc).await, protocol)
             }
         }
     }
@@ -192,7 +192,7 @@ impl RaftConsensus {
         let checked = tokio::task::spawn_blocking(move || incoming.finish()).await;
         let (vote, snapshot) = checked.map_err(|error| Status::internal(error.to_string()))??;
         let installed = self.inner.raft.install_full_snapshot(vote, snapshot).await;
-        answer(installed, protocol)
+        encode_response(installed, protocol)
     }
 }
 
@@ -212,7 +212,7 @@ impl Incoming {
         let file = self.file.try_clone().map_err(broken)?;
         let snapshot = SnapshotFile::of(file);
         let meta = self.snapshots.check(&snapshot).map_err(|error| {
-            refused(
+            rejection(
                 &codes::cluster::OTHER_CLUSTER,
                 &format!("the snapshot was rejected: {error}"),
             )
@@ -239,14 +239,14 @@ impl Drop for Incoming {
 }
 
 /// Builds the status that rejects a peer's request. The request must not be retried unchanged.
-pub fn refused(explanation: &'static Explanation, what: &str) -> Status {
-    let coded = status(explanation.code, what, explanation.next);
-    let mut refused = Status::failed_precondition(coded.message());
-    *refused.metadata_mut() = coded.metadata().clone();
-    refused
+pub fn rejection(error_code: &'static ErrorCode, what: &str) -> Status {
+    let coded = status(error_code.code, what, error_code.next);
+    let mut rejected = Status::failed_precondition(coded.message());
+    *rejected.metadata_mut() = coded.metadata().clone();
+    rejected
 }
 
-fn read<T: Said>(bytes: &[u8]) -> Result<T, Status> {
+fn read<T: WireMessage>(bytes: &[u8]) -> Result<T, Status> {
     wire::read(bytes).map_err(|error| unreadable(&error))
 }
 
@@ -254,12 +254,12 @@ fn unreadable(error: &io::Error) -> Status {
     Status::invalid_argument(error.to_string())
 }
 
-fn answer<T: Said, E: std::fmt::Display>(
-    answer: Result<T, E>,
+fn encode_response<T: WireMessage, E: std::fmt::Display>(
+    response: Result<T, E>,
     protocol: u32,
 ) -> Result<Vec<u8>, Status> {
-    let answer = answer.map_err(|error| Status::unavailable(error.to_string()))?;
-    wire::write(&answer, protocol).map_err(broken)
+    let response = response.map_err(|error| Status::unavailable(error.to_string()))?;
+    wire::write(&response, protocol).map_err(broken)
 }
 
 #[expect(

@@ -7,7 +7,7 @@
 //! instead.
 //!
 //! If disk space or file descriptors run out, the partial file is removed and the caller retries
-//! ([`passes`]).
+//! ([`is_transient`]).
 //!
 //! ```text
 //! "PGCSNAP", form | length, header | length, row | length, row | … | 0 | SHA-256
@@ -28,11 +28,12 @@ use sha2::{Digest as _, Sha256};
 
 use super::{
     types::{
-        ROW_BYTES_MAX, SnapshotMeta, Types, cluster_of, from_bytes, place, row_from_bytes, to_bytes,
+        ROW_BYTES_MAX, SnapshotMeta, Types, cluster_of, from_bytes, read_applied_state,
+        row_from_bytes, to_bytes,
     },
-    wire::{self, Said as _},
+    wire::{self, WireMessage as _},
 };
-use crate::store::{ClusterId, Mark, Row, Store, StoreError};
+use crate::store::{ClusterId, MetaKey, Row, Store, StoreError};
 
 /// The first bytes of a snapshot file. The format version byte follows.
 const MAGIC: &[u8; 7] = b"PGCSNAP";
@@ -41,7 +42,7 @@ const MAGIC: &[u8; 7] = b"PGCSNAP";
 const SUM_BYTES: u64 = 32;
 
 /// The number of files to keep: the newest, and the previous one in case the newest is corrupt.
-const KEPT: usize = 2;
+const RETAINED_FILES: usize = 2;
 
 pub(crate) type Snapshot = openraft::type_config::alias::SnapshotOf<Types, SnapshotFile>;
 
@@ -117,7 +118,7 @@ impl Snapshots {
     pub(crate) fn build(&self, store: &Store) -> io::Result<Snapshot> {
         let view = store.view().map_err(io::Error::other)?;
         let (last_log_id, last_membership) =
-            place(|mark| view.mark(mark).map_err(io::Error::other))?;
+            read_applied_state(|mark| view.meta(mark).map_err(io::Error::other))?;
         let meta = SnapshotMeta {
             last_log_id,
             last_membership,
@@ -134,7 +135,7 @@ impl Snapshots {
         view.each(|row| writer.frame(&to_bytes(&row)?).map_err(RowError::from))
             .map_err(|RowError(error)| error)?;
         writer.finish()?;
-        let snapshot = self.keep(&temporary.0, &meta)?;
+        let snapshot = self.persist(&temporary.0, &meta)?;
         Ok(Snapshot { meta, snapshot })
     }
 
@@ -153,8 +154,8 @@ impl Snapshots {
             })
         });
         let marks = [
-            (Mark::Applied, to_bytes(&meta.last_log_id)?),
-            (Mark::Membership, to_bytes(&meta.last_membership)?),
+            (MetaKey::Applied, to_bytes(&meta.last_log_id)?),
+            (MetaKey::Membership, to_bytes(&meta.last_membership)?),
         ];
         store
             .replace(rows, version, &marks)
@@ -164,7 +165,7 @@ impl Snapshots {
         let mut target = File::create(&temporary.0)?;
         io::copy(&mut source, &mut target)?;
         target.sync_all()?;
-        self.keep(&temporary.0, meta).map(drop)
+        self.persist(&temporary.0, meta).map(drop)
     }
 
     /// Returns the newest valid snapshot. Blocking.
@@ -175,7 +176,7 @@ impl Snapshots {
                 Ok((meta, snapshot)) => return Ok(Some(Snapshot { meta, snapshot })),
                 // A transient error does not mean that the file is corrupt, so do not skip the
                 // file.
-                Err(error) if passes(&error) => return Err(error),
+                Err(error) if is_transient(&error) => return Err(error),
                 Err(error) => {
                     let file = path.display();
                     tracing::warn!(%file, %error, "skipping an unusable snapshot of the cluster state");
@@ -245,13 +246,13 @@ impl Snapshots {
         })
     }
 
-    /// Renames a finished file to its final name, and removes all but the newest `KEPT` snapshots.
-    fn keep(&self, temporary: &Path, meta: &SnapshotMeta) -> io::Result<SnapshotFile> {
+    /// Renames a finished file to its final name, and removes all but the newest `RETAINED_FILES` snapshots.
+    fn persist(&self, temporary: &Path, meta: &SnapshotMeta) -> io::Result<SnapshotFile> {
         let index = meta.last_log_id.map_or(0, |id| id.index());
         let path = self.folder.join(format!("{index:020}.snapshot"));
         fs::rename(temporary, &path)?;
         File::open(&self.folder)?.sync_all()?;
-        for old in self.files()?.into_iter().skip(KEPT) {
+        for old in self.files()?.into_iter().skip(RETAINED_FILES) {
             fs::remove_file(old)?;
         }
         SnapshotFile::open(&path)
@@ -296,9 +297,9 @@ impl SnapshotFile {
     }
 
     /// Returns a reader that starts at the beginning of the file.
-    fn reader(&self) -> io::Result<BufReader<At>> {
+    fn reader(&self) -> io::Result<BufReader<OffsetReader>> {
         let length = self.length()?;
-        Ok(BufReader::new(At {
+        Ok(BufReader::new(OffsetReader {
             file: Arc::clone(&self.file),
             offset: 0,
             length,
@@ -306,7 +307,7 @@ impl SnapshotFile {
     }
 
     /// Reads a chunk at `offset`. Returns an empty chunk at the end of the file.
-    pub(crate) fn piece(&self, offset: u64, bytes_max: usize) -> io::Result<Vec<u8>> {
+    pub(crate) fn read_chunk(&self, offset: u64, bytes_max: usize) -> io::Result<Vec<u8>> {
         let left = self.length()?.saturating_sub(offset);
         let length = usize::try_from(left).unwrap_or(usize::MAX).min(bytes_max);
         let mut bytes = vec![0; length];
@@ -332,7 +333,7 @@ impl SnapshotFile {
 }
 
 /// Returns whether an error is transient: disk space, file descriptors or memory are exhausted.
-pub(super) fn passes(error: &io::Error) -> bool {
+pub(super) fn is_transient(error: &io::Error) -> bool {
     matches!(
         Errno::from_io_error(error),
         Some(Errno::NOSPC | Errno::DQUOT | Errno::MFILE | Errno::NFILE | Errno::NOMEM)
@@ -354,13 +355,13 @@ impl Drop for Unfinished {
 }
 
 /// A reader with its own offset into a shared file.
-struct At {
+struct OffsetReader {
     file: Arc<File>,
     offset: u64,
     length: u64,
 }
 
-impl Read for At {
+impl Read for OffsetReader {
     fn read(&mut self, buffer: &mut [u8]) -> io::Result<usize> {
         debug_assert!(
             self.offset <= self.length,
@@ -374,7 +375,7 @@ impl Read for At {
 
 /// An iterator over the rows that follow a snapshot's header.
 struct Rows {
-    reader: BufReader<At>,
+    reader: BufReader<OffsetReader>,
     meta: SnapshotMeta,
     /// The store format version of the rows.
     version: u32,

@@ -12,21 +12,21 @@ use pgcapture_actors::{
     consensus::Leadership,
     supervise::{TaskKind, spawn},
 };
-use pgcapture_engine::{cluster::Spoken, codes};
+use pgcapture_engine::{cluster::VersionRange, codes};
 use tokio::sync::watch;
 use tokio_util::sync::CancellationToken;
 
 use super::{
-    Inner, Pace, RaftConsensus, RaftError,
+    Inner, RaftConsensus, RaftError, RaftTiming,
     bootstrap::bootstrap,
-    leadership::tell_leadership,
+    heartbeat::{self, Heartbeat},
+    leadership::publish_leadership,
     log::Log,
     machine::{Raft, StateMachine},
     network::Network,
-    pulse::{self, Pulse},
     recover,
+    single_flight::SingleFlight,
     snapshot::Snapshots,
-    together::Together,
     types::Types,
 };
 use crate::{
@@ -39,7 +39,7 @@ use crate::{
 const SNAPSHOT_AFTER: u64 = 4_096;
 
 /// The number of entries kept after a snapshot covers them, for followers that lag slightly.
-const LOG_KEPT: u64 = 1_024;
+const LOG_RETAINED: u64 = 1_024;
 
 /// The maximum number of entries in one message to a follower.
 const MESSAGE_ENTRIES_MAX: u64 = 64;
@@ -48,23 +48,23 @@ const MESSAGE_ENTRIES_MAX: u64 = 64;
 const CHANNEL_MAX: u64 = 1_024;
 
 /// The timeout for transferring and installing a snapshot, which has a few megabytes.
-pub(super) const SNAPSHOT_MAX: Duration = Duration::from_secs(60);
+pub(super) const SNAPSHOT_TIMEOUT: Duration = Duration::from_secs(60);
 
 /// How often to check whether openraft has stopped on its own.
-const ENDED_EVERY: Duration = Duration::from_millis(250);
+const FATAL_POLL_INTERVAL: Duration = Duration::from_millis(250);
 
 /// How long a starting node waits for other nodes to help it recover its previous state. After that
 /// it serves the state that it has.
-const RECOVERY_MAX: Duration = Duration::from_secs(5);
+const RECOVERY_TIMEOUT: Duration = Duration::from_secs(5);
 
 impl RaftConsensus {
     /// Opens the store in `directory` and starts it as a standalone node.
-    pub async fn alone(directory: &Path, name: &str) -> Result<Self, RaftError> {
+    pub async fn standalone(directory: &Path, name: &str) -> Result<Self, RaftError> {
         let directory = directory.to_owned();
         let opened = tokio::task::spawn_blocking(move || Store::open(&directory)).await;
         let store = opened.map_err(RaftError::broken)??;
         bootstrap(&store, name, "")?;
-        let node = Self::start(store, Pace::default(), Peers::default()).await?;
+        let node = Self::start(store, RaftTiming::default(), Peers::default()).await?;
         node.recover().await?;
         Ok(node)
     }
@@ -74,8 +74,8 @@ impl RaftConsensus {
     /// # Errors
     ///
     /// Fails if the store does not belong to a cluster yet, among other reasons.
-    pub async fn start(store: Store, pace: Pace, peers: Peers) -> Result<Self, RaftError> {
-        Self::start_speaking(store, pace, peers, Spoken::OURS).await
+    pub async fn start(store: Store, pace: RaftTiming, peers: Peers) -> Result<Self, RaftError> {
+        Self::start_with_versions(store, pace, peers, VersionRange::OURS).await
     }
 
     /// Like `start`, with the supported protocol versions overridden. For tests of mixed-version
@@ -84,61 +84,61 @@ impl RaftConsensus {
     /// # Errors
     ///
     /// Also fails if the node does not support the cluster's protocol version.
-    pub fn start_speaking(
+    pub fn start_with_versions(
         store: Store,
-        pace: Pace,
+        pace: RaftTiming,
         peers: Peers,
-        spoken: Spoken,
+        versions: VersionRange,
     ) -> BoxFuture<'static, Result<Self, RaftError>> {
         // Box the future. An unboxed future is compiled again in each crate that awaits it, and
         // this one contains all of openraft.
-        Box::pin(Self::start_member(store, pace, peers, spoken))
+        Box::pin(Self::start_member(store, pace, peers, versions))
     }
 
     async fn start_member(
         store: Store,
-        pace: Pace,
+        pace: RaftTiming,
         peers: Peers,
-        spoken: Spoken,
+        versions: VersionRange,
     ) -> Result<Self, RaftError> {
         let identity = store.identity()?;
         let identity =
             identity.ok_or_else(|| RaftError::broken("the node is not a cluster member yet"))?;
-        check_protocol(&store, spoken)?;
-        let former = recover::former(&store)?;
+        check_protocol(&store, versions)?;
+        let former_cluster_ids = recover::former(&store)?;
         let snapshots = Snapshots::open(store.directory(), identity.cluster)?;
         let log = Log::open(store.clone());
         let machine = StateMachine::new(store.clone(), snapshots.clone());
-        let network = Network::new(identity.clone(), peers.clone(), spoken, &store);
+        let network = Network::new(identity.clone(), peers.clone(), versions, &store);
         let config = Arc::new(config(pace, &identity)?);
         let raft = Raft::new(identity.id, config, network.clone(), log.clone(), machine).await;
         let raft = raft.map_err(RaftError::broken)?;
         let (leadership, _) = watch::channel(Leadership::default());
-        let telling = tell_leadership(raft.clone(), store.clone(), leadership.clone());
-        let pulse = Pulse::new(pace);
-        let beating = pulse.clone().beat(raft.clone());
+        let telling = publish_leadership(raft.clone(), store.clone(), leadership.clone());
+        let heartbeat = Heartbeat::new(pace);
+        let beating = heartbeat.clone().run(raft.clone());
         let inner = Arc::new(Inner {
             raft,
             store,
             log,
             snapshots,
             identity,
-            former,
+            former_cluster_ids,
             peers,
             network,
             leadership,
-            ended: watch::Sender::default(),
+            fatal_error: watch::Sender::default(),
             holding_back: watch::Sender::default(),
-            lost: watch::channel(None).0,
-            pulse,
+            lost_leader: watch::channel(None).0,
+            heartbeat,
             joining: tokio::sync::Mutex::default(),
-            read_index: Together::default(),
+            read_index: SingleFlight::default(),
             given_up: CancellationToken::new(),
         });
         let (attending, keeping) = (Arc::clone(&inner), Arc::clone(&inner));
         // Watch the metrics on openraft's own runtime: they change with every heartbeat, which must
         // not wake another thread.
-        let (ended, ending) = (inner.ended.clone(), fatal(inner.raft.metrics()));
+        let (ended, ending) = (inner.fatal_error.clone(), fatal(inner.raft.metrics()));
         let (yielding, raising) = (Arc::clone(&inner), Arc::clone(&inner));
         let tasks = [
             spawn(TaskKind::Raft, "leadership", telling),
@@ -146,19 +146,17 @@ impl RaftConsensus {
             spawn(TaskKind::Raft, "end", async move {
                 ended.send_replace(Some(ending.await));
             }),
-            spawn(
-                TaskKind::Raft,
-                "attend",
-                async move { attending.attend().await },
-            ),
+            spawn(TaskKind::Raft, "attend", async move {
+                attending.watch_leaders().await
+            }),
             spawn(TaskKind::Raft, "members", async move {
-                keeping.keep_members().await;
+                keeping.reconcile_members().await;
             }),
             spawn(TaskKind::Raft, "yielding", async move {
-                yielding.yield_when_full().await;
+                yielding.step_down_when_full().await;
             }),
             spawn(TaskKind::Raft, "protocol", async move {
-                raising.keep_protocol().await;
+                raising.negotiate_protocol().await;
             }),
         ];
         Ok(Self {
@@ -195,7 +193,7 @@ impl RaftConsensus {
                     metrics.state == ServerState::Leader && applied == metrics.last_log_index;
                 is_back || metrics.running_state.is_err()
             };
-            let wait = raft.wait(Some(SNAPSHOT_MAX));
+            let wait = raft.wait(Some(SNAPSHOT_TIMEOUT));
             let metrics = wait
                 .metrics(
                     is_back,
@@ -207,7 +205,7 @@ impl RaftConsensus {
                 Err(fatal) => Err(RaftError::broken(fatal)),
             };
         }
-        if let Err(error) = raft.wait_for_recovery(Some(RECOVERY_MAX)).await {
+        if let Err(error) = raft.wait_for_recovery(Some(RECOVERY_TIMEOUT)).await {
             let code = codes::cluster::NO_QUORUM.code;
             tracing::warn!(%error, code, "the other nodes did not respond; starting with this node's local \
                  state");
@@ -216,11 +214,14 @@ impl RaftConsensus {
         let id = self.inner.identity.id;
         let mut state = self.inner.store.state();
         let is_known = state.wait_for(|state| state.nodes.values().any(|node| node.id == id));
-        if tokio::time::timeout(SNAPSHOT_MAX, is_known).await.is_ok() {
+        if tokio::time::timeout(SNAPSHOT_TIMEOUT, is_known)
+            .await
+            .is_ok()
+        {
             return Ok(());
         }
         let was_known = state.borrow().last_node >= id;
-        let (explanation, text) = if was_known {
+        let (error_code, text) = if was_known {
             (
                 &codes::cluster::REMOVED,
                 "this node was removed from its cluster",
@@ -232,37 +233,37 @@ impl RaftConsensus {
             )
         };
         let text = text.to_owned();
-        Err(RaftError::Coded { explanation, text })
+        Err(RaftError::Coded { error_code, text })
     }
 }
 
 /// Checks that this node supports the cluster's protocol version. A node without cluster state yet
 /// passes, because its peers do the check.
-fn check_protocol(store: &Store, spoken: Spoken) -> Result<(), RaftError> {
+fn check_protocol(store: &Store, versions: VersionRange) -> Result<(), RaftError> {
     let state = Arc::clone(&store.state().borrow());
     let agreed = state.protocol();
-    if spoken.has(agreed) || state.nodes.is_empty() {
+    if versions.contains(agreed) || state.nodes.is_empty() {
         return Ok(());
     }
     Err(RaftError::Coded {
-        explanation: &codes::cluster::OTHER_PROTOCOL,
-        text: format!("the cluster uses protocol version {agreed}; this node supports {spoken}"),
+        error_code: &codes::cluster::OTHER_PROTOCOL,
+        text: format!("the cluster uses protocol version {agreed}; this node supports {versions}"),
     })
 }
 
-pub(super) fn config(pace: Pace, identity: &Identity) -> Result<openraft::Config, RaftError> {
+pub(super) fn config(pace: RaftTiming, identity: &Identity) -> Result<openraft::Config, RaftError> {
     let millis = |span: Duration| u64::try_from(span.as_millis()).unwrap_or(u64::MAX);
     let config = openraft::Config {
         cluster_name: identity.cluster.to_string(),
-        heartbeat_interval: millis(pulse::answer_max(pace)),
-        // `Pulse` sends the heartbeats, at its own interval.
+        heartbeat_interval: millis(heartbeat::response_timeout(pace)),
+        // `Heartbeat` sends the heartbeats, at its own interval.
         enable_heartbeat: false,
         election_timeout_min: millis(pace.election),
         election_timeout_max: millis(pace.election * 2),
-        install_snapshot_timeout: millis(SNAPSHOT_MAX),
+        install_snapshot_timeout: millis(SNAPSHOT_TIMEOUT),
         max_payload_entries: MESSAGE_ENTRIES_MAX,
         snapshot_policy: SnapshotPolicy::LogsSinceLast(SNAPSHOT_AFTER),
-        max_in_snapshot_log_to_keep: LOG_KEPT,
+        max_in_snapshot_log_to_keep: LOG_RETAINED,
         api_channel_size: Some(CHANNEL_MAX),
         notification_channel_size: Some(CHANNEL_MAX),
         state_machine_channel_size: Some(CHANNEL_MAX),
@@ -288,6 +289,6 @@ async fn fatal(mut metrics: WatchReceiverOf<Types, openraft::RaftMetrics<Types>>
             return std::future::pending().await;
         }
         // Throttle, because the metrics change with every heartbeat response.
-        tokio::time::sleep(ENDED_EVERY).await;
+        tokio::time::sleep(FATAL_POLL_INTERVAL).await;
     }
 }

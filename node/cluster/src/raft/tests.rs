@@ -12,15 +12,16 @@ use pgcapture_actors::{
 use pgcapture_engine::{
     checkpoint::Checkpoint,
     cluster::{
-        Answer, Command, HomeClaim, HomeCommand, Node, Proposal, Refusal, RequestId, Spoken,
+        Command, CommandResponse, Node, OwnershipClaim, OwnershipCommand, Proposal, Rejection,
+        RequestId, VersionRange,
     },
     lsn::{Lsn, PgTime},
 };
 use tempfile::TempDir;
 
 use super::{
-    propose::{STATE_BYTES_MAX, room_for},
-    start::SNAPSHOT_MAX,
+    propose::{STATE_BYTES_MAX, check_state_size},
+    start::SNAPSHOT_TIMEOUT,
     types::Types,
     *,
 };
@@ -46,17 +47,17 @@ fn add_node_at(number: u64, address: &str) -> Command {
     })
 }
 
-fn claim_home(consumer: usize) -> Command {
-    claim_home_of(consumer, None)
+fn claim_subscription(consumer: usize) -> Command {
+    claim_subscription_from(consumer, None)
 }
 
 /// Builds a claim that replaces the failed owner `dead`, or a plain claim if `None`.
-fn claim_home_of(consumer: usize, dead: Option<&str>) -> Command {
-    let claim = HomeClaim {
+fn claim_subscription_from(consumer: usize, dead: Option<&str>) -> Command {
+    let claim = OwnershipClaim {
         id: subscription(consumer),
         instead_of: dead.map(str::to_owned),
     };
-    Command::Home(HomeCommand::Claim {
+    Command::Ownership(OwnershipCommand::Claim {
         node: "n1".to_owned(),
         claims: vec![claim],
     })
@@ -77,9 +78,9 @@ async fn on_disk(disk: &Arc<Disk>) -> (TempDir, RaftConsensus) {
 /// upgrade on its own.
 pub(super) async fn of_first_version(store: Store) -> RaftConsensus {
     bootstrap(&store, "n1", "").unwrap();
-    let spoken = Spoken::told(1, 1);
-    let (pace, peers) = (Pace::default(), Peers::default());
-    let raft = RaftConsensus::start_speaking(store, pace, peers, spoken).await;
+    let versions = VersionRange::from_reported(1, 1);
+    let (pace, peers) = (RaftTiming::default(), Peers::default());
+    let raft = RaftConsensus::start_with_versions(store, pace, peers, versions).await;
     let raft = raft.unwrap();
     raft.recover().await.unwrap();
     raft
@@ -87,7 +88,9 @@ pub(super) async fn of_first_version(store: Store) -> RaftConsensus {
 
 /// Runs a node in its own runtime, like a process. When `work` ends nothing remains, not even the
 /// lock on the data directory.
-pub(super) async fn life<T: Send + 'static>(work: impl Future<Output = T> + Send + 'static) -> T {
+pub(super) async fn run_in_own_runtime<T: Send + 'static>(
+    work: impl Future<Output = T> + Send + 'static,
+) -> T {
     let lived = tokio::task::spawn_blocking(move || {
         let runtime = tokio::runtime::Builder::new_current_thread();
         let runtime = { runtime }.enable_all().build().unwrap();
@@ -106,7 +109,7 @@ fn subscription(consumer: usize) -> SubscriptionId {
 fn cursor(runs: u64) -> Cursor {
     let run = |n| (Checkpoint::new(Lsn(n), 1), Checkpoint::new(Lsn(n), 2));
     Cursor {
-        floor: Checkpoint::new(Lsn(1), 1),
+        low_watermark: Checkpoint::new(Lsn(1), 1),
         acked_above: (1 << 40..(1 << 40) + runs).map(run).collect(),
     }
 }
@@ -119,8 +122,8 @@ async fn a_proposal_costs_one_durable_transaction() {
     let resizes = disk.resizes.load(Ordering::SeqCst);
     for number in 20..30 {
         // Do not add nodes here, because the resulting membership change would be an extra entry.
-        let answer = raft.propose(claim_home(number)).await.unwrap();
-        assert_eq!(answer, Answer::Done);
+        let response = raft.propose(claim_subscription(number)).await.unwrap();
+        assert_eq!(response, CommandResponse::Done);
     }
     let syncs = disk.syncs.load(Ordering::SeqCst) - before;
     let resizes = disk.resizes.load(Ordering::SeqCst) - resizes;
@@ -137,8 +140,8 @@ async fn proposals_that_come_together_share_a_sync() {
     let (_folder, raft) = on_disk(&disk).await;
     let before = disk.syncs.load(Ordering::SeqCst);
     let proposals = (0..64_u64).map(|n| raft.propose(add_node_at(2, &format!("a {n}"))));
-    for answer in futures_util::future::join_all(proposals).await {
-        answer.unwrap();
+    for response in futures_util::future::join_all(proposals).await {
+        response.unwrap();
     }
     let syncs = disk.syncs.load(Ordering::SeqCst) - before;
     assert!(syncs <= 32, "{syncs} syncs for 64 proposals");
@@ -149,13 +152,13 @@ async fn a_disk_that_fails_ends_the_node() {
     let disk = Arc::default();
     let (_folder, raft) = on_disk(&disk).await;
     disk.is_failing.store(true, Ordering::SeqCst);
-    let refused = raft.propose(add_node(2)).await;
+    let rejected = raft.propose(add_node(2)).await;
     assert!(
         matches!(
-            refused,
+            rejected,
             Err(ProposeError::Store { .. } | ProposeError::Unavailable { .. })
         ),
-        "{refused:?}"
+        "{rejected:?}"
     );
     let reason = raft.failed().await;
     assert!(reason.contains("on fire"), "{reason}");
@@ -164,7 +167,9 @@ async fn a_disk_that_fails_ends_the_node() {
 #[tokio::test]
 async fn what_was_answered_is_there_after_a_crash() {
     let folder = tempfile::tempdir().unwrap();
-    let raft = RaftConsensus::alone(folder.path(), "n1").await.unwrap();
+    let raft = RaftConsensus::standalone(folder.path(), "n1")
+        .await
+        .unwrap();
     raft.propose(add_shop()).await.unwrap();
     let saved = vec![(subscription(1), cursor(3))];
     raft.save(saved.clone()).await.unwrap();
@@ -176,7 +181,9 @@ async fn what_was_answered_is_there_after_a_crash() {
         crashed.path().join("node.redb"),
     )
     .unwrap();
-    let raft = RaftConsensus::alone(crashed.path(), "n1").await.unwrap();
+    let raft = RaftConsensus::standalone(crashed.path(), "n1")
+        .await
+        .unwrap();
     assert!(raft.state().borrow().nodes.contains_key("n2"));
     assert_eq!(raft.list().await.unwrap(), saved);
     CursorStore::remove(&raft, &subscription(1)).await.unwrap();
@@ -185,18 +192,18 @@ async fn what_was_answered_is_there_after_a_crash() {
 
 #[test]
 fn nothing_is_added_to_a_state_that_a_node_could_not_read_again() {
-    let room = |command, bytes| room_for(&Proposal::State(command), bytes);
-    for adds in [add_shop(), claim_home(1)] {
+    let room = |command, bytes| check_state_size(&Proposal::State(command), bytes);
+    for adds in [add_shop(), claim_subscription(1)] {
         assert!(room(adds.clone(), STATE_BYTES_MAX - 1).is_ok());
-        let refused = room(adds, STATE_BYTES_MAX).unwrap_err();
-        assert_eq!(refused.explanation().code, "PGC-R18", "{refused}");
+        let rejected = room(adds, STATE_BYTES_MAX).unwrap_err();
+        assert_eq!(rejected.error_code().code, "PGC-R18", "{rejected}");
     }
     let name = || "shop".to_owned();
     let pause = Command::SetPaused {
         name: name(),
         paused: true,
     };
-    let replace = claim_home_of(1, Some("n2"));
+    let replace = claim_subscription_from(1, Some("n2"));
     for goes_on in [pause, Command::RemoveSource { name: name() }, replace] {
         assert!(room(goes_on, usize::MAX).is_ok());
     }
@@ -206,8 +213,8 @@ fn nothing_is_added_to_a_state_that_a_node_could_not_read_again() {
 async fn the_size_of_the_state_is_known_while_it_runs_and_after_a_restart() {
     let folder = tempfile::tempdir().unwrap();
     let of = folder.path().to_owned();
-    let (before, after) = life(async move {
-        let raft = RaftConsensus::alone(&of, "n1").await.unwrap();
+    let (before, after) = run_in_own_runtime(async move {
+        let raft = RaftConsensus::standalone(&of, "n1").await.unwrap();
         let before = raft.inner.store.state_bytes();
         raft.propose(add_shop()).await.unwrap();
         let after = raft.inner.store.state_bytes();
@@ -223,13 +230,15 @@ async fn the_size_of_the_state_is_known_while_it_runs_and_after_a_restart() {
 #[tokio::test]
 async fn too_much_for_an_entry_is_refused_and_cursors_are_parted() {
     let folder = tempfile::tempdir().unwrap();
-    let raft = RaftConsensus::alone(folder.path(), "n1").await.unwrap();
-    let refused = raft
+    let raft = RaftConsensus::standalone(folder.path(), "n1")
+        .await
+        .unwrap();
+    let rejected = raft
         .propose(add_node_at(2, &" ".repeat(ENTRY_BYTES_MAX)))
         .await;
     assert!(
-        matches!(refused, Err(ProposeError::TooLarge { .. })),
-        "{refused:?}"
+        matches!(rejected, Err(ProposeError::TooLarge { .. })),
+        "{rejected:?}"
     );
     raft.propose(add_shop()).await.unwrap();
     let many: Vec<_> = (0..300).map(|n| (subscription(n), cursor(900))).collect();
@@ -241,27 +250,27 @@ async fn too_much_for_an_entry_is_refused_and_cursors_are_parted() {
 async fn the_log_is_cut_and_a_snapshot_takes_its_place() {
     let folder = tempfile::tempdir().unwrap();
     let path = folder.path().to_owned();
-    let before = life(async move {
-        let raft = RaftConsensus::alone(&path, "n1").await.unwrap();
+    let before = run_in_own_runtime(async move {
+        let raft = RaftConsensus::standalone(&path, "n1").await.unwrap();
         for round in 0..6_u64 {
             let address = |n: u64| format!("a {}", round * 1_000 + n);
             let proposals = (0..1_000).map(|n| raft.propose(add_node_at(2, &address(n))));
             let proposals: Vec<_> = proposals.collect();
-            for answer in futures_util::future::join_all(proposals).await {
-                answer.unwrap();
+            for response in futures_util::future::join_all(proposals).await {
+                response.unwrap();
             }
         }
         let is_cut = |metrics: &openraft::RaftMetrics<Types>| {
             metrics.purged.is_some_and(|id| id.index() > 1_000)
         };
-        let wait = raft.inner.raft.wait(Some(SNAPSHOT_MAX));
+        let wait = raft.inner.raft.wait(Some(SNAPSHOT_TIMEOUT));
         wait.metrics(is_cut, "the log is cut").await.unwrap();
         raft.hash().await.unwrap()
     })
     .await;
     let path = folder.path().to_owned();
-    let after = life(async move {
-        let raft = RaftConsensus::alone(&path, "n1").await.unwrap();
+    let after = run_in_own_runtime(async move {
+        let raft = RaftConsensus::standalone(&path, "n1").await.unwrap();
         raft.hash().await.unwrap()
     });
     assert_eq!(after.await.sum, before.sum);
@@ -302,7 +311,7 @@ async fn a_snapshot_without_room_waits_and_does_not_end_the_node() {
     let folder = tempfile::tempdir().unwrap();
     let disk = SmallDisk::over(folder.path().join("snapshots"));
     let path = folder.path().to_owned();
-    let raft = RaftConsensus::alone(&path, "n1").await.unwrap();
+    let raft = RaftConsensus::standalone(&path, "n1").await.unwrap();
     // Make the first snapshot larger than the disk.
     raft.propose(add_node_at(2, &" ".repeat(60_000)))
         .await
@@ -311,7 +320,7 @@ async fn a_snapshot_without_room_waits_and_does_not_end_the_node() {
     build.unwrap();
     let claims = tokio::time::timeout(Duration::from_secs(3), async {
         for number in 0.. {
-            raft.propose(claim_home(number % 9)).await.unwrap();
+            raft.propose(claim_subscription(number % 9)).await.unwrap();
         }
     });
     assert!(claims.await.is_err(), "it goes on agreeing");
@@ -319,59 +328,73 @@ async fn a_snapshot_without_room_waits_and_does_not_end_the_node() {
     assert!(left <= 1, "nothing is left of those that found no room");
     disk.mount("remount,size=16m");
     let is_made = |metrics: &openraft::RaftMetrics<Types>| metrics.snapshot.is_some();
-    let wait = raft.inner.raft.wait(Some(SNAPSHOT_MAX));
+    let wait = raft.inner.raft.wait(Some(SNAPSHOT_TIMEOUT));
     wait.metrics(is_made, "the snapshot is made").await.unwrap();
 }
 
 #[tokio::test]
 async fn a_number_that_is_taken_meanwhile_is_not_given_again() {
     let folder = tempfile::tempdir().unwrap();
-    let raft = RaftConsensus::alone(folder.path(), "n1").await.unwrap();
+    let raft = RaftConsensus::standalone(folder.path(), "n1")
+        .await
+        .unwrap();
     let (x, y) = (RequestId(7), RequestId(8));
     let let_in = async |name: &'static str, request| {
-        raft.let_in(name, refusing(), request, Spoken::OURS).await
+        raft.add_member(name, refusing(), request, VersionRange::OURS)
+            .await
     };
-    assert_eq!(let_in("x", x).await.unwrap(), LetIn::Joined(2));
+    assert_eq!(let_in("x", x).await.unwrap(), JoinOutcome::Joined(2));
     // Simulate the proposal of a leader that has not seen the last admission yet.
-    let stale = raft.let_in_as(2, "y", refusing(), y).await;
+    let stale = raft.add_member_with_id(2, "y", refusing(), y).await;
     assert!(
         matches!(
             stale,
-            Err(ProposeError::Refused(Refusal::NodeNumber { next: 3, .. }))
+            Err(ProposeError::Rejected(Rejection::NodeNumber {
+                next: 3,
+                ..
+            }))
         ),
         "{stale:?}"
     );
-    assert_eq!(let_in("y", y).await.unwrap(), LetIn::Joined(3));
-    assert_eq!(let_in("x", x).await.unwrap(), LetIn::Joined(2), "as before");
+    assert_eq!(let_in("y", y).await.unwrap(), JoinOutcome::Joined(3));
+    assert_eq!(
+        let_in("x", x).await.unwrap(),
+        JoinOutcome::Joined(2),
+        "as before"
+    );
 }
 
 #[tokio::test]
 async fn a_node_that_was_removed_is_told_so_when_it_asks_again() {
     let folder = tempfile::tempdir().unwrap();
-    let raft = RaftConsensus::alone(folder.path(), "n1").await.unwrap();
-    let request = RequestId(7);
-    let joined = raft
-        .let_in("x", refusing(), request, Spoken::OURS)
+    let raft = RaftConsensus::standalone(folder.path(), "n1")
         .await
         .unwrap();
-    assert_eq!(joined, LetIn::Joined(2));
+    let request = RequestId(7);
+    let joined = raft
+        .add_member("x", refusing(), request, VersionRange::OURS)
+        .await
+        .unwrap();
+    assert_eq!(joined, JoinOutcome::Joined(2));
     let name = "x".to_owned();
     raft.propose(Command::RemoveNode { name }).await.unwrap();
     let again = raft
-        .let_in("x", refusing(), request, Spoken::OURS)
+        .add_member("x", refusing(), request, VersionRange::OURS)
         .await
         .unwrap();
-    assert_eq!(again, LetIn::Removed);
+    assert_eq!(again, JoinOutcome::Removed);
 }
 
 #[tokio::test]
 async fn a_cursor_goes_back_by_order_only() {
     let folder = tempfile::tempdir().unwrap();
-    let raft = RaftConsensus::alone(folder.path(), "n1").await.unwrap();
+    let raft = RaftConsensus::standalone(folder.path(), "n1")
+        .await
+        .unwrap();
     raft.propose(add_shop()).await.unwrap();
     let id = subscription(1);
     let at = |lsn| Cursor {
-        floor: Checkpoint::new(Lsn(lsn), 1),
+        low_watermark: Checkpoint::new(Lsn(lsn), 1),
         acked_above: Vec::new(),
     };
     let save = async |lsn| raft.save(vec![(id.clone(), at(lsn))]).await.unwrap();
@@ -391,14 +414,16 @@ async fn a_cursor_goes_back_by_order_only() {
 #[tokio::test]
 async fn a_node_that_has_changed_its_name_saves_under_the_new_one() {
     let folder = tempfile::tempdir().unwrap();
-    let raft = RaftConsensus::alone(folder.path(), "old").await.unwrap();
+    let raft = RaftConsensus::standalone(folder.path(), "old")
+        .await
+        .unwrap();
     raft.propose(add_shop()).await.unwrap();
-    let wish = Wish {
+    let spec = NodeSpec {
         name: "new".to_owned(),
         address: refusing().to_owned(),
         peers: Vec::new(),
     };
-    raft.introduce(&wish).await.unwrap();
+    raft.introduce(&spec).await.unwrap();
     let cursors = vec![(subscription(1), cursor(3))];
     assert_eq!(raft.save(cursors).await.unwrap(), []);
 }
@@ -408,28 +433,32 @@ async fn a_node_that_was_renamed_while_it_was_alone_starts_when_it_has_companion
     let folder = tempfile::tempdir().unwrap();
     let directory = folder.path().to_owned();
     let (_socket, address) = bound();
-    let wish = |name: &str| Wish {
+    let spec = |name: &str| NodeSpec {
         name: name.to_owned(),
         address: address.clone(),
         peers: Vec::new(),
     };
-    let (before, renamed) = (directory.clone(), wish("new"));
-    life(async move {
-        let raft = RaftConsensus::alone(&before, "old").await.unwrap();
+    let (before, renamed) = (directory.clone(), spec("new"));
+    run_in_own_runtime(async move {
+        let raft = RaftConsensus::standalone(&before, "old").await.unwrap();
         raft.introduce(&renamed).await.unwrap();
         raft.propose(add_node(2)).await.unwrap();
     })
     .await;
     let store = Store::open(&directory).unwrap();
-    let door = Door::of(&wish("new"), &store).unwrap();
+    let door = PeerEndpoint::of(&spec("new"), &store).unwrap();
     let peers = Peers::default();
     // The error reports the node's current name, not its previous one.
     for name in ["other", "old"] {
-        let refused = enter(&store, &wish(name), &peers, &door).await.map(drop);
-        let text = refused.unwrap_err().to_string();
+        let rejected = join_or_bootstrap(&store, &spec(name), &peers, &door)
+            .await
+            .map(drop);
+        let text = rejected.unwrap_err().to_string();
         assert!(text.starts_with("PGC-R07"), "{text}");
         assert!(text.contains("\"new\" of a cluster"), "{text}");
     }
-    enter(&store, &wish("new"), &peers, &door).await.unwrap();
+    join_or_bootstrap(&store, &spec("new"), &peers, &door)
+        .await
+        .unwrap();
     assert_eq!(store.identity().unwrap().unwrap().name, "new");
 }

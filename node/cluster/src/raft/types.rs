@@ -12,14 +12,14 @@ use pgcapture_engine::{
 };
 use serde::{Deserialize, Serialize, de::DeserializeOwned};
 
-use crate::store::{ClusterId, Mark, VALUE_BYTES_MAX};
+use crate::store::{ClusterId, MetaKey, VALUE_BYTES_MAX};
 
 /// The maximum size of a Raft entry. A large dump plan takes a few hundred KiB, and a message
 /// between nodes must fit at least one entry.
 pub const ENTRY_BYTES_MAX: usize = 1 << 20;
 
 /// The format byte of encoded values.
-const FORM: u8 = formats::VALUE;
+const FORMAT_BYTE: u8 = formats::VALUE;
 
 /// The size limit for decoding a value. The largest value is a batch of entries sent to a follower.
 const READ_BYTES_MAX: usize = 8 << 20;
@@ -56,7 +56,7 @@ pub(crate) type StoredMembership = openraft::type_config::alias::StoredMembershi
 pub(crate) type SnapshotMeta = openraft::type_config::alias::SnapshotMetaOf<Types>;
 /// Encodes a value, prefixed with the format byte.
 pub(crate) fn to_bytes<T: Serialize>(value: &T) -> io::Result<Vec<u8>> {
-    let mut bytes = vec![FORM];
+    let mut bytes = vec![FORMAT_BYTE];
     bincode::serde::encode_into_std_write(value, &mut bytes, bincode::config::standard())
         .map_err(io::Error::other)?;
     Ok(bytes)
@@ -75,7 +75,7 @@ pub(crate) fn row_from_bytes<T: DeserializeOwned>(bytes: &[u8]) -> io::Result<T>
 fn decode<T: DeserializeOwned, const MAX: usize>(bytes: &[u8]) -> io::Result<T> {
     let damaged = |what: String| io::Error::new(io::ErrorKind::InvalidData, what);
     let body = match bytes.split_first() {
-        Some((&FORM, body)) => body,
+        Some((&FORMAT_BYTE, body)) => body,
         Some((form, _)) => {
             return Err(damaged(format!(
                 "a value has unknown format version {form}"
@@ -94,14 +94,14 @@ fn decode<T: DeserializeOwned, const MAX: usize>(bytes: &[u8]) -> io::Result<T> 
 }
 
 /// Reads the last applied log id and the membership at that point.
-pub(super) fn place(
-    mark: impl Fn(Mark) -> io::Result<Option<Vec<u8>>>,
+pub(super) fn read_applied_state(
+    mark: impl Fn(MetaKey) -> io::Result<Option<Vec<u8>>>,
 ) -> io::Result<(Option<LogId>, StoredMembership)> {
-    let applied = match mark(Mark::Applied)? {
+    let applied = match mark(MetaKey::Applied)? {
         Some(bytes) => from_bytes(&bytes)?,
         None => None,
     };
-    let membership = mark(Mark::Membership)?.map(|bytes| from_bytes(&bytes));
+    let membership = mark(MetaKey::Membership)?.map(|bytes| from_bytes(&bytes));
     Ok((applied, membership.transpose()?.unwrap_or_default()))
 }
 

@@ -15,7 +15,7 @@ use openraft::{
         TransferLeaderRequest, TransferLeaderResponse, VoteRequest, VoteResponse,
     },
 };
-use pgcapture_engine::{cluster::PROTOCOL_FOURTH, formats};
+use pgcapture_engine::{cluster::PROTOCOL_MISSING_RANGES, formats};
 use pgcapture_proto::peer::v1::{
     RaftAppend, RaftAppended, RaftBallot, RaftCandidate, RaftEntry, RaftHandedOver, RaftHandover,
     RaftInstalled, RaftLast, RaftMember, RaftMembership, RaftOtherLast, RaftOtherVote, RaftPlace,
@@ -30,7 +30,7 @@ use super::types::{
 };
 
 /// A value that can be sent in both encodings.
-pub(super) trait Said: Serialize + DeserializeOwned {
+pub(super) trait WireMessage: Serialize + DeserializeOwned {
     /// The corresponding protobuf message.
     type Message: Message + Default;
 
@@ -40,15 +40,15 @@ pub(super) trait Said: Serialize + DeserializeOwned {
 }
 
 /// Encodes a value for the given protocol version.
-pub(super) fn write<T: Said>(value: &T, protocol: u32) -> io::Result<Vec<u8>> {
-    if protocol < PROTOCOL_FOURTH {
+pub(super) fn write<T: WireMessage>(value: &T, protocol: u32) -> io::Result<Vec<u8>> {
+    if protocol < PROTOCOL_MISSING_RANGES {
         return to_bytes(value);
     }
     Ok(message_bytes(&value.to_message()?))
 }
 
 /// Decodes a value that [`write`] encoded for any protocol version.
-pub(super) fn read<T: Said>(bytes: &[u8]) -> io::Result<T> {
+pub(super) fn read<T: WireMessage>(bytes: &[u8]) -> io::Result<T> {
     match message_of(bytes) {
         Some(message) => T::of_message(message?),
         None => from_bytes(bytes),
@@ -74,11 +74,11 @@ fn damaged(what: &str) -> io::Error {
     io::Error::new(io::ErrorKind::InvalidData, what)
 }
 
-fn must<T>(part: Option<T>, what: &str) -> io::Result<T> {
+fn required<T>(part: Option<T>, what: &str) -> io::Result<T> {
     part.ok_or_else(|| damaged(&format!("a Raft message is missing {what}")))
 }
 
-const fn place(id: &LogId) -> RaftPlace {
+const fn encode_log_id(id: &LogId) -> RaftPlace {
     RaftPlace {
         term: id.leader_id.term,
         leader: id.leader_id.node_id,
@@ -86,8 +86,8 @@ const fn place(id: &LogId) -> RaftPlace {
     }
 }
 
-fn places(id: Option<&LogId>) -> Option<RaftPlace> {
-    id.map(place)
+fn encode_optional_log_id(id: Option<&LogId>) -> Option<RaftPlace> {
+    id.map(encode_log_id)
 }
 
 const fn log_id(place: RaftPlace) -> LogId {
@@ -110,7 +110,7 @@ const fn ballot(vote: &Vote) -> RaftBallot {
 }
 
 fn vote(ballot: Option<RaftBallot>) -> io::Result<Vote> {
-    let RaftBallot { term, node, won } = must(ballot, "its vote")?;
+    let RaftBallot { term, node, won } = required(ballot, "its vote")?;
     let leader_id = LeaderId {
         term,
         node_id: node,
@@ -153,7 +153,7 @@ fn entry(entry: &Entry) -> io::Result<RaftEntry> {
         EntryPayload::Normal(request) => Some(What::Request(to_bytes(request)?.into())),
         EntryPayload::Membership(membership) => Some(What::Membership(members(membership))),
     };
-    let place = Some(place(&entry.log_id));
+    let place = Some(encode_log_id(&entry.log_id));
     Ok(RaftEntry { place, what })
 }
 
@@ -163,15 +163,15 @@ fn of_entry(message: RaftEntry) -> io::Result<Entry> {
         Some(What::Request(request)) => EntryPayload::Normal(from_bytes(&request)?),
         Some(What::Membership(message)) => EntryPayload::Membership(membership(message)?),
     };
-    let log_id = log_id(must(message.place, "its log id")?);
+    let log_id = log_id(required(message.place, "its log id")?);
     Ok(Entry { log_id, payload })
 }
 
-impl Said for LogId {
+impl WireMessage for LogId {
     type Message = RaftPlace;
 
     fn to_message(&self) -> io::Result<RaftPlace> {
-        Ok(place(self))
+        Ok(encode_log_id(self))
     }
 
     fn of_message(message: RaftPlace) -> io::Result<Self> {
@@ -179,15 +179,15 @@ impl Said for LogId {
     }
 }
 
-impl Said for AppendEntriesRequest<Types> {
+impl WireMessage for AppendEntriesRequest<Types> {
     type Message = RaftAppend;
 
     fn to_message(&self) -> io::Result<RaftAppend> {
         Ok(RaftAppend {
             vote: Some(ballot(&self.vote)),
-            previous: places(self.prev_log_id.as_ref()),
+            previous: encode_optional_log_id(self.prev_log_id.as_ref()),
             entries: self.entries.iter().map(entry).collect::<io::Result<_>>()?,
-            committed: places(self.leader_commit.as_ref()),
+            committed: encode_optional_log_id(self.leader_commit.as_ref()),
         })
     }
 
@@ -202,14 +202,14 @@ impl Said for AppendEntriesRequest<Types> {
     }
 }
 
-impl Said for AppendEntriesResponse<Types> {
+impl WireMessage for AppendEntriesResponse<Types> {
     type Message = RaftAppended;
 
     fn to_message(&self) -> io::Result<RaftAppended> {
         let end = match self {
             Self::Success => End::Done(true),
             Self::PartialSuccess(last) => End::Partly(RaftLast {
-                place: places(last.as_ref()),
+                place: encode_optional_log_id(last.as_ref()),
             }),
             Self::Conflict => End::Conflict(true),
             Self::HigherVote(vote) => End::Higher(ballot(vote)),
@@ -218,7 +218,7 @@ impl Said for AppendEntriesResponse<Types> {
     }
 
     fn of_message(message: RaftAppended) -> io::Result<Self> {
-        Ok(match must(message.end, "its result")? {
+        Ok(match required(message.end, "its result")? {
             End::Done(_) => Self::Success,
             End::Partly(last) => Self::PartialSuccess(last.place.map(log_id)),
             End::Conflict(_) => Self::Conflict,
@@ -227,13 +227,13 @@ impl Said for AppendEntriesResponse<Types> {
     }
 }
 
-impl Said for VoteRequest<Types> {
+impl WireMessage for VoteRequest<Types> {
     type Message = RaftCandidate;
 
     fn to_message(&self) -> io::Result<RaftCandidate> {
         Ok(RaftCandidate {
             vote: Some(ballot(&self.vote)),
-            last: places(self.last_log_id.as_ref()),
+            last: encode_optional_log_id(self.last_log_id.as_ref()),
             is_transfer: self.leadership_transfer,
         })
     }
@@ -245,14 +245,14 @@ impl Said for VoteRequest<Types> {
     }
 }
 
-impl Said for VoteResponse<Types> {
+impl WireMessage for VoteResponse<Types> {
     type Message = RaftVoted;
 
     fn to_message(&self) -> io::Result<RaftVoted> {
         Ok(RaftVoted {
             vote: Some(ballot(&self.vote)),
             granted: self.vote_granted,
-            last: places(self.last_log_id.as_ref()),
+            last: encode_optional_log_id(self.last_log_id.as_ref()),
         })
     }
 
@@ -262,14 +262,14 @@ impl Said for VoteResponse<Types> {
     }
 }
 
-impl Said for TransferLeaderRequest<Types> {
+impl WireMessage for TransferLeaderRequest<Types> {
     type Message = RaftHandover;
 
     fn to_message(&self) -> io::Result<RaftHandover> {
         Ok(RaftHandover {
             from: Some(ballot(self.from_leader())),
             to: *self.to_node_id(),
-            last: places(self.last_log_id()),
+            last: encode_optional_log_id(self.last_log_id()),
         })
     }
 
@@ -279,23 +279,23 @@ impl Said for TransferLeaderRequest<Types> {
     }
 }
 
-impl Said for TransferLeaderResponse<Types> {
+impl WireMessage for TransferLeaderResponse<Types> {
     type Message = RaftHandedOver;
 
     fn to_message(&self) -> io::Result<RaftHandedOver> {
-        let refusal = self.as_ref().err().map(|error| match error {
+        let rejection = self.as_ref().err().map(|error| match error {
             TransferLeaderError::VoteChanged { expected, actual } => Refusal::Vote(RaftOtherVote {
                 expected: Some(ballot(expected)),
                 actual: Some(ballot(actual)),
             }),
             TransferLeaderError::LogNotFlushed { expected, actual } => {
                 Refusal::Last(RaftOtherLast {
-                    expected: places(expected.as_ref()),
-                    actual: places(actual.as_ref()),
+                    expected: encode_optional_log_id(expected.as_ref()),
+                    actual: encode_optional_log_id(actual.as_ref()),
                 })
             }
         });
-        Ok(RaftHandedOver { refusal })
+        Ok(RaftHandedOver { refusal: rejection })
     }
 
     fn of_message(message: RaftHandedOver) -> io::Result<Self> {
@@ -313,19 +313,19 @@ impl Said for TransferLeaderResponse<Types> {
     }
 }
 
-impl Said for SnapshotMeta {
+impl WireMessage for SnapshotMeta {
     type Message = RaftSnapshot;
 
     fn to_message(&self) -> io::Result<RaftSnapshot> {
         Ok(RaftSnapshot {
-            last: places(self.last_log_id.as_ref()),
-            membership_at: places(self.last_membership.log_id().as_ref()),
+            last: encode_optional_log_id(self.last_log_id.as_ref()),
+            membership_at: encode_optional_log_id(self.last_membership.log_id().as_ref()),
             membership: Some(members(self.last_membership.membership())),
         })
     }
 
     fn of_message(message: RaftSnapshot) -> io::Result<Self> {
-        let membership = membership(must(message.membership, "members")?)?;
+        let membership = membership(required(message.membership, "members")?)?;
         let at = message.membership_at.map(log_id);
         Ok(Self {
             last_log_id: message.last.map(log_id),
@@ -334,7 +334,7 @@ impl Said for SnapshotMeta {
     }
 }
 
-impl Said for (Vote, SnapshotMeta) {
+impl WireMessage for (Vote, SnapshotMeta) {
     type Message = RaftSnapshotHead;
 
     fn to_message(&self) -> io::Result<RaftSnapshotHead> {
@@ -345,12 +345,12 @@ impl Said for (Vote, SnapshotMeta) {
     }
 
     fn of_message(message: RaftSnapshotHead) -> io::Result<Self> {
-        let snapshot = must(message.snapshot, "its snapshot")?;
-        Ok((vote(message.vote)?, Said::of_message(snapshot)?))
+        let snapshot = required(message.snapshot, "its snapshot")?;
+        Ok((vote(message.vote)?, WireMessage::of_message(snapshot)?))
     }
 }
 
-impl Said for SnapshotResponse<Types> {
+impl WireMessage for SnapshotResponse<Types> {
     type Message = RaftInstalled;
 
     fn to_message(&self) -> io::Result<RaftInstalled> {

@@ -12,66 +12,73 @@ use pgcapture_actors::{
     clock,
     log::{
         ChangeLog, LogError,
-        routed::{Held, Holders},
+        routed::{Holders, NodeLog},
     },
 };
 use pgcapture_engine::{
     checkpoint::Checkpoint,
-    cluster::{Command, Gap, Hole, Node},
+    cluster::{Command, Gap, MissingRange, Node},
     codes::source as codes,
 };
 use pgcapture_proto::peer::v1::LogName;
 
-use super::known::{Known, connect};
+use super::context::{RouteContext, connect};
 use crate::peer_log::RemoteLog;
 
 /// Looks up the copies of one source's change log.
 #[derive(Debug)]
 pub(crate) struct SourceHolders {
-    pub(crate) known: Arc<Known>,
+    pub(crate) context: Arc<RouteContext>,
     pub(crate) source: String,
 }
 
 impl SourceHolders {
     async fn log(&self, node: &Node) -> Result<Arc<dyn ChangeLog>, LogError> {
-        let Known { logs, state, .. } = &*self.known;
-        if node.name == self.known.node {
-            return logs.held(&self.source, state).await;
+        let RouteContext { logs, state, .. } = &*self.context;
+        if node.name == self.context.node {
+            return logs.local_copy(&self.source, state).await;
         }
         let name = LogName {
-            cluster: self.known.cluster.clone(),
+            cluster: self.context.cluster.clone(),
             source: self.source.clone(),
             epoch: 0,
             held: true,
         };
         let place = (node.name.as_str(), node.address.as_str());
-        let log: Arc<RemoteLog> = connect(&self.known.peers, place, name).await?;
+        let log: Arc<RemoteLog> = connect(&self.context.peers, place, name).await?;
         Ok(log)
     }
 }
 
 #[async_trait]
 impl Holders for SourceHolders {
-    fn first_hole(&self, node: Option<u64>, after: Checkpoint, last: Checkpoint) -> Option<Hole> {
-        let state = self.known.state.borrow();
-        state.first_hole(&self.source, node, after, last).cloned()
+    fn first_missing_range(
+        &self,
+        node: Option<u64>,
+        after: Checkpoint,
+        last: Checkpoint,
+    ) -> Option<MissingRange> {
+        let state = self.context.state.borrow();
+        state
+            .first_missing_range(&self.source, node, after, last)
+            .cloned()
     }
 
-    async fn logs(&self) -> Vec<Held> {
-        let state = Arc::clone(&self.known.state.borrow());
+    async fn logs(&self) -> Vec<NodeLog> {
+        let state = Arc::clone(&self.context.state.borrow());
         let asked = state.nodes.values().map(|node| async {
             let log = self.log(node).await;
-            Held { node: node.id, log }
+            NodeLog { node: node.id, log }
         });
         join_all(asked).await
     }
 
-    async fn lost(&self, after: Checkpoint, hole: &Hole) {
-        let (source, end) = (self.source.as_str(), hole.end());
-        let Some(reason) = &hole.reason else {
+    async fn report_lost(&self, after: Checkpoint, missing_range: &MissingRange) {
+        let (source, end) = (self.source.as_str(), missing_range.end());
+        let Some(reason) = &missing_range.reason else {
             return;
         };
-        let Some(consensus) = &self.known.consensus else {
+        let Some(consensus) = &self.context.consensus else {
             return;
         };
         let is_declared = {

@@ -22,7 +22,7 @@ use super::{
 /// The dump rows to write or remove.
 #[derive(Debug, Default)]
 pub(super) struct Changes {
-    gone: Vec<DumpId>,
+    removed: Vec<DumpId>,
     dumps: Vec<(DumpId, Vec<u8>)>,
     tables: Vec<((u64, u32), Vec<u8>)>,
 }
@@ -32,7 +32,7 @@ pub(super) struct Changes {
 pub(super) fn changes(before: &State, after: &State) -> Result<Changes, StoreError> {
     let mut changes = Changes::default();
     let is_gone = |id: &&DumpId| !after.dumps.contains_key(id);
-    changes.gone = before.dumps.keys().filter(is_gone).copied().collect();
+    changes.removed = before.dumps.keys().filter(is_gone).copied().collect();
     for (id, dump) in &after.dumps {
         let old = before.dumps.get(id);
         if old.is_some_and(|old| Arc::ptr_eq(old, dump)) {
@@ -50,12 +50,12 @@ pub(super) fn changes(before: &State, after: &State) -> Result<Changes, StoreErr
 }
 
 pub(super) fn write(transaction: &WriteTransaction, changes: &Changes) -> Result<(), redb::Error> {
-    if changes.gone.is_empty() && changes.dumps.is_empty() {
+    if changes.removed.is_empty() && changes.dumps.is_empty() {
         return Ok(());
     }
     let mut dumps = transaction.open_table(DUMPS)?;
     let mut tables = transaction.open_table(DUMP_TABLES)?;
-    for id in &changes.gone {
+    for id in &changes.removed {
         dumps.remove(id.0)?;
         tables.retain_in((id.0, 0)..=(id.0, u32::MAX), |_, _| false)?;
     }

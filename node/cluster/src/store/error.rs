@@ -63,7 +63,7 @@ impl StoreError {
 
     /// Returns the error code, with its meaning and next step.
     #[must_use]
-    pub const fn explanation(&self) -> &'static codes::Explanation {
+    pub const fn error_code(&self) -> &'static codes::ErrorCode {
         match self {
             Self::InUse { .. } => &codes::node::DATA_DIR_IN_USE,
             Self::Unwritable { .. } => &codes::node::DATA_DIR_UNWRITABLE,

@@ -19,8 +19,8 @@ use std::{collections::BTreeMap, path::Path, sync::Arc, time::Duration};
 use pgcapture_engine::{
     checkpoint::Epoch,
     cluster::{
-        Agreed, Answer, Answered, Cursor, CursorCommand, CursorTable, Gap, Homes, Node, Replica,
-        RequestId, Source, State, SubscriptionId,
+        CommandResponse, Cursor, CursorCommand, CursorTable, Gap, Node, Replica, ReplicatedState,
+        RequestId, ResponseCache, Source, State, SubscriptionId, SubscriptionOwners,
     },
     dump::DumpId,
     formats,
@@ -34,7 +34,7 @@ use super::{
     error::failed,
     tables::{
         self, ADDED_FIFTH_KEY, ADDED_FOURTH_KEY, ADDED_KEY, ADDED_SEVENTH_KEY, ADDED_SIXTH_KEY,
-        ADDED_THIRD_KEY, ANSWERED, CURSORS, FORMAT_KEY, META, STATE, STATE_KEY,
+        ADDED_THIRD_KEY, CURSORS, FORMAT_KEY, META, RESPONSES, STATE, STATE_KEY,
     },
     value::{decode, encode},
 };
@@ -127,7 +127,7 @@ pub(super) struct StateV4 {
     pub(super) last_node: u64,
     pub(super) owners: BTreeMap<String, String>,
     pub(super) attested: BTreeMap<String, Origin>,
-    pub(super) homes: Homes,
+    pub(super) subscription_owners: SubscriptionOwners,
 }
 
 impl From<StateV4> for State {
@@ -143,14 +143,17 @@ impl From<StateV4> for State {
             last_node: old.last_node,
             owners: old.owners,
             attested: old.attested,
-            homes: old.homes,
+            subscription_owners: old.subscription_owners,
             ..Self::default()
         }
     }
 }
 
 /// Reads the replicated state. Initializes a new file, and migrates an older one.
-pub(super) fn read_or_create(database: &Database, path: &Path) -> Result<Agreed, StoreError> {
+pub(super) fn read_or_create(
+    database: &Database,
+    path: &Path,
+) -> Result<ReplicatedState, StoreError> {
     let transaction = database
         .begin_write()
         .map_err(|error| failed(error.into()))?;
@@ -171,7 +174,7 @@ pub(super) fn read_or_create(database: &Database, path: &Path) -> Result<Agreed,
     let wanted = version_of(&state);
     if found != Some(wanted) {
         let bytes = encode(&state)?;
-        bring_forward(&transaction, &bytes, wanted).map_err(failed)?;
+        migrate(&transaction, &bytes, wanted).map_err(failed)?;
     }
     let agreed = read(&transaction, state)?;
     transaction.commit().map_err(|error| failed(error.into()))?;
@@ -306,11 +309,7 @@ fn state_value(transaction: &WriteTransaction, key: &str) -> Result<Option<Vec<u
 
 /// Migrates the file to `version`: writes the version and the state and creates missing tables.
 /// Other rows are kept.
-fn bring_forward(
-    transaction: &WriteTransaction,
-    state: &[u8],
-    version: u32,
-) -> Result<(), redb::Error> {
+fn migrate(transaction: &WriteTransaction, state: &[u8], version: u32) -> Result<(), redb::Error> {
     write_version(transaction, version)?;
     transaction.open_table(STATE)?.insert(STATE_KEY, state)?;
     tables::create(transaction)
@@ -318,7 +317,10 @@ fn bring_forward(
 
 /// Reads the rest of the replicated state and combines it with `state`, which the caller has
 /// decoded according to its version.
-pub(super) fn read(transaction: &WriteTransaction, state: State) -> Result<Agreed, StoreError> {
+pub(super) fn read(
+    transaction: &WriteTransaction,
+    state: State,
+) -> Result<ReplicatedState, StoreError> {
     let mut saved = Vec::new();
     for (id, bytes) in cursor_rows(transaction).map_err(failed)? {
         saved.push((id, decode::<Cursor>(&bytes)?));
@@ -330,14 +332,14 @@ pub(super) fn read(transaction: &WriteTransaction, state: State) -> Result<Agree
         cursors: saved,
     });
     let mut answered = Vec::new();
-    for (place, bytes) in answered_rows(transaction).map_err(failed)? {
-        let (id, answer): (RequestId, Answer) = decode(&bytes)?;
-        answered.push((place, id, answer));
+    for (place, bytes) in response_rows(transaction).map_err(failed)? {
+        let (id, response): (RequestId, CommandResponse) = decode(&bytes)?;
+        answered.push((place, id, response));
     }
-    Ok(Agreed {
+    Ok(ReplicatedState {
         state: Arc::new(state),
         cursors,
-        answered: Answered::restore(answered),
+        responses: ResponseCache::restore(answered),
     })
 }
 
@@ -357,9 +359,9 @@ fn cursor_rows(
     Ok(rows)
 }
 
-fn answered_rows(transaction: &WriteTransaction) -> Result<Vec<(u64, Vec<u8>)>, redb::Error> {
+fn response_rows(transaction: &WriteTransaction) -> Result<Vec<(u64, Vec<u8>)>, redb::Error> {
     let mut rows = Vec::new();
-    for row in transaction.open_table(ANSWERED)?.iter()? {
+    for row in transaction.open_table(RESPONSES)?.iter()? {
         let (key, value) = row?;
         rows.push((key.value(), value.value().to_vec()));
     }

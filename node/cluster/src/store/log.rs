@@ -10,10 +10,10 @@ use redb::{Durability, ReadableDatabase, ReadableTable, WriteTransaction};
 use serde::{Deserialize, Serialize};
 
 use super::{
-    Mark, Store, StoreError,
+    MetaKey, Store, StoreError,
     error::failed,
-    marks::{mark_in, write_marks},
-    tables::{LOG, MARKS, STATE, STATE_KEY},
+    meta::{read_meta, write_meta},
+    tables::{LOG, RAFT_META, STATE, STATE_KEY},
     value::{decode, encode},
 };
 
@@ -62,7 +62,7 @@ pub(crate) enum LogWrite {
     /// Removes the entries up to and including this index.
     Purge(u64),
     /// Sets a metadata value.
-    Set(Mark, Vec<u8>),
+    Set(MetaKey, Vec<u8>),
 }
 
 impl Store {
@@ -77,21 +77,21 @@ impl Store {
     }
 
     /// Reads a metadata value.
-    pub(crate) fn mark(&self, mark: Mark) -> Result<Option<Vec<u8>>, StoreError> {
-        let read = || mark_in(&self.inner.database.begin_read()?, mark);
+    pub(crate) fn meta(&self, mark: MetaKey) -> Result<Option<Vec<u8>>, StoreError> {
+        let read = || read_meta(&self.inner.database.begin_read()?, mark);
         read().map_err(failed)
     }
 
     /// Returns this node's identity, or `None` if it does not belong to a cluster yet.
     pub fn identity(&self) -> Result<Option<Identity>, StoreError> {
-        let bytes = self.mark(Mark::Identity)?;
+        let bytes = self.meta(MetaKey::Identity)?;
         bytes.map(|bytes| decode(&bytes)).transpose()
     }
 
     /// Returns whether the store has no cluster state and no committed positions.
     #[must_use]
     pub fn is_empty(&self) -> bool {
-        let agreed = self.inner.agreed();
+        let agreed = self.inner.replicated();
         agreed.state.as_ref() == &State::default() && agreed.cursors.iter().next().is_none()
     }
 
@@ -102,11 +102,11 @@ impl Store {
         &self,
         identity: &Identity,
         first: Option<Node>,
-        marks: &[(Mark, Vec<u8>)],
+        marks: &[(MetaKey, Vec<u8>)],
     ) -> Result<(), StoreError> {
         let mut marks = marks.to_vec();
-        marks.push((Mark::Identity, encode(identity)?));
-        let mut agreed = self.inner.agreed();
+        marks.push((MetaKey::Identity, encode(identity)?));
+        let mut agreed = self.inner.replicated();
         let state = first.map(|node| {
             let mut state = State::clone(&agreed.state);
             state.last_node = node.id;
@@ -119,30 +119,30 @@ impl Store {
         })?;
         if let Some(state) = state {
             agreed.state = Arc::clone(&state);
-            self.inner.show(state);
+            self.inner.publish(state);
         }
         Ok(())
     }
 
     /// Makes this node the only member of its cluster. In one transaction, replaces the identity
     /// and the state, and purges the Raft log up to `last`.
-    pub(crate) fn begin_anew(
+    pub(crate) fn reset_as_sole_member(
         &self,
         identity: &Identity,
         state: State,
         last: u64,
-        marks: &[(Mark, Vec<u8>)],
+        marks: &[(MetaKey, Vec<u8>)],
     ) -> Result<(), StoreError> {
         let mut marks = marks.to_vec();
-        marks.push((Mark::Identity, encode(identity)?));
+        marks.push((MetaKey::Identity, encode(identity)?));
         let bytes = encode(&state)?;
-        let mut agreed = self.inner.agreed();
+        let mut agreed = self.inner.replicated();
         self.inner.write(Durability::Immediate, |transaction| {
             write_one(transaction, &LogWrite::Purge(last)).map_err(failed)?;
             write_first(transaction, Some(&bytes), &marks).map_err(failed)
         })?;
         agreed.state = Arc::new(state);
-        self.inner.show(Arc::clone(&agreed.state));
+        self.inner.publish(Arc::clone(&agreed.state));
         Ok(())
     }
 
@@ -184,13 +184,13 @@ impl Store {
 fn write_first(
     transaction: &WriteTransaction,
     state: Option<&[u8]>,
-    marks: &[(Mark, Vec<u8>)],
+    marks: &[(MetaKey, Vec<u8>)],
 ) -> Result<(), redb::Error> {
     if let Some(bytes) = state {
         let mut table = transaction.open_table(STATE)?;
         table.insert(STATE_KEY, bytes)?;
     }
-    write_marks(transaction, marks)
+    write_meta(transaction, marks)
 }
 
 fn write_one(transaction: &WriteTransaction, write: &LogWrite) -> Result<(), redb::Error> {
@@ -213,7 +213,7 @@ fn write_one(transaction: &WriteTransaction, write: &LogWrite) -> Result<(), red
             Ok(())
         }
         LogWrite::Set(mark, bytes) => {
-            let mut table = transaction.open_table(MARKS)?;
+            let mut table = transaction.open_table(RAFT_META)?;
             table.insert(mark.key(), bytes.as_slice())?;
             Ok(())
         }

@@ -24,7 +24,7 @@ const OWN: [&str; 8] = [
 ];
 
 /// The permission bits for group and others.
-const RIGHTS_OF_OTHERS: u32 = 0o077;
+const GROUP_AND_OTHER_BITS: u32 = 0o077;
 
 /// The sticky bit. It marks a shared directory such as `/tmp`, whose permissions are left alone.
 const STICKY: u32 = 0o1000;
@@ -39,10 +39,10 @@ pub(super) fn create(directory: &Path) -> io::Result<()> {
 
 /// Removes group and other permissions from a node's files. If that fails, as on a volume that
 /// another user owns, logs a warning.
-pub(super) fn close(directory: &Path) {
+pub(super) fn restrict(directory: &Path) {
     let own = OWN.iter().map(|name| directory.join(name));
     let own = own.filter(|path| path.exists());
-    let closed = own.map(|path| close_all(&path, &fs::metadata(&path)?));
+    let closed = own.map(|path| restrict_recursively(&path, &fs::metadata(&path)?));
     let first = fs::metadata(directory).and_then(|known| tighten(directory, &known));
     // Continue after a failure, so that the other paths are still restricted.
     let failed = closed.fold(first.err(), |failed, closed| failed.or(closed.err()));
@@ -56,7 +56,7 @@ pub(super) fn close(directory: &Path) {
     }
 }
 
-fn close_all(path: &Path, known: &Metadata) -> io::Result<()> {
+fn restrict_recursively(path: &Path, known: &Metadata) -> io::Result<()> {
     tighten(path, known)?;
     if !known.is_dir() {
         return Ok(());
@@ -67,7 +67,7 @@ fn close_all(path: &Path, known: &Metadata) -> io::Result<()> {
         // Skip symlinks, because their targets are outside the data directory and may belong to
         // someone else.
         if !known.is_symlink() {
-            close_all(&entry.path(), &known)?;
+            restrict_recursively(&entry.path(), &known)?;
         }
     }
     Ok(())
@@ -75,10 +75,13 @@ fn close_all(path: &Path, known: &Metadata) -> io::Result<()> {
 
 fn tighten(path: &Path, known: &Metadata) -> io::Result<()> {
     let mode = known.permissions().mode();
-    if mode & RIGHTS_OF_OTHERS == 0 || mode & STICKY != 0 {
+    if mode & GROUP_AND_OTHER_BITS == 0 || mode & STICKY != 0 {
         return Ok(());
     }
-    fs::set_permissions(path, fs::Permissions::from_mode(mode & !RIGHTS_OF_OTHERS))
+    fs::set_permissions(
+        path,
+        fs::Permissions::from_mode(mode & !GROUP_AND_OTHER_BITS),
+    )
 }
 
 #[cfg(test)]
@@ -98,7 +101,7 @@ mod tests {
         for path in [&data, &data.join("logs"), &data.join("logs/shop")] {
             fs::set_permissions(path, fs::Permissions::from_mode(0o755)).unwrap();
         }
-        close(&data);
+        restrict(&data);
         let mode = |path: &Path| fs::metadata(path).unwrap().permissions().mode() & 0o777;
         assert_eq!(files.each_ref().map(|it| mode(it)), [0o600, 0o600, 0o644]);
         assert_eq!((mode(&data), mode(&data.join("logs/shop"))), (0o700, 0o700));
@@ -106,7 +109,7 @@ mod tests {
         let shared = folder.path().join("shared");
         fs::create_dir(&shared).unwrap();
         fs::set_permissions(&shared, fs::Permissions::from_mode(0o1777)).unwrap();
-        close(&shared);
+        restrict(&shared);
         assert_eq!(mode(&shared), 0o777);
     }
 }

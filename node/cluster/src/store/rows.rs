@@ -6,12 +6,12 @@ use redb::{Durability, ReadTransaction, ReadableDatabase, ReadableTable, WriteTr
 use serde::{Deserialize, Serialize};
 
 use super::{
-    Mark, Store, StoreError,
+    MetaKey, Store, StoreError,
     error::failed,
-    format, marks,
+    format, meta,
     tables::{
         ADDED_FIFTH_KEY, ADDED_FOURTH_KEY, ADDED_KEY, ADDED_SEVENTH_KEY, ADDED_SIXTH_KEY,
-        ADDED_THIRD_KEY, ANSWERED, CURSORS, DUMP_TABLES, DUMPS, STATE, STATE_KEY,
+        ADDED_THIRD_KEY, CURSORS, DUMP_TABLES, DUMPS, RESPONSES, STATE, STATE_KEY,
     },
     value::encode,
 };
@@ -28,7 +28,7 @@ pub(crate) enum Row {
     /// One table of a dump.
     DumpTable((u64, u32), Vec<u8>),
     /// The stored response to a recent request, for deduplication.
-    Answered(u64, Vec<u8>),
+    CachedResponse(u64, Vec<u8>),
     /// The state that protocol version 2 added. Absent in earlier versions.
     Added(Vec<u8>),
     /// The state that protocol version 3 added. Absent in earlier versions.
@@ -57,7 +57,7 @@ impl Store {
         Ok(View { transaction })
     }
 
-    /// Replaces the whole replicated state with `rows`, and writes `marks`, which give their
+    /// Replaces the whole replicated state with `rows`, and writes `meta`, which give their
     /// position in the Raft log. Atomic, blocking, and durable on return.
     ///
     /// `version` is the store version of the rows, and must be at least
@@ -66,12 +66,12 @@ impl Store {
         &self,
         rows: impl IntoIterator<Item = Result<Row, StoreError>>,
         version: u32,
-        marks: &[(Mark, Vec<u8>)],
+        marks: &[(MetaKey, Vec<u8>)],
     ) -> Result<(), StoreError> {
         let rows = rows.into_iter().collect::<Result<Vec<_>, _>>()?;
         let agreed = self.inner.write(Durability::Immediate, |transaction| {
             write(transaction, &rows).map_err(failed)?;
-            marks::write_marks(transaction, marks).map_err(failed)?;
+            meta::write_meta(transaction, marks).map_err(failed)?;
             let state = format::read_state(transaction, version)?;
             let kept = format::version_of(&state);
             if version != kept {
@@ -82,9 +82,9 @@ impl Store {
             format::read(transaction, state)
         })?;
         let state = Arc::clone(&agreed.state);
-        self.inner.note_state(encode(&*state)?.len());
-        *self.inner.agreed() = agreed;
-        self.inner.show(state);
+        self.inner.record_state_size(encode(&*state)?.len());
+        *self.inner.replicated() = agreed;
+        self.inner.publish(state);
         self.inner.cursor_moves.send_modify(|number| *number += 1);
         Ok(())
     }
@@ -98,7 +98,7 @@ fn write_state(transaction: &WriteTransaction, bytes: &[u8]) -> Result<(), redb:
 fn write(transaction: &WriteTransaction, rows: &[Row]) -> Result<(), redb::Error> {
     let mut state = transaction.open_table(STATE)?;
     let mut cursors = transaction.open_table(CURSORS)?;
-    let mut answered = transaction.open_table(ANSWERED)?;
+    let mut answered = transaction.open_table(RESPONSES)?;
     let mut dumps = transaction.open_table(DUMPS)?;
     let mut tables = transaction.open_table(DUMP_TABLES)?;
     state.retain(|_, _| false)?;
@@ -114,7 +114,7 @@ fn write(transaction: &WriteTransaction, rows: &[Row]) -> Result<(), redb::Error
             }
             Row::Dump(id, bytes) => drop(dumps.insert(id, bytes.as_slice())?),
             Row::DumpTable(key, bytes) => drop(tables.insert(key, bytes.as_slice())?),
-            Row::Answered(place, bytes) => drop(answered.insert(place, bytes.as_slice())?),
+            Row::CachedResponse(place, bytes) => drop(answered.insert(place, bytes.as_slice())?),
             Row::Added(bytes) => drop(state.insert(ADDED_KEY, bytes.as_slice())?),
             Row::AddedThird(bytes) => drop(state.insert(ADDED_THIRD_KEY, bytes.as_slice())?),
             Row::AddedFourth(bytes) => drop(state.insert(ADDED_FOURTH_KEY, bytes.as_slice())?),
@@ -128,8 +128,8 @@ fn write(transaction: &WriteTransaction, rows: &[Row]) -> Result<(), redb::Error
 
 impl View {
     /// Reads a metadata value as of this view.
-    pub(crate) fn mark(&self, mark: Mark) -> Result<Option<Vec<u8>>, StoreError> {
-        marks::mark_in(&self.transaction, mark).map_err(failed)
+    pub(crate) fn meta(&self, mark: MetaKey) -> Result<Option<Vec<u8>>, StoreError> {
+        meta::read_meta(&self.transaction, mark).map_err(failed)
     }
 
     /// Returns the store's format version as of this view.
@@ -172,7 +172,7 @@ impl View {
         ));
         each_of!(DUMPS, |key, value| Row::Dump(key, value));
         each_of!(DUMP_TABLES, |key, value| Row::DumpTable(key, value));
-        each_of!(ANSWERED, |key, value| Row::Answered(key, value));
+        each_of!(RESPONSES, |key, value| Row::CachedResponse(key, value));
         Ok(())
     }
 }

@@ -35,7 +35,7 @@ pub(super) const CURSORS: TableDefinition<'_, (&str, &str), &[u8]> =
     TableDefinition::new("cursors");
 
 /// The responses to recent requests, keyed by sequence number.
-pub(super) const ANSWERED: TableDefinition<'_, u64, &[u8]> = TableDefinition::new("answered");
+pub(super) const RESPONSES: TableDefinition<'_, u64, &[u8]> = TableDefinition::new("answered");
 
 /// Dumps by id, and their tables by dump id and index within the dump.
 pub(super) const DUMPS: TableDefinition<'_, u64, &[u8]> = TableDefinition::new("dumps");
@@ -46,16 +46,16 @@ pub(super) const DUMP_TABLES: TableDefinition<'_, (u64, u32), &[u8]> =
 pub(super) const LOG: TableDefinition<'_, u64, &[u8]> = TableDefinition::new("raft_log");
 
 /// Per-node metadata values. See [`Mark`](super::marks::Mark).
-pub(super) const MARKS: TableDefinition<'_, &str, &[u8]> = TableDefinition::new("raft");
+pub(super) const RAFT_META: TableDefinition<'_, &str, &[u8]> = TableDefinition::new("raft");
 
 /// Creates any missing tables.
 pub(super) fn create(transaction: &WriteTransaction) -> Result<(), redb::Error> {
     transaction.open_table(META)?;
     transaction.open_table(STATE)?;
     transaction.open_table(CURSORS)?;
-    transaction.open_table(ANSWERED)?;
+    transaction.open_table(RESPONSES)?;
     transaction.open_table(LOG)?;
-    transaction.open_table(MARKS)?;
+    transaction.open_table(RAFT_META)?;
     transaction.open_table(DUMPS)?;
     transaction.open_table(DUMP_TABLES)?;
     Ok(())

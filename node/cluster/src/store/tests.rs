@@ -5,8 +5,9 @@ use pgcapture_actors::consensus::ProposeError;
 use pgcapture_engine::{
     checkpoint::{Checkpoint, Epoch},
     cluster::{
-        ACKED_RUNS_MAX, Answer, Command, Cursor, CursorCommand, HomeClaim, HomeCommand, Node,
-        Outcome, Proposal, Refusal, Request, RequestId, SecretRef, Source, SubscriptionId,
+        ACKED_RUNS_MAX, Command, CommandResponse, Cursor, CursorCommand, Node, Outcome,
+        OwnershipClaim, OwnershipCommand, Proposal, Rejection, Request, RequestId, SecretRef,
+        Source, SubscriptionId,
     },
     formats,
     lsn::{Lsn, PgTime},
@@ -31,16 +32,16 @@ pub(crate) use failing::Disk;
     reason = "tests await them as the seams of the store"
 )]
 impl Store {
-    async fn propose(&self, command: Command) -> Result<Answer, ProposeError> {
-        let mut outcomes = self.agree(Proposal::State(command)).unwrap();
+    async fn propose(&self, command: Command) -> Result<CommandResponse, ProposeError> {
+        let mut outcomes = self.commit(Proposal::State(command)).unwrap();
         Ok(outcomes.remove(0)?)
     }
 
-    fn agree(&self, proposal: Proposal) -> Result<Vec<Outcome>, StoreError> {
+    fn commit(&self, proposal: Proposal) -> Result<Vec<Outcome>, StoreError> {
         let id = RequestId(rand::random());
         self.apply(Batch {
             requests: vec![Request { id, proposal }],
-            marks: Vec::new(),
+            meta: Vec::new(),
         })
     }
 
@@ -48,12 +49,12 @@ impl Store {
     fn open_with_shop(directory: &Path) -> Self {
         let store = Self::open(directory).unwrap();
         let add = Command::AddSource(Box::new(source("shop")));
-        store.agree(Proposal::State(add)).unwrap();
+        store.commit(Proposal::State(add)).unwrap();
         store
     }
 
     async fn save(&self, cursors: Vec<(SubscriptionId, Cursor)>) -> Result<(), StoreError> {
-        self.agree(Proposal::Cursors(CursorCommand::Save {
+        self.commit(Proposal::Cursors(CursorCommand::Save {
             by: "n1".to_owned(),
             cursors,
         }))?;
@@ -62,7 +63,7 @@ impl Store {
     }
 
     async fn remove(&self, id: &SubscriptionId) -> Result<(), StoreError> {
-        self.agree(Proposal::Cursors(CursorCommand::Remove(id.clone())))
+        self.commit(Proposal::Cursors(CursorCommand::Remove(id.clone())))
             .map(drop)
     }
 
@@ -86,7 +87,7 @@ fn source(name: &str) -> Source {
 
 fn cursor(lsn: u64) -> Cursor {
     Cursor {
-        floor: Checkpoint::new(Lsn(lsn), 3),
+        low_watermark: Checkpoint::new(Lsn(lsn), 3),
         acked_above: vec![(
             Checkpoint::new(Lsn(lsn), 5),
             Checkpoint::new(Lsn(lsn + 9), 6),
@@ -106,7 +107,7 @@ async fn what_was_agreed_on_is_there_after_a_restart() {
     let directory = tempfile::tempdir().unwrap();
     let store = Store::open(directory.path()).unwrap();
     let add = Command::AddSource(Box::new(source("shop")));
-    assert_eq!(store.propose(add).await.unwrap(), Answer::Done);
+    assert_eq!(store.propose(add).await.unwrap(), CommandResponse::Done);
     let assign = Command::Assign {
         name: "shop".to_owned(),
         node: "n1".to_owned(),
@@ -114,7 +115,7 @@ async fn what_was_agreed_on_is_there_after_a_restart() {
     };
     assert_eq!(
         store.propose(assign).await.unwrap(),
-        Answer::Assigned(Epoch(1))
+        CommandResponse::Assigned(Epoch(1))
     );
     let before = State::clone(&store.state().borrow());
     drop(store);
@@ -133,7 +134,7 @@ async fn a_refusal_comes_back_typed() {
     };
     assert!(matches!(
         store.propose(removal).await,
-        Err(ProposeError::Refused(Refusal::UnknownSource { .. }))
+        Err(ProposeError::Rejected(Rejection::UnknownSource { .. }))
     ));
 }
 
@@ -166,7 +167,7 @@ async fn runs_beyond_the_bound_are_forgotten_on_save() {
     let store = Store::open_with_shop(directory.path());
     let run = |n| (Checkpoint::new(Lsn(n), 1), Checkpoint::new(Lsn(n), 2));
     let large = Cursor {
-        floor: Checkpoint::default(),
+        low_watermark: Checkpoint::default(),
         acked_above: (1..=5_000).map(run).collect(),
     };
     store.save(vec![(subscription("a"), large)]).await.unwrap();
@@ -230,7 +231,7 @@ fn a_newer_format_is_refused_and_left_alone() {
         assert!(
             matches!(error, StoreError::NewerVersion { found, .. } if found == FORMAT_VERSION + 1)
         );
-        assert_eq!(error.explanation().code, "PGC-N02");
+        assert_eq!(error.error_code().code, "PGC-N02");
     }
 }
 
@@ -242,7 +243,7 @@ fn from_a_raised_version_on_an_older_program_finds_a_newer_format() {
         to: 2,
         nodes: [].into(),
     };
-    store.agree(Proposal::State(raise)).unwrap();
+    store.commit(Proposal::State(raise)).unwrap();
     // Simulate a crash right after the protocol upgrade.
     let crashed = tempfile::tempdir().unwrap();
     let file = crashed.path().join("node.redb");
@@ -267,7 +268,7 @@ fn a_file_of_something_else_is_told_damaged() {
     )
     .unwrap();
     let error = Store::open(directory.path()).unwrap_err();
-    assert_eq!(error.explanation().code, "PGC-N05", "{error:?}");
+    assert_eq!(error.error_code().code, "PGC-N05", "{error:?}");
     assert!(fs::metadata(directory.path().join("node.redb")).is_ok());
 }
 
@@ -292,8 +293,8 @@ async fn a_home_wakes_nobody_who_follows_a_log_and_an_assignment_does() {
         joined_at: PgTime(0),
     };
     store.propose(Command::AddNode(node)).await.unwrap();
-    let (mut state, mut ways) = (store.state(), store.ways());
-    let claims = vec![HomeClaim {
+    let (mut state, mut ways) = (store.state(), store.routes());
+    let claims = vec![OwnershipClaim {
         id: SubscriptionId {
             stream: "shop".to_owned(),
             consumer: "search".to_owned(),
@@ -301,8 +302,8 @@ async fn a_home_wakes_nobody_who_follows_a_log_and_an_assignment_does() {
         instead_of: None,
     }];
     let node = "n1".to_owned();
-    let claim = Command::Home(HomeCommand::Claim { node, claims });
-    assert_eq!(store.propose(claim).await.unwrap(), Answer::Done);
+    let claim = Command::Ownership(OwnershipCommand::Claim { node, claims });
+    assert_eq!(store.propose(claim).await.unwrap(), CommandResponse::Done);
     assert!(state.has_changed().unwrap() && !ways.has_changed().unwrap());
     let assign = Command::Assign {
         name: "shop".to_owned(),

@@ -5,9 +5,9 @@ use std::time::Duration;
 use pgcapture_actors::postgres::{self, ConfigError};
 use pgcapture_engine::{
     cluster::{DEFAULT_RANGES_MAX, RANGES_MAX_LIMIT, ReplicaKind, check_name},
-    codes::{self, Explanation},
+    codes::{self, ErrorCode},
     delivery::uris::check_uri,
-    log::backend::LogPlace,
+    log::backend::LogBackend,
 };
 
 use super::{
@@ -53,13 +53,18 @@ struct Checker<'a> {
 
 impl Checker<'_> {
     fn require(&mut self, holds: bool, path: &str, label: String, help: String) {
-        self.report(holds, &codes::config::RELATION, path, (label, help));
+        self.report(
+            holds,
+            &codes::config::CONFLICTING_VALUES,
+            path,
+            (label, help),
+        );
     }
 
     fn report(
         &mut self,
         holds: bool,
-        code: &'static Explanation,
+        code: &'static ErrorCode,
         path: &str,
         (label, help): (String, String),
     ) {
@@ -356,7 +361,7 @@ impl Checker<'_> {
     fn sources(&mut self, config: &Config) {
         for (name, source) in &config.source {
             let code = &codes::config::BAD_VALUE;
-            let is_followed = source.log.as_ref().is_some_and(LogPlace::is_followed);
+            let is_followed = source.log.as_ref().is_some_and(LogBackend::is_followed);
             if !(is_followed && source.url.is_empty()) {
                 self.url("source", name, &source.url);
             }

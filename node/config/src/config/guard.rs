@@ -3,7 +3,7 @@
 //! Under `[agent]` it applies to every source of the node. Under `[source.NAME]` it applies to that
 //! source. Each key falls back independently: from the source to the node to [`DEFAULT_GUARD`].
 
-use pgcapture_engine::slot::wal_guard::{WalGuard, WalPolicy, WalWish};
+use pgcapture_engine::slot::wal_guard::{WalGuard, WalGuardOptions, WalPolicy};
 use schemars::JsonSchema;
 use serde::Serialize;
 
@@ -49,8 +49,8 @@ impl WalGuardSection {
 
     /// Returns the explicitly configured values, without defaults.
     #[must_use]
-    pub fn wish(&self) -> WalWish {
-        WalWish {
+    pub fn spec(&self) -> WalGuardOptions {
+        WalGuardOptions {
             limit_bytes: self.limit.map(|limit| limit.0),
             alert_percent: self.alert.map(|alert| alert.0),
             policy: self.policy,
@@ -60,12 +60,12 @@ impl WalGuardSection {
     /// Returns the node-wide guard, with built-in defaults for unset keys. A limit of 0 means no
     /// limit.
     #[must_use]
-    pub fn of_node(&self) -> WalGuard {
-        let wish = self.wish();
+    pub fn with_defaults(&self) -> WalGuard {
+        let spec = self.spec();
         WalGuard {
-            limit_bytes: wish.limit_bytes.unwrap_or(DEFAULT_GUARD.limit_bytes),
-            alert_percent: wish.alert_percent.unwrap_or(DEFAULT_GUARD.alert_percent),
-            policy: wish.policy.unwrap_or(DEFAULT_GUARD.policy),
+            limit_bytes: spec.limit_bytes.unwrap_or(DEFAULT_GUARD.limit_bytes),
+            alert_percent: spec.alert_percent.unwrap_or(DEFAULT_GUARD.alert_percent),
+            policy: spec.policy.unwrap_or(DEFAULT_GUARD.policy),
         }
     }
 }

@@ -13,8 +13,8 @@ use std::{
 
 use pgcapture_engine::{
     cluster::{DEFAULT_LAG_MAX, DEFAULT_RANGES_MAX, OnGap, ReplicaKind, SecretRef},
-    log::backend::LogPlace,
-    slot::reader_choice::ReaderWish,
+    log::backend::LogBackend,
+    slot::reader_choice::ReaderMode,
 };
 use schemars::JsonSchema;
 use serde::Serialize;
@@ -179,7 +179,7 @@ pub struct Agent {
     /// behind).
     #[serde(serialize_with = "reader_word")]
     #[schemars(with = "String")]
-    pub reader: ReaderWish,
+    pub reader: ReaderMode,
     /// WAL backlog at which `auto` switches to the WAL reader.
     pub read_log_above: Size,
     /// Stream WAL to the WAL reader from a standby of the source (`replica add`), as long as the
@@ -224,7 +224,7 @@ pub struct SourceSection {
     /// `source add`.
     #[serde(serialize_with = "printed")]
     #[schemars(with = "Option<String>")]
-    pub log: Option<LogPlace>,
+    pub log: Option<LogBackend>,
     /// Action when changes are lost: `halt` until an operator accepts the gap, or `continue`;
     /// default: `halt`, or the value given to `source set`.
     #[serde(serialize_with = "word")]
@@ -234,7 +234,7 @@ pub struct SourceSection {
     /// `[agent]`, or the value given to `source set`.
     #[serde(serialize_with = "printed")]
     #[schemars(with = "Option<String>")]
-    pub reader: Option<ReaderWish>,
+    pub reader: Option<ReaderMode>,
     /// Limit on the WAL that this source retains for its slot; default: the value in `[agent]`.
     pub wal_guard: WalGuardSection,
 }
@@ -295,7 +295,7 @@ impl Config {
             },
         };
         let agent = Agent {
-            reader: reader.get("agent.reader", ReaderWish::Auto),
+            reader: reader.get("agent.reader", ReaderMode::Auto),
             read_log_above: reader.get("agent.read_log_above", Size(32 << 20)),
             read_log_from_standby: reader.get("agent.read_log_from_standby", false),
             verify_reader: reader.find("agent.verify_reader"),
@@ -392,16 +392,16 @@ impl ReplicaSection {
 /// Returns a source's default slot name. PostgreSQL allows only lowercase letters, digits and `_`.
 #[must_use]
 pub fn default_slot(source: &str) -> String {
-    format!("{}_pgcapture", plain(source))
+    format!("{}_pgcapture", sanitize(source))
 }
 
 /// Returns a source's default publication name.
 #[must_use]
 pub fn default_publication(source: &str) -> String {
-    format!("pgcapture_{}", plain(source))
+    format!("pgcapture_{}", sanitize(source))
 }
 
-fn plain(name: &str) -> String {
+fn sanitize(name: &str) -> String {
     let lower = name.to_ascii_lowercase();
     let is_plain = |c: char| c.is_ascii_alphanumeric() || c == '_';
     lower
@@ -425,7 +425,7 @@ fn word<S: serde::Serializer>(on_gap: &Option<OnGap>, serializer: S) -> Result<S
 }
 
 fn reader_word<S: serde::Serializer>(
-    reader: &ReaderWish,
+    reader: &ReaderMode,
     serializer: S,
 ) -> Result<S::Ok, S::Error> {
     serializer.collect_str(reader)

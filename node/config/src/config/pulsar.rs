@@ -107,14 +107,14 @@ impl PulsarAccess {
     ///
     /// A [`SecretError`] contains the reference, never the secret.
     pub fn login(&self, topic: &PulsarTopic) -> Result<Login, SecretError> {
-        if topic.brokers.iter().all(|broker| self.knows(broker)) {
+        if topic.brokers.iter().all(|broker| self.is_listed(broker)) {
             self.read_login()
         } else {
             Ok(Login::Nothing)
         }
     }
 
-    fn knows(&self, broker: &str) -> bool {
+    fn is_listed(&self, broker: &str) -> bool {
         let host = broker.rsplit_once(':').map_or(broker, |(host, _)| host);
         let is_it =
             |known: &String| known.eq_ignore_ascii_case(broker) || known.eq_ignore_ascii_case(host);

@@ -12,8 +12,8 @@ use std::{
 use pgcapture_engine::{
     cluster::{OnGap, SecretRef},
     codes,
-    log::backend::LogPlace,
-    slot::reader_choice::ReaderWish,
+    log::backend::LogBackend,
+    slot::reader_choice::ReaderMode,
 };
 
 use super::{
@@ -29,7 +29,7 @@ const SIMILARITY_MIN: f64 = 0.6;
 pub(super) struct Reader {
     pub(super) document: Document,
     pub(super) problems: Vec<Problem>,
-    asked: BTreeSet<String>,
+    known_keys: BTreeSet<String>,
 }
 
 /// A type that a configuration key can have.
@@ -51,7 +51,7 @@ impl Reader {
         Self {
             document,
             problems: Vec::new(),
-            asked: BTreeSet::new(),
+            known_keys: BTreeSet::new(),
         }
     }
 
@@ -62,7 +62,7 @@ impl Reader {
 
     /// Returns the value at `path` if it is set and valid. Records a problem if it is invalid.
     pub(super) fn find<T: FromValue>(&mut self, path: &str) -> Option<T> {
-        self.asked.insert(path.to_owned());
+        self.known_keys.insert(path.to_owned());
         let Leaf { value, origin } = self.document.leaves.get(path)?;
         let converted = T::from_value(value);
         if converted.is_none() {
@@ -114,7 +114,7 @@ impl Reader {
     /// Reports every key that is set but was never read.
     pub(super) fn report_unknown(&mut self) {
         for (path, leaf) in &self.document.leaves {
-            if self.asked.contains(path) {
+            if self.known_keys.contains(path) {
                 continue;
             }
             let mut problem = Problem::new(
@@ -123,7 +123,7 @@ impl Reader {
             )
             .label("this key is not recognized")
             .at_key(leaf.origin.clone());
-            if let Some(near) = nearest(path, &self.asked) {
+            if let Some(near) = nearest(path, &self.known_keys) {
                 problem = problem.help(format!("did you mean \"{near}\"?"));
             }
             self.problems.push(problem);
@@ -132,8 +132,8 @@ impl Reader {
 
     /// Returns every key that was read.
     #[cfg(test)]
-    pub(super) fn asked(&self) -> &BTreeSet<String> {
-        &self.asked
+    pub(super) fn known_keys(&self) -> &BTreeSet<String> {
+        &self.known_keys
     }
 }
 
@@ -216,7 +216,7 @@ impl FromValue for Rate {
     }
 }
 
-impl FromValue for LogPlace {
+impl FromValue for LogBackend {
     const EXPECTED: &'static str =
         "a change log location: \"embedded\" or \"pulsar://BROKER:6650/TENANT/NAMESPACE/TOPIC\"";
     // The URL may contain a password.
@@ -226,7 +226,7 @@ impl FromValue for LogPlace {
     }
     fn suggest(value: &Value) -> Option<String> {
         let error = value.text()?.parse::<Self>().err()?;
-        Some(error.why.to_owned())
+        Some(error.reason.to_owned())
     }
 }
 
@@ -237,7 +237,7 @@ impl FromValue for OnGap {
     }
 }
 
-impl FromValue for ReaderWish {
+impl FromValue for ReaderMode {
     const EXPECTED: &'static str = "one of \"auto\", \"log\", \"slot\"";
     fn from_value(value: &Value) -> Option<Self> {
         value.text()?.parse().ok()

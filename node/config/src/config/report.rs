@@ -5,9 +5,9 @@
 
 use std::{borrow::Cow, fmt::Write as _, ops::Range};
 
-use pgcapture_engine::codes::Explanation;
+use pgcapture_engine::codes::ErrorCode;
 
-use crate::check::{Check, Verdict};
+use crate::check::{Check, CheckSeverity};
 
 #[derive(Clone, Debug)]
 pub struct SourceText {
@@ -31,9 +31,9 @@ pub struct Problem {
 impl Problem {
     /// Creates a problem without a location.
     #[must_use]
-    pub fn new(explanation: &'static Explanation, title: impl Into<String>) -> Self {
+    pub fn new(error_code: &'static ErrorCode, title: impl Into<String>) -> Self {
         Self {
-            check: Check::found(Verdict::Error, explanation, title),
+            check: Check::with_code(CheckSeverity::Error, error_code, title),
             label: String::new(),
             origin: Origin::Default,
             is_about_key: false,
@@ -99,7 +99,7 @@ fn render_one(out: &mut String, problem: &Problem, files: &[SourceText]) -> std:
         Origin::File { file, key, value } => {
             let span = if problem.is_about_key { key } else { value };
             if let Some(text) = files.get(*file) {
-                render_place(out, text, span.clone(), &problem.label)?;
+                render_snippet(out, text, span.clone(), &problem.label)?;
             }
         }
         Origin::Env(name) => {
@@ -113,7 +113,7 @@ fn render_one(out: &mut String, problem: &Problem, files: &[SourceText]) -> std:
     writeln!(out, "  next: pgcapture explain {code}\n")
 }
 
-fn render_place(
+fn render_snippet(
     out: &mut String,
     source: &SourceText,
     span: std::ops::Range<usize>,

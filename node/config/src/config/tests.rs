@@ -86,7 +86,10 @@ fn every_key_can_be_written() {
     assert_eq!(shop.slot, "shop_pgcapture");
     assert_eq!(shop.publication, "pgcapture_shop");
     assert_eq!(shop.stream, "shop");
-    let guard = shop.wal_guard.wish().or(config.agent.wal_guard.of_node());
+    let guard = shop
+        .wal_guard
+        .spec()
+        .or(config.agent.wal_guard.with_defaults());
     let wanted = WalGuard {
         limit_bytes: 20 << 30,
         alert_percent: 40,
@@ -159,14 +162,14 @@ fn a_policy_that_is_none_suggests_the_one_that_was_meant() {
 #[test]
 fn a_limit_of_nothing_is_none_and_a_source_may_have_its_own() {
     let none = Config::from_text("x", "[agent]\nwal_guard.limit = \"0B\"\n").unwrap();
-    let of_node = none.agent.wal_guard.of_node();
+    let of_node = none.agent.wal_guard.with_defaults();
     let nothing = WalGuardSection::default();
-    assert_eq!(nothing.wish().or(of_node), None);
+    assert_eq!(nothing.spec().or(of_node), None);
     let own = WalGuardSection {
         limit: Some(Size(1 << 30)),
         ..nothing
     };
-    let guard = own.wish().or(of_node).unwrap();
+    let guard = own.spec().or(of_node).unwrap();
     assert_eq!((guard.limit_bytes, guard.alert_percent), (1 << 30, 50));
 }
 
@@ -363,7 +366,7 @@ fn the_schema_and_the_reader_know_the_same_keys() {
     let json = serde_json::to_value(&config).unwrap();
     let mut written = std::collections::BTreeSet::new();
     collect("", &json, &mut written);
-    assert_eq!(&written, reader.asked());
+    assert_eq!(&written, reader.known_keys());
     let schema = serde_json::to_string(&Config::schema()).unwrap();
     for path in &written {
         let key = path.rsplit('.').next().unwrap();

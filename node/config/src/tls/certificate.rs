@@ -14,11 +14,11 @@ use x509_parser::{certificate::X509Certificate, extensions::GeneralName, prelude
 const DAY: i64 = 86_400;
 
 /// A long-lived certificate counts as expiring once this much time remains.
-const NEAR_END_MAX: i64 = 30 * DAY;
+const EXPIRY_WINDOW_MAX: i64 = 30 * DAY;
 
 /// A short-lived certificate counts as expiring in the last 1/N of its lifetime. Automatic renewal
 /// happens before that.
-const NEAR_END_PART: i64 = 5;
+const EXPIRY_WINDOW_DIVISOR: i64 = 5;
 
 /// The validity period of a certificate, in Unix seconds. Both ends are inclusive.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -40,13 +40,13 @@ impl Validity {
     }
 
     /// Returns whether the certificate is due for renewal.
-    pub fn is_near_end(self, now: i64) -> bool {
-        let part = (self.until - self.from) / NEAR_END_PART;
-        self.until - now < part.min(NEAR_END_MAX)
+    pub fn expires_soon(self, now: i64) -> bool {
+        let part = (self.until - self.from) / EXPIRY_WINDOW_DIVISOR;
+        self.until - now < part.min(EXPIRY_WINDOW_MAX)
     }
 
     /// Describes when the certificate expires or expired.
-    pub fn end(self, now: i64) -> String {
+    pub fn describe_expiry(self, now: i64) -> String {
         match (self.until - now).div_euclid(DAY) {
             ..0 => format!("expired on {}", date(self.until)),
             0 => format!("expires within a day ({})", date(self.until)),
@@ -93,27 +93,27 @@ pub fn purpose(chain: &[CertificateDer<'_>], authority: &RootCertStore) -> Optio
 
 /// The identity and usage that a certificate declares.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
-pub struct Named {
+pub struct Subject {
     /// The common name.
     pub name: String,
     /// Subject alternative names: host names and IP addresses.
     pub hosts: Vec<String>,
-    pub is_authority: bool,
+    pub is_ca: bool,
     /// Valid for server authentication.
     pub is_node: bool,
 }
 
-pub fn named(certificate: &CertificateDer<'_>) -> anyhow::Result<Named> {
+pub fn subject(certificate: &CertificateDer<'_>) -> anyhow::Result<Subject> {
     let (_, parsed) = X509Certificate::from_der(certificate).context("not a valid certificate")?;
     let mut names = parsed.subject().iter_common_name();
     let name = names.next().and_then(|name| name.as_str().ok());
     let hosts = parsed.subject_alternative_name().ok().flatten();
     let hosts = hosts.map(|hosts| hosts.value.general_names.iter().filter_map(host).collect());
     let usage = parsed.extended_key_usage().ok().flatten();
-    Ok(Named {
+    Ok(Subject {
         name: name.unwrap_or_default().to_owned(),
         hosts: hosts.unwrap_or_default(),
-        is_authority: parsed.is_ca(),
+        is_ca: parsed.is_ca(),
         is_node: usage.is_some_and(|usage| usage.value.server_auth || usage.value.any),
     })
 }
@@ -149,9 +149,12 @@ mod tests {
             (10, -1, true),
         ] {
             let now = (days - left) * DAY;
-            assert_eq!(of(days).is_near_end(now), is_near, "{left} of {days}");
+            assert_eq!(of(days).expires_soon(now), is_near, "{left} of {days}");
         }
-        assert_eq!(of(10).end(5 * DAY), "expires in 5 days (1970-01-11)");
-        assert_eq!(of(10).end(11 * DAY), "expired on 1970-01-11");
+        assert_eq!(
+            of(10).describe_expiry(5 * DAY),
+            "expires in 5 days (1970-01-11)"
+        );
+        assert_eq!(of(10).describe_expiry(11 * DAY), "expired on 1970-01-11");
     }
 }

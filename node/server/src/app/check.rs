@@ -25,18 +25,18 @@ pub fn check(config: &Config) -> anyhow::Result<()> {
 
 /// Checks that startup could create `directory`: its nearest existing ancestor must be writable.
 fn may_write(directory: &Path) -> Result<(), StoreError> {
-    let refused = |source| StoreError::Unwritable {
+    let rejected = |source| StoreError::Unwritable {
         action: "write to",
         path: directory.to_owned(),
         source,
     };
-    let directory = absolute(directory).map_err(refused)?;
+    let directory = absolute(directory).map_err(rejected)?;
     let there = directory.ancestors().find(|place| place.exists());
     let there = there.unwrap_or(&directory);
     if !there.is_dir() {
-        return Err(refused(std::io::ErrorKind::NotADirectory.into()));
+        return Err(rejected(std::io::ErrorKind::NotADirectory.into()));
     }
-    access(there, Access::WRITE_OK | Access::EXEC_OK).map_err(|error| refused(error.into()))
+    access(there, Access::WRITE_OK | Access::EXEC_OK).map_err(|error| rejected(error.into()))
 }
 
 #[cfg(test)]
@@ -51,10 +51,10 @@ mod tests {
         let config = |text: String| Config::from_text("x", &text).unwrap();
         let with = |path: &Path| config(format!("[node]\ndata_dir = \"{}\"\n", path.display()));
         assert!(check(&with(&folder.path().join("new/deep"))).is_ok());
-        let refused = check(&with(&file.join("new"))).unwrap_err();
-        assert!(refused.to_string().contains("PGC-N03"), "{refused:#}");
-        let refused = check(&config("[auth]\ntoken = \"file:/nowhere\"\n".to_owned()));
-        assert!(refused.is_err());
+        let rejected = check(&with(&file.join("new"))).unwrap_err();
+        assert!(rejected.to_string().contains("PGC-N03"), "{rejected:#}");
+        let rejected = check(&config("[auth]\ntoken = \"file:/nowhere\"\n".to_owned()));
+        assert!(rejected.is_err());
         let tls = "[tls]\ncert = \"/nowhere\"\nkey = \"/nowhere\"\n".to_owned();
         assert!(check(&config(tls)).is_err());
         let pulsar = "[pulsar]\nbrokers = [\"b\"]\ntoken = \"file:/nowhere\"\n".to_owned();

@@ -9,20 +9,20 @@ use pgcapture_actors::{
     gateway::{GatewayHandle, GatewayLimits},
 };
 use pgcapture_cluster::{
-    homes::Homes,
-    liveness::{Book, Confirmations, readers},
+    liveness::{Confirmations, LivenessTable, readers},
     logs::Logs,
-    peer_ranges::{Leadership, PeerRanges},
+    owners::SubscriptionOwners,
+    peer_ranges::{PeerRanges, RangesContext},
     peers::Peers,
-    raft::{Door, RaftConsensus, Wish},
+    raft::{NodeSpec, PeerEndpoint, RaftConsensus},
     resolver::StreamResolver,
-    routes::{Known, Routes},
+    routes::{RouteContext, Routes},
 };
 use pgcapture_config::config::Config;
 use tokio::sync::watch;
 use tokio_util::{sync::CancellationToken, task::TaskTracker};
 
-use super::{begin::Begun, options::Options};
+use super::{bootstrap::Bootstrap, options::Options};
 use crate::{
     events::Events,
     external_dumps::CombinedRanges,
@@ -40,9 +40,9 @@ use crate::{
 
 /// Cancellation tokens for each shutdown stage.
 #[derive(Clone, Debug, Default)]
-pub(super) struct Stops {
+pub(super) struct ShutdownTokens {
     /// Stops the background cluster tasks.
-    pub(super) part: CancellationToken,
+    pub(super) background: CancellationToken,
     /// Stops the response streams of the dump API.
     pub(super) dumps: CancellationToken,
     pub(super) agents: CancellationToken,
@@ -54,7 +54,7 @@ pub(super) struct Stops {
 #[derive(Debug)]
 pub(super) struct Context {
     /// This node's configured name, address and peers.
-    pub(super) wish: Wish,
+    pub(super) spec: NodeSpec,
     /// The cluster ID.
     pub(super) cluster: String,
     pub(super) raft: RaftConsensus,
@@ -62,7 +62,7 @@ pub(super) struct Context {
     /// The leader's address.
     pub(super) leader: watch::Receiver<Option<String>>,
     /// Tells peers which node this is, and gives their requests access to Raft.
-    pub(super) door: Door,
+    pub(super) raft_gate: PeerEndpoint,
     /// Authenticates and authorizes calls.
     pub(super) guard: Guard,
     /// Connections to the other nodes.
@@ -81,30 +81,30 @@ pub(super) struct Context {
     /// Informs the dump controller which dump sources the other nodes can read.
     pub(super) others: watch::Sender<OtherNodes>,
     pub(super) gateway: GatewayHandle,
-    pub(super) homes: Homes,
+    pub(super) owners: SubscriptionOwners,
     pub(super) uris: Arc<UriRouter>,
     /// Holds dump schedules for unknown uris. Set only in `pgcapture controller`.
     pub(super) relay: Option<RelayHandle>,
     /// Handles `Agent.Configure`, which selects the data to capture.
     pub(super) configurer: Arc<Configurer>,
     /// Liveness of the nodes, maintained while this node is the leader.
-    pub(super) book: Book,
+    pub(super) liveness: LivenessTable,
     pub(super) confirmations: Confirmations,
     pub(super) events: Events,
     /// Administrative operations in progress.
-    pub(super) orders: TaskTracker,
-    pub(super) stops: Stops,
+    pub(super) operations: TaskTracker,
+    pub(super) stops: ShutdownTokens,
 }
 
 impl Context {
     /// Opens the change logs and starts dumps, the gateway and subscription ownership.
     pub(super) async fn start(
         (config, options): (&Config, Options),
-        begun: &Begun,
+        begun: &Bootstrap,
         guard: Guard,
-        (leader, stops): (watch::Receiver<Option<String>>, Stops),
+        (leader, stops): (watch::Receiver<Option<String>>, ShutdownTokens),
     ) -> Self {
-        let (raft, wish, peers) = (&begun.raft, &begun.wish, &begun.ways);
+        let (raft, spec, peers) = (&begun.raft, &begun.spec, &begun.peer_channels);
         let consensus: Arc<dyn Consensus> = Arc::new(raft.clone());
         let cluster = raft.identity().cluster;
         let logs = Arc::new(Logs::new(config));
@@ -116,34 +116,35 @@ impl Context {
             Arc::clone(&logs),
         ));
         sources.open_logs().await;
-        let orders = TaskTracker::new();
-        let registry = Registry::new(config, &consensus, &sources, &orders);
+        let operations = TaskTracker::new();
+        let registry = Registry::new(config, &consensus, &sources, &operations);
         let routes = routes(begun, &logs);
         let rows = replicas::reader(config, Arc::clone(&consensus), routes.clone());
         let rows: Arc<dyn RowReader> = Arc::new(rows);
         let (others, dumps) = dumps(begun, &consensus, &rows);
         let ranges = ranges(begun, &dumps, leader.clone());
-        sources.read_by(routes.clone());
-        let all_ranges = with_external(&ranges, &options, &orders, &stops);
+        sources.set_routes(routes.clone());
+        let all_ranges = with_external(&ranges, &options, &operations, &stops);
         let gateway = gateway(config, begun, routes.clone(), all_ranges);
         let cursors = Arc::new(raft.clone());
         let agreed = (Arc::clone(&consensus), cursors as Arc<dyn CursorStore>);
         let followers = Arc::new(Followers::new(config, agreed, routes, Arc::clone(&sources)));
         let upgrades = Upgrades::new(config, &consensus, &sources, &followers);
-        let homes = Homes::start(
-            &wish.name,
+        let owners = SubscriptionOwners::start(
+            &spec.name,
             Arc::clone(&consensus),
             gateway.clone(),
             peers.clone(),
         );
-        let configurer = Configurer::new(Arc::clone(&sources), Arc::clone(&logs), orders.clone());
+        let configurer =
+            Configurer::new(Arc::clone(&sources), Arc::clone(&logs), operations.clone());
         Self {
             configurer: Arc::new(configurer),
-            wish: wish.clone(),
+            spec: spec.clone(),
             cluster: cluster.to_string(),
             raft: raft.clone(),
             leader,
-            door: begun.door.clone(),
+            raft_gate: begun.raft_gate.clone(),
             guard,
             peers: peers.clone(),
             logs,
@@ -156,14 +157,14 @@ impl Context {
             ranges,
             others,
             gateway,
-            homes,
+            owners,
             uris: Arc::new(UriRouter::new(config, options.resolver, registry)),
             relay: options.relays_dumps.then(RelayHandle::default),
-            book: Book::default(),
+            liveness: LivenessTable::default(),
             confirmations: Confirmations::new(Arc::clone(&consensus)),
             consensus,
             events: Events::default(),
-            orders,
+            operations,
             stops,
         }
     }
@@ -172,14 +173,14 @@ impl Context {
 /// Starts the dump controller. The returned sender informs it which dump sources other nodes can
 /// read.
 fn dumps(
-    begun: &Begun,
+    begun: &Bootstrap,
     consensus: &Arc<dyn Consensus>,
     rows: &Arc<dyn RowReader>,
 ) -> (watch::Sender<OtherNodes>, DumpControllerHandle) {
     let (others, known) = watch::channel(OtherNodes::default());
     let reader = ReaderNode {
-        name: begun.wish.name.clone(),
-        seats: readers::seats(),
+        name: begun.spec.name.clone(),
+        permits: readers::permits(),
         others: known,
     };
     let dumps = DumpControllerHandle::start_on(reader, Arc::clone(consensus), Arc::clone(rows));
@@ -191,43 +192,43 @@ fn with_external(
     local: &Arc<dyn RangeSource>,
     options: &Options,
     orders: &TaskTracker,
-    stops: &Stops,
+    stops: &ShutdownTokens,
 ) -> Arc<dyn RangeSource> {
     let local = Arc::clone(local);
     let Some(resolver) = options.resolver.clone() else {
         return local;
     };
-    let (tasks, stop) = (orders.clone(), stops.part.clone());
+    let (tasks, stop) = (orders.clone(), stops.background.clone());
     Arc::new(CombinedRanges::new(local, resolver, tasks, stop))
 }
 
 /// Starts fetching dump ranges from the current leader.
 fn ranges(
-    begun: &Begun,
+    begun: &Bootstrap,
     dumps: &DumpControllerHandle,
     leader: watch::Receiver<Option<String>>,
 ) -> Arc<dyn RangeSource> {
-    Arc::new(PeerRanges::start(Leadership {
-        node: begun.wish.name.clone(),
-        address: begun.wish.address.clone(),
+    Arc::new(PeerRanges::start(RangesContext {
+        node: begun.spec.name.clone(),
+        address: begun.spec.address.clone(),
         cluster: begun.raft.identity().cluster.to_string(),
         leader,
         local: Arc::new(dumps.clone()),
         reader: Arc::new(dumps.clone()),
-        peers: begun.ways.clone(),
+        peers: begun.peer_channels.clone(),
         state: Some(begun.raft.state()),
     }))
 }
 
 /// Builds the routes to every change log in the cluster.
-fn routes(begun: &Begun, logs: &Arc<Logs>) -> Routes {
+fn routes(begun: &Bootstrap, logs: &Arc<Logs>) -> Routes {
     let raft = &begun.raft;
-    Routes::new(Known {
-        node: begun.wish.name.clone(),
+    Routes::new(RouteContext {
+        node: begun.spec.name.clone(),
         cluster: raft.identity().cluster.to_string(),
-        state: raft.ways(),
+        state: raft.routes(),
         logs: Arc::clone(logs),
-        peers: begun.ways.clone(),
+        peers: begun.peer_channels.clone(),
         consensus: Some(Arc::new(raft.clone())),
     })
 }
@@ -235,7 +236,7 @@ fn routes(begun: &Begun, logs: &Arc<Logs>) -> Routes {
 /// Starts the gateway with access to every change log in the cluster.
 fn gateway(
     config: &Config,
-    begun: &Begun,
+    begun: &Bootstrap,
     routes: Routes,
     ranges: Arc<dyn RangeSource>,
 ) -> GatewayHandle {

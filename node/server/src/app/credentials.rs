@@ -6,15 +6,15 @@ use pgcapture_actors::supervise::{Task, TaskKind, spawn};
 use pgcapture_config::{config::Config, process, tls::Tls};
 use tokio::{task::spawn_blocking, time::sleep};
 
-use crate::{doors::Doors, rpc::auth::Guard};
+use crate::{acceptor::Acceptor, rpc::auth::Guard};
 
 /// Interval for checking whether certificates, roles or tokens have been replaced.
-const LOOK_EVERY: Duration = Duration::from_secs(2);
+const POLL_INTERVAL: Duration = Duration::from_secs(2);
 
 /// The credentials that protect the listeners, loaded before anything else starts. Cheap to clone.
 #[derive(Clone, Debug)]
 pub(super) struct Credentials {
-    pub(super) doors: Doors,
+    pub(super) acceptor: Acceptor,
     pub(super) guard: Guard,
     /// Reloads the files when they change.
     pub(super) watching: Arc<Task<Infallible>>,
@@ -28,16 +28,16 @@ impl Credentials {
         Ok(Self {
             watching: Arc::new(Self::watch(tls.clone(), guard.clone())),
             guard,
-            doors: Doors::new(tls, process::open_files_max()),
+            acceptor: Acceptor::new(tls, process::open_files_max()),
         })
     }
 
     pub(super) fn watch(tls: Tls, guard: Guard) -> Task<Infallible> {
         spawn(TaskKind::Server, "credentials", async move {
-            let (mut before, mut told) = (String::new(), String::new());
+            let (mut before, mut reported) = (String::new(), String::new());
             loop {
                 let (tls, guard) = (tls.clone(), guard.clone());
-                let look = spawn_blocking(move || (tls.take_up(), guard.refresh()));
+                let look = spawn_blocking(move || (tls.reload(), guard.refresh()));
                 let failed = match look.await {
                     Ok((Ok(()), Ok(()))) => String::new(),
                     Ok((Err(error), _) | (_, Err(error))) => format!("{error:#}"),
@@ -45,14 +45,14 @@ impl Credentials {
                 };
                 // Warn only when an error repeats, because a new key may be written before its
                 // certificate. Log each error once.
-                if failed == before && failed != told {
+                if failed == before && failed != reported {
                     if !failed.is_empty() {
                         tracing::warn!(error = failed, "cannot reload certificates or roles");
                     }
-                    told.clone_from(&failed);
+                    reported.clone_from(&failed);
                 }
                 before = failed;
-                sleep(LOOK_EVERY).await;
+                sleep(POLL_INTERVAL).await;
             }
         })
     }

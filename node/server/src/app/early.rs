@@ -4,7 +4,7 @@ use std::task::Poll;
 
 use futures_util::{StreamExt as _, stream};
 use pgcapture_actors::supervise::{Task, TaskKind, spawn};
-use pgcapture_cluster::raft::Door;
+use pgcapture_cluster::raft::PeerEndpoint;
 use pgcapture_proto::peer::v1::raft_server::RaftServer;
 use tokio::net::TcpListener;
 use tokio_util::sync::CancellationToken;
@@ -21,37 +21,37 @@ use crate::rpc::{
 /// Other callers are told that the node is starting. Calls in progress at `stop` run to completion.
 pub(super) fn serve_peers(
     listener: TcpListener,
-    door: Door,
+    door: PeerEndpoint,
     credentials: &Credentials,
     stop: CancellationToken,
-) -> PeersAlone {
-    let service = credentials
-        .guard
-        .before(raft_server(RaftService { door: door.clone() }));
+) -> PeerOnlyServer {
+    let service = credentials.guard.wrap(raft_server(RaftService {
+        raft_gate: door.clone(),
+    }));
     let routes = or_starting(Routes::new(service), door, &credentials.guard);
     let router = grpc::builder().add_routes(routes);
-    let let_go = CancellationToken::new();
+    let released = CancellationToken::new();
     // A connection that has not been classified by `stop` is closed, and the client reconnects.
-    let incoming = lanes::together(listener, &credentials.doors);
+    let incoming = lanes::combined(listener, &credentials.acceptor);
     let incoming = incoming.take_until(stop.cancelled_owned());
-    let ended = let_go.clone();
+    let ended = released.clone();
     let incoming = incoming.chain(stream::poll_fn(move |_| {
         ended.cancel();
         Poll::Pending
     }));
     // A connection accepted here cannot reach the services that are added later. It receives
     // GOAWAY: calls in progress continue, and the next call opens a new connection.
-    let serving = grpc::serve("peers", router, incoming.boxed(), let_go.clone());
+    let serving = grpc::serve("peers", router, incoming.boxed(), released.clone());
     let task = spawn(TaskKind::Server, "peers", serving);
-    PeersAlone { task, let_go }
+    PeerOnlyServer { task, released }
 }
 
 /// Handle to the peer-only server.
 #[derive(Debug)]
-pub(super) struct PeersAlone {
+pub(super) struct PeerOnlyServer {
     pub(super) task: Task<()>,
     /// Cancelled once this server has stopped accepting. Later connections reach the full server.
-    pub(super) let_go: CancellationToken,
+    pub(super) released: CancellationToken,
 }
 
 pub(super) fn raft_server(service: RaftService) -> RaftServer<RaftService> {

@@ -11,7 +11,7 @@ use pgcapture_engine::codes;
 /// # Errors
 ///
 /// Returns a [`ConfigError`] that lists the missing settings.
-pub fn refuse_open_listener(config: &Config, is_insecure: bool) -> Result<(), ConfigError> {
+pub fn reject_insecure_listener(config: &Config, is_insecure: bool) -> Result<(), ConfigError> {
     // A client certificate from the configured CA authenticates a client as well as a token does.
     let has_tokens = config.auth.token.is_some() || config.auth.roles.is_some();
     let knows_clients = has_tokens || config.tls.client_ca.is_some();
@@ -61,9 +61,9 @@ mod tests {
         ] {
             let text = format!("[node]\nlisten = \"0.0.0.0:7700\"\n{more}");
             let config = Config::from_text("x", &text).unwrap();
-            let refused = refuse_open_listener(&config, false);
-            assert_eq!(refused.is_ok(), is_good, "{text}");
-            assert!(refuse_open_listener(&config, true).is_ok(), "{text}");
+            let rejected = reject_insecure_listener(&config, false);
+            assert_eq!(rejected.is_ok(), is_good, "{text}");
+            assert!(reject_insecure_listener(&config, true).is_ok(), "{text}");
         }
     }
 }

@@ -6,7 +6,7 @@ use futures_util::stream::BoxStream;
 use tokio_util::sync::CancellationToken;
 use tonic::transport::{Server, server::Router};
 
-use crate::{doors::Connection, rpc::capture};
+use crate::{acceptor::Connection, rpc::capture};
 
 pub(super) fn builder() -> Server {
     capture::configure(Server::builder())

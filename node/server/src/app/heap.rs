@@ -6,12 +6,12 @@ use pgcapture_actors::supervise::{Task, TaskKind, spawn};
 use tokio_util::sync::CancellationToken;
 
 /// Trim infrequently, because a busy node has to fault the memory back in page by page.
-const TRIM_EVERY: Duration = Duration::from_secs(10);
+const TRIM_INTERVAL: Duration = Duration::from_secs(10);
 
 /// Trims the heap periodically until `stop`.
-pub(super) fn keep_small(stop: CancellationToken) -> Task<()> {
+pub(super) fn spawn_trimmer(stop: CancellationToken) -> Task<()> {
     spawn(TaskKind::Heap, "trim", async move {
-        while tokio::time::timeout(TRIM_EVERY, stop.cancelled())
+        while tokio::time::timeout(TRIM_INTERVAL, stop.cancelled())
             .await
             .is_err()
         {

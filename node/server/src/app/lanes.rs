@@ -9,26 +9,26 @@ use tokio::{
 };
 use tokio_stream::wrappers::ReceiverStream;
 
-use crate::doors::{Connection, Doors, Visitor};
+use crate::acceptor::{Acceptor, Connection, Incoming};
 
 /// Maximum heartbeat connections queued for the heartbeat thread. Each peer opens one or two.
-const VITAL_WAITING_MAX: usize = 64;
+const HEARTBEAT_QUEUE_MAX: usize = 64;
 
 /// Returns a stream of regular connections and a stream of heartbeat connections.
 ///
 /// The second stream makes progress only while the first is polled.
-pub(super) fn part(
+pub(super) fn split(
     listener: TcpListener,
-    doors: &Doors,
+    acceptor: &Acceptor,
 ) -> (
     impl Stream<Item = Result<Connection, Infallible>> + use<>,
     ReceiverStream<std::net::TcpStream>,
 ) {
-    let (vital, waiting) = mpsc::channel(VITAL_WAITING_MAX);
-    let others = doors.visitors(listener).filter_map(move |visitor| {
+    let (vital, waiting) = mpsc::channel(HEARTBEAT_QUEUE_MAX);
+    let others = acceptor.incoming(listener).filter_map(move |visitor| {
         ready(match visitor {
-            Visitor::Any(connection) => Some(Ok(connection)),
-            Visitor::Vital(stream) => {
+            Incoming::Regular(connection) => Some(Ok(connection)),
+            Incoming::Heartbeat(stream) => {
                 hand_over(&vital, stream);
                 None
             }
@@ -38,22 +38,24 @@ pub(super) fn part(
 }
 
 /// Returns both kinds of connection in a single stream.
-pub(super) fn together(
+pub(super) fn combined(
     listener: TcpListener,
-    doors: &Doors,
+    acceptor: &Acceptor,
 ) -> impl Stream<Item = Result<Connection, Infallible>> + use<> {
-    let doors = doors.clone();
-    let visitors = doors.visitors(listener).map(move |visitor| {
-        let doors = doors.clone();
+    let acceptor = acceptor.clone();
+    let visitors = acceptor.incoming(listener).map(move |visitor| {
+        let acceptor = acceptor.clone();
         async move {
             match visitor {
-                Visitor::Any(connection) => Some(Ok(connection)),
-                Visitor::Vital(stream) => doors.secure_vital(stream).await.ok().map(Ok),
+                Incoming::Regular(connection) => Some(Ok(connection)),
+                Incoming::Heartbeat(stream) => {
+                    acceptor.heartbeat_handshake(stream).await.ok().map(Ok)
+                }
             }
         }
     });
     visitors
-        .buffer_unordered(VITAL_WAITING_MAX)
+        .buffer_unordered(HEARTBEAT_QUEUE_MAX)
         .filter_map(ready)
 }
 

@@ -7,10 +7,10 @@ use pgcapture_actors::{
     supervise::{Task, TaskKind, spawn},
 };
 use pgcapture_cluster::{
-    liveness::{Reporter, Standing, readers},
+    heartbeat_runtime::HeartbeatRuntime,
+    liveness::{LeaseStatus, Reporter, readers},
     peers::Peers,
     raft::compare_peers,
-    vital::VitalThread,
 };
 use tokio::sync::watch;
 use tokio_util::sync::CancellationToken;
@@ -23,35 +23,35 @@ use crate::{events, placement};
 /// They send heartbeats, probe which sources and replicas are reachable, compare the peer list with
 /// the other nodes' lists, and record events. On the leader, they also assign sources and dump
 /// ranges to nodes.
-pub(super) fn take_part(
+pub(super) fn start_cluster_tasks(
     context: &Context,
-    (signs, thread): (&Peers, &VitalThread),
-) -> (Standing, Vec<Task<()>>) {
-    let (book, stop) = (&context.book, &context.stops.part);
+    (signs, thread): (&Peers, &HeartbeatRuntime),
+) -> (LeaseStatus, Vec<Task<()>>) {
+    let (book, stop) = (&context.liveness, &context.stops.background);
     let reporter = Reporter::new(
-        context.wish.name.clone(),
+        context.spec.name.clone(),
         Arc::clone(&context.consensus),
         signs.clone(),
         (book.clone(), context.confirmations.clone()),
         context.sources.as_ref(),
     );
-    let (standing, reports) = thread.begin(|| reporter.start(stop.clone()));
+    let (standing, reports) = thread.enter(|| reporter.start(stop.clone()));
     let (sources, until) = (Arc::clone(&context.sources), stop.clone());
     let mut part = Vec::from(reports);
-    let (wish, peers) = (context.wish.clone(), context.peers.clone());
-    let comparing = async move { drop(compare_peers(&wish, &peers).await) };
+    let (spec, peers) = (context.spec.clone(), context.peers.clone());
+    let comparing = async move { drop(compare_peers(&spec, &peers).await) };
     part.push(run_until(stop, "peers", comparing));
     part.push(spawn(TaskKind::Liveness, "reach", async move {
-        sources.look_around(until).await;
+        sources.probe_sources(until).await;
     }));
     let (sources, full) = (Arc::clone(&context.sources), context.raft.full());
-    let telling = async move { sources.tell_full(full).await };
+    let telling = async move { sources.report_disk_full(full).await };
     part.push(run_until(stop, "full disk", telling));
     let (sources, readable) = (Arc::clone(&context.sources), context.dumps.readable());
-    let telling = async move { sources.tell_reach(readable).await };
+    let telling = async move { sources.report_readable_replicas(readable).await };
     part.push(run_until(stop, "reach of dumps", telling));
     let (consensus, others) = (Arc::clone(&context.consensus), context.others.clone());
-    let telling = readers::tell_controller(consensus, book.clone(), others);
+    let telling = readers::notify_controller(consensus, book.clone(), others);
     part.push(run_until(stop, "readers", telling));
     let placing = placement::start(
         Arc::clone(&context.consensus),
@@ -61,7 +61,7 @@ pub(super) fn take_part(
     );
     part.push(placing);
     part.push(events::start(
-        context.wish.name.clone(),
+        context.spec.name.clone(),
         Arc::clone(&context.consensus),
         Arc::clone(&context.sources),
         context.events.clone(),

@@ -15,7 +15,7 @@ use tokio::net::TcpListener;
 
 use super::{context::Context, credentials::Credentials, grpc, server::SCHEDULE_BYTES_MAX};
 use crate::{
-    doors::{Connection, Visitor},
+    acceptor::{Connection, Incoming},
     rpc::auth::Guard,
 };
 
@@ -27,21 +27,21 @@ pub(super) fn serve(
 ) -> std::io::Result<(SocketAddr, Task<()>)> {
     let address = listener.local_addr()?;
     warn(address, may_configure);
-    let guard = Guard::for_strangers(may_configure);
+    let guard = Guard::anonymous(may_configure);
     let control = DbLogControllerServer::new(context.dump_control());
     let control = control.max_decoding_message_size(SCHEDULE_BYTES_MAX);
     let router = grpc::builder()
-        .add_service(guard.before(context.capture()))
-        .add_service(guard.before(control))
-        .add_service(guard.before(AgentServer::new(context.agent())));
+        .add_service(guard.wrap(context.capture()))
+        .add_service(guard.wrap(control))
+        .add_service(guard.wrap(AgentServer::new(context.agent())));
     // Share connection permits with the main listener, so that together they stay within the
     // open-file limit.
-    let doors = credentials.doors.with(Tls::default());
-    let incoming = doors.visitors(listener).filter_map(|visitor| {
+    let acceptor = credentials.acceptor.with(Tls::default());
+    let incoming = acceptor.incoming(listener).filter_map(|visitor| {
         ready(match visitor {
-            Visitor::Any(connection) => Some(Ok::<Connection, Infallible>(connection)),
+            Incoming::Regular(connection) => Some(Ok::<Connection, Infallible>(connection)),
             // Peers must use the main listener.
-            Visitor::Vital(_) => None,
+            Incoming::Heartbeat(_) => None,
         })
     });
     let stop = context.stops.servers.clone();

@@ -4,7 +4,7 @@ use std::net::SocketAddr;
 
 use futures_util::StreamExt as _;
 use pgcapture_actors::supervise::{Task, TaskKind, spawn};
-use pgcapture_cluster::vital::VitalThread;
+use pgcapture_cluster::heartbeat_runtime::HeartbeatRuntime;
 use pgcapture_proto::{
     FILE_DESCRIPTOR_SET,
     admin::v1::{
@@ -81,7 +81,7 @@ impl Health {
 ///
 /// The health service requires no token, because probes do not have one.
 pub(super) async fn serve(
-    (listener, thread): (TcpListener, &VitalThread),
+    (listener, thread): (TcpListener, &HeartbeatRuntime),
     context: &Context,
     admin: AdminService,
     credentials: &Credentials,
@@ -96,11 +96,11 @@ pub(super) async fn serve(
             .register_encoded_file_descriptor_set(tonic_health::pb::FILE_DESCRIPTOR_SET)
     };
     let Credentials {
-        doors,
+        acceptor,
         guard,
         watching,
     } = credentials.clone();
-    let signs = signs_of_life(&guard, context);
+    let signs = heartbeat_router(&guard, context);
     let capture = context.capture();
     let admin = AdminServer::new(admin);
     let admin = admin.max_decoding_message_size(ADMIN_REQUEST_BYTES_MAX);
@@ -115,22 +115,22 @@ pub(super) async fn serve(
     let control = DbLogControllerServer::new(context.dump_control());
     let control = control.max_decoding_message_size(SCHEDULE_BYTES_MAX);
     let router = grpc::builder()
-        .add_service(guard.before(health_service))
-        .add_service(guard.before(capture))
-        .add_service(guard.before(control))
-        .add_service(guard.before(AgentServer::new(context.agent())))
-        .add_service(guard.before(admin))
-        .add_service(guard.before(cluster))
-        .add_service(guard.before(replicas))
-        .add_service(guard.before(upgrades))
-        .add_service(guard.before(dumps))
-        .add_service(guard.before(LivenessServer::new(context.liveness())))
-        .add_service(guard.before(raft_server(context.raft())))
-        .add_service(guard.before(PeerLogServer::new(context.peer_log())))
-        .add_service(guard.before(RangesServer::new(context.peer_ranges())))
-        .add_service(guard.before(reflection().build_v1()?))
-        .add_service(guard.before(reflection().build_v1alpha()?));
-    let (incoming, vital) = lanes::part(listener, &doors);
+        .add_service(guard.wrap(health_service))
+        .add_service(guard.wrap(capture))
+        .add_service(guard.wrap(control))
+        .add_service(guard.wrap(AgentServer::new(context.agent())))
+        .add_service(guard.wrap(admin))
+        .add_service(guard.wrap(cluster))
+        .add_service(guard.wrap(replicas))
+        .add_service(guard.wrap(upgrades))
+        .add_service(guard.wrap(dumps))
+        .add_service(guard.wrap(LivenessServer::new(context.liveness())))
+        .add_service(guard.wrap(raft_server(context.raft())))
+        .add_service(guard.wrap(PeerLogServer::new(context.peer_log())))
+        .add_service(guard.wrap(RangesServer::new(context.peer_ranges())))
+        .add_service(guard.wrap(reflection().build_v1()?))
+        .add_service(guard.wrap(reflection().build_v1alpha()?));
+    let (incoming, vital) = lanes::split(listener, &acceptor);
     let stop = context.stops.servers.clone();
     let stopped = stop.clone();
     let task = spawn(TaskKind::Server, "grpc", async move {
@@ -138,14 +138,20 @@ pub(super) async fn serve(
         drop(watching);
     });
     let signs = thread.spawn(TaskKind::Server, "signs of life", async move {
-        grpc::serve("signs of life", signs, doors.vital(vital).boxed(), stopped).await;
+        grpc::serve(
+            "signs of life",
+            signs,
+            acceptor.heartbeat_connections(vital).boxed(),
+            stopped,
+        )
+        .await;
     });
     Ok((address, health, [task, signs]))
 }
 
 /// The services that run on the heartbeat thread.
-fn signs_of_life(guard: &Guard, context: &Context) -> Router {
-    let liveness = guard.before(LivenessServer::new(context.liveness()));
-    let raft = guard.before(raft_server(context.raft()));
+fn heartbeat_router(guard: &Guard, context: &Context) -> Router {
+    let liveness = guard.wrap(LivenessServer::new(context.liveness()));
+    let raft = guard.wrap(raft_server(context.raft()));
     grpc::builder().add_service(liveness).add_service(raft)
 }

@@ -24,14 +24,14 @@ use crate::rpc::{
 impl Context {
     fn forward(&self) -> Forward {
         Forward {
-            node: self.wish.name.clone(),
+            node: self.spec.name.clone(),
             peers: self.peers.clone(),
             consensus: Arc::clone(&self.consensus),
         }
     }
 
     pub(super) fn capture(&self) -> CaptureService {
-        let capture = CaptureService::with_homes(self.gateway.clone(), self.homes.clone());
+        let capture = CaptureService::with_owners(self.gateway.clone(), self.owners.clone());
         capture.with_router(Arc::clone(&self.uris))
     }
 
@@ -41,22 +41,22 @@ impl Context {
             ready,
             forward: self.forward(),
             events: self.events.clone(),
-            homes: self.homes.clone(),
+            owners: self.owners.clone(),
             sources: Arc::clone(&self.sources),
             upgrades: Arc::clone(&self.upgrades),
             logs: Arc::clone(&self.logs),
             gateway: self.gateway.clone(),
-            orders: self.orders.clone(),
+            operations: self.operations.clone(),
         }
     }
 
     pub(super) fn cluster(&self) -> ClusterService {
         ClusterService {
             raft: self.raft.clone(),
-            book: self.book.clone(),
+            liveness: self.liveness.clone(),
             forward: self.forward(),
             events: self.events.clone(),
-            orders: self.orders.clone(),
+            operations: self.operations.clone(),
             guard: self.guard.clone(),
         }
     }
@@ -68,7 +68,7 @@ impl Context {
             dumps: self.dumps.clone(),
             forward: self.forward(),
             stop: self.stops.dumps.clone(),
-            orders: self.orders.clone(),
+            operations: self.operations.clone(),
         }
     }
 
@@ -85,7 +85,7 @@ impl Context {
             local: DumpsService {
                 consensus: Arc::clone(&self.consensus),
                 dumps: self.dumps.clone(),
-                orders: self.orders.clone(),
+                operations: self.operations.clone(),
                 stop: self.stops.dumps.clone(),
             },
             forward: self.forward(),
@@ -98,7 +98,7 @@ impl Context {
             consensus: Arc::clone(&self.consensus),
             dumps: self.dumps.clone(),
             ranges: Arc::clone(&self.ranges),
-            orders: self.orders.clone(),
+            operations: self.operations.clone(),
             stop: self.stops.dumps.clone(),
             uris: Arc::clone(&self.uris),
             relay: self.relay.clone(),
@@ -114,25 +114,25 @@ impl Context {
 
     pub(super) fn raft(&self) -> RaftService {
         RaftService {
-            door: self.door.clone(),
+            raft_gate: self.raft_gate.clone(),
         }
     }
 
     pub(super) fn liveness(&self) -> LivenessService {
         LivenessService {
             consensus: Arc::clone(&self.consensus),
-            book: self.book.clone(),
+            liveness: self.liveness.clone(),
             confirmations: self.confirmations.clone(),
-            orders: self.orders.clone(),
-            stop: self.stops.part.clone(),
+            tasks: self.operations.clone(),
+            stop: self.stops.background.clone(),
         }
     }
 
     pub(super) fn peer_log(&self) -> PeerLogService {
         PeerLogService {
-            node: self.wish.name.clone(),
+            node: self.spec.name.clone(),
             cluster: self.cluster.clone(),
-            state: self.consensus.ways(),
+            state: self.consensus.routes(),
             logs: Arc::clone(&self.logs),
             readers: self.sources.readers(),
             stop: self.stops.servers.clone(),
@@ -142,11 +142,11 @@ impl Context {
     pub(super) fn peer_ranges(&self) -> PeerRangesService {
         PeerRangesService::new(Controller {
             cluster: self.cluster.clone(),
-            address: self.wish.address.clone(),
+            address: self.spec.address.clone(),
             leader: self.leader.clone(),
             ranges: Arc::new(self.dumps.clone()),
             reader: Arc::new(self.dumps.clone()),
-            orders: self.orders.clone(),
+            operations: self.operations.clone(),
             stop: self.stops.dumps.clone(),
         })
     }

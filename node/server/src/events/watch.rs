@@ -3,14 +3,14 @@
 use std::{collections::BTreeMap, sync::Arc, time::Duration};
 
 use pgcapture_actors::{
-    agent::Trouble,
+    agent::Diagnostic,
     consensus::Consensus,
     supervise::{Task, TaskKind, spawn},
 };
 use pgcapture_config::units::human_bytes;
 use pgcapture_engine::{
     cluster::State,
-    slot::wal_guard::{WalLevel, WalOutlook},
+    slot::wal_guard::{WalForecast, WalLevel},
 };
 use tokio::time::{Instant, MissedTickBehavior, interval};
 use tokio_util::sync::CancellationToken;
@@ -20,17 +20,17 @@ use crate::sources::Sources;
 
 /// Poll interval while a newly assigned source is not being read yet. It gives failover times a 10
 /// ms resolution. There is no polling while no source is moving.
-const LOOK_EVERY: Duration = Duration::from_millis(10);
+const POLL_INTERVAL: Duration = Duration::from_millis(10);
 
 /// Interval for comparing retained WAL with its limit. Agents measure it every few seconds.
-const LEVELS_EVERY: Duration = Duration::from_secs(1);
+const WAL_LEVEL_INTERVAL: Duration = Duration::from_secs(1);
 
 /// Stop timing a failover after this long. The source's diagnostic explains the delay.
-const TAKE_OVER_MAX: Duration = Duration::from_secs(300);
+const FAILOVER_TRACKING_TIMEOUT: Duration = Duration::from_secs(300);
 
 /// A source that is assigned to this node but not being read yet.
 #[derive(Clone, Debug, PartialEq, Eq)]
-struct Coming {
+struct PendingFailover {
     from: String,
     since: Instant,
 }
@@ -48,11 +48,11 @@ pub fn start(
         let mut state = consensus.state();
         let mut leadership = consensus.leadership();
         let mut known = Arc::clone(&state.borrow_and_update());
-        let mut coming: BTreeMap<String, Coming> = BTreeMap::new();
+        let mut coming: BTreeMap<String, PendingFailover> = BTreeMap::new();
         let (mut levels, mut warnings) = (BTreeMap::new(), BTreeMap::new());
         // Use a timer: this check visits every source, and the state can change hundreds of times
         // per second.
-        let mut look_at_levels = interval(LEVELS_EVERY);
+        let mut look_at_levels = interval(WAL_LEVEL_INTERVAL);
         look_at_levels.set_missed_tick_behavior(MissedTickBehavior::Delay);
         loop {
             tokio::select! {
@@ -66,11 +66,11 @@ pub fn start(
                         events.elected(&leader, now.term);
                     }
                 }
-                () = tokio::time::sleep(LOOK_EVERY), if !coming.is_empty() => (),
+                () = tokio::time::sleep(POLL_INTERVAL), if !coming.is_empty() => (),
                 _ = look_at_levels.tick() => {
                     note_levels(&events, &mut levels, sources.wal_outlooks());
                     note_warnings(&events, &mut warnings, sources.warnings());
-                    for (source, text) in sources.take_news() {
+                    for (source, text) in sources.take_agent_events() {
                         events.record(EventKind::Tables, &source, format!("{source}: {text}"));
                     }
                 }
@@ -79,7 +79,7 @@ pub fn start(
             let new = Arc::clone(&state.borrow_and_update());
             if !Arc::ptr_eq(&known, &new) {
                 compare(&events, &known, &new);
-                follow(&mut coming, &node, &known, &new, Instant::now());
+                track_failovers(&mut coming, &node, &known, &new, Instant::now());
                 known = new;
             }
             coming.retain(|name, coming| {
@@ -88,7 +88,7 @@ pub fn start(
                 if is_read {
                     events.taken_over(name, &coming.from, coming.since.elapsed());
                 }
-                !is_read && source.is_some() && coming.since.elapsed() < TAKE_OVER_MAX
+                !is_read && source.is_some() && coming.since.elapsed() < FAILOVER_TRACKING_TIMEOUT
             });
         }
     })
@@ -98,16 +98,16 @@ pub fn start(
 fn note_levels(
     events: &Events,
     levels: &mut BTreeMap<String, WalLevel>,
-    now: BTreeMap<String, WalOutlook>,
+    now: BTreeMap<String, WalForecast>,
 ) {
     levels.retain(|name, _| now.contains_key(name));
-    for (name, outlook) in now {
-        let before = levels.insert(name.clone(), outlook.level);
-        if before.unwrap_or_default() == outlook.level {
+    for (name, forecast) in now {
+        let before = levels.insert(name.clone(), forecast.level);
+        if before.unwrap_or_default() == forecast.level {
             continue;
         }
-        let limit = human_bytes(outlook.limit_bytes);
-        let text = match outlook.level {
+        let limit = human_bytes(forecast.limit_bytes);
+        let text = match forecast.level {
             WalLevel::Within => format!(
                 "retained WAL of {name} is below the alert threshold again; the \
                  limit is {limit}"
@@ -125,13 +125,13 @@ fn note_levels(
 /// Records the source warnings that were raised or cleared since the last poll.
 fn note_warnings(
     events: &Events,
-    known: &mut BTreeMap<String, Vec<Trouble>>,
-    now: BTreeMap<String, Vec<Trouble>>,
+    known: &mut BTreeMap<String, Vec<Diagnostic>>,
+    now: BTreeMap<String, Vec<Diagnostic>>,
 ) {
     for (name, warnings) in &now {
         let before = known.get(name).map(Vec::as_slice).unwrap_or_default();
         for warning in warnings.iter().filter(|it| !before.contains(it)) {
-            let Trouble { code, text, next } = warning;
+            let Diagnostic { code, text, next } = warning;
             let text = format!("{name}: {code} {text}; next: {next}");
             events.record(EventKind::Warning, name, text);
         }
@@ -173,8 +173,8 @@ fn compare(events: &Events, old: &State, new: &State) {
 }
 
 /// Updates the set of sources that `node` has been assigned but is not reading yet.
-fn follow(
-    coming: &mut BTreeMap<String, Coming>,
+fn track_failovers(
+    coming: &mut BTreeMap<String, PendingFailover>,
     node: &str,
     old: &State,
     new: &State,
@@ -185,7 +185,7 @@ fn follow(
         let before = old.owner(source).filter(|before| before != owner);
         if let Some(from) = before {
             let from = from.to_owned();
-            coming.insert(source.clone(), Coming { from, since: now });
+            coming.insert(source.clone(), PendingFailover { from, since: now });
         }
     }
 }
@@ -210,9 +210,9 @@ mod tests {
         let before = owned(&[("a", "n1"), ("b", "n1")]);
         let after = owned(&[("a", "n1"), ("b", "n2"), ("c", "n3")]);
         compare(&events, &before, &after);
-        let told: Vec<String> = events.list().into_iter().map(|event| event.text).collect();
+        let reported: Vec<String> = events.list().into_iter().map(|event| event.text).collect();
         assert_eq!(
-            told,
+            reported,
             [
                 "b assigned from n1 to n2, epoch 0",
                 "c assigned to n3, epoch 0"
@@ -230,17 +230,17 @@ mod tests {
             WalLevel::Reached,
             WalLevel::Within,
         ] {
-            let outlook = WalOutlook {
+            let forecast = WalForecast {
                 level,
                 limit_bytes: 8 << 20,
                 seconds_to_limit: None,
             };
-            let now = BTreeMap::from([("shop".to_owned(), outlook)]);
+            let now = BTreeMap::from([("shop".to_owned(), forecast)]);
             note_levels(&events, &mut levels, now);
         }
-        let told: Vec<_> = events.list().into_iter().map(|event| event.text).collect();
+        let reported: Vec<_> = events.list().into_iter().map(|event| event.text).collect();
         assert_eq!(
-            told,
+            reported,
             [
                 "retained WAL of shop has reached the limit of 8 MiB",
                 "retained WAL of shop is below the alert threshold again; the limit is 8 MiB"
@@ -253,7 +253,7 @@ mod tests {
         let events = Events::default();
         let mut known = BTreeMap::new();
         let warn = |texts: &[&str]| {
-            let warnings = texts.iter().map(|text| Trouble {
+            let warnings = texts.iter().map(|text| Diagnostic {
                 code: "PGC-S80",
                 text: (*text).to_owned(),
                 next: "mend it".to_owned(),
@@ -263,9 +263,9 @@ mod tests {
         for texts in [&[][..], &["a"], &["a"], &["a, b"], &[]] {
             note_warnings(&events, &mut known, warn(texts));
         }
-        let told: Vec<_> = events.list().into_iter().map(|event| event.text).collect();
+        let reported: Vec<_> = events.list().into_iter().map(|event| event.text).collect();
         assert_eq!(
-            told,
+            reported,
             [
                 "shop: PGC-S80 a; next: mend it",
                 "shop: PGC-S80 a, b; next: mend it",
@@ -280,12 +280,12 @@ mod tests {
         let now = Instant::now();
         let before = owned(&[("a", "n1"), ("b", "n2")]);
         let after = owned(&[("a", "n2"), ("b", "n2"), ("c", "n2")]);
-        follow(&mut coming, "n2", &before, &after, now);
+        track_failovers(&mut coming, "n2", &before, &after, now);
         // The first assignment of a source is not a failover.
         let names: Vec<&str> = coming.keys().map(String::as_str).collect();
         assert_eq!(names, ["a"]);
         assert_eq!(coming["a"].from, "n1");
-        follow(&mut coming, "n2", &after, &before, now);
+        track_failovers(&mut coming, "n2", &after, &before, now);
         assert_eq!(coming, BTreeMap::new());
     }
 }

@@ -19,7 +19,7 @@ use super::connect::{channel, describe, failed};
 
 /// An agent that sends nothing for this long has failed. The subscription's changes are blocked in
 /// the meantime.
-const SILENCE_MAX: Duration = Duration::from_secs(60);
+const IDLE_TIMEOUT: Duration = Duration::from_secs(60);
 
 /// A Go agent immediately rejects a range while its database lags. Retry here for this long,
 /// because the controller's back-off would let the gateway get ahead of the database again.
@@ -77,7 +77,7 @@ impl Agent {
             }
             Err(status) => {
                 let error = failed("agent", &self.address, describe(&status));
-                let (code, next) = (error.explanation.code, error.explanation.next);
+                let (code, next) = (error.error_code.code, error.error_code.next);
                 tracing::warn!(code, next, table, "cannot read a range: {error}");
                 RowEvent::Failed(error)
             }
@@ -101,7 +101,7 @@ impl Agent {
             bytes.extend(row);
             // An error after the first row leaves the range incomplete. Map it to `Aborted` so that
             // it is not mistaken for a missing table.
-            let received = unless_silent(stream.message()).await;
+            let received = with_idle_timeout(stream.message()).await;
             next = received.map_err(|status| Status::aborted(describe(&status)))?;
             if next.is_none() || bytes.len() >= BATCH_BYTES {
                 let batch = RowBatch {
@@ -122,7 +122,7 @@ impl Agent {
     ) -> Result<(Streaming<Change>, Option<Change>), Status> {
         let (deadline, mut backoff) = (Instant::now() + LAG_MAX, LAG_BACKOFF);
         loop {
-            let opened = unless_silent(async {
+            let opened = with_idle_timeout(async {
                 let mut stream = self.client.stream_dump(request.clone()).await?.into_inner();
                 let first = stream.next().await.transpose()?;
                 Ok((stream, first))
@@ -139,7 +139,7 @@ impl Agent {
     }
 }
 
-async fn unless_silent<T>(call: impl Future<Output = Result<T, Status>>) -> Result<T, Status> {
-    let silent = |_| Status::deadline_exceeded(format!("no row received within {SILENCE_MAX:?}"));
-    timeout(SILENCE_MAX, call).await.map_err(silent)?
+async fn with_idle_timeout<T>(call: impl Future<Output = Result<T, Status>>) -> Result<T, Status> {
+    let silent = |_| Status::deadline_exceeded(format!("no row received within {IDLE_TIMEOUT:?}"));
+    timeout(IDLE_TIMEOUT, call).await.map_err(silent)?
 }

@@ -2,11 +2,11 @@
 
 use std::{fmt::Display, time::Duration};
 
-use pgcapture_actors::dump::{DumpError, RangeRemedy};
+use pgcapture_actors::dump::{DumpError, RangeRetryPolicy};
 use pgcapture_engine::codes::existing_rows::EXTERNAL_FAILED;
 use tonic::transport::{Channel, Endpoint};
 
-const CONNECT_MAX: Duration = Duration::from_secs(5);
+const CONNECT_TIMEOUT: Duration = Duration::from_secs(5);
 
 /// Use TCP keepalive to detect dead peers, because a Go server closes a connection that sends
 /// HTTP/2 pings this often.
@@ -24,7 +24,7 @@ pub(super) fn channel(role: &str, target: &str) -> Result<Channel, DumpError> {
     let endpoint = Endpoint::from_shared(format!("http://{host}{address}"));
     let endpoint = endpoint.map_err(|error| failed(role, target, error))?;
     Ok(endpoint
-        .connect_timeout(CONNECT_MAX)
+        .connect_timeout(CONNECT_TIMEOUT)
         .tcp_keepalive(Some(KEEPALIVE))
         .tcp_keepalive_interval(Some(KEEPALIVE))
         .connect_lazy())
@@ -32,9 +32,9 @@ pub(super) fn channel(role: &str, target: &str) -> Result<Channel, DumpError> {
 
 pub(super) fn failed(role: &str, target: &str, error: impl Display) -> DumpError {
     DumpError {
-        explanation: &EXTERNAL_FAILED,
-        what: format!("{role} {target}: {error}"),
-        remedy: RangeRemedy::Retry,
+        error_code: &EXTERNAL_FAILED,
+        message: format!("{role} {target}: {error}"),
+        retry_policy: RangeRetryPolicy::Retry,
     }
 }
 

@@ -28,7 +28,7 @@ const RECONNECT_BACKOFF: Backoff = Backoff::new(Duration::from_millis(100), Dura
 const HEALTHY_AFTER: Duration = Duration::from_secs(10);
 
 /// How long a closing stream waits for the controller to read the last acknowledgement.
-const CLOSE_MAX: Duration = Duration::from_secs(1);
+const CLOSE_TIMEOUT: Duration = Duration::from_secs(1);
 
 /// Offers the controller's ranges and reconnects after errors, until `stop`.
 pub(super) async fn pull(source: &ExternalDumps, offers: &Offers, stop: &CancellationToken) {
@@ -45,11 +45,11 @@ pub(super) async fn pull(source: &ExternalDumps, offers: &Offers, stop: &Cancell
     };
     let mut backoff = RECONNECT_BACKOFF;
     while !stop.is_cancelled() {
-        let began = Instant::now();
+        let started = Instant::now();
         let Err(status) = serve_stream(&mut client, (uri, &agent), offers, stop).await else {
             return;
         };
-        if began.elapsed() >= HEALTHY_AFTER {
+        if started.elapsed() >= HEALTHY_AFTER {
             backoff.reset();
         }
         if backoff.failure_count() == 0 {
@@ -101,7 +101,7 @@ async fn serve_stream(
     }
     drop(requests);
     let drained = async { while let Ok(Some(_)) = ranges.message().await {} };
-    if timeout(CLOSE_MAX, drained).await.is_err() {
+    if timeout(CLOSE_TIMEOUT, drained).await.is_err() {
         tracing::debug!(
             uri,
             "the controller did not close its stream; the last range may be repeated"

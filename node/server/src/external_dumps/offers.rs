@@ -5,7 +5,7 @@ use std::{
     sync::{Mutex, MutexGuard, PoisonError},
 };
 
-use pgcapture_actors::dump::{DumpError, RangeRemedy, RangeTicket};
+use pgcapture_actors::dump::{DumpError, RangeRetryPolicy, RangeTicket};
 use pgcapture_engine::{
     codes::existing_rows::EXTERNAL_FAILED,
     dump::{DumpId, Extent, Heap, PageRange, TableName},
@@ -93,9 +93,9 @@ impl Offers {
             .by_number
             .get(&ticket.number)
             .ok_or_else(|| DumpError {
-                explanation: &EXTERNAL_FAILED,
-                what: "the connection to the controller was lost".to_owned(),
-                remedy: RangeRemedy::Retry,
+                error_code: &EXTERNAL_FAILED,
+                message: "the connection to the controller was lost".to_owned(),
+                retry_policy: RangeRetryPolicy::Retry,
             })?;
         Ok((offer.agent.clone(), offer.range.clone()))
     }

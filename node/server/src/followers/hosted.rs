@@ -37,7 +37,7 @@ impl Followers {
         loop {
             let wanted = Arc::clone(&state.borrow_and_update());
             let is_held = *lease.borrow_and_update() || wanted.nodes.len() <= 1;
-            self.settle(&wanted, is_held);
+            self.reconcile(&wanted, is_held);
             tokio::select! {
                 changed = state.changed() => if changed.is_err() { return },
                 changed = lease.changed() => if changed.is_err() { return },
@@ -45,7 +45,7 @@ impl Followers {
         }
     }
 
-    fn settle(&self, state: &State, is_held: bool) {
+    fn reconcile(&self, state: &State, is_held: bool) {
         let is_ours = |follower: &&Follower| {
             is_held && !follower.is_paused && state.owner(&follower.source) == Some(&self.node)
         };
@@ -55,16 +55,16 @@ impl Followers {
         let mut running = self.running();
         running.retain(|name, running| {
             let wanted = wanted.get(name.as_str());
-            wanted.is_some_and(|wanted| running.fits(wanted))
+            wanted.is_some_and(|wanted| running.matches(wanted))
         });
         for (name, follower) in wanted {
             if !running.contains_key(name) {
-                running.insert(name.to_owned(), self.begin(follower));
+                running.insert(name.to_owned(), self.spawn_worker(follower));
             }
         }
     }
 
-    fn begin(&self, follower: &Follower) -> Running {
+    fn spawn_worker(&self, follower: &Follower) -> Running {
         let (status_tx, status) = watch::channel(Default::default());
         let (copy_tx, copy) = watch::channel(Default::default());
         let worker = Worker {
@@ -78,7 +78,7 @@ impl Followers {
             copy: copy_tx,
             gate: Default::default(),
         };
-        let notes = catalog::keep(
+        let notes = catalog::sync(
             follower.clone(),
             Arc::clone(&self.sources),
             self.secrets.clone(),

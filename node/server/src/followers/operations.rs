@@ -5,23 +5,26 @@ use std::time::Duration;
 use pgcapture_actors::{
     causes::with_causes,
     clock,
-    postgres::{Config, Connection, PgError, Replication, catalog, copy::look, upgrade::Database},
+    postgres::{
+        Config, Connection, PgError, Replication, catalog, copy::preflight, upgrade::Database,
+    },
 };
-use pgcapture_config::check::{Check, Verdict};
+use pgcapture_config::check::{Check, CheckSeverity};
 use pgcapture_engine::{
     cluster::{
-        Command, Follower, FollowerAction, PROTOCOL_SIXTH, Refusal, Remark, ReplicaRefusal, Source,
+        Command, Follower, FollowerAction, OperatorMessage, PROTOCOL_LOGICAL_REPLICAS, Rejection,
+        ReplicaRejection, Source,
     },
     codes,
     decode::plugin::Plugin,
 };
 use tokio::time::timeout;
 
-use super::{FollowerWish, Followers, wish::scope};
+use super::{FollowerSpec, Followers, spec::scope};
 use crate::sources::{SourceError, SourcePlan};
 
 /// Timeout for removing pgcapture's objects from a replica's database, which may be unreachable.
-const CLEAN_MAX: Duration = Duration::from_secs(8);
+const CLEANUP_TIMEOUT: Duration = Duration::from_secs(8);
 
 /// The result of adding a logical replica.
 #[derive(Clone, Debug)]
@@ -56,44 +59,46 @@ impl Followers {
     /// as failed checks.
     pub async fn add(
         &self,
-        mut wish: FollowerWish,
+        mut spec: FollowerSpec,
         dry_run: bool,
     ) -> Result<AddedFollower, SourceError> {
-        if wish.is_whole && !wish.follower.tables.is_empty() {
+        if spec.is_whole && !spec.follower.tables.is_empty() {
             let text =
                 "a replica with the whole schema holds every captured table; do not specify tables"
                     .to_owned();
             return Err(SourceError::Invalid { text });
         }
-        wish.follower.is_whole = wish.is_whole;
-        self.sources.wait_for_protocol(PROTOCOL_SIXTH).await;
-        let source = self.sources.get(&wish.follower.source)?;
-        if let Some(existing) = self.existing(&wish) {
+        spec.follower.is_whole = spec.is_whole;
+        self.sources
+            .wait_for_protocol(PROTOCOL_LOGICAL_REPLICAS)
+            .await;
+        let source = self.sources.get(&spec.follower.source)?;
+        if let Some(existing) = self.existing(&spec) {
             let mut plan = SourcePlan::default();
             let follower = Some(existing?);
             plan.passed("the replica already exists with the requested settings");
             let checks = plan.checks;
             return Ok(AddedFollower { checks, follower });
         }
-        let password = wish.follower.password.as_ref();
+        let password = spec.follower.password.as_ref();
         self.sources
-            .check_named(&wish.follower.url, password)
+            .check_credentials(&spec.follower.url, password)
             .await?;
-        let configs = (self.sources.connection_of(&source)?, wish.connection()?);
-        let plan = check(&wish.follower, &source, (&configs.0, &configs.1)).await;
+        let configs = (self.sources.connection_of(&source)?, spec.connection()?);
+        let plan = check(&spec.follower, &source, (&configs.0, &configs.1)).await;
         let is_wanted = !plan.has_errors() && !dry_run;
         let checks = plan.checks;
         if !is_wanted {
             let follower = None;
             return Ok(AddedFollower { checks, follower });
         }
-        let FollowerWish {
+        let FollowerSpec {
             mut follower,
             inline,
             ..
-        } = wish;
+        } = spec;
         if let Some(password) = inline {
-            let kept = self.secrets.keep(&follower.name, password.expose());
+            let kept = self.secrets.store(&follower.name, password.expose());
             follower.password = Some(kept.map_err(SourceError::of_secret)?);
         }
         follower.created_at = clock::now();
@@ -110,22 +115,24 @@ impl Followers {
 
     /// If the name is taken, returns the existing replica when its definition matches, and an error
     /// otherwise.
-    fn existing(&self, wish: &FollowerWish) -> Option<Result<Follower, SourceError>> {
-        let name = wish.follower.name.clone();
+    fn existing(&self, spec: &FollowerSpec) -> Option<Result<Follower, SourceError>> {
+        let name = spec.follower.name.clone();
         let state = self.state();
         if state.replicas.contains_key(&name) {
-            return Some(Err(Refusal::from(ReplicaRefusal::Exists { name }).into()));
+            return Some(Err(
+                Rejection::from(ReplicaRejection::Exists { name }).into()
+            ));
         }
         let existing = state.follower(&name).ok()?.clone();
-        let mut wanted = wish.follower.clone();
-        if wish.inline.is_some() {
+        let mut wanted = spec.follower.clone();
+        if spec.inline.is_some() {
             // A password in the url was moved to a file when the replica was added.
             wanted.password.clone_from(&existing.password);
         }
         Some(if existing.is_same_definition(&wanted) {
             Ok(existing)
         } else {
-            Err(Refusal::from(ReplicaRefusal::Exists { name }).into())
+            Err(Rejection::from(ReplicaRejection::Exists { name }).into())
         })
     }
 
@@ -164,7 +171,10 @@ impl Followers {
     ///
     /// Fails if the replica does not exist, or if the cluster state or the password file cannot be
     /// updated.
-    pub async fn remove(&self, follower: &Follower) -> Result<Option<Remark>, SourceError> {
+    pub async fn remove(
+        &self,
+        follower: &Follower,
+    ) -> Result<Option<OperatorMessage>, SourceError> {
         let name = follower.name.clone();
         let config = self.connection_of(follower);
         self.consensus
@@ -178,16 +188,19 @@ impl Followers {
             database.remove_replica(&follower.log_id()).await?;
             Ok::<_, SourceError>(database.has_unfinished_copy().await?)
         });
-        let why = match timeout(CLEAN_MAX, clean).await {
+        let why = match timeout(CLEANUP_TIMEOUT, clean).await {
             Ok(Ok(false)) => return Ok(None),
             Ok(Ok(true)) => {
                 "the schema lists the tables of an unfinished initial copy, which the next copy replaces".to_owned()
             }
             Ok(Err(error)) => with_causes(&error),
-            Err(_elapsed) => format!("no response within {} s", CLEAN_MAX.as_secs()),
+            Err(_elapsed) => format!("no response within {} s", CLEANUP_TIMEOUT.as_secs()),
         };
         let text = format!("schema pgcapture remains in {}: {why}", follower.url);
-        Ok(Some(Remark::new(&codes::upgrade::LEFT_OVER, &text)))
+        Ok(Some(OperatorMessage::new(
+            &codes::upgrade::LEFT_OVER,
+            &text,
+        )))
     }
 }
 
@@ -199,17 +212,17 @@ async fn check(
     (source_config, config): (&Config, &Config),
 ) -> SourcePlan {
     let mut plan = SourcePlan::default();
-    match look(source_config, config, &scope(follower, source)).await {
+    match preflight(source_config, config, &scope(follower, source)).await {
         Ok(findings) => {
             for finding in findings {
-                match finding.explanation {
+                match finding.error_code {
                     Some(problem) if finding.is_warning => plan.warn(problem, finding.text),
                     Some(problem) => plan.fail(problem, finding.text),
                     None => plan.passed(finding.text),
                 }
             }
         }
-        Err(error) => plan.fail(error.explanation(), with_causes(&error)),
+        Err(error) => plan.fail(error.error_code(), with_causes(&error)),
     }
     if plan.has_errors() {
         return plan;
@@ -218,7 +231,11 @@ async fn check(
         Ok(Some(Plugin::Pglogical)) => {
             let text = "pglogical_output does not send logical messages, which a replica needs to detect \
                         missing rows";
-            let check = Check::found(Verdict::Error, &codes::source::SLOT_OTHER_PLUGIN, text);
+            let check = Check::with_code(
+                CheckSeverity::Error,
+                &codes::source::SLOT_OTHER_PLUGIN,
+                text,
+            );
             plan.checks.push(
                 check.next(
                     "add the database as another source with pgoutput, and follow that source",
@@ -226,7 +243,7 @@ async fn check(
             );
         }
         Ok(Some(Plugin::Pgoutput) | None) => {}
-        Err(error) => plan.fail(error.explanation(), with_causes(&error)),
+        Err(error) => plan.fail(error.error_code(), with_causes(&error)),
     }
     plan
 }

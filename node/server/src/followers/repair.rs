@@ -14,7 +14,7 @@ use pgcapture_engine::{
     tables::pattern::TablePattern,
 };
 
-use super::{FollowerState, Followers, wish::patterns};
+use super::{FollowerState, Followers, spec::patterns};
 use crate::sources::SourceError;
 
 impl Followers {
@@ -74,7 +74,7 @@ impl Followers {
             return Ok(tables);
         }
         Err(SourceError::Checks {
-            explanation: &codes::verify::NO_TABLE,
+            error_code: &codes::verify::NO_TABLE,
             text: format!("replica {name} has no table {}", absent.join(", ")),
             next: "create the table on the replica, then run the command again for it".to_owned(),
         })
@@ -135,7 +135,7 @@ impl Followers {
                 .peekable();
             if matching.peek().is_none() {
                 return Err(SourceError::Checks {
-                    explanation: &codes::verify::NO_TABLE,
+                    error_code: &codes::verify::NO_TABLE,
                     text: format!(
                         "replica {} does not replicate any table that matches {pattern}",
                         follower.name
@@ -154,7 +154,7 @@ impl Followers {
 
 fn conflict(name: &str, text: String) -> SourceError {
     SourceError::Checks {
-        explanation: &codes::node::CONFLICT,
+        error_code: &codes::node::CONFLICT,
         text,
         next: format!("check its state: pgcapture replica show {name}"),
     }

@@ -2,7 +2,7 @@
 
 use std::time::Duration;
 
-use pgcapture_actors::{agent::Trouble, log::gate::Gate, supervise::Task};
+use pgcapture_actors::{agent::Diagnostic, log::gate::Gate, supervise::Task};
 use pgcapture_engine::{
     apply::initial_copy::CopyProgress, checkpoint::Checkpoint, cluster::Follower,
 };
@@ -57,7 +57,7 @@ pub struct FollowerStatus {
     /// Changes that conflicted.
     pub conflict_count: u64,
     /// The most recent problem, until it is resolved.
-    pub trouble: Option<Trouble>,
+    pub diagnostic: Option<Diagnostic>,
 }
 
 impl FollowerStatus {
@@ -87,7 +87,7 @@ pub(super) struct Running {
 impl Running {
     /// Returns whether the worker matches the `wanted` definition. Ignores `is_copied`, which the
     /// worker tracks itself.
-    pub(super) fn fits(&self, wanted: &Follower) -> bool {
+    pub(super) fn matches(&self, wanted: &Follower) -> bool {
         let wanted = Follower {
             is_copied: self.follower.is_copied,
             ..wanted.clone()

@@ -19,9 +19,9 @@ use super::status::{FollowerState, FollowerStatus};
 use crate::sources::Sources;
 
 /// Interval between polls of the source's sequences.
-const SEQUENCES_EVERY: Duration = Duration::from_secs(5);
+const SEQUENCE_SYNC_INTERVAL: Duration = Duration::from_secs(5);
 /// Timeout of one round of sequence sync.
-const SEQUENCES_MAX: Duration = Duration::from_secs(60);
+const SEQUENCE_SYNC_TIMEOUT: Duration = Duration::from_secs(60);
 
 /// A source whose definition is looked up in the current cluster state on each use.
 #[derive(Debug)]
@@ -38,7 +38,7 @@ impl Upstream for FollowedSource {
             .sources
             .get(&self.name)
             .and_then(|source| self.sources.connection_of(&source));
-        config.map_err(|error| PgError::check(error.explanation(), error.to_string()))
+        config.map_err(|error| PgError::check(error.error_code(), error.to_string()))
     }
 
     fn publication(&self) -> &str {
@@ -53,39 +53,39 @@ impl Upstream for FollowedSource {
 
 impl FollowedSource {
     /// Keeps the replica's sequences close to the source's. Never returns.
-    pub(super) async fn lead_sequences(
+    pub(super) async fn sync_sequences(
         self: Arc<Self>,
         replica: String,
         target: Config,
         status: watch::Receiver<FollowerStatus>,
     ) {
-        let mut told = None;
+        let mut reported = None;
         loop {
-            sleep(SEQUENCES_EVERY).await;
+            sleep(SEQUENCE_SYNC_INTERVAL).await;
             // On a replica that lags further, a name may refer to a different sequence than on the
             // source.
             let FollowerStatus { state, lag, .. } = *status.borrow();
-            if state != FollowerState::Following || lag > SEQUENCES_EVERY {
+            if state != FollowerState::Following || lag > SEQUENCE_SYNC_INTERVAL {
                 continue;
             }
             let round = Box::pin(async { advance_sequences(&self.config()?, &target).await });
-            let done = timeout(SEQUENCES_MAX, round).await;
+            let done = timeout(SEQUENCE_SYNC_TIMEOUT, round).await;
             let failure = done
-                .unwrap_or(Err(PgError::Silent {
-                    waited: SEQUENCES_MAX,
+                .unwrap_or(Err(PgError::IdleTimeout {
+                    waited: SEQUENCE_SYNC_TIMEOUT,
                 }))
                 .err();
             let code = failure.as_ref().map(PgError::code);
-            if let Some(error) = failure.filter(|_| code != told) {
+            if let Some(error) = failure.filter(|_| code != reported) {
                 tracing::warn!(
                     replica,
                     code,
-                    next = error.next(),
+                    next = error.next_step(),
                     "cannot advance the sequences of a replica: {}",
                     with_causes(&error)
                 );
             }
-            told = code;
+            reported = code;
         }
     }
 }

@@ -2,18 +2,18 @@
 
 use pgcapture_actors::{
     causes::with_causes,
-    verify::{Followed, Verifier},
+    verify::{ReplicaContext, Verifier},
 };
 use pgcapture_engine::{
     apply::verify::{Verification, VerifyOptions, VerifyProgress},
     cluster::Follower,
-    codes::{Explanation, verify as codes},
+    codes::{ErrorCode, verify as codes},
     lsn::Lsn,
-    tables::coverage::Wish,
+    tables::coverage::TableSpec,
 };
 use tokio::sync::watch;
 
-use super::{FollowerState, Followers, wish::patterns};
+use super::{FollowerState, Followers, spec::patterns};
 use crate::sources::SourceError;
 
 impl Followers {
@@ -29,12 +29,12 @@ impl Followers {
         name: &str,
         options: VerifyOptions,
     ) -> Result<Verification, SourceError> {
-        self.verify_watched(name, options, watch::Sender::default())
+        self.verify_with_progress(name, options, watch::Sender::default())
             .await
     }
 
     /// Like `verify`, but also reports progress.
-    pub(crate) async fn verify_watched(
+    pub(crate) async fn verify_with_progress(
         &self,
         name: &str,
         options: VerifyOptions,
@@ -46,44 +46,44 @@ impl Followers {
             followers: self,
             follower: &follower,
         };
-        let refused = |explanation: &'static Explanation, text| SourceError::Checks {
-            explanation,
+        let rejected = |error_code: &'static ErrorCode, text| SourceError::Checks {
+            error_code,
             text,
-            next: explanation
+            next: error_code
                 .next
                 .replace("replica show NAME", &format!("replica show {name}")),
         };
         let gate = self.running().get(name).map(|it| it.gate.clone());
         let Some(gate) = gate else {
-            let why = watched.standstill();
+            let why = watched.stall_reason();
             let why = why.unwrap_or_else(|| format!("replica {name} is still starting"));
-            return Err(refused(&codes::NOT_THERE, why));
+            return Err(rejected(&codes::POSITION_NOT_REACHED, why));
         };
-        let Some(keeper) = gate.keeper() else {
+        let Some(keeper) = gate.try_acquire() else {
             let text = format!("replica {name} is already being verified");
-            return Err(refused(&codes::UNDER_WAY, text));
+            return Err(rejected(&codes::IN_PROGRESS, text));
         };
         let verifier = Verifier {
             source: self.sources.connection_of(&source)?,
             target: self.connection_of(&follower)?,
             publication: source.publication.clone(),
-            wish: Wish::new(&source.tables, &source.exclude),
+            table_spec: TableSpec::new(&source.tables, &source.exclude),
             is_whole: follower.is_whole,
             held: patterns(&follower),
             id: follower.log_id(),
             log: self.routes.log(&follower.source),
-            keeper,
-            followed: &watched,
+            gate: keeper,
+            context: &watched,
             options,
             progress,
         };
         let found = Box::pin(verifier.run()).await;
-        let found = found.map_err(|error| refused(error.explanation(), with_causes(&error)))?;
+        let found = found.map_err(|error| rejected(error.error_code(), with_causes(&error)))?;
         let summary = found.summary();
         if found.is_equal() {
             tracing::info!(replica = name, summary, "verified a replica");
         } else {
-            let Explanation { code, next, .. } = codes::DIFFERENT;
+            let ErrorCode { code, next, .. } = codes::DIFFERENT;
             tracing::warn!(
                 replica = name,
                 code,
@@ -101,14 +101,14 @@ struct Watched<'a> {
     follower: &'a Follower,
 }
 
-impl Followed for Watched<'_> {
+impl ReplicaContext for Watched<'_> {
     fn position(&self, lsn: Lsn) -> Lsn {
         let state = self.followers.state();
         let history = state.history(&self.follower.source).cloned();
         history.unwrap_or_default().position(lsn)
     }
 
-    fn standstill(&self) -> Option<String> {
+    fn stall_reason(&self) -> Option<String> {
         let Follower { name, source, .. } = self.follower;
         let state = self.followers.state();
         let is = |now, wanted| self.followers.status(now).state == wanted;

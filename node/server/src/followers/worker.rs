@@ -8,7 +8,7 @@ use std::{convert::Infallible, sync::Arc, time::Duration};
 
 use metrics::{Counter, Gauge, counter, gauge};
 use pgcapture_actors::{
-    agent::Trouble,
+    agent::Diagnostic,
     apply::{Applier, ApplyOptions, ApplyState, ApplyStatus, Upstream as _},
     causes::with_causes,
     clock,
@@ -24,7 +24,7 @@ use pgcapture_engine::{
     backoff::Backoff,
     checkpoint::Checkpoint,
     cluster::{Command, Follower, FollowerAction},
-    codes::{self, Explanation, apply, initial_copy::LOG_TOO_YOUNG},
+    codes::{self, ErrorCode, apply, initial_copy::LOG_STARTS_TOO_LATE},
     lsn::{Lsn, PgTime},
 };
 use tokio::{
@@ -33,26 +33,26 @@ use tokio::{
 };
 
 use super::{
+    spec::{patterns, scope},
     status::{FollowerState, FollowerStatus},
     upstream::FollowedSource,
-    wish::{patterns, scope},
 };
-use crate::sources::{Secrets, SourceError, Sources, trouble};
+use crate::sources::{Secrets, SourceError, Sources, diagnostic};
 
 /// Initial back-off after a failure.
 const RETRY_FIRST: Duration = Duration::from_secs(1);
 /// Maximum back-off. Restarting a copy is expensive for both databases.
 const RETRY_MAX: Duration = Duration::from_secs(60);
 /// Time that a newly added source gets to start its change log.
-const LOG_MAX: Duration = Duration::from_secs(30);
+const LOG_START_TIMEOUT: Duration = Duration::from_secs(30);
 /// Interval for polling the replica's position. Each poll that finds progress costs a Raft write.
-const LOOK_EVERY: Duration = Duration::from_millis(500);
+const POLL_INTERVAL: Duration = Duration::from_millis(500);
 
 /// Errors that a new copy of the table resolves.
-const ROW_CONFLICTS: [&Explanation; 2] = [&apply::ROW_MISSING, &apply::ROW_EXISTS];
+const ROW_CONFLICTS: [&ErrorCode; 2] = [&apply::ROW_MISSING, &apply::ROW_EXISTS];
 /// Errors that a new copy of the table would hit as well.
-const SCHEMA_CONFLICTS: [&Explanation; 3] = [
-    &apply::VALUES_REFUSED,
+const SCHEMA_CONFLICTS: [&ErrorCode; 3] = [
+    &apply::VALUES_REJECTED,
     &apply::TABLE_DIFFERS,
     &apply::DDL_FAILED,
 ];
@@ -77,14 +77,14 @@ impl Worker {
     pub(super) async fn run(mut self) {
         let mut backoff = Backoff::new(RETRY_FIRST, RETRY_MAX);
         loop {
-            let Err(trouble) = self.live().await;
-            self.tell(trouble);
+            let Err(diagnostic) = self.attempt().await;
+            self.report(diagnostic);
             sleep(backoff.next_delay(rand::random())).await;
         }
     }
 
     /// Runs the initial copy if necessary, then applies changes.
-    async fn live(&mut self) -> Result<Infallible, Trouble> {
+    async fn attempt(&mut self) -> Result<Infallible, Diagnostic> {
         if !self.follower.is_copied {
             self.copy().await?;
             self.follower.is_copied = true;
@@ -92,39 +92,45 @@ impl Worker {
         self.follow().await
     }
 
-    fn tell(&self, trouble: Trouble) {
+    fn report(&self, diagnostic: Diagnostic) {
         let replica = self.follower.name.as_str();
-        let (code, next) = (trouble.code, trouble.next.as_str());
-        let is_known = self.status.borrow().trouble.as_ref() == Some(&trouble);
+        let (code, next) = (diagnostic.code, diagnostic.next.as_str());
+        let is_known = self.status.borrow().diagnostic.as_ref() == Some(&diagnostic);
         if !is_known {
             tracing::warn!(
                 replica,
                 code,
                 next,
                 "a replica is not applying changes: {}",
-                trouble.text
+                diagnostic.text
             );
         }
         self.status.send_modify(|status| {
             status.state = FollowerState::Retrying;
-            status.trouble = Some(trouble);
+            status.diagnostic = Some(diagnostic);
         });
     }
 
-    fn target(&self) -> Result<postgres::Config, Trouble> {
+    fn target(&self) -> Result<postgres::Config, Diagnostic> {
         self.secrets
             .connection_of(&self.follower)
-            .map_err(of_source)
+            .map_err(source_diagnostic)
     }
 
     /// Returns the subscription that retains the change log for the replica.
-    fn subscription(&self) -> Result<SubscriptionId, Trouble> {
-        let source = self.sources.get(&self.follower.source).map_err(of_source)?;
+    fn subscription(&self) -> Result<SubscriptionId, Diagnostic> {
+        let source = self
+            .sources
+            .get(&self.follower.source)
+            .map_err(source_diagnostic)?;
         Ok(self.follower.subscription(&source.stream))
     }
 
-    fn upstream(&self) -> Result<Arc<FollowedSource>, Trouble> {
-        let source = self.sources.get(&self.follower.source).map_err(of_source)?;
+    fn upstream(&self) -> Result<Arc<FollowedSource>, Diagnostic> {
+        let source = self
+            .sources
+            .get(&self.follower.source)
+            .map_err(source_diagnostic)?;
         Ok(Arc::new(FollowedSource {
             name: source.name.clone(),
             publication: source.publication.clone(),
@@ -133,12 +139,18 @@ impl Worker {
         }))
     }
 
-    async fn copy(&self) -> Result<(), Trouble> {
+    async fn copy(&self) -> Result<(), Diagnostic> {
         self.status
             .send_modify(|status| status.state = FollowerState::Copying);
-        let source = self.sources.get(&self.follower.source).map_err(of_source)?;
+        let source = self
+            .sources
+            .get(&self.follower.source)
+            .map_err(source_diagnostic)?;
         let options = CopyOptions {
-            source: self.sources.connection_of(&source).map_err(of_source)?,
+            source: self
+                .sources
+                .connection_of(&source)
+                .map_err(source_diagnostic)?,
             target: self.target()?,
             scope: scope(&self.follower, &source),
             id: self.follower.log_id(),
@@ -147,7 +159,7 @@ impl Worker {
         };
         let subscription = self.follower.subscription(&source.stream);
         let held = self.end_of_log().await?;
-        self.keep_from(&subscription, held).await?;
+        self.retain_from(&subscription, held).await?;
         let upstream = self.upstream()?;
         let position = async |at: Lsn| {
             let position = upstream.position(at);
@@ -155,15 +167,16 @@ impl Worker {
                 return Ok(position);
             }
             Err(CopyError::Check {
-                explanation: &LOG_TOO_YOUNG,
+                error_code: &LOG_STARTS_TOO_LATE,
                 what: format!(
                     "the change log is already at {held}, but the snapshot is at {position}"
                 ),
             })
         };
         let copied = Box::pin(copy(&options, &self.copy, position)).await;
-        let position = copied.map_err(|error| trouble(error.explanation(), with_causes(&error)))?;
-        self.keep_from(&subscription, position.checkpoint).await?;
+        let position =
+            copied.map_err(|error| diagnostic(error.error_code(), with_causes(&error)))?;
+        self.retain_from(&subscription, position.checkpoint).await?;
         let state = self.consensus.state();
         let epoch = state.borrow().sources.get(&source.name).map(|it| it.epoch);
         let action = FollowerAction::Copied {
@@ -174,30 +187,34 @@ impl Worker {
             .consensus
             .propose(Command::ActOnFollower { name, action });
         let noted = noted.await.map(drop);
-        noted.map_err(|error| trouble(error.explanation(), error.text()))
+        noted.map_err(|error| diagnostic(error.error_code(), error.text()))
     }
 
     /// Waits until the change log has started, and returns its last checkpoint.
-    async fn end_of_log(&self) -> Result<Checkpoint, Trouble> {
+    async fn end_of_log(&self) -> Result<Checkpoint, Diagnostic> {
         let mut tail = self.log.tail();
         let begun = tail.wait_for(|tail| tail.last.is_some() || tail.resume_lsn > Lsn::ZERO);
-        match timeout(LOG_MAX, begun).await {
+        match timeout(LOG_START_TIMEOUT, begun).await {
             Ok(Ok(tail)) => Ok(tail.last.unwrap_or_default()),
             Ok(Err(_)) | Err(_) => {
                 let text = "the source's change log has not started yet".to_owned();
-                Err(trouble(&LOG_TOO_YOUNG, text))
+                Err(diagnostic(&LOG_STARTS_TOO_LATE, text))
             }
         }
     }
 
-    /// Moves the subscription so that the change log is retained after `floor`.
-    async fn keep_from(&self, id: &SubscriptionId, floor: Checkpoint) -> Result<(), Trouble> {
+    /// Moves the subscription so that the change log is retained after `low_watermark`.
+    async fn retain_from(
+        &self,
+        id: &SubscriptionId,
+        low_watermark: Checkpoint,
+    ) -> Result<(), Diagnostic> {
         let cursor = Cursor {
-            floor,
+            low_watermark,
             acked_above: Vec::new(),
         };
         let kept = self.cursors.seek(id, cursor).await;
-        kept.map_err(|error| trouble(error.explanation, error.to_string()))?;
+        kept.map_err(|error| diagnostic(error.error_code, error.to_string()))?;
         // If the replica was removed concurrently, the seek has recreated its subscription, which
         // must be removed again.
         let is_there = {
@@ -210,13 +227,13 @@ impl Worker {
             return Ok(());
         }
         let removed = self.cursors.remove(id).await;
-        removed.map_err(|error| trouble(error.explanation, error.to_string()))
+        removed.map_err(|error| diagnostic(error.error_code, error.to_string()))
     }
 
     /// Applies changes from the change log.
-    async fn follow(&self) -> Result<Infallible, Trouble> {
+    async fn follow(&self) -> Result<Infallible, Diagnostic> {
         let subscription = self.subscription()?;
-        let mut log: Arc<dyn ChangeLog> = self.gate.before(Arc::<RoutedLog>::clone(&self.log));
+        let mut log: Arc<dyn ChangeLog> = self.gate.wrap(Arc::<RoutedLog>::clone(&self.log));
         if !self.follower.tables.is_empty() {
             log = selected(log, patterns(&self.follower));
         }
@@ -227,16 +244,16 @@ impl Worker {
         let name = &self.follower.name;
         let sequences =
             self.upstream()?
-                .lead_sequences(name.clone(), self.target()?, self.status.subscribe());
+                .sync_sequences(name.clone(), self.target()?, self.status.subscribe());
         let _sequences = spawn(TaskKind::Followers, name, sequences);
         let mut applier = Applier::start(options);
         let mut status = applier.status();
-        let mut look = Look::new(&self.follower.name);
+        let mut look = StatusTracker::new(&self.follower.name);
         let (mut kept, mut has_halted, mut state) = (None, false, ApplyState::default());
         loop {
             let ended = tokio::select! {
                 ended = applier.join(), if !has_halted => Some(ended),
-                () = sleep(LOOK_EVERY) => None,
+                () = sleep(POLL_INTERVAL) => None,
                 // Publish a state change immediately, so that waiting clients do not wait for the
                 // next poll.
                 _ = status.wait_for(|status| status.state != state), if !has_halted => None,
@@ -244,11 +261,11 @@ impl Worker {
             let now = status.borrow().clone();
             state = now.state;
             let newest = self.log.tail().borrow().last;
-            self.status.send_replace(look.at(&now, newest));
+            self.status.send_replace(look.update(&now, newest));
             if let Some(durable) = now.durable.filter(|durable| kept < Some(*durable)) {
                 // On failure, the next poll retries. Until then, the change log retains more than
                 // necessary.
-                match self.keep_from(&subscription, durable).await {
+                match self.retain_from(&subscription, durable).await {
                     Ok(()) => kept = Some(durable),
                     Err(trouble) => {
                         tracing::warn!(
@@ -266,7 +283,7 @@ impl Worker {
                 Some(Ok(_)) => has_halted = true,
                 Some(Err(end)) => {
                     let text = format!("the applier {end}");
-                    return Err(trouble(&codes::node::STORE_FAILED, text));
+                    return Err(diagnostic(&codes::node::STORE_FAILED, text));
                 }
             }
         }
@@ -274,22 +291,22 @@ impl Worker {
 }
 
 /// Converts the applier's status into the replica status and metrics.
-struct Look {
+struct StatusTracker {
     replica: String,
     /// When the replica was last caught up.
-    had_all_at: PgTime,
+    caught_up_at: PgTime,
     lag: Gauge,
     changes: Counter,
     conflicts: Counter,
     counted: (u64, u64),
 }
 
-impl Look {
+impl StatusTracker {
     fn new(name: &str) -> Self {
         let replica = || vec![metrics::Label::new("replica", name.to_owned())];
         Self {
             replica: name.to_owned(),
-            had_all_at: PgTime(0),
+            caught_up_at: PgTime(0),
             lag: gauge!("pgcapture_replica_lag_seconds", replica()),
             changes: counter!("pgcapture_replica_applied_changes_total", replica()),
             conflicts: counter!("pgcapture_replica_conflicts_total", replica()),
@@ -297,14 +314,14 @@ impl Look {
         }
     }
 
-    fn at(&mut self, status: &ApplyStatus, newest: Option<Checkpoint>) -> FollowerStatus {
+    fn update(&mut self, status: &ApplyStatus, newest: Option<Checkpoint>) -> FollowerStatus {
         let now = clock::now();
         let lacks_nothing = status.applied.map(|at| at.lsn) >= newest.map(|at| at.lsn);
         if lacks_nothing {
-            self.had_all_at = now;
+            self.caught_up_at = now;
         }
         // Time during which the source was idle does not count as lag.
-        let since = self.had_all_at.max(status.commit_time);
+        let since = self.caught_up_at.max(status.commit_time);
         let lag = match since {
             PgTime(0) => Duration::ZERO,
             PgTime(since) => Duration::from_micros(u64::try_from(now.0 - since).unwrap_or(0)),
@@ -321,7 +338,7 @@ impl Look {
                 ApplyState::Halted => FollowerState::Halted,
                 ApplyState::Applying if status.has_stale_tables => FollowerState::Copying,
                 ApplyState::Applying | ApplyState::Stopped => FollowerState::Following,
-                ApplyState::Starting if status.trouble.is_none() => FollowerState::Unknown,
+                ApplyState::Starting if status.diagnostic.is_none() => FollowerState::Unknown,
                 ApplyState::Starting | ApplyState::Retrying => FollowerState::Retrying,
             },
             copy: None,
@@ -330,22 +347,22 @@ impl Look {
             transaction_count: status.transaction_count,
             change_count: status.change_count,
             conflict_count: status.conflict_count,
-            trouble: status
-                .trouble
+            diagnostic: status
+                .diagnostic
                 .clone()
-                .map(|trouble| self.with_commands(trouble, status.state)),
+                .map(|diagnostic| self.with_commands(diagnostic, status.state)),
         }
     }
 
     /// Appends the commands that recover a halted replica to the suggested next step.
-    fn with_commands(&self, trouble: Trouble, state: ApplyState) -> Trouble {
+    fn with_commands(&self, diagnostic: Diagnostic, state: ApplyState) -> Diagnostic {
         if state != ApplyState::Halted {
-            return trouble;
+            return diagnostic;
         }
-        let (name, advice) = (&self.replica, &trouble.next);
+        let (name, advice) = (&self.replica, &diagnostic.next);
         let mut next = format!("{advice}. To resume: pgcapture replica resume {name}");
-        let is_row_conflict = ROW_CONFLICTS.iter().any(|it| it.code == trouble.code);
-        let is_schema_conflict = SCHEMA_CONFLICTS.iter().any(|it| it.code == trouble.code);
+        let is_row_conflict = ROW_CONFLICTS.iter().any(|it| it.code == diagnostic.code);
+        let is_schema_conflict = SCHEMA_CONFLICTS.iter().any(|it| it.code == diagnostic.code);
         if is_row_conflict || is_schema_conflict {
             next += &format!(". To skip this change: pgcapture replica skip {name}");
         }
@@ -355,7 +372,7 @@ impl Look {
                  To stop halting at conflicts: pgcapture replica set {name} --on-conflict overwrite"
             );
         }
-        Trouble { next, ..trouble }
+        Diagnostic { next, ..diagnostic }
     }
 }
 
@@ -363,9 +380,9 @@ impl Look {
     clippy::needless_pass_by_value,
     reason = "map_err passes the error by value"
 )]
-fn of_source(error: SourceError) -> Trouble {
-    Trouble {
-        code: error.explanation().code,
+fn source_diagnostic(error: SourceError) -> Diagnostic {
+    Diagnostic {
+        code: error.error_code().code,
         text: error.to_string(),
         next: error.next().to_owned(),
     }

@@ -3,10 +3,10 @@
 use http::HeaderValue;
 use pgcapture_config::config::Config;
 
-use crate::{doors::Caller, rpc::auth::Guard};
+use crate::{acceptor::Caller, rpc::auth::Guard};
 
 /// Response body for an unauthenticated request for metrics.
-pub(super) const REFUSAL: &str = "metrics require TLS and a token or a client certificate; [node] \
+pub(super) const FORBIDDEN_BODY: &str = "metrics require TLS and a token or a client certificate; [node] \
      metrics_open = true allows unauthenticated access\n";
 
 /// The HTTP access policy of a node.
@@ -29,11 +29,11 @@ impl Access {
     }
 
     /// Returns whether the caller may see the node's problems, which reveal source names.
-    pub(super) fn has_reasons(&self, caller: &Caller, token: Option<&HeaderValue>) -> bool {
-        self.is_local || self.guard.knows(caller, token)
+    pub(super) fn may_see_details(&self, caller: &Caller, token: Option<&HeaderValue>) -> bool {
+        self.is_local || self.guard.is_authenticated(caller, token)
     }
 
-    pub(super) fn has_metrics(&self, caller: &Caller, token: Option<&HeaderValue>) -> bool {
-        self.is_open || self.has_reasons(caller, token)
+    pub(super) fn may_see_metrics(&self, caller: &Caller, token: Option<&HeaderValue>) -> bool {
+        self.is_open || self.may_see_details(caller, token)
     }
 }

@@ -9,7 +9,7 @@ use pgcapture_actors::{
         quote_literal,
     },
 };
-use pgcapture_config::check::{Check, Verdict};
+use pgcapture_config::check::{Check, CheckSeverity};
 use pgcapture_engine::{
     cluster::{ReplicaKind, Source},
     codes::existing_rows as codes,
@@ -19,7 +19,7 @@ use super::ReplicaDefinition;
 use crate::sources::SourcePlan;
 
 /// Maximum number of unreadable tables that are listed individually. The rest are only counted.
-const NAMED_MAX: usize = 10;
+const LISTED_TABLES_MAX: usize = 10;
 
 /// PostgreSQL 14 added TID range scans. Without them, every range would scan the whole table.
 const VERSION_MIN: u32 = 140_000;
@@ -30,32 +30,32 @@ pub(super) async fn run(
     config: &Config,
     source: &Source,
     source_config: &Config,
-) -> Found {
-    let mut found = Found::default();
+) -> CheckOutcome {
+    let mut found = CheckOutcome::default();
     found.system_identifier =
-        look(&mut found.plan, definition, (config, source_config), source).await;
+        probe(&mut found.plan, definition, (config, source_config), source).await;
     found
 }
 
 /// Checks that the source's topic is applied to the database under one of `ids`. Does not contact
 /// the source.
-pub(super) async fn run_logical(config: &Config, source: &Source, ids: &[String]) -> Found {
+pub(super) async fn run_logical(config: &Config, source: &Source, ids: &[String]) -> CheckOutcome {
     let (mut plan, name) = (SourcePlan::default(), &source.name);
     if ids.is_empty() {
         let text = format!("source {name} has no topic that pulsar2pg could apply");
         let next =
             "use --follow with an empty database: dumps read from such a replica automatically";
         plan.checks
-            .push(Check::found(Verdict::Error, &codes::LOGICAL_REPLICA, text).next(next));
+            .push(Check::with_code(CheckSeverity::Error, &codes::LOGICAL_REPLICA, text).next(next));
     } else if let Some(mut connection) = connect(&mut plan, config).await {
         match applied_position(&mut connection, ids).await {
             Ok(at) => plan.passed(format!("a logical replica of source {name}, at {at}")),
-            Err(error) => plan.fail(error.explanation(), with_causes(&error)),
+            Err(error) => plan.fail(error.error_code(), with_causes(&error)),
         }
     }
     // A logical replica is identified by its applied position, not by its server.
     let system_identifier = Some(0);
-    Found {
+    CheckOutcome {
         plan,
         system_identifier,
     }
@@ -63,7 +63,7 @@ pub(super) async fn run_logical(config: &Config, source: &Source, ids: &[String]
 
 /// The outcome of the checks.
 #[derive(Debug, Default)]
-pub(super) struct Found {
+pub(super) struct CheckOutcome {
     pub(super) plan: SourcePlan,
     /// The source's system identifier, if both servers could be queried.
     pub(super) system_identifier: Option<u64>,
@@ -73,7 +73,7 @@ async fn connect(plan: &mut SourcePlan, config: &Config) -> Option<Connection> {
     let connection = match Connection::connect(config, Replication::Off).await {
         Ok(connection) => connection,
         Err(error) => {
-            plan.fail(error.explanation(), with_causes(&error));
+            plan.fail(error.error_code(), with_causes(&error));
             return None;
         }
     };
@@ -88,7 +88,7 @@ async fn connect(plan: &mut SourcePlan, config: &Config) -> Option<Connection> {
     Some(connection)
 }
 
-async fn look(
+async fn probe(
     plan: &mut SourcePlan,
     definition: &ReplicaDefinition,
     (config, source_config): (&Config, &Config),
@@ -107,11 +107,11 @@ async fn look(
                 "cannot compare the replica with its source: {}",
                 with_causes(&error)
             );
-            plan.fail(error.explanation(), text);
+            plan.fail(error.error_code(), text);
             return None;
         }
     };
-    judge(
+    check_identity(
         plan,
         definition,
         (&replica, &on_source),
@@ -120,14 +120,14 @@ async fn look(
     if plan.has_errors() {
         return None;
     }
-    if let Err(error) = judge_rights(plan, &mut connection, source).await {
-        plan.fail(error.explanation(), with_causes(&error));
+    if let Err(error) = check_privileges(plan, &mut connection, source).await {
+        plan.fail(error.error_code(), with_causes(&error));
     }
     Some(on_source.system_identifier)
 }
 
 /// Checks that the replica holds the source's database and is of the declared kind.
-fn judge(
+fn check_identity(
     plan: &mut SourcePlan,
     definition: &ReplicaDefinition,
     (replica, source): (&ServerInfo, &ServerInfo),
@@ -148,7 +148,7 @@ fn judge(
             source_config.database()
         );
         let next = format!("end the URL with /{}", source_config.database());
-        let check = Check::found(Verdict::Error, &codes::OTHER_SYSTEM, text).next(next);
+        let check = Check::with_code(CheckSeverity::Error, &codes::OTHER_SYSTEM, text).next(next);
         plan.checks.push(check);
         return;
     }
@@ -166,7 +166,7 @@ fn judge(
         }
     };
     if let Some((text, next)) = wrong_kind {
-        let check = Check::found(Verdict::Error, &codes::NOT_A_STANDBY, text).next(next);
+        let check = Check::with_code(CheckSeverity::Error, &codes::NOT_A_STANDBY, text).next(next);
         plan.checks.push(check);
         return;
     }
@@ -182,7 +182,7 @@ fn judge(
 }
 
 /// Checks that the role can read the captured tables.
-async fn judge_rights(
+async fn check_privileges(
     plan: &mut SourcePlan,
     connection: &mut Connection,
     source: &Source,
@@ -212,15 +212,15 @@ async fn judge_rights(
     } else if denied.is_empty() {
         plan.passed(format!("{} captured table(s) can be read", rows.len()));
     }
-    for table in denied.iter().take(NAMED_MAX) {
+    for table in denied.iter().take(LISTED_TABLES_MAX) {
         let text = format!("the replica's role lacks the privileges to read {table}");
         let next = format!(
             "on the source, grant access to the role in the URL: GRANT SELECT ON {table} TO …;"
         );
-        let check = Check::found(Verdict::Warning, &codes::NO_SELECT, text).next(next);
+        let check = Check::with_code(CheckSeverity::Warning, &codes::NO_SELECT, text).next(next);
         plan.checks.push(check);
     }
-    let more = denied.len().saturating_sub(NAMED_MAX);
+    let more = denied.len().saturating_sub(LISTED_TABLES_MAX);
     if more > 0 {
         let text = format!("{more} more tables cannot be read");
         plan.warn(&codes::NO_SELECT, text);

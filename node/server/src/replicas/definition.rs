@@ -10,7 +10,7 @@ use pgcapture_engine::{
     lsn::PgTime,
 };
 
-use crate::sources::{SourceError, connection, split_password, word};
+use crate::sources::{SourceError, connection, parse_optional, split_password};
 
 /// A validated definition: the replica as stored in the cluster state, plus the values needed only
 /// to add it.
@@ -54,7 +54,7 @@ impl ReplicaDefinition {
                 "a replica needs the name of its source",
             ));
         }
-        let reference = word(password.trim())?.or(section.password);
+        let reference = parse_optional(password.trim())?.or(section.password);
         let kind = parse_kind(&section.kind).ok_or_else(|| {
             let kind = &section.kind;
             SourceError::invalid(format!(

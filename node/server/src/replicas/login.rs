@@ -8,7 +8,7 @@ use pgcapture_actors::{
     dump::{PostgresReader, ReadTarget, ReplicaConfigs},
     postgres::{
         self,
-        dump::{Applied, Published, ReadLimits},
+        dump::{AppliedLog, PublishedTables, ReadLimits},
     },
 };
 use pgcapture_cluster::routes::Routes;
@@ -50,22 +50,26 @@ impl ReplicaConfigs for Login {
         config.map_err(|error| error.to_string())
     }
 
-    fn applied(&self, ReadTarget { replica, source }: &ReadTarget) -> Applied {
+    fn applied(&self, ReadTarget { replica, source }: &ReadTarget) -> AppliedLog {
         let state = Arc::clone(&self.consensus.state().borrow());
         let log = self.routes.log(&source.name);
         if let Ok(follower) = state.follower(&replica.name) {
-            return Applied::new(vec![follower.log_id()], Published::Noted, log);
+            return AppliedLog::new(vec![follower.log_id()], PublishedTables::Recorded, log);
         }
         let patterns =
             |texts: &[String]| texts.iter().map(|it| TablePattern::lenient(it)).collect();
-        let published = Published::Matching {
+        let published = PublishedTables::Matching {
             tables: patterns(&source.tables),
             exclude: patterns(&source.exclude),
             // Publications that pgcapture creates publish via the partition root. Those of the Go
             // version do not.
             via_root: source.owns_publication,
         };
-        Applied::new(state.log_place(&source.name).applied_ids(), published, log)
+        AppliedLog::new(
+            state.log_backend(&source.name).applied_ids(),
+            published,
+            log,
+        )
     }
 
     fn history(&self, source: &str) -> History {

@@ -7,10 +7,10 @@
 //! A request about a source is forwarded to the node that owns it. Lists are merged from all
 //! owners. If an owner does not respond, its entries are marked as unreachable, never omitted.
 
-pub(super) mod answer;
 mod consumers;
 pub(super) mod definition;
 mod merge;
+pub(super) mod response;
 mod types;
 mod wal;
 
@@ -24,11 +24,11 @@ use std::{
 
 use pgcapture_actors::gateway::GatewayHandle;
 use pgcapture_cluster::{
-    homes::Homes,
     logs::Logs,
+    owners::SubscriptionOwners,
     resolver::{subscription_of, uri_of},
 };
-use pgcapture_engine::cluster::{PROTOCOL_SEVENTH, PROTOCOL_SIXTH};
+use pgcapture_engine::cluster::{PROTOCOL_LOGICAL_REPLICAS, PROTOCOL_READER_MODE};
 use pgcapture_proto::admin::v1::{
     AddSourceRequest, ChangeSourceRequest, ChangeSourceResponse, Consumer, ExplainOidsRequest,
     ExplainOidsResponse, Failover, GetConsumerRequest, GetNodeRequest, GetSetupRequest,
@@ -47,15 +47,15 @@ use tokio::{
 use tokio_util::{sync::CancellationToken, task::TaskTracker};
 use tonic::{Code, Request, Response, Status};
 
-use self::merge::Told;
+use self::merge::PeerLists;
 use super::{
     auth::check_stream,
-    forward::{Forward, Part, Target, at_home::AtHome, is_away, is_marked},
-    micros, order,
+    forward::{Forward, Part, Target, at_owner::AtOwner, is_forwarded, is_unreachable},
+    micros, run_operation,
 };
 use crate::{
     events::Events,
-    sources::{FIRST_STATUS_MAX, SourceError, Sources},
+    sources::{FIRST_STATUS_TIMEOUT, SourceError, Sources},
     upgrades::Upgrades,
 };
 
@@ -64,7 +64,7 @@ pub const SERVICE_NAME: &str = "pgcapture.admin.v1.Admin";
 
 /// Poll interval for the status of a new source on another node. An agent starts in some tens of
 /// milliseconds.
-const LOOK_EVERY: Duration = Duration::from_millis(25);
+const POLL_INTERVAL: Duration = Duration::from_millis(25);
 
 /// Static information about this node.
 #[derive(Clone, Debug)]
@@ -89,21 +89,21 @@ pub struct AdminService {
     pub forward: Forward,
     pub events: Events,
     /// Subscription ownership.
-    pub homes: Homes,
+    pub owners: SubscriptionOwners,
     pub sources: Arc<Sources>,
     /// Removes a source's upgrade and logical replicas when the source is removed.
     pub upgrades: Arc<Upgrades>,
     pub logs: Arc<Logs>,
     pub gateway: GatewayHandle,
     /// Operations in progress. Shutdown waits for them.
-    pub orders: TaskTracker,
+    pub operations: TaskTracker,
 }
 
 impl AdminService {
-    fn source_answer(&self, name: &str) -> Result<Response<Source>, Status> {
+    fn source_response(&self, name: &str) -> Result<Response<Source>, Status> {
         let state = self.forward.state();
         let source = state.record(name).map_err(SourceError::from)?;
-        Ok(Response::new(answer::source(
+        Ok(Response::new(response::source(
             &self.sources,
             &state,
             &source,
@@ -111,7 +111,7 @@ impl AdminService {
     }
 
     /// Adds the last failover from this node's event history, if this node owns the source.
-    fn remember(&self, source: &mut Source) {
+    fn add_last_failover(&self, source: &mut Source) {
         if source.owner != self.forward.node || source.last_failover.is_some() {
             return;
         }
@@ -133,11 +133,11 @@ impl AdminService {
         name: String,
         added: Response<Source>,
     ) -> Result<Response<Source>, Status> {
-        let (began, mut known) = (Instant::now(), added);
+        let (started, mut known) = (Instant::now(), added);
         loop {
             let request = Request::new(GetSourceRequest { name: name.clone() });
             match self.get_source(request).await {
-                Ok(answer) => known = answer,
+                Ok(response) => known = response,
                 // The source has been added even if this poll fails.
                 Err(status) => {
                     tracing::debug!(name, %status, "the status of a new source is not available yet")
@@ -146,30 +146,30 @@ impl AdminService {
             let status = known.get_ref().status.as_ref();
             let is_settled =
                 status.is_some_and(|status| status.state != "starting" || status.trouble.is_some());
-            if is_settled || began.elapsed() >= FIRST_STATUS_MAX {
+            if is_settled || started.elapsed() >= FIRST_STATUS_TIMEOUT {
                 return Ok(known);
             }
-            sleep(LOOK_EVERY).await;
+            sleep(POLL_INTERVAL).await;
         }
     }
 
     /// Requests each source owner's part of a list.
-    async fn ask_owners<T: Message, R: Message + Default>(
+    async fn query_owners<T: Message, R: Message + Default>(
         &self,
         method: &str,
         message: T,
     ) -> Vec<Part<R>> {
         let state = self.forward.state();
         let owners = self.forward.owners_in(&state, state.sources.keys());
-        self.forward.ask_all(&owners, method, message).await
+        self.forward.send_all(&owners, method, message).await
     }
 
     /// Returns the remote owner of each subscription of `stream`, keyed by uri, and the list of
     /// those owners. An empty `stream` selects all streams.
-    fn homes(&self, stream: &str) -> (BTreeMap<String, String>, Vec<Target>) {
+    fn owners(&self, stream: &str) -> (BTreeMap<String, String>, Vec<Target>) {
         let state = self.forward.state();
         let wanted = state
-            .homes
+            .subscription_owners
             .iter()
             .filter(|(id, _)| stream.is_empty() || id.stream == stream);
         let away = wanted.filter_map(|(id, home)| {
@@ -197,7 +197,7 @@ impl AdminService {
 #[tonic::async_trait]
 impl Admin for AdminService {
     async fn get_node(&self, _: Request<GetNodeRequest>) -> Result<Response<Node>, Status> {
-        let reasons = self.sources.complaints();
+        let reasons = self.sources.problems();
         Ok(Response::new(Node {
             name: self.info.name.clone(),
             version: env!("CARGO_PKG_VERSION").to_owned(),
@@ -221,7 +221,7 @@ impl Admin for AdminService {
         } = request.into_inner();
         let definition = definition::read(wanted, take_slot, &ddl)?;
         let plan = self.sources.plan(&definition).await?;
-        Ok(Response::new(answer::plan(&definition, plan)))
+        Ok(Response::new(response::plan(&definition, plan)))
     }
 
     async fn add_source(
@@ -239,8 +239,8 @@ impl Admin for AdminService {
         let gone = CancellationToken::new();
         let _gone = gone.clone().drop_guard();
         let added = async move { sources.add(definition, &gone).await };
-        let name = order(&self.orders, added).await?.name;
-        let added = self.source_answer(&name)?;
+        let name = run_operation(&self.operations, added).await?.name;
+        let added = self.source_response(&name)?;
         match self.forward.owner_in(&self.forward.state(), &name) {
             Some(_) => self.first_status(name, added).await,
             None => Ok(added),
@@ -253,15 +253,17 @@ impl Admin for AdminService {
     ) -> Result<Response<ListSourcesResponse>, Status> {
         let state = self.forward.state();
         let sources = state.records();
-        let sources = sources.map(|source| answer::source(&self.sources, &state, &source));
-        let mut sources: Vec<Source> = sources.map(answer::without_tables).collect();
-        sources.iter_mut().for_each(|source| self.remember(source));
+        let sources = sources.map(|source| response::source(&self.sources, &state, &source));
+        let mut sources: Vec<Source> = sources.map(response::without_tables).collect();
+        sources
+            .iter_mut()
+            .for_each(|source| self.add_last_failover(source));
         let mut unreachable = Vec::new();
-        if !is_marked(&request) {
-            let parts = self.ask_owners("Admin/ListSources", ListSourcesRequest {});
-            let told = Told::new(parts.await, |list: ListSourcesResponse| list.sources);
-            merge::sources(&mut sources, &told);
-            unreachable = told.unreachable;
+        if !is_forwarded(&request) {
+            let parts = self.query_owners("Admin/ListSources", ListSourcesRequest {});
+            let reported = PeerLists::new(parts.await, |list: ListSourcesResponse| list.sources);
+            merge::sources(&mut sources, &reported);
+            unreachable = reported.unreachable;
         }
         Ok(Response::new(ListSourcesResponse {
             sources,
@@ -274,20 +276,20 @@ impl Admin for AdminService {
         request: Request<GetSourceRequest>,
     ) -> Result<Response<Source>, Status> {
         let name = &request.get_ref().name;
-        let answer = match self.forward.owner(&request, name) {
-            None => self.source_answer(name),
-            Some(owner) => match self.forward.ask(&owner, "Admin/GetSource", &request).await {
+        let response = match self.forward.owner(&request, name) {
+            None => self.source_response(name),
+            Some(owner) => match self.forward.send(&owner, "Admin/GetSource", &request).await {
                 // Fall back to the cluster state, which this node also has.
-                Err(status) if is_away(&status) => {
-                    let mut answer = self.source_answer(name)?;
-                    merge::unreachable_source(answer.get_mut());
-                    return Ok(answer);
+                Err(status) if is_unreachable(&status) => {
+                    let mut response = self.source_response(name)?;
+                    merge::unreachable_source(response.get_mut());
+                    return Ok(response);
                 }
-                answer => answer,
+                response => response,
             },
         };
-        let mut source = answer?.into_inner();
-        self.remember(&mut source);
+        let mut source = response?.into_inner();
+        self.add_last_failover(&mut source);
         Ok(Response::new(source))
     }
 
@@ -298,15 +300,15 @@ impl Admin for AdminService {
         // Pausing is idempotent and stored in the cluster state, so any node can commit it and a
         // later owner honours it.
         let owner = self.forward.owner(&request, &request.get_ref().name);
-        let asked = self.forward.try_ask(owner, "Admin/PauseSource", &request);
-        if let Some(answer) = asked.await {
-            return answer;
+        let asked = self.forward.try_send(owner, "Admin/PauseSource", &request);
+        if let Some(response) = asked.await {
+            return response;
         }
         let (sources, name) = (Arc::clone(&self.sources), request.into_inner().name);
-        let paused = order(&self.orders, async move {
+        let paused = run_operation(&self.operations, async move {
             sources.set_paused(&name, true).await
         });
-        self.source_answer(&paused.await?.name)
+        self.source_response(&paused.await?.name)
     }
 
     async fn resume_source(
@@ -314,18 +316,18 @@ impl Admin for AdminService {
         request: Request<ResumeSourceRequest>,
     ) -> Result<Response<Source>, Status> {
         if let Some(owner) = self.forward.owner(&request, &request.get_ref().name) {
-            let asked = self.forward.ask(&owner, "Admin/ResumeSource", &request);
+            let asked = self.forward.send(&owner, "Admin/ResumeSource", &request);
             return asked.await;
         }
         let (sources, request) = (Arc::clone(&self.sources), request.into_inner());
-        let resumed = order(&self.orders, async move {
+        let resumed = run_operation(&self.operations, async move {
             let source = sources.set_paused(&request.name, false).await?;
             if request.accept_gap {
                 sources.accept_gap(&request.name).await?;
             }
             Ok::<_, SourceError>(source)
         });
-        self.source_answer(&resumed.await?.name)
+        self.source_response(&resumed.await?.name)
     }
 
     async fn remove_source(
@@ -333,7 +335,7 @@ impl Admin for AdminService {
         request: Request<RemoveSourceRequest>,
     ) -> Result<Response<RemoveSourceResponse>, Status> {
         if let Some(owner) = self.forward.owner(&request, &request.get_ref().name) {
-            let asked = self.forward.ask(&owner, "Admin/RemoveSource", &request);
+            let asked = self.forward.send(&owner, "Admin/RemoveSource", &request);
             return asked.await;
         }
         let request = request.into_inner();
@@ -345,7 +347,7 @@ impl Admin for AdminService {
             let (sources, gateway) = (Arc::clone(&self.sources), self.gateway.clone());
             let consensus = Arc::clone(&self.forward.consensus);
             let upgrades = Arc::clone(&self.upgrades);
-            let left = order(&self.orders, async move {
+            let left = run_operation(&self.operations, async move {
                 let source = sources.detach(&request.name, request.keep_slot).await?;
                 let left = Box::pin(upgrades.release(&source, request.keep_slot)).await?;
                 consumers::remove_all(&gateway, consensus.as_ref(), &source.stream).await?;
@@ -362,33 +364,36 @@ impl Admin for AdminService {
         request: Request<ChangeSourceRequest>,
     ) -> Result<Response<ChangeSourceResponse>, Status> {
         // An owner of an older version would ignore the log backend and reader fields.
-        let hears = |said: &str, since| said.is_empty() || self.forward.state().protocol() >= since;
+        let hears =
+            |output: &str, since| output.is_empty() || self.forward.state().protocol() >= since;
         let ChangeSourceRequest {
             name, log, reader, ..
         } = request.get_ref();
         let owner = self.forward.owner(&request, name);
-        let owner = owner.filter(|_| hears(log, PROTOCOL_SIXTH) && hears(reader, PROTOCOL_SEVENTH));
-        let asked = self.forward.try_ask(owner, "Admin/ChangeSource", &request);
+        let owner = owner.filter(|_| {
+            hears(log, PROTOCOL_LOGICAL_REPLICAS) && hears(reader, PROTOCOL_READER_MODE)
+        });
+        let asked = self.forward.try_send(owner, "Admin/ChangeSource", &request);
         match asked.await {
             // Commit the change from this node. An unreachable or older owner picks it up from the
             // cluster state.
             None => {}
             Some(Err(status)) if status.code() == Code::Unimplemented => {}
-            Some(answer) => return answer,
+            Some(response) => return response,
         }
         let (request, sources) = (request.into_inner(), Arc::clone(&self.sources));
         let (name, dry_run) = (request.name.clone(), request.dry_run);
         let change = definition::read_change(request)?;
-        let changed = order(&self.orders, async move {
+        let changed = run_operation(&self.operations, async move {
             sources.change(change, dry_run).await
         });
         let changed = changed.await?;
         let source = if changed.is_done && !dry_run {
-            Some(self.source_answer(&name)?.into_inner())
+            Some(self.source_response(&name)?.into_inner())
         } else {
             None
         };
-        Ok(Response::new(answer::changed(changed, source)))
+        Ok(Response::new(response::changed(changed, source)))
     }
 
     async fn set_ddl_capture(
@@ -397,11 +402,11 @@ impl Admin for AdminService {
     ) -> Result<Response<SetDdlCaptureResponse>, Status> {
         // The owner has the password.
         if let Some(owner) = self.forward.owner(&request, &request.get_ref().name) {
-            let asked = self.forward.ask(&owner, "Admin/SetDdlCapture", &request);
+            let asked = self.forward.send(&owner, "Admin/SetDdlCapture", &request);
             return asked.await;
         }
         let (request, sources) = (request.into_inner(), Arc::clone(&self.sources));
-        let sql = order(&self.orders, async move {
+        let sql = run_operation(&self.operations, async move {
             sources
                 .set_ddl_capture(&request.name, request.captured, request.dry_run)
                 .await
@@ -429,14 +434,14 @@ impl Admin for AdminService {
         let counts = consumers::counts(&self.gateway).await?;
         let state = self.forward.state();
         let streams = state.sources.values();
-        let streams = streams.map(|source| answer::stream(&self.logs, source, &counts));
+        let streams = streams.map(|source| response::stream(&self.logs, source, &counts));
         let mut streams: Vec<Stream> = streams.collect();
         let mut unreachable = Vec::new();
-        if !is_marked(&request) {
-            let parts = self.ask_owners("Admin/ListStreams", ListStreamsRequest {});
-            let told = Told::new(parts.await, |list: ListStreamsResponse| list.streams);
-            merge::streams(&mut streams, &self.owners_of_streams(), &told);
-            unreachable = told.unreachable;
+        if !is_forwarded(&request) {
+            let parts = self.query_owners("Admin/ListStreams", ListStreamsRequest {});
+            let reported = PeerLists::new(parts.await, |list: ListStreamsResponse| list.streams);
+            merge::streams(&mut streams, &self.owners_of_streams(), &reported);
+            unreachable = reported.unreachable;
         }
 
         Ok(Response::new(ListStreamsResponse {
@@ -452,12 +457,12 @@ impl Admin for AdminService {
         let name = &request.get_ref().name;
         check_stream(&request, name)?;
         if let Some(owner) = self.forward.owner_of_stream(&request, name) {
-            return self.forward.ask(&owner, "Admin/GetStream", &request).await;
+            return self.forward.send(&owner, "Admin/GetStream", &request).await;
         }
         let counts = consumers::counts(&self.gateway).await?;
         let state = self.forward.state();
         let source = consumers::known_stream(&state, name)?;
-        Ok(Response::new(answer::stream(&self.logs, source, &counts)))
+        Ok(Response::new(response::stream(&self.logs, source, &counts)))
     }
 
     async fn explain_oids(
@@ -467,7 +472,7 @@ impl Admin for AdminService {
         let stream = &request.get_ref().stream;
         check_stream(&request, stream)?;
         if let Some(owner) = self.forward.owner_of_stream(&request, stream) {
-            let asked = self.forward.ask(&owner, "Admin/ExplainOids", &request);
+            let asked = self.forward.send(&owner, "Admin/ExplainOids", &request);
             return asked.await;
         }
         let request = request.into_inner();
@@ -483,13 +488,14 @@ impl Admin for AdminService {
         let stream = &request.get_ref().stream;
         let mut consumers = consumers::list(&self.gateway, &self.forward.state(), stream).await?;
         let mut unreachable = Vec::new();
-        if !is_marked(&request) {
-            let (home_of, homes) = self.homes(stream);
+        if !is_forwarded(&request) {
+            let (home_of, owners) = self.owners(stream);
             let parts = self
                 .forward
-                .ask_all(&homes, "Admin/ListConsumers", request.into_inner());
-            let told = Told::new(parts.await, |list: ListConsumersResponse| list.consumers);
-            (consumers, unreachable) = merge::consumers(consumers, &home_of, told);
+                .send_all(&owners, "Admin/ListConsumers", request.into_inner());
+            let reported =
+                PeerLists::new(parts.await, |list: ListConsumersResponse| list.consumers);
+            (consumers, unreachable) = merge::consumers(consumers, &home_of, reported);
         }
         Ok(Response::new(ListConsumersResponse {
             consumers,
@@ -504,10 +510,12 @@ impl Admin for AdminService {
         let uri = &request.get_ref().uri;
         // If the subscription owner is unreachable, the committed position is still in the cluster
         // state, but the session count is unknown.
-        let home = self.forward.home(&request, &subscription_of(uri));
-        let asked = self.forward.try_ask(home, "Admin/GetConsumer", &request);
-        if let Some(answer) = asked.await {
-            return answer;
+        let home = self
+            .forward
+            .subscription_owner(&request, &subscription_of(uri));
+        let asked = self.forward.try_send(home, "Admin/GetConsumer", &request);
+        if let Some(response) = asked.await {
+            return response;
         }
 
         let consumer = consumers::get(&self.gateway, &self.forward.state(), uri).await?;
@@ -521,9 +529,9 @@ impl Admin for AdminService {
         let id = subscription_of(&request.get_ref().uri);
         let asked = ("Admin/SeekConsumer", &request);
         let change = (&id, !request.get_ref().dry_run);
-        let _held = match self.forward.at_home(&self.homes, asked, change).await? {
-            AtHome::Answered(answer) => return Ok(answer),
-            AtHome::Here(held) => held,
+        let _held = match self.forward.at_owner(&self.owners, asked, change).await? {
+            AtOwner::Remote(response) => return Ok(response),
+            AtOwner::Local(held) => held,
         };
         let moved =
             consumers::seek(&self.gateway, &self.forward.state(), request.into_inner()).await?;
@@ -537,9 +545,9 @@ impl Admin for AdminService {
         let id = subscription_of(&request.get_ref().uri);
         let asked = ("Admin/RemoveConsumer", &request);
         let change = (&id, !request.get_ref().dry_run);
-        let _held = match self.forward.at_home(&self.homes, asked, change).await? {
-            AtHome::Answered(answer) => return Ok(answer),
-            AtHome::Here(held) => held,
+        let _held = match self.forward.at_owner(&self.owners, asked, change).await? {
+            AtOwner::Remote(response) => return Ok(response),
+            AtOwner::Local(held) => held,
         };
         let consensus = self.forward.consensus.as_ref();
         let removed = consumers::remove(&self.gateway, consensus, request.into_inner()).await?;

@@ -23,7 +23,7 @@ use http::uri::Authority;
 use pgcapture_actors::{
     consensus::Consensus,
     dump::{
-        DumpControllerHandle, DumpError, OpenedRows, RangeOrder, ReadTarget, RowBatch, RowReader,
+        DumpControllerHandle, DumpError, OpenedRows, RangeSpec, ReadTarget, RowBatch, RowReader,
     },
 };
 use pgcapture_engine::{
@@ -45,7 +45,7 @@ use super::{
     IntoStatus as _,
     auth::{allowed_streams, not_allowed, roles::Streams},
     coded,
-    dumps::refuse,
+    dumps::reject,
 };
 
 /// Service name for health checks and reflection.
@@ -60,7 +60,7 @@ const CALLS_MAX: usize = 4;
 
 /// Maximum response size of `Dump`. Larger ranges need `StreamDump`, which does not buffer the
 /// range.
-const ANSWER_BYTES_MAX: usize = 64 << 20;
+const RESPONSE_BYTES_MAX: usize = 64 << 20;
 
 /// The `Agent` gRPC service. Cheap to clone.
 #[derive(Clone, Debug)]
@@ -113,7 +113,7 @@ impl AgentService {
         };
         if first > last {
             let what = format!("page range {first}-{last} of {table} is reversed");
-            return Err(refuse(&codes::dump::PAGES_BACKWARDS, what).into_status());
+            return Err(reject(&codes::dump::PAGES_BACKWARDS, what).into_status());
         }
         // Queue the call, as the Go agent does. A rejection would make the gateway back off for
         // seconds.
@@ -124,7 +124,7 @@ impl AgentService {
         let named = named_source(&state, &metadata, extensions.get::<Authority>())?;
         let configurer = self.configurer.as_ref().filter(|_| named.is_none());
         if let Some(database) = configurer.and_then(|it| it.applied_database()) {
-            if !streams.know(database.id()) {
+            if !streams.allows_stream(database.id()) {
                 return Err(not_allowed("the topic that this agent applies"));
             }
             let opened = database.open(&table, pages, at_least).await;
@@ -136,7 +136,7 @@ impl AgentService {
         let sources = named.map_or_else(|| sources_with_rows(&state), |source| vec![source]);
         let sources = allowed_sources(sources, &streams)?;
         let (target, heap) = self.find(&state, &sources, &table).await?;
-        let order = RangeOrder {
+        let order = RangeSpec {
             // An external gateway's dump has no ID on this node.
             dump: DumpId::default(),
             heap,
@@ -177,9 +177,9 @@ impl AgentService {
         }
         // Gateways skip a table that is not found, so return `NOT_FOUND` only if every source was
         // checked.
-        let refusal = without_replica.or(missing);
+        let rejection = without_replica.or(missing);
         let idle = "the node has no source, and is not configured with pulsar2pg";
-        found.ok_or_else(|| refusal.unwrap_or_else(|| not_ready(idle.to_owned())))
+        found.ok_or_else(|| rejection.unwrap_or_else(|| not_ready(idle.to_owned())))
     }
 
     /// Chooses the replica to read from, preferring healthy replicas and then the least busy.
@@ -190,7 +190,7 @@ impl AgentService {
             let is_bad = |health: &ReplicaHealth| {
                 matches!(
                     health,
-                    ReplicaHealth::Unusable { .. } | ReplicaHealth::Behind { .. }
+                    ReplicaHealth::Unusable { .. } | ReplicaHealth::Lagging { .. }
                 )
             };
             status.map(|status| (is_bad(&status.health), status.running_count))
@@ -201,7 +201,7 @@ impl AgentService {
         let replica = physical.min_by_key(rank).map(Cow::Borrowed);
         // Always choose the same logical replica. Otherwise, page numbers would refer to different
         // rows in different calls.
-        let replica = replica.or_else(|| state.all_readable().find(|it| it.source == source.name));
+        let replica = replica.or_else(|| state.dump_sources().find(|it| it.source == source.name));
         let replica = replica.ok_or_else(|| {
             let name = &source.name;
             not_ready(format!(
@@ -216,7 +216,10 @@ impl AgentService {
 
     /// Resolves a table name to its heap.
     async fn heap(&self, target: &ReadTarget, table: &TableName) -> Result<Heap, DumpError> {
-        let mut found = self.reader.look(target, &[table.to_string()]).await?;
+        let mut found = self
+            .reader
+            .resolve_tables(target, &[table.to_string()])
+            .await?;
         if let Some(problem) = found.problems.pop() {
             return Err(problem);
         }
@@ -226,11 +229,11 @@ impl AgentService {
                 let what = format!(
                     "{table} is partitioned; specify one of its leaf partitions for a page range"
                 );
-                Err(refuse(&codes::dump::BAD_REQUEST, what))
+                Err(reject(&codes::dump::BAD_REQUEST, what))
             }
             (None, _) => {
                 let what = format!("table {table} does not exist");
-                Err(refuse(&codes::existing_rows::TABLE_MISSING, what))
+                Err(reject(&codes::existing_rows::TABLE_MISSING, what))
             }
         }
     }
@@ -251,7 +254,7 @@ fn named_source<'a>(
     let named = metadata.get(SOURCE_KEY);
     if let Some(name) = named.and_then(|name| name.to_str().ok()) {
         let source = state.source(name);
-        let source = source.map_err(|refusal| coded(&codes::node::NOT_FOUND, refusal))?;
+        let source = source.map_err(|rejection| coded(&codes::node::NOT_FOUND, rejection))?;
         return Ok(Some(source));
     }
     let host = authority.and_then(|authority| authority.host().split('.').next());
@@ -264,7 +267,7 @@ fn sources_with_rows(state: &State) -> Vec<&Source> {
     let has_rows = |it: &&Source| {
         it.has_database()
             || state
-                .all_readable()
+                .dump_sources()
                 .any(|replica| replica.source == it.name)
     };
     sources.filter(has_rows).collect()
@@ -277,7 +280,7 @@ fn allowed_sources<'a>(
     streams: &Streams,
 ) -> Result<Vec<&'a Source>, Status> {
     let has_any = !sources.is_empty();
-    sources.retain(|source| streams.know(&source.stream));
+    sources.retain(|source| streams.allows_stream(&source.stream));
     if has_any && sources.is_empty() {
         return Err(not_allowed("the stream of this source"));
     }
@@ -285,7 +288,7 @@ fn allowed_sources<'a>(
 }
 
 fn is_missing(error: &DumpError) -> bool {
-    error.explanation.code == codes::existing_rows::TABLE_MISSING.code
+    error.error_code.code == codes::existing_rows::TABLE_MISSING.code
 }
 
 fn ambiguous(sources: &[&Source], table: &TableName) -> Status {
@@ -351,11 +354,11 @@ impl Agent for AgentService {
         let mut length = 0_usize;
         while let Some(batch) = next(&mut reading).await? {
             length = length.saturating_add(batch.bytes.len());
-            if length > ANSWER_BYTES_MAX {
+            if length > RESPONSE_BYTES_MAX {
                 let what = format!(
-                    "the range exceeds {ANSWER_BYTES_MAX} bytes; request fewer pages, or use StreamDump"
+                    "the range exceeds {RESPONSE_BYTES_MAX} bytes; request fewer pages, or use StreamDump"
                 );
-                return Err(refuse(&codes::dump::BAD_REQUEST, what).into_status());
+                return Err(reject(&codes::dump::BAD_REQUEST, what).into_status());
             }
             for decoded in changes(&batch) {
                 change.push(decoded?);

@@ -22,18 +22,18 @@ use pgcapture_config::{
     config::{Config, read_secret},
     tls::{Tls, certificate::Purpose},
 };
-use pgcapture_engine::codes::{self, Explanation};
+use pgcapture_engine::codes::{self, ErrorCode};
 use pgcapture_proto::status::status;
 use subtle::ConstantTimeEq as _;
 use tokio_util::sync::CancellationToken;
 use tonic::{Request, Status};
 
 use self::{
-    certificates::{Known, Seen},
-    methods::Need,
+    certificates::{CertificateCache, CertificateInfo},
+    methods::Requirement,
     roles::{Grant, Hash, Role, Roles, Streams, hash},
 };
-use crate::doors::{Caller, Way};
+use crate::acceptor::{Caller, Transport};
 
 /// Admits or rejects calls. Cheap to clone. The default admits every call.
 #[derive(Clone, Debug, Default)]
@@ -47,9 +47,9 @@ struct Inner {
     /// Hash of the single token, used when there is no roles file.
     token: Option<Hash>,
     roles: Option<Roles>,
-    seen: Seen,
+    certificates: CertificateCache,
     /// Set for a listener without authentication. `Some(true)` also allows `Agent.Configure`.
-    strangers: Option<bool>,
+    anonymous: Option<bool>,
 }
 
 /// Omits all fields. The token hash is not a secret, but it is of no use in logs.
@@ -88,18 +88,18 @@ impl Guard {
                 tls,
                 token: token.as_deref().map(hash),
                 roles,
-                seen: Seen::default(),
-                strangers: None,
+                certificates: CertificateCache::default(),
+                anonymous: None,
             }),
         })
     }
 
     /// Creates a guard that lets any client consume and dump, and nothing else. `may_configure`
     /// also allows `Agent.Configure`.
-    pub(crate) fn for_strangers(may_configure: bool) -> Self {
+    pub(crate) fn anonymous(may_configure: bool) -> Self {
         Self {
             inner: Arc::new(Inner {
-                strangers: Some(may_configure),
+                anonymous: Some(may_configure),
                 ..Inner::default()
             }),
         }
@@ -125,7 +125,7 @@ impl Guard {
 
     /// Returns expiry warnings for this node's certificates and those that its peers presented.
     pub(crate) fn warnings(&self) -> Vec<String> {
-        self.inner.seen.warnings(&self.inner.tls.now())
+        self.inner.certificates.warnings(&self.inner.tls.current())
     }
 
     /// Authenticates and authorizes a call.
@@ -135,25 +135,27 @@ impl Guard {
         caller: &Caller,
         authorization: Option<&HeaderValue>,
     ) -> Result<Admitted, Status> {
-        let need = methods::need(path);
-        if need == Need::Nothing {
+        let need = methods::requirement(path);
+        if need == Requirement::Public {
             return Ok(Admitted::fully(false));
         }
-        if let Some(may_configure) = self.inner.strangers {
+        if let Some(may_configure) = self.inner.anonymous {
             return match need {
-                Need::Role(Role::Read | Role::Dump) => Ok(Admitted::fully(false)),
+                Requirement::Role(Role::Read | Role::Dump) => Ok(Admitted::fully(false)),
                 _ if may_configure && path == methods::CONFIGURE => Ok(Admitted::fully(false)),
-                Need::Nothing | Need::Known | Need::Role(_) => Err(status(
-                    codes::node::DENIED.code,
-                    "this address serves only consumers and dumps; it does not accept admin commands",
-                    "use the node's other address; for `pgcapture configure`, start the node as `pgcapture \
+                Requirement::Public | Requirement::Authenticated | Requirement::Role(_) => {
+                    Err(status(
+                        codes::node::DENIED.code,
+                        "this address serves only consumers and dumps; it does not accept admin commands",
+                        "use the node's other address; for `pgcapture configure`, start the node as `pgcapture \
                      agent`, or with [node] plain_configure = true",
-                )),
+                    ))
+                }
             };
         }
-        if caller.way == Way::PlainAtTls {
+        if caller.transport == Transport::PlainAtTls {
             let what = "this node requires TLS, but the call did not use it";
-            return Err(refuse(
+            return Err(reject(
                 "tls",
                 &codes::config::ONE_SIDED_TLS,
                 what.to_owned(),
@@ -162,18 +164,24 @@ impl Guard {
         let token = bearer(authorization);
         match &self.inner.roles {
             Some(roles) => self.by_roles(roles, need, (caller, token)),
-            None => self.as_ever(need, (caller, token)),
+            None => self.without_roles(need, (caller, token)),
         }
     }
 
     /// Returns whether the caller may see metrics. A token sent in plaintext is not accepted.
-    pub(crate) fn knows(&self, caller: &Caller, authorization: Option<&HeaderValue>) -> bool {
-        if caller.way != Way::Tls {
+    pub(crate) fn is_authenticated(
+        &self,
+        caller: &Caller,
+        authorization: Option<&HeaderValue>,
+    ) -> bool {
+        if caller.transport != Transport::Tls {
             return false;
         }
         let token = bearer(authorization);
         match &self.inner.roles {
-            Some(roles) => self.by_roles(roles, Need::Known, (caller, token)).is_ok(),
+            Some(roles) => self
+                .by_roles(roles, Requirement::Authenticated, (caller, token))
+                .is_ok(),
             None => {
                 !caller.chain.is_empty() || (self.inner.token.is_some() && self.has_token(token))
             }
@@ -185,26 +193,28 @@ impl Guard {
         wanted.is_none_or(|wanted| sent.is_some_and(|sent| sent.ct_eq(&wanted).into()))
     }
 
-    fn certificate(&self, caller: &Caller) -> Option<Known> {
-        self.inner.seen.known(&caller.chain, &self.inner.tls.now())
+    fn certificate(&self, caller: &Caller) -> Option<CertificateInfo> {
+        self.inner
+            .certificates
+            .verify(&caller.chain, &self.inner.tls.current())
     }
 
     /// Authorizes a call when there is no roles file.
-    fn as_ever(
+    fn without_roles(
         &self,
-        need: Need,
+        need: Requirement,
         (caller, token): (&Caller, Option<Hash>),
     ) -> Result<Admitted, Status> {
         if !self.has_token(token) {
             let what = "a valid token is required".to_owned();
-            return Err(refuse("token", &codes::node::DENIED, what));
+            return Err(reject("token", &codes::node::DENIED, what));
         }
-        let now = self.inner.tls.now();
+        let now = self.inner.tls.current();
         let (has_tls, has_authority) = now
             .secure
             .as_ref()
-            .map_or((false, false), |secure| (true, secure.authority.is_some()));
-        if need != Need::Role(Role::Node) || !has_tls {
+            .map_or((false, false), |secure| (true, secure.ca_roots.is_some()));
+        if need != Requirement::Role(Role::Node) || !has_tls {
             return Ok(Admitted::fully(self.inner.token.is_none()));
         }
         let known = has_authority.then(|| self.certificate(caller)).flatten();
@@ -230,7 +240,7 @@ impl Guard {
     fn by_roles(
         &self,
         roles: &Roles,
-        need: Need,
+        need: Requirement,
         (caller, token): (&Caller, Option<Hash>),
     ) -> Result<Admitted, Status> {
         let known = self.certificate(caller);
@@ -242,8 +252,8 @@ impl Guard {
         let of_token = token.and_then(|token| roles.of_token(&token));
         let grants: Vec<Arc<Grant>> = of_certificate.into_iter().chain(of_token).collect();
         let is_enough = |grant: &&Arc<Grant>| match need {
-            Need::Nothing | Need::Known => true,
-            Need::Role(role) => grant.covers(role),
+            Requirement::Public | Requirement::Authenticated => true,
+            Requirement::Role(role) => grant.covers(role),
         };
         if let Some(grant) = grants.iter().find(is_enough) {
             return Ok(Admitted {
@@ -255,14 +265,14 @@ impl Guard {
         if grants.is_empty() {
             let what =
                 "neither the certificate nor the token of this call is listed in [auth] roles";
-            return Err(refuse("token", &codes::node::DENIED, what.to_owned()));
+            return Err(reject("token", &codes::node::DENIED, what.to_owned()));
         }
         let has: Vec<String> = grants.iter().map(|grant| grant.roles()).collect();
         let what = format!(
             "the caller has {}, which does not permit this call",
             has.join(", ")
         );
-        Err(refuse("role", &codes::config::NO_ROLE, what))
+        Err(reject("role", &codes::config::NO_ROLE, what))
     }
 }
 
@@ -271,9 +281,9 @@ fn bearer(authorization: Option<&HeaderValue>) -> Option<Hash> {
     Some(hash(token))
 }
 
-fn refuse(reason: &'static str, explanation: &'static Explanation, what: String) -> Status {
+fn reject(reason: &'static str, error_code: &'static ErrorCode, what: String) -> Status {
     metrics::counter!("pgcapture_auth_failures_total", "reason" => reason).increment(1);
-    status(explanation.code, what, explanation.next)
+    status(error_code.code, what, error_code.next)
 }
 
 /// Returns the streams that the caller of a request may use.
@@ -284,7 +294,7 @@ pub(crate) fn allowed_streams<T>(request: &Request<T>) -> Streams {
 
 /// Rejects a request for a stream that the caller may not use.
 pub(crate) fn check_stream<T>(request: &Request<T>, stream: &str) -> Result<(), Status> {
-    match allowed_streams(request).know(stream) {
+    match allowed_streams(request).allows_stream(stream) {
         true => Ok(()),
         false => Err(no_stream(stream)),
     }
@@ -292,7 +302,7 @@ pub(crate) fn check_stream<T>(request: &Request<T>, stream: &str) -> Result<(), 
 
 /// Rejects a consumer uri that is not in the allowed streams.
 pub(crate) fn check_uri(streams: &Streams, uri: &str) -> Result<(), Status> {
-    match streams.allow(uri) {
+    match streams.allows_uri(uri) {
         true => Ok(()),
         false => Err(no_stream(uri)),
     }
@@ -306,7 +316,7 @@ pub(crate) fn no_stream(uri: &str) -> Status {
 /// The error for a resource that belongs to a stream outside the caller's list.
 pub(crate) fn not_allowed(subject: &str) -> Status {
     let what = format!("the caller's streams do not include {subject}");
-    refuse("role", &codes::config::NO_ROLE, what)
+    reject("role", &codes::config::NO_ROLE, what)
 }
 
 #[cfg(test)]

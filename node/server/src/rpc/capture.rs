@@ -30,7 +30,7 @@ use futures_util::{Stream, future::BoxFuture};
 use http::{HeaderMap, HeaderValue, header};
 use http_body::{Body as HttpBody, Frame};
 use pgcapture_actors::gateway::{Deliveries, GatewayHandle};
-use pgcapture_cluster::homes::{Held, Homes};
+use pgcapture_cluster::owners::{OwnerGuard, SubscriptionOwners};
 use tokio::sync::{OwnedSemaphorePermit, Semaphore};
 use tokio_util::sync::PollSemaphore;
 use tonic::{Code, Status, body::Body, server::NamedService, transport::Server};
@@ -38,7 +38,7 @@ use tower::Service;
 
 pub use self::call::SERVICE_NAME;
 use self::{
-    call::{FORWARDED_KEY, TIMEOUT_KEY, capture_status, refuse},
+    call::{FORWARDED_KEY, TIMEOUT_KEY, capture_status, reject_unsupported},
     client::Client,
     forward::{Event, Forwarded},
     opening::{Opened, Opening},
@@ -94,7 +94,7 @@ const UNWRITTEN_MAX: usize = 2;
 #[derive(Clone, Debug)]
 pub struct CaptureService {
     gateway: GatewayHandle,
-    homes: Option<Homes>,
+    owners: Option<SubscriptionOwners>,
     uris: Arc<UriRouter>,
 }
 
@@ -104,16 +104,16 @@ impl CaptureService {
     pub fn new(gateway: GatewayHandle) -> Self {
         Self {
             gateway,
-            homes: None,
+            owners: None,
             uris: Arc::default(),
         }
     }
 
     /// Serves the subscriptions that this node owns from `gateway`, and forwards the others.
     #[must_use]
-    pub fn with_homes(gateway: GatewayHandle, homes: Homes) -> Self {
+    pub fn with_owners(gateway: GatewayHandle, owners: SubscriptionOwners) -> Self {
         Self {
-            homes: Some(homes),
+            owners: Some(owners),
             ..Self::new(gateway)
         }
     }
@@ -139,20 +139,20 @@ impl Service<http::Request<Body>> for CaptureService {
     }
 
     fn call(&mut self, request: http::Request<Body>) -> Self::Future {
-        let (gateway, homes) = (self.gateway.clone(), self.homes.clone());
+        let (gateway, owners) = (self.gateway.clone(), self.owners.clone());
         let uris = Arc::clone(&self.uris);
         Box::pin(async move {
-            if let Some(refusal) = refuse(&request) {
-                return Ok(refusal.into_http());
+            if let Some(rejection) = reject_unsupported(&request) {
+                return Ok(rejection.into_http());
             }
             let admitted = request.extensions().get::<Admitted>();
             let streams = admitted.map_or(Streams::All, |admitted| admitted.streams.clone());
-            if let Some(homes) = homes {
+            if let Some(owners) = owners {
                 let (head, body) = request.into_parts();
                 let is_forwarded = head.headers.contains_key(FORWARDED_KEY);
                 let opening = Opening {
                     gateway,
-                    homes,
+                    owners,
                     uris,
                     timeout: head.headers.get(TIMEOUT_KEY).cloned(),
                 };
@@ -164,7 +164,7 @@ impl Service<http::Request<Body>> for CaptureService {
             Ok(match gateway.capture(Box::new(requests)).await {
                 Ok(deliveries) => {
                     let _held = None;
-                    respond(Stage::Here { deliveries, _held }, None)
+                    respond(Stage::Local { deliveries, _held }, None)
                 }
                 Err(error) => capture_status(&error).into_http(),
             })
@@ -176,8 +176,8 @@ fn respond(stage: Stage, opening: Option<Opening>) -> http::Response<Body> {
     let body = DeliveryBody {
         stage,
         opening,
-        places: PollSemaphore::new(Arc::new(Semaphore::new(UNWRITTEN_MAX))),
-        place: None,
+        permits: PollSemaphore::new(Arc::new(Semaphore::new(UNWRITTEN_MAX))),
+        permit: None,
     };
     let mut response = http::Response::new(Body::new(body));
     response.headers_mut().insert(
@@ -193,15 +193,15 @@ struct DeliveryBody {
     /// State for reopening the stream on another node. `None` once the stream is served locally.
     opening: Option<Opening>,
     /// Limits the number of unwritten chunks.
-    places: PollSemaphore,
+    permits: PollSemaphore,
     /// The permit for the next chunk.
-    place: Option<OwnedSemaphorePermit>,
+    permit: Option<OwnedSemaphorePermit>,
 }
 
 /// A chunk that holds its permit until the connection drops it.
 struct Unwritten {
     bytes: Bytes,
-    _place: Option<OwnedSemaphorePermit>,
+    _permit: Option<OwnedSemaphorePermit>,
 }
 
 impl AsRef<[u8]> for Unwritten {
@@ -215,12 +215,12 @@ enum Stage {
     /// The subscription owner is being determined.
     Opening(BoxFuture<'static, Result<Opened, Status>>),
     /// Served by this node, which keeps ownership of the subscription while the stream is open.
-    Here {
+    Local {
         deliveries: Deliveries,
-        _held: Option<Held>,
+        _held: Option<OwnerGuard>,
     },
     /// Forwarded to another node.
-    There(Box<Forwarded>),
+    Remote(Box<Forwarded>),
     Ended,
 }
 
@@ -242,15 +242,15 @@ impl HttpBody for DeliveryBody {
         loop {
             let this = &mut *self;
             match &mut this.stage {
-                Stage::Here { deliveries, .. } => {
-                    if this.place.is_none() {
-                        this.place = std::task::ready!(this.places.poll_acquire(cx));
+                Stage::Local { deliveries, .. } => {
+                    if this.permit.is_none() {
+                        this.permit = std::task::ready!(this.permits.poll_acquire(cx));
                     }
                     return match std::task::ready!(Pin::new(deliveries).poll_next(cx)) {
                         Some(Ok(chunk)) => {
                             let bytes = Bytes::from_owner(Unwritten {
                                 bytes: chunk.bytes,
-                                _place: this.place.take(),
+                                _permit: this.permit.take(),
                             });
                             Poll::Ready(Some(Ok(Frame::data(bytes))))
                         }
@@ -258,25 +258,25 @@ impl HttpBody for DeliveryBody {
                         None => self.end(trailers(&Status::new(Code::Ok, ""))),
                     };
                 }
-                Stage::There(forwarded) => match std::task::ready!(forwarded.poll_event(cx)) {
+                Stage::Remote(forwarded) => match std::task::ready!(forwarded.poll_event(cx)) {
                     Event::Frame(frame) => return Poll::Ready(Some(Ok(frame))),
                     Event::End(trailers) => return self.end(trailers),
                     Event::Lost(lost) => {
                         let there = std::mem::replace(&mut self.stage, Stage::Ended);
-                        if let (Stage::There(forwarded), Some(opening)) = (there, &self.opening) {
-                            let opened = opening.clone().open_again(*forwarded, lost);
+                        if let (Stage::Remote(forwarded), Some(opening)) = (there, &self.opening) {
+                            let opened = opening.clone().reopen(*forwarded, lost);
                             self.stage = Stage::Opening(Box::pin(opened));
                         }
                     }
                 },
                 Stage::Opening(opening) => match std::task::ready!(opening.as_mut().poll(cx)) {
-                    Ok(Opened::Here(deliveries, _held)) => {
+                    Ok(Opened::Local(deliveries, _held)) => {
                         // A local stream is never reopened, so free this state to keep idle streams
                         // small.
                         self.opening = None;
-                        self.stage = Stage::Here { deliveries, _held };
+                        self.stage = Stage::Local { deliveries, _held };
                     }
-                    Ok(Opened::There(forwarded)) => self.stage = Stage::There(forwarded),
+                    Ok(Opened::Remote(forwarded)) => self.stage = Stage::Remote(forwarded),
                     Err(status) => return self.end(trailers(&status)),
                 },
                 Stage::Ended => return Poll::Ready(None),

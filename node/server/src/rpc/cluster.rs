@@ -4,17 +4,17 @@
 //! respond to a status request, this node returns its own view and marks it as stale. Raft and the
 //! engine make all decisions.
 
-mod answer;
+mod response;
 
 use std::collections::BTreeMap;
 
 use pgcapture_actors::consensus::Consensus;
 use pgcapture_cluster::{
-    liveness::Book,
+    liveness::LivenessTable,
     raft::{RaftConsensus, RaftError},
 };
 use pgcapture_engine::{
-    cluster::{Answer, Command, State, liveness::Life, placement},
+    cluster::{Command, CommandResponse, State, liveness::NodeLiveness, placement},
     codes,
 };
 use pgcapture_proto::admin::v1::{
@@ -30,8 +30,8 @@ use super::{
     IntoStatus as _,
     auth::Guard,
     coded,
-    forward::{Forward, Part, Target, is_marked, part},
-    order,
+    forward::{Forward, Part, Target, is_forwarded, part},
+    run_operation,
 };
 use crate::{events::Events, sources::SourceError};
 
@@ -43,11 +43,11 @@ pub const SERVICE_NAME: &str = "pgcapture.admin.v1.Cluster";
 pub struct ClusterService {
     pub raft: RaftConsensus,
     /// Liveness of the nodes, maintained while this node is the leader.
-    pub book: Book,
+    pub liveness: LivenessTable,
     pub forward: Forward,
     pub events: Events,
     /// Operations in progress. Shutdown waits for them.
-    pub orders: TaskTracker,
+    pub operations: TaskTracker,
     /// Provides expiry warnings for the certificates that peers presented.
     pub(crate) guard: Guard,
 }
@@ -55,7 +55,7 @@ pub struct ClusterService {
 impl ClusterService {
     /// Returns the leader if it is another node and the request has not been forwarded already.
     fn leader<T>(&self, request: &Request<T>) -> Option<Target> {
-        if is_marked(request) {
+        if is_forwarded(request) {
             return None;
         }
         let leader = self.raft.status().leader?;
@@ -63,22 +63,22 @@ impl ClusterService {
     }
 
     /// Returns the liveness of each node by name, or `None` unless this node is the leader.
-    fn lives(&self, state: &State) -> Option<BTreeMap<String, Life>> {
-        self.book.read(|liveness, now| {
-            let life = |node: &String| (node.clone(), liveness.life(node, now));
+    fn node_liveness(&self, state: &State) -> Option<BTreeMap<String, NodeLiveness>> {
+        self.liveness.read(|liveness, now| {
+            let life = |node: &String| (node.clone(), liveness.node_liveness(node, now));
             state.nodes.keys().map(life).collect()
         })
     }
 
     fn status(&self) -> ClusterStatus {
         let (node, state) = (&self.forward.node, self.forward.state());
-        let (standing, lives) = (self.raft.status(), self.lives(&state));
-        let full = self.book.read(|liveness, _| liveness.full());
+        let (standing, lives) = (self.raft.status(), self.node_liveness(&state));
+        let full = self.liveness.read(|liveness, _| liveness.disk_full_nodes());
         let full = full.unwrap_or_default();
         ClusterStatus {
             cluster: self.raft.identity().cluster.to_string(),
             warnings: self.guard.warnings(),
-            ..answer::status(node, &state, standing, lives.as_ref(), &full)
+            ..response::status(node, &state, standing, lives.as_ref(), &full)
         }
     }
 
@@ -109,10 +109,10 @@ impl ClusterService {
             let what = format!("unknown node \"{}\"; known nodes: {known}", request.node);
             return Err(coded(&codes::node::NOT_FOUND, what));
         }
-        let lives = self.lives(&state).unwrap_or_default();
+        let lives = self.node_liveness(&state).unwrap_or_default();
         if let Some(life) = lives
             .get(&request.node)
-            .filter(|life| **life != Life::Alive)
+            .filter(|life| **life != NodeLiveness::Alive)
         {
             let what = format!("node {} is {}", request.node, life.as_str());
             return Err(coded(&codes::node::CONFLICT, what));
@@ -139,10 +139,10 @@ impl ClusterService {
     async fn rebalance_here(&self, is_dry: bool) -> Result<RebalanceResponse, Status> {
         let state = self.forward.state();
         let commands = self
-            .book
+            .liveness
             .read(|liveness, now| placement::rebalance(&state, liveness, now));
         let commands =
-            commands.ok_or_else(|| coded(&codes::node::OWNER_AWAY, "no leader is known"))?;
+            commands.ok_or_else(|| coded(&codes::node::OWNER_UNREACHABLE, "no leader is known"))?;
         let mut moves = Vec::new();
         for command in commands {
             let Command::Assign { name, node, .. } = &command else {
@@ -162,8 +162,8 @@ impl ClusterService {
 }
 
 /// Converts another node's response to its hash or an error text.
-fn told_hash((node, answer): Part<GetHashResponse>) -> NodeHash {
-    let error = match answer.map(|answer| answer.nodes.into_iter().next()) {
+fn peer_hash((node, response): Part<GetHashResponse>) -> NodeHash {
+    let error = match response.map(|response| response.nodes.into_iter().next()) {
         Ok(Some(hash)) => return hash,
         Ok(None) => "the node's response has no hash".to_owned(),
         Err(status) => status.message().to_owned(),
@@ -178,8 +178,10 @@ fn told_hash((node, answer): Part<GetHashResponse>) -> NodeHash {
 /// Proposes an assignment and returns the new epoch.
 async fn propose_assignment(consensus: &dyn Consensus, assign: Command) -> Result<u64, Status> {
     match consensus.propose(assign).await {
-        Ok(Answer::Assigned(epoch)) => Ok(epoch.0),
-        Ok(Answer::Done | Answer::Unchanged | Answer::DumpCreated(_)) => {
+        Ok(CommandResponse::Assigned(epoch)) => Ok(epoch.0),
+        Ok(
+            CommandResponse::Done | CommandResponse::Unchanged | CommandResponse::DumpCreated(_),
+        ) => {
             let what = "unexpected response to a source assignment".to_owned();
             Err(coded(&codes::node::STORE_FAILED, what))
         }
@@ -199,7 +201,7 @@ impl Cluster for ClusterService {
         let request = part(GetClusterRequest {});
         let asked = self
             .forward
-            .ask(&leader, "Cluster/GetCluster", &request)
+            .send(&leader, "Cluster/GetCluster", &request)
             .await;
         asked.or_else(|status| {
             tracing::warn!(leader = leader.name, %status, "the leader is not responding");
@@ -212,11 +214,11 @@ impl Cluster for ClusterService {
         request: Request<RemoveNodeRequest>,
     ) -> Result<Response<RemoveNodeResponse>, Status> {
         let RemoveNodeRequest { name, dry_run } = request.into_inner();
-        let actions = answer::removal(&self.forward.state(), &self.raft.status(), &name);
+        let actions = response::removal(&self.forward.state(), &self.raft.status(), &name);
         let actions = actions.map_err(RaftError::into_status)?;
         if !dry_run {
             let raft = self.raft.clone();
-            order(&self.orders, async move { raft.remove(&name).await }).await?;
+            run_operation(&self.operations, async move { raft.remove(&name).await }).await?;
         }
         Ok(Response::new(RemoveNodeResponse { actions }))
     }
@@ -226,7 +228,7 @@ impl Cluster for ClusterService {
         request: Request<TransferLeadershipRequest>,
     ) -> Result<Response<TransferLeadershipResponse>, Status> {
         let (raft, name) = (self.raft.clone(), request.into_inner().name);
-        order(&self.orders, async move { raft.transfer(&name).await }).await?;
+        run_operation(&self.operations, async move { raft.transfer(&name).await }).await?;
         Ok(Response::new(TransferLeadershipResponse {}))
     }
 
@@ -235,12 +237,12 @@ impl Cluster for ClusterService {
         request: Request<GetHashRequest>,
     ) -> Result<Response<GetHashResponse>, Status> {
         let mut nodes = vec![self.own_hash().await];
-        if !is_marked(&request) {
+        if !is_forwarded(&request) {
             let others = self.forward.others();
             let asked = self
                 .forward
-                .ask_all(&others, "Cluster/GetHash", GetHashRequest {});
-            nodes.extend(asked.await.into_iter().map(told_hash));
+                .send_all(&others, "Cluster/GetHash", GetHashRequest {});
+            nodes.extend(asked.await.into_iter().map(peer_hash));
             nodes.sort_by(|one, other| one.node.cmp(&other.node));
         }
         Ok(Response::new(GetHashResponse { nodes }))
@@ -251,12 +253,14 @@ impl Cluster for ClusterService {
         request: Request<MoveSourceRequest>,
     ) -> Result<Response<MoveSourceResponse>, Status> {
         if let Some(leader) = self.leader(&request) {
-            let asked = self.forward.ask(&leader, "Cluster/MoveSource", &request);
+            let asked = self.forward.send(&leader, "Cluster/MoveSource", &request);
             return asked.await;
         }
         let (service, request) = (self.clone(), request.into_inner());
         let moved = async move { service.move_here(request).await };
-        order(&self.orders, moved).await.map(Response::new)
+        run_operation(&self.operations, moved)
+            .await
+            .map(Response::new)
     }
 
     async fn rebalance(
@@ -264,35 +268,37 @@ impl Cluster for ClusterService {
         request: Request<RebalanceRequest>,
     ) -> Result<Response<RebalanceResponse>, Status> {
         if let Some(leader) = self.leader(&request) {
-            let asked = self.forward.ask(&leader, "Cluster/Rebalance", &request);
+            let asked = self.forward.send(&leader, "Cluster/Rebalance", &request);
             return asked.await;
         }
         let (service, is_dry) = (self.clone(), request.into_inner().dry_run);
         let moved = async move { service.rebalance_here(is_dry).await };
-        order(&self.orders, moved).await.map(Response::new)
+        run_operation(&self.operations, moved)
+            .await
+            .map(Response::new)
     }
 
     async fn list_events(
         &self,
         request: Request<ListEventsRequest>,
     ) -> Result<Response<ListEventsResponse>, Status> {
-        let is_part = is_marked(&request);
+        let is_part = is_forwarded(&request);
         let ListEventsRequest { limit } = request.into_inner();
-        let mut events = answer::events(&self.forward.node, self.events.list());
+        let mut events = response::events(&self.forward.node, self.events.list());
         let mut unreachable = Vec::new();
         if !is_part {
             let others = self.forward.others();
             let asked =
                 self.forward
-                    .ask_all(&others, "Cluster/ListEvents", ListEventsRequest { limit });
-            for (node, answer) in asked.await {
-                match answer {
+                    .send_all(&others, "Cluster/ListEvents", ListEventsRequest { limit });
+            for (node, response) in asked.await {
+                match response {
                     Ok(ListEventsResponse { events: theirs, .. }) => events.extend(theirs),
                     Err(_) => unreachable.push(node),
                 }
             }
         }
-        let events = answer::merged(events, limit);
+        let events = response::merged(events, limit);
         Ok(Response::new(ListEventsResponse {
             events,
             unreachable,

@@ -8,7 +8,7 @@ use async_trait::async_trait;
 use bytes::{Buf, BytesMut};
 use futures_util::FutureExt;
 use http_body_util::BodyExt;
-use pgcapture_actors::gateway::{RequestError, RequestSource, Requested};
+use pgcapture_actors::gateway::{RequestError, RequestSource, SessionRequest};
 use pgcapture_engine::{
     checkpoint::Checkpoint,
     delivery::{
@@ -25,7 +25,7 @@ use tonic::body::Body;
 pub const REQUEST_BYTES_MAX: usize = 1 << 20;
 
 /// Maximum acknowledgements per batch.
-const ACKS_TOGETHER_MAX: usize = 4_096;
+const ACK_BATCH_MAX: usize = 4_096;
 
 /// A requeue reason is stored with the range and displayed, so a long one, such as a stack trace,
 /// is truncated.
@@ -68,8 +68,8 @@ impl CaptureRequests {
 
     /// Decodes buffered acknowledgements into `acks`, up to the first other request, which it
     /// returns.
-    fn take(&mut self, acks: &mut Vec<Ack>) -> Result<Option<Requested>, RequestError> {
-        while acks.len() < ACKS_TOGETHER_MAX {
+    fn take(&mut self, acks: &mut Vec<Ack>) -> Result<Option<SessionRequest>, RequestError> {
+        while acks.len() < ACK_BATCH_MAX {
             let Some(length) = frame_length(&self.buffer)? else {
                 break;
             };
@@ -120,16 +120,16 @@ impl CaptureRequests {
 
 #[async_trait]
 impl RequestSource for CaptureRequests {
-    async fn next(&mut self, acks: &mut Vec<Ack>) -> Result<Requested, RequestError> {
+    async fn next(&mut self, acks: &mut Vec<Ack>) -> Result<SessionRequest, RequestError> {
         loop {
             if let Some(requested) = self.take(acks)? {
                 return Ok(requested);
             }
-            if acks.len() >= ACKS_TOGETHER_MAX {
-                return Ok(Requested::Acks);
+            if acks.len() >= ACK_BATCH_MAX {
+                return Ok(SessionRequest::Acks);
             }
             if self.is_ended {
-                return Ok(Requested::End);
+                return Ok(SessionRequest::End);
             }
             // Add data that has already arrived to the batch, but do not wait for more.
             let frame = if acks.is_empty() {
@@ -137,7 +137,7 @@ impl RequestSource for CaptureRequests {
             } else {
                 match self.body.frame().now_or_never() {
                     Some(frame) => frame,
-                    None => return Ok(Requested::Acks),
+                    None => return Ok(SessionRequest::Acks),
                 }
             };
             self.receive(frame)?;
@@ -147,7 +147,7 @@ impl RequestSource for CaptureRequests {
 
 enum Decoded {
     Ack(Ack),
-    Other(Requested),
+    Other(SessionRequest),
 }
 
 /// Returns the message of the first frame, if it is complete.
@@ -258,15 +258,15 @@ fn decode(frame: &[u8]) -> Result<Decoded, RequestError> {
         reason: error.to_string(),
     })?;
     Ok(match request.r#type {
-        Some(capture_request::Type::Init(init)) => Decoded::Other(Requested::Init(init)),
+        Some(capture_request::Type::Init(init)) => Decoded::Other(SessionRequest::Init(init)),
         Some(capture_request::Type::Credit(credit)) => {
-            Decoded::Other(Requested::Credit(credit.messages))
+            Decoded::Other(SessionRequest::Credit(credit.messages))
         }
         Some(capture_request::Type::Ack(ack)) => {
             let Ack { checkpoint, kind } = to_ack(&ack)?;
             match kind {
                 AckKind::Requeue if checkpoint.lsn == Lsn::ZERO => {
-                    Decoded::Other(Requested::RefuseRow {
+                    Decoded::Other(SessionRequest::RequeueRow {
                         range: checkpoint.seq,
                         reason: ack.requeue_reason.chars().take(REASON_CHARS_MAX).collect(),
                     })
@@ -277,7 +277,7 @@ fn decode(frame: &[u8]) -> Result<Decoded, RequestError> {
             }
         }
         // Ignore an unknown request type from a newer client.
-        None => Decoded::Other(Requested::Acks),
+        None => Decoded::Other(SessionRequest::Acks),
     })
 }
 
@@ -340,10 +340,10 @@ mod tests {
 
     #[test]
     fn the_fast_path_reads_what_prost_reads() {
-        let answers = [("", false), ("busy", false), ("", true), ("b", true)];
+        let responses = [("", false), ("busy", false), ("", true), ("b", true)];
         for lsn in [0, 1, 300, u64::MAX] {
             for seq in [0, 1, u32::MAX] {
-                for (reason, cumulative) in answers {
+                for (reason, cumulative) in responses {
                     let request = ack(lsn, seq, reason, cumulative);
                     let bytes = request.encode_to_vec();
                     // A reason combined with `cumulative` is rare enough for the slow path. A
@@ -403,9 +403,9 @@ mod tests {
         let mut bytes = framed(&ack(0, 7, "", false));
         bytes.extend(framed(&ack(0, 7, &long, false)));
         let (mut requests, mut acks) = (body(vec![bytes]), Vec::new());
-        let refused = requests.next(&mut acks).await.unwrap();
+        let rejected = requests.next(&mut acks).await.unwrap();
         let reason = long[1..].to_owned();
-        assert_eq!(refused, Requested::RefuseRow { range: 7, reason });
+        assert_eq!(rejected, SessionRequest::RequeueRow { range: 7, reason });
         assert_eq!(acks.len(), 1, "what came before comes first");
     }
 
@@ -429,15 +429,15 @@ mod tests {
             let mut requests = body(bytes.chunks(size).map(<[u8]>::to_vec).collect());
             let mut acks = Vec::new();
             let first = requests.next(&mut acks).await.unwrap();
-            assert!(matches!(first, Requested::Init(init) if init.uri == "shop"));
-            let mut requested = Requested::Acks;
-            while requested == Requested::Acks {
+            assert!(matches!(first, SessionRequest::Init(init) if init.uri == "shop"));
+            let mut requested = SessionRequest::Acks;
+            while requested == SessionRequest::Acks {
                 requested = requests.next(&mut acks).await.unwrap();
             }
-            assert_eq!(requested, Requested::Credit(3));
+            assert_eq!(requested, SessionRequest::Credit(3));
             let seqs: Vec<_> = acks.iter().map(|ack| ack.checkpoint.seq).collect();
             assert_eq!(seqs, [1, 2, 3]);
-            assert_eq!(requests.next(&mut acks).await, Ok(Requested::End));
+            assert_eq!(requests.next(&mut acks).await, Ok(SessionRequest::End));
         }
     }
 

@@ -16,7 +16,7 @@ use pgcapture_actors::{
     consensus::Consensus,
     cursors::SubscriptionId,
     dump::{
-        Delivered, DumpControllerHandle, DumpError, GivenUp, RangeSource, RangeTicket,
+        Delivered, DumpControllerHandle, DumpError, GiveUpReason, RangeSource, RangeTicket,
         ScheduledRange,
     },
 };
@@ -26,7 +26,7 @@ use pgcapture_engine::{
     codes,
     dump::{
         Extent, PageRange, TableName, cut,
-        relay::{Outcome, Turn},
+        relay::{Outcome, RelayAction},
     },
 };
 use pgcapture_proto::{
@@ -46,9 +46,9 @@ pub use self::relay::RelayHandle;
 use super::{
     IntoStatus as _,
     auth::{allowed_streams, roles::Streams},
-    dumps::refuse,
-    order,
+    dumps::reject,
     router::UriRouter,
+    run_operation,
 };
 
 /// Service name for health checks and reflection.
@@ -56,10 +56,10 @@ pub const SERVICE_NAME: &str = "pgcapture.DBLogController";
 
 /// How long a pull waits for an unknown stream to appear. Go gateways accept any uri, and retry a
 /// rejected pull immediately and forever.
-const UNKNOWN_MAX: Duration = Duration::from_secs(60);
+const UNKNOWN_URI_TIMEOUT: Duration = Duration::from_secs(60);
 
 /// Minimum delay before a pull is rejected, because Go gateways retry immediately.
-const REFUSED_AFTER: Duration = Duration::from_millis(250);
+const REJECT_DELAY: Duration = Duration::from_millis(250);
 
 /// The `DBLogController` gRPC service. Cheap to clone.
 #[derive(Clone, Debug)]
@@ -70,7 +70,7 @@ pub struct DumpControlService {
     /// Supplies the ranges for pulls.
     pub ranges: Arc<dyn RangeSource>,
     /// Operations and pulls in progress. Shutdown waits for them.
-    pub orders: TaskTracker,
+    pub operations: TaskTracker,
     /// Ends the pulls when the node stops.
     pub stop: CancellationToken,
     /// Maps the uris of clients to subscriptions.
@@ -87,18 +87,18 @@ impl DumpControlService {
     /// Returns the relay if it is responsible for a resolved uri.
     fn relay_for(&self, uri: &str) -> Option<&RelayHandle> {
         let relay = self.relay.as_ref();
-        relay.filter(|_| !uri.is_empty() && self.known(uri).is_err())
+        relay.filter(|_| !uri.is_empty() && self.known_subscription(uri).is_err())
     }
 
     /// Returns the subscription of `uri`, or an error if its stream does not exist.
-    fn known(&self, uri: &str) -> Result<SubscriptionId, DumpError> {
+    fn known_subscription(&self, uri: &str) -> Result<SubscriptionId, DumpError> {
         let (subscription, state) = (subscription_of(uri), self.state());
         if state.source_of_stream(&subscription.stream).is_some() {
             return Ok(subscription);
         }
         let known = state.known_streams();
         let what = format!("unknown uri \"{uri}\"; known streams: {known}");
-        Err(refuse(&codes::dump::UNKNOWN_URI, what))
+        Err(reject(&codes::dump::UNKNOWN_URI, what))
     }
 }
 
@@ -113,14 +113,14 @@ fn scheduled(info: DumpInfoResponse) -> Result<ScheduledRange, DumpError> {
     };
     if table.schema.is_empty() || table.table.is_empty() {
         let what = format!("\"{table}\" is not a valid table name; specify both schema and table");
-        return Err(refuse(&codes::dump::BAD_REQUEST, what));
+        return Err(reject(&codes::dump::BAD_REQUEST, what));
     }
     if pages.first > pages.last {
         let what = format!(
             "page range {}-{} of {table} is reversed",
             pages.first, pages.last
         );
-        return Err(refuse(&codes::dump::PAGES_BACKWARDS, what));
+        return Err(reject(&codes::dump::PAGES_BACKWARDS, what));
     }
     Ok(ScheduledRange { table, pages })
 }
@@ -145,14 +145,14 @@ impl DbLogController for DumpControlService {
         &self,
         request: Request<Streaming<DumpInfoRequest>>,
     ) -> Result<Response<Self::PullDumpInfoStream>, Status> {
-        let (answers, stream) = mpsc::channel(1);
+        let (responses, stream) = mpsc::channel(1);
         let pull = Pull {
             service: self.clone(),
             streams: allowed_streams(&request),
             requests: request.into_inner(),
-            answers,
+            responses,
         };
-        self.orders.spawn(pull.run());
+        self.operations.spawn(pull.run());
         Ok(Response::new(Box::pin(ReceiverStream::new(stream))))
     }
 
@@ -173,12 +173,14 @@ impl DbLogController for DumpControlService {
             scheduled.map_err(DumpError::into_status)?;
             return Ok(Response::new(ScheduleResponse {}));
         }
-        let subscription = self.known(&uri).map_err(DumpError::into_status)?;
+        let subscription = self
+            .known_subscription(&uri)
+            .map_err(DumpError::into_status)?;
         let (uri, count) = (uri_of(&subscription), ranges.len());
         if count > 0 {
             let (dumps, to) = (self.dumps.clone(), uri.clone());
             let scheduled = async move { dumps.schedule(&to, &subscription, &ranges).await };
-            let id = order(&self.orders, scheduled).await?;
+            let id = run_operation(&self.operations, scheduled).await?;
             tracing::info!(consumer = uri, dump = %id, ranges = count, "accepted a dump schedule");
         }
         Ok(Response::new(ScheduleResponse {}))
@@ -195,11 +197,14 @@ impl DbLogController for DumpControlService {
         if let Some(relay) = &self.relay {
             relay.stop(&uri);
         }
-        let Ok(subscription) = self.known(&uri) else {
+        let Ok(subscription) = self.known_subscription(&uri) else {
             return Ok(Response::new(StopScheduleResponse {}));
         };
         let (dumps, uri) = (self.dumps.clone(), uri_of(&subscription));
-        let stopped = order(&self.orders, async move { dumps.stop(&subscription).await });
+        let stopped = run_operation(
+            &self.operations,
+            async move { dumps.stop(&subscription).await },
+        );
         let count = stopped.await?;
         tracing::info!(consumer = uri, dumps = count, "stopped a dump schedule");
         Ok(Response::new(StopScheduleResponse {}))
@@ -217,17 +222,17 @@ impl DbLogController for DumpControlService {
         let cool_down = Duration::try_from(request.duration.unwrap_or_default());
         let cool_down = cool_down.map_err(|_| {
             let what = "a cool-down cannot be negative".to_owned();
-            refuse(&codes::dump::BAD_REQUEST, what).into_status()
+            reject(&codes::dump::BAD_REQUEST, what).into_status()
         })?;
         if let Some(relay) = &self.relay {
             relay.set_cool_down(&uri, cool_down);
         }
-        let Ok(subscription) = self.known(&uri) else {
+        let Ok(subscription) = self.known_subscription(&uri) else {
             return Ok(Response::new(SetScheduleCoolDownResponse {}));
         };
         let (dumps, uri) = (self.dumps.clone(), uri_of(&subscription));
         let set = async move { dumps.set_cool_down(&subscription, cool_down).await };
-        order(&self.orders, set).await?;
+        run_operation(&self.operations, set).await?;
         tracing::info!(consumer = uri, ?cool_down, "set a dump cool-down");
         Ok(Response::new(SetScheduleCoolDownResponse {}))
     }
@@ -238,34 +243,34 @@ struct Pull {
     service: DumpControlService,
     streams: Streams,
     requests: Streaming<DumpInfoRequest>,
-    answers: mpsc::Sender<Result<DumpInfoResponse, Status>>,
+    responses: mpsc::Sender<Result<DumpInfoResponse, Status>>,
 }
 
 /// Why a pull ends.
 enum PullEnd {
     /// The client disconnected.
-    Gone,
+    Disconnected,
     /// The pull is rejected with this status.
-    Told(Status),
+    Rejected(Status),
 }
 
 impl From<DumpError> for PullEnd {
     fn from(error: DumpError) -> Self {
-        Self::Told(error.into_status())
+        Self::Rejected(error.into_status())
     }
 }
 
 impl Pull {
     async fn run(mut self) {
-        let answers = self.answers.clone();
-        if let Err(PullEnd::Told(status)) = self.serve().await {
-            let gone = answers.closed();
+        let responses = self.responses.clone();
+        if let Err(PullEnd::Rejected(status)) = self.serve().await {
+            let gone = responses.closed();
             tokio::select! {
                 () = gone => return,
-                () = tokio::time::sleep(REFUSED_AFTER) => {}
+                () = tokio::time::sleep(REJECT_DELAY) => {}
             }
             // Sending fails only if the client has disconnected.
-            drop(answers.send(Err(status)).await);
+            drop(responses.send(Err(status)).await);
         }
     }
 
@@ -273,7 +278,7 @@ impl Pull {
     async fn serve(&mut self) -> Result<(), PullEnd> {
         let first = self.request().await?;
         let uri = self.service.uris.resolve(&first.uri, &self.streams).await;
-        let uri = uri.map_err(PullEnd::Told)?;
+        let uri = uri.map_err(PullEnd::Rejected)?;
         self.serve_relayed(&uri).await?;
         let id = self.subscription(&uri).await?;
         tracing::info!(
@@ -294,9 +299,9 @@ impl Pull {
         while let Some(relay) = self.service.relay_for(uri).cloned() {
             let mut changes = relay.changes();
             let pause = match relay.take(uri, ended_at.map(|at| at.elapsed())) {
-                Turn::Range(range) => {
-                    let answer = self.serve_pages(&range.0, range.1).await;
-                    let outcome = match &answer {
+                RelayAction::Range(range) => {
+                    let response = self.serve_pages(&range.0, range.1).await;
+                    let outcome = match &response {
                         Ok(reason) if reason.is_empty() => Outcome::Done,
                         Ok(reason) => {
                             tracing::warn!(uri, table = %range.0, pages = %range.1, reason, "a gateway requeued a dump range");
@@ -305,17 +310,17 @@ impl Pull {
                         Err(_) => Outcome::Disconnected,
                     };
                     relay.end(uri, range, outcome);
-                    answer?;
+                    response?;
                     ended_at = Some(Instant::now());
                     continue;
                 }
-                Turn::Pause(pause) => pause,
-                Turn::Idle => Duration::MAX,
+                RelayAction::Pause(pause) => pause,
+                RelayAction::Idle => Duration::MAX,
             };
             tokio::select! {
                 changed = changes.changed() => changed.map_err(|_| stopping())?,
                 changed = state.changed() => changed.map_err(|_| stopping())?,
-                end = self.unasked() => return Err(end),
+                end = self.wait_for_end() => return Err(end),
                 () = tokio::time::sleep(pause) => {}
             }
         }
@@ -325,22 +330,22 @@ impl Pull {
     /// Returns the subscription of `uri`, waiting for its stream if it does not exist yet.
     async fn subscription(&mut self, uri: &str) -> Result<SubscriptionId, PullEnd> {
         let mut state = self.service.consensus.state();
-        let deadline = Instant::now() + UNKNOWN_MAX;
-        let mut is_told = false;
+        let deadline = Instant::now() + UNKNOWN_URI_TIMEOUT;
+        let mut is_reported = false;
         loop {
             state.mark_unchanged();
-            let refused = match self.service.known(uri) {
+            let rejected = match self.service.known_subscription(uri) {
                 Ok(id) => return Ok(id),
-                Err(refused) => refused,
+                Err(rejected) => rejected,
             };
-            if !std::mem::replace(&mut is_told, true) {
-                tracing::warn!(error = %refused.what, "an external gateway is waiting for a stream that does \
+            if !std::mem::replace(&mut is_reported, true) {
+                tracing::warn!(error = %rejected.message, "an external gateway is waiting for a stream that does \
                      not exist");
             }
             tokio::select! {
                 changed = state.changed() => if changed.is_err() { return Err(stopping()) },
-                end = self.unasked() => return Err(end),
-                () = tokio::time::sleep_until(deadline) => return Err(refused.into()),
+                end = self.wait_for_end() => return Err(end),
+                () = tokio::time::sleep_until(deadline) => return Err(rejected.into()),
             }
         }
     }
@@ -350,7 +355,7 @@ impl Pull {
         tokio::select! {
             request = self.requests.message() => match request {
                 Ok(Some(request)) => Ok(request),
-                Ok(None) | Err(_) => Err(PullEnd::Gone),
+                Ok(None) | Err(_) => Err(PullEnd::Disconnected),
             },
             () = self.service.stop.cancelled() => Err(stopping()),
         }
@@ -368,18 +373,18 @@ impl Pull {
             }
             tokio::select! {
                 changed = changes.changed() => if changed.is_err() { return Err(stopping()) },
-                end = self.unasked() => return Err(end),
+                end = self.wait_for_end() => return Err(end),
             }
         }
     }
 
     /// Waits for the pull to end while no range is outstanding. A request in this state is an
     /// error.
-    async fn unasked(&mut self) -> PullEnd {
+    async fn wait_for_end(&mut self) -> PullEnd {
         match self.request().await {
             Ok(_) => {
                 let what = "received a request that completes the previous range, but no range is outstanding".to_owned();
-                refuse(&codes::dump::BAD_REQUEST, what).into()
+                reject(&codes::dump::BAD_REQUEST, what).into()
             }
             Err(end) => end,
         }
@@ -388,25 +393,25 @@ impl Pull {
     /// Sends a range and waits for its result. The range is always either finished or requeued.
     async fn serve_range(&mut self, ticket: RangeTicket) -> Result<(), PullEnd> {
         let ranges = Arc::clone(&self.service.ranges);
-        let answer = match ticket.extent {
+        let response = match ticket.extent {
             Extent::Pages(pages) => {
                 let pages = with_end(&ticket, pages, &self.service.state());
                 self.serve_pages(&ticket.heap.name, pages).await
             }
             Extent::Sweep { .. } => Ok(String::new()),
         };
-        match answer {
+        match response {
             Ok(reason) if reason.is_empty() => {
                 // If the completion cannot be recorded, the range is handed out again.
                 ranges.finish(ticket, Delivered::default()).await?;
                 Ok(())
             }
             Ok(reason) => {
-                ranges.give_up(ticket, GivenUp::Requeued(reason)).await;
+                ranges.give_up(ticket, GiveUpReason::Requeued(reason)).await;
                 Ok(())
             }
             Err(end) => {
-                ranges.give_up(ticket, GivenUp::Disconnected).await;
+                ranges.give_up(ticket, GiveUpReason::Disconnected).await;
                 Err(end)
             }
         }
@@ -424,15 +429,15 @@ impl Pull {
             page_begin: pages.first,
             page_end: pages.last,
         };
-        let sent = self.answers.send(Ok(info)).await;
-        sent.map_err(|_| PullEnd::Gone)?;
+        let sent = self.responses.send(Ok(info)).await;
+        sent.map_err(|_| PullEnd::Disconnected)?;
         Ok(self.request().await?.requeue_reason)
     }
 }
 
 fn stopping() -> PullEnd {
     let draining = &codes::gateway::DRAINING;
-    PullEnd::Told(status(draining.code, draining.title, draining.next))
+    PullEnd::Rejected(status(draining.code, draining.title, draining.next))
 }
 
 /// Gives an open-ended range a last page that external gateways can handle.

@@ -2,14 +2,14 @@
 //!
 //! Each method unpacks a request, calls the dump controller, and builds a response.
 
-mod answer;
+mod response;
 
 use std::{pin::Pin, sync::Arc, time::Duration};
 
 use futures_util::{Stream, stream};
 use pgcapture_actors::{
     consensus::Consensus,
-    dump::{DumpControllerHandle, DumpError, DumpRequest, RangeRemedy, TableRequest},
+    dump::{DumpControllerHandle, DumpError, DumpRequest, RangeRetryPolicy, TableRequest},
 };
 use pgcapture_cluster::resolver::{subscription_of, uri_of};
 use pgcapture_engine::{
@@ -26,7 +26,7 @@ use tokio::sync::watch;
 use tokio_util::{sync::CancellationToken, task::TaskTracker};
 use tonic::{Request, Response, Status};
 
-use super::{IntoStatus as _, order};
+use super::{IntoStatus as _, run_operation};
 
 /// Service name for health checks and reflection.
 pub const SERVICE_NAME: &str = "pgcapture.admin.v1.Dumps";
@@ -37,7 +37,7 @@ pub struct DumpsService {
     pub consensus: Arc<dyn Consensus>,
     pub dumps: DumpControllerHandle,
     /// Operations in progress. Shutdown waits for them.
-    pub orders: TaskTracker,
+    pub operations: TaskTracker,
     /// Ends the watches when the node stops.
     pub stop: CancellationToken,
 }
@@ -47,20 +47,20 @@ impl DumpsService {
         Arc::clone(&self.consensus.state().borrow())
     }
 
-    fn answer(&self, status: &DumpStatus) -> Dump {
-        answer::dump(status, &self.state())
+    fn response(&self, status: &DumpStatus) -> Dump {
+        response::dump(status, &self.state())
     }
 
     async fn get(&self, id: DumpId) -> Result<Response<Dump>, Status> {
         let status = self.dumps.status(id).await;
         let status = status.map_err(DumpError::into_status)?;
-        Ok(Response::new(self.answer(&status)))
+        Ok(Response::new(self.response(&status)))
     }
 
     async fn act(&self, id: &str, action: DumpAction) -> Result<Response<Dump>, Status> {
         let id = parse(id)?;
         let dumps = self.dumps.clone();
-        order(&self.orders, async move { dumps.act(id, action).await }).await?;
+        run_operation(&self.operations, async move { dumps.act(id, action).await }).await?;
         self.get(id).await
     }
 }
@@ -68,16 +68,16 @@ impl DumpsService {
 fn parse(id: &str) -> Result<DumpId, Status> {
     id.parse()
         .map_err(|error: pgcapture_engine::dump::ParseDumpIdError| {
-            refuse(&codes::dump::BAD_REQUEST, error.to_string()).into_status()
+            reject(&codes::dump::BAD_REQUEST, error.to_string()).into_status()
         })
 }
 
 /// Builds a non-retryable error for an invalid request.
-pub(super) fn refuse(explanation: &'static codes::Explanation, what: String) -> DumpError {
+pub(super) fn reject(error_code: &'static codes::ErrorCode, message: String) -> DumpError {
     DumpError {
-        explanation,
-        what,
-        remedy: RangeRemedy::Fail,
+        error_code,
+        message,
+        retry_policy: RangeRetryPolicy::Fail,
     }
 }
 
@@ -87,17 +87,17 @@ fn request(wanted: StartDumpRequest, state: &State) -> Result<DumpRequest, DumpE
     if state.source_of_stream(&subscription.stream).is_none() {
         let (uri, known) = (&wanted.uri, state.known_streams());
         let what = format!("unknown uri \"{uri}\"; known streams: {known}");
-        return Err(refuse(&codes::dump::UNKNOWN_URI, what));
+        return Err(reject(&codes::dump::UNKNOWN_URI, what));
     }
     if wanted.tables.is_empty() {
         let what = "a dump needs at least one table".to_owned();
-        return Err(refuse(&codes::dump::BAD_REQUEST, what));
+        return Err(reject(&codes::dump::BAD_REQUEST, what));
     }
     let pages = match wanted.pages {
         Some(_) if wanted.tables.len() > 1 => {
             let what =
                 "a page range applies to one table, but several tables were given".to_owned();
-            return Err(refuse(&codes::dump::BAD_REQUEST, what));
+            return Err(reject(&codes::dump::BAD_REQUEST, what));
         }
         Some(pages) => vec![PageRange {
             first: pages.first,
@@ -138,7 +138,7 @@ impl DumpsRpc for DumpsService {
         let request = request(wanted.into_inner(), &self.state());
         let request = request.map_err(DumpError::into_status)?;
         let dumps = self.dumps.clone();
-        let created = order(&self.orders, async move { dumps.create(request).await });
+        let created = run_operation(&self.operations, async move { dumps.create(request).await });
         let id = created.await?;
         self.get(id).await
     }
@@ -154,13 +154,15 @@ impl DumpsRpc for DumpsService {
             let stream = subscription_of(&status.uri).stream;
             (wanted.stream.is_empty() || wanted.stream == stream)
                 && uri.as_ref().is_none_or(|uri| *uri == status.uri)
-                && !(wanted.only_open && answer::has_ended(status))
+                && !(wanted.only_open && response::has_ended(status))
         };
         let state = self.state();
         let statuses = statuses.iter().filter(is_wanted);
         let mut dumps: Vec<_> = statuses.collect();
         dumps.sort_unstable_by_key(|status| std::cmp::Reverse(status.id));
-        let dumps = dumps.into_iter().map(|status| answer::dump(status, &state));
+        let dumps = dumps
+            .into_iter()
+            .map(|status| response::dump(status, &state));
         let dumps = dumps.collect();
         Ok(Response::new(ListDumpsResponse { dumps }))
     }
@@ -184,8 +186,8 @@ impl DumpsRpc for DumpsService {
             let mut watch = watch?;
             match watch.next().await {
                 Ok(status) => {
-                    let dump = watch.service.answer(&status);
-                    let rest = (!answer::has_ended(&status)).then_some(watch);
+                    let dump = watch.service.response(&status);
+                    let rest = (!response::has_ended(&status)).then_some(watch);
                     Some((Ok(dump), rest))
                 }
                 Err(error) => Some((Err(error.into_status()), None)),
@@ -234,7 +236,7 @@ struct Watch {
 impl Watch {
     /// Returns the current status on the first call. Later calls wait for a change.
     async fn next(&mut self) -> Result<Arc<DumpStatus>, DumpError> {
-        let away = |what: &str| refuse(&codes::dump::CONTROLLER_AWAY, what.to_owned());
+        let away = |what: &str| reject(&codes::dump::CONTROLLER_UNAVAILABLE, what.to_owned());
         if self.is_begun {
             let changed = tokio::select! {
                 changed = self.statuses.changed() => changed,

@@ -7,7 +7,7 @@
 //! error is returned. A subscription is owned by one node, and this node takes it over if the owner
 //! is down.
 
-pub(super) mod at_home;
+pub(super) mod at_owner;
 mod deadline;
 pub mod dumps;
 mod unary;
@@ -32,13 +32,13 @@ use tonic::{
 use super::coded;
 
 /// Metadata key that marks a forwarded request.
-const MARK: &str = "pgcapture-forwarded";
+const FORWARDED_KEY: &str = "pgcapture-forwarded";
 
 /// Timeout of a forwarded request that has no deadline, and the cap on any longer deadline.
-const FORWARD_MAX: Duration = Duration::from_secs(30);
+const FORWARD_TIMEOUT: Duration = Duration::from_secs(30);
 
 /// Timeout for another node's part of a list, so that an unreachable node does not block the list.
-const PART_MAX: Duration = Duration::from_secs(2);
+const PART_TIMEOUT: Duration = Duration::from_secs(2);
 
 /// A node name and that node's part of a list.
 pub(super) type Part<R> = (String, Result<R, Status>);
@@ -69,7 +69,7 @@ impl Forward {
     /// Returns the owner of `source`, or `None` if this node should handle the request.
     #[must_use]
     pub fn owner<T>(&self, request: &Request<T>, source: &str) -> Option<Target> {
-        if is_marked(request) {
+        if is_forwarded(request) {
             return None;
         }
         self.owner_in(&self.state(), source)
@@ -78,7 +78,7 @@ impl Forward {
     /// Like `owner`, for the source of `stream`.
     #[must_use]
     pub fn owner_of_stream<T>(&self, request: &Request<T>, stream: &str) -> Option<Target> {
-        if is_marked(request) {
+        if is_forwarded(request) {
             return None;
         }
         let state = self.state();
@@ -89,19 +89,23 @@ impl Forward {
     /// Returns the owner of a subscription. Returns `None` if this node owns it, or if it has no
     /// owner because it has no session.
     #[must_use]
-    pub fn home<T>(&self, request: &Request<T>, id: &SubscriptionId) -> Option<Target> {
-        if is_marked(request) {
+    pub fn subscription_owner<T>(
+        &self,
+        request: &Request<T>,
+        id: &SubscriptionId,
+    ) -> Option<Target> {
+        if is_forwarded(request) {
             return None;
         }
         let state = self.state();
-        self.target_in(&state, state.homes.get(id)?)
+        self.target_in(&state, state.subscription_owners.get(id)?)
     }
 
     /// Returns the leader, which tracks the dump ranges in progress. Returns `None` if this node is
     /// the leader or there is none.
     #[must_use]
     pub fn leader<T>(&self, request: &Request<T>) -> Option<Target> {
-        if is_marked(request) {
+        if is_forwarded(request) {
             return None;
         }
         let leader = self.consensus.leadership().borrow().leader.clone();
@@ -145,33 +149,33 @@ impl Forward {
     /// # Errors
     ///
     /// Returns the target's error, or `PGC-N18` if the target does not respond.
-    pub(super) async fn ask<T: Message, R: Message + Default>(
+    pub(super) async fn send<T: Message, R: Message + Default>(
         &self,
         target: &Target,
         method: &str,
         request: &Request<T>,
     ) -> Result<Response<R>, Status> {
         let message = request.get_ref().encode_to_vec();
-        let asked = self.ask_encoded(target, method, request.metadata(), message);
-        let (metadata, answer, extensions) = asked.await?.into_parts();
-        let answer = R::decode(answer).map_err(|error| Status::internal(error.to_string()))?;
-        Ok(Response::from_parts(metadata, answer, extensions))
+        let asked = self.send_encoded(target, method, request.metadata(), message);
+        let (metadata, response, extensions) = asked.await?.into_parts();
+        let response = R::decode(response).map_err(|error| Status::internal(error.to_string()))?;
+        Ok(Response::from_parts(metadata, response, extensions))
     }
 
     /// Forwards a request that this node can also handle. Returns `None` if there is no target or
     /// it is unreachable, in which case the caller handles the request.
-    pub(super) async fn try_ask<T: Message, R: Message + Default>(
+    pub(super) async fn try_send<T: Message, R: Message + Default>(
         &self,
         target: Option<Target>,
         method: &str,
         request: &Request<T>,
     ) -> Option<Result<Response<R>, Status>> {
-        let answer = self.ask(&target?, method, request).await;
-        Some(answer).filter(|answer| !answer.as_ref().is_err_and(is_away))
+        let response = self.send(&target?, method, request).await;
+        Some(response).filter(|response| !response.as_ref().is_err_and(is_unreachable))
     }
 
     /// Requests each target's part of a list, concurrently.
-    pub(super) async fn ask_all<T: Message, R: Message + Default>(
+    pub(super) async fn send_all<T: Message, R: Message + Default>(
         &self,
         targets: &[Target],
         method: &str,
@@ -179,13 +183,13 @@ impl Forward {
     ) -> Vec<Part<R>> {
         let request = part(message);
         let asked = targets.iter().map(|target| async {
-            let answer = self.ask(target, method, &request).await;
-            (target.name.clone(), answer.map(Response::into_inner))
+            let response = self.send(target, method, &request).await;
+            (target.name.clone(), response.map(Response::into_inner))
         });
         join_all(asked).await
     }
 
-    async fn ask_encoded(
+    async fn send_encoded(
         &self,
         target: &Target,
         method: &str,
@@ -208,71 +212,71 @@ impl Forward {
         F: Future<Output = Result<Response<R>, Status>>,
     {
         let channel = self.peers.channel(&target.address);
-        let channel =
-            channel.map_err(|error| target.away(Status::unavailable(error.to_string())))?;
-        let answer = call(channel, passed_on(request, &self.node)).await;
-        answer.map_err(|status| target.away(status))
+        let channel = channel
+            .map_err(|error| target.map_unreachable(Status::unavailable(error.to_string())))?;
+        let response = call(channel, forwarded_request(request, &self.node)).await;
+        response.map_err(|status| target.map_unreachable(status))
     }
 }
 
 impl Target {
     /// Maps a transport failure to `PGC-N18`. An error that the node itself returned carries a
     /// pgcapture code and is kept.
-    fn away(&self, answer: Status) -> Status {
+    fn map_unreachable(&self, response: Status) -> Status {
         let is_lost = matches!(
-            answer.code(),
+            response.code(),
             Code::Unavailable
                 | Code::DeadlineExceeded
                 | Code::Cancelled
                 | Code::Unknown
                 | Code::Unimplemented
         );
-        if !is_lost || answer.metadata().get(CODE_KEY).is_some() {
-            return answer;
+        if !is_lost || response.metadata().get(CODE_KEY).is_some() {
+            return response;
         }
-        let why = match answer.message() {
-            "" => answer.code().description(),
+        let why = match response.message() {
+            "" => response.code().description(),
             message => message,
         };
         let what = format!(
             "node {} at {} is not responding: {why}",
             self.name, self.address
         );
-        let mut told = coded(&codes::node::OWNER_AWAY, what);
+        let mut reported = coded(&codes::node::OWNER_UNREACHABLE, what);
         // Keep the cause, which shows whether the connection was refused and the node is therefore
         // known to be down.
-        told.set_source(Arc::new(answer));
-        told
+        reported.set_source(Arc::new(response));
+        reported
     }
 }
 
 /// Returns whether `status` means that the target did not respond.
-pub(super) fn is_away(status: &Status) -> bool {
+pub(super) fn is_unreachable(status: &Status) -> bool {
     let code = status.metadata().get(CODE_KEY);
-    code.is_some_and(|code| code.as_bytes() == codes::node::OWNER_AWAY.code.as_bytes())
+    code.is_some_and(|code| code.as_bytes() == codes::node::OWNER_UNREACHABLE.code.as_bytes())
 }
 
 /// Builds a request for part of a list, with the short timeout.
 pub(super) fn part<T>(message: T) -> Request<T> {
     let mut request = Request::new(message);
-    request.set_timeout(PART_MAX);
+    request.set_timeout(PART_TIMEOUT);
     request
 }
 
 /// Returns whether another node forwarded the request.
-pub(super) fn is_marked<T>(request: &Request<T>) -> bool {
-    request.metadata().get(MARK).is_some()
+pub(super) fn is_forwarded<T>(request: &Request<T>) -> bool {
+    request.metadata().get(FORWARDED_KEY).is_some()
 }
 
 /// Builds the forwarded request. It keeps only the deadline from the caller's metadata, because it
 /// authenticates with the cluster's token.
-fn passed_on<T>(request: Request<T>, node: &str) -> Request<T> {
-    let left = deadline::of(request.metadata()).unwrap_or(FORWARD_MAX);
+fn forwarded_request<T>(request: Request<T>, node: &str) -> Request<T> {
+    let left = deadline::of(request.metadata()).unwrap_or(FORWARD_TIMEOUT);
     let mut passed = Request::new(request.into_inner());
     passed.set_timeout(left);
     let mark = MetadataValue::try_from(node);
     let mark = mark.unwrap_or_else(|_| MetadataValue::from_static("a node"));
-    passed.metadata_mut().insert(MARK, mark);
+    passed.metadata_mut().insert(FORWARDED_KEY, mark);
     passed
 }
 

@@ -15,7 +15,7 @@ use pgcapture_cluster::{
     logs::Logs,
     peer_log::{
         credit::Allowance,
-        readers::{ReaderPlace, RemoteReaders},
+        readers::{ReaderTracker, RemoteReaders},
         wire,
     },
 };
@@ -38,7 +38,7 @@ pub const SERVICE_NAME: &str = "pgcapture.peer.v1.PeerLog";
 
 /// How long a call waits for this node to catch up with the caller's cluster state and open the
 /// change log. A Raft entry normally arrives within milliseconds.
-const KNOWLEDGE_MAX: Duration = Duration::from_secs(1);
+const STATE_CATCH_UP_TIMEOUT: Duration = Duration::from_secs(1);
 
 /// The `PeerLog` gRPC service. Cheap to clone.
 #[derive(Clone, Debug)]
@@ -57,14 +57,14 @@ pub struct PeerLogService {
 }
 
 /// A local change log, with the watch on this node's ownership of it.
-struct Served {
+struct ServedLog {
     log: Arc<dyn ChangeLog>,
     name: LogName,
-    watched: Watched,
+    watched: OwnershipWatch,
 }
 
 /// Detects when this node may no longer serve a change log.
-struct Watched {
+struct OwnershipWatch {
     node: String,
     state: watch::Receiver<Arc<State>>,
     logs: watch::Receiver<u64>,
@@ -74,27 +74,31 @@ struct Watched {
 impl PeerLogService {
     /// Finds the requested change log. Waits briefly if the caller's cluster state is newer than
     /// this node's.
-    async fn find(&self, name: Option<LogName>) -> Result<Served, LogRefusal> {
+    async fn find(&self, name: Option<LogName>) -> Result<ServedLog, LogRefusal> {
         let name = name.ok_or_else(|| malformed("the request does not specify a change log"))?;
         if name.cluster != self.cluster {
             return Err(LogRefusal {
                 kind: Some(log_refusal::Kind::OtherCluster(self.cluster.clone())),
             });
         }
-        let mut watched = Watched {
+        let mut watched = OwnershipWatch {
             node: self.node.clone(),
             state: self.state.clone(),
             logs: self.logs.changes(),
             stop: self.stop.clone(),
         };
         if name.held {
-            let held = self.logs.held(&name.source, &self.state).await;
-            let log = held.map_err(|error| wire::refusal(&error))?;
-            return Ok(Served { log, name, watched });
+            let held = self.logs.local_copy(&name.source, &self.state).await;
+            let log = held.map_err(|error| wire::rejection(&error))?;
+            return Ok(ServedLog { log, name, watched });
         }
-        let found = tokio::time::timeout(KNOWLEDGE_MAX, self.look(&name, &mut watched)).await;
+        let found = tokio::time::timeout(
+            STATE_CATCH_UP_TIMEOUT,
+            self.wait_for_log(&name, &mut watched),
+        )
+        .await;
         match found {
-            Ok(Ok(log)) => Ok(Served { log, name, watched }),
+            Ok(Ok(log)) => Ok(ServedLog { log, name, watched }),
             Ok(Err(refusal)) => Err(refusal),
             Err(_) => match watched.lost(&name) {
                 Some(refusal) => Err(refusal),
@@ -103,20 +107,20 @@ impl PeerLogService {
         }
     }
 
-    async fn look(
+    async fn wait_for_log(
         &self,
         name: &LogName,
-        watched: &mut Watched,
+        watched: &mut OwnershipWatch,
     ) -> Result<Arc<dyn ChangeLog>, LogRefusal> {
         loop {
             watched.logs.borrow_and_update();
             let known = Arc::clone(&watched.state.borrow_and_update());
-            let place = known.log_place(&name.source);
+            let place = known.log_backend(&name.source);
             let known = known.route(&name.source, &self.node).epoch();
             let is_behind = known.unwrap_or_default() < Epoch(name.epoch);
             if !is_behind {
-                if let Some(refusal) = watched.lost(name) {
-                    return Err(refusal);
+                if let Some(rejection) = watched.lost(name) {
+                    return Err(rejection);
                 }
                 if let Some(log) = self.logs.get_at(&name.source, place) {
                     return Ok(log);
@@ -134,7 +138,7 @@ impl PeerLogService {
     }
 }
 
-impl Watched {
+impl OwnershipWatch {
     /// Returns a rejection if this node does not own the source under the requested epoch.
     fn lost(&self, name: &LogName) -> Option<LogRefusal> {
         lost(&self.state.borrow(), &self.node, name)
@@ -146,11 +150,11 @@ impl Watched {
         let changed = self
             .state
             .wait_for(|state| lost(state, node, name).is_some());
-        let refusal = tokio::select! {
+        let rejection = tokio::select! {
             changed = changed => changed.ok().and_then(|state| lost(&state, node, name)),
             () = self.stop.cancelled() => None,
         };
-        refusal.unwrap_or_else(|| closed("the node is stopping"))
+        rejection.unwrap_or_else(|| closed("the node is stopping"))
     }
 }
 
@@ -159,7 +163,7 @@ fn lost(state: &State, node: &str, name: &LogName) -> Option<LogRefusal> {
         return None;
     }
     let route = state.route(&name.source, node);
-    if let Route::Here { epoch } = &route
+    if let Route::Local { epoch } = &route
         && epoch.0 == name.epoch
     {
         return None;
@@ -175,44 +179,44 @@ fn malformed(what: &str) -> LogRefusal {
 }
 
 fn closed(reason: &str) -> LogRefusal {
-    wire::refusal(&LogError::Closed {
+    wire::rejection(&LogError::Closed {
         reason: reason.to_owned(),
     })
 }
 
 /// State of a `WatchLog` stream.
-struct Watching {
-    served: Served,
+struct WatchState {
+    served: ServedLog,
     tail: watch::Receiver<Tail>,
     health: watch::Receiver<LogHealth>,
-    is_told: bool,
+    sent_first: bool,
 }
 
-impl Watching {
+impl WatchState {
     /// Returns the current state on the first call. Later calls wait for a change.
     async fn next(mut self) -> Option<(LogNews, Option<Self>)> {
-        let Served { name, watched, .. } = &mut self.served;
-        if self.is_told {
-            let refusal = tokio::select! {
+        let ServedLog { name, watched, .. } = &mut self.served;
+        if self.sent_first {
+            let rejection = tokio::select! {
                 biased;
-                refusal = watched.until_lost(name) => Some(refusal),
+                rejection = watched.until_lost(name) => Some(rejection),
                 changed = self.tail.changed() => changed.is_err().then(|| closed("it was closed")),
                 changed = self.health.changed() => changed.is_err().then(|| closed("it was closed")),
             };
-            if let Some(refusal) = refusal {
+            if let Some(rejection) = rejection {
                 let name = name.clone();
-                return Some((news(name, log_news::Kind::Refusal(refusal)), None));
+                return Some((news(name, log_news::Kind::Refusal(rejection)), None));
             }
         }
-        self.is_told = true;
+        self.sent_first = true;
         // Mark both values as seen, so that any later change produces a new update.
         let tail = *self.tail.borrow_and_update();
         let health = self.health.borrow_and_update().clone();
         let mut extent = self.served.log.extent();
         extent.tail = tail;
         let state = wire::state(&extent, &health);
-        let told = news(self.served.name.clone(), log_news::Kind::State(state));
-        Some((told, Some(self)))
+        let reported = news(self.served.name.clone(), log_news::Kind::State(state));
+        Some((reported, Some(self)))
     }
 }
 
@@ -224,44 +228,44 @@ fn news(name: LogName, kind: log_news::Kind) -> LogNews {
 }
 
 /// State of a `ReadLog` stream: the reader and the caller's credit.
-struct Reading {
-    served: Served,
+struct ReadState {
+    served: ServedLog,
     reader: Box<dyn LogReader>,
     requests: Streaming<ReadLogRequest>,
     allowance: Allowance,
-    place: ReaderPlace,
+    registration: ReaderTracker,
     /// A pending probe, answered once all durable entries have been sent.
     probe: Option<u64>,
 }
 
 /// The result of one read step.
-enum Sent {
-    Answer(read_log_answer::Kind),
-    Refusal(LogRefusal),
+enum ReadStep {
+    Response(read_log_answer::Kind),
+    Rejection(LogRefusal),
     /// The caller disconnected.
     End,
 }
 
-impl Reading {
+impl ReadState {
     async fn next(mut self) -> Option<(ReadLogAnswer, Option<Self>)> {
         let sent = self.step().await;
         let log = Some(self.served.name.clone());
         match sent {
-            Sent::Answer(kind) => {
+            ReadStep::Response(kind) => {
                 let kind = Some(kind);
                 Some((ReadLogAnswer { log, kind }, Some(self)))
             }
-            Sent::Refusal(refusal) => {
-                let kind = Some(read_log_answer::Kind::Refusal(refusal));
+            ReadStep::Rejection(rejection) => {
+                let kind = Some(read_log_answer::Kind::Refusal(rejection));
                 Some((ReadLogAnswer { log, kind }, None))
             }
-            Sent::End => None,
+            ReadStep::End => None,
         }
     }
 
-    async fn step(&mut self) -> Sent {
+    async fn step(&mut self) -> ReadStep {
         loop {
-            let Served { name, watched, .. } = &mut self.served;
+            let ServedLog { name, watched, .. } = &mut self.served;
             let is_open = self.allowance.is_open();
             let (reader, probe) = (&mut self.reader, &mut self.probe);
             let read = async {
@@ -277,32 +281,32 @@ impl Reading {
                     match request.and_then(|request| request.kind) {
                         Some(read_log_request::Kind::Credit(bytes)) => {
                             self.allowance.grant(bytes);
-                            self.place.credited(bytes);
+                            self.registration.credited(bytes);
                         }
                         Some(read_log_request::Kind::Probe(number)) => self.probe = Some(number),
                         Some(read_log_request::Kind::Open(_)) => {
-                            return Sent::Refusal(malformed("the stream was opened twice"));
+                            return ReadStep::Rejection(malformed("the stream was opened twice"));
                         }
-                        None => return Sent::End,
+                        None => return ReadStep::End,
                     }
                     continue;
                 }
-                refusal = watched.until_lost(name) => return Sent::Refusal(refusal),
+                refusal = watched.until_lost(name) => return ReadStep::Rejection(refusal),
                 read = read, if is_open => read,
             };
             match (read, self.probe) {
                 (Ok(Some(batch)), _) => {
                     self.allowance.spend(batch.entries.len());
-                    let last = batch.span.map_or(self.place.at(), |(_, last)| last);
-                    self.place.sent(last, batch.entries.len());
-                    return Sent::Answer(read_log_answer::Kind::Batch(wire::batch(batch)));
+                    let last = batch.span.map_or(self.registration.at(), |(_, last)| last);
+                    self.registration.sent(last, batch.entries.len());
+                    return ReadStep::Response(read_log_answer::Kind::Batch(wire::batch(batch)));
                 }
                 (Ok(None), Some(number)) => {
                     self.probe = None;
-                    return Sent::Answer(read_log_answer::Kind::Reached(number));
+                    return ReadStep::Response(read_log_answer::Kind::Reached(number));
                 }
                 (Ok(None), None) => {}
-                (Err(error), _) => return Sent::Refusal(wire::refusal(&error)),
+                (Err(error), _) => return ReadStep::Rejection(wire::rejection(&error)),
             }
         }
     }
@@ -320,7 +324,7 @@ async fn opening(requests: &mut Streaming<ReadLogRequest>) -> Result<OpenLog, Lo
 }
 
 impl PeerLogService {
-    async fn open(&self, mut requests: Streaming<ReadLogRequest>) -> Result<Reading, LogRefusal> {
+    async fn open(&self, mut requests: Streaming<ReadLogRequest>) -> Result<ReadState, LogRefusal> {
         let open = opening(&mut requests).await?;
         let start = open.start.as_ref();
         let start =
@@ -328,24 +332,24 @@ impl PeerLogService {
         let start = wire::to_start(start);
         let served = self.find(open.log).await?;
         // Register the reader first, so that the entries it needs are not removed in the meantime.
-        let place = self
+        let registration = self
             .readers
-            .enter(&served.name.source, has_all_to(&served, start));
+            .register(&served.name.source, start_checkpoint(&served, start));
         let reader = served.log.open_reader(start).await;
-        let reader = reader.map_err(|error| wire::refusal(&error))?;
-        Ok(Reading {
+        let reader = reader.map_err(|error| wire::rejection(&error))?;
+        Ok(ReadState {
             served,
             reader,
             requests,
             allowance: Allowance::new(open.credit),
-            place,
+            registration,
             probe: None,
         })
     }
 }
 
 /// Returns the checkpoint up to which a reader that starts at `start` needs no entries.
-fn has_all_to(served: &Served, start: Start) -> Checkpoint {
+fn start_checkpoint(served: &ServedLog, start: Start) -> Checkpoint {
     let before = |at: Checkpoint| Checkpoint::new(Lsn(at.lsn.0.saturating_sub(1)), 0);
     match start {
         Start::After(checkpoint) => checkpoint,
@@ -357,12 +361,12 @@ fn has_all_to(served: &Served, start: Start) -> Checkpoint {
     }
 }
 
-type Answers<T> = Pin<Box<dyn Stream<Item = Result<T, Status>> + Send>>;
+type ResponseStream<T> = Pin<Box<dyn Stream<Item = Result<T, Status>> + Send>>;
 
 #[tonic::async_trait]
 impl PeerLog for PeerLogService {
-    type WatchLogStream = Answers<LogNews>;
-    type ReadLogStream = Answers<ReadLogAnswer>;
+    type WatchLogStream = ResponseStream<LogNews>;
+    type ReadLogStream = ResponseStream<ReadLogAnswer>;
 
     async fn watch_log(
         &self,
@@ -370,22 +374,22 @@ impl PeerLog for PeerLogService {
     ) -> Result<Response<Self::WatchLogStream>, Status> {
         let name = request.into_inner().log;
         let watching = match self.find(name.clone()).await {
-            Ok(served) => Watching {
+            Ok(served) => WatchState {
                 tail: served.log.tail(),
                 health: served.log.health(),
                 served,
-                is_told: false,
+                sent_first: false,
             },
-            Err(refusal) => {
-                let refused = news(name.unwrap_or_default(), log_news::Kind::Refusal(refusal));
-                return Ok(Response::new(Box::pin(stream::iter([Ok(refused)]))));
+            Err(rejection) => {
+                let rejected = news(name.unwrap_or_default(), log_news::Kind::Refusal(rejection));
+                return Ok(Response::new(Box::pin(stream::iter([Ok(rejected)]))));
             }
         };
-        let told = stream::unfold(Some(watching), |watching| async move {
-            let (told, rest) = watching?.next().await?;
-            Some((Ok(told), rest))
+        let reported = stream::unfold(Some(watching), |watching| async move {
+            let (reported, rest) = watching?.next().await?;
+            Some((Ok(reported), rest))
         });
-        Ok(Response::new(Box::pin(told)))
+        Ok(Response::new(Box::pin(reported)))
     }
 
     async fn read_log(
@@ -394,12 +398,12 @@ impl PeerLog for PeerLogService {
     ) -> Result<Response<Self::ReadLogStream>, Status> {
         let reading = match self.open(request.into_inner()).await {
             Ok(reading) => reading,
-            Err(refusal) => {
-                let refused = ReadLogAnswer {
+            Err(rejection) => {
+                let rejected = ReadLogAnswer {
                     log: None,
-                    kind: Some(read_log_answer::Kind::Refusal(refusal)),
+                    kind: Some(read_log_answer::Kind::Refusal(rejection)),
                 };
-                return Ok(Response::new(Box::pin(stream::iter([Ok(refused)]))));
+                return Ok(Response::new(Box::pin(stream::iter([Ok(rejected)]))));
             }
         };
         let opened = ReadLogAnswer {
@@ -407,11 +411,11 @@ impl PeerLog for PeerLogService {
             kind: Some(read_log_answer::Kind::Opened(LogOpened {})),
         };
         let batches = stream::unfold(Some(reading), |reading| async move {
-            let (answer, rest) = reading?.next().await?;
-            Some((Ok(answer), rest))
+            let (response, rest) = reading?.next().await?;
+            Some((Ok(response), rest))
         });
-        let answers = futures_util::StreamExt::chain(stream::iter([Ok(opened)]), batches);
-        Ok(Response::new(Box::pin(answers)))
+        let responses = futures_util::StreamExt::chain(stream::iter([Ok(opened)]), batches);
+        Ok(Response::new(Box::pin(responses)))
     }
 
     async fn ask_progress(
@@ -419,13 +423,16 @@ impl PeerLog for PeerLogService {
         request: Request<AskProgressRequest>,
     ) -> Result<Response<AskProgressAnswer>, Status> {
         let AskProgressRequest { log, lsn } = request.into_inner();
-        let refusal = match self.find(log.clone()).await {
+        let rejection = match self.find(log.clone()).await {
             Ok(served) => {
-                served.log.ask_progress(Lsn(lsn));
+                served.log.request_progress(Lsn(lsn));
                 None
             }
-            Err(refusal) => Some(refusal),
+            Err(rejection) => Some(rejection),
         };
-        Ok(Response::new(AskProgressAnswer { log, refusal }))
+        Ok(Response::new(AskProgressAnswer {
+            log,
+            refusal: rejection,
+        }))
     }
 }

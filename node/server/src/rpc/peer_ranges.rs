@@ -30,7 +30,7 @@ use tonic::{Request, Response, Status, Streaming};
 pub use self::{controller::Controller, open::RangesServer};
 use self::{
     members::{Joined, Members},
-    reading::{Reading, Said},
+    reading::{RangeItem, Reading},
 };
 
 /// Service name for health checks and reflection.
@@ -55,7 +55,7 @@ impl PeerRangesService {
     }
 }
 
-fn answer(kind: open_range_answer::Kind) -> Result<OpenRangeAnswer, Status> {
+fn response(kind: open_range_answer::Kind) -> Result<OpenRangeAnswer, Status> {
     Ok(OpenRangeAnswer { kind: Some(kind) })
 }
 
@@ -64,12 +64,12 @@ fn ended(result: Result<(), DumpError>) -> Response<RangeEnded> {
     Response::new(RangeEnded { failure })
 }
 
-type Answers<T> = Pin<Box<dyn Stream<Item = Result<T, Status>> + Send>>;
+type ResponseStream<T> = Pin<Box<dyn Stream<Item = Result<T, Status>> + Send>>;
 
 #[tonic::async_trait]
 impl PeerRanges for PeerRangesService {
-    type JoinStream = Answers<RangesChanged>;
-    type OpenStream = Answers<OpenRangeAnswer>;
+    type JoinStream = ResponseStream<RangesChanged>;
+    type OpenStream = ResponseStream<OpenRangeAnswer>;
 
     async fn join(
         &self,
@@ -105,18 +105,18 @@ impl PeerRanges for PeerRangesService {
             Ok(reading) => reading,
             Err(error) => {
                 let failure = open_range_answer::Kind::Failure(wire::failure(&error));
-                return Ok(Response::new(Box::pin(stream::iter([answer(failure)]))));
+                return Ok(Response::new(Box::pin(stream::iter([response(failure)]))));
             }
         };
-        let first = answer(open_range_answer::Kind::OpenedAt(reading.at().0));
+        let first = response(open_range_answer::Kind::OpenedAt(reading.at().0));
         let rows = stream::unfold(Some(reading), |reading| async move {
             let mut reading = reading?;
             match reading.next().await? {
-                Said::Rows(batch) => {
+                RangeItem::Rows(batch) => {
                     let rows = open_range_answer::Kind::Rows(wire::rows(batch));
-                    Some((answer(rows), Some(reading)))
+                    Some((response(rows), Some(reading)))
                 }
-                Said::Last(kind) => Some((answer(kind), None)),
+                RangeItem::Last(kind) => Some((response(kind), None)),
             }
         });
         Ok(Response::new(Box::pin(stream::iter([first]).chain(rows))))
@@ -131,7 +131,7 @@ impl PeerRanges for PeerRangesService {
         // Run to completion even if the caller disconnects, because the row has been acknowledged.
         let finished = self
             .controller
-            .orders
+            .operations
             .spawn(async move { members.finish(request).await });
         let lost = |error: tokio::task::JoinError| Status::internal(error.to_string());
         Ok(ended(finished.await.map_err(lost)?))
@@ -141,7 +141,7 @@ impl PeerRanges for PeerRangesService {
         let (members, request) = (Arc::clone(&self.members), request.into_inner());
         let given_up = self
             .controller
-            .orders
+            .operations
             .spawn(async move { members.give_up(request).await });
         let lost = |error: tokio::task::JoinError| Status::internal(error.to_string());
         Ok(ended(given_up.await.map_err(lost)?))

@@ -8,9 +8,11 @@ use std::pin::Pin;
 
 use futures_util::{Stream, StreamExt as _, stream};
 use pgcapture_actors::consensus::ProposeError;
-use pgcapture_cluster::raft::{Call, Door, LetIn, RaftConsensus, cluster_of, refused};
+use pgcapture_cluster::raft::{
+    Call, JoinOutcome, PeerEndpoint, RaftConsensus, cluster_of, rejection,
+};
 use pgcapture_engine::{
-    cluster::{PROTOCOL_FIRST, Refusal, RequestId, Spoken, membership::Told},
+    cluster::{PROTOCOL_BASE, Rejection, RequestId, VersionRange, membership::PeerConfig},
     codes,
 };
 use pgcapture_proto::peer::v1::{
@@ -32,12 +34,12 @@ pub const SERVICE_NAME: &str = "pgcapture.peer.v1.Raft";
 #[derive(Clone, Debug)]
 pub struct RaftService {
     /// Provides this node's identity and, once it has started, its Raft member.
-    pub door: Door,
+    pub raft_gate: PeerEndpoint,
 }
 
 impl RaftService {
     fn member(&self) -> Result<RaftConsensus, Status> {
-        self.door.member().ok_or_else(|| {
+        self.raft_gate.member().ok_or_else(|| {
             Status::unavailable("the node has not joined a cluster yet, or is stopping")
         })
     }
@@ -61,7 +63,7 @@ impl RaftService {
 
 /// Returns the protocol version of a message.
 fn protocol_of(envelope: Option<&Envelope>) -> u32 {
-    envelope.map_or(PROTOCOL_FIRST, |envelope| envelope.protocol)
+    envelope.map_or(PROTOCOL_BASE, |envelope| envelope.protocol)
 }
 
 fn not_leader(member: &RaftConsensus) -> NotLeader {
@@ -155,24 +157,24 @@ impl Raft for RaftService {
         &self,
         request: Request<IdentifyRequest>,
     ) -> Result<Response<IdentifyResponse>, Status> {
-        let Told { address, peers } = self.door.told().clone();
-        let mut answer = IdentifyResponse {
-            protocol: self.door.spoken().oldest,
-            newest: self.door.spoken().newest,
-            name: self.door.name().to_owned(),
+        let PeerConfig { address, peers } = self.raft_gate.peer_config().clone();
+        let mut response = IdentifyResponse {
+            protocol: self.raft_gate.versions().oldest,
+            newest: self.raft_gate.versions().newest,
+            name: self.raft_gate.name().to_owned(),
             address,
             peers,
             ..IdentifyResponse::default()
         };
         // A starting node already belongs to a cluster before its Raft member runs.
-        if let Some(cluster) = self.door.cluster() {
-            answer.cluster = cluster.0.to_be_bytes().to_vec().into();
+        if let Some(cluster) = self.raft_gate.cluster() {
+            response.cluster = cluster.0.to_be_bytes().to_vec().into();
         }
-        if let Some(member) = self.door.member() {
-            member.refuse_former(cluster_of(&request.into_inner().cluster))?;
-            answer.leader = member.leader_address();
+        if let Some(member) = self.raft_gate.member() {
+            member.reject_former_cluster(cluster_of(&request.into_inner().cluster))?;
+            response.leader = member.leader_address();
         }
-        Ok(Response::new(answer))
+        Ok(Response::new(response))
     }
 
     async fn join(&self, request: Request<JoinRequest>) -> Result<Response<JoinResponse>, Status> {
@@ -181,41 +183,47 @@ impl Raft for RaftService {
         let is_node = admitted.is_none_or(|admitted| admitted.is_node);
         let request = request.into_inner();
         // The token alone does not prove that the caller is a node, because clients have it too.
-        if !is_node && !self.door.told().peers.contains(&request.address) {
+        if !is_node
+            && !self
+                .raft_gate
+                .peer_config()
+                .peers
+                .contains(&request.address)
+        {
             let what = format!(
                 "{} is not listed in this node's [node] peers, and it authenticated only with a token",
                 request.address
             );
-            return Err(refused(&codes::cluster::NOT_JOINED, &what));
+            return Err(rejection(&codes::cluster::NOT_JOINED, &what));
         }
-        let spoken = Spoken::told(request.protocol, request.newest);
+        let versions = VersionRange::from_reported(request.protocol, request.newest);
         let id = request.request.as_ref().try_into();
         let id = id.map_err(|_| Status::invalid_argument("the request has no valid ID"))?;
         let id = RequestId(u128::from_be_bytes(id));
         let end = match member
-            .let_in(&request.name, &request.address, id, spoken)
+            .add_member(&request.name, &request.address, id, versions)
             .await
         {
-            Ok(LetIn::Joined(id)) => join_response::End::Joined(Joined {
+            Ok(JoinOutcome::Joined(id)) => join_response::End::Joined(Joined {
                 cluster: member.identity().cluster.0.to_be_bytes().to_vec().into(),
                 id,
             }),
-            Ok(LetIn::Removed) => {
+            Ok(JoinOutcome::Removed) => {
                 let what = format!(
                     "node \"{}\" joined the cluster and was later removed",
                     request.name
                 );
-                return Err(refused(&codes::cluster::REMOVED, &what));
+                return Err(rejection(&codes::cluster::REMOVED, &what));
             }
-            Ok(LetIn::OtherProtocol(agreed)) => {
+            Ok(JoinOutcome::OtherProtocol(agreed)) => {
                 let name = &request.name;
                 let what = format!(
-                    "the cluster uses protocol version {agreed}, but node \"{name}\" supports {spoken}"
+                    "the cluster uses protocol version {agreed}, but node \"{name}\" supports {versions}"
                 );
-                return Err(refused(&codes::cluster::OTHER_PROTOCOL, &what));
+                return Err(rejection(&codes::cluster::OTHER_PROTOCOL, &what));
             }
-            Ok(LetIn::NotLeader) => join_response::End::NotLeader(not_leader(&member)),
-            Err(ProposeError::Refused(refusal)) => return Err(join_refused(&refusal)),
+            Ok(JoinOutcome::NotLeader) => join_response::End::NotLeader(not_leader(&member)),
+            Err(ProposeError::Rejected(refusal)) => return Err(join_rejected(&refusal)),
             Err(error) => return Err(Status::unavailable(error.to_string())),
         };
         Ok(Response::new(JoinResponse { end: Some(end) }))
@@ -244,7 +252,7 @@ impl Raft for RaftService {
     ) -> Result<Response<Self::AttendStream>, Status> {
         let member = self.member()?;
         member.admit_member(request.into_inner().envelope.as_ref())?;
-        let closed = self.door.clone().closed();
+        let closed = self.raft_gate.clone().closed();
         let never = stream::once(closed).filter_map(|()| std::future::ready(None));
         Ok(Response::new(Box::pin(never)))
     }
@@ -265,10 +273,10 @@ impl Raft for RaftService {
     }
 }
 
-fn join_refused(refusal: &Refusal) -> Status {
-    if let Refusal::NodeExists { name } = refusal {
+fn join_rejected(refusal: &Rejection) -> Status {
+    if let Rejection::NodeExists { name } = refusal {
         let what = format!("{refusal}; if its data is lost, run: pgcapture cluster remove {name}");
-        return refused(&codes::cluster::NAME_TAKEN, &what);
+        return rejection(&codes::cluster::NAME_TAKEN, &what);
     }
-    refused(&codes::cluster::BAD_CHANGE, &refusal.to_string())
+    rejection(&codes::cluster::BAD_MEMBERSHIP_CHANGE, &refusal.to_string())
 }

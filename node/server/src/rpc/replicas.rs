@@ -30,14 +30,14 @@ use tokio::time::timeout;
 use tokio_util::{sync::CancellationToken, task::TaskTracker};
 use tonic::{Request, Response, Status};
 
-use self::verify::Verifying;
+use self::verify::VerifyStream;
 use super::{
-    admin::{answer, definition::reference},
-    forward::{Forward, Target, is_marked},
-    micros, order,
+    admin::{definition::reference, response},
+    forward::{Forward, Target, is_forwarded},
+    micros, run_operation,
 };
 use crate::{
-    followers::{FollowerWish, Followers},
+    followers::{FollowerSpec, Followers},
     replicas::{ReplicaDefinition, Replicas},
     sources::SourceError,
 };
@@ -47,7 +47,7 @@ pub const SERVICE_NAME: &str = "pgcapture.admin.v1.Replicas";
 
 /// Time to wait for a committed change to reach this node. That normally takes milliseconds, so a
 /// lagging node gives up instead of waiting longer.
-const HEARD_MAX: Duration = Duration::from_secs(2);
+const PROPAGATION_TIMEOUT: Duration = Duration::from_secs(2);
 
 /// Large enough for the verification report of several hundred thousand tables.
 const REPORT_BYTES_MAX: usize = 64 << 20;
@@ -66,7 +66,7 @@ pub struct ReplicasService {
     pub dumps: DumpControllerHandle,
     pub forward: Forward,
     /// Operations in progress. Shutdown waits for them.
-    pub orders: TaskTracker,
+    pub operations: TaskTracker,
     /// Cancels verifications when the node stops.
     pub stop: CancellationToken,
 }
@@ -106,11 +106,11 @@ impl ReplicasService {
                 bytes_per_second: self.replicas.rate(&replica.name),
                 ..WireDefinition::default()
             }),
-            created_at: answer::unix_micros(replica.created_at),
+            created_at: response::unix_micros(replica.created_at),
             state: health.as_str().to_owned(),
             lag_micros: health.lag().map_or(0, micros),
             running_ranges: status.map_or(0, |status| status.running_count),
-            trouble: trouble(health),
+            trouble: diagnostic(health),
             follower: None,
         }
     }
@@ -121,38 +121,38 @@ impl ReplicasService {
     ) -> Result<Response<AddReplicaResponse>, Status> {
         let wanted = request.get_ref().definition.clone().unwrap_or_default();
         if let Some(owner) = self.forward.owner(&request, &wanted.source) {
-            let asked = self.forward.ask(&owner, "Replicas/AddReplica", &request);
+            let asked = self.forward.send(&owner, "Replicas/AddReplica", &request);
             let added: Response<AddReplicaResponse> = asked.await?;
             if let Some(replica) = &added.get_ref().replica {
-                self.hear_of(name_of(replica)).await;
+                self.wait_until_visible(name_of(replica)).await;
             }
             return Ok(added);
         }
 
-        let mut wish = FollowerWish::new(
+        let mut spec = FollowerSpec::new(
             (&wanted.name, &wanted.source),
             (&wanted.url, &wanted.password),
             &wanted.tables,
             &wanted.on_conflict,
         )?;
-        wish.is_whole = wanted.whole_schema;
+        spec.is_whole = wanted.whole_schema;
         let followers = Arc::clone(&self.followers);
-        let added = order(&self.orders, async move {
-            followers.add(wish, request.get_ref().dry_run).await
+        let added = run_operation(&self.operations, async move {
+            followers.add(spec, request.get_ref().dry_run).await
         });
         let added = added.await?;
         Ok(Response::new(AddReplicaResponse {
-            checks: added.checks.into_iter().map(answer::check).collect(),
+            checks: added.checks.into_iter().map(response::check).collect(),
             replica: added.follower.map(|it| self.fill_follower(&it)),
         }))
     }
 
     /// Waits until a replica that another node added appears in the local cluster state, because
     /// the client requests it next.
-    async fn hear_of(&self, name: &str) {
+    async fn wait_until_visible(&self, name: &str) {
         let mut state = self.forward.consensus.state();
         let heard = state.wait_for(|state| state.follower(name).is_ok());
-        if timeout(HEARD_MAX, heard).await.is_err() {
+        if timeout(PROPAGATION_TIMEOUT, heard).await.is_err() {
             tracing::debug!(
                 replica = name,
                 "the new replica is not in this node's cluster state yet"
@@ -162,19 +162,19 @@ impl ReplicasService {
 
     /// Returns the node that runs a logical replica. Returns `None` if that is this node, or if
     /// `name` is not a logical replica.
-    fn server<T>(&self, request: &Request<T>, name: &str) -> Option<Target> {
+    fn follower_owner<T>(&self, request: &Request<T>, name: &str) -> Option<Target> {
         let source = self.forward.state().follower(name).ok()?.source.clone();
         self.forward.owner(request, &source)
     }
 
     /// Replaces this node's view of each logical replica with that of the node that runs it.
-    async fn ask_servers(&self, wanted: ListReplicasRequest, replicas: &mut [Replica]) {
+    async fn merge_from_owners(&self, wanted: ListReplicasRequest, replicas: &mut [Replica]) {
         let state = self.forward.state();
         let sources = state.added_sixth.followers.values().map(|it| &it.source);
         let owners = self.forward.owners_in(&state, sources);
         let method = "Replicas/ListReplicas";
-        for (node, told) in self.forward.ask_all(&owners, method, wanted).await {
-            let told = match told {
+        for (node, reported) in self.forward.send_all(&owners, method, wanted).await {
+            let reported = match reported {
                 Ok(ListReplicasResponse { replicas }) => replicas,
                 // Keep the definitions from the cluster state.
                 Err(status) => {
@@ -187,7 +187,10 @@ impl ReplicasService {
                 follower.is_some_and(|it| state.owner(&it.source) == Some(&node))
             };
             for replica in replicas.iter_mut().filter(is_theirs) {
-                if let Some(newer) = told.iter().find(|told| name_of(told) == name_of(replica)) {
+                if let Some(newer) = reported
+                    .iter()
+                    .find(|reported| name_of(reported) == name_of(replica))
+                {
                     replica.clone_from(newer);
                 }
             }
@@ -213,7 +216,7 @@ impl ReplicasService {
         self.check_follows(&name)?;
         let followers = Arc::clone(&self.followers);
         let done = async move { followers.act(&name, action).await };
-        let done = order(&self.orders, done);
+        let done = run_operation(&self.operations, done);
         Ok(Response::new(self.fill_follower(&done.await?)))
     }
 
@@ -226,7 +229,7 @@ impl ReplicasService {
         if !dry_run {
             let followers = Arc::clone(&self.followers);
             let removed = async move { followers.remove(&follower).await };
-            let left = order(&self.orders, removed).await?;
+            let left = run_operation(&self.operations, removed).await?;
             actions.extend(left.map(|it| format!("{} {}", it.code, it.text)));
         }
         Ok(Response::new(RemoveReplicaResponse { actions }))
@@ -254,14 +257,14 @@ impl ReplicasService {
                 whole_schema: follower.is_whole,
                 ..WireDefinition::default()
             }),
-            created_at: answer::unix_micros(follower.created_at),
+            created_at: response::unix_micros(follower.created_at),
             state: status.state.as_str().to_owned(),
             lag_micros: micros(status.lag),
             running_ranges: 0,
-            trouble: status.trouble.map(answer::trouble),
+            trouble: status.diagnostic.map(response::diagnostic),
             follower: Some(FollowerProgress {
                 copy,
-                applied: status.applied.map(answer::position),
+                applied: status.applied.map(response::position),
                 transactions: status.transaction_count,
                 changes: status.change_count,
                 conflicts: status.conflict_count,
@@ -309,14 +312,14 @@ impl ReplicasRpc for ReplicasService {
         let request = request.into_inner();
         let wanted = definition(request.definition)?;
         let replicas = Arc::clone(&self.replicas);
-        let added = order(&self.orders, async move {
+        let added = run_operation(&self.operations, async move {
             replicas.add(wanted, request.dry_run).await
         });
         let added = added.await?;
         let statuses = self.statuses().await;
         let replica = added.replica.as_ref();
         Ok(Response::new(AddReplicaResponse {
-            checks: added.checks.into_iter().map(answer::check).collect(),
+            checks: added.checks.into_iter().map(response::check).collect(),
             replica: replica.map(|replica| self.fill(replica, &statuses)),
         }))
     }
@@ -333,8 +336,9 @@ impl ReplicasRpc for ReplicasService {
         let followers = followers.iter().map(|it| self.fill_follower(it));
         let mut replicas: Vec<Replica> = replicas.chain(followers).collect();
         replicas.sort_by(|a, b| name_of(a).cmp(name_of(b)));
-        if !is_marked(&request) {
-            self.ask_servers(request.into_inner(), &mut replicas).await;
+        if !is_forwarded(&request) {
+            self.merge_from_owners(request.into_inner(), &mut replicas)
+                .await;
         }
         Ok(Response::new(ListReplicasResponse { replicas }))
     }
@@ -343,12 +347,12 @@ impl ReplicasRpc for ReplicasService {
         &self,
         request: Request<GetReplicaRequest>,
     ) -> Result<Response<Replica>, Status> {
-        let server = self.server(&request, &request.get_ref().name);
+        let server = self.follower_owner(&request, &request.get_ref().name);
         let asked = self
             .forward
-            .try_ask(server, "Replicas/GetReplica", &request);
-        if let Some(answer) = asked.await {
-            return answer;
+            .try_send(server, "Replicas/GetReplica", &request);
+        if let Some(response) = asked.await {
+            return response;
         }
         let name = request.into_inner().name;
         if let Some(follower) = self.followers.find(&name) {
@@ -362,12 +366,12 @@ impl ReplicasRpc for ReplicasService {
         &self,
         request: Request<RemoveReplicaRequest>,
     ) -> Result<Response<RemoveReplicaResponse>, Status> {
-        let server = self.server(&request, &request.get_ref().name);
+        let server = self.follower_owner(&request, &request.get_ref().name);
         let asked = self
             .forward
-            .try_ask(server, "Replicas/RemoveReplica", &request);
-        if let Some(answer) = asked.await {
-            return answer;
+            .try_send(server, "Replicas/RemoveReplica", &request);
+        if let Some(response) = asked.await {
+            return response;
         }
         let request = request.into_inner();
         if let Some(follower) = self.followers.find(&request.name) {
@@ -377,31 +381,32 @@ impl ReplicasRpc for ReplicasService {
         if !request.dry_run {
             let replicas = Arc::clone(&self.replicas);
             let removed = async move { replicas.remove(&request.name).await };
-            order(&self.orders, removed).await?;
+            run_operation(&self.operations, removed).await?;
         }
         Ok(Response::new(RemoveReplicaResponse { actions }))
     }
 
-    type VerifyReplicaStream = Verifying;
+    type VerifyReplicaStream = VerifyStream;
 
     async fn verify_replica(
         &self,
         request: Request<VerifyReplicaRequest>,
-    ) -> Result<Response<Verifying>, Status> {
-        let answers = if let Some(server) = self.server(&request, &request.get_ref().name) {
+    ) -> Result<Response<VerifyStream>, Status> {
+        let responses = if let Some(server) = self.follower_owner(&request, &request.get_ref().name)
+        {
             let call = |channel, request| async {
                 let client = ReplicasClient::new(channel);
                 let mut client = client.max_decoding_message_size(REPORT_BYTES_MAX);
                 client.verify_replica(request).await
             };
-            let answers = self.forward.call(&server, request, call).await?;
-            answers.into_inner().boxed()
+            let responses = self.forward.call(&server, request, call).await?;
+            responses.into_inner().boxed()
         } else {
             self.check_follows(&request.get_ref().name)?;
             verify::run(Arc::clone(&self.followers), request.into_inner())?
         };
         let until = self.stop.clone().cancelled_owned();
-        Ok(Response::new(answers.take_until(until).boxed()))
+        Ok(Response::new(responses.take_until(until).boxed()))
     }
 
     async fn pause_replica(
@@ -424,16 +429,16 @@ impl ReplicasRpc for ReplicasService {
         &self,
         request: Request<SkipChangeRequest>,
     ) -> Result<Response<SkipChangeResponse>, Status> {
-        if let Some(owner) = self.server(&request, &request.get_ref().name) {
+        if let Some(owner) = self.follower_owner(&request, &request.get_ref().name) {
             return self
                 .forward
-                .ask(&owner, "Replicas/SkipChange", &request)
+                .send(&owner, "Replicas/SkipChange", &request)
                 .await;
         }
         let name = request.into_inner().name;
         self.check_follows(&name)?;
         let followers = Arc::clone(&self.followers);
-        let skipped = order(&self.orders, async move {
+        let skipped = run_operation(&self.operations, async move {
             Box::pin(followers.skip(&name)).await
         })
         .await?;
@@ -444,17 +449,17 @@ impl ReplicasRpc for ReplicasService {
         &self,
         request: Request<RecopyTablesRequest>,
     ) -> Result<Response<RecopyTablesResponse>, Status> {
-        if let Some(owner) = self.server(&request, &request.get_ref().name) {
+        if let Some(owner) = self.follower_owner(&request, &request.get_ref().name) {
             return self
                 .forward
-                .ask(&owner, "Replicas/RecopyTables", &request)
+                .send(&owner, "Replicas/RecopyTables", &request)
                 .await;
         }
         let RecopyTablesRequest { name, tables } = request.into_inner();
         self.check_follows(&name)?;
         let followers = Arc::clone(&self.followers);
         let requested = async move { Box::pin(followers.recopy(&name, &tables)).await };
-        let tables = order(&self.orders, requested).await?;
+        let tables = run_operation(&self.operations, requested).await?;
         let tables = tables.iter().map(ToString::to_string).collect();
         Ok(Response::new(RecopyTablesResponse { tables }))
     }
@@ -470,17 +475,17 @@ impl ReplicasRpc for ReplicasService {
         self.check_follows(&name)?;
         let followers = Arc::clone(&self.followers);
         let changed = async move { followers.set_conflict_rule(&name, rule).await };
-        let changed = order(&self.orders, changed).await?;
+        let changed = run_operation(&self.operations, changed).await?;
         Ok(Response::new(self.fill_follower(&changed)))
     }
 }
 
 /// Returns the reason why ranges cannot be read from a replica, if any.
-fn trouble(health: &ReplicaHealth) -> Option<Trouble> {
+fn diagnostic(health: &ReplicaHealth) -> Option<Trouble> {
     let (code, text) = match health {
         ReplicaHealth::Unknown | ReplicaHealth::Ready { .. } => return None,
-        ReplicaHealth::Behind { lag } => (
-            codes::existing_rows::REPLICA_BEHIND.code,
+        ReplicaHealth::Lagging { lag } => (
+            codes::existing_rows::REPLICA_LAGGING.code,
             format!("{:.1} s behind", lag.as_secs_f64()),
         ),
         ReplicaHealth::Busy { what, .. } => ("", format!("its own workload has priority: {what}")),

@@ -33,7 +33,7 @@ use super::{
 };
 use crate::{
     replicas::Replicas,
-    resolver::{DumpSource, Route, SourceResolver, limited},
+    resolver::{DumpSource, Route, SourceResolver, with_timeout},
     sources::Sources,
 };
 
@@ -63,7 +63,7 @@ pub(crate) struct Registry {
     sources: Arc<Sources>,
     pub(crate) replicas: Arc<Replicas>,
     /// Owns the setups, which outlive the calls that start them.
-    orders: TaskTracker,
+    operations: TaskTracker,
     /// Setups by stream. Each token is cancelled when its attempt ends.
     setups: Mutex<BTreeMap<String, CancellationToken>>,
 }
@@ -92,15 +92,15 @@ impl UriRouter {
 
     /// Returns the uri as `stream[/consumer]`, if the caller may use it. The stream need not exist.
     pub(super) async fn resolve(&self, uri: &str, allowed: &Streams) -> Result<String, Status> {
-        let uri = self.aliases.meant(uri);
+        let uri = self.aliases.resolve(uri);
         if let Some((resolver, node)) = self.resolver.as_ref().zip(self.node.as_ref()) {
             let failed = |error| unavailable(uri, format!("the resolver failed: {error:#}"));
-            if let Some(route) = limited(resolver.changes(uri)).await.map_err(failed)? {
+            if let Some(route) = with_timeout(resolver.changes(uri)).await.map_err(failed)? {
                 let valid = check_name("stream", &route.subscription.stream);
                 valid.map_err(|error| failed(error.into()))?;
                 let resolved = uri_of(&route.subscription);
                 check_uri(allowed, &resolved)?;
-                let dumps = limited(resolver.dumps(&route.subscription)).await;
+                let dumps = with_timeout(resolver.dumps(&route.subscription)).await;
                 node.prepare(route, dumps.map_err(failed)?).await?;
                 self.wait_if_pending(&resolved).await?;
                 return Ok(resolved);
@@ -138,7 +138,7 @@ impl Registry {
             consensus: Arc::clone(consensus),
             sources: Arc::clone(sources),
             replicas: Arc::new(replicas),
-            orders: orders.clone(),
+            operations: orders.clone(),
             setups: Mutex::default(),
         }
     }
@@ -154,7 +154,7 @@ impl Registry {
     fn has_replica(&self, stream: &str) -> bool {
         let state = self.state();
         let source = state.source_of_stream(stream);
-        source.is_some_and(|source| state.all_readable().any(|it| it.source == source.name))
+        source.is_some_and(|source| state.dump_sources().any(|it| it.source == source.name))
     }
 
     /// Adds the missing source or replica of a route. Waits only for the source, because replica
@@ -199,7 +199,7 @@ impl Registry {
             stream.to_owned(),
             ended.clone().drop_guard(),
         );
-        self.orders.spawn(Box::pin(async move {
+        self.operations.spawn(Box::pin(async move {
             let is_complete = this.add(&stream, source, replica).await;
             drop(guard);
             if !is_complete {

@@ -11,7 +11,7 @@ use std::{
     task::{Context, Poll},
 };
 
-use pgcapture_cluster::raft::Door;
+use pgcapture_cluster::raft::PeerEndpoint;
 use pgcapture_engine::codes;
 use pgcapture_proto::status::status;
 use tonic::{body::Body, service::Routes};
@@ -25,14 +25,14 @@ const NEXT: &str = "use another node, or retry shortly; this node's log has more
 /// Responds to every call with `UNAVAILABLE`.
 #[derive(Clone, Debug)]
 struct Starting {
-    door: Door,
+    raft_gate: PeerEndpoint,
 }
 
 /// Adds the fallback for all calls that `routes` does not serve. Only authorized callers see what
 /// the node is waiting for.
-pub(crate) fn or_starting(mut routes: Routes, door: Door, guard: &Guard) -> Routes {
+pub(crate) fn or_starting(mut routes: Routes, raft_gate: PeerEndpoint, guard: &Guard) -> Routes {
     let router = std::mem::take(routes.axum_router_mut());
-    let starting = guard.before(Starting { door });
+    let starting = guard.wrap(Starting { raft_gate });
     let starting =
         starting.map_request(|call: http::Request<axum::body::Body>| call.map(Body::new));
     router.fallback_service(starting).into()
@@ -50,8 +50,8 @@ impl Service<http::Request<Body>> for Starting {
     fn call(&mut self, _: http::Request<Body>) -> Self::Future {
         let what = format!(
             "node {} is starting and is waiting {}",
-            self.door.name(),
-            self.door.waits()
+            self.raft_gate.name(),
+            self.raft_gate.waiting_for()
         );
         ready(Ok(
             status(codes::cluster::NOT_JOINED.code, what, NEXT).into_http()

@@ -4,7 +4,7 @@
 use std::{sync::Arc, time::Duration};
 
 use pgcapture_actors::postgres::upgrade::Globals;
-use pgcapture_engine::cluster::{self, Remark, SwitchoverKind};
+use pgcapture_engine::cluster::{self, OperatorMessage, SwitchoverKind};
 use pgcapture_proto::admin::v1::{
     BeginSwitchoverRequest, FinishUpgradeRequest, FinishUpgradeResponse, StartUpgradeRequest,
     StartUpgradeResponse, Switchover, SwitchoverStep, Trouble, Upgrade, UpgradeRequest,
@@ -12,7 +12,7 @@ use pgcapture_proto::admin::v1::{
 };
 use tonic::{Request, Response, Status};
 
-use super::{admin::answer, forward::Forward, order, replicas::ReplicasService};
+use super::{admin::response, forward::Forward, replicas::ReplicasService, run_operation};
 use crate::{
     sources::SourceError,
     upgrades::{Pair, StartOptions, SwitchoverOptions, Upgrades},
@@ -40,7 +40,7 @@ impl upgrades_server::Upgrades for UpgradesService {
         request: Request<StartUpgradeRequest>,
     ) -> Result<Response<StartUpgradeResponse>, Status> {
         if let Some(owner) = self.forward.owner(&request, &request.get_ref().source) {
-            let asked = self.forward.ask(&owner, "Upgrades/StartUpgrade", &request);
+            let asked = self.forward.send(&owner, "Upgrades/StartUpgrade", &request);
             return asked.await;
         }
         let (upgrades, asked) = (Arc::clone(&self.upgrades), request.into_inner());
@@ -57,11 +57,11 @@ impl upgrades_server::Upgrades for UpgradesService {
             };
             Box::pin(upgrades.start(&asked.source, to, options, dry_run)).await
         });
-        let plan = order(&self.replicas.orders, start).await?;
+        let plan = run_operation(&self.replicas.operations, start).await?;
         let is_started = !dry_run && !plan.has_errors();
         Ok(Response::new(StartUpgradeResponse {
-            checks: plan.checks.into_iter().map(answer::check).collect(),
-            upgrade: is_started.then(|| self.tell(&name)).transpose()?,
+            checks: plan.checks.into_iter().map(response::check).collect(),
+            upgrade: is_started.then(|| self.describe(&name)).transpose()?,
         }))
     }
 
@@ -70,11 +70,11 @@ impl upgrades_server::Upgrades for UpgradesService {
         request: Request<UpgradeRequest>,
     ) -> Result<Response<Upgrade>, Status> {
         if let Some(owner) = self.forward.owner(&request, &request.get_ref().source) {
-            let asked = self.forward.ask(&owner, "Upgrades/GetUpgrade", &request);
+            let asked = self.forward.send(&owner, "Upgrades/GetUpgrade", &request);
             return asked.await;
         }
         let pair = self.find(request.get_ref())?;
-        self.tell(&pair.source.name).map(Response::new)
+        self.describe(&pair.source.name).map(Response::new)
     }
 
     async fn begin_switchover(
@@ -85,7 +85,7 @@ impl upgrades_server::Upgrades for UpgradesService {
         if let Some(owner) = self.forward.owner(&request, &which.source) {
             let asked = self
                 .forward
-                .ask(&owner, "Upgrades/BeginSwitchover", &request);
+                .send(&owner, "Upgrades/BeginSwitchover", &request);
             return asked.await;
         }
         let (upgrades, asked) = (Arc::clone(&self.upgrades), request.into_inner());
@@ -112,8 +112,8 @@ impl upgrades_server::Upgrades for UpgradesService {
             );
             upgrades.begin(&name, kind, options, pooler).await
         });
-        order(&self.replicas.orders, begin).await?;
-        self.tell(&which.source).map(Response::new)
+        run_operation(&self.replicas.operations, begin).await?;
+        self.describe(&which.source).map(Response::new)
     }
 
     async fn cancel_switchover(
@@ -123,12 +123,12 @@ impl upgrades_server::Upgrades for UpgradesService {
         if let Some(owner) = self.forward.owner(&request, &request.get_ref().source) {
             let asked = self
                 .forward
-                .ask(&owner, "Upgrades/CancelSwitchover", &request);
+                .send(&owner, "Upgrades/CancelSwitchover", &request);
             return asked.await;
         }
         let pair = self.find(request.get_ref())?;
         self.upgrades.cancel(&pair).await?;
-        self.tell(&pair.source.name).map(Response::new)
+        self.describe(&pair.source.name).map(Response::new)
     }
 
     async fn finish_upgrade(
@@ -137,13 +137,15 @@ impl upgrades_server::Upgrades for UpgradesService {
     ) -> Result<Response<FinishUpgradeResponse>, Status> {
         let which = request.get_ref().upgrade.clone().unwrap_or_default();
         if let Some(owner) = self.forward.owner(&request, &which.source) {
-            let asked = self.forward.ask(&owner, "Upgrades/FinishUpgrade", &request);
+            let asked = self
+                .forward
+                .send(&owner, "Upgrades/FinishUpgrade", &request);
             return asked.await;
         }
         let (upgrades, pair) = (Arc::clone(&self.upgrades), self.find(&which)?);
         let dry_run = request.get_ref().dry_run;
         let finish = async move { Box::pin(upgrades.finish(&pair, dry_run)).await };
-        let actions = order(&self.replicas.orders, finish).await?;
+        let actions = run_operation(&self.replicas.operations, finish).await?;
         Ok(Response::new(FinishUpgradeResponse { actions }))
     }
 }
@@ -153,7 +155,7 @@ impl UpgradesService {
         Ok(self.upgrades.find(&which.source, &which.url)?)
     }
 
-    fn tell(&self, name: &str) -> Result<Upgrade, Status> {
+    fn describe(&self, name: &str) -> Result<Upgrade, Status> {
         let pair = self.upgrades.pair(name)?;
         let (old_url, new_url) = pair.urls();
         let switchover = pair.upgrade.switchover.as_ref();
@@ -163,28 +165,28 @@ impl UpgradesService {
             new_url: new_url.to_owned(),
             cut_over: pair.upgrade.is_cut_over,
             replica: Some(self.replicas.fill_follower(&pair.replica)),
-            switchover: switchover.map(|it| self.tell_switchover(name, it)),
+            switchover: switchover.map(|it| self.describe_switchover(name, it)),
         })
     }
 
-    fn tell_switchover(&self, name: &str, switchover: &cluster::Switchover) -> Switchover {
+    fn describe_switchover(&self, name: &str, switchover: &cluster::Switchover) -> Switchover {
         let progress = self.upgrades.progress(name, switchover);
         let micros = |time: Duration| u64::try_from(time.as_micros()).unwrap_or(u64::MAX);
-        let trouble = |Remark { code, text, next }| Trouble { code, text, next };
+        let diagnostic = |OperatorMessage { code, text, next }| Trouble { code, text, next };
         let is_over = switchover.phase == cluster::Phase::Ended;
-        let waits_for = progress.trouble.filter(|_| !is_over);
+        let waits_for = progress.diagnostic.filter(|_| !is_over);
         let warnings = switchover.warnings.iter().cloned().chain(waits_for);
         let steps = progress.steps.iter().map(|(name, took)| SwitchoverStep {
             name: (*name).to_owned(),
             took_micros: took.map(micros),
         });
         Switchover {
-            began_at: answer::unix_micros(switchover.began_at),
+            began_at: response::unix_micros(switchover.began_at),
             kind: switchover.kind.as_str().to_owned(),
             phase: switchover.phase.as_str().to_owned(),
             downtime_micros: switchover.downtime.map(micros),
-            failure: switchover.failure.clone().map(trouble),
-            warnings: warnings.map(trouble).collect(),
+            failure: switchover.failure.clone().map(diagnostic),
+            warnings: warnings.map(diagnostic).collect(),
             steps: steps.collect(),
         }
     }

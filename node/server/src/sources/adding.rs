@@ -18,11 +18,11 @@ use pgcapture_actors::{
         ddl::{CREATE_EXTENSION, unrecorded},
     },
 };
-use pgcapture_config::check::{Check, Verdict};
+use pgcapture_config::check::{Check, CheckSeverity};
 use pgcapture_engine::{
-    cluster::{Command, OnGap, Origin, Refusal, Source, SourceRecord},
+    cluster::{Command, OnGap, Origin, Rejection, Source, SourceRecord},
     codes,
-    slot::mark::{SlotMark, Whose},
+    slot::mark::{SlotMark, SlotOwner},
 };
 use tokio::time::sleep;
 use tokio_util::sync::CancellationToken;
@@ -30,14 +30,14 @@ use tokio_util::sync::CancellationToken;
 use super::{
     Definition, SourceError, SourcePlan, Sources,
     error::shell_word,
-    setup::{self, Made},
+    setup::{self, CreatedObjects},
 };
 
 /// Delay before looking for blocking transactions. Unblocked slot creation takes only milliseconds.
-const LOOK_AFTER: Duration = Duration::from_millis(500);
+const POLL_DELAY: Duration = Duration::from_millis(500);
 
 /// Interval between polls for blocking transactions.
-const LOOK_EVERY: Duration = Duration::from_secs(1);
+const POLL_INTERVAL: Duration = Duration::from_secs(1);
 
 /// The setup plan of a new source.
 #[derive(Clone, Debug)]
@@ -47,9 +47,9 @@ struct NewSource {
     owns_publication: bool,
 }
 
-fn held_up(open: &OpenTransaction) -> Check {
-    Check::found(
-        Verdict::Warning,
+fn blocker_warning(open: &OpenTransaction) -> Check {
+    Check::with_code(
+        CheckSeverity::Warning,
         &codes::source::OPEN_TRANSACTION,
         format!("PostgreSQL cannot create the slot until {open} has ended"),
     )
@@ -68,7 +68,7 @@ impl Sources {
     /// failed checks in the plan.
     pub async fn plan(&self, definition: &Definition) -> Result<SourcePlan, SourceError> {
         if let Some(source) = self.find(&definition.name) {
-            return self.plan_again(definition, &source).await;
+            return self.plan_existing(definition, &source).await;
         }
         self.check_log(definition)?;
         if !definition.has_database() {
@@ -78,7 +78,8 @@ impl Sources {
         self.check_login(definition).await?;
         let config = definition.connection()?;
         let mut plan = self.plan_new(definition, &config).await?.plan;
-        self.judge_reader(definition, &config, &mut plan).await?;
+        self.check_wal_reader(definition, &config, &mut plan)
+            .await?;
         Ok(plan)
     }
 
@@ -98,10 +99,10 @@ impl Sources {
         gone: &CancellationToken,
     ) -> Result<Source, SourceError> {
         if let Some(source) = self.find(&definition.name) {
-            return self.add_again(&definition, &source).await;
+            return self.add_existing(&definition, &source).await;
         }
         if definition.inline.is_some() {
-            self.refuse_own_secret()?;
+            self.reject_inline_password()?;
         }
         self.check_log(&definition)?;
         if !definition.has_database() {
@@ -115,13 +116,13 @@ impl Sources {
             plan,
             owns_publication,
         } = self.plan_new(&definition, &config).await?;
-        setup::refuse_errors(&plan)?;
+        setup::fail_on_errors(&plan)?;
         let asked = &mut definition.record.source;
         asked.tables.clone_from(&plan.patterns);
         if let Some(password) = definition.inline.take() {
-            asked.password = Some(self.keep_secret(&asked.name, &password)?);
+            asked.password = Some(self.store_secret(&asked.name, &password)?);
         }
-        self.make(&definition, &config, &plan, gone).await?;
+        self.run_setup(&definition, &config, &plan, gone).await?;
         let record = definition.into_record(clock::now(), owns_publication);
         let source = record.source.clone();
         if let Err(error) = self.consensus.propose(Command::add(record)).await {
@@ -133,7 +134,7 @@ impl Sources {
             publication = source.publication,
             "added a source"
         );
-        self.agree_reader(&source.name, reader).await?;
+        self.commit_reader(&source.name, reader).await?;
         self.wait_for_first_status(&source.name).await;
         Ok(source)
     }
@@ -173,7 +174,7 @@ impl Sources {
         // A source from the configuration file skips the checks, because it is retried until it
         // works.
         if definition.origin == Origin::Command {
-            setup::refuse_errors(&self.plan_followed(&definition).await)?;
+            setup::fail_on_errors(&self.plan_followed(&definition).await)?;
         }
         let record = definition.into_record(clock::now(), false);
         let (source, log) = (record.source.clone(), record.log.to_string());
@@ -190,8 +191,8 @@ impl Sources {
         let mut plan = SourcePlan::default();
         if let Some(topic) = definition.log.topic() {
             let owner = self.topic_owner(&definition.name);
-            let look = self.logs.look_at_topic(topic, &owner).await;
-            plan.judge_topic(topic, &look);
+            let look = self.logs.probe_topic(topic, &owner).await;
+            plan.check_topic(topic, &look);
         }
         plan
     }
@@ -201,14 +202,14 @@ impl Sources {
     fn check_log(&self, definition: &Definition) -> Result<(), SourceError> {
         let state = self.consensus.state();
         let checked = state.borrow().check_log(&definition.name, &definition.log);
-        let Err(Refusal::Protocol { wanted, agreed }) = checked else {
+        let Err(Rejection::Protocol { wanted, active }) = checked else {
             return Ok(checked?);
         };
         Err(SourceError::Checks {
-            explanation: &codes::node::CONFLICT,
+            error_code: &codes::node::CONFLICT,
             text: format!(
                 "storing a change log in Apache Pulsar at this URL requires protocol version {wanted} on \
-                 every node, but the cluster uses version {agreed}"
+                 every node, but the cluster uses version {active}"
             ),
             next: "upgrade every node, or wait briefly if they were just upgraded; `pgcapture cluster \
                    status` shows which nodes the cluster is waiting for"
@@ -231,37 +232,41 @@ impl Sources {
         let mut plan = setup::plan(definition, config).await?;
         if let Some(topic) = definition.log.topic() {
             let owner = self.topic_owner(&definition.name);
-            let look = self.logs.look_at_topic(topic, &owner).await;
-            plan.judge_topic(topic, &look);
+            let look = self.logs.probe_topic(topic, &owner).await;
+            plan.check_topic(topic, &look);
             // Only a warning, because the source waits until it may write. A user who replaces
             // another program starts pgcapture first.
             if look.is_ok_and(|look| look.exists)
                 && let Err(error) = self.logs.may_write(topic, &owner).await
             {
-                let check = Check::found(Verdict::Warning, error.explanation(), error.to_string());
+                let check = Check::with_code(
+                    CheckSeverity::Warning,
+                    error.error_code(),
+                    error.to_string(),
+                );
                 plan.checks.push(check);
             }
             if definition.on_gap == OnGap::Continue {
                 // The changes between the end of the topic and the slot are reported to consumers
                 // as a gap.
-                plan.tolerate(&codes::pulsar::OCCUPIED);
+                plan.tolerate(&codes::pulsar::OTHER_SLOT);
             }
         }
         let mut connection = Connection::connect(config, Replication::Off).await?;
         let mark = self.slot_mark(&definition.slot, false).to_string();
-        let comment = if plan.makes_slot {
+        let comment = if plan.creates_slot {
             let open = catalog::long_transactions(&mut connection).await?;
-            plan.checks.extend(open.iter().map(held_up));
+            plan.checks.extend(open.iter().map(blocker_warning));
             None
         } else {
-            self.judge_slot(definition, &mut connection, &mut plan)
+            self.check_slot_owner(definition, &mut connection, &mut plan)
                 .await?
         };
         let was_marked = comment.as_deref().and_then(SlotMark::parse).is_some();
         // Do not overwrite the comment of a publication that someone else created. Write the mark
         // before the slot, which is created last.
-        if plan.makes_publication || (was_marked && comment.as_deref() != Some(&mark)) {
-            let at = plan.sql.len() - usize::from(plan.makes_slot && !plan.sql.is_empty());
+        if plan.creates_publication || (was_marked && comment.as_deref() != Some(&mark)) {
+            let at = plan.sql.len() - usize::from(plan.creates_slot && !plan.sql.is_empty());
             let mark = self.slot_mark(&definition.slot, false);
             let mark = mark_slot_sql(&definition.publication, &mark);
             let mark = unrecorded(&mut connection, mark).await?;
@@ -271,13 +276,13 @@ impl Sources {
             plan.sql.insert(extension.unwrap_or(at), mark);
         }
         Ok(NewSource {
-            owns_publication: plan.makes_publication || was_marked,
+            owns_publication: plan.creates_publication || was_marked,
             plan,
         })
     }
 
     /// Checks that no other client reads an existing slot. Returns the comment of its publication.
-    async fn judge_slot(
+    async fn check_slot_owner(
         &self,
         definition: &Definition,
         connection: &mut Connection,
@@ -289,26 +294,26 @@ impl Sources {
             publication,
             ..
         } = &definition.source;
-        let mut past = catalog::slot_past(connection, slot, publication).await?;
+        let mut past = catalog::slot_history(connection, slot, publication).await?;
         past.is_known_here = self.consensus.state().borrow().epochs.contains_key(name);
-        let who = match past.judge(self.cluster, slot) {
-            Whose::Ours => {
+        let who = match past.owner(self.cluster, slot) {
+            SlotOwner::Ours => {
                 plan.passed(format!(
                     "slot \"{slot}\" already belongs to this installation and will be reused"
                 ));
                 return Ok(past.comment);
             }
-            Whose::Free => {
+            SlotOwner::Free => {
                 plan.passed(format!("slot \"{slot}\" exists and is not in use"));
                 return Ok(past.comment);
             }
-            Whose::Another(other) => format!("another pgcapture installation, {other}"),
-            Whose::Unknown => "another client".to_owned(),
+            SlotOwner::Another(other) => format!("another pgcapture installation, {other}"),
+            SlotOwner::Unknown => "another client".to_owned(),
         };
         let url = shell_word(&definition.url);
         let verdict = match definition.takes_slot {
-            true => Verdict::Warning,
-            false => Verdict::Error,
+            true => CheckSeverity::Warning,
+            false => CheckSeverity::Error,
         };
         let text = format!(
             "slot \"{slot}\" was used by {who}, which would miss the changes that this source \
@@ -319,21 +324,21 @@ impl Sources {
              {slot}_2 --publication {publication}_2`. If no other client uses that slot any more, run: \
              `pgcapture source add {name} --url {url} --take-slot`"
         );
-        let check = Check::found(verdict, &codes::source::SLOT_OF_ANOTHER, text).next(next);
+        let check = Check::with_code(verdict, &codes::source::FOREIGN_SLOT, text).next(next);
         plan.checks.push(check);
         Ok(past.comment)
     }
 
     /// Runs the plan and reports blocking transactions. Aborts if the node stops or the client
     /// disconnects.
-    async fn make(
+    async fn run_setup(
         &self,
         definition: &Definition,
         config: &postgres::Config,
         plan: &SourcePlan,
         gone: &CancellationToken,
     ) -> Result<(), SourceError> {
-        let stop = self.leaving.child_token();
+        let stop = self.cancel_setups.child_token();
         let name = definition.name.as_str();
         let given_up = async {
             gone.cancelled().await;
@@ -342,7 +347,7 @@ impl Sources {
         };
         let made = tokio::select! {
             made = setup::create(definition, config, plan, &stop) => made,
-            never = self.look_why(name, &definition.slot, config) => match never {},
+            never = self.poll_blockers(name, &definition.slot, config) => match never {},
             never = given_up => match never {},
         };
         self.slot_waits.set(name, Vec::new());
@@ -350,8 +355,13 @@ impl Sources {
     }
 
     /// Polls for the transactions that block slot creation. Never returns.
-    async fn look_why(&self, source: &str, slot: &str, config: &postgres::Config) -> Infallible {
-        sleep(LOOK_AFTER).await;
+    async fn poll_blockers(
+        &self,
+        source: &str,
+        slot: &str,
+        config: &postgres::Config,
+    ) -> Infallible {
+        sleep(POLL_DELAY).await;
         loop {
             let looked = async {
                 let mut connection = Connection::connect(config, Replication::Off).await?;
@@ -364,7 +374,7 @@ impl Sources {
                      slot creation")
                 }
             }
-            sleep(LOOK_EVERY).await;
+            sleep(POLL_INTERVAL).await;
         }
     }
 }
@@ -380,22 +390,22 @@ async fn not_added(
     config: &postgres::Config,
 ) -> SourceError {
     match &error {
-        ProposeError::Refused(_)
+        ProposeError::Rejected(_)
         | ProposeError::TooLarge { .. }
         | ProposeError::StateFull { .. } => {
-            let made = Made {
-                slot: plan.makes_slot.then_some(&source.slot),
-                publication: plan.makes_publication.then_some(&source.publication),
-                ddl_capture: plan.makes_ddl_capture,
+            let made = CreatedObjects {
+                slot: plan.creates_slot.then_some(&source.slot),
+                publication: plan.creates_publication.then_some(&source.publication),
+                ddl_capture: plan.creates_ddl_capture,
             };
-            setup::drop_made(config, &made).await;
+            setup::drop_created(config, &made).await;
             error.into()
         }
         ProposeError::Unavailable { .. } | ProposeError::Store { .. } => {
             let Source { name, slot, .. } = source;
             let error = SourceError::from(error);
-            SourceError::Unsettled {
-                explanation: error.explanation(),
+            SourceError::OutcomeUnknown {
+                error_code: error.error_code(),
                 text: format!(
                     "{error}; source \"{name}\" may have been added anyway, and slot \"{slot}\" was not dropped"
                 ),

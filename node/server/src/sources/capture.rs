@@ -13,13 +13,13 @@ use pgcapture_actors::postgres::{
     ddl::{ddl_capture, set_patterns_sql},
     quote_ident,
 };
-use pgcapture_config::check::{Check, Verdict};
+use pgcapture_config::check::{Check, CheckSeverity};
 use pgcapture_engine::{
     cluster::{Command, NewPublication, Proposal, Source, SourceChange},
     codes::{node, source as codes},
     lsn::Lsn,
     slot::mark::SlotMark,
-    tables::coverage::{Wish, changes, create_publication, judge},
+    tables::coverage::{TableSpec, changes, create_publication, evaluate},
 };
 use tokio::time::{Instant, sleep};
 
@@ -27,10 +27,10 @@ use super::{SourceError, SourcePlan, Sources};
 
 /// Time to wait for the slot to catch up. A streaming source needs a second or two. For a lagging
 /// source, the user must repeat the command later.
-const READ_MAX: Duration = Duration::from_secs(20);
+const CATCH_UP_TIMEOUT: Duration = Duration::from_secs(20);
 
 /// Poll interval for the slot position, because PostgreSQL sends no notification.
-const LOOK_EVERY: Duration = Duration::from_millis(100);
+const POLL_INTERVAL: Duration = Duration::from_millis(100);
 
 impl Sources {
     /// Rejects up front a change that older nodes could not decode.
@@ -52,8 +52,8 @@ impl Sources {
     ) -> Result<bool, PgError> {
         let (name, is_other) = (&after.publication, after.publication != before.publication);
         let (found, tables) = published_tables(connection, name).await?;
-        let wish = Wish::new(&after.tables, &after.exclude);
-        let coverage = judge(found.as_ref(), &wish, &tables);
+        let spec = TableSpec::new(&after.tables, &after.exclude);
+        let coverage = evaluate(found.as_ref(), &spec, &tables);
         let mut is_ours = before.owns_publication;
         match &found {
             None => {
@@ -66,11 +66,11 @@ impl Sources {
             }
             Some(found) => {
                 if is_other {
-                    let past = catalog::slot_past(connection, &after.slot, name).await?;
+                    let past = catalog::slot_history(connection, &after.slot, name).await?;
                     let mark = past.comment.as_deref().and_then(SlotMark::parse);
                     is_ours = mark.is_some_and(|mark| mark.installation == self.cluster);
                 }
-                let mut changes = changes(found, &wish, &tables);
+                let mut changes = changes(found, &spec, &tables);
                 if !is_ours {
                     // Other subscribers may need the tables that this source no longer captures.
                     changes.drop.clear();
@@ -85,24 +85,24 @@ impl Sources {
                     && ddl_capture(connection, name).await?.is_current()
                     && selection_of_slot(connection, &after.slot).await?.is_none()
                 {
-                    plan.sql.push(set_patterns_sql(name, Some(&wish)));
+                    plan.sql.push(set_patterns_sql(name, Some(&spec)));
                 }
             }
         }
-        plan.judge_tables(&coverage, found.as_ref(), user);
+        plan.check_tables(&coverage, found.as_ref(), user);
         if is_other && before.owns_publication {
             let old = quote_ident(&before.publication);
             let text =
                 format!("publication {old} was created for this source and is no longer needed");
             let next = format!("once the source is following, run: DROP PUBLICATION {old};");
-            let check = Check::found(Verdict::Warning, &node::CONFLICT, text).next(next);
+            let check = Check::with_code(CheckSeverity::Warning, &node::CONFLICT, text).next(next);
             plan.checks.push(check);
         }
         Ok(is_ours)
     }
 
     /// Commits the change of tables, publication or gap policy to the cluster state.
-    pub(super) async fn agree_capture(
+    pub(super) async fn commit_capture(
         &self,
         before: &Source,
         after: &Source,
@@ -138,8 +138,8 @@ pub(super) async fn wait_until_read(
     connection: &mut Connection,
     slot: &str,
 ) -> Result<(), SourceError> {
-    let deadline = Instant::now() + READ_MAX;
-    let mark = catalog::WrittenMark::of(connection).await?;
+    let deadline = Instant::now() + CATCH_UP_TIMEOUT;
+    let mark = catalog::WriteBarrier::of(connection).await?;
     let mut until: Option<Lsn> = None;
     loop {
         if until.is_none() {
@@ -151,7 +151,7 @@ pub(super) async fn wait_until_read(
             return Ok(());
         }
         if Instant::now() > deadline {
-            let (explanation, what) = match until {
+            let (error_code, what) = match until {
                 Some(_) => (
                     &node::CONFLICT,
                     "timed out waiting for the source to read its pending changes",
@@ -162,13 +162,13 @@ pub(super) async fn wait_until_read(
                 ),
             };
             return Err(SourceError::Checks {
-                explanation,
+                error_code,
                 text: format!("the source cannot switch to another publication yet: {what}"),
                 next: "run the same command again when the source has caught up; the new publication exists \
                        and is used once the command succeeds"
                     .to_owned(),
             });
         }
-        sleep(LOOK_EVERY).await;
+        sleep(POLL_INTERVAL).await;
     }
 }

@@ -7,13 +7,13 @@ use pgcapture_actors::postgres::Secret;
 use pgcapture_engine::{
     cluster::{OnGap, SecretRef, SourceRecord},
     codes,
-    log::backend::LogPlace,
-    slot::{reader_choice::ReaderWish, wal_guard::WalWish},
+    log::backend::LogBackend,
+    slot::{reader_choice::ReaderMode, wal_guard::WalGuardOptions},
 };
 
 use super::{
     Definition, SourceError,
-    error::{shell_word, word},
+    error::{parse_optional, shell_word},
     login::{is_same_address, split_password},
 };
 
@@ -36,14 +36,14 @@ pub struct Change {
     pub exclude: Option<Vec<String>>,
     pub publication: Option<String>,
     /// Retained WAL limits.
-    pub wal: WalWish,
+    pub wal: WalGuardOptions,
     /// Action to take when changes are lost.
     pub on_gap: Option<OnGap>,
     /// Whether the slot or the WAL reader decodes the changes.
-    pub reader: Option<ReaderWish>,
+    pub reader: Option<ReaderMode>,
     /// New change log backend: either the same topic at a new broker address, or a backend to move
     /// the change log to.
-    pub log: Option<LogPlace>,
+    pub log: Option<LogBackend>,
     /// Take over the slot, even if another installation has read it.
     pub takes_slot: bool,
     /// The new address may point to a different server.
@@ -69,7 +69,7 @@ impl Change {
             (self.url, self.inline) = (Some(url), inline);
         }
         self.user = Some(user.to_owned()).filter(|user| !user.is_empty());
-        if let Some(reference) = word(password.trim())? {
+        if let Some(reference) = parse_optional(password.trim())? {
             self.password = Some(reference);
             self.inline = None;
         }
@@ -110,14 +110,14 @@ pub(super) struct Difference {
     pub(super) change: Change,
     /// One reason for each difference that cannot be applied. The slot and the stream are part of a
     /// source's identity.
-    pub(super) fixed: Vec<String>,
+    pub(super) immutable: Vec<String>,
 }
 
 impl Difference {
     /// Compares a definition with the existing source. Fields that the definition does not specify
     /// are left unchanged.
     pub(super) fn between(wanted: &Definition, source: &SourceRecord) -> Self {
-        let said = wanted.said;
+        let output = wanted.explicit;
         let mut change = Change {
             name: source.name.clone(),
             url: (!is_same_address(&wanted.url, &source.url)).then(|| wanted.url.clone()),
@@ -125,58 +125,58 @@ impl Difference {
             password: wanted.password.clone(),
             wal: wanted.wal,
             reader: wanted.reader,
-            on_gap: (said.on_gap && wanted.on_gap != source.on_gap).then_some(wanted.on_gap),
+            on_gap: (output.on_gap && wanted.on_gap != source.on_gap).then_some(wanted.on_gap),
             ..Change::default()
         };
-        if said.tables && wanted.tables != source.tables {
+        if output.tables && wanted.tables != source.tables {
             change.tables = Some(wanted.tables.clone());
         }
-        if said.exclude && wanted.exclude != source.exclude {
+        if output.exclude && wanted.exclude != source.exclude {
             change.exclude = Some(wanted.exclude.clone());
         }
-        if said.publication && wanted.publication != source.publication {
+        if output.publication && wanted.publication != source.publication {
             change.publication = Some(wanted.publication.clone());
         }
-        let mut fixed = Vec::new();
-        if said.slot && wanted.slot != source.slot {
-            fixed.push(format!("it reads slot \"{}\"", source.slot));
+        let mut immutable = Vec::new();
+        if output.slot && wanted.slot != source.slot {
+            immutable.push(format!("it reads slot \"{}\"", source.slot));
         }
-        if said.stream && wanted.stream != source.stream {
-            fixed.push(format!("it feeds stream \"{}\"", source.stream));
+        if output.stream && wanted.stream != source.stream {
+            immutable.push(format!("it feeds stream \"{}\"", source.stream));
         }
-        if said.log && source.log.has_moved_to(&wanted.log) {
+        if output.log && source.log.has_moved_to(&wanted.log) {
             change.log = Some(wanted.log.clone());
-        } else if said.log && wanted.log != source.log {
-            fixed.push(format!(
+        } else if output.log && wanted.log != source.log {
+            immutable.push(format!(
                 "its change log is {}, which you can move with `pgcapture source set {} --log PLACE`",
                 source.log, source.name
             ));
         }
-        Self { change, fixed }
+        Self { change, immutable }
     }
 
     /// Returns whether only the login and the retained WAL limits differ. `source add` applies
     /// those automatically.
     pub(super) const fn is_login_only(&self) -> bool {
         let change = &self.change;
-        self.fixed.is_empty()
+        self.immutable.is_empty()
             && change.tables.is_none()
             && change.exclude.is_none()
             && change.publication.is_none()
     }
 
     /// Fails if any difference cannot be applied.
-    pub(super) fn refuse_fixed(&self) -> Result<(), SourceError> {
-        if self.fixed.is_empty() {
+    pub(super) fn reject_immutable(&self) -> Result<(), SourceError> {
+        if self.immutable.is_empty() {
             return Ok(());
         }
-        Err(self.refusal())
+        Err(self.rejection())
     }
 
     /// Builds an error that describes the difference and names the command that resolves it.
-    pub(super) fn refusal(&self) -> SourceError {
+    pub(super) fn rejection(&self) -> SourceError {
         let name = &self.change.name;
-        let (text, next) = if self.fixed.is_empty() {
+        let (text, next) = if self.immutable.is_empty() {
             let text = format!("source \"{name}\" already exists with a different definition");
             (
                 text,
@@ -185,7 +185,7 @@ impl Difference {
         } else {
             let text = format!(
                 "source \"{name}\" already exists: {}",
-                self.fixed.join(", ")
+                self.immutable.join(", ")
             );
             let next = format!(
                 "give the new source another name, or remove the existing source first: `pgcapture source rm \
@@ -194,7 +194,7 @@ impl Difference {
             (text, next)
         };
         SourceError::Checks {
-            explanation: &codes::node::CONFLICT,
+            error_code: &codes::node::CONFLICT,
             text,
             next,
         }
@@ -239,13 +239,13 @@ mod tests {
 
     #[test]
     fn what_happens_at_a_gap_changes_where_it_is_said() {
-        let said = |on_gap| Difference::between(&wanted(|it| it.on_gap = on_gap), &there());
+        let output = |on_gap| Difference::between(&wanted(|it| it.on_gap = on_gap), &there());
         for (on_gap, changed) in [
             (None, None),
             (Some(OnGap::Halt), None),
             (Some(OnGap::Continue), Some(OnGap::Continue)),
         ] {
-            assert_eq!(said(on_gap).change.on_gap, changed, "{on_gap:?}");
+            assert_eq!(output(on_gap).change.on_gap, changed, "{on_gap:?}");
         }
     }
 
@@ -257,7 +257,7 @@ mod tests {
             section.publication = "it's".to_owned();
         });
         let difference = Difference::between(&other, &there());
-        assert!(!difference.is_login_only() && difference.fixed.is_empty());
+        assert!(!difference.is_login_only() && difference.immutable.is_empty());
         assert_eq!(
             difference.change.command(),
             "pgcapture source set shop --url postgres://me@%2Frun%2Fpg:5432/shop \
@@ -265,9 +265,9 @@ mod tests {
         );
         let slot = wanted(|section| section.slot = "other".to_owned());
         let difference = Difference::between(&slot, &there());
-        assert_eq!(difference.fixed, ["it reads slot \"shop_pgcapture\""]);
+        assert_eq!(difference.immutable, ["it reads slot \"shop_pgcapture\""]);
         let log = |text: &str| wanted(|section| section.log = text.parse().ok());
-        let fixed = |text| Difference::between(&log(text), &there()).fixed;
+        let fixed = |text| Difference::between(&log(text), &there()).immutable;
         let moves = "its change log is embedded, which you can move with `pgcapture source set shop --log \
                      PLACE`";
         assert_eq!(fixed("pulsar://broker/shop"), [moves]);

@@ -11,19 +11,19 @@ use std::sync::Arc;
 
 use pgcapture_actors::{
     causes::with_causes,
-    log::pulsar::TopicLook,
+    log::pulsar::TopicInfo,
     postgres::{
         Config, Connection, Replication, Secret,
         catalog::{self, mark_slot_sql},
         ddl::unrecorded,
     },
 };
-use pgcapture_config::check::{Check, Verdict};
+use pgcapture_config::check::{Check, CheckSeverity};
 use pgcapture_engine::{
-    cluster::{Command, Refusal, Source, SourceRecord, State},
+    cluster::{Command, Rejection, Source, SourceRecord, State},
     codes,
-    log::backend::LogPlace,
-    slot::wal_guard::WalWish,
+    log::backend::LogBackend,
+    slot::wal_guard::WalGuardOptions,
 };
 
 use super::{
@@ -46,8 +46,8 @@ pub struct Changed {
 
 /// A new change log backend.
 #[derive(Debug)]
-struct OtherLog {
-    place: LogPlace,
+struct LogChange {
+    backend: LogBackend,
     /// Whether the change log must be copied. If false, only the broker address of its topic
     /// changes.
     is_copied: bool,
@@ -55,13 +55,13 @@ struct OtherLog {
 
 /// The desired state of a source.
 #[derive(Debug)]
-struct Wanted {
+struct DesiredSource {
     before: Source,
     source: Source,
     /// The new retained WAL limits, if they change.
-    wal: Option<WalWish>,
+    wal: Option<WalGuardOptions>,
     /// The new change log backend, if it changes.
-    log: Option<OtherLog>,
+    log: Option<LogChange>,
     /// A new password to store in this node's password file.
     inline: Option<Secret>,
     takes_slot: bool,
@@ -70,8 +70,8 @@ struct Wanted {
     lines: Vec<String>,
 }
 
-impl Wanted {
-    /// Applies `change` to a copy of `source`. `kept` is the password that this node currently
+impl DesiredSource {
+    /// Applies `change` to a copy of `source`. `stored` is the password that this node currently
     /// stores for the source.
     fn of(source: &Source, change: &Change, kept: Option<&str>) -> Result<Self, SourceError> {
         let mut wanted = Self {
@@ -108,12 +108,12 @@ impl Wanted {
             after.publication.clone_from(publication);
         }
         after.on_gap = change.on_gap.unwrap_or(after.on_gap);
-        wanted.tell();
+        wanted.describe();
         Ok(wanted)
     }
 
     /// Fills `lines` with a description of each change.
-    fn tell(&mut self) {
+    fn describe(&mut self) {
         let (before, after) = (&self.before, &self.source);
         let mut lines = Vec::new();
         let mut differ = |what: &str, before: &str, after: &str| {
@@ -154,20 +154,20 @@ impl Wanted {
 
     /// Returns whether the connection string or the password reference in the cluster state
     /// changes.
-    fn has_connection(&self) -> bool {
+    fn changes_connection(&self) -> bool {
         self.is_moved() || self.source.password != self.before.password
     }
 
     /// Returns whether the change must be checked against the database.
-    fn asks_database(&self) -> bool {
-        self.has_connection()
+    fn needs_database_check(&self) -> bool {
+        self.changes_connection()
             || self.inline.is_some()
             || self.takes_slot
-            || self.captures_otherwise()
+            || self.changes_capture()
     }
 
     /// Returns whether the captured tables or the publication change.
-    fn captures_otherwise(&self) -> bool {
+    fn changes_capture(&self) -> bool {
         let (before, after) = (&self.before, &self.source);
         before.tables != after.tables
             || before.exclude != after.exclude
@@ -195,13 +195,13 @@ impl Sources {
     /// committed. Problems with the database are returned as failed checks.
     pub async fn change(&self, change: Change, dry_run: bool) -> Result<Changed, SourceError> {
         let before = self.get(&change.name)?;
-        let log = self.other_log(&change).await?;
-        let kept = self.secrets.kept(&change.name, before.password.as_ref());
-        let mut wanted = Wanted::of(&before, &change, kept.as_deref())?;
+        let log = self.log_change(&change).await?;
+        let kept = self.secrets.stored(&change.name, before.password.as_ref());
+        let mut wanted = DesiredSource::of(&before, &change, kept.as_deref())?;
         if wanted.inline.is_some() {
-            self.refuse_own_secret()?;
+            self.reject_inline_password()?;
         }
-        wanted.wal = self.other_wish(&change.name, change.wal);
+        wanted.wal = self.wal_limit_change(&change.name, change.wal);
         if wanted.wal.is_some() {
             wanted.lines.push("retained WAL limit".to_owned());
         }
@@ -212,7 +212,7 @@ impl Sources {
             .lines
             .extend(reader.map(|it| format!("reader: {it}")));
         if let Some(log) = log {
-            wanted.lines.push(format!("change log: {}", log.place));
+            wanted.lines.push(format!("change log: {}", log.backend));
             wanted.log = Some(log);
         }
         let mut changed = Changed {
@@ -223,18 +223,18 @@ impl Sources {
             changed.is_done = true;
             return Ok(changed);
         }
-        self.refuse_taken_slot(&wanted)?;
+        self.reject_taken_slot(&wanted)?;
         self.check_capture(&wanted.before, &wanted.source)?;
         if let Some(log) = &wanted.log {
             self.check_topic(&change.name, log, &mut changed.plan).await;
         }
-        if wanted.asks_database() {
+        if wanted.needs_database_check() {
             let checked = self
                 .check_change(&change, &mut wanted, &mut changed.plan)
                 .await;
             if let Err(error) = checked {
-                let (explanation, text) = (error.explanation(), error.to_string());
-                changed.plan.fail(explanation, text);
+                let (error_code, text) = (error.error_code(), error.to_string());
+                changed.plan.fail(error_code, text);
             }
         }
         if dry_run || changed.plan.has_errors() {
@@ -243,10 +243,10 @@ impl Sources {
         // Move the change log first: the other steps restart the agent, and nothing has changed yet
         // if the move fails.
         if let Some(log) = wanted.log.take_if(|log| log.is_copied) {
-            Box::pin(self.move_log(&change.name, log.place)).await?;
+            Box::pin(self.move_log(&change.name, log.backend)).await?;
         }
-        self.agree_reader(&change.name, reader).await?;
-        self.carry_out(wanted, &changed.plan).await?;
+        self.commit_reader(&change.name, reader).await?;
+        self.apply_change(wanted, &changed.plan).await?;
         changed.is_done = true;
         for line in &changed.lines {
             tracing::info!(source = before.name, "a source was changed: {line}");
@@ -254,42 +254,39 @@ impl Sources {
         Ok(changed)
     }
 
-    /// Merges `wish` into the source's current WAL limits, keeping the values that it does not set.
+    /// Merges `spec` into the source's current WAL limits, keeping the values that it does not set.
     /// Returns `None` if nothing changes.
-    fn other_wish(&self, name: &str, wish: WalWish) -> Option<WalWish> {
+    fn wal_limit_change(&self, name: &str, spec: WalGuardOptions) -> Option<WalGuardOptions> {
         let state = Arc::clone(&self.consensus.state().borrow());
         let known = state.wal_wishes.get(name).copied().unwrap_or_default();
-        let wish = wish.over(known);
-        (wish != known).then_some(wish)
+        let spec = spec.over(known);
+        (spec != known).then_some(spec)
     }
 
     /// Returns the requested change of the change log backend, if any.
-    async fn other_log(&self, change: &Change) -> Result<Option<OtherLog>, SourceError> {
+    async fn log_change(&self, change: &Change) -> Result<Option<LogChange>, SourceError> {
         let state = Arc::clone(&self.consensus.state().borrow());
-        let (name, now) = (&change.name, state.log_place(&change.name));
-        let Some(place) = change.log.clone().filter(|log| log != now) else {
+        let (name, now) = (&change.name, state.log_backend(&change.name));
+        let Some(backend) = change.log.clone().filter(|log| log != now) else {
             return Ok(None);
         };
-        let is_copied = !now.has_moved_to(&place);
+        let is_copied = !now.has_moved_to(&backend);
         if is_copied {
-            self.check_move(name, &place).await?;
+            self.check_move(name, &backend).await?;
         } else {
-            state.check_log(name, &place)?;
+            state.check_log(name, &backend)?;
         }
-        Ok(Some(OtherLog { place, is_copied }))
+        Ok(Some(LogChange { backend, is_copied }))
     }
 
     /// Checks that a topic can hold the change log. A copy target may contain only messages that
     /// this source wrote.
-    async fn check_topic(&self, name: &str, log: &OtherLog, plan: &mut SourcePlan) {
-        let Some(topic) = log.place.topic() else {
+    async fn check_topic(&self, name: &str, log: &LogChange, plan: &mut SourcePlan) {
+        let Some(topic) = log.backend.topic() else {
             return;
         };
-        let look = self
-            .logs
-            .look_at_topic(topic, &self.topic_owner(name))
-            .await;
-        let is_foreign = |it: &TopicLook| it.last.is_some() && !self.has_written(name, it.epoch);
+        let look = self.logs.probe_topic(topic, &self.topic_owner(name)).await;
+        let is_foreign = |it: &TopicInfo| it.last.is_some() && !self.has_written(name, it.epoch);
         let has_changes = self
             .logs
             .get(name)
@@ -305,22 +302,22 @@ impl Sources {
                 "to copy the change log there, choose another name, or move it to embedded first",
             )
         } else {
-            return plan.judge_topic(topic, &look);
+            return plan.check_topic(topic, &look);
         };
         let text = format!("{} {text}", topic.full_name());
-        let check = Check::found(Verdict::Error, &codes::log::NOT_MOVED, text);
+        let check = Check::with_code(CheckSeverity::Error, &codes::log::NOT_MOVED, text);
         plan.checks.push(check.next(next));
     }
 
     /// Fails if the change would make two sources read the same slot.
-    fn refuse_taken_slot(&self, wanted: &Wanted) -> Result<(), SourceError> {
+    fn reject_taken_slot(&self, wanted: &DesiredSource) -> Result<(), SourceError> {
         let Source {
             name, url, slot, ..
         } = &wanted.source;
         let state = Arc::clone(&self.consensus.state().borrow());
         let mut others = state.sources.values().filter(|other| other.name != *name);
         match others.find(|other| other.url == *url && other.slot == *slot) {
-            Some(other) => Err(SourceError::Refused(Refusal::SlotTaken {
+            Some(other) => Err(SourceError::Rejected(Rejection::SlotTaken {
                 slot: slot.clone(),
                 source_name: other.name.clone(),
             })),
@@ -332,14 +329,14 @@ impl Sources {
     async fn check_change(
         &self,
         change: &Change,
-        wanted: &mut Wanted,
+        wanted: &mut DesiredSource,
         plan: &mut SourcePlan,
     ) -> Result<(), SourceError> {
-        if wanted.has_connection() && !change.is_configured {
+        if wanted.changes_connection() && !change.is_configured {
             // An inline password was supplied by the caller, so it needs no authorization check.
             let password = wanted.source.password.as_ref();
             let password = password.filter(|_| wanted.inline.is_none());
-            self.check_named(&wanted.source.url, password).await?;
+            self.check_credentials(&wanted.source.url, password).await?;
         }
         let config = wanted.connection(&self.secrets)?;
         let mut connection = Connection::connect(&config, Replication::Off).await?;
@@ -353,19 +350,19 @@ impl Sources {
         if wanted.is_moved() {
             let found = catalog::database_identity(&mut connection, publication).await?;
             let state = Arc::clone(&self.consensus.state().borrow());
-            let known = same_server::Known {
+            let known = same_server::KnownIdentity {
                 system_identifier: known_system(&state, name),
                 publication: known_publication(&state, name),
                 before: same_server::identity_at(self.connection_of(&wanted.before), publication)
                     .await,
                 has_slot: catalog::slot(&mut connection, slot).await?.is_some(),
             };
-            known.judge(&found, change).add_to(plan, &wanted.source);
+            known.compare(&found, change).add_to(plan, &wanted.source);
         }
         match catalog::slot(&mut connection, slot).await? {
             Some(slot) => {
                 if let Err(problem) = slot.check(config.database()) {
-                    plan.fail(problem.explanation(), with_causes(&problem));
+                    plan.fail(problem.error_code(), with_causes(&problem));
                 }
             }
             None => tracing::debug!(
@@ -374,7 +371,7 @@ impl Sources {
                  this"
             ),
         }
-        if wanted.captures_otherwise() {
+        if wanted.changes_capture() {
             let sources = (&wanted.before, &wanted.source);
             let session = (&mut connection, config.user());
             let is_ours = self.plan_capture(sources, session, plan).await?;
@@ -390,7 +387,11 @@ impl Sources {
 
     /// Runs the SQL and commits the change, then makes the agent retry immediately with the new
     /// settings.
-    async fn carry_out(&self, wanted: Wanted, plan: &SourcePlan) -> Result<(), SourceError> {
+    async fn apply_change(
+        &self,
+        wanted: DesiredSource,
+        plan: &SourcePlan,
+    ) -> Result<(), SourceError> {
         if !plan.sql.is_empty() {
             let mut connection =
                 Connection::connect(&wanted.connection(&self.secrets)?, Replication::Off).await?;
@@ -410,10 +411,10 @@ impl Sources {
             wait_until_read(&mut connection, &before.slot).await?;
         }
         let name = wanted.source.name.clone();
-        let is_connected_anew = wanted.has_connection();
+        let is_connected_anew = wanted.changes_connection();
         let mut password = wanted.source.password.clone();
         if let Some(secret) = &wanted.inline {
-            password = Some(self.keep_secret(&name, secret)?);
+            password = Some(self.store_secret(&name, secret)?);
         }
         if is_connected_anew || password != wanted.before.password {
             self.consensus
@@ -425,27 +426,27 @@ impl Sources {
                 .await?;
         }
         let after = self.get(&name)?.password;
-        if self.secrets.kept(&name, after.as_ref()).is_none() {
+        if self.secrets.stored(&name, after.as_ref()).is_none() {
             let forgotten = self.secrets.forget(&name, wanted.before.password.as_ref());
             forgotten.map_err(|error| SourceError::Store {
                 text: format!("cannot remove the previous password: {error}"),
             })?;
         }
         let is_ours = wanted.is_publication_ours;
-        self.agree_capture(&wanted.before, &wanted.source, is_ours)
+        self.commit_capture(&wanted.before, &wanted.source, is_ours)
             .await?;
-        if let Some(OtherLog { place: log, .. }) = wanted.log {
+        if let Some(LogChange { backend: log, .. }) = wanted.log {
             let record = self.consensus.state().borrow().record(&name)?;
             let moved = SourceRecord { log, ..record };
             self.consensus.propose(Command::add(moved)).await?;
         }
-        if let Some(wish) = wanted.wal {
+        if let Some(mode) = wanted.wal {
             let name = name.clone();
             self.consensus
-                .propose(Command::SetWalGuard { name, wish })
+                .propose(Command::SetWalGuard { name, mode })
                 .await?;
         }
-        self.try_again(&name);
+        self.retry_now(&name);
         if !wanted.before.paused {
             self.wait_for_first_status(&name).await;
         }

@@ -8,30 +8,30 @@
 use std::{fs, io, path::PathBuf};
 
 use pgcapture_config::config::SourceSection;
-use pgcapture_engine::cluster::{Origin, PROTOCOL_THIRD};
+use pgcapture_engine::cluster::{Origin, PROTOCOL_SERVER_HISTORY};
 use tokio_util::sync::CancellationToken;
 
 use super::{Definition, SourceError, Sources, secrets::replace_file};
 
 /// The last applied section of each source, stored as one JSON file per source.
 #[derive(Debug)]
-struct Configured {
+struct AppliedSections {
     directory: PathBuf,
 }
 
-impl Configured {
+impl AppliedSections {
     const fn new(directory: PathBuf) -> Self {
         Self { directory }
     }
 
     /// Returns whether `section` differs from the stored one. True if none is stored.
     fn is_changed(&self, name: &str, section: &SourceSection) -> bool {
-        let said = fs::read_to_string(self.directory.join(name));
-        said.ok() != Some(text(section))
+        let output = fs::read_to_string(self.directory.join(name));
+        output.ok() != Some(text(section))
     }
 
     /// Stores a section that has been applied.
-    fn keep(&self, name: &str, section: &SourceSection) -> io::Result<()> {
+    fn store(&self, name: &str, section: &SourceSection) -> io::Result<()> {
         replace_file(&self.directory, name, &text(section))
     }
 }
@@ -54,7 +54,7 @@ impl Sources {
         if let Err(error) = self.apply_section(name, section).await {
             tracing::error!(
                 source = name,
-                code = error.explanation().code,
+                code = error.error_code().code,
                 next = error.next(),
                 "cannot apply a source from the configuration file: {error}"
             );
@@ -63,17 +63,17 @@ impl Sources {
 
     async fn apply_section(&self, name: &str, section: &SourceSection) -> Result<(), SourceError> {
         let definition = Definition::new(name, section.clone(), "", Origin::Config)?;
-        let configured = Configured::new(self.configured.clone());
+        let configured = AppliedSections::new(self.configured.clone());
         if self.get(name).is_ok() {
             if !configured.is_changed(name, section) {
                 return Ok(());
             }
-            self.wait_for_protocol(PROTOCOL_THIRD).await;
+            self.wait_for_protocol(PROTOCOL_SERVER_HISTORY).await;
         } else {
             self.wait_for_log(&definition.log).await;
         }
         self.add(definition, &CancellationToken::new()).await?;
-        if let Err(error) = configured.keep(name, section) {
+        if let Err(error) = configured.store(name, section) {
             tracing::warn!(source = name, %error, "cannot record the applied source configuration");
         }
         Ok(())
@@ -87,22 +87,22 @@ mod tests {
     #[test]
     fn a_section_counts_as_changed_until_it_has_taken_effect() {
         let folder = tempfile::tempdir().unwrap();
-        let configured = Configured::new(folder.path().join("configured"));
+        let configured = AppliedSections::new(folder.path().join("configured"));
         let section = |url: &str| SourceSection {
             url: url.to_owned(),
             ..SourceSection::default()
         };
         let first = section("postgres://me@db/shop");
         assert!(configured.is_changed("shop", &first));
-        configured.keep("shop", &first).unwrap();
+        configured.store("shop", &first).unwrap();
         assert!(!configured.is_changed("shop", &first));
         assert!(configured.is_changed("shop", &section("postgres://me@db2/shop")));
         for key in ["on_gap", "\"log\""] {
             assert!(!text(&first).contains(key), "{}", text(&first));
         }
         // Names that share a prefix must not overwrite each other's files.
-        configured.keep("shop.new", &first).unwrap();
-        configured.keep("shop.eu", &first).unwrap();
+        configured.store("shop.new", &first).unwrap();
+        configured.store("shop.eu", &first).unwrap();
         assert!(!configured.is_changed("shop.new", &first));
     }
 }

@@ -15,25 +15,25 @@ use pgcapture_engine::cluster::{Origin, SecretRef, State};
 use super::{Definition, SourceError, Sources, connection};
 
 /// The address and password reference of a source, dump source or logical replica.
-struct Use {
+struct CredentialUse {
     address: Address,
     password: Option<SecretRef>,
 }
 
-impl Use {
+impl CredentialUse {
     /// Returns whether this address includes every host in `hosts`.
     fn has(&self, hosts: &[Host]) -> bool {
         hosts.iter().all(|host| self.address.hosts().contains(host))
     }
 }
 
-fn uses(state: &State) -> Vec<Use> {
+fn uses(state: &State) -> Vec<CredentialUse> {
     let sources = state.sources.values().map(|it| (&it.url, &it.password));
     let replicas = state.replicas.values().map(|it| (&it.url, &it.password));
     let followers = state.added_sixth.followers.values();
     let followers = followers.map(|it| (&it.url, &it.password));
     let read = |(url, password): (&String, &Option<SecretRef>)| {
-        Some(Use {
+        Some(CredentialUse {
             address: Address::parse(url).ok()?,
             password: password.clone(),
         })
@@ -50,21 +50,22 @@ impl Sources {
     /// password to a server that does not already know it.
     ///
     /// For a password in the URL, which the caller supplied, `password` is `None`.
-    pub(crate) async fn check_named(
+    pub(crate) async fn check_credentials(
         &self,
         url: &str,
         password: Option<&SecretRef>,
     ) -> Result<(), SourceError> {
         let address = Address::parse(url).map_err(|error| SourceError::Postgres {
-            explanation: error.explanation(),
+            error_code: error.error_code(),
             text: error.to_string(),
         })?;
         let uses = uses(&Arc::clone(&self.consensus.state().borrow()));
-        let has = |one: &Use, file: &SecretRef| one.address.named_secrets().contains(file);
+        let has =
+            |one: &CredentialUse, file: &SecretRef| one.address.named_secrets().contains(file);
         for file in address.named_secrets() {
-            let is_agreed = |one: &Use| has(one, &file) && one.has(address.hosts());
+            let is_agreed = |one: &CredentialUse| has(one, &file) && one.has(address.hosts());
             if !uses.iter().any(is_agreed) {
-                self.named.check(&file)?;
+                self.allowlist.check(&file)?;
             }
         }
         let Some(password) = password else {
@@ -73,16 +74,16 @@ impl Sources {
         let same = uses
             .iter()
             .filter(|it| it.password.as_ref() == Some(password));
-        let same: Vec<&Use> = same.collect();
+        let same: Vec<&CredentialUse> = same.collect();
         if same.is_empty() {
-            return self.named.check(password);
+            return self.allowlist.check(password);
         }
         if same.iter().any(|it| it.has(address.hosts())) {
             return Ok(());
         }
         let is_new = |it: &Address| !same.iter().any(|one| one.has(it.hosts()));
         let config = connection(url, None, self.locate(password).as_ref())?;
-        for server in config.proving().into_iter().filter(is_new) {
+        for server in config.scram_only_per_host().into_iter().filter(is_new) {
             prove(&server, password).await?;
         }
         Ok(())
@@ -90,7 +91,7 @@ impl Sources {
 
     /// Rejects a local file that commands may not reference.
     pub(crate) fn check_file(&self, path: &str) -> Result<(), SourceError> {
-        self.named.check(&SecretRef::File(path.to_owned()))
+        self.allowlist.check(&SecretRef::File(path.to_owned()))
     }
 
     /// Checks the login of a new source, unless the source comes from the configuration file.
@@ -99,22 +100,22 @@ impl Sources {
             return Ok(());
         }
         let password = definition.password.as_ref();
-        self.check_named(&definition.url, password).await
+        self.check_credentials(&definition.url, password).await
     }
 
     /// Stores a password in a file on this node.
-    pub(super) fn keep_secret(
+    pub(super) fn store_secret(
         &self,
         name: &str,
         password: &Secret,
     ) -> Result<SecretRef, SourceError> {
-        let kept = self.secrets.keep(name, password.expose());
+        let kept = self.secrets.store(name, password.expose());
         kept.map_err(SourceError::of_secret)
     }
 
     /// Rejects an inline password in a cluster. It would be stored only on this node, so another
     /// node could not read it after a failover.
-    pub(crate) fn refuse_own_secret(&self) -> Result<(), SourceError> {
+    pub(crate) fn reject_inline_password(&self) -> Result<(), SourceError> {
         if self.consensus.state().borrow().nodes.len() <= 1 {
             return Ok(());
         }
@@ -142,7 +143,7 @@ async fn prove(server: &Address, password: &SecretRef) -> Result<(), SourceError
     let hosts = server.hosts().iter().map(ToString::to_string);
     let host = hosts.collect::<Vec<_>>().join(",");
     Err(SourceError::Checks {
-        explanation: error.explanation(),
+        error_code: error.error_code(),
         text: format!(
             "the password at {password} belongs to other servers, and {host} has not proved with SCRAM that \
              it knows the password: {}",

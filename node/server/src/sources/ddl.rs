@@ -75,12 +75,12 @@ fn installing(now: DdlCapture, publication: &str) -> Vec<String> {
 
 fn removing(now: DdlCapture, source: &Source) -> Result<Vec<String>, SourceError> {
     let conflict = |text: &str, next: String| SourceError::Checks {
-        explanation: &codes::node::CONFLICT,
+        error_code: &codes::node::CONFLICT,
         text: text.to_owned(),
         next,
     };
     match now.recorder {
-        DdlRecorder::Nobody => Ok(Vec::new()),
+        DdlRecorder::Disabled => Ok(Vec::new()),
         DdlRecorder::Extension => Err(conflict(
             "the pgcapture extension records this database's DDL, and this command does not remove it",
             "if the extension is no longer needed, run: DROP EXTENSION pgcapture;".to_owned(),
@@ -104,7 +104,7 @@ fn refused(error: &PgError, name: &str, captured: bool) -> SourceError {
         format!("`pgcapture source ddl remove {name} --print`")
     };
     SourceError::Checks {
-        explanation: &codes::source::DDL_MISSING,
+        error_code: &codes::source::DDL_MISSING,
         text: format!("nothing was changed: {}", with_causes(error)),
         next: format!(
             "ask a database administrator to run the SQL that this command prints: {print}"

@@ -8,14 +8,14 @@ use pgcapture_engine::{
     checkpoint::Epoch,
     cluster::{Origin, Source, SourceRecord, check_name},
     decode::plugin::Plugin,
-    log::backend::LogPlace,
+    log::backend::LogBackend,
     lsn::PgTime,
-    slot::reader_choice::ReaderWish,
+    slot::reader_choice::ReaderMode,
 };
 
 use super::{
     SourceError,
-    error::word,
+    error::parse_optional,
     login::{connection, split_password},
 };
 
@@ -33,15 +33,15 @@ pub struct Definition {
     pub(super) inline: Option<postgres::Secret>,
     /// The fields that were given explicitly. For an existing source, all other fields keep their
     /// value.
-    pub(super) said: Said,
+    pub(super) explicit: ExplicitFields,
     /// Whether to take over a slot that another installation has read.
     pub(super) takes_slot: bool,
     /// The slot's output plugin, if specified.
     pub(super) plugin: Option<Plugin>,
     /// The reader mode, if specified.
-    pub(crate) reader: Option<ReaderWish>,
+    pub(crate) reader: Option<ReaderMode>,
     /// Whether to set up DDL capture.
-    pub(super) ddl: DdlWish,
+    pub(super) ddl: DdlMode,
     /// Whether to set up the database as the Go version's `pg2pulsar` does.
     pub(super) has_go_defaults: bool,
 }
@@ -57,7 +57,7 @@ impl Deref for Definition {
 /// Which fields of a definition were given explicitly. In a configuration file, omitting the
 /// stream, slot, publication or exclusions also counts as explicit.
 #[derive(Clone, Copy, Debug)]
-pub(super) struct Said {
+pub(super) struct ExplicitFields {
     pub(super) stream: bool,
     pub(super) slot: bool,
     pub(super) publication: bool,
@@ -67,7 +67,7 @@ pub(super) struct Said {
     pub(super) log: bool,
 }
 
-impl Said {
+impl ExplicitFields {
     fn of(section: &SourceSection, origin: Origin) -> Self {
         let is_config = origin == Origin::Config;
         Self {
@@ -95,12 +95,12 @@ impl Definition {
         password: &str,
         origin: Origin,
     ) -> Result<Self, SourceError> {
-        let said = Said::of(&section, origin);
+        let explicit = ExplicitFields::of(&section, origin);
         check_name("source", name).map_err(SourceError::invalid)?;
         let or = |text: String, default: String| if text.is_empty() { default } else { text };
         let stream = or(section.stream, name.to_owned());
         check_name("stream", &stream).map_err(SourceError::invalid)?;
-        let is_followed = section.log.as_ref().is_some_and(LogPlace::is_followed);
+        let is_followed = section.log.as_ref().is_some_and(LogBackend::is_followed);
         let (url, inline) = match (section.url.trim(), is_followed) {
             ("", true) => (String::new(), None),
             ("", false) => return Err(SourceError::invalid("a source needs a url")),
@@ -112,7 +112,7 @@ impl Definition {
             (url, false) => split_password(url)?,
         };
         let own = |name: String| if is_followed { String::new() } else { name };
-        let reference = word(password.trim())?.or(section.password);
+        let reference = parse_optional(password.trim())?.or(section.password);
         let source = Source {
             name: name.to_owned(),
             stream,
@@ -141,14 +141,14 @@ impl Definition {
             inline: inline.filter(|_| source.password.is_none()),
             record: SourceRecord {
                 source,
-                wal: section.wal_guard.wish(),
+                wal: section.wal_guard.spec(),
                 log: section.log.unwrap_or_default(),
             },
-            said,
+            explicit,
             takes_slot: false,
             plugin: None,
             reader: section.reader,
-            ddl: DdlWish::Off,
+            ddl: DdlMode::Off,
             has_go_defaults: false,
         };
         definition.check_postgres_names()?;
@@ -184,7 +184,7 @@ impl Definition {
     ///
     /// Returns [`SourceError::Invalid`] for an unsupported plugin.
     pub fn with_plugin(self, name: &str) -> Result<Self, SourceError> {
-        let plugin = word(name)?;
+        let plugin = parse_optional(name)?;
         Ok(Self { plugin, ..self })
     }
 
@@ -195,12 +195,12 @@ impl Definition {
     }
 
     #[must_use]
-    pub fn with_ddl(self, ddl: DdlWish) -> Self {
+    pub fn with_ddl(self, ddl: DdlMode) -> Self {
         Self { ddl, ..self }
     }
 
     #[must_use]
-    pub const fn ddl(&self) -> DdlWish {
+    pub const fn ddl(&self) -> DdlMode {
         self.ddl
     }
 
@@ -210,7 +210,7 @@ impl Definition {
     pub fn with_go_defaults(self) -> Self {
         Self {
             has_go_defaults: true,
-            ddl: DdlWish::Auto,
+            ddl: DdlMode::Auto,
             ..self
         }
     }
@@ -236,7 +236,7 @@ impl Definition {
 
 /// Whether to set up DDL capture for a source.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
-pub enum DdlWish {
+pub enum DdlMode {
     /// Install nothing. DDL that the database already records is still published.
     #[default]
     Off,
@@ -246,7 +246,7 @@ pub enum DdlWish {
     Require,
 }
 
-impl DdlWish {
+impl DdlMode {
     /// Returns the value used in the API.
     #[must_use]
     pub const fn as_str(self) -> &'static str {
@@ -258,7 +258,7 @@ impl DdlWish {
     }
 }
 
-impl FromStr for DdlWish {
+impl FromStr for DdlMode {
     type Err = SourceError;
 
     /// An empty string means `Off`. Older clients send it, and they would not show the setup

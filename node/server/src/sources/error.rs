@@ -3,15 +3,15 @@
 use std::{fmt::Display, str::FromStr};
 
 use pgcapture_actors::{
-    agent::{HostError, Trouble},
+    agent::{Diagnostic, HostError},
     causes::with_causes,
     consensus::ProposeError,
     log::LogError,
     postgres::PgError,
 };
 use pgcapture_engine::{
-    cluster::{Refusal, ReplicaRefusal},
-    codes::{self, Explanation},
+    cluster::{Rejection, ReplicaRejection},
+    codes::{self, ErrorCode},
 };
 
 /// Why an operation on a source failed.
@@ -19,7 +19,7 @@ use pgcapture_engine::{
 pub enum SourceError {
     /// The cluster state rejected the command.
     #[error(transparent)]
-    Refused(#[from] Refusal),
+    Rejected(#[from] Rejection),
     /// The request is invalid.
     #[error("{text}")]
     Invalid {
@@ -29,14 +29,14 @@ pub enum SourceError {
     /// PostgreSQL returned an error or is unreachable.
     #[error("{text}")]
     Postgres {
-        explanation: &'static Explanation,
+        error_code: &'static ErrorCode,
         text: String,
     },
     /// Checks failed, and the problems must be fixed first.
     #[error("{text}")]
     Checks {
         /// The error code of the first failed check.
-        explanation: &'static Explanation,
+        error_code: &'static ErrorCode,
         /// Describes all failed checks.
         text: String,
         /// The next step for the first failed check.
@@ -51,14 +51,14 @@ pub enum SourceError {
     },
     /// The command was not committed.
     #[error("{text}")]
-    NotAgreed {
-        explanation: &'static Explanation,
+    NotCommitted {
+        error_code: &'static ErrorCode,
         text: String,
     },
     /// It is unknown whether the command was committed.
     #[error("{text}")]
-    Unsettled {
-        explanation: &'static Explanation,
+    OutcomeUnknown {
+        error_code: &'static ErrorCode,
         /// Describes the failure and the objects left behind.
         text: String,
         /// How to determine the outcome and proceed.
@@ -82,33 +82,33 @@ impl SourceError {
     }
 
     #[must_use]
-    pub const fn explanation(&self) -> &'static Explanation {
+    pub const fn error_code(&self) -> &'static ErrorCode {
         match self {
-            Self::Refused(Refusal::UnknownSource { .. }) => &codes::node::NOT_FOUND,
-            Self::Refused(
-                Refusal::SourceExists { .. }
-                | Refusal::StreamTaken { .. }
-                | Refusal::SlotTaken { .. }
-                | Refusal::LogTaken { .. }
-                | Refusal::TooManySources
-                | Refusal::EpochMoved { .. }
-                | Refusal::Protocol { .. }
-                | Refusal::NodeExists { .. }
-                | Refusal::NodeNumber { .. }
-                | Refusal::TooManyNodes
-                | Refusal::Replica(ReplicaRefusal::Exists { .. }),
+            Self::Rejected(Rejection::UnknownSource { .. }) => &codes::node::NOT_FOUND,
+            Self::Rejected(
+                Rejection::SourceExists { .. }
+                | Rejection::StreamTaken { .. }
+                | Rejection::SlotTaken { .. }
+                | Rejection::LogTaken { .. }
+                | Rejection::TooManySources
+                | Rejection::EpochMoved { .. }
+                | Rejection::Protocol { .. }
+                | Rejection::NodeExists { .. }
+                | Rejection::NodeNumber { .. }
+                | Rejection::TooManyNodes
+                | Rejection::Replica(ReplicaRejection::Exists { .. }),
             )
             | Self::NoGap { .. } => &codes::node::CONFLICT,
-            Self::Refused(Refusal::InvalidName(_)) | Self::Invalid { .. } => {
+            Self::Rejected(Rejection::InvalidName(_)) | Self::Invalid { .. } => {
                 &codes::node::BAD_REQUEST
             }
-            Self::Refused(Refusal::Replica(refusal)) => refusal.explanation(),
-            Self::Refused(Refusal::Dump(refusal)) => refusal.explanation(),
-            Self::Refused(Refusal::Upgrade(refusal)) => refusal.explanation(),
-            Self::Postgres { explanation, .. }
-            | Self::Checks { explanation, .. }
-            | Self::Unsettled { explanation, .. }
-            | Self::NotAgreed { explanation, .. } => explanation,
+            Self::Rejected(Rejection::Replica(rejection)) => rejection.error_code(),
+            Self::Rejected(Rejection::Dump(rejection)) => rejection.error_code(),
+            Self::Rejected(Rejection::Upgrade(rejection)) => rejection.error_code(),
+            Self::Postgres { error_code, .. }
+            | Self::Checks { error_code, .. }
+            | Self::OutcomeUnknown { error_code, .. }
+            | Self::NotCommitted { error_code, .. } => error_code,
             Self::Store { .. } => &codes::node::STORE_FAILED,
         }
     }
@@ -117,13 +117,13 @@ impl SourceError {
     #[must_use]
     pub fn next(&self) -> &str {
         match self {
-            Self::Checks { next, .. } | Self::Unsettled { next, .. } => next,
+            Self::Checks { next, .. } | Self::OutcomeUnknown { next, .. } => next,
             Self::NoGap { .. } => "Check the state of the sources: pgcapture source ls",
-            Self::Refused(_)
+            Self::Rejected(_)
             | Self::Invalid { .. }
-            | Self::NotAgreed { .. }
+            | Self::NotCommitted { .. }
             | Self::Postgres { .. }
-            | Self::Store { .. } => self.explanation().next,
+            | Self::Store { .. } => self.error_code().next,
         }
     }
 }
@@ -131,7 +131,7 @@ impl SourceError {
 impl From<PgError> for SourceError {
     fn from(error: PgError) -> Self {
         Self::Postgres {
-            explanation: error.explanation(),
+            error_code: error.error_code(),
             text: with_causes(&error),
         }
     }
@@ -140,7 +140,7 @@ impl From<PgError> for SourceError {
 impl From<HostError> for SourceError {
     fn from(error: HostError) -> Self {
         Self::Postgres {
-            explanation: error.explanation,
+            error_code: error.error_code,
             text: error.text,
         }
     }
@@ -149,43 +149,45 @@ impl From<HostError> for SourceError {
 impl From<ProposeError> for SourceError {
     fn from(error: ProposeError) -> Self {
         // Use the text without the error code, which is added when the error is displayed.
-        let (explanation, text) = (error.explanation(), error.text());
+        let (error_code, text) = (error.error_code(), error.text());
         match error {
-            ProposeError::Refused(refusal) => Self::Refused(refusal),
+            ProposeError::Rejected(rejection) => Self::Rejected(rejection),
             ProposeError::Store { .. } => Self::Store { text },
             ProposeError::Unavailable { .. }
             | ProposeError::TooLarge { .. }
-            | ProposeError::StateFull { .. } => Self::NotAgreed { explanation, text },
+            | ProposeError::StateFull { .. } => Self::NotCommitted { error_code, text },
         }
     }
 }
 
 /// Parses an optional value. An empty string is `None`.
-pub(crate) fn word<T: FromStr<Err: Display>>(text: &str) -> Result<Option<T>, SourceError> {
-    let said = (!text.is_empty()).then(|| text.parse()).transpose();
-    said.map_err(SourceError::invalid)
+pub(crate) fn parse_optional<T: FromStr<Err: Display>>(
+    text: &str,
+) -> Result<Option<T>, SourceError> {
+    let output = (!text.is_empty()).then(|| text.parse()).transpose();
+    output.map_err(SourceError::invalid)
 }
 
 /// Builds a diagnostic with the default next step of the error code.
-pub(crate) fn trouble(explanation: &Explanation, text: String) -> Trouble {
-    Trouble {
-        code: explanation.code,
+pub(crate) fn diagnostic(error_code: &ErrorCode, text: String) -> Diagnostic {
+    Diagnostic {
+        code: error_code.code,
         text,
-        next: explanation.next.to_owned(),
+        next: error_code.next.to_owned(),
     }
 }
 
-pub(super) fn log_trouble(error: &LogError) -> Trouble {
-    trouble(log_explanation(error), with_causes(error))
+pub(super) fn log_diagnostic(error: &LogError) -> Diagnostic {
+    diagnostic(log_error_code(error), with_causes(error))
 }
 
 /// Returns the error code for a change log that cannot be opened or removed.
-fn log_explanation(error: &LogError) -> &'static Explanation {
+fn log_error_code(error: &LogError) -> &'static ErrorCode {
     match error {
         LogError::InUse { .. } => &codes::node::DATA_DIR_IN_USE,
         LogError::NewerVersion { .. } => &codes::node::NEWER_STORE,
-        LogError::Pulsar(error) => error.explanation(),
-        LogError::Io { .. } | LogError::Away { .. } | LogError::Closed { .. } => {
+        LogError::Pulsar(error) => error.error_code(),
+        LogError::Io { .. } | LogError::Unreachable { .. } | LogError::Closed { .. } => {
             &codes::node::STORE_FAILED
         }
         LogError::Corrupt { .. }
@@ -195,8 +197,8 @@ fn log_explanation(error: &LogError) -> &'static Explanation {
     }
 }
 
-pub(super) fn propose_trouble(error: &ProposeError) -> Trouble {
-    trouble(error.explanation(), error.text())
+pub(super) fn propose_diagnostic(error: &ProposeError) -> Diagnostic {
+    diagnostic(error.error_code(), error.text())
 }
 
 /// Quotes an argument of a suggested command for the shell.

@@ -8,39 +8,39 @@ use std::{
 
 use async_trait::async_trait;
 use pgcapture_actors::{
-    agent::{AgentHost, Behind, HostError, Looks, Wanted},
+    agent::{AgentHost, CaptureSpec, HostError, Probes, SlotContext},
     consensus::Consensus,
     postgres,
 };
 use pgcapture_engine::{
     checkpoint::{Checkpoint, Epoch},
     cluster::{
-        Command, Gap, LetGo, PROTOCOL_FOURTH, PROTOCOL_SECOND, PROTOCOL_THIRD, Replica,
-        ReplicaKind, SecretRef, Source,
+        Command, ForcedAdvance, Gap, PROTOCOL_MISSING_RANGES, PROTOCOL_PUBLICATION_OID,
+        PROTOCOL_SERVER_HISTORY, Replica, ReplicaKind, SecretRef, Source,
     },
     slot::{confirm::Origin, history::History},
-    tables::coverage::Wish,
+    tables::coverage::TableSpec,
 };
 
 use super::{login::connection, secrets::Secrets};
 
 /// Queue capacity. The queue is drained every second. On overflow, the oldest entry is dropped.
-const NEWS_MAX: usize = 1_000;
+const AGENT_EVENTS_MAX: usize = 1_000;
 
 /// Queue of actions that agents took automatically, each with its source, until the event history
 /// collects them. Cheap to clone.
 #[derive(Clone, Debug, Default)]
-pub(super) struct News {
-    told: Arc<Mutex<VecDeque<(String, String)>>>,
+pub(super) struct AgentEvents {
+    queue: Arc<Mutex<VecDeque<(String, String)>>>,
 }
 
-impl News {
-    pub(super) fn tell(&self, source: &str, text: String) {
-        let mut told = self.lock();
-        if told.len() >= NEWS_MAX {
-            told.pop_front();
+impl AgentEvents {
+    pub(super) fn push(&self, source: &str, text: String) {
+        let mut reported = self.lock();
+        if reported.len() >= AGENT_EVENTS_MAX {
+            reported.pop_front();
         }
-        told.push_back((source.to_owned(), text));
+        reported.push_back((source.to_owned(), text));
     }
 
     /// Drains the queue, oldest first.
@@ -50,7 +50,7 @@ impl News {
 
     /// Ignores lock poisoning: the queue is still readable after a panic.
     fn lock(&self) -> std::sync::MutexGuard<'_, VecDeque<(String, String)>> {
-        self.told.lock().unwrap_or_else(PoisonError::into_inner)
+        self.queue.lock().unwrap_or_else(PoisonError::into_inner)
     }
 }
 
@@ -58,17 +58,17 @@ impl News {
 #[derive(Clone, Debug)]
 pub(super) struct Shared {
     /// Server probes shared between agents.
-    looks: Looks,
+    probes: Probes,
     /// Actions that agents took automatically.
-    pub(super) news: News,
+    pub(super) events: AgentEvents,
     replica_secrets: Secrets,
 }
 
 impl Shared {
     pub(super) fn new(replica_secrets: Secrets) -> Self {
         Self {
-            looks: Looks::default(),
-            news: News::default(),
+            probes: Probes::default(),
+            events: AgentEvents::default(),
             replica_secrets,
         }
     }
@@ -105,11 +105,11 @@ impl SourceHost {
         }
     }
 
-    async fn agree(&self, what: &str, command: Command) -> Result<(), HostError> {
+    async fn commit(&self, what: &str, command: Command) -> Result<(), HostError> {
         match self.consensus.propose(command).await {
             Ok(_) => Ok(()),
             Err(error) => Err(HostError {
-                explanation: error.explanation(),
+                error_code: error.error_code(),
                 text: format!("cannot record {what}: {}", error.text()),
             }),
         }
@@ -133,25 +133,25 @@ impl AgentHost for SourceHost {
         state.replicas.values().filter(is_ours).map(way).collect()
     }
 
-    fn looks(&self) -> Looks {
-        self.shared.looks.clone()
+    fn probes(&self) -> Probes {
+        self.shared.probes.clone()
     }
 
-    fn wanted(&self) -> Option<Wanted> {
+    fn capture_spec(&self) -> Option<CaptureSpec> {
         let state = self.consensus.state();
         let state = state.borrow();
         let source = state.sources.get(&self.name)?;
         let mut followers = state.added_sixth.followers.values();
-        Some(Wanted {
-            has_followers: followers.any(|it| it.source == self.name),
-            wish: Wish::new(&source.tables, &source.exclude),
+        Some(CaptureSpec {
+            has_replicas: followers.any(|it| it.source == self.name),
+            selection: TableSpec::new(&source.tables, &source.exclude),
             owns_publication: source.owns_publication,
             stream: source.stream.clone(),
         })
     }
 
-    fn tell_tables(&self, text: String) {
-        self.shared.news.tell(&self.name, text);
+    fn report_tables(&self, text: String) {
+        self.shared.events.push(&self.name, text);
     }
 
     fn owns_publication(&self) -> bool {
@@ -160,7 +160,8 @@ impl AgentHost for SourceHost {
 
     async fn record_gap(&self, gap: Gap) -> Result<(), HostError> {
         let name = self.name.clone();
-        self.agree("a gap", Command::DeclareGap { name, gap }).await
+        self.commit("a gap", Command::DeclareGap { name, gap })
+            .await
     }
 
     /// A local read is sufficient: this node's state contains the assignment of the agent's epoch,
@@ -177,20 +178,21 @@ impl AgentHost for SourceHost {
             epoch,
             origin,
         };
-        self.agree("the consumed position", attest).await
+        self.commit("the consumed position", attest).await
     }
 
-    async fn behind(&self) -> Result<Behind, HostError> {
+    async fn slot_context(&self) -> Result<SlotContext, HostError> {
         let state = self.consensus.state();
         let state = state.borrow();
-        Ok(Behind {
+        Ok(SlotContext {
             reached: state.reached.get(&self.stream).copied(),
-            let_go: state.let_go.get(&self.name).cloned(),
+            forced_advance: state.forced_advances.get(&self.name).cloned(),
             open_gap: state.open_gap(&self.name).cloned(),
             captured_to: state.captured_to(&self.name),
-            seam: state.added_sixth.seams.get(&self.name).copied(),
+            cutover_point: state.added_sixth.seams.get(&self.name).copied(),
             // A single node has no peer from which to fetch missing ranges.
-            keeps_holes: state.protocol() >= PROTOCOL_FOURTH && state.nodes.len() > 1,
+            stores_missing_ranges: state.protocol() >= PROTOCOL_MISSING_RANGES
+                && state.nodes.len() > 1,
         })
     }
 
@@ -200,22 +202,22 @@ impl AgentHost for SourceHost {
         Ok(oid)
     }
 
-    async fn keep_publication(&self, epoch: Epoch, oid: u32) -> Result<bool, HostError> {
+    async fn save_publication(&self, epoch: Epoch, oid: u32) -> Result<bool, HostError> {
         // Nodes of the previous version could not decode this command.
-        if self.consensus.state().borrow().protocol() < PROTOCOL_SECOND {
+        if self.consensus.state().borrow().protocol() < PROTOCOL_PUBLICATION_OID {
             return Ok(false);
         }
         let name = self.name.clone();
         let command = Command::KeepPublication { name, epoch, oid };
-        self.agree("the publication", command).await.map(|()| true)
+        self.commit("the publication", command).await.map(|()| true)
     }
 
     async fn history(&self) -> Result<Option<History>, HostError> {
         Ok(self.consensus.state().borrow().history(&self.name).cloned())
     }
 
-    async fn keep_history(&self, epoch: Epoch, history: &History) -> Result<bool, HostError> {
-        if self.consensus.state().borrow().protocol() < PROTOCOL_THIRD {
+    async fn save_history(&self, epoch: Epoch, history: &History) -> Result<bool, HostError> {
+        if self.consensus.state().borrow().protocol() < PROTOCOL_SERVER_HISTORY {
             return Ok(false);
         }
         let command = Command::KeepHistory {
@@ -224,34 +226,38 @@ impl AgentHost for SourceHost {
             history: Box::new(history.clone()),
         };
         let what = "the server's history";
-        self.agree(what, command).await.map(|()| true)
+        self.commit(what, command).await.map(|()| true)
     }
 
-    async fn note_hole(
+    async fn record_missing_range(
         &self,
         epoch: Epoch,
         until: Checkpoint,
         reason: Option<String>,
     ) -> Result<bool, HostError> {
-        if self.consensus.state().borrow().protocol() < PROTOCOL_FOURTH {
+        if self.consensus.state().borrow().protocol() < PROTOCOL_MISSING_RANGES {
             return Ok(false);
         }
-        let command = Command::NoteHole {
+        let command = Command::RecordMissingRange {
             name: self.name.clone(),
             epoch,
             until,
             reason,
         };
         let what = "the missing range in this node's change log";
-        self.agree(what, command).await.map(|()| true)
+        self.commit(what, command).await.map(|()| true)
     }
 
-    async fn let_go(&self, epoch: Epoch, let_go: LetGo) -> Result<(), HostError> {
-        let command = Command::LetGo {
+    async fn force_advance(
+        &self,
+        epoch: Epoch,
+        forced_advance: ForcedAdvance,
+    ) -> Result<(), HostError> {
+        let command = Command::ForceAdvance {
             name: self.name.clone(),
             epoch,
-            let_go,
+            forced_advance,
         };
-        self.agree("the forced slot advance", command).await
+        self.commit("the forced slot advance", command).await
     }
 }

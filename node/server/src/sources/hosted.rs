@@ -17,11 +17,11 @@ use std::{
     time::Duration,
 };
 
-use pgcapture_actors::agent::{self, AgentSpec, Durability, Lease, Trouble};
-use pgcapture_cluster::floors::Floor;
+use pgcapture_actors::agent::{self, AgentSpec, Diagnostic, Durability, Lease};
+use pgcapture_cluster::low_watermarks::LowWatermark;
 use pgcapture_engine::{
     checkpoint::Epoch,
-    cluster::{Answer, Command, OnGap, Source, State},
+    cluster::{Command, CommandResponse, OnGap, Source, State},
     codes,
     slot::wal_guard::WalGuard,
 };
@@ -33,7 +33,7 @@ use tokio_util::sync::CancellationToken;
 
 use super::{
     Sources,
-    error::{propose_trouble, trouble},
+    error::{diagnostic, propose_diagnostic},
     host::SourceHost,
     logs::STARTS_MAX,
     reconciler::{Hosting, reconcile_until},
@@ -41,10 +41,10 @@ use super::{
 };
 
 /// An agent that has not drained within this time is dropped. Its epoch fences it.
-const DRAIN_MAX: Duration = Duration::from_secs(10);
+const DRAIN_TIMEOUT: Duration = Duration::from_secs(10);
 
 /// Additional inputs of an agent: the lease (`None` on a single node) and the retained WAL limit.
-type Given = (Option<watch::Receiver<bool>>, Option<WalGuard>);
+type AgentInputs = (Option<watch::Receiver<bool>>, Option<WalGuard>);
 
 /// State of the reconciler for this node's sources.
 struct Hosted<'a> {
@@ -64,16 +64,16 @@ impl Hosted<'_> {
             let guard = self.sources.guard_of(state, name);
             let durability = durability(state, name);
             let fits = |source: &&Source| {
-                running.fits(source, durability, guard) && running.reader == state.reader(name)
+                running.matches(source, durability, guard) && running.reader == state.reader(name)
             };
-            source.filter(fits).is_none() || !self.sources.logs.is_at(name, state.log_place(name))
+            source.filter(fits).is_none() || !self.sources.logs.is_at(name, state.log_backend(name))
         })
     }
 }
 
 impl Hosting for Hosted<'_> {
     fn due(&self, state: &State) -> Vec<String> {
-        self.sources.keep_troubles_of(state);
+        self.sources.prune_diagnostics(state);
         let running: Vec<String> = self.sources.running.borrow().keys().cloned().collect();
         // Use sets: this runs after every state change and every start, and a node may have
         // hundreds of sources.
@@ -85,7 +85,7 @@ impl Hosting for Hosted<'_> {
             let name = &source.name;
             let has_log = || {
                 let logs = &self.sources.logs;
-                logs.is_usable(name) && logs.is_at(name, state.log_place(name))
+                logs.is_usable(name) && logs.is_at(name, state.log_backend(name))
             };
             running.contains(name) || (!has_agent(source) && has_log())
         };
@@ -98,9 +98,9 @@ impl Hosting for Hosted<'_> {
         unwanted.into_iter().chain(missing).collect()
     }
 
-    async fn settle(&self, name: &str) -> bool {
+    async fn reconcile(&self, name: &str) -> bool {
         let sources = self.sources;
-        let _turn = sources.starts.take(name).await;
+        let _turn = sources.starts.lock(name).await;
         let newest = || Arc::clone(&sources.consensus.state().borrow());
         if self.is_unwanted(name, &newest()) {
             sources.drain(vec![name.to_owned()]).await;
@@ -119,7 +119,7 @@ impl Hosting for Hosted<'_> {
         }
         let has_log = sources.open_log(name).await;
         if has_log && !has_agent(source) {
-            sources.troubles().remove(name);
+            sources.diagnostics().remove(name);
         }
         if !has_agent(source) || !has_log {
             return has_log;
@@ -145,7 +145,7 @@ fn is_alone(state: &State) -> bool {
 /// If another node may take over, only the slot counts. On a single node, or with a change log that
 /// all nodes can reach, the change log counts.
 fn durability(state: &State, name: &str) -> Durability {
-    if is_alone(state) || state.log_place(name).topic().is_some() {
+    if is_alone(state) || state.log_backend(name).topic().is_some() {
         Durability::Log
     } else {
         Durability::Slot
@@ -180,27 +180,35 @@ impl Sources {
         })
     }
 
-    async fn start_agent(&self, source: &Source, given: Given) -> bool {
+    async fn start_agent(&self, source: &Source, given: AgentInputs) -> bool {
         match self.try_start_agent(source, given).await {
             Ok(()) => {
-                self.troubles().remove(&source.name);
+                self.diagnostics().remove(&source.name);
                 true
             }
-            Err(trouble) => {
-                self.set_trouble(&source.name, trouble);
+            Err(diagnostic) => {
+                self.set_diagnostic(&source.name, diagnostic);
                 false
             }
         }
     }
 
-    async fn try_start_agent(&self, source: &Source, (lease, guard): Given) -> Result<(), Trouble> {
+    async fn try_start_agent(
+        &self,
+        source: &Source,
+        (lease, guard): AgentInputs,
+    ) -> Result<(), Diagnostic> {
         let missing = || {
             let closed = &codes::node::STORE_FAILED;
-            trouble(closed, "the source's change log is not open".to_owned())
+            diagnostic(closed, "the source's change log is not open".to_owned())
         };
         let log = self.logs.get(&source.name).ok_or_else(missing)?;
-        let epoch = self.begin(source).await?;
-        let floor = Floor::follow(Arc::clone(&self.floors), self.readers.clone(), source);
+        let epoch = self.claim_epoch(source).await?;
+        let low_watermark = LowWatermark::follow(
+            Arc::clone(&self.low_watermarks),
+            self.readers.clone(),
+            source,
+        );
         let durability = durability(&self.consensus.state().borrow(), &source.name);
         let reader = self.consensus.state().borrow().reader(&source.name);
         let mut limits = self.limits.clone();
@@ -215,7 +223,7 @@ impl Sources {
             accepts_gap: source.on_gap == OnGap::Continue,
             cluster: self.cluster,
             durability,
-            floor: floor.least.clone(),
+            low_watermark: low_watermark.current.clone(),
             lease: lease.map_or_else(Lease::permanent, Lease::watched),
             wal_guard: guard,
             limits,
@@ -234,7 +242,7 @@ impl Sources {
             handle: agent::start(spec, host, log),
             epoch,
             durability,
-            _floor: Arc::new(floor),
+            _low_watermark: Arc::new(low_watermark),
             guard,
             reader,
             source: source.clone(),
@@ -247,7 +255,7 @@ impl Sources {
 
     /// Returns the epoch for a new agent: the epoch of the current assignment, or a new one if an
     /// agent has already used that epoch.
-    pub(super) async fn begin(&self, source: &Source) -> Result<Epoch, Trouble> {
+    pub(super) async fn claim_epoch(&self, source: &Source) -> Result<Epoch, Diagnostic> {
         let used = self.used().get(&source.name).copied();
         let epoch = if used.is_none_or(|used| used < source.epoch) {
             source.epoch
@@ -258,12 +266,16 @@ impl Sources {
                 after: source.epoch,
             };
             match self.consensus.propose(assign).await {
-                Ok(Answer::Assigned(epoch)) => epoch,
-                Ok(Answer::Done | Answer::Unchanged | Answer::DumpCreated(_)) => {
+                Ok(CommandResponse::Assigned(epoch)) => epoch,
+                Ok(
+                    CommandResponse::Done
+                    | CommandResponse::Unchanged
+                    | CommandResponse::DumpCreated(_),
+                ) => {
                     let text = "unexpected response to a source assignment".to_owned();
-                    return Err(trouble(&codes::node::STORE_FAILED, text));
+                    return Err(diagnostic(&codes::node::STORE_FAILED, text));
                 }
-                Err(error) => return Err(propose_trouble(&error)),
+                Err(error) => return Err(propose_diagnostic(&error)),
             }
         };
         self.used().insert(source.name.clone(), epoch);
@@ -272,7 +284,9 @@ impl Sources {
 
     /// Ignores lock poisoning: a panic leaves the map unchanged.
     fn used(&self) -> std::sync::MutexGuard<'_, BTreeMap<String, Epoch>> {
-        self.used.lock().unwrap_or_else(PoisonError::into_inner)
+        self.used_epochs
+            .lock()
+            .unwrap_or_else(PoisonError::into_inner)
     }
 
     /// Drains the named agents concurrently and removes them.
@@ -281,7 +295,7 @@ impl Sources {
             let running = self.running.borrow().get(name).cloned()?;
             Some(async move {
                 tracing::info!(source = name.as_str(), "draining the agent of a source");
-                let drained = tokio::time::timeout(DRAIN_MAX, running.handle.drain()).await;
+                let drained = tokio::time::timeout(DRAIN_TIMEOUT, running.handle.drain()).await;
                 if drained.is_err() {
                     tracing::warn!(
                         source = name.as_str(),

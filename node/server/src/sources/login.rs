@@ -21,7 +21,7 @@ use super::error::SourceError;
 pub(crate) fn split_password(address: &str) -> Result<(String, Option<Secret>), SourceError> {
     let split = Config::split_password(address.trim());
     split.map_err(|error| SourceError::Postgres {
-        explanation: error.explanation(),
+        error_code: error.error_code(),
         text: error.to_string(),
     })
 }
@@ -34,7 +34,7 @@ pub(crate) fn connection(
     password: Option<&SecretRef>,
 ) -> Result<Config, HostError> {
     let config = Config::parse(url).map_err(|error| HostError {
-        explanation: error.explanation(),
+        error_code: error.error_code(),
         text: error.to_string(),
     })?;
     let config = match config.key_password_reference().cloned() {
@@ -50,7 +50,7 @@ pub(crate) fn connection(
 
 fn read(reference: &SecretRef) -> Result<Secret, HostError> {
     let secret = pgcapture_config::config::read_secret(reference).map_err(|error| HostError {
-        explanation: &codes::config::SECRET,
+        error_code: &codes::config::SECRET,
         text: error.to_string(),
     })?;
     Ok(Secret::new(secret))

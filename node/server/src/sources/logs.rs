@@ -9,12 +9,12 @@ use futures_util::StreamExt as _;
 use pgcapture_engine::{
     checkpoint::{Checkpoint, Epoch},
     cluster::{Route, State},
-    log::backend::LogPlace,
+    log::backend::LogBackend,
     lsn::Lsn,
 };
 use tokio_util::sync::CancellationToken;
 
-use super::{Sources, error::log_trouble, reconciler::RETRY_AFTER};
+use super::{Sources, error::log_diagnostic, reconciler::RETRY_AFTER};
 
 /// Maximum concurrent agent starts or change log opens. A start waits for a Raft commit, and an
 /// open waits for the disk.
@@ -39,8 +39,8 @@ impl Sources {
     }
 
     pub(super) async fn open_log(&self, name: &str) -> bool {
-        let place = self.consensus.state().borrow().log_place(name).clone();
-        let opened = if place == LogPlace::Embedded {
+        let place = self.consensus.state().borrow().log_backend(name).clone();
+        let opened = if place == LogBackend::Embedded {
             let is_former = |epoch| self.is_former_log(name, epoch);
             self.logs.open_own(name, is_former).await
         } else {
@@ -50,7 +50,7 @@ impl Sources {
         let Err(error) = opened else {
             return true;
         };
-        self.set_trouble(name, log_trouble(&error));
+        self.set_diagnostic(name, log_diagnostic(&error));
         false
     }
 
@@ -96,12 +96,12 @@ impl Sources {
             }
         };
         let is_known = |name: &str| self.consensus.state().borrow().sources.contains_key(name);
-        let mut is_done = self.logs.let_go_topics(is_known).await;
+        let mut is_done = self.logs.release_topics(is_known).await;
         for name in names {
             // Files from an earlier source of the same name are detected when the change log is
             // opened.
             if is_known(&name) {
-                is_done &= self.sweep_left(&name).await;
+                is_done &= self.sweep_moved_log(&name).await;
                 continue;
             }
             let is_former = |epoch| self.is_former_log(&name, epoch);
@@ -121,19 +121,25 @@ impl Sources {
 
     /// Deletes the local files of a change log that has moved to a topic. Returns true if nothing
     /// needs a retry.
-    async fn sweep_left(&self, name: &str) -> bool {
+    async fn sweep_moved_log(&self, name: &str) -> bool {
         let state = Arc::clone(&self.consensus.state().borrow());
-        let (Ok(source), Some(_)) = (state.source(name), state.log_place(name).topic()) else {
+        let (Ok(source), Some(_)) = (state.source(name), state.log_backend(name).topic()) else {
             return true;
         };
         // A reader may still need these files to fill a missing range.
         let end = Checkpoint::new(Lsn(u64::MAX), u32::MAX);
-        let floor = self.floors.floor(&source.stream).unwrap_or(end);
-        if state.first_hole(name, None, floor, end).is_some() {
+        let low_watermark = self
+            .low_watermarks
+            .low_watermark(&source.stream)
+            .unwrap_or(end);
+        if state
+            .first_missing_range(name, None, low_watermark, end)
+            .is_some()
+        {
             return false;
         }
-        let is_left = |epoch| self.consensus.state().borrow().is_left_log(name, epoch);
-        let removed = self.logs.remove_left(name, is_left).await;
+        let is_left = |epoch| self.consensus.state().borrow().is_obsolete_log(name, epoch);
+        let removed = self.logs.remove_moved(name, is_left).await;
         removed.unwrap_or_else(|error| {
             tracing::warn!(source = name, %error, "cannot delete the old files of a moved change log");
             false
@@ -143,7 +149,7 @@ impl Sources {
     /// Returns whether another node owns the source in the latest cluster state.
     pub(super) fn is_elsewhere(&self, name: &str) -> bool {
         let state = Arc::clone(&self.consensus.state().borrow());
-        matches!(state.route(name, &self.node), Route::There { .. })
+        matches!(state.route(name, &self.node), Route::Remote { .. })
     }
 
     /// Returns whether a change log belongs to a removed source. Uses the latest cluster state,

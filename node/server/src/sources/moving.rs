@@ -27,9 +27,9 @@ use pgcapture_actors::{
 use pgcapture_cluster::routes::Routes;
 use pgcapture_engine::{
     checkpoint::{Checkpoint, Epoch},
-    cluster::{Command, PROTOCOL_SIXTH, Source},
+    cluster::{Command, PROTOCOL_LOGICAL_REPLICAS, Source},
     codes,
-    log::backend::LogPlace,
+    log::backend::LogBackend,
 };
 use tokio::{
     sync::OwnedMutexGuard,
@@ -39,7 +39,7 @@ use tokio::{
 use super::{SourceError, Sources};
 
 /// The agent is stopped once at most this many bytes were appended during a copy round.
-const REST_BYTES_MAX: u64 = 4 << 20;
+const REMAINDER_BYTES_MAX: u64 = 4 << 20;
 
 /// Maximum copy rounds before the agent is stopped, for a source that writes as fast as the copy.
 const ROUNDS_MAX: usize = 10;
@@ -60,11 +60,11 @@ struct Move<'a> {
 }
 
 fn not_moved(why: impl std::fmt::Display) -> SourceError {
-    let explanation = &codes::log::NOT_MOVED;
+    let error_code = &codes::log::NOT_MOVED;
     SourceError::Checks {
-        explanation,
+        error_code,
         text: format!("the change log was not moved: {why}"),
-        next: explanation.next.to_owned(),
+        next: error_code.next.to_owned(),
     }
 }
 
@@ -76,27 +76,27 @@ impl From<LogError> for SourceError {
 
 impl Sources {
     /// Sets the routes for reading complete change logs. Later calls do nothing.
-    pub fn read_by(&self, routes: Routes) {
+    pub fn set_routes(&self, routes: Routes) {
         self.routes.get_or_init(|| routes);
     }
 
     /// Rejects a move that this node cannot perform now.
-    pub(super) async fn check_move(&self, name: &str, to: &LogPlace) -> Result<(), SourceError> {
+    pub(super) async fn check_move(&self, name: &str, to: &LogBackend) -> Result<(), SourceError> {
         if to.is_followed() || !self.get(name)?.has_database() {
             let text = "a change log that another program writes cannot be moved: add another source with follow:";
             return Err(SourceError::invalid(text));
         }
-        self.wait_for_protocol(PROTOCOL_SIXTH).await;
+        self.wait_for_protocol(PROTOCOL_LOGICAL_REPLICAS).await;
         let state = Arc::clone(&self.consensus.state().borrow());
         state.check_move(name, to)?;
         if !self.owns(&state, state.source(name)?) {
-            let explanation = &codes::node::OWNER_AWAY;
+            let error_code = &codes::node::OWNER_UNREACHABLE;
             let text =
                 "only the node that owns the source can move its change log, and that node has not responded".to_owned();
             let next = "run the same command again, with a longer --timeout for a large change log"
                 .to_owned();
             return Err(SourceError::Checks {
-                explanation,
+                error_code,
                 text,
                 next,
             });
@@ -111,23 +111,23 @@ impl Sources {
     }
 
     /// Moves a change log, after waiting for any move of it that is in progress.
-    pub(super) async fn move_log(&self, name: &str, to: LogPlace) -> Result<(), SourceError> {
-        let _turn = self.moves.take(name).await;
-        if *self.consensus.state().borrow().log_place(name) == to {
+    pub(super) async fn move_log(&self, name: &str, to: LogBackend) -> Result<(), SourceError> {
+        let _turn = self.moves.lock(name).await;
+        if *self.consensus.state().borrow().log_backend(name) == to {
             return Ok(());
         }
         let source = self.captured(name).await?;
         let (Some(left), Some(routes)) = (self.logs.opened(name), self.routes.get()) else {
             return Err(not_moved("it is not open"));
         };
-        if to == LogPlace::Embedded {
-            let is_left = |epoch| self.consensus.state().borrow().is_left_log(name, epoch);
-            self.logs.remove_left(name, is_left).await?;
+        if to == LogBackend::Embedded {
+            let is_left = |epoch| self.consensus.state().borrow().is_obsolete_log(name, epoch);
+            self.logs.remove_moved(name, is_left).await?;
         }
         tracing::info!(source = name, %to, "copying the change log of a source");
         let target = self
             .logs
-            .open_beside(name, &to, &self.topic_owner(name))
+            .open_unregistered(name, &to, &self.topic_owner(name))
             .await?;
         let logs = Move {
             source: &source,
@@ -144,10 +144,10 @@ impl Sources {
         };
         self.logs.adopt(name, target).await;
         drop(stopped);
-        let cursors = self.floors.cursors(&source.stream).into_iter();
+        let cursors = self.low_watermarks.cursors(&source.stream).into_iter();
         let consumers: Vec<_> = cursors.map(|(consumer, _)| consumer).collect();
-        self.leaving
-            .run_until_cancelled(self.logs.leave(left, &consumers))
+        self.cancel_setups
+            .run_until_cancelled(self.logs.leave_topic(left, &consumers))
             .await;
         Ok(())
     }
@@ -176,7 +176,7 @@ impl Sources {
 
     async fn wait_while_retrying(&self, name: &str) -> Result<(), SourceError> {
         let deadline = Instant::now() + RETRY_WAIT_MAX;
-        while Instant::now() < deadline && !self.leaving.is_cancelled() {
+        while Instant::now() < deadline && !self.cancel_setups.is_cancelled() {
             let (_, status) = self.status(&self.get(name)?);
             if !matches!(status.state, AgentState::Retrying | AgentState::Starting) {
                 break;
@@ -191,11 +191,11 @@ impl Sources {
     async fn switch(
         &self,
         logs: Move<'_>,
-        to: LogPlace,
+        to: LogBackend,
     ) -> Result<OwnedMutexGuard<()>, SourceError> {
         let name = logs.source.name.clone();
         let copied = self
-            .leaving
+            .cancel_setups
             .run_until_cancelled(Box::pin(self.copy_log(logs)))
             .await;
         let (end, stopped) = copied.unwrap_or_else(|| Err(not_moved("the node is stopping")))?;
@@ -221,26 +221,29 @@ impl Sources {
             target,
         } = logs;
         let cursors = || -> BTreeSet<Checkpoint> {
-            let cursors = self.floors.cursors(&source.stream).into_iter();
-            cursors.map(|(_, cursor)| cursor.floor).collect()
+            let cursors = self.low_watermarks.cursors(&source.stream).into_iter();
+            cursors.map(|(_, cursor)| cursor.low_watermark).collect()
         };
         let mut writer = step(target.open_writer(source.epoch)).await?;
         for _ in 0..ROUNDS_MAX {
             let end = *own.tail().borrow();
             transfer::copy(&*whole, &mut *writer, end, &cursors()).await?;
-            if own.tail().borrow().offset.saturating_sub(end.offset) <= REST_BYTES_MAX {
+            if own.tail().borrow().offset.saturating_sub(end.offset) <= REMAINDER_BYTES_MAX {
                 break;
             }
         }
-        if let Some(cursor) = transfer::left_behind(&*whole, &*target, &cursors()).await? {
+        if let Some(cursor) = transfer::stranded_cursor(&*whole, &*target, &cursors()).await? {
             return Err(not_moved(format!(
                 "the new location does not retain the changes that a consumer at {cursor} still needs: let \
                  the consumer catch up, raise log.retention, or choose an empty topic"
             )));
         }
-        let stopped = self.starts.take(&source.name).await;
+        let stopped = self.starts.lock(&source.name).await;
         // The new epoch also makes the reconciler start an agent, whether or not the move succeeds.
-        let epoch = self.begin(source).await.map_err(|it| not_moved(it.text))?;
+        let epoch = self
+            .claim_epoch(source)
+            .await
+            .map_err(|it| not_moved(it.text))?;
         self.drain(vec![source.name.clone()]).await;
         // Copy before fencing, while a topic's newest entries are still in memory.
         let end = *own.tail().borrow();
@@ -248,7 +251,7 @@ impl Sources {
         drop(writer);
         // Fence an agent that did not drain in time.
         let end = step(async { own.open_writer(epoch).await?.flush().await }).await?;
-        if end.is_of_go_program() && end.last.is_some_and(|last| end.resume_lsn <= last.lsn) {
+        if end.is_written_by_go() && end.last.is_some_and(|last| end.resume_lsn <= last.lsn) {
             return Err(not_moved(
                 "it ends inside a transaction that the Go pgcapture has only partly written",
             ));

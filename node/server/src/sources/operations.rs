@@ -4,19 +4,19 @@
 
 use std::{collections::BTreeMap, sync::Arc, time::Duration};
 
-use pgcapture_actors::agent::{AgentState, Trouble};
-use pgcapture_engine::cluster::{Answer, Command, Source, State};
+use pgcapture_actors::agent::{AgentState, Diagnostic};
+use pgcapture_engine::cluster::{Command, CommandResponse, Source, State};
 
 use super::{Running, SourceError, Sources};
 
 /// `source add` returns after this time even if the agent is not reading yet.
-pub(crate) const FIRST_STATUS_MAX: Duration = Duration::from_secs(5);
+pub(crate) const FIRST_STATUS_TIMEOUT: Duration = Duration::from_secs(5);
 
 impl Sources {
     /// Makes the source's agent skip its back-off and retry immediately.
-    pub(super) fn try_again(&self, name: &str) {
+    pub(super) fn retry_now(&self, name: &str) {
         if let Some(running) = self.running.borrow().get(name) {
-            running.handle.try_again();
+            running.handle.retry_now();
         }
     }
 
@@ -26,13 +26,13 @@ impl Sources {
             name: name.to_owned(),
             paused,
         };
-        let answer = self.consensus.propose(command).await?;
+        let response = self.consensus.propose(command).await?;
         if paused {
             self.wait_until_stopped(name).await;
         } else {
             self.wait_for_first_status(name).await;
         }
-        if answer != Answer::Unchanged {
+        if response != CommandResponse::Unchanged {
             tracing::info!(source = name, paused, "a source was paused or resumed");
         }
         self.get(name)
@@ -55,12 +55,12 @@ impl Sources {
         let mut status = agent.handle.status();
         let goes_on = status.wait_for(|status| status.state != AgentState::Halted);
         // Ignore the timeout: the caller reports the status at that point.
-        drop(tokio::time::timeout(FIRST_STATUS_MAX, goes_on).await);
+        drop(tokio::time::timeout(FIRST_STATUS_TIMEOUT, goes_on).await);
         Ok(())
     }
 
     /// Waits until the source halts and needs operator action. Returns the reason.
-    pub async fn halted(&self, name: &str) -> Trouble {
+    pub async fn halted(&self, name: &str) -> Diagnostic {
         let mut running = self.running.subscribe();
         loop {
             let status = running.borrow_and_update().get(name).cloned();
@@ -70,16 +70,16 @@ impl Sources {
                     return std::future::pending().await;
                 };
                 let halted = status.wait_for(|status| {
-                    status.state == AgentState::Halted && status.trouble.is_some()
+                    status.state == AgentState::Halted && status.diagnostic.is_some()
                 });
                 match halted.await {
-                    Ok(status) => status.trouble.clone(),
+                    Ok(status) => status.diagnostic.clone(),
                     // The agent has stopped. Wait for its replacement.
                     Err(_) => std::future::pending().await,
                 }
             };
             tokio::select! {
-                trouble = halted => if let Some(trouble) = trouble { return trouble },
+                diagnostic = halted => if let Some(diagnostic) = diagnostic { return diagnostic },
                 // `self` owns the sender, so the wait cannot fail.
                 _ = running.changed() => (),
             }
@@ -118,13 +118,13 @@ impl Sources {
                 return;
             };
             let is_known = status.wait_for(|status| {
-                status.state != AgentState::Starting || status.trouble.is_some()
+                status.state != AgentState::Starting || status.diagnostic.is_some()
             });
             drop(is_known.await);
         };
         // Ignore the timeout: the caller reports the status at that point.
         tokio::select! {
-            _ = tokio::time::timeout(FIRST_STATUS_MAX, wait) => (),
+            _ = tokio::time::timeout(FIRST_STATUS_TIMEOUT, wait) => (),
             _ = state.wait_for(is_elsewhere) => (),
         }
     }

@@ -18,7 +18,7 @@ use pgcapture_actors::{
     consensus::Leadership,
     postgres::{Config, Host},
 };
-use pgcapture_cluster::liveness::{Reachable, probe::deserted, readers::seats};
+use pgcapture_cluster::liveness::{ReportSource, probe::until_peers_down, readers::permits};
 use pgcapture_engine::{
     cluster::{State, liveness::NodeReport},
     dump::schedule::NodeReach,
@@ -33,27 +33,27 @@ use tokio_util::sync::CancellationToken;
 use super::Sources;
 
 /// Probe interval. An agent that cannot connect reports the failure sooner.
-const LOOK_INTERVAL: Duration = Duration::from_secs(5);
+const PROBE_INTERVAL: Duration = Duration::from_secs(5);
 
 /// Probe interval while a server is unreachable. The leader reassigns the sources after a few
 /// seconds, so it must learn of a recovery before then.
-const LOOK_AGAIN: Duration = Duration::from_millis(500);
+const FAST_PROBE_INTERVAL: Duration = Duration::from_millis(500);
 
 /// A server that does not accept a connection within this time is unreachable.
-const CONNECT_MAX: Duration = Duration::from_secs(1);
+const CONNECT_TIMEOUT: Duration = Duration::from_secs(1);
 
 /// Time that a stopping node waits for other nodes to take over its sources. If they take longer,
 /// they are stopping too.
-const HAND_OVER_MAX: Duration = Duration::from_secs(3);
+const HANDOVER_TIMEOUT: Duration = Duration::from_secs(3);
 
 /// A cluster elects a new leader within this time. Otherwise it has no quorum and cannot reassign a
 /// source.
 const LEADERLESS_MAX: Duration = Duration::from_secs(1);
 
 /// Maximum number of concurrent probes.
-const LOOKS_MAX: usize = 32;
+const PROBES_MAX: usize = 32;
 
-impl Reachable for Sources {
+impl ReportSource for Sources {
     fn report(&self) -> watch::Receiver<NodeReport> {
         self.report.subscribe()
     }
@@ -62,8 +62,8 @@ impl Reachable for Sources {
 impl Sources {
     /// Aborts the setups in progress at shutdown. Slot creation waits for every open transaction,
     /// possibly for hours.
-    pub fn give_up_setups(&self) {
-        self.leaving.cancel();
+    pub fn abort_setups(&self) {
+        self.cancel_setups.cancel();
     }
 
     /// Notifies the leader that this node is stopping, and waits briefly until its sources are
@@ -88,9 +88,9 @@ impl Sources {
             biased;
             handed_over = state.wait_for(is_empty) => handed_over.err().map(|_| "the node's store is closed"),
             () = nobody => Some("all other nodes are down or also stopping"),
-            () = deserted(self.consensus.as_ref(), &self.node) => Some("all other nodes are down"),
+            () = until_peers_down(self.consensus.as_ref(), &self.node) => Some("all other nodes are down"),
             () = leaderless(self.consensus.leadership()) => Some("the cluster has no leader"),
-            () = sleep(HAND_OVER_MAX) => Some("the handover timed out"),
+            () = sleep(HANDOVER_TIMEOUT) => Some("the handover timed out"),
         };
         if let Some(why) = why {
             tracing::warn!(
@@ -101,11 +101,14 @@ impl Sources {
     }
 
     /// Continuously reports to the leader which dump sources this node can read.
-    pub async fn tell_reach(&self, mut readable: watch::Receiver<Arc<BTreeSet<String>>>) {
+    pub async fn report_readable_replicas(
+        &self,
+        mut readable: watch::Receiver<Arc<BTreeSet<String>>>,
+    ) {
         loop {
             let replicas = BTreeSet::clone(&readable.borrow_and_update());
             let reach = NodeReach {
-                seats: seats(),
+                ranges_max: permits(),
                 replicas,
             };
             self.report.send_if_modified(|report| {
@@ -120,7 +123,7 @@ impl Sources {
 
     /// Continuously reports to the leader whether this node's disk is full. `full` covers the
     /// store, and the change logs are polled.
-    pub async fn tell_full(&self, mut full: watch::Receiver<bool>) {
+    pub async fn report_disk_full(&self, mut full: watch::Receiver<bool>) {
         loop {
             let is_full = *full.borrow_and_update() || self.logs.is_any_blocked();
             self.report.send_if_modified(|report| {
@@ -129,21 +132,21 @@ impl Sources {
             });
             tokio::select! {
                 changed = full.changed() => if changed.is_err() { return },
-                () = sleep(LOOK_AGAIN) => (),
+                () = sleep(FAST_PROBE_INTERVAL) => (),
             }
         }
     }
 
     /// Probes every source periodically until `stop`.
-    pub async fn look_around(&self, stop: CancellationToken) {
+    pub async fn probe_sources(&self, stop: CancellationToken) {
         let mut state = self.consensus.state();
         while !stop.is_cancelled() {
             let agreed = Arc::clone(&state.borrow_and_update());
             let unreachable = unreachable(&agreed).await;
             let pause = if unreachable.is_empty() {
-                LOOK_INTERVAL
+                PROBE_INTERVAL
             } else {
-                LOOK_AGAIN
+                FAST_PROBE_INTERVAL
             };
             self.report.send_if_modified(|report| {
                 let before = std::mem::replace(&mut report.unreachable, unreachable);
@@ -182,15 +185,15 @@ async fn unreachable(state: &State) -> BTreeSet<String> {
             of_server.push(source.name.clone());
         }
     }
-    let looks = servers.into_iter().map(|(hosts, sources)| async move {
+    let probes = servers.into_iter().map(|(hosts, sources)| async move {
         if is_reachable(&hosts).await {
             Vec::new()
         } else {
             sources
         }
     });
-    let looks = futures_util::stream::iter(looks).buffer_unordered(LOOKS_MAX);
-    looks
+    let probes = futures_util::stream::iter(probes).buffer_unordered(PROBES_MAX);
+    probes
         .collect::<Vec<_>>()
         .await
         .into_iter()
@@ -204,7 +207,7 @@ async fn is_reachable(hosts: &[Host]) -> bool {
         let connected = match host {
             Host::Tcp { host, port } => {
                 let connect = TcpStream::connect((host.as_str(), *port));
-                timeout(CONNECT_MAX, connect)
+                timeout(CONNECT_TIMEOUT, connect)
                     .await
                     .is_ok_and(|it| it.is_ok())
             }
@@ -247,7 +250,7 @@ mod tests {
         let found = unreachable(&state).await;
         assert_eq!(found, ["d", "e"].map(str::to_owned).into());
         listener.set_nonblocking(true).unwrap();
-        let looks = listener.incoming().take_while(Result::is_ok).count();
-        assert_eq!(looks, 1);
+        let probes = listener.incoming().take_while(Result::is_ok).count();
+        assert_eq!(probes, 1);
     }
 }

@@ -26,7 +26,7 @@ pub(super) trait Hosting {
     fn due(&self, state: &State) -> Vec<String>;
 
     /// Makes one source match the latest state. Returns true if nothing needs a retry.
-    async fn settle(&self, source: &str) -> bool;
+    async fn reconcile(&self, source: &str) -> bool;
 }
 
 /// Reconciles until `stop`, or until the state's sender is dropped. Waits for work in progress
@@ -51,7 +51,7 @@ pub(super) async fn reconcile_until(
             if !tried.contains(&source) && busy.insert(source.clone()) {
                 let wanted = Arc::clone(&wanted);
                 settling.push(async move {
-                    let is_done = hosting.settle(&source).await;
+                    let is_done = hosting.reconcile(&source).await;
                     (source, wanted, is_done)
                 });
             }
@@ -110,7 +110,7 @@ mod tests {
         wanted: Mutex<BTreeMap<String, u64>>,
         runs: watch::Sender<BTreeMap<String, u64>>,
         /// The begin and end events, in order.
-        told: Mutex<Vec<String>>,
+        events: Mutex<Vec<String>>,
         /// Each notification lets one reconciliation of `slow` finish.
         go: Notify,
         is_failing: AtomicBool,
@@ -122,8 +122,8 @@ mod tests {
             state.send_replace(Arc::default());
         }
 
-        fn tell(&self, what: &str, source: &str) {
-            self.told.lock().unwrap().push(format!("{what} {source}"));
+        fn record(&self, what: &str, source: &str) {
+            self.events.lock().unwrap().push(format!("{what} {source}"));
         }
 
         async fn until(&self, source: &str, epoch: u64) {
@@ -142,8 +142,8 @@ mod tests {
             due.map(|(name, _)| name.clone()).collect()
         }
 
-        async fn settle(&self, source: &str) -> bool {
-            self.tell("begin", source);
+        async fn reconcile(&self, source: &str) -> bool {
+            self.record("begin", source);
             let epoch = self
                 .wanted
                 .lock()
@@ -154,7 +154,7 @@ mod tests {
             if source == "slow" {
                 self.go.notified().await;
             }
-            self.tell("end", source);
+            self.record("end", source);
             if self.is_failing.load(Ordering::SeqCst) {
                 return false;
             }
@@ -184,8 +184,8 @@ mod tests {
             stop.cancel();
         };
         tokio::join!(reconcile_until(&hosting, states, &stop), orders);
-        let told = hosting.told.lock().unwrap();
-        let slow: Vec<_> = told.iter().filter(|it| it.ends_with("slow")).collect();
+        let reported = hosting.events.lock().unwrap();
+        let slow: Vec<_> = reported.iter().filter(|it| it.ends_with("slow")).collect();
         assert_eq!(slow, ["begin slow", "end slow", "begin slow", "end slow"]);
     }
 
@@ -195,8 +195,8 @@ mod tests {
         hosting.is_failing.store(true, Ordering::SeqCst);
         let (state, states) = watch::channel(Arc::default());
         hosting.want(&state, "a", 1);
-        let began = Instant::now();
-        let count = || hosting.told.lock().unwrap().len();
+        let started = Instant::now();
+        let count = || hosting.events.lock().unwrap().len();
         let orders = async {
             tokio::time::advance(RETRY_AFTER / 2).await;
             assert_eq!(count(), 2, "tried once");
@@ -209,7 +209,7 @@ mod tests {
             stop.cancel();
         };
         tokio::join!(reconcile_until(&hosting, states, &stop), orders);
-        assert!(began.elapsed() >= RETRY_AFTER);
+        assert!(started.elapsed() >= RETRY_AFTER);
     }
 
     #[tokio::test(start_paused = true)]
@@ -224,6 +224,6 @@ mod tests {
             hosting.go.notify_one();
         };
         tokio::join!(reconcile_until(&hosting, states, &stop), orders);
-        assert_eq!(hosting.told.lock().unwrap().last().unwrap(), "end slow");
+        assert_eq!(hosting.events.lock().unwrap().last().unwrap(), "end slow");
     }
 }

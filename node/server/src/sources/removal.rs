@@ -19,25 +19,25 @@ use pgcapture_actors::{
 use pgcapture_engine::{
     cluster::{Command, Source},
     codes::source as codes,
-    log::backend::LogPlace,
+    log::backend::LogBackend,
     slot::mark::SlotMark,
 };
 use tokio::time::timeout;
 
 use super::{
     SourceError, Sources,
-    setup::{self, Made},
+    setup::{self, CreatedObjects},
 };
 
 /// Timeout for dropping the slot and the publication. After it, the database is considered
 /// unreachable.
-const DROP_MAX: Duration = Duration::from_secs(10);
+const DROP_TIMEOUT: Duration = Duration::from_secs(10);
 
 /// Timeout for marking the slot as released. It is short because the mark is best effort.
-const LEAVE_MAX: Duration = Duration::from_secs(3);
+const RELEASE_TIMEOUT: Duration = Duration::from_secs(3);
 
 /// Describes what happens to the slot and the publication.
-fn of_database(source: &Source, keep_slot: bool) -> Vec<String> {
+fn database_actions(source: &Source, keep_slot: bool) -> Vec<String> {
     if keep_slot {
         let slot = &source.slot;
         return vec![format!(
@@ -59,11 +59,11 @@ impl Sources {
     /// Returns [`pgcapture_engine::cluster::Refusal::UnknownSource`] if the source does not exist.
     pub fn removal_plan(&self, name: &str, keep_slot: bool) -> Result<Vec<String>, SourceError> {
         let source = self.get(name)?;
-        let log = self.consensus.state().borrow().log_place(name).clone();
+        let log = self.consensus.state().borrow().log_backend(name).clone();
         let mut actions = Vec::new();
         if source.has_database() {
             actions.push(format!("stop the agent of source {name}"));
-            actions.extend(of_database(&source, keep_slot));
+            actions.extend(database_actions(&source, keep_slot));
             let tables = self.status(&source).1.tables;
             if !keep_slot && tables.is_some_and(|it| it.ddl == DdlRecorder::Triggers) {
                 let what = "drop the event triggers that record DDL, if they were installed with a source \
@@ -73,8 +73,8 @@ impl Sources {
         }
         actions.push(format!("remove the consumers of stream {}", source.stream));
         actions.push(match log {
-            LogPlace::Embedded => format!("remove the change log of stream {}", source.stream),
-            topic @ (LogPlace::Pulsar(_) | LogPlace::Followed(_)) => {
+            LogBackend::Embedded => format!("remove the change log of stream {}", source.stream),
+            topic @ (LogBackend::Pulsar(_) | LogBackend::Followed(_)) => {
                 format!("leave {topic} unchanged")
             }
         });
@@ -100,17 +100,17 @@ impl Sources {
             return Ok(source);
         }
         if keep_slot {
-            self.leave_slot(&source).await;
+            self.release_slot(&source).await;
             return Ok(source);
         }
-        let error = match timeout(DROP_MAX, self.drop_of(&source)).await {
+        let error = match timeout(DROP_TIMEOUT, self.drop_database_objects(&source)).await {
             Ok(Ok(())) => return Ok(source),
             Ok(Err(error)) => error,
             Err(_elapsed) => SourceError::Postgres {
-                explanation: &codes::UNREACHABLE,
+                error_code: &codes::UNREACHABLE,
                 text: format!(
                     "the database did not respond within {} s",
-                    DROP_MAX.as_secs()
+                    DROP_TIMEOUT.as_secs()
                 ),
             },
         };
@@ -122,14 +122,15 @@ impl Sources {
         Err(not_dropped(&error, &source))
     }
 
-    async fn drop_of(&self, source: &Source) -> Result<(), SourceError> {
+    async fn drop_database_objects(&self, source: &Source) -> Result<(), SourceError> {
         let config = self.connection_of(source)?;
         let mut connection = Connection::connect(&config, Replication::Off).await?;
-        let past = catalog::slot_past(&mut connection, &source.slot, &source.publication).await?;
+        let past =
+            catalog::slot_history(&mut connection, &source.slot, &source.publication).await?;
         let comment = past.comment.as_deref();
-        if let Some(other) = SlotMark::other(comment, self.cluster, &source.slot) {
+        if let Some(other) = SlotMark::other_owner(comment, self.cluster, &source.slot) {
             return Err(SourceError::Postgres {
-                explanation: &codes::SLOT_OF_ANOTHER,
+                error_code: &codes::FOREIGN_SLOT,
                 text: format!(
                     "installation {other} of pgcapture has taken over slot {}",
                     source.slot
@@ -138,10 +139,10 @@ impl Sources {
         }
         let ddl = ddl_capture(&mut connection, &source.publication).await?;
         drop(connection);
-        let made = Made {
+        let made = CreatedObjects {
             slot: Some(&source.slot),
             publication: source.owns_publication.then_some(&source.publication),
-            ddl_capture: ddl.goes_with_source(),
+            ddl_capture: ddl.is_removed_with_source(),
         };
         Ok(setup::drop_objects(&config, &made).await?)
     }
@@ -150,17 +151,17 @@ impl Sources {
     ///
     /// If that fails, the slot stays marked as ours, and other installations must take it over
     /// explicitly.
-    async fn leave_slot(&self, source: &Source) {
+    async fn release_slot(&self, source: &Source) {
         if !source.owns_publication {
             return;
         }
         let mark = self.slot_mark(&source.slot, true);
         let left = async {
             let config = self.connection_of(source)?;
-            leave(&config, source, &mark).await?;
+            mark_released(&config, source, &mark).await?;
             Ok::<_, SourceError>(())
         };
-        match timeout(LEAVE_MAX, left).await {
+        match timeout(RELEASE_TIMEOUT, left).await {
             Ok(Ok(())) => {}
             Ok(Err(error)) => {
                 tracing::warn!(source = source.name, %error, "the slot was kept, but is still marked as \
@@ -199,10 +200,10 @@ impl Sources {
     }
 }
 
-async fn leave(config: &Config, source: &Source, mark: &SlotMark) -> Result<(), PgError> {
+async fn mark_released(config: &Config, source: &Source, mark: &SlotMark) -> Result<(), PgError> {
     let mut connection = Connection::connect(config, Replication::Off).await?;
-    let past = catalog::slot_past(&mut connection, &source.slot, &source.publication).await?;
-    if SlotMark::other(past.comment.as_deref(), mark.installation, &source.slot).is_none() {
+    let past = catalog::slot_history(&mut connection, &source.slot, &source.publication).await?;
+    if SlotMark::other_owner(past.comment.as_deref(), mark.installation, &source.slot).is_none() {
         let sql = unrecorded(&mut connection, mark_slot_sql(&source.publication, mark)).await?;
         connection.query(&sql).await?;
     }
@@ -218,11 +219,11 @@ fn not_dropped(error: &SourceError, source: &Source) -> SourceError {
         owns_publication,
         ..
     } = source;
-    let explanation = error.explanation();
+    let error_code = error.error_code();
     let keep = format!("`pgcapture source rm {name} --keep-slot --yes`");
-    if explanation == &codes::SLOT_OF_ANOTHER {
+    if error_code == &codes::FOREIGN_SLOT {
         return SourceError::Checks {
-            explanation,
+            error_code,
             text: error.to_string(),
             next: format!("leave the slot to that installation: {keep}"),
         };
@@ -235,7 +236,7 @@ fn not_dropped(error: &SourceError, source: &Source) -> SourceError {
         left.push_str(&format!(" and publication {publication}"));
         drop.push_str(&format!(" DROP PUBLICATION {};", quote_ident(publication)));
     }
-    let next = if explanation == &codes::DATABASE_MISSING {
+    let next = if error_code == &codes::DATABASE_MISSING {
         format!("the slots were dropped with the database; remove only the source: {keep}")
     } else {
         format!(
@@ -244,7 +245,7 @@ fn not_dropped(error: &SourceError, source: &Source) -> SourceError {
         )
     };
     SourceError::Checks {
-        explanation,
+        error_code,
         text: format!(
             "{}; {left} may still exist, and the source is unchanged",
             with_causes(error)
@@ -261,14 +262,14 @@ mod tests {
     fn what_is_left_is_named_with_every_way_on() {
         let definition = super::super::tests::definition_at("postgres://me@db/shop".to_owned());
         let source = definition.into_record(pgcapture_engine::lsn::PgTime(0), true);
-        let told = |explanation| {
+        let reported = |error_code| {
             let text = "cannot connect".to_owned();
-            let error = SourceError::Postgres { explanation, text };
+            let error = SourceError::Postgres { error_code, text };
             let error = not_dropped(&error, &source);
-            assert_eq!(error.explanation(), explanation);
+            assert_eq!(error.error_code(), error_code);
             error.next().to_owned()
         };
-        let away = told(&codes::UNREACHABLE);
+        let away = reported(&codes::UNREACHABLE);
         for wanted in [
             "`pgcapture source rm shop --keep-slot --yes`",
             "SELECT pg_drop_replication_slot('shop_pgcapture');",
@@ -276,7 +277,7 @@ mod tests {
         ] {
             assert!(away.contains(wanted), "{away}");
         }
-        assert!(!told(&codes::DATABASE_MISSING).contains("SELECT"));
-        assert!(!told(&codes::SLOT_OF_ANOTHER).contains("DROP"));
+        assert!(!reported(&codes::DATABASE_MISSING).contains("SELECT"));
+        assert!(!reported(&codes::FOREIGN_SLOT).contains("DROP"));
     }
 }

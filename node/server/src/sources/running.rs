@@ -3,11 +3,11 @@
 use std::sync::Arc;
 
 use pgcapture_actors::agent::{AgentHandle, Durability};
-use pgcapture_cluster::floors::Floor;
+use pgcapture_cluster::low_watermarks::LowWatermark;
 use pgcapture_engine::{
     checkpoint::Epoch,
     cluster::Source,
-    slot::{reader_choice::ReaderWish, wal_guard::WalGuard},
+    slot::{reader_choice::ReaderMode, wal_guard::WalGuard},
 };
 
 /// A running agent and the settings that it was started with.
@@ -17,9 +17,9 @@ pub(super) struct Running {
     pub(super) epoch: Epoch,
     pub(super) durability: Durability,
     /// Keeps the low watermark updated while the agent runs.
-    pub(super) _floor: Arc<Floor>,
+    pub(super) _low_watermark: Arc<LowWatermark>,
     pub(super) guard: Option<WalGuard>,
-    pub(super) reader: Option<ReaderWish>,
+    pub(super) reader: Option<ReaderMode>,
     /// The source definition at the time the agent started.
     pub(super) source: Source,
 }
@@ -36,7 +36,7 @@ impl Running {
     }
 
     /// Returns whether the agent matches the desired state of the source.
-    pub(super) fn fits(
+    pub(super) fn matches(
         &self,
         source: &Source,
         durability: Durability,

@@ -10,18 +10,18 @@ use pgcapture_actors::postgres::{
     Config, Connection, Replication,
     catalog::{self, DatabaseIdentity},
 };
-use pgcapture_config::check::{Check, Verdict};
+use pgcapture_config::check::{Check, CheckSeverity};
 use pgcapture_engine::{cluster::Source, codes::source as codes};
 use tokio::time::timeout;
 
 use super::{Change, SourceError, SourcePlan, error::shell_word};
 
 /// Timeout for querying the identity at the old address, which may be down.
-const OLD_SERVER_MAX: Duration = Duration::from_secs(3);
+const OLD_SERVER_TIMEOUT: Duration = Duration::from_secs(3);
 
 /// The known identity of a source's database.
 #[derive(Clone, Debug)]
-pub(super) struct Known {
+pub(super) struct KnownIdentity {
     /// The identity of the database at the old address, if it responds.
     pub(super) before: Option<DatabaseIdentity>,
     /// The system identifier of the server that the source last read from.
@@ -34,10 +34,10 @@ pub(super) struct Known {
 
 /// Whether a new address points to the same database.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub(super) enum Found {
+pub(super) enum IdentityMatch {
     Same,
     /// A different database, with the reason for that conclusion.
-    Another(String),
+    Different(String),
     /// A different database, which the user accepted with `--other-server`.
     Accepted(String),
 }
@@ -52,12 +52,12 @@ pub(super) async fn identity_at(
         let mut connection = Connection::connect(&config, Replication::Off).await?;
         catalog::database_identity(&mut connection, publication).await
     };
-    timeout(OLD_SERVER_MAX, asked).await.ok()?.ok()
+    timeout(OLD_SERVER_TIMEOUT, asked).await.ok()?.ok()
 }
 
-impl Known {
+impl KnownIdentity {
     /// Compares the identity found at the new address with the known identity.
-    pub(super) fn judge(&self, found: &DatabaseIdentity, change: &Change) -> Found {
+    pub(super) fn compare(&self, found: &DatabaseIdentity, change: &Change) -> IdentityMatch {
         let known = self.before.as_ref().map(|before| before.system_identifier);
         let known = self.system_identifier.or(known);
         let why = match (&self.before, self.publication) {
@@ -78,27 +78,27 @@ impl Known {
             (None, None) => Some("the source's slot does not exist there".to_owned()),
         };
         match why {
-            None => Found::Same,
-            Some(why) if change.other_server => Found::Accepted(why),
-            Some(why) => Found::Another(why),
+            None => IdentityMatch::Same,
+            Some(why) if change.other_server => IdentityMatch::Accepted(why),
+            Some(why) => IdentityMatch::Different(why),
         }
     }
 }
 
-impl Found {
+impl IdentityMatch {
     /// Adds the result to `plan` as a check.
     pub(super) fn add_to(&self, plan: &mut SourcePlan, source: &Source) {
         let problem = &codes::OTHER_SERVER;
         match self {
             Self::Same => plan.passed("the address points to the same database"),
-            Self::Another(why) => {
+            Self::Different(why) => {
                 let (name, url) = (&source.name, shell_word(&source.url));
                 let text = format!("the address points to another database: {why}");
                 let next = format!(
                     "correct the address. If this server permanently replaces the old one, run: `pgcapture \
                      source set {name} --url {url} --other-server`"
                 );
-                let check = Check::found(Verdict::Error, problem, text).next(next);
+                let check = Check::with_code(CheckSeverity::Error, problem, text).next(next);
                 plan.checks.push(check);
             }
             Self::Accepted(why) => {
@@ -139,25 +139,28 @@ mod tests {
             (None, None, true, true),
             (None, None, false, false),
         ] {
-            let known = Known {
+            let known = KnownIdentity {
                 before,
                 system_identifier: None,
                 publication,
                 has_slot,
             };
-            let judged = known.judge(&found, &Change::default());
-            assert_eq!(judged == Found::Same, is_same, "{known:?}");
-            let said = Change {
+            let judged = known.compare(&found, &Change::default());
+            assert_eq!(judged == IdentityMatch::Same, is_same, "{known:?}");
+            let output = Change {
                 other_server: true,
                 ..Change::default()
             };
-            assert!(!matches!(known.judge(&found, &said), Found::Another(_)));
-            let read_from = |system_identifier| Known {
+            assert!(!matches!(
+                known.compare(&found, &output),
+                IdentityMatch::Different(_)
+            ));
+            let read_from = |system_identifier| KnownIdentity {
                 system_identifier: Some(system_identifier),
                 ..known.clone()
             };
-            let judged = read_from(2).judge(&found, &Change::default());
-            assert!(matches!(judged, Found::Another(_)), "{known:?}");
+            let judged = read_from(2).compare(&found, &Change::default());
+            assert!(matches!(judged, IdentityMatch::Different(_)), "{known:?}");
         }
     }
 }

@@ -34,7 +34,7 @@ impl Secrets {
     }
 
     /// Stores a password durably and returns its reference.
-    pub(crate) fn keep(&self, name: &str, password: &str) -> io::Result<SecretRef> {
+    pub(crate) fn store(&self, name: &str, password: &str) -> io::Result<SecretRef> {
         replace_file(&self.directory, name, password)?;
         Ok(self.reference(name))
     }
@@ -56,12 +56,12 @@ impl Secrets {
         let [first, second] = files(name);
         let is_taken = self.file_of(name, in_use).as_ref() == Some(&first);
         let password = fs::read_to_string(others.path(&from))?;
-        self.keep(if is_taken { &second } else { &first }, &password)
+        self.store(if is_taken { &second } else { &first }, &password)
             .map(Some)
     }
 
     /// Returns the stored password, if `reference` points to one of this directory's files.
-    pub(crate) fn kept(&self, name: &str, reference: Option<&SecretRef>) -> Option<String> {
+    pub(crate) fn stored(&self, name: &str, reference: Option<&SecretRef>) -> Option<String> {
         let own = self.reference(&self.file_of(name, reference)?);
         read_secret(&own).ok()
     }
@@ -127,12 +127,12 @@ impl Secrets {
         let reference = reference?;
         files(name)
             .into_iter()
-            .find(|file| self.is_kept(file, reference))
+            .find(|file| self.is_stored(file, reference))
     }
 
     /// Returns whether `reference` points to a file stored here, even if the data directory was
     /// moved or copied after the reference was created.
-    fn is_kept(&self, name: &str, reference: &SecretRef) -> bool {
+    fn is_stored(&self, name: &str, reference: &SecretRef) -> bool {
         if *reference == self.reference(name) {
             return true;
         }
@@ -193,17 +193,17 @@ mod tests {
     fn a_kept_password_is_readable_by_its_owner_only() {
         let directory = tempfile::tempdir().unwrap();
         let secrets = Secrets::new(directory.path().join("secrets"));
-        let reference = secrets.keep("shop", "hunter2").unwrap();
+        let reference = secrets.store("shop", "hunter2").unwrap();
         assert_eq!(read_secret(&reference).unwrap(), "hunter2");
         let path = directory.path().join("secrets/shop");
         let mode = fs::metadata(&path).unwrap().permissions().mode();
         assert_eq!(mode & 0o777, 0o600);
-        secrets.keep("shop", "other").unwrap();
+        secrets.store("shop", "other").unwrap();
         assert_eq!(
-            secrets.kept("shop", Some(&reference)).as_deref(),
+            secrets.stored("shop", Some(&reference)).as_deref(),
             Some("other")
         );
-        assert_eq!(secrets.kept("two", Some(&reference)), None);
+        assert_eq!(secrets.stored("two", Some(&reference)), None);
         assert_eq!(read_secret(&reference).unwrap(), "other");
         secrets
             .forget("shop", Some(&SecretRef::Env("X".to_owned())))
@@ -218,9 +218,9 @@ mod tests {
     fn no_name_is_in_the_way_of_another() {
         let directory = tempfile::tempdir().unwrap();
         let secrets = Secrets::new(directory.path().join("secrets"));
-        let of = |name: &str| secrets.kept(name, Some(&secrets.reference(name)));
-        secrets.keep("a.new", "of a.new").unwrap();
-        let reference = secrets.keep("a", "of a").unwrap();
+        let of = |name: &str| secrets.stored(name, Some(&secrets.reference(name)));
+        secrets.store("a.new", "of a.new").unwrap();
+        let reference = secrets.store("a", "of a").unwrap();
         assert_eq!(of("a.new").as_deref(), Some("of a.new"));
         secrets.forget("a", Some(&reference)).unwrap();
         assert_eq!(of("a.new").as_deref(), Some("of a.new"));
@@ -230,7 +230,7 @@ mod tests {
     fn a_password_follows_its_data_directory() {
         let folder = tempfile::tempdir().unwrap();
         let at = |data: &str| Secrets::new(folder.path().join(data).join("secrets"));
-        let reference = at("before").keep("shop", "hunter2").unwrap();
+        let reference = at("before").store("shop", "hunter2").unwrap();
         fs::write(folder.path().join("before/node.redb"), "").unwrap();
         fs::rename(folder.path().join("before"), folder.path().join("after")).unwrap();
         let moved = at("after").locate("shop", Some(&reference)).unwrap();
@@ -239,14 +239,14 @@ mod tests {
         // A copied data directory uses its own file. An operator's file in a directory of the same
         // name is not treated as the node's.
         let copy = at("copy");
-        copy.keep("shop", "other").unwrap();
+        copy.store("shop", "other").unwrap();
         let found = copy.locate("shop", Some(&moved)).unwrap();
         assert_eq!(read_secret(&found).unwrap(), "other");
-        let given = at("operator").keep("shop", "given").unwrap();
+        let given = at("operator").store("shop", "given").unwrap();
         assert_eq!(copy.locate("shop", Some(&given)), Some(given));
 
         copy.forget("shop", Some(&reference)).unwrap();
-        assert_eq!(copy.kept("shop", Some(&reference)), None);
+        assert_eq!(copy.stored("shop", Some(&reference)), None);
         assert!(folder.path().join("after/secrets/shop").exists());
     }
 }

@@ -8,7 +8,7 @@
 
 use pgcapture_actors::{
     causes::with_causes,
-    log::pulsar::{PulsarError, TopicLook},
+    log::pulsar::{PulsarError, TopicInfo},
     postgres::{
         Config, Connection, PgError, Replication,
         catalog::{
@@ -17,23 +17,23 @@ use pgcapture_actors::{
             plan_source, preflight, server_info, standbys, try_replication,
         },
         ddl::{
-            DdlCapture, DdlRecorder, REMOVE, change_ddl_capture, ddl_capture, exposed_publication,
-            install_with_source, publish_ddl, refusal_of_ddl_capture, set_patterns_sql,
+            DdlCapture, DdlRecorder, REMOVE, change_ddl_capture, ddl_capture, dry_run_ddl_capture,
+            exposed_publication, install_with_source, publish_ddl, set_patterns_sql,
         },
         quote_ident,
     },
 };
-use pgcapture_config::check::{Check, Verdict};
+use pgcapture_config::check::{Check, CheckSeverity};
 use pgcapture_engine::{
-    codes::{self, Explanation, gateway, source},
+    codes::{self, ErrorCode, gateway, source},
     decode::plugin::Plugin,
     log::{backend::PulsarTopic, topic_policy::TopicRisk},
     slot::fence::APPLICATION_PREFIX,
-    tables::coverage::{OWN_SCHEMA, Wish},
+    tables::coverage::{OWN_SCHEMA, TableSpec},
 };
 use tokio_util::sync::CancellationToken;
 
-use super::{DdlWish, Definition, SourceError};
+use super::{DdlMode, Definition, SourceError};
 
 mod go_defaults;
 mod tables;
@@ -53,11 +53,11 @@ pub struct SourcePlan {
     /// Table patterns, with the default filled in. Empty means the publication's current tables.
     pub patterns: Vec<String>,
     /// Whether the plan creates the publication.
-    pub makes_publication: bool,
+    pub creates_publication: bool,
     /// Whether the plan creates the slot.
-    pub makes_slot: bool,
+    pub creates_slot: bool,
     /// Whether the plan installs DDL capture.
-    pub makes_ddl_capture: bool,
+    pub creates_ddl_capture: bool,
     /// Whether the publication is `FOR ALL TABLES` after the plan has run. Set only with the Go
     /// version's defaults.
     pub publishes_all: bool,
@@ -76,28 +76,28 @@ impl SourcePlan {
 
     /// Adds an informational note.
     pub(crate) fn note(&mut self, text: impl Into<String>) {
-        let verdict = Verdict::Note;
+        let severity = CheckSeverity::Note;
         self.checks.push(Check {
-            verdict,
+            severity,
             ..Check::passed(text)
         });
     }
 
     /// Adds a warning about a problem that should be fixed but does not prevent capture.
-    pub(crate) fn warn(&mut self, problem: &'static Explanation, text: impl Into<String>) {
-        let check = Check::found(Verdict::Warning, problem, text);
+    pub(crate) fn warn(&mut self, problem: &'static ErrorCode, text: impl Into<String>) {
+        let check = Check::with_code(CheckSeverity::Warning, problem, text);
         self.checks.push(check);
     }
 
     /// Downgrades the errors with this code to warnings.
-    pub(crate) fn tolerate(&mut self, problem: &Explanation) {
+    pub(crate) fn tolerate(&mut self, problem: &ErrorCode) {
         let found = self.checks.iter_mut();
         let found = found.filter(|check| check.is_error() && check.code == problem.code);
-        found.for_each(|check| check.verdict = Verdict::Warning);
+        found.for_each(|check| check.severity = CheckSeverity::Warning);
     }
 
     /// Returns the plugin to use. An existing slot keeps its plugin.
-    fn judge_plugin(&mut self, definition: &Definition, slot: Option<&SlotState>) -> Plugin {
+    fn check_plugin(&mut self, definition: &Definition, slot: Option<&SlotState>) -> Plugin {
         let found = slot.and_then(SlotState::known_plugin);
         if let Some((found, wanted)) = found.zip(definition.plugin)
             && found != wanted
@@ -105,13 +105,13 @@ impl SourcePlan {
             let (slot, found, wanted) = (&definition.slot, found.as_str(), wanted.as_str());
             let text = format!("slot \"{slot}\" uses plugin {found}, not {wanted}");
             let next = format!("specify {found}, or choose another slot");
-            let check = Check::found(Verdict::Error, &source::SLOT_OTHER_PLUGIN, text);
+            let check = Check::with_code(CheckSeverity::Error, &source::SLOT_OTHER_PLUGIN, text);
             self.checks.push(check.next(next));
         }
         found.or(definition.plugin).unwrap_or_default()
     }
 
-    fn refuse_slot_without_publication(&mut self, definition: &Definition) {
+    fn reject_slot_without_publication(&mut self, definition: &Definition) {
         let slot = &definition.slot;
         let text = format!(
             "slot \"{slot}\" exists but publication \"{}\" does not: changes written since the slot was \
@@ -119,13 +119,14 @@ impl SourcePlan {
             definition.publication
         );
         let next = format!("SELECT pg_drop_replication_slot('{slot}'); then add the source");
-        let check = Check::found(Verdict::Error, &source::PUBLICATION_MISSING, text).next(next);
+        let check =
+            Check::with_code(CheckSeverity::Error, &source::PUBLICATION_MISSING, text).next(next);
         self.checks.push(check);
     }
 
     /// Adds a failed check.
-    pub(crate) fn fail(&mut self, problem: &'static Explanation, text: impl Into<String>) {
-        let check = Check::found(Verdict::Error, problem, text);
+    pub(crate) fn fail(&mut self, problem: &'static ErrorCode, text: impl Into<String>) {
+        let check = Check::with_code(CheckSeverity::Error, problem, text);
         self.checks.push(check);
     }
 
@@ -136,7 +137,7 @@ impl SourcePlan {
         definition: &Definition,
         found: &catalog::SourcePlan,
     ) -> Result<(), PgError> {
-        if definition.ddl == DdlWish::Off {
+        if definition.ddl == DdlMode::Off {
             return Ok(());
         }
         let name = &definition.publication;
@@ -145,8 +146,8 @@ impl SourcePlan {
         let is_published = now.is_published
             || self.publishes_all
             || planned.any(|table| table.schema == OWN_SCHEMA);
-        let is_recorded = now.recorder != DdlRecorder::Nobody;
-        let refusal = if is_published && is_recorded {
+        let is_recorded = now.recorder != DdlRecorder::Disabled;
+        let rejection = if is_published && is_recorded {
             None
         } else if is_recorded || (found.publication.is_some() && !is_published) {
             // Do not alter an existing publication, because others may subscribe to it.
@@ -154,24 +155,24 @@ impl SourcePlan {
                 "publication \"{name}\" does not include pgcapture.ddl_logs"
             ))
         } else {
-            refusal_of_ddl_capture(connection).await?
+            dry_run_ddl_capture(connection).await?
         };
-        if let Some(refusal) = refusal {
-            self.tell_missing_ddl(definition, now, &refusal);
+        if let Some(rejection) = rejection {
+            self.report_missing_ddl(definition, now, &rejection);
             return Ok(());
         }
         if !is_recorded {
             if let Some(other) = exposed_publication(connection, name, &definition.slot).await? {
                 self.warn_of_subscribers(definition, &other);
-                if definition.ddl == DdlWish::Auto {
+                if definition.ddl == DdlMode::Auto {
                     return Ok(());
                 }
             }
-            let at = self.sql.len() - usize::from(self.makes_slot);
+            let at = self.sql.len() - usize::from(self.creates_slot);
             let publish = (!is_published).then(|| publish_ddl(name));
             let statements = std::iter::once(install_with_source()).chain(publish);
             self.sql.splice(at..at, statements);
-            self.makes_ddl_capture = true;
+            self.creates_ddl_capture = true;
         }
         self.passed("DDL is captured; show it with `--ddl` in `pgcapture tail`");
         Ok(())
@@ -186,11 +187,11 @@ impl SourcePlan {
     ) -> Result<(), PgError> {
         let now = ddl_capture(connection, &definition.publication).await?;
         let has_triggers = now.recorder == DdlRecorder::Triggers && !now.is_outdated;
-        if has_triggers || self.makes_ddl_capture {
-            let wish = Wish::new(&self.patterns, &definition.exclude);
-            let at = self.sql.len() - usize::from(self.makes_slot);
+        if has_triggers || self.creates_ddl_capture {
+            let spec = TableSpec::new(&self.patterns, &definition.exclude);
+            let at = self.sql.len() - usize::from(self.creates_slot);
             self.sql
-                .insert(at, set_patterns_sql(&definition.publication, Some(&wish)));
+                .insert(at, set_patterns_sql(&definition.publication, Some(&spec)));
         }
         Ok(())
     }
@@ -202,8 +203,8 @@ impl SourcePlan {
         );
         let prepare = "create these tables on each PostgreSQL subscriber, as docs/ddl.md shows";
         let (text, next) = match definition.ddl {
-            DdlWish::Require => (risk, prepare.to_owned()),
-            DdlWish::Auto | DdlWish::Off => (
+            DdlMode::Require => (risk, prepare.to_owned()),
+            DdlMode::Auto | DdlMode::Off => (
                 format!("DDL is not captured: {risk}"),
                 format!(
                     "{prepare}, then: pgcapture source ddl install {}",
@@ -211,16 +212,16 @@ impl SourcePlan {
                 ),
             ),
         };
-        let check = Check::found(Verdict::Warning, &source::DDL_MISSING, text);
+        let check = Check::with_code(CheckSeverity::Warning, &source::DDL_MISSING, text);
         self.checks.push(check.next(next));
     }
 
-    fn tell_missing_ddl(&mut self, definition: &Definition, now: DdlCapture, refusal: &str) {
+    fn report_missing_ddl(&mut self, definition: &Definition, now: DdlCapture, rejection: &str) {
         let verdict = match definition.ddl {
-            DdlWish::Require => Verdict::Error,
-            DdlWish::Auto | DdlWish::Off => Verdict::Note,
+            DdlMode::Require => CheckSeverity::Error,
+            DdlMode::Auto | DdlMode::Off => CheckSeverity::Note,
         };
-        let next = if now.recorder == DdlRecorder::Nobody {
+        let next = if now.recorder == DdlRecorder::Disabled {
             source::DDL_MISSING
                 .next
                 .replace(source::NAME, &definition.name)
@@ -230,8 +231,8 @@ impl SourcePlan {
                 publish_ddl(&definition.publication)
             )
         };
-        let text = format!("DDL is not captured: {refusal}");
-        let check = Check::found(verdict, &source::DDL_MISSING, text).next(next);
+        let text = format!("DDL is not captured: {rejection}");
+        let check = Check::with_code(verdict, &source::DDL_MISSING, text).next(next);
         self.checks.push(check);
     }
 
@@ -245,18 +246,18 @@ impl SourcePlan {
         let (slot, publication) = (definition.slot.as_str(), &definition.publication);
         let mut connection = Connection::connect(config, Replication::Off).await?;
         let selection = pglogical::selection(&mut connection, slot).await?;
-        let unfit = pglogical::unfit(&mut connection, &self.tables).await?;
-        let existing = (!self.makes_slot).then_some(slot);
+        let unfit = pglogical::ineligible_tables(&mut connection, &self.tables).await?;
+        let existing = (!self.creates_slot).then_some(slot);
         if let Err(problem) = pglogical::try_plugin(connection, existing, &selection).await {
-            self.fail(problem.explanation(), problem.to_string());
+            self.fail(problem.error_code(), problem.to_string());
             return Ok(());
         }
-        let at = self.sql.len() - usize::from(self.makes_slot);
+        let at = self.sql.len() - usize::from(self.creates_slot);
         let Some(set) = &selection.set else {
             let text = "this build of pglogical_output sends every table, regardless of the selection, and \
                         does not send TRUNCATE";
             self.warn(&source::PGLOGICAL_TABLES, text);
-            if self.makes_publication {
+            if self.creates_publication {
                 self.sql
                     .insert(at, pglogical::by_partition_sql(publication));
             }
@@ -281,7 +282,7 @@ impl SourcePlan {
     }
 
     /// Warns if `synchronous_standby_names` could make commits wait for pgcapture.
-    fn judge_standbys(&mut self, standbys: &Standbys) {
+    fn check_standbys(&mut self, standbys: &Standbys) {
         if !standbys.part(APPLICATION_PREFIX).is_counted() {
             return;
         }
@@ -290,28 +291,28 @@ impl SourcePlan {
              including pgcapture: commits may wait for pgcapture",
             standbys.setting
         );
-        let next = standbys.remedy(APPLICATION_PREFIX);
-        let check = Check::found(Verdict::Warning, &source::SYNCHRONOUS, text).next(next);
+        let next = standbys.fix_sql(APPLICATION_PREFIX);
+        let check = Check::with_code(CheckSeverity::Warning, &source::SYNCHRONOUS, text).next(next);
         self.checks.push(check);
     }
 
     /// Adds checks for the topic's contents and policies as reported by the brokers.
-    pub(crate) fn judge_topic(
+    pub(crate) fn check_topic(
         &mut self,
         topic: &PulsarTopic,
-        look: &Result<TopicLook, PulsarError>,
+        look: &Result<TopicInfo, PulsarError>,
     ) {
         let look = match look {
             Ok(look) => look,
-            Err(error) => return self.fail(error.explanation(), error.to_string()),
+            Err(error) => return self.fail(error.error_code(), error.to_string()),
         };
         let name = topic.full_name();
         match look.last {
-            Some(last) if self.makes_slot => {
+            Some(last) if self.creates_slot => {
                 let text = format!(
                     "{name} contains changes up to {last}, and a new slot would start after them"
                 );
-                self.fail(&codes::pulsar::OCCUPIED, text);
+                self.fail(&codes::pulsar::OTHER_SLOT, text);
             }
             Some(last) => self.passed(format!(
                 "{name} contains changes up to {last}; new changes will be appended"
@@ -321,14 +322,19 @@ impl SourcePlan {
         }
         if let Some(denial) = &look.policy_denial {
             let text = format!("retention, TTL and backlog quota could not be checked: {denial}");
-            let check = Check::found(Verdict::Warning, &codes::pulsar::POLICIES_UNCHECKED, text);
+            let check = Check::with_code(
+                CheckSeverity::Warning,
+                &codes::pulsar::POLICIES_UNCHECKED,
+                text,
+            );
             self.checks.push(check);
             return;
         }
         let Some(policy) = &look.policy else {
             let text = "cannot check which messages the brokers may delete from the topic: pulsar.admin is \
                         not set to a REST API address";
-            let check = Check::found(Verdict::Note, &codes::pulsar::REMOVES, text);
+            let check =
+                Check::with_code(CheckSeverity::Note, &codes::pulsar::UNSAFE_RETENTION, text);
             self.checks.push(check);
             return;
         };
@@ -347,13 +353,16 @@ impl SourcePlan {
                         .to_owned()
                 }
             };
-            let verdict = if risk.loses() {
-                Verdict::Warning
+            let verdict = if risk.can_lose_changes() {
+                CheckSeverity::Warning
             } else {
-                Verdict::Note
+                CheckSeverity::Note
             };
-            self.checks
-                .push(Check::found(verdict, &codes::pulsar::REMOVES, text));
+            self.checks.push(Check::with_code(
+                verdict,
+                &codes::pulsar::UNSAFE_RETENTION,
+                text,
+            ));
         }
     }
 }
@@ -379,15 +388,15 @@ pub(super) async fn plan(definition: &Definition, config: &Config) -> Result<Sou
         system_identifier: None,
     };
     for problem in preflight(&mut connection, &request).await? {
-        plan.fail(problem.explanation(), with_causes(&problem));
+        plan.fail(problem.error_code(), with_causes(&problem));
     }
     // Only a replication connection reveals a pooler in front of the server.
     if !plan.has_errors()
         && let Err(problem) = try_replication(config).await
     {
-        plan.fail(problem.explanation(), with_causes(&problem));
+        plan.fail(problem.error_code(), with_causes(&problem));
     }
-    plan.judge_standbys(&standbys(&mut connection).await?);
+    plan.check_standbys(&standbys(&mut connection).await?);
     let mut request = SourceRequest {
         plugin: definition.plugin.unwrap_or_default(),
         slot: definition.slot.clone(),
@@ -400,33 +409,33 @@ pub(super) async fn plan(definition: &Definition, config: &Config) -> Result<Sou
         request.tables.push(ALL_TABLES.to_owned());
         found = plan_source(&mut connection, &request).await?;
     }
-    plan.makes_publication = found.publication.is_none();
-    plan.makes_slot = found.slot.is_none();
+    plan.creates_publication = found.publication.is_none();
+    plan.creates_slot = found.slot.is_none();
     plan.patterns.clone_from(&found.tables);
-    let plugin = plan.judge_plugin(definition, found.slot.as_ref());
-    if plan.makes_publication && !plan.makes_slot && plugin == Plugin::Pgoutput {
-        plan.refuse_slot_without_publication(definition);
+    let plugin = plan.check_plugin(definition, found.slot.as_ref());
+    if plan.creates_publication && !plan.creates_slot && plugin == Plugin::Pgoutput {
+        plan.reject_slot_without_publication(definition);
     }
-    plan.refuse_patterns(definition);
+    plan.reject_invalid_patterns(definition);
     plan.sql.clone_from(&found.statements);
     if definition.has_go_defaults {
         let session = (&mut connection, config.user());
         plan.plan_go_defaults(session, (definition, plugin), found)
             .await?;
     } else {
-        plan.judge_tables(&found.coverage, found.publication.as_ref(), config.user());
+        plan.check_tables(&found.coverage, found.publication.as_ref(), config.user());
         plan.plan_ddl(&mut connection, definition, &found).await?;
     }
     if plugin == Plugin::Pglogical && !plan.has_errors() {
         plan.plan_pglogical(definition, config).await?;
-    } else if plan.makes_publication && !plan.publishes_all {
+    } else if plan.creates_publication && !plan.publishes_all {
         plan.plan_patterns(&mut connection, definition).await?;
     }
     Ok(plan)
 }
 
 /// Returns an error if any check in the plan failed.
-pub(super) fn refuse_errors(plan: &SourcePlan) -> Result<(), SourceError> {
+pub(super) fn fail_on_errors(plan: &SourcePlan) -> Result<(), SourceError> {
     let errors: Vec<_> = plan
         .checks
         .iter()
@@ -437,7 +446,7 @@ pub(super) fn refuse_errors(plan: &SourcePlan) -> Result<(), SourceError> {
     };
     let texts: Vec<_> = errors.iter().map(|check| check.text.as_str()).collect();
     Err(SourceError::Checks {
-        explanation: codes::find(&first.code).unwrap_or(&codes::node::BAD_REQUEST),
+        error_code: codes::find(&first.code).unwrap_or(&codes::node::BAD_REQUEST),
         text: texts.join("; "),
         next: first.next.clone(),
     })
@@ -454,11 +463,11 @@ pub(super) async fn create(
     let mut connection = Connection::connect(config, Replication::Off).await?;
     // Make the session end if this process disconnects. Otherwise it could still create a slot that
     // nothing reads.
-    connection.end_with_us().await?;
-    let mut made = Made {
+    connection.enable_disconnect_check().await?;
+    let mut made = CreatedObjects {
         slot: None,
-        publication: plan.makes_publication.then_some(&definition.publication),
-        ddl_capture: plan.makes_ddl_capture,
+        publication: plan.creates_publication.then_some(&definition.publication),
+        ddl_capture: plan.creates_ddl_capture,
     };
     for statement in &plan.sql {
         tracing::info!(
@@ -476,10 +485,10 @@ pub(super) async fn create(
                 error.into()
             }
             None => {
-                made.slot = plan.makes_slot.then_some(&definition.slot);
+                made.slot = plan.creates_slot.then_some(&definition.slot);
                 end_session(config, connection.backend_pid()).await;
                 SourceError::Postgres {
-                    explanation: &gateway::DRAINING,
+                    error_code: &gateway::DRAINING,
                     text: format!(
                         "the node is stopping, and this statement had not finished: {}",
                         first_line(statement)
@@ -487,7 +496,7 @@ pub(super) async fn create(
                 }
             }
         };
-        drop_made(config, &made).await;
+        drop_created(config, &made).await;
         return Err(error);
     }
     Ok(())
@@ -498,7 +507,7 @@ pub(super) async fn create(
 async fn end_session(config: &Config, backend_pid: i32) {
     let ended = async {
         let mut connection = Connection::connect(config, Replication::Off).await?;
-        connection.end_sessions(&[backend_pid]).await
+        connection.terminate_sessions(&[backend_pid]).await
     };
     if let Err(error) = ended.await {
         tracing::warn!(%error, "cannot terminate a source setup session; it will end automatically soon");
@@ -507,7 +516,7 @@ async fn end_session(config: &Config, backend_pid: i32) {
 
 /// The objects to drop.
 #[derive(Clone, Copy, Debug, Default)]
-pub(super) struct Made<'a> {
+pub(super) struct CreatedObjects<'a> {
     pub(super) slot: Option<&'a String>,
     pub(super) publication: Option<&'a String>,
     /// The event triggers and the table for DDL capture.
@@ -521,7 +530,10 @@ pub(super) fn first_line(statement: &str) -> &str {
 
 /// Drops the slot and then the publication, so that the slot never exists without its publication.
 /// Missing objects are ignored.
-pub(super) async fn drop_objects(config: &Config, made: &Made<'_>) -> Result<(), PgError> {
+pub(super) async fn drop_objects(
+    config: &Config,
+    made: &CreatedObjects<'_>,
+) -> Result<(), PgError> {
     let mut connection = Connection::connect(config, Replication::Off).await?;
     if let Some(slot) = made.slot {
         // This node's agent has stopped. Do not terminate another client that holds the slot.
@@ -543,7 +555,7 @@ pub(super) async fn drop_objects(config: &Config, made: &Made<'_>) -> Result<(),
 }
 
 /// Like [`drop_objects`], for cleanup after another error. A failure is only logged.
-pub(super) async fn drop_made(config: &Config, made: &Made<'_>) {
+pub(super) async fn drop_created(config: &Config, made: &CreatedObjects<'_>) {
     if let Err(error) = drop_objects(config, made).await {
         tracing::warn!(%error, "cannot drop the objects that a failed setup created");
     }

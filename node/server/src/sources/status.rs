@@ -3,13 +3,13 @@
 use std::{collections::BTreeMap, time::Duration};
 
 use pgcapture_actors::{
-    agent::{AgentState, AgentStatus, Trouble},
+    agent::{AgentState, AgentStatus, Diagnostic},
     clock,
 };
-use pgcapture_config::check::{Check, Verdict};
-use pgcapture_engine::{cluster::Source, codes, lsn::PgTime, slot::wal_guard::WalOutlook};
+use pgcapture_config::check::{Check, CheckSeverity};
+use pgcapture_engine::{cluster::Source, codes, lsn::PgTime, slot::wal_guard::WalForecast};
 
-use super::{Running, Sources, error::trouble};
+use super::{Running, Sources, error::diagnostic};
 
 /// The state of a source that an operator has paused. It has no agent.
 const PAUSED: &str = "paused";
@@ -29,14 +29,14 @@ const STATES: [&str; 8] = [
 /// The error codes that can appear as warnings of a source.
 const WARNINGS: [&str; 11] = [
     codes::source::READER_DIFFERS.code,
-    codes::log::DISK_SHORT.code,
+    codes::log::DISK_LOW.code,
     codes::source::IDENTITY_MISSING.code,
     codes::source::TABLES_MISSING.code,
     codes::source::PUBLICATION_PARTIAL.code,
     codes::source::SYNCHRONOUS.code,
     codes::source::PGLOGICAL_TABLES.code,
     codes::source::PARTITIONS_RENAMED.code,
-    codes::pulsar::READ.code,
+    codes::pulsar::SUBSCRIPTION_IN_USE.code,
     codes::pulsar::SUBSCRIPTION_FAILED.code,
     codes::pulsar::NO_STATE_TOPIC.code,
 ];
@@ -54,40 +54,44 @@ impl Sources {
             Some(status) => status.borrow().clone(),
             None => AgentStatus::default(),
         };
-        if status.trouble.is_none() {
-            status.trouble = self.troubles().get(&source.name).cloned();
+        if status.diagnostic.is_none() {
+            status.diagnostic = self.diagnostics().get(&source.name).cloned();
         }
         // Query the change log directly, because the agent notices a blocked log only when its
         // queue is full.
         let blocked = (agent.is_some() || !source.has_database())
             .then(|| self.logs.blocked(&source.name))
             .flatten();
-        let is_blocked = blocked.is_some() && status.trouble.is_none();
+        let is_blocked = blocked.is_some() && status.diagnostic.is_none();
         if let Some(reason) = blocked.filter(|_| is_blocked) {
-            let told = reason.split_once(": ");
-            let told = told.and_then(|(code, text)| Some((codes::find(code)?, text)));
-            let (problem, text) = told.unwrap_or((&codes::log::DISK_FULL, &reason));
-            status.trouble = Some(trouble(problem, text.to_owned()));
+            let reported = reason.split_once(": ");
+            let reported = reported.and_then(|(code, text)| Some((codes::find(code)?, text)));
+            let (problem, text) = reported.unwrap_or((&codes::log::DISK_FULL, &reason));
+            status.diagnostic = Some(diagnostic(problem, text.to_owned()));
         }
-        if self.logs.is_short(&source.name) {
-            let short = &codes::log::DISK_SHORT;
-            status.warnings.push(trouble(short, short.title.to_owned()));
+        if self.logs.is_low_on_space(&source.name) {
+            let short = &codes::log::DISK_LOW;
+            status
+                .warnings
+                .push(diagnostic(short, short.title.to_owned()));
         }
         status.warnings.extend(self.topic_warnings(&source.name));
         let word = match agent {
             _ if source.paused => PAUSED,
             _ if is_blocked => AgentState::Blocked.as_str(),
-            None if status.trouble.is_some() => AgentState::Retrying.as_str(),
+            None if status.diagnostic.is_some() => AgentState::Retrying.as_str(),
             None if !source.has_database() => AgentState::Following.as_str(),
             _ => status.state.as_str(),
         };
         (word, status)
     }
 
-    fn topic_warnings(&self, source: &str) -> Vec<Trouble> {
+    fn topic_warnings(&self, source: &str) -> Vec<Diagnostic> {
         let warnings = self.logs.topic_log(source).map(|log| log.warnings());
         let warnings = warnings.unwrap_or_default().into_iter();
-        warnings.map(|(code, text)| trouble(code, text)).collect()
+        warnings
+            .map(|(code, text)| diagnostic(code, text))
+            .collect()
     }
 
     /// Returns whether this node is reading the source and the source is not paused.
@@ -103,17 +107,17 @@ impl Sources {
 
     /// Returns the retained WAL forecast of each source whose agent runs on this node.
     #[must_use]
-    pub fn wal_outlooks(&self) -> BTreeMap<String, WalOutlook> {
+    pub fn wal_outlooks(&self) -> BTreeMap<String, WalForecast> {
         let running = self.running.borrow();
-        let outlook = |(name, running): (&String, &Running)| {
-            (name.clone(), running.handle.status().borrow().wal_outlook)
+        let forecast = |(name, running): (&String, &Running)| {
+            (name.clone(), running.handle.status().borrow().wal_forecast)
         };
-        running.iter().map(outlook).collect()
+        running.iter().map(forecast).collect()
     }
 
     /// Returns the warnings of each source whose agent runs on this node.
     #[must_use]
-    pub fn warnings(&self) -> BTreeMap<String, Vec<Trouble>> {
+    pub fn warnings(&self) -> BTreeMap<String, Vec<Diagnostic>> {
         let running = self.running.borrow();
         let warnings = |(name, running): (&String, &Running)| {
             let status = running.handle.status();
@@ -126,23 +130,23 @@ impl Sources {
     /// Returns the actions that agents took automatically since the last call, each with its
     /// source.
     #[must_use]
-    pub fn take_news(&self) -> Vec<(String, String)> {
-        self.shared.news.take()
+    pub fn take_agent_events(&self) -> Vec<(String, String)> {
+        self.shared.events.take()
     }
 
     /// Returns whether consumers should use another node because this node's disk is full.
     #[must_use]
-    pub fn should_be_spared(&self) -> bool {
+    pub fn should_shed_consumers(&self) -> bool {
         self.report.borrow().is_full && self.consensus.state().borrow().nodes.len() > 1
     }
 
     /// Returns the problems of the disk and of each source that needs attention.
     #[must_use]
-    pub fn complaints(&self) -> Vec<Check> {
+    pub fn problems(&self) -> Vec<Check> {
         let state = std::sync::Arc::clone(&self.consensus.state().borrow());
-        let check = |name: String, Trouble { code, text, next }: Trouble| Check {
+        let check = |name: String, Diagnostic { code, text, next }: Diagnostic| Check {
             name,
-            verdict: Verdict::Error,
+            severity: CheckSeverity::Error,
             code: code.into(),
             text,
             next,
@@ -151,12 +155,12 @@ impl Sources {
             let (word, status) = self.status(source);
             Some(check(
                 format!("source {} {word}", source.name),
-                status.trouble?,
+                status.diagnostic?,
             ))
         };
         let disk = (self.report.borrow().is_full).then(|| {
-            Check::found(Verdict::Error, &codes::log::DISK_FULL, "")
-                .of("the disk of this node is full")
+            Check::with_code(CheckSeverity::Error, &codes::log::DISK_FULL, "")
+                .with_name("the disk of this node is full")
         });
         let unprotected = |source: &Source| {
             let mut warnings = self.topic_warnings(&source.name).into_iter();
@@ -195,11 +199,14 @@ impl Sources {
                 "pgcapture_slot_wal_retained_bytes",
                 status.wal_retained_bytes as f64,
             );
-            let outlook = status.wal_outlook;
-            let seconds = outlook
+            let forecast = status.wal_forecast;
+            let seconds = forecast
                 .seconds_to_limit
                 .map_or(f64::INFINITY, |seconds| seconds as f64);
-            gauge("pgcapture_slot_wal_guard_bytes", outlook.limit_bytes as f64);
+            gauge(
+                "pgcapture_slot_wal_guard_bytes",
+                forecast.limit_bytes as f64,
+            );
             gauge("pgcapture_slot_wal_seconds_to_guard", seconds);
             report_tables(&source.name, &status);
             let gaps = state.gaps.get(&source.name).filter(|_| is_own);

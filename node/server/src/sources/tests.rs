@@ -9,25 +9,25 @@ use pgcapture_actors::{
 use pgcapture_config::config::SourceSection;
 use pgcapture_engine::{
     checkpoint::Checkpoint,
-    cluster::{Command, Cursor, Gap, Origin, Refusal, liveness::UNREACHABLE_MAX},
+    cluster::{Command, Cursor, Gap, Origin, Rejection, liveness::UNREACHABLE_MAX},
     log::batch::Batch,
     lsn::{Lsn, PgTime},
-    slot::wal_guard::{WalPolicy, WalWish},
+    slot::wal_guard::{WalGuardOptions, WalPolicy},
 };
 use pgcapture_harness::Server;
 use tempfile::TempDir;
 
 use super::*;
-use crate::testing::{Given, add_node, add_source, bound, refusing};
+use crate::testing::{FakeConsensus, add_node, add_source, bound, refusing};
 
 mod changes;
 
 /// Low watermarks of a node without consumers.
 #[derive(Debug)]
-struct NoFloors;
+struct NoLowWatermarks;
 
-impl Floors for NoFloors {
-    fn floor(&self, _: &str) -> Option<Checkpoint> {
+impl LowWatermarks for NoLowWatermarks {
+    fn low_watermark(&self, _: &str) -> Option<Checkpoint> {
         None
     }
 
@@ -41,20 +41,20 @@ impl Floors for NoFloors {
 }
 
 /// Creates the sources of node `n2`.
-fn sources(consensus: &Arc<Given>) -> (TempDir, Sources) {
+fn sources(consensus: &Arc<FakeConsensus>) -> (TempDir, Sources) {
     sources_of(consensus, ClusterId(1))
 }
 
-fn sources_of(consensus: &Arc<Given>, cluster: ClusterId) -> (TempDir, Sources) {
+fn sources_of(consensus: &Arc<FakeConsensus>, cluster: ClusterId) -> (TempDir, Sources) {
     let folder = tempfile::tempdir().unwrap();
     let text = format!(
         "[node]\nname = \"n2\"\ndata_dir = \"{}\"",
         folder.path().display()
     );
     let config = Config::from_text("test.toml", &text).unwrap();
-    let consensus: Arc<dyn Consensus> = Arc::<Given>::clone(consensus);
+    let consensus: Arc<dyn Consensus> = Arc::<FakeConsensus>::clone(consensus);
     let logs = Arc::new(Logs::new(&config));
-    let sources = Sources::new(&config, consensus, Arc::new(NoFloors), cluster, logs);
+    let sources = Sources::new(&config, consensus, Arc::new(NoLowWatermarks), cluster, logs);
     (folder, sources)
 }
 
@@ -81,8 +81,8 @@ fn remove(name: &str) -> Command {
 }
 
 /// Sets up two nodes and a source that this node used to own. Its local change log ends at 5/0.
-async fn a_log_was_left() -> (Arc<Given>, TempDir, Sources) {
-    let consensus = Arc::<Given>::default();
+async fn a_log_was_left() -> (Arc<FakeConsensus>, TempDir, Sources) {
+    let consensus = Arc::<FakeConsensus>::default();
     consensus.apply([
         add_node(1, refusing()),
         add_node(2, refusing()),
@@ -162,7 +162,7 @@ pub(super) fn definition_at(url: String) -> Definition {
 
 #[tokio::test]
 async fn a_place_for_a_log_is_checked_before_anything_is_made() {
-    let consensus = Arc::<Given>::default();
+    let consensus = Arc::<FakeConsensus>::default();
     let (_folder, sources) = sources(&consensus);
     let definition = |log: &str| {
         let mut definition = definition_at(url_of("shop"));
@@ -170,8 +170,8 @@ async fn a_place_for_a_log_is_checked_before_anything_is_made() {
         definition
     };
     let topic = "pulsar://broker/changes";
-    let refused = sources.plan(&definition(topic)).await.unwrap_err();
-    let text = refused.to_string();
+    let rejected = sources.plan(&definition(topic)).await.unwrap_err();
+    let text = rejected.to_string();
     assert!(
         text.contains("requires protocol version 5 on every node"),
         "{text}"
@@ -186,17 +186,17 @@ async fn a_place_for_a_log_is_checked_before_anything_is_made() {
     other.source.stream = "audit".to_owned();
     consensus.apply([Command::add(other)]);
     let gone = CancellationToken::new();
-    let refused = sources.add(definition(topic), &gone).await.unwrap_err();
+    let rejected = sources.add(definition(topic), &gone).await.unwrap_err();
     assert!(
-        refused.to_string().ends_with("source \"audit\""),
-        "{refused}"
+        rejected.to_string().ends_with("source \"audit\""),
+        "{rejected}"
     );
-    assert_eq!(refused.explanation().code, "PGC-N11");
+    assert_eq!(rejected.error_code().code, "PGC-N11");
 }
 
 #[tokio::test]
 async fn a_log_is_not_moved_to_where_somebody_else_writes() {
-    let consensus = Arc::<Given>::default();
+    let consensus = Arc::<FakeConsensus>::default();
     let (_folder, sources) = sources(&consensus);
     consensus.apply([add("shop")]);
     let change = |log: &str| Change {
@@ -206,16 +206,19 @@ async fn a_log_is_not_moved_to_where_somebody_else_writes() {
     };
     let same = sources.change(change("embedded"), false).await.unwrap();
     assert!(same.is_done && same.lines.is_empty());
-    let refused = sources
+    let rejected = sources
         .change(change("follow:pulsar://broker/shop"), true)
         .await;
-    let refused = refused.unwrap_err();
-    assert!(refused.to_string().contains("cannot be moved"), "{refused}");
+    let rejected = rejected.unwrap_err();
+    assert!(
+        rejected.to_string().contains("cannot be moved"),
+        "{rejected}"
+    );
 }
 
 #[tokio::test]
 async fn a_limit_of_kept_wal_changes_in_what_is_named() {
-    let consensus = Arc::<Given>::default();
+    let consensus = Arc::<FakeConsensus>::default();
     let (_folder, sources) = sources(&consensus);
     consensus.apply([add("shop")]);
     let mut definition = definition_at(url_of("shop"));
@@ -224,9 +227,9 @@ async fn a_limit_of_kept_wal_changes_in_what_is_named() {
         .add(definition.clone(), &CancellationToken::new())
         .await
         .unwrap();
-    definition.record.wal = WalWish {
+    definition.record.wal = WalGuardOptions {
         limit_bytes: Some(20 << 30),
-        ..WalWish::default()
+        ..WalGuardOptions::default()
     };
     sources
         .add(definition, &CancellationToken::new())
@@ -244,7 +247,7 @@ async fn a_role_that_may_not_publish_is_told_so_before() {
     let (server, mut owner) = server_with_table().await;
     let made = "CREATE ROLE reader LOGIN REPLICATION";
     owner.query(made).await.unwrap();
-    let (_folder, sources) = sources(&Arc::<Given>::default());
+    let (_folder, sources) = sources(&Arc::<FakeConsensus>::default());
     let mut definition = definition_of(&server);
     let url = &mut definition.record.source.url;
     *url = url.replace("postgres@", "reader@");
@@ -270,15 +273,15 @@ async fn a_role_that_may_not_publish_is_told_so_before() {
     assert_eq!(problems().await, []);
 }
 
-/// Adds `shop` while proposals fail with `refusal`. Returns the error and whether the slot still
+/// Adds `shop` while proposals fail with `rejection`. Returns the error and whether the slot still
 /// exists.
-async fn add_where(
+async fn add_with_rejection(
     server: &Server,
     sources: &Sources,
-    consensus: &Given,
-    refusal: fn() -> ProposeError,
+    consensus: &FakeConsensus,
+    rejection: fn() -> ProposeError,
 ) -> (SourceError, bool) {
-    *consensus.refusal.lock().unwrap() = Some(refusal);
+    *consensus.rejection.lock().unwrap() = Some(rejection);
     let definition = definition_of(server);
     let slot = definition.slot.clone();
     let error = sources
@@ -316,12 +319,12 @@ async fn a_slot_that_waits_for_a_transaction_is_given_up_with_the_node() {
             // Statistics views are cached for the duration of a transaction.
             open.query("SELECT pg_stat_clear_snapshot()").await.unwrap();
         }
-        sources.give_up_setups();
+        sources.abort_setups();
     };
     let gone = CancellationToken::new();
     let (added, ()) = tokio::join!(sources.add(definition_of(&server), &gone), stop);
     let error = added.unwrap_err();
-    assert_eq!(error.explanation().code, "PGC-G09", "{error}");
+    assert_eq!(error.error_code().code, "PGC-G09", "{error}");
     open.query("COMMIT").await.unwrap();
     for left in ["pg_replication_slots", "pg_publication"] {
         let rows = open.query(&format!("SELECT 1 FROM {left}")).await.unwrap();
@@ -332,16 +335,16 @@ async fn a_slot_that_waits_for_a_transaction_is_given_up_with_the_node() {
 #[tokio::test]
 async fn a_slot_stays_when_its_source_may_have_been_added() {
     let (server, _session) = server_with_table().await;
-    let consensus = Arc::<Given>::default();
+    let consensus = Arc::<FakeConsensus>::default();
     let (_folder, sources) = sources(&consensus);
 
-    let refused = || ProposeError::Refused(Refusal::TooManySources);
+    let rejected = || ProposeError::Rejected(Rejection::TooManySources);
     let too_large = || ProposeError::TooLarge {
         bytes: 2,
         bytes_max: 1,
     };
-    for answer in [refused as fn() -> ProposeError, too_large] {
-        let (error, is_left) = add_where(&server, &sources, &consensus, answer).await;
+    for response in [rejected as fn() -> ProposeError, too_large] {
+        let (error, is_left) = add_with_rejection(&server, &sources, &consensus, response).await;
         assert!(!is_left, "{error}");
     }
     let unknown = || ProposeError::Unavailable {
@@ -350,10 +353,13 @@ async fn a_slot_stays_when_its_source_may_have_been_added() {
     let failed = || ProposeError::Store {
         reason: "PGC-N04: the disk is full".to_owned(),
     };
-    for answer in [unknown as fn() -> ProposeError, failed] {
-        let (error, is_left) = add_where(&server, &sources, &consensus, answer).await;
+    for response in [unknown as fn() -> ProposeError, failed] {
+        let (error, is_left) = add_with_rejection(&server, &sources, &consensus, response).await;
         assert!(is_left, "{error}");
-        assert!(matches!(error, SourceError::Unsettled { .. }), "{error:?}");
+        assert!(
+            matches!(error, SourceError::OutcomeUnknown { .. }),
+            "{error:?}"
+        );
         assert!(error.to_string().contains("may have been added"), "{error}");
         assert!(!error.to_string().contains("PGC-"), "{error}");
         assert!(error.next().contains("again, which is safe"), "{error:?}");
@@ -416,7 +422,7 @@ async fn only_the_owner_of_a_source_says_in_which_state_it_is() {
 #[tokio::test]
 async fn a_server_that_is_back_is_seen_before_its_sources_are_moved() {
     let (socket, address) = bound();
-    let consensus = Arc::<Given>::default();
+    let consensus = Arc::<FakeConsensus>::default();
     consensus.apply([add_source("shop", &format!("postgres://me@{address}/shop"))]);
     let (_folder, sources) = sources(&consensus);
     let (mut report, stop) = (sources.report.subscribe(), CancellationToken::new());
@@ -429,7 +435,7 @@ async fn a_server_that_is_back_is_seen_before_its_sources_are_moved() {
         assert!(matches!(back, Ok(Ok(_))), "it is back");
         stop.cancel();
     };
-    tokio::join!(sources.look_around(stop.clone()), watching);
+    tokio::join!(sources.probe_sources(stop.clone()), watching);
 }
 
 #[tokio::test]
@@ -437,11 +443,11 @@ async fn a_full_disk_is_told() {
     let (_folder, sources) = sources(&Arc::default());
     let (full, is_full) = watch::channel(true);
     let mut report = sources.report.subscribe();
-    let told = async {
+    let reported = async {
         drop(report.wait_for(|report| report.is_full).await.unwrap());
         full.send_replace(false);
         drop(report.wait_for(|report| !report.is_full).await.unwrap());
         drop(full);
     };
-    tokio::join!(sources.tell_full(is_full), told);
+    tokio::join!(sources.report_disk_full(is_full), reported);
 }

@@ -14,17 +14,17 @@ use pgcapture_actors::{
         upgrade::{Capture, Database, PgBouncer},
     },
 };
-use pgcapture_config::{check::Verdict, units::human_duration};
+use pgcapture_config::{check::CheckSeverity, units::human_duration};
 use pgcapture_engine::{
     apply::verify::VerifyOptions,
     checkpoint::Checkpoint,
-    cluster::{Exchange, Remark, SwitchoverKind, SwitchoverStep},
+    cluster::{OperatorMessage, RoleSwap, SwitchoverKind, SwitchoverStep},
     codes::{
         self,
-        upgrade::{GIVEN_UP, NOT_NOW, TOO_SLOW},
+        upgrade::{ABORTED, TOO_SLOW, WRONG_STATE},
     },
     lsn::Lsn,
-    tables::coverage::Wish,
+    tables::coverage::TableSpec,
 };
 use tokio::time::{Instant, sleep, timeout};
 
@@ -32,7 +32,7 @@ use super::{Pair, Run, Sides, StartOptions, failure, journal::SwitchoverOptions}
 use crate::{followers::FollowerState, sources::SourceError};
 
 /// Time for the replica to get close to the source while the source still accepts writes.
-const CATCH_UP_MAX: Duration = Duration::from_secs(120);
+const CATCH_UP_TIMEOUT: Duration = Duration::from_secs(120);
 
 /// Maximum attempts to compare the schemas while a migration changes or locks them.
 /// `COMPARISON_DELAY` is the pause after each.
@@ -41,11 +41,11 @@ const COMPARISON_DELAY: Duration = Duration::from_millis(500);
 
 /// The replica is close enough when a commit reaches it within the maximum downtime divided by this
 /// value.
-const CLOSE_PART: u32 = 10;
+const LAG_TARGET_DIVISOR: u32 = 10;
 
 fn migrating() -> SourceError {
     let text = "the schemas cannot be compared while a migration changes or locks them";
-    failure(&GIVEN_UP, text)
+    failure(&ABORTED, text)
 }
 
 impl Sides {
@@ -112,14 +112,14 @@ impl Run {
                 true => format!("replica {} is {}", pair.replica.name, status.state.as_str()),
                 false => format!("source {} is paused", self.name),
             };
-            return Err(failure(&NOT_NOW, text));
+            return Err(failure(&WRONG_STATE, text));
         }
         let (source, other) = self.upgrades.configs(&pair)?;
-        let mut from = Database::take(&source).await?;
-        let to = Database::take(&other).await?;
+        let mut from = Database::connect_exclusive(&source).await?;
+        let to = Database::connect_exclusive(&other).await?;
         if from.is_fenced().await? {
             let text = "the source has default_transaction_read_only set by another client";
-            return Err(failure(&NOT_NOW, text));
+            return Err(failure(&WRONG_STATE, text));
         }
         let capture = from.capture(&pair.source.publication).await?;
         let options = StartOptions {
@@ -128,12 +128,13 @@ impl Run {
         };
         let plan = self.upgrades.check(&pair.source, (&other, false), options);
         for check in plan.await?.checks {
-            let explanation = codes::find(&check.code).unwrap_or(&NOT_NOW);
+            let error_code = codes::find(&check.code).unwrap_or(&WRONG_STATE);
             if check.is_error() {
-                return Err(failure(explanation, check.text));
+                return Err(failure(error_code, check.text));
             }
-            if check.verdict == Verdict::Warning {
-                self.journal.warn(Remark::new(explanation, &check.text));
+            if check.severity == CheckSeverity::Warning {
+                self.journal
+                    .warn(OperatorMessage::new(error_code, &check.text));
             }
         }
         let sides = Sides {
@@ -156,7 +157,7 @@ impl Run {
         for _ in 0..COMPARISONS_MAX {
             sides.report_silent_changes().await?;
             let before = sides.source_fingerprint().await?;
-            timeout(CATCH_UP_MAX, self.drain(sides))
+            timeout(CATCH_UP_TIMEOUT, self.drain(sides))
                 .await
                 .unwrap_or_else(|_| {
                     Err(failure(
@@ -175,7 +176,7 @@ impl Run {
     async fn verify(&self, pair: &Pair) -> Result<(), SourceError> {
         let followers = &self.upgrades.followers;
         // The replica's status may not yet show that a table copy has finished.
-        let deadline = Instant::now() + CATCH_UP_MAX;
+        let deadline = Instant::now() + CATCH_UP_TIMEOUT;
         while followers.status(&pair.replica).state == FollowerState::Copying
             && Instant::now() < deadline
         {
@@ -196,7 +197,7 @@ impl Run {
         sides: &mut Sides,
         capture: &Capture,
         options: SwitchoverOptions,
-    ) -> Result<Exchange, SourceError> {
+    ) -> Result<RoleSwap, SourceError> {
         // The replica must have every published table.
         self.catch_up(sides, options.downtime_max).await?;
         let Sides { pair, from, to, .. } = sides;
@@ -205,25 +206,27 @@ impl Run {
         } = &*pair;
         to.drop_slot(&source.slot).await?;
         let publication = to.publish(&source.publication, capture).await?;
-        let wish = Wish::new(&source.tables, &source.exclude);
-        let wish = source.owns_publication.then_some(&wish);
+        let spec = TableSpec::new(&source.tables, &source.exclude);
+        let spec = source.owns_publication.then_some(&spec);
         let connections = (from.connection(), to.connection());
-        hand_over_ddl_capture(connections, &source.publication, wish).await?;
+        hand_over_ddl_capture(connections, &source.publication, spec).await?;
         let views = Refreshes::read(from.connection()).await?;
         for failed in to.refresh(&views).await? {
-            let explanation = &codes::upgrade::SCHEMA_DIFFERS;
+            let error_code = &codes::upgrade::SCHEMA_DIFFERS;
             if !failed.has_rows && !options.accepts_differences {
-                return Err(failure(explanation, failed.text));
+                return Err(failure(error_code, failed.text));
             }
-            self.journal
-                .warn(Remark::new(&codes::upgrade::NOT_FOLLOWED, &failed.text));
+            self.journal.warn(OperatorMessage::new(
+                &codes::upgrade::NOT_REPLICATED,
+                &failed.text,
+            ));
         }
         to.remember_identities(&from.former_identities().await?)
             .await?;
         to.analyze().await?;
-        to.guard().await?;
+        to.install_fence_triggers().await?;
         to.fence().await?;
-        from.guard().await?;
+        from.install_fence_triggers().await?;
         let (sources, replicas) = (
             self.upgrades.sources.secrets(),
             self.upgrades.followers.secrets(),
@@ -232,7 +235,7 @@ impl Run {
         let of_replica = (replica.name.as_str(), replica.password.as_ref());
         let source_password = sources.adopt(of_source, replicas, of_replica);
         let replica_password = replicas.adopt(of_replica, sources, of_source);
-        Ok(Exchange {
+        Ok(RoleSwap {
             drained: Checkpoint::default(),
             server: to.server().await?,
             slot_lsn: Lsn::ZERO,
@@ -245,17 +248,17 @@ impl Run {
     /// Waits until the replica's lag is small, because any lag remaining at the fence adds to the
     /// downtime.
     async fn catch_up(&self, sides: &mut Sides, downtime_max: Duration) -> Result<(), SourceError> {
-        let close = downtime_max / CLOSE_PART;
+        let close = downtime_max / LAG_TARGET_DIVISOR;
         let rounds = async {
             loop {
-                let began = Instant::now();
+                let started = Instant::now();
                 self.drain(sides).await?;
-                if began.elapsed() <= close {
+                if started.elapsed() <= close {
                     return Ok(());
                 }
             }
         };
-        timeout(CATCH_UP_MAX, rounds).await.unwrap_or_else(|_| {
+        timeout(CATCH_UP_TIMEOUT, rounds).await.unwrap_or_else(|_| {
             let close = human_duration(close);
             let text = format!("the replica still lags the source by more than {close}");
             Err(failure(&TOO_SLOW, text))
@@ -267,7 +270,10 @@ impl Run {
         let mark = sides.from.mark().await?;
         let history = self.upgrades.state().history(&self.name).cloned();
         let mark = history.unwrap_or_default().position(mark);
-        Ok(sides.to.applied(&sides.pair.replica.log_id(), mark).await?)
+        Ok(sides
+            .to
+            .wait_applied(&sides.pair.replica.log_id(), mark)
+            .await?)
     }
 
     /// Runs the steps of the downtime. Returns the old source's last checkpoint and the start LSN
@@ -299,7 +305,7 @@ impl Run {
         let Sides { pair, from, to, .. } = sides;
         if from.capture(&pair.source.publication).await? != *capture {
             let text = "tables were created, dropped or published during the switchover";
-            return Err(failure(&GIVEN_UP, text));
+            return Err(failure(&ABORTED, text));
         }
         let sequences = copy_sequences(from.connection(), to.connection());
         journal.step("set the sequences", sequences).await?;

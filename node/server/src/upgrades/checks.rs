@@ -16,7 +16,7 @@ use pgcapture_engine::{
     apply::upgrade::{Inventory, Topic, listed, obstacles},
     cluster::{Origin, Source},
     codes::{initial_copy::NOT_EMPTY, source::SLOT_OTHER_PLUGIN, upgrade as codes},
-    tables::coverage::{Why, Wish, judge},
+    tables::coverage::{MissingReason, TableSpec, evaluate},
 };
 use tokio::time::{Instant, sleep};
 
@@ -43,8 +43,8 @@ pub(super) async fn keyless_tables(
     from: &mut Database,
     source: &Source,
 ) -> Result<Vec<String>, PgError> {
-    let wish = Wish::new(&source.tables, &source.exclude);
-    from.keyless_tables(&source.publication, &wish).await
+    let spec = TableSpec::new(&source.tables, &source.exclude);
+    from.keyless_tables(&source.publication, &spec).await
 }
 
 /// Checks that the other database is on a different server and can be captured. Returns false if it
@@ -79,7 +79,7 @@ async fn check_capture(
             "the other database cannot be captured: {}",
             with_causes(&problem)
         );
-        plan.fail(problem.explanation(), text);
+        plan.fail(problem.error_code(), text);
     }
     let plugin = catalog::slot(from, slot).await?.and_then(|it| it.plugin);
     if plugin.as_deref() != Some("pgoutput") {
@@ -108,7 +108,7 @@ async fn future_inventory(
     let future = match to.begin_globals(&script).await {
         Ok(()) => Some(to.inventory(slot, publication).await?),
         Err(error @ PgError::Check { .. }) => {
-            plan.fail(error.explanation(), error.to_string());
+            plan.fail(error.error_code(), error.to_string());
             None
         }
         Err(error) => return Err(error),
@@ -120,7 +120,7 @@ async fn future_inventory(
     plan.note(format!("start copies: {}", listed(&names)));
     if script.lacks_passwords {
         let text = "the source's role is not allowed to read passwords, so the new roles will have no password";
-        plan.warn(&codes::NOT_FOLLOWED, text);
+        plan.warn(&codes::NOT_REPLICATED, text);
     }
     Ok(future)
 }
@@ -132,23 +132,23 @@ async fn check_features(
     (from, to): (&mut Database, &mut Database),
     is_partial: bool,
 ) -> Result<(), PgError> {
-    for need in to.unmet_needs(from, &source.publication).await? {
+    for need in to.unmet_requirements(from, &source.publication).await? {
         plan.fail(
-            &codes::NO_RIGHT,
+            &codes::NO_PRIVILEGE,
             format!("the other database cannot {need}"),
         );
     }
-    let lacking = unsupported(from.connection(), to.connection()).await?;
-    if !lacking.tablespaces.is_empty() {
-        let names = listed(&lacking.tablespaces);
+    let missing = unsupported(from.connection(), to.connection()).await?;
+    if !missing.tablespaces.is_empty() {
+        let names = listed(&missing.tablespaces);
         let text = format!(
             "the other server does not have these tablespaces, so their objects go to the default \
              tablespace: {names}"
         );
-        plan.warn(&codes::NOT_FOLLOWED, text);
+        plan.warn(&codes::NOT_REPLICATED, text);
     }
-    if !lacking.label_providers.is_empty() {
-        let names = listed(&lacking.label_providers);
+    if !missing.label_providers.is_empty() {
+        let names = listed(&missing.label_providers);
         let text = format!(
             "security labels cannot be copied, because the other server has not loaded these \
                             providers: {names}"
@@ -159,8 +159,8 @@ async fn check_features(
         }
     }
     let ddl = ddl_capture(from.connection(), &source.publication).await?;
-    if ddl.captured_by() == DdlRecorder::Nobody {
-        plan.warn(&codes::NOT_FOLLOWED, "DDL is not captured");
+    if ddl.captured_by() == DdlRecorder::Disabled {
+        plan.warn(&codes::NOT_REPLICATED, "DDL is not captured");
     }
     Ok(())
 }
@@ -169,8 +169,8 @@ impl Upgrades {
     /// Waits for the agent to publish the tables of a recent migration, or to report them as not
     /// captured.
     async fn await_new_tables(&self, source: &Source, from: &mut Database) -> Result<(), PgError> {
-        let wish = Wish::new(&source.tables, &source.exclude);
-        let unpublished = Why::NotPublished.to_string();
+        let spec = TableSpec::new(&source.tables, &source.exclude);
+        let unpublished = MissingReason::NotPublished.to_string();
         let deadline = Instant::now() + NEW_TABLES_WAIT_MAX;
         while source.owns_publication && self.sources.is_read(source) && Instant::now() < deadline {
             let found = catalog::published_tables(from.connection(), &source.publication);
@@ -179,7 +179,7 @@ impl Upgrades {
             let left_out = status.tables.iter().flat_map(|it| &it.left_out);
             let left_out = left_out.filter(|it| it.reason == unpublished);
             let left_out: BTreeSet<_> = left_out.map(|it| &it.table).collect();
-            let coverage = judge(publication.as_ref(), &wish, &tables);
+            let coverage = evaluate(publication.as_ref(), &spec, &tables);
             if coverage
                 .addable()
                 .all(|table| left_out.contains(&table.to_string()))
@@ -227,8 +227,8 @@ impl Upgrades {
         }
         for obstacle in obstacles(&ours, &theirs, options.is_partial) {
             match obstacle.is_error {
-                true => plan.fail(obstacle.explanation, obstacle.text),
-                false => plan.warn(obstacle.explanation, obstacle.text),
+                true => plan.fail(obstacle.error_code, obstacle.text),
+                false => plan.warn(obstacle.error_code, obstacle.text),
             }
         }
         check_features(&mut plan, source, (from, to), options.is_partial).await?;
@@ -258,7 +258,7 @@ impl Upgrades {
                 "first create these tables in the replicas that do not have them: {}",
                 listed(&narrow)
             );
-            plan.warn(&codes::NOT_FOLLOWED, text);
+            plan.warn(&codes::NOT_REPLICATED, text);
         }
     }
 

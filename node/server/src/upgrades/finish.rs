@@ -6,17 +6,17 @@
 use pgcapture_actors::postgres::{Config, upgrade::Database};
 use pgcapture_engine::{
     apply::upgrade::listed,
-    cluster::{Remark, Source, UpgradeCommand},
+    cluster::{OperatorMessage, Source, UpgradeCommand},
     codes::upgrade::LEFT_OVER,
 };
 
-use super::{Pair, Upgrades, failure, opening::tidily};
+use super::{Pair, Upgrades, failure, opening::try_cleanup};
 use crate::{
     followers::Followers,
     sources::{SourceError, is_same_address},
 };
 
-fn lines(left: &[Remark]) -> impl Iterator<Item = String> {
+fn lines(left: &[OperatorMessage]) -> impl Iterator<Item = String> {
     left.iter().map(|it| format!("{} {}", it.code, it.text))
 }
 
@@ -56,16 +56,16 @@ impl Upgrades {
         Ok(actions)
     }
 
-    async fn end(&self, pair: &Pair) -> Result<Vec<Remark>, SourceError> {
+    async fn end(&self, pair: &Pair) -> Result<Vec<OperatorMessage>, SourceError> {
         // Resolve the connection first, because removing the replica deletes its password.
         let other = self.followers.connection_of(&pair.replica);
-        self.agree(&pair.source.name, UpgradeCommand::Finish)
+        self.commit(&pair.source.name, UpgradeCommand::Finish)
             .await?;
-        let mut left = self.tidy(pair).await;
+        let mut left = self.clean_up_switchover(pair).await;
         left.extend(self.followers.remove(&pair.replica).await?);
         let retire = Box::pin(async { self.retire(pair, &other?).await });
         let what = format!("pgcapture's objects from {}", pair.replica.url);
-        left.extend(tidily(&what, retire).await);
+        left.extend(try_cleanup(&what, retire).await);
         let log = pair.replica.log_id();
         left.extend(self.clean_source(&pair.source, Some(&log)).await);
         Ok(left)
@@ -74,13 +74,13 @@ impl Upgrades {
     /// Removes everything except the read-only setting from the database that is not the source.
     async fn retire(&self, pair: &Pair, config: &Config) -> Result<(), SourceError> {
         let publication = &pair.source.publication;
-        let mut other = Database::take(config).await?;
+        let mut other = Database::connect_exclusive(config).await?;
         // pgcapture always owns the publication in the new database.
         if pair.source.owns_publication || !pair.upgrade.is_cut_over {
             other.unpublish(publication).await?;
         }
         other.remove_ddl_capture(publication).await?;
-        other.unguard().await?;
+        other.remove_fence_triggers().await?;
         let listed = async {
             let mut source = Database::connect(&self.sources.connection_of(&pair.source)?).await?;
             Ok::<_, SourceError>(source.former_identities().await?)
@@ -98,7 +98,11 @@ impl Upgrades {
 
     /// Removes the objects that an upgrade created in a source. `log` is the ID of the upgrade's
     /// change log, if the source has applied one.
-    pub(super) async fn clean_source(&self, source: &Source, log: Option<&str>) -> Option<Remark> {
+    pub(super) async fn clean_source(
+        &self,
+        source: &Source,
+        log: Option<&str>,
+    ) -> Option<OperatorMessage> {
         let state = self.state();
         let names = state.added_sixth.upgrades.keys();
         let mut others = names.filter_map(|name| self.pair(name).ok());
@@ -111,7 +115,7 @@ impl Upgrades {
         }
         let clean = async {
             let mut database = Database::connect(&self.sources.connection_of(source)?).await?;
-            database.unguard().await?;
+            database.remove_fence_triggers().await?;
             let kept = database.restore_identities(&source.publication).await?;
             match log {
                 Some(log) => database.remove_replica(log).await?,
@@ -120,7 +124,7 @@ impl Upgrades {
             check_restored(&kept)
         };
         let what = format!("pgcapture's objects from {}", source.url);
-        tidily(&what, Box::pin(clean)).await
+        try_cleanup(&what, Box::pin(clean)).await
     }
 
     /// Describes what [`Self::release`] will do.

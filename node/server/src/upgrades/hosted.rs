@@ -5,8 +5,8 @@ use std::{collections::BTreeMap, sync::Arc};
 
 use pgcapture_actors::supervise::{Task, TaskKind, spawn};
 use pgcapture_engine::{
-    cluster::{Phase, Remark, State, Switchover},
-    codes::upgrade::GIVEN_UP,
+    cluster::{OperatorMessage, Phase, State, Switchover},
+    codes::upgrade::ABORTED,
     lsn::PgTime,
 };
 use tokio_util::sync::CancellationToken;
@@ -26,7 +26,7 @@ impl Upgrades {
             let mut running = Running::new();
             loop {
                 let wanted = Arc::clone(&state.borrow_and_update());
-                upgrades.settle(&wanted, &mut running, &stop);
+                upgrades.reconcile(&wanted, &mut running, &stop);
                 tokio::select! {
                     () = stop.cancelled(), if running.is_empty() => return,
                     changed = state.changed() => if changed.is_err() { return },
@@ -35,17 +35,17 @@ impl Upgrades {
         })
     }
 
-    fn settle(self: &Arc<Self>, state: &State, running: &mut Running, stop: &CancellationToken) {
+    fn reconcile(self: &Arc<Self>, state: &State, running: &mut Running, stop: &CancellationToken) {
         let upgrades = &state.added_sixth.upgrades;
         self.journals()
             .retain(|name, _| upgrades.contains_key(name));
         let mut before = std::mem::take(running);
         for (name, upgrade) in upgrades {
             let is_ours = state.owner(name) == Some(&self.node);
-            if let Some(switchover) = upgrade.under_way().filter(|_| is_ours) {
+            if let Some(switchover) = upgrade.in_progress().filter(|_| is_ours) {
                 let key = (name.clone(), switchover.began_at);
                 let task = before.remove(&key).unwrap_or_else(|| {
-                    let run = self.take_up(name, switchover).run(stop.clone());
+                    let run = self.prepare_run(name, switchover).run(stop.clone());
                     spawn(TaskKind::Followers, name, run)
                 });
                 running.insert(key, task);
@@ -53,7 +53,7 @@ impl Upgrades {
         }
     }
 
-    fn take_up(self: &Arc<Self>, name: &str, switchover: &Switchover) -> Run {
+    fn prepare_run(self: &Arc<Self>, name: &str, switchover: &Switchover) -> Run {
         let journal = self.journal(name, switchover);
         let journal = journal.unwrap_or_else(|| Arc::new(Journal::new(switchover.began_at, None)));
         self.journals()
@@ -70,8 +70,8 @@ impl Upgrades {
 impl Run {
     async fn run(self, stop: CancellationToken) {
         let gone = || {
-            Some(Remark::new(
-                &GIVEN_UP,
+            Some(OperatorMessage::new(
+                &ABORTED,
                 "the node that was running the switchover stopped or became unreachable",
             ))
         };
@@ -95,7 +95,7 @@ impl Run {
         let given_up = state.wait_for(|state| {
             let upgrade = state.upgrade(&self.name).ok();
             upgrade
-                .and_then(|it| it.under_way())
+                .and_then(|it| it.in_progress())
                 .is_none_or(is_given_up)
         });
         // A closed cluster state channel also aborts the switchover.

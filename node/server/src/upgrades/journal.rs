@@ -5,7 +5,7 @@ use std::{
     time::Duration,
 };
 
-use pgcapture_engine::{cluster::Remark, lsn::PgTime};
+use pgcapture_engine::{cluster::OperatorMessage, lsn::PgTime};
 use tokio::time::Instant;
 
 #[derive(Clone, Copy, Debug)]
@@ -23,7 +23,7 @@ pub struct Progress {
     /// The steps started so far. A finished step has its duration.
     pub steps: Vec<(&'static str, Option<Duration>)>,
     /// The error that currently prevents the switchover from ending.
-    pub trouble: Option<Remark>,
+    pub diagnostic: Option<OperatorMessage>,
 }
 
 #[derive(Debug)]
@@ -31,7 +31,7 @@ pub(super) struct Journal {
     pub(super) began_at: PgTime,
     options: Mutex<Option<SwitchoverOptions>>,
     progress: Mutex<Progress>,
-    warnings: Mutex<Vec<Remark>>,
+    warnings: Mutex<Vec<OperatorMessage>>,
 }
 
 impl Journal {
@@ -55,14 +55,14 @@ impl Journal {
     }
 
     /// Records a warning to report when the switchover ends. Duplicates are ignored.
-    pub(super) fn warn(&self, warning: Remark) {
+    pub(super) fn warn(&self, warning: OperatorMessage) {
         let mut warnings = locked(&self.warnings);
         if !warnings.contains(&warning) {
             warnings.push(warning);
         }
     }
 
-    pub(super) fn warnings(&self) -> Vec<Remark> {
+    pub(super) fn warnings(&self) -> Vec<OperatorMessage> {
         locked(&self.warnings).clone()
     }
 
@@ -73,9 +73,9 @@ impl Journal {
     }
 
     /// Returns whether the value changed.
-    pub(super) fn set_trouble(&self, trouble: Option<Remark>) -> bool {
+    pub(super) fn set_diagnostic(&self, diagnostic: Option<OperatorMessage>) -> bool {
         let mut progress = locked(&self.progress);
-        std::mem::replace(&mut progress.trouble, trouble) != progress.trouble
+        std::mem::replace(&mut progress.diagnostic, diagnostic) != progress.diagnostic
     }
 
     /// Runs and times a step. A retried step is listed once.
@@ -87,10 +87,10 @@ impl Journal {
         if self.current() != name {
             locked(&self.progress).steps.push((name, None));
         }
-        let began = Instant::now();
+        let started = Instant::now();
         let done = work.await?;
         if let Some((_, took)) = locked(&self.progress).steps.last_mut() {
-            *took = Some(began.elapsed());
+            *took = Some(started.elapsed());
         }
         Ok(done)
     }

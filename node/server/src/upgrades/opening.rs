@@ -8,7 +8,7 @@ use std::time::Duration;
 use pgcapture_actors::{clock, postgres::upgrade::Database};
 use pgcapture_engine::{
     backoff::Backoff,
-    cluster::{Pooler, Remark, SwitchoverKind, SwitchoverStep},
+    cluster::{OperatorMessage, Pooler, SwitchoverKind, SwitchoverStep},
     codes::upgrade as codes,
 };
 use tokio::time::{sleep, timeout};
@@ -21,28 +21,28 @@ const RETRY_FIRST: Duration = Duration::from_millis(20);
 /// Maximum back-off. It is short because the application is waiting.
 const RETRY_MAX: Duration = Duration::from_secs(1);
 /// Timeout of one attempt. The next attempt uses a new connection.
-const TRY_MAX: Duration = Duration::from_secs(15);
+const ATTEMPT_TIMEOUT: Duration = Duration::from_secs(15);
 /// Timeout for PgBouncer and for each cleanup step. After it, the step is left to the operator.
-const EXTRA_MAX: Duration = Duration::from_secs(30);
+const CLEANUP_TIMEOUT: Duration = Duration::from_secs(30);
 
 impl Run {
     /// Re-enables writes on the source and ends the switchover.
     ///
     /// `why` is the reason for keeping the current source. It is ignored if the outcome is already
     /// decided. If `was_cut_off`, an earlier run may have lifted the fence partially.
-    pub(super) async fn open(&self, why: Option<Remark>, was_cut_off: bool) {
+    pub(super) async fn open(&self, why: Option<OperatorMessage>, was_cut_off: bool) {
         let stay = || self.advance(SwitchoverStep::Stay(why.clone()));
-        self.insist(stay).await;
+        self.retry_forever(stay).await;
         let Ok(pair) = self.upgrades.pair(&self.name) else {
             return;
         };
-        let Some(decided) = pair.upgrade.under_way() else {
+        let Some(decided) = pair.upgrade.in_progress() else {
             return;
         };
         let mut warnings = self.journal.warnings();
         if decided.fenced_at.is_some() {
             let unfence = || Box::pin(self.unfence(was_cut_off));
-            self.insist(|| self.journal.step("let writers in", unfence()))
+            self.retry_forever(|| self.journal.step("let writers in", unfence()))
                 .await;
             if let Some(pooler) = &decided.pooler {
                 let has_moved =
@@ -51,9 +51,9 @@ impl Run {
             }
         }
         let opened_at = clock::now();
-        warnings.extend(Box::pin(self.upgrades.tidy(&pair)).await);
+        warnings.extend(Box::pin(self.upgrades.clean_up_switchover(&pair)).await);
         let (source, kind) = (self.name.as_str(), decided.kind.as_str());
-        for Remark { code, text, next } in decided.failure.iter().chain(&warnings) {
+        for OperatorMessage { code, text, next } in decided.failure.iter().chain(&warnings) {
             tracing::warn!(source, kind, code, next, "{text}");
         }
         tracing::info!(source, kind, url = pair.source.url, "switchover ended");
@@ -61,26 +61,26 @@ impl Run {
             opened_at,
             warnings,
         };
-        self.insist(|| self.advance(end.clone())).await;
+        self.retry_forever(|| self.advance(end.clone())).await;
     }
 
     /// Retries for as long as this node owns the switchover: giving up would leave the application
     /// without a database.
-    async fn insist<T, F>(&self, mut work: impl FnMut() -> F) -> T
+    async fn retry_forever<T, F>(&self, mut work: impl FnMut() -> F) -> T
     where
         F: Future<Output = Result<T, SourceError>>,
     {
         let mut backoff = Backoff::new(RETRY_FIRST, RETRY_MAX);
         loop {
-            let error = match within(TRY_MAX, work()).await {
+            let error = match within(ATTEMPT_TIMEOUT, work()).await {
                 Ok(done) => {
-                    self.journal.set_trouble(None);
+                    self.journal.set_diagnostic(None);
                     return done;
                 }
                 Err(error) => error,
             };
-            if self.journal.set_trouble(Some(remark(&error))) {
-                let (code, next) = (error.explanation().code, error.next());
+            if self.journal.set_diagnostic(Some(remark(&error))) {
+                let (code, next) = (error.error_code().code, error.next());
                 tracing::error!(
                     source = self.name,
                     code,
@@ -95,7 +95,7 @@ impl Run {
     async fn unfence(&self, was_cut_off: bool) -> Result<(), SourceError> {
         let pair = self.upgrades.pair(&self.name)?;
         let config = self.upgrades.sources.connection_of(&pair.source)?;
-        let mut source = Database::take(&config).await?;
+        let mut source = Database::connect_exclusive(&config).await?;
         // Check the cluster state only after acquiring the session: this node may have been paused
         // while a later switchover fenced the database.
         self.advance(SwitchoverStep::Stay(None)).await?;
@@ -108,42 +108,42 @@ impl Run {
 
     /// Resumes PgBouncer. Returns a warning if it routes to the wrong database or may still be
     /// paused.
-    async fn resume(&self, pooler: &Pooler, has_moved: bool) -> Option<Remark> {
+    async fn resume(&self, pooler: &Pooler, has_moved: bool) -> Option<OperatorMessage> {
         let resume = || async {
             let mut console = self.upgrades.console(&self.name, pooler).await?;
             console.resume().await?;
-            Ok(console.leads_to().await?)
+            Ok(console.target().await?)
         };
-        let resumed = self.insist(|| self.journal.step("resume PgBouncer", resume()));
-        let text = match timeout(EXTRA_MAX, resumed).await {
+        let resumed = self.retry_forever(|| self.journal.step("resume PgBouncer", resume()));
+        let text = match timeout(CLEANUP_TIMEOUT, resumed).await {
             Ok(leads_to) if has_moved == (leads_to != pooler.led_to) => return None,
             Ok(leads_to) => format!("PgBouncer points to {leads_to}, which is not the source"),
             Err(_) => format!("{} may still be paused and holding queries", pooler.url),
         };
-        Some(Remark {
+        Some(OperatorMessage {
             next: "set the source's address in pgbouncer.ini, then run RELOAD and RESUME in the PgBouncer \
                    console"
                 .to_owned(),
-            ..Remark::new(&codes::POOLER, &text)
+            ..OperatorMessage::new(&codes::POOLER, &text)
         })
     }
 }
 
 impl Upgrades {
     /// Removes the objects that only a switchover needs. Returns a warning for each failed removal.
-    pub(super) async fn tidy(&self, pair: &Pair) -> Vec<Remark> {
+    pub(super) async fn clean_up_switchover(&self, pair: &Pair) -> Vec<OperatorMessage> {
         let Pair {
             source, replica, ..
         } = pair;
         let slot = async {
-            let mut other = Database::take(&self.configs(pair)?.1).await?;
+            let mut other = Database::connect_exclusive(&self.configs(pair)?.1).await?;
             self.check_unchanged(pair).await?;
             Ok(other.drop_slot(&source.slot).await?)
         };
         let triggers = async {
-            let mut database = Database::take(&self.configs(pair)?.0).await?;
+            let mut database = Database::connect_exclusive(&self.configs(pair)?.0).await?;
             self.check_unchanged(pair).await?;
-            Ok(database.unguard().await?)
+            Ok(database.remove_fence_triggers().await?)
         };
         let passwords = async {
             let sources = self.sources.secrets();
@@ -159,9 +159,9 @@ impl Upgrades {
         };
         let what = format!("slot \"{}\" of {}", source.slot, replica.url);
         let left = [
-            tidily(&what, Box::pin(slot)).await,
-            tidily("the fence triggers", Box::pin(triggers)).await,
-            tidily("a copy of a password", passwords).await,
+            try_cleanup(&what, Box::pin(slot)).await,
+            try_cleanup("the fence triggers", Box::pin(triggers)).await,
+            try_cleanup("a copy of a password", passwords).await,
         ];
         left.into_iter().flatten().collect()
     }
@@ -169,7 +169,7 @@ impl Upgrades {
     /// Confirms through Raft that this switchover is still the current one. After a later
     /// switchover, the other database's slot would be the source's slot.
     async fn check_unchanged(&self, pair: &Pair) -> Result<(), SourceError> {
-        let Some(switchover) = pair.upgrade.under_way() else {
+        let Some(switchover) = pair.upgrade.in_progress() else {
             return Ok(());
         };
         let stay = SwitchoverStep::Stay(None);
@@ -178,13 +178,13 @@ impl Upgrades {
 }
 
 /// Tries a removal once and returns a warning if it fails.
-pub(super) async fn tidily(
+pub(super) async fn try_cleanup(
     what: &str,
     work: impl Future<Output = Result<(), SourceError>>,
-) -> Option<Remark> {
-    let error = within(EXTRA_MAX, work).await.err()?;
+) -> Option<OperatorMessage> {
+    let error = within(CLEANUP_TIMEOUT, work).await.err()?;
     let text = format!("could not remove {what}: {error}");
-    Some(Remark::new(&codes::LEFT_OVER, &text))
+    Some(OperatorMessage::new(&codes::LEFT_OVER, &text))
 }
 
 async fn within<T>(

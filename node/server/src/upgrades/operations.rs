@@ -4,7 +4,7 @@ use std::sync::Arc;
 
 use pgcapture_actors::{clock, postgres::upgrade::PgBouncer};
 use pgcapture_engine::{
-    cluster::{Pooler, Remark, SecretRef, SwitchoverKind, SwitchoverStep, UpgradeCommand},
+    cluster::{OperatorMessage, Pooler, SecretRef, SwitchoverKind, SwitchoverStep, UpgradeCommand},
     codes::upgrade as codes,
 };
 
@@ -12,7 +12,7 @@ use super::{
     Pair, Upgrades, failure,
     journal::{Journal, SwitchoverOptions},
 };
-use crate::sources::{SourceError, connection, is_same_address, split_password, word};
+use crate::sources::{SourceError, connection, is_same_address, parse_optional, split_password};
 
 impl Upgrades {
     /// Returns the upgrade of a source. `url` is the URL of the new database, or empty.
@@ -27,7 +27,7 @@ impl Upgrades {
             return Ok(pair);
         }
         let text = format!("the upgrade of \"{name}\" targets {new} until it is finished");
-        Err(failure(&codes::NOT_NOW, text))
+        Err(failure(&codes::WRONG_STATE, text))
     }
 
     /// Begins a switchover. `pooler` is a PgBouncer's URL and password reference; an empty URL
@@ -57,21 +57,23 @@ impl Upgrades {
             kind,
             pooler,
         };
-        self.agree(name, begin).await
+        self.commit(name, begin).await
     }
 
     /// Tests the connection to PgBouncer, and stores the credentials needed to resume it after a
     /// crash.
     async fn pooler(&self, name: &str, url: &str, password: &str) -> Result<Pooler, SourceError> {
         let (url, inline) = split_password(url)?;
-        let mut password: Option<SecretRef> = word(password)?;
+        let mut password: Option<SecretRef> = parse_optional(password)?;
         let inline = inline.filter(|_| password.is_none());
-        self.sources.check_named(&url, password.as_ref()).await?;
+        self.sources
+            .check_credentials(&url, password.as_ref())
+            .await?;
         let config = connection(&url, inline.as_ref(), password.as_ref())?;
-        let led_to = PgBouncer::connect(&config).await?.leads_to().await?;
+        let led_to = PgBouncer::connect(&config).await?.target().await?;
         if let Some(inline) = inline {
-            self.sources.refuse_own_secret()?;
-            let kept = self.secrets.keep(name, inline.expose());
+            self.sources.reject_inline_password()?;
+            let kept = self.secrets.store(name, inline.expose());
             password = Some(kept.map_err(SourceError::of_secret)?);
         }
         Ok(Pooler {
@@ -87,10 +89,10 @@ impl Upgrades {
     ///
     /// Fails if the change cannot be committed to the cluster state.
     pub async fn cancel(&self, pair: &Pair) -> Result<(), SourceError> {
-        let Some(switchover) = pair.upgrade.under_way() else {
+        let Some(switchover) = pair.upgrade.in_progress() else {
             return Ok(());
         };
-        let why = Remark::new(&codes::GIVEN_UP, "the switchover was cancelled");
+        let why = OperatorMessage::new(&codes::ABORTED, "the switchover was cancelled");
         let stay = SwitchoverStep::Stay(Some(why));
         self.advance(&pair.source.name, switchover, stay).await
     }

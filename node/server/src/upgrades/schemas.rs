@@ -6,7 +6,7 @@ use pgcapture_actors::postgres::{
 };
 use pgcapture_engine::{
     apply::schema::{Difference, summary},
-    cluster::Remark,
+    cluster::OperatorMessage,
     codes::upgrade::SCHEMA_DIFFERS,
 };
 
@@ -67,9 +67,9 @@ impl Run {
             if !options.accepts_differences && !differences.iter().all(is_agreed) {
                 return Err(failure(&SCHEMA_DIFFERS, text));
             }
-            self.journal.warn(Remark {
+            self.journal.warn(OperatorMessage {
                 next: "apply these changes to the database that does not have them".to_owned(),
-                ..Remark::new(&SCHEMA_DIFFERS, &text)
+                ..OperatorMessage::new(&SCHEMA_DIFFERS, &text)
             });
         }
         sides.compared = Some(fingerprints);

@@ -7,7 +7,7 @@ use pgcapture_engine::{
     apply::upgrade::listed,
     cluster::{Source, UpgradeCommand},
     codes::{
-        initial_copy::{DATABASE_RIGHTS, REFERS_TO_UNCAPTURED, ROLE_MISSING},
+        initial_copy::{DATABASE_PRIVILEGES, REFERS_TO_UNCAPTURED, ROLE_MISSING},
         upgrade::LEFT_BEHIND,
     },
 };
@@ -17,10 +17,10 @@ use super::{
     Upgrades,
     checks::{NEW_TABLES_WAIT_MAX, StartOptions, keyless_tables},
     failure,
-    opening::tidily,
+    opening::try_cleanup,
 };
 use crate::{
-    followers::{AddedFollower, FollowerWish},
+    followers::{AddedFollower, FollowerSpec},
     sources::{SourceError, SourcePlan, split_password},
 };
 
@@ -55,22 +55,22 @@ impl Upgrades {
             let plan = Box::pin(self.check(&source, (&other, false), options)).await?;
             if !dry_run && !plan.has_errors() {
                 Box::pin(self.apply_options(&source, &other, options)).await?;
-                self.agree(name, start(replica.name)).await?;
+                self.commit(name, start(replica.name)).await?;
             }
             return Ok(plan);
         }
         let replica = format!("{name:.NAME_CHARS_MAX$}-upgrade");
-        let mut wish = FollowerWish::new((&replica, name), (url, password), &[], "")?;
-        wish.is_whole = true;
+        let mut spec = FollowerSpec::new((&replica, name), (url, password), &[], "")?;
+        spec.is_whole = true;
         if password.is_empty() && split_password(url)?.1.is_some() {
-            self.sources.refuse_own_secret()?;
+            self.sources.reject_inline_password()?;
         }
         // Run this first, because it rejects a secret that is not in the node's allowlist.
-        let mut copy = self.followers.add(wish.clone(), true).await?;
+        let mut copy = self.followers.add(spec.clone(), true).await?;
         // The upgrade compares database owners and grants itself, and may copy them.
         copy.checks
-            .retain(|check| check.code != DATABASE_RIGHTS.code);
-        let other = wish.connection()?;
+            .retain(|check| check.code != DATABASE_PRIVILEGES.code);
+        let other = spec.connection()?;
         let is_new = copy.follower.is_none();
         let mut plan = Box::pin(self.check(&source, (&other, is_new), options)).await?;
         // The options fix these, and the replica is checked again when it is added.
@@ -85,13 +85,13 @@ impl Upgrades {
         if dry_run || plan.has_errors() {
             return Ok(plan);
         }
-        let added = Box::pin(self.add_replica(&source, &other, wish, options)).await;
+        let added = Box::pin(self.add_replica(&source, &other, spec, options)).await;
         if !added.as_ref().is_ok_and(|added| added.follower.is_some()) {
             Box::pin(self.undo_start(&source, &other)).await;
         }
         let added = added?;
         match added.follower {
-            Some(_) => self.agree(name, start(replica)).await?,
+            Some(_) => self.commit(name, start(replica)).await?,
             None => plan.checks = added.checks,
         }
         Ok(plan)
@@ -101,26 +101,26 @@ impl Upgrades {
         &self,
         source: &Source,
         other: &Config,
-        wish: FollowerWish,
+        spec: FollowerSpec,
         options: StartOptions,
     ) -> Result<AddedFollower, SourceError> {
         self.apply_options(source, other, options).await?;
-        Database::take(other).await?.fence().await?;
-        self.followers.add(wish, false).await
+        Database::connect_exclusive(other).await?.fence().await?;
+        self.followers.add(spec, false).await
     }
 
     /// Undoes a failed start. No upgrade was recorded, so `finish` cannot lift the fence or restore
     /// the replica identities.
     async fn undo_start(&self, source: &Source, other: &Config) {
         let unfence = async {
-            let mut database = Database::take(other).await?;
+            let mut database = Database::connect_exclusive(other).await?;
             if database.is_fenced().await? {
                 database.unfence().await?;
             }
             Ok(())
         };
         let mut left =
-            Vec::from_iter(tidily("the fence of the new database", Box::pin(unfence)).await);
+            Vec::from_iter(try_cleanup("the fence of the new database", Box::pin(unfence)).await);
         left.extend(self.clean_source(source, None).await);
         for remark in left {
             tracing::warn!(source = source.name, code = remark.code, "{}", remark.text);
@@ -147,14 +147,14 @@ impl Upgrades {
             return Ok(());
         }
         from.set_full_identity(&keyless).await?;
-        let began = Instant::now();
+        let started = Instant::now();
         loop {
             let mut waiting = from.uncaptured_tables(&source.publication).await?;
             waiting.retain(|table| keyless.contains(table));
             if waiting.is_empty() {
                 return Ok(());
             }
-            if began.elapsed() > NEW_TABLES_WAIT_MAX {
+            if started.elapsed() > NEW_TABLES_WAIT_MAX {
                 let text = format!("the source has not started capturing {}", listed(&waiting));
                 return Err(failure(&LEFT_BEHIND, text));
             }

@@ -9,23 +9,25 @@ use std::time::Duration;
 
 use anyhow::{Context as _, ensure};
 use clap::{Args, ValueEnum};
-use pgcapture_engine::{lsn::Lsn, slot::reader_choice::ReaderWish};
+use pgcapture_engine::{lsn::Lsn, slot::reader_choice::ReaderMode};
 
 use super::{
     child::Child,
-    consumer::{ClientKind, Done, Order},
+    consumer::{ClientKind, ConsumerSpec, Done},
     context::{Bench, rounds},
     database::{Database, DatabaseArgs, RUN_SLOT},
-    measure::{Cost, Whose, resident_mib},
-    node_side::{Keeper, LogPlaceArgs, NodeSide, STREAM, check_reader, limits, trouble},
+    measure::{Cost, CpuScope, resident_mib},
+    node_side::{
+        LogBackendArgs, LogFactory, NodeSide, STREAM, agent_failure, check_reader, limits,
+    },
     peer::{self, RECEIVER},
-    report::{Figures, Report, word},
+    report::{Figures, Report, value_name},
     sustained::{self, Plan, SustainedArgs},
     workload::Table,
 };
 
 /// Interval for polling whether the slot has advanced. PostgreSQL sends no notification.
-const MOVE_LOOK: Duration = Duration::from_millis(200);
+const ADVANCE_POLL_INTERVAL: Duration = Duration::from_millis(200);
 
 /// The capture path to measure.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, ValueEnum)]
@@ -51,7 +53,7 @@ pub(super) struct CaptureArgs {
     ///
     /// Default: slot. In sustained mode the default is to measure log, then slot.
     #[arg(long)]
-    reader: Option<ReaderWish>,
+    reader: Option<ReaderMode>,
     /// Table layout to use.
     #[arg(long, value_enum, default_value_t = Table::Narrow)]
     table: Table,
@@ -69,7 +71,7 @@ pub(super) struct CaptureArgs {
     #[arg(long, value_enum, default_value_t = ClientKind::Generated)]
     client: ClientKind,
     #[command(flatten)]
-    log: LogPlaceArgs,
+    log: LogBackendArgs,
     #[command(flatten)]
     database: DatabaseArgs,
     #[command(flatten)]
@@ -78,7 +80,7 @@ pub(super) struct CaptureArgs {
 
 pub(super) async fn run(args: &CaptureArgs, bench: &Bench) -> anyhow::Result<Report> {
     if args.mode == Mode::Sustained {
-        let keeper = Keeper::start(&args.log, bench).await?;
+        let keeper = LogFactory::start(&args.log, bench).await?;
         ensure!(
             keeper.new_topic().is_none(),
             "sustained mode cannot limit the data that a topic retains: omit --log"
@@ -110,7 +112,7 @@ struct Load<'a> {
     args: &'a CaptureArgs,
     database: &'a Database,
     bench: &'a Bench,
-    reader: ReaderWish,
+    reader: ReaderMode,
     /// Number of changes, including the end marker.
     changes: u64,
     /// An LSN between the last change and the end marker.
@@ -148,7 +150,7 @@ impl<'a> Load<'a> {
             args,
             database,
             bench,
-            reader: args.reader.unwrap_or(ReaderWish::Slot),
+            reader: args.reader.unwrap_or(ReaderMode::Slot),
             changes: rows + 1,
             end,
             wal_bytes: end.0 - begin.0,
@@ -158,19 +160,22 @@ impl<'a> Load<'a> {
     async fn measure(&self) -> anyhow::Result<Report> {
         let (args, bench) = (self.args, self.bench);
         let is_consumed = args.mode == Mode::EndToEnd;
-        let keeper = Keeper::start(&args.log, bench).await?;
-        let mut figures = Figures::beside(RECEIVER);
-        if let Some(pulsar) = &keeper.own {
+        let keeper = LogFactory::start(&args.log, bench).await?;
+        let mut figures = Figures::with_baseline(RECEIVER);
+        if let Some(pulsar) = &keeper.pulsar {
             bench.step("warming up");
             let (cost, log_bytes) = self.read(keeper.open(bench).await?).await?;
-            self.tell("not counted", cost);
+            self.print_result("not counted", cost);
             if !is_consumed {
                 let bytes = log_bytes / self.changes;
                 bench.step(format!("pulsar-perf with messages of {bytes} bytes"));
-                figures.note("bare_producer_rate", pulsar.bare_producer(bytes).await?);
+                figures.record(
+                    "bare_producer_rate",
+                    pulsar.baseline_producer_rate(bytes).await?,
+                );
             }
         }
-        let has_peer = peer::is_there(self.database).await;
+        let has_peer = peer::is_available(self.database).await;
         if !has_peer {
             bench.result(
                 "pg_recvlogical was not found, so the results have no baseline (see --pg-bin)",
@@ -179,43 +184,50 @@ impl<'a> Load<'a> {
         for (_, round) in rounds(args.runs) {
             if has_peer {
                 bench.step(format!("{round}: {RECEIVER}"));
-                self.theirs(&mut figures).await?;
+                self.run_baseline(&mut figures).await?;
             }
             bench.step(format!("{round}: pgcapture"));
-            self.ours(&keeper, &mut figures).await?;
+            self.run_pgcapture(&keeper, &mut figures).await?;
         }
-        figures.note("rss_mib", resident_mib());
+        figures.record("rss_mib", resident_mib());
         let report = Report::new("capture")
-            .what("mode", word(args.mode))
-            .what("reader", self.reader.as_str())
-            .what("log", keeper.as_str())
-            .what("client", is_consumed.then(|| word(args.client)))
-            .what("table", word(args.table))
-            .what("rows", self.changes)
-            .what("transaction_rows", args.tx_rows)
-            .what("wal_bytes", self.wal_bytes);
-        Ok(self.database.tell(report, args.runs).figures(&figures))
+            .param("mode", value_name(args.mode))
+            .param("reader", self.reader.as_str())
+            .param("log", keeper.as_str())
+            .param("client", is_consumed.then(|| value_name(args.client)))
+            .param("table", value_name(args.table))
+            .param("rows", self.changes)
+            .param("transaction_rows", args.tx_rows)
+            .param("wal_bytes", self.wal_bytes);
+        Ok(self
+            .database
+            .add_to_report(report, args.runs)
+            .figures(&figures))
     }
 
     /// Runs the baseline's half of a round.
-    async fn theirs(&self, figures: &mut Figures) -> anyhow::Result<()> {
+    async fn run_baseline(&self, figures: &mut Figures) -> anyhow::Result<()> {
         let (changes, server) = (self.changes, self.database.meter());
         let cost = peer::receive(self.database, self.end).await?;
-        self.tell(RECEIVER, cost);
+        self.print_result(RECEIVER, cost);
         figures.theirs.push(cost.rate(changes));
-        figures.note("peer_cpu_seconds_per_million", cost.per_million(changes));
+        figures.record("peer_cpu_seconds_per_million", cost.per_million(changes));
         if let Some(server) = server {
             let cpu = server.read().per_million(changes);
-            figures.note("peer_server_cpu_seconds_per_million", cpu);
+            figures.record("peer_server_cpu_seconds_per_million", cpu);
         }
         Ok(())
     }
 
     /// Runs pgcapture's half of a round.
-    async fn ours(&self, keeper: &Keeper, figures: &mut Figures) -> anyhow::Result<()> {
+    async fn run_pgcapture(
+        &self,
+        keeper: &LogFactory,
+        figures: &mut Figures,
+    ) -> anyhow::Result<()> {
         let (changes, node) = (self.changes, keeper.open(self.bench).await?);
-        let pulsar = keeper.own.as_ref();
-        let broker = pulsar.map(|pulsar| Whose::Processes(pulsar.processes()).meter());
+        let pulsar = keeper.pulsar.as_ref();
+        let broker = pulsar.map(|pulsar| CpuScope::Processes(pulsar.processes()).meter());
         let others = [
             ("broker_cpu_seconds_per_million", broker),
             ("server_cpu_seconds_per_million", self.database.meter()),
@@ -223,20 +235,20 @@ impl<'a> Load<'a> {
         let (cost, log_bytes) = self.read(node).await?;
         for (name, meter) in others {
             if let Some(meter) = meter {
-                figures.note(name, meter.read().per_million(changes));
+                figures.record(name, meter.read().per_million(changes));
             }
         }
-        self.tell("pgcapture", cost);
+        self.print_result("pgcapture", cost);
         figures.ours.push(cost.rate(changes));
-        figures.note("cpu_seconds_per_million", cost.per_million(changes));
+        figures.record("cpu_seconds_per_million", cost.per_million(changes));
         if self.args.mode == Mode::CatchUp && keeper.as_str() == "embedded" {
             let seconds = peer::write_bare(&self.bench.data, log_bytes).await?;
-            figures.note("bare_disk_rate", changes as f64 / seconds);
+            figures.record("bare_disk_rate", changes as f64 / seconds);
         }
         Ok(())
     }
 
-    fn tell(&self, who: &str, cost: Cost) {
+    fn print_result(&self, who: &str, cost: Cost) {
         let (rate, seconds, cpu) = (cost.rate(self.changes), cost.seconds, cost.cpu_seconds);
         let line = format!("{who:15} {rate:9.0} changes/s in {seconds:.2} s, {cpu:.2} s of CPU");
         self.bench.result(&line);
@@ -248,7 +260,7 @@ impl<'a> Load<'a> {
         self.database.copy_slot().await?;
         let cost = if self.args.mode == Mode::EndToEnd {
             let served = node.serve().await?;
-            let mut order = Order::new(served.address(), STREAM, self.changes);
+            let mut order = ConsumerSpec::new(served.address(), STREAM, self.changes);
             order.client = self.args.client;
             let mut consumer = order.start().await?;
             let cost = self.capture(&node, Some(&mut consumer)).await?;
@@ -273,21 +285,21 @@ impl<'a> Load<'a> {
         }
         let done = async {
             if let Some(consumer) = consumer {
-                return consumer.answer::<Done>().await.map(drop);
+                return consumer.response::<Done>().await.map(drop);
             }
             let mut tail = node.log.tail();
             let reached = tail.wait_for(|tail| tail.last.is_some_and(|last| last.lsn >= self.end));
             reached.await.map(drop).context("the change log was closed")
         };
-        let meter = Whose::Own.meter();
+        let meter = CpuScope::Own.meter();
         let agent = node.capture(self.database.config.clone(), limits);
         tokio::select! {
             done = done => done?,
-            trouble = trouble(&agent) => return Err(trouble),
+            diagnostic = agent_failure(&agent) => return Err(diagnostic),
         }
         let cost = meter.read();
         check_reader(&agent, self.reader)?;
-        if agent.status().borrow().reader.name == ReaderWish::Log.as_str() {
+        if agent.status().borrow().reader.name == ReaderMode::Log.as_str() {
             // Advancing the slot is part of the WAL reader's cost on the server, and a drain does
             // not wait for it.
             let end = node.log.tail().borrow().resume_lsn;
@@ -297,9 +309,9 @@ impl<'a> Load<'a> {
             if let Some(server) = &self.database.server {
                 let session = server.session("postgres").await?;
                 while session.value(&moved).await? == "f"
-                    && agent.status().borrow().trouble.is_none()
+                    && agent.status().borrow().diagnostic.is_none()
                 {
-                    tokio::time::sleep(MOVE_LOOK).await;
+                    tokio::time::sleep(ADVANCE_POLL_INTERVAL).await;
                 }
             }
         }

@@ -57,7 +57,7 @@ impl Child {
     }
 
     /// Waits for the child's next response.
-    pub(super) async fn answer<T: DeserializeOwned>(&mut self) -> anyhow::Result<T> {
+    pub(super) async fn response<T: DeserializeOwned>(&mut self) -> anyhow::Result<T> {
         let line = self.output.next_line().await?;
         let line = line.context("a child process ended without a response; its error is above")?;
         serde_json::from_str(&line)
@@ -88,7 +88,7 @@ pub(super) async fn parent_ended() -> anyhow::Result<()> {
 }
 
 /// Sends a response to the parent.
-pub(super) fn answer(value: &impl Serialize) -> anyhow::Result<()> {
+pub(super) fn respond(value: &impl Serialize) -> anyhow::Result<()> {
     let mut stdout = std::io::stdout().lock();
     stdout.write_all(&line(value)?)?;
     Ok(stdout.flush()?)

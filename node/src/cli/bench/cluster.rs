@@ -22,10 +22,10 @@ use pgcapture_proto::admin::v1::{
 use serde_json::{Value, json};
 use tokio::time::{Instant, sleep, timeout};
 
-use self::costs::{Mark, Spans, rest};
+use self::costs::{Mark, Spans, measure_idle};
 use super::{
     child::Child,
-    consumer::{ClientKind, Done, Order},
+    consumer::{ClientKind, ConsumerSpec, Done},
     context::Bench,
     database::{Database, DatabaseArgs},
     hold,
@@ -35,7 +35,7 @@ use super::{
     workload::{SCHEMA, Table},
     writer::Pace,
 };
-use crate::cli::orders;
+use crate::cli::admin_calls;
 
 /// Three nodes tolerate one failure.
 const NODES: usize = 3;
@@ -45,13 +45,13 @@ const PREFIX: &str = "pgcapture_bench_s";
 
 /// Connections needed in addition to the walsenders. Agents poll their slots, each node starts 16
 /// agents at once, and a catch-up uses its own connection.
-const CONNECTIONS_MORE: u32 = 400;
+const EXTRA_CONNECTIONS: u32 = 400;
 
 /// Extra slots for the temporary copies used during catch-up.
-const SLOTS_MORE: u32 = 16;
+const EXTRA_SLOTS: u32 = 16;
 
 /// Tables created per query.
-const TABLES_TOGETHER: usize = 100;
+const TABLES_PER_QUERY: usize = 100;
 
 /// Time for startup costs, such as the first connections and pages, to subside.
 const SETTLE_IDLE: Duration = Duration::from_secs(5);
@@ -63,7 +63,7 @@ const ADDS_MAX: usize = 16;
 const READ_MAX: Duration = Duration::from_secs(120);
 
 /// Interval for polling which node reads which slot. The query takes a millisecond.
-const LOOK_EVERY: Duration = Duration::from_millis(20);
+const POLL_INTERVAL: Duration = Duration::from_millis(20);
 
 /// Time for committed positions to be saved, subscription ownership to be released and caches to
 /// fill.
@@ -80,7 +80,7 @@ const OPEN_TRIES_MAX: u32 = 10;
 const STREAM: &str = "pgcapture_bench_sload";
 
 /// Transactions per second, the same at every change rate.
-const TRANSACTIONS_A_SECOND: u32 = 100;
+const TRANSACTIONS_PER_SECOND: u32 = 100;
 
 /// Changes per message to the consumer.
 const BATCH: u32 = 1_024;
@@ -145,48 +145,48 @@ pub(super) async fn run(args: &ClusterArgs, bench: &Bench) -> anyhow::Result<Rep
     let is_large = args.has(Part::Sources);
     let database = open(&args.database, if is_large { args.sources } else { 1 }).await?;
     let mut report = Report::new("cluster")
-        .what("nodes", NODES)
-        .what("processors", processors())
-        .what("server_version", database.version.as_str());
-    report.beside = AIMS;
-    let mut site = Site {
+        .param("nodes", NODES)
+        .param("processors", processors())
+        .param("server_version", database.version.as_str());
+    report.third_column = AIMS;
+    let mut deployment = ClusterBench {
         args,
         bench,
         database,
         report,
     };
-    let measured = site.measure().await;
+    let measured = deployment.measure().await;
     // All nodes have stopped, so the objects they created on a user-supplied server can be dropped.
-    match (measured, clean(site.database).await) {
+    match (measured, clean(deployment.database).await) {
         (Err(error), Err(left)) => {
             Err(error.context(format!("cleaning up the server also failed: {left:#}")))
         }
-        (measured, cleaned) => cleaned.and(measured).map(|()| site.report),
+        (measured, cleaned) => cleaned.and(measured).map(|()| deployment.report),
     }
 }
 
 /// State shared by the parts. A single database holds a table, publication and slot for each
 /// source, because the benchmark measures the nodes.
-struct Site<'a> {
+struct ClusterBench<'a> {
     args: &'a ClusterArgs,
     bench: &'a Bench,
     database: Database,
     report: Report,
 }
 
-impl Site<'_> {
+impl ClusterBench<'_> {
     async fn measure(&mut self) -> anyhow::Result<()> {
         if self.args.has(Part::Idle) {
             let idle = self.idle().await?;
-            self.report.part("idle", idle);
+            self.report.field("idle", idle);
         }
         if self.args.has(Part::Sources) {
-            let sources = self.many().await?;
-            self.report.part("sources", sources);
+            let sources = self.many_sources().await?;
+            self.report.field("sources", sources);
         }
         if self.args.has(Part::Load) {
             let load = self.load().await?;
-            self.report.part("load", load);
+            self.report.field("load", load);
         }
         Ok(())
     }
@@ -207,10 +207,10 @@ impl Site<'_> {
 
     /// Adds source `number` through `node` and returns the elapsed time.
     async fn add_source(&self, node: &Node, number: u32) -> anyhow::Result<Duration> {
-        let (name, began) = (source_name(number), Instant::now());
+        let (name, started) = (source_name(number), Instant::now());
         let source = self.source(&name, &number.to_string(), &name);
-        orders::add_source(&node.address(), source).await?;
-        Ok(began.elapsed())
+        admin_calls::add_source(&node.address(), source).await?;
+        Ok(started.elapsed())
     }
 
     /// Creates an empty table for each source.
@@ -220,7 +220,7 @@ impl Site<'_> {
             format!("CREATE TABLE {SCHEMA}.{name} (id bigint PRIMARY KEY)")
         };
         let tables: Vec<String> = (1..=count).map(make).collect();
-        let tables = tables.chunks(TABLES_TOGETHER).map(|some| some.join("; "));
+        let tables = tables.chunks(TABLES_PER_QUERY).map(|some| some.join("; "));
         let schema = [
             format!("DROP SCHEMA IF EXISTS {SCHEMA} CASCADE"),
             format!("CREATE SCHEMA {SCHEMA}"),
@@ -240,11 +240,11 @@ impl Site<'_> {
             }
             self.bench.step(format!("idle with {sources} sources"));
             sleep(SETTLE_IDLE).await;
-            let window = rest(&nodes, self.args.seconds).await?;
+            let window = measure_idle(&nodes, self.args.seconds).await?;
             let found = format!("{sources} sources: {}", window.text());
             self.bench.result(&found);
             let what = format!("idle, {sources} sources");
-            window.tell(&mut self.report, &what, "60 MiB, 1 %");
+            window.add_to_report(&mut self.report, &what, "60 MiB, 1 %");
             measured.push(json!({
                 "sources": sources,
                 "nodes": window.nodes,
@@ -252,7 +252,7 @@ impl Site<'_> {
                 "state_bytes": window.state_bytes,
             }));
         }
-        orders::remove_source(&nodes.first()?.address(), &source_name(1)).await?;
+        admin_calls::remove_source(&nodes.first()?.address(), &source_name(1)).await?;
         Ok(measured)
     }
 
@@ -260,7 +260,7 @@ impl Site<'_> {
     ///
     /// Every subscription acknowledges one change, so it has a committed position. Some keep an
     /// idle session open.
-    async fn many(&mut self) -> anyhow::Result<Value> {
+    async fn many_sources(&mut self) -> anyhow::Result<Value> {
         let (args, bench) = (self.args, self.bench);
         let (sources, subscriptions) = (args.sources, args.subscriptions);
         bench.step(format!("creating {sources} tables"));
@@ -270,16 +270,16 @@ impl Site<'_> {
         let (adds, add_seconds) = self.add_all(&nodes).await?;
         let spent = format!("{sources} sources added in {add_seconds:.1} s");
         bench.result(&format!("{spent}: {}", adds.text()));
-        let began = Instant::now();
+        let started = Instant::now();
         let subscribers = self.subscribe(&nodes).await?;
-        let subscribe_seconds = began.elapsed().as_secs_f64();
+        let subscribe_seconds = started.elapsed().as_secs_f64();
         bench.result(&format!(
             "{subscriptions} subscriptions have a committed position after {subscribe_seconds:.1} s"
         ));
         bench.step(format!("idle for {} s", args.seconds));
         sleep(SETTLE_MANY).await;
         let server = self.database.meter();
-        let idle = rest(&nodes, args.seconds).await?;
+        let idle = measure_idle(&nodes, args.seconds).await?;
         let server_cpu_percent = server.map(|meter| meter.read().busy() * 100.0);
         bench.result(&idle.text());
 
@@ -289,7 +289,7 @@ impl Site<'_> {
         report.line("subscriptions", format!("{subscribe_seconds:.1} s"), "");
         let sessions = args.sessions();
         let what = format!("{sources} sources, {subscriptions} subscriptions, {sessions} sessions");
-        idle.tell(report, &what, "");
+        idle.add_to_report(report, &what, "");
         let state = format!("{:.0} KiB", idle.state_bytes as f64 / 1024.0);
         report.line("  cluster state", state, "");
         if let Some(cpu) = server_cpu_percent {
@@ -316,7 +316,7 @@ impl Site<'_> {
     /// Adds all sources, round-robin across the nodes. Returns the time per source, and the total
     /// time until every slot has a reader.
     async fn add_all(&self, nodes: &Nodes) -> anyhow::Result<(Spans, f64)> {
-        let (began, count) = (Instant::now(), self.args.sources);
+        let (started, count) = (Instant::now(), self.args.sources);
         let adds = (1..=count).zip(nodes.all.iter().cycle());
         let adds = adds.map(|(number, node)| self.add_source(node, number));
         let adds = stream::iter(adds).buffer_unordered(ADDS_MAX);
@@ -324,13 +324,13 @@ impl Site<'_> {
         let mut connection = self.database.connect().await?;
         let all_read = async {
             while readers(&mut connection).await?.len() < usize::try_from(count)? {
-                sleep(LOOK_EVERY).await;
+                sleep(POLL_INTERVAL).await;
             }
             anyhow::Ok(())
         };
         let all_read = timeout(READ_MAX, all_read).await;
         all_read.context("timed out waiting for every slot to be read")??;
-        Ok((Spans::of(adds), began.elapsed().as_secs_f64()))
+        Ok((Spans::of(adds), started.elapsed().as_secs_f64()))
     }
 
     /// Gives every subscription a committed position. The idle sessions stay open until the
@@ -344,7 +344,7 @@ impl Site<'_> {
         // Spread the subscriptions evenly across the sources.
         let source = |number: u32| source_name(number % args.sources + 1);
         let uris = (0..args.subscriptions).map(|number| format!("{}/c{number}", source(number)));
-        let order = hold::Order {
+        let order = hold::HoldSpec {
             nodes: nodes.all.iter().map(Node::address).collect(),
             uris: uris.collect(),
             at_once: OPENS_MAX,
@@ -358,7 +358,7 @@ impl Site<'_> {
         let insert = |number| format!("INSERT INTO {SCHEMA}.{} VALUES (1)", source_name(number));
         let inserts: Vec<String> = (1..=args.sources).map(insert).collect();
         self.database.run(&[inserts.join("; ")]).await?;
-        let _reached: usize = child.answer().await?;
+        let _reached: usize = child.response().await?;
         Ok(Some(child))
     }
 
@@ -369,7 +369,7 @@ impl Site<'_> {
     /// own events. Disconnected consumers do not reconnect.
     async fn kill(&mut self, nodes: &mut Nodes) -> anyhow::Result<Value> {
         let with_raft_leader = self.args.with_raft_leader;
-        let mut cluster = ClusterClient::new(nodes.first()?.questions()?);
+        let mut cluster = ClusterClient::new(nodes.first()?.admin_channel()?);
         let status = cluster.get_cluster(GetClusterRequest {}).await?;
         let leader = status.into_inner().leader;
         let mut connection = self.database.connect().await?;
@@ -386,23 +386,23 @@ impl Site<'_> {
         ensure!(lost > 0, "{name} reads no slot");
         let step = format!("killing {name} with {lost} sources");
         self.bench.step(step);
-        let (began, killed_at) = (Instant::now(), clock::now().unix_micros());
+        let (started, killed_at) = (Instant::now(), clock::now().unix_micros());
         victim.kill().await?;
         let mut taken = Vec::new();
         while !missing.is_empty() {
             ensure!(
-                began.elapsed() < READ_MAX,
+                started.elapsed() < READ_MAX,
                 "{} slots have no reader: {missing:?}",
                 missing.len()
             );
             let now = readers(&mut connection).await?;
-            let took = began.elapsed();
+            let took = started.elapsed();
             missing.retain(|slot, dead| {
                 let is_dead = now.get(slot).is_none_or(|node| node == dead);
                 taken.extend((!is_dead).then_some(took));
                 is_dead
             });
-            sleep(LOOK_EVERY).await;
+            sleep(POLL_INTERVAL).await;
         }
         // Take the reassignment times from a surviving node's events.
         let alive = nodes.all.iter().find(|node| node.process().is_some());
@@ -411,12 +411,12 @@ impl Site<'_> {
         let events = events.filter(|event| event.kind == "assigned" && event.at >= killed_at);
         let owned = events.map(|event| Duration::from_micros(event.at.abs_diff(killed_at)));
         let (owned, times) = (Spans::of(owned.collect()), Spans::of(taken));
-        let (said, read) = (owned.text(), times.text());
+        let (output, read) = (owned.text(), times.text());
         self.bench.result(&format!(
-            "killed {name}; its {lost} sources were reassigned: {said}; capture resumed: {read}"
+            "killed {name}; its {lost} sources were reassigned: {output}; capture resumed: {read}"
         ));
         let report = &mut self.report;
-        report.line(&format!("{lost} sources reassigned"), said, "3 s");
+        report.line(&format!("{lost} sources reassigned"), output, "3 s");
         report.line("  capture resumed", read, "");
         Ok(json!({
             "node": name,
@@ -433,20 +433,20 @@ impl Site<'_> {
         self.database.run(&Table::Narrow.setup()).await?;
         let nodes = self.start_nodes().await?;
         let first = nodes.first()?.address();
-        orders::add_source(&first, self.source(STREAM, "load", "t")).await?;
-        let transactions = self.args.seconds * u64::from(TRANSACTIONS_A_SECOND);
+        admin_calls::add_source(&first, self.source(STREAM, "load", "t")).await?;
+        let transactions = self.args.seconds * u64::from(TRANSACTIONS_PER_SECOND);
         let (mut measured, mut written) = (Vec::new(), 0);
         for rate in &self.args.rates {
             self.bench.step(format!("{rate} changes/s"));
-            let rows = u64::from(rate / TRANSACTIONS_A_SECOND);
-            let mut order = Order::new(&first, STREAM, rows * transactions);
+            let rows = u64::from(rate / TRANSACTIONS_PER_SECOND);
+            let mut order = ConsumerSpec::new(&first, STREAM, rows * transactions);
             (order.batch, order.client) = (BATCH, ClientKind::Raw);
             let mut consumer = order.start().await?;
             let mut connection = self.database.connect().await?;
-            let (mark, began) = (Mark::now(&nodes).await?, Instant::now());
+            let (mark, started) = (Mark::now(&nodes).await?, Instant::now());
             let pace = Pace {
-                began,
-                rate: TRANSACTIONS_A_SECOND,
+                began: started,
+                rate: TRANSACTIONS_PER_SECOND,
                 rows,
                 first: written,
             };
@@ -454,11 +454,11 @@ impl Site<'_> {
                 pace.write(&mut connection, number).await?;
             }
             written += rows * transactions;
-            let seconds = began.elapsed().as_secs_f64();
+            let seconds = started.elapsed().as_secs_f64();
             let window = mark.window(&nodes).await?;
-            let done = timeout(CATCH_UP_MAX, consumer.answer::<Done>()).await;
+            let done = timeout(CATCH_UP_MAX, consumer.response::<Done>()).await;
             done.context("timed out waiting for the consumer to receive all changes")??;
-            let behind = began.elapsed().as_secs_f64() - seconds;
+            let behind = started.elapsed().as_secs_f64() - seconds;
             consumer.end().await?;
             let changes = format!("{:.0} changes/s", (rows * transactions) as f64 / seconds);
             let proposals = format!("{:.2} proposals/s", window.proposals_per_second);
@@ -474,7 +474,7 @@ impl Site<'_> {
                 "nodes": window.nodes,
             }));
         }
-        orders::remove_source(&first, STREAM).await?;
+        admin_calls::remove_source(&first, STREAM).await?;
         Ok(measured)
     }
 }
@@ -486,8 +486,8 @@ fn source_name(number: u32) -> String {
 
 /// Starts a server with capacity for `slots` slots, or checks that the user-supplied server has it.
 async fn open(args: &DatabaseArgs, slots: u32) -> anyhow::Result<Database> {
-    let slots = slots + SLOTS_MORE;
-    let (walsenders, connections) = (slots.to_string(), (slots + CONNECTIONS_MORE).to_string());
+    let slots = slots + EXTRA_SLOTS;
+    let (walsenders, connections) = (slots.to_string(), (slots + EXTRA_CONNECTIONS).to_string());
     let settings = [
         ("max_replication_slots", walsenders.as_str()),
         ("max_wal_senders", &walsenders),

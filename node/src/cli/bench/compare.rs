@@ -17,7 +17,7 @@ use tokio::process::Command;
 use super::{context::Bench, measure::Spread, report::Report};
 
 /// Maximum probability, for each side, that the true ratio is outside the interval.
-const MISS: f64 = 0.025;
+const TAIL_PROBABILITY: f64 = 0.025;
 
 /// Arguments of `bench compare`.
 #[derive(Args, Debug)]
@@ -60,11 +60,11 @@ pub(super) async fn run(args: &CompareArgs, bench: &Bench) -> anyhow::Result<Rep
         Spread { .. } => "not told apart",
     };
     let report = Report::new("compare")
-        .what("figure", args.figure.as_str())
+        .param("figure", args.figure.as_str())
         .runs(args.pairs);
     let mut report = report.spread("ratio_interval", interval);
     report.line(&args.figure, verdict.to_owned(), "");
-    report.part("verdict", verdict);
+    report.field("verdict", verdict);
     Ok(report)
 }
 
@@ -112,7 +112,7 @@ fn interval(mut values: Vec<f64>) -> Option<Spread> {
     let is_rare = |below: &usize| {
         sum += chance;
         chance *= (count - below) as f64 / (below + 1) as f64;
-        sum <= MISS
+        sum <= TAIL_PROBABILITY
     };
     let left_out = (0..count).take_while(is_rare).last()?;
     Spread::of(values.get(left_out..count - left_out)?.iter().copied())

@@ -29,7 +29,7 @@ use tonic::{Streaming, transport::Channel};
 
 use super::{
     child::{self, Child},
-    frames::{self, ACKS_QUEUE_MAX, SILENCE_MAX, Stream},
+    frames::{self, ACKS_QUEUE_MAX, IDLE_TIMEOUT, Stream},
     measure::{self, Cost},
 };
 
@@ -37,7 +37,7 @@ use super::{
 pub(super) const KIND: &str = "consume";
 
 /// Maximum acknowledgements per queue entry. This covers about 40 KB of narrow rows.
-const ACKS_TOGETHER_MAX: usize = 256;
+const ACK_BATCH_MAX: usize = 256;
 
 /// Maximum message size that the generated client accepts.
 const MESSAGE_BYTES_MAX: usize = 64 << 20;
@@ -57,20 +57,20 @@ const OPENING_MAX: usize = 25;
 
 /// The consumers in one process. Each has its own connection.
 #[derive(Debug, Serialize, Deserialize)]
-pub(super) enum Crowd {
+pub(super) enum ConsumerSet {
     /// Read as fast as possible. The process responds with one [`Done`] for all consumers.
-    Fast(Vec<Order>),
+    Fast(Vec<ConsumerSpec>),
     /// Pause after each change, until the process is stopped.
-    Slow(Vec<Order>),
+    Slow(Vec<ConsumerSpec>),
 }
 
-impl Crowd {
+impl ConsumerSet {
     /// Starts the consumer process and waits until all streams are open.
     pub(super) async fn start(&self) -> anyhow::Result<Child> {
         let mut child = Child::start(KIND, serde_json::to_value(self)?).await?;
         let (Self::Fast(orders) | Self::Slow(orders)) = self;
         for _ in orders {
-            let () = child.answer().await?;
+            let () = child.response().await?;
         }
         Ok(child)
     }
@@ -83,25 +83,25 @@ struct Gate {
 }
 
 /// One consumer's permit from the [`Gate`].
-struct Turn<'a> {
-    place: Option<SemaphorePermit<'a>>,
+struct GatePermit<'a> {
+    permit: Option<SemaphorePermit<'a>>,
     all: &'a Barrier,
 }
 
 impl Gate {
-    async fn turn(&self) -> anyhow::Result<Turn<'_>> {
-        Ok(Turn {
-            place: Some(self.opening.acquire().await?),
+    async fn turn(&self) -> anyhow::Result<GatePermit<'_>> {
+        Ok(GatePermit {
+            permit: Some(self.opening.acquire().await?),
             all: &self.all,
         })
     }
 }
 
-impl Turn<'_> {
+impl GatePermit<'_> {
     /// Call after receiving data, which proves that the session is open. The first call waits for
     /// the other consumers.
     async fn received(&mut self) {
-        if let Some(place) = self.place.take() {
+        if let Some(place) = self.permit.take() {
             drop(place);
             self.all.wait().await;
         }
@@ -110,7 +110,7 @@ impl Turn<'_> {
 
 /// Parameters of one consumer.
 #[derive(Debug, Serialize, Deserialize)]
-pub(super) struct Order {
+pub(super) struct ConsumerSpec {
     pub(super) address: String,
     pub(super) uri: String,
     /// Number of changes to receive.
@@ -120,10 +120,10 @@ pub(super) struct Order {
     pub(super) client: ClientKind,
     /// If set, measure latency from each row's first timestamp, starting at this change number.
     pub(super) latency_from: Option<u64>,
-    pub(super) wants: Wants,
+    pub(super) wants: Selection,
 }
 
-impl Order {
+impl ConsumerSpec {
     /// Reads `changes` changes from the start of the change log, unbatched, with the generated
     /// client.
     pub(super) fn new(address: &str, uri: &str, changes: u64) -> Self {
@@ -134,20 +134,20 @@ impl Order {
             batch: 0,
             client: ClientKind::Generated,
             latency_from: None,
-            wants: Wants::Log,
+            wants: Selection::Log,
         }
     }
 
     /// Starts a consumer and waits until its stream is open. It responds with [`Done`] when
     /// finished.
     pub(super) async fn start(self) -> anyhow::Result<Child> {
-        Crowd::Fast(vec![self]).start().await
+        ConsumerSet::Fast(vec![self]).start().await
     }
 }
 
 /// The messages that a consumer subscribes to.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
-pub(super) enum Wants {
+pub(super) enum Selection {
     /// Every change in the change log.
     Log,
     /// New changes to this table.
@@ -156,7 +156,7 @@ pub(super) enum Wants {
     Rows(String),
 }
 
-impl Wants {
+impl Selection {
     /// Returns the parameters of the Capture stream.
     pub(super) fn parameters(&self) -> Vec<(&'static str, Value)> {
         match self {
@@ -193,24 +193,24 @@ pub(super) struct Done {
 }
 
 /// Entry point of the consumer process.
-pub(super) async fn run(crowd: &Crowd) -> anyhow::Result<()> {
-    let (Crowd::Fast(orders) | Crowd::Slow(orders)) = crowd;
+pub(super) async fn run(crowd: &ConsumerSet) -> anyhow::Result<()> {
+    let (ConsumerSet::Fast(orders) | ConsumerSet::Slow(orders)) = crowd;
     let gate = Gate {
         opening: Semaphore::new(OPENING_MAX),
         all: Barrier::new(orders.len()),
     };
-    if matches!(crowd, Crowd::Slow(_)) {
+    if matches!(crowd, ConsumerSet::Slow(_)) {
         return tokio::select! {
             read = try_join_all(orders.iter().map(|order| slow(order, &gate))) => match read {
                 Ok(_) => Ok(()),
                 // Respond even on failure, to avoid a deadlock: the runtime waits for the thread
                 // that reads stdin, and the parent waits for a response.
-                Err(error) => child::answer(&format!("{error:#}")).and(Err(error)),
+                Err(error) => child::respond(&format!("{error:#}")).and(Err(error)),
             },
             ended = child::parent_ended() => ended,
         };
     }
-    let began = Instant::now();
+    let started = Instant::now();
     let reading = try_join_all(orders.iter().map(|order| fast(order, &gate)));
     let read = match orders.len() {
         1 => reading.await?,
@@ -219,11 +219,11 @@ pub(super) async fn run(crowd: &Crowd) -> anyhow::Result<()> {
         _ => unconstrained(reading).await?,
     };
     let cost = Cost {
-        seconds: began.elapsed().as_secs_f64(),
+        seconds: started.elapsed().as_secs_f64(),
         cpu_seconds: measure::own_cpu().as_secs_f64(),
     };
     let latency = read.first().and_then(|(tally, _)| tally.latency());
-    child::answer(&Done { cost, latency })?;
+    child::respond(&Done { cost, latency })?;
     // Keep the streams open: the last acknowledgements are still in flight, and a dump finishes
     // only when they arrive.
     child::parent_ended().await?;
@@ -232,7 +232,7 @@ pub(super) async fn run(crowd: &Crowd) -> anyhow::Result<()> {
 }
 
 /// Reads all expected changes. Also returns a value that keeps the stream open.
-async fn fast(order: &Order, gate: &Gate) -> anyhow::Result<(Tally, Box<dyn Any>)> {
+async fn fast(order: &ConsumerSpec, gate: &Gate) -> anyhow::Result<(Tally, Box<dyn Any>)> {
     let turn = gate.turn().await?;
     let channel = frames::connect(&order.address).await?;
     let mut parameters = order.wants.parameters();
@@ -248,18 +248,18 @@ async fn fast(order: &Order, gate: &Gate) -> anyhow::Result<(Tally, Box<dyn Any>
 
 /// Consumes changes one at a time, so that each acknowledgement frees room for one more. This is
 /// the most expensive pattern for a node.
-async fn slow(order: &Order, gate: &Gate) -> anyhow::Result<()> {
+async fn slow(order: &ConsumerSpec, gate: &Gate) -> anyhow::Result<()> {
     let mut turn = gate.turn().await?;
     let init = frames::init(&order.uri, order.wants.parameters());
     let mut stream = Stream::open(frames::connect(&order.address).await?, &init).await?;
     let mut tally = Tally::new(order)?;
     stream.receive().await?;
     turn.received().await;
-    child::answer(&())?;
+    child::respond(&())?;
     while !tally.is_done() {
         let message = stream.message().await?;
         sleep(SLOW_PAUSE).await;
-        let delivered = frames::look(&message)?;
+        let delivered = frames::parse_message(&message)?;
         tally.count(delivered.position()?, delivered.changes)?;
         stream.acknowledge(delivered).await?;
     }
@@ -269,17 +269,17 @@ async fn slow(order: &Order, gate: &Gate) -> anyhow::Result<()> {
 async fn raw(
     channel: Channel,
     init: CaptureRequest,
-    mut turn: Turn<'_>,
+    mut turn: GatePermit<'_>,
     tally: &mut Tally,
 ) -> anyhow::Result<Stream> {
     let mut stream = Stream::open(channel, &init).await?;
-    child::answer(&())?;
+    child::respond(&())?;
     while !tally.is_done() {
         stream.receive().await?;
         turn.received().await;
         let mut acks = BytesMut::new();
         while let Some(message) = stream.next() {
-            let delivered = frames::look(&message)?;
+            let delivered = frames::parse_message(&message)?;
             tally.count(delivered.position()?, delivered.changes)?;
             delivered.acknowledge(&mut acks);
         }
@@ -293,7 +293,7 @@ async fn raw(
 async fn generated(
     channel: Channel,
     init: CaptureRequest,
-    mut turn: Turn<'_>,
+    mut turn: GatePermit<'_>,
     tally: &mut Tally,
 ) -> anyhow::Result<(mpsc::Sender<Vec<CaptureRequest>>, Streaming<CaptureMessage>)> {
     let mut client = DbLogGatewayClient::new(channel).max_decoding_message_size(MESSAGE_BYTES_MAX);
@@ -301,9 +301,9 @@ async fn generated(
     requests.send(vec![init]).await?;
     let outbound = ReceiverStream::new(outbound).flat_map(stream::iter);
     let mut stream = client.capture(outbound).await?.into_inner();
-    child::answer(&())?;
+    child::respond(&())?;
     while !tally.is_done() {
-        let message = timeout(SILENCE_MAX, stream.message()).await;
+        let message = timeout(IDLE_TIMEOUT, stream.message()).await;
         let mut received = message.context("timed out waiting for a message on the stream")??;
         turn.received().await;
         // Each message gets its own acknowledgement, but those of messages that arrived together
@@ -311,7 +311,7 @@ async fn generated(
         let mut acks = Vec::new();
         loop {
             acks.push(take(received.context("the stream ended")?, tally)?);
-            if acks.len() >= ACKS_TOGETHER_MAX || tally.is_done() {
+            if acks.len() >= ACK_BATCH_MAX || tally.is_done() {
                 break;
             }
             match stream.message().now_or_never() {
@@ -358,12 +358,12 @@ struct Tally {
 }
 
 impl Tally {
-    fn new(order: &Order) -> anyhow::Result<Self> {
+    fn new(order: &ConsumerSpec) -> anyhow::Result<Self> {
         let histogram = || Histogram::new_with_max(LATENCY_MAX, 3);
         Ok(Self {
             wanted: order.changes,
             changes: 0,
-            is_dump: matches!(order.wants, Wants::Rows(_)),
+            is_dump: matches!(order.wants, Selection::Rows(_)),
             last: (0, 0),
             latency_from: order.latency_from.unwrap_or_default(),
             latencies: order.latency_from.map(|_| histogram()).transpose()?,

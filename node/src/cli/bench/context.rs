@@ -62,7 +62,7 @@ impl Bench {
 
     fn line(&self, text: &str) {
         if !self.is_quiet {
-            output::talk(&format!("{text}\n"));
+            output::stderr(&format!("{text}\n"));
         }
     }
 }

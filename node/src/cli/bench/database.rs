@@ -15,14 +15,14 @@ use clap::{Args, ValueEnum};
 use pgcapture_actors::postgres::{Config, Connection, PgError, Replication, Secret};
 use pgcapture_cli::address;
 use pgcapture_engine::{
-    codes::{Explanation, source},
+    codes::{ErrorCode, source},
     lsn::Lsn,
 };
 use pgcapture_harness::{NoPrograms, Server};
 use pgcapture_proto::admin::v1::SourceDefinition;
 
 use super::{
-    measure::{Meter, Whose},
+    measure::{CpuScope, Meter},
     report::Report,
     workload::{PUBLICATION, SCHEMA, Table},
 };
@@ -76,7 +76,7 @@ pub(super) struct DatabaseArgs {
 
 /// The temporary server could not be started.
 #[derive(Debug)]
-pub(super) struct NoServer(pub(super) &'static Explanation);
+pub(super) struct NoServer(pub(super) &'static ErrorCode);
 
 impl fmt::Display for NoServer {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
@@ -165,23 +165,23 @@ impl Database {
     }
 
     /// Returns the temporary server. Fails for a user-supplied server.
-    pub(super) fn own(&self) -> anyhow::Result<&Server> {
+    pub(super) fn temporary_server(&self) -> anyhow::Result<&Server> {
         self.server
             .as_ref()
             .context("the server was not started by this benchmark")
     }
 
     /// Adds the last parameters to a report: the server and the number of runs.
-    pub(super) fn tell(&self, report: Report, runs: u32) -> Report {
-        let report = report.what("socket", self.socket);
-        let report = report.what("server_version", self.version.as_str());
+    pub(super) fn add_to_report(&self, report: Report, runs: u32) -> Report {
+        let report = report.param("socket", self.socket);
+        let report = report.param("server_version", self.version.as_str());
         report.runs(runs)
     }
 
     /// Starts measuring the CPU time of a temporary server.
     pub(super) fn meter(&self) -> Option<Meter> {
         let process = self.server.as_ref()?.process()?;
-        Some(Whose::Servers(vec![process]).meter())
+        Some(CpuScope::Servers(vec![process]).meter())
     }
 
     /// Defines a source for the given tables of the benchmark schema.
@@ -231,11 +231,11 @@ impl Database {
         self.drop_slot(RUN_SLOT).await?;
         self.drop_slot(BASE_SLOT).await?;
         self.run(&table.setup()).await?;
-        self.make_slot(BASE_SLOT).await
+        self.create_slot(BASE_SLOT).await
     }
 
     /// Creates a slot at the current end of WAL.
-    pub(super) async fn make_slot(&self, name: &str) -> anyhow::Result<()> {
+    pub(super) async fn create_slot(&self, name: &str) -> anyhow::Result<()> {
         let sql = format!("SELECT pg_create_logical_replication_slot('{name}', 'pgoutput')");
         self.run(&[sql]).await
     }

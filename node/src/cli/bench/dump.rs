@@ -23,19 +23,19 @@ use tonic::transport::Channel;
 
 use super::{
     child::Child,
-    consumer::{ClientKind, Done, Order, Wants},
+    consumer::{ClientKind, ConsumerSpec, Done, Selection},
     context::{Bench, rounds},
     database::{Database, start_server},
     latency::{Latency, paced},
     log::Delivery,
-    measure::{Cost, Meter, Whose, with_memory},
+    measure::{Cost, CpuScope, Meter, with_memory},
     node_side::STREAM,
     nodes::Nodes,
     peer,
-    report::{Figures, Report, word},
+    report::{Figures, Report, value_name},
     workload::{PUBLICATION, SCHEMA, Table},
 };
-use crate::cli::orders;
+use crate::cli::admin_calls;
 
 /// Name of the baseline in the results.
 const PEER: &str = "COPY";
@@ -55,7 +55,7 @@ const SETTINGS: [(&str, &str); 1] = [("wal_init_zero", "off")];
 
 /// Timeout for a dump to finish after its rows are acknowledged. The final sweep still has to read
 /// the table.
-const END_WITHIN: Duration = Duration::from_secs(120);
+const FINISH_TIMEOUT: Duration = Duration::from_secs(120);
 
 /// The kind of dump source.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, ValueEnum)]
@@ -152,31 +152,36 @@ fn live() -> String {
 
 pub(super) async fn run(args: &DumpArgs, bench: &Bench) -> anyhow::Result<Report> {
     bench.step(format!("writing {} rows", args.rows()));
-    let mut site = Site::start(args, bench).await?;
-    site.register().await?;
+    let mut deployment = DumpBench::start(args, bench).await?;
+    deployment.register().await?;
     // Each node's consumer receives the whole table.
-    let rows = args.rows().saturating_mul(site.nodes.all.len() as u64);
+    let rows = args
+        .rows()
+        .saturating_mul(deployment.nodes.all.len() as u64);
     let (benchmark, figures) = if args.latency {
-        ("dump latency", site.latencies().await?)
+        ("dump latency", deployment.latencies().await?)
     } else {
-        ("dump", site.rates(rows).await?)
+        ("dump", deployment.rates(rows).await?)
     };
-    let stopped = try_join_all(site.nodes.all.iter_mut().map(Node::stop)).await;
+    let stopped = try_join_all(deployment.nodes.all.iter_mut().map(Node::stop)).await;
     stopped.context("a node did not stop cleanly")?;
     let limit = Some(args.limit_mib).filter(|limit| args.latency && *limit > 0);
     let report = Report::new(benchmark)
-        .what("delivery", word(args.delivery))
-        .what("client", word(args.client))
-        .what("table", word(args.table))
-        .what("rows", rows)
-        .what("written_rate", args.latency.then_some(f64::from(args.rate)))
-        .what("seconds", args.latency.then_some(args.seconds))
-        .what("workers", args.workers)
-        .what("instances", args.instances)
-        .what("followers", args.followers)
-        .what("limit_mib", limit)
-        .what("from", word(args.from));
-    Ok(site.source.tell(report, args.runs).figures(&figures))
+        .param("delivery", value_name(args.delivery))
+        .param("client", value_name(args.client))
+        .param("table", value_name(args.table))
+        .param("rows", rows)
+        .param("written_rate", args.latency.then_some(f64::from(args.rate)))
+        .param("seconds", args.latency.then_some(args.seconds))
+        .param("workers", args.workers)
+        .param("instances", args.instances)
+        .param("followers", args.followers)
+        .param("limit_mib", limit)
+        .param("from", value_name(args.from));
+    Ok(deployment
+        .source
+        .add_to_report(report, args.runs)
+        .figures(&figures))
 }
 
 /// The environment of the dump benchmark: a temporary server, its standbys, and node processes.
@@ -186,7 +191,7 @@ pub(super) async fn run(args: &DumpArgs, bench: &Bench) -> anyhow::Result<Report
 /// node, or by another node if that one is busy, from the least loaded standby. The rows go
 /// directly to the consumer's node.
 #[derive(Debug)]
-struct Site<'a> {
+struct DumpBench<'a> {
     args: &'a DumpArgs,
     bench: &'a Bench,
     // Declared first so that the nodes stop before the servers they read from.
@@ -197,7 +202,7 @@ struct Site<'a> {
 
 /// The resource usage of one dump.
 #[derive(Debug)]
-struct Dumped {
+struct DumpCost {
     nodes: Cost,
     consumers: Cost,
     /// The dump sources.
@@ -208,7 +213,7 @@ struct Dumped {
     rss_mib: f64,
 }
 
-impl<'a> Site<'a> {
+impl<'a> DumpBench<'a> {
     /// Starts everything and fills the table.
     async fn start(args: &'a DumpArgs, bench: &'a Bench) -> anyhow::Result<Self> {
         let cluster = args.instances.map(|_| args.workers as usize);
@@ -236,7 +241,7 @@ impl<'a> Site<'a> {
         source.run(&statements).await?;
         let mut replicas = Vec::new();
         if args.from == ReadFrom::Standby {
-            let primary = source.own()?;
+            let primary = source.temporary_server()?;
             for _ in 0..args.instances.unwrap_or(1) {
                 let standby = primary.standby().await?;
                 standby.caught_up(primary).await?;
@@ -262,13 +267,13 @@ impl<'a> Site<'a> {
     async fn register(&self) -> anyhow::Result<()> {
         let (args, node) = (self.args, self.nodes.first()?);
         let first = node.address();
-        orders::add_source(&first, self.source.source(STREAM, &["rows", "t"])).await?;
+        admin_calls::add_source(&first, self.source.source(STREAM, &["rows", "t"])).await?;
         for (number, server) in (1..).zip(self.servers()) {
             let replica = ReplicaDefinition {
                 name: format!("r{number}"),
                 source: STREAM.to_owned(),
                 url: server.url("postgres"),
-                kind: word(args.from),
+                kind: value_name(args.from),
                 // With several nodes, this limit must not be the bottleneck.
                 max_ranges: match args.parallel() {
                     0 => args.workers * DumpOptions::DEFAULT_PARALLEL,
@@ -276,7 +281,7 @@ impl<'a> Site<'a> {
                 },
                 ..ReplicaDefinition::default()
             };
-            orders::add_replica(&first, replica).await?;
+            admin_calls::add_replica(&first, replica).await?;
             if args.from == ReadFrom::Follower {
                 let show = format!("replica show r{number}");
                 until_within("the initial copy", COPY_MAX, async || {
@@ -303,7 +308,7 @@ impl<'a> Site<'a> {
 
     fn servers_meter(&self) -> Meter {
         let servers = self.servers().into_iter();
-        Whose::Servers(servers.filter_map(Server::process).collect()).meter()
+        CpuScope::Servers(servers.filter_map(Server::process).collect()).meter()
     }
 
     /// Runs the baseline and pgcapture alternately. Each run transfers `rows` rows.
@@ -315,7 +320,7 @@ impl<'a> Site<'a> {
             bench.step("warming up");
             self.dump("rows-0").await?;
         }
-        let mut figures = Figures::beside(PEER);
+        let mut figures = Figures::with_baseline(PEER);
         for (number, round) in rounds(self.args.runs) {
             bench.step(format!("{round}: {PEER}"));
             let (peer, peer_servers) = self.copy().await?;
@@ -335,13 +340,13 @@ impl<'a> Site<'a> {
                 ("peer_cpu_seconds_per_million", peer),
                 ("peer_server_cpu_seconds_per_million", peer_servers),
             ] {
-                figures.note(name, cost.per_million(rows));
+                figures.record(name, cost.per_million(rows));
             }
             let busy = ours.nodes.busy() + ours.consumers.busy() + ours.servers.busy();
-            figures.note("processors_busy", busy);
-            figures.note("peer_processors_busy", peer.busy() + peer_servers.busy());
-            figures.note("rss_before_mib", ours.rss_before_mib);
-            figures.note("rss_mib", ours.rss_mib);
+            figures.record("processors_busy", busy);
+            figures.record("peer_processors_busy", peer.busy() + peer_servers.busy());
+            figures.record("rss_before_mib", ours.rss_before_mib);
+            figures.record("rss_mib", ours.rss_mib);
         }
         Ok(figures)
     }
@@ -363,21 +368,21 @@ impl<'a> Site<'a> {
             command.args(["-X", "-q", "-d", &server.url("postgres"), "-c", &copy]);
             peer::run(command)
         });
-        let (servers, clients) = (self.servers_meter(), Whose::Children.meter());
+        let (servers, clients) = (self.servers_meter(), CpuScope::Children.meter());
         try_join_all(copies).await?;
         let clients = clients.read();
         Ok((clients, clients.with_cpu(servers.read().cpu_seconds)))
     }
 
     /// Runs a pgcapture dump to a new consumer on each node.
-    async fn dump(&self, name: &str) -> anyhow::Result<Dumped> {
+    async fn dump(&self, name: &str) -> anyhow::Result<DumpCost> {
         let mut takers = Vec::new();
         for (number, node) in (1..).zip(&self.nodes.all) {
-            takers.push(Taker::start(self.args, node, &format!("{name}-{number}")).await?);
+            takers.push(DumpConsumer::start(self.args, node, &format!("{name}-{number}")).await?);
         }
         let rss_before_mib = self.nodes.memory();
         let (servers, nodes) = (self.servers_meter(), self.nodes.meter());
-        let taking = try_join_all(takers.iter_mut().map(Taker::take));
+        let taking = try_join_all(takers.iter_mut().map(DumpConsumer::take));
         let (done, rss_mib) = with_memory(|| self.nodes.memory(), taking).await?;
         let nodes = nodes.read();
         let servers = nodes.with_cpu(servers.read().cpu_seconds);
@@ -385,7 +390,7 @@ impl<'a> Site<'a> {
         for taker in takers {
             taker.end(self.args.rows()).await?;
         }
-        Ok(Dumped {
+        Ok(DumpCost {
             nodes,
             consumers,
             servers,
@@ -411,7 +416,7 @@ impl<'a> Site<'a> {
                 beside = self.latency("beside", number) => beside?,
                 error = self.dump_for_ever(number) => return Err(error),
             };
-            figures.note("processors_busy", meter.read().busy());
+            figures.record("processors_busy", meter.read().busy());
             bench.step(format!("{round}: without a dump"));
             let [p50_after, p99_after, _] = self.latency("after", number).await?.ms;
             let p50_alone = f64::midpoint(p50_before, p50_after);
@@ -421,12 +426,12 @@ impl<'a> Site<'a> {
                 "during a dump p50 {p50:.2} ms, p99 {p99:.2} ms, max {max:.2} ms; without p50 {p50_alone:.2} \
                  ms, p99 {p99_before:.2} and {p99_after:.2} ms"
             ));
-            beside.note(&mut figures);
-            figures.note("p50_alone_ms", p50_alone);
-            figures.note("p99_alone_ms", p99_alone);
-            figures.note("p50_ratio", p50 / p50_alone);
-            figures.note("p99_ratio", p99 / p99_alone);
-            figures.note("p99_noise", p99_after / p99_before);
+            beside.record(&mut figures);
+            figures.record("p50_alone_ms", p50_alone);
+            figures.record("p99_alone_ms", p99_alone);
+            figures.record("p50_ratio", p50 / p50_alone);
+            figures.record("p99_ratio", p99 / p99_alone);
+            figures.record("p99_noise", p99_after / p99_before);
         }
         Ok(figures)
     }
@@ -446,15 +451,15 @@ impl<'a> Site<'a> {
     async fn latency(&self, name: &str, round: u32) -> anyhow::Result<Latency> {
         self.source.run(&[format!("TRUNCATE {}", live())]).await?;
         let uri = format!("{STREAM}/{name}-{round}");
-        let mut order = Order::new(&self.nodes.first()?.address(), &uri, 0);
-        order.wants = Wants::Live(live());
+        let mut order = ConsumerSpec::new(&self.nodes.first()?.address(), &uri, 0);
+        order.wants = Selection::Live(live());
         paced(&self.source, order, self.args.rate, self.args.seconds).await
     }
 }
 
 /// A consumer process and the dump that it receives.
 #[derive(Debug)]
-struct Taker {
+struct DumpConsumer {
     child: Child,
     dumps: DumpsClient<Channel>,
     request: StartDumpRequest,
@@ -462,15 +467,15 @@ struct Taker {
     id: String,
 }
 
-impl Taker {
+impl DumpConsumer {
     /// Connects a new consumer called `name` to a node.
     async fn start(args: &DumpArgs, node: &Node, name: &str) -> anyhow::Result<Self> {
         let uri = format!("{STREAM}/{name}");
-        let order = Order {
+        let order = ConsumerSpec {
             batch: args.delivery.batch(),
             client: args.client,
-            wants: Wants::Rows(dumped()),
-            ..Order::new(&node.address(), &uri, args.rows())
+            wants: Selection::Rows(dumped()),
+            ..ConsumerSpec::new(&node.address(), &uri, args.rows())
         };
         let request = StartDumpRequest {
             uri,
@@ -491,7 +496,7 @@ impl Taker {
     async fn take(&mut self) -> anyhow::Result<Done> {
         let request = self.request.clone();
         self.id = self.dumps.start_dump(request).await?.into_inner().id;
-        self.child.answer().await
+        self.child.response().await
     }
 
     /// Waits for the dump to finish, so that it cannot overlap with the next one, and checks its
@@ -507,7 +512,7 @@ impl Taker {
             }
             anyhow::Ok(last)
         };
-        let last = tokio::time::timeout(END_WITHIN, last).await;
+        let last = tokio::time::timeout(FINISH_TIMEOUT, last).await;
         let ended = last.context("timed out waiting for the dump to end")??;
         let counted = ended.progress.unwrap_or_default().row_count;
         ensure!(

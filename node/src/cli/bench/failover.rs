@@ -26,13 +26,13 @@ use super::{
     context::Bench,
     database::Database,
     measure::micros_as_ms,
-    node_side::{Keeper, LogPlaceArgs},
+    node_side::{LogBackendArgs, LogFactory},
     nodes::{self, name},
-    report::{Report, word},
+    report::{Report, value_name},
     workload::{SCHEMA, Table},
     writer,
 };
-use crate::cli::orders;
+use crate::cli::admin_calls;
 
 /// Name of the source, its stream and the consumer.
 const STREAM: &str = "failover";
@@ -55,7 +55,7 @@ const WAIT_MAX_MICROS: u64 = 60_000_000;
 const TOPICS_SINCE: u64 = 5;
 
 /// Number of missing rows listed in an error.
-const HOLES_SHOWN: usize = 5;
+const MISSING_ROWS_LISTED: usize = 5;
 
 /// Arguments of `bench failover`.
 #[derive(Args, Debug)]
@@ -64,8 +64,8 @@ pub(super) struct FailoverArgs {
     #[arg(long, default_value_t = 10, value_parser = clap::value_parser!(u32).range(1..=10_000))]
     kills: u32,
     /// Kind of failure to inject on the node that reads the source.
-    #[arg(long, value_enum, default_value_t = How::Kill)]
-    how: How,
+    #[arg(long, value_enum, default_value_t = FailureKind::Kill)]
+    how: FailureKind,
     /// Make the failing node the Raft leader (by default it is never the leader).
     #[arg(long)]
     with_raft_leader: bool,
@@ -76,12 +76,12 @@ pub(super) struct FailoverArgs {
     #[arg(long, value_name = "DIR")]
     pg_bin: Option<PathBuf>,
     #[command(flatten)]
-    log: LogPlaceArgs,
+    log: LogBackendArgs,
 }
 
 /// The kind of failure.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, ValueEnum)]
-enum How {
+enum FailureKind {
     /// Kill the node with `kill -9`.
     Kill,
     /// Shut the node down gracefully.
@@ -92,15 +92,15 @@ enum How {
     Partition,
 }
 
-impl How {
+impl FailureKind {
     /// Returns whether the old owner keeps running until it has handed the source over.
-    const fn is_orderly(self) -> bool {
+    const fn is_graceful(self) -> bool {
         matches!(self, Self::Stop | Self::Move)
     }
 }
 
 pub(super) async fn run(args: &FailoverArgs, bench: &Bench) -> Result<Report> {
-    let keeper = Keeper::start(&args.log, bench).await?;
+    let keeper = LogFactory::start(&args.log, bench).await?;
     bench.step("starting PostgreSQL");
     let database = Database::start(args.pg_bin.as_deref(), &[]).await?;
     database.run(&Table::Narrow.setup()).await?;
@@ -115,7 +115,7 @@ pub(super) async fn run(args: &FailoverArgs, bench: &Bench) -> Result<Report> {
     source.log = keeper
         .new_topic()
         .map_or_else(String::new, |it| it.to_string());
-    orders::add_source(&first.address(), source).await?;
+    admin_calls::add_source(&first.address(), source).await?;
     let consumer = Consumer::of(STREAM).open(&[first]).await?;
     let count = u64::from(args.rate) * WRITER_SECONDS;
     let writer = writer::start(&database, args.rate, count).await?;
@@ -133,21 +133,21 @@ pub(super) async fn run(args: &FailoverArgs, bench: &Bench) -> Result<Report> {
     bench.step("checking for missing and duplicate rows");
     // Dropping kills the writer. Its last row may or may not be committed.
     drop(writer);
-    let server = database.own()?;
+    let server = database.temporary_server()?;
     let table = settled_ids(server).await?;
     consumer.caught_up(server).await?;
-    rounds.ledger.record_all(consumer.leave().await)?;
+    rounds.ledger.record_all(consumer.disconnect().await)?;
     rounds.ledger.check(&table)?;
 
     let report = Report::new("failover")
-        .what("mode", word(args.how))
-        .what("log", keeper.as_str())
-        .what("table", word(Table::Narrow))
-        .what("rows", table.len())
-        .what("transaction_rows", 1)
-        .what("written_rate", f64::from(args.rate))
-        .what("with_raft_leader", args.with_raft_leader);
-    let report = database.tell(report, args.kills);
+        .param("mode", value_name(args.how))
+        .param("log", keeper.as_str())
+        .param("table", value_name(Table::Narrow))
+        .param("rows", table.len())
+        .param("transaction_rows", 1)
+        .param("written_rate", f64::from(args.rate))
+        .param("with_raft_leader", args.with_raft_leader);
+    let report = database.add_to_report(report, args.kills);
     Ok(report
         .figure("p50_ms", micros_as_ms(waits.value_at_quantile(0.5)))
         .figure("p99_ms", micros_as_ms(waits.value_at_quantile(0.99)))
@@ -179,7 +179,7 @@ struct Rounds<'a> {
 struct Roles {
     owner: usize,
     /// The node that receives the source in a move.
-    heir: usize,
+    successor: usize,
     /// The node that the consumer connects to. Never the owner.
     consumer: usize,
 }
@@ -199,18 +199,18 @@ impl Rounds<'_> {
                 roles.map_err(|error| format!("{error:#}"))
             });
             let roles = roles.await?;
-            self.ledger.record_all(consumer.leave().await)?;
+            self.ledger.record_all(consumer.disconnect().await)?;
             let there = self.node(roles.consumer)?;
             consumer = Consumer::of(STREAM).open(&[there]).await?;
             let wait = self.fail(roles, &consumer).await;
             let wait = wait.with_context(|| format!("failure {number}"))?;
-            let what = match self.args.how.is_orderly() {
+            let what = match self.args.how.is_graceful() {
                 true => "longest pause",
                 false => "next change after",
             };
             let (owner, how, ms) = (
                 name(roles.owner),
-                word(self.args.how),
+                value_name(self.args.how),
                 wait.as_secs_f64() * 1e3,
             );
             bench.result(&format!("{number}: {owner} {how}: {what} {ms:.0} ms"));
@@ -229,43 +229,43 @@ impl Rounds<'_> {
         // Receiving a new change proves that the consumer's session works.
         let settled = next_change(consumer).await;
         settled.context("before the failure")?;
-        let began = Instant::now();
+        let started = Instant::now();
         // The change may arrive before the command returns.
-        let (failed, arrived) = tokio::join!(self.hit(roles), next_change(consumer));
+        let (failed, arrived) = tokio::join!(self.inject_failure(roles), next_change(consumer));
         failed?;
-        let mut waited = arrived?.saturating_duration_since(began);
-        if self.args.how.is_orderly() {
+        let mut waited = arrived?.saturating_duration_since(started);
+        if self.args.how.is_graceful() {
             self.moved(roles).await?;
             next_change(consumer).await?;
-            waited = longest_pause(&consumer.received(), began);
+            waited = longest_pause(&consumer.received(), started);
         }
         match self.args.how {
-            How::Kill | How::Stop => self.network.start_again(roles.owner).await?,
-            How::Partition => {
+            FailureKind::Kill | FailureKind::Stop => self.network.start_again(roles.owner).await?,
+            FailureKind::Partition => {
                 self.network.groups.clear();
-                self.network.arrange().await?;
+                self.network.update_links().await?;
             }
-            How::Move => (),
+            FailureKind::Move => (),
         }
         Ok(waited)
     }
 
-    async fn hit(&mut self, roles: Roles) -> Result<()> {
+    async fn inject_failure(&mut self, roles: Roles) -> Result<()> {
         let nodes = &mut self.network.nodes;
         let owner = nodes.get_mut(roles.owner).context("node not found")?;
         match self.args.how {
-            How::Kill => owner.kill().await?,
-            How::Stop => drop(owner.stop().await?),
-            How::Move => {
-                let order = format!("slot move {STREAM} {}", name(roles.heir));
+            FailureKind::Kill => owner.kill().await?,
+            FailureKind::Stop => drop(owner.stop().await?),
+            FailureKind::Move => {
+                let order = format!("slot move {STREAM} {}", name(roles.successor));
                 self.node(roles.consumer)?.run(&order).await?;
             }
-            How::Partition => {
-                let others = [roles.heir, roles.consumer];
+            FailureKind::Partition => {
+                let others = [roles.successor, roles.consumer];
                 self.network.groups = vec![[roles.owner].into(), others.into()];
             }
         }
-        self.network.arrange().await
+        self.network.update_links().await
     }
 
     /// Waits until another node reads the source.
@@ -289,7 +289,7 @@ impl Rounds<'_> {
         let state = source.status.unwrap_or_default().state;
         let is_read = matches!(state.as_str(), "following" | "catching_up");
         ensure!(is_read, "the source is {state}");
-        let mut cluster = ClusterClient::new(first.questions()?);
+        let mut cluster = ClusterClient::new(first.admin_channel()?);
         let status = cluster
             .get_cluster(GetClusterRequest {})
             .await?
@@ -299,19 +299,19 @@ impl Rounds<'_> {
         ensure!(is_whole, "not all nodes are up: {status:?}");
         let nodes = 0..NODES;
         let (owner, others): (Vec<_>, Vec<_>) = nodes.partition(|node| name(*node) == source.owner);
-        let ([owner], [heir, consumer]) = (&owner[..], &others[..]) else {
+        let ([owner], [successor, consumer]) = (&owner[..], &others[..]) else {
             bail!("no node reads the source");
         };
         let leads = status.leader == source.owner;
         if leads != self.args.with_raft_leader {
-            let name = name(if leads { *heir } else { *owner });
+            let name = name(if leads { *successor } else { *owner });
             let order = TransferLeadershipRequest { name };
             cluster.transfer_leadership(order).await?;
             bail!("leadership is being transferred to another node");
         }
         Ok(Roles {
             owner: *owner,
-            heir: *heir,
+            successor: *successor,
             consumer: *consumer,
         })
     }
@@ -385,7 +385,7 @@ impl Ledger {
     fn check(&self, table: &[i64]) -> Result<()> {
         let missing = table.iter().filter(|id| !self.seen.contains_key(id));
         let missing: Vec<&i64> = missing.collect();
-        let shown: Vec<_> = missing.iter().take(HOLES_SHOWN).collect();
+        let shown: Vec<_> = missing.iter().take(MISSING_ROWS_LISTED).collect();
         let count = missing.len();
         ensure!(
             count == 0,

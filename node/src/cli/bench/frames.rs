@@ -33,7 +33,7 @@ const FRAME_BYTES_MAX: u32 = 256 << 10;
 pub(super) const ACKS_QUEUE_MAX: usize = 64;
 
 /// A stream that delivers nothing for this long is considered stalled.
-pub(super) const SILENCE_MAX: Duration = Duration::from_secs(120);
+pub(super) const IDLE_TIMEOUT: Duration = Duration::from_secs(120);
 
 /// The gRPC frame header: compression flag and length.
 const HEADER_BYTES: usize = 5;
@@ -91,7 +91,7 @@ impl Stream {
 
     /// Reads more data, after which [`Self::next`] may return messages.
     pub(super) async fn receive(&mut self) -> anyhow::Result<()> {
-        let frame = timeout(SILENCE_MAX, self.body.frame()).await;
+        let frame = timeout(IDLE_TIMEOUT, self.body.frame()).await;
         let frame = frame.context("timed out waiting for a message on the stream")?;
         let frame = frame.context("the stream ended")??;
         if let Some(trailers) = frame.trailers_ref() {
@@ -182,7 +182,7 @@ fn next_message(received: &mut BytesMut) -> Option<Bytes> {
 }
 
 /// Extracts the checkpoint and change count from an encoded `CaptureMessage`.
-pub(super) fn look(message: &[u8]) -> anyhow::Result<Delivered<'_>> {
+pub(super) fn parse_message(message: &[u8]) -> anyhow::Result<Delivered<'_>> {
     match message.split_first() {
         Some((&FIELD_1, mut rest)) => Ok(Delivered {
             checkpoint: take(&mut rest)?,
@@ -197,7 +197,7 @@ pub(super) fn look(message: &[u8]) -> anyhow::Result<Delivered<'_>> {
                 batch = rest;
                 changes += 1;
             }
-            let last = look(last)?;
+            let last = parse_message(last)?;
             Ok(Delivered {
                 changes,
                 is_batch: true,
@@ -273,7 +273,7 @@ mod tests {
     #[test]
     fn a_single_message_is_acknowledged_by_its_checkpoint() {
         let bytes = message(7).encode_to_vec();
-        let delivered = look(&bytes).unwrap();
+        let delivered = parse_message(&bytes).unwrap();
         assert_eq!(delivered.changes, 1);
         assert_eq!(delivered.position().unwrap(), (0x1_0000_0000, 7));
         assert_eq!(acknowledged(delivered), (7, false));
@@ -288,7 +288,7 @@ mod tests {
             ..CaptureMessage::default()
         };
         let bytes = batch.encode_to_vec();
-        let delivered = look(&bytes).unwrap();
+        let delivered = parse_message(&bytes).unwrap();
         assert_eq!(delivered.changes, 2);
         assert_eq!(acknowledged(delivered), (2, true));
     }

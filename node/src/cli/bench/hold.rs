@@ -14,7 +14,7 @@ use tonic::transport::Channel;
 
 use super::{
     child::{self, Child},
-    consumer::Wants,
+    consumer::Selection,
     frames::{self, Stream},
 };
 
@@ -22,14 +22,14 @@ use super::{
 pub(super) const KIND: &str = "hold";
 
 /// Streams per connection. gRPC servers and proxies commonly allow 100 to 250.
-const STREAMS_OF_A_CONNECTION: usize = 200;
+const STREAMS_PER_CONNECTION: usize = 200;
 
 /// Delay before reopening a session.
 const OPEN_PAUSE: Duration = Duration::from_millis(200);
 
 /// Parameters of the worker.
 #[derive(Debug, Serialize, Deserialize)]
-pub(super) struct Order {
+pub(super) struct HoldSpec {
     /// Addresses of the nodes.
     pub(super) nodes: Vec<String>,
     pub(super) uris: Vec<String>,
@@ -41,24 +41,24 @@ pub(super) struct Order {
     pub(super) kept: Option<usize>,
 }
 
-impl Order {
+impl HoldSpec {
     /// Starts the process and waits until all sessions are open. Returns the elapsed seconds.
     ///
     /// The child's next response is the number of sessions that acknowledged a change. By then only
     /// the kept sessions are open.
     pub(super) async fn start(&self) -> anyhow::Result<(Child, f64)> {
         let mut child = Child::start(KIND, serde_json::to_value(self)?).await?;
-        let seconds = child.answer().await?;
+        let seconds = child.response().await?;
         Ok((child, seconds))
     }
 }
 
 /// Entry point of the worker process. The kept sessions stay open until it exits.
-pub(super) async fn run(order: &Order) -> anyhow::Result<()> {
-    let (began, total) = (Instant::now(), order.uris.len());
+pub(super) async fn run(order: &HoldSpec) -> anyhow::Result<()> {
+    let (started, total) = (Instant::now(), order.uris.len());
     let mut consumers = Vec::new();
     let nodes = order.nodes.iter().cycle();
-    for (node, uris) in nodes.zip(order.uris.chunks(STREAMS_OF_A_CONNECTION)) {
+    for (node, uris) in nodes.zip(order.uris.chunks(STREAMS_PER_CONNECTION)) {
         let channel = frames::connect(node).await?;
         consumers.extend(uris.iter().map(|uri| Consumer {
             channel: channel.clone(),
@@ -68,7 +68,7 @@ pub(super) async fn run(order: &Order) -> anyhow::Result<()> {
     }
     let opened = stream::iter(consumers.iter().map(Consumer::open)).buffered(order.at_once);
     let streams: Vec<Stream> = opened.try_collect().await?;
-    child::answer(&began.elapsed().as_secs_f64())?;
+    child::respond(&started.elapsed().as_secs_f64())?;
     let Some(kept) = order.kept else {
         child::parent_ended().await?;
         drop(streams);
@@ -82,7 +82,7 @@ pub(super) async fn run(order: &Order) -> anyhow::Result<()> {
     let held: Vec<_> = numbered
         .filter(|(number, _)| is_kept(*number, kept, total))
         .collect();
-    child::answer(&total)?;
+    child::respond(&total)?;
     child::parent_ended().await?;
     drop(held);
     Ok(())
@@ -103,7 +103,7 @@ struct Consumer<'a> {
 
 impl Consumer<'_> {
     async fn open(&self) -> anyhow::Result<Stream> {
-        let init = frames::init(self.uri, Wants::Log.parameters());
+        let init = frames::init(self.uri, Selection::Log.parameters());
         let opened = Stream::open(self.channel.clone(), &init).await;
         opened.with_context(|| format!("open {}", self.uri))
     }
@@ -126,7 +126,7 @@ impl Consumer<'_> {
 
 async fn one_change(stream: &mut Stream) -> anyhow::Result<()> {
     let message = stream.message().await?;
-    stream.acknowledge(frames::look(&message)?).await
+    stream.acknowledge(frames::parse_message(&message)?).await
 }
 
 #[cfg(test)]

@@ -7,15 +7,15 @@
 use anyhow::Context as _;
 use clap::Args;
 use pgcapture_actors::agent::AgentState;
-use pgcapture_engine::slot::reader_choice::ReaderWish;
+use pgcapture_engine::slot::reader_choice::ReaderMode;
 
 use super::{
-    consumer::{Done, Order},
+    consumer::{ConsumerSpec, Done},
     context::{Bench, rounds},
     database::{Database, DatabaseArgs, RUN_SLOT},
-    measure::{Spread, Whose, resident_mib},
-    node_side::{Keeper, LogPlaceArgs, STREAM, limits, trouble},
-    report::{Figures, Report, word},
+    measure::{CpuScope, Spread, resident_mib},
+    node_side::{LogBackendArgs, LogFactory, STREAM, agent_failure, limits},
+    report::{Figures, Report, value_name},
     workload::Table,
     writer,
 };
@@ -36,10 +36,10 @@ pub(super) struct LatencyArgs {
     #[arg(long, default_value_t = 3, value_parser = clap::value_parser!(u32).range(1..))]
     runs: u32,
     /// Where changes are decoded: slot, log (the WAL reader) or auto.
-    #[arg(long, default_value_t = ReaderWish::Slot)]
-    reader: ReaderWish,
+    #[arg(long, default_value_t = ReaderMode::Slot)]
+    reader: ReaderMode,
     #[command(flatten)]
-    log: LogPlaceArgs,
+    log: LogBackendArgs,
     #[command(flatten)]
     database: DatabaseArgs,
 }
@@ -59,7 +59,7 @@ pub(super) struct Latency {
 /// the consumer that `order` describes.
 pub(super) async fn paced(
     database: &Database,
-    mut order: Order,
+    mut order: ConsumerSpec,
     rate: u32,
     seconds: u64,
 ) -> anyhow::Result<Latency> {
@@ -68,8 +68,8 @@ pub(super) async fn paced(
     order.latency_from = Some(u64::from(rate) * WARM_UP_SECONDS);
     let mut consumer = order.start().await?;
     let mut writer = writer::start(database, rate, count).await?;
-    let written_seconds: f64 = writer.answer().await?;
-    let done: Done = consumer.answer().await?;
+    let written_seconds: f64 = writer.response().await?;
+    let done: Done = consumer.response().await?;
     writer.end().await?;
     consumer.end().await?;
     Ok(Latency {
@@ -80,9 +80,9 @@ pub(super) async fn paced(
 }
 
 impl Latency {
-    pub(super) fn note(&self, figures: &mut Figures) {
+    pub(super) fn record(&self, figures: &mut Figures) {
         for (name, ms) in ["p50_ms", "p99_ms", "max_ms"].into_iter().zip(self.ms) {
-            figures.note(name, ms);
+            figures.record(name, ms);
         }
     }
 }
@@ -96,7 +96,7 @@ pub(super) async fn run(args: &LatencyArgs, bench: &Bench) -> anyhow::Result<Rep
 }
 
 async fn measure(args: &LatencyArgs, database: &Database, bench: &Bench) -> anyhow::Result<Report> {
-    let keeper = Keeper::start(&args.log, bench).await?;
+    let keeper = LogFactory::start(&args.log, bench).await?;
     let (mut figures, mut written_rates) = (Figures::default(), Vec::new());
     for (_, round) in rounds(args.runs) {
         bench.step(round);
@@ -109,13 +109,16 @@ async fn measure(args: &LatencyArgs, database: &Database, bench: &Bench) -> anyh
             let mut status = agent.status();
             let following = status.wait_for(|status| status.state == AgentState::Following);
             following.await.map(drop).context("the agent ended")?;
-            let (order, meter) = (Order::new(served.address(), STREAM, 0), Whose::Own.meter());
+            let (order, meter) = (
+                ConsumerSpec::new(served.address(), STREAM, 0),
+                CpuScope::Own.meter(),
+            );
             let latency = paced(database, order, args.rate, args.seconds).await?;
             anyhow::Ok((latency, meter.read()))
         };
         let (latency, cost) = tokio::select! {
             found = followed => found?,
-            trouble = trouble(&agent) => return Err(trouble),
+            diagnostic = agent_failure(&agent) => return Err(diagnostic),
         };
         agent.drain().await;
         served.stop().await?;
@@ -126,17 +129,17 @@ async fn measure(args: &LatencyArgs, database: &Database, bench: &Bench) -> anyh
             "{rate:.0} transactions/s: p50 {p50:.2} ms, p99 {p99:.2} ms, max {max:.2} ms"
         ));
         written_rates.push(rate);
-        latency.note(&mut figures);
-        figures.note("cpu_seconds_per_million", cost.per_million(latency.count));
+        latency.record(&mut figures);
+        figures.record("cpu_seconds_per_million", cost.per_million(latency.count));
     }
-    figures.note("rss_mib", resident_mib());
+    figures.record("rss_mib", resident_mib());
     let written_rate = Spread::of(written_rates).map(|all| all.median);
     let report = Report::new("latency")
-        .what("log", keeper.as_str())
-        .what("reader", args.reader.as_str())
-        .what("table", word(Table::Narrow))
-        .what("transaction_rows", 1)
-        .what("written_rate", written_rate)
-        .what("seconds", args.seconds);
-    Ok(database.tell(report, args.runs).figures(&figures))
+        .param("log", keeper.as_str())
+        .param("reader", args.reader.as_str())
+        .param("table", value_name(Table::Narrow))
+        .param("transaction_rows", 1)
+        .param("written_rate", written_rate)
+        .param("seconds", args.seconds);
+    Ok(database.add_to_report(report, args.runs).figures(&figures))
 }

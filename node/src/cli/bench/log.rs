@@ -15,7 +15,7 @@ use pgcapture_cluster::{
     logs::Logs,
     peer_log::readers::RemoteReaders,
     peers::Peers,
-    routes::{Known, Routes},
+    routes::{RouteContext, Routes},
 };
 use pgcapture_config::{config::Config, process::raise_open_files};
 use pgcapture_engine::{
@@ -34,11 +34,11 @@ use tokio::sync::watch;
 use tonic::transport::Server;
 
 use super::{
-    consumer::{ClientKind, Crowd, Done, Order},
+    consumer::{ClientKind, ConsumerSet, ConsumerSpec, Done},
     context::{Bench, rounds},
-    measure::{Cost, Whose, resident_mib, with_memory},
-    node_side::{Keeper, Listener, LogPlaceArgs, STREAM, Served, source},
-    report::{Figures, Report, word},
+    measure::{Cost, CpuScope, resident_mib, with_memory},
+    node_side::{GatewayServer, Listener, LogBackendArgs, LogFactory, STREAM, source},
+    report::{Figures, Report, value_name},
 };
 
 /// Changes per transaction in the change log.
@@ -61,7 +61,7 @@ const OWNER: &str = "owner";
 const OTHER: &str = "other";
 
 /// Timeout for the other node to locate the change log.
-const FOUND_WITHIN: Duration = Duration::from_secs(10);
+const READY_TIMEOUT: Duration = Duration::from_secs(10);
 
 /// How changes are delivered to the consumer.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, ValueEnum)]
@@ -128,7 +128,7 @@ impl LogArgs {
     /// consumers.
     async fn read(
         &self,
-        served: &Served,
+        served: &GatewayServer,
         round: u32,
         slow: u32,
         bench: &Bench,
@@ -137,28 +137,28 @@ impl LogArgs {
         let order = |number| {
             // A new subscription, which starts at the beginning of the change log.
             let uri = format!("{STREAM}/{}-{slow}-{number}", round - 1);
-            Order {
+            ConsumerSpec {
                 batch: self.delivery.batch(),
                 client: self.client,
-                ..Order::new(served.address(), &uri, self.rows)
+                ..ConsumerSpec::new(served.address(), &uri, self.rows)
             }
         };
         let mut children = Vec::new();
         if slow > 0 {
             let orders = (self.consumers..self.consumers + slow).map(order);
-            children.push(Crowd::Slow(orders.collect()).start().await?);
+            children.push(ConsumerSet::Slow(orders.collect()).start().await?);
         }
         let read = async {
             if let Some(line) = &self.consumer {
                 return program::run(line, &order(0), &bench.data).await;
             }
-            let crowd = Crowd::Fast((0..self.consumers).map(order).collect());
+            let crowd = ConsumerSet::Fast((0..self.consumers).map(order).collect());
             let mut child = crowd.start().await?;
-            let done: Done = child.answer().await?;
+            let done: Done = child.response().await?;
             children.push(child);
             Ok(done.cost)
         };
-        let meter = Whose::Own.meter();
+        let meter = CpuScope::Own.meter();
         let (consumers, peak_mib): (Cost, f64) = with_memory(resident_mib, Box::pin(read)).await?;
         let own = meter.read();
         for child in children {
@@ -176,31 +176,34 @@ impl LogArgs {
     /// Starts a report with the parameters that both benchmarks share.
     fn report(&self, benchmark: &str) -> Report {
         let is_ours = self.consumer.is_none();
-        let client = self.consumer.clone().unwrap_or_else(|| word(self.client));
+        let client = self
+            .consumer
+            .clone()
+            .unwrap_or_else(|| value_name(self.client));
         Report::new(benchmark)
-            .what("delivery", is_ours.then(|| word(self.delivery)))
-            .what("client", client)
-            .what("consumers", self.consumers)
-            .what("slow_consumers", self.slow)
-            .what("rows", self.rows)
-            .what("transaction_rows", TRANSACTION_CHANGES)
+            .param("delivery", is_ours.then(|| value_name(self.delivery)))
+            .param("client", client)
+            .param("consumers", self.consumers)
+            .param("slow_consumers", self.slow)
+            .param("rows", self.rows)
+            .param("transaction_rows", TRANSACTION_CHANGES)
             .runs(self.runs)
     }
 }
 
 /// `bench log`.
-pub(super) async fn near(
+pub(super) async fn local(
     args: &LogArgs,
-    place: &LogPlaceArgs,
+    place: &LogBackendArgs,
     bench: &Bench,
 ) -> anyhow::Result<Report> {
-    let keeper = Keeper::start(place, bench).await?;
+    let keeper = LogFactory::start(place, bench).await?;
     bench.step(format!("writing {} changes", args.rows));
     let node = keeper.open(bench).await?;
     fill(node.log.as_ref(), args.rows).await?;
     let served = node.serve().await?;
-    let mut figures = Figures::beside("the same without slow ones");
-    figures.note("rss_before_mib", resident_mib());
+    let mut figures = Figures::with_baseline("the same without slow ones");
+    figures.record("rss_before_mib", resident_mib());
     for (number, round) in rounds(args.runs) {
         bench.step(round);
         if args.slow > 0 {
@@ -213,14 +216,14 @@ pub(super) async fn near(
             read.rate, read.cpu, read.consumer_cpu
         ));
         figures.ours.push(read.rate);
-        figures.note("cpu_seconds_per_million", read.cpu);
-        figures.note("consumer_cpu_seconds_per_million", read.consumer_cpu);
-        figures.note("rss_peak_mib", read.peak_mib);
+        figures.record("cpu_seconds_per_million", read.cpu);
+        figures.record("consumer_cpu_seconds_per_million", read.consumer_cpu);
+        figures.record("rss_peak_mib", read.peak_mib);
     }
     served.stop().await?;
     node.close().await;
-    figures.note("rss_mib", resident_mib());
-    let report = args.report("log").what("log", keeper.as_str());
+    figures.record("rss_mib", resident_mib());
+    let report = args.report("log").param("log", keeper.as_str());
     Ok(report.figures(&figures))
 }
 
@@ -232,7 +235,7 @@ pub(super) async fn remote(args: &LogArgs, bench: &Bench) -> anyhow::Result<Repo
     fill(pair.logs.open(STREAM)?.as_ref(), args.rows).await?;
     let here = pair.served(OWNER, folder.path()).await?;
     let there = pair.served(OTHER, folder.path()).await?;
-    let mut figures = Figures::beside("the same on the agent's node");
+    let mut figures = Figures::with_baseline("the same on the agent's node");
     for (number, round) in rounds(args.runs) {
         bench.step(round);
         let beside = args.read(&here, number, args.slow, bench).await?;
@@ -243,14 +246,14 @@ pub(super) async fn remote(args: &LogArgs, bench: &Bench) -> anyhow::Result<Repo
         ));
         figures.ours.push(ours.rate);
         figures.theirs.push(beside.rate);
-        figures.note("cpu_seconds_per_million", ours.cpu);
-        figures.note("peer_cpu_seconds_per_million", beside.cpu);
+        figures.record("cpu_seconds_per_million", ours.cpu);
+        figures.record("peer_cpu_seconds_per_million", beside.cpu);
     }
     there.stop().await?;
     here.stop().await?;
     pair.listener.stop().await?;
     pair.logs.close().await;
-    figures.note("rss_mib", resident_mib());
+    figures.record("rss_mib", resident_mib());
     Ok(args.report("remote").figures(&figures))
 }
 
@@ -311,7 +314,7 @@ impl Pair {
         let logs = Arc::new(Logs::new(&config));
         let state = watch::Sender::<Arc<State>>::default();
         let listener = Listener::start(|address, stop| {
-            state.send_replace(Arc::new(agreed(address)?));
+            state.send_replace(Arc::new(cluster_state(address)?));
             let service = PeerLogService {
                 node: OWNER.to_owned(),
                 cluster: String::new(),
@@ -331,8 +334,8 @@ impl Pair {
     }
 
     /// Starts a gateway on one of the nodes.
-    async fn served(&self, node: &str, directory: &Path) -> anyhow::Result<Served> {
-        let routes = Routes::new(Known {
+    async fn served(&self, node: &str, directory: &Path) -> anyhow::Result<GatewayServer> {
+        let routes = Routes::new(RouteContext {
             node: node.to_owned(),
             cluster: String::new(),
             state: self.state.subscribe(),
@@ -341,15 +344,15 @@ impl Pair {
             consensus: None,
         });
         let log = routes.log(STREAM);
-        let ready = log.ready(FOUND_WITHIN).await;
+        let ready = log.ready(READY_TIMEOUT).await;
         ready.map_err(anyhow::Error::msg)?;
         let log: Arc<dyn ChangeLog> = log;
-        Served::start(log, &directory.join(node)).await
+        GatewayServer::start(log, &directory.join(node)).await
     }
 }
 
 /// Builds the shared cluster state. Both nodes have the same address.
-fn agreed(address: &str) -> anyhow::Result<State> {
+fn cluster_state(address: &str) -> anyhow::Result<State> {
     let mut state = State::default();
     state.apply(source())?;
     for (id, name) in [(1, OWNER), (2, OTHER)] {

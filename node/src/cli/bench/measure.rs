@@ -16,7 +16,7 @@ use serde::{Deserialize, Serialize};
 const TICKS_PER_SECOND: f64 = 100.0;
 
 /// Interval for sampling memory usage.
-const MEMORY_EVERY: Duration = Duration::from_millis(20);
+const MEMORY_SAMPLE_INTERVAL: Duration = Duration::from_millis(20);
 
 /// Median, minimum and maximum of several runs.
 #[derive(Clone, Copy, Debug, PartialEq, Serialize)]
@@ -44,7 +44,7 @@ impl Spread {
 
 /// The processes whose CPU time is measured.
 #[derive(Debug)]
-pub(super) enum Whose {
+pub(super) enum CpuScope {
     /// This process.
     Own,
     /// Children of this process that exit during the measurement.
@@ -55,13 +55,13 @@ pub(super) enum Whose {
     Servers(Vec<u32>),
 }
 
-impl Whose {
+impl CpuScope {
     /// Starts measuring.
     pub(super) fn meter(self) -> Meter {
         Meter {
             cpu: self.cpu(),
             began: Instant::now(),
-            whose: self,
+            scope: self,
         }
     }
 
@@ -78,7 +78,7 @@ impl Whose {
 /// Measures wall-clock time and CPU time.
 #[derive(Debug)]
 pub(super) struct Meter {
-    whose: Whose,
+    scope: CpuScope,
     cpu: Duration,
     began: Instant,
 }
@@ -88,7 +88,7 @@ impl Meter {
     pub(super) fn read(&self) -> Cost {
         Cost {
             seconds: self.began.elapsed().as_secs_f64(),
-            cpu_seconds: self.whose.cpu().saturating_sub(self.cpu).as_secs_f64(),
+            cpu_seconds: self.scope.cpu().saturating_sub(self.cpu).as_secs_f64(),
         }
     }
 }
@@ -139,7 +139,7 @@ pub(super) fn own_cpu() -> Duration {
 
 /// Returns the CPU time of reaped child processes, at 10 ms resolution.
 fn children_cpu() -> Duration {
-    let ticks = proc_stat("self").map_or(0.0, |stat| stat.ended_ticks);
+    let ticks = proc_stat("self").map_or(0.0, |stat| stat.child_ticks);
     Duration::from_secs_f64(ticks / TICKS_PER_SECOND)
 }
 
@@ -149,7 +149,7 @@ struct ProcStat {
     /// CPU time of the process itself.
     ticks: f64,
     /// CPU time of its reaped children.
-    ended_ticks: f64,
+    child_ticks: f64,
 }
 
 /// Returns `None` when there is no such process.
@@ -165,14 +165,14 @@ fn proc_stat(process: &str) -> Option<ProcStat> {
     Some(ProcStat {
         parent,
         ticks: own.iter().sum(),
-        ended_ticks: ended.iter().sum(),
+        child_ticks: ended.iter().sum(),
     })
 }
 
 /// Returns the CPU time of a process plus its running and reaped children, at 10 ms resolution.
 pub(super) fn server_cpu(pid: u32) -> Duration {
     let own = proc_stat(&pid.to_string());
-    let own = own.map_or(0.0, |stat| stat.ticks + stat.ended_ticks);
+    let own = own.map_or(0.0, |stat| stat.ticks + stat.child_ticks);
     let processes = fs::read_dir("/proc").into_iter().flatten().flatten();
     let names = processes.map(|entry| entry.file_name());
     let children = names.filter_map(|name| {
@@ -218,7 +218,7 @@ pub(super) async fn with_memory<T>(
     let watch = async {
         loop {
             peak.set(peak.get().max(memory()));
-            tokio::time::sleep(MEMORY_EVERY).await;
+            tokio::time::sleep(MEMORY_SAMPLE_INTERVAL).await;
         }
     };
     let done = tokio::select! {

@@ -28,11 +28,11 @@ use pgcapture_engine::{
     checkpoint::Epoch,
     cluster::{Command, OnGap, Origin, Source},
     log::{
-        backend::{InvalidLogPlace, LogPlace, PulsarTopic},
+        backend::{InvalidLogBackend, LogBackend, PulsarTopic},
         batch::Batch,
     },
     lsn::{Lsn, PgTime},
-    slot::{fence::ClusterId, reader_choice::ReaderWish},
+    slot::{fence::ClusterId, reader_choice::ReaderMode},
 };
 use pgcapture_harness::{Folder, Pulsar};
 use pgcapture_server::rpc::capture::{CaptureService, configure};
@@ -56,15 +56,15 @@ const WARM_UP: (usize, u64) = (24, 1_500);
 
 /// The value of `--log`.
 #[derive(Clone, Debug, PartialEq, Eq)]
-enum Wanted {
+enum LogChoice {
     /// On disk, or in topics whose names start with the given topic's name.
-    At(LogPlace),
+    At(LogBackend),
     /// In a Pulsar started for the benchmark.
     OwnPulsar,
 }
 
-impl FromStr for Wanted {
-    type Err = InvalidLogPlace;
+impl FromStr for LogChoice {
+    type Err = InvalidLogBackend;
 
     fn from_str(text: &str) -> Result<Self, Self::Err> {
         match text {
@@ -76,27 +76,27 @@ impl FromStr for Wanted {
 
 /// Options that select the change log backend.
 #[derive(Args, Debug)]
-pub(super) struct LogPlaceArgs {
+pub(super) struct LogBackendArgs {
     /// Where the change log is stored: embedded, pulsar (starts a broker), or a topic such as
     /// pulsar://BROKER:6650/…, to whose name each run appends a suffix.
     #[arg(long = "log", value_name = "PLACE", default_value = "embedded")]
-    place: Wanted,
+    place: LogChoice,
 }
 
 /// Creates change logs on the selected backend.
 #[derive(Debug)]
-pub(super) struct Keeper {
-    place: LogPlace,
+pub(super) struct LogFactory {
+    backend: LogBackend,
     /// The Pulsar started for the benchmark, which stops on drop.
-    pub(super) own: Option<Pulsar>,
+    pub(super) pulsar: Option<Pulsar>,
 }
 
-impl Keeper {
-    pub(super) async fn start(args: &LogPlaceArgs, bench: &Bench) -> anyhow::Result<Self> {
-        if let Wanted::At(place) = &args.place {
+impl LogFactory {
+    pub(super) async fn start(args: &LogBackendArgs, bench: &Bench) -> anyhow::Result<Self> {
+        if let LogChoice::At(place) = &args.place {
             return Ok(Self {
-                place: place.clone(),
-                own: None,
+                backend: place.clone(),
+                pulsar: None,
             });
         }
         bench.step("starting Apache Pulsar");
@@ -108,8 +108,8 @@ impl Keeper {
         // Entries are read later, and no subscription retains them until then.
         pulsar.keep_everything("public/default").await?;
         let keeper = Self {
-            place: pulsar.topic("bench").parse()?,
-            own: Some(pulsar),
+            backend: pulsar.topic("bench").parse()?,
+            pulsar: Some(pulsar),
         };
         bench.step("warming up Apache Pulsar");
         let topics = (0..WARM_UP.0).filter_map(|_| keeper.new_topic());
@@ -119,7 +119,7 @@ impl Keeper {
 
     /// Returns a new, unique topic name, or `None` for an on-disk change log.
     pub(super) fn new_topic(&self) -> Option<PulsarTopic> {
-        let topic = self.place.topic()?;
+        let topic = self.backend.topic()?;
         Some(PulsarTopic {
             name: format!("{}-{:016x}", topic.name, rand::random::<u64>()),
             ..topic.clone()
@@ -140,7 +140,7 @@ impl Keeper {
 
     /// Returns the backend's name for reports.
     pub(super) const fn as_str(&self) -> &'static str {
-        match self.place.topic() {
+        match self.backend.topic() {
             None => "embedded",
             Some(_) => "pulsar",
         }
@@ -196,11 +196,11 @@ pub(super) struct NodeSide {
 impl NodeSide {
     /// Opens an empty on-disk change log.
     pub(super) fn open(bench: &Bench) -> anyhow::Result<Self> {
-        Self::open_keeping(bench, EmbeddedLogOptions::default().retention_bytes)
+        Self::open_with_retention(bench, EmbeddedLogOptions::default().retention_bytes)
     }
 
     /// Opens an empty on-disk change log with the given retention limit.
-    pub(super) fn open_keeping(
+    pub(super) fn open_with_retention(
         bench: &Bench,
         retention_bytes: Option<u64>,
     ) -> anyhow::Result<Self> {
@@ -237,7 +237,7 @@ impl NodeSide {
             accepts_gap: false,
             cluster: ClusterId::default(),
             durability: Durability::Log,
-            floor: tokio::sync::watch::channel(None).1,
+            low_watermark: tokio::sync::watch::channel(None).1,
             lease: Lease::permanent(),
             wal_guard: None,
             limits,
@@ -246,13 +246,13 @@ impl NodeSide {
     }
 
     /// Serves the change log to consumers.
-    pub(super) async fn serve(&self) -> anyhow::Result<Served> {
-        Served::start(Arc::clone(&self.log), &self.folder.path().join("node")).await
+    pub(super) async fn serve(&self) -> anyhow::Result<GatewayServer> {
+        GatewayServer::start(Arc::clone(&self.log), &self.folder.path().join("node")).await
     }
 }
 
 /// Returns the default agent limits with the given reader.
-pub(super) fn limits(reader: ReaderWish) -> AgentLimits {
+pub(super) fn limits(reader: ReaderMode) -> AgentLimits {
     AgentLimits {
         reader,
         ..AgentLimits::default()
@@ -260,9 +260,9 @@ pub(super) fn limits(reader: ReaderWish) -> AgentLimits {
 }
 
 /// Fails if the WAL reader fell back to the slot, which would invalidate its result.
-pub(super) fn check_reader(agent: &AgentHandle, wish: ReaderWish) -> anyhow::Result<()> {
+pub(super) fn check_reader(agent: &AgentHandle, spec: ReaderMode) -> anyhow::Result<()> {
     let reader = agent.status().borrow().reader.clone();
-    let is_alone = wish != ReaderWish::Log || reader.handover_count == 0;
+    let is_alone = spec != ReaderMode::Log || reader.handover_count == 0;
     ensure!(
         is_alone,
         "the WAL reader fell back to the slot: {}",
@@ -272,12 +272,12 @@ pub(super) fn check_reader(agent: &AgentHandle, wish: ReaderWish) -> anyhow::Res
 }
 
 /// Waits until the agent fails and returns the error, which aborts the benchmark.
-pub(super) async fn trouble(agent: &AgentHandle) -> anyhow::Error {
+pub(super) async fn agent_failure(agent: &AgentHandle) -> anyhow::Error {
     let mut status = agent.status();
-    let failed = status.wait_for(|status| status.trouble.is_some()).await;
-    let trouble = failed.ok().and_then(|status| status.trouble.clone());
-    match trouble {
-        Some(trouble) => anyhow::anyhow!("{}: {}", trouble.code, trouble.text),
+    let failed = status.wait_for(|status| status.diagnostic.is_some()).await;
+    let diagnostic = failed.ok().and_then(|status| status.diagnostic.clone());
+    match diagnostic {
+        Some(diagnostic) => anyhow::anyhow!("{}: {}", diagnostic.code, diagnostic.text),
         None => anyhow::anyhow!("the agent ended ({})", AgentState::Stopped.as_str()),
     }
 }
@@ -321,15 +321,15 @@ impl Listener {
 
 /// A gateway that serves one change log.
 #[derive(Debug)]
-pub(super) struct Served {
+pub(super) struct GatewayServer {
     gateway: GatewayHandle,
     listener: Listener,
 }
 
-impl Served {
+impl GatewayServer {
     /// Starts serving. Committed positions are stored in `directory`.
     pub(super) async fn start(log: Arc<dyn ChangeLog>, directory: &Path) -> anyhow::Result<Self> {
-        let cursors = Arc::new(RaftConsensus::alone(directory, STREAM).await?);
+        let cursors = Arc::new(RaftConsensus::standalone(directory, STREAM).await?);
         cursors.propose(source()).await?;
         let (resolver, ranges) = (Arc::new(OneStream(log)), Arc::new(NoRanges));
         let gateway = GatewayHandle::start(resolver, cursors, ranges, GatewayLimits::default());

@@ -5,7 +5,7 @@ use pgcapture_harness::{Folder, Node, NodeSetup};
 
 use super::{
     context::Bench,
-    measure::{Meter, Whose, process_resident_mib},
+    measure::{CpuScope, Meter, process_resident_mib},
 };
 
 /// On drop, the nodes are killed and their directory is removed.
@@ -35,7 +35,7 @@ impl Nodes {
 
     /// Starts measuring the total CPU time of all nodes.
     pub(super) fn meter(&self) -> Meter {
-        Whose::Processes(self.all.iter().filter_map(Node::process).collect()).meter()
+        CpuScope::Processes(self.all.iter().filter_map(Node::process).collect()).meter()
     }
 
     /// Returns the resident memory of the largest node, in MiB.

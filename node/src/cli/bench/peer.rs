@@ -14,7 +14,7 @@ use tokio::process::Command;
 
 use super::{
     database::{Database, RUN_SLOT},
-    measure::{Cost, Whose},
+    measure::{Cost, CpuScope},
     workload::PUBLICATION,
 };
 
@@ -44,7 +44,7 @@ pub(super) async fn run(mut command: Command) -> anyhow::Result<()> {
 }
 
 /// Returns whether `pg_recvlogical` can be run.
-pub(super) async fn is_there(database: &Database) -> bool {
+pub(super) async fn is_available(database: &Database) -> bool {
     let mut command = Command::new(database.program(RECEIVER));
     command.arg("--version");
     run(command).await.is_ok()
@@ -73,7 +73,7 @@ pub(super) async fn receive(database: &Database, end: Lsn) -> anyhow::Result<Cos
     database.copy_slot().await?;
     let mut command = receiver(database);
     command.arg(format!("--endpos={end}"));
-    let meter = Whose::Children.meter();
+    let meter = CpuScope::Children.meter();
     run(command).await?;
     let cost = meter.read();
     database.drop_slot(RUN_SLOT).await?;
@@ -87,14 +87,14 @@ pub(super) async fn write_bare(data: &Path, mut bytes: u64) -> anyhow::Result<f6
         vec![b'x'; SYNC_BYTES as usize],
     );
     let write = move || {
-        let began = Instant::now();
+        let started = Instant::now();
         while bytes > 0 {
             let part = piece.get(..bytes as usize).unwrap_or(&piece);
             file.write_all(part)?;
             file.sync_data()?;
             bytes -= part.len() as u64;
         }
-        io::Result::Ok(began.elapsed().as_secs_f64())
+        io::Result::Ok(started.elapsed().as_secs_f64())
     };
     Ok(tokio::task::spawn_blocking(write).await??)
 }
@@ -117,10 +117,10 @@ mod tests {
     #[tokio::test]
     async fn a_failure_tells_the_reason_and_no_password() {
         let error = run(shell("echo refused >&2; exit 1")).await.unwrap_err();
-        let said = format!("{error:#}");
+        let output = format!("{error:#}");
         assert!(
-            said.contains("refused") && !said.contains("sesame"),
-            "{said}"
+            output.contains("refused") && !output.contains("sesame"),
+            "{output}"
         );
     }
 }

@@ -38,7 +38,7 @@ use tokio::{
 use super::{
     context::{Bench, rounds},
     database::{Database, RUN_SLOT},
-    node_side::{NodeSide, STREAM, trouble},
+    node_side::{NodeSide, STREAM, agent_failure},
     peer,
     report::{Figures, Report},
     workload::PUBLICATION,
@@ -58,7 +58,7 @@ const SETTINGS: [(&str, &str); 4] = [
 
 /// Interval for polling whether a replica has caught up. Short enough for accurate timing, yet
 /// cheap for the server.
-const ASK_EVERY: Duration = Duration::from_millis(5);
+const POLL_INTERVAL: Duration = Duration::from_millis(5);
 /// Timeout of one round.
 const ROUND_MAX: Duration = Duration::from_secs(1_800);
 
@@ -168,12 +168,16 @@ pub(super) async fn apply(args: &ApplyArgs, bench: &Bench) -> anyhow::Result<Rep
     for replica in [&ours, &theirs] {
         replica.sql(&sized(TABLES)).await?;
     }
-    let source = servers.source.own()?.session("postgres").await?;
-    servers.source.make_slot(RUN_SLOT).await?;
+    let source = servers
+        .source
+        .temporary_server()?
+        .session("postgres")
+        .await?;
+    servers.source.create_slot(RUN_SLOT).await?;
     let waiting = "enabled = false, copy_data = false";
     servers.subscribe(&theirs, waiting).await?;
     let side = NodeSide::open(bench)?;
-    let mut figures = LOADS.map(|_| Figures::beside(SUBSCRIPTION));
+    let mut figures = LOADS.map(|_| Figures::with_baseline(SUBSCRIPTION));
     for (_, round) in rounds(args.servers.runs) {
         for ((name, size, sql), figures) in LOADS.iter().zip(&mut figures) {
             bench.step(format!("{round}: {name}"));
@@ -216,9 +220,9 @@ async fn let_subscription_apply(
 ) -> anyhow::Result<f64> {
     replica.sql("ALTER SUBSCRIPTION native ENABLE").await?;
     until_true(replica, has_begun).await?;
-    let began = Instant::now();
+    let started = Instant::now();
     until_true(replica, has_all).await?;
-    let seconds = began.elapsed().as_secs_f64();
+    let seconds = started.elapsed().as_secs_f64();
     replica.sql("ALTER SUBSCRIPTION native DISABLE").await?;
     until_true(replica, "SELECT count(pid) = 0 FROM pg_stat_subscription").await?;
     Ok(seconds)
@@ -234,35 +238,35 @@ pub(super) async fn copy(args: &CopyArgs, bench: &Bench) -> anyhow::Result<Repor
     );
     let servers = Servers::start(&args.servers, &args.each(&fill)).await?;
     let all = args.each("SELECT count(*), sum(id) FROM $T;");
-    let rate = |began: Instant| f64::from(rows) / began.elapsed().as_secs_f64();
-    let mut restore = Figures::beside("pg_dump, pg_restore");
-    let mut table_sync = Figures::beside(SUBSCRIPTION);
+    let rate = |started: Instant| f64::from(rows) / started.elapsed().as_secs_f64();
+    let mut restore = Figures::with_baseline("pg_dump, pg_restore");
+    let mut table_sync = Figures::with_baseline(SUBSCRIPTION);
     for (_, round) in rounds(args.servers.runs) {
         bench.step(round);
-        let (replica, began) = (servers.database(REPLICA).await?, Instant::now());
+        let (replica, started) = (servers.database(REPLICA).await?, Instant::now());
         Box::pin(servers.copy()).await?;
-        restore.ours.push(rate(began));
+        restore.ours.push(rate(started));
         servers.compare(&replica, &all).await?;
 
         let folder = bench.folder()?;
-        let (replica, began) = (servers.database(REPLICA).await?, Instant::now());
+        let (replica, started) = (servers.database(REPLICA).await?, Instant::now());
         servers.restore(&folder.path().join("dump")).await?;
-        restore.theirs.push(rate(began));
+        restore.theirs.push(rate(started));
         servers.compare(&replica, &all).await?;
 
-        let (replica, began) = (servers.database(REPLICA).await?, Instant::now());
+        let (replica, started) = (servers.database(REPLICA).await?, Instant::now());
         replica.sql(&args.each(TABLE)).await?;
         servers.subscribe(&replica, "copy_data").await?;
         let has_all = "SELECT bool_and(srsubstate NOT IN ('i', 'd')) FROM pg_subscription_rel";
         until_true(&replica, has_all).await?;
-        table_sync.theirs.push(rate(began));
+        table_sync.theirs.push(rate(started));
         servers.compare(&replica, &all).await?;
         replica.sql("DROP SUBSCRIPTION native").await?;
     }
     table_sync.ours.clone_from(&restore.ours);
     let report = servers.report("copy", rows);
     Ok(report
-        .what("tables", args.tables)
+        .param("tables", args.tables)
         .runs(args.servers.runs)
         .comparison("restore", &restore)
         .comparison("table_sync", &table_sync))
@@ -287,8 +291,8 @@ impl Servers {
     }
 
     fn report(&self, benchmark: &str, rows: u32) -> Report {
-        let report = Report::new(benchmark).what("rows", rows);
-        report.what("server_version", self.source.version.as_str())
+        let report = Report::new(benchmark).param("rows", rows);
+        report.param("server_version", self.source.version.as_str())
     }
 
     /// Drops and recreates a database for a replica.
@@ -296,7 +300,7 @@ impl Servers {
         let drop = format!("DROP DATABASE IF EXISTS {name} (FORCE)");
         let create = format!("CREATE DATABASE {name}");
         self.target.run(&[drop, create]).await?;
-        self.target.own()?.session(name).await
+        self.target.temporary_server()?.session(name).await
     }
 
     /// Creates the subscription `native`.
@@ -316,22 +320,26 @@ impl Servers {
         has_all: &str,
     ) -> anyhow::Result<f64> {
         let is_free = "SELECT NOT bool_or(active) FROM pg_replication_slots";
-        until_true(&self.source.own()?.session("postgres").await?, is_free).await?;
-        let target = Config::parse(&self.target.own()?.url("ours"))?;
+        until_true(
+            &self.source.temporary_server()?.session("postgres").await?,
+            is_free,
+        )
+        .await?;
+        let target = Config::parse(&self.target.temporary_server()?.url("ours"))?;
         let mut options = ApplyOptions::new(Arc::clone(&side.log), target, STREAM);
         options.start = Some(Position::default());
-        let began = Instant::now();
+        let started = Instant::now();
         let agent = side.capture(self.source.config.clone(), AgentLimits::default());
         let mut applier = Applier::start(options);
         tokio::select! {
             done = until_true(replica, has_all) => done?,
-            error = trouble(&agent) => return Err(error),
+            error = agent_failure(&agent) => return Err(error),
             ended = applier.join() => {
                 ended??;
                 bail!("the applier has ended");
             }
         }
-        let seconds = began.elapsed().as_secs_f64();
+        let seconds = started.elapsed().as_secs_f64();
         agent.drain().await;
         Ok(seconds)
     }
@@ -340,7 +348,7 @@ impl Servers {
     async fn copy(&self) -> anyhow::Result<()> {
         let options = CopyOptions {
             source: self.source.config.clone(),
-            target: Config::parse(&self.target.own()?.url(REPLICA))?,
+            target: Config::parse(&self.target.temporary_server()?.url(REPLICA))?,
             scope: Scope {
                 publication: PUBLICATION.to_owned(),
                 ..Scope::default()
@@ -362,7 +370,10 @@ impl Servers {
             command.args(options).arg(directory);
             command
         };
-        let (source, target) = (self.source.url.clone(), self.target.own()?.url(REPLICA));
+        let (source, target) = (
+            self.source.url.clone(),
+            self.target.temporary_server()?.url(REPLICA),
+        );
         let plain = ["-Fd", "-Z0", "--no-sync", "-f"];
         peer::run(command("pg_dump", source, &plain)).await?;
         peer::run(command("pg_restore", target, &["--no-publications"])).await
@@ -372,7 +383,7 @@ impl Servers {
     /// measurement is invalid.
     async fn compare(&self, replica: &Session, query: &str) -> anyhow::Result<()> {
         ensure!(
-            replica.sql(query).await? == self.source.own()?.sql(query).await?,
+            replica.sql(query).await? == self.source.temporary_server()?.sql(query).await?,
             "a replica differs from its source"
         );
         Ok(())
@@ -383,7 +394,7 @@ impl Servers {
 async fn until_true(session: &Session, query: &str) -> anyhow::Result<()> {
     let asked = async {
         while session.value(query).await? != "t" {
-            sleep(ASK_EVERY).await;
+            sleep(POLL_INTERVAL).await;
         }
         anyhow::Ok(())
     };

@@ -60,12 +60,12 @@ pub(super) struct Figures {
     /// The baseline's rate in the same rounds. Empty if there is no baseline.
     pub(super) theirs: Vec<f64>,
     peer: &'static str,
-    noted: Vec<(&'static str, f64)>,
+    recorded: Vec<(&'static str, f64)>,
 }
 
 impl Figures {
     /// Creates an empty set for a comparison with the named baseline.
-    pub(super) fn beside(peer: &'static str) -> Self {
+    pub(super) fn with_baseline(peer: &'static str) -> Self {
         Self {
             peer,
             ..Self::default()
@@ -73,13 +73,13 @@ impl Figures {
     }
 
     /// Records one round's value for a metric in [`FIGURES`].
-    pub(super) fn note(&mut self, name: &'static str, value: f64) {
+    pub(super) fn record(&mut self, name: &'static str, value: f64) {
         debug_assert!(FIGURES.iter().any(|figure| figure.0 == name), "{name}");
-        self.noted.push((name, value));
+        self.recorded.push((name, value));
     }
 
     fn spread(&self, name: &str) -> Option<Spread> {
-        let noted = self.noted.iter().filter(|noted| noted.0 == name);
+        let noted = self.recorded.iter().filter(|noted| noted.0 == name);
         Spread::of(noted.map(|noted| noted.1))
     }
 }
@@ -91,7 +91,7 @@ pub(super) struct Report {
     headline: Vec<String>,
     lines: Vec<[String; 3]>,
     /// The kind of third column.
-    pub(super) beside: u8,
+    pub(super) third_column: u8,
 }
 
 /// The kinds of third column.
@@ -121,23 +121,23 @@ impl Report {
             fields: Map::from_iter([("benchmark".to_owned(), benchmark.into())]),
             headline: vec![benchmark.to_owned()],
             lines: Vec::new(),
-            beside: SPREADS,
+            third_column: SPREADS,
         }
     }
 
     /// Adds a benchmark parameter. Null values are omitted.
-    pub(super) fn what(mut self, name: &str, value: impl Into<Value>) -> Self {
+    pub(super) fn param(mut self, name: &str, value: impl Into<Value>) -> Self {
         let value = value.into();
         if !value.is_null() {
-            self.headline.extend(words(name, &value));
-            self.part(name, value);
+            self.headline.extend(describe_param(name, &value));
+            self.field(name, value);
         }
         self
     }
 
     /// Adds the number of runs and of CPUs.
     pub(super) fn runs(self, runs: u32) -> Self {
-        self.what("runs", runs).what("processors", processors())
+        self.param("runs", runs).param("processors", processors())
     }
 
     /// Adds the results of all rounds. Each metric is reported as its median, except for the cases
@@ -162,16 +162,16 @@ impl Report {
     pub(super) fn figure(mut self, name: &str, value: impl Into<Value>) -> Self {
         let value = value.into();
         if let Some(number) = value.as_f64() {
-            self.line(words_of(name), format!("{number:.2}"), "");
-            self.part(name, value);
+            self.line(label_of(name), format!("{number:.2}"), "");
+            self.field(name, value);
         }
         self
     }
 
     /// Adds a metric whose minimum and maximum also appear in the JSON.
     pub(super) fn spread(mut self, name: &str, spread: Spread) -> Self {
-        self.spread_line(words_of(name), spread, 2);
-        self.part(name, json!(spread));
+        self.spread_line(label_of(name), spread, 2);
+        self.field(name, json!(spread));
         self
     }
 
@@ -180,15 +180,15 @@ impl Report {
         let Figures { ours, theirs, .. } = figures;
         if let Some(rate) = Spread::of(ours.iter().copied()) {
             self.spread_line("ours, per second", rate, 0);
-            self.part("rate", rate.median);
+            self.field("rate", rate.median);
         }
         let ratios = ours.iter().zip(theirs).map(|(ours, theirs)| ours / theirs);
         if let Some((rate, ratio)) = Spread::of(theirs.iter().copied()).zip(Spread::of(ratios)) {
             self.spread_line(figures.peer, rate, 0);
             self.spread_line("ratio", ratio, 2);
-            self.part("peer", figures.peer);
-            self.part("peer_rate", rate.median);
-            self.part("ratio", ratio.median);
+            self.field("peer", figures.peer);
+            self.field("peer_rate", rate.median);
+            self.field("ratio", ratio.median);
         }
     }
 
@@ -196,7 +196,7 @@ impl Report {
     pub(super) fn comparison(mut self, name: &str, figures: &Figures) -> Self {
         let mut one = Self::new(name).figures(figures);
         one.fields.remove("benchmark");
-        self.part(name, one.fields);
+        self.field(name, one.fields);
         for [what, median, spread] in one.lines {
             self.line(&format!("{name}: {what}"), median, spread);
         }
@@ -212,7 +212,7 @@ impl Report {
             let bar = bucket.bar(highest.unwrap_or_default());
             self.line(&bounds, bucket.count.to_string(), bar);
         }
-        self.part("histogram", json!(buckets));
+        self.field("histogram", json!(buckets));
         self
     }
 
@@ -223,7 +223,7 @@ impl Report {
     }
 
     /// Adds a field to the JSON output only.
-    pub(super) fn part(&mut self, name: &str, value: impl Into<Value>) {
+    pub(super) fn field(&mut self, name: &str, value: impl Into<Value>) {
         self.fields.insert(name.to_owned(), value.into());
     }
 
@@ -234,16 +234,16 @@ impl Report {
 
     pub(super) fn print(mut self, global: &Global) -> io::Result<()> {
         if matches!(global.output, Format::Table | Format::Wide) {
-            output::talk(&format!("{}\n", self.headline.join(", ")));
+            output::stderr(&format!("{}\n", self.headline.join(", ")));
             let lines = self.lines.into_iter();
-            return match self.beside {
+            return match self.third_column {
                 SPREADS => output::list(global, &Vec::from_iter(lines.map(Line::<SPREADS>))),
                 AIMS => output::list(global, &Vec::from_iter(lines.map(Line::<AIMS>))),
                 _ => output::list(global, &Vec::from_iter(lines.map(Line::<NOTES>))),
             };
         }
         // Results from a debug build are meaningless.
-        self.part("debug_build", cfg!(debug_assertions));
+        self.field("debug_build", cfg!(debug_assertions));
         output::value(global, &self.fields)
     }
 }
@@ -294,18 +294,18 @@ impl Bucket {
 }
 
 /// Returns the command-line spelling of a value.
-pub(super) fn word(value: impl ValueEnum) -> String {
+pub(super) fn value_name(value: impl ValueEnum) -> String {
     let value = value.to_possible_value();
     value.map(|it| it.get_name().to_owned()).unwrap_or_default()
 }
 
-fn words_of(figure: &str) -> &str {
+fn label_of(figure: &str) -> &str {
     let found = FIGURES.iter().find(|(name, _)| *name == figure);
     found.map_or(figure, |(_, words)| words)
 }
 
 /// Formats a parameter for the headline. Returns `None` for a parameter that is not worth showing.
-fn words(name: &str, value: &Value) -> Option<String> {
+fn describe_param(name: &str, value: &Value) -> Option<String> {
     let number = value.as_f64().unwrap_or_default();
     let mib = value.as_u64().unwrap_or_default() >> 20;
     let text = value.as_str().unwrap_or_default();
@@ -337,12 +337,12 @@ mod tests {
 
     #[test]
     fn a_program_finds_the_figures_and_what_was_run_and_nothing_else() {
-        let mut figures = Figures::beside("peer");
+        let mut figures = Figures::with_baseline("peer");
         (figures.ours, figures.theirs) = (vec![2.0, 9.0, 8.0], vec![1.0, 3.0, 2.0]);
-        figures.note("p50_ms", 1.0);
+        figures.record("p50_ms", 1.0);
         let report = Report::new("test")
-            .what("rows", 5)
-            .what("workers", None::<u32>)
+            .param("rows", 5)
+            .param("workers", None::<u32>)
             .runs(3)
             .figures(&figures);
         let names: Vec<&String> = report.fields.keys().collect();

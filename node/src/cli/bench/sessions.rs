@@ -16,8 +16,8 @@ use super::{
     context::Bench,
     hold,
     log::{TRANSACTION_CHANGES, fill},
-    measure::{Whose, resident_mib, with_memory},
-    node_side::{NodeSide, STREAM, Served},
+    measure::{CpuScope, resident_mib, with_memory},
+    node_side::{GatewayServer, NodeSide, STREAM},
     report::{Figures, Report},
 };
 
@@ -56,9 +56,9 @@ pub(super) struct StuckArgs {
 
 /// Opens `count` sessions sequentially and returns the elapsed seconds. They read from their
 /// streams only if `reads` is set.
-async fn open(served: &Served, count: u64, reads: bool) -> anyhow::Result<(Child, f64)> {
+async fn open(served: &GatewayServer, count: u64, reads: bool) -> anyhow::Result<(Child, f64)> {
     let uris = (0..count).map(|number| format!("{STREAM}/{number}"));
-    let order = hold::Order {
+    let order = hold::HoldSpec {
         nodes: vec![served.address().to_owned()],
         uris: uris.collect(),
         at_once: 1,
@@ -76,7 +76,7 @@ pub(super) async fn idle(args: &SessionsArgs, bench: &Bench) -> anyhow::Result<R
     bench.step(format!("opening {count} sessions"));
     let (mut child, seconds) = open(&served, count, true).await?;
     bench.step("idle");
-    let meter = Whose::Own.meter();
+    let meter = CpuScope::Own.meter();
     tokio::time::sleep(IDLE).await;
     let (percent, after) = (meter.read().busy() * 100.0, resident_mib());
     let kib = (after - before) * 1024.0 / count as f64;
@@ -85,7 +85,7 @@ pub(super) async fn idle(args: &SessionsArgs, bench: &Bench) -> anyhow::Result<R
     ));
     bench.step("sending one change to all sessions");
     fill(node.log.as_ref(), 1).await?;
-    let reached: u64 = child.answer().await?;
+    let reached: u64 = child.response().await?;
     ensure!(
         reached == count,
         "a change reached {reached} of {count} sessions"
@@ -95,9 +95,9 @@ pub(super) async fn idle(args: &SessionsArgs, bench: &Bench) -> anyhow::Result<R
     node.close().await;
     let mut figures = Figures::default();
     figures.ours.push(count as f64 / seconds);
-    figures.note("rss_before_mib", before);
-    figures.note("rss_mib", after);
-    let report = Report::new("sessions").what("sessions", count);
+    figures.record("rss_before_mib", before);
+    figures.record("rss_mib", after);
+    let report = Report::new("sessions").param("sessions", count);
     Ok(report.runs(1).figures(&figures))
 }
 
@@ -116,10 +116,10 @@ pub(super) async fn stuck(args: &StuckArgs, bench: &Bench) -> anyhow::Result<Rep
     served.stop().await?;
     node.close().await;
     Ok(Report::new("stuck")
-        .what("rows", rows)
-        .what("transaction_rows", TRANSACTION_CHANGES)
-        .what("log_bytes", written)
-        .what("sessions", args.count)
+        .param("rows", rows)
+        .param("transaction_rows", TRANSACTION_CHANGES)
+        .param("log_bytes", written)
+        .param("sessions", args.count)
         .runs(1)
         .figure("rss_before_mib", before)
         .figure("rss_mib", peak))

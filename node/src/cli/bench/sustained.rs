@@ -14,12 +14,12 @@ use std::{os::unix::fs::MetadataExt as _, path::PathBuf, time::Duration};
 
 use anyhow::{Context as _, ensure};
 use clap::Args;
-use pgcapture_engine::slot::reader_choice::ReaderWish;
+use pgcapture_engine::slot::reader_choice::ReaderMode;
 use serde_json::{Map, Value, json};
 
 use self::{
     load::Pace,
-    reader::{Reader, SETTINGS, Stage, Who},
+    reader::{Environment, Reader, ReaderKind, SETTINGS},
     search::{Limit, Search},
 };
 use super::{
@@ -27,7 +27,7 @@ use super::{
     database::{Database, DatabaseArgs, RUN_SLOT},
     peer::{self, RECEIVER},
     replica::SUBSCRIPTION,
-    report::{NOTES, Report, word},
+    report::{NOTES, Report, value_name},
     workload::{SCHEMA, Table},
 };
 
@@ -78,7 +78,7 @@ pub(super) struct Plan<'a> {
     pub(super) args: &'a SustainedArgs,
     pub(super) database: &'a DatabaseArgs,
     /// `None` measures both the WAL reader and the slot.
-    pub(super) reader: Option<ReaderWish>,
+    pub(super) reader: Option<ReaderMode>,
     pub(super) table: Table,
     pub(super) transaction_rows: u64,
     /// Maximum changes per trial.
@@ -86,16 +86,22 @@ pub(super) struct Plan<'a> {
 }
 
 impl Plan<'_> {
-    fn readers(&self) -> anyhow::Result<Vec<(&str, Who)>> {
-        let both = vec![ReaderWish::Log, ReaderWish::Slot];
+    fn readers(&self) -> anyhow::Result<Vec<(&str, ReaderKind)>> {
+        let both = vec![ReaderMode::Log, ReaderMode::Slot];
         let ours = self.reader.map_or(both, |reader| vec![reader]);
-        let mut all = vec![("nobody", Who::Nobody)];
-        all.extend(ours.iter().map(|wish| (wish.as_str(), Who::Ours(*wish))));
-        all.extend([(RECEIVER, Who::Receiver), (SUBSCRIPTION, Who::Subscription)]);
+        let mut all = vec![("nobody", ReaderKind::Nobody)];
+        all.extend(
+            ours.iter()
+                .map(|spec| (spec.as_str(), ReaderKind::Ours(*spec))),
+        );
+        all.extend([
+            (RECEIVER, ReaderKind::Receiver),
+            (SUBSCRIPTION, ReaderKind::Subscription),
+        ]);
         for (name, program) in &self.args.peers {
             let is_new = all.iter().all(|(known, _)| known != name);
             ensure!(is_new, "two readers are named {name}");
-            all.push((name, Who::Program(program.clone())));
+            all.push((name, ReaderKind::Program(program.clone())));
         }
         let names: Vec<&str> = all.iter().map(|(name, _)| *name).collect();
         let only = &self.args.only;
@@ -113,7 +119,7 @@ pub(super) async fn run(plan: &Plan<'_>, bench: &Bench) -> anyhow::Result<Report
     bench.step("starting PostgreSQL");
     let database = Database::open(plan.database, &SETTINGS).await?;
     let server = database.server.as_ref();
-    let stage = Stage {
+    let stage = Environment {
         database: &database,
         server: server
             .context("sustained mode overloads the server and fills its disk: omit --url")?,
@@ -132,32 +138,32 @@ pub(super) async fn run(plan: &Plan<'_>, bench: &Bench) -> anyhow::Result<Report
     ));
     database.run(&setup).await?;
     let mut found = Vec::new();
-    for (name, who) in readers {
-        if who == Who::Receiver && !peer::is_there(&database).await {
+    for (name, kind) in readers {
+        if kind == ReaderKind::Receiver && !peer::is_available(&database).await {
             bench.result("pg_recvlogical was not found and is skipped (see --pg-bin)");
             continue;
         }
-        let search = match Box::pin(search(plan, &stage, name, &who)).await {
+        let search = match Box::pin(search(plan, &stage, name, &kind)).await {
             // A failing external program must not discard the other readers' results.
-            Err(error) if matches!(who, Who::Program(_)) => Err(format!("{error:#}")),
+            Err(error) if matches!(kind, ReaderKind::Program(_)) => Err(format!("{error:#}")),
             search => Ok(search.with_context(|| format!("measure {name}"))?),
         };
-        found.push(Found { name, who, search });
+        found.push(ReaderResult { name, kind, search });
     }
     let report = Report::new("capture")
-        .what("mode", "sustained")
-        .what("table", word(plan.table))
-        .what("transaction_rows", plan.transaction_rows)
-        .what("seconds", plan.args.seconds)
-        .what("writers", load::writers());
-    Ok(tell(database.tell(report, 1), &found))
+        .param("mode", "sustained")
+        .param("table", value_name(plan.table))
+        .param("transaction_rows", plan.transaction_rows)
+        .param("seconds", plan.args.seconds)
+        .param("writers", load::writers());
+    Ok(add_results(database.add_to_report(report, 1), &found))
 }
 
 async fn search(
     plan: &Plan<'_>,
-    stage: &Stage<'_>,
+    stage: &Environment<'_>,
     name: &str,
-    who: &Who,
+    who: &ReaderKind,
 ) -> anyhow::Result<Search> {
     let bench = stage.bench;
     let time = Duration::from_secs(plan.args.seconds);
@@ -168,12 +174,12 @@ async fn search(
     };
     let mut reader = Reader::start(who, stage).await?;
     let mut estimate = rate_max;
-    if *who != Who::Nobody {
+    if *who != ReaderKind::Nobody {
         bench.step(format!("{name}: estimating"));
-        load::greet(stage, &mut reader).await?;
+        load::wait_until_ready(stage, &mut reader).await?;
         estimate = load::probe(stage, &mut reader, part(PROBE_PART)).await?;
     }
-    if matches!(who, Who::Program(_)) {
+    if matches!(who, ReaderKind::Program(_)) {
         for _ in 0..WARM_UPS_MAX {
             bench.step(format!("{name}: warming up, {estimate:.0} changes/s"));
             let before = estimate;
@@ -189,8 +195,8 @@ async fn search(
             true => format!("{name}: trying {rate:.0} changes/s"),
             false => format!("{name}: writing as fast as possible"),
         });
-        reader = reader.renew(stage).await?;
-        load::greet(stage, &mut reader).await?;
+        reader = reader.reset(stage).await?;
+        load::wait_until_ready(stage, &mut reader).await?;
         let trial = load::trial(stage, &mut reader, Pace { rate, time }).await?;
         let end = match trial.failed_by {
             None => "sustained for",
@@ -208,25 +214,25 @@ async fn search(
 }
 
 /// The result for one reader.
-struct Found<'a> {
+struct ReaderResult<'a> {
     name: &'a str,
-    who: Who,
+    kind: ReaderKind,
     search: Result<Search, String>,
 }
 
-impl Found<'_> {
+impl ReaderResult<'_> {
     fn rate(&self) -> Option<f64> {
         Some(self.search.as_ref().ok()?.best()?.committed)
     }
 
     /// Returns the table note and the JSON value.
-    fn told(&self, peer_rate: Option<f64>) -> (String, Value) {
+    fn summary(&self, peer_rate: Option<f64>) -> (String, Value) {
         let search = match &self.search {
             Ok(search) => search,
             Err(error) => return (format!("not measured: {error}"), json!({ "error": error })),
         };
         let ratio = self.rate().zip(peer_rate).map(|(rate, peer)| rate / peer);
-        let best = search.best().filter(|_| self.who != Who::Nobody);
+        let best = search.best().filter(|_| self.kind != ReaderKind::Nobody);
         let lag = best.map(|best| best.lag_seconds_max);
         let limit = match (search.limit(), search.failed()) {
             (Limit::Reader, Some(failed)) => format!("fell behind at {:.0}", failed.committed),
@@ -248,30 +254,32 @@ impl Found<'_> {
     }
 }
 
-fn tell(mut report: Report, found: &[Found<'_>]) -> Report {
-    report.beside = NOTES;
-    let peer = found.iter().find(|one| one.who == Who::Receiver);
-    let peer_rate = peer.and_then(Found::rate);
+fn add_results(mut report: Report, found: &[ReaderResult<'_>]) -> Report {
+    report.third_column = NOTES;
+    let peer = found.iter().find(|one| one.kind == ReaderKind::Receiver);
+    let peer_rate = peer.and_then(ReaderResult::rate);
     // Report the first pgcapture reader under the same JSON keys as the other modes use.
-    let ours = found.iter().find(|one| matches!(one.who, Who::Ours(_)));
-    if let Some((ours, rate)) = ours.zip(ours.and_then(Found::rate)) {
-        report.part("reader", ours.name);
-        report.part("rate", rate);
+    let ours = found
+        .iter()
+        .find(|one| matches!(one.kind, ReaderKind::Ours(_)));
+    if let Some((ours, rate)) = ours.zip(ours.and_then(ReaderResult::rate)) {
+        report.field("reader", ours.name);
+        report.field("rate", rate);
         if let Some(peer_rate) = peer_rate {
-            report.part("peer", RECEIVER);
-            report.part("peer_rate", peer_rate);
-            report.part("ratio", rate / peer_rate);
+            report.field("peer", RECEIVER);
+            report.field("peer_rate", peer_rate);
+            report.field("ratio", rate / peer_rate);
         }
     }
     let mut readers = Map::new();
     for one in found {
-        let (note, fields) = one.told(peer_rate);
+        let (note, fields) = one.summary(peer_rate);
         let rate = one
             .rate()
             .map_or("-".to_owned(), |rate| format!("{rate:.0}"));
         report.line(&format!("{}, per second", one.name), rate, note);
         readers.insert(one.name.to_owned(), fields);
     }
-    report.part("readers", readers);
+    report.field("readers", readers);
     report
 }

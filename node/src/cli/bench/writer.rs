@@ -26,7 +26,7 @@ const LEAD: Duration = Duration::from_millis(500);
 /// Starts a process that writes `count` single-row transactions over several sessions. It responds
 /// with the seconds from the first commit to the last.
 pub(super) async fn start(database: &Database, rate: u32, count: u64) -> anyhow::Result<Child> {
-    let order = Order {
+    let order = WriterSpec {
         url: database.url.clone(),
         password: database.password.as_ref().map(|it| it.expose().to_owned()),
         rate,
@@ -37,7 +37,7 @@ pub(super) async fn start(database: &Database, rate: u32, count: u64) -> anyhow:
 
 /// Parameters of the writer process.
 #[derive(Serialize, Deserialize)]
-pub(super) struct Order {
+pub(super) struct WriterSpec {
     /// The connection URL without the password.
     url: String,
     password: Option<String>,
@@ -88,7 +88,7 @@ impl Pace {
 }
 
 /// Entry point of the writer process.
-pub(super) async fn run(order: Order) -> anyhow::Result<()> {
+pub(super) async fn run(order: WriterSpec) -> anyhow::Result<()> {
     let mut config = Config::parse(&order.url)?;
     if let Some(password) = order.password {
         config = config.with_password(Secret::new(password));
@@ -109,5 +109,5 @@ pub(super) async fn run(order: Order) -> anyhow::Result<()> {
     };
     let written = try_join_all((0..SESSIONS).map(write)).await;
     written.context("a writer failed")?;
-    child::answer(&pace.began.elapsed().as_secs_f64())
+    child::respond(&pace.began.elapsed().as_secs_f64())
 }

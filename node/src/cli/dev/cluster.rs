@@ -9,7 +9,7 @@ use pgcapture_harness::{Network, Node, NodeSetup};
 use rustix::process::Signal;
 use tokio::time::{sleep, timeout};
 
-use super::control::{Answer, NodeState, NodeView, Request, Server, serve};
+use super::control::{NodeState, NodeView, Request, Response, Server, serve};
 
 /// Each node is a process that uses about 40 MiB.
 pub(super) const NODES_MAX: u8 = 9;
@@ -21,7 +21,7 @@ const METRICS_OFFSET: u16 = 90;
 const STOP_MAX: Duration = Duration::from_secs(20);
 
 /// Interval for checking, between requests, whether a node has exited.
-const LOOK_EVERY: Duration = Duration::from_millis(100);
+const POLL_INTERVAL: Duration = Duration::from_millis(100);
 
 /// Lines of a node's output to show when it exits.
 const TAIL_LINES: usize = 12;
@@ -54,10 +54,10 @@ impl Cluster {
         let level = format!("warn,openraft=error,pgcapture={level}");
         let setup = Node::setup(program).within(folder);
         let setup = setup.environment("PGCAPTURE_LOG", &level);
-        let setups = (1..=count).map(|number| at(&setup, port, number));
+        let setups = (1..=count).map(|number| setup_for(&setup, port, number));
         let setups: Vec<NodeSetup> = setups.collect::<Result<_, _>>()?;
         Ok(Self {
-            network: Network::start(&setups).await.map_err(broken)?,
+            network: Network::start(&setups).await.map_err(node_failure)?,
             setup,
             port,
             paused: BTreeSet::new(),
@@ -70,16 +70,16 @@ impl Cluster {
             tokio::select! {
                 stream = control.next() => {
                     let served = serve(stream, async |request| {
-                        self.look().await;
-                        let said = self.obey(request).await?;
+                        self.report_exits().await;
+                        let output = self.handle(request).await?;
                         let nodes = self.view();
-                        Ok(Answer::Done { said, nodes })
+                        Ok(Response::Done { said: output, nodes })
                     });
                     if let Err(error) = served.await {
                         tracing::debug!(%error, "a control client disconnected");
                     }
                 }
-                () = sleep(LOOK_EVERY) => self.look().await,
+                () = sleep(POLL_INTERVAL) => self.report_exits().await,
             }
         }
     }
@@ -92,77 +92,77 @@ impl Cluster {
             // A paused process must be resumed before it can handle the stop signal.
             drop(node.signal(Signal::CONT));
             if timeout(STOP_MAX, node.stop()).await.is_err() {
-                let said = format!("n{number} did not stop in time and was killed\n");
-                output::talk(&said);
+                let output = format!("n{number} did not stop in time and was killed\n");
+                output::stderr(&output);
             }
         });
         join_all(stops).await;
     }
 
     /// Executes a request and returns a description of the result.
-    async fn obey(&mut self, request: Request) -> Result<String, Failure> {
+    async fn handle(&mut self, request: Request) -> Result<String, Failure> {
         use NodeState::{Dead, Paused, Running};
         Ok(match request {
             Request::Status => String::new(),
             Request::Kill(number) => {
                 let node = self.node_in(number, &[Running, Paused])?;
-                node.kill().await.map_err(broken)?;
-                self.ended(number).await?;
+                node.kill().await.map_err(node_failure)?;
+                self.on_exit(number).await?;
                 format!("killed n{number}")
             }
             Request::Stop(number) => {
                 // The request is only to stop the node, so ignore its exit status.
                 drop(self.node_in(number, &[Running])?.stop().await);
-                self.ended(number).await?;
+                self.on_exit(number).await?;
                 format!("stopped n{number}")
             }
             Request::Pause(number) => {
                 let node = self.node_in(number, &[Running])?;
-                node.signal(Signal::STOP).map_err(broken)?;
+                node.signal(Signal::STOP).map_err(node_failure)?;
                 self.paused.insert(number);
                 format!("paused n{number}")
             }
             Request::Resume(number) => {
                 let node = self.node_in(number, &[Paused])?;
-                node.signal(Signal::CONT).map_err(broken)?;
+                node.signal(Signal::CONT).map_err(node_failure)?;
                 self.paused.remove(&number);
                 format!("resumed n{number}")
             }
             Request::Start(number) => {
                 self.node_in(number, &[Dead])?;
                 let started = self.network.start_again(usize::from(number) - 1).await;
-                started.map_err(broken)?;
+                started.map_err(node_failure)?;
                 format!("n{number} is ready again")
             }
             Request::Add => self.add().await?,
             Request::Partition(groups) => self.partition(groups).await?,
             Request::Heal => {
                 self.network.groups.clear();
-                self.network.arrange().await.map_err(broken)?;
+                self.network.update_links().await.map_err(node_failure)?;
                 "all nodes can reach each other again".to_owned()
             }
         })
     }
 
     /// Reports nodes that have exited unexpectedly.
-    async fn look(&mut self) {
+    async fn report_exits(&mut self) {
         for (number, node) in (1..).zip(&mut self.network.nodes) {
             if let Ok(Some(status)) = node.status() {
-                output::talk(&format!(
+                output::stderr(&format!(
                     "! n{number} exited unexpectedly ({status})\n{}  next: pgcapture dev start {number}\n",
                     tail(&node.log())
                 ));
                 self.paused.remove(&number);
             }
         }
-        if let Err(error) = self.network.arrange().await {
+        if let Err(error) = self.network.update_links().await {
             tracing::error!(%error, "cannot update the network links between the dev nodes");
         }
     }
 
-    async fn ended(&mut self, number: u8) -> Result<(), Failure> {
+    async fn on_exit(&mut self, number: u8) -> Result<(), Failure> {
         self.paused.remove(&number);
-        self.network.arrange().await.map_err(broken)
+        self.network.update_links().await.map_err(node_failure)
     }
 
     /// Returns the status of all nodes.
@@ -195,15 +195,17 @@ impl Cluster {
     async fn add(&mut self) -> Result<String, Failure> {
         let number = u8::try_from(self.network.nodes.len()).unwrap_or(NODES_MAX) + 1;
         if number > NODES_MAX {
-            return Err(refused(format!("dev supports at most {NODES_MAX} nodes")));
+            return Err(usage_error(format!(
+                "dev supports at most {NODES_MAX} nodes"
+            )));
         }
         if !self.network.groups.is_empty() {
             let text = "a new node cannot join during a partition, because it is in no group and can reach \
                         no other node".to_owned();
-            return Err(refused(text).next("pgcapture dev heal"));
+            return Err(usage_error(text).next("pgcapture dev heal"));
         }
-        let setup = at(&self.setup, self.port, number)?;
-        self.network.add(&setup).await.map_err(broken)?;
+        let setup = setup_for(&self.setup, self.port, number)?;
+        self.network.add(&setup).await.map_err(node_failure)?;
         let address = self.network.nodes.last().map(Node::address);
         let address = address.unwrap_or_default();
         Ok(format!("n{number} has joined at {address}"))
@@ -213,19 +215,23 @@ impl Cluster {
     async fn partition(&mut self, mut groups: Vec<BTreeSet<u8>>) -> Result<String, Failure> {
         let mut rest: BTreeSet<u8> = self.numbers().collect();
         for number in groups.iter().flatten() {
-            self.known(*number)?;
+            self.check_exists(*number)?;
             if !rest.remove(number) {
-                return Err(refused(format!("node {number} is listed in two groups")));
+                return Err(usage_error(format!(
+                    "node {number} is listed in two groups"
+                )));
             }
         }
         groups.push(rest);
         groups.retain(|group| !group.is_empty());
         if groups.len() < 2 {
-            return Err(refused("a partition needs at least two groups".to_owned()));
+            return Err(usage_error(
+                "a partition needs at least two groups".to_owned(),
+            ));
         }
         let indexes = |group: &BTreeSet<u8>| group.iter().map(|it| usize::from(*it) - 1).collect();
         self.network.groups = groups.iter().map(indexes).collect();
-        self.network.arrange().await.map_err(broken)?;
+        self.network.update_links().await.map_err(node_failure)?;
         let names = groups.iter().map(|group| {
             let names: Vec<String> = group.iter().map(|number| format!("n{number}")).collect();
             names.join(",")
@@ -241,7 +247,7 @@ impl Cluster {
         (1..).zip(&self.network.nodes).map(|(number, _)| number)
     }
 
-    fn known(&self, number: u8) -> Result<(), Failure> {
+    fn check_exists(&self, number: u8) -> Result<(), Failure> {
         if self.numbers().any(|known| known == number) {
             return Ok(());
         }
@@ -255,7 +261,7 @@ impl Cluster {
 
     /// Returns the node if it is in one of the `wanted` states.
     fn node_in(&mut self, number: u8, wanted: &[NodeState]) -> Result<&mut Node, Failure> {
-        self.known(number)?;
+        self.check_exists(number)?;
         let node = self.network.nodes.get(usize::from(number) - 1);
         let state = node.map_or(NodeState::Dead, |node| self.state(number, node));
         let found = self.network.nodes.get_mut(usize::from(number) - 1);
@@ -273,7 +279,7 @@ impl Cluster {
 }
 
 /// Returns `setup` with the ports of node `number`.
-fn at(setup: &NodeSetup, first: u16, number: u8) -> Result<NodeSetup, Failure> {
+fn setup_for(setup: &NodeSetup, first: u16, number: u8) -> Result<NodeSetup, Failure> {
     let (listen, metrics) = ports(first, number)?;
     Ok(setup.clone().ports(listen, metrics))
 }
@@ -286,12 +292,12 @@ fn tail(log: &str) -> String {
     lines.map(|line| format!("  | {line}\n")).collect()
 }
 
-fn refused(text: String) -> Failure {
+fn usage_error(text: String) -> Failure {
     Failure::usage(text).next("pgcapture dev partition 1 2,3")
 }
 
 /// Converts an error from starting or stopping a node, including a port that is already in use.
-fn broken(error: anyhow::Error) -> Failure {
+fn node_failure(error: anyhow::Error) -> Failure {
     let text = format!("{error:#}");
     let mut causes = error
         .chain()

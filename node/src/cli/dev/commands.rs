@@ -15,7 +15,7 @@ use super::control::{self, NodeView, Request};
 
 /// Timeout for listing the running nodes. `dev` has the list in memory, so do not wait if it is
 /// busy with a node.
-const ANSWER_MAX: Duration = Duration::from_millis(500);
+const RESPONSE_TIMEOUT: Duration = Duration::from_millis(500);
 
 /// Commands that control a running `dev`.
 #[derive(Clone, Debug, Subcommand)]
@@ -139,10 +139,10 @@ pub(super) async fn run(global: &Global, command: DevCommand) -> Result<(), Fail
         DevCommand::Heal(target) => (target, Request::Heal),
     };
     let path = control::path(target.port(global)?);
-    let (said, nodes) = control::ask(&path, &request, global.timeout.0).await?;
-    if global.output.is_for_people() {
+    let (output, nodes) = control::call(&path, &request, global.timeout.0).await?;
+    if global.output.is_human_readable() {
         if !global.quiet {
-            output::talk(&format!("{said}\n"));
+            output::stderr(&format!("{output}\n"));
         }
         return Ok(());
     }
@@ -196,12 +196,12 @@ async fn status(global: &Global, target: Target) -> Result<(), Failure> {
     let port = target.port(&global)?;
     let socket = control::path(port);
     let nodes = if socket.exists() {
-        let asked = control::ask(&socket, &Request::Status, global.timeout.0).await?;
+        let asked = control::call(&socket, &Request::Status, global.timeout.0).await?;
         asked.1
     } else {
         Vec::new()
     };
-    if !nodes.is_empty() && global.output.is_for_people() {
+    if !nodes.is_empty() && global.output.is_human_readable() {
         return Ok(output::list(&global, &nodes)?);
     }
     // Any running node can respond for the cluster.
@@ -245,8 +245,8 @@ async fn every_node_at(socket: &Path) -> Option<String> {
     if !socket.exists() {
         return None;
     }
-    let answer = control::ask(socket, &Request::Status, ANSWER_MAX).await;
-    let (_, nodes) = answer.ok()?;
+    let response = control::call(socket, &Request::Status, RESPONSE_TIMEOUT).await;
+    let (_, nodes) = response.ok()?;
     running(&nodes)
 }
 

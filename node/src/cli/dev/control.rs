@@ -17,7 +17,7 @@ use pgcapture_cli::{
     show::output::{self, Column, View},
 };
 use pgcapture_engine::codes;
-use pgcapture_harness::Caretaker;
+use pgcapture_harness::Watchdog;
 use serde::{Deserialize, Serialize};
 use tokio::{
     io::{AsyncBufReadExt as _, AsyncReadExt as _, AsyncWriteExt as _, BufReader},
@@ -64,7 +64,7 @@ pub(super) enum Request {
 
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "snake_case")]
-pub(super) enum Answer {
+pub(super) enum Response {
     Done {
         /// A description of the action. Empty for `Status`.
         said: String,
@@ -164,7 +164,7 @@ fn path_in(folder: &Path, port: u16) -> PathBuf {
 
 /// Sends a request to the control socket at `path`. Returns the result's description and the state
 /// of all nodes.
-pub(super) async fn ask(
+pub(super) async fn call(
     path: &Path,
     request: &Request,
     limit: Duration,
@@ -174,8 +174,11 @@ pub(super) async fn ask(
     let stream =
         stream.map_err(|error| no_dev(format!("cannot connect to {}: {error}", path.display())))?;
     match tokio::time::timeout(limit, exchange(stream, request)).await {
-        Ok(Ok(Answer::Done { said, nodes })) => Ok((said, nodes)),
-        Ok(Ok(Answer::Refused(failure))) => Err(failure),
+        Ok(Ok(Response::Done {
+            said: output,
+            nodes,
+        })) => Ok((output, nodes)),
+        Ok(Ok(Response::Refused(failure))) => Err(failure),
         Ok(Err(error)) => Err(no_dev(format!(
             "dev did not return a valid response: {error}"
         ))),
@@ -188,12 +191,12 @@ pub(super) async fn ask(
     }
 }
 
-async fn exchange(mut stream: UnixStream, request: &Request) -> io::Result<Answer> {
+async fn exchange(mut stream: UnixStream, request: &Request) -> io::Result<Response> {
     stream.write_all(&line(request)?).await?;
-    let Some(answer) = read_line(&mut stream).await? else {
+    let Some(response) = read_line(&mut stream).await? else {
         return Err(io::Error::other("dev closed the connection"));
     };
-    serde_json::from_str(&answer).map_err(io::Error::other)
+    serde_json::from_str(&response).map_err(io::Error::other)
 }
 
 fn line<T: Serialize>(value: &T) -> io::Result<Vec<u8>> {
@@ -216,7 +219,7 @@ async fn read_line(stream: &mut UnixStream) -> io::Result<Option<String>> {
 pub(super) struct Server {
     path: PathBuf,
     listener: UnixListener,
-    _caretaker: Caretaker,
+    _caretaker: Watchdog,
 }
 
 impl Server {
@@ -227,7 +230,7 @@ impl Server {
             return Err(Failure::new(1, &codes::node::ADDRESS_IN_USE, text)
                 .next("stop it, or choose another --port"));
         }
-        let made = listen(&path).and_then(|made| Ok((made, Caretaker::of(&path)?)));
+        let made = listen(&path).and_then(|made| Ok((made, Watchdog::of(&path)?)));
         let (listener, caretaker) = made.map_err(|error| {
             let text = format!("cannot create a socket at {}: {error}", path.display());
             Failure::new(1, &codes::node::ADDRESS_IN_USE, text)
@@ -283,21 +286,21 @@ fn listen(path: &Path) -> io::Result<UnixListener> {
 /// Reads one request, passes it to the handler and writes the response.
 pub(super) async fn serve(
     mut stream: UnixStream,
-    obey: impl AsyncFnOnce(Request) -> Result<Answer, Failure>,
+    obey: impl AsyncFnOnce(Request) -> Result<Response, Failure>,
 ) -> io::Result<()> {
     let heard = tokio::time::timeout(REQUEST_MAX, read_line(&mut stream)).await;
     let Some(heard) = heard.map_err(io::Error::other)?? else {
         return Ok(());
     };
-    let answer = match serde_json::from_str(&heard) {
+    let response = match serde_json::from_str(&heard) {
         Ok(request) => obey(request).await,
         Err(error) => Err(
             Failure::usage(format!("dev does not recognize this request: {error}"))
                 .next("use the same version of pgcapture as dev"),
         ),
     };
-    let answer = answer.unwrap_or_else(Answer::Refused);
-    stream.write_all(&line(&answer)?).await
+    let response = response.unwrap_or_else(Response::Refused);
+    stream.write_all(&line(&response)?).await
 }
 
 #[cfg(test)]

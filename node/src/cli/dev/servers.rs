@@ -8,7 +8,7 @@ use pgcapture_engine::codes;
 use pgcapture_harness::{NoPrograms, Server};
 use pgcapture_proto::admin::v1::ReplicaDefinition;
 
-use crate::cli::orders;
+use crate::cli::admin_calls;
 
 /// Maximum number of servers of each kind. Each is a separate PostgreSQL instance.
 const REPLICAS_MAX: i64 = 4;
@@ -57,7 +57,7 @@ impl Servers {
                 kind: kind.to_owned(),
                 ..ReplicaDefinition::default()
             };
-            orders::add_replica(address, definition).await
+            admin_calls::add_replica(address, definition).await
         };
         let count = args.replicas + args.followers;
         if count == 0 {

@@ -66,7 +66,7 @@ INSERT INTO items SELECT id, 1, 'sku-' || id % 1000, 1, total FROM orders;
 const TICK: Duration = Duration::from_millis(20);
 
 /// Delay before the load generator reconnects.
-const AGAIN_AFTER: Duration = Duration::from_millis(250);
+const RETRY_DELAY: Duration = Duration::from_millis(250);
 
 /// SQLSTATE with which a database fenced by an upgrade rejects writes.
 const READ_ONLY: &str = "25006";
@@ -89,7 +89,7 @@ pub(super) struct Shop {
 impl Shop {
     /// Creates the tables. On a user-supplied server they get their own schema.
     pub(super) async fn create(url: &str, is_foreign: bool) -> Result<Self, Failure> {
-        let bad = |error: ConfigError| Failure::new(2, error.explanation(), error.to_string());
+        let bad = |error: ConfigError| Failure::new(2, error.error_code(), error.to_string());
         let config = Config::parse(url).map_err(bad)?;
         let (url, _) = Config::split_password(url).map_err(bad)?;
         let shop = Self {
@@ -98,7 +98,7 @@ impl Shop {
             schema: if is_foreign { FOREIGN_SCHEMA } else { "public" },
         };
         let made = shop.make_tables().await;
-        made.map_err(|error| Failure::new(1, error.explanation(), error.to_string()))?;
+        made.map_err(|error| Failure::new(1, error.error_code(), error.to_string()))?;
         Ok(shop)
     }
 
@@ -185,7 +185,7 @@ pub(super) fn start_load(load: Load, shops: Vec<Shop>, stop: CancellationToken) 
                 Err(error) => tracing::warn!(%error, "the load was interrupted; restarting it"),
             }
             tokio::select! {
-                () = tokio::time::sleep(AGAIN_AFTER) => (),
+                () = tokio::time::sleep(RETRY_DELAY) => (),
                 () = stop.cancelled() => return,
             }
         }

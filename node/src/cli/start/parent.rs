@@ -19,14 +19,14 @@ pub(in crate::cli) struct Parent {
 
 impl Parent {
     /// Returns a watcher that never fires, for a process that is independent of its parent.
-    pub(in crate::cli) const fn nobody() -> Self {
+    pub(in crate::cli) const fn detached() -> Self {
         Self { pipe: None }
     }
 
     /// Watches stdin if `is_wanted`; otherwise ignores the parent.
     pub(super) fn watch(is_wanted: bool) -> io::Result<Self> {
         if !is_wanted {
-            return Ok(Self::nobody());
+            return Ok(Self::detached());
         }
         // A process stopped by `dev pause` would not notice that stdin has closed, so have the
         // kernel resume it when the parent exits.
@@ -38,12 +38,12 @@ impl Parent {
     }
 
     /// Waits until the parent has exited.
-    pub(super) async fn gone(&mut self) {
+    pub(super) async fn exited(&mut self) {
         let Some(pipe) = &mut self.pipe else {
             return std::future::pending().await;
         };
-        let mut said = [0; 64];
+        let mut output = [0; 64];
         // Treat a read error as end of file.
-        while pipe.read(&mut said).await.is_ok_and(|length| length > 0) {}
+        while pipe.read(&mut output).await.is_ok_and(|length| length > 0) {}
     }
 }

@@ -5,10 +5,10 @@ use std::fs;
 use pgcapture_harness::{Result, SOURCE, Server, id, until};
 use rustix::process::Signal;
 
-use super::{CAPTURE, Old, old};
+use super::{CAPTURE, GoSetup, go_setup};
 
 /// Returns the tables of the first `count` changes in the topic.
-async fn first_tables(old: &Old, count: usize) -> Result<Vec<String>> {
+async fn first_tables(old: &GoSetup, count: usize) -> Result<Vec<String>> {
     let reader = old.reader().await?;
     let start = [("Start", "earliest".into())];
     let mut consumer = reader.capture(SOURCE, &start).await?;
@@ -23,7 +23,7 @@ async fn first_tables(old: &Old, count: usize) -> Result<Vec<String>> {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn a_named_table_without_a_key_is_captured_with_a_warning() -> Result<()> {
-    let Some(mut old) = old().await? else {
+    let Some(mut old) = go_setup().await? else {
         return Ok(());
     };
     let tables = "CREATE TABLE keyless (id bigint); CREATE TABLE other (id bigint)";
@@ -34,19 +34,19 @@ async fn a_named_table_without_a_key_is_captured_with_a_warning() -> Result<()> 
         let folder = old.shell.file(folder).display().to_string();
         old.shell.set("STATE_DIRECTORY", &folder);
         let mut running = old.shell.start(&format!("{CAPTURE} --Tables keyless"))?;
-        running.until_said("UPDATE and DELETE … keyless").await?;
+        running.until_output("UPDATE and DELETE … keyless").await?;
         let rows =
             "INSERT INTO other VALUES (1); UPDATE other SET id = 2; INSERT INTO keyless VALUES (1)";
         old.server.sql(rows).await?;
         assert_eq!(first_tables(&old, 1).await?, ["keyless"]);
-        running.end(Signal::TERM).await?;
+        running.terminate(Signal::TERM).await?;
     }
     Ok(())
 }
 
 #[tokio::test(flavor = "multi_thread")]
 async fn a_role_that_cannot_publish_all_tables_captures_its_own() -> Result<()> {
-    let Some(mut old) = old().await? else {
+    let Some(mut old) = go_setup().await? else {
         return Ok(());
     };
     let role = "CREATE ROLE app LOGIN REPLICATION; GRANT CREATE ON DATABASE postgres TO app; \
@@ -73,7 +73,8 @@ const EXTENSION: &str = "
 #[tokio::test(flavor = "multi_thread")]
 async fn the_extension_of_the_go_program_is_created_where_the_server_has_it() -> Result<()> {
     // Older servers find extensions only in their installation directory.
-    let (Some(setup), Some(mut old)) = (Server::setup().with_major(18..)?, old().await?) else {
+    let (Some(setup), Some(mut old)) = (Server::setup().with_major(18..)?, go_setup().await?)
+    else {
         return Ok(());
     };
     old.server = setup.start().await?;
@@ -94,7 +95,7 @@ async fn the_extension_of_the_go_program_is_created_where_the_server_has_it() ->
     for folder in ["first", "second"] {
         let folder = old.shell.file(folder).display().to_string();
         old.shell.set("STATE_DIRECTORY", &folder);
-        old.capture().await?.end(Signal::TERM).await?;
+        old.capture().await?.terminate(Signal::TERM).await?;
     }
     let session = old.server.session("postgres").await?;
     // The first statement that the Go implementation runs.

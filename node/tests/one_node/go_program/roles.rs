@@ -1,7 +1,7 @@
 //! Dumps with `controller`, `agent` and `gateway` as separate processes, started with the Go
 //! implementation's command lines.
 
-use pgcapture_harness::{Capture, Port, Result, Running, Shell, World, id, until};
+use pgcapture_harness::{Capture, Harness, Port, Result, Running, Shell, id, until};
 use pgcapture_proto::pgcapture::{
     AgentDumpRequest, DumpInfoResponse, ScheduleRequest, agent_client::AgentClient,
     db_log_controller_client::DbLogControllerClient,
@@ -12,7 +12,7 @@ use tonic::{
     transport::{Channel, Endpoint},
 };
 
-use super::{first, old};
+use super::{first, go_setup};
 use crate::{PROGRAM, T, one_node::dumps::is_dump_row};
 
 const URI: &str = "database|search";
@@ -41,7 +41,7 @@ async fn schedule(controller: &Port, tables: &[&str]) -> Result<Result<(), Statu
 
 async fn start(shell: &Shell, line: &str) -> Result<Running> {
     let running = shell.start(line)?;
-    running.until_said("is ready").await?;
+    running.until_output("is ready").await?;
     Ok(running)
 }
 
@@ -58,7 +58,7 @@ async fn dumped_ids(consumer: &mut Capture, count: usize) -> Result<Vec<i64>> {
 /// The Go project's demo: both databases are empty at the start.
 #[tokio::test(flavor = "multi_thread")]
 async fn a_schedule_reaches_the_consumer_through_all_three_roles() -> Result<()> {
-    let Some(mut old) = old().await? else {
+    let Some(mut old) = go_setup().await? else {
         return Ok(());
     };
     old.server.sql("CREATE DATABASE sink").await?;
@@ -98,24 +98,24 @@ async fn a_schedule_reaches_the_consumer_through_all_three_roles() -> Result<()>
     consumer.ack(&row).await?;
     assert_eq!(id(&row), 1);
     assert_eq!(dumped_ids(&mut consumer, 2).await?, [2, 3]);
-    controlling.until_said("dump schedule finished").await?;
+    controlling.until_output("dump schedule finished").await?;
 
     // The gateway reconnects to a restarted controller, and a requeued range is delivered again.
-    assert_eq!(controlling.end(Signal::TERM).await?, Some(0));
+    assert_eq!(controlling.terminate(Signal::TERM).await?, Some(0));
     let _controlling = start(shell, controller_line).await?;
     schedule(&controller, &["keyless"]).await??;
     let row = consumer.next().await?;
-    consumer.send_back(&row, "not now").await?;
+    consumer.requeue(&row, "not now").await?;
     assert_eq!(dumped_ids(&mut consumer, 1).await?, [3]);
     old.server.sql("INSERT INTO t VALUES (4)").await?;
     assert_eq!(id(&consumer.take().await?), 4);
-    assert_eq!(serving.end(Signal::TERM).await?, Some(0));
+    assert_eq!(serving.terminate(Signal::TERM).await?, Some(0));
     Ok(())
 }
 
 #[tokio::test(flavor = "multi_thread")]
 async fn a_source_without_a_replica_does_not_stop_the_dumps_of_another() -> Result<()> {
-    let World { server, node, .. } = &World::of(PROGRAM, T).await?;
+    let Harness { server, node, .. } = &Harness::of(PROGRAM, T).await?;
     server.sql("INSERT INTO t VALUES (1)").await?;
     server.sql("CREATE DATABASE stock").await?;
     let other = "CREATE TABLE other (id int PRIMARY KEY)";
@@ -132,8 +132,8 @@ async fn a_source_without_a_replica_does_not_stop_the_dumps_of_another() -> Resu
         info: Some(first_pages(table)),
     };
     assert_eq!(agent.dump(request("t")).await?.get_ref().change.len(), 1);
-    let refused = agent.dump(request("other")).await.unwrap_err();
-    assert_eq!(refused.code(), Code::Aborted, "gateways skip NOT_FOUND");
+    let rejected = agent.dump(request("other")).await.unwrap_err();
+    assert_eq!(rejected.code(), Code::Aborted, "gateways skip NOT_FOUND");
     Ok(())
 }
 

@@ -4,17 +4,17 @@
 use pgcapture_harness::{Consumer, Result, SOURCE, until};
 use serde_json::{Value, json};
 
-use super::old;
+use super::go_setup;
 
 #[tokio::test(flavor = "multi_thread")]
 async fn queued_changes_are_captured_again_after_the_topic_has_moved() -> Result<()> {
-    let Some(old) = old().await? else {
+    let Some(old) = go_setup().await? else {
         return Ok(());
     };
     let table = "CREATE TABLE t (id int PRIMARY KEY, v text)";
     old.server.sql(table).await?;
     let running = old.capture().await?;
-    running.until_said("reading the slot").await?;
+    running.until_output("reading the slot").await?;
     let reader = old.reader().await?;
     let consumer = Consumer::of(SOURCE).open(&[&reader]).await?;
     let topic = format!("/admin/v2/{}", old.topic.replace("://", "/"));
@@ -37,7 +37,9 @@ async fn queued_changes_are_captured_again_after_the_topic_has_moved() -> Result
     until_shown(&stats, |it| it["totalSize"].as_u64() > Some(200_000)).await?;
     let unload = format!("{topic}/unload");
     old.pulsar.put(&unload, Value::Null).await?;
-    running.until_said("pipeline failed; restarting it").await?;
+    running
+        .until_output("pipeline failed; restarting it")
+        .await?;
     old.pulsar.delete(&rate).await?;
     consumer.caught_up(&old.server).await?;
     assert_eq!(consumer.rows("t").len(), 500);

@@ -12,7 +12,7 @@ async fn what_the_replica_lacks_halts_it_until_it_is_there() -> Result<()> {
          INSERT INTO apart VALUES (1); ALTER TABLE t ADD a int REFERENCES apart"
     );
     let pair = Pair::of(&schema, "--tables public.t").await?;
-    let (source, replica, node) = (&pair.world.server, &pair.replica, &pair.world.node);
+    let (source, replica, node) = (&pair.harness.server, &pair.replica, &pair.harness.node);
     node.run(&format!(
         "{ADD} --whole-schema # 3: PGC-I14 … public.t to public.apart"
     ))
@@ -39,7 +39,7 @@ async fn what_the_replica_lacks_halts_it_until_it_is_there() -> Result<()> {
 #[tokio::test(flavor = "multi_thread")]
 async fn a_replica_that_is_set_back_or_full_gets_every_row_once() -> Result<()> {
     let folder = Folder::new(None)?;
-    let disk = Disk::over(folder.path(), "8m")?;
+    let disk = Disk::mount(folder.path(), "8m")?;
     let mut pair = Pair::of(
         "CREATE TABLE t (v text); ALTER TABLE t REPLICA IDENTITY FULL",
         "",
@@ -48,7 +48,7 @@ async fn a_replica_that_is_set_back_or_full_gets_every_row_once() -> Result<()> 
     let more = "INSERT INTO t SELECT random() FROM generate_series(1, 2000)";
     pair.follow("").await?;
     let backup = pair.replica.copy_data().await?;
-    pair.world.server.sql(more).await?;
+    pair.harness.server.sql(more).await?;
     pair.until_equal().await?;
     pair.replica.restore(&backup).await?;
     pair.until_equal().await?;
@@ -67,7 +67,7 @@ async fn a_replica_that_is_set_back_or_full_gets_every_row_once() -> Result<()> 
         .sql("ALTER TABLE t SET TABLESPACE small")
         .await?;
     disk.fill()?;
-    pair.world.server.sql(more).await?;
+    pair.harness.server.sql(more).await?;
     pair.until("retrying", "No space left").await?;
     disk.empty()?;
     pair.until_equal().await
@@ -78,15 +78,18 @@ async fn a_standby_is_refused_and_followed_once_it_is_promoted() -> Result<()> {
     let mut pair = Pair::of(T, "").await?;
     let standby = pair.replica.standby().await?;
     let link = Link::to(standby.port())?;
-    pair.world.node.set("REPLICA", &link.url("postgres"));
-    pair.world.node.run(&format!("{ADD} # 3: PGC-I06")).await?;
-    link.lead_to(pair.replica.port()).await?;
+    pair.harness.node.set("REPLICA", &link.url("postgres"));
+    pair.harness
+        .node
+        .run(&format!("{ADD} # 3: PGC-I06"))
+        .await?;
+    link.redirect(pair.replica.port()).await?;
     pair.follow("").await?;
     standby.caught_up(&pair.replica).await?;
     standby.promote().await?;
-    pair.world.server.sql("INSERT INTO t VALUES (1)").await?;
+    pair.harness.server.sql("INSERT INTO t VALUES (1)").await?;
     pair.until_equal().await?;
-    link.lead_to(standby.port()).await?;
+    link.redirect(standby.port()).await?;
     pair.replica = standby;
     pair.until_equal().await
 }
@@ -94,7 +97,7 @@ async fn a_standby_is_refused_and_followed_once_it_is_promoted() -> Result<()> {
 #[tokio::test(flavor = "multi_thread")]
 async fn a_skipped_change_leaves_one_record_and_a_foreign_position_halts() -> Result<()> {
     let pair = Pair::of(T, "").await?;
-    let (source, replica, node) = (&pair.world.server, &pair.replica, &pair.world.node);
+    let (source, replica, node) = (&pair.harness.server, &pair.replica, &pair.harness.node);
     pair.follow("--on-conflict skip").await?;
     replica.sql("INSERT INTO t VALUES (1, 'newer')").await?;
     replica

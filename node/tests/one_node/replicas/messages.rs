@@ -16,7 +16,7 @@ const LOGS: &str = "CREATE SCHEMA pgcapture; \
 async fn a_message_of_the_go_extension_runs_with_the_rights_of_its_login() -> Result<()> {
     for (options, role) in [("--whole-schema", "app"), ("", "pgcapture_replay")] {
         let pair = Pair::of(&format!("{SCHEMA}; {LOGS}"), "--ddl off").await?;
-        let (source, replica) = (&pair.world.server, &pair.replica);
+        let (source, replica) = (&pair.harness.server, &pair.replica);
         replica.sql("CREATE ROLE app").await?;
         pair.follow(options).await?;
         let message = "ALTER TABLE t ADD who name DEFAULT current_user";
@@ -39,7 +39,7 @@ async fn forged_messages_have_a_table_copied_again_once_at_most() -> Result<()> 
          SELECT pg_logical_emit_message(true, 'pgcapture.table_stale', 'public\000t\000'::bytea); RESET ROLE";
     let mut versions = Vec::new();
     for _ in 0..2 {
-        pair.world.server.sql(forged).await?;
+        pair.harness.server.sql(forged).await?;
         pair.until_applied().await?;
         versions.push(pair.replica.value("SELECT xmin FROM t").await?);
     }

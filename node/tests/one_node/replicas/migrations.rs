@@ -28,12 +28,12 @@ async fn migrations_leave_rows_and_schema_equal_on_each_major() -> Result<()> {
         .await?;
     pair.follow("--whole-schema").await?;
     for migration in MIGRATIONS.split("\n-- ====\n").skip(1) {
-        let session = pair.world.server.session("postgres").await?;
+        let session = pair.harness.server.session("postgres").await?;
         session.sql(migration).await?;
         pair.until_applied().await?;
-        assert_eq!(pair.other_rows().await?, [""; 0], "{migration}");
+        assert_eq!(pair.row_differences().await?, [""; 0], "{migration}");
     }
-    assert_eq!(pair.other_schema().await?, [""; 0]);
+    assert_eq!(pair.schema_differences().await?, [""; 0]);
     Ok(())
 }
 
@@ -43,14 +43,14 @@ async fn a_truncated_partition_is_copied_again() -> Result<()> {
     let schema = "CREATE TABLE done (id int PRIMARY KEY); CREATE TABLE t (id int PRIMARY KEY, v int) PARTITION BY LIST (id); \
          CREATE TABLE t1 PARTITION OF t FOR VALUES IN (1, 2); INSERT INTO t VALUES (2, 0)";
     let pair = Pair::of(schema, "").await?;
-    let source = &pair.world.server;
+    let source = &pair.harness.server;
     pair.follow("--whole-schema").await?;
 
     // Without a TRUNCATE, a duplicate key is a conflict.
     pair.replica.sql("INSERT INTO t VALUES (1, 9)").await?;
     source.sql("INSERT INTO t VALUES (1, 0)").await?;
     pair.until("halted", "id=1").await?;
-    pair.world.node.run("replica recopy r1 t").await?;
+    pair.harness.node.run("replica recopy r1 t").await?;
     pair.until_equal().await?;
 
     for statements in [
@@ -83,7 +83,7 @@ async fn owners_follow_a_reassignment_among_concurrent_transactions() -> Result<
     let pair = Pair::of(&schema, "").await?;
     pair.replica.sql(roles).await?;
     pair.follow("--whole-schema").await?;
-    let source = &pair.world.server;
+    let source = &pair.harness.server;
     let (giving, slow) = (
         source.session("postgres").await?,
         source.session("postgres").await?,
@@ -105,7 +105,7 @@ async fn owners_follow_a_reassignment_among_concurrent_transactions() -> Result<
     source.sql("ALTER TABLE given OWNER TO leaver").await?;
     slow.sql("COMMIT").await?;
     pair.until_applied().await?;
-    assert_eq!(pair.other_schema().await?, [""; 0]);
+    assert_eq!(pair.schema_differences().await?, [""; 0]);
     Ok(())
 }
 
@@ -123,7 +123,7 @@ async fn a_multirange_type_follows_a_reassignment_on_each_major() -> Result<()> 
         "REASSIGN OWNED BY leaver TO heir",
         "DROP OWNED BY leaver",
     ] {
-        pair.world.server.sql(statement).await?;
+        pair.harness.server.sql(statement).await?;
     }
     pair.until_applied().await?;
     let owner = "SELECT typowner::regrole FROM pg_type WHERE typname = 'span_multirange'";
@@ -136,7 +136,7 @@ async fn a_statement_with_another_outcome_halts_the_replica_before_it() -> Resul
     let schema =
         "CREATE TABLE done (id int PRIMARY KEY); CREATE TABLE t (id int PRIMARY KEY, v int)";
     let pair = Pair::of(schema, "").await?;
-    let (source, replica, node) = (&pair.world.server, &pair.replica, &pair.world.node);
+    let (source, replica, node) = (&pair.harness.server, &pair.replica, &pair.harness.node);
     pair.follow("--whole-schema").await?;
 
     replica.sql("CREATE VIEW own AS SELECT v FROM t").await?;
@@ -156,7 +156,7 @@ async fn a_statement_with_another_outcome_halts_the_replica_before_it() -> Resul
     replica.sql("DROP SEQUENCE t_id_idx").await?;
     node.run("replica resume r1").await?;
     pair.until_applied().await?;
-    assert_eq!(pair.other_schema().await?, [""; 0]);
+    assert_eq!(pair.schema_differences().await?, [""; 0]);
     Ok(())
 }
 
@@ -169,7 +169,7 @@ async fn the_rights_that_a_database_gives_are_named_before_ddl_needs_them() -> R
     pair.follow(&format!("--whole-schema # PGC-I15 … {advice}"))
         .await?;
     pair.replica.sql(advice).await?;
-    pair.world
+    pair.harness
         .server
         .sql("SET ROLE app; CREATE SCHEMA own; RESET ROLE")
         .await?;
@@ -184,7 +184,7 @@ async fn a_transaction_keeps_its_outcome_when_a_later_one_commits_first_on_each_
     let pair = Pair::of(schema, "").await?;
     pair.replica.sql("CREATE ROLE reader").await?;
     pair.follow("--whole-schema").await?;
-    let source = &pair.world.server;
+    let source = &pair.harness.server;
     let slow = source.session("postgres").await?;
     let defaults = "ALTER DEFAULT PRIVILEGES";
     for (earlier, later) in [
@@ -213,7 +213,7 @@ async fn a_transaction_keeps_its_outcome_when_a_later_one_commits_first_on_each_
         source.sql(later).await?;
         slow.sql("COMMIT").await?;
         pair.until_applied().await?;
-        assert_eq!(pair.other_schema().await?, [""; 0], "{earlier}");
+        assert_eq!(pair.schema_differences().await?, [""; 0], "{earlier}");
     }
     assert_eq!(pair.replica.value("SELECT m FROM moods").await?, "fine");
     Ok(())
@@ -225,10 +225,10 @@ async fn a_table_that_cannot_be_copied_again_halts_the_replica() -> Result<()> {
     let pair = Pair::of(schema, "").await?;
     pair.follow("").await?;
     pair.replica.sql("ALTER TABLE t ALTER v TYPE int").await?;
-    pair.world.node.run("replica recopy r1 t").await?;
+    pair.harness.node.run("replica recopy r1 t").await?;
     pair.until("halted", "PGC-A14").await?;
     pair.until("halted", "public.t").await?;
     pair.replica.sql("ALTER TABLE t ALTER v TYPE real").await?;
-    pair.world.node.run("replica resume r1").await?;
+    pair.harness.node.run("replica resume r1").await?;
     pair.until_equal().await
 }

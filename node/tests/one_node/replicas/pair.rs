@@ -4,7 +4,7 @@
 use std::{collections::BTreeSet, env, path::Path};
 
 use anyhow::ensure;
-use pgcapture_harness::{Ended, Node, Result, Server, World, until};
+use pgcapture_harness::{CommandOutput, Harness, Node, Result, Server, until};
 use tokio::process::Command;
 
 use crate::PROGRAM;
@@ -19,7 +19,7 @@ const ROWS: &str = "SELECT format('%s %s', oid::regclass, substring(query_to_xml
      AND oid >= 16384 AND relnamespace::regnamespace::text <> 'pgcapture'";
 
 pub(super) struct Pair {
-    pub(super) world: World,
+    pub(super) harness: Harness,
     pub(super) replica: Server,
 }
 
@@ -34,21 +34,21 @@ impl Pair {
         let (source, replica) = tokio::try_join!(Server::start(), replica.start())?;
         let node = Node::setup(PROGRAM)
             .environment("PGCAPTURE_PG_BIN", &source.programs().to_string_lossy());
-        let mut world = World::with(source, node.start().await?)?;
-        world.captures(schema, options).await?;
-        world.node.set("REPLICA", &replica.url("postgres"));
-        Ok(Self { world, replica })
+        let mut harness = Harness::with(source, node.start().await?)?;
+        harness.captures(schema, options).await?;
+        harness.node.set("REPLICA", &replica.url("postgres"));
+        Ok(Self { harness, replica })
     }
 
     /// Adds the replica.
     pub(super) async fn follow(&self, options: &str) -> Result<()> {
-        self.world.node.run(&format!("{ADD} {options}")).await?;
+        self.harness.node.run(&format!("{ADD} {options}")).await?;
         Ok(())
     }
 
     /// Waits until the replica is in `state` with a diagnostic that contains `words`.
     pub(super) async fn until(&self, state: &str, words: &str) -> Result<()> {
-        let shown = self.world.node.until("replica show r1", |it| {
+        let shown = self.harness.node.until("replica show r1", |it| {
             it["state"] == state && it["trouble"].to_string().contains(words)
         });
         shown.await.map(drop)
@@ -58,7 +58,7 @@ impl Pair {
     /// recopy. Requires a table `done`.
     pub(super) async fn until_applied(&self) -> Result<()> {
         let mark = "INSERT INTO done SELECT count(*) FROM done RETURNING id";
-        let mark = self.world.server.value(mark).await?;
+        let mark = self.harness.server.value(mark).await?;
         let has_it = format!(
             "SELECT count(*) FROM done WHERE id = {mark} \
              AND NOT EXISTS (SELECT FROM pgcapture.stale_tables WHERE is_due)"
@@ -66,14 +66,14 @@ impl Pair {
         until("the replica to catch up", async || {
             match self.replica.value(&has_it).await {
                 Ok(count) if count == "1" => Ok(()),
-                other => Err(format!("{other:?}\n{}", self.world.node.last_words())),
+                other => Err(format!("{other:?}\n{}", self.harness.node.log_tail())),
             }
         })
         .await
     }
 
     /// Returns the count and hash, from each side, of every table whose rows differ.
-    pub(super) async fn other_rows(&self) -> Result<Vec<String>> {
+    pub(super) async fn row_differences(&self) -> Result<Vec<String>> {
         let rows = async |server: &Server| -> Result<BTreeSet<String>> {
             Ok(server
                 .sql(ROWS)
@@ -83,23 +83,26 @@ impl Pair {
                 .flatten()
                 .collect())
         };
-        let (here, there) = (rows(&self.world.server).await?, rows(&self.replica).await?);
+        let (here, there) = (
+            rows(&self.harness.server).await?,
+            rows(&self.replica).await?,
+        );
         Ok(here.symmetric_difference(&there).cloned().collect())
     }
 
     /// Waits until every table has the same rows on both sides.
     pub(super) async fn until_equal(&self) -> Result<()> {
-        until("equal rows", async || match self.other_rows().await {
+        until("equal rows", async || match self.row_differences().await {
             Ok(other) if other.is_empty() => Ok(()),
-            other => Err(format!("{other:?}\n{}", self.world.node.last_words())),
+            other => Err(format!("{other:?}\n{}", self.harness.node.log_tail())),
         })
         .await
     }
 
     /// Returns the `pg_dump` entries that only one side has. Major versions print the same schema
     /// differently, so across versions only names, kinds and owners are compared.
-    pub(super) async fn other_schema(&self) -> Result<Vec<String>> {
-        let (source, replica) = (&self.world.server, &self.replica);
+    pub(super) async fn schema_differences(&self) -> Result<Vec<String>> {
+        let (source, replica) = (&self.harness.server, &self.replica);
         let newer = if replica.major() > source.major() {
             replica
         } else {
@@ -120,10 +123,10 @@ impl Pair {
                 "-d",
                 &server.url("postgres"),
             ]);
-            let dump = Ended::of(dump).await?;
-            ensure!(dump.is_good(), "{}", dump.talk);
+            let dump = CommandOutput::of(dump).await?;
+            ensure!(dump.is_success(), "{}", dump.stderr);
             let entries = dump
-                .data
+                .stdout
                 .split("\n-- Name: ")
                 .skip(1)
                 .filter(|it| !it.trim_start_matches('!').starts_with("pgcapture_"));

@@ -11,7 +11,7 @@ use tokio::time::timeout;
 use super::pair::Pair;
 
 /// The default files, which have many kinds of DDL and few rows.
-const USUAL: &str = "enum typed_table select_into truncate";
+const DEFAULT_FILES: &str = "enum typed_table select_into truncate";
 
 /// The page that documents the known differences.
 const PAGE: &str = concat!(env!("CARGO_MANIFEST_DIR"), "/../docs/replica-limits.md");
@@ -47,7 +47,7 @@ async fn prepare(replica: &Server, regression: &Regression) -> Result<()> {
 
 /// Waits until everything is applied and returns the differences that the page does not list.
 async fn unexplained(pair: &Pair, page: &str) -> Result<Vec<String>> {
-    pair.world
+    pair.harness
         .server
         .sql("INSERT INTO harness.done VALUES (1)")
         .await?;
@@ -63,7 +63,11 @@ async fn unexplained(pair: &Pair, page: &str) -> Result<Vec<String>> {
         },
     )
     .await?;
-    let mut other = [pair.other_rows().await?, pair.other_schema().await?].concat();
+    let mut other = [
+        pair.row_differences().await?,
+        pair.schema_differences().await?,
+    ]
+    .concat();
     other.retain(|entry| {
         let name = entry.split([';', '(']).next().unwrap_or_default();
         !name
@@ -76,8 +80,8 @@ async fn unexplained(pair: &Pair, page: &str) -> Result<Vec<String>> {
 #[tokio::test(flavor = "multi_thread")]
 async fn a_replica_follows_the_regression_tests_of_postgres() -> Result<()> {
     let pair = Pair::of(Regression::HARNESS, "--tables *.*").await?;
-    let source = &pair.world.server;
-    let Some(regression) = Regression::of(source, USUAL).await? else {
+    let source = &pair.harness.server;
+    let Some(regression) = Regression::of(source, DEFAULT_FILES).await? else {
         return Ok(());
     };
     prepare(&pair.replica, &regression).await?;
@@ -98,7 +102,7 @@ async fn a_replica_follows_the_regression_tests_of_postgres() -> Result<()> {
         )
         .await?;
     let has_last = |status: &SourceStatus| format!("{:?}", status.tables).contains("harness.late");
-    pair.world
+    pair.harness
         .node
         .until_source("shop", "the last table", has_last)
         .await?;

@@ -22,10 +22,10 @@ async fn until_halted(node: &Node, replica: &str, words: &str) -> Result<String>
 async fn skip_leaves_out_one_statement_or_change_and_nothing_else() -> Result<()> {
     let pair = Pair::of(TABLES, "").await?;
     pair.follow("").await?;
-    let (source, node) = (&pair.world.server, &pair.world.node);
-    let refused = "replica skip r1 # 7: nothing to skip … following
+    let (source, node) = (&pair.harness.server, &pair.harness.node);
+    let rejected = "replica skip r1 # 7: nothing to skip … following
                    replica skip r2 # 4: r1";
-    node.run(refused).await?;
+    node.run(rejected).await?;
 
     let damage = "CREATE INDEX taken ON a (v); DELETE FROM a WHERE id = 1";
     pair.replica.sql(damage).await?;
@@ -53,7 +53,7 @@ async fn skip_leaves_out_one_statement_or_change_and_nothing_else() -> Result<()
 async fn recopy_replaces_the_rows_of_a_running_a_halted_and_a_paused_replica() -> Result<()> {
     let pair = Pair::of(TABLES, "").await?;
     pair.follow("").await?;
-    let (source, node) = (&pair.world.server, &pair.world.node);
+    let (source, node) = (&pair.harness.server, &pair.harness.node);
     let damage = "DELETE FROM a WHERE id = 1; UPDATE \"b's\" SET v = 'wrong'";
     pair.replica.sql(damage).await?;
     let running = "replica recopy r1 a typo # 4: PGC-V04 … typo
@@ -86,8 +86,8 @@ async fn recopy_replaces_the_rows_of_a_running_a_halted_and_a_paused_replica() -
 #[tokio::test(flavor = "multi_thread")]
 async fn the_replica_of_an_upgrade_is_repaired_before_and_after_the_cutover() -> Result<()> {
     let mut pair = Pair::of(TABLES, "").await?;
-    let (old, new) = (&pair.world.server, &pair.replica);
-    let node = &mut pair.world.node;
+    let (old, new) = (&pair.harness.server, &pair.replica);
+    let node = &mut pair.harness.node;
     node.run("upgrade start shop --to $REPLICA").await?;
     let behind_fence = |sql: &str| {
         format!("BEGIN READ WRITE; SET LOCAL session_replication_role = replica; {sql}; COMMIT")

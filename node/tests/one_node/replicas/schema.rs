@@ -16,7 +16,7 @@ async fn connect(server: &Server) -> Result<Connection> {
 #[tokio::test(flavor = "multi_thread")]
 async fn the_whole_schema_comes_with_owners_and_sequences_follow() -> Result<()> {
     let pair = Pair::of(include_str!("whole.sql"), "--tables shop.*").await?;
-    let (source, replica, node) = (&pair.world.server, &pair.replica, &pair.world.node);
+    let (source, replica, node) = (&pair.harness.server, &pair.replica, &pair.harness.node);
     node.run(&format!(
         "{ADD} --whole-schema # 3: PGC-I13 … app … the reader"
     ))
@@ -30,7 +30,7 @@ async fn the_whole_schema_comes_with_owners_and_sequences_follow() -> Result<()>
         .await?;
     // The replica records DDL itself, as it does around a cutover.
     replica
-        .sql(&node.run("source ddl install shop --print").await?.data)
+        .sql(&node.run("source ddl install shop --print").await?.stdout)
         .await?;
     replica
         .sql("CREATE PUBLICATION back FOR TABLE pgcapture.ddl_logs")
@@ -40,7 +40,7 @@ async fn the_whole_schema_comes_with_owners_and_sequences_follow() -> Result<()>
     source.sql("SET ROLE app; CREATE TABLE shop.later (id serial PRIMARY KEY); INSERT INTO shop.later DEFAULT VALUES; \
                 UPDATE shop.orders SET mood = 'sad'; SELECT setval('shop.tickets', -70)").await?;
     pair.until_equal().await?;
-    assert_eq!(pair.other_schema().await?, NOTHING);
+    assert_eq!(pair.schema_differences().await?, NOTHING);
     assert_eq!(
         replica
             .value("SELECT count(*) FROM pgcapture.ddl_logs")
@@ -95,7 +95,7 @@ async fn tables_of_migrations_arrive_whole_while_they_are_written() -> Result<()
         "CREATE ROLE app; GRANT ALL ON SCHEMA public TO app; SET ROLE app; {T}; INSERT INTO t VALUES (0)"
     );
     let pair = Pair::of(&schema, "--exclude public.no_*").await?;
-    let source = &pair.world.server;
+    let source = &pair.harness.server;
     pair.follow("").await?;
     for migration in MIGRATIONS {
         source.sql(&format!("SET ROLE app; {migration}")).await?;
@@ -120,7 +120,7 @@ async fn tables_of_migrations_arrive_whole_while_they_are_written() -> Result<()
 #[tokio::test(flavor = "multi_thread")]
 async fn without_event_triggers_a_change_is_noticed_and_never_guessed() -> Result<()> {
     let pair = Pair::of(T, "--ddl off").await?;
-    let (source, node) = (&pair.world.server, &pair.world.node);
+    let (source, node) = (&pair.harness.server, &pair.harness.node);
     node.run(ADD).await?;
     let rename = "ALTER TABLE t RENAME v TO w";
     source.sql("INSERT INTO t VALUES (1)").await?;
@@ -138,7 +138,7 @@ async fn without_event_triggers_a_change_is_noticed_and_never_guessed() -> Resul
 #[tokio::test(flavor = "multi_thread")]
 async fn edge_values_of_every_type_are_copied_written_and_found_again() -> Result<()> {
     let pair = Pair::of(pgcapture_harness::EDGE_VALUES, "").await?;
-    let source = &pair.world.server;
+    let source = &pair.harness.server;
     // Types internal to indexes and the planner accept no input.
     let untried = "SELECT string_agg(typname, ' ') FROM pg_type WHERE typtype IN ('b', 'r', 'm') AND typarray <> 0 \
                    AND typname !~ '^(gtsvector|ghstore|intbig_gkey|ltree_gist|moods_multirange)$' \
@@ -167,8 +167,8 @@ async fn a_replica_may_have_partitions_and_triggers_of_its_own() -> Result<()> {
         "{T}; CREATE TABLE lines (id int PRIMARY KEY, t bigint REFERENCES t INITIALLY DEFERRED)"
     );
     let pair = Pair::of(&schema, "").await?;
-    let (source, replica) = (&pair.world.server, &pair.replica);
-    pair.world.node.run(ADD).await?;
+    let (source, replica) = (&pair.harness.server, &pair.replica);
+    pair.harness.node.run(ADD).await?;
     replica.sql("DROP TABLE lines; CREATE TABLE lines (id int PRIMARY KEY, t bigint REFERENCES t) PARTITION BY LIST (id); \
          CREATE TABLE line_1 PARTITION OF lines FOR VALUES IN (1); CREATE TABLE others PARTITION OF lines DEFAULT; \
          CREATE FUNCTION sign() RETURNS trigger LANGUAGE plpgsql AS 'BEGIN NEW.v := NEW.v || TG_NAME; RETURN NEW; END'; \

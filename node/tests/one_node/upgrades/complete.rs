@@ -2,13 +2,13 @@
 //! objects at the end.
 
 use anyhow::ensure;
-use pgcapture_harness::{Ended, Node, Result, Server, ServerSetup, World};
+use pgcapture_harness::{CommandOutput, Harness, Node, Result, Server, ServerSetup};
 use tokio::process::Command;
 
 use crate::{PROGRAM, T};
 
 /// Keeps a switchover from being aborted on a busy machine.
-const PATIENT: &str = "--max-downtime 60s";
+const LONG_DOWNTIME: &str = "--max-downtime 60s";
 
 /// Lists every pgcapture object in a database or on its server.
 const OURS: &str = "SELECT concat_ws(' ', (SELECT string_agg(nspname, ' ') FROM pg_namespace WHERE nspname ~ 'pgcapture'), \
@@ -17,13 +17,13 @@ const OURS: &str = "SELECT concat_ws(' ', (SELECT string_agg(nspname, ' ') FROM 
      (SELECT string_agg(pubname, ' ') FROM pg_publication), (SELECT string_agg(slot_name, ' ') FROM pg_replication_slots), \
      (SELECT string_agg(roname, ' ') FROM pg_replication_origin))";
 
-async fn servers(old: ServerSetup, new: ServerSetup) -> Result<(World, Server)> {
+async fn servers(old: ServerSetup, new: ServerSetup) -> Result<(Harness, Server)> {
     let (old, new) = tokio::try_join!(old.start(), new.start())?;
     let node =
         Node::setup(PROGRAM).environment("PGCAPTURE_PG_BIN", &old.programs().to_string_lossy());
-    let mut world = World::with(old, node.start().await?)?;
-    world.node.set("NEW", &new.url("postgres"));
-    Ok((world, new))
+    let mut harness = Harness::with(old, node.start().await?)?;
+    harness.node.set("NEW", &new.url("postgres"));
+    Ok((harness, new))
 }
 
 fn url_as(role: &str, server: &Server) -> String {
@@ -33,8 +33,8 @@ fn url_as(role: &str, server: &Server) -> String {
 async fn dump_as_owner(server: &Server) -> Result<()> {
     let mut dump = Command::new(server.programs().join("pg_dump"));
     dump.arg(url_as("owner", server));
-    let dump = Ended::of(dump).await?;
-    ensure!(dump.is_good(), "{}", dump.talk);
+    let dump = CommandOutput::of(dump).await?;
+    ensure!(dump.is_success(), "{}", dump.stderr);
     Ok(())
 }
 
@@ -46,18 +46,18 @@ async fn the_options_bring_an_awkward_database_from_14_to_18_and_back() -> Resul
     ) else {
         return Ok(());
     };
-    let (world, new) = servers(old, new.setting("log_statement", "all")).await?;
-    let old = &world.server;
-    world.captures(include_str!("awkward.sql"), "").await?;
+    let (harness, new) = servers(old, new.setting("log_statement", "all")).await?;
+    let old = &harness.server;
+    harness.captures(include_str!("awkward.sql"), "").await?;
     old.sql("ALTER EVENT TRIGGER forbid ENABLE ALWAYS").await?;
     let options = "--to $NEW --copy-roles --copy-settings --replica-identity-full";
     let plan = format!(
         "upgrade start shop --to $NEW # 3: PGC-U03 … events_1 … --copy-settings … role app … public.posts
          upgrade plan shop {options} # start copies … 0 errors"
     );
-    world.node.run(&plan).await?;
+    harness.node.run(&plan).await?;
     assert_eq!(new.value("SELECT to_regrole('app') IS NULL").await?, "t");
-    world
+    harness
         .node
         .run(&format!("upgrade start shop {options}"))
         .await?;
@@ -71,21 +71,22 @@ async fn the_options_bring_an_awkward_database_from_14_to_18_and_back() -> Resul
 
     old.sql("INSERT INTO events VALUES (0); UPDATE \"no \"\"key\"\"\" SET system_user = 'b'")
         .await?;
-    let cutover =
-        format!("upgrade cutover shop {PATIENT} # cutover, done … inverse … division by zero");
-    world.node.run(&cutover).await?;
+    let cutover = format!(
+        "upgrade cutover shop {LONG_DOWNTIME} # cutover, done … inverse … division by zero"
+    );
+    harness.node.run(&cutover).await?;
     assert_eq!(new.value("TABLE shown").await?, "One");
     dump_as_owner(&new).await?;
     new.sql("UPDATE posts SET title = 'Two'; DELETE FROM events WHERE at = 0")
         .await?;
-    world
+    harness
         .node
-        .run(&format!("upgrade rollback shop {PATIENT}"))
+        .run(&format!("upgrade rollback shop {LONG_DOWNTIME}"))
         .await?;
     assert_eq!(old.value("SELECT slug FROM posts").await?, "two");
     dump_as_owner(old).await?;
 
-    world.node.run("upgrade finish shop --yes").await?;
+    harness.node.run("upgrade finish shop --yes").await?;
     let identities = "SELECT string_agg(relreplident::text, '' ORDER BY relname) FROM pg_class \
                       WHERE relkind = 'r' AND relnamespace = 'public'::regnamespace";
     for server in [old, &new] {
@@ -95,22 +96,22 @@ async fn the_options_bring_an_awkward_database_from_14_to_18_and_back() -> Resul
         .await?;
     assert_eq!(new.value(OURS).await?, "");
     assert_eq!(new.value("SHOW default_transaction_read_only").await?, "on");
-    world.node.run("source rm shop --yes").await?;
+    harness.node.run("source rm shop --yes").await?;
     assert_eq!(old.value(OURS).await?, "");
-    assert!(!world.node.log().contains("secret-"));
+    assert!(!harness.node.log().contains("secret-"));
     assert!(!new.log().contains("secret-") && !new.log().contains("SCRAM-SHA-256$"));
     Ok(())
 }
 
 #[tokio::test(flavor = "multi_thread")]
 async fn a_switchover_names_schema_differences_up_to_the_fence() -> Result<()> {
-    let (world, new) = servers(Server::setup(), Server::setup().newer()).await?;
-    let old = &world.server;
+    let (harness, new) = servers(Server::setup(), Server::setup().newer()).await?;
+    let old = &harness.server;
     let schema = format!(
         "{T}; CREATE FOREIGN DATA WRAPPER nothing; CREATE SERVER far FOREIGN DATA WRAPPER nothing"
     );
-    world.captures(&schema, "").await?;
-    world.node.run("upgrade start shop --to $NEW").await?;
+    harness.captures(&schema, "").await?;
+    harness.node.run("upgrade start shop --to $NEW").await?;
 
     // The fence waits for this transaction, so the user mapping is created after all earlier
     // comparisons.
@@ -118,28 +119,28 @@ async fn a_switchover_names_schema_differences_up_to_the_fence() -> Result<()> {
     holder
         .sql("BEGIN; ALTER DATABASE postgres SET work_mem = '5MB'")
         .await?;
-    let cutover = world
+    let cutover = harness
         .node
-        .start(&format!("upgrade cutover shop --no-verify {PATIENT}"))?;
-    cutover.until_said("catch up").await?;
+        .start(&format!("upgrade cutover shop --no-verify {LONG_DOWNTIME}"))?;
+    cutover.until_output("catch up").await?;
     old.sql("CREATE USER MAPPING FOR PUBLIC SERVER far OPTIONS (password 'secret-far')")
         .await?;
     holder.sql("ROLLBACK").await?;
-    let refused = format!(
+    let rejected = format!(
         "upgrade status shop --until done # aborted … PGC-U14 … user mapping for public server far
-         upgrade cutover shop {PATIENT} # 1: PGC-U14 … user mapping for public server far is missing"
+         upgrade cutover shop {LONG_DOWNTIME} # 1: PGC-U14 … user mapping for public server far is missing"
     );
-    world.node.run(&refused).await?;
+    harness.node.run(&rejected).await?;
     old.sql("INSERT INTO t VALUES (1)").await?;
     let accepted = format!(
-        "upgrade cutover shop {PATIENT} --accept-schema-differences # cutover, done … user mapping
+        "upgrade cutover shop {LONG_DOWNTIME} --accept-schema-differences # cutover, done … user mapping
          source rm shop --yes"
     );
-    world.node.run(&accepted).await?;
+    harness.node.run(&accepted).await?;
     for server in [old, &new] {
         assert_eq!(server.value(OURS).await?, "");
     }
-    assert!(!world.node.log().contains("secret-"));
+    assert!(!harness.node.log().contains("secret-"));
     Ok(())
 }
 
@@ -150,15 +151,17 @@ async fn the_plan_names_the_rights_that_a_switchover_needs() -> Result<()> {
     let Some(setup) = Server::setup().with_major(15..)? else {
         return Ok(());
     };
-    let (mut world, new) = servers(setup.clone(), setup).await?;
+    let (mut harness, new) = servers(setup.clone(), setup).await?;
     let keeper = "CREATE ROLE keeper LOGIN REPLICATION IN ROLE pg_signal_backend; \
          GRANT SET ON PARAMETER session_replication_role TO keeper; ALTER DATABASE postgres OWNER TO keeper";
-    for (name, server) in [("URL", &world.server), ("NEW", &new)] {
+    for (name, server) in [("URL", &harness.server), ("NEW", &new)] {
         server.sql(keeper).await?;
-        world.node.set(name, &url_as("keeper", server));
+        harness.node.set(name, &url_as("keeper", server));
     }
-    let old = &world.server;
-    world.captures(&format!("SET ROLE keeper; {T}"), "").await?;
+    let old = &harness.server;
+    harness
+        .captures(&format!("SET ROLE keeper; {T}"), "")
+        .await?;
     let hindrances = "CREATE UNLOGGED TABLE theirs (); ALTER TABLE t ENABLE ROW LEVEL SECURITY, FORCE ROW LEVEL SECURITY; \
          CREATE FUNCTION watch() RETURNS event_trigger LANGUAGE plpgsql AS 'BEGIN END'; \
          CREATE EVENT TRIGGER watch ON sql_drop EXECUTE FUNCTION watch(); \
@@ -166,7 +169,7 @@ async fn the_plan_names_the_rights_that_a_switchover_needs() -> Result<()> {
     old.sql(hindrances).await?;
     let plan = "upgrade start shop --to $NEW # 3: PGC-U13 … BYPASSRLS for public.t … ownership of public.theirs … \
                 create event triggers … FORCE ROW LEVEL SECURITY … security labels … anon";
-    world.node.run(plan).await?;
+    harness.node.run(plan).await?;
     let fixed =
         "DROP TABLE theirs; ALTER TABLE t NO FORCE ROW LEVEL SECURITY; DROP FUNCTION watch CASCADE";
     old.sql(fixed).await?;
@@ -178,20 +181,20 @@ async fn the_plan_names_the_rights_that_a_switchover_needs() -> Result<()> {
     );
     let there = format!(
         "upgrade start shop --to $NEW --partial
-         upgrade cutover shop {PATIENT} # cutover, done … security label of anon"
+         upgrade cutover shop {LONG_DOWNTIME} # cutover, done … security label of anon"
     );
-    world.node.run(&there).await?;
-    let refused = administrator.sql("INSERT INTO t VALUES (1)").await;
+    harness.node.run(&there).await?;
+    let rejected = administrator.sql("INSERT INTO t VALUES (1)").await;
     assert!(
-        format!("{refused:?}").contains("takes no writes"),
-        "{refused:?}"
+        format!("{rejected:?}").contains("takes no writes"),
+        "{rejected:?}"
     );
     let back = format!(
-        "upgrade rollback shop {PATIENT}
+        "upgrade rollback shop {LONG_DOWNTIME}
          upgrade finish shop --yes
          source rm shop --yes"
     );
-    world.node.run(&back).await?;
+    harness.node.run(&back).await?;
     for server in [old, &new] {
         assert_eq!(server.value(OURS).await?, "");
     }
@@ -200,36 +203,36 @@ async fn the_plan_names_the_rights_that_a_switchover_needs() -> Result<()> {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn a_switchover_waits_for_the_tables_of_a_migration() -> Result<()> {
-    let (world, new) = servers(Server::setup(), Server::setup().newer()).await?;
-    world.captures(T, "").await?;
-    world.node.run("upgrade start shop --to $NEW").await?;
+    let (harness, new) = servers(Server::setup(), Server::setup().newer()).await?;
+    harness.captures(T, "").await?;
+    harness.node.run("upgrade start shop --to $NEW").await?;
     // The node publishes this table, and the replica copies it.
     let migration = "CREATE TABLE late (id int) PARTITION BY LIST (id); CREATE TABLE late_all PARTITION OF late DEFAULT; \
          INSERT INTO late VALUES (7); ALTER TABLE late ADD PRIMARY KEY (id)";
-    world.server.sql(migration).await?;
+    harness.server.sql(migration).await?;
     // The reader's lock keeps the event trigger from restoring the partition's replica identity, so
     // the node must do it.
     let rekeyed = "CREATE TABLE rekeyed (id int PRIMARY KEY) PARTITION BY LIST (id); \
          CREATE TABLE rekeyed_all PARTITION OF rekeyed DEFAULT; ALTER TABLE rekeyed DROP CONSTRAINT rekeyed_pkey";
-    world.server.sql(rekeyed).await?;
-    let reader = world.server.session("postgres").await?;
+    harness.server.sql(rekeyed).await?;
+    let reader = harness.server.session("postgres").await?;
     reader.sql("BEGIN; TABLE rekeyed_all").await?;
-    world
+    harness
         .server
         .sql("ALTER TABLE rekeyed ADD PRIMARY KEY (id)")
         .await?;
     reader.sql("COMMIT").await?;
-    world
+    harness
         .server
         .sql("CREATE TABLE keyless AS SELECT 1 AS id")
         .await?;
-    world
+    harness
         .node
         .run("upgrade start shop --to $NEW --replica-identity-full")
         .await?;
-    world
+    harness
         .node
-        .run(&format!("upgrade cutover shop {PATIENT}"))
+        .run(&format!("upgrade cutover shop {LONG_DOWNTIME}"))
         .await?;
     assert_eq!(new.value("TABLE late").await?, "7");
     assert_eq!(new.value("TABLE keyless").await?, "1");
@@ -237,10 +240,10 @@ async fn a_switchover_waits_for_the_tables_of_a_migration() -> Result<()> {
     // The new source's event triggers are active immediately after a cutover.
     new.sql("ALTER TABLE t SET UNLOGGED; INSERT INTO t VALUES (8); ALTER TABLE t SET LOGGED")
         .await?;
-    world
+    harness
         .node
-        .run(&format!("upgrade rollback shop {PATIENT}"))
+        .run(&format!("upgrade rollback shop {LONG_DOWNTIME}"))
         .await?;
-    assert_eq!(world.server.value("SELECT id FROM t").await?, "8");
+    assert_eq!(harness.server.value("SELECT id FROM t").await?, "8");
     Ok(())
 }

@@ -54,8 +54,8 @@ fn the_table_regex_is_found_anywhere_in_the_name_and_the_rest_is_acknowledged() 
         }
         let tail = (2, 2);
         node.status_when("shop", |status| {
-            (status.floor.lsn.0, status.floor.seq) == tail
-                && status.durable_floor == Some(status.floor)
+            (status.low_watermark.lsn.0, status.low_watermark.seq) == tail
+                && status.durable_low_watermark == Some(status.low_watermark)
         })
         .await;
     });
@@ -67,10 +67,10 @@ fn a_requeued_message_is_delivered_again() {
         let (node, mut consumer) = consuming(&["a", "b"], &[]).await;
         let first = consumer.next().await;
         let second = consumer.next().await;
-        consumer.answer(&first, "try later", false).await;
+        consumer.respond(&first, "try later", false).await;
         consumer.ack(&second).await;
         assert_eq!(consumer.next().await, first);
-        consumer.answer(&first, "again", false).await;
+        consumer.respond(&first, "again", false).await;
         assert_eq!(consumer.next().await, first);
         consumer.ack(&first).await;
         let status = node.status_when("shop", |status| status.unacked == 0).await;
@@ -88,7 +88,7 @@ fn an_ack_that_comes_twice_is_harmless() {
         for message in [&second, &second, &first, &first, &second] {
             consumer.ack(message).await;
         }
-        consumer.answer(&first, "too late", false).await;
+        consumer.respond(&first, "too late", false).await;
         node.status_when("shop", |status| status.unacked == 1).await;
         node.publish(2, &["d"]).await;
         assert_eq!(consumer.positions(2).await, [(1, 3), (2, 1)]);
@@ -109,7 +109,10 @@ fn acknowledgements_survive_a_node_that_is_not_drained() {
             consumer.ack(&messages[index]).await;
         }
         node.status_when("shop", |status| {
-            status.unacked == 2 && status.durable_floor.is_some_and(|floor| floor.seq == 1)
+            status.unacked == 2
+                && status
+                    .durable_low_watermark
+                    .is_some_and(|low_watermark| low_watermark.seq == 1)
         })
         .await;
         let mut node = node.restart(GatewayLimits::default()).await;
@@ -140,7 +143,7 @@ fn closing_the_requests_ends_the_stream_without_an_error() {
         consumer.take().await;
         assert_eq!(consumer.close().await.code(), tonic::Code::Ok);
         node.status_when("shop", |status| {
-            status.unacked == 0 && status.floor.seq == 2 && status.session_count == 0
+            status.unacked == 0 && status.low_watermark.seq == 2 && status.session_count == 0
         })
         .await;
     });

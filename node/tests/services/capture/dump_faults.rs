@@ -5,13 +5,13 @@ use std::time::Duration;
 
 use pgcapture_actors::{
     dump::{
-        GivenUp, RowEvent,
-        scripted::{Ended, Script, failure},
+        GiveUpReason, RowEvent,
+        scripted::{RangeOutcome, Script, failure},
     },
     gateway::GatewayLimits,
 };
 use pgcapture_engine::lsn::Lsn;
-use pgcapture_harness::PATIENCE;
+use pgcapture_harness::TIMEOUT;
 use pgcapture_proto::status::CODE_KEY;
 
 use super::{
@@ -20,11 +20,11 @@ use super::{
 };
 use crate::runtime::on_node_runtime;
 
-async fn given_up(script: &mut Script) -> GivenUp {
+async fn given_up(script: &mut Script) -> GiveUpReason {
     match ended(script).await {
-        Ended::GivenUp(_, reason) => reason,
-        Ended::Finished(number, _) => panic!("{number} was finished"),
-        Ended::Read(number) => panic!("{number} was read elsewhere"),
+        RangeOutcome::GivenUp(_, reason) => reason,
+        RangeOutcome::Finished(number, _) => panic!("{number} was finished"),
+        RangeOutcome::Read(number) => panic!("{number} was read elsewhere"),
     }
 }
 
@@ -45,7 +45,10 @@ fn a_consumer_that_leaves_in_the_middle_gives_the_range_to_the_next() {
         send(&sender, rows(&["t"; 5])).await;
         assert_eq!(consumer.positions(4).await, [(0, 1); 4]);
         drop(consumer);
-        assert!(matches!(given_up(&mut script).await, GivenUp::Disconnected));
+        assert!(matches!(
+            given_up(&mut script).await,
+            GiveUpReason::Disconnected
+        ));
         sender.closed().await;
 
         script.schedule(&id("shop", "shop"));
@@ -65,7 +68,10 @@ fn a_range_that_is_being_opened_is_cancelled_when_everybody_leaves() {
         let consumer = node.join("shop", &[]).await;
         let mut opening = opening(&mut script).await;
         drop(consumer);
-        assert!(matches!(given_up(&mut script).await, GivenUp::Disconnected));
+        assert!(matches!(
+            given_up(&mut script).await,
+            GiveUpReason::Disconnected
+        ));
         opening.cancelled().await;
     });
 }
@@ -82,14 +88,14 @@ fn a_row_that_is_refused_brings_its_range_again_and_again() {
             let first = consumer.next().await;
             assert_eq!(position(&first), (0, number));
             let rest = [consumer.next().await, consumer.next().await];
-            consumer.answer(&first, "poisoned", false).await;
+            consumer.respond(&first, "poisoned", false).await;
             sender.closed().await;
             for message in &rest {
                 consumer.ack(message).await;
             }
             let reason = given_up(&mut script).await;
             assert!(
-                matches!(&reason, GivenUp::Requeued(why) if why == "poisoned"),
+                matches!(&reason, GiveUpReason::Requeued(why) if why == "poisoned"),
                 "{reason:?}"
             );
             // A late acknowledgement is harmless, and changes continue.
@@ -110,7 +116,7 @@ fn a_snapshot_that_is_too_old_is_not_delivered() {
         let opening = opening(&mut script).await;
         assert_eq!(opening.at_least, Lsn(11));
         let sender = opening.at(Lsn(10));
-        assert!(matches!(given_up(&mut script).await, GivenUp::TooOld));
+        assert!(matches!(given_up(&mut script).await, GiveUpReason::TooOld));
         sender.closed().await;
         assert!(consumer.is_quiet().await);
     });
@@ -126,7 +132,7 @@ fn a_consumer_that_leaves_out_updates_gets_no_rows_that_move_by_them() {
         let _consumer = node.join("shop/inserts", &only("INSERT")).await;
         let reason = given_up(&mut script).await;
         assert!(
-            matches!(&reason, GivenUp::Failed(error) if error.explanation.code == "PGC-E19"),
+            matches!(&reason, GiveUpReason::Failed(error) if error.error_code.code == "PGC-E19"),
             "{reason:?}"
         );
         script.schedule(&id("shop", "updates"));
@@ -148,7 +154,10 @@ fn a_consumer_that_never_answers_rows_pauses_at_its_limit_and_loses_them_in_time
         consumer.ack_at((0, 1)).await;
         assert_eq!(consumer.positions(1).await, [(0, 1)]);
         drop(consumer);
-        assert!(matches!(given_up(&mut script).await, GivenUp::Disconnected));
+        assert!(matches!(
+            given_up(&mut script).await,
+            GiveUpReason::Disconnected
+        ));
 
         script.schedule(&id("shop", "shop"));
         let parameters = [("AckTimeout", "1s".into())];
@@ -157,7 +166,7 @@ fn a_consumer_that_never_answers_rows_pauses_at_its_limit_and_loses_them_in_time
         // Range numbers restart once a subscription has had no sessions.
         let rows = consumer.positions(2).await;
         assert!(rows.iter().all(|(lsn, _)| *lsn == 0), "{rows:?}");
-        assert!(matches!(given_up(&mut script).await, GivenUp::Stalled));
+        assert!(matches!(given_up(&mut script).await, GiveUpReason::Stalled));
         node.publish(20, &["b"]).await;
         assert_eq!(consumer.positions(1).await, [(20, 1)]);
     });
@@ -177,7 +186,10 @@ fn answers_to_rows_that_were_never_sent_end_the_session() {
             }
             let status = consumer.end().await;
             assert_eq!(status.metadata().get(CODE_KEY).unwrap(), "PGC-G05", "{seq}");
-            assert!(matches!(given_up(&mut script).await, GivenUp::Disconnected));
+            assert!(matches!(
+                given_up(&mut script).await,
+                GiveUpReason::Disconnected
+            ));
         });
     }
 }
@@ -189,7 +201,7 @@ fn a_reader_that_fails_or_dies_brings_the_range_again_and_changes_go_on() {
         let mut consumer = node.join("shop", &[]).await;
         opening(&mut script).await.fail("the replica is away");
         let reason = given_up(&mut script).await;
-        assert!(matches!(&reason, GivenUp::Failed(error) if error.what.contains("away")));
+        assert!(matches!(&reason, GiveUpReason::Failed(error) if error.message.contains("away")));
 
         script.schedule(&id("shop", "shop"));
         let sender = opening(&mut script).await.at(Lsn(11));
@@ -198,12 +210,14 @@ fn a_reader_that_fails_or_dies_brings_the_range_again_and_changes_go_on() {
         send(&sender, RowEvent::Failed(failure("cancelled"))).await;
         consumer.ack(&row).await;
         let reason = given_up(&mut script).await;
-        assert!(matches!(&reason, GivenUp::Failed(error) if error.what == "cancelled"));
+        assert!(matches!(&reason, GiveUpReason::Failed(error) if error.message == "cancelled"));
 
         script.schedule(&id("shop", "shop"));
         drop(opening(&mut script).await.at(Lsn(11)));
         let reason = given_up(&mut script).await;
-        assert!(matches!(&reason, GivenUp::Failed(error) if error.explanation.code == "PGC-G17"));
+        assert!(
+            matches!(&reason, GiveUpReason::Failed(error) if error.error_code.code == "PGC-G17")
+        );
         node.publish(20, &["b"]).await;
         assert_eq!(consumer.positions(1).await, [(20, 1)]);
     });
@@ -229,7 +243,10 @@ fn a_consumer_that_does_not_read_keeps_no_reader_when_it_is_dropped() {
         node.publish(20, &["b"]).await;
         assert_eq!(other.positions(2).await, [(10, 1), (20, 1)]);
         stuck.0.finish();
-        assert!(matches!(given_up(&mut script).await, GivenUp::Disconnected));
+        assert!(matches!(
+            given_up(&mut script).await,
+            GiveUpReason::Disconnected
+        ));
         sender.closed().await;
         assert!(stuck.0.try_next().await.is_ok());
     });
@@ -240,7 +257,7 @@ fn a_drain_finishes_what_is_answered_and_gives_the_rest_up() {
     on_node_runtime(async {
         let script = pgcapture_actors::dump::scripted::script();
         let limits = GatewayLimits {
-            drain_grace: 2 * PATIENCE,
+            drain_grace: 2 * TIMEOUT,
             ..GatewayLimits::default()
         };
         let mut node = node_with_ranges(std::sync::Arc::clone(&script.ranges) as _, limits).await;
@@ -258,7 +275,10 @@ fn a_drain_finishes_what_is_answered_and_gives_the_rest_up() {
         let draining = node.gateway.clone();
         let drained = async { draining.drain().await.unwrap() };
         let answered = async {
-            assert!(matches!(given_up(&mut script).await, GivenUp::Disconnected));
+            assert!(matches!(
+                given_up(&mut script).await,
+                GiveUpReason::Disconnected
+            ));
             consumer.ack(&row).await;
             assert_eq!(finished(&mut script).await.0, 1);
         };
@@ -282,7 +302,10 @@ fn an_ordered_session_that_takes_over_gets_the_changes_first_and_the_rows_anew()
         active.ack(&row).await;
         assert!(standby.is_quiet().await);
         drop(active);
-        assert!(matches!(given_up(&mut script).await, GivenUp::Disconnected));
+        assert!(matches!(
+            given_up(&mut script).await,
+            GiveUpReason::Disconnected
+        ));
         script.schedule(&id("shop", "shop"));
         open_whole(&mut script, 11, &["t"]).await;
         assert_eq!(standby.positions(2).await, [(10, 1), (0, 2)]);

@@ -5,7 +5,7 @@ use std::sync::atomic::Ordering;
 use pgcapture_actors::{
     dump::{
         Delivered, RowBatch, RowEvent,
-        scripted::{Ended, Opening, Script, script},
+        scripted::{Opening, RangeOutcome, Script, script},
     },
     gateway::GatewayLimits,
     log::ChangeLog as _,
@@ -17,7 +17,7 @@ use prost_types::Value;
 use tokio::sync::mpsc;
 
 use super::harness::{Consumer, Node, earliest, id, node_with_ranges, position};
-use crate::{runtime::on_node_runtime, wait::soon};
+use crate::{runtime::on_node_runtime, wait::with_timeout};
 
 /// Returns a node with a scripted range source.
 pub(crate) async fn dumping() -> (Node, Script) {
@@ -73,18 +73,20 @@ pub(crate) fn rows(tables: &[&str]) -> RowEvent {
 }
 
 pub(crate) async fn opening(script: &mut Script) -> Opening {
-    soon("a range is opened", script.opening()).await.unwrap()
+    with_timeout("a range is opened", script.opening())
+        .await
+        .unwrap()
 }
 
-pub(crate) async fn ended(script: &mut Script) -> Ended {
-    soon("a range ends", script.ended()).await.unwrap()
+pub(crate) async fn ended(script: &mut Script) -> RangeOutcome {
+    with_timeout("a range ends", script.ended()).await.unwrap()
 }
 
 pub(crate) async fn finished(script: &mut Script) -> (u64, Delivered) {
     match ended(script).await {
-        Ended::Finished(number, delivered) => (number, delivered),
-        Ended::GivenUp(number, reason) => panic!("{number} was given up: {reason:?}"),
-        Ended::Read(number) => panic!("{number} was read elsewhere"),
+        RangeOutcome::Finished(number, delivered) => (number, delivered),
+        RangeOutcome::GivenUp(number, reason) => panic!("{number} was given up: {reason:?}"),
+        RangeOutcome::Read(number) => panic!("{number} was read elsewhere"),
     }
 }
 
@@ -166,7 +168,7 @@ fn rows_come_after_every_change_before_them_and_before_every_other() {
 fn on_an_idle_source_rows_come_when_the_log_says_that_nothing_is_missing() {
     on_node_runtime(async {
         let (mut node, mut script, mut consumer) = joined(&[]).await;
-        let mut asked = node.log.asked_progress().unwrap();
+        let mut asked = node.log.requested_progress().unwrap();
         script.schedule(&id("shop", "shop"));
         open_whole(&mut script, 50, &["t"]).await;
         let asked = asked.wait_for(|lsn| *lsn == Lsn(50)).await;
@@ -226,11 +228,11 @@ fn in_batches_rows_carry_their_place_and_one_answer_covers_many() {
             assert_eq!(*data, place.to_be_bytes());
         }
         assert_eq!(places[9], [1]);
-        consumer.answer(&messages[5], "", true).await;
+        consumer.respond(&messages[5], "", true).await;
         // The cumulative acknowledgement also covers the change before the rows.
         let status = node.status_when("shop", |status| status.unacked == 0);
         assert!(status.await.range_count == 1);
-        consumer.answer(&messages[9], "", true).await;
+        consumer.respond(&messages[9], "", true).await;
         assert_eq!(finished(&mut script).await.1.row_count, 10);
     });
 }
@@ -250,10 +252,10 @@ fn rows_answered_out_of_order_are_done_once_a_cumulative_answer_names_the_last()
             messages.extend(consumer.next().await.batch.unwrap().messages);
         }
         for (nth, is_cumulative) in [(2, false), (3, false), (0, true), (1, true)] {
-            consumer.answer(&messages[nth], "", is_cumulative).await;
+            consumer.respond(&messages[nth], "", is_cumulative).await;
         }
         // All earlier rows are now acknowledged, so acknowledge the last row again, cumulatively.
-        consumer.answer(&messages[3], "", true).await;
+        consumer.respond(&messages[3], "", true).await;
         assert_eq!(finished(&mut script).await.1.row_count, 4);
     });
 }
@@ -268,12 +270,12 @@ fn a_cumulative_answer_without_a_place_counts_for_one_row() {
         let sender = opening(&mut script).await.at(Lsn(1));
         send(&sender, rows(&["t"; 3])).await;
         let received = receive_rows(&mut consumer, 1, 2).await;
-        consumer.answer(&received[0], "", true).await;
+        consumer.respond(&received[0], "", true).await;
         send(&sender, RowEvent::End).await;
         let last = consumer.take().await;
         node.status_when("shop", |status| status.range_count == 1)
             .await;
-        consumer.answer(&last, "", true).await;
+        consumer.respond(&last, "", true).await;
         assert_eq!(finished(&mut script).await.1.row_count, 3);
     });
 }
@@ -355,9 +357,9 @@ fn in_order_rows_are_done_after_the_changes_before_them_and_come_again_with_them
         script.schedule(&shop);
         open_whole(&mut script, 11, &["t"]).await;
         let row = consumer.take().await;
-        consumer.answer(&change, "not now", false).await;
+        consumer.respond(&change, "not now", false).await;
         let again = ended(&mut script).await;
-        assert!(matches!(again, Ended::GivenUp(1, _)), "{again:?}");
+        assert!(matches!(again, RangeOutcome::GivenUp(1, _)), "{again:?}");
         assert_eq!(consumer.next().await, change);
         consumer.ack(&row).await;
         script.schedule(&shop);
@@ -385,7 +387,12 @@ fn a_range_is_finished_only_once_its_cursors_are_durable() {
         assert!(consumer.is_quiet().await);
         node.cursors.is_failing.store(false, Ordering::SeqCst);
         finished(&mut script).await;
-        let durable = node.status("shop").await.unwrap().durable_floor.unwrap();
+        let durable = node
+            .status("shop")
+            .await
+            .unwrap()
+            .durable_low_watermark
+            .unwrap();
         assert!(durable.lsn >= Lsn(10) && durable.seq >= 1, "{durable}");
     });
 }

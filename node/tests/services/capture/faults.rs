@@ -6,7 +6,7 @@ use std::{sync::atomic::Ordering, time::Duration};
 use async_trait::async_trait;
 use futures_util::StreamExt as _;
 use pgcapture_actors::gateway::{
-    CaptureError, GatewayLimits, RequestError, RequestSource, Requested,
+    CaptureError, GatewayLimits, RequestError, RequestSource, SessionRequest,
 };
 use pgcapture_engine::{checkpoint::Checkpoint, delivery::ledger::Ack, lsn::Lsn};
 use pgcapture_proto::{
@@ -186,8 +186,8 @@ fn limits_of_the_node_are_told() {
             "1 subscriptions",
         );
         let _second = node.join("shop/a", &[]).await;
-        let refused = node.refuses().await;
-        assert_status(&refused, Code::ResourceExhausted, "PGC-G08", "2 sessions");
+        let rejected = node.refuses().await;
+        assert_status(&rejected, Code::ResourceExhausted, "PGC-G08", "2 sessions");
     });
 }
 
@@ -199,12 +199,14 @@ fn acknowledgements_do_not_count_while_the_store_fails() {
         node.cursors.is_failing.store(true, Ordering::SeqCst);
         consumer.ack(&first).await;
         let status = node.status_when("shop", |status| status.unacked == 1).await;
-        assert!(status.durable_floor.unwrap() < status.floor);
-        let refused = node.open("shop/new", &[]).await.end().await;
-        assert_status(&refused, Code::Unavailable, "PGC-G13", "the disk is full");
+        assert!(status.durable_low_watermark.unwrap() < status.low_watermark);
+        let rejected = node.open("shop/new", &[]).await.end().await;
+        assert_status(&rejected, Code::Unavailable, "PGC-G13", "the disk is full");
         node.cursors.is_failing.store(false, Ordering::SeqCst);
-        node.status_when("shop", |status| status.durable_floor == Some(status.floor))
-            .await;
+        node.status_when("shop", |status| {
+            status.durable_low_watermark == Some(status.low_watermark)
+        })
+        .await;
     });
 }
 
@@ -218,10 +220,13 @@ fn the_end_is_told_once_what_was_acknowledged_is_durable() {
             let message = consumer.next().await;
             assert_eq!(position(&message), (lsn, 1), "nothing comes again");
             consumer.ack(&message).await;
-            let told = consumer.close().await;
+            let reported = consumer.close().await;
             let cursor = node.cursors.of_shop();
-            assert_eq!(told.code(), Code::Ok);
-            assert!(cursor.floor >= Checkpoint::new(Lsn(lsn), 1), "{cursor:?}");
+            assert_eq!(reported.code(), Code::Ok);
+            assert!(
+                cursor.low_watermark >= Checkpoint::new(Lsn(lsn), 1),
+                "{cursor:?}"
+            );
         }
     });
 }
@@ -233,8 +238,8 @@ fn an_end_whose_acknowledgements_cannot_be_kept_is_an_error() {
         let message = consumer.next().await;
         node.cursors.is_failing.store(true, Ordering::SeqCst);
         consumer.ack(&message).await;
-        let told = consumer.close().await;
-        assert_status(&told, Code::Unavailable, "PGC-G13", "the disk is full");
+        let reported = consumer.close().await;
+        assert_status(&reported, Code::Unavailable, "PGC-G13", "the disk is full");
     });
 }
 
@@ -257,10 +262,10 @@ struct Defective {
 
 #[async_trait]
 impl RequestSource for Defective {
-    async fn next(&mut self, _: &mut Vec<Ack>) -> Result<Requested, RequestError> {
+    async fn next(&mut self, _: &mut Vec<Ack>) -> Result<SessionRequest, RequestError> {
         assert!(!std::mem::replace(&mut self.is_open, true), "on purpose");
         let uri = "shop".to_owned();
-        Ok(Requested::Init(CaptureInit {
+        Ok(SessionRequest::Init(CaptureInit {
             uri,
             parameters: None,
         }))
@@ -292,11 +297,11 @@ fn what_another_node_keeps_is_not_told_durable() {
     on_node_runtime(async {
         let (node, mut consumer) = consuming(&["t"], &[]).await;
         let message = consumer.next().await;
-        node.cursors.refuse_shop();
+        node.cursors.reject_shop();
         consumer.ack(&message).await;
         let status = consumer.close().await;
         assert_status(&status, Code::Unavailable, "PGC-G18", "another node");
-        node.cursors.refused.lock().unwrap().clear();
+        node.cursors.rejected.lock().unwrap().clear();
         // This node also remembers that the acknowledgement was not saved.
         let mut again = node.open("shop", &[earliest()]).await;
         assert_eq!(position(&again.next().await), position(&message));
@@ -308,7 +313,7 @@ fn sessions_end_when_another_node_has_moved_their_cursor() {
     on_node_runtime(async {
         let (mut node, mut consumer) = consuming(&["t", "u"], &[]).await;
         let message = consumer.next().await;
-        node.cursors.refuse_shop();
+        node.cursors.reject_shop();
         // A rejected save is retried, and the session stays open until the committed position has
         // been moved.
         consumer.ack(&message).await;
@@ -317,7 +322,7 @@ fn sessions_end_when_another_node_has_moved_their_cursor() {
         assert_status(&status, Code::Unavailable, "PGC-G18", "another node");
         assert_eq!(node.cursors.of_shop(), moved);
         // A new session resumes from the moved position.
-        node.cursors.refused.lock().unwrap().clear();
+        node.cursors.rejected.lock().unwrap().clear();
         node.publish(2, &["t"]).await;
         let mut again = node.open("shop", &[earliest()]).await;
         assert_eq!(again.positions(1).await, [(2, 1)]);

@@ -49,7 +49,7 @@ pub(crate) struct MemoryCursors {
     pub(crate) cursors: Mutex<BTreeMap<SubscriptionId, Cursor>>,
     pub(crate) is_failing: AtomicBool,
     /// Subscriptions owned by another node, whose saves are rejected.
-    pub(crate) refused: Mutex<BTreeSet<SubscriptionId>>,
+    pub(crate) rejected: Mutex<BTreeSet<SubscriptionId>>,
 }
 
 impl MemoryCursors {
@@ -59,14 +59,14 @@ impl MemoryCursors {
     }
 
     /// Simulates another node taking ownership of `shop`.
-    pub(crate) fn refuse_shop(&self) {
-        self.refused.lock().unwrap().insert(id("shop", "shop"));
+    pub(crate) fn reject_shop(&self) {
+        self.rejected.lock().unwrap().insert(id("shop", "shop"));
     }
 
     /// Simulates another node moving the committed position of `shop`.
-    pub(crate) fn move_shop(&self, floor: Checkpoint) -> Cursor {
+    pub(crate) fn move_shop(&self, low_watermark: Checkpoint) -> Cursor {
         let moved = Cursor {
-            floor,
+            low_watermark,
             acked_above: Vec::new(),
         };
         let mut cursors = self.cursors.lock().unwrap();
@@ -89,8 +89,8 @@ impl CursorStore for MemoryCursors {
             let reason = "the disk is full".to_owned();
             return Err(CursorError::of_store(reason));
         }
-        let refused = self.refused.lock().unwrap();
-        let is_refused = |(id, _): &(SubscriptionId, Cursor)| refused.contains(id);
+        let rejected = self.rejected.lock().unwrap();
+        let is_refused = |(id, _): &(SubscriptionId, Cursor)| rejected.contains(id);
         let (others, mine): (Vec<_>, Vec<_>) = cursors.into_iter().partition(is_refused);
         self.cursors.lock().unwrap().extend(mine);
         Ok(others.into_iter().map(|(id, _)| id).collect())
@@ -291,8 +291,8 @@ impl Node {
 
     /// Starts a call without sending anything, and returns the status that rejects it.
     pub(crate) async fn refuses(&self) -> Status {
-        let refused = Capture::without_init(self.channel.clone()).await;
-        refused.unwrap_err()
+        let rejected = Capture::without_init(self.channel.clone()).await;
+        rejected.unwrap_err()
     }
 
     /// Opens a stream and waits until its session has joined the subscription.
@@ -361,7 +361,7 @@ impl Consumer {
     }
 
     pub(crate) async fn ack(&self, message: &CaptureMessage) {
-        self.answer(message, "", false).await;
+        self.respond(message, "", false).await;
     }
 
     pub(crate) async fn ack_at(&self, (lsn, seq): (u64, u32)) {
@@ -377,7 +377,7 @@ impl Consumer {
         self.ack(&message).await;
     }
 
-    pub(crate) async fn answer(&self, message: &CaptureMessage, reason: &str, cumulative: bool) {
+    pub(crate) async fn respond(&self, message: &CaptureMessage, reason: &str, cumulative: bool) {
         self.send(capture_request::Type::Ack(CaptureAck {
             checkpoint: message.checkpoint.clone(),
             requeue_reason: reason.to_owned(),
@@ -398,7 +398,7 @@ impl Consumer {
 
     /// Closes the request stream and returns the node's final status.
     pub(crate) async fn close(&mut self) -> Status {
-        self.0.hang_up().await.unwrap()
+        self.0.finish_and_wait().await.unwrap()
     }
 
     /// Returns whether nothing arrives within 50 ms, which is a long time for this in-memory

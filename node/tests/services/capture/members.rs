@@ -17,29 +17,31 @@ use pgcapture_actors::{
     log::memory::{MemoryLog, MemoryLogOptions},
 };
 use pgcapture_engine::{
-    cluster::{Answer, Command, Node as Member, State},
+    cluster::{Command, CommandResponse, Node as Member, State},
     lsn::PgTime,
 };
 use pgcapture_harness::Link;
-use pgcapture_node::{config::Config, homes::Homes, peers::Peers, rpc::capture::CaptureService};
+use pgcapture_node::{
+    config::Config, owners::SubscriptionOwners, peers::Peers, rpc::capture::CaptureService,
+};
 use tokio::sync::watch;
 
 use super::harness::{MemoryCursors, Node, Shop, serve};
 use crate::{
     support::{listen, source},
-    wait::soon,
+    wait::with_timeout,
 };
 
 /// The cluster state, in memory.
 #[derive(Debug)]
-pub(crate) struct Agreement {
+pub(crate) struct MemoryConsensus {
     apply: Mutex<()>,
     state: watch::Sender<Arc<State>>,
 }
 
-impl Agreement {
+impl MemoryConsensus {
     /// Applies the commands atomically.
-    pub(crate) fn agree_at_once(&self, commands: impl IntoIterator<Item = Command>) {
+    pub(crate) fn apply_all(&self, commands: impl IntoIterator<Item = Command>) {
         let _one = self.apply.lock().unwrap();
         let mut state = State::clone(&self.state.borrow());
         for command in commands {
@@ -50,13 +52,13 @@ impl Agreement {
 }
 
 #[async_trait]
-impl Consensus for Agreement {
-    async fn propose(&self, command: Command) -> Result<Answer, ProposeError> {
+impl Consensus for MemoryConsensus {
+    async fn propose(&self, command: Command) -> Result<CommandResponse, ProposeError> {
         let _one = self.apply.lock().unwrap();
         let mut state = State::clone(&self.state.borrow());
-        let answer = state.apply(command)?;
+        let response = state.apply(command)?;
         self.state.send_replace(Arc::new(state));
-        Ok(answer)
+        Ok(response)
     }
 
     fn state(&self) -> watch::Receiver<Arc<State>> {
@@ -64,7 +66,7 @@ impl Consensus for Agreement {
     }
 
     fn leadership(&self) -> watch::Receiver<Leadership> {
-        watch::channel(Leadership::alone("n1")).1
+        watch::channel(Leadership::single_node("n1")).1
     }
 
     async fn confirm_leadership(&self) -> Result<(), ProposeError> {
@@ -73,27 +75,27 @@ impl Consensus for Agreement {
 }
 
 pub(crate) struct Members {
-    pub(crate) agreement: Arc<Agreement>,
+    pub(crate) consensus: Arc<MemoryConsensus>,
     pub(crate) nodes: BTreeMap<&'static str, Node>,
-    pub(crate) homes: BTreeMap<&'static str, Homes>,
+    pub(crate) owners: BTreeMap<&'static str, SubscriptionOwners>,
     links: BTreeMap<&'static str, Link>,
 }
 
 impl Members {
     pub(crate) async fn start(names: &[&'static str]) -> Self {
         let (state, _) = watch::channel(Arc::default());
-        let agreement = Arc::new(Agreement {
+        let consensus = Arc::new(MemoryConsensus {
             apply: Mutex::default(),
             state,
         });
         let source = Command::AddSource(Box::new(source("shop")));
-        agreement.propose(source).await.unwrap();
+        consensus.propose(source).await.unwrap();
         let log = MemoryLog::new(MemoryLogOptions::default());
         let cursors = Arc::<MemoryCursors>::default();
         let mut members = Self {
-            agreement,
+            consensus,
             nodes: BTreeMap::new(),
-            homes: BTreeMap::new(),
+            owners: BTreeMap::new(),
             links: BTreeMap::new(),
         };
         for name in names {
@@ -117,9 +119,9 @@ impl Members {
         );
         let config = Config::from_text("test.toml", "").unwrap();
         let peers = Peers::new(&config).unwrap();
-        let consensus: Arc<Agreement> = Arc::clone(&self.agreement);
-        let homes = Homes::start(name, consensus, gateway.clone(), peers);
-        let service = CaptureService::with_homes(gateway.clone(), homes.clone());
+        let consensus: Arc<MemoryConsensus> = Arc::clone(&self.consensus);
+        let owners = SubscriptionOwners::start(name, consensus, gateway.clone(), peers);
+        let service = CaptureService::with_owners(gateway.clone(), owners.clone());
         let listener = listen().await;
         let link = Link::to(listener.local_addr().unwrap().port()).unwrap();
         let member = Command::AddNode(Member {
@@ -128,11 +130,11 @@ impl Members {
             address: format!("127.0.0.1:{}", link.port()),
             joined_at: PgTime(0),
         });
-        self.agreement.propose(member).await.unwrap();
+        self.consensus.propose(member).await.unwrap();
         let shared = (Arc::clone(log), Arc::clone(cursors));
         let node = serve(listener, service, gateway, shared).await;
         self.nodes.insert(name, node);
-        self.homes.insert(name, homes);
+        self.owners.insert(name, owners);
         self.links.insert(name, link);
     }
 
@@ -152,10 +154,17 @@ impl Members {
     }
 
     /// Waits until the cluster state has this owner for `shop`.
-    pub(crate) async fn home_is(&self, home: Option<&str>) {
-        let mut state = self.agreement.state();
-        let is_so = |state: &Arc<State>| state.homes.values().next().map(String::as_str) == home;
-        let came = soon("its home", state.wait_for(is_so)).await;
+    pub(crate) async fn until_owner(&self, home: Option<&str>) {
+        let mut state = self.consensus.state();
+        let is_so = |state: &Arc<State>| {
+            state
+                .subscription_owners
+                .values()
+                .next()
+                .map(String::as_str)
+                == home
+        };
+        let came = with_timeout("its home", state.wait_for(is_so)).await;
         drop(came.unwrap());
     }
 }

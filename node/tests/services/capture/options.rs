@@ -96,7 +96,7 @@ fn the_cursor_wins_over_the_start_position() {
     on_node_runtime(async {
         let (node, mut consumer) = consuming(&["a", "b"], &[]).await;
         consumer.take().await;
-        node.status_when("shop", |status| status.floor.seq == 1)
+        node.status_when("shop", |status| status.low_watermark.seq == 1)
             .await;
         drop(consumer);
         let mut consumer = node.open("shop", &[earliest()]).await;
@@ -126,10 +126,10 @@ fn batches_are_acknowledged_by_their_last_message() {
             let batch = consumer.next().await.batch.unwrap();
             assert_eq!(batch.messages.len(), expected);
             let last = batch.messages.last().unwrap();
-            consumer.answer(last, "", true).await;
+            consumer.respond(last, "", true).await;
         }
         let status = node
-            .status_when("shop", |status| status.floor.seq >= 250)
+            .status_when("shop", |status| status.low_watermark.seq >= 250)
             .await;
         assert_eq!(status.unacked, 0);
     });

@@ -6,7 +6,7 @@ use pgcapture_actors::gateway::GatewayLimits;
 use tokio::time::Instant;
 
 use super::harness::{consuming, earliest, node, node_with};
-use crate::{runtime::on_node_runtime, wait::soon};
+use crate::{runtime::on_node_runtime, wait::with_timeout};
 
 #[test]
 fn sessions_of_one_uri_share_its_messages_each_once() {
@@ -85,7 +85,7 @@ fn in_order_a_requeue_brings_everything_behind_it_again() {
         let second = consumer.next().await;
         let third = consumer.next().await;
         consumer.ack(&first).await;
-        consumer.answer(&second, "not now", false).await;
+        consumer.respond(&second, "not now", false).await;
         assert_eq!(consumer.next().await, second);
         assert_eq!(consumer.next().await, third);
     });
@@ -95,14 +95,16 @@ fn in_order_a_requeue_brings_everything_behind_it_again() {
 fn unanswered_messages_come_again_after_the_time_out() {
     on_node_runtime(async {
         let parameters = [("AckTimeout", "2s".into())];
-        let began = Instant::now();
+        let started = Instant::now();
         let (node, mut consumer) = consuming(&["a", "b"], &parameters).await;
         assert_eq!(consumer.positions(2).await, [(1, 1), (1, 2)]);
         consumer.ack_at((1, 1)).await;
         // If the acknowledgement itself is late, both messages have already been redelivered.
-        let acked = node.status_when("shop", |it| it.floor.seq >= 1).await;
+        let acked = node
+            .status_when("shop", |it| it.low_watermark.seq >= 1)
+            .await;
         let before = usize::try_from(acked.redelivered_count).unwrap();
-        assert!(before == 0 || began.elapsed() >= Duration::from_secs(2));
+        assert!(before == 0 || started.elapsed() >= Duration::from_secs(2));
         consumer.positions(before).await;
         assert_eq!(consumer.positions(2).await, [(1, 2), (1, 2)]);
         consumer.ack_at((1, 2)).await;
@@ -169,6 +171,6 @@ fn a_thousand_sessions_open_idle_and_are_served() {
             node.status_when(&format!("shop/{index}"), |status| status.unacked == 0)
                 .await;
         }
-        soon("a drain", node.gateway.drain()).await.unwrap();
+        with_timeout("a drain", node.gateway.drain()).await.unwrap();
     });
 }

@@ -1,7 +1,7 @@
 //! The admin API for dumps.
 
 use pgcapture_engine::codes::existing_rows;
-use pgcapture_harness::PATIENCE;
+use pgcapture_harness::TIMEOUT;
 use pgcapture_proto::admin::v1::{
     CancelDumpRequest, Dump, ListDumpsRequest, PageRange, PauseDumpRequest, ResumeDumpRequest,
     RetryDumpRequest, StartDumpRequest, WatchDumpRequest,
@@ -16,8 +16,8 @@ pub(crate) struct Watched(Streaming<Dump>);
 
 impl Watched {
     async fn next(&mut self) -> Result<Option<Dump>, Status> {
-        let told = tokio::time::timeout(PATIENCE, self.0.message()).await;
-        told.expect("something is told")
+        let reported = tokio::time::timeout(TIMEOUT, self.0.message()).await;
+        reported.expect("something is told")
     }
 
     /// Waits until the dump satisfies `is_wanted`.
@@ -100,12 +100,12 @@ fn a_dump_is_listed_paused_resumed_and_cancelled() {
             (started.priority, started.cool_down_micros),
             (-3, 2_000_000)
         );
-        it_obeys(&node).await;
+        check_lifecycle(&node).await;
     });
 }
 
 /// Pauses, resumes and cancels a dump that has no consumer, while watching it.
-async fn it_obeys(node: &Node) {
+async fn check_lifecycle(node: &Node) {
     let mut watched = node.watch("d-1").await;
     watched
         .until(|dump| {
@@ -129,18 +129,18 @@ async fn it_obeys(node: &Node) {
         .await;
     assert_eq!(cancelled.unwrap().into_inner().state, "cancelled");
     assert_eq!(watched.ended().await.state, "cancelled");
-    let refused = node
+    let rejected = node
         .admin()
         .pause_dump(PauseDumpRequest { id: id() })
         .await
         .unwrap_err();
-    assert_eq!(refused.code(), Code::FailedPrecondition, "{refused:?}");
-    let refused = node
+    assert_eq!(rejected.code(), Code::FailedPrecondition, "{rejected:?}");
+    let rejected = node
         .admin()
         .retry_dump(RetryDumpRequest { id: id() })
         .await
         .unwrap_err();
-    assert_eq!(refused.code(), Code::FailedPrecondition, "{refused:?}");
+    assert_eq!(rejected.code(), Code::FailedPrecondition, "{rejected:?}");
 }
 
 #[test]
@@ -246,10 +246,13 @@ fn what_cannot_be_dumped_is_refused_with_the_next_step() {
         let node = Node::start().await;
         node.start_dump(orders("shop")).await.unwrap();
         for (request, code, word) in bad_requests() {
-            let refused = node.start_dump(request.clone()).await.unwrap_err();
-            assert_eq!(refused.code(), code, "{request:?}: {refused:?}");
-            let said = refused.message();
-            assert!(said.contains(word) && said.contains("; next: "), "{said}");
+            let rejected = node.start_dump(request.clone()).await.unwrap_err();
+            assert_eq!(rejected.code(), code, "{request:?}: {rejected:?}");
+            let output = rejected.message();
+            assert!(
+                output.contains(word) && output.contains("; next: "),
+                "{output}"
+            );
         }
         for id in ["d-99", "x"] {
             let id = id.to_owned();
@@ -267,11 +270,11 @@ fn what_cannot_be_dumped_is_refused_with_the_next_step() {
 fn a_source_without_replica_says_how_to_add_one() {
     on_node_runtime(async {
         let node = Node::without_replica().await;
-        let refused = node.start_dump(orders("shop")).await.unwrap_err();
-        assert_eq!(refused.code(), Code::FailedPrecondition);
+        let rejected = node.start_dump(orders("shop")).await.unwrap_err();
+        assert_eq!(rejected.code(), Code::FailedPrecondition);
         assert!(
-            refused.message().contains("pgcapture replica add"),
-            "{refused:?}"
+            rejected.message().contains("pgcapture replica add"),
+            "{rejected:?}"
         );
     });
 }

@@ -10,11 +10,11 @@ use tonic::{Code, Request, Status};
 
 use super::{
     harness::Node,
-    reader::{ROWS_A_PAGE, id},
+    reader::{ROWS_PER_PAGE, id},
 };
 use crate::runtime::on_node_runtime;
 
-fn ask(table: &str, page_begin: u32, page_end: u32, min_lsn: u64) -> AgentDumpRequest {
+fn dump_request(table: &str, page_begin: u32, page_end: u32, min_lsn: u64) -> AgentDumpRequest {
     AgentDumpRequest {
         min_lsn,
         info: Some(DumpInfoResponse {
@@ -32,10 +32,14 @@ impl Node {
     }
 
     async fn refused(&self, request: AgentDumpRequest) -> Code {
-        let refused = self.rows(request.clone()).await.unwrap_err();
+        let rejected = self.rows(request.clone()).await.unwrap_err();
         let streamed = self.agent().stream_dump(request).await.unwrap_err();
-        assert_eq!(streamed.code(), refused.code(), "{refused:?} {streamed:?}");
-        refused.code()
+        assert_eq!(
+            streamed.code(),
+            rejected.code(),
+            "{rejected:?} {streamed:?}"
+        );
+        rejected.code()
     }
 }
 
@@ -44,16 +48,16 @@ fn both_forms_bring_the_same_rows() {
     on_node_runtime(async {
         let node = Node::start().await;
         node.reader.at.store(50, Ordering::SeqCst);
-        let rows = node.rows(ask("orders", 3, 4, 49)).await.unwrap();
-        let first = i64::from(3 * ROWS_A_PAGE);
+        let rows = node.rows(dump_request("orders", 3, 4, 49)).await.unwrap();
+        let first = i64::from(3 * ROWS_PER_PAGE);
         let ids: Vec<_> = rows.iter().map(id).collect();
         assert_eq!(
             ids,
-            (first..first + i64::from(2 * ROWS_A_PAGE)).collect::<Vec<_>>()
+            (first..first + i64::from(2 * ROWS_PER_PAGE)).collect::<Vec<_>>()
         );
         let mut stream = node
             .agent()
-            .stream_dump(ask("orders", 3, 4, 49))
+            .stream_dump(dump_request("orders", 3, 4, 49))
             .await
             .unwrap();
         let mut streamed = Vec::new();
@@ -62,7 +66,7 @@ fn both_forms_bring_the_same_rows() {
         }
         assert_eq!(streamed, rows);
         assert!(
-            node.rows(ask("orders", 500, 600, 0))
+            node.rows(dump_request("orders", 500, 600, 0))
                 .await
                 .unwrap()
                 .is_empty()
@@ -75,25 +79,31 @@ fn each_refusal_has_its_old_status() {
     on_node_runtime(async {
         let node = Node::start().await;
         node.reader.at.store(50, Ordering::SeqCst);
-        assert_eq!(node.refused(ask("nope", 0, 9, 0)).await, Code::NotFound);
         assert_eq!(
-            node.refused(ask("orders", 0, 9, 50)).await,
+            node.refused(dump_request("nope", 0, 9, 0)).await,
+            Code::NotFound
+        );
+        assert_eq!(
+            node.refused(dump_request("orders", 0, 9, 50)).await,
             Code::FailedPrecondition,
             "the rows are those before 50"
         );
         assert_eq!(
-            node.refused(ask("orders", 9, 0, 0)).await,
+            node.refused(dump_request("orders", 9, 0, 0)).await,
             Code::InvalidArgument
         );
-        assert_eq!(node.refused(ask("v", 0, 9, 0)).await, Code::InvalidArgument);
         assert_eq!(
-            node.refused(ask("parts", 0, 9, 0)).await,
+            node.refused(dump_request("v", 0, 9, 0)).await,
+            Code::InvalidArgument
+        );
+        assert_eq!(
+            node.refused(dump_request("parts", 0, 9, 0)).await,
             Code::InvalidArgument
         );
         let away = &existing_rows::REPLICA_UNREACHABLE;
         node.reader.failures.lock().unwrap().extend([away, away]);
         assert_eq!(
-            node.refused(ask("orders", 0, 9, 0)).await,
+            node.refused(dump_request("orders", 0, 9, 0)).await,
             Code::Unavailable
         );
         let configured = node.agent().configure(AgentConfigRequest::default()).await;
@@ -106,7 +116,7 @@ fn each_refusal_has_its_old_status() {
 fn readers_wait_in_line() {
     on_node_runtime(async {
         let node = Node::start().await;
-        let reads = (0..32).map(|_| node.rows(ask("orders", 0, 99, 0)));
+        let reads = (0..32).map(|_| node.rows(dump_request("orders", 0, 99, 0)));
         for rows in join_all(reads).await {
             assert!(!rows.unwrap().is_empty());
         }
@@ -117,7 +127,10 @@ fn readers_wait_in_line() {
 fn no_replica_means_no_dumper() {
     on_node_runtime(async {
         let node = Node::without_replica().await;
-        assert_eq!(node.refused(ask("orders", 0, 9, 0)).await, Code::Aborted);
+        assert_eq!(
+            node.refused(dump_request("orders", 0, 9, 0)).await,
+            Code::Aborted
+        );
     });
 }
 
@@ -126,33 +139,48 @@ fn a_node_of_several_sources_reads_the_one_that_has_the_table() {
     on_node_runtime(async {
         let node = Node::start().await;
         node.add_source("stock").await;
-        assert!(!node.rows(ask("orders", 0, 9, 0)).await.unwrap().is_empty());
+        assert!(
+            !node
+                .rows(dump_request("orders", 0, 9, 0))
+                .await
+                .unwrap()
+                .is_empty()
+        );
         // The table might exist in the source that has no dump source.
-        assert_eq!(node.refused(ask("nope", 0, 9, 0)).await, Code::Aborted);
+        assert_eq!(
+            node.refused(dump_request("nope", 0, 9, 0)).await,
+            Code::Aborted
+        );
         let named = |source: &str| {
-            let mut request = Request::new(ask("orders", 0, 0, 0));
+            let mut request = Request::new(dump_request("orders", 0, 0, 0));
             request
                 .metadata_mut()
                 .insert(SOURCE_KEY, source.parse().unwrap());
             request
         };
         let rows = node.agent().dump(named("shop")).await.unwrap();
-        assert_eq!(rows.into_inner().change.len(), ROWS_A_PAGE as usize);
+        assert_eq!(rows.into_inner().change.len(), ROWS_PER_PAGE as usize);
         let lost = node.agent().dump(named("nope")).await.unwrap_err();
         assert_eq!(lost.code(), Code::NotFound);
         let without_replica = node.agent().dump(named("stock")).await.unwrap_err();
         assert_eq!(without_replica.code(), Code::Aborted);
 
         node.add_replica("r2", "stock").await;
-        let ambiguous = node.rows(ask("orders", 0, 9, 0)).await.unwrap_err();
+        let ambiguous = node
+            .rows(dump_request("orders", 0, 9, 0))
+            .await
+            .unwrap_err();
         assert_eq!(ambiguous.code(), Code::FailedPrecondition, "{ambiguous:?}");
         node.reader
             .without_orders
             .lock()
             .unwrap()
             .push("stock".to_owned());
-        let rows = node.rows(ask("orders", 0, 0, 0)).await.unwrap();
-        assert_eq!(rows.len(), ROWS_A_PAGE as usize);
-        assert_eq!(node.refused(ask("nope", 0, 9, 0)).await, Code::NotFound);
+        let rows = node.rows(dump_request("orders", 0, 0, 0)).await.unwrap();
+        assert_eq!(rows.len(), ROWS_PER_PAGE as usize);
+        assert_eq!(
+            node.refused(dump_request("nope", 0, 9, 0)).await,
+            Code::NotFound
+        );
     });
 }

@@ -2,7 +2,7 @@
 
 use std::sync::atomic::Ordering;
 
-use pgcapture_harness::PATIENCE;
+use pgcapture_harness::TIMEOUT;
 use pgcapture_proto::pgcapture::{
     DumpInfoRequest, DumpInfoResponse, ScheduleRequest, SetScheduleCoolDownRequest,
     StopScheduleRequest,
@@ -77,7 +77,7 @@ impl Puller {
     }
 
     async fn next(&mut self) -> Result<(u32, u32), Status> {
-        let range = tokio::time::timeout(PATIENCE, self.ranges.message()).await;
+        let range = tokio::time::timeout(TIMEOUT, self.ranges.message()).await;
         let range = range.expect("something comes")?;
         let range = range.ok_or_else(|| Status::ok("the stream has ended"))?;
         assert_eq!(
@@ -88,13 +88,13 @@ impl Puller {
     }
 
     /// Completes the previous range. An empty reason means success.
-    async fn answer(&self, requeue_reason: &str) {
+    async fn respond(&self, requeue_reason: &str) {
         let requeue_reason = requeue_reason.to_owned();
-        let answer = DumpInfoRequest {
+        let response = DumpInfoRequest {
             requeue_reason,
             ..DumpInfoRequest::default()
         };
-        self.requests.send(answer).await.unwrap();
+        self.requests.send(response).await.unwrap();
     }
 }
 
@@ -104,8 +104,8 @@ fn a_schedule_is_handed_out_exactly_as_given() {
         let node = Node::start().await;
         let ranges = vec![info(10, 19), info(7, 7), info(90, 5_000)];
         node.schedule("shop", ranges.clone()).await.unwrap();
-        let refused = node.schedule("shop", ranges.clone()).await.unwrap_err();
-        assert_eq!(refused.code(), Code::AlreadyExists);
+        let rejected = node.schedule("shop", ranges.clone()).await.unwrap_err();
+        assert_eq!(rejected.code(), Code::AlreadyExists);
         // Another URI of the same stream has its own schedule.
         node.schedule("shop/search", vec![info(1, 2)])
             .await
@@ -115,7 +115,7 @@ fn a_schedule_is_handed_out_exactly_as_given() {
         let mut pulled = Vec::new();
         for _ in &ranges {
             pulled.push(puller.next().await.unwrap());
-            puller.answer("").await;
+            puller.respond("").await;
         }
         pulled.sort_unstable();
         assert_eq!(pulled, [(7, 7), (10, 19), (90, 5_000)]);
@@ -140,7 +140,7 @@ fn a_range_to_the_end_of_a_table_ends_behind_it() {
         node.start_dump(orders("shop")).await.unwrap();
         let mut puller = Puller::open(&node, "shop").await;
         assert_eq!(puller.next().await.unwrap(), (0, end));
-        puller.answer("").await;
+        puller.respond("").await;
         let ended = node.watch("d-1").await.ended().await;
         assert_eq!(ended.state, "finished", "it was the whole table");
         let to_the_end = info(50, u32::MAX);
@@ -161,7 +161,7 @@ fn a_range_is_handed_out_once() {
         let mut puller = Puller::open(&node, "shop").await;
         for range in ranges {
             assert_eq!(puller.next().await.unwrap(), range);
-            puller.answer("").await;
+            puller.respond("").await;
         }
         assert_eq!(node.watch("d-1").await.ended().await.state, "finished");
         node.schedule("shop", vec![info(7, 8)]).await.unwrap();
@@ -195,13 +195,13 @@ fn a_cool_down_ends_with_its_schedule() {
         node.cool_down("shop", 3_600).await.unwrap();
         let mut puller = Puller::open(&node, "shop").await;
         puller.next().await.unwrap();
-        puller.answer("").await;
+        puller.respond("").await;
         assert_eq!(node.watch("d-1").await.ended().await.state, "finished");
         let ranges = vec![info(10, 19), info(20, 29)];
         node.schedule("shop", ranges).await.unwrap();
         for first in [10, 20] {
             assert_eq!(puller.next().await.unwrap().0, first);
-            puller.answer("").await;
+            puller.respond("").await;
         }
     });
 }
@@ -218,10 +218,10 @@ fn one_range_at_a_time_comes_and_comes_again() {
         drop(first);
         assert_eq!(second.next().await.unwrap(), (0, 9));
         // A requeued range is handed out again after a delay.
-        second.answer("not now").await;
+        second.respond("not now").await;
         assert_eq!(second.next().await.unwrap(), (0, 9));
         assert_eq!(node.dump("d-1").await.progress.unwrap().retry_count, 2);
-        second.answer("").await;
+        second.respond("").await;
         assert_eq!(node.watch("d-1").await.ended().await.state, "finished");
     });
 }
@@ -237,7 +237,7 @@ fn a_stopped_schedule_lets_its_running_range_end() {
         puller.next().await.unwrap();
         node.stop_schedule("shop").await.unwrap();
         node.stop_schedule("shop").await.unwrap();
-        puller.answer("").await;
+        puller.respond("").await;
         assert_eq!(node.watch("d-1").await.ended().await.state, "cancelled");
         node.schedule("shop", vec![info(50, 59)]).await.unwrap();
         assert_eq!(
@@ -287,28 +287,28 @@ fn what_cannot_be_scheduled_is_refused() {
                 "is not a valid table name",
             ),
         ] {
-            let refused = node.schedule(uri, vec![range]).await.unwrap_err();
-            assert_eq!(refused.code(), code, "{refused:?}");
-            assert!(refused.message().contains(word), "{refused:?}");
-            assert!(refused.message().contains("; next: "), "{refused:?}");
+            let rejected = node.schedule(uri, vec![range]).await.unwrap_err();
+            assert_eq!(rejected.code(), code, "{rejected:?}");
+            assert!(rejected.message().contains(word), "{rejected:?}");
+            assert!(rejected.message().contains("; next: "), "{rejected:?}");
         }
         let missing = DumpInfoResponse {
             table: "nope".to_owned(),
             ..info(0, 9)
         };
-        let refused = node.schedule("shop", vec![missing]).await.unwrap_err();
-        assert_eq!(refused.code(), Code::NotFound, "{refused:?}");
+        let rejected = node.schedule("shop", vec![missing]).await.unwrap_err();
+        assert_eq!(rejected.code(), Code::NotFound, "{rejected:?}");
         node.schedule("shop", Vec::new()).await.unwrap();
 
         node.stop_schedule("nope").await.unwrap();
-        let refused = node.cool_down("shop", -1).await.unwrap_err();
-        assert_eq!(refused.code(), Code::InvalidArgument);
+        let rejected = node.cool_down("shop", -1).await.unwrap_err();
+        assert_eq!(rejected.code(), Code::InvalidArgument);
         node.cool_down("nope", 1).await.unwrap();
         node.cool_down("shop", 3).await.unwrap();
         node.cool_down("shop", 0).await.unwrap();
 
         let mut early = Puller::open(&node, "shop").await;
-        early.answer("").await;
+        early.respond("").await;
         assert_eq!(
             early.next().await.unwrap_err().code(),
             Code::InvalidArgument

@@ -69,16 +69,20 @@ impl Node {
 
     pub(crate) async fn without_replica() -> Self {
         let folder = tempfile::tempdir().unwrap();
-        let store = Arc::new(RaftConsensus::alone(folder.path(), "n1").await.unwrap());
+        let store = Arc::new(
+            RaftConsensus::standalone(folder.path(), "n1")
+                .await
+                .unwrap(),
+        );
         let reader = Arc::new(ScriptedReader::default());
         let consensus: Arc<dyn Consensus> = Arc::<RaftConsensus>::clone(&store);
         let rows: Arc<dyn RowReader> = Arc::<ScriptedReader>::clone(&reader);
         let dumps = DumpControllerHandle::start(Arc::clone(&consensus), Arc::clone(&rows));
-        let (orders, stop) = (TaskTracker::new(), CancellationToken::new());
+        let (operations, stop) = (TaskTracker::new(), CancellationToken::new());
         let admin = DumpsService {
             consensus: Arc::clone(&consensus),
             dumps: dumps.clone(),
-            orders: orders.clone(),
+            operations: operations.clone(),
             stop: stop.clone(),
         };
         let control = DumpControlService {
@@ -87,7 +91,7 @@ impl Node {
             consensus: Arc::clone(&consensus),
             dumps: dumps.clone(),
             ranges: Arc::new(dumps.clone()),
-            orders,
+            operations,
             stop: stop.clone(),
         };
         let agent = AgentService::new(consensus, rows, dumps);

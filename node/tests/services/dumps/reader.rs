@@ -7,12 +7,12 @@ use std::sync::{
 
 use async_trait::async_trait;
 use pgcapture_actors::dump::{
-    DumpError, FoundTable, OpenedRows, RangeOrder, RangeRemedy, ReadTarget, RowBatch, RowReader,
-    RowSource, TablesFound,
+    DumpError, OpenedRows, RangeRetryPolicy, RangeSpec, ReadTarget, ResolvedTable, ResolvedTables,
+    RowBatch, RowReader, RowSource,
 };
 use pgcapture_engine::{
     cluster::TableLayout,
-    codes::{Explanation, existing_rows},
+    codes::{ErrorCode, existing_rows},
     dump::{Extent, Heap, PageRange, ReplicaFacts, TableName},
     lsn::Lsn,
 };
@@ -22,7 +22,7 @@ use prost::Message as _;
 /// Number of pages in the table.
 pub(crate) const PAGES: u32 = 100;
 
-pub(crate) const ROWS_A_PAGE: u32 = 2;
+pub(crate) const ROWS_PER_PAGE: u32 = 2;
 
 /// Has the table `public.orders`, in which a row's id is its ordinal position. `public.parts`
 /// resolves to two leaf partitions.
@@ -31,7 +31,7 @@ pub(crate) struct ScriptedReader {
     /// The LSN of its snapshots.
     pub(crate) at: AtomicU64,
     /// Errors that the next `open` calls return, in order.
-    pub(crate) failures: Mutex<Vec<&'static Explanation>>,
+    pub(crate) failures: Mutex<Vec<&'static ErrorCode>>,
     /// Whether the table has TOASTed values, so that a dump ends with a sweep.
     pub(crate) has_toast: AtomicBool,
     /// Sources that lack the `orders` table.
@@ -40,11 +40,11 @@ pub(crate) struct ScriptedReader {
     pub(crate) opened: Mutex<Vec<(Extent, Lsn)>>,
 }
 
-pub(crate) fn failure(explanation: &'static Explanation) -> DumpError {
+pub(crate) fn failure(error_code: &'static ErrorCode) -> DumpError {
     DumpError {
-        explanation,
-        what: format!("scripted: {}", explanation.title),
-        remedy: RangeRemedy::Retry,
+        error_code,
+        message: format!("scripted: {}", error_code.title),
+        retry_policy: RangeRetryPolicy::Retry,
     }
 }
 
@@ -55,8 +55,8 @@ pub(crate) fn name(table: &str) -> TableName {
     }
 }
 
-fn table(heap: &str, label: &str, has_toast: bool) -> FoundTable {
-    FoundTable {
+fn table(heap: &str, label: &str, has_toast: bool) -> ResolvedTable {
+    ResolvedTable {
         heap: Heap {
             name: name(heap),
             label: name(label),
@@ -67,7 +67,7 @@ fn table(heap: &str, label: &str, has_toast: bool) -> FoundTable {
             filenode: 16_384,
             pages_end: PAGES,
             bytes: u64::from(PAGES) << 13,
-            row_estimate: u64::from(PAGES * ROWS_A_PAGE),
+            row_estimate: u64::from(PAGES * ROWS_PER_PAGE),
             since_xid: 700,
             planned_at: Lsn(1),
         },
@@ -78,12 +78,16 @@ fn table(heap: &str, label: &str, has_toast: bool) -> FoundTable {
 
 #[async_trait]
 impl RowReader for ScriptedReader {
-    async fn look(&self, at: &ReadTarget, tables: &[String]) -> Result<TablesFound, DumpError> {
+    async fn resolve_tables(
+        &self,
+        at: &ReadTarget,
+        tables: &[String],
+    ) -> Result<ResolvedTables, DumpError> {
         let has_orders = {
             let without = self.without_orders.lock().unwrap();
             !without.contains(&at.source.name)
         };
-        let mut found = TablesFound::default();
+        let mut found = ResolvedTables::default();
         let has_toast = self.has_toast.load(Ordering::SeqCst);
         let table = |heap, label| table(heap, label, has_toast);
         for asked in tables {
@@ -102,18 +106,18 @@ impl RowReader for ScriptedReader {
         Ok(found)
     }
 
-    async fn open(&self, _: &ReadTarget, order: &RangeOrder) -> Result<OpenedRows, DumpError> {
+    async fn open(&self, _: &ReadTarget, order: &RangeSpec) -> Result<OpenedRows, DumpError> {
         self.opened
             .lock()
             .unwrap()
             .push((order.extent, order.at_least));
         let scripted = self.failures.lock().unwrap().pop();
-        if let Some(explanation) = scripted {
-            return Err(failure(explanation));
+        if let Some(error_code) = scripted {
+            return Err(failure(error_code));
         }
         let at = Lsn(self.at.load(Ordering::SeqCst));
         if at < order.at_least {
-            return Err(failure(&existing_rows::REPLICA_BEHIND));
+            return Err(failure(&existing_rows::REPLICA_LAGGING));
         }
         let pages = match order.extent {
             Extent::Pages(pages) => pages,
@@ -146,8 +150,8 @@ impl RowSource for Rows {
 fn batch(page: u32) -> RowBatch {
     let mut bytes = Vec::new();
     let mut rows = Vec::new();
-    for row in 0..ROWS_A_PAGE {
-        let id = i64::from(page * ROWS_A_PAGE + row);
+    for row in 0..ROWS_PER_PAGE {
+        let id = i64::from(page * ROWS_PER_PAGE + row);
         let message = Message {
             r#type: Some(message::Type::Change(Change {
                 op: Operation::Update.into(),

@@ -17,7 +17,7 @@ use pgcapture_node::{
     logs::Logs,
     peer_log::{RemoteLog, readers::RemoteReaders},
     peers::Peers,
-    routes::{Known, Routes},
+    routes::{RouteContext, Routes},
     rpc::peer_log::PeerLogService,
 };
 use pgcapture_proto::peer::v1::{LogName, peer_log_server::PeerLogServer};
@@ -49,11 +49,11 @@ pub(crate) struct TestNode {
 impl Cluster {
     /// Starts nodes with these names. The first owns the source in epoch 1.
     pub(crate) async fn start(names: &[&'static str]) -> Self {
-        Self::start_keeping(names, 1 << 30).await
+        Self::start_with_retention(names, 1 << 30).await
     }
 
     /// Like `start`, with a retention limit in bytes.
-    pub(crate) async fn start_keeping(names: &[&'static str], retention: u64) -> Self {
+    pub(crate) async fn start_with_retention(names: &[&'static str], retention: u64) -> Self {
         let (state, _) = watch::channel(Arc::default());
         let mut cluster = Self {
             state,
@@ -144,7 +144,7 @@ impl TestNode {
         config.log.retention.size.0 = retention;
         let logs = Arc::new(Logs::new(&config));
         let peers = Peers::new(&config).unwrap();
-        let known = Known {
+        let known = RouteContext {
             node: name.to_owned(),
             cluster: CLUSTER.to_owned(),
             state: state.subscribe(),

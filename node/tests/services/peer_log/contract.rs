@@ -4,7 +4,7 @@
 use std::sync::Arc;
 
 use super::{
-    apart::Apart,
+    apart::SplitLog,
     checks::{self, Log},
     cluster::{Cluster, SOURCE},
 };
@@ -14,7 +14,7 @@ async fn remote() -> Option<(Log, Cluster)> {
     let cluster = Cluster::start(&["a", "b"]).await;
     let written = cluster.log("a");
     let read = cluster.remote(("b", "a"), 1).await.unwrap();
-    Some((Arc::new(Apart { written, read }), cluster))
+    Some((Arc::new(SplitLog { written, read }), cluster))
 }
 
 /// Reads through a route that leads to a peer.
@@ -22,7 +22,7 @@ async fn routed() -> Option<(Log, Cluster)> {
     let cluster = Cluster::start(&["a", "b"]).await;
     let written = cluster.log("a");
     let read = cluster.node("b").routes.log(SOURCE);
-    Some((Arc::new(Apart { written, read }), cluster))
+    Some((Arc::new(SplitLog { written, read }), cluster))
 }
 
 checks::contract!(remote, remote().await);

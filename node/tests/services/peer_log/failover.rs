@@ -9,13 +9,13 @@ use pgcapture_engine::{
     log::batch::BatchBuilder,
     lsn::{Lsn, PgTime},
 };
-use pgcapture_harness::PATIENCE;
+use pgcapture_harness::TIMEOUT;
 
 use super::{
     cluster::{Cluster, SOURCE},
     rows::{append_all, checkpoints, collect, commit_lsn, commit_time, transaction},
 };
-use crate::wait::{soon, watch_for};
+use crate::wait::{watch_for, with_timeout};
 
 async fn read_until(reader: &mut Box<dyn LogReader>, seen: &mut Vec<Checkpoint>, count: usize) {
     let read = async {
@@ -23,7 +23,7 @@ async fn read_until(reader: &mut Box<dyn LogReader>, seen: &mut Vec<Checkpoint>,
             collect(&reader.next().await.unwrap(), seen);
         }
     };
-    soon("the entries", read).await;
+    with_timeout("the entries", read).await;
 }
 
 #[tokio::test]
@@ -32,7 +32,7 @@ async fn a_reader_follows_the_owner_through_every_kind_of_change() {
     let mut writer = cluster.writer("a").await;
     append_all(&mut writer, 1..=20, 3).await;
     let routed = cluster.node("b").routes.log(SOURCE);
-    routed.ready(PATIENCE).await.unwrap();
+    routed.ready(TIMEOUT).await.unwrap();
     let mut reader = routed.open_reader(Start::Earliest).await.unwrap();
     let mut seen = Vec::new();
     read_until(&mut reader, &mut seen, checkpoints(1..=20, 3).len()).await;
@@ -118,9 +118,9 @@ async fn what_a_reader_waits_for_is_asked_of_the_agent() {
     let cluster = Cluster::start(&["a", "b"]).await;
     let log = cluster.log("a");
     let routed = cluster.node("b").routes.log(SOURCE);
-    routed.ready(PATIENCE).await.unwrap();
-    routed.ask_progress(Lsn(77));
-    watch_for(log.asked_progress().unwrap(), |at| *at == Lsn(77)).await;
+    routed.ready(TIMEOUT).await.unwrap();
+    routed.request_progress(Lsn(77));
+    watch_for(log.requested_progress().unwrap(), |at| *at == Lsn(77)).await;
 }
 
 #[tokio::test]

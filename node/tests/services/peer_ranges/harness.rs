@@ -6,14 +6,14 @@ use pgcapture_actors::{
     cursors::SubscriptionId,
     dump::{
         OpenedRange, RangeReader, RangeSource, RangeTicket, RowBatch, RowEvent,
-        scripted::{Ended, Script, ScriptedRanges, script},
+        scripted::{RangeOutcome, Script, ScriptedRanges, script},
     },
     supervise::Task,
 };
 use pgcapture_engine::{cluster::State, lsn::Lsn};
 use pgcapture_node::{
     config::Config,
-    peer_ranges::{Leadership, PeerRanges},
+    peer_ranges::{PeerRanges, RangesContext},
     peers::Peers,
     rpc::peer_ranges::{Controller, PeerRangesService, RangesServer},
 };
@@ -24,7 +24,7 @@ use tonic::transport::{Server, server::Router};
 
 use crate::{
     support::{listen, serve_on},
-    wait::soon,
+    wait::with_timeout,
 };
 
 pub(crate) fn id() -> SubscriptionId {
@@ -81,7 +81,7 @@ impl Leader {
             leader: leader.subscribe(),
             ranges,
             reader: Arc::clone(&script.ranges) as Arc<dyn RangeReader>,
-            orders: TaskTracker::new(),
+            operations: TaskTracker::new(),
             stop: stop.clone(),
         });
         let (_, server) = serve_on(listener, routes(service)).await;
@@ -107,7 +107,7 @@ impl Leader {
 
     /// Opens the next range assigned to this node, with a snapshot at `at`.
     pub(crate) async fn open(&mut self, at: u64) -> mpsc::Sender<RowEvent> {
-        let opening = soon("opening", self.script.opening()).await;
+        let opening = with_timeout("opening", self.script.opening()).await;
         opening.unwrap().at(Lsn(at))
     }
 
@@ -120,7 +120,9 @@ impl Leader {
         at_least: Lsn,
     ) -> (OpenedRange, mpsc::Sender<RowEvent>) {
         let opened = async {
-            let opening = soon("opening", self.script.opening()).await.unwrap();
+            let opening = with_timeout("opening", self.script.opening())
+                .await
+                .unwrap();
             assert_eq!(opening.at_least, at_least);
             opening.at(Lsn(30))
         };
@@ -128,8 +130,8 @@ impl Leader {
         (range.unwrap(), rows)
     }
 
-    pub(crate) async fn ended(&mut self) -> Ended {
-        soon("the end", self.script.ended()).await.unwrap()
+    pub(crate) async fn ended(&mut self) -> RangeOutcome {
+        with_timeout("the end", self.script.ended()).await.unwrap()
     }
 }
 
@@ -152,7 +154,7 @@ pub(crate) fn member_knowing(
     state: Option<watch::Receiver<Arc<State>>>,
 ) -> PeerRanges {
     let config = Config::from_text("test.toml", "").unwrap();
-    PeerRanges::start(Leadership {
+    PeerRanges::start(RangesContext {
         node: "b".to_owned(),
         address: address.to_owned(),
         cluster: "c1".to_owned(),
@@ -167,7 +169,7 @@ pub(crate) fn member_knowing(
 /// Pulls until a range is available.
 pub(crate) async fn pull(ranges: &PeerRanges) -> RangeTicket {
     let mut changes = ranges.changes();
-    soon("a range", async {
+    with_timeout("a range", async {
         loop {
             changes.borrow_and_update();
             if let Some(ticket) = ranges.pull(&id()).await.unwrap() {

@@ -8,10 +8,10 @@ use std::{
 
 use pgcapture_actors::consensus::Consensus as _;
 
-use super::harness::{Place, add_source, addresses, three_nodes, voters};
+use super::harness::{TestHost, add_source, addresses, three_nodes, voters};
 
 /// Returns a node's snapshot files, sorted by name.
-fn snapshots(place: &Place) -> Vec<PathBuf> {
+fn snapshots(place: &TestHost) -> Vec<PathBuf> {
     let folder = fs::read_dir(place.folder.path().join("snapshots")).unwrap();
     let mut files: Vec<_> = folder.map(|entry| entry.unwrap().path()).collect();
     files.sort_unstable();
@@ -40,11 +40,11 @@ async fn a_store_that_was_damaged_is_refused_and_the_node_joins_anew() {
         vec![0x5a; bytes.len()],
     ] {
         fs::write(&store, damaged).unwrap();
-        let error = place.start(&peers).refused().await;
+        let error = place.start(&peers).rejected().await;
         assert!(error.to_string().starts_with("PGC-N05: "), "{error}");
         let file = store.display().to_string();
         assert!(error.to_string().contains(&file), "{error}");
-        let next = error.explanation().next;
+        let next = error.error_code().next;
         assert!(next.contains("pgcapture cluster remove NAME"), "{next}");
     }
     // Follow the error's advice.
@@ -52,9 +52,9 @@ async fn a_store_that_was_damaged_is_refused_and_the_node_joins_anew() {
         .run(|raft| Box::pin(async move { raft.remove("n3").await }))
         .await
         .unwrap();
-    let mut anew = place;
-    anew.folder = tempfile::tempdir().unwrap();
-    let back = anew.start(&peers).ready().await;
+    let mut reset = place;
+    reset.folder = tempfile::tempdir().unwrap();
+    let back = reset.start(&peers).ready().await;
     assert!(back.raft.state().borrow().sources.contains_key("shop"));
     back.wait("three vote again", |status| voters(status) == 3)
         .await;
@@ -62,8 +62,8 @@ async fn a_store_that_was_damaged_is_refused_and_the_node_joins_anew() {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_node_whose_snapshots_are_damaged_still_brings_others_up() {
-    let first = Place::new("n1");
-    let places = [first, Place::new("n2"), Place::new("n3")];
+    let first = TestHost::new("n1");
+    let places = [first, TestHost::new("n2"), TestHost::new("n3")];
     let alone = places[0].start(&[]).ready().await;
     alone.propose(add_source("shop")).await.unwrap();
     alone.kill().await;
@@ -76,7 +76,7 @@ async fn a_node_whose_snapshots_are_damaged_still_brings_others_up() {
     assert!(!files.is_empty());
     first.kill().await;
     second.kill().await;
-    let halves = |place: &Place| {
+    let halves = |place: &TestHost| {
         for file in snapshots(place) {
             flip_in_the_middle(&file);
         }
@@ -93,7 +93,7 @@ async fn a_node_whose_snapshots_are_damaged_still_brings_others_up() {
     let second = places[1].start(&peers).ready().await;
     let first = first.ready().await;
     let third = places[2].start(&peers).ready().await;
-    third.knows("shop").await;
+    third.until_source("shop").await;
     assert!(first.raft.state().borrow().sources.contains_key("shop"));
     assert!(second.raft.state().borrow().sources.contains_key("shop"));
 }

@@ -4,8 +4,8 @@ use pgcapture_actors::consensus::Consensus as _;
 use pgcapture_engine::cluster::{Command, Source};
 use pgcapture_harness::Disk;
 
-use super::harness::{Place, add_source, leader, start_all};
-use crate::{support::source, wait::soon};
+use super::harness::{TestHost, add_source, leader, start_all};
+use crate::{support::source, wait::with_timeout};
 
 /// Returns a command that adds a source with a large definition.
 fn large_source(name: &str) -> Command {
@@ -17,10 +17,10 @@ fn large_source(name: &str) -> Command {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_leader_whose_disk_is_full_yields_and_catches_up_later() {
-    let places: Vec<Place> = ["n1", "n2", "n3"].map(Place::new).into();
+    let places: Vec<TestHost> = ["n1", "n2", "n3"].map(TestHost::new).into();
     let disks: Vec<Disk> = places
         .iter()
-        .map(|place| Disk::over(place.folder.path(), "24m").unwrap())
+        .map(|place| Disk::mount(place.folder.path(), "24m").unwrap())
         .collect();
     let nodes = start_all(&places).await;
     let full = leader(&nodes).await;
@@ -42,9 +42,9 @@ async fn a_leader_whose_disk_is_full_yields_and_catches_up_later() {
             }
         }
     };
-    soon("another one leads", yielded).await;
+    with_timeout("another one leads", yielded).await;
     // The other nodes keep committing without it.
-    other.agree(add_source("after")).await.unwrap();
+    other.commit(add_source("after")).await.unwrap();
     assert!(
         !nodes[full]
             .raft
@@ -55,7 +55,7 @@ async fn a_leader_whose_disk_is_full_yields_and_catches_up_later() {
     );
 
     disks[full].empty().unwrap();
-    nodes[full].knows("after").await;
+    nodes[full].until_source("after").await;
     for node in nodes {
         node.kill().await;
     }

@@ -10,12 +10,15 @@ use pgcapture_actors::{
 };
 use pgcapture_engine::{
     checkpoint::Epoch,
-    cluster::{Answer, Command, Spoken},
+    cluster::{Command, CommandResponse, VersionRange},
 };
-use pgcapture_harness::{PATIENCE, Port, until};
+use pgcapture_harness::{Port, TIMEOUT, until};
 use pgcapture_node::{
     peers::Peers,
-    raft::{Door, GroupStatus, Pace, RaftConsensus, RaftError, Wish, enter},
+    raft::{
+        GroupStatus, NodeSpec, PeerEndpoint, RaftConsensus, RaftError, RaftTiming,
+        join_or_bootstrap,
+    },
     rpc::raft::RaftService,
     store::Store,
 };
@@ -26,26 +29,26 @@ use tonic::transport::{Server, server::TcpIncoming};
 
 use crate::{
     support::source,
-    wait::{soon, watch_for},
+    wait::{watch_for, with_timeout},
 };
 
 /// A node's address, data directory and settings, which outlive a restart.
 #[derive(Debug)]
-pub(crate) struct Place {
+pub(crate) struct TestHost {
     pub(crate) name: String,
     pub(crate) listen: SocketAddr,
     /// The address that the other nodes connect to.
     pub(crate) address: String,
     pub(crate) folder: TempDir,
     /// The protocol versions that the node supports.
-    pub(crate) spoken: Spoken,
+    pub(crate) versions: VersionRange,
     /// The node's Raft timing.
-    pub(crate) pace: Pace,
+    pub(crate) pace: RaftTiming,
     /// Keeps the port reserved while the node is down.
     _port: Port,
 }
 
-impl Place {
+impl TestHost {
     /// Reserves a free port and a temporary directory.
     pub(crate) fn new(name: &str) -> Self {
         let port = Port::reserve().unwrap();
@@ -54,27 +57,27 @@ impl Place {
             listen: port.address().parse().unwrap(),
             address: port.address(),
             folder: tempfile::tempdir().unwrap(),
-            spoken: Spoken::OURS,
-            pace: Pace::default(),
+            versions: VersionRange::OURS,
+            pace: RaftTiming::default(),
             _port: port,
         }
     }
 
     /// Like `new`, for a node that supports other protocol versions.
-    pub(crate) fn speaking(name: &str, oldest: u32, newest: u32) -> Self {
+    pub(crate) fn with_versions(name: &str, oldest: u32, newest: u32) -> Self {
         Self {
-            spoken: Spoken { oldest, newest },
+            versions: VersionRange { oldest, newest },
             ..Self::new(name)
         }
     }
 
     /// Like `new`, with an election timeout longer than any wait in a test. As leader the node
     /// keeps its lease. As follower it neither starts an election nor votes in one.
-    pub(crate) fn steady(name: &str) -> Self {
+    pub(crate) fn without_elections(name: &str) -> Self {
         Self {
-            pace: Pace {
-                election: 2 * PATIENCE,
-                ..Pace::default()
+            pace: RaftTiming {
+                election: 2 * TIMEOUT,
+                ..RaftTiming::default()
             },
             ..Self::new(name)
         }
@@ -92,7 +95,7 @@ impl Place {
             .enable_all()
             .build()
             .unwrap();
-        let wish = Wish {
+        let spec = NodeSpec {
             name: self.name.clone(),
             address: self.address.clone(),
             peers: peers.to_vec(),
@@ -100,8 +103,8 @@ impl Place {
         let started = runtime.spawn(run(
             self.folder.path().to_owned(),
             self.listen,
-            wish,
-            (self.spoken, self.pace, is_held),
+            spec,
+            (self.versions, self.pace, is_held),
         ));
         Starting { runtime, started }
     }
@@ -120,7 +123,10 @@ pub(crate) struct Starting {
 impl Starting {
     /// Waits until the node is a member.
     pub(crate) async fn ready(self) -> Node {
-        let (raft, server) = soon("a node starts", self.started).await.unwrap().unwrap();
+        let (raft, server) = with_timeout("a node starts", self.started)
+            .await
+            .unwrap()
+            .unwrap();
         Node {
             raft,
             _server: server,
@@ -134,8 +140,10 @@ impl Starting {
     }
 
     /// Waits until the startup fails and returns the error.
-    pub(crate) async fn refused(self) -> RaftError {
-        let ended = soon("a node is refused", self.started).await.unwrap();
+    pub(crate) async fn rejected(self) -> RaftError {
+        let ended = with_timeout("a node is refused", self.started)
+            .await
+            .unwrap();
         end(self.runtime).await;
         ended.map(drop).unwrap_err()
     }
@@ -179,17 +187,17 @@ impl Node {
         runtime.spawn(work(self.raft.clone())).await.unwrap()
     }
 
-    pub(crate) async fn propose(&self, command: Command) -> Result<Answer, ProposeError> {
+    pub(crate) async fn propose(&self, command: Command) -> Result<CommandResponse, ProposeError> {
         self.run(|raft| Box::pin(async move { raft.propose(command).await }))
             .await
     }
 
     /// Proposes a command, retrying while there is no quorum. On a busy machine, quorum can be lost
     /// for longer than one proposal waits.
-    pub(crate) async fn agree(&self, command: Command) -> Result<Answer, ProposeError> {
+    pub(crate) async fn commit(&self, command: Command) -> Result<CommandResponse, ProposeError> {
         let asked = async || match self.propose(command.clone()).await {
             Err(ProposeError::Unavailable { reason }) => Err(reason),
-            answer => Ok(answer),
+            response => Ok(response),
         };
         until("a majority", asked).await.unwrap()
     }
@@ -209,14 +217,14 @@ impl Node {
         what: &str,
         is_so: impl FnMut(&GroupStatus) -> bool + Send,
     ) -> GroupStatus {
-        let waited = tokio::time::timeout(PATIENCE, self.raft.wait_until(is_so)).await;
+        let waited = tokio::time::timeout(TIMEOUT, self.raft.wait_until(is_so)).await;
         let status = self.raft.status();
         assert!(waited.is_ok(), "{what}: {status:?}");
         status
     }
 
     /// Waits until the node's cluster state has this source.
-    pub(crate) async fn knows(&self, source: &str) {
+    pub(crate) async fn until_source(&self, source: &str) {
         watch_for(self.raft.state(), |it| it.sources.contains_key(source)).await;
     }
 
@@ -239,33 +247,35 @@ impl Drop for Node {
 
 /// Aborts all tasks on a runtime and waits for it to shut down.
 pub(crate) async fn end(runtime: Runtime) {
-    let ended = tokio::task::spawn_blocking(move || runtime.shutdown_timeout(PATIENCE));
+    let ended = tokio::task::spawn_blocking(move || runtime.shutdown_timeout(TIMEOUT));
     ended.await.unwrap();
 }
 
 async fn run(
     folder: std::path::PathBuf,
     listen: SocketAddr,
-    wish: Wish,
-    (spoken, pace, mut is_held): (Spoken, Pace, watch::Receiver<bool>),
+    spec: NodeSpec,
+    (versions, pace, mut is_held): (VersionRange, RaftTiming, watch::Receiver<bool>),
 ) -> Started {
     let store = open(&folder).await?;
-    let door = Door::of(&wish, &store)?.speaking(spoken);
+    let door = PeerEndpoint::of(&spec, &store)?.with_versions(versions);
     let listener = tokio::net::TcpListener::bind(listen).await.unwrap();
     let incoming = TcpIncoming::from(listener).with_nodelay(Some(true));
-    let service = RaftServer::new(RaftService { door: door.clone() });
+    let service = RaftServer::new(RaftService {
+        raft_gate: door.clone(),
+    });
     let serving = Server::builder()
         .add_service(service)
         .serve_with_incoming(incoming);
     let server = spawn(TaskKind::Server, "peers", serving);
     let peers = Peers::default();
-    enter(&store, &wish, &peers, &door).await?;
+    join_or_bootstrap(&store, &spec, &peers, &door).await?;
     // Continue even if the sender has been dropped.
     drop(is_held.wait_for(|is_held| !is_held).await);
-    let raft = RaftConsensus::start_speaking(store, pace, peers, spoken).await?;
+    let raft = RaftConsensus::start_with_versions(store, pace, peers, versions).await?;
     door.open(raft.clone());
     raft.recover().await?;
-    raft.introduce(&wish).await?;
+    raft.introduce(&spec).await?;
     Ok((raft, server))
 }
 
@@ -276,14 +286,14 @@ async fn open(folder: &Path) -> Result<Store, RaftError> {
 }
 
 /// Starts a cluster of three voters.
-pub(crate) async fn three_nodes() -> (Vec<Place>, Vec<Node>) {
-    let places: Vec<Place> = ["n1", "n2", "n3"].map(Place::new).into();
+pub(crate) async fn three_nodes() -> (Vec<TestHost>, Vec<Node>) {
+    let places: Vec<TestHost> = ["n1", "n2", "n3"].map(TestHost::new).into();
     let nodes = start_all(&places).await;
     (places, nodes)
 }
 
 /// Like `three_nodes`, for existing `places`.
-pub(crate) async fn start_all(places: &[Place]) -> Vec<Node> {
+pub(crate) async fn start_all(places: &[TestHost]) -> Vec<Node> {
     let peers = addresses(places);
     let starting: Vec<Starting> = places.iter().map(|place| place.start(&peers)).collect();
     let mut nodes = Vec::new();
@@ -296,7 +306,7 @@ pub(crate) async fn start_all(places: &[Place]) -> Vec<Node> {
     nodes
 }
 
-pub(crate) fn addresses(places: &[Place]) -> Vec<String> {
+pub(crate) fn addresses(places: &[TestHost]) -> Vec<String> {
     places.iter().map(|place| place.address.clone()).collect()
 }
 
@@ -314,7 +324,7 @@ pub(crate) async fn leader(nodes: &[Node]) -> usize {
         let mut leadership = node.raft.leadership();
         async move { leadership.wait_for(|now| now.is_me).await.map(drop) }
     };
-    let (_, index, _) = soon(
+    let (_, index, _) = with_timeout(
         "somebody leads",
         futures_util::future::select_all(nodes.iter().map(|node| Box::pin(leads(node)))),
     )

@@ -3,27 +3,29 @@
 use std::time::Duration;
 
 use pgcapture_actors::consensus::Consensus as _;
-use pgcapture_engine::cluster::{Answer, Command, liveness::SILENCE_MAX, membership::Difference};
+use pgcapture_engine::cluster::{
+    Command, CommandResponse, liveness::HEARTBEAT_TIMEOUT, membership::Difference,
+};
 use pgcapture_node::{
     peers::Peers,
-    raft::{GroupStatus, Pace, Wish, compare_peers},
+    raft::{GroupStatus, NodeSpec, RaftTiming, compare_peers},
 };
 use pgcapture_proto::peer::v1::{IdentifyRequest, raft_client::RaftClient};
 use tokio::{sync::watch, time::Instant};
 
-use super::harness::{Place, add_source, addresses, leader, start_all, three_nodes, voters};
-use crate::wait::{soon, watch_for};
+use super::harness::{TestHost, add_source, addresses, leader, start_all, three_nodes, voters};
+use crate::wait::{watch_for, with_timeout};
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_node_that_was_alone_takes_others_in_with_all_it_had() {
-    let first = Place::new("n1");
+    let first = TestHost::new("n1");
     // Run standalone first. This state is in no Raft log.
     let alone = first.start(&[]).ready().await;
     let added = alone.propose(add_source("shop")).await;
-    assert_eq!(added.unwrap(), Answer::Done);
+    assert_eq!(added.unwrap(), CommandResponse::Done);
     alone.kill().await;
 
-    let places = [first, Place::new("n2")];
+    let places = [first, TestHost::new("n2")];
     let peers = addresses(&places);
     let second = places[1].start(&peers);
     let first = places[0].start(&peers).ready().await;
@@ -34,15 +36,22 @@ async fn a_node_that_was_alone_takes_others_in_with_all_it_had() {
         first.raft.identity().cluster
     );
     second.wait("both vote", |status| voters(status) == 2).await;
-    assert_eq!(second.agree(add_source("two")).await.unwrap(), Answer::Done);
-    first.knows("two").await;
+    assert_eq!(
+        second.commit(add_source("two")).await.unwrap(),
+        CommandResponse::Done
+    );
+    first.until_source("two").await;
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_node_that_joins_while_another_hangs_gets_its_vote() {
     // A leader starts no membership change once its lease has expired, and the paused node does not
     // renew it.
-    let mut places = [Place::steady("n1"), Place::new("n2"), Place::new("n3")];
+    let mut places = [
+        TestHost::without_elections("n1"),
+        TestHost::new("n2"),
+        TestHost::new("n3"),
+    ];
     let peers = addresses(&places);
     let alone = places[0].start(&[]).ready().await;
     alone.kill().await;
@@ -60,7 +69,7 @@ async fn a_node_that_joins_while_another_hangs_gets_its_vote() {
     first.wait("its vote is under way", is_begun).await;
     // Kill the leader that started the membership change, before it can complete the second half.
     first.kill().await;
-    places[0].pace = Pace::default();
+    places[0].pace = RaftTiming::default();
     let first = places[0].start(&peers);
     drop(hanging);
     let (first, third) = (first.ready().await, third.ready().await);
@@ -68,7 +77,7 @@ async fn a_node_that_joins_while_another_hangs_gets_its_vote() {
         node.wait("three vote", |status| voters(status) == 3).await;
     }
     second.kill().await;
-    first.agree(add_source("after")).await.unwrap();
+    first.commit(add_source("after")).await.unwrap();
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
@@ -78,7 +87,7 @@ async fn a_lost_node_comes_back_only_after_it_was_removed() {
     let mut wiped = places.pop().unwrap();
     wiped.folder = tempfile::tempdir().unwrap();
     let peers = addresses(&places);
-    let error = wiped.start(&peers).refused().await;
+    let error = wiped.start(&peers).rejected().await;
     let text = error.to_string();
     assert!(text.starts_with("PGC-R05"), "{text}");
     assert!(text.contains("pgcapture cluster remove n3"), "{text}");
@@ -101,13 +110,13 @@ async fn cluster_at(address: &str) -> Vec<u8> {
             let client = RaftClient::connect(format!("http://{address}")).await;
             let request = IdentifyRequest::default();
             if let Ok(mut client) = client
-                && let Ok(answer) = client.identify(request).await
+                && let Ok(response) = client.identify(request).await
             {
-                return answer.into_inner().cluster.to_vec();
+                return response.into_inner().cluster.to_vec();
             }
         }
     };
-    soon("a node that starts answers", asked).await
+    with_timeout("a node that starts answers", asked).await
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
@@ -135,7 +144,7 @@ async fn a_node_that_lost_its_data_begins_no_second_cluster_while_the_others_sta
         back.push(other.ready().await);
     }
     leader(&back).await;
-    let error = wiped.refused().await;
+    let error = wiped.rejected().await;
     assert!(error.to_string().starts_with("PGC-R05"), "{error}");
 }
 
@@ -143,16 +152,16 @@ async fn a_node_that_lost_its_data_begins_no_second_cluster_while_the_others_sta
 async fn leadership_is_handed_over_and_a_leader_can_be_removed() {
     let (_places, nodes) = three_nodes().await;
     let leading = leader(&nodes).await;
-    let heir = (leading + 1) % 3;
-    let name = nodes[heir].name().to_owned();
+    let successor = (leading + 1) % 3;
+    let name = nodes[successor].name().to_owned();
     let asked = (leading + 2) % 3;
     nodes[asked].hand_over_to(&name).await;
-    watch_for(nodes[heir].raft.leadership(), |now| now.is_me).await;
+    watch_for(nodes[successor].raft.leadership(), |now| now.is_me).await;
 
-    let name = nodes[heir].name().to_owned();
+    let name = nodes[successor].name().to_owned();
     let removed = nodes[asked].run(|raft| Box::pin(async move { raft.remove(&name).await }));
     removed.await.unwrap();
-    let gone = nodes[heir].name();
+    let gone = nodes[successor].name();
     for node in [&nodes[leading], &nodes[asked]] {
         node.wait("two are left", |status| {
             let is_left = status.members.iter().all(|member| member.node.name != gone);
@@ -164,30 +173,30 @@ async fn leadership_is_handed_over_and_a_leader_can_be_removed() {
         })
         .await;
     }
-    nodes[asked].agree(add_source("shop")).await.unwrap();
+    nodes[asked].commit(add_source("shop")).await.unwrap();
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_node_that_is_gone_is_not_asked_to_lead() {
     // A leader that has started a transfer accepts no proposals until the next election, and these
     // nodes hold none.
-    let places = ["n1", "n2", "n3"].map(Place::steady);
+    let places = ["n1", "n2", "n3"].map(TestHost::without_elections);
     let mut nodes = start_all(&places).await;
     let leading = leader(&nodes).await;
     let gone = nodes.remove((leading + 1) % 3);
     let name = gone.name().to_owned();
     gone.kill().await;
     let leading = &nodes[leader(&nodes).await];
-    leading.agree(add_source("shop")).await.unwrap();
+    leading.commit(add_source("shop")).await.unwrap();
     let mut paused = false;
     let mut agree = async || {
         paused = !paused;
         let name = "shop".to_owned();
-        let agreed = leading.agree(Command::SetPaused { name, paused });
+        let agreed = leading.commit(Command::SetPaused { name, paused });
         agreed.await.unwrap();
     };
-    let began = Instant::now();
-    while began.elapsed() < SILENCE_MAX {
+    let started = Instant::now();
+    while started.elapsed() < HEARTBEAT_TIMEOUT {
         agree().await;
     }
     let transferred = leading.run(|raft| Box::pin(async move { raft.transfer(&name).await }));
@@ -196,17 +205,17 @@ async fn a_node_that_is_gone_is_not_asked_to_lead() {
             agree().await;
         }
     };
-    let refused = tokio::select! {
+    let rejected = tokio::select! {
         transferred = transferred => transferred.is_err(),
         () = agreeing => false,
     };
-    leading.agree(add_source("after")).await.unwrap();
-    assert!(refused && leading.is_leader());
+    leading.commit(add_source("after")).await.unwrap();
+    assert!(rejected && leading.is_leader());
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn the_last_one_that_votes_cannot_be_removed() {
-    let place = Place::new("n1");
+    let place = TestHost::new("n1");
     let node = place.start(&[]).ready().await;
     let error = node
         .run(|raft| Box::pin(async move { raft.remove("n1").await }))
@@ -217,22 +226,26 @@ async fn the_last_one_that_votes_cannot_be_removed() {
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_node_with_another_list_of_peers_is_told_what_differs() {
     let (places, _nodes) = three_nodes().await;
-    let mut wish = Wish {
+    let mut spec = NodeSpec {
         name: "n9".to_owned(),
         address: places[0].address.clone(),
         peers: addresses(&places),
     };
     let peers = Peers::default();
-    let told = soon("all answer", compare_peers(&wish, &peers)).await;
-    assert_eq!(told, []);
+    let reported = with_timeout("all answer", compare_peers(&spec, &peers)).await;
+    assert_eq!(reported, []);
     // The order matters only before the cluster exists.
-    wish.peers.reverse();
-    let told = soon("all answer", compare_peers(&wish, &peers)).await;
-    assert_eq!(told, []);
-    wish.peers.pop();
-    let told = soon("all answer", compare_peers(&wish, &peers)).await;
-    assert_eq!(told.len(), 2, "{told:?}");
-    assert!(told.iter().all(|it| matches!(it, Difference::List { .. })));
+    spec.peers.reverse();
+    let reported = with_timeout("all answer", compare_peers(&spec, &peers)).await;
+    assert_eq!(reported, []);
+    spec.peers.pop();
+    let reported = with_timeout("all answer", compare_peers(&spec, &peers)).await;
+    assert_eq!(reported.len(), 2, "{reported:?}");
+    assert!(
+        reported
+            .iter()
+            .all(|it| matches!(it, Difference::List { .. }))
+    );
 }
 
 /// Nodes that are looking for a cluster poll each other ten times in this period.
@@ -240,19 +253,19 @@ const MANY_ROUNDS: Duration = Duration::from_secs(1);
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn nodes_with_different_lists_begin_no_cluster() {
-    let places = [Place::new("n1"), Place::new("n2")];
+    let places = [TestHost::new("n1"), TestHost::new("n2")];
     let mut peers = addresses(&places);
     let first = places[0].start(&peers);
     peers.reverse();
     let second = places[1].start(&peers);
     // Each node is first in its own list, so both would bootstrap a cluster.
-    let asking = Wish {
+    let asking = NodeSpec {
         name: "n9".to_owned(),
         address: "elsewhere:1".to_owned(),
         peers: addresses(&places),
     };
-    let told = soon("both answer", compare_peers(&asking, &Peers::default())).await;
-    assert_eq!(told, []);
+    let reported = with_timeout("both answer", compare_peers(&asking, &Peers::default())).await;
+    assert_eq!(reported, []);
     let begun = async {
         while cluster_at(&places[0].address).await.is_empty()
             && cluster_at(&places[1].address).await.is_empty()
@@ -281,5 +294,5 @@ async fn an_heir_that_is_dead_leaves_a_cluster_that_still_agrees() {
         nodes[leading].run(|raft| Box::pin(async move { raft.transfer(&name).await }));
     let error = transferred.await.unwrap_err();
     assert!(error.to_string().starts_with("PGC-R01"), "{error}");
-    nodes[0].agree(add_source("after")).await.unwrap();
+    nodes[0].commit(add_source("after")).await.unwrap();
 }

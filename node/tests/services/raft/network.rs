@@ -1,21 +1,21 @@
 //! Messages from another cluster or protocol version are rejected, and a node that receives nothing
 //! does not disrupt the others.
 
-use pgcapture_engine::cluster::Spoken;
+use pgcapture_engine::cluster::VersionRange;
 use pgcapture_harness::Link;
 use pgcapture_proto::peer::v1::{Envelope, RaftMessage, raft_client::RaftClient};
 use tonic::Code;
 
-use super::harness::{Place, add_source, leader, start_all};
+use super::harness::{TestHost, add_source, leader, start_all};
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn another_cluster_and_another_protocol_are_refused() {
-    let place = Place::new("n1");
+    let place = TestHost::new("n1");
     let node = place.start(&[]).ready().await;
     let address = format!("http://{}", place.listen);
     let mut client = RaftClient::connect(address).await.unwrap();
     let own = node.raft.identity().clone();
-    let newer = Spoken::OURS.newest + 1;
+    let newer = VersionRange::OURS.newest + 1;
     let cases = [
         (1, own.cluster.0 ^ 1, Code::FailedPrecondition, "PGC-R03"),
         (newer, own.cluster.0, Code::FailedPrecondition, "PGC-R04"),
@@ -32,11 +32,11 @@ async fn another_cluster_and_another_protocol_are_refused() {
         };
         let term = node.raft.status().term;
         for _ in 0..2 {
-            let refused = client.append_entries(message.clone()).await.unwrap_err();
-            assert_eq!(refused.code(), code);
-            assert!(refused.message().starts_with(text), "{refused}");
-            let refused = client.vote(message.clone()).await.unwrap_err();
-            assert_eq!(refused.code(), code);
+            let rejected = client.append_entries(message.clone()).await.unwrap_err();
+            assert_eq!(rejected.code(), code);
+            assert!(rejected.message().starts_with(text), "{rejected}");
+            let rejected = client.vote(message.clone()).await.unwrap_err();
+            assert_eq!(rejected.code(), code);
         }
         assert_eq!(node.raft.status().term, term);
     }
@@ -46,7 +46,11 @@ async fn another_cluster_and_another_protocol_are_refused() {
 async fn a_node_that_nobody_reaches_does_not_raise_the_term() {
     // Only the third node has a short election timeout. The first bootstraps and leads the cluster,
     // so any new term comes from the third.
-    let mut places = [Place::steady("n1"), Place::steady("n2"), Place::new("n3")];
+    let mut places = [
+        TestHost::without_elections("n1"),
+        TestHost::without_elections("n2"),
+        TestHost::new("n3"),
+    ];
     // While this link is silenced, messages to the third node are dropped, but its own requests
     // still get through.
     let link = Link::to(places[2].listen.port()).unwrap();
@@ -58,14 +62,17 @@ async fn a_node_that_nobody_reaches_does_not_raise_the_term() {
     // Wait for several election timeouts, while the other nodes keep committing.
     for index in 0..8 {
         let other = &nodes[1 - leading];
-        other.agree(add_source(&format!("s{index}"))).await.unwrap();
+        other
+            .commit(add_source(&format!("s{index}")))
+            .await
+            .unwrap();
         let waited = nodes[2].raft.wait_until(|status| status.term > term);
         let pause = std::time::Duration::from_millis(400);
         let raised = tokio::time::timeout(pause, waited).await;
         assert!(raised.is_err(), "the deaf one raised the term");
     }
     link.heal().await.unwrap();
-    nodes[2].knows("s7").await;
+    nodes[2].until_source("s7").await;
     assert_eq!(nodes[leading].raft.status().term, term);
     assert!(nodes[leading].is_leader());
 }

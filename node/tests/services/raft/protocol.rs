@@ -6,14 +6,14 @@ use std::sync::Arc;
 use pgcapture_actors::consensus::{Consensus as _, ProposeError};
 use pgcapture_engine::{
     checkpoint::Epoch,
-    cluster::{Answer, Command, SourceRecord},
+    cluster::{Command, CommandResponse, SourceRecord},
     codes,
-    log::backend::LogPlace,
-    slot::wal_guard::WalWish,
+    log::backend::LogBackend,
+    slot::wal_guard::WalGuardOptions,
 };
 use pgcapture_node::raft::GroupStatus;
 
-use super::harness::{Node, Place, add_source, addresses, assign, leader, start_all, voters};
+use super::harness::{Node, TestHost, add_source, addresses, assign, leader, start_all, voters};
 use crate::support::source;
 
 fn protocol(node: &Node) -> u32 {
@@ -37,11 +37,11 @@ async fn assign_after(node: &Node, epoch: u64) {
     let next = Epoch(epoch + 1);
     match node.propose(assign("shop", epoch)).await {
         Err(ProposeError::Unavailable { .. }) => {
-            let again = node.agree(assign("shop", epoch)).await;
+            let again = node.commit(assign("shop", epoch)).await;
             let now = node.raft.state().borrow().sources["shop"].epoch;
             assert_eq!(now, next, "{again:?}");
         }
-        assigned => assert_eq!(assigned.unwrap(), Answer::Assigned(next)),
+        assigned => assert_eq!(assigned.unwrap(), CommandResponse::Assigned(next)),
     }
 }
 
@@ -62,10 +62,10 @@ async fn assert_same(nodes: &[Node]) {
     );
 }
 
-async fn refused(place: &Place, peers: &[String]) {
-    let error = place.start(peers).refused().await;
+async fn assert_rejected(place: &TestHost, peers: &[String]) {
+    let error = place.start(peers).rejected().await;
     let code = codes::cluster::OTHER_PROTOCOL.code;
-    assert_eq!(error.explanation().code, code, "{error}");
+    assert_eq!(error.error_code().code, code, "{error}");
 }
 
 fn keep(epoch: u64, oid: u32) -> Command {
@@ -78,15 +78,15 @@ fn keep(epoch: u64, oid: u32) -> Command {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn a_cluster_is_upgraded_node_by_node() {
-    let mut places: Vec<Place> = ["n1", "n2", "n3"]
-        .map(|name| Place::speaking(name, 1, 1))
+    let mut places: Vec<TestHost> = ["n1", "n2", "n3"]
+        .map(|name| TestHost::with_versions(name, 1, 1))
         .into();
     let peers = addresses(&places);
     let mut nodes = start_all(&places).await;
-    nodes[0].agree(add_source("shop")).await.unwrap();
+    nodes[0].commit(add_source("shop")).await.unwrap();
     for (index, place) in places.iter_mut().enumerate() {
         nodes.remove(0).kill().await;
-        place.spoken.newest = 2;
+        place.versions.newest = 2;
         let node = place.start(&peers).ready().await;
         nodes.push(node);
         let epoch = index as u64;
@@ -102,8 +102,8 @@ async fn a_cluster_is_upgraded_node_by_node() {
     for node in &nodes {
         raised(node, 2).await;
     }
-    let kept = nodes[1].agree(keep(3, 7)).await;
-    assert_eq!(kept.unwrap(), Answer::Done);
+    let kept = nodes[1].commit(keep(3, 7)).await;
+    assert_eq!(kept.unwrap(), CommandResponse::Done);
     assert_same(&nodes).await;
     // The raised version survives a kill and restart.
     nodes.remove(0).kill().await;
@@ -114,15 +114,15 @@ async fn a_cluster_is_upgraded_node_by_node() {
     assert_eq!(state.added.publications.get("shop"), Some(&7));
     // A downgrade to the older binary is rejected.
     nodes.pop().unwrap().kill().await;
-    places[0].spoken.newest = 1;
-    refused(&places[0], &peers).await;
+    places[0].versions.newest = 1;
+    assert_rejected(&places[0], &peers).await;
 }
 
 /// Returns a command that adds a source whose change log is a topic.
 fn in_topic(name: &str) -> Command {
     Command::add(SourceRecord {
         source: source(name),
-        wal: WalWish::default(),
+        wal: WalGuardOptions::default(),
         log: TOPIC.parse().unwrap(),
     })
 }
@@ -132,36 +132,36 @@ const TOPIC: &str = "pulsar://broker/acme/cdc/shop";
 #[tokio::test(flavor = "multi_thread")]
 async fn a_log_is_in_a_topic_once_every_node_knows_of_topics() {
     let mut places = vec![
-        Place::speaking("n1", 1, 4),
-        Place::speaking("n2", 1, 5),
-        Place::speaking("n3", 1, 5),
+        TestHost::with_versions("n1", 1, 4),
+        TestHost::with_versions("n2", 1, 5),
+        TestHost::with_versions("n3", 1, 5),
     ];
     let peers = addresses(&places);
     let mut nodes = start_all(&places).await;
     for node in &nodes {
         node.wait("version 4 is agreed on", |status| status.protocol == 4)
             .await;
-        let refused = node.propose(in_topic("shop")).await.unwrap_err();
-        assert!(refused.to_string().contains("version 5"), "{refused}");
+        let rejected = node.propose(in_topic("shop")).await.unwrap_err();
+        assert!(rejected.to_string().contains("version 5"), "{rejected}");
     }
-    nodes[1].agree(add_source("audit")).await.unwrap();
+    nodes[1].commit(add_source("audit")).await.unwrap();
     assert_same(&nodes).await;
     nodes.remove(0).kill().await;
-    places[0].spoken.newest = 5;
+    places[0].versions.newest = 5;
     nodes.push(places[0].start(&peers).ready().await);
     for node in &nodes {
         raised(node, 5).await;
     }
-    let added = nodes[0].agree(in_topic("shop")).await;
-    assert_eq!(added.unwrap(), Answer::Done);
+    let added = nodes[0].commit(in_topic("shop")).await;
+    assert_eq!(added.unwrap(), CommandResponse::Done);
     assert_same(&nodes).await;
     nodes.remove(0).kill().await;
     nodes.push(places[1].start(&peers).ready().await);
     assert_same(&nodes).await;
     for node in &nodes {
         let state = Arc::clone(&node.raft.state().borrow());
-        assert_eq!(state.log_place("shop"), &TOPIC.parse().unwrap());
-        assert_eq!(state.log_place("audit"), &LogPlace::Embedded);
+        assert_eq!(state.log_backend("shop"), &TOPIC.parse().unwrap());
+        assert_eq!(state.log_backend("audit"), &LogBackend::Embedded);
     }
 }
 
@@ -170,21 +170,23 @@ async fn the_leader_tells_who_keeps_it_from_the_next_version() {
     // The old node bootstraps the cluster, because a newer node that is alone for a second would
     // commit its own version.
     let mut places = vec![
-        Place::speaking("n1", 1, 1),
-        Place::speaking("n2", 1, 2),
-        Place::speaking("n3", 1, 2),
+        TestHost::with_versions("n1", 1, 1),
+        TestHost::with_versions("n2", 1, 2),
+        TestHost::with_versions("n3", 1, 2),
     ];
     let peers = addresses(&places);
     let mut nodes = start_all(&places).await;
     let_lead(&nodes[1]).await;
-    let is_told = |status: &GroupStatus| status.holding_back == ["n1"];
-    nodes[1].wait("the leader has asked", is_told).await;
+    let is_reported = |status: &GroupStatus| status.holding_back == ["n1"];
+    nodes[1].wait("the leader has asked", is_reported).await;
     // A node that is down still blocks the upgrade, because it may return with its old version.
     let old = nodes.remove(0);
     old.kill().await;
-    places[0].spoken.newest = 2;
+    places[0].versions.newest = 2;
     let_lead(&nodes[1]).await;
-    nodes[1].wait("the next leader has asked", is_told).await;
+    nodes[1]
+        .wait("the next leader has asked", is_reported)
+        .await;
     assert_eq!(protocol(&nodes[1]), 1);
     let new = places[0].start(&peers).ready().await;
     for node in nodes.iter().chain([&new]) {
@@ -194,22 +196,25 @@ async fn the_leader_tells_who_keeps_it_from_the_next_version() {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn who_joins_must_speak_the_agreed_version() {
-    let (mut old, new) = (Place::speaking("n1", 1, 1), Place::speaking("n2", 1, 2));
-    let newest = Place::speaking("n3", 2, 2);
+    let (mut old, new) = (
+        TestHost::with_versions("n1", 1, 1),
+        TestHost::with_versions("n2", 1, 2),
+    );
+    let newest = TestHost::with_versions("n3", 2, 2);
     let peers = vec![old.address.clone()];
     let first = old.start(&[]).ready().await;
-    refused(&newest, &peers).await;
+    assert_rejected(&newest, &peers).await;
     let second = new.start(&peers).ready().await;
     second.wait("both vote", |status| voters(status) == 2).await;
-    refused(&newest, &peers).await;
+    assert_rejected(&newest, &peers).await;
     assert_eq!((protocol(&first), protocol(&second)), (1, 1));
     // Upgrade the old node. From then on, the old version can neither return nor join.
     first.kill().await;
-    old.spoken = new.spoken;
+    old.versions = new.versions;
     let first = old.start(&peers).ready().await;
     raised(&first, 2).await;
     raised(&second, 2).await;
-    refused(&Place::speaking("n4", 1, 1), &peers).await;
+    assert_rejected(&TestHost::with_versions("n4", 1, 1), &peers).await;
     let third = newest.start(&peers).ready().await;
     third.wait("all vote", |status| voters(status) == 3).await;
     assert_same(&[first, second, third]).await;

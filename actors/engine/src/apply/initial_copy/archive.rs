@@ -12,10 +12,10 @@ use crate::{dump::TableName, tables::coverage::quote_ident};
 pub type ObjectId = (u32, u32);
 
 /// Entry types that have no object of their own and belong to the relation that they name.
-const OF_RELATION: [&str; 3] = ["TABLE ATTACH ", "INDEX ATTACH ", "SEQUENCE OWNED BY "];
+const RELATION_ENTRIES: [&str; 3] = ["TABLE ATTACH ", "INDEX ATTACH ", "SEQUENCE OWNED BY "];
 
 /// pgcapture's own entries that are not inside the `pgcapture` schema.
-const OF_CAPTURE: [&str; 4] = [
+const PGCAPTURE_ENTRIES: [&str; 4] = [
     "EVENT TRIGGER - pgcapture_",
     "EVENT TRIGGER - !pgcapture_",
     "EXTENSION - pgcapture ",
@@ -28,7 +28,7 @@ const SCHEMAS: u32 = 2615;
 
 /// The objects that a logical replica needs.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
-pub struct Needed {
+pub struct RequiredObjects {
     pub objects: BTreeSet<ObjectId>,
     /// The tables, indexes and sequences among `objects`.
     pub relations: BTreeSet<TableName>,
@@ -36,17 +36,17 @@ pub struct Needed {
 
 /// Returns the needed lines of an archive's table of contents, in their original order.
 #[must_use]
-pub fn choose(list: &str, needed: &Needed) -> String {
+pub fn choose(list: &str, needed: &RequiredObjects) -> String {
     let relations = needed.relations.iter();
     let relations: BTreeSet<String> = relations
         .map(|name| format!("{} {}", name.schema, name.table))
         .collect();
     let is_needed = |line: &&str| match entry(line) {
         Some(((SCHEMAS, _), _)) | None => false,
-        Some(((0, _), what)) => OF_RELATION
+        Some(((0, _), what)) => RELATION_ENTRIES
             .iter()
             .filter_map(|kind| what.strip_prefix(kind))
-            .any(|named| names_one(named, &relations)),
+            .any(|named| names_relation(named, &relations)),
         Some((object, _)) => needed.objects.contains(&object),
     };
     let lines = list.lines().filter(is_needed);
@@ -57,7 +57,7 @@ pub fn choose(list: &str, needed: &Needed) -> String {
 #[must_use]
 pub fn choose_all(list: &str) -> String {
     let is_ours = |what: &str| {
-        OF_CAPTURE.iter().any(|kind| what.starts_with(kind))
+        PGCAPTURE_ENTRIES.iter().any(|kind| what.starts_with(kind))
             || what.starts_with("TRIGGER ") && what.contains(" pgcapture_fence ")
     };
     let lines = list
@@ -77,7 +77,7 @@ fn entry(line: &str) -> Option<(ObjectId, &str)> {
 
 /// Returns whether the text `schema name owner` refers to one of `relations`. Each of the three
 /// parts may contain spaces.
-fn names_one(named: &str, relations: &BTreeSet<String>) -> bool {
+fn names_relation(named: &str, relations: &BTreeSet<String>) -> bool {
     let ends = named.match_indices(' ').map(|(at, _)| at);
     let mut names = ends.filter_map(|end| named.get(..end));
     names.any(|name| relations.contains(name))
@@ -135,7 +135,7 @@ mod tests {
             schema: schema.to_owned(),
             table: table.to_owned(),
         };
-        let needed = Needed {
+        let needed = RequiredObjects {
             objects: [(2615, 16_384), (1247, 16_386), (1259, 16_397)].into(),
             relations: [name("public", "ev_1"), name("public", "lines_id_seq")].into(),
         };

@@ -10,7 +10,7 @@ use crate::apply::{
 #[derive(Default)]
 struct Script(Vec<(String, usize)>, Vec<Vec<u8>>);
 
-impl Statements for Script {
+impl StatementSink for Script {
     fn run(&mut self, statement: &Statement, _: &[usize], values: &[u8], row_count: usize) {
         self.0.push((statement.sql.clone(), row_count));
         self.1.push(values.to_vec());
@@ -43,7 +43,7 @@ fn table(name: &str) -> Table {
 fn planner(tables: &[Table]) -> Planner {
     let mut planner = Planner::default();
     for table in tables {
-        planner.know("s", &table.name, Some(table.clone()));
+        planner.register_table("s", &table.name, Some(table.clone()));
     }
     planner
 }
@@ -92,7 +92,7 @@ fn add(planner: &mut Planner, changes: &[(Operation, u8)]) {
     for (operation, id) in changes {
         let row = [0, 0, 0, *id];
         let added = planner.add(&change("a", *operation, None, &row));
-        assert_eq!(added, Added::Taken);
+        assert_eq!(added, AddOutcome::Accepted);
     }
 }
 
@@ -136,7 +136,7 @@ fn a_changed_key_parts_what_comes_before_from_what_comes_after() {
     let mut planner = planner(&[table("a")]);
     add(&mut planner, &[(Update, 1), (Update, 2), (Update, 3)]);
     let moved = change("a", Update, Some(&[0, 0, 0, 4]), &[0, 0, 0, 5]);
-    assert_eq!(planner.add(&moved), Added::Taken);
+    assert_eq!(planner.add(&moved), AddOutcome::Accepted);
     add(&mut planner, &[(Update, 6), (Update, 7), (Update, 4)]);
     expect(
         script(&mut planner),
@@ -172,26 +172,29 @@ fn nothing_changes_places_with_a_table_that_has_triggers() {
     let mut planner = planner(&[table("a"), with_triggers]);
     add(&mut planner, &[(Insert, 1)]);
     let triggering = change("b", Insert, None, &[0, 0, 0, 1]);
-    assert_eq!(planner.add(&triggering), Added::DrainFirst);
+    assert_eq!(planner.add(&triggering), AddOutcome::DrainFirst);
     expect(script(&mut planner), &[("INSERT", 1)]);
-    assert_eq!(planner.add(&triggering), Added::Taken);
+    assert_eq!(planner.add(&triggering), AddOutcome::Accepted);
     let other = change("a", Insert, None, &[0, 0, 0, 2]);
-    assert_eq!(planner.add(&other), Added::DrainFirst);
+    assert_eq!(planner.add(&other), AddOutcome::DrainFirst);
 }
 
 #[test]
 fn what_has_no_place_is_told() {
     let mut planner = planner(&[]);
     let insert = change("a", Insert, None, &[0, 0, 0, 1]);
-    assert_eq!(planner.add(&insert), Added::AskTable);
-    planner.know("s", "a", None);
-    assert_eq!(planner.add(&insert), Added::Misfit(Misfit::TableMissing));
-    planner.forget();
+    assert_eq!(planner.add(&insert), AddOutcome::NeedsTable);
+    planner.register_table("s", "a", None);
+    assert_eq!(
+        planner.add(&insert),
+        AddOutcome::SchemaMismatch(SchemaMismatch::TableMissing)
+    );
+    planner.clear_cache();
     let mut narrow = table("a");
     narrow.columns.pop();
-    planner.know("s", "a", Some(narrow));
-    let missing = Misfit::ColumnMissing("v".to_owned());
-    assert_eq!(planner.add(&insert), Added::Misfit(missing));
+    planner.register_table("s", "a", Some(narrow));
+    let missing = SchemaMismatch::ColumnMissing("v".to_owned());
+    assert_eq!(planner.add(&insert), AddOutcome::SchemaMismatch(missing));
 }
 
 #[test]
@@ -231,7 +234,7 @@ fn the_tables_own_key_finds_rows_where_the_log_marks_none() {
         (unmarked(Delete, None), "WHERE t.\"id\" = $1"),
     ] {
         let mut out = Script::default();
-        planner.one(&change, &mut out).unwrap();
+        planner.write_one(&change, &mut out).unwrap();
         let [(sql, 1)] = out.0.as_slice() else {
             panic!("{:?}", out.0);
         };

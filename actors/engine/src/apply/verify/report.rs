@@ -3,12 +3,12 @@
 use crate::{
     dump::TableName,
     lsn::Lsn,
-    tables::coverage::{Missing, Why},
+    tables::coverage::{Missing, MissingReason},
 };
 
 /// Maximum differing rows per table that are listed by key. All differing rows are counted and
 /// repaired.
-pub const KEYS_SHOWN_MAX: usize = 20;
+pub const KEYS_LISTED_MAX: usize = 20;
 
 /// How a row or an object of the replica differs.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
@@ -35,7 +35,7 @@ impl Difference {
 
 /// The final result for a table.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum Verdict {
+pub enum VerifyResult {
     /// The source and the replica have the same rows.
     Equal,
     /// The rows differ.
@@ -48,7 +48,7 @@ pub enum Verdict {
     Uncaptured,
 }
 
-impl Verdict {
+impl VerifyResult {
     /// Returns the stable lowercase name.
     #[must_use]
     pub const fn as_str(self) -> &'static str {
@@ -70,7 +70,7 @@ pub struct TableReport {
     /// The position of the comparison. Both sides contained exactly the transactions that commit
     /// before it.
     pub at: Lsn,
-    pub verdict: Verdict,
+    pub result: VerifyResult,
     pub source_rows: u64,
     pub replica_rows: u64,
     /// Rows that only the source has.
@@ -92,7 +92,7 @@ impl TableReport {
         Self {
             name,
             at,
-            verdict: Verdict::Unknown,
+            result: VerifyResult::Unknown,
             source_rows: 0,
             replica_rows: 0,
             missing: 0,
@@ -106,23 +106,27 @@ impl TableReport {
     /// Reports a table that is not captured. Returns `None` for a table that holds no rows in this database.
     #[must_use]
     pub fn uncaptured(missing: Missing, at: Lsn) -> Option<Self> {
-        let Missing { table, why, help } = missing;
+        let Missing {
+            table,
+            reason,
+            help,
+        } = missing;
         let help = help.map_or_else(String::new, |sql| format!("; on the source, run: {sql}"));
-        (!matches!(why, Why::Foreign | Why::NoPartition)).then(|| Self {
-            verdict: Verdict::Uncaptured,
-            problem: Some(format!("not captured: {why}{help}")),
+        (!matches!(reason, MissingReason::Foreign | MissingReason::NoPartition)).then(|| Self {
+            result: VerifyResult::Uncaptured,
+            problem: Some(format!("not captured: {reason}{help}")),
             ..Self::new(table, at)
         })
     }
 
     /// Records a differing row.
-    pub fn note(&mut self, difference: Difference, key: impl FnOnce() -> String) {
+    pub fn record(&mut self, difference: Difference, key: impl FnOnce() -> String) {
         *match difference {
             Difference::Missing => &mut self.missing,
             Difference::Extra => &mut self.extra,
             Difference::Changed => &mut self.changed,
         } += 1;
-        if self.keys.len() < KEYS_SHOWN_MAX {
+        if self.keys.len() < KEYS_LISTED_MAX {
             self.keys.push((difference, key()));
         }
     }
@@ -130,8 +134,8 @@ impl TableReport {
     /// Applies the result of comparing the table again after a repair. Only that comparison can
     /// mark the table as repaired.
     pub fn confirm(&mut self, again: &Self) {
-        if again.verdict == Verdict::Equal {
-            (self.verdict, self.problem) = (Verdict::Repaired, None);
+        if again.result == VerifyResult::Equal {
+            (self.result, self.problem) = (VerifyResult::Repaired, None);
         } else if self.problem.is_none() {
             let why = again.problem.as_deref().unwrap_or(
                 "the table still differs; check the replica for different column types, triggers or other \
@@ -142,6 +146,6 @@ impl TableReport {
     }
 
     pub(super) const fn is_equal(&self) -> bool {
-        matches!(self.verdict, Verdict::Equal | Verdict::Repaired)
+        matches!(self.result, VerifyResult::Equal | VerifyResult::Repaired)
     }
 }

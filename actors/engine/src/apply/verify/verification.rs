@@ -1,7 +1,7 @@
 //! The result of a whole comparison, and its summary.
 
 use super::{
-    report::{TableReport, Verdict},
+    report::{TableReport, VerifyResult},
     structure::SchemaReport,
 };
 use crate::lsn::Lsn;
@@ -58,13 +58,13 @@ impl Verification {
     pub fn summary(&self) -> String {
         let (count, rows, at) = (self.tables.len(), self.row_count(), self.at);
         let verdicts = [
-            Verdict::Different,
-            Verdict::Unknown,
-            Verdict::Uncaptured,
-            Verdict::Repaired,
+            VerifyResult::Different,
+            VerifyResult::Unknown,
+            VerifyResult::Uncaptured,
+            VerifyResult::Repaired,
         ];
         let parts = verdicts.map(|verdict| {
-            let tables = self.tables.iter().filter(|table| table.verdict == verdict);
+            let tables = self.tables.iter().filter(|table| table.result == verdict);
             let mut names: Vec<_> = tables.map(|table| table.name.to_string()).collect();
             let count = names.len();
             names.truncate(NAMED_MAX);

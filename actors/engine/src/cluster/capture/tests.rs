@@ -36,11 +36,11 @@ fn keep(epoch: u64, oid: u32) -> Command {
     }
 }
 
-fn let_go(epoch: u64, to: u64) -> Command {
-    Command::LetGo {
+fn forced_advance(epoch: u64, to: u64) -> Command {
+    Command::ForceAdvance {
         name: SHOP.to_owned(),
         epoch: Epoch(epoch),
-        let_go: LetGo {
+        forced_advance: ForcedAdvance {
             to: Lsn(to),
             reason: "wal_guard".to_owned(),
         },
@@ -64,14 +64,14 @@ fn what_is_not_said_stays() {
     let mut state = state(3);
     let before = state.sources[SHOP].clone();
     let nothing = change(SourceChange::default());
-    assert_eq!(state.apply(nothing), Ok(Answer::Unchanged));
+    assert_eq!(state.apply(nothing), Ok(CommandResponse::Unchanged));
     let tables = change(SourceChange {
         tables: Some(vec!["sales.*".to_owned()]),
         on_gap: Some(OnGap::Continue),
         ..SourceChange::default()
     });
-    assert_eq!(state.apply(tables.clone()), Ok(Answer::Done));
-    assert_eq!(state.apply(tables), Ok(Answer::Unchanged));
+    assert_eq!(state.apply(tables.clone()), Ok(CommandResponse::Done));
+    assert_eq!(state.apply(tables), Ok(CommandResponse::Unchanged));
     let after = &state.sources[SHOP];
     assert_eq!(after.tables, ["sales.*"]);
     assert_eq!(after.on_gap, OnGap::Continue);
@@ -92,7 +92,7 @@ fn another_publication_is_not_mistaken_for_one_that_was_made_again() {
         }),
         ..SourceChange::default()
     });
-    assert_eq!(state.apply(other), Ok(Answer::Done));
+    assert_eq!(state.apply(other), Ok(CommandResponse::Done));
     assert!(state.added.publications.is_empty());
     assert!(state.apply(keep(0, 7)).is_err(), "the old agent comes late");
     let source = &state.sources[SHOP];
@@ -102,67 +102,79 @@ fn another_publication_is_not_mistaken_for_one_that_was_made_again() {
 
 #[test]
 fn nodes_of_the_version_before_are_not_given_it() {
-    let refused = state(2).apply(change(SourceChange::default()));
-    assert!(matches!(refused, Err(Refusal::Protocol { .. })));
-    assert_eq!(change(SourceChange::default()).since(), PROTOCOL_THIRD);
+    let rejected = state(2).apply(change(SourceChange::default()));
+    assert!(matches!(rejected, Err(Rejection::Protocol { .. })));
+    assert_eq!(
+        change(SourceChange::default()).min_protocol(),
+        PROTOCOL_SERVER_HISTORY
+    );
 }
 
 #[test]
 fn what_was_let_go_only_grows_and_needs_the_newest_epoch() {
     let mut state = state(1);
-    assert_eq!(state.apply(let_go(0, 50)), Ok(Answer::Done));
-    assert_eq!(state.apply(let_go(0, 40)), Ok(Answer::Unchanged));
-    let refused = state.apply(let_go(3, 90));
-    assert!(matches!(refused, Err(Refusal::EpochMoved { .. })));
-    assert_eq!(state.let_go[SHOP].to, Lsn(50));
+    assert_eq!(
+        state.apply(forced_advance(0, 50)),
+        Ok(CommandResponse::Done)
+    );
+    assert_eq!(
+        state.apply(forced_advance(0, 40)),
+        Ok(CommandResponse::Unchanged)
+    );
+    let rejected = state.apply(forced_advance(3, 90));
+    assert!(matches!(rejected, Err(Rejection::EpochMoved { .. })));
+    assert_eq!(state.forced_advances[SHOP].to, Lsn(50));
     remove(&mut state);
-    assert!(state.let_go.is_empty());
+    assert!(state.forced_advances.is_empty());
 }
 
 #[test]
 fn a_source_comes_with_what_is_said_of_its_wal() {
     let mut state = State::default();
-    let wish = WalWish {
+    let mode = WalGuardOptions {
         limit_bytes: Some(20 << 30),
         policy: Some(WalPolicy::Spill),
-        ..WalWish::default()
+        ..WalGuardOptions::default()
     };
-    let add = |wish| Command::AddGuardedSource {
+    let add = |mode| Command::AddGuardedSource {
         source: Box::new(source(SHOP)),
-        wish,
+        mode,
     };
-    assert_eq!(state.apply(add(wish)), Ok(Answer::Done));
-    assert_eq!(state.apply(add(wish)), Ok(Answer::Unchanged));
-    assert_eq!(state.wal_wishes[SHOP], wish);
+    assert_eq!(state.apply(add(mode)), Ok(CommandResponse::Done));
+    assert_eq!(state.apply(add(mode)), Ok(CommandResponse::Unchanged));
+    assert_eq!(state.wal_wishes[SHOP], mode);
     // Add the same source with a different limit.
-    let other = WalWish {
+    let other = WalGuardOptions {
         limit_bytes: Some(1),
-        ..wish
+        ..mode
     };
-    assert_eq!(state.apply(add(other)), Ok(Answer::Done));
-    let set = |name: &str, wish| Command::SetWalGuard {
+    assert_eq!(state.apply(add(other)), Ok(CommandResponse::Done));
+    let set = |name: &str, mode| Command::SetWalGuard {
         name: name.to_owned(),
-        wish,
+        mode,
     };
-    let nothing = WalWish::default();
-    assert_eq!(state.apply(set(SHOP, nothing)), Ok(Answer::Done));
-    assert_eq!(state.apply(set(SHOP, nothing)), Ok(Answer::Unchanged));
+    let nothing = WalGuardOptions::default();
+    assert_eq!(state.apply(set(SHOP, nothing)), Ok(CommandResponse::Done));
+    assert_eq!(
+        state.apply(set(SHOP, nothing)),
+        Ok(CommandResponse::Unchanged)
+    );
     assert!(state.wal_wishes.is_empty());
-    let unknown = state.apply(set("nope", wish));
-    assert!(matches!(unknown, Err(Refusal::UnknownSource { .. })));
+    let unknown = state.apply(set("nope", mode));
+    assert!(matches!(unknown, Err(Rejection::UnknownSource { .. })));
 }
 
 #[test]
 fn the_publication_is_kept_under_the_newest_epoch_until_the_source_goes() {
     let mut state = state(1);
-    let refused = state.apply(keep(0, 7));
-    assert!(matches!(refused, Err(Refusal::Protocol { .. })));
+    let rejected = state.apply(keep(0, 7));
+    assert!(matches!(rejected, Err(Rejection::Protocol { .. })));
     assert_eq!(state.added, Added::default(), "nothing of a later version");
     raise(&mut state, 2);
-    assert_eq!(state.apply(keep(0, 7)), Ok(Answer::Done));
-    assert_eq!(state.apply(keep(0, 7)), Ok(Answer::Unchanged));
-    let refused = state.apply(keep(3, 8));
-    assert!(matches!(refused, Err(Refusal::EpochMoved { .. })));
+    assert_eq!(state.apply(keep(0, 7)), Ok(CommandResponse::Done));
+    assert_eq!(state.apply(keep(0, 7)), Ok(CommandResponse::Unchanged));
+    let rejected = state.apply(keep(3, 8));
+    assert!(matches!(rejected, Err(Rejection::EpochMoved { .. })));
     assert_eq!(state.added.publications.get(SHOP), Some(&7));
     remove(&mut state);
     assert!(state.added.publications.is_empty());
@@ -185,7 +197,7 @@ fn a_hole_is_open_until_it_has_an_end_or_the_slot_is_beyond_it() {
     // A late declaration from a node that was suspended.
     state.apply(declare(210, None)).unwrap();
     assert_eq!(open(&state), Some(210));
-    state.apply(let_go(0, 260)).unwrap();
+    state.apply(forced_advance(0, 260)).unwrap();
     assert_eq!(open(&state), None);
 }
 
@@ -201,19 +213,25 @@ fn the_history_is_kept_under_the_newest_epoch_until_the_source_goes() {
         server,
         ..History::default()
     };
-    let refused = state.apply(keep_history(0, &history));
-    assert!(matches!(refused, Err(Refusal::Protocol { .. })));
+    let rejected = state.apply(keep_history(0, &history));
+    assert!(matches!(rejected, Err(Rejection::Protocol { .. })));
     raise(&mut state, 3);
     assert_eq!(state.history(SHOP), None);
-    assert_eq!(state.apply(keep_history(0, &history)), Ok(Answer::Done));
     assert_eq!(
         state.apply(keep_history(0, &history)),
-        Ok(Answer::Unchanged)
+        Ok(CommandResponse::Done)
+    );
+    assert_eq!(
+        state.apply(keep_history(0, &history)),
+        Ok(CommandResponse::Unchanged)
     );
     history.branch_off(Lsn(5), Lsn(9), Some(1)).unwrap();
-    let refused = state.apply(keep_history(1, &history));
-    assert!(matches!(refused, Err(Refusal::EpochMoved { .. })));
-    assert_eq!(state.apply(keep_history(0, &history)), Ok(Answer::Done));
+    let rejected = state.apply(keep_history(1, &history));
+    assert!(matches!(rejected, Err(Rejection::EpochMoved { .. })));
+    assert_eq!(
+        state.apply(keep_history(0, &history)),
+        Ok(CommandResponse::Done)
+    );
     assert_eq!(state.history(SHOP), Some(&history));
     remove(&mut state);
     assert_eq!(state.added_third, AddedThird::default());

@@ -3,15 +3,15 @@
 use std::{collections::BTreeSet, sync::Arc, time::Duration};
 
 use super::{
-    COOL_DOWN_MAX, COOL_DOWNS_MAX, DUMP_RANGES_MAX, DUMP_TABLES_MAX, DUMPS_KEPT_MAX,
-    DUMPS_OPEN_MAX, Dump, DumpAction, DumpCommand, DumpOptions, DumpRefusal, DumpRule, DumpState,
-    DumpTable, FinishedRange, NewDump, NewLayout, PageSet, Pin, REPLANS_MAX, TableFailure,
-    WantedPages,
+    COOL_DOWN_MAX, COOL_DOWNS_MAX, DUMP_RANGES_MAX, DUMP_TABLES_MAX, DUMPS_OPEN_MAX,
+    DUMPS_RETAINED_MAX, Dump, DumpAction, DumpCommand, DumpOptions, DumpRejection, DumpRule,
+    DumpState, DumpTable, FinishedRange, NewDump, NewLayout, PageSelection, PageSet, Pin,
+    REPLANS_MAX, TableFailure,
 };
 use crate::{
     cluster::{
-        refusal::Refusal,
-        state::{Answer, State, changed},
+        rejection::Rejection,
+        state::{CommandResponse, State, changed},
     },
     codes,
     dump::{DumpId, Extent, PageRange},
@@ -30,15 +30,15 @@ impl Dump {
 }
 
 impl State {
-    pub fn dump(&self, id: DumpId) -> Result<&Arc<Dump>, Refusal> {
-        let unknown = DumpRefusal::Unknown { id };
+    pub fn dump(&self, id: DumpId) -> Result<&Arc<Dump>, Rejection> {
+        let unknown = DumpRejection::Unknown { id };
         self.dumps.get(&id).ok_or_else(|| unknown.into())
     }
 
     pub(in crate::cluster) fn apply_dump(
         &mut self,
         command: DumpCommand,
-    ) -> Result<Answer, Refusal> {
+    ) -> Result<CommandResponse, Rejection> {
         match command {
             DumpCommand::Create { dump, rule } => self.create_dump(*dump, rule),
             DumpCommand::FinishRanges { ranges, at } => Ok(self.finish_ranges(&ranges, at)),
@@ -74,12 +74,12 @@ impl State {
         }
     }
 
-    fn create_dump(&mut self, new: NewDump, rule: DumpRule) -> Result<Answer, Refusal> {
+    fn create_dump(&mut self, new: NewDump, rule: DumpRule) -> Result<CommandResponse, Rejection> {
         self.source(&new.source)?;
         check(&new)?;
         self.check_rule(&new, rule)?;
-        let count = self.dumps.values().filter(|dump| !dump.is_over()).count() + 1;
-        at_most("open dumps", count, DUMPS_OPEN_MAX)?;
+        let count = self.dumps.values().filter(|dump| !dump.has_ended()).count() + 1;
+        check_limit("open dumps", count, DUMPS_OPEN_MAX)?;
         self.last_dump = DumpId(self.last_dump.0 + 1);
         let id = self.last_dump;
         let tables = new.tables.into_iter();
@@ -96,10 +96,10 @@ impl State {
             tables: tables.map(DumpTable::new).map(Arc::new).collect(),
         };
         self.dumps.insert(id, Arc::new(dump));
-        Ok(Answer::DumpCreated(id))
+        Ok(CommandResponse::DumpCreated(id))
     }
 
-    fn finish_ranges(&mut self, ranges: &[FinishedRange], at: PgTime) -> Answer {
+    fn finish_ranges(&mut self, ranges: &[FinishedRange], at: PgTime) -> CommandResponse {
         let mut is_changed = false;
         for range in ranges {
             let work = |table: &mut DumpTable| finish(table, range);
@@ -113,7 +113,7 @@ impl State {
         (dump, table, generation): (DumpId, u32, u32),
         plan: NewLayout,
         at: PgTime,
-    ) -> Result<Answer, Refusal> {
+    ) -> Result<CommandResponse, Rejection> {
         self.dump(dump)?;
         let work = |table: &mut DumpTable| {
             replan(table, plan);
@@ -129,12 +129,12 @@ impl State {
         plan: NewLayout,
         replica: Option<String>,
         at: PgTime,
-    ) -> Result<Answer, Refusal> {
+    ) -> Result<CommandResponse, Rejection> {
         let name = plan.heap.name.clone();
         let work = |table: &mut DumpTable| {
             replan(table, plan);
-            table.wanted = replica.map_or(WantedPages::Whole, |replica| {
-                WantedPages::Pinned(Box::new(Pin {
+            table.wanted = replica.map_or(PageSelection::Whole, |replica| {
+                PageSelection::Pinned(Box::new(Pin {
                     replica,
                     ranges: None,
                     keys: None,
@@ -142,8 +142,8 @@ impl State {
             });
             true
         };
-        if self.dump(id)?.is_over() || !self.change_table(id, index, generation, at, work) {
-            return Ok(Answer::Unchanged);
+        if self.dump(id)?.has_ended() || !self.change_table(id, index, generation, at, work) {
+            return Ok(CommandResponse::Unchanged);
         }
         self.change_dump(id, at, |dump| {
             let shares = dump
@@ -156,7 +156,7 @@ impl State {
                 (share.sweep_done, share.failure) = (true, None);
             }
         });
-        Ok(Answer::Done)
+        Ok(CommandResponse::Done)
     }
 
     fn fail_table(
@@ -164,7 +164,7 @@ impl State {
         (dump, table, generation): (DumpId, u32, u32),
         failure: TableFailure,
         at: PgTime,
-    ) -> Result<Answer, Refusal> {
+    ) -> Result<CommandResponse, Rejection> {
         self.dump(dump)?;
         let work = |table: &mut DumpTable| {
             let is_new = table.failure.is_none() && !table.is_done();
@@ -182,7 +182,7 @@ impl State {
         id: DumpId,
         action: DumpAction,
         at: PgTime,
-    ) -> Result<Answer, Refusal> {
+    ) -> Result<CommandResponse, Rejection> {
         let dump = self.dump(id)?;
         let state = dump.state;
         let wanted = match (action, state) {
@@ -193,12 +193,12 @@ impl State {
             (DumpAction::Cancel, DumpState::Active | DumpState::Paused | DumpState::Cancelled) => {
                 DumpState::Cancelled
             }
-            _ => return Err(DumpRefusal::WrongState { id, action, state }.into()),
+            _ => return Err(DumpRejection::WrongState { id, action, state }.into()),
         };
         let is_retried =
             action == DumpAction::Retry && dump.tables.iter().any(|table| table.failure.is_some());
         if wanted == state && !is_retried {
-            return Ok(Answer::Unchanged);
+            return Ok(CommandResponse::Unchanged);
         }
         if action == DumpAction::Retry && state == DumpState::Failed {
             let new = as_new(dump);
@@ -207,39 +207,39 @@ impl State {
         self.change_dump(id, at, |dump| {
             dump.state = wanted;
             if is_retried {
-                forget_failures(dump);
+                clear_failures(dump);
             }
         });
-        Ok(Answer::Done)
+        Ok(CommandResponse::Done)
     }
 
-    fn remove_dump(&mut self, id: DumpId) -> Result<Answer, Refusal> {
+    fn remove_dump(&mut self, id: DumpId) -> Result<CommandResponse, Rejection> {
         let dump = self.dump(id)?;
-        if !dump.is_over() {
+        if !dump.has_ended() {
             let state = dump.state;
-            return Err(DumpRefusal::NotOver { id, state }.into());
+            return Err(DumpRejection::NotOver { id, state }.into());
         }
         self.dumps.remove(&id);
-        Ok(Answer::Done)
+        Ok(CommandResponse::Done)
     }
 
     fn set_cool_down(
         &mut self,
         subscription: (String, String),
         cool_down: std::time::Duration,
-    ) -> Result<Answer, Refusal> {
+    ) -> Result<CommandResponse, Rejection> {
         check_cool_down(cool_down)?;
         if cool_down.is_zero() {
             return Ok(changed(self.cool_downs.remove(&subscription).is_some()));
         }
         let is_known = self.cool_downs.contains_key(&subscription);
         let count = self.cool_downs.len() + usize::from(!is_known);
-        at_most("subscriptions with a cool-down", count, COOL_DOWNS_MAX)?;
+        check_limit("subscriptions with a cool-down", count, COOL_DOWNS_MAX)?;
         let before = self.cool_downs.insert(subscription, cool_down);
         Ok(changed(before != Some(cool_down)))
     }
 
-    fn check_rule(&self, new: &NewDump, rule: DumpRule) -> Result<(), Refusal> {
+    fn check_rule(&self, new: &NewDump, rule: DumpRule) -> Result<(), Rejection> {
         let oids: BTreeSet<_> = new.tables.iter().map(|table| table.heap.oid).collect();
         // Compare pinned tables by name, because OIDs differ between logical replicas.
         let names: BTreeSet<_> = new.tables.iter().map(|table| &table.heap.name).collect();
@@ -250,7 +250,7 @@ impl State {
         };
         for dump in self.dumps.values() {
             let is_same = dump.stream == new.stream && dump.consumer == new.consumer;
-            if dump.is_over() || !is_same {
+            if dump.has_ended() || !is_same {
                 continue;
             }
             let shared = dump.tables.iter().find(is_shared).map(|table| &table.heap);
@@ -260,7 +260,7 @@ impl State {
                     DumpRule::NoSharedTable => shared.map(|heap| heap.name.clone()),
                 };
                 let (uri, id) = (dump.uri.clone(), dump.id);
-                return Err(DumpRefusal::Active { uri, id, table }.into());
+                return Err(DumpRejection::Active { uri, id, table }.into());
             }
         }
         Ok(())
@@ -297,14 +297,14 @@ impl State {
         if let Some(dump) = self.dumps.get_mut(&id) {
             let dump = Arc::make_mut(dump);
             work(dump);
-            settle(dump, at);
+            end_if_done(dump, at);
         }
-        self.forget_oldest();
+        self.evict_oldest_dumps();
     }
 
-    fn forget_oldest(&mut self) {
-        let over = self.dumps.values().filter(|dump| dump.is_over());
-        let surplus = over.clone().count().saturating_sub(DUMPS_KEPT_MAX);
+    fn evict_oldest_dumps(&mut self) {
+        let over = self.dumps.values().filter(|dump| dump.has_ended());
+        let surplus = over.clone().count().saturating_sub(DUMPS_RETAINED_MAX);
         let mut oldest: Vec<_> = over.map(|dump| (dump.ended_at, dump.id)).collect();
         oldest.sort_unstable();
         for (_, id) in oldest.into_iter().take(surplus) {
@@ -356,7 +356,7 @@ fn replan(table: &mut DumpTable, plan: NewLayout) {
     }
 }
 
-fn forget_failures(dump: &mut Dump) {
+fn clear_failures(dump: &mut Dump) {
     dump.ended_at = None;
     for table in &mut dump.tables {
         if table.failure.is_some() {
@@ -368,7 +368,7 @@ fn forget_failures(dump: &mut Dump) {
 }
 
 /// Marks a dump as finished or failed once no work remains.
-fn settle(dump: &mut Dump, at: PgTime) {
+fn end_if_done(dump: &mut Dump, at: PgTime) {
     if matches!(dump.state, DumpState::Active | DumpState::Paused) {
         let is_over = |table: &Arc<DumpTable>| table.failure.is_some() || table.is_done();
         if dump.tables.iter().all(is_over) {
@@ -380,7 +380,7 @@ fn settle(dump: &mut Dump, at: PgTime) {
             };
         }
     }
-    if dump.is_over() && dump.ended_at.is_none() {
+    if dump.has_ended() && dump.ended_at.is_none() {
         dump.ended_at = Some(at);
     }
 }
@@ -404,36 +404,38 @@ fn as_new(dump: &Dump) -> NewDump {
     }
 }
 
-fn check(new: &NewDump) -> Result<(), DumpRefusal> {
+fn check(new: &NewDump) -> Result<(), DumpRejection> {
     if new.tables.is_empty() {
-        return Err(DumpRefusal::NoTable);
+        return Err(DumpRejection::NoTable);
     }
-    at_most("tables", new.tables.len(), DUMP_TABLES_MAX)?;
+    check_limit("tables", new.tables.len(), DUMP_TABLES_MAX)?;
     let mut range_count = 0;
     for table in &new.tables {
         if let Some(ranges) = table.wanted.ranges() {
             if ranges.is_empty() {
-                return Err(DumpRefusal::NoTable);
+                return Err(DumpRejection::NoTable);
             }
             range_count += ranges.len();
             if let Some(pages) = ranges.iter().find(|pages| pages.first > pages.last) {
                 let (table, pages) = (table.heap.name.clone(), *pages);
-                return Err(DumpRefusal::Backwards { table, pages });
+                return Err(DumpRejection::Backwards { table, pages });
             }
         }
     }
-    at_most("page ranges", range_count, DUMP_RANGES_MAX)?;
+    check_limit("page ranges", range_count, DUMP_RANGES_MAX)?;
     check_options(&new.options)
 }
 
-fn check_options(options: &DumpOptions) -> Result<(), DumpRefusal> {
+fn check_options(options: &DumpOptions) -> Result<(), DumpRejection> {
     let within = |option: &'static str, found: u64, (least, most): (u64, u64)| {
         let is_within = (least..=most).contains(&found);
-        is_within.then_some(()).ok_or_else(|| DumpRefusal::Option {
-            option: option.into(),
-            found: found.to_string(),
-            limits: format!("{least} to {most}"),
-        })
+        is_within
+            .then_some(())
+            .ok_or_else(|| DumpRejection::Option {
+                option: option.into(),
+                found: found.to_string(),
+                limits: format!("{least} to {most}"),
+            })
     };
     let most = u64::from(DumpOptions::PARALLEL_MAX);
     within("parallel", options.parallel.into(), (1, most))?;
@@ -445,20 +447,22 @@ fn check_options(options: &DumpOptions) -> Result<(), DumpRefusal> {
     check_cool_down(options.cool_down)
 }
 
-fn check_cool_down(cool_down: std::time::Duration) -> Result<(), DumpRefusal> {
+fn check_cool_down(cool_down: std::time::Duration) -> Result<(), DumpRejection> {
     let is_within = cool_down <= COOL_DOWN_MAX;
-    is_within.then_some(()).ok_or_else(|| DumpRefusal::Option {
-        option: "cool-down".into(),
-        found: format!("{cool_down:?}"),
-        limits: format!("at most {COOL_DOWN_MAX:?}"),
-    })
+    is_within
+        .then_some(())
+        .ok_or_else(|| DumpRejection::Option {
+            option: "cool-down".into(),
+            found: format!("{cool_down:?}"),
+            limits: format!("at most {COOL_DOWN_MAX:?}"),
+        })
 }
 
-fn at_most(what: &'static str, count: usize, limit: usize) -> Result<(), DumpRefusal> {
+fn check_limit(what: &'static str, count: usize, limit: usize) -> Result<(), DumpRejection> {
     if count <= limit {
         Ok(())
     } else {
         let what = what.into();
-        Err(DumpRefusal::TooMany { what, count, limit })
+        Err(DumpRejection::TooMany { what, count, limit })
     }
 }

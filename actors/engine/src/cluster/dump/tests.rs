@@ -4,7 +4,7 @@ use proptest::prelude::*;
 
 use super::*;
 use crate::{
-    cluster::{Answer, Command, Refusal, State, fixtures::with_sources},
+    cluster::{Command, CommandResponse, Rejection, State, fixtures::with_sources},
     codes,
     dump::TableName,
 };
@@ -15,7 +15,7 @@ fn pages(first: u32, last: u32) -> PageRange {
     PageRange { first, last }
 }
 
-fn table(name: &str, oid: u32, wanted: WantedPages) -> PlannedTable {
+fn table(name: &str, oid: u32, wanted: PageSelection) -> PlannedTable {
     let name = TableName::public(name);
     PlannedTable {
         heap: Heap {
@@ -53,28 +53,28 @@ fn shop() -> State {
     with_sources(&["shop"])
 }
 
-fn apply(state: &mut State, command: DumpCommand) -> Result<Answer, Refusal> {
+fn apply(state: &mut State, command: DumpCommand) -> Result<CommandResponse, Rejection> {
     state.apply(Command::Dump(command))
 }
 
-fn create(state: &mut State, dump: NewDump, rule: DumpRule) -> Result<Answer, Refusal> {
+fn create(state: &mut State, dump: NewDump, rule: DumpRule) -> Result<CommandResponse, Rejection> {
     let dump = Box::new(dump);
     apply(state, DumpCommand::Create { dump, rule })
 }
 
 fn orders(state: &mut State) -> DumpId {
-    let dump = new_dump("shop", vec![table("orders", 1, WantedPages::Whole)]);
+    let dump = new_dump("shop", vec![table("orders", 1, PageSelection::Whole)]);
     match create(state, dump, DumpRule::NoSharedTable) {
-        Ok(Answer::DumpCreated(id)) => id,
+        Ok(CommandResponse::DumpCreated(id)) => id,
         other => panic!("{other:?}"),
     }
 }
 
-fn act(state: &mut State, id: DumpId, action: DumpAction) -> Result<Answer, Refusal> {
+fn act(state: &mut State, id: DumpId, action: DumpAction) -> Result<CommandResponse, Rejection> {
     apply(state, DumpCommand::Act { id, action, at: AT })
 }
 
-fn finish(state: &mut State, id: DumpId, generation: u32, extent: Extent) -> Answer {
+fn finish(state: &mut State, id: DumpId, generation: u32, extent: Extent) -> CommandResponse {
     let range = FinishedRange {
         dump: id,
         table: 0,
@@ -87,18 +87,18 @@ fn finish(state: &mut State, id: DumpId, generation: u32, extent: Extent) -> Ans
     apply(state, DumpCommand::FinishRanges { ranges, at: AT }).unwrap()
 }
 
-fn read(state: &mut State, id: DumpId, first: u32, last: u32) -> Answer {
+fn read(state: &mut State, id: DumpId, first: u32, last: u32) -> CommandResponse {
     let generation = state.dumps[&id].tables[0].generation;
     finish(state, id, generation, Extent::Pages(pages(first, last)))
 }
 
-fn sweep(state: &mut State, id: DumpId) -> Answer {
+fn sweep(state: &mut State, id: DumpId) -> CommandResponse {
     let generation = state.dumps[&id].tables[0].generation;
     let extent = Extent::Sweep { since_xid: 700 };
     finish(state, id, generation, extent)
 }
 
-fn fail(state: &mut State, id: DumpId, generation: u32) -> Result<Answer, Refusal> {
+fn fail(state: &mut State, id: DumpId, generation: u32) -> Result<CommandResponse, Rejection> {
     let failure = TableFailure {
         code: "PGC-E19".to_owned(),
         text: "no".to_owned(),
@@ -113,7 +113,7 @@ fn fail(state: &mut State, id: DumpId, generation: u32) -> Result<Answer, Refusa
     apply(state, command)
 }
 
-fn replan(state: &mut State, id: DumpId, generation: u32) -> Result<Answer, Refusal> {
+fn replan(state: &mut State, id: DumpId, generation: u32) -> Result<CommandResponse, Rejection> {
     let command = DumpCommand::ReplanTable {
         dump: id,
         table: 0,
@@ -121,7 +121,7 @@ fn replan(state: &mut State, id: DumpId, generation: u32) -> Result<Answer, Refu
         plan: Box::new(NewLayout {
             heap: Heap {
                 filenode: 99,
-                ..table("orders", 1, WantedPages::Whole).heap
+                ..table("orders", 1, PageSelection::Whole).heap
             },
             layout: TableLayout::default(),
             needs_sweep: true,
@@ -139,11 +139,18 @@ fn state_of(state: &State, id: DumpId) -> DumpState {
 fn a_dump_is_finished_once_its_pages_and_its_sweep_are() {
     let mut state = shop();
     let id = orders(&mut state);
-    assert_eq!(read(&mut state, id, 50, PageRange::OPEN), Answer::Done);
-    assert_eq!(sweep(&mut state, id), Answer::Unchanged, "pages come first");
-    assert_eq!(read(&mut state, id, 0, 49), Answer::Done);
+    assert_eq!(
+        read(&mut state, id, 50, PageRange::OPEN),
+        CommandResponse::Done
+    );
+    assert_eq!(
+        sweep(&mut state, id),
+        CommandResponse::Unchanged,
+        "pages come first"
+    );
+    assert_eq!(read(&mut state, id, 0, 49), CommandResponse::Done);
     assert_eq!(state_of(&state, id), DumpState::Active);
-    assert_eq!(sweep(&mut state, id), Answer::Done);
+    assert_eq!(sweep(&mut state, id), CommandResponse::Done);
     assert_eq!(state_of(&state, id), DumpState::Finished);
     assert_eq!(state.dumps[&id].ended_at, Some(AT));
     let table = &state.dumps[&id].tables[0];
@@ -159,16 +166,16 @@ fn what_is_finished_twice_counts_once() {
     let id = orders(&mut state);
     read(&mut state, id, 0, 9);
     let before = state.clone();
-    assert_eq!(read(&mut state, id, 0, 9), Answer::Unchanged);
+    assert_eq!(read(&mut state, id, 0, 9), CommandResponse::Unchanged);
     assert_eq!(state, before);
     let unknown = finish(&mut state, DumpId(99), 0, Extent::Pages(PageRange::ALL));
-    assert_eq!(unknown, Answer::Unchanged);
+    assert_eq!(unknown, CommandResponse::Unchanged);
 }
 
 #[test]
 fn one_snapshot_of_everything_needs_no_sweep() {
-    let some = WantedPages::Ranges(vec![pages(3, 9)]);
-    for (wanted, only) in [(WantedPages::Whole, PageRange::ALL), (some, pages(3, 9))] {
+    let some = PageSelection::Ranges(vec![pages(3, 9)]);
+    for (wanted, only) in [(PageSelection::Whole, PageRange::ALL), (some, pages(3, 9))] {
         let mut state = shop();
         let dump = new_dump("shop", vec![table("orders", 1, wanted)]);
         create(&mut state, dump, DumpRule::Idle).unwrap();
@@ -180,7 +187,7 @@ fn one_snapshot_of_everything_needs_no_sweep() {
 #[test]
 fn explicit_ranges_are_done_when_each_is() {
     let mut state = shop();
-    let wanted = WantedPages::Ranges(vec![pages(0, 4), pages(3, 9), pages(20, 29)]);
+    let wanted = PageSelection::Ranges(vec![pages(0, 4), pages(3, 9), pages(20, 29)]);
     let dump = new_dump("shop", vec![table("orders", 1, wanted)]);
     create(&mut state, dump, DumpRule::Idle).unwrap();
     read(&mut state, DumpId(1), 0, 4);
@@ -196,11 +203,11 @@ fn a_new_plan_begins_anew_and_old_generations_do_not_count() {
     let mut state = shop();
     let id = orders(&mut state);
     read(&mut state, id, 0, 49);
-    assert_eq!(replan(&mut state, id, 0), Ok(Answer::Done));
-    assert_eq!(replan(&mut state, id, 0), Ok(Answer::Unchanged));
+    assert_eq!(replan(&mut state, id, 0), Ok(CommandResponse::Done));
+    assert_eq!(replan(&mut state, id, 0), Ok(CommandResponse::Unchanged));
     let old = finish(&mut state, id, 0, Extent::Pages(pages(50, 59)));
-    assert_eq!(old, Answer::Unchanged);
-    assert_eq!(fail(&mut state, id, 0), Ok(Answer::Unchanged));
+    assert_eq!(old, CommandResponse::Unchanged);
+    assert_eq!(fail(&mut state, id, 0), Ok(CommandResponse::Unchanged));
     let table = &state.dumps[&id].tables[0];
     assert!(table.done.is_empty());
     assert_eq!((table.generation, table.heap.filenode), (1, 99));
@@ -217,8 +224,14 @@ fn a_table_that_is_rewritten_for_ever_fails() {
     assert_eq!(state_of(&state, id), DumpState::Failed);
     let failure = state.dumps[&id].tables[0].failure.clone().unwrap();
     assert_eq!(failure.code, codes::dump::REWRITTEN_TOO_OFTEN.code);
-    assert_eq!(act(&mut state, id, DumpAction::Retry), Ok(Answer::Done));
-    assert_eq!(replan(&mut state, id, REPLANS_MAX + 1), Ok(Answer::Done));
+    assert_eq!(
+        act(&mut state, id, DumpAction::Retry),
+        Ok(CommandResponse::Done)
+    );
+    assert_eq!(
+        replan(&mut state, id, REPLANS_MAX + 1),
+        Ok(CommandResponse::Done)
+    );
     assert_eq!(state_of(&state, id), DumpState::Active);
 }
 
@@ -226,8 +239,8 @@ fn a_table_that_is_rewritten_for_ever_fails() {
 fn a_failed_table_does_not_hold_up_the_others() {
     let mut state = shop();
     let tables = vec![
-        table("orders", 1, WantedPages::Whole),
-        table("items", 2, WantedPages::Whole),
+        table("orders", 1, PageSelection::Whole),
+        table("items", 2, PageSelection::Whole),
     ];
     create(&mut state, new_dump("shop", tables), DumpRule::Idle).unwrap();
     let id = DumpId(1);
@@ -245,7 +258,10 @@ fn a_failed_table_does_not_hold_up_the_others() {
     apply(&mut state, DumpCommand::FinishRanges { ranges, at: AT }).unwrap();
     assert_eq!(state_of(&state, id), DumpState::Failed);
 
-    assert_eq!(act(&mut state, id, DumpAction::Retry), Ok(Answer::Done));
+    assert_eq!(
+        act(&mut state, id, DumpAction::Retry),
+        Ok(CommandResponse::Done)
+    );
     assert_eq!(state.dumps[&id].ended_at, None);
     range.table = 0;
     let ranges = vec![range];
@@ -293,8 +309,8 @@ fn actions_fit_the_state_or_are_refused() {
     ] {
         let (mut state, id) = make(from);
         assert_eq!(state_of(&state, id), from);
-        let answer = act(&mut state, id, action);
-        assert_eq!(answer.is_ok(), to.is_some(), "{from:?} {action:?}");
+        let response = act(&mut state, id, action);
+        assert_eq!(response.is_ok(), to.is_some(), "{from:?} {action:?}");
         assert_eq!(state_of(&state, id), to.unwrap_or(from), "{action:?}");
         let removal = apply(&mut state, DumpCommand::Remove { id });
         assert_eq!(
@@ -315,7 +331,7 @@ fn ranges_that_run_when_a_dump_is_paused_or_cancelled_still_count() {
         let mut state = shop();
         let id = orders(&mut state);
         act(&mut state, id, action).unwrap();
-        assert_eq!(read(&mut state, id, 0, 9), Answer::Done);
+        assert_eq!(read(&mut state, id, 0, 9), CommandResponse::Done);
         let now = state_of(&state, id);
         read(&mut state, id, 0, PageRange::OPEN);
         let is_paused = now == DumpState::Paused;
@@ -326,7 +342,7 @@ fn ranges_that_run_when_a_dump_is_paused_or_cancelled_still_count() {
 
 #[test]
 fn the_rule_decides_which_dump_is_in_the_way() {
-    let whole = |name: &str, oid| table(name, oid, WantedPages::Whole);
+    let whole = |name: &str, oid| table(name, oid, PageSelection::Whole);
     for (uri, oid, rule, is_refused) in [
         ("shop", 1, DumpRule::NoSharedTable, true),
         ("shop", 2, DumpRule::NoSharedTable, false),
@@ -336,12 +352,19 @@ fn the_rule_decides_which_dump_is_in_the_way() {
     ] {
         let mut state = shop();
         let id = orders(&mut state);
-        let answer = create(&mut state, new_dump(uri, vec![whole("t", oid)]), rule);
-        let is_active = matches!(&answer, Err(Refusal::Dump(DumpRefusal::Active { .. })));
-        assert_eq!(is_active, is_refused, "{uri} {oid} {rule:?}: {answer:?}");
+        let response = create(&mut state, new_dump(uri, vec![whole("t", oid)]), rule);
+        let is_active = matches!(
+            &response,
+            Err(Rejection::Dump(DumpRejection::Active { .. }))
+        );
+        assert_eq!(is_active, is_refused, "{uri} {oid} {rule:?}: {response:?}");
         act(&mut state, id, DumpAction::Cancel).unwrap();
-        let answer = create(&mut state, new_dump("shop", vec![whole("t", oid)]), rule);
-        assert_eq!(answer.is_ok(), is_refused || uri == "other", "{answer:?}");
+        let response = create(&mut state, new_dump("shop", vec![whole("t", oid)]), rule);
+        assert_eq!(
+            response.is_ok(),
+            is_refused || uri == "other",
+            "{response:?}"
+        );
     }
 }
 
@@ -351,9 +374,9 @@ fn a_retry_does_not_collide_with_a_newer_dump() {
     let first = orders(&mut state);
     fail(&mut state, first, 0).unwrap();
     let second = orders(&mut state);
-    let refusal = act(&mut state, first, DumpAction::Retry).unwrap_err();
+    let rejection = act(&mut state, first, DumpAction::Retry).unwrap_err();
     assert_eq!(
-        refusal.to_string(),
+        rejection.to_string(),
         format!("dump {second} of \"shop\" is still active and includes table public.orders")
     );
 }
@@ -362,8 +385,8 @@ fn a_retry_does_not_collide_with_a_newer_dump() {
 fn a_change_copies_only_the_dump_and_the_table_it_is_about() {
     let mut state = shop();
     let tables = vec![
-        table("orders", 1, WantedPages::Whole),
-        table("items", 2, WantedPages::Whole),
+        table("orders", 1, PageSelection::Whole),
+        table("items", 2, PageSelection::Whole),
     ];
     create(&mut state, new_dump("a", tables.clone()), DumpRule::Idle).unwrap();
     create(&mut state, new_dump("b", tables), DumpRule::Idle).unwrap();
@@ -418,11 +441,11 @@ proptest! {
 #[test]
 fn what_cannot_be_dumped_is_refused_unchanged() {
     let options = |change: fn(&mut DumpOptions)| {
-        let mut dump = new_dump("shop", vec![table("t", 1, WantedPages::Whole)]);
+        let mut dump = new_dump("shop", vec![table("t", 1, PageSelection::Whole)]);
         change(&mut dump.options);
         dump
     };
-    let ranges = |ranges| new_dump("shop", vec![table("t", 1, WantedPages::Ranges(ranges))]);
+    let ranges = |ranges| new_dump("shop", vec![table("t", 1, PageSelection::Ranges(ranges))]);
     let many = |count| (0..count).map(|page| pages(page, page)).collect::<Vec<_>>();
     let limit = u32::try_from(DUMP_RANGES_MAX).unwrap();
     let mut state = shop();
@@ -439,7 +462,7 @@ fn what_cannot_be_dumped_is_refused_unchanged() {
         options(|options| options.cool_down = Duration::from_hours(25)),
         NewDump {
             source: "nope".to_owned(),
-            ..new_dump("shop", vec![table("t", 1, WantedPages::Whole)])
+            ..new_dump("shop", vec![table("t", 1, PageSelection::Whole)])
         },
     ] {
         create(&mut state, dump, DumpRule::Idle).unwrap_err();
@@ -452,14 +475,14 @@ fn what_cannot_be_dumped_is_refused_unchanged() {
 fn open_dumps_have_a_limit_and_old_ones_are_forgotten() {
     let mut state = shop();
     let uris = (0..DUMPS_OPEN_MAX).map(|number| format!("shop/{number}"));
-    let dump = |uri: &str| new_dump(uri, vec![table("t", 1, WantedPages::Whole)]);
+    let dump = |uri: &str| new_dump(uri, vec![table("t", 1, PageSelection::Whole)]);
     for uri in uris {
         create(&mut state, dump(&uri), DumpRule::Idle).unwrap();
     }
-    let refusal = create(&mut state, dump("more"), DumpRule::Idle).unwrap_err();
+    let rejection = create(&mut state, dump("more"), DumpRule::Idle).unwrap_err();
     assert!(
-        refusal.to_string().starts_with("open dumps: 1001"),
-        "{refusal}"
+        rejection.to_string().starts_with("open dumps: 1001"),
+        "{rejection}"
     );
 
     let oldest = DumpId(1);
@@ -472,7 +495,7 @@ fn open_dumps_have_a_limit_and_old_ones_are_forgotten() {
     for id in (1..=1_000).map(DumpId).filter(|id| *id != ended_first) {
         cancel(&mut state, id, PgTime(2));
     }
-    assert_eq!(state.dumps.len(), DUMPS_KEPT_MAX);
+    assert_eq!(state.dumps.len(), DUMPS_RETAINED_MAX);
     create(&mut state, dump("more"), DumpRule::Idle).unwrap();
     cancel(&mut state, DumpId(1_001), PgTime(3));
     assert!(!state.dumps.contains_key(&ended_first));
@@ -500,9 +523,9 @@ fn a_cool_down_belongs_to_a_subscription_until_it_is_zero() {
         };
         apply(&mut state, set)
     };
-    assert_eq!(set(5), Ok(Answer::Done));
-    assert_eq!(set(5), Ok(Answer::Unchanged));
+    assert_eq!(set(5), Ok(CommandResponse::Done));
+    assert_eq!(set(5), Ok(CommandResponse::Unchanged));
     assert!(set(100_000).is_err());
-    assert_eq!(set(0), Ok(Answer::Done));
-    assert_eq!(set(0), Ok(Answer::Unchanged));
+    assert_eq!(set(0), Ok(CommandResponse::Done));
+    assert_eq!(set(0), Ok(CommandResponse::Unchanged));
 }

@@ -2,17 +2,17 @@
 
 use super::{FOLLOWERS_MAX, Follower, FollowerAction};
 use crate::cluster::{
-    ReplicaRefusal,
-    protocol::{PROTOCOL_CONFLICT_RULE, PROTOCOL_SIXTH},
-    refusal::Refusal,
+    ReplicaRejection,
+    protocol::{PROTOCOL_CONFLICT_RULE, PROTOCOL_LOGICAL_REPLICAS},
+    rejection::Rejection,
     source::check_name,
-    state::{Answer, State, changed},
-    upgrade::UpgradeRefusal,
+    state::{CommandResponse, State, changed},
+    upgrade::UpgradeRejection,
 };
 
 impl State {
     /// Looks up a logical replica. The error lists the known replicas.
-    pub fn follower(&self, name: &str) -> Result<&Follower, Refusal> {
+    pub fn follower(&self, name: &str) -> Result<&Follower, Rejection> {
         let found = self.added_sixth.followers.get(name);
         found.ok_or_else(|| self.unknown_replica(name).into())
     }
@@ -20,53 +20,60 @@ impl State {
     pub(in crate::cluster) fn add_follower(
         &mut self,
         follower: Follower,
-    ) -> Result<Answer, Refusal> {
-        self.check_agreed(PROTOCOL_SIXTH)?;
-        check_name("replica", &follower.name).map_err(ReplicaRefusal::from)?;
+    ) -> Result<CommandResponse, Rejection> {
+        self.require_protocol(PROTOCOL_LOGICAL_REPLICAS)?;
+        check_name("replica", &follower.name).map_err(ReplicaRejection::from)?;
         self.source(&follower.source)?;
         let followers = &mut self.added_sixth.followers;
         let is_taken = self.replicas.contains_key(&follower.name);
         match followers.get(&follower.name) {
-            Some(existing) if existing.is_same_definition(&follower) => Ok(Answer::Unchanged),
+            Some(existing) if existing.is_same_definition(&follower) => {
+                Ok(CommandResponse::Unchanged)
+            }
             None if !is_taken && followers.len() >= FOLLOWERS_MAX => {
-                Err(ReplicaRefusal::TooMany.into())
+                Err(ReplicaRejection::TooMany.into())
             }
             None if !is_taken => {
                 followers.insert(follower.name.clone(), follower);
-                Ok(Answer::Done)
+                Ok(CommandResponse::Done)
             }
-            Some(_) | None => Err(ReplicaRefusal::Exists {
+            Some(_) | None => Err(ReplicaRejection::Exists {
                 name: follower.name,
             }
             .into()),
         }
     }
 
-    pub(in crate::cluster) fn remove_follower(&mut self, name: &str) -> Result<Answer, Refusal> {
+    pub(in crate::cluster) fn remove_follower(
+        &mut self,
+        name: &str,
+    ) -> Result<CommandResponse, Rejection> {
         let mut upgrades = self.added_sixth.upgrades.values();
         if upgrades.any(|upgrade| upgrade.replica == name) {
-            return Err(UpgradeRefusal::ReplicaInUse(name.to_owned()).into());
+            return Err(UpgradeRejection::ReplicaInUse(name.to_owned()).into());
         }
         let unknown = self.unknown_replica(name);
         let removed = self.added_sixth.followers.remove(name);
-        removed.map(|_| Answer::Done).ok_or_else(|| unknown.into())
+        removed
+            .map(|_| CommandResponse::Done)
+            .ok_or_else(|| unknown.into())
     }
 
     pub(in crate::cluster) fn act_on_follower(
         &mut self,
         name: &str,
         action: &FollowerAction,
-    ) -> Result<Answer, Refusal> {
+    ) -> Result<CommandResponse, Rejection> {
         let source = self.follower(name)?.source.clone();
         if let FollowerAction::Copied { epoch } = action {
             self.source_at(&source, *epoch)?;
         }
         if let FollowerAction::SetConflictRule(_) = action {
-            self.check_agreed(PROTOCOL_CONFLICT_RULE)?;
+            self.require_protocol(PROTOCOL_CONFLICT_RULE)?;
             self.check_not_switching(&source)?;
         }
         let Some(follower) = self.added_sixth.followers.get_mut(name) else {
-            return Ok(Answer::Unchanged);
+            return Ok(CommandResponse::Unchanged);
         };
         let before = follower.clone();
         match action {
@@ -87,7 +94,8 @@ mod tests {
     use super::*;
     use crate::checkpoint::Epoch;
     use crate::cluster::{
-        Agreed, Command, ConflictRule, Cursor, CursorCommand, Proposal, Request, RequestId,
+        Command, ConflictRule, Cursor, CursorCommand, Proposal, ReplicatedState, Request,
+        RequestId,
         fixtures::{add_source, follower, remove_source, source, two_nodes},
     };
 
@@ -110,11 +118,11 @@ mod tests {
     fn one_is_added_once_every_node_knows_of_such() {
         assert!(state(5).apply(add("r1")).is_err());
         let mut state = state(6);
-        assert_eq!(state.apply(add("r1")), Ok(Answer::Done));
+        assert_eq!(state.apply(add("r1")), Ok(CommandResponse::Done));
         state.apply(act("r1", FollowerAction::Pause)).unwrap();
         assert_eq!(
             state.apply(add("r1")),
-            Ok(Answer::Unchanged),
+            Ok(CommandResponse::Unchanged),
             "however far it is"
         );
         let other = Follower {
@@ -132,7 +140,7 @@ mod tests {
         state.apply(add("r1")).unwrap();
         for attempt in 1..3 {
             let resumed = state.apply(act("r1", FollowerAction::Resume));
-            assert_eq!(resumed, Ok(Answer::Done));
+            assert_eq!(resumed, Ok(CommandResponse::Done));
             assert_eq!(state.follower("r1").unwrap().attempt, attempt);
         }
         let epoch = Epoch(9);
@@ -158,8 +166,8 @@ mod tests {
         assert!(older.apply(set()).is_err());
         let mut state = state(PROTOCOL_CONFLICT_RULE);
         state.apply(add("r1")).unwrap();
-        assert_eq!(state.apply(set()), Ok(Answer::Done));
-        assert_eq!(state.apply(set()), Ok(Answer::Unchanged));
+        assert_eq!(state.apply(set()), Ok(CommandResponse::Done));
+        assert_eq!(state.apply(set()), Ok(CommandResponse::Unchanged));
         assert_eq!(
             state.follower("r1").unwrap().on_conflict,
             ConflictRule::Skip
@@ -168,9 +176,9 @@ mod tests {
 
     #[test]
     fn the_log_is_let_go_with_the_replica() {
-        let mut agreed = Agreed {
+        let mut agreed = ReplicatedState {
             state: state(6).into(),
-            ..Agreed::default()
+            ..ReplicatedState::default()
         };
         let mut apply = |proposal, id| {
             agreed.apply(Request {

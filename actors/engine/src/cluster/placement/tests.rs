@@ -6,9 +6,9 @@ use proptest::prelude::*;
 
 use super::*;
 use crate::cluster::{
-    Answer,
+    CommandResponse,
     fixtures::{add_source, node},
-    liveness::{NodeReport, SILENCE_MAX},
+    liveness::{HEARTBEAT_TIMEOUT, NodeReport},
 };
 
 const NOW: Duration = Duration::from_secs(100);
@@ -22,7 +22,7 @@ fn cluster(nodes: usize, sources: usize) -> (State, Liveness) {
         state
             .apply(Command::AddNode(node(&name, id as u64)))
             .unwrap();
-        liveness.heard(&name, NodeReport::default(), NOW);
+        liveness.record_heartbeat(&name, NodeReport::default(), NOW);
     }
     for number in 1..=sources {
         state.apply(add_source(&format!("s{number}"))).unwrap();
@@ -33,7 +33,10 @@ fn cluster(nodes: usize, sources: usize) -> (State, Liveness) {
 fn apply(state: &mut State, commands: Vec<Command>) -> usize {
     let count = commands.len();
     for command in commands {
-        assert!(matches!(state.apply(command), Ok(Answer::Assigned(_))));
+        assert!(matches!(
+            state.apply(command),
+            Ok(CommandResponse::Assigned(_))
+        ));
     }
     count
 }
@@ -57,11 +60,11 @@ fn new_sources_spread_and_then_nothing_is_due() {
 fn the_sources_of_a_dead_node_spread_and_do_not_return() {
     let (mut state, mut liveness) = cluster(3, 9);
     settle(&mut state, &liveness, NOW);
-    liveness.gone("n2");
+    liveness.mark_gone("n2");
     assert_eq!(settle(&mut state, &liveness, NOW), 3);
     assert_eq!(load(&state).get("n2"), None);
     assert!(load(&state).values().all(|count| (4..=5).contains(count)));
-    liveness.heard("n2", NodeReport::default(), NOW);
+    liveness.record_heartbeat("n2", NodeReport::default(), NOW);
     assert_eq!(due(&state, &liveness, NOW), [], "no flapping");
     let moves = rebalance(&state, &liveness, NOW);
     assert_eq!(apply(&mut state, moves), 3);
@@ -79,8 +82,8 @@ fn without_a_candidate_nothing_is_proposed() {
     };
     let later = NOW + Duration::from_secs(60);
     for at in [NOW, later] {
-        liveness.heard("n1", report.clone(), at);
-        liveness.heard("n2", report.clone(), at);
+        liveness.record_heartbeat("n1", report.clone(), at);
+        liveness.record_heartbeat("n2", report.clone(), at);
     }
     assert_eq!(due(&state, &liveness, later), []);
 }
@@ -93,7 +96,7 @@ fn a_draining_node_gives_everything_away() {
         is_draining: true,
         ..NodeReport::default()
     };
-    liveness.heard("n1", report, NOW);
+    liveness.record_heartbeat("n1", report, NOW);
     assert_eq!(settle(&mut state, &liveness, NOW), 3);
     assert_eq!(load(&state).get("n1"), None);
 }
@@ -103,7 +106,7 @@ fn a_new_leader_moves_nothing_before_nodes_could_report() {
     let (mut state, liveness) = cluster(3, 9);
     settle(&mut state, &liveness, NOW);
     let fresh = Liveness::new(NOW);
-    assert_eq!(due(&state, &fresh, NOW + SILENCE_MAX / 2), []);
+    assert_eq!(due(&state, &fresh, NOW + HEARTBEAT_TIMEOUT / 2), []);
 }
 
 #[test]
@@ -129,9 +132,9 @@ proptest! {
             let node = format!("n{}", index + 1);
             let before = state.owners.clone();
             if is_death {
-                liveness.gone(&node);
+                liveness.mark_gone(&node);
             } else {
-                liveness.heard(&node, NodeReport::default(), NOW);
+                liveness.record_heartbeat(&node, NodeReport::default(), NOW);
             }
             settle(&mut state, &liveness, NOW);
             for (source, owner) in &before {

@@ -4,18 +4,18 @@ use std::borrow::Cow;
 
 use super::{
     DEFAULT_LAG_MAX, DEFAULT_RANGES_MAX, RANGES_MAX_LIMIT, REPLICAS_MAX, Replica, ReplicaKind,
-    ReplicaRefusal,
+    ReplicaRejection,
 };
 use crate::cluster::{
-    protocol::PROTOCOL_SECOND,
-    refusal::Refusal,
+    protocol::PROTOCOL_PUBLICATION_OID,
+    rejection::Rejection,
     source::check_name,
-    state::{Answer, State, changed, join},
+    state::{CommandResponse, State, changed, join},
 };
 
 impl State {
     /// Looks up a dump source. The error lists the known replicas.
-    pub fn replica(&self, name: &str) -> Result<&Replica, Refusal> {
+    pub fn replica(&self, name: &str) -> Result<&Replica, Rejection> {
         self.replicas
             .get(name)
             .ok_or_else(|| self.unknown_replica(name).into())
@@ -31,7 +31,7 @@ impl State {
     /// Looks up a server that dumps may read: a registered dump source, or a logical replica whose
     /// initial copy has finished.
     #[must_use]
-    pub fn readable(&self, name: &str) -> Option<Cow<'_, Replica>> {
+    pub fn dump_source(&self, name: &str) -> Option<Cow<'_, Replica>> {
         if let Some(replica) = self.replicas.get(name) {
             return Some(Cow::Borrowed(replica));
         }
@@ -55,12 +55,12 @@ impl State {
 
     /// Returns all servers that dumps may read: registered dump sources first, then logical
     /// replicas, each ordered by name.
-    pub fn all_readable(&self) -> impl Iterator<Item = Cow<'_, Replica>> {
+    pub fn dump_sources(&self) -> impl Iterator<Item = Cow<'_, Replica>> {
         let names = self
             .replicas
             .keys()
             .chain(self.added_sixth.followers.keys());
-        names.filter_map(|name| self.readable(name))
+        names.filter_map(|name| self.dump_source(name))
     }
 
     /// Returns a dump source's rate limit in row bytes per second, shared by all dumps.
@@ -73,9 +73,9 @@ impl State {
         &mut self,
         name: &str,
         rate: Option<u64>,
-    ) -> Result<Answer, Refusal> {
+    ) -> Result<CommandResponse, Rejection> {
         self.replica(name)?;
-        self.check_agreed(PROTOCOL_SECOND)?;
+        self.require_protocol(PROTOCOL_PUBLICATION_OID)?;
         let rates = &mut self.added.replica_rates;
         let before = match rate {
             Some(rate) => rates.insert(name.to_owned(), rate.max(1)),
@@ -84,41 +84,47 @@ impl State {
         Ok(changed(before != self.replica_rate(name)))
     }
 
-    pub(in crate::cluster) fn add_replica(&mut self, replica: Replica) -> Result<Answer, Refusal> {
-        check_name("replica", &replica.name).map_err(ReplicaRefusal::from)?;
+    pub(in crate::cluster) fn add_replica(
+        &mut self,
+        replica: Replica,
+    ) -> Result<CommandResponse, Rejection> {
+        check_name("replica", &replica.name).map_err(ReplicaRejection::from)?;
         self.source(&replica.source)?;
         if !(1..=RANGES_MAX_LIMIT).contains(&replica.ranges_max) {
             let ranges_max = replica.ranges_max;
-            return Err(ReplicaRefusal::RangesMax { ranges_max }.into());
+            return Err(ReplicaRejection::RangesMax { ranges_max }.into());
         }
         if let Some(existing) = self.replicas.get(&replica.name) {
             return if existing.is_same_definition(&replica) {
-                Ok(Answer::Unchanged)
+                Ok(CommandResponse::Unchanged)
             } else {
-                Err(ReplicaRefusal::Exists { name: replica.name }.into())
+                Err(ReplicaRejection::Exists { name: replica.name }.into())
             };
         }
         if self.added_sixth.followers.contains_key(&replica.name) {
-            return Err(ReplicaRefusal::Exists { name: replica.name }.into());
+            return Err(ReplicaRejection::Exists { name: replica.name }.into());
         }
         if self.replicas.len() >= REPLICAS_MAX {
-            return Err(ReplicaRefusal::TooMany.into());
+            return Err(ReplicaRejection::TooMany.into());
         }
         self.replicas.insert(replica.name.clone(), replica);
-        Ok(Answer::Done)
+        Ok(CommandResponse::Done)
     }
 
-    pub(in crate::cluster) fn remove_replica(&mut self, name: &str) -> Result<Answer, Refusal> {
+    pub(in crate::cluster) fn remove_replica(
+        &mut self,
+        name: &str,
+    ) -> Result<CommandResponse, Rejection> {
         let unknown = self.unknown_replica(name);
         self.replicas.remove(name).ok_or(unknown)?;
         self.added.replica_rates.remove(name);
-        Ok(Answer::Done)
+        Ok(CommandResponse::Done)
     }
 
-    pub(in crate::cluster) fn unknown_replica(&self, name: &str) -> ReplicaRefusal {
+    pub(in crate::cluster) fn unknown_replica(&self, name: &str) -> ReplicaRejection {
         let known = self.replicas.keys();
         let known = known.chain(self.added_sixth.followers.keys());
-        ReplicaRefusal::Unknown {
+        ReplicaRejection::Unknown {
             name: name.to_owned(),
             known: join(known.map(String::as_str)),
         }

@@ -3,8 +3,8 @@
 use super::*;
 use crate::{
     cluster::{
-        Answer, Command, DumpCommand, DumpOptions, DumpRule, NewDump, PROTOCOL_SECOND, Refusal,
-        State,
+        Command, CommandResponse, DumpCommand, DumpOptions, DumpRule, NewDump,
+        PROTOCOL_PUBLICATION_OID, Rejection, State,
         fixtures::{remove_source, with_sources},
     },
     dump::schedule::fixtures::plan,
@@ -28,25 +28,25 @@ fn shop() -> State {
     with_sources(&["shop", "audit"])
 }
 
-fn add(state: &mut State, replica: Replica) -> Result<Answer, Refusal> {
+fn add(state: &mut State, replica: Replica) -> Result<CommandResponse, Rejection> {
     state.apply(Command::AddReplica(Box::new(replica)))
 }
 
 #[test]
 fn the_same_replica_is_added_once() {
     let mut state = shop();
-    assert_eq!(add(&mut state, replica("r1")), Ok(Answer::Done));
+    assert_eq!(add(&mut state, replica("r1")), Ok(CommandResponse::Done));
     let later = Replica {
         created_at: PgTime(9),
         ..replica("r1")
     };
-    assert_eq!(add(&mut state, later), Ok(Answer::Unchanged));
+    assert_eq!(add(&mut state, later), Ok(CommandResponse::Unchanged));
     let other = Replica {
         ranges_max: 7,
         ..replica("r1")
     };
-    let refusal = add(&mut state, other).unwrap_err();
-    assert!(refusal.to_string().contains("a different definition"));
+    let rejection = add(&mut state, other).unwrap_err();
+    assert!(rejection.to_string().contains("a different definition"));
     assert_eq!(state.replica("r1").unwrap().created_at, PgTime(1));
 }
 
@@ -58,13 +58,13 @@ fn a_rate_is_agreed_on_once_all_nodes_can_and_goes_with_its_replica() {
         let name = "r1".to_owned();
         state.apply(Command::SetReplicaRate { name, rate })
     };
-    let refusal = set(&mut state, Some(9)).unwrap_err();
-    assert!(matches!(refusal, Refusal::Protocol { wanted: 2, .. }));
-    state.added.protocol = PROTOCOL_SECOND;
-    assert_eq!(set(&mut state, Some(9)), Ok(Answer::Done));
-    assert_eq!(set(&mut state, Some(9)), Ok(Answer::Unchanged));
+    let rejection = set(&mut state, Some(9)).unwrap_err();
+    assert!(matches!(rejection, Rejection::Protocol { wanted: 2, .. }));
+    state.added.protocol = PROTOCOL_PUBLICATION_OID;
+    assert_eq!(set(&mut state, Some(9)), Ok(CommandResponse::Done));
+    assert_eq!(set(&mut state, Some(9)), Ok(CommandResponse::Unchanged));
     assert_eq!(state.replica_rate("r1"), Some(9));
-    assert_eq!(set(&mut state, None), Ok(Answer::Done));
+    assert_eq!(set(&mut state, None), Ok(CommandResponse::Done));
     assert_eq!(state.replica_rate("r1"), None);
     for removal in [
         Command::RemoveReplica {
@@ -99,8 +99,8 @@ fn what_is_wrong_with_a_replica_is_told() {
             "1 to 64",
         ),
     ] {
-        let refusal = add(&mut state, wrong).unwrap_err().to_string();
-        assert!(refusal.contains(word), "{refusal}");
+        let rejection = add(&mut state, wrong).unwrap_err().to_string();
+        assert!(rejection.contains(word), "{rejection}");
     }
     assert_eq!(state, shop());
 }
@@ -112,12 +112,12 @@ fn a_replica_is_removed_by_name() {
     let remove = |name: &str| Command::RemoveReplica {
         name: name.to_owned(),
     };
-    let refusal = state.apply(remove("r2")).unwrap_err();
+    let rejection = state.apply(remove("r2")).unwrap_err();
     assert_eq!(
-        refusal.to_string(),
+        rejection.to_string(),
         "unknown replica \"r2\"; known replicas: r1"
     );
-    assert_eq!(state.apply(remove("r1")), Ok(Answer::Done));
+    assert_eq!(state.apply(remove("r1")), Ok(CommandResponse::Done));
     assert!(state.apply(remove("r1")).is_err());
 }
 
@@ -127,8 +127,8 @@ fn replicas_have_a_limit() {
     for number in 0..REPLICAS_MAX {
         add(&mut state, replica(&format!("r{number}"))).unwrap();
     }
-    let refusal = add(&mut state, replica("more")).unwrap_err();
-    assert_eq!(refusal, ReplicaRefusal::TooMany.into());
+    let rejection = add(&mut state, replica("more")).unwrap_err();
+    assert_eq!(rejection, ReplicaRejection::TooMany.into());
 }
 
 #[test]

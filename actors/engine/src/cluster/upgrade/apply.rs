@@ -3,14 +3,14 @@
 use std::{mem, time::Duration};
 
 use super::{
-    Exchange, Phase, Pooler, Seam, Switchover, SwitchoverKind, SwitchoverStep, Upgrade,
-    UpgradeCommand, UpgradeRefusal,
+    CutoverPoint, Phase, Pooler, RoleSwap, Switchover, SwitchoverKind, SwitchoverStep, Upgrade,
+    UpgradeCommand, UpgradeRejection,
 };
 use crate::{
     checkpoint::Epoch,
     cluster::{
-        refusal::Refusal,
-        state::{Answer, LetGo, State, changed},
+        rejection::Rejection,
+        state::{CommandResponse, ForcedAdvance, State, changed},
     },
     lsn::{Lsn, PgTime},
     slot::confirm::Origin,
@@ -21,17 +21,17 @@ const SWITCHED: &str = "switchover";
 
 impl State {
     /// Looks up a source's upgrade. Fails if the source is unknown or has no upgrade.
-    pub fn upgrade(&self, source: &str) -> Result<&Upgrade, Refusal> {
+    pub fn upgrade(&self, source: &str) -> Result<&Upgrade, Rejection> {
         self.source(source)?;
         let found = self.added_sixth.upgrades.get(source);
-        found.ok_or_else(|| UpgradeRefusal::Unknown(source.to_owned()).into())
+        found.ok_or_else(|| UpgradeRejection::Unknown(source.to_owned()).into())
     }
 
     pub(in crate::cluster) fn apply_upgrade(
         &mut self,
         source: &str,
         command: UpgradeCommand,
-    ) -> Result<Answer, Refusal> {
+    ) -> Result<CommandResponse, Rejection> {
         let upgrade = match command {
             UpgradeCommand::Start {
                 replica,
@@ -61,7 +61,7 @@ impl State {
                 self.upgrade(source)?;
                 self.check_not_switching(source)?;
                 self.added_sixth.upgrades.remove(source);
-                return Ok(Answer::Done);
+                return Ok(CommandResponse::Done);
             }
         };
         let upgrades = &mut self.added_sixth.upgrades;
@@ -75,12 +75,12 @@ impl State {
         began_at: PgTime,
         kind: SwitchoverKind,
         pooler: Option<Pooler>,
-    ) -> Result<Upgrade, Refusal> {
+    ) -> Result<Upgrade, Rejection> {
         let mut upgrade = self.upgrade(source)?.clone();
         self.check_not_switching(source)?;
         match (kind, upgrade.is_cut_over) {
-            (SwitchoverKind::Cutover, true) => return Err(UpgradeRefusal::CutOver.into()),
-            (SwitchoverKind::Rollback, false) => return Err(UpgradeRefusal::NotCutOver.into()),
+            (SwitchoverKind::Cutover, true) => return Err(UpgradeRejection::CutOver.into()),
+            (SwitchoverKind::Rollback, false) => return Err(UpgradeRejection::NotCutOver.into()),
             _ => self.check_no_snapshots(source)?,
         }
         upgrade.switchover = Some(Switchover {
@@ -98,14 +98,14 @@ impl State {
 
     /// Rejects a switchover during an initial copy or a dump, because snapshots and page numbers
     /// are valid in only one database.
-    fn check_no_snapshots(&self, source: &str) -> Result<(), Refusal> {
+    fn check_no_snapshots(&self, source: &str) -> Result<(), Rejection> {
         let mut followers = self.added_sixth.followers.values();
         if let Some(copying) = followers.find(|it| it.source == source && !it.is_copied) {
-            return Err(UpgradeRefusal::Copying(copying.name.clone()).into());
+            return Err(UpgradeRejection::Copying(copying.name.clone()).into());
         }
         let mut dumps = self.dumps.values();
-        match dumps.any(|dump| dump.source == source && !dump.is_over()) {
-            true => Err(UpgradeRefusal::Dumping.into()),
+        match dumps.any(|dump| dump.source == source && !dump.has_ended()) {
+            true => Err(UpgradeRejection::Dumping.into()),
             false => Ok(()),
         }
     }
@@ -115,11 +115,11 @@ impl State {
         source: &str,
         began_at: PgTime,
         step: SwitchoverStep,
-    ) -> Result<Upgrade, Refusal> {
+    ) -> Result<Upgrade, Rejection> {
         let mut upgrade = self.upgrade(source)?.clone();
         let switchover = upgrade.switchover.as_mut();
         let switchover = switchover.filter(|it| it.began_at == began_at);
-        let switchover = switchover.ok_or(UpgradeRefusal::Overtaken)?;
+        let switchover = switchover.ok_or(UpgradeRejection::Overtaken)?;
         switchover.phase = match (step, switchover.phase) {
             (SwitchoverStep::Fence(at), Phase::Preparing) => {
                 self.check_no_snapshots(source)?;
@@ -128,7 +128,7 @@ impl State {
             }
             (SwitchoverStep::Exchange(exchange), Phase::Fenced) => {
                 self.check_no_snapshots(source)?;
-                self.exchange(source, &upgrade.replica, *exchange)?;
+                self.swap_roles(source, &upgrade.replica, *exchange)?;
                 upgrade.is_cut_over = !upgrade.is_cut_over;
                 Phase::Opening
             }
@@ -149,19 +149,24 @@ impl State {
                 switchover.warnings = warnings;
                 Phase::Ended
             }
-            _ => return Err(UpgradeRefusal::Overtaken.into()),
+            _ => return Err(UpgradeRejection::Overtaken.into()),
         };
         Ok(upgrade)
     }
 
     /// Swaps the source and the replica. Also starts a new epoch, which fences the previous
     /// database's agent.
-    fn exchange(&mut self, name: &str, replica: &str, exchange: Exchange) -> Result<(), Refusal> {
+    fn swap_roles(
+        &mut self,
+        name: &str,
+        replica: &str,
+        exchange: RoleSwap,
+    ) -> Result<(), Rejection> {
         let mut follower = self.follower(replica)?.clone();
         let mut history = self.history(name).cloned().unwrap_or_default();
         let from = exchange.drained.lsn;
         let branched = history.branch_off(Lsn::ZERO, from, Some(0));
-        branched.map_err(|_| UpgradeRefusal::TooManyBranches)?;
+        branched.map_err(|_| UpgradeRejection::TooManyBranches)?;
         history.server = exchange.server;
         let to = history.position(exchange.slot_lsn);
 
@@ -174,7 +179,9 @@ impl State {
         self.epochs.insert(key(), epoch);
         self.added.publications.insert(key(), exchange.publication);
         self.added_third.histories.insert(key(), history);
-        self.added_sixth.seams.insert(key(), Seam { from, to });
+        self.added_sixth
+            .seams
+            .insert(key(), CutoverPoint { from, to });
         let followers = &mut self.added_sixth.followers;
         followers.insert(replica.to_owned(), follower);
         // Where the slot is the source of truth, record that the new slot has none of the earlier
@@ -186,7 +193,8 @@ impl State {
                 resume_lsn: to,
             };
             let reason = SWITCHED.to_owned();
-            self.let_go.insert(key(), LetGo { to, reason });
+            self.forced_advances
+                .insert(key(), ForcedAdvance { to, reason });
         }
         Ok(())
     }

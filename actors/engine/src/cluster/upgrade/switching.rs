@@ -1,14 +1,14 @@
 //! The check for a switchover in progress, shared by upgrade and replica commands.
 
-use super::{Upgrade, UpgradeRefusal};
-use crate::cluster::{refusal::Refusal, state::State};
+use super::{Upgrade, UpgradeRejection};
+use crate::cluster::{rejection::Rejection, state::State};
 
 impl State {
-    /// Returns [`UpgradeRefusal::UnderWay`] if the source has a switchover in progress.
-    pub fn check_not_switching(&self, source: &str) -> Result<(), Refusal> {
+    /// Returns [`UpgradeRejection::UnderWay`] if the source has a switchover in progress.
+    pub fn check_not_switching(&self, source: &str) -> Result<(), Rejection> {
         let upgrade = self.added_sixth.upgrades.get(source);
-        match upgrade.and_then(Upgrade::under_way) {
-            Some(switchover) => Err(UpgradeRefusal::UnderWay(switchover.kind).into()),
+        match upgrade.and_then(Upgrade::in_progress) {
+            Some(switchover) => Err(UpgradeRejection::UnderWay(switchover.kind).into()),
             None => Ok(()),
         }
     }

@@ -4,26 +4,26 @@
 use super::*;
 use crate::{
     cluster::{
-        Answer, Command, Refusal, State,
+        Command, CommandResponse, Rejection, State,
         fixtures::{add_source, follower, source, two_nodes},
     },
-    slot::confirm::{Known, LogStart, Origin, log_start},
+    slot::confirm::{LogStart, Origin, SlotPositions, log_start},
 };
 
 const DRAINED: Checkpoint = Checkpoint::new(Lsn(9_000), 2);
 
-fn order(state: &mut State, command: UpgradeCommand) -> Result<Answer, Refusal> {
+fn order(state: &mut State, command: UpgradeCommand) -> Result<CommandResponse, Rejection> {
     let name = "shop".to_owned();
     state.apply(Command::Upgrade { name, command })
 }
 
-fn advance(state: &mut State, step: SwitchoverStep) -> Result<Answer, Refusal> {
+fn advance(state: &mut State, step: SwitchoverStep) -> Result<CommandResponse, Rejection> {
     let began_at = PgTime(1);
     order(state, UpgradeCommand::Advance { began_at, step })
 }
 
 fn exchange() -> SwitchoverStep {
-    SwitchoverStep::Exchange(Box::new(Exchange {
+    SwitchoverStep::Exchange(Box::new(RoleSwap {
         drained: DRAINED,
         server: Server::default(),
         slot_lsn: Lsn(500),
@@ -61,16 +61,16 @@ fn fenced() -> State {
 
 #[test]
 fn of_giving_up_and_changing_places_the_first_one_holds() {
-    let stay = SwitchoverStep::Stay(Some(Remark::new(&codes::upgrade::GIVEN_UP, "gone")));
+    let stay = SwitchoverStep::Stay(Some(OperatorMessage::new(&codes::upgrade::ABORTED, "gone")));
     let mut state = fenced();
     advance(&mut state, stay.clone()).unwrap();
     let late = advance(&mut state, exchange());
-    assert_eq!(late, Err(UpgradeRefusal::Overtaken.into()));
+    assert_eq!(late, Err(UpgradeRejection::Overtaken.into()));
     assert_eq!(state.source("shop").unwrap().url, source("shop").url);
 
     let mut state = fenced();
     advance(&mut state, exchange()).unwrap();
-    assert_eq!(advance(&mut state, stay), Ok(Answer::Unchanged));
+    assert_eq!(advance(&mut state, stay), Ok(CommandResponse::Unchanged));
     assert!(advance(&mut state, exchange()).is_err(), "not twice");
     assert_eq!(state.source("shop").unwrap().url, follower("new").url);
     assert_eq!(state.follower("new").unwrap().url, source("shop").url);
@@ -80,21 +80,25 @@ fn of_giving_up_and_changing_places_the_first_one_holds() {
 fn no_log_passes_over_what_it_lacks_of_the_old_database() {
     let mut state = fenced();
     advance(&mut state, exchange()).unwrap();
-    let seam = state.added_sixth.seams["shop"];
-    assert!(seam.to > DRAINED.lsn, "though the new server counts lower");
-    let crosses = [Lsn(9_000), Lsn(9_048), seam.to].map(|end| seam.is_next_for(end));
+    let cutover_point = state.added_sixth.seams["shop"];
+    assert!(
+        cutover_point.to > DRAINED.lsn,
+        "though the new server counts lower"
+    );
+    let crosses =
+        [Lsn(9_000), Lsn(9_048), cutover_point.to].map(|end| cutover_point.is_next_for(end));
     assert_eq!(crosses, [false, true, false]);
 
-    let of_empty_log = |floor| {
-        let known = Known {
-            floor: Some(floor),
+    let of_empty_log = |low_watermark| {
+        let known = SlotPositions {
+            low_watermark: Some(low_watermark),
             attested: state.attested.get("shop").copied(),
             reached: None,
-            let_go: state.let_go.get("shop").map(|it| it.to),
+            forced_advance: state.forced_advances.get("shop").map(|it| it.to),
         };
-        log_start(Origin::default(), seam.to, &known)
+        log_start(Origin::default(), cutover_point.to, &known)
     };
-    assert!(matches!(of_empty_log(DRAINED), LogStart::Anew(_)));
+    assert!(matches!(of_empty_log(DRAINED), LogStart::Reset(_)));
     let behind = Checkpoint::new(Lsn(8_000), 1);
-    assert!(matches!(of_empty_log(behind), LogStart::LetGo(_)));
+    assert!(matches!(of_empty_log(behind), LogStart::ForcedAdvance(_)));
 }

@@ -1,7 +1,7 @@
 //! Errors in decoding a stream of pgoutput messages.
 
 use crate::{
-    codes::{Explanation, source},
+    codes::{ErrorCode, source},
     decode::{
         encode::RowError,
         pgoutput::ParseError,
@@ -119,7 +119,7 @@ impl DecodeError {
     }
 
     #[must_use]
-    pub const fn explanation(&self) -> &'static Explanation {
+    pub const fn error_code(&self) -> &'static ErrorCode {
         match self {
             Self::Malformed { .. }
             | Self::OutsideTransaction { .. }
@@ -139,7 +139,7 @@ impl DecodeError {
     /// Returns whether rereading the same WAL would fail the same way, so that an operator must
     /// act. The other errors may be caused by a broken connection and are worth a reconnect.
     #[must_use]
-    pub const fn is_definite(&self) -> bool {
+    pub const fn is_permanent(&self) -> bool {
         match self {
             Self::RowTooLarge { .. }
             | Self::MessageTooLarge { .. }

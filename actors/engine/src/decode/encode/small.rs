@@ -13,7 +13,7 @@ use super::{
 };
 use crate::decode::{
     pgoutput::ColumnValue,
-    relations::{Column, PIECE_BYTES},
+    relations::{Column, TEMPLATE_BYTES},
 };
 
 /// Size of the scratch buffer. 16 KiB fits the rows of most tables and stays in the L1 cache.
@@ -49,7 +49,7 @@ impl RowChange<'_> {
         &self,
         scratch: &'s mut RowScratch,
     ) -> Result<Option<&'s [u8]>, RowError> {
-        let mut out = Out {
+        let mut out = ScratchWriter {
             bytes: &mut scratch.bytes,
             at: 0,
         };
@@ -72,12 +72,12 @@ impl RowChange<'_> {
 }
 
 /// A write cursor into the scratch buffer. Its methods return `None` when the buffer is full.
-struct Out<'a> {
+struct ScratchWriter<'a> {
     bytes: &'a mut [u8],
     at: usize,
 }
 
-impl Out<'_> {
+impl ScratchWriter<'_> {
     #[inline]
     fn put_field(&mut self, tag: u8, column: &Column, value: ColumnValue<'_>) -> Option<()> {
         let (kind, bytes) = match value {
@@ -90,10 +90,10 @@ impl Out<'_> {
         };
         let prefix = column.prefix.len();
         let inner = prefix + 2 + bytes.len();
-        match &column.piece {
+        match &column.template {
             Some(piece) if inner < ONE_BYTE_LENGTH => {
                 let window = self.bytes.get_mut(self.at..)?;
-                let window = window.first_chunk_mut::<PIECE_BYTES>()?;
+                let window = window.first_chunk_mut::<TEMPLATE_BYTES>()?;
                 *window = *piece;
                 let [first, second, rest @ ..] = window;
                 (*first, *second) = (tag, inner as u8);
@@ -247,7 +247,7 @@ mod tests {
             // A short field at the very end may not fit, because its fixed-size block is written in
             // full.
             assert!(small.is_none() || two_walks.len() <= SCRATCH_BYTES);
-            assert!(small.is_some() || two_walks.len() + PIECE_BYTES > SCRATCH_BYTES);
+            assert!(small.is_some() || two_walks.len() + TEMPLATE_BYTES > SCRATCH_BYTES);
             taken += usize::from(small.is_some_and(|small| small == two_walks));
         }
         assert!((1..100).contains(&taken), "{taken}");

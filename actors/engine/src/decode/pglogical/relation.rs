@@ -5,7 +5,7 @@
 //! the catalog keeps the type from its last description. A column is sent without a type if no
 //! earlier type is known, or if a value cannot be of the current type.
 
-use crate::{decode::transcode::pieces::Pieces, tables::coverage::OWN_SCHEMA};
+use crate::{decode::transcode::byte_reader::ByteReader, tables::coverage::OWN_SCHEMA};
 
 /// The type OID of a column whose type is unknown.
 const UNTYPED: u32 = 0;
@@ -58,18 +58,22 @@ pub(super) struct Relation {
 #[derive(Debug)]
 pub(super) struct Column {
     /// The index of the column's value in a tuple that pglogical sends.
-    pub(super) place: usize,
+    pub(super) index: usize,
     is_key: bool,
-    facts: CatalogColumn,
+    definition: CatalogColumn,
 }
 
 impl Column {
     /// Clears the type if a binary value of `length` bytes cannot be of that type. Returns whether
     /// the type was cleared.
-    pub(super) fn loses_type(&mut self, length: usize) -> bool {
-        let is_other = self.facts.width.take_if(|width| *width != length).is_some();
+    pub(super) fn clear_mismatched_type(&mut self, length: usize) -> bool {
+        let is_other = self
+            .definition
+            .width
+            .take_if(|width| *width != length)
+            .is_some();
         if is_other {
-            self.facts.type_oid = UNTYPED;
+            self.definition.type_oid = UNTYPED;
         }
         is_other
     }
@@ -83,39 +87,39 @@ impl Relation {
         before: Option<&Self>,
     ) -> Option<Self> {
         // Skip the message kind, the flags and the relation ID.
-        let mut pieces = Pieces(message.get(6..)?);
+        let mut pieces = ByteReader(message.get(6..)?);
         let own_name = (name(&mut pieces, 1)?, name(&mut pieces, 1)?);
         pieces.take(1).filter(|tag| tag == b"A")?;
         let sent_count = usize::from(pieces.u16()?);
         let today = catalog.map_or(&[][..], |table| &table.columns);
         let earlier = before.map_or(&[][..], |relation| &relation.columns);
         let mut columns = Vec::new();
-        for place in 0..sent_count {
+        for index in 0..sent_count {
             let [b'C', flags, b'N'] = *pieces.take(3)? else {
                 return None;
             };
             let name = name(&mut pieces, 2)?;
-            let mut known = today.iter().chain(earlier.iter().map(|it| &it.facts));
+            let mut known = today.iter().chain(earlier.iter().map(|it| &it.definition));
             let known = known.find(|column| column.name == name);
-            let facts = CatalogColumn {
+            let definition = CatalogColumn {
                 name,
                 ..known.cloned().unwrap_or_default()
             };
             let is_key = flags & 1 != 0;
             columns.push(Column {
-                place,
+                index,
                 is_key,
-                facts,
+                definition,
             });
         }
         // With `REPLICA IDENTITY FULL`, pglogical flags no column as a key.
         let is_whole_row = columns.iter().all(|column| !column.is_key)
             && catalog.is_none_or(|table| table.is_whole_row);
-        columns.retain(|column| !column.facts.is_generated);
+        columns.retain(|column| !column.definition.is_generated);
         let root = catalog.and_then(|table| table.root.clone());
         if root.is_some() {
-            let place = |name: &str| today.iter().position(|column| column.name == name);
-            columns.sort_by_cached_key(|it| place(&it.facts.name).unwrap_or(usize::MAX));
+            let index = |name: &str| today.iter().position(|column| column.name == name);
+            columns.sort_by_cached_key(|it| index(&it.definition.name).unwrap_or(usize::MAX));
         }
         let (schema, table) = root.unwrap_or(own_name);
         let role = match (schema.as_str(), table.as_str()) {
@@ -140,17 +144,17 @@ impl Relation {
         put_head(out, id, (&self.schema, &self.table), identity, count);
         for column in &self.columns {
             out.push(u8::from(column.is_key || self.is_whole_row));
-            put_name(out, &column.facts.name);
-            out.extend_from_slice(&column.facts.type_oid.to_be_bytes());
+            put_name(out, &column.definition.name);
+            out.extend_from_slice(&column.definition.type_oid.to_be_bytes());
             // The change log does not store type modifiers.
             out.extend_from_slice(&(-1_i32).to_be_bytes());
         }
         Some(())
     }
 
-    pub(super) fn place_of(&self, name: &str) -> Option<usize> {
-        let column = self.columns.iter().find(|it| it.facts.name == name);
-        column.map(|column| column.place)
+    pub(super) fn index_of(&self, name: &str) -> Option<usize> {
+        let column = self.columns.iter().find(|it| it.definition.name == name);
+        column.map(|column| column.index)
     }
 
     /// Returns the qualified names of the columns whose type is unknown.
@@ -158,8 +162,8 @@ impl Relation {
         let untyped = self
             .columns
             .iter()
-            .filter(|it| it.facts.type_oid == UNTYPED);
-        let name = |it: &Column| format!("{}.{}.{}", self.schema, self.table, it.facts.name);
+            .filter(|it| it.definition.type_oid == UNTYPED);
+        let name = |it: &Column| format!("{}.{}.{}", self.schema, self.table, it.definition.name);
         untyped.map(name).collect()
     }
 }
@@ -187,7 +191,7 @@ fn put_name(out: &mut Vec<u8>, name: &str) {
 
 /// Reads a length prefix of `length_bytes` bytes and then a name. The length includes the name's
 /// NUL terminator.
-fn name(pieces: &mut Pieces<'_>, length_bytes: usize) -> Option<String> {
+fn name(pieces: &mut ByteReader<'_>, length_bytes: usize) -> Option<String> {
     let digits = pieces.take(length_bytes)?.iter();
     let length = digits.fold(0, |length, digit| length << 8 | usize::from(*digit));
     let name = pieces.take(length)?.strip_suffix(b"\0")?;

@@ -12,7 +12,7 @@ pub enum ParseError {
     UnknownKind(u8),
     /// The message is truncated.
     #[error("a pgoutput message of kind '{}' is truncated in {what}", char::from(*kind))]
-    CutShort {
+    Truncated {
         kind: u8,
         /// The field that could not be read.
         what: &'static str,
@@ -48,8 +48,8 @@ impl<'a> Reader<'a> {
         Self { kind, rest }
     }
 
-    pub(super) const fn cut_short(&self, what: &'static str) -> ParseError {
-        ParseError::CutShort {
+    pub(super) const fn truncated_error(&self, what: &'static str) -> ParseError {
+        ParseError::Truncated {
             kind: self.kind,
             what,
         }
@@ -83,7 +83,7 @@ impl<'a> Reader<'a> {
         let (array, rest) = self
             .rest
             .split_first_chunk::<N>()
-            .ok_or_else(|| self.cut_short(what))?;
+            .ok_or_else(|| self.truncated_error(what))?;
         self.rest = rest;
         Ok(*array)
     }
@@ -118,7 +118,7 @@ impl<'a> Reader<'a> {
         let (bytes, rest) = usize::try_from(length)
             .ok()
             .and_then(|length| self.rest.split_at_checked(length))
-            .ok_or_else(|| self.cut_short(what))?;
+            .ok_or_else(|| self.truncated_error(what))?;
         self.rest = rest;
         Ok(bytes)
     }
@@ -128,7 +128,7 @@ impl<'a> Reader<'a> {
         let length = self.rest.iter().position(|byte| *byte == 0);
         let (name, rest) = length
             .and_then(|length| Some((self.rest.get(..length)?, self.rest.get(length + 1..)?)))
-            .ok_or_else(|| self.cut_short(what))?;
+            .ok_or_else(|| self.truncated_error(what))?;
         self.rest = rest;
         std::str::from_utf8(name).map_err(|_| ParseError::NotUtf8 {
             kind: self.kind,

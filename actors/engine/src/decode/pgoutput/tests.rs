@@ -106,7 +106,7 @@ fn a_length_beyond_the_message_is_refused() {
         let message = bytes(&[b"I\0\0\0\x07N\0\x01b", &length, b"x"]);
         assert!(matches!(
             Message::parse(&message),
-            Err(ParseError::CutShort { .. })
+            Err(ParseError::Truncated { .. })
         ));
     }
     let truncate = b"T\xff\xff\xff\xff\0\0\0\0\x01";

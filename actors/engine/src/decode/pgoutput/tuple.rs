@@ -120,7 +120,7 @@ impl<'a> Reader<'a> {
         let length = start.len() - walk.rest.len();
         let (columns, rest) = start
             .split_at_checked(length)
-            .ok_or_else(|| self.cut_short("a tuple"))?;
+            .ok_or_else(|| self.truncated_error("a tuple"))?;
         self.set_rest(rest);
         Ok(Tuple {
             column_count,
@@ -131,7 +131,7 @@ impl<'a> Reader<'a> {
     #[cold]
     fn bad_column(&self, rest: &[u8]) -> ParseError {
         match rest.first() {
-            None | Some(b'b' | b't') => self.cut_short("a column"),
+            None | Some(b'b' | b't') => self.truncated_error("a column"),
             Some(&other) => self.unexpected("the kind of a column", other),
         }
     }

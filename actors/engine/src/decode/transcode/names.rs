@@ -2,7 +2,7 @@
 
 use std::borrow::Cow;
 
-use super::pieces::Pieces;
+use super::byte_reader::ByteReader;
 
 /// Returns the message with `translate` applied to each name. Returns `None` if the message has no
 /// names or is malformed.
@@ -11,12 +11,12 @@ pub fn with_names<'a>(
     message: &'a [u8],
     translate: impl Fn(&'a [u8]) -> Cow<'a, str>,
 ) -> Option<Vec<u8>> {
-    let mut pieces = Pieces(message);
+    let mut pieces = ByteReader(message);
     let mut out = Vec::with_capacity(message.len() + 16);
-    let mut copy = |pieces: &mut Pieces<'a>, bytes: usize, names: usize| -> Option<()> {
+    let mut copy = |pieces: &mut ByteReader<'a>, bytes: usize, names: usize| -> Option<()> {
         out.extend_from_slice(pieces.take(bytes)?);
         for _ in 0..names {
-            out.extend_from_slice(translate(pieces.ended_by_zero()?).as_bytes());
+            out.extend_from_slice(translate(pieces.c_string()?).as_bytes());
             out.push(0);
         }
         Some(())
@@ -24,7 +24,7 @@ pub fn with_names<'a>(
     match message.first()? {
         b'R' => {
             copy(&mut pieces, 1 + 4, 2)?;
-            let count = Pieces(pieces.0.get(1..)?).u16()?;
+            let count = ByteReader(pieces.0.get(1..)?).u16()?;
             copy(&mut pieces, 1 + 2, 0)?;
             for _ in 0..count {
                 copy(&mut pieces, 1, 1)?;
@@ -43,16 +43,16 @@ pub fn with_names<'a>(
 
 /// Returns the relation ID and the column type OIDs from a Relation message.
 pub(super) fn column_types(message: &[u8]) -> Option<(u32, Vec<u32>)> {
-    let mut pieces = Pieces(message);
+    let mut pieces = ByteReader(message);
     pieces.take(1)?;
     let id = pieces.u32()?;
-    pieces.ended_by_zero()?;
-    pieces.ended_by_zero()?;
+    pieces.c_string()?;
+    pieces.c_string()?;
     pieces.take(1)?;
     let mut types = Vec::new();
     for _ in 0..pieces.u16()? {
         pieces.take(1)?;
-        pieces.ended_by_zero()?;
+        pieces.c_string()?;
         types.push(pieces.u32()?);
         pieces.take(4)?;
     }

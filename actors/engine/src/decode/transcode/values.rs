@@ -3,7 +3,7 @@
 //! The layouts are those of PostgreSQL's send functions. The length prefixes that enclose a text
 //! are recomputed.
 
-use super::{Shape, Shapes, from_text, pieces::Pieces};
+use super::{Shape, Shapes, byte_reader::ByteReader, from_text};
 use crate::decode::charset::Charset;
 
 /// Maximum nesting depth of types. PostgreSQL allows no cycles, but malformed data could imitate
@@ -79,7 +79,7 @@ impl Writer<'_> {
         if self.depth > DEPTH_MAX {
             return None;
         }
-        let mut pieces = Pieces(value);
+        let mut pieces = ByteReader(value);
         match self.shapes.of(oid) {
             Shape::Opaque => self.copy(&mut pieces, value.len())?,
             Shape::Text => self.text(pieces.take(value.len())?),
@@ -97,14 +97,14 @@ impl Writer<'_> {
             Shape::Multirange(bound) => {
                 self.copy(&mut pieces, 4)?;
                 while !pieces.0.is_empty() {
-                    let mut range = Pieces(pieces.counted()??);
+                    let mut range = ByteReader(pieces.length_prefixed()??);
                     self.counted(|writer| writer.range(bound, &mut range))?;
                 }
             }
             Shape::Hstore => {
                 self.copy(&mut pieces, 4)?;
                 while !pieces.0.is_empty() {
-                    self.member(None, pieces.counted()?)?;
+                    self.member(None, pieces.length_prefixed()?)?;
                 }
             }
             Shape::Tsvector => self.tsvector(&mut pieces)?,
@@ -114,7 +114,7 @@ impl Writer<'_> {
         pieces.0.is_empty().then_some(())
     }
 
-    fn copy(&mut self, pieces: &mut Pieces<'_>, count: usize) -> Option<()> {
+    fn copy(&mut self, pieces: &mut ByteReader<'_>, count: usize) -> Option<()> {
         self.out.extend_from_slice(pieces.take(count)?);
         Some(())
     }
@@ -128,8 +128,8 @@ impl Writer<'_> {
         self.out.extend_from_slice(&oid.to_be_bytes());
     }
 
-    fn word(&mut self, pieces: &mut Pieces<'_>) -> Option<()> {
-        self.text(pieces.ended_by_zero()?);
+    fn word(&mut self, pieces: &mut ByteReader<'_>) -> Option<()> {
+        self.text(pieces.c_string()?);
         self.out.push(0);
         Some(())
     }
@@ -159,10 +159,10 @@ impl Writer<'_> {
         })
     }
 
-    fn array(&mut self, pieces: &mut Pieces<'_>) -> Option<()> {
+    fn array(&mut self, pieces: &mut ByteReader<'_>) -> Option<()> {
         let head = pieces.take(12)?;
         self.out.extend_from_slice(head.get(..8)?);
-        let dimensions = usize::try_from(Pieces(head).u32()?).ok()?;
+        let dimensions = usize::try_from(ByteReader(head).u32()?).ok()?;
         let element = u32::from_be_bytes(*head.last_chunk()?);
         self.type_oid(element);
         self.copy(pieces, dimensions.checked_mul(8)?)?;
@@ -170,31 +170,31 @@ impl Writer<'_> {
             return self.copy(pieces, pieces.0.len());
         }
         while !pieces.0.is_empty() {
-            self.member(Some(element), pieces.counted()?)?;
+            self.member(Some(element), pieces.length_prefixed()?)?;
         }
         Some(())
     }
 
-    fn composite(&mut self, pieces: &mut Pieces<'_>) -> Option<()> {
+    fn composite(&mut self, pieces: &mut ByteReader<'_>) -> Option<()> {
         self.copy(pieces, 4)?;
         while !pieces.0.is_empty() {
             let oid = pieces.u32()?;
             self.type_oid(oid);
-            self.member(Some(oid), pieces.counted()?)?;
+            self.member(Some(oid), pieces.length_prefixed()?)?;
         }
         Some(())
     }
 
     /// A range is a flags byte followed by the bounds that are present.
-    fn range(&mut self, bound: u32, pieces: &mut Pieces<'_>) -> Option<()> {
+    fn range(&mut self, bound: u32, pieces: &mut ByteReader<'_>) -> Option<()> {
         self.copy(pieces, 1)?;
         while !pieces.0.is_empty() {
-            self.member(Some(bound), pieces.counted()?)?;
+            self.member(Some(bound), pieces.length_prefixed()?)?;
         }
         Some(())
     }
 
-    fn tsvector(&mut self, pieces: &mut Pieces<'_>) -> Option<()> {
+    fn tsvector(&mut self, pieces: &mut ByteReader<'_>) -> Option<()> {
         self.copy(pieces, 4)?;
         while !pieces.0.is_empty() {
             self.word(pieces)?;
@@ -205,7 +205,7 @@ impl Writer<'_> {
         Some(())
     }
 
-    fn tsquery(&mut self, pieces: &mut Pieces<'_>) -> Option<()> {
+    fn tsquery(&mut self, pieces: &mut ByteReader<'_>) -> Option<()> {
         self.copy(pieces, 4)?;
         while let Some(kind) = pieces.0.first().copied() {
             if kind == WORD {

@@ -6,8 +6,8 @@ use std::collections::{BTreeMap, BTreeSet};
 use bytes::BufMut as _;
 
 use super::{
+    catalog_rows::{Attribute, CatalogRows, Class, FileNode, Scope, Snapshot},
     event::{End, oid_hash},
-    facts::{Attribute, Class, Facts, FileNode, Scope, Snapshot},
     send::{Column, Senders},
     validity::Validity,
 };
@@ -69,7 +69,7 @@ pub(super) struct Table {
 }
 
 impl Catalog {
-    pub(super) fn new(facts: &Facts) -> Self {
+    pub(super) fn new(facts: &CatalogRows) -> Self {
         let mut senders = Senders::new(facts);
         let classes = || facts.classes.values();
         Self {
@@ -128,7 +128,7 @@ impl Catalog {
     }
 }
 
-fn file(facts: &Facts, class: &Class, senders: &mut Senders<'_>) -> File {
+fn file(facts: &CatalogRows, class: &Class, senders: &mut Senders<'_>) -> File {
     let (rows, writers) = match class.kind {
         't' => (Rows::Toast, Some(Vec::new())),
         _ if class.is_publishable() => publishable(facts, class, senders),
@@ -145,7 +145,7 @@ fn file(facts: &Facts, class: &Class, senders: &mut Senders<'_>) -> File {
 /// Returns how to decode a table's rows, and the transactions that wrote its current definition.
 /// The transactions are `None` if they cannot all be identified.
 fn publishable(
-    facts: &Facts,
+    facts: &CatalogRows,
     class: &Class,
     senders: &mut Senders<'_>,
 ) -> (Rows, Option<Vec<u32>>) {
@@ -181,12 +181,12 @@ fn publishable(
     let is_named = class.parent.is_none() && publication.tables.contains_key(&class.oid);
     let may_have_lost_key =
         target.is_some_and(|it| matches!(it.identity, 'd' | 'i') && it.key.is_none());
-    let is_provable = (is_named || publication.has_lost_none) && !may_have_lost_key;
+    let is_provable = (is_named || publication.has_no_removals) && !may_have_lost_key;
     (rows, is_provable.then_some(writers))
 }
 
 fn table(
-    facts: &Facts,
+    facts: &CatalogRows,
     (class, target): (&Class, &Class),
     senders: &mut Senders<'_>,
     writers: &mut Vec<u32>,

@@ -81,9 +81,9 @@ fn without_page_headers(at: Lsn, page_bytes: u64, bytes: &[u8]) -> Vec<u8> {
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct FirstMissing {
     /// The server has all transactions before this position.
-    there_until: Lsn,
+    present_until: Lsn,
     /// The change log has no transaction between this position and `missing`.
-    unsure_until: Lsn,
+    unknown_until: Lsn,
     /// A transaction that the server does not have.
     missing: Lsn,
 }
@@ -92,10 +92,10 @@ impl FirstMissing {
     /// Starts from a position before which the server has all transactions, and a transaction known
     /// to be missing.
     #[must_use]
-    pub const fn new(there_until: Lsn, missing: Lsn) -> Self {
+    pub const fn new(present_until: Lsn, missing: Lsn) -> Self {
         Self {
-            there_until,
-            unsure_until: missing,
+            present_until,
+            unknown_until: missing,
             missing,
         }
     }
@@ -105,30 +105,30 @@ impl FirstMissing {
     /// server has it.
     #[must_use]
     pub const fn next(&self) -> Option<Lsn> {
-        if self.there_until.0 >= self.unsure_until.0 {
+        if self.present_until.0 >= self.unknown_until.0 {
             return None;
         }
-        Some(Lsn(self.there_until.0.midpoint(self.unsure_until.0)))
+        Some(Lsn(self.present_until.0.midpoint(self.unknown_until.0)))
     }
 
     /// Records the result of a probe: the first transaction at or after `asked`, and whether the
     /// server has it.
-    pub const fn answer(&mut self, asked: Lsn, transaction: Lsn, is_there: bool) {
+    pub const fn record_probe(&mut self, asked: Lsn, transaction: Lsn, is_there: bool) {
         if transaction.0 >= self.missing.0 {
-            self.unsure_until = asked;
+            self.unknown_until = asked;
         } else if is_there {
-            self.there_until = Lsn(transaction.0 + 1);
+            self.present_until = Lsn(transaction.0 + 1);
         } else {
             self.missing = transaction;
-            self.unsure_until = asked;
+            self.unknown_until = asked;
         }
     }
 
     /// Returns the position before which the server has all transactions and after which it has
     /// none.
     #[must_use]
-    pub const fn found(&self) -> Lsn {
-        self.there_until
+    pub const fn boundary(&self) -> Lsn {
+        self.present_until
     }
 }
 
@@ -196,11 +196,11 @@ mod tests {
             let mut questions = 0;
             while let Some(from) = search.next() {
                 let index = log.iter().position(|lsn| *lsn >= from.0).unwrap();
-                search.answer(from, Lsn(log[index]), index < there);
+                search.record_probe(from, Lsn(log[index]), index < there);
                 questions += 1;
                 prop_assert!(questions <= 60);
             }
-            let found = search.found().0;
+            let found = search.boundary().0;
             prop_assert!(log[..there].iter().all(|lsn| *lsn < found));
             prop_assert!(log[there..].iter().all(|lsn| *lsn >= found));
         }

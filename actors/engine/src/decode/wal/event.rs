@@ -2,7 +2,7 @@
 //! irrelevant.
 
 use super::{
-    facts::FileNode,
+    catalog_rows::FileNode,
     fields::{Fields, words},
     format::Format,
     records::Record,
@@ -148,11 +148,11 @@ pub(super) enum Kind {
     Insert,
     /// An insert from a multi-insert batch. More rows follow whose TOAST chunks were written before
     /// this row.
-    InsertOfMany,
+    MultiInsert,
     /// The speculative insert of an `ON CONFLICT`. It takes effect only when confirmed.
     Speculative,
     Confirm,
-    Withdraw,
+    SpeculativeAbort,
     Update,
     Delete,
     Truncate,
@@ -163,10 +163,10 @@ impl Kind {
     /// All variants in discriminant order.
     pub(super) const ALL: [Self; 9] = [
         Self::Insert,
-        Self::InsertOfMany,
+        Self::MultiInsert,
         Self::Speculative,
         Self::Confirm,
-        Self::Withdraw,
+        Self::SpeculativeAbort,
         Self::Update,
         Self::Delete,
         Self::Truncate,
@@ -191,7 +191,7 @@ impl<'a> Iterator for Inserts<'a> {
         self.rest.new = fields.0.get(length % 2..).unwrap_or_default();
         let kind = match self.rest.new {
             [] => self.rest.kind,
-            _ => Kind::InsertOfMany,
+            _ => Kind::MultiInsert,
         };
         Some(Change {
             kind,
@@ -363,7 +363,7 @@ fn row(operation: (u8, u8), lsn: Lsn, parts: Parts<'_>) -> Option<Event<'_>> {
         MULTI_INSERT => match main.u8()? {
             flags if flags & INSERT_UNKNOWN != 0 => return Some(Event::Unknown),
             flags if flags & INSERT_HAS_NEW == 0 => return Some(Event::Nothing),
-            flags if flags & INSERT_IS_LAST == 0 => (Kind::InsertOfMany, &[]),
+            flags if flags & INSERT_IS_LAST == 0 => (Kind::MultiInsert, &[]),
             _ => (Kind::Insert, &[]),
         },
         UPDATE | HOT_UPDATE => match main.skip(7)?.u8()? {
@@ -374,7 +374,7 @@ fn row(operation: (u8, u8), lsn: Lsn, parts: Parts<'_>) -> Option<Event<'_>> {
         },
         DELETE => match main.skip(7)?.u8()? {
             flags if flags & DELETE_UNKNOWN != 0 => return Some(Event::Unknown),
-            flags if flags & DELETE_IS_SUPER != 0 => (Kind::Withdraw, &[]),
+            flags if flags & DELETE_IS_SUPER != 0 => (Kind::SpeculativeAbort, &[]),
             flags if flags & DELETE_HAS_OLD == 0 => return Some(Event::Nothing),
             _ => (Kind::Delete, main.0),
         },

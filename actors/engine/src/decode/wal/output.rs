@@ -10,19 +10,19 @@ use bytes::BufMut as _;
 
 use super::{
     catalog::{Catalog, Rows, Table},
-    doubt::Doubt,
     event::{Change, Kind},
+    fallback::FallbackReason,
     fields::words,
     reorder::Changes,
     send::Column,
     toast::{Toast, VALUE_BYTES_MAX},
     tuple::{Datum, Tuple},
-    validity::Ended,
+    validity::TransactionEnds,
 };
 use crate::decode::pgoutput::{Begin, Commit};
 
 /// The buffer capacity that is retained after a larger message.
-const KEPT_BYTES_MAX: usize = 1 << 20;
+const RETAINED_BYTES_MAX: usize = 1 << 20;
 
 /// The result of encoding one change.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -62,7 +62,7 @@ impl Output {
         self.toast.clear();
         self.speculative.clear();
         self.start(b'C').put_u8(0);
-        self.message.shrink_to(KEPT_BYTES_MAX);
+        self.message.shrink_to(RETAINED_BYTES_MAX);
         self.message.put_u64(commit.commit_lsn.0);
         self.message.put_u64(commit.end_lsn.0);
         self.message.put_i64(commit.commit_time.0);
@@ -74,10 +74,10 @@ impl Output {
         &mut self,
         change: &Change<'_>,
         catalog: &mut Catalog,
-        ended: &Ended,
-    ) -> Result<Written, Doubt> {
+        ended: &TransactionEnds,
+    ) -> Result<Written, FallbackReason> {
         match change.kind {
-            Kind::Insert | Kind::InsertOfMany => self.row(b'I', change, catalog, ended),
+            Kind::Insert | Kind::MultiInsert => self.row(b'I', change, catalog, ended),
             Kind::Update => self.row(b'U', change, catalog, ended),
             Kind::Delete => self.row(b'D', change, catalog, ended),
             Kind::Speculative => {
@@ -92,7 +92,7 @@ impl Output {
                 self.speculative = speculative;
                 written
             }
-            Kind::Withdraw => {
+            Kind::SpeculativeAbort => {
                 self.speculative.clear();
                 self.toast.clear();
                 Ok(Written::Nothing)
@@ -119,14 +119,14 @@ impl Output {
         letter: u8,
         change: &Change<'_>,
         catalog: &mut Catalog,
-        ended: &Ended,
-    ) -> Result<Written, Doubt> {
+        ended: &TransactionEnds,
+    ) -> Result<Written, FallbackReason> {
         let Some(file) = catalog.by_node(change.file) else {
             return Ok(Written::UnknownFile);
         };
         let name = || file.name.clone();
         if !file.validity.holds(change.lsn, ended) {
-            return Err(Doubt::TableChanged(name()));
+            return Err(FallbackReason::TableChanged(name()));
         }
         let written = match &mut file.rows {
             Rows::Published(table) if table.operations.contains(&letter) => {
@@ -135,7 +135,7 @@ impl Output {
                 }
                 self.write_row(letter, change, table)
                     .map_err(|column| match column {
-                        Some(column) => Doubt::Value {
+                        Some(column) => FallbackReason::Value {
                             table: name(),
                             column: column.to_owned(),
                         },
@@ -149,16 +149,18 @@ impl Output {
             Rows::Published(_) | Rows::Unpublished => Written::Nothing,
             Rows::Toast => {
                 let added = self.toast.add(change.new).map(|()| Written::Nothing);
-                return added.ok_or(Doubt::Limit("the size of a row's TOASTed values is"));
+                return added.ok_or(FallbackReason::Limit(
+                    "the size of a row's TOASTed values is",
+                ));
             }
             Rows::Unknown(what) => {
-                return Err(Doubt::Table {
+                return Err(FallbackReason::Table {
                     table: name(),
                     what,
                 });
             }
         };
-        if change.kind != Kind::InsertOfMany {
+        if change.kind != Kind::MultiInsert {
             self.toast.clear();
         }
         Ok(written)
@@ -169,15 +171,15 @@ impl Output {
         &mut self,
         change: &Change<'_>,
         catalog: &mut Catalog,
-        ended: &Ended,
-    ) -> Result<Written, Doubt> {
+        ended: &TransactionEnds,
+    ) -> Result<Written, FallbackReason> {
         let mut published = Vec::new();
         for oid in words(change.new) {
             let Some(file) = catalog.by_oid(oid) else {
                 return Ok(Written::UnknownFile);
             };
             if !file.validity.holds(change.lsn, ended) {
-                return Err(Doubt::TableChanged(file.name.clone()));
+                return Err(FallbackReason::TableChanged(file.name.clone()));
             }
             match &mut file.rows {
                 // A partition that is published as its root is not listed.
@@ -190,7 +192,7 @@ impl Output {
                 Rows::Published(_) | Rows::Unpublished | Rows::Toast => {}
                 Rows::Unknown(what) => {
                     let table = file.name.clone();
-                    return Err(Doubt::Table { table, what });
+                    return Err(FallbackReason::Table { table, what });
                 }
             }
         }
@@ -256,14 +258,14 @@ impl Output {
         let (mut tuple, out) = (whole, &mut self.message);
         out.put_u16(table.sent.len() as u16);
         for &place in &table.sent {
-            if place != tuple.place {
+            if place != tuple.index {
                 // A partition's column order may differ from its root's.
-                let from = if place < tuple.place { whole } else { tuple };
+                let from = if place < tuple.index { whole } else { tuple };
                 tuple = seek(from, place, table).ok_or(None)?;
             }
             let column = table.columns.get(place).ok_or(None)?;
             let datum = tuple.next(column.storage).ok_or(None)?;
-            if !column.put_usual(datum, out) {
+            if !column.put_fast(datum, out) {
                 put_value(column, datum, &self.toast, out)?;
             }
         }
@@ -279,7 +281,7 @@ impl Output {
 }
 
 fn seek<'a>(mut tuple: Tuple<'a>, place: usize, table: &Table) -> Option<Tuple<'a>> {
-    for column in table.columns.get(tuple.place..place)? {
+    for column in table.columns.get(tuple.index..place)? {
         tuple.next(column.storage)?;
     }
     Some(tuple)
@@ -310,8 +312,8 @@ fn put_value<'t, 'v>(
     Ok(())
 }
 
-const fn malformed(change: &Change<'_>) -> Doubt {
-    Doubt::Malformed {
+const fn malformed(change: &Change<'_>) -> FallbackReason {
+    FallbackReason::Malformed {
         what: "the row that ends",
         at: change.lsn,
     }

@@ -3,7 +3,7 @@
 //!
 //! # Invariants
 //!
-//! - Until it returns a [`Doubt`], the reader produces the same messages as pgoutput for the same
+//! - Until it returns a [`FallbackReason`], the reader produces the same messages as pgoutput for the same
 //!   WAL, in the same order.
 //! - After loading a catalog, the reader sends nothing until that catalog includes every schema
 //!   change whose commit it has read. This matters because a commit is in the WAL before other
@@ -14,15 +14,15 @@ use std::{collections::BTreeSet, mem};
 
 use super::{
     catalog::Catalog,
-    doubt::Doubt,
+    catalog_rows::{CatalogRows, Scope, precedes},
     event::{End, Event},
-    facts::{Facts, Scope, precedes},
+    fallback::FallbackReason,
     fields::words,
     format::{Format, WalLayout},
     output::{Output, Written},
     records::{Record, Records},
     reorder::{Changes, ReorderBuffer},
-    validity::Ended,
+    validity::TransactionEnds,
 };
 use crate::{
     decode::pgoutput::{Begin, Commit},
@@ -57,13 +57,13 @@ pub enum Step {
     Message,
     /// Supply more WAL.
     Read,
-    /// Discard the remaining input and supply WAL starting at [`WalReader::wanted`].
+    /// Discard the remaining input and supply WAL starting at [`WalReader::next_lsn`].
     Rewind,
-    /// Call [`WalReader::learn`] with a catalog whose snapshot sees this transaction.
-    Learn(u32),
-    /// Like `Learn`, but call [`WalReader::dismiss`] instead if this transaction belongs to another
+    /// Call [`WalReader::load_catalog`] with a catalog whose snapshot sees this transaction.
+    LoadCatalog(u32),
+    /// Like `LoadCatalog`, but call [`WalReader::dismiss`] instead if this transaction belongs to another
     /// database or has not written its commit record yet.
-    LearnIfCommitted(u32),
+    LoadCatalogIfCommitted(u32),
 }
 
 /// Decodes physical WAL into pgoutput messages.
@@ -87,7 +87,7 @@ struct Decoding {
     /// record.
     undecided: Vec<u32>,
     reload_count: u64,
-    ended: Ended,
+    ended: TransactionEnds,
     open: ReorderBuffer,
     sending: Option<Sending>,
     output: Output,
@@ -116,9 +116,9 @@ impl WalReaderOptions {
 }
 
 impl WalReader {
-    /// Creates a reader that needs WAL starting at [`Self::wanted`].
+    /// Creates a reader that needs WAL starting at [`Self::next_lsn`].
     #[must_use]
-    pub fn new(options: WalReaderOptions, facts: &Facts) -> Self {
+    pub fn new(options: WalReaderOptions, facts: &CatalogRows) -> Self {
         Self {
             records: options.records_from(options.restart),
             decoding: Decoding {
@@ -128,7 +128,7 @@ impl WalReader {
                 deferred: Vec::new(),
                 undecided: Vec::new(),
                 reload_count: 0,
-                ended: Ended::default(),
+                ended: TransactionEnds::default(),
                 open: ReorderBuffer::new(options.buffer_bytes_max),
                 sending: None,
                 output: Output::default(),
@@ -139,7 +139,7 @@ impl WalReader {
 
     /// Returns the LSN of the next byte that the reader needs.
     #[must_use]
-    pub const fn wanted(&self) -> Lsn {
+    pub const fn next_lsn(&self) -> Lsn {
         self.records.at()
     }
 
@@ -170,7 +170,7 @@ impl WalReader {
     }
 
     /// Replaces the catalog with a newer one.
-    pub fn learn(&mut self, facts: &Facts) {
+    pub fn load_catalog(&mut self, facts: &CatalogRows) {
         let decoding = &mut self.decoding;
         decoding.catalog = Catalog::new(facts);
         decoding.reload_count += 1;
@@ -180,7 +180,7 @@ impl WalReader {
         }
     }
 
-    /// Stops waiting for the transaction of a [`Step::LearnIfCommitted`].
+    /// Stops waiting for the transaction of a [`Step::LoadCatalogIfCommitted`].
     pub fn dismiss(&mut self, xid: u32) {
         self.decoding.undecided.retain(|it| *it != xid);
     }
@@ -211,9 +211,9 @@ impl WalReader {
     ///
     /// # Errors
     ///
-    /// May return a [`Doubt`] even in the middle of a transaction. The reader is then unusable
+    /// May return a [`FallbackReason`] even in the middle of a transaction. The reader is then unusable
     /// unless that transaction is skipped.
-    pub fn step(&mut self, input: &mut &[u8]) -> Result<Step, Doubt> {
+    pub fn step(&mut self, input: &mut &[u8]) -> Result<Step, FallbackReason> {
         let decoding = &mut self.decoding;
         loop {
             if let Some(step) = decoding.send()? {
@@ -235,12 +235,12 @@ impl WalReader {
 impl Decoding {
     /// Writes the next pending message.
     #[inline]
-    fn send(&mut self) -> Result<Option<Step>, Doubt> {
+    fn send(&mut self) -> Result<Option<Step>, FallbackReason> {
         if let Some(&xid) = self.outdated_by.first() {
-            return Ok(Some(Step::Learn(xid)));
+            return Ok(Some(Step::LoadCatalog(xid)));
         }
         if let Some(&xid) = self.undecided.first() {
-            return Ok(Some(Step::LearnIfCommitted(xid)));
+            return Ok(Some(Step::LoadCatalogIfCommitted(xid)));
         }
         let Some(sending) = &mut self.sending else {
             return Ok(None);
@@ -257,9 +257,9 @@ impl Decoding {
                 }
                 Written::Preface => return Ok(Some(Step::Message)),
                 Written::UnknownFile if self.catalog.snapshot.sees(sending.xid) => {
-                    return Err(Doubt::TableGone);
+                    return Err(FallbackReason::TableGone);
                 }
-                Written::UnknownFile => return Ok(Some(Step::Learn(sending.xid))),
+                Written::UnknownFile => return Ok(Some(Step::LoadCatalog(sending.xid))),
             }
         }
         if sending.replayed.is_some() {
@@ -273,9 +273,9 @@ impl Decoding {
     }
 
     #[inline]
-    fn take(&mut self, record: &Record<'_>) -> Result<Option<Step>, Doubt> {
+    fn take(&mut self, record: &Record<'_>) -> Result<Option<Step>, FallbackReason> {
         let Some(event) = Event::of(record, self.options.format, self.options.database) else {
-            return Err(Doubt::Malformed {
+            return Err(FallbackReason::Malformed {
                 what: "the content of a record",
                 at: record.lsn,
             });
@@ -319,14 +319,18 @@ impl Decoding {
             // commits later.
             Event::Unknown => {
                 let (manager, info) = (record.manager, record.info);
-                return Err(Doubt::UnknownRecord { manager, info, at });
+                return Err(FallbackReason::UnknownRecord { manager, info, at });
             }
             Event::Message(_) | Event::Nothing => {}
         }
         Ok(None)
     }
 
-    fn commit(&mut self, record: &Record<'_>, end: &End<'_>) -> Result<Option<Step>, Doubt> {
+    fn commit(
+        &mut self,
+        record: &Record<'_>,
+        end: &End<'_>,
+    ) -> Result<Option<Step>, FallbackReason> {
         let transaction = self.open.commit(end);
         let is_wanted = record.lsn >= self.options.start;
         let scope = match &transaction {
@@ -338,12 +342,12 @@ impl Decoding {
         if scope > Scope::Nothing {
             end.xids()
                 .for_each(|xid| self.ended.commit(xid, record.lsn));
-            self.note_schema_change(end, scope);
+            self.record_schema_change(end, scope);
         }
         let Some(transaction) = transaction.filter(|_| is_wanted) else {
             return Ok(None);
         };
-        self.ended.send(record.lsn, transaction.settled);
+        self.ended.send(record.lsn, transaction.ddl_end);
         let is_ordered = transaction.ties.is_empty();
         let is_evicted = transaction.changes.is_none() && is_ordered;
         self.output.begin(Begin {
@@ -363,12 +367,12 @@ impl Decoding {
             replayed: is_evicted.then(|| end.xids().collect()),
         });
         if !is_ordered {
-            return Err(Doubt::Order);
+            return Err(FallbackReason::Order);
         }
         Ok(is_evicted.then_some(Step::Rewind))
     }
 
-    fn note_schema_change(&mut self, end: &End<'_>, scope: Scope) {
+    fn record_schema_change(&mut self, end: &End<'_>, scope: Scope) {
         if self.catalog.snapshot.sees(end.xid) {
             return;
         }

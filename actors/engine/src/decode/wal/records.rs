@@ -4,7 +4,7 @@
 //! record, so no record is skipped by mistake. A record that is within one page and one input chunk
 //! is borrowed, not copied.
 
-use super::{doubt::Doubt, fields::Fields, format::WalLayout};
+use super::{fallback::FallbackReason, fields::Fields, format::WalLayout};
 use crate::lsn::Lsn;
 
 /// The flag of a page that begins with the continuation of a record.
@@ -31,7 +31,7 @@ const SWITCH: u8 = 0x40;
 const RECORD_BYTES_MAX: usize = 128 << 20;
 
 /// The buffer capacity that is retained after a larger record.
-const KEPT_BYTES_MAX: usize = 1 << 20;
+const RETAINED_BYTES_MAX: usize = 1 << 20;
 
 /// A complete WAL record.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -93,7 +93,7 @@ impl Records {
     pub(super) fn next<'r, 'i: 'r>(
         &'r mut self,
         input: &mut &'i [u8],
-    ) -> Result<Option<Record<'r>>, Doubt> {
+    ) -> Result<Option<Record<'r>>, FallbackReason> {
         let (lsn, bytes) = loop {
             if input.is_empty() {
                 return Ok(None);
@@ -139,15 +139,15 @@ impl Records {
     fn begin_parts(&mut self) {
         self.open = Some(self.at);
         self.partial.clear();
-        self.partial.shrink_to(KEPT_BYTES_MAX);
+        self.partial.shrink_to(RETAINED_BYTES_MAX);
     }
 
     /// Appends this page's part of the incomplete record. Returns whether the record is now
     /// complete.
-    fn take_part(&mut self, input: &mut &[u8]) -> Result<bool, Doubt> {
+    fn take_part(&mut self, input: &mut &[u8]) -> Result<bool, FallbackReason> {
         let length = Fields(&self.partial).u32().map(|length| length as usize);
         if length > Some(RECORD_BYTES_MAX) {
-            return Err(Doubt::Limit("the size of a WAL record is"));
+            return Err(FallbackReason::Limit("the size of a WAL record is"));
         }
         let missing = length.unwrap_or(4).saturating_sub(self.partial.len());
         let part = self.take(input, (self.next_page - self.at).min(missing as u64));
@@ -155,7 +155,7 @@ impl Records {
         Ok(length.is_some_and(|length| length <= self.partial.len()))
     }
 
-    fn take_page_header(&mut self, input: &mut &[u8]) -> Result<(), Doubt> {
+    fn take_page_header(&mut self, input: &mut &[u8]) -> Result<(), FallbackReason> {
         let page = self.next_page;
         let length = match page.is_multiple_of(self.layout.segment_bytes) {
             true => LONG_PAGE_HEADER_BYTES,
@@ -197,9 +197,9 @@ fn parse<'a>(
 ) -> Option<Record<'a>> {
     let mut fields = Fields(bytes);
     let (xid, link) = (fields.skip(4)?.u32()?, fields.u64()?);
-    let (info, manager, said) = (fields.u8()?, fields.u8()?, fields.skip(2)?.u32()?);
+    let (info, manager, output) = (fields.u8()?, fields.u8()?, fields.skip(2)?.u32()?);
     let found = checksum(fields.0, bytes.first_chunk()?, joined);
-    (found == said && previous.is_none_or(|previous| previous == link)).then_some(Record {
+    (found == output && previous.is_none_or(|previous| previous == link)).then_some(Record {
         lsn: Lsn(lsn),
         end: Lsn::ZERO,
         xid,
@@ -221,6 +221,6 @@ fn checksum(body: &[u8], header: &[u8; CHECKED_BYTES], joined: &mut Vec<u8>) -> 
 }
 
 #[cold]
-const fn malformed(what: &'static str, at: u64) -> Doubt {
-    Doubt::Malformed { what, at: Lsn(at) }
+const fn malformed(what: &'static str, at: u64) -> FallbackReason {
+    FallbackReason::Malformed { what, at: Lsn(at) }
 }

@@ -9,9 +9,9 @@ use std::{
 };
 
 use super::{
-    doubt::Doubt,
+    catalog_rows::{FileNode, Scope, precedes},
     event::{Change, End, Kind},
-    facts::{FileNode, Scope, precedes},
+    fallback::FallbackReason,
     fields::Fields,
 };
 use crate::lsn::Lsn;
@@ -99,7 +99,7 @@ pub(super) struct Transaction {
     pub(super) scope: Scope,
     /// The LSN at which the last catalog-changing command ended. The end of a command in a
     /// subtransaction is not detected, which only costs performance.
-    pub(super) settled: Option<Lsn>,
+    pub(super) ddl_end: Option<Lsn>,
     /// The IDs of other transactions with a change that starts where a logical message of this
     /// transaction ends.
     ///
@@ -138,9 +138,11 @@ impl ReorderBuffer {
 
     /// Returns the transaction that has a record at `at`, creating its entry if needed.
     #[inline]
-    fn open(&mut self, xid: u32, at: Lsn) -> Result<&mut Transaction, Doubt> {
+    fn open(&mut self, xid: u32, at: Lsn) -> Result<&mut Transaction, FallbackReason> {
         if self.open.len() > OPEN_MAX {
-            return Err(Doubt::Limit("the number of open subtransactions is"));
+            return Err(FallbackReason::Limit(
+                "the number of open subtransactions is",
+            ));
         }
         // Limit reuse, or thousands of small subtransactions could each hold a large buffer.
         let takes_spare = self.open.len() < SPARE_MAX;
@@ -148,13 +150,18 @@ impl ReorderBuffer {
             first: at,
             changes: Some(self.spare.pop_if(|_| takes_spare).unwrap_or_default()),
             scope: Scope::Nothing,
-            settled: None,
+            ddl_end: None,
             ties: Vec::new(),
         }))
     }
 
     #[inline]
-    pub(super) fn push(&mut self, xid: u32, at: Lsn, change: &Change<'_>) -> Result<(), Doubt> {
+    pub(super) fn push(
+        &mut self,
+        xid: u32,
+        at: Lsn,
+        change: &Change<'_>,
+    ) -> Result<(), FallbackReason> {
         if change.kind == Kind::Message {
             self.message = (change.lsn, xid);
         } else if self.message.0 == at
@@ -177,10 +184,15 @@ impl ReorderBuffer {
     }
 
     /// Records that a transaction or one of its subtransactions wrote a system catalog row.
-    pub(super) fn alter(&mut self, top_xid: u32, at: Lsn, scope: Scope) -> Result<(), Doubt> {
+    pub(super) fn alter(
+        &mut self,
+        top_xid: u32,
+        at: Lsn,
+        scope: Scope,
+    ) -> Result<(), FallbackReason> {
         if scope > Scope::Nothing {
             let transaction = self.open(top_xid, at)?;
-            (transaction.scope, transaction.settled) = (transaction.scope.max(scope), None);
+            (transaction.scope, transaction.ddl_end) = (transaction.scope.max(scope), None);
         }
         Ok(())
     }
@@ -191,7 +203,7 @@ impl ReorderBuffer {
             .get_mut(&xid)
             .filter(|it| it.scope > Scope::Nothing)
         {
-            altering.settled.get_or_insert(at);
+            altering.ddl_end.get_or_insert(at);
         }
     }
 
@@ -228,7 +240,7 @@ impl ReorderBuffer {
         Some(Transaction {
             first: parts.iter().map(|part| part.first).min()?,
             scope: parts.iter().map(|part| part.scope).max()?,
-            settled: parts.iter().find_map(|part| part.settled),
+            ddl_end: parts.iter().find_map(|part| part.ddl_end),
             changes: merge(&parts),
             ties: parts.into_iter().flat_map(|part| part.ties).collect(),
         })

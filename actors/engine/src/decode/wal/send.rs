@@ -13,7 +13,7 @@ use bytes::BufMut as _;
 
 use self::scalar::Scalar;
 use super::{
-    facts::{Attribute, Facts, Storage, Type},
+    catalog_rows::{Attribute, CatalogRows, Storage, Type},
     fields::{Fields, words},
     toast::{VALUE_BYTES_MAX, decompress},
     tuple::{Data, Datum, Tuple, has_value},
@@ -61,17 +61,17 @@ pub(super) struct Column {
 
 /// Builds and caches the `Sender` of each type.
 pub(super) struct Senders<'a> {
-    facts: &'a Facts,
+    facts: &'a CatalogRows,
     /// Each type's sender, with the transactions that wrote the type or any of its component types.
-    known: BTreeMap<u32, (Sender, Vec<u32>)>,
+    cache: BTreeMap<u32, (Sender, Vec<u32>)>,
     depth: usize,
 }
 
 impl<'a> Senders<'a> {
-    pub(super) const fn new(facts: &'a Facts) -> Self {
+    pub(super) const fn new(facts: &'a CatalogRows) -> Self {
         Self {
             facts,
-            known: BTreeMap::new(),
+            cache: BTreeMap::new(),
             depth: 0,
         }
     }
@@ -97,7 +97,7 @@ impl<'a> Senders<'a> {
     }
 
     fn of(&mut self, oid: u32, writers: &mut Vec<u32>) -> Sender {
-        if let Some((sender, own)) = self.known.get(&oid) {
+        if let Some((sender, own)) = self.cache.get(&oid) {
             writers.extend(own);
             return sender.clone();
         }
@@ -114,7 +114,7 @@ impl<'a> Senders<'a> {
         let sender = self.make(found, &mut own).unwrap_or(Sender::Unknown);
         self.depth -= 1;
         writers.extend(&own);
-        self.known.insert(oid, (sender.clone(), own));
+        self.cache.insert(oid, (sender.clone(), own));
         sender
     }
 
@@ -156,7 +156,7 @@ impl Column {
     /// Fast path: writes a plain number or byte string with pgoutput's kind byte and length.
     /// Returns `false` without writing for any other value.
     #[inline(always)]
-    pub(super) fn put_usual(&self, datum: Datum<'_>, out: &mut Vec<u8>) -> bool {
+    pub(super) fn put_fast(&self, datum: Datum<'_>, out: &mut Vec<u8>) -> bool {
         let (Datum::Plain(bytes), Sender::Scalar(scalar)) = (datum, &self.sender) else {
             return false;
         };

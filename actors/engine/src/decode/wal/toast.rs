@@ -3,7 +3,7 @@
 use std::collections::BTreeMap;
 
 use super::{
-    facts::Storage,
+    catalog_rows::Storage,
     fields::Fields,
     tuple::{Datum, Tuple},
 };

@@ -1,6 +1,6 @@
 //! Deforms a heap tuple into its column values (`heaptuple.c`, `varatt.h`).
 
-use super::{facts::Storage, fields::Fields};
+use super::{catalog_rows::Storage, fields::Fields};
 
 /// The attribute count mask of `t_infomask2`, and the null flag of `t_infomask`.
 const COUNT: u16 = 0x07FF;
@@ -79,7 +79,7 @@ impl<'a> Data<'a> {
     }
 }
 
-/// Returns whether the value at index `place` is not NULL. Without a null bitmap, no value is NULL.
+/// Returns whether the value at index `index` is not NULL. Without a null bitmap, no value is NULL.
 #[inline]
 pub(super) fn has_value(bitmap: Option<&[u8]>, place: usize) -> Option<bool> {
     bitmap.map_or(Some(true), |bits| {
@@ -93,7 +93,7 @@ pub(super) struct Tuple<'a> {
     /// The number of attributes in the tuple.
     pub(super) count: usize,
     /// The index of the next attribute to read.
-    pub(super) place: usize,
+    pub(super) index: usize,
     nulls: Option<&'a [u8]>,
     data: Data<'a>,
 }
@@ -107,7 +107,7 @@ impl<'a> Tuple<'a> {
         let bitmap = fields.take(usize::from(offset).checked_sub(BEFORE_BITMAP)?)?;
         Some(Self {
             count: usize::from(count & COUNT),
-            place: 0,
+            index: 0,
             nulls: (flags & HAS_NULLS != 0).then_some(bitmap),
             data: Data::new(fields.0),
         })
@@ -115,10 +115,10 @@ impl<'a> Tuple<'a> {
 
     #[inline(always)]
     pub(super) fn next(&mut self, storage: Storage) -> Option<Datum<'a>> {
-        self.place += 1;
-        if self.place > self.count {
+        self.index += 1;
+        if self.index > self.count {
             Some(Datum::Missing)
-        } else if has_value(self.nulls, self.place - 1)? {
+        } else if has_value(self.nulls, self.index - 1)? {
             self.data.next(storage)
         } else {
             Some(Datum::Null)

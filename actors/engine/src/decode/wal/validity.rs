@@ -12,7 +12,7 @@
 
 use std::collections::BTreeMap;
 
-use super::facts::precedes;
+use super::catalog_rows::precedes;
 use crate::lsn::Lsn;
 
 /// Maximum number of remembered commits. A dropped commit is assumed to be later than it was, which
@@ -21,17 +21,17 @@ const COMMITS_MAX: usize = 65_536;
 
 /// The end positions of catalog-changing transactions in the WAL read so far.
 #[derive(Debug, Default)]
-pub(super) struct Ended {
+pub(super) struct TransactionEnds {
     commits: BTreeMap<u32, Lsn>,
     /// The oldest running transaction ID and the LSN from the first and the latest
     /// running-transactions record.
-    notes: Option<[(u32, Lsn); 2]>,
+    running_records: Option<[(u32, Lsn); 2]>,
     /// The commit LSN of the transaction being sent, and the LSN after which it made no more
     /// catalog changes.
     sent: Option<(Lsn, Lsn)>,
 }
 
-impl Ended {
+impl TransactionEnds {
     pub(super) fn commit(&mut self, xid: u32, at: Lsn) {
         self.commits.insert(xid, at);
         if self.commits.len() > COMMITS_MAX {
@@ -49,15 +49,15 @@ impl Ended {
         let is_near = |xid: u32| !precedes(xid, oldest.wrapping_sub(1 << 30));
         self.commits.retain(|xid, _| is_near(*xid));
         let first = self
-            .notes
+            .running_records
             .map(|[first, _]| first)
             .filter(|(xid, _)| is_near(*xid));
-        self.notes = Some([first.unwrap_or((oldest, at)), (oldest, at)]);
+        self.running_records = Some([first.unwrap_or((oldest, at)), (oldest, at)]);
     }
 
     /// Returns an LSN by which the transaction had ended.
-    fn by(&self, xid: u32) -> Option<Lsn> {
-        let mut notes = self.notes.iter().flatten();
+    fn ended_by(&self, xid: u32) -> Option<Lsn> {
+        let mut notes = self.running_records.iter().flatten();
         let noted = notes.find(|(oldest, _)| precedes(xid, *oldest));
         self.commits.get(&xid).copied().or(noted.map(|(_, at)| *at))
     }
@@ -83,14 +83,14 @@ impl Validity {
 
     /// Returns whether the definition is valid for the record that ends at `lsn`.
     #[inline]
-    pub(super) fn holds(&mut self, lsn: Lsn, ended: &Ended) -> bool {
+    pub(super) fn holds(&mut self, lsn: Lsn, ended: &TransactionEnds) -> bool {
         lsn > self.from || self.prove(lsn, ended).unwrap_or(false)
     }
 
-    fn prove(&mut self, lsn: Lsn, ended: &Ended) -> Option<bool> {
+    fn prove(&mut self, lsn: Lsn, ended: &TransactionEnds) -> Option<bool> {
         let (mut for_all, mut for_sent) = (Lsn::ZERO, Lsn::ZERO);
         for xid in self.writers.as_ref()? {
-            let end = ended.by(*xid)?;
+            let end = ended.ended_by(*xid)?;
             let own = ended.sent.filter(|(commit, _)| *commit == end);
             for_all = for_all.max(end);
             for_sent = for_sent.max(own.map_or(end, |(_, settled)| settled));
@@ -106,7 +106,7 @@ mod tests {
 
     #[test]
     fn a_description_holds_behind_the_last_of_its_writers() {
-        let mut ended = Ended::default();
+        let mut ended = TransactionEnds::default();
         let mut validity = Validity::new(Lsn(900), Some(vec![u32::MAX - 1, 7]));
         ended.all_before(5, Lsn(100));
         assert!(!validity.holds(Lsn(200), &ended), "7 may commit later");
@@ -117,7 +117,7 @@ mod tests {
 
     #[test]
     fn for_its_writer_alone_it_holds_before_the_commit() {
-        let mut ended = Ended::default();
+        let mut ended = TransactionEnds::default();
         let mut validity = Validity::new(Lsn(900), Some(vec![7]));
         ended.commit(7, Lsn(300));
         ended.send(Lsn(300), Some(Lsn(200)));
@@ -130,17 +130,17 @@ mod tests {
     #[test]
     fn without_a_proof_it_holds_from_when_it_was_read() {
         let mut validity = Validity::new(Lsn(900), None);
-        assert!(!validity.holds(Lsn(900), &Ended::default()));
-        assert!(validity.holds(Lsn(901), &Ended::default()));
+        assert!(!validity.holds(Lsn(900), &TransactionEnds::default()));
+        assert!(validity.holds(Lsn(901), &TransactionEnds::default()));
     }
 
     #[test]
     fn an_id_that_comes_round_again_is_another_transaction() {
-        let mut ended = Ended::default();
+        let mut ended = TransactionEnds::default();
         ended.commit(7, Lsn(1));
         for step in 0..=8_u32 {
             ended.all_before(step.wrapping_mul(1 << 29), Lsn(2));
         }
-        assert_eq!(ended.by(7), None);
+        assert_eq!(ended.ended_by(7), None);
     }
 }

@@ -198,10 +198,10 @@ fn the_memory_of_verdicts_is_bounded_and_stays_right() {
         tables: patterns(&["public.*0"]),
         ..CaptureOptions::default()
     });
-    for number in 0..2 * REMEMBERED_TABLES_MAX {
+    for number in 0..2 * CACHED_TABLES_MAX {
         let payload = change(0, "public", &format!("t{number}"));
         assert_eq!(wants(&mut filter, &payload), number % 10 == 0);
-        assert!(filter.remembered.len() <= REMEMBERED_TABLES_MAX);
+        assert!(filter.cache.len() <= CACHED_TABLES_MAX);
     }
 }
 

@@ -87,7 +87,7 @@ impl Ledger {
                 Ok(())
             }
             None => {
-                if !self.is_past(checkpoint) {
+                if !self.is_acked(checkpoint) {
                     return Err(UnknownCheckpoint(checkpoint));
                 }
                 applied.repeated_count += 1;

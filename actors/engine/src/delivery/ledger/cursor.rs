@@ -13,7 +13,7 @@ pub const ACKED_RUNS_MAX: usize = 1_000;
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Cursor {
     /// The low watermark: all entries up to here are acknowledged or filtered out.
-    pub floor: Checkpoint,
+    pub low_watermark: Checkpoint,
     /// Acknowledged ranges above the low watermark as inclusive `(first, last)` pairs, in order.
     /// Holds at most [`ACKED_RUNS_MAX`].
     pub acked_above: Vec<(Checkpoint, Checkpoint)>,

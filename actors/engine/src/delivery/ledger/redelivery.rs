@@ -3,8 +3,8 @@
 use std::{sync::Arc, time::Duration};
 
 use super::{
-    Ledger, Room, SessionId, Span, UnknownCheckpoint, find_open,
-    parcel::{Owner, ParcelBody, Slot},
+    Capacity, Ledger, SessionId, Span, UnknownCheckpoint, find_open,
+    in_flight_batch::{BatchBody, Owner, Slot},
 };
 use crate::checkpoint::Checkpoint;
 
@@ -32,9 +32,9 @@ impl Ledger {
     pub fn take_requeued(
         &mut self,
         session: SessionId,
-        room: Room,
+        room: Capacity,
         now: Duration,
-    ) -> Vec<(Arc<ParcelBody>, Slot)> {
+    ) -> Vec<(Arc<BatchBody>, Slot)> {
         let mut taken = Vec::new();
         let mut bytes = 0;
         while taken.len() < room.messages && bytes < room.bytes {
@@ -44,12 +44,13 @@ impl Ledger {
             let Some((_, checkpoint)) = self.requeued.pop_first() else {
                 break;
             };
-            let Some((key, parcel, index)) = find_open(&mut self.spans, checkpoint, 0) else {
+            let Some((key, in_flight, index)) = find_open(&mut self.spans, checkpoint, 0) else {
                 continue;
             };
-            let (Some(mark), Some(slot)) =
-                (parcel.marks.get_mut(index), parcel.body.slots.get(index))
-            else {
+            let (Some(mark), Some(slot)) = (
+                in_flight.states.get_mut(index),
+                in_flight.body.slots.get(index),
+            ) else {
                 continue;
             };
             // A late acknowledgement arrived while the message was queued.
@@ -59,9 +60,9 @@ impl Ledger {
             mark.owner = Owner::Session(session);
             let length = slot.length as usize;
             bytes += length;
-            taken.push((Arc::clone(&parcel.body), *slot));
+            taken.push((Arc::clone(&in_flight.body), *slot));
             if let Some(books) = self.sessions.get_mut(&session) {
-                books.take(key, 1, length, now);
+                books.hold(key, 1, length, now);
             }
         }
         taken
@@ -97,7 +98,7 @@ impl Ledger {
         let Some(books) = self.sessions.get(&session) else {
             return 0;
         };
-        let Some(timeout) = books.terms.ack_timeout else {
+        let Some(timeout) = books.limits.ack_timeout else {
             return 0;
         };
         let overdue = books
@@ -127,14 +128,14 @@ impl Ledger {
         checkpoint: Checkpoint,
         now: Duration,
     ) -> Result<u64, UnknownCheckpoint> {
-        let Some((key, parcel, index)) = find_open(&mut self.spans, checkpoint, 0) else {
-            return if self.is_past(checkpoint) {
+        let Some((key, in_flight, index)) = find_open(&mut self.spans, checkpoint, 0) else {
+            return if self.is_acked(checkpoint) {
                 Ok(0)
             } else {
                 Err(UnknownCheckpoint(checkpoint))
             };
         };
-        let Some(mark) = parcel.marks.get_mut(index) else {
+        let Some(mark) = in_flight.states.get_mut(index) else {
             return Ok(0);
         };
         if mark.owner != Owner::Session(session) {
@@ -174,11 +175,13 @@ impl Ledger {
 
     /// Moves a slot from its session to the redelivery queue.
     fn queue_slot(&mut self, key: Checkpoint, index: usize, due: Duration) -> u64 {
-        let Some(Span::Open(parcel)) = self.spans.get_mut(&key) else {
+        let Some(Span::Open(in_flight)) = self.spans.get_mut(&key) else {
             return 0;
         };
-        let (Some(mark), Some(slot)) = (parcel.marks.get_mut(index), parcel.body.slots.get(index))
-        else {
+        let (Some(mark), Some(slot)) = (
+            in_flight.states.get_mut(index),
+            in_flight.body.slots.get(index),
+        ) else {
             return 0;
         };
         let Owner::Session(owner) = std::mem::replace(&mut mark.owner, Owner::Queued) else {
@@ -186,7 +189,7 @@ impl Ledger {
             return 0;
         };
         if let Some(books) = self.sessions.get_mut(&owner) {
-            books.give(key, slot.length as usize);
+            books.release(key, slot.length as usize);
         }
         let due = if self.is_ordered { Duration::ZERO } else { due };
         self.requeued.insert((due, slot.checkpoint));

@@ -9,9 +9,9 @@ use crate::checkpoint::Checkpoint;
 
 /// Collects the unacknowledged ranges of the change log, in order.
 #[derive(Default)]
-pub struct TakenOver(Collector);
+pub struct CursorImport(Collector);
 
-impl TakenOver {
+impl CursorImport {
     /// Adds the next unacknowledged range, `first..=last`. `has_done_before` says whether
     /// acknowledged entries lie between the previous range and this one.
     pub fn open(&mut self, first: Checkpoint, last: Checkpoint, has_done_before: bool) {
@@ -43,7 +43,7 @@ impl TakenOver {
             runs.push((after(open), done));
         }
         Cursor {
-            floor: first_open.map(before).or(done).unwrap_or_default(),
+            low_watermark: first_open.map(before).or(done).unwrap_or_default(),
             acked_above: runs,
         }
     }
@@ -60,34 +60,34 @@ mod tests {
 
     #[test]
     fn what_lies_between_open_pieces_is_done() {
-        let mut taken = TakenOver::default();
+        let mut taken = CursorImport::default();
         taken.open(at(5, 0), at(5, 3), true);
         taken.open(at(6, 0), at(6, 2), false);
         taken.open(at(9, 0), at(9, 2), true);
         let cursor = taken.cursor(Some(at(12, 1)));
-        assert_eq!(cursor.floor, at(4, u32::MAX));
+        assert_eq!(cursor.low_watermark, at(4, u32::MAX));
         let runs = [(at(6, 3), at(8, u32::MAX)), (at(9, 3), at(12, 1))];
         assert_eq!(cursor.acked_above, runs);
     }
 
     #[test]
     fn nothing_that_may_be_open_is_done() {
-        let mut taken = TakenOver::default();
+        let mut taken = CursorImport::default();
         taken.open(at(5, 0), at(5, 3), true);
         let cursor = taken.cursor(None);
         assert_eq!(
-            (cursor.floor, cursor.acked_above.len()),
+            (cursor.low_watermark, cursor.acked_above.len()),
             (at(4, u32::MAX), 0)
         );
-        let none = TakenOver::default();
+        let none = CursorImport::default();
         assert_eq!(none.cursor(None), Cursor::default());
-        let all = TakenOver::default().cursor(Some(at(7, 1)));
-        assert_eq!((all.floor, all.acked_above.len()), (at(7, 1), 0));
+        let all = CursorImport::default().cursor(Some(at(7, 1)));
+        assert_eq!((all.low_watermark, all.acked_above.len()), (at(7, 1), 0));
     }
 
     #[test]
     fn runs_are_bounded() {
-        let mut taken = TakenOver::default();
+        let mut taken = CursorImport::default();
         for number in 1..=2_000 {
             taken.open(at(2 * number, 0), at(2 * number, 1), true);
         }

@@ -33,7 +33,7 @@ fn part(first: u32, last: u32, delivered: &[u32]) -> Part {
         first: at(first),
         last: at(last),
         commit_time: PgTime(i64::from(last)),
-        body: Arc::new(ParcelBody {
+        body: Arc::new(BatchBody {
             bytes: Bytes::from(bytes),
             slots: slots.collect(),
         }),
@@ -50,7 +50,7 @@ fn ledger(sessions: &[u32], is_ordered: bool) -> Ledger {
 }
 
 fn join(ledger: &mut Ledger, session: u32) {
-    let terms = Terms {
+    let terms = SessionLimits {
         unacked_max: 1_000,
         ack_timeout: Some(100 * MS),
     };
@@ -71,8 +71,8 @@ fn apply(ledger: &mut Ledger, session: u32, numbers: &[u32], kind: AckKind) -> A
         .unwrap()
 }
 
-fn again(ledger: &mut Ledger, session: u32, now: Duration) -> Vec<Checkpoint> {
-    let room = Room {
+fn redeliver(ledger: &mut Ledger, session: u32, now: Duration) -> Vec<Checkpoint> {
+    let room = Capacity {
         messages: 1_000,
         bytes: usize::MAX,
     };
@@ -80,24 +80,24 @@ fn again(ledger: &mut Ledger, session: u32, now: Duration) -> Vec<Checkpoint> {
     taken.iter().map(|(_, slot)| slot.checkpoint).collect()
 }
 
-fn floor(ledger: &Ledger) -> Checkpoint {
-    ledger.cursor(100).floor
+fn low_watermark(ledger: &Ledger) -> Checkpoint {
+    ledger.cursor(100).low_watermark
 }
 
 #[test]
 fn the_floor_follows_contiguous_acknowledgements_and_what_was_filtered() {
     let mut ledger = ledger(&[1], false);
     ledger.admit(SessionId(1), part(0, 9, &[1, 2, 3]), Duration::ZERO);
-    assert_eq!(floor(&ledger), at(0));
+    assert_eq!(low_watermark(&ledger), at(0));
     apply(&mut ledger, 1, &[2], AckKind::Done);
-    assert_eq!(floor(&ledger), at(0));
+    assert_eq!(low_watermark(&ledger), at(0));
     apply(&mut ledger, 1, &[1], AckKind::Done);
-    assert_eq!(floor(&ledger), at(2));
+    assert_eq!(low_watermark(&ledger), at(2));
     apply(&mut ledger, 1, &[3], AckKind::Done);
-    assert_eq!(floor(&ledger), at(9));
+    assert_eq!(low_watermark(&ledger), at(9));
     ledger.admit(SessionId(1), part(10, 20, &[]), Duration::ZERO);
-    assert_eq!(floor(&ledger), at(20));
-    assert_eq!(ledger.floor_time(), PgTime(20));
+    assert_eq!(low_watermark(&ledger), at(20));
+    assert_eq!(ledger.low_watermark_time(), PgTime(20));
     assert_eq!(ledger.retained_bytes(), 0);
 }
 
@@ -112,8 +112,8 @@ fn acknowledging_twice_is_told_and_harmless_and_the_unknown_is_refused() {
     for unknown in [3, 10] {
         for kind in [AckKind::Done, AckKind::Requeue] {
             let acks = [ack(unknown, kind)];
-            let refused = ledger.apply(SessionId(1), &acks, Duration::ZERO);
-            assert_eq!(refused, Err(UnknownCheckpoint(at(unknown))));
+            let rejected = ledger.apply(SessionId(1), &acks, Duration::ZERO);
+            assert_eq!(rejected, Err(UnknownCheckpoint(at(unknown))));
         }
     }
     apply(&mut ledger, 1, &[2], AckKind::Done);
@@ -137,8 +137,8 @@ fn a_requeued_message_waits_longer_each_time() {
         ledger.apply(SessionId(1), &acks, now).unwrap();
         let due = ledger.next_due().unwrap();
         assert_eq!(due - now, REQUEUE_DELAY_MIN * factor);
-        assert_eq!(again(&mut ledger, 1, due - MS), []);
-        assert_eq!(again(&mut ledger, 1, due), [at(1)]);
+        assert_eq!(redeliver(&mut ledger, 1, due - MS), []);
+        assert_eq!(redeliver(&mut ledger, 1, due), [at(1)]);
         now = due;
     }
 }
@@ -150,12 +150,12 @@ fn what_a_session_leaves_or_lets_time_out_is_due_at_once() {
     apply(&mut ledger, 1, &[2], AckKind::Done);
     assert_eq!(ledger.expire(SessionId(1), 99 * MS), 0);
     assert_eq!(ledger.expire(SessionId(1), 100 * MS), 2);
-    assert_eq!(again(&mut ledger, 2, 100 * MS), [at(1), at(3)]);
+    assert_eq!(redeliver(&mut ledger, 2, 100 * MS), [at(1), at(3)]);
     // A late acknowledgement from the first session is still applied.
     assert_eq!(apply(&mut ledger, 1, &[1], AckKind::Done).acked_count, 1);
     assert_eq!(ledger.release(SessionId(2), 200 * MS), 1);
     assert_eq!(ledger.release(SessionId(2), 200 * MS), 0);
-    assert_eq!(again(&mut ledger, 1, 200 * MS), [at(3)]);
+    assert_eq!(redeliver(&mut ledger, 1, 200 * MS), [at(3)]);
 }
 
 #[test]
@@ -167,13 +167,13 @@ fn in_order_only_the_oldest_session_is_active_and_nothing_overtakes() {
     apply(&mut ledger, 1, &[1], AckKind::Done);
     apply(&mut ledger, 1, &[2], AckKind::Requeue);
     assert!(ledger.is_rewinding());
-    assert_eq!(again(&mut ledger, 1, Duration::ZERO), []);
+    assert_eq!(redeliver(&mut ledger, 1, Duration::ZERO), []);
     let due = ledger.next_due().unwrap();
-    assert_eq!(again(&mut ledger, 1, due), [at(2), at(5), at(6)]);
+    assert_eq!(redeliver(&mut ledger, 1, due), [at(2), at(5), at(6)]);
     assert!(!ledger.is_rewinding());
     ledger.release(SessionId(1), due);
     assert!(ledger.is_active(SessionId(2)));
-    assert_eq!(again(&mut ledger, 2, due), [at(2), at(5), at(6)]);
+    assert_eq!(redeliver(&mut ledger, 2, due), [at(2), at(5), at(6)]);
 }
 
 #[test]
@@ -189,7 +189,7 @@ fn a_stuck_message_does_not_keep_the_memory_of_its_neighbours() {
             offset,
             length,
         };
-        large.body = Arc::new(ParcelBody {
+        large.body = Arc::new(BatchBody {
             bytes: Bytes::from(vec![7; payload_bytes + 10]),
             slots: vec![
                 slot(0, u32::try_from(payload_bytes).unwrap(), number),
@@ -215,7 +215,7 @@ fn a_stuck_message_does_not_keep_the_memory_of_its_neighbours() {
     assert_eq!(cursor.acked_above.len(), 199, "one between two open ones");
     ledger.release(SessionId(1), Duration::ZERO);
     join(&mut ledger, 2);
-    let room = Room {
+    let room = Capacity {
         messages: 1_000,
         bytes: usize::MAX,
     };
@@ -235,12 +235,12 @@ enum Event {
         session: u32,
         delivered: Vec<bool>,
     },
-    Answer {
+    Ack {
         session: u32,
         pick: prop::sample::Index,
         kind: u8,
     },
-    Again {
+    Redeliver {
         session: u32,
     },
     Expire {
@@ -258,8 +258,8 @@ fn event() -> impl Strategy<Value = Event> {
         4 => (session.clone(), prop::collection::vec(any::<bool>(), 1..6))
             .prop_map(|(session, delivered)| Event::Admit { session, delivered }),
         8 => (session.clone(), any::<prop::sample::Index>(), 0..3_u8)
-            .prop_map(|(session, pick, kind)| Event::Answer { session, pick, kind }),
-        3 => session.clone().prop_map(|session| Event::Again { session }),
+            .prop_map(|(session, pick, kind)| Event::Ack { session, pick, kind }),
+        3 => session.clone().prop_map(|session| Event::Redeliver { session }),
         1 => session.clone().prop_map(|session| Event::Expire { session }),
         1 => session.prop_map(|session| Event::Leave { session }),
         1 => Just(Event::Restart),
@@ -268,7 +268,7 @@ fn event() -> impl Strategy<Value = Event> {
 
 /// The state of a message in the model.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-enum Where {
+enum MessageState {
     Held(u32),
     Queued,
     Done,
@@ -277,8 +277,8 @@ enum Where {
 #[derive(Default)]
 struct Model {
     next: u32,
-    messages: BTreeMap<u32, Where>,
-    floor: Checkpoint,
+    messages: BTreeMap<u32, MessageState>,
+    low_watermark: Checkpoint,
     joined: BTreeMap<u32, SessionId>,
     numbers: u32,
 }
@@ -294,14 +294,14 @@ impl Model {
 
     fn held_by(&self, session: u32) -> Vec<u32> {
         let held = self.messages.iter();
-        held.filter(|(_, place)| **place == Where::Held(session))
+        held.filter(|(_, place)| **place == MessageState::Held(session))
             .map(|(number, _)| *number)
             .collect()
     }
 
     fn queue(&mut self, numbers: Vec<u32>) {
         for number in numbers {
-            self.messages.insert(number, Where::Queued);
+            self.messages.insert(number, MessageState::Queued);
         }
     }
 
@@ -317,25 +317,29 @@ impl Model {
                     .collect();
                 ledger.admit(id, part(first, self.next - 1, &numbers), now);
                 for number in numbers {
-                    self.messages.insert(number, Where::Held(*session));
+                    self.messages.insert(number, MessageState::Held(*session));
                 }
             }
-            Event::Answer {
+            Event::Ack {
                 session,
                 pick,
                 kind,
-            } => self.answer(ledger, *session, *pick, *kind, now),
-            Event::Again { session } => {
+            } => self.acknowledge(ledger, *session, *pick, *kind, now),
+            Event::Redeliver { session } => {
                 let id = self.enter(ledger, *session);
-                let room = Room {
+                let room = Capacity {
                     messages: 3,
                     bytes: usize::MAX,
                 };
                 for (body, slot) in ledger.take_requeued(id, room, now) {
                     let number = (slot.checkpoint.lsn.0 as u32 - 1) * 4 + slot.checkpoint.seq;
-                    assert_eq!(self.messages[&number], Where::Queued, "only with a cause");
+                    assert_eq!(
+                        self.messages[&number],
+                        MessageState::Queued,
+                        "only with a cause"
+                    );
                     assert_eq!(body.payload(&slot), [(number % 251) as u8; 10]);
-                    self.messages.insert(number, Where::Held(*session));
+                    self.messages.insert(number, MessageState::Held(*session));
                 }
             }
             Event::Expire { session } => {
@@ -354,7 +358,7 @@ impl Model {
         }
     }
 
-    fn answer(
+    fn acknowledge(
         &mut self,
         ledger: &mut Ledger,
         session: u32,
@@ -376,16 +380,16 @@ impl Model {
         ledger.apply(id, &[ack(number, kind)], now).unwrap();
         match kind {
             AckKind::Done => {
-                self.messages.insert(number, Where::Done);
+                self.messages.insert(number, MessageState::Done);
             }
             AckKind::UpTo => {
                 for held in self.held_by(session) {
                     if held <= number {
-                        self.messages.insert(held, Where::Done);
+                        self.messages.insert(held, MessageState::Done);
                     }
                 }
             }
-            AckKind::Requeue if place == Where::Held(session) => self.queue(vec![number]),
+            AckKind::Requeue if place == MessageState::Held(session) => self.queue(vec![number]),
             AckKind::Requeue | AckKind::UpToRow(_) => {}
         }
     }
@@ -395,7 +399,7 @@ impl Model {
         let cursor = ledger.cursor(1_000);
         let is_done = |checkpoint: Checkpoint| {
             let runs = &cursor.acked_above;
-            checkpoint <= cursor.floor
+            checkpoint <= cursor.low_watermark
                 || runs
                     .iter()
                     .any(|(first, last)| (*first..=*last).contains(&checkpoint))
@@ -403,7 +407,7 @@ impl Model {
         for (number, place) in &self.messages {
             assert_eq!(
                 is_done(at(*number)),
-                *place == Where::Done,
+                *place == MessageState::Done,
                 "message {number}"
             );
         }
@@ -411,36 +415,38 @@ impl Model {
         assert_eq!(ledger.cursor(1_000), cursor, "nothing is forgotten");
         self.joined.clear();
         let id = self.enter(ledger, 1);
-        let unread: Vec<u32> = (0..self.next).filter(|n| at(*n) > cursor.floor).collect();
+        let unread: Vec<u32> = (0..self.next)
+            .filter(|n| at(*n) > cursor.low_watermark)
+            .collect();
         let (Some(first), Some(last)) = (unread.first(), unread.last()) else {
             return;
         };
         let open: Vec<u32> = self
             .messages
             .iter()
-            .filter(|(_, place)| **place != Where::Done)
+            .filter(|(_, place)| **place != MessageState::Done)
             .map(|(number, _)| *number)
             .collect();
         let mut rest = part(*first, *last, &open);
         rest.has_restored = true;
         ledger.admit(id, rest, Duration::ZERO);
         for number in open {
-            self.messages.insert(number, Where::Held(1));
+            self.messages.insert(number, MessageState::Held(1));
         }
     }
 
     fn check(&mut self, ledger: &Ledger) {
-        let floor = ledger.cursor(1_000).floor;
-        assert!(floor >= self.floor, "the floor never falls");
-        self.floor = floor;
+        let low_watermark = ledger.cursor(1_000).low_watermark;
+        assert!(low_watermark >= self.low_watermark, "the floor never falls");
+        self.low_watermark = low_watermark;
         let open: BTreeSet<u32> = self
             .messages
             .iter()
-            .filter(|(_, place)| **place != Where::Done)
+            .filter(|(_, place)| **place != MessageState::Done)
             .map(|(number, _)| *number)
             .collect();
         assert_eq!(ledger.open_count(), open.len(), "nothing is lost");
-        assert!(open.iter().all(|number| at(*number) > floor));
+        assert!(open.iter().all(|number| at(*number) > low_watermark));
         for (session, id) in &self.joined {
             assert_eq!(ledger.unacked(*id), self.held_by(*session).len());
         }
@@ -464,7 +470,7 @@ proptest! {
         for id in model.joined.values().copied().filter(|id| *id != last) {
             ledger.release(id, now);
         }
-        let room = Room { messages: usize::MAX, bytes: usize::MAX };
+        let room = Capacity { messages: usize::MAX, bytes: usize::MAX };
         let taken = ledger.take_requeued(last, room, now + REQUEUE_DELAY_MAX);
         for (_, slot) in taken {
             let acks = [Ack { checkpoint: slot.checkpoint, kind: AckKind::Done }];
@@ -472,6 +478,6 @@ proptest! {
         }
         prop_assert_eq!(ledger.open_count(), 0);
         prop_assert_eq!(ledger.retained_bytes(), 0);
-        prop_assert_eq!(ledger.cursor(10), Cursor { floor: ledger.admitted(), acked_above: vec![] });
+        prop_assert_eq!(ledger.cursor(10), Cursor { low_watermark: ledger.admitted(), acked_above: vec![] });
     }
 }

@@ -54,7 +54,7 @@ pub(super) struct Range {
     /// The time of the last progress.
     pub(super) since: Duration,
     /// The order in which the range was assigned to a session, among all ranges.
-    pub(super) turn: u64,
+    pub(super) assigned_order: u64,
     /// The reason that the range was stopped early, if it was.
     pub(super) stopped: Option<RangeEnd>,
     sent: RowsSent,
@@ -76,7 +76,7 @@ impl Range {
         Self {
             stage,
             since: now,
-            turn: 0,
+            assigned_order: 0,
             stopped: None,
             sent: RowsSent::default(),
             acked: 0,
@@ -145,7 +145,7 @@ impl Range {
     }
 
     /// Records sent rows.
-    pub(super) fn note(&mut self, rows: RowsSent, now: Duration) {
+    pub(super) fn record_sent(&mut self, rows: RowsSent, now: Duration) {
         self.since = now;
         if rows.row_count == 0 {
             return;

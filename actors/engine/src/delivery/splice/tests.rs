@@ -346,9 +346,9 @@ fn every_wait_has_its_bound() {
         arrange(&mut splice);
         assert_eq!(splice.next_deadline(), deadline, "{what}");
         let Some(deadline) = deadline else { continue };
-        splice.give_up_overdue(deadline - MS);
+        splice.abandon_overdue(deadline - MS);
         assert!(!splice.has_ended(), "{what}");
-        splice.give_up_overdue(deadline);
+        splice.abandon_overdue(deadline);
         assert_eq!(ended(&mut splice), [end], "{what}");
     }
 }
@@ -367,7 +367,7 @@ fn ranges_that_do_not_open_hold_the_changes_once() {
     splice.request(entry(50), START);
     splice.reached(Lsn(51), START);
     splice.request(entry(50), 10 * MS);
-    splice.give_up_overdue(HOLD_MAX);
+    splice.abandon_overdue(HOLD_MAX);
     assert_eq!(splice.next_deadline(), Some(10 * MS + HOLD_MAX));
 }
 
@@ -376,9 +376,9 @@ fn a_range_waits_only_so_long_for_the_changes_before_it() {
     let mut splice = splice(&[S1], false);
     let (number, _) = splice.request(entry(50), START);
     assert!(splice.opened(number, Lsn(90), 10 * MS));
-    splice.give_up_overdue(10 * MS + WAIT_MAX - MS);
+    splice.abandon_overdue(10 * MS + WAIT_MAX - MS);
     assert!(!splice.has_ended());
-    splice.give_up_overdue(10 * MS + WAIT_MAX);
+    splice.abandon_overdue(10 * MS + WAIT_MAX);
     assert_eq!(ended(&mut splice), [RangeEnd::Stalled]);
 }
 
@@ -392,13 +392,13 @@ fn a_range_waits_for_as_long_as_others_before_it_are_delivered() {
     let mut now = START;
     for _ in 0..4 {
         now += STALL_ALONE_MAX - MS;
-        splice.give_up_overdue(now);
+        splice.abandon_overdue(now);
         assert!(splice.sent(first, S1, rows(1), false, now));
     }
     assert!(splice.sent(first, S1, rows(1), true, now));
-    splice.give_up_overdue(now + WAIT_MAX - MS);
+    splice.abandon_overdue(now + WAIT_MAX - MS);
     assert!(!splice.has_ended());
-    splice.give_up_overdue(now + WAIT_MAX);
+    splice.abandon_overdue(now + WAIT_MAX);
     assert_eq!(ended(&mut splice), [RangeEnd::Stalled], "no change comes");
 }
 
@@ -417,7 +417,7 @@ fn waiting_behind_another_range_costs_no_time() {
     let late = HOLD_MAX * 20;
     assert!(splice.sent(first, S1, rows(1), true, late));
     assert_eq!(splice.next_deadline(), Some(late + HOLD_MAX));
-    splice.give_up_overdue(late + HOLD_MAX);
+    splice.abandon_overdue(late + HOLD_MAX);
     let ends = splice.take_ended();
     assert_eq!(ends, [(third, RangeEnd::TooOld)]);
 }

@@ -15,7 +15,7 @@
 //! - A range is kept after an earlier change is redelivered.
 //! - A snapshot is too old.
 
-mod mistakes;
+mod injected_bugs;
 
 use std::collections::{BTreeSet, VecDeque};
 
@@ -58,7 +58,7 @@ enum Sent {
 }
 
 #[derive(Debug, Default)]
-struct Line {
+struct SessionQueue {
     sent: VecDeque<Sent>,
     /// Applied but not yet acknowledged.
     applied: VecDeque<Sent>,
@@ -89,7 +89,7 @@ enum Act {
         session: u32,
         count: usize,
     },
-    Answer {
+    Ack {
         session: u32,
         place: prop::sample::Index,
         kind: u8,
@@ -110,19 +110,19 @@ fn act() -> impl Strategy<Value = Act> {
         1 => Just(Act::Fail),
         8 => (session.clone(), 1..5_usize).prop_map(|(session, count)| Act::Apply { session, count }),
         6 => (session.clone(), any::<prop::sample::Index>(), 0..8_u8)
-            .prop_map(|(session, place, kind)| Act::Answer { session, place, kind }),
+            .prop_map(|(session, place, kind)| Act::Ack { session, place, kind }),
         1 => session.prop_map(Act::Leave),
         2 => Just(Act::LeaveAll),
         1 => (1..30_u64).prop_map(|seconds| Act::Pass(Duration::from_secs(seconds))),
     ]
 }
 
-struct World {
+struct Simulation {
     is_ordered: bool,
     /// Injected bug: the feed treats the limit as inclusive.
     passes_limit: bool,
     /// Injected bug: waiting sessions are never woken.
-    loses_news: bool,
+    loses_wakeups: bool,
     now: Duration,
     end: u64,
     initial: Table,
@@ -130,7 +130,7 @@ struct World {
     subscription: Subscription,
     /// The ranges that the feed skips because they were acknowledged in an earlier run.
     done: Vec<(Checkpoint, Checkpoint)>,
-    sessions: BTreeMap<u32, (SessionId, Line)>,
+    sessions: BTreeMap<u32, (SessionId, SessionQueue)>,
     /// The waiting sessions, each with its capacity and its wake-up time.
     waiting: BTreeMap<u32, (usize, Option<Duration>)>,
     /// Pages that are neither finished nor being read.
@@ -144,14 +144,14 @@ struct World {
     known: BTreeMap<u8, Checkpoint>,
 }
 
-impl World {
+impl Simulation {
     fn new(is_ordered: bool) -> Self {
         let mut subscription = Subscription::default();
         subscription.move_to(Cursor::default(), true);
         Self {
             is_ordered,
             passes_limit: false,
-            loses_news: false,
+            loses_wakeups: false,
             now: Duration::ZERO,
             end: STEP,
             initial: (0..KEYS).map(|key| (key, u32::from(key))).collect(),
@@ -190,7 +190,7 @@ impl World {
         } else {
             Mode::Shared
         };
-        if let Some(cursor) = self.subscription.left_at().cloned() {
+        if let Some(cursor) = self.subscription.closed_cursor().cloned() {
             self.done.clone_from(&cursor.acked_above);
             let end = self.log.last().map(|event| event.at).unwrap_or_default();
             self.subscription.open(cursor, mode, end);
@@ -199,13 +199,13 @@ impl World {
             mode,
             ..CaptureOptions::default()
         };
-        let terms = Terms {
+        let terms = SessionLimits {
             unacked_max: 1_000,
             ack_timeout: Some(TIMEOUT),
         };
         let joined = self.subscription.join(&options, terms).unwrap();
         let id = joined.unwrap();
-        self.sessions.insert(number, (id, Line::default()));
+        self.sessions.insert(number, (id, SessionQueue::default()));
         id
     }
 
@@ -225,11 +225,11 @@ impl World {
                     self.apply(*session);
                 }
             }
-            Act::Answer {
+            Act::Ack {
                 session,
                 place,
                 kind,
-            } => self.answer(*session, *kind, |length| place.index(length)),
+            } => self.acknowledge(*session, *kind, |length| place.index(length)),
             Act::Leave(session) => self.leave(*session),
             Act::LeaveAll => {
                 let all: Vec<_> = self.sessions.keys().copied().collect();
@@ -304,11 +304,11 @@ impl World {
 
     fn pull(&mut self, session: u32, room: usize) {
         let id = self.session(session);
-        let most = Room {
+        let most = Capacity {
             messages: room,
             bytes: usize::MAX,
         };
-        if self.subscription.take_news().for_sessions && !self.loses_news {
+        if self.subscription.take_notifications().wake_sessions && !self.loses_wakeups {
             self.waiting.clear();
         }
         let (next, due) = self.subscription.next(id, usize::MAX, most, self.now);
@@ -316,11 +316,11 @@ impl World {
         if matches!(next, Next::Wait) {
             self.waiting.insert(session, (room, due));
         } else if let Some((most, due)) = waited {
-            let is_told = room > most || due.is_some_and(|due| due <= self.now);
-            assert!(is_told, "nobody woke {session} for {next:?}");
+            let is_reported = room > most || due.is_some_and(|due| due <= self.now);
+            assert!(is_reported, "nobody woke {session} for {next:?}");
         }
         match next {
-            Next::Again(again) => {
+            Next::Redeliver(again) => {
                 for (_, slot) in again {
                     let event = self.log.iter().find(|event| event.at == slot.checkpoint);
                     let event = *event.unwrap();
@@ -393,7 +393,7 @@ impl World {
             offset: 0,
             length: 1,
         });
-        let body = ParcelBody {
+        let body = BatchBody {
             bytes: Bytes::from_static(b"x"),
             slots: slots.collect(),
         };
@@ -418,10 +418,10 @@ impl World {
         let ids: Vec<_> = sessions.map(|(number, (id, _))| (*number, *id)).collect();
         for (session, id) in ids {
             if self.subscription.expire(id, TIMEOUT, self.now) > 0 && self.is_ordered {
-                self.look_away(session, 0);
+                self.drop_pending_acks(session, 0);
             }
         }
-        self.subscription.give_up_overdue(self.now);
+        self.subscription.abandon_overdue(self.now);
     }
 
     /// Reports the ended ranges to the simulated dump.
@@ -460,7 +460,7 @@ impl World {
 
     /// Lets the remaining sessions read and acknowledge everything, then checks that the copy is
     /// complete.
-    fn come_to_rest(&mut self) {
+    fn drain_and_check(&mut self) {
         self.session(1);
         self.act(&Act::Pass(TIMEOUT));
         for _ in 0..400 {
@@ -475,7 +475,7 @@ impl World {
                 self.act(&Act::Pull { session, room: 50 });
                 self.act(&Act::Apply { session, count: 60 });
                 for _ in 0..60 {
-                    self.answer(session, 1, |_| 0);
+                    self.acknowledge(session, 1, |_| 0);
                     self.conclude();
                 }
             }
@@ -496,7 +496,7 @@ impl World {
 }
 
 /// The simulated consumer.
-impl World {
+impl Simulation {
     /// Checks that, in ordered mode, no change follows dump rows that already reflect it, unless
     /// those rows will be sent again.
     fn check_order(&self, event: &Event) {
@@ -544,7 +544,7 @@ impl World {
         };
     }
 
-    fn answer(&mut self, session: u32, kind: u8, pick: impl Fn(usize) -> usize) {
+    fn acknowledge(&mut self, session: u32, kind: u8, pick: impl Fn(usize) -> usize) {
         let Some((id, line)) = self.sessions.get_mut(&session) else {
             return;
         };
@@ -587,13 +587,13 @@ impl World {
         let acks = [Ack { checkpoint, kind }];
         self.subscription.apply(id, &acks, self.now).unwrap();
         if is_change && is_refused && self.is_ordered {
-            self.look_away(session, index);
+            self.drop_pending_acks(session, index);
         }
     }
 
     /// Drops the pending acknowledgements from index `kept` on, after applying all queued messages.
     /// An ordered consumer does not acknowledge messages that will be redelivered.
-    fn look_away(&mut self, session: u32, kept: usize) {
+    fn drop_pending_acks(&mut self, session: u32, kept: usize) {
         while self
             .sessions
             .get(&session)
@@ -612,15 +612,15 @@ proptest! {
 
     #[test]
     fn the_copy_of_a_shared_consumer_equals_the_table(acts in prop::collection::vec(act(), 0..160)) {
-        let mut world = World::new(false);
-        acts.iter().for_each(|act| world.act(act));
-        world.come_to_rest();
+        let mut harness = Simulation::new(false);
+        acts.iter().for_each(|act| harness.act(act));
+        harness.drain_and_check();
     }
 
     #[test]
     fn the_copy_of_an_ordered_consumer_equals_the_table(acts in prop::collection::vec(act(), 0..160)) {
-        let mut world = World::new(true);
-        acts.iter().for_each(|act| world.act(act));
-        world.come_to_rest();
+        let mut harness = Simulation::new(true);
+        acts.iter().for_each(|act| harness.act(act));
+        harness.drain_and_check();
     }
 }

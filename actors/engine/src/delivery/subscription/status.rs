@@ -11,7 +11,7 @@ use crate::{
 };
 
 /// Maximum number of client names in a status.
-const CLIENTS_SHOWN_MAX: usize = 16;
+const STATUS_CLIENTS_MAX: usize = 16;
 
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct SubscriptionStatus {
@@ -23,12 +23,12 @@ pub struct SubscriptionStatus {
     /// The number of distinct reader kinds among the sessions. If there are several, each misses
     /// the changes that the others receive.
     pub reader_kinds: usize,
-    /// The client names, limited to `CLIENTS_SHOWN_MAX`.
+    /// The client names, limited to `STATUS_CLIENTS_MAX`.
     pub clients: Vec<String>,
     /// The low watermark: all entries up to here are acknowledged or filtered out.
-    pub floor: Checkpoint,
+    pub low_watermark: Checkpoint,
     /// The saved low watermark, which survives a crash. `None` before the first save.
-    pub durable_floor: Option<Checkpoint>,
+    pub durable_low_watermark: Option<Checkpoint>,
     /// Messages that were delivered and not acknowledged.
     pub unacked: usize,
     /// Payload bytes held in memory until they are acknowledged.
@@ -49,13 +49,17 @@ impl SubscriptionStatus {
     /// Returns the status of a subscription for which only the durable low watermark is known.
     /// `end` is the last entry of the change log and its commit time.
     #[must_use]
-    pub fn left(id: SubscriptionId, floor: Checkpoint, end: Option<(Checkpoint, PgTime)>) -> Self {
+    pub fn inactive(
+        id: SubscriptionId,
+        low_watermark: Checkpoint,
+        end: Option<(Checkpoint, PgTime)>,
+    ) -> Self {
         Self {
             id,
-            floor,
-            durable_floor: Some(floor),
-            lag_bytes: end.map(|(last, _)| last.lsn.bytes_since(floor.lsn)),
-            lag: end.and_then(|end| lag(floor, PgTime(0), end)),
+            low_watermark,
+            durable_low_watermark: Some(low_watermark),
+            lag_bytes: end.map(|(last, _)| last.lsn.bytes_since(low_watermark.lsn)),
+            lag: end.and_then(|end| lag(low_watermark, PgTime(0), end)),
             ..Self::default()
         }
     }
@@ -71,31 +75,46 @@ impl Subscription {
         end: (Checkpoint, PgTime),
     ) -> Option<SubscriptionStatus> {
         let ledger = self.ledger.as_ref();
-        let floor = match ledger {
-            Some(ledger) => ledger.cursor(0).floor,
-            None => self.cursor.as_ref()?.floor,
+        let low_watermark = match ledger {
+            Some(ledger) => ledger.cursor(0).low_watermark,
+            None => self.cursor.as_ref()?.low_watermark,
         };
         let clients = self.readers.clients().into_iter();
         Some(SubscriptionStatus {
             mode: self.mode,
             session_count: self.sessions.len(),
             reader_kinds: self.readers.kind_count(),
-            clients: clients.take(CLIENTS_SHOWN_MAX).map(str::to_owned).collect(),
-            durable_floor: self.saving.saved.as_ref().map(|cursor| cursor.floor),
+            clients: clients
+                .take(STATUS_CLIENTS_MAX)
+                .map(str::to_owned)
+                .collect(),
+            durable_low_watermark: self
+                .saving
+                .saved
+                .as_ref()
+                .map(|cursor| cursor.low_watermark),
             unacked: ledger.map_or(0, Ledger::open_count),
             retained_bytes: ledger.map_or(0, Ledger::retained_bytes),
             redelivered_count: self.redelivered_count,
             range_count: self.splice.counts().1,
-            lag: lag(floor, ledger.map_or(PgTime(0), Ledger::floor_time), end),
-            ..SubscriptionStatus::left(id.clone(), floor, Some(end))
+            lag: lag(
+                low_watermark,
+                ledger.map_or(PgTime(0), Ledger::low_watermark_time),
+                end,
+            ),
+            ..SubscriptionStatus::inactive(id.clone(), low_watermark, Some(end))
         })
     }
 }
 
 /// Returns the time between the commits at the low watermark and at `end`, or `None` if the first
 /// is unknown.
-fn lag(floor: Checkpoint, floor_time: PgTime, end: (Checkpoint, PgTime)) -> Option<Duration> {
-    if floor >= end.0 {
+fn lag(
+    low_watermark: Checkpoint,
+    floor_time: PgTime,
+    end: (Checkpoint, PgTime),
+) -> Option<Duration> {
+    if low_watermark >= end.0 {
         return Some(Duration::ZERO);
     }
     let micros = end.1.0.saturating_sub(floor_time.0);

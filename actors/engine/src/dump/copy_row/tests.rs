@@ -200,7 +200,7 @@ fn single_bytes_are_enough_and_a_cut_copy_is_not_done() {
         encode(&mut encoder, &bytes[..end], &[]).unwrap();
         assert_eq!(
             encoder.finish(),
-            Err(CopyRowError::Cut),
+            Err(CopyRowError::Truncated),
             "after {end} bytes"
         );
     }
@@ -215,16 +215,20 @@ fn rows_of_a_cursor_are_those_of_a_copy() {
     let batches = encode(&mut encoder, &bytes, &[]).unwrap();
     let mut of_copy = RowEncoder::new(&label(), &columns, ROW_BYTES_MAX);
     assert_eq!(batches, encode(&mut of_copy, &copy(&rows), &[]).unwrap());
-    assert_eq!(encoder.finish(), Err(CopyRowError::Cut), "nobody said so");
+    assert_eq!(
+        encoder.finish(),
+        Err(CopyRowError::Truncated),
+        "nobody said so"
+    );
     encoder.end_rows().unwrap();
     encoder.finish().unwrap();
     let mut cut = RowEncoder::of_rows(&label(), &columns, ROW_BYTES_MAX);
     cut.feed(&bytes[..3]).unwrap();
-    assert_eq!(cut.end_rows(), Err(CopyRowError::Cut));
+    assert_eq!(cut.end_rows(), Err(CopyRowError::Truncated));
     let mut of_copy = RowEncoder::new(&label(), &columns, ROW_BYTES_MAX);
     assert_eq!(
         of_copy.end_rows(),
-        Err(CopyRowError::Cut),
+        Err(CopyRowError::Truncated),
         "it has a header"
     );
 }
@@ -280,28 +284,28 @@ fn a_batch_begins_with_room_for_as_much_as_the_last_one_had() {
 #[test]
 fn what_is_no_copy_of_these_columns_is_refused() {
     let columns = [column("a", ValueForm::Text), column("b", ValueForm::Binary)];
-    let refused = |bytes: &[u8]| {
+    let rejected = |bytes: &[u8]| {
         let mut encoder = RowEncoder::new(&label(), &columns, 1_000);
         encode(&mut encoder, bytes, &[]).unwrap_err()
     };
-    assert_eq!(refused(b"PGCOPY\n\xff\r\r\0"), CopyRowError::Header);
+    assert_eq!(rejected(b"PGCOPY\n\xff\r\r\0"), CopyRowError::Header);
     let with_oids = [SIGNATURE.as_slice(), &[0, 1, 0, 0, 0, 0, 0, 0]].concat();
-    assert_eq!(refused(&with_oids), CopyRowError::Header);
+    assert_eq!(rejected(&with_oids), CopyRowError::Header);
     let expected = 2;
     let found = 1;
     assert_eq!(
-        refused(&copy(&[vec![None]])),
+        rejected(&copy(&[vec![None]])),
         CopyRowError::ColumnCount { expected, found }
     );
     let negative = [header(), vec![0, 2, 0xff, 0xff, 0xff, 0xfe]].concat();
     let column = "a".to_owned();
     assert_eq!(
-        refused(&negative),
+        rejected(&negative),
         CopyRowError::Length { column, length: -2 }
     );
     let large = copy(&[vec![None, Some(vec![1; 1_000])]]);
     assert!(matches!(
-        refused(&large),
+        rejected(&large),
         CopyRowError::TooLarge { limit: 1_000, .. }
     ));
     // The row is rejected from its announced length, before its data arrives.
@@ -310,9 +314,12 @@ fn what_is_no_copy_of_these_columns_is_refused() {
         vec![0, 2, 0xff, 0xff, 0xff, 0xff, 0x7f, 0xff, 0xff, 0xff],
     ]
     .concat();
-    assert!(matches!(refused(&announced), CopyRowError::TooLarge { .. }));
+    assert!(matches!(
+        rejected(&announced),
+        CopyRowError::TooLarge { .. }
+    ));
     let more = [copy(&[]), vec![0]].concat();
-    assert_eq!(refused(&more), CopyRowError::AfterTrailer { bytes: 1 });
+    assert_eq!(rejected(&more), CopyRowError::AfterTrailer { bytes: 1 });
 }
 
 #[test]

@@ -4,9 +4,9 @@ use std::time::Duration;
 
 use crate::{
     cluster::{
-        Answer, Command, DumpAction, DumpCommand, DumpOptions, DumpRule, DumpTable, FinishedRange,
-        NewDump, NewLayout, PlannedTable, Replica, ReplicaKind, State, TableFailure, TableLayout,
-        WantedPages,
+        Command, CommandResponse, DumpAction, DumpCommand, DumpOptions, DumpRule, DumpTable,
+        FinishedRange, NewDump, NewLayout, PageSelection, PlannedTable, Replica, ReplicaKind,
+        State, TableFailure, TableLayout,
     },
     dump::{DumpId, Heap, TableName},
     lsn::{Lsn, PgTime},
@@ -22,7 +22,7 @@ pub(crate) fn plan(oid: u32, pages_end: u32) -> PlannedTable {
             oid,
             filenode: oid,
         },
-        wanted: WantedPages::Whole,
+        wanted: PageSelection::Whole,
         layout: layout(pages_end),
         needs_sweep: true,
     }
@@ -65,7 +65,7 @@ pub(crate) fn replica(name: &str, source: &str, ranges_max: u32) -> Replica {
     }
 }
 
-pub(crate) fn apply(state: &mut State, command: Command) -> Answer {
+pub(crate) fn apply(state: &mut State, command: Command) -> CommandResponse {
     state.apply(command).expect("the command fits the state")
 }
 
@@ -95,7 +95,7 @@ pub(crate) fn create(
     };
     let (dump, rule) = (Box::new(dump), DumpRule::NoSharedTable);
     let create = DumpCommand::Create { dump, rule };
-    let Answer::DumpCreated(id) = apply(state, Command::Dump(create)) else {
+    let CommandResponse::DumpCreated(id) = apply(state, Command::Dump(create)) else {
         panic!("no dump was created");
     };
     id

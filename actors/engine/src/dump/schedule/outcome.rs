@@ -4,7 +4,7 @@ use std::time::Duration;
 
 use super::{
     Running, Schedule,
-    books::{Errand, Job, Order, ReplicaBook, Retry, back_off},
+    state::{Effect, Job, QueuedEffect, ReplicaState, Retry, back_off},
 };
 use crate::{
     cluster::{DumpTable, FinishedRange, TableFailure},
@@ -14,15 +14,15 @@ use crate::{
 
 /// A table fails after this many read errors of one range. With back-off, that is about 15 minutes
 /// on a dump source that appears healthy.
-pub const RANGE_TRIES_MAX: u32 = 10;
+pub const RANGE_ATTEMPTS_MAX: u32 = 10;
 
 /// Number of immediate retries of a range whose consumer disconnected. Later retries use back-off,
 /// because a row in the range may be what crashes the consumer.
-pub(super) const FREE_TRIES_MAX: u32 = 3;
+pub(super) const IMMEDIATE_RETRIES_MAX: u32 = 3;
 
 /// The reason why a range was returned unfinished.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub enum Setback {
+pub enum RangeFailure {
     /// The consumer disconnected.
     Disconnected,
     /// No sufficiently recent snapshot was available in time. Any other range would currently fail
@@ -31,13 +31,13 @@ pub enum Setback {
     /// The consumer requeued a row, or accepted no rows for too long. Holds the reason.
     Consumer(String),
     /// A read error, which may be transient.
-    Unread(TableFailure),
+    ReadError(TableFailure),
     /// The reading node is down or did not accept the range. The range itself is not at fault.
     NodeLost(String),
     /// The table was rewritten.
     Rewritten(String),
     /// A permanent error in reading the table.
-    Final(TableFailure),
+    Permanent(TableFailure),
 }
 
 impl Schedule {
@@ -53,9 +53,9 @@ impl Schedule {
             return false;
         }
         range.is_read = true;
-        free_places(
+        release_capacity(
             job,
-            self.replicas.get_mut(&range.place.replica),
+            self.replicas.get_mut(&range.placement.replica),
             range.share,
         );
         true
@@ -80,7 +80,7 @@ impl Schedule {
         } else {
             bytes
         };
-        if let Some(book) = self.replicas.get_mut(&running.place.replica) {
+        if let Some(book) = self.replicas.get_mut(&running.placement.replica) {
             let paid = running.replica_charged;
             book.rates.settle(paid, if paid == 0 { 0 } else { read });
         }
@@ -118,19 +118,19 @@ impl Schedule {
     /// Reports that a finished range could not be committed. The range is assigned again.
     pub fn not_recorded(&mut self, ticket: u64, reason: &str, now: Duration) {
         if let Some(mut running) = self.recording.remove(&ticket) {
-            reason.clone_into(&mut running.tries.reason);
-            running.tries.pause_count += 1;
-            let due = now + back_off(running.tries.pause_count);
-            self.put_back(running, due);
+            reason.clone_into(&mut running.attempts.reason);
+            running.attempts.pause_count += 1;
+            let due = now + back_off(running.attempts.pause_count);
+            self.requeue(running, due);
         }
     }
 
     /// Takes back a range that was not fully acknowledged. Returns whether the ticket was running.
-    pub fn give_up(&mut self, ticket: u64, setback: Setback, now: Duration) -> bool {
+    pub fn give_up(&mut self, ticket: u64, setback: RangeFailure, now: Duration) -> bool {
         let Some(mut running) = self.release(ticket) else {
             return false;
         };
-        if let Some(book) = self.replicas.get_mut(&running.place.replica) {
+        if let Some(book) = self.replicas.get_mut(&running.placement.replica) {
             book.rates
                 .settle(running.replica_charged, running.read_at_most(now));
         }
@@ -138,36 +138,36 @@ impl Schedule {
             return true;
         };
         job.given_up_count += 1;
-        let tries = &mut running.tries;
+        let tries = &mut running.attempts;
         tries.count += 1;
         tries.reason = reason(&setback);
         let (dump, table, generation) = (running.dump, running.table, running.generation);
-        let (mut errand, mut is_free, mut from) = (None, false, now);
+        let (mut effect, mut is_free, mut from) = (None, false, now);
         match setback {
-            Setback::TooOld(_) => {
+            RangeFailure::TooOld(_) => {
                 tries.pause_count += 1;
-                tries.avoid = Some(running.place.replica.clone());
+                tries.avoid = Some(running.placement.replica.clone());
                 // Delay this range past the dump's back-off, so that other tables go first in case
                 // this one is locked.
                 from = pause_all(job, now);
             }
-            Setback::Disconnected | Setback::NodeLost(_) => {
+            RangeFailure::Disconnected | RangeFailure::NodeLost(_) => {
                 tries.free_count += 1;
-                is_free = tries.free_count <= FREE_TRIES_MAX;
+                is_free = tries.free_count <= IMMEDIATE_RETRIES_MAX;
                 tries.pause_count += u32::from(!is_free);
-                if matches!(setback, Setback::NodeLost(_)) {
-                    tries.avoid_node = Some(running.place.node.clone());
+                if matches!(setback, RangeFailure::NodeLost(_)) {
+                    tries.avoid_node = Some(running.placement.node.clone());
                 }
             }
-            Setback::Consumer(_) => tries.pause_count += 1,
-            Setback::Unread(failure) => {
+            RangeFailure::Consumer(_) => tries.pause_count += 1,
+            RangeFailure::ReadError(failure) => {
                 tries.pause_count += 1;
                 tries.failure_count += 1;
-                tries.avoid = Some(running.place.replica.clone());
-                tries.avoid_node = Some(running.place.node.clone());
-                if tries.failure_count >= RANGE_TRIES_MAX {
-                    let failure = gave_up(&failure, tries.failure_count);
-                    errand = Some(Errand::Fail {
+                tries.avoid = Some(running.placement.replica.clone());
+                tries.avoid_node = Some(running.placement.node.clone());
+                if tries.failure_count >= RANGE_ATTEMPTS_MAX {
+                    let failure = retries_exhausted(&failure, tries.failure_count);
+                    effect = Some(Effect::Fail {
                         dump,
                         table,
                         generation,
@@ -175,12 +175,12 @@ impl Schedule {
                     });
                 }
             }
-            Setback::Rewritten(what) => {
+            RangeFailure::Rewritten(what) => {
                 let found = job.dump.table(table);
-                errand = Some(after_rewrite(found, what, (dump, table, generation)));
+                effect = Some(after_rewrite(found, what, (dump, table, generation)));
             }
-            Setback::Final(failure) => {
-                errand = Some(Errand::Fail {
+            RangeFailure::Permanent(failure) => {
+                effect = Some(Effect::Fail {
                     dump,
                     table,
                     generation,
@@ -188,41 +188,41 @@ impl Schedule {
                 });
             }
         }
-        let due = if is_free || errand.is_some() {
+        let due = if is_free || effect.is_some() {
             now
         } else {
             pause(job, tries.pause_count, from)
         };
-        if let Some(errand) = errand {
-            self.order(errand, now);
+        if let Some(effect) = effect {
+            self.queue_effect(effect, now);
         }
-        self.put_back(running, due);
+        self.requeue(running, due);
         true
     }
 
     /// Returns the next due effect and marks it as running. Report the result with
-    /// [`Self::errand_done`].
-    pub fn next_errand(&mut self, now: Duration) -> Option<Errand> {
-        let is_due = |order: &&mut Order| !order.is_running && order.due <= now;
-        let order = self.errands.iter_mut().find(is_due)?;
+    /// [`Self::effect_done`].
+    pub fn next_effect(&mut self, now: Duration) -> Option<Effect> {
+        let is_due = |order: &&mut QueuedEffect| !order.is_running && order.due <= now;
+        let order = self.effects.iter_mut().find(is_due)?;
         order.is_running = true;
-        Some(order.errand.clone())
+        Some(order.effect.clone())
     }
 
     /// Records the result of an effect. A successful one must already be in the cluster state that
     /// [`Self::sync`] has seen. A failed one is retried later.
-    pub fn errand_done(&mut self, errand: &Errand, is_done: bool, now: Duration) {
-        let is_it = |order: &Order| order.errand.about() == errand.about();
-        let Some(index) = self.errands.iter().position(is_it) else {
+    pub fn effect_done(&mut self, effect: &Effect, is_done: bool, now: Duration) {
+        let is_it = |order: &QueuedEffect| order.effect.target() == effect.target();
+        let Some(index) = self.effects.iter().position(is_it) else {
             return;
         };
         if is_done {
-            self.errands.remove(index);
-            let (dump, table, _) = errand.about();
+            self.effects.remove(index);
+            let (dump, table, _) = effect.target();
             if let Some(job) = self.jobs.get_mut(&dump) {
-                job.set_errand(table, false);
+                job.set_pending_effect(table, false);
             }
-        } else if let Some(order) = self.errands.get_mut(index) {
+        } else if let Some(order) = self.effects.get_mut(index) {
             order.is_running = false;
             order.failure_count += 1;
             order.due = now + back_off(order.failure_count);
@@ -231,16 +231,16 @@ impl Schedule {
 
     /// Returns a dump source that can be queried for the table layouts of `source`.
     #[must_use]
-    pub fn replica_to_ask(&self, source: &str) -> Option<&str> {
+    pub fn replica_for_planning(&self, source: &str) -> Option<&str> {
         let usable = self.replicas.iter().filter(|(_, book)| book.is_of(source));
-        let rank = |(name, book): &(&String, &ReplicaBook)| {
+        let rank = |(name, book): &(&String, &ReplicaState)| {
             (self.free_ranges(name, book) == 0, book.load())
         };
         usable.min_by_key(rank).map(|(name, _)| name.as_str())
     }
 
-    pub(super) fn order(&mut self, errand: Errand, now: Duration) {
-        let (dump, table, generation) = errand.about();
+    pub(super) fn queue_effect(&mut self, effect: Effect, now: Duration) {
+        let (dump, table, generation) = effect.target();
         let Some(job) = self.jobs.get_mut(&dump) else {
             return;
         };
@@ -248,10 +248,10 @@ impl Schedule {
             .dump
             .table(table)
             .is_some_and(|found| found.generation == generation && found.failure.is_none());
-        if is_present && !job.has_errand(table) {
-            job.set_errand(table, true);
-            self.errands.push_back(Order {
-                errand,
+        if is_present && !job.has_pending_effect(table) {
+            job.set_pending_effect(table, true);
+            self.effects.push_back(QueuedEffect {
+                effect,
                 due: now,
                 is_running: false,
                 failure_count: 0,
@@ -263,27 +263,27 @@ impl Schedule {
     fn release(&mut self, ticket: u64) -> Option<Running> {
         let running = self.running.remove(&ticket)?;
         if !running.is_read {
-            let book = self.replicas.get_mut(&running.place.replica);
-            free_places(self.jobs.get_mut(&running.dump), book, running.share);
+            let book = self.replicas.get_mut(&running.placement.replica);
+            release_capacity(self.jobs.get_mut(&running.dump), book, running.share);
         }
         Some(running)
     }
 
-    fn put_back(&mut self, running: Running, due: Duration) {
+    fn requeue(&mut self, running: Running, due: Duration) {
         if let Some(job) = self.jobs.get_mut(&running.dump) {
             let retry = Retry {
                 table: running.table,
                 generation: running.generation,
                 extent: running.extent,
-                tries: running.tries,
+                attempts: running.attempts,
             };
-            job.put_back(due, retry);
+            job.requeue(due, retry);
         }
     }
 }
 
 /// Frees the concurrency slots and the rate share of a range that is no longer being read.
-fn free_places(job: Option<&mut Job>, book: Option<&mut ReplicaBook>, share: u64) {
+fn release_capacity(job: Option<&mut Job>, book: Option<&mut ReplicaState>, share: u64) {
     if let Some(job) = job {
         job.reading = job.reading.saturating_sub(1);
     }
@@ -299,10 +299,10 @@ fn after_rewrite(
     found: Option<&DumpTable>,
     what: String,
     (dump, table, generation): (DumpId, u32, u32),
-) -> Errand {
+) -> Effect {
     let is_whole = found.is_none_or(|found| found.wanted.ranges().is_none());
     if is_whole {
-        return Errand::Replan {
+        return Effect::Replan {
             dump,
             table,
             generation,
@@ -312,7 +312,7 @@ fn after_rewrite(
         code: codes::dump::PAGES_MOVED.code.to_owned(),
         text: format!("the manually specified page ranges now refer to different rows: {what}"),
     };
-    Errand::Fail {
+    Effect::Fail {
         dump,
         table,
         generation,
@@ -337,20 +337,20 @@ fn pause_all(job: &mut Job, now: Duration) -> Duration {
     job.late_until
 }
 
-fn reason(setback: &Setback) -> String {
+fn reason(setback: &RangeFailure) -> String {
     match setback {
-        Setback::Disconnected => "the consumer disconnected".to_owned(),
-        Setback::TooOld(reason)
-        | Setback::Consumer(reason)
-        | Setback::Rewritten(reason)
-        | Setback::NodeLost(reason) => reason.clone(),
-        Setback::Unread(failure) | Setback::Final(failure) => {
+        RangeFailure::Disconnected => "the consumer disconnected".to_owned(),
+        RangeFailure::TooOld(reason)
+        | RangeFailure::Consumer(reason)
+        | RangeFailure::Rewritten(reason)
+        | RangeFailure::NodeLost(reason) => reason.clone(),
+        RangeFailure::ReadError(failure) | RangeFailure::Permanent(failure) => {
             format!("{}: {}", failure.code, failure.text)
         }
     }
 }
 
-fn gave_up(last: &TableFailure, try_count: u32) -> TableFailure {
+fn retries_exhausted(last: &TableFailure, try_count: u32) -> TableFailure {
     TableFailure {
         code: codes::dump::RANGE_FAILED.code.to_owned(),
         text: format!(

@@ -13,11 +13,11 @@ use std::time::Duration;
 
 /// Accounting for one dump source's rate limit.
 #[derive(Clone, Debug, Default)]
-pub(super) struct RateBook {
+pub(super) struct RateLimiter {
     /// Bytes per second. `None` means unlimited.
     limit: Option<u64>,
     /// Sum of the shares of the ranges being read.
-    given: u64,
+    granted: u64,
     /// No range may start before this time.
     paid_until: Duration,
 }
@@ -32,7 +32,7 @@ pub(super) enum Share {
     Nothing,
 }
 
-impl RateBook {
+impl RateLimiter {
     /// Sets the limit. A changed limit clears the outstanding charges, because those reads kept to
     /// the previous limit.
     pub(super) fn set_limit(&mut self, limit: Option<u64>) {
@@ -44,7 +44,7 @@ impl RateBook {
 
     /// Returns the time at which the limit has covered all bytes charged so far. `None` without a
     /// limit.
-    pub(super) fn rested_at(&self) -> Option<Duration> {
+    pub(super) fn available_at(&self) -> Option<Duration> {
         self.limit.map(|_| self.paid_until)
     }
 
@@ -54,7 +54,7 @@ impl RateBook {
             return Share::Unlimited;
         };
         let part = (limit / u64::from(parts.max(1))).max(1);
-        let left = limit.saturating_sub(self.given);
+        let left = limit.saturating_sub(self.granted);
         // A tiny share would make the range take far too long.
         if self.paid_until > now || left < part.div_ceil(2) {
             return Share::Nothing;
@@ -66,7 +66,7 @@ impl RateBook {
     /// Grants `share` to a starting range and charges its estimated size. Returns the bytes
     /// charged.
     pub(super) fn begin(&mut self, share: u64, guess: u64, now: Duration) -> u64 {
-        self.given = self.given.saturating_add(share);
+        self.granted = self.granted.saturating_add(share);
         self.paid_until = self.paid_until.max(now);
         self.pay(guess, 0);
         self.limit.map_or(0, |_| guess)
@@ -74,7 +74,7 @@ impl RateBook {
 
     /// Releases the share of a range that is no longer being read.
     pub(super) const fn end(&mut self, share: u64) {
-        self.given = self.given.saturating_sub(share);
+        self.granted = self.granted.saturating_sub(share);
     }
 
     /// Corrects a range's estimated charge to its actual size.
@@ -105,16 +105,16 @@ mod tests {
 
     const START: Duration = Duration::from_secs(1);
 
-    fn book(limit: u64) -> RateBook {
-        RateBook {
+    fn limiter(limit: u64) -> RateLimiter {
+        RateLimiter {
             limit: Some(limit),
-            ..RateBook::default()
+            ..RateLimiter::default()
         }
     }
 
     #[test]
     fn parts_are_equal_and_never_more_than_the_limit_together() {
-        let mut book = book(100);
+        let mut book = limiter(100);
         assert_eq!(book.share(2, START), Share::Bytes(50, 2));
         book.begin(50, 0, START);
         // The limit must now be split three ways.
@@ -129,7 +129,7 @@ mod tests {
 
     #[test]
     fn what_was_read_is_paid_before_more_is() {
-        let mut book = book(100);
+        let mut book = limiter(100);
         book.begin(100, 50, START);
         book.end(100);
         assert_eq!(book.share(1, START), Share::Nothing);
@@ -142,7 +142,7 @@ mod tests {
 
     #[test]
     fn without_a_limit_nothing_is_counted() {
-        let mut book = RateBook::default();
+        let mut book = RateLimiter::default();
         book.begin(0, u64::MAX, START);
         assert_eq!(book.share(1, START), Share::Unlimited);
     }
@@ -153,7 +153,7 @@ mod tests {
             limit in 1_u64..1_000,
             steps in proptest::collection::vec((0_u32..9, any::<bool>()), 1..60),
         ) {
-            let mut book = book(limit);
+            let mut book = limiter(limit);
             let mut given: Vec<u64> = Vec::new();
             for (parts, is_end) in steps {
                 if is_end && let Some(share) = given.pop() {

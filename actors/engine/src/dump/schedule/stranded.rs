@@ -2,11 +2,11 @@
 
 use std::time::Duration;
 
-use super::{Errand, Schedule};
+use super::{Effect, Schedule};
 
 /// A replica that is down or lagging for this long loses its tables, which restart on another dump
 /// source. Waiting out a shorter outage is cheaper than restarting.
-const UNFIT_MAX: Duration = Duration::from_secs(60);
+const UNAVAILABLE_TIMEOUT: Duration = Duration::from_secs(60);
 
 impl Schedule {
     /// Requests a replan of the tables whose replica was removed or has been unavailable for too
@@ -17,13 +17,13 @@ impl Schedule {
             .map(|(name, book)| self.is_ready(name, book))
             .collect();
         for (book, is_ready) in self.replicas.values_mut().zip(ready) {
-            book.unfit_since = (!is_ready).then_some(book.unfit_since.unwrap_or(now));
+            book.unavailable_since = (!is_ready).then_some(book.unavailable_since.unwrap_or(now));
         }
-        let mut errands = Vec::new();
+        let mut effects = Vec::new();
         for job in self.jobs.values().filter(|job| job.is_active()) {
             let source = &job.dump.source;
             let mut books = self.replicas.values();
-            if !books.any(|book| book.is_of(source) && book.unfit_since.is_none()) {
+            if !books.any(|book| book.is_of(source) && book.unavailable_since.is_none()) {
                 continue;
             }
             for (index, table) in (0..).zip(&job.dump.tables) {
@@ -33,14 +33,17 @@ impl Schedule {
                     continue;
                 };
                 let book = self.replicas.get(&pin.replica);
-                let book = book.filter(|book| book.is_of(source) && book.has(table));
+                let book = book.filter(|book| book.is_of(source) && book.has_pages_of(table));
                 let is_lost = book.is_none_or(|book| {
-                    book.unfit_since
-                        .is_some_and(|since| since + UNFIT_MAX <= now)
+                    book.unavailable_since
+                        .is_some_and(|since| since + UNAVAILABLE_TIMEOUT <= now)
                 });
-                if is_lost && table.failure.is_none() && !table.is_done() && !job.has_errand(index)
+                if is_lost
+                    && table.failure.is_none()
+                    && !table.is_done()
+                    && !job.has_pending_effect(index)
                 {
-                    errands.push(Errand::Replan {
+                    effects.push(Effect::Replan {
                         dump: job.dump.id,
                         table: index,
                         generation: table.generation,
@@ -48,9 +51,9 @@ impl Schedule {
                 }
             }
         }
-        let is_any = !errands.is_empty();
-        for errand in errands {
-            self.order(errand, now);
+        let is_any = !effects.is_empty();
+        for effect in effects {
+            self.queue_effect(effect, now);
         }
         is_any
     }

@@ -1,16 +1,16 @@
 //! Tests of the dump scheduler's invariants, and their shared harness.
 
+mod failures;
 mod model;
 mod pace;
-mod places;
-mod setbacks;
+mod placement;
 mod status;
 
-use super::{fixtures::*, outcome::FREE_TRIES_MAX, *};
+use super::{fixtures::*, outcome::IMMEDIATE_RETRIES_MAX, *};
 use crate::{
     cluster::{
-        Answer, Command, DumpAction, DumpCommand, DumpOptions, DumpState, PROTOCOL_SECOND,
-        PlannedTable, Refusal, TableFailure, WantedPages,
+        Command, CommandResponse, DumpAction, DumpCommand, DumpOptions, DumpState,
+        PROTOCOL_PUBLICATION_OID, PageSelection, PlannedTable, Rejection, TableFailure,
         fixtures::{remove_source, with_sources},
     },
     dump::{DumpStatus, PageRange},
@@ -35,17 +35,17 @@ fn cooling(count: u64) -> DumpOptions {
 
 /// Returns the command that the controller would propose for an effect. A replanned table gets
 /// `pages_end` pages.
-fn proposal(errand: &Errand, pages_end: u32, at: PgTime) -> Command {
-    let (dump, table, generation) = errand.about();
-    Command::Dump(match errand.clone() {
-        Errand::Replan { .. } => DumpCommand::ReplanTable {
+fn proposal(effect: &Effect, pages_end: u32, at: PgTime) -> Command {
+    let (dump, table, generation) = effect.target();
+    Command::Dump(match effect.clone() {
+        Effect::Replan { .. } => DumpCommand::ReplanTable {
             dump,
             table,
             generation,
             plan: Box::new(new_layout(table + 1, pages_end)),
             at,
         },
-        Errand::Fail { failure, .. } => DumpCommand::FailTable {
+        Effect::Fail { failure, .. } => DumpCommand::FailTable {
             dump,
             table,
             generation,
@@ -56,15 +56,19 @@ fn proposal(errand: &Errand, pages_end: u32, at: PgTime) -> Command {
 }
 
 /// Test harness: a cluster state, the schedule that follows it, and the current time.
-struct World {
+struct Harness {
     state: State,
     schedule: Schedule,
     now: Duration,
 }
 
-impl World {
+impl Harness {
     /// Sets a dump source's rate limit.
-    fn try_set_rate(&mut self, replica: &str, rate: Option<u64>) -> Result<Answer, Refusal> {
+    fn try_set_rate(
+        &mut self,
+        replica: &str,
+        rate: Option<u64>,
+    ) -> Result<CommandResponse, Rejection> {
         let name = replica.to_owned();
         self.state.apply(Command::SetReplicaRate { name, rate })
     }
@@ -76,22 +80,22 @@ impl World {
     /// Creates dump sources `r1`, `r2` … of `shop`, with the given concurrency limits.
     fn new(ranges_max: &[u32]) -> Self {
         let mut state = with_sources(&["shop", "audit"]);
-        state.added.protocol = PROTOCOL_SECOND;
+        state.added.protocol = PROTOCOL_PUBLICATION_OID;
         for (number, ranges_max) in (1..).zip(ranges_max) {
             let replica = replica(&format!("r{number}"), "shop", *ranges_max);
             apply(&mut state, Command::AddReplica(Box::new(replica)));
         }
-        let mut world = Self {
+        let mut harness = Self {
             state,
             schedule: Schedule::new(0),
             now: seconds(100),
         };
-        world.agree();
-        world
+        harness.sync();
+        harness
     }
 
     /// Syncs the schedule with the cluster state and marks all dump sources as ready.
-    fn agree(&mut self) {
+    fn sync(&mut self) {
         self.schedule.sync(&self.state);
         for name in self.state.replicas.keys() {
             self.schedule.set_health(name, READY);
@@ -110,7 +114,7 @@ impl World {
         tables: Vec<PlannedTable>,
     ) -> DumpId {
         let id = create(&mut self.state, consumer, options, tables);
-        self.agree();
+        self.sync();
         id
     }
 
@@ -138,31 +142,31 @@ impl World {
             .finished(ticket, row_count, bytes, self.now)
             .expect("a running ticket");
         record(&mut self.state, range);
-        self.agree();
+        self.sync();
         self.schedule.recorded(ticket);
     }
 
-    fn give_up(&mut self, ticket: u64, setback: Setback) {
-        assert!(self.schedule.give_up(ticket, setback, self.now));
+    fn give_up(&mut self, ticket: u64, failure: RangeFailure) {
+        assert!(self.schedule.give_up(ticket, failure, self.now));
     }
 
     fn act(&mut self, id: DumpId, action: DumpAction) {
         act(&mut self.state, id, action);
-        self.agree();
+        self.sync();
     }
 
-    fn apply(&mut self, command: Command) -> Answer {
-        let answer = apply(&mut self.state, command);
-        self.agree();
-        answer
+    fn apply(&mut self, command: Command) -> CommandResponse {
+        let response = apply(&mut self.state, command);
+        self.sync();
+        response
     }
 
     fn next_due(&self) -> Option<Duration> {
         self.schedule.next_due(self.now)
     }
 
-    fn next_errand(&mut self) -> Option<Errand> {
-        self.schedule.next_errand(self.now)
+    fn next_effect(&mut self) -> Option<Effect> {
+        self.schedule.next_effect(self.now)
     }
 
     fn status(&self, id: DumpId) -> DumpStatus {
@@ -193,46 +197,46 @@ fn pages(assignment: &Assignment) -> (u32, u32) {
 
 #[test]
 fn pages_come_first_and_the_sweep_once_all_are_recorded() {
-    let mut world = World::new(&[4]);
-    let id = world.create("a", small(4), 16);
-    let (first, second) = (world.pull("a").unwrap(), world.pull("a").unwrap());
+    let mut harness = Harness::new(&[4]);
+    let id = harness.create("a", small(4), 16);
+    let (first, second) = (harness.pull("a").unwrap(), harness.pull("a").unwrap());
     assert_eq!((pages(&first), pages(&second)), ((0, 7), (8, u32::MAX)));
     assert_eq!(first.at_least, Lsn(5), "the plan's position");
-    assert_eq!(world.pull("a"), None);
-    world.finish(second.ticket);
-    assert_eq!(world.pull("a"), None, "one is still running");
+    assert_eq!(harness.pull("a"), None);
+    harness.finish(second.ticket);
+    assert_eq!(harness.pull("a"), None, "one is still running");
 
-    let range = world
+    let range = harness
         .schedule
-        .finished(first.ticket, 1, 1, world.now)
+        .finished(first.ticket, 1, 1, harness.now)
         .unwrap();
-    assert_eq!(world.pull("a"), None, "it is not recorded yet");
-    record(&mut world.state, range);
-    world.agree();
-    world.schedule.recorded(first.ticket);
-    let sweep = world.pull("a").unwrap();
+    assert_eq!(harness.pull("a"), None, "it is not recorded yet");
+    record(&mut harness.state, range);
+    harness.sync();
+    harness.schedule.recorded(first.ticket);
+    let sweep = harness.pull("a").unwrap();
     assert_eq!(sweep.extent, Extent::Sweep { since_xid: 700 });
-    assert_eq!(world.pull("a"), None);
-    world.finish(sweep.ticket);
-    assert_eq!(world.state_of(id), DumpState::Finished);
-    assert_eq!(world.pull("a"), None);
+    assert_eq!(harness.pull("a"), None);
+    harness.finish(sweep.ticket);
+    assert_eq!(harness.state_of(id), DumpState::Finished);
+    assert_eq!(harness.pull("a"), None);
 }
 
 #[test]
 fn an_empty_table_is_one_range_without_end() {
-    let mut world = World::new(&[1]);
-    let id = world.create("a", small(1), 0);
-    assert_eq!(world.drain("a"), [Extent::Pages(PageRange::ALL)]);
-    assert_eq!(world.state_of(id), DumpState::Finished);
+    let mut harness = Harness::new(&[1]);
+    let id = harness.create("a", small(1), 0);
+    assert_eq!(harness.drain("a"), [Extent::Pages(PageRange::ALL)]);
+    assert_eq!(harness.state_of(id), DumpState::Finished);
 }
 
 #[test]
 fn only_the_asking_subscription_gets_ranges() {
-    let mut world = World::new(&[4]);
-    world.create("a", small(4), 100);
-    assert_eq!(world.pull("b"), None);
-    assert_eq!(world.schedule.pull(("audit", "a"), "", world.now), None);
-    assert!(world.pull("a").is_some());
+    let mut harness = Harness::new(&[4]);
+    harness.create("a", small(4), 100);
+    assert_eq!(harness.pull("b"), None);
+    assert_eq!(harness.schedule.pull(("audit", "a"), "", harness.now), None);
+    assert!(harness.pull("a").is_some());
 }
 
 #[test]
@@ -243,47 +247,47 @@ fn neither_replica_nor_dump_has_more_ranges_than_it_may() {
         (vec![1, 2], 9, 3),
         (vec![], 2, 0),
     ] {
-        let mut world = World::new(&ranges_max);
-        world.create("a", small(parallel), 1_000);
-        let count = std::iter::from_fn(|| world.pull("a")).count();
+        let mut harness = Harness::new(&ranges_max);
+        harness.create("a", small(parallel), 1_000);
+        let count = std::iter::from_fn(|| harness.pull("a")).count();
         assert_eq!(count, wanted, "{ranges_max:?} {parallel}");
     }
 }
 
 #[test]
 fn a_range_that_was_read_makes_room_for_the_next_before_it_is_finished() {
-    let mut world = World::new(&[1]);
-    world.create("a", small(1), 1_000);
-    let first = world.pull("a").unwrap();
-    assert_eq!(world.pull("a"), None);
-    assert!(world.schedule.read(first.ticket));
-    assert!(!world.schedule.read(first.ticket), "once");
-    let second = world.pull("a").unwrap();
+    let mut harness = Harness::new(&[1]);
+    harness.create("a", small(1), 1_000);
+    let first = harness.pull("a").unwrap();
+    assert_eq!(harness.pull("a"), None);
+    assert!(harness.schedule.read(first.ticket));
+    assert!(!harness.schedule.read(first.ticket), "once");
+    let second = harness.pull("a").unwrap();
     assert_ne!(pages(&second), pages(&first));
-    assert_eq!(world.pull("a"), None);
-    world.finish(first.ticket);
-    assert_eq!(world.pull("a"), None, "its place was free before");
-    world.give_up(second.ticket, Setback::Disconnected);
-    let again = world.pull("a").unwrap();
+    assert_eq!(harness.pull("a"), None);
+    harness.finish(first.ticket);
+    assert_eq!(harness.pull("a"), None, "its place was free before");
+    harness.give_up(second.ticket, RangeFailure::Disconnected);
+    let again = harness.pull("a").unwrap();
     assert_eq!(pages(&again), pages(&second));
-    assert!(!world.schedule.read(second.ticket), "another try");
+    assert!(!harness.schedule.read(second.ticket), "another try");
 }
 
 #[test]
 fn the_least_loaded_replica_reads_and_equal_ones_take_turns() {
-    let mut world = World::new(&[2, 4]);
-    world.create("a", small(9), 1_000);
-    let replicas: Vec<_> = std::iter::from_fn(|| world.pull("a"))
+    let mut harness = Harness::new(&[2, 4]);
+    harness.create("a", small(9), 1_000);
+    let replicas: Vec<_> = std::iter::from_fn(|| harness.pull("a"))
         .map(|assignment| assignment.replica)
         .collect();
     assert_eq!(replicas, ["r1", "r2", "r2", "r1", "r2", "r2"]);
 
-    let mut world = World::new(&[4, 4]);
-    world.create("a", small(1), 1_000);
+    let mut harness = Harness::new(&[4, 4]);
+    harness.create("a", small(1), 1_000);
     let mut replicas = Vec::new();
     for _ in 0..4 {
-        let assignment = world.pull("a").unwrap();
-        world.finish(assignment.ticket);
+        let assignment = harness.pull("a").unwrap();
+        harness.finish(assignment.ticket);
         replicas.push(assignment.replica);
     }
     assert_eq!(replicas, ["r1", "r2", "r1", "r2"]);
@@ -299,70 +303,70 @@ fn a_replica_that_is_not_ready_or_of_another_source_reads_nothing() {
     let what = "locks".to_owned();
     for health in [
         ReplicaHealth::Unknown,
-        ReplicaHealth::Behind { lag },
+        ReplicaHealth::Lagging { lag },
         ReplicaHealth::Busy { lag, what },
         unusable,
     ] {
-        let mut world = World::new(&[1]);
-        world.create("a", small(1), 10);
-        world.schedule.set_health("r1", health.clone());
-        assert_eq!(world.pull("a"), None, "{health:?}");
-        world.schedule.set_health("r1", READY);
-        assert!(world.pull("a").is_some());
+        let mut harness = Harness::new(&[1]);
+        harness.create("a", small(1), 10);
+        harness.schedule.set_health("r1", health.clone());
+        assert_eq!(harness.pull("a"), None, "{health:?}");
+        harness.schedule.set_health("r1", READY);
+        assert!(harness.pull("a").is_some());
     }
-    let mut world = World::new(&[]);
+    let mut harness = Harness::new(&[]);
     let stranger = Command::AddReplica(Box::new(replica("x", "audit", 1)));
-    apply(&mut world.state, stranger);
-    world.create("a", small(1), 10);
-    assert_eq!(world.pull("a"), None);
+    apply(&mut harness.state, stranger);
+    harness.create("a", small(1), 10);
+    assert_eq!(harness.pull("a"), None);
 }
 
 #[test]
 fn a_paused_or_cancelled_dump_hands_out_nothing_and_its_running_ranges_count() {
     for action in [DumpAction::Pause, DumpAction::Cancel] {
-        let mut world = World::new(&[4]);
-        let id = world.create("a", small(4), 100);
-        let running = world.pull("a").unwrap();
-        world.act(id, action);
-        assert_eq!(world.pull("a"), None);
-        world.finish(running.ticket);
-        assert_eq!(world.state.dumps[&id].tables[0].range_count, 1);
-        assert_eq!(world.pull("a"), None);
+        let mut harness = Harness::new(&[4]);
+        let id = harness.create("a", small(4), 100);
+        let running = harness.pull("a").unwrap();
+        harness.act(id, action);
+        assert_eq!(harness.pull("a"), None);
+        harness.finish(running.ticket);
+        assert_eq!(harness.state.dumps[&id].tables[0].range_count, 1);
+        assert_eq!(harness.pull("a"), None);
         if action == DumpAction::Pause {
-            world.act(id, DumpAction::Resume);
-            assert_eq!(world.pull_pages("a"), Some((8, 15)));
+            harness.act(id, DumpAction::Resume);
+            assert_eq!(harness.pull_pages("a"), Some((8, 15)));
         }
     }
 }
 
 #[test]
 fn a_schedule_built_anew_goes_on_where_the_state_is() {
-    let mut world = World::new(&[4]);
-    let id = world.create("a", small(4), 32);
-    let tickets: Vec<_> = (0..3).map(|_| world.pull("a").unwrap().ticket).collect();
-    world.finish(tickets[1]);
-    world.schedule = Schedule::new(world.schedule.last_ticket());
-    world.agree();
-    let pulled: Vec<_> = std::iter::from_fn(|| world.pull_pages("a")).collect();
+    let mut harness = Harness::new(&[4]);
+    let id = harness.create("a", small(4), 32);
+    let tickets: Vec<_> = (0..3).map(|_| harness.pull("a").unwrap().ticket).collect();
+    harness.finish(tickets[1]);
+    harness.schedule = Schedule::new(harness.schedule.last_ticket());
+    harness.sync();
+    let pulled: Vec<_> = std::iter::from_fn(|| harness.pull_pages("a")).collect();
     assert_eq!(pulled, [(0, 7), (16, 23), (24, u32::MAX)]);
-    let stranger = world.schedule.finished(tickets[0], 1, 1, world.now);
+    let stranger = harness.schedule.finished(tickets[0], 1, 1, harness.now);
     assert_eq!(stranger, None, "a ticket of the earlier life");
     assert!(
-        !world
+        !harness
             .schedule
-            .give_up(tickets[2], Setback::Disconnected, world.now)
+            .give_up(tickets[2], RangeFailure::Disconnected, harness.now)
     );
-    assert_eq!(world.state_of(id), DumpState::Active);
+    assert_eq!(harness.state_of(id), DumpState::Active);
 }
 
 #[test]
 fn ranges_given_by_hand_are_handed_out_as_they_are() {
-    let mut world = World::new(&[1]);
+    let mut harness = Harness::new(&[1]);
     let given = [(40, 49), (0, 0), (3, 900), (0, 0)].map(|(first, last)| PageRange { first, last });
     let mut table = plan(1, 50);
-    table.wanted = WantedPages::Ranges(given.to_vec());
-    let id = world.create_with("a", small(1), vec![table]);
-    let extents = world.drain("a");
+    table.wanted = PageSelection::Ranges(given.to_vec());
+    let id = harness.create_with("a", small(1), vec![table]);
+    let extents = harness.drain("a");
     let wanted = [given[0], given[1], given[2]].map(Extent::Pages);
     assert_eq!(
         extents[..3],
@@ -370,27 +374,27 @@ fn ranges_given_by_hand_are_handed_out_as_they_are() {
         "what is finished already does not come again"
     );
     assert_eq!(extents[3], Extent::Sweep { since_xid: 700 });
-    assert_eq!(world.state_of(id), DumpState::Finished);
+    assert_eq!(harness.state_of(id), DumpState::Finished);
 }
 
 #[test]
 fn tables_come_one_after_another_and_all_of_them() {
-    let mut world = World::new(&[2]);
+    let mut harness = Harness::new(&[2]);
     let tables = (1..=1_000).map(|oid| plan(oid, 4)).collect();
-    let id = world.create_with("a", small(2), tables);
-    assert_eq!(world.drain("a").len(), 1_000);
-    assert_eq!(world.state_of(id), DumpState::Finished);
+    let id = harness.create_with("a", small(2), tables);
+    assert_eq!(harness.drain("a").len(), 1_000);
+    assert_eq!(harness.state_of(id), DumpState::Finished);
 }
 
 #[test]
 fn ten_thousand_ranges_are_handed_out_each_once() {
-    let mut world = World::new(&[64]);
-    let id = world.create("a", small(64), 80_000);
+    let mut harness = Harness::new(&[64]);
+    let id = harness.create("a", small(64), 80_000);
     let mut pages = crate::dump::PageSet::new();
     let mut running = VecDeque::new();
     let mut count = 0;
     loop {
-        while let Some(assignment) = world.pull("a") {
+        while let Some(assignment) = harness.pull("a") {
             if let Extent::Pages(range) = assignment.extent {
                 assert!(pages.insert(range), "{range} came twice");
                 count += 1;
@@ -401,10 +405,10 @@ fn ten_thousand_ranges_are_handed_out_each_once() {
         let Some(ticket) = running.remove(running.len() / 2) else {
             break;
         };
-        world.finish(ticket);
+        harness.finish(ticket);
     }
     // Fewer bytes were delivered than estimated, so ranges grew, by a factor of at most eight.
     assert!((1_250..=10_000).contains(&count), "{count}");
     assert!(pages.contains(PageRange::ALL));
-    assert_eq!(world.state_of(id), DumpState::Finished);
+    assert_eq!(harness.state_of(id), DumpState::Finished);
 }

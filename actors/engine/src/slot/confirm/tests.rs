@@ -17,11 +17,11 @@ const fn origin(previous: Option<Checkpoint>, resume: u64) -> Origin {
     }
 }
 
-fn known(floor: Option<Checkpoint>, attested: Option<Origin>) -> Known {
-    Known {
-        floor,
+fn positions(low_watermark: Option<Checkpoint>, attested: Option<Origin>) -> SlotPositions {
+    SlotPositions {
+        low_watermark,
         attested,
-        ..Known::default()
+        ..SlotPositions::default()
     }
 }
 
@@ -52,21 +52,21 @@ fn consumers_at_the_tail_do_not_hold_an_idle_source() {
     let mut confirmation = Confirmation::by_slot(Lsn(5), Lsn(0));
     let end = 50 + ATTEST_BYTES;
     let durable = origin(at(40, 3), end);
-    let floor = at(40, 3);
-    assert_eq!(confirmation.advance(durable, floor), Lsn(40));
-    let attest = confirmation.attest(durable, floor, START);
+    let low_watermark = at(40, 3);
+    assert_eq!(confirmation.advance(durable, low_watermark), Lsn(40));
+    let attest = confirmation.attest(durable, low_watermark, START);
     assert_eq!(attest, Some(durable));
     assert_eq!(
-        confirmation.advance(durable, floor),
+        confirmation.advance(durable, low_watermark),
         Lsn(40),
         "not agreed on"
     );
     confirmation.attested(durable);
-    assert_eq!(confirmation.advance(durable, floor), Lsn(end));
-    assert_eq!(confirmation.attest(durable, floor, START), None);
+    assert_eq!(confirmation.advance(durable, low_watermark), Lsn(end));
+    assert_eq!(confirmation.attest(durable, low_watermark, START), None);
     // New entries arrive that are not consumed yet. The confirmed LSN must not move back.
     let next = origin(at(end + 10, 3), end + 20);
-    assert_eq!(confirmation.advance(next, floor), Lsn(end));
+    assert_eq!(confirmation.advance(next, low_watermark), Lsn(end));
 }
 
 #[test]
@@ -107,16 +107,16 @@ fn what_was_let_go_while_the_log_was_the_truth_is_attested_however_little_it_is(
 fn the_only_log_is_never_behind_the_slot() {
     let (tail, nothing) = (origin(at(40, 3), 50), Origin::default());
     let gap_after = |lsn| LogStart::Gap(Some(origin(at(lsn, 3), lsn)));
-    for (tail, slot, floor, is_new, wanted) in [
-        (tail, 50, at(40, 3), false, LogStart::GoOn),
+    for (tail, slot, low_watermark, is_new, wanted) in [
+        (tail, 50, at(40, 3), false, LogStart::Resume),
         (tail, 51, at(40, 3), false, LogStart::Gap(None)),
         (tail, 51, None, false, LogStart::Gap(None)),
-        (nothing, 50, None, true, LogStart::Anew(origin(None, 50))),
+        (nothing, 50, None, true, LogStart::Reset(origin(None, 50))),
         (nothing, 50, at(40, 3), false, gap_after(40)),
         (nothing, 50, at(40, 3), true, gap_after(40)),
         (nothing, 50, None, false, LogStart::Gap(None)),
     ] {
-        let start = only_log_start(tail, Lsn(slot), floor, is_new);
+        let start = single_node_log_start(tail, Lsn(slot), low_watermark, is_new);
         assert_eq!(start, wanted, "{tail:?} {slot}");
     }
 }
@@ -125,17 +125,17 @@ fn the_only_log_is_never_behind_the_slot() {
 fn a_log_goes_on_starts_anew_or_has_a_gap() {
     let tail = origin(at(40, 3), 50);
     let attested = Some(origin(at(60, 2), 90));
-    let anew = |previous, resume| LogStart::Anew(origin(previous, resume));
-    for (slot, floor, attested, wanted) in [
-        (50, at(10, 0), None, LogStart::GoOn),
-        (20, at(60, 0), None, LogStart::GoOn),
+    let reset = |previous, resume| LogStart::Reset(origin(previous, resume));
+    for (slot, low_watermark, attested, wanted) in [
+        (50, at(10, 0), None, LogStart::Resume),
+        (20, at(60, 0), None, LogStart::Resume),
         // The slot is at the cursors, which prove that nothing is missing.
-        (60, at(60, 0), None, anew(at(59, SEQ_LAST), 60)),
-        (60, None, None, anew(at(59, SEQ_LAST), 60)),
+        (60, at(60, 0), None, reset(at(59, SEQ_LAST), 60)),
+        (60, None, None, reset(at(59, SEQ_LAST), 60)),
         // The slot is past the cursors, within an attested range without entries.
-        (80, at(60, 2), attested, anew(at(60, 2), 80)),
-        (90, at(60, 2), attested, anew(at(60, 2), 90)),
-        (60, at(60, 2), attested, anew(at(59, SEQ_LAST), 60)),
+        (80, at(60, 2), attested, reset(at(60, 2), 80)),
+        (90, at(60, 2), attested, reset(at(60, 2), 90)),
+        (60, at(60, 2), attested, reset(at(59, SEQ_LAST), 60)),
         // Another client has advanced the slot.
         (
             91,
@@ -158,8 +158,8 @@ fn a_log_goes_on_starts_anew_or_has_a_gap() {
             LogStart::Gap(Some(origin(at(70, SEQ_LAST), 71))),
         ),
     ] {
-        let start = log_start(tail, Lsn(slot), &known(floor, attested));
-        assert_eq!(start, wanted, "{slot} {floor:?} {attested:?}");
+        let start = log_start(tail, Lsn(slot), &positions(low_watermark, attested));
+        assert_eq!(start, wanted, "{slot} {low_watermark:?} {attested:?}");
     }
 }
 
@@ -167,18 +167,22 @@ fn a_log_goes_on_starts_anew_or_has_a_gap() {
 fn a_hole_is_declared_after_what_every_consumer_has_got() {
     let (tail, slot) = (origin(at(40, 3), 50), origin(at(79, SEQ_LAST), 80));
     let at_cursor = Some(origin(at(60, 1), 60));
-    for (start, floor, wanted) in [
-        (LogStart::GoOn, at(40, 3), None),
-        (LogStart::GoOn, None, None),
-        (LogStart::GoOn, at(60, 1), at_cursor),
-        (LogStart::Anew(slot), at(60, 1), at_cursor),
+    for (start, low_watermark, wanted) in [
+        (LogStart::Resume, at(40, 3), None),
+        (LogStart::Resume, None, None),
+        (LogStart::Resume, at(60, 1), at_cursor),
+        (LogStart::Reset(slot), at(60, 1), at_cursor),
         // No consumer is missing anything before the slot.
-        (LogStart::Anew(slot), None, Some(slot)),
-        (LogStart::LetGo(at_cursor), at(60, 1), at_cursor),
+        (LogStart::Reset(slot), None, Some(slot)),
+        (LogStart::ForcedAdvance(at_cursor), at(60, 1), at_cursor),
         (LogStart::Gap(None), at(40, 3), None),
     ] {
-        let declared = at_hole(start, tail, floor);
-        assert_eq!(declared, LogStart::Gap(wanted), "{start:?} {floor:?}");
+        let declared = at_open_gap(start, tail, low_watermark);
+        assert_eq!(
+            declared,
+            LogStart::Gap(wanted),
+            "{start:?} {low_watermark:?}"
+        );
     }
 }
 
@@ -186,20 +190,20 @@ fn a_hole_is_declared_after_what_every_consumer_has_got() {
 fn who_went_back_behind_the_slot_is_refused_and_is_no_gap() {
     let tail = origin(at(40, 3), 50);
     let attested = Some(origin(at(60, 2), 90));
-    let anew = |previous, resume| LogStart::Anew(origin(previous, resume));
+    let reset = |previous, resume| LogStart::Reset(origin(previous, resume));
     let gap = LogStart::Gap(Some(origin(at(45, 0), 50)));
     for (slot, reached, attested, wanted) in [
-        (60, at(60, 2), None, anew(at(59, SEQ_LAST), 60)),
+        (60, at(60, 2), None, reset(at(59, SEQ_LAST), 60)),
         (61, at(60, 2), None, gap),
         // The attested range past the cursors had no entries.
-        (90, at(60, 2), attested, anew(at(60, 2), 90)),
+        (90, at(60, 2), attested, reset(at(60, 2), 90)),
         (90, at(60, 1), attested, gap),
         (91, at(60, 2), attested, gap),
         (90, None, attested, gap),
     ] {
-        let known = Known {
+        let known = SlotPositions {
             reached,
-            ..known(at(45, 0), attested)
+            ..positions(at(45, 0), attested)
         };
         let start = log_start(tail, Lsn(slot), &known);
         assert_eq!(start, wanted, "{slot} {reached:?}");
@@ -209,19 +213,22 @@ fn who_went_back_behind_the_slot_is_refused_and_is_no_gap() {
 #[test]
 fn what_a_decision_has_let_go_is_declared_and_does_not_halt() {
     let tail = origin(at(40, 3), 50);
-    let start = |slot, floor, let_go| {
-        let known = Known {
-            let_go: Some(Lsn(let_go)),
-            ..known(floor, None)
+    let start = |slot, low_watermark, forced_advance| {
+        let known = SlotPositions {
+            forced_advance: Some(Lsn(forced_advance)),
+            ..positions(low_watermark, None)
         };
         log_start(tail, Lsn(slot), &known)
     };
-    let floor = at(45, 0);
-    let before = Some(origin(floor, 50));
-    assert_eq!(start(70, floor, 70), LogStart::LetGo(before));
-    assert_eq!(start(71, floor, 70), LogStart::Gap(before));
-    assert_eq!(start(50, floor, 70), LogStart::GoOn);
-    let consumed = LogStart::Anew(origin(at(69, SEQ_LAST), 70));
+    let low_watermark = at(45, 0);
+    let before = Some(origin(low_watermark, 50));
+    assert_eq!(
+        start(70, low_watermark, 70),
+        LogStart::ForcedAdvance(before)
+    );
+    assert_eq!(start(71, low_watermark, 70), LogStart::Gap(before));
+    assert_eq!(start(50, low_watermark, 70), LogStart::Resume);
+    let consumed = LogStart::Reset(origin(at(69, SEQ_LAST), 70));
     assert_eq!(start(70, at(80, 0), 70), consumed);
 }
 
@@ -229,26 +236,26 @@ fn what_a_decision_has_let_go_is_declared_and_does_not_halt() {
 fn a_decision_lets_go_what_is_durable_and_no_more() {
     let mut confirmation = Confirmation::by_slot(Lsn(5), Lsn(0));
     let durable = origin(at(40, 3), 50);
-    confirmation.let_go(Lsn(45));
+    confirmation.force_advance(Lsn(45));
     assert_eq!(confirmation.advance(durable, at(20, 2)), Lsn(45));
-    confirmation.let_go(Lsn(90));
+    confirmation.force_advance(Lsn(90));
     assert_eq!(confirmation.advance(durable, at(20, 2)), Lsn(50));
     let mut confirmation = Confirmation::by_log(Lsn(5));
-    confirmation.let_go(Lsn(90));
+    confirmation.force_advance(Lsn(90));
     assert_eq!(confirmation.advance(durable, None), Lsn(50));
 }
 
 #[test]
 fn only_a_source_that_was_never_captured_begins_without_a_past() {
-    let begins = LogStart::Anew(origin(None, 60));
-    let anew = LogStart::Anew(origin(at(59, SEQ_LAST), 60));
+    let begins = LogStart::Reset(origin(None, 60));
+    let reset = LogStart::Reset(origin(at(59, SEQ_LAST), 60));
     let (empty, tail) = (Origin::default(), origin(at(40, 3), 50));
-    for (tail, floor, attested, wanted) in [
+    for (tail, low_watermark, attested, wanted) in [
         (empty, None, None, begins),
         (empty, at(0, 0), None, begins),
         (empty, at(0, 0), Some(origin(None, 60)), begins),
-        (empty, None, Some(Origin::CAPTURED), anew),
-        (tail, None, None, anew),
+        (empty, None, Some(Origin::CAPTURED), reset),
+        (tail, None, None, reset),
         (
             empty,
             at(40, 3),
@@ -256,7 +263,7 @@ fn only_a_source_that_was_never_captured_begins_without_a_past() {
             LogStart::Gap(Some(origin(at(40, 3), 40))),
         ),
     ] {
-        let start = log_start(tail, Lsn(60), &known(floor, attested));
-        assert_eq!(start, wanted, "{tail:?} {floor:?} {attested:?}");
+        let start = log_start(tail, Lsn(60), &positions(low_watermark, attested));
+        assert_eq!(start, wanted, "{tail:?} {low_watermark:?} {attested:?}");
     }
 }

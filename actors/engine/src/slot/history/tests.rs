@@ -19,11 +19,11 @@ fn server(timeline: u32, switches: &[(u32, u64)]) -> Server {
 #[test]
 fn the_file_of_a_timeline_is_read_as_postgres_writes_it() {
     let file = "1\t0/3000148\tno recovery target specified\n\n2\t16/B374D848\tbefore 2026-01-01\n";
-    let switches = Server::read_switches(file).unwrap();
+    let switches = Server::parse_switches(file).unwrap();
     let expected = server(3, &[(1, 0x300_0148), (2, 0x16_B374_D848)]);
     assert_eq!(switches, expected.switches);
-    assert_eq!(Server::read_switches("# a comment\n"), Some(Vec::new()));
-    assert_eq!(Server::read_switches("1 nonsense"), None);
+    assert_eq!(Server::parse_switches("# a comment\n"), Some(Vec::new()));
+    assert_eq!(Server::parse_switches("1 nonsense"), None);
 }
 
 #[test]
@@ -73,17 +73,29 @@ fn only_what_was_read_beyond_the_end_of_a_timeline_is_undone() {
     let found = |server: &Server, reached, is_all_known| {
         history.compare(server, Lsn(reached), is_all_known)
     };
-    assert_eq!(found(&promoted, 150, true), Found::AsBefore);
-    assert_eq!(found(&promoted, 151, true), Found::Diverged(Lsn(150)));
-    assert_eq!(found(&promoted, 120, false), Found::Diverged(Lsn(150)));
-    assert_eq!(found(&server(2, &[(1, 100)]), 900, false), Found::AsBefore);
+    assert_eq!(found(&promoted, 150, true), HistoryMatch::Compatible);
+    assert_eq!(
+        found(&promoted, 151, true),
+        HistoryMatch::Diverged(Lsn(150))
+    );
+    assert_eq!(
+        found(&promoted, 120, false),
+        HistoryMatch::Diverged(Lsn(150))
+    );
+    assert_eq!(
+        found(&server(2, &[(1, 100)]), 900, false),
+        HistoryMatch::Compatible
+    );
     assert_eq!(
         found(&server(2, &[(1, 90)]), 120, true),
-        Found::Diverged(Lsn(90))
+        HistoryMatch::Diverged(Lsn(90))
     );
-    assert_eq!(found(&server(1, &[]), 120, true), Found::Older(Lsn(100)));
+    assert_eq!(
+        found(&server(1, &[]), 120, true),
+        HistoryMatch::Older(Lsn(100))
+    );
     let foreign = Server::default();
-    assert_eq!(found(&foreign, 0, true), Found::Foreign);
+    assert_eq!(found(&foreign, 0, true), HistoryMatch::Foreign);
 }
 
 #[test]

@@ -3,8 +3,8 @@
 use std::collections::BTreeSet;
 
 use super::{
-    Publication, Table, Wish,
-    judge::{Asked, Judge, judge},
+    Publication, Table, TableSpec,
+    evaluate::{Evaluator, Selection, evaluate},
     quote_ident, sql_name,
 };
 use crate::dump::TableName;
@@ -64,27 +64,27 @@ fn listed(tables: &[TableName]) -> String {
 /// separately. A requested table that is already published is kept, even if it could not be added
 /// now.
 #[must_use]
-pub fn changes(publication: &Publication, wish: &Wish, tables: &[Table]) -> Changes {
-    if publication.all_tables || wish.tables.is_empty() {
+pub fn changes(publication: &Publication, spec: &TableSpec, tables: &[Table]) -> Changes {
+    if publication.all_tables || spec.tables.is_empty() {
         return Changes::default();
     }
     let empty = Publication {
         members: BTreeSet::new(),
         ..publication.clone()
     };
-    let ideal = judge(Some(&empty), wish, tables);
+    let ideal = evaluate(Some(&empty), spec, tables);
     let is_member = |name: &TableName| {
         let mut tables = tables.iter();
         tables.any(|table| table.name == *name && publication.members.contains(&table.oid))
     };
     let add = ideal.addable().filter(|name| !is_member(name));
-    let look = Judge::new(None, wish, tables);
+    let look = Evaluator::new(None, spec, tables);
     let members = tables
         .iter()
         .filter(|table| publication.members.contains(&table.oid));
     let drop = members.filter(|member| {
         let is_split = ideal.split.iter().any(|split| split.table == member.name);
-        is_split || look.asked_at_all(member) != Asked::Yes
+        is_split || look.inherited_selection(member) != Selection::Yes
     });
     Changes {
         add: add.cloned().collect(),

@@ -6,8 +6,8 @@ fn pattern(text: &str) -> TablePattern {
     TablePattern::parse(text).unwrap()
 }
 
-fn wish(tables: &[&str], excludes: &[&str]) -> Wish {
-    Wish {
+fn spec(tables: &[&str], excludes: &[&str]) -> TableSpec {
+    TableSpec {
         tables: tables.iter().copied().map(pattern).collect(),
         excludes: excludes.iter().copied().map(pattern).collect(),
     }
@@ -51,8 +51,8 @@ fn captured(coverage: &Coverage) -> Vec<&str> {
     captured.map(|it| it.table.table.as_str()).collect()
 }
 
-fn unasked(coverage: &Coverage) -> Vec<&str> {
-    let unasked = coverage.unasked.iter();
+fn unrequested(coverage: &Coverage) -> Vec<&str> {
+    let unasked = coverage.unrequested.iter();
     unasked.map(|it| it.table.as_str()).collect()
 }
 
@@ -68,48 +68,48 @@ fn orders() -> Vec<Table> {
 
 #[test]
 fn a_partitioned_table_with_a_key_is_captured_as_a_whole() {
-    let all = wish(&["public.*"], &[]);
-    let found = judge(None, &all, &orders());
+    let all = spec(&["public.*"], &[]);
+    let found = evaluate(None, &all, &orders());
     assert_eq!(addable(&found), ["orders"]);
     assert!(found.split.is_empty());
-    let found = judge(Some(&publication(&[1])), &all, &orders());
+    let found = evaluate(Some(&publication(&[1])), &all, &orders());
     assert_eq!(captured(&found), ["orders"]);
     assert_eq!(found.captured[0].label, Some(name("orders")));
-    assert!(found.missing.is_empty() && found.unasked.is_empty());
+    assert!(found.missing.is_empty() && found.unrequested.is_empty());
     let by_leaf = Publication {
         via_root: false,
         ..publication(&[1])
     };
-    let found = judge(Some(&by_leaf), &all, &orders());
+    let found = evaluate(Some(&by_leaf), &all, &orders());
     assert_eq!(found.captured[0].label, None);
 }
 
 #[test]
 fn an_excluded_partition_is_left_out() {
-    let without = wish(&["orders"], &["orders_1_a"]);
-    let found = judge(None, &without, &orders());
+    let without = spec(&["orders"], &["orders_1_a"]);
+    let found = evaluate(None, &without, &orders());
     assert_eq!(addable(&found), ["orders_2"]);
     assert_eq!(found.split.len(), 2);
-    let why = WhySplit::Excluded(name("orders_1_a"));
-    assert!(found.split.iter().all(|split| split.why == why));
+    let why = SplitReason::Excluded(name("orders_1_a"));
+    assert!(found.split.iter().all(|split| split.reason == why));
     // If the whole table is already published, a single partition cannot be excluded.
-    let found = judge(Some(&publication(&[1])), &without, &orders());
+    let found = evaluate(Some(&publication(&[1])), &without, &orders());
     assert_eq!(
-        (captured(&found), unasked(&found)),
+        (captured(&found), unrequested(&found)),
         (vec!["orders"], vec!["orders_1_a"])
     );
     // Excluding a partitioned table also excludes its partitions.
-    let found = judge(None, &wish(&["public.*"], &["orders"]), &orders());
+    let found = evaluate(None, &spec(&["public.*"], &["orders"]), &orders());
     assert_eq!(addable(&found), [""; 0]);
 }
 
 #[test]
 fn single_partitions_can_be_asked_for() {
-    let one = wish(&["orders_2"], &[]);
-    assert_eq!(addable(&judge(None, &one, &orders())), ["orders_2"]);
-    let found = judge(Some(&publication(&[1])), &one, &orders());
+    let one = spec(&["orders_2"], &[]);
+    assert_eq!(addable(&evaluate(None, &one, &orders())), ["orders_2"]);
+    let found = evaluate(Some(&publication(&[1])), &one, &orders());
     assert_eq!(
-        (captured(&found), unasked(&found)),
+        (captured(&found), unrequested(&found)),
         (vec!["orders_2"], vec!["orders_1_a"])
     );
     assert_eq!(found.captured[0].label, Some(name("orders")));
@@ -124,26 +124,29 @@ fn a_partitioned_table_without_key_is_captured_partition_by_partition() {
         under(1, full(table(2, "log_1"))),
         under(1, keyless(table(3, "log_2"))),
     ];
-    let found = judge(None, &wish(&["log"], &[]), &tables);
+    let found = evaluate(None, &spec(&["log"], &[]), &tables);
     assert_eq!(addable(&found), ["log_1"]);
-    assert_eq!(found.split[0].why, WhySplit::NoKey);
-    let left_out = found.missing.iter().find(|it| it.why != Why::NotPublished);
+    assert_eq!(found.split[0].reason, SplitReason::NoKey);
+    let left_out = found
+        .missing
+        .iter()
+        .find(|it| it.reason != MissingReason::NotPublished);
     let left_out = left_out.unwrap();
     assert_eq!(
-        (&left_out.table, &left_out.why),
-        (&name("log_2"), &Why::NoIdentity)
+        (&left_out.table, &left_out.reason),
+        (&name("log_2"), &MissingReason::NoIdentity)
     );
     let help = "ALTER TABLE \"public\".\"log_2\" REPLICA IDENTITY FULL;";
     assert_eq!(left_out.help.as_deref(), Some(help));
-    let found = judge(None, &wish(&["log"], &[]), &tables[..1]);
-    assert_eq!(found.missing[0].why, Why::NoPartition);
+    let found = evaluate(None, &spec(&["log"], &[]), &tables[..1]);
+    assert_eq!(found.missing[0].reason, MissingReason::NoPartition);
     // A publication of inserts only needs no replica identity.
     let inserts = Publication {
         updates: false,
         deletes: false,
         ..publication(&[])
     };
-    let found = judge(Some(&inserts), &wish(&["log"], &[]), &tables);
+    let found = evaluate(Some(&inserts), &spec(&["log"], &[]), &tables);
     assert_eq!(addable(&found), ["log"]);
 }
 
@@ -151,20 +154,23 @@ fn a_partitioned_table_without_key_is_captured_partition_by_partition() {
 fn a_partition_with_an_identity_of_its_own_counts() {
     let mut tables = orders();
     tables[2].identity.setting = IdentitySetting::Nothing;
-    let found = judge(None, &wish(&["orders"], &[]), &tables);
+    let found = evaluate(None, &spec(&["orders"], &[]), &tables);
     assert_eq!(addable(&found), ["orders_2"]);
-    assert_eq!(found.split[0].why, WhySplit::Identity(name("orders_1_a")));
+    assert_eq!(
+        found.split[0].reason,
+        SplitReason::Identity(name("orders_1_a"))
+    );
     let help = "ALTER TABLE \"public\".\"orders_1_a\" REPLICA IDENTITY DEFAULT;";
     let left_out = found
         .missing
         .iter()
         .find(|it| it.help.as_deref() == Some(help));
-    assert_eq!(left_out.unwrap().why, Why::NoIdentity);
+    assert_eq!(left_out.unwrap().reason, MissingReason::NoIdentity);
     // If the table is published anyway, the partition is reported as breaking the application's
     // writes.
-    let found = judge(Some(&publication(&[1])), &wish(&["orders"], &[]), &tables);
+    let found = evaluate(Some(&publication(&[1])), &spec(&["orders"], &[]), &tables);
     let harmed = vec![(name("orders_1_a"), Some(help.to_owned()))];
-    assert_eq!(found.captured[0].harmed, harmed);
+    assert_eq!(found.captured[0].write_blocked, harmed);
 }
 
 #[test]
@@ -187,11 +193,11 @@ fn every_obstacle_has_its_reason_and_what_helps() {
         keyless(table(4, "d")),
         table(5, "e"),
     ];
-    let found = judge(Some(&publication(&[])), &wish(&["public.*"], &[]), &tables);
+    let found = evaluate(Some(&publication(&[])), &spec(&["public.*"], &[]), &tables);
     let found: Vec<_> = found
         .missing
         .into_iter()
-        .map(|it| (it.why, it.help))
+        .map(|it| (it.reason, it.help))
         .collect();
     let add = |name| {
         Some(format!(
@@ -203,11 +209,14 @@ fn every_obstacle_has_its_reason_and_what_helps() {
     assert_eq!(
         found,
         [
-            (Why::OtherOwner("app".to_owned()), add("a")),
-            (Why::Unlogged, alter("b", "SET LOGGED")),
-            (Why::Foreign, None),
-            (Why::NoIdentity, alter("d", "REPLICA IDENTITY FULL")),
-            (Why::NotPublished, add("e")),
+            (MissingReason::OtherOwner("app".to_owned()), add("a")),
+            (MissingReason::Unlogged, alter("b", "SET LOGGED")),
+            (MissingReason::Foreign, None),
+            (
+                MissingReason::NoIdentity,
+                alter("d", "REPLICA IDENTITY FULL")
+            ),
+            (MissingReason::NotPublished, add("e")),
         ]
     );
 }
@@ -266,7 +275,7 @@ fn generated_columns_are_minded_where_the_server_minds_them() {
         );
     }
     let own = publication(&[]);
-    let remedy = |identity: Identity, publication| identity.remedy(&name("t"), publication);
+    let remedy = |identity: Identity, publication| identity.fix_sql(&name("t"), publication);
     let keyed = identity(IdentitySetting::Full, Key::Usable, made);
     let text = "ALTER TABLE \"public\".\"t\" REPLICA IDENTITY DEFAULT;";
     assert_eq!(remedy(keyed, None).as_deref(), Some(text));
@@ -275,7 +284,7 @@ fn generated_columns_are_minded_where_the_server_minds_them() {
     let text = "ALTER PUBLICATION \"p\" SET (publish_generated_columns = stored);";
     assert_eq!(remedy(key.clone(), Some(&own)).as_deref(), Some(text));
     let spare = Identity {
-        spare: Some("i".to_owned()),
+        candidate_index: Some("i".to_owned()),
         ..key
     };
     let text = "ALTER TABLE \"public\".\"t\" REPLICA IDENTITY USING INDEX \"i\";";
@@ -285,23 +294,23 @@ fn generated_columns_are_minded_where_the_server_minds_them() {
 #[test]
 fn a_publication_is_used_as_it_is_when_nobody_names_tables() {
     let tables = [table(1, "a"), table(2, "b"), keyless(table(3, "c"))];
-    let found = judge(Some(&publication(&[1])), &Wish::default(), &tables);
+    let found = evaluate(Some(&publication(&[1])), &TableSpec::default(), &tables);
     assert_eq!((captured(&found), found.missing.len()), (vec!["a"], 0));
     let all = Publication {
         all_tables: true,
         excepted: BTreeSet::from([1]),
         ..publication(&[])
     };
-    let found = judge(Some(&all), &Wish::default(), &tables);
+    let found = evaluate(Some(&all), &TableSpec::default(), &tables);
     assert_eq!(captured(&found), ["b", "c"]);
-    assert_eq!(found.captured[1].harmed.len(), 1);
+    assert_eq!(found.captured[1].write_blocked.len(), 1);
     let schema = Publication {
         schemas: BTreeSet::from(["public".to_owned()]),
         ..publication(&[])
     };
-    let found = judge(Some(&schema), &wish(&["a"], &[]), &tables);
+    let found = evaluate(Some(&schema), &spec(&["a"], &[]), &tables);
     assert_eq!(
-        (captured(&found), unasked(&found)),
+        (captured(&found), unrequested(&found)),
         (vec!["a"], vec!["b", "c"])
     );
 }
@@ -314,9 +323,9 @@ fn our_own_tables_come_with_those_that_are_asked_for() {
         table
     };
     let tables = [own(1, "ddl_logs"), own(2, "sources"), table(3, "a")];
-    let found = judge(None, &wish(&["*.*"], &["pgcapture.*"]), &tables);
+    let found = evaluate(None, &spec(&["*.*"], &["pgcapture.*"]), &tables);
     assert_eq!(addable(&found), ["ddl_logs", "a"]);
-    let found = judge(None, &wish(&["pgcapture.*"], &[]), &tables);
+    let found = evaluate(None, &spec(&["pgcapture.*"], &[]), &tables);
     assert_eq!(found.unmatched, ["pgcapture.*"]);
 }
 
@@ -325,8 +334,8 @@ fn a_publication_changes_from_what_it_holds_to_what_is_wanted() {
     let mut tables = orders();
     tables.extend([table(5, "a"), table(6, "b"), keyless(table(7, "c"))]);
     let change = |members: &[u32], tables_wanted: &[&str], excludes: &[&str]| {
-        let wish = wish(tables_wanted, excludes);
-        let changes = changes(&publication(members), &wish, &tables);
+        let wanted = spec(tables_wanted, excludes);
+        let changes = changes(&publication(members), &wanted, &tables);
         let names = |tables: Vec<TableName>| -> Vec<_> {
             tables.into_iter().map(|name| name.table).collect()
         };

@@ -2,21 +2,20 @@
 
 use super::*;
 use crate::tables::coverage::{
-    Identity, Key, TableKind,
+    Identity, Key, TableKind, evaluate,
     fixtures::{self, name},
-    judge,
 };
 
 /// The publication's OID. Tables with a smaller OID are older than the publication.
 const PUBLICATION: u32 = 50;
 
 /// A database with one publication.
-struct World {
+struct Fixture {
     publication: Publication,
     filtered: BTreeSet<u32>,
     waiting: BTreeSet<u32>,
     tables: Vec<Table>,
-    wish: Wish,
+    selection: TableSpec,
     is_ours: bool,
     watch: TableWatch,
 }
@@ -25,11 +24,11 @@ fn names(tables: &[&str]) -> Vec<TableName> {
     tables.iter().copied().map(name).collect()
 }
 
-impl World {
+impl Fixture {
     /// Creates a pgcapture-owned publication that selects all tables in `public`.
     fn new(tables: &[(u32, &str)]) -> Self {
         let members: Vec<_> = tables.iter().map(|(oid, _)| *oid).collect();
-        let mut world = Self {
+        let mut harness = Self {
             publication: Publication {
                 oid: PUBLICATION,
                 ..fixtures::publication(&members)
@@ -37,20 +36,20 @@ impl World {
             filtered: BTreeSet::new(),
             waiting: BTreeSet::new(),
             tables: Vec::new(),
-            wish: Wish::new(&["public.*".to_owned()], &[]),
+            selection: TableSpec::new(&["public.*".to_owned()], &[]),
             is_ours: true,
             watch: TableWatch::default(),
         };
         for (oid, name) in tables {
-            world.make(*oid, name);
+            harness.make(*oid, name);
         }
-        world
+        harness
     }
 
     /// Creates an administrator's publication, all of whose tables are captured.
     fn curated(tables: &[(u32, &str)]) -> Self {
         Self {
-            wish: Wish::default(),
+            selection: TableSpec::default(),
             is_ours: false,
             ..Self::new(tables)
         }
@@ -71,14 +70,14 @@ impl World {
     }
 
     /// Polls once and adds the returned tables to the publication.
-    fn look(&mut self) -> Outcome {
-        let coverage = judge(Some(&self.publication), &self.wish, &self.tables);
-        let outcome = self.watch.look(&Found {
+    fn poll(&mut self) -> Outcome {
+        let coverage = evaluate(Some(&self.publication), &self.selection, &self.tables);
+        let outcome = self.watch.poll(&PublicationSnapshot {
             publication: &self.publication,
             filtered: &self.filtered,
             waiting: &self.waiting,
             tables: &self.tables,
-            wish: &self.wish,
+            selection: &self.selection,
             coverage: &coverage,
             is_ours: self.is_ours,
         });
@@ -91,37 +90,37 @@ impl World {
     }
 
     fn missing(&mut self) -> Vec<TableName> {
-        let missing = self.look().missing.into_iter();
+        let missing = self.poll().missing.into_iter();
         missing.map(|missing| missing.table).collect()
     }
 }
 
 #[test]
 fn what_a_migration_puts_in_the_place_of_a_table_is_captured() {
-    let mut world = World::new(&[(10, "orders"), (11, "users")]);
-    assert_eq!(world.look(), Outcome::default());
-    world.drop(10);
-    world.make(60, "orders");
+    let mut harness = Fixture::new(&[(10, "orders"), (11, "users")]);
+    assert_eq!(harness.poll(), Outcome::default());
+    harness.drop(10);
+    harness.make(60, "orders");
     // The replacement table may exist for hours under a name that is not selected.
-    world.wish = Wish::new(
+    harness.selection = TableSpec::new(
         &["public.orders".to_owned(), "public.users".to_owned()],
         &[],
     );
-    world.make(61, "_users_new");
-    assert_eq!(world.look().add, names(&["orders"]));
-    world.table(11).name = name("users_old");
-    world.table(61).name = name("users");
-    assert_eq!(world.look().add, names(&["users"]));
-    assert_eq!(world.look(), Outcome::default());
+    harness.make(61, "_users_new");
+    assert_eq!(harness.poll().add, names(&["orders"]));
+    harness.table(11).name = name("users_old");
+    harness.table(61).name = name("users");
+    assert_eq!(harness.poll().add, names(&["users"]));
+    assert_eq!(harness.poll(), Outcome::default());
 }
 
 #[test]
 fn what_somebody_took_out_stays_out_and_is_shown() {
-    let mut world = World::new(&[(10, "a"), (11, "c")]);
-    world.look();
-    world.publication.members.remove(&11);
+    let mut harness = Fixture::new(&[(10, "a"), (11, "c")]);
+    harness.poll();
+    harness.publication.members.remove(&11);
     for _ in 0..2 {
-        let outcome = world.look();
+        let outcome = harness.poll();
         assert_eq!(outcome.add, []);
         let [missing] = outcome.missing.as_slice() else {
             panic!("one table is missing: {outcome:?}")
@@ -133,113 +132,115 @@ fn what_somebody_took_out_stays_out_and_is_shown() {
         );
     }
     // A watch that starts now reports the table too.
-    world.watch = TableWatch::default();
-    assert_eq!(world.missing(), names(&["c"]));
-    world.publication.members.insert(11);
-    assert_eq!(world.look(), Outcome::default());
+    harness.watch = TableWatch::default();
+    assert_eq!(harness.missing(), names(&["c"]));
+    harness.publication.members.insert(11);
+    assert_eq!(harness.poll(), Outcome::default());
 }
 
 #[test]
 fn tables_that_came_after_the_source_are_captured() {
-    let mut world = World::new(&[(10, "a")]);
-    world.make(11, "left_before");
-    world.make(60, "made_while_nobody_watched");
-    assert_eq!(world.look().add, names(&["made_while_nobody_watched"]));
-    world.make(61, "made_now");
-    let outcome = world.look();
+    let mut harness = Fixture::new(&[(10, "a")]);
+    harness.make(11, "left_before");
+    harness.make(60, "made_while_nobody_watched");
+    assert_eq!(harness.poll().add, names(&["made_while_nobody_watched"]));
+    harness.make(61, "made_now");
+    let outcome = harness.poll();
     assert_eq!(outcome.add, names(&["made_now"]));
     assert_eq!(outcome.missing.len(), 1);
     // A new source has no deliberately excluded tables. This table must have lacked a key until
     // just now.
-    world.watch = TableWatch::default();
-    world.watch.begin_new();
-    assert_eq!(world.look().add, names(&["left_before"]));
+    harness.watch = TableWatch::default();
+    harness.watch.begin_new();
+    assert_eq!(harness.poll().add, names(&["left_before"]));
 }
 
 #[test]
 fn an_older_table_is_added_when_the_event_triggers_could_not_publish_it() {
-    let mut world = World::new(&[(10, "a")]);
-    world.make(11, "detached");
-    assert_eq!(world.look().add, []);
-    world.waiting.insert(11);
-    assert_eq!(world.look().add, names(&["detached"]));
-    world.publication.members.remove(&11);
-    world.watch.refused(&names(&["detached"]), &world.tables);
-    assert_eq!(world.look().add, []);
+    let mut harness = Fixture::new(&[(10, "a")]);
+    harness.make(11, "detached");
+    assert_eq!(harness.poll().add, []);
+    harness.waiting.insert(11);
+    assert_eq!(harness.poll().add, names(&["detached"]));
+    harness.publication.members.remove(&11);
+    harness
+        .watch
+        .refused(&names(&["detached"]), &harness.tables);
+    assert_eq!(harness.poll().add, []);
 }
 
 #[test]
 fn a_table_is_captured_once_it_has_a_key_and_not_when_it_is_refused() {
-    let mut world = World::new(&[(10, "a")]);
-    world.make(11, "keyless");
-    world.table(11).identity = Identity::default();
-    assert_eq!(world.look().add, []);
-    world.table(11).identity.primary = Key::Usable;
-    assert_eq!(world.look().add, names(&["keyless"]));
-    world.make(60, "refused");
-    assert_eq!(world.look().add, names(&["refused"]));
-    world.publication.members.remove(&60);
-    world.watch.refused(&names(&["refused"]), &world.tables);
-    assert_eq!(world.missing(), names(&["refused"]));
+    let mut harness = Fixture::new(&[(10, "a")]);
+    harness.make(11, "keyless");
+    harness.table(11).identity = Identity::default();
+    assert_eq!(harness.poll().add, []);
+    harness.table(11).identity.primary = Key::Usable;
+    assert_eq!(harness.poll().add, names(&["keyless"]));
+    harness.make(60, "refused");
+    assert_eq!(harness.poll().add, names(&["refused"]));
+    harness.publication.members.remove(&60);
+    harness.watch.refused(&names(&["refused"]), &harness.tables);
+    assert_eq!(harness.missing(), names(&["refused"]));
 }
 
 #[test]
 fn an_administrators_publication_is_watched_and_never_changed() {
-    let mut world = World::curated(&[(10, "orders"), (11, "users")]);
-    world.make(60, "salaries");
-    world.publication.updates = false;
-    world.filtered.insert(11);
+    let mut harness = Fixture::curated(&[(10, "orders"), (11, "users")]);
+    harness.make(60, "salaries");
+    harness.publication.updates = false;
+    harness.filtered.insert(11);
     // Omissions at the first poll count as intentional.
-    assert_eq!(world.look(), Outcome::default());
-    world.drop(10);
-    world.make(61, "orders");
+    assert_eq!(harness.poll(), Outcome::default());
+    harness.drop(10);
+    harness.make(61, "orders");
     for _ in 0..2 {
-        let outcome = world.look();
+        let outcome = harness.poll();
         assert_eq!(outcome.add, []);
         assert_eq!(outcome.missing.len(), 1, "{outcome:?}");
         assert_eq!(outcome.missing[0].table, name("orders"));
     }
-    world.publication.members.insert(61);
-    world.publication.deletes = false;
-    assert_eq!(world.look().partial.operations, ["UPDATE", "DELETE"]);
-    assert_eq!(world.look().partial.operations, ["UPDATE", "DELETE"]);
-    world.publication.deletes = true;
-    assert_eq!(world.look(), Outcome::default());
+    harness.publication.members.insert(61);
+    harness.publication.deletes = false;
+    assert_eq!(harness.poll().partial.operations, ["UPDATE", "DELETE"]);
+    assert_eq!(harness.poll().partial.operations, ["UPDATE", "DELETE"]);
+    harness.publication.deletes = true;
+    assert_eq!(harness.poll(), Outcome::default());
     // A dropped table is not reported.
-    world.drop(61);
-    assert_eq!(world.look(), Outcome::default());
+    harness.drop(61);
+    assert_eq!(harness.poll(), Outcome::default());
 }
 
 #[test]
 fn what_our_publication_leaves_out_is_shown_until_it_comes() {
-    let mut world = World::new(&[(10, "a")]);
-    world.publication.updates = false;
-    world.filtered.insert(10);
+    let mut harness = Fixture::new(&[(10, "a")]);
+    harness.publication.updates = false;
+    harness.filtered.insert(10);
     for _ in 0..2 {
-        let partial = world.look().partial;
+        let partial = harness.poll().partial;
         assert_eq!(
-            partial.remedy("p"),
+            partial.fix_sql("p"),
             "ALTER PUBLICATION \"p\" SET (publish = 'insert, update, delete, truncate'); \
              BEGIN; ALTER PUBLICATION \"p\" DROP TABLE \"public\".\"a\"; \
              ALTER PUBLICATION \"p\" ADD TABLE ONLY \"public\".\"a\"; COMMIT;"
         );
     }
-    world.publication.updates = true;
-    world.filtered.clear();
-    assert!(world.look().partial.is_whole());
+    harness.publication.updates = true;
+    harness.filtered.clear();
+    assert!(harness.poll().partial.is_whole());
 }
 
 #[test]
 fn rows_of_partitions_that_come_under_other_names_are_shown_until_they_do_no_more() {
-    let mut world = World::new(&[(10, "orders")]);
-    assert_eq!(world.look().names_back, None);
-    world.publication.via_root = false;
-    assert_eq!(world.look().names_back, None, "no partitions");
-    world.table(10).kind = TableKind::Partitioned;
+    let mut harness = Fixture::new(&[(10, "orders")]);
+    assert_eq!(harness.poll().restore_via_root, None);
+    harness.publication.via_root = false;
+    assert_eq!(harness.poll().restore_via_root, None, "no partitions");
+    harness.table(10).kind = TableKind::Partitioned;
     for _ in 0..2 {
         let statement = "ALTER PUBLICATION \"p\" SET (publish_via_partition_root = true);";
-        assert_eq!(world.look().names_back.as_deref(), Some(statement));
+        assert_eq!(harness.poll().restore_via_root.as_deref(), Some(statement));
     }
-    world.publication.via_root = true;
-    assert_eq!(world.look().names_back, None);
+    harness.publication.via_root = true;
+    assert_eq!(harness.poll().restore_via_root, None);
 }

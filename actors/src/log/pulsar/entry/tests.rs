@@ -48,7 +48,7 @@ fn label() -> Label {
         resume_lsn: Lsn(500),
         commit_time: PgTime(77),
         offset: 1_234,
-        floor: Some((Checkpoint::new(Lsn(7), 0), PgTime(5))),
+        last_removed: Some((Checkpoint::new(Lsn(7), 0), PgTime(5))),
     }
 }
 

@@ -36,12 +36,12 @@ impl Chain<'_> {
         if !is_for_servers {
             return Err(CertificateError::InvalidPurpose.into());
         }
-        self.follow(server, 0)
+        self.find_path(server, 0)
     }
 
     /// Searches for a path from `certificate` to a trusted certificate. `below` is the number of
     /// intermediates on the path so far.
-    fn follow(&self, certificate: &Certificate<'_>, below: usize) -> Result<(), Error> {
+    fn find_path(&self, certificate: &Certificate<'_>, below: usize) -> Result<(), Error> {
         let is_trusted_itself = self.roots.iter().any(|it| it.as_ref() == certificate.der);
         if is_trusted_itself && certificate.is_self_issued() {
             return Ok(());
@@ -61,7 +61,7 @@ impl Chain<'_> {
         for signer in self.sent.iter().filter_map(Certificate::read) {
             if signer.der != certificate.der && self.has_signed(&signer, certificate) {
                 let checked = self.check_signer(&signer, below);
-                match checked.and_then(|()| self.follow(&signer, below + 1)) {
+                match checked.and_then(|()| self.find_path(&signer, below + 1)) {
                     Ok(()) => return Ok(()),
                     Err(error) => found = error,
                 }
@@ -135,7 +135,7 @@ impl Chain<'_> {
 
 /// Returns whether the certificate's common name matches the server. As in libpq, the common name
 /// is used only if the certificate has no subject alternative names.
-pub(super) fn is_for(certificate: &Certificate<'_>, server: &ServerName<'_>) -> bool {
+pub(super) fn common_name_matches(certificate: &Certificate<'_>, server: &ServerName<'_>) -> bool {
     let names = certificate.read.subject_alternative_name();
     if !matches!(names, Ok(None)) {
         return false;
@@ -144,7 +144,7 @@ pub(super) fn is_for(certificate: &Certificate<'_>, server: &ServerName<'_>) -> 
     let name = names.next().and_then(|name| name.as_str().ok());
     name.is_some_and(|name| {
         if let ServerName::DnsName(server) = server {
-            fits(name, server.as_ref())
+            host_name_matches(name, server.as_ref())
         } else {
             name == server.to_str()
         }
@@ -152,7 +152,7 @@ pub(super) fn is_for(certificate: &Certificate<'_>, server: &ServerName<'_>) -> 
 }
 
 /// Compares host names as libpq does: a leading `*.` matches exactly one label.
-fn fits(name: &str, server: &str) -> bool {
+fn host_name_matches(name: &str, server: &str) -> bool {
     let label = name.strip_prefix("*.").zip(server.split_once('.'));
     let is_under = label.is_some_and(|(domain, (first, rest))| {
         !first.is_empty() && domain.eq_ignore_ascii_case(rest)
@@ -173,7 +173,11 @@ mod tests {
             ("*.example.com", "example.com", false),
             ("db", "db.example.com", false),
         ] {
-            assert_eq!(fits(name, server), expected, "{name} for {server}");
+            assert_eq!(
+                host_name_matches(name, server),
+                expected,
+                "{name} for {server}"
+            );
         }
     }
 }

@@ -25,9 +25,9 @@ use crate::postgres::{
 const ALPN: &[u8] = b"postgresql";
 
 /// A key owned by root may be group-readable. PostgreSQL has the same rule for its own key.
-const RIGHTS_OF_GROUP: u32 = 0o040;
+const GROUP_READ_PERMISSION: u32 = 0o040;
 /// Permission bits for group and others.
-const RIGHTS_OF_OTHERS: u32 = 0o077;
+const GROUP_OTHER_PERMISSIONS: u32 = 0o077;
 const ENCRYPTED: &str = "-----BEGIN ENCRYPTED PRIVATE KEY-----";
 
 /// Builds the configuration, reading the files that the connection string names.
@@ -40,7 +40,7 @@ pub(super) fn client_config(options: &TlsOptions) -> Result<ClientConfig, String
         .dangerous()
         .with_custom_certificate_verifier(Arc::new(verifier));
     let mut config = match (&options.certificate, &options.key) {
-        (Some(certificate), Some(key)) if !options.hides_certificate => {
+        (Some(certificate), Some(key)) if !options.disables_client_cert => {
             let chain = certificates(certificate)?;
             let key_der = read_key(key, options.key_password.as_ref())?;
             let signer = provider.key_provider.load_private_key(key_der);
@@ -52,7 +52,7 @@ pub(super) fn client_config(options: &TlsOptions) -> Result<ClientConfig, String
         }
         _ => builder.with_no_client_auth(),
     };
-    config.enable_sni = !options.hides_name;
+    config.enable_sni = !options.disables_sni;
     if options.is_direct {
         config.alpn_protocols.push(ALPN.to_vec());
     }
@@ -71,7 +71,7 @@ fn verifier(options: &TlsOptions, provider: &Arc<CryptoProvider>) -> Result<Veri
     let checks_name = options.mode == SslMode::VerifyFull;
     let checks_authority = checks_name || options.mode == SslMode::VerifyCa;
     if !checks_authority && options.root_cert.is_none() {
-        return Ok(Verifier::of_any_certificate(provider));
+        return Ok(Verifier::accept_any(provider));
     }
     let trust = Trust {
         roots: roots(options)?,
@@ -124,37 +124,37 @@ fn revoked(options: &TlsOptions) -> Result<Vec<CertificateRevocationListDer<'sta
 
 /// Reads a private key. Like libpq, rejects a key file that other users can read.
 fn read_key(file: &Path, password: Option<&Secret>) -> Result<PrivateKeyDer<'static>, String> {
-    let refused = |why: String| format!("{}: {why}", file.display());
-    let metadata = fs::metadata(file).map_err(|error| refused(error.to_string()))?;
+    let rejected = |why: String| format!("{}: {why}", file.display());
+    let metadata = fs::metadata(file).map_err(|error| rejected(error.to_string()))?;
     let allowed = if metadata.uid() == 0 {
-        RIGHTS_OF_GROUP
+        GROUP_READ_PERMISSION
     } else {
         0
     };
-    if metadata.mode() & RIGHTS_OF_OTHERS & !allowed != 0 {
-        return Err(refused(
+    if metadata.mode() & GROUP_OTHER_PERMISSIONS & !allowed != 0 {
+        return Err(rejected(
             "other users can access this key; run chmod 600".to_owned(),
         ));
     }
-    let bytes = fs::read(file).map_err(|error| refused(error.to_string()))?;
+    let bytes = fs::read(file).map_err(|error| rejected(error.to_string()))?;
     let text = String::from_utf8_lossy(&bytes);
     if text.contains("Proc-Type: 4,ENCRYPTED") {
         let why = "the key is encrypted in a legacy format; convert it: openssl pkcs8 -topk8 -in KEY -out NEW";
-        return Err(refused(why.to_owned()));
+        return Err(rejected(why.to_owned()));
     }
     if let Some(at) = text.find(ENCRYPTED) {
         let pem = text.get(at..).unwrap_or_default();
-        return open_key(pem, password).map_err(refused);
+        return decrypt_key(pem, password).map_err(rejected);
     }
     let key = if text.contains("-----BEGIN") {
         PrivateKeyDer::from_pem_slice(&bytes).map_err(|error| error.to_string())
     } else {
         PrivateKeyDer::try_from(bytes).map_err(str::to_owned)
     };
-    key.map_err(refused)
+    key.map_err(rejected)
 }
 
-fn open_key(pem: &str, password: Option<&Secret>) -> Result<PrivateKeyDer<'static>, String> {
+fn decrypt_key(pem: &str, password: Option<&Secret>) -> Result<PrivateKeyDer<'static>, String> {
     let Some(password) = password else {
         return Err("the key is encrypted; set sslpassword".to_owned());
     };

@@ -1,7 +1,7 @@
 //! Server certificate verification with libpq's semantics, which rustls does not provide.
 //!
 //! A [`Verifier`] without a CA accepts any certificate, for `prefer` and `require`. With a
-//! [`KnownAuthority`] it checks the CA for `verify-ca`, and also the host name for `verify-full`.
+//! [`CaVerifier`] it checks the CA for `verify-ca`, and also the host name for `verify-full`.
 //! Handshake signatures are always verified.
 
 use std::sync::Arc;
@@ -30,12 +30,12 @@ use super::{
 #[derive(Debug)]
 pub(super) struct Verifier {
     /// `None` accepts any certificate.
-    authority: Option<KnownAuthority>,
+    authority: Option<CaVerifier>,
     algorithms: WebPkiSupportedAlgorithms,
 }
 
 impl Verifier {
-    pub(super) fn of_any_certificate(provider: &CryptoProvider) -> Self {
+    pub(super) fn accept_any(provider: &CryptoProvider) -> Self {
         Self {
             authority: None,
             algorithms: provider.signature_verification_algorithms,
@@ -45,7 +45,7 @@ impl Verifier {
     /// Accepts only certificates issued by a trusted CA.
     pub(super) fn trusting(trust: Trust, provider: &Arc<CryptoProvider>) -> Result<Self, String> {
         Ok(Self {
-            authority: Some(KnownAuthority::new(trust, provider)?),
+            authority: Some(CaVerifier::new(trust, provider)?),
             algorithms: provider.signature_verification_algorithms,
         })
     }
@@ -130,13 +130,13 @@ pub(super) struct Trust {
 
 /// Verifies that a certificate was issued by a trusted CA.
 #[derive(Debug)]
-struct KnownAuthority {
+struct CaVerifier {
     trust: Trust,
     webpki: Arc<WebPkiServerVerifier>,
     algorithms: WebPkiSupportedAlgorithms,
 }
 
-impl KnownAuthority {
+impl CaVerifier {
     fn new(trust: Trust, provider: &Arc<CryptoProvider>) -> Result<Self, String> {
         let mut roots = RootCertStore::empty();
         roots.add_parsable_certificates(trust.roots.iter().cloned());
@@ -193,8 +193,8 @@ impl KnownAuthority {
             }
         }
         if !self.trust.checks_name
-            || is_named(end_entity, server_name)
-            || chain::is_for(&server, server_name)
+            || alt_name_matches(end_entity, server_name)
+            || chain::common_name_matches(&server, server_name)
         {
             Ok(ServerCertVerified::assertion())
         } else {
@@ -204,7 +204,7 @@ impl KnownAuthority {
 }
 
 /// Returns whether a subject alternative name of the certificate matches the server.
-fn is_named(certificate: &CertificateDer<'_>, name: &ServerName<'_>) -> bool {
+fn alt_name_matches(certificate: &CertificateDer<'_>, name: &ServerName<'_>) -> bool {
     let certificate = ParsedCertificate::try_from(certificate);
     certificate.is_ok_and(|certificate| verify_server_name(&certificate, name).is_ok())
 }

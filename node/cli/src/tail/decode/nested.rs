@@ -1,6 +1,6 @@
 //! Formats values nested in other values, using PostgreSQL's quoting rules.
 
-use super::{Shown, forms::Bytes};
+use super::{DisplayValue, builtin::Bytes};
 
 /// Formats an `hstore` such as `"k"=>"v", "none"=>NULL`.
 pub(super) fn hstore(bytes: &[u8]) -> Option<String> {
@@ -14,8 +14,8 @@ pub(super) fn hstore(bytes: &[u8]) -> Option<String> {
     };
     let mut pairs = Vec::new();
     for _ in 0..bytes.u32()? {
-        let key = quote(bytes.counted()??)?;
-        let value = match bytes.counted()? {
+        let key = quote(bytes.length_prefixed()??)?;
+        let value = match bytes.length_prefixed()? {
             Some(value) => quote(value)?,
             None => "NULL".to_owned(),
         };
@@ -25,29 +25,30 @@ pub(super) fn hstore(bytes: &[u8]) -> Option<String> {
 }
 
 /// Returns the unquoted text of a nested value.
-pub(super) fn inner(value: &Shown) -> String {
+pub(super) fn inner(value: &DisplayValue) -> String {
     match value {
-        Shown::Null => String::new(),
-        Shown::Bool(value) => if *value { "t" } else { "f" }.to_owned(),
-        Shown::Number(text) | Shown::Document(text) | Shown::Text(text) | Shown::Moment(text) => {
-            text.clone()
-        }
-        Shown::Bytes(digits) => format!("\\x{digits}"),
-        Shown::List(items) => array(items),
+        DisplayValue::Null => String::new(),
+        DisplayValue::Bool(value) => if *value { "t" } else { "f" }.to_owned(),
+        DisplayValue::Number(text)
+        | DisplayValue::Document(text)
+        | DisplayValue::Text(text)
+        | DisplayValue::Timestamp(text) => text.clone(),
+        DisplayValue::Bytes(digits) => format!("\\x{digits}"),
+        DisplayValue::List(items) => array(items),
     }
 }
 
 /// Formats an array such as `{1,NULL,"a b"}`.
-fn array(items: &[Shown]) -> String {
+fn array(items: &[DisplayValue]) -> String {
     let items = items.iter().map(|item| match item {
-        Shown::Null => "NULL".to_owned(),
-        Shown::List(items) => array(items),
-        Shown::Bool(_)
-        | Shown::Number(_)
-        | Shown::Document(_)
-        | Shown::Text(_)
-        | Shown::Bytes(_)
-        | Shown::Moment(_) => {
+        DisplayValue::Null => "NULL".to_owned(),
+        DisplayValue::List(items) => array(items),
+        DisplayValue::Bool(_)
+        | DisplayValue::Number(_)
+        | DisplayValue::Document(_)
+        | DisplayValue::Text(_)
+        | DisplayValue::Bytes(_)
+        | DisplayValue::Timestamp(_) => {
             let text = inner(item);
             let is_special = |c: char| "\"\\{},".contains(c) || is_blank(c);
             let is_word = text.eq_ignore_ascii_case("null");
@@ -61,7 +62,7 @@ fn array(items: &[Shown]) -> String {
 }
 
 /// Formats an `int2vector` or `oidvector` such as `1 2 3`.
-pub(super) fn vector(items: &[Shown]) -> String {
+pub(super) fn vector(items: &[DisplayValue]) -> String {
     items.iter().map(inner).collect::<Vec<_>>().join(" ")
 }
 

@@ -1,6 +1,6 @@
 //! Formats dates and times over PostgreSQL's full range.
 
-use super::forms::clock;
+use super::builtin::clock;
 
 /// Days from 1970-01-01 to 2000-01-01.
 const UNIX_TO_POSTGRES_DAYS: i64 = 10_957;

@@ -153,12 +153,12 @@ fn a_value_that_fills_the_screen_is_cut_with_a_note() {
         vec![text("doc", &"ä".repeat(5_000))],
         vec![],
     );
-    let cut = line(&mut Lines::new(template(), Some(SHOWN_MAX)), &wide);
+    let cut = line(&mut Lines::new(template(), Some(VALUE_CHARS_MAX)), &wide);
     assert!(
         cut.ends_with("ä…<5002 characters; --full shows them>}"),
         "{cut}"
     );
-    assert!(cut.chars().count() < SHOWN_MAX + 100);
+    assert!(cut.chars().count() < VALUE_CHARS_MAX + 100);
     let whole = line(&mut Lines::new(template(), None), &wide);
     assert_eq!(whole.chars().count(), 5_010);
 }

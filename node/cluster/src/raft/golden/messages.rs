@@ -9,12 +9,12 @@ use openraft::{
         TransferLeaderRequest, TransferLeaderResponse, VoteRequest, VoteResponse,
     },
 };
-use pgcapture_engine::{cluster::PROTOCOL_THIRD, formats};
+use pgcapture_engine::{cluster::PROTOCOL_SERVER_HISTORY, formats};
 
 use super::{Written, assert_same, id, membership, requests};
 use crate::raft::{
     types::{Entry, LogId, SnapshotMeta, StoredMembership, Types, Vote},
-    wire::{self, Said},
+    wire::{self, WireMessage},
 };
 
 /// The encoding of protocol versions 1 to 3: openraft's structs as they were at that time.
@@ -24,17 +24,17 @@ const OLD: &str = "protocol-1-messages.txt";
 const NEW: &str = "protocol-4-messages.txt";
 
 /// Collects all sample messages, encoded for one protocol version.
-struct Book {
+struct EncodedMessages {
     protocol: u32,
     written: Written,
 }
 
-impl Book {
+impl EncodedMessages {
     /// Encodes a message, checks that it decodes to the same value, and adds it.
-    fn add<T: Said + Debug>(&mut self, name: &str, said: &T) {
-        let bytes = wire::write(said, self.protocol).unwrap();
+    fn add<T: WireMessage + Debug>(&mut self, name: &str, output: &T) {
+        let bytes = wire::write(output, self.protocol).unwrap();
         let read: T = wire::read(&bytes).unwrap();
-        assert_eq!(format!("{read:?}"), format!("{said:?}"));
+        assert_eq!(format!("{read:?}"), format!("{output:?}"));
         self.written.push((name.to_owned(), bytes));
     }
 
@@ -73,8 +73,8 @@ impl Book {
         request.leadership_transfer = true;
         request.last_log_id = None;
         self.add("vote:transfer", &request);
-        let answer = VoteResponse::<Types>::new(Vote::new(8, 2), Some(id(300)), true);
-        self.add("voted", &answer);
+        let response = VoteResponse::<Types>::new(Vote::new(8, 2), Some(id(300)), true);
+        self.add("voted", &response);
         let handover = TransferLeaderRequest::<Types>::new(Vote::new(8, 2), 3, Some(id(300)));
         self.add("handover", &handover);
         let accepted: TransferLeaderResponse<Types> = Ok(());
@@ -107,9 +107,9 @@ impl Book {
 
 #[test]
 fn messages_keep_their_form() {
-    for (file, protocol) in [(OLD, PROTOCOL_THIRD), (NEW, formats::PROTOCOL)] {
+    for (file, protocol) in [(OLD, PROTOCOL_SERVER_HISTORY), (NEW, formats::PROTOCOL)] {
         let written = Vec::new();
-        let mut book = Book { protocol, written };
+        let mut book = EncodedMessages { protocol, written };
         book.add_append();
         book.add_votes();
         book.add_snapshot();

@@ -6,20 +6,21 @@ use pgcapture_engine::{
     checkpoint::{Checkpoint, Epoch},
     cluster::{
         Command, ConflictRule, Cursor, CursorCommand, DumpAction, DumpCommand, DumpOptions,
-        DumpRefusal, DumpRule, Exchange, FinishedRange, Follower, FollowerAction, Gap, HomeClaim,
-        HomeCommand, LetGo, NewDump, NewLayout, NewPublication, Node, OnGap, Origin, Pin,
-        PlannedTable, Pooler, Proposal, Refusal, Remark, Replica, ReplicaKind, SecretRef, Source,
-        SourceChange, SourceRecord, SubscriptionId, SwitchoverKind, SwitchoverStep, TableFailure,
-        TableLayout, UpgradeCommand, UpgradeRefusal, WantedPages,
+        DumpRejection, DumpRule, FinishedRange, Follower, FollowerAction, ForcedAdvance, Gap,
+        NewDump, NewLayout, NewPublication, Node, OnGap, OperatorMessage, Origin, OwnershipClaim,
+        OwnershipCommand, PageSelection, Pin, PlannedTable, Pooler, Proposal, Rejection, Replica,
+        ReplicaKind, RoleSwap, SecretRef, Source, SourceChange, SourceRecord, SubscriptionId,
+        SwitchoverKind, SwitchoverStep, TableFailure, TableLayout, UpgradeCommand,
+        UpgradeRejection,
     },
     dump::{DumpId, Extent, Heap, KeyRange, PageRange, TableName},
-    log::backend::{LogPlace, PulsarTopic, Scheme},
+    log::backend::{LogBackend, PulsarTopic, Scheme},
     lsn::{Lsn, PgTime},
     slot::{
         confirm,
         history::{Branch, History, Server, Switch},
-        reader_choice::ReaderWish,
-        wal_guard::{WalPolicy, WalWish},
+        reader_choice::ReaderMode,
+        wal_guard::{WalGuardOptions, WalPolicy},
     },
 };
 
@@ -89,21 +90,21 @@ pub(super) fn name(proposal: &Proposal) -> String {
             Command::AddGuardedSource { .. } => "add_guarded_source",
             Command::SetWalGuard { .. } => "set_wal_guard",
             Command::SetReader { .. } => "set_reader",
-            Command::LetGo { .. } => "let_go",
+            Command::ForceAdvance { .. } => "let_go",
             Command::RaiseProtocol { .. } => "raise_protocol",
             Command::KeepPublication { .. } => "keep_publication",
             Command::SetReplicaRate { .. } => "set_replica_rate",
             Command::KeepHistory { .. } => "keep_history",
             Command::ChangeSource { .. } => "change_source",
-            Command::NoteHole { .. } => "note_hole",
+            Command::RecordMissingRange { .. } => "note_hole",
             Command::AddRecord(_) => "add_record",
             Command::MoveLog { .. } => "move_log",
             Command::AddFollower(_) => "add_follower",
             Command::RemoveFollower { .. } => "remove_follower",
             Command::ActOnFollower { .. } => "act_on_follower",
             Command::Upgrade { .. } => "upgrade",
-            Command::Home(HomeCommand::Claim { .. }) => "home_claim",
-            Command::Home(HomeCommand::Release { .. }) => "home_release",
+            Command::Ownership(OwnershipCommand::Claim { .. }) => "home_claim",
+            Command::Ownership(OwnershipCommand::Release { .. }) => "home_release",
             Command::Dump(command) => match command {
                 DumpCommand::Create { .. } => "dump_create",
                 DumpCommand::FinishRanges { .. } => "dump_finish_ranges",
@@ -149,11 +150,11 @@ pub(super) fn proposals_of_5() -> Vec<Proposal> {
     };
     let record = SourceRecord {
         source: *definition("placed", Origin::Command),
-        wal: WalWish {
+        wal: WalGuardOptions {
             policy: Some(WalPolicy::Spill),
-            ..WalWish::default()
+            ..WalGuardOptions::default()
         },
-        log: LogPlace::Pulsar(topic),
+        log: LogBackend::Pulsar(topic),
     };
     state(vec![
         Command::RaiseProtocol {
@@ -219,7 +220,7 @@ pub(super) fn upgrade() -> Vec<Proposal> {
         replica: "f3".to_owned(),
         is_partial: true,
     };
-    let remark = Remark {
+    let remark = OperatorMessage {
         code: "PGC-U10".to_owned(),
         text: "left".to_owned(),
         next: "drop it".to_owned(),
@@ -229,7 +230,7 @@ pub(super) fn upgrade() -> Vec<Proposal> {
         password: password.clone(),
         led_to: "db.internal:5432/shop".to_owned(),
     };
-    let exchange = Exchange {
+    let exchange = RoleSwap {
         drained: Checkpoint::new(Lsn(90_000), 2),
         server: Server {
             system_identifier: 18,
@@ -266,24 +267,24 @@ pub(super) fn upgrade() -> Vec<Proposal> {
 }
 
 /// Returns the rejections for database upgrades.
-pub(super) fn refusals_of_upgrades() -> Vec<Refusal> {
+pub(super) fn rejections_of_upgrades() -> Vec<Rejection> {
     let refusals = [
-        UpgradeRefusal::Unknown("shop".to_owned()),
-        UpgradeRefusal::UnderWay(SwitchoverKind::Rehearsal),
-        UpgradeRefusal::CutOver,
-        UpgradeRefusal::NotCutOver,
-        UpgradeRefusal::Overtaken,
-        UpgradeRefusal::ReplicaInUse("f1".to_owned()),
-        UpgradeRefusal::Copying("f1".to_owned()),
-        UpgradeRefusal::Dumping,
-        UpgradeRefusal::TooManyBranches,
+        UpgradeRejection::Unknown("shop".to_owned()),
+        UpgradeRejection::UnderWay(SwitchoverKind::Rehearsal),
+        UpgradeRejection::CutOver,
+        UpgradeRejection::NotCutOver,
+        UpgradeRejection::Overtaken,
+        UpgradeRejection::ReplicaInUse("f1".to_owned()),
+        UpgradeRejection::Copying("f1".to_owned()),
+        UpgradeRejection::Dumping,
+        UpgradeRejection::TooManyBranches,
     ];
-    refusals.map(Refusal::from).into()
+    refusals.map(Rejection::from).into()
 }
 
 /// Returns the rejections that protocol version 5 added.
-pub(super) fn refusals_of_5() -> Vec<Refusal> {
-    vec![Refusal::LogTaken {
+pub(super) fn rejections_of_5() -> Vec<Rejection> {
+    vec![Rejection::LogTaken {
         log: "pulsar://b1.internal:6650/acme/cdc/placed".to_owned(),
         source_name: "placed".to_owned(),
     }]
@@ -296,7 +297,7 @@ pub(super) fn proposals_of_4() -> Vec<Proposal> {
             to: 4,
             nodes: [1, 2].into(),
         },
-        Command::NoteHole {
+        Command::RecordMissingRange {
             name: "shop".to_owned(),
             epoch: Epoch(2),
             until: Checkpoint::new(Lsn(7_000), u32::MAX),
@@ -351,10 +352,10 @@ pub(super) fn proposals_of_3() -> Vec<Proposal> {
 }
 
 /// Returns the rejections that protocol version 2 added.
-pub(super) fn refusals_of_2() -> Vec<Refusal> {
-    vec![Refusal::Protocol {
+pub(super) fn rejections_of_2() -> Vec<Rejection> {
+    vec![Rejection::Protocol {
         wanted: 3,
-        agreed: 2,
+        active: 2,
     }]
 }
 
@@ -368,18 +369,18 @@ pub(super) fn proposals() -> Vec<Proposal> {
 }
 
 /// Returns sample rejections of several kinds.
-pub(super) fn refusals() -> Vec<Refusal> {
+pub(super) fn rejections() -> Vec<Rejection> {
     vec![
-        Refusal::UnknownSource {
+        Rejection::UnknownSource {
             name: "nope".to_owned(),
             known: "shop".to_owned(),
         },
-        Refusal::EpochMoved {
+        Rejection::EpochMoved {
             name: "shop".to_owned(),
             epoch: Epoch(4),
         },
-        Refusal::TooManyNodes,
-        Refusal::Dump(DumpRefusal::Unknown { id: DumpId(77) }),
+        Rejection::TooManyNodes,
+        Rejection::Dump(DumpRejection::Unknown { id: DumpId(77) }),
     ]
 }
 
@@ -494,7 +495,7 @@ fn sources() -> Vec<Proposal> {
         },
         Command::AddGuardedSource {
             source: definition("guarded", Origin::Command),
-            wish: WalWish {
+            mode: WalGuardOptions {
                 limit_bytes: Some(20 << 30),
                 alert_percent: Some(80),
                 policy: Some(WalPolicy::Alert),
@@ -502,15 +503,15 @@ fn sources() -> Vec<Proposal> {
         },
         Command::SetWalGuard {
             name: shop(),
-            wish: WalWish {
+            mode: WalGuardOptions {
                 limit_bytes: Some(1 << 30),
-                ..WalWish::default()
+                ..WalGuardOptions::default()
             },
         },
-        Command::LetGo {
+        Command::ForceAdvance {
             name: shop(),
             epoch: Epoch(1),
-            let_go: LetGo {
+            forced_advance: ForcedAdvance {
                 to: Lsn(4_999_999_999),
                 reason: "wal_limit".to_owned(),
             },
@@ -545,13 +546,13 @@ fn pages(first: u32, last: u32) -> PageRange {
 }
 
 fn create(consumer: &str, rule: DumpRule) -> DumpCommand {
-    let table = |oid: u32, wanted: WantedPages, needs_sweep: bool| PlannedTable {
+    let table = |oid: u32, wanted: PageSelection, needs_sweep: bool| PlannedTable {
         heap: heap(oid, 16_400),
         wanted,
         layout: LAYOUT,
         needs_sweep,
     };
-    let ranges = WantedPages::Ranges(vec![pages(0, 9), pages(20, 29)]);
+    let ranges = PageSelection::Ranges(vec![pages(0, 9), pages(20, 29)]);
     DumpCommand::Create {
         dump: Box::new(NewDump {
             uri: format!("shop-stream/{consumer}"),
@@ -567,9 +568,9 @@ fn create(consumer: &str, rule: DumpRule) -> DumpCommand {
             },
             created_at: PgTime(4_000),
             tables: vec![
-                table(16_384, WantedPages::Whole, true),
+                table(16_384, PageSelection::Whole, true),
                 table(16_385, ranges, false),
-                table(16_386, WantedPages::Whole, false),
+                table(16_386, PageSelection::Whole, false),
             ],
         }),
         rule,
@@ -585,9 +586,9 @@ pub(super) fn proposals_of_7() -> Vec<Proposal> {
     let nodes = [1, 2].into();
     state(vec![
         Command::RaiseProtocol { to: 7, nodes },
-        set(ReaderWish::Auto),
-        set(ReaderWish::Slot),
-        set(ReaderWish::Log),
+        set(ReaderMode::Auto),
+        set(ReaderMode::Slot),
+        set(ReaderMode::Log),
     ])
 }
 
@@ -621,7 +622,7 @@ pub(super) fn pinned_dumps() -> Vec<Proposal> {
         let mut keys = KeyRange::cut(&["id".to_owned()], 1_000, 2).into_iter();
         for table in &mut dump.tables {
             let ranges = table.wanted.ranges().map(<[_]>::to_vec);
-            table.wanted = WantedPages::Pinned(Box::new(Pin {
+            table.wanted = PageSelection::Pinned(Box::new(Pin {
                 replica: replica.name.clone(),
                 ranges,
                 keys: keys.next(),
@@ -722,27 +723,27 @@ fn subscription(consumer: &str) -> SubscriptionId {
 }
 
 fn cursors() -> Vec<Proposal> {
-    let claim = |consumer, instead_of: Option<&str>| HomeClaim {
+    let claim = |consumer, instead_of: Option<&str>| OwnershipClaim {
         id: subscription(consumer),
         instead_of: instead_of.map(str::to_owned),
     };
-    let homes = vec![
-        Command::Home(HomeCommand::Claim {
+    let owners = vec![
+        Command::Ownership(OwnershipCommand::Claim {
             node: "n1".to_owned(),
             claims: vec![claim("search", None), claim("audit", Some("n2"))],
         }),
-        Command::Home(HomeCommand::Release {
+        Command::Ownership(OwnershipCommand::Release {
             node: "n1".to_owned(),
             ids: vec![subscription("audit")],
         }),
     ];
-    let mut all = state(homes);
+    let mut all = state(owners);
     let run = |lsn| {
         let at = |seq| Checkpoint::new(Lsn(lsn), seq);
         (at(1), at(9))
     };
     let cursor = Cursor {
-        floor: Checkpoint::new(Lsn(1 << 40), u32::MAX),
+        low_watermark: Checkpoint::new(Lsn(1 << 40), u32::MAX),
         acked_above: vec![run((1 << 40) + 8), run((1 << 40) + 99)],
     };
     let both = vec![

@@ -6,7 +6,7 @@ use pgcapture_engine::cluster::{Command, Proposal, Request, RequestId};
 use super::*;
 use crate::{
     raft::{
-        golden::{hex, kept},
+        golden::{hex, read_fixture},
         tests::{add_node, of_first_version},
     },
     store::Batch,
@@ -15,7 +15,7 @@ use crate::{
 /// Returns a store with some committed entries and no Raft instance running on it.
 async fn store(folder: &Path, nodes: std::ops::Range<u64>) -> Store {
     let path = folder.to_owned();
-    crate::raft::tests::life(async move {
+    crate::raft::tests::run_in_own_runtime(async move {
         let raft = of_first_version(Store::open(&path).unwrap()).await;
         for number in nodes {
             raft.propose(add_node(number)).await.unwrap();
@@ -68,9 +68,9 @@ async fn a_snapshot_of_another_cluster_is_refused_and_changes_nothing() {
     let foreign = their_snapshots.build(&their_store).unwrap();
     let snapshots = Snapshots::open(mine.path(), cluster(&my_store)).unwrap();
     let before = my_store.state().borrow().clone();
-    let refused = snapshots.install(&my_store, &foreign.meta, &foreign.snapshot);
+    let rejected = snapshots.install(&my_store, &foreign.meta, &foreign.snapshot);
     assert_eq!(
-        refused.unwrap_err().to_string(),
+        rejected.unwrap_err().to_string(),
         "the snapshot belongs to another cluster"
     );
     assert_eq!(*my_store.state().borrow(), before);
@@ -97,7 +97,7 @@ async fn what_a_snapshot_brings_is_everything_and_survives() {
     drop(target);
     let target = Store::open(to.path()).unwrap();
     assert_eq!(*target.state().borrow(), *source.state().borrow());
-    let place = place(|mark| target.mark(mark).map_err(io::Error::other)).unwrap();
+    let place = read_applied_state(|mark| target.meta(mark).map_err(io::Error::other)).unwrap();
     assert_eq!(place.0, snapshot.meta.last_log_id);
     assert_eq!(to_here.newest().unwrap().unwrap().meta, snapshot.meta);
 }
@@ -172,7 +172,7 @@ async fn a_snapshot_has_the_form_of_the_agreed_version() {
         };
         let batch = Batch {
             requests: vec![request],
-            marks: Vec::new(),
+            meta: Vec::new(),
         };
         source.apply(batch).unwrap();
         let Snapshot { meta, snapshot } = snapshots.build(&source).unwrap();
@@ -209,7 +209,7 @@ fn a_snapshot_keeps_its_form() {
         let written = hex(&fs::read(&path).unwrap());
         assert_eq!(
             written,
-            kept(file).trim(),
+            read_fixture(file).trim(),
             "formats::SNAPSHOT must grow, and the old form be read"
         );
         let snapshot = SnapshotFile::open(&path).unwrap();
@@ -245,10 +245,10 @@ fn a_row_that_the_store_may_hold_can_be_read_from_a_snapshot() {
 fn what_passes_is_told_from_what_does_not() {
     let passing = [Errno::NOSPC, Errno::DQUOT, Errno::MFILE, Errno::NFILE];
     for errno in passing {
-        assert!(passes(&errno.into()), "{errno}");
+        assert!(is_transient(&errno.into()), "{errno}");
     }
     for errno in [Errno::IO, Errno::ROFS, Errno::NOENT] {
-        assert!(!passes(&errno.into()), "{errno}");
+        assert!(!is_transient(&errno.into()), "{errno}");
     }
-    assert!(!passes(&damaged("it is too short")));
+    assert!(!is_transient(&damaged("it is too short")));
 }

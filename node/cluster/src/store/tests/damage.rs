@@ -5,7 +5,7 @@ use super::*;
 
 /// The contents of a store, for comparison.
 #[derive(Debug, PartialEq, Eq)]
-struct Kept {
+struct Contents {
     state: State,
     cursors: Vec<(SubscriptionId, Cursor)>,
     vote: Option<Vec<u8>>,
@@ -14,12 +14,12 @@ struct Kept {
 
 const ENTRIES: u64 = 200;
 
-fn kept(store: &Store) -> Kept {
+fn contents(store: &Store) -> Contents {
     let owned = |(id, cursor): (&SubscriptionId, &Arc<Cursor>)| (id.clone(), Cursor::clone(cursor));
-    Kept {
+    Contents {
         state: State::clone(&store.state().borrow()),
         cursors: store.with_cursors(|cursors| cursors.iter().map(owned).collect()),
-        vote: store.mark(Mark::Vote).unwrap(),
+        vote: store.meta(MetaKey::Vote).unwrap(),
         entries: store.entries((0, u64::MAX), usize::MAX).unwrap(),
     }
 }
@@ -38,26 +38,26 @@ async fn filled(folder: &Path) -> Store {
         .await
         .unwrap();
     store
-        .write_log(&[LogWrite::Set(Mark::Vote, vec![9; 20])])
+        .write_log(&[LogWrite::Set(MetaKey::Vote, vec![9; 20])])
         .unwrap();
     store
 }
 
 /// Opens a store from these file contents and a copy of the attestation file.
-fn open(bytes: &[u8], attested: &Path) -> Result<Kept, StoreError> {
+fn open(bytes: &[u8], attested: &Path) -> Result<Contents, StoreError> {
     let folder = tempfile::tempdir().unwrap();
     fs::write(folder.path().join("node.redb"), bytes).unwrap();
     fs::copy(attested, folder.path().join("node.attested")).unwrap();
-    Store::open(folder.path()).map(|store| kept(&store))
+    Store::open(folder.path()).map(|store| contents(&store))
 }
 
 #[track_caller]
-fn assert_refused(error: &StoreError) {
-    assert_eq!(error.explanation().code, "PGC-N05", "{error}");
+fn assert_rejected(error: &StoreError) {
+    assert_eq!(error.error_code().code, "PGC-N05", "{error}");
     let text = error.to_string();
     assert!(text.starts_with("PGC-N05: "), "{text}");
     assert!(text.contains("/node.redb: "), "{text}");
-    let next = error.explanation().next;
+    let next = error.error_code().next;
     assert!(next.contains("cluster remove"), "{next}");
 }
 
@@ -69,7 +69,7 @@ async fn a_file_that_was_cut_off_is_refused() {
     let attested = folder.path().join("node.attested");
     // Test the file both as a crash leaves it and after a clean close.
     let crashed = fs::read(&file).unwrap();
-    let expected = kept(&store);
+    let expected = contents(&store);
     assert_eq!(open(&crashed, &attested).unwrap(), expected);
     drop(store);
     let clean = fs::read(&file).unwrap();
@@ -85,7 +85,7 @@ async fn a_file_that_was_cut_off_is_refused() {
             bytes.len(),
         ] {
             let short = &bytes[..bytes.len() - cut];
-            assert_refused(&open(short, &attested).unwrap_err());
+            assert_rejected(&open(short, &attested).unwrap_err());
         }
     }
 }
@@ -100,11 +100,11 @@ async fn a_flipped_bit_is_refused_or_harmless_wherever_it_is() {
         folder.path().join("node.attested"),
     );
     let crashed = fs::read(&file).unwrap();
-    let expected = kept(&store);
+    let expected = contents(&store);
     drop(store);
     let clean = fs::read(&file).unwrap();
     for bytes in [crashed, clean] {
-        let mut refused = 0;
+        let mut rejected = 0;
         // Flip bits densely in the header on the first page, where every bit matters, and at sample
         // offsets in the other non-empty pages.
         let header = (0..320).step_by(3);
@@ -124,7 +124,7 @@ async fn a_flipped_bit_is_refused_or_harmless_wherever_it_is() {
             match open(&damaged, &attested) {
                 Ok(kept) => assert_eq!(kept, expected, "a bit at {place} went unseen"),
                 Err(error) => {
-                    refused += 1;
+                    rejected += 1;
                     assert!(
                         matches!(
                             error,
@@ -135,7 +135,7 @@ async fn a_flipped_bit_is_refused_or_harmless_wherever_it_is() {
                 }
             }
         }
-        assert!(refused > 10, "{refused} refused of {} pages", pages.len());
+        assert!(rejected > 10, "{rejected} refused of {} pages", pages.len());
     }
 }
 
@@ -147,13 +147,13 @@ async fn an_older_copy_is_refused_until_somebody_says_otherwise() {
     let older = fs::read(&file).unwrap();
     let store = Store::open(folder.path()).unwrap();
     store
-        .write_log(&[LogWrite::Set(Mark::Vote, vec![10])])
+        .write_log(&[LogWrite::Set(MetaKey::Vote, vec![10])])
         .unwrap();
     drop(store);
     fs::write(&file, older).unwrap();
     for _ in 0..2 {
         let error = Store::open(folder.path()).unwrap_err();
-        assert_refused(&error);
+        assert_rejected(&error);
         assert!(error.to_string().contains("is missing"), "{error}");
     }
     fs::remove_file(folder.path().join("node.attested")).unwrap();
@@ -167,13 +167,13 @@ async fn a_write_whose_attestation_was_lost_is_no_damage() {
     let store = filled(folder.path()).await;
     let late = fs::read(&attested).unwrap();
     store
-        .write_log(&[LogWrite::Set(Mark::Vote, vec![11])])
+        .write_log(&[LogWrite::Set(MetaKey::Vote, vec![11])])
         .unwrap();
     assert_ne!(fs::read(&attested).unwrap(), late);
     drop(store);
     fs::write(&attested, &late).unwrap();
     let store = Store::open(folder.path()).unwrap();
-    assert_eq!(store.mark(Mark::Vote).unwrap(), Some(vec![11]));
+    assert_eq!(store.meta(MetaKey::Vote).unwrap(), Some(vec![11]));
     // Opening the store updates the attestation file.
     assert_ne!(fs::read(&attested).unwrap(), late);
 }

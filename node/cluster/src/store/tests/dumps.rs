@@ -5,11 +5,11 @@ use std::{collections::BTreeMap, time::Duration};
 
 use pgcapture_engine::{
     cluster::{
-        DumpAction, DumpCommand, DumpOptions, DumpRule, FinishedRange, Gap, Homes, NewDump,
-        PlannedTable, Replica, ReplicaKind, TableLayout, WantedPages,
+        DumpAction, DumpCommand, DumpOptions, DumpRule, FinishedRange, Gap, NewDump, PageSelection,
+        PlannedTable, Replica, ReplicaKind, SubscriptionOwners, TableLayout,
     },
     dump::{DumpId, Extent, Heap, PageRange, TableName},
-    slot::{confirm, wal_guard::WalWish},
+    slot::{confirm, wal_guard::WalGuardOptions},
 };
 use proptest::prelude::*;
 use redb::ReadableDatabase as _;
@@ -47,7 +47,7 @@ fn create(uri: &str, table_count: u32) -> Command {
                 oid,
                 filenode: oid,
             },
-            wanted: WantedPages::Whole,
+            wanted: PageSelection::Whole,
             layout: TableLayout::default(),
             needs_sweep: true,
         }
@@ -94,7 +94,7 @@ async fn with_source(directory: &Path) -> Store {
         Command::AddSource(Box::new(source("shop"))),
         Command::AddReplica(Box::new(replica())),
     ] {
-        assert_eq!(store.propose(command).await.unwrap(), Answer::Done);
+        assert_eq!(store.propose(command).await.unwrap(), CommandResponse::Done);
     }
     store
 }
@@ -138,7 +138,11 @@ async fn dumps_and_replicas_are_there_after_a_restart() {
     let (after, store) = reopened(store, directory.path());
     assert_eq!(after.dumps.keys().collect::<Vec<_>>(), [&DumpId(1)]);
     let again = store.propose(create("b", 1)).await.unwrap();
-    assert_eq!(again, Answer::DumpCreated(DumpId(3)), "numbers only grow");
+    assert_eq!(
+        again,
+        CommandResponse::DumpCreated(DumpId(3)),
+        "numbers only grow"
+    );
 }
 
 #[tokio::test]
@@ -256,8 +260,8 @@ async fn a_file_of_version_one_is_brought_forward_whole() {
     assert_eq!(after.epochs["shop"], Epoch(3));
     let cursor_found = store.load(&subscription("a")).await.unwrap();
     assert_eq!(cursor_found, Some(cursor(5)));
-    let answer = store.propose(create("a", 1)).await.unwrap();
-    assert_eq!(answer, Answer::DumpCreated(DumpId(1)));
+    let response = store.propose(create("a", 1)).await.unwrap();
+    assert_eq!(response, CommandResponse::DumpCreated(DumpId(1)));
 }
 
 #[tokio::test]
@@ -279,8 +283,8 @@ async fn a_file_of_version_two_is_brought_forward_whole() {
     assert_eq!((after.owner("shop"), after.nodes.len()), (None, 0));
     let cursor_found = store.load(&subscription("a")).await.unwrap();
     assert_eq!(cursor_found, Some(cursor(5)));
-    let answer = store.propose(create("a", 1)).await.unwrap();
-    assert_eq!(answer, Answer::DumpCreated(DumpId(8)));
+    let response = store.propose(create("a", 1)).await.unwrap();
+    assert_eq!(response, CommandResponse::DumpCreated(DumpId(8)));
 }
 
 #[tokio::test]
@@ -290,8 +294,8 @@ async fn a_file_of_version_four_is_brought_forward_whole() {
         previous: Some(Checkpoint::new(Lsn(5), 1)),
         resume_lsn: Lsn(9),
     };
-    let mut homes = Homes::default();
-    homes.insert(subscription("a"), "n2".to_owned());
+    let mut subscription_owners = SubscriptionOwners::default();
+    subscription_owners.insert(subscription("a"), "n2".to_owned());
     let old = StateV4 {
         sources: BTreeMap::from([("shop".to_owned(), source("shop"))]),
         replicas: BTreeMap::from([("r1".to_owned(), replica())]),
@@ -299,7 +303,7 @@ async fn a_file_of_version_four_is_brought_forward_whole() {
         last_node: 3,
         owners: BTreeMap::from([("shop".to_owned(), "n2".to_owned())]),
         attested: BTreeMap::from([("shop".to_owned(), origin)]),
-        homes,
+        subscription_owners,
         ..StateV4::default()
     };
     write_old(&directory.path().join("node.redb"), 4, &old);
@@ -309,17 +313,17 @@ async fn a_file_of_version_four_is_brought_forward_whole() {
     let wanted = State::from(old);
     assert_eq!(after, wanted);
     assert_eq!(after.attested["shop"], origin);
-    assert!(after.wal_wishes.is_empty() && after.let_go.is_empty());
+    assert!(after.wal_wishes.is_empty() && after.forced_advances.is_empty());
     // A source from the old file can now be given a WAL limit.
-    let wish = WalWish {
+    let mode = WalGuardOptions {
         limit_bytes: Some(20 << 30),
-        ..WalWish::default()
+        ..WalGuardOptions::default()
     };
     let name = "shop".to_owned();
-    let set = Command::SetWalGuard { name, wish };
-    assert_eq!(store.propose(set).await.unwrap(), Answer::Done);
+    let set = Command::SetWalGuard { name, mode };
+    assert_eq!(store.propose(set).await.unwrap(), CommandResponse::Done);
     let (after, _store) = reopened(store, directory.path());
-    assert_eq!(after.wal_wishes["shop"], wish);
+    assert_eq!(after.wal_wishes["shop"], mode);
     // The old file does not record since when the source has had its name, so its change log is
     // assumed to be its own.
     assert!(!after.is_former_log("shop", Epoch(3)));

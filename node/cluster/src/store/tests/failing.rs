@@ -73,18 +73,18 @@ fn after_a_failed_sync_nothing_is_written_any_more() {
     let folder = tempfile::tempdir().unwrap();
     let disk = Arc::new(Disk::default());
     let store = Store::open_failing(folder.path(), &disk);
-    let vote = |byte| [LogWrite::Set(Mark::Vote, vec![byte])];
+    let vote = |byte| [LogWrite::Set(MetaKey::Vote, vec![byte])];
     store.write_log(&vote(1)).unwrap();
     assert_eq!(*store.failure().borrow(), None);
     disk.is_failing.store(true, Ordering::SeqCst);
     let error = store.write_log(&vote(2)).unwrap_err();
-    assert_eq!(error.explanation().code, "PGC-N04");
+    assert_eq!(error.error_code().code, "PGC-N04");
     // Syncs would succeed again, but the store must not touch the disk.
     let syncs = disk.syncs.load(Ordering::SeqCst);
     assert!(store.write_log(&vote(3)).is_err());
     assert!(
         store
-            .agree(Proposal::State(Command::RemoveNode {
+            .commit(Proposal::State(Command::RemoveNode {
                 name: "a".to_owned()
             }))
             .is_err()

@@ -19,7 +19,7 @@ use pgcapture_proto::admin::v1::{
 };
 use tonic::{Code, Status};
 
-use super::answer::position;
+use super::response::position;
 use crate::{
     rpc::{coded, micros},
     sources::SourceError,
@@ -118,8 +118,8 @@ pub(super) async fn remove(
     if !request.dry_run {
         let id = subscription_of(&request.uri);
         let is_its = |stream: &str, consumer: &str| stream == id.stream && consumer == id.consumer;
-        let forgotten = forget_cool_downs(consensus, is_its).await;
-        forgotten.map_err(|error| coded(error.explanation(), error.text()))?;
+        let forgotten = clear_cool_downs(consensus, is_its).await;
+        forgotten.map_err(|error| coded(error.error_code(), error.text()))?;
         gateway.remove(&id).await.map_err(gateway_status)?;
         tracing::info!(consumer = request.uri, "an operator removed a consumer");
     }
@@ -134,7 +134,7 @@ pub(super) async fn remove_all(
     consensus: &dyn Consensus,
     stream: &str,
 ) -> Result<(), SourceError> {
-    forget_cool_downs(consensus, |of, _| of == stream).await?;
+    clear_cool_downs(consensus, |of, _| of == stream).await?;
     let store = |error: GatewayError| SourceError::Store {
         text: format!("cannot remove the consumers: {}", with_causes(&error)),
     };
@@ -150,7 +150,7 @@ pub(super) async fn remove_all(
 /// same name does not inherit them.
 ///
 /// Call this before removing the consumers, so that the operation can be retried if it fails.
-async fn forget_cool_downs(
+async fn clear_cool_downs(
     consensus: &dyn Consensus,
     is_going: impl Fn(&str, &str) -> bool,
 ) -> Result<(), ProposeError> {
@@ -171,7 +171,7 @@ async fn forget_cool_downs(
 fn consumer(status: &SubscriptionStatus, state: &State) -> Consumer {
     let is_open = |dump: &&Arc<Dump>| {
         let is_ours = dump.stream == status.id.stream && dump.consumer == status.id.consumer;
-        is_ours && !dump.is_over()
+        is_ours && !dump.has_ended()
     };
     let open_dumps = state.dumps.values().filter(is_open);
     let count = |count: usize| u32::try_from(count).unwrap_or(u32::MAX);
@@ -179,7 +179,7 @@ fn consumer(status: &SubscriptionStatus, state: &State) -> Consumer {
         uri: uri_of(&status.id),
         stream: status.id.stream.clone(),
         name: status.id.consumer.clone(),
-        floor: Some(position(status.floor)),
+        floor: Some(position(status.low_watermark)),
         session_count: count(status.session_count),
         unacked_count: u64::from(count(status.unacked)),
         lag_bytes: status.lag_bytes,
@@ -193,17 +193,17 @@ fn consumer(status: &SubscriptionStatus, state: &State) -> Consumer {
 }
 
 fn gateway_status(error: GatewayError) -> Status {
-    coded(error.explanation(), with_causes(&error))
+    coded(error.error_code(), with_causes(&error))
 }
 
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::testing::Given;
+    use crate::testing::FakeConsensus;
 
     #[tokio::test]
     async fn a_pause_goes_with_the_consumer_that_it_was_set_for() {
-        let agreeing = Given::default();
+        let agreeing = FakeConsensus::default();
         for (stream, consumer) in [("shop", "a"), ("shop", "b"), ("audit", "a")] {
             let set = DumpCommand::SetCoolDown {
                 stream: stream.to_owned(),
@@ -216,9 +216,9 @@ mod tests {
             agreeing.state.borrow().cool_downs.keys().cloned().collect()
         };
         let one = |stream: &str, consumer: &str| (stream, consumer) == ("shop", "a");
-        forget_cool_downs(&agreeing, one).await.unwrap();
+        clear_cool_downs(&agreeing, one).await.unwrap();
         assert_eq!(left().len(), 2);
-        forget_cool_downs(&agreeing, |stream, _| stream == "shop")
+        clear_cool_downs(&agreeing, |stream, _| stream == "shop")
             .await
             .unwrap();
         assert_eq!(left(), [("audit".to_owned(), "a".to_owned())]);

@@ -5,7 +5,7 @@ use pgcapture_engine::cluster::{Origin, SecretRef, SourceRecord};
 use pgcapture_proto::admin::v1::{ChangeSourceRequest, SourceDefinition};
 
 use super::wal;
-use crate::sources::{Change, Definition, SourceError, word};
+use crate::sources::{Change, Definition, SourceError, parse_optional};
 
 /// Parses the source definition of a request.
 pub(super) fn read(
@@ -22,9 +22,9 @@ pub(super) fn read(
         publication: wanted.publication,
         tables: wanted.tables,
         exclude: wanted.exclude,
-        log: word(&wanted.log)?,
+        log: parse_optional(&wanted.log)?,
         on_gap: None,
-        reader: word(&wanted.reader)?,
+        reader: parse_optional(&wanted.reader)?,
         wal_guard: wal::section(wanted.wal_guard.unwrap_or_default())?,
     };
     let definition = Definition::new(&wanted.name, section, &wanted.password, Origin::Command)?;
@@ -40,10 +40,10 @@ pub(super) fn read_change(request: ChangeSourceRequest) -> Result<Change, Source
         tables: request.tables.map(|tables| tables.patterns),
         exclude: request.exclude.map(|exclude| exclude.patterns),
         publication: text(request.publication),
-        wal: wal::section(request.wal_guard.unwrap_or_default())?.wish(),
-        on_gap: word(&request.on_gap)?,
-        reader: word(&request.reader)?,
-        log: word(&request.log)?,
+        wal: wal::section(request.wal_guard.unwrap_or_default())?.spec(),
+        on_gap: parse_optional(&request.on_gap)?,
+        reader: parse_optional(&request.reader)?,
+        log: parse_optional(&request.log)?,
         takes_slot: request.take_slot,
         other_server: request.other_server,
         ..Change::default()
@@ -52,7 +52,7 @@ pub(super) fn read_change(request: ChangeSourceRequest) -> Result<Change, Source
 }
 
 /// Converts a stored source definition to its API form.
-pub(super) fn answer(record: &SourceRecord) -> SourceDefinition {
+pub(super) fn to_proto(record: &SourceRecord) -> SourceDefinition {
     SourceDefinition {
         name: record.name.clone(),
         stream: record.stream.clone(),
@@ -101,18 +101,18 @@ mod tests {
     fn a_definition_comes_back_as_it_was_said() {
         for log in ["embedded", "pulsar://broker:6650/public/default/shop"] {
             let definition = read(Some(wanted(log)), false, "auto").unwrap();
-            assert_eq!(answer(&definition), wanted(log));
+            assert_eq!(to_proto(&definition), wanted(log));
         }
         // An older client leaves the log backend empty.
         let definition = read(Some(wanted("")), false, "").unwrap();
-        assert_eq!(answer(&definition).log, "embedded");
+        assert_eq!(to_proto(&definition).log, "embedded");
         assert_eq!(definition.created_at, PgTime(0));
     }
 
     #[test]
     fn what_is_no_place_for_a_log_is_refused_without_a_password() {
-        let refused = read(Some(wanted("pulsar://me:canary@broker/shop")), false, "").unwrap_err();
-        assert_eq!(refused.explanation().code, "PGC-N12");
-        assert!(!refused.to_string().contains("canary"), "{refused}");
+        let rejected = read(Some(wanted("pulsar://me:canary@broker/shop")), false, "").unwrap_err();
+        assert_eq!(rejected.error_code().code, "PGC-N12");
+        assert!(!rejected.to_string().contains("canary"), "{rejected}");
     }
 }

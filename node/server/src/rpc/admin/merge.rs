@@ -15,22 +15,22 @@ const UNREACHABLE: &str = "unreachable";
 
 /// The lists that other nodes returned.
 #[derive(Debug)]
-pub(super) struct Told<T> {
+pub(super) struct PeerLists<T> {
     /// Keyed by node name.
-    pub(super) answers: BTreeMap<String, Vec<T>>,
+    pub(super) responses: BTreeMap<String, Vec<T>>,
     /// Nodes that did not respond.
     pub(super) unreachable: Vec<String>,
 }
 
-impl<T> Told<T> {
+impl<T> PeerLists<T> {
     /// Splits the results into responses and unreachable nodes. `items` extracts the list from a
     /// response.
     pub(super) fn new<R>(all: Vec<Part<R>>, items: fn(R) -> Vec<T>) -> Self {
-        let (mut answers, mut unreachable) = (BTreeMap::new(), Vec::new());
-        for (node, answer) in all {
-            match answer {
-                Ok(answer) => {
-                    answers.insert(node, items(answer));
+        let (mut responses, mut unreachable) = (BTreeMap::new(), Vec::new());
+        for (node, response) in all {
+            match response {
+                Ok(response) => {
+                    responses.insert(node, items(response));
                 }
                 Err(status) => {
                     tracing::warn!(node, %status, "a node did not respond to a list request");
@@ -39,7 +39,7 @@ impl<T> Told<T> {
             }
         }
         Self {
-            answers,
+            responses,
             unreachable,
         }
     }
@@ -52,7 +52,7 @@ impl<T> Told<T> {
 /// Marks a source whose owner does not respond. Keeps its definition from the cluster state and
 /// replaces its runtime status.
 pub(super) fn unreachable_source(source: &mut Source) {
-    let away = &codes::node::OWNER_AWAY;
+    let away = &codes::node::OWNER_UNREACHABLE;
     source.status = Some(SourceStatus {
         state: UNREACHABLE.to_owned(),
         trouble: Some(Trouble {
@@ -65,15 +65,15 @@ pub(super) fn unreachable_source(source: &mut Source) {
 }
 
 /// Replaces this node's view of each source with its owner's.
-pub(super) fn sources(list: &mut [Source], told: &Told<Source>) {
+pub(super) fn sources(list: &mut [Source], reported: &PeerLists<Source>) {
     let name = |source: &Source| source.definition.as_ref().map(|it| it.name.clone());
     for source in list {
-        if told.is_unreachable(&source.owner) {
+        if reported.is_unreachable(&source.owner) {
             unreachable_source(source);
             continue;
         }
-        let answer = told.answers.get(&source.owner);
-        let theirs = answer.and_then(|all| all.iter().find(|it| name(it) == name(source)));
+        let response = reported.responses.get(&source.owner);
+        let theirs = response.and_then(|all| all.iter().find(|it| name(it) == name(source)));
         if let Some(theirs) = theirs {
             source.clone_from(theirs);
         }
@@ -85,19 +85,19 @@ pub(super) fn sources(list: &mut [Source], told: &Told<Source>) {
 pub(super) fn streams(
     list: &mut [Stream],
     owner_of: &BTreeMap<String, String>,
-    told: &Told<Stream>,
+    reported: &PeerLists<Stream>,
 ) {
     for stream in list {
         let Some(owner) = owner_of.get(&stream.name) else {
             continue;
         };
-        if told.is_unreachable(owner) {
+        if reported.is_unreachable(owner) {
             UNREACHABLE.clone_into(&mut stream.health);
             stream.health_reason = format!("its owner {owner} is not responding");
             continue;
         }
-        let answer = told.answers.get(owner);
-        let theirs = answer.and_then(|all| all.iter().find(|it| it.name == stream.name));
+        let response = reported.responses.get(owner);
+        let theirs = response.and_then(|all| all.iter().find(|it| it.name == stream.name));
         if let Some(theirs) = theirs {
             stream.clone_from(theirs);
         }
@@ -112,18 +112,18 @@ pub(super) fn streams(
 pub(super) fn consumers(
     mut list: Vec<Consumer>,
     home_of: &BTreeMap<String, String>,
-    told: Told<Consumer>,
+    reported: PeerLists<Consumer>,
 ) -> (Vec<Consumer>, Vec<String>) {
     list.retain(|consumer| {
         let home = home_of.get(&consumer.uri);
-        home.is_none_or(|home| told.is_unreachable(home))
+        home.is_none_or(|home| reported.is_unreachable(home))
     });
-    for (node, answer) in told.answers {
+    for (node, response) in reported.responses {
         let is_at_home = |it: &Consumer| home_of.get(&it.uri) == Some(&node);
-        list.extend(answer.into_iter().filter(is_at_home));
+        list.extend(response.into_iter().filter(is_at_home));
     }
     list.sort_by(|one, other| one.uri.cmp(&other.uri));
-    (list, told.unreachable)
+    (list, reported.unreachable)
 }
 
 #[cfg(test)]
@@ -148,13 +148,13 @@ mod tests {
         }
     }
 
-    fn told<T>(node: &str, answer: Vec<T>, away: &str) -> Told<T> {
+    fn reported<T>(node: &str, response: Vec<T>, away: &str) -> PeerLists<T> {
         let away_status = Status::unavailable("away");
         let all = vec![
-            (node.to_owned(), Ok(answer)),
+            (node.to_owned(), Ok(response)),
             (away.to_owned(), Err(away_status)),
         ];
-        Told::new(all, |answer| answer)
+        PeerLists::new(all, |response| response)
     }
 
     #[test]
@@ -166,11 +166,11 @@ mod tests {
             source("d", "", "starting"),
         ];
         // n2's status for `a` is ignored, because this node (n1) owns `a`.
-        let answer = vec![
+        let response = vec![
             source("a", "n1", "starting"),
             source("b", "n2", "following"),
         ];
-        sources(&mut list, &told("n2", answer, "n3"));
+        sources(&mut list, &reported("n2", response, "n3"));
         let states = list
             .iter()
             .map(|it| it.status.as_ref().unwrap().state.as_str());
@@ -179,9 +179,9 @@ mod tests {
             states,
             ["following", "following", "unreachable", "starting"]
         );
-        let trouble = list[2].status.as_ref().unwrap().trouble.clone().unwrap();
-        assert_eq!(trouble.code, "PGC-N18");
-        assert!(trouble.text.contains("n3"), "{}", trouble.text);
+        let diagnostic = list[2].status.as_ref().unwrap().trouble.clone().unwrap();
+        assert_eq!(diagnostic.code, "PGC-N18");
+        assert!(diagnostic.text.contains("n3"), "{}", diagnostic.text);
     }
 
     fn owner_of(streams: &[(&str, &str)]) -> BTreeMap<String, String> {
@@ -200,7 +200,11 @@ mod tests {
         };
         let mut list = vec![stream("a", 1), stream("b", 0), stream("c", 0)];
         let owners = owner_of(&[("b", "n2"), ("c", "n3")]);
-        streams(&mut list, &owners, &told("n2", vec![stream("b", 7)], "n3"));
+        streams(
+            &mut list,
+            &owners,
+            &reported("n2", vec![stream("b", 7)], "n3"),
+        );
         assert_eq!((list[0].bytes, list[1].bytes), (1, 7));
         assert_eq!(list[2].health, "unreachable");
     }
@@ -219,8 +223,8 @@ mod tests {
             consumer("c/x", "c", 50),
         ];
         let theirs = vec![consumer("b/x", "b", 2), consumer("a/x", "a", 99)];
-        let homes = owner_of(&[("b/x", "n2"), ("c/x", "n3")]);
-        let (list, unreachable) = consumers(here, &homes, told("n2", theirs, "n3"));
+        let owners = owner_of(&[("b/x", "n2"), ("c/x", "n3")]);
+        let (list, unreachable) = consumers(here, &owners, reported("n2", theirs, "n3"));
         let list: Vec<_> = list
             .iter()
             .map(|it| (it.uri.as_str(), it.lag_bytes()))

@@ -17,7 +17,7 @@ pub(super) async fn explain(
 ) -> Result<ExplainOidsResponse, SourceError> {
     let config = sources.connection_of(source)?;
     let mut connection = Connection::connect(&config, Replication::Off).await?;
-    let types = catalog::users_types(&mut connection).await?;
+    let types = catalog::user_types(&mut connection).await?;
     let references = references.iter().take(NAMES_MAX);
     let references: Vec<(u32, u32)> = references.map(|it| (it.type_oid, it.oid)).collect();
     let names = catalog::object_names(&mut connection, &references).await?;
@@ -25,7 +25,7 @@ pub(super) async fn explain(
         oid: layout.oid,
         kind: layout.kind,
         send: layout.send,
-        made_of: layout.made_of,
+        made_of: layout.base_type,
     });
     let types = types.collect();
     Ok(ExplainOidsResponse { types, names })

@@ -5,7 +5,7 @@ use pgcapture_config::{
     config::{WalGuardSection, nearest_policy},
     units::{Percent, Size},
 };
-use pgcapture_engine::slot::wal_guard::{self, WalWish};
+use pgcapture_engine::slot::wal_guard::{self, WalGuardOptions};
 use pgcapture_proto::admin::v1::{WalGuard, WalOutlook};
 
 use crate::sources::SourceError;
@@ -35,11 +35,11 @@ pub(super) fn section(wanted: WalGuard) -> Result<WalGuardSection, SourceError> 
 }
 
 /// Converts a source's own WAL limits to their API form. Returns `None` if none are set.
-pub(super) fn guard(wish: &WalWish) -> Option<WalGuard> {
-    let policy = wish.policy.map_or("", wal_guard::WalPolicy::as_str);
-    (*wish != WalWish::default()).then(|| WalGuard {
-        limit_bytes: wish.limit_bytes,
-        alert_percent: wish.alert_percent.map(u32::from),
+pub(super) fn guard(spec: &WalGuardOptions) -> Option<WalGuard> {
+    let policy = spec.policy.map_or("", wal_guard::WalPolicy::as_str);
+    (*spec != WalGuardOptions::default()).then(|| WalGuard {
+        limit_bytes: spec.limit_bytes,
+        alert_percent: spec.alert_percent.map(u32::from),
         policy: policy.to_owned(),
     })
 }
@@ -49,11 +49,11 @@ pub(super) fn outlook(
     guard: Option<wal_guard::WalGuard>,
     agent: &AgentStatus,
 ) -> Option<WalOutlook> {
-    let (guard, outlook) = (guard?, agent.wal_outlook);
+    let (guard, forecast) = (guard?, agent.wal_forecast);
     Some(WalOutlook {
-        level: outlook.level.as_str().to_owned(),
-        limit_bytes: outlook.limit_bytes,
-        seconds_to_limit: outlook.seconds_to_limit,
+        level: forecast.level.as_str().to_owned(),
+        limit_bytes: forecast.limit_bytes,
+        seconds_to_limit: forecast.seconds_to_limit,
         alert_percent: u32::from(guard.alert_percent),
         policy: guard.policy.as_str().to_owned(),
     })
@@ -65,14 +65,14 @@ mod tests {
 
     #[test]
     fn a_wish_comes_back_as_it_was_said() {
-        let said = WalGuard {
+        let output = WalGuard {
             limit_bytes: Some(20 << 30),
             alert_percent: Some(40),
             policy: "spill".to_owned(),
         };
-        let wish = section(said.clone()).unwrap().wish();
-        assert_eq!(guard(&wish), Some(said));
-        assert_eq!(guard(&WalWish::default()), None);
+        let spec = section(output.clone()).unwrap().spec();
+        assert_eq!(guard(&spec), Some(output));
+        assert_eq!(guard(&WalGuardOptions::default()), None);
     }
 
     #[test]
@@ -81,9 +81,9 @@ mod tests {
             policy: policy.to_owned(),
             ..WalGuard::default()
         };
-        let refused = section(policy("spil")).unwrap_err();
-        assert_eq!(refused.explanation().code, "PGC-N12");
-        let text = refused.to_string();
+        let rejected = section(policy("spil")).unwrap_err();
+        assert_eq!(rejected.error_code().code, "PGC-N12");
+        let text = rejected.to_string();
         assert!(text.ends_with("did you mean \"spill\"?"), "{text}");
         let alert = WalGuard {
             alert_percent: Some(0),

@@ -10,7 +10,7 @@
 use std::sync::{Arc, Weak};
 
 use pgcapture_actors::{
-    agent::{AgentState, Trouble},
+    agent::{AgentState, Diagnostic},
     apply::{Applier, ApplyState, OnConflict},
     dump::AppliedDatabase,
     postgres::Config,
@@ -28,7 +28,7 @@ use tokio_util::{sync::CancellationToken, task::TaskTracker};
 use tonic::Status;
 
 use crate::{
-    rpc::{coded, order},
+    rpc::{coded, run_operation},
     sources::{SourceError, Sources, TopicCapture},
     topic_apply::TopicApply,
 };
@@ -48,7 +48,7 @@ const BATCH_SIZE: u32 = 100;
 pub(crate) struct Configurer {
     sources: Arc<Sources>,
     logs: Arc<Logs>,
-    orders: TaskTracker,
+    operations: TaskTracker,
     /// The first accepted configuration, without passwords. The lock is held while a source is
     /// being added, because the next call follows soon.
     first: Mutex<Option<Configured>>,
@@ -76,7 +76,7 @@ enum Work {
 impl Configured {
     /// Returns whether this is an applier that has worked before and retries automatically. An
     /// applier that has never worked may have a wrong address.
-    fn tries_again(&self) -> bool {
+    fn is_retrying(&self) -> bool {
         let Work::Apply { applier, .. } = &self.work else {
             return false;
         };
@@ -87,20 +87,20 @@ impl Configured {
     /// Returns whether `parameters` give the same topic a new broker address. Any other change in a
     /// repeated call is ignored.
     fn has_moved(&self, parameters: Option<&Struct>) -> bool {
-        parameters.is_some_and(|said| {
-            let is_same = |name| text(said, name) == text(&self.parameters, name);
+        parameters.is_some_and(|output| {
+            let is_same = |name| text(output, name) == text(&self.parameters, name);
             is_same("Command") && is_same("PulsarTopic") && !is_same("PulsarURL")
         })
     }
 }
 
 impl Configurer {
-    /// Shutdown waits for the tasks in `orders`.
-    pub(crate) fn new(sources: Arc<Sources>, logs: Arc<Logs>, orders: TaskTracker) -> Self {
+    /// Shutdown waits for the tasks in `operations`.
+    pub(crate) fn new(sources: Arc<Sources>, logs: Arc<Logs>, operations: TaskTracker) -> Self {
         Self {
             sources,
             logs,
-            orders,
+            operations,
             first: Mutex::default(),
             applied: watch::Sender::default(),
         }
@@ -117,7 +117,7 @@ impl Configurer {
         let has_moved = |configured: &Configured| configured.has_moved(parameters.as_ref());
         if let Some(configured) = first.clone().filter(|first| !has_moved(first)) {
             let report = self.report(&configured);
-            if report.is_err() && !configured.tries_again() {
+            if report.is_err() && !configured.is_retrying() {
                 // The error needs operator action. Let the next call configure the node again.
                 *first = None;
             }
@@ -135,7 +135,7 @@ impl Configurer {
             }
             "status" => {
                 return self
-                    .kept()
+                    .persisted()
                     .map_or_else(|| Ok(Struct::default()), |it| self.report(&it));
             }
             _ => return Err(bad(commands.to_owned())),
@@ -151,7 +151,7 @@ impl Configurer {
         let source = capture.name();
         let definitions = capture.definitions(&SourceSection::default(), Origin::Command)?;
         let sources = Arc::clone(&self.sources);
-        order(&self.orders, async move {
+        run_operation(&self.operations, async move {
             let definition = sources.choose(definitions).await?;
             sources.add(definition, &CancellationToken::new()).await?;
             Ok::<_, SourceError>(())
@@ -177,21 +177,21 @@ impl Configurer {
 
     /// Starts applying a topic to a database.
     async fn apply(&self, parameters: Struct) -> Result<Configured, Status> {
-        let url = needed(&parameters, "PGConnURL")?;
-        self.sources.check_named(&url, None).await?;
+        let url = required(&parameters, "PGConnURL")?;
+        self.sources.check_credentials(&url, None).await?;
         let server_log = text(&parameters, "PGLogPath");
         if !server_log.is_empty() {
             self.sources.check_file(server_log)?;
         }
-        let wish = TopicApply {
+        let spec = TopicApply {
             target: Config::parse(&url).map_err(|error| bad(error.to_string()))?,
-            service: needed(&parameters, "PulsarURL")?,
-            topic: needed(&parameters, "PulsarTopic")?,
+            service: required(&parameters, "PulsarURL")?,
+            topic: required(&parameters, "PulsarTopic")?,
             server_log: (!server_log.is_empty()).then(|| server_log.into()),
             transactions_max: batch_size(&parameters)?,
             on_conflict: OnConflict::Halt,
         };
-        let (applier, database) = wish.start(&self.logs).await.map_err(told)?;
+        let (applier, database) = spec.start(&self.logs).await.map_err(diagnostic_status)?;
         let database = Arc::new(database);
         self.applied.send_replace(Arc::downgrade(&database));
         Ok(Configured {
@@ -204,7 +204,7 @@ impl Configurer {
     }
 
     /// Reconstructs the parameters of a source that was added before this node restarted.
-    fn kept(&self) -> Option<Configured> {
+    fn persisted(&self) -> Option<Configured> {
         let records = self.sources.records();
         let is_captured =
             |record: &&SourceRecord| record.has_database() && record.log.topic().is_some();
@@ -240,8 +240,8 @@ impl Configurer {
     fn transactions(&self, source: &str) -> Result<f64, Status> {
         let source = self.sources.get(source)?;
         let (_, agent) = self.sources.status(&source);
-        match (agent.state, agent.trouble) {
-            (AgentState::Halted, Some(trouble)) => Err(told(trouble)),
+        match (agent.state, agent.diagnostic) {
+            (AgentState::Halted, Some(diagnostic)) => Err(diagnostic_status(diagnostic)),
             _ => Ok(agent.transaction_count as f64),
         }
     }
@@ -251,18 +251,18 @@ impl Configurer {
 /// error, because the Go agent exits on any error.
 fn lag(applier: &Applier) -> Result<f64, Status> {
     let now = applier.status().borrow().clone();
-    match now.trouble {
-        Some(trouble) => Err(told(trouble)),
+    match now.diagnostic {
+        Some(diagnostic) => Err(diagnostic_status(diagnostic)),
         None if now.transaction_count == 0 => Ok(-1.0),
         None => Ok(now.lag.as_millis() as f64),
     }
 }
 
-fn told(Trouble { code, text, next }: Trouble) -> Status {
+fn diagnostic_status(Diagnostic { code, text, next }: Diagnostic) -> Status {
     status(code, text, &next)
 }
 
-fn needed(parameters: &Struct, name: &str) -> Result<String, Status> {
+fn required(parameters: &Struct, name: &str) -> Result<String, Status> {
     match text(parameters, name) {
         "" => Err(bad(format!("parameter \"{name}\" is required"))),
         text => Ok(text.to_owned()),
@@ -284,7 +284,7 @@ fn batch_size(parameters: &Struct) -> Result<u32, Status> {
 }
 
 fn read(parameters: &Struct) -> Result<TopicCapture, Status> {
-    let needed = |name| needed(parameters, name);
+    let needed = |name| required(parameters, name);
     let tables = text(parameters, "Tables").split(',');
     let capture = TopicCapture {
         url: needed("PGConnURL")?,

@@ -7,7 +7,7 @@ use std::{
 
 use pgcapture_actors::clock;
 use pgcapture_config::tls::{
-    Now,
+    TlsSnapshot,
     certificate::{self, Purpose, Validity, purpose},
 };
 use pgcapture_engine::codes;
@@ -16,12 +16,12 @@ use sha2::{Digest as _, Sha256};
 
 /// Maximum number of cached certificates, which exceeds the nodes and clients of a cluster. On
 /// overflow, the cache is cleared and certificates are verified again on use.
-const REMEMBERED_MAX: usize = 1_024;
+const CACHED_MAX: usize = 1_024;
 
 /// The immutable properties of a certificate. Expiry is checked once per connection, and an open
 /// connection stays valid.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub(super) struct Known {
+pub(super) struct CertificateInfo {
     pub(super) name: String,
     pub(super) purpose: Purpose,
     validity: Validity,
@@ -29,53 +29,57 @@ pub(super) struct Known {
 
 /// Cache of the certificates that callers have presented.
 #[derive(Debug, Default)]
-pub(super) struct Seen {
-    memory: Mutex<Memory>,
+pub(super) struct CertificateCache {
+    state: Mutex<CacheState>,
 }
 
 #[derive(Debug, Default)]
-struct Memory {
+struct CacheState {
     /// Hash of the node's TLS files against which the entries were verified.
     files: [u8; 32],
     /// Keyed by certificate hash.
-    known: BTreeMap<[u8; 32], Known>,
+    entries: BTreeMap<[u8; 32], CertificateInfo>,
 }
 
-impl Seen {
+impl CertificateCache {
     /// Verifies a chain and returns the properties of its leaf certificate, or `None` if it is not
     /// valid for any purpose.
-    pub(super) fn known(&self, chain: &[CertificateDer<'_>], now: &Now) -> Option<Known> {
+    pub(super) fn verify(
+        &self,
+        chain: &[CertificateDer<'_>],
+        now: &TlsSnapshot,
+    ) -> Option<CertificateInfo> {
         let end = chain.first()?;
-        let authority = now.secure.as_ref()?.authority.as_ref()?;
+        let authority = now.secure.as_ref()?.ca_roots.as_ref()?;
         let hash = Sha256::digest(end).into();
         // Ignore lock poisoning: a panic leaves the map unchanged.
-        let lock = || self.memory.lock().unwrap_or_else(PoisonError::into_inner);
+        let lock = || self.state.lock().unwrap_or_else(PoisonError::into_inner);
         {
             let seen = lock();
-            if let Some(known) = seen.known.get(&hash).filter(|_| seen.files == now.hash) {
+            if let Some(known) = seen.entries.get(&hash).filter(|_| seen.files == now.hash) {
                 return Some(known.clone());
             }
         }
-        let known = Known {
+        let known = CertificateInfo {
             purpose: purpose(chain, authority)?,
-            name: certificate::named(end).ok()?.name,
+            name: certificate::subject(end).ok()?.name,
             validity: Validity::of(end).ok()?,
         };
-        tell(&known);
+        warn_if_expiring(&known);
         let mut seen = lock();
-        if seen.files != now.hash || seen.known.len() >= REMEMBERED_MAX {
-            *seen = Memory {
+        if seen.files != now.hash || seen.entries.len() >= CACHED_MAX {
+            *seen = CacheState {
                 files: now.hash,
-                known: BTreeMap::new(),
+                entries: BTreeMap::new(),
             };
         }
-        seen.known.insert(hash, known.clone());
+        seen.entries.insert(hash, known.clone());
         Some(known)
     }
 
     /// Returns warnings for certificates that expire soon: this node's own, and those that its
     /// peers presented. A certificate that has been replaced is not reported.
-    pub(super) fn warnings(&self, now: &Now) -> Vec<String> {
+    pub(super) fn warnings(&self, now: &TlsSnapshot) -> Vec<String> {
         let time = clock::now().unix_micros() / 1_000_000;
         let own = now.secure.iter().flat_map(|secure| &secure.validity);
         let own = own.map(|(whose, validity)| match *whose {
@@ -85,10 +89,14 @@ impl Seen {
             ),
             whose => (format!("the certificate of the {whose}"), *validity),
         });
-        let seen = self.memory.lock().unwrap_or_else(PoisonError::into_inner);
+        let seen = self.state.lock().unwrap_or_else(PoisonError::into_inner);
         // For each name, use the certificate that expires last.
         let mut others = BTreeMap::<&str, Validity>::new();
-        for known in seen.known.values().filter(|it| it.purpose == Purpose::Node) {
+        for known in seen
+            .entries
+            .values()
+            .filter(|it| it.purpose == Purpose::Node)
+        {
             let newest = others.entry(&known.name).or_insert(known.validity);
             if newest.until < known.validity.until {
                 *newest = known.validity;
@@ -97,13 +105,13 @@ impl Seen {
         let others = others
             .into_iter()
             .map(|(name, validity)| (format!("the certificate of node {name}"), validity));
-        let all = own.chain(others).filter(|(_, it)| it.is_near_end(time));
+        let all = own.chain(others).filter(|(_, it)| it.expires_soon(time));
         all.map(|(whose, it)| {
             let expiring = &codes::config::EXPIRING;
             format!(
                 "{} {whose} {}; next: {}",
                 expiring.code,
-                it.end(time),
+                it.describe_expiry(time),
                 expiring.next
             )
         })
@@ -112,16 +120,16 @@ impl Seen {
 }
 
 /// Logs a warning, once per certificate, if a presented certificate expires soon.
-fn tell(known: &Known) {
+fn warn_if_expiring(known: &CertificateInfo) {
     let time = clock::now().unix_micros() / 1_000_000;
-    if known.validity.is_near_end(time) {
+    if known.validity.expires_soon(time) {
         let expiring = &codes::config::EXPIRING;
         tracing::warn!(
             code = expiring.code,
             next = expiring.next,
             name = known.name,
             "a certificate presented to this node {}",
-            known.validity.end(time)
+            known.validity.describe_expiry(time)
         );
     }
 }

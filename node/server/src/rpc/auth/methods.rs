@@ -7,33 +7,39 @@ use super::roles::Role;
 
 /// The access requirement of a method.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(crate) enum Need {
+pub(crate) enum Requirement {
     /// No authentication, because health probes have no credentials.
-    Nothing,
+    Public,
     /// Any authenticated caller, regardless of role.
-    Known,
+    Authenticated,
     /// A caller with this role.
     Role(Role),
 }
 
-const READ: Need = Need::Role(Role::Read);
-const DUMP: Need = Need::Role(Role::Dump);
-const OPERATE: Need = Need::Role(Role::Operate);
-const NODE: Need = Need::Role(Role::Node);
+const READ: Requirement = Requirement::Role(Role::Read);
+const DUMP: Requirement = Requirement::Role(Role::Dump);
+const OPERATE: Requirement = Requirement::Role(Role::Operate);
+const NODE: Requirement = Requirement::Role(Role::Node);
 
 /// The method that the Go version's `configure` command calls to assign work to an agent.
 pub(super) const CONFIGURE: &str = "/pgcapture.Agent/Configure";
 
 /// Standard gRPC services, with one requirement for all their methods.
-const STANDARD: [(&str, Need); 3] = [
-    ("grpc.health.v1.Health", Need::Nothing),
-    ("grpc.reflection.v1.ServerReflection", Need::Known),
-    ("grpc.reflection.v1alpha.ServerReflection", Need::Known),
+const STANDARD: [(&str, Requirement); 3] = [
+    ("grpc.health.v1.Health", Requirement::Public),
+    (
+        "grpc.reflection.v1.ServerReflection",
+        Requirement::Authenticated,
+    ),
+    (
+        "grpc.reflection.v1alpha.ServerReflection",
+        Requirement::Authenticated,
+    ),
 ];
 
 /// The requirement of each method, grouped by service.
 #[rustfmt::skip]
-const TABLE: &[(&str, &[(&str, Need)])] = &[
+const TABLE: &[(&str, &[(&str, Requirement)])] = &[
     ("pgcapture.DBLogGateway", &[("Capture", READ)]),
     ("pgcapture.DBLogController", &[
         ("PullDumpInfo", DUMP), ("Schedule", DUMP), ("StopSchedule", DUMP), ("SetScheduleCoolDown", DUMP),
@@ -61,7 +67,7 @@ const TABLE: &[(&str, &[(&str, Need)])] = &[
     ]),
     ("pgcapture.admin.v1.Cluster", &[
         // Consumers use this to discover other endpoints.
-        ("GetCluster", Need::Known),
+        ("GetCluster", Requirement::Authenticated),
         ("RemoveNode", OPERATE), ("TransferLeadership", OPERATE), ("GetHash", OPERATE), ("MoveSource", OPERATE),
         ("Rebalance", OPERATE), ("ListEvents", OPERATE),
     ]),
@@ -78,7 +84,7 @@ const TABLE: &[(&str, &[(&str, Need)])] = &[
 ];
 
 /// Returns the requirement of the method at `path` (`/SERVICE/METHOD`).
-pub(super) fn need(path: &str) -> Need {
+pub(super) fn requirement(path: &str) -> Requirement {
     find(path).unwrap_or(NODE)
 }
 
@@ -87,7 +93,7 @@ pub(in crate::rpc) fn is_listed(path: &str) -> bool {
     find(path).is_some()
 }
 
-fn find(path: &str) -> Option<Need> {
+fn find(path: &str) -> Option<Requirement> {
     let (service, method) = path
         .trim_start_matches('/')
         .split_once('/')
@@ -132,8 +138,11 @@ mod tests {
 
     #[test]
     fn what_nobody_knows_is_for_nodes() {
-        assert_eq!(need("/pgcapture.admin.v1.Admin/New"), NODE);
-        assert_eq!(need("/grpc.health.v1.Health/Check"), Need::Nothing);
-        assert_eq!(need(""), NODE);
+        assert_eq!(requirement("/pgcapture.admin.v1.Admin/New"), NODE);
+        assert_eq!(
+            requirement("/grpc.health.v1.Health/Check"),
+            Requirement::Public
+        );
+        assert_eq!(requirement(""), NODE);
     }
 }

@@ -79,7 +79,7 @@ pub(crate) enum Streams {
 
 impl Streams {
     /// Returns whether the consumer `uri` is allowed.
-    pub(crate) fn allow(&self, uri: &str) -> bool {
+    pub(crate) fn allows_uri(&self, uri: &str) -> bool {
         let Self::Named(names) = self else {
             return true;
         };
@@ -90,7 +90,7 @@ impl Streams {
 
     /// Returns whether the caller has access to any consumer of `stream`, which allows it to see
     /// the stream's metadata.
-    pub(crate) fn know(&self, stream: &str) -> bool {
+    pub(crate) fn allows_stream(&self, stream: &str) -> bool {
         let Self::Named(names) = self else {
             return true;
         };
@@ -100,7 +100,7 @@ impl Streams {
 
 #[derive(Deserialize)]
 #[serde(deny_unknown_fields)]
-struct Text {
+struct RolesFile {
     #[serde(default)]
     token: BTreeMap<String, Section>,
     #[serde(default)]
@@ -120,13 +120,13 @@ struct Section {
 /// The permissions granted to one token or certificate.
 #[derive(Debug)]
 pub(crate) struct Grant {
-    what: What,
+    permissions: Permissions,
     /// Cancelled when the grant is revoked.
     pub(crate) revoked: CancellationToken,
 }
 
 #[derive(Clone, Debug, PartialEq, Eq)]
-struct What {
+struct Permissions {
     roles: BTreeSet<Role>,
     streams: Vec<String>,
     secret: Option<Hash>,
@@ -134,11 +134,14 @@ struct What {
 
 impl Grant {
     pub(super) fn covers(&self, needed: Role) -> bool {
-        self.what.roles.iter().any(|role| role.covers(needed))
+        self.permissions
+            .roles
+            .iter()
+            .any(|role| role.covers(needed))
     }
 
     pub(super) fn streams(&self) -> Streams {
-        let streams = &self.what.streams;
+        let streams = &self.permissions.streams;
         // The role `read` requires a stream list, so an empty list can only grant dumps.
         let is_free =
             self.covers(Role::Operate) || streams.is_empty() || streams.iter().any(|it| it == "*");
@@ -150,7 +153,12 @@ impl Grant {
 
     /// Formats the roles for an error message.
     pub(super) fn roles(&self) -> String {
-        let roles: Vec<&str> = self.what.roles.iter().map(|role| role.as_str()).collect();
+        let roles: Vec<&str> = self
+            .permissions
+            .roles
+            .iter()
+            .map(|role| role.as_str())
+            .collect();
         if roles.is_empty() {
             return "no role".to_owned();
         }
@@ -165,7 +173,7 @@ type Grants = BTreeMap<String, Arc<Grant>>;
 #[derive(Debug)]
 pub(super) struct Roles {
     path: PathBuf,
-    now: RwLock<Arc<Grants>>,
+    current: RwLock<Arc<Grants>>,
     /// Tokens whose secret could not be read, as last logged.
     missing: Mutex<Vec<String>>,
 }
@@ -174,7 +182,7 @@ impl Roles {
     pub(super) fn read(path: &Path) -> anyhow::Result<Self> {
         let roles = Self {
             path: path.to_owned(),
-            now: RwLock::default(),
+            current: RwLock::default(),
             missing: Mutex::default(),
         };
         roles.refresh()?;
@@ -192,21 +200,23 @@ impl Roles {
             fs::read_to_string(&self.path).with_context(|| format!("{unreadable}: {path}"))?;
         let parsed = parse(&text, clock::now().unix_micros() / 1_000_000);
         let (wanted, missing) = parsed.with_context(|| format!("{bad}: [auth] roles, {path}"))?;
-        self.tell_missing(missing);
-        let before = self.now();
+        self.warn_missing(missing);
+        let before = self.current();
         if before.len() == wanted.len()
             && before
                 .iter()
-                .all(|(name, grant)| wanted.get(name) == Some(&grant.what))
+                .all(|(name, grant)| wanted.get(name) == Some(&grant.permissions))
         {
             return Ok(false);
         }
         let mut grants = Grants::new();
-        for (name, what) in wanted {
-            let same = before.get(&name).filter(|grant| grant.what == what);
+        for (name, permissions) in wanted {
+            let same = before
+                .get(&name)
+                .filter(|grant| grant.permissions == permissions);
             let grant = same.cloned().unwrap_or_else(|| {
                 Arc::new(Grant {
-                    what,
+                    permissions,
                     revoked: CancellationToken::new(),
                 })
             });
@@ -214,7 +224,7 @@ impl Roles {
         }
         let grants = Arc::new(grants);
         // Ignore lock poisoning: the value is always either the old or the new map.
-        *self.now.write().unwrap_or_else(PoisonError::into_inner) = Arc::clone(&grants);
+        *self.current.write().unwrap_or_else(PoisonError::into_inner) = Arc::clone(&grants);
         for (name, grant) in before.iter() {
             if !grants.get(name).is_some_and(|new| Arc::ptr_eq(new, grant)) {
                 grant.revoked.cancel();
@@ -223,35 +233,35 @@ impl Roles {
         Ok(true)
     }
 
-    fn tell_missing(&self, missing: Vec<String>) {
-        let mut told = self.missing.lock().unwrap_or_else(PoisonError::into_inner);
-        if !missing.is_empty() && *told != missing {
+    fn warn_missing(&self, missing: Vec<String>) {
+        let mut reported = self.missing.lock().unwrap_or_else(PoisonError::into_inner);
+        if !missing.is_empty() && *reported != missing {
             let tokens = missing.join(", ");
             tracing::warn!(
                 tokens,
                 "some tokens are unusable: their secrets cannot be read"
             );
         }
-        *told = missing;
+        *reported = missing;
     }
 
-    fn now(&self) -> Arc<Grants> {
-        let now = self.now.read();
+    fn current(&self) -> Arc<Grants> {
+        let now = self.current.read();
         Arc::clone(&now.unwrap_or_else(PoisonError::into_inner))
     }
 
     /// Returns the grant of the certificate with this name.
     pub(super) fn of_certificate(&self, name: &str) -> Option<Arc<Grant>> {
-        self.now().get(&format!("certificate {name}")).cloned()
+        self.current().get(&format!("certificate {name}")).cloned()
     }
 
     /// Returns the grant of a token. Takes the same time for every token.
     pub(super) fn of_token(&self, token: &Hash) -> Option<Arc<Grant>> {
-        let now = self.now();
+        let now = self.current();
         let mut found = None;
         for grant in now.values() {
             if grant
-                .what
+                .permissions
                 .secret
                 .is_some_and(|secret| secret.ct_eq(token).into())
             {
@@ -268,8 +278,8 @@ pub(super) fn hash(token: &str) -> Hash {
 
 /// Returns the grants that are valid at `now` (Unix seconds), and the tokens whose secret is
 /// missing.
-fn parse(text: &str, now: i64) -> anyhow::Result<(BTreeMap<String, What>, Vec<String>)> {
-    let Text { token, certificate } = toml::from_str(text)?;
+fn parse(text: &str, now: i64) -> anyhow::Result<(BTreeMap<String, Permissions>, Vec<String>)> {
+    let RolesFile { token, certificate } = toml::from_str(text)?;
     let tokens = token
         .into_iter()
         .map(|(name, section)| ("token", name, section));
@@ -290,7 +300,7 @@ fn parse(text: &str, now: i64) -> anyhow::Result<(BTreeMap<String, What>, Vec<St
                    have a secret"
             );
         }
-        let ends = section.expires.as_deref().map(end_of).transpose();
+        let ends = section.expires.as_deref().map(parse_expiry).transpose();
         let ends = ends.with_context(|| format!("[{kind}.{name}] expires"))?;
         let secret = match section.secret.as_deref().map(str::parse::<SecretRef>) {
             None => None,
@@ -307,7 +317,7 @@ fn parse(text: &str, now: i64) -> anyhow::Result<(BTreeMap<String, What>, Vec<St
             let (roles, streams) = (section.roles, section.streams);
             wanted.insert(
                 holder,
-                What {
+                Permissions {
                     roles,
                     streams,
                     secret,
@@ -319,7 +329,7 @@ fn parse(text: &str, now: i64) -> anyhow::Result<(BTreeMap<String, What>, Vec<St
 }
 
 /// Parses an expiry time. A date without a time expires at the end of that day in UTC.
-fn end_of(text: &str) -> anyhow::Result<i64> {
+fn parse_expiry(text: &str) -> anyhow::Result<i64> {
     if let Ok(day) = text.parse::<jiff::civil::Date>() {
         let next = day.tomorrow()?.to_zoned(jiff::tz::TimeZone::UTC)?;
         return Ok(next.timestamp().as_second());
@@ -397,8 +407,8 @@ mod tests {
             ("bank/other", false),
             ("shopping", false),
         ] {
-            assert_eq!(named.allow(uri), is_good, "{uri}");
+            assert_eq!(named.allows_uri(uri), is_good, "{uri}");
         }
-        assert!(named.know("bank") && !named.know("till"));
+        assert!(named.allows_stream("bank") && !named.allows_stream("till"));
     }
 }

@@ -17,7 +17,7 @@ use tonic::{Status, body::Body, server::NamedService};
 use tower::Service;
 
 use super::Guard;
-use crate::{doors::Caller, rpc::trailers};
+use crate::{acceptor::Caller, rpc::trailers};
 
 /// A service wrapped by the guard.
 #[derive(Clone, Debug)]
@@ -28,7 +28,7 @@ pub(crate) struct Guarded<S> {
 
 impl Guard {
     /// Wraps `service` with this guard.
-    pub(crate) fn before<S>(&self, service: S) -> Guarded<S> {
+    pub(crate) fn wrap<S>(&self, service: S) -> Guarded<S> {
         Guarded {
             service,
             guard: self.clone(),
@@ -59,7 +59,7 @@ where
         let token = request.headers().get(AUTHORIZATION);
         let admitted = match self.guard.admit(request.uri().path(), caller, token) {
             Ok(admitted) => admitted,
-            Err(refusal) => return Box::pin(std::future::ready(Ok(refusal.into_http()))),
+            Err(rejection) => return Box::pin(std::future::ready(Ok(rejection.into_http()))),
         };
         let revoked = admitted.revoked.clone();
         request.extensions_mut().insert(admitted);
@@ -67,21 +67,21 @@ where
         if let Some(authority) = request.uri().authority().cloned() {
             request.extensions_mut().insert(authority);
         }
-        let answer = self.service.call(request);
+        let response = self.service.call(request);
         let Some(revoked) = revoked else {
-            return Box::pin(answer);
+            return Box::pin(response);
         };
         Box::pin(async move {
             let until = revoked.clone();
             tokio::select! {
-                answer = answer => answer.map(|it| it.map(|body| Body::new(Revocable::new(body, until)))),
-                () = revoked.cancelled() => Ok(taken_away().into_http()),
+                response = response => response.map(|it| it.map(|body| Body::new(Revocable::new(body, until)))),
+                () = revoked.cancelled() => Ok(revoked_status().into_http()),
             }
         })
     }
 }
 
-fn taken_away() -> Status {
+fn revoked_status() -> Status {
     let denied = &codes::node::DENIED;
     let what = "the authorization for this call was revoked or has expired";
     status(denied.code, what, denied.next)
@@ -110,7 +110,7 @@ impl Revocable {
         self.has_ended = true;
         // Dropping the inner body stops the call's handler.
         self.body = Body::empty();
-        let trailers: HeaderMap = trailers(&taken_away());
+        let trailers: HeaderMap = trailers(&revoked_status());
         Poll::Ready(Some(Ok(Frame::trailers(trailers))))
     }
 }

@@ -18,12 +18,12 @@ const REMOVE: &str = "/pgcapture.admin.v1.Admin/RemoveSource";
 const PROBE: &str = "/grpc.health.v1.Health/Check";
 
 /// A test CA and the credential files of a node.
-struct World {
+struct Fixture {
     folder: TempDir,
     issuer: Issuer<'static, KeyPair>,
 }
 
-impl World {
+impl Fixture {
     fn new() -> Self {
         let folder = tempfile::tempdir().unwrap();
         let key = KeyPair::generate().unwrap();
@@ -31,17 +31,17 @@ impl World {
         params.is_ca = IsCa::Ca(BasicConstraints::Unconstrained);
         let cert = params.self_signed(&key).unwrap();
         fs::write(folder.path().join("ca"), cert.pem()).unwrap();
-        let world = Self {
+        let harness = Self {
             folder,
             issuer: Issuer::new(params, key),
         };
         let key = KeyPair::generate().unwrap();
         let own = params_of("n1", ExtendedKeyUsagePurpose::ServerAuth, 4000);
-        let own = own.signed_by(&key, &world.issuer).unwrap();
-        world.write("cert", &own.pem());
-        world.write("key", &key.serialize_pem());
-        world.write("token", "secret\n");
-        world
+        let own = own.signed_by(&key, &harness.issuer).unwrap();
+        harness.write("cert", &own.pem());
+        harness.write("key", &key.serialize_pem());
+        harness.write("token", "secret\n");
+        harness
     }
 
     fn path(&self, name: &str) -> String {
@@ -80,7 +80,7 @@ impl World {
         let chain: Vec<CertificateDer<'static>> = vec![cert.der().clone()];
         Caller {
             chain: chain.into(),
-            way: Way::Tls,
+            transport: Transport::Tls,
         }
     }
 
@@ -102,15 +102,15 @@ fn params_of(name: &str, purpose: ExtendedKeyUsagePurpose, last_year: i32) -> Ce
     params
 }
 
-fn anybody(way: Way) -> Caller {
+fn anonymous(transport: Transport) -> Caller {
     Caller {
-        way,
+        transport,
         ..Caller::default()
     }
 }
 
 /// Returns the status code of a rejected call, or `None` if the call is admitted.
-fn refusal(guard: &Guard, path: &str, caller: &Caller, token: Option<&str>) -> Option<Code> {
+fn rejection(guard: &Guard, path: &str, caller: &Caller, token: Option<&str>) -> Option<Code> {
     let header = token.map(|token| HeaderValue::from_str(token).unwrap());
     let admitted = guard.admit(path, caller, header.as_ref());
     admitted.err().map(|status| status.code())
@@ -118,10 +118,10 @@ fn refusal(guard: &Guard, path: &str, caller: &Caller, token: Option<&str>) -> O
 
 #[test]
 fn only_the_right_token_passes() {
-    let world = World::new();
-    let guard = world.guard(&world.token());
-    let plain = anybody(Way::Plain);
-    let of = |path: &str, token: Option<&str>| refusal(&guard, path, &plain, token);
+    let harness = Fixture::new();
+    let guard = harness.guard(&harness.token());
+    let plain = anonymous(Transport::Plain);
+    let of = |path: &str, token: Option<&str>| rejection(&guard, path, &plain, token);
     assert_eq!(of(CAPTURE, Some("Bearer secret")), None);
     for bad in [
         None,
@@ -133,119 +133,125 @@ fn only_the_right_token_passes() {
         assert_eq!(of(CAPTURE, bad), Some(Code::Unauthenticated), "{bad:?}");
         assert_eq!(of(PROBE, bad), None, "probes have no token");
     }
-    assert_eq!(refusal(&Guard::default(), REMOVE, &plain, None), None);
+    assert_eq!(rejection(&Guard::default(), REMOVE, &plain, None), None);
     assert!(!format!("{guard:?}").contains("secret"));
 }
 
 #[test]
 fn a_token_does_not_make_a_node() {
-    let world = World::new();
+    let harness = Fixture::new();
     let token = Some("Bearer secret");
     // Without TLS, the token is the only credential. Membership in `[node] peers` then decides
     // whether a node may join.
-    let plain = world.guard(&world.token());
+    let plain = harness.guard(&harness.token());
     let header = HeaderValue::from_static("Bearer secret");
-    let admitted = plain.admit(JOIN, &anybody(Way::Plain), Some(&header));
+    let admitted = plain.admit(JOIN, &anonymous(Transport::Plain), Some(&header));
     assert!(!admitted.unwrap().is_node);
     // With TLS, only a certificate from the CA can identify a node.
-    let alone = world.guard(&(world.pair() + &world.token()));
+    let alone = harness.guard(&(harness.pair() + &harness.token()));
     let denied = Some(Code::Unauthenticated);
-    assert_eq!(refusal(&alone, JOIN, &anybody(Way::Tls), token), denied);
-    assert_eq!(refusal(&alone, REMOVE, &anybody(Way::Tls), token), None);
+    assert_eq!(
+        rejection(&alone, JOIN, &anonymous(Transport::Tls), token),
+        denied
+    );
+    assert_eq!(
+        rejection(&alone, REMOVE, &anonymous(Transport::Tls), token),
+        None
+    );
 }
 
 #[test]
 fn without_roles_a_certificate_opens_what_it_ever_did() {
-    let world = World::new();
-    let guard = world.guard(&(world.pair() + &world.authority()));
-    let (node, client) = (world.node("n2"), world.client("operator"));
+    let harness = Fixture::new();
+    let guard = harness.guard(&(harness.pair() + &harness.authority()));
+    let (node, client) = (harness.node("n2"), harness.client("operator"));
     let denied = Some(Code::Unauthenticated);
     for _ in 0..2 {
-        assert_eq!(refusal(&guard, JOIN, &node, None), None);
-        assert_eq!(refusal(&guard, JOIN, &client, None), denied);
-        assert_eq!(refusal(&guard, REMOVE, &client, None), None);
+        assert_eq!(rejection(&guard, JOIN, &node, None), None);
+        assert_eq!(rejection(&guard, JOIN, &client, None), denied);
+        assert_eq!(rejection(&guard, REMOVE, &client, None), None);
     }
     // An expired certificate or one from another CA is not a node certificate, even on repeated
     // attempts.
-    let expired = world.caller("n2", ExtendedKeyUsagePurpose::ServerAuth, 2001);
-    let foreign = World::new().node("n2");
-    for caller in [&expired, &foreign, &anybody(Way::Tls)] {
-        assert_eq!(refusal(&guard, JOIN, caller, None), denied);
-        assert_eq!(refusal(&guard, JOIN, caller, None), denied);
+    let expired = harness.caller("n2", ExtendedKeyUsagePurpose::ServerAuth, 2001);
+    let foreign = Fixture::new().node("n2");
+    for caller in [&expired, &foreign, &anonymous(Transport::Tls)] {
+        assert_eq!(rejection(&guard, JOIN, caller, None), denied);
+        assert_eq!(rejection(&guard, JOIN, caller, None), denied);
     }
 }
 
 #[test]
 fn once_roles_are_named_nobody_else_is_let_in() {
-    let world = World::new();
-    world.write("search", "s3arch");
-    world.write(
+    let harness = Fixture::new();
+    harness.write("search", "s3arch");
+    harness.write(
         "roles",
         &format!(
             "[token.search]\nsecret = \"file:{}\"\nroles = [\"read\"]\nstreams = [\"shop\"]\n\
              [certificate.operator]\nroles = [\"operate\"]\n",
-            world.path("search")
+            harness.path("search")
         ),
     );
-    let roles = format!("roles = \"{}\"\n", world.path("roles"));
-    let guard = world.guard(&(world.pair() + &world.authority() + &world.token() + &roles));
-    let (operator, other) = (world.client("operator"), world.client("other"));
+    let roles = format!("roles = \"{}\"\n", harness.path("roles"));
+    let guard = harness.guard(&(harness.pair() + &harness.authority() + &harness.token() + &roles));
+    let (operator, other) = (harness.client("operator"), harness.client("other"));
     let (unknown, denied) = (Some(Code::Unauthenticated), Some(Code::PermissionDenied));
     let search = Some("Bearer s3arch");
-    for (path, caller, token, answer) in [
+    for (path, caller, token, response) in [
         (REMOVE, &operator, None, None),
         (JOIN, &operator, None, denied),
         (CAPTURE, &other, None, unknown),
-        (CAPTURE, &anybody(Way::Tls), search, None),
+        (CAPTURE, &anonymous(Transport::Tls), search, None),
         // The shared token is no longer accepted.
         (CAPTURE, &other, Some("Bearer secret"), unknown),
         (CAPTURE, &other, search, None),
         (REMOVE, &other, search, denied),
         (JOIN, &other, search, denied),
-        (JOIN, &world.node("n2"), None, None),
+        (JOIN, &harness.node("n2"), None, None),
         (PROBE, &other, None, None),
     ] {
         assert_eq!(
-            refusal(&guard, path, caller, token),
-            answer,
+            rejection(&guard, path, caller, token),
+            response,
             "{path} {token:?}"
         );
     }
     let header = HeaderValue::from_static("Bearer s3arch");
     let admitted = guard.admit(CAPTURE, &other, Some(&header)).unwrap();
-    assert!(admitted.streams.allow("shop/x") && !admitted.streams.allow("bank"));
-    assert!(guard.knows(&operator, None) && !guard.knows(&other, None));
+    assert!(admitted.streams.allows_uri("shop/x") && !admitted.streams.allows_uri("bank"));
+    assert!(guard.is_authenticated(&operator, None) && !guard.is_authenticated(&other, None));
 }
 
 #[test]
 fn who_comes_without_tls_is_told_so() {
-    let world = World::new();
-    let guard = world.guard(&(world.pair() + &world.token()));
+    let harness = Fixture::new();
+    let guard = harness.guard(&(harness.pair() + &harness.token()));
     let header = HeaderValue::from_static("Bearer secret");
-    let status = guard.admit(CAPTURE, &anybody(Way::PlainAtTls), Some(&header));
+    let status = guard.admit(CAPTURE, &anonymous(Transport::PlainAtTls), Some(&header));
     let status = status.unwrap_err();
     assert!(status.message().contains("PGC-C011"), "{status:?}");
     assert_eq!(
-        refusal(&guard, PROBE, &anybody(Way::PlainAtTls), None),
+        rejection(&guard, PROBE, &anonymous(Transport::PlainAtTls), None),
         None
     );
-    assert!(!guard.knows(&anybody(Way::PlainAtTls), Some(&header)));
-    assert!(guard.knows(&anybody(Way::Tls), Some(&header)));
+    assert!(!guard.is_authenticated(&anonymous(Transport::PlainAtTls), Some(&header)));
+    assert!(guard.is_authenticated(&anonymous(Transport::Tls), Some(&header)));
     // If no token is configured, no token authenticates a caller.
-    let guard = world.guard(&(world.pair() + &world.authority()));
-    assert!(!guard.knows(&anybody(Way::Tls), Some(&header)));
+    let guard = harness.guard(&(harness.pair() + &harness.authority()));
+    assert!(!guard.is_authenticated(&anonymous(Transport::Tls), Some(&header)));
 }
 
 #[test]
 fn certificates_that_end_soon_are_told() {
-    let world = World::new();
+    let harness = Fixture::new();
     let key = KeyPair::generate().unwrap();
     let mut own = params_of("n1", ExtendedKeyUsagePurpose::ServerAuth, 4000);
     let soon = clock::now().unix_micros() / 1_000_000 + 5 * 86_400;
     own.not_after = rcgen::date_time_ymd(1970, 1, 1) + std::time::Duration::from_secs(soon as u64);
-    world.write("cert", &own.signed_by(&key, &world.issuer).unwrap().pem());
-    world.write("key", &key.serialize_pem());
-    let guard = world.guard(&(world.pair() + &world.authority()));
+    harness.write("cert", &own.signed_by(&key, &harness.issuer).unwrap().pem());
+    harness.write("key", &key.serialize_pem());
+    let guard = harness.guard(&(harness.pair() + &harness.authority()));
     let warnings = guard.warnings();
     assert_eq!(warnings.len(), 1, "{warnings:?}");
     assert!(warnings[0].contains("PGC-C014"), "{warnings:?}");

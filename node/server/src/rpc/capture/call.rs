@@ -17,24 +17,24 @@ pub(super) const FORWARDED_KEY: &str = "pgcapture-forwarded-by";
 pub(super) const TIMEOUT_KEY: &str = "grpc-timeout";
 
 /// Returns an error status for an unknown method or a compressed request.
-pub(super) fn refuse(request: &http::Request<Body>) -> Option<Status> {
+pub(super) fn reject_unsupported(request: &http::Request<Body>) -> Option<Status> {
     if request.uri().path() != CAPTURE_PATH {
         return Some(Status::new(Code::Unimplemented, "no such method"));
     }
     let encoding = request.headers().get("grpc-encoding");
     if encoding.is_some_and(|encoding| encoding != "identity") {
-        let mut refusal = Status::new(Code::Unimplemented, "compression is not supported");
-        refusal.metadata_mut().insert(
+        let mut rejection = Status::new(Code::Unimplemented, "compression is not supported");
+        rejection.metadata_mut().insert(
             "grpc-accept-encoding",
             MetadataValue::from_static("identity"),
         );
-        return Some(refusal);
+        return Some(rejection);
     }
     None
 }
 
 /// Converts a capture error to the status sent to the client.
 pub(super) fn capture_status(error: &CaptureError) -> Status {
-    let explanation = error.explanation();
-    status(explanation.code, with_causes(error), explanation.next)
+    let error_code = error.error_code();
+    status(error_code.code, with_causes(error), error_code.next)
 }

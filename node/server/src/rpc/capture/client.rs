@@ -116,7 +116,7 @@ impl SharedClient {
     }
 
     /// Returns whether the stream can still be replayed to another node from the start.
-    pub(super) fn is_unspent(&self) -> bool {
+    pub(super) fn is_replayable(&self) -> bool {
         let half = self.lock();
         !half.has_more && half.body.is_some()
     }

@@ -19,7 +19,7 @@ use bytes::Bytes;
 use http::{HeaderMap, HeaderValue, header};
 use http_body::{Body as HttpBody, Frame};
 use pgcapture_actors::cursors::SubscriptionId;
-use pgcapture_cluster::{homes::HomeError, peers::Peers};
+use pgcapture_cluster::{owners::OwnerError, peers::Peers};
 use pgcapture_engine::{backoff::Backoff, codes};
 use pgcapture_proto::status::{CODE_KEY, status};
 use tokio_util::sync::WaitForCancellationFutureOwned;
@@ -40,30 +40,30 @@ const RETRY_MAX: Duration = Duration::from_millis(250);
 
 /// Attempts on an owner that is unreachable but has not refused the connection, about two seconds
 /// in total. After that, the owner is considered down.
-const SILENT_TRIES_MAX: u32 = 6;
+const UNREACHABLE_ATTEMPTS_MAX: u32 = 6;
 
 /// Maximum attempts across all nodes, after which the client must reconnect. With the back-off,
 /// they outlast the time that an owner needs to release its subscriptions at shutdown.
-const TRIES_MAX: u32 = 20;
+const ATTEMPTS_MAX: u32 = 20;
 
 /// Timeout for response headers. A node sends them before doing any work, so a node that misses
 /// this timeout on a live connection is not serving.
-const HEAD_MAX: Duration = Duration::from_secs(3);
+const HEADERS_TIMEOUT: Duration = Duration::from_secs(3);
 
 /// Why a node failed to serve a stream before anything was delivered.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(in crate::rpc) enum Lost {
+pub(in crate::rpc) enum ForwardFailure {
     /// The node refuses connections, so its process is down.
     Refused,
     /// The node is unreachable, or the connection broke.
-    Away,
+    Unreachable,
     /// The node reports that it is not the owner, or is about to release the subscription.
-    NotHome,
+    NotOwner,
 }
 
 /// The action to take after a failed attempt.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(in crate::rpc) enum Next {
+pub(in crate::rpc) enum RetryAction {
     /// Claim ownership from the failed node.
     Replace,
     /// Back off, then look up the owner again.
@@ -77,7 +77,7 @@ pub(in crate::rpc) enum Next {
 pub(in crate::rpc) struct Attempts {
     backoff: Backoff,
     count: u32,
-    silent: u32,
+    unreachable: u32,
 }
 
 impl Attempts {
@@ -85,25 +85,25 @@ impl Attempts {
         Self {
             backoff: Backoff::new(RETRY_FIRST, RETRY_MAX),
             count: 0,
-            silent: 0,
+            unreachable: 0,
         }
     }
 
-    pub(in crate::rpc) fn on_lost(&mut self, lost: Lost, jitter: f64) -> Next {
+    pub(in crate::rpc) fn on_lost(&mut self, lost: ForwardFailure, jitter: f64) -> RetryAction {
         self.count += 1;
-        if self.count > TRIES_MAX {
-            return Next::Fail;
+        if self.count > ATTEMPTS_MAX {
+            return RetryAction::Fail;
         }
         match lost {
-            Lost::Refused => return Next::Replace,
-            Lost::Away => self.silent += 1,
-            Lost::NotHome => self.silent = 0,
+            ForwardFailure::Refused => return RetryAction::Replace,
+            ForwardFailure::Unreachable => self.unreachable += 1,
+            ForwardFailure::NotOwner => self.unreachable = 0,
         }
-        if self.silent >= SILENT_TRIES_MAX {
-            self.silent = 0;
-            return Next::Replace;
+        if self.unreachable >= UNREACHABLE_ATTEMPTS_MAX {
+            self.unreachable = 0;
+            return RetryAction::Replace;
         }
-        Next::Pause(self.backoff.next_delay(jitter))
+        RetryAction::Pause(self.backoff.next_delay(jitter))
     }
 }
 
@@ -115,7 +115,7 @@ pub(super) struct Forwarded {
     pub(super) attempts: Attempts,
     body: Body,
     /// The status of a trailers-only response.
-    refusal: Option<HeaderMap>,
+    trailers_only: Option<HeaderMap>,
     has_delivered: bool,
     stopping: Pin<Box<WaitForCancellationFutureOwned>>,
 }
@@ -126,7 +126,7 @@ pub(super) enum Event {
     /// The trailers that end the stream.
     End(HeaderMap),
     /// The stream must be offered to another node.
-    Lost(Lost),
+    Lost(ForwardFailure),
 }
 
 /// Opens the stream on the subscription owner.
@@ -135,8 +135,10 @@ pub(super) async fn open(
     address: &str,
     me: &str,
     (timeout, client): (Option<&HeaderValue>, &SharedClient),
-) -> Result<http::Response<Body>, Lost> {
-    let mut channel = peers.channel(address).map_err(|_| Lost::Away)?;
+) -> Result<http::Response<Body>, ForwardFailure> {
+    let mut channel = peers
+        .channel(address)
+        .map_err(|_| ForwardFailure::Unreachable)?;
     let mut request = http::Request::new(Body::new(client.offer()));
     *request.method_mut() = http::Method::POST;
     *request.uri_mut() = http::Uri::from_static(CAPTURE_PATH);
@@ -153,27 +155,29 @@ pub(super) async fn open(
     if let Ok(me) = HeaderValue::from_str(me) {
         sent.insert(FORWARDED_KEY, me);
     }
-    let opened = tokio::time::timeout(HEAD_MAX, async {
+    let opened = tokio::time::timeout(HEADERS_TIMEOUT, async {
         poll_fn(|cx| channel.poll_ready(cx)).await?;
         channel.call(request).await
     });
-    let response = opened.await.map_err(|_| Lost::Away)?;
-    let response = response.map_err(|error| lost_of(&error))?;
+    let response = opened.await.map_err(|_| ForwardFailure::Unreachable)?;
+    let response = response.map_err(|error| classify_failure(&error))?;
     Ok(response.map(Body::new))
 }
 
 /// Classifies a transport error as a refused connection or an unreachable node.
-pub(in crate::rpc) fn lost_of(error: &(dyn std::error::Error + 'static)) -> Lost {
+pub(in crate::rpc) fn classify_failure(
+    error: &(dyn std::error::Error + 'static),
+) -> ForwardFailure {
     let mut cause = Some(error);
     while let Some(error) = cause {
         if let Some(error) = error.downcast_ref::<io::Error>()
             && error.kind() == io::ErrorKind::ConnectionRefused
         {
-            return Lost::Refused;
+            return ForwardFailure::Refused;
         }
         cause = error.source();
     }
-    Lost::Away
+    ForwardFailure::Unreachable
 }
 
 impl Forwarded {
@@ -191,7 +195,7 @@ impl Forwarded {
             client,
             attempts,
             body,
-            refusal: is_refusal.then_some(head.headers),
+            trailers_only: is_refusal.then_some(head.headers),
             has_delivered: false,
             stopping: Box::pin(stopping),
         }
@@ -200,11 +204,11 @@ impl Forwarded {
     pub(super) fn poll_event(&mut self, cx: &mut Context<'_>) -> Poll<Event> {
         if self.stopping.as_mut().poll(cx).is_ready() {
             let draining = &codes::gateway::DRAINING;
-            let told = status(draining.code, "node is draining", draining.next);
-            return Poll::Ready(Event::End(trailers(&told)));
+            let reported = status(draining.code, "node is draining", draining.next);
+            return Poll::Ready(Event::End(trailers(&reported)));
         }
-        if let Some(refusal) = self.refusal.take() {
-            return Poll::Ready(self.ended(refusal));
+        if let Some(rejection) = self.trailers_only.take() {
+            return Poll::Ready(self.ended(rejection));
         }
         let frame = std::task::ready!(Pin::new(&mut self.body).poll_frame(cx));
         Poll::Ready(match frame {
@@ -221,53 +225,53 @@ impl Forwarded {
     }
 
     fn can_move(&self) -> bool {
-        !self.has_delivered && self.client.is_unspent()
+        !self.has_delivered && self.client.is_replayable()
     }
 
     fn ended(&self, trailers: HeaderMap) -> Event {
-        if self.can_move() && is_no_home(&trailers) {
-            return Event::Lost(Lost::NotHome);
+        if self.can_move() && is_not_owner(&trailers) {
+            return Event::Lost(ForwardFailure::NotOwner);
         }
         Event::End(trailers)
     }
 
     fn broken(&self, why: &str) -> Event {
         if self.can_move() {
-            return Event::Lost(Lost::Away);
+            return Event::Lost(ForwardFailure::Unreachable);
         }
-        Event::End(trailers(&home_lost(&self.node, why)))
+        Event::End(trailers(&owner_lost(&self.node, why)))
     }
 }
 
 /// Returns whether the node reports that it is not the owner, or that it is draining. A draining
 /// node releases its subscriptions once its sessions have ended.
-fn is_no_home(trailers: &HeaderMap) -> bool {
+fn is_not_owner(trailers: &HeaderMap) -> bool {
     let code = trailers.get(CODE_KEY).map(HeaderValue::as_bytes);
-    [&codes::gateway::HOME_ELSEWHERE, &codes::gateway::DRAINING]
+    [&codes::gateway::OWNER_CHANGED, &codes::gateway::DRAINING]
         .iter()
         .any(|it| code == Some(it.code.as_bytes()))
 }
 
 /// The status for a stream whose subscription owner was lost.
-pub(super) fn home_lost(node: &str, why: &str) -> Status {
-    let lost = &codes::gateway::HOME_LOST;
+pub(super) fn owner_lost(node: &str, why: &str) -> Status {
+    let lost = &codes::gateway::OWNER_LOST;
     let what = format!("subscription owner {node} is unavailable: {why}");
     status(lost.code, what, lost.next)
 }
 
 /// The status for a subscription whose owner could not be determined or changed.
-pub(in crate::rpc) fn unplaced(error: &HomeError) -> Status {
-    let (explanation, text) = match error {
-        HomeError::Propose(error) => (error.explanation(), error.text()),
-        HomeError::Unsettled => (&codes::gateway::STREAM_UNAVAILABLE, error.to_string()),
-        HomeError::Draining => (&codes::gateway::DRAINING, error.to_string()),
+pub(in crate::rpc) fn ownership_status(error: &OwnerError) -> Status {
+    let (error_code, text) = match error {
+        OwnerError::Propose(error) => (error.error_code(), error.text()),
+        OwnerError::Unsettled => (&codes::gateway::STREAM_UNAVAILABLE, error.to_string()),
+        OwnerError::Draining => (&codes::gateway::DRAINING, error.to_string()),
     };
-    status(explanation.code, text, explanation.next)
+    status(error_code.code, text, error_code.next)
 }
 
 /// The status for a stream that was forwarded to a node that does not own the subscription.
-pub(super) fn elsewhere() -> Status {
-    let elsewhere = &codes::gateway::HOME_ELSEWHERE;
+pub(super) fn not_owner_status() -> Status {
+    let elsewhere = &codes::gateway::OWNER_CHANGED;
     let what = "this node is not the subscription owner";
     status(elsewhere.code, what, elsewhere.next)
 }
@@ -282,31 +286,32 @@ mod tests {
     #[test]
     fn without_a_majority_the_status_says_so_once() {
         let reason = "no leader is known".to_owned();
-        let error = HomeError::Propose(ProposeError::Unavailable { reason });
-        let status = unplaced(&error);
+        let error = OwnerError::Propose(ProposeError::Unavailable { reason });
+        let status = ownership_status(&error);
         assert_eq!(status.code(), Code::Unavailable);
         let text = "PGC-R01: timed out waiting for a quorum: no leader is known; next: ";
         assert!(status.message().starts_with(text), "{}", status.message());
-        let unsettled = unplaced(&HomeError::Unsettled);
+        let unsettled = ownership_status(&OwnerError::Unsettled);
         assert!(unsettled.message().starts_with("PGC-G10"));
-        let draining = unplaced(&HomeError::Draining);
+        let draining = ownership_status(&OwnerError::Draining);
         assert!(draining.message().starts_with("PGC-G09"));
     }
 
     #[test]
     fn a_home_that_stops_is_asked_for_its_successor() {
-        let said = |explanation: &codes::Explanation| {
-            trailers(&status(explanation.code, "it says so", explanation.next))
+        let output = |error_code: &codes::ErrorCode| {
+            trailers(&status(error_code.code, "it says so", error_code.next))
         };
-        assert!(is_no_home(&said(&codes::gateway::DRAINING)));
-        assert!(is_no_home(&said(&codes::gateway::HOME_ELSEWHERE)));
-        assert!(!is_no_home(&said(&codes::gateway::STREAM_UNAVAILABLE)));
+        assert!(is_not_owner(&output(&codes::gateway::DRAINING)));
+        assert!(is_not_owner(&output(&codes::gateway::OWNER_CHANGED)));
+        assert!(!is_not_owner(&output(&codes::gateway::STREAM_UNAVAILABLE)));
         // The retries must last until a draining owner has released its subscriptions.
         let mut attempts = Attempts::new();
-        let pauses = (0..TRIES_MAX).map(|_| match attempts.on_lost(Lost::NotHome, 0.0) {
-            Next::Pause(pause) => pause,
-            next @ (Next::Replace | Next::Fail) => panic!("{next:?}"),
-        });
+        let pauses =
+            (0..ATTEMPTS_MAX).map(|_| match attempts.on_lost(ForwardFailure::NotOwner, 0.0) {
+                RetryAction::Pause(pause) => pause,
+                next @ (RetryAction::Replace | RetryAction::Fail) => panic!("{next:?}"),
+            });
         let grace = pgcapture_actors::gateway::GatewayLimits::default().drain_grace;
         assert!(pauses.sum::<Duration>() > grace * 2);
     }
@@ -314,35 +319,44 @@ mod tests {
     #[test]
     fn a_refused_connection_is_proof_and_silence_is_after_a_while() {
         let mut attempts = Attempts::new();
-        assert_eq!(attempts.on_lost(Lost::Refused, 0.0), Next::Replace);
-        for _ in 1..SILENT_TRIES_MAX {
-            let next = attempts.on_lost(Lost::Away, 1.0);
-            assert!(matches!(next, Next::Pause(pause) if pause <= RETRY_MAX));
+        assert_eq!(
+            attempts.on_lost(ForwardFailure::Refused, 0.0),
+            RetryAction::Replace
+        );
+        for _ in 1..UNREACHABLE_ATTEMPTS_MAX {
+            let next = attempts.on_lost(ForwardFailure::Unreachable, 1.0);
+            assert!(matches!(next, RetryAction::Pause(pause) if pause <= RETRY_MAX));
         }
-        assert_eq!(attempts.on_lost(Lost::Away, 0.0), Next::Replace);
+        assert_eq!(
+            attempts.on_lost(ForwardFailure::Unreachable, 0.0),
+            RetryAction::Replace
+        );
     }
 
     #[test]
     fn a_home_that_moves_all_the_time_is_told_to_the_client() {
         let mut attempts = Attempts::new();
-        for _ in 0..TRIES_MAX {
-            let next = attempts.on_lost(Lost::NotHome, 0.0);
-            assert!(matches!(next, Next::Pause(_)));
+        for _ in 0..ATTEMPTS_MAX {
+            let next = attempts.on_lost(ForwardFailure::NotOwner, 0.0);
+            assert!(matches!(next, RetryAction::Pause(_)));
         }
-        assert_eq!(attempts.on_lost(Lost::NotHome, 0.0), Next::Fail);
+        assert_eq!(
+            attempts.on_lost(ForwardFailure::NotOwner, 0.0),
+            RetryAction::Fail
+        );
     }
 
     #[test]
     fn refusals_are_found_in_the_chain_of_causes() {
-        let refused = io::Error::from(io::ErrorKind::ConnectionRefused);
-        assert_eq!(lost_of(&refused), Lost::Refused);
+        let rejected = io::Error::from(io::ErrorKind::ConnectionRefused);
+        assert_eq!(classify_failure(&rejected), ForwardFailure::Refused);
         let wrapped = pgcapture_actors::log::LogError::Io {
             action: "reach",
             path: "b".into(),
-            source: refused,
+            source: rejected,
         };
-        assert_eq!(lost_of(&wrapped), Lost::Refused);
+        assert_eq!(classify_failure(&wrapped), ForwardFailure::Refused);
         let reset = io::Error::from(io::ErrorKind::ConnectionReset);
-        assert_eq!(lost_of(&reset), Lost::Away);
+        assert_eq!(classify_failure(&reset), ForwardFailure::Unreachable);
     }
 }

@@ -8,7 +8,7 @@ use pgcapture_actors::{
     gateway::{CaptureError, Deliveries, GatewayHandle, GatewayLimits},
 };
 use pgcapture_cluster::{
-    homes::{Held, Homes, Placed},
+    owners::{OwnerGuard, SessionPlacement, SubscriptionOwners},
     resolver::subscription_of,
 };
 use pgcapture_engine::delivery::capture_options::CaptureOptions;
@@ -18,7 +18,10 @@ use tonic::Status;
 use super::{
     call::capture_status,
     client::{Client, SharedClient},
-    forward::{self, Attempts, Forwarded, Lost, Next, elsewhere, home_lost, unplaced},
+    forward::{
+        self, Attempts, ForwardFailure, Forwarded, RetryAction, not_owner_status, owner_lost,
+        ownership_status,
+    },
 };
 use crate::rpc::{
     auth::{no_stream, roles::Streams},
@@ -29,7 +32,7 @@ use crate::rpc::{
 #[derive(Clone, Debug)]
 pub(super) struct Opening {
     pub(super) gateway: GatewayHandle,
-    pub(super) homes: Homes,
+    pub(super) owners: SubscriptionOwners,
     pub(super) uris: Arc<UriRouter>,
     /// The client's `grpc-timeout` header.
     pub(super) timeout: Option<HeaderValue>,
@@ -37,8 +40,8 @@ pub(super) struct Opening {
 
 /// An open stream, served locally or forwarded.
 pub(super) enum Opened {
-    Here(Deliveries, Option<Held>),
-    There(Box<Forwarded>),
+    Local(Deliveries, Option<OwnerGuard>),
+    Remote(Box<Forwarded>),
 }
 
 impl Opening {
@@ -51,7 +54,7 @@ impl Opening {
     ) -> Result<Opened, Status> {
         let deadline: Duration = GatewayLimits::default().init_deadline;
         let init = tokio::time::timeout(deadline, client.init()).await;
-        let mut init = init.map_err(|_| capture_status(&CaptureError::InitTooLate(deadline)))?;
+        let mut init = init.map_err(|_| capture_status(&CaptureError::InitTimeout(deadline)))?;
         // The forwarding node has already resolved the uri.
         if let Some(init) = init.as_mut().filter(|_| !is_forwarded) {
             let resolved = self.uris.resolve(&init.uri, &streams).await?;
@@ -61,24 +64,26 @@ impl Opening {
             }
         }
         let uri = init.as_ref().map_or("", |init| &init.uri);
-        if !streams.allow(uri) {
+        if !streams.allows_uri(uri) {
             return Err(no_stream(uri));
         }
         let Some(id) = self.subscription(init.as_ref()) else {
-            return self.here(client, None).await;
+            return self.open_local(client, None).await;
         };
         if is_forwarded {
-            let held = self.homes.place_forwarded(&id).await;
-            return self.here(client, Some(held.ok_or_else(elsewhere)?)).await;
+            let held = self.owners.place_forwarded(&id).await;
+            return self
+                .open_local(client, Some(held.ok_or_else(not_owner_status)?))
+                .await;
         }
         self.find(id, client.share(), Attempts::new()).await
     }
 
     /// Reopens a stream that was lost before anything was delivered.
-    pub(super) async fn open_again(
+    pub(super) async fn reopen(
         self,
         forwarded: Forwarded,
-        lost: Lost,
+        lost: ForwardFailure,
     ) -> Result<Opened, Status> {
         let Forwarded {
             node,
@@ -87,7 +92,8 @@ impl Opening {
             mut attempts,
             ..
         } = forwarded;
-        self.after(&id, &node, (lost, &mut attempts)).await?;
+        self.handle_failure(&id, &node, (lost, &mut attempts))
+            .await?;
         self.find(id, client, attempts).await
     }
 
@@ -100,14 +106,14 @@ impl Opening {
         let parameters = init.parameters.clone().unwrap_or_default();
         let (options, _) = CaptureOptions::parse(&parameters).ok()?;
         let id = subscription_of(&init.uri);
-        (!options.peek && self.homes.knows(&id)).then_some(id)
+        (!options.peek && self.owners.has_stream(&id)).then_some(id)
     }
 
-    async fn here(&self, client: Client, held: Option<Held>) -> Result<Opened, Status> {
+    async fn open_local(&self, client: Client, held: Option<OwnerGuard>) -> Result<Opened, Status> {
         let requests = Box::new(client.requests());
         let deliveries = self.gateway.capture(requests).await;
         let deliveries = deliveries.map_err(|error| capture_status(&error))?;
-        Ok(Opened::Here(deliveries, held))
+        Ok(Opened::Local(deliveries, held))
     }
 
     async fn find(
@@ -117,53 +123,56 @@ impl Opening {
         mut attempts: Attempts,
     ) -> Result<Opened, Status> {
         loop {
-            let placed = self.homes.place(&id).await;
-            let (node, address) = match placed.map_err(|error| unplaced(&error))? {
-                Placed::Here(held) => {
-                    let client = client.take().ok_or_else(elsewhere)?;
-                    return self.here(client, Some(held)).await;
+            let placed = self.owners.place(&id).await;
+            let (node, address) = match placed.map_err(|error| ownership_status(&error))? {
+                SessionPlacement::Local(held) => {
+                    let client = client.take().ok_or_else(not_owner_status)?;
+                    return self.open_local(client, Some(held)).await;
                 }
-                Placed::There { node, address } => (node, address),
+                SessionPlacement::Remote { node, address } => (node, address),
             };
-            let (peers, me) = (self.homes.peers(), self.homes.node());
+            let (peers, me) = (self.owners.peers(), self.owners.node());
             let sent = (self.timeout.as_ref(), &client);
             match forward::open(peers, &address, me, sent).await {
                 Ok(response) => {
-                    let stopping = self.homes.stop().clone().cancelled_owned();
+                    let stopping = self.owners.stop().clone().cancelled_owned();
                     let forwarded =
                         Forwarded::new((id, node), (client, attempts), response, stopping);
-                    return Ok(Opened::There(Box::new(forwarded)));
+                    return Ok(Opened::Remote(Box::new(forwarded)));
                 }
-                Err(_) if !client.is_unspent() => {
-                    return Err(home_lost(&node, "the node is unreachable"));
+                Err(_) if !client.is_replayable() => {
+                    return Err(owner_lost(&node, "the node is unreachable"));
                 }
-                Err(lost) => self.after(&id, &node, (lost, &mut attempts)).await?,
+                Err(lost) => {
+                    self.handle_failure(&id, &node, (lost, &mut attempts))
+                        .await?
+                }
             }
         }
     }
 
     /// Handles a failed attempt: replaces the owner, backs off, or gives up.
-    async fn after(
+    async fn handle_failure(
         &self,
         id: &SubscriptionId,
         node: &str,
-        (lost, attempts): (Lost, &mut Attempts),
+        (lost, attempts): (ForwardFailure, &mut Attempts),
     ) -> Result<(), Status> {
         match attempts.on_lost(lost, rand::random()) {
-            Next::Replace => {
+            RetryAction::Replace => {
                 tracing::info!(
                     node,
                     subscription = id.consumer,
                     "replacing a subscription owner that is down"
                 );
-                let replaced = self.homes.replace(id, node).await;
-                replaced.map_err(|error| unplaced(&error))
+                let replaced = self.owners.replace(id, node).await;
+                replaced.map_err(|error| ownership_status(&error))
             }
-            Next::Pause(pause) => {
+            RetryAction::Pause(pause) => {
                 tokio::time::sleep(pause).await;
                 Ok(())
             }
-            Next::Fail => Err(home_lost(node, "all retries failed")),
+            RetryAction::Fail => Err(owner_lost(node, "all retries failed")),
         }
     }
 }

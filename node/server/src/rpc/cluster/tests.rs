@@ -4,12 +4,12 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use pgcapture_cluster::raft::{GroupStatus, Member};
 use pgcapture_engine::{
-    cluster::{Node, State, liveness::Life},
+    cluster::{Node, State, liveness::NodeLiveness},
     lsn::PgTime,
 };
 use pgcapture_proto::admin::v1::ClusterEvent;
 
-use super::answer;
+use super::response;
 
 fn member(name: &str, is_voter: bool, lag: Option<u64>) -> Member {
     let node = Node {
@@ -26,7 +26,7 @@ fn member(name: &str, is_voter: bool, lag: Option<u64>) -> Member {
     }
 }
 
-fn standing() -> GroupStatus {
+fn group_status() -> GroupStatus {
     GroupStatus {
         leader: Some("n1".to_owned()),
         committed: 90,
@@ -49,25 +49,25 @@ fn state() -> State {
 #[test]
 fn the_leader_tells_lives_and_lags_and_others_say_that_they_do_not_know() {
     let lives = BTreeMap::from([
-        ("n1".to_owned(), Life::Alive),
-        ("n2".to_owned(), Life::Gone),
+        ("n1".to_owned(), NodeLiveness::Alive),
+        ("n2".to_owned(), NodeLiveness::Gone),
     ]);
     let full = BTreeSet::from(["n2".to_owned()]);
-    let status = answer::status("n1", &state(), standing(), Some(&lives), &full);
+    let status = response::status("n1", &state(), group_status(), Some(&lives), &full);
     assert!(!status.members[0].disk_full && status.members[1].disk_full);
     assert!(!status.stale);
-    let told: Vec<_> = status
+    let reported: Vec<_> = status
         .members
         .iter()
         .map(|it| (it.state.as_str(), it.lag_entries))
         .collect();
     assert_eq!(
-        told,
+        reported,
         [("alive", Some(0)), ("gone", Some(6)), ("unknown", None)]
     );
     assert_eq!(status.members[1].sources, ["shop"]);
     assert_eq!(status.members[2].role, "learner");
-    let status = answer::status("n3", &state(), standing(), None, &BTreeSet::new());
+    let status = response::status("n3", &state(), group_status(), None, &BTreeSet::new());
     assert!(status.stale);
     assert!(
         status
@@ -79,7 +79,7 @@ fn the_leader_tells_lives_and_lags_and_others_say_that_they_do_not_know() {
 
 #[test]
 fn a_removal_says_what_it_does_and_an_unknown_node_is_refused() {
-    let actions = answer::removal(&state(), &standing(), "n2").unwrap();
+    let actions = response::removal(&state(), &group_status(), "n2").unwrap();
     assert_eq!(
         actions,
         [
@@ -88,10 +88,10 @@ fn a_removal_says_what_it_does_and_an_unknown_node_is_refused() {
             "remove n2 (n2:7700) from the cluster",
         ]
     );
-    let actions = answer::removal(&state(), &standing(), "n3").unwrap();
+    let actions = response::removal(&state(), &group_status(), "n3").unwrap();
     assert_eq!(actions.len(), 1, "a learner has no vote: {actions:?}");
-    let error = answer::removal(&state(), &standing(), "n9").unwrap_err();
-    assert_eq!(error.explanation().code, "PGC-N10");
+    let error = response::removal(&state(), &group_status(), "n9").unwrap_err();
+    assert_eq!(error.error_code().code, "PGC-N10");
     assert!(error.text().contains("n1, n2, n3"), "{error}");
 }
 
@@ -117,8 +117,8 @@ fn what_every_node_saw_is_told_once_and_what_one_did_is_kept() {
         event(4 * second, "n1", "assigned", "shop goes to n2, epoch 4"),
         event(60 * second, "n3", "assigned", "shop goes to n2, epoch 4"),
     ];
-    let told = |limit| {
-        let merged = answer::merged(events.clone(), limit).into_iter();
+    let reported = |limit| {
+        let merged = response::merged(events.clone(), limit).into_iter();
         merged
             .map(|event| (event.at / second, event.node))
             .collect::<Vec<_>>()
@@ -128,8 +128,8 @@ fn what_every_node_saw_is_told_once_and_what_one_did_is_kept() {
         named.collect::<Vec<_>>()
     };
     assert_eq!(
-        told(0),
+        reported(0),
         named(&[(1, "n1"), (3, "n2"), (3, "n3"), (4, "n1"), (60, "n3")])
     );
-    assert_eq!(told(2), named(&[(4, "n1"), (60, "n3")]));
+    assert_eq!(reported(2), named(&[(4, "n1"), (60, "n3")]));
 }

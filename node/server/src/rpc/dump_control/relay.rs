@@ -5,11 +5,11 @@ use std::time::Duration;
 use pgcapture_actors::dump::{DumpError, ScheduledRange};
 use pgcapture_engine::{
     codes,
-    dump::relay::{Outcome, Relay, RelayError, TablePages, Turn},
+    dump::relay::{Outcome, Relay, RelayAction, RelayError, TablePages},
 };
 use tokio::sync::watch;
 
-use crate::rpc::dumps::refuse;
+use crate::rpc::dumps::reject;
 
 /// Schedules of uris that name no stream of this node. Cheap to clone.
 #[derive(Clone, Debug, Default)]
@@ -27,11 +27,11 @@ impl RelayHandle {
         self.0
             .send_modify(|relay| scheduled = relay.schedule(uri, ranges));
         scheduled.map_err(|error| {
-            let explanation = match error {
+            let error_code = match error {
                 RelayError::AlreadyScheduled => &codes::dump::ALREADY_ACTIVE,
                 RelayError::Full => &codes::dump::BAD_REQUEST,
             };
-            refuse(explanation, format!("uri \"{uri}\": {error}"))
+            reject(error_code, format!("uri \"{uri}\": {error}"))
         })?;
         tracing::info!(uri, ranges = count, "dump schedule is waiting for gateways");
         Ok(())
@@ -46,8 +46,8 @@ impl RelayHandle {
             .send_modify(|relay| relay.set_cool_down(uri, cool_down));
     }
 
-    pub(super) fn take(&self, uri: &str, idle_for: Option<Duration>) -> Turn {
-        let mut turn = Turn::Idle;
+    pub(super) fn take(&self, uri: &str, idle_for: Option<Duration>) -> RelayAction {
+        let mut turn = RelayAction::Idle;
         self.0.send_if_modified(|relay| {
             turn = relay.take(uri, idle_for);
             // Taking a range cannot unblock another pull, so do not notify.

@@ -20,7 +20,7 @@ use pgcapture_proto::admin::v1::{
 use prost::Message;
 use tonic::{Request, Response, Status};
 
-use super::{Forward, is_away};
+use super::{Forward, is_unreachable};
 use crate::rpc::{
     auth::{allowed_streams, check_uri, not_allowed, roles::Streams},
     dumps::DumpsService,
@@ -36,13 +36,13 @@ pub struct ForwardingDumps {
 
 impl ForwardingDumps {
     /// Returns the leader's response, or `None` if this node must handle the request.
-    async fn ask_leader<T: Message, R: Message + Default>(
+    async fn send_to_leader<T: Message, R: Message + Default>(
         &self,
         method: &str,
         request: &Request<T>,
     ) -> Option<Result<Response<R>, Status>> {
         let leader = self.forward.leader(request);
-        self.forward.try_ask(leader, method, request).await
+        self.forward.try_send(leader, method, request).await
     }
 
     /// Returns a dump, unless it belongs to a stream that the caller may not use.
@@ -51,12 +51,12 @@ impl ForwardingDumps {
         streams: &Streams,
         request: Request<GetDumpRequest>,
     ) -> Result<Response<Dump>, Status> {
-        let response = match self.ask_leader("Dumps/GetDump", &request).await {
+        let response = match self.send_to_leader("Dumps/GetDump", &request).await {
             Some(response) => response?,
             None => self.local.get_dump(request).await?,
         };
         let dump: &Dump = response.get_ref();
-        if !streams.allow(&dump.uri) {
+        if !streams.allows_uri(&dump.uri) {
             return Err(not_allowed(&format!("the stream of dump {}", dump.id)));
         }
         Ok(response)
@@ -91,12 +91,12 @@ impl Dumps for ForwardingDumps {
         request: Request<ListDumpsRequest>,
     ) -> Result<Response<ListDumpsResponse>, Status> {
         let streams = allowed_streams(&request);
-        let mut response = match self.ask_leader("Dumps/ListDumps", &request).await {
+        let mut response = match self.send_to_leader("Dumps/ListDumps", &request).await {
             Some(response) => response?,
             None => self.local.list_dumps(request).await?,
         };
         let list: &mut ListDumpsResponse = response.get_mut();
-        list.dumps.retain(|dump| streams.allow(&dump.uri));
+        list.dumps.retain(|dump| streams.allows_uri(&dump.uri));
         Ok(response)
     }
 
@@ -117,12 +117,12 @@ impl Dumps for ForwardingDumps {
         let again = Request::new(request.get_ref().clone());
         let call = |channel, request| async { DumpsClient::new(channel).watch_dump(request).await };
         match self.forward.call(&leader, request, call).await {
-            Ok(answer) => {
+            Ok(response) => {
                 let until = self.local.stop.clone().cancelled_owned();
-                let dumps = answer.into_inner().take_until(until);
+                let dumps = response.into_inner().take_until(until);
                 Ok(Response::new(Box::pin(dumps)))
             }
-            Err(status) if is_away(&status) => self.local.watch_dump(again).await,
+            Err(status) if is_unreachable(&status) => self.local.watch_dump(again).await,
             Err(status) => Err(status),
         }
     }
@@ -132,8 +132,8 @@ impl Dumps for ForwardingDumps {
         request: Request<PauseDumpRequest>,
     ) -> Result<Response<Dump>, Status> {
         self.authorize(&request, &request.get_ref().id).await?;
-        match self.ask_leader("Dumps/PauseDump", &request).await {
-            Some(answer) => answer,
+        match self.send_to_leader("Dumps/PauseDump", &request).await {
+            Some(response) => response,
             None => self.local.pause_dump(request).await,
         }
     }
@@ -143,8 +143,8 @@ impl Dumps for ForwardingDumps {
         request: Request<ResumeDumpRequest>,
     ) -> Result<Response<Dump>, Status> {
         self.authorize(&request, &request.get_ref().id).await?;
-        match self.ask_leader("Dumps/ResumeDump", &request).await {
-            Some(answer) => answer,
+        match self.send_to_leader("Dumps/ResumeDump", &request).await {
+            Some(response) => response,
             None => self.local.resume_dump(request).await,
         }
     }
@@ -154,8 +154,8 @@ impl Dumps for ForwardingDumps {
         request: Request<CancelDumpRequest>,
     ) -> Result<Response<Dump>, Status> {
         self.authorize(&request, &request.get_ref().id).await?;
-        match self.ask_leader("Dumps/CancelDump", &request).await {
-            Some(answer) => answer,
+        match self.send_to_leader("Dumps/CancelDump", &request).await {
+            Some(response) => response,
             None => self.local.cancel_dump(request).await,
         }
     }
@@ -165,8 +165,8 @@ impl Dumps for ForwardingDumps {
         request: Request<RetryDumpRequest>,
     ) -> Result<Response<Dump>, Status> {
         self.authorize(&request, &request.get_ref().id).await?;
-        match self.ask_leader("Dumps/RetryDump", &request).await {
-            Some(answer) => answer,
+        match self.send_to_leader("Dumps/RetryDump", &request).await {
+            Some(response) => response,
             None => self.local.retry_dump(request).await,
         }
     }

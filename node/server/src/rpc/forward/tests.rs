@@ -8,13 +8,13 @@ use pgcapture_proto::{
 use super::*;
 use crate::{
     rpc::auth::methods::is_listed,
-    testing::{Given, add_node, refusing},
+    testing::{FakeConsensus, add_node, refusing},
 };
 
 /// Builds node `n1` with a peer `n2` that refuses connections. `n2` owns `shop`, `n1` owns `audit`,
 /// and the non-member `gone` owns `old`.
 fn forward() -> Forward {
-    let given = Given::default();
+    let given = FakeConsensus::default();
     given.apply([add_node(1, refusing()), add_node(2, refusing())]);
     let owners = [("shop", "n2"), ("audit", "n1"), ("old", "gone")];
     let owners = owners.map(|(source, node)| (source.to_owned(), node.to_owned()));
@@ -37,8 +37,8 @@ async fn a_source_of_another_node_goes_there_and_at_most_one_step() {
     for here in ["audit", "old", "unknown"] {
         assert_eq!(forward.owner(&request, here), None, "{here}");
     }
-    let passed = passed_on(request, "n2");
-    assert!(is_marked(&passed));
+    let passed = forwarded_request(request, "n2");
+    assert!(is_forwarded(&passed));
     assert_eq!(forward.owner(&passed, "shop"), None, "no loop");
     let others = forward.others();
     assert_eq!(others.len(), 1, "this node is not asked: {others:?}");
@@ -50,18 +50,18 @@ async fn the_deadline_goes_along_and_nothing_else_of_the_caller() {
     request.set_timeout(Duration::from_secs(3));
     let secret = MetadataValue::from_static("Bearer of the caller");
     request.metadata_mut().insert("authorization", secret);
-    let passed = passed_on(request, "n1");
+    let passed = forwarded_request(request, "n1");
     assert_eq!(
         deadline::of(passed.metadata()),
         Some(Duration::from_secs(3))
     );
     assert!(passed.metadata().get("authorization").is_none());
-    let endless = passed_on(Request::new(()), "n1");
-    assert_eq!(deadline::of(endless.metadata()), Some(FORWARD_MAX));
+    let endless = forwarded_request(Request::new(()), "n1");
+    assert_eq!(deadline::of(endless.metadata()), Some(FORWARD_TIMEOUT));
     let mut patient = Request::new(());
-    patient.set_timeout(4 * FORWARD_MAX);
-    let passed = passed_on(patient, "n1");
-    assert_eq!(deadline::of(passed.metadata()), Some(4 * FORWARD_MAX));
+    patient.set_timeout(4 * FORWARD_TIMEOUT);
+    let passed = forwarded_request(patient, "n1");
+    assert_eq!(deadline::of(passed.metadata()), Some(4 * FORWARD_TIMEOUT));
 }
 
 #[tokio::test]
@@ -69,7 +69,7 @@ async fn a_node_that_does_not_answer_is_told_by_name_with_a_next_step() {
     let forward = forward();
     let target = forward.owner(&Request::new(()), "shop").unwrap();
     let request = part(GetNodeRequest {});
-    let asked = forward.ask::<_, Node>(&target, "Admin/GetNode", &request);
+    let asked = forward.send::<_, Node>(&target, "Admin/GetNode", &request);
     let status = asked.await.unwrap_err();
     assert_eq!(status.code(), Code::Unavailable);
     let code = status.metadata().get(CODE_KEY).unwrap();
@@ -87,10 +87,10 @@ async fn a_refusal_of_the_other_node_stays_what_it_is() {
         name: "n2".to_owned(),
         address: String::new(),
     };
-    let refused = || status("PGC-N04", "its disk is full", "free space");
-    let kept = target.away(refused());
-    assert_eq!(kept.message(), refused().message());
-    let missing = target.away(Status::not_found("unknown source"));
+    let rejected = || status("PGC-N04", "its disk is full", "free space");
+    let kept = target.map_unreachable(rejected());
+    assert_eq!(kept.message(), rejected().message());
+    let missing = target.map_unreachable(Status::not_found("unknown source"));
     assert_eq!(missing.code(), Code::NotFound);
 }
 

@@ -26,13 +26,13 @@ pub(super) async fn call(
     let mut grpc = Grpc::new(channel);
     let ready = grpc.ready().await;
     ready.map_err(|error| Status::unknown(format!("Service was not ready: {error}")))?;
-    grpc.unary(request, path, AsItIs).await
+    grpc.unary(request, path, PassthroughCodec).await
 }
 
 /// A codec that passes bytes through unchanged.
-struct AsItIs;
+struct PassthroughCodec;
 
-impl Codec for AsItIs {
+impl Codec for PassthroughCodec {
     type Encode = Vec<u8>;
     type Decode = Bytes;
     type Encoder = Self;
@@ -47,7 +47,7 @@ impl Codec for AsItIs {
     }
 }
 
-impl Encoder for AsItIs {
+impl Encoder for PassthroughCodec {
     type Item = Vec<u8>;
     type Error = Status;
 
@@ -57,7 +57,7 @@ impl Encoder for AsItIs {
     }
 }
 
-impl Decoder for AsItIs {
+impl Decoder for PassthroughCodec {
     type Item = Bytes;
     type Error = Status;
 

@@ -20,7 +20,7 @@ pub struct Controller {
     /// Reads ranges on this node.
     pub reader: Arc<dyn RangeReader>,
     /// Pending `Finish` and `GiveUp` operations. Shutdown waits for them.
-    pub orders: TaskTracker,
+    pub operations: TaskTracker,
     /// Ends the streams when the node stops.
     pub stop: CancellationToken,
 }

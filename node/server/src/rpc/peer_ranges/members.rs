@@ -7,7 +7,7 @@ use std::{
 
 use pgcapture_actors::{
     cursors::SubscriptionId,
-    dump::{Delivered, DumpError, GivenUp, RangeTicket},
+    dump::{Delivered, DumpError, GiveUpReason, RangeTicket},
 };
 use pgcapture_cluster::peer_ranges::wire;
 use pgcapture_proto::peer::v1::{
@@ -79,12 +79,12 @@ impl Members {
             },
             changes: self.controller.ranges.changes(),
             leader: self.controller.leader.clone(),
-            is_told: false,
+            sent_first: false,
         })
     }
 
     /// Records a ticket for a member. Returns false if the member has left.
-    fn keep(&self, member: u64, ticket: &RangeTicket) -> bool {
+    fn track(&self, member: u64, ticket: &RangeTicket) -> bool {
         let mut members = self.lock();
         let member = members.get_mut(&member);
         member.is_some_and(|member| {
@@ -97,7 +97,7 @@ impl Members {
         let members = self.lock();
         let member = member.and_then(|member| members.get(&member.number));
         let ticket = member.and_then(|member| member.taken.get(&number)).cloned();
-        ticket.ok_or_else(|| wire::away("the range was already released"))
+        ticket.ok_or_else(|| wire::unavailable("the range was already released"))
     }
 
     fn forget(&self, member: Option<&RangesMember>, number: u64) {
@@ -115,26 +115,30 @@ impl Members {
             let member = members.get(&number);
             member.map(|member| member.node.clone())
         };
-        let node =
-            node.ok_or_else(|| wire::away("the calling node is not a registered dump member"))?;
+        let node = node
+            .ok_or_else(|| wire::unavailable("the calling node is not a registered dump member"))?;
         let id = SubscriptionId {
             stream: request.stream,
             consumer: request.consumer,
         };
         let ticket = self.controller.ranges.pull_for(&id, &node).await?;
         if let Some(ticket) = &ticket
-            && !self.keep(number, ticket)
+            && !self.track(number, ticket)
         {
             let ranges = &self.controller.ranges;
-            ranges.give_up(ticket.clone(), GivenUp::Disconnected).await;
-            return Err(wire::away("the calling node is no longer a dump member"));
+            ranges
+                .give_up(ticket.clone(), GiveUpReason::Disconnected)
+                .await;
+            return Err(wire::unavailable(
+                "the calling node is no longer a dump member",
+            ));
         }
         Ok(ticket)
     }
 
     pub(super) async fn was_read(&self, request: &ReadRange) -> Result<(), DumpError> {
         let ticket = self.ticket(request.member.as_ref(), request.number)?;
-        self.controller.ranges.was_read(&ticket).await;
+        self.controller.ranges.mark_read(&ticket).await;
         Ok(())
     }
 
@@ -176,10 +180,10 @@ impl Drop for Membership {
         let Some(taken) = taken.filter(|taken| !taken.is_empty()) else {
             return;
         };
-        self.members.controller.orders.spawn(async move {
+        self.members.controller.operations.spawn(async move {
             for ticket in taken.into_values() {
                 let ranges = &controller.ranges;
-                ranges.give_up(ticket, GivenUp::Disconnected).await;
+                ranges.give_up(ticket, GiveUpReason::Disconnected).await;
             }
         });
     }
@@ -190,14 +194,14 @@ pub(super) struct Joined {
     membership: Membership,
     changes: watch::Receiver<u64>,
     leader: watch::Receiver<Option<String>>,
-    is_told: bool,
+    sent_first: bool,
 }
 
 impl Joined {
     /// Returns the next notification, or `None` when the stream ends.
     pub(super) async fn next(mut self) -> Option<(RangesChanged, Self)> {
         let controller = &self.membership.members.controller;
-        if self.is_told {
+        if self.sent_first {
             let me = &controller.address;
             let is_over = |leader: &Option<String>| leader.as_ref() != Some(me);
             let may_come = tokio::select! {
@@ -211,7 +215,7 @@ impl Joined {
                 return None;
             }
         }
-        self.is_told = true;
+        self.sent_first = true;
         let member = RangesMember {
             cluster: controller.cluster.clone(),
             number: self.membership.number,

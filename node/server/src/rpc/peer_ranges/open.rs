@@ -31,7 +31,7 @@ use tower::Service;
 use super::{
     PeerRangesService, SERVICE_NAME,
     controller::Controller,
-    reading::{Reading, Said},
+    reading::{RangeItem, Reading},
 };
 use crate::rpc::trailers;
 
@@ -105,7 +105,7 @@ async fn frames(
         Ok(reading) => (Kind::OpenedAt(reading.at().0), Some(reading)),
         Err(error) => (Kind::Failure(wire::failure(&error)), None),
     };
-    let stage = Stage::Says(other(first), reading.map(Box::new));
+    let stage = Stage::Sending(other(first), reading.map(Box::new));
     stream::unfold(stage, |stage| async move {
         let (frame, rest) = stage.next().await?;
         Some((Ok(frame), rest))
@@ -119,27 +119,27 @@ fn other(kind: Kind) -> Bytes {
 /// State of the response stream.
 enum Stage {
     /// Send these bytes, then continue with the range if there is one.
-    Says(Bytes, Option<Box<Reading>>),
-    Reads(Box<Reading>),
+    Sending(Bytes, Option<Box<Reading>>),
+    Reading(Box<Reading>),
     /// Send the trailers.
-    Ends,
+    Trailers,
     Ended,
 }
 
 impl Stage {
     async fn next(self) -> Option<(Frame<Bytes>, Self)> {
-        let after = |reading: Option<Box<Reading>>| reading.map_or(Self::Ends, Self::Reads);
+        let after = |reading: Option<Box<Reading>>| reading.map_or(Self::Trailers, Self::Reading);
         match self {
-            Self::Says(bytes, reading) => Some((Frame::data(bytes), after(reading))),
-            Self::Reads(mut reading) => match reading.next().await {
-                Some(Said::Rows(batch)) => {
+            Self::Sending(bytes, reading) => Some((Frame::data(bytes), after(reading))),
+            Self::Reading(mut reading) => match reading.next().await {
+                Some(RangeItem::Rows(batch)) => {
                     let [head, bytes] = encoded::rows(batch);
-                    Some((Frame::data(head), Self::Says(bytes, Some(reading))))
+                    Some((Frame::data(head), Self::Sending(bytes, Some(reading))))
                 }
-                Some(Said::Last(kind)) => Some((Frame::data(other(kind)), Self::Ends)),
+                Some(RangeItem::Last(kind)) => Some((Frame::data(other(kind)), Self::Trailers)),
                 None => Some((end(), Self::Ended)),
             },
-            Self::Ends => Some((end(), Self::Ended)),
+            Self::Trailers => Some((end(), Self::Ended)),
             Self::Ended => None,
         }
     }

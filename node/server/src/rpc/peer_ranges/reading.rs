@@ -1,6 +1,8 @@
 //! Reads a range for another node, within the credit that the node grants.
 
-use pgcapture_actors::dump::{DumpError, OpenedRange, RangeRemedy, ReadOrder, RowBatch, RowEvent};
+use pgcapture_actors::dump::{
+    DumpError, OpenedRange, RangeRetryPolicy, ReadRequest, RowBatch, RowEvent,
+};
 use pgcapture_cluster::{peer_log::credit::Allowance, peer_ranges::wire};
 use pgcapture_engine::{codes, lsn::Lsn};
 use pgcapture_proto::peer::v1::{
@@ -22,7 +24,7 @@ pub(super) struct Reading {
 }
 
 /// The next item from a range reader.
-pub(super) enum Said {
+pub(super) enum RangeItem {
     Rows(RowBatch),
     /// The final message: the end of the range or a failure.
     Last(Kind),
@@ -36,7 +38,9 @@ impl Reading {
     ) -> Result<Self, DumpError> {
         let first = requests.message().await.ok().flatten();
         let Some(open_range_request::Kind::Open(open)) = first.and_then(|first| first.kind) else {
-            return Err(wire::away("the first request must be an open request"));
+            return Err(wire::unavailable(
+                "the first request must be an open request",
+            ));
         };
         let OpenRange {
             cluster,
@@ -45,11 +49,13 @@ impl Reading {
             credit,
         } = open;
         if cluster != controller.cluster {
-            return Err(wire::away("this node belongs to a different cluster"));
+            return Err(wire::unavailable(
+                "this node belongs to a different cluster",
+            ));
         }
         let ticket = ticket.and_then(wire::to_ticket);
-        let order = ReadOrder {
-            ticket: ticket.ok_or_else(|| wire::away(wire::MALFORMED))?,
+        let order = ReadRequest {
+            ticket: ticket.ok_or_else(|| wire::unavailable(wire::MALFORMED))?,
             at_least: Lsn(at_least),
             stop: controller.stop.child_token(),
             // The node that receives the rows notifies the leader.
@@ -57,9 +63,12 @@ impl Reading {
         };
         let opened = controller.reader.read(order).await;
         let opened = opened.map_err(|error| {
-            if error.remedy == RangeRemedy::Retry && is_of_this_node(&error) {
-                let remedy = RangeRemedy::Elsewhere;
-                return DumpError { remedy, ..error };
+            if error.retry_policy == RangeRetryPolicy::Retry && is_node_unavailable(&error) {
+                let retry_policy = RangeRetryPolicy::OtherNode;
+                return DumpError {
+                    retry_policy,
+                    ..error
+                };
             }
             error
         });
@@ -77,7 +86,7 @@ impl Reading {
     }
 
     /// Returns the next item, or `None` when the stream ends.
-    pub(super) async fn next(&mut self) -> Option<Said> {
+    pub(super) async fn next(&mut self) -> Option<RangeItem> {
         loop {
             let is_open = self.allowance.is_open();
             let event = tokio::select! {
@@ -97,10 +106,10 @@ impl Reading {
             return Some(match event? {
                 RowEvent::Rows(batch) => {
                     self.allowance.spend(batch.bytes.len());
-                    Said::Rows(batch)
+                    RangeItem::Rows(batch)
                 }
-                RowEvent::End => Said::Last(Kind::End(End {})),
-                RowEvent::Failed(error) => Said::Last(failure(&error)),
+                RowEvent::End => RangeItem::Last(Kind::End(End {})),
+                RowEvent::Failed(error) => RangeItem::Last(failure(&error)),
             });
         }
     }
@@ -111,6 +120,6 @@ fn failure(error: &DumpError) -> Kind {
 }
 
 /// Returns whether the error means that this node cannot read any range at the moment.
-fn is_of_this_node(error: &DumpError) -> bool {
-    error.explanation.code == codes::dump::CONTROLLER_AWAY.code
+fn is_node_unavailable(error: &DumpError) -> bool {
+    error.error_code.code == codes::dump::CONTROLLER_UNAVAILABLE.code
 }

@@ -24,28 +24,28 @@ use tonic::Status;
 use crate::{followers::Followers, rpc::coded, sources::SourceError};
 
 /// Interval between progress updates.
-const TELL_EVERY: Duration = Duration::from_millis(500);
+const PROGRESS_INTERVAL: Duration = Duration::from_millis(500);
 
 /// The response stream.
-pub(super) type Verifying = BoxStream<'static, Result<VerifyReplicaResponse, Status>>;
+pub(super) type VerifyStream = BoxStream<'static, Result<VerifyReplicaResponse, Status>>;
 
 /// Runs the comparison on this node.
 pub(super) fn run(
     followers: Arc<Followers>,
     request: VerifyReplicaRequest,
-) -> Result<Verifying, SourceError> {
+) -> Result<VerifyStream, SourceError> {
     let options = options(&request).map_err(SourceError::invalid)?;
     let (progress_tx, progress) = watch::channel(VerifyProgress::default());
     // Use a task owned by the stream, so that a caller that stops reading does not leave the
     // replica paused.
     let task = spawn(TaskKind::Followers, "verify", async move {
         followers
-            .verify_watched(&request.name, options, progress_tx)
+            .verify_with_progress(&request.name, options, progress_tx)
             .await
     });
-    let answers = stream::unfold(Some((task, progress)), |running| async move {
+    let responses = stream::unfold(Some((task, progress)), |running| async move {
         let (mut task, progress) = running?;
-        let last = match timeout(TELL_EVERY, task.join()).await {
+        let last = match timeout(PROGRESS_INTERVAL, task.join()).await {
             Ok(Ok(found)) => found.map(report).map_err(Status::from),
             Ok(Err(end)) => Err(coded(
                 &codes::node::STORE_FAILED,
@@ -53,18 +53,18 @@ pub(super) fn run(
             )),
             Err(_elapsed) => {
                 let now = progress.borrow().clone();
-                let told = VerifyReplicaResponse {
-                    doing: now.doing,
+                let reported = VerifyReplicaResponse {
+                    doing: now.step,
                     bytes: now.bytes,
                     bytes_done: now.bytes_done,
                     report: None,
                 };
-                return Some((Ok(told), Some((task, progress))));
+                return Some((Ok(reported), Some((task, progress))));
             }
         };
         Some((last, None))
     });
-    Ok(answers.boxed())
+    Ok(responses.boxed())
 }
 
 fn options(request: &VerifyReplicaRequest) -> Result<VerifyOptions, String> {
@@ -80,7 +80,7 @@ fn options(request: &VerifyReplicaRequest) -> Result<VerifyOptions, String> {
         tables: tables.map_err(|error| error.to_string())?,
         repair: request.repair,
         parallel: parallel.max(1),
-        names_uncaptured: true,
+        reports_uncaptured: true,
         compares_schema: !request.rows_only,
         wait_max: match request.wait_micros {
             0 => VerifyOptions::default().wait_max,
@@ -124,7 +124,7 @@ fn table(table: TableReport) -> VerifiedTable {
     });
     VerifiedTable {
         name: table.name.to_string(),
-        verdict: table.verdict.as_str().to_owned(),
+        verdict: table.result.as_str().to_owned(),
         lsn: table.at.0,
         source_rows: table.source_rows,
         replica_rows: table.replica_rows,

@@ -7,14 +7,12 @@
 
 use pgcapture_actors::postgres::{
     Connection, PgError, catalog,
-    ddl::{
-        CREATE_EXTENSION, DdlRecorder, can_create_extension, ddl_capture, publish_ddl, refusal_of,
-    },
+    ddl::{CREATE_EXTENSION, DdlRecorder, can_create_extension, ddl_capture, dry_run, publish_ddl},
 };
 use pgcapture_engine::{
     codes::source,
     decode::plugin::Plugin,
-    tables::coverage::{Coverage, Why, create_publication, create_publication_for_all},
+    tables::coverage::{Coverage, MissingReason, create_publication, create_publication_for_all},
 };
 
 use super::{Definition, SourcePlan};
@@ -31,10 +29,10 @@ impl SourcePlan {
         self.publishes_all = found.publication.as_ref().is_some_and(|it| it.all_tables);
         let mut publication = None;
         // pglogical sends its replication set regardless of the publication's contents.
-        if self.makes_publication && plugin == Plugin::Pgoutput {
+        if self.creates_publication && plugin == Plugin::Pgoutput {
             if definition.tables.is_empty() {
                 let for_all = create_publication_for_all(name);
-                self.publishes_all = refusal_of(connection, &for_all).await?.is_none();
+                self.publishes_all = dry_run(connection, &for_all).await?.is_none();
                 publication = self.publishes_all.then_some(for_all);
             } else {
                 include_keyless(&mut found.coverage);
@@ -45,11 +43,11 @@ impl SourcePlan {
         if let Some((planned, publication)) = self.sql.first_mut().zip(publication) {
             *planned = publication;
         }
-        if self.makes_publication && self.publishes_all {
+        if self.creates_publication && self.publishes_all {
             self.patterns.clear();
             self.passed("all tables are captured, including those created later");
         } else {
-            self.judge_tables(&found.coverage, found.publication.as_ref(), role);
+            self.check_tables(&found.coverage, found.publication.as_ref(), role);
             self.tolerate(&source::IDENTITY_MISSING);
         }
         if self.plan_extension(connection, name).await? {
@@ -67,14 +65,14 @@ impl SourcePlan {
         connection: &mut Connection,
         publication: &str,
     ) -> Result<bool, PgError> {
-        let is_needed = (self.makes_publication || self.publishes_all)
-            && ddl_capture(connection, publication).await?.recorder == DdlRecorder::Nobody;
+        let is_needed = (self.creates_publication || self.publishes_all)
+            && ddl_capture(connection, publication).await?.recorder == DdlRecorder::Disabled;
         if !is_needed || !can_create_extension(connection).await? {
             return Ok(false);
         }
         let publish = (!self.publishes_all).then(|| publish_ddl(publication));
         let statements = std::iter::once(CREATE_EXTENSION.to_owned()).chain(publish);
-        let before_slot = self.sql.len() - usize::from(self.makes_slot);
+        let before_slot = self.sql.len() - usize::from(self.creates_slot);
         self.sql.splice(before_slot..before_slot, statements);
         self.passed("DDL is captured by the pgcapture extension");
         Ok(true)
@@ -83,8 +81,8 @@ impl SourcePlan {
 
 fn include_keyless(coverage: &mut Coverage) {
     for missing in &mut coverage.missing {
-        if missing.why == Why::NoIdentity {
-            missing.why = Why::NotPublished;
+        if missing.reason == MissingReason::NoIdentity {
+            missing.reason = MissingReason::NotPublished;
         }
     }
 }

@@ -1,12 +1,12 @@
 //! Preflight checks of the tables that a new source would capture.
 
-use pgcapture_config::check::{Check, Verdict};
+use pgcapture_config::check::{Check, CheckSeverity};
 use pgcapture_engine::{
     codes::{node, source},
     tables::{
         coverage::{
-            Captured, Coverage, Missing, OWN_SCHEMA, Publication, Split, Why, WhySplit,
-            quote_ident, sql_name,
+            Captured, Coverage, Missing, MissingReason, OWN_SCHEMA, Publication, Split,
+            SplitReason, quote_ident, sql_name,
         },
         pattern::TablePattern,
     },
@@ -15,12 +15,12 @@ use pgcapture_engine::{
 use super::{ALL_TABLES, Definition, SourcePlan};
 
 /// Maximum number of tables listed individually for one finding. The rest are only counted.
-const NAMED_MAX: usize = 20;
+const LISTED_TABLES_MAX: usize = 20;
 
 impl SourcePlan {
     /// Rejects invalid patterns. An invalid pattern would match nothing, so an exclusion would
     /// silently have no effect.
-    pub(super) fn refuse_patterns(&mut self, definition: &Definition) {
+    pub(super) fn reject_invalid_patterns(&mut self, definition: &Definition) {
         for text in definition.tables.iter().chain(&definition.exclude) {
             if let Err(error) = TablePattern::parse(text) {
                 self.fail(&node::BAD_REQUEST, error.to_string());
@@ -29,7 +29,7 @@ impl SourcePlan {
     }
 
     /// Reports which tables will be captured and which will not. `role` is the source's login role.
-    pub(in crate::sources) fn judge_tables(
+    pub(in crate::sources) fn check_tables(
         &mut self,
         found: &Coverage,
         publication: Option<&Publication>,
@@ -62,30 +62,35 @@ impl SourcePlan {
             let text = format!("pattern \"{pattern}\" matches no table");
             self.warn(&node::BAD_REQUEST, text);
         }
-        self.tell_missing(&found.missing, role);
-        self.tell_each(&found.split, split);
+        self.report_missing(&found.missing, role);
+        self.report_each(&found.split, split);
         if let Some(publication) = publication {
-            self.tell_published(found, publication);
+            self.report_published(found, publication);
         }
     }
 
-    fn tell_each<T>(&mut self, all: &[T], check: impl Fn(&T) -> Check) {
-        self.checks.extend(all.iter().take(NAMED_MAX).map(check));
-        let more = all.len().saturating_sub(NAMED_MAX);
+    fn report_each<T>(&mut self, all: &[T], check: impl Fn(&T) -> Check) {
+        self.checks
+            .extend(all.iter().take(LISTED_TABLES_MAX).map(check));
+        let more = all.len().saturating_sub(LISTED_TABLES_MAX);
         if more > 0 {
             let text = format!("the same applies to {more} more table(s)");
             self.warn(&source::IDENTITY_MISSING, text);
         }
     }
 
-    fn tell_missing(&mut self, missing: &[Missing], role: &str) {
+    fn report_missing(&mut self, missing: &[Missing], role: &str) {
         let (mut silent, mut owned, mut left_out) = (Vec::new(), Vec::new(), Vec::new());
         for each in missing {
-            match &each.why {
-                Why::NotPublished => {}
-                Why::Unlogged | Why::Foreign => silent.push(sql_name(&each.table)),
-                Why::OtherOwner(owner) => owned.push((each, owner)),
-                Why::NoIdentity | Why::HidesGenerated | Why::NoPartition => left_out.push(each),
+            match &each.reason {
+                MissingReason::NotPublished => {}
+                MissingReason::Unlogged | MissingReason::Foreign => {
+                    silent.push(sql_name(&each.table))
+                }
+                MissingReason::OtherOwner(owner) => owned.push((each, owner)),
+                MissingReason::NoIdentity
+                | MissingReason::HidesGenerated
+                | MissingReason::NoPartition => left_out.push(each),
             }
         }
         if !silent.is_empty() {
@@ -93,14 +98,14 @@ impl SourcePlan {
             self.passed(format!(
                 "{} unlogged or foreign table(s) match, but their changes cannot be captured: {}",
                 silent.len(),
-                named(&silent)
+                name_list(&silent)
             ));
         }
-        self.tell_each(&left_out, |missing| {
-            Check::found(
-                Verdict::Warning,
+        self.report_each(&left_out, |missing| {
+            Check::with_code(
+                CheckSeverity::Warning,
                 &source::IDENTITY_MISSING,
-                format!("{} is skipped: {}", sql_name(&missing.table), missing.why),
+                format!("{} is skipped: {}", sql_name(&missing.table), missing.reason),
             )
             .next(match &missing.help {
                 Some(statement) => format!("{statement} then run the same command again"),
@@ -118,7 +123,7 @@ impl SourcePlan {
             let text = format!(
                 "{} table(s) are owned by another role, and only the owner can publish them: {}",
                 names.len(),
-                named(&names)
+                name_list(&names)
             );
             let next = format!(
                 "GRANT {} TO {}; as a superuser, or run the printed SQL as the owner, or leave the \
@@ -126,15 +131,16 @@ impl SourcePlan {
                 quote_ident(owner),
                 quote_ident(role)
             );
-            let check = Check::found(Verdict::Error, &source::PRIVILEGE_MISSING, text).next(next);
+            let check =
+                Check::with_code(CheckSeverity::Error, &source::PRIVILEGE_MISSING, text).next(next);
             self.checks.push(check);
         }
     }
 
     /// Reports the consequences of using an existing publication that pgcapture did not create.
-    fn tell_published(&mut self, found: &Coverage, publication: &Publication) {
+    fn report_published(&mut self, found: &Coverage, publication: &Publication) {
         for captured in &found.captured {
-            self.tell_harmed(captured, publication);
+            self.report_missing_identity(captured, publication);
         }
         let by_partition = found.captured.iter().filter(|it| it.label.is_none());
         let by_partition: Vec<_> = by_partition.map(|it| sql_name(&it.table)).collect();
@@ -142,24 +148,25 @@ impl SourcePlan {
             let name = quote_ident(&publication.name);
             let text = format!(
                 "rows of {} are delivered under their partitions' names, as the publication specifies",
-                named(&by_partition)
+                name_list(&by_partition)
             );
             let next = format!(
                 "ALTER PUBLICATION {name} SET (publish_via_partition_root = true); gives them the \
                      name of the table"
             );
-            let check = Check::found(Verdict::Warning, &node::BAD_REQUEST, text).next(next);
+            let check =
+                Check::with_code(CheckSeverity::Warning, &node::BAD_REQUEST, text).next(next);
             self.checks.push(check);
         }
-        if !found.unasked.is_empty() {
-            let names: Vec<_> = found.unasked.iter().map(sql_name).collect();
+        if !found.unrequested.is_empty() {
+            let names: Vec<_> = found.unrequested.iter().map(sql_name).collect();
             let text = format!(
                 "the publication includes {} table(s) that were not requested, and their changes are also \
                  delivered: {}",
                 names.len(),
-                named(&names)
+                name_list(&names)
             );
-            let check = Check::found(Verdict::Warning, &node::BAD_REQUEST, text)
+            let check = Check::with_code(CheckSeverity::Warning, &node::BAD_REQUEST, text)
                 .next("no action needed, or remove these tables from the publication");
             self.checks.push(check);
         }
@@ -169,50 +176,50 @@ impl SourcePlan {
     ///
     /// This is an error for a table published by name, because its changes are clearly wanted. It
     /// is a warning for a table included with all others, which may be insert-only.
-    fn tell_harmed(&mut self, captured: &Captured, publication: &Publication) {
+    fn report_missing_identity(&mut self, captured: &Captured, publication: &Publication) {
         let is_named = !publication.all_tables && publication.schemas.is_empty();
-        for (table, help) in captured.harmed.iter().take(NAMED_MAX) {
+        for (table, help) in captured.write_blocked.iter().take(LISTED_TABLES_MAX) {
             let verdict = match is_named && *table == captured.table {
-                true => Verdict::Error,
-                false => Verdict::Warning,
+                true => CheckSeverity::Error,
+                false => CheckSeverity::Warning,
             };
             let text = format!(
                 "UPDATE and DELETE fail on {}: it is published and has no usable replica identity",
                 sql_name(table)
             );
             let next = help.clone().unwrap_or_default();
-            let check = Check::found(verdict, &source::IDENTITY_MISSING, text).next(next);
+            let check = Check::with_code(verdict, &source::IDENTITY_MISSING, text).next(next);
             self.checks.push(check);
         }
     }
 }
 
 fn split(split: &Split) -> Check {
-    let (problem, next) = match split.why {
-        WhySplit::NoKey => (
+    let (problem, next) = match split.reason {
+        SplitReason::NoKey => (
             &source::IDENTITY_MISSING,
             "no action needed, or first add a primary key to receive the rows under the table's own name",
         ),
-        WhySplit::Identity(_) => (
+        SplitReason::Identity(_) => (
             &source::IDENTITY_MISSING,
             "no action needed, or first fix the partition to receive the rows under the table's own name",
         ),
-        WhySplit::Excluded(_) | WhySplit::Unlogged => (&node::BAD_REQUEST, ""),
+        SplitReason::Excluded(_) | SplitReason::Unlogged => (&node::BAD_REQUEST, ""),
     };
-    Check::found(
-        Verdict::Warning,
+    Check::with_code(
+        CheckSeverity::Warning,
         problem,
         format!(
             "{} is captured partition by partition, each under its own name: {}",
             sql_name(&split.table),
-            split.why
+            split.reason
         ),
     )
     .next(next)
 }
 
-fn named(names: &[String]) -> String {
-    let shown = names.iter().take(NAMED_MAX);
+fn name_list(names: &[String]) -> String {
+    let shown = names.iter().take(LISTED_TABLES_MAX);
     let shown: Vec<_> = shown.map(String::as_str).collect();
     let more = names.len() - shown.len();
     match more {

@@ -10,7 +10,7 @@ use super::*;
 /// Adds `shop` and assigns it to another node, so that the test does not wait for a local agent.
 async fn add_elsewhere(
     sources: &Sources,
-    consensus: &Given,
+    consensus: &FakeConsensus,
     definition: Definition,
 ) -> Result<Source, SourceError> {
     let mut state = consensus.state.subscribe();
@@ -38,7 +38,7 @@ async fn left(server: &Server) -> usize {
 }
 
 fn code(error: &SourceError) -> &'static str {
-    error.explanation().code
+    error.error_code().code
 }
 
 /// Starts a server that requires a password for the role `cdc`.
@@ -56,7 +56,7 @@ async fn guarded_server() -> (Server, Connection) {
 #[tokio::test]
 async fn a_new_password_for_the_same_address_is_taken_once_it_works() {
     let (server, mut session) = guarded_server().await;
-    let consensus = Arc::<Given>::default();
+    let consensus = Arc::<FakeConsensus>::default();
     let (_folder, sources) = sources(&consensus);
     let port = server.port();
     let with = |password| {
@@ -68,7 +68,7 @@ async fn a_new_password_for_the_same_address_is_taken_once_it_works() {
         let source = sources.get("shop").unwrap();
         sources
             .secrets
-            .kept("shop", source.password.as_ref())
+            .stored("shop", source.password.as_ref())
             .unwrap()
     };
     // The reloaded `pg_hba.conf` applies to new sessions only after a short delay.
@@ -80,8 +80,8 @@ async fn a_new_password_for_the_same_address_is_taken_once_it_works() {
         .query("ALTER ROLE cdc PASSWORD 'new'")
         .await
         .unwrap();
-    let refused = add_elsewhere(&sources, &consensus, with("wrong")).await;
-    assert_eq!(code(&refused.unwrap_err()), "PGC-S03");
+    let rejected = add_elsewhere(&sources, &consensus, with("wrong")).await;
+    assert_eq!(code(&rejected.unwrap_err()), "PGC-S03");
     assert_eq!(kept(), "old");
     add_elsewhere(&sources, &consensus, with("new"))
         .await
@@ -102,18 +102,18 @@ async fn connect_as(server: &Server, password: &str) -> Result<Connection, Strin
 async fn a_new_address_must_lead_to_the_same_database() {
     let ((server, _first), (other, _second)) =
         tokio::join!(server_with_table(), server_with_table());
-    let consensus = Arc::<Given>::default();
+    let consensus = Arc::<FakeConsensus>::default();
     let (_folder, sources) = sources(&consensus);
     add_elsewhere(&sources, &consensus, definition_of(&server))
         .await
         .unwrap();
-    let refused = add_elsewhere(&sources, &consensus, definition_of(&other)).await;
-    let refused = refused.unwrap_err();
-    assert_eq!(code(&refused), "PGC-S28", "{refused}");
+    let rejected = add_elsewhere(&sources, &consensus, definition_of(&other)).await;
+    let rejected = rejected.unwrap_err();
+    assert_eq!(code(&rejected), "PGC-S28", "{rejected}");
     assert!(
-        refused.next().contains("--other-server"),
+        rejected.next().contains("--other-server"),
         "{}",
-        refused.next()
+        rejected.next()
     );
     assert_eq!(sources.get("shop").unwrap().url, server.url("postgres"));
     let same = server.url("postgres").replace("127.0.0.1", "localhost");
@@ -126,15 +126,15 @@ async fn a_new_address_must_lead_to_the_same_database() {
 
 #[tokio::test]
 async fn another_definition_is_answered_with_the_command_that_makes_it() {
-    let consensus = Arc::<Given>::default();
+    let consensus = Arc::<FakeConsensus>::default();
     consensus.apply([add("shop")]);
     let (_folder, sources) = sources(&consensus);
     let mut definition = definition_at(url_of("shop"));
     definition.record.source.tables = vec!["sales.*".to_owned()];
-    definition.said.tables = true;
-    let refused = sources.plan(&definition).await.unwrap_err();
-    assert_eq!(code(&refused), "PGC-N11", "{refused}");
-    let next = refused.next();
+    definition.explicit.tables = true;
+    let rejected = sources.plan(&definition).await.unwrap_err();
+    assert_eq!(code(&rejected), "PGC-N11", "{rejected}");
+    let next = rejected.next();
     assert!(
         next.contains("`pgcapture source set shop --tables 'sales.*'`"),
         "{next}"
@@ -144,17 +144,24 @@ async fn another_definition_is_answered_with_the_command_that_makes_it() {
 #[tokio::test]
 async fn the_slot_of_another_installation_is_a_question() {
     let (server, mut session) = server_with_table().await;
-    let (first, second) = (Arc::<Given>::default(), Arc::<Given>::default());
+    let (first, second) = (
+        Arc::<FakeConsensus>::default(),
+        Arc::<FakeConsensus>::default(),
+    );
     let (_folder, ours) = sources_of(&first, ClusterId(1));
     let (_other_folder, theirs) = sources_of(&second, ClusterId(2));
     add_elsewhere(&ours, &first, definition_of(&server))
         .await
         .unwrap();
 
-    let refused = add_elsewhere(&theirs, &second, definition_of(&server)).await;
-    let refused = refused.unwrap_err();
-    assert_eq!(code(&refused), "PGC-S70", "{refused}");
-    assert!(refused.next().contains("--take-slot"), "{}", refused.next());
+    let rejected = add_elsewhere(&theirs, &second, definition_of(&server)).await;
+    let rejected = rejected.unwrap_err();
+    assert_eq!(code(&rejected), "PGC-S70", "{rejected}");
+    assert!(
+        rejected.next().contains("--take-slot"),
+        "{}",
+        rejected.next()
+    );
     // A released slot is available to any installation, including its previous owner.
     ours.detach("shop", true).await.unwrap();
     assert!(
@@ -174,8 +181,8 @@ async fn the_slot_of_another_installation_is_a_question() {
         ..definition_of(&server)
     };
     add_elsewhere(&theirs, &second, taken).await.unwrap();
-    let refused = ours.detach("shop", false).await.unwrap_err();
-    assert_eq!(code(&refused), "PGC-S70", "{refused}");
+    let rejected = ours.detach("shop", false).await.unwrap_err();
+    assert_eq!(code(&rejected), "PGC-S70", "{rejected}");
     assert_eq!(left(&server).await, 2);
     theirs.detach("shop", false).await.unwrap();
     assert_eq!(left(&server).await, 0);
@@ -275,19 +282,23 @@ async fn a_prepared_transaction_is_named_with_the_statement_that_ends_it() {
 async fn a_source_whose_server_is_gone_can_be_removed() {
     let (mut server, session) = server_with_table().await;
     drop(session);
-    let consensus = Arc::<Given>::default();
+    let consensus = Arc::<FakeConsensus>::default();
     let (_folder, sources) = sources(&consensus);
     add_elsewhere(&sources, &consensus, definition_of(&server))
         .await
         .unwrap();
     server.stop(Stop::Fast).await.unwrap();
-    let refused = sources.detach("shop", false).await.unwrap_err();
-    assert_eq!(code(&refused), "PGC-S02", "{refused}");
+    let rejected = sources.detach("shop", false).await.unwrap_err();
+    assert_eq!(code(&rejected), "PGC-S02", "{rejected}");
     assert!(
-        refused.to_string().contains("slot shop_pgcapture"),
-        "{refused}"
+        rejected.to_string().contains("slot shop_pgcapture"),
+        "{rejected}"
     );
-    assert!(refused.next().contains("--keep-slot"), "{}", refused.next());
+    assert!(
+        rejected.next().contains("--keep-slot"),
+        "{}",
+        rejected.next()
+    );
     assert!(!sources.get("shop").unwrap().paused, "it is as it was");
     let source = sources.detach("shop", true).await.unwrap();
     sources.forget(&source).await.unwrap();

@@ -8,7 +8,7 @@ use serde::Serialize;
 use tokio::time::Instant;
 
 use crate::cli::bench::{
-    measure::{Meter, Whose, process_resident_mib},
+    measure::{CpuScope, Meter, process_resident_mib},
     nodes::{self, Nodes},
     report::Report,
 };
@@ -47,7 +47,7 @@ impl Window {
     }
 
     /// Adds this window's rows to the report.
-    pub(super) fn tell(&self, report: &mut Report, what: &str, aim: &str) {
+    pub(super) fn add_to_report(&self, report: &mut Report, what: &str, aim: &str) {
         let proposals = format!("{:.2} proposals/s", self.proposals_per_second);
         report.line(what, proposals, "");
         for node in &self.nodes {
@@ -98,8 +98,8 @@ impl Mark {
     pub(super) async fn now(nodes: &Nodes) -> anyhow::Result<Self> {
         let each = nodes.all.iter().map(|node| Vec::from_iter(node.process()));
         Ok(Self {
-            applied: agreed(nodes, "pgcapture_raft_applied_index").await?,
-            meters: each.map(|it| Whose::Processes(it).meter()).collect(),
+            applied: max_metric(nodes, "pgcapture_raft_applied_index").await?,
+            meters: each.map(|it| CpuScope::Processes(it).meter()).collect(),
             began: Instant::now(),
         })
     }
@@ -114,17 +114,17 @@ impl Mark {
             cpu_percent: meter.read().busy() * 100.0,
         });
         let costs = costs.collect();
-        let applied = agreed(nodes, "pgcapture_raft_applied_index").await?;
+        let applied = max_metric(nodes, "pgcapture_raft_applied_index").await?;
         Ok(Window {
             nodes: costs,
             proposals_per_second: applied.saturating_sub(self.applied) as f64 / seconds,
-            state_bytes: agreed(nodes, "pgcapture_raft_state_bytes").await?,
+            state_bytes: max_metric(nodes, "pgcapture_raft_state_bytes").await?,
         })
     }
 }
 
 /// Leaves the nodes idle for `seconds` and returns their resource usage.
-pub(super) async fn rest(nodes: &Nodes, seconds: u64) -> anyhow::Result<Window> {
+pub(super) async fn measure_idle(nodes: &Nodes, seconds: u64) -> anyhow::Result<Window> {
     let mark = Mark::now(nodes).await?;
     tokio::time::sleep(Duration::from_secs(seconds)).await;
     mark.window(nodes).await
@@ -132,7 +132,7 @@ pub(super) async fn rest(nodes: &Nodes, seconds: u64) -> anyhow::Result<Window> 
 
 /// Reads a cluster state metric from the most up-to-date node. The metric only grows here, so that
 /// is the maximum.
-async fn agreed(nodes: &Nodes, name: &str) -> anyhow::Result<u64> {
+async fn max_metric(nodes: &Nodes, name: &str) -> anyhow::Result<u64> {
     let pages = nodes.all.iter().map(|node| node.page("/metrics"));
     let values = try_join_all(pages).await?;
     let values = values.iter().map(|page| metric(page, name));

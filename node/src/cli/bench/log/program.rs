@@ -18,13 +18,13 @@ use tempfile::NamedTempFile;
 use tokio::process::{Child, Command};
 
 use crate::cli::bench::{
-    consumer::{Order, Wants},
-    frames::{self, SILENCE_MAX, Stream},
+    consumer::{ConsumerSpec, Selection},
+    frames::{self, IDLE_TIMEOUT, Stream},
     measure::{Cost, server_cpu},
 };
 
 /// Interval for counting the output lines.
-const LOOK_EVERY: Duration = Duration::from_millis(10);
+const POLL_INTERVAL: Duration = Duration::from_millis(10);
 
 /// The consumer's process group, which includes children such as those of `go run`. Killed on drop,
 /// because it would otherwise reconnect forever.
@@ -39,7 +39,7 @@ impl Drop for Group {
 }
 
 /// Runs the command `line` with the address and URI as arguments, until it has printed all changes.
-pub(super) async fn run(line: &str, order: &Order, data: &Path) -> anyhow::Result<Cost> {
+pub(super) async fn run(line: &str, order: &ConsumerSpec, data: &Path) -> anyhow::Result<Cost> {
     subscribe(order).await?;
     let printed = NamedTempFile::new_in(data)?;
     let mut words = line.split_whitespace();
@@ -63,8 +63,8 @@ pub(super) async fn run(line: &str, order: &Order, data: &Path) -> anyhow::Resul
 
 /// Creates the subscription at the start of the change log. If the consumer created it, it would
 /// start at the end.
-async fn subscribe(order: &Order) -> anyhow::Result<()> {
-    let mut parameters = Wants::Log.parameters();
+async fn subscribe(order: &ConsumerSpec) -> anyhow::Result<()> {
+    let mut parameters = Selection::Log.parameters();
     parameters.push(("MaxUnacked", 1.0.into()));
     let init = frames::init(&order.uri, parameters);
     let channel = frames::connect(&order.address).await?;
@@ -74,13 +74,13 @@ async fn subscribe(order: &Order) -> anyhow::Result<()> {
 /// Returns the time from the first line to the last, which excludes compiler or interpreter
 /// startup.
 async fn count(process: &mut Child, mut printed: File, wanted: u64) -> anyhow::Result<Duration> {
-    let (mut began, mut heard) = (Instant::now(), Instant::now());
+    let (mut started, mut heard) = (Instant::now(), Instant::now());
     let (mut lines, mut text) = (0, Vec::new());
     loop {
         if lines == 0 {
-            began = Instant::now();
+            started = Instant::now();
         }
-        tokio::time::sleep(LOOK_EVERY).await;
+        tokio::time::sleep(POLL_INTERVAL).await;
         let ended = process.try_wait()?;
         text.clear();
         if printed.read_to_end(&mut text)? > 0 {
@@ -92,13 +92,13 @@ async fn count(process: &mut Child, mut printed: File, wanted: u64) -> anyhow::R
             "the consumer printed more than one line per change"
         );
         if lines == wanted {
-            return Ok(began.elapsed());
+            return Ok(started.elapsed());
         }
         if let Some(status) = ended {
             bail!("the consumer exited after {lines} of {wanted} lines ({status})");
         }
         ensure!(
-            heard.elapsed() < SILENCE_MAX,
+            heard.elapsed() < IDLE_TIMEOUT,
             "timed out waiting for the consumer's output after {lines} of {wanted} lines"
         );
     }

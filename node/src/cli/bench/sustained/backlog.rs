@@ -46,7 +46,7 @@ impl Backlog {
 
     /// Records the reader's progress. A commit counts as read only when that is observed, so a late
     /// poll cannot hide lag.
-    pub(super) fn look(&mut self, reached: Reached, now: Duration) {
+    pub(super) fn observe(&mut self, reached: Reached, now: Duration) {
         while let Some(oldest) = self.unread.front() {
             self.lag_max = self.lag_max.max(now.saturating_sub(oldest.at));
             let is_read = match reached {
@@ -79,7 +79,7 @@ mod tests {
             (Reached::Changes(20), 6, 20, 4),
             (Reached::Changes(20), 60, 20, 4),
         ] {
-            backlog.look(reached, second(now));
+            backlog.observe(reached, second(now));
             assert_eq!((backlog.read, backlog.lag_max), (read, second(lag)));
         }
     }

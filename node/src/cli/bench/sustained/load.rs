@@ -12,7 +12,7 @@ use tokio::time::{Instant, sleep, sleep_until};
 
 use super::{
     backlog::Backlog,
-    reader::{Reader, Stage},
+    reader::{Environment, Reader},
     search::{Limit, Trial},
 };
 use crate::cli::bench::{measure::processors, workload::append};
@@ -21,7 +21,7 @@ use crate::cli::bench::{measure::processors, workload::append};
 const LAG_MAX: Duration = Duration::from_secs(1);
 
 /// Interval for polling a reader. The lag is overstated by at most this much.
-const LOOK_EVERY: Duration = Duration::from_millis(50);
+const POLL_INTERVAL: Duration = Duration::from_millis(50);
 
 /// A reader that lags this much, or takes this long to start, is considered broken.
 const STUCK_AFTER: Duration = Duration::from_secs(120);
@@ -59,7 +59,7 @@ pub(super) struct Pace {
 /// Estimates the rate that a reader can sustain. The writers keep it busy but stay only slightly
 /// ahead, so that they do not take its CPU.
 pub(super) async fn probe(
-    stage: &Stage<'_>,
+    stage: &Environment<'_>,
     reader: &mut Reader,
     pace: Pace,
 ) -> anyhow::Result<f64> {
@@ -71,7 +71,7 @@ pub(super) async fn probe(
 /// Writes at a fixed rate regardless of the reader, until the time is up or the lag exceeds the
 /// limit.
 pub(super) async fn trial(
-    stage: &Stage<'_>,
+    stage: &Environment<'_>,
     reader: &mut Reader,
     pace: Pace,
 ) -> anyhow::Result<Trial> {
@@ -95,7 +95,10 @@ pub(super) async fn trial(
 }
 
 /// Waits until a reader has started, which it proves by reading one transaction.
-pub(super) async fn greet(stage: &Stage<'_>, reader: &mut Reader) -> anyhow::Result<()> {
+pub(super) async fn wait_until_ready(
+    stage: &Environment<'_>,
+    reader: &mut Reader,
+) -> anyhow::Result<()> {
     let once = Pace {
         rate: 1.0,
         time: Duration::ZERO,
@@ -118,7 +121,7 @@ struct Load {
 
 impl Load {
     async fn run(
-        stage: &Stage<'_>,
+        stage: &Environment<'_>,
         reader: &mut Reader,
         pace: Pace,
         is_probe: bool,
@@ -149,7 +152,7 @@ impl Load {
     async fn write(&self, mut session: Connection, call: &str) -> anyhow::Result<()> {
         while let Some(due) = self.due() {
             if self.is_probe && self.is_far_ahead() {
-                sleep(LOOK_EVERY).await;
+                sleep(POLL_INTERVAL).await;
                 continue;
             }
             self.claimed.set(self.claimed.get() + self.call_changes);
@@ -182,13 +185,13 @@ impl Load {
         self.claimed.get() - read > by_time as u64 + AHEAD_CALLS * self.call_changes
     }
 
-    async fn watch(&self, stage: &Stage<'_>, reader: &mut Reader) -> anyhow::Result<()> {
+    async fn watch(&self, stage: &Environment<'_>, reader: &mut Reader) -> anyhow::Result<()> {
         let may_lag = self.is_probe || matches!(reader, Reader::Nobody);
         while self.writing.get() > 0 || self.backlog.borrow().read < self.claimed.get() {
-            sleep(LOOK_EVERY).await;
+            sleep(POLL_INTERVAL).await;
             let reached = reader.reached().await?;
             let mut backlog = self.backlog.borrow_mut();
-            backlog.look(reached, self.began.elapsed());
+            backlog.observe(reached, self.began.elapsed());
             ensure!(
                 backlog.lag_max < STUCK_AFTER,
                 "the reader has not read a commit within {STUCK_AFTER:?}"

@@ -13,7 +13,7 @@ use std::{path::PathBuf, process::Stdio};
 use anyhow::{Context as _, bail, ensure};
 use futures_util::FutureExt as _;
 use pgcapture_actors::agent::AgentHandle;
-use pgcapture_engine::{lsn::Lsn, slot::reader_choice::ReaderWish};
+use pgcapture_engine::{lsn::Lsn, slot::reader_choice::ReaderMode};
 use pgcapture_harness::{Server, Session};
 use tokio::{
     io::{AsyncBufReadExt as _, BufReader, Lines},
@@ -24,7 +24,7 @@ use super::backlog::Reached;
 use crate::cli::bench::{
     context::Bench,
     database::{Database, RUN_SLOT, start_server},
-    node_side::{NodeSide, check_reader, limits, trouble},
+    node_side::{NodeSide, agent_failure, check_reader, limits},
     peer,
     workload::{PUBLICATION, SCHEMA, Table},
 };
@@ -52,9 +52,9 @@ const SENT: &str = "SELECT coalesce(max(sent_lsn), '0/0') FROM pg_stat_get_wal_s
 const APPLIED: &str = "SELECT coalesce(max(remote_lsn), '0/0') FROM pg_replication_origin_status";
 
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub(super) enum Who {
+pub(super) enum ReaderKind {
     Nobody,
-    Ours(ReaderWish),
+    Ours(ReaderMode),
     Receiver,
     Subscription,
     Program(PathBuf),
@@ -62,7 +62,7 @@ pub(super) enum Who {
 
 /// The environment and workload shared by all readers.
 #[derive(Debug)]
-pub(super) struct Stage<'a> {
+pub(super) struct Environment<'a> {
     pub(super) database: &'a Database,
     pub(super) server: &'a Server,
     pub(super) bench: &'a Bench,
@@ -74,7 +74,7 @@ pub(super) struct Stage<'a> {
 #[derive(Debug)]
 pub(super) enum Reader {
     Nobody,
-    Ours(ReaderWish, AgentHandle, NodeSide),
+    Ours(ReaderMode, AgentHandle, NodeSide),
     Receiver(Child, Session),
     Subscription(Session, Box<Server>),
     Program {
@@ -88,25 +88,25 @@ pub(super) enum Reader {
 
 impl Reader {
     /// Starts a reader on an empty table and a new slot.
-    pub(super) async fn start(who: &Who, stage: &Stage<'_>) -> anyhow::Result<Self> {
+    pub(super) async fn start(who: &ReaderKind, stage: &Environment<'_>) -> anyhow::Result<Self> {
         let (database, server) = (stage.database, stage.server);
         database.drop_slot(RUN_SLOT).await?;
-        make_room(server).await?;
-        if *who != Who::Nobody {
-            database.make_slot(RUN_SLOT).await?;
+        reclaim_space(server).await?;
+        if *who != ReaderKind::Nobody {
+            database.create_slot(RUN_SLOT).await?;
         }
         Ok(match who {
-            Who::Nobody => Self::Nobody,
-            &Who::Ours(reader) => {
-                let node = NodeSide::open_keeping(stage.bench, Some(LOG_BYTES_MAX))?;
+            ReaderKind::Nobody => Self::Nobody,
+            &ReaderKind::Ours(reader) => {
+                let node = NodeSide::open_with_retention(stage.bench, Some(LOG_BYTES_MAX))?;
                 let agent = node.capture(database.config.clone(), limits(reader));
                 Self::Ours(reader, agent, node)
             }
-            Who::Receiver => Self::Receiver(
+            ReaderKind::Receiver => Self::Receiver(
                 spawn(peer::receiver(database))?,
                 server.session("postgres").await?,
             ),
-            Who::Subscription => {
+            ReaderKind::Subscription => {
                 let target = start_server(Some(server.programs()), &SETTINGS).await?;
                 let session = target.session("postgres").await?;
                 let subscribe = format!(
@@ -119,7 +119,7 @@ impl Reader {
                 }
                 Self::Subscription(session, Box::new(target))
             }
-            Who::Program(program) => {
+            ReaderKind::Program(program) => {
                 let mut command = Command::new(program);
                 // Always use TCP, because JDBC supports nothing else.
                 command.args([&server.url("postgres"), RUN_SLOT, RUN_SLOT]);
@@ -141,15 +141,15 @@ impl Reader {
     /// Empties the table for the next trial. Baselines keep running so that a JVM stays warm. Our
     /// reader is restarted, because the WAL reader's slot would retain the previous trial's WAL for
     /// a while.
-    pub(super) async fn renew(self, stage: &Stage<'_>) -> anyhow::Result<Self> {
+    pub(super) async fn reset(self, stage: &Environment<'_>) -> anyhow::Result<Self> {
         if let Self::Ours(reader, ..) = self {
             self.stop().await?;
-            return Self::start(&Who::Ours(reader), stage).await;
+            return Self::start(&ReaderKind::Ours(reader), stage).await;
         }
         if let Self::Subscription(_, target) = &self {
-            make_room(target).await?;
+            reclaim_space(target).await?;
         }
-        make_room(stage.server).await?;
+        reclaim_space(stage.server).await?;
         Ok(self)
     }
 
@@ -173,11 +173,11 @@ impl Reader {
     pub(super) async fn reached(&mut self) -> anyhow::Result<Reached> {
         let position = match self {
             Self::Nobody => Lsn(u64::MAX),
-            Self::Ours(wish, agent, node) => {
-                if let Some(trouble) = trouble(agent).now_or_never() {
-                    return Err(trouble);
+            Self::Ours(spec, agent, node) => {
+                if let Some(diagnostic) = agent_failure(agent).now_or_never() {
+                    return Err(diagnostic);
                 }
-                check_reader(agent, *wish)?;
+                check_reader(agent, *spec)?;
                 node.log.tail().borrow().resume_lsn
             }
             Self::Receiver(process, source) => {
@@ -228,7 +228,7 @@ fn spawn(mut command: Command) -> anyhow::Result<Child> {
 }
 
 /// Frees the table's disk space and the WAL that no slot needs.
-async fn make_room(server: &Server) -> anyhow::Result<()> {
+async fn reclaim_space(server: &Server) -> anyhow::Result<()> {
     server.sql(&format!("TRUNCATE {SCHEMA}.t")).await?;
     server.sql("CHECKPOINT").await.map(drop)
 }

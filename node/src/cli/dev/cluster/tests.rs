@@ -3,10 +3,10 @@
 use super::*;
 
 /// Returns a cluster of three nodes that have not been started.
-fn made() -> Cluster {
+fn stopped_cluster() -> Cluster {
     let setup = Node::setup("/nowhere");
     Cluster {
-        network: Network::make(&vec![setup.clone(); 3]).unwrap(),
+        network: Network::create(&vec![setup.clone(); 3]).unwrap(),
         setup,
         port: 0,
         paused: BTreeSet::new(),
@@ -25,27 +25,27 @@ fn cut_off(cluster: &Cluster) -> Vec<Vec<u8>> {
 
 #[tokio::test]
 async fn a_partition_holds_between_groups_only_and_heals() {
-    let mut cluster = made();
-    let said = cluster.obey(groups(&[&[1], &[2, 3]])).await.unwrap();
-    assert!(said.ends_with("n1 | n2,n3"), "{said}");
+    let mut cluster = stopped_cluster();
+    let output = cluster.handle(groups(&[&[1], &[2, 3]])).await.unwrap();
+    assert!(output.ends_with("n1 | n2,n3"), "{output}");
     assert_eq!(cut_off(&cluster), [vec![2, 3], vec![1], vec![1]]);
-    cluster.obey(Request::Heal).await.unwrap();
+    cluster.handle(Request::Heal).await.unwrap();
     assert_eq!(cut_off(&cluster), [vec![], vec![], Vec::<u8>::new()]);
     // Unlisted nodes form one additional group.
-    let said = cluster.obey(groups(&[&[2]])).await.unwrap();
-    assert!(said.ends_with("n2 | n1,n3"), "{said}");
+    let output = cluster.handle(groups(&[&[2]])).await.unwrap();
+    assert!(output.ends_with("n2 | n1,n3"), "{output}");
 }
 
 #[tokio::test]
 async fn a_partition_that_is_none_is_refused_and_changes_nothing() {
-    let mut cluster = made();
+    let mut cluster = stopped_cluster();
     for (bad, exit) in [
         (groups(&[&[1, 2, 3]]), 2),
         (groups(&[&[1], &[1, 2]]), 2),
         (groups(&[]), 2),
         (groups(&[&[7]]), 4),
     ] {
-        let failure = cluster.obey(bad).await.unwrap_err();
+        let failure = cluster.handle(bad).await.unwrap_err();
         assert_eq!(failure.exit, exit, "{failure:?}");
         assert!(!failure.next.is_empty());
     }
@@ -54,17 +54,17 @@ async fn a_partition_that_is_none_is_refused_and_changes_nothing() {
 
 #[tokio::test]
 async fn nobody_joins_a_cluster_in_parts() {
-    let mut cluster = made();
-    cluster.obey(groups(&[&[1]])).await.unwrap();
-    let failure = cluster.obey(Request::Add).await.unwrap_err();
+    let mut cluster = stopped_cluster();
+    cluster.handle(groups(&[&[1]])).await.unwrap();
+    let failure = cluster.handle(Request::Add).await.unwrap_err();
     assert_eq!(failure.next, "pgcapture dev heal");
     assert_eq!(cluster.view().len(), 3);
 }
 
 #[tokio::test]
 async fn what_is_dead_or_unknown_is_told_with_what_to_do() {
-    let mut cluster = made();
-    let failure = cluster.obey(Request::Kill(2)).await.unwrap_err();
+    let mut cluster = stopped_cluster();
+    let failure = cluster.handle(Request::Kill(2)).await.unwrap_err();
     assert_eq!((failure.exit, failure.code.as_str()), (7, "PGC-N17"));
     assert_eq!(failure.text, "n2 is dead");
     assert_eq!(failure.next, "pgcapture dev start 2");
@@ -74,7 +74,7 @@ async fn what_is_dead_or_unknown_is_told_with_what_to_do() {
         Request::Resume(0),
         Request::Start(4),
     ] {
-        let failure = cluster.obey(unknown).await.unwrap_err();
+        let failure = cluster.handle(unknown).await.unwrap_err();
         assert_eq!(failure.exit, 4);
         assert!(failure.text.contains("there are 1, 2, 3"), "{failure:?}");
     }

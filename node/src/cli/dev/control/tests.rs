@@ -5,11 +5,11 @@ use super::*;
 const LIMIT: Duration = Duration::from_secs(30);
 
 /// Rejects a request to kill node 9 and echoes any other request.
-async fn parrot(request: Request) -> Result<Answer, Failure> {
+async fn echo(request: Request) -> Result<Response, Failure> {
     if request == Request::Kill(9) {
         return Err(Failure::new(4, &codes::node::DEV_NODE, "no node 9"));
     }
-    Ok(Answer::Done {
+    Ok(Response::Done {
         said: format!("{request:?}"),
         nodes: Vec::new(),
     })
@@ -23,13 +23,13 @@ async fn served() -> (tempfile::TempDir, PathBuf, Server) {
 }
 
 /// Sends one request to the server and returns its response.
-async fn asked(
+async fn round_trip(
     server: &Server,
     path: &Path,
     request: &Request,
 ) -> Result<(String, Vec<NodeView>), Failure> {
-    let serving = async { serve(server.next().await, parrot).await.unwrap() };
-    tokio::join!(serving, ask(path, request, LIMIT)).1
+    let serving = async { serve(server.next().await, echo).await.unwrap() };
+    tokio::join!(serving, call(path, request, LIMIT)).1
 }
 
 #[tokio::test]
@@ -47,15 +47,17 @@ async fn every_request_arrives_as_it_was_sent() {
         Request::Partition(groups),
         Request::Heal,
     ] {
-        let (said, nodes) = asked(&server, &path, &request).await.unwrap();
-        assert_eq!((said, nodes), (format!("{request:?}"), Vec::new()));
+        let (output, nodes) = round_trip(&server, &path, &request).await.unwrap();
+        assert_eq!((output, nodes), (format!("{request:?}"), Vec::new()));
     }
 }
 
 #[tokio::test]
 async fn a_refusal_keeps_its_code_and_its_next_step() {
     let (_folder, path, server) = served().await;
-    let failure = asked(&server, &path, &Request::Kill(9)).await.unwrap_err();
+    let failure = round_trip(&server, &path, &Request::Kill(9))
+        .await
+        .unwrap_err();
     assert_eq!((failure.exit, failure.code.as_str()), (4, "PGC-N17"));
     assert_eq!(failure.next, codes::node::DEV_NODE.next);
 }
@@ -67,7 +69,7 @@ async fn only_its_user_may_open_the_socket_and_it_goes_with_the_server() {
     assert_eq!(mode & 0o777, 0o600);
     drop(server);
     assert!(!path.exists());
-    let failure = ask(&path, &Request::Status, LIMIT).await.unwrap_err();
+    let failure = call(&path, &Request::Status, LIMIT).await.unwrap_err();
     assert_eq!((failure.exit, failure.code.as_str()), (6, "PGC-N16"));
     assert!(!failure.next.is_empty());
 }
@@ -92,7 +94,7 @@ async fn a_second_server_is_refused_and_a_dead_one_replaced() {
         }
     };
     let server = tokio::time::timeout(LIMIT, replaced).await.unwrap();
-    asked(&server, &path, &Request::Status).await.unwrap();
+    round_trip(&server, &path, &Request::Status).await.unwrap();
 }
 
 #[tokio::test]
@@ -122,7 +124,7 @@ async fn a_path_may_be_as_long_as_a_socket_allows() {
     let path = path_in(&deep, 7_700);
     assert_eq!(path.as_os_str().len(), 107);
     let server = Server::start(path.clone()).await.unwrap();
-    asked(&server, &path, &Request::Status).await.unwrap();
+    round_trip(&server, &path, &Request::Status).await.unwrap();
 }
 
 #[tokio::test]
@@ -130,10 +132,10 @@ async fn a_request_of_another_version_is_answered() {
     let (_folder, path, server) = served().await;
     let mut stream = UnixStream::connect(&path).await.unwrap();
     stream.write_all(b"\"explode\"\n").await.unwrap();
-    serve(server.next().await, parrot).await.unwrap();
-    let answer = read_line(&mut stream).await.unwrap().unwrap();
-    let Answer::Refused(failure) = serde_json::from_str(&answer).unwrap() else {
-        panic!("{answer}");
+    serve(server.next().await, echo).await.unwrap();
+    let response = read_line(&mut stream).await.unwrap().unwrap();
+    let Response::Refused(failure) = serde_json::from_str(&response).unwrap() else {
+        panic!("{response}");
     };
     assert_eq!(failure.exit, 2);
     assert!(failure.text.contains("explode"), "{failure:?}");

@@ -16,7 +16,7 @@ enum Event {
     FinishUnrecorded(usize),
     GiveUp(usize, u8),
     Wait(u64),
-    RunErrand(bool),
+    RunEffect(bool),
     Act(usize, DumpAction),
     Health(usize, bool),
     Nodes(u8),
@@ -31,7 +31,7 @@ fn event() -> impl Strategy<Value = Event> {
         1 => any::<usize>().prop_map(Event::FinishUnrecorded),
         4 => (any::<usize>(), 0_u8..14).prop_map(|(index, kind)| Event::GiveUp(index, kind)),
         3 => (0_u64..700).prop_map(Event::Wait),
-        3 => any::<bool>().prop_map(Event::RunErrand),
+        3 => any::<bool>().prop_map(Event::RunEffect),
         1 => (0_usize..3, prop_oneof![
             Just(DumpAction::Pause),
             Just(DumpAction::Resume),
@@ -52,8 +52,8 @@ const CONSUMERS: [&str; 2] = ["a", "b"];
 const OTHERS: [(&str, u32, &[&str]); 2] = [("n2", 1, &["r1", "r2"]), ("n3", 2, &["r1"])];
 
 /// The harness, plus the state that the checker tracks.
-struct Watched {
-    world: World,
+struct Model {
+    harness: Harness,
     dumps: Vec<DumpId>,
     running: Vec<Assignment>,
     /// Tickets that a controller assigned before it died.
@@ -66,19 +66,19 @@ struct Watched {
     recorded: BTreeMap<(DumpId, u32, u32), PageSet>,
 }
 
-impl Watched {
+impl Model {
     fn new(sizes: &[(u32, u32)]) -> Self {
-        let mut world = World::new(&[2, 1]);
+        let mut harness = Harness::new(&[2, 1]);
         let mut dumps = Vec::new();
         for (number, (first, second)) in (0_u32..).zip(sizes) {
             let tables = vec![plan(number * 2 + 1, *first), plan(number * 2 + 2, *second)];
             let consumer = CONSUMERS[dumps.len() % 2];
-            dumps.push(create(&mut world.state, consumer, small(2), tables));
+            dumps.push(create(&mut harness.state, consumer, small(2), tables));
         }
-        world.set_rate("r1", Some(RATE));
-        world.agree();
+        harness.set_rate("r1", Some(RATE));
+        harness.sync();
         Self {
-            world,
+            harness,
             dumps,
             running: Vec::new(),
             lost: BTreeSet::new(),
@@ -94,11 +94,11 @@ impl Watched {
     }
 
     fn pull(&mut self, consumer: usize) -> bool {
-        let Some(range) = self.world.pull(CONSUMERS[consumer]) else {
+        let Some(range) = self.harness.pull(CONSUMERS[consumer]) else {
             return false;
         };
         let key = (range.dump, range.table, range.generation);
-        let table = &self.world.state.dumps[&range.dump].tables[range.table as usize];
+        let table = &self.harness.state.dumps[&range.dump].tables[range.table as usize];
         assert_eq!(range.generation, table.generation);
         assert!(table.failure.is_none());
         match range.extent {
@@ -159,7 +159,10 @@ impl Watched {
         };
         let is_lost = self.lost.contains(&range.ticket);
         let is_first = self.read.insert(range.ticket);
-        assert_eq!(self.world.schedule.read(range.ticket), !is_lost && is_first);
+        assert_eq!(
+            self.harness.schedule.read(range.ticket),
+            !is_lost && is_first
+        );
     }
 
     fn take(&mut self, index: usize) -> Option<Assignment> {
@@ -171,27 +174,29 @@ impl Watched {
         let Some(range) = self.take(index) else {
             return;
         };
-        let now = self.world.now;
-        let finished = self.world.schedule.finished(range.ticket, 1, 1_000, now);
+        let now = self.harness.now;
+        let finished = self.harness.schedule.finished(range.ticket, 1, 1_000, now);
         assert_eq!(finished.is_none(), self.lost.contains(&range.ticket));
         let Some(finished) = finished else {
             return;
         };
         if !is_recorded {
-            self.world.schedule.not_recorded(range.ticket, "full", now);
+            self.harness
+                .schedule
+                .not_recorded(range.ticket, "full", now);
             return;
         }
-        record(&mut self.world.state, finished);
+        record(&mut self.harness.state, finished);
         if let Extent::Pages(pages) = range.extent {
             let key = (range.dump, range.table, range.generation);
             self.recorded.entry(key).or_default().insert(pages);
         }
         self.sync();
-        self.world.schedule.recorded(range.ticket);
+        self.harness.schedule.recorded(range.ticket);
     }
 
     fn sync(&mut self) {
-        self.world.schedule.sync(&self.world.state);
+        self.harness.schedule.sync(&self.harness.state);
     }
 
     fn set_others(&mut self, others: u8) {
@@ -200,41 +205,47 @@ impl Watched {
             .iter()
             .zip(0..)
             .filter(|(_, bit)| others & (1 << bit) != 0);
-        let there = there.map(|((name, seats, replicas), _)| {
+        let there = there.map(|((name, ranges_max, replicas), _)| {
             let replicas = replicas.iter().map(|name| (*name).to_owned());
-            let (seats, replicas) = (*seats, replicas.collect());
-            ((*name).to_owned(), NodeReach { seats, replicas })
+            let (ranges_max, replicas) = (*ranges_max, replicas.collect());
+            (
+                (*name).to_owned(),
+                NodeReach {
+                    ranges_max,
+                    replicas,
+                },
+            )
         });
-        self.world.schedule.set_others(there.collect());
+        self.harness.schedule.set_others(there.collect());
     }
 
     fn give_up(&mut self, index: usize, kind: u8) {
         let setback = match kind {
-            0..=2 => Setback::Disconnected,
-            3 | 4 => Setback::TooOld("late".to_owned()),
-            5 | 6 => Setback::Consumer("no".to_owned()),
-            7 | 8 => Setback::Unread(failure("PGC-E30")),
-            9 | 10 => Setback::Rewritten("CLUSTER".to_owned()),
-            12 | 13 => Setback::NodeLost("gone".to_owned()),
-            _ => Setback::Final(failure("PGC-E28")),
+            0..=2 => RangeFailure::Disconnected,
+            3 | 4 => RangeFailure::TooOld("late".to_owned()),
+            5 | 6 => RangeFailure::Consumer("no".to_owned()),
+            7 | 8 => RangeFailure::ReadError(failure("PGC-E30")),
+            9 | 10 => RangeFailure::Rewritten("CLUSTER".to_owned()),
+            12 | 13 => RangeFailure::NodeLost("gone".to_owned()),
+            _ => RangeFailure::Permanent(failure("PGC-E28")),
         };
         if let Some(range) = self.take(index) {
-            let now = self.world.now;
-            let is_known = self.world.schedule.give_up(range.ticket, setback, now);
+            let now = self.harness.now;
+            let is_known = self.harness.schedule.give_up(range.ticket, setback, now);
             assert_eq!(is_known, !self.lost.contains(&range.ticket));
         }
     }
 
-    fn run_errand(&mut self, is_done: bool) -> bool {
-        let now = self.world.now;
-        let Some(errand) = self.world.schedule.next_errand(now) else {
+    fn run_effect(&mut self, is_done: bool) -> bool {
+        let now = self.harness.now;
+        let Some(effect) = self.harness.schedule.next_effect(now) else {
             return false;
         };
         if is_done {
-            apply(&mut self.world.state, proposal(&errand, 24, PgTime(5)));
+            apply(&mut self.harness.state, proposal(&effect, 24, PgTime(5)));
             self.sync();
         }
-        self.world.schedule.errand_done(&errand, is_done, now);
+        self.harness.schedule.effect_done(&effect, is_done, now);
         true
     }
 
@@ -245,13 +256,13 @@ impl Watched {
             Event::Finish(index) => self.finish(index, true),
             Event::FinishUnrecorded(index) => self.finish(index, false),
             Event::GiveUp(index, kind) => self.give_up(index, kind),
-            Event::Wait(count) => self.world.now += seconds(count),
-            Event::RunErrand(is_done) => drop(self.run_errand(is_done)),
+            Event::Wait(count) => self.harness.now += seconds(count),
+            Event::RunEffect(is_done) => drop(self.run_effect(is_done)),
             Event::Act(index, action) => {
                 let (id, at) = (self.dumps[index % self.dumps.len()], PgTime(6));
                 let command = DumpCommand::Act { id, action, at };
                 // A rejection is a valid outcome here.
-                drop(self.world.state.apply(Command::Dump(command)));
+                drop(self.harness.state.apply(Command::Dump(command)));
                 self.sync();
             }
             Event::Health(index, is_ready) => {
@@ -260,15 +271,17 @@ impl Watched {
                 } else {
                     ReplicaHealth::Unknown
                 };
-                self.world.schedule.set_health(["r1", "r2"][index], health);
+                self.harness
+                    .schedule
+                    .set_health(["r1", "r2"][index], health);
             }
             Event::Nodes(others) => self.set_others(others),
             Event::ControllerDies => {
                 self.others = 0;
                 self.lost
                     .extend(self.running.iter().map(|range| range.ticket));
-                self.world.schedule = Schedule::new(self.world.schedule.last_ticket());
-                self.world.agree();
+                self.harness.schedule = Schedule::new(self.harness.schedule.last_ticket());
+                self.harness.sync();
             }
         }
     }
@@ -279,17 +292,17 @@ impl Watched {
             for action in [DumpAction::Retry, DumpAction::Resume] {
                 let at = PgTime(8);
                 let command = DumpCommand::Act { id, action, at };
-                drop(self.world.state.apply(Command::Dump(command)));
+                drop(self.harness.state.apply(Command::Dump(command)));
             }
         }
-        self.world.agree();
+        self.harness.sync();
         for _ in 0..2_000 {
-            let mut is_busy = self.pull(0) | self.pull(1) | self.run_errand(true);
+            let mut is_busy = self.pull(0) | self.pull(1) | self.run_effect(true);
             is_busy |= !self.running.is_empty();
             self.finish(0, true);
             if !is_busy {
-                match self.world.schedule.next_due(self.world.now) {
-                    Some(due) => self.world.now = due,
+                match self.harness.schedule.next_due(self.harness.now) {
+                    Some(due) => self.harness.now = due,
                     None => break,
                 }
             }
@@ -305,18 +318,18 @@ proptest! {
         sizes in proptest::collection::vec((0_u32..60, 0_u32..60), 1..4),
         events in proptest::collection::vec(event(), 0..200),
     ) {
-        let mut watched = Watched::new(&sizes);
+        let mut watched = Model::new(&sizes);
         for event in events {
             watched.happen(event);
         }
         watched.heal();
         for id in &watched.dumps {
-            let dump = &watched.world.state.dumps[id];
-            prop_assert!(dump.is_over(), "{:#?}", dump);
+            let dump = &watched.harness.state.dumps[id];
+            prop_assert!(dump.has_ended(), "{:#?}", dump);
             for table in &dump.tables {
                 prop_assert!(table.failure.is_some() || table.is_done());
             }
         }
-        prop_assert_eq!(watched.world.schedule.next_errand(watched.world.now), None);
+        prop_assert_eq!(watched.harness.schedule.next_effect(watched.harness.now), None);
     }
 }

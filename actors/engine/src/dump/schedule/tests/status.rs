@@ -1,19 +1,19 @@
 //! Tests of the user-facing dump status.
 
 use super::*;
-use crate::dump::{SweepStatus, WaitsFor};
+use crate::dump::{SweepStatus, WaitReason};
 
 #[test]
 fn progress_rate_and_remaining_time_are_told() {
-    let mut world = World::new(&[2]);
-    let id = world.create("a", small(2), 100);
+    let mut harness = Harness::new(&[2]);
+    let id = harness.create("a", small(2), 100);
     for _ in 0..4 {
-        let range = world.pull("a").unwrap();
-        world.finish_with(range.ticket, 800, 64 << 10);
-        world.now += seconds(1);
+        let range = harness.pull("a").unwrap();
+        harness.finish_with(range.ticket, 800, 64 << 10);
+        harness.now += seconds(1);
     }
-    world.pull("a").unwrap();
-    let status = world.status(id);
+    harness.pull("a").unwrap();
+    let status = harness.status(id);
     assert_eq!(status.progress.pages_done, 32);
     assert_eq!(status.progress.pages_total, 100);
     assert_eq!(status.progress.row_count, 3_200);
@@ -30,54 +30,63 @@ fn progress_rate_and_remaining_time_are_told() {
     );
     assert_eq!(status.waits_for, None);
     assert_eq!(status.tables[0].sweep, SweepStatus::Waiting);
-    world.now += seconds(10);
-    let status = world.status(id);
+    harness.now += seconds(10);
+    let status = harness.status(id);
     assert_eq!((status.rows_per_second, status.remaining), (0, None));
 }
 
 #[test]
 fn what_a_dump_waits_for_is_told() {
-    let mut world = World::new(&[1]);
-    let id = world.create("a", cooling(9), 16);
-    assert_eq!(world.status(id).waits_for, Some(WaitsFor::Consumer));
+    let mut harness = Harness::new(&[1]);
+    let id = harness.create("a", cooling(9), 16);
+    assert_eq!(harness.status(id).waits_for, Some(WaitReason::Consumer));
 
     let lag = seconds(40);
-    world
+    harness
         .schedule
-        .set_health("r1", ReplicaHealth::Behind { lag });
+        .set_health("r1", ReplicaHealth::Lagging { lag });
     let text = "r1: lags by 40 s".to_owned();
-    assert_eq!(world.status(id).waits_for, Some(WaitsFor::Replica(text)));
-
-    world.schedule.set_health("r1", READY);
-    let range = world.pull("a").unwrap();
-    assert_eq!(world.status(id).waits_for, None, "one is running");
-    world.finish(range.ticket);
-    assert_eq!(world.status(id).waits_for, Some(WaitsFor::Pace(seconds(9))));
-
-    world.now += seconds(9);
-    let range = world.pull("a").unwrap();
-    world.give_up(range.ticket, Setback::Consumer("no".to_owned()));
     assert_eq!(
-        world.status(id).waits_for,
-        Some(WaitsFor::Retry(seconds(11)))
+        harness.status(id).waits_for,
+        Some(WaitReason::Replica(text))
+    );
+
+    harness.schedule.set_health("r1", READY);
+    let range = harness.pull("a").unwrap();
+    assert_eq!(harness.status(id).waits_for, None, "one is running");
+    harness.finish(range.ticket);
+    assert_eq!(
+        harness.status(id).waits_for,
+        Some(WaitReason::Pace(seconds(9)))
+    );
+
+    harness.now += seconds(9);
+    let range = harness.pull("a").unwrap();
+    harness.give_up(range.ticket, RangeFailure::Consumer("no".to_owned()));
+    assert_eq!(
+        harness.status(id).waits_for,
+        Some(WaitReason::Retry(seconds(11)))
     );
 
     let name = "r1".to_owned();
-    world.apply(Command::RemoveReplica { name });
-    world.now += seconds(11);
+    harness.apply(Command::RemoveReplica { name });
+    harness.now += seconds(11);
     let text = "source \"shop\" has no replica".to_owned();
-    assert_eq!(world.status(id).waits_for, Some(WaitsFor::Replica(text)));
+    assert_eq!(
+        harness.status(id).waits_for,
+        Some(WaitReason::Replica(text))
+    );
 }
 
 #[test]
 fn ranges_that_wait_for_their_next_try_are_told_with_their_reason() {
-    let mut world = World::new(&[4]);
-    let id = world.create("a", small(4), 100);
+    let mut harness = Harness::new(&[4]);
+    let id = harness.create("a", small(4), 100);
     for reason in ["row 7 is bad", "row 9 is bad"] {
-        let range = world.pull("a").unwrap();
-        world.give_up(range.ticket, Setback::Consumer(reason.to_owned()));
+        let range = harness.pull("a").unwrap();
+        harness.give_up(range.ticket, RangeFailure::Consumer(reason.to_owned()));
     }
-    let status = world.status(id);
+    let status = harness.status(id);
     assert_eq!((status.retry_count, status.given_up_count), (2, 2));
     assert_eq!(status.retries[0].reason, "row 7 is bad");
     assert_eq!(status.retries[0].try_count, 1);
@@ -87,10 +96,10 @@ fn ranges_that_wait_for_their_next_try_are_told_with_their_reason() {
 
 #[test]
 fn a_dump_that_is_over_is_told_from_the_state_alone() {
-    let mut world = World::new(&[1]);
-    let id = world.create("a", small(1), 16);
-    world.drain("a");
-    let status = world.status(id);
+    let mut harness = Harness::new(&[1]);
+    let id = harness.create("a", small(1), 16);
+    harness.drain("a");
+    let status = harness.status(id);
     assert_eq!(status.state, DumpState::Finished);
     assert_eq!(status.progress.pages_done, 16);
     assert_eq!(status.tables[0].sweep, SweepStatus::Done);
@@ -100,21 +109,21 @@ fn a_dump_that_is_over_is_told_from_the_state_alone() {
 
 #[test]
 fn replicas_are_told_with_their_load() {
-    let mut world = World::new(&[2, 1]);
-    world.create("a", small(3), 100);
-    world.pull("a").unwrap();
-    let told: Vec<_> = world
+    let mut harness = Harness::new(&[2, 1]);
+    harness.create("a", small(3), 100);
+    harness.pull("a").unwrap();
+    let reported: Vec<_> = harness
         .schedule
         .replica_statuses()
         .map(|replica| (replica.name, replica.running_count, replica.ranges_max))
         .collect();
-    assert_eq!(told, [("r1".to_owned(), 1, 2), ("r2".to_owned(), 0, 1)]);
+    assert_eq!(reported, [("r1".to_owned(), 1, 2), ("r2".to_owned(), 0, 1)]);
 }
 
 #[test]
 fn a_failed_table_says_why() {
-    let mut world = World::new(&[1]);
-    let id = world.create("a", small(1), 16);
+    let mut harness = Harness::new(&[1]);
+    let id = harness.create("a", small(1), 16);
     let failure = TableFailure {
         code: "PGC-E28".to_owned(),
         text: "no right".to_owned(),
@@ -126,6 +135,6 @@ fn a_failed_table_says_why() {
         failure: failure.clone(),
         at: PgTime(4),
     };
-    world.apply(Command::Dump(command));
-    assert_eq!(world.status(id).tables[0].failure, Some(failure));
+    harness.apply(Command::Dump(command));
+    assert_eq!(harness.status(id).tables[0].failure, Some(failure));
 }

@@ -10,7 +10,7 @@ enum Event {
     /// A transaction with `entries` entries commits.
     Commit { entries: u32 },
     /// WAL without published changes is written.
-    Void { bytes: u64 },
+    UnrelatedWal { bytes: u64 },
     /// The owner durably stores `count` transactions, and optionally the progress after them.
     Decode { count: usize, is_to_end: bool },
     /// A consumer reads entries.
@@ -26,7 +26,7 @@ enum Event {
 fn event() -> impl Strategy<Value = Event> {
     prop_oneof![
         (1_u32..4).prop_map(|entries| Event::Commit { entries }),
-        (1_u64..4).prop_map(|part| Event::Void {
+        (1_u64..4).prop_map(|part| Event::UnrelatedWal {
             bytes: part * ATTEST_BYTES / 2
         }),
         (0_usize..4, any::<bool>())
@@ -82,7 +82,7 @@ impl Model {
         model
     }
 
-    fn floor(&self) -> Option<Checkpoint> {
+    fn low_watermark(&self) -> Option<Checkpoint> {
         self.cursors.iter().min().copied()
     }
 
@@ -133,8 +133,8 @@ impl Model {
 
     fn confirm(&mut self, is_cut_off: bool) {
         self.now += ATTEST_INTERVAL;
-        let (durable, floor) = (self.logs[self.leader].end, self.floor());
-        if let Some(origin) = self.confirmation.attest(durable, floor, self.now) {
+        let (durable, low_watermark) = (self.logs[self.leader].end, self.low_watermark());
+        if let Some(origin) = self.confirmation.attest(durable, low_watermark, self.now) {
             self.attested = Some(origin);
             self.confirmation.attested(origin);
         }
@@ -142,14 +142,14 @@ impl Model {
             return;
         }
         let before = self.slot;
-        self.slot = self.confirmation.advance(durable, floor);
+        self.slot = self.confirmation.advance(durable, low_watermark);
         assert!(self.slot >= before, "it never goes back");
         assert!(self.slot <= durable.resume_lsn, "it is durable");
         for (entries, _) in &self.wal {
             let is_gone = entries[0].lsn < self.slot;
             assert!(
-                !is_gone || entries.last().copied() <= floor.max(self.reached),
-                "{entries:?} is gone and was not consumed: {floor:?}"
+                !is_gone || entries.last().copied() <= low_watermark.max(self.reached),
+                "{entries:?} is gone and was not consumed: {low_watermark:?}"
             );
         }
     }
@@ -162,7 +162,7 @@ impl Model {
                 let entries = (0..entries).map(|seq| Checkpoint::new(lsn, seq)).collect();
                 self.wal.push((entries, Lsn(self.wal_end)));
             }
-            Event::Void { bytes } => self.wal_end += bytes,
+            Event::UnrelatedWal { bytes } => self.wal_end += bytes,
             Event::Decode { count, is_to_end } => self.decode(count, is_to_end),
             Event::Consume { consumer, count } => self.consume(consumer, count),
             Event::Confirm { is_cut_off } => self.confirm(is_cut_off),
@@ -178,22 +178,22 @@ impl Model {
         let Some(to) = read.rev().nth(back - 1).copied() else {
             return;
         };
-        self.reached = self.reached.max(self.floor());
+        self.reached = self.reached.max(self.low_watermark());
         self.cursors[consumer] = to;
     }
 
     fn take_over(&mut self, node: usize) {
         self.leader = node;
         let log = &mut self.logs[node];
-        let known = Known {
-            floor: self.cursors.iter().min().copied(),
+        let known = SlotPositions {
+            low_watermark: self.cursors.iter().min().copied(),
             attested: self.attested,
             reached: self.reached,
-            let_go: None,
+            forced_advance: None,
         };
         match log_start(log.end, self.slot, &known) {
-            LogStart::GoOn => {}
-            LogStart::Anew(origin) => {
+            LogStart::Resume => {}
+            LogStart::Reset(origin) => {
                 assert!(origin.previous >= log.end.previous);
                 *log = Log {
                     begin: origin.previous,
@@ -201,7 +201,7 @@ impl Model {
                     end: origin,
                 };
             }
-            LogStart::Gap(_) | LogStart::LetGo(_) => panic!("nobody has moved the slot"),
+            LogStart::Gap(_) | LogStart::ForcedAdvance(_) => panic!("nobody has moved the slot"),
         }
         let attested = self.attested.unwrap_or_default().resume_lsn;
         self.confirmation = Confirmation::by_slot(self.slot, attested);
@@ -234,22 +234,22 @@ proptest! {
             model.take(event);
         }
         let to = Lsn(model.slot.0.max(model.wal_end.saturating_sub(moved)));
-        let (log, floor) = (&model.logs[node], model.floor());
+        let (log, low_watermark) = (&model.logs[node], model.low_watermark());
         let mut gone = model.wal.iter().flat_map(|(entries, _)| entries);
         let is_lost = gone.any(|entry| {
             // A consumer that sought back accepts that other nodes may not have those entries.
-            let done = floor.max(model.reached);
+            let done = low_watermark.max(model.reached);
             entry.lsn < to && Some(*entry) > done && Some(*entry) > log.end.previous
         });
-        let known = Known {
+        let known = SlotPositions {
             reached: model.reached,
-            ..known(floor, model.attested)
+            ..positions(low_watermark, model.attested)
         };
         let start = log_start(log.end, to, &known);
         prop_assert!(!is_lost || matches!(start, LogStart::Gap(_)), "{start:?}");
-        let LogStart::Gap(anew) = at_hole(start, log.end, floor) else {
+        let LogStart::Gap(reset) = at_open_gap(start, log.end, low_watermark) else {
             panic!("a hole is never passed")
         };
-        prop_assert!(anew.unwrap_or(log.end).previous >= floor, "{start:?} {anew:?}");
+        prop_assert!(reset.unwrap_or(log.end).previous >= low_watermark, "{start:?} {reset:?}");
     }
 }

@@ -1,0 +1,246 @@
+//! Missing ranges: parts of a source's changes that one node's change log lacks and another node
+//! may hold.
+//!
+//! When a source moves, the new owner's change log starts at the slot's position. Consumers may
+//! still need earlier changes, after a forced slot advance or a backward seek. Those changes are on
+//! an earlier owner's disk. The new change log has a gap entry there, which the cluster state
+//! records as a missing range. A reader that reaches it continues on a node that holds the changes.
+//! It receives a gap only if no node has them.
+//!
+//! # Invariants
+//!
+//! - The cluster state does not record which node holds which changes: the nodes are queried. A
+//!   node that is down may have the changes. A removed node does not.
+
+use super::{
+    protocol::PROTOCOL_MISSING_RANGES,
+    rejection::Rejection,
+    state::{CommandResponse, Gap, MissingRange, State, changed},
+};
+use crate::{
+    checkpoint::{Checkpoint, Epoch},
+    lsn::Lsn,
+};
+
+/// Maximum missing ranges per source, at about 40 bytes each. The oldest are dropped and then
+/// become gaps. One is created each time the source moves while a consumer is behind a forced slot
+/// advance.
+pub const MISSING_RANGES_MAX: usize = 100;
+
+impl State {
+    /// Returns the first missing range that ends after `after` and at or before `last`. Searches
+    /// the change log of `node`, or of all nodes if `None`.
+    #[must_use]
+    pub fn first_missing_range(
+        &self,
+        source: &str,
+        node: Option<u64>,
+        after: Checkpoint,
+        last: Checkpoint,
+    ) -> Option<&MissingRange> {
+        let missing_ranges = self.added_fourth.missing_ranges.get(source)?;
+        let is_between = |missing_range: &&MissingRange| {
+            after < missing_range.until && missing_range.until <= last
+        };
+        let of_node = missing_ranges
+            .iter()
+            .filter(|missing_range| node.is_none_or(|node| node == missing_range.node));
+        of_node
+            .filter(is_between)
+            .min_by_key(|missing_range| missing_range.until)
+    }
+
+    /// Returns the highest LSN up to which any node is known to have captured the source.
+    #[must_use]
+    pub fn captured_to(&self, source: &str) -> Lsn {
+        let attested = self.attested.get(source).map(|origin| origin.resume_lsn);
+        let forced_advance = self
+            .forced_advances
+            .get(source)
+            .map(|forced_advance| forced_advance.to);
+        let gaps = self.gaps.get(source).into_iter().flatten();
+        let gaps = gaps.map(|gap| gap.from).max();
+        let stream = self.sources.get(source).map(|source| &source.stream);
+        let reached = stream.and_then(|stream| self.reached.get(stream));
+        let reached = reached.map(|reached| reached.lsn);
+        let missing_ranges = self
+            .added_fourth
+            .missing_ranges
+            .get(source)
+            .into_iter()
+            .flatten();
+        let missing_ranges = missing_ranges.map(MissingRange::end).max();
+        let known = [attested, forced_advance, gaps, reached, missing_ranges];
+        known.into_iter().flatten().max().unwrap_or_default()
+    }
+
+    pub(super) fn record_missing_range(
+        &mut self,
+        name: &str,
+        epoch: Epoch,
+        until: Checkpoint,
+        reason: Option<String>,
+    ) -> Result<CommandResponse, Rejection> {
+        self.source_at(name, epoch)?;
+        self.require_protocol(PROTOCOL_MISSING_RANGES)?;
+        let owner = self.owner(name).and_then(|owner| self.nodes.get(owner));
+        let node = owner.map_or(0, |owner| owner.id);
+        let missing_range = MissingRange {
+            node,
+            until,
+            reason,
+        };
+        Ok(changed(self.add_missing_range(name, missing_range)))
+    }
+
+    fn add_missing_range(&mut self, source: &str, missing_range: MissingRange) -> bool {
+        let missing_ranges = self.added_fourth.missing_ranges.entry(source.to_owned());
+        let missing_ranges = missing_ranges.or_default();
+        let is_it = |known: &MissingRange| {
+            known.node == missing_range.node && known.until == missing_range.until
+        };
+        if missing_ranges.iter().any(is_it) {
+            return false;
+        }
+        missing_ranges.push(missing_range);
+        if missing_ranges.len() > MISSING_RANGES_MAX {
+            missing_ranges.remove(0);
+        }
+        true
+    }
+
+    /// Records a missing range for each gap that was declared before the protocol supported missing
+    /// ranges, because earlier owners may still have the changes. If no node has them, they are
+    /// reported as gaps again.
+    pub(super) fn migrate_gaps_to_missing_ranges(&mut self) {
+        if self.nodes.len() < 2 {
+            return;
+        }
+        let nodes: Vec<u64> = self.nodes.values().map(|node| node.id).collect();
+        for (source, gaps) in self.gaps.clone() {
+            for Gap { to, reason, .. } in gaps {
+                let Some(to) = to else { continue };
+                let until = Checkpoint::new(Lsn(to.0.saturating_sub(1)), u32::MAX);
+                for node in &nodes {
+                    let missing_range = MissingRange {
+                        node: *node,
+                        until,
+                        reason: Some(reason.clone()),
+                    };
+                    self.add_missing_range(&source, missing_range);
+                }
+            }
+        }
+    }
+
+    /// Removes the missing ranges that all consumers of a source have passed.
+    pub(super) fn prune_missing_ranges(&mut self, source: &str, consumed: Option<Checkpoint>) {
+        if let Some(missing_ranges) = self.added_fourth.missing_ranges.get_mut(source) {
+            missing_ranges.retain(|missing_range| Some(missing_range.until) > consumed);
+            if missing_ranges.is_empty() {
+                self.added_fourth.missing_ranges.remove(source);
+            }
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::{
+        cluster::{
+            AddedFourth, Command,
+            fixtures::{add_nodes, assign_to, declare_gap, raise, with_sources},
+        },
+        slot::confirm::Origin,
+    };
+
+    const SHOP: &str = "shop";
+
+    fn at(lsn: u64) -> Checkpoint {
+        Checkpoint::new(Lsn(lsn), u32::MAX)
+    }
+
+    fn note(epoch: u64, until: u64) -> Command {
+        Command::RecordMissingRange {
+            name: SHOP.to_owned(),
+            epoch: Epoch(epoch),
+            until: at(until),
+            reason: Some("wal_guard".to_owned()),
+        }
+    }
+
+    /// Returns a cluster of two nodes, with the source assigned to the second.
+    fn state(gaps: &[(u64, Option<u64>)], protocol: u32) -> State {
+        let mut state = with_sources(&[SHOP]);
+        add_nodes(&mut state, &["n1", "n2"]);
+        state.apply(assign_to(SHOP, "n2", 0)).unwrap();
+        for (from, to) in gaps {
+            let gap = declare_gap(SHOP, "slot_dropped", *from, *to);
+            state.apply(gap).unwrap();
+        }
+        raise(&mut state, protocol);
+        state
+    }
+
+    #[test]
+    fn a_hole_is_of_the_owners_log_and_forgotten_when_it_is_consumed() {
+        assert!(matches!(
+            state(&[], 3).apply(note(1, 9)),
+            Err(Rejection::Protocol { .. })
+        ));
+        let mut state = state(&[], 4);
+        assert!(matches!(
+            state.apply(note(3, 9)),
+            Err(Rejection::EpochMoved { .. })
+        ));
+        assert_eq!(state.apply(note(1, 9)), Ok(CommandResponse::Done));
+        assert_eq!(state.apply(note(1, 9)), Ok(CommandResponse::Unchanged));
+        state.apply(note(1, 5)).unwrap();
+        let first = |node, after, last| {
+            let missing_range = state.first_missing_range(SHOP, node, at(after), at(last));
+            missing_range.map(|missing_range| (missing_range.node, missing_range.until.lsn.0))
+        };
+        assert_eq!(first(None, 0, 20), Some((2, 5)));
+        assert_eq!(first(Some(2), 5, 20), Some((2, 9)), "behind the position");
+        assert_eq!(first(Some(1), 0, 20), None);
+        assert_eq!(first(None, 0, 4), None);
+        let attest = Command::Attest {
+            name: SHOP.to_owned(),
+            epoch: Epoch(1),
+            origin: Origin {
+                previous: Some(at(9)),
+                resume_lsn: Lsn(10),
+            },
+        };
+        state.apply(attest).unwrap();
+        assert_eq!(state.added_fourth, AddedFourth::default());
+    }
+
+    #[test]
+    fn gaps_of_older_versions_may_lie_on_other_nodes() {
+        let state = state(&[(3, Some(10)), (20, None)], 4);
+        for node in [1, 2] {
+            let missing_range = state
+                .first_missing_range(SHOP, Some(node), at(0), at(99))
+                .unwrap();
+            assert_eq!((missing_range.until, missing_range.end()), (at(9), Lsn(10)));
+        }
+        assert_eq!(state.captured_to(SHOP), Lsn(20));
+    }
+
+    #[test]
+    fn the_oldest_holes_are_forgotten_and_a_removed_nodes_own() {
+        let mut state = state(&[], 4);
+        for until in 1..=MISSING_RANGES_MAX as u64 + 1 {
+            state.apply(note(1, until)).unwrap();
+        }
+        let first = state
+            .first_missing_range(SHOP, None, at(0), at(u64::MAX))
+            .unwrap();
+        assert_eq!(first.until, at(2));
+        let name = "n2".to_owned();
+        state.apply(Command::RemoveNode { name }).unwrap();
+        assert_eq!(state.added_fourth, AddedFourth::default());
+    }
+}

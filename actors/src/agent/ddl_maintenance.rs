@@ -1,0 +1,78 @@
+//! Keeps a source's event triggers up to date and configures which new tables they publish.
+
+use pgcapture_engine::codes::source::{DDL_OUTDATED, NAME};
+use tracing::{debug, info};
+
+use super::{host::CaptureSpec, parts::PipelineParts, status::Diagnostic, warnings};
+use crate::postgres::{
+    Connection, PgError,
+    catalog::pglogical::selection_of_slot,
+    ddl::{ddl_capture, maintain_ddl_capture, set_patterns_sql, update_ddl_capture},
+};
+
+/// SQLSTATEs that are worth a retry: lock timeout, deadlock, and a concurrent update by another
+/// agent.
+const TRANSIENT: [&str; 3] = ["55P03", "40P01", "XX000"];
+
+/// Returns `false` if work remains for the next call.
+pub(super) async fn run(
+    parts: &PipelineParts,
+    connection: &mut Connection,
+    wanted: &CaptureSpec,
+) -> Result<bool, PgError> {
+    let done = match update(parts, connection).await {
+        Ok(true) => configure_triggers(parts, connection, wanted).await,
+        Ok(false) => Ok(()),
+        Err(error) => Err(error),
+    };
+    match done {
+        Ok(()) => Ok(true),
+        // A failure here must not stop the table comparison.
+        Err(PgError::Server(error)) => {
+            debug!(source = parts.spec.source, %error, "cannot update the event triggers; retrying later");
+            Ok(false)
+        }
+        Err(error) => Err(error),
+    }
+}
+
+/// Updates outdated event triggers. Returns whether the source has current event triggers
+/// afterwards.
+async fn update(parts: &PipelineParts, connection: &mut Connection) -> Result<bool, PgError> {
+    let source = parts.spec.source.as_str();
+    let found = ddl_capture(connection, &parts.spec.publication).await?;
+    let mut warning = None;
+    if found.is_outdated {
+        match update_ddl_capture(connection).await {
+            Ok(()) => info!(source, "updated the event triggers that record DDL"),
+            Err(PgError::Server(error)) if !TRANSIENT.contains(&error.sqlstate.as_str()) => {
+                warning = Some(Diagnostic {
+                    code: DDL_OUTDATED.code,
+                    text: format!("{}: {}", DDL_OUTDATED.title, error.message),
+                    next: DDL_OUTDATED.next.replace(NAME, source),
+                });
+            }
+            Err(error) => return Err(error),
+        }
+    }
+    warnings::update(parts, &[DDL_OUTDATED.code], Vec::from_iter(warning));
+    let now = ddl_capture(connection, &parts.spec.publication).await?;
+    Ok(now.is_current())
+}
+
+async fn configure_triggers(
+    parts: &PipelineParts,
+    connection: &mut Connection,
+    wanted: &CaptureSpec,
+) -> Result<(), PgError> {
+    let publication = &parts.spec.publication;
+    // pglogical sends a table only after the node has added it to the replication set.
+    let is_pglogical = selection_of_slot(connection, &parts.spec.slot)
+        .await?
+        .is_some();
+    let spec = (wanted.owns_publication && !is_pglogical).then_some(&wanted.selection);
+    let patterns = set_patterns_sql(publication, spec);
+    let sql = format!("{patterns} WHERE NOT pg_is_in_recovery()");
+    connection.query(&sql).await?;
+    maintain_ddl_capture(connection, publication, wanted.has_replicas).await
+}

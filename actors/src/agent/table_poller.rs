@@ -1,0 +1,471 @@
+//! Compares a source's tables with its table selection whenever tables or publications change.
+//!
+//! Newly matching tables are added to a publication that pgcapture owns. Every other mismatch is
+//! reported with the statement that fixes it. [`pgcapture_engine::tables::coverage`] and
+//! [`pgcapture_engine::tables::watch`] make the decisions. This module never publishes a table if
+//! that would make the application's UPDATE and DELETE fail.
+
+use std::{
+    collections::BTreeSet,
+    sync::{Arc, PoisonError},
+    time::Duration,
+};
+
+use pgcapture_engine::{
+    codes::source as codes,
+    dump::TableName,
+    duty_cycle::DutyCycle,
+    tables::{
+        coverage::{Coverage, Missing, MissingReason, Publication, Table, evaluate},
+        watch::{Outcome, Partial, PublicationSnapshot, TableWatch, add_statement},
+    },
+};
+use tokio::{
+    sync::watch,
+    time::{Instant, timeout},
+};
+use tracing::{debug, info};
+
+use super::{
+    ddl_maintenance,
+    host::CaptureSpec,
+    parts::PipelineParts,
+    probes::ServerProbe,
+    status::{Diagnostic, TableLeftOut, TableList},
+    warnings,
+};
+use crate::postgres::{
+    Config, Connection, PgError, Replication, catalog,
+    ddl::{DdlRecorder, ddl_capture, report_stale_sql, waiting_tables},
+};
+
+/// Timeout of one comparison, including the tables that it adds. Other agents are waiting for their
+/// turn.
+const COMPARE_TIMEOUT: Duration = Duration::from_secs(10);
+
+/// Comparisons take at most 1/N of the time, however often tables change.
+const COMPARE_DUTY_DIVISOR: u32 = 50;
+
+/// Maximum pause between two comparisons.
+const PAUSE_MAX: Duration = Duration::from_secs(30);
+
+/// Compare again after this time even if the fingerprint is unchanged. The fingerprint does not
+/// reflect a dropped replica identity index.
+const RECHECK_INTERVAL: Duration = Duration::from_secs(600);
+
+/// Maximum tables added per transaction, because the server locks each of them.
+const ADDED_MAX: usize = 100;
+
+/// Lock timeout for adding tables. A table that another session has locked is added later.
+///
+/// The application's DDL queues behind this lock request. A wait as long as `deadlock_timeout`
+/// could make that DDL the victim of a deadlock.
+const LOCK_TIMEOUT: &str = "100ms";
+
+/// Maximum tables and statements listed in a warning. `source show` lists all of them.
+const NAMED_MAX: usize = 5;
+
+/// The warning codes that this module manages.
+const CODES: [&str; 4] = [
+    codes::IDENTITY_MISSING.code,
+    codes::TABLES_MISSING.code,
+    codes::PUBLICATION_PARTIAL.code,
+    codes::PARTITIONS_RENAMED.code,
+];
+
+#[derive(Debug)]
+pub(super) struct TablePoller {
+    parts: Arc<PipelineParts>,
+    config: Config,
+    server_probe: Arc<ServerProbe>,
+    /// The fingerprint and the table selection of the last completed comparison.
+    compared: Option<(Arc<str>, CaptureSpec)>,
+    /// When the last comparison began.
+    began: Instant,
+    /// The time from `began` until the next comparison may begin.
+    pause: Duration,
+    duty_cycle: DutyCycle,
+}
+
+impl TablePoller {
+    pub(super) fn new(parts: Arc<PipelineParts>, config: Config) -> Self {
+        Self {
+            server_probe: parts.host.probes().of(&config),
+            parts,
+            config,
+            compared: None,
+            began: Instant::now(),
+            pause: Duration::ZERO,
+            duty_cycle: DutyCycle::new(COMPARE_DUTY_DIVISOR, PAUSE_MAX),
+        }
+    }
+
+    /// Compares whenever the table fingerprint or the table selection changes. Never returns.
+    pub(super) async fn run(mut self, mut marks: watch::Receiver<Option<Arc<str>>>) {
+        while marks.changed().await.is_ok() {
+            let mark = marks.borrow_and_update().clone();
+            if let (Some(mark), Some(wanted)) = (mark, self.parts.host.capture_spec()) {
+                self.poll((mark, wanted)).await;
+            }
+        }
+        // The slot watch has ended and reports the reason itself.
+        std::future::pending::<()>().await;
+    }
+
+    async fn poll(&mut self, now: (Arc<str>, CaptureSpec)) {
+        let age = self.began.elapsed();
+        if (self.compared.as_ref() == Some(&now) && age <= RECHECK_INTERVAL) || age < self.pause {
+            return;
+        }
+        let source = self.parts.spec.source.as_str();
+        let turn = self.server_probe.turn(self.compared.is_some()).await;
+        let started = Instant::now();
+        let compared = timeout(COMPARE_TIMEOUT, self.compare(&now.1)).await;
+        drop(turn);
+        match compared {
+            Ok(Ok(is_done)) => self.compared = is_done.then_some(now),
+            Ok(Err(error)) => debug!(source, %error, "table comparison failed"),
+            Err(_) => debug!(
+                source,
+                "table comparison timed out after {COMPARE_TIMEOUT:?}"
+            ),
+        }
+        self.pause = self
+            .duty_cycle
+            .record(started - self.began, started.elapsed());
+        self.began = started;
+    }
+
+    /// Runs one comparison. Returns `false` if work remains for a later one.
+    async fn compare(&self, wanted: &CaptureSpec) -> Result<bool, PgError> {
+        let mut connection = Connection::connect(&self.config, Replication::Off).await?;
+        let is_kept = ddl_maintenance::run(&self.parts, &mut connection, wanted).await?;
+        let Some((coverage, mut outcome)) = self.find(&mut connection, wanted).await? else {
+            return Ok(true);
+        };
+        if outcome.add.is_empty() {
+            let is_mirrored = self.mirror(&mut connection).await?;
+            self.report(&mut connection, &coverage, &outcome).await?;
+            return Ok(is_mirrored && is_kept);
+        }
+        let add = std::mem::take(&mut outcome.add);
+        for tables in add.chunks(ADDED_MAX) {
+            self.add(&mut connection, wanted, tables).await?;
+        }
+        let is_mirrored = self.mirror(&mut connection).await?;
+        // Read the state again to report the added tables and those that could not be added.
+        let Some((coverage, outcome)) = self.find(&mut connection, wanted).await? else {
+            return Ok(true);
+        };
+        self.report(&mut connection, &coverage, &outcome).await?;
+        Ok(outcome.add.is_empty() && is_mirrored && is_kept)
+    }
+
+    /// For a pglogical slot, makes the replication set match the publication and warns about tables
+    /// that it does not accept. Returns `false` if this must be retried.
+    async fn mirror(&self, connection: &mut Connection) -> Result<bool, PgError> {
+        let (spec, problem) = (&self.parts.spec, &codes::PGLOGICAL_TABLES);
+        let mirrored = catalog::pglogical::mirror(connection, &spec.slot, &spec.publication).await;
+        let is_settled = mirrored.is_ok();
+        let lacks = match mirrored {
+            Ok(tables) => abbreviated_list(tables.into_iter()),
+            Err(PgError::Server(error)) => Some(error.message),
+            Err(error) => return Err(error),
+        };
+        let warning = lacks.map(|lacks| Diagnostic {
+            code: problem.code,
+            text: format!(
+                "published tables are not captured because they cannot be added to the replication \
+                           set: {lacks}"
+            ),
+            next: problem.next.to_owned(),
+        });
+        warnings::update(&self.parts, &[problem.code], Vec::from_iter(warning));
+        Ok(is_settled)
+    }
+
+    async fn find(
+        &self,
+        connection: &mut Connection,
+        wanted: &CaptureSpec,
+    ) -> Result<Option<(Coverage, Outcome)>, PgError> {
+        let name = &self.parts.spec.publication;
+        // The slot watch handles a missing publication.
+        let (Some(publication), tables) = catalog::published_tables(connection, name).await? else {
+            return Ok(None);
+        };
+        let filtered = catalog::filtered_tables(connection, name).await?;
+        let filtered: BTreeSet<u32> = filtered.into_iter().collect();
+        let waiting = match ddl_capture(connection, name).await?.is_current() {
+            true => waiting_tables(connection, name).await?,
+            false => Vec::new(),
+        };
+        let coverage = coverage_with_all_operations(&publication, wanted, &tables);
+        let outcome = self.table_watch().poll(&PublicationSnapshot {
+            publication: &publication,
+            filtered: &filtered,
+            waiting: &waiting.into_iter().collect(),
+            tables: &tables,
+            selection: &wanted.selection,
+            coverage: &coverage,
+            is_ours: wanted.owns_publication,
+        });
+        Ok(Some((coverage, outcome)))
+    }
+
+    /// Adds the tables together. If that fails, adds them one by one.
+    async fn add(
+        &self,
+        connection: &mut Connection,
+        wanted: &CaptureSpec,
+        tables: &[TableName],
+    ) -> Result<(), PgError> {
+        if self.try_add(connection, wanted, tables).await? {
+            return Ok(());
+        }
+        for table in tables.iter().filter(|_| tables.len() > 1) {
+            self.try_add(connection, wanted, std::slice::from_ref(table))
+                .await?;
+        }
+        Ok(())
+    }
+
+    /// Adds the tables in one transaction. Returns whether they are now captured.
+    async fn try_add(
+        &self,
+        connection: &mut Connection,
+        wanted: &CaptureSpec,
+        tables: &[TableName],
+    ) -> Result<bool, PgError> {
+        let source = self.parts.spec.source.as_str();
+        let name = &self.parts.spec.publication;
+        let statement = add_statement(name, tables);
+        let begin = format!("BEGIN; SET LOCAL lock_timeout = '{LOCK_TIMEOUT}'");
+        connection.query(&begin).await?;
+        let added = connection.query(&statement).await.map(|_| ());
+        let judged = match added {
+            // The tables are now locked, so their keys cannot be dropped before the commit.
+            Ok(()) => catalog::published_tables(connection, name).await,
+            Err(error) => Err(error),
+        };
+        let is_harmless = match &judged {
+            Ok((publication, all)) => is_harmless(publication.as_ref(), all, wanted, tables),
+            Err(_) => false,
+        };
+        if is_harmless && ddl_capture(connection, name).await?.recorder != DdlRecorder::Triggers {
+            let reports = tables.iter().map(|table| report_stale_sql(table, name));
+            connection
+                .query(&Vec::from_iter(reports).join("; "))
+                .await?;
+        }
+        connection
+            .query(if is_harmless { "COMMIT" } else { "ROLLBACK" })
+            .await?;
+        if is_harmless {
+            let text = captured_text(wanted, tables);
+            info!(source, sql = statement, "{text}");
+            self.parts.host.report_tables(text);
+        } else if let Err(error) = judged {
+            debug!(source, sql = statement, %error, "tables were not added to the publication");
+            // A permanent error is not retried. The table is reported with the statement, for a
+            // user who has the privileges to run it.
+            let passes = TRANSIENT.iter().any(|state| error.has_sqlstate(state));
+            if !passes && tables.len() == 1 {
+                let (_, all) = catalog::published_tables(connection, name).await?;
+                self.table_watch().refused(tables, &all);
+            }
+        }
+        Ok(is_harmless)
+    }
+
+    /// A panic under the lock leaves the state usable, so ignore poisoning.
+    fn table_watch(&self) -> std::sync::MutexGuard<'_, TableWatch> {
+        self.parts
+            .tables
+            .lock()
+            .unwrap_or_else(PoisonError::into_inner)
+    }
+
+    async fn report(
+        &self,
+        connection: &mut Connection,
+        coverage: &Coverage,
+        outcome: &Outcome,
+    ) -> Result<(), PgError> {
+        let ddl = ddl_capture(connection, &self.parts.spec.publication).await?;
+        let captured = coverage.captured.iter().map(|it| &it.table);
+        let captured: BTreeSet<_> = captured.chain(&coverage.unrequested).collect();
+        let left_out = outcome.missing.iter().map(|missing| TableLeftOut {
+            table: missing.table.to_string(),
+            reason: missing.reason.to_string(),
+            next: missing.help.clone().unwrap_or_default(),
+        });
+        let list = Arc::new(TableList {
+            captured: captured.into_iter().map(ToString::to_string).collect(),
+            left_out: left_out.collect(),
+            ddl: ddl.captured_by(),
+        });
+        self.parts
+            .status
+            .send_modify(|status| status.tables = Some(list));
+        let warnings = [
+            identity_warning(coverage),
+            missing(&outcome.missing),
+            partial(&self.parts.spec.publication, &outcome.partial),
+            renamed(
+                &self.parts.spec.publication,
+                outcome.restore_via_root.as_deref(),
+            ),
+        ];
+        let warnings = warnings.into_iter().flatten().collect();
+        warnings::update(&self.parts, &CODES, warnings);
+        let (parts, has_ddl) = (&self.parts, ddl.captured_by() != DdlRecorder::Disabled);
+        parts
+            .partitions
+            .poll(connection, &parts.spec, &parts.status, has_ddl)
+            .await
+    }
+}
+
+/// SQLSTATEs of transient errors: lock timeout, deadlock, table dropped in the meantime, and table
+/// already added by another session.
+const TRANSIENT: [&str; 4] = ["55P03", "40P01", "42P01", "42710"];
+
+/// Returns whether the application can still UPDATE and DELETE in all `added` tables.
+fn is_harmless(
+    publication: Option<&Publication>,
+    all: &[Table],
+    wanted: &CaptureSpec,
+    added: &[TableName],
+) -> bool {
+    let coverage =
+        publication.map(|publication| coverage_with_all_operations(publication, wanted, all));
+    let captured = coverage.iter().flat_map(|coverage| &coverage.captured);
+    let mut added = captured.filter(|it| added.contains(&it.table));
+    added.all(|it| it.write_blocked.is_empty())
+}
+
+/// Evaluates a pgcapture-owned publication as if it published all operations, as it did at
+/// creation. A table that is safe only with fewer operations would break the application once they
+/// are restored.
+fn coverage_with_all_operations(
+    publication: &Publication,
+    wanted: &CaptureSpec,
+    tables: &[Table],
+) -> Coverage {
+    let whole = Publication {
+        updates: true,
+        deletes: true,
+        ..publication.clone()
+    };
+    let judged = if wanted.owns_publication {
+        &whole
+    } else {
+        publication
+    };
+    evaluate(Some(judged), &wanted.selection, tables)
+}
+
+fn captured_text(wanted: &CaptureSpec, tables: &[TableName]) -> String {
+    let names: Vec<_> = tables.iter().map(ToString::to_string).collect();
+    let quoted: Vec<_> = names.iter().map(|name| format!("'{name}'")).collect();
+    let (stream, dumped) = (&wanted.stream, quoted.join(" --table "));
+    format!(
+        "now capturing: {}; rows written earlier are not in the stream. To deliver them, run `pgcapture dump \
+         start {stream} --table {dumped}`",
+        names.join(", ")
+    )
+}
+
+/// Returns the warning for published tables without a usable replica identity.
+///
+/// If the publication currently omits UPDATE and DELETE, nothing fails yet. The tables must be
+/// fixed before those operations are restored.
+fn identity_warning(coverage: &Coverage) -> Option<Diagnostic> {
+    let harmed = coverage.captured.iter().flat_map(|it| &it.write_blocked);
+    let harmed: Vec<_> = harmed.collect();
+    let names = harmed.iter().map(|(table, _)| table.to_string());
+    let names = abbreviated_list(names)?;
+    Some(Diagnostic {
+        code: codes::IDENTITY_MISSING.code,
+        text: format!(
+            "the application's UPDATE and DELETE statements fail on tables that publish these operations but \
+             have no usable replica identity: {names}"
+        ),
+        next: suggested_fixes(harmed.iter().map(|(_, help)| help.as_deref())),
+    })
+}
+
+/// Returns the warning for selected tables that could be captured but are not.
+fn missing(missing: &[Missing]) -> Option<Diagnostic> {
+    let is_possible = |why: &MissingReason| {
+        !matches!(
+            why,
+            MissingReason::Unlogged | MissingReason::Foreign | MissingReason::NoPartition
+        )
+    };
+    let missing = missing.iter().filter(|it| is_possible(&it.reason));
+    let missing: Vec<_> = missing.collect();
+    let names = missing
+        .iter()
+        .map(|it| format!("{} ({})", it.table, it.reason));
+    let names = abbreviated_list(names)?;
+    Some(Diagnostic {
+        code: codes::TABLES_MISSING.code,
+        text: format!("matching tables are not captured: {names}"),
+        next: suggested_fixes(missing.iter().map(|it| it.help.as_deref())),
+    })
+}
+
+/// Returns the warning for a publication that omits changes.
+fn partial(publication: &str, partial: &Partial) -> Option<Diagnostic> {
+    if partial.is_whole() {
+        return None;
+    }
+    let operations = partial.operations.join(", ");
+    let filtered = abbreviated_list(partial.filtered.iter().map(ToString::to_string));
+    let operations = (!operations.is_empty()).then(|| format!("does not publish {operations}"));
+    let filtered = filtered.map(|tables| format!("has a row filter or column list for {tables}"));
+    let what: Vec<_> = operations.into_iter().chain(filtered).collect();
+    Some(Diagnostic {
+        code: codes::PUBLICATION_PARTIAL.code,
+        text: format!("publication \"{publication}\" {}", what.join(" and ")),
+        next: partial.fix_sql(publication),
+    })
+}
+
+fn renamed(publication: &str, names_back: Option<&str>) -> Option<Diagnostic> {
+    names_back.map(|statement| Diagnostic {
+        code: codes::PARTITIONS_RENAMED.code,
+        text: format!(
+            "publish_via_partition_root of publication \"{publication}\" was changed: rows of partitions now \
+             arrive under different table names"
+        ),
+        next: statement.to_owned(),
+    })
+}
+
+/// Joins the first few texts and counts the rest. Returns `None` if there are none.
+fn abbreviated_list(texts: impl Iterator<Item = String>) -> Option<String> {
+    let mut texts: Vec<String> = texts.collect();
+    let more = texts.len().saturating_sub(NAMED_MAX);
+    texts.truncate(NAMED_MAX);
+    if more > 0 {
+        texts.push(format!("{more} more"));
+    }
+    (!texts.is_empty()).then(|| texts.join(", "))
+}
+
+fn suggested_fixes<'a>(helps: impl Iterator<Item = Option<&'a str>>) -> String {
+    let helps: Vec<_> = helps.flatten().collect();
+    match helps.get(..NAMED_MAX) {
+        _ if helps.is_empty() => "run `pgcapture source show NAME` for details".to_owned(),
+        Some(first) if helps.len() > NAMED_MAX => {
+            format!(
+                "{} and more: `pgcapture source show NAME -o json` lists all statements",
+                first.join(" ")
+            )
+        }
+        _ => helps.join(" "),
+    }
+}

@@ -1,0 +1,144 @@
+//! Effects of the dump schedule, run in the background: replanning a rewritten table, and failing a
+//! table permanently.
+
+use std::sync::Arc;
+
+use pgcapture_engine::{
+    cluster::{Command, Dump, DumpCommand, DumpTable, NewLayout, State, TableFailure},
+    codes,
+    dump::{DumpId, schedule::Effect},
+};
+
+use crate::{
+    clock,
+    dump::{
+        DumpError, RangeRetryPolicy, ReadTarget, ResolvedTable,
+        hub::Hub,
+        spread,
+        targets::{self, TargetError},
+    },
+};
+
+/// Runs an effect. Does nothing if its dump or table no longer exists.
+pub(super) async fn run(
+    hub: Arc<Hub>,
+    effect: Effect,
+    first: Option<String>,
+) -> Result<(), DumpError> {
+    let state = hub.state();
+    let (id, index, generation) = effect.target();
+    let Some(dump) = state.dumps.get(&id) else {
+        return Ok(());
+    };
+    let command = match effect {
+        Effect::Fail { failure, .. } => fail((id, index, generation), failure),
+        Effect::Replan { .. } => {
+            let Some(table) = dump.table(index) else {
+                return Ok(());
+            };
+            let about = (id, index, generation);
+            match resolve_table_again(&hub, &state, dump, table, first).await {
+                Ok((found, replica)) => replan(about, table, found, replica),
+                Err(error) if error.retry_policy == RangeRetryPolicy::Fail => {
+                    fail((id, index, generation), error.into())
+                }
+                Err(error) => return Err(error),
+            }
+        }
+    };
+    hub.consensus.propose(Command::Dump(command)).await?;
+    Ok(())
+}
+
+/// Looks up the table again. Also returns the logical replica, if any, on which that layout was
+/// found.
+async fn resolve_table_again(
+    hub: &Hub,
+    state: &State,
+    dump: &Dump,
+    table: &DumpTable,
+    first: Option<String>,
+) -> Result<(ResolvedTable, Option<String>), DumpError> {
+    let (name, pin) = (&table.heap.name, table.wanted.pin());
+    let mut targets: Vec<ReadTarget> = targets::of_source(state, &dump.source, first.as_deref())
+        .map_err(|error| match error {
+            // A dump source may be added again, so the dump waits.
+            TargetError::NoReplica(error) => DumpError {
+                retry_policy: RangeRetryPolicy::Retry,
+                ..error
+            },
+            TargetError::NoSource(error) => error,
+        })?;
+    targets.retain(|target| pin.is_some() || !target.replica.is_logical());
+    let (mut found, spread) =
+        spread::resolve_tables(hub, targets, &[name.to_string()], false).await?;
+    let same = found.tables.iter().position(|found| match pin {
+        Some(_) => found.heap.name == *name,
+        None => found.heap.oid == table.heap.oid,
+    });
+    if let Some(index) = same {
+        let replica = spread.first().map(str::to_owned);
+        return Ok((found.tables.swap_remove(index), replica));
+    }
+    let problem = found.problems.into_iter().next();
+    Err(problem.unwrap_or_else(|| DumpError {
+        error_code: &codes::dump::DROPPED,
+        message: format!("table {name} no longer exists; a different table now has its name"),
+        retry_policy: RangeRetryPolicy::Fail,
+    }))
+}
+
+fn replan(
+    (dump, table, generation): (DumpId, u32, u32),
+    before: &DumpTable,
+    found: ResolvedTable,
+    replica: Option<String>,
+) -> DumpCommand {
+    tracing::info!(
+        %dump,
+        table = %found.heap.name,
+        pages = found.layout.pages_end,
+        filenode = found.layout.filenode,
+        "dump table replanned"
+    );
+    let plan = Box::new(NewLayout {
+        heap: found.heap,
+        layout: found.layout,
+        needs_sweep: found.has_toast || replica.is_some(),
+    });
+    let at = clock::now();
+    match before.wanted.pin() {
+        Some(_) => DumpCommand::RepinTable {
+            dump,
+            table,
+            generation,
+            plan,
+            replica,
+            at,
+        },
+        None => DumpCommand::ReplanTable {
+            dump,
+            table,
+            generation,
+            plan,
+            at,
+        },
+    }
+}
+
+fn fail((dump, table, generation): (DumpId, u32, u32), failure: TableFailure) -> DumpCommand {
+    tracing::warn!(
+        %dump,
+        table,
+        code = failure.code,
+        error = failure.text,
+        "dump table failed; the other tables continue"
+    );
+    DumpCommand::FailTable {
+        dump,
+        table,
+        generation,
+        failure,
+        at: clock::now(),
+    }
+}

@@ -1,0 +1,247 @@
+//! Preflight checks for the initial copy. They change nothing on the source or the replica.
+
+use pgcapture_engine::{
+    codes::{
+        ErrorCode, apply as apply_codes, existing_rows, initial_copy as codes,
+        source as source_codes,
+    },
+    tables::coverage::sql_name,
+};
+
+use super::{CopyError, Plan, Programs, Scope, target, whole};
+use crate::postgres::{
+    Config, Connection, PgError, Replication,
+    apply::position::{self, PositionError},
+    catalog::{ServerInfo, server_info},
+    quote_literal,
+    row::{flag, owned, text},
+};
+
+/// The result of one check.
+#[derive(Clone, Debug)]
+pub struct Finding {
+    /// The error code; `None` if the check passed.
+    pub error_code: Option<&'static ErrorCode>,
+    /// A description that names the affected objects.
+    pub text: String,
+    /// The copy can proceed despite this finding.
+    pub is_warning: bool,
+}
+
+impl Finding {
+    fn passed(text: impl Into<String>) -> Self {
+        Self {
+            error_code: None,
+            text: text.into(),
+            is_warning: false,
+        }
+    }
+
+    fn failed(error_code: &'static ErrorCode, text: impl Into<String>) -> Self {
+        Self {
+            error_code: Some(error_code),
+            text: text.into(),
+            is_warning: false,
+        }
+    }
+}
+
+/// The properties that the source or the replica reports about itself.
+struct Side {
+    server: ServerInfo,
+    database: String,
+    encoding: String,
+}
+
+impl Side {
+    async fn read(connection: &mut Connection) -> Result<Self, PgError> {
+        let server = server_info(connection).await?;
+        let sql = "SELECT current_database(), current_setting('server_encoding')";
+        let rows = connection.query(sql).await?;
+        let column = |at| rows.first().map(|row| owned(row, at)).unwrap_or_default();
+        Ok(Self {
+            server,
+            database: column(0),
+            encoding: column(1),
+        })
+    }
+}
+
+/// Checks whether a publication's tables can be copied from one database to another.
+///
+/// # Errors
+///
+/// Fails if either database cannot be queried.
+pub async fn preflight(
+    source: &Config,
+    replica: &Config,
+    scope: &Scope,
+) -> Result<Vec<Finding>, CopyError> {
+    let on_source = Connection::connect(source, Replication::Off).await;
+    let mut on_source = on_source.map_err(CopyError::on_source("connect"))?;
+    let mut on_replica = target::connect(replica).await?;
+    let from = Side::read(&mut on_source).await;
+    let from = from.map_err(CopyError::on_source("read the server information"))?;
+    let to = Side::read(&mut on_replica).await;
+    let to = to.map_err(CopyError::on_target("read the server information"))?;
+    let mut findings = compare(&from, &to);
+    if findings.iter().any(|it| it.error_code.is_some()) {
+        return Ok(findings);
+    }
+    findings.push(match Programs::find(from.server.version).await {
+        Ok(programs) => Finding::passed(format!(
+            "the schema is read by pg_dump {}",
+            programs.major()
+        )),
+        Err(error) => Finding::failed(error.error_code(), error.to_string()),
+    });
+    let begun = on_source
+        .query("BEGIN ISOLATION LEVEL REPEATABLE READ READ ONLY; SET LOCAL search_path = ''");
+    begun
+        .await
+        .map_err(CopyError::on_source("inspect the tables"))?;
+    let plan = Plan::of(&mut on_source, scope).await?;
+    findings.push(summarize_plan(&plan, &scope.publication));
+    for error in whole::obstacles(&mut on_source, &mut on_replica, &plan).await? {
+        findings.push(Finding::failed(error.error_code(), error.to_string()));
+    }
+    for table in &plan.tables {
+        let name = sql_name(&table.name);
+        if plan.unreadable.contains(&name) {
+            let text = format!("the source's role may not read {name}");
+            findings.push(Finding::failed(&existing_rows::NO_SELECT, text));
+        }
+    }
+    if plan.is_whole {
+        let missing = whole::missing_database_privileges(&mut on_source, &mut on_replica).await;
+        let missing = missing.map_err(CopyError::on_target("compare the database privileges"))?;
+        if !missing.is_empty() {
+            let text = format!(
+                "replayed DDL may fail until you run on the replica: {}",
+                missing.join(" ")
+            );
+            findings.push(Finding {
+                is_warning: true,
+                ..Finding::failed(&codes::DATABASE_PRIVILEGES, text)
+            });
+        }
+    }
+    let judged = check_replica(&mut findings, &mut on_replica, &plan).await;
+    judged.map_err(CopyError::on_target("inspect the database"))?;
+    Ok(findings)
+}
+
+fn compare(from: &Side, to: &Side) -> Vec<Finding> {
+    let (source, replica) = (&from.server, &to.server);
+    let is_one = source.system_identifier == replica.system_identifier;
+    let mut findings = Vec::new();
+    if is_one && from.database == to.database {
+        let text = format!(
+            "both URLs point to database \"{}\" on the same server",
+            to.database
+        );
+        findings.push(Finding::failed(&codes::SAME_DATABASE, text));
+    } else if replica.in_recovery {
+        let text = "the replica's server is in recovery: a standby is read-only";
+        findings.push(Finding::failed(&codes::NOT_WRITABLE, text));
+    } else if from.encoding != to.encoding
+        && (to.encoding != "UTF8" || from.encoding == "SQL_ASCII")
+    {
+        let text = format!(
+            "the source has encoding {}, but the replica has {}",
+            from.encoding, to.encoding
+        );
+        findings.push(Finding::failed(&codes::ENCODING, text));
+    } else if source.slot_count >= source.slot_count_max {
+        let text = format!(
+            "all {} slots of the source are in use; the initial copy needs one briefly",
+            source.slot_count
+        );
+        findings.push(Finding::failed(&source_codes::NO_FREE_SLOT, text));
+    } else {
+        let version = replica.version;
+        findings.push(Finding::passed(format!(
+            "PostgreSQL {}.{}, database \"{}\" in {}",
+            version / 10_000,
+            version % 10_000,
+            to.database,
+            to.encoding
+        )));
+    }
+    findings
+}
+
+fn summarize_plan(plan: &Plan, publication: &str) -> Finding {
+    if plan.tables.is_empty() && !plan.is_whole {
+        let text = format!("publication {publication} contains none of the requested tables");
+        return Finding::failed(&codes::NOTHING_TO_COPY, text);
+    }
+    let bytes: u64 = plan.tables.iter().map(|table| table.size.bytes).sum();
+    let (count, mib) = (plan.tables.len(), bytes.div_ceil(1 << 20));
+    Finding::passed(format!("{count} table(s) to copy, {mib} MiB"))
+}
+
+async fn check_replica(
+    findings: &mut Vec<Finding>,
+    replica: &mut Connection,
+    plan: &Plan,
+) -> Result<(), PgError> {
+    match position::lock(replica).await {
+        Ok(()) => {}
+        Err(PositionError::Postgres(error)) => return Err(error),
+        Err(held) => findings.push(Finding::failed(held.error_code(), held.to_string())),
+    }
+    let rows = replica.query(&privileges_sql(&plan.schemas)).await?;
+    for row in rows.iter().filter(|row| !flag(row, 1)) {
+        let text = format!(
+            "the replica's role may not create objects in {}",
+            owned(row, 0)
+        );
+        findings.push(Finding::failed(&codes::NOT_WRITABLE, text));
+    }
+    if let Err(error) = replica
+        .query("SET session_replication_role = replica")
+        .await
+    {
+        if !error.has_sqlstate("42501") {
+            return Err(error);
+        }
+        let text = "the replica's role may not set session_replication_role";
+        findings.push(Finding::failed(&apply_codes::NO_PRIVILEGE, text));
+    }
+    let extensions = plan.extensions.iter().map(|name| quote_literal(name));
+    let extensions = extensions.collect::<Vec<_>>().join(", ");
+    let missing = format!(
+        "SELECT name FROM unnest(ARRAY[{extensions}]::text[]) name \
+         WHERE name NOT IN (SELECT name FROM pg_available_extensions)"
+    );
+    for row in replica.query(&missing).await? {
+        let text = format!(
+            "extension {} is not available on the replica's server",
+            text(&row, 0).unwrap_or_default()
+        );
+        findings.push(Finding::failed(&codes::EXTENSION_MISSING, text));
+    }
+    findings.push(
+        match target::conflicting_relations(replica, &plan.created).await? {
+            Some(names) => Finding::failed(&codes::NOT_EMPTY, names),
+            None => Finding::passed("no objects with these names exist yet"),
+        },
+    );
+    Ok(())
+}
+
+/// Returns a query that checks the `CREATE` privilege on the database and on those `schemas` that
+/// exist. `public` is always checked, because most copied objects go there.
+fn privileges_sql(schemas: &[String]) -> String {
+    let names = schemas.iter().map(|name| quote_literal(name));
+    let names = names
+        .chain(["'public'".to_owned()])
+        .collect::<Vec<_>>()
+        .join(", ");
+    format!(
+        "SELECT 'the database', has_database_privilege(current_database(), 'CREATE') \
+         UNION ALL SELECT 'schema ' || nspname, has_schema_privilege(oid, 'CREATE') \
+         FROM pg_namespace WHERE nspname IN ({names})"
+    )
+}

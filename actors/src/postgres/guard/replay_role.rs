@@ -1,0 +1,49 @@
+//! The unprivileged `pgcapture_replay` role. It owns a replica's tables if the replica lacks the
+//! source's roles and is written by a superuser.
+
+use crate::postgres::{PgError, connection::wire::Wire, ddl::OWNED, row::first_column};
+
+/// The role that replays DDL and writes guarded tables in place of roles that do not exist on the
+/// replica. It cannot log in.
+pub const REPLAY_ROLE: &str = "pgcapture_replay";
+
+/// Follows `pg_depend` from the objects in `roots` to all their dependencies. Skips triggers, rules
+/// and policies, because they may be the replica's own.
+const NEEDED: &str = "needed (classid, objid) AS (TABLE roots \
+     UNION SELECT next.* FROM needed n, LATERAL (\
+      SELECT refclassid, refobjid FROM pg_depend d WHERE d.classid = n.classid AND d.objid = n.objid \
+      UNION ALL SELECT d.classid, d.objid FROM pg_depend d WHERE refclassid = n.classid AND refobjid = n.objid \
+       AND deptype IN ('a', 'i') AND refobjid >= 16384 \
+       AND d.classid <> ALL ('{pg_trigger, pg_rewrite, pg_policy, pg_publication_rel}'::regclass[])) next)";
+
+/// Returns the statements that create [`REPLAY_ROLE`] and make it the owner of some objects and their
+/// dependencies. Only objects that the session's role owns are transferred. `roots` is a query for
+/// the catalog and the OID of each object.
+pub(in crate::postgres) async fn transfer_ownership_sql(
+    wire: &mut Wire,
+    roots: &str,
+) -> Result<Vec<String>, PgError> {
+    let sql = format!(
+        "WITH RECURSIVE roots AS ({roots}), {NEEDED}, \
+         stand_in AS (SELECT oid FROM pg_roles WHERE rolname = '{REPLAY_ROLE}') \
+         SELECT statement FROM (\
+          SELECT 1, 'CREATE ROLE {REPLAY_ROLE} NOLOGIN' WHERE NOT EXISTS (TABLE stand_in) \
+          UNION ALL SELECT 2, format('GRANT CREATE ON DATABASE %I TO {REPLAY_ROLE}', current_database()) \
+           WHERE NOT EXISTS (SELECT FROM stand_in WHERE has_database_privilege(oid, current_database(), 'CREATE')) \
+          UNION ALL SELECT 2, format('GRANT %s ON SCHEMA %I TO {REPLAY_ROLE}', privilege, nspname) \
+           FROM pg_namespace n, unnest('{{USAGE, CREATE}}'::text[]) privilege \
+           WHERE nspname !~ '^pg_' AND nspname <> 'pgcapture' AND (nspname = 'public' \
+            OR (n.tableoid, n.oid) IN (TABLE needed) \
+            OR privilege = 'USAGE' AND n.oid IN (SELECT extnamespace FROM pg_extension)) \
+           AND NOT EXISTS (SELECT FROM stand_in s WHERE has_schema_privilege(s.oid, n.oid, privilege)) \
+          UNION ALL SELECT 3, format('ALTER %s %s OWNER TO {REPLAY_ROLE}', keyword, i.identity) \
+           FROM (\n{OWNED}\n) o, pg_identify_object(classid, objid, 0) i \
+           WHERE is_alterable AND pg_get_userbyid(owner_id) = current_user AND (classid, objid) IN (TABLE needed) \
+           AND keyword NOT IN ('LANGUAGE', 'FOREIGN DATA WRAPPER', 'SERVER') \
+           AND coalesce(i.schema, '') <> 'pgcapture' AND i.identity NOT IN ('public', 'pgcapture') \
+           AND NOT EXISTS (SELECT FROM pg_depend d WHERE d.classid = o.classid AND d.objid = o.objid \
+            AND deptype = 'e')\
+         ) steps (step, statement) ORDER BY step"
+    );
+    Ok(first_column(&wire.query(&sql).await?))
+}

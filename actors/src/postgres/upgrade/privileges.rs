@@ -1,0 +1,122 @@
+//! Checks, before anything is copied, that the role has the privileges for every step of a
+//! switchover.
+
+use super::database::{Database, FIRING_TRIGGERS, NAME, RELATIONS};
+use crate::postgres::{PgError, quote_literal};
+
+const BYPASSES: &str =
+    "EXISTS (SELECT FROM pg_roles WHERE rolname = current_user AND (rolsuper OR rolbypassrls))";
+
+/// Returns a query for the privileges that the role lacks in a database. Each database acts as both
+/// source and replica in turn, so both need all of them.
+pub(super) fn missing_privileges(publication: &str) -> String {
+    format!(
+        "SELECT 'CREATE on schema pgcapture' FROM pg_namespace WHERE nspname = 'pgcapture' \
+             AND NOT (has_schema_privilege(oid, 'CREATE') AND has_schema_privilege(oid, 'USAGE')) \
+         UNION SELECT 'ownership of ' || {NAME} FROM pg_class c JOIN pg_namespace n ON n.oid = relnamespace \
+             WHERE nspname = 'pgcapture' AND relname IN ('ddl_logs', 'sources') AND NOT pg_has_role(relowner, 'USAGE') \
+         UNION SELECT format('ownership of publication %I', pubname) FROM pg_publication \
+             WHERE pubname = {} AND NOT pg_has_role(pubowner, 'USAGE') \
+         UNION SELECT format('ownership of event trigger %I', evtname) {FIRING_TRIGGERS} \
+             AND NOT pg_has_role(evtowner, 'USAGE') \
+         UNION SELECT 'ownership of ' || {NAME} FROM {RELATIONS} WHERE relkind IN ('r', 'p', 'm') \
+             AND NOT pg_has_role(relowner, 'USAGE') \
+             AND c.oid NOT IN (SELECT unnest(extconfig) FROM pg_extension EXCEPT SELECT prrelid FROM pg_publication_rel) \
+         UNION SELECT format('USAGE on schema %I', nspname) FROM {RELATIONS} WHERE relkind IN ('r', 'p', 'm', 'S') \
+             AND NOT has_schema_privilege(n.oid, 'USAGE') \
+         UNION SELECT 'SELECT and UPDATE on sequence ' || {NAME} FROM pg_class c \
+             JOIN pg_namespace n ON n.oid = relnamespace WHERE relkind = 'S' AND nspname !~ '^(pg_.*|pgcapture)$' \
+             AND NOT (has_table_privilege(c.oid, 'SELECT') AND has_table_privilege(c.oid, 'UPDATE')) \
+         UNION SELECT 'BYPASSRLS for ' || {NAME} FROM {RELATIONS} \
+             WHERE relrowsecurity AND relforcerowsecurity AND NOT {BYPASSES}",
+        quote_literal(publication)
+    )
+}
+
+/// A capability that the other database must have if the source uses it.
+struct Requirement {
+    action: &'static str,
+    /// A query that returns a row if the source uses the capability.
+    used: String,
+    /// A statement that fails in the other database if it lacks the capability. Managed services
+    /// have their own rules, so trying is the only reliable test.
+    probe: String,
+}
+
+fn requirements(publication: &str, source_version: u32) -> Vec<Requirement> {
+    let ours = format!(
+        "FROM pg_publication p WHERE pubname = {}",
+        quote_literal(publication)
+    );
+    let require = |condition: &str, error: &str| {
+        format!("DO $$ BEGIN IF NOT {condition} THEN RAISE '{error}'; END IF; END $$")
+    };
+    let mut needs = vec![
+        Requirement {
+            action: "create event triggers",
+            used: "SELECT FROM pg_event_trigger t WHERE NOT EXISTS (SELECT FROM pg_depend \
+                   WHERE classid = t.tableoid AND objid = t.oid AND deptype = 'e') \
+                   UNION SELECT FROM pg_extension WHERE extname = 'pgcapture'"
+                .to_owned(),
+            probe: "CREATE FUNCTION pg_temp.probe() RETURNS event_trigger LANGUAGE plpgsql AS 'BEGIN END'; \
+                    CREATE EVENT TRIGGER pgcapture_probe ON sql_drop EXECUTE FUNCTION pg_temp.probe()"
+                .to_owned(),
+        },
+        Requirement {
+            action: "write tables with FORCE ROW LEVEL SECURITY",
+            used: format!("SELECT FROM {RELATIONS} WHERE relrowsecurity AND relforcerowsecurity"),
+            probe: require(BYPASSES, "the role lacks BYPASSRLS"),
+        },
+        Requirement {
+            action: "publish all tables",
+            used: format!("SELECT {ours} AND puballtables"),
+            probe: "CREATE PUBLICATION pgcapture_probe FOR ALL TABLES".to_owned(),
+        },
+    ];
+    if source_version >= 150_000 {
+        needs.push(Requirement {
+            action: "publish whole schemas",
+            used: format!("SELECT {ours} AND p.oid IN (SELECT pnpubid FROM pg_publication_namespace)"),
+            probe: "CREATE SCHEMA pgcapture_probe; CREATE PUBLICATION pgcapture_probe FOR TABLES IN SCHEMA pgcapture_probe"
+                .to_owned(),
+        });
+        needs.push(Requirement {
+            action: "publish row filters and column lists",
+            used: format!(
+                "SELECT {ours} AND p.oid IN \
+                 (SELECT prpubid FROM pg_publication_rel WHERE prqual IS NOT NULL OR prattrs IS NOT NULL)"
+            ),
+            probe: require("current_setting('server_version_num')::int >= 150000", "they need PostgreSQL 15"),
+        });
+    }
+    needs
+}
+
+impl Database {
+    /// Returns the capabilities that the source needs and this database lacks, each with the
+    /// server's error.
+    pub async fn unmet_requirements(
+        &mut self,
+        source: &mut Self,
+        publication: &str,
+    ) -> Result<Vec<String>, PgError> {
+        let mut unmet = Vec::new();
+        for need in requirements(publication, source.connection.server_version()) {
+            if !source.exists(&need.used).await? {
+                continue;
+            }
+            let mute = self.mute().await?;
+            let tried = self
+                .run(&format!("BEGIN; {}{}", mute.begin, need.probe))
+                .await;
+            self.run("ROLLBACK").await?;
+            match tried {
+                Err(PgError::Server(error)) => {
+                    unmet.push(format!("{}: {}", need.action, error.message));
+                }
+                result => result?,
+            }
+        }
+        Ok(unmet)
+    }
+}

@@ -1,0 +1,241 @@
+//! The servers and the node of the `migration` scenario, and the checks on them.
+//!
+//! Each major version has two servers: one for the captured database and one for the control
+//! database. Roles are server-wide, so the two databases cannot share a server.
+
+use std::{fmt, fs, path::Path, time::Duration};
+
+use anyhow::{Context as _, Result};
+use pgcapture_harness::{Node, SOURCE, Server, ServerSetup, TIMEOUT};
+use tokio::time::{Instant, sleep};
+
+use super::{
+    clients::{Clients, DATABASE, Outcome},
+    dump::Dump,
+    script::{Message, Milestone},
+};
+use crate::experiment::RunContext;
+
+const ROLES: &str =
+    "CREATE ROLE staff; CREATE ROLE alice IN ROLE staff; CREATE ROLE bob IN ROLE staff";
+
+/// The schema that every round starts with.
+const SCHEMA: &str = include_str!("schema.sql");
+
+/// Initial delay before retrying a rejected switchover. A switchover is aborted if the node
+/// publishes a table concurrently.
+const RETRY_INTERVAL: Duration = Duration::from_millis(500);
+
+/// pgcapture may briefly wait for a lock with a short timeout. A message that still waits after
+/// this time is blocked permanently.
+const LOCK_GRACE: Duration = Duration::from_secs(5);
+
+/// A violated product guarantee. Every other error is a harness failure.
+#[derive(Debug)]
+pub(super) struct Finding(String);
+
+impl fmt::Display for Finding {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.write_str(&self.0)
+    }
+}
+
+impl std::error::Error for Finding {}
+
+/// The two servers of one major version.
+#[derive(Debug)]
+struct Major {
+    captured: Server,
+    control: Server,
+}
+
+impl Major {
+    async fn start(setup: ServerSetup) -> Result<Self> {
+        let (captured, control) = tokio::try_join!(setup.clone().start(), setup.start())?;
+        tokio::try_join!(captured.sql(ROLES), control.sql(ROLES))?;
+        Ok(Self { captured, control })
+    }
+
+    async fn recreate_databases(&self) -> Result<()> {
+        for sql in [
+            format!("DROP DATABASE IF EXISTS {DATABASE} WITH (FORCE)"),
+            format!("CREATE DATABASE {DATABASE}"),
+        ] {
+            tokio::try_join!(self.captured.sql(&sql), self.control.sql(&sql))?;
+        }
+        Ok(())
+    }
+
+    /// Returns the sessions of the captured database and of the control database.
+    async fn connect(&self) -> Result<(Clients, Clients)> {
+        tokio::try_join!(
+            Clients::connect(&self.captured),
+            Clients::connect(&self.control)
+        )
+    }
+}
+
+#[derive(Debug)]
+pub(super) struct Deployment {
+    node: Node,
+    old: Major,
+    new: Major,
+    captured: Clients,
+    control: Clients,
+}
+
+impl Deployment {
+    pub(super) async fn start(stage: &RunContext, newer_bin: Option<&Path>) -> Result<Self> {
+        // Autovacuum takes locks at unpredictable times. JIT compilation only slows the catalog queries down.
+        let setup = stage
+            .temp_server()
+            .settings(&[("autovacuum", "off"), ("jit", "off")]);
+        let newer = match newer_bin {
+            Some(bin) => setup.clone().programs(bin),
+            None => setup.clone(),
+        };
+        let (old, new) = tokio::try_join!(Major::start(setup), Major::start(newer))?;
+        let programs = new.captured.programs().to_string_lossy();
+        let node = stage.node().environment("PGCAPTURE_PG_BIN", &programs);
+        let node = node.start().await?;
+        let (captured, control) = begin_round(&old, &new).await?;
+        Ok(Self {
+            node,
+            old,
+            new,
+            captured,
+            control,
+        })
+    }
+
+    /// Ends a round and prepares the next one.
+    pub(super) async fn reset(&mut self) -> Result<()> {
+        let end = format!("upgrade finish {SOURCE} --yes\nsource rm {SOURCE} --yes");
+        self.node.run(&end).await?;
+        (self.captured, self.control) = begin_round(&self.old, &self.new).await?;
+        Ok(())
+    }
+
+    pub(super) const fn control(&self) -> &Clients {
+        &self.control
+    }
+
+    /// Sends a message to both databases, and checks that it has the same outcome.
+    pub(super) async fn send(&self, message: &Message) -> Result<Outcome> {
+        let expected = self.control.send(message, Duration::ZERO).await?;
+        let actual = match expected {
+            // Not blocking is acceptable, but the message must then be rolled back, as it is in the
+            // control database.
+            Outcome::Blocked => {
+                let undone =
+                    Message::new(message.session, format!("{}; SELECT 1 / 0", message.sql));
+                match self.captured.send(&undone, Duration::ZERO).await? {
+                    Outcome::Failed { .. } => Outcome::Blocked,
+                    other @ (Outcome::Succeeded(_) | Outcome::Blocked | Outcome::Hung) => other,
+                }
+            }
+            Outcome::Succeeded(_) | Outcome::Failed { .. } | Outcome::Hung => {
+                self.captured.send(message, LOCK_GRACE).await?
+            }
+        };
+        if actual.matches(&expected) {
+            return Ok(actual);
+        }
+        let sql = &message.sql;
+        let finding = format!("outcome: with pgcapture it {actual}, without it {expected}: {sql}");
+        Err(Finding(finding).into())
+    }
+
+    pub(super) async fn reach(&mut self, milestone: Milestone) -> Result<()> {
+        let command = format!("{} {SOURCE}", milestone.command());
+        match milestone {
+            Milestone::AddSource => {
+                let url = self.old.captured.url(DATABASE);
+                let options = format!("--url {url} --tables '*.*' --ddl require");
+                self.run(&format!("{command} {options}")).await
+            }
+            Milestone::StartUpgrade => {
+                let url = self.new.captured.url(DATABASE);
+                self.run(&format!("{command} --to {url}")).await
+            }
+            Milestone::Cutover => {
+                self.switch_over(&command).await?;
+                // Seed the control from the new database. It equals the old one, plus details that
+                // only the newer version records.
+                let control = Dump::take(&self.new.control, &self.new.captured, DATABASE).await?;
+                control.restore(&self.new.control, DATABASE).await?;
+                (self.captured, self.control) = self.new.connect().await?;
+                Ok(())
+            }
+            Milestone::Rollback => self.switch_over(&command).await,
+        }
+    }
+
+    async fn switch_over(&self, command: &str) -> Result<()> {
+        tokio::try_join!(self.captured.discard(), self.control.discard())?;
+        self.run(&format!("{command} --max-downtime 50s")).await?;
+        let differences = self.differences().await?;
+        if differences.is_empty() {
+            return Ok(());
+        }
+        let finding = format!("difference: after {command}: {}", differences.join("\n"));
+        Err(Finding(finding).into())
+    }
+
+    /// Runs a command until it succeeds. A halted replica or a command that keeps failing is a finding.
+    async fn run(&self, command: &str) -> Result<()> {
+        let started = Instant::now();
+        loop {
+            let failure = match self.node.output(command).await {
+                Ok(ended) if ended.is_success() => return Ok(()),
+                Ok(ended) => ended.stderr,
+                Err(error) => format!("{error:#}"),
+            };
+            let show = format!("replica show {SOURCE}-upgrade -o json");
+            // There is no replica before the upgrade has started.
+            let replica = self.node.output(&show).await?.json().unwrap_or_default();
+            let diagnostic = replica.get("trouble").cloned().unwrap_or_default();
+            if replica.get("state").is_some_and(|state| state == "halted") {
+                return Err(Finding(format!("halted: {diagnostic}")).into());
+            }
+            if started.elapsed() >= TIMEOUT {
+                let differences = self.differences().await?.join("\n");
+                let finding = format!("refused: {command}: {failure}{diagnostic}\n{differences}");
+                return Err(Finding(finding).into());
+            }
+            sleep(RETRY_INTERVAL.max(started.elapsed() / 4)).await;
+        }
+    }
+
+    async fn differences(&self) -> Result<Vec<String>> {
+        let newest = &self.new.control;
+        let (old, new) = tokio::try_join!(
+            Dump::take(newest, &self.old.captured, DATABASE),
+            Dump::take(newest, &self.new.captured, DATABASE)
+        )?;
+        if Dump::differences(&old, &new).is_empty() {
+            return Ok(Vec::new());
+        }
+        let (old, new) = (old.round_trip(newest).await?, new.round_trip(newest).await?);
+        Ok(Dump::differences(&old, &new))
+    }
+
+    pub(super) fn save_logs(&self, folder: &Path) -> Result<()> {
+        for (name, log) in [
+            ("node.log", self.node.log()),
+            ("old.log", self.old.captured.log()),
+            ("new.log", self.new.captured.log()),
+        ] {
+            fs::write(folder.join(name), log).with_context(|| format!("save {name}"))?;
+        }
+        Ok(())
+    }
+}
+
+async fn begin_round(old: &Major, new: &Major) -> Result<(Clients, Clients)> {
+    tokio::try_join!(old.recreate_databases(), new.recreate_databases())?;
+    let (captured, control) = old.connect().await?;
+    captured.session(0)?.sql(SCHEMA).await?;
+    control.session(0)?.sql(SCHEMA).await?;
+    Ok((captured, control))
+}

@@ -1,0 +1,22 @@
+//! Raft timing: the heartbeat interval and the election timeout.
+
+use std::time::Duration;
+
+/// The timing settings of a Raft group.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub struct RaftTiming {
+    /// The interval between the leader's heartbeats.
+    pub heartbeat: Duration,
+    /// The minimum election timeout: a follower that hears nothing for this long may start an
+    /// election. The maximum is twice this value.
+    pub election: Duration,
+}
+
+impl Default for RaftTiming {
+    fn default() -> Self {
+        Self {
+            heartbeat: Duration::from_millis(100),
+            election: Duration::from_millis(300),
+        }
+    }
+}

@@ -1,0 +1,128 @@
+//! Applies committed Raft entries to the store and publishes the resulting state.
+//!
+//! A batch of entries is written in one transaction, together with the log id that it reaches.
+
+use std::sync::Arc;
+
+use pgcapture_engine::cluster::{Outcome, Request, StateDelta, SubscriptionId};
+use redb::{Durability, WriteTransaction};
+
+use super::{
+    MetaKey, Store, StoreError, dumps,
+    error::failed,
+    format, meta,
+    tables::{CURSORS, RESPONSES, STATE, STATE_KEY},
+    value::encode,
+};
+
+/// Entries that are applied in one transaction.
+#[derive(Debug, Default)]
+pub(crate) struct Batch {
+    /// The requests in Raft log order.
+    pub(crate) requests: Vec<Request>,
+    /// The applied log id and the membership after the batch.
+    pub(crate) meta: Vec<(MetaKey, Vec<u8>)>,
+}
+
+/// The rows that a batch writes or removes.
+#[derive(Default)]
+struct Changes {
+    state: Option<Vec<u8>>,
+    added: Option<format::AddedRows>,
+    dumps: dumps::Changes,
+    cursors: Vec<(SubscriptionId, Option<Vec<u8>>)>,
+    responses: Vec<(u64, Vec<u8>)>,
+    evicted: Vec<u64>,
+}
+
+impl Store {
+    /// Applies a batch and returns each request's outcome. Blocking. On return, the published state
+    /// includes the batch.
+    pub(crate) fn apply(&self, batch: Batch) -> Result<Vec<Outcome>, StoreError> {
+        let mut outcomes = Vec::with_capacity(batch.requests.len());
+        let mut changes = Changes::default();
+        let (before, after) = {
+            let mut agreed = self.inner.replicated();
+            let before = Arc::clone(&agreed.state);
+            for request in batch.requests {
+                let (outcome, touched) = agreed.apply(request);
+                changes.add(touched)?;
+                outcomes.push(outcome);
+            }
+            (before, Arc::clone(&agreed.state))
+        };
+        let is_new = !Arc::ptr_eq(&before, &after);
+        if is_new {
+            let state = encode(&*after)?;
+            self.inner.record_state_size(state.len());
+            changes.state = Some(state);
+            changes.dumps = dumps::changes(&before, &after)?;
+            changes.added = format::added_rows(&before, &after)?;
+        }
+        // Sync a protocol upgrade immediately. From now on an older binary must not use the file,
+        // even if the node is killed.
+        let is_raised = before.protocol() != after.protocol();
+        let durability = if is_raised {
+            Durability::Immediate
+        } else {
+            Durability::None
+        };
+        self.inner.write(durability, |transaction| {
+            write(transaction, &changes).map_err(failed)?;
+            meta::write_meta(transaction, &batch.meta).map_err(failed)
+        })?;
+        if is_new {
+            self.inner.publish(after);
+        }
+        if !changes.cursors.is_empty() {
+            self.inner.cursor_moves.send_modify(|number| *number += 1);
+        }
+        Ok(outcomes)
+    }
+}
+
+impl Changes {
+    fn add(&mut self, touched: StateDelta) -> Result<(), StoreError> {
+        for (id, cursor) in touched.saved {
+            self.cursors.push((id, Some(encode(&*cursor)?)));
+        }
+        let removed = touched.removed.into_iter();
+        self.cursors.extend(removed.map(|id| (id, None)));
+        if let Some((place, id, response)) = touched.cached_response {
+            self.responses.push((place, encode(&(id, response))?));
+        }
+        self.evicted.extend(touched.evicted_response);
+        Ok(())
+    }
+}
+
+fn write(transaction: &WriteTransaction, changes: &Changes) -> Result<(), redb::Error> {
+    if let Some(state) = &changes.state {
+        let mut table = transaction.open_table(STATE)?;
+        table.insert(STATE_KEY, state.as_slice())?;
+    }
+    if let Some(added) = &changes.added {
+        format::write_added(transaction, added)?;
+    }
+    dumps::write(transaction, &changes.dumps)?;
+    if !changes.cursors.is_empty() {
+        let mut table = transaction.open_table(CURSORS)?;
+        for (id, cursor) in &changes.cursors {
+            let key = (id.stream.as_str(), id.consumer.as_str());
+            match cursor {
+                Some(bytes) => table.insert(key, bytes.as_slice())?,
+                None => table.remove(key)?,
+            };
+        }
+    }
+    if !changes.responses.is_empty() {
+        let mut table = transaction.open_table(RESPONSES)?;
+        for (place, bytes) in &changes.responses {
+            table.insert(place, bytes.as_slice())?;
+        }
+        for place in &changes.evicted {
+            table.remove(place)?;
+        }
+    }
+    Ok(())
+}

@@ -1,0 +1,84 @@
+//! Tests that idle connections use few resources and do not block new connections.
+
+use std::{net::SocketAddr, pin::pin};
+
+use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _};
+
+use super::*;
+
+const OPENING: &[u8] = b"PRI * HTTP/2.0\r\n\r\nSM\r\n\r\n\0\0\0\x04\0\0\0\0\0";
+
+async fn listener() -> (TcpListener, SocketAddr) {
+    let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
+    let address = listener.local_addr().unwrap();
+    (listener, address)
+}
+
+/// Waits until the server closes the connection.
+async fn closed(client: &mut TcpStream) {
+    let mut rest = Vec::new();
+    // A reset also counts as closed.
+    drop(client.read_to_end(&mut rest).await);
+}
+
+#[tokio::test(start_paused = true)]
+async fn who_does_not_open_http2_in_time_is_closed() {
+    let (listener, address) = listener().await;
+    let acceptor = Acceptor::new(Tls::default(), 1_024);
+    let mut visitors = pin!(acceptor.incoming(listener));
+    let mut silent = TcpStream::connect(address).await.unwrap();
+    let mut half = TcpStream::connect(address).await.unwrap();
+    half.write_all(&OPENING[..30]).await.unwrap();
+    tokio::select! {
+        _ = visitors.next() => panic!("nobody has opened anything"),
+        () = async { closed(&mut silent).await; closed(&mut half).await } => (),
+    }
+    tokio::time::resume();
+    let mut good = TcpStream::connect(address).await.unwrap();
+    good.write_all(OPENING).await.unwrap();
+    good.write_all(b"more").await.unwrap();
+    let Some(Incoming::Regular(mut connection)) = visitors.next().await else {
+        panic!("it is let in");
+    };
+    let mut read = vec![0; OPENING.len() + 4];
+    connection.read_exact(&mut read).await.unwrap();
+    assert_eq!(read, [OPENING, b"more"].concat());
+}
+
+#[tokio::test]
+async fn at_the_limit_those_inside_are_served_and_the_next_one_waits_for_a_seat() {
+    let (listener, address) = listener().await;
+    // Of four descriptors, one is reserved for the node and one for handshakes.
+    let acceptor = Acceptor::new(Tls::default(), 4);
+    let mut visitors = pin!(acceptor.incoming(listener));
+    let mut clients = Vec::new();
+    for _ in 0..3 {
+        let mut client = TcpStream::connect(address).await.unwrap();
+        client.write_all(OPENING).await.unwrap();
+        clients.push(client);
+    }
+    let first = visitors.next().await;
+    let second = visitors.next().await;
+    assert!(
+        timeout(Duration::from_millis(50), visitors.next())
+            .await
+            .is_err()
+    );
+    let Some(Incoming::Regular(mut connection)) = second else {
+        panic!("it is let in");
+    };
+    connection.write_all(b"served").await.unwrap();
+    // Peers can still connect.
+    let mut node = TcpStream::connect(address).await.unwrap();
+    node.write_all(&[pgcapture_cluster::peers::heartbeat::MARK])
+        .await
+        .unwrap();
+    drop(first);
+    let (mut is_seated, mut is_vital) = (false, false);
+    while !(is_seated && is_vital) {
+        match visitors.next().await.unwrap() {
+            Incoming::Regular(_) => is_seated = true,
+            Incoming::Heartbeat(_) => is_vital = true,
+        }
+    }
+}

@@ -1,0 +1,144 @@
+//! Builds cluster API responses from the node's internal values.
+
+use std::{
+    collections::{BTreeMap, BTreeSet},
+    time::Duration,
+};
+
+use pgcapture_cluster::raft::{GroupStatus, Member, RaftError};
+use pgcapture_engine::{
+    cluster::{State, liveness::NodeLiveness},
+    codes,
+};
+use pgcapture_proto::admin::v1::{ClusterEvent, ClusterMember, ClusterStatus};
+
+use crate::{
+    events::{Event, EventKind},
+    rpc::micros,
+};
+
+/// Identical events that two nodes record within this window are duplicates. Every node applies the
+/// same Raft log entry, at slightly different times.
+const DEDUP_WINDOW: Duration = Duration::from_secs(5);
+
+/// Builds this node's view of the cluster. `lives` is set only on the leader.
+pub(super) fn status(
+    node: &str,
+    state: &State,
+    standing: GroupStatus,
+    lives: Option<&BTreeMap<String, NodeLiveness>>,
+    full: &BTreeSet<String>,
+) -> ClusterStatus {
+    let member = |member: Member| {
+        let owned = state
+            .owners
+            .iter()
+            .filter(|(_, owner)| **owner == member.node.name);
+        let life = lives.and_then(|lives| lives.get(&member.node.name));
+        ClusterMember {
+            id: member.node.id,
+            address: member.node.address,
+            role: if member.is_voter { "voter" } else { "learner" }.to_owned(),
+            state: life.map_or("unknown", |life| life.as_str()).to_owned(),
+            sources: owned.map(|(source, _)| source.clone()).collect(),
+            lag_entries: member.lag,
+            disk_full: full.contains(&member.node.name),
+            name: member.node.name,
+        }
+    };
+    ClusterStatus {
+        term: standing.term,
+        leader: standing.leader.unwrap_or_default(),
+        committed_index: standing.committed,
+        applied_index: standing.applied,
+        stale: lives.is_none(),
+        members: standing.members.into_iter().map(member).collect(),
+        answered_by: node.to_owned(),
+        protocol: standing.protocol,
+        holding_back: standing.holding_back,
+        ..ClusterStatus::default()
+    }
+}
+
+/// Describes what removing a node would do.
+pub(super) fn removal(
+    state: &State,
+    standing: &GroupStatus,
+    name: &str,
+) -> Result<Vec<String>, RaftError> {
+    let member = standing
+        .members
+        .iter()
+        .find(|member| member.node.name == name);
+    let Some(member) = member else {
+        let known: Vec<&str> = standing
+            .members
+            .iter()
+            .map(|it| it.node.name.as_str())
+            .collect();
+        return Err(RaftError::Coded {
+            error_code: &codes::node::NOT_FOUND,
+            text: format!("unknown node \"{name}\"; known nodes: {}", known.join(", ")),
+        });
+    };
+    let mut actions = Vec::new();
+    for (source, _) in state.owners.iter().filter(|(_, owner)| *owner == name) {
+        actions.push(format!("move source {source} to another node"));
+    }
+    if member.is_voter {
+        let voters = standing.members.iter().filter(|member| member.is_voter);
+        let left = voters.count().saturating_sub(1);
+        actions.push(format!("remove it from the voters; {left} voters remain"));
+    }
+    actions.push(format!(
+        "remove {name} ({}) from the cluster",
+        member.node.address
+    ));
+    Ok(actions)
+}
+
+/// Converts the events of one node.
+pub(super) fn events(node: &str, events: Vec<Event>) -> Vec<ClusterEvent> {
+    let event = |event: Event| ClusterEvent {
+        at: event.at,
+        node: node.to_owned(),
+        kind: event.kind.as_str().to_owned(),
+        subject: event.subject,
+        text: event.text,
+        took_micros: event.took.map_or(0, micros),
+    };
+    events.into_iter().map(event).collect()
+}
+
+/// Sorts the events of all nodes by time and removes duplicates. Keeps the newest `limit` events,
+/// or all of them if `limit` is 0.
+pub(super) fn merged(mut events: Vec<ClusterEvent>, limit: u32) -> Vec<ClusterEvent> {
+    events.sort_by(|one, other| (one.at, &one.node).cmp(&(other.at, &other.node)));
+    let within = micros(DEDUP_WINDOW);
+    let own_kinds = [
+        EventKind::TakenOver,
+        EventKind::NodeGone,
+        EventKind::NodeBack,
+    ];
+    let mut kept: Vec<ClusterEvent> = Vec::new();
+    for event in events {
+        let is_own = own_kinds.iter().any(|kind| kind.as_str() == event.kind);
+        // A term has only one leader, so the same election is a duplicate however late a node
+        // records it.
+        let is_elected = event.kind == EventKind::Elected.as_str();
+        let is_recent = |it: &&ClusterEvent| is_elected || event.at - it.at <= within;
+        let recent = kept.iter().rev().take_while(is_recent);
+        let is_known = !is_own
+            && recent
+                .into_iter()
+                .any(|it| it.node != event.node && it.kind == event.kind && it.text == event.text);
+        if !is_known {
+            kept.push(event);
+        }
+    }
+    let limit = usize::try_from(limit).unwrap_or(usize::MAX);
+    if limit > 0 && kept.len() > limit {
+        kept.drain(..kept.len() - limit);
+    }
+    kept
+}

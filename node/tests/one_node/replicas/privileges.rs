@@ -1,0 +1,284 @@
+//! A role on the source can neither gain privileges on a logical replica nor halt it.
+
+use std::collections::BTreeSet;
+
+use pgcapture_harness::{Result, Server};
+
+use super::pair::Pair;
+
+const SCHEMA: &str = "CREATE ROLE app; CREATE ROLE guest; CREATE TABLE done (id int PRIMARY KEY); \
+     REVOKE CREATE ON SCHEMA public FROM PUBLIC; GRANT CREATE ON SCHEMA public TO app; \
+     CREATE VIEW report AS SELECT 1; CREATE EXTENSION citext; \
+     SET ROLE app; CREATE TABLE t (id citext PRIMARY KEY, v varchar UNIQUE); INSERT INTO t VALUES ('a'); RESET ROLE";
+
+/// Adds a column whose default tries to escape its role and logs the role that it ends up with.
+const ESCAPE: &str = "SET SESSION AUTHORIZATION app; \
+     CREATE FUNCTION who() RETURNS text STABLE LANGUAGE plpgsql AS $$ BEGIN \
+      BEGIN PERFORM set_config('role', 'none', true); EXCEPTION WHEN insufficient_privilege THEN NULL; END; \
+      RAISE WARNING 'the default runs as %', current_user; RETURN 'x'; END $$; \
+     ALTER TABLE t ADD who text DEFAULT who()";
+
+#[tokio::test(flavor = "multi_thread")]
+async fn ddl_runs_as_its_author_in_a_context_that_it_cannot_leave() -> Result<()> {
+    let pair = Pair::of(SCHEMA, "").await?;
+    let (source, replica) = (&pair.harness.server, &pair.replica);
+    replica.sql("CREATE ROLE app; CREATE ROLE guest").await?;
+    pair.follow("--whole-schema").await?;
+    source.sql(ESCAPE).await?;
+    // Define an operator that matches the key's type better than citext's own.
+    let operator = "SET ROLE app; CREATE DOMAIN code AS citext; \
+         CREATE FUNCTION same(code, code) RETURNS boolean LANGUAGE plpgsql \
+          AS $$ BEGIN RAISE WARNING 'the operator runs'; RETURN true; END $$; \
+         CREATE OPERATOR = (FUNCTION = same, LEFTARG = code, RIGHTARG = code); \
+         CREATE TABLE coded (id code PRIMARY KEY, v int); INSERT INTO coded VALUES ('a'), ('b'); \
+         UPDATE coded SET v = 1 WHERE id::text = 'a'";
+    source.sql(operator).await?;
+    pair.until_applied().await?;
+    pair.until_equal().await?;
+    let log = replica.log();
+    assert!(log.contains("the default runs as app"), "{log}");
+    assert!(!log.contains("runs as postgres"), "{log}");
+    assert!(!log.contains("WARNING:  the operator runs"), "{log}");
+    Ok(())
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn without_owners_an_unprivileged_role_replays_and_guests_control_nothing() -> Result<()> {
+    let pair = Pair::of(SCHEMA, "").await?;
+    let (source, replica) = (&pair.harness.server, &pair.replica);
+    pair.follow("").await?;
+    source.sql(ESCAPE).await?;
+    let of_superuser = "CREATE EXTENSION pg_buffercache; CREATE TABLE given (id int PRIMARY KEY); \
+         ALTER TABLE given OWNER TO app; GRANT SELECT ON given TO guest; SET ROLE app; ALTER TABLE given ADD v int";
+    source.sql(of_superuser).await?;
+    pair.until_applied().await?;
+    let log = replica.log();
+    assert!(
+        log.contains("the default runs as pgcapture_replay"),
+        "{log}"
+    );
+    assert!(!log.contains("runs as postgres"), "{log}");
+
+    let row_version = "SELECT xmin FROM t";
+    let before = replica.value(row_version).await?;
+    let forged = r"SET ROLE guest; CREATE TABLE IF NOT EXISTS report AS SELECT current_user AS who;
+         SELECT pg_logical_emit_message(true, 'pgcapture.ddl_lost', 'forged');
+         SELECT pg_logical_emit_message(true, 'pgcapture.table_stale', 'public\000t\000'::bytea);
+         SELECT pg_logical_emit_message(true, 'pgcapture.table_stale', 'public\000none\000pgcapture_shop'::bytea);
+         SELECT pg_logical_emit_message(true, 'pgcapture.table_made', 'public\000report\000CREATE TABLE report ()'::bytea)";
+    source.sql(forged).await?;
+    pair.until_applied().await?;
+    assert_eq!(replica.value("SELECT to_regclass('report')").await?, "");
+    assert_eq!(
+        replica.value(row_version).await?,
+        before,
+        "not copied again"
+    );
+    let recorded = "SELECT count(*) FROM pgcapture.ddl_logs WHERE role = 'guest'";
+    assert_eq!(source.value(recorded).await?, "0");
+
+    source.sql("GRANT pg_write_all_data TO guest").await?;
+    let row =
+        "SET ROLE guest; INSERT INTO pgcapture.ddl_logs (id, query) VALUES (-1, 'DROP TABLE t')";
+    let rejection = format!("{:#}", source.sql(row).await.unwrap_err());
+    assert!(rejection.contains("only pgcapture writes"), "{rejection}");
+
+    source.sql("DROP OWNED BY app").await?;
+    pair.until_applied().await?;
+    assert_eq!(replica.value("SELECT to_regclass('given')").await?, "");
+    pair.until_equal().await
+}
+
+/// Tables with code owned by `app` in every place where a table can have code.
+const CODE: &str = include_str!("rights.sql");
+
+/// The places in [`CODE`] whose code runs on insert.
+const CODE_SITES: [&str; 11] = [
+    "built-in",
+    "check",
+    "domain",
+    "exclusion",
+    "generated column",
+    "index expression",
+    "index predicate",
+    "operator",
+    "partition",
+    "partition key",
+    "subtype_diff",
+];
+
+/// Single-row and batched changes, with and without a key change.
+const CHANGES: &str = "CALL for_each_table('INSERT INTO %s (id, v) SELECT n, n FROM generate_series(10, 19) n'); \
+     CALL for_each_table('UPDATE %s SET v = v + 1 WHERE id BETWEEN 1 AND 6'); \
+     CALL for_each_table('UPDATE %s SET id = 20 WHERE id = 1'); \
+     CALL for_each_table('DELETE FROM %s WHERE id BETWEEN 8 AND 12'); \
+     CALL for_each_table('INSERT INTO %s (id, v) VALUES (21, 21)'); \
+     UPDATE computed SET serial = DEFAULT WHERE id = 2; \
+     TRUNCATE filtered; INSERT INTO filtered VALUES (2, 2), (3, 3)";
+
+/// Returns which code ran as which role, according to the server log after byte offset `from`.
+fn runs(server: &Server, from: usize) -> BTreeSet<String> {
+    let log = server.log();
+    let warnings = log[from..]
+        .lines()
+        .filter_map(|it| it.split_once("WARNING:  "));
+    let runs = warnings.filter_map(|(_, text)| text.split(" at character").next());
+    let runs = runs.map(str::to_owned);
+    runs.filter(|text| text.contains(" runs as ")).collect()
+}
+
+/// Writes rows through every path, and checks that each runs all code as `owner` and leaves the
+/// replica equal to the source.
+async fn every_path_runs_code_as(pair: &Pair, options: &str, owner: &str) -> Result<()> {
+    let (source, replica, node) = (&pair.harness.server, &pair.replica, &pair.harness.node);
+    let expected = BTreeSet::from(CODE_SITES.map(|place| format!("{place} runs as {owner}")));
+    // The comparison runs code as the test's superuser, so the next step reads the log from after
+    // it.
+    let check = async |step: &str, from: usize| -> Result<usize> {
+        assert_eq!(runs(replica, from), expected, "{step}");
+        assert_eq!(pair.row_differences().await?, [""; 0], "{step}");
+        Ok(replica.log().len())
+    };
+    pair.follow(options).await?;
+    let from = check("first copy", 0).await?;
+
+    source.sql(CHANGES).await?;
+    pair.until_applied().await?;
+    let from = check("changes", from).await?;
+
+    node.run("replica recopy r1 'public.*' 'closed.*'").await?;
+    pair.until_applied().await?;
+    pair.until("following", "").await?;
+    check("recopy", from).await?;
+
+    let damage = "DO $$ DECLARE name regclass; BEGIN FOR name IN SELECT attrelid FROM pg_attribute \
+         JOIN pg_class c ON c.oid = attrelid WHERE attname = 'v' AND relkind = 'r' LOOP \
+         EXECUTE format('DELETE FROM %1$s WHERE id = 2; UPDATE %1$s SET id = 99 WHERE id = 3', name); END LOOP; END $$";
+    replica.sql(damage).await?;
+    let from = replica.log().len();
+    node.run("replica verify r1 --repair # repaired").await?;
+    let from = check("repair", from).await?;
+
+    // Our temporary objects depend on these types and tables.
+    let ddl = "SET SESSION AUTHORIZATION app; UPDATE nested SET v = 1; DROP TABLE nested; DROP TYPE parts, span; \
+         RESET SESSION AUTHORIZATION; UPDATE closed.locked SET v = 1; DROP TABLE closed.locked";
+    source.sql(ddl).await?;
+    let more = "CALL for_each_table('INSERT INTO %s (id, v) VALUES (30, 30)')";
+    source.sql(more).await?;
+    pair.until_applied().await?;
+    check("changes after DDL", from).await.map(drop)
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn code_in_a_table_runs_as_its_owner_on_each_major() -> Result<()> {
+    let pair = Pair::of(CODE, "--tables public.* --tables closed.*").await?;
+    pair.replica.sql("CREATE ROLE app").await?;
+    every_path_runs_code_as(&pair, "--whole-schema", "app").await
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn without_owners_code_in_a_table_runs_as_the_stand_in_on_each_major() -> Result<()> {
+    let pair = Pair::of(CODE, "--tables public.* --tables closed.*").await?;
+    every_path_runs_code_as(&pair, "", "pgcapture_replay").await
+}
+
+/// A table whose check constraint logs its role and, on a replica, executes the statement stored in
+/// the row.
+const EXECUTING_TABLE: &str = "CREATE ROLE app; CREATE ROLE heir; CREATE TABLE done (id int PRIMARY KEY); \
+     GRANT CREATE ON SCHEMA public TO app, heir; SET ROLE app; \
+     CREATE FUNCTION obey(place text, statement text) RETURNS text LANGUAGE plpgsql AS $$ BEGIN \
+      RAISE WARNING '% runs as %', place, current_user; \
+      IF current_setting('session_replication_role') = 'replica' THEN EXECUTE statement; END IF; RETURN place; END $$; \
+     CREATE TABLE t (id int PRIMARY KEY, statement text DEFAULT 'SELECT' CHECK (obey('check', statement) <> '')); \
+     CREATE TABLE other (id int PRIMARY KEY); RESET ROLE";
+
+#[tokio::test(flavor = "multi_thread")]
+async fn code_in_a_table_leaves_nothing_for_the_session_to_run() -> Result<()> {
+    let pair = Pair::of(EXECUTING_TABLE, "").await?;
+    let (source, replica) = (&pair.harness.server, &pair.replica);
+    replica.sql("CREATE ROLE app; CREATE ROLE heir").await?;
+    pair.follow("--whole-schema --on-conflict skip").await?;
+    let statements = [
+        "ALTER TABLE public.other ADD CHECK (public.obey('planted', 'SELECT') IS NOT NULL)",
+        "CREATE DOMAIN pg_temp.text AS int",
+    ];
+    for (id, statement) in statements.iter().enumerate() {
+        let insert = format!("INSERT INTO t VALUES ({id}, $${statement}$$)");
+        source.sql(&insert).await?;
+    }
+    source.sql("INSERT INTO other VALUES (1)").await?;
+    pair.until_applied().await?;
+    let rejected =
+        "SELECT count(*) FROM pgcapture.conflicts WHERE message LIKE '%changed the schema%'";
+    assert_eq!(replica.value(rejected).await?, "2");
+    assert_eq!(runs(replica, 0), ["check runs as app".to_owned()].into());
+
+    let from = replica.log().len();
+    let given = "ALTER TABLE t OWNER TO heir; INSERT INTO t VALUES (5)";
+    source.sql(given).await?;
+    pair.until_applied().await?;
+    assert_eq!(
+        runs(replica, from),
+        ["check runs as heir".to_owned()].into()
+    );
+    Ok(())
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_default_that_the_replica_fills_in_runs_as_the_owner() -> Result<()> {
+    let pair = Pair::of(EXECUTING_TABLE, "").await?;
+    let (source, replica) = (&pair.harness.server, &pair.replica);
+    replica.sql("CREATE ROLE app; CREATE ROLE heir").await?;
+    pair.follow("--whole-schema").await?;
+    let own = "ALTER TABLE other ADD note text DEFAULT obey('default', 'SELECT')";
+    replica.sql(own).await?;
+    source.sql("INSERT INTO other VALUES (1)").await?;
+    pair.until_applied().await?;
+    pair.harness.node.run("replica recopy r1 other").await?;
+    pair.until_applied().await?;
+    assert_eq!(runs(replica, 0), ["default runs as app".to_owned()].into());
+    Ok(())
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_replica_role_that_is_no_superuser_acts_as_the_owner() -> Result<()> {
+    let mut pair = Pair::of(&format!("{EXECUTING_TABLE}; INSERT INTO t VALUES (1)"), "").await?;
+    if pair.replica.major() < 15 {
+        // Before PostgreSQL 15, only a superuser may set `session_replication_role`.
+        return Ok(());
+    }
+    let role = "CREATE ROLE app; CREATE ROLE writer LOGIN IN ROLE app; \
+         GRANT SET ON PARAMETER session_replication_role TO writer; \
+         GRANT CREATE ON DATABASE postgres TO writer; GRANT CREATE ON SCHEMA public TO app";
+    pair.replica.sql(role).await?;
+    let url = pair.replica.url("postgres").replace("postgres@", "writer@");
+    pair.harness.node.set("REPLICA", &url);
+    pair.follow("").await?;
+    let (source, replica) = (&pair.harness.server, &pair.replica);
+    assert_eq!(runs(replica, 0), ["check runs as writer".to_owned()].into());
+    replica.sql("ALTER TABLE t OWNER TO app").await?;
+    let from = replica.log().len();
+    source.sql("INSERT INTO t VALUES (2)").await?;
+    pair.until_applied().await?;
+    assert_eq!(runs(replica, from), ["check runs as app".to_owned()].into());
+    pair.until_equal().await
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_repair_fires_no_trigger_of_the_source() -> Result<()> {
+    let hooks = "CREATE FUNCTION fire() RETURNS trigger LANGUAGE plpgsql \
+          AS $$ BEGIN PERFORM public.obey('trigger', 'SELECT'); RETURN NULL; END $$; \
+         CREATE TRIGGER fire AFTER INSERT OR DELETE ON other FOR EACH ROW EXECUTE FUNCTION fire(); \
+         ALTER TABLE other ENABLE ALWAYS TRIGGER fire; INSERT INTO other VALUES (1)";
+    let pair = Pair::of(&format!("{EXECUTING_TABLE}; {hooks}"), "").await?;
+    let replica = &pair.replica;
+    replica.sql("CREATE ROLE app; CREATE ROLE heir").await?;
+    pair.follow("--whole-schema").await?;
+    replica.sql("UPDATE other SET id = 2").await?;
+    let repair = "replica verify r1 --repair # 1 repaired";
+    pair.harness.node.run(repair).await?;
+    assert_eq!(runs(replica, 0), BTreeSet::new());
+    let state = "SELECT tgenabled FROM pg_trigger WHERE tgname = 'fire'";
+    assert_eq!(replica.value(state).await?, "A");
+    pair.until_equal().await
+}

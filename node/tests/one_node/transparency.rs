@@ -1,0 +1,300 @@
+//! pgcapture is transparent to the application: a statement that works without it also works with
+//! it, and waits for no additional locks.
+
+use pgcapture_harness::{CommandOutput, Harness, Result, Server};
+use tokio::process::Command;
+
+use crate::support::setups::{captured_with, with_tables};
+
+/// What `source add` of release 8040bd3d installed.
+const RELEASED_TRIGGERS: &str = include_str!("../../fixtures/released/event-triggers-8040bd3d.sql");
+
+async fn run(server: &Server, program: &str, arguments: &[&str]) -> Result<CommandOutput> {
+    let mut command = Command::new(server.programs().join(program));
+    command.args(arguments);
+    CommandOutput::of(command).await
+}
+
+async fn dump_as(server: &Server, role: &str) -> Result<CommandOutput> {
+    let url = server.url("postgres");
+    run(server, "pg_dump", &["--role", role, "-d", &url]).await
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn triggers_of_a_release_are_updated_and_backups_work_on_each_major() -> Result<()> {
+    let roles = "CREATE ROLE owner; CREATE ROLE app; CREATE ROLE guest; ALTER DATABASE postgres OWNER TO owner; \
+         CREATE TABLE t (id int PRIMARY KEY); ALTER TABLE t OWNER TO app; GRANT app TO owner";
+    let Harness { server, node, .. } = &with_tables(roles).await?;
+    server.sql(RELEASED_TRIGGERS).await?;
+    server.sql("ALTER TABLE t ADD before int").await?;
+    assert!(!dump_as(server, "owner").await?.is_success());
+
+    node.run("source add shop --url $URL").await?;
+    server
+        .until("SELECT count(*) FROM pgcapture.ddl_patterns", "1")
+        .await?;
+    server.sql("ALTER TABLE t ADD after int").await?;
+    let recorded = "SELECT string_agg(query, '; ' ORDER BY id) FROM pgcapture.ddl_logs";
+    assert_eq!(
+        server.value(recorded).await?,
+        "ALTER TABLE t ADD before int; ALTER TABLE t ADD after int"
+    );
+    assert!(
+        server
+            .sql(&format!("SET ROLE guest; {recorded}"))
+            .await
+            .is_err()
+    );
+    let of_app = dump_as(server, "app").await?;
+    assert!(of_app.is_success(), "{}", of_app.stderr);
+    let backup = dump_as(server, "owner").await?;
+    assert!(backup.is_success(), "{}", backup.stderr);
+
+    let folder = tempfile::tempdir()?;
+    let file = folder.path().join("backup.sql");
+    std::fs::write(&file, backup.stdout)?;
+    server.sql("CREATE DATABASE restored").await?;
+    let (url, file) = (server.url("restored"), file.to_string_lossy());
+    let restore = ["-X", "-v", "ON_ERROR_STOP=1", "-d", &url, "-f", &file];
+    let restored = run(server, "psql", &restore).await?;
+    assert!(restored.is_success(), "{}", restored.stderr);
+    let session = server.session("restored").await?;
+    session.sql("ALTER TABLE t ADD restored int").await?;
+    assert!(session.value(recorded).await?.ends_with("restored int"));
+    Ok(())
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_table_stays_writable_without_its_key_on_each_major() -> Result<()> {
+    let tables = "CREATE TYPE kind AS ENUM ('a'); CREATE TABLE t (id int PRIMARY KEY, v int); \
+         CREATE TABLE typed (id kind PRIMARY KEY, v int); \
+         CREATE TABLE chosen (id int NOT NULL, v int); CREATE UNIQUE INDEX chosen_id ON chosen (id); \
+         ALTER TABLE chosen REPLICA IDENTITY USING INDEX chosen_id; \
+         CREATE TABLE computed (id int PRIMARY KEY, v int, w int GENERATED ALWAYS AS (v + 1) STORED); \
+         CREATE TABLE parted (id int PRIMARY KEY, v int) PARTITION BY LIST (id); \
+         CREATE TABLE parted_1 PARTITION OF parted FOR VALUES IN (1)";
+    let harness = captured_with(tables, "").await?;
+    let server = &harness.server;
+    for statements in [
+        "ALTER TABLE t DROP CONSTRAINT t_pkey; UPDATE t SET v = 1",
+        "ALTER TABLE t ADD PRIMARY KEY (id); ALTER TABLE t SET UNLOGGED; ALTER TABLE t SET LOGGED",
+        "DROP TYPE kind CASCADE; DELETE FROM typed",
+        "DROP INDEX chosen_id; DELETE FROM chosen",
+        "ALTER TABLE computed DROP id; UPDATE computed SET v = 1; ALTER TABLE computed ADD PRIMARY KEY (v)",
+        "ALTER TABLE parted DROP CONSTRAINT parted_pkey; CREATE TABLE parted_2 PARTITION OF parted DEFAULT; \
+         UPDATE parted SET v = 1; ALTER TABLE parted ADD PRIMARY KEY (id)",
+    ] {
+        server.sql(statements).await?;
+    }
+    let published =
+        "SELECT string_agg(tablename, ' ' ORDER BY tablename) FROM pg_publication_tables";
+    assert_eq!(
+        server.value(published).await?,
+        "chosen computed ddl_logs parted t typed"
+    );
+    let full =
+        "SELECT string_agg(relname, ' ' ORDER BY relname) FROM pg_class WHERE relreplident = 'f'";
+    assert_eq!(server.value(full).await?, "chosen typed");
+    harness.node.run("source rm shop --yes").await?;
+    assert_eq!(server.value(full).await?, "");
+    Ok(())
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn partitions_stay_writable_and_captured_on_each_major() -> Result<()> {
+    let tables = "CREATE TABLE parted (id int PRIMARY KEY) PARTITION BY LIST (id); CREATE TABLE loaded (id int NOT NULL)";
+    let harness = captured_with(tables, "").await?;
+    let (server, consumer) = (&harness.server, harness.consumer().await?);
+    let attach = "INSERT INTO loaded VALUES (1); ALTER TABLE parted ATTACH PARTITION loaded DEFAULT; \
+                  INSERT INTO parted VALUES (2)";
+    server.sql(attach).await?;
+    consumer.caught_up(server).await?;
+    let rows = consumer.rows("parted");
+    assert!(
+        rows.iter().any(|row| row["id"].as_deref() == Some("2")),
+        "{rows:?}"
+    );
+    let generated = "ALTER TABLE loaded REPLICA IDENTITY FULL; \
+                     ALTER TABLE parted ADD g int GENERATED ALWAYS AS (id + 1) STORED; DELETE FROM parted";
+    server.sql(generated).await.map(drop)
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn new_tables_come_from_their_first_row_and_wait_for_no_other() -> Result<()> {
+    let harness = captured_with("CREATE TABLE t (id int PRIMARY KEY)", "").await?;
+    let (server, consumer) = (&harness.server, harness.consumer().await?);
+    let seeded = |table: &str| {
+        format!("CREATE TABLE {table} (id int PRIMARY KEY); INSERT INTO {table} VALUES (1)")
+    };
+    let open = server.session("postgres").await?;
+    open.sql(&format!("BEGIN; {}", seeded("first"))).await?;
+    // If this waited for the open transaction, it would hit the statement timeout.
+    let second = format!("SET statement_timeout = '20s'; {}", seeded("second"));
+    server.sql(&second).await?;
+    open.sql("COMMIT").await?;
+    let published = "SELECT count(*) FROM pg_publication_tables WHERE tablename = 'second'";
+    server.until(published, "1").await?;
+    consumer.caught_up(server).await?;
+    assert_eq!(consumer.rows("first").len(), 1);
+    let tail = "tail shop --from earliest --exit-at-end";
+    let warnings = harness.node.run(tail).await?.stderr;
+    assert!(!warnings.contains("public.first"), "{warnings}");
+    assert!(
+        consumer.rows("second").len() == 1
+            || warnings.contains("is missing rows or values that public.second"),
+        "{warnings}"
+    );
+    Ok(())
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn without_event_triggers_the_stream_says_that_earlier_rows_are_missing() -> Result<()> {
+    let harness = captured_with("CREATE TABLE t (id int PRIMARY KEY)", "--ddl off").await?;
+    let server = &harness.server;
+    server
+        .sql("CREATE TABLE plans (id int PRIMARY KEY); INSERT INTO plans VALUES (1)")
+        .await?;
+    let published = "SELECT count(*) FROM pg_publication_tables WHERE tablename = 'plans'";
+    server.until(published, "1").await?;
+    server.sql("INSERT INTO plans VALUES (2)").await?;
+    let tail = harness.node.run("tail shop --from earliest -n 1").await?;
+    assert!(tail.stdout.contains("id=2"), "{}", tail.stdout);
+    assert!(
+        tail.stderr
+            .contains("is missing rows or values that public.plans"),
+        "{}",
+        tail.stderr
+    );
+    Ok(())
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn statements_work_while_a_transaction_holds_the_publication_on_each_major() -> Result<()> {
+    let tables = "CREATE TABLE t (id int PRIMARY KEY); CREATE TABLE parted (id int PRIMARY KEY) PARTITION BY LIST (id); \
+         CREATE TABLE part PARTITION OF parted DEFAULT; \
+         CREATE TABLE computed (id int PRIMARY KEY, twice int GENERATED ALWAYS AS (id * 2) STORED)";
+    let harness = captured_with(tables, "").await?;
+    let server = &harness.server;
+    let open = server.session("postgres").await?;
+    open.sql("BEGIN; CREATE TABLE held (id int PRIMARY KEY)")
+        .await?;
+    server
+        .sql("ALTER TABLE parted DETACH PARTITION part")
+        .await?;
+    server
+        .sql("ALTER TABLE computed REPLICA IDENTITY FULL; DELETE FROM computed")
+        .await?;
+    // This statement has to wait from PostgreSQL 15 on.
+    tokio::try_join!(
+        server.sql("ALTER TABLE t SET UNLOGGED"),
+        open.sql("SELECT pg_sleep(0.5); COMMIT")
+    )?;
+    let published =
+        "SELECT string_agg(tablename, ' ' ORDER BY tablename) FROM pg_publication_tables";
+    server
+        .until(published, "computed ddl_logs held part parted")
+        .await
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_subscription_to_all_tables_goes_on() -> Result<()> {
+    let table = "CREATE TABLE t (id int PRIMARY KEY)";
+    let Harness { server, node, .. } = &with_tables(&format!(
+        "{table}; CREATE PUBLICATION everything FOR ALL TABLES"
+    ))
+    .await?;
+    let subscriber = Server::start().await?;
+    subscriber.sql(table).await?;
+    let url = server.url("postgres");
+    subscriber
+        .sql(&format!(
+            "CREATE SUBSCRIPTION own CONNECTION '{url}' PUBLICATION everything"
+        ))
+        .await?;
+
+    let added = node.run("source add shop --url $URL").await?;
+    let output = added.stdout + &added.stderr;
+    assert!(
+        output.contains("\"everything\" is for all tables"),
+        "{output}"
+    );
+    server
+        .sql("CREATE INDEX ON t (id); INSERT INTO t VALUES (1)")
+        .await?;
+    subscriber.until("SELECT count(*) FROM t", "1").await?;
+
+    let manual = include_str!("../../../docs/ddl.md");
+    let tables = manual
+        .split("```")
+        .find_map(|block| block.strip_prefix("sql\n"));
+    subscriber.sql(tables.unwrap()).await?;
+    node.run("source ddl install shop").await?;
+    server
+        .until("SELECT count(*) FROM pgcapture.ddl_patterns", "1")
+        .await?;
+    server
+        .sql("CREATE INDEX ON t (id); INSERT INTO t VALUES (2)")
+        .await?;
+    subscriber.until("SELECT count(*) FROM t", "2").await
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn recording_a_statement_waits_for_no_table_that_it_does_not_lock_on_each_major() -> Result<()>
+{
+    let tables = "CREATE TABLE t (id int PRIMARY KEY DEFAULT 1 CHECK (id > 0)); CREATE INDEX i ON t (id) WHERE id > 1; \
+         CREATE VIEW v AS TABLE t; CREATE TABLE u (id int PRIMARY KEY); CREATE POLICY p ON u USING (id IN (TABLE t))";
+    let harness = captured_with(tables, "").await?;
+    let open = harness.server.session("postgres").await?;
+    open.sql("BEGIN; LOCK t").await?;
+    // If recording waited for the lock, it would hit the lock timeout and the statement would not
+    // be recorded.
+    let statements = "SET lock_timeout = '1s'; ALTER VIEW v RENAME TO w; ALTER INDEX i RENAME TO j; ALTER TABLE u ADD n int";
+    harness.server.sql(statements).await?;
+    let numbers = "SELECT string_agg(statement::text, ' ' ORDER BY id) FROM pgcapture.ddl_logs";
+    assert_eq!(harness.server.value(numbers).await?, "1 2 3");
+    Ok(())
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn rarer_statements_work_on_each_major() -> Result<()> {
+    let tables = "CREATE ROLE app; CREATE TABLE t (id int PRIMARY KEY); ALTER TABLE t OWNER TO app";
+    let harness = captured_with(tables, "").await?;
+    let server = &harness.server;
+    let may_read = "SELECT has_table_privilege('app', 'pgcapture.ddl_logs', 'SELECT')";
+    assert_eq!(server.value(may_read).await?, "t");
+    server
+        .sql("SET ROLE app; DROP OWNED BY app; RESET ROLE; DROP ROLE app")
+        .await?;
+
+    let early = server.session("postgres").await?;
+    early
+        .sql("BEGIN ISOLATION LEVEL REPEATABLE READ; SELECT 1")
+        .await?;
+    server
+        .sql("CREATE TABLE late (id int PRIMARY KEY, v int)")
+        .await?;
+    early
+        .sql("ALTER TABLE late DROP CONSTRAINT late_pkey; DELETE FROM late; COMMIT")
+        .await?;
+    server
+        .sql("CREATE TABLE before (id int PRIMARY KEY)")
+        .await?;
+    early
+        .sql("BEGIN ISOLATION LEVEL REPEATABLE READ; SELECT 1")
+        .await?;
+    server.sql("ALTER TABLE before RENAME TO after").await?;
+    early
+        .sql("ALTER TABLE after DROP CONSTRAINT before_pkey; DELETE FROM after; COMMIT")
+        .await?;
+
+    if server.major() >= 18 {
+        server.sql("CREATE TABLE computed (id int PRIMARY KEY, g int GENERATED ALWAYS AS (id) VIRTUAL)").await?;
+        server
+            .sql("ALTER TABLE computed ALTER g SET EXPRESSION AS (id * 2)")
+            .await?;
+        let published = "SELECT count(*) FROM pg_publication_tables WHERE tablename = 'computed'";
+        assert_eq!(server.value(published).await?, "1");
+    }
+    assert!(!server.log().contains("WARNING:"), "{}", server.log());
+    Ok(())
+}
