@@ -29,6 +29,8 @@ mod protocol;
 
 mod rejection;
 
+mod source_state;
+
 mod state;
 
 mod capture;
@@ -83,10 +85,8 @@ pub use self::{
     source::{
         InvalidName, InvalidSecretRef, OnGap, Origin, SecretRef, Source, UnknownOnGap, check_name,
     },
-    state::{
-        Added, AddedFifth, AddedFourth, AddedSeventh, AddedSixth, AddedThird, CommandResponse,
-        ForcedAdvance, Gap, MissingRange, Node, State, SubscriptionOwners,
-    },
+    source_state::{ForcedAdvance, Gap, MissingRange, SourceState},
+    state::{CommandResponse, Node, State, SubscriptionOwners},
     upgrade::{
         CutoverPoint, OperatorMessage, Phase, Pooler, RoleSwap, Switchover, SwitchoverKind,
         SwitchoverStep, Upgrade, UpgradeCommand, UpgradeRejection,
@@ -159,13 +159,13 @@ pub enum Command {
     /// Adds a source together with its WAL retention settings. Idempotent.
     AddGuardedSource {
         source: Box<Source>,
-        mode: WalGuardOptions,
+        wal: WalGuardOptions,
     },
     /// Sets how much WAL may be retained for a source. Idempotent.
     SetWalGuard {
         name: String,
         /// Unset values fall back to the node's configuration.
-        mode: WalGuardOptions,
+        wal: WalGuardOptions,
     },
     /// Records a deliberate advance of a source's slot, even past changes that consumers have not
     /// received. The next owner declares a gap for the changes that it cannot deliver, and
@@ -278,7 +278,7 @@ impl Command {
         match record.log {
             LogBackend::Embedded => Self::AddGuardedSource {
                 source: Box::new(record.source),
-                mode: record.wal,
+                wal: record.wal,
             },
             LogBackend::Pulsar(_) | LogBackend::Followed(_) => Self::AddRecord(Box::new(record)),
         }
@@ -335,9 +335,9 @@ impl State {
                 wal: WalGuardOptions::default(),
                 log: LogBackend::Embedded,
             }),
-            Command::AddGuardedSource { source, mode } => self.add_record(SourceRecord {
+            Command::AddGuardedSource { source, wal } => self.add_record(SourceRecord {
                 source: *source,
-                wal: mode,
+                wal,
                 log: LogBackend::Embedded,
             }),
             Command::AddRecord(record) => self.add_record(*record),
@@ -367,7 +367,7 @@ impl State {
             Command::AddNode(node) => self.add_node(node),
             Command::RemoveNode { name } => Ok(self.remove_node(&name)),
             Command::Ownership(command) => Ok(self.apply_ownership(command)),
-            Command::SetWalGuard { name, mode } => self.set_wal_guard(&name, mode),
+            Command::SetWalGuard { name, wal } => self.set_wal_guard(&name, wal),
             Command::ForceAdvance {
                 name,
                 epoch,
@@ -391,7 +391,7 @@ impl State {
                 reason,
             } => self.record_missing_range(&name, epoch, until, reason),
             Command::Upgrade { name, command } => self.apply_upgrade(&name, command),
-            Command::SetReader { name, reader } => self.set_reader(name, reader),
+            Command::SetReader { name, reader } => self.set_reader(&name, reader),
             Command::AddFollower(follower) => self.add_follower(*follower),
             Command::RemoveFollower { name } => self.remove_follower(&name),
             Command::ActOnFollower { name, action } => self.act_on_follower(&name, &action),

@@ -204,7 +204,7 @@ async fn probe_health(hub: Arc<Hub>, controller: controller::ControllerHandle, r
     let stopping = hub.stopping();
     loop {
         let state = hub.state();
-        let Some(source) = state.sources.get(&replica.source) else {
+        let Some(source) = state.definition(&replica.source) else {
             return;
         };
         let target = ReadTarget {

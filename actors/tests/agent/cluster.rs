@@ -17,7 +17,7 @@ use pgcapture_actors::{
 };
 use pgcapture_engine::{
     checkpoint::{Checkpoint, Epoch},
-    cluster::{ForcedAdvance, Gap, State},
+    cluster::{ForcedAdvance, Gap, SourceState},
     codes,
     lsn::Lsn,
     slot::{confirm::Origin, fence::ClusterId},
@@ -52,11 +52,12 @@ impl FakeClusterState {
     pub(crate) fn behind(&self) -> SlotContext {
         let behind = self.behind.lock().expect("no test panics under it").clone();
         // Use the real cluster state's logic to find the open gap.
-        let mut state = State::default();
-        state.gaps.insert(String::new(), self.declared());
-        let forced_advance = behind.forced_advance.clone().map(|it| (String::new(), it));
-        state.forced_advances.extend(forced_advance);
-        let open_gap = state.open_gap("").cloned();
+        let source = SourceState {
+            gaps: self.declared(),
+            forced_advance: behind.forced_advance.clone(),
+            ..SourceState::default()
+        };
+        let open_gap = source.open_gap().cloned();
         SlotContext { open_gap, ..behind }
     }
 

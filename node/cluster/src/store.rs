@@ -29,6 +29,7 @@ mod log;
 mod meta;
 mod private;
 mod rows;
+mod state_rows;
 mod tables;
 mod value;
 
@@ -54,7 +55,6 @@ use self::{
     disk_full::{DiskSpace, RetryingBackend},
     error::failed,
     lock::DirectoryLock,
-    value::encode,
 };
 pub use self::{
     error::StoreError,
@@ -150,7 +150,7 @@ impl Store {
             Ok((database, agreed))
         });
         let (database, agreed) = opened.map_err(|error| error.in_file(&path))?;
-        let state_bytes = encode(&*agreed.state)?.len();
+        let state_bytes = state_rows::encode_base(&agreed.state)?.len();
         let (state, _) = watch::channel(Arc::clone(&agreed.state));
         let (routes, _) = watch::channel(Arc::clone(&agreed.state));
         let (failure, _) = watch::channel(None);

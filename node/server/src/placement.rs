@@ -112,7 +112,7 @@ fn record_liveness_changes(
         let was_there = before.is_none_or(|before| before.is_up());
         match now {
             NodeLiveness::Gone if was_there => {
-                events.node_gone(node, "its address refuses connections")
+                events.node_gone(node, "its address refuses connections");
             }
             NodeLiveness::Silent if was_there => events.node_gone(node, "its heartbeats timed out"),
             NodeLiveness::Alive if !was_there => events.node_back(node),

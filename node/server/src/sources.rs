@@ -229,7 +229,7 @@ impl Sources {
     /// defaults. `None` means no limit.
     #[must_use]
     pub fn guard_of(&self, state: &State, name: &str) -> Option<WalGuard> {
-        let spec = state.wal_wishes.get(name).copied();
+        let spec = state.sources.get(name).map(|it| it.wal_guard);
         spec.unwrap_or_default().or(self.guard)
     }
 

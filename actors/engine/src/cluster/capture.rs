@@ -25,11 +25,11 @@ use super::{
     protocol::{PROTOCOL_PUBLICATION_OID, PROTOCOL_READER_MODE, PROTOCOL_SERVER_HISTORY},
     rejection::{Rejection, SOURCES_MAX},
     source::{OnGap, SecretRef, Source, check_name},
-    state::{CommandResponse, ForcedAdvance, Gap, State, changed},
+    source_state::{ForcedAdvance, Gap, SourceState},
+    state::{CommandResponse, State, changed},
 };
 use crate::{
     checkpoint::{Checkpoint, Epoch},
-    lsn::Lsn,
     slot::{history::History, reader_choice::ReaderMode, wal_guard::WalGuardOptions},
 };
 
@@ -82,8 +82,8 @@ impl State {
             });
         }
         let same_slot = |other: &&Source| other.url == source.url && other.slot == source.slot;
-        let mut others = self.sources.values().filter(|_| source.has_database());
-        if let Some(other) = others.find(same_slot) {
+        let other = self.definitions().find(same_slot);
+        if let Some(other) = other.filter(|_| source.has_database()) {
             return Err(Rejection::SlotTaken {
                 slot: source.slot,
                 source_name: other.name.clone(),
@@ -92,8 +92,12 @@ impl State {
         if self.sources.len() >= SOURCES_MAX {
             return Err(Rejection::TooManySources);
         }
-        self.since.insert(source.name.clone(), source.epoch);
-        self.sources.insert(source.name.clone(), source);
+        let state = SourceState {
+            added_in: Some(source.epoch),
+            definition: source,
+            ..SourceState::default()
+        };
+        self.sources.insert(state.name.clone(), state);
         Ok(CommandResponse::Done)
     }
 
@@ -103,24 +107,10 @@ impl State {
             .remove(name)
             .ok_or_else(|| self.unknown(name))?;
         self.epochs.insert(source.name.clone(), source.epoch);
-        self.gaps.remove(name);
-        self.owners.remove(name);
-        self.since.remove(name);
-        self.attested.remove(name);
-        self.wal_wishes.remove(name);
-        self.forced_advances.remove(name);
-        self.added.publications.remove(name);
-        self.added_third.histories.remove(name);
-        self.added_fourth.missing_ranges.remove(name);
-        self.added_fifth.logs.remove(name);
-        let followers = &mut self.added_sixth.followers;
-        followers.retain(|_, follower| follower.source != name);
-        self.added_sixth.upgrades.remove(name);
-        self.added_sixth.seams.remove(name);
-        self.added_seventh.readers.remove(name);
+        self.followers.retain(|_, follower| follower.source != name);
         self.reached.remove(&source.stream);
         self.replicas.retain(|_, replica| replica.source != name);
-        let (rates, replicas) = (&mut self.added.replica_rates, &self.replicas);
+        let (rates, replicas) = (&mut self.replica_rates, &self.replicas);
         rates.retain(|replica, _| replicas.contains_key(replica));
         self.dumps.retain(|_, dump| dump.source != name);
         self.subscription_owners
@@ -133,7 +123,7 @@ impl State {
         name: &str,
         paused: bool,
     ) -> Result<CommandResponse, Rejection> {
-        let before = std::mem::replace(&mut self.source_mut(name)?.paused, paused);
+        let before = std::mem::replace(&mut self.source_mut(name)?.definition.paused, paused);
         Ok(changed(before != paused))
     }
 
@@ -143,7 +133,7 @@ impl State {
         url: String,
         password: Option<SecretRef>,
     ) -> Result<CommandResponse, Rejection> {
-        let source = self.source_mut(name)?;
+        let source = &mut self.source_mut(name)?.definition;
         let is_new = source.url != url || source.password != password;
         (source.url, source.password) = (url, password);
         Ok(changed(is_new))
@@ -158,7 +148,7 @@ impl State {
         change: SourceChange,
     ) -> Result<CommandResponse, Rejection> {
         self.require_protocol(PROTOCOL_SERVER_HISTORY)?;
-        let source = self.source_mut(name)?;
+        let source = &mut self.source_mut(name)?.definition;
         let before = source.clone();
         if let Some(tables) = change.tables {
             source.tables = tables;
@@ -173,10 +163,8 @@ impl State {
         }
         let is_new = *source != before;
         if source.publication != before.publication {
-            source.epoch = Epoch(before.epoch.0 + 1);
-            let epoch = source.epoch;
-            self.epochs.insert(name.to_owned(), epoch);
-            self.added.publications.remove(name);
+            self.next_epoch(name)?;
+            self.source_mut(name)?.publication_oid = None;
         }
         Ok(changed(is_new))
     }
@@ -184,33 +172,26 @@ impl State {
     pub(super) fn set_wal_guard(
         &mut self,
         name: &str,
-        spec: WalGuardOptions,
+        wal: WalGuardOptions,
     ) -> Result<CommandResponse, Rejection> {
-        self.source(name)?;
-        let before = if spec == WalGuardOptions::default() {
-            self.wal_wishes.remove(name)
-        } else {
-            self.wal_wishes.insert(name.to_owned(), spec)
-        };
-        Ok(changed(before.unwrap_or_default() != spec))
+        let before = std::mem::replace(&mut self.source_mut(name)?.wal_guard, wal);
+        Ok(changed(before != wal))
     }
 
     pub(super) fn set_reader(
         &mut self,
-        name: String,
+        name: &str,
         reader: ReaderMode,
     ) -> Result<CommandResponse, Rejection> {
         self.require_protocol(PROTOCOL_READER_MODE)?;
-        self.source(&name)?;
-        Ok(changed(
-            self.added_seventh.readers.insert(name, reader) != Some(reader),
-        ))
+        let before = self.source_mut(name)?.reader.replace(reader);
+        Ok(changed(before != Some(reader)))
     }
 
     /// Returns the reader mode of a source, if one was set explicitly.
     #[must_use]
     pub fn reader(&self, name: &str) -> Option<ReaderMode> {
-        self.added_seventh.readers.get(name).copied()
+        self.sources.get(name)?.reader
     }
 
     /// Records a forced slot advance. The recorded position never moves back.
@@ -221,7 +202,10 @@ impl State {
         forced_advance: ForcedAdvance,
     ) -> Result<CommandResponse, Rejection> {
         self.source_at(name, epoch)?;
-        let known = self.forced_advances.entry(name.to_owned()).or_default();
+        let known = self
+            .source_mut(name)?
+            .forced_advance
+            .get_or_insert_default();
         let is_further = forced_advance.to > known.to;
         if is_further {
             *known = forced_advance;
@@ -253,15 +237,7 @@ impl State {
     /// start. A forced advance must pass the highest of those starts.
     #[must_use]
     pub fn open_gap(&self, name: &str) -> Option<&Gap> {
-        let gaps = self.gaps.get(name)?;
-        let newest = gaps.last()?;
-        let open = gaps.iter().rev().take_while(|gap| gap.to.is_none());
-        let furthest = open.map(|gap| gap.from).max()?;
-        let forced_advance = self
-            .forced_advances
-            .get(name)
-            .map_or(Lsn::ZERO, |forced_advance| forced_advance.to);
-        (forced_advance <= furthest).then_some(newest)
+        self.sources.get(name)?.open_gap()
     }
 
     pub(super) fn record_publication(
@@ -272,7 +248,7 @@ impl State {
     ) -> Result<CommandResponse, Rejection> {
         self.source_at(name, epoch)?;
         self.require_protocol(PROTOCOL_PUBLICATION_OID)?;
-        let before = self.added.publications.insert(name.to_owned(), oid);
+        let before = self.source_mut(name)?.publication_oid.replace(oid);
         Ok(changed(before != Some(oid)))
     }
 
@@ -281,8 +257,7 @@ impl State {
         name: &str,
         gap: Gap,
     ) -> Result<CommandResponse, Rejection> {
-        self.source(name)?;
-        let gaps = self.gaps.entry(name.to_owned()).or_default();
+        let gaps = &mut self.source_mut(name)?.gaps;
         let is_known = |known: &&mut Gap| known.from == gap.from && known.reason == gap.reason;
         if let Some(known) = gaps.iter_mut().find(is_known) {
             // Never clear a known end, because a declaration of the same gap may arrive late.
@@ -298,13 +273,14 @@ impl State {
         Ok(CommandResponse::Done)
     }
 
-    /// Drops one gap if the total exceeds `GAPS_TOTAL_MAX`.
+    /// If all sources together have more than `GAPS_TOTAL_MAX` gaps, drops the oldest gap of the
+    /// source that has the most.
     fn bound_gaps(&mut self) {
-        let total: usize = self.gaps.values().map(Vec::len).sum();
+        let total: usize = self.sources.values().map(|it| it.gaps.len()).sum();
         if total > GAPS_TOTAL_MAX
-            && let Some(most) = self.gaps.values_mut().max_by_key(|gaps| gaps.len())
+            && let Some(most) = self.sources.values_mut().max_by_key(|it| it.gaps.len())
         {
-            most.remove(0);
+            most.gaps.remove(0);
         }
     }
 
@@ -312,7 +288,7 @@ impl State {
     /// it.
     #[must_use]
     pub fn history(&self, name: &str) -> Option<&History> {
-        self.added_third.histories.get(name)
+        self.sources.get(name)?.history.as_ref()
     }
 
     pub(super) fn record_history(
@@ -323,11 +299,9 @@ impl State {
     ) -> Result<CommandResponse, Rejection> {
         self.source_at(name, epoch)?;
         self.require_protocol(PROTOCOL_SERVER_HISTORY)?;
-        let histories = &mut self.added_third.histories;
-        let is_new = histories.get(name) != Some(&history);
-        if is_new {
-            histories.insert(name.to_owned(), history);
-        }
+        let stored = &mut self.source_mut(name)?.history;
+        let is_new = stored.as_ref() != Some(&history);
+        *stored = Some(history);
         Ok(changed(is_new))
     }
 }

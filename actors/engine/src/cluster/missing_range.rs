@@ -15,7 +15,8 @@
 use super::{
     protocol::PROTOCOL_MISSING_RANGES,
     rejection::Rejection,
-    state::{CommandResponse, Gap, MissingRange, State, changed},
+    source_state::{Gap, MissingRange, SourceState},
+    state::{CommandResponse, State, changed},
 };
 use crate::{
     checkpoint::{Checkpoint, Epoch},
@@ -26,6 +27,23 @@ use crate::{
 /// become gaps. One is created each time the source moves while a consumer is behind a forced slot
 /// advance.
 pub const MISSING_RANGES_MAX: usize = 100;
+
+impl SourceState {
+    fn add_missing_range(&mut self, missing_range: MissingRange) -> bool {
+        let missing_ranges = self.missing_ranges.get_or_insert_default();
+        let is_it = |known: &MissingRange| {
+            known.node == missing_range.node && known.until == missing_range.until
+        };
+        if missing_ranges.iter().any(is_it) {
+            return false;
+        }
+        missing_ranges.push(missing_range);
+        if missing_ranges.len() > MISSING_RANGES_MAX {
+            missing_ranges.remove(0);
+        }
+        true
+    }
+}
 
 impl State {
     /// Returns the first missing range that ends after `after` and at or before `last`. Searches
@@ -38,7 +56,7 @@ impl State {
         after: Checkpoint,
         last: Checkpoint,
     ) -> Option<&MissingRange> {
-        let missing_ranges = self.added_fourth.missing_ranges.get(source)?;
+        let missing_ranges = self.sources.get(source)?.missing_ranges.as_ref()?;
         let is_between = |missing_range: &&MissingRange| {
             after < missing_range.until && missing_range.until <= last
         };
@@ -53,22 +71,14 @@ impl State {
     /// Returns the highest LSN up to which any node is known to have captured the source.
     #[must_use]
     pub fn captured_to(&self, source: &str) -> Lsn {
-        let attested = self.attested.get(source).map(|origin| origin.resume_lsn);
-        let forced_advance = self
-            .forced_advances
-            .get(source)
-            .map(|forced_advance| forced_advance.to);
-        let gaps = self.gaps.get(source).into_iter().flatten();
-        let gaps = gaps.map(|gap| gap.from).max();
-        let stream = self.sources.get(source).map(|source| &source.stream);
-        let reached = stream.and_then(|stream| self.reached.get(stream));
-        let reached = reached.map(|reached| reached.lsn);
-        let missing_ranges = self
-            .added_fourth
-            .missing_ranges
-            .get(source)
-            .into_iter()
-            .flatten();
+        let Some(source) = self.sources.get(source) else {
+            return Lsn::ZERO;
+        };
+        let attested = source.attested.map(|origin| origin.resume_lsn);
+        let forced_advance = source.forced_advance.as_ref().map(|it| it.to);
+        let gaps = source.gaps.iter().map(|gap| gap.from).max();
+        let reached = self.reached.get(&source.stream).map(|it| it.lsn);
+        let missing_ranges = source.missing_ranges.iter().flatten();
         let missing_ranges = missing_ranges.map(MissingRange::end).max();
         let known = [attested, forced_advance, gaps, reached, missing_ranges];
         known.into_iter().flatten().max().unwrap_or_default()
@@ -90,23 +100,9 @@ impl State {
             until,
             reason,
         };
-        Ok(changed(self.add_missing_range(name, missing_range)))
-    }
-
-    fn add_missing_range(&mut self, source: &str, missing_range: MissingRange) -> bool {
-        let missing_ranges = self.added_fourth.missing_ranges.entry(source.to_owned());
-        let missing_ranges = missing_ranges.or_default();
-        let is_it = |known: &MissingRange| {
-            known.node == missing_range.node && known.until == missing_range.until
-        };
-        if missing_ranges.iter().any(is_it) {
-            return false;
-        }
-        missing_ranges.push(missing_range);
-        if missing_ranges.len() > MISSING_RANGES_MAX {
-            missing_ranges.remove(0);
-        }
-        true
+        Ok(changed(
+            self.source_mut(name)?.add_missing_range(missing_range),
+        ))
     }
 
     /// Records a missing range for each gap that was declared before the protocol supported missing
@@ -117,8 +113,8 @@ impl State {
             return;
         }
         let nodes: Vec<u64> = self.nodes.values().map(|node| node.id).collect();
-        for (source, gaps) in self.gaps.clone() {
-            for Gap { to, reason, .. } in gaps {
+        for source in self.sources.values_mut() {
+            for Gap { to, reason, .. } in source.gaps.clone() {
                 let Some(to) = to else { continue };
                 let until = Checkpoint::new(Lsn(to.0.saturating_sub(1)), u32::MAX);
                 for node in &nodes {
@@ -127,7 +123,7 @@ impl State {
                         until,
                         reason: Some(reason.clone()),
                     };
-                    self.add_missing_range(&source, missing_range);
+                    source.add_missing_range(missing_range);
                 }
             }
         }
@@ -135,11 +131,8 @@ impl State {
 
     /// Removes the missing ranges that all consumers of a source have passed.
     pub(super) fn prune_missing_ranges(&mut self, source: &str, consumed: Option<Checkpoint>) {
-        if let Some(missing_ranges) = self.added_fourth.missing_ranges.get_mut(source) {
-            missing_ranges.retain(|missing_range| Some(missing_range.until) > consumed);
-            if missing_ranges.is_empty() {
-                self.added_fourth.missing_ranges.remove(source);
-            }
+        if let Some(source) = self.sources.get_mut(source) {
+            source.retain_missing_ranges(|range| Some(range.until) > consumed);
         }
     }
 }
@@ -149,7 +142,7 @@ mod tests {
     use super::*;
     use crate::{
         cluster::{
-            AddedFourth, Command,
+            Command,
             fixtures::{add_nodes, assign_to, declare_gap, raise, with_sources},
         },
         slot::confirm::Origin,
@@ -214,7 +207,7 @@ mod tests {
             },
         };
         state.apply(attest).unwrap();
-        assert_eq!(state.added_fourth, AddedFourth::default());
+        assert!(state.sources.values().all(|it| it.missing_ranges.is_none()));
     }
 
     #[test]
@@ -241,6 +234,6 @@ mod tests {
         assert_eq!(first.until, at(2));
         let name = "n2".to_owned();
         state.apply(Command::RemoveNode { name }).unwrap();
-        assert_eq!(state.added_fourth, AddedFourth::default());
+        assert!(state.sources.values().all(|it| it.missing_ranges.is_none()));
     }
 }

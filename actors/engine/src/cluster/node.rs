@@ -46,15 +46,15 @@ impl State {
 
     /// Removes a node. Its sources have no owner until they are reassigned.
     pub(super) fn remove_node(&mut self, name: &str) -> CommandResponse {
-        self.owners.retain(|_, owner| owner != name);
-        self.subscription_owners.retain(|_, home| home != name);
+        for source in self.sources.values_mut() {
+            source.owner.take_if(|owner| owner == name);
+        }
+        self.subscription_owners.retain(|_, owner| owner != name);
         let removed = self.nodes.remove(name);
         if let Some(node) = &removed {
-            let all = &mut self.added_fourth.missing_ranges;
-            all.values_mut().for_each(|missing_ranges| {
-                missing_ranges.retain(|missing_range| missing_range.node != node.id)
-            });
-            all.retain(|_, missing_ranges| !missing_ranges.is_empty());
+            for source in self.sources.values_mut() {
+                source.retain_missing_ranges(|range| range.node != node.id);
+            }
         }
         changed(removed.is_some())
     }
@@ -71,7 +71,7 @@ impl State {
             epoch.0 += RECOVERY_EPOCHS;
         }
         for (name, source) in &mut self.sources {
-            source.epoch.0 += RECOVERY_EPOCHS;
+            source.definition.epoch.0 += RECOVERY_EPOCHS;
             self.epochs.insert(name.clone(), source.epoch);
         }
     }
@@ -84,10 +84,8 @@ impl State {
         after: Epoch,
     ) -> Result<CommandResponse, Rejection> {
         self.source_at(name, after)?;
-        let epoch = Epoch(after.0 + 1);
-        self.source_mut(name)?.epoch = epoch;
-        self.epochs.insert(name.to_owned(), epoch);
-        self.owners.insert(name.to_owned(), node);
+        let epoch = self.next_epoch(name)?;
+        self.source_mut(name)?.owner = Some(node);
         Ok(CommandResponse::Assigned(epoch))
     }
 
@@ -105,7 +103,7 @@ impl State {
         if to != active + 1 || !are_asked {
             return Err(Rejection::Protocol { wanted: to, active });
         }
-        self.added.protocol = to;
+        self.raised_protocol = to;
         if to == PROTOCOL_MISSING_RANGES {
             self.migrate_gaps_to_missing_ranges();
         }
@@ -120,7 +118,7 @@ impl State {
         origin: Origin,
     ) -> Result<CommandResponse, Rejection> {
         self.source_at(name, epoch)?;
-        let before = self.attested.insert(name.to_owned(), origin);
+        let before = self.source_mut(name)?.attested.replace(origin);
         self.prune_missing_ranges(name, origin.previous);
         Ok(changed(before != Some(origin)))
     }

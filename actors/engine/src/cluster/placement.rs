@@ -64,7 +64,7 @@ pub fn rebalance(state: &State, liveness: &Liveness, now: Duration) -> Vec<Comma
 /// Returns how many sources each node owns.
 fn load(state: &State) -> BTreeMap<String, usize> {
     let mut load: BTreeMap<String, usize> = BTreeMap::new();
-    for owner in state.owners.values() {
+    for (_, owner) in state.owners() {
         *load.entry(owner.clone()).or_default() += 1;
     }
     load

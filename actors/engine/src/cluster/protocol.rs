@@ -111,7 +111,7 @@ mod tests {
 
     use super::*;
     use crate::cluster::{
-        Added, Command, CommandResponse, Proposal, Rejection, State, fixtures::add_nodes,
+        Command, CommandResponse, Proposal, Rejection, State, fixtures::add_nodes,
     };
 
     fn versions(oldest: u32, newest: u32) -> VersionRange {
@@ -136,7 +136,7 @@ mod tests {
         });
         assert_eq!(state.apply(raise(2, [1])), rejected, "n2 joined meanwhile");
         assert!(state.apply(raise(3, [1, 2])).is_err());
-        assert_eq!(state.added, Added::default(), "no trace");
+        assert_eq!(state.raised_protocol, 0, "no trace");
         assert!(state.check_readable(&Proposal::State(raise(2, []))).is_ok());
         assert!(
             state

@@ -1,9 +1,7 @@
 //! The complete record of a source with all its user settings, and the commands that add a source
 //! or move its change log.
 //!
-//! The state stores the source, its WAL retention settings and its change log backend separately,
-//! because each was added in a different protocol version. The backend changes only after the owner
-//! has copied the change log to it.
+//! The backend changes only after the owner has copied the change log to it.
 
 use std::ops::Deref;
 
@@ -15,7 +13,8 @@ use super::{
     },
     rejection::Rejection,
     source::Source,
-    state::{CommandResponse, ForcedAdvance, State, changed},
+    source_state::{ForcedAdvance, SourceState},
+    state::{CommandResponse, State, changed},
 };
 use crate::{
     checkpoint::Epoch,
@@ -54,33 +53,34 @@ impl Deref for SourceRecord {
     }
 }
 
+impl From<&SourceState> for SourceRecord {
+    fn from(source: &SourceState) -> Self {
+        Self {
+            source: source.definition.clone(),
+            wal: source.wal_guard,
+            log: source.log.clone(),
+        }
+    }
+}
+
 impl State {
     /// Returns a source with all its settings. The error lists the known sources.
     pub fn record(&self, name: &str) -> Result<SourceRecord, Rejection> {
-        self.source(name).map(|source| self.record_of(source))
+        let record = self.sources.get(name).map(SourceRecord::from);
+        record.ok_or_else(|| self.unknown(name))
     }
 
     /// Returns all sources with their settings, ordered by name.
     pub fn records(&self) -> impl Iterator<Item = SourceRecord> {
-        self.sources.values().map(|source| self.record_of(source))
-    }
-
-    fn record_of(&self, source: &Source) -> SourceRecord {
-        let wal = self.wal_wishes.get(&source.name).copied();
-        SourceRecord {
-            source: source.clone(),
-            wal: wal.unwrap_or_default(),
-            log: self.log_backend(&source.name).clone(),
-        }
+        self.sources.values().map(SourceRecord::from)
     }
 
     /// Returns the backend of a source's change log.
     #[must_use]
     pub fn log_backend(&self, name: &str) -> &LogBackend {
-        self.added_fifth
-            .logs
+        self.sources
             .get(name)
-            .unwrap_or(&LogBackend::Embedded)
+            .map_or(&LogBackend::Embedded, |source| &source.log)
     }
 
     /// Checks that source `name` may use `log` as its change log backend.
@@ -95,8 +95,8 @@ impl State {
         };
         self.require_protocol(protocol_for_log(log))?;
         let is_it = |other: &LogBackend| other.topic().is_some_and(|other| other.is_same(topic));
-        let mut others = self.added_fifth.logs.iter();
-        match others.find(|(other, log)| *other != name && is_it(log)) {
+        let mut others = self.sources.iter();
+        match others.find(|(other, source)| *other != name && is_it(&source.log)) {
             Some((other, _)) => Err(Rejection::LogTaken {
                 log: log.to_string(),
                 source_name: other.clone(),
@@ -126,15 +126,15 @@ impl State {
         }
         let added = self.add_source(source)?;
         let is_new = added == CommandResponse::Done || has_moved;
-        if is_new && log != LogBackend::Embedded {
-            self.added_fifth.logs.insert(name.clone(), log);
+        if is_new {
+            self.source_mut(&name)?.log = log;
         }
         // For an existing source, unset WAL settings keep the stored ones.
         if added == CommandResponse::Unchanged && wal == WalGuardOptions::default() {
             return Ok(changed(is_new));
         }
-        let output = self.set_wal_guard(&name, wal)?;
-        Ok(changed(is_new || output == CommandResponse::Done))
+        let response = self.set_wal_guard(&name, wal)?;
+        Ok(changed(is_new || response == CommandResponse::Done))
     }
 
     /// Checks that a source's change log may move to the backend `to`.
@@ -158,17 +158,14 @@ impl State {
         self.source_at(name, epoch)?;
         self.check_move(name, &to)?;
         if to == LogBackend::Embedded {
-            self.added_fifth.logs.remove(name);
             self.keep_on_owner(name, epoch, end)?;
         } else {
-            self.added_fifth.logs.insert(name.to_owned(), to);
             // From now on the topic is the source of truth, not the slot.
-            self.attested.remove(name);
+            self.source_mut(name)?.attested = None;
         }
+        self.source_mut(name)?.log = to;
         // The new epoch makes readers on other nodes locate the change log again.
-        let next = Epoch(epoch.0 + 1);
-        self.source_mut(name)?.epoch = next;
-        self.epochs.insert(name.to_owned(), next);
+        self.next_epoch(name)?;
         Ok(CommandResponse::Done)
     }
 
@@ -180,10 +177,11 @@ impl State {
         let Some(owner) = owner.map(|owner| owner.id).filter(|_| self.nodes.len() > 1) else {
             return Ok(());
         };
-        if let Some(missing_ranges) = self.added_fourth.missing_ranges.get_mut(name) {
+        let source = self.source_mut(name)?;
+        if let Some(missing_ranges) = &mut source.missing_ranges {
             missing_ranges.retain(|missing_range| missing_range.node != owner);
         }
-        self.attested.insert(name.to_owned(), end);
+        source.attested = Some(end);
         let forced_advance = ForcedAdvance {
             to: end.resume_lsn,
             reason: LOG_MOVED.to_owned(),
@@ -206,7 +204,7 @@ impl State {
 mod tests {
     use super::*;
     use crate::cluster::{
-        AddedFifth, Command, Proposal,
+        Command, Proposal,
         fixtures::{raise, remove_source, source, two_nodes},
     };
 
@@ -262,7 +260,7 @@ mod tests {
             add(&mut older, "shop", "embedded"),
             Ok(CommandResponse::Done)
         );
-        assert_eq!(older.added_fifth, AddedFifth::default(), "no trace");
+        assert_eq!(older.log_backend("shop"), &LogBackend::Embedded, "no trace");
         let mut state = two_nodes(5);
         assert_eq!(add(&mut state, "shop", SHOP), Ok(CommandResponse::Done));
         assert_eq!(
@@ -301,7 +299,7 @@ mod tests {
         let taken = add(&mut state, "audit", "pulsar+ssl://a,b/cdc/shop/changes").unwrap_err();
         assert!(taken.to_string().ends_with("source \"shop\""), "{taken}");
         state.apply(remove_source("shop")).unwrap();
-        assert_eq!(state.added_fifth, AddedFifth::default());
+        assert!(state.sources.is_empty());
         assert_eq!(add(&mut state, "audit", SHOP), Ok(CommandResponse::Done));
     }
 
@@ -334,7 +332,7 @@ mod tests {
         add(&mut state, "shop", "embedded").unwrap();
         let mut moved = state.clone();
         let log = SHOP.parse().unwrap();
-        moved.added_fifth.logs.insert("shop".to_owned(), log);
+        moved.source_mut("shop").unwrap().log = log;
         assert!(!moved.has_same_routes(&state));
     }
 }

@@ -3,7 +3,7 @@
 //! The change log is on the node that runs the agent. A single node holds every change log
 //! regardless of the recorded owner, because the node may have been renamed.
 
-use super::State;
+use super::{SourceState, State};
 use crate::checkpoint::Epoch;
 
 /// The location of a source's change log, relative to the local node.
@@ -70,14 +70,16 @@ impl State {
     /// owners, missing ranges and change log backends.
     #[must_use]
     pub fn has_same_routes(&self, other: &Self) -> bool {
-        let (sources, others) = (self.sources.iter(), other.sources.iter());
-        let epochs = sources.map(|(name, source)| (name, source.epoch));
-        let has_epochs = epochs.eq(others.map(|(name, source)| (name, source.epoch)));
-        let has_places = self.nodes == other.nodes && self.owners == other.owners;
-        has_epochs
-            && has_places
-            && self.added_fourth == other.added_fourth
-            && self.added_fifth == other.added_fifth
+        let is_same = |(this, other): (&SourceState, &SourceState)| {
+            this.epoch == other.epoch
+                && this.owner == other.owner
+                && this.log == other.log
+                && this.missing_ranges == other.missing_ranges
+        };
+        let mut pairs = self.sources.values().zip(other.sources.values());
+        self.nodes == other.nodes
+            && self.sources.keys().eq(other.sources.keys())
+            && pairs.all(is_same)
     }
 
     /// Returns whether a change log last written in `epoch` belongs to a removed source, even if a
@@ -88,9 +90,9 @@ impl State {
     /// state.
     #[must_use]
     pub fn is_former_log(&self, source: &str, epoch: Epoch) -> bool {
-        let newest = if self.sources.contains_key(source) {
+        let newest = if let Some(source) = self.sources.get(source) {
             // A change log with epoch 0 is empty.
-            self.since.get(source).filter(|_| epoch != Epoch(0))
+            source.added_in.as_ref().filter(|_| epoch != Epoch(0))
         } else {
             self.epochs.get(source)
         };

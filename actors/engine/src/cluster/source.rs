@@ -12,7 +12,7 @@ use crate::{checkpoint::Epoch, lsn::PgTime};
 const NAME_BYTES_MAX: usize = 63;
 
 /// A captured PostgreSQL database.
-#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Source {
     pub name: String,
     /// The stream that this source feeds. Consumers see only this name.

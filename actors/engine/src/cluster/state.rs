@@ -1,6 +1,6 @@
 //! The cluster state's data types and lookups.
 //!
-//! The larger types have their own modules ([`Source`], [`Replica`], [`Dump`]). The state changes
+//! The larger types have their own modules ([`SourceState`], [`Replica`], [`Dump`]). The state changes
 //! only through commands: see [`State::apply`].
 
 use std::{
@@ -20,75 +20,45 @@ use super::{
     rejection::Rejection,
     replica::Replica,
     source::Source,
-    upgrade::{CutoverPoint, Upgrade},
+    source_state::{Gap, SourceState},
+    upgrade::Upgrade,
 };
 use crate::{
     checkpoint::{Checkpoint, Epoch},
     dump::DumpId,
-    log::backend::LogBackend,
-    lsn::{Lsn, PgTime},
-    slot::{confirm, history::History, reader_choice::ReaderMode, wal_guard::WalGuardOptions},
+    lsn::PgTime,
 };
 
-/// The cluster state, replicated through Raft.
-#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+/// The cluster state, replicated through Raft. The node's store decides how it is encoded.
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct State {
-    /// All sources by name.
-    pub sources: BTreeMap<String, Source>,
-    /// The declared gaps of each source, oldest first.
-    pub gaps: BTreeMap<String, Vec<Gap>>,
-    /// The latest epoch of every source name that has ever existed.
-    pub epochs: BTreeMap<String, Epoch>,
-    /// All dump sources by name.
-    pub replicas: BTreeMap<String, Replica>,
-    /// Pauses between dump ranges, keyed by stream and consumer name.
-    pub cool_downs: BTreeMap<(String, String), Duration>,
-    /// The highest dump ID ever assigned.
-    pub last_dump: DumpId,
+    /// The committed protocol version, or 0 until it is first raised. See [`Self::protocol`].
+    pub raised_protocol: u32,
     /// All nodes by name.
     pub nodes: BTreeMap<String, Node>,
     /// The highest node ID ever assigned. The ID of a removed node is not reused.
     pub last_node: u64,
-    /// The node that runs each source's agent in the current epoch.
-    pub owners: BTreeMap<String, String>,
-    /// For each source, the position up to which everything is consumed, as last attested by its
-    /// agent.
-    pub attested: BTreeMap<String, confirm::Origin>,
+    /// All sources by name.
+    pub sources: BTreeMap<String, SourceState>,
+    /// The latest epoch of every source name that has ever existed.
+    pub epochs: BTreeMap<String, Epoch>,
     /// The owner node of every subscription that has sessions.
     pub subscription_owners: SubscriptionOwners,
-    /// The WAL retention settings of each source.
-    pub wal_wishes: BTreeMap<String, WalGuardOptions>,
-    /// The latest forced slot advance of each source.
-    pub forced_advances: BTreeMap<String, ForcedAdvance>,
     /// For each stream, the low watermark at the time when a consumer moved back or started below
     /// it.
     pub reached: BTreeMap<String, Checkpoint>,
-    /// The epoch of each source's name when the source was added. Data written in that epoch or
-    /// earlier belongs to a previous source with the same name.
-    pub since: BTreeMap<String, Epoch>,
-    /// All retained dumps. Not serialised with the rest: the store keeps one row per dump, and
-    /// writes only those whose `Arc` pointer changed.
-    #[serde(skip)]
+    /// Logical replicas by name.
+    pub followers: BTreeMap<String, Follower>,
+    /// All dump sources by name.
+    pub replicas: BTreeMap<String, Replica>,
+    /// The rate limit of each dump source, in row bytes per second. No entry means unlimited.
+    pub replica_rates: BTreeMap<String, u64>,
+    /// All retained dumps. The store writes only those whose `Arc` pointer changed.
     pub dumps: BTreeMap<DumpId, Arc<Dump>>,
-    /// State added by protocol version 2. Stored in a separate row, which does not exist while the
-    /// cluster has version 1 nodes.
-    #[serde(skip)]
-    pub added: Added,
-    /// State added by protocol version 3, stored in a separate row.
-    #[serde(skip)]
-    pub added_third: AddedThird,
-    /// State added by protocol version 4, stored in a separate row.
-    #[serde(skip)]
-    pub added_fourth: AddedFourth,
-    /// State added by protocol version 5, stored in a separate row.
-    #[serde(skip)]
-    pub added_fifth: AddedFifth,
-    /// State added by protocol version 6, stored in a separate row.
-    #[serde(skip)]
-    pub added_sixth: AddedSixth,
-    /// State added by protocol version 7, stored in a separate row.
-    #[serde(skip)]
-    pub added_seventh: AddedSeventh,
+    /// The highest dump ID ever assigned.
+    pub last_dump: DumpId,
+    /// Pauses between dump ranges, keyed by stream and consumer name.
+    pub cool_downs: BTreeMap<(String, String), Duration>,
 }
 
 /// A node of the cluster.
@@ -101,100 +71,6 @@ pub struct Node {
     /// The `host:port` that clients and peers connect to.
     pub address: String,
     pub joined_at: PgTime,
-}
-
-/// A declared range of lost changes in a stream.
-#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
-pub struct Gap {
-    /// Changes after this position may be missing.
-    pub from: Lsn,
-    /// Changes before this position may be missing; `None` while the end is not known.
-    pub to: Option<Lsn>,
-    /// A stable reason code, such as `slot_lost`.
-    pub reason: String,
-    pub declared_at: PgTime,
-}
-
-/// A range of changes that were captured but are missing from one node's change log.
-#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
-pub struct MissingRange {
-    /// ID of the node whose change log lacks the range.
-    pub node: u64,
-    /// Checkpoint of the gap entry that marks the range in that change log. It is the last entry
-    /// before the changes resume.
-    pub until: Checkpoint,
-    /// The gap reason to report if no node has the changes any more. `None` if only a consumer that
-    /// seeks backwards can reach the range. That consumer is then rejected.
-    pub reason: Option<String>,
-}
-
-impl MissingRange {
-    /// Returns the LSN at which the change log resumes after the range.
-    #[must_use]
-    pub const fn end(&self) -> Lsn {
-        Lsn(self.until.lsn.0.saturating_add(1))
-    }
-}
-
-/// A deliberate advance of a slot past changes that consumers may not have received.
-#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
-pub struct ForcedAdvance {
-    /// The LSN to which the slot was advanced.
-    pub to: Lsn,
-    /// The gap reason reported to consumers that missed changes before `to`.
-    pub reason: String,
-}
-
-/// State added by protocol version 2, including the committed version itself.
-#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
-pub struct Added {
-    /// The committed protocol version. 0 until the version is first raised.
-    pub protocol: u32,
-    /// OID of the publication that each source is captured with.
-    pub publications: BTreeMap<String, u32>,
-    /// The rate limit of each dump source, in row bytes per second. No entry means unlimited.
-    pub replica_rates: BTreeMap<String, u64>,
-}
-
-/// State added by protocol version 3.
-#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
-pub struct AddedThird {
-    /// The server history that each source is read from. A source has no entry until its agent
-    /// records one.
-    pub histories: BTreeMap<String, History>,
-}
-
-/// State added by protocol version 4.
-#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
-pub struct AddedFourth {
-    /// The missing ranges of each source, oldest first. A source without any has no entry.
-    pub missing_ranges: BTreeMap<String, Vec<MissingRange>>,
-}
-
-/// State added by protocol version 5.
-#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
-pub struct AddedFifth {
-    /// The change log backend of each source. No entry means the embedded change log on the agent's
-    /// node.
-    pub logs: BTreeMap<String, LogBackend>,
-}
-
-/// State added by protocol version 6.
-#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
-pub struct AddedSixth {
-    /// Logical replicas by name.
-    pub followers: BTreeMap<String, Follower>,
-    /// Unfinished upgrades by source name.
-    pub upgrades: BTreeMap<String, Upgrade>,
-    /// For each source, the point at which its change log last switched to another database.
-    pub seams: BTreeMap<String, CutoverPoint>,
-}
-
-/// State added by protocol version 7.
-#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
-pub struct AddedSeventh {
-    /// The reader mode of each source. No entry means the node's configuration applies.
-    pub readers: BTreeMap<String, ReaderMode>,
 }
 
 /// The owner node of every subscription that has sessions. Copy-on-write, because every Raft entry
@@ -245,12 +121,40 @@ impl State {
     /// Finds the source that feeds a stream.
     #[must_use]
     pub fn source_of_stream(&self, stream: &str) -> Option<&Source> {
-        self.sources.values().find(|source| source.stream == stream)
+        self.definitions().find(|source| source.stream == stream)
     }
 
     /// Looks up a source. The error lists the known sources.
     pub fn source(&self, name: &str) -> Result<&Source, Rejection> {
-        self.sources.get(name).ok_or_else(|| self.unknown(name))
+        self.definition(name).ok_or_else(|| self.unknown(name))
+    }
+
+    #[must_use]
+    pub fn definition(&self, name: &str) -> Option<&Source> {
+        self.sources.get(name).map(|source| &source.definition)
+    }
+
+    /// Returns the definitions of all sources, ordered by name.
+    pub fn definitions(&self) -> impl Iterator<Item = &Source> {
+        self.sources.values().map(|source| &source.definition)
+    }
+
+    /// Returns the declared gaps of a source, oldest first.
+    #[must_use]
+    pub fn gaps(&self, name: &str) -> &[Gap] {
+        self.sources.get(name).map_or(&[], |source| &source.gaps)
+    }
+
+    /// Returns the name of each source that has an owner, with the owner's name.
+    pub fn owners(&self) -> impl Iterator<Item = (&String, &String)> {
+        let sources = self.sources.iter();
+        sources.filter_map(|(name, source)| Some((name, source.owner.as_ref()?)))
+    }
+
+    /// Returns the unfinished upgrades with the names of their sources.
+    pub fn upgrades(&self) -> impl Iterator<Item = (&String, &Upgrade)> {
+        let sources = self.sources.iter();
+        sources.filter_map(|(name, source)| Some((name, source.upgrade.as_ref()?)))
     }
 
     /// Looks up a source and checks that `epoch` is current. This fences agents that have been
@@ -283,7 +187,7 @@ impl State {
         }
     }
 
-    pub(super) fn source_mut(&mut self, name: &str) -> Result<&mut Source, Rejection> {
+    pub(super) fn source_mut(&mut self, name: &str) -> Result<&mut SourceState, Rejection> {
         // Build the list of all source names only if the error needs it.
         let known = if self.sources.contains_key(name) {
             String::new()
@@ -298,17 +202,26 @@ impl State {
             })
     }
 
+    /// Starts the next epoch of a source, which fences its current agent.
+    pub(super) fn next_epoch(&mut self, name: &str) -> Result<Epoch, Rejection> {
+        let source = &mut self.source_mut(name)?.definition;
+        source.epoch.0 += 1;
+        let epoch = source.epoch;
+        self.epochs.insert(name.to_owned(), epoch);
+        Ok(epoch)
+    }
+
     /// Returns the node that runs a source's agent; `None` before the first assignment and after
     /// its owner was removed.
     #[must_use]
     pub fn owner(&self, source: &str) -> Option<&str> {
-        self.owners.get(source).map(String::as_str)
+        self.sources.get(source)?.owner.as_deref()
     }
 
     /// Returns the cluster's committed protocol version.
     #[must_use]
     pub fn protocol(&self) -> u32 {
-        self.added.protocol.max(PROTOCOL_BASE)
+        self.raised_protocol.max(PROTOCOL_BASE)
     }
 
     /// Checks that the committed protocol version is at least `wanted`.

@@ -147,12 +147,12 @@ fn a_gap_is_declared_once_and_bounded() {
     assert_eq!(state.apply(gap(1, None)), Ok(CommandResponse::Unchanged));
     assert_eq!(state.apply(gap(1, Some(9))), Ok(CommandResponse::Done));
     assert_eq!(state.apply(gap(1, None)), Ok(CommandResponse::Unchanged));
-    assert_eq!(state.gaps["shop"][0].to, Some(Lsn(9)));
+    assert_eq!(state.gaps("shop")[0].to, Some(Lsn(9)));
     for from in 2..2_000 {
         state.apply(gap(from, None)).unwrap();
     }
-    assert_eq!(state.gaps["shop"].len(), GAPS_MAX);
-    assert_eq!(state.gaps["shop"][GAPS_MAX - 1].from, Lsn(1_999));
+    assert_eq!(state.gaps("shop").len(), GAPS_MAX);
+    assert_eq!(state.gaps("shop")[GAPS_MAX - 1].from, Lsn(1_999));
 }
 
 #[test]
@@ -171,9 +171,15 @@ fn gaps_are_bounded_over_all_sources() {
     }
     add(&mut state, source("quiet")).unwrap();
     assert_eq!(declare(&mut state, "quiet", 7), Ok(CommandResponse::Done));
-    let total = |state: &State| state.gaps.values().map(Vec::len).sum::<usize>();
+    let total = |state: &State| {
+        state
+            .sources
+            .values()
+            .map(|it| it.gaps.len())
+            .sum::<usize>()
+    };
     assert_eq!(total(&state), GAPS_TOTAL_MAX);
-    assert_eq!(state.gaps["quiet"].len(), 1, "the loud ones pay");
+    assert_eq!(state.gaps("quiet").len(), 1, "the loud ones pay");
     declare(&mut state, "quiet", 8).unwrap();
     assert_eq!(total(&state), GAPS_TOTAL_MAX);
 }

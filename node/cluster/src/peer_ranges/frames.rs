@@ -402,7 +402,7 @@ mod tests {
         received.push(bytes);
         match received.take().unwrap() {
             Some(RangeResponse::Rows(arrived)) => {
-                assert_eq!(arrived.bytes.as_ptr(), sent.bytes.as_ptr())
+                assert_eq!(arrived.bytes.as_ptr(), sent.bytes.as_ptr());
             }
             other => panic!("{other:?}"),
         }

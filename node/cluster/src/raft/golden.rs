@@ -223,12 +223,12 @@ fn rows(store: &Store) -> Vec<(String, Vec<u8>)> {
             Row::Dump(..) => "dump",
             Row::DumpTable(..) => "dump_table",
             Row::CachedResponse(..) => "answered",
-            Row::Added(..) => "added",
-            Row::AddedThird(..) => "added_third",
-            Row::AddedFourth(..) => "added_fourth",
-            Row::AddedFifth(..) => "added_fifth",
-            Row::AddedSixth(..) => "added_sixth",
-            Row::AddedSeventh(..) => "added_seventh",
+            Row::Publications(..) => "added",
+            Row::Histories(..) => "added_third",
+            Row::MissingRanges(..) => "added_fourth",
+            Row::Logs(..) => "added_fifth",
+            Row::Followers(..) => "added_sixth",
+            Row::Readers(..) => "added_seventh",
         };
         written.push((kind.to_owned(), to_bytes(&row).unwrap()));
         Ok::<_, crate::store::StoreError>(())

@@ -147,7 +147,7 @@ impl RaftConsensus {
                 ended.send_replace(Some(ending.await));
             }),
             spawn(TaskKind::Raft, "attend", async move {
-                attending.watch_leaders().await
+                attending.watch_leaders().await;
             }),
             spawn(TaskKind::Raft, "members", async move {
                 keeping.reconcile_members().await;

@@ -84,7 +84,7 @@ impl Holders for SourceHolders {
         let is_declared = {
             let state = consensus.state();
             let state = state.borrow();
-            let mut gaps = state.gaps.get(source).into_iter().flatten();
+            let mut gaps = state.gaps(source).iter();
             gaps.any(|gap| gap.to == Some(end))
         };
         if is_declared {

@@ -11,7 +11,8 @@ use super::{
     MetaKey, Store, StoreError, dumps,
     error::failed,
     format, meta,
-    tables::{CURSORS, RESPONSES, STATE, STATE_KEY},
+    state_rows::StateRows,
+    tables::{CURSORS, RESPONSES},
     value::encode,
 };
 
@@ -27,8 +28,9 @@ pub(crate) struct Batch {
 /// The rows that a batch writes or removes.
 #[derive(Default)]
 struct Changes {
-    state: Option<Vec<u8>>,
-    added: Option<format::AddedRows>,
+    state: Option<StateRows>,
+    /// The new store version, if the batch raised the protocol version.
+    version: Option<u32>,
     dumps: dumps::Changes,
     cursors: Vec<(SubscriptionId, Option<Vec<u8>>)>,
     responses: Vec<(u64, Vec<u8>)>,
@@ -53,15 +55,15 @@ impl Store {
         };
         let is_new = !Arc::ptr_eq(&before, &after);
         if is_new {
-            let state = encode(&*after)?;
-            self.inner.record_state_size(state.len());
+            let state = StateRows::between(&before, &after)?;
+            self.inner.record_state_size(state.base.len());
             changes.state = Some(state);
             changes.dumps = dumps::changes(&before, &after)?;
-            changes.added = format::added_rows(&before, &after)?;
         }
         // Sync a protocol upgrade immediately. From now on an older binary must not use the file,
         // even if the node is killed.
         let is_raised = before.protocol() != after.protocol();
+        changes.version = is_raised.then(|| format::version_of(&after));
         let durability = if is_raised {
             Durability::Immediate
         } else {
@@ -98,11 +100,10 @@ impl Changes {
 
 fn write(transaction: &WriteTransaction, changes: &Changes) -> Result<(), redb::Error> {
     if let Some(state) = &changes.state {
-        let mut table = transaction.open_table(STATE)?;
-        table.insert(STATE_KEY, state.as_slice())?;
+        state.write(transaction)?;
     }
-    if let Some(added) = &changes.added {
-        format::write_added(transaction, added)?;
+    if let Some(version) = changes.version {
+        format::write_version(transaction, version)?;
     }
     dumps::write(transaction, &changes.dumps)?;
     if !changes.cursors.is_empty() {

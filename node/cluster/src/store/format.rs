@@ -32,11 +32,9 @@ use serde::{Deserialize, Serialize, de::DeserializeOwned};
 use super::{
     StoreError, dumps,
     error::failed,
-    tables::{
-        self, ADDED_FIFTH_KEY, ADDED_FOURTH_KEY, ADDED_KEY, ADDED_SEVENTH_KEY, ADDED_SIXTH_KEY,
-        ADDED_THIRD_KEY, CURSORS, FORMAT_KEY, META, RESPONSES, STATE, STATE_KEY,
-    },
-    value::{decode, encode},
+    state_rows::{BASE_KEY, BaseRow, VersionedRow, encode_base},
+    tables::{self, CURSORS, FORMAT_KEY, META, RESPONSES, STATE},
+    value::decode,
 };
 
 /// The cluster state in store version 1.
@@ -47,7 +45,7 @@ pub(super) struct StateV1 {
     pub(super) epochs: BTreeMap<String, Epoch>,
 }
 
-impl From<StateV1> for State {
+impl From<StateV1> for BaseRow {
     fn from(old: StateV1) -> Self {
         Self {
             sources: old.sources,
@@ -69,7 +67,7 @@ pub(super) struct StateV2 {
     pub(super) last_dump: DumpId,
 }
 
-impl From<StateV2> for State {
+impl From<StateV2> for BaseRow {
     fn from(old: StateV2) -> Self {
         Self {
             sources: old.sources,
@@ -96,7 +94,7 @@ pub(super) struct StateV3 {
     pub(super) owners: BTreeMap<String, String>,
 }
 
-impl From<StateV3> for State {
+impl From<StateV3> for BaseRow {
     fn from(old: StateV3) -> Self {
         let ids = old.nodes.values().map(|node| node.id);
         Self {
@@ -130,7 +128,7 @@ pub(super) struct StateV4 {
     pub(super) subscription_owners: SubscriptionOwners,
 }
 
-impl From<StateV4> for State {
+impl From<StateV4> for BaseRow {
     fn from(old: StateV4) -> Self {
         Self {
             sources: old.sources,
@@ -173,7 +171,7 @@ pub(super) fn read_or_create(
     };
     let wanted = version_of(&state);
     if found != Some(wanted) {
-        let bytes = encode(&state)?;
+        let bytes = encode_base(&state)?;
         migrate(&transaction, &bytes, wanted).map_err(failed)?;
     }
     let agreed = read(&transaction, state)?;
@@ -184,56 +182,6 @@ pub(super) fn read_or_create(
 /// Returns the store version in which a state is saved.
 pub(super) fn version_of(state: &State) -> u32 {
     formats::store_of(state.protocol())
-}
-
-/// The rows for state that later protocol versions added.
-#[derive(Debug)]
-pub(super) struct AddedRows {
-    /// The store version of a file with these rows.
-    version: u32,
-    rows: Vec<(&'static str, Vec<u8>)>,
-}
-
-/// Returns the added rows that differ between two states, or `None` if there are none.
-pub(super) fn added_rows(before: &State, after: &State) -> Result<Option<AddedRows>, StoreError> {
-    let (known, version) = (version_of(before), version_of(after));
-    // A row exists from the moment its protocol version is committed, even if it is empty.
-    let is_due = |since: u32, is_other: bool| {
-        let since = formats::store_of(since);
-        version >= since && (known < since || is_other)
-    };
-    let mut rows = Vec::new();
-    if is_due(2, before.added != after.added) {
-        rows.push((ADDED_KEY, encode(&after.added)?));
-    }
-    if is_due(3, before.added_third != after.added_third) {
-        rows.push((ADDED_THIRD_KEY, encode(&after.added_third)?));
-    }
-    if is_due(4, before.added_fourth != after.added_fourth) {
-        rows.push((ADDED_FOURTH_KEY, encode(&after.added_fourth)?));
-    }
-    if is_due(5, before.added_fifth != after.added_fifth) {
-        rows.push((ADDED_FIFTH_KEY, encode(&after.added_fifth)?));
-    }
-    if is_due(6, before.added_sixth != after.added_sixth) {
-        rows.push((ADDED_SIXTH_KEY, encode(&after.added_sixth)?));
-    }
-    if is_due(7, before.added_seventh != after.added_seventh) {
-        rows.push((ADDED_SEVENTH_KEY, encode(&after.added_seventh)?));
-    }
-    Ok((!rows.is_empty()).then_some(AddedRows { version, rows }))
-}
-
-/// Writes the added rows, together with the store version that includes them.
-pub(super) fn write_added(
-    transaction: &WriteTransaction,
-    added: &AddedRows,
-) -> Result<(), redb::Error> {
-    for (key, row) in &added.rows {
-        let mut state = transaction.open_table(STATE)?;
-        state.insert(*key, row.as_slice())?;
-    }
-    write_version(transaction, added.version)
 }
 
 pub(super) fn write_version(
@@ -268,35 +216,22 @@ pub(super) fn read_state(
         2 => read_as::<StateV2>(transaction),
         3 => read_as::<StateV3>(transaction),
         4 => read_as::<StateV4>(transaction),
-        _ => read_as::<State>(transaction),
+        _ => read_as::<BaseRow>(transaction),
     }
 }
 
 /// Reads the state, decoding it as `T`. A file from before dumps existed has no dump rows.
-fn read_as<T: Default + DeserializeOwned + Into<State>>(
+fn read_as<T: Default + DeserializeOwned + Into<BaseRow>>(
     transaction: &WriteTransaction,
 ) -> Result<State, StoreError> {
     let value = |key| state_value(transaction, key).map_err(failed);
-    let kept: T = value(STATE_KEY)?.map_or_else(|| Ok(T::default()), |bytes| decode(&bytes))?;
-    let mut state = kept.into();
+    let kept: T = value(BASE_KEY)?.map_or_else(|| Ok(T::default()), |bytes| decode(&bytes))?;
+    let mut state = State::from(kept.into());
     state.dumps = dumps::read(transaction)?;
-    if let Some(added) = value(ADDED_KEY)? {
-        state.added = decode(&added)?;
-    }
-    if let Some(added) = value(ADDED_THIRD_KEY)? {
-        state.added_third = decode(&added)?;
-    }
-    if let Some(added) = value(ADDED_FOURTH_KEY)? {
-        state.added_fourth = decode(&added)?;
-    }
-    if let Some(added) = value(ADDED_FIFTH_KEY)? {
-        state.added_fifth = decode(&added)?;
-    }
-    if let Some(added) = value(ADDED_SIXTH_KEY)? {
-        state.added_sixth = decode(&added)?;
-    }
-    if let Some(added) = value(ADDED_SEVENTH_KEY)? {
-        state.added_seventh = decode(&added)?;
+    for row in VersionedRow::ALL {
+        if let Some(bytes) = value(row.key())? {
+            row.decode_into(&bytes, &mut state)?;
+        }
     }
     Ok(state)
 }
@@ -311,7 +246,7 @@ fn state_value(transaction: &WriteTransaction, key: &str) -> Result<Option<Vec<u
 /// Other rows are kept.
 fn migrate(transaction: &WriteTransaction, state: &[u8], version: u32) -> Result<(), redb::Error> {
     write_version(transaction, version)?;
-    transaction.open_table(STATE)?.insert(STATE_KEY, state)?;
+    transaction.open_table(STATE)?.insert(BASE_KEY, state)?;
     tables::create(transaction)
 }
 

@@ -13,7 +13,8 @@ use super::{
     MetaKey, Store, StoreError,
     error::failed,
     meta::{read_meta, write_meta},
-    tables::{LOG, RAFT_META, STATE, STATE_KEY},
+    state_rows::StateRows,
+    tables::{LOG, RAFT_META},
     value::{decode, encode},
 };
 
@@ -113,9 +114,10 @@ impl Store {
             state.nodes.insert(node.name.clone(), node);
             Arc::new(state)
         });
-        let bytes = state.as_deref().map(encode).transpose()?;
+        let changes = |after| StateRows::between(&agreed.state, after);
+        let rows = state.as_deref().map(changes).transpose()?;
         self.inner.write(Durability::Immediate, |transaction| {
-            write_first(transaction, bytes.as_deref(), &marks).map_err(failed)
+            write_first(transaction, rows.as_ref(), &marks).map_err(failed)
         })?;
         if let Some(state) = state {
             agreed.state = Arc::clone(&state);
@@ -135,11 +137,11 @@ impl Store {
     ) -> Result<(), StoreError> {
         let mut marks = marks.to_vec();
         marks.push((MetaKey::Identity, encode(identity)?));
-        let bytes = encode(&state)?;
         let mut agreed = self.inner.replicated();
+        let rows = StateRows::between(&agreed.state, &state)?;
         self.inner.write(Durability::Immediate, |transaction| {
             write_one(transaction, &LogWrite::Purge(last)).map_err(failed)?;
-            write_first(transaction, Some(&bytes), &marks).map_err(failed)
+            write_first(transaction, Some(&rows), &marks).map_err(failed)
         })?;
         agreed.state = Arc::new(state);
         self.inner.publish(Arc::clone(&agreed.state));
@@ -183,12 +185,11 @@ impl Store {
 
 fn write_first(
     transaction: &WriteTransaction,
-    state: Option<&[u8]>,
+    state: Option<&StateRows>,
     marks: &[(MetaKey, Vec<u8>)],
 ) -> Result<(), redb::Error> {
-    if let Some(bytes) = state {
-        let mut table = transaction.open_table(STATE)?;
-        table.insert(STATE_KEY, bytes)?;
+    if let Some(rows) = state {
+        rows.write(transaction)?;
     }
     write_meta(transaction, marks)
 }

@@ -9,11 +9,8 @@ use super::{
     MetaKey, Store, StoreError,
     error::failed,
     format, meta,
-    tables::{
-        ADDED_FIFTH_KEY, ADDED_FOURTH_KEY, ADDED_KEY, ADDED_SEVENTH_KEY, ADDED_SIXTH_KEY,
-        ADDED_THIRD_KEY, CURSORS, DUMP_TABLES, DUMPS, RESPONSES, STATE, STATE_KEY,
-    },
-    value::encode,
+    state_rows::{BASE_KEY, VersionedRow, encode_base},
+    tables::{CURSORS, DUMP_TABLES, DUMPS, RESPONSES, STATE},
 };
 
 /// A row of the replicated state.
@@ -29,18 +26,13 @@ pub(crate) enum Row {
     DumpTable((u64, u32), Vec<u8>),
     /// The stored response to a recent request, for deduplication.
     CachedResponse(u64, Vec<u8>),
-    /// The state that protocol version 2 added. Absent in earlier versions.
-    Added(Vec<u8>),
-    /// The state that protocol version 3 added. Absent in earlier versions.
-    AddedThird(Vec<u8>),
-    /// The state that protocol version 4 added. Absent in earlier versions.
-    AddedFourth(Vec<u8>),
-    /// The state that protocol version 5 added. Absent in earlier versions.
-    AddedFifth(Vec<u8>),
-    /// The state that protocol version 6 added. Absent in earlier versions.
-    AddedSixth(Vec<u8>),
-    /// The state that protocol version 7 added. Absent in earlier versions.
-    AddedSeventh(Vec<u8>),
+    // The rows of `VersionedRow`.
+    Publications(Vec<u8>),
+    Histories(Vec<u8>),
+    MissingRanges(Vec<u8>),
+    Logs(Vec<u8>),
+    Followers(Vec<u8>),
+    Readers(Vec<u8>),
 }
 
 /// A consistent read view of the store, unaffected by later writes.
@@ -75,14 +67,14 @@ impl Store {
             let state = format::read_state(transaction, version)?;
             let kept = format::version_of(&state);
             if version != kept {
-                let bytes = encode(&state)?;
+                let bytes = encode_base(&state)?;
                 write_state(transaction, &bytes).map_err(failed)?;
             }
             format::write_version(transaction, kept).map_err(failed)?;
             format::read(transaction, state)
         })?;
         let state = Arc::clone(&agreed.state);
-        self.inner.record_state_size(encode(&*state)?.len());
+        self.inner.record_state_size(encode_base(&state)?.len());
         *self.inner.replicated() = agreed;
         self.inner.publish(state);
         self.inner.cursor_moves.send_modify(|number| *number += 1);
@@ -91,7 +83,7 @@ impl Store {
 }
 
 fn write_state(transaction: &WriteTransaction, bytes: &[u8]) -> Result<(), redb::Error> {
-    transaction.open_table(STATE)?.insert(STATE_KEY, bytes)?;
+    transaction.open_table(STATE)?.insert(BASE_KEY, bytes)?;
     Ok(())
 }
 
@@ -108,22 +100,52 @@ fn write(transaction: &WriteTransaction, rows: &[Row]) -> Result<(), redb::Error
     tables.retain(|_, _| false)?;
     for row in rows {
         match row {
-            Row::State(bytes) => drop(state.insert(STATE_KEY, bytes.as_slice())?),
+            Row::State(bytes) => drop(state.insert(BASE_KEY, bytes.as_slice())?),
             Row::Cursor(stream, consumer, bytes) => {
                 drop(cursors.insert((stream.as_str(), consumer.as_str()), bytes.as_slice())?);
             }
             Row::Dump(id, bytes) => drop(dumps.insert(id, bytes.as_slice())?),
             Row::DumpTable(key, bytes) => drop(tables.insert(key, bytes.as_slice())?),
             Row::CachedResponse(place, bytes) => drop(answered.insert(place, bytes.as_slice())?),
-            Row::Added(bytes) => drop(state.insert(ADDED_KEY, bytes.as_slice())?),
-            Row::AddedThird(bytes) => drop(state.insert(ADDED_THIRD_KEY, bytes.as_slice())?),
-            Row::AddedFourth(bytes) => drop(state.insert(ADDED_FOURTH_KEY, bytes.as_slice())?),
-            Row::AddedFifth(bytes) => drop(state.insert(ADDED_FIFTH_KEY, bytes.as_slice())?),
-            Row::AddedSixth(bytes) => drop(state.insert(ADDED_SIXTH_KEY, bytes.as_slice())?),
-            Row::AddedSeventh(bytes) => drop(state.insert(ADDED_SEVENTH_KEY, bytes.as_slice())?),
+            Row::Publications(bytes) => {
+                drop(state.insert(VersionedRow::Publications.key(), bytes.as_slice())?);
+            }
+            Row::Histories(bytes) => {
+                drop(state.insert(VersionedRow::Histories.key(), bytes.as_slice())?);
+            }
+            Row::MissingRanges(bytes) => {
+                drop(state.insert(VersionedRow::MissingRanges.key(), bytes.as_slice())?);
+            }
+            Row::Logs(bytes) => drop(state.insert(VersionedRow::Logs.key(), bytes.as_slice())?),
+            Row::Followers(bytes) => {
+                drop(state.insert(VersionedRow::Followers.key(), bytes.as_slice())?);
+            }
+            Row::Readers(bytes) => {
+                drop(state.insert(VersionedRow::Readers.key(), bytes.as_slice())?);
+            }
         }
     }
     Ok(())
+}
+
+/// Wraps a value of the state table. An unknown key is an error, because a snapshot would carry the
+/// value under a different key.
+fn state_row(key: &str, bytes: Vec<u8>) -> Result<Row, StoreError> {
+    if key == BASE_KEY {
+        return Ok(Row::State(bytes));
+    }
+    let row = VersionedRow::ALL.into_iter().find(|row| row.key() == key);
+    let row = row.ok_or_else(|| StoreError::Damaged {
+        what: format!("the cluster state has an unknown row \"{key}\""),
+    })?;
+    Ok(match row {
+        VersionedRow::Publications => Row::Publications(bytes),
+        VersionedRow::Histories => Row::Histories(bytes),
+        VersionedRow::MissingRanges => Row::MissingRanges(bytes),
+        VersionedRow::Logs => Row::Logs(bytes),
+        VersionedRow::Followers => Row::Followers(bytes),
+        VersionedRow::Readers => Row::Readers(bytes),
+    })
 }
 
 impl View {
@@ -156,15 +178,7 @@ impl View {
                 }
             };
         }
-        each_of!(STATE, |key, value| match key {
-            STATE_KEY => Row::State(value),
-            ADDED_KEY => Row::Added(value),
-            ADDED_THIRD_KEY => Row::AddedThird(value),
-            ADDED_FOURTH_KEY => Row::AddedFourth(value),
-            ADDED_FIFTH_KEY => Row::AddedFifth(value),
-            ADDED_SIXTH_KEY => Row::AddedSixth(value),
-            _ => Row::AddedSeventh(value),
-        });
+        each_of!(STATE, |key, value| state_row(key, value)?);
         each_of!(CURSORS, |key, value| Row::Cursor(
             key.0.to_owned(),
             key.1.to_owned(),

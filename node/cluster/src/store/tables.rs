@@ -9,27 +9,6 @@ pub(super) const FORMAT_KEY: &str = "format";
 /// The cluster state: one base row, and one row for the additions of each later protocol version.
 pub(super) const STATE: TableDefinition<'_, &str, &[u8]> = TableDefinition::new("state");
 
-/// The key of the base row.
-pub(super) const STATE_KEY: &str = "cluster";
-
-/// The key of protocol version 2's additions. Present from store version 6 on.
-pub(super) const ADDED_KEY: &str = "cluster.added";
-
-/// The key of protocol version 3's additions. Present from store version 7 on.
-pub(super) const ADDED_THIRD_KEY: &str = "cluster.added.3";
-
-/// The key of protocol version 4's additions. Present from store version 8 on.
-pub(super) const ADDED_FOURTH_KEY: &str = "cluster.added.4";
-
-/// The key of protocol version 5's additions. Present from store version 9 on.
-pub(super) const ADDED_FIFTH_KEY: &str = "cluster.added.5";
-
-/// The key of protocol version 6's additions. Present from store version 10 on.
-pub(super) const ADDED_SIXTH_KEY: &str = "cluster.added.6";
-
-/// The key of protocol version 7's additions. Present from store version 11 on.
-pub(super) const ADDED_SEVENTH_KEY: &str = "cluster.added.7";
-
 /// The committed position of each subscription, keyed by stream and consumer.
 pub(super) const CURSORS: TableDefinition<'_, (&str, &str), &[u8]> =
     TableDefinition::new("cursors");
@@ -45,7 +24,7 @@ pub(super) const DUMP_TABLES: TableDefinition<'_, (u64, u32), &[u8]> =
 /// This node's Raft log, keyed by index.
 pub(super) const LOG: TableDefinition<'_, u64, &[u8]> = TableDefinition::new("raft_log");
 
-/// Per-node metadata values. See [`Mark`](super::marks::Mark).
+/// Per-node metadata values. See [`MetaKey`](super::meta::MetaKey).
 pub(super) const RAFT_META: TableDefinition<'_, &str, &[u8]> = TableDefinition::new("raft");
 
 /// Creates any missing tables.

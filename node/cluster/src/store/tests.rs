@@ -16,6 +16,7 @@ use redb::Database;
 
 use super::{
     format::{StateV1, StateV2, StateV4},
+    state_rows::BaseRow,
     tables::{FORMAT_KEY, META},
     *,
 };

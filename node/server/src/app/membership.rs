@@ -49,7 +49,7 @@ pub(super) fn start_cluster_tasks(
     part.push(run_until(stop, "full disk", telling));
     let (sources, readable) = (Arc::clone(&context.sources), context.dumps.readable());
     let telling = async move { sources.report_readable_replicas(readable).await };
-    part.push(run_until(stop, "reach of dumps", telling));
+    part.push(run_until(stop, "dump source reachability", telling));
     let (consensus, others) = (Arc::clone(&context.consensus), context.others.clone());
     let telling = readers::notify_controller(consensus, book.clone(), others);
     part.push(run_until(stop, "readers", telling));

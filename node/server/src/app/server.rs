@@ -100,7 +100,7 @@ pub(super) async fn serve(
         guard,
         watching,
     } = credentials.clone();
-    let signs = heartbeat_router(&guard, context);
+    let heartbeats = heartbeat_router(&guard, context);
     let capture = context.capture();
     let admin = AdminServer::new(admin);
     let admin = admin.max_decoding_message_size(ADMIN_REQUEST_BYTES_MAX);
@@ -137,16 +137,16 @@ pub(super) async fn serve(
         grpc::serve("grpc", router, incoming.boxed(), stop).await;
         drop(watching);
     });
-    let signs = thread.spawn(TaskKind::Server, "signs of life", async move {
+    let heartbeats = thread.spawn(TaskKind::Server, "heartbeats", async move {
         grpc::serve(
-            "signs of life",
-            signs,
+            "heartbeats",
+            heartbeats,
             acceptor.heartbeat_connections(vital).boxed(),
             stopped,
         )
         .await;
     });
-    Ok((address, health, [task, signs]))
+    Ok((address, health, [task, heartbeats]))
 }
 
 /// The services that run on the heartbeat thread.

@@ -160,7 +160,7 @@ fn compare(events: &Events, old: &State, new: &State) {
     {
         events.record(EventKind::NodeLeft, name, format!("{name} was removed"));
     }
-    for (source, owner) in &new.owners {
+    for (source, owner) in new.owners() {
         let before = old.owner(source);
         // A restarted agent gets a new epoch on the same node, which is not a move.
         if before != Some(owner.as_str()) {
@@ -181,7 +181,7 @@ fn track_failovers(
     now: Instant,
 ) {
     coming.retain(|source, _| new.owner(source) == Some(node));
-    for (source, owner) in new.owners.iter().filter(|(_, owner)| *owner == node) {
+    for (source, owner) in new.owners().filter(|(_, owner)| *owner == node) {
         let before = old.owner(source).filter(|before| before != owner);
         if let Some(from) = before {
             let from = from.to_owned();
@@ -192,14 +192,20 @@ fn track_failovers(
 
 #[cfg(test)]
 mod tests {
+    use pgcapture_engine::cluster::SourceState;
+
     use super::*;
 
     fn owned(owners: &[(&str, &str)]) -> State {
-        let owners = owners.iter();
+        let source = |(name, node): &(&str, &str)| {
+            let source = SourceState {
+                owner: Some((*node).to_owned()),
+                ..SourceState::default()
+            };
+            ((*name).to_owned(), source)
+        };
         State {
-            owners: owners
-                .map(|(source, node)| ((*source).to_owned(), (*node).to_owned()))
-                .collect(),
+            sources: owners.iter().map(source).collect(),
             ..State::default()
         }
     }

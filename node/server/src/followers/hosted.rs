@@ -49,7 +49,7 @@ impl Followers {
         let is_ours = |follower: &&Follower| {
             is_held && !follower.is_paused && state.owner(&follower.source) == Some(&self.node)
         };
-        let followers = state.added_sixth.followers.values();
+        let followers = state.followers.values();
         let wanted = followers.filter(is_ours).map(|it| (it.name.as_str(), it));
         let wanted: BTreeMap<&str, &Follower> = wanted.collect();
         let mut running = self.running();

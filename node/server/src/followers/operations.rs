@@ -45,7 +45,7 @@ impl Followers {
     #[must_use]
     pub fn list(&self, source: &str) -> Vec<Follower> {
         let state = self.state();
-        let followers = state.added_sixth.followers.values();
+        let followers = state.followers.values();
         let wanted = followers.filter(|follower| source.is_empty() || follower.source == source);
         wanted.cloned().collect()
     }

@@ -140,7 +140,7 @@ impl AdminService {
                 Ok(response) => known = response,
                 // The source has been added even if this poll fails.
                 Err(status) => {
-                    tracing::debug!(name, %status, "the status of a new source is not available yet")
+                    tracing::debug!(name, %status, "the status of a new source is not available yet");
                 }
             }
             let status = known.get_ref().status.as_ref();

@@ -258,12 +258,12 @@ fn named_source<'a>(
         return Ok(Some(source));
     }
     let host = authority.and_then(|authority| authority.host().split('.').next());
-    Ok(host.and_then(|host| state.sources.get(host)))
+    Ok(host.and_then(|host| state.definition(host)))
 }
 
 /// Returns the sources that have a database or a replica.
 fn sources_with_rows(state: &State) -> Vec<&Source> {
-    let sources = state.sources.values();
+    let sources = state.definitions();
     let has_rows = |it: &&Source| {
         it.has_database()
             || state

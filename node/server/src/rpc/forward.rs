@@ -34,7 +34,7 @@ use super::coded;
 /// Metadata key that marks a forwarded request.
 const FORWARDED_KEY: &str = "pgcapture-forwarded";
 
-/// Timeout of a forwarded request that has no deadline, and the cap on any longer deadline.
+/// Timeout of a forwarded request that has no deadline.
 const FORWARD_TIMEOUT: Duration = Duration::from_secs(30);
 
 /// Timeout for another node's part of a list, so that an unreachable node does not block the list.

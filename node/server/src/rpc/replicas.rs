@@ -170,7 +170,7 @@ impl ReplicasService {
     /// Replaces this node's view of each logical replica with that of the node that runs it.
     async fn merge_from_owners(&self, wanted: ListReplicasRequest, replicas: &mut [Replica]) {
         let state = self.forward.state();
-        let sources = state.added_sixth.followers.values().map(|it| &it.source);
+        let sources = state.followers.values().map(|it| &it.source);
         let owners = self.forward.owners_in(&state, sources);
         let method = "Replicas/ListReplicas";
         for (node, reported) in self.forward.send_all(&owners, method, wanted).await {

@@ -371,7 +371,7 @@ impl Sources {
                 Ok(waits_for) => self.slot_waits.set(source, waits_for),
                 Err(error) => {
                     tracing::debug!(source, %error, "cannot determine which transactions block \
-                     slot creation")
+                     slot creation");
                 }
             }
             sleep(POLL_INTERVAL).await;

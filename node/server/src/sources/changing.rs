@@ -258,7 +258,11 @@ impl Sources {
     /// Returns `None` if nothing changes.
     fn wal_limit_change(&self, name: &str, spec: WalGuardOptions) -> Option<WalGuardOptions> {
         let state = Arc::clone(&self.consensus.state().borrow());
-        let known = state.wal_wishes.get(name).copied().unwrap_or_default();
+        let known = state
+            .sources
+            .get(name)
+            .map(|it| it.wal_guard)
+            .unwrap_or_default();
         let spec = spec.over(known);
         (spec != known).then_some(spec)
     }
@@ -443,7 +447,7 @@ impl Sources {
         if let Some(mode) = wanted.wal {
             let name = name.clone();
             self.consensus
-                .propose(Command::SetWalGuard { name, mode })
+                .propose(Command::SetWalGuard { name, wal: mode })
                 .await?;
         }
         self.retry_now(&name);
@@ -456,11 +460,11 @@ impl Sources {
 
 /// Returns the system identifier that the cluster state records for the source's server.
 fn known_system(state: &State, name: &str) -> Option<u64> {
-    let history = state.added_third.histories.get(name);
+    let history = state.history(name);
     history.map(|history| history.server.system_identifier)
 }
 
 /// Returns the publication OID that the cluster state records for the source.
 fn known_publication(state: &State, name: &str) -> Option<u32> {
-    state.added.publications.get(name).copied()
+    state.sources.get(name)?.publication_oid
 }

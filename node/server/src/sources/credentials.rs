@@ -30,7 +30,7 @@ impl CredentialUse {
 fn uses(state: &State) -> Vec<CredentialUse> {
     let sources = state.sources.values().map(|it| (&it.url, &it.password));
     let replicas = state.replicas.values().map(|it| (&it.url, &it.password));
-    let followers = state.added_sixth.followers.values();
+    let followers = state.followers.values();
     let followers = followers.map(|it| (&it.url, &it.password));
     let read = |(url, password): (&String, &Option<SecretRef>)| {
         Some(CredentialUse {

@@ -141,7 +141,7 @@ impl AgentHost for SourceHost {
         let state = self.consensus.state();
         let state = state.borrow();
         let source = state.sources.get(&self.name)?;
-        let mut followers = state.added_sixth.followers.values();
+        let mut followers = state.followers.values();
         Some(CaptureSpec {
             has_replicas: followers.any(|it| it.source == self.name),
             selection: TableSpec::new(&source.tables, &source.exclude),
@@ -168,7 +168,11 @@ impl AgentHost for SourceHost {
     /// and therefore every earlier entry.
     async fn attested(&self) -> Result<Option<Origin>, HostError> {
         let state = self.consensus.state();
-        let attested = state.borrow().attested.get(&self.name).copied();
+        let attested = state
+            .borrow()
+            .sources
+            .get(&self.name)
+            .and_then(|it| it.attested);
         Ok(attested)
     }
 
@@ -186,10 +190,16 @@ impl AgentHost for SourceHost {
         let state = state.borrow();
         Ok(SlotContext {
             reached: state.reached.get(&self.stream).copied(),
-            forced_advance: state.forced_advances.get(&self.name).cloned(),
+            forced_advance: state
+                .sources
+                .get(&self.name)
+                .and_then(|it| it.forced_advance.clone()),
             open_gap: state.open_gap(&self.name).cloned(),
             captured_to: state.captured_to(&self.name),
-            cutover_point: state.added_sixth.seams.get(&self.name).copied(),
+            cutover_point: state
+                .sources
+                .get(&self.name)
+                .and_then(|it| it.cutover_point),
             // A single node has no peer from which to fetch missing ranges.
             stores_missing_ranges: state.protocol() >= PROTOCOL_MISSING_RANGES
                 && state.nodes.len() > 1,
@@ -198,7 +208,11 @@ impl AgentHost for SourceHost {
 
     async fn publication(&self) -> Result<Option<u32>, HostError> {
         let state = self.consensus.state();
-        let oid = state.borrow().added.publications.get(&self.name).copied();
+        let oid = state
+            .borrow()
+            .sources
+            .get(&self.name)
+            .and_then(|it| it.publication_oid);
         Ok(oid)
     }
 

@@ -58,7 +58,7 @@ impl Hosted<'_> {
     /// Returns whether a running agent no longer matches the cluster state.
     fn is_unwanted(&self, name: &str, state: &State) -> bool {
         let running = self.sources.running.borrow();
-        let source = state.sources.get(name);
+        let source = state.definition(name);
         let source = source.filter(|source| self.sources.owns(state, source));
         running.get(name).is_some_and(|running| {
             let guard = self.sources.guard_of(state, name);
@@ -93,7 +93,7 @@ impl Hosting for Hosted<'_> {
             let is_ours = self.sources.owns(state, source);
             is_ours && !unwanted.contains(&source.name) && !has_all(source)
         };
-        let missing = state.sources.values().filter(is_missing);
+        let missing = state.definitions().filter(is_missing);
         let missing: Vec<String> = missing.map(|source| source.name.clone()).collect();
         unwanted.into_iter().chain(missing).collect()
     }
@@ -107,7 +107,7 @@ impl Hosting for Hosted<'_> {
         }
         let permit = self.starts.acquire().await;
         let state = newest();
-        let source = state.sources.get(name);
+        let source = state.definition(name);
         let source = source.filter(|source| sources.owns(&state, source));
         let (Some(source), Ok(_permit), false) = (source, permit, self.stop.is_cancelled()) else {
             return true;

@@ -64,8 +64,8 @@ impl Sources {
         while !stop.is_cancelled() {
             let wanted = Arc::clone(&state.borrow_and_update());
             let is_same = |swept: &Arc<State>| {
-                swept.sources.keys().eq(wanted.sources.keys())
-                    && swept.added_fifth == wanted.added_fifth
+                let logs = swept.sources.iter().map(|(name, it)| (name, &it.log));
+                logs.eq(wanted.sources.iter().map(|(name, it)| (name, &it.log)))
             };
             let is_done = swept.as_ref().is_some_and(is_same) || self.sweep_logs().await;
             if !is_done {

@@ -78,7 +78,7 @@ impl Sources {
         self.report
             .send_if_modified(|report| !std::mem::replace(&mut report.is_draining, true));
         let mut state = self.consensus.state();
-        let is_empty = |state: &Arc<State>| !state.owners.values().any(|it| *it == self.node);
+        let is_empty = |state: &Arc<State>| !state.owners().any(|(_, it)| *it == self.node);
         let nobody = async {
             if stranded.wait_for(|is_stranded| *is_stranded).await.is_err() {
                 std::future::pending::<()>().await;

@@ -168,8 +168,8 @@ impl Sources {
             Some(check(format!("source {}", source.name), found))
         };
         disk.into_iter()
-            .chain(state.sources.values().filter_map(unprotected))
-            .chain(state.sources.values().filter_map(complaint))
+            .chain(state.definitions().filter_map(unprotected))
+            .chain(state.definitions().filter_map(complaint))
             .collect()
     }
 
@@ -209,8 +209,8 @@ impl Sources {
             );
             gauge("pgcapture_slot_wal_seconds_to_guard", seconds);
             report_tables(&source.name, &status);
-            let gaps = state.gaps.get(&source.name).filter(|_| is_own);
-            let open = gaps.into_iter().flatten().filter(|gap| gap.to.is_none());
+            let gaps = state.gaps(&source.name).iter();
+            let open = gaps.filter(|gap| is_own && gap.to.is_none());
             gauge("pgcapture_gap_open", open.count() as f64);
             for known in STATES {
                 let is_now = f64::from(u8::from(is_own && known == word));

@@ -235,7 +235,7 @@ async fn a_limit_of_kept_wal_changes_in_what_is_named() {
         .add(definition, &CancellationToken::new())
         .await
         .unwrap();
-    let known = consensus.state.borrow().wal_wishes["shop"];
+    let known = consensus.state.borrow().sources["shop"].wal_guard;
     assert_eq!(known.policy, Some(WalPolicy::DropWithGap));
     assert_eq!(known.limit_bytes, Some(20 << 30));
 }

@@ -104,7 +104,7 @@ impl Upgrades {
         log: Option<&str>,
     ) -> Option<OperatorMessage> {
         let state = self.state();
-        let names = state.added_sixth.upgrades.keys();
+        let names = state.upgrades().map(|(name, _)| name);
         let mut others = names.filter_map(|name| self.pair(name).ok());
         // Another source may read the same database, and the objects then belong to its upgrade.
         if others.any(|it| {

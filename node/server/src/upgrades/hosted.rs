@@ -36,11 +36,14 @@ impl Upgrades {
     }
 
     fn reconcile(self: &Arc<Self>, state: &State, running: &mut Running, stop: &CancellationToken) {
-        let upgrades = &state.added_sixth.upgrades;
-        self.journals()
-            .retain(|name, _| upgrades.contains_key(name));
+        self.journals().retain(|name, _| {
+            state
+                .sources
+                .get(name)
+                .is_some_and(|it| it.upgrade.is_some())
+        });
         let mut before = std::mem::take(running);
-        for (name, upgrade) in upgrades {
+        for (name, upgrade) in state.upgrades() {
             let is_ours = state.owner(name) == Some(&self.node);
             if let Some(switchover) = upgrade.in_progress().filter(|_| is_ours) {
                 let key = (name.clone(), switchover.began_at);

@@ -106,7 +106,7 @@ async fn a_finish_that_is_refused_leaves_nothing_behind() {
     drop(ranges);
     match with_timeout("the end", leader.script.ended()).await {
         Some(RangeOutcome::GivenUp(number, GiveUpReason::Disconnected)) => {
-            assert_eq!(number, second.number)
+            assert_eq!(number, second.number);
         }
         other => panic!("{other:?}"),
     }

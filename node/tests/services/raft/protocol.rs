@@ -111,7 +111,7 @@ async fn a_cluster_is_upgraded_node_by_node() {
     assert_eq!(protocol(&nodes[2]), 2);
     assert_same(&nodes).await;
     let state = Arc::clone(&nodes[2].raft.state().borrow());
-    assert_eq!(state.added.publications.get("shop"), Some(&7));
+    assert_eq!(state.sources["shop"].publication_oid, Some(7));
     // A downgrade to the older binary is rejected.
     nodes.pop().unwrap().kill().await;
     places[0].versions.newest = 1;

@@ -4,9 +4,10 @@
 use super::*;
 use crate::{
     cluster::{
-        Added, AddedThird, Command,
+        Command,
         fixtures::{declare_gap, raise, remove_source, source, with_sources},
     },
+    lsn::Lsn,
     slot::{history::Server, wal_guard::WalPolicy},
 };
 
@@ -62,7 +63,7 @@ fn keep_history(epoch: u64, history: &History) -> Command {
 #[test]
 fn what_is_not_said_stays() {
     let mut state = state(3);
-    let before = state.sources[SHOP].clone();
+    let before = state.sources[SHOP].definition.clone();
     let nothing = change(SourceChange::default());
     assert_eq!(state.apply(nothing), Ok(CommandResponse::Unchanged));
     let tables = change(SourceChange {
@@ -72,7 +73,7 @@ fn what_is_not_said_stays() {
     });
     assert_eq!(state.apply(tables.clone()), Ok(CommandResponse::Done));
     assert_eq!(state.apply(tables), Ok(CommandResponse::Unchanged));
-    let after = &state.sources[SHOP];
+    let after = &state.sources[SHOP].definition;
     assert_eq!(after.tables, ["sales.*"]);
     assert_eq!(after.on_gap, OnGap::Continue);
     assert_eq!(
@@ -93,7 +94,12 @@ fn another_publication_is_not_mistaken_for_one_that_was_made_again() {
         ..SourceChange::default()
     });
     assert_eq!(state.apply(other), Ok(CommandResponse::Done));
-    assert!(state.added.publications.is_empty());
+    assert!(
+        state
+            .sources
+            .values()
+            .all(|it| it.publication_oid.is_none())
+    );
     assert!(state.apply(keep(0, 7)).is_err(), "the old agent comes late");
     let source = &state.sources[SHOP];
     assert!(!source.owns_publication && source.epoch == Epoch(1));
@@ -123,9 +129,12 @@ fn what_was_let_go_only_grows_and_needs_the_newest_epoch() {
     );
     let rejected = state.apply(forced_advance(3, 90));
     assert!(matches!(rejected, Err(Rejection::EpochMoved { .. })));
-    assert_eq!(state.forced_advances[SHOP].to, Lsn(50));
+    assert_eq!(
+        state.sources[SHOP].forced_advance.as_ref().unwrap().to,
+        Lsn(50)
+    );
     remove(&mut state);
-    assert!(state.forced_advances.is_empty());
+    assert!(state.sources.values().all(|it| it.forced_advance.is_none()));
 }
 
 #[test]
@@ -138,11 +147,11 @@ fn a_source_comes_with_what_is_said_of_its_wal() {
     };
     let add = |mode| Command::AddGuardedSource {
         source: Box::new(source(SHOP)),
-        mode,
+        wal: mode,
     };
     assert_eq!(state.apply(add(mode)), Ok(CommandResponse::Done));
     assert_eq!(state.apply(add(mode)), Ok(CommandResponse::Unchanged));
-    assert_eq!(state.wal_wishes[SHOP], mode);
+    assert_eq!(state.sources[SHOP].wal_guard, mode);
     // Add the same source with a different limit.
     let other = WalGuardOptions {
         limit_bytes: Some(1),
@@ -151,7 +160,7 @@ fn a_source_comes_with_what_is_said_of_its_wal() {
     assert_eq!(state.apply(add(other)), Ok(CommandResponse::Done));
     let set = |name: &str, mode| Command::SetWalGuard {
         name: name.to_owned(),
-        mode,
+        wal: mode,
     };
     let nothing = WalGuardOptions::default();
     assert_eq!(state.apply(set(SHOP, nothing)), Ok(CommandResponse::Done));
@@ -159,7 +168,12 @@ fn a_source_comes_with_what_is_said_of_its_wal() {
         state.apply(set(SHOP, nothing)),
         Ok(CommandResponse::Unchanged)
     );
-    assert!(state.wal_wishes.is_empty());
+    assert!(
+        state
+            .sources
+            .values()
+            .all(|it| it.wal_guard == WalGuardOptions::default())
+    );
     let unknown = state.apply(set("nope", mode));
     assert!(matches!(unknown, Err(Rejection::UnknownSource { .. })));
 }
@@ -169,15 +183,24 @@ fn the_publication_is_kept_under_the_newest_epoch_until_the_source_goes() {
     let mut state = state(1);
     let rejected = state.apply(keep(0, 7));
     assert!(matches!(rejected, Err(Rejection::Protocol { .. })));
-    assert_eq!(state.added, Added::default(), "nothing of a later version");
+    assert_eq!(
+        (state.raised_protocol, state.sources[SHOP].publication_oid),
+        (0, None),
+        "nothing of a later version"
+    );
     raise(&mut state, 2);
     assert_eq!(state.apply(keep(0, 7)), Ok(CommandResponse::Done));
     assert_eq!(state.apply(keep(0, 7)), Ok(CommandResponse::Unchanged));
     let rejected = state.apply(keep(3, 8));
     assert!(matches!(rejected, Err(Rejection::EpochMoved { .. })));
-    assert_eq!(state.added.publications.get(SHOP), Some(&7));
+    assert_eq!(state.sources[SHOP].publication_oid, Some(7));
     remove(&mut state);
-    assert!(state.added.publications.is_empty());
+    assert!(
+        state
+            .sources
+            .values()
+            .all(|it| it.publication_oid.is_none())
+    );
     assert_eq!(state.protocol(), 2);
 }
 
@@ -234,5 +257,5 @@ fn the_history_is_kept_under_the_newest_epoch_until_the_source_goes() {
     );
     assert_eq!(state.history(SHOP), Some(&history));
     remove(&mut state);
-    assert_eq!(state.added_third, AddedThird::default());
+    assert!(state.sources.values().all(|it| it.history.is_none()));
 }

@@ -13,7 +13,7 @@ use crate::cluster::{
 impl State {
     /// Looks up a logical replica. The error lists the known replicas.
     pub fn follower(&self, name: &str) -> Result<&Follower, Rejection> {
-        let found = self.added_sixth.followers.get(name);
+        let found = self.followers.get(name);
         found.ok_or_else(|| self.unknown_replica(name).into())
     }
 
@@ -24,7 +24,7 @@ impl State {
         self.require_protocol(PROTOCOL_LOGICAL_REPLICAS)?;
         check_name("replica", &follower.name).map_err(ReplicaRejection::from)?;
         self.source(&follower.source)?;
-        let followers = &mut self.added_sixth.followers;
+        let followers = &mut self.followers;
         let is_taken = self.replicas.contains_key(&follower.name);
         match followers.get(&follower.name) {
             Some(existing) if existing.is_same_definition(&follower) => {
@@ -48,12 +48,11 @@ impl State {
         &mut self,
         name: &str,
     ) -> Result<CommandResponse, Rejection> {
-        let mut upgrades = self.added_sixth.upgrades.values();
-        if upgrades.any(|upgrade| upgrade.replica == name) {
+        if self.upgrades().any(|(_, upgrade)| upgrade.replica == name) {
             return Err(UpgradeRejection::ReplicaInUse(name.to_owned()).into());
         }
         let unknown = self.unknown_replica(name);
-        let removed = self.added_sixth.followers.remove(name);
+        let removed = self.followers.remove(name);
         removed
             .map(|_| CommandResponse::Done)
             .ok_or_else(|| unknown.into())
@@ -72,7 +71,7 @@ impl State {
             self.require_protocol(PROTOCOL_CONFLICT_RULE)?;
             self.check_not_switching(&source)?;
         }
-        let Some(follower) = self.added_sixth.followers.get_mut(name) else {
+        let Some(follower) = self.followers.get_mut(name) else {
             return Ok(CommandResponse::Unchanged);
         };
         let before = follower.clone();

@@ -116,7 +116,7 @@ fn a_source_of_a_removed_node_is_assigned_anew() {
     let name = "n1".to_owned();
     state.apply(Command::RemoveNode { name }).unwrap();
     settle(&mut state, &liveness, NOW);
-    assert!(state.owners.values().all(|owner| owner == "n2"));
+    assert!(state.owners().all(|(_, owner)| owner == "n2"));
 }
 
 proptest! {
@@ -130,21 +130,21 @@ proptest! {
         settle(&mut state, &liveness, NOW);
         for (index, is_death) in deaths {
             let node = format!("n{}", index + 1);
-            let before = state.owners.clone();
+            let before = state.clone();
             if is_death {
                 liveness.mark_gone(&node);
             } else {
                 liveness.record_heartbeat(&node, NodeReport::default(), NOW);
             }
             settle(&mut state, &liveness, NOW);
-            for (source, owner) in &before {
-                let moved = &state.owners[source] != owner;
+            for (source, owner) in before.owners() {
+                let moved = state.owner(source) != Some(owner);
                 prop_assert!(!moved || !liveness.is_alive(owner, NOW));
             }
             let is_any_alive = state.nodes.keys().any(|node| liveness.is_alive(node, NOW));
             if is_any_alive {
                 let is_alive = |owner: &String| liveness.is_alive(owner, NOW);
-                prop_assert!(state.owners.values().all(is_alive));
+                prop_assert!(state.owners().all(|(_, owner)| is_alive(owner)));
             }
         }
     }

@@ -35,11 +35,7 @@ impl State {
         if let Some(replica) = self.replicas.get(name) {
             return Some(Cow::Borrowed(replica));
         }
-        let follower = self
-            .added_sixth
-            .followers
-            .get(name)
-            .filter(|it| it.is_copied)?;
+        let follower = self.followers.get(name).filter(|it| it.is_copied)?;
         Some(Cow::Owned(Replica {
             name: follower.name.clone(),
             source: follower.source.clone(),
@@ -56,17 +52,14 @@ impl State {
     /// Returns all servers that dumps may read: registered dump sources first, then logical
     /// replicas, each ordered by name.
     pub fn dump_sources(&self) -> impl Iterator<Item = Cow<'_, Replica>> {
-        let names = self
-            .replicas
-            .keys()
-            .chain(self.added_sixth.followers.keys());
+        let names = self.replicas.keys().chain(self.followers.keys());
         names.filter_map(|name| self.dump_source(name))
     }
 
     /// Returns a dump source's rate limit in row bytes per second, shared by all dumps.
     #[must_use]
     pub fn replica_rate(&self, name: &str) -> Option<u64> {
-        self.added.replica_rates.get(name).copied()
+        self.replica_rates.get(name).copied()
     }
 
     pub(in crate::cluster) fn set_replica_rate(
@@ -76,7 +69,7 @@ impl State {
     ) -> Result<CommandResponse, Rejection> {
         self.replica(name)?;
         self.require_protocol(PROTOCOL_PUBLICATION_OID)?;
-        let rates = &mut self.added.replica_rates;
+        let rates = &mut self.replica_rates;
         let before = match rate {
             Some(rate) => rates.insert(name.to_owned(), rate.max(1)),
             None => rates.remove(name),
@@ -101,7 +94,7 @@ impl State {
                 Err(ReplicaRejection::Exists { name: replica.name }.into())
             };
         }
-        if self.added_sixth.followers.contains_key(&replica.name) {
+        if self.followers.contains_key(&replica.name) {
             return Err(ReplicaRejection::Exists { name: replica.name }.into());
         }
         if self.replicas.len() >= REPLICAS_MAX {
@@ -117,13 +110,13 @@ impl State {
     ) -> Result<CommandResponse, Rejection> {
         let unknown = self.unknown_replica(name);
         self.replicas.remove(name).ok_or(unknown)?;
-        self.added.replica_rates.remove(name);
+        self.replica_rates.remove(name);
         Ok(CommandResponse::Done)
     }
 
     pub(in crate::cluster) fn unknown_replica(&self, name: &str) -> ReplicaRejection {
         let known = self.replicas.keys();
-        let known = known.chain(self.added_sixth.followers.keys());
+        let known = known.chain(self.followers.keys());
         ReplicaRejection::Unknown {
             name: name.to_owned(),
             known: join(known.map(String::as_str)),

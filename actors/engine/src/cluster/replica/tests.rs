@@ -60,7 +60,7 @@ fn a_rate_is_agreed_on_once_all_nodes_can_and_goes_with_its_replica() {
     };
     let rejection = set(&mut state, Some(9)).unwrap_err();
     assert!(matches!(rejection, Rejection::Protocol { wanted: 2, .. }));
-    state.added.protocol = PROTOCOL_PUBLICATION_OID;
+    state.raised_protocol = PROTOCOL_PUBLICATION_OID;
     assert_eq!(set(&mut state, Some(9)), Ok(CommandResponse::Done));
     assert_eq!(set(&mut state, Some(9)), Ok(CommandResponse::Unchanged));
     assert_eq!(state.replica_rate("r1"), Some(9));
@@ -75,7 +75,7 @@ fn a_rate_is_agreed_on_once_all_nodes_can_and_goes_with_its_replica() {
         let mut state = state.clone();
         set(&mut state, Some(9)).unwrap();
         state.apply(removal).unwrap();
-        assert!(state.added.replica_rates.is_empty());
+        assert!(state.replica_rates.is_empty());
     }
 }
 

@@ -191,7 +191,7 @@ fn a_source_that_is_added_again_with_another_limit_keeps_its_consumers() {
     let mut agreed = replicated();
     let add = |mode| {
         let source = Box::new(source("shop"));
-        Command::AddGuardedSource { source, mode }
+        Command::AddGuardedSource { source, wal: mode }
     };
     let mode = WalGuardOptions {
         limit_bytes: Some(1 << 30),
@@ -204,7 +204,7 @@ fn a_source_that_is_added_again_with_another_limit_keeps_its_consumers() {
     ];
     assert_eq!(position_after(&mut agreed, requests), Some(5));
     // Adding the source without WAL settings keeps the existing ones.
-    assert_eq!(agreed.state.wal_wishes.get("shop"), Some(&mode));
+    assert_eq!(agreed.state.sources["shop"].wal_guard, mode);
 }
 
 #[test]

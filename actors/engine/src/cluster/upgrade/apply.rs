@@ -7,10 +7,10 @@ use super::{
     UpgradeCommand, UpgradeRejection,
 };
 use crate::{
-    checkpoint::Epoch,
     cluster::{
         rejection::Rejection,
-        state::{CommandResponse, ForcedAdvance, State, changed},
+        source_state::ForcedAdvance,
+        state::{CommandResponse, State, changed},
     },
     lsn::{Lsn, PgTime},
     slot::confirm::Origin,
@@ -22,8 +22,12 @@ const SWITCHED: &str = "switchover";
 impl State {
     /// Looks up a source's upgrade. Fails if the source is unknown or has no upgrade.
     pub fn upgrade(&self, source: &str) -> Result<&Upgrade, Rejection> {
-        self.source(source)?;
-        let found = self.added_sixth.upgrades.get(source);
+        let found = self
+            .sources
+            .get(source)
+            .ok_or_else(|| self.unknown(source))?
+            .upgrade
+            .as_ref();
         found.ok_or_else(|| UpgradeRejection::Unknown(source.to_owned()).into())
     }
 
@@ -39,7 +43,7 @@ impl State {
             } => {
                 self.source(source)?;
                 self.follower(&replica)?;
-                let known = self.added_sixth.upgrades.get(source).cloned();
+                let known = self.source_mut(source)?.upgrade.clone();
                 let mut upgrade = known.unwrap_or(Upgrade {
                     replica,
                     is_partial,
@@ -60,13 +64,13 @@ impl State {
             UpgradeCommand::Finish => {
                 self.upgrade(source)?;
                 self.check_not_switching(source)?;
-                self.added_sixth.upgrades.remove(source);
+                self.source_mut(source)?.upgrade = None;
                 return Ok(CommandResponse::Done);
             }
         };
-        let upgrades = &mut self.added_sixth.upgrades;
-        let before = upgrades.insert(source.to_owned(), upgrade);
-        Ok(changed(before.as_ref() != upgrades.get(source)))
+        let stored = &mut self.source_mut(source)?.upgrade;
+        let before = stored.replace(upgrade);
+        Ok(changed(before != *stored))
     }
 
     fn begin_switchover(
@@ -99,7 +103,7 @@ impl State {
     /// Rejects a switchover during an initial copy or a dump, because snapshots and page numbers
     /// are valid in only one database.
     fn check_no_snapshots(&self, source: &str) -> Result<(), Rejection> {
-        let mut followers = self.added_sixth.followers.values();
+        let mut followers = self.followers.values();
         if let Some(copying) = followers.find(|it| it.source == source && !it.is_copied) {
             return Err(UpgradeRejection::Copying(copying.name.clone()).into());
         }
@@ -171,31 +175,24 @@ impl State {
         let to = history.position(exchange.slot_lsn);
 
         let source = self.source_mut(name)?;
-        mem::swap(&mut source.url, &mut follower.url);
-        source.password = exchange.source_password;
+        mem::swap(&mut source.definition.url, &mut follower.url);
+        source.definition.password = exchange.source_password;
         follower.password = exchange.replica_password;
-        source.epoch = Epoch(source.epoch.0 + 1);
-        let (epoch, key) = (source.epoch, || name.to_owned());
-        self.epochs.insert(key(), epoch);
-        self.added.publications.insert(key(), exchange.publication);
-        self.added_third.histories.insert(key(), history);
-        self.added_sixth
-            .seams
-            .insert(key(), CutoverPoint { from, to });
-        let followers = &mut self.added_sixth.followers;
-        followers.insert(replica.to_owned(), follower);
+        source.publication_oid = Some(exchange.publication);
+        source.history = Some(history);
+        source.cutover_point = Some(CutoverPoint { from, to });
         // Where the slot is the source of truth, record that the new slot has none of the earlier
         // changes. A consumer that has consumed them all can continue with any owner. Other
         // consumers read them from the node whose change log has them.
-        if let Some(attested) = self.attested.get_mut(name) {
+        if let Some(attested) = &mut source.attested {
             *attested = Origin {
                 previous: Some(exchange.drained),
                 resume_lsn: to,
             };
             let reason = SWITCHED.to_owned();
-            self.forced_advances
-                .insert(key(), ForcedAdvance { to, reason });
+            source.forced_advance = Some(ForcedAdvance { to, reason });
         }
-        Ok(())
+        self.followers.insert(replica.to_owned(), follower);
+        self.next_epoch(name).map(drop)
     }
 }

@@ -6,7 +6,7 @@ use crate::cluster::{rejection::Rejection, state::State};
 impl State {
     /// Returns [`UpgradeRejection::UnderWay`] if the source has a switchover in progress.
     pub fn check_not_switching(&self, source: &str) -> Result<(), Rejection> {
-        let upgrade = self.added_sixth.upgrades.get(source);
+        let upgrade = self.sources.get(source).and_then(|it| it.upgrade.as_ref());
         match upgrade.and_then(Upgrade::in_progress) {
             Some(switchover) => Err(UpgradeRejection::UnderWay(switchover.kind).into()),
             None => Ok(()),

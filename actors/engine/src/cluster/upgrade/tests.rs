@@ -39,7 +39,7 @@ fn fenced() -> State {
     new.is_copied = true;
     state.apply(add_source("shop")).unwrap();
     state.apply(Command::AddFollower(Box::new(new))).unwrap();
-    state.attested.insert("shop".to_owned(), Origin::CAPTURED);
+    state.source_mut("shop").unwrap().attested = Some(Origin::CAPTURED);
     let start = UpgradeCommand::Start {
         replica: "new".to_owned(),
         is_partial: false,
@@ -80,7 +80,7 @@ fn of_giving_up_and_changing_places_the_first_one_holds() {
 fn no_log_passes_over_what_it_lacks_of_the_old_database() {
     let mut state = fenced();
     advance(&mut state, exchange()).unwrap();
-    let cutover_point = state.added_sixth.seams["shop"];
+    let cutover_point = state.sources["shop"].cutover_point.unwrap();
     assert!(
         cutover_point.to > DRAINED.lsn,
         "though the new server counts lower"
@@ -92,9 +92,12 @@ fn no_log_passes_over_what_it_lacks_of_the_old_database() {
     let of_empty_log = |low_watermark| {
         let known = SlotPositions {
             low_watermark: Some(low_watermark),
-            attested: state.attested.get("shop").copied(),
+            attested: state.sources["shop"].attested,
             reached: None,
-            forced_advance: state.forced_advances.get("shop").map(|it| it.to),
+            forced_advance: state.sources["shop"]
+                .forced_advance
+                .as_ref()
+                .map(|it| it.to),
         };
         log_start(Origin::default(), cutover_point.to, &known)
     };

@@ -80,7 +80,7 @@ impl Harness {
     /// Creates dump sources `r1`, `r2` … of `shop`, with the given concurrency limits.
     fn new(ranges_max: &[u32]) -> Self {
         let mut state = with_sources(&["shop", "audit"]);
-        state.added.protocol = PROTOCOL_PUBLICATION_OID;
+        state.raised_protocol = PROTOCOL_PUBLICATION_OID;
         for (number, ranges_max) in (1..).zip(ranges_max) {
             let replica = replica(&format!("r{number}"), "shop", *ranges_max);
             apply(&mut state, Command::AddReplica(Box::new(replica)));

@@ -495,7 +495,7 @@ fn sources() -> Vec<Proposal> {
         },
         Command::AddGuardedSource {
             source: definition("guarded", Origin::Command),
-            mode: WalGuardOptions {
+            wal: WalGuardOptions {
                 limit_bytes: Some(20 << 30),
                 alert_percent: Some(80),
                 policy: Some(WalPolicy::Alert),
@@ -503,7 +503,7 @@ fn sources() -> Vec<Proposal> {
         },
         Command::SetWalGuard {
             name: shop(),
-            mode: WalGuardOptions {
+            wal: WalGuardOptions {
                 limit_bytes: Some(1 << 30),
                 ..WalGuardOptions::default()
             },

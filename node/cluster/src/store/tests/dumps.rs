@@ -16,7 +16,10 @@ use redb::ReadableDatabase as _;
 use serde::Serialize;
 
 use super::{
-    super::tables::{CURSORS, STATE, STATE_KEY},
+    super::{
+        state_rows::BASE_KEY,
+        tables::{CURSORS, STATE},
+    },
     *,
 };
 
@@ -229,7 +232,7 @@ fn write_old(path: &Path, version: u32, old: &impl Serialize) {
         meta.insert(FORMAT_KEY, version).unwrap();
         let bytes = encode(old).unwrap();
         let mut state = transaction.open_table(STATE).unwrap();
-        state.insert(STATE_KEY, bytes.as_slice()).unwrap();
+        state.insert(BASE_KEY, bytes.as_slice()).unwrap();
         let cursor = encode(&cursor(5)).unwrap();
         let mut cursors = transaction.open_table(CURSORS).unwrap();
         cursors.insert(("shop", "a"), cursor.as_slice()).unwrap();
@@ -255,8 +258,8 @@ async fn a_file_of_version_one_is_brought_forward_whole() {
 
     let store = Store::open(directory.path()).unwrap();
     let (after, store) = reopened(store, directory.path());
-    assert_eq!(after.sources["shop"], source("shop"));
-    assert_eq!(after.gaps["shop"], [gap]);
+    assert_eq!(after.sources["shop"].definition, source("shop"));
+    assert_eq!(after.gaps("shop"), [gap]);
     assert_eq!(after.epochs["shop"], Epoch(3));
     let cursor_found = store.load(&subscription("a")).await.unwrap();
     assert_eq!(cursor_found, Some(cursor(5)));
@@ -278,7 +281,7 @@ async fn a_file_of_version_two_is_brought_forward_whole() {
 
     let store = Store::open(directory.path()).unwrap();
     let (after, store) = reopened(store, directory.path());
-    assert_eq!(after.sources["shop"], source("shop"));
+    assert_eq!(after.sources["shop"].definition, source("shop"));
     assert_eq!(after.replicas["r1"], replica());
     assert_eq!((after.owner("shop"), after.nodes.len()), (None, 0));
     let cursor_found = store.load(&subscription("a")).await.unwrap();
@@ -310,20 +313,21 @@ async fn a_file_of_version_four_is_brought_forward_whole() {
 
     let store = Store::open(directory.path()).unwrap();
     let (after, store) = reopened(store, directory.path());
-    let wanted = State::from(old);
+    let wanted = State::from(BaseRow::from(old));
     assert_eq!(after, wanted);
-    assert_eq!(after.attested["shop"], origin);
-    assert!(after.wal_wishes.is_empty() && after.forced_advances.is_empty());
+    assert_eq!(after.sources["shop"].attested, Some(origin));
+    assert_eq!(after.sources["shop"].wal_guard, WalGuardOptions::default());
+    assert_eq!(after.sources["shop"].forced_advance, None);
     // A source from the old file can now be given a WAL limit.
     let mode = WalGuardOptions {
         limit_bytes: Some(20 << 30),
         ..WalGuardOptions::default()
     };
     let name = "shop".to_owned();
-    let set = Command::SetWalGuard { name, mode };
+    let set = Command::SetWalGuard { name, wal: mode };
     assert_eq!(store.propose(set).await.unwrap(), CommandResponse::Done);
     let (after, _store) = reopened(store, directory.path());
-    assert_eq!(after.wal_wishes["shop"], mode);
+    assert_eq!(after.sources["shop"].wal_guard, mode);
     // The old file does not record since when the source has had its name, so its change log is
     // assumed to be its own.
     assert!(!after.is_former_log("shop", Epoch(3)));

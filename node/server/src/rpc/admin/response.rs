@@ -54,7 +54,7 @@ pub(in crate::rpc) fn source(
         reader: agent.reader.name.to_owned(),
         reader_reason: agent.reader.reason,
     };
-    let gaps = state.gaps.get(&source.name).map(Vec::as_slice);
+    let gaps = state.gaps(&source.name);
     Source {
         definition: Some(SourceDefinition {
             reader: state
@@ -67,7 +67,7 @@ pub(in crate::rpc) fn source(
         epoch: source.epoch.0,
         created_at: unix_micros(source.created_at),
         status: Some(status),
-        gaps: gaps.unwrap_or_default().iter().map(gap).collect(),
+        gaps: gaps.iter().map(gap).collect(),
         replicas: state
             .replicas_of(&source.name)
             .map(|replica| replica.name.clone())

@@ -145,7 +145,7 @@ impl Opening {
                 }
                 Err(lost) => {
                     self.handle_failure(&id, &node, (lost, &mut attempts))
-                        .await?
+                        .await?;
                 }
             }
         }

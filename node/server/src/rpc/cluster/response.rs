@@ -31,8 +31,7 @@ pub(super) fn status(
 ) -> ClusterStatus {
     let member = |member: Member| {
         let owned = state
-            .owners
-            .iter()
+            .owners()
             .filter(|(_, owner)| **owner == member.node.name);
         let life = lives.and_then(|lives| lives.get(&member.node.name));
         ClusterMember {
@@ -82,7 +81,7 @@ pub(super) fn removal(
         });
     };
     let mut actions = Vec::new();
-    for (source, _) in state.owners.iter().filter(|(_, owner)| *owner == name) {
+    for (source, _) in state.owners().filter(|(_, owner)| *owner == name) {
         actions.push(format!("move source {source} to another node"));
     }
     if member.is_voter {

@@ -4,7 +4,7 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use pgcapture_cluster::raft::{GroupStatus, Member};
 use pgcapture_engine::{
-    cluster::{Node, State, liveness::NodeLiveness},
+    cluster::{Node, SourceState, State, liveness::NodeLiveness},
     lsn::PgTime,
 };
 use pgcapture_proto::admin::v1::ClusterEvent;
@@ -40,8 +40,12 @@ fn group_status() -> GroupStatus {
 }
 
 fn state() -> State {
+    let shop = SourceState {
+        owner: Some("n2".to_owned()),
+        ..SourceState::default()
+    };
     State {
-        owners: BTreeMap::from([("shop".to_owned(), "n2".to_owned())]),
+        sources: BTreeMap::from([("shop".to_owned(), shop)]),
         ..State::default()
     }
 }

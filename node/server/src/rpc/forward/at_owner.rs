@@ -14,7 +14,7 @@ use tonic::{Request, Response, Status};
 use super::{Forward, deadline, is_unreachable};
 use crate::rpc::capture::forward::{Attempts, RetryAction, classify_failure, ownership_status};
 
-/// Where an operation runs.
+/// The result of routing an operation to the owner of a subscription.
 pub(in crate::rpc) enum AtOwner<R> {
     /// The owner has run the operation.
     Remote(Response<R>),

@@ -1,5 +1,6 @@
 //! Tests of target selection, forwarded metadata, and errors for unreachable nodes.
 
+use pgcapture_engine::cluster::SourceState;
 use pgcapture_proto::{
     admin::v1::{GetNodeRequest, Node},
     status::status,
@@ -17,10 +18,16 @@ fn forward() -> Forward {
     let given = FakeConsensus::default();
     given.apply([add_node(1, refusing()), add_node(2, refusing())]);
     let owners = [("shop", "n2"), ("audit", "n1"), ("old", "gone")];
-    let owners = owners.map(|(source, node)| (source.to_owned(), node.to_owned()));
+    let sources = owners.map(|(name, node)| {
+        let source = SourceState {
+            owner: Some(node.to_owned()),
+            ..SourceState::default()
+        };
+        (name.to_owned(), source)
+    });
     given
         .state
-        .send_modify(|state| Arc::make_mut(state).owners = owners.into());
+        .send_modify(|state| Arc::make_mut(state).sources = sources.into());
     Forward {
         node: "n1".to_owned(),
         peers: Peers::default(),

@@ -85,7 +85,7 @@ impl SourcePlan {
             match &each.reason {
                 MissingReason::NotPublished => {}
                 MissingReason::Unlogged | MissingReason::Foreign => {
-                    silent.push(sql_name(&each.table))
+                    silent.push(sql_name(&each.table));
                 }
                 MissingReason::OtherOwner(owner) => owned.push((each, owner)),
                 MissingReason::NoIdentity
@@ -151,8 +151,8 @@ impl SourcePlan {
                 name_list(&by_partition)
             );
             let next = format!(
-                "ALTER PUBLICATION {name} SET (publish_via_partition_root = true); gives them the \
-                     name of the table"
+                "ALTER PUBLICATION {name} SET (publish_via_partition_root = true); makes them \
+                 use the partitioned table's name"
             );
             let check =
                 Check::with_code(CheckSeverity::Warning, &node::BAD_REQUEST, text).next(next);
