@@ -11,7 +11,9 @@ mod pipeline;
 
 mod take_over;
 
-mod free_slot;
+mod slot_position;
+
+pub(crate) mod free_slot;
 
 mod history;
 
@@ -34,11 +36,11 @@ mod parts;
 
 pub(crate) mod error;
 
-mod status;
+pub(crate) mod status;
 
-mod spec;
+pub(crate) mod spec;
 
-mod host;
+pub(crate) mod host;
 
 mod probes;
 
@@ -65,7 +67,6 @@ pub use self::{
     spec::{AgentLimits, AgentSpec, Durability, Lease},
     status::{AgentState, AgentStatus, Diagnostic, ReaderStatus, TableLeftOut, TableList},
 };
-pub(crate) use self::{free_slot::free_slot, status::raise_warning};
 use self::{
     partition_watch::PartitionWatch,
     parts::{GapDecision, PipelineParts},

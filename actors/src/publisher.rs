@@ -12,7 +12,7 @@ use actix::{
 use pgcapture_engine::{log::batch::Batch, slot::confirm::Origin};
 
 use crate::{
-    agent::Lease,
+    agent::spec::Lease,
     log::{LogError, LogWriter, Tail},
     supervise::Alive,
 };

@@ -23,7 +23,11 @@ use tokio::{
 use tracing::warn;
 
 use super::{
-    AgentSpec, Durability, HostError, error::AgentError, parts::PipelineParts, take_over::TakenSlot,
+    error::AgentError,
+    host::HostError,
+    parts::PipelineParts,
+    spec::{AgentSpec, Durability},
+    take_over::TakenSlot,
 };
 use crate::{clock, decoder::DecoderHandle, log::Tail};
 

@@ -23,7 +23,7 @@ use pgcapture_engine::{
 use tokio::time::{Instant, sleep};
 use tracing::warn;
 
-use super::{AgentSpec, error::AgentError, parts::PipelineParts};
+use super::{error::AgentError, parts::PipelineParts, spec::AgentSpec};
 use crate::postgres::{
     Connection, PgError,
     catalog::{self, SlotHolder, SourceProbe, mark_slot_sql},

@@ -16,7 +16,7 @@ use pgcapture_engine::{
     tables::coverage::TableSpec,
 };
 
-use super::Probes;
+use super::probes::Probes;
 use crate::postgres::Config;
 
 /// The node that hosts an agent.

@@ -16,11 +16,11 @@ use tokio::time::timeout;
 use tracing::{error, warn};
 
 use super::{
-    AgentSpec, Durability,
     error::AgentError,
     free_slot::free_slot,
     gap::{Gap, ON_ANOTHER_NODE},
     parts::PipelineParts,
+    spec::{AgentSpec, Durability},
 };
 use crate::{
     log::Tail,

@@ -10,7 +10,9 @@ use pgcapture_engine::{slot::fence::AgentName, tables::watch::TableWatch};
 use tokio::sync::{Notify, watch};
 use tokio_util::sync::CancellationToken;
 
-use super::{AgentHost, AgentSpec, partition_watch::PartitionWatch, status::AgentStatus};
+use super::{
+    host::AgentHost, partition_watch::PartitionWatch, spec::AgentSpec, status::AgentStatus,
+};
 use crate::log::ChangeLog;
 
 #[derive(Debug)]

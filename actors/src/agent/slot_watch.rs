@@ -29,10 +29,10 @@ use tokio::{
 use tracing::{debug, error, info, warn};
 
 use super::{
-    Durability,
     lost::{GUARD_REASON, Lost},
     parts::PipelineParts,
     probes::ServerProbe,
+    spec::Durability,
     warnings,
 };
 use crate::{

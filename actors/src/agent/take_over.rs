@@ -25,7 +25,7 @@ use pgcapture_engine::{
     lsn::Lsn,
     slot::{
         confirm::{self, LogStart, Origin, SlotPositions},
-        history::{Branch, History, HistoryMatch as ServerFound},
+        history::{Branch, History, HistoryMatch},
     },
 };
 use pgcapture_proto::pgcapture as wire;
@@ -34,13 +34,15 @@ use tokio::time::{Instant, sleep};
 use tracing::{debug, info, warn};
 
 use super::{
-    AgentSpec, Durability, SlotContext,
     error::AgentError,
-    free_slot,
+    free_slot::free_slot,
     gap::{self, Gap},
     history::{Comparison, identify},
+    host::SlotContext,
     lost::{GapRecovery, Lost, declare_forced_advance, declare_open},
     parts::PipelineParts,
+    slot_position::find_position,
+    spec::{AgentSpec, Durability},
 };
 use crate::{
     clock, failpoint,
@@ -312,6 +314,31 @@ impl TakeOver<'_> {
         self.resume_after_gap(lost, slot).await
     }
 
+    /// Returns how the change log continues, the slot's confirmed position, and the loss to declare
+    /// if it continues with a gap.
+    async fn plan_start(
+        &mut self,
+        found: SlotFindings,
+    ) -> Result<(LogStart, Lsn, Lost), AgentError> {
+        let (spec, origin) = (&self.parts.spec, self.tail.origin());
+        let slot = match found.position {
+            Ok(slot) => slot,
+            Err(lost) => {
+                let reset = confirm::before_gap(origin, *spec.low_watermark.borrow());
+                let lost = found.pending_loss.unwrap_or(lost);
+                return Ok((LogStart::Gap(reset), Lsn::ZERO, lost));
+            }
+        };
+        let start = self.decide_start(slot, found.is_new).await?;
+        Ok(match found.pending_loss {
+            Some(lost) => {
+                let start = confirm::at_open_gap(start, origin, *spec.low_watermark.borrow());
+                (start, slot, lost)
+            }
+            None => (start, slot, Lost::moved(spec, slot)),
+        })
+    }
+
     /// Prepares the change log for reading. Returns the start position and the slot's confirmed
     /// position.
     async fn begin(&mut self, found: SlotFindings) -> Result<(Lsn, Lsn), AgentError> {
@@ -320,30 +347,11 @@ impl TakeOver<'_> {
         let low_watermark = &parts.spec.low_watermark;
         let is_whole = found.position.is_ok();
         let is_moved = is_whole && found.pending_loss.is_none();
-        let (start, confirmed, lost) = match found.position {
-            Ok(slot) => {
-                let start = self.decide_start(slot, found.is_new).await?;
-                match found.pending_loss {
-                    Some(missing_range) => {
-                        let start =
-                            confirm::at_open_gap(start, tail.origin(), *low_watermark.borrow());
-                        (start, slot, missing_range)
-                    }
-                    None => (start, slot, Lost::moved(&parts.spec, slot)),
-                }
-            }
-            Err(lost) => {
-                let reset = confirm::before_gap(tail.origin(), *low_watermark.borrow());
-                (
-                    LogStart::Gap(reset),
-                    Lsn::ZERO,
-                    found.pending_loss.unwrap_or(lost),
-                )
-            }
-        };
+        let declared = found.declared.clone();
+        let (start, confirmed, lost) = self.plan_start(found).await?;
         match start {
             LogStart::Resume if gap::is_open_at(&tail) => {
-                self.resume_after_gap(Lost::already_declared(found.declared), None)
+                self.resume_after_gap(Lost::already_declared(declared), None)
                     .await
             }
             LogStart::Resume => {
@@ -461,8 +469,8 @@ impl TakeOver<'_> {
         history.adopt_incarnation(self.tail.resume_lsn);
         let is_all_known = self.parts.spec.durability == Durability::Log;
         let (left, is_other) = match history.compare(&found, self.reached(), is_all_known) {
-            ServerFound::Compatible if suspected != 0 => (Some(Lsn(suspected).on_server()), false),
-            ServerFound::Compatible => {
+            HistoryMatch::Compatible if suspected != 0 => (Some(Lsn(suspected).on_server()), false),
+            HistoryMatch::Compatible => {
                 let comparison = Comparison {
                     log: self.parts.log.as_ref(),
                     config: self.config,
@@ -470,8 +478,8 @@ impl TakeOver<'_> {
                 };
                 (comparison.find_restored(&self.tail, look).await?, false)
             }
-            ServerFound::Diverged(at) => (Some(at), false),
-            ServerFound::Older(at) => {
+            HistoryMatch::Diverged(at) => (Some(at), false),
+            HistoryMatch::Older(at) => {
                 self.require_acceptance(&codes::OTHER_SERVER, || {
                     let (old, new) = (found.timeline, history.server.timeline);
                     format!(
@@ -481,7 +489,7 @@ impl TakeOver<'_> {
                 })?;
                 (Some(at), false)
             }
-            ServerFound::Foreign => {
+            HistoryMatch::Foreign => {
                 self.require_acceptance(&codes::OTHER_SERVER, || {
                     let (known, found) =
                         (history.server.system_identifier, found.system_identifier);
@@ -751,41 +759,6 @@ impl TakeOver<'_> {
     fn log_step(&self, step: &str) {
         debug!(source = %self.parts.spec.source, took = ?self.began.elapsed(), "{step}");
     }
-}
-
-/// Returns the slot's confirmed position, or the reason that its changes are lost.
-fn find_position(
-    spec: &AgentSpec,
-    look: &SourceProbe,
-    database: &str,
-    is_new: bool,
-) -> Result<Result<Lsn, Lost>, AgentError> {
-    match &look.slot {
-        Some(slot) => check_slot(&spec.slot, slot, database),
-        None if is_new => {
-            let what = format!("slot \"{}\" does not exist", spec.slot);
-            Err(PgError::check(&codes::SLOT_MISSING, what).into())
-        }
-        None => Ok(Err(Lost::dropped(&spec.slot))),
-    }
-}
-
-/// Validates an existing slot. Returns its position, or the reason that its changes are lost.
-fn check_slot(
-    name: &str,
-    slot: &SlotState,
-    database: &str,
-) -> Result<Result<Lsn, Lost>, AgentError> {
-    if let Some(reason) = &slot.invalidation_reason {
-        let detail = format!("slot \"{name}\" was invalidated by the server ({reason})");
-        return Ok(Err(Lost::new(
-            &codes::SLOT_INVALIDATED,
-            "slot_invalidated",
-            detail,
-        )));
-    }
-    slot.check(database)?;
-    Ok(Ok(slot.confirmed_flush_lsn.unwrap_or_default()))
 }
 
 /// Returns the gap record that the cluster state keeps for a branch, for operators.

@@ -23,7 +23,7 @@ use tokio_util::sync::CancellationToken;
 use tracing::{info, warn};
 
 use crate::{
-    agent::{AgentState, error::AgentError, free_slot},
+    agent::{error::AgentError, free_slot::free_slot, status::AgentState},
     decoder::slot_reader::{ModeExit, SlotReader},
     postgres::{
         Connection, NextChunk, PgError, Replication, SlotCopies, SlotCopy, SlotCopyError,

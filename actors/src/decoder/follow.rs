@@ -28,7 +28,7 @@ use tokio::{
 };
 
 use crate::{
-    agent::{AgentState, error::AgentError, free_slot},
+    agent::{error::AgentError, free_slot::free_slot, status::AgentState},
     decoder::{
         backlog::BacklogProbe,
         slot_reader::{ModeExit, SlotReader},

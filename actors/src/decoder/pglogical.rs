@@ -13,7 +13,7 @@ use tokio::time::{Instant, sleep};
 use tracing::{debug, info, warn};
 
 use crate::{
-    agent::AgentSpec,
+    agent::spec::AgentSpec,
     postgres::{
         Config, Connection, PgError, Replication,
         catalog::pglogical::{self as catalog, Selection},

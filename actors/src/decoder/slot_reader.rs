@@ -40,7 +40,12 @@ use tokio_util::sync::CancellationToken;
 use tracing::{info, warn};
 
 use crate::{
-    agent::{AgentHost, AgentSpec, AgentState, AgentStatus, Durability, error::AgentError},
+    agent::{
+        error::AgentError,
+        host::AgentHost,
+        spec::{AgentSpec, Durability},
+        status::{AgentState, AgentStatus},
+    },
     decoder::{
         meter::DecodeMeter, old_rows::OldRows, pglogical::Pglogical,
         progress_requests::ProgressRequests,

@@ -28,7 +28,11 @@ use self::{
     sampler::Sampler,
 };
 use crate::{
-    agent::{AgentState, Diagnostic, error::AgentError, free_slot},
+    agent::{
+        error::AgentError,
+        free_slot::free_slot,
+        status::{AgentState, Diagnostic},
+    },
     decoder::slot_reader::{ModeExit, SlotReader},
     postgres::{
         Connection, PgError, Replication, SlotCopyError, catalog,

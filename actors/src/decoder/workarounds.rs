@@ -13,7 +13,7 @@ use tokio::time::{Instant, sleep};
 use tracing::info;
 
 use crate::{
-    agent::{error::AgentError, raise_warning},
+    agent::{error::AgentError, status::raise_warning},
     decoder::{
         old_rows::{Completion, Source},
         slot_reader::{ModeExit, SlotReader},

@@ -20,7 +20,7 @@ use tokio::{
 
 use super::sampler::Sample;
 use crate::{
-    agent::{AgentStatus, error::AgentError},
+    agent::{error::AgentError, status::AgentStatus},
     decoder::slot_reader::is_shutting_down,
     postgres::{
         Config,
