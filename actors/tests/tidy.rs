@@ -468,7 +468,7 @@ fn an_error_code_stands_in_one_place_and_in_its_own_family() {
         let Some(file) = path.strip_prefix("actors/engine/src/codes/") else {
             continue;
         };
-        // Dump codes use E (existing rows), because D is for the doctor's checks. Cluster codes use
+        // Dump codes use E (existing rows). Cluster codes use
         // R (Raft), because C is for configuration.
         let named = match file {
             "dump.rs" => "existing_rows.rs",

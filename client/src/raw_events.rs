@@ -271,8 +271,7 @@ impl RawEvents {
         match self.plan.client.settings().endpoints() {
             Ok(endpoints) => self.endpoints = endpoints,
             Err(error) => {
-                tracing::warn!(%error, "cannot reload the certificates; continuing with the \
-                 previous ones")
+                tracing::warn!(%error, "cannot reload the certificates; using the previous ones");
             }
         }
         let endpoint = self

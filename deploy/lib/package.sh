@@ -27,7 +27,7 @@ package() {
         fail 1 "$program still needs shared libraries" "readelf -d $program"
     fi
 
-    cp -r "$program" LICENSE README.md ARCHITECTURE.md CHANGELOG.md docs "$target/package/$name/"
+    cp -r "$program" LICENSE README.md ARCHITECTURE.md CHANGELOG.md CONTRIBUTING.md docs "$target/package/$name/"
     tar -C "$target/package" --owner=0 --group=0 -czf "$place/$name.tar.gz" "$name"
     say "$(du -h "$place/$name.tar.gz" | cut -f1) for any Linux on $machine: unpack it and run $name/pgcapture"
     printf '%s\n' "$place/$name.tar.gz"

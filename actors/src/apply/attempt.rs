@@ -260,7 +260,7 @@ impl Attempt<'_> {
             }
             EntryKind::Change => self.change(at, &Change::parse(entry.inner()?)?).await?,
             EntryKind::Truncate => {
-                schema::apply_truncate(&mut self.writer, at, entry.inner()?).await?
+                schema::apply_truncate(&mut self.writer, at, entry.inner()?).await?;
             }
             EntryKind::Commit => {
                 let commit = Commit::decode(entry.inner()?).map_err(|_| MalformedBatch)?;

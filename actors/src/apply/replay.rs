@@ -142,7 +142,7 @@ impl Writer<'_> {
                     }
                 }
                 Fallback::TransferOwnership => {
-                    self.transfer_ownership(statement.relations()).await?
+                    self.transfer_ownership(statement.relations()).await?;
                 }
                 Fallback::AsSuperuser => {
                     attempt.context.role = None;

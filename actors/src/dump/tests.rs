@@ -128,7 +128,7 @@ impl Node {
                 Err(error) => {
                     self.dumps
                         .give_up(ticket, GiveUpReason::Failed(error))
-                        .await
+                        .await;
                 }
             }
         }

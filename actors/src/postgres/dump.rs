@@ -14,7 +14,7 @@
 //! Replica::plan(&self, names: &[String]) -> Result<TablePlan, ReadError>
 //! Replica::open(&self, RangeRequest) -> Result<RangeReader, ReadError>   waits, within its limits
 //! RangeReader::at(&self) -> Lsn                               position of the snapshot, exclusive
-//! RangeReader::place(&self) -> Place                          whether more may be in it
+//! RangeReader::accuracy(&self) -> PositionAccuracy            may it hold later commits?
 //! RangeReader::next(&mut self) -> Result<Option<RowBatch>, ReadError>   None: all rows were read
 //! ```
 //!

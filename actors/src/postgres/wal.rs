@@ -174,7 +174,7 @@ impl WalStream {
                 Step::Rewind => Box::pin(self.read_from_primary()).await?,
                 Step::LoadCatalog(xid) => Box::pin(self.reload_catalog(control, xid, true)).await?,
                 Step::LoadCatalogIfCommitted(xid) => {
-                    Box::pin(self.reload_catalog(control, xid, false)).await?
+                    Box::pin(self.reload_catalog(control, xid, false)).await?;
                 }
             }
         }

@@ -66,7 +66,7 @@ pub(super) async fn write(
         {
             Ok(()) => commits.send_modify(|count| *count += 1),
             Err(error) if is_outcome_unknown(&error) => {
-                session = Session::connect_with_retry(&url).await?
+                session = Session::connect_with_retry(&url).await?;
             }
             Err(error) => return Err(error).context("write to the source"),
         }

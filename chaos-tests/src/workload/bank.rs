@@ -38,7 +38,7 @@ pub(super) async fn transfer(
         match transfer_once(&sql, &mut rng).await {
             Ok(()) => {}
             Err(error) if is_outcome_unknown(&error) => {
-                sql = Session::connect_with_retry(&dsn).await?
+                sql = Session::connect_with_retry(&dsn).await?;
             }
             Err(error) => return Err(error).context("transfer"),
         }

@@ -24,8 +24,8 @@ pub const SECOND_APPLIER: ErrorCode = ErrorCode {
     title: "another applier is writing to the database",
     text: "A database can have only one applier, whether from this pgcapture or from the Go pgcapture. The \
            applier holds an advisory lock for the duration of its session.",
-    next: "stop the other one, or name another database; `SELECT * FROM pg_stat_activity` shows the process that \
-           the message names",
+    next: "stop the other applier, or specify another database; `SELECT * FROM pg_stat_activity` \
+           shows the process named in the message",
 };
 
 pub const NO_POSITION: ErrorCode = ErrorCode {

@@ -87,7 +87,7 @@ pub struct Confirmation {
     /// The last attested LSN. `None` if the change log is the source of truth.
     attested: Option<Lsn>,
     last_attested: Option<Duration>,
-    /// Target of a forced advance, which overrides the cursors.
+    /// The slot may advance to this LSN even if consumers have not acknowledged the changes before it.
     force_advance: Lsn,
 }
 

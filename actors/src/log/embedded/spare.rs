@@ -92,7 +92,7 @@ impl Spare {
         match thread::Builder::new().name(name).spawn(prepare) {
             Ok(thread) => self.preparing = Some(thread),
             Err(error) => {
-                tracing::warn!(%error, "cannot start a thread to prepare a change log segment")
+                tracing::warn!(%error, "cannot start a thread to prepare a change log segment");
             }
         }
     }

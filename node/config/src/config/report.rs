@@ -46,7 +46,7 @@ impl Problem {
         self
     }
 
-    /// Sets the location and marks the key instead of the value.
+    /// Like [`Self::at`], but the error points at the configuration key instead of its value.
     #[must_use]
     pub fn at_key(self, origin: Origin) -> Self {
         Self {
