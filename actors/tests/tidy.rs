@@ -26,10 +26,11 @@ const LONGEST_DOCUMENTS: [(&str, usize); 2] = [("README.md", 80), ("ARCHITECTURE
 const IGNORED_DIRS: [&str; 3] = ["target", ".git", "corpus"];
 
 /// Source directories of the crates that must have no import cycles between files.
-const ACYCLIC_DIRS: [&str; 7] = [
+const ACYCLIC_DIRS: [&str; 8] = [
     "actors/engine/src/",
     "actors/src/",
     "node/config/src/",
+    "node/api/src/",
     "node/cluster/src/",
     "node/server/src/",
     "node/cli/src/",
@@ -48,7 +49,7 @@ struct DependencyRule {
     forbidden: &'static str,
 }
 
-const DEPENDENCY_RULES: [DependencyRule; 17] = [
+const DEPENDENCY_RULES: [DependencyRule; 18] = [
     DependencyRule {
         manifest: "proto/Cargo.toml",
         allowed: &[],
@@ -69,6 +70,12 @@ const DEPENDENCY_RULES: [DependencyRule; 17] = [
         manifest: "node/config/Cargo.toml",
         allowed: &["pgcapture-actors", "pgcapture-engine"],
         forbidden: "actix axum clap openraft postgres-protocol pulsar redb tokio-postgres",
+    },
+    // The views must stay usable by both the CLI and the server.
+    DependencyRule {
+        manifest: "node/api/Cargo.toml",
+        allowed: &["pgcapture-config", "pgcapture-engine", "pgcapture-proto"],
+        forbidden: "actix axum clap indicatif openraft postgres-protocol pulsar redb tokio tokio-postgres tonic",
     },
     DependencyRule {
         manifest: "node/cluster/Cargo.toml",
@@ -98,6 +105,7 @@ const DEPENDENCY_RULES: [DependencyRule; 17] = [
         manifest: "node/cli/Cargo.toml",
         allowed: &[
             "pgcapture-actors",
+            "pgcapture-api",
             "pgcapture-engine",
             "pgcapture-proto",
             "pgcapture-config",
@@ -169,9 +177,10 @@ const DEPENDENCY_RULES: [DependencyRule; 17] = [
 ];
 
 /// Package names of the workspace's crates.
-const WORKSPACE_CRATES: [&str; 15] = [
+const WORKSPACE_CRATES: [&str; 16] = [
     "pgcapture",
     "pgcapture-actors",
+    "pgcapture-api",
     "pgcapture-cluster",
     "pgcapture-chaos-tests",
     "pgcapture-cli",

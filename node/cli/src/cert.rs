@@ -11,16 +11,14 @@ mod show;
 use std::{net::IpAddr, path::PathBuf};
 
 use clap::{Args, Subcommand};
+use pgcapture_api::certificate::CreatedCertificateView;
 use pgcapture_engine::cluster::check_name;
 
 use self::{
     authority::{CertificateAuthority, Issued, Role},
     files::Pair,
 };
-use crate::{
-    Failure, Global,
-    show::{certificate::CreatedCertificateView, output},
-};
+use crate::{Failure, Global, show::output};
 
 /// The base name of the CA's own files.
 const CA_NAME: &str = "ca";

@@ -3,6 +3,7 @@
 mod health;
 
 use clap::{Args, Subcommand};
+use pgcapture_api::cluster::{ClusterView, EventView, HashComparison, HashView, compare_hashes};
 use pgcapture_engine::codes;
 use pgcapture_proto::admin::v1::{
     GetClusterRequest, GetHashRequest, ListEventsRequest, RemoveNodeRequest,
@@ -12,10 +13,7 @@ use pgcapture_proto::admin::v1::{
 use crate::{
     Failure, Global, connect,
     removal::{self, ConfirmArgs},
-    show::{
-        cluster::{ClusterView, EventView, HashComparison, HashView, compare_hashes},
-        output,
-    },
+    show::{cluster::status_rows, output},
     watch::{self, WatchArgs},
 };
 
@@ -87,7 +85,7 @@ async fn status(global: &Global, args: WatchArgs) -> Result<(), Failure> {
     }
     // Human-readable output is the member table, with a one-line summary of the group below it.
     watch::show(global, args, false, async || {
-        Ok(fetch().await?.into_members_with_headline())
+        Ok(status_rows(fetch().await?))
     })
     .await
 }

@@ -1,13 +1,14 @@
 //! `pgcapture consumer ls|show|seek|rm`: subscriptions and their committed positions.
 
 use clap::{Args, Subcommand};
+use pgcapture_api::{consumer::ConsumerView, stream::position_text};
 use pgcapture_proto::admin::v1::{
     GetConsumerRequest, ListConsumersRequest, RemoveConsumerRequest, SeekConsumerRequest,
 };
 
 use crate::{
     Failure, Global, connect,
-    show::{consumer::ConsumerView, output, stream::position_text},
+    show::output,
     watch::{self, WatchArgs},
 };
 

@@ -5,6 +5,7 @@ mod follow;
 mod start;
 
 use clap::{Args, Subcommand};
+use pgcapture_api::dump::DumpView;
 use pgcapture_proto::admin::v1::{
     CancelDumpRequest, GetDumpRequest, ListDumpsRequest, PauseDumpRequest, ResumeDumpRequest,
     RetryDumpRequest,
@@ -12,7 +13,10 @@ use pgcapture_proto::admin::v1::{
 
 use crate::{
     Failure, Global, connect,
-    show::{dump::DumpView, output},
+    show::{
+        dump::{ListedDump, done_text},
+        output,
+    },
     watch::{self, WatchArgs},
 };
 
@@ -116,7 +120,7 @@ async fn list(global: &Global, args: ListArgs) -> Result<(), Failure> {
         };
         let response = client.clone().list_dumps(request).await?;
         let dumps = response.into_inner().dumps.into_iter();
-        let views = dumps.map(|dump| DumpView::from(dump).listed());
+        let views = dumps.map(|dump| ListedDump(DumpView::from(dump)));
         Ok(views.collect())
     })
     .await
@@ -139,7 +143,7 @@ async fn cancel(global: &Global, args: CancelArgs) -> Result<(), Failure> {
         let request = GetDumpRequest { id: id.clone() };
         let dump = client.get_dump(request).await?.into_inner();
         let view = DumpView::from(dump);
-        let plan = format!("dump {id} is {} ({})", view.state, view.done_text());
+        let plan = format!("dump {id} is {} ({})", view.state, done_text(&view));
         return Err(Failure::needs_yes(&plan));
     }
     let cancelled = client.cancel_dump(CancelDumpRequest { id }).await?;

@@ -6,6 +6,7 @@ mod repair;
 mod verify;
 
 use clap::{Args, Subcommand};
+use pgcapture_api::replica::ReplicaView;
 use pgcapture_proto::admin::v1::{
     GetReplicaRequest, ListReplicasRequest, PauseReplicaRequest, RemoveReplicaRequest,
     ResumeReplicaRequest,
@@ -14,7 +15,7 @@ use pgcapture_proto::admin::v1::{
 use crate::{
     Failure, Global, connect,
     removal::{self, ConfirmArgs},
-    show::{output, replica::ReplicaView},
+    show::output,
     watch::{self, WatchArgs},
 };
 

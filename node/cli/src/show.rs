@@ -1,4 +1,4 @@
-//! Command output: one view type per resource, rendered as a table, JSON, YAML or shell variables.
+//! Command output: renders the views of `pgcapture_api` as a table, JSON, YAML or shell variables.
 //!
 //! `output` implements the formats. `check` and `health` report problems and next steps. `awaited`
 //! defines the conditions for `--until`. The other modules each cover one kind of resource.

@@ -4,11 +4,11 @@
 mod placement;
 
 use clap::{Args, Subcommand};
+use pgcapture_api::slot::SlotView;
 use pgcapture_proto::admin::v1::ListSourcesRequest;
 
 use crate::{
     Failure, Global, connect,
-    show::slot::SlotView,
     watch::{self, WatchArgs},
 };
 

@@ -6,6 +6,7 @@ mod set;
 mod wal;
 
 use clap::{Args, Subcommand};
+use pgcapture_api::source::SourceView;
 use pgcapture_proto::admin::v1::{
     GetSourceRequest, ListSourcesRequest, PauseSourceRequest, RemoveSourceRequest,
     ResumeSourceRequest,
@@ -14,7 +15,7 @@ use pgcapture_proto::admin::v1::{
 use crate::{
     Failure, Global, connect,
     removal::{self, ConfirmArgs},
-    show::{output, source::SourceView},
+    show::output,
     watch::{self, WatchArgs},
 };
 

@@ -1,11 +1,11 @@
 //! `pgcapture stream ls|show`: shows the state and extent of the change logs.
 
 use clap::{Args, Subcommand};
+use pgcapture_api::stream::StreamView;
 use pgcapture_proto::admin::v1::{GetStreamRequest, ListStreamsRequest};
 
 use crate::{
     Failure, Global, connect,
-    show::stream::StreamView,
     watch::{self, WatchArgs},
 };
 

@@ -4,6 +4,7 @@ mod selector;
 mod switchover;
 
 use clap::{Args, Subcommand};
+use pgcapture_api::upgrade::UpgradeView;
 use pgcapture_engine::cluster::SwitchoverKind;
 use pgcapture_proto::admin::v1::{FinishUpgradeRequest, StartUpgradeRequest, UpgradeRequest};
 
@@ -15,7 +16,7 @@ use crate::{
     Failure, Global, address, connect,
     removal::{self, ConfirmArgs},
     replica::follow,
-    show::{check::Checks, output, upgrade::UpgradeView},
+    show::{check::Checks, output},
     watch::{self, WatchArgs},
 };
 

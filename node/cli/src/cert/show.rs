@@ -7,14 +7,12 @@ use std::{
 
 use clap::Args;
 use pgcapture_actors::clock;
+use pgcapture_api::certificate::CertificateView;
 use pgcapture_config::tls::certificate::{Validity, date, subject};
 use pgcapture_engine::codes::config;
 use rustls::pki_types::{CertificateDer, pem::PemObject as _};
 
-use crate::{
-    Failure, Global,
-    show::{certificate::CertificateView, output},
-};
+use crate::{Failure, Global, show::output};
 
 /// Arguments of `cert show`.
 #[derive(Args, Debug)]

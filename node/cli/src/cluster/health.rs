@@ -1,13 +1,14 @@
 //! `pgcapture cluster health`: fetches the data that `show::health` presents, and sets an exit code
 //! for scripts.
 
+use pgcapture_api::health::HealthView;
 use pgcapture_engine::codes;
 use pgcapture_proto::admin::v1::{GetClusterRequest, ListConsumersRequest, ListSourcesRequest};
 
 use crate::{
     Failure, Global, connect,
     interrupt::until_interrupted,
-    show::{health::HealthView, output},
+    show::{health, output},
     watch::{self, WatchArgs},
 };
 
@@ -33,7 +34,7 @@ async fn show(global: &Global, args: WatchArgs) -> Result<(), Failure> {
             .into_inner();
         let consumers = admin.list_consumers(ListConsumersRequest::default()).await;
         let consumers = consumers.map(tonic::Response::into_inner);
-        Ok::<_, Failure>(HealthView::new(&members, &sources, consumers.as_ref()))
+        Ok::<_, Failure>(health::from_responses(&members, &sources, consumers))
     };
     // `watch::show` cannot be used, because `--until` must keep polling through errors.
     let deadline = started + global.timeout.0;
@@ -83,7 +84,7 @@ fn print(
     let waited = waited.map_or_else(String::new, |waited| {
         format!("    (after {:.1} s)", waited.as_secs_f64())
     });
-    output::data(&format!("{}{waited}\n", view.line()))?;
+    output::data(&format!("{}{waited}\n", health::line(view)))?;
     let warnings = view.warnings.iter().map(|text| format!("! {text}\n"));
     output::notice(global, &warnings.collect::<String>());
     Ok(())

@@ -5,6 +5,7 @@
 
 use std::time::Duration;
 
+use pgcapture_api::dump::DumpView;
 use pgcapture_engine::codes;
 use pgcapture_proto::admin::v1::{Dump, WatchDumpRequest};
 use tokio::time::Instant;
@@ -14,7 +15,11 @@ use crate::{
     Failure, Format, Global, connect,
     interrupt::Interrupt,
     screen::{Progress, ProgressDisplay},
-    show::{dump::DumpView, output, plain::plain},
+    show::{
+        dump::{end_text, progress_text},
+        output,
+        plain::plain,
+    },
 };
 
 /// The delay before retrying an unreachable node.
@@ -115,7 +120,7 @@ async fn read(
 fn finish(global: &Global, dump: &DumpView) -> Result<(), Failure> {
     match global.output {
         Format::Table | Format::Wide => {
-            let text = format!("dump {} {}", dump.id, dump.end_text());
+            let text = format!("dump {} {}", dump.id, end_text(dump));
             output::data(&format!("{}\n", plain(&text)))?;
         }
         Format::Json | Format::Ndjson | Format::Yaml | Format::Env => output::one(global, dump)?,
@@ -156,7 +161,7 @@ impl Progress for DumpView {
     }
 
     fn text(&self) -> String {
-        self.progress_text()
+        progress_text(self)
     }
 
     fn waits_for(&self) -> Option<&str> {

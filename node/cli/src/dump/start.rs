@@ -3,14 +3,12 @@
 use std::str::FromStr;
 
 use clap::Args;
+use pgcapture_api::dump::DumpView;
 use pgcapture_config::units::{Rate, Span};
 use pgcapture_proto::admin::v1::{PageRange, StartDumpRequest};
 
 use super::follow;
-use crate::{
-    Failure, Global, connect,
-    show::{dump::DumpView, output},
-};
+use crate::{Failure, Global, connect, show::output};
 
 /// Arguments of `dump start`.
 #[derive(Args, Debug)]

@@ -2,13 +2,14 @@
 //! progress of the initial copy until it finishes.
 
 use clap::{Args, ValueEnum};
+use pgcapture_api::replica::ReplicaView;
 use pgcapture_config::units::{Rate, Span};
 use pgcapture_proto::admin::v1::{AddReplicaRequest, ReplicaDefinition};
 
 use super::follow;
 use crate::{
     Failure, Global, address, connect,
-    show::{check::Checks, output, replica::ReplicaView},
+    show::{check::Checks, output},
 };
 
 /// Arguments of `replica add`.

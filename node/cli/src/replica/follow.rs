@@ -5,6 +5,7 @@
 
 use std::time::Duration;
 
+use pgcapture_api::replica::ReplicaView;
 use pgcapture_proto::admin::v1::GetReplicaRequest;
 use tokio::time::{Instant, sleep};
 
@@ -12,7 +13,10 @@ use crate::{
     Failure, Global, connect,
     interrupt::Interrupt,
     screen::{Progress, ProgressDisplay},
-    show::{output, replica::ReplicaView},
+    show::{
+        output,
+        replica::{halted, progress_text},
+    },
 };
 
 const POLL_INTERVAL: Duration = Duration::from_millis(250);
@@ -55,7 +59,7 @@ async fn follow(
                 if replica.state == "following" {
                     return Ok(replica);
                 }
-                if let Some(failure) = replica.halted() {
+                if let Some(failure) = halted(&replica) {
                     return Err(failure);
                 }
                 screen.show(&replica);
@@ -93,7 +97,7 @@ impl Progress for ReplicaView {
     }
 
     fn text(&self) -> String {
-        self.progress_text()
+        progress_text(self)
     }
 
     fn waits_for(&self) -> Option<&str> {

@@ -2,14 +2,12 @@
 //! the initial copy.
 
 use clap::Args;
+use pgcapture_api::replica::ReplicaView;
 use pgcapture_proto::admin::v1::{ChangeReplicaRequest, RecopyTablesRequest, SkipChangeRequest};
 use serde_json::json;
 
 use super::add::OnConflict;
-use crate::{
-    Failure, Global, connect,
-    show::{output, replica::ReplicaView},
-};
+use crate::{Failure, Global, connect, show::output};
 
 /// Arguments of `replica recopy`.
 #[derive(Args, Debug)]

@@ -2,6 +2,7 @@
 //! comparison.
 
 use clap::Args;
+use pgcapture_api::verification::VerificationView;
 use pgcapture_config::units::Span;
 use pgcapture_engine::{apply::verify::PARALLEL_MAX, codes};
 use pgcapture_proto::admin::v1::{VerifyReplicaRequest, VerifyReport};
@@ -11,7 +12,7 @@ use crate::{
     Failure, Global, connect,
     interrupt::Interrupt,
     screen::{Progress, ProgressDisplay},
-    show::{output, plain::plain, verification::VerificationView},
+    show::{output, plain::plain, verification},
 };
 
 /// Arguments of `replica verify`.
@@ -47,11 +48,12 @@ pub(super) async fn run(global: &Global, args: VerifyArgs) -> Result<(), Failure
     };
     screen.clear();
     let view = VerificationView::new(&args.name, ended?);
-    let printed = view.print(global);
+    let printed = verification::print(&view, global);
     let summary = plain(&view.summary);
     // Report a difference before a broken-pipe error from printing, which would exit with code 0.
     if !view.equal {
-        return Err(Failure::new(3, &codes::verify::DIFFERENT, summary).next(view.advice()));
+        let advice = verification::advice(&view);
+        return Err(Failure::new(3, &codes::verify::DIFFERENT, summary).next(advice));
     }
     if global.output.is_human_readable() && !global.quiet {
         output::stderr(&format!("{summary}\n"));

@@ -1,21 +1,8 @@
-//! Output views of certificates.
+//! Tables of certificates.
 
-use std::path::PathBuf;
-
-use serde::Serialize;
+use pgcapture_api::certificate::{CertificateView, CreatedCertificateView};
 
 use crate::show::output::{self, Column, View};
-
-/// A newly created certificate and its files.
-#[derive(Serialize)]
-pub(crate) struct CreatedCertificateView {
-    pub(crate) name: String,
-    pub(crate) cert: PathBuf,
-    pub(crate) key: PathBuf,
-    pub(crate) ca: PathBuf,
-    pub(crate) hosts: Vec<String>,
-    pub(crate) expires: String,
-}
 
 impl View for CreatedCertificateView {
     const COLUMNS: &'static [Column] = &[
@@ -36,19 +23,6 @@ impl View for CreatedCertificateView {
             self.expires.clone(),
         ]
     }
-}
-
-#[derive(Serialize)]
-pub(crate) struct CertificateView {
-    pub(crate) name: String,
-    pub(crate) file: PathBuf,
-    /// One of `authority`, `node` and `client`.
-    pub(crate) role: &'static str,
-    pub(crate) hosts: Vec<String>,
-    pub(crate) expires: String,
-    pub(crate) days_left: i64,
-    /// The certificate expires soon and must be renewed.
-    pub(crate) ends_soon: bool,
 }
 
 impl View for CertificateView {

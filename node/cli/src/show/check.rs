@@ -1,7 +1,8 @@
 //! Output of a node's preflight checks, in human-readable and machine-readable form.
 
-use pgcapture_config::check::{Check, CheckSeverity};
-use pgcapture_proto::admin::v1::{self as proto, check::Severity};
+use pgcapture_api::check::CheckView;
+use pgcapture_config::check::CheckSeverity;
+use pgcapture_proto::admin::v1::Check;
 
 use crate::{
     Failure, Global,
@@ -10,23 +11,11 @@ use crate::{
 
 /// Results of the checks that run before an operation.
 #[derive(Clone, Debug)]
-pub(crate) struct Checks(Vec<Check>);
+pub(crate) struct Checks(Vec<CheckView>);
 
-impl From<Vec<proto::Check>> for Checks {
-    fn from(reported: Vec<proto::Check>) -> Self {
-        let checks = reported.into_iter().map(|check| Check {
-            name: String::new(),
-            severity: match check.severity() {
-                Severity::Ok => CheckSeverity::Ok,
-                Severity::Note => CheckSeverity::Note,
-                Severity::Warning => CheckSeverity::Warning,
-                Severity::Error => CheckSeverity::Error,
-            },
-            code: check.code.into(),
-            text: check.text,
-            next: check.next,
-        });
-        Self(checks.collect())
+impl From<Vec<Check>> for Checks {
+    fn from(reported: Vec<Check>) -> Self {
+        Self(reported.into_iter().map(CheckView::from).collect())
     }
 }
 
@@ -60,19 +49,13 @@ impl Checks {
     }
 
     /// Machine-readable form.
-    pub(crate) fn value(&self) -> Vec<serde_json::Value> {
-        let value = |check: &Check| {
-            serde_json::json!({
-                "severity": check.severity.as_str(),
-                "code": check.code, "text": check.text, "next": check.next,
-            })
-        };
-        self.0.iter().map(value).collect()
+    pub(crate) fn value(&self) -> serde_json::Value {
+        serde_json::json!(self.0)
     }
 
     /// Prints the checks, as data in a dry run and to stderr otherwise. Fails if any check failed.
     pub(crate) fn report(&self, global: &Global, dry_run: bool) -> Result<(), Failure> {
-        output::plan(global, dry_run, &self.value().into(), &self.lines())?;
+        output::plan(global, dry_run, &self.value(), &self.lines())?;
         self.fail_on_errors()
     }
 

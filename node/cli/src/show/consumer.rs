@@ -1,63 +1,17 @@
-//! Output view of a consumer.
+//! Table and `--until` conditions of a consumer.
 
 use std::time::Duration;
 
+use pgcapture_api::consumer::ConsumerView;
 use pgcapture_config::units::{human_bytes, human_duration};
-use pgcapture_proto::admin::v1::Consumer;
-use serde::Serialize;
 
 use crate::show::{
     awaited::{Until, WaitTarget},
     output::{self, Column, View},
-    stream::position_text,
 };
 
 /// A consumer counts as caught up below this lag.
 const CAUGHT_UP_BYTES: u64 = 64 * 1024;
-
-#[derive(Clone, Debug, Serialize)]
-pub(crate) struct ConsumerView {
-    uri: String,
-    stream: String,
-    name: String,
-    floor: Option<String>,
-    sessions: u32,
-    unacked: u64,
-    /// `None` if the change log is currently unreadable.
-    lag_bytes: Option<u64>,
-    /// `None` if unknown, for example when a lagging consumer is not connected.
-    lag_seconds: Option<f64>,
-    mode: String,
-    redelivered: u64,
-    open_dumps: Vec<String>,
-    /// Names of the connected client programs that report one.
-    clients: Vec<String>,
-    /// Number of distinct kinds of client. If there are several, each kind misses the changes that
-    /// the others receive.
-    reader_kinds: u32,
-}
-
-impl From<Consumer> for ConsumerView {
-    fn from(consumer: Consumer) -> Self {
-        let lag = consumer.lag_micros;
-        let lag = lag.map(|micros| Duration::from_micros(micros.unsigned_abs()));
-        Self {
-            uri: consumer.uri,
-            stream: consumer.stream,
-            name: consumer.name,
-            floor: consumer.floor.map(position_text),
-            sessions: consumer.session_count,
-            unacked: consumer.unacked_count,
-            lag_bytes: consumer.lag_bytes,
-            lag_seconds: lag.map(|lag| lag.as_secs_f64()),
-            mode: consumer.mode,
-            redelivered: consumer.redelivered_count,
-            open_dumps: consumer.open_dumps,
-            clients: consumer.clients,
-            reader_kinds: consumer.reader_kinds,
-        }
-    }
-}
 
 impl View for ConsumerView {
     const COLUMNS: &'static [Column] = &[
@@ -80,7 +34,7 @@ impl View for ConsumerView {
         vec![
             self.uri.clone(),
             self.stream.clone(),
-            self.sessions_text(),
+            sessions_text(self),
             self.unacked.to_string(),
             or_dash(self.lag_bytes.map(human_bytes)),
             or_dash(self.lag_seconds.map(behind)),
@@ -93,16 +47,14 @@ impl View for ConsumerView {
     }
 }
 
-impl ConsumerView {
-    /// Formats the session count and whether the sessions split the changes between them.
-    fn sessions_text(&self) -> String {
-        let Self { sessions, mode, .. } = self;
-        match (sessions, self.reader_kinds, mode.as_str()) {
-            (0 | 1, ..) => sessions.to_string(),
-            (_, 0 | 1, "ordered") => format!("{sessions}, one active"),
-            (_, 0 | 1, _) => format!("{sessions} shared"),
-            (_, kinds, _) => format!("{sessions} shared, of {kinds} kinds (PGC-G20)"),
-        }
+/// Formats the session count and whether the sessions split the changes between them.
+fn sessions_text(consumer: &ConsumerView) -> String {
+    let ConsumerView { sessions, mode, .. } = consumer;
+    match (sessions, consumer.reader_kinds, mode.as_str()) {
+        (0 | 1, ..) => sessions.to_string(),
+        (_, 0 | 1, "ordered") => format!("{sessions}, one active"),
+        (_, 0 | 1, _) => format!("{sessions} shared"),
+        (_, kinds, _) => format!("{sessions} shared, of {kinds} kinds (PGC-G20)"),
     }
 }
 
@@ -120,6 +72,8 @@ impl WaitTarget for ConsumerView {
 
 #[cfg(test)]
 mod tests {
+    use pgcapture_proto::admin::v1::Consumer;
+
     use super::*;
 
     #[test]

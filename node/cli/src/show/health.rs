@@ -1,11 +1,7 @@
-//! Cluster health: runs the health checks and summarizes the results.
+//! Summary line and `--until` condition of the cluster's health.
 
-use pgcapture_config::check::{Check, CheckSeverity};
-use pgcapture_engine::{cluster::membership::VOTERS_MAX, codes};
-use pgcapture_proto::admin::v1::{
-    ClusterStatus, ListConsumersResponse, ListSourcesResponse, Source, Trouble,
-};
-use serde::Serialize;
+use pgcapture_api::{diagnostic::DiagnosticView, health::HealthView};
+use pgcapture_proto::admin::v1::{ClusterStatus, ListConsumersResponse, ListSourcesResponse};
 
 use crate::{
     Failure,
@@ -15,213 +11,51 @@ use crate::{
     },
 };
 
-/// Summary counts, problems and warnings of a cluster.
-#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize)]
-pub(crate) struct HealthView {
-    pub(crate) healthy: bool,
-    nodes: usize,
-    nodes_alive: usize,
-    voters: usize,
-    voters_alive: usize,
-    /// Number of additional voters that can fail without quorum loss. `None` if the liveness
-    /// information is stale.
-    may_lose: Option<usize>,
-    leader: String,
-    term: u64,
-    slots: usize,
-    slots_streaming: usize,
-    consumers: usize,
-    pub(crate) problems: Vec<String>,
-    /// Issues that should be fixed but do not make the cluster unhealthy.
-    pub(crate) warnings: Vec<String>,
-    #[serde(skip)]
-    paused: usize,
-}
-
-impl HealthView {
-    pub(crate) fn new(
-        cluster: &ClusterStatus,
-        sources: &ListSourcesResponse,
-        consumers: Result<&ListConsumersResponse, &tonic::Status>,
-    ) -> Self {
-        let votes = Quorum::of(cluster);
-        let mut checks = check_nodes(cluster);
-        checks.extend(votes.checks(cluster));
-        checks.extend(sources.sources.iter().flat_map(check_source));
-        // Consumers cannot be listed without a quorum. Report that as a health problem, not as a
-        // failure of the command.
-        checks.extend(consumers.as_ref().err().map(|status| {
-            let Failure { text, next, .. } = Failure::from((*status).clone());
-            let check = Check::named(CheckSeverity::Error, "consumers").next(next);
-            Check { text, ..check }
-        }));
-        let (errors, warnings): (Vec<_>, Vec<_>) = checks.iter().partition(|it| it.is_error());
-        let states = || sources.sources.iter().map(state_of);
-        let alive = cluster.members.iter().filter(|it| it.state == "alive");
-        Self {
-            healthy: errors.is_empty(),
-            nodes: cluster.members.len(),
-            nodes_alive: alive.count(),
-            voters: votes.all,
-            voters_alive: votes.alive,
-            may_lose: votes.may_lose,
-            leader: cluster.leader.clone(),
-            term: cluster.term,
-            slots: sources.sources.len(),
-            slots_streaming: states().filter(|it| is_streaming(it)).count(),
-            consumers: consumers.map_or(0, |list| list.consumers.len()),
-            problems: errors.into_iter().map(Check::finding).collect(),
-            warnings: warnings.into_iter().map(ToString::to_string).collect(),
-            paused: states().filter(|it| *it == "paused").count(),
-        }
-    }
-
-    pub(crate) fn line(&self) -> String {
-        let word = if self.healthy {
-            "healthy"
-        } else {
-            "! not healthy"
-        };
-        let leader = if self.leader.is_empty() {
-            "no leader".to_owned()
-        } else {
-            format!("leader {} (term {})", self.leader, self.term)
-        };
-        let paused = match self.paused {
-            0 => String::new(),
-            count => format!(", {count} paused"),
-        };
-        let may_lose = match self.may_lose.filter(|_| self.nodes > 1) {
-            Some(count) => format!(", can lose {count}"),
-            None => String::new(),
-        };
-        format!(
-            "{word}: {}/{} nodes{may_lose}, {leader}, {}/{} slots streaming{paused}, {} consumers",
-            self.nodes_alive, self.nodes, self.slots_streaming, self.slots, self.consumers
-        )
-    }
-}
-
-/// Fault tolerance of the cluster. It depends on whether the voters still form a quorum after one
-/// more failure, not on the total number of nodes that are up.
-struct Quorum {
-    all: usize,
-    alive: usize,
-    may_lose: Option<usize>,
-}
-
-impl Quorum {
-    fn of(cluster: &ClusterStatus) -> Self {
-        let voters = || cluster.members.iter().filter(|it| it.role == "voter");
-        let (all, alive) = (
-            voters().count(),
-            voters().filter(|it| it.state == "alive").count(),
-        );
-        let majority = all / 2 + 1;
-        Self {
-            all,
-            alive,
-            may_lose: (!cluster.stale).then(|| alive.saturating_sub(majority)),
-        }
-    }
-
-    /// Reports nodes that should be voters but are not, and a quorum that cannot survive another
-    /// failure.
-    fn checks(&self, cluster: &ClusterStatus) -> Vec<Check> {
-        let mut found = Vec::new();
-        let members = &cluster.members;
-        if self.all < members.len().min(VOTERS_MAX) {
-            let learners = members.iter().filter(|it| it.role != "voter");
-            let name = learners.map(|it| format!("node {} is not a voter yet", it.name));
-            found.extend(name.map(|name| Check::named(CheckSeverity::Error, name)));
-        }
-        let Self { all, alive, .. } = self;
-        if self.may_lose == Some(0) && members.len() > 2 {
-            let name = format!("{alive} of {all} voters are up; one more failure loses quorum");
-            found.push(Check::named(CheckSeverity::Error, name));
-        }
-        if members.len() == 2 && *all == 2 {
-            let name = "a two-node cluster loses quorum if either node fails";
-            found.push(Check::named(CheckSeverity::Warning, name).next("add a third node"));
-        }
-        found
-    }
-}
-
-/// Checks the leader and the state of each node.
-fn check_nodes(cluster: &ClusterStatus) -> Vec<Check> {
-    let (mut errors, leader) = (Vec::new(), &cluster.leader);
-    if leader.is_empty() {
-        errors.push("no leader is known".to_owned());
-    } else if cluster.stale {
-        errors.push(format!("leader {leader} is not responding"));
-    }
-    for member in &cluster.members {
-        match member.state.as_str() {
-            "alive" => (),
-            // The unresponsive leader was already reported above.
-            "unknown" if cluster.stale => (),
-            state => errors.push(format!("node {} is {state}", member.name)),
-        }
-        if member.disk_full {
-            errors.push(format!("the disk of node {} is full", member.name));
-        }
-    }
-    let errors = errors.into_iter();
-    let errors = errors.map(|name| Check::named(CheckSeverity::Error, name));
-    let warnings = cluster.warnings.iter();
-    let warnings = warnings.map(|name| Check::named(CheckSeverity::Warning, name));
-    errors.chain(warnings).collect()
-}
-
-fn state_of(source: &Source) -> &str {
-    let status = source.status.as_ref();
-    status.map_or("", |status| status.state.as_str())
-}
-
-fn is_streaming(state: &str) -> bool {
-    matches!(state, "following" | "catching_up")
-}
-
-/// Returns the warnings of a source and, if it is not streaming, the reason.
-fn check_source(source: &Source) -> Vec<Check> {
-    let name = source.definition.as_ref().map_or("", |it| it.name.as_str());
-    let (status, state) = (source.status.clone().unwrap_or_default(), state_of(source));
-    let found = |severity, name: String, diagnostic: Trouble| Check {
-        name,
-        severity,
-        code: diagnostic.code.into(),
-        text: diagnostic.text,
-        next: diagnostic.next,
-    };
-    let warnings = status.warnings.into_iter();
-    let warnings = warnings.map(|it| {
-        // The source streams, but the broker may remove changes that a consumer still needs.
-        let is_error = it.code == codes::pulsar::SUBSCRIPTION_FAILED.code;
-        let severity = if is_error {
-            CheckSeverity::Error
-        } else {
-            CheckSeverity::Warning
-        };
-        found(severity, format!("source {name}"), it)
+/// Computes the health from a node's responses.
+pub(crate) fn from_responses(
+    cluster: &ClusterStatus,
+    sources: &ListSourcesResponse,
+    consumers: Result<ListConsumersResponse, tonic::Status>,
+) -> HealthView {
+    let consumers = consumers.map_err(|status| {
+        let Failure {
+            code, text, next, ..
+        } = Failure::from(status);
+        DiagnosticView { code, text, next }
     });
-    let mut checks: Vec<_> = warnings.collect();
-    if !is_streaming(state) && state != "paused" {
-        let diagnostic = status.trouble.unwrap_or_default();
-        checks.push(found(
-            CheckSeverity::Error,
-            format!("source {name} is {state}"),
-            diagnostic,
-        ));
-    }
-    checks
+    HealthView::new(cluster, sources, consumers.as_ref())
+}
+
+pub(crate) fn line(view: &HealthView) -> String {
+    let word = if view.healthy {
+        "healthy"
+    } else {
+        "! not healthy"
+    };
+    let leader = if view.leader.is_empty() {
+        "no leader".to_owned()
+    } else {
+        format!("leader {} (term {})", view.leader, view.term)
+    };
+    let paused = match view.paused {
+        0 => String::new(),
+        count => format!(", {count} paused"),
+    };
+    let may_lose = match view.may_lose.filter(|_| view.nodes > 1) {
+        Some(count) => format!(", can lose {count}"),
+        None => String::new(),
+    };
+    format!(
+        "{word}: {}/{} nodes{may_lose}, {leader}, {}/{} slots streaming{paused}, {} consumers",
+        view.nodes_alive, view.nodes, view.slots_streaming, view.slots, view.consumers
+    )
 }
 
 impl View for HealthView {
     const COLUMNS: &'static [Column] = &[("HEALTH", false)];
 
     fn cells(&self) -> Vec<String> {
-        vec![self.line()]
+        vec![line(self)]
     }
 }
 
@@ -233,122 +67,64 @@ impl WaitTarget for HealthView {
 
 #[cfg(test)]
 mod tests {
-    use pgcapture_proto::admin::v1::{ClusterMember, SourceDefinition, SourceStatus};
+    use pgcapture_proto::admin::v1::{ClusterMember, Source, SourceStatus};
 
     use super::*;
 
-    fn cluster(states: &[&str]) -> ClusterStatus {
-        let members = states.iter().zip(1..).map(|(state, number)| ClusterMember {
-            name: format!("n{number}"),
+    fn health(
+        node_states: &[&str],
+        source_states: &[&str],
+        consumers: Result<ListConsumersResponse, tonic::Status>,
+    ) -> HealthView {
+        let members = node_states.iter().map(|state| ClusterMember {
             state: (*state).to_owned(),
             role: "voter".to_owned(),
             ..ClusterMember::default()
         });
-        ClusterStatus {
+        let cluster = ClusterStatus {
             leader: "n1".to_owned(),
             term: 7,
             members: members.collect(),
             ..ClusterStatus::default()
-        }
-    }
-
-    fn sources(states: &[&str]) -> ListSourcesResponse {
-        let sources = states.iter().map(|state| Source {
-            definition: Some(SourceDefinition {
-                name: "shop".to_owned(),
-                ..SourceDefinition::default()
-            }),
+        };
+        let sources = source_states.iter().map(|state| Source {
             status: Some(SourceStatus {
                 state: (*state).to_owned(),
-                trouble: (*state == "blocked").then(|| Trouble {
-                    code: "PGC-S07".to_owned(),
-                    text: "disk full".to_owned(),
-                    next: String::new(),
-                }),
                 ..SourceStatus::default()
             }),
             ..Source::default()
         });
-        ListSourcesResponse {
+        let sources = ListSourcesResponse {
             sources: sources.collect(),
             ..ListSourcesResponse::default()
-        }
-    }
-
-    fn health(cluster: &ClusterStatus, states: &[&str]) -> HealthView {
-        HealthView::new(
-            cluster,
-            &sources(states),
-            Ok(&ListConsumersResponse::default()),
-        )
+        };
+        from_responses(&cluster, &sources, consumers)
     }
 
     #[test]
-    fn all_is_well_when_every_part_is() {
-        let view = health(&cluster(&["alive", "alive"]), &["following", "paused"]);
-        assert!(view.healthy, "{view:?}");
+    fn the_line_gives_the_verdict_and_the_counts() {
+        let consumers = ListConsumersResponse::default;
+        let view = health(
+            &["alive", "alive"],
+            &["following", "paused"],
+            Ok(consumers()),
+        );
         assert_eq!(
-            view.line(),
+            line(&view),
             "healthy: 2/2 nodes, can lose 0, leader n1 (term 7), 1/2 slots streaming, 1 paused, 0 consumers"
         );
-        assert_eq!(view.warnings.len(), 1, "a pair is no better than one");
-    }
-
-    #[test]
-    fn what_survives_a_loss_counts_and_not_who_answers() {
-        let mut three = cluster(&["alive"; 3]);
-        let view = health(&three, &[]);
-        assert!(view.healthy && view.warnings.is_empty(), "{view:?}");
-        assert_eq!(view.may_lose, Some(1));
-        "learner".clone_into(&mut three.members[2].role);
-        let view = health(&three, &[]);
-        assert_eq!((view.nodes_alive, view.may_lose), (3, Some(0)));
-        let hangs = "2 of 2 voters are up; one more failure loses quorum";
-        assert_eq!(view.problems, ["node n3 is not a voter yet", hangs]);
-        // A learner is healthy when the cluster already has the maximum number of voters.
-        let mut six = cluster(&["alive"; 6]);
-        "learner".clone_into(&mut six.members[5].role);
-        assert!(health(&six, &[]).healthy);
-        let mut full = cluster(&["alive"]);
-        full.members[0].disk_full = true;
-        assert_eq!(health(&full, &[]).problems, ["the disk of node n1 is full"]);
-    }
-
-    #[test]
-    fn a_source_whose_subscriptions_are_not_kept_is_not_healthy() {
-        let mut source = sources(&["following"]).sources.remove(0);
-        let warning = |code: &str| Trouble {
-            code: code.to_owned(),
-            ..Trouble::default()
-        };
-        source.status.as_mut().unwrap().warnings = vec![warning("PGC-P11"), warning("PGC-P12")];
-        let verdicts: Vec<_> = check_source(&source).iter().map(|it| it.severity).collect();
-        assert_eq!(verdicts, [CheckSeverity::Error, CheckSeverity::Warning]);
-    }
-
-    #[test]
-    fn every_part_that_is_not_well_is_named() {
-        let view = health(&cluster(&["alive", "silent"]), &["blocked", "unreachable"]);
-        assert_eq!(
-            view.problems,
-            [
-                "node n2 is silent",
-                "source shop is blocked: PGC-S07 disk full",
-                "source shop is unreachable",
-            ]
+        let view = health(
+            &["alive", "silent"],
+            &["blocked", "unreachable"],
+            Ok(consumers()),
         );
-        assert!(view.line().starts_with("! not healthy: 1/2 nodes"));
+        assert!(line(&view).starts_with("! not healthy: 1/2 nodes"));
+    }
+
+    #[test]
+    fn a_failure_to_list_consumers_is_a_health_problem() {
         let unknown = tonic::Status::unavailable("no majority");
-        let view = HealthView::new(&cluster(&["alive"]), &sources(&[]), Err(&unknown));
+        let view = health(&["alive"], &[], Err(unknown));
         assert_eq!(view.problems, ["consumers: no majority"]);
-        let mut expiring = cluster(&["alive"]);
-        expiring.warnings = vec!["PGC-C014".to_owned()];
-        let view = health(&expiring, &[]);
-        assert_eq!((view.healthy, view.warnings.len()), (true, 1));
-        let mut old = cluster(&["unknown", "unknown"]);
-        old.stale = true;
-        assert_eq!(health(&old, &[]).problems, ["leader n1 is not responding"]);
-        old.leader.clear();
-        assert_eq!(health(&old, &[]).problems, ["no leader is known"]);
     }
 }

@@ -1,202 +1,70 @@
-//! Output view of a replica.
+//! Table, progress text and `--until` conditions of a replica.
 
 use std::time::Duration;
 
+use pgcapture_api::replica::{CopyView, FollowerView, ReplicaView};
 use pgcapture_config::units::{human_bytes, human_count, human_duration};
-use pgcapture_engine::{checkpoint::Checkpoint, codes, lsn::Lsn};
-use pgcapture_proto::admin::v1::{CopyProgress, FollowerProgress, Replica};
-use serde::Serialize;
+use pgcapture_engine::codes;
 
 use crate::{
     Failure,
     show::{
         awaited::{Until, WaitTarget},
         output::{Column, View, joined},
-        source::{DiagnosticView, diagnostic_text},
+        source::diagnostic_text,
     },
 };
 
 /// A replica counts as caught up below this lag.
 const CAUGHT_UP_SECONDS: f64 = 1.0;
 
-#[derive(Clone, Debug, Serialize)]
-pub(crate) struct ReplicaView {
-    pub(crate) name: String,
-    pub(crate) source: String,
-    kind: String,
-    pub(crate) state: String,
-    url: String,
-    pub(super) lag_seconds: f64,
-    running_ranges: u32,
-    max_ranges: u32,
-    max_lag_seconds: f64,
-    bytes_per_second: Option<u64>,
-    trouble: Option<DiagnosticView>,
-    /// Set only for a logical replica that pgcapture writes.
-    follower: Option<FollowerView>,
+fn eta_text(copy: &CopyView) -> String {
+    let eta = copy.eta_seconds.map(Duration::from_secs_f64);
+    eta.map_or_else(String::new, |eta| format!(", eta {}", human_duration(eta)))
 }
 
-/// Settings and progress of a logical replica.
-#[derive(Clone, Debug, Serialize)]
-struct FollowerView {
-    tables: Vec<String>,
-    on_conflict: String,
-    whole_schema: bool,
-    copy: Option<CopyView>,
-    applied: Option<String>,
-    transactions: u64,
-    changes: u64,
-    conflicts: u64,
+fn follower_cell(replica: &ReplicaView, cell: impl Fn(&FollowerView) -> String) -> String {
+    replica
+        .follower
+        .as_ref()
+        .map_or_else(|| "-".to_owned(), cell)
 }
 
-/// Progress of the initial copy.
-#[derive(Clone, Debug, Serialize)]
-struct CopyView {
-    step: String,
-    tables: u64,
-    tables_done: u64,
-    bytes: u64,
-    bytes_done: u64,
-    eta_seconds: Option<f64>,
-}
-
-impl From<CopyProgress> for CopyView {
-    fn from(copy: CopyProgress) -> Self {
-        let CopyProgress {
-            step,
-            tables,
-            tables_done,
-            bytes,
-            bytes_done,
-            eta_micros,
-        } = copy;
-        Self {
-            step,
-            tables,
-            tables_done,
-            bytes,
-            bytes_done,
-            eta_seconds: (eta_micros > 0).then(|| eta_micros as f64 / 1e6),
-        }
+/// Describes the progress of the initial copy.
+pub(crate) fn progress_text(replica: &ReplicaView) -> String {
+    let copy = match (replica.copy(), &replica.trouble) {
+        (Some(copy), _) => copy,
+        (None, Some(diagnostic)) => return format!("{}: {}", replica.state, diagnostic.text),
+        (None, None) => return replica.state.clone(),
+    };
+    match copy.step.as_str() {
+        "snapshot" => "waiting for a snapshot of the source".to_owned(),
+        "schema" => "creating tables".to_owned(),
+        "indexes" => "creating indexes and constraints".to_owned(),
+        _ => format!(
+            "{} of {}, {} of {} table(s){}",
+            human_bytes(copy.bytes_done),
+            human_bytes(copy.bytes),
+            copy.tables_done,
+            copy.tables,
+            eta_text(copy)
+        ),
     }
 }
 
-impl CopyView {
-    fn eta(&self) -> String {
-        let eta = self.eta_seconds.map(Duration::from_secs_f64);
-        eta.map_or_else(String::new, |eta| format!(", eta {}", human_duration(eta)))
-    }
-
-    fn ratio(&self) -> f64 {
-        match self.bytes {
-            0 => 0.0,
-            bytes => self.bytes_done as f64 / bytes as f64,
-        }
-    }
-}
-
-impl FollowerView {
-    fn new(
-        progress: FollowerProgress,
-        tables: Vec<String>,
-        on_conflict: String,
-        whole_schema: bool,
-    ) -> Self {
-        let applied = progress.applied;
-        Self {
-            tables,
-            on_conflict,
-            whole_schema,
-            copy: progress.copy.map(CopyView::from),
-            applied: applied.map(|at| Checkpoint::new(Lsn(at.lsn), at.seq).to_string()),
-            transactions: progress.transactions,
-            changes: progress.changes,
-            conflicts: progress.conflicts,
-        }
-    }
-}
-
-impl ReplicaView {
-    fn copy(&self) -> Option<&CopyView> {
-        self.follower.as_ref()?.copy.as_ref()
-    }
-
-    fn follower_cell(&self, cell: impl Fn(&FollowerView) -> String) -> String {
-        self.follower.as_ref().map_or_else(|| "-".to_owned(), cell)
-    }
-
-    /// Returns the completed fraction of the initial copy, from 0 to 1.
-    pub(crate) fn copied_ratio(&self) -> f64 {
-        self.copy().map_or(0.0, CopyView::ratio)
-    }
-
-    /// Describes the progress of the initial copy.
-    pub(crate) fn progress_text(&self) -> String {
-        let copy = match (self.copy(), &self.trouble) {
-            (Some(copy), _) => copy,
-            (None, Some(diagnostic)) => return format!("{}: {}", self.state, diagnostic.text),
-            (None, None) => return self.state.clone(),
-        };
-        match copy.step.as_str() {
-            "snapshot" => "waiting for a snapshot of the source".to_owned(),
-            "schema" => "creating tables".to_owned(),
-            "indexes" => "creating indexes and constraints".to_owned(),
-            _ => format!(
-                "{} of {}, {} of {} table(s){}",
-                human_bytes(copy.bytes_done),
-                human_bytes(copy.bytes),
-                copy.tables_done,
-                copy.tables,
-                copy.eta()
-            ),
-        }
-    }
-
-    pub(crate) fn diagnostic_code(&self) -> Option<&str> {
-        self.trouble
-            .as_ref()
-            .map(|diagnostic| diagnostic.code.as_str())
-    }
-
-    /// Returns the error that halted the replica, or `None` if it is not halted.
-    pub(crate) fn halted(&self) -> Option<Failure> {
-        let diagnostic = self.trouble.as_ref().filter(|_| self.state == "halted")?;
-        let code = codes::find(&diagnostic.code).map_or("", |known| known.code);
-        Some(Failure {
-            exit: 1,
-            code: code.to_owned(),
-            text: diagnostic.text.clone(),
-            next: diagnostic.next.clone(),
-        })
-    }
-}
-
-impl From<Replica> for ReplicaView {
-    fn from(replica: Replica) -> Self {
-        let definition = replica.definition.unwrap_or_default();
-        let seconds = |micros: i64| Duration::from_micros(micros.unsigned_abs()).as_secs_f64();
-        Self {
-            name: definition.name,
-            source: definition.source,
-            kind: definition.kind,
-            state: replica.state,
-            url: definition.url,
-            lag_seconds: seconds(replica.lag_micros),
-            running_ranges: replica.running_ranges,
-            follower: replica.follower.map(|progress| {
-                FollowerView::new(
-                    progress,
-                    definition.tables,
-                    definition.on_conflict,
-                    definition.whole_schema,
-                )
-            }),
-            max_ranges: definition.max_ranges,
-            max_lag_seconds: seconds(definition.max_lag_micros),
-            bytes_per_second: definition.bytes_per_second,
-            trouble: replica.trouble.map(DiagnosticView::from),
-        }
-    }
+/// Returns the error that halted the replica, or `None` if it is not halted.
+pub(crate) fn halted(replica: &ReplicaView) -> Option<Failure> {
+    let diagnostic = replica
+        .trouble
+        .as_ref()
+        .filter(|_| replica.state == "halted")?;
+    let code = codes::find(&diagnostic.code).map_or("", |known| known.code);
+    Some(Failure {
+        exit: 1,
+        code: code.to_owned(),
+        text: diagnostic.text.clone(),
+        next: diagnostic.next.clone(),
+    })
 }
 
 impl View for ReplicaView {
@@ -226,7 +94,7 @@ impl View for ReplicaView {
                     format!("! {}", self.state)
                 }
                 (state, Some(copy)) if copy.step == "rows" => {
-                    format!("{state} {:.0} %{}", copy.ratio() * 100.0, copy.eta())
+                    format!("{state} {:.0} %{}", copy.ratio() * 100.0, eta_text(copy))
                 }
                 (state, _) => state.to_owned(),
             },
@@ -244,12 +112,12 @@ impl View for ReplicaView {
                 None => span(self.max_lag_seconds),
             },
             self.url.clone(),
-            self.follower_cell(|it| match it.tables.as_slice() {
+            follower_cell(self, |it| match it.tables.as_slice() {
                 [] => "all".to_owned(),
                 tables => joined(tables),
             }),
-            self.follower_cell(|it| it.on_conflict.clone()),
-            self.follower_cell(|it| {
+            follower_cell(self, |it| it.on_conflict.clone()),
+            follower_cell(self, |it| {
                 let changes = human_count(it.changes);
                 let at = it.applied.as_deref().unwrap_or("-");
                 format!("{changes} changes, up to {at}")

@@ -1,60 +1,14 @@
-//! Output views of a replication slot and of a slot move.
+//! Tables of a replication slot and of a slot move.
 
 use pgcapture_actors::clock;
+use pgcapture_api::slot::{MoveView, SlotView};
 use pgcapture_config::units::human_bytes;
-use pgcapture_engine::lsn::Lsn;
-use pgcapture_proto::admin::v1::{Source, SourceMove, SourceStatus};
-use serde::Serialize;
 
 use crate::show::{
     awaited::{Until, WaitTarget},
     output::{Column, View},
-    source::{FailoverView, SourceView, failover_text, lag_text, mark, owner_text},
+    source::{failover_text, lag_text, mark, owner_text},
 };
-
-#[derive(Clone, Debug, Serialize)]
-pub(crate) struct SlotView {
-    pub(crate) slot: String,
-    pub(crate) source: String,
-    owner: String,
-    epoch: u64,
-    state: String,
-    lag_bytes: u64,
-    lag_seconds: f64,
-    wal_retained_bytes: u64,
-    confirmed_lsn: String,
-    received_lsn: String,
-    server_end_lsn: String,
-    last_failover: Option<FailoverView>,
-    #[serde(skip)]
-    status: SourceStatus,
-    #[serde(skip)]
-    source_view: SourceView,
-}
-
-impl From<Source> for SlotView {
-    fn from(source: Source) -> Self {
-        let status = source.status.clone().unwrap_or_default();
-        let lsn = |lsn| Lsn(lsn).to_string();
-        let source_view = SourceView::from(source);
-        Self {
-            slot: source_view.slot.clone(),
-            source: source_view.name.clone(),
-            owner: source_view.owner.clone(),
-            last_failover: source_view.last_failover.clone(),
-            epoch: source_view.epoch,
-            state: status.state.clone(),
-            lag_bytes: status.lag_bytes,
-            lag_seconds: status.lag_micros as f64 / 1e6,
-            wal_retained_bytes: status.wal_retained_bytes,
-            confirmed_lsn: lsn(status.confirmed_lsn),
-            received_lsn: lsn(status.received_lsn),
-            server_end_lsn: lsn(status.server_end_lsn),
-            status,
-            source_view,
-        }
-    }
-}
 
 impl View for SlotView {
     const COLUMNS: &'static [Column] = &[
@@ -73,7 +27,7 @@ impl View for SlotView {
     ];
 
     fn cells(&self) -> Vec<String> {
-        let (lag, behind) = lag_text(&self.status);
+        let (lag, behind) = lag_text(&self.source_view.status);
         vec![
             self.slot.clone(),
             self.source.clone(),
@@ -101,27 +55,6 @@ impl WaitTarget for SlotView {
     }
 }
 
-/// A move of a source from one node to another.
-#[derive(Clone, Debug, Serialize)]
-pub(crate) struct MoveView {
-    pub(crate) source: String,
-    pub(crate) from: String,
-    pub(crate) to: String,
-    pub(crate) epoch: Option<u64>,
-}
-
-impl From<SourceMove> for MoveView {
-    fn from(moved: SourceMove) -> Self {
-        let SourceMove { source, from, to } = moved;
-        Self {
-            source,
-            from,
-            to,
-            epoch: None,
-        }
-    }
-}
-
 impl View for MoveView {
     const COLUMNS: &'static [Column] = &[("SOURCE", false), ("FROM", false), ("TO", false)];
 
@@ -132,7 +65,7 @@ impl View for MoveView {
 
 #[cfg(test)]
 mod tests {
-    use pgcapture_proto::admin::v1::WalOutlook;
+    use pgcapture_proto::admin::v1::{Source, SourceStatus, WalOutlook};
 
     use super::*;
 

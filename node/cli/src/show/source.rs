@@ -1,12 +1,15 @@
-//! Output view of a source and its replication slot.
+//! Table and `--until` conditions of a source.
 
 use std::time::Duration;
 
 use pgcapture_actors::clock;
+use pgcapture_api::{
+    diagnostic::DiagnosticView,
+    source::{FailoverView, SourceView, WalBudgetView},
+};
 use pgcapture_config::units::{human_bytes, human_duration};
-use pgcapture_engine::{codes::source, log::backend::LogBackend, lsn::Lsn};
-use pgcapture_proto::admin::v1::{Failover, Source, SourceStatus, Trouble, WalOutlook};
-use serde::Serialize;
+use pgcapture_engine::codes::source;
+use pgcapture_proto::admin::v1::SourceStatus;
 
 use crate::show::{
     awaited::{Until, WaitTarget},
@@ -17,71 +20,6 @@ use crate::show::{
 /// A source counts as caught up below this lag. It is not zero because an idle PostgreSQL server
 /// still writes some WAL.
 const CAUGHT_UP_BYTES: u64 = 64 * 1024;
-
-#[derive(Clone, Debug, Serialize)]
-pub(crate) struct SourceView {
-    pub(crate) name: String,
-    stream: String,
-    state: String,
-    url: String,
-    pub(crate) slot: String,
-    publication: String,
-    log: String,
-    tables: Vec<String>,
-    exclude: Vec<String>,
-    paused: bool,
-    pub(crate) epoch: u64,
-    pub(crate) owner: String,
-    pub(crate) last_failover: Option<FailoverView>,
-    received_lsn: String,
-    durable_lsn: String,
-    confirmed_lsn: String,
-    server_end_lsn: String,
-    lag_bytes: u64,
-    lag_seconds: f64,
-    wal_retained_bytes: u64,
-    wal_budget: Option<WalBudgetView>,
-    source_temp_bytes_max: u64,
-    rows: u64,
-    transactions: u64,
-    rebuilds: u64,
-    trouble: Option<DiagnosticView>,
-    gaps: Vec<GapView>,
-    replicas: Vec<String>,
-    warnings: Vec<DiagnosticView>,
-    /// Filled in by `source show`. A source listing has only the table count.
-    captured_tables: Vec<String>,
-    tables_left_out: Vec<UncapturedTableView>,
-    /// The recorder that captures DDL. Empty if DDL is not captured.
-    ddl: String,
-    /// The active reader: `log` (the WAL reader) or `slot`. Empty if nothing is decoding.
-    reader: String,
-    reader_reason: String,
-    #[serde(skip)]
-    status: SourceStatus,
-}
-
-/// Retained WAL relative to its limit.
-#[derive(Clone, Debug, Serialize)]
-pub(crate) struct WalBudgetView {
-    level: String,
-    limit_bytes: u64,
-    seconds_to_limit: Option<u64>,
-    alert_percent: u32,
-    policy: String,
-}
-
-impl From<WalOutlook> for WalBudgetView {
-    fn from(forecast: WalOutlook) -> Self {
-        Self {
-            level: forecast.level,
-            limit_bytes: forecast.limit_bytes,
-            seconds_to_limit: forecast.seconds_to_limit,
-            alert_percent: forecast.alert_percent,
-            policy: forecast.policy,
-        }
-    }
-}
 
 /// Formats the retained WAL limit, its policy and the estimated time until it is reached.
 fn budget_text(budget: Option<&WalBudgetView>) -> String {
@@ -111,14 +49,6 @@ fn budget_warning(name: &str, kept: u64, budget: Option<&WalBudgetView>) -> Opti
     ))
 }
 
-/// A table that matches the patterns but is not captured.
-#[derive(Clone, Debug, Serialize)]
-struct UncapturedTableView {
-    table: String,
-    reason: String,
-    next: String,
-}
-
 /// Maximum number of table names in one cell. `-o json` lists all of them.
 const LISTED_TABLES_MAX: usize = 20;
 
@@ -133,43 +63,6 @@ fn tables_text(count: u32, names: impl ExactSizeIterator<Item = String>) -> Stri
         return count.to_string();
     }
     format!("{count}: {}", names.join(", "))
-}
-
-/// A diagnostic: error code, description and suggested next step.
-#[derive(Clone, Debug, Serialize)]
-pub(crate) struct DiagnosticView {
-    pub(crate) code: String,
-    pub(crate) text: String,
-    pub(crate) next: String,
-}
-
-impl From<Trouble> for DiagnosticView {
-    fn from(diagnostic: Trouble) -> Self {
-        let Trouble { code, text, next } = diagnostic;
-        Self { code, text, next }
-    }
-}
-
-/// The most recent failover of the source to another node.
-#[derive(Clone, Debug, Serialize)]
-pub(crate) struct FailoverView {
-    /// Microseconds since the Unix epoch.
-    at: i64,
-    from: String,
-    to: String,
-    took_seconds: f64,
-}
-
-impl From<Failover> for FailoverView {
-    fn from(failover: Failover) -> Self {
-        let took = Duration::from_micros(failover.took_micros.unsigned_abs());
-        Self {
-            at: failover.at,
-            from: failover.from,
-            to: failover.to,
-            took_seconds: took.as_secs_f64(),
-        }
-    }
 }
 
 /// Formats the most recent failover.
@@ -187,105 +80,30 @@ pub(crate) fn failover_text(failover: Option<&FailoverView>, now_micros: i64) ->
     )
 }
 
-#[derive(Clone, Debug, Serialize)]
-struct GapView {
-    from_lsn: String,
-    to_lsn: Option<String>,
-    reason: String,
+fn captured_text(view: &SourceView) -> String {
+    let tables = view.status.tables.as_ref();
+    tables.map_or_else(
+        || "–".to_owned(),
+        |tables| tables_text(tables.captured_count, view.captured_tables.iter().cloned()),
+    )
 }
 
-impl From<Source> for SourceView {
-    fn from(source: Source) -> Self {
-        let definition = source.definition.unwrap_or_default();
-        let status = source.status.unwrap_or_default();
-        let tables = status.tables.clone().unwrap_or_default();
-        let lsn = |lsn| Lsn(lsn).to_string();
-        Self {
-            name: definition.name,
-            stream: definition.stream,
-            state: status.state.clone(),
-            url: definition.url,
-            slot: definition.slot,
-            publication: definition.publication,
-            // An older node supports only the embedded backend and leaves this field empty.
-            log: match definition.log {
-                log if log.is_empty() => LogBackend::Embedded.to_string(),
-                log => log,
-            },
-            tables: definition.tables,
-            exclude: definition.exclude,
-            paused: source.paused,
-            epoch: source.epoch,
-            owner: source.owner,
-            last_failover: source.last_failover.map(FailoverView::from),
-            received_lsn: lsn(status.received_lsn),
-            durable_lsn: lsn(status.durable_lsn),
-            confirmed_lsn: lsn(status.confirmed_lsn),
-            server_end_lsn: lsn(status.server_end_lsn),
-            lag_bytes: status.lag_bytes,
-            lag_seconds: Duration::from_micros(status.lag_micros.unsigned_abs()).as_secs_f64(),
-            wal_retained_bytes: status.wal_retained_bytes,
-            wal_budget: status.wal.clone().map(WalBudgetView::from),
-            source_temp_bytes_max: status.source_temp_bytes_max,
-            rows: status.row_count,
-            transactions: status.transaction_count,
-            rebuilds: status.rebuild_count,
-            trouble: status.trouble.clone().map(DiagnosticView::from),
-            gaps: source
-                .gaps
-                .into_iter()
-                .map(|gap| GapView {
-                    from_lsn: lsn(gap.from_lsn),
-                    to_lsn: (gap.to_lsn != 0).then(|| lsn(gap.to_lsn)),
-                    reason: gap.reason,
-                })
-                .collect(),
-            replicas: source.replicas,
-            warnings: status.warnings.iter().cloned().map(Into::into).collect(),
-            captured_tables: tables.captured,
-            tables_left_out: tables
-                .left_out
-                .into_iter()
-                .map(|table| UncapturedTableView {
-                    table: table.table,
-                    reason: table.reason,
-                    next: table.next,
-                })
-                .collect(),
-            ddl: tables.ddl,
-            reader: status.reader.clone(),
-            reader_reason: status.reader_reason.clone(),
-            status,
-        }
+fn ddl_text(view: &SourceView) -> String {
+    match view.ddl.as_str() {
+        "" => "–".to_owned(),
+        recorder => format!("captured ({recorder})"),
     }
 }
 
-impl SourceView {
-    fn captured_text(&self) -> String {
-        let tables = self.status.tables.as_ref();
-        tables.map_or_else(
-            || "–".to_owned(),
-            |tables| tables_text(tables.captured_count, self.captured_tables.iter().cloned()),
-        )
+fn uncaptured_text(view: &SourceView) -> String {
+    let tables = view.status.tables.as_ref();
+    let count = tables.map_or(0, |tables| tables.left_out_count);
+    if count == 0 {
+        return "–".to_owned();
     }
-
-    fn ddl_text(&self) -> String {
-        match self.ddl.as_str() {
-            "" => "–".to_owned(),
-            recorder => format!("captured ({recorder})"),
-        }
-    }
-
-    fn uncaptured_text(&self) -> String {
-        let tables = self.status.tables.as_ref();
-        let count = tables.map_or(0, |tables| tables.left_out_count);
-        if count == 0 {
-            return "–".to_owned();
-        }
-        let named = self.tables_left_out.iter();
-        let named = named.map(|it| format!("{} ({})", it.table, it.reason));
-        tables_text(count, named)
-    }
+    let named = view.tables_left_out.iter();
+    let named = named.map(|it| format!("{} ({})", it.table, it.reason));
+    tables_text(count, named)
 }
 
 impl View for SourceView {
@@ -339,9 +157,9 @@ impl View for SourceView {
             joined(&self.replicas),
             failover_text(self.last_failover.as_ref(), clock::now().unix_micros()),
             budget_text(self.wal_budget.as_ref()),
-            self.captured_text(),
-            self.uncaptured_text(),
-            self.ddl_text(),
+            captured_text(self),
+            uncaptured_text(self),
+            ddl_text(self),
             match self.reader.as_str() {
                 "" => "-".to_owned(),
                 reader => format!("{reader}: {}", self.reader_reason),
@@ -406,6 +224,8 @@ pub(crate) fn diagnostic_text(name: &str, diagnostic: Option<&DiagnosticView>) -
 
 #[cfg(test)]
 mod tests {
+    use pgcapture_proto::admin::v1::Failover;
+
     use super::*;
 
     #[test]

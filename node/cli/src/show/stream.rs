@@ -1,60 +1,12 @@
-//! Output view of a stream.
+//! Table and `--until` conditions of a stream.
 
+use pgcapture_api::stream::StreamView;
 use pgcapture_config::units::human_bytes;
-use pgcapture_engine::{checkpoint::Checkpoint, lsn::Lsn};
-use pgcapture_proto::admin::v1::{Position, Stream};
-use serde::Serialize;
 
 use crate::show::{
     awaited::{Until, WaitTarget},
     output::{Column, View},
 };
-
-#[derive(Clone, Debug, Serialize)]
-pub(crate) struct StreamView {
-    stream: String,
-    source: String,
-    health: String,
-    health_reason: String,
-    earliest: Option<String>,
-    earliest_time: Option<String>,
-    last: Option<String>,
-    last_time: Option<String>,
-    bytes: u64,
-    segments: u64,
-    epoch: u64,
-    consumers: u32,
-}
-
-impl From<Stream> for StreamView {
-    fn from(stream: Stream) -> Self {
-        Self {
-            stream: stream.name,
-            source: stream.source,
-            health: stream.health,
-            health_reason: stream.health_reason,
-            earliest: stream.earliest.map(position_text),
-            earliest_time: time_text(stream.earliest_time),
-            last: stream.last.map(position_text),
-            last_time: time_text(stream.last_time),
-            bytes: stream.bytes,
-            segments: stream.segments,
-            epoch: stream.epoch,
-            consumers: stream.consumer_count,
-        }
-    }
-}
-
-/// Formats a position as a checkpoint, for example `16/B374D848|1f`.
-pub(crate) fn position_text(position: Position) -> String {
-    Checkpoint::new(Lsn(position.lsn), position.seq).to_string()
-}
-
-/// Formats microseconds since the Unix epoch. Returns `None` for 0, which means unknown.
-pub(crate) fn time_text(micros: i64) -> Option<String> {
-    let moment = jiff::Timestamp::from_microsecond(micros).ok()?;
-    (micros != 0).then(|| moment.to_string())
-}
 
 impl View for StreamView {
     const COLUMNS: &'static [Column] = &[

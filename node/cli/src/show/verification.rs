@@ -1,10 +1,8 @@
-//! Output view of the comparison between a replica and its source.
+//! Table and advice for the comparison between a replica and its source.
 
 use std::io;
 
-use pgcapture_engine::lsn::Lsn;
-use pgcapture_proto::admin::v1::{DifferingRow, VerifiedSchema, VerifiedTable, VerifyReport};
-use serde::Serialize;
+use pgcapture_api::verification::{RowView, SchemaView, TableView, VerificationView};
 
 use crate::{
     Global,
@@ -14,179 +12,79 @@ use crate::{
     },
 };
 
-/// Comparison result for all tables and the schema.
-#[derive(Debug, Serialize)]
-pub(crate) struct VerificationView {
-    replica: String,
-    pub(crate) equal: bool,
-    lsn: String,
-    pub(crate) summary: String,
-    tables: Vec<TableView>,
-    schema: Option<SchemaView>,
-}
-
-#[derive(Debug, Serialize)]
-struct SchemaView {
-    equal: bool,
-    count: u64,
-    differences: Vec<SchemaDifferenceView>,
-    problem: Option<String>,
-}
-
-#[derive(Debug, Serialize)]
-struct SchemaDifferenceView {
-    kind: String,
-    text: String,
-    allowed: bool,
-}
-
-#[derive(Debug, Serialize)]
-struct TableView {
-    table: String,
-    verdict: String,
-    lsn: String,
-    source_rows: u64,
-    replica_rows: u64,
-    missing: u64,
-    extra: u64,
-    changed: u64,
-    rows: Vec<RowView>,
-    problem: Option<String>,
-}
-
-#[derive(Debug, Serialize)]
-struct RowView {
-    kind: String,
-    key: String,
-}
-
-impl VerificationView {
-    pub(crate) fn new(replica: &str, report: VerifyReport) -> Self {
-        Self {
-            replica: replica.to_owned(),
-            equal: report.equal,
-            lsn: Lsn(report.lsn).to_string(),
-            summary: report.summary,
-            tables: report.tables.into_iter().map(TableView::from).collect(),
-            schema: report.schema.map(SchemaView::from),
-        }
+/// Returns the suggested next step for a replica that differs from its source.
+pub(crate) fn advice(view: &VerificationView) -> String {
+    let verify = format!("pgcapture replica verify {}", view.replica);
+    let any = |verdict: &str| view.tables.iter().any(|table| table.verdict == verdict);
+    let mut fixes = Vec::new();
+    if any("uncaptured") {
+        fixes.push("capture the uncaptured tables, or exclude them with `pgcapture source set NAME --exclude TABLE`");
     }
-
-    /// Returns the suggested next step for a replica that differs from its source.
-    pub(crate) fn advice(&self) -> String {
-        let verify = format!("pgcapture replica verify {}", self.replica);
-        let any = |verdict: &str| self.tables.iter().any(|table| table.verdict == verdict);
-        let mut fixes = Vec::new();
-        if any("uncaptured") {
-            fixes.push("capture the uncaptured tables, or exclude them with `pgcapture source set NAME --exclude TABLE`");
-        }
-        if self.schema.as_ref().is_some_and(|schema| schema.count > 0) {
-            fixes.push("change the replica's schema to match the source's");
-        }
-        let mut compared = self.tables.iter().filter(|it| it.verdict != "uncaptured");
-        if compared.any(|table| table.problem.is_some()) {
-            fixes.push("fix the problems reported for the tables");
-        }
-        let repair = if any("different") || any("unknown") {
-            " --repair"
-        } else {
-            ""
-        };
-        match (fixes.is_empty(), repair.is_empty()) {
-            (true, true) => format!("run again when no migration is running: {verify}"),
-            (true, false) => {
-                format!("repair the replica with the rows of the source: {verify}{repair}")
-            }
-            (false, _) => format!("{}; then run: {verify}{repair}", fixes.join("; ")),
-        }
+    if view.schema.as_ref().is_some_and(|schema| schema.count > 0) {
+        fixes.push("change the replica's schema to match the source's");
     }
+    let mut compared = view.tables.iter().filter(|it| it.verdict != "uncaptured");
+    if compared.any(|table| table.problem.is_some()) {
+        fixes.push("fix the problems reported for the tables");
+    }
+    let repair = if any("different") || any("unknown") {
+        " --repair"
+    } else {
+        ""
+    };
+    match (fixes.is_empty(), repair.is_empty()) {
+        (true, true) => format!("run again when no migration is running: {verify}"),
+        (true, false) => {
+            format!("repair the replica with the rows of the source: {verify}{repair}")
+        }
+        (false, _) => format!("{}; then run: {verify}{repair}", fixes.join("; ")),
+    }
+}
 
-    pub(crate) fn print(&self, global: &Global) -> io::Result<()> {
-        if !global.output.is_human_readable() {
-            return output::value(global, self);
-        }
-        output::list(global, &self.tables)?;
-        for table in &self.tables {
-            let lines = output::bullets(&table.details());
-            if !lines.is_empty() {
-                output::data(&format!("\n{}\n{lines}", plain(&table.table)))?;
-            }
-        }
-        let details = self.schema.as_ref().map(SchemaView::details);
-        let lines = output::bullets(&details.unwrap_or_default());
+pub(crate) fn print(view: &VerificationView, global: &Global) -> io::Result<()> {
+    if !global.output.is_human_readable() {
+        return output::value(global, view);
+    }
+    output::list(global, &view.tables)?;
+    for table in &view.tables {
+        let lines = output::bullets(&table_details(table));
         if !lines.is_empty() {
-            output::data(&format!("\nschema\n{lines}"))?;
-        }
-        Ok(())
-    }
-}
-
-impl SchemaView {
-    fn details(&self) -> Vec<String> {
-        let listed = self.differences.iter().map(|it| {
-            let label = if it.allowed {
-                "allowed"
-            } else {
-                it.kind.as_str()
-            };
-            format!("{label:7}  {}", it.text)
-        });
-        let more = self.count.saturating_sub(self.differences.len() as u64);
-        let more = (more > 0).then(|| format!("and {more} more"));
-        let problem = self
-            .problem
-            .as_ref()
-            .map(|text| format!("! not compared: {text}"));
-        listed.chain(more).chain(problem).collect()
-    }
-}
-
-impl From<VerifiedSchema> for SchemaView {
-    fn from(schema: VerifiedSchema) -> Self {
-        let differences = schema
-            .differences
-            .into_iter()
-            .map(|it| SchemaDifferenceView {
-                kind: it.kind,
-                text: it.text,
-                allowed: it.allowed,
-            });
-        Self {
-            equal: schema.equal,
-            count: schema.count,
-            differences: differences.collect(),
-            problem: Some(schema.problem).filter(|problem| !problem.is_empty()),
+            output::data(&format!("\n{}\n{lines}", plain(&table.table)))?;
         }
     }
+    let details = view.schema.as_ref().map(schema_details);
+    let lines = output::bullets(&details.unwrap_or_default());
+    if !lines.is_empty() {
+        output::data(&format!("\nschema\n{lines}"))?;
+    }
+    Ok(())
 }
 
-impl TableView {
-    fn details(&self) -> Vec<String> {
-        let rows = self.rows.iter();
-        let rows = rows.map(|RowView { kind, key }| format!("{kind:7}  {key}"));
-        let more = (self.missing + self.extra + self.changed).saturating_sub(rows.len() as u64);
-        let more = (more > 0).then(|| format!("and {more} more"));
-        let problem = self.problem.as_ref().map(|text| format!("! {text}"));
-        rows.chain(more).chain(problem).collect()
-    }
+fn schema_details(schema: &SchemaView) -> Vec<String> {
+    let listed = schema.differences.iter().map(|it| {
+        let label = if it.allowed {
+            "allowed"
+        } else {
+            it.kind.as_str()
+        };
+        format!("{label:7}  {}", it.text)
+    });
+    let more = schema.count.saturating_sub(schema.differences.len() as u64);
+    let more = (more > 0).then(|| format!("and {more} more"));
+    let problem = schema
+        .problem
+        .as_ref()
+        .map(|text| format!("! not compared: {text}"));
+    listed.chain(more).chain(problem).collect()
 }
 
-impl From<VerifiedTable> for TableView {
-    fn from(table: VerifiedTable) -> Self {
-        let row = |DifferingRow { kind, key }| RowView { kind, key };
-        Self {
-            table: table.name,
-            verdict: table.verdict,
-            lsn: Lsn(table.lsn).to_string(),
-            source_rows: table.source_rows,
-            replica_rows: table.replica_rows,
-            missing: table.missing,
-            extra: table.extra,
-            changed: table.changed,
-            rows: table.rows.into_iter().map(row).collect(),
-            problem: Some(table.problem).filter(|problem| !problem.is_empty()),
-        }
-    }
+fn table_details(table: &TableView) -> Vec<String> {
+    let rows = table.rows.iter();
+    let rows = rows.map(|RowView { kind, key }| format!("{kind:7}  {key}"));
+    let more = (table.missing + table.extra + table.changed).saturating_sub(rows.len() as u64);
+    let more = (more > 0).then(|| format!("and {more} more"));
+    let problem = table.problem.as_ref().map(|text| format!("! {text}"));
+    rows.chain(more).chain(problem).collect()
 }
 
 impl View for TableView {

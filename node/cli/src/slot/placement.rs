@@ -1,16 +1,11 @@
 //! `pgcapture slot move|rebalance`: changes the placement of slots on nodes.
 
 use clap::Args;
+use pgcapture_api::slot::{MoveView, SlotView};
 use pgcapture_engine::codes;
 use pgcapture_proto::admin::v1::{MoveSourceRequest, RebalanceRequest};
 
-use crate::{
-    Failure, Global, connect,
-    show::{
-        output,
-        slot::{MoveView, SlotView},
-    },
-};
+use crate::{Failure, Global, connect, show::output};
 
 /// Arguments of `slot move`.
 #[derive(Args, Debug)]

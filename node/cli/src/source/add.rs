@@ -3,6 +3,7 @@
 use std::{convert::Infallible, time::Duration};
 
 use clap::Args;
+use pgcapture_api::source::SourceView;
 use pgcapture_engine::{
     codes::{node, source},
     log::backend::LogBackend,
@@ -17,7 +18,7 @@ use super::{ddl::DdlArg, wal::WalArgs};
 use crate::{
     Failure, Global, address,
     connect::{self, Authorised},
-    show::{check::Checks, output, plain::plain, source::SourceView},
+    show::{check::Checks, output, plain::plain},
 };
 
 /// Interval for polling the node for transactions that block slot creation.

@@ -1,13 +1,14 @@
 //! `pgcapture source set`: runs the checks, then changes only the given settings.
 
 use clap::{Args, ValueEnum};
+use pgcapture_api::source::SourceView;
 use pgcapture_engine::cluster::OnGap;
 use pgcapture_proto::admin::v1::{ChangeSourceRequest, Patterns};
 
 use super::wal::WalArgs;
 use crate::{
     Failure, Global, address, connect,
-    show::{check::Checks, output, source::SourceView},
+    show::{check::Checks, output},
 };
 
 /// Arguments of `source set`.

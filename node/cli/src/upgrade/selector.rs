@@ -1,9 +1,10 @@
 //! Arguments that select the upgrade for a command.
 
 use clap::Args;
+use pgcapture_api::upgrade::UpgradeView;
 use pgcapture_proto::admin::v1::UpgradeRequest;
 
-use crate::{Failure, Global, address, connect, show::upgrade::UpgradeView};
+use crate::{Failure, Global, address, connect};
 
 /// Selects an upgrade that has been started.
 #[derive(Args, Debug)]

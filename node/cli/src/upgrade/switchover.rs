@@ -6,6 +6,7 @@
 use std::time::Duration;
 
 use clap::Args;
+use pgcapture_api::upgrade::UpgradeView;
 use pgcapture_config::units::Span;
 use pgcapture_engine::cluster::SwitchoverKind;
 use pgcapture_proto::admin::v1::{BeginSwitchoverRequest, UpgradeRequest};
@@ -15,7 +16,10 @@ use super::selector::{UpgradeSelector, fetch_upgrade};
 use crate::{
     Failure, Global, address, connect,
     interrupt::Interrupt,
-    show::{output, upgrade::UpgradeView},
+    show::{
+        output,
+        upgrade::{failure, progress_lines},
+    },
 };
 
 const POLL_INTERVAL: Duration = Duration::from_millis(100);
@@ -80,7 +84,7 @@ pub(super) async fn run(
         }
     };
     output::one(global, &upgrade)?;
-    upgrade.failure().map_or(Ok(()), Err)
+    failure(&upgrade).map_or(Ok(()), Err)
 }
 
 /// Prints each step as it completes, until the switchover ends.
@@ -90,7 +94,7 @@ async fn watch(global: &Global, which: &UpgradeRequest) -> Result<UpgradeView, F
         match fetch_upgrade(global, which).await {
             Ok(upgrade) => {
                 seen_at = Instant::now();
-                let lines = upgrade.progress_lines();
+                let lines = progress_lines(&upgrade);
                 for line in lines
                     .iter()
                     .filter(|it| !global.quiet && !shown.contains(*it))

@@ -18,8 +18,9 @@ pub(super) struct Literal {
 const BEFORE_BYTES: usize = 80;
 
 /// The source directories, relative to this crate.
-const FOLDERS: [&str; 6] = [
+const FOLDERS: [&str; 7] = [
     "src",
+    "api/src",
     "cluster/src",
     "cli/src",
     "server/src",

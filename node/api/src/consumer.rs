@@ -1,0 +1,52 @@
+//! View of a consumer.
+
+use std::time::Duration;
+
+use pgcapture_proto::admin::v1::Consumer;
+use serde::Serialize;
+
+use crate::stream::position_text;
+
+#[derive(Clone, Debug, Serialize)]
+pub struct ConsumerView {
+    pub uri: String,
+    pub stream: String,
+    pub name: String,
+    pub floor: Option<String>,
+    pub sessions: u32,
+    pub unacked: u64,
+    /// `None` if the change log is currently unreadable.
+    pub lag_bytes: Option<u64>,
+    /// `None` if unknown, for example when a lagging consumer is not connected.
+    pub lag_seconds: Option<f64>,
+    pub mode: String,
+    pub redelivered: u64,
+    pub open_dumps: Vec<String>,
+    /// Names of the connected client programs that report one.
+    pub clients: Vec<String>,
+    /// Number of distinct kinds of client. If there are several, each kind misses the changes that
+    /// the others receive.
+    pub reader_kinds: u32,
+}
+
+impl From<Consumer> for ConsumerView {
+    fn from(consumer: Consumer) -> Self {
+        let lag = consumer.lag_micros;
+        let lag = lag.map(|micros| Duration::from_micros(micros.unsigned_abs()));
+        Self {
+            uri: consumer.uri,
+            stream: consumer.stream,
+            name: consumer.name,
+            floor: consumer.floor.map(position_text),
+            sessions: consumer.session_count,
+            unacked: consumer.unacked_count,
+            lag_bytes: consumer.lag_bytes,
+            lag_seconds: lag.map(|lag| lag.as_secs_f64()),
+            mode: consumer.mode,
+            redelivered: consumer.redelivered_count,
+            open_dumps: consumer.open_dumps,
+            clients: consumer.clients,
+            reader_kinds: consumer.reader_kinds,
+        }
+    }
+}

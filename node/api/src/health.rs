@@ -1,0 +1,303 @@
+//! Cluster health: runs the health checks and summarizes the results.
+
+use pgcapture_config::check::{Check, CheckSeverity};
+use pgcapture_engine::{cluster::membership::VOTERS_MAX, codes};
+use pgcapture_proto::admin::v1::{
+    ClusterStatus, ListConsumersResponse, ListSourcesResponse, Source, Trouble,
+};
+use serde::Serialize;
+
+use crate::diagnostic::DiagnosticView;
+
+/// Summary counts, problems and warnings of a cluster.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize)]
+pub struct HealthView {
+    pub healthy: bool,
+    pub nodes: usize,
+    pub nodes_alive: usize,
+    pub voters: usize,
+    pub voters_alive: usize,
+    /// Number of additional voters that can fail without quorum loss. `None` if the liveness
+    /// information is stale.
+    pub may_lose: Option<usize>,
+    pub leader: String,
+    pub term: u64,
+    pub slots: usize,
+    pub slots_streaming: usize,
+    pub consumers: usize,
+    pub problems: Vec<String>,
+    /// Issues that should be fixed but do not make the cluster unhealthy.
+    pub warnings: Vec<String>,
+    #[serde(skip)]
+    pub paused: usize,
+}
+
+impl HealthView {
+    pub fn new(
+        cluster: &ClusterStatus,
+        sources: &ListSourcesResponse,
+        consumers: Result<&ListConsumersResponse, &DiagnosticView>,
+    ) -> Self {
+        let votes = Quorum::of(cluster);
+        let mut checks = check_nodes(cluster);
+        checks.extend(votes.checks(cluster));
+        checks.extend(sources.sources.iter().flat_map(check_source));
+        // Consumers cannot be listed without a quorum. Report that as a health problem, not as a
+        // failure of the command.
+        checks.extend(consumers.err().map(|error| {
+            let DiagnosticView { text, next, .. } = error.clone();
+            let check = Check::named(CheckSeverity::Error, "consumers").next(next);
+            Check { text, ..check }
+        }));
+        let (errors, warnings): (Vec<_>, Vec<_>) = checks.iter().partition(|it| it.is_error());
+        let states = || sources.sources.iter().map(state_of);
+        let alive = cluster.members.iter().filter(|it| it.state == "alive");
+        Self {
+            healthy: errors.is_empty(),
+            nodes: cluster.members.len(),
+            nodes_alive: alive.count(),
+            voters: votes.all,
+            voters_alive: votes.alive,
+            may_lose: votes.may_lose,
+            leader: cluster.leader.clone(),
+            term: cluster.term,
+            slots: sources.sources.len(),
+            slots_streaming: states().filter(|it| is_streaming(it)).count(),
+            consumers: consumers.map_or(0, |list| list.consumers.len()),
+            problems: errors.into_iter().map(Check::finding).collect(),
+            warnings: warnings.into_iter().map(ToString::to_string).collect(),
+            paused: states().filter(|it| *it == "paused").count(),
+        }
+    }
+}
+
+/// Fault tolerance of the cluster. It depends on whether the voters still form a quorum after one
+/// more failure, not on the total number of nodes that are up.
+struct Quorum {
+    all: usize,
+    alive: usize,
+    may_lose: Option<usize>,
+}
+
+impl Quorum {
+    fn of(cluster: &ClusterStatus) -> Self {
+        let voters = || cluster.members.iter().filter(|it| it.role == "voter");
+        let (all, alive) = (
+            voters().count(),
+            voters().filter(|it| it.state == "alive").count(),
+        );
+        let majority = all / 2 + 1;
+        Self {
+            all,
+            alive,
+            may_lose: (!cluster.stale).then(|| alive.saturating_sub(majority)),
+        }
+    }
+
+    /// Reports nodes that should be voters but are not, and a quorum that cannot survive another
+    /// failure.
+    fn checks(&self, cluster: &ClusterStatus) -> Vec<Check> {
+        let mut found = Vec::new();
+        let members = &cluster.members;
+        if self.all < members.len().min(VOTERS_MAX) {
+            let learners = members.iter().filter(|it| it.role != "voter");
+            let name = learners.map(|it| format!("node {} is not a voter yet", it.name));
+            found.extend(name.map(|name| Check::named(CheckSeverity::Error, name)));
+        }
+        let Self { all, alive, .. } = self;
+        if self.may_lose == Some(0) && members.len() > 2 {
+            let name = format!("{alive} of {all} voters are up; one more failure loses quorum");
+            found.push(Check::named(CheckSeverity::Error, name));
+        }
+        if members.len() == 2 && *all == 2 {
+            let name = "a two-node cluster loses quorum if either node fails";
+            found.push(Check::named(CheckSeverity::Warning, name).next("add a third node"));
+        }
+        found
+    }
+}
+
+/// Checks the leader and the state of each node.
+fn check_nodes(cluster: &ClusterStatus) -> Vec<Check> {
+    let (mut errors, leader) = (Vec::new(), &cluster.leader);
+    if leader.is_empty() {
+        errors.push("no leader is known".to_owned());
+    } else if cluster.stale {
+        errors.push(format!("leader {leader} is not responding"));
+    }
+    for member in &cluster.members {
+        match member.state.as_str() {
+            "alive" => (),
+            // The unresponsive leader was already reported above.
+            "unknown" if cluster.stale => (),
+            state => errors.push(format!("node {} is {state}", member.name)),
+        }
+        if member.disk_full {
+            errors.push(format!("the disk of node {} is full", member.name));
+        }
+    }
+    let errors = errors.into_iter();
+    let errors = errors.map(|name| Check::named(CheckSeverity::Error, name));
+    let warnings = cluster.warnings.iter();
+    let warnings = warnings.map(|name| Check::named(CheckSeverity::Warning, name));
+    errors.chain(warnings).collect()
+}
+
+fn state_of(source: &Source) -> &str {
+    let status = source.status.as_ref();
+    status.map_or("", |status| status.state.as_str())
+}
+
+fn is_streaming(state: &str) -> bool {
+    matches!(state, "following" | "catching_up")
+}
+
+/// Returns the warnings of a source and, if it is not streaming, the reason.
+fn check_source(source: &Source) -> Vec<Check> {
+    let name = source.definition.as_ref().map_or("", |it| it.name.as_str());
+    let (status, state) = (source.status.clone().unwrap_or_default(), state_of(source));
+    let found = |severity, name: String, diagnostic: Trouble| Check {
+        name,
+        severity,
+        code: diagnostic.code.into(),
+        text: diagnostic.text,
+        next: diagnostic.next,
+    };
+    let warnings = status.warnings.into_iter();
+    let warnings = warnings.map(|it| {
+        // The source streams, but the broker may remove changes that a consumer still needs.
+        let is_error = it.code == codes::pulsar::SUBSCRIPTION_FAILED.code;
+        let severity = if is_error {
+            CheckSeverity::Error
+        } else {
+            CheckSeverity::Warning
+        };
+        found(severity, format!("source {name}"), it)
+    });
+    let mut checks: Vec<_> = warnings.collect();
+    if !is_streaming(state) && state != "paused" {
+        let diagnostic = status.trouble.unwrap_or_default();
+        checks.push(found(
+            CheckSeverity::Error,
+            format!("source {name} is {state}"),
+            diagnostic,
+        ));
+    }
+    checks
+}
+
+#[cfg(test)]
+mod tests {
+    use pgcapture_proto::admin::v1::{ClusterMember, SourceDefinition, SourceStatus};
+
+    use super::*;
+
+    fn cluster(states: &[&str]) -> ClusterStatus {
+        let members = states.iter().zip(1..).map(|(state, number)| ClusterMember {
+            name: format!("n{number}"),
+            state: (*state).to_owned(),
+            role: "voter".to_owned(),
+            ..ClusterMember::default()
+        });
+        ClusterStatus {
+            leader: "n1".to_owned(),
+            term: 7,
+            members: members.collect(),
+            ..ClusterStatus::default()
+        }
+    }
+
+    fn sources(states: &[&str]) -> ListSourcesResponse {
+        let sources = states.iter().map(|state| Source {
+            definition: Some(SourceDefinition {
+                name: "shop".to_owned(),
+                ..SourceDefinition::default()
+            }),
+            status: Some(SourceStatus {
+                state: (*state).to_owned(),
+                trouble: (*state == "blocked").then(|| Trouble {
+                    code: "PGC-S07".to_owned(),
+                    text: "disk full".to_owned(),
+                    next: String::new(),
+                }),
+                ..SourceStatus::default()
+            }),
+            ..Source::default()
+        });
+        ListSourcesResponse {
+            sources: sources.collect(),
+            ..ListSourcesResponse::default()
+        }
+    }
+
+    fn health(cluster: &ClusterStatus, states: &[&str]) -> HealthView {
+        HealthView::new(
+            cluster,
+            &sources(states),
+            Ok(&ListConsumersResponse::default()),
+        )
+    }
+
+    #[test]
+    fn all_is_well_when_every_part_is() {
+        let view = health(&cluster(&["alive", "alive"]), &["following", "paused"]);
+        assert!(view.healthy, "{view:?}");
+        assert_eq!((view.slots_streaming, view.paused, view.slots), (1, 1, 2));
+        assert_eq!(view.warnings.len(), 1, "a pair is no better than one");
+    }
+
+    #[test]
+    fn what_survives_a_loss_counts_and_not_who_answers() {
+        let mut three = cluster(&["alive"; 3]);
+        let view = health(&three, &[]);
+        assert!(view.healthy && view.warnings.is_empty(), "{view:?}");
+        assert_eq!(view.may_lose, Some(1));
+        "learner".clone_into(&mut three.members[2].role);
+        let view = health(&three, &[]);
+        assert_eq!((view.nodes_alive, view.may_lose), (3, Some(0)));
+        let hangs = "2 of 2 voters are up; one more failure loses quorum";
+        assert_eq!(view.problems, ["node n3 is not a voter yet", hangs]);
+        // A learner is healthy when the cluster already has the maximum number of voters.
+        let mut six = cluster(&["alive"; 6]);
+        "learner".clone_into(&mut six.members[5].role);
+        assert!(health(&six, &[]).healthy);
+        let mut full = cluster(&["alive"]);
+        full.members[0].disk_full = true;
+        assert_eq!(health(&full, &[]).problems, ["the disk of node n1 is full"]);
+    }
+
+    #[test]
+    fn a_source_whose_subscriptions_are_not_kept_is_not_healthy() {
+        let mut source = sources(&["following"]).sources.remove(0);
+        let warning = |code: &str| Trouble {
+            code: code.to_owned(),
+            ..Trouble::default()
+        };
+        source.status.as_mut().unwrap().warnings = vec![warning("PGC-P11"), warning("PGC-P12")];
+        let verdicts: Vec<_> = check_source(&source).iter().map(|it| it.severity).collect();
+        assert_eq!(verdicts, [CheckSeverity::Error, CheckSeverity::Warning]);
+    }
+
+    #[test]
+    fn every_part_that_is_not_well_is_named() {
+        let view = health(&cluster(&["alive", "silent"]), &["blocked", "unreachable"]);
+        assert_eq!(
+            view.problems,
+            [
+                "node n2 is silent",
+                "source shop is blocked: PGC-S07 disk full",
+                "source shop is unreachable",
+            ]
+        );
+        assert_eq!((view.healthy, view.nodes_alive, view.nodes), (false, 1, 2));
+        let mut expiring = cluster(&["alive"]);
+        expiring.warnings = vec!["PGC-C014".to_owned()];
+        let view = health(&expiring, &[]);
+        assert_eq!((view.healthy, view.warnings.len()), (true, 1));
+        let mut old = cluster(&["unknown", "unknown"]);
+        old.stale = true;
+        assert_eq!(health(&old, &[]).problems, ["leader n1 is not responding"]);
+        old.leader.clear();
+        assert_eq!(health(&old, &[]).problems, ["no leader is known"]);
+    }
+}

@@ -1,0 +1,146 @@
+//! View of a replica.
+
+use std::time::Duration;
+
+use pgcapture_engine::{checkpoint::Checkpoint, lsn::Lsn};
+use pgcapture_proto::admin::v1::{CopyProgress, FollowerProgress, Replica};
+use serde::Serialize;
+
+use crate::diagnostic::DiagnosticView;
+
+#[derive(Clone, Debug, Serialize)]
+pub struct ReplicaView {
+    pub name: String,
+    pub source: String,
+    pub kind: String,
+    pub state: String,
+    pub url: String,
+    pub lag_seconds: f64,
+    pub running_ranges: u32,
+    pub max_ranges: u32,
+    pub max_lag_seconds: f64,
+    pub bytes_per_second: Option<u64>,
+    pub trouble: Option<DiagnosticView>,
+    /// Set only for a logical replica that pgcapture writes.
+    pub follower: Option<FollowerView>,
+}
+
+/// Settings and progress of a logical replica.
+#[derive(Clone, Debug, Serialize)]
+pub struct FollowerView {
+    pub tables: Vec<String>,
+    pub on_conflict: String,
+    pub whole_schema: bool,
+    pub copy: Option<CopyView>,
+    pub applied: Option<String>,
+    pub transactions: u64,
+    pub changes: u64,
+    pub conflicts: u64,
+}
+
+/// Progress of the initial copy.
+#[derive(Clone, Debug, Serialize)]
+pub struct CopyView {
+    pub step: String,
+    pub tables: u64,
+    pub tables_done: u64,
+    pub bytes: u64,
+    pub bytes_done: u64,
+    pub eta_seconds: Option<f64>,
+}
+
+impl From<CopyProgress> for CopyView {
+    fn from(copy: CopyProgress) -> Self {
+        let CopyProgress {
+            step,
+            tables,
+            tables_done,
+            bytes,
+            bytes_done,
+            eta_micros,
+        } = copy;
+        Self {
+            step,
+            tables,
+            tables_done,
+            bytes,
+            bytes_done,
+            eta_seconds: (eta_micros > 0).then(|| eta_micros as f64 / 1e6),
+        }
+    }
+}
+
+impl CopyView {
+    pub fn ratio(&self) -> f64 {
+        match self.bytes {
+            0 => 0.0,
+            bytes => self.bytes_done as f64 / bytes as f64,
+        }
+    }
+}
+
+impl FollowerView {
+    fn new(
+        progress: FollowerProgress,
+        tables: Vec<String>,
+        on_conflict: String,
+        whole_schema: bool,
+    ) -> Self {
+        let applied = progress.applied;
+        Self {
+            tables,
+            on_conflict,
+            whole_schema,
+            copy: progress.copy.map(CopyView::from),
+            applied: applied.map(|at| Checkpoint::new(Lsn(at.lsn), at.seq).to_string()),
+            transactions: progress.transactions,
+            changes: progress.changes,
+            conflicts: progress.conflicts,
+        }
+    }
+}
+
+impl ReplicaView {
+    pub fn copy(&self) -> Option<&CopyView> {
+        self.follower.as_ref()?.copy.as_ref()
+    }
+
+    /// Returns the completed fraction of the initial copy, from 0 to 1.
+    pub fn copied_ratio(&self) -> f64 {
+        self.copy().map_or(0.0, CopyView::ratio)
+    }
+
+    pub fn diagnostic_code(&self) -> Option<&str> {
+        self.trouble
+            .as_ref()
+            .map(|diagnostic| diagnostic.code.as_str())
+    }
+}
+
+impl From<Replica> for ReplicaView {
+    fn from(replica: Replica) -> Self {
+        let definition = replica.definition.unwrap_or_default();
+        let seconds = |micros: i64| Duration::from_micros(micros.unsigned_abs()).as_secs_f64();
+        Self {
+            name: definition.name,
+            source: definition.source,
+            kind: definition.kind,
+            state: replica.state,
+            url: definition.url,
+            lag_seconds: seconds(replica.lag_micros),
+            running_ranges: replica.running_ranges,
+            follower: replica.follower.map(|progress| {
+                FollowerView::new(
+                    progress,
+                    definition.tables,
+                    definition.on_conflict,
+                    definition.whole_schema,
+                )
+            }),
+            max_ranges: definition.max_ranges,
+            max_lag_seconds: seconds(definition.max_lag_micros),
+            bytes_per_second: definition.bytes_per_second,
+            trouble: replica.trouble.map(DiagnosticView::from),
+        }
+    }
+}
