@@ -26,7 +26,7 @@ const LONGEST_DOCUMENTS: [(&str, usize); 2] = [("README.md", 80), ("ARCHITECTURE
 const IGNORED_DIRS: [&str; 3] = ["target", ".git", "corpus"];
 
 /// Source directories of the crates that must have no import cycles between files.
-const ACYCLIC_DIRS: [&str; 8] = [
+const ACYCLIC_DIRS: [&str; 9] = [
     "actors/engine/src/",
     "actors/src/",
     "node/config/src/",
@@ -34,6 +34,7 @@ const ACYCLIC_DIRS: [&str; 8] = [
     "node/cluster/src/",
     "node/server/src/",
     "node/cli/src/",
+    "node/devtools/src/",
     "node/src/",
 ];
 
@@ -49,7 +50,7 @@ struct DependencyRule {
     forbidden: &'static str,
 }
 
-const DEPENDENCY_RULES: [DependencyRule; 18] = [
+const DEPENDENCY_RULES: [DependencyRule; 19] = [
     DependencyRule {
         manifest: "proto/Cargo.toml",
         allowed: &[],
@@ -114,17 +115,30 @@ const DEPENDENCY_RULES: [DependencyRule; 18] = [
     },
     // `dev` and `bench` run their servers, nodes and consumers with the test harness.
     DependencyRule {
+        manifest: "node/devtools/Cargo.toml",
+        allowed: &[
+            "pgcapture-actors",
+            "pgcapture-cluster",
+            "pgcapture-cli",
+            "pgcapture-engine",
+            "pgcapture-proto",
+            "pgcapture-server",
+            "pgcapture-config",
+            "pgcapture-harness",
+        ],
+        forbidden: "openraft postgres-protocol pulsar redb tokio-postgres tokio-postgres-rustls",
+    },
+    DependencyRule {
         manifest: "node/Cargo.toml",
         allowed: &[
             "pgcapture-actors",
             "pgcapture-cluster",
             "pgcapture-cli",
             "pgcapture-commit",
+            "pgcapture-devtools",
             "pgcapture-engine",
-            "pgcapture-proto",
             "pgcapture-server",
             "pgcapture-config",
-            "pgcapture-harness",
         ],
         forbidden: "openraft postgres-protocol pulsar redb tokio-postgres tokio-postgres-rustls",
     },
@@ -177,7 +191,7 @@ const DEPENDENCY_RULES: [DependencyRule; 18] = [
 ];
 
 /// Package names of the workspace's crates.
-const WORKSPACE_CRATES: [&str; 16] = [
+const WORKSPACE_CRATES: [&str; 17] = [
     "pgcapture",
     "pgcapture-actors",
     "pgcapture-api",
@@ -186,6 +200,7 @@ const WORKSPACE_CRATES: [&str; 16] = [
     "pgcapture-cli",
     "pgcapture-commit",
     "pgcapture-derive",
+    "pgcapture-devtools",
     "pgcapture-engine",
     "pgcapture-heap",
     "pgcapture-node",

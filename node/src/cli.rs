@@ -4,12 +4,9 @@
 //! and `pgcapture`; only `start` and `dev` run a node. Every failure prints a next step and exits
 //! with a code from the table in [`pgcapture_cli::failure`].
 
-mod admin_calls;
-mod bench;
 mod cluster;
 mod completion;
 mod config;
-mod dev;
 mod embedded;
 mod old_roles;
 mod own_node;
@@ -28,6 +25,7 @@ use pgcapture_cli::{
     remote::{self, RemoteCommand},
 };
 use pgcapture_config::process;
+use pgcapture_devtools::{bench, dev};
 use pgcapture_server::app::Options;
 
 pub use self::embedded::{block_on_node, run_node};
@@ -106,7 +104,7 @@ impl Command {
             | Self::Agent(_)
             | Self::Controller(_)
             | Self::Gateway(_) => true,
-            Self::Dev(args) => args.command.is_none(),
+            Self::Dev(args) => args.runs_node(),
             Self::Bench(args) => args.runs_node(),
             Self::Ask(_)
             | Self::Cluster(_)

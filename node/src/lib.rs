@@ -1,5 +1,4 @@
-//! The `pgcapture` binary's library: the CLI, including the commands that run nodes for trials and
-//! benchmarks.
+//! The `pgcapture` binary's library: the command tree and the commands that run a node.
 //!
 //! The node itself is implemented in sibling crates. The parts that integration tests use are
 //! re-exported here.

@@ -1,6 +1,10 @@
 //! CLI errors: an error code, a message, a next step and one of the [`EXIT_CODES`].
 
-use std::{fmt::Write as _, io, process::ExitCode};
+use std::{
+    fmt::{Display, Write as _},
+    io,
+    process::ExitCode,
+};
 
 use pgcapture_config::tls;
 use pgcapture_engine::codes::{ErrorCode, config, dump, node};
@@ -82,6 +86,23 @@ impl Failure {
     #[must_use]
     pub fn usage(text: impl Into<String>) -> Self {
         Self::new(2, &node::BAD_REQUEST, text)
+    }
+
+    /// The failure for a node that cannot start. `error_code` supplies the code and the next step.
+    #[must_use]
+    pub fn cannot_start(error: &impl Display, error_code: Option<&ErrorCode>) -> Self {
+        let text = format!("{error:#}");
+        let Some(error_code) = error_code else {
+            return Self {
+                exit: 1,
+                code: String::new(),
+                text,
+                next: "check the output above".to_owned(),
+            };
+        };
+        let text = text.strip_prefix(error_code.code).unwrap_or(&text);
+        let text = text.strip_prefix(": ").unwrap_or(text);
+        Self::new(1, error_code, text)
     }
 
     /// Replaces the next step.

@@ -3,7 +3,7 @@
 use std::path::PathBuf;
 
 use clap::{Args, ValueEnum};
-use pgcapture_config::units::Span;
+use pgcapture_config::{telemetry, units::Span};
 
 /// Flags that every command accepts.
 #[derive(Args, Clone, Debug)]
@@ -63,6 +63,22 @@ pub struct Global {
     /// Disable colours; setting NO_COLOR has the same effect.
     #[arg(long, global = true)]
     pub no_color: bool,
+}
+
+impl Global {
+    /// Initializes logging from the flags. `default` is the level without `-v`.
+    pub fn start_telemetry(&self, default: &str) {
+        let filter = match self.verbose {
+            0 if self.quiet => "error",
+            0 => default,
+            1 => "debug",
+            _ => "trace",
+        };
+        telemetry::start(
+            filter,
+            self.no_color || std::env::var_os("NO_COLOR").is_some(),
+        );
+    }
 }
 
 /// Output formats.

@@ -56,6 +56,7 @@ mod tests {
         with_level("debug", || {
             assert!(enabled!(target: "pgcapture_actors::log", Level::DEBUG));
             assert!(enabled!(target: "pgcapture_node", Level::DEBUG));
+            assert!(enabled!(target: "pgcapture_devtools::dev", Level::DEBUG));
             assert!(!enabled!(target: "h2::codec", Level::DEBUG));
             assert!(enabled!(target: "h2::codec", Level::WARN));
             assert!(!enabled!(target: "openraft::core", Level::WARN));

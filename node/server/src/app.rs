@@ -20,6 +20,7 @@ mod plain;
 mod quorum_loss;
 mod server;
 mod services;
+mod startup_error;
 
 use std::{
     net::SocketAddr,
@@ -44,7 +45,9 @@ use self::{
     membership::{start_cluster_tasks, watch_leader},
     quorum_loss::Leaderless,
 };
-pub use self::{check::check, exposure::reject_insecure_listener, options::Options};
+pub use self::{
+    check::check, exposure::reject_insecure_listener, options::Options, startup_error::error_code,
+};
 use crate::{
     http::{self, Access, HttpState},
     replicas::Replicas,

@@ -4,9 +4,7 @@ use std::path::PathBuf;
 
 use clap::{Args, Subcommand};
 use pgcapture_cli::{Failure, Format, Global, show::output};
-use pgcapture_cluster::raft::RaftError;
 use pgcapture_config::config::{Config, ConfigError, FlagSetting};
-use pgcapture_engine::codes::{self, ErrorCode};
 use pgcapture_server::app;
 
 /// Configuration commands.
@@ -129,22 +127,5 @@ pub(super) fn run(global: &Global, command: ConfigCommand) -> Result<(), Failure
 /// Converts a startup error to a `Failure`, using the error's own code and next step if it has
 /// them.
 pub(super) fn cannot_start(error: &anyhow::Error) -> Failure {
-    let text = format!("{error:#}");
-    let error_code: Option<&ErrorCode> = match error.downcast_ref::<RaftError>() {
-        Some(error) => Some(error.error_code()),
-        None => text
-            .split_once(": ")
-            .and_then(|(code, _)| codes::find(code)),
-    };
-    let Some(error_code) = error_code else {
-        return Failure {
-            exit: 1,
-            code: String::new(),
-            text,
-            next: "check the output above".to_owned(),
-        };
-    };
-    let text = text.strip_prefix(error_code.code).unwrap_or(&text);
-    let text = text.strip_prefix(": ").unwrap_or(text);
-    Failure::new(1, error_code, text)
+    Failure::cannot_start(error, app::error_code(error))
 }

@@ -29,7 +29,7 @@ use serde_json::Value;
 
 use super::{
     own_node::{OwnNode, warn_ignored},
-    start::{Parent, serve, start_telemetry},
+    start::{Parent, serve},
 };
 
 /// Arguments of `agent`.
@@ -139,7 +139,7 @@ impl SourceResolver for AgentResolver {
 }
 
 pub(super) async fn agent(global: &Global, args: AgentArgs) -> Result<(), Failure> {
-    start_telemetry(global, "info");
+    global.start_telemetry("info");
     if args.renice.is_some() {
         warn_ignored("--Renice", "process priorities are not changed");
     }
@@ -153,7 +153,7 @@ pub(super) async fn agent(global: &Global, args: AgentArgs) -> Result<(), Failur
 }
 
 pub(super) async fn controller(global: &Global, args: ControllerArgs) -> Result<(), Failure> {
-    start_telemetry(global, "info");
+    global.start_telemetry("info");
     let config = config(&args.node, ("controller", args.clients), Vec::new())?;
     let options = Options {
         relays_dumps: true,
@@ -163,7 +163,7 @@ pub(super) async fn controller(global: &Global, args: ControllerArgs) -> Result<
 }
 
 pub(super) async fn gateway(global: &Global, args: GatewayArgs) -> Result<(), Failure> {
-    start_telemetry(global, "info");
+    global.start_telemetry("info");
     let options = Options {
         resolver: Some(Arc::new(AgentResolver::new(&args.controller, &args.uris))),
         ..Options::default()

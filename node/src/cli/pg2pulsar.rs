@@ -19,7 +19,7 @@ use pgcapture_server::{
 
 use super::{
     own_node::OwnNode,
-    start::{Parent, serve, start_telemetry},
+    start::{Parent, serve},
 };
 
 /// Arguments of `pg2pulsar`.
@@ -61,7 +61,7 @@ fn on_gap(text: &str) -> Result<OnGap, String> {
 }
 
 pub(super) async fn run(global: &Global, args: Pg2PulsarArgs) -> Result<(), Failure> {
-    start_telemetry(global, "info");
+    global.start_telemetry("info");
     let capture = TopicCapture {
         url: address::complete(&args.url).map_err(with_go_exit_code)?,
         replication_url: address::complete(&args.replication_url).map_err(with_go_exit_code)?,

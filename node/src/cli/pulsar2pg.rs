@@ -20,7 +20,6 @@ use pgcapture_server::topic_apply::TopicApply;
 use super::{
     config::FileArgs,
     own_node::{state_directory, warn_ignored},
-    start::start_telemetry,
 };
 
 const AFTER_LOSS: &str = "the database is missing the removed changes: copy its tables from the source \
@@ -90,7 +89,7 @@ fn on_conflict(text: &str) -> Result<OnConflict, String> {
 }
 
 pub(super) async fn run(global: &Global, args: Pulsar2PgArgs) -> Result<(), Failure> {
-    start_telemetry(global, "info");
+    global.start_telemetry("info");
     let mut interrupt = Interrupt::listen()?;
     for (flag, is_said, why) in [
         (

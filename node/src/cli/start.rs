@@ -8,7 +8,7 @@ use clap::Args;
 use pgcapture_cli::{Failure, Global, interrupt::Interrupt, show::output};
 use pgcapture_config::{
     config::{Config, FlagSetting},
-    process, telemetry,
+    process,
 };
 use pgcapture_engine::codes;
 use pgcapture_server::app::{self, Node, Options};
@@ -74,7 +74,7 @@ impl NodeFlags {
 }
 
 pub(super) async fn run(global: &Global, args: StartArgs, options: Options) -> Result<(), Failure> {
-    start_telemetry(global, "info");
+    global.start_telemetry("info");
     let config = args.files.load(&args.node.settings())?;
     if let Err(error) = app::reject_insecure_listener(&config, args.node.insecure) {
         output::stderr(&format!("{error}\n"));
@@ -142,18 +142,4 @@ pub(super) async fn serve(
             Err(Failure::new(1, unclean, unclean.title))
         }
     }
-}
-
-/// Initializes logging from the flags. `default` is the level without `-v`.
-pub(super) fn start_telemetry(global: &Global, default: &str) {
-    let filter = match global.verbose {
-        0 if global.quiet => "error",
-        0 => default,
-        1 => "debug",
-        _ => "trace",
-    };
-    telemetry::start(
-        filter,
-        global.no_color || std::env::var_os("NO_COLOR").is_some(),
-    );
 }

@@ -18,11 +18,12 @@ pub(super) struct Literal {
 const BEFORE_BYTES: usize = 80;
 
 /// The source directories, relative to this crate.
-const FOLDERS: [&str; 7] = [
+const FOLDERS: [&str; 8] = [
     "src",
     "api/src",
     "cluster/src",
     "cli/src",
+    "devtools/src",
     "server/src",
     "config/src",
     "../actors/src",

@@ -32,7 +32,7 @@ use super::{
     workload::{SCHEMA, Table},
     writer,
 };
-use crate::cli::admin_calls;
+use crate::admin_calls;
 
 /// Name of the source, its stream and the consumer.
 const STREAM: &str = "failover";

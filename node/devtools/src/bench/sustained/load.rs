@@ -15,7 +15,7 @@ use super::{
     reader::{Environment, Reader},
     search::{Limit, Trial},
 };
-use crate::cli::bench::{measure::processors, workload::append};
+use crate::bench::{measure::processors, workload::append};
 
 /// A rate is sustained if the lag stays below this.
 const LAG_MAX: Duration = Duration::from_secs(1);

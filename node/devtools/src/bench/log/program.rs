@@ -17,7 +17,7 @@ use rustix::process::{Pid, Signal, kill_process_group};
 use tempfile::NamedTempFile;
 use tokio::process::{Child, Command};
 
-use crate::cli::bench::{
+use crate::bench::{
     consumer::{ConsumerSpec, Selection},
     frames::{self, IDLE_TIMEOUT, Stream},
     measure::{Cost, server_cpu},

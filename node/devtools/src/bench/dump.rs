@@ -35,7 +35,7 @@ use super::{
     report::{Figures, Report, value_name},
     workload::{PUBLICATION, SCHEMA, Table},
 };
-use crate::cli::admin_calls;
+use crate::admin_calls;
 
 /// Name of the baseline in the results.
 const PEER: &str = "COPY";

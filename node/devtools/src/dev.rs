@@ -29,14 +29,15 @@ use pgcapture_proto::admin::v1::SourceDefinition;
 use pgcapture_server::app;
 use tokio_util::sync::CancellationToken;
 
-pub(super) use self::commands::{DevCommand, every_node};
+pub use self::commands::every_node;
 use self::{
     cluster::{Cluster, NODES_MAX, ports},
+    commands::DevCommand,
     control::{NodeState, NodeView},
     servers::{Servers, ServersArgs, no_server},
     shop::{Load, Shop, start_load},
 };
-use super::{admin_calls, config::cannot_start, start::start_telemetry};
+use crate::admin_calls;
 
 /// Name of the source and its stream.
 const STREAM: &str = "orders";
@@ -56,7 +57,7 @@ const FOLDER_MODE: u32 = 0o700;
 #[command(args_conflicts_with_subcommands = true)]
 pub struct DevArgs {
     #[command(subcommand)]
-    pub(super) command: Option<DevCommand>,
+    command: Option<DevCommand>,
     /// Number of nodes; more than one run as separate processes and form a cluster.
     #[arg(long, value_name = "N", default_value_t = 1,
           value_parser = clap::value_parser!(u8).range(1..=i64::from(NODES_MAX)))]
@@ -97,6 +98,14 @@ pub struct DevArgs {
     headless: bool,
 }
 
+impl DevArgs {
+    /// Returns whether the command runs nodes. Its subcommands only control nodes that already run.
+    #[must_use]
+    pub const fn runs_node(&self) -> bool {
+        self.command.is_none()
+    }
+}
+
 /// The nodes that run the source.
 #[derive(Debug)]
 enum Nodes {
@@ -123,11 +132,12 @@ struct Dev {
     _folder: Folder,
 }
 
-pub(super) async fn run(global: &Global, args: DevArgs) -> Result<(), Failure> {
+/// Runs the development environment, or a subcommand that controls a running one.
+pub async fn run(global: &Global, args: DevArgs) -> Result<(), Failure> {
     if let Some(command) = args.command {
         return commands::run(global, command).await;
     }
-    start_telemetry(global, "warn");
+    global.start_telemetry("warn");
     let started = Instant::now();
     let mut interrupt = Interrupt::listen()?;
     let mut dev = tokio::select! {
@@ -389,7 +399,7 @@ async fn start_nodes(global: &Global, args: &DevArgs, folder: &Path) -> Result<N
     config.node.metrics = SocketAddr::from((Ipv4Addr::LOCALHOST, metrics));
     let node = app::start(&config).await;
     node.map(|node| Nodes::One(Box::new(node)))
-        .map_err(|error| cannot_start(&error))
+        .map_err(|error| Failure::cannot_start(&error, app::error_code(&error)))
 }
 
 /// Appends the topic name if `place` is a namespace. Any other value is returned unchanged and

@@ -7,7 +7,7 @@ use futures_util::future::try_join_all;
 use serde::Serialize;
 use tokio::time::Instant;
 
-use crate::cli::bench::{
+use crate::bench::{
     measure::{CpuScope, Meter, process_resident_mib},
     nodes::{self, Nodes},
     report::Report,

@@ -236,7 +236,7 @@ async fn status(global: &Global, target: Target) -> Result<(), Failure> {
 ///
 /// The list comes from the control socket. Returns `None` if there is no socket or it does not
 /// respond, and the address is then used as given.
-pub(in crate::cli) async fn every_node(endpoint: &str) -> Option<String> {
+pub async fn every_node(endpoint: &str) -> Option<String> {
     let path = control::path(local_port(endpoint)?);
     every_node_at(&path).await
 }

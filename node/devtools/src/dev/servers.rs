@@ -8,7 +8,7 @@ use pgcapture_engine::codes;
 use pgcapture_harness::{NoPrograms, Server};
 use pgcapture_proto::admin::v1::ReplicaDefinition;
 
-use crate::cli::admin_calls;
+use crate::admin_calls;
 
 /// Maximum number of servers of each kind. Each is a separate PostgreSQL instance.
 const REPLICAS_MAX: i64 = 4;

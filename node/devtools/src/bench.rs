@@ -40,7 +40,6 @@ use pgcapture_actors::postgres::PgError;
 use pgcapture_cli::{Failure, Global, interrupt::Interrupt, show::output};
 
 use self::{context::Bench, database::NoServer, report::Report};
-use super::start::start_telemetry;
 
 /// Filesystem magic number of tmpfs. A change log on tmpfs does not measure a disk.
 const TMPFS: i64 = 0x0102_1994;
@@ -97,13 +96,15 @@ enum BenchCommand {
 
 impl BenchArgs {
     /// Returns whether the command runs node components.
-    pub(super) const fn runs_node(&self) -> bool {
+    #[must_use]
+    pub const fn runs_node(&self) -> bool {
         !matches!(self.command, BenchCommand::Child)
     }
 }
 
-pub(super) async fn run(global: &Global, args: BenchArgs) -> Result<(), Failure> {
-    start_telemetry(global, "error");
+/// Runs a benchmark, or a worker process of another benchmark.
+pub async fn run(global: &Global, args: BenchArgs) -> Result<(), Failure> {
+    global.start_telemetry("error");
     if !args.runs_node() {
         return work().await.map_err(|error| failure(&error));
     }

@@ -35,7 +35,7 @@ use super::{
     workload::{SCHEMA, Table},
     writer::Pace,
 };
-use crate::cli::admin_calls;
+use crate::admin_calls;
 
 /// Three nodes tolerate one failure.
 const NODES: usize = 3;

@@ -21,7 +21,7 @@ use tokio::{
 };
 
 use super::backlog::Reached;
-use crate::cli::bench::{
+use crate::bench::{
     context::Bench,
     database::{Database, RUN_SLOT, start_server},
     node_side::{NodeSide, agent_failure, check_reader, limits},
