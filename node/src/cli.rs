@@ -1,13 +1,15 @@
 //! The CLI: `pgcapture <noun> <verb>`.
 //!
 //! Data goes to stdout and messages to stderr. Commands that call a node use `pgcapture.admin.v1`
-//! and `pgcapture`; only `start` and `dev` run a node. Every failure prints a next step and exits
-//! with a code from the table in [`pgcapture_cli::failure`].
+//! and `pgcapture`. `start`, `dev`, `pg2pulsar`, `agent`, `controller` and `gateway` run a node,
+//! and `bench` and `pulsar2pg` run node components (see [`Command::runs_node`]). Every failure
+//! prints a next step and exits with a code from the table in [`pgcapture_cli::failure`].
 
 mod cluster;
 mod completion;
 mod config;
 mod embedded;
+mod help;
 mod old_roles;
 mod own_node;
 mod pg2pulsar;
@@ -43,6 +45,19 @@ pub struct Cli {
     /// The command to run.
     #[command(subcommand)]
     pub command: Command,
+}
+
+impl Cli {
+    /// Parses the process's arguments. For help, the version or a usage error, prints it and exits.
+    #[must_use]
+    pub fn parse_or_exit() -> Self {
+        Self::try_parse().unwrap_or_else(|error| {
+            // clap reports a request for help as an error. The help layout copies the command tree,
+            // so it is built only here and not for every command.
+            let grouped = help::with_groups(Self::command()).try_get_matches();
+            grouped.err().unwrap_or(error).exit()
+        })
+    }
 }
 
 /// All commands.

@@ -5,7 +5,6 @@
 use std::process::ExitCode;
 
 use anyhow::Context as _;
-use clap::Parser as _;
 use pgcapture_config::version;
 use pgcapture_node::cli::{self, Cli};
 
@@ -15,7 +14,7 @@ fn main() -> anyhow::Result<ExitCode> {
     // Two crypto providers may be linked in, so select one before its first use.
     let installed = rustls::crypto::ring::default_provider().install_default();
     debug_assert!(installed.is_ok(), "no TLS provider should be installed yet");
-    let cli = Cli::parse();
+    let cli = Cli::parse_or_exit();
     if cli.command.runs_node() {
         return cli::block_on_node(cli::run(cli));
     }

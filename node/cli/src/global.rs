@@ -7,6 +7,7 @@ use pgcapture_config::{telemetry, units::Span};
 
 /// Flags that every command accepts.
 #[derive(Args, Clone, Debug)]
+#[command(next_help_heading = Global::HEADING)]
 pub struct Global {
     /// Node to connect to, as host:port, http://… or https://…; a comma-separated list is tried in
     /// order.
@@ -66,6 +67,9 @@ pub struct Global {
 }
 
 impl Global {
+    /// The heading of these flags in `--help`.
+    pub const HEADING: &str = "Global options";
+
     /// Initializes logging from the flags. `default` is the level without `-v`.
     pub fn start_telemetry(&self, default: &str) {
         let filter = match self.verbose {

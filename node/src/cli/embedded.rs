@@ -14,9 +14,10 @@ use super::start::{self, StartArgs};
 #[derive(Debug, Parser)]
 struct Embedded {
     #[command(flatten)]
-    global: Global,
-    #[command(flatten)]
     start: StartArgs,
+    // Declared last, because its help heading also applies to the options that follow it.
+    #[command(flatten)]
+    global: Global,
 }
 
 /// Runs a node with a resolver until SIGTERM or SIGINT.

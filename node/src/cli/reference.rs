@@ -10,6 +10,8 @@ use pgcapture_config::config::Config;
 use pgcapture_engine::{codes, metrics};
 use serde_json::Value;
 
+use super::help::with_groups;
+
 /// Width of the help text, in columns.
 const HELP_WIDTH: usize = 100;
 
@@ -158,7 +160,7 @@ fn cli(line: Command) -> String {
         add!(page, "| {code} | {meaning} |");
     }
     let root = line.term_width(HELP_WIDTH);
-    let mut root = root.disable_help_subcommand(true);
+    let mut root = with_groups(root.disable_help_subcommand(true));
     root.build();
     help(&mut page, &root, "pgcapture");
     page
