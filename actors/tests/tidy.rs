@@ -26,7 +26,8 @@ const LONGEST_DOCUMENTS: [(&str, usize); 2] = [("README.md", 80), ("ARCHITECTURE
 const IGNORED_DIRS: [&str; 3] = ["target", ".git", "corpus"];
 
 /// Source directories of the crates that must have no import cycles between files.
-const ACYCLIC_DIRS: [&str; 9] = [
+const ACYCLIC_DIRS: [&str; 10] = [
+    "proto/values/src/",
     "actors/engine/src/",
     "actors/src/",
     "node/config/src/",
@@ -50,15 +51,20 @@ struct DependencyRule {
     forbidden: &'static str,
 }
 
-const DEPENDENCY_RULES: [DependencyRule; 19] = [
+const DEPENDENCY_RULES: [DependencyRule; 20] = [
     DependencyRule {
         manifest: "proto/Cargo.toml",
         allowed: &[],
         forbidden: "actix clap redb tokio tokio-postgres",
     },
     DependencyRule {
-        manifest: "actors/engine/Cargo.toml",
+        manifest: "proto/values/Cargo.toml",
         allowed: &["pgcapture-proto"],
+        forbidden: "actix axum clap rand redb tokio tokio-postgres tonic tracing",
+    },
+    DependencyRule {
+        manifest: "actors/engine/Cargo.toml",
+        allowed: &["pgcapture-proto", "pgcapture-values"],
         forbidden: "actix actix-rt axum clap metrics openraft pulsar rand redb rustix socket2 tempfile \
                 tokio tokio-postgres tokio-util tonic tracing uuid",
     },
@@ -110,6 +116,7 @@ const DEPENDENCY_RULES: [DependencyRule; 19] = [
             "pgcapture-engine",
             "pgcapture-proto",
             "pgcapture-config",
+            "pgcapture-values",
         ],
         forbidden: "actix axum openraft postgres-protocol pulsar redb tokio-postgres",
     },
@@ -164,7 +171,7 @@ const DEPENDENCY_RULES: [DependencyRule; 19] = [
     },
     DependencyRule {
         manifest: "client/Cargo.toml",
-        allowed: &["pgcapture-derive", "pgcapture-proto"],
+        allowed: &["pgcapture-derive", "pgcapture-proto", "pgcapture-values"],
         forbidden: "actix axum clap openraft pulsar redb tokio-postgres",
     },
     DependencyRule {
@@ -191,7 +198,7 @@ const DEPENDENCY_RULES: [DependencyRule; 19] = [
 ];
 
 /// Package names of the workspace's crates.
-const WORKSPACE_CRATES: [&str; 17] = [
+const WORKSPACE_CRATES: [&str; 18] = [
     "pgcapture",
     "pgcapture-actors",
     "pgcapture-api",
@@ -208,6 +215,7 @@ const WORKSPACE_CRATES: [&str; 17] = [
     "pgcapture-server",
     "pgcapture-config",
     "pgcapture-harness",
+    "pgcapture-values",
     "workspace-hack",
 ];
 

@@ -10,6 +10,7 @@ use std::{
 };
 
 use pgcapture_proto::pgcapture as proto;
+use pgcapture_values::calendar::{UNIX_TO_POSTGRES_DAYS, date_from_days};
 use prost_types::{ListValue, Struct, Value, value::Kind};
 
 use crate::{error::Error, lsn::Lsn, raw::Operation};
@@ -166,21 +167,7 @@ fn duration(duration: Duration) -> String {
 fn rfc3339(time: SystemTime) -> String {
     let since = time.duration_since(UNIX_EPOCH).unwrap_or_default();
     let (days, rest) = (since.as_secs() / 86_400, since.as_secs() % 86_400);
-    // Howard Hinnant's civil_from_days, for days since 1970.
-    let shifted = days + 719_468;
-    let era = shifted / 146_097;
-    let day_of_era = shifted % 146_097;
-    let year_of_era =
-        (day_of_era - day_of_era / 1_460 + day_of_era / 36_524 - day_of_era / 146_096) / 365;
-    let day_of_year = day_of_era - (365 * year_of_era + year_of_era / 4 - year_of_era / 100);
-    let month_index = (5 * day_of_year + 2) / 153;
-    let day = day_of_year - (153 * month_index + 2) / 5 + 1;
-    let month = if month_index < 10 {
-        month_index + 3
-    } else {
-        month_index - 9
-    };
-    let year = year_of_era + era * 400 + u64::from(month <= 2);
+    let (year, month, day) = date_from_days(days.cast_signed() - UNIX_TO_POSTGRES_DAYS);
     let (hour, minute, second) = (rest / 3_600, rest / 60 % 60, rest % 60);
     let micros = since.subsec_micros();
     format!("{year:04}-{month:02}-{day:02}T{hour:02}:{minute:02}:{second:02}.{micros:06}Z")

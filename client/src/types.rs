@@ -3,13 +3,9 @@
 //! All of them implement `FromSql`, so they work as fields of a [`Row`](crate::Row) and with
 //! [`RawRow::get`](crate::RawRow::get). See the [type table](crate#types) for the complete mapping.
 
-use std::{
-    error::Error as StdError,
-    fmt::{self, Write as _},
-    net::IpAddr,
-    ops::Bound,
-};
+use std::{error::Error as StdError, fmt, net::IpAddr, ops::Bound};
 
+use pgcapture_values::numeric::{self, NumericError};
 pub use postgres_types::{Date, Timestamp};
 use postgres_types::{FromSql, Kind, Type};
 
@@ -215,56 +211,20 @@ impl fmt::Display for Numeric {
 
 impl<'a> FromSql<'a> for Numeric {
     fn from_sql(_: &Type, raw: &'a [u8]) -> Result<Self, BoxError> {
-        let mut reader = Reader(raw);
-        let mut number = || -> Result<u16, BoxError> { Ok(u16::from_be_bytes(reader.bytes()?)) };
-        let (count, weight) = (number()?, number()?.cast_signed());
-        let (sign, scale) = (number()?, number()?);
-        let groups = (0..count)
-            .map(|_| number())
-            .collect::<Result<Vec<_>, _>>()?;
-        reader.end()?;
-        if groups.iter().any(|group| *group > 9_999) {
-            return Err("a group of its digits is too large".into());
-        }
-        match sign {
-            0x0000 => Ok(Self(digits("", &groups, weight, scale)?)),
-            0x4000 => Ok(Self(digits("-", &groups, weight, scale)?)),
-            0xC000 => Ok(Self("NaN".to_owned())),
-            0xD000 => Ok(Self("Infinity".to_owned())),
-            0xF000 => Ok(Self("-Infinity".to_owned())),
-            _ => Err("its sign is invalid".into()),
-        }
+        let number = numeric::Numeric::parse(raw).map_err(|error| match error {
+            NumericError::TooShort => "it is truncated",
+            NumericError::TooLong => "it has trailing bytes",
+            NumericError::InvalidDigit => "a group of its digits is too large",
+            NumericError::InvalidSign => "its sign is invalid",
+        })?;
+        let mut text = String::new();
+        number.write(&mut text);
+        Ok(Self(text))
     }
 
     fn accepts(ty: &Type) -> bool {
         *ty == Type::NUMERIC
     }
-}
-
-/// Formats base-10000 digit groups as decimal text. The first group is multiplied by 10000 to the
-/// power of `weight`.
-fn digits(sign: &str, groups: &[u16], weight: i16, scale: u16) -> Result<String, fmt::Error> {
-    let group = |place: i32| {
-        let at = usize::try_from(i32::from(weight) - place).ok();
-        at.and_then(|at| groups.get(at)).copied().unwrap_or(0)
-    };
-    let mut text = sign.to_owned();
-    let first = i32::from(weight).max(0);
-    write!(text, "{}", group(first))?;
-    for place in (0..first).rev() {
-        write!(text, "{:04}", group(place))?;
-    }
-    if scale > 0 {
-        text.push('.');
-        let end = text.len() + usize::from(scale);
-        let mut place = -1;
-        while text.len() < end {
-            write!(text, "{:04}", group(place))?;
-            place -= 1;
-        }
-        text.truncate(end);
-    }
-    Ok(text)
 }
 
 impl<'a> FromSql<'a> for Lsn {

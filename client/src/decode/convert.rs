@@ -8,6 +8,7 @@
 //! Invariant: an array is always read with an array `Type`, because `FromSql` for lists requires
 //! that.
 
+use pgcapture_values::array::{RawArray, Truncated};
 use postgres_types::{FromSql, Kind, Type};
 
 use super::{ValueError, read};
@@ -235,31 +236,21 @@ fn each_element(
     bytes: &[u8],
     write: impl Fn(&[u8], &mut Vec<u8>) -> Result<(), ValueError>,
 ) -> Result<Vec<u8>, ValueError> {
-    let number = |at: usize| -> Option<i32> {
-        let four = bytes.get(at..at.checked_add(4)?)?;
-        Some(i32::from_be_bytes(four.try_into().ok()?))
-    };
-    let dimensions = number(0).and_then(|count| usize::try_from(count).ok());
-    let header = dimensions.and_then(|count| count.checked_mul(8)?.checked_add(12));
-    let header = header.ok_or_else(length_error)?;
-    let mut out = bytes.get(..header).ok_or_else(length_error)?.to_vec();
-    let mut at = header;
-    while at < bytes.len() {
-        let length = number(at).ok_or_else(length_error)?;
-        at += 4;
-        let Ok(length) = usize::try_from(length) else {
+    let array = RawArray::split(bytes).ok_or_else(length_error)?;
+    let mut out = Vec::new();
+    array.put_header(array.element_oid, &mut out);
+    for element in array.elements() {
+        let Some(element) = element.map_err(|Truncated| length_error())? else {
             out.extend_from_slice(&(-1_i32).to_be_bytes());
             continue;
         };
-        let element = at.checked_add(length).and_then(|end| bytes.get(at..end));
         let place = out.len();
         out.extend_from_slice(&[0; 4]);
-        write(element.ok_or_else(length_error)?, &mut out)?;
+        write(element, &mut out)?;
         let written = i32::try_from(out.len() - place - 4).map_err(|_| length_error())?;
         if let Some(prefix) = out.get_mut(place..place + 4) {
             prefix.copy_from_slice(&written.to_be_bytes());
         }
-        at += length;
     }
     Ok(out)
 }

@@ -6,6 +6,7 @@
 
 use std::{error::Error as StdError, net::IpAddr, str::FromStr};
 
+use pgcapture_values::calendar::{DAY_MICROS, days_from_date};
 use postgres_types::{IsNull, Kind, ToSql, Type};
 
 use super::{BoxError, ValueError};
@@ -13,10 +14,6 @@ use crate::lsn::Lsn;
 
 /// Microseconds per second.
 const SECOND: i64 = 1_000_000;
-const DAY: i64 = 86_400 * SECOND;
-
-/// Days from the Unix epoch to PostgreSQL's epoch, 2000-01-01.
-const EPOCH_DAYS: i64 = 10_957;
 
 /// Parses `text` and appends it to `out` in the binary format of `target`.
 pub(super) fn to_binary(target: &Type, text: &str, out: &mut Vec<u8>) -> Result<(), ValueError> {
@@ -136,8 +133,7 @@ fn numeric(text: &str, out: &mut Vec<u8>) -> Result<(), BoxError> {
         .try_for_each(|group| put(out, &group.to_be_bytes()))
 }
 
-/// Parses a date into days since 2000-01-01. The calendar arithmetic uses 400-year eras that start
-/// in March.
+/// Parses a date into days since 2000-01-01.
 fn date(text: &str) -> Result<i32, BoxError> {
     match text {
         "infinity" => return Ok(i32::MAX),
@@ -157,11 +153,7 @@ fn date(text: &str) -> Result<i32, BoxError> {
     };
     let (year, month, day) = (part()?, part()?, part()?);
     let year = if is_before_christ { 1 - year } else { year };
-    let year = if month <= 2 { year - 1 } else { year };
-    let (era, of_era) = (year.div_euclid(400), year.rem_euclid(400));
-    let of_year = (153 * ((month + 9) % 12) + 2) / 5 + day - 1;
-    let days = era * 146_097 + of_era * 365 + of_era / 4 - of_era / 100 + of_year - 719_468;
-    Ok(i32::try_from(days - EPOCH_DAYS)?)
+    Ok(i32::try_from(days_from_date(year, month, day))?)
 }
 
 /// Parses a time such as `04:05:06.7` into microseconds.
@@ -200,7 +192,7 @@ fn timestamp(text: &str) -> Result<i64, BoxError> {
     };
     let days = i64::from(date(&format!("{day}{era}"))?);
     let of_day = time(clock)? - offset;
-    let micros = days.checked_mul(DAY);
+    let micros = days.checked_mul(DAY_MICROS);
     let micros = micros.and_then(|micros| micros.checked_add(of_day));
     micros.ok_or_else(|| "it is beyond PostgreSQL's range".into())
 }

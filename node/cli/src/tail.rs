@@ -5,9 +5,6 @@
 //! after the last change printed. If no change has been printed yet, `--from now` refers to the
 //! current position on the node that responds.
 
-mod decode;
-mod display_value;
-mod guess;
 mod line;
 mod printer;
 mod template;

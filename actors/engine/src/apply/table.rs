@@ -3,6 +3,8 @@
 
 use std::collections::HashMap;
 
+use pgcapture_values::array::RawArray;
+
 use super::guard::Guard;
 
 /// The first OID of user-defined objects. OIDs from here on differ between databases.
@@ -154,16 +156,9 @@ impl Form {
         match self {
             Self::Plain => out.extend_from_slice(value),
             Self::Array(element, form) => {
-                // Array header: dimension count, has-NULLs flag, element type, then each
-                // dimension's size and lower bound.
-                let (head, rest) = value.split_at_checked(8)?;
-                let (_, rest) = rest.split_at_checked(4)?;
-                let dimensions = u32::from_be_bytes(*head.first_chunk()?);
-                let sizes = usize::try_from(dimensions).ok()?.checked_mul(8)?;
-                let (sizes, mut rest) = rest.split_at_checked(sizes)?;
-                out.extend_from_slice(head);
-                out.extend_from_slice(&element.to_be_bytes());
-                out.extend_from_slice(sizes);
+                let array = RawArray::split(value)?;
+                array.put_header(*element, out);
+                let mut rest = array.data;
                 while !rest.is_empty() {
                     form.rewrite_part(&mut rest, out)?;
                 }

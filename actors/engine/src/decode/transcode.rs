@@ -6,7 +6,6 @@
 //! normal decoder, so the path for other sources is unaffected.
 
 pub(crate) mod byte_reader;
-mod from_text;
 mod names;
 mod types;
 mod values;

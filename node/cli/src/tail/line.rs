@@ -3,15 +3,15 @@
 //! A column that an UPDATE omitted because it is unchanged is always shown. JSON lists it next to
 //! the values. Text shows an unquoted placeholder instead of its value.
 
+use std::borrow::Cow;
+
 use pgcapture_engine::lsn::{Lsn, PgTime};
 use pgcapture_proto::pgcapture::{CaptureMessage, Change, Checkpoint, Field};
+use pgcapture_values::{Value, guess::Guess, json};
 
 use super::{
-    decode,
-    display_value::{DisplayValue, write_text},
-    guess::Guess,
     template::{Part, Template},
-    types::Types,
+    types::TypeCache,
 };
 use crate::show::plain::plain;
 
@@ -29,21 +29,18 @@ pub(super) const VALUE_CHARS_MAX: usize = 1_000;
 /// Formats messages as output lines.
 #[derive(Debug)]
 pub(super) struct Lines {
-    pub(super) types: Types,
+    pub(super) types: TypeCache,
     template: Option<Template>,
     guess: Guess,
     /// Values are truncated to this many characters, except in JSON output.
     value_max: Option<usize>,
 }
 
-/// Column names and values.
-type Row = Vec<(String, DisplayValue)>;
-
 impl Lines {
     /// Without a template, each line is a JSON object.
     pub(super) fn new(template: Option<Template>, value_max: Option<usize>) -> Self {
         Self {
-            types: Types::default(),
+            types: TypeCache::default(),
             template,
             guess: Guess::default(),
             value_max,
@@ -62,7 +59,6 @@ impl Lines {
             let unchanged = self.guess.unchanged(change);
             (self.guess.key(change), unchanged)
         };
-        let key = self.row(key);
         let Some(Template(parts)) = &self.template else {
             self.write_json(out, message, change, (&key, &unchanged));
             return true;
@@ -74,9 +70,9 @@ impl Lines {
                 Part::Time => out.push_str(&time_text(message.commit_time)),
                 Part::Operation => out.push_str(operation(change)),
                 Part::Table => out.push_str(&plain(&table_text(&change.schema, &change.table))),
-                Part::Key => out.push_str(&self.key_text(&key)),
-                Part::Row => self.write_row(out, &self.row(&change.new), &unchanged),
-                Part::Old => self.write_row(out, &self.row(&change.old), &[]),
+                Part::Key => self.write_key(out, &key),
+                Part::Row => self.write_row(out, &change.new, &unchanged),
+                Part::Old => self.write_row(out, &change.old, &[]),
                 Part::Lsn => out.push_str(&Lsn(checkpoint.lsn).to_string()),
                 Part::Seq => out.push_str(&checkpoint.seq.to_string()),
                 Part::Checkpoint => out.push_str(&checkpoint_text(&checkpoint)),
@@ -90,7 +86,7 @@ impl Lines {
         out: &mut String,
         message: &CaptureMessage,
         change: &Change,
-        (key, unchanged): (&Row, &[String]),
+        (key, unchanged): (&[&Field], &[String]),
     ) {
         let checkpoint = message.checkpoint.as_ref().map(checkpoint_text);
         let texts = [
@@ -102,17 +98,17 @@ impl Lines {
         ];
         write_texts(out, texts);
         out.push_str(",\"key\":");
-        write_object(out, key, &[]);
+        self.write_object(out, key.iter().copied(), &[], UNCHANGED_JSON, None);
         out.push_str(",\"new\":");
-        write_object(out, &self.row(&change.new), unchanged);
+        self.write_object(out, &change.new, unchanged, UNCHANGED_JSON, None);
         out.push_str(",\"old\":");
-        write_object(out, &self.row(&change.old), &[]);
-        out.push_str(",\"unchanged\":");
-        let names = unchanged
-            .iter()
-            .map(|name| DisplayValue::Text(name.clone()));
-        DisplayValue::List(names.collect()).write(out);
-        out.push_str("}\n");
+        self.write_object(out, &change.old, &[], UNCHANGED_JSON, None);
+        out.push_str(",\"unchanged\":[");
+        for (at, name) in unchanged.iter().enumerate() {
+            out.push_str(if at == 0 { "" } else { "," });
+            write_text(name, out);
+        }
+        out.push_str("]}\n");
     }
 
     /// Writes a TRUNCATE or a gap. They have no row, so the template does not apply.
@@ -151,39 +147,52 @@ impl Lines {
         true
     }
 
-    fn row<'a>(&self, fields: impl IntoIterator<Item = &'a Field>) -> Row {
-        let pair = |field: &Field| (field.name.clone(), decode::value(&self.types, field));
-        fields.into_iter().map(pair).collect()
-    }
-
-    fn key_text(&self, key: &Row) -> String {
-        let pairs = key
-            .iter()
-            .map(|(name, value)| format!("{}={}", plain(name), self.truncate(value.bare())));
-        pairs.collect::<Vec<_>>().join(",")
+    fn write_key(&self, out: &mut String, key: &[&Field]) {
+        let types = &self.types.known;
+        for (at, field) in key.iter().enumerate() {
+            out.push_str(if at == 0 { "" } else { "," });
+            out.push_str(&plain(&field.name));
+            out.push('=');
+            let start = out.len();
+            json::write_unquoted(types, Value::from_field(types, field), out);
+            escape_controls(out, start);
+            truncate(out, start, self.value_max);
+        }
     }
 
     /// Writes a row as human-readable JSON. The markers for unchanged and truncated values are
     /// unquoted, so they cannot be mistaken for data.
-    fn write_row(&self, out: &mut String, row: &Row, unchanged: &[String]) {
-        let columns = row.iter().map(|(name, value)| {
-            let mut shown = String::new();
-            value.write(&mut shown);
-            (name, self.truncate(shown))
-        });
-        let unchanged = unchanged.iter().map(|name| (name, UNCHANGED.to_owned()));
-        write_pairs(out, columns.chain(unchanged));
+    fn write_row(&self, out: &mut String, row: &[Field], unchanged: &[String]) {
+        self.write_object(out, row, unchanged, UNCHANGED, self.value_max);
     }
 
-    fn truncate(&self, mut shown: String) -> String {
-        let max = self.value_max.unwrap_or(usize::MAX);
-        let Some((end, _)) = shown.char_indices().nth(max) else {
-            return shown;
-        };
-        let count = shown.chars().count();
-        shown.truncate(end);
-        shown.push_str(&format!("…<{count} characters; --full shows them>"));
-        shown
+    /// Writes a row as a JSON object. Each `unchanged` column has `placeholder` as its value.
+    fn write_object<'a>(
+        &self,
+        out: &mut String,
+        row: impl IntoIterator<Item = &'a Field>,
+        unchanged: &'a [String],
+        placeholder: &str,
+        value_max: Option<usize>,
+    ) {
+        let types = &self.types.known;
+        let sent = row.into_iter().map(|field| (&field.name, Some(field)));
+        let omitted = unchanged.iter().map(|name| (name, None));
+        out.push('{');
+        for (at, (name, field)) in sent.chain(omitted).enumerate() {
+            out.push_str(if at == 0 { "" } else { "," });
+            write_text(name, out);
+            out.push(':');
+            let Some(field) = field else {
+                out.push_str(placeholder);
+                continue;
+            };
+            let start = out.len();
+            json::write(types, Value::from_field(types, field), out);
+            escape_controls(out, start);
+            truncate(out, start, value_max);
+        }
+        out.push('}');
     }
 }
 
@@ -200,27 +209,29 @@ fn marked_key(change: &Change) -> Vec<&Field> {
         .collect()
 }
 
-fn write_object(out: &mut String, row: &Row, unchanged: &[String]) {
-    let columns = row.iter().map(|(name, value)| {
-        let mut shown = String::new();
-        value.write(&mut shown);
-        (name, shown)
-    });
-    let unchanged = unchanged
-        .iter()
-        .map(|name| (name, UNCHANGED_JSON.to_owned()));
-    write_pairs(out, columns.chain(unchanged));
+/// Truncates the value that begins at `start` to `max` characters.
+fn truncate(out: &mut String, start: usize, max: Option<usize>) {
+    let value = out.get(start..).unwrap_or_default();
+    let Some((end, _)) = max.and_then(|max| value.char_indices().nth(max)) else {
+        return;
+    };
+    let count = value.chars().count();
+    out.truncate(start + end);
+    out.push_str(&format!("…<{count} characters; --full shows them>"));
 }
 
-fn write_pairs<'a>(out: &mut String, pairs: impl Iterator<Item = (&'a String, String)>) {
-    out.push('{');
-    for (at, (name, value)) in pairs.enumerate() {
-        out.push_str(if at == 0 { "" } else { "," });
-        write_text(name, out);
-        out.push(':');
-        out.push_str(&value);
+/// Escapes the terminal control characters from `start` on. JSON keeps its meaning.
+fn escape_controls(out: &mut String, start: usize) {
+    if let Cow::Owned(escaped) = plain(out.get(start..).unwrap_or_default()) {
+        out.replace_range(start.., &escaped);
     }
-    out.push('}');
+}
+
+/// Appends `text` as a JSON string that is safe for a terminal.
+fn write_text(text: &str, out: &mut String) {
+    let start = out.len();
+    json::write_string(text, out);
+    escape_controls(out, start);
 }
 
 /// Opens a JSON object and writes string fields into it.
@@ -229,8 +240,10 @@ fn write_texts<const N: usize>(out: &mut String, texts: [(&str, Option<String>);
         out.push(if at == 0 { '{' } else { ',' });
         write_text(name, out);
         out.push(':');
-        text.map_or(DisplayValue::Null, DisplayValue::Text)
-            .write(out);
+        match text {
+            Some(text) => write_text(&text, out),
+            None => out.push_str("null"),
+        }
     }
 }
 

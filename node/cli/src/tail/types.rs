@@ -2,15 +2,13 @@
 //!
 //! If the node does not respond, the affected values are shown as raw bytes.
 
-use std::{
-    collections::{HashMap, HashSet},
-    time::Duration,
-};
+use std::{collections::HashSet, time::Duration};
 
 use pgcapture_proto::{
-    admin::v1::{ExplainOidsRequest, ExplainOidsResponse, Reference, TypeLayout},
+    admin::v1::{ExplainOidsRequest, ExplainOidsResponse, Reference},
     pgcapture::{CaptureMessage, Change, Field, field},
 };
+use pgcapture_values::Types;
 use tokio::time::Instant;
 use tonic::{Code, Status};
 
@@ -25,16 +23,10 @@ const NAMES_MAX: usize = 1_000;
 /// Back-off after a failed lookup, so that an unreachable database does not delay every change.
 const RETRY_DELAY: Duration = Duration::from_secs(5);
 
-/// OID alias types such as `regclass`, whose values are shown as object names.
-const OID_ALIAS_TYPES: &[u32] = &[
-    24, 2202, 2203, 2204, 2205, 2206, 3734, 3769, 4089, 4096, 4191,
-];
-
 /// Cached type layouts and object names.
 #[derive(Debug, Default)]
-pub(super) struct Types {
-    layouts: HashMap<u32, TypeLayout>,
-    names: HashMap<(u32, u32), String>,
+pub(super) struct TypeCache {
+    pub(super) known: Types,
     /// Types that were already requested. They are not requested again, even if the node had no
     /// layout.
     unknown: HashSet<u32>,
@@ -42,16 +34,7 @@ pub(super) struct Types {
     failed_at: Option<Instant>,
 }
 
-impl Types {
-    #[cfg(test)]
-    pub(super) fn of(layouts: impl IntoIterator<Item = TypeLayout>) -> Self {
-        let layouts = layouts.into_iter().map(|layout| (layout.oid, layout));
-        Self {
-            layouts: layouts.collect(),
-            ..Self::default()
-        }
-    }
-
+impl TypeCache {
     /// Fetches the types and names that `messages` need and that are not cached.
     pub(super) async fn fetch_missing(
         &mut self,
@@ -91,56 +74,29 @@ impl Types {
                 return;
             }
         };
-        let layouts = response
-            .types
-            .into_iter()
-            .map(|layout| (layout.oid, layout));
-        self.layouts.extend(layouts);
+        self.known.add_layouts(response.types);
         self.unknown.extend(types);
         let mut found = response.names.into_iter();
         for (type_oid, oid) in names {
             let name = found.next().unwrap_or_else(|| oid.to_string());
-            self.names.insert((type_oid, oid), name);
+            self.known.add_name(type_oid, oid, name);
         }
     }
 
     fn need(&self, change: &Change, needed: &mut (HashSet<u32>, HashSet<(u32, u32)>)) {
         for field in change.new.iter().chain(&change.old) {
             let is_known = field.oid < FIRST_NORMAL_OID
-                || self.layouts.contains_key(&field.oid)
+                || self.known.layout(field.oid).is_some()
                 || self.unknown.contains(&field.oid);
             if !is_known {
                 needed.0.insert(field.oid);
             }
             if let Some(reference) = reference(field)
-                && !self.names.contains_key(&reference)
+                && self.known.name(reference.0, reference.1).is_none()
             {
                 needed.1.insert(reference);
             }
         }
-    }
-
-    /// Returns the base type of a domain, or `oid` itself for any other type.
-    pub(super) fn base(&self, oid: u32) -> u32 {
-        let mut base = oid;
-        // Domains can be nested. The bound prevents an endless loop on a corrupt response.
-        for _ in 0..32 {
-            match self.layouts.get(&base) {
-                Some(layout) if layout.kind == "d" => base = layout.made_of,
-                _ => break,
-            }
-        }
-        base
-    }
-
-    /// Returns the layout of a user-defined type.
-    pub(super) fn layout(&self, oid: u32) -> Option<&TypeLayout> {
-        self.layouts.get(&oid)
-    }
-
-    /// Returns the name of an object.
-    pub(super) fn name(&self, type_oid: u32, oid: u32) -> Option<&str> {
-        self.names.get(&(type_oid, oid)).map(String::as_str)
     }
 }
 
@@ -149,7 +105,5 @@ fn reference(field: &Field) -> Option<(u32, u32)> {
         return None;
     };
     let oid = u32::from_be_bytes(bytes.as_ref().try_into().ok()?);
-    OID_ALIAS_TYPES
-        .contains(&field.oid)
-        .then_some((field.oid, oid))
+    Types::is_oid_alias(field.oid).then_some((field.oid, oid))
 }

@@ -3,7 +3,9 @@
 //! The layouts are those of PostgreSQL's send functions. The length prefixes that enclose a text
 //! are recomputed.
 
-use super::{Shape, Shapes, byte_reader::ByteReader, from_text};
+use pgcapture_values::{array::RawArray, from_text};
+
+use super::{Shape, Shapes, byte_reader::ByteReader};
 use crate::decode::charset::Charset;
 
 /// Maximum nesting depth of types. PostgreSQL allows no cycles, but malformed data could imitate
@@ -160,17 +162,15 @@ impl Writer<'_> {
     }
 
     fn array(&mut self, pieces: &mut ByteReader<'_>) -> Option<()> {
-        let head = pieces.take(12)?;
-        self.out.extend_from_slice(head.get(..8)?);
-        let dimensions = usize::try_from(ByteReader(head).u32()?).ok()?;
-        let element = u32::from_be_bytes(*head.last_chunk()?);
-        self.type_oid(element);
-        self.copy(pieces, dimensions.checked_mul(8)?)?;
-        if self.shapes.of(element) == Shape::Opaque {
-            return self.copy(pieces, pieces.0.len());
+        let array = RawArray::split(pieces.take(pieces.0.len())?)?;
+        let oid = array.element_oid;
+        array.put_header(*self.shapes.renumbered.get(&oid).unwrap_or(&oid), self.out);
+        if self.shapes.of(oid) == Shape::Opaque {
+            self.out.extend_from_slice(array.data);
+            return Some(());
         }
-        while !pieces.0.is_empty() {
-            self.member(Some(element), pieces.length_prefixed()?)?;
+        for element in array.elements() {
+            self.member(Some(oid), element.ok()?)?;
         }
         Some(())
     }

@@ -195,3 +195,17 @@ fn a_gap_is_shown_whatever_the_format() {
     };
     assert_eq!(line(&mut lines, &gap), "- GAP 0/1..? slot_lost \n");
 }
+
+#[test]
+fn terminal_controls_in_documents_are_escaped() {
+    let mut lines = Lines::new(Some(Template::parse("%k").unwrap()), None);
+    let document = Field {
+        oid: 114,
+        ..text("id", "\"\u{202e}\u{9b}\"")
+    };
+    let insert = message(Operation::Insert, vec![document], Vec::new());
+    assert_eq!(
+        line(&mut lines, &insert).trim_end(),
+        "id=\"\\u202e\\u009b\""
+    );
+}

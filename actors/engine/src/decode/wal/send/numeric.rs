@@ -1,6 +1,7 @@
 //! Parses a stored `numeric` (`numeric.c`): a short or long header followed by base-10,000 digits.
 
 use bytes::BufMut as _;
+use pgcapture_values::numeric::write_decimal;
 
 use crate::decode::wal::fields::Fields;
 
@@ -48,24 +49,12 @@ impl<'a> Numeric<'a> {
 
     /// Formats a finite value as `numeric_out` does.
     pub(super) fn put_text(self, out: &mut Vec<u8>) {
-        let decimals = |place: i32| {
-            let digit = usize::try_from(place)
-                .ok()
-                .and_then(|at| self.digits.get(at));
-            let digit = digit.map_or(0, |digit| u16::from_le_bytes(*digit));
-            [1_000, 100, 10, 1].map(|unit| b'0' + (digit / unit % 10) as u8)
-        };
         if self.sign == NEGATIVE {
             out.push(b'-');
         }
-        let (weight, begin) = (i32::from(self.weight), out.len());
-        out.extend((0..=weight).flat_map(decimals).skip_while(|it| *it == b'0'));
-        if out.len() == begin {
-            out.push(b'0');
-        }
-        if self.scale > 0 {
-            out.push(b'.');
-            out.extend((weight + 1..).flat_map(decimals).take(self.scale.into()));
-        }
+        let digit = |at| self.digits.get(at).copied().map(u16::from_le_bytes);
+        write_decimal(self.weight, self.scale, usize::MAX, digit, |byte| {
+            out.push(byte);
+        });
     }
 }

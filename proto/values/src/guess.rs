@@ -21,14 +21,14 @@ struct Column {
 
 /// Columns and keys of each table, as inferred from its changes.
 #[derive(Debug, Default)]
-pub(super) struct Guess {
+pub struct Guess {
     columns: HashMap<(String, String), Vec<Column>>,
     keys: HashMap<(String, String), Vec<String>>,
 }
 
 impl Guess {
     /// Records the columns of `change` and returns those that it omitted as unchanged.
-    pub(super) fn unchanged(&mut self, change: &Change) -> Vec<String> {
+    pub fn unchanged(&mut self, change: &Change) -> Vec<String> {
         self.remember(change);
         let table = (change.schema.clone(), change.table.clone());
         let columns = self.columns.get(&table);
@@ -42,7 +42,8 @@ impl Guess {
 
     /// Returns the key: the columns of an earlier DELETE, otherwise `id`, otherwise the first
     /// column.
-    pub(super) fn key<'a>(&self, change: &'a Change) -> Vec<&'a Field> {
+    #[must_use]
+    pub fn key<'a>(&self, change: &'a Change) -> Vec<&'a Field> {
         if change.op() == Operation::Delete {
             return change.old.iter().collect();
         }

@@ -1,26 +1,22 @@
 //! Converts values from PostgreSQL's text format to its binary format.
 //!
-//! If a stream is not available in binary format ([`crate::decode::value_format`]), every column arrives as
-//! text. The most common types are converted back to binary, so that consumers see the same values
-//! as from any other source. Other types stay text.
+//! If a stream is not available in binary format, every column arrives as text. The most common
+//! types are converted back to binary, so that consumers see the same values as from
+//! any other source. Other types stay text.
 //!
 //! The input is PostgreSQL's own output under pgcapture's session settings: ISO dates and
 //! hexadecimal `bytea`.
 
 use std::str::FromStr;
 
-/// Days from 1970-01-01 to PostgreSQL's epoch, 2000-01-01.
-const EPOCH_DAYS: i64 = 10_957;
-const DAY_MICROS: i64 = 86_400_000_000;
-/// Sign field values of a negative `numeric` and of the special values.
-const NEGATIVE: u16 = 0x4000;
-const NAN: u16 = 0xC000;
-const INFINITY: u16 = 0xD000;
-const MINUS_INFINITY: u16 = 0xF000;
+use crate::{
+    calendar::{DAY_MICROS, days_from_date},
+    numeric::{INFINITY, MINUS_INFINITY, NAN, NEGATIVE},
+};
 
 /// Appends the binary format of a value of a supported built-in type. Returns `None` for any other
 /// type or for invalid text, in which case `out` must be discarded.
-pub(super) fn put(type_oid: u32, text: &str, out: &mut Vec<u8>) -> Option<()> {
+pub fn put(type_oid: u32, text: &str, out: &mut Vec<u8>) -> Option<()> {
     match type_oid {
         16 => out.push(match text {
             "t" => 1,
@@ -88,8 +84,7 @@ fn timestamp(text: &str) -> Option<i64> {
     midnight.checked_add(time(clock)? - offset)
 }
 
-/// Returns the days since 2000-01-01 in the proleptic Gregorian calendar. The calculation starts
-/// each year in March, so that a leap day is the last day of its year.
+/// Returns the days since 2000-01-01.
 fn days(text: &str) -> Option<i64> {
     let (text, is_before_christ) = match text.strip_suffix(" BC") {
         Some(text) => (text, true),
@@ -98,11 +93,7 @@ fn days(text: &str) -> Option<i64> {
     let mut parts = text.split('-').map(parsed::<i64>);
     let (year, month, day) = (parts.next()??, parts.next()??, parts.next()??);
     let year = if is_before_christ { 1 - year } else { year };
-    let year = if month <= 2 { year - 1 } else { year };
-    let of_year = (153 * ((month + 9) % 12) + 2) / 5 + day - 1;
-    let (era, of_era) = (year.div_euclid(400), year.rem_euclid(400));
-    let of_era = of_era * 365 + of_era / 4 - of_era / 100 + of_year;
-    Some(era * 146_097 + of_era - 719_468 - EPOCH_DAYS)
+    Some(days_from_date(year, month, day))
 }
 
 /// Parses a time or offset such as `12:34:56.789`, `05:30` or `05` into microseconds.

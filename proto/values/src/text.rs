@@ -1,0 +1,217 @@
+//! Writes values in PostgreSQL's text output format.
+//!
+//! A value of an unknown type is written as `\x…`, because bytes that look like text may not be
+//! text. Writing never fails: a malformed value is also written in hexadecimal.
+
+use crate::{
+    array::Array,
+    buffer::{append, hex},
+    builtin, nested,
+    reader::Reader,
+    times::{self, Style},
+    types::{Types, range_subtype},
+    value::Value,
+};
+
+/// Flag bits in the first byte of a range.
+const EMPTY: u8 = 0x01;
+const LOWER_INCLUDED: u8 = 0x02;
+const UPPER_INCLUDED: u8 = 0x04;
+const NO_LOWER: u8 = 0x08;
+const NO_UPPER: u8 = 0x10;
+
+/// Appends the text of `value`. NULL is empty.
+pub fn write(types: &Types, value: Value<'_>, out: &mut String) {
+    match value {
+        Value::Null => {}
+        Value::Bool(value) => out.push(if value { 't' } else { 'f' }),
+        Value::Int2(number) => append!(out, "{number}"),
+        Value::Int4(number) => append!(out, "{number}"),
+        Value::Int8(number) => append!(out, "{number}"),
+        Value::Oid(number) => append!(out, "{number}"),
+        Value::Float4(number) => builtin::single(number, out),
+        Value::Float8(number) => builtin::double(number, out),
+        Value::Numeric(number) => number.write(out),
+        Value::Text(text) | Value::Json(text) => out.push_str(text),
+        Value::Bytea(bytes) => {
+            out.push_str("\\x");
+            hex(bytes, out);
+        }
+        Value::Uuid(bytes) => builtin::uuid(bytes, out),
+        Value::Date(days) => times::date(days, Style::Postgres, out),
+        Value::Time(micros) => times::clock(micros, out),
+        Value::Timestamp(micros) => times::timestamp(micros, false, Style::Postgres, out),
+        Value::TimestampTz(micros) => times::timestamp(micros, true, Style::Postgres, out),
+        Value::Array(items) => array(types, items, out),
+        Value::Other { oid, bytes } => {
+            if !write_other(types, oid, bytes, out) {
+                write(types, Value::Bytea(bytes), out);
+            }
+        }
+    }
+}
+
+/// Appends a [`Value::Other`]. Returns false and appends nothing if the type is unknown or the
+/// value is malformed.
+pub(crate) fn write_other(types: &Types, oid: u32, bytes: &[u8], out: &mut String) -> bool {
+    let start = out.len();
+    for write in [built_in, user_defined] {
+        if write(types, oid, bytes, out).is_some() {
+            return true;
+        }
+        out.truncate(start);
+    }
+    false
+}
+
+fn built_in(types: &Types, oid: u32, bytes: &[u8], out: &mut String) -> Option<()> {
+    match oid {
+        18 => builtin::character(bytes, out),
+        // An `int2vector` or `oidvector` such as `1 2 3`.
+        22 | 30 => {
+            for (at, item) in Value::items(types, Array::parse(bytes)?).enumerate() {
+                out.push_str(if at == 0 { "" } else { " " });
+                write(types, item, out);
+            }
+            Some(())
+        }
+        3904 | 3906 | 3908 | 3910 | 3912 | 3926 => range(types, range_subtype(oid)?, bytes, out),
+        4451 | 4532..=4536 => multirange(types, range_subtype(oid)?, bytes, out),
+        _ if Types::is_oid_alias(oid) => {
+            let object = u32::from_be_bytes(bytes.try_into().ok()?);
+            match types.name(oid, object) {
+                Some(name) => out.push_str(name),
+                None => append!(out, "{object}"),
+            }
+            Some(())
+        }
+        _ => builtin::write(oid, bytes, out),
+    }
+}
+
+/// Formats a value of a user-defined or extension type.
+fn user_defined(types: &Types, oid: u32, bytes: &[u8], out: &mut String) -> Option<()> {
+    let layout = types.layout(oid)?;
+    let text = match (&*layout.kind, &*layout.send) {
+        ("c", _) => return composite(types, bytes, out),
+        ("r", _) => return range(types, layout.made_of, bytes, out),
+        ("m", _) => return multirange(types, layout.made_of, bytes, out),
+        (_, "hstore_send") => return nested::hstore(bytes, out),
+        (_, "ltree_send" | "lquery_send" | "ltxtq_send") => bytes.strip_prefix(&[1])?,
+        ("e", _) | (_, "textsend" | "varcharsend" | "bpcharsend" | "citextsend") => bytes,
+        _ => return None,
+    };
+    out.push_str(str::from_utf8(text).ok()?);
+    Some(())
+}
+
+/// Formats an array such as `{1,NULL,"a b"}`.
+fn array(types: &Types, array: Array<'_>, out: &mut String) {
+    out.push('{');
+    for (at, item) in Value::items(types, array).enumerate() {
+        out.push_str(if at == 0 { "" } else { "," });
+        let start = out.len();
+        write(types, item, out);
+        if matches!(item, Value::Null) {
+            out.push_str("NULL");
+        } else if !matches!(item, Value::Array(_)) {
+            nested::quote_element(out, start);
+        }
+    }
+    out.push('}');
+}
+
+/// Formats a composite such as `(7,"a b",)`. A NULL member is empty.
+fn composite(types: &Types, bytes: &[u8], out: &mut String) -> Option<()> {
+    let mut bytes = Reader(bytes);
+    out.push('(');
+    for at in 0..bytes.u32()? {
+        out.push_str(if at == 0 { "" } else { "," });
+        let oid = bytes.u32()?;
+        if let Some(member) = bytes.length_prefixed()? {
+            let start = out.len();
+            write(types, Value::decode(types, oid, member), out);
+            nested::quote_member(out, start, "\"\\(),");
+        }
+    }
+    out.push(')');
+    bytes.end()
+}
+
+/// Formats a range such as `[1,5)` whose subtype is `oid`.
+fn range(types: &Types, oid: u32, bytes: &[u8], out: &mut String) -> Option<()> {
+    let mut bytes = Reader(bytes);
+    let [flags] = bytes.array()?;
+    let has = |flag| flags & flag != 0;
+    if has(EMPTY) {
+        out.push_str("empty");
+        return Some(());
+    }
+    let open = if has(LOWER_INCLUDED) { '[' } else { '(' };
+    for (before, is_missing) in [(open, has(NO_LOWER)), (',', has(NO_UPPER))] {
+        out.push(before);
+        if !is_missing {
+            let start = out.len();
+            write(
+                types,
+                Value::decode(types, oid, bytes.length_prefixed()??),
+                out,
+            );
+            nested::quote_member(out, start, "\"\\()[],");
+        }
+    }
+    out.push(if has(UPPER_INCLUDED) { ']' } else { ')' });
+    Some(())
+}
+
+/// Formats a multirange such as `{[1,3),[7,9)}`.
+fn multirange(types: &Types, oid: u32, bytes: &[u8], out: &mut String) -> Option<()> {
+    let mut bytes = Reader(bytes);
+    out.push('{');
+    for at in 0..bytes.u32()? {
+        out.push_str(if at == 0 { "" } else { "," });
+        range(types, oid, bytes.length_prefixed()??, out)?;
+    }
+    out.push('}');
+    Some(())
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::buffer::written;
+
+    fn counted(value: &[u8]) -> Vec<u8> {
+        [&u32::try_from(value.len()).unwrap().to_be_bytes(), value].concat()
+    }
+
+    #[test]
+    fn what_is_made_of_others_reads_as_in_psql() {
+        let types = Types::default();
+        let one = counted(&[0, 0, 0, 1]);
+        let pair = [
+            &[0, 0, 0, 3, 0, 0, 0, 23][..],
+            &one,
+            &[0, 0, 0, 25],
+            &counted(b"a \"b"),
+            &[0, 0, 0, 25, 0xff, 0xff, 0xff, 0xff],
+        ];
+        let shown = written(|out| composite(&types, &pair.concat(), out).unwrap());
+        assert_eq!(shown, "(1,\"a \"\"b\",)");
+        let from_one = [&[LOWER_INCLUDED | NO_UPPER][..], &one].concat();
+        assert_eq!(
+            written(|out| range(&types, 23, &from_one, out).unwrap()),
+            "[1,)"
+        );
+        let both = [&[0, 0, 0, 1][..], &counted(&from_one)].concat();
+        assert_eq!(
+            written(|out| multirange(&types, 23, &both, out).unwrap()),
+            "{[1,)}"
+        );
+        let pairs = [&[0, 0, 0, 1][..], &counted(b"k"), &[0xff; 4]].concat();
+        assert_eq!(
+            written(|out| nested::hstore(&pairs, out).unwrap()),
+            "\"k\"=>NULL"
+        );
+    }
+}

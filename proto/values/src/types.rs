@@ -1,0 +1,68 @@
+//! The user-defined types and object names of a source database.
+
+use std::collections::HashMap;
+
+use pgcapture_proto::admin::v1::TypeLayout;
+
+/// Type layouts and object names. Built-in types need no layout.
+#[derive(Debug, Default)]
+pub struct Types {
+    layouts: HashMap<u32, TypeLayout>,
+    names: HashMap<(u32, u32), String>,
+}
+
+impl Types {
+    pub fn add_layouts(&mut self, layouts: impl IntoIterator<Item = TypeLayout>) {
+        let layouts = layouts.into_iter().map(|layout| (layout.oid, layout));
+        self.layouts.extend(layouts);
+    }
+
+    /// Records the name of the object `oid`, as a value of the OID alias type `type_oid`.
+    pub fn add_name(&mut self, type_oid: u32, oid: u32, name: String) {
+        self.names.insert((type_oid, oid), name);
+    }
+
+    /// Returns whether `oid` is a type such as `regclass`, whose values are shown as object names.
+    #[must_use]
+    pub const fn is_oid_alias(oid: u32) -> bool {
+        matches!(oid, 24 | 2202..=2206 | 3734 | 3769 | 4089 | 4096 | 4191)
+    }
+
+    /// Returns the base type of a domain, or `oid` itself for any other type.
+    pub(crate) fn base(&self, oid: u32) -> u32 {
+        let mut base = oid;
+        // Domains can be nested. The bound prevents an endless loop on a corrupt response.
+        for _ in 0..32 {
+            match self.layouts.get(&base) {
+                Some(layout) if layout.kind == "d" => base = layout.made_of,
+                _ => break,
+            }
+        }
+        base
+    }
+
+    /// Returns the layout of a user-defined type.
+    #[must_use]
+    pub fn layout(&self, oid: u32) -> Option<&TypeLayout> {
+        self.layouts.get(&oid)
+    }
+
+    /// Returns the name of an object.
+    #[must_use]
+    pub fn name(&self, type_oid: u32, oid: u32) -> Option<&str> {
+        self.names.get(&(type_oid, oid)).map(String::as_str)
+    }
+}
+
+/// Returns the subtype OID of a built-in range or multirange type.
+pub(crate) const fn range_subtype(range: u32) -> Option<u32> {
+    Some(match range {
+        3904 | 4451 => 23,
+        3906 | 4532 => 1700,
+        3908 | 4533 => 1114,
+        3910 | 4534 => 1184,
+        3912 | 4535 => 1082,
+        3926 | 4536 => 20,
+        _ => return None,
+    })
+}
