@@ -321,7 +321,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_server_that_restarts_several_times_is_read_again_as_soon_each_time() {
+    fn the_backoff_resets_between_repeated_server_restarts() {
         let mut backoff = Backoff::new(RETRY_FIRST, RETRY_MAX);
         for _ in 0..10 {
             reset_backoff_if_healthy(&mut backoff, Duration::from_secs(3));

@@ -287,7 +287,7 @@ mod tests {
     }
 
     #[tokio::test(start_paused = true)]
-    async fn a_panicking_actor_is_built_anew() {
+    async fn a_panicking_actor_is_restarted() {
         let lives = Rc::new(Cell::new(0));
         let counted = Rc::clone(&lives);
         let build = move |alive| {
@@ -333,7 +333,7 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn a_panic_is_told_with_its_message() {
+    async fn a_panic_is_reported_with_its_message() {
         let mut task = spawn(TaskKind::Tool, "panics", async { panic!("on purpose") });
         assert_eq!(
             task.join().await,

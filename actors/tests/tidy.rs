@@ -288,7 +288,7 @@ fn dependencies(manifest: &str, with_tests: bool) -> BTreeSet<String> {
 }
 
 #[test]
-fn every_source_says_what_it_is_and_stays_readable() {
+fn every_source_file_has_a_module_doc_and_stays_within_size_limits() {
     let mut breaks = Vec::new();
     for (path, text) in files(&["rs"]) {
         // The inputs of the macro tests deliberately look like user code, so they need no header.
@@ -307,7 +307,7 @@ fn every_source_says_what_it_is_and_stays_readable() {
 }
 
 #[test]
-fn the_engine_touches_nothing_outside_itself() {
+fn the_engine_does_no_io() {
     let mut breaks = Vec::new();
     for (path, text) in files(&["rs"]) {
         if !path.starts_with("actors/engine/src/") {
@@ -331,7 +331,7 @@ fn the_engine_touches_nothing_outside_itself() {
 }
 
 #[test]
-fn files_use_each_other_in_one_direction() {
+fn files_have_no_import_cycles() {
     let mut breaks = Vec::new();
     for folder in ACYCLIC_DIRS {
         let sources = files(&["rs"]).into_iter().filter_map(|(path, text)| {
@@ -345,7 +345,7 @@ fn files_use_each_other_in_one_direction() {
 }
 
 #[test]
-fn a_circle_of_files_is_found_however_it_is_tied() {
+fn import_cycles_of_every_form_are_detected() {
     let circles = |parent: &str, child: &str| {
         let files = [("lib.rs", "mod a;"), ("a.rs", parent), ("a/b.rs", child)];
         let files = files.map(|(path, text)| (path.to_owned(), text.to_owned()));
@@ -378,7 +378,7 @@ fn a_circle_of_files_is_found_however_it_is_tied() {
 }
 
 #[test]
-fn manifests_keep_the_fences() {
+fn manifests_follow_the_dependency_rules() {
     let mut breaks = Vec::new();
     for fence in DEPENDENCY_RULES {
         for name in dependencies(&read(fence.manifest), false) {
@@ -398,7 +398,7 @@ fn manifests_keep_the_fences() {
 }
 
 #[test]
-fn every_member_has_a_fence_and_takes_versions_and_lints_from_the_workspace() {
+fn every_member_has_a_dependency_rule_and_inherits_workspace_versions_and_lints() {
     let members: BTreeSet<String> = files(&["toml"])
         .into_iter()
         .map(|(path, _)| path)
@@ -442,7 +442,7 @@ fn features(manifest: &str) -> BTreeSet<String> {
 }
 
 #[test]
-fn tests_of_one_crate_use_what_the_workspace_has_built() {
+fn single_crate_tests_use_the_same_features_as_the_workspace_build() {
     let all = features("Cargo.toml");
     let manifests = DEPENDENCY_RULES.iter().map(|fence| fence.manifest);
     let sharing =
@@ -461,7 +461,7 @@ fn tests_of_one_crate_use_what_the_workspace_has_built() {
 }
 
 #[test]
-fn the_fence_reader_tells_dependencies_from_those_of_tests() {
+fn the_manifest_parser_separates_dependencies_from_dev_dependencies() {
     let manifest = "[dependencies]\na.workspace = true\n# b = 1\nc = { workspace = true }\n\
                     [target.'cfg(unix)'.dependencies]\nd.workspace = true\n\
                     [dev-dependencies]\ne = \"1\"\n[lints]\nworkspace = true\n";
@@ -471,7 +471,7 @@ fn the_fence_reader_tells_dependencies_from_those_of_tests() {
 }
 
 #[test]
-fn no_file_names_one_machine() {
+fn no_file_contains_a_machine_specific_path() {
     // Built at run time, so that this file does not violate the rule itself.
     let places = ["home", "root", "work", "Users"].map(|place| format!("/{place}/"));
     let mut breaks = Vec::new();
@@ -493,7 +493,7 @@ fn no_file_names_one_machine() {
 }
 
 #[test]
-fn an_error_code_stands_in_one_place_and_in_its_own_family() {
+fn each_error_code_is_defined_once_and_in_its_own_family() {
     let mut places: BTreeMap<String, Vec<String>> = BTreeMap::new();
     let mut breaks = Vec::new();
     for (path, text) in files(&["rs"]) {
@@ -546,7 +546,7 @@ fn the_readme_begins_with_exactly_two_commands() {
 }
 
 #[test]
-fn documents_are_there_and_short_enough_to_be_read() {
+fn required_documents_exist_and_are_within_their_length_limits() {
     assert!(read("CHANGELOG.md").contains("\n## [Unreleased]\n"));
     assert!(read("LICENSE").contains("Version 2.0, January 2004"));
     for (name, longest) in LONGEST_DOCUMENTS {
@@ -558,7 +558,7 @@ fn documents_are_there_and_short_enough_to_be_read() {
 /// Paths that start with `engine/` are relative to the engine's sources. Other paths are relative
 /// to the repository or to the actors' sources.
 #[test]
-fn the_files_that_the_architecture_names_are_there() {
+fn files_named_in_the_architecture_document_exist() {
     let architecture = read("ARCHITECTURE.md");
     let names = architecture.split('`').skip(1).step_by(2);
     let mut breaks = Vec::new();
@@ -573,7 +573,7 @@ fn the_files_that_the_architecture_names_are_there() {
 }
 
 #[test]
-fn the_fences_of_cargo_deny_name_crates_that_exist() {
+fn cargo_deny_wrappers_name_crates_that_exist() {
     let (deny, lock) = (read("deny.toml"), read("Cargo.lock"));
     let mut breaks = Vec::new();
     for line in deny.lines().filter(|line| line.contains("wrappers = [")) {
@@ -590,7 +590,7 @@ fn the_fences_of_cargo_deny_name_crates_that_exist() {
 
 /// `cargo install --git` searches the whole repository and fails if several packages have a binary.
 #[test]
-fn one_package_has_a_program() {
+fn only_one_package_has_a_binary() {
     let is_program = |path: &&String| path.ends_with("src/main.rs") || path.contains("src/bin/");
     let files = files(&["rs"]);
     let programs: Vec<_> = files

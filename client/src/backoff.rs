@@ -83,7 +83,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_stream_ends_when_it_was_not_open_for_too_long_and_not_because_it_is_quiet() {
+    fn a_stream_gives_up_after_a_long_outage_but_not_when_idle() {
         let start = Instant::now();
         let at = |seconds| start + Duration::from_secs(seconds);
         let limit = Some(Duration::from_secs(90));
@@ -104,7 +104,7 @@ mod tests {
     }
 
     #[test]
-    fn pauses_double_up_to_the_longest_and_begin_again_after_success() {
+    fn the_backoff_doubles_up_to_the_maximum_and_resets_after_success() {
         let mut backoff = Backoff::default();
         let pauses: Vec<_> = (0..9).map(|_| backoff.next(1.0).as_millis()).collect();
         assert_eq!(

@@ -403,7 +403,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn the_scheme_holds_for_the_addresses_after_it() {
+    fn a_scheme_applies_to_the_following_addresses() {
         let addresses = |text: &str| Client::builder(text).addresses();
         assert_eq!(
             addresses("https://n1:7700, n2:7700").unwrap(),
@@ -423,7 +423,7 @@ mod tests {
     }
 
     #[test]
-    fn a_missing_file_is_named() {
+    fn a_missing_file_is_reported_with_its_path() {
         let error = Client::builder("n1:7700")
             .token_file("/no/such/token")
             .build()

@@ -453,14 +453,14 @@ mod tests {
     }
 
     #[test]
-    fn an_old_change_that_comes_again_never_wins() {
+    fn a_redelivered_old_change_never_replaces_a_newer_one() {
         assert_eq!(newest_of(&[Some(1), Some(2), Some(1)]), Some(2));
         assert_eq!(newest_of(&[Some(1), None, Some(1)]), None);
         assert_eq!(newest_of(&[Some(1), Some(2), None, Some(1)]), None);
     }
 
     #[test]
-    fn existing_rows_win_over_what_came_before_and_lose_to_what_follows() {
+    fn dump_rows_supersede_earlier_changes_and_are_superseded_by_later_ones() {
         assert_eq!(newest_of(&[Some(1), None]), None);
         assert_eq!(newest_of(&[Some(1), None, Some(2)]), Some(2));
         assert_eq!(newest_of(&[None, None, Some(1)]), Some(1));

@@ -119,7 +119,7 @@ mod tests {
     }
 
     #[test]
-    fn what_was_acknowledged_is_hidden_until_the_stream_is_moved() {
+    fn acknowledged_changes_are_hidden_until_the_stream_is_repositioned() {
         let mut acknowledged = Acknowledged::new(9);
         assert_eq!(deliver(&mut acknowledged, 1..=3), [1, 2, 3]);
         assert_eq!(deliver(&mut acknowledged, 1..=4), [4]);
@@ -128,7 +128,7 @@ mod tests {
     }
 
     #[test]
-    fn behind_a_change_that_fell_out_of_the_window_all_is_shown() {
+    fn all_changes_after_one_evicted_from_the_window_are_redelivered() {
         let mut acknowledged = Acknowledged::new(2);
         deliver(&mut acknowledged, 1..=3);
         assert_eq!(acknowledged.acked.len(), 2);
@@ -137,7 +137,7 @@ mod tests {
     }
 
     #[test]
-    fn rows_of_a_dump_are_never_taken_for_repeated() {
+    fn dump_rows_are_never_treated_as_duplicates() {
         let mut acknowledged = Acknowledged::new(2);
         acknowledged.insert(&at(0, 1), 1);
         assert!(!acknowledged.arrive(&at(0, 1), None).1);
@@ -229,7 +229,7 @@ mod tests {
 
     proptest! {
         #[test]
-        fn whatever_comes_again_the_consumer_ends_with_the_newest_rows(
+        fn the_consumer_ends_with_the_newest_rows_after_any_redelivery(
             steps in prop::collection::vec(
                 prop_oneof![
                     8 => Just(Step::Change),

@@ -156,7 +156,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn only_definite_answers_end_a_stream() {
+    fn only_non_retryable_statuses_end_a_stream() {
         let status = |code| Error::Status {
             code,
             message: String::new(),

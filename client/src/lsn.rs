@@ -54,7 +54,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn text_form_round_trips_and_junk_is_refused() {
+    fn text_form_round_trips_and_invalid_input_is_rejected() {
         let lsn: Lsn = "16/B374D848".parse().unwrap();
         assert_eq!(lsn.to_string(), "16/B374D848");
         for junk in ["", "/", "1", "1/", "/1", "x/1", "+1/1", "1/123456789"] {

@@ -62,7 +62,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn what_is_learned_comes_behind_what_was_given_and_once() {
+    fn discovered_addresses_follow_configured_ones_without_duplicates() {
         let given = vec!["https://n1:7700".to_owned()];
         let learned = ["n1:7700", "n2:7700"].map(str::to_owned);
         let joined = join(given, &learned);

@@ -178,7 +178,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_consumer_that_wants_nothing_special_says_its_name_alone() {
+    fn default_options_send_only_the_client_name() {
         let options = Options {
             stream: "orders".into(),
             ..Options::default()
@@ -249,7 +249,7 @@ mod tests {
     }
 
     #[test]
-    fn empty_names_and_zeros_are_refused_before_anything_is_sent() {
+    fn empty_names_and_zeros_are_rejected_before_anything_is_sent() {
         assert!(Options::default().init("").is_err());
         let zero = Options {
             stream: "orders".into(),

@@ -466,7 +466,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_gap_tells_how_many_transactions_the_server_lost() {
+    fn a_gap_reports_how_many_transactions_the_server_lost() {
         let gap = proto::Gap {
             reason: "history_diverged".to_owned(),
             undone_transactions: Some(7),

@@ -96,7 +96,7 @@ mod tests {
     }
 
     #[test]
-    fn a_certificate_that_is_refused_is_named_with_the_next_step() {
+    fn a_rejected_certificate_is_reported_with_the_next_step() {
         let output = said_by("https://n1:7700", "received fatal alert: UnknownCA");
         assert!(
             output.contains("this client's certificate (UnknownCA)"),
@@ -111,7 +111,7 @@ mod tests {
     }
 
     #[test]
-    fn a_connection_that_breaks_without_a_word_may_be_for_a_certificate() {
+    fn an_unexplained_tls_disconnect_hints_at_the_client_certificate() {
         assert!(said_by("https://n1:7700", "broken pipe").contains("identity_files"));
         assert!(!said_by("http://n1:7700", "broken pipe").contains("identity_files"));
         let response = Status::unavailable("node is draining");

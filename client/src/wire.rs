@@ -286,7 +286,7 @@ mod tests {
     }
 
     #[test]
-    fn walker_agrees_with_the_generated_types() {
+    fn the_parser_agrees_with_the_generated_types() {
         let parsed = parse(&sample().encode_to_vec().into()).unwrap();
         assert_eq!(parsed.checkpoint.lsn(), Lsn::new(u64::MAX));
         assert_eq!(
@@ -333,7 +333,7 @@ mod tests {
     }
 
     #[test]
-    fn batches_are_taken_apart_in_order_and_do_not_nest() {
+    fn batches_are_unpacked_in_order_and_do_not_nest() {
         let mut second = sample();
         second.commit_time = 43;
         let batch = proto::CaptureBatch {

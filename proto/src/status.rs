@@ -138,7 +138,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn codes_stand_once() {
+    fn error_codes_are_unique() {
         let mut codes: Vec<_> = TABLE.iter().map(|(code, _)| *code).collect();
         codes.sort_unstable();
         codes.dedup();
@@ -146,7 +146,7 @@ mod tests {
     }
 
     #[test]
-    fn a_status_says_code_reason_and_next_step() {
+    fn a_status_contains_the_code_reason_and_next_step() {
         let status = status("PGC-G01", "unknown uri \"x\"", "list the streams");
         assert_eq!(status.code(), Code::NotFound);
         assert_eq!(

@@ -66,7 +66,7 @@ mod tests {
     }
 
     #[test]
-    fn jitter_takes_away_at_most_half() {
+    fn jitter_reduces_the_delay_by_at_most_half() {
         for (jitter, expected) in [
             (0.0, 50),
             (0.5, 75),
@@ -81,7 +81,7 @@ mod tests {
     }
 
     #[test]
-    fn no_number_of_failures_overflows() {
+    fn a_large_failure_count_does_not_overflow() {
         let mut backoff = Backoff::new(MILLIS(1), MILLIS(10));
         for _ in 0..100 {
             assert!(backoff.next_delay(1.0) <= MILLIS(10));

@@ -78,7 +78,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn order_is_by_commit_then_by_place() {
+    fn checkpoints_order_by_commit_lsn_then_sequence() {
         let first = Checkpoint::new(Lsn(1), 9);
         let second = Checkpoint::new(Lsn(2), 0);
         assert!(first < second && second < Checkpoint::new(Lsn(2), 1));

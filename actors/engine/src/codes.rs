@@ -74,7 +74,7 @@ mod tests {
     }
 
     #[test]
-    fn a_code_is_found_however_it_is_typed() {
+    fn code_lookup_ignores_case_and_the_prefix() {
         for error_code in all() {
             assert_eq!(find(&error_code.code.to_lowercase()), Some(error_code));
             assert_eq!(find(&error_code.code.replace("PGC-", "")), Some(error_code));

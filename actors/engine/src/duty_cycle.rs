@@ -58,7 +58,7 @@ mod tests {
     }
 
     #[test]
-    fn continuous_runs_take_their_share() {
+    fn continuous_runs_are_limited_to_their_time_share() {
         let pauses = pauses(Duration::from_millis(100), 100);
         assert_eq!(pauses.last(), Some(&Duration::from_secs(5)));
     }

@@ -102,7 +102,7 @@ mod tests {
     }
 
     #[test]
-    fn segments_keep_their_form() {
+    fn the_segment_format_is_stable() {
         let header = SegmentHeader {
             number: 7,
             epoch: Epoch(3),
@@ -133,7 +133,7 @@ mod tests {
     }
 
     #[test]
-    fn every_version_of_the_protocol_has_its_form_of_the_store() {
+    fn every_protocol_version_has_its_own_store_format() {
         let forms: Vec<u32> = (1..=PROTOCOL).map(store_of).collect();
         assert!(forms.is_sorted_by(|one, next| one < next), "{forms:?}");
         assert_eq!(forms.last(), Some(&STORE));

@@ -140,7 +140,7 @@ mod tests {
     }
 
     #[test]
-    fn an_incarnation_stands_above_the_bytes_of_the_server() {
+    fn the_incarnation_is_stored_in_the_high_bits_of_an_lsn() {
         let old = Lsn(0x16_B374_D848);
         let new = Lsn(0x16_0000_0000).in_incarnation(2);
         assert_eq!((old.incarnation(), new.incarnation()), (0, 2));

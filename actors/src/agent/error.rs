@@ -198,7 +198,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn the_whole_chain_is_told_once() {
+    fn a_diagnostic_includes_each_cause_once() {
         let rejected = io::Error::new(io::ErrorKind::ConnectionRefused, "refused");
         let error = AgentError::from(PgError::Connect {
             target: "db:5432".to_owned(),
@@ -212,7 +212,7 @@ mod tests {
     }
 
     #[test]
-    fn a_failed_log_is_told_without_its_code_which_comes_beside_it() {
+    fn a_log_failure_reports_its_code_separately_from_its_text() {
         let failed = |reason: &str| {
             let health = LogHealth::Failed {
                 reason: reason.to_owned(),

@@ -151,7 +151,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_holder_that_is_ending_is_no_stranger_and_one_without_a_name_is() {
+    fn an_exiting_slot_holder_is_tolerated_but_an_unnamed_active_one_is_not() {
         let name = AgentName::new("n1", Epoch(2), ClusterId::default());
         for (is_ending, expected) in [(true, Ok(())), (false, Err(codes::SLOT_IN_USE.code))] {
             let holder = SlotHolder {
@@ -167,7 +167,7 @@ mod tests {
     }
 
     #[test]
-    fn a_slot_that_stays_taken_is_looked_at_less_and_less() {
+    fn a_busy_slot_is_polled_with_backoff() {
         let (mut passed, mut probes) = (Duration::ZERO, 0);
         let mut until = |end: Duration| {
             while passed < end {

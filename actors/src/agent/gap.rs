@@ -174,7 +174,7 @@ mod tests {
     }
 
     #[test]
-    fn a_closed_gap_lies_between_what_was_and_what_comes() {
+    fn a_closed_gap_is_ordered_between_earlier_and_later_entries() {
         let open = gap(None).batch(&tail(180, 3, 200)).unwrap();
         let (_, last) = open.span.unwrap();
         let closed = gap(Some(900))

@@ -393,7 +393,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn an_error_of_reading_that_means_lost_changes_is_one() {
+    fn read_errors_that_imply_lost_changes_are_classified_as_lost() {
         let spec = AgentSpec::example();
         let reason = |error_code, text: &str| {
             let error = PgError::check(error_code, text.to_owned());

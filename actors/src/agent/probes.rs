@@ -243,7 +243,7 @@ mod tests {
     }
 
     #[test]
-    fn one_database_is_looked_at_by_all_who_watch_it() {
+    fn agents_on_the_same_database_share_one_probe() {
         let probes = Probes::default();
         let first = probes.of(&config("postgres://me@h:1/a"));
         let again = probes.of(&config("postgres://me@h:1/a").with_application_name("x"));
@@ -266,7 +266,7 @@ mod tests {
     }
 
     #[tokio::test(start_paused = true)]
-    async fn a_server_that_cannot_be_looked_at_is_tried_once_for_all() {
+    async fn a_failed_probe_is_shared_by_all_callers() {
         // A missing Unix socket fails without waiting. Any wait would make the paused clock jump.
         let empty = tempfile::tempdir().unwrap();
         let config = config(&format!("postgres://me@/a?host={}", empty.path().display()));
@@ -283,7 +283,7 @@ mod tests {
     }
 
     #[tokio::test(start_paused = true)]
-    async fn who_compares_again_leaves_the_server_a_rest() {
+    async fn repeated_comparisons_are_throttled() {
         let probes = ServerProbe::default();
         let compare = async |again| {
             let asked = Instant::now();
@@ -300,7 +300,7 @@ mod tests {
 
     /// A probe of this server takes longer than a result stays fresh.
     #[tokio::test(start_paused = true)]
-    async fn all_who_wait_for_a_silent_server_wait_for_one_look() {
+    async fn concurrent_probes_of_an_unresponsive_server_are_coalesced() {
         let silent = std::net::TcpListener::bind("127.0.0.1:0").unwrap();
         let port = silent.local_addr().unwrap().port();
         let config = config(&format!("postgres://me@127.0.0.1:{port}/a"));

@@ -191,7 +191,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_lease_without_its_keeper_is_lost() {
+    fn a_lease_is_lost_when_its_sender_is_dropped() {
         let (keeper, lease) = watch::channel(true);
         let lease = Lease::watched(lease);
         assert!(lease.is_held() && lease.lost().now_or_never().is_none());
@@ -208,7 +208,7 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn a_lease_that_comes_and_goes_is_not_waited_for_for_ever() {
+    async fn waiting_for_a_flapping_lease_does_not_hang() {
         let (keeper, lease) = watch::channel(false);
         let lease = Lease::watched(lease);
         let changing = std::thread::spawn(move || {

@@ -83,7 +83,7 @@ mod tests {
     use super::*;
 
     #[tokio::test(start_paused = true)]
-    async fn a_position_is_asked_for_until_it_is_answered_or_does_not_come() {
+    async fn a_requested_lsn_is_polled_until_satisfied_or_timed_out() {
         let (sender, positions) = watch::channel(Lsn(7));
         let mut asked = ProgressRequests::new(Some(positions));
         assert_eq!(asked.due().await, Lsn(7), "asked before we came");

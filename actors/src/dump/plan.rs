@@ -275,7 +275,7 @@ mod tests {
     }
 
     #[test]
-    fn what_the_replica_says_is_wrong_is_passed_on() {
+    fn table_problems_reported_by_the_dump_source_are_propagated() {
         let problem = || DumpError {
             error_code: &existing_rows::NO_SELECT,
             message: "the role may not read table public.secret".to_owned(),

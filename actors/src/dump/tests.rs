@@ -209,7 +209,7 @@ async fn a_dump_is_read_range_by_range_swept_and_finished() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn a_consumer_that_comes_later_gets_the_rows_then() {
+async fn a_consumer_that_connects_later_still_gets_the_dump() {
     on_local_set(async {
         let node = Node::start(8, &["r1"]).await;
         let id = node.create().await;
@@ -239,7 +239,7 @@ async fn only_the_asking_subscription_is_served_and_others_cost_nothing() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn whenever_the_node_dies_what_was_recorded_never_runs_again() {
+async fn recorded_ranges_are_never_repeated_after_a_crash_at_any_step() {
     // `step` is the number of steps that the node runs before it is killed.
     for step in 0..40 {
         on_local_set(async {
@@ -284,7 +284,7 @@ async fn whenever_the_node_dies_what_was_recorded_never_runs_again() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn ten_thousand_ranges_given_by_hand_come_each_once() {
+async fn ten_thousand_explicit_ranges_are_each_delivered_once() {
     on_local_set(async {
         let node = Node::start(10_000, &["r1"]).await;
         let table = script::orders_name();

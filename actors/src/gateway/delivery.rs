@@ -284,7 +284,7 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn the_last_row_is_marked_wherever_it_lies() {
+    async fn the_last_row_is_marked_for_any_batch_layout() {
         let end = || RowEvent::End;
         let one = || batch(&["a"]);
         let cases = [
@@ -311,7 +311,7 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn no_more_goes_out_than_fits() {
+    async fn delivery_never_exceeds_the_session_capacity() {
         let events = vec![batch(&["a"; 5]), batch(&["a"; 4]), RowEvent::End];
         let two = Capacity { messages: 2, ..ALL };
         let counts = deliver(events, two, "a").await.unwrap();
@@ -324,7 +324,7 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn a_reader_that_dies_or_sends_rubbish_is_an_error() {
+    async fn a_reader_that_dies_or_sends_malformed_rows_is_an_error() {
         let error = deliver(vec![batch(&["a"; 3])], ALL, "a").await.unwrap_err();
         assert_eq!(error.retry_policy, RangeRetryPolicy::Retry);
         let beyond = RowBatch {

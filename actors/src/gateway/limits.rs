@@ -79,7 +79,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn many_sessions_copy_no_more_than_a_few() {
+    fn the_copy_budget_per_session_shrinks_as_sessions_increase() {
         let limits = GatewayLimits::default();
         assert!(
             limits.copied_at_once(0) > BATCH_BYTES_TARGET,

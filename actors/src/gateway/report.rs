@@ -177,7 +177,7 @@ mod tests {
     }
 
     #[tokio::test(start_paused = true)]
-    async fn logs_that_cannot_be_read_are_looked_for_once_and_hold_up_no_list() {
+    async fn unreadable_logs_are_resolved_once_and_do_not_block_the_listing() {
         let resolver = Arc::new(PartialResolver {
             shop: MemoryLog::new(MemoryLogOptions::default()),
             asked: Mutex::default(),

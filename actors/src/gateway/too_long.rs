@@ -83,7 +83,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn leaving_at_one_long_message_is_counted() {
+    fn repeated_disconnects_at_the_same_large_message_are_counted() {
         let (long, id) = (OversizeDetector::default(), SubscriptionId::default());
         let at = |lsn| Checkpoint::new(Lsn(lsn), 1);
         assert_eq!(

@@ -96,7 +96,7 @@ mod tests {
     }
 
     #[test]
-    fn the_oldest_blocks_make_room() {
+    fn the_oldest_blocks_are_evicted() {
         let mut cache = TailCache::new(0, 3 * ENTRY_OVERHEAD_BYTES);
         for number in 1..=10 {
             cache.push(number * 100, block(number));

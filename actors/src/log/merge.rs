@@ -114,7 +114,7 @@ mod tests {
     }
 
     #[test]
-    fn a_large_batch_is_not_copied_but_keeps_its_place() {
+    fn a_large_batch_is_not_merged_and_stays_in_order() {
         assert_eq!(merged(&[10, 300_000, 10, 10]), [1, 1, 2]);
         assert_eq!(merged(&[]), [0; 0]);
     }

@@ -114,7 +114,7 @@ mod tests {
     }
 
     #[test]
-    fn a_moment_selects_the_first_transaction_at_or_after_it() {
+    fn a_timestamp_selects_the_first_transaction_at_or_after_it() {
         let starts = |time| first_kept(Skip::Before(PgTime(time)));
         assert_eq!(starts(100), Some(Checkpoint::new(Lsn(10), 0)));
         assert_eq!(starts(101), Some(Checkpoint::new(Lsn(20), 0)));

@@ -400,7 +400,7 @@ mod tests {
     use crate::postgres::quote_ident;
 
     #[test]
-    fn quotes_cannot_be_broken_out_of() {
+    fn quoting_escapes_quotes_and_backslashes() {
         assert_eq!(quote_ident("a\"; drop"), "\"a\"\"; drop\"");
         assert_eq!(quote_literal("a'b"), "'a''b'");
         assert_eq!(quote_literal("a\\'b"), "E'a\\\\''b'");

@@ -276,7 +276,7 @@ mod tests {
     }
 
     #[test]
-    fn a_lost_position_halts_and_a_lost_connection_does_not() {
+    fn a_missing_slot_halts_and_a_lost_connection_does_not() {
         assert_eq!(PgError::Closed.retry_policy(), RetryPolicy::Rebuild);
         assert_eq!(server("57P03", "", "").retry_policy(), RetryPolicy::Retry);
         assert_eq!(

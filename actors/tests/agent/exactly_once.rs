@@ -56,7 +56,7 @@ fn a_committed_row_reaches_the_log_and_frees_wal() {
 
 /// Server responses arrive while other requests are in flight, often several in one read.
 #[test]
-fn what_readers_ask_about_an_idle_source_is_told_each_time() {
+fn every_progress_request_on_an_idle_source_is_served() {
     on_node_runtime(async {
         let harness = Harness::new().await;
         let agent = harness.start(Harness::spec());
@@ -74,7 +74,7 @@ fn what_readers_ask_about_an_idle_source_is_told_each_time() {
 }
 
 #[test]
-fn nothing_is_lost_or_doubled_when_the_server_goes_away() {
+fn nothing_is_lost_or_duplicated_when_the_server_goes_down() {
     on_node_runtime(async {
         let mut harness = Harness::new().await;
         let agent = harness.start(Harness::spec());
@@ -111,7 +111,7 @@ fn by_copy() -> AgentSpec {
 }
 
 #[test]
-fn a_backlog_is_read_by_copy_and_then_followed() {
+fn a_backlog_is_read_by_copy_before_streaming_starts() {
     on_node_runtime(async {
         let harness = Harness::new().await;
         let rows = "INSERT INTO t SELECT i, repeat('x', 100) FROM generate_series";

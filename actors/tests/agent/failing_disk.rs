@@ -40,7 +40,7 @@ impl Disk for FaultyDisk {
 }
 
 #[test]
-fn a_refused_fsync_ends_the_log_and_nothing_behind_it_counts() {
+fn a_failed_fsync_stops_the_log_and_later_writes_are_not_durable() {
     on_node_runtime(async {
         let disk = Arc::new(FaultyDisk::default());
         let mut harness = Harness::on(Arc::<FaultyDisk>::clone(&disk)).await;

@@ -54,7 +54,7 @@ fn without_the_lease_nothing_is_published_and_the_slot_is_free() {
 }
 
 #[test]
-fn a_lease_lost_inside_a_transaction_leaves_no_half_of_it() {
+fn losing_the_lease_mid_transaction_leaves_no_partial_transaction() {
     on_node_runtime(async {
         let (harness, memory) = Harness::in_memory().await;
         let (keeper, spec) = with_lease();
@@ -113,7 +113,7 @@ async fn fill(harness: &Harness) {
 }
 
 #[test]
-fn the_guard_that_alerts_keeps_the_slot() {
+fn the_alert_policy_keeps_the_slot() {
     on_node_runtime(async {
         let (harness, memory) = Harness::in_memory().await;
         let mut spec = Harness::spec();
@@ -136,7 +136,7 @@ fn the_guard_that_alerts_keeps_the_slot() {
 }
 
 #[test]
-fn the_guard_that_protects_lets_the_slot_go_with_a_gap() {
+fn the_drop_policy_drops_the_slot_and_declares_a_gap() {
     on_node_runtime(async {
         // Use an in-memory change log, because the guard waits only briefly for the gap to be
         // written.
@@ -171,7 +171,7 @@ fn the_guard_that_protects_lets_the_slot_go_with_a_gap() {
 }
 
 #[test]
-fn a_source_is_protected_even_if_the_log_takes_nothing() {
+fn the_wal_guard_protects_the_source_even_if_the_log_is_blocked() {
     on_node_runtime(async {
         let (harness, memory) = Harness::in_memory().await;
         let mut spec = Harness::spec();

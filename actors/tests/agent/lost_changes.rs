@@ -72,7 +72,7 @@ fn a_dropped_slot_is_a_declared_gap() {
 }
 
 #[test]
-fn a_slot_moved_by_someone_else_is_a_declared_gap() {
+fn a_slot_advanced_by_another_client_is_a_declared_gap() {
     on_node_runtime(async {
         let harness = Harness::new().await;
         captured_one(&harness).await.drain().await;
@@ -168,7 +168,7 @@ impl AgentHost for Recorder {
 }
 
 #[test]
-fn a_gap_of_the_log_is_recorded_even_if_a_failure_came_in_between() {
+fn a_logged_gap_is_recorded_despite_an_intervening_failure() {
     on_node_runtime(async {
         let harness = Harness::new().await;
         captured_one(&harness).await.drain().await;

@@ -167,7 +167,7 @@ async fn migrates(setup: ServerSetup) {
 }
 
 #[test]
-fn rows_follow_renames_and_partition_changes_however_they_are_read() {
+fn rows_follow_renames_and_partition_changes_with_every_reader() {
     on_node_runtime(migrates(Server::setup()));
 }
 
@@ -209,7 +209,7 @@ fn without_ddl_capture_a_rename_is_corrected_late_with_a_warning() {
 }
 
 #[test]
-fn a_partition_whose_rows_14_may_have_left_out_is_named_and_then_captured() {
+fn a_partition_that_14_may_have_skipped_is_reported_and_then_captured() {
     on_node_runtime(async {
         for captures_ddl in [false, true] {
             let Some(setup) = version_14() else {
@@ -282,7 +282,7 @@ fn old_rows_of_partitions_have_their_defaults_on_14_and_keep_their_nulls() {
 }
 
 #[test]
-fn old_rows_that_cannot_be_completed_come_with_a_warning() {
+fn old_rows_that_cannot_be_completed_raise_a_warning() {
     on_node_runtime(async {
         let Some(setup) = version_14() else {
             return;

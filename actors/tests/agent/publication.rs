@@ -58,7 +58,7 @@ async fn halt_and_resume(cluster: &mut Cluster, cursor: Option<Checkpoint>, code
 }
 
 #[test]
-fn a_publication_remade_while_a_source_moves_is_a_declared_gap() {
+fn a_publication_recreated_while_a_source_moves_is_a_declared_gap() {
     on_node_runtime(async {
         let mut cluster = Cluster::new().await;
         let cursor = cluster.captured_one().await;
@@ -74,7 +74,7 @@ fn a_publication_remade_while_a_source_moves_is_a_declared_gap() {
 }
 
 #[test]
-fn a_decision_counts_until_the_gap_is_passed() {
+fn a_gap_acceptance_stays_valid_until_capture_passes_the_gap() {
     on_node_runtime(async {
         let mut cluster = Cluster::new().await;
         cluster.captured_one().await;
@@ -95,7 +95,7 @@ fn a_decision_counts_until_the_gap_is_passed() {
 }
 
 #[test]
-fn a_publication_that_could_not_be_kept_is_kept_later() {
+fn a_publication_oid_that_could_not_be_stored_is_stored_later() {
     on_node_runtime(async {
         let mut cluster = Cluster::new().await;
         // Simulate the cluster state of an earlier version, during an upgrade of the cluster.
@@ -113,7 +113,7 @@ fn a_publication_that_could_not_be_kept_is_kept_later() {
 }
 
 #[test]
-fn a_publication_that_was_altered_is_the_same() {
+fn an_altered_publication_is_not_treated_as_recreated() {
     on_node_runtime(async {
         let mut cluster = Cluster::new().await;
         cluster.captured_one().await;
@@ -146,7 +146,7 @@ fn declare_open(agreed: &FakeClusterState, cursor: Checkpoint) {
 }
 
 #[test]
-fn a_gap_that_nobody_accepted_halts_the_next_owner() {
+fn an_unaccepted_gap_halts_the_next_owner() {
     on_node_runtime(async {
         let mut cluster = Cluster::new().await;
         let cursor = cluster.captured_one().await;
@@ -157,7 +157,7 @@ fn a_gap_that_nobody_accepted_halts_the_next_owner() {
 }
 
 #[test]
-fn a_gap_that_nobody_accepted_is_there_without_consumers_too() {
+fn an_unaccepted_gap_halts_the_next_owner_even_without_consumers() {
     on_node_runtime(async {
         let mut cluster = Cluster::new().await;
         let cursor = cluster.captured_one().await;
@@ -169,7 +169,7 @@ fn a_gap_that_nobody_accepted_is_there_without_consumers_too() {
 }
 
 #[test]
-fn a_publication_remade_while_a_single_node_is_down_is_a_declared_gap() {
+fn a_publication_recreated_while_a_single_node_is_down_is_a_declared_gap() {
     on_node_runtime(async {
         let cluster = Cluster::new().await;
         let start = |epoch| {

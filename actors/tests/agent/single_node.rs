@@ -40,7 +40,7 @@ fn a_log_that_was_lost_is_a_declared_gap() {
 }
 
 #[test]
-fn what_is_left_of_a_cluster_goes_on_at_the_slot() {
+fn the_last_node_of_a_cluster_resumes_from_the_slot() {
     on_node_runtime(async {
         let mut cluster = Cluster::new().await;
         for (node, epoch) in [(0, 1), (1, 2)] {
@@ -70,7 +70,7 @@ fn what_is_left_of_a_cluster_goes_on_at_the_slot() {
 }
 
 #[test]
-fn a_node_that_was_alone_hands_an_idle_source_on_without_a_gap() {
+fn a_former_single_node_hands_over_an_idle_source_without_a_gap() {
     on_node_runtime(async {
         let mut cluster = Cluster::new().await;
         let agent = start_alone(&mut cluster, 0, 1);

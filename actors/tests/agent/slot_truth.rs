@@ -39,7 +39,7 @@ const fn minus_attest_threshold(end: Lsn) -> Lsn {
 }
 
 #[test]
-fn consumers_hold_the_slot_and_let_it_go() {
+fn the_slot_advances_only_as_consumers_commit() {
     on_node_runtime(async {
         let mut cluster = Cluster::new().await;
         cluster.sql("INSERT INTO t VALUES (0)").await;
@@ -108,7 +108,7 @@ fn an_idle_source_moves_to_a_node_without_its_log() {
 }
 
 #[test]
-fn a_slot_that_was_moved_over_a_consumer_is_a_gap_behind_it() {
+fn a_slot_advanced_past_a_consumer_is_a_gap_after_its_position() {
     on_node_runtime(async {
         let mut cluster = Cluster::new().await;
         let cursor = cluster.captured_one().await;
@@ -163,7 +163,7 @@ fn a_gap_that_was_accepted_halts_no_later_owner() {
 }
 
 #[test]
-fn a_consumer_that_went_back_is_refused_by_the_next_owner_and_halts_nothing() {
+fn the_next_owner_rejects_a_rewound_consumer_without_halting() {
     on_node_runtime(async {
         let mut cluster = Cluster::new().await;
         let agent = cluster.start(0, 1);
@@ -193,7 +193,7 @@ fn a_consumer_that_went_back_is_refused_by_the_next_owner_and_halts_nothing() {
 }
 
 #[test]
-fn a_budget_that_spills_frees_the_slot_and_tells_the_slow_consumer() {
+fn the_spill_policy_advances_the_slot_and_notifies_the_slow_consumer() {
     on_node_runtime(async {
         let mut cluster = Cluster::new().await;
         let mut spec = cluster.spec(0, 1);
@@ -246,7 +246,7 @@ fn a_budget_that_spills_frees_the_slot_and_tells_the_slow_consumer() {
 }
 
 #[test]
-fn without_subscriptions_the_log_counts() {
+fn without_subscriptions_the_slot_follows_the_change_log() {
     on_node_runtime(async {
         let mut cluster = Cluster::new().await;
         let agent = cluster.start(0, 1);

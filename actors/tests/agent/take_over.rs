@@ -17,7 +17,7 @@ use super::{
 use crate::support::{runtime::on_node_runtime, server::Address as _};
 
 #[test]
-fn a_newer_agent_takes_the_slot_and_the_older_one_stops_for_good() {
+fn a_newer_agent_takes_the_slot_and_the_older_one_stops_permanently() {
     on_node_runtime(async {
         let mut cluster = Cluster::new().await;
         let old = cluster.start(0, 1);
@@ -56,7 +56,7 @@ fn a_newer_agent_takes_the_slot_and_the_older_one_stops_for_good() {
 }
 
 #[test]
-fn on_one_log_no_entry_of_the_older_epoch_follows_the_newer() {
+fn in_a_shared_log_no_entry_of_the_older_epoch_follows_the_newer() {
     on_node_runtime(async {
         let mut cluster = Cluster::new().await;
         cluster.logs[1] = Arc::clone(&cluster.logs[0]);
@@ -126,7 +126,7 @@ fn a_killed_agent_and_a_hung_one_are_replaced() {
 }
 
 #[test]
-fn nobody_else_is_ended() {
+fn a_takeover_never_terminates_unrelated_slot_holders() {
     on_node_runtime(async {
         let mut cluster = Cluster::new().await;
         for (holder, code) in [
@@ -153,7 +153,7 @@ fn nobody_else_is_ended() {
 }
 
 #[test]
-fn a_catch_up_of_an_older_epoch_is_ended_with_its_copies() {
+fn a_takeover_terminates_an_older_epochs_catch_up_and_its_slot_copies() {
     on_node_runtime(async {
         let mut cluster = Cluster::new().await;
         cluster.insert(1..=1_000).await;
@@ -200,7 +200,7 @@ fn a_catch_up_of_an_older_epoch_is_ended_with_its_copies() {
 }
 
 #[test]
-fn a_drained_agent_gives_the_slot_back_at_once() {
+fn a_drained_agent_releases_the_slot_immediately() {
     on_node_runtime(async {
         let mut cluster = Cluster::new().await;
         // A drain waits for the change log. Use in-memory logs, so that disk latency is not
@@ -226,7 +226,7 @@ fn a_drained_agent_gives_the_slot_back_at_once() {
 }
 
 #[test]
-fn a_reader_goes_on_where_it_was_on_the_other_node() {
+fn a_reader_resumes_from_its_position_on_the_other_node() {
     on_node_runtime(async {
         let mut cluster = Cluster::new().await;
         let old = cluster.start(0, 1);

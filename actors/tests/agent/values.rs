@@ -101,7 +101,7 @@ fn contains_bytes(value: &[u8], bytes: &[u8]) -> bool {
 }
 
 #[test]
-fn a_database_without_encoding_never_stops() {
+fn a_sql_ascii_database_never_stops_capture() {
     on_node_runtime(async {
         for limits in [streaming_limits(), catch_up_limits()] {
             let mut odd = TestDatabase::new("SQL_ASCII").await;
@@ -122,7 +122,7 @@ fn a_database_without_encoding_never_stops() {
 }
 
 #[test]
-fn texts_without_translation_stop_nothing_and_change_no_other() {
+fn unconvertible_text_neither_stops_capture_nor_alters_other_values() {
     on_node_runtime(async {
         for (encoding, text, odd_text, arrives) in [
             ("WIN1252", "groß €", "\\x81", &b"\xc2\x81"[..]),
@@ -171,7 +171,7 @@ fn texts_without_translation_stop_nothing_and_change_no_other() {
 }
 
 #[test]
-fn a_type_that_is_made_while_texts_are_translated_is_asked_for() {
+fn a_type_created_while_transcoding_is_looked_up() {
     on_node_runtime(async {
         let mut odd = TestDatabase::new("WIN1252").await;
         let agent = odd.start(streaming_limits());
@@ -188,7 +188,7 @@ fn a_type_that_is_made_while_texts_are_translated_is_asked_for() {
 }
 
 #[test]
-fn a_type_without_binary_form_comes_as_text_alone() {
+fn only_types_without_a_binary_format_are_sent_as_text() {
     on_node_runtime(async {
         for limits in [streaming_limits(), catch_up_limits()] {
             let mut odd = TestDatabase::new("UTF8").await;
@@ -230,7 +230,7 @@ fn key(change: &Change) -> Vec<&str> {
 }
 
 #[test]
-fn changes_tell_the_key_of_their_table_whatever_its_identity_is() {
+fn changes_report_the_table_key_under_every_replica_identity() {
     on_node_runtime(async {
         for limits in [streaming_limits(), catch_up_limits()] {
             let mut odd = TestDatabase::new("UTF8").await;
@@ -260,7 +260,7 @@ fn changes_tell_the_key_of_their_table_whatever_its_identity_is() {
 }
 
 #[test]
-fn a_backlog_comes_where_the_server_limits_temporary_files() {
+fn a_backlog_is_captured_despite_a_low_temp_file_limit() {
     on_node_runtime(async {
         let harness = Harness::new().await;
         for sql in [
@@ -285,7 +285,7 @@ fn a_backlog_comes_where_the_server_limits_temporary_files() {
 }
 
 #[test]
-fn prepared_transactions_come_when_they_are_committed() {
+fn prepared_transactions_are_captured_on_commit() {
     on_node_runtime(async {
         for limits in [streaming_limits(), catch_up_limits()] {
             let mut harness = Harness::new().await;
@@ -327,7 +327,7 @@ fn prepared_transactions_come_when_they_are_committed() {
 
 /// Since version 17, PostgreSQL can make logical consumers wait for standbys.
 #[test]
-fn a_backlog_waits_for_the_standbys_that_postgresql_waits_for() {
+fn catch_up_waits_for_synchronized_standby_slots() {
     on_node_runtime(async {
         let Some(setup) = Server::setup().with_major(17..).unwrap() else {
             return;

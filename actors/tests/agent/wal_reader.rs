@@ -29,7 +29,7 @@ fn rows(first: u32, count: u32) -> String {
 }
 
 #[test]
-fn the_slot_takes_over_in_the_middle_of_a_transaction_and_the_log_is_the_same() {
+fn falling_back_to_the_slot_mid_transaction_yields_the_same_change_log() {
     on_node_runtime(async {
         let mut harness = Harness::new().await;
         harness.sql("CREATE TABLE odd (id int PRIMARY KEY, p jsonpath); ALTER PUBLICATION p ADD TABLE odd").await;
@@ -77,7 +77,7 @@ fn the_slot_takes_over_in_the_middle_of_a_transaction_and_the_log_is_the_same() 
 }
 
 #[test]
-fn auto_reads_a_backlog_from_the_log_unless_the_server_refuses() {
+fn auto_mode_reads_a_backlog_from_the_wal_unless_the_server_rejects_it() {
     on_node_runtime(async {
         let harness = Harness::new().await;
         for (first, reader, reason) in [(0, "log", "fell behind"), (20_000, "slot", "pg_hba.conf")]
@@ -102,7 +102,7 @@ fn auto_reads_a_backlog_from_the_log_unless_the_server_refuses() {
 }
 
 #[test]
-fn a_sample_that_differs_ends_the_log_reader_with_a_warning() {
+fn a_mismatched_sample_stops_the_wal_reader_with_a_warning() {
     on_node_runtime(async {
         let harness = Harness::new().await;
         let mut spec = spec(ReaderMode::Log);

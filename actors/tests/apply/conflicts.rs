@@ -97,7 +97,7 @@ fn conflicts_are_overwritten_with_a_record() {
 }
 
 #[test]
-fn a_missing_table_and_a_missing_column_are_told() {
+fn a_missing_table_and_a_missing_column_are_reported() {
     on_node_runtime(async {
         for (change, text) in [
             ("DROP TABLE a", "there is no such table"),

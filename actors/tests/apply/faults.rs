@@ -36,7 +36,7 @@ async fn assert_equal(mut pair: Pair, applier: &Applier) {
 }
 
 #[test]
-fn sessions_that_are_ended_again_and_again_lose_and_double_nothing() {
+fn repeatedly_terminated_sessions_lose_and_duplicate_nothing() {
     on_node_runtime(async {
         let mut pair = bank().await;
         let mut options = pair.options();
@@ -64,7 +64,7 @@ fn sessions_that_are_ended_again_and_again_lose_and_double_nothing() {
 }
 
 #[test]
-fn an_applier_that_is_dropped_and_started_again_goes_on() {
+fn a_dropped_and_restarted_applier_resumes() {
     on_node_runtime(async {
         let mut pair = bank().await;
         let mut applier = pair.apply();
@@ -83,7 +83,7 @@ fn an_applier_that_is_dropped_and_started_again_goes_on() {
 }
 
 #[test]
-fn a_server_that_crashes_is_applied_to_again() {
+fn apply_resumes_after_a_server_crash() {
     on_node_runtime(async {
         let mut pair = bank().await;
         let applier = pair.apply();
@@ -101,7 +101,7 @@ fn a_server_that_crashes_is_applied_to_again() {
 }
 
 #[test]
-fn a_second_applier_waits_and_says_for_whom() {
+fn a_second_applier_waits_and_reports_the_lock_holder() {
     on_node_runtime(async {
         let mut pair = bank().await;
         let first = pair.apply();
@@ -121,7 +121,7 @@ fn a_second_applier_waits_and_says_for_whom() {
 }
 
 #[test]
-fn a_database_without_a_position_is_not_guessed_about() {
+fn a_database_without_a_position_is_an_error() {
     on_node_runtime(async {
         let pair = bank().await;
         let mut options = pair.options();

@@ -18,7 +18,7 @@ async fn session(server: &Server) -> Connection {
 }
 
 #[tokio::test]
-async fn a_position_is_read_as_it_was_written() {
+async fn a_position_round_trips() {
     let server = Server::start().await.unwrap();
     let mut session = session(&server).await;
     position::prepare(&mut session).await.unwrap();
@@ -65,7 +65,7 @@ async fn the_table_of_the_go_extension_is_used_as_it_is() {
 }
 
 #[tokio::test]
-async fn one_applier_serves_a_database() {
+async fn only_one_applier_can_lock_a_database() {
     let server = Server::start().await.unwrap();
     let (mut first, mut second) = (session(&server).await, session(&server).await);
     position::lock(&mut first).await.unwrap();

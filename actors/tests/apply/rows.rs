@@ -73,7 +73,7 @@ fn rows_are_found_by_every_kind_of_key() {
 }
 
 #[test]
-fn values_of_every_form_arrive() {
+fn values_of_every_type_are_applied() {
     on_node_runtime(async {
         let mut pair = Pair::new(
             "CREATE TYPE mood AS ENUM ('sad', 'ok'); CREATE TYPE part AS (size int, feels mood, more mood[]); \

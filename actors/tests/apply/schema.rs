@@ -28,7 +28,7 @@ async fn pair() -> Pair {
 }
 
 #[test]
-fn the_schema_follows_in_order_with_the_rows() {
+fn ddl_is_applied_in_order_with_the_rows() {
     on_node_runtime(async {
         let mut pair = pair().await;
         pair.run("CREATE ROLE owner; CREATE SCHEMA shop; GRANT ALL ON SCHEMA shop TO owner; GRANT ALL ON base TO owner")
@@ -84,7 +84,7 @@ fn the_schema_follows_in_order_with_the_rows() {
 }
 
 #[test]
-fn messages_of_the_go_extension_are_run_once() {
+fn ddl_recorded_by_the_go_extension_is_run_once() {
     on_node_runtime(async {
         let mut pair = pair().await;
         let applier = pair.apply();
@@ -105,7 +105,7 @@ fn messages_of_the_go_extension_are_run_once() {
 }
 
 #[test]
-fn a_statement_that_fails_here_halts_before_its_transaction_or_is_left_out() {
+fn failing_ddl_halts_before_its_transaction_or_is_skipped() {
     on_node_runtime(async {
         let mut pair = pair().await;
         pair.run("INSERT INTO base VALUES (1)").await;

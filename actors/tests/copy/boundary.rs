@@ -69,7 +69,7 @@ async fn the_copy_holds_exactly_the_transactions_before_its_position() {
 }
 
 #[tokio::test]
-async fn a_copy_that_is_cut_off_at_any_step_is_finished_by_the_next() {
+async fn a_copy_interrupted_at_any_step_is_finished_by_the_next() {
     let mut harness = Harness::start(LEDGER).await;
     let mut replica = harness.replica("r").await;
     let theirs = "CREATE TABLE theirs (id int); INSERT INTO theirs VALUES (7)";
@@ -111,7 +111,7 @@ async fn interrupt_copy(options: &CopyOptions, replica: &mut Connection) {
 }
 
 #[tokio::test]
-async fn a_copy_that_goes_on_keeps_the_pieces_that_have_not_changed() {
+async fn a_resumed_copy_keeps_the_unchanged_pieces() {
     let more = "ALTER TABLE ledger SET (autovacuum_enabled = off); CREATE SCHEMA s; CREATE EXTENSION citext SCHEMA s; \
          CREATE TYPE s.e AS ENUM (); CREATE CAST (s.e AS text) WITH INOUT; CREATE VIEW s.v AS SELECT id FROM ledger; \
          CREATE TABLE parted (id int) PARTITION BY LIST (id); CREATE TYPE r AS RANGE (subtype = s.e); \

@@ -67,7 +67,7 @@ async fn prepare(server: &Server, tablespaces: &[&str]) {
 }
 
 #[tokio::test]
-async fn a_copy_has_the_same_schema_and_every_change_is_named() {
+async fn a_copy_has_the_same_schema_and_every_difference_is_reported() {
     let (mut harness, newer) = tokio::join!(Harness::start(""), Server::setup().newer().start());
     let newer = newer.unwrap();
     prepare(&harness.server, &["fast", "slow"]).await;

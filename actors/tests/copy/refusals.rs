@@ -20,7 +20,7 @@ async fn failed_checks(server: &Server, replica: &str) -> Vec<(&'static str, Str
 }
 
 #[tokio::test]
-async fn a_table_of_somebody_else_is_never_written() {
+async fn a_preexisting_table_is_never_written() {
     let harness = Harness::start(SCHEMA).await;
     let mut replica = harness.replica("r").await;
     let theirs = "CREATE TABLE lines (id int); INSERT INTO lines VALUES (7)";
@@ -37,7 +37,7 @@ async fn a_table_of_somebody_else_is_never_written() {
 }
 
 #[tokio::test]
-async fn what_cannot_work_is_found_before_anything_is_done() {
+async fn an_unusable_target_is_rejected_before_the_copy_starts() {
     let mut harness = Harness::start(SCHEMA).await;
     assert_eq!(
         failed_checks(&harness.server, "shop").await[0].0,

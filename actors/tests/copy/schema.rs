@@ -37,7 +37,7 @@ const TABLES: [&str; 5] = [
 ];
 
 #[tokio::test]
-async fn tables_come_with_what_they_need_and_nothing_else() {
+async fn tables_are_copied_with_their_dependencies_and_nothing_else() {
     let mut harness = Harness::start(SCHEMA).await;
     let mut replica = harness.replica("r").await;
     harness.copy("r").await.unwrap();
@@ -61,7 +61,7 @@ async fn tables_come_with_what_they_need_and_nothing_else() {
 }
 
 #[tokio::test]
-async fn only_wanted_tables_come_and_partitions_with_their_root() {
+async fn only_selected_tables_are_copied_and_partitions_with_their_root() {
     let harness = Harness::start(SCHEMA).await;
     let mut replica = harness.replica("r").await;
     let mut options = harness.options("r");

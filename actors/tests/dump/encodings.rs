@@ -35,7 +35,7 @@ fn binary(bytes: impl AsRef<[u8]>) -> Option<Value> {
 }
 
 #[tokio::test]
-async fn a_text_without_translation_costs_one_more_try() {
+async fn unconvertible_text_costs_one_retry() {
     let mut harness = Harness::of(&[]).await;
     let setup = "CREATE DOMAIN label AS text; CREATE TABLE \"Größe\" (\"Maß\" label, a text[]); \
                  INSERT INTO \"Größe\" VALUES ('é', NULL), (E'\\x81', '{ö}')";
@@ -54,7 +54,7 @@ async fn a_text_without_translation_costs_one_more_try() {
 }
 
 #[tokio::test]
-async fn texts_without_encoding_come_as_their_bytes() {
+async fn sql_ascii_text_is_dumped_as_raw_bytes() {
     let mut harness = Harness::of(&[]).await;
     // An array of a type without a binary format is sent as text. Here that text is not valid
     // UTF-8.

@@ -97,7 +97,7 @@ async fn catch_up_watched(harness: &Harness, replica: &Replica) {
 /// PostgreSQL cannot cancel a statement whose session is blocked in the middle of sending a row.
 /// Without our intervention, replay would wait until the reader continues.
 #[tokio::test]
-async fn replay_does_not_wait_for_a_reader_that_stands_still() {
+async fn a_stalled_reader_does_not_block_replay() {
     let mut harness = Harness::with_standby_settings(
         SHORT_REPLAY_DELAY,
         &[
@@ -122,7 +122,7 @@ async fn replay_does_not_wait_for_a_reader_that_stands_still() {
 }
 
 #[tokio::test]
-async fn a_conflict_with_replay_ends_the_range() {
+async fn a_recovery_conflict_aborts_the_range() {
     let mut harness = Harness::with_standby_settings(SHORT_REPLAY_DELAY, LARGE).await;
     let replica = harness.replica(ReplicaKind::Standby).await;
     let t = table(&replica, "t").await;
@@ -152,7 +152,7 @@ async fn a_conflict_with_replay_ends_the_range() {
 }
 
 #[tokio::test]
-async fn a_cancelled_or_ended_statement_ends_the_range() {
+async fn a_cancelled_or_terminated_statement_aborts_the_range() {
     let mut harness = Harness::of(LARGE).await;
     // The role's default timeout must not apply to dump sessions.
     harness
@@ -176,7 +176,7 @@ async fn a_cancelled_or_ended_statement_ends_the_range() {
 }
 
 #[tokio::test]
-async fn a_standby_that_is_killed_ends_the_range_and_serves_the_next_when_it_is_back() {
+async fn a_killed_standby_aborts_the_range_and_serves_the_next_after_a_restart() {
     let mut harness = Harness::with_standby(LARGE).await;
     let replica = harness.replica(ReplicaKind::Standby).await;
     let position = plan(&replica, "t").await.position;
@@ -203,7 +203,7 @@ async fn a_standby_that_is_killed_ends_the_range_and_serves_the_next_when_it_is_
 }
 
 #[tokio::test]
-async fn a_promoted_standby_is_read_no_more() {
+async fn a_promoted_standby_is_no_longer_read() {
     let mut harness = Harness::with_standby(SMALL).await;
     let replica = harness.replica(ReplicaKind::Standby).await;
     let request = whole(&table(&replica, "t").await);
@@ -223,7 +223,7 @@ async fn a_promoted_standby_is_read_no_more() {
 }
 
 #[tokio::test]
-async fn a_server_that_is_no_replica_of_the_source_is_refused() {
+async fn a_server_that_does_not_replicate_the_source_is_rejected() {
     let mut harness = Harness::with_standby(SMALL).await;
     let other = Server::start().await.unwrap();
     let mut options = harness.options(ReplicaKind::Standby).await;
@@ -300,7 +300,7 @@ const CHANGES: &[(&str, &str, &str, RangeRetryPolicy)] = &[
 ];
 
 #[tokio::test]
-async fn a_table_that_changed_since_the_plan_is_planned_anew_or_fails() {
+async fn a_table_that_changed_since_the_plan_is_replanned_or_fails() {
     let mut harness = Harness::with_standby(SMALL).await;
     harness
         .run(&[
@@ -329,7 +329,7 @@ async fn change(harness: &mut Harness, sql: &str) {
 }
 
 #[tokio::test]
-async fn a_column_that_was_added_is_there_and_a_dropped_one_is_not() {
+async fn rows_include_added_columns_and_omit_dropped_ones() {
     let mut harness = Harness::of(SMALL).await;
     let replica = harness.replica(ReplicaKind::Source).await;
     let request = whole(&table(&replica, "t").await);
@@ -341,7 +341,7 @@ async fn a_column_that_was_added_is_there_and_a_dropped_one_is_not() {
 }
 
 #[tokio::test]
-async fn a_locked_table_is_waited_for_and_given_up_in_time() {
+async fn waiting_for_a_locked_table_times_out() {
     let mut harness = Harness::with_standby(SMALL).await;
     harness.run(&["CREATE TABLE noise (id int)"]).await;
     let mut holder = harness.source.connect("postgres").await;
@@ -367,7 +367,7 @@ async fn a_locked_table_is_waited_for_and_given_up_in_time() {
 }
 
 #[tokio::test]
-async fn rights_that_are_missing_have_a_name_each() {
+async fn each_missing_privilege_has_its_own_error() {
     let mut harness = Harness::with_settings(&[("max_replication_slots", "1")], SMALL).await;
     harness.run(&["CREATE ROLE reader LOGIN REPLICATION"]).await;
     let mut options = harness.options(ReplicaKind::Source).await;
@@ -396,7 +396,7 @@ async fn rights_that_are_missing_have_a_name_each() {
 }
 
 #[tokio::test]
-async fn a_row_that_cannot_be_read_fails_the_table_with_the_servers_words() {
+async fn an_unreadable_row_fails_the_table_with_the_server_error() {
     let Some(setup) = Server::setup().with_major(15..).unwrap() else {
         return;
     };

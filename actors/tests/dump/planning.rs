@@ -31,7 +31,7 @@ const TABLES: &[&str] = &[
 ];
 
 #[tokio::test]
-async fn names_and_patterns_lead_to_heaps_under_their_labels() {
+async fn names_and_patterns_resolve_to_heaps_with_their_published_names() {
     let mut harness = Harness::with_standby(TABLES).await;
     for via_root in [false, true] {
         let set = format!("ALTER PUBLICATION p SET (publish_via_partition_root = {via_root})");
@@ -85,7 +85,7 @@ async fn names_and_patterns_lead_to_heaps_under_their_labels() {
 }
 
 #[tokio::test]
-async fn tables_are_measured_and_the_moment_is_told() {
+async fn a_plan_reports_table_sizes_and_its_position() {
     let mut harness = Harness::with_standby(TABLES).await;
     for kind in [ReplicaKind::Source, ReplicaKind::Standby] {
         let replica = harness.replica(kind).await;
@@ -126,7 +126,7 @@ async fn tables_are_measured_and_the_moment_is_told() {
 }
 
 #[tokio::test]
-async fn what_cannot_be_dumped_is_told_apart() {
+async fn each_reason_a_table_cannot_be_dumped_has_its_own_error() {
     let mut harness = Harness::of(TABLES).await;
     harness.run(&["CREATE TEMPORARY TABLE temp (id int)"]).await;
     let replica = harness.replica(ReplicaKind::Source).await;
@@ -156,7 +156,7 @@ async fn what_cannot_be_dumped_is_told_apart() {
 }
 
 #[tokio::test]
-async fn waiting_and_long_statements_of_others_are_seen() {
+async fn the_health_check_sees_waiting_and_long_running_statements() {
     let mut harness = Harness::of(TABLES).await;
     let replica = harness.replica(ReplicaKind::Source).await;
     harness.run(&["BEGIN", "LOCK TABLE t"]).await;

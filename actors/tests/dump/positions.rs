@@ -122,7 +122,7 @@ async fn rows_of_a_standby_are_a_prefix_of_the_stream() {
 /// WAL that is received but not reported as replayed may be partly applied. A client cannot detect
 /// this.
 #[tokio::test]
-async fn a_place_is_sure_only_while_nothing_more_was_received() {
+async fn a_snapshot_position_is_exact_only_while_no_more_wal_was_received() {
     let mut harness = Harness::with_standby(EMPTY).await;
     let replica = harness.replica(ReplicaKind::Standby).await;
     let request = whole(&table(&replica, "t").await);
@@ -148,7 +148,7 @@ async fn rows_of_the_source_are_a_prefix_of_the_stream() {
 }
 
 #[tokio::test]
-async fn a_range_waits_for_a_standby_that_is_behind_and_gives_up_in_time() {
+async fn a_range_waits_for_a_lagging_standby_until_the_timeout() {
     let mut harness = Harness::with_standby(EMPTY).await;
     let replica = harness.replica(ReplicaKind::Standby).await;
     let mut request = whole(&table(&replica, "t").await);
@@ -179,7 +179,7 @@ async fn a_range_waits_for_a_standby_that_is_behind_and_gives_up_in_time() {
 }
 
 #[tokio::test]
-async fn an_open_transaction_holds_up_the_source_and_is_named() {
+async fn an_open_transaction_blocks_a_range_on_the_source_and_is_reported() {
     let mut harness = Harness::with_settings(&[("max_prepared_transactions", "2")], EMPTY).await;
     let replica = harness.replica(ReplicaKind::Source).await;
     let request = whole(&table(&replica, "t").await);

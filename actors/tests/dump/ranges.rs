@@ -22,7 +22,7 @@ const TABLE: &[&str] = &[
 ];
 
 #[tokio::test]
-async fn ranges_side_by_side_have_every_row_once() {
+async fn adjacent_ranges_return_every_row_once() {
     let mut harness = Harness::with_standby(TABLE).await;
     harness.run(&["DELETE FROM t WHERE id % 10 = 0"]).await;
     harness.catch_up().await;
@@ -57,7 +57,7 @@ async fn ranges_side_by_side_have_every_row_once() {
 }
 
 #[tokio::test]
-async fn a_range_beyond_the_end_backwards_or_of_an_empty_table_is_whole_and_empty() {
+async fn out_of_bounds_reversed_and_empty_table_ranges_complete_without_rows() {
     let mut harness = Harness::of(TABLE).await;
     harness
         .run(&["CREATE TABLE e (id int)", "ALTER PUBLICATION p ADD TABLE e"])
@@ -80,7 +80,7 @@ async fn a_range_beyond_the_end_backwards_or_of_an_empty_table_is_whole_and_empt
 }
 
 #[tokio::test]
-async fn a_sweep_has_what_was_written_since_the_plan_wherever_it_lies() {
+async fn a_sweep_returns_rows_written_since_the_plan_on_any_page() {
     let mut harness = Harness::with_standby(TABLE).await;
     harness.run(&["VACUUM FREEZE t"]).await;
     // This transaction is open during planning, and its xid is older than that of a transaction
@@ -118,7 +118,7 @@ async fn a_sweep_has_what_was_written_since_the_plan_wherever_it_lies() {
 }
 
 #[tokio::test]
-async fn a_sweep_whose_start_is_beyond_comparison_reads_everything() {
+async fn a_sweep_from_a_wrapped_around_xid_reads_everything() {
     let mut harness = Harness::of(TABLE).await;
     let replica = harness.replica(ReplicaKind::Source).await;
     let t = table(&replica, "t").await;
@@ -158,7 +158,7 @@ async fn only_the_pages_of_a_range_are_read_on_each_major() {
 }
 
 #[tokio::test]
-async fn the_server_of_a_range_at_a_rate_waits_as_long_as_its_reader() {
+async fn a_rate_limited_range_does_not_hit_the_idle_transaction_timeout() {
     let mut harness = Harness::of(TABLE).await;
     let t = table(&harness.replica(ReplicaKind::Source).await, "t").await;
     let mut options = harness.options(ReplicaKind::Source).await;
@@ -198,7 +198,7 @@ async fn reset_table_stats(harness: &mut Harness) {
 }
 
 #[tokio::test]
-async fn sessions_are_named_used_again_and_end_with_a_dropped_reader() {
+async fn sessions_are_named_reused_and_closed_when_the_reader_is_dropped() {
     let mut harness = Harness::of(TABLE).await;
     let sessions = "SELECT coalesce(string_agg(application_name, ' '), '') FROM pg_stat_activity \
                     WHERE application_name LIKE 'pgcapture/dump/%'";

@@ -179,7 +179,7 @@ fn count(rows: &[Change], table: &str) -> usize {
 }
 
 #[tokio::test]
-async fn rows_are_those_of_the_stream_by_leaf() {
+async fn dumped_rows_match_the_stream_when_published_by_leaf() {
     let rows = agrees("CREATE PUBLICATION p FOR ALL TABLES", true).await;
     for (table, expected) in TABLES.iter().filter(|(table, _)| !table.contains('"')) {
         assert_eq!(count(&rows, table), *expected, "{table}");
@@ -191,14 +191,14 @@ async fn rows_are_those_of_the_stream_by_leaf() {
 }
 
 #[tokio::test]
-async fn rows_are_those_of_the_stream_by_root() {
+async fn dumped_rows_match_the_stream_when_published_by_root() {
     let publication = "CREATE PUBLICATION p FOR ALL TABLES WITH (publish_via_partition_root)";
     let rows = agrees(publication, true).await;
     assert_eq!((count(&rows, "root"), count(&rows, "leaf_b")), (3, 0));
 }
 
 #[tokio::test]
-async fn rows_are_those_of_the_stream_in_text_form() {
+async fn dumped_rows_match_the_stream_in_text_format() {
     let rows = agrees("CREATE PUBLICATION p FOR ALL TABLES", false).await;
     assert_eq!(count(&rows, "kinds"), 3);
 }
@@ -211,7 +211,7 @@ const UNCOMMON_TYPE_COLUMNS: &[&str] = &[
 ];
 
 #[tokio::test]
-async fn a_stream_of_texts_has_the_binary_form_of_common_types() {
+async fn a_text_stream_is_transcoded_to_binary_for_common_types() {
     let mut harness = Harness::of(&[]).await;
     zoo(&mut harness, "CREATE PUBLICATION p FOR ALL TABLES").await;
     let binary = streamed(&mut harness, true, None).await;

@@ -250,7 +250,7 @@ fn assert_about(took: Duration, limit: Duration) {
 const EARLIEST: (&str, &str) = ("Start", "earliest");
 
 #[test]
-fn a_lone_consumer_that_takes_nothing_loses_its_range_in_time() {
+fn a_sole_consumer_that_reads_nothing_loses_its_range_after_a_timeout() {
     run(async {
         let mut harness = Harness::new().await;
         let mut consumer = harness.join(&[EARLIEST]).await;
@@ -275,7 +275,7 @@ fn a_lone_consumer_that_takes_nothing_loses_its_range_in_time() {
 }
 
 #[test]
-fn a_lone_consumer_that_takes_and_answers_slowly_keeps_its_range() {
+fn a_sole_consumer_that_reads_and_acks_slowly_keeps_its_range() {
     run(async {
         let mut harness = Harness::new().await;
         let mut consumer = harness.join(&[EARLIEST]).await;
@@ -303,7 +303,7 @@ fn a_lone_consumer_that_takes_and_answers_slowly_keeps_its_range() {
 }
 
 #[test]
-fn a_consumer_that_waits_for_a_silent_reader_keeps_its_range() {
+fn a_consumer_that_waits_for_a_reader_without_rows_keeps_its_range() {
     run(async {
         let mut harness = Harness::new().await;
         let mut consumer = harness.join(&[EARLIEST]).await;
@@ -325,7 +325,7 @@ fn a_consumer_that_waits_for_a_silent_reader_keeps_its_range() {
 }
 
 #[test]
-fn beside_another_a_consumer_that_answers_nothing_loses_its_range_sooner() {
+fn a_consumer_that_never_acks_loses_its_range_sooner_if_it_has_a_peer() {
     run(async {
         let mut harness = Harness::new().await;
         let mut silent = harness.join(&[EARLIEST]).await;
@@ -363,7 +363,7 @@ fn beside_another_a_consumer_that_answers_nothing_loses_its_range_sooner() {
 }
 
 #[test]
-fn a_session_with_a_time_out_loses_rows_that_it_leaves_unanswered() {
+fn a_session_with_an_ack_timeout_loses_unacknowledged_rows() {
     run(async {
         let mut harness = Harness::new().await;
         let mut consumer = harness.join(&[EARLIEST, ("AckTimeout", "20s")]).await;
@@ -385,7 +385,7 @@ fn a_session_with_a_time_out_loses_rows_that_it_leaves_unanswered() {
 }
 
 #[test]
-fn changes_wait_for_a_range_to_be_opened_only_so_long() {
+fn changes_wait_a_bounded_time_for_a_range_to_open() {
     run(async {
         let mut harness = Harness::new().await;
         let mut consumer = harness.join(&[EARLIEST]).await;
@@ -412,7 +412,7 @@ fn changes_wait_for_a_range_to_be_opened_only_so_long() {
 }
 
 #[test]
-fn a_range_waits_for_the_changes_before_it_only_so_long() {
+fn a_range_waits_a_bounded_time_for_earlier_changes() {
     run(async {
         let mut harness = Harness::new().await;
         let mut consumer = harness.join(&[EARLIEST]).await;
@@ -430,7 +430,7 @@ fn a_range_waits_for_the_changes_before_it_only_so_long() {
 }
 
 #[test]
-fn as_many_ranges_are_read_as_the_dump_wants_and_a_stuck_consumer_stops_them_all() {
+fn ranges_are_read_at_the_dump_parallelism_and_a_stuck_consumer_stops_all() {
     const RANGES: usize = 6;
     run(async {
         let mut harness = Harness::with_parallel(4).await;

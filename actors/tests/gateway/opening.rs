@@ -118,7 +118,7 @@ async fn end(mut deliveries: Deliveries) -> CaptureError {
 }
 
 #[test]
-fn who_waits_for_a_log_that_is_nowhere_is_told_to_come_again() {
+fn a_session_waiting_for_an_unavailable_log_gets_a_retryable_error() {
     run(async {
         let (_gateway, deliveries) = opening().await;
         let started = Instant::now();
@@ -133,7 +133,7 @@ fn who_waits_for_a_log_that_is_nowhere_is_told_to_come_again() {
 }
 
 #[test]
-fn a_node_that_stops_does_not_wait_for_sessions_that_open() {
+fn a_draining_node_does_not_wait_for_opening_sessions() {
     run(async {
         let (gateway, deliveries) = opening().await;
         let started = Instant::now();

@@ -51,7 +51,7 @@ fn number_of(last: Option<Checkpoint>) -> u64 {
     last.map_or(0, |last| last.lsn.0 / 100)
 }
 
-/// Not a test: this is the writer process that [`what_was_durable_survives_kill_nine`] kills.
+/// Not a test: this is the writer process that [`durable_transactions_survive_sigkill`] kills.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 #[ignore = "runs as the child process of another test"]
 async fn writer_that_is_killed() {
@@ -78,7 +78,7 @@ async fn writer_that_is_killed() {
 }
 
 #[tokio::test]
-async fn what_was_durable_survives_kill_nine() {
+async fn durable_transactions_survive_sigkill() {
     let directory = tempfile::tempdir().unwrap();
     let seed: u64 = rand::random();
     let mut random = StdRng::seed_from_u64(seed);

@@ -137,7 +137,7 @@ fn assert_corrupt_at(directory: &Path, place: u64, what: &str) {
 }
 
 #[tokio::test]
-async fn a_write_cut_at_any_byte_leaves_the_blocks_before_it() {
+async fn a_write_torn_at_any_byte_leaves_earlier_blocks_intact() {
     let original = crashed().await;
     let (start, end) = last_block(original.path());
     let header = start..=start + BLOCK_HEADER_BYTES as u64;
@@ -150,7 +150,7 @@ async fn a_write_cut_at_any_byte_leaves_the_blocks_before_it() {
 }
 
 #[tokio::test]
-async fn any_damage_in_the_last_unattested_block_cuts_it() {
+async fn any_damage_in_the_last_block_not_marked_durable_truncates_it() {
     let original = crashed().await;
     let (start, end) = last_block(original.path());
     // Covers the magic, checksums, length, counts, epoch, offsets and span, and the first and last
@@ -163,7 +163,7 @@ async fn any_damage_in_the_last_unattested_block_cuts_it() {
 }
 
 #[tokio::test]
-async fn damage_below_a_later_block_is_corruption() {
+async fn damage_before_a_later_block_is_corruption() {
     let original = crashed().await;
     let places = boundaries(&last_segment(original.path()));
     for block in 0..places.len() - 2 {
@@ -179,7 +179,7 @@ async fn damage_below_a_later_block_is_corruption() {
 }
 
 #[tokio::test]
-async fn damage_below_the_mark_of_a_log_at_rest_is_corruption() {
+async fn damage_before_the_durable_mark_of_a_closed_log_is_corruption() {
     let original = closed().await;
     let places = boundaries(&last_segment(original.path()));
     let (start, end) = last_block(original.path());
@@ -197,7 +197,7 @@ async fn damage_below_the_mark_of_a_log_at_rest_is_corruption() {
 }
 
 #[tokio::test]
-async fn what_was_cut_never_comes_back() {
+async fn truncated_blocks_never_reappear() {
     let original = crashed().await;
     let segment = last_segment(original.path());
     let places = boundaries(&segment);
@@ -237,7 +237,7 @@ async fn what_was_cut_never_comes_back() {
 }
 
 #[tokio::test]
-async fn damage_in_a_closed_segment_is_met_by_the_reader_and_never_delivered() {
+async fn damage_in_a_closed_segment_is_detected_on_read_and_never_delivered() {
     let directory = several_segments().await;
     let files = segments(directory.path());
     assert!(files.len() > 3, "{files:?}");
@@ -304,7 +304,7 @@ async fn a_bad_segment_header_names_the_file() {
 }
 
 #[tokio::test]
-async fn a_missing_or_shortened_segment_is_seen_at_once() {
+async fn a_missing_or_truncated_segment_is_detected_on_open() {
     let directory = several_segments().await;
     let copy = copy_of(directory.path());
     fs::remove_file(&segments(copy.path())[1]).unwrap();

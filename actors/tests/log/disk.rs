@@ -77,7 +77,7 @@ fn is_blocked(health: &LogHealth) -> bool {
 }
 
 #[tokio::test]
-async fn a_full_disk_blocks_and_the_log_goes_on_when_there_is_space() {
+async fn a_full_disk_blocks_the_log_until_space_is_freed() {
     let mounted = Mounted::new("4m");
     let log = open(&mounted.log_directory()).unwrap();
     let mut writer = log.open_writer(Epoch(1)).await.unwrap();
@@ -120,7 +120,7 @@ async fn a_full_disk_blocks_and_the_log_goes_on_when_there_is_space() {
 }
 
 #[tokio::test]
-async fn a_log_closed_on_a_full_disk_keeps_what_was_durable() {
+async fn a_log_closed_on_a_full_disk_keeps_its_durable_entries() {
     let mounted = Mounted::new("2m");
     let log = open(&mounted.log_directory()).unwrap();
     let mut writer = log.open_writer(Epoch(1)).await.unwrap();
@@ -179,7 +179,7 @@ impl Consumers for ConsumedUpTo {
 }
 
 #[tokio::test]
-async fn a_disk_smaller_than_the_retention_keeps_what_a_consumer_lacks_and_no_more() {
+async fn a_disk_smaller_than_the_retention_keeps_only_unconsumed_entries() {
     let mounted = Mounted::new("2m");
     let consumers = Arc::new(ConsumedUpTo::default());
     let options = EmbeddedLogOptions {
@@ -206,7 +206,7 @@ async fn a_disk_smaller_than_the_retention_keeps_what_a_consumer_lacks_and_no_mo
 }
 
 #[tokio::test]
-async fn an_epoch_waits_for_space_and_fences_all_the_same() {
+async fn a_new_epoch_fences_the_old_writer_while_waiting_for_space() {
     let mounted = Mounted::new("2m");
     let log = open(&mounted.log_directory()).unwrap();
     let mut old = log.open_writer(Epoch(1)).await.unwrap();
@@ -236,7 +236,7 @@ async fn an_epoch_waits_for_space_and_fences_all_the_same() {
 }
 
 #[tokio::test]
-async fn a_read_only_disk_is_told_with_the_path() {
+async fn a_read_only_disk_is_reported_with_the_path() {
     let mounted = Mounted::new("2m");
     let log = open(&mounted.log_directory()).unwrap();
     log.close().await;
@@ -282,7 +282,7 @@ async fn a_directory_belongs_to_one_log_at_a_time() {
 }
 
 #[tokio::test]
-async fn a_batch_larger_than_a_segment_and_the_queue_is_taken() {
+async fn a_batch_larger_than_a_segment_and_the_queue_is_accepted() {
     let directory = tempfile::tempdir().unwrap();
     let log = open(directory.path()).unwrap();
     let mut writer = log.open_writer(Epoch(1)).await.unwrap();
@@ -310,7 +310,7 @@ async fn a_batch_larger_than_a_segment_and_the_queue_is_taken() {
 }
 
 #[tokio::test]
-async fn a_write_that_fails_ends_the_log_and_loses_nothing_durable() {
+async fn a_failed_write_stops_the_log_and_loses_nothing_durable() {
     let parent = tempfile::tempdir().unwrap();
     let (directory, elsewhere) = (parent.path().join("log"), parent.path().join("elsewhere"));
     let log = open(&directory).unwrap();

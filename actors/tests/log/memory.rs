@@ -10,7 +10,7 @@ use pgcapture_engine::checkpoint::{Checkpoint, Epoch};
 use super::rows::{append_all, checkpoints, commit_lsn, read, read_durable, transaction};
 
 #[tokio::test]
-async fn what_is_held_is_accepted_and_not_visible_until_released() {
+async fn held_batches_are_accepted_but_invisible_until_released() {
     let log = MemoryLog::new(MemoryLogOptions {
         queue_batches_max: 2,
         ..MemoryLogOptions::default()
@@ -35,7 +35,7 @@ async fn what_is_held_is_accepted_and_not_visible_until_released() {
 }
 
 #[tokio::test]
-async fn retention_removes_the_oldest_and_tells_readers() {
+async fn retention_removes_the_oldest_batches_and_notifies_readers() {
     let log = MemoryLog::new(MemoryLogOptions {
         batches_max: 5,
         ..MemoryLogOptions::default()
@@ -66,7 +66,7 @@ async fn retention_removes_the_oldest_and_tells_readers() {
 }
 
 #[tokio::test]
-async fn a_failed_log_loses_what_was_accepted_only() {
+async fn a_failed_log_loses_batches_that_were_accepted_but_not_durable() {
     let log = MemoryLog::new(MemoryLogOptions::default());
     let mut writer = log.open_writer(Epoch(1)).await.unwrap();
     append_all(&mut writer, [1], 1).await;

@@ -41,7 +41,7 @@ fn copy_segments(from: &Path, to: &Path) {
 }
 
 #[tokio::test]
-async fn what_a_crash_left_of_the_old_log_is_removed() {
+async fn old_segments_left_by_a_crash_are_removed() {
     let (directory, kept) = (tempfile::tempdir().unwrap(), tempfile::tempdir().unwrap());
     let log = open(directory.path()).unwrap();
     let mut writer = log.open_writer(Epoch(1)).await.unwrap();
@@ -131,7 +131,7 @@ fn run_and_kill(directory: &Path, lines: usize) -> u64 {
 }
 
 #[tokio::test]
-async fn a_copy_is_started_anew_at_the_first_cursor_that_its_source_still_serves() {
+async fn a_copy_is_reset_to_the_first_position_that_its_source_still_serves() {
     let (source, folder) = (
         MemoryLog::new(MemoryLogOptions::default()),
         tempfile::tempdir().unwrap(),

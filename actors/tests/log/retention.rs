@@ -36,7 +36,7 @@ fn lengths(directory: &Path) -> Vec<u64> {
 }
 
 #[tokio::test]
-async fn an_idle_log_takes_little_space_and_one_that_fills_has_large_segments() {
+async fn an_idle_log_stays_small_and_a_busy_log_uses_large_segments() {
     let directory = tempfile::tempdir().unwrap();
     let open = || EmbeddedLog::open(directory.path(), EmbeddedLogOptions::default()).unwrap();
     let newest = || lengths(directory.path()).last().copied();
@@ -72,7 +72,7 @@ async fn an_idle_log_takes_little_space_and_one_that_fills_has_large_segments() 
 }
 
 #[tokio::test]
-async fn size_removes_whole_segments_and_the_start_tells_so() {
+async fn size_retention_removes_whole_segments_and_advances_the_start() {
     let directory = tempfile::tempdir().unwrap();
     let log = open(directory.path());
     let mut writer = log.open_writer(Epoch(1)).await.unwrap();
@@ -122,7 +122,7 @@ async fn size_removes_whole_segments_and_the_start_tells_so() {
 }
 
 #[tokio::test]
-async fn a_reader_that_has_everything_removed_goes_on() {
+async fn a_caught_up_reader_is_unaffected_by_retention() {
     let directory = tempfile::tempdir().unwrap();
     let log = open(directory.path());
     let mut writer = log.open_writer(Epoch(1)).await.unwrap();
@@ -137,7 +137,7 @@ async fn a_reader_that_has_everything_removed_goes_on() {
 }
 
 #[tokio::test]
-async fn age_removes_closed_segments_while_the_log_is_idle() {
+async fn time_retention_removes_closed_segments_while_the_log_is_idle() {
     let directory = tempfile::tempdir().unwrap();
     let options = EmbeddedLogOptions {
         retention_time: Some(Duration::from_millis(1)),

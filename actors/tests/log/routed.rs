@@ -94,7 +94,7 @@ async fn read_until(reader: &mut Box<dyn LogReader>, seen: &mut Vec<Checkpoint>,
 }
 
 #[tokio::test]
-async fn a_reader_goes_on_at_the_new_place_with_what_it_has_not_returned() {
+async fn a_reader_resumes_on_the_new_owner_with_the_unread_entries() {
     let (first, _writer) = filled(3, 1).await;
     let harness = Harness::at(&first, 1, true);
     let mut reader = harness.routed.open_reader(Start::Earliest).await.unwrap();
@@ -148,7 +148,7 @@ async fn a_move_in_the_middle_of_a_transaction_neither_repeats_nor_skips() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn while_the_log_is_nowhere_readers_wait_and_its_health_says_why() {
+async fn readers_wait_for_an_unavailable_log_and_its_health_reports_why() {
     let (first, _writer) = filled(2, 1).await;
     let harness = Harness::at(&first, 1, false);
     let mut reader = harness.routed.open_reader(Start::Latest).await.unwrap();
@@ -170,7 +170,7 @@ async fn while_the_log_is_nowhere_readers_wait_and_its_health_says_why() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn what_was_shown_as_the_end_comes_before_nothing_is_reported() {
+async fn entries_up_to_the_reported_tail_are_read_before_the_reader_is_idle() {
     let (first, _writer) = filled(3, 1).await;
     let harness = Harness::at(&first, 1, false);
     harness.routed.ready(Duration::from_secs(1)).await.unwrap();
@@ -204,7 +204,7 @@ async fn what_was_shown_as_the_end_comes_before_nothing_is_reported() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn removed_is_told_with_the_earliest_entry() {
+async fn a_removed_error_reports_the_earliest_entry() {
     let (first, _writer) = filled(2, 1).await;
     let harness = Harness::at(&first, 1, false);
     let mut reader = harness.routed.open_reader(Start::Earliest).await.unwrap();
@@ -238,7 +238,7 @@ async fn removed_is_told_with_the_earliest_entry() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn a_log_that_is_closed_is_found_again_when_it_is_opened_anew() {
+async fn a_reader_reconnects_when_a_closed_log_is_reopened() {
     let (first, _writer) = filled(2, 1).await;
     let harness = Harness::at(&first, 1, true);
     let mut reader = harness.routed.open_reader(Start::Latest).await.unwrap();
@@ -276,7 +276,7 @@ async fn a_source_that_was_removed_ends_its_readers() {
 }
 
 #[tokio::test]
-async fn what_is_asked_for_reaches_the_log_wherever_it_is() {
+async fn progress_requests_follow_the_log_when_it_moves() {
     let (first, _writer) = filled(1, 1).await;
     let harness = Harness::at(&first, 1, true);
     harness.routed.request_progress(Lsn(500));
@@ -287,7 +287,7 @@ async fn what_is_asked_for_reaches_the_log_wherever_it_is() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn a_log_that_was_nowhere_from_the_beginning_says_why() {
+async fn a_log_that_was_never_available_reports_why() {
     let log = memory();
     let harness = Harness::at(&log, 1, true);
     harness.make_unavailable();

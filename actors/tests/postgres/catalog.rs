@@ -28,7 +28,7 @@ async fn codes(source: &mut Source, request: &PreflightRequest) -> Vec<&'static 
 }
 
 #[tokio::test]
-async fn a_good_source_has_no_problem_and_each_bad_one_its_code() {
+async fn preflight_passes_a_good_source_and_gives_each_problem_its_code() {
     let mut source = Source::start_with(&[("max_replication_slots", "1")]).await;
     assert_eq!(codes(&mut source, &request(true)).await, [""; 0]);
     let mut other = request(true);
@@ -66,7 +66,7 @@ async fn a_good_source_has_no_problem_and_each_bad_one_its_code() {
 const RAISES_WAL_LEVEL_SINCE: u32 = 190_000;
 
 #[tokio::test]
-async fn wal_level_replica_is_told_before_and_by_the_server() {
+async fn wal_level_replica_is_reported_by_preflight_and_by_the_server() {
     let server = Server::setup()
         .setting("wal_level", "replica")
         .start()
@@ -86,7 +86,7 @@ async fn wal_level_replica_is_told_before_and_by_the_server() {
 }
 
 #[tokio::test]
-async fn rights_slots_and_walsenders_that_lack_have_their_codes() {
+async fn missing_privileges_slots_and_walsenders_have_their_own_codes() {
     let settings = [("max_wal_senders", "1"), ("max_replication_slots", "1")];
     let mut source = Source::start_with(&settings).await;
     source.run("CREATE ROLE plain LOGIN").await;
@@ -109,7 +109,7 @@ async fn rights_slots_and_walsenders_that_lack_have_their_codes() {
 }
 
 #[tokio::test]
-async fn a_plan_makes_the_publication_before_the_slot_and_leaves_bad_tables_out() {
+async fn a_plan_creates_the_publication_before_the_slot_and_skips_bad_tables() {
     let mut source = Source::start().await;
     source
         .run(
@@ -154,7 +154,7 @@ async fn a_plan_makes_the_publication_before_the_slot_and_leaves_bad_tables_out(
 /// If a publication already makes the application's updates fail, we must flag the same tables as
 /// the server rejects, and the suggested fix must work.
 #[tokio::test]
-async fn tables_whose_updates_fail_are_found_and_mended_on_each_major() {
+async fn tables_whose_updates_fail_are_found_and_fixed_on_each_major() {
     let mut source = Source::start().await;
     let made = "made int GENERATED ALWAYS AS (id + 1) STORED";
     source
@@ -201,7 +201,7 @@ async fn tables_whose_updates_fail_are_found_and_mended_on_each_major() {
 /// New tables have no statistics for minutes. Without statistics, a join may scan the whole catalog
 /// once per table.
 #[tokio::test]
-async fn what_a_table_costs_does_not_grow_with_their_number() {
+async fn the_catalog_cost_per_table_does_not_grow_with_the_table_count() {
     const TABLES: i64 = 400;
     let mut source = Source::start().await;
     let make = format!(
@@ -220,7 +220,7 @@ async fn what_a_table_costs_does_not_grow_with_their_number() {
 }
 
 #[tokio::test]
-async fn types_that_only_seem_to_have_a_binary_form_are_found() {
+async fn types_that_nest_a_type_without_a_binary_format_are_detected() {
     let mut source = Source::start().await;
     source
         .run(
@@ -318,7 +318,7 @@ fn install_certificate(server: &Server) -> String {
 }
 
 #[tokio::test]
-async fn the_mark_of_the_tables_changes_with_them_and_with_nothing_else() {
+async fn the_tables_fingerprint_changes_only_when_table_definitions_do() {
     let mut source = Source::start().await;
     let mut mark = catalog::tables_fingerprint(&mut source.sql).await.unwrap();
     let steps = [

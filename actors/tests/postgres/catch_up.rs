@@ -107,7 +107,7 @@ async fn opened(config: &Config) -> SlotCopy {
 }
 
 #[tokio::test]
-async fn chunks_hold_the_bytes_of_the_walsender_whatever_their_size() {
+async fn chunks_of_any_size_match_the_walsender_bytes() {
     let mut source = Source::start().await;
     fill(&mut source).await;
     let before = source.slot().await;
@@ -153,7 +153,7 @@ fn rows_of(messages: &Messages) -> Messages {
 }
 
 #[tokio::test]
-async fn two_copies_in_turns_read_what_one_reads_and_the_real_slot_stays() {
+async fn two_alternating_copies_match_one_copy_and_leave_the_real_slot_unchanged() {
     let mut source = Source::start().await;
     fill(&mut source).await;
     let before = source.slot().await;
@@ -173,7 +173,7 @@ async fn two_copies_in_turns_read_what_one_reads_and_the_real_slot_stays() {
 }
 
 #[tokio::test]
-async fn with_one_free_slot_one_copy_does_alone() {
+async fn with_one_free_slot_a_single_copy_is_used() {
     let mut source = Source::start_with(&[("max_replication_slots", "2")]).await;
     fill(&mut source).await;
     let end = source.flush_lsn().await;
@@ -193,7 +193,7 @@ async fn with_one_free_slot_one_copy_does_alone() {
 }
 
 #[tokio::test]
-async fn the_real_slot_is_advanced_on_its_own_and_never_back() {
+async fn the_real_slot_is_advanced_separately_and_never_backwards() {
     let mut source = Source::start().await;
     fill(&mut source).await;
     let config = source.config();
@@ -214,7 +214,7 @@ async fn the_real_slot_is_advanced_on_its_own_and_never_back() {
 }
 
 #[tokio::test]
-async fn the_copy_ends_with_its_session_and_two_cannot_be() {
+async fn a_slot_copy_is_exclusive_and_ends_with_its_session() {
     let mut source = Source::start().await;
     let config = source.config().with_application_name("first");
     let copy = open(&config).await.unwrap();
@@ -241,7 +241,7 @@ async fn the_copy_ends_with_its_session_and_two_cannot_be() {
 
 /// A backend sends nothing while it decodes a chunk, so it does not notice that its client is gone.
 #[tokio::test]
-async fn a_copy_that_is_dropped_while_the_server_collects_does_not_outlive_it() {
+async fn dropping_a_slot_copy_mid_query_removes_it_from_the_server() {
     let mut source = Source::start().await;
     fill(&mut source).await;
     let end = source.flush_lsn().await;
@@ -262,7 +262,7 @@ async fn a_copy_that_is_dropped_while_the_server_collects_does_not_outlive_it() 
 }
 
 #[tokio::test]
-async fn without_a_free_slot_it_says_unavailable_and_the_slot_can_be_followed() {
+async fn without_a_free_slot_copying_is_unavailable_but_streaming_works() {
     let mut source = Source::start_with(&[("max_replication_slots", "1")]).await;
     let config = source.config();
     let error = open(&config).await.unwrap_err();
@@ -276,7 +276,7 @@ async fn without_a_free_slot_it_says_unavailable_and_the_slot_can_be_followed() 
 }
 
 #[tokio::test]
-async fn a_role_with_replication_alone_can_catch_up() {
+async fn a_role_with_only_the_replication_attribute_can_catch_up() {
     let mut source = Source::start().await;
     source.insert("x").await;
     source.run("CREATE ROLE reader LOGIN REPLICATION").await;
@@ -295,7 +295,7 @@ async fn a_role_with_replication_alone_can_catch_up() {
 }
 
 #[tokio::test]
-async fn an_error_inside_a_chunk_is_told_and_the_real_slot_stays_on_each_major() {
+async fn an_error_in_a_chunk_is_reported_and_the_real_slot_is_unchanged_on_each_major() {
     let mut source = Source::start().await;
     source.insert("x").await;
     let before = source.slot().await.confirmed_flush_lsn;

@@ -81,7 +81,7 @@ async fn log_in(server: &Server, more: &str) -> Result<String, PgError> {
 }
 
 #[tokio::test]
-async fn certificates_as_the_manual_makes_them_are_taken_and_checked() {
+async fn certificates_created_as_in_the_postgres_manual_are_accepted_and_verified() {
     let mut server = server_with_tls().await;
     for (shown, root, is_trusted) in [
         ("server.crt", "root.crt", true),
@@ -170,7 +170,7 @@ async fn a_client_logs_in_by_its_own_certificate() {
 }
 
 #[tokio::test]
-async fn the_other_way_is_tried_where_tls_is_a_matter_of_taste() {
+async fn sslmode_allow_and_prefer_fall_back_to_the_other_transport() {
     let server = server_with_tls().await;
     for (more, expected) in [
         ("sslmode=allow", Ok("TLSv1.3")),
@@ -186,7 +186,7 @@ async fn the_other_way_is_tried_where_tls_is_a_matter_of_taste() {
 }
 
 #[tokio::test]
-async fn a_login_goes_as_the_address_allows() {
+async fn authentication_follows_the_connection_string_options() {
     let server = super::source::with_password(Server::setup(), "pass:word").await;
     let error = log_in(&server, "password=wrong").await.unwrap_err();
     assert_eq!(error.code(), "PGC-S03", "{error}");
@@ -223,7 +223,7 @@ async fn a_login_goes_as_the_address_allows() {
 }
 
 #[tokio::test]
-async fn the_wanted_one_of_several_servers_is_found() {
+async fn the_matching_server_is_selected_from_multiple_hosts() {
     let primary = Server::start().await.unwrap();
     let standby = primary.standby().await.unwrap();
     // This listener accepts connections but never responds.
@@ -275,7 +275,7 @@ async fn the_wanted_one_of_several_servers_is_found() {
 }
 
 #[tokio::test]
-async fn what_a_role_has_set_changes_nothing_on_each_major() {
+async fn role_level_settings_are_overridden_on_each_major() {
     let server = Server::start().await.unwrap();
     let config = server.config("postgres");
     let mut sql = connect(&config).await;
@@ -355,7 +355,7 @@ async fn run_pooler(listener: TcpListener, port: u16, unknown: &[&str]) {
 }
 
 #[tokio::test]
-async fn the_search_path_is_pinned_whatever_the_url_says_or_a_pooler_refuses() {
+async fn the_search_path_is_pinned_despite_url_options_or_a_pooler() {
     let server = Server::start().await.unwrap();
     let prepare = "ALTER ROLE postgres SET search_path = public, pg_catalog; \
                    CREATE FUNCTION public.upper(text) RETURNS text LANGUAGE sql AS $$SELECT 'replaced'$$";
@@ -382,7 +382,7 @@ async fn the_search_path_is_pinned_whatever_the_url_says_or_a_pooler_refuses() {
 }
 
 #[tokio::test]
-async fn a_pooler_is_told_before_anything_is_made() {
+async fn a_pooler_is_detected_before_anything_is_created() {
     let server = Server::start().await.unwrap();
     for (unknown, problem) in [
         (&["idle_session_timeout"][..], None),

@@ -83,7 +83,7 @@ async fn changes_arrive_and_the_confirmed_position_reaches_the_slot() {
 }
 
 #[tokio::test]
-async fn nothing_is_confirmed_that_was_not_asked_for() {
+async fn no_lsn_is_confirmed_implicitly() {
     let mut source = Source::start().await;
     let before = source.slot().await.confirmed_flush_lsn;
     let config = source.config();
@@ -125,7 +125,7 @@ async fn a_dropped_stream_frees_the_slot() {
 }
 
 #[tokio::test]
-async fn a_slot_in_use_names_who_has_it() {
+async fn a_slot_in_use_reports_its_holder() {
     let mut source = Source::start().await;
     let config = source.config().with_application_name("holder");
     let stream = source.stream(&config).await.unwrap();
@@ -145,7 +145,7 @@ async fn a_slot_in_use_names_who_has_it() {
 }
 
 #[tokio::test]
-async fn a_take_over_ends_the_walsender_and_its_client_hears_of_it() {
+async fn a_takeover_terminates_the_walsender_and_its_client_gets_an_error() {
     let mut source = Source::start().await;
     let config = source.config();
     let mut stream = source.stream(&config).await.unwrap();
@@ -158,7 +158,7 @@ async fn a_take_over_ends_the_walsender_and_its_client_hears_of_it() {
 }
 
 #[tokio::test]
-async fn a_killed_postmaster_is_an_error_that_rebuilds_and_the_stream_goes_on_after_it() {
+async fn a_killed_postmaster_is_a_recoverable_error_and_the_stream_resumes() {
     let mut source = Source::start().await;
     let config = source.config();
     let mut stream = source.stream(&config).await.unwrap();
@@ -205,7 +205,7 @@ async fn a_fast_shutdown_is_not_delayed_by_a_drained_stream() {
 }
 
 #[tokio::test]
-async fn a_reader_that_waits_for_its_log_stays_connected() {
+async fn a_reader_under_backpressure_stays_connected() {
     let mut source = Source::start_with(&[("wal_sender_timeout", "10s")]).await;
     let config = source.config();
     let mut stream = source.stream(&config).await.unwrap();
@@ -275,7 +275,7 @@ async fn a_message_above_the_limit_is_a_clear_error() {
 }
 
 #[tokio::test]
-async fn a_huge_row_passes_and_so_does_what_follows() {
+async fn a_huge_row_and_the_following_row_are_received() {
     let mut source = Source::start().await;
     source
         .run("INSERT INTO t VALUES (1, repeat('x', 20000000))")

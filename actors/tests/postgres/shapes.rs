@@ -214,7 +214,7 @@ async fn the_application_works_on_tables_of_every_shape_on_each_major() {
 /// Running the statement suggested for an uncaptured table must get the table captured and keep the
 /// application working.
 #[tokio::test]
-async fn what_is_advised_leads_to_a_captured_table() {
+async fn following_the_suggested_sql_makes_a_table_captured() {
     let mut source = Source::start().await;
     let shapes: Vec<&Shape> = SHAPES.iter().collect();
     for shape in &shapes {
@@ -250,7 +250,7 @@ async fn what_is_advised_leads_to_a_captured_table() {
 
 /// A role that may not publish a table gets a statement to pass to a role that may.
 #[tokio::test]
-async fn a_table_of_another_owner_is_published_by_what_is_advised() {
+async fn the_suggested_sql_publishes_a_table_of_another_owner() {
     let mut source = Source::start().await;
     source
         .run(

@@ -96,7 +96,7 @@ async fn rows_that_are_older_than_the_catalog_are_never_guessed() -> Result<()> 
 }
 
 #[tokio::test]
-async fn a_reader_that_keeps_up_follows_changes_of_the_schema_by_itself() -> Result<()> {
+async fn a_caught_up_reader_follows_schema_changes_automatically() -> Result<()> {
     let mut both = Harness::start(TABLES).await?;
     for change in [
         "ANALYZE; CREATE TEMP TABLE scratch AS TABLE other",
@@ -132,7 +132,7 @@ async fn a_reader_that_keeps_up_follows_changes_of_the_schema_by_itself() -> Res
 }
 
 #[tokio::test]
-async fn a_message_that_pgoutput_sends_behind_a_later_row_is_left_to_it() -> Result<()> {
+async fn a_message_that_pgoutput_sends_after_a_later_row_falls_back_to_pgoutput() -> Result<()> {
     let mut both = Harness::start(TABLES).await?;
     let (row, message) = (
         "INSERT INTO calm DEFAULT VALUES",
@@ -151,7 +151,7 @@ async fn a_message_that_pgoutput_sends_behind_a_later_row_is_left_to_it() -> Res
 }
 
 #[tokio::test]
-async fn no_reader_begins_behind_a_change_of_the_schema_that_is_not_visible_yet() -> Result<()> {
+async fn no_reader_starts_after_a_schema_change_that_is_not_yet_visible() -> Result<()> {
     let mut both = Harness::start(TABLES).await?;
     both.sql("ALTER SYSTEM SET synchronous_standby_names = 'away'")
         .await?;
@@ -243,7 +243,7 @@ async fn transactions_that_cannot_have_changed_the_schema_do_not_stop_the_reader
 }
 
 #[tokio::test]
-async fn other_access_methods_and_changed_send_functions_are_left_to_the_slot() -> Result<()> {
+async fn other_access_methods_and_changed_send_functions_fall_back_to_the_slot() -> Result<()> {
     let mut both = Harness::start(&format!(
         "{TABLES}; CREATE ACCESS METHOD own TYPE TABLE HANDLER heap_tableam_handler; \
          CREATE TABLE odd (id int) USING own; ALTER TABLE odd REPLICA IDENTITY FULL; \
@@ -272,7 +272,7 @@ async fn other_access_methods_and_changed_send_functions_are_left_to_the_slot() 
 }
 
 #[tokio::test]
-async fn what_a_crash_has_cut_off_never_comes() -> Result<()> {
+async fn a_record_truncated_by_a_crash_is_never_delivered() -> Result<()> {
     let mut both = Harness::start(TABLES).await?;
     both.sql(&format!("BEGIN; {ROWS}; PREPARE TRANSACTION 'kept'"))
         .await?;
@@ -290,7 +290,7 @@ async fn what_a_crash_has_cut_off_never_comes() -> Result<()> {
 }
 
 #[tokio::test]
-async fn a_standby_of_another_history_with_the_same_timeline_does_not_send() -> Result<()> {
+async fn a_diverged_standby_on_the_same_timeline_is_not_used_for_wal() -> Result<()> {
     let mut both = Harness::start(TABLES).await?;
     let copy = both.server.copy_data().await?;
     let standby = both.server.standby().await?;

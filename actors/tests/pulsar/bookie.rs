@@ -25,7 +25,7 @@ use crate::log::rows::{append_all, checkpoints, transaction};
 
 /// All scenarios share one test, because starting a cluster takes longer than running them.
 #[tokio::test]
-async fn a_bookie_in_trouble_loses_and_doubles_nothing() {
+async fn a_failing_bookie_loses_and_duplicates_nothing() {
     let folder = tempfile::tempdir().unwrap();
     let disk = Disk::mount(folder.path(), "256m").unwrap();
     let Some(pulsar) = Pulsar::setup()

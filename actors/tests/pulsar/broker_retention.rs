@@ -22,7 +22,7 @@ use crate::log::rows::{
 };
 
 #[tokio::test]
-async fn another_process_goes_on_where_the_topic_ends() {
+async fn another_process_resumes_at_the_end_of_the_topic() {
     let Some(pulsar) = shared().await else { return };
     let url = pulsar.topic(&name());
     let log = open(&url).await;
@@ -70,7 +70,7 @@ async fn another_process_goes_on_where_the_topic_ends() {
 }
 
 #[tokio::test]
-async fn a_log_started_anew_stays_so_for_other_processes() {
+async fn a_log_reset_is_visible_to_other_processes() {
     let Some(pulsar) = shared().await else { return };
     let url = pulsar.topic(&name());
     let log = open(&url).await;
@@ -99,7 +99,7 @@ async fn a_log_started_anew_stays_so_for_other_processes() {
 
 /// Entries removed from a topic externally must be reported, never skipped silently.
 #[tokio::test]
-async fn entries_that_are_gone_are_told() {
+async fn removed_entries_are_reported() {
     let Some(pulsar) = shared().await else { return };
     let name = name();
     let url = pulsar.topic(&name);
@@ -160,7 +160,7 @@ impl Consumers for Readers {
 
 /// A backlog quota blocks the writer until consumers have freed space.
 #[tokio::test]
-async fn a_full_namespace_is_waited_for() {
+async fn the_writer_waits_while_the_backlog_quota_is_exceeded() {
     let Some(pulsar) = shared().await else { return };
     let space = namespace(pulsar).await;
     let path = format!("/admin/v2/namespaces/{space}");
@@ -195,7 +195,7 @@ async fn a_full_namespace_is_waited_for() {
 }
 
 #[tokio::test]
-async fn the_broker_shows_how_far_each_consumer_is() {
+async fn the_broker_shows_the_position_of_each_consumer() {
     let Some(pulsar) = shared().await else { return };
     let name = name();
     let readers = Arc::new(Readers::default());

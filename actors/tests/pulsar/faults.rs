@@ -43,7 +43,7 @@ pub(crate) async fn write(log: &PulsarLog, epoch: Epoch, numbers: std::ops::Rang
 }
 
 #[tokio::test]
-async fn a_topic_that_moves_loses_and_doubles_nothing() {
+async fn a_topic_that_moves_loses_and_duplicates_nothing() {
     let Some(pulsar) = shared().await else { return };
     let name = name();
     let url = pulsar.topic(&name);
@@ -60,7 +60,7 @@ async fn a_topic_that_moves_loses_and_doubles_nothing() {
 }
 
 #[tokio::test]
-async fn a_writer_that_was_replaced_elsewhere_writes_nothing_more() {
+async fn a_writer_fenced_by_another_process_writes_nothing_more() {
     let Some(pulsar) = shared().await else { return };
     let url = pulsar.topic(&name());
     let (old_log, new_log) = (open(&url).await, open(&url).await);
@@ -84,7 +84,7 @@ async fn a_writer_that_was_replaced_elsewhere_writes_nothing_more() {
 }
 
 #[tokio::test]
-async fn a_broker_that_dies_is_waited_for() {
+async fn the_log_waits_for_a_crashed_broker() {
     let Some(mut pulsar) = Pulsar::start().await.unwrap() else {
         return;
     };
@@ -109,7 +109,7 @@ async fn a_broker_that_dies_is_waited_for() {
 
 /// The broker accepts the connection but never responds.
 #[tokio::test]
-async fn a_broker_that_hangs_is_given_up() {
+async fn connecting_to_a_hung_broker_times_out() {
     let listener = tokio::net::TcpListener::bind("127.0.0.1:0").await.unwrap();
     let url = format!("pulsar://{}/shop", listener.local_addr().unwrap());
     let hang = async {

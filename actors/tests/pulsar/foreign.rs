@@ -62,7 +62,7 @@ fn code(error: Option<LogError>) -> &'static str {
 }
 
 #[tokio::test]
-async fn a_topic_that_is_no_log_is_refused_and_left_as_it_is() {
+async fn a_topic_that_is_not_a_change_log_is_rejected_and_left_unchanged() {
     let Some(pulsar) = shared().await else { return };
     let topic = name();
     let mut producer = other_producer(pulsar, &topic, ProducerOptions::default()).await;
@@ -93,7 +93,7 @@ async fn a_topic_that_is_no_log_is_refused_and_left_as_it_is() {
 }
 
 #[tokio::test]
-async fn a_strange_producer_is_not_thrown_out() {
+async fn a_foreign_producer_is_not_fenced() {
     let Some(pulsar) = shared().await else { return };
     let topic = name();
     let log = open(&pulsar.topic(&topic)).await;
@@ -119,7 +119,7 @@ async fn a_strange_producer_is_not_thrown_out() {
 
 /// Another client can fence our producer. It then owns the topic until it disconnects.
 #[tokio::test]
-async fn a_writer_that_a_stranger_throws_out_waits_until_he_is_gone() {
+async fn a_writer_fenced_by_a_foreign_producer_waits_until_it_disconnects() {
     let Some(pulsar) = shared().await else { return };
     let topic = name();
     let url = pulsar.topic(&topic);
@@ -146,7 +146,7 @@ async fn a_writer_that_a_stranger_throws_out_waits_until_he_is_gone() {
 
 /// The malformed message could be a change that a consumer needs.
 #[tokio::test]
-async fn a_broken_message_is_never_passed_over() {
+async fn a_malformed_message_is_never_skipped() {
     let Some(pulsar) = shared().await else { return };
     let topic = name();
     write_in_go_format(pulsar, &topic, 1..=2, ProducerOptions::default()).await;
@@ -180,7 +180,7 @@ async fn a_broken_message_is_never_passed_over() {
 
 /// The Go implementation writes one message per entry, without our message properties.
 #[tokio::test]
-async fn a_log_that_another_program_began_is_gone_on_with() {
+async fn a_log_started_by_the_go_implementation_is_continued() {
     let Some(pulsar) = shared().await else { return };
     let topic = name();
     write_in_go_format(pulsar, &topic, 1..=3, ProducerOptions::default()).await;

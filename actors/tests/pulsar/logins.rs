@@ -114,7 +114,7 @@ fn login_cases(pulsar: &Pulsar) -> Vec<LoginCase> {
 }
 
 #[tokio::test]
-async fn whoever_may_come_in_does_and_the_others_are_told_why() {
+async fn valid_credentials_are_accepted_and_rejections_report_the_reason() {
     let Some(pulsar) = secured().await else {
         return;
     };

@@ -111,7 +111,7 @@ async fn losses_in_a_go_topic_are_reported_while_running_and_after_a_restart() {
 }
 
 #[tokio::test]
-async fn a_go_topic_that_begins_inside_a_transaction_is_a_loss_without_notes() {
+async fn without_notes_a_go_topic_starting_mid_transaction_is_reported_as_a_loss() {
     let Some(pulsar) = shared().await else { return };
     let topic = name();
     let mut producer = other_producer(pulsar, &topic, ProducerOptions::default()).await;
@@ -182,7 +182,7 @@ async fn the_state_topic_proves_a_loss_after_the_go_program_has_taken_over() {
 
 /// Topics written by release 0.2 can have such a missing range where the broker rejected an entry.
 #[tokio::test]
-async fn a_hole_in_the_middle_of_a_topic_names_the_position_after_it() {
+async fn a_missing_range_inside_a_topic_reports_the_position_after_it() {
     let Some(pulsar) = shared().await else { return };
     let topic = name();
     write_as_go(pulsar, &topic, 1..=2).await;

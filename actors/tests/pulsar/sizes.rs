@@ -40,7 +40,7 @@ fn rows(number: u64, lengths: &[usize]) -> Batch {
 }
 
 #[tokio::test]
-async fn long_batches_and_rows_are_kept_whole() {
+async fn oversized_batches_and_rows_are_stored_intact() {
     let Some(pulsar) = shared().await else { return };
     let url = pulsar.topic(&name());
     let log = open(&url).await;
@@ -72,7 +72,7 @@ async fn long_batches_and_rows_are_kept_whole() {
 
 /// If a writer dies between two chunks of a row, the partial row must be ignored.
 #[tokio::test]
-async fn the_end_of_a_topic_may_be_a_part_of_a_row() {
+async fn a_topic_may_end_with_a_chunk_of_a_row() {
     let Some(pulsar) = shared().await else { return };
     let url = pulsar.topic(&name());
     let log = open(&url).await;
@@ -94,7 +94,7 @@ async fn the_end_of_a_topic_may_be_a_part_of_a_row() {
 /// The broker does not announce a per-topic limit. It rejects the oversized entry but would store
 /// the following ones.
 #[tokio::test]
-async fn an_entry_above_the_limit_of_the_topic_leaves_no_hole() {
+async fn an_entry_above_the_topic_size_limit_leaves_no_missing_range() {
     let Some(pulsar) = shared().await else { return };
     let topic = name();
     let url = pulsar.topic(&topic);

@@ -92,7 +92,7 @@ async fn unacked_transactions(log: &PulsarLog, cursor: &Cursor) -> BTreeSet<u64>
 }
 
 #[tokio::test]
-async fn a_consumer_goes_on_where_another_gateway_has_ended() {
+async fn a_consumer_resumes_where_another_gateway_stopped() {
     let Some(pulsar) = shared().await else { return };
     let topic = written(pulsar, 12).await;
     let options = options(&pulsar.topic(&topic));

@@ -75,7 +75,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_seed_repeats_and_every_kind_strikes_both() {
+    fn a_seed_is_reproducible_and_every_fault_kind_hits_both_victims() {
         let draw = |seed| {
             let mut rng = StdRng::seed_from_u64(seed);
             (0..60)

@@ -64,7 +64,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn null_empty_and_where_a_value_ends_all_count() {
+    fn nulls_empty_values_and_value_boundaries_affect_the_digest() {
         let of = |values: &[Option<&[u8]>]| {
             let mut digester = Digester::default();
             values.iter().for_each(|value| digester.add(*value));

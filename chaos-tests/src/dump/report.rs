@@ -88,7 +88,7 @@ mod tests {
     use crate::run_result::RunResult;
 
     #[test]
-    fn one_bad_run_fails_all_and_an_error_of_the_harness_excuses_nothing() {
+    fn one_failed_run_fails_the_report_and_a_harness_error_does_not_mask_it() {
         let violation = Violation {
             kind: "copy/row_missing".to_owned(),
             count: 1,

@@ -97,7 +97,7 @@ mod tests {
     use crate::history::row::{Operation, Row};
 
     #[test]
-    fn a_history_is_read_as_it_was_written() {
+    fn a_history_round_trips() {
         let dir = tempfile::tempdir().unwrap();
         let path = dir.path().join("history.jsonl");
         let recorder = Recorder::create(&path).unwrap();
@@ -133,7 +133,7 @@ mod tests {
     }
 
     #[test]
-    fn a_broken_line_is_named() {
+    fn a_malformed_line_is_reported_with_its_number() {
         let dir = tempfile::tempdir().unwrap();
         let path = dir.path().join("history.jsonl");
         std::fs::write(&path, "{\"at_us\":1,\"event\":\"nonsense\"}\n").unwrap();

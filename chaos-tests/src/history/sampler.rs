@@ -101,7 +101,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_gauge_is_read_by_its_whole_name() {
+    fn a_gauge_is_matched_by_its_full_name() {
         let text = "# TYPE a gauge\na_longer 9\na{source=\"x\"} 41\na{source=\"y\"} 42\n";
         assert_eq!(metric(text, "a"), Some(42));
         assert_eq!(metric("b 1.5e1\n", "b"), Some(15));

@@ -54,7 +54,7 @@ mod tests {
     use crate::schedule::Deck;
 
     #[test]
-    fn a_deck_deals_every_kind_before_any_comes_again() {
+    fn every_fault_kind_is_drawn_before_any_repeats() {
         let mut random = StdRng::seed_from_u64(1);
         let (mut deck, all) = (Deck::of(&[]), Fault::value_variants());
         for _ in 0..3 {

@@ -187,7 +187,7 @@ mod tests {
     const COMMITTED: Item = Item::Change(Event::Committed { by: 1 });
 
     #[test]
-    fn a_round_passes_when_everything_came_once_and_what_was_undone_is_declared() {
+    fn a_round_passes_if_all_changes_arrive_once_and_undone_ones_are_declared() {
         let mut report = Report::default();
         assert!(report.add(&round(&[1], &[WRITTEN, COMMITTED])));
         assert!(report.add(&round(&[], &[WRITTEN, COMMITTED, Item::Declared])));
@@ -203,7 +203,7 @@ mod tests {
     }
 
     #[test]
-    fn every_kind_of_fault_of_the_product_fails_the_run() {
+    fn every_kind_of_violation_fails_the_run() {
         let good = || round(&[1], &[WRITTEN, COMMITTED]);
         let earlier = Item::Change(Event::Committed { by: 9 << 40 });
         let stuck = Round {

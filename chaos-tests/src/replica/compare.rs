@@ -54,7 +54,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_lost_a_doubled_and_a_different_row_are_found() {
+    fn lost_duplicated_and_different_rows_are_found() {
         let content = |rows: [(&str, u64); 3]| {
             Content(rows.map(|(row, times)| (row.to_owned(), times)).into())
         };

@@ -197,7 +197,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn plans_are_executable_whatever_became_of_earlier_ones() {
+    fn plans_are_executable_whatever_the_outcome_of_earlier_plans() {
         let mut rng = StdRng::seed_from_u64(7);
         let mut planner = Planner::new(1);
         let (mut table, mut numbers) = (HashSet::new(), HashSet::new());
@@ -235,7 +235,7 @@ mod tests {
     }
 
     #[test]
-    fn a_text_depends_on_its_row_and_some_are_long() {
+    fn padding_is_deterministic_per_row_and_sometimes_long() {
         assert_eq!(pad(1, 2), pad(1, 2));
         assert_ne!(pad(1, 2), pad(2, 1));
         let long = (0..320).filter(|id| pad(1, *id).len() > 2_500).count();

@@ -98,7 +98,7 @@ fn a_lost_row_is_caught() {
 }
 
 #[test]
-fn a_transaction_that_comes_again_after_a_failover_is_caught() {
+fn a_transaction_repeated_after_a_failover_is_caught() {
     let mut run = Run::good();
     let (first, end) = (run.base.position(300, 0), run.base.position(400, 0));
     let again = run.base.log[first..end].to_vec();
@@ -117,7 +117,7 @@ fn the_same_rows_under_new_positions_are_caught() {
 }
 
 #[test]
-fn a_step_back_is_caught() {
+fn a_position_regression_is_caught() {
     let mut run = Run::good();
     run.base.step_back();
     assert!(run.must_fail_by("ordered/step_back").out_of_order > 0);
@@ -139,7 +139,7 @@ fn a_gap_is_caught() {
 }
 
 #[test]
-fn a_slot_beyond_what_the_consumer_has_is_caught() {
+fn a_slot_ahead_of_the_consumer_is_caught() {
     let mut run = Run::good();
     run.base.samples.push((401, 300));
     run.must_fail_by("confirmed/ahead_of_durable");
@@ -157,7 +157,7 @@ fn a_stream_that_ended_is_caught() {
 }
 
 #[test]
-fn a_pause_is_told_until_the_writers_ended() {
+fn pauses_are_measured_only_until_the_writers_stop() {
     let run = Run::good();
     let mut entries = run.entries();
     let load = entries
@@ -175,7 +175,7 @@ fn a_pause_is_told_until_the_writers_ended() {
 }
 
 #[test]
-fn a_run_that_proves_nothing_is_no_pass() {
+fn an_inconclusive_run_does_not_pass() {
     let mut followers = Run::good();
     followers.faults = vec!["kill n1 follower"; 3];
     followers.must_fail_by("sound/followers_struck");

@@ -163,13 +163,13 @@ fn good() -> (Vec<Step>, Vec<PlainRow>) {
 }
 
 #[test]
-fn a_good_stream_makes_the_table() {
+fn a_good_stream_reproduces_the_table() {
     let (steps, table) = good();
     assert_eq!(violation_kinds(&steps, &table), Vec::<String>::new());
 }
 
 #[test]
-fn changes_that_come_again_after_a_disconnect_are_no_finding() {
+fn redelivery_after_a_disconnect_is_not_a_violation() {
     let (steps, table) = good();
     // The node lost all acknowledgements, so everything is redelivered. Try every disconnect point.
     for cut in 1..=steps.len() {
@@ -197,7 +197,7 @@ fn changes_that_come_again_after_a_disconnect_are_no_finding() {
 }
 
 #[test]
-fn a_range_that_is_sent_back_comes_again_with_newer_rows() {
+fn a_requeued_range_may_be_redelivered_with_newer_rows() {
     let (mut steps, table) = good();
     let newer = existing(plain_row(2, 12, "two"));
     steps.extend([existing(plain_row(1, 11, "one")), newer]);
@@ -205,7 +205,7 @@ fn a_range_that_is_sent_back_comes_again_with_newer_rows() {
 }
 
 #[test]
-fn a_row_behind_a_newer_change_is_caught() {
+fn a_stale_row_after_a_newer_change_is_caught() {
     let (mut steps, table) = good();
     // Row 2 as it was before version 12.
     steps.push(existing(plain_row(2, 0, "two")));
@@ -225,7 +225,7 @@ fn a_row_that_comes_back_after_its_delete_is_caught() {
 }
 
 #[test]
-fn a_row_that_comes_back_under_the_key_it_was_moved_from_is_caught() {
+fn a_row_that_reappears_under_its_old_key_is_caught() {
     let (mut steps, table) = good();
     steps.push(existing(plain_row(3, 0, "three")));
     let found = violation_kinds(&steps, &table);
@@ -234,7 +234,7 @@ fn a_row_that_comes_back_under_the_key_it_was_moved_from_is_caught() {
 }
 
 #[test]
-fn a_change_behind_a_row_that_has_it_already_is_caught() {
+fn a_change_after_a_row_that_already_includes_it_is_caught() {
     let (mut steps, table) = good();
     // The dumped row already has version 12.
     steps.insert(5, existing(plain_row(2, 12, "two")));
@@ -250,7 +250,7 @@ fn a_moved_row_that_no_range_and_no_sweep_saw_is_caught() {
 }
 
 #[test]
-fn a_range_that_is_short_is_caught() {
+fn an_incomplete_range_is_caught() {
     let (mut steps, table) = good();
     // An earlier update of row 1 was delivered, so only its wide column is missing.
     steps.remove(1);
@@ -267,7 +267,7 @@ fn a_value_that_differs_in_one_byte_is_caught() {
 }
 
 #[test]
-fn a_row_for_a_uri_that_asked_for_nothing_is_caught() {
+fn a_row_for_a_uri_that_requested_no_dump_is_caught() {
     let steps = [
         update(plain_row(1, 11, "one")),
         existing(plain_row(1, 11, "one")),
@@ -291,7 +291,7 @@ fn a_row_of_a_table_that_was_not_asked_for_is_caught() {
 }
 
 #[test]
-fn rows_of_another_shape_than_the_changes_are_caught() {
+fn rows_whose_shape_differs_from_the_changes_are_caught() {
     let whole = plain_row(1, 20, "one");
     let mut text = whole.fields();
     text[3].value = Some(Value::Text("one".to_owned()));

@@ -56,7 +56,7 @@ fn a_row_of_a_rolled_back_transaction_is_caught() {
 }
 
 #[test]
-fn a_row_that_a_savepoint_took_back_is_caught() {
+fn a_row_rolled_back_to_a_savepoint_is_caught() {
     let mut story = SyntheticRun::good();
     let undone = story.journal[2].undone[0];
     commit(&mut story.log, 700, vec![change(3, undone)]);
@@ -72,7 +72,7 @@ fn a_row_that_nobody_wrote_is_caught() {
 }
 
 #[test]
-fn an_unknown_transaction_may_be_absent_but_not_half_there() {
+fn a_transaction_with_an_unknown_outcome_may_be_absent_but_not_partial() {
     let mut absent = SyntheticRun::good();
     absent.log.retain(|at| at.0 != 500);
     absent.consumer.retain(
@@ -121,7 +121,7 @@ fn transactions_in_the_wrong_order_are_caught() {
 }
 
 #[test]
-fn a_consumer_that_is_taken_back_within_a_session_is_caught() {
+fn a_position_regression_within_a_consumer_session_is_caught() {
     let mut story = SyntheticRun::good();
     let place = at_consumer(2, 200, 1);
     let item = change(1, story.journal[0].kept[0]);
@@ -155,7 +155,7 @@ fn a_transaction_without_its_commit_is_caught() {
 }
 
 #[test]
-fn a_hole_in_a_transaction_is_caught() {
+fn a_missing_entry_in_a_transaction_is_caught() {
     let mut story = SyntheticRun::good();
     let at = story.position(400, 1);
     story.log.remove(at);
@@ -212,7 +212,7 @@ fn a_redelivery_needs_a_cause() {
 }
 
 #[test]
-fn a_settled_ack_must_not_be_forgotten() {
+fn a_redelivery_long_after_its_ack_is_caught() {
     let mut story = SyntheticRun::good();
     let is_second = |event: &Event| matches!(event, Event::Opened { session: 2, .. });
     let opened = story.consumer.iter().position(is_second).unwrap();
@@ -227,7 +227,7 @@ fn a_settled_ack_must_not_be_forgotten() {
 }
 
 #[test]
-fn a_silence_settles_no_ack() {
+fn idle_time_alone_does_not_make_an_ack_count_as_durable() {
     let story = SyntheticRun::good();
     // Only one row followed the redelivered one, six seconds later.
     let entries = spaced(story.events(), 3_000_000);
@@ -246,7 +246,7 @@ fn a_slot_that_is_ahead_of_the_log_is_caught() {
 }
 
 #[test]
-fn a_run_that_proves_nothing_is_no_pass() {
+fn an_inconclusive_run_does_not_pass() {
     let mut idle = SyntheticRun::good();
     idle.load.rows = 0;
     idle.must_fail_by("sound/too_little_load");
@@ -265,7 +265,7 @@ fn a_run_that_proves_nothing_is_no_pass() {
 }
 
 #[test]
-fn a_stored_run_is_judged_as_the_fresh_one_was() {
+fn a_stored_run_gets_the_same_result_as_the_live_run() {
     let mut story = SyntheticRun::good();
     story.log.retain(|at| at.0 != 300);
     let dir = tempfile::tempdir().unwrap();

@@ -103,7 +103,7 @@ async fn script(mut call: Call, responses: watch::Sender<Vec<RecordedAck>>) {
 }
 
 #[tokio::test]
-async fn the_consumer_echoes_sends_back_and_comes_back_with_its_copy() {
+async fn the_consumer_echoes_checkpoints_requeues_and_reconnects_with_its_copy() {
     let (noted, mut responses) = watch::channel(Vec::new());
     let gateway = Gateway::start(move |call| script(call, noted.clone())).await;
     let mut answered = async |count| {

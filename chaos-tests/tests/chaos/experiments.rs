@@ -70,7 +70,7 @@ fn run_with_bug(bug: &str, seed: u64, code: i32) -> Value {
 }
 
 #[test]
-fn five_kills_under_load_lose_nothing_and_double_nothing() {
+fn five_kills_under_load_lose_and_duplicate_nothing() {
     let verdict = passes(
         "run --scenario kill-node --kills 5 --seconds-between 0.2-1.5 --rate 1000 --min-rate 150 --large 5000",
     );
@@ -82,7 +82,7 @@ fn five_kills_under_load_lose_nothing_and_double_nothing() {
 
 /// Two of the three nodes get faults in turn, one fault of each kind.
 #[test]
-fn a_stream_has_everything_once_while_the_other_nodes_are_struck() {
+fn a_stream_delivers_everything_once_while_other_nodes_fail() {
     let verdict = passes(
         "cluster --kills 4 --seed 11 --rate 150 --min-rate 20 --large 1000 --seconds-between 0.3-1",
     );
@@ -98,7 +98,7 @@ fn a_stream_has_everything_once_while_the_other_nodes_are_struck() {
 
 /// Omits the faults that restart a broker.
 #[test]
-fn a_topic_has_everything_once_while_its_writer_and_its_readers_are_struck() {
+fn a_topic_has_everything_once_while_its_writer_and_readers_fail() {
     if !pgcapture_harness::Pulsar::is_installed().unwrap() {
         return;
     }
@@ -127,7 +127,7 @@ fn copies_built_from_the_stream_alone_equal_the_table_after_kills() {
 }
 
 #[test]
-fn a_copy_from_two_followers_equals_the_table_that_was_rewritten_meanwhile() {
+fn a_copy_from_two_dump_sources_equals_the_concurrently_rewritten_table() {
     let verdict = passes(
         "dump --followers 2 --rows 15000 --kills 1 --pace 6000 --seconds-between 0.2-0.8
             --rate 300 --min-rate 30 --within 240",
@@ -136,7 +136,7 @@ fn a_copy_from_two_followers_equals_the_table_that_was_rewritten_meanwhile() {
 }
 
 #[test]
-fn a_server_that_breaks_under_load_loses_nothing_and_doubles_nothing() {
+fn server_faults_under_load_lose_and_duplicate_nothing() {
     let verdict = passes("postgres --minutes 0.2 --faults restart-immediate,end-walsender,refuse");
     assert_eq!(verdict["findings"], json!([]));
     assert!(verdict["arrived"].as_u64() > Some(500));
@@ -152,7 +152,7 @@ fn a_replica_equals_its_source_after_faults_in_copy_and_apply() {
 }
 
 #[test]
-fn a_right_node_passes() {
+fn a_correct_node_passes() {
     let verdict = run_with_bug("", 1, 0);
     assert_eq!(verdict["kills"], 4);
     assert_eq!(verdict["committed"], verdict["delivered"]);

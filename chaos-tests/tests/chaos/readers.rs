@@ -89,7 +89,7 @@ async fn start() -> (Gateway, Arc<Recorder>, NamedTempFile) {
 }
 
 #[tokio::test]
-async fn the_consumer_comes_back_until_it_has_everything() {
+async fn the_consumer_reconnects_until_it_has_everything() {
     let (gateway, recorder, file) = start().await;
     let manner = Recording::of_rows(&recorder);
     let mut consumer = Consumer::start(gateway.address.clone(), "shop/checker", manner);

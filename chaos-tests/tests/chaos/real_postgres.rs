@@ -14,7 +14,7 @@ use pgcapture_harness::{Server, Session, Stop, until};
 const COMMITTED: &str = "SELECT count(*) FROM witness.committed";
 
 #[tokio::test]
-async fn writers_journal_what_the_server_has_after_crashes() {
+async fn the_writer_journal_matches_the_server_after_crashes() {
     let dir = tempfile::tempdir().unwrap();
     let mut server = Server::start().await.unwrap();
     server.sql(CREATE).await.unwrap();
@@ -62,7 +62,7 @@ async fn grown_beyond(server: &Server, wanted: u64) -> u64 {
 }
 
 #[tokio::test]
-async fn a_dropped_server_is_gone() {
+async fn dropping_a_server_stops_its_process() {
     let server = Server::start().await.unwrap();
     let id = server.process().unwrap();
     let url = server.url("postgres");

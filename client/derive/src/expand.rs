@@ -132,7 +132,7 @@ mod tests {
     }
 
     #[test]
-    fn a_struct_without_table_is_told_how_to_name_it() {
+    fn a_missing_table_attribute_error_shows_how_to_set_it() {
         let text = mistake(parse_quote! { struct Order { id: i64 } });
         assert_eq!(
             text,
@@ -152,7 +152,7 @@ mod tests {
     }
 
     #[test]
-    fn unknown_attributes_are_answered_with_the_known_ones() {
+    fn an_unknown_attribute_error_lists_the_known_attributes() {
         let text = mistake(parse_quote! {
             #[pgcapture(table = "o")]
             struct Order { #[pgcapture(jsn)] id: i64 }
@@ -166,7 +166,7 @@ mod tests {
     }
 
     #[test]
-    fn contradictions_and_bad_names_are_refused() {
+    fn conflicting_attributes_and_invalid_names_are_rejected() {
         let text = mistake(parse_quote! { #[pgcapture(table = "a.b.c")] struct Order { id: i64 } });
         assert!(text.starts_with("a table is written"), "{text}");
         let text = mistake(parse_quote! {
@@ -185,7 +185,7 @@ mod tests {
     }
 
     #[test]
-    fn column_names_follow_the_rule_and_raw_identifiers_lose_their_mark() {
+    fn column_names_follow_rename_all_and_drop_the_raw_identifier_prefix() {
         let input = parse_quote! {
             #[pgcapture(table = "o", rename_all = "camelCase")]
             struct Order { r#type: i64, unit_price: i64 }

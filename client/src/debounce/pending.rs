@@ -260,7 +260,7 @@ mod tests {
     }
 
     #[test]
-    fn changes_of_a_key_wait_while_it_is_worked_on() {
+    fn changes_of_a_key_wait_while_the_key_is_in_flight() {
         let start = Instant::now();
         let mut pending = Pending::new(INTERVAL);
         pending.add("a", vec![1], start);
@@ -272,7 +272,7 @@ mod tests {
     }
 
     #[test]
-    fn what_comes_back_is_merged_with_what_came_since_and_waits_an_interval() {
+    fn a_requeued_group_is_merged_with_newer_changes_and_waits_an_interval() {
         let start = Instant::now();
         let mut pending = Pending::new(INTERVAL);
         pending.add("a", vec![1], start);
@@ -292,7 +292,7 @@ mod tests {
     }
 
     #[test]
-    fn what_cannot_be_merged_follows_as_soon_as_the_first_was_answered() {
+    fn an_unmergeable_group_is_due_as_soon_as_the_previous_one_completes() {
         let start = Instant::now();
         let mut pending = Pending::new(INTERVAL);
         for number in [1, 101, 2, 201, 102] {

@@ -232,7 +232,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn zeros_and_empty_texts_are_nothing() {
+    fn zeros_and_empty_strings_map_to_none() {
         let progress = DumpProgress::from(Dump {
             state: "active".to_owned(),
             progress: Some(Told::default()),
@@ -244,7 +244,7 @@ mod tests {
     }
 
     #[test]
-    fn a_state_of_a_later_version_is_not_taken_for_an_end() {
+    fn an_unknown_state_is_not_terminal() {
         let state = DumpState::read("hibernating");
         assert_eq!(state, DumpState::Unknown);
         assert!(!state.has_ended());

@@ -173,7 +173,7 @@ mod tests {
     }
 
     #[test]
-    fn acknowledgements_in_order_become_one_at_the_end_of_the_batch() {
+    fn in_order_acks_are_combined_at_the_end_of_the_batch() {
         let mut line = line_of(3);
         assert!(acknowledge(&mut line, 0, false).is_empty());
         assert!(acknowledge(&mut line, 1, false).is_empty());
@@ -181,7 +181,7 @@ mod tests {
     }
 
     #[test]
-    fn a_cumulative_acknowledgement_never_passes_an_unanswered_change() {
+    fn a_cumulative_ack_never_passes_an_unacknowledged_change() {
         let mut line = line_of(4);
         assert!(acknowledge(&mut line, 0, false).is_empty());
         assert_eq!(acknowledge(&mut line, 2, false), [(0, true), (2, false)]);
@@ -189,7 +189,7 @@ mod tests {
     }
 
     #[test]
-    fn what_came_before_its_turn_is_joined_once_all_before_it_came() {
+    fn early_acks_are_combined_once_all_earlier_acks_arrive() {
         let mut line = line_of(6);
         assert_eq!(acknowledge(&mut line, 3, true), [(3, false)]);
         assert_eq!(acknowledge(&mut line, 1, false), [(1, false)]);
@@ -201,7 +201,7 @@ mod tests {
     }
 
     #[test]
-    fn a_change_without_an_answer_is_waited_for_with_bounded_memory() {
+    fn waiting_for_an_unacknowledged_change_uses_bounded_memory() {
         let count = u32::try_from(EARLY_ACKS_MAX).unwrap() + 3;
         let mut line = line_of(count);
         for seq in 1..count {
@@ -212,7 +212,7 @@ mod tests {
     }
 
     #[test]
-    fn after_a_negative_one_each_goes_for_itself() {
+    fn after_a_nack_each_ack_is_sent_individually() {
         let mut line = line_of(4);
         assert!(acknowledge(&mut line, 0, false).is_empty());
         assert_eq!(sent([line.disable(), None]), [(0, true)]);
@@ -221,7 +221,7 @@ mod tests {
     }
 
     #[test]
-    fn repeated_changes_break_the_line() {
+    fn a_redelivered_change_stops_ack_combining() {
         let mut line = line_of(3);
         line.deliver(&at(1));
         assert_eq!(acknowledge(&mut line, 0, false), [(0, false)]);
@@ -248,7 +248,7 @@ mod tests {
     }
 
     #[test]
-    fn rows_without_a_place_go_one_by_one_and_changes_around_them_are_joined() {
+    fn rows_without_a_position_are_acked_singly_and_nearby_changes_combined() {
         let rows = [existing(&[]), existing(&[])];
         let messages = [&[at(0), at(1)][..], &rows, &[at(2), at(3)]].concat();
         let expected = [(1, true), (9, false), (9, false), (3, true)];
@@ -256,7 +256,7 @@ mod tests {
     }
 
     #[test]
-    fn rows_with_a_place_are_joined_with_what_is_around_them() {
+    fn acks_of_rows_with_a_position_are_combined_with_their_neighbors() {
         let rows = [existing(&[0, 0, 0, 1]), existing(&[1])];
         let messages = [&[at(0)][..], &rows, &[at(2)]].concat();
         assert_eq!(acknowledged_in_order(&messages), [(2, true)]);
@@ -266,7 +266,7 @@ mod tests {
     /// The gateway only counts individual acknowledgements. A later cumulative one with a row's
     /// index is more precise.
     #[test]
-    fn rows_out_of_order_are_named_by_their_place_in_the_end() {
+    fn out_of_order_row_acks_end_in_a_cumulative_ack_by_position() {
         let rows = [existing(&[0, 0, 0, 1]), existing(&[0, 0, 0, 2]), at(0)];
         let mut line = AckCombiner::default();
         for message in &rows {
@@ -285,7 +285,7 @@ mod tests {
     }
 
     #[test]
-    fn rows_without_a_place_out_of_order_stay_single_and_changes_behind_them_are_joined() {
+    fn out_of_order_rows_without_a_position_are_acked_singly_and_changes_combined() {
         let messages = [existing(&[]), existing(&[]), at(0), at(1)];
         let mut line = AckCombiner::default();
         for message in &messages {
@@ -305,7 +305,7 @@ mod tests {
     }
 
     #[test]
-    fn a_change_behind_an_unanswered_existing_row_is_acknowledged_alone() {
+    fn a_change_after_an_unacknowledged_dump_row_is_acked_individually() {
         let messages = [at(0), existing(&[1]), at(1)];
         let mut line = AckCombiner::default();
         for message in &messages {

@@ -139,7 +139,7 @@ async fn exits_on_undecodable_value(folder: &Path, run: &str, (known, bytes): (T
 }
 
 #[test]
-fn the_page_shows_the_programs_as_they_are() {
+fn the_docs_page_matches_the_example_programs() {
     for (language, file) in [
         ("python", "python/consumer.py"),
         ("go", "go/main.go"),
@@ -184,7 +184,7 @@ async fn quickstart_consumer_in_go() {
 }
 
 #[tokio::test]
-async fn the_consumer_in_rust_ends_before_it_would_lose_something() {
+async fn the_rust_consumer_stops_before_it_would_lose_a_change() {
     let gateway = Gateway::start().await;
     let whole = |id| order(id).binary("status", 16_385, b"paid");
     gateway

@@ -259,7 +259,7 @@ impl TestedLines {
 }
 
 #[test]
-fn every_line_of_the_table_holds() {
+fn every_row_of_the_documented_type_table_decodes() {
     let mut seen = TestedLines::default();
     seen.numbers();
     seen.texts();
@@ -276,7 +276,7 @@ fn every_line_of_the_table_holds() {
 }
 
 #[test]
-fn what_does_not_fit_is_refused_and_never_guessed() {
+fn mismatched_types_are_rejected_and_never_guessed() {
     let rejected = |result: Result<String, ValueError>| result.unwrap_err().to_string();
     // A domain over an integer type must not decode as text or as a float.
     assert!(matches!(
@@ -366,7 +366,7 @@ where
 }
 
 #[test]
-fn a_value_in_text_form_is_the_same() {
+fn text_and_binary_values_decode_identically() {
     same::<i64>(23, "00011170", "70000");
     same::<f64>(701, "c002000000000000", "-2.25");
     same::<bool>(16, "01", "t");
@@ -402,7 +402,7 @@ fn a_value_in_text_form_is_the_same() {
 }
 
 #[test]
-fn arrays_and_ranges_in_text_form_are_the_same() {
+fn text_and_binary_arrays_and_ranges_decode_identically() {
     let with_null = "00000001000000010000001900000002000000010000000161ffffffff";
     same::<Vec<Option<String>>>(1009, with_null, "{a,NULL}");
     let odd = r#"{"a,\"}\\","NULL",""}"#;

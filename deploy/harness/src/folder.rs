@@ -192,7 +192,7 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn a_killed_harness_takes_its_processes_along() {
+    async fn a_killed_harness_terminates_its_processes() {
         let mut folder = Folder::new(None).unwrap();
         let mut process = sleeper(&folder);
         // Close the pipe, as the OS does when the test process dies. This test uses SIGTERM because
@@ -203,7 +203,7 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn an_orderly_end_leaves_them_to_their_owner() {
+    async fn a_normal_drop_leaves_the_processes_running() {
         let folder = Folder::new(None).unwrap();
         let mut process = sleeper(&folder);
         drop(folder);

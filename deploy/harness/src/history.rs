@@ -187,7 +187,7 @@ mod tests {
     }
 
     #[test]
-    fn the_table_holds_what_survived() {
+    fn the_table_holds_the_rows_of_surviving_transactions() {
         let written = [
             transaction(1, 1..4, &[], &[]),
             transaction(2, 4..4, &[1, 2], &[3]),
@@ -204,7 +204,7 @@ mod tests {
     }
 
     #[test]
-    fn a_server_that_has_what_it_refused_contradicts_itself() {
+    fn a_rejected_transaction_present_on_the_server_is_a_contradiction() {
         let mut rejected = transaction(1, 1..2, &[], &[]);
         rejected.outcome = Outcome::Rejected;
         let unknown = Transaction {

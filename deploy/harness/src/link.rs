@@ -234,7 +234,7 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn a_link_wanders_refuses_falls_silent_and_heals() {
+    async fn a_link_can_redirect_refuse_blackhole_and_recover() {
         let (first, _one) = name_server(1).await;
         let (second, _two) = name_server(2).await;
         let link = Link::to(first).unwrap();

@@ -91,7 +91,7 @@ mod tests {
     use super::*;
 
     #[tokio::test]
-    async fn a_port_refuses_until_somebody_listens_and_again_afterwards() {
+    async fn a_port_refuses_connections_except_while_a_listener_is_open() {
         let port = Port::reserve().unwrap();
         let connect = async || TcpStream::connect(("127.0.0.1", port.number())).await;
         for _ in 0..3 {

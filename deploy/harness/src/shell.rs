@@ -275,7 +275,7 @@ mod tests {
     use super::*;
 
     #[tokio::test]
-    async fn a_comment_says_how_a_command_must_end() -> Result<()> {
+    async fn a_trailing_comment_specifies_the_expected_command_result() -> Result<()> {
         let mut shell = Shell::new("/bin/sh")?;
         shell.set("WORD", "a word");
         let good = "

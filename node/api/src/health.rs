@@ -239,7 +239,7 @@ mod tests {
     }
 
     #[test]
-    fn all_is_well_when_every_part_is() {
+    fn the_cluster_is_healthy_when_every_component_is() {
         let view = health(&cluster(&["alive", "alive"]), &["following", "paused"]);
         assert!(view.healthy, "{view:?}");
         assert_eq!((view.slots_streaming, view.paused, view.slots), (1, 1, 2));
@@ -247,7 +247,7 @@ mod tests {
     }
 
     #[test]
-    fn what_survives_a_loss_counts_and_not_who_answers() {
+    fn failure_tolerance_counts_voters_rather_than_reachable_nodes() {
         let mut three = cluster(&["alive"; 3]);
         let view = health(&three, &[]);
         assert!(view.healthy && view.warnings.is_empty(), "{view:?}");
@@ -267,7 +267,7 @@ mod tests {
     }
 
     #[test]
-    fn a_source_whose_subscriptions_are_not_kept_is_not_healthy() {
+    fn a_source_whose_subscriptions_cannot_be_maintained_is_unhealthy() {
         let mut source = sources(&["following"]).sources.remove(0);
         let warning = |code: &str| Trouble {
             code: code.to_owned(),
@@ -279,7 +279,7 @@ mod tests {
     }
 
     #[test]
-    fn every_part_that_is_not_well_is_named() {
+    fn every_unhealthy_component_is_reported() {
         let view = health(&cluster(&["alive", "silent"]), &["blocked", "unreachable"]);
         assert_eq!(
             view.problems,

@@ -146,7 +146,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn values_are_counted_by_their_size() {
+    fn values_are_bucketed_by_magnitude() {
         let mut histogram = Histogram::<()>::new();
         assert_eq!(histogram.percentile_stats().p99, 0);
         for value in [0, 1, 2, 3, 4, u64::MAX] {
@@ -160,7 +160,7 @@ mod tests {
     }
 
     #[test]
-    fn one_is_small() {
+    fn a_histogram_takes_at_most_520_bytes() {
         assert!(size_of::<Histogram>() <= 520);
     }
 }

@@ -224,7 +224,7 @@ mod tests {
     }
 
     #[test]
-    fn variables_fill_in_what_is_not_said() {
+    fn environment_variables_fill_in_missing_parameters() {
         let variables = [
             ("PGHOST", "db"),
             ("PGPORT", "5433"),
@@ -248,7 +248,7 @@ mod tests {
     }
 
     #[test]
-    fn a_service_counts_more_than_variables_and_less_than_the_address() {
+    fn a_service_overrides_variables_and_the_address_overrides_the_service() {
         let home = tempfile::tempdir().unwrap();
         let text =
             "# mine\n[other]\nhost=no\n\n[shop]\nhost=db\nport = 5433\nuser=svc\n[last]\nhost=no";
@@ -272,7 +272,7 @@ mod tests {
     }
 
     #[test]
-    fn the_password_file_of_the_person_is_looked_into() {
+    fn the_users_password_file_is_read() {
         let home = tempfile::tempdir().unwrap();
         let file = home.path().join(".pgpass");
         fs::write(&file, "db:5432:*:u:p w\n").unwrap();

@@ -364,7 +364,7 @@ mod tests {
     }
 
     #[test]
-    fn a_token_leaves_this_machine_only_over_tls() {
+    fn a_token_is_sent_to_remote_hosts_only_over_tls() {
         for (endpoint, is_good) in [
             ("127.0.0.1:7700,localhost:7701,[::1]:7702", true),
             ("https://n1:7700", true),
@@ -400,7 +400,7 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn the_next_address_is_tried_and_all_failures_are_told() {
+    async fn the_next_address_is_tried_and_all_failures_are_reported() {
         // A bound socket refuses connections until it listens.
         let sockets = [(); 2].map(|()| tokio::net::TcpSocket::new_v4().unwrap());
         let [closed, open] = sockets.each_ref().map(|socket| {

@@ -221,7 +221,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_late_answer_is_told_from_a_node_that_is_away() {
+    fn a_timeout_is_distinguished_from_an_unreachable_node() {
         for late in [
             Status::cancelled("Timeout expired"),
             Status::deadline_exceeded(""),
@@ -239,7 +239,7 @@ mod tests {
     }
 
     #[test]
-    fn an_answer_without_a_reason_is_a_failure_with_one() {
+    fn a_status_without_a_message_still_gets_a_text_and_a_next_step() {
         for code in 1..=16 {
             let failure = Failure::from(Status::new(Code::from(code), ""));
             assert!(

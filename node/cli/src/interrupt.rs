@@ -59,7 +59,7 @@ mod tests {
     use super::*;
 
     #[tokio::test]
-    async fn what_comes_while_nobody_waits_is_heard() {
+    async fn a_signal_received_before_waiting_is_not_lost() {
         let mut interrupt = Interrupt::listen().unwrap();
         let mut other = Interrupt::listen().unwrap();
         for signal in [Signal::INT, Signal::TERM] {
@@ -72,7 +72,7 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn work_that_never_waits_for_it_is_ended() {
+    async fn work_that_never_checks_for_signals_is_interrupted() {
         let work = async {
             kill_process(getpid(), Signal::INT).unwrap();
             loop {

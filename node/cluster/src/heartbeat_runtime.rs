@@ -90,7 +90,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn it_works_while_every_other_thread_is_busy() {
+    fn the_runtime_makes_progress_while_every_other_thread_is_busy() {
         let vital = HeartbeatRuntime::start().unwrap();
         let others = runtime::Builder::new_current_thread().build().unwrap();
         others.block_on(async {
@@ -107,7 +107,7 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn what_runs_there_is_gone_when_it_is() {
+    async fn dropping_the_runtime_drops_its_tasks() {
         struct NotifyOnDrop(mpsc::Sender<()>);
         impl Drop for NotifyOnDrop {
             fn drop(&mut self) {

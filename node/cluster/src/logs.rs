@@ -595,7 +595,7 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn the_log_of_an_earlier_source_is_not_gone_on_from() {
+    async fn the_log_of_an_earlier_source_is_not_resumed() {
         let folder = tempfile::tempdir().unwrap();
         let logs = logs(folder.path(), EmbeddedLogOptions::default());
         let former = |newest| move |epoch| epoch <= Epoch(newest) && epoch != Epoch(0);
@@ -616,7 +616,7 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn a_log_that_is_of_no_use_leaves_the_disk() {
+    async fn an_obsolete_log_is_deleted_from_disk() {
         let folder = tempfile::tempdir().unwrap();
         let logs = logs(folder.path(), EmbeddedLogOptions::default());
         for (name, epoch) in [("audit", 9), ("shop", 3)] {
@@ -632,7 +632,7 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn a_log_that_takes_long_to_open_holds_up_no_other() {
+    async fn a_log_that_is_slow_to_open_blocks_no_other_log() {
         let folder = tempfile::tempdir().unwrap();
         let logs = logs(folder.path(), EmbeddedLogOptions::default());
         // Hold the lock, as an open on an unresponsive disk would.

@@ -138,7 +138,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_uri_and_its_subscription_are_the_same_thing() {
+    fn a_uri_round_trips_through_its_subscription_id() {
         for (uri, stream, consumer) in [
             ("orders", "orders", "orders"),
             ("orders/search", "orders", "search"),

@@ -50,7 +50,7 @@ mod tests {
     use crate::testing::{listening, refusing, silent};
 
     #[tokio::test]
-    async fn only_a_refusal_is_one() {
+    async fn only_a_refused_connection_is_classified_as_refused() {
         let most = Duration::from_secs(10);
         let (_listener, address) = listening();
         assert!(matches!(

@@ -128,7 +128,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_line_has_what_there_is_to_say() {
+    fn a_check_is_formatted_with_its_name_code_finding_and_next_step() {
         let (code, next) = (DISK_FULL.code, DISK_FULL.next);
         let check = Check::with_code(CheckSeverity::Error, &DISK_FULL, "no room")
             .with_name("source shop blocked");

@@ -52,7 +52,7 @@ mod tests {
     }
 
     #[test]
-    fn more_of_the_log_is_more_of_our_own_lines() {
+    fn the_debug_level_applies_only_to_pgcapture_crates() {
         with_level("debug", || {
             assert!(enabled!(target: "pgcapture_actors::log", Level::DEBUG));
             assert!(enabled!(target: "pgcapture_node", Level::DEBUG));

@@ -301,7 +301,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn only_what_is_about_certificates_is_distrust() {
+    fn only_certificate_errors_are_classified_as_certificate_rejections() {
         let alert = io::Error::other("received fatal alert: UnknownCA");
         let wrapped = tonic::Status::from_error(Box::new(alert));
         let output = certificate_rejection(&wrapped).unwrap();

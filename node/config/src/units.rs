@@ -261,7 +261,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn sizes_parse_as_written() {
+    fn valid_sizes_parse_and_invalid_sizes_are_rejected() {
         for (text, bytes) in [
             ("0B", 0),
             ("8GiB", 8 << 30),
@@ -287,7 +287,7 @@ mod tests {
     }
 
     #[test]
-    fn spans_parse_as_written() {
+    fn valid_durations_parse_and_invalid_durations_are_rejected() {
         for (text, millis) in [
             ("500ms", 500),
             ("30s", 30_000),
@@ -307,7 +307,7 @@ mod tests {
     }
 
     #[test]
-    fn percentages_are_parts_of_a_whole() {
+    fn a_percentage_must_be_from_1_to_100_with_a_percent_sign() {
         for (text, wanted) in [
             ("50%", Some(50)),
             ("100 %", Some(100)),
@@ -321,7 +321,7 @@ mod tests {
     }
 
     #[test]
-    fn what_is_printed_parses_to_the_same() {
+    fn sizes_and_durations_round_trip_through_text() {
         for size in [0, 1, 1_023, 1_024, 3 << 20, (1 << 30) + 1, 5 << 40] {
             assert_eq!(Size(size).to_string().parse(), Ok(Size(size)));
         }
@@ -332,7 +332,7 @@ mod tests {
     }
 
     #[test]
-    fn people_read_three_digits() {
+    fn human_readable_values_are_rounded_and_have_units() {
         assert_eq!(human_bytes(0), "0 B");
         assert_eq!(human_bytes(1_234), "1.2 KiB");
         assert_eq!(human_bytes(412 << 20), "412 MiB");
@@ -343,7 +343,7 @@ mod tests {
     }
 
     #[test]
-    fn rates_parse_as_written() {
+    fn valid_rates_parse_and_invalid_rates_are_rejected() {
         assert_eq!("50MiB/s".parse(), Ok(Rate(50 << 20)));
         assert_eq!("1GiB".parse(), Ok(Rate(1 << 30)));
         assert_eq!(Rate(50 << 20).to_string(), "50MiB/s");

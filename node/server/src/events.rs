@@ -175,7 +175,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn the_oldest_is_forgotten_first_and_order_is_kept() {
+    fn the_oldest_event_is_evicted_first_and_order_is_preserved() {
         let events = Events::default();
         for term in 0..=EVENTS_MAX as u64 {
             events.elected("n1", term);
@@ -187,7 +187,7 @@ mod tests {
     }
 
     #[test]
-    fn the_last_take_over_of_a_source_is_known() {
+    fn the_latest_failover_of_a_source_is_recorded() {
         let events = Events::default();
         assert_eq!(events.last_failover("shop"), None);
         for (from, millis) in [("n1", 900), ("n2", 400)] {

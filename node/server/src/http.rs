@@ -226,7 +226,7 @@ mod tests {
     use pgcapture_config::tls::Tls;
 
     #[tokio::test(start_paused = true)]
-    async fn samples_are_not_kept_until_somebody_asks_for_the_page() {
+    async fn histogram_samples_do_not_accumulate_between_scrapes() {
         install_metrics();
         let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
         let mut server = run(

@@ -158,7 +158,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_node_that_has_yet_to_report_neither_goes_nor_comes_back() {
+    fn a_node_that_has_not_reported_yet_causes_no_liveness_event() {
         let mut state = State::default();
         let node = Node {
             name: "n1".to_owned(),

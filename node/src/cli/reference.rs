@@ -232,7 +232,7 @@ mod tests {
     use crate::cli::Cli;
 
     #[test]
-    fn the_pages_of_the_reference_are_what_the_program_prints() {
+    fn the_reference_pages_match_the_generated_output() {
         let folder = Path::new(env!("CARGO_MANIFEST_DIR")).join("../docs/reference");
         for page in Page::value_variants() {
             let name = format!("{page:?}.md").to_lowercase();

@@ -58,7 +58,7 @@ fn parse_error(line: &str) -> Option<String> {
 }
 
 #[test]
-fn the_next_step_of_every_code_can_be_typed() {
+fn commands_in_the_next_step_of_every_error_code_parse() {
     let lines = codes::all().flat_map(|known| {
         let lines = commands(known.next).into_iter();
         lines.map(|line| (known.code, line))
@@ -70,7 +70,7 @@ fn the_next_step_of_every_code_can_be_typed() {
 }
 
 #[test]
-fn the_commands_of_the_pages_can_be_typed() {
+fn commands_in_the_docs_parse() {
     let pages = [
         include_str!("../../../README.md"),
         include_str!("../../../docs/cluster.md"),
@@ -117,7 +117,7 @@ fn filled(text: &str) -> String {
 }
 
 #[test]
-fn a_command_that_the_program_names_while_it_runs_can_be_typed() {
+fn commands_in_runtime_messages_parse() {
     let literals = texts::literals();
     assert!(literals.len() > 1_000, "{}", literals.len());
     let mistakes = literals.iter().flat_map(|literal| {
@@ -130,7 +130,7 @@ fn a_command_that_the_program_names_while_it_runs_can_be_typed() {
 }
 
 #[test]
-fn every_metric_that_is_counted_is_explained() {
+fn every_recorded_metric_is_documented() {
     let calls = ["counter!(", "counter(", "gauge!(", "gauge(", "histogram!("];
     let literals = texts::literals().into_iter();
     let counted = literals.filter(|literal| {
@@ -172,7 +172,7 @@ fn open_statement(text: &str) -> Option<String> {
 }
 
 #[test]
-fn a_statement_that_is_told_can_be_pasted() {
+fn suggested_sql_statements_can_be_pasted() {
     let known = codes::all().map(|known| (known.code.to_owned(), known.next.to_owned()));
     let literals = texts::literals().into_iter();
     let reported = literals.filter(|literal| {

@@ -19,7 +19,7 @@ use crate::{
 };
 
 #[tokio::test(flavor = "multi_thread")]
-async fn who_speaks_otherwise_than_the_node_is_told_so() -> Result<()> {
+async fn a_tls_mismatch_between_client_and_node_is_reported() -> Result<()> {
     let certs = create_ca().await?;
     let flags = flags(&certs, "operator", &certs);
     let block = issue(&certs, "n1").await?;
@@ -56,7 +56,7 @@ async fn who_speaks_otherwise_than_the_node_is_told_so() -> Result<()> {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn roles_hold_and_end_while_the_node_runs() -> Result<()> {
+async fn roles_are_enforced_and_revoked_without_a_restart() -> Result<()> {
     let certs = create_ca().await?;
     certs
         .run("cert issue search --client --dir $FOLDER")
@@ -99,7 +99,7 @@ async fn roles_hold_and_end_while_the_node_runs() -> Result<()> {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_new_certificate_is_taken_up_without_a_restart() -> Result<()> {
+async fn a_new_certificate_is_loaded_without_a_restart() -> Result<()> {
     let certs = create_ca().await?;
     let issue = "cert issue n1 --host localhost --force --dir $FOLDER --days";
     let block = certs.run(&format!("{issue} 100")).await?.stdout;
@@ -122,7 +122,7 @@ async fn a_new_certificate_is_taken_up_without_a_restart() -> Result<()> {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn strangers_learn_only_whether_the_node_is_ready() -> Result<()> {
+async fn unauthenticated_clients_see_only_readiness() -> Result<()> {
     let certs = create_ca().await?;
     let block = issue(&certs, "n1").await?;
     let auth = format!("{block}[auth]\ntoken = \"file:$FOLDER/token\"");

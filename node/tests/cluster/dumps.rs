@@ -7,7 +7,7 @@ use super::dump_fixture::{DumpFixture, LIMITS, PARALLEL, TABLE_COUNT};
 use crate::{PROGRAM, support::assertions::has_metrics};
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_dump_outlives_a_node_that_reads_and_a_new_node_takes_its_part() -> Result<()> {
+async fn a_dump_survives_the_loss_of_a_reading_node_and_uses_a_new_node() -> Result<()> {
     let mut work = DumpFixture::start().await?;
     let (leader, victim) = (work.leader, 3 - work.leader - work.consumer_node);
     work.until_read_by(victim).await?;
@@ -32,7 +32,7 @@ async fn a_dump_outlives_a_node_that_reads_and_a_new_node_takes_its_part() -> Re
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_dump_goes_on_at_the_next_leader() -> Result<()> {
+async fn a_dump_continues_under_the_next_leader() -> Result<()> {
     let mut work = DumpFixture::start().await?;
     let leader = work.leader;
     work.take_some(TABLE_COUNT / 4).await?;

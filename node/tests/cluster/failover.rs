@@ -16,7 +16,7 @@ use crate::support::{
 };
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_stream_on_another_node_goes_on_when_owners_die() -> Result<()> {
+async fn a_stream_on_another_node_continues_when_source_owners_are_killed() -> Result<()> {
     let (mut cluster, _, reader) = captured("").await?;
     let mut consumer = cluster.node(reader).join("shop", &[]).await?;
     let mut writer = Numbers::start(&cluster.server.url("postgres"));
@@ -41,7 +41,7 @@ async fn a_stream_on_another_node_goes_on_when_owners_die() -> Result<()> {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_cluster_that_loses_the_node_with_the_source_loses_and_doubles_nothing() -> Result<()> {
+async fn losing_the_source_owner_causes_no_loss_or_duplicates() -> Result<()> {
     let mut cluster = three().await?;
     Writer::create_tables(&cluster.server).await?;
     cluster.captures("", "").await?;
@@ -58,7 +58,7 @@ async fn a_cluster_that_loses_the_node_with_the_source_loses_and_doubles_nothing
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_source_that_goes_to_another_node_is_added_as_soon_as_that_node_reads_it() -> Result<()> {
+async fn source_add_returns_once_a_remote_owner_starts_reading() -> Result<()> {
     // The command waits only five seconds for the owner to start reading.
     let memory = memory()?;
     let cluster = three_within(&memory).await?;
@@ -112,8 +112,7 @@ async fn gather_and_spread(node: &Node) -> Result<()> {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_consumer_can_be_shown_moved_and_removed_when_the_node_that_kept_it_is_gone() -> Result<()>
-{
+async fn a_consumer_can_be_shown_moved_and_removed_while_its_owner_is_down() -> Result<()> {
     let (mut cluster, owner, home) = captured("").await?;
     let asked = 3 - owner - home;
     let mut writer = Numbers::start(&cluster.server.url("postgres"));
@@ -145,7 +144,7 @@ async fn a_consumer_can_be_shown_moved_and_removed_when_the_node_that_kept_it_is
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_source_leaves_a_node_that_stops_before_the_node_is_gone() -> Result<()> {
+async fn a_source_is_handed_over_before_its_owner_finishes_shutdown() -> Result<()> {
     let (mut cluster, owner, reader) = captured("").await?;
     let mut consumer = cluster.node(reader).join("shop", &[]).await?;
     let mut writer = Numbers::start(&cluster.server.url("postgres"));
@@ -168,7 +167,7 @@ async fn lose(cluster: &mut Cluster, owner: usize, asked: usize) -> Result<()> {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_consumer_that_went_back_halts_no_next_owner_and_is_told_what_is_left() -> Result<()> {
+async fn a_rewound_consumer_does_not_halt_the_next_owner_and_learns_what_remains() -> Result<()> {
     let (mut cluster, owner, reader) = captured("").await?;
     let mut consumer = cluster.node(reader).join("shop", &[]).await?;
     for number in 1..=9 {
@@ -219,7 +218,7 @@ pub(crate) const SLOT_HAS_ADVANCED: &str =
     "SELECT confirmed_flush_lsn >= pg_current_wal_lsn() - 4000000 FROM pg_replication_slots";
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_budget_that_spills_frees_the_source_and_a_slow_consumer_is_told_of_it() -> Result<()> {
+async fn the_spill_policy_advances_the_slot_and_notifies_a_slow_consumer() -> Result<()> {
     let (mut cluster, owner, reader) = captured(SPILLS).await?;
     let gaps = [("Gaps", true.into())];
     let mut slow = cluster.node(reader).join("shop/slow", &gaps).await?;
@@ -246,7 +245,7 @@ async fn a_budget_that_spills_frees_the_source_and_a_slow_consumer_is_told_of_it
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_node_that_was_told_other_peers_is_warned() -> Result<()> {
+async fn a_node_with_a_different_peer_list_logs_a_warning() -> Result<()> {
     let mut cluster = three().await?;
     let node = &mut cluster.nodes[2];
     let log = node.stop().await?;

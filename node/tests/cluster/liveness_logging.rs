@@ -15,7 +15,7 @@ fn is_liveness_line(line: &str) -> bool {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_dead_neighbour_costs_two_lines() -> Result<()> {
+async fn a_peer_outage_logs_two_lines() -> Result<()> {
     let mut cluster = three().await?;
     // After this, the messages that a cluster logs only once have been logged.
     until_protocol(cluster.node(0), formats::PROTOCOL).await?;

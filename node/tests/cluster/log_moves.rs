@@ -32,7 +32,7 @@ async fn move_to(node: &Node, log: &str) -> Result<()> {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_log_goes_to_a_topic_and_back_under_load() -> Result<()> {
+async fn a_change_log_moves_to_a_topic_and_back_under_load() -> Result<()> {
     let Some(pulsar) = Pulsar::shared().await? else {
         return Ok(());
     };
@@ -122,7 +122,7 @@ async fn begin_move(owner: &Node, log: &str, step: &str) -> Result<Running> {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_consumer_that_is_behind_outlives_moves_and_their_owners() -> Result<()> {
+async fn a_lagging_consumer_survives_change_log_moves_and_owner_failures() -> Result<()> {
     let Some(pulsar) = Pulsar::shared().await? else {
         return Ok(());
     };

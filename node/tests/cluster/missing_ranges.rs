@@ -40,7 +40,7 @@ async fn accept_gap(cluster: &Cluster, node: &Node) -> Result<()> {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn what_lies_before_an_accepted_gap_comes_when_its_node_is_back() -> Result<()> {
+async fn changes_before_an_accepted_gap_are_delivered_when_their_node_returns() -> Result<()> {
     let (mut cluster, owner, reader) = left_behind("").await?;
     let gaps = [("Gaps", true.into())];
     let mut current = cluster.node(reader).join("shop", &[]).await?;
@@ -69,7 +69,8 @@ async fn what_lies_before_an_accepted_gap_comes_when_its_node_is_back() -> Resul
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn what_the_slot_was_let_go_of_comes_when_its_node_is_back() -> Result<()> {
+async fn changes_before_a_forced_slot_advance_are_delivered_when_their_node_returns() -> Result<()>
+{
     let (mut cluster, owner, reader) = left_behind(SPILLS).await?;
     let insert = "INSERT INTO t SELECT i, repeat('x', 1000) FROM generate_series(2, 12001) i";
     cluster.server.sql(insert).await?;

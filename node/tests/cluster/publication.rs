@@ -13,7 +13,7 @@ pub(crate) async fn wait_for_state(node: &Node, state: &str) -> Result<Value> {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_publication_remade_while_its_source_moves_is_a_declared_gap() -> Result<()> {
+async fn a_publication_recreated_while_its_source_moves_is_a_declared_gap() -> Result<()> {
     let (cluster, first, second) = captured("").await?;
     let (server, third) = (&cluster.server, 3 - first - second);
     let asked = cluster.node(third);

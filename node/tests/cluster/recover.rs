@@ -36,7 +36,7 @@ async fn check_state(node: &Node) -> Result<()> {
 const HEALTHY: &str = "cluster health --until healthy --timeout 50s";
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_survivor_goes_on_and_others_join_it() -> Result<()> {
+async fn a_surviving_node_recovers_the_cluster_and_other_nodes_join_it() -> Result<()> {
     let (mut cluster, ..) = captured("").await?;
     cluster.node(2).run(HEALTHY).await?;
     // The survivor owned the source earlier, so its change log ends at that point.
@@ -106,7 +106,7 @@ async fn a_survivor_goes_on_and_others_join_it() -> Result<()> {
 }
 
 #[tokio::test]
-async fn what_is_no_survivor_is_refused() -> Result<()> {
+async fn recovery_is_rejected_on_an_empty_or_standalone_node() -> Result<()> {
     let mut node = Node::setup(PROGRAM).create()?;
     node.run("cluster recover -c $CONFIG --yes # 4: PGC-R16")
         .await?;

@@ -46,7 +46,7 @@ async fn reopen(node: &Node, uri: &str) -> Result<i64> {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_consumer_that_reopens_while_its_home_stops_is_served_soon() -> Result<()> {
+async fn a_consumer_that_reconnects_during_owner_shutdown_is_served_promptly() -> Result<()> {
     let (mut cluster, ..) = captured("").await?;
     let writer = Numbers::start(&cluster.server.url("postgres"));
     for round in 0..ROUNDS {

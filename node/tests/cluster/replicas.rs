@@ -6,7 +6,7 @@ use pgcapture_harness::{Numbers, Result, Server};
 use crate::support::clusters::captured;
 
 #[tokio::test(flavor = "multi_thread")]
-async fn the_next_owner_goes_on_where_the_replica_is() -> Result<()> {
+async fn the_next_owner_resumes_from_the_replicas_position() -> Result<()> {
     let (mut cluster, owner, other) = captured("").await?;
     let replica = Server::start().await?;
     let url = replica.url("postgres");

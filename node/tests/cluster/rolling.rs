@@ -85,7 +85,7 @@ async fn all_read_to(readers: &mut [Reader], last: i64) -> Result<()> {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn nodes_restarted_one_by_one_lose_nothing_and_double_nothing() -> Result<()> {
+async fn a_rolling_restart_causes_no_loss_or_duplicates() -> Result<()> {
     // A stopping node waits only three seconds for its source to be reassigned.
     let memory = memory()?;
     let (mut cluster, ..) = captured_within(&memory).await?;

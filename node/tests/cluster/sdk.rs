@@ -39,7 +39,7 @@ async fn connected_to(index: usize) -> Result<(Cluster, RawEvents)> {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_consumer_goes_on_at_another_node_when_its_own_is_killed() -> Result<()> {
+async fn a_consumer_fails_over_when_its_node_is_killed() -> Result<()> {
     let (mut cluster, mut events) = connected_to(1).await?;
     let mut writer = Numbers::start(&cluster.server.url("postgres"));
     let mut seen = 0;
@@ -55,7 +55,7 @@ async fn a_consumer_goes_on_at_another_node_when_its_own_is_killed() -> Result<(
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_consumer_follows_when_its_node_drains() -> Result<()> {
+async fn a_consumer_fails_over_when_its_node_drains() -> Result<()> {
     let (mut cluster, mut events) = connected_to(0).await?;
     let mut writer = Numbers::start(&cluster.server.url("postgres"));
     let mut seen = 0;
@@ -72,7 +72,7 @@ async fn a_consumer_follows_when_its_node_drains() -> Result<()> {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn commands_and_tail_take_the_next_node() -> Result<()> {
+async fn commands_and_tail_fail_over_to_the_next_endpoint() -> Result<()> {
     let (mut cluster, ..) = captured("").await?;
     let all: Vec<_> = cluster.nodes.iter().map(|node| node.address()).collect();
     let mut writer = Numbers::start(&cluster.server.url("postgres"));

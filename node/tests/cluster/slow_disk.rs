@@ -17,7 +17,7 @@ const TIMES: usize = 6;
 const ELECTIONS_MAX: u64 = 2;
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_slow_disk_of_the_leader_causes_no_storm_of_elections() -> Result<()> {
+async fn a_slow_leader_disk_causes_no_election_storm() -> Result<()> {
     let syncs = [SyncFaults::new()?, SyncFaults::new()?, SyncFaults::new()?];
     // Use an in-memory directory so that syncs take only the injected delay.
     let memory = memory()?;

@@ -6,7 +6,7 @@ use tonic::Code;
 use crate::support::{assertions::until_runs, clusters::node_without_peer};
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_node_without_its_cluster_says_what_it_waits_for() -> Result<()> {
+async fn a_starting_node_reports_the_peer_it_is_waiting_for() -> Result<()> {
     let (node, other) = node_without_peer()?;
     let waits = format!(
         "node n1 is starting and is waiting for {} to respond",

@@ -36,7 +36,7 @@ const STEPS: [(&str, (Fault, Fault)); 6] = [
 
 #[tokio::test(flavor = "multi_thread")]
 #[cfg_attr(not(debug_assertions), ignore = "release builds have no failpoints")]
-async fn a_topic_has_everything_once_wherever_a_take_over_stops() -> Result<()> {
+async fn an_interrupted_topic_takeover_causes_no_loss_or_duplicates() -> Result<()> {
     let Some(pulsar) = Pulsar::shared().await? else {
         return Ok(());
     };

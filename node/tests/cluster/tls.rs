@@ -69,7 +69,7 @@ fn mode(file: &Path) -> Result<u32> {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn files_are_made_as_they_must_be_and_never_replaced_by_accident() -> Result<()> {
+async fn certificate_files_are_created_correctly_and_overwritten_only_with_force() -> Result<()> {
     let certs = create_ca().await?;
     let key = certs.file("ca.key");
     assert_eq!(mode(&key)?, 0o600);
@@ -121,7 +121,7 @@ async fn captures(cluster: &Cluster) -> Result<()> {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn nodes_and_clients_know_each_other_by_their_authority() -> Result<()> {
+async fn nodes_and_clients_authenticate_each_other_by_their_ca() -> Result<()> {
     let (certs, others) = tokio::try_join!(create_ca(), create_ca())?;
     let mut setups = Vec::new();
     for name in ["n1", "n2", "n3"] {

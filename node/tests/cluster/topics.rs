@@ -73,7 +73,7 @@ async fn a_topic_outlives_the_nodes_that_write_it() -> Result<()> {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_broker_that_dies_costs_a_pause() -> Result<()> {
+async fn capture_resumes_after_a_broker_is_killed() -> Result<()> {
     let Some(mut pulsar) = Pulsar::start().await? else {
         return Ok(());
     };
@@ -136,7 +136,7 @@ async fn a_failover_of_postgresql_is_declared_in_the_topic() -> Result<()> {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_dry_run_tells_of_policies_that_lose_and_of_another_writer() -> Result<()> {
+async fn a_dry_run_reports_lossy_topic_policies_and_another_writer() -> Result<()> {
     let Some(pulsar) = Pulsar::shared().await? else {
         return Ok(());
     };
@@ -174,7 +174,7 @@ fn with_admin_api(pulsar: &Pulsar) -> NodeSetup {
 
 /// Dumps read from a dump source regardless of the change log backend.
 #[tokio::test(flavor = "multi_thread")]
-async fn existing_rows_join_a_stream_from_a_topic() -> Result<()> {
+async fn a_dump_works_for_a_stream_stored_in_a_topic() -> Result<()> {
     let Some(pulsar) = Pulsar::shared().await? else {
         return Ok(());
     };
@@ -205,7 +205,7 @@ async fn existing_rows_join_a_stream_from_a_topic() -> Result<()> {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn what_stands_against_a_topic_is_said_before_anything_is_made() -> Result<()> {
+async fn an_unusable_topic_is_rejected_before_anything_is_created() -> Result<()> {
     let Some(pulsar) = Pulsar::shared().await? else {
         return Ok(());
     };
@@ -230,7 +230,7 @@ async fn what_stands_against_a_topic_is_said_before_anything_is_made() -> Result
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_source_that_is_removed_lets_go_of_its_topic() -> Result<()> {
+async fn removing_a_source_releases_its_topic() -> Result<()> {
     let Some(pulsar) = Pulsar::shared().await? else {
         return Ok(());
     };
@@ -259,7 +259,7 @@ async fn a_source_that_is_removed_lets_go_of_its_topic() -> Result<()> {
 /// The token is eventually renewed. Until then, PostgreSQL retains the changes that are not in the
 /// topic.
 #[tokio::test(flavor = "multi_thread")]
-async fn a_token_that_ends_costs_a_pause() -> Result<()> {
+async fn capture_resumes_after_an_expired_token_is_replaced() -> Result<()> {
     let Some(pulsar) = Pulsar::setup().token_auth().start().await? else {
         return Ok(());
     };
@@ -302,7 +302,7 @@ async fn a_token_that_ends_costs_a_pause() -> Result<()> {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_source_finds_its_topic_at_brokers_that_have_moved() -> Result<()> {
+async fn a_source_reaches_its_topic_after_the_broker_address_changes() -> Result<()> {
     let Some(mut pulsar) = Pulsar::start_with(2).await? else {
         return Ok(());
     };

@@ -6,7 +6,7 @@ use pgcapture_harness::{Result, Server};
 use crate::support::clusters::{captured, take_in_order};
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_cutover_survives_its_node_and_a_consumer_that_is_behind() -> Result<()> {
+async fn a_cutover_survives_a_node_failure_and_a_lagging_consumer() -> Result<()> {
     let (mut cluster, owner, other) = captured("").await?;
     let new = Server::setup().newer().start().await?;
     let start = format!("upgrade start shop --to {}", new.url("postgres"));

@@ -8,7 +8,7 @@ use rustix::process::Signal;
 use crate::{DEV, PROGRAM, entries, measure, serve, shell};
 
 #[tokio::test(flavor = "multi_thread")]
-async fn dev_shows_its_parts_and_leaves_nothing_behind() -> Result<()> {
+async fn dev_reports_its_components_and_cleans_up_on_exit() -> Result<()> {
     let mut shell = shell()?;
     let start = "dev --port 0 --data $DATA --load orders:100/s";
     let mut dev = serve(&mut shell, start, DEV).await?;
@@ -76,7 +76,7 @@ async fn a_killed_dev_leaves_no_server_and_no_folder() -> Result<()> {
 }
 
 #[tokio::test]
-async fn commands_that_need_no_node_work_alone() -> Result<()> {
+async fn offline_commands_work_without_a_node() -> Result<()> {
     let (mut alone, nobody) = (shell()?, Port::reserve()?);
     alone.set("PGCAPTURE_ENDPOINT", &nobody.address());
     let explained = alone.run("explain c005").await?.stdout;
@@ -99,7 +99,7 @@ async fn commands_that_need_no_node_work_alone() -> Result<()> {
 }
 
 #[tokio::test]
-async fn config_check_tells_what_is_wrong() -> Result<()> {
+async fn config_check_reports_configuration_errors() -> Result<()> {
     let shell = shell()?;
     let file = shell.file("pgcapture.toml");
     let path = file.display();
@@ -143,7 +143,7 @@ async fn two_nodes_on_one_directory_are_refused() -> Result<()> {
 }
 
 #[tokio::test]
-async fn bench_capture_prints_its_figures_and_what_was_run() -> Result<()> {
+async fn bench_capture_prints_its_results_and_parameters() -> Result<()> {
     let shell = shell()?;
     let report = measure(&shell, "capture --runs 1 --rows 2000").await?;
     let number = |name: &str| report[name].as_f64().unwrap_or_default();
@@ -169,7 +169,7 @@ async fn bench_capture_prints_its_figures_and_what_was_run() -> Result<()> {
 }
 
 #[tokio::test]
-async fn bench_compare_runs_both_programs_in_pairs() -> Result<()> {
+async fn bench_compare_runs_both_binaries_in_pairs() -> Result<()> {
     let mut shell = shell()?;
     shell.set("P", crate::PROGRAM);
     let compare = |figure| {

@@ -39,7 +39,7 @@ fn is_running(pid: Pid) -> bool {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn nodes_are_broken_and_mended_and_leave_nothing_behind() -> Result<()> {
+async fn dev_injects_and_heals_node_faults_and_cleans_up_on_exit() -> Result<()> {
     let (shell, mut dev) = start("").await?;
     let states = async || nodes(&shell, "state").await;
     assert_eq!(states().await?, json!(["running", "running", "running"]));
@@ -77,7 +77,7 @@ async fn nodes_are_broken_and_mended_and_leave_nothing_behind() -> Result<()> {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_killed_dev_takes_its_nodes_along_even_a_frozen_one() -> Result<()> {
+async fn killing_dev_kills_its_nodes_including_a_paused_one() -> Result<()> {
     // If possible, put the data on a different file system from the temporary directory.
     let memory = Path::new("/dev/shm");
     let data = if memory.is_dir() {
@@ -99,7 +99,7 @@ async fn a_killed_dev_takes_its_nodes_along_even_a_frozen_one() -> Result<()> {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_dev_that_cannot_be_given_orders_leaves_nothing_on_a_server_of_others() -> Result<()> {
+async fn dev_cleans_up_an_external_server_when_its_control_socket_fails() -> Result<()> {
     let server = Server::start().await?;
     let mut shell = shell()?;
     // The nodes listen on consecutive ports from this one, so choose it below the ephemeral port
@@ -144,7 +144,7 @@ async fn wait_for_more_orders(tail: &Running) -> Result<()> {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_stream_goes_on_on_another_node_while_its_owner_dies() -> Result<()> {
+async fn a_stream_continues_on_another_node_when_its_owner_is_killed() -> Result<()> {
     let (mut shell, mut dev) = start("--load orders:200/s").await?;
     let endpoints = nodes(&shell, "endpoint").await?;
     let third = endpoints[2].as_str().unwrap_or_default();

@@ -37,7 +37,7 @@ async fn consume(endpoint: &str) -> Result<Capture> {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn existing_rows_arrive_between_the_changes_of_a_live_shop() -> Result<()> {
+async fn dumped_rows_are_interleaved_with_live_changes() -> Result<()> {
     let mut shell = shell()?;
     let start = "dev --port 0 --data $DATA --replicas 1 --load orders:200/s";
     let mut dev = serve(&mut shell, start, DEV).await?;

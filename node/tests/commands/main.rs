@@ -72,7 +72,7 @@ fn entries(folder: &Path) -> Vec<String> {
 }
 
 #[test]
-fn the_address_is_found_in_the_block() {
+fn the_grpc_address_is_parsed_from_the_startup_banner() {
     let line = "  metrics   http://127.0.0.1:7790        gRPC   127.0.0.1:7700 (reflection on)";
     assert_eq!(address(line).as_deref(), Some("127.0.0.1:7700"));
     assert_eq!(address("  gRPC   soon"), None);

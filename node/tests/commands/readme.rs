@@ -86,7 +86,7 @@ fn small(line: &str) -> String {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn every_measurement_of_the_figures_runs() -> Result<()> {
+async fn every_documented_benchmark_command_runs() -> Result<()> {
     let mut measurements = measurements();
     assert!(measurements.len() > 10, "{measurements:?}");
     measurements.extend(WITH_CONSUMERS.map(small));
@@ -140,7 +140,7 @@ async fn servers() -> Result<(Server, Server)> {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn every_line_of_the_pages_does_what_it_says() -> Result<()> {
+async fn the_documented_commands_behave_as_described() -> Result<()> {
     let (server, standby) = servers().await?;
     let (own, copy) = (server.url("postgres"), standby.url("postgres"));
     let mut shell = Shell::new("/bin/sh")?;

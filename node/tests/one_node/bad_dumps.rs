@@ -7,7 +7,7 @@ use super::dumps::{dump_when, finished, harness_with_rows, is_dump_row, start_du
 use crate::{PROGRAM, T};
 
 #[tokio::test(flavor = "multi_thread")]
-async fn what_cannot_be_dumped_says_why_and_what_next() -> Result<()> {
+async fn a_rejected_dump_reports_the_reason_and_next_step() -> Result<()> {
     let schema = "CREATE TABLE t (id bigint PRIMARY KEY); INSERT INTO t VALUES (1); \
          CREATE TABLE empty (id bigint PRIMARY KEY); CREATE VIEW v AS SELECT * FROM t; \
          CREATE UNLOGGED TABLE fast (id bigint PRIMARY KEY); CREATE EXTENSION postgres_fdw; \
@@ -68,7 +68,7 @@ async fn an_empty_table_is_finished_without_rows() -> Result<()> {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_role_without_rights_is_told_what_to_grant() -> Result<()> {
+async fn missing_privileges_are_reported_with_the_required_grant() -> Result<()> {
     let mut harness = Harness::of(PROGRAM, T).await?;
     harness.server.sql("CREATE ROLE reader LOGIN").await?;
     let standby = harness.server.standby().await?;
@@ -85,7 +85,7 @@ async fn a_role_without_rights_is_told_what_to_grant() -> Result<()> {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn only_a_replica_of_the_source_is_taken() -> Result<()> {
+async fn only_a_replica_of_the_source_is_accepted_as_a_dump_source() -> Result<()> {
     let mut harness = Harness::of(PROGRAM, T).await?;
     let (other, standby) = tokio::try_join!(Server::start(), harness.server.standby())?;
     other.sql("CREATE TABLE t (id bigint PRIMARY KEY)").await?;
@@ -137,7 +137,7 @@ async fn only_a_replica_of_the_source_is_taken() -> Result<()> {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_promoted_or_lost_standby_is_told() -> Result<()> {
+async fn a_promoted_or_unreachable_standby_is_reported() -> Result<()> {
     let (harness, mut standby) = harness_with_rows().await?;
     let node = &harness.node;
     standby.promote().await?;
@@ -167,7 +167,7 @@ async fn crash(harness: &mut Harness, dump: &str, state: &str, rows: i64) -> Res
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_node_that_is_killed_at_any_step_goes_on_with_the_dump_as_it_was() -> Result<()> {
+async fn a_dump_keeps_its_state_after_a_crash_at_any_step() -> Result<()> {
     let (mut harness, _standby) = harness_with_rows().await?;
     let dump = start_dump(&harness, "--table public.t").await?;
     crash(&mut harness, &dump, "active", 0).await?;

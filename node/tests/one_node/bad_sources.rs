@@ -44,7 +44,7 @@ async fn wal_level_replica_is_refused() -> Result<()> {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn missing_rights_databases_tables_and_servers_are_refused() -> Result<()> {
+async fn a_missing_privilege_database_table_or_server_is_rejected() -> Result<()> {
     let mut harness = with_tables(T).await?;
     harness.server.sql("CREATE ROLE plain LOGIN").await?;
     let plain = harness
@@ -69,7 +69,7 @@ async fn missing_rights_databases_tables_and_servers_are_refused() -> Result<()>
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn slots_that_are_not_ours_are_refused() -> Result<()> {
+async fn incompatible_existing_slots_are_rejected() -> Result<()> {
     let harness = with_setting("max_replication_slots", "1").await?;
     let Harness { server, node, .. } = &harness;
     let slot = |plugin: &str| {
@@ -116,7 +116,7 @@ async fn foreign_client(server: &Server, command: &str) -> Result<TcpStream> {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_slot_in_use_by_somebody_else_is_left_to_them_and_taken_when_they_go() -> Result<()> {
+async fn a_slot_in_use_by_another_client_is_acquired_only_after_release() -> Result<()> {
     let harness = Harness::of(PROGRAM, T).await?;
     let Harness { server, node, .. } = &harness;
     node.run("source pause shop").await?;

@@ -6,7 +6,7 @@ use pgcapture_harness::{Harness, Result};
 use crate::PROGRAM;
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_planted_loss_and_a_planted_double_are_found() -> Result<()> {
+async fn the_checker_detects_an_injected_loss_and_an_injected_duplicate() -> Result<()> {
     let harness = Harness::start(PROGRAM).await?;
     let consumer = harness.consumer().await?;
     let mut writer = harness.writer().await?;

@@ -19,7 +19,7 @@ fn check(status: &Status, code: Code, says: &str) {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn what_breaks_the_contract_ends_its_own_session_only() -> Result<()> {
+async fn a_protocol_violation_ends_only_the_offending_session() -> Result<()> {
     let harness = Harness::of(PROGRAM, T).await?;
     let Harness { server, node, .. } = &harness;
     let mut good = node.join("shop/good", &[]).await?;
@@ -72,8 +72,7 @@ async fn what_breaks_the_contract_ends_its_own_session_only() -> Result<()> {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn consumers_that_never_read_or_never_acknowledge_hold_up_nobody_and_no_memory() -> Result<()>
-{
+async fn stalled_consumers_block_no_others_and_use_bounded_memory() -> Result<()> {
     let harness = Harness::of(PROGRAM, T).await?;
     let Harness { server, node, .. } = &harness;
     let never_reads = node.join("shop/never-reads", &[]).await?;
@@ -102,7 +101,7 @@ async fn consumers_that_never_read_or_never_acknowledge_hold_up_nobody_and_no_me
 /// A gRPC library with its default message size limit behaves like this. Neither the client nor the
 /// node sees the whole problem.
 #[tokio::test(flavor = "multi_thread")]
-async fn a_consumer_that_cannot_get_past_a_long_row_is_named() -> Result<()> {
+async fn a_consumer_stuck_on_a_large_row_is_reported() -> Result<()> {
     let harness = Harness::of(PROGRAM, T).await?;
     let Harness { server, node, .. } = &harness;
     node.join("shop", &[]).await?.close().await?;

@@ -96,7 +96,7 @@ fn is_recorded(status: &SourceStatus) -> bool {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn statements_are_recorded_word_for_word_and_make_the_same_schema() -> Result<()> {
+async fn ddl_is_recorded_verbatim_and_replays_to_the_same_schema() -> Result<()> {
     let (harness, sessions) = recording(&["by_message", "by_statement"]).await?;
     let [simple, extended] = sessions.as_slice() else {
         unreachable!("two were asked for");
@@ -149,7 +149,7 @@ async fn statements_are_recorded_word_for_word_and_make_the_same_schema() -> Res
 /// A statement is delivered between the rows of its transaction, and only to consumers that request
 /// DDL.
 #[tokio::test(flavor = "multi_thread")]
-async fn a_statement_stands_at_its_place_in_the_stream() -> Result<()> {
+async fn ddl_is_delivered_in_order_with_row_changes() -> Result<()> {
     let Harness { server, node, .. } = &without_source().await?;
     server.sql(T).await?;
     let add = node.run("source add shop --url $URL --ddl require").await?;
@@ -188,7 +188,7 @@ async fn a_statement_stands_at_its_place_in_the_stream() -> Result<()> {
 /// A role that may not create event triggers still captures rows, and the error explains what an
 /// administrator can do.
 #[tokio::test(flavor = "multi_thread")]
-async fn an_administrator_installs_what_the_source_may_not() -> Result<()> {
+async fn an_administrator_can_install_ddl_capture_for_an_unprivileged_source() -> Result<()> {
     let mut harness = without_source().await?;
     let role = "CREATE ROLE plain LOGIN REPLICATION; GRANT CREATE ON DATABASE postgres TO plain; \
                 GRANT CREATE ON SCHEMA public TO plain; SET ROLE plain";

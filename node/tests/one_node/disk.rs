@@ -60,7 +60,7 @@ async fn a_read_only_directory_is_refused_with_its_path() -> Result<()> {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_directory_has_one_node_and_one_version() -> Result<()> {
+async fn a_data_directory_that_is_in_use_or_has_a_newer_format_is_rejected() -> Result<()> {
     let mut node = Node::start(PROGRAM).await?;
     let beside = "start -c $CONFIG --listen 127.0.0.1:0 --metrics 127.0.0.1:0 # 1: PGC-N01";
     node.run(beside).await?;
@@ -80,7 +80,7 @@ fn set_format(file: &Path, version: u32) -> Result<()> {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_configuration_that_cannot_work_is_told_with_its_place() -> Result<()> {
+async fn an_invalid_configuration_is_reported_with_its_location() -> Result<()> {
     let node = Node::setup(PROGRAM).create()?;
     let bare = node.configuration()?;
     let nobody = Port::reserve()?;

@@ -31,7 +31,7 @@ fn body(message: &CaptureMessage) -> &[u8] {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_gibibyte_in_one_range_flows_whole_through_flat_memory() -> Result<()> {
+async fn a_one_gibibyte_range_is_delivered_with_bounded_memory() -> Result<()> {
     let harness = without_source().await?;
     // The server compresses the rows: 1 GiB on the wire but only a few megabytes on disk.
     let schema = format!(
@@ -112,7 +112,7 @@ async fn refused_by_the_full_disk(node: &Node) -> Result<()> {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_dump_waits_while_the_disk_is_full_and_goes_on_by_itself() -> Result<()> {
+async fn a_dump_waits_while_the_disk_is_full_and_resumes_automatically() -> Result<()> {
     let (mut harness, disk) = harness_on_disk().await?;
     let schema = format!("{}{T}", ranges(&RANGES));
     harness.captures(&schema, "").await?;
@@ -233,7 +233,7 @@ async fn the_source_executes_no_statement_of_a_dump_that_reads_a_standby() -> Re
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_declared_replica_has_the_rate_of_the_file() -> Result<()> {
+async fn a_configured_dump_source_uses_the_configured_rate() -> Result<()> {
     let mut harness = Harness::of(PROGRAM, T).await?;
     let standby = harness.server.standby().await?;
     let bare = harness.node.configuration()?;

@@ -18,7 +18,7 @@ async fn take_all(consumer: &mut Capture) -> Result<()> {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn the_log_and_the_metrics_tell_the_life_of_a_dump() -> Result<()> {
+async fn logs_and_metrics_report_the_lifecycle_of_a_dump() -> Result<()> {
     let (harness, _standby) = harness_with_rows().await?;
     let node = &harness.node;
     let dump = start_dump(&harness, "--table public.t").await?;

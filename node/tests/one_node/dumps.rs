@@ -158,7 +158,7 @@ async fn rows_of_a_standby_arrive_between_changes() -> Result<()> {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_consumer_that_comes_later_gets_the_rows_then() -> Result<()> {
+async fn a_dump_waits_for_a_consumer_to_connect() -> Result<()> {
     let (harness, _standby) = harness_with_rows().await?;
     let dump = start_dump(&harness, "--table t").await?;
     let waits = |dump: &Value| dump["waiting_for"] == "a consumer of shop";
@@ -177,7 +177,7 @@ async fn a_consumer_that_comes_later_gets_the_rows_then() -> Result<()> {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn the_source_itself_may_be_the_replica() -> Result<()> {
+async fn the_source_itself_can_be_a_dump_source() -> Result<()> {
     let harness = Harness::of(PROGRAM, T).await?;
     let insert = "INSERT INTO t SELECT n, 'old' FROM generate_series(1, 50) AS n";
     harness.server.sql(insert).await?;
@@ -197,7 +197,7 @@ async fn the_source_itself_may_be_the_replica() -> Result<()> {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_dump_rests_goes_on_and_is_given_up() -> Result<()> {
+async fn a_dump_is_paused_resumed_and_cancelled() -> Result<()> {
     let (harness, _standby) = harness_with_rows().await?;
     let node = &harness.node;
     let dump = start_dump(&harness, "--table public.t").await?;
@@ -218,7 +218,7 @@ async fn a_dump_rests_goes_on_and_is_given_up() -> Result<()> {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn what_failed_is_tried_again() -> Result<()> {
+async fn a_failed_dump_can_be_retried() -> Result<()> {
     let (harness, standby) = harness_with_rows().await?;
     let Harness { server, node, .. } = &harness;
     let dump = start_dump(&harness, "--table public.t").await?;
@@ -246,7 +246,7 @@ async fn what_failed_is_tried_again() -> Result<()> {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_killed_node_goes_on_where_ranges_were_finished() -> Result<()> {
+async fn a_dump_resumes_after_its_finished_ranges_when_the_node_is_killed() -> Result<()> {
     let mut harness = Harness::of(PROGRAM, &ranges(&RANGES[..3])).await?;
     let _standby = replica(&harness).await?;
     let mut consumer = harness.node.join("shop", &[]).await?;
@@ -277,7 +277,7 @@ async fn a_killed_node_goes_on_where_ranges_were_finished() -> Result<()> {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_followed_dump_is_shown_to_its_end() -> Result<()> {
+async fn a_watched_dump_reports_progress_until_it_finishes() -> Result<()> {
     let (harness, _standby) = harness_with_rows().await?;
     let mut consumer = harness.node.join("shop", &[]).await?;
     let order = "dump start shop --table public.t -o ndjson";

@@ -66,7 +66,7 @@ async fn fail_sync(
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_refused_sync_stops_the_source_and_loses_and_doubles_nothing() -> Result<()> {
+async fn a_failed_fsync_halts_the_source_without_loss_or_duplicates() -> Result<()> {
     let syncs = SyncFaults::new()?;
     let mut harness = start_harness(&syncs).await?;
     insert(&harness, 1, 50).await?;
@@ -88,7 +88,7 @@ async fn a_refused_sync_stops_the_source_and_loses_and_doubles_nothing() -> Resu
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_refused_sync_at_the_end_does_not_keep_a_node_from_stopping() -> Result<()> {
+async fn a_failed_fsync_does_not_block_shutdown() -> Result<()> {
     let syncs = SyncFaults::new()?;
     let mut harness = start_harness(&syncs).await?;
     insert(&harness, 1, 10).await?;

@@ -90,7 +90,7 @@ impl GoSetup {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_slot_of_the_go_program_is_gone_on_with() -> Result<()> {
+async fn capture_resumes_from_a_slot_of_the_go_implementation() -> Result<()> {
     let Some(old) = go_setup().await? else {
         return Ok(());
     };
@@ -127,7 +127,7 @@ async fn a_slot_of_the_go_program_is_gone_on_with() -> Result<()> {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn an_empty_database_is_captured_with_the_tables_that_come() -> Result<()> {
+async fn tables_created_later_in_an_empty_database_are_captured() -> Result<()> {
     let Some(old) = go_setup().await? else {
         return Ok(());
     };
@@ -145,7 +145,7 @@ async fn an_empty_database_is_captured_with_the_tables_that_come() -> Result<()>
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn what_cannot_be_captured_ends_with_the_next_step() -> Result<()> {
+async fn an_unusable_capture_setup_exits_with_a_next_step() -> Result<()> {
     let Some(mut old) = go_setup().await? else {
         return Ok(());
     };
@@ -167,7 +167,7 @@ async fn what_cannot_be_captured_ends_with_the_next_step() -> Result<()> {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn an_agent_is_told_what_to_capture_and_never_says_a_password() -> Result<()> {
+async fn an_agent_is_configured_to_capture_and_never_reveals_a_password() -> Result<()> {
     let Some(mut old) = go_setup().await? else {
         return Ok(());
     };
@@ -279,7 +279,7 @@ async fn first(port: &Port, uri: &str, start: Option<&str>) -> Result<(Capture, 
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_consumer_goes_on_with_the_subscription_of_its_old_gateway() -> Result<()> {
+async fn a_consumer_resumes_the_subscription_of_its_go_gateway() -> Result<()> {
     let Some(mut old) = go_setup().await? else {
         return Ok(());
     };
@@ -316,7 +316,7 @@ async fn a_consumer_goes_on_with_the_subscription_of_its_old_gateway() -> Result
 /// In the Go implementation each database has its own agent, so the dialed address identifies the
 /// source.
 #[tokio::test(flavor = "multi_thread")]
-async fn the_host_that_an_old_gateway_dials_names_the_source() -> Result<()> {
+async fn the_host_that_a_go_gateway_dials_selects_the_source() -> Result<()> {
     let node = Node::start(PROGRAM).await?;
     let servers = [Server::start().await?, Server::start().await?];
     for (number, (server, name)) in (1..).zip(servers.iter().zip(["shop", "stock"])) {
@@ -381,7 +381,7 @@ async fn consumers_of_an_old_gateway_keep_their_uris() -> Result<()> {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_topic_is_applied_to_a_database_from_where_either_program_has_ended() -> Result<()> {
+async fn applying_a_topic_resumes_from_the_position_of_either_implementation() -> Result<()> {
     let Some(mut old) = go_setup().await? else {
         return Ok(());
     };
@@ -447,7 +447,7 @@ async fn is_dumped_from(old: &GoSetup) -> Result<()> {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_slot_of_pglogical_is_gone_on_with_though_it_has_no_publication() -> Result<()> {
+async fn capture_resumes_from_a_pglogical_slot_without_a_publication() -> Result<()> {
     let Some(mut old) = go_setup().await? else {
         return Ok(());
     };
@@ -484,7 +484,7 @@ async fn a_slot_of_pglogical_is_gone_on_with_though_it_has_no_publication() -> R
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn an_agent_is_told_what_to_apply() -> Result<()> {
+async fn an_agent_is_configured_to_apply_a_topic() -> Result<()> {
     let Some(mut old) = go_setup().await? else {
         return Ok(());
     };

@@ -20,7 +20,7 @@ fn undone(messages: &[Message]) -> Vec<u64> {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_restored_server_gives_every_row_of_its_new_history() -> Result<()> {
+async fn every_row_of_a_restored_servers_new_history_is_delivered() -> Result<()> {
     let mut harness = Harness::start(PROGRAM).await?;
     let consumer = harness.consumer().await?;
     let mut writer = harness.writer().await?;
@@ -39,7 +39,7 @@ async fn a_restored_server_gives_every_row_of_its_new_history() -> Result<()> {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_restored_server_that_is_idle_is_noticed_too() -> Result<()> {
+async fn a_restore_is_detected_on_an_idle_server() -> Result<()> {
     let mut harness = Harness::start(PROGRAM).await?;
     let consumer = harness.consumer().await?;
     let old = harness.server.copy_data().await?;
@@ -54,12 +54,12 @@ async fn a_restored_server_that_is_idle_is_noticed_too() -> Result<()> {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_standby_that_lagged_and_was_promoted_gives_every_row() -> Result<()> {
+async fn every_row_is_delivered_after_a_lagging_standby_is_promoted() -> Result<()> {
     fail_over(true).await
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_standby_that_kept_up_and_was_promoted_is_read_on_in_silence() -> Result<()> {
+async fn capture_continues_without_a_gap_after_a_caught_up_standby_is_promoted() -> Result<()> {
     fail_over(false).await
 }
 
@@ -97,7 +97,7 @@ async fn fail_over(lags: bool) -> Result<()> {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_server_that_was_made_anew_is_read_once_that_was_accepted() -> Result<()> {
+async fn a_recreated_server_is_captured_once_the_gap_is_accepted() -> Result<()> {
     let mut harness = Harness::start(PROGRAM).await?;
     let consumer = harness.consumer().await?;
     let mut writer = harness.writer().await?;
@@ -121,7 +121,7 @@ async fn a_server_that_was_made_anew_is_read_once_that_was_accepted() -> Result<
 /// A standby that still follows the old primary has replayed changes that are not in the source's
 /// history.
 #[tokio::test(flavor = "multi_thread")]
-async fn a_standby_of_the_history_that_was_left_is_not_read() -> Result<()> {
+async fn a_standby_on_an_abandoned_timeline_is_not_read() -> Result<()> {
     let mut harness = Harness::start(PROGRAM).await?;
     let left = harness.server.standby().await?;
     let promoted = harness.server.standby().await?;

@@ -8,7 +8,7 @@ use crate::PROGRAM;
 const FIRST_START_MAX: usize = 5;
 
 #[tokio::test(flavor = "multi_thread")]
-async fn the_first_start_says_ready_among_five_lines() -> Result<()> {
+async fn the_first_start_logs_readiness_within_five_lines() -> Result<()> {
     let log = Node::start(PROGRAM).await?.stop().await?;
     let (start, _) = log.split_once("\"stopping").expect("it says that it stops");
     assert!(start.lines().count() <= FIRST_START_MAX + 1, "{log}");

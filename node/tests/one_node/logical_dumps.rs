@@ -40,7 +40,7 @@ fn of_shares(dump: &Value, field: &str) -> Vec<Value> {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn followers_share_a_table_while_the_source_is_down() -> Result<()> {
+async fn logical_replicas_share_a_table_dump_while_the_source_is_down() -> Result<()> {
     let (mut harness, mut replicas) =
         tokio::try_join!(Harness::of(PROGRAM, TABLES), Server::start())?;
     let mut consumer = harness.node.join("shop", &[]).await?;

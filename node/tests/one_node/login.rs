@@ -6,7 +6,7 @@ use pgcapture_harness::{Consumer, Harness, Node, Result, SOURCE, Server, Writer}
 use crate::PROGRAM;
 
 #[tokio::test(flavor = "multi_thread")]
-async fn an_address_that_leads_to_a_standby_for_a_moment_is_no_lost_slot() -> Result<()> {
+async fn a_url_that_briefly_points_to_a_standby_is_not_treated_as_a_lost_slot() -> Result<()> {
     let harness = Harness::start(PROGRAM).await?;
     let standby = harness.server.standby().await?;
     let consumer = harness.consumer().await?;
@@ -23,7 +23,7 @@ async fn an_address_that_leads_to_a_standby_for_a_moment_is_no_lost_slot() -> Re
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn what_is_left_out_is_taken_from_whoever_types_the_command() -> Result<()> {
+async fn omitted_connection_settings_come_from_the_cli_users_environment() -> Result<()> {
     let server = Server::setup().hba("host all keeper all scram-sha-256");
     let (server, mut node) = tokio::try_join!(server.start(), Node::start(PROGRAM))?;
     let role = "CREATE ROLE keeper SUPERUSER LOGIN PASSWORD 'a:b'";

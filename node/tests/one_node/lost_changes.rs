@@ -159,7 +159,7 @@ async fn a_slot_invalidated_while_running_halts_until_the_gap_is_accepted() -> R
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_slot_read_by_somebody_else_halts_until_the_gap_is_accepted() -> Result<()> {
+async fn a_slot_advanced_by_another_client_halts_until_the_gap_is_accepted() -> Result<()> {
     let harness = Harness::of(PROGRAM, T).await?;
     let Harness { server, node, .. } = &harness;
     server.sql("INSERT INTO t VALUES (1)").await?;

@@ -18,7 +18,7 @@ use tokio::{
 use crate::{PROGRAM, T, support::setups::without_source};
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_server_that_restarts_under_load_loses_and_doubles_nothing() -> Result<()> {
+async fn a_server_restart_under_load_causes_no_loss_or_duplicates() -> Result<()> {
     let mut harness = Harness::start(PROGRAM).await?;
     let consumer = harness.consumer().await?;
     let mut writer = harness.writer().await?;
@@ -32,7 +32,7 @@ async fn a_server_that_restarts_under_load_loses_and_doubles_nothing() -> Result
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn nothing_is_lost_or_doubled_whatever_happens_to_the_server() -> Result<()> {
+async fn server_failures_cause_no_loss_or_duplicates() -> Result<()> {
     let mut harness = Harness::of(PROGRAM, T).await?;
     let mut consumer = harness.node.join("shop", &[]).await?;
     let mut writer = Numbers::start(&harness.link.url("postgres"));
@@ -146,7 +146,7 @@ async fn pass(
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_connection_cut_inside_messages_loses_and_doubles_nothing() -> Result<()> {
+async fn a_connection_cut_mid_message_causes_no_loss_or_duplicates() -> Result<()> {
     let harness = without_source().await?;
     let proxy = CuttingProxy::start(harness.server.port()).await?;
     harness.link.redirect(proxy.port).await?;

@@ -51,7 +51,7 @@ fn files_with_canary(node: &Node) -> Result<Vec<String>> {
 const FILE: &str = "--password file:$FOLDER/password";
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_password_that_stops_working_is_told_without_being_told() -> Result<()> {
+async fn a_password_that_stops_working_is_reported_without_being_leaked() -> Result<()> {
     let mut harness = start_harness().await?;
     let Harness { server, node, .. } = &harness;
     let add = format!("source add shop --url $READER {FILE}");
@@ -96,7 +96,7 @@ async fn a_wrong_password_is_refused() -> Result<()> {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_changed_password_is_found_in_its_file() -> Result<()> {
+async fn a_changed_password_is_reread_from_its_file() -> Result<()> {
     let harness = start_harness().await?;
     let Harness { server, node, .. } = &harness;
     let add = format!("source add shop --url $READER {FILE}");
@@ -123,8 +123,7 @@ async fn a_changed_password_is_found_in_its_file() -> Result<()> {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_command_brings_no_file_of_the_node_and_no_password_of_others_to_a_server() -> Result<()>
-{
+async fn a_command_cannot_send_node_files_or_unrelated_passwords_to_a_server() -> Result<()> {
     let mut harness = start_harness().await?;
     let other = Server::start().await?;
     harness.node.set("OTHER", &other.url("postgres"));
@@ -160,7 +159,7 @@ async fn a_command_brings_no_file_of_the_node_and_no_password_of_others_to_a_ser
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn the_password_of_a_follower_goes_to_no_other_server() -> Result<()> {
+async fn the_password_of_a_logical_replica_is_sent_to_no_other_server() -> Result<()> {
     let mut harness = start_harness().await?;
     let other = Server::start().await?;
     harness.node.set("OTHER", &other.url("postgres"));
@@ -175,7 +174,7 @@ async fn the_password_of_a_follower_goes_to_no_other_server() -> Result<()> {
 
 /// A password given in a URL is stored in one file that only the node can read, and nowhere else.
 #[tokio::test(flavor = "multi_thread")]
-async fn a_password_reaches_no_state_log_error_or_answer() -> Result<()> {
+async fn a_password_never_appears_in_state_logs_errors_or_responses() -> Result<()> {
     let mut harness = start_harness().await?;
     let node = &mut harness.node;
     for (name, password) in [

@@ -77,7 +77,7 @@ async fn before_row(consumer: &Consumer, id: u32) -> Result<Vec<CaptureMessage>>
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn both_plugins_give_the_same_log() -> Result<()> {
+async fn both_plugins_produce_the_same_change_log() -> Result<()> {
     let Some(harness) = start_harness().await? else {
         return Ok(());
     };
@@ -125,7 +125,7 @@ async fn both_plugins_give_the_same_log() -> Result<()> {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn the_replication_set_follows_the_source_and_what_it_lacks_is_said() -> Result<()> {
+async fn the_replication_set_tracks_the_source_and_omissions_are_reported() -> Result<()> {
     let Some(harness) = start_harness().await? else {
         return Ok(());
     };

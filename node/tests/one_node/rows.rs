@@ -11,7 +11,7 @@ const LARGE_ROW: &str = "INSERT INTO t SELECT 2, string_agg(md5(i::text), '') \
                          FROM generate_series(1, 60000) i";
 
 #[tokio::test(flavor = "multi_thread")]
-async fn types_come_through_as_they_were_written() -> Result<()> {
+async fn values_of_common_types_are_delivered_unchanged() -> Result<()> {
     let kinds = "CREATE TYPE mood AS ENUM ('sad', 'happy'); \
          CREATE TABLE kinds (id bigint PRIMARY KEY, n numeric, j jsonb, a int[], m mood, \
          at timestamptz, b bytea, f boolean, u uuid, d date, missing text, large text); \
@@ -65,7 +65,7 @@ fn value(message: &CaptureMessage, index: usize) -> Option<Value> {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_type_without_binary_form_comes_as_text_alone() -> Result<()> {
+async fn only_a_type_without_a_binary_format_is_delivered_as_text() -> Result<()> {
     let table = "CREATE TABLE t (id bigint PRIMARY KEY, acl aclitem, more aclitem[])";
     let harness = Harness::of(PROGRAM, table).await?;
     let Harness { server, node, .. } = &harness;
@@ -94,7 +94,7 @@ async fn a_type_without_binary_form_comes_as_text_alone() -> Result<()> {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn boundaries_truncates_and_messages_come_to_those_who_ask() -> Result<()> {
+async fn boundaries_truncates_and_logical_messages_are_opt_in() -> Result<()> {
     let harness = Harness::of(PROGRAM, T).await?;
     let Harness { server, node, .. } = &harness;
     let all = ["Boundaries", "Truncate", "LogicalMessages"].map(|name| (name, true.into()));
@@ -132,7 +132,7 @@ async fn boundaries_truncates_and_messages_come_to_those_who_ask() -> Result<()>
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_row_above_the_limit_halts_by_name_and_passes_once_the_limit_is_raised() -> Result<()> {
+async fn an_oversized_row_halts_the_source_until_the_limit_is_raised() -> Result<()> {
     let node = Node::setup(PROGRAM).config("[limits]\nmax_row = \"1MiB\"");
     let mut harness = captured_by(node).await?;
     for row in [
@@ -159,7 +159,7 @@ async fn a_row_above_the_limit_halts_by_name_and_passes_once_the_limit_is_raised
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_huge_transaction_passes_with_flat_memory() -> Result<()> {
+async fn a_huge_transaction_is_delivered_with_bounded_memory() -> Result<()> {
     let rows = std::env::var("PGCAPTURE_TEST_TX_ROWS");
     let rows: i64 = rows.map_or(Ok(1_000_000), |text| text.parse())?;
     let harness = Harness::of(PROGRAM, T).await?;

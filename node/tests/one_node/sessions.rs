@@ -103,7 +103,7 @@ async fn ten_thousand_idle_sessions_are_held_and_served() -> Result<()> {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn what_consumers_took_while_they_worked_is_given_back() -> Result<()> {
+async fn memory_is_released_when_consumers_become_idle() -> Result<()> {
     let harness = Harness::of(PROGRAM, T).await?;
     let Harness { server, node, .. } = &harness;
     let uris = (0..WORKING).map(|number| format!("shop/w{number}"));
@@ -136,7 +136,7 @@ async fn what_consumers_took_while_they_worked_is_given_back() -> Result<()> {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_consumer_that_hangs_holds_up_no_stop() -> Result<()> {
+async fn a_hung_consumer_does_not_block_shutdown() -> Result<()> {
     let mut harness = Harness::of(PROGRAM, T).await?;
     let address = format!("http://{}", harness.node.address());
     let (opened, is_open) = tokio::sync::oneshot::channel();

@@ -6,7 +6,7 @@ use pgcapture_harness::{Harness, Node, Port, Result, SOURCE, Server, Stop};
 use crate::PROGRAM;
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_source_goes_on_at_another_address_and_with_another_publication() -> Result<()> {
+async fn a_source_continues_after_its_address_and_publication_change() -> Result<()> {
     let mut harness = Harness::start(PROGRAM).await?;
     let (other, url) = (Server::start().await?, harness.server.url("postgres"));
     harness.node.set("OTHER", &other.url("postgres"));
@@ -39,7 +39,7 @@ async fn a_source_goes_on_at_another_address_and_with_another_publication() -> R
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn what_changes_in_the_configuration_is_applied_once() -> Result<()> {
+async fn a_configuration_change_is_applied_once() -> Result<()> {
     let server = Server::start().await?;
     let tables = "CREATE TABLE a (id int PRIMARY KEY); CREATE TABLE b (id int PRIMARY KEY)";
     server.sql(tables).await?;
@@ -95,7 +95,7 @@ async fn two_installations_never_share_a_slot() -> Result<()> {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_source_whose_server_never_answers_can_be_removed() -> Result<()> {
+async fn a_source_whose_server_is_unresponsive_can_be_removed() -> Result<()> {
     let harness = Harness::start(PROGRAM).await?;
     harness.link.silence().await?;
     harness
@@ -110,7 +110,7 @@ async fn a_source_whose_server_never_answers_can_be_removed() -> Result<()> {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn the_place_of_a_log_is_checked_and_shown() -> Result<()> {
+async fn the_log_backend_is_validated_and_shown() -> Result<()> {
     let (mut harness, nobody) = (Harness::start(PROGRAM).await?, Port::reserve()?);
     harness.node.set("URL", &harness.server.url("postgres"));
     harness.node.set("NOBODY", &nobody.address());
@@ -130,7 +130,7 @@ async fn the_place_of_a_log_is_checked_and_shown() -> Result<()> {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn the_reader_is_changed_under_load_and_shown() -> Result<()> {
+async fn the_reader_mode_is_changed_under_load_and_shown() -> Result<()> {
     let mut harness = Harness::start(PROGRAM).await?;
     harness
         .node
@@ -174,7 +174,7 @@ async fn the_reader_is_changed_under_load_and_shown() -> Result<()> {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_standby_sends_the_log_while_it_keeps_up() -> Result<()> {
+async fn wal_is_read_from_a_standby_while_it_keeps_up() -> Result<()> {
     let mut harness = Harness::start(PROGRAM).await?;
     let usual = harness.node.configuration()?;
     harness

@@ -8,7 +8,7 @@ use crate::support::setups::with_tables;
 /// Changes and dumped rows of a partitioned table use the parent's name and columns, whichever
 /// partition holds them and whenever it was created.
 #[tokio::test(flavor = "multi_thread")]
-async fn rows_of_partitions_come_under_the_name_that_was_asked_for() -> Result<()> {
+async fn partition_rows_are_delivered_under_the_requested_table_name() -> Result<()> {
     let tables = "CREATE TABLE orders (id int PRIMARY KEY, v text) PARTITION BY RANGE (id); \
          CREATE TABLE low PARTITION OF orders FOR VALUES FROM (0) TO (10); \
          CREATE TABLE mixed (gone int, v text, id int PRIMARY KEY); ALTER TABLE mixed DROP COLUMN gone";
@@ -40,7 +40,7 @@ async fn rows_of_partitions_come_under_the_name_that_was_asked_for() -> Result<(
 
 /// An externally managed publication is not modified. Its tables are captured and none are added.
 #[tokio::test(flavor = "multi_thread")]
-async fn a_publication_of_others_is_used_as_it_is() -> Result<()> {
+async fn an_externally_managed_publication_is_used_unchanged() -> Result<()> {
     let tables = "CREATE TABLE a (id int PRIMARY KEY); CREATE TABLE b (id int PRIMARY KEY); \
          CREATE TABLE bare (id int); CREATE PUBLICATION theirs FOR TABLE a; \
          CREATE PUBLICATION everything FOR ALL TABLES";
@@ -72,7 +72,7 @@ async fn a_publication_of_others_is_used_as_it_is() -> Result<()> {
 /// Every statement that `source add` suggests can be pasted verbatim. Running the command again
 /// then captures the table.
 #[tokio::test(flavor = "multi_thread")]
-async fn what_source_add_advises_works_when_it_is_pasted() -> Result<()> {
+async fn the_advice_from_source_add_works_when_pasted() -> Result<()> {
     let tables = "CREATE TABLE t (id int PRIMARY KEY); CREATE TABLE bare (id int); \
          CREATE TABLE late (id int PRIMARY KEY DEFERRABLE); \
          CREATE TABLE log (id int) PARTITION BY RANGE (id); \

@@ -38,7 +38,7 @@ async fn start_tail(node: &Node) -> Result<(Child, BufReader<ChildStdout>)> {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_reader_that_leaves_ends_it_at_once() -> Result<()> {
+async fn tail_exits_promptly_when_its_output_is_closed() -> Result<()> {
     let harness = captured("VALUES (1, 'a')").await?;
     let (mut tail, lines) = start_tail(&harness.node).await?;
     drop(lines);
@@ -48,7 +48,7 @@ async fn a_reader_that_leaves_ends_it_at_once() -> Result<()> {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_reader_that_stops_reading_does_not_keep_it() -> Result<()> {
+async fn tail_exits_on_sigterm_while_its_output_is_blocked() -> Result<()> {
     let many = "SELECT i, repeat('x', 10000) FROM generate_series(1, 1000) i";
     let harness = captured(many).await?;
     let (mut tail, _lines) = start_tail(&harness.node).await?;
@@ -60,7 +60,7 @@ async fn a_reader_that_stops_reading_does_not_keep_it() -> Result<()> {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn names_and_values_act_on_no_terminal() -> Result<()> {
+async fn tail_escapes_control_characters_in_names_and_values() -> Result<()> {
     let harness = captured("VALUES (1, E'\\x1b[2J\\r\\n')").await?;
     let Harness { server, node, .. } = &harness;
     let insert = format!("INSERT INTO {EVIL} VALUES (7)");

@@ -120,7 +120,7 @@ async fn partitions_stay_writable_and_captured_on_each_major() -> Result<()> {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn new_tables_come_from_their_first_row_and_wait_for_no_other() -> Result<()> {
+async fn new_tables_are_captured_from_their_first_row_without_blocking_each_other() -> Result<()> {
     let harness = captured_with("CREATE TABLE t (id int PRIMARY KEY)", "").await?;
     let (server, consumer) = (&harness.server, harness.consumer().await?);
     let seeded = |table: &str| {
@@ -148,7 +148,7 @@ async fn new_tables_come_from_their_first_row_and_wait_for_no_other() -> Result<
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn without_event_triggers_the_stream_says_that_earlier_rows_are_missing() -> Result<()> {
+async fn without_event_triggers_the_stream_reports_missing_earlier_rows() -> Result<()> {
     let harness = captured_with("CREATE TABLE t (id int PRIMARY KEY)", "--ddl off").await?;
     let server = &harness.server;
     server
@@ -197,7 +197,7 @@ async fn statements_work_while_a_transaction_holds_the_publication_on_each_major
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_subscription_to_all_tables_goes_on() -> Result<()> {
+async fn a_native_subscription_to_all_tables_keeps_working() -> Result<()> {
     let table = "CREATE TABLE t (id int PRIMARY KEY)";
     let Harness { server, node, .. } = &with_tables(&format!(
         "{table}; CREATE PUBLICATION everything FOR ALL TABLES"

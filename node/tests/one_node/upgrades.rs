@@ -53,7 +53,7 @@ async fn block_switchover(server: &Server) -> Result<Session> {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_source_moves_under_load_and_comes_back_with_every_row() -> Result<()> {
+async fn cutover_and_rollback_under_load_keep_every_row() -> Result<()> {
     let (mut harness, new) = upgraded().await?;
     let consumer = harness.consumer().await?;
     let mut writer = Writer::start(&harness.server.url_or(&new), Load::LIGHT);
@@ -112,7 +112,7 @@ async fn a_source_moves_under_load_and_comes_back_with_every_row() -> Result<()>
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_cutover_that_is_slow_cancelled_or_killed_lets_writers_in_again() -> Result<()> {
+async fn a_slow_cancelled_or_killed_cutover_unblocks_writers() -> Result<()> {
     let (mut harness, new) = upgraded().await?;
     let holder = block_switchover(&new).await?;
     let slow = "upgrade cutover shop --no-verify --max-downtime 3s # 1: PGC-U07";
@@ -184,8 +184,7 @@ async fn behind_pgbouncer_the_application_sees_no_error() -> Result<()> {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn the_plan_names_what_would_stay_behind_and_passwords_move_with_their_databases()
--> Result<()> {
+async fn the_plan_lists_unmigrated_objects_and_passwords_move_with_their_databases() -> Result<()> {
     let setup = || Server::setup().hba("host all mover 127.0.0.1/32 scram-sha-256");
     let (mut harness, new) = tokio::try_join!(
         Harness::bare(setup(), Node::setup(PROGRAM)),

@@ -6,7 +6,7 @@ use serde_json::json;
 use crate::PROGRAM;
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_database_without_encoding_is_captured_from_byte_to_byte() -> Result<()> {
+async fn a_sql_ascii_database_is_captured_byte_for_byte() -> Result<()> {
     let server = Server::setup()
         .initdb("--encoding=SQL_ASCII")
         .initdb("--locale=C");
@@ -142,7 +142,7 @@ fn json_of(name: &str, text: &str, as_json: &str) -> String {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn tail_shows_what_the_table_shows() -> Result<()> {
+async fn tail_displays_values_as_postgresql_does() -> Result<()> {
     let columns = COLUMNS.iter().enumerate();
     let types = columns
         .clone()

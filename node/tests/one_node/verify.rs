@@ -51,7 +51,7 @@ fn counts(report: &Value, name: &str) -> [u64; 3] {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn differences_are_found_and_repaired_while_writes_go_on() -> Result<()> {
+async fn differences_are_found_and_repaired_during_writes() -> Result<()> {
     let (mut harness, replica) = tokio::try_join!(without_source(), Server::start())?;
     Writer::create_tables(&harness.server).await?;
     harness.captures(TABLES, "").await?;
@@ -120,7 +120,7 @@ async fn differences_are_found_and_repaired_while_writes_go_on() -> Result<()> {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn another_encoding_and_a_table_that_is_emptied_meanwhile_are_no_difference() -> Result<()> {
+async fn a_different_encoding_or_a_concurrently_emptied_table_is_not_a_difference() -> Result<()> {
     let latin = Server::setup().initdb("--encoding=LATIN1");
     let mut harness = Harness::bare(latin, Node::setup(PROGRAM)).await?;
     let tables = "CREATE TABLE a (v text PRIMARY KEY); CREATE TABLE z (LIKE a INCLUDING ALL); \

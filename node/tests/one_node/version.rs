@@ -21,7 +21,7 @@ fn expected_commit() -> String {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn the_command_line_and_the_metrics_name_version_and_commit() -> Result<()> {
+async fn the_cli_and_the_metrics_report_version_and_commit() -> Result<()> {
     let node = Node::start(PROGRAM).await?;
     let number = env!("CARGO_PKG_VERSION");
     let line = node.run("--version").await?.stdout;

@@ -39,7 +39,7 @@ async fn until_budget(
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_budget_that_is_reached_is_told_everywhere_and_can_be_changed() -> Result<()> {
+async fn a_reached_wal_budget_is_reported_and_can_be_changed() -> Result<()> {
     let harness = captured_with(T, "--wal-budget 8MiB --wal-alert 25%").await?;
     let Harness { server, node, .. } = &harness;
     let open = open_transaction(&harness).await?;
@@ -82,7 +82,7 @@ async fn a_budget_that_is_reached_is_told_everywhere_and_can_be_changed() -> Res
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_budget_that_protects_the_source_lets_the_slot_go_with_a_gap() -> Result<()> {
+async fn the_drop_with_gap_policy_advances_the_slot_and_declares_a_gap() -> Result<()> {
     let budget = "--wal-budget 8MiB --wal-policy drop_with_gap";
     let harness = captured_with(T, budget).await?;
     let Harness { server, node, .. } = &harness;
@@ -110,7 +110,7 @@ async fn a_budget_that_protects_the_source_lets_the_slot_go_with_a_gap() -> Resu
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_budget_of_the_configuration_counts_where_the_source_says_nothing() -> Result<()> {
+async fn the_configured_wal_budget_is_the_default_for_sources() -> Result<()> {
     let config = "[agent]\nwal_guard = { limit = \"3GiB\", policy = \"spill\" }";
     let node = Node::setup(PROGRAM).config(config);
     let harness = captured_by(node).await?;
@@ -128,7 +128,7 @@ async fn a_budget_of_the_configuration_counts_where_the_source_says_nothing() ->
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_budget_that_is_none_is_refused_with_what_was_meant() -> Result<()> {
+async fn invalid_wal_budget_options_are_rejected_with_a_hint() -> Result<()> {
     let harness = with_tables(T).await?;
     harness
         .node

@@ -16,7 +16,7 @@ use crate::{PROGRAM, T, support::setups::with_tables};
 const LEFT: &str = "SELECT 1 FROM pg_replication_slots UNION ALL SELECT 2 FROM pg_publication";
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_database_is_added_looked_at_paused_and_removed() -> Result<()> {
+async fn a_database_is_added_inspected_paused_and_removed() -> Result<()> {
     let harness = with_tables(T).await?;
     let Harness { server, node, .. } = &harness;
     server.sql("CREATE TABLE tmp (id int PRIMARY KEY)").await?;
@@ -125,7 +125,7 @@ async fn falls_behind(harness: &Harness, is_behind: bool) -> Result<()> {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_consumer_is_moved_back_and_forgotten() -> Result<()> {
+async fn a_consumer_is_rewound_and_removed() -> Result<()> {
     let harness = Harness::of(PROGRAM, T).await?;
     let Harness { server, node, .. } = &harness;
     let mut consumer = node.join("shop/a", &[]).await?;
@@ -152,7 +152,7 @@ async fn a_consumer_is_moved_back_and_forgotten() -> Result<()> {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn after_a_restart_a_consumer_goes_on_where_its_acknowledgements_ended() -> Result<()> {
+async fn after_a_restart_a_consumer_resumes_from_its_committed_position() -> Result<()> {
     let mut harness = Harness::of(PROGRAM, T).await?;
     let mut consumer = harness.node.join("shop", &[]).await?;
     let insert = "INSERT INTO t SELECT i FROM generate_series(1, 100) i";
@@ -192,7 +192,7 @@ async fn sigterm_ends_a_busy_node_within_seconds() -> Result<()> {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn health_and_reflection_answer() -> Result<()> {
+async fn health_and_reflection_services_respond() -> Result<()> {
     let node = pgcapture_harness::Node::start(PROGRAM).await?;
     let mut health = HealthClient::new(node.channel()?);
     for service in ["", "pgcapture.DBLogGateway", "pgcapture.admin.v1.Admin"] {

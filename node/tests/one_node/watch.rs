@@ -49,7 +49,7 @@ async fn reload(server: &Server) -> Result<()> {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn tables_that_a_migration_puts_in_place_are_captured_by_themselves() -> Result<()> {
+async fn tables_swapped_in_by_a_migration_are_captured_automatically() -> Result<()> {
     let harness = Harness::start(PROGRAM).await?;
     // Event triggers would publish the tables before the node does.
     harness.node.run("source ddl remove shop").await?;
@@ -84,7 +84,7 @@ async fn tables_that_a_migration_puts_in_place_are_captured_by_themselves() -> R
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn what_leaves_the_publication_is_shown_until_the_statement_mends_it() -> Result<()> {
+async fn a_table_dropped_from_the_publication_is_reported_until_it_is_fixed() -> Result<()> {
     let harness = Harness::start(PROGRAM).await?;
     let server = &harness.server;
     server.sql("CREATE TABLE c (id int PRIMARY KEY)").await?;
@@ -131,7 +131,7 @@ async fn what_leaves_the_publication_is_shown_until_the_statement_mends_it() -> 
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn no_commit_waits_for_us_while_a_standby_is_there() -> Result<()> {
+async fn commits_do_not_wait_for_pgcapture_while_a_standby_is_connected() -> Result<()> {
     let harness = Harness::start(PROGRAM).await?;
     let budget = "source add shop --url $URL --wal-budget 64MiB";
     harness.node.run(budget).await?;
@@ -162,7 +162,7 @@ async fn no_commit_waits_for_us_while_a_standby_is_there() -> Result<()> {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn commits_that_have_nobody_else_to_wait_for_are_answered_at_once() -> Result<()> {
+async fn commits_are_confirmed_promptly_when_pgcapture_is_the_only_sync_standby() -> Result<()> {
     let harness = Harness::start(PROGRAM).await?;
     let server = &harness.server;
     server.sql("CREATE TABLE t (id int PRIMARY KEY)").await?;

@@ -93,7 +93,7 @@ pub(super) fn keys(path: &str, value: &Value, now: &mut List) {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn answers_keep_their_keys_and_metrics_their_names() -> Result<()> {
+async fn response_keys_and_metric_names_stay_compatible() -> Result<()> {
     let Some(kept) = ReleaseFixture::start(V0_2, "one", &ONE).await? else {
         return Ok(());
     };

@@ -86,7 +86,7 @@ fn missing(arg: &Arg, how: &str) -> Vec<String> {
 }
 
 #[test]
-fn every_command_and_flag_is_there() {
+fn every_released_command_and_flag_still_exists() {
     let mut root = Cli::command();
     root.build();
     let mut gone = Vec::new();
@@ -114,7 +114,7 @@ fn json(args: &[&str]) -> Value {
 }
 
 #[test]
-fn every_code_is_explained() {
+fn every_released_error_code_is_still_explained() {
     let codes = json(&["explain", "-o", "json"]);
     let codes = codes.as_array().into_iter().flatten();
     let codes = codes.filter_map(|row| row["code"].as_str());
@@ -150,7 +150,7 @@ fn keys(schema: &Value, path: &str, node: &Value, now: &mut List) {
 }
 
 #[test]
-fn every_key_of_the_configuration_is_read() {
+fn every_released_configuration_key_still_exists() {
     let schema = json(&["config", "schema"]);
     let mut now = List::new();
     keys(&schema, "", &schema, &mut now);
@@ -215,7 +215,7 @@ fn service(package: &str, service: &ServiceDescriptorProto, now: &mut List) {
 }
 
 #[test]
-fn every_call_and_field_of_grpc_is_there() {
+fn every_released_grpc_method_and_field_still_exists() {
     let files = FileDescriptorSet::decode(pgcapture_proto::FILE_DESCRIPTOR_SET);
     let mut now = List::new();
     for file in files.expect("descriptors").file {

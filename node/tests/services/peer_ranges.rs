@@ -34,7 +34,7 @@ async fn leader_and_member() -> (watch::Sender<Option<String>>, Leader, PeerRang
 }
 
 #[tokio::test]
-async fn a_range_goes_its_whole_way() {
+async fn a_remote_range_is_pulled_opened_delivered_and_finished() {
     let (leading, _) = watch::channel(None);
     let mut leader = Leader::start(&leading).await;
     leader.schedule();
@@ -73,7 +73,7 @@ async fn a_range_goes_its_whole_way() {
 }
 
 #[tokio::test]
-async fn failures_and_reasons_arrive_as_they_are() {
+async fn failures_and_give_up_reasons_are_forwarded_unchanged() {
     let (_leading, mut leader, ranges) = leader_and_member().await;
     let ticket = pull(&ranges).await;
     let refusing = async {
@@ -98,7 +98,7 @@ async fn failures_and_reasons_arrive_as_they_are() {
 }
 
 #[tokio::test]
-async fn the_leaders_death_ends_the_rows_and_the_next_one_serves() {
+async fn a_leader_failure_ends_the_row_stream_and_the_next_leader_serves_ranges() {
     let (leading, _) = watch::channel(None);
     let mut first = Leader::start(&leading).await;
     let mut second = Leader::start(&leading).await;
@@ -138,7 +138,7 @@ async fn the_leaders_death_ends_the_rows_and_the_next_one_serves() {
 }
 
 #[tokio::test]
-async fn a_node_that_goes_away_gives_up_what_it_held() {
+async fn a_disconnected_node_gives_up_its_ranges() {
     let (_leading, mut leader, ranges) = leader_and_member().await;
     pull(&ranges).await;
     drop(ranges);
@@ -150,7 +150,7 @@ async fn a_node_that_goes_away_gives_up_what_it_held() {
 }
 
 #[tokio::test]
-async fn a_consumer_that_reads_nothing_stops_the_reading() {
+async fn a_stalled_consumer_applies_backpressure_to_the_reader() {
     let (_leading, mut leader, ranges) = leader_and_member().await;
     let ticket = pull(&ranges).await;
     let (mut range, rows) = leader.opens(&ranges, &ticket, Lsn(1)).await;
@@ -177,7 +177,7 @@ async fn a_consumer_that_reads_nothing_stops_the_reading() {
 }
 
 #[tokio::test]
-async fn a_node_that_leads_asks_itself() {
+async fn the_leader_uses_its_local_controller() {
     let (leading, _) = watch::channel(Some("b:1".to_owned()));
     let mut own = script();
     let ranges = member_with(&leading, "b:1", &own.ranges);
@@ -194,7 +194,7 @@ async fn a_node_that_leads_asks_itself() {
 }
 
 #[tokio::test]
-async fn a_node_that_lost_the_lead_gives_up_what_is_acknowledged_too_late() {
+async fn a_former_leader_gives_up_ranges_that_are_acknowledged_too_late() {
     let (leading, _) = watch::channel(Some("b:1".to_owned()));
     let mut own = script();
     let ranges = member_with(&leading, "b:1", &own.ranges);
@@ -279,7 +279,7 @@ fn assert_lost(error: &DumpError) {
 }
 
 #[tokio::test]
-async fn a_node_that_dies_while_it_reads_is_at_fault_and_not_the_range() {
+async fn a_reading_node_failure_is_attributed_to_the_node_not_the_range() {
     let (leading, mut leader, mut worker) = leader_and_worker().await;
     let ranges = member(&leading, "b:1");
     let (ticket, mut range, _rows) = read_at(&mut leader, &mut worker, &ranges).await;
@@ -312,7 +312,7 @@ async fn rows_of_an_old_leaders_ticket_end_with_its_leadership() {
 }
 
 #[tokio::test]
-async fn a_dump_that_the_leader_knew_first_is_asked_for_once_it_is_known_here() {
+async fn a_new_dump_is_pulled_once_it_reaches_the_local_cluster_state() {
     let (leading, _) = watch::channel(None);
     let mut leader = Leader::start(&leading).await;
     leading.send_replace(Some(leader.address.to_string()));

@@ -164,7 +164,7 @@ mod tests {
     }
 
     #[test]
-    fn times_are_counted_from_2000() {
+    fn timestamps_use_the_year_2000_epoch() {
         for (oid, text, number) in [
             (1114, "2000-01-01 00:00:00", 0),
             (1114, "1999-12-31 23:59:59.9", -100_000),
@@ -217,7 +217,7 @@ mod tests {
     }
 
     #[test]
-    fn other_texts_have_no_binary_form_here() {
+    fn invalid_or_unsupported_text_is_not_converted_to_binary() {
         for (oid, text) in [
             (23, "x"),
             (17, "x"),

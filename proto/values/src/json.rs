@@ -264,7 +264,7 @@ mod tests {
     }
 
     #[test]
-    fn letters_are_shown_where_the_type_has_letters() {
+    fn bytes_are_shown_as_text_only_for_textual_types() {
         let layout = |oid, kind: &str, made_of| TypeLayout {
             oid,
             kind: kind.to_owned(),
@@ -315,13 +315,13 @@ mod tests {
 
     proptest::proptest! {
         #[test]
-        fn no_bytes_make_it_panic(oid in 0_u32..4_000, bytes in proptest::collection::vec(0_u8..=255, 0..64)) {
+        fn arbitrary_bytes_never_cause_a_panic(oid in 0_u32..4_000, bytes in proptest::collection::vec(0_u8..=255, 0..64)) {
             read(&Types::default(), oid, &bytes);
         }
     }
 
     #[test]
-    fn moments_are_those_of_iso_8601() {
+    fn timestamps_are_formatted_as_iso_8601() {
         for (oid, moment, shown) in [
             (1184, "2026-01-31 08:00:00+00", "2026-01-31T08:00:00Z"),
             (1114, "12024-06-17 08:00:00", "12024-06-17T08:00:00"),
@@ -338,7 +338,7 @@ mod tests {
     }
 
     #[test]
-    fn documents_keep_what_they_have() {
+    fn json_documents_keep_their_content() {
         for (document, shown) in [
             (
                 "{\"wei\": 123456789012345678901234, \"wei\": 1.10}",

@@ -186,7 +186,7 @@ mod tests {
     }
 
     #[test]
-    fn what_is_made_of_others_reads_as_in_psql() {
+    fn compound_values_are_formatted_as_in_psql() {
         let types = Types::default();
         let one = counted(&[0, 0, 0, 1]);
         let pair = [

@@ -73,7 +73,7 @@ mod tests {
     use crate::buffer::written;
 
     #[test]
-    fn days_are_those_of_postgresql() {
+    fn dates_are_formatted_as_in_postgresql() {
         for (days, text) in [
             (0, "2000-01-01"),
             (-1, "1999-12-31"),

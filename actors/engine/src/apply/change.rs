@@ -163,7 +163,7 @@ mod tests {
     }
 
     #[test]
-    fn reads_what_prost_writes() {
+    fn parses_changes_encoded_by_prost() {
         let long = vec![7; 300];
         let written = Written {
             op: 1,

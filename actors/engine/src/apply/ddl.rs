@@ -436,7 +436,7 @@ mod tests {
     }
 
     #[test]
-    fn a_message_of_the_go_extension_is_run_once_and_without_what_holds_up() {
+    fn go_extension_ddl_is_replayed_once_and_rewritten_to_run_in_a_transaction() {
         let mut reader = DdlReader::default();
         let created = row(&[("query", Some("CREATE TABLE a (); CREATE TABLE b ()"))]);
         assert!(matches!(reader.read(&created), Replay::Message(_)));
@@ -467,7 +467,7 @@ mod tests {
     }
 
     #[test]
-    fn a_message_is_parted_where_postgres_parts_it() {
+    fn a_query_is_split_into_statements_as_postgres_splits_it() {
         for whole in [
             "CREATE FUNCTION f() RETURNS int LANGUAGE plpgsql AS $a$ BEGIN; $$;$$ END $a$",
             "CREATE FUNCTION f() RETURNS int BEGIN ATOMIC SELECT CASE 1 WHEN 1 THEN 2 END; SELECT 1; END",
@@ -485,7 +485,7 @@ mod tests {
     }
 
     #[test]
-    fn owners_are_left_out_and_the_login_is_named() {
+    fn owner_clauses_are_removed_or_rewritten_to_current_user() {
         for (statement, rewritten) in [
             (
                 "ALTER TABLE t ADD c int, owner /* x */ to \"A b\"",
@@ -515,7 +515,7 @@ mod tests {
     }
 
     #[test]
-    fn a_statement_of_ours_has_its_surroundings() {
+    fn a_recorded_statement_carries_its_search_path_and_role() {
         let path = ("search_path", Some("shop, public"));
         let known = row(&[
             ("query", Some("DROP INDEX CONCURRENTLY i")),

@@ -122,7 +122,7 @@ mod tests {
     }
 
     #[test]
-    fn rows_are_given_up_only_where_they_can_be_copied_again() {
+    fn tables_are_emptied_only_if_they_can_be_copied_again() {
         let alter = FallbackContext {
             tag: "ALTER TABLE",
             has_owners: true,
@@ -142,7 +142,7 @@ mod tests {
     }
 
     #[test]
-    fn only_a_statement_of_a_superuser_runs_as_one() {
+    fn only_a_superuser_statement_is_retried_as_superuser() {
         let create = FallbackContext {
             tag: "CREATE EXTENSION",
             has_stand_in: true,
@@ -157,7 +157,7 @@ mod tests {
     }
 
     #[test]
-    fn what_a_replica_lacks_need_not_be_dropped_or_granted() {
+    fn drop_and_grant_tolerate_objects_missing_on_the_replica() {
         let drop = FallbackContext {
             tag: "DROP VIEW",
             names_drops: true,

@@ -40,7 +40,7 @@ mod tests {
     use crate::lsn::Lsn;
 
     #[test]
-    fn an_owner_counts_once_for_each_version_of_an_object() {
+    fn an_owner_change_is_reported_once_per_object_version() {
         let mut notices = OwnerNotices::default();
         let mut counts = |lsn, version: &str| {
             let mut owners = vec![OwnedObject {

@@ -24,7 +24,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn the_last_position_of_a_log_counts() {
+    fn the_recovery_end_lsn_is_parsed_from_the_server_log() {
         let log = "LOG:  consistent recovery state reached at 0/3000100\n\
                    LOG:  redo done at 16/B374D848 system usage: CPU: user: 0.00 s\nLOG:  selected new timeline ID: 2\n";
         assert_eq!(recovered_until(log), Some(Lsn(0x16_B374_D848)));

@@ -302,7 +302,7 @@ mod tests {
     }
 
     #[test]
-    fn a_fact_counts_only_where_both_servers_can_have_it() {
+    fn a_fact_is_compared_only_if_both_servers_support_it() {
         let facts = [("", "MAINTAIN grants", "x"), ("", "tablespace", "\"fast\"")];
         let source = table(18, &["\"fast\""], &facts);
         let count = |major, spaces| differences(&source, &table(major, spaces, &[])).len();

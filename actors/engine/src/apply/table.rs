@@ -205,7 +205,7 @@ mod tests {
     }
 
     #[test]
-    fn numbers_of_types_become_those_of_the_database() {
+    fn type_oids_are_rewritten_to_those_of_the_replica() {
         let types = HashMap::from([
             (20_001, TypeStructure::Elements(20_000)),
             (20_000, TypeStructure::Members(vec![23, 20_002])),

@@ -195,7 +195,7 @@ mod tests {
     }
 
     #[test]
-    fn data_stays_behind_only_by_consent() {
+    fn uncaptured_tables_are_an_error_unless_explicitly_allowed() {
         let (mut source, other) = (Inventory::default(), Inventory::default());
         for name in 'a'..='l' {
             source.add(Topic::Uncaptured, &name.to_string(), "");
@@ -206,7 +206,7 @@ mod tests {
     }
 
     #[test]
-    fn generated_identities_matter_only_on_the_way_to_18() {
+    fn generated_identities_are_reported_only_when_upgrading_to_18() {
         let server = |major| {
             let mut inventory = Inventory::default();
             inventory.add(Topic::Version, "major", major);
@@ -221,7 +221,7 @@ mod tests {
     }
 
     #[test]
-    fn what_is_missing_is_an_error_and_what_differs_a_warning() {
+    fn missing_objects_are_errors_and_differences_are_warnings() {
         let (mut source, mut other) = (Inventory::default(), Inventory::default());
         source.add(Topic::Used, "type text", "");
         source.add(Topic::Used, "collation de_DE", "");

@@ -165,7 +165,7 @@ mod tests {
     }
 
     #[test]
-    fn the_floor_of_a_stream_is_its_slowest_subscription() {
+    fn the_low_watermark_of_a_stream_is_its_slowest_subscription() {
         let mut table = CursorTable::default();
         table.apply(save(vec![
             (id("orders", "a"), cursor(9)),
@@ -186,7 +186,7 @@ mod tests {
     }
 
     #[test]
-    fn runs_beyond_the_bound_are_forgotten() {
+    fn acked_runs_beyond_the_limit_are_dropped() {
         let run = |lsn| (Checkpoint::new(Lsn(lsn), 1), Checkpoint::new(Lsn(lsn), 2));
         let large = Cursor {
             acked_above: (1..=5_000).map(run).collect(),

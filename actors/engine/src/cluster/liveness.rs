@@ -279,7 +279,7 @@ mod tests {
     }
 
     #[test]
-    fn silence_and_proof_end_a_node_and_a_report_brings_it_back() {
+    fn a_timeout_or_proven_failure_marks_a_node_down_until_its_next_heartbeat() {
         let mut liveness = Liveness::new(ms(0));
         liveness.record_heartbeat("n1", NodeReport::default(), ms(10));
         assert!(liveness.is_candidate("n1", "shop", ms(1_000)));
@@ -293,7 +293,7 @@ mod tests {
     }
 
     #[test]
-    fn a_node_is_stranded_when_all_others_are_away_or_stop_as_well() {
+    fn a_node_is_stranded_when_all_others_are_down_or_draining() {
         let mut state = State::default();
         add_nodes(&mut state, &["n1", "n2", "n3"]);
         let mut liveness = Liveness::new(ms(0));
@@ -326,7 +326,7 @@ mod tests {
     }
 
     #[test]
-    fn only_nodes_that_live_and_stay_are_given_ranges() {
+    fn only_live_non_draining_nodes_are_assigned_ranges() {
         let mut state = State::default();
         add_nodes(&mut state, &["n1", "n2", "n3"]);
         let reach = NodeReach {
@@ -355,7 +355,7 @@ mod tests {
     }
 
     #[test]
-    fn an_owner_keeps_a_source_that_is_out_of_reach_for_a_while() {
+    fn an_owner_keeps_an_unreachable_source_for_a_grace_period() {
         let mut liveness = Liveness::new(ms(0));
         let report = NodeReport {
             unreachable: BTreeSet::from(["shop".to_owned()]),
@@ -373,7 +373,7 @@ mod tests {
     }
 
     #[test]
-    fn a_node_without_space_is_given_nothing_and_keeps_nothing_for_long() {
+    fn a_node_with_a_full_disk_gets_no_sources_and_loses_its_own_after_a_delay() {
         let mut liveness = Liveness::new(ms(0));
         let report = NodeReport {
             is_full: true,
@@ -394,7 +394,7 @@ mod tests {
         /// A leader may be deposed at any time after its last quorum round and still acknowledge
         /// heartbeats. No lease that it renews may outlast the next leader's timeout.
         #[test]
-        fn a_lease_of_the_old_leader_ends_before_the_new_one_gives_the_node_up(
+        fn a_lease_from_the_old_leader_expires_before_the_new_one_marks_the_node_down(
             round in 1_000_u64..100_000,
             elected_after in 0_u64..2_000,
             received_after in 0_u64..=300,
@@ -410,7 +410,7 @@ mod tests {
         /// For any network delays, the leader declares a node down only after the node's lease has
         /// expired. `skew` is the offset between the two clocks.
         #[test]
-        fn a_lease_ends_before_the_node_is_given_up(
+        fn a_lease_expires_before_the_node_is_marked_down(
             skew in 0_u64..100_000,
             trips in proptest::collection::vec((1_u64..900, 0_u64..400, any::<bool>()), 1..30),
         ) {

@@ -188,7 +188,7 @@ mod tests {
     }
 
     #[test]
-    fn equal_lists_differ_in_nothing() {
+    fn identical_peer_lists_have_no_differences() {
         let ours = peer_config("a:1", &["a:1", "b:1"]);
         let theirs = peer_config("b:1", &["a:1", "b:1"]);
         assert_eq!(differences(&ours, "b:1", &theirs), []);
@@ -197,7 +197,7 @@ mod tests {
     }
 
     #[test]
-    fn other_addresses_lists_and_orders_are_told_apart() {
+    fn differences_in_peer_address_list_and_order_are_distinguished() {
         let ours = peer_config("a:1", &["a:1", "b:1"]);
         let texts = |theirs: &PeerConfig| -> Vec<String> {
             let found = differences(&ours, "b:1", theirs);
@@ -243,7 +243,7 @@ mod tests {
     }
 
     #[test]
-    fn a_change_of_votes_that_was_begun_is_ended_before_anything_else() {
+    fn joint_consensus_is_left_before_any_other_step() {
         for (wanted, members) in [(3, 3), (4, 3), (2, 3)] {
             let mut now = present(members, members);
             now.is_joint = true;
@@ -252,7 +252,7 @@ mod tests {
     }
 
     #[test]
-    fn a_new_node_learns_and_votes_once_it_has_caught_up() {
+    fn a_new_node_joins_as_a_learner_and_is_promoted_once_caught_up() {
         let mut now = present(1, 1);
         assert_eq!(next_step(&nodes(1..=2), &now), Some(Step::AddLearner(2)));
         now.addresses = nodes(1..=2);
@@ -264,7 +264,7 @@ mod tests {
     }
 
     #[test]
-    fn the_sixth_learns_only_until_a_vote_is_free() {
+    fn a_sixth_node_stays_a_learner_until_a_voter_leaves() {
         let now = present(6, 5);
         assert_eq!(next_step(&nodes(1..=6), &now), None);
         let without_three = nodes([1, 2, 4, 5, 6]);
@@ -277,7 +277,7 @@ mod tests {
     }
 
     #[test]
-    fn a_leader_that_is_to_go_hands_over_first() {
+    fn a_leader_being_removed_transfers_leadership_first() {
         let mut now = present(3, 3);
         let others = nodes([2, 3]);
         assert_eq!(
@@ -294,7 +294,7 @@ mod tests {
     }
 
     #[test]
-    fn a_node_that_moved_is_told_to_everybody() {
+    fn a_changed_node_address_is_updated_in_the_membership() {
         let mut wanted = nodes(1..=2);
         wanted.insert(2, "elsewhere:7700".to_owned());
         assert_eq!(

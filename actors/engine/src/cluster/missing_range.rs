@@ -177,7 +177,7 @@ mod tests {
     }
 
     #[test]
-    fn a_hole_is_of_the_owners_log_and_forgotten_when_it_is_consumed() {
+    fn a_missing_range_belongs_to_the_owners_log_and_is_dropped_once_consumed() {
         assert!(matches!(
             state(&[], 3).apply(note(1, 9)),
             Err(Rejection::Protocol { .. })
@@ -211,7 +211,7 @@ mod tests {
     }
 
     #[test]
-    fn gaps_of_older_versions_may_lie_on_other_nodes() {
+    fn gaps_from_older_versions_count_as_missing_ranges_on_every_node() {
         let state = state(&[(3, Some(10)), (20, None)], 4);
         for node in [1, 2] {
             let missing_range = state
@@ -223,7 +223,7 @@ mod tests {
     }
 
     #[test]
-    fn the_oldest_holes_are_forgotten_and_a_removed_nodes_own() {
+    fn the_oldest_missing_ranges_and_those_of_a_removed_node_are_dropped() {
         let mut state = state(&[], 4);
         for until in 1..=MISSING_RANGES_MAX as u64 + 1 {
             state.apply(note(1, until)).unwrap();

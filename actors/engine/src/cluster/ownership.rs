@@ -154,7 +154,7 @@ mod tests {
     }
 
     #[test]
-    fn the_first_claim_counts() {
+    fn the_first_claim_wins() {
         let mut state = nodes(&["a", "b"]);
         assert_eq!(
             state.subscription_owner(&id("x"), "a"),
@@ -175,7 +175,7 @@ mod tests {
     }
 
     #[test]
-    fn copies_of_a_state_share_its_homes_until_they_change() {
+    fn state_clones_share_subscription_owners_until_modified() {
         let mut state = nodes(&["a", "b"]);
         claim(&mut state, "a", None);
         let copy = state.clone();
@@ -202,7 +202,7 @@ mod tests {
     }
 
     #[test]
-    fn who_replaces_a_dead_home_does_so_once() {
+    fn only_the_first_takeover_from_a_dead_owner_succeeds() {
         let mut state = nodes(&["a", "b", "c"]);
         claim(&mut state, "a", None);
         assert_eq!(claim(&mut state, "b", Some("a")), CommandResponse::Done);
@@ -214,7 +214,7 @@ mod tests {
     }
 
     #[test]
-    fn what_is_released_by_its_home_is_free() {
+    fn only_the_owner_can_release_a_subscription() {
         let mut state = nodes(&["a", "b"]);
         claim(&mut state, "a", None);
         let release = |node: &str| {
@@ -233,7 +233,7 @@ mod tests {
     }
 
     #[test]
-    fn a_node_that_is_removed_is_nobodys_home() {
+    fn a_removed_node_owns_no_subscriptions() {
         let mut state = nodes(&["a", "b", "c"]);
         claim(&mut state, "a", None);
         let name = "a".to_owned();

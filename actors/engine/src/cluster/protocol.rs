@@ -126,7 +126,7 @@ mod tests {
     }
 
     #[test]
-    fn it_is_raised_by_one_when_every_node_was_asked_and_never_lowered() {
+    fn the_protocol_rises_by_one_after_checking_every_node_and_never_drops() {
         let mut state = State::default();
         add_nodes(&mut state, &["n1", "n2"]);
         assert_eq!(state.protocol(), 1);
@@ -155,7 +155,7 @@ mod tests {
     }
 
     #[test]
-    fn a_node_talks_in_the_agreed_version_as_far_as_it_speaks_it() {
+    fn the_wire_version_is_the_cluster_version_clamped_to_the_supported_range() {
         let ours = versions(2, 3);
         assert_eq!(
             [1, 2, 3, 4].map(|agreed| ours.wire_version(agreed)),
@@ -176,7 +176,7 @@ mod tests {
 
     proptest! {
         #[test]
-        fn a_raised_version_is_spoken_by_all(
+        fn the_protocol_is_raised_only_to_a_version_all_nodes_support(
             agreed in 1..6_u32,
             nodes in proptest::collection::btree_map(1..9_u64, any_versions(), 0..5),
         ) {

@@ -247,7 +247,7 @@ mod tests {
     }
 
     #[test]
-    fn a_topic_is_named_once_every_node_knows_of_topics() {
+    fn a_topic_backend_is_rejected_until_the_protocol_supports_it() {
         let mut older = two_nodes(4);
         let rejected = Rejection::Protocol {
             wanted: 5,
@@ -327,7 +327,7 @@ mod tests {
     }
 
     #[test]
-    fn another_log_is_another_way() {
+    fn changing_the_log_backend_changes_the_routes() {
         let mut state = two_nodes(5);
         add(&mut state, "shop", "embedded").unwrap();
         let mut moved = state.clone();

@@ -76,7 +76,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn the_window_is_bounded_and_forgets_the_oldest() {
+    fn the_cache_is_bounded_and_evicts_the_oldest_response() {
         let mut window = ResponseCache::default();
         for id in 0..CACHED_RESPONSES_MAX as u128 {
             let (place, forgotten) = window.record(RequestId(id), CommandResponse::Done);
@@ -93,7 +93,7 @@ mod tests {
     }
 
     #[test]
-    fn a_restored_window_goes_on_where_it_was() {
+    fn a_restored_cache_keeps_its_responses_and_continues_numbering() {
         let rows = (7..10).map(|place| (place, RequestId(place.into()), CommandResponse::Done));
         let mut window = ResponseCache::restore(rows);
         assert_eq!(window.find(RequestId(8)), Some(CommandResponse::Done));

@@ -109,7 +109,7 @@ mod tests {
     };
 
     #[test]
-    fn the_log_is_where_the_agent_is() {
+    fn a_change_log_is_routed_to_the_node_of_its_agent() {
         let mut state = State::default();
         assert_eq!(state.route("shop", "a"), Route::Unknown);
         state.apply(add_source("shop")).unwrap();
@@ -137,7 +137,7 @@ mod tests {
     }
 
     #[test]
-    fn a_log_of_an_earlier_source_of_the_name_is_told() {
+    fn a_log_of_a_former_source_with_the_same_name_is_detected() {
         let mut state = State::default();
         let add = || add_source("shop");
         let assign = |after| assign_to("shop", "a", after);
@@ -172,7 +172,7 @@ mod tests {
     }
 
     #[test]
-    fn a_way_changes_with_nodes_sources_owners_and_epochs_alone() {
+    fn routes_depend_only_on_nodes_sources_owners_and_epochs() {
         let mut state = State::default();
         let claim = |state: &State| {
             let mut after = state.clone();

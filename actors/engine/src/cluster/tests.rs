@@ -55,7 +55,7 @@ fn epochs_grow_even_across_a_removal() {
 }
 
 #[test]
-fn a_recovery_keeps_one_node_and_makes_every_epoch_older() {
+fn recovery_keeps_one_node_and_supersedes_every_epoch() {
     let mut state = State::default();
     for name in ["shop", "audit"] {
         add(&mut state, source(name)).unwrap();
@@ -81,7 +81,7 @@ fn a_recovery_keeps_one_node_and_makes_every_epoch_older() {
 }
 
 #[test]
-fn streams_and_slots_have_one_reader() {
+fn two_sources_cannot_share_a_stream_or_slot() {
     let mut state = with_sources(&["shop"]);
     let same_stream = Source {
         stream: "shop".to_owned(),
@@ -121,7 +121,7 @@ fn a_refused_command_changes_nothing() {
 }
 
 #[test]
-fn an_unknown_source_is_told_with_the_known_ones() {
+fn the_unknown_source_error_lists_the_known_sources() {
     let mut state = State::default();
     assert!(
         state
@@ -204,7 +204,7 @@ fn secrets_are_given_by_reference_only() {
 }
 
 #[test]
-fn names_are_file_names() {
+fn names_must_be_safe_file_names() {
     for good in ["a", "shop", "Shop-1_x.y", "9"] {
         assert_eq!(check_name("source", good), Ok(()), "{good}");
     }
@@ -215,7 +215,7 @@ fn names_are_file_names() {
 }
 
 #[test]
-fn of_two_who_act_on_the_same_knowledge_one_succeeds() {
+fn only_the_first_of_two_assignments_from_the_same_epoch_succeeds() {
     let mut state = with_sources(&["shop"]);
     let first = state.apply(assign_to("shop", "n1", 0));
     assert_eq!(first, Ok(CommandResponse::Assigned(Epoch(1))));
@@ -255,7 +255,7 @@ fn two_nodes_of_one_name_are_refused() {
 }
 
 #[test]
-fn two_nodes_never_get_one_number() {
+fn node_ids_are_unique() {
     let mut state = State::default();
     for (name, id) in [("n1", 1), ("x", 2)] {
         state.apply(Command::AddNode(node(name, id))).unwrap();

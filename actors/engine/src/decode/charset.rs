@@ -119,7 +119,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn texts_become_utf8_or_stay_their_bytes() {
+    fn text_is_converted_to_utf8_or_kept_as_raw_bytes() {
         for (encoding, bytes, text) in [
             ("WIN1252", &b"caf\xe9 \x80"[..], "café €".as_bytes()),
             // PostgreSQL cannot convert this byte. Windows maps it to a control character.
@@ -138,7 +138,7 @@ mod tests {
     }
 
     #[test]
-    fn names_are_always_utf8_and_stay_apart() {
+    fn names_are_always_utf8_and_stay_distinct() {
         let ascii = Charset::of("SQL_ASCII");
         assert_eq!(ascii.name(b"Stra\xdfe"), "Stra\\xDFe");
         assert_ne!(ascii.name(b"a\xe9"), ascii.name(b"a\xe8"));

@@ -115,7 +115,7 @@ mod tests {
     }
 
     #[test]
-    fn a_partition_counts_when_it_is_attached_or_detached_but_not_when_it_is_created() {
+    fn attaching_or_detaching_a_partition_is_detected_but_creating_one_is_not() {
         let (none, created) = (Entries::new(), entries(Kind::Partition, "1", |_| ()));
         let attached = entries(Kind::Partition, "1", |it| it.was_attached = true);
         assert_eq!(found(Some(&none), &created), (false, None));
@@ -128,7 +128,7 @@ mod tests {
     }
 
     #[test]
-    fn a_rename_counts_when_the_table_is_or_was_published() {
+    fn a_rename_is_detected_if_the_table_is_or_was_published() {
         let old = entries(Kind::Root, "a", |_| ());
         let unpublished = |state| entries(Kind::Root, state, |it| it.is_published = false);
         assert_eq!(

@@ -248,7 +248,7 @@ mod tests {
     }
 
     #[test]
-    fn a_type_that_the_catalog_has_lost_is_remembered_or_said_to_be_unknown() {
+    fn a_type_missing_from_the_catalog_is_remembered_or_reported_as_unknown() {
         let (mut translator, mut out) = (Translator::default(), Translated::default());
         let mut describe = |catalog: Option<CatalogTable>| {
             translator
@@ -263,7 +263,7 @@ mod tests {
     }
 
     #[test]
-    fn a_value_of_another_width_does_not_go_under_the_new_type() {
+    fn a_value_of_another_width_is_not_labelled_with_the_new_type() {
         let (mut translator, mut out) = (Translator::default(), Translated::default());
         let widened = table(&[("id", 20, Some(8)), ("v", 25, None)]);
         translator
@@ -279,7 +279,7 @@ mod tests {
 
     proptest! {
         #[test]
-        fn a_message_that_is_cut_short_never_passes(is_row: bool, end in 1..INSERT.len()) {
+        fn a_truncated_message_is_never_accepted(is_row: bool, end in 1..INSERT.len()) {
             let (mut translator, mut out) = (Translator::default(), Translated::default());
             translator.translate(RELATION, None, &mut out).unwrap();
             let message = &(if is_row { INSERT } else { RELATION })[..end];

@@ -326,7 +326,7 @@ mod tests {
     }
 
     #[test]
-    fn the_key_of_a_whole_row_as_identity_is_told_apart() {
+    fn the_key_of_a_replica_identity_full_table_is_distinguished() {
         let message = b"R\0\0\0\x01s\0t\0f\0\x02\x01a\0\0\0\0\x17\xff\xff\xff\xff\x01b\0\0\0\0\x17\xff\xff\xff\xff";
         assert_eq!(full_identity_relation(message), Some(1));
         assert_eq!(full_identity_relation(b"R\0\0\0\x01s\0t\0d\0\0"), None);

@@ -55,7 +55,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn the_end_of_the_commit_is_found() {
+    fn two_phase_messages_are_parsed_with_the_commit_end_lsn() {
         let commit = b"K\0\0\0\0\0\0\0\0\x07\0\0\0\0\0\0\0\x09\0\0\0\0\0\0\0\0\0\0\0\x01gid\0";
         assert_eq!(TwoPhase::read(commit), Some(TwoPhase::Committed(Lsn(9))));
         assert_eq!(TwoPhase::read(&commit[..17]), None);

@@ -51,7 +51,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn each_form_is_given_up_once_and_alone() {
+    fn each_format_option_falls_back_once_and_independently() {
         let mut form = RequestedFormat {
             is_binary: true,
             is_converted: true,

@@ -349,7 +349,7 @@ mod tests {
     }
 
     #[test]
-    fn rows_of_a_dump_are_what_any_batch_would_be() {
+    fn dump_rows_encode_like_a_regular_batch() {
         let payloads: Vec<Vec<u8>> = [0, 1, 100, 127, 128, 20_000]
             .into_iter()
             .map(|size| [vec![EntryKind::Change.tag()], vec![7; size]].concat())

@@ -115,7 +115,7 @@ mod tests {
     }
 
     #[test]
-    fn processes_of_one_program_share_in_peace_however_fast_they_are() {
+    fn sessions_of_one_client_are_compatible_despite_different_flow_control() {
         let mut readers = Readers::default();
         assert_eq!(readers.join(&reader("search", None)), None);
         let hasty = Reader::of(&CaptureOptions {
@@ -129,7 +129,7 @@ mod tests {
     }
 
     #[test]
-    fn another_program_and_another_filter_are_told_of_once() {
+    fn a_different_client_or_filter_is_reported_once() {
         let mut readers = Readers::default();
         let (search, audit) = (reader("search", None), reader("audit", None));
         let filtered = reader("search", Some("public.orders"));
@@ -147,7 +147,7 @@ mod tests {
     }
 
     #[test]
-    fn old_clients_are_told_apart_by_what_they_want() {
+    fn unnamed_clients_are_distinguished_by_their_filters() {
         let mut readers = Readers::default();
         assert_eq!(readers.join(&reader("", None)), None);
         assert_eq!(readers.join(&reader("", None)), None);

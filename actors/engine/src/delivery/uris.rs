@@ -136,7 +136,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_name_of_any_characters_stands_for_a_subscription() {
+    fn an_alias_with_any_characters_resolves_to_a_subscription() {
         let names = [("database|subscription", "shop/search"), ("orders", "shop")];
         let names = names.map(|(name, uri)| (name.to_owned(), uri.to_owned()));
         let uris = Uris::new(names.into());

@@ -271,7 +271,7 @@ mod tests {
     }
 
     #[test]
-    fn ranges_have_the_wanted_size_and_the_last_has_no_end() {
+    fn ranges_have_the_target_size_and_the_last_is_open_ended() {
         const END: u32 = u32::MAX;
         for (pages_end, ranges) in [
             (0, vec![(0, END)]),
@@ -288,7 +288,7 @@ mod tests {
     }
 
     #[test]
-    fn a_range_without_an_end_gets_one_behind_the_table() {
+    fn an_open_ended_range_is_bounded_past_the_end_of_the_table() {
         const OPEN: u32 = PageRange::OPEN;
         for (pages_end, first, last, given) in [
             (0, 0, OPEN, 1_024),
@@ -346,7 +346,7 @@ mod tests {
     }
 
     #[test]
-    fn wide_rows_make_short_ranges_and_one_page_is_the_least() {
+    fn wide_rows_shorten_ranges_to_a_minimum_of_one_page() {
         let mut wide = table(10);
         wide.layout.bytes = 10 * MIB;
         assert_eq!(cut_all(&wide, MIB).len(), 10);
@@ -355,7 +355,7 @@ mod tests {
     }
 
     #[test]
-    fn what_was_delivered_corrects_the_size_within_limits() {
+    fn delivered_bytes_adjust_the_range_size_within_limits() {
         for (bytes_seen, next) in [
             (128 * 8_192, 128),
             (128 * 16_384, 64),
@@ -379,7 +379,7 @@ mod tests {
     }
 
     #[test]
-    fn ranges_given_by_hand_come_exactly_as_given() {
+    fn explicit_ranges_are_returned_unchanged() {
         let mut table = table(1_000);
         let given =
             [(0, 9), (5, 14), (990, 2_000), (0, 9)].map(|(first, last)| PageRange { first, last });
@@ -393,7 +393,7 @@ mod tests {
     }
 
     #[test]
-    fn what_is_being_read_is_left_out() {
+    fn ranges_in_progress_are_skipped() {
         let pages = |first, last| PageRange { first, last };
         let mut table = table(1_000);
         let mut cutter = Cutter::new(&table);

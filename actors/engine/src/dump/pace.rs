@@ -118,7 +118,7 @@ mod tests {
     }
 
     #[test]
-    fn without_a_rate_or_behind_it_nothing_waits() {
+    fn there_is_no_pause_without_a_rate_limit_or_below_it() {
         let now = Duration::from_secs(1);
         assert_eq!(RowPace::new(None).after(u64::MAX, now), None);
         let mut pace = RowPace::new(Some(MIB));
@@ -128,7 +128,7 @@ mod tests {
     }
 
     #[test]
-    fn no_pause_is_taken_for_the_end() {
+    fn a_pause_is_capped_at_the_maximum() {
         let mut pace = RowPace::new(Some(0));
         assert_eq!(pace.after(u64::MAX, Duration::ZERO), Some(PAUSE_MAX));
     }
@@ -144,7 +144,7 @@ mod tests {
     }
 
     #[test]
-    fn a_step_is_some_milliseconds_of_the_rate() {
+    fn a_step_covers_a_few_milliseconds_at_the_rate_limit() {
         let mut size = StepSize::new(50 * MIB);
         let small = steps(&mut size, 100, 8);
         assert_eq!(small.first(), Some(&(16, 1_600)), "nobody knows yet");
@@ -160,7 +160,7 @@ mod tests {
     }
 
     #[test]
-    fn a_step_has_bounds_whatever_the_rate() {
+    fn the_step_size_is_bounded_for_any_rate() {
         for rate in [0, 1, MIB, 1 << 40, u64::MAX] {
             let mut size = StepSize::new(rate);
             let (_, bytes) = *steps(&mut size, 64, 12).last().unwrap();

@@ -139,7 +139,7 @@ mod tests {
     }
 
     #[test]
-    fn what_is_there_is_not_new() {
+    fn insert_reports_whether_any_page_was_new() {
         let mut set = set(&[(0, 9)]);
         assert!(!set.insert(pages(2, 9)));
         assert!(set.insert(pages(9, 10)));
@@ -168,7 +168,7 @@ mod tests {
 
     proptest! {
         #[test]
-        fn it_is_a_set(ranges in proptest::collection::vec((0_u32..60, 0_u32..12), 0..30)) {
+        fn a_page_set_behaves_like_a_btree_set(ranges in proptest::collection::vec((0_u32..60, 0_u32..12), 0..30)) {
             let (mut model, mut set) = (BTreeSet::new(), PageSet::new());
             for (first, length) in ranges {
                 let last = first + length;

@@ -86,7 +86,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_replica_is_spared_while_it_lags_or_its_users_wait() {
+    fn a_replica_is_not_ready_while_it_lags_or_has_waiting_queries() {
         let facts = |seconds, waiting_count| ReplicaFacts {
             lag: Duration::from_secs(seconds),
             is_replay_paused: false,
@@ -115,7 +115,7 @@ mod tests {
     }
 
     #[test]
-    fn replay_is_overdue_when_it_stands_before_more_for_longer_than_allowed() {
+    fn replay_is_overdue_when_it_stalls_too_long_with_wal_pending() {
         let mut stand = ReplayStall::default();
         let allowed = Some(Duration::from_secs(30));
         let mut look = |replayed, received: Option<u64>, allowed, second| {

@@ -352,7 +352,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_place_is_read_as_it_is_printed() {
+    fn a_log_backend_parses_and_prints_in_canonical_form() {
         for (text, printed) in [
             ("embedded", "embedded"),
             (
@@ -381,7 +381,7 @@ mod tests {
     }
 
     #[test]
-    fn what_is_no_place_is_refused_without_repeating_a_password() {
+    fn an_invalid_backend_is_rejected_without_revealing_the_password() {
         for (text, why) in [
             ("", "not a URL"),
             ("pulsar", "not a URL"),
@@ -407,7 +407,7 @@ mod tests {
     }
 
     #[test]
-    fn brokers_may_move_and_topics_may_not() {
+    fn the_brokers_of_a_backend_may_change_but_not_its_topic() {
         let place = |text: &str| text.parse::<LogBackend>().unwrap();
         let shop = place("pulsar://a/cdc/shop/changes");
         for (other, has_moved) in [
@@ -423,7 +423,7 @@ mod tests {
     }
 
     #[test]
-    fn a_topic_is_known_again_by_its_name_and_a_broker() {
+    fn topics_match_by_name_and_a_shared_broker() {
         let topic = |text: &str| text.parse::<PulsarTopic>().unwrap();
         let shop = topic("pulsar://a,b/shop");
         for (other, is_same) in [
@@ -442,7 +442,7 @@ mod tests {
     }
 
     #[test]
-    fn objects_are_named_as_the_go_program_names_them() {
+    fn object_names_match_the_go_implementation() {
         for (topic, name) in [
             (
                 "persistent://public/pgcapture/postgres",

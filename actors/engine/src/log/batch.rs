@@ -373,7 +373,7 @@ mod tests {
     }
 
     #[test]
-    fn entries_come_back_as_they_were_pushed() {
+    fn entries_round_trip() {
         let batch = batch_of(3);
         let entries: Vec<_> = batch.iter().map(Result::unwrap).collect();
         assert_eq!(entries.len(), 3);
@@ -386,7 +386,7 @@ mod tests {
     }
 
     #[test]
-    fn after_leaves_out_what_is_not_newer() {
+    fn after_keeps_only_newer_entries() {
         let trimmed = batch_of(5).after(Checkpoint::new(Lsn(7), 3)).unwrap();
         let kept: Vec<_> = trimmed
             .iter()
@@ -417,7 +417,7 @@ mod tests {
     }
 
     #[test]
-    fn a_cut_entry_is_an_error_and_ends_the_walk() {
+    fn a_truncated_entry_is_an_error_and_ends_iteration() {
         let mut batch = batch_of(2);
         batch.entries.truncate(batch.entries.len() - 1);
         let walked: Vec<_> = batch.iter().collect();

@@ -198,7 +198,7 @@ mod tests {
     };
 
     #[test]
-    fn a_node_that_is_away_is_tried_for_ever() {
+    fn an_unavailable_node_is_retried_indefinitely() {
         let mut follow = Follow::new(None);
         for _ in 0..1_000 {
             let step = follow.on_failure(ReadFailure::Unavailable, THERE, 1.0);
@@ -207,7 +207,7 @@ mod tests {
     }
 
     #[test]
-    fn a_closed_log_of_this_node_is_given_up_after_some_tries() {
+    fn a_closed_local_log_fails_after_the_retry_limit() {
         let mut follow = Follow::new(Some(at(1, 0)));
         for _ in 0..CLOSED_RETRIES_MAX {
             let step = follow.on_failure(ReadFailure::Closed, HERE, 0.0);
@@ -243,7 +243,7 @@ mod tests {
     }
 
     #[test]
-    fn a_log_that_its_agent_has_not_taken_over_removes_nothing() {
+    fn removed_is_retried_after_a_move_while_the_agent_takes_over_the_log() {
         let diagnostic = ReadFailure::Removed { earliest: at(9, 5) };
         let mut follow = Follow::new(Some(at(3, 0)));
         assert_eq!(
@@ -260,7 +260,7 @@ mod tests {
     }
 
     #[test]
-    fn retention_that_goes_on_meanwhile_is_noticed() {
+    fn entries_removed_by_retention_during_a_retry_are_detected() {
         let mut follow = Follow::new(Some(at(9, 3)));
         let diagnostic = ReadFailure::Removed { earliest: at(9, 4) };
         follow.on_failure(diagnostic, THERE, 0.0);
@@ -273,7 +273,7 @@ mod tests {
     }
 
     #[test]
-    fn every_entry_goes_through_once() {
+    fn every_entry_is_admitted_once() {
         let mut follow = Follow::new(None);
         assert_eq!(follow.admit(at(5, 0), at(5, 3)), Admission::Whole);
         follow.moved();
@@ -288,7 +288,7 @@ mod tests {
     }
 
     #[test]
-    fn trouble_that_time_does_not_mend_is_told() {
+    fn a_permanent_failure_is_not_retried() {
         let mut follow = Follow::new(None);
         assert_eq!(
             follow.on_failure(ReadFailure::Permanent, THERE, 0.0),

@@ -103,7 +103,7 @@ mod tests {
     }
 
     #[test]
-    fn a_short_disk_takes_what_all_have_done_with_and_no_more_than_it_lacks() {
+    fn low_disk_space_removes_only_acked_segments_and_only_as_many_as_needed() {
         let removed = |bytes, acked| {
             let shortage = Shortage { bytes, acked };
             let expired = Retention::default().expired(&segments(), 50, PgTime(0), shortage);

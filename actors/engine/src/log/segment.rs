@@ -313,14 +313,14 @@ mod tests {
     }
 
     #[test]
-    fn a_segment_header_comes_back() {
+    fn a_segment_header_round_trips() {
         for header in [header(), SegmentHeader::default()] {
             assert_eq!(SegmentHeader::decode(&header.encode()), Ok(header));
         }
     }
 
     #[test]
-    fn any_flipped_bit_of_a_segment_header_is_seen() {
+    fn any_flipped_bit_of_a_segment_header_is_detected() {
         let bytes = header().encode();
         for bit in 0..bytes.len() * 8 {
             let mut bytes = bytes;
@@ -336,7 +336,7 @@ mod tests {
     }
 
     #[test]
-    fn a_newer_version_and_a_foreign_file_are_told_apart() {
+    fn a_newer_version_and_a_foreign_file_are_distinguished() {
         let mut newer = header().encode();
         newer[8] = 2;
         assert_eq!(SegmentHeader::decode(&newer), Err(BadSegment::Newer(2)));
@@ -357,7 +357,7 @@ mod tests {
     }
 
     #[test]
-    fn only_what_may_have_been_acknowledged_is_corruption() {
+    fn damage_is_corruption_only_if_the_data_may_have_been_acknowledged() {
         assert_eq!(classify_damage(99, 100), Damage::Corruption);
         assert_eq!(classify_damage(100, 100), Damage::TornTail);
     }

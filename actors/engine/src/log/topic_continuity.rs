@@ -170,7 +170,7 @@ mod tests {
     }
 
     #[test]
-    fn without_records_only_the_entry_itself_is_evidence() {
+    fn without_ledger_records_continuity_is_judged_from_the_entry_alone() {
         let mut middle = transaction(20, 7);
         middle.first = at(20, 1);
         for (position, entry, wanted) in [
@@ -188,7 +188,7 @@ mod tests {
     }
 
     #[test]
-    fn the_end_of_the_previous_ledger_decides() {
+    fn the_end_of_the_previous_ledger_determines_continuity() {
         let mut ends = LedgerEnds::default();
         ends.record(4, transaction(10, 6));
         ends.record(4, transaction(8, 3));
@@ -232,7 +232,7 @@ mod tests {
     }
 
     #[test]
-    fn a_saved_end_counts_unless_the_topic_contradicts_it() {
+    fn a_saved_end_is_used_unless_the_topic_contradicts_it() {
         let (old, new) = (Some(at(1, 2)), Some(at(2, 2)));
         assert_eq!(end_source(new, old, old), EndSource::Topic);
         assert_eq!(end_source(new, new, None), EndSource::Both);

@@ -54,7 +54,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn what_removes_unread_entries_loses_changes() {
+    fn policies_that_remove_unread_entries_are_reported_as_data_loss_risks() {
         let hour = Duration::from_secs(3_600);
         let policy = TopicPolicy {
             expires_after: Some(hour),

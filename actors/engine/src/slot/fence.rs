@@ -130,7 +130,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn only_what_is_older_and_ours_is_ended() {
+    fn only_older_agents_of_this_cluster_are_fenced() {
         let me = AgentName::new("n1", Epoch(5), ClusterId(0xABCD));
         assert_eq!(me.to_string(), "pgcapture/n1/5/0000abcd");
         for (holder, wanted) in [
@@ -150,7 +150,7 @@ mod tests {
     }
 
     #[test]
-    fn a_single_node_knows_its_older_version() {
+    fn a_single_node_recognizes_its_agent_name_from_an_older_version() {
         let me = AgentName::new("n1", Epoch(5), ClusterId::default());
         assert_eq!(me.classify("pgcapture/n1/4"), Holder::Older);
         assert_eq!(me.classify("pgcapture/n1/4/00000000"), Holder::Older);
@@ -159,7 +159,7 @@ mod tests {
 
     proptest! {
         #[test]
-        fn a_name_fits_and_comes_back(node in ".{0,80}", epoch: u64, cluster: u32) {
+        fn an_agent_name_fits_the_length_limit_and_round_trips(node in ".{0,80}", epoch: u64, cluster: u32) {
             let name = AgentName::new(&node, Epoch(epoch), ClusterId(cluster));
             let text = name.to_string();
             prop_assert!(text.len() <= NAME_BYTES_MAX && text.is_ascii(), "{}", text);

@@ -123,7 +123,7 @@ mod tests {
     }
 
     #[test]
-    fn a_slot_is_taken_without_a_question_only_if_nobody_else_has_read_it() {
+    fn a_slot_is_claimed_automatically_only_if_no_other_client_has_read_it() {
         let judge = |comment: Option<String>, was_read, is_known_here| {
             let past = SlotHistory {
                 comment,
@@ -159,7 +159,7 @@ mod tests {
     }
 
     #[test]
-    fn a_mark_speaks_of_its_own_slot_only() {
+    fn an_ownership_mark_applies_only_to_its_own_slot() {
         let theirs = mark(THEM, false);
         let other = |slot| SlotMark::other_owner(theirs.as_deref(), US, slot);
         assert_eq!(other("shop_pgcapture"), Some(THEM));

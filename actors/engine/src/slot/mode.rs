@@ -287,7 +287,7 @@ mod tests {
     }
 
     #[test]
-    fn a_growing_backlog_is_caught_up_early_and_while_that_is_faster() {
+    fn a_growing_backlog_starts_catch_up_early_and_keeps_it_while_faster() {
         let mut switch = switch();
         for (seconds, reached, backlog, expected) in [
             (0, 0, 90, Follow),
@@ -311,7 +311,7 @@ mod tests {
     }
 
     #[test]
-    fn a_growth_that_was_measured_long_ago_foretells_nothing() {
+    fn a_stale_growth_measurement_is_ignored() {
         let mut switch = switch();
         for (seconds, backlog) in [(0, 50), (2, 60)] {
             switch.measure(ReadProgress {
@@ -338,7 +338,7 @@ mod tests {
     }
 
     #[test]
-    fn limits_of_a_statement_do_not_end_a_source() {
+    fn statement_resource_limits_are_recoverable_catch_up_errors() {
         // temp_file_limit, disk full, statement_timeout, transaction_timeout
         for sqlstate in ["53400", "53100", "57014", "25P04"] {
             assert!(is_catch_up_error(sqlstate), "{sqlstate}");
@@ -350,7 +350,7 @@ mod tests {
     }
 
     #[test]
-    fn what_fails_again_is_tried_less_often_until_it_works() {
+    fn repeated_catch_up_failures_back_off_until_a_success() {
         let mut switch = switch();
         let mut now = Duration::ZERO;
         let mut pause = |switch: &mut SlotModeSwitch| {
@@ -386,7 +386,7 @@ mod tests {
     }
 
     #[test]
-    fn no_chunk_is_asked_for_ahead_of_what_is_better_followed() {
+    fn no_chunk_is_prefetched_below_the_streaming_threshold() {
         let switch = switch();
         for (from, expected) in [(100, Some(150)), (180, Some(200)), (181, None), (200, None)] {
             let upto = switch.chunk_ahead(Lsn(from), Lsn(200));

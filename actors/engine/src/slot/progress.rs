@@ -260,7 +260,7 @@ mod tests {
     }
 
     #[test]
-    fn keepalive_inside_a_transaction_says_nothing() {
+    fn a_keepalive_inside_a_transaction_emits_no_progress() {
         let mut progress = progress();
         assert_eq!(progress.keepalive(keepalive(90), false, START), None);
         assert_eq!(progress.poll(PROGRESS_INTERVAL), None);
@@ -289,7 +289,7 @@ mod tests {
     }
 
     #[test]
-    fn what_readers_wait_for_is_told_at_once_and_nothing_less() {
+    fn progress_is_emitted_immediately_once_a_requested_lsn_is_reached() {
         let mut progress = progress();
         assert!(feed_keepalive(&mut progress, keepalive(20), START).is_some());
         progress.durable(None, Lsn(20));

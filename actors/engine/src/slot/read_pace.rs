@@ -289,7 +289,7 @@ mod tests {
     }
 
     #[test]
-    fn a_backlog_is_read_by_the_clock_within_two_windows() {
+    fn a_backlog_switches_to_timed_reads_within_two_windows() {
         let (mut pace, mut now) = (ReadPace::new(ReadPaceOptions::TCP), Duration::ZERO);
         // One 150-byte message per wake-up, as with reads on readiness: 15 MB/s.
         let paces = feed(&mut pace, &mut now, 1_000, MICROS(10), 150);
@@ -298,7 +298,7 @@ mod tests {
     }
 
     #[test]
-    fn the_nap_grows_until_reads_are_large_and_shrinks_when_they_are_huge() {
+    fn the_read_delay_grows_until_reads_are_large_and_shrinks_when_too_large() {
         let (mut pace, mut now) = (ReadPace::new(ReadPaceOptions::TCP), Duration::ZERO);
         feed(&mut pace, &mut now, 1_000, MICROS(10), 150);
         let naps = feed(&mut pace, &mut now, 20, MICROS(1_500), 30_000);
@@ -320,7 +320,7 @@ mod tests {
     }
 
     #[test]
-    fn a_pause_of_some_milliseconds_does_not_end_the_clock() {
+    fn a_brief_pause_does_not_end_timed_reads() {
         let (mut pace, mut now) = (ReadPace::new(ReadPaceOptions::TCP), Duration::ZERO);
         feed(&mut pace, &mut now, 1_000, MICROS(10), 150);
         let naps = feed(&mut pace, &mut now, 4, MICROS(2_000), 0);
@@ -345,7 +345,7 @@ mod tests {
     }
 
     #[test]
-    fn long_naps_end_with_the_backlog() {
+    fn long_read_delays_end_with_the_backlog() {
         let (mut pace, mut now) = (ReadPace::new(ReadPaceOptions::TCP), Duration::ZERO);
         let is_long = |pace: &Pace| matches!(pace, Pace::Delay(delay) if *delay > ReadPaceOptions::TCP.delay_max);
         for (backlog, has_long) in [(TRIAL_ABOVE + 1, true), (TRIAL_ABOVE, false)] {
@@ -377,7 +377,7 @@ mod tests {
     }
 
     #[test]
-    fn naps_of_a_unix_socket_end_before_the_server_must_wait() {
+    fn unix_socket_read_delays_end_before_the_server_blocks() {
         let (mut pace, mut now) = (ReadPace::new(ReadPaceOptions::UNIX), Duration::ZERO);
         feed(&mut pace, &mut now, 1_000, MICROS(10), 150);
         assert!(pace.is_fast());

@@ -305,7 +305,7 @@ mod tests {
     }
 
     #[test]
-    fn auto_takes_the_log_for_a_backlog_and_keeps_it_while_the_load_lasts() {
+    fn auto_switches_to_the_wal_reader_for_a_backlog_and_stays_while_load_lasts() {
         let mut choice = ReaderChoice::new(ReaderMode::Auto, 32 << 20);
         assert!(!choice.should_switch_to_wal(at(0, 32, 0)));
         assert!(choice.should_switch_to_wal(at(0, 33, 1)));
@@ -318,7 +318,7 @@ mod tests {
     }
 
     #[test]
-    fn a_dear_move_delays_the_next_unless_the_kept_wal_nears_its_limit() {
+    fn a_slow_advance_delays_the_next_unless_retained_wal_nears_its_limit() {
         let (mut pace, seconds) = (AdvancePace::default(), Duration::from_secs);
         pace.record_advance(Duration::from_millis(800), seconds(1));
         assert!(!pace.is_due(99, 800, false, seconds(10)));
@@ -328,7 +328,7 @@ mod tests {
     }
 
     #[test]
-    fn a_standby_is_left_when_it_holds_changes_back() {
+    fn a_standby_is_abandoned_when_its_lag_delays_changes() {
         for (read, standby_end, stays) in [
             (50, 50, true),
             (20, 40, true),
@@ -351,7 +351,7 @@ mod tests {
     }
 
     #[test]
-    fn on_a_slow_line_the_one_that_was_measured_faster_stays() {
+    fn on_a_slow_link_the_reader_measured_as_faster_is_kept() {
         for (slot_mib, then) in [(150, Some(Handover::Slower)), (30, None)] {
             let mut choice = ReaderChoice::new(ReaderMode::Auto, 0);
             choice.should_switch_to_slot(at(0, 999, 0));
@@ -368,7 +368,7 @@ mod tests {
     }
 
     #[test]
-    fn after_a_doubt_the_slot_passes_it_and_keeps_the_source_longer_each_time() {
+    fn after_a_fallback_the_slot_reads_past_its_lsn_and_the_wal_reader_backs_off() {
         let mut choice = ReaderChoice::new(ReaderMode::Log, 0);
         for pause in [1, 2, 4, 8, 16, 32, 64, 128, 256, 300, 300] {
             choice.handed_over(Handover::Fallback(Lsn(5 << 20)), Duration::ZERO);

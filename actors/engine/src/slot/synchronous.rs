@@ -191,7 +191,7 @@ mod tests {
     }
 
     #[test]
-    fn the_advice_names_the_standbys_that_were_meant() {
+    fn the_suggested_setting_names_the_intended_standbys() {
         for (setting, others, advice) in [
             ("*", &[][..], ""),
             ("*", &["s1", "Walreceiver", "s1"], "\"s1\", \"walreceiver\""),
@@ -206,7 +206,7 @@ mod tests {
     }
 
     #[test]
-    fn we_abstain_while_enough_true_standbys_are_there() {
+    fn the_agent_abstains_while_enough_real_standbys_are_connected() {
         for (setting, others, part) in [
             ("", &["s1"][..], SyncRole::None),
             ("s1", &["s1"], SyncRole::None),

@@ -262,7 +262,7 @@ mod tests {
     }
 
     #[test]
-    fn a_slot_that_stands_reaches_the_limit_in_time() {
+    fn the_forecast_predicts_when_a_stalled_slot_reaches_the_limit() {
         let mut budget = budget(1_000 * MIB);
         let first = budget.observe(probe_time(0), 0, None);
         assert_eq!(
@@ -286,7 +286,7 @@ mod tests {
     }
 
     #[test]
-    fn a_saw_that_does_not_rise_has_no_end() {
+    fn a_flat_sawtooth_is_not_forecast_to_reach_the_limit() {
         let mut budget = budget(1_000 * MIB);
         for number in 0..200 {
             let forecast = budget.observe(probe_time(number), (number % 5) * 100 * MIB, None);
@@ -304,7 +304,7 @@ mod tests {
     }
 
     #[test]
-    fn the_limit_of_the_server_counts_when_it_comes_first() {
+    fn the_server_limit_applies_when_it_is_lower() {
         let mut budget = budget(1_000 * MIB);
         let forecast = budget.observe(probe_time(0), 100 * MIB, Some(50 * MIB));
         assert_eq!(
@@ -324,7 +324,7 @@ mod tests {
     }
 
     #[test]
-    fn a_policy_is_one_of_its_words() {
+    fn wal_policy_names_round_trip_and_unknown_names_are_rejected() {
         for policy in WalPolicy::ALL {
             assert_eq!(policy.as_str().parse(), Ok(policy));
         }
@@ -333,7 +333,7 @@ mod tests {
     }
 
     #[test]
-    fn what_a_source_does_not_say_the_node_says() {
+    fn unset_source_options_fall_back_to_the_node_defaults() {
         let default = budget(1_000 * MIB).guard;
         let output = WalGuardOptions {
             policy: Some(WalPolicy::Spill),
@@ -353,7 +353,7 @@ mod tests {
     }
 
     #[test]
-    fn a_slot_is_let_go_up_to_the_alert_and_never_beyond_the_log() {
+    fn a_forced_advance_targets_the_alert_threshold_and_never_passes_the_log() {
         let guard = budget(100 * MIB).guard;
         let mib = |mib: u64| Lsn(mib * MIB);
         for (end, durable, before, wanted) in [
@@ -372,7 +372,7 @@ mod tests {
         /// For any samples, memory stays bounded, the level depends only on the last sample, and a
         /// forecast requires growth.
         #[test]
-        fn the_level_is_that_of_the_last_look(
+        fn the_level_reflects_the_latest_probe(
             samples in prop::collection::vec((0_u64..20_000, 0_u64..2_000), 1..400),
         ) {
             let mut budget = budget(1_000);

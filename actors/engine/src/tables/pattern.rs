@@ -248,7 +248,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn patterns_choose_by_schema_and_name() {
+    fn patterns_match_by_schema_and_name() {
         for (pattern, schema, name, wanted) in [
             ("public.*", "public", "orders", true),
             ("public.*", "public2", "orders", false),
@@ -283,7 +283,7 @@ mod tests {
     }
 
     #[test]
-    fn what_names_nothing_is_refused() {
+    fn malformed_patterns_are_rejected() {
         for text in [
             "",
             ".",
@@ -318,7 +318,7 @@ mod tests {
     }
 
     #[test]
-    fn names_to_the_letter_are_told() {
+    fn a_pattern_returns_its_literal_names() {
         let names = |text: &str| {
             let pattern = TablePattern::parse(text).unwrap();
             let names = pattern.names();

@@ -43,7 +43,7 @@ fn entries(batches: &[Batch]) -> Vec<(Checkpoint, Vec<u8>)> {
 
 proptest! {
     #[test]
-    fn prost_reads_the_logs_bytes_and_writes_no_fewer(history in history(), batch_every in 1_usize..20) {
+    fn prost_decodes_the_log_bytes_and_its_encoding_is_no_shorter(history in history(), batch_every in 1_usize..20) {
         let views = history.play();
         let mut decoder = Decoder::new(OPTIONS, None, Lsn::ZERO);
         let decoded = entries(&decode(&mut decoder, &views.messages, batch_every));
@@ -56,7 +56,7 @@ proptest! {
     }
 
     #[test]
-    fn after_any_tail_exactly_the_rest_is_decoded(history in history(), cut in any::<Index>(), batch_every in 1_usize..20) {
+    fn resuming_after_any_checkpoint_decodes_exactly_the_remaining_entries(history in history(), cut in any::<Index>(), batch_every in 1_usize..20) {
         let views = history.play();
         let mut decoder = Decoder::new(OPTIONS, None, Lsn::ZERO);
         let all = entries(&decode(&mut decoder, &views.messages, 5));
@@ -83,7 +83,7 @@ proptest! {
     }
 
     #[test]
-    fn damaged_messages_end_in_an_error_or_in_whole_entries(
+    fn corrupt_messages_yield_an_error_or_complete_entries(
         history in history(),
         place in any::<Index>(),
         byte in any::<Index>(),

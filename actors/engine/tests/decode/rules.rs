@@ -84,7 +84,7 @@ fn text_field(name: &str, oid: u32, value: Option<field::Value>) -> Field {
 }
 
 #[test]
-fn begin_is_zero_changes_count_and_commit_is_last() {
+fn sequence_numbers_run_from_begin_at_zero_through_changes_to_commit() {
     let mut decoder = decoder();
     feed(&mut decoder, &transaction(100, 2));
     let batch = decoder.take().unwrap();
@@ -118,7 +118,7 @@ fn a_batch_inside_a_transaction_resumes_at_that_transaction() {
 }
 
 #[test]
-fn what_the_log_has_is_dropped_also_in_the_middle_of_a_transaction() {
+fn entries_already_in_the_log_are_skipped_even_mid_transaction() {
     let tail = Checkpoint::new(Lsn(200), 2);
     let mut decoder = Decoder::new(OPTIONS, Some(tail), Lsn(200));
     feed(&mut decoder, &transaction(100, 1));
@@ -133,7 +133,7 @@ fn what_the_log_has_is_dropped_also_in_the_middle_of_a_transaction() {
 }
 
 #[test]
-fn a_log_of_the_go_program_is_gone_on_with_by_its_count_of_rows() {
+fn a_log_of_the_go_implementation_is_resumed_by_its_row_count() {
     let messages = [
         server::begin(100, 5, 6),
         orders(),
@@ -190,7 +190,7 @@ fn a_restarted_stream_repeats_nothing() {
 }
 
 #[test]
-fn an_empty_transaction_leaves_no_entry_but_moves_on() {
+fn an_empty_transaction_emits_no_entry_but_advances_the_resume_lsn() {
     let mut decoder = decoder();
     feed(
         &mut decoder,
@@ -202,7 +202,7 @@ fn an_empty_transaction_leaves_no_entry_but_moves_on() {
 }
 
 #[test]
-fn unchanged_toast_is_named_beside_the_row_and_null_is_kept() {
+fn unchanged_toast_columns_are_listed_separately_and_nulls_are_kept() {
     let mut decoder = decoder();
     let update = server::update(7, None, &[Value::Null, Value::Unchanged]);
     feed(&mut decoder, &[server::begin(100, 5, 6), orders(), update]);
@@ -243,7 +243,7 @@ fn old_rows_leave_null_out() {
 }
 
 #[test]
-fn a_relation_that_changes_in_mid_transaction_names_the_rows_after_it() {
+fn a_relation_changed_mid_transaction_applies_to_later_rows() {
     let mut decoder = decoder();
     let column = Column {
         is_key: true,
@@ -294,7 +294,7 @@ fn truncate_names_every_relation_and_counts_as_one_change() {
 }
 
 #[test]
-fn a_message_outside_transactions_has_its_own_place() {
+fn a_non_transactional_message_has_its_own_checkpoint() {
     let mut decoder = decoder();
     feed(&mut decoder, &transaction(100, 1));
     feed(
@@ -324,7 +324,7 @@ fn a_message_outside_transactions_has_its_own_place() {
 }
 
 #[test]
-fn a_transaction_that_commits_right_behind_a_message_is_not_lost() {
+fn a_transaction_that_commits_right_after_a_message_is_not_lost() {
     let mut decoder = decoder();
     let message = server::logical(false, 200, "mark", b"inside");
     decoder.decode(&message).unwrap();
@@ -370,7 +370,7 @@ fn a_batch_never_holds_more_than_its_limit() {
 }
 
 #[test]
-fn a_begin_that_waited_does_not_overfill_a_batch() {
+fn a_deferred_begin_does_not_overfill_a_batch() {
     let mut decoder = decoder();
     // Each transaction has three entries. The 342nd transaction's change would add its pending
     // Begin as entry 1,024.
@@ -388,7 +388,7 @@ fn a_begin_that_waited_does_not_overfill_a_batch() {
 }
 
 #[test]
-fn a_long_transaction_passes_with_one_batch_of_memory() {
+fn a_long_transaction_needs_only_one_batch_of_memory() {
     let mut decoder = decoder();
     feed(&mut decoder, &[server::begin(100, 5, 6), orders()]);
     let (mut change_count, row) = (0_u32, insert(1));
@@ -407,7 +407,7 @@ fn a_long_transaction_passes_with_one_batch_of_memory() {
 }
 
 #[test]
-fn a_row_larger_than_the_limit_names_its_table() {
+fn the_error_for_an_oversized_row_names_its_table() {
     let options = DecoderOptions { row_bytes_max: 100 };
     let mut decoder = Decoder::new(options, None, Lsn::ZERO);
     feed(
@@ -436,7 +436,7 @@ fn a_row_larger_than_the_limit_names_its_table() {
 }
 
 #[test]
-fn text_that_is_not_utf8_goes_as_its_bytes() {
+fn non_utf8_text_is_sent_as_raw_bytes() {
     let mut decoder = decoder();
     feed(&mut decoder, &[server::begin(100, 5, 6), orders()]);
     // Cover the encoder's paths for small and for large values.
@@ -450,7 +450,7 @@ fn text_that_is_not_utf8_goes_as_its_bytes() {
 }
 
 #[test]
-fn names_that_are_not_utf8_are_written_out() {
+fn non_utf8_names_are_escaped() {
     let mut decoder = decoder();
     let orders = orders();
     let table = orders
@@ -465,7 +465,7 @@ fn names_that_are_not_utf8_are_written_out() {
 }
 
 #[test]
-fn broken_rules_are_typed_errors_with_a_known_code() {
+fn protocol_violations_are_typed_errors_with_a_known_code() {
     let begin = server::begin(100, 5, 6);
     let commit = server::commit(100, 108, 5);
     let cases: Vec<(Vec<Vec<u8>>, &str)> = vec![

@@ -191,7 +191,7 @@ fn commits(batch: &Batch) -> Vec<u64> {
 }
 
 #[test]
-fn of_several_keepalives_in_one_read_none_keeps_the_others_from_the_log() {
+fn several_keepalives_in_one_read_all_reach_the_log() {
     with_paused_clock(async {
         let harness = Harness::new().await;
         let both = [keepalive(Lsn(1_000), false), keepalive(Lsn(2_000), false)];
@@ -219,7 +219,7 @@ fn of_several_keepalives_in_one_read_none_keeps_the_others_from_the_log() {
 }
 
 #[test]
-fn a_fast_stream_is_held_for_a_moment_and_comes_in_one_batch() {
+fn a_fast_stream_is_buffered_briefly_into_one_batch() {
     with_paused_clock(async {
         let mut harness = Harness::new().await;
         harness.make_stream_fast().await;
@@ -238,7 +238,7 @@ fn a_fast_stream_is_held_for_a_moment_and_comes_in_one_batch() {
 }
 
 #[test]
-fn what_is_held_goes_out_before_a_keepalive_counts_and_when_drained() {
+fn buffered_entries_are_flushed_before_a_keepalive_and_on_drain() {
     with_paused_clock(async {
         let mut harness = Harness::new().await;
         harness.make_stream_fast().await;
@@ -255,7 +255,7 @@ fn what_is_held_goes_out_before_a_keepalive_counts_and_when_drained() {
 }
 
 #[test]
-fn a_stream_that_is_slow_again_is_held_no_more() {
+fn buffering_stops_when_the_stream_slows_down() {
     with_paused_clock(async {
         let mut harness = Harness::new().await;
         harness.make_stream_fast().await;

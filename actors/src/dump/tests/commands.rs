@@ -10,7 +10,7 @@ async fn rejection_code(node: &Node, request: DumpRequest) -> &'static str {
 }
 
 #[tokio::test(start_paused = true)]
-async fn a_rate_holds_within_a_range() {
+async fn the_rate_limit_applies_within_a_range() {
     on_local_set(async {
         let node = Node::start(8, &["r1"]).await;
         let options = DumpOptions {
@@ -51,7 +51,7 @@ async fn a_range_that_was_read_is_followed_by_the_next_before_its_rows_are_ackno
 }
 
 #[tokio::test(start_paused = true)]
-async fn what_cannot_be_dumped_is_refused_with_its_code() {
+async fn an_invalid_dump_request_is_rejected_with_its_code() {
     on_local_set(async {
         let node = Node::start(24, &["r1"]).await;
         let with = |change: fn(&mut DumpRequest)| {
@@ -100,7 +100,7 @@ async fn what_cannot_be_dumped_is_refused_with_its_code() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn another_replica_is_asked_when_one_is_away() {
+async fn another_replica_is_tried_when_one_is_unreachable() {
     on_local_set(async {
         let node = Node::start(24, &["r1", "r2"]).await;
         let away = || DumpError {
@@ -149,7 +149,7 @@ async fn two_dumps_of_one_table_or_a_busy_uri_are_refused() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn a_dump_is_paused_resumed_cancelled_and_forgotten() {
+async fn a_dump_is_paused_resumed_cancelled_and_removed() {
     on_local_set(async {
         let node = Node::start(24, &["r1"]).await;
         let id = node.create().await;
@@ -199,7 +199,7 @@ async fn a_cool_down_is_kept_and_survives_a_restart() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn a_drain_waits_for_the_records_and_hands_out_nothing_more() {
+async fn a_drain_waits_for_ranges_to_be_recorded_and_assigns_no_more() {
     on_local_set(async {
         let node = Node::start(24, &["r1"]).await;
         let id = node.create().await;

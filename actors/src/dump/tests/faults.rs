@@ -43,7 +43,7 @@ fn failure_code(node: &Node, id: DumpId) -> String {
 }
 
 #[tokio::test(start_paused = true)]
-async fn what_passes_by_itself_is_read_again() {
+async fn a_range_is_retried_after_a_transient_failure() {
     on_local_set(async {
         for fault in [
             Fault::Open(cancelled()),
@@ -61,7 +61,7 @@ async fn what_passes_by_itself_is_read_again() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn what_never_passes_fails_the_table_after_many_tries() {
+async fn a_recurring_failure_fails_the_table_after_the_retry_limit() {
     on_local_set(async {
         let node = Node::start(24, &["r1"]).await;
         let id = node.create().await;
@@ -94,7 +94,7 @@ async fn what_never_passes_fails_the_table_after_many_tries() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn what_lasts_fails_the_table_at_once() {
+async fn a_permanent_failure_fails_the_table_immediately() {
     on_local_set(async {
         let fault = error(&existing_rows::NO_SELECT, RangeRetryPolicy::Fail);
         let (node, id) = served_with(vec![Fault::Open(fault)]).await;
@@ -105,7 +105,7 @@ async fn what_lasts_fails_the_table_at_once() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn a_rewritten_table_is_planned_anew_and_read_whole() {
+async fn a_rewritten_table_is_replanned_and_read_in_full() {
     on_local_set(async {
         let node = Node::start(24, &["r1"]).await;
         let id = node.create().await;
@@ -124,7 +124,7 @@ async fn a_rewritten_table_is_planned_anew_and_read_whole() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn a_dropped_table_fails_with_a_clear_word() {
+async fn a_dropped_table_fails_with_a_specific_error_code() {
     on_local_set(async {
         let missing = || error(&existing_rows::TABLE_MISSING, RangeRetryPolicy::Fail);
         for (found, problems, code) in [
@@ -145,7 +145,7 @@ async fn a_dropped_table_fails_with_a_clear_word() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn a_table_that_is_rewritten_for_ever_fails() {
+async fn a_table_fails_after_too_many_rewrites() {
     on_local_set(async {
         let faults = (0..50).map(|_| Fault::Open(rewritten())).collect();
         let (node, id) = served_with(faults).await;
@@ -156,7 +156,7 @@ async fn a_table_that_is_rewritten_for_ever_fails() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn planning_anew_waits_for_a_replica_that_answers() {
+async fn replanning_waits_for_a_reachable_replica() {
     on_local_set(async {
         let node = Node::start(24, &["r1"]).await;
         let id = node.create().await;
@@ -178,7 +178,7 @@ async fn planning_anew_waits_for_a_replica_that_answers() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn page_ranges_given_by_hand_fail_when_the_table_is_rewritten() {
+async fn explicit_page_ranges_fail_when_the_table_is_rewritten() {
     on_local_set(async {
         let node = Node::start(24, &["r1"]).await;
         let mut request = request(small());
@@ -192,7 +192,7 @@ async fn page_ranges_given_by_hand_fail_when_the_table_is_rewritten() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn who_stops_waiting_or_reading_ends_the_reading() {
+async fn dropping_the_request_or_the_row_stream_cancels_the_read() {
     on_local_set(async {
         let node = Node::start(24, &["r1"]).await;
         node.create().await;
@@ -219,7 +219,7 @@ async fn who_stops_waiting_or_reading_ends_the_reading() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn a_node_reads_so_many_ranges_at_once_and_no_more() {
+async fn concurrent_range_reads_are_limited_per_node() {
     on_local_set(async {
         let node = Node::start(24, &["r1"]).await;
         node.create().await;
@@ -242,7 +242,7 @@ async fn a_node_reads_so_many_ranges_at_once_and_no_more() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn a_ticket_that_never_reached_its_asker_comes_back() {
+async fn a_ticket_that_never_reached_its_requester_is_reassigned() {
     on_local_set(async {
         let node = Node::start(24, &["r1"]).await;
         node.create().await;
@@ -260,7 +260,7 @@ async fn a_ticket_that_never_reached_its_asker_comes_back() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn a_controller_that_panics_is_built_anew_from_the_state() {
+async fn a_panicked_controller_is_rebuilt_from_the_cluster_state() {
     on_local_set(async {
         let node = Node::start(24, &["r1"]).await;
         let id = node.create().await;
@@ -278,7 +278,7 @@ async fn a_controller_that_panics_is_built_anew_from_the_state() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn an_end_that_cannot_be_recorded_is_told_and_the_range_comes_again() {
+async fn a_failure_to_record_a_range_is_reported_and_the_range_is_retried() {
     on_local_set(async {
         let node = Node::start(8, &["r1"]).await;
         let id = node.create().await;
@@ -297,7 +297,7 @@ async fn an_end_that_cannot_be_recorded_is_told_and_the_range_comes_again() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn a_replica_that_lags_or_cannot_be_used_is_not_read_and_says_why() {
+async fn a_lagging_or_unusable_replica_is_skipped_and_the_reason_is_reported() {
     on_local_set(async {
         let node = Node::start(24, &["r1"]).await;
         let set = |health| *node.script.health.lock().unwrap() = health;
@@ -335,7 +335,7 @@ async fn a_replica_that_lags_or_cannot_be_used_is_not_read_and_says_why() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn a_replica_that_is_taken_away_gives_its_ranges_to_the_others() {
+async fn ranges_of_a_removed_replica_move_to_other_replicas() {
     on_local_set(async {
         let node = Node::start(24, &["r1", "r2"]).await;
         let id = node.create().await;
@@ -357,7 +357,7 @@ async fn a_replica_that_is_taken_away_gives_its_ranges_to_the_others() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn a_row_that_is_sent_back_for_ever_holds_up_no_other_range_and_is_shown() {
+async fn a_repeatedly_requeued_row_is_reported_and_blocks_no_other_range() {
     on_local_set(async {
         let node = Node::start(64, &["r1"]).await;
         let id = node.create().await;

@@ -58,7 +58,7 @@ fn at(ticket: &RangeTicket) -> (&str, &str) {
 }
 
 #[tokio::test(start_paused = true)]
-async fn a_node_that_comes_has_the_range_that_waits_and_one_that_fails_loses_it() {
+async fn a_joining_node_gets_the_waiting_range_and_a_failed_node_loses_it() {
     on_local_set(async {
         let (node, tell) = Node::leading(1).await;
         let id = node.create().await;
@@ -101,7 +101,7 @@ async fn a_node_that_comes_has_the_range_that_waits_and_one_that_fails_loses_it(
 }
 
 #[tokio::test(start_paused = true)]
-async fn a_range_is_read_where_its_session_is() {
+async fn a_range_is_read_on_the_node_of_its_session() {
     on_local_set(async {
         let (node, tell) = Node::leading(1).await;
         node.create().await;
@@ -122,7 +122,7 @@ async fn a_range_is_read_where_its_session_is() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn a_node_says_which_replicas_it_may_read_from() {
+async fn a_node_reports_which_replicas_it_can_read_from() {
     on_local_set(async {
         let node = Node::start(8, &["r1"]).await;
         let mut readable = node.dumps.readable();
@@ -146,7 +146,7 @@ async fn a_node_says_which_replicas_it_may_read_from() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn a_reading_that_is_stopped_ends_without_an_end() {
+async fn a_cancelled_read_stops_without_an_end_event() {
     on_local_set(async {
         let node = Node::start(8, &["r1"]).await;
         node.create().await;
@@ -178,7 +178,7 @@ async fn a_reading_that_is_stopped_ends_without_an_end() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn a_controller_that_is_slow_hears_that_a_range_was_read_though_its_rows_are_taken() {
+async fn a_slow_controller_is_notified_of_a_read_range_after_its_rows_are_consumed() {
     on_local_set(async {
         let node = Node::start(8, &["r1"]).await;
         node.create().await;

@@ -123,7 +123,7 @@ impl RangeSource for RacingRanges {
 }
 
 #[tokio::test(start_paused = true)]
-async fn a_range_that_is_told_of_during_a_pull_is_pulled() {
+async fn a_range_announced_during_a_pull_is_pulled() {
     let ranges = Arc::new(RacingRanges::default());
     let source: Arc<dyn RangeSource> = Arc::<RacingRanges>::clone(&ranges);
     let hub = hub_with(Duration::ZERO, source);
@@ -139,7 +139,7 @@ async fn a_range_that_is_told_of_during_a_pull_is_pulled() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn who_comes_as_the_last_one_leaves_is_served() {
+async fn a_session_that_joins_as_the_last_one_leaves_is_served() {
     let (hub, options) = (hub(Duration::ZERO), CaptureOptions::default());
     let subscription = subscription(&hub, "shop");
     for round in 0..ROUNDS {
@@ -161,7 +161,7 @@ async fn who_comes_as_the_last_one_leaves_is_served() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn many_books_are_looked_up_in_the_time_of_one() {
+async fn cursors_of_many_subscriptions_are_loaded_concurrently() {
     let one = Duration::from_secs(1);
     let hub = hub(one);
     let known: Vec<_> = (0..200)
@@ -174,7 +174,7 @@ async fn many_books_are_looked_up_in_the_time_of_one() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn a_slow_store_is_not_taken_for_a_log_that_is_nowhere() {
+async fn a_slow_cursor_store_does_not_trigger_the_log_open_timeout() {
     let (hub, options) = (hub(OPEN_TIMEOUT * 2), CaptureOptions::default());
     Membership::join(&subscription(&hub, "shop"), &hub, &options, TERMS)
         .await
@@ -182,7 +182,7 @@ async fn a_slow_store_is_not_taken_for_a_log_that_is_nowhere() {
 }
 
 #[tokio::test]
-async fn a_session_that_comes_as_its_subscription_is_removed_must_come_again() {
+async fn a_session_that_joins_during_subscription_removal_must_rejoin() {
     let (hub, options) = (hub(Duration::ZERO), CaptureOptions::default());
     let removed = subscription(&hub, "shop");
     let _session = Membership::join(&removed, &hub, &options, TERMS)

@@ -138,7 +138,7 @@ async fn low_watermark_after(disconnect: Disconnect) -> Option<Checkpoint> {
 }
 
 #[tokio::test]
-async fn the_last_acknowledgements_count_however_the_consumer_leaves() {
+async fn final_acks_are_applied_however_the_consumer_disconnects() {
     assert_eq!(
         low_watermark_after(Disconnect::Reported).await,
         Some(CHANGE)

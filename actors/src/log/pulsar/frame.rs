@@ -196,7 +196,7 @@ mod tests {
     }
 
     #[test]
-    fn frames_are_found_wherever_the_bytes_are_cut() {
+    fn frames_are_parsed_for_any_chunk_boundaries() {
         let mut all = BytesMut::new();
         put_command(&ping(), &mut all);
         all.extend_from_slice(&delivered(b"hello"));

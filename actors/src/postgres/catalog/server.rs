@@ -135,7 +135,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn from_19_on_replica_is_enough() {
+    fn wal_level_replica_is_sufficient_from_postgres_19() {
         for (version, wal_level, enough) in [
             (180_006, "replica", false),
             (180_006, "logical", true),

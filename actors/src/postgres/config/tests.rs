@@ -34,7 +34,7 @@ fn a_full_url_is_read() {
 }
 
 #[test]
-fn pairs_say_the_same_as_a_url() {
+fn keyword_value_pairs_parse_like_the_equivalent_url() {
     for (pairs, url) in [
         (
             "host=h user=u dbname=d password='p w\\'x'",
@@ -60,7 +60,7 @@ fn pairs_say_the_same_as_a_url() {
 
 /// Covers every parameter in the libpq 17 manual.
 #[test]
-fn every_documented_parameter_is_taken_or_refused_with_the_reason() {
+fn every_documented_parameter_is_accepted_or_rejected_with_a_reason() {
     const TAKEN: &[(&str, &str)] = &[
         ("host", "h"),
         ("hostaddr", "10.0.0.1"),
@@ -132,7 +132,7 @@ fn every_documented_parameter_is_taken_or_refused_with_the_reason() {
 }
 
 #[test]
-fn an_at_sign_in_a_parameter_leads_nowhere_else() {
+fn an_at_sign_in_a_parameter_does_not_change_the_host() {
     for (url, host, user, secret) in [
         (
             "postgres://u:pw@h/d?application_name=me@evil",
@@ -170,7 +170,7 @@ fn an_at_sign_in_a_parameter_leads_nowhere_else() {
 }
 
 #[test]
-fn the_authorities_of_the_machine_prove_a_name() {
+fn system_root_certificates_imply_verify_full() {
     for (query, mode) in [
         ("sslrootcert=system", SslMode::VerifyFull),
         ("sslrootcert=system&sslmode=prefer", SslMode::VerifyFull),
@@ -183,7 +183,7 @@ fn the_authorities_of_the_machine_prove_a_name() {
 }
 
 #[test]
-fn an_address_beside_a_name_says_where_to_connect() {
+fn hostaddr_overrides_host_as_the_connection_address() {
     let url = "postgres://u@a,b/d?hostaddr=10.0.0.1,10.0.0.2&port=1,2";
     let config = Config::parse(url).unwrap();
     assert_eq!(config.hosts, [tcp("10.0.0.1", 1), tcp("10.0.0.2", 2)]);
@@ -191,7 +191,7 @@ fn an_address_beside_a_name_says_where_to_connect() {
 }
 
 #[test]
-fn a_slot_is_looked_for_on_a_primary_unless_a_standby_is_asked_for() {
+fn slot_connections_target_a_primary_unless_a_standby_is_requested() {
     for (asked, target) in [
         ("any", TargetSession::Primary),
         ("read-write", TargetSession::ReadWrite),
@@ -204,7 +204,7 @@ fn a_slot_is_looked_for_on_a_primary_unless_a_standby_is_asked_for() {
 }
 
 #[test]
-fn a_redacted_url_reads_back_as_all_but_the_password() {
+fn a_redacted_url_round_trips_except_for_the_password() {
     let urls = [
         "postgres://a:secret@h/d",
         "postgres://a@h1:1,h2:2/d?sslmode=require",
@@ -290,7 +290,7 @@ fn one_port_serves_several_hosts_and_defaults_are_those_of_libpq() {
 }
 
 #[test]
-fn a_bad_address_says_what_is_wrong_without_the_password() {
+fn an_invalid_address_error_gives_the_reason_without_the_password() {
     for (address, message) in [
         ("mysql://u@h", "postgres://"),
         ("mysql://u:pw=1@h", "postgres://"),
@@ -356,7 +356,7 @@ proptest! {
 
     /// A correctly escaped password is extracted intact and leaves no trace in the redacted string.
     #[test]
-    fn no_password_survives(secret in "[ -~]{8,20}", host in "[a-z]{1,5}") {
+    fn redaction_never_leaves_a_password(secret in "[ -~]{8,20}", host in "[a-z]{1,5}") {
         let encoded = write::encode(&secret);
         let quoted = secret.replace('\\', "\\\\").replace('\'', "\\'");
         for address in [

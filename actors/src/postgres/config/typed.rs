@@ -96,7 +96,7 @@ mod tests {
     use crate::postgres::Config;
 
     #[test]
-    fn what_was_typed_stays_and_counts_more() {
+    fn typed_parameters_are_kept_and_take_precedence() {
         for (typed, expected) in [
             (
                 "postgres://u@h/d?sslmode=prefer",

@@ -289,7 +289,7 @@ mod tests {
     }
 
     #[test]
-    fn a_stream_that_needs_what_it_has_keeps_it() {
+    fn a_half_filled_buffer_keeps_its_size() {
         let mut inbound = Inbound::new();
         for _ in 0..1_000 {
             assert_eq!(
@@ -302,7 +302,7 @@ mod tests {
     }
 
     #[test]
-    fn a_frame_that_cannot_be_is_an_error_before_anything_is_allocated() {
+    fn an_invalid_frame_length_is_rejected_before_allocation() {
         let too_short = frame_bytes(&[b'd', 0, 0, 0, 3], 100).unwrap_err();
         assert!(matches!(too_short, PgError::Protocol(_)), "{too_short}");
         let too_long = frame_bytes(&[b'd', 0, 0, 1, 0], 100).unwrap_err();

@@ -94,7 +94,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn the_first_line_that_fits_counts() {
+    fn the_first_matching_line_wins() {
         let text = "# db:5432:shop:u:no\n\
                     db:5433:shop:u:other port\n\
                     db:5432:shop:u:pass\\:word\\\\\r\n\

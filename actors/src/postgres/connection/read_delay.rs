@@ -118,7 +118,7 @@ mod tests {
     use super::*;
 
     #[tokio::test]
-    async fn short_naps_are_not_rounded_up_to_a_millisecond() {
+    async fn short_delays_are_not_rounded_up_to_a_millisecond() {
         let (mut delay, started) = (ReadDelay::default(), Instant::now());
         let mut longest_sum = Duration::ZERO;
         for micros in [100, 200, 300] {
@@ -133,7 +133,7 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn a_nap_that_was_not_awaited_goes_on() {
+    async fn a_delay_continues_after_its_wait_is_cancelled() {
         for length in [Duration::from_micros(500), Duration::from_millis(2)] {
             let (mut delay, started) = (ReadDelay::default(), Instant::now());
             delay.start(length).unwrap();

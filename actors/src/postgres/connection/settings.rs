@@ -86,7 +86,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn what_is_asked_for_comes_after_what_is_always_set() {
+    fn requested_settings_are_sent_after_the_fixed_settings() {
         let config = Config::parse("postgres://u@h/d?options=-c%20geqo%3Doff").unwrap();
         let config = config.with_setting("statement_timeout", "5s");
         let config = config.with_setting("statement_timeout", "7s");
@@ -100,7 +100,7 @@ mod tests {
     }
 
     #[test]
-    fn a_server_that_is_wanted_read_only_may_say_so() {
+    fn a_read_only_target_does_not_override_default_transaction_read_only() {
         let config = Config::parse("postgres://u@h/d?target_session_attrs=read-only").unwrap();
         let sent = at_login(&config, Settings::All);
         let name = "default_transaction_read_only";

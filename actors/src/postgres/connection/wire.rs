@@ -241,7 +241,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn versions_are_read_as_the_server_counts_them() {
+    fn version_strings_parse_to_server_version_num() {
         for (text, number) in [
             ("15.18 (Debian 15.18-0+deb12u1)", 150_018),
             ("14.0", 140_000),

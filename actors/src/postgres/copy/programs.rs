@@ -139,7 +139,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn the_major_version_is_read_however_it_was_packaged() {
+    fn the_major_version_is_parsed_from_any_version_string() {
         for (text, major) in [
             (
                 "pg_dump (PostgreSQL) 15.18 (Debian 15.18-0+deb12u1)\n",

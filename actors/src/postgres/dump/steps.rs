@@ -90,7 +90,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn steps_follow_one_another_until_one_is_short() {
+    fn fetches_continue_until_one_returns_a_partial_batch() {
         let mut steps = Steps::new(1 << 20);
         assert_eq!(
             steps.next_statement().unwrap(),
@@ -112,7 +112,7 @@ mod tests {
     }
 
     #[test]
-    fn a_step_without_rows_is_the_last() {
+    fn an_empty_fetch_is_followed_by_commit() {
         let mut steps = Steps::new(1 << 20);
         assert!(steps.next_statement().is_some());
         steps.completed(b"FETCH 0\0");
@@ -121,7 +121,7 @@ mod tests {
     }
 
     #[test]
-    fn a_server_that_does_not_say_what_a_step_had_is_not_believed() {
+    fn a_missing_or_malformed_fetch_tag_is_rejected() {
         for tag in [None, Some("SELECT 3\0"), Some("FETCH\0"), Some("FETCH x\0")] {
             let mut steps = Steps::new(1 << 20);
             assert!(steps.next_statement().is_some());

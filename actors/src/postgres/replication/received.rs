@@ -171,7 +171,7 @@ mod tests {
     }
 
     #[test]
-    fn events_are_cut_at_any_byte_without_loss() {
+    fn a_buffer_split_at_any_byte_loses_no_events() {
         let bytes = [data(5, b"one"), keepalive(9, 1), data(7, b"")].concat();
         for cut in 0..=bytes.len() {
             let scan = scan(&inbound(&bytes[..cut])).unwrap();
@@ -196,7 +196,7 @@ mod tests {
     }
 
     #[test]
-    fn what_is_no_event_waits_behind_the_events() {
+    fn scanning_stops_at_a_non_event_message() {
         let bytes = [data(5, b"x"), frame(b'E', b"\0"), data(6, b"y")].concat();
         let scan = scan(&inbound(&bytes)).unwrap();
         assert_eq!((scan.bytes, scan.other), (31, Some(b'E')));
@@ -204,7 +204,7 @@ mod tests {
     }
 
     #[test]
-    fn damaged_events_are_an_error_and_hide_nothing_before_them() {
+    fn a_malformed_event_is_an_error_after_earlier_events_are_returned() {
         for damaged in [frame(b'd', b""), frame(b'd', b"w123"), frame(b'd', b"?")] {
             assert!(scan(&inbound(&damaged)).is_err());
             let bytes = [data(5, b"x"), damaged].concat();

@@ -241,7 +241,7 @@ mod tests {
     }
 
     #[test]
-    fn positions_only_grow() {
+    fn the_confirmed_lsn_never_decreases() {
         let handle = StatusHandle::new(Lsn(5));
         handle.confirm(Lsn(9));
         handle.confirm(Lsn(7));

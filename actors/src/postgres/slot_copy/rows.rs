@@ -164,7 +164,7 @@ mod tests {
     }
 
     #[test]
-    fn rows_are_found_with_the_header_before_or_alone() {
+    fn rows_are_parsed_whether_or_not_the_header_has_its_own_frame() {
         let together = [
             frame(&[header(), row(1, b"a")].concat()),
             frame(&row(2, b"")),

@@ -21,7 +21,7 @@ async fn debounced(gateway: &Gateway) -> Debounced<Order, i64> {
 }
 
 #[tokio::test]
-async fn the_newest_of_a_key_stands_for_all_and_keeps_columns_it_left_out() {
+async fn changes_of_a_key_merge_into_the_newest_and_keep_omitted_columns() {
     let gateway = Gateway::start().await;
     gateway
         .insert(order_row(1, "ann", "long"))
@@ -54,7 +54,7 @@ async fn the_newest_of_a_key_stands_for_all_and_keeps_columns_it_left_out() {
 }
 
 #[tokio::test]
-async fn a_negative_answer_loses_nothing_and_comes_back_merged_in_order() {
+async fn a_nacked_event_is_redelivered_merged_in_order_without_loss() {
     let gateway = Gateway::start().await;
     gateway
         .insert(order_row(1, "v1", "long"))
@@ -87,7 +87,7 @@ async fn a_negative_answer_loses_nothing_and_comes_back_merged_in_order() {
 }
 
 #[tokio::test]
-async fn what_is_not_answered_is_delivered_to_the_next_session() {
+async fn unacknowledged_changes_are_delivered_to_the_next_session() {
     let gateway = Gateway::start().await;
     gateway
         .insert(order_row(1, "ann", "x"))
@@ -107,7 +107,7 @@ async fn what_is_not_answered_is_delivered_to_the_next_session() {
 }
 
 #[tokio::test]
-async fn truncate_waits_for_what_came_before_it() {
+async fn truncate_waits_for_earlier_changes() {
     let gateway = Gateway::start().await;
     gateway
         .insert(order_row(1, "ann", "x"))
@@ -134,7 +134,7 @@ fn old_and_new_key(event: &pgcapture::Event<Order>) -> (i64, i64) {
 /// A consumer that stores rows by key still has the row under its old key, so it needs to see the
 /// key change.
 #[tokio::test]
-async fn a_delete_behind_a_move_comes_as_a_change_of_its_own() {
+async fn a_delete_after_a_key_change_is_delivered_separately() {
     let gateway = Gateway::start().await;
     let key = |id: i64| row("public.orders").set("id", id);
     gateway
@@ -158,7 +158,7 @@ async fn a_delete_behind_a_move_comes_as_a_change_of_its_own() {
 }
 
 #[tokio::test]
-async fn rows_that_come_to_one_key_tell_both_keys_that_they_left() {
+async fn two_rows_moved_to_one_key_report_both_old_keys() {
     let gateway = Gateway::start().await;
     let key = |id: i64| row("public.orders").set("id", id);
     gateway
@@ -186,7 +186,7 @@ async fn rows_that_come_to_one_key_tell_both_keys_that_they_left() {
 }
 
 #[tokio::test]
-async fn a_row_that_does_not_fit_ends_the_stream_and_stays_unanswered() {
+async fn an_undecodable_row_ends_the_stream_and_stays_unacknowledged() {
     let gateway = Gateway::start().await;
     let mut events = debounced(&gateway).await;
     gateway

@@ -13,7 +13,7 @@ async fn gateway_with_rows() -> Gateway {
 }
 
 #[tokio::test]
-async fn a_dump_reaches_the_consumer_that_it_is_for_and_nobody_else() {
+async fn a_dump_reaches_only_its_target_consumer() {
     let gateway = gateway_with_rows().await;
     let client = client(&gateway);
     let stream = |name: &str| client.consumer(name).stream("orders");
@@ -50,7 +50,7 @@ async fn a_dump_reaches_the_consumer_that_it_is_for_and_nobody_else() {
 }
 
 #[tokio::test]
-async fn progress_goes_on_after_a_cut() {
+async fn progress_updates_resume_after_a_disconnect() {
     let gateway = gateway_with_rows().await;
     let client = client(&gateway);
     let started = client.dump("orders").tables(["public.orders"]).start();
@@ -83,7 +83,7 @@ async fn a_dump_is_paused_resumed_and_cancelled_by_its_id() {
 }
 
 #[tokio::test]
-async fn what_cannot_be_is_said_at_once() {
+async fn invalid_dump_requests_fail_immediately() {
     let gateway = Gateway::start().await;
     let client = client(&gateway);
     let unknown = client.find_dump("d-7");

@@ -30,7 +30,7 @@ async fn changes_around_a_range() -> Gateway {
 }
 
 #[tokio::test]
-async fn existing_rows_are_marked_and_their_checkpoints_echoed_untouched() {
+async fn dump_rows_are_marked_and_their_checkpoints_echoed_unchanged() {
     let gateway = changes_around_a_range().await;
     let stream = client(&gateway).stream("orders").dedup(true).commit_time();
     let mut events = subscribed(stream).await;
@@ -57,7 +57,7 @@ async fn existing_rows_are_marked_and_their_checkpoints_echoed_untouched() {
 }
 
 #[tokio::test]
-async fn raw_streams_show_them_as_updates_that_exist() {
+async fn raw_streams_show_dump_rows_as_marked_updates() {
     let gateway = Gateway::start().await;
     gateway.dump([order_row(7, "old", "x")]);
     let mut events = client(&gateway)
@@ -87,7 +87,7 @@ async fn in_batches_rows_and_changes_are_acknowledged_together() {
 }
 
 #[tokio::test]
-async fn a_row_without_an_answer_keeps_its_range_open_whatever_is_acknowledged_around_it() {
+async fn an_unacknowledged_row_keeps_its_range_open_despite_other_acks() {
     let gateway = changes_around_a_range().await;
     let mut events = in_batches(&gateway, 100).await;
     for _ in 0..7 {
@@ -105,7 +105,7 @@ async fn a_row_without_an_answer_keeps_its_range_open_whatever_is_acknowledged_a
 }
 
 #[tokio::test]
-async fn a_negative_answer_brings_the_whole_range_back_and_dedup_hides_none_of_it() {
+async fn a_nack_redelivers_the_whole_range_and_dedup_hides_none_of_it() {
     let gateway = Gateway::start().await;
     gateway.dump((1..=3).map(|id| order_row(id, "old", "x")));
     let stream = client(&gateway).consumer("c").stream("orders").dedup(true);
@@ -132,7 +132,7 @@ async fn a_negative_answer_brings_the_whole_range_back_and_dedup_hides_none_of_i
 }
 
 #[tokio::test]
-async fn handlers_get_them_in_the_order_of_their_key() {
+async fn handlers_receive_dump_rows_in_per_key_order() {
     let gateway = Gateway::start().await;
     gateway
         .insert(order_row(1, "v1", "x"))
@@ -172,7 +172,7 @@ async fn handlers_get_them_in_the_order_of_their_key() {
 }
 
 #[tokio::test]
-async fn debounced_they_are_written_over_what_waits_and_under_what_follows() {
+async fn debounced_dump_rows_override_pending_changes_and_yield_to_later_ones() {
     let gateway = Gateway::start().await;
     gateway
         .insert(order_row(1, "v1", "x"))
@@ -214,7 +214,7 @@ async fn debounced_they_are_written_over_what_waits_and_under_what_follows() {
 /// had reached. The change after that row must be delivered again, or the consumer would keep the
 /// stale row.
 #[tokio::test]
-async fn dedup_shows_again_what_lies_behind_an_existing_row() {
+async fn dedup_redelivers_changes_that_follow_a_dump_row() {
     let gateway = Gateway::start().await;
     gateway
         .insert(order_row(1, "v1", "x"))

@@ -22,7 +22,7 @@ struct Item {
 }
 
 #[tokio::test]
-async fn order_is_kept_per_key_while_keys_run_side_by_side() {
+async fn order_is_kept_per_key_while_keys_run_concurrently() {
     const KEYS: i64 = 8;
     const ROUNDS: i64 = 40;
     let gateway = Gateway::start().await;
@@ -70,7 +70,7 @@ async fn order_is_kept_per_key_while_keys_run_side_by_side() {
 }
 
 #[tokio::test]
-async fn an_error_of_a_handler_asks_again_and_other_tables_are_acknowledged() {
+async fn a_handler_error_requeues_the_change_and_other_tables_are_acknowledged() {
     let gateway = Gateway::start().await;
     gateway
         .insert(order_row(1, "ann", "x"))
@@ -110,7 +110,7 @@ async fn an_error_of_a_handler_asks_again_and_other_tables_are_acknowledged() {
 }
 
 #[tokio::test]
-async fn a_row_that_does_not_fit_ends_the_run_before_anything_behind_it() {
+async fn an_undecodable_row_ends_the_run_before_any_later_change() {
     let gateway = Gateway::start().await;
     for id in 1..=5 {
         gateway.insert(order_row(id, "ann", "x"));
@@ -132,7 +132,7 @@ async fn a_row_that_does_not_fit_ends_the_run_before_anything_behind_it() {
 }
 
 #[tokio::test]
-async fn a_panicking_handler_ends_the_run_and_its_change_stays_unanswered() {
+async fn a_panicking_handler_ends_the_run_and_its_change_stays_unacknowledged() {
     let gateway = gateway_with([1]).await;
     let run = client(&gateway)
         .stream("orders")

@@ -10,7 +10,7 @@ use super::common::{
 };
 
 #[tokio::test]
-async fn after_a_cut_the_stream_goes_on_where_acknowledgements_ended() {
+async fn after_a_disconnect_the_stream_resumes_after_the_last_ack() {
     let gateway = Gateway::start().await;
     for id in 1..=4 {
         gateway.insert(order_row(id, "ann", "x")).commit();
@@ -44,7 +44,7 @@ async fn the_next_node_takes_over() {
 }
 
 #[tokio::test]
-async fn dedup_hides_what_was_acknowledged_before_the_gateway_stored_it() {
+async fn dedup_hides_changes_whose_acks_the_gateway_did_not_store() {
     let gateway = gateway_with([1]).await;
     let stream = client(&gateway).stream("orders").dedup(true);
     let mut events = subscribed(stream).await;
@@ -67,7 +67,7 @@ async fn dedup_hides_what_was_acknowledged_before_the_gateway_stored_it() {
 }
 
 #[tokio::test]
-async fn dedup_shows_again_what_an_operator_moved_the_consumer_back_to() {
+async fn dedup_redelivers_changes_after_an_operator_rewinds_the_consumer() {
     let gateway = gateway_with([1]).await;
     let stream = client(&gateway).stream("orders").dedup(true);
     let mut events = subscribed(stream).await;
@@ -79,7 +79,7 @@ async fn dedup_shows_again_what_an_operator_moved_the_consumer_back_to() {
 }
 
 #[tokio::test]
-async fn definite_answers_are_returned_and_others_are_retried() {
+async fn permanent_errors_are_returned_and_others_are_retried() {
     let gateway = Gateway::start().await;
     gateway.reject(Code::NotFound, "no such stream");
     let stream = client(&gateway).stream("nope");
@@ -118,7 +118,7 @@ async fn a_stream_can_give_up() {
 }
 
 #[tokio::test]
-async fn no_node_is_an_error_of_connect_and_subscribe() {
+async fn connect_and_subscribe_fail_when_no_node_is_reachable() {
     let (address, _held) = refusing_address();
     let error = Client::builder(&address).connect().await.unwrap_err();
     assert!(matches!(&error, Error::Connect { endpoint, .. } if endpoint.contains(&address)));

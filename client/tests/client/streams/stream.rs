@@ -115,7 +115,7 @@ async fn under_full_identity_only_changed_columns_count_as_changed() {
 }
 
 #[tokio::test]
-async fn a_negative_answer_reaches_the_gateway_and_the_change_comes_again() {
+async fn a_nack_reaches_the_gateway_and_the_change_is_redelivered() {
     let gateway = gateway_with([1, 2]).await;
     let mut events = orders(&gateway).await;
     let first = events.try_next().await.unwrap().unwrap();
@@ -131,7 +131,7 @@ async fn a_negative_answer_reaches_the_gateway_and_the_change_comes_again() {
 }
 
 #[tokio::test]
-async fn an_empty_reason_is_no_acknowledgement() {
+async fn a_nack_with_an_empty_reason_is_not_an_ack() {
     let gateway = gateway_with([1]).await;
     let mut events = orders(&gateway).await;
     next(&mut events).await.nack("").await.unwrap();
@@ -139,7 +139,7 @@ async fn an_empty_reason_is_no_acknowledgement() {
 }
 
 #[tokio::test]
-async fn a_dropped_change_comes_again_after_the_time_out() {
+async fn a_dropped_change_is_redelivered_after_the_timeout() {
     let gateway = gateway_with([1]).await;
     let mut events = orders(&gateway).await;
     drop(events.try_next().await.unwrap().unwrap());
@@ -205,7 +205,7 @@ struct Tagged {
 }
 
 #[tokio::test]
-async fn a_row_that_does_not_fit_ends_the_stream_and_comes_again() {
+async fn an_undecodable_row_ends_the_stream_and_is_redelivered() {
     let gateway = Gateway::start().await;
     let tags = |tags: Vec<Option<&str>>| row("public.orders").set("tags", tags);
     gateway
@@ -254,7 +254,7 @@ async fn changes_of_other_tables_are_acknowledged() {
 }
 
 #[tokio::test]
-async fn batches_are_events_of_their_own_and_ordered_acknowledgements_travel_together() {
+async fn batches_yield_individual_events_and_ordered_acks_are_combined() {
     let gateway = gateway_with(1..=100).await;
     let mut events = in_batches(&gateway, 50).await;
     assert_eq!(ids(&mut events, 100).await, (1..=100).collect::<Vec<_>>());
@@ -264,7 +264,7 @@ async fn batches_are_events_of_their_own_and_ordered_acknowledgements_travel_tog
 }
 
 #[tokio::test]
-async fn a_negative_answer_in_a_batch_is_never_covered_by_a_cumulative_one() {
+async fn a_nack_in_a_batch_is_never_covered_by_a_cumulative_ack() {
     let gateway = gateway_with(1..=10).await;
     let mut events = in_batches(&gateway, 10).await;
     assert_eq!(ids(&mut events, 3).await, [1, 2, 3]);
@@ -286,7 +286,7 @@ async fn max_in_flight_holds_the_gateway_back() {
 }
 
 #[tokio::test]
-async fn a_gap_ends_the_stream_unless_the_callback_goes_on() {
+async fn a_gap_ends_the_stream_unless_the_callback_continues() {
     let gateway = Gateway::start().await;
     gateway
         .insert(order_row(1, "a", "x"))

@@ -47,7 +47,7 @@ fn history(surviving: &[i64]) -> History {
 }
 
 #[test]
-fn a_stream_without_fault_has_no_finding_in_whatever_order_the_lanes_commit() {
+fn a_correct_stream_passes_in_any_commit_order_across_lanes() {
     let orders = [
         ALL,
         [OTHER, FIRST, SECOND, THIRD],
@@ -62,7 +62,7 @@ fn a_stream_without_fault_has_no_finding_in_whatever_order_the_lanes_commit() {
 }
 
 #[test]
-fn every_change_that_is_left_out_is_found() {
+fn every_missing_change_is_found() {
     let whole = stream(&ALL);
     for index in 0..whole.len() {
         let mut got = whole.clone();
@@ -74,7 +74,7 @@ fn every_change_that_is_left_out_is_found() {
 }
 
 #[test]
-fn every_change_that_comes_twice_is_found_unless_a_new_session_repeats_it() {
+fn every_duplicate_is_found_unless_a_new_session_redelivers_it() {
     let whole = stream(&ALL);
     for index in 0..whole.len() {
         let mut got = whole.clone();
@@ -90,7 +90,7 @@ fn every_change_that_comes_twice_is_found_unless_a_new_session_repeats_it() {
 }
 
 #[test]
-fn transactions_of_one_lane_that_come_in_another_order_are_found() {
+fn reordered_transactions_within_a_lane_are_found() {
     let verdict = check_deliveries(&history(&ALL), &stream(&[FIRST, THIRD, SECOND, OTHER]));
     assert_eq!(verdict.reordered.count, 4, "{verdict}");
     assert_eq!(
@@ -101,7 +101,7 @@ fn transactions_of_one_lane_that_come_in_another_order_are_found() {
 }
 
 #[test]
-fn what_was_undone_must_be_declared_after_it_came() {
+fn undone_transactions_must_be_declared_after_their_delivery() {
     let kept = [FIRST, SECOND, OTHER];
     let mut got = stream(&[FIRST, SECOND, THIRD]);
     let word = Delivery {
@@ -124,7 +124,7 @@ fn what_was_undone_must_be_declared_after_it_came() {
 }
 
 #[test]
-fn what_nobody_wrote_is_found() {
+fn changes_that_were_never_written_are_found() {
     let mut got = stream(&ALL);
     got.push(Delivery {
         item: Item::Change(Event::Committed { by: FIRST + 5 }),

@@ -99,7 +99,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn an_answer_is_good_elsewhere_or_refused() {
+    fn a_response_is_a_success_a_redirect_or_a_rejection() {
         let good = "HTTP/1.1 200 OK\r\nContent-Length: 2\r\n\r\nok";
         assert_eq!(parse_response(good), Some(Response::Success("ok")));
         let moved = "HTTP/1.1 307 Temporary Redirect\r\nLocation: http://h:1/p\r\n\r\n";
@@ -114,7 +114,7 @@ mod tests {
     }
 
     #[test]
-    fn a_body_is_json_text_or_nothing() {
+    fn a_body_parses_as_json_text_or_null() {
         assert_eq!(value_of("[1]"), serde_json::json!([1]));
         assert_eq!(value_of("ok"), Value::from("ok"));
         assert_eq!(value_of(""), Value::Null);

@@ -205,7 +205,7 @@ mod tests {
     }
 
     #[test]
-    fn the_major_is_read_from_what_java_says() {
+    fn the_major_version_is_parsed_from_java_output() {
         let picked = "Picked up JAVA_TOOL_OPTIONS: -Xmx1g\n";
         let output = format!("{picked}openjdk version \"17.0.15\" 2025-04-15\n");
         assert_eq!(java_major_in(&output), Some(17));

@@ -75,7 +75,7 @@ mod tests {
     const KEEP_ALIVE: [u8; 2] = [0x22, 0];
 
     #[test]
-    fn doubles_steps_back_and_older_epochs_are_found() {
+    fn duplicates_position_regressions_and_older_epochs_are_found() {
         for (key, epoch, payload, wanted) in [
             ("1/A|10", 2, BEGIN, None),
             ("1/A|f", 3, KEEP_ALIVE, None),

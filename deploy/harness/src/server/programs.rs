@@ -227,7 +227,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn the_newest_major_comes_first_by_number() -> Result<()> {
+    fn major_versions_are_sorted_numerically_newest_first() -> Result<()> {
         let parent = tempfile::tempdir()?;
         for name in ["9", "10", "postgresql@15", "share"] {
             fs::create_dir(parent.path().join(name))?;
@@ -241,7 +241,7 @@ mod tests {
     }
 
     #[test]
-    fn the_major_is_read_from_what_postgres_says() {
+    fn the_major_version_is_parsed_from_postgres_output() {
         let output = "postgres (PostgreSQL) 15.18 (Debian 15.18-0+deb12u1)\n";
         assert_eq!(major_in(output), Some(15));
         assert_eq!(major_in("postgres (PostgreSQL) 19beta1\n"), Some(19));

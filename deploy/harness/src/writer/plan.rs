@@ -97,7 +97,7 @@ mod tests {
     use crate::history::Event;
 
     #[test]
-    fn no_change_is_made_twice_even_when_the_server_forgets() {
+    fn no_change_is_generated_twice_even_when_the_server_loses_commits() {
         let mut random = StdRng::seed_from_u64(7);
         let mut plan = Plan::new(3);
         let mut events: HashSet<Event> = HashSet::new();

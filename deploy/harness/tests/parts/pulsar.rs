@@ -22,7 +22,7 @@ const PARTITIONS: &str = "/admin/v2/persistent/public/default/kept/partitions";
 
 /// All checks share one test, because starting the cluster takes longer than all of them together.
 #[tokio::test]
-async fn a_cluster_is_as_it_was_described_and_survives_the_loss_of_its_parts() -> Result<()> {
+async fn a_cluster_matches_its_setup_and_survives_component_failures() -> Result<()> {
     let setup = Pulsar::setup().brokers(2).token_auth().tls();
     let Some(mut pulsar) = setup.message_bytes_max(1 << 20).start().await? else {
         return Ok(());

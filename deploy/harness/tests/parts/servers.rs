@@ -11,8 +11,7 @@ async fn with_table() -> Result<Server> {
 }
 
 #[tokio::test]
-async fn a_server_keeps_its_data_over_restarts_and_forgets_them_when_it_is_made_anew() -> Result<()>
-{
+async fn a_server_keeps_its_data_across_restarts_and_loses_it_when_recreated() -> Result<()> {
     let mut server = with_table().await?;
     let (port, identifier) = (
         server.port(),
@@ -31,7 +30,7 @@ async fn a_server_keeps_its_data_over_restarts_and_forgets_them_when_it_is_made_
 }
 
 #[tokio::test]
-async fn a_server_is_as_it_was_described() -> Result<()> {
+async fn a_server_matches_its_setup() -> Result<()> {
     let server = Server::setup()
         .initdb("--encoding=SQL_ASCII")
         .setting("work_mem", "1MB");
@@ -47,7 +46,7 @@ async fn a_server_is_as_it_was_described() -> Result<()> {
 }
 
 #[tokio::test]
-async fn a_copy_that_is_put_back_undoes_what_came_later() -> Result<()> {
+async fn restoring_a_copy_undoes_later_writes() -> Result<()> {
     let mut server = with_table().await?;
     let copy = server.copy_data().await?;
     server.sql("INSERT INTO t VALUES (2)").await?;
@@ -57,7 +56,7 @@ async fn a_copy_that_is_put_back_undoes_what_came_later() -> Result<()> {
 }
 
 #[tokio::test]
-async fn a_standby_that_is_held_lags_follows_again_and_is_promoted() -> Result<()> {
+async fn a_paused_standby_lags_catches_up_and_is_promoted() -> Result<()> {
     let server = with_table().await?;
     let standby = server.standby().await?;
     standby.stop_streaming().await?;
@@ -101,7 +100,7 @@ async fn a_failover_slot_survives_a_promotion() -> Result<()> {
 }
 
 #[tokio::test]
-async fn a_writer_knows_what_a_promotion_has_undone() -> Result<()> {
+async fn a_writer_detects_transactions_undone_by_a_promotion() -> Result<()> {
     let mut server = Server::start().await?;
     Writer::create_tables(&server).await?;
     let standby = server.standby().await?;
@@ -149,7 +148,7 @@ async fn a_panic_leaves_nothing_behind() -> Result<()> {
 }
 
 #[tokio::test]
-async fn a_setting_that_cannot_be_is_told_with_the_servers_words() {
+async fn an_invalid_setting_is_reported_with_the_server_error() {
     let started = Server::setup()
         .setting("wal_level", "sideways")
         .start()

@@ -192,7 +192,7 @@ mod tests {
     }
 
     #[test]
-    fn what_an_authority_signs_is_taken_by_its_own_certificate_alone() {
+    fn an_issued_certificate_verifies_only_against_its_own_ca() {
         let (first, authority) = authority();
         let hosts = vec![
             "n1.internal".to_owned(),
@@ -212,7 +212,7 @@ mod tests {
     }
 
     #[test]
-    fn what_cannot_be_used_is_told() {
+    fn invalid_hosts_keys_and_certificates_are_rejected() {
         let (made, authority) = authority();
         let hosts = vec!["not a host".to_owned()];
         let rejected = authority.issue("n1", &Role::Node { hosts }, 5);

@@ -128,7 +128,7 @@ mod tests {
     }
 
     #[test]
-    fn a_key_is_its_owners_alone_and_is_not_replaced_by_accident() {
+    fn a_key_file_is_owner_only_and_not_overwritten_by_accident() {
         let folder = tempfile::tempdir().unwrap();
         let pair = Pair::at(&folder.path().join("certs"), "n1").unwrap();
         pair.reject_existing(false).unwrap();

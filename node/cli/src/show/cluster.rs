@@ -212,7 +212,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_cluster_is_healthy_when_all_live_and_the_leader_says_so() {
+    fn a_cluster_is_healthy_when_the_leader_reports_all_nodes_up() {
         let member = |name: &str, state: &str| ClusterMember {
             name: name.to_owned(),
             role: "voter".to_owned(),

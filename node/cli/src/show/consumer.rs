@@ -77,7 +77,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn sessions_that_share_are_told_from_one_that_gets_everything() {
+    fn shared_sessions_are_distinguished_from_a_single_active_session() {
         let shown = |session_count, reader_kinds, mode: &str| {
             let consumer = Consumer {
                 session_count,
@@ -94,7 +94,7 @@ mod tests {
     }
 
     #[test]
-    fn a_lag_that_is_not_known_is_shown_as_such_and_is_not_caught_up() {
+    fn an_unknown_lag_is_shown_as_unknown_and_is_not_caught_up() {
         let with = |lag_bytes, lag_micros| {
             ConsumerView::from(Consumer {
                 lag_bytes,

@@ -260,7 +260,7 @@ mod tests {
     }
 
     #[test]
-    fn a_shown_dump_says_who_reads_what_and_a_listed_one_does_not() {
+    fn dump_details_show_active_reads_but_the_list_does_not() {
         let dump = Dump {
             readings: vec![DumpReading {
                 schema: "public".to_owned(),
@@ -280,7 +280,7 @@ mod tests {
     }
 
     #[test]
-    fn an_ended_dump_says_what_it_brought() {
+    fn a_finished_dump_shows_its_totals() {
         let dump = Dump {
             id: "d-41".to_owned(),
             state: "finished".to_owned(),

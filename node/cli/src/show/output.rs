@@ -300,7 +300,7 @@ mod tests {
     }
 
     #[test]
-    fn a_name_stays_in_its_cell() {
+    fn control_characters_in_a_name_are_escaped() {
         let slot = "a\nb\u{1b}[2J";
         let shown = table(&[Slot { slot, lag: 1 }], false);
         assert_eq!(shown, "SLOT           LAG\na\\nb\\u001b[2J  1\n");

@@ -57,7 +57,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn what_acts_on_a_terminal_is_written_out() {
+    fn terminal_control_characters_are_escaped() {
         for (text, shown) in [
             ("straße \"日本\" \\n", "straße \"日本\" \\n"),
             ("\u{1b}[2J", "\\u001b[2J"),
@@ -71,7 +71,7 @@ mod tests {
     }
 
     #[test]
-    fn json_means_the_same_afterwards() {
+    fn escaping_preserves_the_json_value() {
         let value = serde_json::json!({"\u{202e}k": "\u{9b}31m\u{1b}\n"});
         let text = serde_json::to_string_pretty(&value).unwrap();
         let plain = plain_lines(&text);

@@ -70,7 +70,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_slot_warns_of_the_wal_that_it_keeps() {
+    fn a_slot_warns_about_retained_wal() {
         let forecast = WalOutlook {
             level: "warning".to_owned(),
             limit_bytes: 8 << 30,

@@ -229,7 +229,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn kept_wal_is_shown_with_its_limit_and_warned_of_in_time() {
+    fn retained_wal_is_shown_with_its_limit_and_an_early_warning() {
         let budget = |level: &str, seconds| WalBudgetView {
             level: level.to_owned(),
             limit_bytes: 20 << 30,
@@ -251,7 +251,7 @@ mod tests {
     }
 
     #[test]
-    fn a_failover_is_told_with_its_age_its_time_and_whence() {
+    fn a_failover_is_shown_with_its_age_duration_and_previous_node() {
         let view = FailoverView::from(Failover {
             at: 1_000_000,
             from: "n1".to_owned(),

@@ -102,7 +102,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_slot_is_meant_before_a_source_of_the_same_name() {
+    fn a_slot_name_takes_precedence_over_a_source_of_the_same_name() {
         let slot = |name: &str, slot: &str| {
             SlotView::from(Source {
                 definition: Some(SourceDefinition {

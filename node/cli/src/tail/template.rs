@@ -97,7 +97,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn an_unknown_directive_is_refused() {
+    fn an_unknown_directive_is_rejected() {
         assert!(Template::parse("%q").unwrap_err().contains("%q"));
         assert!(Template::parse("%").is_err());
     }

@@ -99,14 +99,14 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn an_address_that_refuses_is_proof_of_death() {
+    async fn a_refused_connection_proves_the_node_is_down() {
         let (_listener, address) = listening();
         assert!(!is_gone_at(&address).await);
         assert!(is_gone_at(refusing()).await);
     }
 
     #[tokio::test]
-    async fn other_failures_prove_nothing() {
+    async fn other_connection_failures_are_inconclusive() {
         // An invalid address, and an address where connections time out.
         let (_full, silent) = silent().await;
         for address in ["n2", &silent] {
@@ -115,7 +115,7 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn nobody_is_left_once_every_address_refuses() {
+    async fn all_nodes_are_down_only_if_every_address_refuses_connections() {
         let ((_listener, alive), gone) = (listening(), refusing());
         let is_deserted = async |addresses: [&str; 2]| all_refuse(addresses.into_iter()).await;
         assert!(!is_deserted([&alive, &alive]).await);

@@ -235,7 +235,7 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn a_report_is_heard_while_its_answer_waits_for_a_majority() {
+    async fn a_heartbeat_is_recorded_while_its_response_waits_for_quorum() {
         let mut group = Group::of(&[("n2", "n2")]);
         group.may_respond = tokio::sync::Semaphore::new(0);
         let group = Arc::new(group);

@@ -80,7 +80,7 @@ fn no_quorum() -> ProposeError {
 }
 
 #[tokio::test]
-async fn one_round_serves_all_that_ask_and_an_older_one_does_not() {
+async fn concurrent_callers_share_a_round_but_never_reuse_an_older_one() {
     let group = Arc::new(Group::of(&[]));
     let confirmations = Confirmations::new(Arc::<Group>::clone(&group));
     let at = Instant::now();
@@ -96,7 +96,7 @@ async fn one_round_serves_all_that_ask_and_an_older_one_does_not() {
 }
 
 #[tokio::test]
-async fn one_round_in_vain_serves_all_that_wait_and_the_next_one_is_asked_again() {
+async fn a_failed_round_fails_all_waiters_and_the_next_call_retries() {
     let mut group = Group::of(&[]);
     group.may_respond = Semaphore::new(0);
     let group = Arc::new(group);

@@ -97,7 +97,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn no_more_than_a_window_and_one_batch_is_under_way() {
+    fn at_most_a_window_and_one_batch_is_in_flight() {
         for length in [0, 1, 4_096, 100_000, 5_000_000] {
             let mut allowance = Allowance::new(READ_WINDOW_BYTES);
             let (mut sent, mut count) = (0, 0);
@@ -112,7 +112,7 @@ mod tests {
     }
 
     #[test]
-    fn a_reader_that_takes_everything_never_starves_the_sender() {
+    fn a_reader_that_keeps_up_never_starves_the_sender() {
         let mut allowance = Allowance::new(READ_WINDOW_BYTES);
         let mut owed = OwedCredit::default();
         for step in 0..10_000_usize {
@@ -128,7 +128,7 @@ mod tests {
     }
 
     #[test]
-    fn foreign_numbers_do_not_overflow() {
+    fn extreme_values_from_a_peer_do_not_overflow() {
         let mut allowance = Allowance::new(u64::MAX);
         allowance.grant(u64::MAX);
         allowance.spend(usize::MAX);

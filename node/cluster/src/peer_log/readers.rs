@@ -173,7 +173,7 @@ mod tests {
     }
 
     #[test]
-    fn the_slowest_reader_counts_until_it_leaves() {
+    fn the_slowest_reader_sets_the_low_watermark_until_it_leaves() {
         let readers = RemoteReaders::default();
         let mut least = readers.low_watermark("shop");
         let mut low_watermark = || *least.borrow_and_update();
@@ -198,7 +198,7 @@ mod tests {
     }
 
     #[test]
-    fn credit_for_more_than_was_sent_counts_for_nothing_later() {
+    fn excess_credit_is_not_carried_over() {
         let mut sent = InFlight::default();
         assert_eq!(sent.credited(1 << 20), None);
         sent.batches.push_back((at(3), 4_096));

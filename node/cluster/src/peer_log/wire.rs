@@ -227,7 +227,7 @@ mod tests {
     }
 
     #[test]
-    fn every_start_arrives_as_it_was_sent() {
+    fn every_start_position_round_trips() {
         for sent in [
             Start::Earliest,
             Start::Latest,
@@ -241,7 +241,7 @@ mod tests {
     }
 
     #[test]
-    fn a_batch_arrives_whole_with_the_same_memory() {
+    fn a_batch_round_trips_without_copying() {
         let sent = Batch {
             entries: bytes::Bytes::from(vec![7; 1_000]),
             span: Some((at(1, 0), at(1, 9))),
@@ -259,7 +259,7 @@ mod tests {
     }
 
     #[test]
-    fn what_a_log_holds_and_how_it_is_arrive_whole() {
+    fn log_extent_and_health_round_trip() {
         let extent = LogExtent {
             earliest: Some(at(3, 0)),
             earliest_time: PgTime(33),
@@ -284,7 +284,7 @@ mod tests {
     }
 
     #[test]
-    fn errors_travel_whole() {
+    fn errors_round_trip() {
         let removed = LogError::Removed {
             asked: "1/1|0".to_owned(),
             earliest: at(5, 0),
@@ -315,7 +315,7 @@ mod tests {
     }
 
     #[test]
-    fn refusals_say_who_and_what() {
+    fn rejections_report_the_node_and_the_reason() {
         let reported = |rejection| to_error("b", rejection).to_string();
         let rejected = reported(not_owner(Epoch(7), "c"));
         assert!(rejected.contains("c is the owner in epoch 7"), "{rejected}");

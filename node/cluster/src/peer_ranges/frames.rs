@@ -347,7 +347,7 @@ mod tests {
 
     proptest! {
         #[test]
-        fn rows_arrive_in_both_forms_wherever_they_are_cut(
+        fn rows_decode_in_both_formats_when_split_at_any_byte(
             batches in proptest::collection::vec(
                 proptest::collection::vec(0_usize..400, 0..40), 0..4),
             most in 1_usize..300,
@@ -364,7 +364,7 @@ mod tests {
         }
 
         #[test]
-        fn generated_code_reads_what_is_written_by_hand(
+        fn generated_code_decodes_the_output_of_the_custom_encoder(
             lengths in proptest::collection::vec(0_usize..400, 0..40),
         ) {
             let sent = batch(&lengths);
@@ -377,7 +377,7 @@ mod tests {
         }
 
         #[test]
-        fn rubbish_is_refused_or_read_but_never_panics(
+        fn arbitrary_bytes_never_cause_a_panic(
             sent in proptest::collection::vec(any::<u8>(), 0..300),
             most in 1_usize..50,
         ) {
@@ -392,7 +392,7 @@ mod tests {
     }
 
     #[test]
-    fn bytes_that_come_in_one_piece_are_not_copied() {
+    fn contiguous_bytes_are_not_copied() {
         let sent = batch(&[100; 50]);
         let [head, bytes] = rows(sent.clone());
         assert_eq!(bytes.as_ptr(), sent.bytes.as_ptr());
@@ -417,7 +417,7 @@ mod tests {
     }
 
     #[test]
-    fn what_is_no_row_arrives_as_well() {
+    fn non_row_messages_round_trip() {
         let failure = RangeFailure {
             code: "PGC-E18".to_owned(),
             ..RangeFailure::default()
@@ -439,7 +439,7 @@ mod tests {
     }
 
     #[test]
-    fn a_place_outside_of_the_bytes_and_a_compressed_message_are_malformed() {
+    fn out_of_bounds_rows_and_compressed_messages_are_malformed() {
         let beyond = RowBatch {
             bytes: Bytes::from_static(b"abc"),
             rows: vec![(1, 3)],

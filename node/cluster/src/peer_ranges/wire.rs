@@ -222,7 +222,7 @@ mod tests {
     }
 
     #[test]
-    fn tickets_arrive_whole() {
+    fn tickets_round_trip() {
         for extent in [
             Extent::Pages(PageRange::ALL),
             Extent::Sweep { since_xid: 9 },
@@ -253,7 +253,7 @@ mod tests {
     }
 
     #[test]
-    fn rows_arrive_with_the_same_memory_and_none_outside_of_it() {
+    fn rows_round_trip_without_copying_and_are_bounds_checked() {
         let sent = RowBatch {
             bytes: Bytes::from_static(b"abcdef"),
             rows: vec![(0, 2), (2, 4)],
@@ -269,7 +269,7 @@ mod tests {
     }
 
     #[test]
-    fn errors_and_reasons_arrive_whole() {
+    fn errors_and_reasons_round_trip() {
         for retry_policy in [
             RangeRetryPolicy::Retry,
             RangeRetryPolicy::OtherNode,

@@ -76,7 +76,7 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn a_connection_for_signs_of_life_is_known_and_carries_nothing_of_the_mark() {
+    async fn a_heartbeat_connection_is_recognized_and_its_preamble_is_stripped() {
         let (listener, address) = listening();
         let taken = async {
             let Some(ConnectionKind::Heartbeat(mut stream)) =
@@ -97,7 +97,7 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn any_other_connection_is_passed_on_whole_and_one_that_is_closed_is_not() {
+    async fn other_connections_are_passed_on_intact_unless_closed() {
         let (listener, address) = listening();
         for first in [b"PRI * HTTP/2.0", b"\x16\x03\x01 client hel"] {
             let mut client = TcpStream::connect(&address).await.unwrap();

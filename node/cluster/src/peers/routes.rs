@@ -109,7 +109,7 @@ mod tests {
     }
 
     #[test]
-    fn without_a_file_there_is_no_detour() {
+    fn without_a_routes_file_addresses_are_unchanged() {
         let target = Routes::default().target("10.0.0.1:7700").unwrap();
         assert_eq!(target, "10.0.0.1:7700");
     }
@@ -128,7 +128,7 @@ mod tests {
     }
 
     #[test]
-    fn nothing_leads_out_of_the_machine_and_nothing_is_guessed() {
+    fn non_loopback_and_malformed_routes_are_rejected() {
         for (text, part) in [
             ("127.0.0.1:1 10.0.0.1:2", "contains a non-loopback address"),
             ("10.0.0.1:1 127.0.0.1:2", "contains a non-loopback address"),

@@ -193,7 +193,7 @@ fn check_requests(
 }
 
 #[test]
-fn requests_and_answers_keep_their_form() {
+fn request_and_response_encodings_are_stable() {
     let mut agreed = ReplicatedState::default();
     check_requests(REQUESTS, &mut agreed, &requests(), samples::rejections());
     assert_eq!(agreed.state.protocol(), 1);
@@ -257,7 +257,7 @@ fn check_rows(file: &str, store: &Store, version: u32) {
 }
 
 #[test]
-fn a_whole_state_keeps_its_form() {
+fn the_full_state_encoding_is_stable() {
     let folder = tempfile::tempdir().unwrap();
     let store = Store::open(folder.path()).unwrap();
     let apply = |requests: Vec<(String, Request)>| {
@@ -308,7 +308,7 @@ fn membership() -> openraft::Membership<u64, Peer> {
 }
 
 #[test]
-fn what_raft_keeps_has_its_form() {
+fn the_raft_storage_encoding_is_stable() {
     let membership = membership();
     let (_, request) = requests().swap_remove(0);
     let stored = StoredMembership::new(Some(id(5)), membership.clone());
@@ -349,7 +349,7 @@ fn what_raft_keeps_has_its_form() {
 }
 
 #[test]
-fn bytes_of_an_unknown_form_are_refused() {
+fn bytes_in_an_unknown_format_are_rejected() {
     let (_, bytes) = lines(REQUESTS).swap_remove(0);
     let mut newer = bytes.clone();
     newer[0] += 1;

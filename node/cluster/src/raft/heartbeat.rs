@@ -115,7 +115,7 @@ mod tests {
     };
 
     #[test]
-    fn an_answer_may_be_later_than_the_next_beat_and_is_known_before_an_election() {
+    fn the_response_timeout_is_between_the_heartbeat_and_election_timeouts() {
         let identity = Identity {
             cluster: ClusterId(1),
             id: 1,
@@ -136,7 +136,7 @@ mod tests {
     }
 
     #[tokio::test(start_paused = true)]
-    async fn only_a_beat_that_began_later_is_proof() {
+    async fn only_a_heartbeat_started_after_the_call_confirms_leadership() {
         let pulse = Heartbeat::new(RaftTiming::default());
         assert!(!pulse.is_confirmed().await, "nothing beats");
         pulse.confirmed.send_replace(Some(Instant::now()));

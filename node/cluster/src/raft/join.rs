@@ -417,7 +417,7 @@ mod tests {
     }
 
     #[test]
-    fn a_cluster_is_begun_only_when_all_wait_with_the_same_list() {
+    fn a_cluster_bootstraps_only_when_all_nodes_wait_with_the_same_peer_list() {
         let same = evaluated(Ok(response(&["a:1", "b:1"])));
         assert!(matches!(same, Discovery::AllWait));
         // With the first of these lists, both nodes would bootstrap a cluster.
@@ -434,7 +434,7 @@ mod tests {
     }
 
     #[test]
-    fn a_cluster_that_is_there_is_joined_whatever_its_list_says() {
+    fn an_existing_cluster_is_joined_regardless_of_its_peer_list() {
         let member = IdentifyResponse {
             cluster: vec![1; 16].into(),
             leader: "c:1".to_owned(),

@@ -198,7 +198,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn the_successor_is_another_cluster_with_the_same_name_on_postgresql() {
+    fn a_recovered_cluster_has_a_new_id_but_the_same_short_id() {
         let before = ClusterId(rand::random());
         let after = successor(before);
         assert_ne!(before, after);

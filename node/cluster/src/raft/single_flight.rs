@@ -70,7 +70,7 @@ mod tests {
     use super::*;
 
     #[tokio::test]
-    async fn a_thousand_who_ask_at_once_cost_two_questions() {
+    async fn a_thousand_concurrent_requests_cost_two_calls() {
         let together = Arc::new(SingleFlight::default());
         let (count, gate) = (Arc::new(AtomicU64::new(0)), Arc::new(Semaphore::new(0)));
         let ask = || {
@@ -105,7 +105,7 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn a_question_that_is_dropped_is_put_again() {
+    async fn a_cancelled_call_does_not_block_the_next_call() {
         let together = SingleFlight::<u64>::default();
         let dropped = together.call(pending);
         assert!(dropped.now_or_never().is_none());

@@ -135,7 +135,7 @@ async fn a_proposal_costs_one_durable_transaction() {
 }
 
 #[tokio::test]
-async fn proposals_that_come_together_share_a_sync() {
+async fn concurrent_proposals_share_a_sync() {
     let disk = Arc::default();
     let (_folder, raft) = on_disk(&disk).await;
     let before = disk.syncs.load(Ordering::SeqCst);
@@ -148,7 +148,7 @@ async fn proposals_that_come_together_share_a_sync() {
 }
 
 #[tokio::test]
-async fn a_disk_that_fails_ends_the_node() {
+async fn a_disk_failure_stops_the_node() {
     let disk = Arc::default();
     let (_folder, raft) = on_disk(&disk).await;
     disk.is_failing.store(true, Ordering::SeqCst);
@@ -165,7 +165,7 @@ async fn a_disk_that_fails_ends_the_node() {
 }
 
 #[tokio::test]
-async fn what_was_answered_is_there_after_a_crash() {
+async fn acknowledged_proposals_survive_a_crash() {
     let folder = tempfile::tempdir().unwrap();
     let raft = RaftConsensus::standalone(folder.path(), "n1")
         .await
@@ -191,7 +191,7 @@ async fn what_was_answered_is_there_after_a_crash() {
 }
 
 #[test]
-fn nothing_is_added_to_a_state_that_a_node_could_not_read_again() {
+fn additions_are_rejected_at_the_state_size_limit() {
     let room = |command, bytes| check_state_size(&Proposal::State(command), bytes);
     for adds in [add_shop(), claim_subscription(1)] {
         assert!(room(adds.clone(), STATE_BYTES_MAX - 1).is_ok());
@@ -210,7 +210,7 @@ fn nothing_is_added_to_a_state_that_a_node_could_not_read_again() {
 }
 
 #[tokio::test]
-async fn the_size_of_the_state_is_known_while_it_runs_and_after_a_restart() {
+async fn the_state_size_is_tracked_at_runtime_and_after_a_restart() {
     let folder = tempfile::tempdir().unwrap();
     let of = folder.path().to_owned();
     let (before, after) = run_in_own_runtime(async move {
@@ -228,7 +228,7 @@ async fn the_size_of_the_state_is_known_while_it_runs_and_after_a_restart() {
 }
 
 #[tokio::test]
-async fn too_much_for_an_entry_is_refused_and_cursors_are_parted() {
+async fn an_oversized_entry_is_rejected_and_saved_positions_are_split() {
     let folder = tempfile::tempdir().unwrap();
     let raft = RaftConsensus::standalone(folder.path(), "n1")
         .await
@@ -247,7 +247,7 @@ async fn too_much_for_an_entry_is_refused_and_cursors_are_parted() {
 }
 
 #[tokio::test]
-async fn the_log_is_cut_and_a_snapshot_takes_its_place() {
+async fn the_log_is_compacted_into_a_snapshot() {
     let folder = tempfile::tempdir().unwrap();
     let path = folder.path().to_owned();
     let before = run_in_own_runtime(async move {
@@ -307,7 +307,7 @@ impl Drop for SmallDisk {
 }
 
 #[tokio::test]
-async fn a_snapshot_without_room_waits_and_does_not_end_the_node() {
+async fn a_snapshot_waits_for_disk_space_without_stopping_the_node() {
     let folder = tempfile::tempdir().unwrap();
     let disk = SmallDisk::over(folder.path().join("snapshots"));
     let path = folder.path().to_owned();
@@ -333,7 +333,7 @@ async fn a_snapshot_without_room_waits_and_does_not_end_the_node() {
 }
 
 #[tokio::test]
-async fn a_number_that_is_taken_meanwhile_is_not_given_again() {
+async fn a_node_id_taken_in_the_meantime_is_not_reassigned() {
     let folder = tempfile::tempdir().unwrap();
     let raft = RaftConsensus::standalone(folder.path(), "n1")
         .await
@@ -365,7 +365,7 @@ async fn a_number_that_is_taken_meanwhile_is_not_given_again() {
 }
 
 #[tokio::test]
-async fn a_node_that_was_removed_is_told_so_when_it_asks_again() {
+async fn a_removed_node_is_notified_when_it_retries_its_join() {
     let folder = tempfile::tempdir().unwrap();
     let raft = RaftConsensus::standalone(folder.path(), "n1")
         .await
@@ -386,7 +386,7 @@ async fn a_node_that_was_removed_is_told_so_when_it_asks_again() {
 }
 
 #[tokio::test]
-async fn a_cursor_goes_back_by_order_only() {
+async fn a_committed_position_moves_backwards_only_by_explicit_command() {
     let folder = tempfile::tempdir().unwrap();
     let raft = RaftConsensus::standalone(folder.path(), "n1")
         .await
@@ -412,7 +412,7 @@ async fn a_cursor_goes_back_by_order_only() {
 }
 
 #[tokio::test]
-async fn a_node_that_has_changed_its_name_saves_under_the_new_one() {
+async fn a_renamed_node_saves_positions_under_its_new_name() {
     let folder = tempfile::tempdir().unwrap();
     let raft = RaftConsensus::standalone(folder.path(), "old")
         .await
@@ -429,7 +429,7 @@ async fn a_node_that_has_changed_its_name_saves_under_the_new_one() {
 }
 
 #[tokio::test]
-async fn a_node_that_was_renamed_while_it_was_alone_starts_when_it_has_companions() {
+async fn a_node_renamed_while_standalone_starts_after_peers_are_added() {
     let folder = tempfile::tempdir().unwrap();
     let directory = folder.path().to_owned();
     let (_socket, address) = bound();

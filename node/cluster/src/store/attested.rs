@@ -65,7 +65,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn what_is_attested_is_read_again_and_garbage_attests_nothing() {
+    fn the_write_count_survives_reopening_and_a_corrupt_file_counts_as_zero() {
         let folder = tempfile::tempdir().unwrap();
         let (attested, number) = Attested::open(folder.path()).unwrap();
         assert_eq!(number, 0);

@@ -252,7 +252,7 @@ mod tests {
     }
 
     #[test]
-    fn a_write_waits_for_space_and_the_file_goes_on() {
+    fn a_write_waits_for_disk_space_and_then_succeeds() {
         let (database, is_full, space) = small();
         write(&database, 1).unwrap();
         is_full.store(true, Ordering::SeqCst);
@@ -269,7 +269,7 @@ mod tests {
     }
 
     #[test]
-    fn nobody_waits_once_the_node_stops() {
+    fn a_write_waiting_for_disk_space_fails_at_shutdown() {
         let (database, is_full, space) = small();
         write(&database, 1).unwrap();
         is_full.store(true, Ordering::SeqCst);

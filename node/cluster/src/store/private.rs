@@ -89,7 +89,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn what_was_open_is_closed_and_what_is_not_ours_stays() {
+    fn permissions_are_restricted_only_on_the_nodes_own_files() {
         let folder = tempfile::tempdir().unwrap();
         let data = folder.path().join("data");
         fs::create_dir_all(data.join("logs/shop")).unwrap();

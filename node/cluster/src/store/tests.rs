@@ -104,7 +104,7 @@ fn subscription(consumer: &str) -> SubscriptionId {
 }
 
 #[tokio::test]
-async fn what_was_agreed_on_is_there_after_a_restart() {
+async fn committed_state_survives_a_restart() {
     let directory = tempfile::tempdir().unwrap();
     let store = Store::open(directory.path()).unwrap();
     let add = Command::AddSource(Box::new(source("shop")));
@@ -127,7 +127,7 @@ async fn what_was_agreed_on_is_there_after_a_restart() {
 }
 
 #[tokio::test]
-async fn a_refusal_comes_back_typed() {
+async fn a_rejected_command_returns_a_typed_error() {
     let directory = tempfile::tempdir().unwrap();
     let store = Store::open(directory.path()).unwrap();
     let removal = Command::RemoveSource {
@@ -140,7 +140,7 @@ async fn a_refusal_comes_back_typed() {
 }
 
 #[tokio::test]
-async fn cursors_are_saved_together_and_survive() {
+async fn committed_positions_are_saved_together_and_survive_a_restart() {
     let directory = tempfile::tempdir().unwrap();
     let store = Store::open_with_shop(directory.path());
     assert_eq!(store.load(&subscription("a")).await.unwrap(), None);
@@ -163,7 +163,7 @@ async fn cursors_are_saved_together_and_survive() {
 }
 
 #[tokio::test]
-async fn runs_beyond_the_bound_are_forgotten_on_save() {
+async fn acknowledged_ranges_over_the_limit_are_dropped_on_save() {
     let directory = tempfile::tempdir().unwrap();
     let store = Store::open_with_shop(directory.path());
     let run = |n| (Checkpoint::new(Lsn(n), 1), Checkpoint::new(Lsn(n), 2));
@@ -178,7 +178,7 @@ async fn runs_beyond_the_bound_are_forgotten_on_save() {
 }
 
 #[tokio::test]
-async fn a_cut_off_writer_leaves_the_last_confirmed_state() {
+async fn the_last_confirmed_write_survives_a_crash() {
     let directory = tempfile::tempdir().unwrap();
     let store = Store::open_with_shop(directory.path());
     for lsn in 1..=20 {
@@ -237,7 +237,7 @@ fn a_newer_format_is_refused_and_left_alone() {
 }
 
 #[test]
-fn from_a_raised_version_on_an_older_program_finds_a_newer_format() {
+fn a_protocol_upgrade_raises_the_store_format_for_older_binaries() {
     let directory = tempfile::tempdir().unwrap();
     let store = Store::open_with_shop(directory.path());
     let raise = Command::RaiseProtocol {
@@ -261,7 +261,7 @@ fn from_a_raised_version_on_an_older_program_finds_a_newer_format() {
 }
 
 #[test]
-fn a_file_of_something_else_is_told_damaged() {
+fn a_file_that_is_not_a_database_is_reported_as_corrupt() {
     let directory = tempfile::tempdir().unwrap();
     fs::write(
         directory.path().join("node.redb"),
@@ -274,7 +274,7 @@ fn a_file_of_something_else_is_told_damaged() {
 }
 
 #[test]
-fn a_directory_that_cannot_be_made_is_told_with_its_path() {
+fn an_unwritable_data_directory_is_reported_with_its_path() {
     let directory = tempfile::tempdir().unwrap();
     let file = directory.path().join("file");
     fs::write(&file, b"").unwrap();
@@ -284,7 +284,7 @@ fn a_directory_that_cannot_be_made_is_told_with_its_path() {
 }
 
 #[tokio::test]
-async fn a_home_wakes_nobody_who_follows_a_log_and_an_assignment_does() {
+async fn route_watchers_wake_on_source_assignment_but_not_on_subscription_claims() {
     let directory = tempfile::tempdir().unwrap();
     let store = Store::open_with_shop(directory.path());
     let node = Node {

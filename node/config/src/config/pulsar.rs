@@ -198,7 +198,7 @@ mod tests {
     }
 
     #[test]
-    fn a_login_goes_to_its_brokers_alone_and_is_read_anew() {
+    fn a_token_is_only_for_the_listed_brokers_and_is_reread_from_its_file() {
         let folder = tempfile::tempdir().unwrap();
         let file = folder.path().join("token");
         let place = format!("token = \"file:{}\"", file.display());
@@ -259,7 +259,7 @@ mod tests {
     }
 
     #[test]
-    fn files_that_hold_something_else_are_found() {
+    fn invalid_tls_files_are_rejected() {
         let folder = tempfile::tempdir().unwrap();
         let file = folder.path().join("empty.pem");
         std::fs::write(&file, "").unwrap();

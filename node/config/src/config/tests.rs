@@ -26,7 +26,7 @@ fn no_env() -> std::iter::Empty<(String, String)> {
 }
 
 #[test]
-fn an_empty_file_is_a_good_configuration() {
+fn an_empty_file_is_a_valid_configuration() {
     let config = Config::from_text("pgcapture.toml", "").unwrap();
     assert_eq!(config.node.listen.to_string(), "127.0.0.1:7700");
     assert_eq!(config.node.metrics.to_string(), "127.0.0.1:7790");
@@ -71,7 +71,7 @@ rate = "50MiB/s"
 "#;
 
 #[test]
-fn every_key_can_be_written() {
+fn a_file_with_every_key_is_parsed() {
     let config = Config::from_text("pgcapture.toml", EVERY_KEY).unwrap();
     assert_eq!(config.node.metrics.to_string(), "127.0.0.1:2");
     assert_eq!(config.tls.key, Some(PathBuf::from("/k")));
@@ -108,7 +108,7 @@ fn every_key_can_be_written() {
 }
 
 #[test]
-fn a_log_in_a_topic_is_written_with_the_way_to_it() {
+fn a_pulsar_change_log_and_its_connection_settings_are_parsed() {
     let config = Config::from_text(
         "pgcapture.toml",
         r#"
@@ -137,7 +137,7 @@ url = "postgres://db/audit"
 }
 
 #[test]
-fn an_unknown_key_suggests_the_one_that_was_meant() {
+fn an_unknown_key_suggests_the_closest_match() {
     let (codes, text) = mistakes("[node]\nlisten_addr = \"127.0.0.1:1\"\n[limit]\nsessions = 1\n");
     assert_eq!(codes, ["PGC-C005", "PGC-C005"]);
     assert!(text.contains("did you mean \"node.listen\"?"), "{text}");
@@ -151,7 +151,7 @@ fn an_unknown_key_suggests_the_one_that_was_meant() {
 }
 
 #[test]
-fn a_policy_that_is_none_suggests_the_one_that_was_meant() {
+fn an_unknown_wal_policy_suggests_the_closest_match() {
     let text = "[agent.wal_guard]\nlimit = \"20GiB\"\npolicy = \"drop\"\n";
     let (codes, text) = mistakes(text);
     assert_eq!(codes, ["PGC-C003"]);
@@ -160,7 +160,7 @@ fn a_policy_that_is_none_suggests_the_one_that_was_meant() {
 }
 
 #[test]
-fn a_limit_of_nothing_is_none_and_a_source_may_have_its_own() {
+fn a_zero_wal_limit_means_no_limit_and_a_source_can_override_it() {
     let none = Config::from_text("x", "[agent]\nwal_guard.limit = \"0B\"\n").unwrap();
     let of_node = none.agent.wal_guard.with_defaults();
     let nothing = WalGuardSection::default();
@@ -174,7 +174,7 @@ fn a_limit_of_nothing_is_none_and_a_source_may_have_its_own() {
 }
 
 #[test]
-fn a_bad_value_is_marked_where_it_stands() {
+fn an_invalid_value_is_reported_with_its_line_and_column() {
     let text = "[limits]\nsessions = 1\nmax_row = \"big\"\n";
     let (codes, text) = mistakes(text);
     assert_eq!(codes, ["PGC-C003"]);
@@ -191,7 +191,7 @@ Error PGC-C003: invalid value for limits.max_row
 }
 
 #[test]
-fn values_of_every_wrong_kind_are_refused() {
+fn values_of_the_wrong_type_or_format_are_rejected() {
     for (section, line) in [
         ("node", "listen = 7700"),
         ("node", "listen = \"nowhere\""),
@@ -235,7 +235,7 @@ fn values_of_every_wrong_kind_are_refused() {
 }
 
 #[test]
-fn relations_that_cannot_work_are_refused() {
+fn inconsistent_or_out_of_range_settings_are_rejected() {
     for (text, path) in [
         (
             "[agent]\ncatch_up_above = \"1MiB\"\nfollow_below = \"2MiB\"",
@@ -276,7 +276,7 @@ fn relations_that_cannot_work_are_refused() {
 }
 
 #[test]
-fn a_secret_in_the_file_is_refused_and_not_repeated() {
+fn an_inline_secret_is_rejected_and_not_echoed() {
     let canary = "canary-9f27c1";
     for text in [
         format!("[auth]\ntoken = \"{canary}\""),
@@ -307,7 +307,7 @@ fn syntax_errors_show_their_line() {
 }
 
 #[test]
-fn a_flag_wins_over_the_environment_over_files_over_the_default() {
+fn precedence_is_flags_then_environment_then_files_then_defaults() {
     let directory = tempfile::tempdir().unwrap();
     let file = |name: &str, text: &str| {
         let path = directory.path().join(name);
@@ -342,7 +342,7 @@ fn a_flag_wins_over_the_environment_over_files_over_the_default() {
 }
 
 #[test]
-fn a_bad_environment_variable_is_told_by_its_name() {
+fn an_unknown_environment_variable_is_reported_by_name() {
     let env = [("PGCAPTURE__LIMITS__SESSION".to_owned(), "3".to_owned())];
     let error = Config::load_from(&[], env.into_iter(), &[]).unwrap_err();
     let text = error.to_string();
@@ -351,13 +351,13 @@ fn a_bad_environment_variable_is_told_by_its_name() {
 }
 
 #[test]
-fn a_missing_file_is_told() {
+fn a_missing_file_is_reported() {
     let error = Config::load_from(&["/nowhere/x.toml".into()], no_env(), &[]).unwrap_err();
     assert_eq!(codes_of(&error), ["PGC-C001"]);
 }
 
 #[test]
-fn the_schema_and_the_reader_know_the_same_keys() {
+fn the_schema_and_the_parser_have_the_same_keys() {
     let mut document = Document::default();
     let text = "[source.s]\nurl = \"postgres://h/d\"\n".to_owned();
     document.add_text("x".to_owned(), text).unwrap();
@@ -375,7 +375,7 @@ fn the_schema_and_the_reader_know_the_same_keys() {
 }
 
 #[test]
-fn the_schema_asks_for_no_key_and_refuses_unknown_ones() {
+fn the_schema_requires_no_key_and_rejects_unknown_keys() {
     let schema = serde_json::to_string(&Config::schema()).unwrap();
     assert!(!schema.contains("\"required\""), "{schema}");
     let sections = schema.matches("\"properties\":").count();

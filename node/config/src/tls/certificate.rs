@@ -135,7 +135,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_certificate_is_near_its_end_in_the_last_fifth_or_month() {
+    fn a_certificate_expires_soon_in_its_last_fifth_capped_at_30_days() {
         let of = |days: i64| Validity {
             from: 0,
             until: days * DAY,

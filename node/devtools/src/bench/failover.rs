@@ -426,7 +426,7 @@ mod tests {
     }
 
     #[test]
-    fn a_redelivery_is_counted_and_a_double_refused() -> Result<()> {
+    fn a_redelivery_is_counted_and_a_duplicate_is_rejected() -> Result<()> {
         let mut ledger = Ledger::default();
         ledger.record(&row(1, 10))?;
         ledger.record(&row(1, 10))?;
@@ -437,7 +437,7 @@ mod tests {
     }
 
     #[test]
-    fn a_hole_and_a_ghost_are_found() -> Result<()> {
+    fn missing_and_unexpected_rows_are_detected() -> Result<()> {
         let mut ledger = Ledger::default();
         ledger.record(&row(1, 10))?;
         ledger.record(&row(3, 30))?;

@@ -294,7 +294,7 @@ mod tests {
     }
 
     #[test]
-    fn half_a_frame_is_no_message() {
+    fn a_partial_frame_yields_no_message() {
         let mut received = BytesMut::from(&request(&init("u", Vec::new()))[..4]);
         assert_eq!(next_message(&mut received), None);
     }

@@ -134,7 +134,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn as_many_sessions_stay_as_wanted() {
+    fn the_requested_number_of_sessions_is_kept_open() {
         for (kept, all) in [(0, 10), (3, 10), (5, 10), (10, 10), (0, 0)] {
             let held = (0..all).filter(|number| is_kept(*number, kept, all));
             assert_eq!(held.count(), kept, "{kept} of {all}");

@@ -238,7 +238,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_spread_has_its_median_in_the_middle() {
+    fn the_median_is_computed_for_odd_and_even_counts() {
         assert_eq!(Spread::of([]), None);
         let odd = Spread::of([3.0, 1.0, 2.0]).unwrap();
         assert_eq!((odd.min, odd.median, odd.max), (1.0, 2.0, 3.0));
@@ -247,7 +247,7 @@ mod tests {
     }
 
     #[test]
-    fn work_costs_processor_time() {
+    fn cpu_time_and_resident_memory_are_measured() {
         let before = own_cpu();
         let mut sum = 0_u64;
         while own_cpu() < before + Duration::from_millis(2) {

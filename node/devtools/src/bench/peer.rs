@@ -110,12 +110,12 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn what_a_peer_prints_goes_nowhere() {
+    async fn the_output_of_a_baseline_tool_is_discarded() {
         run(shell("test -c /dev/stdout")).await.unwrap();
     }
 
     #[tokio::test]
-    async fn a_failure_tells_the_reason_and_no_password() {
+    async fn a_failure_reports_the_reason_without_the_password() {
         let error = run(shell("echo refused >&2; exit 1")).await.unwrap_err();
         let output = format!("{error:#}");
         assert!(

@@ -336,7 +336,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_program_finds_the_figures_and_what_was_run_and_nothing_else() {
+    fn the_json_report_contains_only_results_and_parameters() {
         let mut figures = Figures::with_baseline("peer");
         (figures.ours, figures.theirs) = (vec![2.0, 9.0, 8.0], vec![1.0, 3.0, 2.0]);
         figures.record("p50_ms", 1.0);
@@ -385,7 +385,7 @@ mod tests {
     }
 
     #[test]
-    fn every_wait_is_in_one_bucket_and_empty_ones_between_are_shown() {
+    fn each_wait_is_in_one_bucket_and_empty_inner_buckets_are_kept() {
         assert_eq!(of(&[]), []);
         assert_eq!(
             of(&[30, 31, 33]),
@@ -399,7 +399,7 @@ mod tests {
     }
 
     #[test]
-    fn one_wait_among_many_still_has_a_bar() {
+    fn a_nonempty_bucket_always_has_a_visible_bar() {
         let bucket = |count| Bucket {
             from_ms: 0,
             below_ms: 1,

@@ -181,7 +181,7 @@ mod tests {
     }
 
     #[test]
-    fn a_load_has_as_many_changes_as_asked() {
+    fn a_load_has_the_requested_number_of_changes() {
         let statements = Table::Narrow.fill(5, 2);
         let wanted = [
             "CALL pgcapture_bench.load(0, 3, 2, false)",

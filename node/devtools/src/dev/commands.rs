@@ -280,7 +280,7 @@ mod tests {
     }
 
     #[test]
-    fn those_that_run_are_asked_in_turn() {
+    fn only_running_nodes_are_used_as_endpoints() {
         let nodes = [
             node(1, NodeState::Dead),
             node(2, NodeState::Running),
@@ -293,7 +293,7 @@ mod tests {
     }
 
     #[test]
-    fn only_one_address_on_this_machine_is_that_of_a_dev() {
+    fn only_a_single_loopback_address_identifies_a_dev_instance() {
         assert_eq!(local_port("127.0.0.1:7700"), Some(7700));
         assert_eq!(local_port("http://127.0.0.1:7700/"), Some(7700));
         for other in [
@@ -307,7 +307,7 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn a_socket_that_nobody_serves_changes_nothing() {
+    async fn a_missing_or_stale_socket_yields_no_endpoints() {
         let folder = tempfile::tempdir().unwrap();
         let socket = folder.path().join("dev.sock");
         assert_eq!(every_node_at(&socket).await, None);
@@ -337,7 +337,7 @@ mod tests {
     }
 
     #[test]
-    fn groups_are_written_apart_or_with_a_bar() {
+    fn partition_groups_are_separated_by_a_pipe() {
         let set = |nodes: &[u8]| nodes.iter().copied().collect::<BTreeSet<u8>>();
         assert_eq!("1|2,3".parse(), Ok(Groups(vec![set(&[1]), set(&[2, 3])])));
         assert_eq!("n1, n2".parse(), Ok(Groups(vec![set(&[1, 2])])));

@@ -273,7 +273,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_load_is_written_as_table_and_rate() {
+    fn a_load_is_parsed_as_table_and_rate() {
         let load: Load = "orders:500/s".parse().unwrap();
         assert_eq!(
             load,

@@ -22,7 +22,7 @@ async fn closed(client: &mut TcpStream) {
 }
 
 #[tokio::test(start_paused = true)]
-async fn who_does_not_open_http2_in_time_is_closed() {
+async fn a_connection_is_closed_when_its_http2_handshake_times_out() {
     let (listener, address) = listener().await;
     let acceptor = Acceptor::new(Tls::default(), 1_024);
     let mut visitors = pin!(acceptor.incoming(listener));
@@ -46,7 +46,7 @@ async fn who_does_not_open_http2_in_time_is_closed() {
 }
 
 #[tokio::test]
-async fn at_the_limit_those_inside_are_served_and_the_next_one_waits_for_a_seat() {
+async fn at_the_limit_open_connections_are_served_and_a_new_one_waits_for_a_permit() {
     let (listener, address) = listener().await;
     // Of four descriptors, one is reserved for the node and one for handshakes.
     let acceptor = Acceptor::new(Tls::default(), 4);

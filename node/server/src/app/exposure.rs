@@ -47,7 +47,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_listener_beyond_loopback_needs_tls_and_to_know_its_clients() {
+    fn a_non_loopback_listener_requires_tls_and_authentication() {
         let pair = "[tls]\ncert = \"c\"\nkey = \"k\"\n";
         let ca = "client_ca = \"ca\"\n";
         let token = "[auth]\ntoken = \"env:T\"\n";

@@ -133,12 +133,12 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn a_node_whose_others_are_gone_waits_for_nobody() {
+    async fn quorum_loss_is_detected_when_peers_refuse_connections() {
         assert!(ends(&group(Some(refusing()), Some("n2"), true)).await);
     }
 
     #[tokio::test(start_paused = true)]
-    async fn without_a_leader_or_a_majority_nothing_is_waited_for() {
+    async fn quorum_loss_is_detected_without_a_leader_or_with_an_isolated_leader() {
         let (socket, address) = bound();
         let _never_accepts = socket.listen(1).unwrap();
         let silent = Some(address.as_str());
@@ -156,7 +156,7 @@ mod tests {
     }
 
     #[tokio::test(start_paused = true)]
-    async fn an_election_is_waited_for() {
+    async fn a_brief_election_is_not_quorum_loss() {
         let (socket, address) = bound();
         let _never_accepts = socket.listen(1).unwrap();
         let group = group(Some(&address), None, true);

@@ -211,7 +211,7 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn what_moved_is_told_and_what_began_again_is_not() {
+    async fn only_changed_source_assignments_are_reported() {
         let events = Events::default();
         let before = owned(&[("a", "n1"), ("b", "n1")]);
         let after = owned(&[("a", "n1"), ("b", "n2"), ("c", "n3")]);
@@ -227,7 +227,7 @@ mod tests {
     }
 
     #[test]
-    fn kept_wal_is_told_when_it_stands_otherwise_to_its_limit() {
+    fn retained_wal_is_reported_only_when_its_level_changes() {
         let events = Events::default();
         let mut levels = BTreeMap::new();
         for level in [
@@ -255,7 +255,7 @@ mod tests {
     }
 
     #[test]
-    fn a_warning_is_told_when_it_comes_changes_and_goes() {
+    fn a_warning_is_reported_when_it_appears_changes_and_clears() {
         let events = Events::default();
         let mut known = BTreeMap::new();
         let warn = |texts: &[&str]| {
@@ -281,7 +281,7 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn a_take_over_begins_with_the_assignment_and_ends_with_the_next() {
+    async fn a_failover_is_tracked_from_one_reassignment_until_the_next() {
         let mut coming = BTreeMap::new();
         let now = Instant::now();
         let before = owned(&[("a", "n1"), ("b", "n2")]);

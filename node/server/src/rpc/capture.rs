@@ -315,7 +315,7 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn calls_that_are_given_up_while_a_node_is_busy_do_not_end_the_connection() {
+    async fn calls_cancelled_while_the_node_is_busy_do_not_close_the_connection() {
         let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
         let address = listener.local_addr().unwrap();
         let (_, health) = tonic_health::server::health_reporter();

@@ -339,7 +339,7 @@ mod tests {
     }
 
     #[test]
-    fn the_fast_path_reads_what_prost_reads() {
+    fn the_fast_path_decodes_the_same_as_prost() {
         let responses = [("", false), ("busy", false), ("", true), ("b", true)];
         for lsn in [0, 1, 300, u64::MAX] {
             for seq in [0, 1, u32::MAX] {
@@ -362,7 +362,7 @@ mod tests {
     }
 
     #[test]
-    fn the_data_of_a_row_says_how_far_a_cumulative_answer_goes() {
+    fn checkpoint_data_sets_the_extent_of_a_cumulative_row_ack() {
         let kind_of = |lsn, cumulative, data: &'static [u8]| {
             let mut request = ack(lsn, 7, "", cumulative);
             if let Some(capture_request::Type::Ack(ack)) = &mut request.r#type {
@@ -398,7 +398,7 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn a_refused_row_comes_with_its_reason_cut_short() {
+    async fn the_reason_for_a_rejected_row_is_truncated() {
         let long = "x".repeat(REASON_CHARS_MAX + 1);
         let mut bytes = framed(&ack(0, 7, "", false));
         bytes.extend(framed(&ack(0, 7, &long, false)));
@@ -410,7 +410,7 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn frames_cut_anywhere_come_out_whole() {
+    async fn frames_split_at_any_offset_are_reassembled() {
         let init = CaptureRequest {
             r#type: Some(capture_request::Type::Init(CaptureInit {
                 uri: "shop".to_owned(),

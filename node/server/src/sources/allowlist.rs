@@ -160,7 +160,7 @@ mod tests {
     }
 
     #[test]
-    fn only_what_the_file_of_the_node_lists_is_allowed() {
+    fn only_secrets_in_the_configured_allowlist_are_allowed() {
         let silent = named("");
         for reference in ["env:PGPASSWORD", "file:/run/secrets/shop"] {
             assert!(!allows(&silent, reference), "{reference}");
@@ -193,7 +193,7 @@ mod tests {
     }
 
     #[test]
-    fn what_is_the_nodes_own_is_never_allowed_by_whatever_way() {
+    fn the_nodes_own_secrets_are_denied_even_through_indirect_paths() {
         let folder = tempfile::tempdir().unwrap();
         let path = |name: &str| folder.path().join(name).display().to_string();
         for name in ["data/secrets/shop", "n1.key", "token", "password"] {
@@ -225,7 +225,7 @@ mod tests {
     }
 
     #[test]
-    fn a_star_stands_for_any_characters_of_a_name() {
+    fn a_glob_star_matches_any_characters() {
         for (pattern, name, is_good) in [
             ("*", "", true),
             ("a*", "ab", true),

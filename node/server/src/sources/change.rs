@@ -224,7 +224,7 @@ mod tests {
     }
 
     #[test]
-    fn what_is_not_said_stays() {
+    fn unspecified_settings_are_unchanged() {
         let difference = Difference::between(&wanted(|_| ()), &there());
         assert!(difference.is_login_only());
         assert_eq!(difference.change.command(), "pgcapture source set shop");
@@ -238,7 +238,7 @@ mod tests {
     }
 
     #[test]
-    fn what_happens_at_a_gap_changes_where_it_is_said() {
+    fn the_gap_policy_changes_only_when_specified() {
         let output = |on_gap| Difference::between(&wanted(|it| it.on_gap = on_gap), &there());
         for (on_gap, changed) in [
             (None, None),
@@ -250,7 +250,7 @@ mod tests {
     }
 
     #[test]
-    fn the_command_that_makes_a_change_can_be_typed() {
+    fn the_suggested_command_for_a_change_is_shell_quoted() {
         let other = wanted(|section| {
             section.url = "host=/run/pg dbname=shop user=me".to_owned();
             section.tables = vec!["public.*".to_owned(), "sales.*".to_owned()];

@@ -108,7 +108,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn another_role_comes_through_the_same_door() {
+    fn replacing_the_user_keeps_the_rest_of_the_connection_string() {
         for (url, wanted) in [
             (
                 "postgres://me@db:5432/shop",

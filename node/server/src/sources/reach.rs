@@ -231,7 +231,7 @@ mod tests {
     use crate::testing::{add_source, refusing};
 
     #[tokio::test]
-    async fn a_server_with_many_sources_is_looked_at_once() {
+    async fn a_server_with_many_sources_is_probed_once() {
         let listener = TcpListener::bind("127.0.0.1:0").unwrap();
         let address = listener.local_addr().unwrap().to_string();
         let (server, nobody) = (address.as_str(), refusing());

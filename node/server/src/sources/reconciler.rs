@@ -166,7 +166,7 @@ mod tests {
     }
 
     #[tokio::test(start_paused = true)]
-    async fn a_source_that_takes_its_time_holds_up_no_other_and_is_worked_on_by_one() {
+    async fn a_slow_source_blocks_no_other_and_is_not_reconciled_concurrently() {
         let (hosting, stop) = (Scripted::default(), CancellationToken::new());
         let (state, states) = watch::channel(Arc::default());
         let orders = async {
@@ -190,7 +190,7 @@ mod tests {
     }
 
     #[tokio::test(start_paused = true)]
-    async fn what_failed_is_tried_again_after_a_while_and_when_the_state_changes() {
+    async fn a_failed_reconciliation_is_retried_after_a_delay_or_a_state_change() {
         let (hosting, stop) = (Scripted::default(), CancellationToken::new());
         hosting.is_failing.store(true, Ordering::SeqCst);
         let (state, states) = watch::channel(Arc::default());
@@ -213,7 +213,7 @@ mod tests {
     }
 
     #[tokio::test(start_paused = true)]
-    async fn a_stop_waits_for_what_is_under_way() {
+    async fn shutdown_waits_for_running_reconciliations() {
         let (hosting, stop) = (Scripted::default(), CancellationToken::new());
         let (state, states) = watch::channel(Arc::default());
         hosting.want(&state, "slow", 1);

@@ -259,7 +259,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn what_is_left_is_named_with_every_way_on() {
+    fn a_failed_removal_lists_the_leftover_objects_and_the_next_steps() {
         let definition = super::super::tests::definition_at("postgres://me@db/shop".to_owned());
         let source = definition.into_record(pgcapture_engine::lsn::PgTime(0), true);
         let reported = |error_code| {

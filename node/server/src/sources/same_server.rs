@@ -123,7 +123,7 @@ mod tests {
     }
 
     #[test]
-    fn an_address_is_followed_only_to_the_same_database() {
+    fn a_new_address_is_accepted_only_for_the_same_database() {
         let found = identity(1, Some(7));
         for (before, publication, has_slot, is_same) in [
             (Some(identity(1, Some(7))), Some(7), true, true),

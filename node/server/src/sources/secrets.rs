@@ -190,7 +190,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_kept_password_is_readable_by_its_owner_only() {
+    fn a_stored_password_is_readable_by_its_owner_only() {
         let directory = tempfile::tempdir().unwrap();
         let secrets = Secrets::new(directory.path().join("secrets"));
         let reference = secrets.store("shop", "hunter2").unwrap();
@@ -215,7 +215,7 @@ mod tests {
     }
 
     #[test]
-    fn no_name_is_in_the_way_of_another() {
+    fn password_files_of_similar_source_names_do_not_collide() {
         let directory = tempfile::tempdir().unwrap();
         let secrets = Secrets::new(directory.path().join("secrets"));
         let of = |name: &str| secrets.stored(name, Some(&secrets.reference(name)));
@@ -227,7 +227,7 @@ mod tests {
     }
 
     #[test]
-    fn a_password_follows_its_data_directory() {
+    fn a_password_is_found_after_the_data_directory_moves() {
         let folder = tempfile::tempdir().unwrap();
         let at = |data: &str| Secrets::new(folder.path().join(data).join("secrets"));
         let reference = at("before").store("shop", "hunter2").unwrap();

@@ -105,7 +105,7 @@ fn resume_lsn(sources: &Sources) -> Lsn {
 }
 
 #[tokio::test]
-async fn a_source_of_the_same_name_does_not_go_on_in_the_log_of_another() {
+async fn a_recreated_source_does_not_reuse_the_old_change_log() {
     let (consensus, _folder, sources) = a_log_was_left().await;
     // When the same source returns, it keeps its change log.
     consensus.apply([assign("shop", "n2", 2)]);
@@ -119,7 +119,7 @@ async fn a_source_of_the_same_name_does_not_go_on_in_the_log_of_another() {
 }
 
 #[tokio::test]
-async fn the_log_of_a_source_that_went_elsewhere_is_closed_once_nobody_has_it() {
+async fn the_change_log_of_a_reassigned_source_is_closed_once_unused() {
     let (consensus, _folder, sources) = a_log_was_left().await;
     let close = async || {
         let is_elsewhere = |name: &str| sources.is_elsewhere(name);
@@ -136,7 +136,7 @@ async fn the_log_of_a_source_that_went_elsewhere_is_closed_once_nobody_has_it() 
 }
 
 #[tokio::test]
-async fn the_log_of_a_source_that_others_removed_leaves_the_disk() {
+async fn the_change_log_of_a_source_removed_on_another_node_is_deleted() {
     let (consensus, folder, sources) = a_log_was_left().await;
     let left = || folder.path().join("logs/shop").exists();
     assert!(sources.sweep_logs().await);
@@ -161,7 +161,7 @@ pub(super) fn definition_at(url: String) -> Definition {
 }
 
 #[tokio::test]
-async fn a_place_for_a_log_is_checked_before_anything_is_made() {
+async fn the_log_backend_is_validated_before_anything_is_created() {
     let consensus = Arc::<FakeConsensus>::default();
     let (_folder, sources) = sources(&consensus);
     let definition = |log: &str| {
@@ -195,7 +195,7 @@ async fn a_place_for_a_log_is_checked_before_anything_is_made() {
 }
 
 #[tokio::test]
-async fn a_log_is_not_moved_to_where_somebody_else_writes() {
+async fn a_change_log_is_not_moved_to_a_topic_with_another_writer() {
     let consensus = Arc::<FakeConsensus>::default();
     let (_folder, sources) = sources(&consensus);
     consensus.apply([add("shop")]);
@@ -217,7 +217,7 @@ async fn a_log_is_not_moved_to_where_somebody_else_writes() {
 }
 
 #[tokio::test]
-async fn a_limit_of_kept_wal_changes_in_what_is_named() {
+async fn only_the_specified_wal_limit_options_are_changed() {
     let consensus = Arc::<FakeConsensus>::default();
     let (_folder, sources) = sources(&consensus);
     consensus.apply([add("shop")]);
@@ -243,7 +243,7 @@ async fn a_limit_of_kept_wal_changes_in_what_is_named() {
 /// Without this check, all checks would pass and the server would then reject the setup with its
 /// own error.
 #[tokio::test]
-async fn a_role_that_may_not_publish_is_told_so_before() {
+async fn a_role_that_cannot_create_the_publication_is_reported_in_advance() {
     let (server, mut owner) = server_with_table().await;
     let made = "CREATE ROLE reader LOGIN REPLICATION";
     owner.query(made).await.unwrap();
@@ -309,7 +309,7 @@ async fn server_with_table() -> (Server, Connection) {
 }
 
 #[tokio::test]
-async fn a_slot_that_waits_for_a_transaction_is_given_up_with_the_node() {
+async fn shutdown_cancels_slot_creation_that_waits_for_a_transaction() {
     let (server, mut open) = server_with_table().await;
     open.query("BEGIN; INSERT INTO t VALUES (1)").await.unwrap();
     let (_folder, sources) = sources(&Arc::default());
@@ -379,7 +379,7 @@ fn page(sources: &Sources, metric: &str) -> Vec<String> {
 }
 
 #[tokio::test]
-async fn a_gap_without_an_end_is_told_by_the_owner() {
+async fn an_open_gap_is_reported_by_the_source_owner() {
     let (consensus, _folder, sources) = a_log_was_left().await;
     let open = || {
         let line = page(&sources, "pgcapture_gap_open{").concat();
@@ -403,7 +403,7 @@ async fn a_gap_without_an_end_is_told_by_the_owner() {
 }
 
 #[tokio::test]
-async fn only_the_owner_of_a_source_says_in_which_state_it_is() {
+async fn only_the_source_owner_reports_the_slot_state_metric() {
     let (consensus, _folder, sources) = a_log_was_left().await;
     let states = || -> Vec<String> {
         let lines = page(&sources, "pgcapture_slot_state{");
@@ -420,7 +420,7 @@ async fn only_the_owner_of_a_source_says_in_which_state_it_is() {
 }
 
 #[tokio::test]
-async fn a_server_that_is_back_is_seen_before_its_sources_are_moved() {
+async fn a_recovered_server_is_detected_before_its_sources_are_reassigned() {
     let (socket, address) = bound();
     let consensus = Arc::<FakeConsensus>::default();
     consensus.apply([add_source("shop", &format!("postgres://me@{address}/shop"))]);
@@ -439,7 +439,7 @@ async fn a_server_that_is_back_is_seen_before_its_sources_are_moved() {
 }
 
 #[tokio::test]
-async fn a_full_disk_is_told() {
+async fn a_full_disk_is_reported() {
     let (_folder, sources) = sources(&Arc::default());
     let (full, is_full) = watch::channel(true);
     let mut report = sources.report.subscribe();

@@ -71,7 +71,7 @@ const EXTENSION: &str = "
     CREATE EVENT TRIGGER log_ddl ON ddl_command_end WHEN TAG IN ('COMMENT', 'CREATE TABLE') EXECUTE FUNCTION pgcapture.log_ddl();";
 
 #[tokio::test(flavor = "multi_thread")]
-async fn the_extension_of_the_go_program_is_created_where_the_server_has_it() -> Result<()> {
+async fn the_go_extension_is_created_when_the_server_provides_it() -> Result<()> {
     // Older servers find extensions only in their installation directory.
     let (Some(setup), Some(mut old)) = (Server::setup().with_major(18..)?, go_setup().await?)
     else {

@@ -114,7 +114,7 @@ async fn a_schedule_reaches_the_consumer_through_all_three_roles() -> Result<()>
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_source_without_a_replica_does_not_stop_the_dumps_of_another() -> Result<()> {
+async fn a_source_without_a_dump_source_does_not_block_dumps_of_another() -> Result<()> {
     let Harness { server, node, .. } = &Harness::of(PROGRAM, T).await?;
     server.sql("INSERT INTO t VALUES (1)").await?;
     server.sql("CREATE DATABASE stock").await?;

@@ -6,7 +6,7 @@ use super::pair::{ADD, Pair};
 use crate::T;
 
 #[tokio::test(flavor = "multi_thread")]
-async fn what_the_replica_lacks_halts_it_until_it_is_there() -> Result<()> {
+async fn a_replica_halts_on_a_missing_object_until_it_is_created() -> Result<()> {
     let schema = format!(
         "{T}; CREATE EXTENSION citext; CREATE TABLE apart (id int PRIMARY KEY); \
          INSERT INTO apart VALUES (1); ALTER TABLE t ADD a int REFERENCES apart"
@@ -37,7 +37,7 @@ async fn what_the_replica_lacks_halts_it_until_it_is_there() -> Result<()> {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_replica_that_is_set_back_or_full_gets_every_row_once() -> Result<()> {
+async fn a_replica_gets_every_row_once_after_a_restore_or_a_full_disk() -> Result<()> {
     let folder = Folder::new(None)?;
     let disk = Disk::mount(folder.path(), "8m")?;
     let mut pair = Pair::of(
@@ -74,7 +74,7 @@ async fn a_replica_that_is_set_back_or_full_gets_every_row_once() -> Result<()> 
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_standby_is_refused_and_followed_once_it_is_promoted() -> Result<()> {
+async fn a_standby_is_rejected_as_a_logical_replica_until_it_is_promoted() -> Result<()> {
     let mut pair = Pair::of(T, "").await?;
     let standby = pair.replica.standby().await?;
     let link = Link::to(standby.port())?;

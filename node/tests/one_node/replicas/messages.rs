@@ -13,7 +13,7 @@ const LOGS: &str = "CREATE SCHEMA pgcapture; \
      CREATE TABLE pgcapture.ddl_logs (id serial PRIMARY KEY, query text, tags text[], activity jsonb)";
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_message_of_the_go_extension_runs_with_the_rights_of_its_login() -> Result<()> {
+async fn ddl_from_the_go_extension_runs_with_the_privileges_of_its_login_role() -> Result<()> {
     for (options, role) in [("--whole-schema", "app"), ("", "pgcapture_replay")] {
         let pair = Pair::of(&format!("{SCHEMA}; {LOGS}"), "--ddl off").await?;
         let (source, replica) = (&pair.harness.server, &pair.replica);
@@ -32,7 +32,7 @@ async fn a_message_of_the_go_extension_runs_with_the_rights_of_its_login() -> Re
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn forged_messages_have_a_table_copied_again_once_at_most() -> Result<()> {
+async fn forged_messages_trigger_at_most_one_table_recopy() -> Result<()> {
     let pair = Pair::of(SCHEMA, "--ddl off").await?;
     pair.follow("").await?;
     let forged = r"SET ROLE app;

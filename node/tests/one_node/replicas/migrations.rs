@@ -132,7 +132,7 @@ async fn a_multirange_type_follows_a_reassignment_on_each_major() -> Result<()> 
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_statement_with_another_outcome_halts_the_replica_before_it() -> Result<()> {
+async fn ddl_with_a_different_outcome_halts_the_replica_before_it_is_applied() -> Result<()> {
     let schema =
         "CREATE TABLE done (id int PRIMARY KEY); CREATE TABLE t (id int PRIMARY KEY, v int)";
     let pair = Pair::of(schema, "").await?;
@@ -161,7 +161,7 @@ async fn a_statement_with_another_outcome_halts_the_replica_before_it() -> Resul
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn the_rights_that_a_database_gives_are_named_before_ddl_needs_them() -> Result<()> {
+async fn missing_database_privileges_are_reported_before_ddl_needs_them() -> Result<()> {
     let schema = "CREATE ROLE app; ALTER DATABASE postgres OWNER TO app; CREATE TABLE done (id int PRIMARY KEY)";
     let pair = Pair::of(schema, "").await?;
     pair.replica.sql("CREATE ROLE app").await?;

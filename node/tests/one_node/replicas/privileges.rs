@@ -177,7 +177,7 @@ async fn code_in_a_table_runs_as_its_owner_on_each_major() -> Result<()> {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn without_owners_code_in_a_table_runs_as_the_stand_in_on_each_major() -> Result<()> {
+async fn without_owners_code_in_a_table_runs_as_the_replay_role_on_each_major() -> Result<()> {
     let pair = Pair::of(CODE, "--tables public.* --tables closed.*").await?;
     every_path_runs_code_as(&pair, "", "pgcapture_replay").await
 }
@@ -241,7 +241,7 @@ async fn a_default_that_the_replica_fills_in_runs_as_the_owner() -> Result<()> {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_replica_role_that_is_no_superuser_acts_as_the_owner() -> Result<()> {
+async fn a_non_superuser_replica_role_acts_as_the_table_owner() -> Result<()> {
     let mut pair = Pair::of(&format!("{EXECUTING_TABLE}; INSERT INTO t VALUES (1)"), "").await?;
     if pair.replica.major() < 15 {
         // Before PostgreSQL 15, only a superuser may set `session_replication_role`.

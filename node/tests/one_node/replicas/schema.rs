@@ -14,7 +14,7 @@ async fn connect(server: &Server) -> Result<Connection> {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn the_whole_schema_comes_with_owners_and_sequences_follow() -> Result<()> {
+async fn the_whole_schema_is_replicated_with_owners_and_sequences() -> Result<()> {
     let pair = Pair::of(include_str!("whole.sql"), "--tables shop.*").await?;
     let (source, replica, node) = (&pair.harness.server, &pair.replica, &pair.harness.node);
     node.run(&format!(
@@ -90,7 +90,7 @@ const MIGRATIONS: [&str; 9] = [
 ];
 
 #[tokio::test(flavor = "multi_thread")]
-async fn tables_of_migrations_arrive_whole_while_they_are_written() -> Result<()> {
+async fn tables_from_migrations_are_fully_replicated_during_writes() -> Result<()> {
     let schema = format!(
         "CREATE ROLE app; GRANT ALL ON SCHEMA public TO app; SET ROLE app; {T}; INSERT INTO t VALUES (0)"
     );
@@ -118,7 +118,7 @@ async fn tables_of_migrations_arrive_whole_while_they_are_written() -> Result<()
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn without_event_triggers_a_change_is_noticed_and_never_guessed() -> Result<()> {
+async fn without_event_triggers_a_schema_change_is_detected_and_never_guessed() -> Result<()> {
     let pair = Pair::of(T, "--ddl off").await?;
     let (source, node) = (&pair.harness.server, &pair.harness.node);
     node.run(ADD).await?;
@@ -136,7 +136,7 @@ async fn without_event_triggers_a_change_is_noticed_and_never_guessed() -> Resul
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn edge_values_of_every_type_are_copied_written_and_found_again() -> Result<()> {
+async fn edge_values_of_every_type_are_copied_applied_and_matched() -> Result<()> {
     let pair = Pair::of(pgcapture_harness::EDGE_VALUES, "").await?;
     let source = &pair.harness.server;
     // Types internal to indexes and the planner accept no input.

@@ -39,7 +39,7 @@ async fn dump_as_owner(server: &Server) -> Result<()> {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn the_options_bring_an_awkward_database_from_14_to_18_and_back() -> Result<()> {
+async fn upgrade_options_migrate_a_complex_database_from_14_to_18_and_back() -> Result<()> {
     let (Some(old), Some(new)) = (
         Server::setup().with_major(..=14)?,
         Server::setup().with_major(18..)?,
@@ -104,7 +104,7 @@ async fn the_options_bring_an_awkward_database_from_14_to_18_and_back() -> Resul
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_switchover_names_schema_differences_up_to_the_fence() -> Result<()> {
+async fn a_switchover_reports_schema_differences_up_to_the_fence() -> Result<()> {
     let (harness, new) = servers(Server::setup(), Server::setup().newer()).await?;
     let old = &harness.server;
     let schema = format!(
@@ -145,7 +145,7 @@ async fn a_switchover_names_schema_differences_up_to_the_fence() -> Result<()> {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn the_plan_names_the_rights_that_a_switchover_needs() -> Result<()> {
+async fn the_plan_lists_the_privileges_that_a_switchover_needs() -> Result<()> {
     // PostgreSQL 15 is the first version in which non-superusers may set
     // `session_replication_role`.
     let Some(setup) = Server::setup().with_major(15..)? else {

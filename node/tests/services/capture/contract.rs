@@ -6,7 +6,7 @@ use super::harness::{consuming, earliest, node, position};
 use crate::runtime::on_node_runtime;
 
 #[test]
-fn an_old_client_gets_changes_only_and_goes_on_where_it_acknowledged() {
+fn a_legacy_client_gets_only_changes_and_resumes_after_its_last_ack() {
     on_node_runtime(async {
         let mut node = node().await;
         node.publish(1, &["before"]).await;
@@ -40,7 +40,7 @@ fn an_old_client_gets_changes_only_and_goes_on_where_it_acknowledged() {
 }
 
 #[test]
-fn the_table_regex_is_found_anywhere_in_the_name_and_the_rest_is_acknowledged() {
+fn the_table_regex_is_unanchored_and_filtered_changes_are_acknowledged() {
     on_node_runtime(async {
         let mut node = node().await;
         node.publish(1, &["orders", "items", "old_orders"]).await;
@@ -80,7 +80,7 @@ fn a_requeued_message_is_delivered_again() {
 }
 
 #[test]
-fn an_ack_that_comes_twice_is_harmless() {
+fn a_duplicate_ack_is_harmless() {
     on_node_runtime(async {
         let (mut node, mut consumer) = consuming(&["a", "b", "c"], &[]).await;
         let first = consumer.next().await;
@@ -137,7 +137,7 @@ fn a_subscription_exists_from_its_first_use_though_nothing_was_acknowledged() {
 }
 
 #[test]
-fn closing_the_requests_ends_the_stream_without_an_error() {
+fn closing_the_request_stream_ends_the_session_without_an_error() {
     on_node_runtime(async {
         let (node, mut consumer) = consuming(&["a"], &[]).await;
         consumer.take().await;

@@ -37,7 +37,7 @@ async fn due() -> (Node, Script) {
 }
 
 #[test]
-fn a_consumer_that_leaves_in_the_middle_gives_the_range_to_the_next() {
+fn a_range_is_reassigned_when_its_consumer_disconnects() {
     on_node_runtime(async {
         let (node, mut script) = due().await;
         let mut consumer = node.join("shop", &[]).await;
@@ -62,7 +62,7 @@ fn a_consumer_that_leaves_in_the_middle_gives_the_range_to_the_next() {
 }
 
 #[test]
-fn a_range_that_is_being_opened_is_cancelled_when_everybody_leaves() {
+fn a_range_being_opened_is_cancelled_when_all_consumers_disconnect() {
     on_node_runtime(async {
         let (node, mut script) = due().await;
         let consumer = node.join("shop", &[]).await;
@@ -77,7 +77,7 @@ fn a_range_that_is_being_opened_is_cancelled_when_everybody_leaves() {
 }
 
 #[test]
-fn a_row_that_is_refused_brings_its_range_again_and_again() {
+fn each_requeued_row_causes_its_range_to_be_redelivered() {
     on_node_runtime(async {
         let (mut node, mut script) = due().await;
         let mut consumer = node.join("shop", &[]).await;
@@ -123,7 +123,7 @@ fn a_snapshot_that_is_too_old_is_not_delivered() {
 }
 
 #[test]
-fn a_consumer_that_leaves_out_updates_gets_no_rows_that_move_by_them() {
+fn a_range_that_needs_updates_is_not_sent_to_a_consumer_that_filters_them_out() {
     on_node_runtime(async {
         let (node, mut script) = dumping().await;
         script.needs_updates = true;
@@ -142,7 +142,7 @@ fn a_consumer_that_leaves_out_updates_gets_no_rows_that_move_by_them() {
 }
 
 #[test]
-fn a_consumer_that_never_answers_rows_pauses_at_its_limit_and_loses_them_in_time() {
+fn a_consumer_that_never_acks_rows_pauses_at_its_limit_and_times_out() {
     on_node_runtime(async {
         let (mut node, mut script) = due().await;
         let parameters = [("MaxUnacked", 5.0.into())];
@@ -173,7 +173,7 @@ fn a_consumer_that_never_answers_rows_pauses_at_its_limit_and_loses_them_in_time
 }
 
 #[test]
-fn answers_to_rows_that_were_never_sent_end_the_session() {
+fn acks_for_rows_that_were_never_sent_end_the_session() {
     for (seq, times) in [(0, 1), (2, 1), (1, 3)] {
         on_node_runtime(async move {
             let (node, mut script) = due().await;
@@ -195,7 +195,7 @@ fn answers_to_rows_that_were_never_sent_end_the_session() {
 }
 
 #[test]
-fn a_reader_that_fails_or_dies_brings_the_range_again_and_changes_go_on() {
+fn a_range_is_retried_after_a_reader_failure_and_changes_continue() {
     on_node_runtime(async {
         let (mut node, mut script) = due().await;
         let mut consumer = node.join("shop", &[]).await;
@@ -224,7 +224,7 @@ fn a_reader_that_fails_or_dies_brings_the_range_again_and_changes_go_on() {
 }
 
 #[test]
-fn a_consumer_that_does_not_read_keeps_no_reader_when_it_is_dropped() {
+fn dropping_a_stalled_consumer_releases_its_dump_reader() {
     on_node_runtime(async {
         let (mut node, mut script) = due().await;
         let mut stuck = node.join("shop", &[]).await;
@@ -253,7 +253,7 @@ fn a_consumer_that_does_not_read_keeps_no_reader_when_it_is_dropped() {
 }
 
 #[test]
-fn a_drain_finishes_what_is_answered_and_gives_the_rest_up() {
+fn a_drain_finishes_acknowledged_ranges_and_gives_up_the_rest() {
     on_node_runtime(async {
         let script = pgcapture_actors::dump::scripted::script();
         let limits = GatewayLimits {
@@ -288,7 +288,7 @@ fn a_drain_finishes_what_is_answered_and_gives_the_rest_up() {
 }
 
 #[test]
-fn an_ordered_session_that_takes_over_gets_the_changes_first_and_the_rows_anew() {
+fn after_an_ordered_takeover_changes_come_first_and_rows_are_redelivered() {
     on_node_runtime(async {
         let (mut node, mut script) = dumping().await;
         node.publish(10, &["a"]).await;

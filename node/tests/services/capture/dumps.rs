@@ -117,7 +117,7 @@ fn data(message: &CaptureMessage) -> &[u8] {
 }
 
 #[test]
-fn rows_come_after_every_change_before_them_and_before_every_other() {
+fn dumped_rows_are_delivered_between_earlier_and_later_changes() {
     on_node_runtime(async {
         let (mut node, mut script) = dumping().await;
         node.publish(10, &["a", "b"]).await;
@@ -165,7 +165,7 @@ fn rows_come_after_every_change_before_them_and_before_every_other() {
 }
 
 #[test]
-fn on_an_idle_source_rows_come_when_the_log_says_that_nothing_is_missing() {
+fn on_an_idle_source_rows_wait_for_the_change_log_to_reach_the_snapshot() {
     on_node_runtime(async {
         let (mut node, mut script, mut consumer) = joined(&[]).await;
         let mut asked = node.log.requested_progress().unwrap();
@@ -182,7 +182,7 @@ fn on_an_idle_source_rows_come_when_the_log_says_that_nothing_is_missing() {
 }
 
 #[test]
-fn ranges_follow_each_other_while_the_next_is_opened() {
+fn the_next_range_is_opened_while_the_current_one_is_delivered() {
     on_node_runtime(async {
         let (_node, mut script, mut consumer) = joined(&[]).await;
         let shop = id("shop", "shop");
@@ -210,7 +210,7 @@ fn ranges_follow_each_other_while_the_next_is_opened() {
 }
 
 #[test]
-fn in_batches_rows_carry_their_place_and_one_answer_covers_many() {
+fn batched_rows_carry_their_position_and_one_ack_covers_many() {
     on_node_runtime(async {
         let (mut node, mut script) = dumping().await;
         node.publish(10, &["a"]).await;
@@ -239,7 +239,7 @@ fn in_batches_rows_carry_their_place_and_one_answer_covers_many() {
 
 /// This is how a consumer that processes several rows concurrently acknowledges them.
 #[test]
-fn rows_answered_out_of_order_are_done_once_a_cumulative_answer_names_the_last() {
+fn a_cumulative_ack_of_the_last_row_completes_rows_acked_out_of_order() {
     on_node_runtime(async {
         let (mut node, mut script) = dumping().await;
         node.progress(1).await;
@@ -261,7 +261,7 @@ fn rows_answered_out_of_order_are_done_once_a_cumulative_answer_names_the_last()
 }
 
 #[test]
-fn a_cumulative_answer_without_a_place_counts_for_one_row() {
+fn a_cumulative_ack_without_a_row_position_counts_for_one_row() {
     on_node_runtime(async {
         let (mut node, mut script) = dumping().await;
         node.progress(1).await;
@@ -281,7 +281,7 @@ fn a_cumulative_answer_without_a_place_counts_for_one_row() {
 }
 
 #[test]
-fn only_the_tables_that_a_session_wants_come_and_the_rest_counts_as_answered() {
+fn rows_of_filtered_tables_are_skipped_and_count_as_acknowledged() {
     on_node_runtime(async {
         let (_node, mut script, mut consumer) = joined(&[("TableRegex", "^t".into())]).await;
         let shop = id("shop", "shop");
@@ -324,7 +324,7 @@ fn other_subscriptions_see_neither_rows_nor_a_pause() {
 }
 
 #[test]
-fn beside_another_session_newer_changes_wait_until_the_rows_are_answered() {
+fn with_several_sessions_newer_changes_wait_until_rows_are_acknowledged() {
     on_node_runtime(async {
         let (mut node, mut script, mut first) = joined(&[]).await;
         let mut second = node.join("shop", &[]).await;
@@ -350,7 +350,7 @@ fn beside_another_session_newer_changes_wait_until_the_rows_are_answered() {
 }
 
 #[test]
-fn in_order_rows_are_done_after_the_changes_before_them_and_come_again_with_them() {
+fn in_ordered_mode_rows_complete_after_earlier_changes_and_are_requeued_with_them() {
     on_node_runtime(async {
         let (_node, mut script, mut consumer, change) = in_order().await;
         let shop = id("shop", "shop");
@@ -373,7 +373,7 @@ fn in_order_rows_are_done_after_the_changes_before_them_and_come_again_with_them
 }
 
 #[test]
-fn a_range_is_finished_only_once_its_cursors_are_durable() {
+fn a_range_is_finished_only_once_committed_positions_are_durable() {
     on_node_runtime(async {
         let (node, mut script, mut consumer, change) = in_order().await;
         script.schedule(&id("shop", "shop"));

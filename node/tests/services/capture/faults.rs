@@ -60,7 +60,7 @@ fn bad_parameters_are_refused_with_the_reason() {
 }
 
 #[test]
-fn init_comes_first_and_once() {
+fn init_must_be_sent_first_and_only_once() {
     on_node_runtime(async {
         let node = node().await;
         let mut consumer = node.open_bare().await;
@@ -84,7 +84,7 @@ fn init_comes_first_and_once() {
 }
 
 #[test]
-fn a_client_that_says_nothing_is_not_kept() {
+fn a_client_that_sends_no_init_times_out() {
     on_node_runtime(async {
         let node = node_with(GatewayLimits {
             init_deadline: Duration::from_millis(20),
@@ -169,7 +169,7 @@ fn a_position_that_retention_removed_is_out_of_range_with_the_earliest_one() {
 }
 
 #[test]
-fn limits_of_the_node_are_told() {
+fn exceeding_a_node_limit_is_reported() {
     on_node_runtime(async {
         let node = node_with(GatewayLimits {
             sessions_max: 2,
@@ -211,7 +211,7 @@ fn acknowledgements_do_not_count_while_the_store_fails() {
 }
 
 #[test]
-fn the_end_is_told_once_what_was_acknowledged_is_durable() {
+fn a_session_closes_only_after_its_acks_are_durable() {
     on_node_runtime(async {
         let mut node = node().await;
         for lsn in 1..=20 {
@@ -232,7 +232,7 @@ fn the_end_is_told_once_what_was_acknowledged_is_durable() {
 }
 
 #[test]
-fn an_end_whose_acknowledgements_cannot_be_kept_is_an_error() {
+fn closing_a_session_fails_if_its_acks_cannot_be_saved() {
     on_node_runtime(async {
         let (node, mut consumer) = consuming(&["a"], &[]).await;
         let message = consumer.next().await;
@@ -273,7 +273,7 @@ impl RequestSource for Defective {
 }
 
 #[test]
-fn a_session_that_panics_is_told_so_and_affects_nobody_else() {
+fn a_session_panic_is_reported_to_its_client_and_affects_no_other_session() {
     on_node_runtime(async {
         let mut node = node().await;
         let mut healthy = node.join("shop", &[]).await;
@@ -293,7 +293,7 @@ fn a_session_that_panics_is_told_so_and_affects_nobody_else() {
 }
 
 #[test]
-fn what_another_node_keeps_is_not_told_durable() {
+fn acks_are_not_reported_durable_when_another_node_owns_the_subscription() {
     on_node_runtime(async {
         let (node, mut consumer) = consuming(&["t"], &[]).await;
         let message = consumer.next().await;
@@ -309,7 +309,7 @@ fn what_another_node_keeps_is_not_told_durable() {
 }
 
 #[test]
-fn sessions_end_when_another_node_has_moved_their_cursor() {
+fn sessions_end_when_another_node_moves_their_committed_position() {
     on_node_runtime(async {
         let (mut node, mut consumer) = consuming(&["t", "u"], &[]).await;
         let message = consumer.next().await;

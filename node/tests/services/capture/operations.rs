@@ -11,7 +11,7 @@ use super::harness::{earliest, id, node, node_with};
 use crate::{runtime::on_node_runtime, wait::with_timeout};
 
 #[test]
-fn a_drain_waits_for_answers_saves_them_and_sends_consumers_elsewhere() {
+fn a_drain_waits_for_acks_saves_them_and_redirects_consumers() {
     on_node_runtime(async {
         let mut node = node_with(GatewayLimits {
             drain_grace: 2 * TIMEOUT,
@@ -43,7 +43,7 @@ fn a_drain_waits_for_answers_saves_them_and_sends_consumers_elsewhere() {
 }
 
 #[test]
-fn a_drain_does_not_wait_for_consumers_that_never_answer() {
+fn a_drain_does_not_wait_for_consumers_that_never_acknowledge() {
     on_node_runtime(async {
         let mut node = node_with(GatewayLimits {
             drain_grace: Duration::from_millis(30),
@@ -107,7 +107,7 @@ fn a_seek_ends_sessions_and_moves_the_subscription() {
 }
 
 #[test]
-fn a_removed_subscription_begins_anew() {
+fn a_removed_subscription_starts_over() {
     on_node_runtime(async {
         let mut node = node().await;
         node.publish(1, &["a"]).await;

@@ -11,7 +11,7 @@ const YES: Value = Value {
 };
 
 #[test]
-fn boundaries_and_other_kinds_come_to_those_who_ask() {
+fn boundaries_and_other_message_types_are_opt_in() {
     on_node_runtime(async {
         let mut node = node().await;
         let messages = vec![
@@ -92,7 +92,7 @@ fn a_start_position_may_be_an_lsn_or_a_time() {
 }
 
 #[test]
-fn the_cursor_wins_over_the_start_position() {
+fn the_committed_position_overrides_the_start_position() {
     on_node_runtime(async {
         let (node, mut consumer) = consuming(&["a", "b"], &[]).await;
         consumer.take().await;
@@ -105,7 +105,7 @@ fn the_cursor_wins_over_the_start_position() {
 }
 
 #[test]
-fn credits_bound_what_is_delivered() {
+fn credits_limit_the_number_of_delivered_messages() {
     on_node_runtime(async {
         let parameters = [("Credits", 3.0.into())];
         let (_node, mut consumer) = consuming(&["t"; 10], &parameters).await;
@@ -136,7 +136,7 @@ fn batches_are_acknowledged_by_their_last_message() {
 }
 
 #[test]
-fn a_peek_leaves_nothing_behind_and_may_end_at_the_tail() {
+fn a_peek_stores_no_state_and_can_end_at_the_tail() {
     on_node_runtime(async {
         let mut node = node().await;
         node.publish(1, &["a", "b"]).await;
@@ -155,7 +155,7 @@ fn a_peek_leaves_nothing_behind_and_may_end_at_the_tail() {
 }
 
 #[test]
-fn a_peek_that_follows_goes_on_with_what_comes() {
+fn a_following_peek_receives_new_changes() {
     on_node_runtime(async {
         let parameters = [("Peek", YES), ("Credits", 2.0.into())];
         let (mut node, mut consumer) = consuming(&["a"], &parameters).await;
@@ -169,7 +169,7 @@ fn a_peek_that_follows_goes_on_with_what_comes() {
 }
 
 #[test]
-fn parameters_of_other_versions_are_ignored() {
+fn unknown_parameters_are_ignored() {
     on_node_runtime(async {
         let parameters = [("FancyNewThing", 1.0.into())];
         let (_node, mut consumer) = consuming(&["a"], &parameters).await;

@@ -100,7 +100,7 @@ fn sessions_on_two_nodes_share_one_ledger() {
 }
 
 #[test]
-fn a_forwarded_consumer_gets_what_a_local_one_gets() {
+fn a_forwarded_consumer_gets_the_same_messages_as_a_local_one() {
     on_node_runtime(async {
         let mut members = Members::start(&["a", "b"]).await;
         let _home = members.node("a").join("shop/x", &[earliest()]).await;
@@ -135,7 +135,7 @@ fn a_forwarded_consumer_gets_what_a_local_one_gets() {
 }
 
 #[test]
-fn a_home_without_sessions_is_given_back_with_its_cursor() {
+fn ownership_is_released_and_the_position_saved_after_the_last_session() {
     on_node_runtime(async {
         let mut members = Members::start(&["a", "b"]).await;
         members.writer().publish(1, &["t", "u"]).await;
@@ -163,7 +163,7 @@ fn a_home_without_sessions_is_given_back_with_its_cursor() {
 }
 
 #[test]
-fn a_home_that_dies_before_it_delivered_is_replaced_inside_the_stream() {
+fn an_owner_that_fails_before_delivery_is_replaced_transparently() {
     on_node_runtime(async {
         let mut members = Members::start(&["a", "b"]).await;
         let _home = members.node("a").join("shop", &[]).await;
@@ -179,7 +179,7 @@ fn a_home_that_dies_before_it_delivered_is_replaced_inside_the_stream() {
 }
 
 #[test]
-fn a_home_that_dies_after_it_delivered_ends_the_stream_with_a_next_step() {
+fn an_owner_that_fails_after_delivery_ends_the_stream_with_a_next_step() {
     on_node_runtime(async {
         let mut members = Members::start(&["a", "b"]).await;
         let mut home = members.node("a").join("shop", &[]).await;
@@ -205,7 +205,7 @@ fn a_home_that_dies_after_it_delivered_ends_the_stream_with_a_next_step() {
 }
 
 #[test]
-fn a_node_that_stops_ends_what_it_forwards_and_gives_its_homes_back() {
+fn shutdown_ends_forwarded_sessions_and_releases_subscriptions() {
     on_node_runtime(async {
         let members = Members::start(&["a", "b"]).await;
         let mut local = members.node("a").join("shop", &[]).await;
@@ -227,7 +227,7 @@ fn a_node_that_stops_ends_what_it_forwards_and_gives_its_homes_back() {
 }
 
 #[test]
-fn who_comes_while_its_home_stops_is_served_by_the_next_one() {
+fn a_consumer_that_connects_during_owner_shutdown_is_served_by_the_next_owner() {
     on_node_runtime(async {
         let mut members = Members::start(&["a", "b"]).await;
         members.writer().publish(1, &["t"]).await;
@@ -253,7 +253,7 @@ fn who_comes_while_its_home_stops_is_served_by_the_next_one() {
 /// Simulates a node that resumes after a pause: meanwhile another node took ownership, moved the
 /// committed position and released ownership.
 #[test]
-fn a_home_that_slept_goes_on_from_what_the_others_saved() {
+fn a_stale_owner_resumes_from_the_position_that_other_nodes_saved() {
     on_node_runtime(async {
         let mut members = Members::start(&["a", "b"]).await;
         members.writer().publish(1, &["t"]).await;
@@ -316,7 +316,7 @@ fn sessions_end_everywhere_when_their_source_is_removed() {
 }
 
 #[test]
-fn a_peek_needs_no_home() {
+fn a_peek_needs_no_subscription_owner() {
     on_node_runtime(async {
         let mut members = Members::start(&["a", "b"]).await;
         members.writer().publish(1, &["t"]).await;

@@ -9,7 +9,7 @@ use super::harness::{consuming, earliest, node, node_with};
 use crate::{runtime::on_node_runtime, wait::with_timeout};
 
 #[test]
-fn sessions_of_one_uri_share_its_messages_each_once() {
+fn sessions_of_one_uri_share_its_messages_without_duplicates() {
     on_node_runtime(async {
         let mut node = node().await;
         let mut first = node.join("shop", &[]).await;
@@ -36,7 +36,7 @@ fn sessions_of_one_uri_share_its_messages_each_once() {
 }
 
 #[test]
-fn what_a_session_leaves_is_delivered_to_the_others() {
+fn unacknowledged_messages_of_a_closed_session_go_to_other_sessions() {
     on_node_runtime(async {
         let mut node = node().await;
         let mut first = node.join("shop", &[]).await;
@@ -77,7 +77,7 @@ fn an_ordered_subscription_has_one_active_session_and_the_next_takes_over_in_ord
 }
 
 #[test]
-fn in_order_a_requeue_brings_everything_behind_it_again() {
+fn in_ordered_mode_a_requeue_redelivers_all_later_messages() {
     on_node_runtime(async {
         let parameters = [("Mode", "ordered".into())];
         let (_node, mut consumer) = consuming(&["a", "b", "c"], &parameters).await;
@@ -92,7 +92,7 @@ fn in_order_a_requeue_brings_everything_behind_it_again() {
 }
 
 #[test]
-fn unanswered_messages_come_again_after_the_time_out() {
+fn unacknowledged_messages_are_redelivered_after_the_ack_timeout() {
     on_node_runtime(async {
         let parameters = [("AckTimeout", "2s".into())];
         let started = Instant::now();
@@ -126,7 +126,7 @@ fn a_consumer_that_never_acknowledges_pauses_at_its_limit() {
 }
 
 #[test]
-fn a_stuck_consumer_holds_up_nobody_and_keeps_little_memory() {
+fn a_stuck_consumer_blocks_no_others_and_uses_bounded_memory() {
     on_node_runtime(async {
         let limits = GatewayLimits {
             in_flight_bytes_max: 1 << 20,

@@ -241,7 +241,7 @@ fn bad_requests() -> Vec<(StartDumpRequest, Code, &'static str)> {
 }
 
 #[test]
-fn what_cannot_be_dumped_is_refused_with_the_next_step() {
+fn an_invalid_dump_request_is_rejected_with_a_next_step() {
     on_node_runtime(async {
         let node = Node::start().await;
         node.start_dump(orders("shop")).await.unwrap();
@@ -267,7 +267,7 @@ fn what_cannot_be_dumped_is_refused_with_the_next_step() {
 }
 
 #[test]
-fn a_source_without_replica_says_how_to_add_one() {
+fn a_dump_without_a_dump_source_is_rejected_with_the_command_to_add_one() {
     on_node_runtime(async {
         let node = Node::without_replica().await;
         let rejected = node.start_dump(orders("shop")).await.unwrap_err();

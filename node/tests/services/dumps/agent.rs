@@ -44,7 +44,7 @@ impl Node {
 }
 
 #[test]
-fn both_forms_bring_the_same_rows() {
+fn both_dump_methods_return_the_same_rows() {
     on_node_runtime(async {
         let node = Node::start().await;
         node.reader.at.store(50, Ordering::SeqCst);
@@ -75,7 +75,7 @@ fn both_forms_bring_the_same_rows() {
 }
 
 #[test]
-fn each_refusal_has_its_old_status() {
+fn each_rejection_keeps_its_legacy_status_code() {
     on_node_runtime(async {
         let node = Node::start().await;
         node.reader.at.store(50, Ordering::SeqCst);
@@ -113,7 +113,7 @@ fn each_refusal_has_its_old_status() {
 
 /// Readers are queued because a rejection would make a legacy gateway back off for seconds.
 #[test]
-fn readers_wait_in_line() {
+fn concurrent_dump_requests_all_succeed() {
     on_node_runtime(async {
         let node = Node::start().await;
         let reads = (0..32).map(|_| node.rows(dump_request("orders", 0, 99, 0)));
@@ -124,7 +124,7 @@ fn readers_wait_in_line() {
 }
 
 #[test]
-fn no_replica_means_no_dumper() {
+fn a_request_without_a_dump_source_is_aborted() {
     on_node_runtime(async {
         let node = Node::without_replica().await;
         assert_eq!(

@@ -133,7 +133,7 @@ fn a_schedule_is_handed_out_exactly_as_given() {
 
 /// Legacy gateways use signed page numbers, and some request every page individually.
 #[test]
-fn a_range_to_the_end_of_a_table_ends_behind_it() {
+fn an_open_ended_range_extends_past_the_last_page() {
     on_node_runtime(async {
         let node = Node::start().await;
         let end = 2 * PAGES + 1_024;
@@ -171,7 +171,7 @@ fn a_range_is_handed_out_once() {
 
 /// Go gateways retry with no back-off when they are rejected.
 #[test]
-fn a_gateway_waits_for_a_stream_that_is_made_later() {
+fn a_gateway_waits_for_a_stream_that_is_created_later() {
     on_node_runtime(async {
         let node = Node::start().await;
         let mut puller = Puller::open(&node, "later/search").await;
@@ -207,7 +207,7 @@ fn a_cool_down_ends_with_its_schedule() {
 }
 
 #[test]
-fn one_range_at_a_time_comes_and_comes_again() {
+fn ranges_are_assigned_one_at_a_time_and_reassigned_when_released() {
     on_node_runtime(async {
         let node = Node::start().await;
         node.schedule("shop", vec![info(0, 9)]).await.unwrap();
@@ -259,7 +259,7 @@ fn a_node_that_stops_ends_its_pulls() {
 }
 
 #[test]
-fn what_cannot_be_scheduled_is_refused() {
+fn an_invalid_schedule_is_rejected() {
     on_node_runtime(async {
         let node = Node::start().await;
         let nameless = DumpInfoResponse {

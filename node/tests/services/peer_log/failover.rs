@@ -52,7 +52,7 @@ async fn a_reader_follows_the_owner_through_every_kind_of_change() {
 }
 
 #[tokio::test]
-async fn an_owner_that_dies_in_a_transaction_is_a_pause() {
+async fn a_reader_resumes_after_the_owner_fails_mid_transaction() {
     let mut cluster = Cluster::start(&["a", "b", "c"]).await;
     let mut old = cluster.writer("a").await;
     append_all(&mut old, 1..=3, 3).await;
@@ -91,7 +91,7 @@ async fn an_owner_that_dies_in_a_transaction_is_a_pause() {
 }
 
 #[tokio::test]
-async fn a_slow_reader_holds_up_no_other_on_the_same_connection() {
+async fn a_slow_reader_blocks_no_other_on_the_same_connection() {
     let cluster = Cluster::start(&["a", "b"]).await;
     let mut writer = cluster.writer("a").await;
     let remote = cluster.remote(("b", "a"), 1).await.unwrap();
@@ -114,7 +114,7 @@ async fn a_slow_reader_holds_up_no_other_on_the_same_connection() {
 }
 
 #[tokio::test]
-async fn what_a_reader_waits_for_is_asked_of_the_agent() {
+async fn a_progress_request_is_forwarded_to_the_source_owner() {
     let cluster = Cluster::start(&["a", "b"]).await;
     let log = cluster.log("a");
     let routed = cluster.node("b").routes.log(SOURCE);
@@ -124,7 +124,7 @@ async fn what_a_reader_waits_for_is_asked_of_the_agent() {
 }
 
 #[tokio::test]
-async fn the_way_is_shared_while_somebody_reads() {
+async fn a_routed_log_is_shared_while_in_use() {
     let cluster = Cluster::start(&["a", "b"]).await;
     cluster.log("a");
     let routes = &cluster.node("b").routes;

@@ -83,7 +83,7 @@ async fn read(reader: &mut Box<dyn LogReader>, count: usize) -> Vec<Checkpoint> 
 }
 
 #[tokio::test]
-async fn what_the_owner_lacks_comes_from_whoever_has_it() {
+async fn a_missing_range_is_fetched_from_the_node_that_has_it() {
     let (cluster, _writer) = taken_over(8, Some("wal_guard")).await;
     let wanted = checkpoints(4..=12, ROWS);
     let mut slow = reader(&cluster, 3).await;
@@ -105,7 +105,7 @@ async fn what_the_owner_lacks_comes_from_whoever_has_it() {
 }
 
 #[tokio::test]
-async fn a_node_that_is_away_is_waited_for_until_it_is_removed() {
+async fn a_reader_waits_for_an_unreachable_node_until_it_is_removed() {
     let (mut cluster, _writer) = taken_over(8, Some("wal_guard")).await;
     cluster.kill("a");
     let mut slow = reader(&cluster, 3).await;
@@ -122,7 +122,7 @@ async fn a_node_that_is_away_is_waited_for_until_it_is_removed() {
 }
 
 #[tokio::test]
-async fn who_went_back_is_refused_when_nobody_has_it_any_more() {
+async fn a_rewound_reader_is_rejected_when_no_node_has_the_range() {
     let (mut cluster, _writer) = taken_over(8, None).await;
     cluster.kill("a");
     let name = "a".to_owned();

@@ -29,7 +29,7 @@ async fn rejection(cluster: &Cluster, owner: &str, name: LogName) -> String {
 }
 
 #[tokio::test]
-async fn who_is_not_the_owner_says_who_is() {
+async fn a_node_that_is_not_the_owner_reports_the_current_owner() {
     let cluster = Cluster::start(&["a", "b"]).await;
     cluster.log("a");
     cluster.assign("b");
@@ -51,7 +51,7 @@ async fn who_is_not_the_owner_says_who_is() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_caller_that_knows_more_is_let_wait() {
+async fn a_request_for_a_newer_epoch_waits_for_the_node_to_catch_up() {
     let cluster = Cluster::start(&["a", "b"]).await;
     cluster.log("a");
     let connecting = cluster.remote(("b", "a"), 2);
@@ -68,7 +68,7 @@ async fn a_caller_that_knows_more_is_let_wait() {
 }
 
 #[tokio::test]
-async fn streams_end_with_the_right_to_serve_them() {
+async fn streams_end_when_the_node_loses_ownership() {
     let cluster = Cluster::start(&["a", "b"]).await;
     let mut writer = cluster.writer("a").await;
     append_all(&mut writer, 1..=2, 1).await;
@@ -86,7 +86,7 @@ async fn streams_end_with_the_right_to_serve_them() {
 }
 
 #[tokio::test]
-async fn a_removed_position_arrives_with_the_earliest_one() {
+async fn reading_a_removed_position_fails_with_the_earliest_position() {
     let cluster = Cluster::start_with_retention(&["a", "b"], 128 << 10).await;
     let mut writer = cluster.writer("a").await;
     let log = cluster.log("a");
@@ -112,7 +112,7 @@ async fn a_removed_position_arrives_with_the_earliest_one() {
 }
 
 #[tokio::test]
-async fn no_more_is_sent_than_was_granted() {
+async fn the_sender_does_not_exceed_the_granted_credit() {
     let cluster = Cluster::start(&["a", "b"]).await;
     let mut writer = cluster.writer("a").await;
     append_all(&mut writer, 1..=3, 100).await;

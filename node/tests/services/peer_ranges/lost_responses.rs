@@ -64,7 +64,7 @@ async fn leader(leading: &watch::Sender<Option<String>>, finish: Finish) -> Lead
 }
 
 #[tokio::test]
-async fn a_finish_without_an_answer_frees_all_that_the_node_held() {
+async fn a_lost_finish_response_releases_all_of_the_nodes_ranges() {
     let (leading, _) = watch::channel(None);
     let mut leader = leader(&leading, Finish::NoResponse).await;
     let ranges = member(&leading, "b:1");
@@ -88,7 +88,7 @@ async fn a_finish_without_an_answer_frees_all_that_the_node_held() {
 }
 
 #[tokio::test]
-async fn a_finish_that_is_refused_leaves_nothing_behind() {
+async fn a_rejected_finish_releases_its_range() {
     let (leading, _) = watch::channel(None);
     let mut leader = leader(&leading, Finish::Rejected).await;
     let ranges = member(&leading, "b:1");

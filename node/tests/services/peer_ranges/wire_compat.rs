@@ -91,7 +91,7 @@ impl RangeSource for RecordingRanges {
 }
 
 #[tokio::test]
-async fn the_leader_knows_on_which_node_a_range_is_wanted() {
+async fn the_leader_knows_which_node_requested_a_range() {
     let (leading, _) = watch::channel(None);
     let script = script();
     let noting = Arc::new(RecordingRanges {
@@ -158,7 +158,7 @@ fn opens(cluster: &str, ticket: &RangeTicket) -> OpenRangeRequest {
 }
 
 #[tokio::test]
-async fn rows_go_to_a_node_of_the_version_before() {
+async fn rows_are_sent_to_a_node_of_the_previous_version() {
     let (leading, _) = watch::channel(None);
     let mut leader = Leader::start(&leading).await;
     let ticket = ticket(&mut leader).await;
@@ -190,7 +190,7 @@ async fn rows_go_to_a_node_of_the_version_before() {
 }
 
 #[tokio::test]
-async fn what_opens_no_range_is_told_and_so_is_the_end_of_a_node() {
+async fn an_invalid_open_request_and_a_node_shutdown_are_reported() {
     let (leading, _) = watch::channel(None);
     let mut leader = Leader::start(&leading).await;
     let ticket = ticket(&mut leader).await;

@@ -26,7 +26,7 @@ fn flip_in_the_middle(file: &Path) {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_store_that_was_damaged_is_refused_and_the_node_joins_anew() {
+async fn a_corrupt_store_is_rejected_and_the_node_can_rejoin() {
     let (mut places, mut nodes) = three_nodes().await;
     nodes[0].propose(add_source("shop")).await.unwrap();
     nodes.pop().unwrap().kill().await;
@@ -61,7 +61,7 @@ async fn a_store_that_was_damaged_is_refused_and_the_node_joins_anew() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_node_whose_snapshots_are_damaged_still_brings_others_up() {
+async fn a_node_with_corrupt_snapshots_still_catches_up_its_peers() {
     let first = TestHost::new("n1");
     let places = [first, TestHost::new("n2"), TestHost::new("n3")];
     let alone = places[0].start(&[]).ready().await;

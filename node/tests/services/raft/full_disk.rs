@@ -16,7 +16,7 @@ fn large_source(name: &str) -> Command {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_leader_whose_disk_is_full_yields_and_catches_up_later() {
+async fn a_leader_with_a_full_disk_steps_down_and_catches_up_later() {
     let places: Vec<TestHost> = ["n1", "n2", "n3"].map(TestHost::new).into();
     let disks: Vec<Disk> = places
         .iter()

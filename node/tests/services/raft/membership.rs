@@ -17,7 +17,7 @@ use super::harness::{TestHost, add_source, addresses, leader, start_all, three_n
 use crate::wait::{watch_for, with_timeout};
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_node_that_was_alone_takes_others_in_with_all_it_had() {
+async fn a_standalone_node_replicates_its_state_to_joining_nodes() {
     let first = TestHost::new("n1");
     // Run standalone first. This state is in no Raft log.
     let alone = first.start(&[]).ready().await;
@@ -44,7 +44,7 @@ async fn a_node_that_was_alone_takes_others_in_with_all_it_had() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_node_that_joins_while_another_hangs_gets_its_vote() {
+async fn a_node_that_joins_while_another_hangs_becomes_a_voter() {
     // A leader starts no membership change once its lease has expired, and the paused node does not
     // renew it.
     let mut places = [
@@ -81,7 +81,7 @@ async fn a_node_that_joins_while_another_hangs_gets_its_vote() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_lost_node_comes_back_only_after_it_was_removed() {
+async fn a_wiped_node_can_rejoin_only_after_it_is_removed() {
     let (mut places, mut nodes) = three_nodes().await;
     nodes.pop().unwrap().kill().await;
     let mut wiped = places.pop().unwrap();
@@ -120,7 +120,7 @@ async fn cluster_at(address: &str) -> Vec<u8> {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_node_that_lost_its_data_begins_no_second_cluster_while_the_others_start() {
+async fn a_wiped_node_does_not_bootstrap_a_second_cluster_while_peers_start() {
     let (mut places, nodes) = three_nodes().await;
     let cluster = nodes[0].raft.identity().cluster.0.to_be_bytes();
     for node in nodes {
@@ -177,7 +177,7 @@ async fn leadership_is_handed_over_and_a_leader_can_be_removed() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_node_that_is_gone_is_not_asked_to_lead() {
+async fn leadership_is_not_transferred_to_a_node_that_is_down() {
     // A leader that has started a transfer accepts no proposals until the next election, and these
     // nodes hold none.
     let places = ["n1", "n2", "n3"].map(TestHost::without_elections);
@@ -214,7 +214,7 @@ async fn a_node_that_is_gone_is_not_asked_to_lead() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn the_last_one_that_votes_cannot_be_removed() {
+async fn the_last_voter_cannot_be_removed() {
     let place = TestHost::new("n1");
     let node = place.start(&[]).ready().await;
     let error = node
@@ -224,7 +224,7 @@ async fn the_last_one_that_votes_cannot_be_removed() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_node_with_another_list_of_peers_is_told_what_differs() {
+async fn differences_between_peer_lists_are_reported() {
     let (places, _nodes) = three_nodes().await;
     let mut spec = NodeSpec {
         name: "n9".to_owned(),
@@ -252,7 +252,7 @@ async fn a_node_with_another_list_of_peers_is_told_what_differs() {
 const MANY_ROUNDS: Duration = Duration::from_secs(1);
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn nodes_with_different_lists_begin_no_cluster() {
+async fn nodes_with_different_peer_lists_do_not_bootstrap_a_cluster() {
     let places = [TestHost::new("n1"), TestHost::new("n2")];
     let mut peers = addresses(&places);
     let first = places[0].start(&peers);
@@ -284,7 +284,7 @@ async fn nodes_with_different_lists_begin_no_cluster() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn an_heir_that_is_dead_leaves_a_cluster_that_still_agrees() {
+async fn the_cluster_still_commits_after_a_leadership_transfer_to_a_dead_node() {
     let (_places, mut nodes) = three_nodes().await;
     let dead = (leader(&nodes).await + 1) % 3;
     let name = nodes[dead].name().to_owned();

@@ -43,7 +43,7 @@ async fn another_cluster_and_another_protocol_are_refused() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_node_that_nobody_reaches_does_not_raise_the_term() {
+async fn an_unreachable_node_does_not_raise_the_term() {
     // Only the third node has a short election timeout. The first bootstraps and leads the cluster,
     // so any new term comes from the third.
     let mut places = [

@@ -130,7 +130,7 @@ fn in_topic(name: &str) -> Command {
 const TOPIC: &str = "pulsar://broker/acme/cdc/shop";
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_log_is_in_a_topic_once_every_node_knows_of_topics() {
+async fn a_pulsar_change_log_requires_support_on_every_node() {
     let mut places = vec![
         TestHost::with_versions("n1", 1, 4),
         TestHost::with_versions("n2", 1, 5),
@@ -166,7 +166,7 @@ async fn a_log_is_in_a_topic_once_every_node_knows_of_topics() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn the_leader_tells_who_keeps_it_from_the_next_version() {
+async fn the_leader_reports_the_nodes_that_block_a_protocol_upgrade() {
     // The old node bootstraps the cluster, because a newer node that is alone for a second would
     // commit its own version.
     let mut places = vec![
@@ -195,7 +195,7 @@ async fn the_leader_tells_who_keeps_it_from_the_next_version() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn who_joins_must_speak_the_agreed_version() {
+async fn a_joining_node_must_support_the_committed_protocol_version() {
     let (mut old, new) = (
         TestHost::with_versions("n1", 1, 1),
         TestHost::with_versions("n2", 1, 2),

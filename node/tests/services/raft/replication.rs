@@ -17,7 +17,7 @@ use super::harness::{Node, add_source, addresses, assign, leader, start_all, thr
 use crate::wait::{watch_for, with_timeout};
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_follower_has_what_it_proposed_when_it_is_answered() {
+async fn a_follower_applies_its_proposal_before_the_call_returns() {
     let (_places, nodes) = three_nodes().await;
     let leading = leader(&nodes).await;
     for (index, node) in nodes.iter().enumerate() {
@@ -83,7 +83,7 @@ async fn assign_sixty_times(node: &Node, first: u64) -> Task<u64> {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_killed_leader_is_replaced_and_nothing_counts_twice_or_is_lost() {
+async fn a_killed_leader_is_replaced_without_lost_or_duplicated_commands() {
     let (places, mut nodes) = three_nodes().await;
     nodes[0].commit(add_source("shop")).await.unwrap();
     let mut epoch = 0;
@@ -117,7 +117,7 @@ async fn a_killed_leader_is_replaced_and_nothing_counts_twice_or_is_lost() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn all_die_at_once_and_nothing_is_forgotten() {
+async fn committed_state_survives_a_crash_of_all_nodes() {
     let (places, nodes) = three_nodes().await;
     nodes[1].commit(add_source("shop")).await.unwrap();
     nodes[2].propose(assign("shop", 0)).await.unwrap();
@@ -165,7 +165,7 @@ async fn all_die_at_once_and_nothing_is_forgotten() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn without_a_majority_a_change_is_refused_with_a_code() {
+async fn without_a_quorum_a_proposal_fails_with_an_error_code() {
     let (_places, mut nodes) = three_nodes().await;
     let last = nodes.pop().unwrap();
     for node in nodes {
@@ -183,7 +183,7 @@ async fn without_a_majority_a_change_is_refused_with_a_code() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn without_a_majority_cursors_are_refused_for_that_and_not_for_the_disk() {
+async fn without_a_quorum_position_errors_report_quorum_loss_not_a_disk_failure() {
     let (_places, mut nodes) = three_nodes().await;
     let last = nodes.pop().unwrap();
     for node in nodes {

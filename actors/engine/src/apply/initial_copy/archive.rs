@@ -130,7 +130,7 @@ mod tests {
 ";
 
     #[test]
-    fn an_entry_is_chosen_by_its_object_or_the_relation_that_it_names() {
+    fn an_entry_is_selected_by_its_object_id_or_relation_name() {
         let name = |schema: &str, table: &str| TableName {
             schema: schema.to_owned(),
             table: table.to_owned(),
@@ -161,7 +161,7 @@ mod tests {
     }
 
     #[test]
-    fn a_script_is_left_with_what_makes_objects() {
+    fn a_dump_script_is_stripped_to_its_object_definitions() {
         let script = "--\n-- PostgreSQL database dump\n--\n\n\\restrict x\n\nSET transaction_timeout = 0;\n\
                       \n--\n-- Name: t; Type: TABLE; Schema: public; Owner: -\n--\n\nCREATE TABLE t ();\n\n\
                       \n--\n-- PostgreSQL database dump complete\n--\n\n\\unrestrict x\n";

@@ -63,7 +63,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn what_an_earlier_attempt_has_brought_does_not_count_as_speed() {
+    fn bytes_from_an_earlier_attempt_do_not_count_toward_the_rate() {
         let mut progress = CopyProgress {
             bytes: 1_000,
             bytes_done: 600,

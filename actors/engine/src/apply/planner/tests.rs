@@ -107,7 +107,7 @@ fn expect(found: Vec<(String, usize)>, wanted: &[(&str, usize)]) {
 }
 
 #[test]
-fn changes_of_one_kind_go_together_and_those_of_one_row_stay_in_order() {
+fn changes_are_grouped_by_operation_and_stay_ordered_per_row() {
     let mut planner = planner(&[table("a")]);
     add(
         &mut planner,
@@ -132,7 +132,7 @@ fn changes_of_one_kind_go_together_and_those_of_one_row_stay_in_order() {
 }
 
 #[test]
-fn a_changed_key_parts_what_comes_before_from_what_comes_after() {
+fn a_key_change_is_a_barrier_to_reordering() {
     let mut planner = planner(&[table("a")]);
     add(&mut planner, &[(Update, 1), (Update, 2), (Update, 3)]);
     let moved = change("a", Update, Some(&[0, 0, 0, 4]), &[0, 0, 0, 5]);
@@ -145,7 +145,7 @@ fn a_changed_key_parts_what_comes_before_from_what_comes_after() {
 }
 
 #[test]
-fn where_rows_can_be_in_each_others_way_the_order_stays() {
+fn changes_to_a_strict_table_keep_their_order() {
     let strict = Table {
         is_strict: true,
         ..table("a")
@@ -164,7 +164,7 @@ fn where_rows_can_be_in_each_others_way_the_order_stays() {
 }
 
 #[test]
-fn nothing_changes_places_with_a_table_that_has_triggers() {
+fn changes_are_not_reordered_across_a_table_with_triggers() {
     let with_triggers = Table {
         has_triggers: true,
         ..table("b")
@@ -180,7 +180,7 @@ fn nothing_changes_places_with_a_table_that_has_triggers() {
 }
 
 #[test]
-fn what_has_no_place_is_told() {
+fn a_change_that_does_not_match_the_replica_schema_is_reported() {
     let mut planner = planner(&[]);
     let insert = change("a", Insert, None, &[0, 0, 0, 1]);
     assert_eq!(planner.add(&insert), AddOutcome::NeedsTable);
@@ -198,7 +198,7 @@ fn what_has_no_place_is_told() {
 }
 
 #[test]
-fn rows_become_columns() {
+fn batched_rows_are_passed_as_column_arrays() {
     let mut planner = planner(&[table("a")]);
     add(&mut planner, &[(Delete, 1), (Delete, 2), (Delete, 3)]);
     let mut out = Script::default();
@@ -216,7 +216,7 @@ fn rows_become_columns() {
 }
 
 #[test]
-fn the_tables_own_key_finds_rows_where_the_log_marks_none() {
+fn the_replica_key_is_used_when_a_change_marks_no_key_columns() {
     let mut planner = planner(&[table("a")]);
     let unmarked = |operation, old| {
         let mut change = change("a", operation, old, &[0, 0, 0, 1]);

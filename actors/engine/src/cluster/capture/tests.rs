@@ -61,7 +61,7 @@ fn keep_history(epoch: u64, history: &History) -> Command {
 }
 
 #[test]
-fn what_is_not_said_stays() {
+fn omitted_source_settings_stay_unchanged() {
     let mut state = state(3);
     let before = state.sources[SHOP].definition.clone();
     let nothing = change(SourceChange::default());
@@ -83,7 +83,7 @@ fn what_is_not_said_stays() {
 }
 
 #[test]
-fn another_publication_is_not_mistaken_for_one_that_was_made_again() {
+fn switching_publications_is_not_mistaken_for_a_recreated_publication() {
     let mut state = state(3);
     state.apply(keep(0, 7)).unwrap();
     let other = change(SourceChange {
@@ -107,7 +107,7 @@ fn another_publication_is_not_mistaken_for_one_that_was_made_again() {
 }
 
 #[test]
-fn nodes_of_the_version_before_are_not_given_it() {
+fn changing_a_source_is_rejected_on_an_older_protocol() {
     let rejected = state(2).apply(change(SourceChange::default()));
     assert!(matches!(rejected, Err(Rejection::Protocol { .. })));
     assert_eq!(
@@ -117,7 +117,7 @@ fn nodes_of_the_version_before_are_not_given_it() {
 }
 
 #[test]
-fn what_was_let_go_only_grows_and_needs_the_newest_epoch() {
+fn the_forced_advance_lsn_is_monotonic_and_needs_the_newest_epoch() {
     let mut state = state(1);
     assert_eq!(
         state.apply(forced_advance(0, 50)),
@@ -138,7 +138,7 @@ fn what_was_let_go_only_grows_and_needs_the_newest_epoch() {
 }
 
 #[test]
-fn a_source_comes_with_what_is_said_of_its_wal() {
+fn a_source_is_added_with_its_wal_guard_options() {
     let mut state = State::default();
     let mode = WalGuardOptions {
         limit_bytes: Some(20 << 30),
@@ -179,7 +179,7 @@ fn a_source_comes_with_what_is_said_of_its_wal() {
 }
 
 #[test]
-fn the_publication_is_kept_under_the_newest_epoch_until_the_source_goes() {
+fn the_publication_is_stored_under_the_newest_epoch_until_source_removal() {
     let mut state = state(1);
     let rejected = state.apply(keep(0, 7));
     assert!(matches!(rejected, Err(Rejection::Protocol { .. })));
@@ -205,7 +205,7 @@ fn the_publication_is_kept_under_the_newest_epoch_until_the_source_goes() {
 }
 
 #[test]
-fn a_hole_is_open_until_it_has_an_end_or_the_slot_is_beyond_it() {
+fn a_gap_is_open_until_it_has_an_end_or_the_slot_passes_it() {
     let mut state = state(1);
     let open = |state: &State| state.open_gap(SHOP).map(|gap| gap.from.0);
     assert_eq!(open(&state), None);
@@ -225,7 +225,7 @@ fn a_hole_is_open_until_it_has_an_end_or_the_slot_is_beyond_it() {
 }
 
 #[test]
-fn the_history_is_kept_under_the_newest_epoch_until_the_source_goes() {
+fn the_history_is_stored_under_the_newest_epoch_until_source_removal() {
     let mut state = state(1);
     let server = Server {
         system_identifier: 7,

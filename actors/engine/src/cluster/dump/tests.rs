@@ -161,7 +161,7 @@ fn a_dump_is_finished_once_its_pages_and_its_sweep_are() {
 }
 
 #[test]
-fn what_is_finished_twice_counts_once() {
+fn finishing_a_range_twice_is_idempotent() {
     let mut state = shop();
     let id = orders(&mut state);
     read(&mut state, id, 0, 9);
@@ -173,7 +173,7 @@ fn what_is_finished_twice_counts_once() {
 }
 
 #[test]
-fn one_snapshot_of_everything_needs_no_sweep() {
+fn a_table_read_in_one_snapshot_needs_no_sweep() {
     let some = PageSelection::Ranges(vec![pages(3, 9)]);
     for (wanted, only) in [(PageSelection::Whole, PageRange::ALL), (some, pages(3, 9))] {
         let mut state = shop();
@@ -185,7 +185,7 @@ fn one_snapshot_of_everything_needs_no_sweep() {
 }
 
 #[test]
-fn explicit_ranges_are_done_when_each_is() {
+fn a_dump_of_explicit_ranges_finishes_when_all_ranges_finish() {
     let mut state = shop();
     let wanted = PageSelection::Ranges(vec![pages(0, 4), pages(3, 9), pages(20, 29)]);
     let dump = new_dump("shop", vec![table("orders", 1, wanted)]);
@@ -199,7 +199,7 @@ fn explicit_ranges_are_done_when_each_is() {
 }
 
 #[test]
-fn a_new_plan_begins_anew_and_old_generations_do_not_count() {
+fn a_replan_resets_progress_and_ignores_old_generations() {
     let mut state = shop();
     let id = orders(&mut state);
     read(&mut state, id, 0, 49);
@@ -214,7 +214,7 @@ fn a_new_plan_begins_anew_and_old_generations_do_not_count() {
 }
 
 #[test]
-fn a_table_that_is_rewritten_for_ever_fails() {
+fn a_table_fails_after_too_many_replans() {
     let mut state = shop();
     let id = orders(&mut state);
     for generation in 0..=REPLANS_MAX {
@@ -270,7 +270,7 @@ fn a_failed_table_does_not_hold_up_the_others() {
 }
 
 #[test]
-fn actions_fit_the_state_or_are_refused() {
+fn actions_invalid_for_the_dump_state_are_rejected() {
     use DumpAction::{Cancel, Pause, Resume, Retry};
     use DumpState::{Active, Cancelled, Failed, Finished, Paused};
     let make = |wanted: DumpState| {
@@ -341,7 +341,7 @@ fn ranges_that_run_when_a_dump_is_paused_or_cancelled_still_count() {
 }
 
 #[test]
-fn the_rule_decides_which_dump_is_in_the_way() {
+fn the_dump_rule_decides_which_dumps_conflict() {
     let whole = |name: &str, oid| table(name, oid, PageSelection::Whole);
     for (uri, oid, rule, is_refused) in [
         ("shop", 1, DumpRule::NoSharedTable, true),
@@ -382,7 +382,7 @@ fn a_retry_does_not_collide_with_a_newer_dump() {
 }
 
 #[test]
-fn a_change_copies_only_the_dump_and_the_table_it_is_about() {
+fn a_command_clones_only_the_affected_dump_and_table() {
     let mut state = shop();
     let tables = vec![
         table("orders", 1, PageSelection::Whole),
@@ -439,7 +439,7 @@ proptest! {
 }
 
 #[test]
-fn what_cannot_be_dumped_is_refused_unchanged() {
+fn an_invalid_dump_is_rejected_without_changing_the_state() {
     let options = |change: fn(&mut DumpOptions)| {
         let mut dump = new_dump("shop", vec![table("t", 1, PageSelection::Whole)]);
         change(&mut dump.options);
@@ -472,7 +472,7 @@ fn what_cannot_be_dumped_is_refused_unchanged() {
 }
 
 #[test]
-fn open_dumps_have_a_limit_and_old_ones_are_forgotten() {
+fn open_dumps_are_limited_and_old_dumps_are_pruned() {
     let mut state = shop();
     let uris = (0..DUMPS_OPEN_MAX).map(|number| format!("shop/{number}"));
     let dump = |uri: &str| new_dump(uri, vec![table("t", 1, PageSelection::Whole)]);
@@ -504,7 +504,7 @@ fn open_dumps_have_a_limit_and_old_ones_are_forgotten() {
 }
 
 #[test]
-fn numbers_of_dumps_are_never_given_twice() {
+fn dump_ids_are_never_reused() {
     let mut state = shop();
     let id = orders(&mut state);
     act(&mut state, id, DumpAction::Cancel).unwrap();
@@ -513,7 +513,7 @@ fn numbers_of_dumps_are_never_given_twice() {
 }
 
 #[test]
-fn a_cool_down_belongs_to_a_subscription_until_it_is_zero() {
+fn a_cool_down_is_stored_per_subscription_until_set_to_zero() {
     let mut state = shop();
     let mut set = |seconds| {
         let set = DumpCommand::SetCoolDown {

@@ -114,7 +114,7 @@ mod tests {
     }
 
     #[test]
-    fn one_is_added_once_every_node_knows_of_such() {
+    fn a_logical_replica_is_added_once_the_protocol_supports_it() {
         assert!(state(5).apply(add("r1")).is_err());
         let mut state = state(6);
         assert_eq!(state.apply(add("r1")), Ok(CommandResponse::Done));
@@ -134,7 +134,7 @@ mod tests {
     }
 
     #[test]
-    fn what_has_halted_begins_anew_whenever_it_is_resumed() {
+    fn every_resume_starts_a_new_attempt() {
         let mut state = state(6);
         state.apply(add("r1")).unwrap();
         for attempt in 1..3 {
@@ -174,7 +174,7 @@ mod tests {
     }
 
     #[test]
-    fn the_log_is_let_go_with_the_replica() {
+    fn removing_a_logical_replica_releases_its_change_log_cursor() {
         let mut agreed = ReplicatedState {
             state: state(6).into(),
             ..ReplicatedState::default()

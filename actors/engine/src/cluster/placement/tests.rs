@@ -89,7 +89,7 @@ fn without_a_candidate_nothing_is_proposed() {
 }
 
 #[test]
-fn a_draining_node_gives_everything_away() {
+fn a_draining_node_hands_over_all_its_sources() {
     let (mut state, mut liveness) = cluster(3, 9);
     settle(&mut state, &liveness, NOW);
     let report = NodeReport {
@@ -110,7 +110,7 @@ fn a_new_leader_moves_nothing_before_nodes_could_report() {
 }
 
 #[test]
-fn a_source_of_a_removed_node_is_assigned_anew() {
+fn a_source_of_a_removed_node_is_reassigned() {
     let (mut state, liveness) = cluster(2, 2);
     settle(&mut state, &liveness, NOW);
     let name = "n1".to_owned();
@@ -123,7 +123,7 @@ proptest! {
     /// For any sequence of node failures and returns, only the sources of dead nodes move. Every
     /// source ends up with a live owner if any node is alive.
     #[test]
-    fn only_what_must_moves(
+    fn sources_move_only_when_necessary(
         deaths in proptest::collection::vec((0_usize..5, any::<bool>()), 0..20),
     ) {
         let (mut state, mut liveness) = cluster(5, 20);

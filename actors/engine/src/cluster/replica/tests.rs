@@ -51,7 +51,7 @@ fn the_same_replica_is_added_once() {
 }
 
 #[test]
-fn a_rate_is_agreed_on_once_all_nodes_can_and_goes_with_its_replica() {
+fn a_rate_limit_needs_protocol_support_and_is_removed_with_its_replica() {
     let mut state = shop();
     add(&mut state, replica("r1")).unwrap();
     let set = |state: &mut State, rate| {
@@ -80,7 +80,7 @@ fn a_rate_is_agreed_on_once_all_nodes_can_and_goes_with_its_replica() {
 }
 
 #[test]
-fn what_is_wrong_with_a_replica_is_told() {
+fn an_invalid_replica_is_rejected_with_the_reason() {
     let mut state = shop();
     for (wrong, word) in [
         (
@@ -132,7 +132,7 @@ fn replicas_have_a_limit() {
 }
 
 #[test]
-fn a_source_takes_its_replicas_and_dumps_with_it() {
+fn removing_a_source_removes_its_replicas_and_dumps() {
     let mut state = shop();
     add(&mut state, replica("r1")).unwrap();
     let of_audit = Replica {

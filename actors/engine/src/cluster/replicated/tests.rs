@@ -90,7 +90,7 @@ fn two_nodes() -> ReplicatedState {
 }
 
 #[test]
-fn a_request_that_comes_twice_counts_once() {
+fn a_duplicate_request_is_applied_once() {
     let mut agreed = replicated();
     assert_eq!(agreed.apply(save(1, 5)).0, Ok(CommandResponse::Done));
     assert_eq!(agreed.apply(save(2, 9)).0, Ok(CommandResponse::Done));
@@ -105,7 +105,7 @@ fn a_request_that_comes_twice_counts_once() {
 }
 
 #[test]
-fn a_refusal_leaves_no_trace_and_is_not_remembered() {
+fn a_rejected_request_changes_nothing_and_is_not_cached() {
     let mut agreed = ReplicatedState::default();
     assert_eq!(
         agreed.apply(add_node(1, "n1", 1)).0,
@@ -118,7 +118,7 @@ fn a_refusal_leaves_no_trace_and_is_not_remembered() {
 }
 
 #[test]
-fn it_tells_what_was_touched() {
+fn apply_reports_which_state_changed() {
     let mut agreed = replicated();
     let (_, touched) = agreed.apply(add_node(1, "n1", 1));
     assert!(touched.state && touched.saved.is_empty());
@@ -147,7 +147,7 @@ fn position_after(agreed: &mut ReplicatedState, requests: Vec<Request>) -> Optio
 }
 
 #[test]
-fn how_far_all_had_come_is_kept_when_one_goes_back() {
+fn the_highest_low_watermark_is_kept_when_a_cursor_moves_back() {
     let mut agreed = replicated();
     let reached = |agreed: &ReplicatedState| agreed.state.reached.get("shop").copied();
     for (request, lsn, is_news, wanted) in [
@@ -167,7 +167,7 @@ fn how_far_all_had_come_is_kept_when_one_goes_back() {
 }
 
 #[test]
-fn what_is_attested_without_consumers_was_reached_by_all_that_come() {
+fn attesting_without_consumers_records_the_checkpoint_as_reached() {
     let mut agreed = replicated();
     let attest = |lsn| Command::Attest {
         name: "shop".to_owned(),
@@ -208,7 +208,7 @@ fn a_source_that_is_added_again_with_another_limit_keeps_its_consumers() {
 }
 
 #[test]
-fn a_late_save_of_an_old_home_changes_nothing() {
+fn a_late_save_by_a_former_owner_changes_nothing() {
     let mut agreed = two_nodes();
     let requests = vec![claim(1, "n1", None), save(2, 9), claim(3, "n2", Some("n1"))];
     assert_eq!(position_after(&mut agreed, requests), Some(9));
@@ -221,7 +221,7 @@ fn a_late_save_of_an_old_home_changes_nothing() {
 }
 
 #[test]
-fn what_a_frozen_home_wakes_up_with_moves_no_cursor_back() {
+fn a_stale_save_by_a_frozen_owner_does_not_move_the_cursor_back() {
     let mut agreed = two_nodes();
     let release = OwnershipCommand::Release {
         node: "n2".to_owned(),
@@ -245,7 +245,7 @@ fn what_a_frozen_home_wakes_up_with_moves_no_cursor_back() {
 }
 
 #[test]
-fn an_operator_moves_a_cursor_where_he_wants_it() {
+fn an_operator_can_move_a_cursor_in_either_direction() {
     let mut agreed = two_nodes();
     let seek = |agreed: &mut ReplicatedState, node, request, lsn| {
         position_after(agreed, vec![seek_by(node, request, lsn)])
@@ -258,7 +258,7 @@ fn an_operator_moves_a_cursor_where_he_wants_it() {
 }
 
 #[test]
-fn a_node_without_others_needs_no_home() {
+fn a_single_node_saves_cursors_without_claiming_the_subscription() {
     let mut agreed = replicated();
     agreed.apply(add_node(1, "n1", 1)).0.unwrap();
     assert_eq!(position_after(&mut agreed, vec![save(2, 5)]), Some(5));
@@ -267,7 +267,7 @@ fn a_node_without_others_needs_no_home() {
 }
 
 #[test]
-fn a_source_takes_its_consumers_with_it_wherever_they_are() {
+fn removing_a_source_removes_its_subscriptions_on_any_node() {
     let mut agreed = two_nodes();
 
     let requests = vec![claim(3, "n1", None), save(4, 9)];

@@ -60,7 +60,7 @@ fn fenced() -> State {
 }
 
 #[test]
-fn of_giving_up_and_changing_places_the_first_one_holds() {
+fn the_first_of_abort_and_cutover_decides_the_switchover() {
     let stay = SwitchoverStep::Stay(Some(OperatorMessage::new(&codes::upgrade::ABORTED, "gone")));
     let mut state = fenced();
     advance(&mut state, stay.clone()).unwrap();
@@ -77,7 +77,7 @@ fn of_giving_up_and_changing_places_the_first_one_holds() {
 }
 
 #[test]
-fn no_log_passes_over_what_it_lacks_of_the_old_database() {
+fn a_log_crosses_the_cutover_point_only_after_draining_the_old_database() {
     let mut state = fenced();
     advance(&mut state, exchange()).unwrap();
     let cutover_point = state.sources["shop"].cutover_point.unwrap();

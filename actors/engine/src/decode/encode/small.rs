@@ -224,7 +224,7 @@ mod tests {
     }
 
     #[test]
-    fn both_ways_write_the_same_at_every_length() {
+    fn single_pass_and_two_pass_encodings_match_at_every_length() {
         let name = "n".repeat(200);
         for name_bytes in (0..40).chain([118, 119, 120, 121, 122, 123, 124, 125, 126, 127, 200]) {
             for value_bytes in (0..140).chain([300, 16_000]) {
@@ -238,7 +238,7 @@ mod tests {
     }
 
     #[test]
-    fn a_row_is_taken_as_long_as_it_fits() {
+    fn a_row_is_encoded_in_one_pass_if_it_fits_the_scratch_buffer() {
         let mut taken = 0;
         for missing in 0..100 {
             let value = vec![b'x'; SCRATCH_BYTES - missing];

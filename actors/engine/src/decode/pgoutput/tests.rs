@@ -80,7 +80,7 @@ fn truncate_and_logical_messages_keep_their_flags() {
 }
 
 #[test]
-fn every_message_must_be_whole_and_nothing_more() {
+fn truncated_messages_and_trailing_bytes_are_rejected() {
     for example in examples() {
         assert!(Message::parse(&example).is_ok(), "{example:?}");
         for length in 1..example.len() {

@@ -100,7 +100,7 @@ fn forms(e: &[u8]) -> Vec<(u32, Vec<u8>)> {
 }
 
 #[test]
-fn every_type_has_its_texts_translated() {
+fn text_is_transcoded_in_every_type_that_contains_it() {
     let (stored, sent) = (forms(b"\xe9"), forms("é".as_bytes()));
     for ((oid, stored), (_, sent)) in stored.iter().zip(&sent) {
         let mut transcoder = transcoder();
@@ -119,7 +119,7 @@ fn every_type_has_its_texts_translated() {
 }
 
 #[test]
-fn common_types_that_came_as_text_get_their_binary_form_back() {
+fn common_types_received_as_text_are_converted_to_binary() {
     let mut transcoder = transcoder();
     let types = [INT4, LABEL, JSONB, TEXTS, INT4];
     transcoder.message(&relation(&types)).unwrap();
@@ -136,7 +136,7 @@ fn common_types_that_came_as_text_get_their_binary_form_back() {
 }
 
 #[test]
-fn damaged_values_and_messages_go_as_they_are() {
+fn corrupt_values_and_messages_are_passed_through() {
     for (oid, value) in forms(b"\xe9") {
         for end in 0..value.len() {
             let mut transcoder = transcoder();
@@ -152,7 +152,7 @@ fn damaged_values_and_messages_go_as_they_are() {
 }
 
 #[test]
-fn names_are_translated_and_a_new_type_is_asked_for() {
+fn names_are_transcoded_and_an_unknown_type_is_requested() {
     let mut transcoder = transcoder();
     let relation_of_text = relation(&[TEXT]);
     let described = transcoder.message(&relation_of_text).unwrap();

@@ -170,7 +170,7 @@ mod tests {
     }
 
     #[test]
-    fn a_record_goes_on_behind_the_header_of_the_next_page() {
+    fn a_record_continues_after_the_next_page_header() {
         let whole = record(COMMIT, RM_XACT, 1_234_567);
         for (flags, header) in [(0_u16, PAGE_HEADER_BYTES), (2, LONG_PAGE_HEADER_BYTES)] {
             for on_first in (8..whole.len()).step_by(8) {

@@ -92,7 +92,7 @@ mod tests {
     }
 
     #[test]
-    fn only_what_reaches_the_log_counts() {
+    fn the_digest_covers_only_data_that_reaches_the_change_log() {
         let plain = digest("B1 R0001a I0001x I0001y C1");
         assert_eq!(
             plain,

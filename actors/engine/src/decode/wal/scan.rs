@@ -161,7 +161,7 @@ mod tests {
     }
 
     #[test]
-    fn what_is_no_log_is_not_taken_for_nothing() {
+    fn zeroed_wal_is_not_mistaken_for_zero_commits() {
         let zeros = Log {
             bytes: vec![0; 64],
             ..Log::at(64)
@@ -170,7 +170,7 @@ mod tests {
     }
 
     #[test]
-    fn a_record_that_a_crash_cut_off_is_given_up() {
+    fn a_record_truncated_by_a_crash_is_skipped() {
         let mut log = Log::at(4_096 + 200);
         log.record(10, 0, &[1; 100]);
         log.bytes.truncate(56);

@@ -105,7 +105,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_description_holds_behind_the_last_of_its_writers() {
+    fn a_definition_is_valid_after_its_last_writer_commits() {
         let mut ended = TransactionEnds::default();
         let mut validity = Validity::new(Lsn(900), Some(vec![u32::MAX - 1, 7]));
         ended.all_before(5, Lsn(100));
@@ -116,7 +116,7 @@ mod tests {
     }
 
     #[test]
-    fn for_its_writer_alone_it_holds_before_the_commit() {
+    fn a_definition_is_valid_before_commit_only_for_its_own_writer() {
         let mut ended = TransactionEnds::default();
         let mut validity = Validity::new(Lsn(900), Some(vec![7]));
         ended.commit(7, Lsn(300));
@@ -128,14 +128,14 @@ mod tests {
     }
 
     #[test]
-    fn without_a_proof_it_holds_from_when_it_was_read() {
+    fn without_a_proof_a_definition_is_valid_after_the_lsn_it_was_read_at() {
         let mut validity = Validity::new(Lsn(900), None);
         assert!(!validity.holds(Lsn(900), &TransactionEnds::default()));
         assert!(validity.holds(Lsn(901), &TransactionEnds::default()));
     }
 
     #[test]
-    fn an_id_that_comes_round_again_is_another_transaction() {
+    fn a_transaction_id_reused_after_wraparound_is_a_new_transaction() {
         let mut ended = TransactionEnds::default();
         ended.commit(7, Lsn(1));
         for step in 0..=8_u32 {

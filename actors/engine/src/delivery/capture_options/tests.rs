@@ -32,7 +32,7 @@ fn list(texts: &[&str]) -> Kind {
 }
 
 #[test]
-fn no_parameters_mean_what_old_clients_expect() {
+fn default_options_are_compatible_with_old_clients() {
     let (options, unknown) = parse(&[]).unwrap();
     assert!(unknown.is_empty());
     assert!(!options.with_boundaries && !options.with_truncate && !options.with_gaps);
@@ -75,7 +75,7 @@ fn every_parameter_is_understood() {
 }
 
 #[test]
-fn an_unknown_parameter_is_an_error_for_clients_that_say_their_name() {
+fn an_unknown_parameter_is_an_error_only_for_named_clients() {
     let tables = ("Tabels", list(&["public.orders"]));
     let (_, unknown) = parse(std::slice::from_ref(&tables)).unwrap();
     assert_eq!(unknown, ["Tabels"], "old clients go on as they are");
@@ -89,7 +89,7 @@ fn an_unknown_parameter_is_an_error_for_clients_that_say_their_name() {
 }
 
 #[test]
-fn every_parameter_is_known_and_explained_to_every_language() {
+fn every_parameter_is_recognized_and_documented_in_the_proto_file() {
     let proto = include_str!("../../../../../proto/proto/pgcapture.proto");
     for name in PARAMETERS {
         let explained = proto.contains(&format!("\n  //   {name} "));

@@ -169,7 +169,7 @@ mod tests {
     }
 
     #[test]
-    fn bad_patterns_say_why() {
+    fn invalid_patterns_are_rejected_with_a_reason() {
         for pattern in ["(", "[a", "*a", "a**b)", r"\1", "(?<!a)b", r"\"] {
             let reason = compile(pattern).unwrap_err();
             assert!(!reason.is_empty() && !reason.contains('\n'), "{reason}");

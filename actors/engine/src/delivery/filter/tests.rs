@@ -64,7 +64,7 @@ fn a_filter_without_options_delivers_changes_only() {
 }
 
 #[test]
-fn the_regex_looks_at_the_table_name_only() {
+fn the_regex_matches_only_the_table_name() {
     let mut filter = Filter::new(CaptureOptions {
         table_regex: Some(go_regex::compile("^ord").unwrap()),
         ..CaptureOptions::default()
@@ -92,7 +92,7 @@ fn ddl(columns: &[&str]) -> Vec<u8> {
 }
 
 #[test]
-fn notices_for_replicas_come_to_no_consumer() {
+fn replica_notices_are_not_delivered_to_consumers() {
     let head = [1_u32, 0, 25, 1, 1, 6].map(u32::to_be_bytes).concat();
     let tags = Field {
         name: "tags".to_owned(),
@@ -120,7 +120,7 @@ fn notices_for_replicas_come_to_no_consumer() {
 }
 
 #[test]
-fn ddl_that_we_record_comes_to_whoever_asks() {
+fn ddl_recorded_by_pgcapture_is_delivered_only_on_request() {
     let of_extension = ddl(&["id", "query", "tags", "activity"]);
     let ours = ddl(&["id", "query", "tags", "activity", "search_path"]);
     let gets = |options: CaptureOptions| {
@@ -149,7 +149,7 @@ fn ddl_that_we_record_comes_to_whoever_asks() {
 }
 
 #[test]
-fn names_that_join_to_the_same_letters_are_told_apart() {
+fn names_with_the_same_concatenation_are_distinguished() {
     let mut filter = Filter::new(CaptureOptions {
         tables: patterns(&["a.bc"]),
         ..CaptureOptions::default()
@@ -193,7 +193,7 @@ fn lists_and_operations_narrow_further() {
 }
 
 #[test]
-fn the_memory_of_verdicts_is_bounded_and_stays_right() {
+fn the_filter_cache_is_bounded_and_stays_correct() {
     let mut filter = Filter::new(CaptureOptions {
         tables: patterns(&["public.*0"]),
         ..CaptureOptions::default()
@@ -206,7 +206,7 @@ fn the_memory_of_verdicts_is_bounded_and_stays_right() {
 }
 
 #[test]
-fn cut_changes_are_refused_and_never_panic() {
+fn truncated_changes_are_rejected_without_panicking() {
     let whole = change(1, "public", "orders");
     let inner = entry(&whole).inner().unwrap();
     for length in 0..inner.len() {

@@ -59,7 +59,7 @@ mod tests {
     }
 
     #[test]
-    fn what_lies_between_open_pieces_is_done() {
+    fn checkpoints_between_unacked_ranges_are_imported_as_acked() {
         let mut taken = CursorImport::default();
         taken.open(at(5, 0), at(5, 3), true);
         taken.open(at(6, 0), at(6, 2), false);
@@ -71,7 +71,7 @@ mod tests {
     }
 
     #[test]
-    fn nothing_that_may_be_open_is_done() {
+    fn possibly_unacked_checkpoints_are_never_imported_as_acked() {
         let mut taken = CursorImport::default();
         taken.open(at(5, 0), at(5, 3), true);
         let cursor = taken.cursor(None);

@@ -85,7 +85,7 @@ fn low_watermark(ledger: &Ledger) -> Checkpoint {
 }
 
 #[test]
-fn the_floor_follows_contiguous_acknowledgements_and_what_was_filtered() {
+fn the_low_watermark_advances_over_contiguous_acks_and_filtered_messages() {
     let mut ledger = ledger(&[1], false);
     ledger.admit(SessionId(1), part(0, 9, &[1, 2, 3]), Duration::ZERO);
     assert_eq!(low_watermark(&ledger), at(0));
@@ -102,7 +102,7 @@ fn the_floor_follows_contiguous_acknowledgements_and_what_was_filtered() {
 }
 
 #[test]
-fn acknowledging_twice_is_told_and_harmless_and_the_unknown_is_refused() {
+fn a_repeated_ack_is_counted_and_an_unknown_ack_is_rejected() {
     let mut ledger = ledger(&[1], false);
     ledger.admit(SessionId(1), part(0, 9, &[1, 2]), Duration::ZERO);
     assert_eq!(
@@ -144,7 +144,7 @@ fn a_requeued_message_waits_longer_each_time() {
 }
 
 #[test]
-fn what_a_session_leaves_or_lets_time_out_is_due_at_once() {
+fn messages_of_a_closed_or_timed_out_session_are_redelivered_immediately() {
     let mut ledger = ledger(&[1, 2], false);
     ledger.admit(SessionId(1), part(0, 9, &[1, 2, 3]), Duration::ZERO);
     apply(&mut ledger, 1, &[2], AckKind::Done);
@@ -159,7 +159,7 @@ fn what_a_session_leaves_or_lets_time_out_is_due_at_once() {
 }
 
 #[test]
-fn in_order_only_the_oldest_session_is_active_and_nothing_overtakes() {
+fn ordered_mode_activates_only_the_oldest_session_and_keeps_order() {
     let mut ledger = ledger(&[1, 2], true);
     assert!(ledger.is_active(SessionId(1)) && !ledger.is_active(SessionId(2)));
     ledger.admit(SessionId(1), part(0, 4, &[1, 2]), Duration::ZERO);

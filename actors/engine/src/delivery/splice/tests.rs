@@ -51,7 +51,7 @@ fn ended(splice: &mut Splice) -> Vec<RangeEnd> {
 }
 
 #[test]
-fn an_opening_range_holds_the_feed_behind_the_transaction_that_it_is_in() {
+fn an_opening_range_holds_the_feed_after_the_current_transaction() {
     let mut splice = splice(&[S1], false);
     assert_eq!(splice.limit(), None);
     let (number, at_least) = splice.request(entry(50), START);
@@ -70,7 +70,7 @@ fn an_opening_range_holds_the_feed_behind_the_transaction_that_it_is_in() {
 }
 
 #[test]
-fn a_range_that_opens_too_old_is_given_up() {
+fn a_range_with_a_snapshot_that_is_too_old_is_abandoned() {
     let mut splice = splice(&[S1], false);
     let (number, at_least) = splice.request(entry(50), START);
     assert!(!splice.opened(number, Lsn(at_least.0 - 1), START));
@@ -79,7 +79,7 @@ fn a_range_that_opens_too_old_is_given_up() {
 }
 
 #[test]
-fn the_next_range_is_asked_for_where_the_feed_stands_for_the_first() {
+fn the_next_range_is_requested_at_the_lsn_where_the_feed_is_held() {
     let mut splice = splice(&[S1], false);
     let first = delivering(&mut splice, S1, 100);
     let (second, at_least) = splice.request(entry(99), START);
@@ -111,7 +111,7 @@ fn ranges_come_in_the_order_of_their_positions() {
 }
 
 #[test]
-fn beside_others_newer_changes_wait_for_the_answers() {
+fn with_several_sessions_newer_changes_wait_for_row_acks() {
     let mut splice = splice(&[S1, S2], false);
     let number = sent(&mut splice, S1, 100, 2);
     assert_eq!(splice.limit(), Some(Lsn(100)));
@@ -130,7 +130,7 @@ fn beside_others_newer_changes_wait_for_the_answers() {
 }
 
 #[test]
-fn a_lone_session_goes_on_until_another_joins() {
+fn a_single_session_is_not_held_until_another_joins() {
     let mut splice = splice(&[S1], false);
     sent(&mut splice, S1, 100, 2);
     assert_eq!(splice.limit(), None);
@@ -141,7 +141,7 @@ fn a_lone_session_goes_on_until_another_joins() {
 }
 
 #[test]
-fn in_order_a_range_waits_for_the_changes_before_it_to_be_acknowledged() {
+fn in_ordered_mode_a_range_waits_for_acks_of_earlier_changes() {
     let mut splice = splice(&[S1, S2], true);
     let number = sent(&mut splice, S1, 100, 1);
     assert_eq!(splice.limit(), None, "who stands by waits anyway");
@@ -153,7 +153,7 @@ fn in_order_a_range_waits_for_the_changes_before_it_to_be_acknowledged() {
 }
 
 #[test]
-fn in_order_rows_behind_a_change_that_comes_again_are_given_up() {
+fn in_ordered_mode_ranges_after_a_redelivered_change_are_abandoned() {
     let mut splice = splice(&[S1], true);
     sent(&mut splice, S1, 100, 1);
     let (waiting, _) = splice.request(entry(150), START);
@@ -166,7 +166,7 @@ fn in_order_rows_behind_a_change_that_comes_again_are_given_up() {
 }
 
 #[test]
-fn answers_are_counted_and_never_more_than_was_sent() {
+fn acks_are_counted_and_never_exceed_the_rows_sent() {
     let mut splice = splice(&[S1, S2], false);
     let number = delivering(&mut splice, S1, 100);
     assert!(splice.sent(number, S1, rows(3), false, START));
@@ -209,7 +209,7 @@ fn answers_are_counted_and_never_more_than_was_sent() {
 }
 
 #[test]
-fn a_cumulative_answer_covers_what_the_session_got_before() {
+fn a_cumulative_ack_covers_the_earlier_ranges_of_the_session() {
     let mut splice = splice(&[S1], false);
     sent(&mut splice, S1, 100, 3);
     let second = sent(&mut splice, S1, 200, 4);
@@ -224,7 +224,7 @@ fn a_cumulative_answer_covers_what_the_session_got_before() {
 }
 
 #[test]
-fn a_row_sent_back_stops_its_range_which_ends_with_the_last_answer() {
+fn a_requeued_row_stops_its_range_which_ends_at_the_last_ack() {
     let mut splice = splice(&[S1, S2], false);
     let number = delivering(&mut splice, S1, 100);
     assert!(splice.sent(number, S1, rows(3), false, START));
@@ -241,7 +241,7 @@ fn a_row_sent_back_stops_its_range_which_ends_with_the_last_answer() {
 }
 
 #[test]
-fn a_range_that_fails_keeps_its_place_until_what_is_out_was_answered() {
+fn a_failed_range_holds_the_feed_until_its_in_flight_rows_are_acked() {
     let mut splice = splice(&[S1, S2], false);
     let number = delivering(&mut splice, S1, 100);
     assert!(splice.sent(number, S1, rows(1), false, START));
@@ -256,7 +256,7 @@ fn a_range_that_fails_keeps_its_place_until_what_is_out_was_answered() {
 }
 
 #[test]
-fn a_session_that_leaves_gives_its_ranges_up_and_the_last_one_all() {
+fn a_leaving_session_abandons_its_ranges_and_the_last_session_abandons_all() {
     let mut splice = splice(&[S1, S2], false);
     sent(&mut splice, S1, 100, 2);
     splice.request(entry(150), START);
@@ -272,7 +272,7 @@ fn a_session_that_leaves_gives_its_ranges_up_and_the_last_one_all() {
 }
 
 #[test]
-fn a_drain_keeps_only_what_is_wholly_sent() {
+fn a_drain_keeps_only_fully_sent_ranges() {
     let mut splice = splice(&[S1], false);
     sent(&mut splice, S1, 100, 2);
     delivering(&mut splice, S1, 200);
@@ -286,7 +286,7 @@ fn a_drain_keeps_only_what_is_wholly_sent() {
 }
 
 #[test]
-fn every_wait_has_its_bound() {
+fn every_wait_has_a_deadline() {
     type Case = (&'static str, fn(&mut Splice), Option<Duration>, RangeEnd);
     let cases: [Case; 6] = [
         (
@@ -354,7 +354,7 @@ fn every_wait_has_its_bound() {
 }
 
 #[test]
-fn who_waits_for_a_reader_does_not_stall() {
+fn waiting_for_rows_from_the_reader_resets_the_stall_deadline() {
     let mut splice = splice(&[S1], false);
     delivering(&mut splice, S1, 100);
     splice.awaits_rows(S1, 10 * MS);
@@ -362,7 +362,7 @@ fn who_waits_for_a_reader_does_not_stall() {
 }
 
 #[test]
-fn ranges_that_do_not_open_hold_the_changes_once() {
+fn each_unopened_range_has_a_hold_deadline_counted_from_its_request() {
     let mut splice = splice(&[S1], false);
     splice.request(entry(50), START);
     splice.reached(Lsn(51), START);
@@ -372,7 +372,7 @@ fn ranges_that_do_not_open_hold_the_changes_once() {
 }
 
 #[test]
-fn a_range_waits_only_so_long_for_the_changes_before_it() {
+fn a_range_times_out_waiting_for_earlier_changes() {
     let mut splice = splice(&[S1], false);
     let (number, _) = splice.request(entry(50), START);
     assert!(splice.opened(number, Lsn(90), 10 * MS));
@@ -383,7 +383,7 @@ fn a_range_waits_only_so_long_for_the_changes_before_it() {
 }
 
 #[test]
-fn a_range_waits_for_as_long_as_others_before_it_are_delivered() {
+fn a_range_does_not_time_out_while_earlier_ranges_are_delivered() {
     let mut splice = splice(&[S1], false);
     let first = delivering(&mut splice, S1, 100);
     let (second, _) = splice.request(entry(99), START);
@@ -403,7 +403,7 @@ fn a_range_waits_for_as_long_as_others_before_it_are_delivered() {
 }
 
 #[test]
-fn waiting_behind_another_range_costs_no_time() {
+fn waiting_for_an_earlier_range_does_not_count_toward_the_timeout() {
     let mut splice = splice(&[S1], false);
     let first = delivering(&mut splice, S1, 100);
     let (second, _) = splice.request(entry(99), START);
@@ -423,7 +423,7 @@ fn waiting_behind_another_range_costs_no_time() {
 }
 
 #[test]
-fn rows_left_unanswered_for_longer_than_the_session_allows_are_given_up() {
+fn rows_unacked_past_the_session_timeout_are_abandoned() {
     let mut splice = splice(&[S1], false);
     let number = delivering(&mut splice, S1, 100);
     assert!(splice.sent(number, S1, rows(2), false, START));
@@ -441,7 +441,7 @@ fn rows_left_unanswered_for_longer_than_the_session_allows_are_given_up() {
 }
 
 #[test]
-fn as_many_are_open_as_the_dumps_want_together() {
+fn the_open_range_limit_is_the_clamped_sum_of_dump_parallelism() {
     let cases: [(&[u32], usize); 6] = [
         (&[], 2),
         (&[1], 2),

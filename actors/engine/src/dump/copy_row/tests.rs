@@ -147,7 +147,7 @@ fn a_value() -> impl Strategy<Value = Value> {
 
 proptest! {
     #[test]
-    fn prost_reads_the_rows_however_they_are_cut(
+    fn prost_decodes_the_rows_for_any_chunk_boundaries(
         columns in vec(a_column(), 0..6),
         values in vec(vec(a_value(), 6), 0..30),
         cuts in vec(any::<Index>(), 0..40),
@@ -168,7 +168,7 @@ proptest! {
     }
 
     #[test]
-    fn damaged_bytes_end_in_an_error_or_in_whole_rows(
+    fn corrupt_input_yields_an_error_or_complete_rows(
         rows in vec(vec(a_value(), 3), 1..5),
         place in any::<Index>(),
         replacement in any::<u8>(),
@@ -185,7 +185,7 @@ proptest! {
 }
 
 #[test]
-fn single_bytes_are_enough_and_a_cut_copy_is_not_done() {
+fn byte_by_byte_input_works_and_a_truncated_copy_is_an_error() {
     let columns = [column("id", ValueForm::Binary)];
     let bytes = copy(&[vec![Some(vec![1])], vec![None]]);
     let cuts: Vec<usize> = (0..bytes.len()).collect();
@@ -207,7 +207,7 @@ fn single_bytes_are_enough_and_a_cut_copy_is_not_done() {
 }
 
 #[test]
-fn rows_of_a_cursor_are_those_of_a_copy() {
+fn cursor_rows_encode_like_copy_rows() {
     let columns = [column("id", ValueForm::Binary)];
     let rows: Vec<Vec<Value>> = vec![vec![Some(vec![1])], vec![None]];
     let mut encoder = RowEncoder::of_rows(&label(), &columns, ROW_BYTES_MAX);
@@ -253,7 +253,7 @@ fn batches_are_full_at_1024_rows_or_256_kib_and_a_larger_row_goes_alone() {
 }
 
 #[test]
-fn a_batch_begins_with_room_for_as_much_as_the_last_one_had() {
+fn a_batch_preallocates_the_size_of_the_previous_batch() {
     let columns = [column("v", ValueForm::Binary)];
     let value = vec![7; 60];
     let bytes = copy(&vec![vec![Some(value.clone())]; 2_049]);
@@ -282,7 +282,7 @@ fn a_batch_begins_with_room_for_as_much_as_the_last_one_had() {
 }
 
 #[test]
-fn what_is_no_copy_of_these_columns_is_refused() {
+fn invalid_copy_data_is_rejected() {
     let columns = [column("a", ValueForm::Text), column("b", ValueForm::Binary)];
     let rejected = |bytes: &[u8]| {
         let mut encoder = RowEncoder::new(&label(), &columns, 1_000);
@@ -338,7 +338,7 @@ fn a_header_may_have_an_extension() {
 }
 
 #[test]
-fn text_that_is_not_utf8_goes_as_its_bytes() {
+fn non_utf8_text_is_sent_as_raw_bytes() {
     let columns = [column("a", ValueForm::Text)];
     for bytes in [vec![b'c', 0xe9], vec![0xe9; 200], vec![0xe9; 9_000]] {
         let mut encoder = RowEncoder::new(&label(), &columns, ROW_BYTES_MAX);
@@ -351,7 +351,7 @@ fn text_that_is_not_utf8_goes_as_its_bytes() {
 }
 
 #[test]
-fn texts_in_the_databases_encoding_become_utf8_however_the_bytes_are_cut() {
+fn text_is_converted_to_utf8_for_any_chunk_boundaries() {
     let columns = [column("a", ValueForm::Binary), column("b", ValueForm::Text)];
     let shapes = || [(23, Shape::Text)].into_iter().collect();
     let in_win1252 = vec![Some(b"caf\xe9".to_vec()), Some(b"\x80".to_vec())];

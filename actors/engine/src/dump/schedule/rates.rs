@@ -113,7 +113,7 @@ mod tests {
     }
 
     #[test]
-    fn parts_are_equal_and_never_more_than_the_limit_together() {
+    fn shares_are_equal_and_their_sum_never_exceeds_the_limit() {
         let mut book = limiter(100);
         assert_eq!(book.share(2, START), Share::Bytes(50, 2));
         book.begin(50, 0, START);
@@ -128,7 +128,7 @@ mod tests {
     }
 
     #[test]
-    fn what_was_read_is_paid_before_more_is() {
+    fn bytes_already_read_delay_the_next_share() {
         let mut book = limiter(100);
         book.begin(100, 50, START);
         book.end(100);
@@ -149,7 +149,7 @@ mod tests {
 
     proptest! {
         #[test]
-        fn whatever_begins_and_ends_no_more_than_the_limit_is_given(
+        fn granted_shares_never_exceed_the_limit_for_any_event_order(
             limit in 1_u64..1_000,
             steps in proptest::collection::vec((0_u32..9, any::<bool>()), 1..60),
         ) {

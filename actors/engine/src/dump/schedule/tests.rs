@@ -223,7 +223,7 @@ fn pages_come_first_and_the_sweep_once_all_are_recorded() {
 }
 
 #[test]
-fn an_empty_table_is_one_range_without_end() {
+fn an_empty_table_is_one_open_ended_range() {
     let mut harness = Harness::new(&[1]);
     let id = harness.create("a", small(1), 0);
     assert_eq!(harness.drain("a"), [Extent::Pages(PageRange::ALL)]);
@@ -240,7 +240,7 @@ fn only_the_asking_subscription_gets_ranges() {
 }
 
 #[test]
-fn neither_replica_nor_dump_has_more_ranges_than_it_may() {
+fn running_ranges_respect_the_replica_and_dump_limits() {
     for (ranges_max, parallel, wanted) in [
         (vec![4], 2, 2),
         (vec![1], 2, 1),
@@ -340,7 +340,7 @@ fn a_paused_or_cancelled_dump_hands_out_nothing_and_its_running_ranges_count() {
 }
 
 #[test]
-fn a_schedule_built_anew_goes_on_where_the_state_is() {
+fn a_rebuilt_schedule_resumes_from_the_cluster_state() {
     let mut harness = Harness::new(&[4]);
     let id = harness.create("a", small(4), 32);
     let tickets: Vec<_> = (0..3).map(|_| harness.pull("a").unwrap().ticket).collect();
@@ -360,7 +360,7 @@ fn a_schedule_built_anew_goes_on_where_the_state_is() {
 }
 
 #[test]
-fn ranges_given_by_hand_are_handed_out_as_they_are() {
+fn explicit_ranges_are_assigned_unchanged() {
     let mut harness = Harness::new(&[1]);
     let given = [(40, 49), (0, 0), (3, 900), (0, 0)].map(|(first, last)| PageRange { first, last });
     let mut table = plan(1, 50);
@@ -378,7 +378,7 @@ fn ranges_given_by_hand_are_handed_out_as_they_are() {
 }
 
 #[test]
-fn tables_come_one_after_another_and_all_of_them() {
+fn every_table_of_a_large_dump_is_read() {
     let mut harness = Harness::new(&[2]);
     let tables = (1..=1_000).map(|oid| plan(oid, 4)).collect();
     let id = harness.create_with("a", small(2), tables);

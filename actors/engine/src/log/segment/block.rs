@@ -202,7 +202,7 @@ mod tests {
     }
 
     #[test]
-    fn a_block_comes_back() {
+    fn a_block_round_trips() {
         for batch in [batch(), Batch::progress(Lsn(8), PgTime(1))] {
             let header = BlockHeader::of(&batch, Epoch(2), 1_000, 500).unwrap();
             let read = BlockHeader::decode(&header.encode(), 1_000).unwrap();
@@ -214,7 +214,7 @@ mod tests {
     }
 
     #[test]
-    fn any_flipped_bit_of_a_block_is_seen() {
+    fn any_flipped_bit_of_a_block_is_detected() {
         let batch = batch();
         let header = BlockHeader::of(&batch, Epoch(2), 0, 0).unwrap();
         let bytes = header.encode();
@@ -233,7 +233,7 @@ mod tests {
     }
 
     #[test]
-    fn blank_space_and_a_block_of_another_place_are_told_apart() {
+    fn blank_space_and_a_block_at_the_wrong_offset_are_distinguished() {
         assert_eq!(BlockHeader::decode(&[0; 200], 0), Err(BadBlock::Blank));
         assert_eq!(BlockHeader::decode(&[0; 20], 0), Err(BadBlock::Blank));
         assert_eq!(BlockHeader::decode(&[1; 20], 0), Err(BadBlock::Header));

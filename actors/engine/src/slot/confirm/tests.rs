@@ -35,7 +35,7 @@ fn a_single_node_confirms_what_its_log_holds() {
 }
 
 #[test]
-fn a_cursor_inside_a_transaction_keeps_the_whole_of_it() {
+fn a_cursor_inside_a_transaction_retains_the_whole_transaction() {
     let mut confirmation = Confirmation::by_slot(Lsn(5), Lsn(0));
     let durable = origin(at(40, 3), 50);
     assert_eq!(confirmation.advance(durable, at(20, 2)), Lsn(20));
@@ -70,7 +70,7 @@ fn consumers_at_the_tail_do_not_hold_an_idle_source() {
 }
 
 #[test]
-fn attesting_is_rare_and_only_for_what_is_worth_it() {
+fn attesting_is_rate_limited_and_needs_enough_progress() {
     let mut confirmation = Confirmation::by_slot(Lsn(5), Lsn(0));
     let durable = |resume| origin(at(40, 3), resume);
     let (near, far) = (durable(40 + ATTEST_BYTES - 1), durable(40 + ATTEST_BYTES));
@@ -94,7 +94,7 @@ fn attesting_is_rare_and_only_for_what_is_worth_it() {
 }
 
 #[test]
-fn what_was_let_go_while_the_log_was_the_truth_is_attested_however_little_it_is() {
+fn a_position_already_confirmed_by_the_log_is_attested_below_the_threshold() {
     let end = origin(at(40, 3), 50);
     let mut confirmation = Confirmation::by_slot(Lsn(50), Lsn(0));
     assert_eq!(confirmation.attest(end, at(40, 2), START), None);
@@ -104,7 +104,7 @@ fn what_was_let_go_while_the_log_was_the_truth_is_attested_however_little_it_is(
 }
 
 #[test]
-fn the_only_log_is_never_behind_the_slot() {
+fn a_single_node_log_that_ends_before_the_slot_has_a_gap() {
     let (tail, nothing) = (origin(at(40, 3), 50), Origin::default());
     let gap_after = |lsn| LogStart::Gap(Some(origin(at(lsn, 3), lsn)));
     for (tail, slot, low_watermark, is_new, wanted) in [
@@ -122,7 +122,7 @@ fn the_only_log_is_never_behind_the_slot() {
 }
 
 #[test]
-fn a_log_goes_on_starts_anew_or_has_a_gap() {
+fn a_log_resumes_resets_or_has_a_gap() {
     let tail = origin(at(40, 3), 50);
     let attested = Some(origin(at(60, 2), 90));
     let reset = |previous, resume| LogStart::Reset(origin(previous, resume));
@@ -164,7 +164,7 @@ fn a_log_goes_on_starts_anew_or_has_a_gap() {
 }
 
 #[test]
-fn a_hole_is_declared_after_what_every_consumer_has_got() {
+fn an_open_gap_is_declared_after_the_low_watermark() {
     let (tail, slot) = (origin(at(40, 3), 50), origin(at(79, SEQ_LAST), 80));
     let at_cursor = Some(origin(at(60, 1), 60));
     for (start, low_watermark, wanted) in [
@@ -187,7 +187,7 @@ fn a_hole_is_declared_after_what_every_consumer_has_got() {
 }
 
 #[test]
-fn who_went_back_behind_the_slot_is_refused_and_is_no_gap() {
+fn a_cursor_moved_back_before_the_slot_does_not_cause_a_gap() {
     let tail = origin(at(40, 3), 50);
     let attested = Some(origin(at(60, 2), 90));
     let reset = |previous, resume| LogStart::Reset(origin(previous, resume));
@@ -211,7 +211,7 @@ fn who_went_back_behind_the_slot_is_refused_and_is_no_gap() {
 }
 
 #[test]
-fn what_a_decision_has_let_go_is_declared_and_does_not_halt() {
+fn a_gap_from_a_forced_advance_is_declared_and_does_not_halt() {
     let tail = origin(at(40, 3), 50);
     let start = |slot, low_watermark, forced_advance| {
         let known = SlotPositions {
@@ -233,7 +233,7 @@ fn what_a_decision_has_let_go_is_declared_and_does_not_halt() {
 }
 
 #[test]
-fn a_decision_lets_go_what_is_durable_and_no_more() {
+fn a_forced_advance_never_passes_the_durable_lsn() {
     let mut confirmation = Confirmation::by_slot(Lsn(5), Lsn(0));
     let durable = origin(at(40, 3), 50);
     confirmation.force_advance(Lsn(45));
@@ -246,7 +246,7 @@ fn a_decision_lets_go_what_is_durable_and_no_more() {
 }
 
 #[test]
-fn only_a_source_that_was_never_captured_begins_without_a_past() {
+fn only_a_source_never_captured_starts_without_a_previous_checkpoint() {
     let begins = LogStart::Reset(origin(None, 60));
     let reset = LogStart::Reset(origin(at(59, SEQ_LAST), 60));
     let (empty, tail) = (Origin::default(), origin(at(40, 3), 50));

@@ -17,7 +17,7 @@ fn server(timeline: u32, switches: &[(u32, u64)]) -> Server {
 }
 
 #[test]
-fn the_file_of_a_timeline_is_read_as_postgres_writes_it() {
+fn a_timeline_history_file_is_parsed() {
     let file = "1\t0/3000148\tno recovery target specified\n\n2\t16/B374D848\tbefore 2026-01-01\n";
     let switches = Server::parse_switches(file).unwrap();
     let expected = server(3, &[(1, 0x300_0148), (2, 0x16_B374_D848)]);
@@ -27,7 +27,7 @@ fn the_file_of_a_timeline_is_read_as_postgres_writes_it() {
 }
 
 #[test]
-fn servers_share_what_lies_before_the_first_difference() {
+fn servers_share_history_up_to_the_first_timeline_divergence() {
     let first = server(1, &[]);
     let promoted = server(2, &[(1, 100)]);
     let cases = [
@@ -64,7 +64,7 @@ fn servers_share_what_lies_before_the_first_difference() {
 }
 
 #[test]
-fn only_what_was_read_beyond_the_end_of_a_timeline_is_undone() {
+fn only_changes_read_past_the_end_of_a_timeline_are_undone() {
     let history = History {
         server: server(2, &[(1, 100)]),
         ..History::default()
@@ -99,7 +99,7 @@ fn only_what_was_read_beyond_the_end_of_a_timeline_is_undone() {
 }
 
 #[test]
-fn a_branch_keeps_what_is_shared_and_moves_the_rest_behind_all() {
+fn a_branch_keeps_shared_positions_and_maps_the_rest_to_a_new_incarnation() {
     let mut history = History::default();
     assert_eq!(history.position(Lsn(500)), Lsn(500));
     history.branch_off(Lsn(100), Lsn(180), Some(3)).unwrap();

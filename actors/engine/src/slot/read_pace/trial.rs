@@ -70,7 +70,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn most_turns_go_to_what_brings_most_also_when_that_changes() {
+    fn most_rounds_use_the_fastest_delay_even_when_it_changes() {
         let (mut trial, mut now) = (DelayTrial::default(), Duration::ZERO);
         for (best, bytes) in DELAYS
             .into_iter()

@@ -104,7 +104,7 @@ fn an_excluded_partition_is_left_out() {
 }
 
 #[test]
-fn single_partitions_can_be_asked_for() {
+fn individual_partitions_can_be_selected() {
     let one = spec(&["orders_2"], &[]);
     assert_eq!(addable(&evaluate(None, &one, &orders())), ["orders_2"]);
     let found = evaluate(Some(&publication(&[1])), &one, &orders());
@@ -151,7 +151,7 @@ fn a_partitioned_table_without_key_is_captured_partition_by_partition() {
 }
 
 #[test]
-fn a_partition_with_an_identity_of_its_own_counts() {
+fn the_replica_identity_of_each_partition_is_checked() {
     let mut tables = orders();
     tables[2].identity.setting = IdentitySetting::Nothing;
     let found = evaluate(None, &spec(&["orders"], &[]), &tables);
@@ -174,7 +174,7 @@ fn a_partition_with_an_identity_of_its_own_counts() {
 }
 
 #[test]
-fn every_obstacle_has_its_reason_and_what_helps() {
+fn every_uncapturable_table_has_a_reason_and_a_fix() {
     let named = |name: &str| format!("\"public\".\"{name}\"");
     let other = Some("app".to_owned());
     let tables = [
@@ -222,7 +222,7 @@ fn every_obstacle_has_its_reason_and_what_helps() {
 }
 
 #[test]
-fn generated_columns_are_minded_where_the_server_minds_them() {
+fn generated_columns_make_an_identity_unusable_only_where_postgres_does() {
     let identity = |setting, primary, generated| Identity {
         setting,
         primary,
@@ -292,7 +292,7 @@ fn generated_columns_are_minded_where_the_server_minds_them() {
 }
 
 #[test]
-fn a_publication_is_used_as_it_is_when_nobody_names_tables() {
+fn a_publication_is_used_unchanged_when_no_tables_are_specified() {
     let tables = [table(1, "a"), table(2, "b"), keyless(table(3, "c"))];
     let found = evaluate(Some(&publication(&[1])), &TableSpec::default(), &tables);
     assert_eq!((captured(&found), found.missing.len()), (vec!["a"], 0));
@@ -316,7 +316,7 @@ fn a_publication_is_used_as_it_is_when_nobody_names_tables() {
 }
 
 #[test]
-fn our_own_tables_come_with_those_that_are_asked_for() {
+fn pgcapture_tables_are_added_along_with_the_selected_tables() {
     let own = |oid, table_name: &str| {
         let mut table = table(oid, table_name);
         table.name.schema = "pgcapture".to_owned();
@@ -330,7 +330,7 @@ fn our_own_tables_come_with_those_that_are_asked_for() {
 }
 
 #[test]
-fn a_publication_changes_from_what_it_holds_to_what_is_wanted() {
+fn publication_changes_are_the_difference_between_members_and_selection() {
     let mut tables = orders();
     tables.extend([table(5, "a"), table(6, "b"), keyless(table(7, "c"))]);
     let change = |members: &[u32], tables_wanted: &[&str], excludes: &[&str]| {

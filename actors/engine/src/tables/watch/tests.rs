@@ -96,7 +96,7 @@ impl Fixture {
 }
 
 #[test]
-fn what_a_migration_puts_in_the_place_of_a_table_is_captured() {
+fn a_table_replaced_by_a_migration_is_captured() {
     let mut harness = Fixture::new(&[(10, "orders"), (11, "users")]);
     assert_eq!(harness.poll(), Outcome::default());
     harness.drop(10);
@@ -115,7 +115,7 @@ fn what_a_migration_puts_in_the_place_of_a_table_is_captured() {
 }
 
 #[test]
-fn what_somebody_took_out_stays_out_and_is_shown() {
+fn a_table_removed_from_the_publication_is_reported_and_not_added_back() {
     let mut harness = Fixture::new(&[(10, "a"), (11, "c")]);
     harness.poll();
     harness.publication.members.remove(&11);
@@ -139,7 +139,7 @@ fn what_somebody_took_out_stays_out_and_is_shown() {
 }
 
 #[test]
-fn tables_that_came_after_the_source_are_captured() {
+fn tables_created_after_the_source_are_captured() {
     let mut harness = Fixture::new(&[(10, "a")]);
     harness.make(11, "left_before");
     harness.make(60, "made_while_nobody_watched");
@@ -212,7 +212,7 @@ fn an_administrators_publication_is_watched_and_never_changed() {
 }
 
 #[test]
-fn what_our_publication_leaves_out_is_shown_until_it_comes() {
+fn omissions_of_a_managed_publication_are_reported_until_fixed() {
     let mut harness = Fixture::new(&[(10, "a")]);
     harness.publication.updates = false;
     harness.filtered.insert(10);
@@ -231,7 +231,7 @@ fn what_our_publication_leaves_out_is_shown_until_it_comes() {
 }
 
 #[test]
-fn rows_of_partitions_that_come_under_other_names_are_shown_until_they_do_no_more() {
+fn disabled_publish_via_partition_root_is_reported_until_restored() {
     let mut harness = Fixture::new(&[(10, "orders")]);
     assert_eq!(harness.poll().restore_via_root, None);
     harness.publication.via_root = false;

@@ -58,7 +58,7 @@ fn decode(metadata: &MessageMetadata, payload: Vec<u8>, passed: Option<Checkpoin
 }
 
 #[test]
-fn an_entry_says_what_was_written() {
+fn an_entry_round_trips() {
     let batch = transaction(100, &[("a", 0), ("a", 0), ("a", 2), ("b", 1)]);
     let (metadata, payload) = Encoder::new().unwrap().batch(&batch, &label()).unwrap();
     assert_eq!(metadata.partition_key.as_deref(), Some("0/64|0"));
@@ -70,7 +70,7 @@ fn an_entry_says_what_was_written() {
 
 /// The Go implementation writes the same messages, but no label.
 #[test]
-fn an_entry_of_another_program_says_where_it_ends() {
+fn an_entry_from_another_producer_is_decoded_without_a_label() {
     let batch = transaction(100, &[("a", 0)]);
     let (metadata, payload) = Encoder::new().unwrap().batch(&batch, &label()).unwrap();
     let metadata = MessageMetadata {
@@ -120,7 +120,7 @@ fn messages_name_table_and_operation() {
 }
 
 #[test]
-fn what_is_no_log_is_an_error() {
+fn a_message_that_is_not_a_change_log_entry_is_an_error() {
     let mut decoder = Decoder::new().unwrap();
     let key = |key: &str| MessageMetadata {
         partition_key: Some(key.to_owned()),
@@ -143,7 +143,7 @@ fn what_is_no_log_is_an_error() {
 
 proptest! {
     #[test]
-    fn keys_are_those_that_checkpoints_print(lsn: u64, seqs: Vec<u32>) {
+    fn keys_match_the_printed_checkpoints(lsn: u64, seqs: Vec<u32>) {
         let mut key = Key::default();
         for seq in seqs {
             let checkpoint = Checkpoint::new(Lsn(lsn), seq);
@@ -154,7 +154,7 @@ proptest! {
     }
 
     #[test]
-    fn damaged_bytes_are_no_panic(bytes: Vec<u8>, count in 0..5) {
+    fn corrupt_bytes_never_panic(bytes: Vec<u8>, count in 0..5) {
         let metadata = MessageMetadata {
             num_messages_in_batch: Some(count),
             ..MessageMetadata::default()

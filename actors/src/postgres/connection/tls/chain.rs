@@ -165,7 +165,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_star_stands_for_one_label() {
+    fn a_wildcard_matches_exactly_one_label() {
         for (name, server, expected) in [
             ("db.example.com", "DB.example.com", true),
             ("*.example.com", "db.example.com", true),

@@ -94,7 +94,7 @@ fn key(name: &str, value: &str) -> Field {
 }
 
 #[test]
-fn what_the_node_tells_is_not_guessed() {
+fn metadata_sent_by_the_node_is_used_instead_of_heuristics() {
     let mut lines = Lines::new(None, None);
     let mut read = |message: &CaptureMessage| -> Value {
         serde_json::from_str(&line(&mut lines, message)).unwrap()
@@ -124,7 +124,7 @@ fn what_the_node_tells_is_not_guessed() {
 }
 
 #[test]
-fn nothing_of_the_database_acts_on_a_terminal() {
+fn control_characters_from_the_database_are_escaped() {
     let evil = "\u{1b}[2J\n\u{9b}1m\u{202e}\r";
     let mut hostile = message(Operation::Insert, vec![key(evil, evil)], vec![]);
     hostile.change.as_mut().unwrap().table = evil.to_owned();
@@ -146,7 +146,7 @@ fn nothing_of_the_database_acts_on_a_terminal() {
 }
 
 #[test]
-fn a_value_that_fills_the_screen_is_cut_with_a_note() {
+fn a_long_value_is_truncated_with_a_note() {
     let template = || Some(Template::parse("%j").unwrap());
     let wide = message(
         Operation::Insert,
@@ -164,7 +164,7 @@ fn a_value_that_fills_the_screen_is_cut_with_a_note() {
 }
 
 #[test]
-fn the_key_is_what_a_delete_has_shown() {
+fn key_columns_are_inferred_from_a_delete() {
     let mut lines = Lines::new(
         Some(Template::parse("%o %k %c %l %s %% %T\\n").unwrap()),
         None,

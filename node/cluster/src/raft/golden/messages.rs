@@ -106,7 +106,7 @@ impl EncodedMessages {
 }
 
 #[test]
-fn messages_keep_their_form() {
+fn message_encodings_are_stable() {
     for (file, protocol) in [(OLD, PROTOCOL_SERVER_HISTORY), (NEW, formats::PROTOCOL)] {
         let written = Vec::new();
         let mut book = EncodedMessages { protocol, written };

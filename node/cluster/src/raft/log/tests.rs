@@ -27,7 +27,7 @@ impl StoreBuilder<Types, Log, StateMachine, TempDir> for Builder {
 }
 
 #[tokio::test]
-async fn it_keeps_what_openraft_asks_of_a_store() {
+async fn the_log_passes_the_openraft_storage_suite() {
     Suite::test_all(Builder).await.unwrap();
 }
 

@@ -37,7 +37,7 @@ fn flip(path: &Path, place: usize) {
 }
 
 #[tokio::test]
-async fn a_damaged_snapshot_is_left_out_and_the_one_before_is_used() {
+async fn a_damaged_snapshot_is_skipped_and_the_previous_one_is_used() {
     let folder = tempfile::tempdir().unwrap();
     let other = tempfile::tempdir().unwrap();
     let first = store(folder.path(), 2..5).await;
@@ -60,7 +60,7 @@ async fn a_damaged_snapshot_is_left_out_and_the_one_before_is_used() {
 }
 
 #[tokio::test]
-async fn a_snapshot_of_another_cluster_is_refused_and_changes_nothing() {
+async fn a_snapshot_of_another_cluster_is_rejected_and_changes_nothing() {
     let (mine, theirs) = (tempfile::tempdir().unwrap(), tempfile::tempdir().unwrap());
     let my_store = store(mine.path(), 2..4).await;
     let their_store = store(theirs.path(), 2..6).await;
@@ -83,7 +83,7 @@ async fn a_snapshot_of_another_cluster_is_refused_and_changes_nothing() {
 }
 
 #[tokio::test]
-async fn what_a_snapshot_brings_is_everything_and_survives() {
+async fn an_installed_snapshot_is_complete_and_durable() {
     let (from, to) = (tempfile::tempdir().unwrap(), tempfile::tempdir().unwrap());
     let source = store(from.path(), 2..7).await;
     let target = Store::open(to.path()).unwrap();
@@ -103,7 +103,7 @@ async fn what_a_snapshot_brings_is_everything_and_survives() {
 }
 
 #[test]
-fn what_a_crash_left_unfinished_is_removed() {
+fn partial_snapshots_left_by_a_crash_are_removed() {
     let folder = tempfile::tempdir().unwrap();
     let snapshots = Snapshots::open(folder.path(), ClusterId(1)).unwrap();
     drop(snapshots.receive().unwrap());
@@ -136,7 +136,7 @@ fn write_version_4(snapshots: &Snapshots, store: &Store, path: &Path) -> Snapsho
 }
 
 #[tokio::test]
-async fn a_snapshot_of_the_version_before_is_brought_forward() {
+async fn a_snapshot_in_an_older_format_is_migrated() {
     let (from, to) = (tempfile::tempdir().unwrap(), tempfile::tempdir().unwrap());
     let source = store(from.path(), 2..5).await;
     let snapshots = Snapshots::open(from.path(), cluster(&source)).unwrap();
@@ -153,7 +153,7 @@ async fn a_snapshot_of_the_version_before_is_brought_forward() {
 }
 
 #[tokio::test]
-async fn a_snapshot_has_the_form_of_the_agreed_version() {
+async fn a_snapshot_uses_the_format_of_the_committed_protocol_version() {
     let (from, to) = (tempfile::tempdir().unwrap(), tempfile::tempdir().unwrap());
     let source = store(from.path(), 2..4).await;
     let target = Store::open(to.path()).unwrap();
@@ -197,7 +197,7 @@ fn header(format: u32) -> Header {
 const FILES: [&str; 2] = ["snapshot-1.txt", "snapshot-2.txt"];
 
 #[test]
-fn a_snapshot_keeps_its_form() {
+fn the_snapshot_encoding_is_stable() {
     let folder = tempfile::tempdir().unwrap();
     let snapshots = Snapshots::open(folder.path(), ClusterId(1)).unwrap();
     let path = folder.path().join("file");
@@ -242,7 +242,7 @@ fn a_row_that_the_store_may_hold_can_be_read_from_a_snapshot() {
 }
 
 #[test]
-fn what_passes_is_told_from_what_does_not() {
+fn transient_errors_are_distinguished_from_permanent_ones() {
     let passing = [Errno::NOSPC, Errno::DQUOT, Errno::MFILE, Errno::NFILE];
     for errno in passing {
         assert!(is_transient(&errno.into()), "{errno}");

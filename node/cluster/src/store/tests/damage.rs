@@ -62,7 +62,7 @@ fn assert_rejected(error: &StoreError) {
 }
 
 #[tokio::test]
-async fn a_file_that_was_cut_off_is_refused() {
+async fn a_truncated_store_file_is_rejected() {
     let folder = tempfile::tempdir().unwrap();
     let store = filled(folder.path()).await;
     let file = folder.path().join("node.redb");
@@ -140,7 +140,7 @@ async fn a_flipped_bit_is_refused_or_harmless_wherever_it_is() {
 }
 
 #[tokio::test]
-async fn an_older_copy_is_refused_until_somebody_says_otherwise() {
+async fn a_stale_copy_of_the_store_is_rejected_unless_overridden() {
     let folder = tempfile::tempdir().unwrap();
     drop(filled(folder.path()).await);
     let file = folder.path().join("node.redb");
@@ -161,7 +161,7 @@ async fn an_older_copy_is_refused_until_somebody_says_otherwise() {
 }
 
 #[tokio::test]
-async fn a_write_whose_attestation_was_lost_is_no_damage() {
+async fn a_lagging_write_count_is_not_treated_as_corruption() {
     let folder = tempfile::tempdir().unwrap();
     let attested = folder.path().join("node.attested");
     let store = filled(folder.path()).await;

@@ -110,7 +110,7 @@ fn reopened(store: Store, directory: &Path) -> (State, Store) {
 }
 
 #[tokio::test]
-async fn dumps_and_replicas_are_there_after_a_restart() {
+async fn dumps_and_replicas_survive_a_restart() {
     let directory = tempfile::tempdir().unwrap();
     let store = with_source(directory.path()).await;
     let cool_down = Command::Dump(DumpCommand::SetCoolDown {
@@ -208,7 +208,7 @@ async fn ten_thousand_ranges_stay_small_on_disk() {
 }
 
 #[tokio::test]
-async fn a_source_takes_its_rows_with_it() {
+async fn removing_a_source_deletes_its_stored_dump_state() {
     let directory = tempfile::tempdir().unwrap();
     let store = with_source(directory.path()).await;
     store.propose(create("a", 3)).await.unwrap();
@@ -241,7 +241,7 @@ fn write_old(path: &Path, version: u32, old: &impl Serialize) {
 }
 
 #[tokio::test]
-async fn a_file_of_version_one_is_brought_forward_whole() {
+async fn a_version_1_store_is_migrated_without_loss() {
     let directory = tempfile::tempdir().unwrap();
     let gap = Gap {
         from: Lsn(1),
@@ -268,7 +268,7 @@ async fn a_file_of_version_one_is_brought_forward_whole() {
 }
 
 #[tokio::test]
-async fn a_file_of_version_two_is_brought_forward_whole() {
+async fn a_version_2_store_is_migrated_without_loss() {
     let directory = tempfile::tempdir().unwrap();
     let old = StateV2 {
         sources: BTreeMap::from([("shop".to_owned(), source("shop"))]),
@@ -291,7 +291,7 @@ async fn a_file_of_version_two_is_brought_forward_whole() {
 }
 
 #[tokio::test]
-async fn a_file_of_version_four_is_brought_forward_whole() {
+async fn a_version_4_store_is_migrated_without_loss() {
     let directory = tempfile::tempdir().unwrap();
     let origin = confirm::Origin {
         previous: Some(Checkpoint::new(Lsn(5), 1)),
@@ -334,7 +334,7 @@ async fn a_file_of_version_four_is_brought_forward_whole() {
 }
 
 #[test]
-fn a_version_that_never_was_is_told_damaged() {
+fn an_invalid_format_version_is_reported_as_corruption() {
     let directory = tempfile::tempdir().unwrap();
     let path = directory.path().join("node.redb");
     write_v1(&path, &StateV1::default());
@@ -350,7 +350,7 @@ fn a_version_that_never_was_is_told_damaged() {
 }
 
 #[test]
-fn a_new_file_has_the_version_that_the_program_before_reads() {
+fn a_new_store_uses_the_format_that_the_previous_release_reads() {
     let directory = tempfile::tempdir().unwrap();
     drop(Store::open(directory.path()).unwrap());
     let database = Database::create(directory.path().join("node.redb")).unwrap();
@@ -365,7 +365,7 @@ proptest! {
 
     /// After any sequence of dump commands, the state on disk equals the state in memory.
     #[test]
-    fn the_file_and_the_memory_agree(
+    fn the_stored_state_matches_the_in_memory_state(
         steps in proptest::collection::vec((0_u8..5, 1_u64..4, 0_u32..3), 1..12)
     ) {
         let runtime = tokio::runtime::Builder::new_current_thread().build().unwrap();

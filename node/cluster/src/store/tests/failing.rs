@@ -69,7 +69,7 @@ impl Store {
 }
 
 #[test]
-fn after_a_failed_sync_nothing_is_written_any_more() {
+fn writes_are_rejected_after_a_failed_sync() {
     let folder = tempfile::tempdir().unwrap();
     let disk = Arc::new(Disk::default());
     let store = Store::open_failing(folder.path(), &disk);

@@ -160,7 +160,7 @@ mod tests {
     }
 
     #[test]
-    fn times_have_a_first_a_middle_and_a_last_one() {
+    fn duration_statistics_report_first_median_and_last() {
         let ms = Duration::from_millis;
         let spans = Spans::of(vec![ms(9), ms(1), ms(4)]);
         assert_eq!(spans.text(), "first 1 ms, median 4 ms, last 9 ms");

@@ -67,7 +67,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn the_lag_is_the_age_of_the_oldest_commit_that_was_not_seen_read() {
+    fn lag_is_the_age_of_the_oldest_unread_commit() {
         let second = Duration::from_secs;
         let mut backlog = Backlog::default();
         backlog.commit(10, Lsn(100), second(1));

@@ -128,7 +128,7 @@ mod tests {
     }
 
     #[test]
-    fn a_good_estimate_costs_one_failure_and_one_whole_trial() {
+    fn an_accurate_estimate_needs_two_trials() {
         let found = found(Search::new(100.0, ANY), 100.0, ANY);
         assert_eq!(found, (Some(97), Limit::Reader, 2));
     }
@@ -140,7 +140,7 @@ mod tests {
     }
 
     #[test]
-    fn what_was_committed_counts_and_not_what_was_asked() {
+    fn the_search_uses_the_committed_rate_not_the_requested_rate() {
         let kept_up = found(Search::new(ANY, ANY), ANY, 80.0);
         assert_eq!(kept_up, (Some(80), Limit::Writers, 1));
         let lagged = found(Search::new(500.0, ANY), 95.0, 100.0);

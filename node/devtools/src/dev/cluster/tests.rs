@@ -37,7 +37,7 @@ async fn a_partition_holds_between_groups_only_and_heals() {
 }
 
 #[tokio::test]
-async fn a_partition_that_is_none_is_refused_and_changes_nothing() {
+async fn an_invalid_partition_is_rejected_and_changes_nothing() {
     let mut cluster = stopped_cluster();
     for (bad, exit) in [
         (groups(&[&[1, 2, 3]]), 2),
@@ -53,7 +53,7 @@ async fn a_partition_that_is_none_is_refused_and_changes_nothing() {
 }
 
 #[tokio::test]
-async fn nobody_joins_a_cluster_in_parts() {
+async fn a_node_cannot_be_added_during_a_partition() {
     let mut cluster = stopped_cluster();
     cluster.handle(groups(&[&[1]])).await.unwrap();
     let failure = cluster.handle(Request::Add).await.unwrap_err();
@@ -62,7 +62,7 @@ async fn nobody_joins_a_cluster_in_parts() {
 }
 
 #[tokio::test]
-async fn what_is_dead_or_unknown_is_told_with_what_to_do() {
+async fn a_dead_or_unknown_node_is_reported_with_a_next_step() {
     let mut cluster = stopped_cluster();
     let failure = cluster.handle(Request::Kill(2)).await.unwrap_err();
     assert_eq!((failure.exit, failure.code.as_str()), (7, "PGC-N17"));
@@ -81,7 +81,7 @@ async fn what_is_dead_or_unknown_is_told_with_what_to_do() {
 }
 
 #[test]
-fn ports_follow_each_other_and_metrics_lie_above() {
+fn node_ports_are_consecutive_and_metrics_ports_are_offset() {
     assert_eq!(ports(7_700, 2).unwrap(), (7_701, 7_791));
     assert_eq!(ports(0, 2).unwrap(), (0, 0));
     let failure = ports(u16::MAX, 2).unwrap_err();

@@ -53,7 +53,7 @@ async fn every_request_arrives_as_it_was_sent() {
 }
 
 #[tokio::test]
-async fn a_refusal_keeps_its_code_and_its_next_step() {
+async fn a_rejection_keeps_its_code_and_next_step() {
     let (_folder, path, server) = served().await;
     let failure = round_trip(&server, &path, &Request::Kill(9))
         .await
@@ -63,7 +63,7 @@ async fn a_refusal_keeps_its_code_and_its_next_step() {
 }
 
 #[tokio::test]
-async fn only_its_user_may_open_the_socket_and_it_goes_with_the_server() {
+async fn the_socket_is_owner_only_and_is_removed_with_the_server() {
     let (_folder, path, server) = served().await;
     let mode = std::fs::metadata(&path).unwrap().permissions().mode();
     assert_eq!(mode & 0o777, 0o600);
@@ -75,7 +75,7 @@ async fn only_its_user_may_open_the_socket_and_it_goes_with_the_server() {
 }
 
 #[tokio::test]
-async fn a_second_server_is_refused_and_a_dead_one_replaced() {
+async fn a_second_server_is_rejected_and_a_stale_socket_is_replaced() {
     let (_folder, path, server) = served().await;
     let again = || Server::start(path.clone());
     let failure = again().await.unwrap_err();
@@ -98,7 +98,7 @@ async fn a_second_server_is_refused_and_a_dead_one_replaced() {
 }
 
 #[tokio::test]
-async fn the_socket_is_made_beside_its_place_and_nothing_else_is_left_there() {
+async fn creating_the_socket_leaves_no_temporary_files() {
     let (folder, path, _server) = served().await;
     let entries = || {
         let entries = std::fs::read_dir(folder.path()).unwrap().flatten();
@@ -128,7 +128,7 @@ async fn a_path_may_be_as_long_as_a_socket_allows() {
 }
 
 #[tokio::test]
-async fn a_request_of_another_version_is_answered() {
+async fn an_unknown_request_gets_an_error_response() {
     let (_folder, path, server) = served().await;
     let mut stream = UnixStream::connect(&path).await.unwrap();
     stream.write_all(b"\"explode\"\n").await.unwrap();

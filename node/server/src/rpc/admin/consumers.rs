@@ -202,7 +202,7 @@ mod tests {
     use crate::testing::FakeConsensus;
 
     #[tokio::test]
-    async fn a_pause_goes_with_the_consumer_that_it_was_set_for() {
+    async fn removing_a_consumer_removes_its_dump_cool_down() {
         let agreeing = FakeConsensus::default();
         for (stream, consumer) in [("shop", "a"), ("shop", "b"), ("audit", "a")] {
             let set = DumpCommand::SetCoolDown {

@@ -98,7 +98,7 @@ mod tests {
     }
 
     #[test]
-    fn a_definition_comes_back_as_it_was_said() {
+    fn a_source_definition_round_trips_through_protobuf() {
         for log in ["embedded", "pulsar://broker:6650/public/default/shop"] {
             let definition = read(Some(wanted(log)), false, "auto").unwrap();
             assert_eq!(to_proto(&definition), wanted(log));
@@ -110,7 +110,7 @@ mod tests {
     }
 
     #[test]
-    fn what_is_no_place_for_a_log_is_refused_without_a_password() {
+    fn an_invalid_log_backend_is_rejected_without_leaking_its_password() {
         let rejected = read(Some(wanted("pulsar://me:canary@broker/shop")), false, "").unwrap_err();
         assert_eq!(rejected.error_code().code, "PGC-N12");
         assert!(!rejected.to_string().contains("canary"), "{rejected}");

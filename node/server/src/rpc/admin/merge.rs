@@ -158,7 +158,7 @@ mod tests {
     }
 
     #[test]
-    fn the_owner_says_how_a_source_is_and_an_owner_that_is_away_is_shown() {
+    fn source_status_comes_from_the_owner_and_an_unreachable_owner_is_reported() {
         let mut list = vec![
             source("a", "n1", "following"),
             source("b", "n2", "starting"),
@@ -192,7 +192,7 @@ mod tests {
     }
 
     #[test]
-    fn a_stream_whose_owner_is_away_is_no_stream_without_rows() {
+    fn a_stream_with_an_unreachable_owner_is_not_reported_as_empty() {
         let stream = |name: &str, bytes| Stream {
             name: name.to_owned(),
             bytes,
@@ -210,7 +210,7 @@ mod tests {
     }
 
     #[test]
-    fn a_consumer_is_told_by_its_home_once() {
+    fn a_consumer_is_listed_once_with_the_status_from_its_owner() {
         let consumer = |uri: &str, stream: &str, lag_bytes| Consumer {
             uri: uri.to_owned(),
             stream: stream.to_owned(),

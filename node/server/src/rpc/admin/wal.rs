@@ -64,7 +64,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_wish_comes_back_as_it_was_said() {
+    fn wal_guard_options_round_trip_through_protobuf() {
         let output = WalGuard {
             limit_bytes: Some(20 << 30),
             alert_percent: Some(40),
@@ -76,7 +76,7 @@ mod tests {
     }
 
     #[test]
-    fn what_is_no_policy_or_percentage_is_refused_with_what_was_meant() {
+    fn an_invalid_policy_or_percentage_is_rejected_with_a_hint() {
         let policy = |policy: &str| WalGuard {
             policy: policy.to_owned(),
             ..WalGuard::default()

@@ -137,7 +137,7 @@ mod tests {
     }
 
     #[test]
-    fn what_nobody_knows_is_for_nodes() {
+    fn an_unknown_method_requires_the_node_role() {
         assert_eq!(requirement("/pgcapture.admin.v1.Admin/New"), NODE);
         assert_eq!(
             requirement("/grpc.health.v1.Health/Check"),

@@ -345,7 +345,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn what_is_gone_has_changed_or_expired_is_revoked_and_the_rest_goes_on() {
+    fn only_removed_changed_or_expired_grants_are_revoked() {
         let folder = tempfile::tempdir().unwrap();
         let at = |name: &str| folder.path().join(name);
         for name in ["one", "two"] {
@@ -379,7 +379,7 @@ mod tests {
     }
 
     #[test]
-    fn a_day_counts_to_its_end() {
+    fn a_grant_is_valid_until_the_end_of_its_expiry_date() {
         let text = "[certificate.a]\nroles = [\"operate\"]\nexpires = \"1970-01-02\"";
         assert_eq!(parse(text, 2 * 86_400 - 1).unwrap().0.len(), 1);
         assert_eq!(parse(text, 2 * 86_400).unwrap().0.len(), 0);
@@ -396,7 +396,7 @@ mod tests {
     }
 
     #[test]
-    fn streams_are_named_whole_or_by_consumer() {
+    fn a_grant_covers_a_whole_stream_or_a_single_consumer() {
         let named = Streams::Named(vec!["shop".to_owned(), "bank/audit".to_owned()]);
         for (uri, is_good) in [
             ("shop", true),

@@ -138,7 +138,7 @@ fn only_the_right_token_passes() {
 }
 
 #[test]
-fn a_token_does_not_make_a_node() {
+fn a_token_does_not_grant_the_node_role_under_tls() {
     let harness = Fixture::new();
     let token = Some("Bearer secret");
     // Without TLS, the token is the only credential. Membership in `[node] peers` then decides
@@ -161,7 +161,7 @@ fn a_token_does_not_make_a_node() {
 }
 
 #[test]
-fn without_roles_a_certificate_opens_what_it_ever_did() {
+fn without_a_roles_file_certificates_keep_their_default_access() {
     let harness = Fixture::new();
     let guard = harness.guard(&(harness.pair() + &harness.authority()));
     let (node, client) = (harness.node("n2"), harness.client("operator"));
@@ -182,7 +182,7 @@ fn without_roles_a_certificate_opens_what_it_ever_did() {
 }
 
 #[test]
-fn once_roles_are_named_nobody_else_is_let_in() {
+fn with_a_roles_file_unlisted_clients_are_rejected() {
     let harness = Fixture::new();
     harness.write("search", "s3arch");
     harness.write(
@@ -224,7 +224,7 @@ fn once_roles_are_named_nobody_else_is_let_in() {
 }
 
 #[test]
-fn who_comes_without_tls_is_told_so() {
+fn a_plaintext_client_of_a_tls_listener_gets_a_tls_error() {
     let harness = Fixture::new();
     let guard = harness.guard(&(harness.pair() + &harness.token()));
     let header = HeaderValue::from_static("Bearer secret");
@@ -243,7 +243,7 @@ fn who_comes_without_tls_is_told_so() {
 }
 
 #[test]
-fn certificates_that_end_soon_are_told() {
+fn certificates_that_expire_soon_are_reported() {
     let harness = Fixture::new();
     let key = KeyPair::generate().unwrap();
     let mut own = params_of("n1", ExtendedKeyUsagePurpose::ServerAuth, 4000);

@@ -284,7 +284,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn without_a_majority_the_status_says_so_once() {
+    fn the_status_reports_quorum_loss_once() {
         let reason = "no leader is known".to_owned();
         let error = OwnerError::Propose(ProposeError::Unavailable { reason });
         let status = ownership_status(&error);
@@ -298,7 +298,7 @@ mod tests {
     }
 
     #[test]
-    fn a_home_that_stops_is_asked_for_its_successor() {
+    fn a_draining_owner_is_treated_as_no_longer_the_owner() {
         let output = |error_code: &codes::ErrorCode| {
             trailers(&status(error_code.code, "it says so", error_code.next))
         };
@@ -317,7 +317,7 @@ mod tests {
     }
 
     #[test]
-    fn a_refused_connection_is_proof_and_silence_is_after_a_while() {
+    fn an_owner_is_replaced_after_one_refused_connection_or_repeated_timeouts() {
         let mut attempts = Attempts::new();
         assert_eq!(
             attempts.on_lost(ForwardFailure::Refused, 0.0),
@@ -334,7 +334,7 @@ mod tests {
     }
 
     #[test]
-    fn a_home_that_moves_all_the_time_is_told_to_the_client() {
+    fn forwarding_fails_after_too_many_owner_changes() {
         let mut attempts = Attempts::new();
         for _ in 0..ATTEMPTS_MAX {
             let next = attempts.on_lost(ForwardFailure::NotOwner, 0.0);
@@ -347,7 +347,7 @@ mod tests {
     }
 
     #[test]
-    fn refusals_are_found_in_the_chain_of_causes() {
+    fn a_refused_connection_is_found_in_the_error_chain() {
         let rejected = io::Error::from(io::ErrorKind::ConnectionRefused);
         assert_eq!(classify_failure(&rejected), ForwardFailure::Refused);
         let wrapped = pgcapture_actors::log::LogError::Io {

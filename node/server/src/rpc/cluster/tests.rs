@@ -51,7 +51,7 @@ fn state() -> State {
 }
 
 #[test]
-fn the_leader_tells_lives_and_lags_and_others_say_that_they_do_not_know() {
+fn only_the_leader_reports_liveness_and_lag() {
     let lives = BTreeMap::from([
         ("n1".to_owned(), NodeLiveness::Alive),
         ("n2".to_owned(), NodeLiveness::Gone),
@@ -82,7 +82,7 @@ fn the_leader_tells_lives_and_lags_and_others_say_that_they_do_not_know() {
 }
 
 #[test]
-fn a_removal_says_what_it_does_and_an_unknown_node_is_refused() {
+fn a_node_removal_lists_its_actions_and_an_unknown_node_is_rejected() {
     let actions = response::removal(&state(), &group_status(), "n2").unwrap();
     assert_eq!(
         actions,
@@ -110,7 +110,7 @@ fn event(at: i64, node: &str, kind: &str, text: &str) -> ClusterEvent {
 }
 
 #[test]
-fn what_every_node_saw_is_told_once_and_what_one_did_is_kept() {
+fn cluster_wide_events_are_deduplicated_and_per_node_events_are_kept() {
     let second = 1_000_000;
     let events = vec![
         event(2 * second, "n2", "elected", "n1 leads in term 3"),

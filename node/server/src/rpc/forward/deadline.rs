@@ -36,7 +36,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn every_unit_of_the_protocol_is_read() {
+    fn every_grpc_timeout_unit_is_parsed() {
         for (text, wanted) in [
             ("2H", Duration::from_secs(7_200)),
             ("3M", Duration::from_secs(180)),
@@ -53,7 +53,7 @@ mod tests {
     }
 
     #[test]
-    fn what_tonic_writes_is_read() {
+    fn a_timeout_set_by_tonic_is_parsed() {
         let mut request = tonic::Request::new(());
         request.set_timeout(Duration::from_secs(7));
         assert_eq!(of(request.metadata()), Some(Duration::from_secs(7)));

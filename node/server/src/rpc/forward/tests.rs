@@ -36,7 +36,7 @@ fn forward() -> Forward {
 }
 
 #[tokio::test]
-async fn a_source_of_another_node_goes_there_and_at_most_one_step() {
+async fn a_request_is_forwarded_to_the_source_owner_at_most_once() {
     let forward = forward();
     let request = Request::new(());
     let target = forward.owner(&request, "shop").unwrap();
@@ -52,7 +52,7 @@ async fn a_source_of_another_node_goes_there_and_at_most_one_step() {
 }
 
 #[tokio::test]
-async fn the_deadline_goes_along_and_nothing_else_of_the_caller() {
+async fn forwarding_keeps_the_deadline_and_drops_the_callers_credentials() {
     let mut request = Request::new(());
     request.set_timeout(Duration::from_secs(3));
     let secret = MetadataValue::from_static("Bearer of the caller");
@@ -72,7 +72,7 @@ async fn the_deadline_goes_along_and_nothing_else_of_the_caller() {
 }
 
 #[tokio::test]
-async fn a_node_that_does_not_answer_is_told_by_name_with_a_next_step() {
+async fn an_unreachable_node_is_reported_by_name_with_a_next_step() {
     let forward = forward();
     let target = forward.owner(&Request::new(()), "shop").unwrap();
     let request = part(GetNodeRequest {});
@@ -89,7 +89,7 @@ async fn a_node_that_does_not_answer_is_told_by_name_with_a_next_step() {
 }
 
 #[tokio::test]
-async fn a_refusal_of_the_other_node_stays_what_it_is() {
+async fn a_rejection_from_the_target_node_is_returned_unchanged() {
     let target = Target {
         name: "n2".to_owned(),
         address: String::new(),
@@ -104,7 +104,7 @@ async fn a_refusal_of_the_other_node_stays_what_it_is() {
 /// The compiler does not check these method names, and a call to a misspelled one would look like
 /// an unreachable node.
 #[test]
-fn every_method_that_is_sent_on_exists() {
+fn every_forwarded_method_exists() {
     for service in [
         include_str!("../admin.rs"),
         include_str!("../cluster.rs"),

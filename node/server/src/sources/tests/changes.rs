@@ -54,7 +54,7 @@ async fn guarded_server() -> (Server, Connection) {
 }
 
 #[tokio::test]
-async fn a_new_password_for_the_same_address_is_taken_once_it_works() {
+async fn a_new_password_for_the_same_address_is_stored_only_if_it_works() {
     let (server, mut session) = guarded_server().await;
     let consensus = Arc::<FakeConsensus>::default();
     let (_folder, sources) = sources(&consensus);
@@ -125,7 +125,7 @@ async fn a_new_address_must_lead_to_the_same_database() {
 }
 
 #[tokio::test]
-async fn another_definition_is_answered_with_the_command_that_makes_it() {
+async fn a_conflicting_definition_is_rejected_with_the_command_to_apply_it() {
     let consensus = Arc::<FakeConsensus>::default();
     consensus.apply([add("shop")]);
     let (_folder, sources) = sources(&consensus);
@@ -142,7 +142,7 @@ async fn another_definition_is_answered_with_the_command_that_makes_it() {
 }
 
 #[tokio::test]
-async fn the_slot_of_another_installation_is_a_question() {
+async fn taking_over_the_slot_of_another_installation_requires_confirmation() {
     let (server, mut session) = server_with_table().await;
     let (first, second) = (
         Arc::<FakeConsensus>::default(),
@@ -222,7 +222,7 @@ async fn the_slot_of_another_installation_is_a_question() {
 }
 
 #[tokio::test]
-async fn whoever_adds_a_source_hears_what_it_waits_for_and_leaves_nothing() {
+async fn a_blocked_source_add_reports_the_blocker_and_cleans_up_when_cancelled() {
     let (server, mut open) = server_with_table().await;
     open.query("BEGIN; INSERT INTO t VALUES (1)").await.unwrap();
     let (_folder, sources) = sources(&Arc::default());
@@ -279,7 +279,7 @@ async fn a_prepared_transaction_is_named_with_the_statement_that_ends_it() {
 }
 
 #[tokio::test]
-async fn a_source_whose_server_is_gone_can_be_removed() {
+async fn a_source_whose_server_is_down_can_be_removed() {
     let (mut server, session) = server_with_table().await;
     drop(session);
     let consensus = Arc::<FakeConsensus>::default();

@@ -31,7 +31,7 @@ fn pause_after(harness: &mut Harness, failure: &RangeFailure) -> u64 {
 }
 
 #[test]
-fn a_range_that_is_sent_back_pauses_longer_and_longer_for_ever() {
+fn a_requeued_range_is_retried_indefinitely_with_capped_backoff() {
     let mut harness = Harness::new(&[1]);
     let id = harness.create("a", small(1), 0);
     let pauses: Vec<_> = (0..12)
@@ -48,7 +48,7 @@ fn a_range_that_is_sent_back_pauses_longer_and_longer_for_ever() {
 }
 
 #[test]
-fn the_pause_begins_anew_after_a_success() {
+fn the_backoff_resets_after_a_success() {
     let mut harness = Harness::new(&[1]);
     harness.create("a", small(1), 16);
     assert_eq!(pause_after(&mut harness, &requeued()), 2);
@@ -72,7 +72,7 @@ fn a_poisoned_range_holds_up_no_other() {
 }
 
 #[test]
-fn who_goes_away_costs_nothing_until_it_is_always_the_same_range() {
+fn disconnects_cause_backoff_only_when_repeated_on_the_same_range() {
     let failure = RangeFailure::Disconnected;
     let mut harness = Harness::new(&[1]);
     harness.create("a", cooling(1), 0);
@@ -83,7 +83,7 @@ fn who_goes_away_costs_nothing_until_it_is_always_the_same_range() {
 }
 
 #[test]
-fn snapshots_that_come_too_late_pause_the_whole_dump_until_one_does_not() {
+fn stale_snapshots_back_off_the_whole_dump_until_one_succeeds() {
     let mut harness = Harness::new(&[2]);
     let id = harness.create("a", small(2), 800);
     let late = || RangeFailure::TooOld("a transaction is open".to_owned());
@@ -189,7 +189,7 @@ fn a_retry_finds_the_ranges_that_still_ran_when_their_table_failed() {
 }
 
 #[test]
-fn a_final_failure_fails_the_table_at_once() {
+fn a_permanent_failure_fails_the_table_immediately() {
     let mut harness = Harness::new(&[2]);
     let id = harness.create("a", small(2), 100);
     let (first, second) = (harness.pull("a").unwrap(), harness.pull("a").unwrap());
@@ -208,7 +208,7 @@ fn a_final_failure_fails_the_table_at_once() {
 }
 
 #[test]
-fn a_rewritten_table_is_planned_anew_and_old_ranges_do_not_count() {
+fn a_rewritten_table_is_replanned_and_old_ranges_are_ignored() {
     let mut harness = Harness::new(&[3]);
     let id = harness.create("a", small(3), 100);
     let (first, second, third) = (
@@ -233,7 +233,7 @@ fn a_rewritten_table_is_planned_anew_and_old_ranges_do_not_count() {
 }
 
 #[test]
-fn a_rewritten_table_with_pages_given_by_hand_fails_with_a_clear_word() {
+fn a_rewritten_table_with_explicit_ranges_fails_with_a_clear_error() {
     let mut harness = Harness::new(&[1]);
     let mut table = plan(1, 100);
     table.wanted = PageSelection::Ranges(vec![PageRange { first: 0, last: 99 }]);
@@ -248,7 +248,7 @@ fn a_rewritten_table_with_pages_given_by_hand_fails_with_a_clear_word() {
 }
 
 #[test]
-fn an_errand_that_fails_is_tried_again_later() {
+fn a_failed_effect_is_retried_with_backoff() {
     let mut harness = Harness::new(&[1]);
     harness.create("a", small(1), 100);
     let range = harness.pull("a").unwrap();
@@ -266,7 +266,7 @@ fn an_errand_that_fails_is_tried_again_later() {
 }
 
 #[test]
-fn an_errand_about_a_dump_that_is_over_is_forgotten() {
+fn an_effect_of_a_cancelled_dump_is_dropped() {
     let mut harness = Harness::new(&[1]);
     let id = harness.create("a", small(1), 100);
     let range = harness.pull("a").unwrap();
@@ -276,7 +276,7 @@ fn an_errand_about_a_dump_that_is_over_is_forgotten() {
 }
 
 #[test]
-fn what_could_not_be_recorded_is_handed_out_again() {
+fn a_range_that_could_not_be_recorded_is_reassigned() {
     let mut harness = Harness::new(&[1]);
     let id = harness.create("a", small(1), 0);
     let range = harness.pull("a").unwrap();
@@ -296,7 +296,7 @@ fn what_could_not_be_recorded_is_handed_out_again() {
 }
 
 #[test]
-fn a_range_rather_goes_to_another_replica_than_the_one_that_failed_with_it() {
+fn a_failed_range_is_retried_on_another_replica_if_possible() {
     let mut harness = Harness::new(&[1, 1]);
     harness.create("a", small(1), 0);
     let first = harness.pull("a").unwrap();

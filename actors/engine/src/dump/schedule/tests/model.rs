@@ -314,7 +314,7 @@ proptest! {
     #![proptest_config(ProptestConfig::with_cases(300))]
 
     #[test]
-    fn whatever_happens_every_page_is_finished_once_or_its_table_failed(
+    fn every_page_finishes_once_or_its_table_fails_for_any_event_order(
         sizes in proptest::collection::vec((0_u32..60, 0_u32..60), 1..4),
         events in proptest::collection::vec(event(), 0..200),
     ) {

@@ -21,7 +21,7 @@ fn a_cool_down_follows_each_range() {
 }
 
 #[test]
-fn the_cool_down_of_a_subscription_holds_for_its_dumps_until_it_is_taken_away() {
+fn a_subscription_cool_down_applies_to_its_dumps_until_cleared() {
     let mut harness = Harness::new(&[4]);
     harness.create("a", small(1), 100);
     harness.create("b", small(1), 100);
@@ -71,7 +71,7 @@ fn ranges_that_are_done_fast_are_followed_by_larger_ones() {
 }
 
 #[test]
-fn a_rate_is_kept_on_average() {
+fn the_rate_limit_holds_on_average() {
     let mut harness = Harness::new(&[4]);
     let options = DumpOptions {
         rate_bytes_per_second: Some(100_000),
@@ -152,7 +152,7 @@ fn important() -> DumpOptions {
 }
 
 #[test]
-fn a_more_important_dump_gets_the_next_free_replica_and_who_left_reserves_none() {
+fn a_higher_priority_dump_reserves_the_next_free_replica_unless_its_consumer_left() {
     let mut harness = Harness::new(&[1]);
     harness.create("a", small(1), 100);
     let best = harness.create("b", important(), 100);
@@ -169,7 +169,7 @@ fn a_more_important_dump_gets_the_next_free_replica_and_who_left_reserves_none()
 }
 
 #[test]
-fn a_reservation_ends_by_itself() {
+fn a_reservation_expires() {
     let mut harness = Harness::new(&[1]);
     harness.create("a", small(1), 100);
     harness.create("b", important(), 100);
@@ -182,7 +182,7 @@ fn a_reservation_ends_by_itself() {
 }
 
 #[test]
-fn with_nothing_to_wait_for_there_is_no_next_moment() {
+fn an_idle_schedule_has_no_wakeup_time() {
     let mut harness = Harness::new(&[1]);
     assert_eq!(harness.next_due(), None);
     let id = harness.create("a", small(1), 0);
@@ -242,7 +242,7 @@ fn all_dumps_together_stay_under_the_rate_of_their_replica() {
 }
 
 #[test]
-fn a_replica_that_gives_little_has_small_ranges_and_others_do_not() {
+fn only_a_replica_with_a_low_rate_limit_gets_small_ranges() {
     let mut harness = Harness::new(&[4, 4]);
     harness.set_rate("r1", Some(200_000));
     let options = DumpOptions {
@@ -264,7 +264,7 @@ fn a_replica_that_gives_little_has_small_ranges_and_others_do_not() {
 }
 
 #[test]
-fn what_was_not_read_is_not_paid_for() {
+fn unread_bytes_are_not_charged_to_the_rate_limit() {
     let mut harness = Harness::new(&[1]);
     harness.create("a", small(1), 20_000);
     harness.set_rate("r1", Some(1_000));
@@ -303,7 +303,7 @@ fn what_was_not_read_is_not_paid_for() {
 }
 
 #[test]
-fn a_dump_whose_consumer_is_away_has_no_part_of_the_rate() {
+fn a_dump_without_a_connected_consumer_gets_no_share_of_the_rate() {
     let mut harness = Harness::new(&[4]);
     harness.set_rate("r1", Some(1_000_000));
     harness.create("a", small(1), 20_000);
@@ -313,7 +313,7 @@ fn a_dump_whose_consumer_is_away_has_no_part_of_the_rate() {
 }
 
 #[test]
-fn ranges_that_are_read_at_once_are_smaller() {
+fn higher_parallelism_makes_ranges_smaller() {
     for (parallel, expected) in [(1, 4_096), (2, 4_096), (4, 2_048), (8, 1_024), (64, 1_024)] {
         let mut harness = Harness::new(&[64]);
         let options = DumpOptions {

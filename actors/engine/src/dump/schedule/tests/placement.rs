@@ -37,7 +37,7 @@ impl Harness {
 }
 
 #[test]
-fn every_node_takes_its_part_and_equal_ones_take_turns() {
+fn ranges_are_spread_round_robin_over_equal_nodes() {
     let mut harness = Harness::of_nodes(&[6], 8);
     harness.others(&[("n2", reach(8, &["r1"])), ("n3", reach(8, &["r1"]))]);
     harness.create("a", small(9), 1_000);
@@ -65,7 +65,7 @@ fn nodes_for(harness: &mut Harness, asking: &[&str]) -> Vec<String> {
 }
 
 #[test]
-fn a_node_reads_for_its_own_sessions_but_not_much_more_than_another() {
+fn the_node_of_the_session_is_preferred_up_to_a_load_bias() {
     let mut harness = Harness::of_nodes(&[64], 8);
     harness.others(&[("n2", reach(8, &["r1"])), ("n3", reach(8, &["r1"]))]);
     harness.create("a", small(64), 1_000);
@@ -83,7 +83,7 @@ fn a_node_reads_for_its_own_sessions_but_not_much_more_than_another() {
 }
 
 #[test]
-fn an_asking_node_that_cannot_read_a_range_does_not() {
+fn a_requesting_node_without_capacity_or_access_is_not_assigned_the_range() {
     let mut harness = Harness::of_nodes(&[64], 1);
     let others = [("n2", reach(8, &["r1"])), ("n3", reach(8, &["x"]))];
     harness.others(&others);
@@ -104,7 +104,7 @@ fn an_asking_node_that_cannot_read_a_range_does_not() {
 }
 
 #[test]
-fn who_has_more_room_reads_more_and_nobody_more_than_it_may() {
+fn nodes_are_assigned_ranges_up_to_their_capacity() {
     let mut harness = Harness::of_nodes(&[64], 2);
     harness.others(&[("n2", reach(8, &["r1"])), ("n3", reach(0, &["r1"]))]);
     harness.create("a", small(64), 1_000);
@@ -116,7 +116,7 @@ fn who_has_more_room_reads_more_and_nobody_more_than_it_may() {
 }
 
 #[test]
-fn a_replica_is_read_by_all_nodes_together_no_more_than_it_may() {
+fn the_range_limit_of_a_replica_applies_across_all_nodes() {
     let mut harness = Harness::of_nodes(&[3], 8);
     harness.others(&[("n2", reach(8, &["r1"])), ("n3", reach(8, &["r1"]))]);
     harness.create("a", small(9), 1_000);
@@ -125,7 +125,7 @@ fn a_replica_is_read_by_all_nodes_together_no_more_than_it_may() {
 }
 
 #[test]
-fn a_node_reads_only_from_what_it_reaches() {
+fn a_node_reads_only_from_replicas_it_can_reach() {
     let mut harness = Harness::of_nodes(&[2, 2], 8);
     harness.others(&[("n2", reach(8, &["r2"])), ("n3", reach(8, &["x"]))]);
     let unreachable = ReplicaHealth::Unusable {
@@ -158,7 +158,7 @@ fn a_new_node_takes_the_next_range() {
 }
 
 #[test]
-fn a_lost_node_costs_its_ranges_at_once_and_no_other() {
+fn losing_a_node_immediately_requeues_only_its_ranges() {
     let mut harness = Harness::of_nodes(&[4], 8);
     let two = [("n2", reach(8, &["r1"])), ("n3", reach(8, &["r1"]))];
     harness.others(&two);
@@ -193,7 +193,7 @@ fn a_lost_node_costs_its_ranges_at_once_and_no_other() {
 }
 
 #[test]
-fn a_range_whose_nodes_are_always_lost_pauses() {
+fn a_range_backs_off_after_repeated_node_losses() {
     let mut harness = Harness::of_nodes(&[4], 8);
     harness.create("a", small(1), 8);
     for _ in 0..=IMMEDIATE_RETRIES_MAX {
@@ -210,7 +210,7 @@ fn a_range_whose_nodes_are_always_lost_pauses() {
 }
 
 #[test]
-fn ranges_read_at_once_share_the_rate_wherever_they_are_read() {
+fn parallel_ranges_share_the_rate_limit_across_nodes() {
     let mut harness = Harness::of_nodes(&[4], 8);
     harness.others(&[("n2", reach(8, &["r1"]))]);
     let options = DumpOptions {
@@ -227,7 +227,7 @@ fn ranges_read_at_once_share_the_rate_wherever_they_are_read() {
 }
 
 #[test]
-fn what_another_controller_has_recorded_is_not_handed_out() {
+fn ranges_recorded_by_another_controller_are_not_reassigned() {
     let mut harness = Harness::of_nodes(&[4], 8);
     let id = harness.create("a", small(4), 32);
     let mut old = Schedule::on("n2", 8, 0);
@@ -247,7 +247,7 @@ fn what_another_controller_has_recorded_is_not_handed_out() {
 }
 
 #[test]
-fn people_are_told_who_reads_what() {
+fn status_reports_which_node_reads_each_range() {
     let mut harness = Harness::of_nodes(&[4], 8);
     harness.others(&[("n2", reach(8, &["r1"]))]);
     let id = harness.create("a", small(2), 1_000);

@@ -4,7 +4,7 @@ use super::*;
 use crate::dump::{SweepStatus, WaitReason};
 
 #[test]
-fn progress_rate_and_remaining_time_are_told() {
+fn status_reports_progress_rate_and_remaining_time() {
     let mut harness = Harness::new(&[2]);
     let id = harness.create("a", small(2), 100);
     for _ in 0..4 {
@@ -36,7 +36,7 @@ fn progress_rate_and_remaining_time_are_told() {
 }
 
 #[test]
-fn what_a_dump_waits_for_is_told() {
+fn status_reports_the_wait_reason() {
     let mut harness = Harness::new(&[1]);
     let id = harness.create("a", cooling(9), 16);
     assert_eq!(harness.status(id).waits_for, Some(WaitReason::Consumer));
@@ -79,7 +79,7 @@ fn what_a_dump_waits_for_is_told() {
 }
 
 #[test]
-fn ranges_that_wait_for_their_next_try_are_told_with_their_reason() {
+fn status_reports_ranges_awaiting_retry_with_their_reason() {
     let mut harness = Harness::new(&[4]);
     let id = harness.create("a", small(4), 100);
     for reason in ["row 7 is bad", "row 9 is bad"] {
@@ -95,7 +95,7 @@ fn ranges_that_wait_for_their_next_try_are_told_with_their_reason() {
 }
 
 #[test]
-fn a_dump_that_is_over_is_told_from_the_state_alone() {
+fn the_status_of_a_finished_dump_comes_from_the_cluster_state() {
     let mut harness = Harness::new(&[1]);
     let id = harness.create("a", small(1), 16);
     harness.drain("a");
@@ -108,7 +108,7 @@ fn a_dump_that_is_over_is_told_from_the_state_alone() {
 }
 
 #[test]
-fn replicas_are_told_with_their_load() {
+fn status_reports_the_load_of_each_replica() {
     let mut harness = Harness::new(&[2, 1]);
     harness.create("a", small(3), 100);
     harness.pull("a").unwrap();
@@ -121,7 +121,7 @@ fn replicas_are_told_with_their_load() {
 }
 
 #[test]
-fn a_failed_table_says_why() {
+fn status_reports_why_a_table_failed() {
     let mut harness = Harness::new(&[1]);
     let id = harness.create("a", small(1), 16);
     let failure = TableFailure {

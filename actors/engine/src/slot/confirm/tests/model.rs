@@ -224,7 +224,7 @@ proptest! {
     /// If another client advances the slot past an entry that a consumer needs, the result is
     /// always a gap.
     #[test]
-    fn a_slot_that_was_moved_is_never_passed_in_silence(
+    fn an_externally_advanced_slot_never_loses_changes_silently(
         events in prop::collection::vec(event(), 0..40),
         node in 0_usize..2,
         moved in 1_u64..100,
