@@ -112,8 +112,8 @@ fn check_holders(name: &AgentName, slot: &str, holders: &[SlotHolder]) -> Result
 }
 
 /// Fails if another installation has taken over the slot.
-pub(super) fn check_mark(spec: &AgentSpec, look: &SourceProbe) -> Result<(), AgentError> {
-    let comment = look.publication_comment.as_deref();
+pub(super) fn check_mark(spec: &AgentSpec, probe: &SourceProbe) -> Result<(), AgentError> {
+    let comment = probe.publication_comment.as_deref();
     let Some(other) = SlotMark::other_owner(comment, spec.cluster, &spec.slot) else {
         return Ok(());
     };
@@ -124,9 +124,9 @@ pub(super) fn check_mark(spec: &AgentSpec, look: &SourceProbe) -> Result<(), Age
 
 /// Writes this installation's ownership mark if there is none, as with sources added by earlier
 /// versions. A failure is only logged.
-pub(super) async fn mark(parts: &PipelineParts, look: &SourceProbe, connection: &mut Connection) {
+pub(super) async fn mark(parts: &PipelineParts, probe: &SourceProbe, connection: &mut Connection) {
     let spec = &parts.spec;
-    if look.publication_comment.is_some() || !parts.host.owns_publication() {
+    if probe.publication_comment.is_some() || !parts.host.owns_publication() {
         return;
     }
     let mark = SlotMark {

@@ -38,25 +38,25 @@ struct Logged {
 pub(super) async fn identify(
     config: &Config,
     known: Option<&Server>,
-    look: &SourceProbe,
+    probe: &SourceProbe,
 ) -> Result<Server, AgentError> {
     let is_same = |known: &&Server| {
-        known.system_identifier == look.system_identifier && known.timeline == look.timeline
+        known.system_identifier == probe.system_identifier && known.timeline == probe.timeline
     };
     // Two standbys may have been promoted to the same timeline at different LSNs. The later check
     // of the change log's last transaction distinguishes them.
     if let Some(known) = known.filter(is_same) {
         return Ok(known.clone());
     }
-    let switches = if look.timeline <= 1 {
+    let switches = if probe.timeline <= 1 {
         Vec::new()
     } else {
         let mut connection = Connection::connect(config, Replication::Database).await?;
-        switches(&mut connection, look.timeline).await?
+        switches(&mut connection, probe.timeline).await?
     };
     Ok(Server {
-        system_identifier: look.system_identifier,
-        timeline: look.timeline,
+        system_identifier: probe.system_identifier,
+        timeline: probe.timeline,
         switches,
     })
 }
@@ -74,7 +74,7 @@ impl Comparison<'_> {
     pub(super) async fn find_restored(
         &self,
         tail: &Tail,
-        look: &SourceProbe,
+        probe: &SourceProbe,
     ) -> Result<Option<Lsn>, AgentError> {
         let history = self.history;
         let last = tail.last.unwrap_or_default().lsn;
@@ -82,8 +82,8 @@ impl Comparison<'_> {
         if tail.last.is_none() || is_undone {
             return Ok(None);
         }
-        let is_short = look.flush_lsn < history.lsn(tail.resume_lsn);
-        let slot = look.slot.as_ref();
+        let is_short = probe.flush_lsn < history.lsn(tail.resume_lsn);
+        let slot = probe.slot.as_ref();
         let confirmed = slot.and_then(|slot| slot.confirmed_flush_lsn);
         let is_confirmed = confirmed.is_some_and(|confirmed| last.on_server() < confirmed);
         let after_last = Lsn(last.on_server().0 + 1);
@@ -102,7 +102,7 @@ impl Comparison<'_> {
             }
             // The transaction cannot be checked, so changes are read again from the slot's
             // position.
-            None => Ok(is_short.then_some(confirmed.unwrap_or(look.flush_lsn))),
+            None => Ok(is_short.then_some(confirmed.unwrap_or(probe.flush_lsn))),
         }
     }
 

@@ -122,11 +122,11 @@ impl ServerProbe {
             .checked_sub(FRESH_FOR)
             .map_or(since, |at| since.max(at));
         let mut last = self.last.lock().await;
-        if let Some(look) = last.as_ref().filter(|look| look.began >= since) {
-            return look.result.clone();
+        if let Some(probe) = last.as_ref().filter(|probe| probe.began >= since) {
+            return probe.result.clone();
         }
         let started = Instant::now();
-        let mut tables = last.as_ref().and_then(|look| look.tables.clone());
+        let mut tables = last.as_ref().and_then(|probe| probe.tables.clone());
         let found =
             match tokio::time::timeout(PROBE_TIMEOUT, probe_server(config, &mut tables)).await {
                 Ok(Ok(found)) => Some(Arc::new(found)),

@@ -11,11 +11,11 @@ use crate::postgres::{
 /// Returns the slot's confirmed position, or the reason that its changes are lost.
 pub(super) fn find_position(
     spec: &AgentSpec,
-    look: &SourceProbe,
+    probe: &SourceProbe,
     database: &str,
     is_new: bool,
 ) -> Result<Result<Lsn, Lost>, AgentError> {
-    match &look.slot {
+    match &probe.slot {
         Some(slot) => check_slot(&spec.slot, slot, database),
         None if is_new => {
             let what = format!("slot \"{}\" does not exist", spec.slot);

@@ -146,21 +146,21 @@ impl TakeOver<'_> {
             parts.host.record_gap(declared.to_state()).await?;
         }
         failpoint::reach("log-opened");
-        let mut look = self.probe().await?;
-        free_slot::check_mark(spec, &look)?;
-        if !catalog::can_decode(self.connection.server_version(), &look.wal_level) {
-            let what = format!("wal_level is {}, not logical", look.wal_level);
+        let mut probe = self.probe().await?;
+        free_slot::check_mark(spec, &probe)?;
+        if !catalog::can_decode(self.connection.server_version(), &probe.wal_level) {
+            let what = format!("wal_level is {}, not logical", probe.wal_level);
             return Err(PgError::check(&codes::WAL_LEVEL, what).into());
         }
-        let is_other_server = self.follow_history(&mut look).await?;
-        if look.slot.is_none() && self.is_promoted {
-            look.slot = self.replace_slot().await?;
+        let is_other_server = self.follow_history(&mut probe).await?;
+        if probe.slot.is_none() && self.is_promoted {
+            probe.slot = self.replace_slot().await?;
         }
         // An empty change log alone does not prove that the source is new, because its directory
         // may have been lost.
         let is_known = self.attested.is_some() || self.publication.is_some();
         let is_new = tail.origin() == Origin::default() && !is_known;
-        let publication_oid = match look.publication_oid {
+        let publication_oid = match probe.publication_oid {
             Some(oid) => oid,
             None if is_new => {
                 let what = format!("publication \"{}\" does not exist", spec.publication);
@@ -171,7 +171,7 @@ impl TakeOver<'_> {
             }
         };
         let found = SlotFindings {
-            position: find_position(spec, &look, self.config.database(), is_new)?,
+            position: find_position(spec, &probe, self.config.database(), is_new)?,
             declared,
             pending_loss: if is_other_server {
                 Some(Lost::other_server())
@@ -188,7 +188,7 @@ impl TakeOver<'_> {
         // Commit the publication only after any gap for a replaced publication is handled.
         // Otherwise a crash in between would skip that gap silently.
         let is_publication_saved = self.save_publication(publication_oid).await?;
-        free_slot::mark(parts, &look, &mut self.connection).await;
+        free_slot::mark(parts, &probe, &mut self.connection).await;
         // An acceptance covers only one gap.
         let is_accepted = &self.parts.decision.is_accepted;
         is_accepted.store(false, Ordering::SeqCst);
@@ -197,13 +197,13 @@ impl TakeOver<'_> {
             resume_lsn,
             confirmed_lsn,
             attested_lsn: self.attested.unwrap_or_default().resume_lsn,
-            server_end_lsn: look.flush_lsn,
+            server_end_lsn: probe.flush_lsn,
             publication_oid,
             is_publication_saved,
             history: self.history.unwrap_or_default(),
             is_history_saved: self.is_history_saved,
-            plugin: look.slot.and_then(|slot| slot.known_plugin()),
-            standbys: look.standbys,
+            plugin: probe.slot.and_then(|slot| slot.known_plugin()),
+            standbys: probe.standbys,
             is_new,
             walsender: walsender.ok(),
         })
@@ -215,16 +215,16 @@ impl TakeOver<'_> {
         let spec = &self.parts.spec;
         let connection = &mut self.connection;
         let (slot, publication) = (&spec.slot, &spec.publication);
-        let mut look = catalog::probe_source(connection, slot, publication).await?;
-        let holders = std::mem::take(&mut look.holders);
+        let mut probe = catalog::probe_source(connection, slot, publication).await?;
+        let holders = std::mem::take(&mut probe.holders);
         self.log_step("checked the slot");
         let name = &self.parts.name;
         let connection = &mut self.connection;
         if free_slot::free_from(connection, name, slot, holders).await? {
-            look.slot = catalog::slot(connection, slot).await?;
+            probe.slot = catalog::slot(connection, slot).await?;
         }
         self.log_step("no other session holds the slot");
-        Ok(look)
+        Ok(probe)
     }
 
     /// Creates the slot on a promoted server that lacks it. Before PostgreSQL 17, a standby has no
@@ -455,12 +455,12 @@ impl TakeOver<'_> {
     /// is read. The decoder declares them to consumers where that history begins.
     ///
     /// Returns whether the server is a different system that an operator has accepted.
-    async fn follow_history(&mut self, look: &mut SourceProbe) -> Result<bool, AgentError> {
+    async fn follow_history(&mut self, probe: &mut SourceProbe) -> Result<bool, AgentError> {
         // Use the suspicion only once. If it were kept, it would wrongly invalidate a later
         // history.
         let suspected = self.parts.suspected.swap(0, Ordering::SeqCst);
         let server = self.history.as_ref().map(|history| &history.server);
-        let found = identify(self.config, server, look).await?;
+        let found = identify(self.config, server, probe).await?;
         let known = self.history.clone();
         let mut history = known.clone().unwrap_or_else(|| History {
             server: found.clone(),
@@ -476,7 +476,7 @@ impl TakeOver<'_> {
                     config: self.config,
                     history: &history,
                 };
-                (comparison.find_restored(&self.tail, look).await?, false)
+                (comparison.find_restored(&self.tail, probe).await?, false)
             }
             HistoryMatch::Diverged(at) => (Some(at), false),
             HistoryMatch::Older(at) => {
@@ -519,8 +519,8 @@ impl TakeOver<'_> {
         if known.as_ref() != Some(&history) {
             self.save_history(&history, left.is_some()).await?;
         }
-        look.flush_lsn = history.position_of_end(look.flush_lsn);
-        if let Some(slot) = &mut look.slot {
+        probe.flush_lsn = history.position_of_end(probe.flush_lsn);
+        if let Some(slot) = &mut probe.slot {
             let confirmed = slot.confirmed_flush_lsn;
             slot.confirmed_flush_lsn = confirmed.map(|lsn| history.position_of_end(lsn));
         }

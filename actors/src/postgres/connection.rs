@@ -102,8 +102,8 @@ impl Connection {
     /// Makes the server end this session soon after the client disconnects, even during a long
     /// statement that produces no output. This releases the session's resources.
     pub async fn enable_disconnect_check(&mut self) -> Result<(), PgError> {
-        let look = format!("SET client_connection_check_interval = '{CLIENT_CHECK_INTERVAL}'");
-        match self.query(&look).await {
+        let probe = format!("SET client_connection_check_interval = '{CLIENT_CHECK_INTERVAL}'");
+        match self.query(&probe).await {
             // Servers on platforms that cannot detect a disconnect reject this setting.
             Ok(_) | Err(PgError::Server(_)) => Ok(()),
             Err(error) => Err(error),

@@ -165,7 +165,7 @@ impl Logs {
             return Ok(());
         }
         let slot = self.locks_for(source);
-        let _judging = slot.lifecycle.lock().await;
+        let _lifecycle = slot.lifecycle.lock().await;
         if self.is_usable(source) && self.is_at(source, place) {
             return Ok(());
         }
@@ -187,7 +187,7 @@ impl Logs {
             LogBackend::Pulsar(topic) | LogBackend::Followed(topic) => topic,
             LogBackend::Embedded => {
                 let slot = self.locks_for(source);
-                let _judging = slot.lifecycle.lock().await;
+                let _lifecycle = slot.lifecycle.lock().await;
                 return self.open_files(source).await.map(OpenedLog::Embedded);
             }
         };
@@ -282,7 +282,7 @@ impl Logs {
         is_former: impl Fn(Epoch) -> bool,
     ) -> Result<(), LogError> {
         let slot = self.locks_for(source);
-        let _judging = slot.lifecycle.lock().await;
+        let _lifecycle = slot.lifecycle.lock().await;
         if !self.is_at(source, &LogBackend::Embedded) {
             self.close_one(source).await;
         }
@@ -306,7 +306,7 @@ impl Logs {
         is_former: impl Fn(Epoch) -> bool,
     ) -> Result<bool, LogError> {
         let slot = self.locks_for(source);
-        let _judging = slot.lifecycle.lock().await;
+        let _lifecycle = slot.lifecycle.lock().await;
         let is_topic = |open: &OpenedLog| open.topic().is_some();
         if self.lock().get(source).is_some_and(is_topic) {
             return Ok(false);
@@ -344,7 +344,7 @@ impl Logs {
             earliest: Checkpoint::new(Lsn(u64::MAX), u32::MAX),
         };
         let slot = self.locks_for(source);
-        let _judging = slot.lifecycle.lock().await;
+        let _lifecycle = slot.lifecycle.lock().await;
         if self.get(source).is_none() && !self.directory.join(source).exists() {
             return Err(nothing());
         }
@@ -401,7 +401,7 @@ impl Logs {
         }
         for (source, log) in gone {
             let slot = self.locks_for(&source);
-            let _judging = slot.lifecycle.lock().await;
+            let _lifecycle = slot.lifecycle.lock().await;
             match log.release_topic().await {
                 Ok(()) => {
                     tracing::info!(source, "released the topic of a removed source");
@@ -424,7 +424,7 @@ impl Logs {
         let mut is_done = true;
         for source in open.iter().filter(|source| unwanted(source)) {
             let slot = self.locks_for(source);
-            let _judging = slot.lifecycle.lock().await;
+            let _lifecycle = slot.lifecycle.lock().await;
             let is_unused = self.lock().get(source).is_none_or(OpenedLog::is_unused);
             // Check `unwanted` again, because the answer may have changed while waiting for the
             // lock.

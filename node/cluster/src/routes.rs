@@ -118,7 +118,7 @@ impl RouteTracker {
     async fn run(mut self) {
         loop {
             let route = self.route();
-            let lives = match &route {
+            let liveness = match &route {
                 Route::Local { epoch } => self.serve_local(&route, *epoch).await,
                 Route::Remote {
                     node,
@@ -134,7 +134,7 @@ impl RouteTracker {
                     self.route_changed(&route).await
                 }
             };
-            if !lives {
+            if !liveness {
                 return;
             }
         }

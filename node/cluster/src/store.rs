@@ -137,7 +137,7 @@ impl Store {
         let file = RetryingBackend::new(backend, space.clone());
         let opened = without_panic(|| {
             let database = open_checked(file, &path)?;
-            let agreed = format::read_or_create(&database, &path)?;
+            let committed = format::read_or_create(&database, &path)?;
             let written = meta::writes(&database)?;
             if written < promised {
                 let what = format!(
@@ -147,18 +147,18 @@ impl Store {
                 return Err(StoreError::Damaged { what });
             }
             attested.attest(written);
-            Ok((database, agreed))
+            Ok((database, committed))
         });
-        let (database, agreed) = opened.map_err(|error| error.in_file(&path))?;
-        let state_bytes = state_rows::encode_base(&agreed.state)?.len();
-        let (state, _) = watch::channel(Arc::clone(&agreed.state));
-        let (routes, _) = watch::channel(Arc::clone(&agreed.state));
+        let (database, committed) = opened.map_err(|error| error.in_file(&path))?;
+        let state_bytes = state_rows::encode_base(&committed.state)?.len();
+        let (state, _) = watch::channel(Arc::clone(&committed.state));
+        let (routes, _) = watch::channel(Arc::clone(&committed.state));
         let (failure, _) = watch::channel(None);
         let store = Self {
             inner: Arc::new(Inner {
                 database,
                 directory: directory.to_owned(),
-                replicated: Mutex::new(agreed),
+                replicated: Mutex::new(committed),
                 state,
                 routes,
                 cursor_moves: watch::Sender::default(),

@@ -50,22 +50,22 @@ async fn a_consumer_that_reconnects_during_owner_shutdown_is_served_promptly() -
     let (mut cluster, ..) = captured("").await?;
     let writer = Numbers::start(&cluster.server.url("postgres"));
     for round in 0..ROUNDS {
-        let home = round % 3;
-        let next = (home + 1 + round / 3) % 3;
+        let owner = round % 3;
+        let next = (owner + 1 + round / 3) % 3;
         cluster
             .node(next)
             .run("cluster health --until healthy")
             .await?;
         if round % 2 == 0 {
-            cluster.move_source(next, home).await?;
+            cluster.move_source(next, owner).await?;
         }
         let uri = format!("shop/c{round}");
-        let mut consumer = cluster.node(home).capture(&uri, &[]).await?;
+        let mut consumer = cluster.node(owner).capture(&uri, &[]).await?;
         cluster.node(next).until_joined(&uri).await?;
         let acked = id(&consumer.take().await?);
         let mut rows = writer.written();
         let later = *rows.borrow() + ROWS_LATER * i64::try_from(round)?;
-        let [home, next] = cluster.nodes.get_disjoint_mut([home, next])?;
+        let [owner, next] = cluster.nodes.get_disjoint_mut([owner, next])?;
         let reopened = async {
             // In even rounds the consumer stays until the node closes the session. In odd rounds it
             // leaves earlier.
@@ -81,9 +81,9 @@ async fn a_consumer_that_reconnects_during_owner_shutdown_is_served_promptly() -
             assert!(is_next, "a hole after {last}: {first}");
             anyhow::Ok(())
         };
-        let (log, ()) = tokio::try_join!(home.stop(), reopened)?;
+        let (log, ()) = tokio::try_join!(owner.stop(), reopened)?;
         assert!(log.contains("\"stopped\""), "{log}");
-        home.start_again().await?;
+        owner.start_again().await?;
     }
     writer.stop().await?;
     Ok(())

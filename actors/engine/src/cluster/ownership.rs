@@ -58,16 +58,16 @@ impl State {
         if self.nodes.keys().all(|node| node == me) {
             return SubscriptionOwner::SingleNode;
         }
-        let home = self
+        let owner = self
             .subscription_owners
             .get(id)
-            .and_then(|home| self.nodes.get(home));
-        match home {
+            .and_then(|owner| self.nodes.get(owner));
+        match owner {
             None => SubscriptionOwner::Unclaimed,
-            Some(home) if home.name == me => SubscriptionOwner::Local,
-            Some(home) => SubscriptionOwner::Remote {
-                node: home.name.clone(),
-                address: home.address.clone(),
+            Some(owner) if owner.name == me => SubscriptionOwner::Local,
+            Some(owner) => SubscriptionOwner::Remote {
+                node: owner.name.clone(),
+                address: owner.address.clone(),
             },
         }
     }

@@ -78,8 +78,8 @@ impl VersionRange {
     /// range. A new node does not know the committed version yet, and a lagging node may know only
     /// an older one.
     #[must_use]
-    pub fn wire_version(self, agreed: u32) -> u32 {
-        agreed.clamp(self.oldest, self.newest.max(self.oldest))
+    pub fn wire_version(self, replicated: u32) -> u32 {
+        replicated.clamp(self.oldest, self.newest.max(self.oldest))
     }
 }
 
@@ -98,8 +98,8 @@ impl fmt::Display for VersionRange {
 /// a node that did not respond. Such a node blocks the upgrade, because it may come back with the
 /// older binary.
 #[must_use]
-pub fn next_protocol(agreed: u32, nodes: &BTreeMap<u64, Option<VersionRange>>) -> Option<u32> {
-    let next = agreed + 1;
+pub fn next_protocol(replicated: u32, nodes: &BTreeMap<u64, Option<VersionRange>>) -> Option<u32> {
+    let next = replicated + 1;
     let speaks =
         |versions: &Option<VersionRange>| versions.is_some_and(|versions| versions.contains(next));
     (!nodes.is_empty() && nodes.values().all(speaks)).then_some(next)
@@ -158,7 +158,7 @@ mod tests {
     fn the_wire_version_is_the_cluster_version_clamped_to_the_supported_range() {
         let ours = versions(2, 3);
         assert_eq!(
-            [1, 2, 3, 4].map(|agreed| ours.wire_version(agreed)),
+            [1, 2, 3, 4].map(|replicated| ours.wire_version(replicated)),
             [2, 2, 3, 3]
         );
         // An older binary reports only one version.
@@ -177,13 +177,13 @@ mod tests {
     proptest! {
         #[test]
         fn the_protocol_is_raised_only_to_a_version_all_nodes_support(
-            agreed in 1..6_u32,
+            replicated in 1..6_u32,
             nodes in proptest::collection::btree_map(1..9_u64, any_versions(), 0..5),
         ) {
             let all = |version| nodes.values().all(|it| it.is_some_and(|it| it.contains(version)));
-            match next_protocol(agreed, &nodes) {
-                Some(next) => prop_assert!(next == agreed + 1 && all(next)),
-                None => prop_assert!(nodes.is_empty() || !all(agreed + 1)),
+            match next_protocol(replicated, &nodes) {
+                Some(next) => prop_assert!(next == replicated + 1 && all(next)),
+                None => prop_assert!(nodes.is_empty() || !all(replicated + 1)),
             }
         }
     }

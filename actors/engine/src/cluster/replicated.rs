@@ -63,10 +63,10 @@ pub struct StateDelta {
 impl ReplicatedState {
     /// Applies an entry. A duplicate request changes nothing and returns the original response.
     pub fn apply(&mut self, request: Request) -> (Outcome, StateDelta) {
-        let mut touched = StateDelta::default();
+        let mut delta = StateDelta::default();
         let Request { id, proposal } = request;
         if let Some(response) = self.responses.find(id) {
-            return (Ok(response), touched);
+            return (Ok(response), delta);
         }
         let response = match proposal {
             Proposal::State(command) => {
@@ -78,40 +78,40 @@ impl ReplicatedState {
                 let mut state = State::clone(&self.state);
                 let response = match state.apply(command) {
                     Ok(response) => response,
-                    Err(rejection) => return (Err(rejection), touched),
+                    Err(rejection) => return (Err(rejection), delta),
                 };
                 let is_reached = done.is_some_and(|(stream, at)| state.record_reached(&stream, at));
                 if response != CommandResponse::Unchanged || is_reached {
-                    touched.state = true;
+                    delta.state = true;
                     self.state = Arc::new(state);
                     if let Some(stream) = stream {
-                        touched.removed = self.cursors.remove_stream(&stream);
+                        delta.removed = self.cursors.remove_stream(&stream);
                     }
                     if let Some(id) = follower {
                         self.cursors.apply(CursorCommand::Remove(id.clone()));
-                        touched.removed.push(id);
+                        delta.removed.push(id);
                     }
                 }
                 response
             }
             Proposal::Cursors(mut command) => {
                 self.retain_valid(&mut command);
-                touched.state = self.record_reached(&command);
+                delta.state = self.record_reached(&command);
                 let ids = subscription_ids(&command);
                 self.cursors.apply(command);
                 for id in ids {
                     match self.cursors.get(&id) {
-                        Some(cursor) => touched.saved.push((id, Arc::clone(cursor))),
-                        None => touched.removed.push(id),
+                        Some(cursor) => delta.saved.push((id, Arc::clone(cursor))),
+                        None => delta.removed.push(id),
                     }
                 }
                 CommandResponse::Done
             }
         };
         let (place, forgotten) = self.responses.record(id, response);
-        touched.cached_response = Some((place, id, response));
-        touched.evicted_response = forgotten;
-        (Ok(response), touched)
+        delta.cached_response = Some((place, id, response));
+        delta.evicted_response = forgotten;
+        (Ok(response), delta)
     }
 }
 

@@ -169,14 +169,14 @@ impl Ledger {
 
     /// Registers a session.
     pub fn join(&mut self, session: SessionId, limits: SessionLimits) {
-        let books = InFlightState {
+        let in_flight = InFlightState {
             limits,
             unacked: 0,
             bytes: 0,
             held: BTreeMap::new(),
             hint: 0,
         };
-        self.sessions.insert(session, books);
+        self.sessions.insert(session, in_flight);
     }
 
     /// Returns whether the session may receive messages. In shared mode every session may. In
@@ -195,9 +195,12 @@ impl Ledger {
                 messages: 0,
                 bytes: 0,
             },
-            |books| Capacity {
-                messages: books.limits.unacked_max.saturating_sub(books.unacked),
-                bytes: bytes_max.saturating_sub(books.bytes),
+            |in_flight| Capacity {
+                messages: in_flight
+                    .limits
+                    .unacked_max
+                    .saturating_sub(in_flight.unacked),
+                bytes: bytes_max.saturating_sub(in_flight.bytes),
             },
         )
     }
@@ -244,7 +247,9 @@ impl Ledger {
     /// Returns the number of messages that the session has neither acknowledged nor requeued.
     #[must_use]
     pub fn unacked(&self, session: SessionId) -> usize {
-        self.sessions.get(&session).map_or(0, |books| books.unacked)
+        self.sessions
+            .get(&session)
+            .map_or(0, |in_flight| in_flight.unacked)
     }
 
     /// Returns the payload bytes held in memory until they are acknowledged.

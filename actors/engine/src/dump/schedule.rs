@@ -184,10 +184,10 @@ impl Schedule {
 
     /// Records a dump source's health as probed by this node.
     pub fn set_health(&mut self, replica: &str, health: ReplicaHealth) {
-        if let Some(book) = self.replicas.get_mut(replica) {
+        if let Some(entry) = self.replicas.get_mut(replica) {
             let is_ready = matches!(health, ReplicaHealth::Ready { .. });
             self.nodes.set_own(replica, is_ready);
-            book.health = health;
+            entry.health = health;
         }
     }
 
@@ -234,10 +234,10 @@ impl Schedule {
         job.reading += 1;
         let rates = job.rate_share().into_iter().chain(share);
         let mut replica_charged = 0;
-        if let Some(book) = self.replicas.get_mut(&place.replica) {
-            book.reading += 1;
-            book.last_ticket = self.last_ticket;
-            replica_charged = book.rates.begin(share.unwrap_or(0), charged, now);
+        if let Some(entry) = self.replicas.get_mut(&place.replica) {
+            entry.reading += 1;
+            entry.last_ticket = self.last_ticket;
+            replica_charged = entry.rates.begin(share.unwrap_or(0), charged, now);
         }
         self.nodes.set_last_ticket(&place.node, self.last_ticket);
         let dump = Arc::clone(&job.dump);
@@ -308,18 +308,18 @@ impl Schedule {
 
     /// Returns a dump source's cluster-wide health. If this node cannot probe it, it counts as
     /// ready when another node reports that it is.
-    fn health(&self, name: &str, book: &ReplicaState) -> ReplicaHealth {
-        let is_ready = matches!(book.health, ReplicaHealth::Ready { .. });
-        if !is_ready && self.is_ready(name, book) {
+    fn health(&self, name: &str, entry: &ReplicaState) -> ReplicaHealth {
+        let is_ready = matches!(entry.health, ReplicaHealth::Ready { .. });
+        if !is_ready && self.is_ready(name, entry) {
             // Node reports do not include the lag, only that it is within the limit.
             let lag = Duration::ZERO;
             return ReplicaHealth::Ready { lag };
         }
-        book.health.clone()
+        entry.health.clone()
     }
 
-    fn is_ready(&self, name: &str, book: &ReplicaState) -> bool {
-        match book.health {
+    fn is_ready(&self, name: &str, entry: &ReplicaState) -> bool {
+        match entry.health {
             ReplicaHealth::Ready { .. } => true,
             ReplicaHealth::Unknown | ReplicaHealth::Unusable { .. } => {
                 self.nodes.is_reached_elsewhere(name)
@@ -329,18 +329,18 @@ impl Schedule {
     }
 
     /// Returns how many more ranges may be read concurrently from a dump source.
-    fn free_ranges(&self, name: &str, book: &ReplicaState) -> u32 {
-        if self.is_ready(name, book) {
-            book.ranges_max().saturating_sub(book.reading)
+    fn free_ranges(&self, name: &str, entry: &ReplicaState) -> u32 {
+        if self.is_ready(name, entry) {
+            entry.ranges_max().saturating_sub(entry.reading)
         } else {
             0
         }
     }
 
     /// Like `free_ranges`, but also applies the dump source's rate limit at time `now`.
-    fn free_now(&self, name: &str, book: &ReplicaState, now: Duration) -> u32 {
-        let free = self.free_ranges(name, book);
-        match self.share_of(book, now) {
+    fn free_now(&self, name: &str, entry: &ReplicaState, now: Duration) -> u32 {
+        let free = self.free_ranges(name, entry);
+        match self.share_of(entry, now) {
             Share::Unlimited => free,
             Share::Bytes(_, count) => free.min(count),
             Share::Nothing => 0,
@@ -356,11 +356,11 @@ impl Schedule {
         }
     }
 
-    fn share_of(&self, book: &ReplicaState, now: Duration) -> Share {
-        if book.rates.available_at().is_none() {
+    fn share_of(&self, entry: &ReplicaState, now: Duration) -> Share {
+        if entry.rates.available_at().is_none() {
             return Share::Unlimited;
         }
-        let Some(definition) = &book.definition else {
+        let Some(definition) = &entry.definition else {
             return Share::Nothing;
         };
         // Split the rate by the number of ranges that this dump source would serve if every
@@ -372,12 +372,12 @@ impl Schedule {
             sum.saturating_add(job.dump.options.parallel.min(RANGES_OPEN_MAX))
         });
         let books = self.replicas.iter();
-        let ready = books.filter(|(name, book)| book.is_of(source) && self.is_ready(name, book));
+        let ready = books.filter(|(name, entry)| entry.is_of(source) && self.is_ready(name, entry));
         let ready = u32::try_from(ready.count()).unwrap_or(u32::MAX);
         let parts = wanted
             .div_ceil(ready.max(1))
-            .clamp(1, book.ranges_max().max(1));
-        book.rates.share(parts, now)
+            .clamp(1, entry.ranges_max().max(1));
+        entry.rates.share(parts, now)
     }
 
     /// Chooses the dump source and the node for a dump's next range.
@@ -406,20 +406,22 @@ impl Schedule {
         };
         let usable = || {
             let books = self.replicas.iter();
-            books.filter(|(name, book)| {
-                job.has_work_on(book, now) && self.free_now(name, book, now) > 0 && is_reached(name)
+            books.filter(|(name, entry)| {
+                job.has_work_on(entry, now)
+                    && self.free_now(name, entry, now) > 0
+                    && is_reached(name)
             })
         };
         let free: u32 = usable()
-            .map(|(name, book)| self.free_now(name, book, now))
+            .map(|(name, entry)| self.free_now(name, entry, now))
             .sum();
         let before = self.starved_before(job, now);
         if u32::try_from(before).is_ok_and(|before| free <= before) {
             return None;
         }
-        let rank = |(name, book): &(&String, &ReplicaState)| {
+        let rank = |(name, entry): &(&String, &ReplicaState)| {
             let is_avoided = tries.avoid.as_ref() == Some(*name);
-            (is_avoided, book.load(), book.last_ticket)
+            (is_avoided, entry.load(), entry.last_ticket)
         };
         let (replica, _) = usable().min_by_key(rank)?;
         let node = self.choose_node(replica, asking, tries)?;
@@ -467,7 +469,7 @@ impl Schedule {
         };
         let mut books = self.replicas.iter();
         let may_come =
-            books.any(|(name, book)| job.has_work_on(book, now) && self.is_ready(name, book));
+            books.any(|(name, entry)| job.has_work_on(entry, now) && self.is_ready(name, entry));
         if may_come && let Some(job) = self.jobs.get_mut(&id) {
             job.starved_until = Some(now + RESERVATION_TIMEOUT);
         }
@@ -480,7 +482,7 @@ impl Schedule {
         let of_jobs = jobs.flat_map(|job| job.due_times());
         let of_errands = self.effects.iter().map(|order| order.due);
         let of_replicas = self.replicas.values();
-        let of_replicas = of_replicas.filter_map(|book| book.rates.available_at());
+        let of_replicas = of_replicas.filter_map(|entry| entry.rates.available_at());
         let all = of_jobs.chain(of_errands).chain(of_replicas);
         all.filter(|due| *due > now).min()
     }

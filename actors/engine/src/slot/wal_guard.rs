@@ -335,7 +335,7 @@ mod tests {
     #[test]
     fn unset_source_options_fall_back_to_the_node_defaults() {
         let default = budget(1_000 * MIB).guard;
-        let output = WalGuardOptions {
+        let explicit = WalGuardOptions {
             policy: Some(WalPolicy::Spill),
             ..WalGuardOptions::default()
         };
@@ -344,7 +344,7 @@ mod tests {
             ..default
         };
         assert_eq!(WalGuardOptions::default().or(default), Some(default));
-        assert_eq!(output.or(default), Some(spill));
+        assert_eq!(explicit.or(default), Some(spill));
         let none = WalGuardOptions {
             limit_bytes: Some(0),
             ..output

@@ -339,13 +339,13 @@ impl Database {
 
     /// Returns the server's identity and timeline history.
     pub async fn server(&mut self) -> Result<Server, PgError> {
-        let look = catalog::probe_source(&mut self.connection, "", "").await?;
+        let probe = catalog::probe_source(&mut self.connection, "", "").await?;
         // This also verifies that an agent will be able to connect.
         let mut walsender = Connection::connect(&self.config, Replication::Database).await?;
         Ok(Server {
-            system_identifier: look.system_identifier,
-            timeline: look.timeline,
-            switches: match look.timeline {
+            system_identifier: probe.system_identifier,
+            timeline: probe.timeline,
+            switches: match probe.timeline {
                 0 | 1 => Vec::new(),
                 timeline => switches(&mut walsender, timeline).await?,
             },

@@ -24,7 +24,7 @@ const PEERS_DOWN_POLL_INTERVAL: Duration = Duration::from_millis(100);
 
 /// Probes a node, and marks it as down if its address refuses connections. No other result proves
 /// that it is down.
-pub async fn probe_node(consensus: &dyn Consensus, book: &LivenessTable, node: &str) {
+pub async fn probe_node(consensus: &dyn Consensus, entry: &LivenessTable, node: &str) {
     let state = Arc::clone(&consensus.state().borrow());
     let Some(known) = state.nodes.get(node) else {
         return;
@@ -34,7 +34,7 @@ pub async fn probe_node(consensus: &dyn Consensus, book: &LivenessTable, node: &
         match tcp_probe(address, PROBE_TIMEOUT).await {
             ProbeResult::Refused => {
                 tracing::debug!(node, address, "the node's address refuses connections");
-                return book.mark_down(node);
+                return entry.mark_down(node);
             }
             ProbeResult::Unknown(error) => {
                 tracing::debug!(
@@ -52,10 +52,10 @@ pub async fn probe_node(consensus: &dyn Consensus, book: &LivenessTable, node: &
 
 /// Probes every node. A new leader has no heartbeat streams that could break, so otherwise it would
 /// detect a node that died with the old leader only by timeout.
-pub async fn probe_all_nodes(consensus: &dyn Consensus, book: &LivenessTable) {
+pub async fn probe_all_nodes(consensus: &dyn Consensus, entry: &LivenessTable) {
     let state = Arc::clone(&consensus.state().borrow());
     let probes = state.nodes.keys();
-    join_all(probes.map(|node| probe_node(consensus, book, node))).await;
+    join_all(probes.map(|node| probe_node(consensus, entry, node))).await;
 }
 
 /// Returns once the addresses of all other nodes refuse connections, so that no handover is
@@ -90,10 +90,11 @@ mod tests {
     /// would eventually time out instead.
     async fn is_gone_at(address: &str) -> bool {
         let group = Group::of(&[("n2", address)]);
-        let book = LivenessTable::default();
-        book.open();
-        probe_all_nodes(&group, &book).await;
-        book.read(|liveness, now| liveness.node_liveness("n2", now))
+        let entry = LivenessTable::default();
+        entry.open();
+        probe_all_nodes(&group, &entry).await;
+        entry
+            .read(|liveness, now| liveness.node_liveness("n2", now))
             .unwrap()
             == NodeLiveness::Gone
     }

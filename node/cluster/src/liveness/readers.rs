@@ -25,16 +25,16 @@ pub fn permits() -> u32 {
 /// while this node is not the leader.
 pub async fn notify_controller(
     consensus: Arc<dyn Consensus>,
-    book: LivenessTable,
+    entry: LivenessTable,
     others: watch::Sender<OtherNodes>,
 ) {
-    let (mut state, mut changes) = (consensus.state(), book.changes());
+    let (mut state, mut changes) = (consensus.state(), entry.changes());
     loop {
-        let agreed = Arc::clone(&state.borrow_and_update());
+        let replicated = Arc::clone(&state.borrow_and_update());
         changes.borrow_and_update();
-        let seen = book.read(|liveness, now| {
-            let next = liveness.next_deadline(&agreed, now);
-            (liveness.readers(&agreed, now), next)
+        let seen = entry.read(|liveness, now| {
+            let next = liveness.next_deadline(&replicated, now);
+            (liveness.readers(&replicated, now), next)
         });
         let (readers, next) = seen.unwrap_or_default();
         others.send_if_modified(|known| {
@@ -46,7 +46,7 @@ pub async fn notify_controller(
         });
         let next_look = async {
             match next {
-                Some(at) => sleep_until(book.instant_at(at)).await,
+                Some(at) => sleep_until(entry.instant_at(at)).await,
                 None => std::future::pending().await,
             }
         };

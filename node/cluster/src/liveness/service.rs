@@ -177,11 +177,11 @@ mod tests {
         Streaming<proto::ReportAnswer>,
         Task<()>,
     ) {
-        let book = LivenessTable::default();
-        book.open();
+        let entry = LivenessTable::default();
+        entry.open();
         let service = LivenessService {
             consensus: Arc::<Group>::clone(group),
-            liveness: book.clone(),
+            liveness: entry.clone(),
             confirmations: Confirmations::new(Arc::<Group>::clone(group)),
             tasks: TaskTracker::new(),
             stop: CancellationToken::new(),
@@ -198,7 +198,7 @@ mod tests {
         let (reports, waiting) = mpsc::channel(8);
         reports.send(report(1)).await.unwrap();
         let responses = client.report(ReceiverStream::new(waiting)).await;
-        (book, reports, responses.unwrap().into_inner(), task)
+        (entry, reports, responses.unwrap().into_inner(), task)
     }
 
     fn report(number: u64) -> proto::NodeReport {
@@ -239,15 +239,15 @@ mod tests {
         let mut group = Group::of(&[("n2", "n2")]);
         group.may_respond = tokio::sync::Semaphore::new(0);
         let group = Arc::new(group);
-        let (book, reports, mut responses, _server) = reporting(&group).await;
-        let mut changes = book.changes();
+        let (entry, reports, mut responses, _server) = reporting(&group).await;
+        let mut changes = entry.changes();
         let mut second = report(2);
         second.unreachable_sources = vec!["shop".to_owned()];
         reports.send(second).await.unwrap();
         let is_heard = |liveness: &pgcapture_engine::cluster::liveness::Liveness, now| {
             liveness.is_candidate("n2", "other", now) && !liveness.is_candidate("n2", "shop", now)
         };
-        while !book.read(is_heard).unwrap() {
+        while !entry.read(is_heard).unwrap() {
             changes.changed().await.unwrap();
         }
         group.may_respond.add_permits(2);

@@ -25,7 +25,7 @@ impl Logs {
         is_left: impl Fn(Epoch) -> bool,
     ) -> Result<bool, LogError> {
         let slot = self.locks_for(source);
-        let _judging = slot.lifecycle.lock().await;
+        let _lifecycle = slot.lifecycle.lock().await;
         if !self.directory.join(source).exists() {
             return Ok(true);
         }
@@ -49,7 +49,7 @@ impl Logs {
     /// keeps its knowledge of where its entries are.
     pub async fn adopt(&self, source: &str, copy: OpenedLog) {
         let slot = self.locks_for(source);
-        let _judging = slot.lifecycle.lock().await;
+        let _lifecycle = slot.lifecycle.lock().await;
         self.close_one(source).await;
         self.insert(source, copy);
     }

@@ -162,14 +162,14 @@ fn every_command_has_a_sample() {
 /// decode back to the same values.
 fn check_requests(
     file: &str,
-    agreed: &mut ReplicatedState,
+    replicated: &mut ReplicatedState,
     requests: &[(String, Request)],
     refusals: Vec<Rejection>,
 ) {
     let mut written = Vec::new();
     for (name, request) in requests {
         written.push((format!("request:{name}"), to_bytes(request).unwrap()));
-        let (outcome, _) = agreed.apply(request.clone());
+        let (outcome, _) = replicated.apply(request.clone());
         let outcome = Reply(Some(outcome));
         written.push((format!("reply:{name}"), to_bytes(&outcome).unwrap()));
     }
@@ -194,9 +194,14 @@ fn check_requests(
 
 #[test]
 fn request_and_response_encodings_are_stable() {
-    let mut agreed = ReplicatedState::default();
-    check_requests(REQUESTS, &mut agreed, &requests(), samples::rejections());
-    assert_eq!(agreed.state.protocol(), 1);
+    let mut replicated = ReplicatedState::default();
+    check_requests(
+        REQUESTS,
+        &mut replicated,
+        &requests(),
+        samples::rejections(),
+    );
+    assert_eq!(replicated.state.protocol(), 1);
     let versions = requests_since().into_iter().zip(REQUESTS_SINCE);
     for ((newer, file), protocol) in versions.zip(2..) {
         let refusals = match protocol {
@@ -205,11 +210,11 @@ fn request_and_response_encodings_are_stable() {
             6 => samples::rejections_of_upgrades(),
             _ => Vec::new(),
         };
-        check_requests(file, &mut agreed, &newer, refusals);
-        assert_eq!(agreed.state.protocol(), protocol);
+        check_requests(file, &mut replicated, &newer, refusals);
+        assert_eq!(replicated.state.protocol(), protocol);
     }
-    assert_eq!(agreed.state.protocol(), formats::PROTOCOL, "{NEXT}");
-    check_requests(PINNED_DUMPS, &mut agreed, &pinned_dumps(), Vec::new());
+    assert_eq!(replicated.state.protocol(), formats::PROTOCOL, "{NEXT}");
+    check_requests(PINNED_DUMPS, &mut replicated, &pinned_dumps(), Vec::new());
 }
 
 /// Returns the store's rows, encoded and named by kind.

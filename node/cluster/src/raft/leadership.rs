@@ -28,8 +28,8 @@ pub(super) async fn publish_leadership(
             let members = metrics.membership_config.membership();
             let leader = metrics.current_leader;
             let state = state.borrow();
-            let agreed = state.nodes.values().find(|node| Some(node.id) == leader);
-            let name = agreed.map(|node| &node.name);
+            let replicated = state.nodes.values().find(|node| Some(node.id) == leader);
+            let name = replicated.map(|node| &node.name);
             let known = leader
                 .and_then(|id| members.get_node(&id))
                 .map(|peer| &peer.name);

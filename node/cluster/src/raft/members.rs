@@ -305,9 +305,9 @@ impl RaftConsensus {
         // Catch up first: a protocol upgrade that timed out, or that the previous leader proposed,
         // may already be committed.
         self.catch_up().await?;
-        let agreed = self.state().borrow().protocol();
-        if !versions.contains(agreed) {
-            return Ok(JoinOutcome::OtherProtocol(agreed));
+        let active = self.state().borrow().protocol();
+        if !versions.contains(active) {
+            return Ok(JoinOutcome::OtherProtocol(active));
         }
         let mut id = self.state().borrow().last_node + 1;
         for _ in 1..NODE_ID_ATTEMPTS {

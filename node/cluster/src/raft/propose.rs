@@ -268,8 +268,8 @@ impl RaftConsensus {
             by: self.name_now(),
             cursors: cursors.clone(),
         };
-        let agreed = self.commit(Proposal::Cursors(save)).await;
-        agreed.map_err(cursor_error)?;
+        let replicated = self.commit(Proposal::Cursors(save)).await;
+        replicated.map_err(cursor_error)?;
         Ok(self.rejected_cursors(cursors))
     }
 
@@ -437,8 +437,8 @@ impl CursorStore for RaftConsensus {
             by: self.name_now(),
             cursors: cursors.clone(),
         };
-        let agreed = self.commit(Proposal::Cursors(seek)).await;
-        agreed.map_err(cursor_error)?;
+        let replicated = self.commit(Proposal::Cursors(seek)).await;
+        replicated.map_err(cursor_error)?;
         Ok(self.rejected_cursors(cursors).is_empty())
     }
 

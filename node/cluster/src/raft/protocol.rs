@@ -37,8 +37,8 @@ impl RaftConsensus {
     /// ask. If that fails, the background task retries.
     pub async fn raise_to_newest_protocol(&self) {
         let inner = &self.inner;
-        let agreed = inner.store.state().borrow().protocol();
-        for to in agreed + 1..=inner.network.versions().newest {
+        let active = inner.store.state().borrow().protocol();
+        for to in active + 1..=inner.network.versions().newest {
             if !inner.raise(to, [inner.identity.id].into()).await {
                 return;
             }
@@ -58,8 +58,8 @@ impl Inner {
         let mut before = None;
         loop {
             let is_leader = leadership.borrow_and_update().is_me;
-            let agreed = state.borrow_and_update().protocol();
-            if !is_leader || agreed >= self.network.versions().newest {
+            let active = state.borrow_and_update().protocol();
+            if !is_leader || active >= self.network.versions().newest {
                 before = None;
                 self.holding_back.send_if_modified(|names| {
                     let was_any = !names.is_empty();
@@ -74,9 +74,9 @@ impl Inner {
             }
             let heard = self.poll_versions().await;
             self.holding_back
-                .send_replace(self.nodes_lacking(&heard, agreed + 1));
+                .send_replace(self.nodes_lacking(&heard, active + 1));
             if before.as_ref() == Some(&heard) {
-                self.raise_for_all(agreed, &heard).await;
+                self.raise_for_all(active, &heard).await;
                 before = None;
             } else {
                 before = Some(heard);

@@ -241,13 +241,13 @@ impl RaftConsensus {
 /// passes, because its peers do the check.
 fn check_protocol(store: &Store, versions: VersionRange) -> Result<(), RaftError> {
     let state = Arc::clone(&store.state().borrow());
-    let agreed = state.protocol();
-    if versions.contains(agreed) || state.nodes.is_empty() {
+    let active = state.protocol();
+    if versions.contains(active) || state.nodes.is_empty() {
         return Ok(());
     }
     Err(RaftError::Coded {
         error_code: &codes::cluster::OTHER_PROTOCOL,
-        text: format!("the cluster uses protocol version {agreed}; this node supports {versions}"),
+        text: format!("the cluster uses protocol version {active}; this node supports {versions}"),
     })
 }
 

@@ -44,14 +44,14 @@ impl Store {
         let mut outcomes = Vec::with_capacity(batch.requests.len());
         let mut changes = Changes::default();
         let (before, after) = {
-            let mut agreed = self.inner.replicated();
-            let before = Arc::clone(&agreed.state);
+            let mut replicated = self.inner.replicated();
+            let before = Arc::clone(&replicated.state);
             for request in batch.requests {
-                let (outcome, touched) = agreed.apply(request);
-                changes.add(touched)?;
+                let (outcome, delta) = replicated.apply(request);
+                changes.add(delta)?;
                 outcomes.push(outcome);
             }
-            (before, Arc::clone(&agreed.state))
+            (before, Arc::clone(&replicated.state))
         };
         let is_new = !Arc::ptr_eq(&before, &after);
         if is_new {
@@ -84,16 +84,16 @@ impl Store {
 }
 
 impl Changes {
-    fn add(&mut self, touched: StateDelta) -> Result<(), StoreError> {
-        for (id, cursor) in touched.saved {
+    fn add(&mut self, delta: StateDelta) -> Result<(), StoreError> {
+        for (id, cursor) in delta.saved {
             self.cursors.push((id, Some(encode(&*cursor)?)));
         }
-        let removed = touched.removed.into_iter();
+        let removed = delta.removed.into_iter();
         self.cursors.extend(removed.map(|id| (id, None)));
-        if let Some((place, id, response)) = touched.cached_response {
+        if let Some((place, id, response)) = delta.cached_response {
             self.responses.push((place, encode(&(id, response))?));
         }
-        self.evicted.extend(touched.evicted_response);
+        self.evicted.extend(delta.evicted_response);
         Ok(())
     }
 }

@@ -174,9 +174,9 @@ pub(super) fn read_or_create(
         let bytes = encode_base(&state)?;
         migrate(&transaction, &bytes, wanted).map_err(failed)?;
     }
-    let agreed = read(&transaction, state)?;
+    let replicated = read(&transaction, state)?;
     transaction.commit().map_err(|error| failed(error.into()))?;
-    Ok(agreed)
+    Ok(replicated)
 }
 
 /// Returns the store version in which a state is saved.

@@ -92,8 +92,8 @@ impl Store {
     /// Returns whether the store has no cluster state and no committed positions.
     #[must_use]
     pub fn is_empty(&self) -> bool {
-        let agreed = self.inner.replicated();
-        agreed.state.as_ref() == &State::default() && agreed.cursors.iter().next().is_none()
+        let replicated = self.inner.replicated();
+        replicated.state.as_ref() == &State::default() && replicated.cursors.iter().next().is_none()
     }
 
     /// Stores this node's identity and the initial metadata in one transaction. If `first` is set,
@@ -107,20 +107,20 @@ impl Store {
     ) -> Result<(), StoreError> {
         let mut marks = marks.to_vec();
         marks.push((MetaKey::Identity, encode(identity)?));
-        let mut agreed = self.inner.replicated();
+        let mut replicated = self.inner.replicated();
         let state = first.map(|node| {
-            let mut state = State::clone(&agreed.state);
+            let mut state = State::clone(&replicated.state);
             state.last_node = node.id;
             state.nodes.insert(node.name.clone(), node);
             Arc::new(state)
         });
-        let changes = |after| StateRows::between(&agreed.state, after);
+        let changes = |after| StateRows::between(&replicated.state, after);
         let rows = state.as_deref().map(changes).transpose()?;
         self.inner.write(Durability::Immediate, |transaction| {
             write_first(transaction, rows.as_ref(), &marks).map_err(failed)
         })?;
         if let Some(state) = state {
-            agreed.state = Arc::clone(&state);
+            replicated.state = Arc::clone(&state);
             self.inner.publish(state);
         }
         Ok(())
@@ -137,14 +137,14 @@ impl Store {
     ) -> Result<(), StoreError> {
         let mut marks = marks.to_vec();
         marks.push((MetaKey::Identity, encode(identity)?));
-        let mut agreed = self.inner.replicated();
-        let rows = StateRows::between(&agreed.state, &state)?;
+        let mut replicated = self.inner.replicated();
+        let rows = StateRows::between(&replicated.state, &state)?;
         self.inner.write(Durability::Immediate, |transaction| {
             write_one(transaction, &LogWrite::Purge(last)).map_err(failed)?;
             write_first(transaction, Some(&rows), &marks).map_err(failed)
         })?;
-        agreed.state = Arc::new(state);
-        self.inner.publish(Arc::clone(&agreed.state));
+        replicated.state = Arc::new(state);
+        self.inner.publish(Arc::clone(&replicated.state));
         Ok(())
     }
 

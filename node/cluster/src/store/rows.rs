@@ -61,7 +61,7 @@ impl Store {
         marks: &[(MetaKey, Vec<u8>)],
     ) -> Result<(), StoreError> {
         let rows = rows.into_iter().collect::<Result<Vec<_>, _>>()?;
-        let agreed = self.inner.write(Durability::Immediate, |transaction| {
+        let replicated = self.inner.write(Durability::Immediate, |transaction| {
             write(transaction, &rows).map_err(failed)?;
             meta::write_meta(transaction, marks).map_err(failed)?;
             let state = format::read_state(transaction, version)?;
@@ -73,9 +73,9 @@ impl Store {
             format::write_version(transaction, kept).map_err(failed)?;
             format::read(transaction, state)
         })?;
-        let state = Arc::clone(&agreed.state);
+        let state = Arc::clone(&replicated.state);
         self.inner.record_state_size(encode_base(&state)?.len());
-        *self.inner.replicated() = agreed;
+        *self.inner.replicated() = replicated;
         self.inner.publish(state);
         self.inner.cursor_moves.send_modify(|number| *number += 1);
         Ok(())
@@ -90,12 +90,12 @@ fn write_state(transaction: &WriteTransaction, bytes: &[u8]) -> Result<(), redb:
 fn write(transaction: &WriteTransaction, rows: &[Row]) -> Result<(), redb::Error> {
     let mut state = transaction.open_table(STATE)?;
     let mut cursors = transaction.open_table(CURSORS)?;
-    let mut answered = transaction.open_table(RESPONSES)?;
+    let mut responses = transaction.open_table(RESPONSES)?;
     let mut dumps = transaction.open_table(DUMPS)?;
     let mut tables = transaction.open_table(DUMP_TABLES)?;
     state.retain(|_, _| false)?;
     cursors.retain(|_, _| false)?;
-    answered.retain(|_, _| false)?;
+    responses.retain(|_, _| false)?;
     dumps.retain(|_, _| false)?;
     tables.retain(|_, _| false)?;
     for row in rows {
@@ -106,7 +106,7 @@ fn write(transaction: &WriteTransaction, rows: &[Row]) -> Result<(), redb::Error
             }
             Row::Dump(id, bytes) => drop(dumps.insert(id, bytes.as_slice())?),
             Row::DumpTable(key, bytes) => drop(tables.insert(key, bytes.as_slice())?),
-            Row::CachedResponse(place, bytes) => drop(answered.insert(place, bytes.as_slice())?),
+            Row::CachedResponse(place, bytes) => drop(responses.insert(place, bytes.as_slice())?),
             Row::Publications(bytes) => {
                 drop(state.insert(VersionedRow::Publications.key(), bytes.as_slice())?);
             }

@@ -172,8 +172,8 @@ impl AdminService {
             .subscription_owners
             .iter()
             .filter(|(id, _)| stream.is_empty() || id.stream == stream);
-        let away = wanted.filter_map(|(id, home)| {
-            let target = self.forward.target_in(&state, home)?;
+        let away = wanted.filter_map(|(id, owner)| {
+            let target = self.forward.target_in(&state, owner)?;
             Some((uri_of(id), target))
         });
         let away: Vec<(String, Target)> = away.collect();
@@ -365,7 +365,7 @@ impl Admin for AdminService {
     ) -> Result<Response<ChangeSourceResponse>, Status> {
         // An owner of an older version would ignore the log backend and reader fields.
         let hears =
-            |output: &str, since| output.is_empty() || self.forward.state().protocol() >= since;
+            |setting: &str, since| setting.is_empty() || self.forward.state().protocol() >= since;
         let ChangeSourceRequest {
             name, log, reader, ..
         } = request.get_ref();
@@ -510,10 +510,10 @@ impl Admin for AdminService {
         let uri = &request.get_ref().uri;
         // If the subscription owner is unreachable, the committed position is still in the cluster
         // state, but the session count is unknown.
-        let home = self
+        let owner = self
             .forward
             .subscription_owner(&request, &subscription_of(uri));
-        let asked = self.forward.try_send(home, "Admin/GetConsumer", &request);
+        let asked = self.forward.try_send(owner, "Admin/GetConsumer", &request);
         if let Some(response) = asked.await {
             return response;
         }

@@ -109,8 +109,8 @@ impl ClusterService {
             let what = format!("unknown node \"{}\"; known nodes: {known}", request.node);
             return Err(coded(&codes::node::NOT_FOUND, what));
         }
-        let lives = self.node_liveness(&state).unwrap_or_default();
-        if let Some(life) = lives
+        let liveness = self.node_liveness(&state).unwrap_or_default();
+        if let Some(life) = liveness
             .get(&request.node)
             .filter(|life| **life != NodeLiveness::Alive)
         {

@@ -117,7 +117,7 @@ impl Difference {
     /// Compares a definition with the existing source. Fields that the definition does not specify
     /// are left unchanged.
     pub(super) fn between(wanted: &Definition, source: &SourceRecord) -> Self {
-        let output = wanted.explicit;
+        let explicit = wanted.explicit;
         let mut change = Change {
             name: source.name.clone(),
             url: (!is_same_address(&wanted.url, &source.url)).then(|| wanted.url.clone()),
@@ -125,28 +125,28 @@ impl Difference {
             password: wanted.password.clone(),
             wal: wanted.wal,
             reader: wanted.reader,
-            on_gap: (output.on_gap && wanted.on_gap != source.on_gap).then_some(wanted.on_gap),
+            on_gap: (explicit.on_gap && wanted.on_gap != source.on_gap).then_some(wanted.on_gap),
             ..Change::default()
         };
-        if output.tables && wanted.tables != source.tables {
+        if explicit.tables && wanted.tables != source.tables {
             change.tables = Some(wanted.tables.clone());
         }
-        if output.exclude && wanted.exclude != source.exclude {
+        if explicit.exclude && wanted.exclude != source.exclude {
             change.exclude = Some(wanted.exclude.clone());
         }
-        if output.publication && wanted.publication != source.publication {
+        if explicit.publication && wanted.publication != source.publication {
             change.publication = Some(wanted.publication.clone());
         }
         let mut immutable = Vec::new();
-        if output.slot && wanted.slot != source.slot {
+        if explicit.slot && wanted.slot != source.slot {
             immutable.push(format!("it reads slot \"{}\"", source.slot));
         }
-        if output.stream && wanted.stream != source.stream {
+        if explicit.stream && wanted.stream != source.stream {
             immutable.push(format!("it feeds stream \"{}\"", source.stream));
         }
-        if output.log && source.log.has_moved_to(&wanted.log) {
+        if explicit.log && source.log.has_moved_to(&wanted.log) {
             change.log = Some(wanted.log.clone());
-        } else if output.log && wanted.log != source.log {
+        } else if explicit.log && wanted.log != source.log {
             immutable.push(format!(
                 "its change log is {}, which you can move with `pgcapture source set {} --log PLACE`",
                 source.log, source.name
@@ -239,13 +239,13 @@ mod tests {
 
     #[test]
     fn the_gap_policy_changes_only_when_specified() {
-        let output = |on_gap| Difference::between(&wanted(|it| it.on_gap = on_gap), &there());
+        let difference = |on_gap| Difference::between(&wanted(|it| it.on_gap = on_gap), &there());
         for (on_gap, changed) in [
             (None, None),
             (Some(OnGap::Halt), None),
             (Some(OnGap::Continue), Some(OnGap::Continue)),
         ] {
-            assert_eq!(output(on_gap).change.on_gap, changed, "{on_gap:?}");
+            assert_eq!(difference(on_gap).change.on_gap, changed, "{on_gap:?}");
         }
     }
 

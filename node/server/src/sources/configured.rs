@@ -26,8 +26,8 @@ impl AppliedSections {
 
     /// Returns whether `section` differs from the stored one. True if none is stored.
     fn is_changed(&self, name: &str, section: &SourceSection) -> bool {
-        let output = fs::read_to_string(self.directory.join(name));
-        output.ok() != Some(text(section))
+        let contents = fs::read_to_string(self.directory.join(name));
+        contents.ok() != Some(text(section))
     }
 
     /// Stores a section that has been applied.

@@ -164,8 +164,8 @@ impl From<ProposeError> for SourceError {
 pub(crate) fn parse_optional<T: FromStr<Err: Display>>(
     text: &str,
 ) -> Result<Option<T>, SourceError> {
-    let output = (!text.is_empty()).then(|| text.parse()).transpose();
-    output.map_err(SourceError::invalid)
+    let parsed = (!text.is_empty()).then(|| text.parse()).transpose();
+    parsed.map_err(SourceError::invalid)
 }
 
 /// Builds a diagnostic with the default next step of the error code.

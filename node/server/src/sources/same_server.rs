@@ -147,12 +147,12 @@ mod tests {
             };
             let judged = known.compare(&found, &Change::default());
             assert_eq!(judged == IdentityMatch::Same, is_same, "{known:?}");
-            let output = Change {
+            let requested = Change {
                 other_server: true,
                 ..Change::default()
             };
             assert!(!matches!(
-                known.compare(&found, &output),
+                known.compare(&found, &requested),
                 IdentityMatch::Different(_)
             ));
             let read_from = |system_identifier| KnownIdentity {

@@ -175,12 +175,12 @@ mod tests {
 
     #[test]
     fn removing_a_logical_replica_releases_its_change_log_cursor() {
-        let mut agreed = ReplicatedState {
+        let mut replicated = ReplicatedState {
             state: state(6).into(),
             ..ReplicatedState::default()
         };
         let mut apply = |proposal, id| {
-            agreed.apply(Request {
+            replicated.apply(Request {
                 id: RequestId(id),
                 proposal,
             })
@@ -193,8 +193,8 @@ mod tests {
             .0
             .unwrap();
         let name = "r1".to_owned();
-        let (_, touched) = apply(Proposal::State(Command::RemoveFollower { name }), 3);
-        assert_eq!(touched.removed, std::slice::from_ref(&id));
-        assert!(agreed.cursors.get(&id).is_none());
+        let (_, delta) = apply(Proposal::State(Command::RemoveFollower { name }), 3);
+        assert_eq!(delta.removed, std::slice::from_ref(&id));
+        assert!(replicated.cursors.get(&id).is_none());
     }
 }

@@ -73,11 +73,14 @@ impl Ledger {
         checkpoint: Checkpoint,
         applied: &mut Applied,
     ) -> Result<(), UnknownCheckpoint> {
-        let hint = self.sessions.get(&session).map_or(0, |books| books.hint);
+        let hint = self
+            .sessions
+            .get(&session)
+            .map_or(0, |in_flight| in_flight.hint);
         match find_open(&mut self.spans, checkpoint, hint) {
             Some((key, _, index)) => {
-                if let Some(books) = self.sessions.get_mut(&session) {
-                    books.hint = index + 1;
+                if let Some(in_flight) = self.sessions.get_mut(&session) {
+                    in_flight.hint = index + 1;
                 }
                 if self.finish_slot(key, index) {
                     applied.acked_count += 1;
@@ -105,10 +108,14 @@ impl Ledger {
         if checkpoint > self.admitted {
             return Err(UnknownCheckpoint(checkpoint));
         }
-        let Some(books) = self.sessions.get(&session) else {
+        let Some(in_flight) = self.sessions.get(&session) else {
             return Ok(());
         };
-        let keys: Vec<Checkpoint> = books.held.range(..=checkpoint).map(|(k, _)| *k).collect();
+        let keys: Vec<Checkpoint> = in_flight
+            .held
+            .range(..=checkpoint)
+            .map(|(k, _)| *k)
+            .collect();
         let acked_before = applied.acked_count;
         for key in keys {
             for index in self.held_slots(key, session, |slot| slot <= checkpoint) {

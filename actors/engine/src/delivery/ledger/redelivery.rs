@@ -18,11 +18,11 @@ impl Ledger {
     /// Removes a session and queues its unacknowledged messages for immediate redelivery. Returns
     /// their number. A second call has no effect.
     pub fn release(&mut self, session: SessionId, now: Duration) -> u64 {
-        let Some(books) = self.sessions.remove(&session) else {
+        let Some(in_flight) = self.sessions.remove(&session) else {
             return 0;
         };
         let mut released = 0;
-        for key in books.held.keys() {
+        for key in in_flight.held.keys() {
             released += self.queue_held(*key, session, Checkpoint::default(), now);
         }
         released
@@ -95,13 +95,13 @@ impl Ledger {
     /// Queues the session's messages that have exceeded its acknowledgement timeout. Returns their
     /// number.
     pub fn expire(&mut self, session: SessionId, now: Duration) -> u64 {
-        let Some(books) = self.sessions.get(&session) else {
+        let Some(in_flight) = self.sessions.get(&session) else {
             return 0;
         };
-        let Some(timeout) = books.limits.ack_timeout else {
+        let Some(timeout) = in_flight.limits.ack_timeout else {
             return 0;
         };
-        let overdue = books
+        let overdue = in_flight
             .held
             .iter()
             .filter(|(_, held)| held.since + timeout <= now)
@@ -109,7 +109,7 @@ impl Ledger {
         let keys: Vec<Checkpoint> = if self.is_ordered {
             // In ordered mode, all messages after the first overdue one are redelivered too.
             let first = overdue.min();
-            let all = books.held.keys().copied();
+            let all = in_flight.held.keys().copied();
             all.filter(|key| first.is_some_and(|first| *key >= first))
                 .collect()
         } else {

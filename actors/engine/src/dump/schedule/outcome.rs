@@ -80,9 +80,9 @@ impl Schedule {
         } else {
             bytes
         };
-        if let Some(book) = self.replicas.get_mut(&running.placement.replica) {
+        if let Some(entry) = self.replicas.get_mut(&running.placement.replica) {
             let paid = running.replica_charged;
-            book.rates.settle(paid, if paid == 0 { 0 } else { read });
+            entry.rates.settle(paid, if paid == 0 { 0 } else { read });
         }
         if let Some(job) = self.jobs.get_mut(&running.dump) {
             job.not_before = job.not_before.max(now + job.cool_down);
@@ -130,8 +130,9 @@ impl Schedule {
         let Some(mut running) = self.release(ticket) else {
             return false;
         };
-        if let Some(book) = self.replicas.get_mut(&running.placement.replica) {
-            book.rates
+        if let Some(entry) = self.replicas.get_mut(&running.placement.replica) {
+            entry
+                .rates
                 .settle(running.replica_charged, running.read_at_most(now));
         }
         let Some(job) = self.jobs.get_mut(&running.dump) else {
@@ -232,9 +233,12 @@ impl Schedule {
     /// Returns a dump source that can be queried for the table layouts of `source`.
     #[must_use]
     pub fn replica_for_planning(&self, source: &str) -> Option<&str> {
-        let usable = self.replicas.iter().filter(|(_, book)| book.is_of(source));
-        let rank = |(name, book): &(&String, &ReplicaState)| {
-            (self.free_ranges(name, book) == 0, book.load())
+        let usable = self
+            .replicas
+            .iter()
+            .filter(|(_, entry)| entry.is_of(source));
+        let rank = |(name, entry): &(&String, &ReplicaState)| {
+            (self.free_ranges(name, entry) == 0, entry.load())
         };
         usable.min_by_key(rank).map(|(name, _)| name.as_str())
     }
@@ -263,8 +267,8 @@ impl Schedule {
     fn release(&mut self, ticket: u64) -> Option<Running> {
         let running = self.running.remove(&ticket)?;
         if !running.is_read {
-            let book = self.replicas.get_mut(&running.placement.replica);
-            release_capacity(self.jobs.get_mut(&running.dump), book, running.share);
+            let entry = self.replicas.get_mut(&running.placement.replica);
+            release_capacity(self.jobs.get_mut(&running.dump), entry, running.share);
         }
         Some(running)
     }
@@ -283,13 +287,13 @@ impl Schedule {
 }
 
 /// Frees the concurrency slots and the rate share of a range that is no longer being read.
-fn release_capacity(job: Option<&mut Job>, book: Option<&mut ReplicaState>, share: u64) {
+fn release_capacity(job: Option<&mut Job>, entry: Option<&mut ReplicaState>, share: u64) {
     if let Some(job) = job {
         job.reading = job.reading.saturating_sub(1);
     }
-    if let Some(book) = book {
-        book.reading = book.reading.saturating_sub(1);
-        book.rates.end(share);
+    if let Some(entry) = entry {
+        entry.reading = entry.reading.saturating_sub(1);
+        entry.rates.end(share);
     }
 }
 

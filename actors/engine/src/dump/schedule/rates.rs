@@ -114,37 +114,37 @@ mod tests {
 
     #[test]
     fn shares_are_equal_and_their_sum_never_exceeds_the_limit() {
-        let mut book = limiter(100);
-        assert_eq!(book.share(2, START), Share::Bytes(50, 2));
-        book.begin(50, 0, START);
+        let mut entry = limiter(100);
+        assert_eq!(entry.share(2, START), Share::Bytes(50, 2));
+        entry.begin(50, 0, START);
         // The limit must now be split three ways.
-        assert_eq!(book.share(3, START), Share::Bytes(33, 2));
-        book.begin(33, 0, START);
-        assert_eq!(book.share(3, START), Share::Bytes(17, 1));
-        book.begin(17, 0, START);
-        assert_eq!(book.share(3, START), Share::Nothing);
-        book.end(50);
-        assert_eq!(book.share(3, START), Share::Bytes(33, 2));
+        assert_eq!(entry.share(3, START), Share::Bytes(33, 2));
+        entry.begin(33, 0, START);
+        assert_eq!(entry.share(3, START), Share::Bytes(17, 1));
+        entry.begin(17, 0, START);
+        assert_eq!(entry.share(3, START), Share::Nothing);
+        entry.end(50);
+        assert_eq!(entry.share(3, START), Share::Bytes(33, 2));
     }
 
     #[test]
     fn bytes_already_read_delay_the_next_share() {
-        let mut book = limiter(100);
-        book.begin(100, 50, START);
-        book.end(100);
-        assert_eq!(book.share(1, START), Share::Nothing);
+        let mut entry = limiter(100);
+        entry.begin(100, 50, START);
+        entry.end(100);
+        assert_eq!(entry.share(1, START), Share::Nothing);
         let half = Duration::from_millis(500);
-        assert_eq!(book.share(1, START + half), Share::Bytes(100, 1));
-        book.settle(50, 200);
-        assert_eq!(book.share(1, START + half * 3), Share::Nothing);
-        assert_eq!(book.share(1, START + half * 4), Share::Bytes(100, 1));
+        assert_eq!(entry.share(1, START + half), Share::Bytes(100, 1));
+        entry.settle(50, 200);
+        assert_eq!(entry.share(1, START + half * 3), Share::Nothing);
+        assert_eq!(entry.share(1, START + half * 4), Share::Bytes(100, 1));
     }
 
     #[test]
     fn without_a_limit_nothing_is_counted() {
-        let mut book = RateLimiter::default();
-        book.begin(0, u64::MAX, START);
-        assert_eq!(book.share(1, START), Share::Unlimited);
+        let mut entry = RateLimiter::default();
+        entry.begin(0, u64::MAX, START);
+        assert_eq!(entry.share(1, START), Share::Unlimited);
     }
 
     proptest! {
@@ -153,19 +153,19 @@ mod tests {
             limit in 1_u64..1_000,
             steps in proptest::collection::vec((0_u32..9, any::<bool>()), 1..60),
         ) {
-            let mut book = limiter(limit);
+            let mut entry = limiter(limit);
             let mut given: Vec<u64> = Vec::new();
             for (parts, is_end) in steps {
                 if is_end && let Some(share) = given.pop() {
-                    book.end(share);
-                } else if let Share::Bytes(share, count) = book.share(parts, START) {
+                    entry.end(share);
+                } else if let Share::Bytes(share, count) = entry.share(parts, START) {
                     prop_assert!(count > 0 && share > 0);
-                    book.begin(share, 0, START);
+                    entry.begin(share, 0, START);
                     given.push(share);
                 }
                 prop_assert!(given.iter().sum::<u64>() <= limit);
                 // When no range is being read, a share must be available.
-                prop_assert!(!given.is_empty() || book.share(parts, START) != Share::Nothing);
+                prop_assert!(!given.is_empty() || entry.share(parts, START) != Share::Nothing);
             }
         }
     }

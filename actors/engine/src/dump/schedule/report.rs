@@ -56,13 +56,13 @@ impl Schedule {
 
     /// Returns the status of every dump source, ordered by name.
     pub fn replica_statuses(&self) -> impl Iterator<Item = ReplicaStatus> {
-        self.replicas.iter().filter_map(|(name, book)| {
-            let definition = book.definition.as_ref()?;
+        self.replicas.iter().filter_map(|(name, entry)| {
+            let definition = entry.definition.as_ref()?;
             Some(ReplicaStatus {
                 name: name.clone(),
                 source: definition.source.clone(),
-                health: self.health(name, book),
-                running_count: book.reading,
+                health: self.health(name, entry),
+                running_count: entry.reading,
                 ranges_max: definition.ranges_max,
             })
         })
@@ -119,10 +119,10 @@ impl Schedule {
         let named = || {
             self.replicas
                 .iter()
-                .filter(|(_, book)| job.has_work_on(book, now))
+                .filter(|(_, entry)| job.has_work_on(entry, now))
         };
-        if !named().any(|(name, book)| self.is_ready(name, book)) {
-            let texts = named().map(|(name, book)| format!("{name}: {}", describe(&book.health)));
+        if !named().any(|(name, entry)| self.is_ready(name, entry)) {
+            let texts = named().map(|(name, entry)| format!("{name}: {}", describe(&entry.health)));
             let text = texts.collect::<Vec<_>>().join("; ");
             return Some(WaitReason::Replica(match text.is_empty() {
                 true => format!("source \"{source}\" has no replica"),
@@ -132,8 +132,8 @@ impl Schedule {
         if job.pace() > now {
             return Some(WaitReason::Pace(job.pace() - now));
         }
-        let usable = named().filter(|(name, book)| self.is_ready(name, book));
-        let rested = usable.map(|(_, book)| book.rates.available_at().unwrap_or_default());
+        let usable = named().filter(|(name, entry)| self.is_ready(name, entry));
+        let rested = usable.map(|(_, entry)| entry.rates.available_at().unwrap_or_default());
         if let Some(until) = rested.min().filter(|until| *until > now) {
             return Some(WaitReason::Pace(until - now));
         }

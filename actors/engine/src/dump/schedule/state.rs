@@ -202,13 +202,13 @@ impl Job {
         let Ok(index) = usize::try_from(table) else {
             return;
         };
-        let (table, book) = (self.dump.tables.get(index), self.tables.get_mut(index));
-        if let (Some(table), Some(book)) = (table, book)
+        let (table, entry) = (self.dump.tables.get(index), self.tables.get_mut(index));
+        if let (Some(table), Some(entry)) = (table, entry)
             && table.generation == generation
         {
             match extent {
-                Extent::Pages(pages) => book.cutter.skip(table, pages),
-                Extent::Sweep { .. } => book.is_sweep_taken = true,
+                Extent::Pages(pages) => entry.cutter.skip(table, pages),
+                Extent::Sweep { .. } => entry.is_sweep_taken = true,
             }
         }
     }
@@ -297,11 +297,11 @@ impl Job {
         let index = self.fresh_table(Some(on))?;
         let range_bytes = self.range_bytes(rate);
         let table = self.dump.tables.get(index)?;
-        let book = self.tables.get_mut(index)?;
-        let extent = match book.cutter.next(table, range_bytes) {
+        let entry = self.tables.get_mut(index)?;
+        let extent = match entry.cutter.next(table, range_bytes) {
             Some(pages) => Extent::Pages(pages),
             None => {
-                book.is_sweep_taken = true;
+                entry.is_sweep_taken = true;
                 let since_xid = table.layout.since_xid;
                 Extent::Sweep { since_xid }
             }
@@ -395,8 +395,8 @@ impl Job {
     }
 
     pub(super) fn set_pending_effect(&mut self, table: u32, has_errand: bool) {
-        if let Some(book) = self.table_state_mut(table) {
-            book.has_pending_effect = has_errand;
+        if let Some(entry) = self.table_state_mut(table) {
+            entry.has_pending_effect = has_errand;
         }
     }
 
@@ -404,7 +404,7 @@ impl Job {
         let index = usize::try_from(table).ok();
         index
             .and_then(|index| self.tables.get(index))
-            .is_some_and(|book| book.has_pending_effect)
+            .is_some_and(|entry| entry.has_pending_effect)
     }
 
     /// Returns whether a table's ranges may be assigned.
@@ -417,7 +417,7 @@ impl Job {
         let index = usize::try_from(table).ok();
         index
             .and_then(|index| self.tables.get(index))
-            .is_some_and(|book| book.is_sweep_taken)
+            .is_some_and(|entry| entry.is_sweep_taken)
     }
 
     fn table_state_mut(&mut self, table: u32) -> Option<&mut TableState> {

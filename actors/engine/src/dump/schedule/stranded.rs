@@ -14,16 +14,16 @@ impl Schedule {
     pub fn move_stranded(&mut self, now: Duration) -> bool {
         let books = self.replicas.iter();
         let ready: Vec<_> = books
-            .map(|(name, book)| self.is_ready(name, book))
+            .map(|(name, entry)| self.is_ready(name, entry))
             .collect();
-        for (book, is_ready) in self.replicas.values_mut().zip(ready) {
-            book.unavailable_since = (!is_ready).then_some(book.unavailable_since.unwrap_or(now));
+        for (entry, is_ready) in self.replicas.values_mut().zip(ready) {
+            entry.unavailable_since = (!is_ready).then_some(entry.unavailable_since.unwrap_or(now));
         }
         let mut effects = Vec::new();
         for job in self.jobs.values().filter(|job| job.is_active()) {
             let source = &job.dump.source;
             let mut books = self.replicas.values();
-            if !books.any(|book| book.is_of(source) && book.unavailable_since.is_none()) {
+            if !books.any(|entry| entry.is_of(source) && entry.unavailable_since.is_none()) {
                 continue;
             }
             for (index, table) in (0..).zip(&job.dump.tables) {
@@ -32,10 +32,11 @@ impl Schedule {
                 let Some(pin) = table.wanted.pin().filter(|pin| pin.ranges.is_none()) else {
                     continue;
                 };
-                let book = self.replicas.get(&pin.replica);
-                let book = book.filter(|book| book.is_of(source) && book.has_pages_of(table));
-                let is_lost = book.is_none_or(|book| {
-                    book.unavailable_since
+                let entry = self.replicas.get(&pin.replica);
+                let entry = entry.filter(|entry| entry.is_of(source) && entry.has_pages_of(table));
+                let is_lost = entry.is_none_or(|entry| {
+                    entry
+                        .unavailable_since
                         .is_some_and(|since| since + UNAVAILABLE_TIMEOUT <= now)
                 });
                 if is_lost

@@ -31,10 +31,10 @@ struct EncodedMessages {
 
 impl EncodedMessages {
     /// Encodes a message, checks that it decodes to the same value, and adds it.
-    fn add<T: WireMessage + Debug>(&mut self, name: &str, output: &T) {
-        let bytes = wire::write(output, self.protocol).unwrap();
+    fn add<T: WireMessage + Debug>(&mut self, name: &str, message: &T) {
+        let bytes = wire::write(message, self.protocol).unwrap();
         let read: T = wire::read(&bytes).unwrap();
-        assert_eq!(format!("{read:?}"), format!("{output:?}"));
+        assert_eq!(format!("{read:?}"), format!("{message:?}"));
         self.written.push((name.to_owned(), bytes));
     }
 

@@ -115,8 +115,8 @@ pub(super) fn consumers(
     reported: PeerLists<Consumer>,
 ) -> (Vec<Consumer>, Vec<String>) {
     list.retain(|consumer| {
-        let home = home_of.get(&consumer.uri);
-        home.is_none_or(|home| reported.is_unreachable(home))
+        let owner = home_of.get(&consumer.uri);
+        owner.is_none_or(|owner| reported.is_unreachable(owner))
     });
     for (node, response) in reported.responses {
         let is_at_home = |it: &Consumer| home_of.get(&it.uri) == Some(&node);

@@ -65,13 +65,13 @@ mod tests {
 
     #[test]
     fn wal_guard_options_round_trip_through_protobuf() {
-        let output = WalGuard {
+        let explicit = WalGuard {
             limit_bytes: Some(20 << 30),
             alert_percent: Some(40),
             policy: "spill".to_owned(),
         };
-        let spec = section(output.clone()).unwrap().spec();
-        assert_eq!(guard(&spec), Some(output));
+        let spec = section(explicit.clone()).unwrap().spec();
+        assert_eq!(guard(&spec), Some(explicit));
         assert_eq!(guard(&WalGuardOptions::default()), None);
     }
 

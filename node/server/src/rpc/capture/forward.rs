@@ -299,12 +299,14 @@ mod tests {
 
     #[test]
     fn a_draining_owner_is_treated_as_no_longer_the_owner() {
-        let output = |error_code: &codes::ErrorCode| {
+        let has_code = |error_code: &codes::ErrorCode| {
             trailers(&status(error_code.code, "it says so", error_code.next))
         };
-        assert!(is_not_owner(&output(&codes::gateway::DRAINING)));
-        assert!(is_not_owner(&output(&codes::gateway::OWNER_CHANGED)));
-        assert!(!is_not_owner(&output(&codes::gateway::STREAM_UNAVAILABLE)));
+        assert!(is_not_owner(&has_code(&codes::gateway::DRAINING)));
+        assert!(is_not_owner(&has_code(&codes::gateway::OWNER_CHANGED)));
+        assert!(!is_not_owner(&has_code(
+            &codes::gateway::STREAM_UNAVAILABLE
+        )));
         // The retries must last until a draining owner has released its subscriptions.
         let mut attempts = Attempts::new();
         let pauses =

@@ -33,12 +33,14 @@ pub(super) fn status(
         let owned = state
             .owners()
             .filter(|(_, owner)| **owner == member.node.name);
-        let life = lives.and_then(|lives| lives.get(&member.node.name));
+        let liveness = lives.and_then(|lives| lives.get(&member.node.name));
         ClusterMember {
             id: member.node.id,
             address: member.node.address,
             role: if member.is_voter { "voter" } else { "learner" }.to_owned(),
-            state: life.map_or("unknown", |life| life.as_str()).to_owned(),
+            state: liveness
+                .map_or("unknown", |liveness| liveness.as_str())
+                .to_owned(),
             sources: owned.map(|(source, _)| source.clone()).collect(),
             lag_entries: member.lag,
             disk_full: full.contains(&member.node.name),

@@ -52,12 +52,12 @@ fn state() -> State {
 
 #[test]
 fn only_the_leader_reports_liveness_and_lag() {
-    let lives = BTreeMap::from([
+    let liveness = BTreeMap::from([
         ("n1".to_owned(), NodeLiveness::Alive),
         ("n2".to_owned(), NodeLiveness::Gone),
     ]);
     let full = BTreeSet::from(["n2".to_owned()]);
-    let status = response::status("n1", &state(), group_status(), Some(&lives), &full);
+    let status = response::status("n1", &state(), group_status(), Some(&liveness), &full);
     assert!(!status.members[0].disk_full && status.members[1].disk_full);
     assert!(!status.stale);
     let reported: Vec<_> = status

@@ -37,12 +37,12 @@ impl Forward {
         let (started, left) = (Instant::now(), deadline::of(request.metadata()));
         let mut attempts = Attempts::new();
         let mut has_replaced = false;
-        while let Some(home) = self.subscription_owner(request, id) {
+        while let Some(owner) = self.subscription_owner(request, id) {
             let mut asked = Request::new(request.get_ref().clone());
             if let Some(left) = left {
                 asked.set_timeout(left.saturating_sub(started.elapsed()));
             }
-            let away = match self.send(&home, method, &asked).await {
+            let away = match self.send(&owner, method, &asked).await {
                 Err(status) if is_unreachable(&status) => status,
                 response => return response.map(AtOwner::Remote),
             };
@@ -51,13 +51,13 @@ impl Forward {
             }
             match attempts.on_lost(classify_failure(&away), rand::random()) {
                 RetryAction::Replace => {
-                    let (node, subscription) = (&home.name, &id.consumer);
+                    let (node, subscription) = (&owner.name, &id.consumer);
                     tracing::info!(
                         node,
                         subscription,
                         "taking over a subscription whose owner is down"
                     );
-                    let replaced = owners.replace(id, &home.name).await;
+                    let replaced = owners.replace(id, &owner.name).await;
                     replaced.map_err(|error| ownership_status(&error))?;
                     has_replaced = true;
                 }
