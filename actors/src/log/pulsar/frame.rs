@@ -121,10 +121,10 @@ pub(super) fn take_frame(input: &mut BytesMut) -> Result<Option<Frame>, PulsarEr
 fn take_message(mut rest: Bytes) -> Result<RawMessage, PulsarError> {
     if rest.first_chunk::<2>() == Some(&MAGIC_CHECKSUM.to_be_bytes()) {
         rest.advance(2);
-        let field = rest
+        let checksum = rest
             .try_get_u32()
             .map_err(|_| protocol_error("a message is truncated"))?;
-        if crc32c::crc32c(&rest) != field {
+        if crc32c::crc32c(&rest) != checksum {
             return Err(protocol_error("a message does not match its checksum"));
         }
     }
