@@ -264,6 +264,20 @@ mod tests {
     }
 
     #[test]
+    fn a_composite_whose_bytes_look_like_an_array_is_a_composite() {
+        let mut types = Types::default();
+        types.add_layouts([TypeLayout {
+            oid: 16_400,
+            kind: "c".to_owned(),
+            send: "record_send".to_owned(),
+            made_of: 0,
+        }]);
+        // One member of type int8 with the value 5.
+        let bytes = [1_u32, 20, 8, 0, 5].map(u32::to_be_bytes).concat();
+        assert_eq!(read(&types, 16_400, &bytes), json!("(5)"));
+    }
+
+    #[test]
     fn bytes_are_shown_as_text_only_for_textual_types() {
         let layout = |oid, kind: &str, made_of| TypeLayout {
             oid,

@@ -58,6 +58,10 @@ impl<'a> Value<'a> {
     #[must_use]
     pub fn decode(types: &Types, oid: u32, bytes: &'a [u8]) -> Self {
         let oid = types.base(oid);
+        // Composites, enums and ranges are never arrays, even if their bytes look like one.
+        if types.layout(oid).is_some_and(|layout| layout.kind != "b") {
+            return Self::Other { oid, bytes };
+        }
         Self::typed(oid, bytes).unwrap_or(Self::Other { oid, bytes })
     }
 
