@@ -35,14 +35,14 @@ use tracing::{debug, info, warn};
 
 use super::{
     error::AgentError,
-    free_slot::free_slot,
+    free_slot,
     gap::{self, Gap},
     history::{Comparison, identify},
     host::SlotContext,
     lost::{GapRecovery, Lost, declare_forced_advance, declare_open},
     parts::PipelineParts,
     slot_position::find_position,
-    spec::{AgentSpec, Durability},
+    spec::Durability,
 };
 use crate::{
     clock, failpoint,

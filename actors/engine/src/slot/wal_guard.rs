@@ -347,7 +347,7 @@ mod tests {
         assert_eq!(explicit.or(default), Some(spill));
         let none = WalGuardOptions {
             limit_bytes: Some(0),
-            ..output
+            ..explicit
         };
         assert_eq!(none.or(default), None);
     }

@@ -19,6 +19,7 @@ use super::{
     super::{
         state_rows::BASE_KEY,
         tables::{CURSORS, STATE},
+        value::encode,
     },
     *,
 };
