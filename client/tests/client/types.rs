@@ -116,7 +116,7 @@ impl TestedLines {
         self.is(line, 142, "3c612f3e", "<a/>".to_owned());
         self.is(line, TREE, "01612e62", "a.b".to_owned());
         self.is("enums", MOOD, "736164", "sad".to_owned());
-        let line = "`bytea`, and texts that are not UTF-8";
+        let line = "`bytea`, and text that is not UTF-8";
         self.is(line, 17, "00ff", vec![0, 255_u8]);
         self.is(line, 25, "fc", vec![0xFC_u8]);
         let line = "`json`, `jsonb`";
@@ -249,7 +249,7 @@ impl TestedLines {
             dimensions: vec![2, 2],
             values,
         };
-        let line = "arrays of several dimensions";
+        let line = "multidimensional arrays";
         self.is(line, 1007, nested, nested_as(vec![1_i64, 2, 3, 4]));
         self.is("domains", AGE, "0000002a", 42_i32);
         self.is("domains", AGE, "0000002a", 42_i64);

@@ -88,9 +88,9 @@ mod tests {
             ConsumerView::from(consumer).cells()[2].clone()
         };
         assert_eq!(shown(1, 1, "shared"), "1");
-        assert_eq!(shown(3, 1, "shared"), "3 share");
-        assert_eq!(shown(2, 1, "ordered"), "2, one reads");
-        assert_eq!(shown(2, 2, "shared"), "2 share, of 2 kinds (PGC-G20)");
+        assert_eq!(shown(3, 1, "shared"), "3 shared");
+        assert_eq!(shown(2, 1, "ordered"), "2, one active");
+        assert_eq!(shown(2, 2, "shared"), "2 shared, of 2 kinds (PGC-G20)");
     }
 
     #[test]
