@@ -215,7 +215,7 @@ pub struct CaptureSpec {
 }
 
 /// The cluster state that explains why consumers or the change log may be behind the slot, and any
-/// gap that awaits a decision. See [`pgcapture_engine::slot::confirm::Known`].
+/// gap that awaits a decision. See [`pgcapture_engine::slot::confirm::SlotPositions`].
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct SlotContext {
     /// The checkpoint that all consumers had reached before one of them rewound or a new one

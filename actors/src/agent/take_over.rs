@@ -449,7 +449,7 @@ impl TakeOver<'_> {
     }
 
     /// Determines the server's history and commits it to the cluster state. Converts the LSNs in
-    /// `look` to change log positions.
+    /// `probe` to change log positions.
     ///
     /// Transactions that the server has lost are counted before the first change of the new history
     /// is read. The decoder declares them to consumers where that history begins.

@@ -227,7 +227,7 @@ fn a_partition_that_14_may_have_skipped_is_reported_and_then_captured() {
                 .await;
             let text = warning(&agent, "PGC-S37").await;
             assert!(
-                text.ends_with("misnamed: public.loaded was attached"),
+                text.ends_with("wrong table name: public.loaded was attached"),
                 "{text}"
             );
             harness.caught_up().await;

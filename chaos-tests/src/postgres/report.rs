@@ -215,7 +215,7 @@ mod tests {
             ("1 doubled", round(&[1], &[WRITTEN, COMMITTED, WRITTEN])),
             ("2 undone without a word", round(&[], &[WRITTEN, COMMITTED])),
             (
-                "nothing was undone",
+                "the server lost no transactions",
                 round(&[1], &[WRITTEN, Item::Declared, COMMITTED]),
             ),
             (

@@ -1,5 +1,5 @@
 //! Connections to other nodes. Each peer has one connection that all traffic shares, and a separate
-//! connection for heartbeats (`vital`), so that they never wait behind other traffic.
+//! connection for heartbeats (`heartbeat`), so that they never wait behind other traffic.
 //!
 //! A connection is opened on first use and reconnects automatically. Peers are reached like any
 //! node: over TLS if this node serves TLS, and with the same token. This module knows only

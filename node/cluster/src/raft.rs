@@ -2,7 +2,7 @@
 //!
 //! The cluster state always goes through Raft. A standalone node is a group of one, which elects
 //! itself within milliseconds and waits only for its own disk. The replicated state is
-//! `engine::cluster::Agreed`, `crate::store` persists it, and `pgcapture_server::rpc::raft` is
+//! `engine::cluster::ReplicatedState`, `crate::store` persists it, and `pgcapture_server::rpc::raft` is
 //! the transport.
 //!
 //! # Invariants

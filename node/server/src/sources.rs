@@ -192,7 +192,7 @@ impl Sources {
     ///
     /// # Errors
     ///
-    /// Returns [`Refusal::UnknownSource`](pgcapture_engine::cluster::Refusal::UnknownSource), which
+    /// Returns [`Rejection::UnknownSource`](pgcapture_engine::cluster::Rejection::UnknownSource), which
     /// lists the existing sources.
     pub fn get(&self, name: &str) -> Result<Source, SourceError> {
         let state = Arc::clone(&self.consensus.state().borrow());

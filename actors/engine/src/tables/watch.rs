@@ -2,7 +2,7 @@
 //!
 //! PostgreSQL sends no notification when a table leaves a publication. Capture silently stops when
 //! a migration recreates a table or swaps two tables by renaming, or when a user alters the
-//! publication. [`TableWatch::poll`] compares the result of [`crate::tables::coverage::judge`] with the
+//! publication. [`TableWatch::poll`] compares the result of [`crate::tables::coverage::evaluate`] with the
 //! previous poll.
 //!
 //! # Invariants

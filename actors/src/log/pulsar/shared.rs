@@ -240,7 +240,7 @@ impl Shared {
         rejected.map_or(Ok(()), Err)
     }
 
-    /// Remembers an entry as evidence for [`Self::judge`].
+    /// Remembers an entry as evidence for [`Self::check_continuity`].
     pub(super) fn note_entry(&self, ledger: u64, summary: Option<EntrySummary>) {
         if let Some(summary) = summary {
             self.lock().ledgers.record(ledger, summary);

@@ -1,5 +1,5 @@
 //! Reads the evidence of slot ownership: the publication's comment, and whether the slot has ever
-//! decoded anything. The engine's `slot_mark` module evaluates both.
+//! decoded anything. The engine's `slot::mark` module evaluates both.
 
 use pgcapture_engine::slot::mark::{SlotHistory, SlotMark};
 

@@ -135,7 +135,7 @@ fn read(rows: &[Row]) -> Option<Publication> {
 }
 
 /// Returns a publication (`None` if it does not exist) and all tables in one round trip, for
-/// [`pgcapture_engine::tables::coverage::judge`].
+/// [`pgcapture_engine::tables::coverage::evaluate`].
 pub async fn published_tables(
     connection: &mut Connection,
     publication: &str,

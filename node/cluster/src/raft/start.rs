@@ -166,7 +166,7 @@ impl RaftConsensus {
     }
 
     /// Waits until this node has recovered the state it had before the restart. If that needs other
-    /// nodes and they do not respond, gives up after a few seconds. The peer API (`Door`) must be
+    /// nodes and they do not respond, gives up after a few seconds. The peer API (`PeerEndpoint`) must be
     /// open, because other nodes call this node in the meantime.
     ///
     /// # Errors

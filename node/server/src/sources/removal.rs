@@ -56,7 +56,7 @@ impl Sources {
     ///
     /// # Errors
     ///
-    /// Returns [`pgcapture_engine::cluster::Refusal::UnknownSource`] if the source does not exist.
+    /// Returns [`pgcapture_engine::cluster::Rejection::UnknownSource`] if the source does not exist.
     pub fn removal_plan(&self, name: &str, keep_slot: bool) -> Result<Vec<String>, SourceError> {
         let source = self.get(name)?;
         let log = self.consensus.state().borrow().log_backend(name).clone();

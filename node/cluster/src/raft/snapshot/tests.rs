@@ -124,7 +124,7 @@ fn write_version_4(snapshots: &Snapshots, store: &Store, path: &Path) -> Snapsho
     let mut writer = Writer::create(path, &header).unwrap();
     let written = store.view().unwrap().each(|mut row| {
         if let Row::State(bytes) = &mut row {
-            // `wal_wishes`, `let_go`, `reached` and `since`.
+            // `wal_guards`, `forced_advances`, `reached` and `added_in`.
             let shorter = bytes.len() - 4;
             assert_eq!(bytes.split_off(shorter), [0; 4]);
         }

@@ -76,7 +76,10 @@ async fn a_dead_or_unknown_node_is_reported_with_a_next_step() {
     ] {
         let failure = cluster.handle(unknown).await.unwrap_err();
         assert_eq!(failure.exit, 4);
-        assert!(failure.text.contains("there are 1, 2, 3"), "{failure:?}");
+        assert!(
+            failure.text.contains("the nodes are 1, 2, 3"),
+            "{failure:?}"
+        );
     }
 }
 
