@@ -127,7 +127,7 @@ async fn without_event_triggers_a_schema_change_is_detected_and_never_guessed() 
     source
         .sql(&format!("{rename}; INSERT INTO t VALUES (2)"))
         .await?;
-    node.until_logged("column v is gone, column w is new")
+    node.until_logged("column v was removed, column w was added")
         .await?;
     pair.until("halted", "PGC-A09").await?;
     pair.replica.sql(rename).await?;
