@@ -22,7 +22,7 @@
 //!     writer.commits(50).await?;
 //! }
 //! writer.stop().await?;
-//! consumer.compare(&writer, &world.server).await?; // nothing lost, doubled or out of order
+//! consumer.compare(&writer, &harness.server).await?; // nothing lost, doubled or out of order
 //! # Ok(())
 //! # }
 //! ```
