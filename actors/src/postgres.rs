@@ -3,7 +3,8 @@
 //!
 //! The main parts, in order of use:
 //!
-//! - [`Config`] holds the connection settings, and [`Connection`] implements the wire protocol.
+//! - [`Config`] holds the connection settings, and [`Connection`] is a session. Queries take
+//!   [`Parameter`]s and return [`Row`]s.
 //! - [`ReplicationStream`] streams a slot from a walsender, [`SlotCopy`] drains a backlog with
 //!   COPY, and [`wal`] reads the WAL directly.
 //! - [`catalog`] inspects and manages the server with SQL, and [`ddl`] sets up the recording of
@@ -26,6 +27,7 @@ mod error;
 mod guard;
 pub mod history;
 pub(crate) mod old_rows;
+mod parameter;
 mod replication;
 mod row;
 pub mod schema;
@@ -45,9 +47,11 @@ pub use self::{
     },
     connection::{Connection, CopyOut, Replication, password_from_file, quote_literal},
     error::{PgError, RetryPolicy, ServerError},
+    parameter::{Parameter, Scalar},
     replication::{
         Received, ReplicationEvent, ReplicationOptions, ReplicationStream, StatusHandle,
     },
+    row::{Field, FromField, Row},
     secret::Secret,
     slot_copy::{
         ChunkReader, NextChunk, Rows, SlotCopies, SlotCopy, SlotCopyError, SlotCopyOptions,

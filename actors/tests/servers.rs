@@ -61,6 +61,7 @@ mod postgres {
     mod catalog;
     mod catch_up;
     mod login;
+    mod queries;
     mod replication;
     mod shapes;
     mod source;

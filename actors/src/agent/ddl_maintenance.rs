@@ -73,6 +73,6 @@ async fn configure_triggers(
     let spec = (wanted.owns_publication && !is_pglogical).then_some(&wanted.selection);
     let patterns = set_patterns_sql(publication, spec);
     let sql = format!("{patterns} WHERE NOT pg_is_in_recovery()");
-    connection.query(&sql).await?;
+    connection.batch_execute(&sql).await?;
     maintain_ddl_capture(connection, publication, wanted.has_replicas).await
 }

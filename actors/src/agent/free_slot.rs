@@ -138,7 +138,7 @@ pub(super) async fn mark(parts: &PipelineParts, probe: &SourceProbe, connection:
     // publication.
     let comment = mark_slot_sql(&spec.publication, &mark);
     let sql = format!("SET LOCAL lock_timeout = '1s'; {comment}");
-    if let Err(error) = connection.query(&sql).await {
+    if let Err(error) = connection.batch_execute(&sql).await {
         warn!(source = spec.source, %error, "cannot mark the slot as owned by this installation; another \
              installation may take it over");
     }

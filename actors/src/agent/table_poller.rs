@@ -241,8 +241,8 @@ impl TablePoller {
         let name = &self.parts.spec.publication;
         let statement = add_statement(name, tables);
         let begin = format!("BEGIN; SET LOCAL lock_timeout = '{LOCK_TIMEOUT}'");
-        connection.query(&begin).await?;
-        let added = connection.query(&statement).await.map(|_| ());
+        connection.batch_execute(&begin).await?;
+        let added = connection.batch_execute(&statement).await;
         let judged = match added {
             // The tables are now locked, so their keys cannot be dropped before the commit.
             Ok(()) => catalog::published_tables(connection, name).await,
@@ -255,11 +255,11 @@ impl TablePoller {
         if is_harmless && ddl_capture(connection, name).await?.recorder != DdlRecorder::Triggers {
             let reports = tables.iter().map(|table| report_stale_sql(table, name));
             connection
-                .query(&Vec::from_iter(reports).join("; "))
+                .batch_execute(&Vec::from_iter(reports).join("; "))
                 .await?;
         }
         connection
-            .query(if is_harmless { "COMMIT" } else { "ROLLBACK" })
+            .batch_execute(if is_harmless { "COMMIT" } else { "ROLLBACK" })
             .await?;
         if is_harmless {
             let text = captured_text(wanted, tables);

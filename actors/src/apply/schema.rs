@@ -44,7 +44,7 @@ pub(super) struct Schema {
     drops: Option<String>,
     /// The data files of the replica's partitions before the first statement that can create or
     /// rewrite a partition.
-    partition_files: Option<Vec<String>>,
+    partition_files: Option<Vec<u32>>,
     /// The transaction has changed default privileges.
     pub(super) has_changed_defaults: bool,
     /// The transaction has changed the schema.

@@ -89,7 +89,7 @@ impl SlotReader {
         };
         // A catalog query may have left its transaction open.
         if why == Handover::Unavailable {
-            control.query("ROLLBACK").await?;
+            control.batch_execute("ROLLBACK").await?;
         }
         self.check_source(&mut control).await?;
         let source = self.spec.source.clone();

@@ -1,8 +1,8 @@
 //! Catalog queries and management of slots and publications, using plain SQL with typed results.
 //!
-//! Every function takes an open [`super::Connection`], with or without the replication protocol,
-//! and caches nothing. `server` and `slots` apply to every source. `tables` reads the publications
-//! and tables that [`pgcapture_engine::tables::coverage`] evaluates. `plan` generates the statements for
+//! Every function takes an open [`super::Connection`] that is not a walsender, and caches nothing.
+//! `server` and `slots` apply to every source. `tables` reads the publications and tables that
+//! [`pgcapture_engine::tables::coverage`] evaluates. `plan` generates the statements for
 //! `source add`. `preflight` reports the problems that would stop a source from working.
 
 mod owner;

@@ -1,10 +1,9 @@
-//! A PostgreSQL client connection. It is implemented here because tokio-postgres does not support
-//! replication.
+//! A PostgreSQL session. tokio-postgres runs its ordinary queries. The socket, the login, COPY and
+//! replication are implemented here, because tokio-postgres lacks replication and many libpq options.
 //!
-//! Covers the socket, authentication and the simple query protocol. A connection can be converted
-//! into a [`super::ReplicationStream`] and back, and `copy_out` borrows it for one COPY. Requests
-//! take `&mut self`, so tasks cannot share a connection. Dropping it closes the socket, which ends
-//! the server session.
+//! A connection can be converted into a [`super::ReplicationStream`] and back, and `copy_out` borrows
+//! it for one COPY. Requests take `&mut self`, so tasks cannot share a connection. Dropping it closes
+//! the socket, which ends the server session.
 //!
 //! As in libpq, each IP address of a host gets the full `connect_timeout`. If TLS is optional
 //! (`allow`, `prefer`) and the server rejects the first attempt, the second attempt uses the
@@ -21,6 +20,7 @@ mod settings;
 mod socket;
 mod tls;
 pub(in crate::postgres) mod transport;
+mod typed;
 pub(in crate::postgres) mod wire;
 
 use std::{io, slice, time::Duration};
@@ -43,7 +43,8 @@ use self::{
 use super::{
     config::{Config, Host, SslMode, TargetSession},
     error::PgError,
-    row::{first_flag, first_text},
+    parameter::Parameter,
+    row::{FromField, Row, at_most_one, only},
 };
 
 /// How often the server checks that the client is still connected while a statement produces no
@@ -81,31 +82,103 @@ impl Connection {
         Err(last)
     }
 
-    /// Runs one or more statements and returns all rows as text, with `None` for NULL.
+    /// Runs one statement with bound parameters through tokio-postgres, and returns its rows. The
+    /// result columns must have built-in types. A walsender supports only [`Self::simple_query`] and
+    /// [`Self::batch_execute`].
     ///
-    /// Not cancellation-safe: if the future is dropped, drop the connection too.
+    /// No query method is cancellation-safe: if the future is dropped, drop the connection too.
     ///
     /// # Errors
     ///
-    /// [`PgError::Server`] if the server rejects a statement, after which the connection is still
-    /// usable. Other errors mean that the connection is lost.
-    pub async fn query(&mut self, sql: &str) -> Result<Vec<Vec<Option<String>>>, PgError> {
+    /// [`PgError::Server`] if the server rejects the statement, after which the connection is still
+    /// usable. After any other error, drop the connection.
+    pub async fn query(
+        &mut self,
+        sql: &str,
+        parameters: &[&dyn Parameter],
+    ) -> Result<Vec<Row>, PgError> {
+        Box::pin(typed::query(&mut self.wire, sql, parameters)).await
+    }
+
+    /// Like [`Self::query`], but fails unless there is exactly one row.
+    pub async fn query_one(
+        &mut self,
+        sql: &str,
+        parameters: &[&dyn Parameter],
+    ) -> Result<Row, PgError> {
+        only(self.query(sql, parameters).await?)
+    }
+
+    /// Like [`Self::query`], but fails if there is more than one row.
+    pub async fn query_opt(
+        &mut self,
+        sql: &str,
+        parameters: &[&dyn Parameter],
+    ) -> Result<Option<Row>, PgError> {
+        at_most_one(self.query(sql, parameters).await?)
+    }
+
+    /// Like [`Self::query`], for a result with one row and one column.
+    pub async fn query_value<T: FromField>(
+        &mut self,
+        sql: &str,
+        parameters: &[&dyn Parameter],
+    ) -> Result<T, PgError> {
+        self.query_one(sql, parameters).await?.value()
+    }
+
+    /// Like [`Self::query`], for a result with one column.
+    pub async fn query_column<T: FromField>(
+        &mut self,
+        sql: &str,
+        parameters: &[&dyn Parameter],
+    ) -> Result<Vec<T>, PgError> {
+        let rows = self.query(sql, parameters).await?;
+        rows.iter().map(Row::value).collect()
+    }
+
+    /// Like [`Self::query`], for a statement whose rows do not matter.
+    pub async fn execute(
+        &mut self,
+        sql: &str,
+        parameters: &[&dyn Parameter],
+    ) -> Result<(), PgError> {
+        self.query(sql, parameters).await.map(drop)
+    }
+
+    /// Runs one or more statements with the simple query protocol, and returns the rows of all of
+    /// them. Use it only where [`Self::query`] cannot work: on a walsender, on a pooler's console, and
+    /// for several statements in one round trip.
+    ///
+    /// # Errors
+    ///
+    /// Same as [`Self::query`].
+    pub async fn simple_query(&mut self, sql: &str) -> Result<Vec<Row>, PgError> {
         self.wire.query(sql).await
+    }
+
+    /// Runs one or more statements that take no parameters, such as DDL, and discards their rows.
+    ///
+    /// # Errors
+    ///
+    /// Same as [`Self::query`].
+    pub async fn batch_execute(&mut self, sql: &str) -> Result<(), PgError> {
+        self.simple_query(sql).await.map(drop)
     }
 
     /// Turns off encoding conversion, so that text arrives as stored. Statements are not converted
     /// either, so later queries must not contain user-defined names or text.
     pub async fn read_as_stored(&mut self) -> Result<(), PgError> {
-        self.query(AS_STORED).await.map(drop)
+        self.batch_execute(AS_STORED).await
     }
 
     /// Makes the server end this session soon after the client disconnects, even during a long
     /// statement that produces no output. This releases the session's resources.
     pub async fn enable_disconnect_check(&mut self) -> Result<(), PgError> {
         let probe = format!("SET client_connection_check_interval = '{CLIENT_CHECK_INTERVAL}'");
-        match self.query(&probe).await {
+        match self.batch_execute(&probe).await {
             // Servers on platforms that cannot detect a disconnect reject this setting.
-            Ok(_) | Err(PgError::Server(_)) => Ok(()),
+            Ok(()) | Err(PgError::Server(_)) => Ok(()),
             Err(error) => Err(error),
         }
     }
@@ -123,7 +196,7 @@ impl Connection {
             "SELECT pg_terminate_backend(pid) {sessions}; \
              SELECT pg_terminate_backend(pid, {wait}) {sessions}"
         );
-        self.query(&sql).await.map(drop)
+        self.batch_execute(&sql).await
     }
 
     /// Starts `COPY … TO STDOUT`. Either read it to the end or drop the connection.
@@ -156,8 +229,7 @@ impl Connection {
         if let Some(is_standby) = self.session.is_standby {
             return Ok(is_standby);
         }
-        let rows = self.query("SELECT pg_is_in_recovery()").await?;
-        Ok(first_flag(&rows, 0))
+        only(self.simple_query("SELECT pg_is_in_recovery()").await?)?.value()
     }
 
     async fn is_read_only(&mut self) -> Result<bool, PgError> {
@@ -166,8 +238,8 @@ impl Connection {
         {
             return Ok(standby || read_only);
         }
-        let rows = self.query("SHOW transaction_read_only").await?;
-        Ok(first_text(&rows, 0) == Some("on"))
+        let row = only(self.simple_query("SHOW transaction_read_only").await?)?;
+        Ok(row.value::<String>()? == "on")
     }
 
     pub(in crate::postgres) fn into_parts(self) -> (Wire, Session) {
@@ -293,7 +365,7 @@ impl Endpoint<'_> {
         };
         let more = settings::after_login(config, connection.server_version());
         if !more.is_empty() && replication != Replication::Physical {
-            connection.query(&more).await?;
+            connection.batch_execute(&more).await?;
         }
         Ok(connection)
     }

@@ -15,10 +15,7 @@ use pgcapture_engine::{
 };
 use serde_json::{Value, json};
 
-use super::{
-    Connection, PgError, quote_ident, quote_literal,
-    row::{Row, first_flag, first_parsed, first_text, parsed},
-};
+use super::{Connection, PgError, Row, quote_ident, quote_literal, row::only};
 
 /// The query for object fingerprints, run on both the source and the replica.
 pub(super) const FACTS: &str = include_str!("ddl/facts.sql");
@@ -136,38 +133,41 @@ pub async fn ddl_capture(
     connection: &mut Connection,
     publication: &str,
 ) -> Result<DdlCapture, PgError> {
-    let publication = quote_literal(publication);
     let published = |names: &str| {
         format!(
-            "EXISTS (SELECT FROM pg_publication p WHERE pubname {names} {publication} AND (puballtables OR \
+            "EXISTS (SELECT FROM pg_publication p WHERE pubname {names} $1::name AND (puballtables OR \
              EXISTS (SELECT FROM pg_publication_rel WHERE prpubid = p.oid AND prrelid = {TABLE})))"
         )
     };
     // Three events are recorded, each by its own trigger.
     let sql = format!(
-        "SELECT EXISTS (SELECT FROM pg_extension WHERE extname = 'pgcapture'), \
+        "SELECT EXISTS (SELECT FROM pg_extension WHERE extname = 'pgcapture') AS has_extension, \
          (SELECT count(*) = 3 FROM pg_event_trigger JOIN pg_proc f ON f.oid = evtfoid \
          JOIN pg_namespace n ON n.oid = pronamespace WHERE nspname = 'pgcapture' \
-         AND proname = 'record_ddl' AND evtenabled IN ('O', 'A')), {}, {}, \
-         obj_description({TABLE}, 'pg_class') = {}, \
+         AND proname = 'record_ddl' AND evtenabled IN ('O', 'A')) AS has_triggers, \
+         {} AS is_published, {} AS is_shared, \
+         coalesce(obj_description({TABLE}, 'pg_class') = $2, false) AS is_installed_with_source, \
          (SELECT coalesce(substring(prosrc FROM 'DDL capture, version ([0-9]+)')::int, 1) < {VERSION} FROM pg_proc \
-         JOIN pg_namespace n ON n.oid = pronamespace WHERE nspname = 'pgcapture' AND proname = 'record_ddl' LIMIT 1)",
+         JOIN pg_namespace n ON n.oid = pronamespace WHERE nspname = 'pgcapture' AND proname = 'record_ddl' LIMIT 1) \
+         AS is_outdated",
         published("="),
         published("<>"),
-        quote_literal(INSTALLED_WITH_SOURCE_COMMENT),
     );
-    let rows = connection.query(&sql).await?;
-    let is = |column| first_flag(&rows, column);
+    let row = connection
+        .query_one(&sql, &[&publication, &INSTALLED_WITH_SOURCE_COMMENT])
+        .await?;
+    let recorder = match (row.get("has_extension")?, row.get("has_triggers")?) {
+        (true, _) => DdlRecorder::Extension,
+        (false, true) => DdlRecorder::Triggers,
+        (false, false) => DdlRecorder::Disabled,
+    };
+    let is_outdated: Option<bool> = row.get("is_outdated")?;
     Ok(DdlCapture {
-        recorder: match (is(0), is(1)) {
-            (true, _) => DdlRecorder::Extension,
-            (false, true) => DdlRecorder::Triggers,
-            (false, false) => DdlRecorder::Disabled,
-        },
-        is_published: is(2),
-        is_shared: is(3),
-        is_installed_with_source: is(4),
-        is_outdated: !is(0) && is(1) && is(5),
+        recorder,
+        is_published: row.get("is_published")?,
+        is_shared: row.get("is_shared")?,
+        is_installed_with_source: row.get("is_installed_with_source")?,
+        is_outdated: recorder == DdlRecorder::Triggers && is_outdated == Some(true),
     })
 }
 
@@ -178,9 +178,9 @@ pub async fn ddl_capture(
 /// Fails if the role lacks the privilege, or if a concurrent schema change holds a lock.
 pub async fn change_ddl_capture(connection: &mut Connection, sql: &str) -> Result<(), PgError> {
     let limit = format!("SET lock_timeout = '{LOCK_TIMEOUT}'");
-    connection.query(&limit).await?;
+    connection.batch_execute(&limit).await?;
     // Statements sent in one simple query run in one transaction.
-    connection.query(sql).await.map(drop)
+    connection.batch_execute(sql).await
 }
 
 /// Dry-runs the installation, and returns the server's error message if it fails. A dry run is
@@ -192,8 +192,8 @@ pub async fn dry_run_ddl_capture(connection: &mut Connection) -> Result<Option<S
 /// Returns whether the `pgcapture` extension is available on the server, can be created by this
 /// role, and would work.
 pub async fn can_create_extension(connection: &mut Connection) -> Result<bool, PgError> {
-    let available = "SELECT true FROM pg_available_extensions WHERE name = 'pgcapture'";
-    if !first_flag(&connection.query(available).await?, 0) {
+    let available = "SELECT EXISTS (SELECT FROM pg_available_extensions WHERE name = 'pgcapture')";
+    if !connection.query_value::<bool>(available, &[]).await? {
         return Ok(false);
     }
     // Recent builds record NULL for every statement unless they are preloaded. Their `current_query()` is NULL here.
@@ -201,8 +201,10 @@ pub async fn can_create_extension(connection: &mut Connection) -> Result<bool, P
         "{CREATE_EXTENSION}; SELECT pgcapture.current_query() IS NOT NULL OR concat(\
          current_setting('session_preload_libraries'), current_setting('shared_preload_libraries')) ~ 'pgcapture'"
     );
-    let tried = roll_back_after(connection, &works).await?;
-    Ok(tried.is_ok_and(|rows| first_flag(&rows, 0)))
+    match roll_back_after(connection, &works).await? {
+        Ok(rows) => only(rows)?.value(),
+        Err(_message) => Ok(false),
+    }
 }
 
 /// Runs statements in a transaction that is rolled back, and returns the server's error message if
@@ -216,9 +218,9 @@ async fn roll_back_after(
     sql: &str,
 ) -> Result<Result<Vec<Row>, String>, PgError> {
     let begin = format!("BEGIN; SET LOCAL lock_timeout = '{LOCK_TIMEOUT}'");
-    connection.query(&begin).await?;
-    let tried = connection.query(sql).await;
-    connection.query("ROLLBACK").await?;
+    connection.batch_execute(&begin).await?;
+    let tried = connection.simple_query(sql).await;
+    connection.batch_execute("ROLLBACK").await?;
     match tried {
         Ok(rows) => Ok(Ok(rows)),
         Err(PgError::Server(error)) => Ok(Err(error.message.clone())),
@@ -230,8 +232,9 @@ async fn roll_back_after(
 /// applier would fail on the statement, because its database has no such publication. Only a
 /// superuser can bypass the extension.
 pub async fn unrecorded(connection: &mut Connection, sql: String) -> Result<String, PgError> {
-    let can_bypass = "SELECT current_setting('is_superuser')::boolean FROM pg_extension WHERE extname = 'pgcapture'";
-    Ok(match first_flag(&connection.query(can_bypass).await?, 0) {
+    let can_bypass = "SELECT current_setting('is_superuser')::boolean \
+         AND EXISTS (SELECT FROM pg_extension WHERE extname = 'pgcapture')";
+    Ok(match connection.query_value(can_bypass, &[]).await? {
         true => format!("SET LOCAL session_replication_role = replica; {sql}"),
         false => sql,
     })
@@ -245,14 +248,10 @@ pub async fn exposed_publication(
     publication: &str,
     slot: &str,
 ) -> Result<Option<String>, PgError> {
-    let sql = format!(
-        "SELECT min(pubname::text) FROM pg_publication WHERE puballtables AND pubname <> {} AND EXISTS (\
+    let sql = "SELECT min(pubname::text) FROM pg_publication WHERE puballtables AND pubname <> $1::name AND EXISTS (\
          SELECT FROM pg_replication_slots WHERE database = current_database() AND plugin = 'pgoutput' \
-         AND NOT temporary AND slot_name <> {})",
-        quote_literal(publication),
-        quote_literal(slot)
-    );
-    Ok(first_text(&connection.query(&sql).await?, 0).map(str::to_owned))
+         AND NOT temporary AND slot_name <> $2::name)";
+    connection.query_value(sql, &[&publication, &slot]).await
 }
 
 /// Returns the statements that install DDL capture together with a source.
@@ -282,7 +281,7 @@ pub fn publish_ddl(publication: &str) -> String {
 /// Fails if the role lacks the privilege, or if the application is changing the schema.
 pub async fn update_ddl_capture(connection: &mut Connection) -> Result<(), PgError> {
     let sql = format!("SET LOCAL lock_timeout = '100ms'; {}", *INSTALL);
-    connection.query(&sql).await.map(drop)
+    connection.batch_execute(&sql).await
 }
 
 /// Returns the statement that stores the table patterns for the event triggers. The triggers add
@@ -310,12 +309,8 @@ pub async fn waiting_tables(
     connection: &mut Connection,
     publication: &str,
 ) -> Result<Vec<u32>, PgError> {
-    let sql = format!(
-        "SELECT pgcapture.waiting_tables({}::text) WHERE NOT pg_is_in_recovery()",
-        quote_literal(publication)
-    );
-    let rows = connection.query(&sql).await?;
-    Ok(rows.iter().filter_map(|row| parsed(row, 0)).collect())
+    let sql = "SELECT pgcapture.waiting_tables($1) WHERE NOT pg_is_in_recovery()";
+    connection.query_column(sql, &[&publication]).await
 }
 
 /// Returns whether the source may have truncated a partition without reporting it before the given
@@ -329,11 +324,10 @@ pub async fn may_have_truncated(
         return Ok(false);
     }
     // Allow 60 seconds, because a report commits some time after it is written.
-    let sql = format!(
-        "SELECT pgcapture.may_have_truncated(extract(epoch FROM timestamptz '2000-01-01 UTC') + {micros} / 1e6 - 60) \
-         WHERE NOT pg_is_in_recovery()"
-    );
-    Ok(first_flag(&connection.query(&sql).await?, 0))
+    let sql = "SELECT pgcapture.may_have_truncated(extract(epoch FROM timestamptz '2000-01-01 UTC') + $1 / 1e6 - 60) \
+         WHERE NOT pg_is_in_recovery()";
+    let row = connection.query_opt(sql, &[&micros]).await?;
+    row.map_or(Ok(false), |row| row.value())
 }
 
 /// Makes DDL capture catch up on events that fire no event trigger: `REASSIGN OWNED`, new readers
@@ -349,11 +343,10 @@ pub async fn maintain_ddl_capture(
     has_replicas: bool,
 ) -> Result<(), PgError> {
     if ddl_capture(connection, publication).await?.is_current() {
-        let sql = format!(
-            "SELECT pgcapture.maintain({}::text, {has_replicas}) WHERE NOT pg_is_in_recovery()",
-            quote_literal(publication)
-        );
-        connection.query(&sql).await?;
+        let sql = "SELECT pgcapture.maintain($1, $2) WHERE NOT pg_is_in_recovery()";
+        connection
+            .execute(sql, &[&publication, &has_replicas])
+            .await?;
     }
     Ok(())
 }
@@ -368,18 +361,18 @@ pub async fn hand_over_ddl_capture(
     if !ddl_capture(to, publication).await?.is_current() {
         return Ok(());
     }
-    let mut identities = Vec::new();
+    let mut identities: Option<String> = None;
     if ddl_capture(from, publication).await?.is_current() {
-        let sql = "SELECT jsonb_object_agg(relation, value) FROM pgcapture.ddl_state WHERE kind = 'identity'";
-        identities = from.query(sql).await?;
+        let sql = "SELECT jsonb_object_agg(relation, value)::text FROM pgcapture.ddl_state WHERE kind = 'identity'";
+        identities = from.query_value(sql, &[]).await?;
     }
     let sql = format!(
         "SELECT pgcapture.take_over({}::text, {}::jsonb); {}",
         quote_literal(publication),
-        quote_literal(first_text(&identities, 0).unwrap_or("{}")),
+        quote_literal(identities.as_deref().unwrap_or("{}")),
         set_patterns_sql(publication, spec)
     );
-    to.query(&sql).await.map(drop)
+    to.batch_execute(&sql).await
 }
 
 /// Returns the server LSN since which the event triggers have written notices for replicas, or
@@ -392,7 +385,8 @@ pub async fn notices_since(
         return Ok(None);
     }
     let sql = "SELECT obj_description('pgcapture.write_notice'::regproc, 'pg_proc')";
-    Ok(first_parsed(&connection.query(sql).await?, 0))
+    let comment: Option<String> = connection.query_value(sql, &[]).await?;
+    Ok(comment.and_then(|comment| comment.parse().ok()))
 }
 
 /// Returns a statement that emits a message saying that the change stream lacks a table's earlier
@@ -418,23 +412,19 @@ pub async fn unwatched_membership(
     if ddl_capture(connection, publication).await?.recorder == DdlRecorder::Triggers {
         return Ok(None);
     }
-    let sql = format!(
-        "SELECT c.oid || ' ' || string_agg(r.oid || '/' || r.xmin, ' ' ORDER BY r.oid) FROM pg_class c \
+    let sql = "SELECT c.oid || ' ' || string_agg(r.oid || '/' || r.xmin, ' ' ORDER BY r.oid) FROM pg_class c \
          JOIN pg_namespace n ON n.oid = relnamespace \
          JOIN pg_publication_rel r ON prrelid = ANY (c.oid || ARRAY(SELECT relid::oid FROM pg_partition_ancestors(c.oid))) \
-         JOIN pg_publication p ON p.oid = prpubid WHERE pubname = {} AND nspname = {} AND relname = {} GROUP BY c.oid",
-        quote_literal(publication),
-        quote_literal(&table.schema),
-        quote_literal(&table.table)
-    );
-    Ok(first_text(&connection.query(&sql).await?, 0).map(str::to_owned))
+         JOIN pg_publication p ON p.oid = prpubid \
+         WHERE pubname = $1::name AND nspname = $2::name AND relname = $3::name GROUP BY c.oid";
+    let row = connection
+        .query_opt(sql, &[&publication, &table.schema, &table.table])
+        .await?;
+    row.map(|row| row.value()).transpose()
 }
 
 /// Returns whether `role`, the author of a DDL statement, is currently a superuser.
 pub async fn is_superuser(connection: &mut Connection, role: &str) -> Result<bool, PgError> {
-    let sql = format!(
-        "SELECT rolsuper FROM pg_roles WHERE rolname = {}",
-        quote_literal(role)
-    );
-    Ok(first_flag(&connection.query(&sql).await?, 0))
+    let sql = "SELECT EXISTS (SELECT FROM pg_roles WHERE rolname = $1::name AND rolsuper)";
+    connection.query_value(sql, &[&role]).await
 }

@@ -14,12 +14,7 @@ use pgcapture_engine::{
     tables::coverage::sql_name,
 };
 
-use super::{
-    PgError,
-    connection::wire::Wire,
-    quote_ident, quote_literal,
-    row::{Row, first_column, first_flag, flag, owned, parsed, text},
-};
+use super::{Connection, PgError, Row, quote_ident, quote_literal};
 
 const INSPECT: &str = include_str!("guard/inspect.sql");
 const INSTALL: &str = include_str!("guard/install.sql");
@@ -59,30 +54,36 @@ pub(super) struct InspectedTable {
 
 impl InspectedTable {
     fn of(row: &Row) -> Result<Self, PgError> {
-        let malformed = || PgError::Protocol("a malformed table description".to_owned());
-        let owner = match text(row, 5) {
-            Some("session superuser") => Owner::SessionSuperuser,
-            Some("trusted") => Owner::Trusted,
-            Some("other") => Owner::Other,
-            Some("unreachable") => Owner::Unreachable,
-            _ => return Err(malformed()),
+        let owner = match row.get::<String>("owner_kind")?.as_str() {
+            "session superuser" => Owner::SessionSuperuser,
+            "trusted" => Owner::Trusted,
+            "other" => Owner::Other,
+            "unreachable" => Owner::Unreachable,
+            _ => {
+                return Err(PgError::Protocol(
+                    "a malformed table description".to_owned(),
+                ));
+            }
         };
-        let unsafe_defaults =
-            serde_json::from_str(text(row, 2).unwrap_or("[]")).map_err(|error| {
+        let unsafe_defaults: Option<String> = row.get("unsafe_defaults")?;
+        let unsafe_defaults = serde_json::from_str(unsafe_defaults.as_deref().unwrap_or("[]"))
+            .map_err(|error| {
                 PgError::Protocol(format!("cannot parse a list of columns: {error}"))
             })?;
+        // The privilege checks return NULL for a concurrently dropped schema.
+        let is_owner_restricted: Option<bool> = row.get("is_owner_restricted")?;
         Ok(Self {
-            oid: parsed(row, 0).ok_or_else(malformed)?,
+            oid: row.get("oid")?,
             exposure: Exposure {
-                runs_code: flag(row, 1),
+                runs_code: row.get("runs_code")?,
                 unsafe_defaults,
                 owner,
             },
-            owner: parsed(row, 3).ok_or_else(malformed)?,
-            owner_name: owned(row, 4),
-            is_owner_restricted: flag(row, 6),
-            is_partitioned: flag(row, 7),
-            column_count: parsed(row, 8).ok_or_else(malformed)?,
+            owner: row.get("relowner")?,
+            owner_name: row.get("rolname")?,
+            is_owner_restricted: is_owner_restricted.unwrap_or(false),
+            is_partitioned: row.get("is_partitioned")?,
+            column_count: row.get("column_count")?,
         })
     }
 
@@ -107,16 +108,18 @@ impl InspectedTable {
 
 /// Describes the given tables, skipping any that do not exist.
 pub(super) async fn inspect(
-    wire: &mut Wire,
+    connection: &mut Connection,
     tables: &[&TableName],
 ) -> Result<Vec<InspectedTable>, PgError> {
     let names = tables.iter().map(|name| quote_literal(&sql_name(name)));
     let names = format!("ARRAY[{}]", Vec::from_iter(names).join(", "));
+    // A simple query sends the setting in the same round trip and transaction.
     let sql = format!(
         "SET LOCAL jit = off; {}",
         INSPECT.replace("$tables", &names)
     );
-    wire.query(&sql)
+    connection
+        .simple_query(&sql)
         .await?
         .iter()
         .map(InspectedTable::of)
@@ -138,14 +141,14 @@ pub(super) struct PreparedGuard {
 ///
 /// The guard is valid until a rollback or [`drops`].
 pub(super) async fn prepare(
-    wire: &mut Wire,
+    connection: &mut Connection,
     muting: &Muting,
     name: &TableName,
     is_omitted: impl Fn(&str) -> bool,
     mut has_owners: bool,
 ) -> Result<PreparedGuard, PgError> {
     loop {
-        let Some(table) = inspect(wire, &[name]).await?.pop() else {
+        let Some(table) = inspect(connection, &[name]).await?.pop() else {
             return Ok(PreparedGuard::default());
         };
         match table.exposure.write_mode(&is_omitted, has_owners) {
@@ -171,14 +174,15 @@ pub(super) async fn prepare(
                 return Ok(PreparedGuard::default());
             }
             WriteMode::AsStandIn => {
-                let root = format!("SELECT 'pg_class'::regclass::oid, {}::oid", table.oid);
-                let statements = replay_role::transfer_ownership_sql(wire, &root).await?;
-                run_ddl(wire, muting, statements).await?;
+                let root = "SELECT 'pg_class'::regclass::oid, $1";
+                let statements =
+                    replay_role::transfer_ownership_sql(connection, root, &[&table.oid]).await?;
+                run_ddl(connection, muting, statements).await?;
                 has_owners = true;
             }
             WriteMode::AsOwner => {
                 return Ok(PreparedGuard {
-                    guard: Some(install_guard(wire, muting, name, &table).await?),
+                    guard: Some(install_guard(connection, muting, name, &table).await?),
                     unsafe_defaults: Vec::new(),
                 });
             }
@@ -187,14 +191,14 @@ pub(super) async fn prepare(
 }
 
 async fn install_guard(
-    wire: &mut Wire,
+    connection: &mut Connection,
     muting: &Muting,
     name: &TableName,
     table: &InspectedTable,
 ) -> Result<Guard, PgError> {
     let is_installed = "SELECT to_regclass('pg_temp.pgcapture_row_count') IS NOT NULL";
     let mut statements = Vec::new();
-    if !first_flag(&wire.query(is_installed).await?, 0) {
+    if !connection.query_value::<bool>(is_installed, &[]).await? {
         statements.push(INSTALL.to_owned());
     }
     let (owner, mut relation) = (table.owner, sql_name(name));
@@ -204,7 +208,7 @@ async fn install_guard(
         statements.push(create);
         relation = view;
     }
-    run_ddl(wire, muting, statements).await?;
+    run_ddl(connection, muting, statements).await?;
     Ok(Guard { owner, relation })
 }
 
@@ -219,32 +223,31 @@ pub(super) struct BoundType {
 /// For each type, returns a type that accepts the same values without running domain checks.
 /// Requires that a table's guard has already been prepared.
 pub(super) async fn bound_types(
-    wire: &mut Wire,
+    connection: &mut Connection,
     muting: &Muting,
     types: &[u32],
 ) -> Result<Vec<BoundType>, PgError> {
-    let types = Vec::from_iter(types.iter().map(u32::to_string)).join(",");
-    let shadow = "pg_temp.pgcapture_shadow(id)";
-    let each = format!("unnest('{{{types}}}'::oid[]) WITH ORDINALITY u (id, place)");
-    let create = format!("SELECT {shadow} FROM {each}");
-    run_ddl(wire, muting, vec![create]).await?;
-    let sql = format!(
-        "SELECT t.oid, typarray, typreceive = 0 FROM {each}, {shadow} shadow JOIN pg_type t ON t.oid = shadow \
-         ORDER BY place"
-    );
-    let rows = wire.query(&sql).await?;
-    let bound = rows.iter().map(|row| BoundType {
-        oid: parsed(row, 0).unwrap_or_default(),
-        array_oid: parsed(row, 1).unwrap_or_default(),
-        is_text_only: flag(row, 2),
+    let list = Vec::from_iter(types.iter().map(u32::to_string)).join(",");
+    let create = format!("SELECT pg_temp.pgcapture_shadow(id) FROM unnest('{{{list}}}'::oid[]) id");
+    run_ddl(connection, muting, vec![create]).await?;
+    let sql = "SELECT t.oid, typarray AS array_oid, typreceive = 0 AS is_text_only \
+         FROM unnest($1) WITH ORDINALITY u (id, place), pg_temp.pgcapture_shadow(id) shadow \
+         JOIN pg_type t ON t.oid = shadow ORDER BY place";
+    let rows = connection.query(sql, &[&types]).await?;
+    let bound = rows.iter().map(|row| {
+        Ok(BoundType {
+            oid: row.get("oid")?,
+            array_oid: row.get("array_oid")?,
+            is_text_only: row.get("is_text_only")?,
+        })
     });
-    Ok(bound.collect())
+    bound.collect()
 }
 
 /// Returns the statements that drop the temporary objects that would block DDL or outlive an
 /// owner's privileges.
-pub(super) async fn drops(wire: &mut Wire) -> Result<Vec<String>, PgError> {
-    Ok(first_column(&wire.query(DROPS).await?))
+pub(super) async fn drops(connection: &mut Connection) -> Result<Vec<String>, PgError> {
+    connection.query_column(DROPS, &[]).await
 }
 
 /// Returns a statement that deletes the rows of a table without partitions.
@@ -280,10 +283,14 @@ pub(super) fn staging_sql(guard: &Guard, columns: &str) -> (String, String) {
     (before, after)
 }
 
-async fn run_ddl(wire: &mut Wire, muting: &Muting, statements: Vec<String>) -> Result<(), PgError> {
+async fn run_ddl(
+    connection: &mut Connection,
+    muting: &Muting,
+    statements: Vec<String>,
+) -> Result<(), PgError> {
     let sql = format!(
         "{SUPPRESS_EVENT_TRIGGERS}; {}",
         muting.around_ddl(statements).join("; ")
     );
-    wire.query(&sql).await.map(drop)
+    connection.batch_execute(&sql).await
 }

@@ -15,7 +15,7 @@ use pgcapture_engine::{
 use super::{
     Config, Connection, PgError, Replication,
     connection::wire::{Wire, error_in},
-    row::{first_text, parsed},
+    row::only,
 };
 
 /// Size of the header before the WAL data in a physical stream message: type, start, end and time.
@@ -43,11 +43,10 @@ pub async fn switches(connection: &mut Connection, timeline: u32) -> Result<Vec<
         return Ok(Vec::new());
     }
     let rows = connection
-        .query(&format!("TIMELINE_HISTORY {timeline}"))
+        .simple_query(&format!("TIMELINE_HISTORY {timeline}"))
         .await?;
-    let file = first_text(&rows, 1);
-    let switches = file.and_then(Server::parse_switches);
-    switches.ok_or_else(|| {
+    let file: String = only(rows)?.get("content")?;
+    Server::parse_switches(&file).ok_or_else(|| {
         PgError::Protocol(format!("the history of timeline {timeline} cannot be read"))
     })
 }
@@ -132,30 +131,21 @@ pub(super) struct WalInfo {
     pub(super) end: Lsn,
 }
 
+/// The connection may be a walsender.
 pub(super) async fn wal_info(connection: &mut Connection) -> Result<WalInfo, PgError> {
-    let asked = "SELECT current_setting('wal_block_size'), \
-                 pg_size_bytes(current_setting('wal_segment_size')), \
-                 (SELECT oid FROM pg_database WHERE datname = current_database()), \
-                 pg_current_wal_flush_lsn()";
-    let rows = connection.query(asked).await?;
-    let row = rows.first().cloned().unwrap_or_default();
-    let asked = (
-        parsed(&row, 0),
-        parsed(&row, 1),
-        parsed(&row, 2),
-        parsed(&row, 3),
-    );
-    let (Some(page_bytes), Some(segment_bytes), Some(database), Some(end)) = asked else {
-        return Err(PgError::Protocol("a response with no rows".to_owned()));
-    };
+    let sql = "SELECT current_setting('wal_block_size') AS page_bytes, \
+               pg_size_bytes(current_setting('wal_segment_size')) AS segment_bytes, \
+               (SELECT oid FROM pg_database WHERE datname = current_database()) AS database, \
+               pg_current_wal_flush_lsn() AS flush_lsn";
+    let row = only(connection.simple_query(sql).await?)?;
     let layout = WalLayout {
-        page_bytes,
-        segment_bytes,
+        page_bytes: row.get("page_bytes")?,
+        segment_bytes: row.get("segment_bytes")?,
     };
     Ok(WalInfo {
         layout,
-        database,
-        end,
+        database: row.get("database")?,
+        end: row.get("flush_lsn")?,
     })
 }
 

@@ -8,10 +8,7 @@ use pgcapture_engine::{
     lsn::Lsn,
 };
 
-use super::{
-    Config, Connection, PgError, Replication, advance_slot, quote_literal,
-    row::{Row, bytea, first_parsed, owned, parsed},
-};
+use super::{Config, Connection, PgError, Replication, Row, advance_slot};
 
 /// How much WAL a cursor decodes beyond the transaction that it was opened for.
 const AHEAD_BYTES: u64 = 64 << 20;
@@ -26,9 +23,10 @@ const DEFAULTS: &str = "\
       SELECT inhrelid AS leaf, inhparent AS root FROM pg_inherits JOIN pg_class c ON c.oid = inhrelid \
       WHERE relispartition AND relkind = 'r' AND relreplident = 'f' \
       UNION ALL SELECT leaf, inhparent FROM ancestors JOIN pg_inherits ON inhrelid = root) \
-    SELECT root, attname, quote_ident(attname), format('%s.%I', relnamespace::regnamespace, relname), \
-      array_to_string(attmissingval, ''), \
-      CASE WHEN typsend <> 0 AND $binary THEN encode(substr(anyarray_send(attmissingval), 25), 'base64') END \
+    SELECT root, attname AS name, quote_ident(attname) AS quoted_name, \
+      format('%s.%I', relnamespace::regnamespace, relname) AS partition, \
+      array_to_string(attmissingval, '') AS text_value, \
+      CASE WHEN typsend <> 0 AND $1 THEN substr(anyarray_send(attmissingval), 25) END AS binary_value \
     FROM ancestors JOIN pg_class c ON c.oid = leaf JOIN pg_attribute ON attrelid = leaf \
     JOIN pg_type t ON t.oid = atttypid WHERE atthasmissing AND NOT attisdropped";
 
@@ -39,19 +37,39 @@ pub(crate) async fn partition_defaults(
     is_binary: bool,
 ) -> Result<(BTreeMap<u32, Defaults>, Lsn), PgError> {
     let end = connection
-        .query("SELECT pg_current_wal_flush_lsn()")
+        .query_value("SELECT pg_current_wal_flush_lsn()", &[])
         .await?;
-    let sql = DEFAULTS.replace("$binary", &is_binary.to_string());
     let mut roots = BTreeMap::<u32, Defaults>::new();
-    for row in &connection.query(&sql).await? {
-        let defaults = roots.entry(parsed(row, 0).unwrap_or_default()).or_default();
-        let column = defaults.entry(owned(row, 1)).or_default();
-        column.quoted_name = owned(row, 2);
-        let value =
-            bytea(row, 5).map_or_else(|| DefaultValue::Text(owned(row, 4)), DefaultValue::Binary);
-        column.values.insert(owned(row, 3), value);
+    for row in connection.query(DEFAULTS, &[&is_binary]).await? {
+        let defaults = roots.entry(row.get("root")?).or_default();
+        let column = defaults.entry(row.get("name")?).or_default();
+        column.quoted_name = row.get("quoted_name")?;
+        let value = match row.get("binary_value")? {
+            Some(bytes) => DefaultValue::Binary(bytes),
+            None => DefaultValue::Text(row.get("text_value")?),
+        };
+        column.values.insert(row.get("partition")?, value);
     }
-    Ok((roots, first_parsed(&end, 0).unwrap_or_default()))
+    Ok((roots, end))
+}
+
+/// An update or a delete that has an old row.
+#[derive(Debug)]
+struct PrintedChange {
+    lsn: Lsn,
+    xid: u32,
+    /// The output of `test_decoding`, without string literals.
+    line: String,
+}
+
+impl PrintedChange {
+    fn read(row: &Row) -> Result<Self, PgError> {
+        Ok(Self {
+            lsn: row.get("lsn")?,
+            xid: row.get("xid")?,
+            line: row.get("line")?,
+        })
+    }
 }
 
 /// The old rows of consecutive transactions in commit order, from a temporary copy of the slot.
@@ -60,8 +78,7 @@ pub(crate) struct OldRowCursor {
     /// The session that owns the slot copy and the cursor. `None` once the last row has been
     /// fetched.
     connection: Option<Connection>,
-    /// Each row holds the LSN, the transaction ID and the `test_decoding` line.
-    rows: VecDeque<Row>,
+    rows: VecDeque<PrintedChange>,
 }
 
 impl OldRowCursor {
@@ -69,26 +86,21 @@ impl OldRowCursor {
     pub(crate) async fn open(config: &Config, slot: &str, commit: Lsn) -> Result<Self, PgError> {
         let mut connection = Connection::connect(config, Replication::Off).await?;
         connection.enable_disconnect_check().await?;
-        let (slot, copy) = (
-            quote_literal(slot),
-            format!("pgcapture_old_rows_{}", connection.backend_pid()),
-        );
-        connection
-            .query(&format!(
-                "SELECT pg_copy_logical_replication_slot({slot}, '{copy}', true, 'test_decoding')"
-            ))
-            .await?;
+        let copy = format!("pgcapture_old_rows_{}", connection.backend_pid());
+        let sql =
+            "SELECT pg_copy_logical_replication_slot($1::name, $2::name, true, 'test_decoding')";
+        connection.execute(sql, &[&slot, &copy]).await?;
         advance_slot(&mut connection, &copy, commit).await?;
         let end = Lsn(commit.0.saturating_add(AHEAD_BYTES));
         // The pattern removes string literals. It skips quoted identifiers, because they may
         // contain an apostrophe.
         let sql = format!(
             r#"BEGIN; DECLARE old_rows NO SCROLL CURSOR FOR
-               SELECT lsn, xid, regexp_replace(data, $$("[^"]*")|'[^']*'$$, $$\1$$, 'g')
+               SELECT lsn, xid, regexp_replace(data, $$("[^"]*")|'[^']*'$$, $$\1$$, 'g') AS line
                FROM pg_logical_slot_peek_changes('{copy}', '{end}', NULL)
                WHERE data LIKE 'table %: DELETE:%' OR data LIKE 'table %: UPDATE: old-key:%'"#
         );
-        connection.query(&sql).await?;
+        connection.batch_execute(&sql).await?;
         let mut cursor = Self {
             connection: Some(connection),
             rows: VecDeque::new(),
@@ -104,15 +116,11 @@ impl OldRowCursor {
         xid: u32,
         lsn: Option<Lsn>,
     ) -> Result<Option<String>, PgError> {
-        while self
-            .rows
-            .front()
-            .is_some_and(|row| parsed(row, 1) == Some(xid))
-        {
-            let row = self.rows.pop_front().unwrap_or_default();
+        while self.rows.front().is_some_and(|change| change.xid == xid) {
+            let change = self.rows.pop_front();
             self.refill().await?;
-            if lsn.is_some() && parsed(&row, 0) == lsn {
-                return Ok(Some(owned(&row, 2)));
+            if let Some(change) = change.filter(|change| Some(change.lsn) == lsn) {
+                return Ok(Some(change.line));
             }
         }
         Ok(None)
@@ -120,10 +128,10 @@ impl OldRowCursor {
 
     async fn refill(&mut self) -> Result<(), PgError> {
         if let Some(connection) = self.connection.as_mut().filter(|_| self.rows.is_empty()) {
-            self.rows = connection
-                .query(&format!("FETCH {FETCH_ROWS} FROM old_rows"))
-                .await?
-                .into();
+            let sql = format!("FETCH {FETCH_ROWS} FROM old_rows");
+            let rows = connection.query(&sql, &[]).await?;
+            let changes = rows.iter().map(PrintedChange::read);
+            self.rows = changes.collect::<Result<_, _>>()?;
             if self.rows.len() < FETCH_ROWS {
                 self.connection = None;
             }

@@ -10,15 +10,14 @@ use pgcapture_engine::{
     tables::coverage::sql_name,
 };
 
-use super::{
-    Connection, PgError, quote_literal,
-    row::{first_column, owned, parsed, text},
-};
+use super::{Connection, PgError, Row, quote_literal};
 
 const ENTRIES: &str = include_str!("schema/entries.sql");
 
 /// Makes both servers print names and constants identically. The lock timeout is below the default
 /// `deadlock_timeout`, so that in a deadlock with a migration our query fails first.
+///
+/// Outside a transaction, the settings apply only to statements in the same simple query.
 const SETTINGS: &str = "SET LOCAL search_path = pg_catalog, pg_temp; SET LOCAL quote_all_identifiers = on; \
      SET LOCAL standard_conforming_strings = on; SET LOCAL DateStyle = 'ISO, MDY'; \
      SET LOCAL IntervalStyle = postgres; SET LOCAL TimeZone = 'UTC'; SET LOCAL extra_float_digits = 3; \
@@ -71,20 +70,24 @@ pub async fn read(connection: &mut Connection, scope: Scope<'_>) -> Result<Schem
         }
     };
     let tablespaces = format!("{SETTINGS}; {TABLESPACES}");
-    let tablespaces = first_column(&connection.query(&tablespaces).await?);
+    let tablespaces = connection.simple_query(&tablespaces).await?;
+    let tablespaces = tablespaces.iter().map(Row::value);
+    let tablespaces = tablespaces.collect::<Result<Vec<String>, _>>()?;
     let mut schema = Schema::new(connection.server_version() / 10_000, &tablespaces);
     let sql = format!("{SETTINGS};\n{}", ENTRIES.replacen("$tables", &tables, 1));
-    for row in connection.query(&sql).await? {
+    for row in connection.simple_query(&sql).await? {
+        // An object that is being dropped may have no identity.
+        let identity: Option<String> = row.get("identity")?;
         let key = Key {
-            kind: owned(&row, 0),
-            identity: owned(&row, 1),
-            part: owned(&row, 2),
-            aspect: owned(&row, 3),
+            kind: row.get("kind")?,
+            identity: identity.unwrap_or_default(),
+            part: row.get("part")?,
+            aspect: row.get("aspect")?,
         };
         let entry = Entry {
-            definition: owned(&row, 4),
-            probe: text(&row, 5).map(str::to_owned),
-            boundary: parsed(&row, 6),
+            definition: row.get("definition")?,
+            probe: row.get("probe")?,
+            boundary: row.get("boundary")?,
         };
         schema.add(key, entry);
     }
@@ -119,10 +122,10 @@ pub async fn compare(
 /// Returns `None` when the server rejects the probe, for example because it names a missing column.
 async fn reprint(connection: &mut Connection, probe: &str) -> Result<Option<String>, PgError> {
     let sql = format!("BEGIN READ WRITE; {SETTINGS}; {SUPPRESS_EVENT_TRIGGERS}; {probe}; {PROBED}");
-    let printed = connection.query(&sql).await;
-    connection.query("ROLLBACK").await?;
+    let printed = connection.simple_query(&sql).await;
+    connection.batch_execute("ROLLBACK").await?;
     match printed {
-        Ok(rows) => Ok(Some(first_column(&rows).concat())),
+        Ok(rows) => Ok(Some(join_values(&rows, "")?)),
         Err(error @ PgError::Server(_)) if !error.has_sqlstate("55P03") => {
             tracing::debug!(%error, "the replica cannot parse a definition");
             Ok(None)
@@ -150,5 +153,13 @@ pub async fn fingerprint(connection: &mut Connection) -> Result<String, PgError>
          SELECT sum(hashtextextended(rolname, oid::int8)) FROM pg_roles",
         catalogs.collect::<String>()
     );
-    Ok(first_column(&connection.query(&sql).await?).join(","))
+    join_values(&connection.simple_query(&sql).await?, ",")
+}
+
+/// Joins the values of rows that have one column. NULL counts as an empty string.
+fn join_values(rows: &[Row], separator: &str) -> Result<String, PgError> {
+    let values = rows
+        .iter()
+        .map(|row| row.value::<Option<String>>().map(Option::unwrap_or_default));
+    Ok(values.collect::<Result<Vec<_>, _>>()?.join(separator))
 }

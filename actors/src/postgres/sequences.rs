@@ -2,10 +2,7 @@
 
 use std::collections::BTreeSet;
 
-use super::{
-    Config, Connection, PgError, Replication, quote_literal,
-    row::{first_column, flag, owned, parsed},
-};
+use super::{Config, Connection, PgError, Replication, Row, quote_literal};
 
 /// Maximum number of sequences per query. The server holds a lock on each until the transaction
 /// ends.
@@ -15,8 +12,9 @@ const BATCH_SIZE: usize = 200;
 const LOCK_TIMEOUT_SQL: &str = "SET lock_timeout = '2s'";
 
 /// Selects the application's sequences, and whether the role may read each.
-const SEQUENCES: &str = "SELECT format('\"%s\".\"%s\"', replace(nspname, '\"', '\"\"'), replace(relname, '\"', '\"\"')), \
-     has_table_privilege(c.oid, 'SELECT') AND has_schema_privilege(n.oid, 'USAGE') \
+const SEQUENCES: &str = "SELECT format('\"%s\".\"%s\"', replace(nspname, '\"', '\"\"'), \
+      replace(relname, '\"', '\"\"')) AS name, \
+     (has_table_privilege(c.oid, 'SELECT') AND has_schema_privilege(n.oid, 'USAGE')) IS TRUE AS is_readable \
      FROM pg_class c JOIN pg_namespace n ON n.oid = relnamespace \
      WHERE relkind = 'S' AND relpersistence <> 't' AND nspname <> 'pgcapture' ORDER BY 1";
 
@@ -26,13 +24,11 @@ const SEQUENCES: &str = "SELECT format('\"%s\".\"%s\"', replace(nspname, '\"', '
 /// The result is exact if no session uses the sequences meanwhile. A sequence that `to` lacks is
 /// left for the schema comparison to report.
 pub async fn copy_sequences(from: &mut Connection, to: &mut Connection) -> Result<usize, PgError> {
-    let there: BTreeSet<_> = first_column(&to.query(SEQUENCES).await?)
-        .into_iter()
-        .collect();
-    let mut names = first_column(&from.query(SEQUENCES).await?);
+    let there = BTreeSet::from_iter(sequence_names(to).await?);
+    let mut names = sequence_names(from).await?;
     names.retain(|name| there.contains(name));
     for sql in set_sql(from, &names).await? {
-        to.query(&sql).await?;
+        to.batch_execute(&sql).await?;
     }
     Ok(names.len())
 }
@@ -59,7 +55,7 @@ pub async fn advance_sequences(from: &Config, to: &Config) -> Result<(), PgError
         )
     };
     for sql in statements(&mut from, &names, advance).await? {
-        to.query(&sql).await?;
+        to.batch_execute(&sql).await?;
     }
     Ok(())
 }
@@ -78,6 +74,11 @@ pub(super) async fn set_sql(
     statements(from, names, set).await
 }
 
+async fn sequence_names(connection: &mut Connection) -> Result<Vec<String>, PgError> {
+    let rows = connection.query(SEQUENCES, &[]).await?;
+    rows.iter().map(|row| row.get("name")).collect()
+}
+
 /// Connects and lists the readable sequences.
 async fn open(config: &Config) -> Result<(Connection, BTreeSet<String>), PgError> {
     let config = config
@@ -85,11 +86,14 @@ async fn open(config: &Config) -> Result<(Connection, BTreeSet<String>), PgError
         .with_application_name("pgcapture/sequences")
         .on_primary();
     let mut connection = Connection::connect(&config, Replication::Off).await?;
-    let rows = connection
-        .query(&format!("{LOCK_TIMEOUT_SQL}; {SEQUENCES}"))
-        .await?;
-    let readable = rows.iter().filter(|row| flag(row, 1));
-    Ok((connection, readable.map(|row| owned(row, 0)).collect()))
+    connection.batch_execute(LOCK_TIMEOUT_SQL).await?;
+    let mut readable = BTreeSet::new();
+    for row in connection.query(SEQUENCES, &[]).await? {
+        if row.get::<bool>("is_readable")? {
+            readable.insert(row.get("name")?);
+        }
+    }
+    Ok((connection, readable))
 }
 
 async fn statements(
@@ -103,14 +107,13 @@ async fn statements(
             .iter()
             .map(|name| format!("SELECT last_value, is_called FROM {name};"))
             .collect();
-        let rows = from.query(&read).await?;
-        let values = names.iter().zip(&rows);
-        let message: Option<String> = values
-            .map(|(name, row)| Some(write(name, parsed(row, 0)?, flag(row, 1))))
-            .collect();
-        messages.push(
-            message.ok_or_else(|| PgError::Protocol("a sequence without a value".to_owned()))?,
-        );
+        // Each sequence needs its own statement, and a simple query sends them in one round trip.
+        let rows = from.simple_query(&read).await?;
+        let statement = |(name, row): (&String, &Row)| {
+            Ok(write(name, row.get("last_value")?, row.get("is_called")?))
+        };
+        let message: Result<String, PgError> = names.iter().zip(&rows).map(statement).collect();
+        messages.push(message?);
     }
     Ok(messages)
 }

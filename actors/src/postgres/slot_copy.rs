@@ -33,7 +33,7 @@ use super::{
     Config, Connection, PgError, Replication,
     connection::{copy, framing::FRAME_BYTES_MAX, reader::Reader, wire::Wire},
     quote_ident, quote_literal,
-    row::{first_flag, first_parsed, first_text},
+    row::{FromField, Row, at_most_one},
 };
 
 /// First half of the advisory lock key: "pgcp". The second half is a hash of the slot's name.
@@ -158,7 +158,7 @@ impl SlotCopy {
         let (slot, name) = (quote_literal(slot), quote_literal(&self.name));
         let sql = format!("SELECT lsn FROM pg_copy_logical_replication_slot({slot}, {name}, true)");
         let rows = self.reader.wire.query(&sql).await.map_err(unavailable)?;
-        self.position = first_parsed(&rows, 0).unwrap_or_default();
+        self.position = optional_value(rows)?.unwrap_or_default();
         Ok(self.position)
     }
 
@@ -237,8 +237,13 @@ impl SlotCopy {
         );
         let rows = self.reader.wire.query(&sql).await?;
         let what = "the temporary slot no longer exists";
-        first_parsed(&rows, 0).ok_or_else(|| PgError::check(&source::CONNECTION_LOST, what))
+        optional_value(rows)?.ok_or_else(|| PgError::check(&source::CONNECTION_LOST, what))
     }
+}
+
+/// Returns the value of a result with one column, or `None` if it is NULL or there is no row.
+fn optional_value<T: FromField>(rows: Vec<Row>) -> Result<Option<T>, PgError> {
+    at_most_one(rows)?.as_ref().map_or(Ok(None), Row::value)
 }
 
 /// Formats plugin options as arguments for the slot SQL functions.
@@ -326,7 +331,8 @@ impl ChunkReader<'_> {
 }
 
 /// Advances the real slot to `to`, which must be durable in the change log. The slot never moves
-/// backwards or past the end of the WAL. Returns the slot's new position.
+/// backwards or past the end of the WAL. Returns the slot's new position. The connection may be a
+/// walsender.
 ///
 /// # Errors
 ///
@@ -344,8 +350,8 @@ pub async fn advance_slot(
          (SELECT end_lsn FROM pg_replication_slot_advance(slot_name, '{to}')) END \
          FROM pg_replication_slots WHERE slot_name = {slot}"
     );
-    let rows = connection.query(&sql).await?;
-    first_parsed(&rows, 0)
+    let rows = connection.simple_query(&sql).await?;
+    optional_value(rows)?
         .ok_or_else(|| PgError::check(&source::SLOT_MISSING, format!("slot {slot} does not exist")))
 }
 
@@ -363,13 +369,10 @@ pub async fn keep_slot_active(connection: &mut Connection, slot: &str) -> Result
     if connection.server_version() < IDLE_TIMEOUT_SINCE {
         return Ok(());
     }
-    let sql = format!(
-        "SELECT pg_replication_slot_advance(slot_name, confirmed_flush_lsn) FROM pg_replication_slots \
-         WHERE slot_name = {} \
-         AND now() - inactive_since > nullif(current_setting('idle_replication_slot_timeout')::interval, '0') / 4",
-        quote_literal(slot)
-    );
-    connection.query(&sql).await.map(drop)
+    let sql = "SELECT pg_replication_slot_advance(slot_name, confirmed_flush_lsn) FROM pg_replication_slots \
+               WHERE slot_name = $1::name \
+               AND now() - inactive_since > nullif(current_setting('idle_replication_slot_timeout')::interval, '0') / 4";
+    connection.execute(sql, &[&slot]).await
 }
 
 /// The name prefix of all temporary copies of a slot. An agent that takes over the slot uses it to
@@ -384,8 +387,8 @@ fn copy_name(slot: &str, backend_pid: i32) -> String {
 }
 
 /// The key of the advisory lock that a catch-up session holds.
-pub(super) fn lock_key(slot: &str) -> String {
-    format!("{LOCK_CLASS}, {}", name_hash(slot).cast_signed())
+pub(super) fn lock_key(slot: &str) -> (i32, i32) {
+    (LOCK_CLASS, name_hash(slot).cast_signed())
 }
 
 /// FNV-1a, which is stable across versions and machines.
@@ -399,26 +402,22 @@ pub(super) async fn take_lock(
     connection: &mut Connection,
     slot: &str,
 ) -> Result<(), SlotCopyError> {
-    let key = lock_key(slot);
-    let rows = connection
-        .query(&format!("SELECT pg_try_advisory_lock({key})"))
-        .await?;
-    if first_flag(&rows, 0) {
+    let (class, object) = lock_key(slot);
+    let sql = "SELECT pg_try_advisory_lock($1, $2)";
+    let is_taken: bool = connection.query_value(sql, &[&class, &object]).await?;
+    if is_taken {
         return Ok(());
     }
-    let sql = holder_query(slot);
-    let rows = connection.query(&sql).await?;
+    // The holder may have released the lock by now.
+    let holders: Vec<Option<i32>> = connection.query_column(&holder_query(slot), &[]).await?;
+    let holder = holders.into_iter().flatten().next().unwrap_or_default();
     let slot = slot.to_owned();
-    let holder = first_text(&rows, 0)
-        .and_then(|pid| pid.parse().ok())
-        .unwrap_or_default();
     Err(SlotCopyError::Locked { slot, holder })
 }
 
 /// Returns a query for the PID that holds the catch-up lock.
 pub(super) fn holder_query(slot: &str) -> String {
-    let key = lock_key(slot);
-    let (class, object) = key.split_once(", ").unwrap_or_default();
+    let (class, object) = lock_key(slot);
     format!(
         "SELECT pid FROM pg_locks WHERE locktype = 'advisory' AND granted AND objsubid = 2 \
          AND classid::int4 = {class} AND objid::int8 = ({object}::int8 & 4294967295) \

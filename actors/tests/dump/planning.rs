@@ -161,7 +161,7 @@ async fn the_health_check_sees_waiting_and_long_running_statements() {
     let replica = harness.replica(ReplicaKind::Source).await;
     harness.run(&["BEGIN", "LOCK TABLE t"]).await;
     let mut waits = harness.source.connect("postgres").await;
-    let waiting = waits.query("SELECT FROM t");
+    let waiting = waits.batch_execute("SELECT FROM t");
     let look = async {
         loop {
             let health = replica.health().await.unwrap();

@@ -179,7 +179,11 @@ async fn tables_whose_updates_fail_are_found_and_fixed_on_each_major() {
     ];
     for (table, fails) in tables {
         let update = format!("UPDATE {table} SET id = 2");
-        assert_eq!(source.sql.query(&update).await.is_err(), fails, "{table}");
+        assert_eq!(
+            source.sql.batch_execute(&update).await.is_err(),
+            fails,
+            "{table}"
+        );
     }
     let (publication, all) = catalog::published_tables(&mut source.sql, "p")
         .await

@@ -76,8 +76,7 @@ async fn log_in(server: &Server, more: &str) -> Result<String, PgError> {
     let config = Config::parse(&address).unwrap();
     let mut connection = Connection::connect(&config, Replication::Off).await?;
     let sql = "SELECT coalesce(version, 'clear') FROM pg_stat_ssl WHERE pid = pg_backend_pid()";
-    let rows = connection.query(sql).await?;
-    Ok(rows.concat().into_iter().flatten().collect())
+    connection.query_value(sql, &[]).await
 }
 
 #[tokio::test]
@@ -307,7 +306,7 @@ async fn role_level_settings_are_overridden_on_each_major() {
     for (name, value, _) in &wishes {
         // PostgreSQL 19 does not allow turning off `standard_conforming_strings`.
         let set = sql
-            .query(&format!("ALTER ROLE postgres SET {name} = {value}"))
+            .batch_execute(&format!("ALTER ROLE postgres SET {name} = {value}"))
             .await;
         assert!(
             set.is_ok() || *name == "standard_conforming_strings",

@@ -144,7 +144,7 @@ fn request() -> SourceRequest {
 
 async fn assert_workload_succeeds(source: &mut Source, shapes: &[&Shape], when: &str) {
     for shape in shapes {
-        let done = source.sql.query(shape.work).await;
+        let done = source.sql.batch_execute(shape.work).await;
         assert!(done.is_ok(), "{when}: {}: {done:?}", shape.name);
     }
 }
@@ -264,7 +264,7 @@ async fn the_suggested_sql_publishes_a_table_of_another_owner() {
     let plan = catalog::plan_source(&mut reader, &request()).await.unwrap();
     // The printed statement is meant for the tables' owners.
     assert!(plan.statements[0].contains("\"theirs\""));
-    assert!(reader.query(&plan.statements[0]).await.is_err());
+    assert!(reader.batch_execute(&plan.statements[0]).await.is_err());
     let ours = "CREATE PUBLICATION own FOR TABLE ours";
     reader.run(ours).await;
     let plan = catalog::plan_source(&mut reader, &request()).await.unwrap();

@@ -2,7 +2,7 @@
 
 use std::time::Instant;
 
-use pgcapture_actors::postgres::{Config, Connection, PgError, Replication};
+use pgcapture_actors::postgres::{Config, Connection, PgError, Replication, Row};
 use pgcapture_harness::{Rows, Server, Stop, until};
 
 /// First version with column lists and row filters in publications, and with forced flushing of
@@ -83,7 +83,8 @@ pub(crate) trait Sql {
 
 impl Sql for Connection {
     async fn run(&mut self, sql: &str) -> Rows {
-        let rows = self.query(sql).await;
+        let rows = self.simple_query(sql).await;
+        let rows = rows.and_then(|rows| rows.iter().map(Row::values).collect());
         rows.unwrap_or_else(|error| panic!("{sql}: {error}"))
     }
 }

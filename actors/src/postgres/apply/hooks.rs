@@ -10,12 +10,8 @@ use pgcapture_engine::{
     dump::TableName,
 };
 
-use super::{Session, session::array_sql};
-use crate::postgres::{
-    Connection, PgError,
-    connection::wire::Wire,
-    row::{first_column, first_flag, owned, text},
-};
+use super::{Session, tables::has_table};
+use crate::postgres::{Connection, PgError};
 
 /// Selects the hooks that fire with `session_replication_role = replica`. For a trigger that a
 /// partition inherits, `root` is the trigger on the partitioned table. Otherwise it is the hook
@@ -52,38 +48,41 @@ pub(in crate::postgres) fn remember_new_hooks_sql() -> String {
 /// Returns the names of a source's current hooks.
 pub(crate) async fn hooks_of_source(source: &mut Connection) -> Result<Vec<String>, PgError> {
     let sql = format!("SELECT {IDENTITY} FROM ({FIRING}) h");
-    Ok(first_column(&source.query(&sql).await?))
+    // The name of a concurrently dropped hook is NULL.
+    let names: Vec<Option<String>> = source.query_column(&sql, &[]).await?;
+    Ok(names.into_iter().flatten().collect())
 }
 
 /// Reads the source's hooks on a replica. Call only while no hook is muted.
-pub(in crate::postgres) async fn read_hooks(wire: &mut Wire) -> Result<Muting, PgError> {
-    let has_any = "SELECT to_regclass('pgcapture.hooks') IS NOT NULL";
-    if !first_flag(&wire.query(has_any).await?, 0) {
+pub(in crate::postgres) async fn read_hooks(
+    connection: &mut Connection,
+) -> Result<Muting, PgError> {
+    if !has_table(connection, "pgcapture.hooks").await? {
         return Ok(Muting::default());
     }
     // A replayed statement may drop an event trigger while it is disabled.
     let sql = format!(
         "SELECT CASE WHEN relid IS NULL THEN format('ALTER EVENT TRIGGER %I DISABLE', name) \
-          ELSE format('ALTER TABLE ONLY %s DISABLE %s %I', relid::regclass, kind, name) END, \
+          ELSE format('ALTER TABLE ONLY %s DISABLE %s %I', relid::regclass, kind, name) END AS disable, \
          CASE WHEN relid IS NULL THEN format('DO %L', format('BEGIN IF EXISTS (SELECT FROM pg_event_trigger \
           WHERE oid = %s) THEN ALTER EVENT TRIGGER %I ENABLE %s; END IF; END', h.objid, name, mode)) \
-          ELSE format('ALTER TABLE ONLY %s ENABLE %s %s %I', relid::regclass, mode, kind, name) END, \
-         (SELECT jsonb_agg(jsonb_build_object('schema', nspname, 'table', relname)) FROM pg_class c \
+          ELSE format('ALTER TABLE ONLY %s ENABLE %s %s %I', relid::regclass, mode, kind, name) END AS enable, \
+         (SELECT coalesce(jsonb_agg(jsonb_build_object('schema', nspname, 'table', relname)), '[]')::text FROM pg_class c \
           JOIN pg_namespace n ON n.oid = relnamespace \
-          WHERE c.oid = ANY (h.relid || ARRAY(SELECT a.relid::oid FROM pg_partition_ancestors(h.relid) a))) \
+          WHERE c.oid = ANY (h.relid || ARRAY(SELECT a.relid::oid FROM pg_partition_ancestors(h.relid) a))) AS tables \
          FROM ({FIRING}) h JOIN pgcapture.hooks k ON k.classid = h.classid AND k.objid = root, \
          LATERAL (SELECT CASE state WHEN 'A' THEN 'ALWAYS' ELSE 'REPLICA' END) m (mode) WHERE is_of_source"
     );
-    let rows = wire.query(&sql).await?;
+    let rows = connection.query(&sql, &[]).await?;
     let hooks = rows.iter().map(|row| {
         let tables: Vec<TableName> =
-            serde_json::from_str(text(row, 2).unwrap_or("[]")).map_err(|error| {
+            serde_json::from_str(&row.get::<String>("tables")?).map_err(|error| {
                 PgError::Protocol(format!("cannot parse the tables of a trigger: {error}"))
             })?;
         Ok(Hook {
             tables,
-            disable: owned(row, 0),
-            enable: owned(row, 1),
+            disable: row.get("disable")?,
+            enable: row.get("enable")?,
         })
     });
     Ok(Muting::new(hooks.collect::<Result<_, PgError>>()?))
@@ -95,34 +94,36 @@ impl Session {
     /// `pgcapture.hooks`, was the source before a switchover, or has been given a hook of its own.
     pub(crate) async fn has_unknown_hooks(&mut self) -> Result<bool, PgError> {
         let mut sql = format!("SELECT 1 FROM ({FIRING}) h WHERE root = objid");
-        if self.has_table("pgcapture.hooks").await? {
+        if has_table(&mut self.connection, "pgcapture.hooks").await? {
             sql.push_str(
                 " AND (classid, objid) NOT IN (SELECT classid, objid FROM pgcapture.hooks)",
             );
         }
-        Ok(!self.wire.query(&sql).await?.is_empty())
+        Ok(!self.connection.query(&sql, &[]).await?.is_empty())
     }
 
     /// Classifies each unknown hook as the source's if the source has a hook of the same name, and
     /// as the replica's otherwise.
     pub(crate) async fn classify_hooks(&mut self, of_source: &[String]) -> Result<(), PgError> {
+        self.connection.batch_execute(TABLE).await?;
         let sql = format!(
-            "{TABLE}; INSERT INTO pgcapture.hooks SELECT classid, objid, {IDENTITY} = ANY ({}) FROM ({FIRING}) h \
-             WHERE root = objid ON CONFLICT DO NOTHING",
-            array_sql(of_source)
+            "INSERT INTO pgcapture.hooks SELECT classid, objid, {IDENTITY} = ANY ($1) FROM ({FIRING}) h \
+             WHERE root = objid ON CONFLICT DO NOTHING"
         );
-        self.wire.query(&sql).await.map(drop)
+        self.connection.execute(&sql, &[&of_source]).await
     }
 
     /// Records the hooks that a replayed statement has created, and reloads all hooks.
     pub(crate) async fn remember_new_hooks(&mut self) -> Result<(), PgError> {
-        self.wire.query(&remember_new_hooks_sql()).await?;
+        self.connection
+            .batch_execute(&remember_new_hooks_sql())
+            .await?;
         self.load_hooks().await
     }
 
     /// Loads the source's hooks. Call only while no hook is muted.
     pub(crate) async fn load_hooks(&mut self) -> Result<(), PgError> {
-        self.muting = read_hooks(&mut self.wire).await?;
+        self.muting = read_hooks(&mut self.connection).await?;
         Ok(())
     }
 
@@ -148,10 +149,5 @@ impl Session {
         }
         let all = self.muting.around_ddl(statements);
         self.run_all(&all).await
-    }
-
-    pub(super) async fn has_table(&mut self, name: &str) -> Result<bool, PgError> {
-        let sql = format!("SELECT to_regclass('{name}') IS NOT NULL");
-        Ok(first_flag(&self.wire.query(&sql).await?, 0))
     }
 }

@@ -10,13 +10,12 @@ use pgcapture_engine::{
     tables::coverage::sql_name,
 };
 
-use super::{Session, session::array_sql};
+use super::Session;
 use crate::postgres::{
     PgError,
     ddl::OWNED,
     guard::{self, replay_role::transfer_ownership_sql},
     quote_ident,
-    row::owned,
 };
 
 /// These methods require a session with no statements in flight.
@@ -25,23 +24,28 @@ impl Session {
     pub(crate) async fn reassign(&mut self, effects: &Effects) -> Result<(), PgError> {
         let sql = format!(
             "SELECT keyword, (pg_identify_object(classid, objid, 0)).identity, rolname FROM (\n{OWNED}\n) owned \
-             JOIN pg_roles r ON r.oid = owner_id WHERE is_alterable AND rolname = ANY ({}) \
-             ORDER BY keyword <> 'SCHEMA'",
-            array_sql(&effects.former_owners)
+             JOIN pg_roles r ON r.oid = owner_id WHERE is_alterable AND rolname = ANY ($1) \
+             ORDER BY keyword <> 'SCHEMA'"
         );
-        let rows = self.wire.query(&sql).await?;
-        let found = rows.iter().map(|row| OwnedObject {
-            keyword: owned(row, 0),
-            identity: owned(row, 1),
-            owner: owned(row, 2),
-            ..OwnedObject::default()
-        });
-        let moved = effects.reassigned(found.collect()).into_iter();
+        let mut found = Vec::new();
+        for row in self
+            .connection
+            .query(&sql, &[&effects.former_owners])
+            .await?
+        {
+            found.push(OwnedObject {
+                keyword: row.get("keyword")?,
+                identity: row.get::<Option<String>>("identity")?.unwrap_or_default(),
+                owner: row.get("rolname")?,
+                ..OwnedObject::default()
+            });
+        }
+        let moved = effects.reassigned(found).into_iter();
         let statements = moved.map(|it| {
             let owner = quote_ident(&it.owner);
             format!("ALTER {} {} OWNER TO {owner}", it.keyword, it.identity)
         });
-        let mut all = guard::drops(&mut self.wire).await?;
+        let mut all = guard::drops(&mut self.connection).await?;
         all.extend(statements);
         self.run_own_ddl(all).await
     }
@@ -52,12 +56,12 @@ impl Session {
         &mut self,
         relations: &[TableName],
     ) -> Result<(), PgError> {
-        let roots = format!(
-            "SELECT 'pg_class'::regclass::oid, to_regclass(name)::oid FROM unnest({}) name",
-            array_sql(relations.iter().map(sql_name))
-        );
-        self.wire.query(&Self::default_plans_sql()).await?;
-        let statements = transfer_ownership_sql(&mut self.wire, &roots).await?;
+        let roots = "SELECT 'pg_class'::regclass::oid, to_regclass(name)::oid FROM unnest($1) name";
+        let names: Vec<String> = relations.iter().map(sql_name).collect();
+        self.connection
+            .batch_execute(&Self::default_plans_sql())
+            .await?;
+        let statements = transfer_ownership_sql(&mut self.connection, roots, &[&names]).await?;
         self.set_up().await?;
         self.run_own_ddl(statements).await
     }

@@ -14,12 +14,7 @@ use pgcapture_engine::{
     lsn::{Lsn, PgTime},
 };
 
-use crate::postgres::{
-    Connection, PgError,
-    connection::wire::Wire,
-    quote_literal,
-    row::{first_flag, first_text, parsed},
-};
+use crate::postgres::{Connection, PgError, quote_literal};
 
 /// Advisory lock key, shared with the Go implementation.
 const LOCK_KEY: &str = "('x' || md5(current_database()))::bit(64)::bigint";
@@ -100,30 +95,28 @@ impl PositionError {
 ///
 /// [`PositionError::Held`] if another session holds the lock.
 pub async fn lock(connection: &mut Connection) -> Result<(), PositionError> {
-    let rows = connection
-        .query(&format!("SELECT pg_try_advisory_lock({LOCK_KEY})"))
-        .await?;
-    if first_flag(&rows, 0) {
+    let try_lock = format!("SELECT pg_try_advisory_lock({LOCK_KEY})");
+    if connection.query_value::<bool>(&try_lock, &[]).await? {
         return Ok(());
     }
     let holder = format!(
-        "SELECT current_database(), l.pid, a.application_name FROM (SELECT {LOCK_KEY} AS key) k \
+        "SELECT current_database() AS database, l.pid, a.application_name FROM (SELECT {LOCK_KEY} AS key) k \
          LEFT JOIN pg_locks l ON l.locktype = 'advisory' AND l.granted AND l.objsubid = 1 \
          AND l.database = (SELECT oid FROM pg_database WHERE datname = current_database()) \
          AND (l.classid::bigint << 32) | l.objid::bigint = k.key \
-         LEFT JOIN pg_stat_activity a ON a.pid = l.pid"
+         LEFT JOIN pg_stat_activity a ON a.pid = l.pid LIMIT 1"
     );
-    let rows = connection.query(&holder).await?;
-    let column = |at| first_text(&rows, at);
-    let backend_pid = column(1).and_then(|pid| pid.parse().ok()).unwrap_or(0);
+    let row = connection.query_one(&holder, &[]).await?;
+    let backend_pid: Option<i32> = row.get("pid")?;
+    let application: Option<String> = row.get("application_name")?;
     Err(PositionError::Held {
-        database: column(0).unwrap_or_default().to_owned(),
-        holder: match (column(1), column(2)) {
+        database: row.get("database")?,
+        holder: match (backend_pid, application) {
             (Some(pid), Some(name)) => format!("process {pid} (\"{name}\")"),
             (Some(pid), None) => format!("process {pid}"),
             (None, _) => "a session that has just ended".to_owned(),
         },
-        backend_pid,
+        backend_pid: backend_pid.unwrap_or(0),
     })
 }
 
@@ -135,15 +128,14 @@ pub async fn lock(connection: &mut Connection) -> Result<(), PositionError> {
 /// Fails if the role lacks the `CREATE` privilege on the database.
 pub async fn prepare(connection: &mut Connection) -> Result<(), PgError> {
     // CREATE SCHEMA requires the CREATE privilege even with IF NOT EXISTS, so check first.
-    let found = "SELECT to_regnamespace('pgcapture') IS NOT NULL, \
-                 to_regclass('pgcapture.sources') IS NOT NULL";
-    let rows = connection.query(found).await?;
-    let has = |at| first_flag(&rows, at);
-    if !has(0) {
-        connection.query("CREATE SCHEMA pgcapture").await?;
+    let sql = "SELECT to_regnamespace('pgcapture') IS NOT NULL AS has_schema, \
+               to_regclass('pgcapture.sources') IS NOT NULL AS has_table";
+    let found = connection.query_one(sql, &[]).await?;
+    if !found.get::<bool>("has_schema")? {
+        connection.batch_execute("CREATE SCHEMA pgcapture").await?;
     }
-    if !has(1) {
-        connection.query(TABLE).await?;
+    if !found.get::<bool>("has_table")? {
+        connection.batch_execute(TABLE).await?;
     }
     Ok(())
 }
@@ -154,27 +146,20 @@ pub async fn prepare(connection: &mut Connection) -> Result<(), PgError> {
 ///
 /// Fails if the connection is lost or the position table does not exist.
 pub async fn read(connection: &mut Connection, id: &str) -> Result<Option<Position>, PgError> {
-    read_by(&mut connection.wire, id).await
-}
-
-pub(super) async fn read_by(wire: &mut Wire, id: &str) -> Result<Option<Position>, PgError> {
     let sql = format!(
-        "SELECT commit, coalesce(seq, 0), \
-         (extract(epoch FROM commit_ts - {POSTGRES_EPOCH}) * 1000000)::bigint \
-         FROM pgcapture.sources WHERE id = {} AND commit IS NOT NULL",
-        quote_literal(id)
+        "SELECT commit, coalesce(seq, 0) AS seq, \
+         coalesce((extract(epoch FROM commit_ts - {POSTGRES_EPOCH}) * 1000000)::bigint, 0) AS commit_micros \
+         FROM pgcapture.sources WHERE id = $1 AND commit IS NOT NULL"
     );
-    let rows = wire.query(&sql).await?;
-    let Some(row) = rows.first() else {
+    let Some(row) = connection.query_opt(&sql, &[&id]).await? else {
         return Ok(None);
     };
-    let malformed =
-        || PgError::Protocol("a row of pgcapture.sources that is not a valid position".to_owned());
-    let lsn = parsed(row, 0).ok_or_else(malformed)?;
-    let seq = parsed(row, 1).ok_or_else(malformed)?;
+    let seq = u32::try_from(row.get::<i64>("seq")?).map_err(|_| {
+        PgError::Protocol("a row of pgcapture.sources that is not a valid position".to_owned())
+    })?;
     Ok(Some(Position {
-        checkpoint: Checkpoint::new(lsn, seq),
-        commit_time: PgTime(parsed(row, 2).unwrap_or_default()),
+        checkpoint: Checkpoint::new(row.get("commit")?, seq),
+        commit_time: PgTime(row.get("commit_micros")?),
     }))
 }
 
@@ -212,7 +197,7 @@ pub async fn write(
     id: &str,
     position: &Position,
 ) -> Result<(), PgError> {
-    connection.query(&write_sql(id, position)).await.map(drop)
+    connection.batch_execute(&write_sql(id, position)).await
 }
 
 /// Deletes the position of change log `id`, so that the database can be loaded again from scratch.
@@ -221,7 +206,6 @@ pub async fn write(
 ///
 /// Same as [`read`].
 pub async fn delete(connection: &mut Connection, id: &str) -> Result<(), PgError> {
-    let id = quote_literal(id);
-    let sql = format!("DELETE FROM pgcapture.sources WHERE id = {id}");
-    connection.query(&sql).await.map(drop)
+    let sql = "DELETE FROM pgcapture.sources WHERE id = $1";
+    connection.execute(sql, &[&id]).await
 }

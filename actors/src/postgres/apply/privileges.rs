@@ -3,12 +3,12 @@
 use pgcapture_engine::apply::effects::Defaults;
 
 use super::Session;
-use crate::postgres::{PgError, ddl::DEFAULTS, quote_literal, row::owned};
+use crate::postgres::{PgError, ddl::DEFAULTS};
 
 /// Returns two statements for each difference between `here` (the replica) and `there` (the
-/// source). The first removes the difference and the second restores it.
-const DIFFERENCES: &str = "SELECT CASE WHEN is_granted THEN grants ELSE revokes END, \
-      CASE WHEN is_granted THEN revokes ELSE grants END \
+/// source). `removal` removes the difference and `restoration` restores it.
+const DIFFERENCES: &str = "SELECT CASE WHEN is_granted THEN grants ELSE revokes END AS removal, \
+      CASE WHEN is_granted THEN revokes ELSE grants END AS restoration \
      FROM (SELECT *, true AS is_extra FROM (TABLE here EXCEPT TABLE there) a \
       UNION ALL SELECT *, false FROM (TABLE there EXCEPT TABLE here) b) d, \
      LATERAL (SELECT is_extra = is_revoked, \
@@ -30,15 +30,20 @@ impl Session {
         defaults: &Defaults,
     ) -> Result<String, PgError> {
         let query = format!(
-            "WITH author (id) AS (SELECT oid FROM pg_roles WHERE rolname = {}), here AS (\n{DEFAULTS}\n), \
-             there AS (SELECT * FROM jsonb_to_recordset({}) r (schema_name text, objects text, grantee_name text, \
-              privilege_type text, is_grantable boolean, is_revoked boolean)) {DIFFERENCES}",
-            quote_literal(author),
-            quote_literal(&defaults.privileges.to_string())
+            "WITH author (id) AS (SELECT oid FROM pg_roles WHERE rolname = $1::name), here AS (\n{DEFAULTS}\n), \
+             there AS (SELECT * FROM jsonb_to_recordset($2::jsonb) r (schema_name text, objects text, grantee_name text, \
+              privilege_type text, is_grantable boolean, is_revoked boolean)) {DIFFERENCES}"
         );
-        let rows = self.wire.query(&query).await?;
-        let before = rows.iter().map(|row| owned(row, 0));
-        let after = rows.iter().rev().map(|row| owned(row, 1));
-        Ok(Vec::from_iter(before.chain([sql.to_owned()]).chain(after)).join("\n; "))
+        let privileges = defaults.privileges.to_string();
+        let rows = self
+            .connection
+            .query(&query, &[&author, &privileges])
+            .await?;
+        let before = rows.iter().map(|row| row.get("removal"));
+        let after = rows.iter().rev().map(|row| row.get("restoration"));
+        let statements = before.chain([Ok(sql.to_owned())]).chain(after);
+        Ok(statements
+            .collect::<Result<Vec<String>, PgError>>()?
+            .join("\n; "))
     }
 }

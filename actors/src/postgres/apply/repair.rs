@@ -5,11 +5,8 @@
 
 use pgcapture_engine::{apply::conflict::Conflict, checkpoint::Checkpoint, dump::TableName};
 
-use super::{Session, stale};
-use crate::postgres::{
-    Config, Connection, PgError, Replication, quote_literal,
-    row::{first_flag, first_text, parsed},
-};
+use super::{Session, stale, tables::has_table};
+use crate::postgres::{Config, Connection, PgError, Replication, Row};
 
 /// Holds one row for the conflict at which an applier halted, and one for each earlier conflict in
 /// the same transaction that must be skipped.
@@ -19,13 +16,8 @@ const SKIPS: &str = "CREATE TABLE IF NOT EXISTS pgcapture.skips (source text, co
 async fn connect(config: &Config) -> Result<Connection, PgError> {
     let config = config.clone().with_application_name("pgcapture/repair");
     let mut connection = Connection::connect(&config.on_primary(), Replication::Off).await?;
-    connection.query("SET lock_timeout = '10s'").await?;
+    connection.batch_execute("SET lock_timeout = '10s'").await?;
     Ok(connection)
-}
-
-async fn has_table(connection: &mut Connection, name: &str) -> Result<bool, PgError> {
-    let sql = format!("SELECT to_regclass('{name}') IS NOT NULL");
-    Ok(first_flag(&connection.query(&sql).await?, 0))
 }
 
 /// Asks the applier `name` to skip the statement or change at which it halted. The request takes
@@ -37,12 +29,9 @@ pub async fn request_skip(config: &Config, name: &str) -> Result<Option<String>,
     if !has_table(&mut connection, "pgcapture.skips").await? {
         return Ok(None);
     }
-    let sql = format!(
-        "UPDATE pgcapture.skips SET is_requested = true WHERE source = {} AND NOT is_requested RETURNING message",
-        quote_literal(name)
-    );
-    let rows = connection.query(&sql).await?;
-    Ok(first_text(&rows, 0).map(str::to_owned))
+    let sql = "UPDATE pgcapture.skips SET is_requested = true WHERE source = $1 AND NOT is_requested RETURNING message";
+    let messages: Vec<String> = connection.query_column(sql, &[&name]).await?;
+    Ok(messages.into_iter().next())
 }
 
 /// Asks the applier `name` to copy a table again, and returns whether the replica has that table.
@@ -65,8 +54,7 @@ pub async fn request_recopy(
         schema: schema.to_owned(),
         table: table.to_owned(),
     };
-    let marked = connection.query(&stale::mark_sql(&table, true)).await?;
-    Ok(!marked.is_empty())
+    stale::mark(&mut connection, &table, true).await
 }
 
 /// These methods require a session with no statements in flight and no open transaction.
@@ -78,19 +66,14 @@ impl Session {
         id: &str,
         applied: Checkpoint,
     ) -> Result<Vec<Checkpoint>, PgError> {
-        if !self.has_table("pgcapture.skips").await? {
+        if !has_table(&mut self.connection, "pgcapture.skips").await? {
             return Ok(Vec::new());
         }
-        let id = quote_literal(id);
-        let sql = format!(
-            "DELETE FROM pgcapture.skips WHERE source = {id} AND (NOT is_requested OR commit <= '{}'); \
-             SELECT commit, seq FROM pgcapture.skips WHERE source = {id}",
-            applied.lsn
-        );
-        let rows = self.wire.query(&sql).await?;
-        let skips = rows.iter();
-        let skips = skips.filter_map(|row| Some(Checkpoint::new(parsed(row, 0)?, parsed(row, 1)?)));
-        Ok(skips.collect())
+        let sql = "WITH deleted AS (DELETE FROM pgcapture.skips WHERE source = $1 AND (NOT is_requested OR commit <= $2)) \
+                   SELECT commit, seq FROM pgcapture.skips WHERE source = $1 AND is_requested AND commit > $2";
+        let rows = self.connection.query(sql, &[&id, &applied.lsn]).await?;
+        let checkpoint = |row: &Row| Ok(Checkpoint::new(row.get("commit")?, row.get("seq")?));
+        rows.iter().map(checkpoint).collect()
     }
 
     /// Records the conflict at which the applier of change log `id` halts, for [`request_skip`].
@@ -99,13 +82,12 @@ impl Session {
         id: &str,
         conflict: &Conflict,
     ) -> Result<(), PgError> {
-        let sql = format!(
-            "{SKIPS}; INSERT INTO pgcapture.skips VALUES ({}, '{}', {}, {}, false) ON CONFLICT DO NOTHING",
-            quote_literal(id),
-            conflict.at.lsn,
-            conflict.at.seq,
-            quote_literal(&conflict.to_string())
-        );
-        self.wire.query(&sql).await.map(drop)
+        self.connection.batch_execute(SKIPS).await?;
+        let sql =
+            "INSERT INTO pgcapture.skips VALUES ($1, $2, $3, $4, false) ON CONFLICT DO NOTHING";
+        let (seq, message) = (i64::from(conflict.at.seq), conflict.to_string());
+        self.connection
+            .execute(sql, &[&id, &conflict.at.lsn, &seq, &message])
+            .await
     }
 }

@@ -11,12 +11,7 @@ use pgcapture_engine::apply::{
 use serde_json::json;
 
 use super::Session;
-use crate::postgres::{
-    PgError,
-    ddl::FACTS,
-    guard, quote_ident, quote_literal,
-    row::{first_column, first_flag, owned, parsed},
-};
+use crate::postgres::{PgError, Row, ddl::FACTS, guard, quote_ident, quote_literal};
 
 /// The wrapper function that runs a statement. It applies only the settings that the event triggers
 /// record. It fires deferred triggers itself, because at commit they would run with the applier's
@@ -119,29 +114,30 @@ impl Session {
         let before = self.rows_written().await?;
         let mut muting = self.muting.clone();
         self.run_all(&muting.before_ddl()).await?;
-        let drops = guard::drops(&mut self.wire).await?;
+        let drops = guard::drops(&mut self.connection).await?;
         self.run_all(&drops).await?;
-        self.wire.query(&Self::default_plans_sql()).await?;
+        self.connection
+            .batch_execute(&Self::default_plans_sql())
+            .await?;
         let mut temporary = Vec::new();
         let dropped = match context {
             Some(context) => {
-                let create = format!("{WRAPPER}; {TEMPORARY}");
-                temporary = first_column(&self.wire.query(&create).await?);
+                temporary = self.temporary_objects_after(WRAPPER).await?;
                 self.run_wrapped(sql, context).await?
             }
             None => {
                 // The extension records no search path, so use PostgreSQL's default.
-                self.wire
-                    .query("SET search_path = \"$user\", public")
+                self.connection
+                    .batch_execute("SET search_path = \"$user\", public")
                     .await?;
-                self.wire.query(sql).await?;
-                self.wire.query("RESET ROLE").await?;
+                self.connection.batch_execute(sql).await?;
+                self.connection.batch_execute("RESET ROLE").await?;
                 Vec::new()
             }
         };
         // Send this as a separate query, so that the next query is parsed under the restored
         // settings.
-        self.wire.query("RESET ALL").await?;
+        self.connection.batch_execute("RESET ALL").await?;
         self.set_up().await?;
         if context.is_some() {
             self.clean_up(&temporary).await?;
@@ -171,43 +167,58 @@ impl Session {
         if let Some(role) = &context.role {
             let role = quote_ident(role);
             let give = format!("ALTER FUNCTION {SIGNATURE} OWNER TO {role}");
-            self.wire.query(&give).await?;
+            self.connection.batch_execute(&give).await?;
         }
         // PL/pgSQL rejects SELECT INTO as the last statement of an EXECUTE.
         let statement = quote_literal(&format!("{sql}\n; SELECT"));
         let settings = quote_literal(context.settings.as_deref().unwrap_or("{}"));
         let path = quote_literal(&context.search_path);
+        // The statement is a literal, so that `pg_stat_activity` and the server's log show it.
         let call = format!(
             "SELECT unnest(CASE WHEN pg_temp.pgcapture_replay({statement}, {settings}, {path}) \
              THEN ARRAY({DROPPED}) END)"
         );
-        let rows = self.wire.query(&call).await?;
-        let dropped = rows.iter().map(|row| serde_json::from_str(&owned(row, 0)));
-        dropped.collect::<Result<_, _>>().map_err(|error| {
-            PgError::Protocol(format!("cannot parse a list of dropped objects: {error}"))
-        })
+        let rows = self.connection.simple_query(&call).await?;
+        let dropped = rows.iter().map(|row| {
+            serde_json::from_str(&row.value::<String>()?).map_err(|error| {
+                PgError::Protocol(format!("cannot parse a list of dropped objects: {error}"))
+            })
+        });
+        dropped.collect()
+    }
+
+    /// Runs `statement` and [`TEMPORARY`] in one round trip. A missing wrapper is listed as `None`.
+    async fn temporary_objects_after(
+        &mut self,
+        statement: &str,
+    ) -> Result<Vec<Option<String>>, PgError> {
+        let sql = format!("{statement}; {TEMPORARY}");
+        let rows = self.connection.simple_query(&sql).await?;
+        rows.iter().map(Row::value).collect()
     }
 
     /// Reclaims ownership of the wrapper, and removes the cursors and temporary objects that a
     /// statement left. `before` is the result of [`TEMPORARY`] from before the statement.
-    async fn clean_up(&mut self, before: &[String]) -> Result<(), PgError> {
-        let now = self.wire.query(&format!("CLOSE ALL; {TEMPORARY}")).await?;
-        let sql = match first_column(&now) == before {
+    async fn clean_up(&mut self, before: &[Option<String>]) -> Result<(), PgError> {
+        let now = self.temporary_objects_after("CLOSE ALL").await?;
+        let sql = match now == before {
             true => format!("ALTER FUNCTION {SIGNATURE} OWNER TO CURRENT_USER"),
             false => "DISCARD TEMP".to_owned(),
         };
-        self.wire.query(&sql).await.map(drop)
+        self.connection.batch_execute(&sql).await
     }
 
     async fn rows_written(&mut self) -> Result<Vec<RowsWritten>, PgError> {
-        let rows = self.wire.query(ROWS_WRITTEN).await?;
-        let made = rows.iter().map(|row| RowsWritten {
-            schema: owned(row, 0),
-            table: owned(row, 1),
-            count: parsed(row, 2).unwrap_or(0),
-            oid: parsed(row, 3).unwrap_or_default(),
+        let rows = self.connection.query(ROWS_WRITTEN, &[]).await?;
+        let tables = rows.iter().map(|row| {
+            Ok(RowsWritten {
+                schema: row.get("nspname")?,
+                table: row.get("relname")?,
+                count: row.get("written")?,
+                oid: row.get("oid")?,
+            })
         });
-        Ok(made.collect())
+        tables.collect()
     }
 
     /// Returns the schema facts of each object, in input order. The list is empty for an object
@@ -227,9 +238,11 @@ impl Session {
              ) found (id)) SELECT n, fact FROM (\n{FACTS}\n) facts; ROLLBACK TO facts; RELEASE facts"
         );
         let mut facts = vec![Vec::new(); objects.len()];
-        for row in self.wire.query(&sql).await? {
-            if let Some(of_object) = parsed::<usize>(&row, 0).and_then(|n| facts.get_mut(n)) {
-                of_object.push(owned(&row, 1));
+        // A simple query applies the settings, reads the facts and restores the settings in one round
+        // trip.
+        for row in self.connection.simple_query(&sql).await? {
+            if let Some(of_object) = facts.get_mut(row.get::<usize>("n")?) {
+                of_object.push(row.get::<Option<String>>("fact")?.unwrap_or_default());
             }
         }
         Ok(facts)
@@ -237,14 +250,10 @@ impl Session {
 
     /// Returns whether the table was created in the open transaction.
     pub async fn is_new(&mut self, schema: &str, table: &str) -> Result<bool, PgError> {
-        let sql = format!(
-            "SELECT EXISTS (SELECT FROM pg_catalog.pg_class c JOIN pg_catalog.pg_namespace n ON n.oid = c.relnamespace \
-             JOIN pg_catalog.pg_type t ON t.oid = c.reltype WHERE n.nspname = {} AND c.relname = {} \
-             AND age(t.xmin) <= age(pg_current_xact_id()::xid))",
-            quote_literal(schema),
-            quote_literal(table)
-        );
-        let rows = self.wire.query(&sql).await?;
-        Ok(first_flag(&rows, 0))
+        let sql = "SELECT EXISTS (SELECT FROM pg_catalog.pg_class c \
+             JOIN pg_catalog.pg_namespace n ON n.oid = c.relnamespace \
+             JOIN pg_catalog.pg_type t ON t.oid = c.reltype WHERE n.nspname = $1::name AND c.relname = $2::name \
+             AND age(t.xmin) <= age(pg_current_xact_id()::xid))";
+        self.connection.query_value(sql, &[&schema, &table]).await
     }
 }

@@ -28,10 +28,9 @@ use super::{
 };
 use crate::postgres::{
     Config, Connection, PgError, Replication, ServerError,
-    connection::wire::{Wire, parse, server_error},
+    connection::wire::{parse, server_error},
     guard::{self, PreparedGuard},
     quote_literal,
-    row::{Row, first_flag, first_parsed, first_text},
 };
 
 /// Session settings for applying changes. Triggers and foreign keys are off because they already
@@ -55,8 +54,8 @@ const PLANNER_SETTINGS: [(&str, &str); 6] = [
 
 /// Builds a statement that reapplies the settings changed in this session since login.
 const CHANGED_SETTINGS: &str = "SELECT 'SELECT ' || concat(string_agg(\
-     format('pg_catalog.set_config(%L, %L, false)', name, setting), ', ')), \
-     current_setting('is_superuser')::boolean FROM pg_catalog.pg_settings WHERE source = 'session'";
+     format('pg_catalog.set_config(%L, %L, false)', name, setting), ', ')) AS settings_sql, \
+     current_setting('is_superuser')::boolean AS is_superuser FROM pg_catalog.pg_settings WHERE source = 'session'";
 
 /// Maximum number of conflict records. The oldest are deleted first.
 const CONFLICT_RECORDS_MAX: u32 = 100_000;
@@ -65,22 +64,15 @@ const CONFLICTS: &str = "CREATE TABLE IF NOT EXISTS pgcapture.conflicts (\
      id bigint GENERATED ALWAYS AS IDENTITY PRIMARY KEY, at timestamptz NOT NULL DEFAULT now(), \
      source text, commit pg_lsn, seq bigint, action text, table_name text, key text, code text, message text)";
 
-/// Returns a SQL `text[]` expression.
-pub(super) fn array_sql(texts: impl IntoIterator<Item = impl AsRef<str>>) -> String {
-    let texts = texts.into_iter().map(|it| quote_literal(it.as_ref()));
-    format!("ARRAY[{}]::text[]", Vec::from_iter(texts).join(", "))
-}
-
 /// A connection to the database that changes are applied to.
 #[derive(Debug)]
 pub struct Session {
-    pub(super) wire: Wire,
+    pub(super) connection: Connection,
     outbox: Outbox,
-    backend_pid: i32,
     /// The first unexpected response since the last call to `sync`.
     first_error: Option<PipelineError>,
     /// The last data row received.
-    row: Row,
+    row: Vec<Option<String>>,
     is_superuser: bool,
     /// Restores the settings that were changed between login and [`Self::set_up`].
     settings_sql: String,
@@ -130,17 +122,14 @@ impl Session {
             result => result?,
         }
         position::prepare(&mut connection).await?;
-        let found = connection.query(CHANGED_SETTINGS).await?;
-        let backend_pid = connection.backend_pid();
-        let (wire, _) = connection.into_parts();
+        let found = connection.query_one(CHANGED_SETTINGS, &[]).await?;
         let mut session = Self {
-            wire,
+            connection,
             outbox: Outbox::default(),
-            backend_pid,
             first_error: None,
             row: Vec::new(),
-            is_superuser: first_flag(&found, 1),
-            settings_sql: first_text(&found, 0).unwrap_or_default().to_owned(),
+            is_superuser: found.get("is_superuser")?,
+            settings_sql: found.get("settings_sql")?,
             muting: Muting::default(),
             has_owners: true,
         };
@@ -165,7 +154,7 @@ impl Session {
             self.settings_sql,
             plans.join("; ")
         );
-        self.wire.query(&sql).await.map(drop)
+        self.connection.batch_execute(&sql).await
     }
 
     /// Returns statements that restore default query planning until the next [`Self::set_up`].
@@ -179,7 +168,9 @@ impl Session {
     /// Runs the statements immediately, outside the pipeline. No statements may be in flight.
     pub(super) async fn run_all(&mut self, statements: &[String]) -> Result<(), PgError> {
         if !statements.is_empty() {
-            self.wire.query(&statements.join("; ")).await?;
+            self.connection
+                .batch_execute(&statements.join("; "))
+                .await?;
         }
         Ok(())
     }
@@ -193,12 +184,13 @@ impl Session {
     /// changes. Changes are still applied if the role lacks the privilege or the server has no room
     /// for another origin.
     async fn mark_origin(&mut self, id: &str) -> Result<(), PgError> {
+        // One batch is one transaction, so an origin that cannot be used is not created.
         let origin = quote_literal(&format!("pgcapture_{id}"));
         let sql = format!(
             "SELECT pg_replication_origin_create({origin}) WHERE pg_replication_origin_oid({origin}) IS NULL; \
              SELECT pg_replication_origin_session_setup({origin})"
         );
-        match self.wire.query(&sql).await {
+        match self.connection.batch_execute(&sql).await {
             Err(error)
                 if ["42501", "53400", "55000"]
                     .iter()
@@ -212,18 +204,18 @@ impl Session {
                 );
                 Ok(())
             }
-            result => result.map(drop),
+            result => result,
         }
     }
 
     #[must_use]
     pub const fn backend_pid(&self) -> i32 {
-        self.backend_pid
+        self.connection.backend_pid()
     }
 
     /// Returns the applied position of change log `id`.
     pub async fn position(&mut self, id: &str) -> Result<Option<Position>, PgError> {
-        position::read_by(&mut self.wire, id).await
+        position::read(&mut self.connection, id).await
     }
 
     /// Returns the statement queue, which [`Self::send`] and [`Self::sync`] flush.
@@ -249,10 +241,10 @@ impl Session {
 
     /// Returns the server's WAL insert LSN and flush LSN. No statements may be in flight.
     pub async fn wal(&mut self) -> Result<(Lsn, Lsn), PgError> {
-        let sql = "SELECT pg_current_wal_insert_lsn(), pg_current_wal_flush_lsn()";
-        let rows = self.wire.query(sql).await?;
-        let lsn = |at| first_parsed(&rows, at).unwrap_or_default();
-        Ok((lsn(0), lsn(1)))
+        let sql =
+            "SELECT pg_current_wal_insert_lsn() AS inserted, pg_current_wal_flush_lsn() AS flushed";
+        let row = self.connection.query_one(sql, &[]).await?;
+        Ok((row.get("inserted")?, row.get("flushed")?))
     }
 
     /// Waits until the server closes the session, and returns the reason as an error.
@@ -275,7 +267,7 @@ impl Session {
     /// Fails if the connection is lost. A rejected statement is reported later, by `sync`.
     pub async fn send(&mut self) -> Result<(), PgError> {
         let mut bytes = mem::take(&mut self.outbox.bytes);
-        let transport = self.wire.transport.clone();
+        let transport = self.connection.wire.transport.clone();
         {
             let mut written = pin!(transport.write_all(&bytes));
             loop {
@@ -313,7 +305,7 @@ impl Session {
 
     /// Reads and handles one server message. Cancellation-safe.
     async fn read_response(&mut self) -> Result<(), PgError> {
-        let frame = self.wire.frame().await?;
+        let frame = self.connection.wire.frame().await?;
         // Rows are written by the thousand, so parse only the messages that carry a result.
         if !matches!(frame.tag, b'C' | b'D' | b'E' | b'Z') {
             return Ok(());
@@ -373,7 +365,7 @@ impl Session {
         match self.sync().await {
             Err(PipelineError::Connection(error)) => Err(error),
             Ok(()) | Err(PipelineError::Rejected(_) | PipelineError::RowCountMismatch { .. }) => {
-                self.wire.query("ROLLBACK").await?;
+                self.connection.batch_execute("ROLLBACK").await?;
                 // Statements that were queued for preparation after an error were never prepared.
                 self.deallocate_prepared().await
             }
@@ -382,7 +374,7 @@ impl Session {
 
     /// Describes a table, or returns `None` if it does not exist. No statements may be in flight.
     pub async fn describe(&mut self, schema: &str, name: &str) -> Result<Option<Table>, PgError> {
-        tables::describe(&mut self.wire, schema, name).await
+        tables::describe(&mut self.connection, schema, name).await
     }
 
     /// Describes a table like [`Self::describe`], with a guard if it needs one. With `uses_defaults`, inserted rows may lack
@@ -402,7 +394,7 @@ impl Session {
         };
         let prepared = self.prepare_guard(&name, |_| uses_defaults).await?;
         if prepared.guard.is_some() {
-            tables::use_bound_types(&mut self.wire, &self.muting, &mut table.columns).await?;
+            tables::use_bound_types(&mut self.connection, &self.muting, &mut table.columns).await?;
         }
         table.guard = prepared.guard;
         table.unsafe_defaults = prepared.unsafe_defaults;
@@ -423,8 +415,8 @@ impl Session {
         name: &TableName,
         is_omitted: impl Fn(&str) -> bool,
     ) -> Result<PreparedGuard, PgError> {
-        let (wire, muting) = (&mut self.wire, &self.muting);
-        guard::prepare(wire, muting, name, is_omitted, self.has_owners).await
+        let (connection, muting) = (&mut self.connection, &self.muting);
+        guard::prepare(connection, muting, name, is_omitted, self.has_owners).await
     }
 
     /// Converts length-prefixed `values` to text. No statements may be in flight.
@@ -432,7 +424,11 @@ impl Session {
     /// # Errors
     ///
     /// [`PipelineError::Rejected`] if the values are not of the given types.
-    pub async fn texts(&mut self, types: &[u32], values: &[u8]) -> Result<Row, PipelineError> {
+    pub async fn texts(
+        &mut self,
+        types: &[u32],
+        values: &[u8],
+    ) -> Result<Vec<Option<String>>, PipelineError> {
         self.row.clear();
         self.outbox.query_texts(types, values);
         self.sync().await?;
@@ -442,7 +438,7 @@ impl Session {
     /// Deallocates the session's prepared statements. No statements may be in flight.
     pub async fn deallocate_prepared(&mut self) -> Result<(), PgError> {
         self.outbox.forget_prepared();
-        self.wire.query("DEALLOCATE ALL").await.map(drop)
+        self.connection.batch_execute("DEALLOCATE ALL").await
     }
 }
 
@@ -451,7 +447,7 @@ impl Session {
 impl Session {
     /// Creates the conflicts table if it is missing. No statements may be in flight.
     pub async fn prepare_conflicts(&mut self) -> Result<(), PgError> {
-        self.wire.query(CONFLICTS).await.map(drop)
+        self.connection.batch_execute(CONFLICTS).await
     }
 
     /// Queues an insert that records a conflict from change log `id`.

@@ -7,25 +7,21 @@ use pgcapture_engine::apply::{
     table::{Column, Equality, FIRST_USER_OID, Form, Table, TypeStructure},
 };
 
-use crate::postgres::{
-    PgError,
-    catalog::PARTS,
-    connection::wire::Wire,
-    guard, quote_literal,
-    row::{flag, owned, parsed, text},
-};
+use crate::postgres::{Connection, PgError, Row, catalog::PARTS, guard};
 
-/// Returns one row per column, or a single row with a NULL name for a table without columns. The
-/// key is the primary key, else the replica identity index, else another unique index on `NOT NULL`
-/// columns.
-const COLUMNS: &str = "SELECT a.attname, a.atttypid, t.typarray, format_type(a.atttypid, NULL), \
-     a.attgenerated <> '', a.attidentity = 'a', \
-     a.attnum = ANY ((k.indkey::int2[])[0:k.indnkeyatts - 1]), c.relkind = 'p', \
+/// Returns one row per column of table `$2` in schema `$1`, or a single row with a NULL name for a
+/// table without columns. The key is the primary key, else the replica identity index, else another
+/// unique index on `NOT NULL` columns.
+const COLUMNS: &str = "SELECT a.attname AS name, a.atttypid AS type_oid, t.typarray AS array_oid, \
+     format_type(a.atttypid, NULL) AS type_name, \
+     a.attgenerated <> '' AS is_generated, a.attidentity = 'a' AS is_always_identity, \
+     (a.attnum = ANY ((k.indkey::int2[])[0:k.indnkeyatts - 1])) IS TRUE AS is_key, c.relkind = 'p' AS is_partitioned, \
      (SELECT count(*) FROM pg_catalog.pg_index i WHERE i.indrelid = c.oid \
-      AND (i.indisunique OR i.indisexclusion)) > (k.indkey IS NOT NULL)::int, \
+      AND (i.indisunique OR i.indisexclusion)) > (k.indkey IS NOT NULL)::int AS is_strict, \
      EXISTS (SELECT FROM pg_catalog.pg_trigger g WHERE g.tgrelid = c.oid AND NOT g.tgisinternal \
-      AND g.tgenabled IN ('R', 'A')), \
-     t.typreceive = 0, q.operator, q.type_name, c.relreplident = 'f' \
+      AND g.tgenabled IN ('R', 'A')) AS has_triggers, \
+     t.typreceive = 0 AS is_text_only, q.operator, q.type_name AS operand_type, \
+     c.relreplident = 'f' AS has_full_identity \
      FROM pg_catalog.pg_class c JOIN pg_catalog.pg_namespace n ON n.oid = c.relnamespace \
      LEFT JOIN LATERAL (SELECT i.indkey, i.indnkeyatts FROM pg_catalog.pg_index i \
       WHERE i.indrelid = c.oid AND i.indisunique AND i.indisvalid AND i.indimmediate \
@@ -44,67 +40,82 @@ const COLUMNS: &str = "SELECT a.attname, a.atttypid, t.typarray, format_type(a.a
        AND amoplefttype = opcintype AND amoprighttype = opcintype \
       JOIN pg_catalog.pg_operator o ON o.oid = amopopr \
       WHERE a.atttypid >= 16384 AND oprnamespace <> 'pg_catalog'::regnamespace LIMIT 1) q (operator, type_name) ON true \
-     WHERE c.relkind IN ('r', 'p')";
+     WHERE c.relkind IN ('r', 'p') AND n.nspname = $1::name AND c.relname = $2::name ORDER BY a.attnum";
+
+/// Returns whether the table with this qualified name exists.
+pub(super) async fn has_table(connection: &mut Connection, name: &str) -> Result<bool, PgError> {
+    let sql = "SELECT to_regclass($1) IS NOT NULL";
+    connection.query_value(sql, &[&name]).await
+}
 
 /// Describes a table, or returns `None` if it does not exist.
 pub(super) async fn describe(
-    wire: &mut Wire,
+    connection: &mut Connection,
     schema: &str,
     name: &str,
 ) -> Result<Option<Table>, PgError> {
-    let (schema_literal, name_literal) = (quote_literal(schema), quote_literal(name));
-    let sql = format!(
-        "{COLUMNS} AND n.nspname = {schema_literal} AND c.relname = {name_literal} ORDER BY a.attnum"
-    );
-    let rows = wire.query(&sql).await?;
+    let rows = connection.query(COLUMNS, &[&schema, &name]).await?;
     let Some(first) = rows.first() else {
         return Ok(None);
     };
-    let columns = || rows.iter().filter(|row| text(row, 0).is_some());
-    let users_types = columns().filter_map(|row| parsed(row, 1));
-    let users_types: Vec<u32> = users_types.filter(|oid| *oid >= FIRST_USER_OID).collect();
+    let (mut column_rows, mut users_types) = (Vec::new(), Vec::new());
+    for row in &rows {
+        if let Some(type_oid) = row.get::<Option<u32>>("type_oid")? {
+            column_rows.push(row);
+            users_types.extend((type_oid >= FIRST_USER_OID).then_some(type_oid));
+        }
+    }
     let types = match users_types.is_empty() {
         true => HashMap::new(),
-        false => component_types(wire, &users_types).await?,
+        false => component_types(connection, &users_types).await?,
     };
+    let (mut columns, mut key) = (Vec::new(), Vec::new());
+    for row in column_rows {
+        let column = column_of(row, &types)?;
+        if row.get::<bool>("is_key")? {
+            key.push(column.name.clone());
+        }
+        columns.push(column);
+    }
     Ok(Some(Table {
         schema: schema.to_owned(),
         name: name.to_owned(),
-        key: columns()
-            .filter(|row| flag(row, 6))
-            .map(|row| owned(row, 0))
-            .collect(),
-        is_partitioned: flag(first, 7),
-        is_strict: flag(first, 8),
-        has_triggers: flag(first, 9),
-        has_full_identity: flag(first, 13),
+        key,
+        is_partitioned: first.get("is_partitioned")?,
+        is_strict: first.get("is_strict")?,
+        has_triggers: first.get("has_triggers")?,
+        has_full_identity: first.get("has_full_identity")?,
         guard: None,
         unsafe_defaults: Vec::new(),
-        columns: columns()
-            .map(|row| {
-                let type_oid = parsed(row, 1).unwrap_or_default();
-                Column {
-                    name: owned(row, 0),
-                    type_oid,
-                    array_oid: parsed(row, 2).unwrap_or_default(),
-                    type_name: owned(row, 3),
-                    form: Form::of(type_oid, &types),
-                    is_text_only: flag(row, 10),
-                    is_generated: flag(row, 4),
-                    is_always_identity: flag(row, 5),
-                    equality: text(row, 11).map(|operator| Equality {
-                        operator: operator.to_owned(),
-                        type_name: owned(row, 12),
-                    }),
-                }
-            })
-            .collect(),
+        columns,
     }))
+}
+
+fn column_of(row: &Row, types: &HashMap<u32, TypeStructure>) -> Result<Column, PgError> {
+    let type_oid: u32 = row.get("type_oid")?;
+    let equality = match row.get::<Option<String>>("operator")? {
+        Some(operator) => Some(Equality {
+            operator,
+            type_name: row.get("operand_type")?,
+        }),
+        None => None,
+    };
+    Ok(Column {
+        name: row.get("name")?,
+        type_oid,
+        array_oid: row.get("array_oid")?,
+        type_name: row.get("type_name")?,
+        form: Form::of(type_oid, types),
+        is_text_only: row.get("is_text_only")?,
+        is_generated: row.get("is_generated")?,
+        is_always_identity: row.get("is_always_identity")?,
+        equality,
+    })
 }
 
 /// Replaces the column types of a guarded table with the types used to bind its values.
 pub(super) async fn use_bound_types(
-    wire: &mut Wire,
+    connection: &mut Connection,
     muting: &Muting,
     columns: &mut [Column],
 ) -> Result<(), PgError> {
@@ -112,8 +123,8 @@ pub(super) async fn use_bound_types(
     if types.iter().all(|oid| *oid < FIRST_USER_OID) {
         return Ok(());
     }
-    let bound = guard::bound_types(wire, muting, &types).await?;
-    let parts = component_types(wire, &Vec::from_iter(bound.iter().map(|it| it.oid))).await?;
+    let bound = guard::bound_types(connection, muting, &types).await?;
+    let parts = component_types(connection, &Vec::from_iter(bound.iter().map(|it| it.oid))).await?;
     for (column, bound) in columns.iter_mut().zip(bound) {
         column.type_oid = bound.oid;
         column.array_oid = bound.array_oid;
@@ -125,33 +136,27 @@ pub(super) async fn use_bound_types(
 
 /// Returns the component types of `types`, recursively.
 async fn component_types(
-    wire: &mut Wire,
+    connection: &mut Connection,
     types: &[u32],
 ) -> Result<HashMap<u32, TypeStructure>, PgError> {
-    let types: Vec<_> = types.iter().map(u32::to_string).collect();
     let sql = format!(
-        "WITH RECURSIVE part (oid) AS (SELECT unnest('{{{}}}'::oid[]) UNION SELECT x.oid FROM part p \
+        "WITH RECURSIVE part (oid) AS (SELECT unnest($1) UNION SELECT x.oid FROM part p \
          JOIN pg_catalog.pg_type t ON t.oid = p.oid CROSS JOIN LATERAL ({PARTS}) x (oid)) \
-         SELECT t.oid, t.typbasetype, \
-         CASE WHEN t.typsend = 'pg_catalog.array_send'::pg_catalog.regproc THEN t.typelem ELSE 0 END, \
-         (SELECT string_agg(m.atttypid::text, ',' ORDER BY m.attnum) FROM pg_catalog.pg_attribute m \
-          WHERE t.typrelid <> 0 AND m.attrelid = t.typrelid AND m.attnum > 0 AND NOT m.attisdropped) \
-         FROM part JOIN pg_catalog.pg_type t ON t.oid = part.oid",
-        types.join(",")
+         SELECT t.oid, nullif(t.typbasetype, 0) AS base, \
+         CASE WHEN t.typsend = 'pg_catalog.array_send'::pg_catalog.regproc THEN nullif(t.typelem, 0) END AS element, \
+         (SELECT array_agg(m.atttypid ORDER BY m.attnum) FROM pg_catalog.pg_attribute m \
+          WHERE t.typrelid <> 0 AND m.attrelid = t.typrelid AND m.attnum > 0 AND NOT m.attisdropped) AS members \
+         FROM part JOIN pg_catalog.pg_type t ON t.oid = part.oid"
     );
-    let rows = wire.query(&sql).await?;
-    let made = rows.iter().filter_map(|row| {
-        let part = |at| parsed(row, at).filter(|oid: &u32| *oid != 0);
-        let members = || {
-            let oids = text(row, 3)?.split(',').map(str::parse);
-            oids.collect::<Result<Vec<u32>, _>>().ok()
+    let mut structures = HashMap::new();
+    for row in connection.query(&sql, &[&types]).await? {
+        let structure = match (row.get("base")?, row.get("element")?, row.get("members")?) {
+            (Some(base), _, _) => TypeStructure::Base(base),
+            (None, Some(element), _) => TypeStructure::Elements(element),
+            (None, None, Some(members)) => TypeStructure::Members(members),
+            (None, None, None) => continue,
         };
-        let made = part(1).map(TypeStructure::Base);
-        let made = made.or_else(|| part(2).map(TypeStructure::Elements));
-        Some((
-            part(0)?,
-            made.or_else(|| members().map(TypeStructure::Members))?,
-        ))
-    });
-    Ok(made.collect())
+        structures.insert(row.get("oid")?, structure);
+    }
+    Ok(structures)
 }

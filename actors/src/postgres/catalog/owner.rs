@@ -3,10 +3,8 @@
 
 use pgcapture_engine::slot::mark::{SlotHistory, SlotMark};
 
-use crate::postgres::{
-    Connection, PgError, quote_ident, quote_literal,
-    row::{flag, only, parsed, text},
-};
+use super::server::system_identifier;
+use crate::postgres::{Connection, PgError, quote_ident, quote_literal};
 
 /// Returns the database's evidence of earlier readers of a slot.
 pub async fn slot_history(
@@ -14,18 +12,14 @@ pub async fn slot_history(
     slot: &str,
     publication: &str,
 ) -> Result<SlotHistory, PgError> {
-    let sql = format!(
-        "SELECT (SELECT obj_description(oid, 'pg_publication') FROM pg_publication \
-         WHERE pubname = {publication}), \
-         EXISTS (SELECT FROM pg_stat_replication_slots WHERE slot_name = {slot} AND total_txns > 0)",
-        publication = quote_literal(publication),
-        slot = quote_literal(slot),
-    );
-    let rows = connection.query(&sql).await?;
-    let row = rows.first();
+    let sql = "SELECT (SELECT obj_description(oid, 'pg_publication') FROM pg_publication \
+               WHERE pubname = $1::name) AS comment, \
+               EXISTS (SELECT FROM pg_stat_replication_slots \
+               WHERE slot_name = $2 AND total_txns > 0) AS was_read";
+    let row = connection.query_one(sql, &[&publication, &slot]).await?;
     Ok(SlotHistory {
-        comment: row.and_then(|row| text(row, 0)).map(str::to_owned),
-        was_read: row.is_some_and(|row| flag(row, 1)),
+        comment: row.get("comment")?,
+        was_read: row.get("was_read")?,
         is_known_here: false,
     })
 }
@@ -55,16 +49,13 @@ pub async fn database_identity(
     connection: &mut Connection,
     publication: &str,
 ) -> Result<DatabaseIdentity, PgError> {
-    let sql = format!(
-        "SELECT (SELECT system_identifier FROM pg_control_system()), \
-         (SELECT oid FROM pg_database WHERE datname = current_database()), \
-         (SELECT oid FROM pg_publication WHERE pubname = {})",
-        quote_literal(publication)
-    );
-    let row = only(connection.query(&sql).await?)?;
+    let sql = "SELECT (SELECT system_identifier FROM pg_control_system()) AS system_identifier, \
+               (SELECT oid FROM pg_database WHERE datname = current_database()) AS database, \
+               (SELECT oid FROM pg_publication WHERE pubname = $1::name) AS publication";
+    let row = connection.query_one(sql, &[&publication]).await?;
     Ok(DatabaseIdentity {
-        system_identifier: parsed(&row, 0).unwrap_or_default(),
-        database: parsed(&row, 1).unwrap_or_default(),
-        publication: parsed(&row, 2),
+        system_identifier: system_identifier(&row)?,
+        database: row.get("database")?,
+        publication: row.get("publication")?,
     })
 }

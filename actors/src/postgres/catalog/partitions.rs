@@ -1,5 +1,7 @@
 //! Reads the catalog entries that pgoutput caches but fails to invalidate, for
 //! [`pgcapture_engine::decode::partition_watch`].
+//!
+//! These are simple queries, because each is sent together with its `SET LOCAL`.
 
 use pgcapture_engine::{
     decode::{
@@ -9,10 +11,7 @@ use pgcapture_engine::{
     lsn::Lsn,
 };
 
-use crate::postgres::{
-    Connection, PgError, quote_literal,
-    row::{first_flag, first_parsed, flag, owned, parsed, text},
-};
+use crate::postgres::{Connection, PgError, Row, quote_literal, row::only};
 
 /// Timeout for queries that lock or read an application's table.
 const PROBE_TIMEOUT_SQL: &str = "SET LOCAL statement_timeout = '1s'";
@@ -21,11 +20,14 @@ const MEMBER_SCHEMAS: &str =
     "SELECT pnnspid FROM pg_publication_namespace JOIN source ON pnpubid = publication";
 
 /// Selects partitioned tables. A rename or schema move rewrites the catalog row of the table's row
-/// type. The catalog row of a system column is never rewritten.
+/// type. The catalog row of a system column is never rewritten. This query comes first in the union,
+/// so it names the columns.
 const ROOTS: &str = "\
-    SELECT 'root', c.oid, format('%I.%I', nspname, relname), format('%s.%I %s', n.oid, relname, relreplident), \
-      t.xmin::text, pubviaroot AND (puballtables OR c.oid IN (TABLE members)) OR n.oid IN (TABLE member_schemas), \
-      age(t.xmin) BETWEEN 0 AND slot_age AND NOT t.xmin = created.xmin, false, NULL, NULL \
+    SELECT 'root' AS kind, c.oid, format('%I.%I', nspname, relname) AS name, \
+      format('%s.%I %s', n.oid, relname, relreplident) AS state, t.xmin::text AS version, \
+      pubviaroot AND (puballtables OR c.oid IN (TABLE members)) OR n.oid IN (TABLE member_schemas) AS is_published, \
+      age(t.xmin) BETWEEN 0 AND slot_age AND NOT t.xmin = created.xmin AS is_recent, \
+      false AS was_attached, NULL AS attach_xid, NULL AS attach_command \
     FROM source, pg_class c JOIN pg_namespace n ON n.oid = relnamespace JOIN pg_type t ON t.oid = reltype \
     JOIN pg_attribute created ON attrelid = c.oid AND attnum = -1 \
     WHERE relkind = 'p' AND relpersistence <> 't'";
@@ -85,26 +87,31 @@ pub async fn cached_entries(
         quote_literal(publication),
         quote_literal(slot),
     );
-    let mut rows = connection.query(&sql).await?;
-    let end = first_parsed(rows.pop().as_slice(), 0).unwrap_or_default();
-    let entries = rows.iter().map(|row| {
-        let kind = match text(row, 0) {
-            Some("root") => Kind::Root,
-            Some("schema") => Kind::Schema,
-            _ => Kind::Partition,
-        };
-        let entry = Entry {
-            name: owned(row, 2),
-            state: owned(row, 3),
-            version: owned(row, 4),
-            is_published: flag(row, 5),
-            is_recent: flag(row, 6),
-            was_attached: flag(row, 7),
-            attached_by_creator: parsed(row, 8).zip(parsed(row, 9)),
-        };
-        ((kind, parsed(row, 1).unwrap_or_default()), entry)
-    });
-    Ok((entries.collect(), end))
+    let mut rows = connection.simple_query(&sql).await?;
+    let end = only(Vec::from_iter(rows.pop()))?.value()?;
+    let entries: Result<Entries, PgError> = rows.iter().map(entry).collect();
+    Ok((entries?, end))
+}
+
+fn entry(row: &Row) -> Result<((Kind, u32), Entry), PgError> {
+    let kind = match row.get::<String>("kind")?.as_str() {
+        "root" => Kind::Root,
+        "schema" => Kind::Schema,
+        _ => Kind::Partition,
+    };
+    let attach_xid: Option<u32> = row.get("attach_xid")?;
+    let attach_command: Option<u32> = row.get("attach_command")?;
+    let entry = Entry {
+        name: row.get("name")?,
+        state: row.get("state")?,
+        version: row.get("version")?,
+        is_published: row.get("is_published")?,
+        // NULL if the slot has no `catalog_xmin`.
+        is_recent: row.get::<Option<bool>>("is_recent")?.unwrap_or_default(),
+        was_attached: row.get("was_attached")?,
+        attached_by_creator: attach_xid.zip(attach_command),
+    };
+    Ok(((kind, row.get("oid")?), entry))
 }
 
 /// Returns whether a table exists and has had rows.
@@ -114,7 +121,8 @@ pub async fn cached_entries(
 /// [`PgError::Server`] if the table is locked for more than a second.
 pub async fn has_had_rows(connection: &mut Connection, table: u32) -> Result<bool, PgError> {
     let sql = format!("{PROBE_TIMEOUT_SQL}; SELECT pg_relation_size({table}::oid) > 0");
-    Ok(first_flag(&connection.query(&sql).await?, 0))
+    let has_pages: Option<bool> = only(connection.simple_query(&sql).await?)?.value()?;
+    Ok(has_pages.unwrap_or_default())
 }
 
 /// Returns whether transaction `xid` wrote rows to a table both before and after its command number
@@ -133,5 +141,5 @@ pub async fn has_rows_around(
     let sql = format!(
         "{PROBE_TIMEOUT_SQL}; SET LOCAL row_security = off; SELECT EXISTS ({rows} < {command}) AND EXISTS ({rows} > {command})"
     );
-    Ok(first_flag(&connection.query(&sql).await?, 0))
+    only(connection.simple_query(&sql).await?)?.value()
 }

@@ -14,9 +14,7 @@ use pgcapture_engine::{
 
 use super::slot;
 use crate::postgres::{
-    Connection, PgError, quote_ident, quote_literal,
-    row::{Row, first_column, flag, only, owned, parsed, text},
-    slot_copy::plugin_arguments,
+    Connection, PgError, Row, quote_ident, quote_literal, slot_copy::plugin_arguments,
 };
 
 /// Lock timeout. Adding a table to a replication set blocks the table's writers, even while waiting
@@ -95,10 +93,8 @@ pub async fn selection_of_slot(
 }
 
 async fn exists(connection: &mut Connection, rows: &str) -> Result<bool, PgError> {
-    let rows = connection
-        .query(&format!("SELECT 1 FROM {rows} LIMIT 1"))
-        .await?;
-    Ok(!rows.is_empty())
+    let sql = format!("SELECT EXISTS (SELECT FROM {rows})");
+    connection.query_value(&sql, &[]).await
 }
 
 /// Starts the plugin on `slot`, or on a temporary slot, without consuming changes. This is the only
@@ -130,7 +126,7 @@ pub async fn try_plugin(
          WHERE temporary AND active_pid = pg_backend_pid()",
         plugin_arguments(&selection.options(true))
     );
-    match connection.query(&sql).await {
+    match connection.batch_execute(&sql).await {
         // lock_not_available: the plugin is loaded, but an open transaction blocks slot creation.
         // The agent reports any remaining problem.
         Err(error) if error.has_sqlstate("55P03") => Ok(()),
@@ -138,18 +134,17 @@ pub async fn try_plugin(
             let what = format!("pglogical_output failed to start: {}", error.message);
             Err(PgError::check(&source::PGLOGICAL_UNUSABLE, what))
         }
-        tried => tried.map(drop),
+        tried => tried,
     }
 }
 
 /// Returns a `FROM` fragment for a publication's tables and their partitions, aliased as `c`. It
-/// ends in a `WHERE` condition that callers can extend.
+/// ends in a `WHERE` condition that callers can extend. `publication` is an SQL expression.
 fn published(publication: &str) -> String {
     format!(
-        "pg_class c WHERE c.oid IN (SELECT coalesce(t.relid::oid, p.relid) FROM pg_get_publication_tables({}) p \
+        "pg_class c WHERE c.oid IN (SELECT coalesce(t.relid::oid, p.relid) FROM pg_get_publication_tables({publication}) p \
          LEFT JOIN LATERAL pg_partition_tree(p.relid) t ON true) \
-         AND c.relpersistence = 'p' AND c.relnamespace <> 'pglogical'::regnamespace",
-        quote_literal(publication)
+         AND c.relpersistence = 'p' AND c.relnamespace <> 'pglogical'::regnamespace"
     )
 }
 
@@ -167,8 +162,8 @@ pub fn create_set_sql(set: &str) -> String {
 /// The lock serializes concurrent callers.
 #[must_use]
 pub fn mirror_sql(set: &str, publication: &str) -> String {
-    let (members, published) = (members(set), published(publication));
     let set = quote_literal(set);
+    let (members, published) = (members(&set), published(&quote_literal(publication)));
     format!(
         "-- Give replication set {set} the tables of the publication.\n\
          SET LOCAL lock_timeout = '{LOCK_TIMEOUT}'; LOCK pglogical.local_node IN SHARE UPDATE EXCLUSIVE MODE;\n\
@@ -183,19 +178,19 @@ pub fn mirror_sql(set: &str, publication: &str) -> String {
 /// be dropped.
 #[must_use]
 pub fn release_ddl_sql(set: &str) -> String {
+    let set = quote_literal(set);
     format!(
-        "SELECT pglogical.replication_set_remove_table({}, m.oid) FROM ({}) m (oid) \
+        "SELECT pglogical.replication_set_remove_table({set}, m.oid) FROM ({}) m (oid) \
          WHERE m.oid = to_regclass('pgcapture.ddl_logs')",
-        quote_literal(set),
-        members(set)
+        members(&set)
     )
 }
 
+/// Returns a query for the tables of a replication set. `set` is an SQL expression.
 fn members(set: &str) -> String {
     format!(
         "SELECT set_reloid::oid FROM pglogical.replication_set_table \
-         JOIN pglogical.replication_set USING (set_id) WHERE set_name = {}",
-        quote_literal(set)
+         JOIN pglogical.replication_set USING (set_id) WHERE set_name = {set}"
     )
 }
 
@@ -216,12 +211,15 @@ pub async fn mirror(
     else {
         return Ok(Vec::new());
     };
-    connection.query(&mirror_sql(&set, publication)).await?;
-    let (members, published) = (members(&set), published(publication));
+    connection
+        .batch_execute(&mirror_sql(&set, publication))
+        .await?;
+    let (members, published) = (members("$1::name"), published("$2"));
     let sql = format!(
-        "SELECT c.oid::regclass FROM {published} AND c.relkind = 'r' AND c.oid NOT IN ({members}) ORDER BY 1"
+        "SELECT c.oid::regclass::text FROM {published} AND c.relkind = 'r' \
+         AND c.oid NOT IN ({members}) ORDER BY c.oid"
     );
-    Ok(first_column(&connection.query(&sql).await?))
+    connection.query_column(&sql, &[&set, &publication]).await
 }
 
 /// Returns the `tables`, given as SQL names, that a replication set cannot accept.
@@ -229,13 +227,11 @@ pub async fn ineligible_tables(
     connection: &mut Connection,
     tables: &[String],
 ) -> Result<Vec<String>, PgError> {
-    let names: Vec<_> = tables.iter().map(|table| quote_literal(table)).collect();
     let sql = format!(
-        "SELECT name FROM unnest(ARRAY[{}]::text[]) name JOIN pg_class c ON c.oid = to_regclass(name) \
-         WHERE NOT {HAS_IDENTITY}",
-        names.join(", ")
+        "SELECT name FROM unnest($1) name JOIN pg_class c ON c.oid = to_regclass(name) \
+         WHERE NOT {HAS_IDENTITY}"
     );
-    Ok(first_column(&connection.query(&sql).await?))
+    connection.query_column(&sql, &[&tables]).await
 }
 
 /// Drops the replication set of a dropped slot, if the set exists and is visible to this role.
@@ -244,13 +240,11 @@ pub async fn drop_set(connection: &mut Connection, slot: &str) -> Result<(), PgE
                    WHERE extname = 'pglogical' AND relname = 'replication_set' \
                    AND has_schema_privilege(extnamespace, 'USAGE') AND has_table_privilege(c.oid, 'SELECT')";
     if exists(connection, visible).await? {
-        let sql = format!(
-            "SELECT pglogical.drop_replication_set(set_name) FROM pglogical.replication_set WHERE set_name = {} \
-             AND NOT EXISTS (SELECT FROM pg_replication_slots WHERE slot_name = {})",
-            quote_literal(&replication_set(slot)),
-            quote_literal(slot)
-        );
-        connection.query(&sql).await?;
+        let sql = "SELECT pglogical.drop_replication_set(set_name) FROM pglogical.replication_set \
+                   WHERE set_name = $1::name \
+                   AND NOT EXISTS (SELECT FROM pg_replication_slots WHERE slot_name = $2::name)";
+        let set = replication_set(slot);
+        connection.execute(sql, &[&set, &slot]).await?;
     }
     Ok(())
 }
@@ -258,19 +252,15 @@ pub async fn drop_set(connection: &mut Connection, slot: &str) -> Result<(), PgE
 /// Returns whether a transaction is still invisible to other sessions. A transaction is streamed as
 /// soon as its commit is in the WAL, which is before it becomes visible.
 pub async fn is_running(connection: &mut Connection, xid: u32) -> Result<bool, PgError> {
-    let lock = format!("pg_locks WHERE transactionid = '{xid}' AND mode = 'ExclusiveLock'");
-    exists(connection, &lock).await
+    let sql = "SELECT EXISTS (SELECT FROM pg_locks \
+               WHERE transactionid = $1::text::xid AND mode = 'ExclusiveLock')";
+    connection.query_value(sql, &[&xid]).await
 }
 
-/// Returns an expression for the ancestor under whose name partition `c` is published. It is NULL
-/// for any other table.
-fn root(publication: &str) -> String {
-    format!(
-        "CASE WHEN c.relispartition THEN (SELECT a.relid::oid FROM pg_partition_ancestors(c.oid) a \
-         JOIN pg_get_publication_tables({}) p ON p.relid = a.relid WHERE a.relid <> c.oid LIMIT 1) END",
-        quote_literal(publication)
-    )
-}
+/// SQL expression: the ancestor under whose name publication `$1` publishes partition `c`. It is
+/// NULL for any other table.
+const ROOT: &str = "CASE WHEN c.relispartition THEN (SELECT a.relid::oid FROM pg_partition_ancestors(c.oid) a \
+     JOIN pg_get_publication_tables($1) p ON p.relid = a.relid WHERE a.relid <> c.oid LIMIT 1) END";
 
 /// Returns the relation metadata that the plugin does not send, or `None` if the relation was
 /// dropped.
@@ -281,26 +271,34 @@ pub async fn table(
 ) -> Result<Option<CatalogTable>, PgError> {
     // For uuid and the built-in pass-by-value types, the wire size equals the storage size.
     let sql = format!(
-        "SELECT n.nspname, r.relname, c.relreplident = 'f', a.attname, a.atttypid, \
-         CASE WHEN a.attbyval AND a.atttypid < 10000 OR a.atttypid = 'uuid'::regtype THEN a.attlen END, \
-         a.attgenerated <> '' \
-         FROM pg_class c LEFT JOIN pg_class r ON r.oid = {} LEFT JOIN pg_namespace n ON n.oid = r.relnamespace \
+        "SELECT n.nspname AS root_schema, r.relname AS root_table, c.relreplident = 'f' AS is_whole_row, \
+         a.attname AS name, a.atttypid AS type_oid, \
+         CASE WHEN a.attbyval AND a.atttypid < 10000 OR a.atttypid = 'uuid'::regtype THEN a.attlen END AS width, \
+         a.attgenerated <> '' AS is_generated \
+         FROM pg_class c LEFT JOIN pg_class r ON r.oid = {ROOT} LEFT JOIN pg_namespace n ON n.oid = r.relnamespace \
          JOIN pg_attribute a ON a.attrelid = coalesce(r.oid, c.oid) AND a.attnum > 0 AND NOT a.attisdropped \
-         WHERE c.oid = '{relation}' ORDER BY a.attnum",
-        root(publication)
+         WHERE c.oid = $2 ORDER BY a.attnum"
     );
-    let rows = connection.query(&sql).await?;
-    let column = |row: &Row| CatalogColumn {
-        name: owned(row, 3),
-        type_oid: parsed(row, 4).unwrap_or_default(),
-        width: parsed(row, 5),
-        is_generated: flag(row, 6),
+    let rows = connection.query(&sql, &[&publication, &relation]).await?;
+    let Some(first) = rows.first() else {
+        return Ok(None);
     };
-    Ok(rows.first().map(|first| CatalogTable {
-        root: text(first, 0).map(|schema| (schema.to_owned(), owned(first, 1))),
-        is_whole_row: flag(first, 2),
-        columns: rows.iter().map(column).collect(),
+    let root_schema: Option<String> = first.get("root_schema")?;
+    let root_table: Option<String> = first.get("root_table")?;
+    Ok(Some(CatalogTable {
+        root: root_schema.zip(root_table),
+        is_whole_row: first.get("is_whole_row")?,
+        columns: rows.iter().map(column).collect::<Result<_, _>>()?,
     }))
+}
+
+fn column(row: &Row) -> Result<CatalogColumn, PgError> {
+    Ok(CatalogColumn {
+        name: row.get("name")?,
+        type_oid: row.get("type_oid")?,
+        width: row.get("width")?,
+        is_generated: row.get("is_generated")?,
+    })
 }
 
 /// Returns whether a table's rows are published under the name of an ancestor.
@@ -310,13 +308,13 @@ pub async fn has_root(
     table: &Truncated,
 ) -> Result<bool, PgError> {
     let sql = format!(
-        "SELECT count({}) > 0 FROM pg_class c JOIN pg_namespace n ON n.oid = c.relnamespace \
-         WHERE n.nspname = {} AND c.relname = {}",
-        root(publication),
-        quote_literal(&table.schema_name),
-        quote_literal(&table.table_name)
+        "SELECT count({ROOT}) > 0 FROM pg_class c JOIN pg_namespace n ON n.oid = c.relnamespace \
+         WHERE n.nspname = $2::name AND c.relname = $3::name"
     );
-    Ok(flag(&only(connection.query(&sql).await?)?, 0))
+    let (schema, name): (&str, &str) = (&table.schema_name, &table.table_name);
+    connection
+        .query_value(&sql, &[&publication, &schema, &name])
+        .await
 }
 
 /// Returns the statement that publishes partitions under their own names, as the Go implementation

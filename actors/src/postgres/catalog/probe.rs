@@ -1,20 +1,18 @@
 //! Probes a source in one round trip for everything that an agent needs before it takes a slot.
 //!
-//! Takeover time delays the next change after an agent dies, so the queries are sent together. Each
-//! result row starts with a letter that identifies its query.
+//! Takeover time delays the next change after an agent dies, so the queries are sent together. This
+//! needs the simple query protocol. A row's column names identify its query.
 
 use std::{collections::BTreeMap, sync::Arc};
 
 use pgcapture_engine::lsn::Lsn;
 
 use super::{
+    server::{FLUSH_LSN, flush_lsn, system_identifier},
     slots::{self, SlotHolder, SlotState},
     standbys::{self, Standbys},
 };
-use crate::postgres::{
-    Connection, PgError, quote_literal,
-    row::{Row, owned, parsed, text},
-};
+use crate::postgres::{Connection, PgError, Row, quote_literal};
 
 /// The result of probing a source.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
@@ -46,53 +44,51 @@ pub async fn probe_source(
 ) -> Result<SourceProbe, PgError> {
     let version = connection.server_version();
     let condition = format!("slot_name = {}", quote_literal(slot));
-    let ask = |letter, sql: String| format!("SELECT '{letter}', a.* FROM ({sql}) a");
-    let server = "SELECT current_setting('wal_level'), \
-                  CASE WHEN pg_is_in_recovery() THEN pg_last_wal_replay_lsn() \
-                  ELSE pg_current_wal_flush_lsn() END, \
-                  (SELECT system_identifier FROM pg_control_system()), \
-                  CASE WHEN pg_is_in_recovery() THEN NULL \
-                  ELSE substr(pg_walfile_name(pg_current_wal_insert_lsn()), 1, 8) END";
+    let server = format!(
+        "SELECT current_setting('wal_level') AS wal_level, {FLUSH_LSN}, \
+         (SELECT system_identifier FROM pg_control_system()) AS system_identifier, \
+         CASE WHEN pg_is_in_recovery() THEN NULL \
+         ELSE substr(pg_walfile_name(pg_current_wal_insert_lsn()), 1, 8) END AS timeline_hex"
+    );
     let publications = format!(
-        "SELECT oid, obj_description(oid, 'pg_publication') FROM pg_publication WHERE pubname = {}",
+        "SELECT oid AS publication_oid, obj_description(oid, 'pg_publication') AS comment \
+         FROM pg_publication WHERE pubname = {}",
         quote_literal(publication)
     );
-    let questions = [
-        ask('w', server.to_owned()),
-        ask('p', publications),
-        ask('s', slots::query(version, &condition)),
-        ask('h', slots::holders_query(slot)),
-        ask('n', standbys::QUERY.to_owned()),
+    let queries = [
+        server,
+        publications,
+        slots::query(version, &condition),
+        slots::holders_query(slot),
+        standbys::QUERY.to_owned(),
     ];
     let mut found = SourceProbe::default();
-    for mut row in connection.query(&questions.join("; ")).await? {
-        if row.is_empty() {
-            continue;
-        }
-        let letter = row.remove(0);
-        found.add_row(letter.as_deref(), &row);
+    for row in connection.simple_query(&queries.join("; ")).await? {
+        found.add_row(&row)?;
     }
     Ok(found)
 }
 
 impl SourceProbe {
-    fn add_row(&mut self, letter: Option<&str>, row: &Row) {
-        match letter {
-            Some("w") => {
-                self.wal_level = owned(row, 0);
-                self.flush_lsn = parsed(row, 1).unwrap_or_default();
-                self.system_identifier = parsed(row, 2).unwrap_or_default();
-                let timeline = text(row, 3).and_then(|name| u32::from_str_radix(name, 16).ok());
-                self.timeline = timeline.unwrap_or_default();
-            }
-            Some("p") => {
-                self.publication_oid = parsed(row, 0);
-                self.publication_comment = text(row, 1).map(str::to_owned);
-            }
-            Some("s") => self.slot = Some(slots::state(row)),
-            Some("n") => self.standbys.add_row(row),
-            _ => self.holders.push(slots::holder(row)),
+    fn add_row(&mut self, row: &Row) -> Result<(), PgError> {
+        if row.has("wal_level") {
+            self.wal_level = row.get("wal_level")?;
+            self.flush_lsn = flush_lsn(row)?;
+            self.system_identifier = system_identifier(row)?;
+            let timeline: Option<String> = row.get("timeline_hex")?;
+            let timeline = timeline.and_then(|hex| u32::from_str_radix(&hex, 16).ok());
+            self.timeline = timeline.unwrap_or_default();
+        } else if row.has("publication_oid") {
+            self.publication_oid = Some(row.get("publication_oid")?);
+            self.publication_comment = row.get("comment")?;
+        } else if row.has("slot_name") {
+            self.slot = Some(slots::state(row)?);
+        } else if row.has("standby_names") {
+            self.standbys.add_row(row)?;
+        } else {
+            self.holders.push(slots::holder(row)?);
         }
+        Ok(())
     }
 }
 
@@ -118,28 +114,22 @@ pub async fn database_state(connection: &mut Connection) -> Result<DatabaseState
     let version = connection.server_version();
     let slots = slots::query(version, "database = current_database()");
     let sql = format!(
-        "SELECT 'p', pubname, oid FROM pg_publication; SELECT 's', a.* FROM ({slots}) a; \
-         SELECT 'n', a.* FROM ({}) a",
+        "SELECT pubname, oid FROM pg_publication; {slots}; {}",
         standbys::QUERY
     );
     let mut watched = DatabaseState {
         version,
         ..DatabaseState::default()
     };
-    for mut row in connection.query(&sql).await? {
-        if row.is_empty() {
-            continue;
-        }
-        match row.remove(0).as_deref() {
-            Some("p") => {
-                let oid = parsed(&row, 1).unwrap_or_default();
-                watched.publications.insert(owned(&row, 0), oid);
-            }
-            Some("n") => watched.standbys.add_row(&row),
-            _ => {
-                let slot = slots::state(&row);
-                watched.slots.insert(slot.name.clone(), slot);
-            }
+    for row in connection.simple_query(&sql).await? {
+        if row.has("pubname") {
+            let (name, oid) = (row.get("pubname")?, row.get("oid")?);
+            watched.publications.insert(name, oid);
+        } else if row.has("standby_names") {
+            watched.standbys.add_row(&row)?;
+        } else {
+            let slot = slots::state(&row)?;
+            watched.slots.insert(slot.name.clone(), slot);
         }
     }
     Ok(watched)

@@ -2,10 +2,7 @@
 
 use pgcapture_engine::{codes::source, lsn::Lsn};
 
-use crate::postgres::{
-    Config, Connection, PgError, Replication,
-    row::{flag, only, owned, parsed},
-};
+use crate::postgres::{Config, Connection, PgError, Replication, Row};
 
 /// First version that raises `wal_level` automatically when the first logical slot is created.
 const RAISES_WAL_LEVEL_SINCE: u32 = 190_000;
@@ -42,28 +39,42 @@ pub struct ServerInfo {
 
 pub async fn server_info(connection: &mut Connection) -> Result<ServerInfo, PgError> {
     let version = connection.server_version();
-    let sql = "SELECT s.system_identifier, c.timeline_id, pg_is_in_recovery(), \
-               current_setting('wal_level'), \
-               CASE WHEN pg_is_in_recovery() THEN pg_last_wal_replay_lsn() \
-               ELSE pg_current_wal_flush_lsn() END, \
-               current_setting('max_replication_slots'), \
-               (SELECT count(*) FROM pg_replication_slots), \
-               current_setting('max_wal_senders'), \
-               (SELECT count(*) FROM pg_stat_activity WHERE backend_type = 'walsender') \
-               FROM pg_control_system() s, pg_control_checkpoint() c";
-    let row = only(connection.query(sql).await?)?;
+    let sql = format!(
+        "SELECT s.system_identifier, c.timeline_id, pg_is_in_recovery() AS in_recovery, \
+         current_setting('wal_level') AS wal_level, {FLUSH_LSN}, \
+         current_setting('max_replication_slots')::int AS slot_count_max, \
+         (SELECT count(*) FROM pg_replication_slots) AS slot_count, \
+         current_setting('max_wal_senders')::int AS walsender_count_max, \
+         (SELECT count(*) FROM pg_stat_activity WHERE backend_type = 'walsender') AS walsender_count \
+         FROM pg_control_system() s, pg_control_checkpoint() c"
+    );
+    let row = connection.query_one(&sql, &[]).await?;
     Ok(ServerInfo {
         version,
-        system_identifier: parsed(&row, 0).unwrap_or_default(),
-        timeline: parsed(&row, 1).unwrap_or_default(),
-        in_recovery: flag(&row, 2),
-        wal_level: owned(&row, 3),
-        flush_lsn: parsed(&row, 4).unwrap_or_default(),
-        slot_count_max: parsed(&row, 5).unwrap_or_default(),
-        slot_count: parsed(&row, 6).unwrap_or_default(),
-        walsender_count_max: parsed(&row, 7).unwrap_or_default(),
-        walsender_count: parsed(&row, 8).unwrap_or_default(),
+        system_identifier: system_identifier(&row)?,
+        timeline: row.get("timeline_id")?,
+        in_recovery: row.get("in_recovery")?,
+        wal_level: row.get("wal_level")?,
+        flush_lsn: flush_lsn(&row)?,
+        slot_count_max: row.get("slot_count_max")?,
+        slot_count: row.get("slot_count")?,
+        walsender_count_max: row.get("walsender_count_max")?,
+        walsender_count: row.get("walsender_count")?,
     })
+}
+
+/// The result column that [`flush_lsn`] reads.
+pub(super) const FLUSH_LSN: &str = "CASE WHEN pg_is_in_recovery() THEN pg_last_wal_replay_lsn() \
+     ELSE pg_current_wal_flush_lsn() END AS flush_lsn";
+
+/// Returns the WAL flush LSN. On a standby, returns the replay LSN, or zero if there is none yet.
+pub(super) fn flush_lsn(row: &Row) -> Result<Lsn, PgError> {
+    Ok(row.get::<Option<Lsn>>("flush_lsn")?.unwrap_or_default())
+}
+
+/// The identifier is unsigned, but `pg_control_system()` returns it as an `int8`.
+pub(super) fn system_identifier(row: &Row) -> Result<u64, PgError> {
+    row.get("system_identifier").map(i64::cast_unsigned)
 }
 
 /// The privileges of the connected role.
@@ -78,22 +89,25 @@ pub struct Role {
 }
 
 /// Roles through which managed services grant the replication privilege.
-const MANAGED_ROLES: &str = "'rds_replication', 'rds_superuser', 'cloudsqlsuperuser', \
-                             'azure_pg_admin', 'alloydbsuperuser'";
+const MANAGED_ROLES: &[&str] = &[
+    "rds_replication",
+    "rds_superuser",
+    "cloudsqlsuperuser",
+    "azure_pg_admin",
+    "alloydbsuperuser",
+];
 
 /// Returns the privileges of the connected role.
 pub async fn role(connection: &mut Connection) -> Result<Role, PgError> {
-    let sql = format!(
-        "SELECT rolname, rolreplication OR rolsuper OR EXISTS (SELECT FROM pg_roles m \
-         WHERE m.rolname IN ({MANAGED_ROLES}) AND pg_has_role(current_user, m.oid, 'MEMBER')), \
-         has_database_privilege(current_database(), 'CREATE') \
-         FROM pg_roles WHERE rolname = current_user"
-    );
-    let row = only(connection.query(&sql).await?)?;
+    let sql = "SELECT rolname, rolreplication OR rolsuper OR EXISTS (SELECT FROM pg_roles m \
+               WHERE m.rolname = ANY($1) AND pg_has_role(current_user, m.oid, 'MEMBER')) AS may_replicate, \
+               has_database_privilege(current_database(), 'CREATE') AS may_create \
+               FROM pg_roles WHERE rolname = current_user";
+    let row = connection.query_one(sql, &[&MANAGED_ROLES]).await?;
     Ok(Role {
-        name: owned(&row, 0),
-        may_replicate: flag(&row, 1),
-        may_create: flag(&row, 2),
+        name: row.get("rolname")?,
+        may_replicate: row.get("may_replicate")?,
+        may_create: row.get("may_create")?,
     })
 }
 
@@ -107,10 +121,10 @@ pub async fn role(connection: &mut Connection) -> Result<Role, PgError> {
 pub async fn try_replication(config: &Config) -> Result<(), PgError> {
     let asked = async {
         let mut connection = Connection::connect(config, Replication::Database).await?;
-        connection.query("IDENTIFY_SYSTEM").await
+        connection.batch_execute("IDENTIFY_SYSTEM").await
     };
     match asked.await {
-        Ok(_) => Ok(()),
+        Ok(()) => Ok(()),
         Err(error) if is_from_pooler(&error) => {
             let what = format!(
                 "{} rejects replication connections: {error}",

@@ -6,8 +6,7 @@ use pgcapture_engine::{codes::source, decode::plugin::Plugin, lsn::Lsn};
 use tokio::time::Instant;
 
 use crate::postgres::{
-    Connection, PgError, quote_literal,
-    row::{Row, flag, only, owned, parsed, text},
+    Connection, PgError, Row, quote_literal,
     slot_copy::{copy_prefix, holder_query, lock_key},
 };
 
@@ -53,38 +52,39 @@ pub(super) fn query(version: u32, condition: &str) -> String {
     format!(
         "SELECT slot_name, plugin, database, active_pid, restart_lsn, \
          confirmed_flush_lsn, wal_status, safe_wal_size, \
-         greatest(0, ({end}) - restart_lsn)::int8, {newer} \
+         greatest(0, ({end}) - restart_lsn)::int8 AS retained_bytes, {newer} AS invalidation_reason \
          FROM pg_replication_slots WHERE {condition} ORDER BY slot_name"
     )
 }
 
-pub(super) fn state(row: &Row) -> SlotState {
-    let is_lost = text(row, 6) == Some("lost");
-    let reason = text(row, 9).map(str::to_owned);
-    SlotState {
-        name: owned(row, 0),
-        plugin: text(row, 1).map(str::to_owned),
-        database: text(row, 2).map(str::to_owned),
-        active_pid: parsed(row, 3),
-        restart_lsn: parsed(row, 4),
-        confirmed_flush_lsn: parsed(row, 5),
-        safe_wal_size: parsed(row, 7),
+pub(super) fn state(row: &Row) -> Result<SlotState, PgError> {
+    let is_lost = row.get::<Option<String>>("wal_status")?.as_deref() == Some("lost");
+    let reason: Option<String> = row.get("invalidation_reason")?;
+    Ok(SlotState {
+        name: row.get("slot_name")?,
+        plugin: row.get("plugin")?,
+        database: row.get("database")?,
+        active_pid: row.get("active_pid")?,
+        restart_lsn: row.get("restart_lsn")?,
+        confirmed_flush_lsn: row.get("confirmed_flush_lsn")?,
+        safe_wal_size: row.get("safe_wal_size")?,
         invalidation_reason: reason.or_else(|| is_lost.then(|| "wal_removed".to_owned())),
-        retained_bytes: parsed(row, 8).unwrap_or_default(),
-    }
+        retained_bytes: row.get("retained_bytes")?,
+    })
 }
 
 /// Returns a slot, or `None` if it does not exist.
 pub async fn slot(connection: &mut Connection, name: &str) -> Result<Option<SlotState>, PgError> {
-    let condition = format!("slot_name = {}", quote_literal(name));
-    let sql = query(connection.server_version(), &condition);
-    Ok(connection.query(&sql).await?.first().map(state))
+    let sql = query(connection.server_version(), "slot_name = $1::name");
+    let row = connection.query_opt(&sql, &[&name]).await?;
+    row.as_ref().map(state).transpose()
 }
 
 /// Returns all slots of the server.
 pub async fn slots(connection: &mut Connection) -> Result<Vec<SlotState>, PgError> {
     let sql = query(connection.server_version(), "true");
-    Ok(connection.query(&sql).await?.iter().map(state).collect())
+    let rows = connection.query(&sql, &[]).await?;
+    rows.iter().map(state).collect()
 }
 
 impl SlotState {
@@ -141,7 +141,7 @@ pub async fn log_running_transactions(connection: &mut Connection) -> Result<(),
     let sql = "SELECT pg_log_standby_snapshot() \
                WHERE has_function_privilege('pg_log_standby_snapshot()', 'EXECUTE') \
                AND NOT pg_is_in_recovery()";
-    connection.query(sql).await.map(|_| ())
+    connection.execute(sql, &[]).await
 }
 
 /// Creates a pgoutput slot and returns its start LSN. On PostgreSQL 17 and later, it is a failover
@@ -153,10 +153,10 @@ pub async fn log_running_transactions(connection: &mut Connection) -> Result<(),
 /// name is taken.
 pub async fn create_slot(connection: &mut Connection, name: &str) -> Result<Lsn, PgError> {
     let sql = create_slot_sql(connection.server_version(), name, Plugin::Pgoutput);
-    let row = only(connection.query(&sql).await?)?;
-    Ok(parsed(&row, 0).unwrap_or_default())
+    connection.query_value(&sql, &[]).await
 }
 
+/// The name is a literal, because [`super::slot_waits_for`] finds the session by its query text.
 pub(super) fn create_slot_sql(version: u32, name: &str, plugin: Plugin) -> String {
     let (name, plugin) = (quote_literal(name), plugin.as_str());
     let failover = if version >= 170_000 {
@@ -180,11 +180,11 @@ pub async fn drop_slot(
     if terminate {
         terminate_walsender(connection, name).await?;
     }
-    let sql = format!("SELECT pg_drop_replication_slot({})", quote_literal(name));
-    match connection.query(&sql).await {
+    let sql = "SELECT pg_drop_replication_slot($1::name)";
+    match connection.execute(sql, &[&name]).await {
         Err(error) if error.error_code() == &source::SLOT_MISSING => Ok(()),
         Err(error) if error.has_sqlstate("55006") => Err(in_use(connection, name, error).await),
-        result => result.map(|_| ()),
+        result => result,
     }
 }
 
@@ -222,16 +222,18 @@ pub async fn slot_holders(
     connection: &mut Connection,
     name: &str,
 ) -> Result<Vec<SlotHolder>, PgError> {
-    let rows = connection.query(&holders_query(name)).await?;
-    Ok(rows.iter().map(holder).collect())
+    let rows = connection.query(&holders_query(name), &[]).await?;
+    rows.iter().map(holder).collect()
 }
 
+/// The query has no parameters, so that the probe can send it together with others.
 pub(super) fn holders_query(name: &str) -> String {
     // Slot names have type `name` and may be truncated, but the prefix is short enough to survive.
     // Call pg_stat_get_activity per holder, because the pg_stat_activity view would build a row for
     // every backend.
     format!(
-        "SELECT h.pid, a.application_name, a.client_addr, h.copies, a.pid IS NULL FROM (\
+        "SELECT h.pid, a.application_name, host(a.client_addr) AS client, \
+         h.copies AS is_catching_up, a.pid IS NULL AS is_ending FROM (\
          SELECT active_pid AS pid, slot_name <> {name} AS copies FROM pg_replication_slots \
          WHERE active_pid IS NOT NULL AND (slot_name = {name} \
          OR temporary AND starts_with(slot_name::text, {prefix})) \
@@ -243,14 +245,16 @@ pub(super) fn holders_query(name: &str) -> String {
     )
 }
 
-pub(super) fn holder(row: &Row) -> SlotHolder {
-    SlotHolder {
-        pid: parsed(row, 0).unwrap_or_default(),
-        application_name: owned(row, 1),
-        client: text(row, 2).map(str::to_owned),
-        is_catching_up: flag(row, 3),
-        is_ending: flag(row, 4),
-    }
+pub(super) fn holder(row: &Row) -> Result<SlotHolder, PgError> {
+    let application_name: Option<String> = row.get("application_name")?;
+    Ok(SlotHolder {
+        // A prepared transaction can hold the lock, and has no PID.
+        pid: row.get::<Option<i32>>("pid")?.unwrap_or_default(),
+        application_name: application_name.unwrap_or_default(),
+        client: row.get("client")?,
+        is_catching_up: row.get("is_catching_up")?,
+        is_ending: row.get("is_ending")?,
+    })
 }
 
 /// Terminates a slot holder, unless its PID now belongs to another client.
@@ -262,13 +266,11 @@ pub async fn terminate_holder(
     connection: &mut Connection,
     holder: &SlotHolder,
 ) -> Result<(), PgError> {
-    let sql = format!(
-        "SELECT pg_terminate_backend(pid) FROM pg_stat_activity \
-         WHERE pid = {} AND application_name = {}",
-        holder.pid,
-        quote_literal(&holder.application_name)
-    );
-    connection.query(&sql).await.map(|_| ())
+    let sql = "SELECT pg_terminate_backend(pid) FROM pg_stat_activity \
+               WHERE pid = $1 AND application_name = $2";
+    connection
+        .execute(sql, &[&holder.pid, &holder.application_name])
+        .await
 }
 
 /// Builds an error that names the slot's holder.
@@ -302,11 +304,11 @@ pub async fn terminate_walsender(
         }
         // Terminate on every iteration, in case the client reconnects.
         connection
-            .query(&format!("SELECT pg_terminate_backend({})", holder.pid))
+            .execute("SELECT pg_terminate_backend($1)", &[&holder.pid])
             .await?;
         first.get_or_insert(holder);
         tokio::time::sleep(POLL_INTERVAL).await;
     }
-    tracing::debug!(slot = name, lock = lock_key(name), "the slot is free");
+    tracing::debug!(slot = name, lock = ?lock_key(name), "the slot is free");
     Ok(first)
 }

@@ -9,10 +9,7 @@ use pgcapture_engine::{
     },
 };
 
-use crate::postgres::{
-    Connection, PgError, quote_literal,
-    row::{Row, first_parsed, owned, text},
-};
+use crate::postgres::{Connection, PgError, Row, quote_literal};
 
 /// First version with `synchronized_standby_slots`.
 const FAILOVER_SINCE: u32 = 170_000;
@@ -20,7 +17,7 @@ const FAILOVER_SINCE: u32 = 170_000;
 /// Selects `synchronous_standby_names` with one row per streaming client. No clients are listed if
 /// the setting is empty. On a standby, where no commit can wait, the setting is reported as empty.
 /// Only some roles can see a client's state, so a client with a hidden state counts as streaming.
-pub(super) const QUERY: &str = "SELECT s.names, r.application_name \
+pub(super) const QUERY: &str = "SELECT s.names AS standby_names, r.application_name \
      FROM (SELECT CASE WHEN pg_is_in_recovery() THEN '' \
      ELSE current_setting('synchronous_standby_names') END AS names) s \
      LEFT JOIN pg_stat_replication r \
@@ -37,8 +34,8 @@ pub struct Standbys {
 
 pub async fn standbys(connection: &mut Connection) -> Result<Standbys, PgError> {
     let mut standbys = Standbys::default();
-    for row in connection.query(QUERY).await? {
-        standbys.add_row(&row);
+    for row in connection.query(QUERY, &[]).await? {
+        standbys.add_row(&row)?;
     }
     Ok(standbys)
 }
@@ -47,15 +44,17 @@ pub async fn standbys(connection: &mut Connection) -> Result<Standbys, PgError> 
 /// its position, and a standby reports when it receives WAL. Without this write, the report can
 /// take ten seconds.
 pub async fn wake_standbys(connection: &mut Connection) -> Result<(), PgError> {
-    connection.query("SELECT txid_current()").await.map(|_| ())
+    connection.execute("SELECT txid_current()", &[]).await
 }
 
 impl Standbys {
-    pub(super) fn add_row(&mut self, row: &Row) {
-        self.setting = owned(row, 0);
+    pub(super) fn add_row(&mut self, row: &Row) -> Result<(), PgError> {
+        self.setting = row.get("standby_names")?;
+        let reader: Option<String> = row.get("application_name")?;
         // Other pgcapture agents are not standbys either.
-        let reader = text(row, 1).filter(|name| !name.starts_with(APPLICATION_PREFIX));
-        self.readers.extend(reader.map(str::to_owned));
+        let reader = reader.filter(|name| !name.starts_with(APPLICATION_PREFIX));
+        self.readers.extend(reader);
+        Ok(())
     }
 
     /// Returns the part that the client named `ours` plays in synchronous replication.
@@ -88,15 +87,11 @@ pub async fn safe_on_standbys(
         return Ok(None);
     }
     // Same rule as the server's: each name must be a valid physical slot.
-    let sql = format!(
-        "SELECT min(coalesce(p.restart_lsn, '0/0')) FROM unnest(string_to_array(\
-         current_setting('synchronized_standby_slots'), ',')) w (name) \
-         LEFT JOIN pg_replication_slots p ON p.slot_name = btrim(w.name, ' \"') \
-         AND p.slot_type = 'physical' AND p.invalidation_reason IS NULL \
-         WHERE NOT pg_is_in_recovery() AND EXISTS (SELECT FROM pg_replication_slots s \
-         WHERE s.slot_name = {} AND s.failover)",
-        quote_literal(slot)
-    );
-    let rows = connection.query(&sql).await?;
-    Ok(first_parsed(&rows, 0))
+    let sql = "SELECT min(coalesce(p.restart_lsn, '0/0')) FROM unnest(string_to_array(\
+               current_setting('synchronized_standby_slots'), ',')) w (name) \
+               LEFT JOIN pg_replication_slots p ON p.slot_name = btrim(w.name, ' \"') \
+               AND p.slot_type = 'physical' AND p.invalidation_reason IS NULL \
+               WHERE NOT pg_is_in_recovery() AND EXISTS (SELECT FROM pg_replication_slots s \
+               WHERE s.slot_name = $1::name AND s.failover)";
+    connection.query_value(sql, &[&slot]).await
 }

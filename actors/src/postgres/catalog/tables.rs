@@ -11,10 +11,8 @@ use pgcapture_engine::{
     tables::coverage::{Generated, Identity, IdentitySetting, Key, Publication, Table, TableKind},
 };
 
-use crate::postgres::{
-    Connection, PgError, quote_literal,
-    row::{Row, flag, owned, parsed, text},
-};
+use super::server::{FLUSH_LSN, flush_lsn};
+use crate::postgres::{Connection, PgError, Row};
 
 /// First version whose publications support schemas, row filters and column lists.
 const SCHEMAS_SINCE: u32 = 150_000;
@@ -33,9 +31,9 @@ const GENERATED_CHECKED_SINCE: u32 = 180_000;
 /// Details are fetched with a lateral lookup per table. When the catalog lacks statistics, as after
 /// many tables were created, plain joins scan the whole catalog for each table.
 const TABLES: &str = "\
-    SELECT 'relation', c.oid, n.nspname, c.relname, c.relkind, c.relpersistence, h.inhparent, \
-      c.relreplident, k.main, k.chosen, k.spare, m.kind, \
-      CASE WHEN NOT pg_has_role(c.relowner, 'USAGE') THEN pg_get_userbyid(c.relowner) END \
+    SELECT c.oid, n.nspname, c.relname, c.relkind, c.relpersistence, h.inhparent, \
+      c.relreplident, k.main, k.chosen, k.spare, m.kind AS generated, \
+      CASE WHEN NOT pg_has_role(c.relowner, 'USAGE') THEN pg_get_userbyid(c.relowner) END AS foreign_owner \
     FROM pg_class c JOIN pg_namespace n ON n.oid = c.relnamespace \
     LEFT JOIN LATERAL (\
       SELECT inhparent FROM pg_inherits WHERE inhrelid = c.oid AND c.relispartition LIMIT 1) h ON true \
@@ -55,7 +53,7 @@ const TABLES: &str = "\
       SELECT max(attgenerated) AS kind FROM pg_attribute \
       WHERE attrelid = c.oid AND attgenerated <> '' AND NOT attisdropped) m \
     WHERE c.relkind IN ('r', 'p', 'f') AND c.relpersistence <> 't' AND c.oid >= 16384 \
-      AND n.nspname NOT IN ('pg_catalog', 'information_schema') ORDER BY 3, 4";
+      AND n.nspname NOT IN ('pg_catalog', 'information_schema') ORDER BY n.nspname, c.relname";
 
 /// The catalogs that determine which tables are captured. Temporary tables are excluded because
 /// they change constantly and are never captured.
@@ -77,14 +75,28 @@ pub async fn publication(
     connection: &mut Connection,
     name: &str,
 ) -> Result<Option<Publication>, PgError> {
-    let sql = query(connection.server_version(), name);
-    Ok(read(&connection.query(&sql).await?))
+    let sql = publication_query(connection.server_version());
+    let Some(row) = connection.query_opt(&sql, &[&name]).await? else {
+        return Ok(None);
+    };
+    Ok(Some(Publication {
+        name: row.get("pubname")?,
+        oid: row.get("oid")?,
+        all_tables: row.get("puballtables")?,
+        inserts: row.get("pubinsert")?,
+        updates: row.get("pubupdate")?,
+        deletes: row.get("pubdelete")?,
+        truncates: row.get("pubtruncate")?,
+        via_root: row.get("pubviaroot")?,
+        generated: row.get("generated")?,
+        members: row.get::<Vec<u32>>("members")?.into_iter().collect(),
+        excepted: row.get::<Vec<u32>>("excepted")?.into_iter().collect(),
+        schemas: row.get::<Vec<String>>("schemas")?.into_iter().collect(),
+    }))
 }
 
-/// Returns the queries that [`read`] parses: one row for the publication, and one for each table or
-/// schema that it names.
-fn query(version: u32, name: &str) -> String {
-    let name = quote_literal(name);
+/// Returns the query for publication `$1`, with the tables and schemas that it names.
+fn publication_query(version: u32) -> String {
     let generated = if version >= GENERATED_SINCE {
         "p.pubgencols <> 'n'"
     } else {
@@ -96,57 +108,32 @@ fn query(version: u32, name: &str) -> String {
         "false"
     };
     let schemas = if version >= SCHEMAS_SINCE {
-        format!(
-            "; SELECT 'schema', s.nspname FROM pg_publication_namespace r \
-             JOIN pg_publication p ON p.oid = r.pnpubid JOIN pg_namespace s ON s.oid = r.pnnspid \
-             WHERE p.pubname = {name}"
-        )
+        "ARRAY(SELECT s.nspname FROM pg_publication_namespace r \
+         JOIN pg_namespace s ON s.oid = r.pnnspid WHERE r.pnpubid = p.oid)"
     } else {
-        String::new()
+        "ARRAY[]::name[]"
     };
+    let tables = "SELECT r.prrelid FROM pg_publication_rel r WHERE r.prpubid = p.oid";
     format!(
-        "SELECT 'publication', p.pubname, p.oid, p.puballtables, p.pubinsert, p.pubupdate, \
-         p.pubdelete, p.pubtruncate, p.pubviaroot, {generated} \
-         FROM pg_publication p WHERE p.pubname = {name}; \
-         SELECT CASE WHEN {excepted} THEN 'except' ELSE 'table' END, r.prrelid \
-         FROM pg_publication_rel r JOIN pg_publication p ON p.oid = r.prpubid \
-         WHERE p.pubname = {name}{schemas}"
+        "SELECT p.pubname, p.oid, p.puballtables, p.pubinsert, p.pubupdate, p.pubdelete, \
+         p.pubtruncate, p.pubviaroot, {generated} AS generated, \
+         ARRAY({tables} AND NOT {excepted}) AS members, \
+         ARRAY({tables} AND {excepted}) AS excepted, {schemas} AS schemas \
+         FROM pg_publication p WHERE p.pubname = $1::name"
     )
 }
 
-/// Parses the rows of [`query`] and ignores all others.
-fn read(rows: &[Row]) -> Option<Publication> {
-    let of_kind = |kind: &'static str| rows.iter().filter(move |row| text(row, 0) == Some(kind));
-    let row = of_kind("publication").next()?;
-    Some(Publication {
-        name: owned(row, 1),
-        oid: parsed(row, 2).unwrap_or_default(),
-        all_tables: flag(row, 3),
-        inserts: flag(row, 4),
-        updates: flag(row, 5),
-        deletes: flag(row, 6),
-        truncates: flag(row, 7),
-        via_root: flag(row, 8),
-        generated: flag(row, 9),
-        members: of_kind("table").filter_map(|row| parsed(row, 1)).collect(),
-        excepted: of_kind("except").filter_map(|row| parsed(row, 1)).collect(),
-        schemas: of_kind("schema").map(|row| owned(row, 1)).collect(),
-    })
-}
-
-/// Returns a publication (`None` if it does not exist) and all tables in one round trip, for
+/// Returns a publication (`None` if it does not exist) and all tables, for
 /// [`pgcapture_engine::tables::coverage::evaluate`].
 pub async fn published_tables(
     connection: &mut Connection,
-    publication: &str,
+    name: &str,
 ) -> Result<(Option<Publication>, Vec<Table>), PgError> {
-    let version = connection.server_version();
-    let sql = format!("{}; {TABLES}", query(version, publication));
-    let rows = connection.query(&sql).await?;
-    let is_table = |row: &&Row| text(row, 0) == Some("relation");
-    let tables = rows.iter().filter(is_table);
-    let tables = tables.map(|row| table(row, version >= GENERATED_CHECKED_SINCE));
-    Ok((read(&rows), tables.collect()))
+    let minds_generated = connection.server_version() >= GENERATED_CHECKED_SINCE;
+    let found = publication(connection, name).await?;
+    let rows = connection.query(TABLES, &[]).await?;
+    let tables = rows.iter().map(|row| table(row, minds_generated));
+    Ok((found, tables.collect::<Result<_, _>>()?))
 }
 
 /// Returns the user tables of a publication, under the names that consumers see.
@@ -154,58 +141,58 @@ pub async fn published_names(
     connection: &mut Connection,
     publication: &str,
 ) -> Result<Vec<TableName>, PgError> {
-    let sql = format!(
-        "SELECT schemaname, tablename FROM pg_catalog.pg_publication_tables \
-         WHERE pubname = {} AND schemaname <> 'pgcapture'",
-        quote_literal(publication)
-    );
-    let name = |row: &Row| TableName {
-        schema: owned(row, 0),
-        table: owned(row, 1),
+    let sql = "SELECT schemaname, tablename FROM pg_catalog.pg_publication_tables \
+               WHERE pubname = $1::pg_catalog.name AND schemaname <> 'pgcapture'";
+    let rows = connection.query(sql, &[&publication]).await?;
+    let name = |row: &Row| {
+        Ok(TableName {
+            schema: row.get("schemaname")?,
+            table: row.get("tablename")?,
+        })
     };
-    Ok(connection.query(&sql).await?.iter().map(name).collect())
+    rows.iter().map(name).collect()
 }
 
-fn table(row: &Row, minds_generated: bool) -> Table {
-    let kind = match text(row, 4) {
-        Some("f") => TableKind::Foreign,
-        Some("p") => TableKind::Partitioned,
+fn table(row: &Row, minds_generated: bool) -> Result<Table, PgError> {
+    let kind = match row.get::<String>("relkind")?.as_str() {
+        "f" => TableKind::Foreign,
+        "p" => TableKind::Partitioned,
         _ => TableKind::Ordinary,
     };
     // NULL means that the key does not exist. False means that it contains a generated column.
-    let key = |column| match text(row, column) {
+    let key = |is_plain: Option<bool>| match is_plain {
         None => Key::Missing,
-        Some(_) if flag(row, column) || !minds_generated => Key::Usable,
-        Some(_) => Key::Generated,
+        Some(false) if minds_generated => Key::Generated,
+        Some(_) => Key::Usable,
     };
     let identity = Identity {
-        setting: match text(row, 7) {
-            Some("f") => IdentitySetting::Full,
-            Some("n") => IdentitySetting::Nothing,
-            Some("i") => IdentitySetting::Chosen,
+        setting: match row.get::<String>("relreplident")?.as_str() {
+            "f" => IdentitySetting::Full,
+            "n" => IdentitySetting::Nothing,
+            "i" => IdentitySetting::Chosen,
             _ => IdentitySetting::Primary,
         },
-        primary: key(8),
-        chosen: key(9),
-        candidate_index: text(row, 10).map(str::to_owned),
-        generated: match text(row, 11) {
+        primary: key(row.get("main")?),
+        chosen: key(row.get("chosen")?),
+        candidate_index: row.get("spare")?,
+        generated: match row.get::<Option<String>>("generated")?.as_deref() {
             Some("v") if minds_generated => Generated::Virtual,
             Some(_) if minds_generated => Generated::Stored,
             _ => Generated::None,
         },
     };
-    Table {
-        oid: parsed(row, 1).unwrap_or_default(),
+    Ok(Table {
+        oid: row.get("oid")?,
         name: TableName {
-            schema: owned(row, 2),
-            table: owned(row, 3),
+            schema: row.get("nspname")?,
+            table: row.get("relname")?,
         },
         kind,
-        is_logged: text(row, 5) != Some("u"),
-        parent: parsed(row, 6),
+        is_logged: row.get::<String>("relpersistence")? != "u",
+        parent: row.get("inhparent")?,
         identity,
-        foreign_owner: text(row, 12).map(str::to_owned),
-    }
+        foreign_owner: row.get("foreign_owner")?,
+    })
 }
 
 /// Returns a fingerprint that changes whenever the database's tables or publications change.
@@ -221,8 +208,7 @@ pub async fn tables_fingerprint(connection: &mut Connection) -> Result<String, P
     });
     let sums: Vec<_> = sums.collect();
     let sql = format!("SELECT concat_ws(' ', {})", sums.join(", "));
-    let rows = connection.query(&sql).await?;
-    Ok(rows.first().map(|row| owned(row, 0)).unwrap_or_default())
+    connection.query_value(&sql, &[]).await
 }
 
 /// Returns the OIDs of a publication's tables that have a row filter or a column list.
@@ -233,14 +219,9 @@ pub async fn filtered_tables(
     if connection.server_version() < SCHEMAS_SINCE {
         return Ok(Vec::new());
     }
-    let sql = format!(
-        "SELECT r.prrelid FROM pg_publication_rel r JOIN pg_publication p ON p.oid = r.prpubid \
-         WHERE p.pubname = {} AND (r.prqual IS NOT NULL OR r.prattrs IS NOT NULL)",
-        quote_literal(publication)
-    );
-    let rows = connection.query(&sql).await?;
-    let oids = rows.iter().filter_map(|row| text(row, 0)?.parse().ok());
-    Ok(oids.collect())
+    let sql = "SELECT r.prrelid FROM pg_publication_rel r JOIN pg_publication p ON p.oid = r.prpubid \
+               WHERE p.pubname = $1::name AND (r.prqual IS NOT NULL OR r.prattrs IS NOT NULL)";
+    connection.query_column(sql, &[&publication]).await
 }
 
 /// Returns an expression that is true if column `a` is a key column of a relation with replica
@@ -262,20 +243,23 @@ pub async fn full_identity_keys(
     connection: &mut Connection,
     relation: u32,
 ) -> Result<(Lsn, HashMap<u32, Vec<String>>), PgError> {
+    // Decoding waits for this, so both statements are sent together. The LSN is read first.
     let sql = format!(
-        "SELECT CASE WHEN pg_is_in_recovery() THEN pg_last_wal_replay_lsn() \
-         ELSE pg_current_wal_flush_lsn() END, NULL; \
+        "SELECT {FLUSH_LSN}; \
          SELECT c.oid, a.attname FROM pg_catalog.pg_class c \
          JOIN pg_catalog.pg_attribute a ON a.attrelid = c.oid AND a.attnum > 0 AND NOT a.attisdropped \
          WHERE (c.relreplident = 'f' AND c.relkind IN ('r', 'p') OR c.oid = {relation}) AND {}",
         is_key("'f'")
     );
-    let mut rows = connection.query(&sql).await?.into_iter();
-    let until = rows.next().and_then(|row| parsed(&row, 0));
+    let mut until = Lsn::ZERO;
     let mut keys: HashMap<u32, Vec<String>> = HashMap::new();
-    for row in rows {
-        let key = keys.entry(parsed(&row, 0).unwrap_or_default());
-        key.or_default().push(owned(&row, 1));
+    for row in connection.simple_query(&sql).await? {
+        if row.has("flush_lsn") {
+            until = flush_lsn(&row)?;
+        } else {
+            let key = keys.entry(row.get("oid")?).or_default();
+            key.push(row.get("attname")?);
+        }
     }
-    Ok((until.unwrap_or_default(), keys))
+    Ok((until, keys))
 }

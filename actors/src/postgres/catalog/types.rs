@@ -7,12 +7,7 @@ use pgcapture_engine::decode::{
     value_format::RequestedFormat,
 };
 
-use crate::postgres::{
-    Connection, PgError,
-    connection::wire::Wire,
-    quote_literal,
-    row::{Row, first_column, first_text, owned, parsed, text},
-};
+use crate::postgres::{Connection, PgError, Row, connection::wire::Wire, row::only};
 
 /// Selects the component types of `pg_type` row `t`: a domain's base type, an array's element type,
 /// a composite's member types, or a range's subtype.
@@ -61,22 +56,19 @@ pub async fn columns_without_binary(
     let sql = format!(
         "SELECT format('%I.%I.%I %s', n.nspname, c.relname, a.attname, \
          format_type(a.atttypid, a.atttypmod)) \
-         FROM pg_get_publication_tables({}) p \
+         FROM pg_get_publication_tables($1) p \
          JOIN pg_class c ON c.oid = p.relid \
          JOIN pg_namespace n ON n.oid = c.relnamespace \
          JOIN pg_attribute a ON a.attrelid = c.oid AND a.attnum > 0 AND NOT a.attisdropped \
          JOIN pg_type y ON y.oid = a.atttypid \
          WHERE y.typsend <> 0 AND {} ORDER BY 1",
-        quote_literal(publication),
         lacks_binary("a.atttypid")
     );
-    let rows = connection.query(&sql).await?;
-    let names = rows.iter().filter_map(|row| text(row, 0));
-    Ok(names.map(str::to_owned).collect())
+    connection.query_column(&sql, &[&publication]).await
 }
 
 /// Queries the database's encoding and types, and builds a transcoder from `form` to the standard
-/// form. Returns `None` if no conversion is needed.
+/// form. Returns `None` if no conversion is needed. The session may be a walsender.
 pub(in crate::postgres) async fn transcoder(
     wire: &mut Wire,
     form: RequestedFormat,
@@ -84,8 +76,8 @@ pub(in crate::postgres) async fn transcoder(
     let charset = if form.is_converted {
         Charset::NONE
     } else {
-        let encoding = wire.query("SHOW server_encoding").await?;
-        Charset::of(first_text(&encoding, 0).unwrap_or_default())
+        let encoding: String = only(wire.query("SHOW server_encoding").await?)?.value()?;
+        Charset::of(&encoding)
     };
     if form.is_binary && !charset.has_table() {
         return Ok(None);
@@ -97,10 +89,10 @@ pub(in crate::postgres) async fn transcoder(
             kind,
             send,
             base_type,
-        } = layout(row);
-        (oid, Shape::of(&kind, &send, base_type))
+        } = layout(row)?;
+        Ok((oid, Shape::of(&kind, &send, base_type)))
     };
-    let shapes: Shapes = types.iter().map(shape).collect();
+    let shapes: Shapes = types.iter().map(shape).collect::<Result<_, PgError>>()?;
     Ok(Some(Transcoder::new(charset, shapes)))
 }
 
@@ -115,7 +107,7 @@ impl Connection {
 }
 
 const LAYOUTS: &str = "SELECT t.oid, t.typtype, f.proname, \
-     coalesce(nullif(t.typbasetype, 0), r.rngsubtype, m.rngsubtype) \
+     coalesce(nullif(t.typbasetype, 0), r.rngsubtype, m.rngsubtype) AS base_type \
      FROM pg_catalog.pg_type t LEFT JOIN pg_catalog.pg_proc f ON f.oid = t.typsend \
      LEFT JOIN pg_catalog.pg_range r ON r.rngtypid = t.oid \
      LEFT JOIN pg_catalog.pg_range m ON m.rngmultitypid = t.oid";
@@ -132,19 +124,20 @@ pub struct TypeLayout {
     pub base_type: u32,
 }
 
-fn layout(row: &Row) -> TypeLayout {
-    TypeLayout {
-        oid: parsed(row, 0).unwrap_or_default(),
-        kind: owned(row, 1),
-        send: owned(row, 2),
-        base_type: parsed(row, 3).unwrap_or_default(),
-    }
+fn layout(row: &Row) -> Result<TypeLayout, PgError> {
+    Ok(TypeLayout {
+        oid: row.get("oid")?,
+        kind: row.get("typtype")?,
+        send: row.get::<Option<String>>("proname")?.unwrap_or_default(),
+        base_type: row.get::<Option<u32>>("base_type")?.unwrap_or_default(),
+    })
 }
 
 /// Returns every type that is not built in.
 pub async fn user_types(connection: &mut Connection) -> Result<Vec<TypeLayout>, PgError> {
     let sql = format!("{LAYOUTS} WHERE t.oid >= {FIRST_NORMAL_OID}");
-    Ok(connection.query(&sql).await?.iter().map(layout).collect())
+    let rows = connection.query(&sql, &[]).await?;
+    rows.iter().map(layout).collect()
 }
 
 /// The first OID assigned to user objects.
@@ -186,6 +179,6 @@ pub async fn object_names(
         "SET LOCAL search_path = \"$user\", public; SELECT pg_catalog.unnest(ARRAY[{}])",
         casts.join(", ")
     );
-    let rows = connection.query(&sql).await?;
-    Ok(first_column(&rows))
+    let rows = connection.simple_query(&sql).await?;
+    rows.iter().map(Row::value).collect()
 }

@@ -8,10 +8,7 @@ use std::fmt;
 
 use pgcapture_engine::lsn::Lsn;
 
-use crate::postgres::{
-    Connection, PgError, quote_literal,
-    row::{Row, first_parsed, owned, parsed, text},
-};
+use crate::postgres::{Connection, PgError, Row, quote_literal};
 
 /// Maximum number of transactions to report. Listing more adds nothing.
 const REPORTED_MAX: u32 = 5;
@@ -62,24 +59,29 @@ impl fmt::Display for OpenTransaction {
 }
 
 /// The columns of an `OpenTransaction`, from the `pg_stat_activity` row `a`.
-const SESSION: &str = "a.pid, NULL, a.usename, a.application_name, \
-     date_trunc('second', a.xact_start)::text, \
+const SESSION: &str = "a.pid, NULL AS gid, a.usename, a.application_name, \
+     date_trunc('second', a.xact_start)::text AS since, \
      CASE WHEN a.state LIKE 'idle in transaction%' THEN a.state \
-     ELSE upper(substring(ltrim(a.query) FROM '^[A-Za-z]+')) END";
+     ELSE upper(substring(ltrim(a.query) FROM '^[A-Za-z]+')) END AS activity";
 
 /// The same columns, from the `pg_prepared_xacts` row `p`.
 const PREPARED: &str =
     "NULL::int, p.gid, p.owner, NULL, date_trunc('second', p.prepared)::text, NULL";
 
-fn transaction(row: &Row) -> OpenTransaction {
-    OpenTransaction {
-        pid: parsed(row, 0),
-        gid: text(row, 1).map(str::to_owned),
-        user: owned(row, 2),
-        application: owned(row, 3),
-        since: owned(row, 4),
-        activity: owned(row, 5),
-    }
+fn transaction(row: &Row) -> Result<OpenTransaction, PgError> {
+    // A column is NULL if it does not apply, or if the role may not see it.
+    let text = |name: &str| {
+        row.get::<Option<String>>(name)
+            .map(Option::unwrap_or_default)
+    };
+    Ok(OpenTransaction {
+        pid: row.get("pid")?,
+        gid: row.get("gid")?,
+        user: text("usename")?,
+        application: text("application_name")?,
+        since: text("since")?,
+        activity: text("activity")?,
+    })
 }
 
 /// Returns the transactions that block the session creating `slot`. Empty if no such session is
@@ -89,11 +91,8 @@ pub async fn slot_waits_for(
     slot: &str,
 ) -> Result<Vec<OpenTransaction>, PgError> {
     // Every role can see the query text of its own sessions.
-    let making = format!(
-        "SELECT pid FROM pg_stat_activity WHERE pid <> pg_backend_pid() \
-         AND wait_event = 'transactionid' AND position({} IN query) > 0",
-        quote_literal(slot)
-    );
+    let making = "SELECT pid FROM pg_stat_activity WHERE pid <> pg_backend_pid() \
+                  AND wait_event = 'transactionid' AND position($1 IN query) > 0";
     let sql = format!(
         "WITH making AS MATERIALIZED ({making}), \
          blocking AS MATERIALIZED (SELECT unnest(pg_blocking_pids(pid)) AS pid FROM making) \
@@ -102,8 +101,8 @@ pub async fn slot_waits_for(
          ON l.locktype = 'transactionid' AND l.transactionid = p.transaction AND NOT l.granted \
          JOIN making m ON m.pid = l.pid LIMIT {REPORTED_MAX}"
     );
-    let rows = connection.query(&sql).await?;
-    Ok(rows.iter().map(transaction).collect())
+    let rows = connection.query(&sql, &[&slot]).await?;
+    rows.iter().map(transaction).collect()
 }
 
 /// Returns the long-running transactions that slot creation would wait for, oldest first. Short
@@ -114,10 +113,10 @@ pub async fn long_transactions(
     let sql = format!(
         "SELECT * FROM (SELECT {SESSION} FROM pg_stat_activity a WHERE a.backend_xid IS NOT NULL \
          AND a.pid <> pg_backend_pid() AND a.xact_start < clock_timestamp() - interval '1 second' \
-         UNION ALL SELECT {PREPARED} FROM pg_prepared_xacts p) o ORDER BY 5 LIMIT {REPORTED_MAX}"
+         UNION ALL SELECT {PREPARED} FROM pg_prepared_xacts p) o ORDER BY since LIMIT {REPORTED_MAX}"
     );
-    let rows = connection.query(&sql).await?;
-    Ok(rows.iter().map(transaction).collect())
+    let rows = connection.query(&sql, &[]).await?;
+    rows.iter().map(transaction).collect()
 }
 
 /// A barrier after all write transactions that had started when it was taken.
@@ -130,22 +129,18 @@ pub struct WriteBarrier {
 impl WriteBarrier {
     /// Takes a barrier now.
     pub async fn of(connection: &mut Connection) -> Result<Self, PgError> {
-        let rows = connection.query("SELECT pg_current_xact_id()").await?;
-        let newest = first_parsed(&rows, 0);
-        Ok(Self {
-            newest: newest.unwrap_or_default(),
-        })
+        let sql = "SELECT pg_current_xact_id()";
+        let newest = connection.query_value(sql, &[]).await?;
+        Ok(Self { newest })
     }
 
     /// Returns an LSN after all transactions that started before the barrier, or `None` while any
     /// of them is still running.
     pub async fn end(self, connection: &mut Connection) -> Result<Option<Lsn>, PgError> {
-        let sql = format!(
-            "SELECT pg_current_wal_insert_lsn() \
-             WHERE pg_snapshot_xmin(pg_current_snapshot())::text::numeric > {}",
-            self.newest
-        );
-        let rows = connection.query(&sql).await?;
-        Ok(first_parsed(&rows, 0))
+        let sql = "SELECT pg_current_wal_insert_lsn() \
+                   WHERE pg_snapshot_xmin(pg_current_snapshot()) > $1::xid8";
+        let newest = self.newest.to_string();
+        let row = connection.query_opt(sql, &[&newest]).await?;
+        row.as_ref().map(Row::value).transpose()
     }
 }

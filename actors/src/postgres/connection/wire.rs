@@ -8,6 +8,8 @@
     reason = "every other message type is unexpected and is an error"
 )]
 
+use std::sync::Arc;
+
 use bytes::BytesMut;
 use fallible_iterator::FallibleIterator as _;
 use postgres_protocol::message::{
@@ -147,6 +149,7 @@ impl Wire {
     /// Receives the rows of a query that has been sent.
     pub(in crate::postgres) async fn read_response(&mut self) -> Result<Vec<Row>, PgError> {
         let mut rows = Vec::new();
+        let mut names: Arc<[String]> = Arc::default();
         let mut failed = None;
         loop {
             match parse(self.frame().await?)? {
@@ -157,12 +160,17 @@ impl Wire {
                         let bytes = range.and_then(|range| body.buffer().get(range));
                         row.push(bytes.map(|text| escape_invalid_utf8(text).into_owned()));
                     }
-                    rows.push(row);
+                    rows.push(Row::text(Arc::clone(&names), row));
+                }
+                Message::RowDescription(body) => {
+                    let fields = body.fields().map(|field| Ok(field.name().to_owned()));
+                    let fields: Vec<String> =
+                        fields.collect().map_err(|error| unwritable(&error))?;
+                    names = fields.into();
                 }
                 Message::ErrorResponse(body) => failed = Some(server_error(&body)),
                 Message::ReadyForQuery(_) => break,
-                Message::RowDescription(_)
-                | Message::CommandComplete(_)
+                Message::CommandComplete(_)
                 | Message::EmptyQueryResponse
                 | Message::CopyData(_)
                 | Message::CopyDone

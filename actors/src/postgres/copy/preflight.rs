@@ -13,9 +13,17 @@ use crate::postgres::{
     Config, Connection, PgError, Replication,
     apply::position::{self, PositionError},
     catalog::{ServerInfo, server_info},
-    quote_literal,
-    row::{flag, owned, text},
 };
+
+/// Checks the `CREATE` privilege on the database and on those schemas in `$1` that exist. `public`
+/// is always checked, because most copied objects go there.
+const CREATE_PRIVILEGES: &str = "SELECT 'the database' AS object, \
+     has_database_privilege(current_database(), 'CREATE') IS TRUE AS may_create \
+     UNION ALL SELECT 'schema ' || nspname, has_schema_privilege(oid, 'CREATE') IS TRUE \
+     FROM pg_namespace WHERE nspname = ANY ($1::name[] || 'public'::name)";
+
+const UNAVAILABLE_EXTENSIONS: &str =
+    "SELECT name FROM unnest($1) name WHERE name NOT IN (SELECT name FROM pg_available_extensions)";
 
 /// The result of one check.
 #[derive(Clone, Debug)]
@@ -56,13 +64,13 @@ struct Side {
 impl Side {
     async fn read(connection: &mut Connection) -> Result<Self, PgError> {
         let server = server_info(connection).await?;
-        let sql = "SELECT current_database(), current_setting('server_encoding')";
-        let rows = connection.query(sql).await?;
-        let column = |at| rows.first().map(|row| owned(row, at)).unwrap_or_default();
+        let sql =
+            "SELECT current_database() AS database, current_setting('server_encoding') AS encoding";
+        let row = connection.query_one(sql, &[]).await?;
         Ok(Self {
             server,
-            database: column(0),
-            encoding: column(1),
+            database: row.get("database")?,
+            encoding: row.get("encoding")?,
         })
     }
 }
@@ -95,8 +103,9 @@ pub async fn preflight(
         )),
         Err(error) => Finding::failed(error.error_code(), error.to_string()),
     });
-    let begun = on_source
-        .query("BEGIN ISOLATION LEVEL REPEATABLE READ READ ONLY; SET LOCAL search_path = ''");
+    let begun = on_source.batch_execute(
+        "BEGIN ISOLATION LEVEL REPEATABLE READ READ ONLY; SET LOCAL search_path = ''",
+    );
     begun
         .await
         .map_err(CopyError::on_source("inspect the tables"))?;
@@ -191,16 +200,15 @@ async fn check_replica(
         Err(PositionError::Postgres(error)) => return Err(error),
         Err(held) => findings.push(Finding::failed(held.error_code(), held.to_string())),
     }
-    let rows = replica.query(&privileges_sql(&plan.schemas)).await?;
-    for row in rows.iter().filter(|row| !flag(row, 1)) {
-        let text = format!(
-            "the replica's role may not create objects in {}",
-            owned(row, 0)
-        );
-        findings.push(Finding::failed(&codes::NOT_WRITABLE, text));
+    for row in replica.query(CREATE_PRIVILEGES, &[&plan.schemas]).await? {
+        if !row.get::<bool>("may_create")? {
+            let object: String = row.get("object")?;
+            let text = format!("the replica's role may not create objects in {object}");
+            findings.push(Finding::failed(&codes::NOT_WRITABLE, text));
+        }
     }
     if let Err(error) = replica
-        .query("SET session_replication_role = replica")
+        .batch_execute("SET session_replication_role = replica")
         .await
     {
         if !error.has_sqlstate("42501") {
@@ -209,17 +217,11 @@ async fn check_replica(
         let text = "the replica's role may not set session_replication_role";
         findings.push(Finding::failed(&apply_codes::NO_PRIVILEGE, text));
     }
-    let extensions = plan.extensions.iter().map(|name| quote_literal(name));
-    let extensions = extensions.collect::<Vec<_>>().join(", ");
-    let missing = format!(
-        "SELECT name FROM unnest(ARRAY[{extensions}]::text[]) name \
-         WHERE name NOT IN (SELECT name FROM pg_available_extensions)"
-    );
-    for row in replica.query(&missing).await? {
-        let text = format!(
-            "extension {} is not available on the replica's server",
-            text(&row, 0).unwrap_or_default()
-        );
+    let unavailable: Vec<String> = replica
+        .query_column(UNAVAILABLE_EXTENSIONS, &[&plan.extensions])
+        .await?;
+    for name in unavailable {
+        let text = format!("extension {name} is not available on the replica's server");
         findings.push(Finding::failed(&codes::EXTENSION_MISSING, text));
     }
     findings.push(
@@ -229,19 +231,4 @@ async fn check_replica(
         },
     );
     Ok(())
-}
-
-/// Returns a query that checks the `CREATE` privilege on the database and on those `schemas` that
-/// exist. `public` is always checked, because most copied objects go there.
-fn privileges_sql(schemas: &[String]) -> String {
-    let names = schemas.iter().map(|name| quote_literal(name));
-    let names = names
-        .chain(["'public'".to_owned()])
-        .collect::<Vec<_>>()
-        .join(", ");
-    format!(
-        "SELECT 'the database', has_database_privilege(current_database(), 'CREATE') \
-         UNION ALL SELECT 'schema ' || nspname, has_schema_privilege(oid, 'CREATE') \
-         FROM pg_namespace WHERE nspname IN ({names})"
-    )
 }

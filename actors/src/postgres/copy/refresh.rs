@@ -1,9 +1,6 @@
 //! Plans how to refresh the source's populated materialized views in another database.
 
-use crate::postgres::{
-    Connection, PgError, quote_ident, quote_literal,
-    row::{first_text, flag, owned},
-};
+use crate::postgres::{Connection, PgError, Row, quote_ident, quote_literal};
 
 /// Selects the populated materialized views and those that they read, directly or through plain
 /// views. Each view is listed after the views that it reads.
@@ -11,7 +8,8 @@ const VIEWS: &str = "WITH RECURSIVE reads (view, relation) AS (\
      SELECT oid, oid FROM pg_class WHERE relkind = 'm' \
      UNION SELECT view, refobjid FROM reads JOIN pg_rewrite r ON ev_class = relation AND ev_type = '1' \
      JOIN pg_depend ON classid = r.tableoid AND objid = r.oid AND refclassid = 'pg_class'::regclass) \
-     SELECT nspname, v.relname, v.relispopulated, bool_and(c.relispopulated) FROM reads \
+     SELECT nspname AS schema, v.relname AS name, v.relispopulated AS is_populated, \
+     bool_and(c.relispopulated) AS reads_populated FROM reads \
      JOIN pg_class v ON v.oid = view JOIN pg_namespace n ON n.oid = v.relnamespace JOIN pg_class c ON c.oid = relation \
      WHERE view IN (SELECT relation FROM reads JOIN pg_class p ON p.oid = view WHERE p.relispopulated) \
      GROUP BY 1, 2, 3 ORDER BY count(*), 1, 2";
@@ -31,6 +29,17 @@ pub struct MaterializedView {
     pub reads_populated: bool,
 }
 
+impl MaterializedView {
+    fn of(row: &Row) -> Result<Self, PgError> {
+        let (schema, name): (String, String) = (row.get("schema")?, row.get("name")?);
+        Ok(Self {
+            name: format!("{}.{}", quote_ident(&schema), quote_ident(&name)),
+            is_populated: row.get("is_populated")?,
+            reads_populated: row.get("reads_populated")?,
+        })
+    }
+}
+
 /// The views to refresh.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Refreshes {
@@ -42,22 +51,15 @@ pub struct Refreshes {
 impl Refreshes {
     /// Lists the source's materialized views.
     pub async fn read(source: &mut Connection) -> Result<Self, PgError> {
-        let rows = source.query(VIEWS).await?;
-        let views = rows.iter().map(|row| MaterializedView {
-            name: format!(
-                "{}.{}",
-                quote_ident(&owned(row, 0)),
-                quote_ident(&owned(row, 1))
-            ),
-            is_populated: flag(row, 2),
-            reads_populated: flag(row, 3),
-        });
-        let path = source.query(SEARCH_PATH).await?;
+        let rows = source.query(VIEWS, &[]).await?;
+        let search_path = match source.query_opt(SEARCH_PATH, &[]).await? {
+            Some(row) => row.value()?,
+            None => "\"$user\", public".to_owned(),
+        };
+        let views = rows.iter().map(MaterializedView::of);
         Ok(Self {
-            views: views.collect(),
-            search_path: first_text(&path, 0)
-                .unwrap_or("\"$user\", public")
-                .to_owned(),
+            views: views.collect::<Result<_, _>>()?,
+            search_path,
         })
     }
 

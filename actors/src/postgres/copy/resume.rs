@@ -19,17 +19,29 @@ use pgcapture_engine::{
     tables::coverage::sql_name,
 };
 
-use super::{CopyError, CopyTable, Plan, Snapshot, Target, target::signature_sql};
-use crate::postgres::{
-    Connection, quote_literal,
-    row::{Row, flag, owned, parsed},
+use super::{
+    CopyError, CopyTable, Plan, Snapshot, Target, tables::locked_file, target::signature_text,
 };
+use crate::postgres::{Connection, PgError, Row, quote_literal};
 
 /// Transaction IDs wrap around, so a row's age is meaningless after this many transactions.
 const TRANSACTIONS_MAX: u64 = 1 << 30;
 
 const COPIED_PIECES: &str =
     "SELECT place, first_page, file, row_count, horizon, xmin FROM pgcapture.copied_pieces";
+
+const TAKE_OVER: &str = "WITH ours AS (UPDATE pgcapture.copies SET snapshot = $1, at = $2 WHERE id = $3 \
+     AND signature = sha256(convert_to($4, 'UTF8')) AND at BETWEEN $5 AND $2 RETURNING pages, bytes) \
+     SELECT unnest(pages) AS pages, unnest(bytes) AS bytes FROM ours";
+
+/// A row of `pgcapture.copied_pieces`.
+struct CopiedPiece {
+    file: u32,
+    row_count: u64,
+    horizon: u64,
+    /// The replica transaction that wrote the piece.
+    writer: u32,
+}
 
 /// An interrupted copy that can be resumed.
 #[derive(Debug)]
@@ -62,30 +74,23 @@ impl Target {
         plan: &Plan,
         schema: &str,
     ) -> Result<Option<UnfinishedCopy>, CopyError> {
-        let sql = format!(
-            "WITH ours AS (UPDATE pgcapture.copies SET snapshot = {}, at = '{at}' WHERE id = {} \
-             AND signature = {} AND at BETWEEN '{}' AND '{at}' RETURNING pages, bytes) \
-             SELECT unnest(pages), unnest(bytes) FROM ours",
-            quote_literal(snapshot.name()),
-            quote_literal(id),
-            signature_sql(plan, schema),
-            Lsn::ZERO.in_incarnation(at.incarnation()),
-        );
+        let signature = signature_text(plan, schema);
+        let (name, earliest) = (snapshot.name(), Lsn::ZERO.in_incarnation(at.incarnation()));
+        let failed = || CopyError::on_target("look for an unfinished copy");
         let rows = self
             .connection
-            .query(&sql)
+            .query(TAKE_OVER, &[&name, &at, &id, &signature, &earliest])
             .await
-            .map_err(CopyError::on_target("look for an unfinished copy"))?;
+            .map_err(failed())?;
         let sizes = rows.iter().map(|row| {
-            Some(TableSize {
-                pages: parsed(row, 0)?,
-                bytes: parsed(row, 1)?,
+            Ok(TableSize {
+                pages: row.get("pages")?,
+                bytes: row.get("bytes")?,
             })
         });
-        let sizes: Option<Vec<_>> = sizes.collect();
-        Ok(sizes
-            .filter(|sizes| !sizes.is_empty())
-            .map(|sizes| UnfinishedCopy { sizes }))
+        let sizes: Result<Vec<_>, PgError> = sizes.collect();
+        let sizes = sizes.map_err(failed())?;
+        Ok((!sizes.is_empty()).then_some(UnfinishedCopy { sizes }))
     }
 
     /// Deletes the pieces that have changed on the source, and returns the pieces that still need
@@ -97,15 +102,8 @@ impl Target {
         pieces: &[Piece],
     ) -> Result<Vec<Piece>, CopyError> {
         let doing = "resume an unfinished copy";
-        let notes = self
-            .connection
-            .query(COPIED_PIECES)
-            .await
-            .map_err(CopyError::on_target(doing))?;
-        let notes: BTreeMap<(Option<usize>, Option<u32>), &Row> = notes
-            .iter()
-            .map(|row| ((parsed(row, 0), parsed(row, 1)), row))
-            .collect();
+        let notes = copied_pieces(&mut self.connection).await;
+        let notes = notes.map_err(CopyError::on_target(doing))?;
         let mut missing = Vec::new();
         for pieces in pieces.chunk_by(|a, b| a.table == b.table) {
             let Some(table) = pieces.first().and_then(|it| plan.tables.get(it.table)) else {
@@ -113,13 +111,13 @@ impl Target {
             };
             let (mut changed, mut keeps_some) = (Vec::new(), false);
             for piece in pieces {
-                let note = notes.get(&(Some(piece.table), Some(piece.pages.first)));
+                let note = notes.get(&(piece.table, piece.pages.first));
                 match note {
                     Some(note) if is_unchanged(source, snapshot, table, piece, note).await? => {
                         keeps_some = true;
                     }
                     Some(_) | None => {
-                        changed.extend(note.map(|note| owned(note, 5)));
+                        changed.extend(note.map(|note| note.writer));
                         missing.push(*piece);
                     }
                 }
@@ -127,7 +125,7 @@ impl Target {
             if !changed.is_empty() {
                 let sql = delete_pieces_sql(table, &changed, keeps_some);
                 self.connection
-                    .query(&sql)
+                    .batch_execute(&sql)
                     .await
                     .map_err(CopyError::on_target(doing))?;
             }
@@ -136,37 +134,55 @@ impl Target {
     }
 }
 
+/// Returns the copied pieces by table index and first page.
+async fn copied_pieces(
+    replica: &mut Connection,
+) -> Result<BTreeMap<(usize, u32), CopiedPiece>, PgError> {
+    let mut pieces = BTreeMap::new();
+    for row in replica.query(COPIED_PIECES, &[]).await? {
+        let piece = CopiedPiece {
+            file: row.get("file")?,
+            row_count: row.get("row_count")?,
+            horizon: row.get("horizon")?,
+            writer: row.get("xmin")?,
+        };
+        pieces.insert((row.get("place")?, row.get("first_page")?), piece);
+    }
+    Ok(pieces)
+}
+
 async fn is_unchanged(
     source: &mut Connection,
     snapshot: &Snapshot,
     table: &CopyTable,
     piece: &Piece,
-    note: &Row,
+    note: &CopiedPiece,
 ) -> Result<bool, CopyError> {
-    let [Some(file), Some(row_count), Some(horizon)] = [2, 3, 4].map(|at| parsed::<u64>(note, at))
-    else {
-        return Ok(false);
-    };
+    let (row_count, horizon) = (note.row_count, note.horizon);
     if snapshot.horizon.abs_diff(horizon) > TRANSACTIONS_MAX {
         return Ok(false);
     }
-    // The rollback releases the table lock.
+    // One round trip per piece. The rollback releases the table lock.
     let sql = format!(
         "SAVEPOINT piece; {}; SELECT count(*) = {row_count} \
-         AND count(*) FILTER (WHERE age(xmin) BETWEEN 0 AND age('{horizon}'::xid8::xid)) = 0 FROM {}; \
-         ROLLBACK TO piece; RELEASE piece",
+         AND count(*) FILTER (WHERE age(xmin) BETWEEN 0 AND age('{horizon}'::xid8::xid)) = 0 AS has_same_rows \
+         FROM {}; ROLLBACK TO piece; RELEASE piece",
         table.lock_sql(),
         table.rows_sql(piece.pages)
     );
-    let rows = source.query(&sql).await;
-    let rows = rows.map_err(CopyError::on_source(format!("read {}", table.name)))?;
-    Ok(
-        matches!(&rows[..], [locked, counted] if flag(locked, 0) && parsed(locked, 1) == Some(file) && flag(counted, 0)),
-    )
+    let compare = |rows: Vec<Row>| -> Result<bool, PgError> {
+        match rows.as_slice() {
+            [_, counted] if locked_file(&rows)? == Some(note.file) => counted.get("has_same_rows"),
+            _ => Ok(false),
+        }
+    };
+    let compared = source.simple_query(&sql).await.and_then(compare);
+    compared.map_err(CopyError::on_source(format!("read {}", table.name)))
 }
 
 /// Returns a transaction that deletes the rows written by the replica transactions in `writers`.
-fn delete_pieces_sql(table: &CopyTable, writers: &[String], keeps_some: bool) -> String {
+fn delete_pieces_sql(table: &CopyTable, writers: &[u32], keeps_some: bool) -> String {
+    let writers: Vec<_> = writers.iter().map(u32::to_string).collect();
     let name = sql_name(&table.name);
     let theirs = format!("xmin = ANY ('{{{}}}'::xid[])", writers.join(","));
     let rows = match keeps_some {

@@ -11,7 +11,7 @@ use pgcapture_engine::{
 };
 use postgres_protocol::message::{backend::Message, frontend};
 
-use super::{CopyError, CopyTable, Snapshot, resume, target};
+use super::{CopyError, CopyTable, Snapshot, resume, tables::locked_file, target};
 use crate::postgres::{
     Config, Connection, PgError, Replication,
     connection::{
@@ -20,7 +20,6 @@ use crate::postgres::{
         wire::{Wire, parse},
     },
     guard::{self, COPY_TO_STAGE, PORTABLE_TEXT, staging_sql},
-    row::{flag, parsed},
 };
 
 /// Tag of `CopyData`, in both directions.
@@ -46,7 +45,7 @@ impl Stream {
         // Only the copy's last transaction must be durable, and its commit also flushes all earlier
         // ones.
         let relaxed = target
-            .query("SET synchronous_commit = off; SET xmloption = content")
+            .batch_execute("SET synchronous_commit = off; SET xmloption = content")
             .await;
         relaxed.map_err(CopyError::on_target("connect"))?;
         Ok(Self {
@@ -67,15 +66,19 @@ impl Stream {
         piece: &Piece,
     ) -> Result<(), CopyError> {
         let writing = || CopyError::on_target(format!("write {}", table.name));
-        self.target.query("BEGIN").await.map_err(writing())?;
+        self.target
+            .batch_execute("BEGIN")
+            .await
+            .map_err(writing())?;
         // The source's triggers and rules do not exist here yet, and `Target::transfer_to_replay_role` has set
         // the owners.
-        let (wire, muting) = (&mut self.target.wire, Muting::default());
-        let prepared = guard::prepare(wire, &muting, &table.name, |it| table.omits(it), true).await;
+        let (target, muting) = (&mut self.target, Muting::default());
+        let prepared =
+            guard::prepare(target, &muting, &table.name, |it| table.omits(it), true).await;
         let guard = prepared.map_err(writing())?.guard;
         let (file, row_count) = copy_pages(
             &mut self.source,
-            wire,
+            &mut target.wire,
             snapshot,
             (table, guard.as_ref()),
             piece.pages,
@@ -83,10 +86,9 @@ impl Stream {
         .await?;
         let done = resume::done_sql(snapshot, piece, file, row_count);
         self.target
-            .query(&format!("{done}; COMMIT"))
+            .batch_execute(&format!("{done}; COMMIT"))
             .await
             .map_err(writing())
-            .map(drop)
     }
 }
 
@@ -105,11 +107,7 @@ pub(in crate::postgres) async fn copy_pages(
     let source = &mut source.wire;
     let begin = format!("{}; {}", snapshot.begin_sql(), table.lock_sql());
     let rows = source.query(&begin).await.map_err(reading())?;
-    let Some(file) = rows
-        .first()
-        .filter(|row| flag(row, 0))
-        .and_then(|row| parsed(row, 1))
-    else {
+    let Some(file) = locked_file(&rows).map_err(reading())? else {
         let text = format!("{name} was rewritten after the snapshot: its data file has changed");
         return Err(CopyError::check(&codes::REWRITTEN, text));
     };

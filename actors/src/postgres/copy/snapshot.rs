@@ -13,10 +13,8 @@ use tokio::time::timeout;
 
 use super::CopyError;
 use crate::postgres::{
-    Config, Connection, PgError, Replication,
-    catalog::slot_waits_for,
-    quote_ident, quote_literal,
-    row::{Row, first_parsed, owned, parsed},
+    Config, Connection, PgError, Replication, catalog::slot_waits_for, quote_ident, quote_literal,
+    row::only,
 };
 
 /// How long to wait for open write transactions. After this time they are reported and the copy is
@@ -92,12 +90,13 @@ impl Snapshot {
         let config = config.clone().with_application_name("pgcapture/copy");
         let connection = Connection::connect(&config, Replication::Off).await;
         let mut connection = connection.map_err(CopyError::on_source("connect"))?;
-        let joined = connection.query(&self.begin_sql()).await;
+        let joined = connection.batch_execute(&self.begin_sql()).await;
         joined.map_err(CopyError::on_source("import the snapshot"))?;
         Ok(connection)
     }
 }
 
+/// `keeper` is a walsender, which supports only simple queries.
 async fn export_slot_snapshot(
     keeper: &mut Connection,
     slot: &str,
@@ -107,20 +106,19 @@ async fn export_slot_snapshot(
     let begin = "BEGIN ISOLATION LEVEL REPEATABLE READ READ ONLY";
     let create = format!("CREATE_REPLICATION_SLOT {slot} TEMPORARY LOGICAL pgoutput USE_SNAPSHOT");
     // Each replication command must be sent as a separate query.
-    keeper.query(begin).await?;
-    let created = keeper.query(&create).await?;
+    keeper.batch_execute(begin).await?;
+    let created = only(keeper.simple_query(&create).await?)?;
     keeper
-        .query(&format!("DROP_REPLICATION_SLOT {slot}"))
+        .batch_execute(&format!("DROP_REPLICATION_SLOT {slot}"))
         .await?;
-    let exported = keeper
-        .query("SELECT pg_export_snapshot(), pg_snapshot_xmin(pg_current_snapshot())")
-        .await?;
-    let at = first_parsed(&created, 1);
-    let name = |row: &Row| Some((owned(row, 0), parsed(row, 1)?));
-    match (at, exported.first().and_then(name)) {
-        (Some(at), Some((name, horizon))) => Ok((at, name, horizon)),
-        _ => Err(PgError::Protocol("a slot without a position".to_owned())),
-    }
+    let export =
+        "SELECT pg_export_snapshot() AS name, pg_snapshot_xmin(pg_current_snapshot()) AS horizon";
+    let exported = only(keeper.simple_query(export).await?)?;
+    Ok((
+        created.get("consistent_point")?,
+        exported.get("name")?,
+        exported.get("horizon")?,
+    ))
 }
 
 /// Builds an error that names the transactions blocking the snapshot.

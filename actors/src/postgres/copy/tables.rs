@@ -11,12 +11,7 @@ use pgcapture_engine::{
 
 use super::CopyError;
 use crate::postgres::{
-    Connection,
-    catalog::is_bound_to_database,
-    connection::wire::Wire,
-    quote_literal,
-    row::{Row, first_column, flag, owned, parsed, text},
-    sequences,
+    Connection, PgError, Row, catalog::is_bound_to_database, quote_literal, sequences,
 };
 
 /// First version whose publications support row filters and column lists.
@@ -58,14 +53,14 @@ pub struct CopyTable {
 }
 
 impl CopyTable {
-    /// Returns statements that lock the table against rewrites. They select whether the table still
-    /// has the file it had in the snapshot, and that file's number.
+    /// Returns statements that lock the table against rewrites. Pass their rows to
+    /// [`locked_file`].
     pub(super) fn lock_sql(&self) -> String {
         let name = sql_name(&self.name);
         format!(
             "LOCK TABLE ONLY {name} IN ACCESS SHARE MODE; \
-             SELECT relfilenode = pg_catalog.pg_relation_filenode({}), relfilenode FROM pg_catalog.pg_class \
-             WHERE oid = {}",
+             SELECT relfilenode = pg_catalog.pg_relation_filenode({}) AS is_same_file, relfilenode AS file \
+             FROM pg_catalog.pg_class WHERE oid = {}",
             quote_literal(&name),
             self.oid
         )
@@ -131,22 +126,15 @@ impl CopyTable {
     pub(in crate::postgres) async fn for_replica(
         &self,
         source: &mut Connection,
-        replica: &mut Wire,
+        replica: &mut Connection,
     ) -> Result<Self, CopyError> {
-        let types = format!(
-            "SELECT format('%I %s', attname, atttypid::regtype) FROM pg_attribute \
-             WHERE attrelid = to_regclass({}) AND attnum > 0 AND NOT attisdropped",
-            quote_literal(&sql_name(&self.name))
-        );
-        let doing = "read a table's column types";
-        let there = source
-            .query(&types)
-            .await
-            .map_err(CopyError::on_source(doing))?;
-        let here = replica
-            .query(&types)
-            .await
-            .map_err(CopyError::on_target(doing))?;
+        let types = "SELECT format('%I %s', attname, atttypid::regtype) FROM pg_attribute \
+             WHERE attrelid = to_regclass($1) AND attnum > 0 AND NOT attisdropped";
+        let (name, doing) = (sql_name(&self.name), "read a table's column types");
+        let there = source.query_column::<String>(types, &[&name]).await;
+        let there = there.map_err(CopyError::on_source(doing))?;
+        let here = replica.query_column::<String>(types, &[&name]).await;
+        let here = here.map_err(CopyError::on_target(doing))?;
         let is_same = !there.is_empty() && there.iter().all(|column| here.contains(column));
         Ok(Self {
             is_text: self.is_text || !is_same,
@@ -166,6 +154,15 @@ impl CopyTable {
 
     const fn format(&self) -> &'static str {
         if self.is_text { "text" } else { "binary" }
+    }
+}
+
+/// Reads the result of [`CopyTable::lock_sql`]. Returns the table's file number, or `None` if the
+/// table no longer has the file that it had in the snapshot.
+pub(super) fn locked_file(rows: &[Row]) -> Result<Option<u32>, PgError> {
+    match rows.first() {
+        Some(row) if row.get::<Option<bool>>("is_same_file")? == Some(true) => row.get("file"),
+        Some(_) | None => Ok(None),
     }
 }
 
@@ -202,52 +199,55 @@ impl Plan {
         publication: &str,
         wanted: &[TablePattern],
     ) -> Result<Self, CopyError> {
-        let sql = heaps_sql(source.server_version(), publication);
-        let rows = source.query(&sql).await;
-        let rows = rows.map_err(CopyError::on_source("list the captured tables"))?;
-        // Match on the published name, as the change stream does.
-        let is_wanted = |row: &&Row| {
-            let (schema, table) = (owned(row, 2), owned(row, 3));
-            wanted.is_empty() || wanted.iter().any(|it| it.matches(&schema, &table))
-        };
-        let rows: Vec<&Row> = rows.iter().filter(is_wanted).collect();
-        let page_bytes = rows.first().and_then(|row| parsed::<u64>(row, 10));
-        let page_bytes = page_bytes.unwrap_or(8_192).max(1);
-        let tables: Vec<_> = rows.iter().map(|row| table(row, page_bytes)).collect();
-        let mut plan = Self {
-            tables,
-            ..Self::default()
-        };
-        // Include the published relation too: a partitioned table without partitions has no heap
-        // but is still needed.
-        let roots = rows
-            .iter()
-            .flat_map(|row| [parsed(row, 4), parsed(row, 11)]);
-        let roots: Vec<u32> = roots.flatten().collect();
-        plan.add_needed(source, &roots).await?;
+        let mut plan = Self::default();
+        let roots = plan.add_tables(source, publication, wanted).await;
+        let roots = roots.map_err(CopyError::on_source("list the captured tables"))?;
+        let needed = plan.add_needed(source, &roots).await;
+        needed.map_err(CopyError::on_source(
+            "find the dependencies of the captured tables",
+        ))?;
+        plan.unreadable = source
+            .query_column(UNREADABLE, &[])
+            .await
+            .map_err(CopyError::on_source("check which tables are readable"))?;
         Ok(plan)
     }
 
-    async fn add_needed(
+    /// Adds the heaps, and returns the OIDs of the relations whose dependencies are needed.
+    async fn add_tables(
         &mut self,
         source: &mut Connection,
-        roots: &[u32],
-    ) -> Result<(), CopyError> {
-        let sql = needed_sql(roots);
-        let rows = source.query(&sql).await;
-        let rows = rows.map_err(CopyError::on_source(
-            "find the dependencies of the captured tables",
-        ))?;
-        for row in &rows {
-            let object = (parsed(row, 0), parsed(row, 1));
-            let name = owned(row, 4);
-            match text(row, 2) {
-                Some("schema") => self.schemas.push(name),
-                Some("extension") => self.extensions.push(name),
+        publication: &str,
+        wanted: &[TablePattern],
+    ) -> Result<Vec<u32>, PgError> {
+        // The planner overestimates catalog queries, and compiling takes longer than running them.
+        source.batch_execute("SET LOCAL jit = off").await?;
+        let sql = heaps_sql(source.server_version());
+        let mut roots = Vec::new();
+        for row in source.query(&sql, &[&publication]).await? {
+            // Match on the published name, as the change stream does.
+            let schema: String = row.get("published_schema")?;
+            let name: String = row.get("published_name")?;
+            if wanted.is_empty() || wanted.iter().any(|it| it.matches(&schema, &name)) {
+                let heap = table(&row)?;
+                // Include the published relation too: a partitioned table without partitions has no
+                // heap but is still needed.
+                roots.extend([heap.oid, row.get("published_oid")?]);
+                self.tables.push(heap);
+            }
+        }
+        Ok(roots)
+    }
+
+    async fn add_needed(&mut self, source: &mut Connection, roots: &[u32]) -> Result<(), PgError> {
+        for row in source.query(NEEDED, &[&roots]).await? {
+            match row.get::<Option<String>>("kind")?.as_deref() {
+                Some("schema") => self.schemas.push(row.get("name")?),
+                Some("extension") => self.extensions.push(row.get("name")?),
                 Some(kind) => {
                     let relation = TableName {
-                        schema: owned(row, 3),
-                        table: name,
+                        schema: row.get("schema")?,
+                        table: row.get("name")?,
                     };
                     if kind == "S" {
                         self.sequences.push(sql_name(&relation));
@@ -259,13 +259,9 @@ impl Plan {
                 }
                 None => {}
             }
-            if let (Some(catalog), Some(oid)) = object {
-                self.needed.objects.insert((catalog, oid));
-            }
+            let object = (row.get("classid")?, row.get("objid")?);
+            self.needed.objects.insert(object);
         }
-        let rows = source.query(UNREADABLE).await;
-        let rows = rows.map_err(CopyError::on_source("check which tables are readable"))?;
-        self.unreadable = first_column(&rows);
         Ok(())
     }
 
@@ -278,22 +274,23 @@ impl Plan {
     }
 }
 
-/// Lists the heaps, each with the relation that the publication names: the heap itself or a
+/// Lists the heaps, each with the relation that publication `$1` names: the heap itself or a
 /// partitioned ancestor.
 ///
-/// JIT is off because the planner overestimates catalog queries, and compiling takes longer than
-/// running them. `pg_partition_tree` is avoided because it locks the partitions and could deadlock
-/// with the application's DDL.
-fn heaps_sql(version: u32, publication: &str) -> String {
+/// `pg_partition_tree` is avoided because it locks the partitions and could deadlock with the
+/// application's DDL.
+fn heaps_sql(version: u32) -> String {
     let (names, filter) = if version >= FILTERS_SINCE {
         ("AND a.attname = ANY (p.attnames)", "p.rowfilter")
     } else {
         ("", "NULL")
     };
     format!(
-        "SET LOCAL jit = off; SELECT hn.nspname, h.relname, p.schemaname, p.tablename, h.oid, \
-         pg_relation_size(h.oid), pg_table_size(h.oid), c.columns, c.is_text, {filter}, \
-         current_setting('block_size'), l.oid, c.numbers \
+        "SELECT hn.nspname AS schema, h.relname AS name, h.oid, \
+         p.schemaname AS published_schema, p.tablename AS published_name, l.oid AS published_oid, \
+         coalesce(pg_relation_size(h.oid), 0) / current_setting('block_size')::int AS pages, \
+         coalesce(pg_table_size(h.oid), 0) AS bytes, coalesce(c.columns, '') AS columns, \
+         c.is_text IS TRUE AS is_text, {filter} AS row_filter, coalesce(c.numbers::text, '') AS attnums \
          FROM pg_publication_tables p \
          JOIN pg_namespace ln ON ln.nspname = p.schemaname \
          JOIN pg_class l ON l.relname = p.tablename AND l.relnamespace = ln.oid \
@@ -307,73 +304,65 @@ fn heaps_sql(version: u32, publication: &str) -> String {
              bool_or({}) AS is_text, array_agg(a.attnum ORDER BY a.attnum) AS numbers \
            FROM pg_attribute a WHERE a.attrelid = h.oid AND a.attnum > 0 AND NOT a.attisdropped \
              AND a.attgenerated = '' {names}) c \
-         WHERE p.pubname = {} AND p.schemaname <> 'pgcapture' ORDER BY 1, 2",
-        is_bound_to_database("a.atttypid"),
-        quote_literal(publication)
+         WHERE p.pubname = $1::name AND p.schemaname <> 'pgcapture' ORDER BY 1, 2",
+        is_bound_to_database("a.atttypid")
     )
 }
 
-fn table(row: &Row, page_bytes: u64) -> CopyTable {
-    let heap_bytes: u64 = parsed(row, 5).unwrap_or_default();
-    CopyTable {
+fn table(row: &Row) -> Result<CopyTable, PgError> {
+    Ok(CopyTable {
         name: TableName {
-            schema: owned(row, 0),
-            table: owned(row, 1),
+            schema: row.get("schema")?,
+            table: row.get("name")?,
         },
         size: TableSize {
-            pages: u32::try_from(heap_bytes / page_bytes).unwrap_or(u32::MAX),
-            bytes: parsed(row, 6).unwrap_or_default(),
+            pages: row.get("pages")?,
+            bytes: row.get("bytes")?,
         },
-        oid: parsed(row, 4).unwrap_or_default(),
-        columns: owned(row, 7),
-        is_text: flag(row, 8),
-        attnums: owned(row, 12),
-        row_filter: text(row, 9).map(str::to_owned),
-    }
+        oid: row.get("oid")?,
+        columns: row.get("columns")?,
+        is_text: row.get("is_text")?,
+        attnums: row.get("attnums")?,
+        row_filter: row.get("row_filter")?,
+    })
 }
 
-/// Follows `pg_depend` from the tables to all their dependencies. Also includes the separate
+/// Follows `pg_depend` from the tables in `$1` to all their dependencies. Includes the separate
 /// objects that belong to a table: defaults, constraints, indexes, sequences and statistics. A
 /// foreign key is included only if both tables are copied. Triggers, rules and policies are
 /// skipped, because only the applier writes to the replica.
-fn needed_sql(roots: &[u32]) -> String {
-    let roots: Vec<_> = roots.iter().map(u32::to_string).collect();
-    let roots = format!("'{{{}}}'::oid[]", roots.join(","));
-    format!(
-        "WITH RECURSIVE copied (oid) AS MATERIALIZED (\
-           SELECT unnest({roots}) UNION SELECT relid FROM unnest({roots}) r (oid) \
-           CROSS JOIN LATERAL pg_partition_ancestors(r.oid)), \
-         need (classid, objid) AS (\
-           SELECT 'pg_class'::regclass::oid, oid FROM copied \
-           UNION SELECT x.classid, x.objid FROM need n CROSS JOIN LATERAL (\
-             SELECT d.refclassid, d.refobjid FROM pg_depend d \
-             WHERE d.classid = n.classid AND d.objid = n.objid AND d.refobjid >= 16384 \
-             UNION ALL SELECT 'pg_class'::regclass, t.typrelid FROM pg_type t \
-             WHERE n.classid = 'pg_type'::regclass AND t.oid = n.objid AND t.typrelid <> 0 \
-             UNION ALL SELECT 'pg_attrdef'::regclass, a.oid FROM pg_attrdef a \
-             WHERE n.classid = 'pg_class'::regclass AND a.adrelid = n.objid \
-             UNION ALL SELECT 'pg_constraint'::regclass, c.oid FROM pg_constraint c \
-             WHERE n.classid = 'pg_class'::regclass AND c.conrelid = n.objid \
-             AND (c.contype <> 'f' OR c.confrelid IN (SELECT oid FROM copied)) \
-             UNION ALL SELECT 'pg_constraint'::regclass, c.oid FROM pg_constraint c \
-             WHERE n.classid = 'pg_type'::regclass AND c.contypid = n.objid \
-             UNION ALL SELECT 'pg_class'::regclass, i.indexrelid FROM pg_index i \
-             WHERE n.classid = 'pg_class'::regclass AND i.indrelid = n.objid \
-             UNION ALL SELECT 'pg_class'::regclass, s.oid FROM pg_depend d \
-             JOIN pg_class s ON s.oid = d.objid AND s.relkind = 'S' \
-             WHERE d.classid = 'pg_class'::regclass AND n.classid = d.refclassid \
-             AND d.refobjid = n.objid AND d.deptype IN ('a', 'i') \
-             UNION ALL SELECT 'pg_statistic_ext'::regclass, s.oid FROM pg_statistic_ext s \
-             WHERE n.classid = 'pg_class'::regclass AND s.stxrelid = n.objid) x (classid, objid)) \
-         SELECT n.classid, n.objid, CASE WHEN s.oid IS NOT NULL THEN 'schema' \
-           WHEN e.oid IS NOT NULL THEN 'extension' ELSE c.relkind::text END, \
-           cn.nspname, coalesce(s.nspname, e.extname, c.relname) FROM need n \
-         LEFT JOIN pg_namespace s ON n.classid = 'pg_namespace'::regclass AND s.oid = n.objid \
-         LEFT JOIN pg_extension e ON n.classid = 'pg_extension'::regclass AND e.oid = n.objid \
-         LEFT JOIN pg_class c ON n.classid = 'pg_class'::regclass AND c.oid = n.objid \
-         LEFT JOIN pg_namespace cn ON cn.oid = c.relnamespace ORDER BY 1, 2"
-    )
-}
+const NEEDED: &str = "WITH RECURSIVE copied (oid) AS MATERIALIZED (\
+       SELECT unnest($1) UNION SELECT relid FROM unnest($1) r (oid) \
+       CROSS JOIN LATERAL pg_partition_ancestors(r.oid)), \
+     need (classid, objid) AS (\
+       SELECT 'pg_class'::regclass::oid, oid FROM copied \
+       UNION SELECT x.classid, x.objid FROM need n CROSS JOIN LATERAL (\
+         SELECT d.refclassid, d.refobjid FROM pg_depend d \
+         WHERE d.classid = n.classid AND d.objid = n.objid AND d.refobjid >= 16384 \
+         UNION ALL SELECT 'pg_class'::regclass, t.typrelid FROM pg_type t \
+         WHERE n.classid = 'pg_type'::regclass AND t.oid = n.objid AND t.typrelid <> 0 \
+         UNION ALL SELECT 'pg_attrdef'::regclass, a.oid FROM pg_attrdef a \
+         WHERE n.classid = 'pg_class'::regclass AND a.adrelid = n.objid \
+         UNION ALL SELECT 'pg_constraint'::regclass, c.oid FROM pg_constraint c \
+         WHERE n.classid = 'pg_class'::regclass AND c.conrelid = n.objid \
+         AND (c.contype <> 'f' OR c.confrelid IN (SELECT oid FROM copied)) \
+         UNION ALL SELECT 'pg_constraint'::regclass, c.oid FROM pg_constraint c \
+         WHERE n.classid = 'pg_type'::regclass AND c.contypid = n.objid \
+         UNION ALL SELECT 'pg_class'::regclass, i.indexrelid FROM pg_index i \
+         WHERE n.classid = 'pg_class'::regclass AND i.indrelid = n.objid \
+         UNION ALL SELECT 'pg_class'::regclass, s.oid FROM pg_depend d \
+         JOIN pg_class s ON s.oid = d.objid AND s.relkind = 'S' \
+         WHERE d.classid = 'pg_class'::regclass AND n.classid = d.refclassid \
+         AND d.refobjid = n.objid AND d.deptype IN ('a', 'i') \
+         UNION ALL SELECT 'pg_statistic_ext'::regclass, s.oid FROM pg_statistic_ext s \
+         WHERE n.classid = 'pg_class'::regclass AND s.stxrelid = n.objid) x (classid, objid)) \
+     SELECT n.classid, n.objid, CASE WHEN s.oid IS NOT NULL THEN 'schema' \
+       WHEN e.oid IS NOT NULL THEN 'extension' ELSE c.relkind::text END AS kind, \
+       cn.nspname AS schema, coalesce(s.nspname, e.extname, c.relname) AS name FROM need n \
+     LEFT JOIN pg_namespace s ON n.classid = 'pg_namespace'::regclass AND s.oid = n.objid \
+     LEFT JOIN pg_extension e ON n.classid = 'pg_extension'::regclass AND e.oid = n.objid \
+     LEFT JOIN pg_class c ON n.classid = 'pg_class'::regclass AND c.oid = n.objid \
+     LEFT JOIN pg_namespace cn ON cn.oid = c.relnamespace ORDER BY 1, 2";
 
 /// Selects the tables that the role may not read, as exact-match `pg_dump` patterns.
 const UNREADABLE: &str = "SELECT format('%s.%s', \

@@ -24,7 +24,6 @@ use crate::postgres::{
     },
     guard::{self, replay_role::transfer_ownership_sql},
     quote_literal,
-    row::{Row, first_flag, flag, owned},
 };
 
 /// Maximum number of conflicting tables to name in an error.
@@ -55,7 +54,7 @@ const OUTSIDE_SCHEMAS: [&str; 8] = [
 /// Lists the remaining objects of unfinished copies in a valid drop order: tables first, then the
 /// objects that they used, newest first.
 const LEFTOVER_OBJECTS: &str = "SELECT CASE i.type WHEN 'statistics object' THEN 'statistics' \
-     ELSE replace(i.type, '-', ' ') END, i.identity, c.is_whole FROM pgcapture.copies c \
+     ELSE replace(i.type, '-', ' ') END AS kind, i.identity, c.is_whole FROM pgcapture.copies c \
      CROSS JOIN LATERAL unnest(c.catalogs, c.objects) o (catalog, object) \
      CROSS JOIN LATERAL pg_identify_object(o.catalog, o.object, 0) i WHERE i.identity IS NOT NULL \
      ORDER BY i.type <> 'view', i.type <> 'table', i.type <> 'sequence', o.object DESC";
@@ -89,10 +88,12 @@ impl Target {
         let prepared = async {
             // Keep the replica's event triggers from recording the copy as local DDL.
             connection
-                .query("SET session_replication_role = replica; SET pgcapture.replaying = on")
+                .batch_execute(
+                    "SET session_replication_role = replica; SET pgcapture.replaying = on",
+                )
                 .await?;
             position::prepare(&mut connection).await?;
-            connection.query(CREATE_PROGRESS_TABLES).await
+            connection.batch_execute(CREATE_PROGRESS_TABLES).await
         };
         prepared
             .await
@@ -114,19 +115,8 @@ impl Target {
     /// Fails if other objects now depend on them.
     pub async fn clear(&mut self) -> Result<(), CopyError> {
         let doing = "drop the objects left by an unfinished copy";
-        let left = self.connection.query(LEFTOVER_OBJECTS).await;
-        let left = left.map_err(CopyError::on_target(doing))?;
-        // With the whole schema, any object may depend on any other.
-        let cascade = if left.iter().any(|row| flag(row, 2)) {
-            " CASCADE"
-        } else {
-            ""
-        };
-        let drops = left.iter().map(|row| {
-            let (kind, name) = (owned(row, 0), owned(row, 1));
-            format!("DROP {kind} IF EXISTS {name}{cascade}; ")
-        });
-        let drops: String = drop_tables_together(&left, cascade).chain(drops).collect();
+        let drops = drop_leftovers_sql(&mut self.connection).await;
+        let drops = drops.map_err(CopyError::on_target(doing))?;
         let sql = format!("BEGIN; {drops}{CLEAR_PROGRESS}; COMMIT");
         self.run(&sql).await.map_err(CopyError::on_target(doing))
     }
@@ -190,11 +180,12 @@ impl Target {
         let sql = format!(
             "{SETTINGS}BEGIN;\n{schemas}{sql}\n; {}; INSERT INTO pgcapture.copies \
              SELECT {}, coalesce(array_agg(classid), '{{}}'), coalesce(array_agg(objid), '{{}}'), \
-             {}, {}, {}, '{at}', '{{{}}}', '{{{}}}' FROM ({}) made; COMMIT",
+             {}, sha256(convert_to({}, 'UTF8')), {}, '{at}', '{{{}}}', '{{{}}}' \
+             FROM ({}) made; COMMIT",
             empty_sql(plan),
             quote_literal(id),
             plan.is_whole,
-            signature_sql(plan, sql),
+            quote_literal(&signature_text(plan, sql)),
             quote_literal(snapshot.name()),
             each(|table| table.size.pages.to_string(), ","),
             each(|table| table.size.bytes.to_string(), ","),
@@ -215,12 +206,16 @@ impl Target {
     ) -> Result<(), CopyError> {
         let doing = "transfer the tables to an unprivileged role";
         let is_superuser = "SELECT current_setting('is_superuser')::boolean";
-        let is_superuser = self.connection.query(is_superuser).await;
-        if plan.is_whole || !first_flag(&is_superuser.map_err(CopyError::on_target(doing))?, 0) {
+        let is_superuser: bool = self
+            .connection
+            .query_value(is_superuser, &[])
+            .await
+            .map_err(CopyError::on_target(doing))?;
+        if plan.is_whole || !is_superuser {
             return Ok(());
         }
         let names: Vec<_> = plan.tables.iter().map(|table| &table.name).collect();
-        let found = guard::inspect(&mut source.wire, &names).await;
+        let found = guard::inspect(source, &names).await;
         let found = found.map_err(CopyError::on_source("look for code in the tables"))?;
         let found: HashMap<_, _> = found.into_iter().map(|it| (it.oid, it.exposure)).collect();
         let has_code = |table: &CopyTable| {
@@ -233,7 +228,7 @@ impl Target {
         // Transfer all objects, because a function may call others by name, and those may be
         // SECURITY DEFINER.
         let made = "SELECT unnest(catalogs), unnest(objects) FROM pgcapture.copies";
-        let statements = transfer_ownership_sql(&mut self.connection.wire, made).await;
+        let statements = transfer_ownership_sql(&mut self.connection, made, &[]).await;
         let statements = statements.map_err(CopyError::on_target(doing))?;
         let sql = format!("BEGIN; {}; COMMIT", statements.join("; "));
         self.run(&sql).await.map_err(CopyError::on_target(doing))
@@ -258,11 +253,11 @@ impl Target {
     }
 
     async fn run(&mut self, sql: &str) -> Result<(), PgError> {
-        let done = self.connection.query(sql).await;
+        let done = self.connection.batch_execute(sql).await;
         if matches!(done, Err(PgError::Server(_))) {
-            self.connection.query("ROLLBACK").await?;
+            self.connection.batch_execute("ROLLBACK").await?;
         }
-        done.map(drop)
+        done
     }
 }
 
@@ -282,13 +277,11 @@ fn empty_sql(plan: &Plan) -> String {
     format!("DO {}", quote_literal(&body))
 }
 
-/// Returns an expression that hashes a copy's tables and the `schema` statements that create them.
-pub(super) fn signature_sql(plan: &Plan, schema: &str) -> String {
+/// Returns the text whose hash identifies a copy: its tables and the `schema` statements that
+/// create them.
+pub(super) fn signature_text(plan: &Plan, schema: &str) -> String {
     let tables: String = plan.tables.iter().map(CopyTable::signature).collect();
-    format!(
-        "sha256(convert_to({}, 'UTF8'))",
-        quote_literal(&(tables + schema))
-    )
+    tables + schema
 }
 
 /// Returns a query for the objects that the open transaction created, found through their
@@ -310,12 +303,25 @@ fn created_objects_sql(is_whole: bool) -> String {
     )
 }
 
-/// Drops all tables in one statement, because they may reference each other.
-fn drop_tables_together(left: &[Row], cascade: &str) -> impl Iterator<Item = String> {
-    let tables = left.iter().filter(|row| owned(row, 0) == "table");
-    let tables: Vec<_> = tables.map(|row| owned(row, 1)).collect();
-    let all = (!tables.is_empty()).then(|| format!("DROP TABLE {}{cascade}; ", tables.join(", ")));
-    all.into_iter()
+/// Returns the statements that drop the objects of unfinished copies.
+async fn drop_leftovers_sql(replica: &mut Connection) -> Result<String, PgError> {
+    let mut objects: Vec<(String, String)> = Vec::new();
+    let mut is_whole = false;
+    for row in replica.query(LEFTOVER_OBJECTS, &[]).await? {
+        objects.push((row.get("kind")?, row.get("identity")?));
+        is_whole |= row.get::<bool>("is_whole")?;
+    }
+    // With the whole schema, any object may depend on any other.
+    let cascade = if is_whole { " CASCADE" } else { "" };
+    // Drop all tables in one statement, because they may reference each other.
+    let tables = objects.iter().filter(|(kind, _)| kind == "table");
+    let tables: Vec<_> = tables.map(|(_, name)| name.as_str()).collect();
+    let together =
+        (!tables.is_empty()).then(|| format!("DROP TABLE {}{cascade}; ", tables.join(", ")));
+    let each = objects
+        .iter()
+        .map(|(kind, name)| format!("DROP {kind} IF EXISTS {name}{cascade}; "));
+    Ok(together.into_iter().chain(each).collect())
 }
 
 /// Connects to the replica, with the server's client disconnect check enabled.
@@ -336,30 +342,25 @@ pub(super) async fn conflicting_relations(
     made: &[TableName],
 ) -> Result<Option<String>, PgError> {
     let has_marks = "SELECT to_regclass('pgcapture.copies') IS NOT NULL";
-    let has_marks = connection.query(has_marks).await?;
-    let ours = if first_flag(&has_marks, 0) {
+    let has_marks: bool = connection.query_value(has_marks, &[]).await?;
+    let ours = if has_marks {
         // The relation of a composite type and the sequence of an identity column are parts of a listed object.
         "SELECT unnest(objects) FROM pgcapture.copies UNION ALL SELECT objid FROM pg_depend WHERE deptype = 'i' \
          AND (refclassid, refobjid) IN (SELECT unnest(catalogs), unnest(objects) FROM pgcapture.copies)"
     } else {
         "SELECT 0::oid"
     };
-    let names = made.iter().map(|name| quote_literal(&sql_name(name)));
-    let names = names.collect::<Vec<_>>().join(", ");
+    let names: Vec<String> = made.iter().map(sql_name).collect();
     let sql = format!(
-        "SELECT name FROM unnest(ARRAY[{names}]::text[]) name \
+        "SELECT name FROM unnest($1) name \
          WHERE to_regclass(name) IS NOT NULL AND to_regclass(name)::oid NOT IN ({ours})"
     );
-    let rows = connection.query(&sql).await?;
-    let named: Vec<_> = rows
-        .iter()
-        .take(REPORTED_MAX)
-        .map(|row| owned(row, 0))
-        .collect();
-    let more = match rows.len().saturating_sub(REPORTED_MAX) {
+    let mut named: Vec<String> = connection.query_column(&sql, &[&names]).await?;
+    let more = match named.len().saturating_sub(REPORTED_MAX) {
         0 => String::new(),
         more => format!(" and {more} more"),
     };
+    named.truncate(REPORTED_MAX);
     Ok((!named.is_empty()).then(|| format!("the replica already has {}{more}", named.join(", "))))
 }
 

@@ -4,18 +4,15 @@
 use pgcapture_engine::{codes::initial_copy as codes, dump::TableName, tables::coverage::sql_name};
 
 use super::{CopyError, Plan, Refreshes, Scope};
-use crate::postgres::{
-    Connection, PgError, quote_literal,
-    row::{Row, first_column, first_flag, flag, owned},
-};
+use crate::postgres::{Connection, PgError, quote_literal};
 
 /// Maximum number of names in one message.
 const REPORTED_MAX: usize = 20;
 
 /// Selects every relation except indexes, with whether it is a sequence and whether it belongs to
 /// an extension.
-const RELATIONS: &str = "SELECT nspname, relname, relkind = 'S', EXISTS (SELECT FROM pg_depend \
-     WHERE classid = c.tableoid AND objid = c.oid AND deptype = 'e') \
+const RELATIONS: &str = "SELECT nspname AS schema, relname AS name, relkind = 'S' AS is_sequence, \
+     EXISTS (SELECT FROM pg_depend WHERE classid = c.tableoid AND objid = c.oid AND deptype = 'e') AS is_in_extension \
      FROM pg_class c JOIN pg_namespace n ON n.oid = relnamespace WHERE c.oid >= 16384 \
      AND relkind NOT IN ('i', 'I', 't') AND relpersistence <> 't' AND nspname <> 'pgcapture'";
 
@@ -23,7 +20,7 @@ const EXTENSIONS: &str = "SELECT extname FROM pg_extension WHERE extname <> 'pgc
 
 /// Selects the roles that the schema refers to, and whether each owns an object. PostgreSQL records
 /// no dependencies on the bootstrap superuser, so its objects are looked up directly.
-const ROLES: &str = "SELECT pg_get_userbyid(role), bool_or(owns) FROM (\
+const ROLES: &str = "SELECT pg_get_userbyid(role) AS name, bool_or(owns) AS owns FROM (\
      SELECT refobjid, deptype = 'o' FROM pg_shdepend, pg_identify_object(classid, objid, 0) o \
      WHERE dbid = (SELECT oid FROM pg_database WHERE datname = current_database()) \
      AND refclassid = 'pg_authid'::regclass \
@@ -37,6 +34,22 @@ const ROLES: &str = "SELECT pg_get_userbyid(role), bool_or(owns) FROM (\
      WHERE owner = 10 AND id >= 16384 AND schema::regnamespace::text !~ '^(pgcapture$|pg_)' \
      AND NOT EXISTS (SELECT FROM pg_depend WHERE classid = catalog AND objid = id AND deptype = 'e')\
      ) named (role, owns) GROUP BY 1 ORDER BY 1";
+
+/// Checks whether each role in `$1` is missing, and whether it owns objects (`$2`) that we are not
+/// allowed to transfer to it.
+const ROLE_CHECKS: &str = "SELECT quote_ident(name) AS name, oid IS NULL AS is_missing, \
+     (owns AND NOT pg_has_role(oid, 'MEMBER')) IS TRUE AS lacks_membership \
+     FROM unnest($1, $2) WITH ORDINALITY v (name, owns, place) LEFT JOIN pg_roles ON rolname = name ORDER BY place";
+
+/// Selects the foreign keys from the tables in `$1` to other tables.
+const UNCAPTURED_FOREIGN_KEYS: &str = "WITH copied AS (SELECT unnest($1)) \
+     SELECT DISTINCT format('%s to %s', conrelid::regclass, confrelid::regclass) FROM pg_constraint \
+     JOIN pg_class c ON c.oid = confrelid WHERE contype = 'f' AND convalidated AND relkind = 'r' \
+     AND conrelid IN (TABLE copied) AND confrelid NOT IN (TABLE copied) ORDER BY 1";
+
+/// Selects the tables in `$1` whose owner may not insert or delete.
+const UNWRITABLE_TABLES: &str = "SELECT oid::regclass::text AS name FROM pg_class WHERE oid = ANY ($1) \
+     AND NOT (has_table_privilege(relowner, oid, 'INSERT') AND has_table_privilege(relowner, oid, 'DELETE')) ORDER BY oid";
 
 const PUBLIC_SCHEMA: &str = include_str!("public_schema.sql");
 
@@ -59,21 +72,21 @@ pub async fn unsupported(
     replica: &mut Connection,
 ) -> Result<Unsupported, PgError> {
     let usable = "SELECT spcname FROM pg_tablespace WHERE has_tablespace_privilege(oid, 'CREATE') OR oid < 16384";
-    let usable = first_column(&replica.query(usable).await?);
-    let mut tablespaces = first_column(&source.query(TABLESPACES).await?);
+    let usable: Vec<String> = replica.query_column(usable, &[]).await?;
+    let mut tablespaces: Vec<String> = source.query_column(TABLESPACES, &[]).await?;
     tablespaces.retain(|name| !usable.contains(name));
     let mut label_providers = Vec::new();
     let providers = "SELECT DISTINCT provider FROM pg_seclabel ORDER BY 1";
-    for provider in first_column(&source.query(providers).await?) {
+    for provider in source.query_column::<String>(providers, &[]).await? {
         // No catalog lists the providers, so probe with a role that cannot exist. The server checks
         // the provider before the object.
         let probe = format!(
             "SECURITY LABEL FOR {} ON ROLE pg_no_such_role IS NULL",
             quote_literal(&provider)
         );
-        match replica.query(&probe).await {
+        match replica.batch_execute(&probe).await {
             Err(error) if error.has_sqlstate("22023") => label_providers.push(provider),
-            Ok(_) | Err(PgError::Server(_)) => {}
+            Ok(()) | Err(PgError::Server(_)) => {}
             Err(error) => return Err(error),
         }
     }
@@ -98,20 +111,19 @@ impl Plan {
     async fn widen(&mut self, source: &mut Connection) -> Result<(), PgError> {
         self.is_whole = true;
         self.sequences.clear();
-        for row in source.query(RELATIONS).await? {
+        for row in source.query(RELATIONS, &[]).await? {
             let name = TableName {
-                schema: owned(&row, 0),
-                table: owned(&row, 1),
+                schema: row.get("schema")?,
+                table: row.get("name")?,
             };
-            if flag(&row, 2) {
+            if row.get::<bool>("is_sequence")? {
                 self.sequences.push(sql_name(&name));
             }
-            if !flag(&row, 3) && !self.needed.relations.contains(&name) {
+            if !row.get::<bool>("is_in_extension")? && !self.needed.relations.contains(&name) {
                 self.created.push(name);
             }
         }
-        let extensions = source.query(EXTENSIONS).await?;
-        self.extensions = first_column(&extensions);
+        self.extensions = source.query_column(EXTENSIONS, &[]).await?;
         Ok(())
     }
 
@@ -123,9 +135,8 @@ impl Plan {
         if !self.is_whole {
             return Ok(String::new());
         }
-        let rows = source.query(PUBLIC_SCHEMA).await;
-        let rows = rows.map_err(CopyError::on_source("read the grants of schema public"))?;
-        Ok(first_column(&rows).concat())
+        let statement = source.query_value(PUBLIC_SCHEMA, &[]).await;
+        statement.map_err(CopyError::on_source("read the grants of schema public"))
     }
 
     /// Returns the statements that refresh the replica's materialized views.
@@ -150,27 +161,16 @@ pub(super) async fn obstacles(
     if !plan.is_whole {
         return Ok(Vec::new());
     }
-    let roles = source
-        .query(ROLES)
-        .await
-        .map_err(CopyError::on_source("list the roles that the schema uses"))?;
-    let ask: String = roles.iter().map(role_sql).collect();
-    let roles = replica
-        .query(&ask)
-        .await
-        .map_err(CopyError::on_target("look up roles"))?;
-    let keys = source
-        .query(&uncaptured_foreign_keys_sql(plan))
+    let roles = used_roles(source).await;
+    let roles = roles.map_err(CopyError::on_source("list the roles that the schema uses"))?;
+    let roles = check_roles(replica, &roles).await;
+    let roles = roles.map_err(CopyError::on_target("look up roles"))?;
+    let copied: Vec<u32> = plan.tables.iter().map(|table| table.oid).collect();
+    let keys: Vec<String> = source
+        .query_column(UNCAPTURED_FOREIGN_KEYS, &[&copied])
         .await
         .map_err(CopyError::on_source("list the foreign keys"))?;
-    let closed = unwritable_tables(source, replica, plan).await?;
-    let marked = |at| {
-        roles
-            .iter()
-            .filter(|row| flag(row, at))
-            .map(|row| owned(row, 0))
-            .collect()
-    };
+    let closed = unwritable_tables(source, replica, &copied).await?;
     let found: [(_, _, Vec<String>); 5] = [
         (
             &codes::NOT_WRITABLE,
@@ -181,12 +181,12 @@ pub(super) async fn obstacles(
         (
             &codes::ROLE_MISSING,
             "the replica's server has no role",
-            marked(1),
+            roles.missing,
         ),
         (
             &codes::NOT_WRITABLE,
             "the replica's role must be a superuser, or a member of",
-            marked(2),
+            roles.without_membership,
         ),
         (
             &codes::SCHEMA_UNREADABLE,
@@ -196,7 +196,7 @@ pub(super) async fn obstacles(
         (
             &codes::REFERS_TO_UNCAPTURED,
             "foreign keys reference tables that are not captured:",
-            first_column(&keys),
+            keys,
         ),
     ];
     let found = found.into_iter().filter(|(_, _, names)| !names.is_empty());
@@ -212,32 +212,55 @@ pub(super) async fn obstacles(
     Ok(errors.collect())
 }
 
+/// Returns the roles that the schema refers to, and whether each owns an object.
+async fn used_roles(source: &mut Connection) -> Result<Vec<(String, bool)>, PgError> {
+    let rows = source.query(ROLES, &[]).await?;
+    rows.iter()
+        .map(|row| Ok((row.get("name")?, row.get("owns")?)))
+        .collect()
+}
+
+/// The quoted names of the source's roles that prevent a copy.
+#[derive(Default)]
+struct RoleProblems {
+    missing: Vec<String>,
+    /// Owners of which the replica's role is not a member.
+    without_membership: Vec<String>,
+}
+
+async fn check_roles(
+    replica: &mut Connection,
+    roles: &[(String, bool)],
+) -> Result<RoleProblems, PgError> {
+    let (names, owns): (Vec<String>, Vec<bool>) = roles.iter().cloned().unzip();
+    let mut problems = RoleProblems::default();
+    for row in replica.query(ROLE_CHECKS, &[&names, &owns]).await? {
+        if row.get::<bool>("is_missing")? {
+            problems.missing.push(row.get("name")?);
+        }
+        if row.get::<bool>("lacks_membership")? {
+            problems.without_membership.push(row.get("name")?);
+        }
+    }
+    Ok(problems)
+}
+
 /// Returns the copied tables that the replica's role could not write to once they have the source's
 /// grants.
 async fn unwritable_tables(
     source: &mut Connection,
     replica: &mut Connection,
-    plan: &Plan,
+    copied: &[u32],
 ) -> Result<Vec<String>, CopyError> {
-    let may_write = replica
-        .query("SELECT pg_has_role('pg_write_all_data', 'USAGE')")
-        .await;
-    if first_flag(
-        &may_write.map_err(CopyError::on_target("check the role's privileges"))?,
-        0,
-    ) {
+    let may_write: bool = replica
+        .query_value("SELECT pg_has_role('pg_write_all_data', 'USAGE')", &[])
+        .await
+        .map_err(CopyError::on_target("check the role's privileges"))?;
+    if may_write {
         return Ok(Vec::new());
     }
-    let copied = Vec::from_iter(plan.tables.iter().map(|table| table.oid.to_string()));
-    let sql = format!(
-        "SELECT oid::regclass FROM pg_class WHERE oid = ANY ('{{{}}}'::oid[]) \
-         AND NOT (has_table_privilege(relowner, oid, 'INSERT') AND has_table_privilege(relowner, oid, 'DELETE')) ORDER BY 1",
-        copied.join(",")
-    );
-    let closed = source.query(&sql).await;
-    Ok(first_column(
-        &closed.map_err(CopyError::on_source("read the table grants"))?,
-    ))
+    let closed = source.query_column(UNWRITABLE_TABLES, &[&copied]).await;
+    closed.map_err(CopyError::on_source("read the table grants"))
 }
 
 /// Returns the statements that give roles the create privileges that they have on the source's
@@ -246,12 +269,12 @@ pub(super) async fn missing_database_privileges(
     source: &mut Connection,
     replica: &mut Connection,
 ) -> Result<Vec<String>, PgError> {
-    let creators = "SELECT rolname, r.oid = datdba FROM pg_database d, pg_roles r \
+    let creators = "SELECT rolname AS name, r.oid = datdba AS is_owner FROM pg_database d, pg_roles r \
          WHERE datname = current_database() AND NOT rolsuper AND (r.oid = datdba \
           OR r.oid IN (SELECT grantee FROM aclexplode(datacl) WHERE privilege_type = 'CREATE')) ORDER BY 1";
     let mut statements = Vec::new();
-    for creator in source.query(creators).await? {
-        let (statement, has_it) = match flag(&creator, 1) {
+    for creator in source.query(creators, &[]).await? {
+        let (statement, has_it) = match creator.get::<bool>("is_owner")? {
             true => (
                 "ALTER DATABASE %I OWNER TO %I;",
                 "pg_has_role(r.oid, datdba, 'USAGE')",
@@ -262,37 +285,11 @@ pub(super) async fn missing_database_privileges(
             ),
         };
         let sql = format!(
-            "SELECT format('{statement}', datname, name) FROM pg_database d, (VALUES ({})) v (name) \
-             LEFT JOIN pg_roles r ON rolname = name WHERE datname = current_database() AND {has_it} IS NOT TRUE",
-            quote_literal(&owned(&creator, 0))
+            "SELECT format('{statement}', datname, name) FROM pg_database d, (VALUES ($1)) v (name) \
+             LEFT JOIN pg_roles r ON rolname = name WHERE datname = current_database() AND {has_it} IS NOT TRUE"
         );
-        statements.extend(first_column(&replica.query(&sql).await?));
+        let name: String = creator.get("name")?;
+        statements.extend(replica.query_column::<String>(&sql, &[&name]).await?);
     }
     Ok(statements)
-}
-
-/// Returns a query that checks whether a role is missing, and whether it owns objects that we are
-/// not allowed to transfer to it.
-fn role_sql(role: &Row) -> String {
-    format!(
-        "SELECT quote_ident(name), oid IS NULL, {} AND NOT pg_has_role(oid, 'MEMBER') \
-         FROM (VALUES ({})) v (name) LEFT JOIN pg_roles ON rolname = name;",
-        flag(role, 1),
-        quote_literal(&owned(role, 0))
-    )
-}
-
-fn uncaptured_foreign_keys_sql(plan: &Plan) -> String {
-    let copied: Vec<_> = plan
-        .tables
-        .iter()
-        .map(|table| table.oid.to_string())
-        .collect();
-    format!(
-        "WITH copied AS (SELECT unnest('{{{}}}'::oid[])) \
-         SELECT DISTINCT format('%s to %s', conrelid::regclass, confrelid::regclass) FROM pg_constraint \
-         JOIN pg_class c ON c.oid = confrelid WHERE contype = 'f' AND convalidated AND relkind = 'r' \
-         AND conrelid IN (TABLE copied) AND confrelid NOT IN (TABLE copied) ORDER BY 1",
-        copied.join(",")
-    )
 }

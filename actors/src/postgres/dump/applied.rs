@@ -16,12 +16,7 @@ use pgcapture_engine::{
 
 use crate::{
     log::{ChangeLog, reach::complete_before},
-    postgres::{
-        Connection, PgError,
-        connection::wire::Wire,
-        quote_literal,
-        row::{Row, flag, parsed},
-    },
+    postgres::{Connection, PgError, Row, connection::wire::Wire, quote_literal},
 };
 
 /// Relates a logical replica to its source's change log.
@@ -165,27 +160,28 @@ pub async fn applied_position(
     position(&mut connection.wire, ids).await
 }
 
+/// Uses simple queries, because a range's session has only a [`Wire`].
 pub(super) async fn position(wire: &mut Wire, ids: &[String]) -> Result<Checkpoint, PgError> {
     let ids: Vec<_> = ids.iter().map(|id| quote_literal(id)).collect();
     let ids = ids.join(", ");
     let sql = format!(
-        "SELECT commit, coalesce(seq, 0), to_regclass('pgcapture.stale_tables') IS NOT NULL \
+        "SELECT commit, coalesce(seq, 0) AS seq, \
+         to_regclass('pgcapture.stale_tables') IS NOT NULL AS has_stale_tables \
          FROM pgcapture.sources WHERE id = ANY (ARRAY[{ids}]::text[]) AND commit IS NOT NULL \
          ORDER BY commit DESC LIMIT 1"
     );
-    let row = query_row(wire, &sql).await?.unwrap_or_default();
-    let Some((lsn, seq)) = parsed(&row, 0).zip(parsed(&row, 1)) else {
+    let Some(row) = query_row(wire, &sql).await? else {
         return Err(unusable_replica(format!(
             "pgcapture.sources has no position with the id {ids}"
         )));
     };
     let stale = "SELECT 1 FROM pgcapture.stale_tables WHERE is_due LIMIT 1";
-    if flag(&row, 2) && query_row(wire, stale).await?.is_some() {
+    if row.get::<bool>("has_stale_tables")? && query_row(wire, stale).await?.is_some() {
         return Err(unusable_replica(
             "some of its tables are being copied again".to_owned(),
         ));
     }
-    Ok(Checkpoint::new(lsn, seq))
+    Ok(Checkpoint::new(row.get("commit")?, row.get("seq")?))
 }
 
 /// Runs a query for one row. Maps errors about a missing or inaccessible pgcapture table, so that

@@ -30,9 +30,9 @@ use super::{
     steps::CURSOR,
 };
 use crate::postgres::{
+    PgError, Row,
     catalog::{PARTS, is_key, lacks_binary},
     quote_ident, quote_literal,
-    row::{Row, flag, owned, parsed, text},
 };
 
 /// First version with row filters and column lists.
@@ -105,13 +105,15 @@ pub(super) fn preparation(version: u32, options: &ReplicaOptions) -> String {
     };
     format!(
         "SET plan_cache_mode = force_generic_plan; PREPARE pgcapture_heap (oid) AS \
-         SELECT 'heap', n.nspname, c.relname, c.relkind, {then}, {now} FROM pg_catalog.pg_class c \
+         SELECT n.nspname, c.relname, c.relkind, {then} AS snapshot_filenode, {now} AS current_filenode \
+         FROM pg_catalog.pg_class c \
          JOIN pg_catalog.pg_namespace n ON n.oid = c.relnamespace WHERE c.oid = $1; \
          PREPARE pgcapture_label (oid) AS \
-         SELECT 'label', n.nspname, c.relname, {filter} FROM {label}; \
+         SELECT n.nspname, c.relname, {filter} AS row_filter FROM {label}; \
          PREPARE pgcapture_columns (oid) AS \
-         SELECT 'column', a.attname, a.atttypid, NOT ({lacks_binary}), \
-         t.typoutput IN ('textout'::regproc, 'varcharout'::regproc, 'bpcharout'::regproc), {is_key} \
+         SELECT a.attname, a.atttypid, NOT ({lacks_binary}) AS has_binary, \
+         t.typoutput IN ('textout'::regproc, 'varcharout'::regproc, 'bpcharout'::regproc) AS is_text, \
+         {is_key} AS is_key \
          FROM (SELECT c.oid, c.relreplident, p.* FROM {label}) p JOIN pg_catalog.pg_attribute a \
          ON a.attrelid = p.oid AND a.attnum > 0 AND NOT a.attisdropped \
          JOIN pg_catalog.pg_type t ON t.oid = a.atttypid \
@@ -127,10 +129,10 @@ fn types_preparation() -> String {
            SELECT atttypid FROM pg_catalog.pg_attribute WHERE attrelid = $1 AND atttypid >= 16384 \
            UNION SELECT x.oid FROM part p JOIN pg_catalog.pg_type t ON t.oid = p.oid \
            CROSS JOIN LATERAL ({PARTS}) x (oid) WHERE x.oid >= 16384) \
-         SELECT 'type', t.oid, (SELECT source_oid FROM pgcapture.source_catalog \
-           WHERE kind = 'type' AND schema = n.nspname AND name = {TYPE_NAME}), t.typtype, t.typsend, \
+         SELECT t.oid, (SELECT source_oid FROM pgcapture.source_catalog \
+           WHERE kind = 'type' AND schema = n.nspname AND name = {TYPE_NAME}) AS source_oid, t.typtype, t.typsend, \
          coalesce((SELECT rngsubtype FROM pg_catalog.pg_range WHERE t.oid IN (rngtypid, rngmultitypid)), \
-           t.typbasetype), t.typname FROM part JOIN pg_catalog.pg_type t ON t.oid = part.oid \
+           t.typbasetype) AS inner_type, t.typname FROM part JOIN pg_catalog.pg_type t ON t.oid = part.oid \
          JOIN pg_catalog.pg_namespace n ON n.oid = t.typnamespace; "
     )
 }
@@ -145,31 +147,61 @@ pub(super) fn types_query(request: &RangeRequest, options: &ReplicaOptions) -> S
 }
 
 impl UserType {
-    fn read(row: &Row) -> Result<Self, ReadError> {
-        let unknown = || {
-            let what = format!(
-                "the source's OID of type {} has not been recorded yet",
-                owned(row, 6)
-            );
-            ReadError::NotApplied(unusable_replica(what))
+    fn read(row: &Row, table: &TableName) -> Result<Self, ReadError> {
+        let malformed = |source| ReadError::while_reading(table, source);
+        let Some(source_oid) = row.get("source_oid").map_err(malformed)? else {
+            let name: String = row.get("typname").map_err(malformed)?;
+            let what = format!("the source's OID of type {name} has not been recorded yet");
+            return Err(ReadError::NotApplied(unusable_replica(what)));
         };
+        Self::with_source_oid(row, source_oid).map_err(malformed)
+    }
+
+    fn with_source_oid(row: &Row, source_oid: u32) -> Result<Self, PgError> {
+        let (kind, send): (String, String) = (row.get("typtype")?, row.get("typsend")?);
         Ok(Self {
-            oid: parsed(row, 1).unwrap_or_default(),
-            source_oid: parsed(row, 2).ok_or_else(unknown)?,
-            shape: Shape::of(
-                &owned(row, 3),
-                &owned(row, 4),
-                parsed(row, 5).unwrap_or_default(),
-            ),
+            oid: row.get("oid")?,
+            source_oid,
+            shape: Shape::of(&kind, &send, row.get("inner_type")?),
         })
     }
 }
 
-/// Returns the queries whose rows [`Facts::read`] parses. The table must be locked.
+/// The relation that has the planned heap's OID.
+struct FoundHeap {
+    name: TableName,
+    relkind: String,
+    /// The file as of the snapshot, and now. Zero if the relation has no file.
+    filenodes: [u32; 2],
+}
+
+impl FoundHeap {
+    fn read(row: &Row) -> Result<Self, PgError> {
+        let current: Option<u32> = row.get("current_filenode")?;
+        Ok(Self {
+            name: table_name(row)?,
+            relkind: row.get("relkind")?,
+            filenodes: [row.get("snapshot_filenode")?, current.unwrap_or_default()],
+        })
+    }
+}
+
+/// Reads the columns `nspname` and `relname`.
+pub(super) fn table_name(row: &Row) -> Result<TableName, PgError> {
+    Ok(TableName {
+        schema: row.get("nspname")?,
+        table: row.get("relname")?,
+    })
+}
+
+/// Returns the queries whose rows [`Facts::read`] parses. The table must be locked. They are
+/// sent as one simple query, which takes one round trip and also works on a walsender.
 pub(super) fn queries(request: &RangeRequest) -> String {
     let oid = request.heap.oid;
     let age = match request.extent {
-        Extent::Sweep { since_xid } => format!("; SELECT 'age', age('{since_xid}'::xid) < 0"),
+        Extent::Sweep { since_xid } => {
+            format!("; SELECT age('{since_xid}'::xid) < 0 AS is_too_old")
+        }
         Extent::Pages(_) => String::new(),
     };
     format!(
@@ -185,51 +217,36 @@ impl Facts {
         request: &RangeRequest,
         options: &ReplicaOptions,
     ) -> Result<Self, ReadError> {
-        let of_kind =
-            |kind: &'static str| rows.iter().filter(move |row| text(row, 0) == Some(kind));
-        let heap_row = of_kind("heap").next();
-        match check_heap(heap_row, &request.heap) {
+        let malformed = |source| ReadError::while_reading(&request.heap.name, source);
+        let having = |column: &'static str| rows.iter().filter(move |row| row.has(column));
+        let heap = having("current_filenode").next().map(FoundHeap::read);
+        match check_heap(heap.transpose().map_err(malformed)?, &request.heap) {
             Err(ReadError::Rewritten { table, .. }) if options.applied.is_some() => {
                 let message = "it was rewritten, or its server has restarted".to_owned();
                 return Err(ReadError::Changed { table, message });
             }
             checked => checked?,
         }
-        let label = of_kind("label").next();
-        check_label(label, &request.heap, options)?;
+        let Some(label) = having("row_filter").next() else {
+            return Err(ReadError::NotPublished {
+                table: request.heap.name.clone(),
+                publication: options.publication.clone(),
+            });
+        };
+        check_label(&table_name(label).map_err(malformed)?, &request.heap)?;
+        let age = having("is_too_old").next();
         let mut facts = Self {
             columns: Vec::new(),
             expressions: Vec::new(),
-            row_filter: label.and_then(|row| text(row, 3)).map(str::to_owned),
-            since_is_too_old: of_kind("age").any(|row| flag(row, 1)),
+            row_filter: label.get("row_filter").map_err(malformed)?,
+            since_is_too_old: age.map_or(Ok(false), Row::value).map_err(malformed)?,
             key_filter: None,
-            types: of_kind("type")
-                .map(UserType::read)
+            types: having("source_oid")
+                .map(|row| UserType::read(row, &request.heap.name))
                 .collect::<Result<_, _>>()?,
         };
-        for row in of_kind("column") {
-            let (has_binary, is_text) = (flag(row, 3), flag(row, 4));
-            let form = if options.binary && has_binary {
-                ValueForm::Binary
-            } else {
-                ValueForm::Text
-            };
-            let name = owned(row, 1);
-            let quoted = quote_ident(&name);
-            facts.expressions.push(match form {
-                ValueForm::Text if !is_text => format!(
-                    // format() calls the type's output function, which a cast to text may not.
-                    "CASE WHEN {quoted} IS DISTINCT FROM NULL \
-                     THEN pg_catalog.format('%s', {quoted}) END"
-                ),
-                ValueForm::Text | ValueForm::Binary => quoted,
-            });
-            facts.columns.push(RowColumn {
-                name,
-                type_oid: parsed(row, 2).unwrap_or_default(),
-                form,
-                is_key: flag(row, 5),
-            });
+        for row in having("attname") {
+            facts.add_column(row, options).map_err(malformed)?;
         }
         if let Some(keys) = &request.keys {
             let filter = facts.filter_of(keys).ok_or_else(|| ReadError::Changed {
@@ -239,6 +256,32 @@ impl Facts {
             facts.key_filter = Some(filter?);
         }
         Ok(facts)
+    }
+
+    fn add_column(&mut self, row: &Row, options: &ReplicaOptions) -> Result<(), PgError> {
+        let (has_binary, is_text): (bool, bool) = (row.get("has_binary")?, row.get("is_text")?);
+        let form = if options.binary && has_binary {
+            ValueForm::Binary
+        } else {
+            ValueForm::Text
+        };
+        let name: String = row.get("attname")?;
+        let quoted = quote_ident(&name);
+        self.expressions.push(match form {
+            ValueForm::Text if !is_text => format!(
+                // format() calls the type's output function, which a cast to text may not.
+                "CASE WHEN {quoted} IS DISTINCT FROM NULL \
+                 THEN pg_catalog.format('%s', {quoted}) END"
+            ),
+            ValueForm::Text | ValueForm::Binary => quoted,
+        });
+        self.columns.push(RowColumn {
+            name,
+            type_oid: row.get("atttypid")?,
+            form,
+            is_key: row.get("is_key")?,
+        });
+        Ok(())
     }
 
     fn filter_of(&self, keys: &KeyRange) -> Option<String> {
@@ -327,28 +370,22 @@ impl Facts {
     }
 }
 
-fn check_heap(row: Option<&Row>, heap: &Heap) -> Result<(), ReadError> {
+fn check_heap(relation: Option<FoundHeap>, heap: &Heap) -> Result<(), ReadError> {
     let table = heap.name.clone();
-    let Some(row) = row else {
+    let Some(relation) = relation else {
         // The lock succeeded, so the name exists, but with a different OID.
         let message = "it was dropped and recreated".to_owned();
         return Err(ReadError::Changed { table, message });
     };
-    let name = TableName {
-        schema: owned(row, 1),
-        table: owned(row, 2),
-    };
-    if name != table {
-        let message = format!("it was renamed to {name}");
+    if relation.name != table {
+        let message = format!("it was renamed to {}", relation.name);
         return Err(ReadError::Changed { table, message });
     }
-    if text(row, 3) != Some("r") {
+    if relation.relkind != "r" {
         let message = "it has no rows of its own".to_owned();
         return Err(ReadError::Changed { table, message });
     }
-    // Check the file both as of the snapshot and now.
-    for column in [4, 5] {
-        let found = parsed(row, column).unwrap_or_default();
+    for found in relation.filenodes {
         if found != heap.filenode {
             let planned = heap.filenode;
             return Err(ReadError::Rewritten {
@@ -361,17 +398,9 @@ fn check_heap(row: Option<&Row>, heap: &Heap) -> Result<(), ReadError> {
     Ok(())
 }
 
-fn check_label(row: Option<&Row>, heap: &Heap, options: &ReplicaOptions) -> Result<(), ReadError> {
-    let table = heap.name.clone();
-    let Some(row) = row else {
-        let publication = options.publication.clone();
-        return Err(ReadError::NotPublished { table, publication });
-    };
-    let label = TableName {
-        schema: owned(row, 1),
-        table: owned(row, 2),
-    };
-    if label != heap.label {
+fn check_label(label: &TableName, heap: &Heap) -> Result<(), ReadError> {
+    if *label != heap.label {
+        let table = heap.name.clone();
         let message = format!("it is published as {label}, not as {}", heap.label);
         return Err(ReadError::Changed { table, message });
     }

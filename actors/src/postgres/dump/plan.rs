@@ -9,6 +9,7 @@ use std::time::Duration;
 
 use pgcapture_engine::{
     dump::{Heap, TableName},
+    lsn::Lsn,
     tables::pattern::TablePattern,
 };
 use tokio::time::{Instant, sleep};
@@ -17,15 +18,11 @@ use super::{
     DumpTable, PlanPosition, ReadError, Replica, ReplicaKind, ReplicaOptions, Sharing, TablePlan,
     TableProblem,
     applied::{applied_position, hash_sql, lsn_after, unusable_replica},
+    facts::table_name,
     replica::connect,
     session::{IDENTITY, check_history, identity, unreachable},
 };
-use crate::postgres::{
-    Connection,
-    catalog::is_key,
-    quote_literal,
-    row::{Row, first_parsed, flag, owned, parsed, text},
-};
+use crate::postgres::{Connection, PgError, Row, catalog::is_key};
 
 /// How often to check whether a new replica has its copy of the source's catalog.
 const POLL_INTERVAL: Duration = Duration::from_millis(50);
@@ -37,6 +34,55 @@ struct Candidate {
     oid: u32,
     /// The heap's partition ancestors.
     ancestors: Vec<TableName>,
+}
+
+impl Candidate {
+    fn read(row: &Row) -> Result<Self, PgError> {
+        let schemas: Vec<String> = row.get("ancestor_schemas")?;
+        let tables: Vec<String> = row.get("ancestor_tables")?;
+        let ancestors = schemas.into_iter().zip(tables);
+        Ok(Self {
+            name: table_name(row)?,
+            label: TableName {
+                schema: row.get("label_schema")?,
+                table: row.get("label_table")?,
+            },
+            oid: row.get("oid")?,
+            ancestors: ancestors
+                .map(|(schema, table)| TableName { schema, table })
+                .collect(),
+        })
+    }
+}
+
+/// The size and properties of a heap. The optional values are `None` if it has just been dropped.
+struct Measurement {
+    oid: u32,
+    relkind: String,
+    relpersistence: String,
+    can_select: Option<bool>,
+    filenode: Option<u32>,
+    heap_bytes: Option<u64>,
+    table_bytes: Option<u64>,
+    /// -1 if the table has never been analyzed or vacuumed.
+    row_estimate: i64,
+    has_toast: bool,
+}
+
+impl Measurement {
+    fn read(row: &Row) -> Result<Self, PgError> {
+        Ok(Self {
+            oid: row.get("oid")?,
+            relkind: row.get("relkind")?,
+            relpersistence: row.get("relpersistence")?,
+            can_select: row.get("can_select")?,
+            filenode: row.get("filenode")?,
+            heap_bytes: row.get("heap_bytes")?,
+            table_bytes: row.get("table_bytes")?,
+            row_estimate: row.get("row_estimate")?,
+            has_toast: row.get("has_toast")?,
+        })
+    }
 }
 
 impl Replica {
@@ -51,10 +97,46 @@ impl Replica {
     pub async fn plan(&self, names: &[String]) -> Result<TablePlan, ReadError> {
         let options = self.options();
         let mut catalog = Catalog::open(options).await?;
-        let position = catalog.position().await?;
-        let candidates = catalog.candidates().await?;
+        let plan = catalog.plan(names).await;
+        plan.map_err(|source| unreachable(options, source))
+    }
+}
+
+/// A read-only transaction for catalog queries on the dump source.
+struct Catalog<'a> {
+    connection: Connection,
+    options: &'a ReplicaOptions,
+}
+
+impl<'a> Catalog<'a> {
+    async fn open(options: &'a ReplicaOptions) -> Result<Self, ReadError> {
+        let failed = |source| unreachable(options, source);
+        let mut connection = connect(options).await?;
+        let row = connection.query_one(IDENTITY, &[]).await.map_err(failed)?;
+        identity(&row, connection.server_version(), options)?;
+        check_history(options).await?;
+        let mut catalog = Self {
+            connection,
+            options,
+        };
+        if options.has_source_catalog() {
+            catalog.wait_for_source_catalog().await.map_err(failed)?;
+        }
+        let lock_timeout = options.limits.lock_timeout.as_millis().max(1);
+        let begin = format!(
+            "SET statement_timeout = 0; SET lock_timeout = {lock_timeout}; \
+             SET search_path = ''; BEGIN ISOLATION LEVEL REPEATABLE READ READ ONLY"
+        );
+        let begun = catalog.connection.batch_execute(&begin).await;
+        begun.map_err(failed)?;
+        Ok(catalog)
+    }
+
+    async fn plan(&mut self, names: &[String]) -> Result<TablePlan, PgError> {
+        let position = self.position().await?;
+        let candidates = self.candidates().await?;
         let mut chosen = Vec::new();
-        let mut problems = catalog.unreplicated_tables(names).await?;
+        let mut problems = self.unreplicated_tables(names).await?;
         for name in names {
             let pattern = TablePattern::lenient(name);
             let matches = |candidate: &&Candidate| {
@@ -70,27 +152,26 @@ impl Replica {
                 .map(|each| each.oid)
                 .collect();
             if found.is_empty() {
-                problems.extend(catalog.explain_no_match(&pattern).await?);
+                problems.extend(self.explain_no_match(&pattern).await?);
             }
             chosen.extend(found);
         }
-        let (page_bytes, rows) = catalog.sizes(&chosen).await?;
+        let block_size = "SELECT current_setting('block_size')::int";
+        let page_bytes = self.connection.query_value(block_size, &[]).await?;
+        let measurements = self.measure(&chosen).await?;
         let mut tables = Vec::new();
         for candidate in candidates {
-            let row = rows
-                .iter()
-                .find(|row| parsed(row, 0) == Some(candidate.oid));
-            let Some(row) = row else {
+            let Some(measurement) = measurements.iter().find(|it| it.oid == candidate.oid) else {
                 continue;
             };
             let name = candidate.name.clone();
-            match measured(candidate, row, page_bytes) {
+            match measured(candidate, measurement, page_bytes) {
                 Ok(table) => tables.push(table),
                 Err(error) => problems.push(TableProblem { name, error }),
             }
         }
-        if options.applied.is_some() {
-            catalog.add_sharing(&mut tables).await?;
+        if self.options.applied.is_some() {
+            self.add_sharing(&mut tables).await?;
         }
         Ok(TablePlan {
             tables,
@@ -99,64 +180,22 @@ impl Replica {
             page_bytes,
         })
     }
-}
-
-/// A read-only transaction for catalog queries on the dump source.
-struct Catalog<'a> {
-    connection: Connection,
-    options: &'a ReplicaOptions,
-}
-
-impl<'a> Catalog<'a> {
-    async fn open(options: &'a ReplicaOptions) -> Result<Self, ReadError> {
-        let connection = connect(options).await?;
-        let version = connection.server_version();
-        let mut catalog = Self {
-            connection,
-            options,
-        };
-        let rows = catalog.query(IDENTITY).await?;
-        identity(rows.first(), version, options)?;
-        check_history(options).await?;
-        if options.has_source_catalog() {
-            catalog.wait_for_source_catalog().await?;
-        }
-        let lock_timeout = options.limits.lock_timeout.as_millis().max(1);
-        catalog
-            .query(&format!(
-                "SET statement_timeout = 0; SET lock_timeout = {lock_timeout}; \
-                 SET search_path = ''; BEGIN ISOLATION LEVEL REPEATABLE READ READ ONLY"
-            ))
-            .await?;
-        Ok(catalog)
-    }
-
-    async fn query(&mut self, sql: &str) -> Result<Vec<Row>, ReadError> {
-        let rows = self.connection.query(sql).await;
-        rows.map_err(|source| unreachable(self.options, source))
-    }
 
     /// Must be the first query, because it takes the snapshot. The position is read afterwards. On
     /// a standby it includes all received WAL, because the record being replayed may already be
     /// visible.
-    async fn position(&mut self) -> Result<PlanPosition, ReadError> {
+    async fn position(&mut self) -> Result<PlanPosition, PgError> {
         let at = match self.options.kind {
             ReplicaKind::Standby => "greatest(pg_last_wal_replay_lsn(), pg_last_wal_receive_lsn())",
             ReplicaKind::Source => "pg_current_wal_insert_lsn()",
             ReplicaKind::Logical => "NULL",
         };
-        let xmin = "SELECT pg_snapshot_xmin(pg_current_snapshot())";
-        let rows = self.query(&format!("{xmin}; SELECT {at}")).await?;
-        let xmin: u64 = first_parsed(&rows, 0).unwrap_or_default();
+        let sql = format!("SELECT pg_snapshot_xmin(pg_current_snapshot()) AS xmin, {at} AS lsn");
+        let row = self.connection.query_one(&sql, &[]).await?;
+        let xmin: u64 = row.get("xmin")?;
         let at = match &self.options.applied {
-            Some(applied) => {
-                let position = applied_position(&mut self.connection, &applied.ids).await;
-                lsn_after(position.map_err(|source| unreachable(self.options, source))?)
-            }
-            None => rows
-                .get(1)
-                .and_then(|row| parsed(row, 0))
-                .unwrap_or_default(),
+            Some(applied) => lsn_after(applied_position(&mut self.connection, &applied.ids).await?),
+            None => row.get::<Option<Lsn>>("lsn")?.unwrap_or_default(),
         };
         Ok(PlanPosition {
             at,
@@ -166,58 +205,42 @@ impl<'a> Catalog<'a> {
     }
 
     /// Lists the publication's heaps, ordered by label and name.
-    async fn candidates(&mut self) -> Result<Vec<Candidate>, ReadError> {
+    async fn candidates(&mut self) -> Result<Vec<Candidate>, PgError> {
+        let ancestors = "FROM pg_partition_ancestors(h.oid) t JOIN pg_class a ON a.oid = t.relid \
+             JOIN pg_namespace an ON an.oid = a.relnamespace WHERE h.relispartition ORDER BY a.oid";
         let sql = format!(
-            "SELECT DISTINCT hn.nspname, h.relname, ln.nspname, l.relname, h.oid, \
-             (SELECT string_agg(an.nspname || E'\\n' || a.relname, E'\\n\\n') \
-               FROM pg_partition_ancestors(h.oid) t JOIN pg_class a ON a.oid = t.relid \
-               JOIN pg_namespace an ON an.oid = a.relnamespace WHERE h.relispartition) \
+            "SELECT DISTINCT hn.nspname, h.relname, ln.nspname AS label_schema, l.relname AS label_table, h.oid, \
+             ARRAY(SELECT an.nspname {ancestors}) AS ancestor_schemas, \
+             ARRAY(SELECT a.relname {ancestors}) AS ancestor_tables \
              FROM {} p \
              JOIN pg_namespace ln ON ln.nspname = p.schemaname \
              JOIN pg_class l ON l.relname = p.tablename AND l.relnamespace = ln.oid \
              CROSS JOIN LATERAL (SELECT l.oid AS oid WHERE l.relkind <> 'p' \
                UNION SELECT relid FROM pg_partition_tree(l.oid) WHERE isleaf) heap \
              JOIN pg_class h ON h.oid = heap.oid JOIN pg_namespace hn ON hn.oid = h.relnamespace \
-             WHERE p.pubname = {} ORDER BY 3, 4, 1, 2",
-            self.options.published_sql(),
-            quote_literal(&self.options.publication)
+             WHERE p.pubname = $1::name ORDER BY 3, 4, 1, 2",
+            self.options.published_sql()
         );
-        let name = |row: &Row, column| TableName {
-            schema: owned(row, column),
-            table: owned(row, column + 1),
-        };
-        let above = |row: &Row| {
-            let names = text(row, 5).unwrap_or_default().split("\n\n");
-            let names = names.filter_map(|name| name.split_once('\n'));
-            let name = |(schema, table): (&str, &str)| TableName {
-                schema: schema.to_owned(),
-                table: table.to_owned(),
-            };
-            names.map(name).collect()
-        };
-        let rows = self.query(&sql).await?;
-        let candidate = |row: &Row| Candidate {
-            name: name(row, 0),
-            label: name(row, 2),
-            oid: parsed(row, 4).unwrap_or_default(),
-            ancestors: above(row),
-        };
-        let applied = self.options.applied.as_ref();
-        let is_published =
-            |it: &Candidate| applied.is_none_or(|applied| applied.published.has(&it.label));
-        Ok(rows.iter().map(candidate).filter(is_published).collect())
+        let publication = &self.options.publication;
+        let rows = self.connection.query(&sql, &[publication]).await?;
+        let candidates = rows.iter().map(Candidate::read);
+        let mut candidates = candidates.collect::<Result<Vec<_>, _>>()?;
+        if let Some(applied) = &self.options.applied {
+            candidates.retain(|it| applied.published.has(&it.label));
+        }
+        Ok(candidates)
     }
 
     /// The catalog copy is written concurrently with the initial copy, which may finish slightly
     /// earlier.
-    async fn wait_for_source_catalog(&mut self) -> Result<(), ReadError> {
+    async fn wait_for_source_catalog(&mut self) -> Result<(), PgError> {
         let deadline = Instant::now() + self.options.limits.catch_up_timeout;
-        let noted = "SELECT 1 WHERE to_regclass('pgcapture.source_catalog') IS NOT NULL";
-        while self.query(noted).await?.is_empty() {
+        let exists = "SELECT to_regclass('pgcapture.source_catalog') IS NOT NULL";
+        while !self.connection.query_value::<bool>(exists, &[]).await? {
             if Instant::now() >= deadline {
                 let what =
                     "pgcapture.source_catalog does not exist; see the node's log for the reason";
-                return Err(ReadError::NotApplied(unusable_replica(what.to_owned())));
+                return Err(unusable_replica(what.to_owned()));
             }
             sleep(POLL_INTERVAL).await;
         }
@@ -229,19 +252,17 @@ impl<'a> Catalog<'a> {
     async fn unreplicated_tables(
         &mut self,
         names: &[String],
-    ) -> Result<Vec<TableProblem>, ReadError> {
+    ) -> Result<Vec<TableProblem>, PgError> {
         if !self.options.has_source_catalog() {
             return Ok(Vec::new());
         }
-        let sql = "SELECT schema, name FROM pgcapture.source_catalog WHERE kind = 'other' \
+        let sql = "SELECT schema AS nspname, name AS relname FROM pgcapture.source_catalog WHERE kind = 'other' \
              OR kind = 'table' AND to_regclass(format('%I.%I', schema, name)) IS NULL ORDER BY 1, 2";
-        let rows = self.query(sql).await?;
+        let rows = self.connection.query(sql, &[]).await?;
         let patterns: Vec<_> = names.iter().map(|it| TablePattern::lenient(it)).collect();
-        let names = rows.iter().map(|row| TableName {
-            schema: owned(row, 0),
-            table: owned(row, 1),
-        });
-        let wanted = names.filter(|name| {
+        let names = rows.iter().map(table_name);
+        let names = names.collect::<Result<Vec<_>, _>>()?;
+        let wanted = names.into_iter().filter(|name| {
             patterns
                 .iter()
                 .any(|it| it.matches(&name.schema, &name.table))
@@ -257,46 +278,42 @@ impl<'a> Catalog<'a> {
 
     /// Determines how each heap's read can be split among logical replicas. Uses the partition
     /// root's key, because that is the key that ranges use.
-    async fn add_sharing(&mut self, tables: &mut [DumpTable]) -> Result<(), ReadError> {
-        let oids: Vec<_> = tables.iter().map(|it| it.heap.oid.to_string()).collect();
+    async fn add_sharing(&mut self, tables: &mut [DumpTable]) -> Result<(), PgError> {
+        let oids: Vec<u32> = tables.iter().map(|it| it.heap.oid).collect();
         let sql = format!(
-            "SELECT h.number - 1, concat_ws(' ', current_setting('server_encoding'), hashtext('byte order'), \
+            "SELECT h.number - 1 AS table_index, concat_ws(' ', current_setting('server_encoding'), hashtext('byte order'), \
                regexp_replace(pg_get_partition_constraintdef(h.oid), '[0-9]+''::oid', '', 'g'), \
-               least(a.atttypid, 16384)), a.attname, a.atttypid \
-             FROM unnest('{{{}}}'::oid[]) WITH ORDINALITY h (oid, number) \
+               least(a.atttypid, 16384)) AS signature, a.attname, a.atttypid \
+             FROM unnest($1) WITH ORDINALITY h (oid, number) \
              JOIN pg_class c ON c.oid = coalesce(pg_partition_root(h.oid), h.oid) \
              LEFT JOIN pg_attribute a ON a.attrelid = c.oid AND a.attgenerated = '' AND {} ORDER BY 1, 3",
-            oids.join(","),
             is_key("c.relreplident")
         );
-        for row in self.query(&sql).await? {
-            let Some(table) = parsed::<usize>(&row, 0).and_then(|at| tables.get_mut(at)) else {
+        for row in self.connection.query(&sql, &[&oids]).await? {
+            let Some(table) = tables.get_mut(row.get::<usize>("table_index")?) else {
                 continue;
             };
-            table.sharing.signature.push_str(&owned(&row, 1));
-            if parsed(&row, 3).is_some_and(|oid| hash_sql("", oid).is_some()) {
-                table.sharing.key.push(owned(&row, 2));
+            let signature: String = row.get("signature")?;
+            table.sharing.signature.push_str(&signature);
+            let type_oid: Option<u32> = row.get("atttypid")?;
+            if type_oid.is_some_and(|oid| hash_sql("", oid).is_some()) {
+                table.sharing.key.push(row.get("attname")?);
             }
         }
         Ok(())
     }
 
-    /// Returns the page size in bytes, and one row of measurements per heap.
-    async fn sizes(&mut self, oids: &[u32]) -> Result<(u32, Vec<Row>), ReadError> {
-        let list: Vec<String> = oids.iter().map(u32::to_string).collect();
+    async fn measure(&mut self, oids: &[u32]) -> Result<Vec<Measurement>, PgError> {
         let sql = format!(
-            "SELECT current_setting('block_size'); \
-             SELECT c.oid, {}, c.relkind, c.relpersistence, \
-             pg_relation_size(c.oid), pg_table_size(c.oid), c.reltuples::int8, \
-             c.reltoastrelid <> 0, has_table_privilege(c.oid, 'SELECT') \
-             AND has_schema_privilege(c.relnamespace, 'USAGE') \
-             FROM pg_class c WHERE c.oid = ANY ('{{{}}}')",
-            self.options.layout_sql("pg_relation_filenode(c.oid)"),
-            list.join(",")
+            "SELECT c.oid, {} AS filenode, c.relkind, c.relpersistence, \
+             pg_relation_size(c.oid) AS heap_bytes, pg_table_size(c.oid) AS table_bytes, \
+             c.reltuples::int8 AS row_estimate, c.reltoastrelid <> 0 AS has_toast, \
+             has_table_privilege(c.oid, 'SELECT') AND has_schema_privilege(c.relnamespace, 'USAGE') AS can_select \
+             FROM pg_class c WHERE c.oid = ANY ($1)",
+            self.options.layout_sql("pg_relation_filenode(c.oid)")
         );
-        let mut rows = self.query(&sql).await?;
-        let page_bytes = first_parsed(&rows, 0).unwrap_or(8_192);
-        Ok((page_bytes, rows.split_off(1.min(rows.len()))))
+        let rows = self.connection.query(&sql, &[&oids]).await?;
+        rows.iter().map(Measurement::read).collect()
     }
 
     /// Explains why a pattern matched nothing. Returns `None` for a partitioned table without
@@ -304,84 +321,88 @@ impl<'a> Catalog<'a> {
     async fn explain_no_match(
         &mut self,
         pattern: &TablePattern,
-    ) -> Result<Option<TableProblem>, ReadError> {
-        let named = pattern.names().map(|(schema, table)| {
-            let table = format!("c.relname = {}", quote_literal(table));
-            match schema {
-                Some(schema) => format!("{table} AND n.nspname = {}", quote_literal(schema)),
-                None => table,
+    ) -> Result<Option<TableProblem>, PgError> {
+        // A wildcard pattern names no single relation, so the lists may be empty.
+        let (mut unqualified, mut schemas, mut tables) = (Vec::new(), Vec::new(), Vec::new());
+        for (schema, table) in pattern.names() {
+            if let Some(schema) = schema {
+                schemas.push(schema);
+                tables.push(table);
+            } else {
+                unqualified.push(table);
             }
-        });
-        // A wildcard pattern names no single relation, so the list may be empty.
-        let named: Vec<_> = named.chain(["false".to_owned()]).collect();
+        }
         let publication = self.options.publication.clone();
-        let sql = format!(
-            "SELECT c.relkind, c.relpersistence, n.nspname, c.relkind = 'p' AND NOT EXISTS \
-             (SELECT FROM pg_partition_tree(c.oid) WHERE isleaf), c.relname \
+        let sql = "SELECT n.nspname, c.relname, c.relkind, c.relpersistence, c.relkind = 'p' AND NOT EXISTS \
+             (SELECT FROM pg_partition_tree(c.oid) WHERE isleaf) AS has_no_partitions \
              FROM pg_class c JOIN pg_namespace n ON n.oid = c.relnamespace \
-             WHERE {} ORDER BY c.relkind = 'r' DESC LIMIT 1",
-            named.join(" OR ")
-        );
-        let rows = self.query(&sql).await?;
-        let Some(row) = rows.first() else {
+             WHERE c.relname = ANY ($1::name[]) \
+             OR (n.nspname, c.relname) IN (SELECT * FROM unnest($2::name[], $3::name[])) \
+             ORDER BY c.relkind = 'r' DESC, n.oid LIMIT 1";
+        let row = self
+            .connection
+            .query_opt(sql, &[&unqualified, &schemas, &tables])
+            .await?;
+        let Some(row) = row else {
             let table = missing_name(pattern);
             let error = ReadError::Missing {
                 table: table.clone(),
             };
             return Ok(Some(TableProblem { name: table, error }));
         };
-        let table = TableName {
-            schema: owned(row, 2),
-            table: owned(row, 4),
-        };
+        let table = table_name(&row)?;
         let name = table.clone();
-        let error = match unusable(row, 0, &table) {
+        let relkind: String = row.get("relkind")?;
+        let relpersistence: String = row.get("relpersistence")?;
+        let has_no_partitions: bool = row.get("has_no_partitions")?;
+        let error = match unusable(&relkind, &relpersistence, &table) {
             Some(error) => error,
-            None if flag(row, 3) => return Ok(None),
+            None if has_no_partitions => return Ok(None),
             None => ReadError::NotPublished { table, publication },
         };
         Ok(Some(TableProblem { name, error }))
     }
 }
 
-/// Returns why a relation cannot be dumped, based on its `relkind` in `column` and its
-/// `relpersistence` in the next column.
-fn unusable(row: &Row, column: usize, table: &TableName) -> Option<ReadError> {
+/// Returns why a relation cannot be dumped.
+fn unusable(relkind: &str, relpersistence: &str, table: &TableName) -> Option<ReadError> {
     let table = table.clone();
-    let kind = match text(row, column) {
-        Some("r" | "p") => None,
-        Some("v") => Some("view"),
-        Some("m") => Some("materialized view"),
-        Some("f") => Some("foreign table"),
-        Some("S") => Some("sequence"),
-        Some("i" | "I") => Some("index"),
-        Some("c") => Some("composite type"),
+    let kind = match relkind {
+        "r" | "p" => None,
+        "v" => Some("view"),
+        "m" => Some("materialized view"),
+        "f" => Some("foreign table"),
+        "S" => Some("sequence"),
+        "i" | "I" => Some("index"),
+        "c" => Some("composite type"),
         _ => Some("relation of another kind"),
     };
     if let Some(kind) = kind {
         return Some(ReadError::NoHeap { table, kind });
     }
-    let kind = match text(row, column + 1) {
-        Some("u") => "unlogged",
-        Some("t") => "temporary",
+    let kind = match relpersistence {
+        "u" => "unlogged",
+        "t" => "temporary",
         _ => return None,
     };
     Some(ReadError::NotInWal { table, kind })
 }
 
-fn measured(candidate: Candidate, row: &Row, page_bytes: u32) -> Result<DumpTable, ReadError> {
+fn measured(
+    candidate: Candidate,
+    measurement: &Measurement,
+    page_bytes: u32,
+) -> Result<DumpTable, ReadError> {
     let table = candidate.name.clone();
-    if let Some(error) = unusable(row, 2, &table) {
+    if let Some(error) = unusable(&measurement.relkind, &measurement.relpersistence, &table) {
         return Err(error);
     }
-    if !flag(row, 8) {
+    if measurement.can_select != Some(true) {
         return Err(ReadError::NoSelect { table });
     }
-    // Both are NULL if the table has just been dropped.
-    let (Some(filenode), Some(heap_bytes)) = (parsed(row, 1), parsed::<u64>(row, 4)) else {
+    let (Some(filenode), Some(heap_bytes)) = (measurement.filenode, measurement.heap_bytes) else {
         return Err(ReadError::Missing { table });
     };
-    let estimate: Option<i64> = parsed(row, 6);
     Ok(DumpTable {
         heap: Heap {
             name: candidate.name,
@@ -390,10 +411,9 @@ fn measured(candidate: Candidate, row: &Row, page_bytes: u32) -> Result<DumpTabl
             filenode,
         },
         page_count: u32::try_from(heap_bytes / u64::from(page_bytes.max(1))).unwrap_or(u32::MAX),
-        byte_count: parsed(row, 5).unwrap_or_default(),
-        // -1 means that the table has never been analyzed or vacuumed.
-        row_estimate: estimate.and_then(|rows| u64::try_from(rows).ok()),
-        has_toast: flag(row, 7),
+        byte_count: measurement.table_bytes.unwrap_or_default(),
+        row_estimate: u64::try_from(measurement.row_estimate).ok(),
+        has_toast: measurement.has_toast,
         sharing: Sharing::default(),
     })
 }

@@ -54,10 +54,7 @@ use super::{
     facts::{self, Facts},
     session::Session,
 };
-use crate::postgres::{
-    PgError,
-    row::{Row, first_parsed, flag, parsed, text},
-};
+use crate::postgres::{PgError, Row, row::only};
 
 /// Maximum attempts to take a snapshot while replay does not advance. Under a load that kept two
 /// cores busy, three in a thousand had not succeeded after five attempts. An inexact snapshot is
@@ -94,8 +91,26 @@ pub(super) struct Snapshot {
     pub(super) facts: Facts,
 }
 
-const POSITION_COLUMNS: &str =
-    "'at', pg_last_wal_replay_lsn(), pg_is_in_recovery(), pg_last_wal_receive_lsn()";
+const POSITION_COLUMNS: &str = "pg_last_wal_replay_lsn() AS replayed, \
+     pg_is_in_recovery() AS is_standby, pg_last_wal_receive_lsn() AS received";
+
+/// One reading of [`POSITION_COLUMNS`].
+struct ReplayPosition {
+    replayed: Option<Lsn>,
+    is_standby: bool,
+    /// `None` if the standby reads an archive rather than streaming from its source.
+    received: Option<Lsn>,
+}
+
+impl ReplayPosition {
+    fn read(row: &Row) -> Result<Self, PgError> {
+        Ok(Self {
+            replayed: row.get("replayed")?,
+            is_standby: row.get("is_standby")?,
+            received: row.get("received")?,
+        })
+    }
+}
 
 const REPLAYED: &str = "SELECT pg_last_wal_replay_lsn()";
 
@@ -127,7 +142,8 @@ pub(super) async fn standby_snapshot(
         wire.send_queries(&questions).await.map_err(lost)?;
         let before = wire.read_response().await.map_err(lost);
         let inside = wire.read_response().await.map_err(lost);
-        let at: Lsn = first_parsed(&before?, 0).unwrap_or_default();
+        let at = only(before?).and_then(|row| row.value::<Option<Lsn>>());
+        let at = at.map_err(lost)?.unwrap_or_default();
         if at < request.at_least {
             // The snapshot is too old. Ignore its result, since the table may not even exist yet.
             wire.query("ROLLBACK").await.map_err(lost)?;
@@ -140,10 +156,14 @@ pub(super) async fn standby_snapshot(
             Err(ReadError::Missing { .. }) => return Err(missing(session, request).await),
             inside => inside?,
         };
-        let accuracy = position_accuracy(&inside, at, replica)?;
+        let positions = inside.iter().filter(|row| row.has("replayed"));
+        let positions: Result<Vec<_>, _> = positions.map(ReplayPosition::read).collect();
+        let positions = positions.map_err(lost)?;
+        let accuracy = position_accuracy(&positions, at, replica)?;
+        let is_streaming = positions.iter().any(|it| it.received.is_some());
         let tries_max = match accuracy {
             PositionAccuracy::Exact => 0,
-            PositionAccuracy::Probable if is_streaming(&inside) => EXACT_TRIES_MAX,
+            PositionAccuracy::Probable if is_streaming => EXACT_TRIES_MAX,
             PositionAccuracy::Probable => 0,
             PositionAccuracy::LowerBound => TRIES_MAX,
         };
@@ -163,35 +183,24 @@ pub(super) async fn standby_snapshot(
 /// Determines the snapshot's accuracy from the LSNs read inside it. Fails if the server was not a
 /// standby.
 fn position_accuracy(
-    rows: &[Row],
+    positions: &[ReplayPosition],
     at: Lsn,
     replica: &Replica,
 ) -> Result<PositionAccuracy, ReadError> {
-    let mut places = rows
-        .iter()
-        .filter(|row| text(row, 0) == Some("at"))
-        .peekable();
-    let is_standby = places.peek().is_some_and(|row| flag(row, 2));
-    if !is_standby {
+    if !positions.first().is_some_and(|it| it.is_standby) {
         let target = replica.options().config.redacted();
         return Err(ReadError::NotAStandby { target });
     }
     let (mut stood_still, mut was_all) = (true, false);
-    for row in places {
-        stood_still &= parsed(row, 1) == Some(at) && flag(row, 2);
-        was_all |= parsed(row, 3) == Some(at);
+    for position in positions {
+        stood_still &= position.replayed == Some(at) && position.is_standby;
+        was_all |= position.received == Some(at);
     }
     Ok(match (stood_still, was_all) {
         (true, true) => PositionAccuracy::Exact,
         (true, false) => PositionAccuracy::Probable,
         (false, _) => PositionAccuracy::LowerBound,
     })
-}
-
-/// Returns whether the standby streams WAL from its source rather than reading an archive.
-fn is_streaming(rows: &[Row]) -> bool {
-    rows.iter()
-        .any(|row| text(row, 0) == Some("at") && text(row, 3).is_some())
 }
 
 /// Waits until everything committed before `at_least` has been replayed.
@@ -204,16 +213,17 @@ async fn wait_for(
     let behind_max = options.limits.catch_up_timeout;
     let started = Instant::now();
     let mut pause = POLL_INTERVAL_MIN;
+    let question = format!("SELECT {POSITION_COLUMNS}");
     loop {
-        let question = "SELECT pg_last_wal_replay_lsn(), pg_is_in_recovery()";
-        let rows = session.wire.query(question).await;
-        let rows = rows.map_err(|source| ReadError::while_reading(&request.heap.name, source))?;
-        let row = rows.first();
-        if !row.is_some_and(|row| flag(row, 1)) {
+        let rows = session.wire.query(&question).await;
+        let position = rows
+            .and_then(|rows| ReplayPosition::read(&only(rows)?))
+            .map_err(|source| ReadError::while_reading(&request.heap.name, source))?;
+        if !position.is_standby {
             let target = options.config.redacted();
             return Err(ReadError::NotAStandby { target });
         }
-        let replayed: Lsn = row.and_then(|row| parsed(row, 0)).unwrap_or_default();
+        let replayed = position.replayed.unwrap_or_default();
         if replayed >= request.at_least {
             return Ok(());
         }
@@ -236,15 +246,12 @@ pub(super) async fn missing(session: &mut Session, request: &RangeRequest) -> Re
         "ROLLBACK; SELECT c.oid::regclass FROM pg_class c WHERE c.oid = {}",
         request.heap.oid
     );
-    let found: Result<Vec<Row>, PgError> = session.wire.query(&question).await;
-    match found
-        .ok()
-        .and_then(|rows| text(rows.first()?, 0).map(str::to_owned))
-    {
-        Some(name) => ReadError::Changed {
+    let found = session.wire.query(&question).await;
+    match found.and_then(|rows| only(rows)?.value::<String>()) {
+        Ok(name) => ReadError::Changed {
             table,
             message: format!("it was renamed to {name}"),
         },
-        None => ReadError::Missing { table },
+        Err(_) => ReadError::Missing { table },
     }
 }

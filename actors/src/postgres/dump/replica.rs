@@ -11,6 +11,7 @@ use std::{
 use pgcapture_engine::{
     decode::value_format::{FormatFailure, RequestedFormat},
     dump::ReplayStall,
+    lsn::Lsn,
 };
 
 use super::{
@@ -18,10 +19,7 @@ use super::{
     applied::applied_position,
     session::{Pool, unreachable},
 };
-use crate::postgres::{
-    Connection, PgError, Replication,
-    row::{Row, flag, parsed},
-};
+use crate::postgres::{Connection, PgError, Replication, Row};
 
 /// The health query. Details of other sessions that the role may not see are NULL.
 const HEALTH: &str = "WITH others AS (SELECT * FROM pg_stat_activity \
@@ -33,14 +31,16 @@ const HEALTH: &str = "WITH others AS (SELECT * FROM pg_stat_activity \
        CASE WHEN pg_is_in_recovery() THEN pg_last_wal_receive_lsn() END AS received) \
      SELECT replayed, received, \
        CASE WHEN NOT standby OR received <= replayed THEN 0 \
-       ELSE extract(epoch FROM clock_timestamp() - pg_last_xact_replay_timestamp()) END, \
-       CASE WHEN standby THEN pg_is_wal_replay_paused() ELSE false END, \
-       (SELECT count(*) FROM others WHERE state = 'active'), \
-       (SELECT count(*) FROM others WHERE wait_event_type = 'Lock'), \
-       (SELECT extract(epoch FROM max(clock_timestamp() - query_start)) FROM others \
-         WHERE state = 'active'), \
+       ELSE extract(epoch FROM clock_timestamp() - pg_last_xact_replay_timestamp())::float8 \
+       END AS replay_delay_seconds, \
+       CASE WHEN standby THEN pg_is_wal_replay_paused() ELSE false END AS is_replay_paused, \
+       (SELECT count(*) FROM others WHERE state = 'active') AS active_count, \
+       (SELECT count(*) FROM others WHERE wait_event_type = 'Lock') AS waiting_count, \
+       (SELECT extract(epoch FROM max(clock_timestamp() - query_start))::float8 FROM others \
+         WHERE state = 'active') AS longest_statement_seconds, \
        standby, \
-       (SELECT setting FROM pg_settings WHERE name = 'max_standby_streaming_delay') FROM place";
+       (SELECT setting::int8 FROM pg_settings WHERE name = 'max_standby_streaming_delay') \
+         AS conflict_wait_millis FROM place";
 
 /// Terminates the range sessions that are blocked on a slow reader. Limited to our own role,
 /// because other roles' wait events are hidden.
@@ -148,9 +148,8 @@ impl Replica {
         self.with_control_connection(async |connection, options| {
             let health = health(connection, options).await?;
             if self.is_replay_overdue(&health) {
-                let ended = run_query(connection, options, TERMINATE_BLOCKED)
-                    .await?
-                    .len();
+                let ended = connection.query(TERMINATE_BLOCKED, &[]).await;
+                let ended = ended.map_err(|source| unreachable(options, source))?.len();
                 if ended > 0 {
                     let replica = options.config.redacted();
                     tracing::warn!(
@@ -192,56 +191,48 @@ pub(super) async fn connect(options: &ReplicaOptions) -> Result<Connection, Read
     let mut connection = connected.map_err(|source| unreachable(options, source))?;
     // JIT compilation of the publication queries took 0.4 s on one server, while running them takes
     // a few milliseconds.
-    run_query(&mut connection, options, "SET jit = off").await?;
+    let set = connection.batch_execute("SET jit = off").await;
+    set.map_err(|source| unreachable(options, source))?;
     Ok(connection)
-}
-
-async fn run_query(
-    connection: &mut Connection,
-    options: &ReplicaOptions,
-    sql: &str,
-) -> Result<Vec<Row>, ReadError> {
-    let rows = connection.query(sql).await;
-    rows.map_err(|source| unreachable(options, source))
 }
 
 async fn health(
     connection: &mut Connection,
     options: &ReplicaOptions,
 ) -> Result<ReplicaHealth, ReadError> {
-    let rows = run_query(connection, options, HEALTH).await?;
-    let nothing = || PgError::Protocol("a response with no rows".to_owned());
-    let row = rows
-        .first()
-        .ok_or_else(|| unreachable(options, nothing()))?;
+    let failed = |source| unreachable(options, source);
+    let row = connection.query_one(HEALTH, &[]).await.map_err(failed)?;
     let target = options.config.redacted();
-    match (options.kind, flag(row, 7)) {
+    match (options.kind, row.get("standby").map_err(failed)?) {
         (ReplicaKind::Standby, false) => return Err(ReadError::NotAStandby { target }),
         (ReplicaKind::Source, true) => return Err(ReadError::NotTheSource { target }),
         _ => {}
     }
-    let mut apply_delay = None;
+    let mut health = read_health(&row).map_err(failed)?;
     if let Some(applied) = &options.applied {
-        let failed = |source| unreachable(options, source);
         let position = applied_position(connection, &applied.ids)
             .await
             .map_err(failed)?;
-        apply_delay = Some(applied.lag(position).await.map_err(failed)?);
+        health.replay_delay = Some(applied.lag(position).await.map_err(failed)?);
     }
-    let seconds = |column| {
-        let seconds: Option<f64> = parsed(row, column);
-        // Clocks may differ, so treat a negative delay as zero.
+    Ok(health)
+}
+
+fn read_health(row: &Row) -> Result<ReplicaHealth, PgError> {
+    // Clocks may differ, so treat a negative delay as zero.
+    let duration = |seconds: Option<f64>| {
         seconds.map(|seconds| Duration::try_from_secs_f64(seconds).unwrap_or_default())
     };
+    let conflict_wait: Option<i64> = row.get("conflict_wait_millis")?;
     Ok(ReplicaHealth {
-        replayed: parsed(row, 0).unwrap_or_default(),
-        received: parsed(row, 1),
-        replay_delay: apply_delay.or(seconds(2)),
-        is_replay_paused: flag(row, 3),
-        active_count: parsed(row, 4).unwrap_or_default(),
-        waiting_count: parsed(row, 5).unwrap_or_default(),
-        longest_statement: seconds(6),
-        conflict_wait: parsed(row, 8)
-            .and_then(|wait: i64| u64::try_from(wait).ok().map(Duration::from_millis)),
+        replayed: row.get::<Option<Lsn>>("replayed")?.unwrap_or_default(),
+        received: row.get("received")?,
+        replay_delay: duration(row.get("replay_delay_seconds")?),
+        is_replay_paused: row.get("is_replay_paused")?,
+        active_count: row.get("active_count")?,
+        waiting_count: row.get("waiting_count")?,
+        longest_statement: duration(row.get("longest_statement_seconds")?),
+        conflict_wait: conflict_wait
+            .and_then(|wait| u64::try_from(wait).ok().map(Duration::from_millis)),
     })
 }

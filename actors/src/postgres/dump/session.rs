@@ -17,10 +17,7 @@ use tokio::{
 
 use super::{ReadError, ReplicaKind, ReplicaOptions, options::ReadLimits};
 use crate::postgres::{
-    Connection, PgError, Replication,
-    connection::wire::Wire,
-    quote_literal,
-    row::{Row, flag, parsed},
+    Connection, PgError, Replication, Row, connection::wire::Wire, quote_literal, row::only,
 };
 
 /// Sessions are closed after this much idle time, because dumps are rare.
@@ -36,10 +33,10 @@ const VERSION_MIN: u32 = 140_000;
 /// Identifies the server. A logical replica is recognized by its subscriptions or by the appliers'
 /// position table. `to_regclass` is avoided because it fails for a role that may not use the
 /// schema.
-pub(super) const IDENTITY: &str = "SELECT system_identifier, pg_is_in_recovery(), \
+pub(super) const IDENTITY: &str = "SELECT system_identifier, pg_is_in_recovery() AS in_recovery, \
      EXISTS (SELECT FROM pg_subscription) OR EXISTS (SELECT FROM pg_class c \
      JOIN pg_namespace n ON n.oid = relnamespace WHERE nspname = 'pgcapture' AND relname = 'sources') \
-     FROM pg_control_system()";
+     AS is_subscriber FROM pg_control_system()";
 
 #[derive(Debug)]
 pub(super) struct Pool {
@@ -186,9 +183,9 @@ impl Session {
         let mut connection = connected.map_err(|source| unreachable(options, source))?;
         let version = connection.server_version();
         let settings = settings(version, options);
-        let rows = connection.query(&settings).await;
-        let rows = rows.map_err(|source| unreachable(options, source))?;
-        identity(rows.first(), version, options)?;
+        let row = connection.simple_query(&settings).await.and_then(only);
+        let row = row.map_err(|source| unreachable(options, source))?;
+        identity(&row, version, options)?;
         check_history(options).await?;
         let reported = connection.enable_disconnect_check().await;
         reported.map_err(|source| unreachable(options, source))?;
@@ -215,15 +212,13 @@ impl Session {
 }
 
 /// Rejects a server that does not match the options.
-pub(super) fn identity(
-    row: Option<&Row>,
-    version: u32,
-    options: &ReplicaOptions,
-) -> Result<(), ReadError> {
+pub(super) fn identity(row: &Row, version: u32, options: &ReplicaOptions) -> Result<(), ReadError> {
     let target = options.config.redacted();
-    let found = row.and_then(|row| parsed(row, 0)).unwrap_or_default();
-    let in_recovery = row.is_some_and(|row| flag(row, 1));
-    let is_subscriber = row.is_some_and(|row| flag(row, 2));
+    let malformed = |source| unreachable(options, source);
+    let found: i64 = row.get("system_identifier").map_err(malformed)?;
+    let found = found.cast_unsigned();
+    let in_recovery: bool = row.get("in_recovery").map_err(malformed)?;
+    let is_subscriber: bool = row.get("is_subscriber").map_err(malformed)?;
     if version < VERSION_MIN {
         let major = version / 10_000;
         return Err(ReadError::TooOld { target, major });
@@ -284,10 +279,8 @@ async fn timeline_and_lsn(options: &ReplicaOptions) -> Result<(u32, Lsn), PgErro
         .clone()
         .with_application_name("pgcapture/dump");
     let mut connection = Connection::connect(&config, Replication::Database).await?;
-    let rows = connection.query("IDENTIFY_SYSTEM").await?;
-    let row = rows.first().cloned().unwrap_or_default();
-    let place = parsed(&row, 1).zip(parsed(&row, 2));
-    place.ok_or_else(|| PgError::Protocol("a response with no rows".to_owned()))
+    let row = only(connection.simple_query("IDENTIFY_SYSTEM").await?)?;
+    Ok((row.get("timeline")?, row.get("xlogpos")?))
 }
 
 /// On the source, a snapshot with a known position requires a walsender.

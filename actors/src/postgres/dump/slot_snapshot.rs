@@ -31,15 +31,12 @@ use super::{
     replica::connect,
     session::Session,
 };
-use crate::postgres::{
-    PgError, quote_ident,
-    row::{first_parsed, text},
-};
+use crate::postgres::{PgError, Row, quote_ident, row::only};
 
 /// Finds the oldest open write transaction of another session. Every role can see locks, but the
 /// age is NULL without `pg_monitor`.
 const BLOCKER: &str = "SELECT l.pid, l.transactionid, \
-       date_trunc('second', clock_timestamp() - a.xact_start)::text, p.gid \
+       date_trunc('second', clock_timestamp() - a.xact_start)::text AS open_for, p.gid \
      FROM pg_locks l LEFT JOIN pg_stat_activity a ON a.pid = l.pid \
      LEFT JOIN pg_prepared_xacts p ON p.transaction = l.transactionid \
      WHERE l.locktype = 'transactionid' AND l.granted AND l.mode = 'ExclusiveLock' \
@@ -101,7 +98,8 @@ async fn take(
         Err(ReadError::Missing { .. }) => return Err(missing(session, request).await),
         inside => inside?,
     };
-    let at: Lsn = first_parsed(&created, 1).unwrap_or_default();
+    let at = only(created).and_then(|row| row.get::<Lsn>("consistent_point"));
+    let at = at.map_err(lost)?;
     if at < request.at_least {
         // The source can lag its own change stream only if it is no longer the same server.
         return Err(ReadError::Lagging {
@@ -138,24 +136,24 @@ async fn blocker(replica: &Replica) -> String {
     let Ok(mut connection) = connect(replica.options()).await else {
         return unknown;
     };
-    let Ok(rows) = connection.query(BLOCKER).await else {
+    let Ok(row) = connection.query_one(BLOCKER, &[]).await else {
         return unknown;
     };
-    let Some(row) = rows.first() else {
-        return unknown;
-    };
-    let xid = text(row, 1).unwrap_or("?");
-    match (text(row, 3), text(row, 0), text(row, 2)) {
+    describe_blocker(&row).ok().flatten().unwrap_or(unknown)
+}
+
+fn describe_blocker(row: &Row) -> Result<Option<String>, PgError> {
+    let xid: u32 = row.get("transactionid")?;
+    let gid: Option<String> = row.get("gid")?;
+    let pid: Option<i32> = row.get("pid")?;
+    let age: Option<String> = row.get("open_for")?;
+    Ok(Some(match (gid, pid, age) {
         (Some(gid), ..) => format!("prepared transaction \"{gid}\" ({xid}) is open"),
         (None, Some(pid), Some(age)) => {
             format!("transaction {xid} of process {pid} has been open for {age}")
         }
-        (None, pid, None) => {
-            format!(
-                "transaction {xid} of process {} is open",
-                pid.unwrap_or("?")
-            )
-        }
-        (None, None, Some(_)) => unknown,
-    }
+        (None, Some(pid), None) => format!("transaction {xid} of process {pid} is open"),
+        (None, None, None) => format!("transaction {xid} of process ? is open"),
+        (None, None, Some(_)) => return Ok(None),
+    }))
 }

@@ -9,10 +9,7 @@
 use pgcapture_engine::tables::pattern::TablePattern;
 
 use crate::postgres::{
-    Config, Connection, PgError, Replication,
-    catalog::tables_fingerprint,
-    quote_literal,
-    row::{Row, first_flag, owned},
+    Config, Connection, PgError, Replication, Row, catalog::tables_fingerprint, quote_literal,
 };
 
 /// A name for type `t` that is the same in both databases. Array type names are generated and can
@@ -37,7 +34,7 @@ impl SourceCatalog {
     /// Connects to the source.
     pub async fn open(source: &Config) -> Result<Self, PgError> {
         let mut source = connect(source).await?;
-        source.query("SET jit = off").await?;
+        source.batch_execute("SET jit = off").await?;
         Ok(Self {
             source,
             fingerprint: None,
@@ -53,23 +50,23 @@ impl SourceCatalog {
         publication: &str,
         held: &[TablePattern],
     ) -> Result<bool, PgError> {
-        let types = format!("SELECT count(*), sum(t.xmin::text::int8) FROM {USER_TYPES}");
-        let types = self.source.query(&types).await?;
+        let types =
+            format!("SELECT concat(count(*), ':', sum(t.xmin::text::int8)) FROM {USER_TYPES}");
+        let types: String = self.source.query_value(&types, &[]).await?;
         let tables = tables_fingerprint(&mut self.source).await?;
-        let mark = Some(format!("{publication} {tables} {types:?}"));
+        let mark = Some(format!("{publication} {tables} {types}"));
         if mark == self.fingerprint {
             return Ok(true);
         }
         let mut replica = connect(replica).await?;
-        let is_ours = replica
-            .query("SELECT to_regclass('pgcapture.sources') IS NOT NULL")
-            .await?;
-        if !first_flag(&is_ours, 0) {
+        let is_ours = "SELECT to_regclass('pgcapture.sources') IS NOT NULL";
+        if !replica.query_value::<bool>(is_ours, &[]).await? {
             return Ok(false);
         }
-        let sql = catalog_sql(self.source.server_version(), publication);
-        let rows = self.source.query(&sql).await?;
-        let values: Vec<_> = rows.iter().map(|row| values(row, held)).collect();
+        let sql = catalog_sql(self.source.server_version());
+        let rows = self.source.query(&sql, &[&publication]).await?;
+        let values = rows.iter().map(|row| values(row, held));
+        let values = values.collect::<Result<Vec<_>, _>>()?;
         let insert = match values.is_empty() {
             true => String::new(),
             false => format!(
@@ -82,7 +79,7 @@ impl SourceCatalog {
         let sql = format!(
             "SET session_replication_role = replica; {TABLE}; DELETE FROM pgcapture.source_catalog; {insert}"
         );
-        replica.query(&sql).await?;
+        replica.batch_execute(&sql).await?;
         self.fingerprint = mark;
         Ok(true)
     }
@@ -93,7 +90,8 @@ async fn connect(config: &Config) -> Result<Connection, PgError> {
     Connection::connect(&config, Replication::Off).await
 }
 
-fn catalog_sql(version: u32, publication: &str) -> String {
+/// Returns the query for the rows to record. `$1` is the publication's name.
+fn catalog_sql(version: u32) -> String {
     // Column lists exist since PostgreSQL 15, and can include generated columns since 18.
     let is_omitted = match version {
         ..150_000 => "a.attgenerated <> ''",
@@ -101,21 +99,29 @@ fn catalog_sql(version: u32, publication: &str) -> String {
         _ => "a.attname <> ALL (p.attnames)",
     };
     format!(
-        "SELECT 'table', p.schemaname::text, p.tablename::text, c.oid, ARRAY(SELECT a.attname FROM pg_attribute a \
-           WHERE a.attrelid = c.oid AND a.attnum > 0 AND NOT a.attisdropped AND ({is_omitted})) \
+        "SELECT 'table' AS kind, p.schemaname::text AS schema, p.tablename::text AS name, c.oid, \
+         ARRAY(SELECT a.attname FROM pg_attribute a \
+           WHERE a.attrelid = c.oid AND a.attnum > 0 AND NOT a.attisdropped AND ({is_omitted})) AS omitted \
          FROM pg_publication_tables p JOIN pg_namespace n ON n.nspname = p.schemaname \
          JOIN pg_class c ON c.relname = p.tablename AND c.relnamespace = n.oid \
-         WHERE p.pubname = {} AND p.schemaname <> 'pgcapture' \
-         UNION ALL SELECT 'type', n.nspname::text, {TYPE_NAME}, t.oid, '{{}}' FROM {USER_TYPES}",
-        quote_literal(publication)
+         WHERE p.pubname = $1::name AND p.schemaname <> 'pgcapture' \
+         UNION ALL SELECT 'type', n.nspname::text, {TYPE_NAME}, t.oid, '{{}}' FROM {USER_TYPES}"
     )
 }
 
-fn values(row: &Row, held: &[TablePattern]) -> String {
-    let [mut kind, schema, name, oid, omitted] = [0, 1, 2, 3, 4].map(|at| owned(row, at));
+fn values(row: &Row, held: &[TablePattern]) -> Result<String, PgError> {
+    let mut kind: String = row.get("kind")?;
+    let (schema, name): (String, String) = (row.get("schema")?, row.get("name")?);
     if kind == "table" && !held.is_empty() && !held.iter().any(|it| it.matches(&schema, &name)) {
         "other".clone_into(&mut kind);
     }
-    let values = [kind, schema, name, oid, omitted].map(|text| quote_literal(&text));
-    format!("({})", values.join(","))
+    let key = [kind, schema, name].map(|text| quote_literal(&text));
+    let oid: u32 = row.get("oid")?;
+    let omitted: Vec<String> = row.get("omitted")?;
+    let omitted: Vec<_> = omitted.iter().map(|it| quote_literal(it)).collect();
+    Ok(format!(
+        "({},'{oid}',ARRAY[{}]::name[])",
+        key.join(","),
+        omitted.join(",")
+    ))
 }

@@ -1,7 +1,7 @@
 //! The unprivileged `pgcapture_replay` role. It owns a replica's tables if the replica lacks the
 //! source's roles and is written by a superuser.
 
-use crate::postgres::{PgError, connection::wire::Wire, ddl::OWNED, row::first_column};
+use crate::postgres::{Connection, Parameter, PgError, ddl::OWNED};
 
 /// The role that replays DDL and writes guarded tables in place of roles that do not exist on the
 /// replica. It cannot log in.
@@ -18,10 +18,11 @@ const NEEDED: &str = "needed (classid, objid) AS (TABLE roots \
 
 /// Returns the statements that create [`REPLAY_ROLE`] and make it the owner of some objects and their
 /// dependencies. Only objects that the session's role owns are transferred. `roots` is a query for
-/// the catalog and the OID of each object.
+/// the catalog and the OID of each object, and `parameters` are bound to it.
 pub(in crate::postgres) async fn transfer_ownership_sql(
-    wire: &mut Wire,
+    connection: &mut Connection,
     roots: &str,
+    parameters: &[&dyn Parameter],
 ) -> Result<Vec<String>, PgError> {
     let sql = format!(
         "WITH RECURSIVE roots AS ({roots}), {NEEDED}, \
@@ -45,5 +46,5 @@ pub(in crate::postgres) async fn transfer_ownership_sql(
             AND deptype = 'e')\
          ) steps (step, statement) ORDER BY step"
     );
-    Ok(first_column(&wire.query(&sql).await?))
+    connection.query_column(&sql, parameters).await
 }

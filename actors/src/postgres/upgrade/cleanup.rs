@@ -13,11 +13,19 @@ use crate::postgres::{
     PgError,
     apply::position::{self, PositionError},
     ddl::{self, DdlRecorder},
-    quote_literal,
 };
 
 /// The tables in the `pgcapture` schema that the initial copy, the applier and dumps use.
-const REPLICA_TABLES: &str = "'sources', 'copies', 'copied_pieces', 'conflicts', 'stale_tables', 'skips', 'hooks', 'source_catalog'";
+const REPLICA_TABLES: &[&str] = &[
+    "sources",
+    "copies",
+    "copied_pieces",
+    "conflicts",
+    "stale_tables",
+    "skips",
+    "hooks",
+    "source_catalog",
+];
 
 /// How long to wait for a stopped applier's session to end.
 const APPLIER_EXIT_TIMEOUT: Duration = Duration::from_secs(5);
@@ -39,11 +47,11 @@ impl Database {
         if self.has_table("sources").await? {
             position::delete(&mut self.connection, log).await?;
         }
-        let origin = quote_literal(&format!("pgcapture_{log}"));
-        let has_origin = format!("SELECT FROM pg_replication_origin WHERE roname = {origin}");
-        let drop = format!("SELECT pg_replication_origin_drop({origin})");
-        while self.exists(&has_origin).await? {
-            match self.run(&drop).await {
+        let origin = format!("pgcapture_{log}");
+        let has_origin = "SELECT FROM pg_replication_origin WHERE roname = $1";
+        let drop = "SELECT pg_replication_origin_drop($1)";
+        while self.exists(has_origin, &[&origin]).await? {
+            match self.connection.execute(drop, &[&origin]).await {
                 // An exiting session releases its locks before its origin.
                 Err(error) if error.has_sqlstate("55006") && Instant::now() < deadline => {
                     sleep(POLL_INTERVAL).await;
@@ -65,22 +73,20 @@ impl Database {
     /// Returns whether an initial copy was interrupted. Its progress tables are kept, so that the
     /// next copy can replace the copied tables.
     pub async fn has_unfinished_copy(&mut self) -> Result<bool, PgError> {
-        self.has_row("copies", "true").await
+        self.has_row("copies", "true", &[]).await
     }
 
     /// Drops the replica's bookkeeping tables, unless a change log is still applied here. Then
     /// drops the `pgcapture` schema if it is empty.
     pub async fn remove_unused(&mut self) -> Result<(), PgError> {
         let schema = "SELECT oid FROM pg_namespace WHERE nspname = 'pgcapture' AND pg_has_role(nspowner, 'USAGE')";
-        let tables = format!(
-            "SELECT c.oid::regclass FROM pg_class c JOIN pg_namespace n ON n.oid = relnamespace \
-             WHERE nspname = 'pgcapture' AND relname IN ({REPLICA_TABLES}) AND pg_has_role(relowner, 'USAGE') \
-             AND NOT EXISTS (SELECT FROM pg_depend WHERE classid = c.tableoid AND objid = c.oid AND deptype = 'e')"
-        );
-        let tables = self.column(&tables).await?;
+        let tables = "SELECT c.oid::regclass::text FROM pg_class c JOIN pg_namespace n ON n.oid = relnamespace \
+             WHERE nspname = 'pgcapture' AND relname = ANY ($1::name[]) AND pg_has_role(relowner, 'USAGE') \
+             AND NOT EXISTS (SELECT FROM pg_depend WHERE classid = c.tableoid AND objid = c.oid AND deptype = 'e')";
+        let tables = self.column(tables, &[&REPLICA_TABLES]).await?;
         if !tables.is_empty()
             && self.try_applier_lock().await?
-            && !self.has_row("sources", "true").await?
+            && !self.has_row("sources", "true", &[]).await?
             && !self.has_unfinished_copy().await?
         {
             let drop = format!("{LOCK_TIMEOUT_SQL}; DROP TABLE {}", tables.join(", "));
@@ -91,7 +97,7 @@ impl Database {
              (refclassid, refobjid) = (pg_namespace.tableoid, pg_namespace.oid) \
              OR (classid, objid) = (pg_namespace.tableoid, pg_namespace.oid))"
         );
-        if self.exists(&is_empty).await? {
+        if self.exists(&is_empty, &[]).await? {
             self.run_ddl(&format!("{LOCK_TIMEOUT_SQL}; DROP SCHEMA pgcapture"))
                 .await?;
         }

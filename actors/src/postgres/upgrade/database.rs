@@ -7,13 +7,11 @@ use pgcapture_engine::{codes::upgrade as codes, lsn::Lsn, slot::history::Server}
 use tokio::time::sleep;
 
 use crate::postgres::{
-    Config, Connection, PgError, Replication,
+    Config, Connection, Parameter, PgError, Replication,
     apply::position::{self, Position, PositionError},
     catalog,
     copy::Refreshes,
     history::switches,
-    quote_literal,
-    row::{first_column, first_flag, owned},
 };
 
 /// The application's relations, as `c` in schema `n`. Excludes those that belong to PostgreSQL,
@@ -44,7 +42,7 @@ const MARK: &str = "pgcapture.switchover";
 
 /// Session settings. Our DDL is not recorded, so it is not replayed on the other database. Commits
 /// are flushed to disk, but wait for standbys only if the application's commits do.
-const SESSION: &str = "SET pgcapture.replaying = on; SET search_path = ''; SET jit = off; \
+const SESSION: &str = "SET pgcapture.replaying = on; SET search_path = ''; SET jit = off; SET DateStyle = ISO; \
      SELECT set_config('synchronous_commit', 'local', false) WHERE current_setting('synchronous_commit') = 'off'";
 
 /// The lock timeout of each attempt, in milliseconds. The application queues behind the waiting
@@ -91,12 +89,12 @@ impl Database {
         let config = config.on_primary();
         let mut connection = Connection::connect(&config, Replication::Off).await?;
         connection.enable_disconnect_check().await?;
-        connection.query(SESSION).await?;
+        connection.batch_execute(SESSION).await?;
         let is_replica_role = match connection
-            .query("SET session_replication_role = replica")
+            .batch_execute("SET session_replication_role = replica")
             .await
         {
-            Ok(_) => true,
+            Ok(()) => true,
             Err(error) if error.has_sqlstate("42501") => false,
             Err(error) => return Err(error),
         };
@@ -122,48 +120,65 @@ impl Database {
     }
 
     pub(super) async fn run(&mut self, sql: &str) -> Result<(), PgError> {
-        self.connection.query(sql).await.map(drop)
+        self.connection.batch_execute(sql).await
     }
 
-    /// Runs a query and returns its first column.
-    pub(super) async fn column(&mut self, sql: &str) -> Result<Vec<String>, PgError> {
-        let rows = self.connection.query(sql).await?;
-        Ok(first_column(&rows))
+    /// Runs a query that returns one text column.
+    pub(super) async fn column(
+        &mut self,
+        sql: &str,
+        parameters: &[&dyn Parameter],
+    ) -> Result<Vec<String>, PgError> {
+        self.connection.query_column(sql, parameters).await
     }
 
-    pub(super) async fn exists(&mut self, rows: &str) -> Result<bool, PgError> {
+    pub(super) async fn exists(
+        &mut self,
+        rows: &str,
+        parameters: &[&dyn Parameter],
+    ) -> Result<bool, PgError> {
         let sql = format!("SELECT EXISTS ({rows})");
-        let rows = self.connection.query(&sql).await?;
-        Ok(first_flag(&rows, 0))
+        self.connection.query_value(&sql, parameters).await
+    }
+
+    pub(super) async fn current_database(&mut self) -> Result<String, PgError> {
+        let sql = "SELECT current_database()";
+        self.connection.query_value(sql, &[]).await
     }
 
     /// Returns whether one of the applier's tables has a matching row. The table may not exist.
-    pub(super) async fn has_row(&mut self, table: &str, condition: &str) -> Result<bool, PgError> {
+    pub(super) async fn has_row(
+        &mut self,
+        table: &str,
+        condition: &str,
+        parameters: &[&dyn Parameter],
+    ) -> Result<bool, PgError> {
         let rows = format!("SELECT FROM pgcapture.{table} WHERE {condition}");
-        Ok(self.has_table(table).await? && self.exists(&rows).await?)
+        Ok(self.has_table(table).await? && self.exists(&rows, parameters).await?)
     }
 
     /// Returns whether the `pgcapture` schema has a table. `to_regclass` would fail for a role that
     /// may not use the schema.
     pub(super) async fn has_table(&mut self, table: &str) -> Result<bool, PgError> {
-        self.exists(&format!(
-            "SELECT FROM pg_class JOIN pg_namespace n ON n.oid = relnamespace \
-             WHERE nspname = 'pgcapture' AND relname = '{table}'"
-        ))
-        .await
+        let rows = "SELECT FROM pg_class JOIN pg_namespace n ON n.oid = relnamespace \
+             WHERE nspname = 'pgcapture' AND relname = $1::name";
+        self.exists(rows, &[&table]).await
     }
 
     pub(super) async fn mute(&mut self) -> Result<Mute, PgError> {
         let sql = format!(
-            "SELECT format('ALTER EVENT TRIGGER %I DISABLE;', evtname), format('ALTER EVENT TRIGGER %I ENABLE %s;', \
-             evtname, CASE evtenabled WHEN 'A' THEN 'ALWAYS' ELSE 'REPLICA' END) {FIRING_TRIGGERS} \
+            "SELECT format('ALTER EVENT TRIGGER %I DISABLE;', evtname) AS disable, \
+             format('ALTER EVENT TRIGGER %I ENABLE %s;', evtname, \
+             CASE evtenabled WHEN 'A' THEN 'ALWAYS' ELSE 'REPLICA' END) AS enable {FIRING_TRIGGERS} \
              AND pg_has_role(evtowner, 'USAGE') ORDER BY 1"
         );
-        let rows = self.connection.query(&sql).await?;
-        let column = |at| rows.iter().map(|row| owned(row, at)).collect();
+        let rows = self.connection.query(&sql, &[]).await?;
+        let joined = |name: &str| -> Result<String, PgError> {
+            rows.iter().map(|row| row.get::<String>(name)).collect()
+        };
         Ok(Mute {
-            begin: column(0),
-            end: column(1),
+            begin: joined("disable")?,
+            end: joined("enable")?,
         })
     }
 
@@ -176,7 +191,7 @@ impl Database {
     /// Runs the statements that a query generates, each in its own transaction. A session that
     /// locks one table and waits for another could deadlock with the application.
     pub(super) async fn alter_each(&mut self, statements: &str) -> Result<(), PgError> {
-        self.alter_each_with("", statements).await
+        self.alter_each_with("", statements, &[]).await
     }
 
     /// Like [`Self::alter_each`], with `SET LOCAL` statements for each transaction.
@@ -184,9 +199,10 @@ impl Database {
         &mut self,
         settings: &str,
         statements: &str,
+        parameters: &[&dyn Parameter],
     ) -> Result<(), PgError> {
         let mute = self.mute().await?;
-        'statements: for statement in self.column(statements).await? {
+        'statements: for statement in self.column(statements, parameters).await? {
             for wait in LOCK_TIMEOUTS_MS {
                 let limited = format!(
                     "SET LOCAL synchronous_commit = off; SET LOCAL lock_timeout = {wait}; {settings}{}",
@@ -208,10 +224,14 @@ impl Database {
         Ok(())
     }
 
-    /// Creates the `pgcapture` schema with the position table, then runs `sql`. Grants the database
-    /// owner read access to the tables, because `pg_dump` fails without it. DDL capture manages the
-    /// grants of its own tables.
-    pub(super) async fn create_pgcapture_objects(&mut self, sql: &str) -> Result<(), PgError> {
+    /// Creates the `pgcapture` schema with the position table, then runs `ddl` and `insert` in the
+    /// same transaction. Grants the database owner read access to the tables, because `pg_dump` fails
+    /// without it. DDL capture manages the grants of its own tables.
+    pub(super) async fn create_pgcapture_objects(
+        &mut self,
+        ddl: &str,
+        insert: Option<(&str, &[&dyn Parameter])>,
+    ) -> Result<(), PgError> {
         let grants = "SELECT 'GRANT USAGE ON SCHEMA pgcapture TO pg_database_owner;' FROM pg_namespace \
              WHERE nspname = 'pgcapture' AND pg_has_role(nspowner, 'USAGE') \
              UNION ALL SELECT format('GRANT SELECT ON %s TO pg_database_owner;', oid::regclass) FROM pg_class \
@@ -221,8 +241,11 @@ impl Database {
         let created = async {
             self.run(&format!("BEGIN; {}", mute.begin)).await?;
             position::prepare(&mut self.connection).await?;
-            self.run(sql).await?;
-            let grants = self.column(grants).await?.concat();
+            self.run(ddl).await?;
+            if let Some((sql, parameters)) = insert {
+                self.connection.execute(sql, parameters).await?;
+            }
+            let grants = self.column(grants, &[]).await?.concat();
             self.run(&format!("{grants}{} COMMIT", mute.end)).await
         };
         let created = created.await;
@@ -239,16 +262,14 @@ impl Database {
         for view in &views.views {
             match self.run_ddl(&views.statement(view)).await {
                 Err(PgError::Server(error)) if view.is_populated => {
-                    let name = quote_literal(&view.name);
-                    let filled = format!(
-                        "SELECT FROM pg_class WHERE oid = to_regclass({name}) AND relispopulated"
-                    );
+                    let filled =
+                        "SELECT FROM pg_class WHERE oid = to_regclass($1) AND relispopulated";
                     failed.push(FailedRefresh {
                         text: format!(
                             "materialized view {} cannot be refreshed: {error}",
                             view.name
                         ),
-                        has_rows: self.exists(&filled).await?,
+                        has_rows: self.exists(filled, &[&view.name]).await?,
                     });
                 }
                 // Ignore a failure of an unpopulated view. The views that read it will fail and be
@@ -274,7 +295,7 @@ impl Database {
              SELECT {NAME} FROM {RELATIONS} WHERE relkind IN ('r', 'p', 'm') AND c.oid NOT IN (TABLE remote) \
              AND coalesce(pg_stat_get_last_analyze_time(c.oid), pg_stat_get_last_autoanalyze_time(c.oid)) IS NULL"
         );
-        for table in self.column(&tables).await? {
+        for table in self.column(&tables, &[]).await? {
             match self.run(&format!("ANALYZE {table}")).await {
                 Err(PgError::Server(error)) => {
                     tracing::warn!(table, %error, "cannot analyze a table");
@@ -288,9 +309,8 @@ impl Database {
     /// Commits a marker transaction that every replica receives. A commit at or after the returned
     /// LSN follows all earlier commits, including asynchronous ones.
     pub async fn mark(&mut self) -> Result<Lsn, PgError> {
-        let mark = format!("SELECT pg_logical_emit_message(true, '{MARK}', '')");
-        let lsn = self.column(&mark).await?.concat().parse();
-        lsn.map_err(|_| PgError::Protocol("a message without a position".to_owned()))
+        let mark = "SELECT pg_logical_emit_message(true, $1, '')";
+        self.connection.query_value(mark, &[&MARK]).await
     }
 
     /// Waits until this database has applied a transaction that committed at or after change log
@@ -299,7 +319,7 @@ impl Database {
         loop {
             let applied = position::read(&mut self.connection, log).await?;
             match applied.filter(|applied| applied.checkpoint.lsn >= at) {
-                Some(applied) if !self.has_row("stale_tables", "is_due").await? => {
+                Some(applied) if !self.has_row("stale_tables", "is_due", &[]).await? => {
                     return Ok(applied);
                 }
                 Some(_) | None => sleep(POLL_INTERVAL).await,
@@ -315,8 +335,7 @@ impl Database {
     /// Terminates any remaining applier and deletes its position, because a source must never
     /// receive its own changes.
     pub async fn stop_following(&mut self, log: &str) -> Result<(), PgError> {
-        let is_it = format!("id = {}", quote_literal(log));
-        if !self.has_row("sources", &is_it).await? {
+        if !self.has_row("sources", "id = $1", &[&log]).await? {
             return Ok(());
         }
         loop {
@@ -324,8 +343,8 @@ impl Database {
                 Ok(()) => return position::delete(&mut self.connection, log).await,
                 Err(PositionError::Postgres(error)) => return Err(error),
                 Err(PositionError::Held { backend_pid, .. }) => {
-                    let end = format!("SELECT pg_terminate_backend({backend_pid})");
-                    self.run(&end).await?;
+                    let end = "SELECT pg_terminate_backend($1)";
+                    self.connection.execute(end, &[&backend_pid]).await?;
                     sleep(POLL_INTERVAL).await;
                 }
             }

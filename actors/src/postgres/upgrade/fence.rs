@@ -11,7 +11,7 @@ use pgcapture_engine::codes::upgrade as codes;
 use tokio::time::{Instant, sleep};
 
 use super::database::{Database, POLL_INTERVAL, RELATIONS};
-use crate::postgres::{PgError, quote_ident, quote_literal};
+use crate::postgres::{PgError, quote_ident};
 
 /// Grace period for write transactions to commit. A client that is terminated during its commit
 /// does not learn the outcome.
@@ -47,7 +47,7 @@ impl Database {
              RAISE read_only_sql_transaction USING MESSAGE = 'this database takes no writes during its upgrade', \
              HINT = 'Connect to the one that pgcapture upgrade status names.'; END IF; RETURN NULL; END $$"
         );
-        self.create_pgcapture_objects(&function).await?;
+        self.create_pgcapture_objects(&function, None).await?;
         // A statement fires only the triggers of the table that it names, so partitions need their
         // own. An extension's tables need one if they are published.
         self.alter_each(&format!(
@@ -65,7 +65,7 @@ impl Database {
     pub async fn remove_fence_triggers(&mut self) -> Result<(), PgError> {
         let function = "SELECT f.oid FROM pg_proc f JOIN pg_namespace n ON n.oid = pronamespace \
                         WHERE nspname = 'pgcapture' AND proname = 'refuse_writes'";
-        if !self.exists(function).await? {
+        if !self.exists(function, &[]).await? {
             return Ok(());
         }
         let triggers = format!(
@@ -78,7 +78,7 @@ impl Database {
     }
 
     pub async fn is_fenced(&mut self) -> Result<bool, PgError> {
-        self.exists(FENCED).await
+        self.exists(FENCED, &[]).await
     }
 
     /// Makes the database read-only. On return, no application transaction can commit a change.
@@ -88,13 +88,13 @@ impl Database {
             .await?;
         let writers = format!("SELECT {SESSIONS} AND backend_xid IS NOT NULL");
         let started = Instant::now();
-        while started.elapsed() < GRACE && self.exists(&writers).await? {
+        while started.elapsed() < GRACE && self.exists(&writers, &[]).await? {
             sleep(POLL_INTERVAL).await;
         }
         self.terminate_sessions(&since).await?;
         self.wait_for_superusers().await?;
         let prepared = "SELECT gid FROM pg_prepared_xacts WHERE database = current_database()";
-        match self.column(prepared).await?.first() {
+        match self.column(prepared, &[]).await?.first() {
             Some(gid) => {
                 let what = format!("transaction \"{gid}\" is prepared, and could commit later");
                 Err(PgError::check(&codes::CANNOT_FENCE, what))
@@ -114,23 +114,25 @@ impl Database {
 
     /// Alters a database setting, and returns the time from which new sessions have it.
     async fn alter_database(&mut self, action: &str) -> Result<String, PgError> {
-        let name = self.column("SELECT current_database()").await?.concat();
+        let name = self.current_database().await?;
         self.run(&format!("ALTER DATABASE {} {action}", quote_ident(&name)))
             .await?;
-        Ok(self.column("SELECT now()").await?.concat())
+        self.connection.query_value("SELECT now()::text", &[]).await
     }
 
     /// Terminates every application session that may have started before `before`, and waits for
     /// them to exit.
     async fn terminate_sessions(&mut self, before: &str) -> Result<(), PgError> {
-        let starting = self.column(&format!("SELECT pid {STARTING}")).await?;
+        let starting = format!("SELECT pid {STARTING}");
+        let starting: Vec<i32> = self.connection.query_column(&starting, &[]).await?;
         self.until_gone(STARTING, &starting).await?;
         let end = format!(
             "SELECT pid, pg_terminate_backend(pid) {SESSIONS} AND {MAY_TERMINATE} \
-             AND coalesce(backend_start <= {}, true)",
-            quote_literal(before)
+             AND coalesce(backend_start <= $1::timestamptz, true)"
         );
-        let ended = self.column(&end).await?;
+        let ended = self.connection.query(&end, &[&before]).await?;
+        let ended = ended.iter().map(|row| row.get("pid"));
+        let ended = ended.collect::<Result<Vec<i32>, _>>()?;
         self.until_gone(SESSIONS, &ended).await
     }
 
@@ -142,7 +144,7 @@ impl Database {
              AND (backend_xid IS NOT NULL OR backend_xmin IS NOT NULL)"
         );
         let started = Instant::now();
-        while let Some(session) = self.column(&busy).await?.first() {
+        while let Some(session) = self.column(&busy, &[]).await?.first() {
             if started.elapsed() > SUPERUSER_TIMEOUT {
                 let what =
                     format!("{session} is in a transaction, and only a superuser may terminate it");
@@ -153,9 +155,9 @@ impl Database {
         Ok(())
     }
 
-    async fn until_gone(&mut self, from: &str, pids: &[String]) -> Result<(), PgError> {
-        let left = format!("SELECT {from} AND pid IN ({})", pids.join(", "));
-        while !pids.is_empty() && self.exists(&left).await? {
+    async fn until_gone(&mut self, from: &str, pids: &[i32]) -> Result<(), PgError> {
+        let left = format!("SELECT {from} AND pid = ANY ($1)");
+        while !pids.is_empty() && self.exists(&left, &[&pids]).await? {
             sleep(POLL_INTERVAL).await;
         }
         Ok(())

@@ -9,10 +9,7 @@ use pgcapture_engine::{
 };
 
 use super::database::Database;
-use crate::postgres::{
-    PgError, quote_literal,
-    row::{Row, owned, text},
-};
+use crate::postgres::{PgError, Row};
 
 const FACTS: &str = include_str!("globals.sql");
 
@@ -64,27 +61,29 @@ struct Fact {
 }
 
 impl Fact {
-    fn of(row: &Row) -> Self {
-        let optional = |at| text(row, at).map(str::to_owned);
-        Self {
-            topic: match text(row, 0) {
-                Some("role") => Topic::Roles,
-                Some("password") => Topic::Passwords,
+    fn of(row: &Row) -> Result<Self, PgError> {
+        Ok(Self {
+            topic: match row.get::<String>("topic")?.as_str() {
+                "role" => Topic::Roles,
+                "password" => Topic::Passwords,
                 _ => Topic::Settings,
             },
-            name: owned(row, 1),
-            hash: owned(row, 2),
-            new_role: optional(3),
-            setting: optional(4),
-            statement: optional(5),
-        }
+            name: row.get("name")?,
+            hash: row.get("hash")?,
+            new_role: row.get("new_role")?,
+            setting: row.get("setting")?,
+            statement: row.get("statement")?,
+        })
     }
 }
 
 impl Database {
     async fn may_read_passwords(&mut self) -> Result<bool, PgError> {
-        self.exists("SELECT WHERE has_table_privilege('pg_authid', 'SELECT')")
-            .await
+        self.exists(
+            "SELECT WHERE has_table_privilege('pg_authid', 'SELECT')",
+            &[],
+        )
+        .await
     }
 
     /// Reads the global objects. Their statements target a database with this name and major
@@ -99,19 +98,20 @@ impl Database {
             _ => "SELECT parname, paracl FROM pg_parameter_acl",
         };
         let sql = format!(
-            "SET LOCAL DateStyle = ISO; WITH target (database, major) AS (SELECT {}::text, {major}), \
-             passwords (oid, password) AS ({passwords}), parameters (parname, paracl) AS ({parameters}),\n{FACTS}",
-            quote_literal(database)
+            "WITH target (database, major) AS (SELECT $1, $2), \
+             passwords (oid, password) AS ({passwords}), parameters (parname, paracl) AS ({parameters}),\n{FACTS}"
         );
-        let rows = self.connection.query(&sql).await?;
-        Ok(rows.iter().map(Fact::of).collect())
+        let major = i64::from(major);
+        let rows = self.connection.query(&sql, &[&database, &major]).await?;
+        rows.iter().map(Fact::of).collect()
     }
 
     pub(super) async fn add_globals(&mut self, inventory: &mut Inventory) -> Result<(), PgError> {
         // Skip our own role's password, which is set separately for each server.
-        let own = self.column("SELECT quote_ident(session_user)").await?;
+        let own = "SELECT quote_ident(session_user)";
+        let own: String = self.connection.query_value(own, &[]).await?;
         for fact in self.facts("", 0).await? {
-            if fact.topic != Topic::Passwords || !own.contains(&fact.name) {
+            if fact.topic != Topic::Passwords || fact.name != own {
                 inventory.add(fact.topic, &fact.name, &fact.hash);
             }
         }
@@ -129,14 +129,14 @@ impl Database {
         if wanted == Globals::default() {
             return Ok(script);
         }
-        let database = self.column("SELECT current_database()").await?.concat();
+        let database = self.current_database().await?;
         let major = self.connection.server_version() / 10_000;
         let present = self.facts("", 0).await?.into_iter();
         let present: BTreeMap<_, _> = present.map(|it| ((it.topic, it.name), it.hash)).collect();
         // Skip the preload settings, because a library that the server lacks would make every login
         // fail.
         let known = "SELECT lower(name) FROM pg_settings WHERE name !~ 'preload_libraries$' UNION SELECT 'role'";
-        let known = self.column(known).await?;
+        let known = self.column(known, &[]).await?;
         let is_known = |name: &String| name.contains('.') || known.contains(&name.to_lowercase());
         let is_new = |role: &String| !present.contains_key(&(Topic::Roles, format!("role {role}")));
         let has_passwords = source.may_read_passwords().await?;

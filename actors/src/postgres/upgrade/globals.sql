@@ -67,4 +67,5 @@ facts (place, topic, name, value, new_role, setting, statement) AS (
             FROM aclexplode(nullif(coalesce(datacl, acldefault('d', datdba)), '{}')) WHERE grantee <> datdba) g ON true
         GROUP BY database
 )
-SELECT topic, name, sha256(convert_to(coalesce(value, ''), 'UTF8')), new_role, setting, statement FROM facts ORDER BY place, name
+SELECT topic, name, sha256(convert_to(coalesce(value, ''), 'UTF8'))::text AS hash, new_role, setting, statement
+FROM facts ORDER BY place, name

@@ -7,20 +7,22 @@ use super::{
     fence::FENCED,
     privileges::missing_privileges,
 };
-use crate::postgres::{PgError, quote_literal, row::text};
+use crate::postgres::{Parameter, PgError};
 
-const UNFENCEABLE: &str = "SELECT format('role %I does not own the database', current_user) FROM pg_database \
+/// The parameter that names the publication in the inventory queries.
+const PUBLICATION: &str = "$1::name";
+
+const UNFENCEABLE: &str = "SELECT format('role %I does not own the database', current_user) AS name FROM pg_database \
      WHERE datname = current_database() AND NOT pg_has_role(datdba, 'USAGE') \
      UNION SELECT format('role %I is not in pg_signal_backend', current_user) \
      WHERE NOT pg_has_role('pg_signal_backend', 'USAGE') \
      UNION SELECT format('subscription %I is enabled', subname) FROM pg_subscription \
      JOIN pg_database d ON d.oid = subdbid WHERE datname = current_database() AND subenabled";
 
-const OFFERED: &str = "SELECT 'type ' || typname FROM pg_type WHERE typnamespace = 'pg_catalog'::regnamespace \
+const OFFERED: &str = "SELECT 'type ' || typname AS name FROM pg_type WHERE typnamespace = 'pg_catalog'::regnamespace \
      UNION SELECT 'collation ' || collname FROM pg_collation WHERE collnamespace = 'pg_catalog'::regnamespace";
 
-const OFFERED_EXTENSIONS: &str =
-    "SELECT name, coalesce(installed_version, default_version) FROM pg_available_extensions";
+const OFFERED_EXTENSIONS: &str = "SELECT name, coalesce(installed_version, default_version) AS value FROM pg_available_extensions";
 
 /// The columns differ between major versions. Reading the row as JSON makes a missing column NULL.
 const LOCALE: &str = "SELECT v.* FROM pg_database d, to_jsonb(d) j, LATERAL (VALUES \
@@ -30,7 +32,7 @@ const LOCALE: &str = "SELECT v.* FROM pg_database d, to_jsonb(d) j, LATERAL (VAL
 
 /// Server settings that affect query results. A value set for the database or our role hides the
 /// server's value.
-const SERVER_SETTINGS: &str = "SELECT name, reset_val FROM pg_settings WHERE name IN ('TimeZone', 'DateStyle', \
+const SERVER_SETTINGS: &str = "SELECT name, reset_val AS value FROM pg_settings WHERE name IN ('TimeZone', 'DateStyle', \
      'IntervalStyle', 'bytea_output', 'default_text_search_config', 'lc_monetary', 'lc_numeric', 'lc_time', \
      'max_prepared_transactions') AND source IN ('default', 'configuration file', 'command line', 'environment variable') \
      UNION SELECT 'default tablespace', spcname FROM pg_database JOIN pg_tablespace t ON t.oid = dattablespace \
@@ -43,32 +45,33 @@ const REORDERED: &str = "relkind = 'r' AND NOT relispartition AND (\
 
 /// User mappings whose options the role cannot see, which `pg_dump` omits. The condition is copied
 /// from the `pg_user_mappings` view.
-const HIDDEN_MAPPINGS: &str = "SELECT format('for %I server %I', usename, m.srvname) FROM pg_user_mappings m \
+const HIDDEN_MAPPINGS: &str = "SELECT format('for %I server %I', usename, m.srvname) AS name FROM pg_user_mappings m \
      JOIN pg_foreign_server s ON s.oid = srvid WHERE current_setting('is_superuser') = 'off' AND NOT CASE umuser \
      WHEN 0 THEN pg_has_role(srvowner, 'USAGE') \
      ELSE usename = current_user AND (pg_has_role(srvowner, 'USAGE') OR has_server_privilege(s.oid, 'USAGE')) END";
 
 /// Returns a query for the OIDs of the tables whose rows a publication sends, partitions included.
+/// `publication` is an SQL expression.
 fn published(publication: &str) -> String {
     format!(
         "WITH published AS MATERIALIZED (SELECT relid FROM pg_publication p, \
-         pg_get_publication_tables(p.pubname::text) WHERE p.pubname = {}) \
-         SELECT relid FROM published UNION SELECT t.relid::oid FROM published p, pg_partition_tree(p.relid) t",
-        quote_literal(publication)
+         pg_get_publication_tables(p.pubname::text) WHERE p.pubname = {publication}) \
+         SELECT relid FROM published UNION SELECT t.relid::oid FROM published p, pg_partition_tree(p.relid) t"
     )
 }
 
-fn uncaptured(publication: &str) -> String {
+fn uncaptured() -> String {
     format!(
-        "SELECT {NAME} FROM {RELATIONS} WHERE relkind = 'r' AND relpersistence = 'p' AND c.oid NOT IN ({})",
-        published(publication)
+        "SELECT {NAME} AS name FROM {RELATIONS} WHERE relkind = 'r' AND relpersistence = 'p' AND c.oid NOT IN ({})",
+        published(PUBLICATION)
     )
 }
 
 /// Returns a query for the published tables whose replica identity has a generated column.
+/// `publication` is an SQL expression, because a `DO` block cannot take parameters.
 pub(super) fn generated_identities(publication: &str) -> String {
     format!(
-        "SELECT DISTINCT c.oid::regclass FROM pg_class c JOIN pg_attribute ON attrelid = c.oid \
+        "SELECT DISTINCT c.oid::regclass::text AS name FROM pg_class c JOIN pg_attribute ON attrelid = c.oid \
          WHERE relkind = 'r' AND attgenerated <> '' AND NOT attisdropped AND c.oid IN ({}) \
          AND (relreplident = 'f' OR EXISTS (SELECT FROM pg_index WHERE indrelid = c.oid AND attnum = ANY (indkey) \
              AND CASE relreplident WHEN 'd' THEN indisprimary WHEN 'i' THEN indisreplident END))",
@@ -76,57 +79,52 @@ pub(super) fn generated_identities(publication: &str) -> String {
     )
 }
 
-/// Returns the queries that find data missing from the change stream.
-pub(super) fn uncaptured_data_queries(version: u32, publication: &str) -> [(Topic, String); 3] {
-    let uncaptured = uncaptured(publication);
-    let publication = quote_literal(publication);
+/// Returns the queries that find data missing from the change stream of publication `$1`.
+pub(super) fn uncaptured_data_queries(version: u32) -> [(Topic, String); 3] {
     let has_filter = match version {
         ..150_000 => "false",
         _ => "prqual IS NOT NULL OR prattrs IS NOT NULL",
     };
     let filtered = format!(
-        "SELECT prrelid::regclass::text FROM pg_publication_rel JOIN pg_publication p ON p.oid = prpubid \
-         WHERE pubname = {publication} AND ({has_filter}) \
+        "SELECT prrelid::regclass::text AS name FROM pg_publication_rel JOIN pg_publication p ON p.oid = prpubid \
+         WHERE pubname = {PUBLICATION} AND ({has_filter}) \
          UNION SELECT 'all, since not every operation is published' FROM pg_publication \
-         WHERE pubname = {publication} AND NOT (pubinsert AND pubupdate AND pubdelete AND pubtruncate)"
+         WHERE pubname = {PUBLICATION} AND NOT (pubinsert AND pubupdate AND pubdelete AND pubtruncate)"
     );
-    let large = "SELECT DISTINCT lomowner::regrole FROM pg_largeobject_metadata";
+    let large = "SELECT DISTINCT lomowner::regrole::text AS name FROM pg_largeobject_metadata";
     [
-        (Topic::Uncaptured, uncaptured),
+        (Topic::Uncaptured, uncaptured()),
         (Topic::Filtered, filtered),
         (Topic::LargeObjects, large.to_owned()),
     ]
 }
 
-/// Returns the inventory queries for a database that is, or would be, captured through this slot
-/// and publication.
-fn inventory_queries(slot: &str, publication: &str) -> Vec<(Topic, String)> {
-    let relations = |condition| format!("SELECT {NAME} FROM {RELATIONS} WHERE {condition}");
+/// Returns the inventory queries for a database that is, or would be, captured through publication
+/// `$1` and slot `$2`.
+fn inventory_queries() -> Vec<(Topic, String)> {
+    let relations = |condition| format!("SELECT {NAME} AS name FROM {RELATIONS} WHERE {condition}");
     let columns = format!("{RELATIONS} JOIN pg_attribute ON attrelid = c.oid AND attnum > 0");
     let used = format!(
-        "SELECT 'type ' || typname FROM {columns} JOIN pg_type t ON t.oid = atttypid \
+        "SELECT 'type ' || typname AS name FROM {columns} JOIN pg_type t ON t.oid = atttypid \
          WHERE typnamespace = 'pg_catalog'::regnamespace \
          UNION SELECT 'collation ' || collname FROM {columns} JOIN pg_collation l ON l.oid = attcollation \
          WHERE collnamespace = 'pg_catalog'::regnamespace AND NOT attisdropped"
     );
-    let slots = format!(
-        "SELECT slot_name FROM pg_replication_slots WHERE database = current_database() \
-         AND NOT temporary AND slot_name <> {}",
-        quote_literal(slot)
-    );
+    let slots = "SELECT slot_name AS name FROM pg_replication_slots WHERE database = current_database() \
+         AND NOT temporary AND slot_name <> $2::name";
     let numbers = format!(
-        "SELECT {NAME} || '.' || quote_ident(attname) FROM {columns} JOIN pg_type t ON t.oid = atttypid \
+        "SELECT {NAME} || '.' || quote_ident(attname) AS name FROM {columns} JOIN pg_type t ON t.oid = atttypid \
          WHERE relkind = 'r' AND typnamespace = 'pg_catalog'::regnamespace AND typname ~ '^_?reg'"
     );
-    let extensions = "SELECT extname, extversion FROM pg_extension";
+    let extensions = "SELECT extname AS name, extversion AS value FROM pg_extension";
     let replication = format!(
-        "SELECT format('publication %I', pubname) FROM pg_publication WHERE pubname <> {} \
+        "SELECT format('publication %I', pubname) AS name FROM pg_publication WHERE pubname <> {PUBLICATION} \
          UNION SELECT format('subscription %I', subname) FROM pg_subscription \
-         JOIN pg_database d ON d.oid = subdbid WHERE datname = current_database()",
-        quote_literal(publication)
+         JOIN pg_database d ON d.oid = subdbid WHERE datname = current_database()"
     );
-    let read_only = format!("SELECT 'default_transaction_read_only' WHERE EXISTS ({FENCED})");
-    let major = "SELECT 'major', current_setting('server_version_num')::int / 10000";
+    let read_only =
+        format!("SELECT 'default_transaction_read_only' AS name WHERE EXISTS ({FENCED})");
+    let major = "SELECT 'major' AS name, (current_setting('server_version_num')::int / 10000)::text AS value";
     vec![
         (
             Topic::Unlogged,
@@ -134,7 +132,7 @@ fn inventory_queries(slot: &str, publication: &str) -> Vec<(Topic, String)> {
         ),
         (Topic::Sequences, relations("relkind = 'S'")),
         (Topic::Reordered, relations(REORDERED)),
-        (Topic::OtherSlots, slots),
+        (Topic::OtherSlots, slots.to_owned()),
         (Topic::Unfenceable, UNFENCEABLE.to_owned()),
         (Topic::OidColumns, numbers),
         (Topic::Used, used),
@@ -147,25 +145,30 @@ fn inventory_queries(slot: &str, publication: &str) -> Vec<(Topic, String)> {
         (Topic::OtherReplication, replication),
         (Topic::ReadOnly, read_only),
         (Topic::Version, major.to_owned()),
-        (Topic::MissingPrivileges, missing_privileges(publication)),
+        (Topic::MissingPrivileges, missing_privileges()),
         (
             Topic::GeneratedIdentities,
-            generated_identities(publication),
+            generated_identities(PUBLICATION),
         ),
     ]
 }
 
 impl Database {
-    /// Runs queries whose rows consist of a name and an optional value.
+    /// Runs queries whose rows consist of a `name` and an optional `value`.
     pub(super) async fn query_inventory(
         &mut self,
         questions: impl IntoIterator<Item = (Topic, String)>,
+        parameters: &[&dyn Parameter],
     ) -> Result<Inventory, PgError> {
         let mut inventory = Inventory::default();
         for (topic, sql) in questions {
-            for row in self.connection.query(&sql).await? {
-                let column = |at| text(&row, at).unwrap_or_default();
-                inventory.add(topic, column(0), column(1));
+            for row in self.connection.query(&sql, parameters).await? {
+                let name: String = row.get("name")?;
+                let value: Option<String> = match row.has("value") {
+                    true => row.get("value")?,
+                    false => None,
+                };
+                inventory.add(topic, &name, value.as_deref().unwrap_or_default());
             }
         }
         Ok(inventory)
@@ -173,17 +176,16 @@ impl Database {
 
     /// Returns the tables whose rows a publication does not send.
     pub async fn uncaptured_tables(&mut self, publication: &str) -> Result<Vec<String>, PgError> {
-        self.column(&uncaptured(publication)).await
+        self.column(&uncaptured(), &[&publication]).await
     }
 
     /// Inspects a database that is, or would be, captured through this slot and publication.
     pub async fn inventory(&mut self, slot: &str, publication: &str) -> Result<Inventory, PgError> {
-        let mut questions = inventory_queries(slot, publication);
-        questions.extend(uncaptured_data_queries(
-            self.connection.server_version(),
-            publication,
-        ));
-        let mut inventory = self.query_inventory(questions).await?;
+        let mut questions = inventory_queries();
+        questions.extend(uncaptured_data_queries(self.connection.server_version()));
+        let mut inventory = self
+            .query_inventory(questions, &[&publication, &slot])
+            .await?;
         self.add_globals(&mut inventory).await?;
         if !self.is_replica_role {
             let what = "the role may not set session_replication_role";

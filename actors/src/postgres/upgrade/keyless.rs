@@ -5,7 +5,7 @@
 use pgcapture_engine::tables::coverage::{MissingReason, TableSpec, sql_name};
 
 use super::database::{Database, NAME};
-use crate::postgres::{PgError, catalog, quote_literal, row::owned};
+use crate::postgres::{Parameter, PgError, catalog};
 
 const TABLE: &str = "CREATE TABLE IF NOT EXISTS pgcapture.upgrade_identities \
      (relation regclass PRIMARY KEY, former text NOT NULL)";
@@ -13,6 +13,10 @@ const TABLE: &str = "CREATE TABLE IF NOT EXISTS pgcapture.upgrade_identities \
 /// The listed tables that still have `REPLICA IDENTITY FULL`.
 const LISTED: &str =
     "pgcapture.upgrade_identities JOIN pg_class c ON c.oid = relation AND relreplident = 'f'";
+
+/// The OIDs of the tables named in `$1`. As a subquery, it resolves each name once instead of once
+/// per row.
+const NAMED: &str = "SELECT unnest($1::regclass[])::oid";
 
 /// Enables DDL capture, because the source's other replicas must also receive the statement.
 const RECORDED: &str = "SET LOCAL pgcapture.replaying = off;";
@@ -22,11 +26,6 @@ const RECORDED: &str = "SET LOCAL pgcapture.replaying = off;";
 pub struct FormerIdentity {
     table: String,
     setting: String,
-}
-
-fn regclasses(tables: impl Iterator<Item = String>) -> String {
-    let names: Vec<_> = tables.map(|name| quote_literal(&name)).collect();
-    format!("ARRAY[{}]::regclass[]", names.join(", "))
 }
 
 impl Database {
@@ -43,34 +42,35 @@ impl Database {
         };
         let missing = plan.coverage.missing.iter();
         let keyless = missing.filter(|it| it.reason == MissingReason::NoIdentity);
+        let keyless: Vec<String> = keyless.map(|it| sql_name(&it.table)).collect();
         // PostgreSQL 18 would reject UPDATE on a table with an unpublished generated column.
         let unusable = match (self.connection.server_version(), plan.publication.generated) {
             (..180_000, _) => "false",
             (_, true) => "attgenerated = 'v'",
             (_, false) => "attgenerated <> ''",
         };
-        self.column(&format!(
-            "SELECT {NAME} FROM pg_class c JOIN pg_namespace n ON n.oid = relnamespace WHERE c.oid = ANY ({}) \
+        let sql = format!(
+            "SELECT {NAME} FROM pg_class c JOIN pg_namespace n ON n.oid = relnamespace WHERE c.oid IN ({NAMED}) \
              AND NOT EXISTS (SELECT FROM pg_attribute WHERE attrelid = c.oid AND NOT attisdropped AND {unusable}) \
-             ORDER BY 1",
-            regclasses(keyless.map(|it| sql_name(&it.table)))
-        ))
-        .await
+             ORDER BY 1"
+        );
+        self.column(&sql, &[&keyless]).await
     }
 
     /// Records the tables' current identities, then sets `REPLICA IDENTITY FULL`.
     pub async fn set_full_identity(&mut self, tables: &[String]) -> Result<(), PgError> {
-        let tables = regclasses(tables.iter().cloned());
-        let tables = format!("FROM pg_class WHERE oid = ANY ({tables}) AND relreplident <> 'f'");
-        self.create_pgcapture_objects(&format!(
-            "{TABLE}; INSERT INTO pgcapture.upgrade_identities SELECT oid, relreplident {tables} \
+        let from = format!("FROM pg_class WHERE oid IN ({NAMED}) AND relreplident <> 'f'");
+        let insert = format!(
+            "INSERT INTO pgcapture.upgrade_identities SELECT oid, relreplident {from} \
              ON CONFLICT (relation) DO UPDATE SET former = excluded.former"
-        ))
-        .await?;
-        let alter = format!(
-            "SELECT format('ALTER TABLE ONLY %s REPLICA IDENTITY FULL', oid::regclass) {tables}"
         );
-        self.alter_each_with(RECORDED, &alter).await
+        let parameters: &[&dyn Parameter] = &[&tables];
+        self.create_pgcapture_objects(TABLE, Some((insert.as_str(), parameters)))
+            .await?;
+        let alter = format!(
+            "SELECT format('ALTER TABLE ONLY %s REPLICA IDENTITY FULL', oid::regclass) {from}"
+        );
+        self.alter_each_with(RECORDED, &alter, parameters).await
     }
 
     /// Returns the listed tables with their former identities.
@@ -80,12 +80,15 @@ impl Database {
         }
         let sql =
             format!("SET LOCAL quote_all_identifiers = on; SELECT relation, former FROM {LISTED}");
-        let rows = self.connection.query(&sql).await?;
-        let identities = rows.iter().map(|row| FormerIdentity {
-            table: owned(row, 0),
-            setting: owned(row, 1),
+        // A simple query, so that `SET LOCAL` shares the query's implicit transaction.
+        let rows = self.connection.simple_query(&sql).await?;
+        let identities = rows.iter().map(|row| {
+            Ok(FormerIdentity {
+                table: row.get("relation")?,
+                setting: row.get("former")?,
+            })
         });
-        Ok(identities.collect())
+        identities.collect()
     }
 
     /// Copies the other database's list of former identities into this one.
@@ -96,16 +99,14 @@ impl Database {
         if identities.is_empty() {
             return Ok(());
         }
-        let values = identities.iter().map(|it| {
-            let (table, setting) = (quote_literal(&it.table), quote_literal(&it.setting));
-            format!("(to_regclass({table}), {setting})")
-        });
-        self.create_pgcapture_objects(&format!(
-            "{TABLE}; INSERT INTO pgcapture.upgrade_identities SELECT * FROM (VALUES {}) v (relation, former) \
-             WHERE relation IS NOT NULL ON CONFLICT DO NOTHING",
-            values.collect::<Vec<_>>().join(", ")
-        ))
-        .await
+        let tables: Vec<&str> = identities.iter().map(|it| it.table.as_str()).collect();
+        let settings: Vec<&str> = identities.iter().map(|it| it.setting.as_str()).collect();
+        let insert = "INSERT INTO pgcapture.upgrade_identities SELECT relation, former \
+             FROM unnest($1, $2) v (name, former), to_regclass(name) relation \
+             WHERE relation IS NOT NULL ON CONFLICT DO NOTHING";
+        let parameters: &[&dyn Parameter] = &[&tables, &settings];
+        self.create_pgcapture_objects(TABLE, Some((insert, parameters)))
+            .await
     }
 
     /// Restores the listed identities. A table that then has no key is removed from `publication`
@@ -115,12 +116,11 @@ impl Database {
         if !self.has_table("upgrade_identities").await? {
             return Ok(Vec::new());
         }
-        let publication = quote_literal(publication);
         let restore = format!(
             "WITH listed AS (SELECT relation, former, former <> 'n' AND EXISTS (SELECT FROM pg_index \
                  WHERE indrelid = relation AND indisprimary AND indimmediate) AS has_key FROM {LISTED}), \
              ours AS (SELECT pubname, prrelid FROM pg_publication p JOIN pg_publication_rel ON prpubid = p.oid \
-                 WHERE pubname = {publication}), \
+                 WHERE pubname = $1::name), \
              published AS (SELECT pubname, relid FROM pg_publication, pg_get_publication_tables(pubname::text) \
                  WHERE (pubupdate OR pubdelete) AND (pubname, relid) NOT IN (TABLE ours) \
                  UNION SELECT pubname, prrelid FROM ours WHERE prrelid NOT IN (SELECT relation FROM listed)) \
@@ -130,9 +130,10 @@ impl Database {
              FROM listed WHERE has_key OR NOT EXISTS (SELECT FROM published p WHERE p.relid = relation \
                  OR p.relid IN (SELECT relid FROM pg_partition_ancestors(relation)))"
         );
-        self.alter_each_with(RECORDED, &restore).await?;
+        self.alter_each_with(RECORDED, &restore, &[&publication])
+            .await?;
         let kept = self
-            .column(&format!("SELECT relation FROM {LISTED}"))
+            .column(&format!("SELECT relation::text FROM {LISTED}"), &[])
             .await?;
         self.run_ddl("DROP TABLE pgcapture.upgrade_identities")
             .await?;

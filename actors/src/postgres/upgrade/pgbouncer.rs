@@ -2,9 +2,9 @@
 
 use pgcapture_engine::codes::upgrade as codes;
 
-use crate::postgres::{Config, Connection, PgError, Replication, quote_ident, row::text};
+use crate::postgres::{Config, Connection, PgError, Replication, quote_ident};
 
-/// An admin console session for one pool.
+/// An admin console session for one pool. The console supports only simple queries.
 #[derive(Debug)]
 pub struct PgBouncer {
     console: Connection,
@@ -26,14 +26,16 @@ impl PgBouncer {
 
     /// Returns the pool's target as `host:port/database`.
     pub async fn target(&mut self) -> Result<String, PgError> {
-        let rows = self.console.query("SHOW DATABASES").await;
-        let rows = rows.map_err(pooler_error)?;
-        let Some(row) = rows.iter().find(|row| text(row, 0) == Some(&self.pool)) else {
-            let what = format!("PgBouncer has no database \"{}\"", self.pool);
-            return Err(PgError::check(&codes::POOLER, what));
-        };
-        let [host, port, database] = [1, 2, 3].map(|at| text(row, at).unwrap_or_default());
-        Ok(format!("{host}:{port}/{database}"))
+        let rows = self.console.simple_query("SHOW DATABASES").await;
+        for row in rows.map_err(pooler_error)? {
+            if row.get::<String>("name")? == self.pool {
+                let column = |name: &str| row.get(name).map(Option::<String>::unwrap_or_default);
+                let (host, port) = (column("host")?, column("port")?);
+                return Ok(format!("{host}:{port}/{}", column("database")?));
+            }
+        }
+        let what = format!("PgBouncer has no database \"{}\"", self.pool);
+        Err(PgError::check(&codes::POOLER, what))
     }
 
     /// Queues new queries, and waits until the pool has no server connections.
@@ -56,16 +58,16 @@ impl PgBouncer {
     /// Resumes the pool if it is paused.
     pub async fn resume(&mut self) -> Result<(), PgError> {
         let resume = format!("RESUME {}", quote_ident(&self.pool));
-        match self.console.query(&resume).await {
+        match self.console.batch_execute(&resume).await {
             // PgBouncer uses one SQLSTATE for all errors, so match the message.
             Err(PgError::Server(error)) if error.message.ends_with("is not paused") => Ok(()),
-            response => response.map(drop).map_err(pooler_error),
+            response => response.map_err(pooler_error),
         }
     }
 
     async fn run(&mut self, command: &str) -> Result<(), PgError> {
-        let response = self.console.query(command).await;
-        response.map(drop).map_err(pooler_error)
+        let response = self.console.batch_execute(command).await;
+        response.map_err(pooler_error)
     }
 }
 

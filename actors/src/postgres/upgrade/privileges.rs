@@ -2,21 +2,21 @@
 //! switchover.
 
 use super::database::{Database, FIRING_TRIGGERS, NAME, RELATIONS};
-use crate::postgres::{PgError, quote_literal};
+use crate::postgres::PgError;
 
 const BYPASSES: &str =
     "EXISTS (SELECT FROM pg_roles WHERE rolname = current_user AND (rolsuper OR rolbypassrls))";
 
 /// Returns a query for the privileges that the role lacks in a database. Each database acts as both
-/// source and replica in turn, so both need all of them.
-pub(super) fn missing_privileges(publication: &str) -> String {
+/// source and replica in turn, so both need all of them. `$1` is the publication.
+pub(super) fn missing_privileges() -> String {
     format!(
-        "SELECT 'CREATE on schema pgcapture' FROM pg_namespace WHERE nspname = 'pgcapture' \
+        "SELECT 'CREATE on schema pgcapture' AS name FROM pg_namespace WHERE nspname = 'pgcapture' \
              AND NOT (has_schema_privilege(oid, 'CREATE') AND has_schema_privilege(oid, 'USAGE')) \
          UNION SELECT 'ownership of ' || {NAME} FROM pg_class c JOIN pg_namespace n ON n.oid = relnamespace \
              WHERE nspname = 'pgcapture' AND relname IN ('ddl_logs', 'sources') AND NOT pg_has_role(relowner, 'USAGE') \
          UNION SELECT format('ownership of publication %I', pubname) FROM pg_publication \
-             WHERE pubname = {} AND NOT pg_has_role(pubowner, 'USAGE') \
+             WHERE pubname = $1::name AND NOT pg_has_role(pubowner, 'USAGE') \
          UNION SELECT format('ownership of event trigger %I', evtname) {FIRING_TRIGGERS} \
              AND NOT pg_has_role(evtowner, 'USAGE') \
          UNION SELECT 'ownership of ' || {NAME} FROM {RELATIONS} WHERE relkind IN ('r', 'p', 'm') \
@@ -28,26 +28,22 @@ pub(super) fn missing_privileges(publication: &str) -> String {
              JOIN pg_namespace n ON n.oid = relnamespace WHERE relkind = 'S' AND nspname !~ '^(pg_.*|pgcapture)$' \
              AND NOT (has_table_privilege(c.oid, 'SELECT') AND has_table_privilege(c.oid, 'UPDATE')) \
          UNION SELECT 'BYPASSRLS for ' || {NAME} FROM {RELATIONS} \
-             WHERE relrowsecurity AND relforcerowsecurity AND NOT {BYPASSES}",
-        quote_literal(publication)
+             WHERE relrowsecurity AND relforcerowsecurity AND NOT {BYPASSES}"
     )
 }
 
 /// A capability that the other database must have if the source uses it.
 struct Requirement {
     action: &'static str,
-    /// A query that returns a row if the source uses the capability.
+    /// A query that returns a row if the source uses the capability. `$1` is the publication.
     used: String,
     /// A statement that fails in the other database if it lacks the capability. Managed services
     /// have their own rules, so trying is the only reliable test.
     probe: String,
 }
 
-fn requirements(publication: &str, source_version: u32) -> Vec<Requirement> {
-    let ours = format!(
-        "FROM pg_publication p WHERE pubname = {}",
-        quote_literal(publication)
-    );
+fn requirements(source_version: u32) -> Vec<Requirement> {
+    let ours = "FROM pg_publication p WHERE pubname = $1::name";
     let require = |condition: &str, error: &str| {
         format!("DO $$ BEGIN IF NOT {condition} THEN RAISE '{error}'; END IF; END $$")
     };
@@ -101,8 +97,8 @@ impl Database {
         publication: &str,
     ) -> Result<Vec<String>, PgError> {
         let mut unmet = Vec::new();
-        for need in requirements(publication, source.connection.server_version()) {
-            if !source.exists(&need.used).await? {
+        for need in requirements(source.connection.server_version()) {
+            if !source.exists(&need.used, &[&publication]).await? {
                 continue;
             }
             let mute = self.mute().await?;

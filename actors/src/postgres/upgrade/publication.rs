@@ -10,7 +10,6 @@ use crate::postgres::{
     PgError, catalog,
     ddl::{self, DdlRecorder},
     quote_ident, quote_literal,
-    row::{first_column, first_flag},
 };
 
 /// Describes the data that a source captures and the data that it omits.
@@ -28,14 +27,19 @@ impl Database {
     pub async fn capture(&mut self, publication: &str) -> Result<Capture, PgError> {
         let version = self.connection.server_version();
         let sql = publication_sql(version, publication);
-        let rows = self.connection.query(&sql).await?;
+        // A simple query, so that `SET LOCAL` shares the query's implicit transaction.
+        let rows = self.connection.simple_query(&sql).await?;
+        let (statement, has_generated): (String, bool) = match rows.first() {
+            Some(row) => (row.get("statement")?, row.get("has_generated")?),
+            None => (String::new(), false),
+        };
         let recorded = ddl::ddl_capture(&mut self.connection, publication).await?;
         Ok(Capture {
-            statement: first_column(&rows).concat(),
-            has_generated: first_flag(&rows, 1),
+            statement,
+            has_generated,
             has_ddl: recorded.captured_by() != DdlRecorder::Disabled,
             uncaptured: self
-                .query_inventory(uncaptured_data_queries(version, publication))
+                .query_inventory(uncaptured_data_queries(version), &[&publication])
                 .await?,
         })
     }
@@ -60,7 +64,7 @@ impl Database {
                 "BEGIN IF {} OR EXISTS ({}) THEN \
                  ALTER PUBLICATION {name} SET (publish_generated_columns = stored); END IF; END",
                 capture.has_generated,
-                generated_identities(publication)
+                generated_identities(&quote_literal(publication))
             );
             sql.push_str(&format!("DO {}", quote_literal(&block)));
         }
@@ -97,8 +101,8 @@ fn publication_sql(version: u32, publication: &str) -> String {
          ELSE nullif(concat_ws(', ', tables, {schemas}), '') END, \
          format(' WITH (publish = %L, publish_via_partition_root = %s)', concat_ws(', ', \
          CASE WHEN pubinsert THEN 'insert' END, CASE WHEN pubupdate THEN 'update' END, \
-         CASE WHEN pubdelete THEN 'delete' END, CASE WHEN pubtruncate THEN 'truncate' END), pubviaroot::text)), \
-         to_jsonb(p)->>'pubgencols' = 's' \
+         CASE WHEN pubdelete THEN 'delete' END, CASE WHEN pubtruncate THEN 'truncate' END), pubviaroot::text)) AS statement, \
+         (to_jsonb(p)->>'pubgencols' = 's') IS TRUE AS has_generated \
          FROM pg_publication p, LATERAL (SELECT 'TABLE ' || string_agg(concat('ONLY ', prrelid::regclass, {filters}), \
          ', ' ORDER BY prrelid::regclass::text COLLATE \"C\") FROM pg_publication_rel WHERE prpubid = p.oid) t (tables) \
          WHERE pubname = {}",

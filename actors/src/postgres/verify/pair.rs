@@ -20,16 +20,14 @@ use postgres_protocol::message::frontend;
 use super::{
     rows::{CURSOR, Merge, conditions},
     side::Side,
-    table::{HASH_PROBE, Hash, Relation, Table, list},
+    table::{HASH_PROBE, Hash, IS_UNALTERED, RELATION, Relation, Table, list},
 };
 use crate::postgres::{
-    PgError,
+    FromField, Parameter, PgError, Row,
     apply::hooks::read_hooks,
     catalog,
     copy::CopyError,
     guard::{self, COPY_TO_STAGE, staging_sql},
-    quote_literal,
-    row::{Row, first_flag, parsed},
     schema::{self, Scope},
 };
 
@@ -39,6 +37,9 @@ const UNDO: &str = "ROLLBACK TO one_table; RELEASE one_table";
 /// SQLSTATEs that indicate concurrent DDL: undefined table, schema or column, lock timeout, and
 /// deadlock.
 const CONCURRENT_DDL_SQLSTATES: [&str; 5] = ["42P01", "3F000", "42703", "55P03", "40P01"];
+
+/// The step that errors name if a statement fails on either side.
+const READING: &str = "read a table";
 
 /// Rows are forwarded in batches of this size.
 const SEND_BYTES: usize = 256 << 10;
@@ -117,7 +118,7 @@ impl Pair {
             muting: Muting::default(),
             has_owners: true,
         };
-        let (one, other) = pair.query_both(HASH_PROBE, HASH_PROBE).await?;
+        let (one, other) = pair.value_of_both::<String>(HASH_PROBE, &[], &[]).await?;
         if one == other {
             pair.hash = Hash::Native;
         }
@@ -126,9 +127,10 @@ impl Pair {
 
     /// Lists the tables of a publication.
     pub(crate) async fn tables(&mut self, publication: &str) -> Result<Vec<Table>, CopyError> {
-        let sql = Table::all_sql(self.source.connection.server_version(), publication);
-        let rows = self.source.query("list the captured tables", &sql).await?;
-        Ok(Table::all(&rows))
+        let sql = Table::all_sql(self.source.connection.server_version());
+        let doing = "list the captured tables";
+        let rows = self.source.query(doing, &sql, &[&publication]).await?;
+        Table::all(&rows).map_err(self.source.failed(doing))
     }
 
     /// Reports the tables that `spec` selects but the publication does not include.
@@ -183,18 +185,31 @@ impl Pair {
         Ok(SchemaDifference::classify(&found, tables))
     }
 
-    /// Queries both sides concurrently, and reads both responses even if one fails.
-    async fn query_both(
-        &mut self,
-        source: &str,
-        replica: &str,
-    ) -> Result<(Vec<Row>, Vec<Row>), CopyError> {
-        let doing = "read a table";
+    /// Runs statements on both sides concurrently, and reads both responses even if one fails.
+    async fn execute_both(&mut self, source: &str, replica: &str) -> Result<(), CopyError> {
         let both = tokio::join!(
-            self.source.query(doing, source),
-            self.replica.query(doing, replica)
+            self.source.batch_execute(READING, source),
+            self.replica.batch_execute(READING, replica)
         );
-        Ok((both.0?, both.1?))
+        both.0.and(both.1)
+    }
+
+    /// Like [`Self::execute_both`], for a query that returns one value. Each side has its own
+    /// parameters.
+    async fn value_of_both<T: FromField>(
+        &mut self,
+        sql: &str,
+        source: &[&dyn Parameter],
+        replica: &[&dyn Parameter],
+    ) -> Result<(T, T), CopyError> {
+        let both = tokio::join!(
+            self.source.connection.query_value::<T>(sql, source),
+            self.replica.connection.query_value::<T>(sql, replica)
+        );
+        Ok((
+            both.0.map_err(self.source.failed(READING))?,
+            both.1.map_err(self.replica.failed(READING))?,
+        ))
     }
 
     pub(crate) async fn compare(&mut self, table: Table) -> Result<Outcome, CopyError> {
@@ -208,7 +223,7 @@ impl Pair {
                 BTreeSet::new()
             }
         };
-        self.query_both(UNDO, UNDO).await?;
+        self.execute_both(UNDO, UNDO).await?;
         Ok(Outcome {
             table,
             report,
@@ -223,10 +238,14 @@ impl Pair {
         report: &mut TableReport,
     ) -> Result<BTreeSet<i64>, Stop> {
         let relations = self.lock(table, false).await?;
-        let sql = relations.each_ref().map(Relation::checksums_sql);
-        let (source, replica) = self.query_both(&sql[0], &sql[1]).await?;
-        let source = checksums(&source).ok_or_else(|| self.source.malformed())?;
-        let replica = checksums(&replica).ok_or_else(|| self.replica.malformed())?;
+        let [source, replica] = relations.each_ref().map(Relation::checksums_sql);
+        // Simple queries, because a guarded table needs several statements.
+        let both = tokio::join!(
+            self.source.simple_query(READING, &source),
+            self.replica.simple_query(READING, &replica)
+        );
+        let source = checksums(&both.0?).map_err(self.source.failed("read hashes"))?;
+        let replica = checksums(&both.1?).map_err(self.replica.failed("read hashes"))?;
         (report.source_rows, report.replica_rows) = (source.row_count(), replica.row_count());
         let ranges = source.differing(&replica);
         if ranges.is_empty() {
@@ -253,11 +272,18 @@ impl Pair {
         table: &'a Table,
         inserts: bool,
     ) -> Result<[Relation<'a>; 2], Stop> {
-        let sql = format!("{BEGIN}; {}", table.relation_sql());
-        let (source, replica) = self.query_both(&sql, &sql).await?;
+        self.execute_both(BEGIN, BEGIN).await?;
+        let names: [&dyn Parameter; 2] = [&table.name.schema, &table.name.table];
+        let both = tokio::join!(
+            self.source.query(READING, RELATION, &names),
+            self.replica.query(READING, RELATION, &names)
+        );
+        let (source, replica) = (both.0?, both.1?);
         let source = Relation::of(table, self.hash, table.row_filter.as_deref(), &source);
+        let source = source.map_err(self.source.failed(READING))?;
         let source = source.ok_or(Stop::Altered)?;
-        let Some(mut replica) = Relation::of(table, self.hash, None, &replica) else {
+        let replica = Relation::of(table, self.hash, None, &replica);
+        let Some(mut replica) = replica.map_err(self.replica.failed(READING))? else {
             return Err(Stop::Problem("the replica has no such table".to_owned()));
         };
         if let Some(name) = table
@@ -267,17 +293,25 @@ impl Pair {
         {
             return Err(Stop::Problem(format!("the replica has no column {name}")));
         }
-        let (one, other) = self
-            .query_both(&source.lock_sql(), &replica.lock_sql())
+        self.execute_both(&source.lock_sql(), &replica.lock_sql())
             .await?;
-        let is_same = |rows: &[Row]| first_flag(rows, 0);
-        if !(is_same(&one) && is_same(&other)) {
+        let name = sql_name(&table.name);
+        let is_unaltered = self
+            .value_of_both::<bool>(IS_UNALTERED, &[&source.oid, &name], &[&replica.oid, &name])
+            .await?;
+        if is_unaltered != (true, true) {
             return Err(Stop::Altered);
         }
         let failed = self.replica.failed("look for code in a table");
-        let wire = &mut self.replica.connection.wire;
+        let connection = &mut self.replica.connection;
         let is_omitted = |name: &str| inserts && table.columns.iter().all(|it| it != name);
-        let prepared = guard::prepare(wire, &self.muting, &table.name, is_omitted, self.has_owners);
+        let prepared = guard::prepare(
+            connection,
+            &self.muting,
+            &table.name,
+            is_omitted,
+            self.has_owners,
+        );
         if let Some(guard) = prepared.await.map_err(failed)?.guard {
             replica.set_guard(guard);
         }
@@ -293,7 +327,7 @@ impl Pair {
             let query = relation.rows_sql(ranges);
             relation.run_sql(format!("DECLARE {CURSOR} SCROLL CURSOR FOR {query}"))
         });
-        self.query_both(&source, &replica).await?;
+        self.execute_both(&source, &replica).await?;
         Ok(Merge::default())
     }
 
@@ -305,14 +339,13 @@ impl Pair {
         id: &str,
         has_owners: bool,
     ) -> Result<(), CopyError> {
-        let sql = format!(
-            "SET LOCAL session_replication_role = replica; SET LOCAL pgcapture.replaying = on; \
-             SELECT FROM pgcapture.sources WHERE id = {} FOR UPDATE",
-            quote_literal(id)
-        );
         let doing = "begin a repair";
-        self.replica.query(doing, &sql).await?;
-        let muting = read_hooks(&mut self.replica.connection.wire).await;
+        let settings =
+            "SET LOCAL session_replication_role = replica; SET LOCAL pgcapture.replaying = on";
+        self.replica.batch_execute(doing, settings).await?;
+        let lock = "SELECT 1 FROM pgcapture.sources WHERE id = $1 FOR UPDATE";
+        self.replica.query(doing, lock, &[&id]).await?;
+        let muting = read_hooks(&mut self.replica.connection).await;
         self.muting = muting.map_err(self.replica.failed(doing))?;
         self.has_owners = has_owners;
         Ok(())
@@ -329,7 +362,7 @@ impl Pair {
             Ok(()) => (None, "RELEASE one_table"),
             Err(stop) => (Some(stop.problem()?), UNDO),
         };
-        self.query_both(UNDO, end).await?;
+        self.execute_both(UNDO, end).await?;
         Ok(problem.map(|problem| format!("not repaired: {problem}")))
     }
 
@@ -350,7 +383,7 @@ impl Pair {
             mute.extend(muting.before_ddl());
         }
         let doing = "disable the source's triggers";
-        self.replica.query(doing, &mute.join("; ")).await?;
+        self.replica.batch_execute(doing, &mute.join("; ")).await?;
         let own = replica
             .columns
             .iter()
@@ -367,12 +400,12 @@ impl Pair {
             for condition in conditions {
                 let sql = format!("DELETE FROM {} WHERE {condition}", replica.from);
                 self.replica
-                    .query("delete rows", &replica.run_sql(sql))
+                    .batch_execute("delete rows", &replica.run_sql(sql))
                     .await?;
             }
         }
         let rewind = format!("MOVE ABSOLUTE 0 IN {CURSOR}");
-        self.query_both(&rewind, &rewind).await?;
+        self.execute_both(&rewind, &rewind).await?;
         let mut merge = Merge::default();
         while let Some(rows) = merge.next(&mut self.source, &mut self.replica).await? {
             let conditions = conditions(rows.into_iter().filter_map(|wrong| wrong.source));
@@ -383,7 +416,7 @@ impl Pair {
         }
         let end = format!("CLOSE {CURSOR}; {}", muting.restore().join("; "));
         self.replica
-            .query("enable the source's triggers", &end)
+            .batch_execute("enable the source's triggers", &end)
             .await?;
         Ok(())
     }
@@ -405,10 +438,10 @@ impl Pair {
             return self.pipe_copy(&read, &write).await;
         };
         let (before, after) = staging_sql(guard, &columns);
-        self.replica.query("insert rows", &before).await?;
+        self.replica.batch_execute("insert rows", &before).await?;
         let read = format!("COPY (SELECT ROW({columns})::text FROM {rows}) TO STDOUT");
         self.pipe_copy(&read, COPY_TO_STAGE).await?;
-        self.replica.query("insert rows", &after).await?;
+        self.replica.batch_execute("insert rows", &after).await?;
         Ok(())
     }
 
@@ -441,7 +474,15 @@ impl Pair {
     }
 }
 
-fn checksums(rows: &[Row]) -> Option<Checksums> {
-    let range = |row: &Row| Some((parsed(row, 0)?, (parsed(row, 1)?, parsed(row, 2)?)));
-    rows.iter().map(range).collect::<Option<_>>().map(Checksums)
+fn checksums(rows: &[Row]) -> Result<Checksums, PgError> {
+    let range = |row: &Row| {
+        // The sum is a `numeric` that can exceed 64 bits.
+        let sum = row.get::<String>("hash_sum")?.parse();
+        let sum = sum.map_err(|_| PgError::Protocol("a row without a hash".to_owned()))?;
+        Ok((row.get("range")?, (row.get("row_count")?, sum)))
+    };
+    rows.iter()
+        .map(range)
+        .collect::<Result<_, PgError>>()
+        .map(Checksums)
 }

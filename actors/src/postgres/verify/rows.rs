@@ -6,11 +6,7 @@ use std::collections::{BTreeMap, VecDeque};
 use pgcapture_engine::apply::verify::{Difference, RowHash, merge};
 
 use super::side::Side;
-use crate::postgres::{
-    copy::CopyError,
-    quote_literal,
-    row::{Row, owned, parsed},
-};
+use crate::postgres::{PgError, Row, copy::CopyError, quote_literal};
 
 /// Rows fetched, deleted or copied per statement.
 const PAGE_ROWS: usize = 5_000;
@@ -29,15 +25,15 @@ pub(super) struct LocatedRow {
 }
 
 impl LocatedRow {
-    fn of(row: &Row) -> Option<Self> {
-        Some(Self {
+    fn of(row: &Row) -> Result<Self, PgError> {
+        Ok(Self {
             hash: RowHash {
-                key: parsed(row, 0)?,
-                row: parsed(row, 1)?,
+                key: row.get("key_hash")?,
+                row: row.get("row_hash")?,
             },
-            heap: parsed(row, 2)?,
-            ctid: owned(row, 3),
-            key: owned(row, 4),
+            heap: row.get("tableoid")?,
+            ctid: row.get("ctid")?,
+            key: row.get("key")?,
         })
     }
 }
@@ -60,10 +56,11 @@ impl Page {
     async fn peek(&mut self, side: &mut Side) -> Result<Option<RowHash>, CopyError> {
         if self.rows.is_empty() && !self.is_last {
             let fetch = format!("FETCH {PAGE_ROWS} FROM {CURSOR}");
-            let rows = side.query("read rows", &fetch).await?;
+            // A simple query returns `ctid` as text, so the server does not convert it before sorting.
+            let rows = side.simple_query("read rows", &fetch).await?;
             self.is_last = rows.len() < PAGE_ROWS;
-            let rows: Option<_> = rows.iter().map(LocatedRow::of).collect();
-            self.rows = rows.ok_or_else(|| side.malformed())?;
+            let rows: Result<_, _> = rows.iter().map(LocatedRow::of).collect();
+            self.rows = rows.map_err(side.failed("read hashes"))?;
         }
         Ok(self.rows.front().map(|row| row.hash))
     }

@@ -4,10 +4,9 @@
 use pgcapture_engine::checkpoint::Checkpoint;
 
 use crate::postgres::{
-    Config, Connection, PgError, Replication,
+    Config, Connection, Parameter, PgError, Replication, Row,
     apply::position,
     copy::{CopyError, Snapshot},
-    row::Row,
 };
 
 /// Pins the settings that affect how values are printed or parsed, beyond those set at login.
@@ -59,7 +58,7 @@ impl Side {
              SET parallel_tuple_cost = 0; SET max_parallel_workers_per_gather = {}",
             parallel.saturating_sub(1)
         );
-        side.query("connect", &sql).await?;
+        side.batch_execute("connect", &sql).await?;
         let reported = side.connection.enable_disconnect_check().await;
         reported.map_err(side.failed("connect"))?;
         Ok(side)
@@ -68,7 +67,7 @@ impl Side {
     /// Takes a new snapshot on the replica, and returns the position of change log `id` in it.
     pub(crate) async fn snapshot(&mut self, id: &str) -> Result<Option<Checkpoint>, CopyError> {
         let doing = "read the applied position";
-        self.query(doing, "BEGIN ISOLATION LEVEL REPEATABLE READ")
+        self.batch_execute(doing, "BEGIN ISOLATION LEVEL REPEATABLE READ")
             .await?;
         let position = position::read(&mut self.connection, id).await;
         let position = position.map_err(self.failed(doing))?;
@@ -83,7 +82,7 @@ impl Side {
             "SELECT 1 FROM pgcapture.stale_tables WHERE is_due LIMIT 1",
         ] {
             if self
-                .query("read the applied position", sql)
+                .query("read the applied position", sql, &[])
                 .await?
                 .is_empty()
             {
@@ -94,25 +93,38 @@ impl Side {
     }
 
     pub(crate) async fn commit(&mut self) -> Result<(), CopyError> {
-        self.query("commit", "COMMIT").await.map(drop)
+        self.batch_execute("commit", "COMMIT").await
     }
 
     pub(super) async fn query(
         &mut self,
         doing: &'static str,
         sql: &str,
+        parameters: &[&dyn Parameter],
     ) -> Result<Vec<Row>, CopyError> {
-        let rows = self.connection.query(sql).await;
+        let rows = self.connection.query(sql, parameters).await;
         rows.map_err(self.failed(doing))
+    }
+
+    pub(super) async fn simple_query(
+        &mut self,
+        doing: &'static str,
+        sql: &str,
+    ) -> Result<Vec<Row>, CopyError> {
+        let rows = self.connection.simple_query(sql).await;
+        rows.map_err(self.failed(doing))
+    }
+
+    pub(super) async fn batch_execute(
+        &mut self,
+        doing: &'static str,
+        sql: &str,
+    ) -> Result<(), CopyError> {
+        self.simple_query(doing, sql).await.map(drop)
     }
 
     pub(super) fn failed(&self, doing: &'static str) -> impl Fn(PgError) -> CopyError + use<> {
         failed(self.is_source, doing)
-    }
-
-    /// Builds the error for an unexpected query result.
-    pub(super) fn malformed(&self) -> CopyError {
-        self.failed("read hashes")(PgError::Protocol("a row without a hash".to_owned()))
     }
 }
 

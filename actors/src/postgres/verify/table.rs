@@ -12,11 +12,7 @@ use pgcapture_engine::{
     tables::coverage::sql_name,
 };
 
-use crate::postgres::{
-    catalog::is_key,
-    quote_ident, quote_literal,
-    row::{Row, flag, owned, parsed, text},
-};
+use crate::postgres::{PgError, Row, catalog::is_key, quote_ident};
 
 /// First version with row filters and column lists.
 const FILTERS_SINCE: u32 = 150_000;
@@ -26,8 +22,30 @@ const KEY_CHARS_MAX: u32 = 200;
 
 /// If two servers return the same result for this query, [`Hash::Native`] is comparable between
 /// them.
-pub(super) const HASH_PROBE: &str = "SELECT current_setting('server_encoding'), \
+pub(super) const HASH_PROBE: &str = "SELECT current_setting('server_encoding') || ' ' || \
      hashtextextended('the same on both sides?' COLLATE \"C\", 0)";
+
+/// Selects the rows that [`Relation::of`] parses, for table `$2` in schema `$1`.
+pub(super) const RELATION: &str = "SELECT c.oid, c.relkind = 'p' AS is_partitioned, \
+     CASE WHEN a.attgenerated = '' THEN a.attname END AS writable_column FROM pg_class c \
+     JOIN pg_namespace n ON n.oid = c.relnamespace \
+     LEFT JOIN pg_attribute a ON a.attrelid = c.oid AND a.attnum > 0 AND NOT a.attisdropped \
+     WHERE n.nspname = $1::name AND c.relname = $2::name AND c.relkind IN ('r', 'p')";
+
+/// Checks that the table with OID `$1` still has the name `$2`, and that its columns, partitions and
+/// files still match the snapshot. The check is needed because TRUNCATE and ALTER TABLE also affect
+/// older snapshots. Catalog tables reflect the snapshot, while catalog functions reflect the present.
+pub(super) const IS_UNALTERED: &str = "WITH RECURSIVE tree (oid) AS (SELECT $1 UNION SELECT i.inhrelid FROM tree t \
+       JOIN pg_inherits i ON i.inhparent = t.oid \
+       JOIN pg_class c ON c.oid = i.inhrelid AND c.relispartition) \
+     SELECT (to_regclass($2)::oid = $1 \
+     AND ARRAY(SELECT oid FROM tree ORDER BY 1) = ARRAY(SELECT $1 \
+       UNION SELECT relid::oid FROM pg_partition_tree($1) ORDER BY 1) \
+     AND NOT EXISTS (SELECT FROM tree JOIN pg_class c USING (oid) WHERE c.relkind = 'r' \
+       AND c.relfilenode IS DISTINCT FROM pg_relation_filenode(c.oid)) \
+     AND NOT EXISTS (SELECT FROM pg_attribute WHERE attrelid = $1 AND attnum > 0 \
+       AND NOT attisdropped AND attname::text IS DISTINCT FROM \
+       (pg_identify_object_as_address('pg_class'::regclass, $1, attnum)).object_names[3])) IS TRUE";
 
 /// A 64-bit hash function.
 #[derive(Clone, Copy, Debug)]
@@ -65,49 +83,61 @@ pub(crate) struct Table {
 }
 
 impl Table {
-    /// Returns the query that [`Self::all`] parses, with one row per column.
-    pub(super) fn all_sql(version: u32, publication: &str) -> String {
+    /// Returns the query that [`Self::all`] parses, with one row per column. `$1` is the publication.
+    pub(super) fn all_sql(version: u32) -> String {
         let (filter, listed) = match version >= FILTERS_SINCE {
             true => ("p.rowfilter", "AND a.attname = ANY (p.attnames)"),
             false => ("NULL", ""),
         };
         format!(
             "WITH p AS MATERIALIZED (SELECT * FROM pg_publication_tables \
-               WHERE pubname = {} AND schemaname <> 'pgcapture') \
+               WHERE pubname = $1::name AND schemaname <> 'pgcapture') \
              SELECT c.oid, p.schemaname, p.tablename, \
-             greatest(c.relpages, 1) * current_setting('block_size')::int8, {filter}, \
-             a.attname, a.attgenerated = '' {listed}, {} \
+             greatest(c.relpages, 1) * current_setting('block_size')::int8 AS bytes, {filter} AS row_filter, \
+             a.attname, (a.attgenerated = '' {listed}) IS TRUE AS is_compared, {} AS is_key \
              FROM p JOIN pg_namespace n ON n.nspname = p.schemaname \
              JOIN pg_class c ON c.relname = p.tablename AND c.relnamespace = n.oid \
              LEFT JOIN pg_attribute a ON a.attrelid = c.oid AND a.attnum > 0 AND NOT a.attisdropped \
              WHERE c.relkind IN ('r', 'p') ORDER BY 2, 3, a.attnum",
-            quote_literal(publication),
             is_key("c.relreplident")
         )
     }
 
-    pub(super) fn all(rows: &[Row]) -> Vec<Self> {
-        let tables = rows.chunk_by(|one, next| text(one, 0) == text(next, 0));
-        tables.filter_map(Self::of).collect()
+    pub(super) fn all(rows: &[Row]) -> Result<Vec<Self>, PgError> {
+        let mut tables: Vec<Self> = Vec::new();
+        for row in rows {
+            let oid: u32 = row.get("oid")?;
+            let mut table = match tables.pop_if(|table| table.oid == oid) {
+                Some(table) => table,
+                None => Self::without_columns(row)?,
+            };
+            if row.get::<bool>("is_compared")? {
+                table.columns.push(row.get("attname")?);
+            }
+            if row.get::<bool>("is_key")? {
+                table.key.push(row.get("attname")?);
+            }
+            tables.push(table);
+        }
+        for Self { key, columns, .. } in &mut tables {
+            if key.is_empty() || !key.iter().all(|name| columns.contains(name)) {
+                key.clone_from(columns);
+            }
+        }
+        Ok(tables)
     }
 
-    fn of(rows: &[Row]) -> Option<Self> {
-        let names = |which| -> Vec<String> {
-            let chosen = rows.iter().filter(|row| flag(row, which));
-            chosen.map(|row| owned(row, 5)).collect()
-        };
-        let (first, columns, key) = (rows.first()?, names(6), names(7));
-        let has_key = !key.is_empty() && key.iter().all(|name| columns.contains(name));
-        Some(Self {
+    fn without_columns(row: &Row) -> Result<Self, PgError> {
+        Ok(Self {
             name: TableName {
-                schema: owned(first, 1),
-                table: owned(first, 2),
+                schema: row.get("schemaname")?,
+                table: row.get("tablename")?,
             },
-            bytes: parsed(first, 3).unwrap_or_default(),
-            oid: parsed(first, 0).unwrap_or_default(),
-            key: if has_key { key } else { columns.clone() },
-            columns,
-            row_filter: text(first, 4).map(str::to_owned),
+            bytes: row.get("bytes")?,
+            oid: row.get("oid")?,
+            columns: Vec::new(),
+            key: Vec::new(),
+            row_filter: row.get("row_filter")?,
         })
     }
 
@@ -123,18 +153,6 @@ impl Table {
         let names: String = names.chars().take(KEY_CHARS_MAX as usize).collect();
         format!("({names})={values}")
     }
-
-    /// Returns the query that [`Relation::of`] parses.
-    pub(super) fn relation_sql(&self) -> String {
-        format!(
-            "SELECT c.oid, c.relkind = 'p', a.attname, a.attgenerated = '' FROM pg_class c \
-             JOIN pg_namespace n ON n.oid = c.relnamespace \
-             LEFT JOIN pg_attribute a ON a.attrelid = c.oid AND a.attnum > 0 AND NOT a.attisdropped \
-             WHERE n.nspname = {} AND c.relname = {} AND c.relkind IN ('r', 'p')",
-            quote_literal(&self.name.schema),
-            quote_literal(&self.name.table)
-        )
-    }
 }
 
 /// A table as it exists in one side's snapshot.
@@ -142,7 +160,7 @@ impl Table {
 pub(super) struct Relation<'a> {
     table: &'a Table,
     hash: Hash,
-    oid: u32,
+    pub(super) oid: u32,
     /// The SQL after `FROM`.
     pub(super) from: String,
     filter: &'a str,
@@ -160,21 +178,27 @@ impl<'a> Relation<'a> {
         hash: Hash,
         filter: Option<&'a str>,
         rows: &[Row],
-    ) -> Option<Self> {
-        let first = rows.first()?;
+    ) -> Result<Option<Self>, PgError> {
+        let Some(first) = rows.first() else {
+            return Ok(None);
+        };
         // Inheritance children are published and compared separately.
-        let only = if flag(first, 1) { "" } else { "ONLY " };
-        let written = rows.iter().filter(|row| flag(row, 3));
-        Some(Self {
+        let is_partitioned: bool = first.get("is_partitioned")?;
+        let only = if is_partitioned { "" } else { "ONLY " };
+        let mut columns = Vec::new();
+        for row in rows {
+            columns.extend(row.get::<Option<String>>("writable_column")?);
+        }
+        Ok(Some(Self {
             table,
             hash,
-            oid: parsed(first, 0)?,
+            oid: first.get("oid")?,
             from: format!("{only}{}", sql_name(&table.name)),
             filter: filter.unwrap_or("true"),
             only,
             guard: None,
-            columns: written.map(|row| owned(row, 2)).collect(),
-        })
+            columns,
+        }))
     }
 
     /// Makes later statements run as the table's owner.
@@ -192,27 +216,8 @@ impl<'a> Relation<'a> {
         }
     }
 
-    /// Returns SQL that locks the table and checks that its name, columns, partitions and files
-    /// still match the snapshot. The check is needed because TRUNCATE and ALTER TABLE also affect
-    /// older snapshots. Catalog tables reflect the snapshot, while catalog functions reflect the
-    /// present.
     pub(super) fn lock_sql(&self) -> String {
-        let Self { oid, from, .. } = self;
-        format!(
-            "LOCK TABLE {from} IN ACCESS SHARE MODE; \
-             WITH RECURSIVE tree (oid) AS (SELECT {oid}::oid UNION SELECT i.inhrelid FROM tree t \
-               JOIN pg_inherits i ON i.inhparent = t.oid \
-               JOIN pg_class c ON c.oid = i.inhrelid AND c.relispartition) \
-             SELECT to_regclass({})::oid = {oid}::oid \
-             AND ARRAY(SELECT oid FROM tree ORDER BY 1) = ARRAY(SELECT {oid}::oid \
-               UNION SELECT relid::oid FROM pg_partition_tree({oid}::oid) ORDER BY 1) \
-             AND NOT EXISTS (SELECT FROM tree JOIN pg_class c USING (oid) WHERE c.relkind = 'r' \
-               AND c.relfilenode IS DISTINCT FROM pg_relation_filenode(c.oid)) \
-             AND NOT EXISTS (SELECT FROM pg_attribute WHERE attrelid = {oid}::oid AND attnum > 0 \
-               AND NOT attisdropped AND attname::text IS DISTINCT FROM \
-               (pg_identify_object_as_address('pg_class'::regclass, {oid}::oid, attnum)).object_names[3])",
-            quote_literal(&sql_name(&self.table.name))
-        )
+        format!("LOCK TABLE {} IN ACCESS SHARE MODE", self.from)
     }
 
     fn range(&self) -> String {
@@ -223,8 +228,10 @@ impl<'a> Relation<'a> {
     pub(super) fn checksums_sql(&self) -> String {
         let (range, row) = (self.range(), self.hash.of(&self.table.columns));
         let Self { from, filter, .. } = self;
-        let query =
-            format!("SELECT {range}, count(*), sum({row}) FROM {from} WHERE {filter} GROUP BY 1");
+        let query = format!(
+            "SELECT {range} AS range, count(*) AS row_count, sum({row}) AS hash_sum \
+             FROM {from} WHERE {filter} GROUP BY 1"
+        );
         if self.guard.is_none() {
             return query;
         }
@@ -238,7 +245,7 @@ impl<'a> Relation<'a> {
         let Table { key, columns, .. } = self.table;
         let ranges: Vec<_> = ranges.iter().map(i64::to_string).collect();
         format!(
-            "SELECT {}, {}, tableoid, ctid, left(ROW({})::text, {KEY_CHARS_MAX}) FROM {} \
+            "SELECT {} AS key_hash, {} AS row_hash, tableoid, ctid, left(ROW({})::text, {KEY_CHARS_MAX}) AS key FROM {} \
              WHERE ({}) AND {} = ANY ('{{{}}}'::int8[]) ORDER BY 1, 2",
             self.hash.of(key),
             self.hash.of(columns),

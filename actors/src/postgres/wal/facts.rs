@@ -13,10 +13,7 @@ use pgcapture_engine::{
 };
 
 use super::error::WalError;
-use crate::postgres::{
-    Connection, PgError, quote_literal,
-    row::{Row, bytea, flag, only, owned, parsed, text},
-};
+use crate::postgres::{Connection, PgError, Row};
 
 /// All relations are reloaded after a schema change. With more relations than this, decoding
 /// through the slot is cheaper.
@@ -40,57 +37,51 @@ pub(super) struct Slot {
     catalog_xmin: u32,
 }
 
-impl Slot {
-    /// Returns an expression for the recent transactions that wrote the rows of these aliases. A
-    /// frozen row still shows its original transaction ID, which may appear recent. That affects
-    /// only performance.
-    fn writers(&self, aliases: &[&str]) -> String {
-        let oldest = self.catalog_xmin;
-        let one = |it| {
-            format!(
-                "CASE WHEN age({it}.xmin) BETWEEN 0 AND age('{oldest}'::xid) THEN {it}.xmin END"
-            )
-        };
-        format!(
-            "concat_ws(' ', {})",
-            aliases.iter().map(one).collect::<Vec<_>>().join(", ")
-        )
-    }
+/// Returns the column `writers`: the recent transactions that wrote the rows of these aliases. The
+/// query must bind [`Slot::catalog_xmin`] to `$1`. A frozen row still shows its original transaction
+/// ID, which may appear recent. That affects only performance.
+fn writers_column(aliases: &[&str]) -> String {
+    let one = |it| {
+        format!("CASE WHEN age({it}.xmin) BETWEEN 0 AND age($1::text::xid) THEN {it}.xmin END")
+    };
+    format!(
+        "array_remove(ARRAY[{}], NULL) AS writers",
+        aliases.iter().map(one).collect::<Vec<_>>().join(", ")
+    )
 }
 
 pub(super) async fn slot(control: &mut Connection, name: &str) -> Result<Slot, WalError> {
-    let sql = format!(
-        "SELECT restart_lsn, confirmed_flush_lsn, catalog_xmin, two_phase FROM pg_replication_slots \
-         WHERE slot_name = {} AND wal_status <> 'lost'",
-        quote_literal(name)
-    );
-    let row = control.query(&sql).await?.pop().unwrap_or_default();
-    match (parsed(&row, 0), parsed(&row, 1), parsed(&row, 2)) {
-        _ if flag(&row, 3) => Err(WalError::unsupported("the slot was created with two_phase")),
+    let sql = "SELECT restart_lsn, confirmed_flush_lsn, catalog_xmin, two_phase FROM pg_replication_slots \
+         WHERE slot_name = $1::name AND wal_status <> 'lost'";
+    let missing = || WalError::unsupported("the slot is missing or invalidated");
+    let row = control.query_opt(sql, &[&name]).await?;
+    let row = row.ok_or_else(missing)?;
+    if row.get("two_phase")? {
+        return Err(WalError::unsupported("the slot was created with two_phase"));
+    }
+    match (
+        row.get("restart_lsn")?,
+        row.get("confirmed_flush_lsn")?,
+        row.get("catalog_xmin")?,
+    ) {
         (Some(restart), Some(confirmed), Some(catalog_xmin)) => Ok(Slot {
             restart,
             confirmed,
             catalog_xmin,
         }),
-        _ => Err(WalError::unsupported("the slot is missing or invalidated")),
+        _ => Err(missing()),
     }
 }
 
 pub(super) async fn snapshot(control: &mut Connection) -> Result<Snapshot, PgError> {
-    let row = only(
-        control
-            .query("SELECT pg_current_snapshot(), pg_current_wal_insert_lsn()")
-            .await?,
-    )?;
-    let mut xids = numbers(&row, 0).unwrap_or_default().into_iter().skip(1);
-    let (xmax, horizon) = xids
-        .next()
-        .zip(parsed(&row, 1))
-        .ok_or_else(|| PgError::Protocol("a snapshot without an xmax".to_owned()))?;
+    // The cast to `xid` drops the epoch.
+    let sql = "SELECT pg_snapshot_xmax(s)::xid AS xmax, ARRAY(SELECT pg_snapshot_xip(s)::xid) AS running, \
+         pg_current_wal_insert_lsn() AS horizon FROM pg_current_snapshot() s";
+    let row = control.query_one(sql, &[]).await?;
     Ok(Snapshot {
-        xmax,
-        running: xids.collect(),
-        horizon,
+        xmax: row.get("xmax")?,
+        running: row.get("running")?,
+        horizon: row.get("horizon")?,
     })
 }
 
@@ -103,13 +94,11 @@ pub(super) async fn cannot_have_committed(
     xid: u32,
 ) -> Result<bool, PgError> {
     // Every role can see the database and the transaction ID of a session. The state needs pg_read_all_stats.
-    let sql = format!(
-        "SELECT EXISTS (SELECT FROM pg_stat_activity WHERE backend_xid = '{xid}'::xid \
+    let sql = "SELECT EXISTS (SELECT FROM pg_stat_activity WHERE backend_xid = $1::text::xid \
          AND (datname <> current_database() OR state = 'idle in transaction' \
          OR wait_event_type IN ('Lock', 'Client') OR wait_event = 'PgSleep')) \
-         OR EXISTS (SELECT FROM pg_prepared_xacts WHERE transaction = '{xid}'::xid AND database <> current_database())"
-    );
-    Ok(flag(&only(control.query(&sql).await?)?, 0))
+         OR EXISTS (SELECT FROM pg_prepared_xacts WHERE transaction = $1::text::xid AND database <> current_database())";
+    control.query_value(sql, &[&xid]).await
 }
 
 /// Reads the catalog in one transaction. After an error, that transaction is still open.
@@ -118,7 +107,7 @@ pub(super) async fn read(
     publication: &str,
     slot: &Slot,
 ) -> Result<CatalogRows, WalError> {
-    control.query(BEGIN).await?;
+    control.batch_execute(BEGIN).await?;
     let mut facts = CatalogRows {
         snapshot: snapshot(control).await?,
         publication: read_publication(control, publication, slot).await?,
@@ -132,7 +121,7 @@ pub(super) async fn read(
     let has_schemas = control.server_version() >= FILTERS_SINCE;
     facts.publication.has_no_removals = has_no_dead_rows(control, "pg_publication_rel").await?
         && (!has_schemas || has_no_dead_rows(control, "pg_publication_namespace").await?);
-    control.query("COMMIT").await?;
+    control.batch_execute("COMMIT").await?;
     Ok(facts)
 }
 
@@ -141,90 +130,115 @@ async fn read_publication(
     name: &str,
     slot: &Slot,
 ) -> Result<Publication, WalError> {
-    let (writers, name) = (slot.writers(&["p"]), quote_literal(name));
+    let writers = writers_column(&["p"]);
     let sql = format!(
-        "SELECT oid, {writers}, puballtables, pubviaroot, to_jsonb(p) ->> 'pubgencols' = 's', \
+        "SELECT oid, {writers}, puballtables, pubviaroot, \
+         coalesce(to_jsonb(p) ->> 'pubgencols' = 's', false) AS has_generated, \
          concat(CASE WHEN pubinsert THEN 'I' END, CASE WHEN pubupdate THEN 'U' END, CASE WHEN pubdelete THEN 'D' END, \
-         CASE WHEN pubtruncate THEN 'T' END) \
-         FROM pg_publication p WHERE pubname = {name}"
+         CASE WHEN pubtruncate THEN 'T' END) AS operations \
+         FROM pg_publication p WHERE pubname = $2::name"
     );
     let row = control
-        .query(&sql)
+        .query_opt(&sql, &[&slot.catalog_xmin, &name])
         .await?
-        .pop()
         .ok_or_else(|| WalError::unsupported("the publication no longer exists"))?;
-    let oid = number(&row, 0);
-    let (filters, schemas) = match control.server_version() >= FILTERS_SINCE {
-        true => (
-            ", prattrs, prqual IS NOT NULL",
-            control.query(&format!("SELECT pnnspid, {writers} FROM pg_publication_namespace p WHERE pnpubid = {oid}")).await?,
-        ),
-        false => ("", Vec::new()),
+    let oid = row.get("oid")?;
+    let unfiltered = "NULL AS columns, false AS is_filtered";
+    let (filters, schemas) = if control.server_version() >= FILTERS_SINCE {
+        let sql = format!(
+            "SELECT pnnspid AS oid, {writers}, {unfiltered} FROM pg_publication_namespace p WHERE pnpubid = $2"
+        );
+        (
+            "prattrs::int2[] AS columns, prqual IS NOT NULL AS is_filtered",
+            read_members(control, &sql, slot, oid).await?,
+        )
+    } else {
+        (unfiltered, BTreeMap::new())
     };
-    let tables = format!(
-        "SELECT prrelid, {writers} {filters} FROM pg_publication_rel p WHERE prpubid = {oid}"
+    let sql = format!(
+        "SELECT prrelid AS oid, {writers}, {filters} FROM pg_publication_rel p WHERE prpubid = $2"
     );
-    let member = |row: &Row| {
-        let member = Member {
-            writers: writers_of(row),
-            columns: numbers(row, 2),
-            is_filtered: flag(row, 3),
-        };
-        (number(row, 0), member)
-    };
+    let tables = read_members(control, &sql, slot, oid).await?;
     Ok(Publication {
-        writers: writers_of(&row),
-        is_for_all: flag(&row, 2),
-        is_via_root: flag(&row, 3),
-        has_generated: flag(&row, 4),
-        operations: owned(&row, 5),
-        tables: control.query(&tables).await?.iter().map(member).collect(),
-        schemas: schemas.iter().map(member).collect(),
+        writers: row.get("writers")?,
+        is_for_all: row.get("puballtables")?,
+        is_via_root: row.get("pubviaroot")?,
+        has_generated: row.get("has_generated")?,
+        operations: row.get("operations")?,
+        tables,
+        schemas,
         has_no_removals: false,
     })
+}
+
+/// Runs a query for the tables or schemas of the publication whose OID is bound to `$2`.
+async fn read_members(
+    control: &mut Connection,
+    sql: &str,
+    slot: &Slot,
+    publication: u32,
+) -> Result<BTreeMap<u32, Member>, PgError> {
+    let rows = control
+        .query(sql, &[&slot.catalog_xmin, &publication])
+        .await?;
+    let mut members = BTreeMap::new();
+    for row in rows {
+        let member = Member {
+            writers: row.get("writers")?,
+            columns: row.get("columns")?,
+            is_filtered: row.get("is_filtered")?,
+        };
+        members.insert(row.get("oid")?, member);
+    }
+    Ok(members)
 }
 
 async fn read_classes(
     control: &mut Connection,
     slot: &Slot,
 ) -> Result<BTreeMap<u32, Class>, WalError> {
-    let writers = slot.writers(&["c", "n", "h", "i"]);
+    let writers = writers_column(&["c", "n", "h", "i"]);
     let sql = format!(
-        "SELECT c.oid, {writers}, relkind, n.oid, nspname, relname, \
-         coalesce(nullif(relfilenode, 0), pg_relation_filenode(c.oid)), \
-         coalesce(nullif(reltablespace, 0), (SELECT dattablespace FROM pg_database WHERE datname = current_database())), \
-         inhparent, relreplident, array_to_string(indkey[0:indnkeyatts - 1], ' '), inhdetachpending OR NOT indisvalid, \
-         relkind = 'r' AND relam <> {HEAP_METHOD} \
+        "SELECT c.oid, {writers}, relkind, n.oid AS schema_oid, nspname, relname, \
+         coalesce(nullif(relfilenode, 0), pg_relation_filenode(c.oid), 0) AS filenode, \
+         coalesce(nullif(reltablespace, 0), (SELECT dattablespace FROM pg_database WHERE datname = current_database())) \
+         AS tablespace, inhparent, relreplident, (indkey::int2[])[0:indnkeyatts - 1] AS key, \
+         coalesce(inhdetachpending OR NOT indisvalid, false) AS is_unsettled, \
+         relkind = 'r' AND relam <> {HEAP_METHOD} AS has_other_method \
          FROM pg_class c JOIN pg_namespace n ON n.oid = relnamespace \
          LEFT JOIN pg_inherits h ON relispartition AND inhrelid = c.oid \
          LEFT JOIN pg_index i ON indrelid = c.oid AND indimmediate \
          AND CASE relreplident WHEN 'd' THEN indisprimary WHEN 'i' THEN indisreplident END \
          WHERE relpersistence <> 't' AND relkind NOT IN ('i', 'I', 'S') LIMIT {CLASSES_MAX}"
     );
-    let rows = control.query(&sql).await?;
+    let rows = control.query(&sql, &[&slot.catalog_xmin]).await?;
     if rows.len() == CLASSES_MAX {
         return Err(WalError::unsupported(format!(
             "the database has {CLASSES_MAX} relations or more"
         )));
     }
-    let class = |row: &Row| Class {
-        oid: number(row, 0),
-        writers: writers_of(row),
-        kind: parsed(row, 2).unwrap_or_default(),
-        schema_oid: number(row, 3),
-        schema: owned(row, 4),
-        name: owned(row, 5),
+    let classes = rows.iter().map(|row| class_of(row).map(|it| (it.oid, it)));
+    Ok(classes.collect::<Result<_, PgError>>()?)
+}
+
+fn class_of(row: &Row) -> Result<Class, PgError> {
+    Ok(Class {
+        oid: row.get("oid")?,
+        writers: row.get("writers")?,
+        kind: letter(row, "relkind")?.unwrap_or_default(),
+        schema_oid: row.get("schema_oid")?,
+        schema: row.get("nspname")?,
+        name: row.get("relname")?,
         file: FileNode {
-            number: number(row, 6),
-            tablespace: number(row, 7),
+            number: row.get("filenode")?,
+            tablespace: row.get("tablespace")?,
         },
-        parent: parsed(row, 8),
-        identity: parsed(row, 9).unwrap_or_default(),
-        key: numbers(row, 10),
-        is_unsettled: flag(row, 11),
-        has_other_method: flag(row, 12),
-    };
-    Ok(rows.iter().map(class).map(|it| (it.oid, it)).collect())
+        parent: row.get("inhparent")?,
+        identity: letter(row, "relreplident")?.unwrap_or_default(),
+        key: row.get("key")?,
+        is_unsettled: row.get("is_unsettled")?,
+        has_other_method: row.get("has_other_method")?,
+    })
 }
 
 /// Loads the missing attributes, and returns whether any were missing.
@@ -233,29 +247,31 @@ async fn read_attributes(
     slot: &Slot,
     facts: &mut CatalogRows,
 ) -> Result<bool, PgError> {
-    let Some(oids) = oids_to_load(&facts.missing_attributes(), &mut facts.attributes) else {
+    let oids = facts.missing_attributes();
+    if oids.is_empty() {
         return Ok(false);
-    };
+    }
+    mark_known(&oids, &mut facts.attributes);
     // `attmissingval` is a one-element array, whose element starts after 24 bytes in binary format.
     let sql = format!(
-        "SELECT attrelid, {}, attlen, attalign, attname, atttypid, atttypmod, attgenerated, \
-         CASE WHEN atthasmissing AND NOT attisdropped THEN encode(substr(anyarray_send(attmissingval), 25), 'base64') END \
-         FROM pg_attribute a WHERE attrelid = ANY ({oids}) AND attnum > 0 ORDER BY attrelid, attnum",
-        slot.writers(&["a"])
+        "SELECT attrelid, {}, attlen AS length, attalign AS alignment, attname, atttypid, atttypmod, attgenerated, \
+         CASE WHEN atthasmissing AND NOT attisdropped THEN substr(anyarray_send(attmissingval), 25) END AS missing \
+         FROM pg_attribute a WHERE attrelid = ANY ($2) AND attnum > 0 ORDER BY attrelid, attnum",
+        writers_column(&["a"])
     );
-    for row in &control.query(&sql).await? {
+    for row in &control.query(&sql, &[&slot.catalog_xmin, &oids]).await? {
         facts
             .attributes
-            .entry(number(row, 0))
+            .entry(row.get("attrelid")?)
             .or_default()
             .push(Attribute {
-                writers: writers_of(row),
-                storage: storage_of(row),
-                name: owned(row, 4),
-                type_oid: number(row, 5),
-                modifier: parsed(row, 6).unwrap_or(-1),
-                generated: parsed(row, 7),
-                missing: bytea(row, 8),
+                writers: row.get("writers")?,
+                storage: storage_of(row)?,
+                name: row.get("attname")?,
+                type_oid: row.get("atttypid")?,
+                modifier: row.get("atttypmod")?,
+                generated: letter(row, "attgenerated")?,
+                missing: row.get("missing")?,
             });
     }
     Ok(true)
@@ -268,25 +284,28 @@ async fn read_types(
     slot: &Slot,
     facts: &mut CatalogRows,
 ) -> Result<bool, PgError> {
-    let Some(oids) = oids_to_load(&facts.missing_types(), &mut facts.types) else {
+    let oids = facts.missing_types();
+    if oids.is_empty() {
         return Ok(false);
-    };
+    }
+    mark_known(&oids, &mut facts.types);
     let sql = format!(
-        "SELECT t.oid, {}, typlen, typalign, CASE WHEN typtype = 'd' THEN 'domain' \
-         WHEN t.oid < 16384 OR typtype <> 'b' OR typsend = 'array_send'::regproc THEN typsend::text END, \
+        "SELECT t.oid, {}, typlen AS length, typalign AS alignment, CASE WHEN typtype = 'd' THEN 'domain' \
+         WHEN t.oid < 16384 OR typtype <> 'b' OR typsend = 'array_send'::regproc THEN typsend::text ELSE '' END AS send, \
          coalesce(nullif(typbasetype, 0), nullif(typelem, 0), \
-         (SELECT rngsubtype FROM pg_range WHERE t.oid IN (rngtypid, rngmultitypid))), nullif(typrelid, 0), e.oid, enumlabel \
-         FROM pg_type t LEFT JOIN pg_enum e ON enumtypid = t.oid WHERE t.oid = ANY ({oids})",
-        slot.writers(&["t", "e"])
+         (SELECT rngsubtype FROM pg_range WHERE t.oid IN (rngtypid, rngmultitypid))) AS inner_type, \
+         nullif(typrelid, 0) AS class, e.oid AS label_oid, enumlabel \
+         FROM pg_type t LEFT JOIN pg_enum e ON enumtypid = t.oid WHERE t.oid = ANY ($2)",
+        writers_column(&["t", "e"])
     );
-    for row in &control.query(&sql).await? {
-        let found: &mut Type = facts.types.entry(number(row, 0)).or_default();
-        found.writers.extend(writers_of(row));
-        (found.storage, found.send) = (storage_of(row), owned(row, 4));
-        (found.inner, found.class) = (parsed(row, 5), parsed(row, 6));
-        found
-            .labels
-            .extend(parsed::<u32>(row, 7).zip(parsed::<String>(row, 8)));
+    for row in &control.query(&sql, &[&slot.catalog_xmin, &oids]).await? {
+        let found: &mut Type = facts.types.entry(row.get("oid")?).or_default();
+        found.writers.extend(row.get::<Vec<u32>>("writers")?);
+        (found.storage, found.send) = (storage_of(row)?, row.get("send")?);
+        (found.inner, found.class) = (row.get("inner_type")?, row.get("class")?);
+        if let Some(label_oid) = row.get("label_oid")? {
+            found.labels.insert(label_oid, row.get("enumlabel")?);
+        }
     }
     Ok(true)
 }
@@ -301,51 +320,38 @@ async fn has_no_dead_rows(control: &mut Connection, catalog: &str) -> Result<boo
     let index = format!("'{catalog}_oid_index'::regclass");
     let scan = format!(
         "SELECT count(*) FROM (SELECT xmin FROM {catalog} ORDER BY oid OFFSET 0) found; \
-         SELECT pg_stat_get_xact_numscans({index}), pg_stat_get_xact_tuples_returned({index});"
+         SELECT pg_stat_get_xact_numscans({index}) AS scans, pg_stat_get_xact_tuples_returned({index}) AS entries;"
     );
     let sql = format!("SET LOCAL enable_seqscan = off; SET LOCAL enable_sort = off; {scan} {scan}");
-    let values = control.query(&sql).await?.into_iter().flatten().flatten();
-    let values: Vec<u64> = values.filter_map(|value| value.parse().ok()).collect();
-    Ok(
-        matches!(*values, [_, scans, entries, rows, scans_then, entries_then]
-        if scans_then == scans + 1 && entries_then == entries + rows),
-    )
+    let rows = control.simple_query(&sql).await?;
+    let [_, before, count, after] = rows.as_slice() else {
+        return Ok(false);
+    };
+    let grew_by = |counter: &str, amount: u64| -> Result<bool, PgError> {
+        Ok(after.get::<u64>(counter)? == before.get::<u64>(counter)? + amount)
+    };
+    Ok(grew_by("scans", 1)? && grew_by("entries", count.value()?)?)
 }
 
-/// Returns the OIDs as a SQL array, or `None` if there are none. Marks them as known, even if the
-/// query then finds no row for them.
-fn oids_to_load<T: Default>(oids: &[u32], known: &mut BTreeMap<u32, T>) -> Option<String> {
+/// Marks the OIDs as known, so that they are not loaded again if the query finds no row for them.
+fn mark_known<T: Default>(oids: &[u32], known: &mut BTreeMap<u32, T>) {
     known.extend(oids.iter().map(|oid| (*oid, T::default())));
-    (!oids.is_empty()).then(|| format!("ARRAY{oids:?}::oid[]"))
 }
 
-fn number(row: &Row, column: usize) -> u32 {
-    parsed(row, column).unwrap_or_default()
+/// Reads a `"char"` column. Returns `None` for a zero byte.
+fn letter(row: &Row, column: &str) -> Result<Option<char>, PgError> {
+    Ok(row.get::<String>(column)?.chars().next())
 }
 
-/// Parses all numbers in a column, regardless of the separators. Transaction IDs lose their epoch.
-fn numbers(row: &Row, column: usize) -> Option<Vec<u32>> {
-    let words = text(row, column)?.split(|it: char| !it.is_ascii_digit());
-    Some(
-        words
-            .filter_map(|word| Some(word.parse::<u64>().ok()? as u32))
-            .collect(),
-    )
-}
-
-fn writers_of(row: &Row) -> Vec<u32> {
-    numbers(row, 1).unwrap_or_default()
-}
-
-fn storage_of(row: &Row) -> Storage {
-    let alignment = match text(row, 3) {
-        Some("d") => 8,
-        Some("i") => 4,
-        Some("s") => 2,
+fn storage_of(row: &Row) -> Result<Storage, PgError> {
+    let alignment = match letter(row, "alignment")? {
+        Some('d') => 8,
+        Some('i') => 4,
+        Some('s') => 2,
         _ => 1,
     };
-    Storage {
-        length: parsed(row, 2).unwrap_or(-1),
+    Ok(Storage {
+        length: row.get("length")?,
         alignment,
-    }
+    })
 }

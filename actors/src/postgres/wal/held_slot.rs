@@ -6,7 +6,7 @@ use pgcapture_engine::{decode::wal::digest::Digest, lsn::Lsn};
 use super::error::WalError;
 use crate::postgres::{
     Config, Connection, PgError, Replication, SlotCopyError, advance_slot, catalog,
-    keep_slot_active, quote_ident, quote_literal, row::bytea, slot_copy::take_lock,
+    keep_slot_active, quote_ident, slot_copy::take_lock,
 };
 
 /// An advance frees only the WAL before the slot's previous position. An advance of at least this
@@ -90,15 +90,18 @@ impl HeldSlot {
     /// record. Does not advance the slot.
     pub async fn peek(&mut self, publication: &str, upto: Lsn) -> Result<Digest, PgError> {
         let sql = format!(
-            "SELECT encode(data, 'base64') FROM pg_logical_slot_peek_binary_changes({}, '{upto}', NULL, \
-             'proto_version', '1', 'binary', 'true', 'messages', 'true', 'publication_names', {}) \
-             LIMIT {SAMPLE_MESSAGES_MAX}",
-            quote_literal(&self.slot),
-            quote_literal(&quote_ident(publication)),
+            "SELECT data FROM pg_logical_slot_peek_binary_changes($1::name, $2, NULL, \
+             'proto_version', '1', 'binary', 'true', 'messages', 'true', 'publication_names', $3) \
+             LIMIT {SAMPLE_MESSAGES_MAX}"
         );
+        let publication = quote_ident(publication);
+        let messages: Vec<Vec<u8>> = self
+            .connection
+            .query_column(&sql, &[&self.slot, &upto, &publication])
+            .await?;
         let mut digest = Digest::default();
-        for row in self.connection.query(&sql).await? {
-            digest.add(&bytea(&row, 0).unwrap_or_default());
+        for message in &messages {
+            digest.add(message);
         }
         Ok(digest)
     }
@@ -107,8 +110,7 @@ impl HeldSlot {
     /// delay.
     pub async fn release(mut self) -> Result<(), PgError> {
         self.connection
-            .query("SELECT pg_advisory_unlock_all()")
+            .execute("SELECT pg_advisory_unlock_all()", &[])
             .await
-            .map(drop)
     }
 }

@@ -8,7 +8,7 @@ use super::error::WalError;
 use crate::postgres::{
     Config, Connection, PgError, Replication, ReplicationEvent,
     history::{WalInfo, wal_info},
-    row::{only, parsed, text},
+    row::only,
 };
 
 /// How much of the end of a standby's WAL is compared with the primary's. It covers dozens of
@@ -41,8 +41,8 @@ impl WalServer {
             ))
         };
         let format = Format::of(version).ok_or_else(unknown)?;
-        let row = only(control.query("SHOW server_encoding").await?)?;
-        if text(&row, 0) != Some("UTF8") {
+        let sql = "SELECT current_setting('server_encoding')";
+        if control.query_value::<String>(sql, &[]).await? != "UTF8" {
             return Err(WalError::unsupported("the database's encoding is not UTF8"));
         }
         Ok(Self {
@@ -64,8 +64,9 @@ impl WalServer {
     async fn identified(&self, standby: Option<&Config>) -> Result<(Connection, Lsn), WalError> {
         let mut walsender =
             Connection::connect(standby.unwrap_or(&self.config), Replication::Physical).await?;
-        let row = only(walsender.query("IDENTIFY_SYSTEM").await?)?;
-        if (parsed(&row, 0), parsed(&row, 1)) != self.identity {
+        let row = only(walsender.simple_query("IDENTIFY_SYSTEM").await?)?;
+        let found: (Option<u64>, Option<u32>) = (row.get("systemid")?, row.get("timeline")?);
+        if found != self.identity {
             return Err(WalError::unsupported(
                 "the address points to a different server or timeline than the slot's",
             ));
@@ -73,7 +74,7 @@ impl WalServer {
         if standby.is_some() && !walsender.is_standby().await? {
             return Err(WalError::unsupported("the server is not a standby"));
         }
-        Ok((walsender, parsed(&row, 2).unwrap_or_default()))
+        Ok((walsender, row.get("xlogpos")?))
     }
 
     /// Checks that a standby has this server's WAL up to `wanted`. The bytes are compared, because
@@ -88,7 +89,7 @@ impl WalServer {
         for _ in 0..STANDBY_POLLS_MAX {
             if end < wanted {
                 tokio::time::sleep(STANDBY_POLL_INTERVAL).await;
-                end = parsed(&only(theirs.query("IDENTIFY_SYSTEM").await?)?, 2).unwrap_or(end);
+                end = only(theirs.simple_query("IDENTIFY_SYSTEM").await?)?.get("xlogpos")?;
             }
         }
         let (ours, our_end) = self.identified(None).await?;
@@ -127,10 +128,14 @@ async fn bytes_before(walsender: Connection, slot: &str, end: Lsn) -> Result<Vec
 /// Returns the system identifier and the timeline of a primary.
 pub async fn identity(control: &mut Connection) -> Result<(Option<u64>, Option<u32>), PgError> {
     // Use the WAL file name, because the last checkpoint may still be on the previous timeline.
-    let sql = "SELECT system_identifier, ('x' || left(pg_walfile_name(pg_current_wal_lsn()), 8))::bit(32)::int8 \
+    let sql = "SELECT system_identifier, ('x' || left(pg_walfile_name(pg_current_wal_lsn()), 8))::bit(32)::int8 AS timeline \
                FROM pg_control_system()";
-    let row = only(control.query(sql).await?)?;
-    Ok((parsed(&row, 0).map(i64::cast_unsigned), parsed(&row, 1)))
+    let row = control.query_one(sql, &[]).await?;
+    let system_identifier: Option<i64> = row.get("system_identifier")?;
+    Ok((
+        system_identifier.map(i64::cast_unsigned),
+        row.get("timeline")?,
+    ))
 }
 
 /// Tests whether a server's WAL can be read. The error names the missing requirement.

@@ -134,18 +134,20 @@ impl<'a> Load<'a> {
         database.prepare(args.table).await?;
         let begin = database.wal_end().await?;
         let mut connection = database.connect().await?;
-        connection.query("SET synchronous_commit = off").await?;
+        connection
+            .batch_execute("SET synchronous_commit = off")
+            .await?;
         let statements = args.table.fill(rows, args.tx_rows);
         for (done, statement) in statements.iter().enumerate() {
             if done % 8 == 0 {
                 let percent = done * 100 / statements.len();
                 bench.step(format!("writing {rows} changes: {percent} %"));
             }
-            connection.query(statement).await?;
+            connection.batch_execute(statement).await?;
         }
         let end = database.wal_end().await?;
-        connection.query(&args.table.mark(rows)).await?;
-        connection.query("CHECKPOINT").await?;
+        connection.batch_execute(&args.table.mark(rows)).await?;
+        connection.batch_execute("CHECKPOINT").await?;
         Ok(Self {
             args,
             database,

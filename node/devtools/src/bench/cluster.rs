@@ -509,18 +509,17 @@ async fn open(args: &DatabaseArgs, slots: u32) -> anyhow::Result<Database> {
 async fn clean(database: Database) -> anyhow::Result<()> {
     if database.server.is_none() {
         let mut connection = database.connect().await?;
-        let ours = |column: &str, catalog: &str| {
-            format!("SELECT {column} FROM {catalog} WHERE starts_with({column}, '{PREFIX}')")
-        };
-        let slots = ours("slot_name", "pg_replication_slots");
-        for name in connection.query(&slots).await?.iter().flatten().flatten() {
+        let slots = "SELECT slot_name FROM pg_replication_slots WHERE starts_with(slot_name, $1)";
+        let slots: Vec<String> = connection.query_column(slots, &[&PREFIX]).await?;
+        for name in &slots {
             // The walsender of a killed node may still be running.
             database.drop_slot(name).await?;
         }
-        let publications = connection.query(&ours("pubname", "pg_publication")).await?;
-        for name in publications.iter().flatten().flatten() {
+        let publications = "SELECT pubname FROM pg_publication WHERE starts_with(pubname, $1)";
+        let publications: Vec<String> = connection.query_column(publications, &[&PREFIX]).await?;
+        for name in &publications {
             let sql = format!("DROP PUBLICATION IF EXISTS {name}");
-            connection.query(&sql).await?;
+            connection.batch_execute(&sql).await?;
         }
     }
     database.clean().await
@@ -528,15 +527,11 @@ async fn clean(database: Database) -> anyhow::Result<()> {
 
 /// Returns the reading node of every active slot. Only the server knows when reading has resumed.
 async fn readers(connection: &mut Connection) -> anyhow::Result<BTreeMap<String, String>> {
-    let sql = format!(
-        "SELECT s.slot_name, split_part(a.application_name, '/', 2) \
+    let sql = "SELECT s.slot_name, split_part(a.application_name, '/', 2) AS node \
          FROM pg_replication_slots s JOIN pg_stat_activity a ON a.pid = s.active_pid \
-         WHERE starts_with(s.slot_name, '{PREFIX}')"
-    );
-    let rows = connection.query(&sql).await?;
-    let pairs = rows.into_iter().filter_map(|row| {
-        let mut cells = row.into_iter();
-        Some((cells.next()??, cells.next()??))
-    });
-    Ok(pairs.collect())
+         WHERE starts_with(s.slot_name, $1) AND a.application_name IS NOT NULL";
+    let rows = connection.query(sql, &[&PREFIX]).await?;
+    rows.iter()
+        .map(|row| Ok((row.get("slot_name")?, row.get("node")?)))
+        .collect()
 }

@@ -12,7 +12,7 @@ use std::{
 
 use anyhow::Context as _;
 use clap::{Args, ValueEnum};
-use pgcapture_actors::postgres::{Config, Connection, PgError, Replication, Secret};
+use pgcapture_actors::postgres::{Config, Connection, PgError, Replication, Row, Secret};
 use pgcapture_cli::address;
 use pgcapture_engine::{
     codes::{ErrorCode, source},
@@ -214,15 +214,15 @@ impl Database {
     pub(super) async fn run(&self, statements: &[String]) -> anyhow::Result<()> {
         let mut connection = self.connect().await?;
         for statement in statements {
-            connection.query(statement).await?;
+            connection.batch_execute(statement).await?;
         }
         Ok(())
     }
 
-    /// Runs a query that returns a single value.
+    /// Runs a query that returns a single value of any type, and returns that value as text.
     pub(super) async fn value(&self, query: &str) -> anyhow::Result<String> {
-        let rows = self.connect().await?.query(query).await?;
-        let value = rows.into_iter().flatten().next().flatten();
+        let rows = self.connect().await?.simple_query(query).await?;
+        let value: Option<String> = rows.first().map_or(Ok(None), Row::value)?;
         value.context("PostgreSQL returned no value")
     }
 
@@ -236,27 +236,28 @@ impl Database {
 
     /// Creates a slot at the current end of WAL.
     pub(super) async fn create_slot(&self, name: &str) -> anyhow::Result<()> {
-        let sql = format!("SELECT pg_create_logical_replication_slot('{name}', 'pgoutput')");
-        self.run(&[sql]).await
+        let sql = "SELECT pg_create_logical_replication_slot($1::name, 'pgoutput')";
+        Ok(self.connect().await?.execute(sql, &[&name]).await?)
     }
 
     pub(super) async fn wal_end(&self) -> anyhow::Result<Lsn> {
-        let end = self.value("SELECT pg_current_wal_insert_lsn()").await?;
-        Ok(end.parse()?)
+        let sql = "SELECT pg_current_wal_insert_lsn()";
+        Ok(self.connect().await?.query_value(sql, &[]).await?)
     }
 
     /// Copies the base slot for one run.
     pub(super) async fn copy_slot(&self) -> anyhow::Result<()> {
-        let sql = format!("SELECT pg_copy_logical_replication_slot('{BASE_SLOT}', '{RUN_SLOT}')");
-        self.run(&[sql]).await
+        let sql = "SELECT pg_copy_logical_replication_slot($1::name, $2::name)";
+        let mut connection = self.connect().await?;
+        Ok(connection.execute(sql, &[&BASE_SLOT, &RUN_SLOT]).await?)
     }
 
     /// Drops a slot once it is inactive. Does nothing if it does not exist.
     pub(super) async fn drop_slot(&self, name: &str) -> anyhow::Result<()> {
         let mut connection = self.connect().await?;
-        let sql = format!("SELECT pg_drop_replication_slot('{name}')");
+        let sql = "SELECT pg_drop_replication_slot($1::name)";
         // A walsender takes a moment to notice that its client has disconnected.
-        while let Err(error) = connection.query(&sql).await {
+        while let Err(error) = connection.execute(sql, &[&name]).await {
             if error.has_sqlstate(UNDEFINED_OBJECT) {
                 return Ok(());
             }

@@ -81,7 +81,7 @@ impl Pace {
             ),
         };
         connection
-            .query(&format!("INSERT INTO {SCHEMA}.t {rows}"))
+            .batch_execute(&format!("INSERT INTO {SCHEMA}.t {rows}"))
             .await?;
         Ok(())
     }

@@ -123,14 +123,14 @@ impl Shop {
         }
         sql.push_str(TABLES);
         sql.push_str("COMMIT;");
-        connection.query(&sql).await.map(drop)
+        connection.batch_execute(&sql).await
     }
 
     /// Drops the shop from a user-supplied server.
     pub(super) async fn drop(&self) -> Result<(), PgError> {
         let mut connection = self.connect().await?;
         let sql = format!("DROP SCHEMA IF EXISTS {} CASCADE", self.schema);
-        connection.query(&sql).await.map(drop)
+        connection.batch_execute(&sql).await
     }
 
     /// Opens a regular, non-replication connection.
@@ -196,7 +196,7 @@ async fn write_until(load: Load, shop: &Shop, stop: &CancellationToken) -> Resul
     let mut connection = shop.connect().await?;
     let schema = shop.schema;
     let settings = format!("SET search_path = {schema}; SET synchronous_commit = off");
-    connection.query(&settings).await?;
+    connection.batch_execute(&settings).await?;
     let mut ticks = tokio::time::interval(TICK);
     ticks.set_missed_tick_behavior(tokio::time::MissedTickBehavior::Delay);
     let rows_per_tick = f64::from(load.rows_per_second) * TICK.as_secs_f64();
@@ -212,7 +212,7 @@ async fn write_until(load: Load, shop: &Shop, stop: &CancellationToken) -> Resul
             due -= f64::from(push_statement(&mut sql));
         }
         if !sql.is_empty() {
-            connection.query(&sql).await?;
+            connection.batch_execute(&sql).await?;
         }
     }
 }

@@ -6,7 +6,6 @@ use pgcapture_actors::{
         Config, Connection, PgError, Replication,
         catalog::{ServerInfo, server_info},
         dump::applied_position,
-        quote_literal,
     },
 };
 use pgcapture_config::check::{Check, CheckSeverity};
@@ -187,21 +186,17 @@ async fn check_privileges(
     connection: &mut Connection,
     source: &Source,
 ) -> Result<(), PgError> {
-    let sql = format!(
-        "SELECT format('%I.%I', schemaname, tablename), \
-         has_schema_privilege(schemaname, 'USAGE') AND \
-         has_table_privilege(format('%I.%I', schemaname, tablename), 'SELECT') \
-         FROM pg_publication_tables WHERE pubname = {} ORDER BY 1",
-        quote_literal(&source.publication)
-    );
-    let rows = connection.query(&sql).await?;
-    let is_readable =
-        |row: &Vec<Option<String>>| row.get(1).is_some_and(|it| it.as_deref() == Some("t"));
-    let denied: Vec<String> = rows
-        .iter()
-        .filter(|row| !is_readable(row))
-        .filter_map(|row| row.first()?.clone())
-        .collect();
+    let sql = "SELECT format('%I.%I', schemaname, tablename) AS name, \
+               has_schema_privilege(schemaname, 'USAGE') AND \
+               has_table_privilege(format('%I.%I', schemaname, tablename), 'SELECT') AS is_readable \
+               FROM pg_publication_tables WHERE pubname = $1::name ORDER BY 1";
+    let rows = connection.query(sql, &[&source.publication]).await?;
+    let mut denied: Vec<String> = Vec::new();
+    for row in &rows {
+        if row.get::<Option<bool>>("is_readable")? != Some(true) {
+            denied.push(row.get("name")?);
+        }
+    }
     if rows.is_empty() {
         let publication = &source.publication;
         let text = format!(

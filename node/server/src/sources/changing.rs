@@ -401,7 +401,7 @@ impl Sources {
                 Connection::connect(&wanted.connection(&self.secrets)?, Replication::Off).await?;
             for sql in &plan.sql {
                 tracing::info!(source = wanted.source.name, sql, "changing a source");
-                connection.query(sql).await?;
+                connection.batch_execute(sql).await?;
             }
             let Source {
                 slot, publication, ..

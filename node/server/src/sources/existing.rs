@@ -132,10 +132,10 @@ impl Sources {
         let mut connection = Connection::connect(&config, Replication::Off).await?;
         for statement in &plan.sql {
             tracing::info!(source = source.name, sql = statement, "adding tables");
-            match connection.query(statement).await {
+            match connection.batch_execute(statement).await {
                 // The running agent may have just added them.
                 Err(error) if error.has_sqlstate(DUPLICATE_OBJECT) => {}
-                added => drop(added?),
+                added => added?,
             }
         }
         mirror(&mut connection, &source.slot, &source.publication).await?;

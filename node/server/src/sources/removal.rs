@@ -205,7 +205,7 @@ async fn mark_released(config: &Config, source: &Source, mark: &SlotMark) -> Res
     let past = catalog::slot_history(&mut connection, &source.slot, &source.publication).await?;
     if SlotMark::other_owner(past.comment.as_deref(), mark.installation, &source.slot).is_none() {
         let sql = unrecorded(&mut connection, mark_slot_sql(&source.publication, mark)).await?;
-        connection.query(&sql).await?;
+        connection.batch_execute(&sql).await?;
     }
     Ok(())
 }

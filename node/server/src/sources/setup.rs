@@ -475,8 +475,11 @@ pub(super) async fn create(
             sql = first_line(statement),
             "setting up a source"
         );
-        let error = match stop.run_until_cancelled(connection.query(statement)).await {
-            Some(Ok(_)) => continue,
+        let error = match stop
+            .run_until_cancelled(connection.batch_execute(statement))
+            .await
+        {
+            Some(Ok(())) => continue,
             Some(Err(error)) => {
                 if let Err(error) = drop_set(&mut connection, &definition.slot).await {
                     tracing::warn!(%error, "cannot clean up the replication set that a failed setup may have \
@@ -542,7 +545,7 @@ pub(super) async fn drop_objects(
     }
     if let Some(publication) = made.publication {
         let sql = format!("DROP PUBLICATION IF EXISTS {}", quote_ident(publication));
-        connection.query(&sql).await?;
+        connection.batch_execute(&sql).await?;
     }
     if made.ddl_capture
         && let Err(error) = change_ddl_capture(&mut connection, REMOVE).await

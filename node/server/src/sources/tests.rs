@@ -246,7 +246,7 @@ async fn only_the_specified_wal_limit_options_are_changed() {
 async fn a_role_that_cannot_create_the_publication_is_reported_in_advance() {
     let (server, mut owner) = server_with_table().await;
     let made = "CREATE ROLE reader LOGIN REPLICATION";
-    owner.query(made).await.unwrap();
+    owner.batch_execute(made).await.unwrap();
     let (_folder, sources) = sources(&Arc::<FakeConsensus>::default());
     let mut definition = definition_of(&server);
     let url = &mut definition.record.source.url;
@@ -269,7 +269,7 @@ async fn a_role_that_cannot_create_the_publication_is_reported_in_advance() {
     assert!(found[1].1.contains("\"public\".\"t\""), "{found:?}");
     // Once the owner has run the printed statement, the role can do the rest.
     let publish = "CREATE PUBLICATION pgcapture_shop FOR TABLE t";
-    owner.query(publish).await.unwrap();
+    owner.batch_execute(publish).await.unwrap();
     assert_eq!(problems().await, []);
 }
 
@@ -304,20 +304,24 @@ async fn server_with_table() -> (Server, Connection) {
     let server = Server::start().await.unwrap();
     let mut connection = connect(&server).await;
     let table = "CREATE TABLE t (id int PRIMARY KEY)";
-    connection.query(table).await.unwrap();
+    connection.batch_execute(table).await.unwrap();
     (server, connection)
 }
 
 #[tokio::test]
 async fn shutdown_cancels_slot_creation_that_waits_for_a_transaction() {
     let (server, mut open) = server_with_table().await;
-    open.query("BEGIN; INSERT INTO t VALUES (1)").await.unwrap();
+    open.batch_execute("BEGIN; INSERT INTO t VALUES (1)")
+        .await
+        .unwrap();
     let (_folder, sources) = sources(&Arc::default());
     let stop = async {
         let waits = "SELECT pid FROM pg_stat_activity WHERE wait_event = 'transactionid'";
-        while open.query(waits).await.unwrap().is_empty() {
+        while open.query(waits, &[]).await.unwrap().is_empty() {
             // Statistics views are cached for the duration of a transaction.
-            open.query("SELECT pg_stat_clear_snapshot()").await.unwrap();
+            open.batch_execute("SELECT pg_stat_clear_snapshot()")
+                .await
+                .unwrap();
         }
         sources.abort_setups();
     };
@@ -325,9 +329,10 @@ async fn shutdown_cancels_slot_creation_that_waits_for_a_transaction() {
     let (added, ()) = tokio::join!(sources.add(definition_of(&server), &gone), stop);
     let error = added.unwrap_err();
     assert_eq!(error.error_code().code, "PGC-G09", "{error}");
-    open.query("COMMIT").await.unwrap();
+    open.batch_execute("COMMIT").await.unwrap();
     for left in ["pg_replication_slots", "pg_publication"] {
-        let rows = open.query(&format!("SELECT 1 FROM {left}")).await.unwrap();
+        let sql = format!("SELECT 1 FROM {left}");
+        let rows = open.query(&sql, &[]).await.unwrap();
         assert!(rows.is_empty(), "{left}");
     }
 }

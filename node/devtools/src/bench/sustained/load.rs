@@ -159,12 +159,9 @@ impl Load {
             if due > Instant::now() {
                 sleep_until(due).await;
             }
-            let begins = session.query(call).await?.into_iter().flatten().next();
-            let begins = begins
-                .flatten()
-                .context("PostgreSQL returned no position")?;
+            let begins = session.query_value(call, &[]).await?;
             let mut backlog = self.backlog.borrow_mut();
-            backlog.commit(self.call_changes, begins.parse()?, self.began.elapsed());
+            backlog.commit(self.call_changes, begins, self.began.elapsed());
         }
         self.writing.set(self.writing.get() - 1);
         Ok(())

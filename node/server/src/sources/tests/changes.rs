@@ -34,7 +34,7 @@ async fn add_elsewhere(
 
 async fn left(server: &Server) -> usize {
     let sql = "SELECT 1 FROM pg_replication_slots UNION ALL SELECT 1 FROM pg_publication";
-    connect(server).await.query(sql).await.unwrap().len()
+    connect(server).await.query(sql, &[]).await.unwrap().len()
 }
 
 fn code(error: &SourceError) -> &'static str {
@@ -45,11 +45,14 @@ fn code(error: &SourceError) -> &'static str {
 async fn guarded_server() -> (Server, Connection) {
     let (server, mut session) = server_with_table().await;
     let role = "CREATE ROLE cdc LOGIN SUPERUSER REPLICATION PASSWORD 'old'";
-    session.query(role).await.unwrap();
+    session.batch_execute(role).await.unwrap();
     let rules = server.data().join("pg_hba.conf");
     let open = std::fs::read_to_string(&rules).unwrap();
     std::fs::write(&rules, format!("host all cdc all scram-sha-256\n{open}")).unwrap();
-    session.query("SELECT pg_reload_conf()").await.unwrap();
+    session
+        .batch_execute("SELECT pg_reload_conf()")
+        .await
+        .unwrap();
     (server, session)
 }
 
@@ -77,7 +80,7 @@ async fn a_new_password_for_the_same_address_is_stored_only_if_it_works() {
         .await
         .unwrap();
     session
-        .query("ALTER ROLE cdc PASSWORD 'new'")
+        .batch_execute("ALTER ROLE cdc PASSWORD 'new'")
         .await
         .unwrap();
     let rejected = add_elsewhere(&sources, &consensus, with("wrong")).await;
@@ -191,7 +194,7 @@ async fn taking_over_the_slot_of_another_installation_requires_confirmation() {
     let made = "CREATE PUBLICATION pgcapture_shop FOR TABLE t; \
                 SELECT pg_create_logical_replication_slot('shop_pgcapture', 'pgoutput')";
     for statement in made.split(';') {
-        session.query(statement).await.unwrap();
+        session.batch_execute(statement).await.unwrap();
     }
     second.apply([remove("shop")]);
     let plan = theirs.plan(&definition_of(&server)).await.unwrap();
@@ -201,7 +204,7 @@ async fn taking_over_the_slot_of_another_installation_requires_confirmation() {
                 SELECT count(*) FROM pg_logical_slot_get_binary_changes('shop_pgcapture', NULL, NULL, \
                 'proto_version', '1', 'publication_names', 'pgcapture_shop')";
     for statement in read.split(';') {
-        session.query(statement).await.unwrap();
+        session.batch_execute(statement).await.unwrap();
     }
     let (_third_folder, strangers) = sources_of(&Arc::default(), ClusterId(3));
     let is_refused = async || {
@@ -224,7 +227,9 @@ async fn taking_over_the_slot_of_another_installation_requires_confirmation() {
 #[tokio::test]
 async fn a_blocked_source_add_reports_the_blocker_and_cleans_up_when_cancelled() {
     let (server, mut open) = server_with_table().await;
-    open.query("BEGIN; INSERT INTO t VALUES (1)").await.unwrap();
+    open.batch_execute("BEGIN; INSERT INTO t VALUES (1)")
+        .await
+        .unwrap();
     let (_folder, sources) = sources(&Arc::default());
     let gone = CancellationToken::new();
     let hear = async {
@@ -248,7 +253,7 @@ async fn a_blocked_source_add_reports_the_blocker_and_cleans_up_when_cancelled()
     assert!(!text.contains("VALUES"), "{text}");
     assert!(sources.setup_waits_for("shop").is_empty());
     assert_eq!(left(&server).await, 0);
-    open.query("COMMIT").await.unwrap();
+    open.batch_execute("COMMIT").await.unwrap();
 }
 
 #[tokio::test]
@@ -259,11 +264,11 @@ async fn a_prepared_transaction_is_named_with_the_statement_that_ends_it() {
     let server = server.await.unwrap();
     let mut session = connect(&server).await;
     session
-        .query("CREATE TABLE t (id int PRIMARY KEY)")
+        .batch_execute("CREATE TABLE t (id int PRIMARY KEY)")
         .await
         .unwrap();
     let prepared = "BEGIN; INSERT INTO t VALUES (1); PREPARE TRANSACTION 'night''s work'";
-    session.query(prepared).await.unwrap();
+    session.batch_execute(prepared).await.unwrap();
     let (_folder, sources) = sources(&Arc::default());
     let gone = CancellationToken::new();
     let hear = async {
