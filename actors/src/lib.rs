@@ -6,6 +6,8 @@
 
 pub mod supervise;
 
+mod task_actor;
+
 pub mod clock;
 
 pub mod causes;

@@ -191,6 +191,27 @@ fn spawn_boxed<T: Send + 'static>(
     Task { handle }
 }
 
+/// Owns the task of an actor that is not restarted. Once the task has ended, reports a panic with
+/// the text `failure` and drops `permit`.
+///
+/// # Panics
+///
+/// Outside an actix `System` or a `LocalSet`.
+pub(crate) fn supervise_once<P: 'static>(
+    name: &'static str,
+    failure: &'static str,
+    mut task: Task<()>,
+    permit: P,
+) {
+    actix::spawn(async move {
+        if let Err(error) = task.join().await {
+            tracing::error!(%error, "{failure}");
+            metrics::counter!("pgcapture_actor_restarts_total", "actor" => name).increment(1);
+        }
+        drop(permit);
+    });
+}
+
 /// A token that a supervised actor holds. Dropping it notifies the supervisor that the actor has
 /// stopped.
 #[derive(Debug)]

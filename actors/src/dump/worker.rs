@@ -26,7 +26,7 @@ use tokio_util::sync::CancellationToken;
 use super::{
     DumpError, OpenedRange, RangeRetryPolicy, RangeSpec, ReadTarget,
     controller::{self, ReplicaProbed},
-    dumper::{Dumper, Permit, ReadTask},
+    dumper::{Permit, ReadTask},
     hub::{Hub, unavailable},
 };
 use crate::supervise::{Alive, Task, TaskKind, spawn, supervise};
@@ -167,7 +167,7 @@ impl Handler<OpenRange> for DumpWorker {
             stop: order.stop,
             stopping: self.hub.stopping(),
         };
-        Dumper::new(reading, permit).start();
+        reading.start(permit);
         Ok(())
     }
 }
