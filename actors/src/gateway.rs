@@ -48,9 +48,13 @@ mod flow;
 
 mod membership;
 
-mod peek;
+mod transport;
 
 mod session;
+
+mod peek;
+
+mod feeders;
 
 mod actor;
 
@@ -67,7 +71,7 @@ pub use self::{
     error::{CaptureError, EndReason, GatewayError, RequestError},
     limits::GatewayLimits,
     resolve::{ResolveError, Resolved, UriResolver},
-    session::{Deliveries, RequestSource, SessionRequest},
+    transport::{Deliveries, RequestSource, SessionRequest},
     writer::Chunk,
 };
 pub use crate::cursors::CURSOR_SAVE_INTERVAL;
@@ -112,7 +116,7 @@ impl GatewayHandle {
         &self,
         requests: Box<dyn RequestSource>,
     ) -> Result<Deliveries, CaptureError> {
-        let (session, deliveries) = session::pair(requests);
+        let (session, deliveries) = transport::pair(requests);
         self.actor.send(StartSession(session)).await??;
         Ok(deliveries)
     }

@@ -1,33 +1,31 @@
-//! The `Gateway` and `GatewaySession` actors, which provide the mailboxes and control the lifetime
-//! of sessions.
+//! The `Gateway` actor, which starts and ends the sessions of a node.
 //!
-//! `Gateway` handles the commands for the whole node. It is restarted after a panic, from the state
-//! kept in the hub. A `GatewaySession` owns the task that serves one consumer, and each of the two
-//! ends when the other does. A panic in one session does not affect other sessions.
+//! It is restarted after a panic, from the state kept in the hub, and its sessions keep running
+//! meanwhile. A panic in one session does not affect other sessions.
 
 use std::{sync::Arc, time::Duration};
 
-use actix::{
-    Actor, ActorContext, ActorFutureExt, Addr, AsyncContext, Context, Handler, MailboxError,
-    Message, ResponseFuture, WrapFuture,
-};
+use actix::{Actor, Addr, Context, Handler, MailboxError, Message, ResponseFuture};
+use futures_util::future::join_all;
 use tokio::sync::watch;
 
 use super::{
     error::{CaptureError, EndReason},
-    hub::{EndSession, Hub, SessionPermit},
+    feeders,
+    hub::{EndSession, Hub},
     report,
-    session::{self, Session},
+    transport::Session,
 };
 use crate::{
     cursors::{CURSOR_SAVE_INTERVAL, SubscriptionId},
-    supervise::{Alive, Task, TaskKind, spawn, supervise},
+    supervise::{Alive, Task, TaskKind, spawn, supervise, supervise_once},
+    task_actor::mailbox,
 };
 
 /// Mailbox capacity of the gateway. This many consumers may open streams at the same time.
 const GATEWAY_MAILBOX: usize = 256;
 
-/// Mailbox capacity of a session, whose only message is the command to end.
+/// Mailbox capacity of a session, which receives only the command to end.
 const SESSION_MAILBOX: usize = 2;
 
 /// Delay before restarting a gateway that panicked.
@@ -133,11 +131,12 @@ impl Handler<StartSession> for Gateway {
         _: &mut Self::Context,
     ) -> Self::Result {
         let key = self.hub.admit_session()?;
-        let hub = Arc::clone(&self.hub);
-        GatewaySession::create(|ctx| {
-            let permit = hub.register_session(key, ctx.address().recipient());
-            GatewaySession::new(session, permit, key, hub)
-        });
+        let (addr, mailbox) = mailbox(SESSION_MAILBOX);
+        let permit = self.hub.register_session(key, addr.recipient());
+        let serving = feeders::serve(session, key, Arc::clone(&self.hub), mailbox);
+        let task = spawn(TaskKind::Session, "capture", serving);
+        let failure = "a session failed; other sessions continue";
+        supervise_once("gateway_session", failure, task, permit);
         Ok(())
     }
 }
@@ -157,70 +156,15 @@ impl Handler<EndSessions> for Gateway {
     fn handle(&mut self, order: EndSessions, _: &mut Self::Context) -> Self::Result {
         let sessions = self.hub.session_addrs(order.id.as_ref());
         Box::pin(async move {
-            for session in sessions {
-                if session.send(EndSession(order.reason)).await.is_err() {
+            // Sessions run on other threads, so do not wait for each response in turn.
+            let ending = sessions
+                .iter()
+                .map(|session| session.send(EndSession(order.reason)));
+            for ended in join_all(ending).await {
+                if ended.is_err() {
                     tracing::debug!("a session had already ended when it was asked to stop");
                 }
             }
         })
-    }
-}
-
-/// Serves one consumer.
-pub(super) struct GatewaySession {
-    /// Taken when the actor starts.
-    setup: Option<(Session, SessionPermit)>,
-    key: u64,
-    hub: Arc<Hub>,
-    end_reason: watch::Sender<Option<EndReason>>,
-}
-
-impl GatewaySession {
-    fn new(session: Session, permit: SessionPermit, key: u64, hub: Arc<Hub>) -> Self {
-        Self {
-            setup: Some((session, permit)),
-            key,
-            hub,
-            end_reason: watch::Sender::new(None),
-        }
-    }
-}
-
-impl Actor for GatewaySession {
-    type Context = Context<Self>;
-
-    fn started(&mut self, ctx: &mut Self::Context) {
-        ctx.set_mailbox_capacity(SESSION_MAILBOX);
-        let Some((session, permit)) = self.setup.take() else {
-            return ctx.stop();
-        };
-        let serving = session::serve(
-            session,
-            self.key,
-            Arc::clone(&self.hub),
-            self.end_reason.subscribe(),
-        );
-        let mut task = spawn(TaskKind::Session, "capture", serving);
-        // The future owns the task and the permit, so both are released however the actor ends.
-        let ended = async move {
-            let _seat = permit;
-            task.join().await
-        };
-        ctx.spawn(ended.into_actor(self).map(|end, _, ctx| {
-            if let Err(error) = end {
-                tracing::error!(%error, "a session failed; other sessions continue");
-                metrics::counter!("pgcapture_actor_restarts_total", "actor" => "gateway_session")
-                    .increment(1);
-            }
-            ctx.stop();
-        }));
-    }
-}
-
-impl Handler<EndSession> for GatewaySession {
-    type Result = ();
-
-    fn handle(&mut self, EndSession(reason): EndSession, _: &mut Self::Context) {
-        self.end_reason.send_replace(Some(reason));
     }
 }

@@ -18,9 +18,11 @@ use super::{
     error::CaptureError,
     feed::{Feed, FeedItem, NO_LIMIT, end_of, find_position},
     flow::Flow,
-    writer::{Chunk, FrameWriter, Rows},
+    membership::Pulled,
+    session::{GatewaySession, SendRows},
+    writer::{Chunk, Rows},
 };
-use crate::log::ChangeLog;
+use crate::{log::ChangeLog, task_actor::TaskActor};
 
 /// Maximum amount that a peek reads at a time.
 const ROOM: Capacity = Capacity {
@@ -28,8 +30,9 @@ const ROOM: Capacity = Capacity {
     bytes: 256 * 1024,
 };
 
-/// Delivers messages up to the requested end, or indefinitely if there is none.
-pub(super) async fn deliver(
+/// Feeds the session with messages up to the requested end, or indefinitely if there is none.
+pub(super) async fn feed(
+    session: &TaskActor<GatewaySession>,
     log: &Arc<dyn ChangeLog>,
     options: &CaptureOptions,
     flow: &Flow,
@@ -43,7 +46,6 @@ pub(super) async fn deliver(
     let mut reached = position.low_watermark;
     let mut feed = Feed::open(Arc::clone(log), &position).await?;
     let mut filter = Filter::new(options.clone());
-    let mut writer = FrameWriter::new(options);
     while end.is_none_or(|end| reached < end) {
         let Ok(permit) = outbound.reserve().await else {
             return Ok(());
@@ -70,9 +72,11 @@ pub(super) async fn deliver(
         if part.body.slots.is_empty() {
             continue;
         }
-        let chunk = writer.write(&Rows::Part(part.body));
-        flow.spend(chunk.message_count);
-        permit.send(chunk);
+        let pulled = Pulled {
+            rows: Rows::Part(part.body),
+            commit_time: part.commit_time,
+        };
+        session.deliver(SendRows { pulled, permit });
     }
     Ok(())
 }

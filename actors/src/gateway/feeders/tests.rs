@@ -1,14 +1,16 @@
 //! Tests for a consumer that leaves right after its last acknowledgement.
 
-use std::future::pending;
+use std::{future::pending, pin::Pin};
 
+use async_trait::async_trait;
+use futures_util::Stream as _;
 use pgcapture_engine::{
     checkpoint::{Checkpoint, Epoch},
     delivery::ledger::AckKind,
     log::batch::{BatchBuilder, EntryKind},
     lsn::{Lsn, PgTime},
 };
-use pgcapture_proto::pgcapture::{Change, Message, message};
+use pgcapture_proto::pgcapture::{CaptureInit, Change, Message, message};
 use prost::Message as _;
 use tokio::sync::Notify;
 
@@ -16,8 +18,9 @@ use super::*;
 use crate::{
     cursors::{NoCursors, SubscriptionId},
     dump::NoRanges,
-    gateway::{GatewayLimits, ResolveError, Resolved, UriResolver},
+    gateway::{GatewayLimits, ResolveError, Resolved, UriResolver, transport::pair},
     log::memory::{MemoryLog, MemoryLogOptions},
+    task_actor::mailbox,
 };
 
 /// The only change in the change log.
@@ -120,7 +123,7 @@ async fn low_watermark_after(disconnect: Disconnect) -> Option<Checkpoint> {
         disconnect,
     };
     let (session, mut deliveries) = pair(Box::new(requests));
-    let (_order, orders) = watch::channel(None);
+    let (_addr, mailbox) = mailbox(1);
     let leaving = async {
         std::future::poll_fn(|cx| Pin::new(&mut deliveries).poll_next(cx)).await;
         has_change.notify_one();
@@ -130,7 +133,7 @@ async fn low_watermark_after(disconnect: Disconnect) -> Option<Checkpoint> {
         pending::<()>().await;
     };
     tokio::select! {
-        () = serve(session, 1, Arc::clone(&hub), orders) => {}
+        () = serve(session, 1, Arc::clone(&hub), mailbox) => {}
         () = leaving => {}
     }
     let subscription = hub.subscriptions().remove(0);
