@@ -1,12 +1,10 @@
-//! The decoder actor, which owns the task that reads one replication slot.
+//! Reads and decodes one replication slot.
 //!
-//! The task ([`slot_reader`]) gets pgoutput messages by streaming from a walsender, catching up
-//! with COPY, or reading the WAL directly. It decodes them with [`pgcapture_engine::decode::decoder`] and
-//! publishes batches.
-//!
-//! The actor provides only the mailbox and controls the task's lifetime. It is notified of the LSN
-//! that may be confirmed to PostgreSQL, which is derived only from durable data, and it is asked to
-//! drain. It never accesses the change log.
+//! The [`slot_reader`] gets pgoutput messages by streaming from a walsender, catching up with COPY,
+//! or reading the WAL directly. It delivers them in batches to the decoder ([`actor`]), and sends
+//! the decoded batches to the publisher. Both run in one task, and neither accesses the change log.
+
+pub(crate) mod actor;
 
 mod follow;
 
@@ -28,100 +26,51 @@ pub(crate) mod progress_requests;
 
 pub(crate) mod meter;
 
-use actix::{
-    Actor, ActorContext as _, ActorFutureExt as _, Addr, ArbiterHandle, AsyncContext as _, Context,
-    Handler, Message, WrapFuture as _,
-};
+use std::sync::Arc;
+
 use pgcapture_engine::{
     codes::source as codes,
     decode::{
         transcode::{Shape, UnknownType},
         value_format::FormatFailure,
     },
-    lsn::Lsn,
     slot::mode::SlotMode,
 };
-use tokio::sync::{oneshot, watch};
 use tracing::{debug, warn};
 
-use self::slot_reader::{ModeExit, SlotReader};
+use self::{
+    actor::{DecoderHandle, TypesLoaded},
+    slot_reader::{ModeExit, SlotReader},
+};
 use crate::{
     agent::error::AgentError,
     postgres::{Connection, Replication, catalog},
-    supervise::Task,
+    supervise::{Task, TaskKind, spawn},
 };
 
-/// A small mailbox is enough: positions arrive at most 50 times per second, and a stop request
-/// arrives once.
-const MAILBOX_CAPACITY: usize = 4;
-
-pub(crate) struct Decoder {
-    /// The slot reader task. Taken when the actor starts, which then waits for the task to finish.
-    reader: Option<Task<Result<(), AgentError>>>,
-    /// The LSN that may be confirmed. The reader's streams report it to PostgreSQL.
-    confirmable: watch::Sender<Lsn>,
-    /// Carries the reader's result. Dropped without a result if the actor panics.
-    result_tx: Option<oneshot::Sender<Result<(), AgentError>>>,
-}
-
-/// Event: everything up to this LSN may be confirmed.
-#[derive(Message)]
-#[rtype(result = "()")]
-struct Confirmable(Lsn);
-
-/// Command: stop the actor and its reader immediately.
-#[derive(Message)]
-#[rtype(result = "()")]
-struct Stop;
-
-#[derive(Clone, Debug)]
-pub(crate) struct DecoderHandle {
-    addr: Addr<Decoder>,
-}
-
-impl DecoderHandle {
-    /// Notifies the decoder of the LSN that may be confirmed to PostgreSQL.
-    pub(crate) async fn confirmable(&self, lsn: Lsn) -> Result<(), AgentError> {
-        self.addr
-            .send(Confirmable(lsn))
-            .await
-            .map_err(|_| AgentError::ActorGone("decoder"))
-    }
-
-    /// Stops the actor and its reader immediately, if they are still running.
-    pub(crate) async fn stop(&self) {
-        if self.addr.send(Stop).await.is_err() {
-            debug!("the decoder had already stopped");
-        }
-    }
-}
-
-impl Decoder {
-    /// Starts the actor on `arbiter` for an already running reader. The receiver gets the reader's
-    /// result, or an error if the actor panicked.
-    pub(crate) fn start(
-        arbiter: &ArbiterHandle,
-        reader: Task<Result<(), AgentError>>,
-        confirmable: watch::Sender<Lsn>,
-    ) -> (DecoderHandle, oneshot::Receiver<Result<(), AgentError>>) {
-        let (ended_tx, ended) = oneshot::channel();
-        let addr = Self::start_in_arbiter(arbiter, move |_| Self {
-            reader: Some(reader),
-            confirmable,
-            result_tx: Some(ended_tx),
-        });
-        (DecoderHandle { addr }, ended)
-    }
-}
-
 impl SlotReader {
+    /// Starts the task of this reader and its decoder. The task ends when the reader does, or when
+    /// the decoder is stopped.
+    pub(crate) fn start(self) -> (DecoderHandle, Task<Result<(), AgentError>>) {
+        let (handle, mailbox) = DecoderHandle::pair();
+        let (decoder, spec) = (Arc::clone(&self.decoder), Arc::clone(&self.spec));
+        let running = async move {
+            tokio::select! {
+                biased;
+                () = decoder.serve(mailbox) => Err(AgentError::ActorGone("decoder")),
+                ended = self.run() => ended,
+            }
+        };
+        (handle, spawn(TaskKind::SlotReader, &spec.source, running))
+    }
+
     /// Reads until drained.
     ///
     /// # Errors
     ///
     /// Any error ends the pipeline. Changes that were decoded but are not in the change log are
     /// read again after the restart.
-    pub(crate) async fn run(mut self) -> Result<(), AgentError> {
+    async fn run(mut self) -> Result<(), AgentError> {
         self.set_reader_status(false, self.slot_reason());
         loop {
             let ended = match self.mode.mode() {
@@ -198,51 +147,11 @@ impl SlotReader {
     /// opaque type that contains no text.
     async fn load_types(&mut self, wanted: Option<u32>) -> Result<(), AgentError> {
         let mut control = Connection::connect(&self.config, Replication::Off).await?;
-        self.transcoder = control.transcoder(self.form).await?;
-        if let (Some(transcoder), Some(oid)) = (&mut self.transcoder, wanted) {
+        let mut transcoder = control.transcoder(self.form).await?;
+        if let (Some(transcoder), Some(oid)) = (&mut transcoder, wanted) {
             transcoder.set_fallback_shape(oid, Shape::Opaque);
         }
+        self.decoder.deliver(TypesLoaded(transcoder));
         Ok(())
-    }
-}
-
-impl Actor for Decoder {
-    type Context = Context<Self>;
-
-    fn started(&mut self, ctx: &mut Self::Context) {
-        ctx.set_mailbox_capacity(MAILBOX_CAPACITY);
-        let Some(mut reader) = self.reader.take() else {
-            return;
-        };
-        let wait = async move { reader.join().await };
-        ctx.spawn(wait.into_actor(self).map(|result, actor, ctx| {
-            let result =
-                result.unwrap_or_else(|end| Err(AgentError::TaskEnded("slot reader", end)));
-            if let Some(ended) = actor.result_tx.take() {
-                // The waiting pipeline may have been dropped. Then no receiver needs the result.
-                drop(ended.send(result));
-            }
-            ctx.stop();
-        }));
-    }
-}
-
-impl Handler<Confirmable> for Decoder {
-    type Result = ();
-
-    fn handle(&mut self, Confirmable(lsn): Confirmable, _: &mut Self::Context) {
-        self.confirmable.send_if_modified(|confirmable| {
-            let is_newer = *confirmable < lsn;
-            *confirmable = lsn.max(*confirmable);
-            is_newer
-        });
-    }
-}
-
-impl Handler<Stop> for Decoder {
-    type Result = ();
-
-    fn handle(&mut self, _: Stop, ctx: &mut Self::Context) {
-        ctx.stop();
     }
 }

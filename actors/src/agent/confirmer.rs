@@ -29,7 +29,7 @@ use super::{
     spec::{AgentSpec, Durability},
     take_over::TakenSlot,
 };
-use crate::{clock, decoder::DecoderHandle, log::Tail};
+use crate::{clock, decoder::actor::DecoderHandle, log::Tail};
 
 /// Minimum interval between reports of the durable position. Status updates need no more, and each
 /// report costs a cross-thread message.
@@ -59,7 +59,7 @@ pub(super) const fn confirmation(spec: &AgentSpec, taken: &TakenSlot) -> Confirm
 }
 
 impl Confirmer {
-    /// Runs until the change log or the decoder has stopped.
+    /// Runs until the change log has stopped.
     pub(super) async fn run(mut self) -> AgentError {
         let latency = histogram!("pgcapture_event_latency_seconds", "stage" => "log");
         let started = Instant::now();
@@ -78,9 +78,7 @@ impl Confirmer {
                 newest = durable.commit_time;
                 latency.record(clock::seconds_since(newest));
             }
-            if let Err(error) = self.report(durable, least).await {
-                return error;
-            }
+            self.report(durable, least).await;
             if attesting.is_none() {
                 attesting = self.attest(durable, least, started.elapsed());
             }
@@ -103,15 +101,14 @@ impl Confirmer {
         }
     }
 
-    async fn report(&mut self, durable: Tail, least: Option<Checkpoint>) -> Result<(), AgentError> {
+    async fn report(&mut self, durable: Tail, least: Option<Checkpoint>) {
         let confirmed = self.confirmation.advance(durable.origin(), least);
-        self.decoder.confirmable(confirmed).await?;
+        self.decoder.confirmable(confirmed).await;
         self.parts.status.send_modify(|status| {
             status.durable_lsn = durable.resume_lsn;
             status.confirmed_lsn = confirmed.max(status.confirmed_lsn);
             status.commit_time = durable.commit_time;
         });
-        Ok(())
     }
 
     fn attest(

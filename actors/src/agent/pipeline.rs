@@ -38,7 +38,6 @@ use pgcapture_engine::{
     },
 };
 use tokio::{sync::watch, time::Instant};
-use tokio_util::sync::CancellationToken;
 use tracing::info;
 
 use super::{
@@ -52,7 +51,7 @@ use super::{
 };
 use crate::{
     decoder::{
-        Decoder,
+        actor::Decoder,
         meter::DecodeMeter,
         old_rows::OldRows,
         pglogical::Pglogical,
@@ -219,21 +218,9 @@ async fn read(
     let (let_go_tx, forced_advance) = watch::channel(Lsn::ZERO);
     let mut confirmation = confirmation(&parts.spec, &started.taken);
     let first = confirmation.advance(started.tail.origin(), *parts.spec.low_watermark.borrow());
-    let (confirmable_tx, confirmable) = watch::channel(first);
     let application_name = parts.name.to_string();
     let (sync_tx, sync) = watch::channel(started.taken.standbys.part(&application_name));
-    let reader = build_reader(parts, started, publisher, (confirmable, sync));
-    // Without this guard, the actor would keep the reader running after the agent is dropped.
-    let cut = CancellationToken::new();
-    let _cut = cut.clone().drop_guard();
-    let reader = spawn(TaskKind::SlotReader, source, async move {
-        tokio::select! {
-            biased;
-            () = cut.cancelled() => Err(AgentError::ActorGone("agent")),
-            ended = reader.run() => ended,
-        }
-    });
-    let (decoder, ended) = Decoder::start(&parts.arbiter, reader, confirmable_tx);
+    let (decoder, mut reader) = build_reader(parts, started, publisher, first, sync).start();
     let confirmer = Confirmer {
         parts: Arc::clone(parts),
         tail: parts.log.tail(),
@@ -261,13 +248,12 @@ async fn read(
         is_history_saved: started.taken.is_history_saved,
     };
     let mut watcher = spawn(TaskKind::SlotWatch, source, watch.run());
-    // Check the reader's result first. When the reader ends, its actor stops, and the other
-    // components then fail with secondary errors.
+    // Check the reader's result first, because the errors of other components may be secondary.
     let ended = tokio::select! {
         biased;
-        ended = ended => match ended {
+        ended = reader.join() => match ended {
             Ok(result) => result.map(|()| ReadOutcome::Drained),
-            Err(_) => Err(AgentError::ActorGone("decoder")),
+            Err(end) => Err(AgentError::TaskEnded("slot reader", end)),
         },
         error = publisher_failure => Err(error),
         () = parts.spec.lease.lost() => Err(AgentError::LeaseLost(parts.spec.epoch)),
@@ -297,8 +283,10 @@ fn build_reader(
     parts: &PipelineParts,
     started: &mut Started,
     publisher: &PublisherHandle,
-    (confirmable, sync): (watch::Receiver<Lsn>, watch::Receiver<SyncRole>),
+    first_confirmable: Lsn,
+    sync: watch::Receiver<SyncRole>,
 ) -> SlotReader {
+    let (confirmable_tx, confirmable) = watch::channel(first_confirmable);
     let walsender = started.taken.walsender.take();
     let Started {
         config,
@@ -335,7 +323,7 @@ fn build_reader(
         probe: Probe::default(),
         progress_requests: ProgressRequests::new(parts.log.requested_progress()),
         meter: DecodeMeter::new(&parts.spec.source, *decoder.counters()),
-        decoder,
+        decoder: Arc::new(Decoder::start(&parts.spec.slot, decoder, confirmable_tx)),
         keys: Keys::default(),
         guard: CacheGuard::default(),
         old_rows: OldRows::default(),
@@ -357,10 +345,8 @@ fn build_reader(
         history: taken.history.clone(),
         spec: Arc::clone(&parts.spec),
         form,
-        transcoder: None,
         pglogical: started.pglogical.take(),
         translated: Translated::default(),
-        is_prepared: false,
         must_copy_until: Lsn::ZERO,
         config: config.clone(),
     }

@@ -24,7 +24,10 @@ use tracing::{info, warn};
 
 use crate::{
     agent::{error::AgentError, free_slot::free_slot, status::AgentState},
-    decoder::slot_reader::{ModeExit, SlotReader},
+    decoder::{
+        actor::{NewStream, Until},
+        slot_reader::{ModeExit, SlotReader},
+    },
     postgres::{
         Connection, NextChunk, PgError, Replication, SlotCopies, SlotCopy, SlotCopyError,
         SlotCopyOptions, advance_slot, catalog, keep_slot_active,
@@ -228,7 +231,7 @@ impl SlotReader {
         copies: &mut SlotCopies,
         read_end: Lsn,
     ) -> Result<(), AgentError> {
-        self.decoder.restart_stream();
+        self.decoder.deliver(NewStream);
         let transactions_before = self.decoder.counters().transaction_count;
         let (mut chunk, next) = copies.begin().await?;
         let mut next = Some(next);
@@ -236,12 +239,7 @@ impl SlotReader {
             if let Some(next) = next.take().filter(|_| !self.should_read_wal()) {
                 self.request_next(next, read_end).await?;
             }
-            for row in rows {
-                self.handle_slot_message(row.lsn, row.payload).await?;
-                if self.decoder.is_full() {
-                    self.publish_decoded().await?;
-                }
-            }
+            self.decode_slot_messages(rows, Until::LastMessage).await?;
             self.report(Lsn::ZERO);
         }
         let reached = chunk.reached().unwrap_or_default();

@@ -30,12 +30,13 @@ use tokio::{
 use crate::{
     agent::{error::AgentError, free_slot::free_slot, status::AgentState},
     decoder::{
+        actor::{NewStream, ReadUpTo, Until},
         backlog::BacklogProbe,
         slot_reader::{ModeExit, SlotReader},
     },
     postgres::{
         Connection, Received, Replication, ReplicationEvent, ReplicationOptions, ReplicationStream,
-        StatusHandle, advance_slot,
+        SlotRow, StatusHandle, advance_slot,
     },
     supervise::{TaskKind, spawn},
 };
@@ -162,8 +163,7 @@ impl SlotReader {
     /// Starts streaming. If an older agent reconnects in the meantime, it is terminated again. The
     /// slot's holder is checked on every attempt.
     async fn start_stream(&mut self) -> Result<ReplicationStream, AgentError> {
-        self.decoder.restart_stream();
-        self.is_prepared = false;
+        self.decoder.deliver(NewStream);
         let first = self.first_start.take();
         let start = first.unwrap_or_else(|| self.decoder.resume_lsn());
         self.started_at = start;
@@ -230,51 +230,48 @@ impl SlotReader {
         received: Received<'_>,
         is_leaving: bool,
     ) -> Result<(), AgentError> {
-        let mut server_end = Lsn::ZERO;
-        for event in received {
-            if is_leaving && !self.decoder.is_in_transaction() {
+        let until = if is_leaving {
+            Until::TransactionEnd
+        } else {
+            Until::LastMessage
+        };
+        let mut messages = SlotMessages {
+            received,
+            server_end: Lsn::ZERO,
+            keepalive: None,
+        };
+        loop {
+            self.decode_slot_messages(&mut messages, until).await?;
+            let Some(keepalive) = messages.keepalive.take() else {
                 break;
-            }
-            match event {
-                ReplicationEvent::Data {
-                    wal_start,
-                    server_end: end,
-                    payload,
-                } => {
-                    server_end = server_end.max(end);
-                    self.handle_slot_message(wal_start, payload).await?;
-                    if self.decoder.is_full() {
-                        self.publish_decoded().await?;
-                    }
-                }
-                ReplicationEvent::KeepAlive {
-                    server_end: end,
-                    reply_requested,
-                } => {
-                    server_end = server_end.max(end);
-                    let end = self.history.position_of_end(end);
-                    self.decoder.advance_to(end);
-                    self.publish_decoded().await?;
-                    self.observe_tail();
-                    let keepalive = Keepalive {
-                        server_end: end,
-                        // As the synchronous standby, always reply: even a commit with no captured
-                        // change waits for us.
-                        is_reply_requested: reply_requested
-                            || *self.sync.borrow() == SyncRole::Acknowledge,
-                    };
-                    self.probe.is_due |= reply_requested && *self.confirmable.borrow() < end;
-                    let is_quiet = self.decoder.is_quiet();
-                    let now = self.started.elapsed();
-                    // Publish immediately, because one read may contain several keepalives.
-                    if let Some(progress) = self.progress.keepalive(keepalive, is_quiet, now) {
-                        self.publish(progress).await?;
-                    }
-                }
-            }
+            };
+            self.process_keepalive(keepalive).await?;
         }
-        self.report(self.history.position_of_end(server_end));
+        self.report(self.history.position_of_end(messages.server_end));
         Ok(())
+    }
+
+    /// Processes a keepalive whose `server_end` is still a server LSN.
+    async fn process_keepalive(&mut self, received: Keepalive) -> Result<(), AgentError> {
+        let end = self.history.position_of_end(received.server_end);
+        self.decoder.deliver(ReadUpTo(end));
+        self.publish_decoded().await?;
+        self.observe_tail();
+        let keepalive = Keepalive {
+            server_end: end,
+            // As the synchronous standby, always reply: even a commit with no captured change waits
+            // for us.
+            is_reply_requested: received.is_reply_requested
+                || *self.sync.borrow() == SyncRole::Acknowledge,
+        };
+        self.probe.is_due |= received.is_reply_requested && *self.confirmable.borrow() < end;
+        let is_quiet = self.decoder.is_quiet();
+        let now = self.started.elapsed();
+        // Publish immediately, because one read may contain several keepalives.
+        match self.progress.keepalive(keepalive, is_quiet, now) {
+            Some(progress) => self.publish(progress).await,
+            None => Ok(()),
+        }
     }
 
     /// Closes a stream gracefully: waits until the decoded changes are durable, confirms them, and
@@ -295,6 +292,44 @@ impl SlotReader {
             advance_slot(&mut connection, &self.spec.slot, durable).await?;
         }
         Ok(())
+    }
+}
+
+/// The slot's messages in one socket read. Iteration stops at each keepalive and can then continue.
+struct SlotMessages<'a> {
+    received: Received<'a>,
+    /// The highest end of WAL that the events so far have reported.
+    server_end: Lsn,
+    /// The keepalive at which iteration stopped.
+    keepalive: Option<Keepalive>,
+}
+
+impl<'a> Iterator for SlotMessages<'a> {
+    type Item = SlotRow<'a>;
+
+    #[inline]
+    fn next(&mut self) -> Option<Self::Item> {
+        match self.received.next()? {
+            ReplicationEvent::Data {
+                wal_start: lsn,
+                server_end,
+                payload,
+            } => {
+                self.server_end = self.server_end.max(server_end);
+                Some(SlotRow { lsn, payload })
+            }
+            ReplicationEvent::KeepAlive {
+                server_end,
+                reply_requested: is_reply_requested,
+            } => {
+                self.server_end = self.server_end.max(server_end);
+                self.keepalive = Some(Keepalive {
+                    server_end,
+                    is_reply_requested,
+                });
+                None
+            }
+        }
     }
 }
 

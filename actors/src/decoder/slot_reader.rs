@@ -1,8 +1,9 @@
-//! The slot reader: state shared by all modes of reading a slot.
+//! The slot reader: the decoder's feeder, and the state shared by all modes of reading a slot.
 //!
-//! Owns the engine's decoder and the publisher handle. Switches between streaming and catch-up at
-//! transaction boundaries, as the engine decides. It never decides what to confirm; it forwards the
-//! value of `confirmable`.
+//! Does everything that has to wait: it reads from PostgreSQL, queries the catalog and sends the
+//! decoder's batches to the publisher. Switches between streaming and catch-up at transaction
+//! boundaries, as the engine decides. It never decides what to confirm; it forwards the value of
+//! `confirmable`.
 //!
 //! Server LSNs are converted to change log positions and back here. See
 //! [`pgcapture_engine::slot::history`].
@@ -11,15 +12,7 @@ use std::{collections::HashMap, pin::pin, sync::Arc, time::Duration};
 
 use pgcapture_engine::{
     codes::source::READER_DIFFERS,
-    decode::{
-        cache_guard::CacheGuard,
-        decoder::{DecodeError, Decoder as PgoutputDecoder},
-        pglogical::Translated,
-        relations::full_identity_relation,
-        transcode::Transcoder,
-        two_phase::{self, TwoPhase},
-        value_format::RequestedFormat,
-    },
+    decode::{cache_guard::CacheGuard, pglogical::Translated, value_format::RequestedFormat},
     log::batch::Batch,
     lsn::Lsn,
     slot::{
@@ -47,12 +40,16 @@ use crate::{
         status::{AgentState, AgentStatus},
     },
     decoder::{
-        meter::DecodeMeter, old_rows::OldRows, pglogical::Pglogical,
+        actor::{Decode, Decoder, KeyFound, Pause, ReadUpTo, TakeBatch, TakeSchemaChanges, Until},
+        meter::DecodeMeter,
+        old_rows::OldRows,
+        pglogical::Pglogical,
         progress_requests::ProgressRequests,
     },
     log::Tail,
     postgres::{Config, Connection, PgError, Replication, catalog, ddl::DdlRecorder},
     publisher::PublisherHandle,
+    task_actor::TaskActor,
 };
 
 /// How often a blocked reader checks whether the server is shutting down. A shutdown is delayed by
@@ -78,19 +75,14 @@ pub(crate) struct SlotReader {
     pub(crate) config: Config,
     /// The format in which values are requested from the server.
     pub(crate) form: RequestedFormat,
-    /// Converts values to the usual format when the server cannot send them in it. Few sources need
-    /// this.
-    pub(crate) transcoder: Option<Transcoder>,
     /// Translates the messages of a `pglogical_output` slot.
     pub(crate) pglogical: Option<Box<Pglogical>>,
     /// Output buffer for `pglogical`.
     pub(crate) translated: Translated,
-    /// Whether the current messages belong to a transaction that is prepared but not committed
-    /// ([`two_phase`]).
-    pub(crate) is_prepared: bool,
     /// Up to this LSN, changes must be read from a copy of the slot. Zero if that is not required.
     pub(crate) must_copy_until: Lsn,
-    pub(crate) decoder: PgoutputDecoder,
+    /// Shared with the future that serves its mailbox, in the same task.
+    pub(crate) decoder: Arc<TaskActor<Decoder>>,
     /// Keys that the server's relation messages omit.
     pub(crate) keys: Keys,
     pub(crate) guard: CacheGuard,
@@ -156,7 +148,7 @@ pub(crate) struct Probe {
 impl SlotReader {
     /// Publishes the decoder's pending batch, if any.
     pub(super) async fn publish_decoded(&mut self) -> Result<(), AgentError> {
-        match self.decoder.take() {
+        match self.decoder.deliver(TakeBatch) {
             Some(batch) => self.publish(batch).await,
             None => Ok(()),
         }
@@ -165,7 +157,7 @@ impl SlotReader {
     /// Publishes a batch and waits until the change log has accepted it.
     pub(super) async fn publish(&mut self, batch: Batch) -> Result<(), AgentError> {
         self.progress.emitted(&batch, self.started.elapsed());
-        self.meter.batch(&batch, self.decoder.counters());
+        self.meter.batch(&batch, &self.decoder.counters());
         self.report_schema_changes();
         let publisher = self.publisher.clone();
         let mut publish = pin!(publisher.publish(batch));
@@ -210,7 +202,7 @@ impl SlotReader {
 
     /// Reports schema changes inferred from rows, if nothing records DDL for this source.
     fn report_schema_changes(&mut self) {
-        for text in self.decoder.take_schema_changes() {
+        for text in self.decoder.deliver(TakeSchemaChanges) {
             let recorder = self.status.borrow().tables.as_ref().map(|it| it.ddl);
             if recorder.unwrap_or_default() == DdlRecorder::Disabled {
                 info!(source = self.spec.source, "{text}");
@@ -282,7 +274,7 @@ impl SlotReader {
     pub(super) async fn mark_read_up_to(&mut self, on_server: Lsn) -> Result<(), AgentError> {
         let reached = self.history.position_of_end(on_server);
         self.first_start = self.first_start.map(|first| first.max(reached));
-        self.decoder.advance_to(reached);
+        self.decoder.deliver(ReadUpTo(reached));
         self.publish_decoded().await?;
         self.progress.passed(reached);
         self.observe_tail();
@@ -398,33 +390,40 @@ impl SlotReader {
         Some(pglogical.selection.options(self.form.is_binary))
     }
 
-    /// Decodes one message of the slot. If it is a relation message that does not identify the key,
-    /// looks up the key.
-    #[inline]
-    pub(super) async fn handle_message(&mut self, message: &[u8]) -> Result<(), AgentError> {
-        if self.pglogical.is_some() {
-            // Boxed, so that this rare path does not enlarge the future.
-            return Box::pin(self.handle_translated(message)).await;
+    /// Decodes all of these pgoutput messages, and publishes each batch that becomes full.
+    pub(super) async fn decode<'m>(
+        &mut self,
+        mut messages: impl Iterator<Item = &'m [u8]>,
+    ) -> Result<(), AgentError> {
+        loop {
+            let decoded = self.decoder.deliver(Decode {
+                messages: &mut messages,
+                until: Until::LastMessage,
+            });
+            let Some(pause) = decoded? else {
+                return Ok(());
+            };
+            self.resolve(pause).await?;
         }
-        self.decode(message)?;
-        if let Some(relation) = full_identity_relation(message) {
-            self.find_key(relation).await;
+    }
+
+    /// Does the work for which the decoder has paused.
+    pub(super) async fn resolve(&mut self, pause: Pause) -> Result<(), AgentError> {
+        match pause {
+            Pause::Publish(batch) => self.publish(batch).await?,
+            // Boxed, so that this rare path does not enlarge the future.
+            Pause::FindKey(relation) => Box::pin(self.find_key(relation)).await,
         }
         Ok(())
     }
 
-    #[cold]
-    async fn handle_translated(&mut self, message: &[u8]) -> Result<(), AgentError> {
+    /// Translates and decodes one message of a `pglogical_output` slot.
+    pub(super) async fn decode_translated(&mut self, message: &[u8]) -> Result<(), AgentError> {
         let mut translated = std::mem::take(&mut self.translated);
         if let Some(pglogical) = &mut self.pglogical {
             pglogical.translate(message, &mut translated).await?;
         }
-        for message in translated.messages() {
-            self.decode(message)?;
-            if let Some(relation) = full_identity_relation(message) {
-                Box::pin(self.find_key(relation)).await;
-            }
-        }
+        self.decode(translated.messages()).await?;
         self.translated = translated;
         Ok(())
     }
@@ -435,8 +434,8 @@ impl SlotReader {
         if !is_known || self.decoder.resume_lsn() > self.keys.until {
             self.fetch_keys(relation).await;
         }
-        if let Some(key) = self.keys.columns.get(&relation) {
-            self.decoder.set_key(relation, key);
+        if let Some(columns) = self.keys.columns.get(&relation) {
+            self.decoder.deliver(KeyFound { relation, columns });
         }
     }
 
@@ -472,37 +471,6 @@ impl SlotReader {
                      without key information");
             }
         }
-    }
-
-    /// Decodes one pgoutput message.
-    fn decode(&mut self, message: &[u8]) -> Result<(), AgentError> {
-        if self.is_prepared && !two_phase::is_relation_message(message) {
-            self.is_prepared = TwoPhase::read(message) != Some(TwoPhase::Prepare);
-            return Ok(());
-        }
-        let usual = match &mut self.transcoder {
-            None => message,
-            Some(transcoder) => transcoder.message(message)?,
-        };
-        match self.decoder.decode(usual) {
-            Ok(()) => Ok(()),
-            Err(source) => self.two_phase(message, source),
-        }
-    }
-
-    /// Handles a message that the decoder rejected, which may be a two-phase commit message.
-    #[cold]
-    fn two_phase(&mut self, message: &[u8], source: DecodeError) -> Result<(), AgentError> {
-        match TwoPhase::read(message) {
-            Some(TwoPhase::BeginPrepare) => self.is_prepared = true,
-            Some(TwoPhase::RolledBack) => {}
-            Some(TwoPhase::Committed(end)) => return Err(AgentError::Prepared(end)),
-            Some(TwoPhase::Prepare) | None => {
-                let slot = self.spec.slot.clone();
-                return Err(AgentError::Decode { slot, source });
-            }
-        }
-        Ok(())
     }
 }
 

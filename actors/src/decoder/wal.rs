@@ -5,6 +5,7 @@
 //! a transaction. Changes that are already in the change log are dropped, as after a lost
 //! connection. The [`keeper`] task advances the slot concurrently.
 
+mod buffer;
 mod keeper;
 mod sampler;
 mod standby;
@@ -24,6 +25,7 @@ use tokio::{
 use tracing::{debug, error, info};
 
 use self::{
+    buffer::MessageBuffer,
     keeper::{Keeper, KeeperControl, Stop},
     sampler::Sampler,
 };
@@ -33,7 +35,10 @@ use crate::{
         free_slot::free_slot,
         status::{AgentState, Diagnostic},
     },
-    decoder::slot_reader::{ModeExit, SlotReader},
+    decoder::{
+        actor::NewStream,
+        slot_reader::{ModeExit, SlotReader},
+    },
     postgres::{
         Connection, PgError, Replication, SlotCopyError, catalog,
         wal::{HeldSlot, WalError, WalOptions, WalStream, identity},
@@ -51,6 +56,7 @@ const FINAL_ADVANCE_TIMEOUT: Duration = Duration::from_secs(2);
 /// The components of a running WAL reader.
 struct WalSession {
     stream: WalStream,
+    buffer: MessageBuffer,
     sampler: Sampler,
     keeper_control: watch::Sender<KeeperControl>,
     /// `None` once the task has ended.
@@ -102,7 +108,7 @@ impl SlotReader {
         self.status
             .send_modify(|status| status.reader.handover_count += 1);
         self.choice.handed_over(why, self.started.elapsed());
-        self.decoder.restart_stream();
+        self.decoder.deliver(NewStream);
         self.mode.reset_rates();
         self.decide_mode();
         Ok(ModeExit::SwitchMode)
@@ -168,11 +174,12 @@ impl SlotReader {
             status: Arc::clone(&self.status),
         };
         let keeper = Some(spawn(TaskKind::StatusUpdates, &spec.source, keeper.run()));
-        self.decoder.restart_stream();
+        self.decoder.deliver(NewStream);
         info!(source = spec.source, %start, "reading the write-ahead log itself");
         self.set_reader_status(true, self.wal_reason());
         Ok(WalSession {
             stream,
+            buffer: MessageBuffer::default(),
             sampler,
             keeper_control,
             keeper,
@@ -212,14 +219,33 @@ impl SlotReader {
                 },
                 _ = tick.tick() => {}
             }
-            while let Some(message) = reading.stream.next(control).await? {
+            self.decode_wal(reading, control).await?;
+            self.after_read(reading).await?;
+        }
+    }
+
+    /// Decodes every message that the received WAL yields.
+    async fn decode_wal(
+        &mut self,
+        reading: &mut WalSession,
+        control: &mut Connection,
+    ) -> Result<(), Stop> {
+        loop {
+            let next = reading.stream.next(control).await;
+            let message = next.as_ref().ok().copied().flatten();
+            if let Some(message) = message {
                 reading.sampler.add(message);
-                self.handle_message(message).await?;
-                if self.decoder.is_full() {
-                    self.publish_decoded().await?;
+                if reading.buffer.push(message) {
+                    continue;
                 }
             }
-            self.after_read(reading).await?;
+            // Decode the messages that precede an error, too.
+            self.decode(reading.buffer.messages().chain(message))
+                .await?;
+            reading.buffer.clear();
+            if next?.is_none() {
+                return Ok(());
+            }
         }
     }
 

@@ -1,11 +1,14 @@
 //! Applies the workarounds for pgoutput bugs to a slot's messages:
 //! [`pgcapture_engine::decode::cache_guard`] and [`pgcapture_engine::decode::old_row`].
 
-use std::time::Duration;
+use std::{iter::once, time::Duration};
 
 use pgcapture_engine::{
     codes::source as codes,
-    decode::{cache_guard::Action, pgoutput::Message},
+    decode::{
+        cache_guard::{Action, CacheGuard},
+        pgoutput::Message,
+    },
     lsn::Lsn,
     slot::{mode::SlotMode, synchronous::SyncRole},
 };
@@ -15,10 +18,11 @@ use tracing::info;
 use crate::{
     agent::{error::AgentError, status::raise_warning},
     decoder::{
+        actor::{Decode, Until},
         old_rows::{Completion, Source},
         slot_reader::{ModeExit, SlotReader},
     },
-    postgres::{Connection, Replication, catalog},
+    postgres::{Connection, Replication, SlotRow, catalog},
 };
 
 /// Timeout and poll interval for a closed walsender to release the slot. After the timeout the
@@ -26,33 +30,101 @@ use crate::{
 const RELEASE_MAX: Duration = Duration::from_secs(2);
 const RELEASE_POLL: Duration = Duration::from_millis(5);
 
+/// The I/O that a message needs before or after it is decoded.
+enum Workaround {
+    /// The message commits this transaction, which the reader of old rows must skip. The cache
+    /// guard has not observed the message yet.
+    SkipOldRows(u32),
+    /// The cache guard has observed the message and requires this action.
+    Guard(Action),
+}
+
+/// Returns the workaround that a message needs, if any.
+#[inline]
+fn find_workaround(
+    guard: &mut CacheGuard,
+    has_old_rows: bool,
+    row: &SlotRow<'_>,
+) -> Option<Workaround> {
+    if has_old_rows
+        && row.payload.first() == Some(&b'C')
+        && let Some((_, xid)) = guard.transaction()
+    {
+        return Some(Workaround::SkipOldRows(xid));
+    }
+    let action = guard.observe(row.lsn, row.payload);
+    (action != Action::Decode).then_some(Workaround::Guard(action))
+}
+
 impl SlotReader {
-    /// Decodes one message of the slot. `lsn` is the position that the server sent with it.
-    #[inline]
-    pub(super) async fn handle_slot_message(
+    /// Decodes the messages of one read from the slot, and publishes each batch that becomes full.
+    /// A message that needs a workaround is decoded on its own.
+    pub(super) async fn decode_slot_messages<'m>(
         &mut self,
-        lsn: Lsn,
-        message: &[u8],
+        mut rows: impl Iterator<Item = SlotRow<'m>>,
+        until: Until,
     ) -> Result<(), AgentError> {
-        if self.pglogical.is_none() {
-            if self.old_rows.is_open()
-                && message.first() == Some(&b'C')
-                && let Some((_, xid)) = self.guard.transaction()
-            {
-                Box::pin(self.old_rows.skip_transaction(xid)).await?;
-            }
-            match self.guard.observe(lsn, message) {
-                Action::Decode => {}
-                Action::Restart(at) => {
-                    Box::pin(self.handle_message(message)).await?;
-                    return Err(AgentError::StaleCache(at));
-                }
-                Action::CompleteOldRow(relation) => {
-                    return Box::pin(self.handle_old_row(relation, lsn, message)).await;
-                }
+        if self.pglogical.is_some() {
+            // Boxed, so that this rare path does not enlarge the future.
+            return Box::pin(self.decode_pglogical_messages(rows, until)).await;
+        }
+        loop {
+            let has_old_rows = self.old_rows.is_open();
+            let mut special = None;
+            let messages = rows.by_ref().map_while(|row| {
+                let Some(workaround) = find_workaround(&mut self.guard, has_old_rows, &row) else {
+                    return Some(row.payload);
+                };
+                special = Some((workaround, row));
+                None
+            });
+            if let Some(pause) = self.decoder.deliver(Decode { messages, until })? {
+                self.resolve(pause).await?;
+            } else if let Some((workaround, row)) = special {
+                Box::pin(self.decode_with_workaround(workaround, row)).await?;
+            } else {
+                return Ok(());
             }
         }
-        self.handle_message(message).await
+    }
+
+    /// Decodes messages one at a time, because translating any of them may query the catalog.
+    async fn decode_pglogical_messages<'m>(
+        &mut self,
+        mut rows: impl Iterator<Item = SlotRow<'m>>,
+        until: Until,
+    ) -> Result<(), AgentError> {
+        while until == Until::LastMessage || self.decoder.is_in_transaction() {
+            let Some(row) = rows.next() else {
+                break;
+            };
+            self.decode_translated(row.payload).await?;
+        }
+        Ok(())
+    }
+
+    async fn decode_with_workaround(
+        &mut self,
+        workaround: Workaround,
+        row: SlotRow<'_>,
+    ) -> Result<(), AgentError> {
+        let action = match workaround {
+            Workaround::SkipOldRows(xid) => {
+                self.old_rows.skip_transaction(xid).await?;
+                self.guard.observe(row.lsn, row.payload)
+            }
+            Workaround::Guard(action) => action,
+        };
+        match action {
+            Action::Decode => self.decode(once(row.payload)).await,
+            Action::Restart(at) => {
+                self.decode(once(row.payload)).await?;
+                Err(AgentError::StaleCache(at))
+            }
+            Action::CompleteOldRow(relation) => {
+                self.handle_old_row(relation, row.lsn, row.payload).await
+            }
+        }
     }
 
     async fn handle_old_row(
@@ -66,7 +138,7 @@ impl SlotReader {
         let is_new =
             |(commit, _): (Lsn, u32)| self.history.position(commit) >= self.decoder.resume_lsn();
         if !self.guard.transaction().is_some_and(is_new) {
-            return self.handle_message(message).await;
+            return self.decode(once(message)).await;
         }
         let is_awaited = *self.sync.borrow() == SyncRole::Acknowledge;
         let source = Source {
@@ -80,7 +152,7 @@ impl SlotReader {
         let completion = self.drain.run_until_cancelled(completion).await;
         match completion.ok_or(AgentError::DrainedWhileBlocked)?? {
             Completion::Unchanged => {}
-            Completion::Completed(message) => return self.handle_message(&message).await,
+            Completion::Completed(message) => return self.decode(once(&message[..])).await,
             Completion::Unknown(reason) => {
                 let table = match self.guard.description(relation).map(Message::parse) {
                     Some(Ok(Message::Relation(it))) => format!("{}.{}", it.schema, it.table),
@@ -97,7 +169,7 @@ impl SlotReader {
                 );
             }
         }
-        self.handle_message(message).await
+        self.decode(once(message)).await
     }
 
     /// Makes the next session start at the server LSN `at`. The stale session's connection is

@@ -29,7 +29,9 @@ use super::{
 };
 use crate::{
     agent::{AgentSpec, AgentStatus, Lease},
-    decoder::{meter::DecodeMeter, progress_requests::ProgressRequests, slot_reader::Probe},
+    decoder::{
+        actor::Decoder, meter::DecodeMeter, progress_requests::ProgressRequests, slot_reader::Probe,
+    },
     log::{
         ChangeLog as _, LogReader, Start,
         memory::{MemoryLog, MemoryLogOptions},
@@ -84,13 +86,13 @@ impl Harness {
         };
         let decoder = PgoutputDecoder::new(options, None, Lsn::ZERO);
         // Consumers hold nothing back, so the reader never probes for a server shutdown.
-        let (_confirm, confirmable) = watch::channel(Lsn(1 << 40));
+        let (confirm, confirmable) = watch::channel(Lsn(1 << 40));
         let (status_tx, status) = watch::channel(AgentStatus::default());
         let drain = CancellationToken::new();
         let reader = SlotReader {
             progress_requests: ProgressRequests::new(log.requested_progress()),
             meter: DecodeMeter::new("test", *decoder.counters()),
-            decoder,
+            decoder: Arc::new(Decoder::start("test", decoder, confirm)),
             keys: Default::default(),
             guard: Default::default(),
             old_rows: Default::default(),
@@ -118,15 +120,13 @@ impl Harness {
                 is_binary: true,
                 is_converted: true,
             },
-            transcoder: None,
             pglogical: None,
             translated: pgcapture_engine::decode::pglogical::Translated::default(),
-            is_prepared: false,
             must_copy_until: Lsn::ZERO,
             config: listening.config.clone(),
             host: Arc::new(listening.config.clone()),
         };
-        let follower = spawn(TaskKind::SlotReader, "test", reader.run());
+        let (_decoder, follower) = reader.start();
         Self {
             walsender: listening.accept().await,
             reader: log.open_reader(Start::Earliest).await.unwrap(),
