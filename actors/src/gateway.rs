@@ -8,7 +8,8 @@
 //!
 //! This module is independent of gRPC: requests arrive through [`RequestSource`], and framed
 //! messages leave through [`Deliveries`]. An acknowledgement goes from `session` to the engine's
-//! `ledger`, and `hub` saves it in [`crate::cursors`].
+//! `ledger`, and `hub` saves it in [`crate::cursors`]. A consumer in the same process uses
+//! [`LocalSession`].
 //!
 //! The modules are listed in dependency order. Each uses only those above it.
 //!
@@ -56,12 +57,15 @@ mod peek;
 
 mod feeders;
 
+mod local;
+
 mod actor;
 
 use std::{collections::BTreeSet, sync::Arc};
 
 use pgcapture_engine::delivery::capture_options::StartAt;
 pub use pgcapture_engine::delivery::subscription::SubscriptionStatus;
+use pgcapture_proto::pgcapture::CaptureInit;
 
 use self::{
     actor::{ActorHandle, EndSessions, StartSession},
@@ -70,6 +74,7 @@ use self::{
 pub use self::{
     error::{CaptureError, EndReason, GatewayError, RequestError},
     limits::GatewayLimits,
+    local::{LocalSession, SessionEnded},
     resolve::{ResolveError, Resolved, UriResolver},
     transport::{Deliveries, RequestSource, SessionRequest},
     writer::Chunk,
@@ -119,6 +124,18 @@ impl GatewayHandle {
         let (session, deliveries) = transport::pair(requests);
         self.actor.send(StartSession(session)).await??;
         Ok(deliveries)
+    }
+
+    /// Opens a session for a consumer in this process. `init` is the same as for a Capture stream.
+    ///
+    /// # Errors
+    ///
+    /// [`CaptureError`] if a parameter is invalid or the node accepts no more sessions. Later
+    /// errors, such as an unknown uri, are reported by [`LocalSession::next_batch`].
+    pub async fn subscribe(&self, init: CaptureInit) -> Result<LocalSession, CaptureError> {
+        let (session, local) = LocalSession::pair(init)?;
+        self.actor.send(StartSession(session)).await??;
+        Ok(local)
     }
 
     /// Returns every subscription, connected or not, ordered by name.

@@ -9,6 +9,7 @@
 /// End-to-end gateway tests on a paused clock.
 mod gateway {
     mod dumps;
+    mod local;
     mod opening;
     mod paused;
 }
