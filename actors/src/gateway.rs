@@ -8,7 +8,8 @@
 //!
 //! This module is independent of gRPC: requests arrive through [`RequestSource`], and framed
 //! messages leave through [`Deliveries`]. An acknowledgement goes from `session` to the engine's
-//! `ledger`, and `hub` saves it in [`crate::cursors`].
+//! `ledger`, and `hub` saves it in [`crate::cursors`]. A consumer in the same process uses
+//! [`LocalSession`].
 //!
 //! The modules are listed in dependency order. Each uses only those above it.
 //!
@@ -48,9 +49,15 @@ mod flow;
 
 mod membership;
 
-mod peek;
+mod transport;
 
 mod session;
+
+mod peek;
+
+mod feeders;
+
+mod local;
 
 mod actor;
 
@@ -58,6 +65,7 @@ use std::{collections::BTreeSet, sync::Arc};
 
 use pgcapture_engine::delivery::capture_options::StartAt;
 pub use pgcapture_engine::delivery::subscription::SubscriptionStatus;
+use pgcapture_proto::pgcapture::CaptureInit;
 
 use self::{
     actor::{ActorHandle, EndSessions, StartSession},
@@ -66,8 +74,9 @@ use self::{
 pub use self::{
     error::{CaptureError, EndReason, GatewayError, RequestError},
     limits::GatewayLimits,
+    local::{LocalSession, SessionEnded},
     resolve::{ResolveError, Resolved, UriResolver},
-    session::{Deliveries, RequestSource, SessionRequest},
+    transport::{Deliveries, RequestSource, SessionRequest},
     writer::Chunk,
 };
 pub use crate::cursors::CURSOR_SAVE_INTERVAL;
@@ -112,9 +121,21 @@ impl GatewayHandle {
         &self,
         requests: Box<dyn RequestSource>,
     ) -> Result<Deliveries, CaptureError> {
-        let (session, deliveries) = session::pair(requests);
+        let (session, deliveries) = transport::pair(requests);
         self.actor.send(StartSession(session)).await??;
         Ok(deliveries)
+    }
+
+    /// Opens a session for a consumer in this process. `init` is the same as for a Capture stream.
+    ///
+    /// # Errors
+    ///
+    /// [`CaptureError`] if a parameter is invalid or the node accepts no more sessions. Later
+    /// errors, such as an unknown uri, are reported by [`LocalSession::next_batch`].
+    pub async fn subscribe(&self, init: CaptureInit) -> Result<LocalSession, CaptureError> {
+        let (session, local) = LocalSession::pair(init)?;
+        self.actor.send(StartSession(session)).await??;
+        Ok(local)
     }
 
     /// Returns every subscription, connected or not, ordered by name.
