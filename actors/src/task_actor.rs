@@ -67,7 +67,6 @@ impl<A: Actor<Context = TaskContext>> TaskActor<A> {
             }
         }
     }
-    //<deliver
 
     /// Handles a feeder's message immediately and returns the handler's result.
     ///
@@ -86,7 +85,6 @@ impl<A: Actor<Context = TaskContext>> TaskActor<A> {
     pub(crate) fn inspect<T>(&self, read: impl FnOnce(&A) -> T) -> T {
         read(&self.lock().actor)
     }
-    //>deliver
 
     /// Ignores poisoning: a panic in a handler ends the only task that uses the lock.
     fn lock(&self) -> MutexGuard<'_, Running<A>> {
