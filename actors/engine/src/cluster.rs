@@ -80,7 +80,9 @@ pub use self::{
         ReplicaRejection,
     },
     replicated::{Outcome, ReplicatedState, Request, StateDelta},
-    response_cache::{CACHED_RESPONSES_MAX, RequestId, ResponseCache},
+    response_cache::{
+        CACHED_RESPONSES_MAX, PROPOSAL_TIMEOUT, PROPOSAL_TIMEOUT_MAX, RequestId, ResponseCache,
+    },
     route::Route,
     source::{
         InvalidName, InvalidSecretRef, OnGap, Origin, SecretRef, Source, UnknownOnGap, check_name,

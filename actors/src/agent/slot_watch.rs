@@ -9,7 +9,7 @@
 //!
 //! Retained WAL above its limit is reported and handled according to the policy.
 
-use std::{sync::Arc, time::Duration};
+use std::sync::Arc;
 
 use metrics::counter;
 use pgcapture_engine::{
@@ -42,9 +42,6 @@ use crate::{
         catalog::{DatabaseState, wake_standbys},
     },
 };
-
-/// A dropped publication must be detected within five seconds.
-const PROBE_INTERVAL: Duration = Duration::from_secs(3);
 
 /// Retained WAL above which the server is asked to log its running transactions, which keeps the
 /// slot's `restart_lsn` recent for the cost of a small record.
@@ -102,7 +99,7 @@ impl SlotWatch {
         let mut budget = self.parts.spec.wal_guard.map(WalBudget::new);
         loop {
             // Sleep before the first probe too, because the takeover has just probed the server.
-            sleep(PROBE_INTERVAL).await;
+            sleep(self.parts.spec.limits.probe_interval).await;
             match self.probe(budget.as_mut(), started).await {
                 ProbeOutcome::Healthy => {}
                 ProbeOutcome::OverLimit(guard, forecast) => match guard.policy {

@@ -90,6 +90,9 @@ pub struct AgentLimits {
     pub reorder_bytes_max: usize,
     /// The interval at which a sample of the WAL reader's output is compared with pgoutput.
     pub verify_reader: Option<Duration>,
+    /// The interval at which the slot, the publication and the retained WAL are checked. The
+    /// default detects a dropped publication within five seconds.
+    pub probe_interval: Duration,
 }
 
 /// A pgoutput message holds at most two rows: the old one and the new one.
@@ -121,6 +124,7 @@ impl Default for AgentLimits {
             reads_log_from_standby: false,
             reorder_bytes_max: 16 << 20,
             verify_reader: None,
+            probe_interval: Duration::from_secs(3),
         }
     }
 }

@@ -35,6 +35,10 @@ pub struct GatewayLimits {
     pub in_flight_bytes_max: usize,
     /// A consumer must send its `init` message within this time.
     pub init_deadline: Duration,
+    /// How long an opening session waits for a change log that is unavailable. The default is
+    /// several times longer than another node needs to take over a source. After the timeout the
+    /// client reconnects, possibly to a node with newer information.
+    pub open_timeout: Duration,
     /// Acknowledgement timeout for sessions that do not request one. `None` means no timeout, so
     /// that old consumers may take as long as they need.
     pub ack_timeout: Option<Duration>,
@@ -50,6 +54,7 @@ impl Default for GatewayLimits {
             unacked_max: 5_000,
             in_flight_bytes_max: 256 << 20,
             init_deadline: Duration::from_secs(5),
+            open_timeout: Duration::from_secs(10),
             ack_timeout: None,
             drain_grace: Duration::from_secs(1),
         }

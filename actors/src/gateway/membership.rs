@@ -34,11 +34,6 @@ use crate::{
     supervise::{TaskKind, spawn},
 };
 
-/// How long an opening session waits for a change log that is unavailable. This is several times
-/// longer than another node needs to take over a source. After the timeout the client reconnects,
-/// possibly to a node with newer information.
-const OPEN_TIMEOUT: Duration = Duration::from_secs(10);
-
 /// How often a session reports that it is waiting for a range's reader.
 const READER_WAIT_INTERVAL: Duration = Duration::from_secs(STALL_MAX.as_secs() / 3);
 
@@ -73,7 +68,11 @@ impl Membership {
         options: &CaptureOptions,
         terms: SessionLimits,
     ) -> Result<Self, CaptureError> {
-        let mut deadline = Instant::now() + OPEN_TIMEOUT;
+        let timeout = hub.limits.open_timeout;
+        let mut deadline = OpenDeadline {
+            at: Instant::now() + timeout,
+            timeout,
+        };
         // Other sessions may be waiting for the same change log. Include the lock in the deadline,
         // so that their timeouts do not add up.
         let opening = async { Ok(subscription.opening.lock().await) };
@@ -325,12 +324,20 @@ impl Drop for Membership {
     }
 }
 
+/// The time at which an opening session gives up waiting for its change log.
+#[derive(Clone, Copy)]
+struct OpenDeadline {
+    at: Instant,
+    /// The configured timeout, for the error message.
+    timeout: Duration,
+}
+
 /// Loads the cursor or creates it. A new cursor is durable before anything is delivered.
 async fn load(
     subscription: &SharedSubscription,
     hub: &Hub,
     options: &CaptureOptions,
-    deadline: &mut Instant,
+    deadline: &mut OpenDeadline,
 ) -> Result<Cursor, CaptureError> {
     if let Some(cursor) =
         extend_deadline_during(deadline, hub.cursors.load(&subscription.id)).await?
@@ -358,22 +365,25 @@ async fn load(
 /// Awaits a cursor store operation, which has its own timeouts, and extends the change log's
 /// deadline by the time it took. When thousands of sessions open at once, most of their time is
 /// spent here.
-async fn extend_deadline_during<T>(deadline: &mut Instant, asked: impl Future<Output = T>) -> T {
+async fn extend_deadline_during<T>(
+    deadline: &mut OpenDeadline,
+    asked: impl Future<Output = T>,
+) -> T {
     let started = Instant::now();
     let response = asked.await;
-    *deadline += started.elapsed();
+    deadline.at += started.elapsed();
     response
 }
 
 /// Awaits a change log operation for an opening session, failing at `deadline`.
 async fn with_deadline<T>(
-    deadline: Instant,
+    deadline: OpenDeadline,
     opened: impl Future<Output = Result<T, LogError>>,
 ) -> Result<T, LogError> {
-    let opened = tokio::time::timeout_at(deadline, opened).await;
+    let opened = tokio::time::timeout_at(deadline.at, opened).await;
     opened.unwrap_or_else(|_| {
         Err(LogError::Closed {
-            reason: format!("it could not be opened within {OPEN_TIMEOUT:?}"),
+            reason: format!("it could not be opened within {:?}", deadline.timeout),
         })
     })
 }

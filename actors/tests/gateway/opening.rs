@@ -99,9 +99,13 @@ impl RequestSource for InitOnly {
 
 /// Starts a gateway and a session that waits for the change log.
 async fn opening() -> (GatewayHandle, Deliveries) {
+    opening_with(GatewayLimits::default()).await
+}
+
+async fn opening_with(limits: GatewayLimits) -> (GatewayHandle, Deliveries) {
     let cursors = NotifyingCursorStore::default();
     let loaded = Arc::clone(&cursors.0);
-    let (resolver, limits) = (Arc::new(UnavailableLog::new()), GatewayLimits::default());
+    let resolver = Arc::new(UnavailableLog::new());
     let gateway = GatewayHandle::start(resolver, Arc::new(cursors), Arc::new(NoRanges), limits);
     let init = CaptureInit {
         uri: "shop".to_owned(),
@@ -129,6 +133,23 @@ fn a_session_waiting_for_an_unavailable_log_gets_a_retryable_error() {
             "{:?}",
             started.elapsed()
         );
+    });
+}
+
+#[test]
+fn a_session_waits_for_the_configured_open_timeout() {
+    run(async {
+        let open_timeout = Duration::from_secs(2);
+        let limits = GatewayLimits {
+            open_timeout,
+            ..GatewayLimits::default()
+        };
+        let started = Instant::now();
+        let (_gateway, deliveries) = opening_with(limits).await;
+        let error = end(deliveries).await;
+        assert_eq!(error.error_code().code, "PGC-G10", "{error}");
+        let took = started.elapsed();
+        assert!((open_timeout..open_timeout * 2).contains(&took), "{took:?}");
     });
 }
 

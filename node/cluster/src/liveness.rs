@@ -22,7 +22,7 @@ use std::{
 
 use pgcapture_engine::cluster::{
     State,
-    liveness::{Liveness, NodeReport},
+    liveness::{HEARTBEAT_TIMEOUT, Liveness, NodeReport},
 };
 use tokio::{sync::watch, time::Instant};
 
@@ -35,6 +35,7 @@ pub use self::{
 #[derive(Clone)]
 pub struct LivenessTable {
     began: Instant,
+    node_timeout: Duration,
     open: Arc<Mutex<Option<Liveness>>>,
     changes: watch::Sender<u64>,
 }
@@ -48,18 +49,25 @@ impl fmt::Debug for LivenessTable {
 
 impl Default for LivenessTable {
     fn default() -> Self {
-        Self {
-            began: Instant::now(),
-            open: Arc::default(),
-            changes: watch::Sender::default(),
-        }
+        Self::new(HEARTBEAT_TIMEOUT)
     }
 }
 
 impl LivenessTable {
+    /// Creates a closed table that declares a node down after `node_timeout` without a heartbeat.
+    #[must_use]
+    pub fn new(node_timeout: Duration) -> Self {
+        Self {
+            began: Instant::now(),
+            node_timeout,
+            open: Arc::default(),
+            changes: watch::Sender::default(),
+        }
+    }
+
     /// Starts an empty table when this node becomes the leader.
     pub fn open(&self) {
-        *self.lock() = Some(Liveness::new(self.now()));
+        *self.lock() = Some(Liveness::with_timeout(self.now(), self.node_timeout));
         self.notify();
     }
 

@@ -153,7 +153,7 @@ async fn start_node(
     let context = Context::start((config, options), &begun, guard, (leader, stops)).await;
 
     let (LeaseStatus { lease, stranded }, mut background_tasks) =
-        start_cluster_tasks(&context, (&begun.heartbeat_peers, &thread));
+        start_cluster_tasks(config, &context, (&begun.heartbeat_peers, &thread));
     background_tasks.extend([
         watching,
         heap::spawn_trimmer(context.stops.background.clone()),

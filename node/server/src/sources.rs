@@ -165,6 +165,7 @@ impl Sources {
                 read_log_above: agent.read_log_above.0,
                 reads_log_from_standby: agent.read_log_from_standby,
                 verify_reader: agent.verify_reader.map(|every| every.0),
+                probe_interval: agent.probe_interval.0,
                 ..AgentLimits::default()
             },
             guard: agent.wal_guard.with_defaults(),

@@ -1,12 +1,16 @@
 //! Failover tests: a source's owner is killed, stops or hands the source over, and consumers on
 //! other nodes continue.
 
-use std::collections::BTreeSet;
+use std::{
+    collections::BTreeSet,
+    time::{Duration, Instant},
+};
 
 use anyhow::ensure;
 use pgcapture_harness::{
     Cluster, Consumer, Load, Node, Numbers, Port, Result, SOURCE, Writer, id, until,
 };
+use rustix::process::Signal;
 use serde_json::Value;
 use tonic::Code;
 
@@ -38,6 +42,18 @@ async fn a_stream_on_another_node_continues_when_source_owners_are_killed() -> R
     }
     let last = writer.stop().await?;
     take_in_order(&mut consumer, seen + 1, last).await
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_frozen_owner_loses_its_source_only_after_the_configured_timeout() -> Result<()> {
+    let (cluster, owner, _) = captured("").await?;
+    cluster.node(owner).signal(Signal::STOP)?;
+    let frozen = Instant::now();
+    cluster.owner_after(owner).await?;
+    // The configured timeout is 4.3 s from the last heartbeat. The default is 1.5 s.
+    let took = frozen.elapsed();
+    assert!(took > Duration::from_millis(2_500), "{took:?}");
+    Ok(())
 }
 
 #[tokio::test(flavor = "multi_thread")]

@@ -1,16 +1,25 @@
 //! The limit on a source's retained WAL: its configuration, forecast and alerts, and the action of
 //! each policy.
 
-use pgcapture_harness::{Harness, Node, Result, Session};
+use pgcapture_harness::{Harness, Node, Result, Server, Session};
 use pgcapture_proto::admin::v1::{SourceStatus, WalOutlook};
 
 use crate::{
     PROGRAM, T,
     support::{
         assertions::until_runs,
-        setups::{captured_by, captured_with, with_tables},
+        setups::{captured_by, with_tables},
     },
 };
+
+/// Captures table `t` with the given `source add` options. Every wait of these tests is for a
+/// probe, so the node probes at the shortest interval.
+async fn captured_with_budget(options: &str) -> Result<Harness> {
+    let node = Node::setup(PROGRAM).config("[agent]\nprobe_interval = \"1s\"");
+    let harness = Harness::bare(Server::setup(), node).await?;
+    harness.captures(T, options).await?;
+    Ok(harness)
+}
 
 /// An open transaction makes every slot retain WAL from the transaction's start.
 async fn open_transaction(harness: &Harness) -> Result<Session> {
@@ -40,7 +49,7 @@ async fn until_budget(
 
 #[tokio::test(flavor = "multi_thread")]
 async fn a_reached_wal_budget_is_reported_and_can_be_changed() -> Result<()> {
-    let harness = captured_with(T, "--wal-budget 8MiB --wal-alert 25%").await?;
+    let harness = captured_with_budget("--wal-budget 8MiB --wal-alert 25%").await?;
     let Harness { server, node, .. } = &harness;
     let open = open_transaction(&harness).await?;
     server.sql("INSERT INTO t VALUES (1)").await?;
@@ -84,7 +93,7 @@ async fn a_reached_wal_budget_is_reported_and_can_be_changed() -> Result<()> {
 #[tokio::test(flavor = "multi_thread")]
 async fn the_drop_with_gap_policy_advances_the_slot_and_declares_a_gap() -> Result<()> {
     let budget = "--wal-budget 8MiB --wal-policy drop_with_gap";
-    let harness = captured_with(T, budget).await?;
+    let harness = captured_with_budget(budget).await?;
     let Harness { server, node, .. } = &harness;
     let parameters = [("Gaps", true.into()), ("Start", "earliest".into())];
     let mut watcher = node.capture("shop/watcher", &parameters).await?;

@@ -19,12 +19,18 @@ pub(crate) fn memory() -> Result<Folder> {
     Folder::new(has_room.then_some(memory))
 }
 
-/// Starts a server and three nodes, with no source.
+/// Timeouts that let a node stall on a busy machine without losing its sources. They do not delay
+/// the failover of a killed node, which is detected by its closed port.
+const LONG_TIMEOUTS: &str =
+    "[raft]\nlease = \"4s\"\nnode_timeout = \"4300ms\"\nproposal_timeout = \"10s\"";
+
+/// Starts a server and three nodes with `LONG_TIMEOUTS`, and no source.
 pub(crate) async fn three() -> Result<Cluster> {
-    three_of(Node::setup(PROGRAM)).await
+    three_of(Node::setup(PROGRAM).config(LONG_TIMEOUTS)).await
 }
 
-/// Like `three`, with the nodes' files in `folder`.
+/// Like `three`, for a timing-sensitive test: the nodes have the default timeouts, and their files
+/// are in `folder`.
 pub(crate) async fn three_within(folder: &Folder) -> Result<Cluster> {
     three_of(Node::setup(PROGRAM).within(folder.path())).await
 }
@@ -39,7 +45,7 @@ pub(crate) async fn captured(options: &str) -> Result<(Cluster, usize, usize)> {
     capturing(three().await?, options).await
 }
 
-/// Like `captured`, with no options and with the nodes' files in `folder`.
+/// Like `captured`, with no options and with the nodes of `three_within`.
 pub(crate) async fn captured_within(folder: &Folder) -> Result<(Cluster, usize, usize)> {
     capturing(three_within(folder).await?, "").await
 }

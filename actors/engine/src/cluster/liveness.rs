@@ -14,6 +14,9 @@
 //!   began at most [`QUORUM_AGE_MAX`] before the heartbeat arrived. The next leader is elected after
 //!   that round began. It therefore declares no node down until the leases renewed by its
 //!   predecessor have expired.
+//!
+//! [`LEASE`] and [`HEARTBEAT_TIMEOUT`] are defaults. With other values, the invariants hold if every
+//! node's timeout exceeds every node's lease by at least [`QUORUM_AGE_MAX`].
 
 use std::{
     collections::{BTreeMap, BTreeSet},
@@ -91,6 +94,8 @@ impl NodeLiveness {
 #[derive(Clone, Debug)]
 pub struct Liveness {
     began: Duration,
+    /// A node is declared down after this long without a heartbeat.
+    timeout: Duration,
     nodes: BTreeMap<String, NodeEntry>,
 }
 
@@ -111,8 +116,15 @@ impl Liveness {
     /// a heartbeat.
     #[must_use]
     pub const fn new(now: Duration) -> Self {
+        Self::with_timeout(now, HEARTBEAT_TIMEOUT)
+    }
+
+    /// Like `new`, with `timeout` instead of [`HEARTBEAT_TIMEOUT`].
+    #[must_use]
+    pub const fn with_timeout(now: Duration, timeout: Duration) -> Self {
         Self {
             began: now,
+            timeout,
             nodes: BTreeMap::new(),
         }
     }
@@ -142,10 +154,10 @@ impl Liveness {
     #[must_use]
     pub fn is_alive(&self, node: &str, now: Duration) -> bool {
         let Some(seen) = self.nodes.get(node) else {
-            return now.saturating_sub(self.began) < HEARTBEAT_TIMEOUT;
+            return now.saturating_sub(self.began) < self.timeout;
         };
         let heard = seen.last_heartbeat.unwrap_or(self.began);
-        !seen.is_gone && now.saturating_sub(heard) < HEARTBEAT_TIMEOUT
+        !seen.is_gone && now.saturating_sub(heard) < self.timeout
     }
 
     #[must_use]
@@ -224,8 +236,7 @@ impl Liveness {
             let heard = seen
                 .and_then(|seen| seen.last_heartbeat)
                 .unwrap_or(self.began);
-            (!seen.is_some_and(|seen| seen.is_gone))
-                .then(|| heard.saturating_add(HEARTBEAT_TIMEOUT))
+            (!seen.is_some_and(|seen| seen.is_gone)).then(|| heard.saturating_add(self.timeout))
         });
         let distance = self.nodes.values().flat_map(|seen| {
             let since = seen.unreachable_since.values().chain(&seen.full_since);
@@ -236,15 +247,25 @@ impl Liveness {
 }
 
 /// A node's local view of its lease, which allows it to keep running its assigned work.
-#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Lease {
+    duration: Duration,
     until: Duration,
 }
 
 impl Lease {
+    /// Creates a lease that is not held yet. Each renewal lasts for `duration`.
+    #[must_use]
+    pub const fn new(duration: Duration) -> Self {
+        Self {
+            duration,
+            until: Duration::ZERO,
+        }
+    }
+
     /// Extends the lease after the leader acknowledged the heartbeat sent at `sent`.
     pub fn renewed(&mut self, sent: Duration) {
-        self.until = self.until.max(sent.saturating_add(LEASE));
+        self.until = self.until.max(sent.saturating_add(self.duration));
     }
 
     #[must_use]
@@ -276,6 +297,23 @@ mod tests {
         assert!(liveness.is_alive("n1", ms(100)));
         assert!(!liveness.is_candidate("n1", "shop", ms(100)), "unheard");
         assert!(!liveness.is_alive("n1", ms(100) + HEARTBEAT_TIMEOUT));
+    }
+
+    #[test]
+    fn the_lease_and_the_timeout_can_be_configured() {
+        let mut lease = Lease::new(ms(4_000));
+        assert!(!lease.is_held(ms(0)));
+        lease.renewed(ms(10));
+        assert_eq!(lease.until(), ms(4_010));
+
+        let mut state = State::default();
+        add_nodes(&mut state, &["n1"]);
+        let mut liveness = Liveness::with_timeout(ms(0), ms(5_000));
+        assert!(liveness.is_alive("n1", ms(4_999)));
+        liveness.record_heartbeat("n1", NodeReport::default(), ms(10));
+        assert_eq!(liveness.next_deadline(&state, ms(10)), Some(ms(5_010)));
+        assert!(liveness.is_alive("n1", ms(5_009)));
+        assert!(!liveness.is_alive("n1", ms(5_010)));
     }
 
     #[test]
@@ -402,7 +440,7 @@ mod tests {
         ) {
             prop_assert_eq!(QUORUM_AGE_MAX, ms(300));
             let next = Liveness::new(ms(round + elected_after));
-            let mut lease = Lease::default();
+            let mut lease = Lease::new(LEASE);
             lease.renewed(ms((round + received_after).saturating_sub(travel)));
             prop_assert!(next.is_alive("n1", lease.until().saturating_sub(ms(1))));
         }
@@ -415,7 +453,7 @@ mod tests {
             trips in proptest::collection::vec((1_u64..900, 0_u64..400, any::<bool>()), 1..30),
         ) {
             let mut liveness = Liveness::new(ms(skew));
-            let (mut lease, mut now) = (Lease::default(), ms(0));
+            let (mut lease, mut now) = (Lease::new(LEASE), ms(0));
             let mut is_heard = false;
             for (pause, travel, is_answered) in trips {
                 now += ms(pause);

@@ -8,15 +8,26 @@
 //! Rejections are not cached. A rejected request changed nothing, so it is safe to apply on a
 //! retry.
 
-use std::collections::{BTreeMap, VecDeque};
+use std::{
+    collections::{BTreeMap, VecDeque},
+    time::Duration,
+};
 
 use serde::{Deserialize, Serialize};
 
 use super::CommandResponse;
 
-/// Number of cached responses. This is enough because a forwarding node gives up within seconds,
-/// and a cluster commits at most a few hundred changes per second.
+/// Number of cached responses. This is enough because a forwarding node gives up within
+/// [`PROPOSAL_TIMEOUT_MAX`], and a cluster commits at most a few hundred changes per second.
 pub const CACHED_RESPONSES_MAX: usize = 4_096;
+
+/// By default, a proposal fails if it is not committed within this time, which is longer than two
+/// elections.
+pub const PROPOSAL_TIMEOUT: Duration = Duration::from_secs(5);
+
+/// The longest configurable proposal timeout. A later retry might no longer find its response in
+/// the cache, and would be applied twice.
+pub const PROPOSAL_TIMEOUT_MAX: Duration = Duration::from_secs(10);
 
 /// Identifies a proposal across retries. The proposer generates it at random.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]

@@ -175,7 +175,8 @@ async fn cursors_of_many_subscriptions_are_loaded_concurrently() {
 
 #[tokio::test(start_paused = true)]
 async fn a_slow_cursor_store_does_not_trigger_the_log_open_timeout() {
-    let (hub, options) = (hub(OPEN_TIMEOUT * 2), CaptureOptions::default());
+    let open_timeout = GatewayLimits::default().open_timeout;
+    let (hub, options) = (hub(open_timeout * 2), CaptureOptions::default());
     Membership::join(&subscription(&hub, "shop"), &hub, &options, TERMS)
         .await
         .unwrap();

@@ -5,7 +5,7 @@
 //! after a quorum has confirmed its leadership. [`ReportSource`] supplies the contents of the
 //! heartbeats.
 
-use std::{collections::VecDeque, fmt::Debug, sync::Arc};
+use std::{collections::VecDeque, fmt::Debug, sync::Arc, time::Duration};
 
 use pgcapture_actors::{
     consensus::Consensus,
@@ -86,9 +86,13 @@ impl Reporter {
     }
 
     /// Sends heartbeats until `stop` is cancelled. Returns watches of the resulting status, and the
-    /// tasks.
+    /// tasks. Each acknowledged heartbeat renews the lease for `lease_duration`.
     #[must_use]
-    pub fn start(self, stop: CancellationToken) -> (LeaseStatus, [Task<()>; 2]) {
+    pub fn start(
+        self,
+        lease_duration: Duration,
+        stop: CancellationToken,
+    ) -> (LeaseStatus, [Task<()>; 2]) {
         let (held_tx, lease) = watch::channel(false);
         let standing = LeaseStatus {
             lease,
@@ -97,7 +101,7 @@ impl Reporter {
         let keeper = spawn(
             TaskKind::Liveness,
             "lease",
-            keep_lease(self.lease.subscribe(), held_tx),
+            keep_lease(Lease::new(lease_duration), self.lease.subscribe(), held_tx),
         );
         let reporter = spawn(TaskKind::Liveness, "reporter", async move {
             tokio::select! {
@@ -284,9 +288,12 @@ impl Reporter {
 }
 
 /// Publishes whether the lease is held, based on the send time of the last acknowledged heartbeat.
-async fn keep_lease(mut renewed: watch::Receiver<Option<Instant>>, held: watch::Sender<bool>) {
+async fn keep_lease(
+    mut lease: Lease,
+    mut renewed: watch::Receiver<Option<Instant>>,
+    held: watch::Sender<bool>,
+) {
     let started = Instant::now();
-    let mut lease = Lease::default();
     loop {
         if let Some(sent) = *renewed.borrow_and_update() {
             lease.renewed(sent.saturating_duration_since(started));

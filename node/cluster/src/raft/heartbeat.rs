@@ -125,6 +125,7 @@ mod tests {
             let pace = RaftTiming {
                 heartbeat: Duration::from_millis(heartbeat),
                 election: Duration::from_millis(election),
+                ..RaftTiming::default()
             };
             let config = config(pace, &identity).unwrap();
             // openraft uses this setting as its response timeout, and as its heartbeat interval if

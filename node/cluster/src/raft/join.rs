@@ -27,7 +27,6 @@ use super::{
     PeerEndpoint, RaftConsensus, RaftError, bootstrap, compare,
     deadline::with_timeout,
     identify::{NodeSpec, identify},
-    network::PROPOSE_TIMEOUT,
     types::{cluster_of, from_bytes, to_bytes},
 };
 use crate::{
@@ -37,6 +36,9 @@ use crate::{
 
 /// The delay between discovery rounds.
 const DISCOVERY_INTERVAL: Duration = Duration::from_millis(100);
+
+/// How long to wait for a member's response to a join request before asking the next member.
+const JOIN_TIMEOUT: Duration = Duration::from_secs(5);
 
 /// The reason for waiting is logged once per this many rounds.
 const ROUNDS_PER_LOG: u32 = 50;
@@ -336,7 +338,7 @@ async fn join(
             continue;
         };
         let mut rpc = RaftClient::new(channel);
-        match with_timeout(PROPOSE_TIMEOUT, rpc.join(request))
+        match with_timeout(JOIN_TIMEOUT, rpc.join(request))
             .await
             .map(|response| response.end)
         {

@@ -60,15 +60,13 @@ const CHUNKS_MAX: usize = 2;
 /// Entries are resent if a follower has not written them to disk within this time.
 const APPEND_TIMEOUT: Duration = Duration::from_secs(1);
 
-/// A proposal fails if it is not committed within this time, which is longer than two elections.
-pub(super) const PROPOSE_TIMEOUT: Duration = Duration::from_secs(5);
-
 /// openraft's network factory.
 #[derive(Clone, Debug)]
 pub(crate) struct Network {
     identity: Identity,
     peers: Peers,
     versions: VersionRange,
+    pub(super) proposal_timeout: Duration,
     /// The cluster state, which holds the committed protocol version.
     state: watch::Receiver<Arc<State>>,
 }
@@ -78,12 +76,14 @@ impl Network {
         identity: Identity,
         peers: Peers,
         versions: VersionRange,
+        proposal_timeout: Duration,
         store: &Store,
     ) -> Self {
         Self {
             identity,
             peers,
             versions,
+            proposal_timeout,
             state: store.state(),
         }
     }
@@ -167,7 +167,7 @@ impl Client {
             request: request.to_vec().into(),
         };
         let mut rpc = self.rpc()?;
-        let response = with_timeout(PROPOSE_TIMEOUT, rpc.propose(request)).await?;
+        let response = with_timeout(self.network.proposal_timeout, rpc.propose(request)).await?;
         match response.end {
             Some(propose_response::End::Done(done)) => Ok(Forwarded::Done {
                 outcome: from_bytes(&done.outcome).map_err(unreadable)?,
@@ -186,7 +186,7 @@ impl Client {
             envelope: Some(self.envelope()),
         };
         let mut rpc = self.rpc()?;
-        let response = with_timeout(PROPOSE_TIMEOUT, rpc.read_index(request)).await?;
+        let response = with_timeout(self.network.proposal_timeout, rpc.read_index(request)).await?;
         Ok(match response.end {
             Some(read_index_response::End::Index(index)) => Some(index),
             Some(read_index_response::End::NotLeader(_)) | None => None,

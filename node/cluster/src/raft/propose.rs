@@ -31,7 +31,7 @@ use tokio::sync::watch;
 
 use super::{
     RaftConsensus,
-    network::{Forwarded, PROPOSE_TIMEOUT},
+    network::Forwarded,
     types::{ENTRY_BYTES_MAX, Peer, to_bytes},
 };
 use crate::{
@@ -103,7 +103,7 @@ impl RaftConsensus {
     /// Awaits an operation that needs a quorum. Returns `None` on a timeout, or after `give_up` was
     /// called.
     pub(super) async fn with_quorum_timeout<T>(&self, work: impl Future<Output = T>) -> Option<T> {
-        let work = tokio::time::timeout(PROPOSE_TIMEOUT, work);
+        let work = tokio::time::timeout(self.inner.network.proposal_timeout, work);
         let done = self.inner.given_up.run_until_cancelled(work).await;
         done.and_then(Result::ok)
     }
@@ -239,7 +239,10 @@ impl RaftConsensus {
     }
 
     async fn wait_applied(&self, index: u64) -> Result<(), ProposeError> {
-        let wait = self.inner.raft.wait(Some(PROPOSE_TIMEOUT));
+        let wait = self
+            .inner
+            .raft
+            .wait(Some(self.inner.network.proposal_timeout));
         let applied = wait.applied_index_at_least(Some(index), "the entry is applied on this node");
         applied
             .await

@@ -109,7 +109,13 @@ impl RaftConsensus {
         let snapshots = Snapshots::open(store.directory(), identity.cluster)?;
         let log = Log::open(store.clone());
         let machine = StateMachine::new(store.clone(), snapshots.clone());
-        let network = Network::new(identity.clone(), peers.clone(), versions, &store);
+        let network = Network::new(
+            identity.clone(),
+            peers.clone(),
+            versions,
+            pace.proposal_timeout,
+            &store,
+        );
         let config = Arc::new(config(pace, &identity)?);
         let raft = Raft::new(identity.id, config, network.clone(), log.clone(), machine).await;
         let raft = raft.map_err(RaftError::broken)?;

@@ -1,10 +1,13 @@
 //! Cross-field validation: finds values that are valid alone but conflict with each other.
 
-use std::time::Duration;
+use std::{ops::RangeInclusive, time::Duration};
 
 use pgcapture_actors::postgres::{self, ConfigError};
 use pgcapture_engine::{
-    cluster::{DEFAULT_RANGES_MAX, RANGES_MAX_LIMIT, ReplicaKind, check_name},
+    cluster::{
+        DEFAULT_RANGES_MAX, PROPOSAL_TIMEOUT_MAX, RANGES_MAX_LIMIT, ReplicaKind, check_name,
+        liveness::QUORUM_AGE_MAX,
+    },
     codes::{self, ErrorCode},
     delivery::uris::check_uri,
     log::backend::LogBackend,
@@ -27,6 +30,16 @@ const HEARTBEAT_MIN: Duration = Duration::from_millis(10);
 /// election.
 const HEARTBEATS_MIN: u32 = 3;
 
+/// Lower bound for timeouts and probe intervals. A lease of this length survives two lost
+/// heartbeats.
+const WAIT_MIN: Duration = Duration::from_secs(1);
+
+/// Upper bound for the timeouts that delay a failover or an error.
+const TIMEOUT_MAX: Duration = Duration::from_mins(10);
+
+/// Upper bound for `agent.probe_interval`. The limit on retained WAL is enforced only at a probe.
+const PROBE_INTERVAL_MAX: Duration = Duration::from_mins(1);
+
 /// Upper bound for `limits.max_row`. A gRPC message is limited to 2 GiB and a PostgreSQL row to 1
 /// GiB.
 const ROW_MAX: Size = Size(1 << 30);
@@ -42,6 +55,7 @@ pub(super) fn relations(config: &Config, reader: &mut Reader) {
     checker.node(config);
     checker.secrets(config);
     checker.raft(config);
+    checker.timeouts(config);
     checker.uris(config);
     checker.sources(config);
     checker.replicas(config);
@@ -345,6 +359,65 @@ impl Checker<'_> {
             format!("does not include this node, which the other nodes reach at {own}"),
             "list all nodes, including this one, in the same order on every node, or set node.advertise"
                 .to_owned(),
+        );
+    }
+
+    fn timeouts(&mut self, config: &Config) {
+        let Config {
+            raft,
+            limits,
+            agent,
+            ..
+        } = config;
+        self.within(
+            "raft.lease",
+            raft.lease,
+            WAIT_MIN..=TIMEOUT_MAX.saturating_sub(QUORUM_AGE_MAX),
+        );
+        self.within(
+            "raft.node_timeout",
+            raft.node_timeout,
+            WAIT_MIN..=TIMEOUT_MAX,
+        );
+        self.within(
+            "raft.proposal_timeout",
+            raft.proposal_timeout,
+            WAIT_MIN..=PROPOSAL_TIMEOUT_MAX,
+        );
+        self.within(
+            "limits.open_timeout",
+            limits.open_timeout,
+            WAIT_MIN..=TIMEOUT_MAX,
+        );
+        self.within(
+            "agent.probe_interval",
+            agent.probe_interval,
+            WAIT_MIN..=PROBE_INTERVAL_MAX,
+        );
+        let needed = raft.lease.0.saturating_add(QUORUM_AGE_MAX);
+        self.require(
+            raft.node_timeout.0 >= needed,
+            "raft.node_timeout",
+            format!(
+                "must exceed raft.lease ({}) by at least {}",
+                raft.lease,
+                Span(QUORUM_AGE_MAX)
+            ),
+            format!(
+                "use \"{}\": otherwise a source could be moved while its old owner still runs it",
+                Span(needed)
+            ),
+        );
+    }
+
+    fn within(&mut self, path: &str, value: Span, allowed: RangeInclusive<Duration>) {
+        let (min, max) = allowed.into_inner();
+        let nearest = value.0.clamp(min, max);
+        self.require(
+            value.0 == nearest,
+            path,
+            format!("must be between {} and {}", Span(min), Span(max)),
+            format!("use \"{}\", or remove the key", Span(nearest)),
         );
     }
 

@@ -12,7 +12,10 @@ use std::{
 };
 
 use pgcapture_engine::{
-    cluster::{DEFAULT_LAG_MAX, DEFAULT_RANGES_MAX, OnGap, ReplicaKind, SecretRef},
+    cluster::{
+        DEFAULT_LAG_MAX, DEFAULT_RANGES_MAX, OnGap, PROPOSAL_TIMEOUT, ReplicaKind, SecretRef,
+        liveness::{HEARTBEAT_TIMEOUT, LEASE},
+    },
     log::backend::LogBackend,
     slot::reader_choice::ReaderMode,
 };
@@ -106,6 +109,26 @@ pub struct Raft {
     pub heartbeat: Span,
     /// Election timeout: a node that receives no heartbeat for this long starts an election.
     pub election: Span,
+    /// How long a node keeps running its sources without a response from the leader. At least `1s`.
+    pub lease: Span,
+    /// Time without a heartbeat after which the leader declares a node down and moves its sources.
+    /// Must exceed every node's `lease` by at least `300ms`.
+    pub node_timeout: Span,
+    /// Time after which a change to the cluster state fails if no quorum has committed it. From `1s`
+    /// to `10s`.
+    pub proposal_timeout: Span,
+}
+
+impl Raft {
+    fn take(reader: &mut Reader) -> Self {
+        Self {
+            heartbeat: reader.get("raft.heartbeat", Span(Duration::from_millis(100))),
+            election: reader.get("raft.election", Span(Duration::from_millis(300))),
+            lease: reader.get("raft.lease", Span(LEASE)),
+            node_timeout: reader.get("raft.node_timeout", Span(HEARTBEAT_TIMEOUT)),
+            proposal_timeout: reader.get("raft.proposal_timeout", Span(PROPOSAL_TIMEOUT)),
+        }
+    }
 }
 
 /// TLS for the gRPC listener.
@@ -145,6 +168,9 @@ pub struct Limits {
     /// Time after which an unacknowledged message is redelivered; default: never, as long as its
     /// session is connected.
     pub ack_timeout: Option<Span>,
+    /// How long a new session waits for an unavailable change log, for example during a failover.
+    /// The consumer then gets an error and reconnects.
+    pub open_timeout: Span,
     /// Maximum row size. A larger row halts its source with an error.
     pub max_row: Size,
 }
@@ -195,6 +221,9 @@ pub struct Agent {
     pub follow_below: Size,
     /// Amount of WAL read by one COPY call. Bounds the temporary space used on the source.
     pub catch_up_chunk: Size,
+    /// Interval at which the slot, the publication and the retained WAL are checked. From `1s` to
+    /// `1m`. Below `3s`, the forecast of retained WAL uses a shorter history.
+    pub probe_interval: Span,
     /// Limit on the WAL that a source retains for its slot, unless the source overrides it.
     pub wal_guard: WalGuardSection,
 }
@@ -268,10 +297,7 @@ pub struct ReplicaSection {
 impl Config {
     /// Reads every key. Invalid values are recorded as problems in `reader`.
     pub(super) fn take(reader: &mut Reader) -> Self {
-        let raft = Raft {
-            heartbeat: reader.get("raft.heartbeat", Span(Duration::from_millis(100))),
-            election: reader.get("raft.election", Span(Duration::from_millis(300))),
-        };
+        let raft = Raft::take(reader);
         let tls = Tls {
             cert: reader.find("tls.cert"),
             key: reader.find("tls.key"),
@@ -283,6 +309,7 @@ impl Config {
             in_flight: reader.get("limits.in_flight", Size(256 << 20)),
             max_unacked: reader.get("limits.max_unacked", 5_000),
             ack_timeout: reader.find("limits.ack_timeout"),
+            open_timeout: reader.get("limits.open_timeout", Span::from_secs(10)),
             max_row: reader.get("limits.max_row", Size(64 << 20)),
         };
         let log = Log {
@@ -302,6 +329,7 @@ impl Config {
             catch_up_above: reader.get("agent.catch_up_above", Size(256 << 20)),
             follow_below: reader.get("agent.follow_below", Size(32 << 20)),
             catch_up_chunk: reader.get("agent.catch_up_chunk", Size(128 << 20)),
+            probe_interval: reader.get("agent.probe_interval", Span::from_secs(3)),
             wal_guard: WalGuardSection::take(reader, "agent"),
         };
         let (sources, replicas) = (reader.sections("source"), reader.sections("replica"));

@@ -235,6 +235,39 @@ fn values_of_the_wrong_type_or_format_are_rejected() {
 }
 
 #[test]
+fn timeouts_have_defaults_and_are_validated() {
+    let config = Config::from_text("pgcapture.toml", "").unwrap();
+    let defaults = [
+        config.raft.lease,
+        config.raft.node_timeout,
+        config.raft.proposal_timeout,
+        config.limits.open_timeout,
+        config.agent.probe_interval,
+    ];
+    let millis = defaults.map(|span| span.0.as_millis());
+    assert_eq!(millis, [1_200, 1_500, 5_000, 10_000, 3_000]);
+
+    let longer = "[raft]\nlease = \"5s\"\nnode_timeout = \"5300ms\"";
+    let config = Config::from_text("pgcapture.toml", longer).unwrap();
+    assert_eq!(config.raft.lease, Span::from_secs(5));
+
+    for (text, expected) in [
+        ("[raft]\nlease = \"500ms\"", "raft.lease"),
+        ("[raft]\nlease = \"5s\"", "use \"5300ms\""),
+        ("[raft]\nnode_timeout = \"1499ms\"", "use \"1500ms\""),
+        ("[raft]\nnode_timeout = \"1h\"", "raft.node_timeout"),
+        ("[raft]\nproposal_timeout = \"0s\"", "use \"1s\""),
+        ("[raft]\nproposal_timeout = \"11s\"", "use \"10s\""),
+        ("[limits]\nopen_timeout = \"0s\"", "limits.open_timeout"),
+        ("[agent]\nprobe_interval = \"2m\"", "agent.probe_interval"),
+    ] {
+        let (codes, shown) = mistakes(text);
+        assert_eq!(codes, ["PGC-C004"], "{text}: {shown}");
+        assert!(shown.contains(expected), "{text}: {shown}");
+    }
+}
+
+#[test]
 fn inconsistent_or_out_of_range_settings_are_rejected() {
     for (text, path) in [
         (

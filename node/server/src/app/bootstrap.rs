@@ -63,6 +63,7 @@ impl Bootstrap {
         let pace = RaftTiming {
             heartbeat: config.raft.heartbeat.0,
             election: config.raft.election.0,
+            proposal_timeout: config.raft.proposal_timeout.0,
         };
         let starting = RaftConsensus::start(store, pace, heartbeat_peers.clone());
         let mut starting = thread.spawn(TaskKind::Raft, "start", starting);

@@ -160,7 +160,7 @@ impl Context {
             owners,
             uris: Arc::new(UriRouter::new(config, options.resolver, registry)),
             relay: options.relays_dumps.then(RelayHandle::default),
-            liveness: LivenessTable::default(),
+            liveness: LivenessTable::new(config.raft.node_timeout.0),
             confirmations: Confirmations::new(Arc::clone(&consensus)),
             consensus,
             events: Events::default(),
@@ -249,6 +249,7 @@ fn gateway(
         unacked_max: limits.max_unacked,
         in_flight_bytes_max: limits.in_flight.as_len(),
         ack_timeout: limits.ack_timeout.map(|timeout| timeout.0),
+        open_timeout: limits.open_timeout.0,
         ..GatewayLimits::default()
     };
     GatewayHandle::start(Arc::new(resolver), Arc::new(raft.clone()), ranges, limits)

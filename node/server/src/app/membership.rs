@@ -12,6 +12,7 @@ use pgcapture_cluster::{
     peers::Peers,
     raft::compare_peers,
 };
+use pgcapture_config::config::Config;
 use tokio::sync::watch;
 use tokio_util::sync::CancellationToken;
 
@@ -24,6 +25,7 @@ use crate::{events, placement};
 /// the other nodes' lists, and record events. On the leader, they also assign sources and dump
 /// ranges to nodes.
 pub(super) fn start_cluster_tasks(
+    config: &Config,
     context: &Context,
     (signs, thread): (&Peers, &HeartbeatRuntime),
 ) -> (LeaseStatus, Vec<Task<()>>) {
@@ -35,7 +37,7 @@ pub(super) fn start_cluster_tasks(
         (book.clone(), context.confirmations.clone()),
         context.sources.as_ref(),
     );
-    let (standing, reports) = thread.enter(|| reporter.start(stop.clone()));
+    let (standing, reports) = thread.enter(|| reporter.start(config.raft.lease.0, stop.clone()));
     let (sources, until) = (Arc::clone(&context.sources), stop.clone());
     let mut part = Vec::from(reports);
     let (spec, peers) = (context.spec.clone(), context.peers.clone());

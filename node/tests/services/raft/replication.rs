@@ -1,6 +1,6 @@
 //! Committed commands reach every node, survive failures and are applied exactly once.
 
-use std::sync::Arc;
+use std::{sync::Arc, time::Duration};
 
 use pgcapture_actors::{
     consensus::{Consensus as _, ProposeError},
@@ -13,7 +13,9 @@ use pgcapture_engine::{
     lsn::Lsn,
 };
 
-use super::harness::{Node, add_source, addresses, assign, leader, start_all, three_nodes};
+use super::harness::{
+    Node, TestHost, add_source, addresses, assign, leader, start_all, three_nodes,
+};
 use crate::wait::{watch_for, with_timeout};
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
@@ -184,7 +186,9 @@ async fn without_a_quorum_a_proposal_fails_with_an_error_code() {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn without_a_quorum_position_errors_report_quorum_loss_not_a_disk_failure() {
-    let (_places, mut nodes) = three_nodes().await;
+    let mut places = ["n1", "n2", "n3"].map(TestHost::new);
+    places[2].pace.proposal_timeout = Duration::from_secs(2);
+    let mut nodes = start_all(&places).await;
     let last = nodes.pop().unwrap();
     for node in nodes {
         node.kill().await;
