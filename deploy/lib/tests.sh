@@ -1,7 +1,10 @@
 # shellcheck shell=bash
 #
-# Runs all checks and tests, starting with the steps that are most likely to fail. The run stops at
-# the first failed step. It also fails if no test ran.
+# Runs all checks and tests in two phases: the build beside the downloads and most linters, then the tests beside
+# clippy and rustdoc. The run fails if any step fails, or if no test ran.
+
+# The only test that runs cargo to build something.
+quickstart_test=quickstart_shows_changes_to_a_new_user
 
 install_test_tools() {
     local packages=()
@@ -58,82 +61,87 @@ has_python() {
     python3 -c 'import ensurepip, pip' 2>/dev/null
 }
 
-# step NAME COMMAND…: runs the command and prints its duration. A failure exits the script, and `ended`
-# reports the step. Do not add `||` here, because that would disable `set -e` inside the step.
-step() {
-    local began=$SECONDS
-    current_step=$1
-    shift
-    say "$current_step"
-    "$@"
-    say "$current_step: passed in $((SECONDS - began)) s"
-    current_step=""
-}
-
-# ended: the EXIT trap. Reports a failed step and removes temporary directories.
+# ended: the EXIT trap. Stops the jobs, reports a failed step and removes temporary directories.
 ended() {
-    local code=$?
-    if ((code != 0)) && [[ -n $current_step ]]; then
-        if ((counted_runs > 0)); then print_counts; fi
-        printf 'error: %s failed\n  next: read the messages above\n' "$current_step" >&2
-    fi
+    stop_jobs
+    report_failed_step
     rm -rf "$logs" "$passing_majors"
 }
 
-# counted NAME COMMAND…: runs a step and saves its output, so that its tests can be counted.
-counted() {
-    local name=$1
-    shift
-    step "$name" kept "$logs/$((++counted_runs)).log" "$@"
+# skip_check TEXT: reports a check that cannot run on this machine, now and in the summary.
+skip_check() {
+    step_outcome=skipped
+    printf 'skipped check: %s\n' "$1" | tee -a "$logs/skipped-checks" >&2
 }
 
-kept() {
-    local log=$1
-    shift
-    "$@" 2>&1 | tee "$log"
+# Builds the test binaries, and lists them for `run_binaries`.
+build_tests() {
+    cargo test --workspace --locked --no-run --message-format json-render-diagnostics >"$logs/artifacts.json"
 }
 
-# Checks the dependency rules, licences and crate sources in deny.toml. Advisories are not checked,
-# because their database is an external repository and the result could change between two runs.
-check_dependencies() {
-    local tool=(cargo deny)
-    if ! cargo deny --version >/dev/null 2>&1; then
-        tool=("$target/quickstart/cargo-deny")
-        if [[ ! -x ${tool[0]} ]]; then fetch_cargo_deny "${tool[0]}"; fi
-    fi
-    "${tool[@]}" check --hide-inclusion-graph bans licenses sources
+# run_binaries NAME OPTIONS…: runs the test binaries with run_tests.py, and saves their output for the counts.
+run_binaries() {
+    python3 deploy/lib/run_tests.py "$logs/artifacts.json" "$logs/$1" --jobs "${PGCAPTURE_TEST_JOBS:-4}" "${@:2}"
 }
 
-# fetch_cargo_deny FILE: installs a prebuilt binary if a conda client is available, or builds from source.
-fetch_cargo_deny() {
-    local unpacked=$target/quickstart/cargo-deny-built
-    say "installing cargo-deny"
-    rm -rf "$unpacked"
-    if conda_program >/dev/null; then
-        conda_install "$unpacked" cargo-deny=0.19.0
-    else
-        cargo install -q --locked --root "$unpacked" cargo-deny@0.19.0
-    fi
-    install -m 755 "$unpacked/bin/cargo-deny" "$1"
-    rm -rf "$unpacked"
-}
-
-documentation() {
-    RUSTDOCFLAGS="-D warnings" cargo doc --workspace --no-deps --locked
+documentation_tests() {
+    cargo test --workspace --locked --no-fail-fast --doc 2>&1 | tee "$logs/documentation.log"
 }
 
 # end_to_end MAJOR OPTIONS…: runs the tests that start servers, on the given PostgreSQL major version.
 end_to_end() {
     local bin
     bin=$(fetch_major "$1")
-    shift
-    PGCAPTURE_PG_BIN=$bin cargo test --locked --no-fail-fast \
-        -p pgcapture-actors -p pgcapture-node -p pgcapture-chaos-tests -p pgcapture-harness --test '*' -- "$@"
+    PGCAPTURE_PG_BIN=$bin run_binaries "end-to-end-$1" "${@:2}" \
+        --package=pgcapture-{actors,node,chaos-tests,harness}
 }
 
-# each_major_tests DIRECTORY: runs the version-specific tests with the PostgreSQL binaries in DIRECTORY.
-each_major_tests() {
-    PGCAPTURE_PG_BIN=$1 cargo test --workspace --locked --no-fail-fast --test '*' -- _on_each_major
+build_steps() {
+    step "build of the tests" build_tests
+    # Build first, so that the quickstart test does not spend its timeout on compiling.
+    $fast || step "build of the pgcapture binary" build
+}
+
+# The steps that mostly wait for the network. They run during the build.
+download_and_lint_steps() {
+    step "test tools" install_test_tools
+    step "other PostgreSQL versions" use_other_majors
+    step "Python" check_python
+    step "SQL" check_sql
+    step "Protocol Buffers" check_proto
+    step "Go" check_go
+    step "C, Java and JavaScript" check_other_languages
+    step "licences, crate sources and dependency rules" check_dependencies
+    step "security advisories" check_advisories
+}
+
+# The steps that need cargo's lock on the build directory. They run one after another, during the other tests. The
+# compilers have a low priority, so that they use only the CPU time that the tests leave.
+cargo_steps() {
+    local low_priority=(nice -n "${PGCAPTURE_LINT_NICE:-19}")
+    $fast || step "quickstart test" run_binaries quickstart --only "$quickstart_test"
+    step "documentation tests" documentation_tests
+    step "clippy" "${low_priority[@]}" cargo clippy --workspace --all-targets --locked -- -D warnings
+    # Document only libraries, because the binary has the same name as the client library.
+    $fast || step "documentation" "${low_priority[@]}" env RUSTDOCFLAGS="-D warnings" \
+        cargo doc --workspace --lib --no-deps --locked
+}
+
+# test_steps OPTIONS…: runs the tests and `cargo_steps` side by side. Both run to their end, even if the other fails.
+# Sets `has_failed` on a failure.
+test_steps() {
+    local bin other_majors=() cargo_job
+    for bin in "${PGCAPTURE_PG_OLDER_BIN:-}" "${PGCAPTURE_PG_NEWER_BIN:-}"; do
+        if [[ -n $bin ]]; then other_majors+=(--also-on "$(postgres_major "$bin")" "$bin"); fi
+    done
+    start_job cargo_steps >"$logs/cargo-steps" 2>&1
+    cargo_job=$job
+    start_job step "tests: unit, property, contract, end to end, examples" \
+        run_binaries tests --skip "$quickstart_test" "${other_majors[@]}" "$@"
+    await_job "$job" || has_failed=true
+    say "waiting for the steps that ran beside the tests; their output follows"
+    await_job "$cargo_job" || has_failed=true
+    cat "$logs/cargo-steps" >&2
 }
 
 # skipped_tests: prints a line for each test of each run that reported itself as skipped (deploy/harness/src/skip.rs).
@@ -162,11 +170,13 @@ print_counts() {
 }
 
 report() {
+    if [[ -e $logs/skipped-checks ]]; then cat "$logs/skipped-checks"; fi
     print_counts || fail 1 "no test ran" "read the messages above"
+    if $has_failed; then fail 1 "a step failed" "search the messages above for \"error:\""; fi
 }
 
 run_tests() {
-    local majors=() fast=false left_out=() major bin
+    local majors=() fast=false has_failed=false left_out=() major job
     while (($# > 0)); do
         case $1 in
             --pg) IFS=, read -r -a majors <<<"${2:-}"; shift ;;
@@ -182,33 +192,25 @@ run_tests() {
     logs=$(mktemp -d)
     passing_majors=$(mktemp -d)
     chmod 755 "$passing_majors"
-    counted_runs=0
-    current_step=""
+    touch "$logs/tests.log"
     trap ended EXIT
 
     step "scripts" check_scripts
     step "format" cargo fmt --all --check
-    step "clippy" cargo clippy --workspace --all-targets --locked -- -D warnings
+    start_job build_steps
     if $fast; then
         left_out=(--skip quickstart_)
+        command -v python3 >/dev/null || apt_install python3
     else
-        install_test_tools
-        use_other_majors
-        step "Python" check_python
-        step "SQL" check_sql
-        step "licences, crate sources and dependency rules" check_dependencies
-        step "documentation" documentation
-        # Build first, so that the quickstart test does not spend its timeout on compiling.
-        step "build of the pgcapture binary" build
+        download_and_lint_steps
     fi
-    counted "tests: unit, property, contract, end to end, examples, documentation" \
-        cargo test --workspace --locked --no-fail-fast -- "${left_out[@]}"
-    for bin in "${PGCAPTURE_PG_OLDER_BIN:-}" "${PGCAPTURE_PG_NEWER_BIN:-}"; do
-        [[ -n $bin ]] || continue
-        counted "version-specific tests on PostgreSQL $(postgres_major "$bin")" each_major_tests "$bin"
-    done
+    await_job "$job"
+
+    test_steps "${left_out[@]}"
     for major in "${majors[@]}"; do
-        counted "end-to-end tests on PostgreSQL $major" end_to_end "$major" "${left_out[@]}"
+        if $has_failed; then break; fi
+        start_job step "end-to-end tests on PostgreSQL $major" end_to_end "$major" "${left_out[@]}"
+        await_job "$job" || has_failed=true
     done
     report
 }
