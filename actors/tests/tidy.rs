@@ -26,8 +26,9 @@ const LONGEST_DOCUMENTS: [(&str, usize); 2] = [("README.md", 80), ("ARCHITECTURE
 const IGNORED_DIRS: [&str; 3] = ["target", ".git", "corpus"];
 
 /// Source directories of the crates that must have no import cycles between files.
-const ACYCLIC_DIRS: [&str; 10] = [
+const ACYCLIC_DIRS: [&str; 11] = [
     "proto/values/src/",
+    "client/src/",
     "actors/engine/src/",
     "actors/src/",
     "node/config/src/",

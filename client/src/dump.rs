@@ -7,36 +7,32 @@
 
 mod progress;
 
-use std::time::Duration;
+use std::{sync::Arc, time::Duration};
 
 use pgcapture_proto::admin::v1::{
     CancelDumpRequest, Dump, GetDumpRequest, PageRange, PauseDumpRequest, ResumeDumpRequest,
     RetryDumpRequest, StartDumpRequest, dumps_client::DumpsClient,
 };
-use tonic::{Request, Response, Status, transport::Channel};
+use tonic::{Response, Status};
 
 pub use progress::{DumpEvents, DumpProgress, DumpState, DumpTrouble};
 
-use crate::{
-    client::{Client, connect},
-    error::Error,
-    row::Row,
-};
+use crate::{error::Error, row::Row, settings::Settings};
 
 /// Builder for a dump. Nothing is sent until `start` is called.
 #[derive(Clone, Debug)]
 #[must_use = "call start"]
 pub struct StartDump {
-    client: Client,
+    settings: Arc<Settings>,
     stream: String,
     consumer: Option<String>,
     request: StartDumpRequest,
 }
 
 impl StartDump {
-    pub(crate) fn new(client: Client, stream: String) -> Self {
+    pub(crate) fn new(settings: Arc<Settings>, stream: String) -> Self {
         Self {
-            client,
+            settings,
             stream,
             consumer: None,
             request: StartDumpRequest::default(),
@@ -118,11 +114,11 @@ impl StartDump {
             Some(consumer) => format!("{}/{consumer}", self.stream),
             None => self.stream,
         };
-        let mut dumps = dumps(&self.client).await?;
-        let request = authorized(&self.client, self.request)?;
+        let mut dumps = DumpsClient::new(self.settings.connect_any().await?);
+        let request = self.settings.authorized(self.request)?;
         let dump = dumps.start_dump(request).await?.into_inner();
         Ok(DumpHandle {
-            client: self.client,
+            settings: self.settings,
             id: dump.id,
         })
     }
@@ -131,23 +127,23 @@ impl StartDump {
 /// A handle to a dump in the cluster. Cheap to clone; dropping it leaves the dump running.
 #[derive(Clone, Debug)]
 pub struct DumpHandle {
-    client: Client,
+    settings: Arc<Settings>,
     id: String,
 }
 
 /// Makes one RPC about this dump to the first reachable node.
 macro_rules! ask {
     ($self:ident, $method:ident, $request:ident) => {{
-        let mut dumps = dumps(&$self.client).await?;
+        let mut dumps = DumpsClient::new($self.settings.connect_any().await?);
         let id = $self.id.clone();
-        let request = authorized(&$self.client, $request { id })?;
+        let request = $self.settings.authorized($request { id })?;
         into_progress(dumps.$method(request).await)
     }};
 }
 
 impl DumpHandle {
-    pub(crate) fn new(client: Client, id: String) -> Self {
-        Self { client, id }
+    pub(crate) fn new(settings: Arc<Settings>, id: String) -> Self {
+        Self { settings, id }
     }
 
     /// The dump's id, such as `d-41`.
@@ -170,7 +166,7 @@ impl DumpHandle {
     /// It reconnects to another node if its node becomes unavailable. Dropping it does not affect
     /// the dump.
     pub fn progress(&self) -> DumpEvents {
-        DumpEvents::new(self.client.clone(), self.id.clone())
+        DumpEvents::new(Arc::clone(&self.settings), self.id.clone())
     }
 
     /// Waits until the dump has finished, failed or been cancelled.
@@ -221,26 +217,4 @@ impl DumpHandle {
 
 fn into_progress(answered: Result<Response<Dump>, Status>) -> Result<DumpProgress, Error> {
     Ok(answered?.into_inner().into())
-}
-
-/// Connects to the first reachable node.
-async fn dumps(client: &Client) -> Result<DumpsClient<Channel>, Error> {
-    let mut last = Error::Config("no endpoint".to_owned());
-    for endpoint in client.settings().endpoints()? {
-        match connect(&endpoint).await {
-            Ok(channel) => return Ok(DumpsClient::new(channel)),
-            Err(error) => last = error,
-        }
-    }
-    Err(last)
-}
-
-/// Wraps `message` in a request that carries the client's token.
-pub(crate) fn authorized<T>(client: &Client, message: T) -> Result<Request<T>, Error> {
-    let mut request = Request::new(message);
-    if let Some(authorization) = client.settings().authorization()? {
-        let metadata = request.metadata_mut();
-        metadata.insert("authorization", authorization);
-    }
-    Ok(request)
 }

@@ -12,7 +12,7 @@ use std::{
 use crate::{
     change::Change,
     checkpoint::Checkpoint,
-    debounce::Group,
+    debounce::group::Group,
     decode::DecodeError,
     error::Error,
     raw_events::{RawEvent, RawMessage, commit_time},

@@ -15,7 +15,6 @@ use std::{
     fmt,
     future::Future,
     hash::{DefaultHasher, Hash, Hasher},
-    pin::Pin,
     sync::{
         Arc, OnceLock,
         atomic::{AtomicBool, Ordering},
@@ -26,7 +25,7 @@ use crate::{
     decode::DecodeError,
     error::Error,
     event::{AckRoute, Event, Typed, typed},
-    events::{Hooks, settle_gap},
+    hooks::{Hooks, settle_gap},
     raw::{Operation, RawChange, RawRow, Value},
     raw_events::{RawEvent, RawEvents, RawMessage},
     row::Row,
@@ -34,7 +33,7 @@ use crate::{
     subscribe::Subscribe,
 };
 
-use lanes::Lanes;
+use lanes::{Lanes, Running};
 
 /// The value that a handler returns to acknowledge a change.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
@@ -68,7 +67,6 @@ impl<A: IntoAnswer, E: fmt::Display> IntoAnswer for Result<A, E> {
     }
 }
 
-type Running = Pin<Box<dyn Future<Output = Result<(), Error>> + Send>>;
 /// Decodes a change and returns the future that handles it. No handler code runs until that future
 /// is polled.
 type Call = Arc<dyn Fn(RawEvent) -> Result<Running, Undecoded> + Send + Sync>;
@@ -100,8 +98,21 @@ impl fmt::Debug for Handlers {
     }
 }
 
+impl Subscribe {
+    /// Starts a set of handlers with this handler for `T`'s table.
+    pub fn on<T, F, R>(self, handler: F) -> Handlers
+    where
+        T: Row + Send + 'static,
+        F: Fn(Event<T>) -> R + Send + Sync + 'static,
+        R: Future + Send + 'static,
+        R::Output: IntoAnswer,
+    {
+        Handlers::new(self).on(handler)
+    }
+}
+
 impl Handlers {
-    pub(crate) fn new(subscribe: Subscribe) -> Self {
+    fn new(subscribe: Subscribe) -> Self {
         let asks_for_tables = subscribe.is_open_to_all();
         Self {
             subscribe,

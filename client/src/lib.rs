@@ -163,6 +163,7 @@ mod event;
 mod events;
 mod field;
 mod handlers;
+mod hooks;
 mod link;
 mod lsn;
 mod members;
@@ -171,6 +172,7 @@ mod raw;
 mod raw_events;
 mod row;
 mod session;
+mod settings;
 mod subscribe;
 #[cfg(feature = "testkit")]
 pub mod testkit;
@@ -188,9 +190,10 @@ pub use crate::{
     dump::{DumpEvents, DumpHandle, DumpProgress, DumpState, DumpTrouble, StartDump},
     error::{Error, Gap},
     event::{Event, Unanswered},
-    events::{Events, OnGap},
+    events::Events,
     field::Field,
     handlers::{Ack, Handlers, IntoAnswer},
+    hooks::OnGap,
     lsn::{Lsn, ParseLsnError},
     options::Start,
     raw::{Operation, RawChange, RawRow, Value},

@@ -14,14 +14,14 @@ use bytes::Bytes;
 use futures_util::Stream as _;
 use pgcapture_proto::pgcapture::{CaptureInit, CaptureRequest, capture_request::Type};
 use tokio_util::sync::PollSender;
-use tonic::{Request, Streaming, codegen::http::uri::PathAndQuery, transport::Endpoint};
+use tonic::{Streaming, codegen::http::uri::PathAndQuery, transport::Endpoint};
 
 use crate::{
     checkpoint::Checkpoint,
-    client::{Client, connect},
     codec::CaptureCodec,
     error::Error,
     session::{Session, Shared, Ticket, credit},
+    settings::{Settings, connect},
     trust,
     wire::{self, Body, Parsed},
 };
@@ -31,7 +31,7 @@ const CAPTURE: &str = "/pgcapture.DBLogGateway/Capture";
 /// The parameters for opening a link, reused for every attempt.
 #[derive(Clone, Debug)]
 pub(crate) struct Plan {
-    pub(crate) client: Client,
+    pub(crate) settings: Arc<Settings>,
     pub(crate) init: CaptureInit,
     pub(crate) shared: Arc<Shared>,
     /// Whether acknowledgements may be combined into cumulative ones. Requires an ordered session
@@ -64,15 +64,9 @@ impl Plan {
             .requests()
             .try_send(init)
             .map_err(|_| Error::Closed)?;
-        let settings = self.client.settings();
-        let mut request = Request::new(outgoing);
-        if let Some(authorization) = settings.authorization()? {
-            request
-                .metadata_mut()
-                .insert("authorization", authorization);
-        }
-        let mut grpc =
-            tonic::client::Grpc::new(channel).max_decoding_message_size(settings.message_limit());
+        let request = self.settings.authorized(outgoing)?;
+        let mut grpc = tonic::client::Grpc::new(channel)
+            .max_decoding_message_size(self.settings.max_message_bytes);
         let failed = |source| trust::connect_error(&endpoint, source);
         grpc.ready().await.map_err(failed)?;
         let path = PathAndQuery::from_static(CAPTURE);

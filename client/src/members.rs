@@ -9,7 +9,7 @@ use std::time::Duration;
 use pgcapture_proto::admin::v1::{GetClusterRequest, cluster_client::ClusterClient};
 use tonic::{Status, transport::Channel};
 
-use crate::{client::Client, dump::authorized, trust};
+use crate::{settings::Settings, trust};
 
 /// Timeout for the discovery call. It is short because the node responds from memory.
 const DISCOVERY_TIMEOUT: Duration = Duration::from_secs(1);
@@ -23,8 +23,8 @@ const DISCOVERED_MAX: usize = 16;
 /// # Errors
 ///
 /// The node rejects the client certificate.
-pub(crate) async fn discover(client: &Client, channel: Channel) -> Result<Vec<String>, Status> {
-    let Ok(request) = authorized(client, GetClusterRequest {}) else {
+pub(crate) async fn discover(settings: &Settings, channel: Channel) -> Result<Vec<String>, Status> {
+    let Ok(request) = settings.authorized(GetClusterRequest {}) else {
         return Ok(Vec::new());
     };
     let mut cluster = ClusterClient::new(channel);
@@ -40,32 +40,4 @@ pub(crate) async fn discover(client: &Client, channel: Channel) -> Result<Vec<St
         .filter(|address| !address.is_empty())
         .take(DISCOVERED_MAX)
         .collect())
-}
-
-/// Appends the discovered addresses to the configured ones, using the scheme of the first
-/// configured address.
-pub(crate) fn join(given: Vec<String>, learned: &[String]) -> Vec<String> {
-    let first = given.first().and_then(|it| it.split_once("://"));
-    let scheme = first.map_or("http", |(scheme, _)| scheme).to_owned();
-    let mut all = given;
-    for address in learned {
-        let address = format!("{scheme}://{address}");
-        if !all.contains(&address) {
-            all.push(address);
-        }
-    }
-    all
-}
-
-#[cfg(test)]
-mod tests {
-    use super::*;
-
-    #[test]
-    fn discovered_addresses_follow_configured_ones_without_duplicates() {
-        let given = vec!["https://n1:7700".to_owned()];
-        let learned = ["n1:7700", "n2:7700"].map(str::to_owned);
-        let joined = join(given, &learned);
-        assert_eq!(joined, ["https://n1:7700", "https://n2:7700"]);
-    }
 }

@@ -9,13 +9,6 @@
 use std::fmt;
 
 use bytes::{BufMut, Bytes, BytesMut};
-use postgres_types::FromSql;
-
-use crate::{
-    columns::Columns,
-    decode::{self, DecodeError},
-    row::Row,
-};
 
 /// A byte range in the row's buffer.
 #[derive(Clone, Copy, Debug, Default)]
@@ -178,31 +171,6 @@ impl RawRow {
                 text: self.text(cell.value),
             },
         }
-    }
-
-    /// Decodes a column. Use `Option<T>` for a nullable column.
-    ///
-    /// # Errors
-    /// The column is missing from the image, is NULL while `T` is not an `Option`, or has an
-    /// incompatible type.
-    pub fn get<T: for<'a> FromSql<'a>>(&self, column: &str) -> Result<T, DecodeError> {
-        let value = self.value(column);
-        let value = value.ok_or_else(|| DecodeError::missing(self, column))?;
-        let decoded = match value {
-            Value::Null => decode::null::<T>(),
-            Value::Binary { .. } | Value::Text { .. } => decode::sql::<T>(value),
-        };
-        decoded.map_err(|error| DecodeError::new::<T>(self, column, value, error))
-    }
-
-    /// Decodes the image as `T`, for example a key or the old row under `REPLICA IDENTITY FULL`.
-    ///
-    /// Old images omit NULLs, so a missing `Option` column decodes as `None`.
-    ///
-    /// # Errors
-    /// A column that `T` needs is missing or has an incompatible type.
-    pub fn decode<T: Row>(&self) -> Result<T, DecodeError> {
-        T::decode(&mut Columns::old(self))
     }
 
     /// Copies the row into a buffer of its own, so that the received message can be freed.

@@ -174,10 +174,10 @@ impl fmt::Debug for RawEvents {
 impl RawEvents {
     /// Opens the stream on the first node that accepts it.
     pub(crate) async fn open(plan: Plan) -> Result<Self, Error> {
-        let endpoints = plan.client.settings().endpoints()?;
+        let endpoints = plan.settings.endpoints()?;
         // Start at a random configured address. A discovered address may be reachable only by other
         // nodes.
-        let node = rand::random_range(0..plan.client.settings().configured_count().max(1));
+        let node = rand::random_range(0..plan.settings.configured_count().max(1));
         let mut events = Self {
             state: State::Disconnected,
             plan,
@@ -268,7 +268,7 @@ impl RawEvents {
     fn opening(&mut self) -> Opening {
         // Certificates can be rotated while a stream is open. A half-written pair must not end the
         // stream.
-        match self.plan.client.settings().endpoints() {
+        match self.plan.settings.endpoints() {
             Ok(endpoints) => self.endpoints = endpoints,
             Err(error) => {
                 tracing::warn!(%error, "cannot reload the certificates; using the previous ones");
@@ -327,7 +327,7 @@ impl RawEvents {
 
     /// Schedules the next connection attempt, or returns the error if there will be none.
     fn failed(&mut self, error: Error) -> Option<Error> {
-        let limit = self.plan.client.settings().give_up_after;
+        let limit = self.plan.settings.give_up_after;
         let pause = self
             .attempts
             .failed(Instant::now(), limit, rand::random())

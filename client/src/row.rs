@@ -1,6 +1,6 @@
 //! The trait behind `#[derive(Row)]`.
 
-use crate::{columns::Columns, decode::DecodeError};
+use crate::{columns::Columns, decode::DecodeError, raw::RawRow};
 
 /// A table's rows as a Rust type. Use `#[derive(Row)]` rather than implementing it.
 ///
@@ -43,4 +43,16 @@ pub trait Row: Sized {
     /// # Errors
     /// A column is missing or has an incompatible type.
     fn decode(columns: &mut Columns<'_>) -> Result<Self, DecodeError>;
+}
+
+impl RawRow {
+    /// Decodes the image as `T`, for example a key or the old row under `REPLICA IDENTITY FULL`.
+    ///
+    /// Old images omit NULLs, so a missing `Option` column decodes as `None`.
+    ///
+    /// # Errors
+    /// A column that `T` needs is missing or has an incompatible type.
+    pub fn decode<T: Row>(&self) -> Result<T, DecodeError> {
+        T::decode(&mut Columns::old(self))
+    }
 }

@@ -41,11 +41,7 @@ use crate::{
     error::Error,
 };
 pub(crate) use ack_combiner::DeliveryPosition;
-use ack_combiner::{AckCombiner, ack};
-
-/// Capacity of the queue of outgoing acknowledgements. It exceeds a gateway's default in-flight
-/// limit per session, so a consumer waits only if the gateway reads slowly.
-pub(crate) const ACK_QUEUE: usize = 8_192;
+use ack_combiner::{ACK_QUEUE, AckCombiner, ack};
 
 /// State that is shared across reconnects.
 #[derive(Debug, Default)]

@@ -1,35 +1,34 @@
 //! The subscription builder, which opens a typed stream, a raw stream or a set of handlers.
 
-use std::{fmt, future::Future, sync::Arc, time::Duration};
+use std::{fmt, sync::Arc, time::Duration};
 
 use crate::{
-    client::Client,
     decode::DecodeError,
     error::{Error, Gap},
-    event::Event,
-    events::{Events, Hooks, OnGap},
-    handlers::{Handlers, IntoAnswer},
+    events::Events,
+    hooks::{Hooks, OnGap},
     link::Plan,
     options::{Options, Start},
     raw::Operation,
     raw_events::RawEvents,
     row::Row,
     session::Shared,
+    settings::Settings,
 };
 
 /// Builder for a subscription. Nothing is sent until `subscribe` or `run_until` is called.
 #[derive(Clone, Debug)]
 #[must_use = "call subscribe, subscribe_raw or on"]
 pub struct Subscribe {
-    client: Client,
+    settings: Arc<Settings>,
     options: Options,
     hooks: Hooks,
 }
 
 impl Subscribe {
-    pub(crate) fn new(client: Client, options: Options) -> Self {
+    pub(crate) fn new(settings: Arc<Settings>, options: Options) -> Self {
         Self {
-            client,
+            settings,
             options,
             hooks: Hooks::default(),
         }
@@ -196,30 +195,19 @@ impl Subscribe {
     /// # Errors
     /// As for [`subscribe`](Self::subscribe).
     pub async fn subscribe_raw(self) -> Result<RawEvents, Error> {
-        let init = self.options.init(&self.client.settings().program_name())?;
+        let init = self.options.init(&self.settings.program_name())?;
         let shared = Arc::new(Shared::default());
         if self.options.dedup {
             shared.start_dedup();
         }
         RawEvents::open(Plan {
-            client: self.client,
+            settings: self.settings,
             init,
             shared,
             combines_acks: self.options.ordered && self.options.batch_size.is_some(),
             credits: self.options.credits,
         })
         .await
-    }
-
-    /// Starts a set of handlers with this handler for `T`'s table.
-    pub fn on<T, F, R>(self, handler: F) -> Handlers
-    where
-        T: Row + Send + 'static,
-        F: Fn(Event<T>) -> R + Send + Sync + 'static,
-        R: Future + Send + 'static,
-        R::Output: IntoAnswer,
-    {
-        Handlers::new(self).on(handler)
     }
 
     pub(crate) fn hooks(&self) -> &Hooks {

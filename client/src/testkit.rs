@@ -25,50 +25,28 @@ mod dumps;
 mod log;
 mod rows;
 mod session;
+mod shared;
 
-use std::{
-    net::SocketAddr,
-    sync::{Arc, Mutex, MutexGuard, PoisonError},
-    time::SystemTime,
-};
+use std::{net::SocketAddr, sync::Arc, time::SystemTime};
 
 use pgcapture_proto::{
     admin::v1::dumps_server::DumpsServer,
     pgcapture::{self as proto, change::Operation, db_log_gateway_server::DbLogGatewayServer},
 };
-use tokio::{net::TcpListener, sync::watch, task::JoinSet};
+use tokio::{net::TcpListener, task::JoinSet};
 use tokio_stream::wrappers::TcpListenerStream;
 use tokio_util::sync::CancellationToken;
 use tonic::{Code, transport::Server};
 
-use log::{Log, change, truncation};
+use log::{change, truncation};
 use session::Service;
+use shared::Shared;
 
 pub use log::Answer;
 pub use rows::{TestRow, row};
 
 /// The same flow-control window as a real node.
 const WINDOW: u32 = 8 * 1024 * 1024;
-
-/// State shared by all mock nodes.
-#[derive(Debug)]
-pub(crate) struct Shared {
-    log: Mutex<Log>,
-    /// Incremented on every state change, to wake up waiters.
-    version: watch::Sender<u64>,
-    /// Counts disconnects.
-    disconnects: watch::Sender<u64>,
-}
-
-impl Shared {
-    fn log(&self) -> MutexGuard<'_, Log> {
-        self.log.lock().unwrap_or_else(PoisonError::into_inner)
-    }
-
-    pub(crate) fn touch(&self) {
-        self.version.send_modify(|version| *version += 1);
-    }
-}
 
 #[derive(Debug)]
 struct Node {
@@ -92,11 +70,7 @@ impl Gateway {
 
     /// Starts several nodes that share all state.
     pub async fn cluster(nodes: usize) -> Self {
-        let shared = Arc::new(Shared {
-            log: Mutex::default(),
-            version: watch::Sender::new(0),
-            disconnects: watch::Sender::new(0),
-        });
+        let shared = Arc::new(Shared::default());
         let mut servers = JoinSet::new();
         let mut started = Vec::new();
         for _ in 0..nodes {

@@ -11,7 +11,7 @@
 use pgcapture_values::array::{RawArray, Truncated};
 use postgres_types::{FromSql, Kind, Type};
 
-use super::{ValueError, read};
+use super::error::{ValueError, read};
 
 /// Lossless conversions as `(from, to)` pairs. The first target that the Rust type accepts is used.
 static WIDER: [(Type, Type); 16] = [

@@ -9,7 +9,7 @@ use std::{error::Error as StdError, net::IpAddr, str::FromStr};
 use pgcapture_values::calendar::{DAY_MICROS, days_from_date};
 use postgres_types::{IsNull, Kind, ToSql, Type};
 
-use super::{BoxError, ValueError};
+use super::error::{BoxError, ValueError};
 use crate::lsn::Lsn;
 
 /// Microseconds per second.

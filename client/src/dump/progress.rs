@@ -3,17 +3,17 @@
 use std::{
     fmt,
     pin::Pin,
+    sync::Arc,
     task::{Context, Poll},
     time::Duration,
 };
 
 use futures_util::{Stream, StreamExt as _, stream};
-use pgcapture_proto::admin::v1::{Dump, WatchDumpRequest};
+use pgcapture_proto::admin::v1::{Dump, WatchDumpRequest, dumps_client::DumpsClient};
 use tokio::time::Instant;
 use tonic::Streaming;
 
-use super::{authorized, dumps};
-use crate::{backoff::Backoff, client::Client, error::Error};
+use crate::{backoff::Backoff, error::Error, settings::Settings};
 
 /// The state of a dump.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
@@ -132,9 +132,9 @@ impl fmt::Debug for DumpEvents {
 }
 
 impl DumpEvents {
-    pub(super) fn new(client: Client, id: String) -> Self {
+    pub(super) fn new(settings: Arc<Settings>, id: String) -> Self {
         let watch = Watch {
-            client,
+            settings,
             id,
             open: None,
             backoff: Backoff::default(),
@@ -171,7 +171,7 @@ impl Stream for DumpEvents {
 
 /// Watches a dump, reconnecting as needed.
 struct Watch {
-    client: Client,
+    settings: Arc<Settings>,
     id: String,
     open: Option<Streaming<Dump>>,
     backoff: Backoff,
@@ -195,7 +195,7 @@ impl Watch {
                 Err(error) => {
                     self.open = None;
                     let since = *self.failing_since.get_or_insert_with(Instant::now);
-                    let limit = self.client.settings().give_up_after;
+                    let limit = self.settings.give_up_after;
                     let gives_up = limit.is_some_and(|limit| since.elapsed() >= limit);
                     if gives_up || !error.is_retryable() {
                         self.is_over = true;
@@ -211,9 +211,9 @@ impl Watch {
         let open = match &mut self.open {
             Some(open) => open,
             None => {
-                let mut dumps = dumps(&self.client).await?;
+                let mut dumps = DumpsClient::new(self.settings.connect_any().await?);
                 let id = self.id.clone();
-                let request = authorized(&self.client, WatchDumpRequest { id })?;
+                let request = self.settings.authorized(WatchDumpRequest { id })?;
                 let opened = dumps.watch_dump(request).await?.into_inner();
                 self.open.insert(opened)
             }

@@ -1,15 +1,19 @@
 //! Lanes: tasks that each run handlers sequentially.
 
+use std::pin::Pin;
+
 use tokio::{
     sync::{mpsc, oneshot},
     task::JoinSet,
 };
 
-use super::Running;
 use crate::error::Error;
 
 /// Queue capacity of a lane: enough to keep it busy while the stream fills the other lanes.
 const LANE_QUEUE: usize = 64;
+
+/// The future that handles one change.
+pub(super) type Running = Pin<Box<dyn Future<Output = Result<(), Error>> + Send>>;
 
 enum Job {
     Handle(Running),

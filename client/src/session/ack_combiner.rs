@@ -14,8 +14,11 @@ use pgcapture_proto::pgcapture::{
     CaptureAck, CaptureRequest, capture_request::Type as RequestType,
 };
 
-use super::ACK_QUEUE;
 use crate::checkpoint::Checkpoint;
+
+/// Capacity of the queue of outgoing acknowledgements. It exceeds a gateway's default in-flight
+/// limit per session, so a consumer waits only if the gateway reads slowly.
+pub(super) const ACK_QUEUE: usize = 8_192;
 
 /// Maximum number of acknowledgements combined into one. This bounds how long those before a slow
 /// change are held back.

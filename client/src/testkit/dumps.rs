@@ -11,17 +11,7 @@ use pgcapture_proto::admin::v1::{
 use tokio::sync::watch;
 use tonic::{Request, Response, Status};
 
-use super::{Shared, rows::TestRow};
-
-#[derive(Clone, Debug)]
-pub(super) struct MockDump {
-    pub(super) request: StartDumpRequest,
-    /// The number of the dump's only range.
-    pub(super) range: u32,
-    pub(super) row_count: u64,
-    pub(super) is_paused: bool,
-    pub(super) is_cancelled: bool,
-}
+use super::{log::MockDump, rows::TestRow, shared::Shared};
 
 #[derive(Debug)]
 pub(super) struct Service {

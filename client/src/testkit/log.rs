@@ -6,18 +6,29 @@ use std::{
 };
 
 use bytes::Bytes;
+use pgcapture_proto::admin::v1::StartDumpRequest;
 use pgcapture_proto::pgcapture::{
     Begin, CaptureAck, CaptureInit, CaptureMessage, Change, Checkpoint, Commit, Gap, Relation,
     Truncate, change::Operation,
 };
 use tonic::Code;
 
-use super::{dumps::MockDump, rows::TestRow};
+use super::rows::TestRow;
 
 /// The LSN distance between two transactions.
 const LSN_STEP: u64 = 0x100;
 /// Microseconds from the Unix epoch to PostgreSQL's epoch, 2000-01-01.
 const POSTGRES_EPOCH_MICROS: u128 = 946_684_800_000_000;
+
+#[derive(Clone, Debug)]
+pub(super) struct MockDump {
+    pub(super) request: StartDumpRequest,
+    /// The number of the dump's only range.
+    pub(super) range: u32,
+    pub(super) row_count: u64,
+    pub(super) is_paused: bool,
+    pub(super) is_cancelled: bool,
+}
 
 /// An acknowledgement or nack that the mock gateway received.
 #[derive(Clone, Debug, PartialEq, Eq)]

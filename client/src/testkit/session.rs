@@ -12,7 +12,7 @@ use tokio::sync::watch;
 use tokio_util::sync::CancellationToken;
 use tonic::{Request, Response, Status, Streaming};
 
-use super::{Shared, log::set_row_index};
+use super::{log::set_row_index, shared::Shared};
 
 #[derive(Debug)]
 pub(super) struct Service {
