@@ -17,6 +17,7 @@ use std::{
 use bytes::Bytes;
 use futures_util::Stream;
 use pgcapture_proto::pgcapture as proto;
+use pgcapture_values::calendar::UNIX_TO_POSTGRES_SECONDS;
 use prost::Message as _;
 use tokio::time::{Instant, Sleep};
 use tonic::{Code, transport::Endpoint};
@@ -39,8 +40,6 @@ const STOP_TIMEOUT: Duration = Duration::from_secs(5);
 /// How long `subscribe` waits for the gateway's first response before it returns anyway. Some
 /// gateways send nothing until there is a change.
 const FIRST_RESPONSE_TIMEOUT: Duration = Duration::from_secs(3);
-/// Seconds from the Unix epoch to PostgreSQL's epoch, 2000-01-01.
-const POSTGRES_EPOCH: u64 = 946_684_800;
 
 /// The content of a message.
 #[derive(Clone, Debug)]
@@ -132,7 +131,7 @@ impl RawEvent {
 }
 
 pub(crate) fn commit_time(micros: u64) -> Option<SystemTime> {
-    let since = Duration::from_secs(POSTGRES_EPOCH) + Duration::from_micros(micros);
+    let since = Duration::from_secs(UNIX_TO_POSTGRES_SECONDS) + Duration::from_micros(micros);
     (micros != 0)
         .then(|| UNIX_EPOCH.checked_add(since))
         .flatten()

@@ -5,7 +5,10 @@
 
 use std::{error::Error as StdError, fmt, net::IpAddr, ops::Bound};
 
-use pgcapture_values::numeric::{self, NumericError};
+use pgcapture_values::{
+    array::{RawArray, Truncated},
+    numeric::{self, NumericError},
+};
 pub use postgres_types::{Date, Timestamp};
 use postgres_types::{FromSql, Kind, Type};
 
@@ -167,17 +170,13 @@ impl<'a, T: FromSql<'a>> FromSql<'a> for Array<T> {
         let Kind::Array(member) = ty.kind() else {
             return Err("it is not an array".into());
         };
-        let mut reader = Reader(raw);
-        let count = i32::from_be_bytes(reader.bytes()?);
-        let _flags_and_type: [u8; 8] = reader.bytes()?;
-        let mut dimensions = Vec::new();
-        for _ in 0..count {
-            dimensions.push(usize::try_from(i32::from_be_bytes(reader.bytes()?))?);
-            let _first_index: [u8; 4] = reader.bytes()?;
-        }
+        let array = RawArray::split(raw).ok_or("it is truncated")?;
+        let dimensions: Option<Vec<_>> = array.lengths().collect();
+        let dimensions = dimensions.ok_or("a dimension has a negative length")?;
         let mut values = Vec::new();
-        while !reader.0.is_empty() {
-            values.push(T::from_sql_nullable(member, reader.nullable()?)?);
+        for element in array.elements() {
+            let element = element.map_err(|Truncated| "it is truncated")?;
+            values.push(T::from_sql_nullable(member, element)?);
         }
         let expected = dimensions.iter().copied().reduce(usize::saturating_mul);
         if values.len() != expected.unwrap_or(0) {

@@ -87,7 +87,8 @@ impl FromStr for Lsn {
 }
 
 /// Seconds from 1970-01-01 to 2000-01-01, both UTC.
-const UNIX_TO_POSTGRES_SECONDS: i64 = 946_684_800;
+const UNIX_TO_POSTGRES_SECONDS: i64 =
+    pgcapture_values::calendar::UNIX_TO_POSTGRES_SECONDS.cast_signed();
 
 /// A PostgreSQL timestamp: microseconds since 2000-01-01 UTC.
 #[derive(

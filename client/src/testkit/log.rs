@@ -11,6 +11,7 @@ use pgcapture_proto::pgcapture::{
     Begin, CaptureAck, CaptureInit, CaptureMessage, Change, Checkpoint, Commit, Gap, Relation,
     Truncate, change::Operation,
 };
+use pgcapture_values::calendar::UNIX_TO_POSTGRES_SECONDS;
 use tonic::Code;
 
 use super::rows::TestRow;
@@ -18,7 +19,7 @@ use super::rows::TestRow;
 /// The LSN distance between two transactions.
 const LSN_STEP: u64 = 0x100;
 /// Microseconds from the Unix epoch to PostgreSQL's epoch, 2000-01-01.
-const POSTGRES_EPOCH_MICROS: u128 = 946_684_800_000_000;
+const POSTGRES_EPOCH_MICROS: u128 = UNIX_TO_POSTGRES_SECONDS as u128 * 1_000_000;
 
 #[derive(Clone, Debug)]
 pub(super) struct MockDump {

@@ -41,6 +41,11 @@ impl<'a> RawArray<'a> {
         out.extend_from_slice(self.bounds);
     }
 
+    /// Returns the length of each dimension, or `None` for a negative length.
+    pub fn lengths(&self) -> impl Iterator<Item = Option<usize>> + use<'a> {
+        self.bounds.as_chunks().0.iter().map(length)
+    }
+
     /// Returns the elements, with `None` for NULL. An error is the last item.
     #[inline]
     pub fn elements(&self) -> impl Iterator<Item = Result<Option<&'a [u8]>, Truncated>> + use<'a> {

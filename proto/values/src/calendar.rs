@@ -6,6 +6,9 @@
 /// Days from 1970-01-01 to PostgreSQL's epoch, 2000-01-01.
 pub const UNIX_TO_POSTGRES_DAYS: i64 = 10_957;
 
+/// Seconds from 1970-01-01 to PostgreSQL's epoch.
+pub const UNIX_TO_POSTGRES_SECONDS: u64 = UNIX_TO_POSTGRES_DAYS.cast_unsigned() * 86_400;
+
 pub const DAY_MICROS: i64 = 86_400_000_000;
 
 /// Days from 0000-03-01 to 2000-01-01.

@@ -2,13 +2,17 @@
 //!
 //! If a stream is not available in binary format, every column arrives as text. The most common
 //! types are converted back to binary, so that consumers see the same values as from
-//! any other source. Other types stay text.
+//! any other source. Other types stay text in the stream. The client also converts intervals, arrays
+//! and ranges, when a consumer decodes them.
 //!
 //! The input is PostgreSQL's own output under pgcapture's session settings: ISO dates and
 //! hexadecimal `bytea`.
 
-use std::str::FromStr;
+mod nested;
 
+use std::{iter, str::FromStr};
+
+pub use self::nested::{NestedError, array, range};
 use crate::{
     calendar::{DAY_MICROS, days_from_date},
     numeric::{INFINITY, MINUS_INFINITY, NAN, NEGATIVE},
@@ -23,7 +27,7 @@ pub fn put(type_oid: u32, text: &str, out: &mut Vec<u8>) -> Option<()> {
             "f" => 0,
             _ => return None,
         }),
-        17 => bytes(text.strip_prefix("\\x")?, out)?,
+        17 => bytes(text.strip_prefix("\\x")?.bytes(), out)?,
         20 => out.extend(parsed::<i64>(text)?.to_be_bytes()),
         21 => out.extend(parsed::<i16>(text)?.to_be_bytes()),
         23 => out.extend(parsed::<i32>(text)?.to_be_bytes()),
@@ -34,7 +38,7 @@ pub fn put(type_oid: u32, text: &str, out: &mut Vec<u8>) -> Option<()> {
         1083 => out.extend(time(text)?.to_be_bytes()),
         1114 | 1184 => out.extend(timestamp(text)?.to_be_bytes()),
         1700 => numeric(text, out)?,
-        2950 => bytes(&text.replace('-', ""), out)?,
+        2950 => bytes(text.bytes().filter(|byte| *byte != b'-'), out)?,
         _ => return None,
     }
     Some(())
@@ -44,11 +48,21 @@ fn parsed<T: FromStr>(text: &str) -> Option<T> {
     text.parse().ok()
 }
 
-fn bytes(digits: &str, out: &mut Vec<u8>) -> Option<()> {
-    for pair in digits.as_bytes().chunks(2) {
-        out.push(u8::from_str_radix(std::str::from_utf8(pair).ok()?, 16).ok()?);
+/// Appends the bytes that pairs of hexadecimal digits denote.
+fn bytes(digits: impl Iterator<Item = u8>, out: &mut Vec<u8>) -> Option<()> {
+    let mut digits = digits.map(|digit| char::from(digit).to_digit(16));
+    while let Some(high) = digits.next() {
+        out.push(u8::try_from(high? << 4 | digits.next()??).ok()?);
     }
     Some(())
+}
+
+/// Returns the number that consists of the first `count` digits, padded with zeros on the right.
+fn padded(digits: &mut impl Iterator<Item = u8>, count: usize) -> Option<u32> {
+    (0..count).try_fold(0, |number, _| {
+        let digit = char::from(digits.next().unwrap_or(b'0'));
+        Some(number * 10 + digit.to_digit(10)?)
+    })
 }
 
 /// Parses a date such as `2024-02-29`, `0044-03-15 BC` or `infinity` into days since 2000-01-01.
@@ -56,7 +70,10 @@ fn date(text: &str) -> Option<i32> {
     match text {
         "infinity" => Some(i32::MAX),
         "-infinity" => Some(i32::MIN),
-        _ => i32::try_from(days(text)?).ok(),
+        _ => {
+            let (date, is_before_christ) = split_era(text);
+            i32::try_from(days(date, is_before_christ)?).ok()
+        }
     }
 }
 
@@ -68,53 +85,84 @@ fn timestamp(text: &str) -> Option<i64> {
         "-infinity" => return Some(i64::MIN),
         _ => {}
     }
+    let (text, is_before_christ) = split_era(text);
     let (date, rest) = text.split_once(' ')?;
-    let (rest, era) = match rest.strip_suffix(" BC") {
-        Some(rest) => (rest, " BC"),
-        None => (rest, ""),
-    };
     let zone = rest.find(['+', '-']).unwrap_or(rest.len());
     let (clock, zone) = rest.split_at_checked(zone)?;
-    let offset = match zone.split_at_checked(1) {
-        Some(("-", zone)) => -time(zone)?,
-        Some((_, zone)) => time(zone)?,
-        None => 0,
+    let offset = if zone.is_empty() {
+        0
+    } else {
+        signed_time(zone)?
     };
-    let midnight = days(&format!("{date}{era}"))?.checked_mul(DAY_MICROS)?;
-    midnight.checked_add(time(clock)? - offset)
+    let midnight = days(date, is_before_christ)?.checked_mul(DAY_MICROS)?;
+    midnight.checked_add(time(clock)?.checked_sub(offset)?)
+}
+
+/// Removes the suffix ` BC`, and returns whether it was present.
+fn split_era(text: &str) -> (&str, bool) {
+    text.strip_suffix(" BC")
+        .map_or((text, false), |text| (text, true))
 }
 
 /// Returns the days since 2000-01-01.
-fn days(text: &str) -> Option<i64> {
-    let (text, is_before_christ) = match text.strip_suffix(" BC") {
-        Some(text) => (text, true),
-        None => (text, false),
-    };
-    let mut parts = text.split('-').map(parsed::<i64>);
+fn days(date: &str, is_before_christ: bool) -> Option<i64> {
+    // With 32-bit parts, the calendar arithmetic cannot overflow.
+    let mut parts = date
+        .splitn(3, '-')
+        .map(|part| parsed::<i32>(part).map(i64::from));
     let (year, month, day) = (parts.next()??, parts.next()??, parts.next()??);
     let year = if is_before_christ { 1 - year } else { year };
     Some(days_from_date(year, month, day))
 }
 
-/// Parses a time or offset such as `12:34:56.789`, `05:30` or `05` into microseconds.
+/// Parses a time such as `12:34:56.789`, `05:30` or `05` into microseconds.
 fn time(text: &str) -> Option<i64> {
-    let mut micros = 0;
-    let mut unit = 3_600_000_000;
-    for part in text.split(':') {
-        let (whole, fraction) = part.split_once('.').unwrap_or((part, ""));
-        micros += parsed::<i64>(whole)? * unit;
-        if !fraction.is_empty() {
-            micros += parsed::<i64>(&format!("{fraction:0<6}"))?;
-        }
-        unit /= 60;
+    let (clock, fraction) = text.split_once('.').unwrap_or((text, ""));
+    let mut micros = i64::from(padded(&mut fraction.bytes(), 6)?);
+    for (part, unit) in clock
+        .splitn(3, ':')
+        .zip([3_600_000_000, 60_000_000, 1_000_000])
+    {
+        micros = micros.checked_add(parsed::<i64>(part)?.checked_mul(unit)?)?;
     }
     Some(micros)
+}
+
+/// Parses a time with an optional sign, such as the offset `-05:30`, into microseconds.
+fn signed_time(text: &str) -> Option<i64> {
+    match text.strip_prefix('-') {
+        Some(text) => time(text)?.checked_neg(),
+        None => time(text),
+    }
+}
+
+/// Appends the binary format of an interval such as `1 year 2 mons -3 days 04:05:06.7`. Returns
+/// `None` for invalid text.
+pub fn interval(text: &str, out: &mut Vec<u8>) -> Option<()> {
+    let (mut months, mut days, mut micros) = (0_i32, 0_i32, 0_i64);
+    let mut words = text.split(' ');
+    while let Some(word) = words.next() {
+        if word.contains(':') {
+            micros = signed_time(word)?;
+            continue;
+        }
+        let count: i32 = parsed(word)?;
+        match words.next()?.trim_end_matches('s') {
+            "year" => months = months.checked_add(count.checked_mul(12)?)?,
+            "mon" => months = months.checked_add(count)?,
+            "day" => days = count,
+            _ => return None,
+        }
+    }
+    out.extend(micros.to_be_bytes());
+    out.extend(days.to_be_bytes());
+    out.extend(months.to_be_bytes());
+    Some(())
 }
 
 /// Appends a binary `numeric`: digit count, weight of the first digit, sign, display scale and the
 /// base-10,000 digits.
 fn numeric(text: &str, out: &mut Vec<u8>) -> Option<()> {
-    let mut put = |number: u16| out.extend(number.to_be_bytes());
     let special = match text {
         "NaN" => Some(NAN),
         "Infinity" => Some(INFINITY),
@@ -122,7 +170,7 @@ fn numeric(text: &str, out: &mut Vec<u8>) -> Option<()> {
         _ => None,
     };
     if let Some(sign) = special {
-        [0, 0, sign, 0].into_iter().for_each(put);
+        out.extend([0, 0, sign, 0].into_iter().flat_map(u16::to_be_bytes));
         return Some(());
     }
     let (sign, digits) = match text.strip_prefix('-') {
@@ -131,26 +179,33 @@ fn numeric(text: &str, out: &mut Vec<u8>) -> Option<()> {
     };
     let (whole, fraction) = digits.split_once('.').unwrap_or((digits, ""));
     let groups_before = whole.len().div_ceil(4);
-    let padded = format!("{whole:0>before$}{fraction}", before = groups_before * 4);
-    let groups = padded.as_bytes().chunks(4).map(|group| {
-        let group = std::str::from_utf8(group).ok()?;
-        parsed::<u16>(&format!("{group:0<4}"))
-    });
-    let groups: Vec<u16> = groups.collect::<Option<_>>()?;
-    let first = groups.iter().position(|group| *group != 0);
-    let last = groups.iter().rposition(|group| *group != 0);
-    let (kept, weight) = match (first, last) {
-        (Some(first), Some(last)) => {
-            let weight = i16::try_from(groups_before).ok()? - 1 - i16::try_from(first).ok()?;
-            (groups.get(first..=last)?, weight)
+    let padding = iter::repeat_n(b'0', groups_before * 4 - whole.len());
+    let mut digits = padding.chain(whole.bytes()).chain(fraction.bytes());
+    let header = out.len();
+    out.extend([0; 8]);
+    // Leading and trailing groups of zeros are omitted.
+    let (mut first, mut count) = (None, 0);
+    for at in 0..groups_before + fraction.len().div_ceil(4) {
+        let group = u16::try_from(padded(&mut digits, 4)?).ok()?;
+        if group != 0 {
+            count = at + 1 - *first.get_or_insert(at);
         }
-        _ => (&[][..], 0),
+        if first.is_some() {
+            out.extend(group.to_be_bytes());
+        }
+    }
+    out.truncate(header + 8 + count * 2);
+    let weight = match first {
+        Some(first) => i16::try_from(groups_before.cast_signed() - 1 - first.cast_signed()).ok()?,
+        None => 0,
     };
-    put(u16::try_from(kept.len()).ok()?);
-    put(weight.cast_unsigned());
-    put(sign);
-    put(u16::try_from(fraction.len()).ok()?);
-    kept.iter().copied().for_each(put);
+    let (count, scale) = (
+        u16::try_from(count).ok()?,
+        u16::try_from(fraction.len()).ok()?,
+    );
+    let words = [count, weight.cast_unsigned(), sign, scale].map(u16::to_be_bytes);
+    out.get_mut(header..header + 8)?
+        .copy_from_slice(words.as_flattened());
     Some(())
 }
 
@@ -206,6 +261,7 @@ mod tests {
             ("-12345.678", vec![3, 1, 0x4000, 3, 1, 2345, 6780]),
             ("0.00001", vec![1, 0xFFFE, 0, 5, 1000]),
             ("10000", vec![1, 1, 0, 0, 1]),
+            ("100000002.00000", vec![3, 2, 0, 5, 1, 0, 2]),
             ("NaN", vec![0, 0, 0xC000, 0]),
         ] {
             let bytes = words
@@ -221,6 +277,9 @@ mod tests {
         for (oid, text) in [
             (23, "x"),
             (17, "x"),
+            (17, "\\x0"),
+            (1082, "9223372036854775807-01-01"),
+            (1083, "9223372036854775807:00:00"),
             (1082, "today"),
             (1700, "1e5"),
             (600, "(1,2)"),
