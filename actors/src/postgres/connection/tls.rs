@@ -2,13 +2,14 @@
 //!
 //! The modes have their libpq meanings. `prefer` and `require` encrypt without verifying the
 //! certificate, unless a root certificate is given. `verify-ca` and `verify-full` verify it.
-//! `settings` builds the client configuration, `verifier` verifies certificates, and `chain`
-//! handles the certificates that libpq accepts but rustls rejects.
+//! `settings` builds the client configuration, and `verifier` verifies certificates with webpki.
+//! `version1` and `common_name` add what libpq accepts but webpki does not.
 
-mod certificate;
-mod chain;
+mod common_name;
+mod der;
 mod settings;
 mod verifier;
+mod version1;
 
 use std::{fmt::Display, io, sync::Arc};
 
@@ -17,7 +18,7 @@ use sha2::{Digest, Sha256, Sha384, Sha512};
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
 use tokio_rustls::TlsConnector;
 
-use self::certificate::der_element;
+use self::der::der_element;
 use super::{
     endpoint::{Encryption, Endpoint},
     socket::Socket,

@@ -41,6 +41,12 @@ cp server.key of_old.key
 signed of_old db.example.com old
 # The manual's first recipe: a server that signs itself.
 openssl req -new -x509 -key server.key $days -subj /CN=db.example.com -out alone.crt
+# A CA that may sign only for another domain.
+key constrained
+openssl req -new -x509 -key constrained.key $days -subj /CN=constrained.example.org \
+    -addext 'nameConstraints=critical,permitted;DNS:example.org' -out constrained.crt
+signed of_constrained db.example.com constrained
+rm constrained.key of_constrained.key
 # Somebody who logs in by certificate; the key with and without a password.
 signed client postgres root
 openssl pkcs8 -topk8 -in client.key -passout pass:geheim -out client_locked.key

@@ -3,6 +3,9 @@
 //! A [`Verifier`] without a CA accepts any certificate, for `prefer` and `require`. With a
 //! [`CaVerifier`] it checks the CA for `verify-ca`, and also the host name for `verify-full`.
 //! Handshake signatures are always verified.
+//!
+//! webpki validates every certification path. A trusted self-signed certificate has no path: it is
+//! accepted because its key is a root's key, and the handshake proves that the server has that key.
 
 use std::sync::Arc;
 
@@ -15,16 +18,13 @@ use rustls::{
     },
     crypto::{
         CryptoProvider, WebPkiSupportedAlgorithms, verify_tls12_signature, verify_tls13_signature,
-        verify_tls13_signature_with_raw_key,
     },
     pki_types::{CertificateDer, CertificateRevocationListDer, ServerName, UnixTime},
     server::ParsedCertificate,
 };
+use x509_parser::{certificate::X509Certificate, prelude::FromDer as _, time::ASN1Time};
 
-use super::{
-    certificate::{Certificate, verifies},
-    chain::{self, Chain},
-};
+use super::{common_name::common_name_matches, der::der_element, version1::Version1};
 
 /// Verifies the server's certificate and the handshake signatures.
 #[derive(Debug)]
@@ -66,53 +66,26 @@ impl ServerCertVerifier for Verifier {
         }
     }
 
-    /// webpki cannot parse X.509 version 1 certificates, so for those the signature is verified
-    /// with the raw public key.
     fn verify_tls12_signature(
         &self,
         message: &[u8],
         certificate: &CertificateDer<'_>,
         signature: &DigitallySignedStruct,
     ) -> Result<HandshakeSignatureValid, Error> {
-        let read = Certificate::read(certificate);
-        let Some(plain) = read.filter(Certificate::is_version1) else {
-            return verify_tls12_signature(message, certificate, signature, &self.algorithms);
-        };
-        let key = plain.key();
-        let of_scheme = |(scheme, _): &&(SignatureScheme, _)| *scheme == signature.scheme;
-        let known = self.algorithms.mapping.iter().find(of_scheme);
-        let is_good = known.is_some_and(|(_, known)| {
-            known.iter().any(|known| {
-                verifies(key.as_ref(), known.public_key_alg_id(), |key| {
-                    let signature = signature.signature();
-                    known.verify_signature(key, message, signature).is_ok()
-                })
-            })
-        });
-        if is_good {
-            Ok(HandshakeSignatureValid::assertion())
-        } else {
-            Err(CertificateError::BadSignature.into())
-        }
+        let version1 = Version1::parse(certificate);
+        let certificate = version1.as_ref().map_or(certificate, |it| &it.copy);
+        verify_tls12_signature(message, certificate, signature, &self.algorithms)
     }
 
-    /// Handles version 1 certificates in the same way as for TLS 1.2.
     fn verify_tls13_signature(
         &self,
         message: &[u8],
         certificate: &CertificateDer<'_>,
         signature: &DigitallySignedStruct,
     ) -> Result<HandshakeSignatureValid, Error> {
-        let read = Certificate::read(certificate);
-        match read.filter(Certificate::is_version1) {
-            Some(plain) => verify_tls13_signature_with_raw_key(
-                message,
-                &plain.key(),
-                signature,
-                &self.algorithms,
-            ),
-            None => verify_tls13_signature(message, certificate, signature, &self.algorithms),
-        }
+        let version1 = Version1::parse(certificate);
+        let certificate = version1.as_ref().map_or(certificate, |it| &it.copy);
+        verify_tls13_signature(message, certificate, signature, &self.algorithms)
     }
 
     fn supported_verify_schemes(&self) -> Vec<SignatureScheme> {
@@ -133,6 +106,9 @@ pub(super) struct Trust {
 struct CaVerifier {
     trust: Trust,
     webpki: Arc<WebPkiServerVerifier>,
+    /// The roots that have no name constraints. Only these can vouch for a version 1 or self-signed
+    /// certificate, because webpki does not apply name constraints to the common name.
+    unconstrained: RootCertStore,
     algorithms: WebPkiSupportedAlgorithms,
 }
 
@@ -140,34 +116,35 @@ impl CaVerifier {
     fn new(trust: Trust, provider: &Arc<CryptoProvider>) -> Result<Self, String> {
         let mut roots = RootCertStore::empty();
         roots.add_parsable_certificates(trust.roots.iter().cloned());
+        let mut unconstrained = roots.clone();
+        unconstrained
+            .roots
+            .retain(|root| root.name_constraints.is_none());
         let builder =
             WebPkiServerVerifier::builder_with_provider(Arc::new(roots), Arc::clone(provider));
         let webpki = builder.with_crls(trust.revoked.iter().cloned()).build();
         Ok(Self {
             webpki: webpki.map_err(|error| format!("sslrootcert or sslcrl: {error}"))?,
+            unconstrained,
             trust,
             algorithms: provider.signature_verification_algorithms,
         })
     }
 
-    /// Validates a version 1 or self-issued certificate, which webpki always rejects.
-    fn check_plain(
-        &self,
-        server: &Certificate<'_>,
-        sent: &[CertificateDer<'_>],
-        now: UnixTime,
-    ) -> Result<(), Error> {
-        if !self.trust.revoked.is_empty() {
-            let what = "sslcrl needs version 3 certificates that are signed by a CA";
-            return Err(Error::General(what.to_owned()));
+    fn is_trusted_self_signed(&self, server: &X509Certificate<'_>) -> bool {
+        let key = der_element(server.public_key().raw).map(|(_, content, _)| content);
+        let mut roots = self.unconstrained.roots.iter();
+        server.issuer().as_raw() == server.subject().as_raw()
+            && roots.any(|root| Some(root.subject_public_key_info.as_ref()) == key)
+    }
+
+    /// Fails if there is a revocation list, for the certificates that cannot be checked against it.
+    fn reject_revocation_lists(&self) -> Result<(), Error> {
+        if self.trust.revoked.is_empty() {
+            return Ok(());
         }
-        let chain = Chain {
-            roots: &self.trust.roots,
-            sent,
-            algorithms: &self.algorithms,
-            now,
-        };
-        chain.check(server)
+        let what = "sslcrl needs version 3 certificates that are signed by a CA";
+        Err(Error::General(what.to_owned()))
     }
 
     fn check(
@@ -178,9 +155,15 @@ impl CaVerifier {
         ocsp_response: &[u8],
         now: UnixTime,
     ) -> Result<ServerCertVerified, Error> {
-        let server = Certificate::read(end_entity).ok_or(CertificateError::BadEncoding)?;
-        if server.is_version1() || server.is_self_issued() {
-            self.check_plain(&server, intermediates, now)?;
+        let server = parse(end_entity).ok_or(CertificateError::BadEncoding)?;
+        if self.is_trusted_self_signed(&server) {
+            self.reject_revocation_lists()?;
+            check_self_signed(&server, now)?;
+        } else if let Some(version1) = Version1::parse(end_entity) {
+            self.reject_revocation_lists()?;
+            let signers = intermediates.iter().filter(|it| is_unconstrained(it));
+            let signers: Vec<_> = signers.cloned().collect();
+            version1.verify(&self.unconstrained, &signers, now, &self.algorithms)?;
         } else {
             let (webpki, name) = (&self.webpki, server_name);
             match webpki.verify_server_cert(end_entity, intermediates, name, ocsp_response, now) {
@@ -194,7 +177,7 @@ impl CaVerifier {
         }
         if !self.trust.checks_name
             || alt_name_matches(end_entity, server_name)
-            || chain::common_name_matches(&server, server_name)
+            || common_name_matches(&server, server_name)
         {
             Ok(ServerCertVerified::assertion())
         } else {
@@ -203,8 +186,116 @@ impl CaVerifier {
     }
 }
 
+fn parse(certificate: &[u8]) -> Option<X509Certificate<'_>> {
+    let (rest, certificate) = X509Certificate::from_der(certificate).ok()?;
+    rest.is_empty().then_some(certificate)
+}
+
+fn is_unconstrained(certificate: &[u8]) -> bool {
+    parse(certificate).is_some_and(|it| matches!(it.name_constraints(), Ok(None)))
+}
+
+/// Checks the validity period and the purpose. webpki cannot, because it rejects a server
+/// certificate with the CA flag, which `openssl req -x509` sets.
+fn check_self_signed(server: &X509Certificate<'_>, now: UnixTime) -> Result<(), CertificateError> {
+    let now = i64::try_from(now.as_secs()).ok();
+    let now = now.and_then(|now| ASN1Time::from_timestamp(now).ok());
+    let now = now.ok_or(CertificateError::BadEncoding)?;
+    if now < server.validity().not_before {
+        return Err(CertificateError::NotValidYet);
+    }
+    if now > server.validity().not_after {
+        return Err(CertificateError::Expired);
+    }
+    let usage = server.extended_key_usage();
+    let usage = usage.map_err(|_| CertificateError::BadEncoding)?;
+    if usage.is_some_and(|it| !it.value.server_auth && !it.value.any) {
+        return Err(CertificateError::InvalidPurpose);
+    }
+    Ok(())
+}
+
 /// Returns whether a subject alternative name of the certificate matches the server.
 fn alt_name_matches(certificate: &CertificateDer<'_>, name: &ServerName<'_>) -> bool {
     let certificate = ParsedCertificate::try_from(certificate);
     certificate.is_ok_and(|certificate| verify_server_name(&certificate, name).is_ok())
+}
+
+#[cfg(test)]
+mod tests {
+    use std::{path::Path, time::Duration};
+
+    use rustls::{crypto::ring, pki_types::pem::PemObject as _};
+
+    use super::*;
+
+    /// Years in which the fixtures are valid, and in which they have expired.
+    const VALID: u64 = 2050;
+    const EXPIRED: u64 = 2200;
+
+    fn fixture(name: &str) -> Vec<CertificateDer<'static>> {
+        let folder = Path::new(env!("CARGO_MANIFEST_DIR")).join("tests/postgres/certificates");
+        let certificates = CertificateDer::pem_file_iter(folder.join(format!("{name}.crt")));
+        certificates.unwrap().map(Result::unwrap).collect()
+    }
+
+    /// Verifies `chain` as `verify-full` does for the host `db.example.com`.
+    fn verify(chain: &[CertificateDer<'_>], root: &str, year: u64) -> Result<(), Error> {
+        let trust = Trust {
+            roots: fixture(root),
+            revoked: Vec::new(),
+            checks_name: true,
+        };
+        let verifier = Verifier::trusting(trust, &Arc::new(ring::default_provider())).unwrap();
+        let now = UnixTime::since_unix_epoch(Duration::from_secs((year - 1970) * 365 * 86_400));
+        let (server, intermediates) = chain.split_first().unwrap();
+        let name = ServerName::try_from("db.example.com").unwrap();
+        let verified = verifier.verify_server_cert(server, intermediates, &name, &[], now);
+        verified.map(drop)
+    }
+
+    #[test]
+    fn version_1_and_self_signed_certificates_are_accepted_only_while_valid() {
+        for (server, root) in [
+            ("server", "root"),
+            ("below", "root"),
+            ("of_old", "old"),
+            ("alone", "alone"),
+        ] {
+            let chain = fixture(server);
+            assert_eq!(verify(&chain, root, VALID), Ok(()), "{server}");
+            for year in [2000, EXPIRED] {
+                assert!(verify(&chain, root, year).is_err(), "{server} in {year}");
+            }
+        }
+    }
+
+    #[test]
+    fn a_path_needs_a_trusted_root_and_signers_that_are_unconstrained_cas() {
+        for (server, root) in [
+            ("server", "old"),
+            // These two have the same key and name, but `server` is not self-signed.
+            ("server", "alone"),
+            ("alone", "root"),
+            ("forged", "root"),
+            ("of_constrained", "constrained"),
+        ] {
+            let verified = verify(&fixture(server), root, VALID);
+            assert!(verified.is_err(), "{server} with {root}");
+        }
+    }
+
+    #[test]
+    fn a_change_to_any_byte_of_a_version_1_certificate_is_detected() {
+        let original = fixture("server").remove(0);
+        assert!(Version1::parse(&original).is_some());
+        for at in 0..original.len() {
+            let mut changed = original.to_vec();
+            *changed.get_mut(at).unwrap() ^= 1;
+            assert!(
+                verify(&[changed.into()], "root", VALID).is_err(),
+                "byte {at}"
+            );
+        }
+    }
 }
