@@ -393,8 +393,8 @@ fn set_hosts(place: &DeferredParameters, config: &mut Config) -> Result<(), Conf
 
 fn check_tls(tls: &mut TlsOptions) -> Result<(), ConfigError> {
     // Public CAs are only safe with hostname checks, and prove nothing if TLS is optional, so
-    // system roots turn `allow` and `prefer` into `verify-full`.
-    if tls.trusts_system() && matches!(tls.mode, SslMode::Allow | SslMode::Prefer) {
+    // system roots force `verify-full`. libpq rejects the weaker modes, so `pg_dump` needs this too.
+    if tls.trusts_system() && tls.mode != SslMode::Disable {
         tls.mode = SslMode::VerifyFull;
     }
     let is_optional = matches!(

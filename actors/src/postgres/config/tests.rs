@@ -174,7 +174,8 @@ fn system_root_certificates_imply_verify_full() {
     for (query, mode) in [
         ("sslrootcert=system", SslMode::VerifyFull),
         ("sslrootcert=system&sslmode=prefer", SslMode::VerifyFull),
-        ("sslrootcert=system&sslmode=verify-ca", SslMode::VerifyCa),
+        ("sslrootcert=system&sslmode=require", SslMode::VerifyFull),
+        ("sslrootcert=system&sslmode=verify-ca", SslMode::VerifyFull),
         ("sslrootcert=/etc/ca.pem", SslMode::Prefer),
     ] {
         let config = Config::parse(&format!("postgres://u@h/d?{query}")).unwrap();

@@ -68,23 +68,35 @@ fn versions(options: &TlsOptions) -> Vec<&'static SupportedProtocolVersion> {
 }
 
 fn verifier(options: &TlsOptions, provider: &Arc<CryptoProvider>) -> Result<Verifier, String> {
-    let checks_name = options.mode == SslMode::VerifyFull;
-    let checks_authority = checks_name || options.mode == SslMode::VerifyCa;
+    let checks_authority = matches!(options.mode, SslMode::VerifyCa | SslMode::VerifyFull);
     if !checks_authority && options.root_cert.is_none() {
         return Ok(Verifier::accept_any(provider));
     }
     let trust = Trust {
         roots: roots(options)?,
         revoked: revoked(options)?,
-        checks_name,
+        checks_name: checks_name(options),
     };
     Verifier::trusting(trust, provider)
 }
 
+/// Returns the file with the trusted roots, or `None` for the system's roots.
+fn root_file(options: &TlsOptions) -> Option<&Path> {
+    options
+        .root_cert
+        .as_deref()
+        .filter(|_| !options.trusts_system())
+}
+
+/// Anyone can get a certificate from a public CA, so the system's roots need a host name check.
+fn checks_name(options: &TlsOptions) -> bool {
+    options.mode == SslMode::VerifyFull || root_file(options).is_none()
+}
+
 fn roots(options: &TlsOptions) -> Result<Vec<CertificateDer<'static>>, String> {
-    let roots = match &options.root_cert {
-        Some(file) if !options.trusts_system() => certificates(file)?,
-        _ => rustls_native_certs::load_native_certs().certs,
+    let roots = match root_file(options) {
+        Some(file) => certificates(file)?,
+        None => rustls_native_certs::load_native_certs().certs,
     };
     if roots.is_empty() {
         return Err("no trusted root certificate found; set sslrootcert".to_owned());
@@ -166,4 +178,34 @@ fn decrypt_key(pem: &str, password: Option<&Secret>) -> Result<PrivateKeyDer<'st
     let opened = opened.map_err(|_| "sslpassword does not decrypt the key".to_owned())?;
     let opened = PrivatePkcs8KeyDer::from(opened.as_bytes().to_vec());
     Ok(PrivateKeyDer::Pkcs8(opened))
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::postgres::config::Config;
+
+    fn config(query: &str) -> Config {
+        Config::parse(&format!("postgres://u@h/d?{query}")).unwrap()
+    }
+
+    #[test]
+    fn the_system_roots_are_never_trusted_without_a_host_name_check() {
+        for (query, expected) in [
+            ("sslmode=require&sslrootcert=system", true),
+            ("sslmode=verify-ca&sslrootcert=system", true),
+            ("sslmode=verify-ca", true),
+            ("sslmode=require&sslrootcert=/etc/ca.pem", false),
+            ("sslmode=verify-ca&sslrootcert=/etc/ca.pem", false),
+            ("sslmode=verify-full&sslrootcert=/etc/ca.pem", true),
+        ] {
+            assert_eq!(checks_name(&config(query).tls), expected, "{query}");
+        }
+    }
+
+    #[test]
+    fn pg_dump_gets_the_only_mode_that_libpq_allows_with_the_system_roots() {
+        let url = config("sslmode=require&sslrootcert=system").redacted();
+        assert!(url.contains("sslmode=verify-full"), "{url}");
+    }
 }
