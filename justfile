@@ -22,7 +22,7 @@ rolling:
 
 # Run a benchmark and its baseline; `just bench help` lists the benchmarks.
 bench kind="capture" *options:
-    cargo run --release -p pgcapture-node -- bench {{kind}} {{options}}
+    cargo run --profile dist -p pgcapture-node -- bench {{kind}} {{options}}
 
 # Run a benchmark under perf: print the hottest functions and write flame graphs to target/profile.
 [positional-arguments]
@@ -31,8 +31,8 @@ profile *words:
 
 # Find the highest rate that each reader, including Debezium, sustains for a minute. Needs 12 GB in /dev/shm.
 sustained *options:
-    cargo build --release -p pgcapture-node
-    deploy/peers/build | TMPDIR=/dev/shm xargs -d '\n' target/release/pgcapture bench capture --mode sustained --data target {{options}}
+    cargo build --profile dist -p pgcapture-node
+    deploy/peers/build | TMPDIR=/dev/shm xargs -d '\n' target/dist/pgcapture bench capture --mode sustained --data target {{options}}
 
 # Kill the node under load and compare the stream with what was committed.
 chaos *options:

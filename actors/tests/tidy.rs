@@ -461,6 +461,21 @@ fn single_crate_tests_use_the_same_features_as_the_workspace_build() {
     assert_no_violations(rule, &breaks);
 }
 
+/// The `dist` profile inherits each override of the release profile unless it names the crate too.
+#[test]
+fn the_dist_profile_resets_every_lowered_optimisation_level() {
+    let manifest = read("Cargo.toml");
+    let overrides = |profile: &str| {
+        let header = format!("[profile.{profile}.package]");
+        let lines = manifest.lines().skip_while(|line| *line != header).skip(1);
+        let lines = lines.take_while(|line| !line.starts_with('['));
+        BTreeMap::from_iter(lines.filter_map(|line| line.split_once(".opt-level = ")))
+    };
+    let expected = BTreeMap::from_iter(overrides("release").into_keys().map(|name| (name, "3")));
+    assert!(expected.contains_key("openraft"), "{expected:?}");
+    assert_eq!(overrides("dist"), expected);
+}
+
 #[test]
 fn the_manifest_parser_separates_dependencies_from_dev_dependencies() {
     let manifest = "[dependencies]\na.workspace = true\n# b = 1\nc = { workspace = true }\n\

@@ -16,13 +16,13 @@ package() {
     version=$(sed -n 's/^version = "\(.*\)"/\1/p' Cargo.toml | head -n 1)
     name=pgcapture-$version-linux-$machine
 
-    say "building the static binary $name (takes a few minutes)"
+    say "building the static binary $name (fully optimised, so it takes longer than a release build)"
     mkdir -p "$target/package/$name" "$place"
     cc -O2 -c deploy/lib/names.c -o "$target/package/names.o"
     # With an explicit --target, these flags do not apply to build scripts and proc macros.
     CARGO_ENCODED_RUSTFLAGS=$(printf '%s\x1f' -Ctarget-feature=+crt-static)-Clink-arg=$target/package/names.o \
-        cargo build --release --locked -p pgcapture-node --target "$triple" >&2
-    program=$target/$triple/release/pgcapture
+        cargo build --profile dist --locked -p pgcapture-node --target "$triple" >&2
+    program=$target/$triple/dist/pgcapture
     if LC_ALL=C readelf -d "$program" | grep -q NEEDED; then
         fail 1 "$program still needs shared libraries" "readelf -d $program"
     fi
