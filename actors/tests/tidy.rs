@@ -26,8 +26,9 @@ const LONGEST_DOCUMENTS: [(&str, usize); 2] = [("README.md", 80), ("ARCHITECTURE
 const IGNORED_DIRS: [&str; 3] = ["target", ".git", "corpus"];
 
 /// Source directories of the crates that must have no import cycles between files.
-const ACYCLIC_DIRS: [&str; 10] = [
+const ACYCLIC_DIRS: [&str; 11] = [
     "proto/values/src/",
+    "client/src/",
     "actors/engine/src/",
     "actors/src/",
     "node/config/src/",
@@ -458,6 +459,21 @@ fn single_crate_tests_use_the_same_features_as_the_workspace_build() {
     let rule =
         "other features than the workspace's: add whoever asks for those to deploy/workspace-hack";
     assert_no_violations(rule, &breaks);
+}
+
+/// The `dist` profile inherits each override of the release profile unless it names the crate too.
+#[test]
+fn the_dist_profile_resets_every_lowered_optimisation_level() {
+    let manifest = read("Cargo.toml");
+    let overrides = |profile: &str| {
+        let header = format!("[profile.{profile}.package]");
+        let lines = manifest.lines().skip_while(|line| *line != header).skip(1);
+        let lines = lines.take_while(|line| !line.starts_with('['));
+        BTreeMap::from_iter(lines.filter_map(|line| line.split_once(".opt-level = ")))
+    };
+    let expected = BTreeMap::from_iter(overrides("release").into_keys().map(|name| (name, "3")));
+    assert!(expected.contains_key("openraft"), "{expected:?}");
+    assert_eq!(overrides("dist"), expected);
 }
 
 #[test]

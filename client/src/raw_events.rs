@@ -17,6 +17,7 @@ use std::{
 use bytes::Bytes;
 use futures_util::Stream;
 use pgcapture_proto::pgcapture as proto;
+use pgcapture_values::calendar::UNIX_TO_POSTGRES_SECONDS;
 use prost::Message as _;
 use tokio::time::{Instant, Sleep};
 use tonic::{Code, transport::Endpoint};
@@ -39,8 +40,6 @@ const STOP_TIMEOUT: Duration = Duration::from_secs(5);
 /// How long `subscribe` waits for the gateway's first response before it returns anyway. Some
 /// gateways send nothing until there is a change.
 const FIRST_RESPONSE_TIMEOUT: Duration = Duration::from_secs(3);
-/// Seconds from the Unix epoch to PostgreSQL's epoch, 2000-01-01.
-const POSTGRES_EPOCH: u64 = 946_684_800;
 
 /// The content of a message.
 #[derive(Clone, Debug)]
@@ -132,7 +131,7 @@ impl RawEvent {
 }
 
 pub(crate) fn commit_time(micros: u64) -> Option<SystemTime> {
-    let since = Duration::from_secs(POSTGRES_EPOCH) + Duration::from_micros(micros);
+    let since = Duration::from_secs(UNIX_TO_POSTGRES_SECONDS) + Duration::from_micros(micros);
     (micros != 0)
         .then(|| UNIX_EPOCH.checked_add(since))
         .flatten()
@@ -174,10 +173,10 @@ impl fmt::Debug for RawEvents {
 impl RawEvents {
     /// Opens the stream on the first node that accepts it.
     pub(crate) async fn open(plan: Plan) -> Result<Self, Error> {
-        let endpoints = plan.client.settings().endpoints()?;
+        let endpoints = plan.settings.endpoints()?;
         // Start at a random configured address. A discovered address may be reachable only by other
         // nodes.
-        let node = rand::random_range(0..plan.client.settings().configured_count().max(1));
+        let node = rand::random_range(0..plan.settings.configured_count().max(1));
         let mut events = Self {
             state: State::Disconnected,
             plan,
@@ -268,7 +267,7 @@ impl RawEvents {
     fn opening(&mut self) -> Opening {
         // Certificates can be rotated while a stream is open. A half-written pair must not end the
         // stream.
-        match self.plan.client.settings().endpoints() {
+        match self.plan.settings.endpoints() {
             Ok(endpoints) => self.endpoints = endpoints,
             Err(error) => {
                 tracing::warn!(%error, "cannot reload the certificates; using the previous ones");
@@ -327,7 +326,7 @@ impl RawEvents {
 
     /// Schedules the next connection attempt, or returns the error if there will be none.
     fn failed(&mut self, error: Error) -> Option<Error> {
-        let limit = self.plan.client.settings().give_up_after;
+        let limit = self.plan.settings.give_up_after;
         let pause = self
             .attempts
             .failed(Instant::now(), limit, rand::random())
