@@ -51,6 +51,8 @@ pub mod liveness;
 
 pub mod placement;
 
+pub mod jobs;
+
 use std::collections::BTreeSet;
 
 use serde::{Deserialize, Serialize};

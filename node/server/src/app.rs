@@ -37,6 +37,7 @@ use pgcapture_actors::{clock, supervise::Task};
 use pgcapture_cluster::{heartbeat_runtime::HeartbeatRuntime, liveness::LeaseStatus};
 use pgcapture_config::config::Config;
 use tokio::{net::TcpListener, sync::watch, task::JoinHandle, time::timeout};
+use tokio_util::sync::CancellationToken;
 
 use self::{
     bootstrap::Bootstrap,
@@ -50,6 +51,7 @@ pub use self::{
 };
 use crate::{
     http::{self, Access, HttpState},
+    jobs::Runner,
     replicas::Replicas,
     rpc::admin::NodeInfo,
     sources::Sources,
@@ -73,7 +75,7 @@ pub struct Node {
     context: Context,
     _peers: Option<Task<()>>,
     deadline: Duration,
-    reconciler: JoinHandle<()>,
+    agents: JoinHandle<()>,
     /// Background tasks, mostly for the cluster.
     background_tasks: Vec<Task<()>>,
     /// Whether no other node could take over this node's sources.
@@ -159,10 +161,7 @@ async fn start_node(
         heap::spawn_trimmer(context.stops.background.clone()),
     ]);
     let leaderless = Leaderless::watch(context.consensus.as_ref());
-    let agents = &context.stops.agents;
-    background_tasks.push(context.followers.start(lease.clone(), agents.clone()));
-    background_tasks.push(context.upgrades.serve(context.stops.background.clone()));
-    let reconciler = context.sources.start(lease, agents.clone());
+    let agents = start_jobs(config, &context, &lease, &mut background_tasks);
 
     let (ready, is_ready) = watch::channel(false);
     let info = node_info(config, (&grpc_listener, &http_listener))?;
@@ -196,7 +195,7 @@ async fn start_node(
         context,
         _peers: peers,
         deadline: config.node.drain_timeout.0,
-        reconciler,
+        agents,
         background_tasks,
         stranded,
         leaderless,
@@ -205,6 +204,25 @@ async fn start_node(
         servers: [grpc, signs, http].into_iter().chain(clients).collect(),
         _heartbeat_thread: thread,
     }))
+}
+
+/// Starts a runner for each kind of job. Returns the task of the agents, which runs on the arbiter,
+/// and adds the other tasks to `tasks`.
+fn start_jobs(
+    config: &Config,
+    context: &Context,
+    lease: &watch::Receiver<bool>,
+    tasks: &mut Vec<Task<()>>,
+) -> JoinHandle<()> {
+    let runner = |stop: &CancellationToken| Runner {
+        node: config.node.name.clone(),
+        state: context.consensus.state(),
+        lease: lease.clone(),
+        stop: stop.clone(),
+    };
+    tasks.push(context.followers.serve(runner(&context.stops.agents)));
+    tasks.push(context.upgrades.serve(runner(&context.stops.background)));
+    context.sources.start(runner(&context.stops.agents))
 }
 
 fn log_ready(config: &Config, listen: SocketAddr, metrics: SocketAddr) {
@@ -305,7 +323,7 @@ impl Node {
         self.context.operations.wait().await;
         self.context.dumps.drain().await;
         stops.agents.cancel();
-        is_clean &= self.reconciler.await.is_ok();
+        is_clean &= self.agents.await.is_ok();
         for task in &mut self.background_tasks {
             is_clean &= task.join().await.is_ok();
         }

@@ -1,8 +1,8 @@
 //! Logical replicas: databases to which this node applies every change of a source.
 //!
 //! The cluster state lists the replicas, and the node that owns a source runs that source's
-//! replicas. `operations` implements the operator commands. `hosted` starts and stops workers to
-//! match the cluster state. `worker` runs one replica: first the initial copy, then the changes.
+//! replicas. `operations` implements the operator commands. `hosted` runs each replica as a
+//! job. `worker` runs one replica: first the initial copy, then the changes.
 
 mod catalog;
 mod hosted;
@@ -14,10 +14,7 @@ mod upstream;
 mod verify;
 mod worker;
 
-use std::{
-    collections::BTreeMap,
-    sync::{Arc, Mutex, MutexGuard, PoisonError},
-};
+use std::sync::Arc;
 
 use pgcapture_actors::{consensus::Consensus, cursors::CursorStore, postgres};
 use pgcapture_cluster::routes::Routes;
@@ -30,22 +27,24 @@ pub use self::{
     spec::FollowerSpec,
     status::{FollowerState, FollowerStatus},
 };
-use crate::sources::{Secrets, SourceError, Sources};
+use crate::{
+    jobs::JobTable,
+    sources::{Secrets, SourceError, Sources},
+};
 
 /// Manages the logical replicas on this node.
 #[derive(Debug)]
 pub struct Followers {
-    node: String,
     consensus: Arc<dyn Consensus>,
     cursors: Arc<dyn CursorStore>,
     routes: Routes,
     sources: Arc<Sources>,
     secrets: Secrets,
-    running: Mutex<BTreeMap<String, Running>>,
+    running: JobTable<Running>,
 }
 
 impl Followers {
-    /// No replica runs until [`Self::start`] is called.
+    /// No replica runs until the node starts its jobs.
     #[must_use]
     pub fn new(
         config: &Config,
@@ -54,13 +53,12 @@ impl Followers {
         sources: Arc<Sources>,
     ) -> Self {
         Self {
-            node: config.node.name.clone(),
             consensus,
             cursors,
             routes,
             sources,
             secrets: Secrets::of_replicas(config),
-            running: Mutex::default(),
+            running: JobTable::default(),
         }
     }
 
@@ -84,7 +82,7 @@ impl Followers {
     /// Returns the status of a replica as known to this node.
     #[must_use]
     pub fn status(&self, follower: &Follower) -> FollowerStatus {
-        let running = self.running();
+        let running = self.running.borrow();
         // A worker that is about to be replaced would report the state from before a resume.
         let current = running
             .get(&follower.name)
@@ -94,10 +92,5 @@ impl Followers {
             None if follower.is_paused => FollowerStatus::of(FollowerState::Paused),
             None => FollowerStatus::default(),
         }
-    }
-
-    /// Ignores lock poisoning: a panic leaves the map unchanged.
-    fn running(&self) -> MutexGuard<'_, BTreeMap<String, Running>> {
-        self.running.lock().unwrap_or_else(PoisonError::into_inner)
     }
 }

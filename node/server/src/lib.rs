@@ -4,6 +4,8 @@
 
 mod acceptor;
 
+mod jobs;
+
 pub mod sources;
 
 pub mod topic_apply;

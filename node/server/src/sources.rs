@@ -1,7 +1,7 @@
 //! Source management: the databases that this node captures, and all operations on them.
 //!
-//! The cluster state lists the sources and their owners. `reconciler` and `hosted` start and stop
-//! agents to match it. `adding`, `changing`, `moving`, `operations` and `removal` implement
+//! The cluster state lists the sources and their owners. `hosted` runs their agents as
+//! jobs. `adding`, `changing`, `moving`, `operations` and `removal` implement
 //! operator commands. `configured` applies the configuration file. `status` and `reach` report
 //! status and reachability.
 
@@ -18,14 +18,12 @@ mod error;
 mod existing;
 mod host;
 mod hosted;
-mod locks;
 mod login;
 mod logs;
 mod moving;
 mod operations;
 mod reach;
 mod reader;
-mod reconciler;
 mod removal;
 mod running;
 mod same_server;
@@ -61,10 +59,7 @@ use pgcapture_engine::{
 use tokio::{sync::watch, time::timeout};
 use tokio_util::sync::CancellationToken;
 
-use self::{
-    allowlist::SecretAllowlist, host::Shared, locks::SourceLocks, running::Running,
-    slot_waits::SlotWaits,
-};
+use self::{allowlist::SecretAllowlist, host::Shared, running::Running, slot_waits::SlotWaits};
 pub use self::{
     change::Change,
     changing::Changed,
@@ -80,6 +75,7 @@ pub(crate) use self::{
     secrets::Secrets,
     status::{lag, lag_bytes},
 };
+use crate::jobs::{JobTable, NamedLocks};
 pub use pgcapture_cluster::low_watermarks::LowWatermarks;
 
 /// Time to wait for a protocol version. A single node, or a cluster whose nodes all run one
@@ -96,9 +92,7 @@ pub struct Sources {
     /// Routes for reading complete change logs, wherever their parts are stored.
     routes: OnceLock<Routes>,
     /// Per-source lock, held while the change log is being moved.
-    moves: SourceLocks,
-    /// Per-source lock, held while the agent is starting or must not be started.
-    starts: SourceLocks,
+    moves: NamedLocks,
     cluster: ClusterId,
     secrets: Secrets,
     /// The secrets and files that commands may reference.
@@ -113,7 +107,7 @@ pub struct Sources {
     limits: AgentLimits,
     /// The retained WAL limit for sources that do not set their own.
     guard: WalGuard,
-    running: watch::Sender<BTreeMap<String, Running>>,
+    running: JobTable<Running>,
     diagnostics: Mutex<BTreeMap<String, Diagnostic>>,
     /// Epochs that an agent has already used, including before this node restarted.
     used_epochs: Mutex<BTreeMap<String, Epoch>>,
@@ -123,7 +117,7 @@ pub struct Sources {
 }
 
 impl Sources {
-    /// No source runs until [`Self::start`] is called.
+    /// No source runs until the node starts its jobs.
     #[must_use]
     pub fn new(
         config: &Config,
@@ -148,8 +142,7 @@ impl Sources {
             cluster,
             logs,
             routes: OnceLock::new(),
-            moves: SourceLocks::default(),
-            starts: SourceLocks::default(),
+            moves: NamedLocks::default(),
             secrets: Secrets::new(config.node.data_dir.join("secrets")),
             allowlist: SecretAllowlist::new(config),
             configured: config.node.data_dir.join("configured"),
@@ -168,7 +161,7 @@ impl Sources {
                 ..AgentLimits::default()
             },
             guard: agent.wal_guard.with_defaults(),
-            running: watch::Sender::default(),
+            running: JobTable::default(),
             diagnostics: Mutex::default(),
             used_epochs: Mutex::new(used),
             report: watch::Sender::default(),

@@ -52,7 +52,6 @@ use crate::{
 /// Manages the upgrades of this node's sources.
 #[derive(Debug)]
 pub struct Upgrades {
-    node: String,
     consensus: Arc<dyn Consensus>,
     sources: Arc<Sources>,
     followers: Arc<Followers>,
@@ -86,7 +85,7 @@ impl Pair {
 }
 
 impl Upgrades {
-    /// No switchover runs until [`Self::serve`] is called.
+    /// No switchover runs until the node starts its jobs.
     #[must_use]
     pub fn new(
         config: &Config,
@@ -95,7 +94,6 @@ impl Upgrades {
         followers: &Arc<Followers>,
     ) -> Self {
         Self {
-            node: config.node.name.clone(),
             consensus: Arc::clone(consensus),
             sources: Arc::clone(sources),
             followers: Arc::clone(followers),

@@ -4,11 +4,16 @@
 use std::{convert::Infallible, sync::Arc, time::Duration};
 
 use pgcapture_actors::postgres::dump::SourceCatalog;
-use pgcapture_engine::{cluster::Follower, codes::existing_rows::REPLICA_UNREACHABLE};
+use pgcapture_engine::{
+    backoff::Backoff, cluster::Follower, codes::existing_rows::REPLICA_UNREACHABLE,
+};
 use tokio::time::{Instant, sleep, timeout};
 
 use super::spec::patterns;
-use crate::sources::{Secrets, SourceError, Sources};
+use crate::{
+    jobs::retry,
+    sources::{Secrets, SourceError, Sources},
+};
 
 /// Minimum interval between polls of the source's catalog.
 const POLL_INTERVAL: Duration = Duration::from_secs(2);
@@ -19,12 +24,12 @@ const INITIAL_POLL_INTERVAL: Duration = Duration::from_millis(250);
 const PAUSE_FACTOR: u32 = 20;
 /// Timeout of one poll, after which it is retried. Also the maximum pause between polls.
 const POLL_TIMEOUT: Duration = Duration::from_secs(30);
+const BACKOFF: Backoff = Backoff::new(POLL_INTERVAL, POLL_INTERVAL);
 
 /// Syncs the catalog until the future is dropped.
 pub(super) async fn sync(follower: Follower, sources: Arc<Sources>, secrets: Secrets) {
     let mut reported = String::new();
-    loop {
-        let Err(error) = poll_until_error(&follower, &sources, &secrets).await;
+    let report = |error: SourceError| {
         let (replica, code, error) = (&follower.name, error.error_code().code, error.to_string());
         if error != reported {
             tracing::warn!(
@@ -36,8 +41,9 @@ pub(super) async fn sync(follower: Follower, sources: Arc<Sources>, secrets: Sec
             );
             reported = error;
         }
-        sleep(POLL_INTERVAL).await;
-    }
+    };
+    let poll = || poll_until_error(&follower, &sources, &secrets);
+    match retry(BACKOFF, poll, report).await {}
 }
 
 async fn poll_until_error(

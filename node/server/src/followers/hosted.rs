@@ -1,67 +1,60 @@
-//! Starts and stops replica workers to match the cluster state.
+//! The job that runs a logical replica.
 //!
 //! A replica runs on the node that owns its source, while that node holds its lease. A new owner
 //! does not need to wait for the previous one: the writer holds a lock in the replica's database,
 //! and resumes from the position stored there with the rows.
 
-use std::{collections::BTreeMap, sync::Arc};
+use std::sync::Arc;
 
 use pgcapture_actors::supervise::{Task, TaskKind, spawn};
-use pgcapture_engine::cluster::{Follower, State};
+use pgcapture_engine::cluster::{
+    Follower, State,
+    jobs::{Job, Policy},
+};
 use tokio::sync::watch;
-use tokio_util::sync::CancellationToken;
 
 use super::{Followers, catalog, status::Running, worker::Worker};
+use crate::jobs::{JobKind, JobTable, Runner, Started};
 
-impl Followers {
-    /// Runs this node's replicas until `stop`. In a cluster, they are written only while the node
-    /// holds its `lease`.
-    #[must_use]
-    pub fn start(
-        self: &Arc<Self>,
-        lease: watch::Receiver<bool>,
-        stop: CancellationToken,
-    ) -> Task<()> {
-        let followers = Arc::clone(self);
-        spawn(TaskKind::Followers, "followers", async move {
-            tokio::select! {
-                () = followers.serve(lease) => (),
-                () = stop.cancelled() => (),
-            }
-            followers.running().clear();
+impl JobKind for Followers {
+    type Running = Running;
+
+    const POLICY: Policy = Policy {
+        needs_lease: true,
+        finishes_at_shutdown: false,
+    };
+
+    fn table(&self) -> &JobTable<Running> {
+        &self.running
+    }
+
+    fn jobs<'a>(&self, state: &'a State) -> impl Iterator<Item = Job<'a>> {
+        state.followers.values().map(|follower| Job {
+            name: &follower.name,
+            source: &follower.source,
+            is_paused: follower.is_paused,
         })
     }
 
-    async fn serve(&self, mut lease: watch::Receiver<bool>) {
-        let mut state = self.consensus.state();
-        loop {
-            let wanted = Arc::clone(&state.borrow_and_update());
-            let is_held = *lease.borrow_and_update() || wanted.nodes.len() <= 1;
-            self.reconcile(&wanted, is_held);
-            tokio::select! {
-                changed = state.changed() => if changed.is_err() { return },
-                changed = lease.changed() => if changed.is_err() { return },
-            }
-        }
+    fn is_current(&self, name: &str, running: &Running, state: &State) -> bool {
+        let follower = state.followers.get(name);
+        follower.is_some_and(|follower| running.matches(follower))
     }
 
-    fn reconcile(&self, state: &State, is_held: bool) {
-        let is_ours = |follower: &&Follower| {
-            is_held && !follower.is_paused && state.owner(&follower.source) == Some(&self.node)
-        };
-        let followers = state.followers.values();
-        let wanted = followers.filter(is_ours).map(|it| (it.name.as_str(), it));
-        let wanted: BTreeMap<&str, &Follower> = wanted.collect();
-        let mut running = self.running();
-        running.retain(|name, running| {
-            let wanted = wanted.get(name.as_str());
-            wanted.is_some_and(|wanted| running.matches(wanted))
-        });
-        for (name, follower) in wanted {
-            if !running.contains_key(name) {
-                running.insert(name.to_owned(), self.spawn_worker(follower));
-            }
-        }
+    async fn start(&self, name: &str, state: &State) -> Started<Running> {
+        let follower = state.followers.get(name);
+        follower.map_or(Started::Done, |it| Started::Running(self.spawn_worker(it)))
+    }
+}
+
+impl Followers {
+    /// Runs this node's replicas until shutdown.
+    #[must_use]
+    pub(crate) fn serve(self: &Arc<Self>, runner: Runner) -> Task<()> {
+        let followers = Arc::clone(self);
+        spawn(TaskKind::Followers, "followers", async move {
+            runner.run(&*followers).await;
+        })
     }
 
     fn spawn_worker(&self, follower: &Follower) -> Running {

@@ -75,7 +75,7 @@ impl FollowerStatus {
 ///
 /// Dropping it aborts the worker. This is safe, because uncommitted work is rolled back.
 #[derive(Debug)]
-pub(super) struct Running {
+pub(crate) struct Running {
     pub(super) follower: Follower,
     pub(super) status: watch::Receiver<FollowerStatus>,
     pub(super) copy: watch::Receiver<CopyProgress>,

@@ -53,7 +53,7 @@ impl Followers {
                 .next
                 .replace("replica show NAME", &format!("replica show {name}")),
         };
-        let gate = self.running().get(name).map(|it| it.gate.clone());
+        let gate = self.running.borrow().get(name).map(|it| it.gate.clone());
         let Some(gate) = gate else {
             let why = watched.stall_reason();
             let why = why.unwrap_or_else(|| format!("replica {name} is still starting"));
@@ -118,7 +118,9 @@ impl ReplicaContext for Watched<'_> {
             Ok(now) if !now.is_copied || is(now, FollowerState::Copying) => "is being copied",
             Ok(now) if is(now, FollowerState::Halted) => "has halted",
             Ok(_) if state.source(source).is_ok_and(|it| it.paused) => "has a paused source",
-            Ok(_) if !self.followers.running().contains_key(name) => "is not running on this node",
+            Ok(_) if !self.followers.running.borrow().contains_key(name) => {
+                "is not running on this node"
+            }
             Ok(_) => return None,
         };
         Some(format!("replica {name} {why}"))

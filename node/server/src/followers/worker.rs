@@ -37,12 +37,13 @@ use super::{
     status::{FollowerState, FollowerStatus},
     upstream::FollowedSource,
 };
-use crate::sources::{Secrets, SourceError, Sources, diagnostic};
+use crate::{
+    jobs::retry,
+    sources::{Secrets, SourceError, Sources, diagnostic},
+};
 
-/// Initial back-off after a failure.
-const RETRY_FIRST: Duration = Duration::from_secs(1);
-/// Maximum back-off. Restarting a copy is expensive for both databases.
-const RETRY_MAX: Duration = Duration::from_secs(60);
+/// The maximum is long, because restarting a copy is expensive for both databases.
+const BACKOFF: Backoff = Backoff::new(Duration::from_secs(1), Duration::from_secs(60));
 /// Time that a newly added source gets to start its change log.
 const LOG_START_TIMEOUT: Duration = Duration::from_secs(30);
 /// Interval for polling the replica's position. Each poll that finds progress costs a Raft write.
@@ -74,22 +75,12 @@ pub(super) struct Worker {
 impl Worker {
     /// Runs until dropped. After a halt, the worker only reports status. Resuming the replica
     /// creates a new worker.
-    pub(super) async fn run(mut self) {
-        let mut backoff = Backoff::new(RETRY_FIRST, RETRY_MAX);
-        loop {
-            let Err(diagnostic) = self.attempt().await;
-            self.report(diagnostic);
-            sleep(backoff.next_delay(rand::random())).await;
-        }
-    }
-
-    /// Runs the initial copy if necessary, then applies changes.
-    async fn attempt(&mut self) -> Result<Infallible, Diagnostic> {
+    pub(super) async fn run(self) {
+        let report = |diagnostic| self.report(diagnostic);
         if !self.follower.is_copied {
-            self.copy().await?;
-            self.follower.is_copied = true;
+            retry(BACKOFF, || self.copy(), report).await;
         }
-        self.follow().await
+        match retry(BACKOFF, || self.follow(), report).await {}
     }
 
     fn report(&self, diagnostic: Diagnostic) {

@@ -1,18 +1,16 @@
-//! Starts and stops this node's agents to match the cluster state.
+//! The job that runs a source's agent.
 //!
 //! For a source assigned to this node, the change log is opened and an agent is started. The agent
-//! is drained when the source is paused, removed, reassigned, or given a new connection. A failure
-//! is stored as the source's diagnostic and retried. This module never changes the desired state,
-//! and never takes over a source assigned to another node.
+//! is drained when the source is paused, removed, reassigned, or given new settings. A failure is
+//! stored as the source's diagnostic and retried. This module never changes the desired state, and
+//! never takes over a source assigned to another node.
 //!
 //! # Invariants
 //!
-//! - Each source has at most one agent and at most one reconciliation in progress. The running
-//!   agent is drained before its replacement starts. No source waits for another source's drain.
 //! - No two agents run under the same epoch. A restarted agent gets a new epoch.
 
 use std::{
-    collections::{BTreeMap, BTreeSet},
+    collections::BTreeMap,
     sync::{Arc, PoisonError},
     time::Duration,
 };
@@ -21,112 +19,89 @@ use pgcapture_actors::agent::{self, AgentSpec, Diagnostic, Durability, Lease};
 use pgcapture_cluster::low_watermarks::LowWatermark;
 use pgcapture_engine::{
     checkpoint::Epoch,
-    cluster::{Command, CommandResponse, OnGap, Source, State},
+    cluster::{
+        Command, CommandResponse, OnGap, Source, State,
+        jobs::{Job, Policy},
+    },
     codes,
-    slot::wal_guard::WalGuard,
 };
-use tokio::{
-    sync::{Semaphore, watch},
-    task::JoinHandle,
-};
-use tokio_util::sync::CancellationToken;
+use tokio::{sync::watch, task::JoinHandle};
 
 use super::{
     Sources,
     error::{diagnostic, propose_diagnostic},
     host::SourceHost,
-    logs::STARTS_MAX,
-    reconciler::{Hosting, reconcile_until},
     running::Running,
 };
+use crate::jobs::{JobKind, JobTable, Runner, Started};
 
 /// An agent that has not drained within this time is dropped. Its epoch fences it.
 const DRAIN_TIMEOUT: Duration = Duration::from_secs(10);
 
-/// Additional inputs of an agent: the lease (`None` on a single node) and the retained WAL limit.
-type AgentInputs = (Option<watch::Receiver<bool>>, Option<WalGuard>);
-
-/// State of the reconciler for this node's sources.
-struct Hosted<'a> {
+/// The agents of this node's sources.
+struct Agents<'a> {
     sources: &'a Sources,
-    lease: watch::Receiver<bool>,
-    stop: &'a CancellationToken,
-    starts: Semaphore,
+    lease: &'a watch::Receiver<bool>,
 }
 
-impl Hosted<'_> {
-    /// Returns whether a running agent no longer matches the cluster state.
-    fn is_unwanted(&self, name: &str, state: &State) -> bool {
-        let running = self.sources.running.borrow();
-        let source = state.definition(name);
-        let source = source.filter(|source| self.sources.owns(state, source));
-        running.get(name).is_some_and(|running| {
-            let guard = self.sources.guard_of(state, name);
-            let durability = durability(state, name);
-            let fits = |source: &&Source| {
-                running.matches(source, durability, guard) && running.reader == state.reader(name)
-            };
-            source.filter(fits).is_none() || !self.sources.logs.is_at(name, state.log_backend(name))
+impl JobKind for Agents<'_> {
+    type Running = Running;
+
+    /// An agent watches the lease itself, and stops writing without a restart.
+    const POLICY: Policy = Policy {
+        needs_lease: false,
+        finishes_at_shutdown: false,
+    };
+
+    fn table(&self) -> &JobTable<Running> {
+        &self.sources.running
+    }
+
+    fn jobs<'a>(&self, state: &'a State) -> impl Iterator<Item = Job<'a>> {
+        let logs = &self.sources.logs;
+        let has_log = move |name| logs.is_usable(name) && logs.is_at(name, state.log_backend(name));
+        state.sources.iter().map(move |(name, source)| Job {
+            name,
+            source: name,
+            // A source without an agent still needs its change log open for readers.
+            is_paused: !has_agent(source) && has_log(name.as_str()),
         })
     }
-}
 
-impl Hosting for Hosted<'_> {
-    fn due(&self, state: &State) -> Vec<String> {
-        self.sources.prune_diagnostics(state);
-        let running: Vec<String> = self.sources.running.borrow().keys().cloned().collect();
-        // Use sets: this runs after every state change and every start, and a node may have
-        // hundreds of sources.
-        let (unwanted, running): (BTreeSet<_>, BTreeSet<_>) = running
-            .into_iter()
-            .partition(|name| self.is_unwanted(name, state));
-        // A source without an agent still needs its change log open for readers.
-        let has_all = |source: &Source| {
-            let name = &source.name;
-            let has_log = || {
-                let logs = &self.sources.logs;
-                logs.is_usable(name) && logs.is_at(name, state.log_backend(name))
-            };
-            running.contains(name) || (!has_agent(source) && has_log())
-        };
-        let is_missing = |source: &&Source| {
-            let is_ours = self.sources.owns(state, source);
-            is_ours && !unwanted.contains(&source.name) && !has_all(source)
-        };
-        let missing = state.definitions().filter(is_missing);
-        let missing: Vec<String> = missing.map(|source| source.name.clone()).collect();
-        unwanted.into_iter().chain(missing).collect()
+    /// A running agent keeps the change log that it was started with, even if that log has failed.
+    fn is_current(&self, name: &str, running: &Running, state: &State) -> bool {
+        let guard = self.sources.guard_of(state, name);
+        let matches = |source| running.matches(source, durability(state, name), guard);
+        state.definition(name).is_some_and(matches)
+            && running.reader == state.reader(name)
+            && self.sources.logs.is_at(name, state.log_backend(name))
     }
 
-    async fn reconcile(&self, name: &str) -> bool {
+    async fn start(&self, name: &str, state: &State) -> Started<Running> {
         let sources = self.sources;
-        let _turn = sources.starts.lock(name).await;
-        let newest = || Arc::clone(&sources.consensus.state().borrow());
-        if self.is_unwanted(name, &newest()) {
-            sources.drain(vec![name.to_owned()]).await;
+        if !sources.open_log(name).await {
+            return Started::Failed;
         }
-        let permit = self.starts.acquire().await;
-        let state = newest();
-        let source = state.definition(name);
-        let source = source.filter(|source| sources.owns(&state, source));
-        let (Some(source), Ok(_permit), false) = (source, permit, self.stop.is_cancelled()) else {
-            return true;
+        let started = match state.definition(name).filter(|source| has_agent(source)) {
+            Some(source) => match sources.start_agent(source, state, self.lease).await {
+                Ok(running) => Started::Running(running),
+                Err(diagnostic) => {
+                    sources.set_diagnostic(name, diagnostic);
+                    return Started::Failed;
+                }
+            },
+            None => Started::Done,
         };
-        // A running agent keeps the change log that it was started with, even if that log has
-        // failed.
-        if sources.running.borrow().contains_key(name) {
-            return true;
-        }
-        let has_log = sources.open_log(name).await;
-        if has_log && !has_agent(source) {
-            sources.diagnostics().remove(name);
-        }
-        if !has_agent(source) || !has_log {
-            return has_log;
-        }
-        let lease = (!is_alone(&state)).then(|| self.lease.clone());
-        let guard = sources.guard_of(&state, name);
-        sources.start_agent(source, (lease, guard)).await
+        sources.diagnostics().remove(name);
+        started
+    }
+
+    async fn drain(&self, name: &str) {
+        self.sources.drain_agent(name).await;
+    }
+
+    fn prune(&self, state: &State) {
+        self.sources.prune_diagnostics(state);
     }
 }
 
@@ -153,51 +128,30 @@ fn durability(state: &State, name: &str) -> Durability {
 }
 
 impl Sources {
-    /// Starts the reconciler on the current arbiter. After `stop`, it drains every agent and ends.
+    /// Runs the agents on the current arbiter. At shutdown, the task drains every agent and ends.
     ///
-    /// In a cluster, agents write only while the node holds its `lease`.
+    /// In a cluster, agents write only while the node holds its lease.
     ///
     /// # Panics
     ///
     /// Panics outside an actix `System`.
-    pub fn start(
-        self: &Arc<Self>,
-        lease: watch::Receiver<bool>,
-        stop: CancellationToken,
-    ) -> JoinHandle<()> {
+    pub(crate) fn start(self: &Arc<Self>, runner: Runner) -> JoinHandle<()> {
         let sources = Arc::clone(self);
         actix::spawn(async move {
-            let hosted = Hosted {
+            let agents = Agents {
                 sources: &sources,
-                lease,
-                stop: &stop,
-                starts: Semaphore::new(STARTS_MAX),
+                lease: &runner.lease,
             };
-            let reconciled = reconcile_until(&hosted, sources.consensus.state(), &stop);
-            tokio::join!(reconciled, sources.sweep_until(&stop));
-            let all: Vec<String> = sources.running.borrow().keys().cloned().collect();
-            sources.drain(all).await;
+            tokio::join!(runner.run(&agents), sources.sweep_until(&runner.stop));
         })
     }
 
-    async fn start_agent(&self, source: &Source, given: AgentInputs) -> bool {
-        match self.try_start_agent(source, given).await {
-            Ok(()) => {
-                self.diagnostics().remove(&source.name);
-                true
-            }
-            Err(diagnostic) => {
-                self.set_diagnostic(&source.name, diagnostic);
-                false
-            }
-        }
-    }
-
-    async fn try_start_agent(
+    async fn start_agent(
         &self,
         source: &Source,
-        (lease, guard): AgentInputs,
-    ) -> Result<(), Diagnostic> {
+        state: &State,
+        lease: &watch::Receiver<bool>,
+    ) -> Result<Running, Diagnostic> {
         let missing = || {
             let closed = &codes::node::STORE_FAILED;
             diagnostic(closed, "the source's change log is not open".to_owned())
@@ -209,8 +163,10 @@ impl Sources {
             self.readers.clone(),
             source,
         );
-        let durability = durability(&self.consensus.state().borrow(), &source.name);
-        let reader = self.consensus.state().borrow().reader(&source.name);
+        let durability = durability(state, &source.name);
+        let guard = self.guard_of(state, &source.name);
+        let lease = (!is_alone(state)).then(|| lease.clone());
+        let reader = state.reader(&source.name);
         let mut limits = self.limits.clone();
         limits.reader = reader.unwrap_or(limits.reader);
         let spec = AgentSpec {
@@ -238,7 +194,7 @@ impl Sources {
         let password = self.secrets.locate(&source.name, source.password.as_ref());
         let host = SourceHost::new(consensus, self.shared.clone(), source, password);
         let host = Arc::new(host);
-        let running = Running {
+        Ok(Running {
             handle: agent::start(spec, host, log),
             epoch,
             durability,
@@ -246,11 +202,7 @@ impl Sources {
             guard,
             reader,
             source: source.clone(),
-        };
-        let name = source.name.clone();
-        self.running
-            .send_modify(|all| drop(all.insert(name, running)));
-        Ok(())
+        })
     }
 
     /// Returns the epoch for a new agent: the epoch of the current assignment, or a new one if an
@@ -289,25 +241,18 @@ impl Sources {
             .unwrap_or_else(PoisonError::into_inner)
     }
 
-    /// Drains the named agents concurrently and removes them.
-    pub(super) async fn drain(&self, names: Vec<String>) {
-        let drains = names.iter().filter_map(|name| {
-            let running = self.running.borrow().get(name).cloned()?;
-            Some(async move {
-                tracing::info!(source = name.as_str(), "draining the agent of a source");
-                let drained = tokio::time::timeout(DRAIN_TIMEOUT, running.handle.drain()).await;
-                if drained.is_err() {
-                    tracing::warn!(
-                        source = name.as_str(),
-                        "the agent did not drain in time and is being aborted; no durable data is lost"
-                    );
-                }
-            })
-        });
-        futures_util::future::join_all(drains).await;
-        if !names.is_empty() {
-            self.running
-                .send_modify(|all| all.retain(|name, _| !names.contains(name)));
+    /// Drains the source's agent, if it has one.
+    pub(super) async fn drain_agent(&self, name: &str) {
+        let Some(running) = self.running.borrow().get(name).cloned() else {
+            return;
+        };
+        tracing::info!(source = name, "draining the agent of a source");
+        let drained = tokio::time::timeout(DRAIN_TIMEOUT, running.handle.drain()).await;
+        if drained.is_err() {
+            tracing::warn!(
+                source = name,
+                "the agent did not drain in time and is being aborted; no durable data is lost"
+            );
         }
     }
 }

@@ -14,11 +14,8 @@ use pgcapture_engine::{
 };
 use tokio_util::sync::CancellationToken;
 
-use super::{Sources, error::log_diagnostic, reconciler::RETRY_AFTER};
-
-/// Maximum concurrent agent starts or change log opens. A start waits for a Raft commit, and an
-/// open waits for the disk.
-pub(super) const STARTS_MAX: usize = 16;
+use super::{Sources, error::log_diagnostic};
+use crate::jobs::{RETRY_AFTER, STARTS_MAX};
 
 impl Sources {
     /// Opens the change log of every source that this node owns, so that consumers can read before

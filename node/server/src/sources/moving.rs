@@ -238,13 +238,14 @@ impl Sources {
                  the consumer catch up, raise log.retention, or choose an empty topic"
             )));
         }
-        let stopped = self.starts.lock(&source.name).await;
-        // The new epoch also makes the reconciler start an agent, whether or not the move succeeds.
+        let stopped = self.running.lock(&source.name).await;
+        // The new epoch also makes the job runner start an agent, whether or not the move succeeds.
         let epoch = self
             .claim_epoch(source)
             .await
             .map_err(|it| not_moved(it.text))?;
-        self.drain(vec![source.name.clone()]).await;
+        self.drain_agent(&source.name).await;
+        self.running.remove(&source.name);
         // Copy before fencing, while a topic's newest entries are still in memory.
         let end = *own.tail().borrow();
         transfer::copy(&*whole, &mut *writer, end, &cursors()).await?;

@@ -1,59 +1,95 @@
-//! Runs the switchovers of this node's sources, and ends those left unfinished by another node or
-//! an earlier process.
+//! The job that runs a switchover, or ends a switchover that another node or an earlier process
+//! left unfinished.
 
-use std::{collections::BTreeMap, sync::Arc};
+use std::sync::Arc;
 
 use pgcapture_actors::supervise::{Task, TaskKind, spawn};
 use pgcapture_engine::{
-    cluster::{OperatorMessage, Phase, State, Switchover},
+    cluster::{
+        OperatorMessage, Phase, State, Switchover,
+        jobs::{Job, Policy},
+    },
     codes::upgrade::ABORTED,
     lsn::PgTime,
 };
 use tokio_util::sync::CancellationToken;
 
 use super::{Run, Upgrades, journal::Journal, remark};
+use crate::jobs::{JobKind, JobTable, Runner, Started};
 
-/// One task per switchover, keyed by source name and start time.
-type Running = BTreeMap<(String, PgTime), Task<()>>;
+/// The switchovers of this node's sources, named after their sources.
+struct Switchovers {
+    upgrades: Arc<Upgrades>,
+    running: JobTable<Running>,
+    stop: CancellationToken,
+}
 
-impl Upgrades {
-    /// Runs until `stop` is cancelled and no source of this node is still fenced.
-    #[must_use]
-    pub fn serve(self: &Arc<Self>, stop: CancellationToken) -> Task<()> {
-        let upgrades = Arc::clone(self);
-        spawn(TaskKind::Followers, "upgrades", async move {
-            let mut state = upgrades.consensus.state();
-            let mut running = Running::new();
-            loop {
-                let wanted = Arc::clone(&state.borrow_and_update());
-                upgrades.reconcile(&wanted, &mut running, &stop);
-                tokio::select! {
-                    () = stop.cancelled(), if running.is_empty() => return,
-                    changed = state.changed() => if changed.is_err() { return },
-                }
-            }
+struct Running {
+    /// Identifies the switchover among those of its source.
+    began_at: PgTime,
+    _task: Task<()>,
+}
+
+fn in_progress<'a>(state: &'a State, name: &str) -> Option<&'a Switchover> {
+    state.sources.get(name)?.upgrade.as_ref()?.in_progress()
+}
+
+impl JobKind for Switchovers {
+    type Running = Running;
+
+    /// A switchover that stopped early would leave its database fenced.
+    const POLICY: Policy = Policy {
+        needs_lease: false,
+        finishes_at_shutdown: true,
+    };
+
+    fn table(&self) -> &JobTable<Running> {
+        &self.running
+    }
+
+    fn jobs<'a>(&self, state: &'a State) -> impl Iterator<Item = Job<'a>> {
+        let switching = state
+            .upgrades()
+            .filter(|(_, it)| it.in_progress().is_some());
+        switching.map(|(name, _)| Job {
+            name,
+            source: name,
+            is_paused: false,
         })
     }
 
-    fn reconcile(self: &Arc<Self>, state: &State, running: &mut Running, stop: &CancellationToken) {
-        self.journals().retain(|name, _| {
-            state
-                .sources
-                .get(name)
-                .is_some_and(|it| it.upgrade.is_some())
-        });
-        let mut before = std::mem::take(running);
-        for (name, upgrade) in state.upgrades() {
-            let is_ours = state.owner(name) == Some(&self.node);
-            if let Some(switchover) = upgrade.in_progress().filter(|_| is_ours) {
-                let key = (name.clone(), switchover.began_at);
-                let task = before.remove(&key).unwrap_or_else(|| {
-                    let run = self.prepare_run(name, switchover).run(stop.clone());
-                    spawn(TaskKind::Followers, name, run)
-                });
-                running.insert(key, task);
-            }
-        }
+    fn is_current(&self, name: &str, running: &Running, state: &State) -> bool {
+        in_progress(state, name).is_some_and(|it| it.began_at == running.began_at)
+    }
+
+    async fn start(&self, name: &str, state: &State) -> Started<Running> {
+        in_progress(state, name).map_or(Started::Done, |switchover| {
+            let run = self.upgrades.prepare_run(name, switchover);
+            Started::Running(Running {
+                began_at: switchover.began_at,
+                _task: spawn(TaskKind::Followers, name, run.run(self.stop.clone())),
+            })
+        })
+    }
+
+    fn prune(&self, state: &State) {
+        let mut journals = self.upgrades.journals();
+        journals.retain(|name, _| state.upgrade(name).is_ok());
+    }
+}
+
+impl Upgrades {
+    /// Runs until the node shuts down and none of its sources is still fenced.
+    #[must_use]
+    pub(crate) fn serve(self: &Arc<Self>, runner: Runner) -> Task<()> {
+        let switchovers = Switchovers {
+            upgrades: Arc::clone(self),
+            running: JobTable::default(),
+            stop: runner.stop.clone(),
+        };
+        spawn(TaskKind::Followers, "upgrades", async move {
+            runner.run(&switchovers).await;
+        })
     }
 
     fn prepare_run(self: &Arc<Self>, name: &str, switchover: &Switchover) -> Run {
@@ -95,12 +131,8 @@ impl Run {
     async fn cancelled(&self) {
         let is_given_up = |it: &Switchover| it.phase == Phase::Opening && it.failure.is_some();
         let mut state = self.upgrades.consensus.state();
-        let given_up = state.wait_for(|state| {
-            let upgrade = state.upgrade(&self.name).ok();
-            upgrade
-                .and_then(|it| it.in_progress())
-                .is_none_or(is_given_up)
-        });
+        let given_up =
+            state.wait_for(|state| in_progress(state, &self.name).is_none_or(is_given_up));
         // A closed cluster state channel also aborts the switchover.
         drop(given_up.await);
     }

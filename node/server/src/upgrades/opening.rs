@@ -11,15 +11,13 @@ use pgcapture_engine::{
     cluster::{OperatorMessage, Pooler, SwitchoverKind, SwitchoverStep},
     codes::upgrade as codes,
 };
-use tokio::time::{sleep, timeout};
+use tokio::time::timeout;
 
 use super::{Pair, Run, Upgrades, failure, remark};
-use crate::sources::SourceError;
+use crate::{jobs::retry, sources::SourceError};
 
-/// Initial back-off after a failed step.
-const RETRY_FIRST: Duration = Duration::from_millis(20);
-/// Maximum back-off. It is short because the application is waiting.
-const RETRY_MAX: Duration = Duration::from_secs(1);
+/// The maximum is short, because the application is waiting.
+const BACKOFF: Backoff = Backoff::new(Duration::from_millis(20), Duration::from_secs(1));
 /// Timeout of one attempt. The next attempt uses a new connection.
 const ATTEMPT_TIMEOUT: Duration = Duration::from_secs(15);
 /// Timeout for PgBouncer and for each cleanup step. After it, the step is left to the operator.
@@ -70,15 +68,7 @@ impl Run {
     where
         F: Future<Output = Result<T, SourceError>>,
     {
-        let mut backoff = Backoff::new(RETRY_FIRST, RETRY_MAX);
-        loop {
-            let error = match within(ATTEMPT_TIMEOUT, work()).await {
-                Ok(done) => {
-                    self.journal.set_diagnostic(None);
-                    return done;
-                }
-                Err(error) => error,
-            };
+        let report = |error: SourceError| {
             if self.journal.set_diagnostic(Some(remark(&error))) {
                 let (code, next) = (error.error_code().code, error.next());
                 tracing::error!(
@@ -88,8 +78,10 @@ impl Run {
                     "the switchover cannot finish yet: {error}"
                 );
             }
-            sleep(backoff.next_delay(rand::random())).await;
-        }
+        };
+        let done = retry(BACKOFF, || within(ATTEMPT_TIMEOUT, work()), report).await;
+        self.journal.set_diagnostic(None);
+        done
     }
 
     async fn unfence(&self, was_cut_off: bool) -> Result<(), SourceError> {
