@@ -35,6 +35,8 @@ mod state;
 
 mod capture;
 
+mod spec;
+
 mod missing_range;
 
 mod node;
@@ -71,9 +73,10 @@ pub use self::{
     node::RECOVERY_EPOCHS,
     ownership::{OwnershipClaim, OwnershipCommand, SubscriptionOwner},
     protocol::{
-        PROTOCOL_BASE, PROTOCOL_CONFLICT_RULE, PROTOCOL_LOGICAL_REPLICAS, PROTOCOL_MISSING_RANGES,
-        PROTOCOL_PUBLICATION_OID, PROTOCOL_PULSAR_LOG, PROTOCOL_READER_MODE,
-        PROTOCOL_SERVER_HISTORY, PROTOCOL_STATE_TOPIC, VersionRange, next_protocol,
+        PROTOCOL_BASE, PROTOCOL_CONFLICT_RULE, PROTOCOL_JOB_SPECS, PROTOCOL_LOGICAL_REPLICAS,
+        PROTOCOL_MISSING_RANGES, PROTOCOL_PUBLICATION_OID, PROTOCOL_PULSAR_LOG,
+        PROTOCOL_READER_MODE, PROTOCOL_SERVER_HISTORY, PROTOCOL_STATE_TOPIC, VersionRange,
+        next_protocol,
     },
     record::{SourceRecord, protocol_for_log},
     rejection::{NODES_MAX, Rejection, SOURCES_MAX},
@@ -88,6 +91,10 @@ pub use self::{
         InvalidName, InvalidSecretRef, OnGap, Origin, SecretRef, Source, UnknownOnGap, check_name,
     },
     source_state::{ForcedAdvance, Gap, MissingRange, SourceState},
+    spec::{
+        OPTION_VALUE_BYTES_MAX, OptionChanges, Options, READER_OPTION, SOURCE_KIND, Spec,
+        SpecChange, SpecId,
+    },
     state::{CommandResponse, Node, State, SubscriptionOwners},
     upgrade::{
         CutoverPoint, OperatorMessage, Phase, Pooler, RoleSwap, Switchover, SwitchoverKind,
@@ -261,6 +268,8 @@ pub enum Command {
         name: String,
         reader: ReaderMode,
     },
+    /// Sets and unsets options of a job. Rejected before protocol version 8. Idempotent.
+    ChangeSpec(SpecChange),
 }
 
 /// The payload of a Raft log entry.
@@ -308,6 +317,7 @@ impl Command {
             | Self::RemoveFollower { .. }
             | Self::ActOnFollower { .. } => PROTOCOL_LOGICAL_REPLICAS,
             Self::SetReader { .. } => PROTOCOL_READER_MODE,
+            Self::ChangeSpec(_) => PROTOCOL_JOB_SPECS,
             Self::AddSource(_)
             | Self::RemoveSource { .. }
             | Self::SetPaused { .. }
@@ -394,6 +404,7 @@ impl State {
             } => self.record_missing_range(&name, epoch, until, reason),
             Command::Upgrade { name, command } => self.apply_upgrade(&name, command),
             Command::SetReader { name, reader } => self.set_reader(&name, reader),
+            Command::ChangeSpec(change) => self.change_spec(change),
             Command::AddFollower(follower) => self.add_follower(*follower),
             Command::RemoveFollower { name } => self.remove_follower(&name),
             Command::ActOnFollower { name, action } => self.act_on_follower(&name, &action),

@@ -213,6 +213,8 @@ impl From<ProposeError> for DumpError {
                     | Rejection::NodeNumber { .. }
                     | Rejection::TooManyNodes
                     | Rejection::TooManySources
+                    | Rejection::OptionLimit { .. }
+                    | Rejection::JobOfOtherSource { .. }
                     | Rejection::Protocol { .. }
                     | Rejection::LogTaken { .. } => &codes::dump::BAD_REQUEST,
                 };

@@ -1,6 +1,6 @@
 //! View of a source and its replication slot.
 
-use std::time::Duration;
+use std::{collections::BTreeMap, time::Duration};
 
 use pgcapture_engine::{log::backend::LogBackend, lsn::Lsn};
 use pgcapture_proto::admin::v1::{Failover, Source, SourceStatus, WalOutlook};
@@ -47,6 +47,8 @@ pub struct SourceView {
     /// The active reader: `log` (the WAL reader) or `slot`. Empty if nothing is decoding.
     pub reader: String,
     pub reader_reason: String,
+    /// The source options that are set.
+    pub options: BTreeMap<String, String>,
     #[serde(skip)]
     pub status: SourceStatus,
 }
@@ -171,6 +173,7 @@ impl From<Source> for SourceView {
             ddl: tables.ddl,
             reader: status.reader.clone(),
             reader_reason: status.reader_reason.clone(),
+            options: definition.options.into_iter().collect(),
             status,
         }
     }

@@ -2,6 +2,7 @@
 
 mod add;
 mod ddl;
+mod options;
 mod set;
 mod wal;
 

@@ -6,6 +6,8 @@ pub mod units;
 
 pub mod check;
 
+pub mod source_options;
+
 pub mod config;
 
 pub mod tls;

@@ -22,6 +22,7 @@ mod login;
 mod logs;
 mod moving;
 mod operations;
+mod options;
 mod reach;
 mod reader;
 mod removal;

@@ -6,7 +6,7 @@ use std::fmt::Write as _;
 
 use clap::Command;
 use pgcapture_cli::{Failure, explain::Page, failure::EXIT_CODES, show::output};
-use pgcapture_config::config::Config;
+use pgcapture_config::{config::Config, source_options::SOURCE_OPTIONS};
 use pgcapture_engine::{codes, metrics};
 use serde_json::Value;
 
@@ -76,6 +76,14 @@ fn config() -> String {
         .to_owned();
     let schema = Config::schema().to_value();
     section(&mut page, &schema, ("", &schema), &defaults);
+    add!(
+        page,
+        "\n## Source options\n\nSet these under `[source.NAME.options]`, or with `--option NAME=VALUE` of \
+         `source add` and `source set`.\n\n| option | meaning |\n| --- | --- |"
+    );
+    for option in SOURCE_OPTIONS {
+        add!(page, "| `{}` | {} |", option.name, option.help);
+    }
     page
 }
 

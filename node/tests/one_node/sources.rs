@@ -208,3 +208,27 @@ async fn wal_is_read_from_a_standby_while_it_keeps_up() -> Result<()> {
     writer.stop().await?;
     consumer.compare(&writer, server).await.map(drop)
 }
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_source_option_is_validated_stored_and_unset() -> Result<()> {
+    let mut harness = Harness::start(PROGRAM).await?;
+    harness
+        .node
+        .set("STRAIGHT", &harness.server.url("postgres"));
+    let commands =
+        "source add second --url $STRAIGHT --option raeder=log # 2: known options: … reader
+                    source add second --url $STRAIGHT --option reader=log
+                    source set second --option reader=wal # 2: auto, log or slot
+                    source set second --option reader # 2: NAME=VALUE";
+    harness.node.run(commands).await?;
+    harness.node.crash().await?;
+    let node = &harness.node;
+    node.until("source show second", |it| {
+        it["options"]["reader"] == "log" && it["reader"] == "log"
+    })
+    .await?;
+    node.run("source set second --unset-option reader").await?;
+    let definition = node.source("second").await?.definition.unwrap_or_default();
+    assert!(definition.options.is_empty() && definition.reader.is_empty());
+    Ok(())
+}

@@ -108,6 +108,7 @@ impl State {
             .ok_or_else(|| self.unknown(name))?;
         self.epochs.insert(source.name.clone(), source.epoch);
         self.followers.retain(|_, follower| follower.source != name);
+        self.specs.retain(|_, spec| spec.source != name);
         self.reached.remove(&source.stream);
         self.replicas.retain(|_, replica| replica.source != name);
         let (rates, replicas) = (&mut self.replica_rates, &self.replicas);
@@ -186,12 +187,6 @@ impl State {
         self.require_protocol(PROTOCOL_READER_MODE)?;
         let before = self.source_mut(name)?.reader.replace(reader);
         Ok(changed(before != Some(reader)))
-    }
-
-    /// Returns the reader mode of a source, if one was set explicitly.
-    #[must_use]
-    pub fn reader(&self, name: &str) -> Option<ReaderMode> {
-        self.sources.get(name)?.reader
     }
 
     /// Records a forced slot advance. The recorded position never moves back.

@@ -39,6 +39,9 @@ pub const PROTOCOL_READER_MODE: u32 = 7;
 /// Allows changing a logical replica's conflict rule.
 pub const PROTOCOL_CONFLICT_RULE: u32 = 8;
 
+/// Adds the table of job specs, which holds options as text.
+pub const PROTOCOL_JOB_SPECS: u32 = 8;
+
 /// From this version on, every node reads a Pulsar source's progress from its state topic.
 pub const PROTOCOL_STATE_TOPIC: u32 = 8;
 

@@ -74,4 +74,12 @@ pub enum Rejection {
     LogTaken { log: String, source_name: String },
     #[error(transparent)]
     Upgrade(#[from] UpgradeRejection),
+    #[error("the options exceed the limit of {limit} {what}")]
+    OptionLimit { what: String, limit: u64 },
+    #[error("{kind} \"{name}\" belongs to source \"{source_name}\"")]
+    JobOfOtherSource {
+        kind: String,
+        name: String,
+        source_name: String,
+    },
 }

@@ -181,6 +181,7 @@ impl ReplicatedState {
             | Command::Attest { .. }
             | Command::SetWalGuard { .. }
             | Command::SetReader { .. }
+            | Command::ChangeSpec(_)
             | Command::ForceAdvance { .. }
             | Command::RaiseProtocol { .. }
             | Command::KeepPublication { .. }

@@ -21,6 +21,7 @@ use super::{
     replica::Replica,
     source::Source,
     source_state::{Gap, SourceState},
+    spec::{Spec, SpecId},
     upgrade::Upgrade,
 };
 use crate::{
@@ -49,6 +50,8 @@ pub struct State {
     pub reached: BTreeMap<String, Checkpoint>,
     /// Logical replicas by name.
     pub followers: BTreeMap<String, Follower>,
+    /// The options of sources and other jobs.
+    pub specs: BTreeMap<SpecId, Spec>,
     /// All dump sources by name.
     pub replicas: BTreeMap<String, Replica>,
     /// The rate limit of each dump source, in row bytes per second. No entry means unlimited.

@@ -64,6 +64,7 @@ pub const ALL: &[&ErrorCode] = &[
     &PARTITIONS_RENAMED,
     &DDL_MISSING,
     &DDL_OUTDATED,
+    &OPTION_UNSUPPORTED,
 ];
 
 /// Codes of transient errors, which are retried.
@@ -648,4 +649,13 @@ pub const DDL_MISSING: ErrorCode = ErrorCode {
            had when it was written.",
     next: "Ask a database administrator to run the SQL printed by: pgcapture source ddl install NAME \
            --print. If you do not need DDL capture, use --ddl off.",
+};
+
+pub const OPTION_UNSUPPORTED: ErrorCode = ErrorCode {
+    code: "PGC-S98",
+    title: "this node does not support an option of the source",
+    text: "A node with a newer release stored an option, or a value, that this node does not know. The \
+           source is not captured, because ignoring the option could change its behaviour. PostgreSQL \
+           retains WAL in the meantime.",
+    next: "Upgrade this node, or remove the option: pgcapture source set NAME --unset-option OPTION.",
 };

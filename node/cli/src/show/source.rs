@@ -95,6 +95,14 @@ fn ddl_text(view: &SourceView) -> String {
     }
 }
 
+fn options_text(view: &SourceView) -> String {
+    let options = view.options.iter();
+    let options: Vec<_> = options
+        .map(|(name, value)| format!("{name}={value}"))
+        .collect();
+    joined(&options)
+}
+
 fn uncaptured_text(view: &SourceView) -> String {
     let tables = view.status.tables.as_ref();
     let count = tables.map_or(0, |tables| tables.left_out_count);
@@ -132,6 +140,7 @@ impl View for SourceView {
         ("LEFT OUT", true),
         ("DDL", true),
         ("READER", true),
+        ("OPTIONS", true),
     ];
 
     fn cells(&self) -> Vec<String> {
@@ -164,6 +173,7 @@ impl View for SourceView {
                 "" => "-".to_owned(),
                 reader => format!("{reader}: {}", self.reader_reason),
             },
+            options_text(self),
         ]
     }
 

@@ -14,7 +14,11 @@ use pgcapture_proto::admin::v1::{
 };
 use tonic::{Code, Response};
 
-use super::{ddl::DdlArg, wal::WalArgs};
+use super::{
+    ddl::DdlArg,
+    options::{self, OptionArgs},
+    wal::WalArgs,
+};
 use crate::{
     Failure, Global, address,
     connect::{self, Authorised},
@@ -82,6 +86,8 @@ pub struct AddArgs {
     ddl: DdlArg,
     #[command(flatten)]
     wal: WalArgs,
+    #[command(flatten)]
+    options: OptionArgs,
     /// Take over a replication slot that another installation has used; that installation will not
     /// receive the changes consumed here.
     #[arg(long)]
@@ -108,6 +114,7 @@ pub(super) async fn run(global: &Global, args: AddArgs) -> Result<(), Failure> {
         log: args.log.unwrap_or_default(),
         plugin: args.plugin.unwrap_or_default(),
         reader: args.reader.unwrap_or_default(),
+        options: args.options.into_map(),
     };
     let take_slot = args.take_slot;
     let ddl = args.ddl.as_str().to_owned();
@@ -153,7 +160,7 @@ fn is_followed(log: &str) -> bool {
         .is_ok_and(|place: LogBackend| place.is_followed())
 }
 
-/// Fails if the node ignored the log backend, plugin or reader setting.
+/// Fails if the node ignored the log backend, plugin, reader setting or options.
 ///
 /// An older node drops fields that it does not know. For example, it would silently use the
 /// embedded backend.
@@ -161,9 +168,14 @@ fn reject_ignored_options(
     wanted: &SourceDefinition,
     heard: Option<&SourceDefinition>,
 ) -> Result<(), Failure> {
+    if !wanted.options.is_empty() && heard.is_none_or(|heard| heard.options.is_empty()) {
+        return Err(options::unsupported());
+    }
     let (flag, which) = match heard {
         Some(heard) if heard.plugin != wanted.plugin => ("plugin", "supports only pgoutput"),
-        Some(heard) if heard.reader != wanted.reader => ("reader", "can only read from the slot"),
+        Some(heard) if heard.reader.is_empty() && !wanted.reader.is_empty() => {
+            ("reader", "can only read from the slot")
+        }
         _ if !wanted.log.is_empty() && heard.is_none_or(|heard| heard.log.is_empty()) => {
             ("log", "supports only the embedded change log")
         }

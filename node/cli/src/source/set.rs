@@ -5,7 +5,10 @@ use pgcapture_api::source::SourceView;
 use pgcapture_engine::cluster::OnGap;
 use pgcapture_proto::admin::v1::{ChangeSourceRequest, Patterns};
 
-use super::wal::WalArgs;
+use super::{
+    options::{self, OptionArgs},
+    wal::WalArgs,
+};
 use crate::{
     Failure, Global, address, connect,
     show::{check::Checks, output},
@@ -52,6 +55,11 @@ pub struct SetArgs {
     /// WAL itself. With auto, the node decodes the WAL only while the slot would fall behind.
     #[arg(long, value_parser = ["slot", "log", "auto"])]
     reader: Option<String>,
+    #[command(flatten)]
+    options: OptionArgs,
+    /// Unset a source option, so that its default applies again; may be repeated.
+    #[arg(long, value_name = "NAME")]
+    unset_option: Vec<String>,
     /// Take the slot back from another installation; that installation will not receive the changes
     /// consumed here.
     #[arg(long)]
@@ -107,6 +115,8 @@ impl From<SetArgs> for ChangeSourceRequest {
             dry_run: args.dry_run,
             log: args.log.unwrap_or_default(),
             reader: args.reader.unwrap_or_default(),
+            options: args.options.into_map(),
+            unset_options: args.unset_option,
         }
     }
 }
@@ -118,6 +128,24 @@ pub(super) async fn run(global: &Global, args: SetArgs) -> Result<(), Failure> {
     }
     let dry_run = request.dry_run;
     let mut client = connect::admin(global).await?;
+    if !request.options.is_empty() || !request.unset_options.is_empty() {
+        // An older node would apply the rest of the request and drop the options.
+        let probe = ChangeSourceRequest {
+            name: request.name.clone(),
+            options: request.options.clone(),
+            unset_options: request.unset_options.clone(),
+            dry_run: true,
+            ..ChangeSourceRequest::default()
+        };
+        if !client
+            .change_source(probe)
+            .await?
+            .get_ref()
+            .supports_options
+        {
+            return Err(options::unsupported());
+        }
+    }
     let response = client.change_source(request).await?.into_inner();
     let mut reported = String::new();
     let has_checks = !response.checks.is_empty();

@@ -208,6 +208,7 @@ fn request_and_response_encodings_are_stable() {
             2 => samples::rejections_of_2(),
             5 => samples::rejections_of_5(),
             6 => samples::rejections_of_upgrades(),
+            8 => samples::rejections_of_8(),
             _ => Vec::new(),
         };
         check_requests(file, &mut replicated, &newer, refusals);
@@ -234,6 +235,7 @@ fn rows(store: &Store) -> Vec<(String, Vec<u8>)> {
             Row::Logs(..) => "added_fifth",
             Row::Followers(..) => "added_sixth",
             Row::Readers(..) => "added_seventh",
+            Row::Specs(..) => "specs",
         };
         written.push((kind.to_owned(), to_bytes(&row).unwrap()));
         Ok::<_, crate::store::StoreError>(())

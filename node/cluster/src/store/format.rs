@@ -7,7 +7,7 @@
 //! - Version 5 adds the retained WAL settings, how far slots were forcibly advanced, and since when
 //!   a source has had its name.
 //! - Version 6 adds a row for the state that protocol version 2 introduced.
-//! - Versions 7 to 11 each add one more row, for protocol version 3 and later.
+//! - Versions 7 to 12 each add one more row, for protocol version 3 and later.
 //!
 //! A migration is one transaction, so the file has either the old or the new version whenever the
 //! node is killed. From version 6 on, a file is migrated only once the cluster has committed the

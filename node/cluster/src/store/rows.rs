@@ -33,6 +33,7 @@ pub(crate) enum Row {
     Logs(Vec<u8>),
     Followers(Vec<u8>),
     Readers(Vec<u8>),
+    Specs(Vec<u8>),
 }
 
 /// A consistent read view of the store, unaffected by later writes.
@@ -120,6 +121,7 @@ fn write(transaction: &WriteTransaction, rows: &[Row]) -> Result<(), redb::Error
             Row::Followers(bytes) => {
                 drop(state.insert(VersionedRow::Followers.key(), bytes.as_slice())?);
             }
+            Row::Specs(bytes) => drop(state.insert(VersionedRow::Specs.key(), bytes.as_slice())?),
             Row::Readers(bytes) => {
                 drop(state.insert(VersionedRow::Readers.key(), bytes.as_slice())?);
             }
@@ -145,6 +147,7 @@ fn state_row(key: &str, bytes: Vec<u8>) -> Result<Row, StoreError> {
         VersionedRow::Logs => Row::Logs(bytes),
         VersionedRow::Followers => Row::Followers(bytes),
         VersionedRow::Readers => Row::Readers(bytes),
+        VersionedRow::Specs => Row::Specs(bytes),
     })
 }
 

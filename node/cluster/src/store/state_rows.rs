@@ -15,9 +15,10 @@ use std::{collections::BTreeMap, time::Duration};
 use pgcapture_engine::{
     checkpoint::{Checkpoint, Epoch},
     cluster::{
-        ForcedAdvance, Gap, Node, PROTOCOL_LOGICAL_REPLICAS, PROTOCOL_MISSING_RANGES,
-        PROTOCOL_PUBLICATION_OID, PROTOCOL_PULSAR_LOG, PROTOCOL_READER_MODE,
-        PROTOCOL_SERVER_HISTORY, Replica, Source, SourceState, State, SubscriptionOwners,
+        ForcedAdvance, Gap, Node, PROTOCOL_JOB_SPECS, PROTOCOL_LOGICAL_REPLICAS,
+        PROTOCOL_MISSING_RANGES, PROTOCOL_PUBLICATION_OID, PROTOCOL_PULSAR_LOG,
+        PROTOCOL_READER_MODE, PROTOCOL_SERVER_HISTORY, Replica, Source, SourceState, State,
+        SubscriptionOwners,
     },
     dump::DumpId,
     log::backend::LogBackend,
@@ -136,16 +137,18 @@ pub(super) enum VersionedRow {
     Logs,
     Followers,
     Readers,
+    Specs,
 }
 
 impl VersionedRow {
-    pub(super) const ALL: [Self; 6] = [
+    pub(super) const ALL: [Self; 7] = [
         Self::Publications,
         Self::Histories,
         Self::MissingRanges,
         Self::Logs,
         Self::Followers,
         Self::Readers,
+        Self::Specs,
     ];
 
     pub(super) const fn key(self) -> &'static str {
@@ -156,6 +159,7 @@ impl VersionedRow {
             Self::Logs => "cluster.added.5",
             Self::Followers => "cluster.added.6",
             Self::Readers => "cluster.added.7",
+            Self::Specs => "cluster.added.8",
         }
     }
 
@@ -167,6 +171,7 @@ impl VersionedRow {
             Self::Logs => PROTOCOL_PULSAR_LOG,
             Self::Followers => PROTOCOL_LOGICAL_REPLICAS,
             Self::Readers => PROTOCOL_READER_MODE,
+            Self::Specs => PROTOCOL_JOB_SPECS,
         }
     }
 
@@ -192,6 +197,7 @@ impl VersionedRow {
                 gather(state, |it| it.cutover_point),
             )),
             Self::Readers => encode(&gather(state, |it| it.reader)),
+            Self::Specs => encode(&state.specs),
         };
         bytes.map(Some)
     }
@@ -218,6 +224,7 @@ impl VersionedRow {
                 scatter(state, points, |it, point| it.cutover_point = Some(point));
             }
             Self::Readers => scatter(state, decode(bytes)?, |it, mode| it.reader = Some(mode)),
+            Self::Specs => state.specs = decode(bytes)?,
         }
         Ok(())
     }

@@ -15,7 +15,10 @@ use super::{
     reader::Reader,
     report::Problem,
 };
-use crate::units::{Size, Span};
+use crate::{
+    source_options::check_option,
+    units::{Size, Span},
+};
 
 /// Minimum segment size. In a smaller file, the header and index take more space than the rows.
 const SEGMENT_MIN: Size = Size(64 * 1024);
@@ -372,6 +375,13 @@ impl Checker<'_> {
                 if let Err(error) = check_name(what, value) {
                     let rule = (error.to_string(), "choose another name".to_owned());
                     self.report(false, code, &format!("source.{name}.{key}"), rule);
+                }
+            }
+            for (option, value) in &source.options {
+                if let Err(error) = check_option(option, value) {
+                    let help = "see \"Source options\" in the configuration reference".to_owned();
+                    let path = format!("source.{name}.options.{option}");
+                    self.report(false, code, &path, (error.to_string(), help));
                 }
             }
         }

@@ -235,6 +235,9 @@ pub struct SourceSection {
     #[serde(serialize_with = "printed")]
     #[schemars(with = "Option<String>")]
     pub reader: Option<ReaderMode>,
+    /// Source options by name; default: none. An option that is not listed keeps the value given
+    /// to `source set`.
+    pub options: BTreeMap<String, String>,
     /// Limit on the WAL that this source retains for its slot; default: the value in `[agent]`.
     pub wal_guard: WalGuardSection,
 }
@@ -369,6 +372,7 @@ impl SourceSection {
             log: reader.find(&key("log")),
             on_gap: reader.find(&key("on_gap")),
             reader: reader.find(&key("reader")),
+            options: reader.scalars(&key("options")),
             wal_guard: WalGuardSection::take(reader, &format!("source.{name}")),
         }
     }

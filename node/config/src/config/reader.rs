@@ -102,13 +102,22 @@ impl Reader {
 
     /// Returns every key under `prefix` with its value. The keys may be arbitrary text.
     pub(super) fn texts(&mut self, prefix: &str) -> BTreeMap<String, String> {
+        self.entries(prefix).collect()
+    }
+
+    /// Like [`Self::texts`], but also accepts numbers and booleans.
+    pub(super) fn scalars(&mut self, prefix: &str) -> BTreeMap<String, String> {
+        let entries = self.entries(prefix);
+        entries.map(|(name, Scalar(text))| (name, text)).collect()
+    }
+
+    fn entries<T: FromValue>(&mut self, prefix: &str) -> impl Iterator<Item = (String, T)> {
         let under = |path: &String| Some(path.strip_prefix(prefix)?.strip_prefix('.')?.to_owned());
         let names: Vec<_> = self.document.leaves.keys().filter_map(under).collect();
-        let texts = names.into_iter().filter_map(|name| {
-            let text = self.find(&format!("{prefix}.{name}"))?;
-            Some((name, text))
-        });
-        texts.collect()
+        names.into_iter().filter_map(move |name| {
+            let value = self.find(&format!("{prefix}.{name}"))?;
+            Some((name, value))
+        })
     }
 
     /// Reports every key that is set but was never read.
@@ -179,6 +188,20 @@ impl FromValue for String {
     const EXPECTED: &'static str = "a quoted string";
     fn from_value(value: &Value) -> Option<Self> {
         value.text().map(str::to_owned)
+    }
+}
+
+/// A string, a whole number or a boolean, as text.
+struct Scalar(String);
+
+impl FromValue for Scalar {
+    const EXPECTED: &'static str = "a quoted string, a whole number, true or false";
+    fn from_value(value: &Value) -> Option<Self> {
+        match value {
+            Value::Text(text) => Some(Self(text.clone())),
+            Value::Integer(_) | Value::Bool(_) => Some(Self(value.show())),
+            Value::List(_) | Value::Other(_) => None,
+        }
     }
 }
 

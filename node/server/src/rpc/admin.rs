@@ -28,7 +28,9 @@ use pgcapture_cluster::{
     owners::SubscriptionOwners,
     resolver::{subscription_of, uri_of},
 };
-use pgcapture_engine::cluster::{PROTOCOL_LOGICAL_REPLICAS, PROTOCOL_READER_MODE};
+use pgcapture_engine::cluster::{
+    PROTOCOL_JOB_SPECS, PROTOCOL_LOGICAL_REPLICAS, PROTOCOL_READER_MODE,
+};
 use pgcapture_proto::admin::v1::{
     AddSourceRequest, ChangeSourceRequest, ChangeSourceResponse, Consumer, ExplainOidsRequest,
     ExplainOidsResponse, Failover, GetConsumerRequest, GetNodeRequest, GetSetupRequest,
@@ -363,15 +365,14 @@ impl Admin for AdminService {
         &self,
         request: Request<ChangeSourceRequest>,
     ) -> Result<Response<ChangeSourceResponse>, Status> {
-        // An owner of an older version would ignore the log backend and reader fields.
-        let hears =
-            |setting: &str, since| setting.is_empty() || self.forward.state().protocol() >= since;
-        let ChangeSourceRequest {
-            name, log, reader, ..
-        } = request.get_ref();
-        let owner = self.forward.owner(&request, name);
-        let owner = owner.filter(|_| {
-            hears(log, PROTOCOL_LOGICAL_REPLICAS) && hears(reader, PROTOCOL_READER_MODE)
+        // An owner of an older version would ignore the log backend, the reader and the options.
+        let hears = |is_unset: bool, since| is_unset || self.forward.state().protocol() >= since;
+        let wanted = request.get_ref();
+        let has_no_options = wanted.options.is_empty() && wanted.unset_options.is_empty();
+        let owner = self.forward.owner(&request, &wanted.name).filter(|_| {
+            hears(wanted.log.is_empty(), PROTOCOL_LOGICAL_REPLICAS)
+                && hears(wanted.reader.is_empty(), PROTOCOL_READER_MODE)
+                && hears(has_no_options, PROTOCOL_JOB_SPECS)
         });
         let asked = self.forward.try_send(owner, "Admin/ChangeSource", &request);
         match asked.await {

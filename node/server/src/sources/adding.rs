@@ -71,10 +71,10 @@ impl Sources {
             return self.plan_existing(definition, &source).await;
         }
         self.check_log(definition)?;
+        self.plan_new_options(definition).await?;
         if !definition.has_database() {
             return Ok(self.plan_followed(definition).await);
         }
-        self.check_reader(definition.reader).await?;
         self.check_login(definition).await?;
         let config = definition.connection()?;
         let mut plan = self.plan_new(definition, &config).await?.plan;
@@ -105,11 +105,12 @@ impl Sources {
             self.reject_inline_password()?;
         }
         self.check_log(&definition)?;
+        let options = self.plan_new_options(&definition).await?;
         if !definition.has_database() {
-            return self.follow(definition).await;
+            let source = self.follow(definition).await?;
+            self.commit_options(options).await?;
+            return Ok(source);
         }
-        let reader = definition.reader;
-        self.check_reader(reader).await?;
         self.check_login(&definition).await?;
         let config = definition.connection()?;
         let NewSource {
@@ -134,7 +135,7 @@ impl Sources {
             publication = source.publication,
             "added a source"
         );
-        self.commit_reader(&source.name, reader).await?;
+        self.commit_options(options).await?;
         self.wait_for_first_status(&source.name).await;
         Ok(source)
     }

@@ -5,10 +5,10 @@
 
 use pgcapture_actors::postgres::Secret;
 use pgcapture_engine::{
-    cluster::{OnGap, SecretRef, SourceRecord},
+    cluster::{OnGap, OptionChanges, SecretRef, SourceRecord},
     codes,
     log::backend::LogBackend,
-    slot::{reader_choice::ReaderMode, wal_guard::WalGuardOptions},
+    slot::wal_guard::WalGuardOptions,
 };
 
 use super::{
@@ -39,8 +39,8 @@ pub struct Change {
     pub wal: WalGuardOptions,
     /// Action to take when changes are lost.
     pub on_gap: Option<OnGap>,
-    /// Whether the slot or the WAL reader decodes the changes.
-    pub reader: Option<ReaderMode>,
+    /// Source options to set or unset.
+    pub options: OptionChanges,
     /// New change log backend: either the same topic at a new broker address, or a backend to move
     /// the change log to.
     pub log: Option<LogBackend>,
@@ -97,7 +97,12 @@ impl Change {
         );
         add("publication", self.publication.clone());
         add("log", self.log.as_ref().map(ToString::to_string));
-        add("reader", self.reader.map(|it| it.to_string()));
+        for (name, value) in &self.options {
+            match value {
+                Some(value) => add("option", Some(format!("{name}={value}"))),
+                None => add("unset-option", Some(name.clone())),
+            }
+        }
         add("on-gap", self.on_gap.map(|it| it.as_str().to_owned()));
         command
     }
@@ -124,7 +129,7 @@ impl Difference {
             inline: wanted.inline.clone(),
             password: wanted.password.clone(),
             wal: wanted.wal,
-            reader: wanted.reader,
+            options: wanted.option_changes(),
             on_gap: (explicit.on_gap && wanted.on_gap != source.on_gap).then_some(wanted.on_gap),
             ..Change::default()
         };
@@ -155,7 +160,7 @@ impl Difference {
         Self { change, immutable }
     }
 
-    /// Returns whether only the login and the retained WAL limits differ. `source add` applies
+    /// Returns whether only the login, options and retained WAL limits differ. `source add` applies
     /// those automatically.
     pub(super) const fn is_login_only(&self) -> bool {
         let change = &self.change;

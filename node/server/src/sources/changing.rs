@@ -205,12 +205,8 @@ impl Sources {
         if wanted.wal.is_some() {
             wanted.lines.push("retained WAL limit".to_owned());
         }
-        let agreed = self.consensus.state().borrow().reader(&change.name);
-        let reader = change.reader.filter(|reader| agreed != Some(*reader));
-        self.check_reader(reader).await?;
-        wanted
-            .lines
-            .extend(reader.map(|it| format!("reader: {it}")));
+        let options = self.plan_options(&change.name, &change.options).await?;
+        wanted.lines.extend_from_slice(&options.lines);
         if let Some(log) = log {
             wanted.lines.push(format!("change log: {}", log.backend));
             wanted.log = Some(log);
@@ -245,7 +241,7 @@ impl Sources {
         if let Some(log) = wanted.log.take_if(|log| log.is_copied) {
             Box::pin(self.move_log(&change.name, log.backend)).await?;
         }
-        self.commit_reader(&change.name, reader).await?;
+        self.commit_options(options).await?;
         self.apply_change(wanted, &changed.plan).await?;
         changed.is_done = true;
         for line in &changed.lines {

@@ -42,6 +42,7 @@ fn text(section: &SourceSection) -> String {
     // A section that cannot be serialized counts as changed and is applied again.
     let text = serde_json::to_string(section).unwrap_or_default();
     // Omit these keys when unset, so that files stored before the keys existed still compare equal.
+    let text = text.replace("\"options\":{},", "");
     ["log", "on_gap", "reader"].iter().fold(text, |text, key| {
         text.replace(&format!("\"{key}\":null,"), "")
     })
@@ -97,7 +98,7 @@ mod tests {
         configured.store("shop", &first).unwrap();
         assert!(!configured.is_changed("shop", &first));
         assert!(configured.is_changed("shop", &section("postgres://me@db2/shop")));
-        for key in ["on_gap", "\"log\""] {
+        for key in ["on_gap", "\"log\"", "options"] {
             assert!(!text(&first).contains(key), "{}", text(&first));
         }
         // Names that share a prefix must not overwrite each other's files.

@@ -6,11 +6,10 @@ use pgcapture_actors::postgres;
 use pgcapture_config::config::{SourceSection, default_publication, default_slot};
 use pgcapture_engine::{
     checkpoint::Epoch,
-    cluster::{Origin, Source, SourceRecord, check_name},
+    cluster::{OptionChanges, Options, Origin, READER_OPTION, Source, SourceRecord, check_name},
     decode::plugin::Plugin,
     log::backend::LogBackend,
     lsn::PgTime,
-    slot::reader_choice::ReaderMode,
 };
 
 use super::{
@@ -38,8 +37,8 @@ pub struct Definition {
     pub(super) takes_slot: bool,
     /// The slot's output plugin, if specified.
     pub(super) plugin: Option<Plugin>,
-    /// The reader mode, if specified.
-    pub(crate) reader: Option<ReaderMode>,
+    /// The source options that were specified.
+    pub(crate) options: Options,
     /// Whether to set up DDL capture.
     pub(super) ddl: DdlMode,
     /// Whether to set up the database as the Go version's `pg2pulsar` does.
@@ -82,6 +81,20 @@ impl ExplicitFields {
     }
 }
 
+/// Returns the options of a section, including the one that has its own key.
+fn options_of(section: &SourceSection) -> Result<Options, SourceError> {
+    let mut options = section.options.clone();
+    if let Some(reader) = section.reader.map(|it| it.to_string())
+        && let Some(other) = options.insert(READER_OPTION.to_owned(), reader.clone())
+        && other != reader
+    {
+        return Err(SourceError::invalid(
+            "the reader is set twice, with different values",
+        ));
+    }
+    Ok(options)
+}
+
 impl Definition {
     /// Fills in defaults and validates names. `password` is a secret reference or empty.
     ///
@@ -96,6 +109,7 @@ impl Definition {
         origin: Origin,
     ) -> Result<Self, SourceError> {
         let explicit = ExplicitFields::of(&section, origin);
+        let options = options_of(&section)?;
         check_name("source", name).map_err(SourceError::invalid)?;
         let or = |text: String, default: String| if text.is_empty() { default } else { text };
         let stream = or(section.stream, name.to_owned());
@@ -147,7 +161,7 @@ impl Definition {
             explicit,
             takes_slot: false,
             plugin: None,
-            reader: section.reader,
+            options,
             ddl: DdlMode::Off,
             has_go_defaults: false,
         };
@@ -170,6 +184,11 @@ impl Definition {
             )));
         }
         Ok(())
+    }
+
+    pub(super) fn option_changes(&self) -> OptionChanges {
+        let options = self.options.clone().into_iter();
+        options.map(|(name, value)| (name, Some(value))).collect()
     }
 
     /// Sets whether to take over a slot that another installation has read.

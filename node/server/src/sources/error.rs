@@ -91,6 +91,7 @@ impl SourceError {
                 | Rejection::SlotTaken { .. }
                 | Rejection::LogTaken { .. }
                 | Rejection::TooManySources
+                | Rejection::JobOfOtherSource { .. }
                 | Rejection::EpochMoved { .. }
                 | Rejection::Protocol { .. }
                 | Rejection::NodeExists { .. }
@@ -99,9 +100,8 @@ impl SourceError {
                 | Rejection::Replica(ReplicaRejection::Exists { .. }),
             )
             | Self::NoGap { .. } => &codes::node::CONFLICT,
-            Self::Rejected(Rejection::InvalidName(_)) | Self::Invalid { .. } => {
-                &codes::node::BAD_REQUEST
-            }
+            Self::Rejected(Rejection::InvalidName(_) | Rejection::OptionLimit { .. })
+            | Self::Invalid { .. } => &codes::node::BAD_REQUEST,
             Self::Rejected(Rejection::Replica(rejection)) => rejection.error_code(),
             Self::Rejected(Rejection::Dump(rejection)) => rejection.error_code(),
             Self::Rejected(Rejection::Upgrade(rejection)) => rejection.error_code(),

@@ -73,7 +73,7 @@ impl JobKind for Agents<'_> {
         let guard = self.sources.guard_of(state, name);
         let matches = |source| running.matches(source, durability(state, name), guard);
         state.definition(name).is_some_and(matches)
-            && running.reader == state.reader(name)
+            && running.options == state.source_options(name)
             && self.sources.logs.is_at(name, state.log_backend(name))
     }
 
@@ -157,6 +157,8 @@ impl Sources {
             diagnostic(closed, "the source's change log is not open".to_owned())
         };
         let log = self.logs.get(&source.name).ok_or_else(missing)?;
+        let options = state.source_options(&source.name);
+        let limits = self.agent_limits(&options)?;
         let epoch = self.claim_epoch(source).await?;
         let low_watermark = LowWatermark::follow(
             Arc::clone(&self.low_watermarks),
@@ -166,9 +168,6 @@ impl Sources {
         let durability = durability(state, &source.name);
         let guard = self.guard_of(state, &source.name);
         let lease = (!is_alone(state)).then(|| lease.clone());
-        let reader = state.reader(&source.name);
-        let mut limits = self.limits.clone();
-        limits.reader = reader.unwrap_or(limits.reader);
         let spec = AgentSpec {
             source: source.name.clone(),
             node: self.node.clone(),
@@ -200,7 +199,7 @@ impl Sources {
             durability,
             _low_watermark: Arc::new(low_watermark),
             guard,
-            reader,
+            options,
             source: source.clone(),
         })
     }

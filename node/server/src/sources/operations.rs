@@ -110,7 +110,10 @@ impl Sources {
                 let state = self.consensus.state();
                 let state = state.borrow();
                 let source = state.sources.get(name);
-                source.is_none_or(|source| all.get(name).is_some_and(|it| it.is_for(source)))
+                let running = all
+                    .get(name)
+                    .filter(|it| it.options == state.source_options(name));
+                source.is_none_or(|source| running.is_some_and(|it| it.is_for(source)))
             };
             drop(running.wait_for(is_for_it).await);
             let status = running.borrow().get(name).map(|it| it.handle.status());

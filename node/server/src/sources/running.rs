@@ -6,8 +6,8 @@ use pgcapture_actors::agent::{AgentHandle, Durability};
 use pgcapture_cluster::low_watermarks::LowWatermark;
 use pgcapture_engine::{
     checkpoint::Epoch,
-    cluster::Source,
-    slot::{reader_choice::ReaderMode, wal_guard::WalGuard},
+    cluster::{Options, Source},
+    slot::wal_guard::WalGuard,
 };
 
 /// A running agent and the settings that it was started with.
@@ -19,7 +19,7 @@ pub(super) struct Running {
     /// Keeps the low watermark updated while the agent runs.
     pub(super) _low_watermark: Arc<LowWatermark>,
     pub(super) guard: Option<WalGuard>,
-    pub(super) reader: Option<ReaderMode>,
+    pub(super) options: Options,
     /// The source definition at the time the agent started.
     pub(super) source: Source,
 }

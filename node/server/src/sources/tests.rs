@@ -451,3 +451,12 @@ async fn a_full_disk_is_reported() {
     };
     tokio::join!(sources.report_disk_full(is_full), reported);
 }
+
+#[tokio::test]
+async fn a_source_with_an_unknown_option_gets_no_agent() {
+    let (_folder, sources) = sources(&Arc::default());
+    let options = [("from_a_later_release".to_owned(), "1".to_owned())].into();
+    let diagnostic = sources.agent_limits(&options).unwrap_err();
+    assert_eq!(diagnostic.code, codes::source::OPTION_UNSUPPORTED.code);
+    assert!(diagnostic.text.contains("from_a_later_release"));
+}

@@ -6,6 +6,7 @@ use crate::cluster::{
     protocol::{PROTOCOL_CONFLICT_RULE, PROTOCOL_LOGICAL_REPLICAS},
     rejection::Rejection,
     source::check_name,
+    spec::SpecId,
     state::{CommandResponse, State, changed},
     upgrade::UpgradeRejection,
 };
@@ -53,6 +54,7 @@ impl State {
         }
         let unknown = self.unknown_replica(name);
         let removed = self.followers.remove(name);
+        self.specs.remove(&SpecId::of_replica(name));
         removed
             .map(|_| CommandResponse::Done)
             .ok_or_else(|| unknown.into())

@@ -9,8 +9,8 @@ use pgcapture_engine::{
         DumpRejection, DumpRule, FinishedRange, Follower, FollowerAction, ForcedAdvance, Gap,
         NewDump, NewLayout, NewPublication, Node, OnGap, OperatorMessage, Origin, OwnershipClaim,
         OwnershipCommand, PageSelection, Pin, PlannedTable, Pooler, Proposal, Rejection, Replica,
-        ReplicaKind, RoleSwap, SecretRef, Source, SourceChange, SourceRecord, SubscriptionId,
-        SwitchoverKind, SwitchoverStep, TableFailure, TableLayout, UpgradeCommand,
+        ReplicaKind, RoleSwap, SecretRef, Source, SourceChange, SourceRecord, SpecChange, SpecId,
+        SubscriptionId, SwitchoverKind, SwitchoverStep, TableFailure, TableLayout, UpgradeCommand,
         UpgradeRejection,
     },
     dump::{DumpId, Extent, Heap, KeyRange, PageRange, TableName},
@@ -26,7 +26,8 @@ use pgcapture_engine::{
 
 /// The names of all request kinds. A new kind makes [`name`] fail to compile: add its name there
 /// and here, and add a sample.
-pub(super) const NAMES: [&str; 40] = [
+pub(super) const NAMES: [&str; 41] = [
+    "change_spec",
     "set_reader",
     "add_source",
     "remove_source",
@@ -90,6 +91,7 @@ pub(super) fn name(proposal: &Proposal) -> String {
             Command::AddGuardedSource { .. } => "add_guarded_source",
             Command::SetWalGuard { .. } => "set_wal_guard",
             Command::SetReader { .. } => "set_reader",
+            Command::ChangeSpec(_) => "change_spec",
             Command::ForceAdvance { .. } => "let_go",
             Command::RaiseProtocol { .. } => "raise_protocol",
             Command::KeepPublication { .. } => "keep_publication",
@@ -601,7 +603,23 @@ pub(super) fn proposals_of_8() -> Vec<Proposal> {
             name: "f1".to_owned(),
             action: FollowerAction::SetConflictRule(ConflictRule::Skip),
         },
+        Command::ChangeSpec(SpecChange {
+            id: SpecId::new("source", "shop"),
+            source: "shop".to_owned(),
+            options: [("a".into(), Some("1".into())), ("b".into(), None)].into(),
+        }),
     ])
+}
+
+/// Returns the rejections that protocol version 8 added.
+pub(super) fn rejections_of_8() -> Vec<Rejection> {
+    let (what, limit) = ("options of one job".to_owned(), 64);
+    let of_other_source = Rejection::JobOfOtherSource {
+        kind: "replica".to_owned(),
+        name: "f1".to_owned(),
+        source_name: "shop".to_owned(),
+    };
+    vec![Rejection::OptionLimit { what, limit }, of_other_source]
 }
 
 /// Returns the requests that protocol version 6 added for dumps from logical replicas.

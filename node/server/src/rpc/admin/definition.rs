@@ -1,7 +1,9 @@
 //! Converts source definitions between the admin API and the node's internal types.
 
 use pgcapture_config::config::SourceSection;
-use pgcapture_engine::cluster::{Origin, SecretRef, SourceRecord};
+use pgcapture_engine::cluster::{
+    OptionChanges, Options, Origin, READER_OPTION, SecretRef, SourceRecord,
+};
 use pgcapture_proto::admin::v1::{ChangeSourceRequest, SourceDefinition};
 
 use super::wal;
@@ -25,6 +27,7 @@ pub(super) fn read(
         log: parse_optional(&wanted.log)?,
         on_gap: None,
         reader: parse_optional(&wanted.reader)?,
+        options: wanted.options.into_iter().collect(),
         wal_guard: wal::section(wanted.wal_guard.unwrap_or_default())?,
     };
     let definition = Definition::new(&wanted.name, section, &wanted.password, Origin::Command)?;
@@ -36,13 +39,13 @@ pub(super) fn read(
 pub(super) fn read_change(request: ChangeSourceRequest) -> Result<Change, SourceError> {
     let text = |text: String| Some(text).filter(|text| !text.is_empty());
     let change = Change {
+        options: option_changes(&request)?,
         name: request.name,
         tables: request.tables.map(|tables| tables.patterns),
         exclude: request.exclude.map(|exclude| exclude.patterns),
         publication: text(request.publication),
         wal: wal::section(request.wal_guard.unwrap_or_default())?.spec(),
         on_gap: parse_optional(&request.on_gap)?,
-        reader: parse_optional(&request.reader)?,
         log: parse_optional(&request.log)?,
         takes_slot: request.take_slot,
         other_server: request.other_server,
@@ -51,8 +54,31 @@ pub(super) fn read_change(request: ChangeSourceRequest) -> Result<Change, Source
     change.with_login(&request.url, &request.user, &request.password)
 }
 
+/// Collects the options that a request sets or unsets, including the one that has its own field.
+fn option_changes(request: &ChangeSourceRequest) -> Result<OptionChanges, SourceError> {
+    let set = request
+        .options
+        .iter()
+        .map(|(name, value)| (name.as_str(), Some(value)));
+    let unset = request
+        .unset_options
+        .iter()
+        .map(|name| (name.as_str(), None));
+    let reader = (!request.reader.is_empty()).then_some((READER_OPTION, Some(&request.reader)));
+    let mut changes = OptionChanges::new();
+    for (name, value) in set.chain(unset).chain(reader) {
+        let other = changes.insert(name.to_owned(), value.cloned());
+        if other.is_some_and(|other| other.as_ref() != value) {
+            return Err(SourceError::invalid(
+                "an option is given twice, with different values",
+            ));
+        }
+    }
+    Ok(changes)
+}
+
 /// Converts a stored source definition to its API form.
-pub(super) fn to_proto(record: &SourceRecord) -> SourceDefinition {
+pub(super) fn to_proto(record: &SourceRecord, options: Options) -> SourceDefinition {
     SourceDefinition {
         name: record.name.clone(),
         stream: record.stream.clone(),
@@ -65,7 +91,8 @@ pub(super) fn to_proto(record: &SourceRecord) -> SourceDefinition {
         wal_guard: wal::guard(&record.wal),
         log: record.log.to_string(),
         plugin: String::new(),
-        reader: String::new(),
+        reader: options.get(READER_OPTION).cloned().unwrap_or_default(),
+        options: options.into_iter().collect(),
     }
 }
 
@@ -92,8 +119,7 @@ mod tests {
             exclude: vec!["public.tmp".to_owned()],
             wal_guard: None,
             log: log.to_owned(),
-            plugin: String::new(),
-            reader: String::new(),
+            ..SourceDefinition::default()
         }
     }
 
@@ -101,11 +127,11 @@ mod tests {
     fn a_source_definition_round_trips_through_protobuf() {
         for log in ["embedded", "pulsar://broker:6650/public/default/shop"] {
             let definition = read(Some(wanted(log)), false, "auto").unwrap();
-            assert_eq!(to_proto(&definition), wanted(log));
+            assert_eq!(to_proto(&definition, Options::new()), wanted(log));
         }
         // An older client leaves the log backend empty.
         let definition = read(Some(wanted("")), false, "").unwrap();
-        assert_eq!(to_proto(&definition).log, "embedded");
+        assert_eq!(to_proto(&definition, Options::new()).log, "embedded");
         assert_eq!(definition.created_at, PgTime(0));
     }
 

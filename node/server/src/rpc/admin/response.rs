@@ -56,13 +56,10 @@ pub(in crate::rpc) fn source(
     };
     let gaps = state.gaps(&source.name);
     Source {
-        definition: Some(SourceDefinition {
-            reader: state
-                .reader(&source.name)
-                .map(|it| it.to_string())
-                .unwrap_or_default(),
-            ..definition::to_proto(source)
-        }),
+        definition: Some(definition::to_proto(
+            source,
+            state.source_options(&source.name),
+        )),
         paused: source.paused,
         epoch: source.epoch.0,
         created_at: unix_micros(source.created_at),
@@ -133,8 +130,7 @@ pub(in crate::rpc) fn plan(asked: &Definition, plan: sources::SourcePlan) -> Sou
         definition: Some(SourceDefinition {
             tables: plan.patterns,
             plugin: asked.plugin().to_owned(),
-            reader: asked.reader.map(|it| it.to_string()).unwrap_or_default(),
-            ..definition::to_proto(asked)
+            ..definition::to_proto(asked, asked.options.clone())
         }),
     }
 }
@@ -147,6 +143,7 @@ pub(super) fn changed(changed: Changed, source: Option<Source>) -> ChangeSourceR
         sql: changed.plan.sql,
         changes: changed.lines,
         source,
+        supports_options: true,
     }
 }
 
