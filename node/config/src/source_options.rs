@@ -19,12 +19,20 @@ pub struct SourceOption {
 }
 
 /// All source options, ordered by name. A released option must keep accepting its stored values.
-pub const SOURCE_OPTIONS: &[SourceOption] = &[SourceOption {
-    name: READER_OPTION,
-    help: "Where changes are decoded: `auto`, `log` or `slot`; default: the value in `[agent]`. \
+pub const SOURCE_OPTIONS: &[SourceOption] = &[
+    SourceOption {
+        name: "read_log_from_standby",
+        help: "Whether the WAL reader streams from a standby of the source: `true` or `false`; \
+               default: the value in `[agent]`.",
+        apply: |limits, text| parse(text).map(|is_on| limits.reads_log_from_standby = is_on),
+    },
+    SourceOption {
+        name: READER_OPTION,
+        help: "Where changes are decoded: `auto`, `log` or `slot`; default: the value in `[agent]`. \
                The same setting as `--reader`.",
-    apply: |limits, text| parse(text).map(|mode| limits.reader = mode),
-}];
+        apply: |limits, text| parse(text).map(|mode| limits.reader = mode),
+    },
+];
 
 /// Maximum characters of an unknown name that an error repeats.
 const QUOTED_CHARS_MAX: usize = 63;

@@ -232,3 +232,29 @@ async fn a_source_option_is_validated_stored_and_unset() -> Result<()> {
     assert!(definition.options.is_empty() && definition.reader.is_empty());
     Ok(())
 }
+
+#[tokio::test(flavor = "multi_thread")]
+async fn an_option_makes_one_source_read_its_wal_from_a_standby() -> Result<()> {
+    let mut harness = Harness::start(PROGRAM).await?;
+    let standby = harness.server.standby().await?;
+    harness.node.set("STANDBY", &standby.url("postgres"));
+    let (consumer, mut writer) = (harness.consumer().await?, harness.writer().await?);
+    let (server, node) = (&harness.server, &harness.node);
+    node.run("replica add r1 --source shop --url $STANDBY")
+        .await?;
+    for (flags, uses_standby) in [
+        ("--option read_log_from_standby=true", true),
+        ("--unset-option read_log_from_standby", false),
+    ] {
+        node.run(&format!("source set shop --reader log {flags}"))
+            .await?;
+        node.until("source show shop", |it| {
+            let reason = it["reader_reason"].to_string();
+            it["reader"] == "log" && reason.contains("from standby r1") == uses_standby
+        })
+        .await?;
+        writer.commits(50).await?;
+    }
+    writer.stop().await?;
+    consumer.compare(&writer, server).await.map(drop)
+}
