@@ -208,3 +208,53 @@ async fn wal_is_read_from_a_standby_while_it_keeps_up() -> Result<()> {
     writer.stop().await?;
     consumer.compare(&writer, server).await.map(drop)
 }
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_source_option_is_validated_stored_and_unset() -> Result<()> {
+    let mut harness = Harness::start(PROGRAM).await?;
+    harness
+        .node
+        .set("STRAIGHT", &harness.server.url("postgres"));
+    let commands =
+        "source add second --url $STRAIGHT --option raeder=log # 2: known options: … reader
+                    source add second --url $STRAIGHT --option reader=log
+                    source set second --option reader=wal # 2: auto, log or slot
+                    source set second --option reader # 2: NAME=VALUE";
+    harness.node.run(commands).await?;
+    harness.node.crash().await?;
+    let node = &harness.node;
+    node.until("source show second", |it| {
+        it["options"]["reader"] == "log" && it["reader"] == "log"
+    })
+    .await?;
+    node.run("source set second --unset-option reader").await?;
+    let definition = node.source("second").await?.definition.unwrap_or_default();
+    assert!(definition.options.is_empty() && definition.reader.is_empty());
+    Ok(())
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn an_option_makes_one_source_read_its_wal_from_a_standby() -> Result<()> {
+    let mut harness = Harness::start(PROGRAM).await?;
+    let standby = harness.server.standby().await?;
+    harness.node.set("STANDBY", &standby.url("postgres"));
+    let (consumer, mut writer) = (harness.consumer().await?, harness.writer().await?);
+    let (server, node) = (&harness.server, &harness.node);
+    node.run("replica add r1 --source shop --url $STANDBY")
+        .await?;
+    for (flags, uses_standby) in [
+        ("--option read_log_from_standby=true", true),
+        ("--unset-option read_log_from_standby", false),
+    ] {
+        node.run(&format!("source set shop --reader log {flags}"))
+            .await?;
+        node.until("source show shop", |it| {
+            let reason = it["reader_reason"].to_string();
+            it["reader"] == "log" && reason.contains("from standby r1") == uses_standby
+        })
+        .await?;
+        writer.commits(50).await?;
+    }
+    writer.stop().await?;
+    consumer.compare(&writer, server).await.map(drop)
+}
