@@ -49,7 +49,7 @@ fn batch(entries: u32) -> Batch {
 /// change log does not parse them.
 fn numbered(batch: &Batch, number: u64) -> Batch {
     let span = batch.span.map(|(first, last)| {
-        let at = |place: Checkpoint| Checkpoint::new(Lsn(number), place.seq);
+        let at = |checkpoint: Checkpoint| Checkpoint::new(Lsn(number), checkpoint.seq);
         (at(first), at(last))
     });
     Batch {

@@ -115,7 +115,7 @@ async fn run(
 ) -> Result<(), ApplyError> {
     let mut backoff = Backoff::new(RETRY_FIRST, RETRY_MAX);
     let mut former = None;
-    let mut refusal_count = 0;
+    let mut rejection_count = 0;
     let id = options.id.as_str();
     loop {
         let attempt = attempt::run(&options, &status, &mut backoff, &mut former);
@@ -135,12 +135,12 @@ async fn run(
             diagnostic.next.clone(),
         );
         let is_known = status.borrow().diagnostic.as_ref() == Some(&diagnostic);
-        refusal_count = match error.is_recopy_rejected() {
-            true if backoff.failure_count() > 0 => refusal_count + 1,
+        rejection_count = match error.is_recopy_rejected() {
+            true if backoff.failure_count() > 0 => rejection_count + 1,
             is_refused => u32::from(is_refused),
         };
         let halts =
-            error.retry_policy() == RetryPolicy::Halt || refusal_count >= RECOPY_ATTEMPTS_MAX;
+            error.retry_policy() == RetryPolicy::Halt || rejection_count >= RECOPY_ATTEMPTS_MAX;
         status.send_modify(|status| {
             status.diagnostic = Some(diagnostic);
             status.state = match halts {

@@ -86,21 +86,23 @@ pub async fn copy(
     let tables = archive.section("pre-data").await?;
     // Include the piece size, because pieces cut at a different size cannot be reused.
     let tables = format!("-- {}\n{tables}", options.piece_bytes);
-    let (id, moment) = (&options.id, (&snapshot, at));
-    let sizes = match target.take_over(id, moment, &plan, &tables).await? {
+    let id = &options.id;
+    let sizes = match target.take_over(id, &snapshot, at, &plan, &tables).await? {
         Some(unfinished) => unfinished.sizes,
         None => {
             target.clear().await?;
-            target.create_tables(id, moment, &plan, &tables).await?;
+            target
+                .create_tables(id, &snapshot, at, &plan, &tables)
+                .await?;
             plan.tables.iter().map(|table| table.size).collect()
         }
     };
     target.transfer_to_replay_role(&mut source, &plan).await?;
     let pieces = cut(&sizes, options.piece_bytes);
     let missing = target
-        .missing((&mut source, &snapshot), &plan, &pieces)
+        .missing(&mut source, &snapshot, &plan, &pieces)
         .await?;
-    copy_rows(options, &snapshot, &plan, (&pieces, missing), progress).await?;
+    copy_rows(options, &snapshot, &plan, &pieces, missing, progress).await?;
 
     set_step(progress, CopyStep::Indexes);
     let indexes = archive.section("post-data").await?;
@@ -154,11 +156,12 @@ async fn copy_rows(
     options: &CopyOptions,
     snapshot: &Snapshot,
     plan: &Plan,
-    (all, missing): (&[Piece], Vec<Piece>),
+    all: &[Piece],
+    missing: Vec<Piece>,
     progress: &watch::Sender<CopyProgress>,
 ) -> Result<(), CopyError> {
     let bytes = |pieces: &[Piece]| pieces.iter().map(|piece| piece.bytes).sum::<u64>();
-    let (kept, started) = (bytes(all) - bytes(&missing), Instant::now());
+    let (resumed_bytes, started) = (bytes(all) - bytes(&missing), Instant::now());
     let stream_count = missing.len().min(options.streams_max.max(1) as usize);
     let queue = Queue::new(plan.tables.len(), missing);
     let tables_done = queue
@@ -171,7 +174,7 @@ async fn copy_rows(
         tables: plan.tables.len() as u64,
         tables_done: tables_done as u64,
         bytes: bytes(all),
-        bytes_done: kept,
+        bytes_done: resumed_bytes,
         remaining: None,
     });
     let streams = (0..stream_count).map(|_| async {
@@ -185,7 +188,7 @@ async fn copy_rows(
             progress.send_modify(|progress| {
                 progress.bytes_done += piece.bytes;
                 progress.tables_done += u64::from(is_whole);
-                progress.estimate(kept, started.elapsed());
+                progress.estimate(resumed_bytes, started.elapsed());
             });
         }
         Ok(())

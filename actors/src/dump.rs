@@ -141,9 +141,9 @@ pub struct ReadRequest {
 
 impl fmt::Debug for ReadRequest {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        let mut shown = f.debug_struct("ReadOrder");
-        let shown = shown.field("ticket", &self.ticket);
-        shown
+        let mut debug = f.debug_struct("ReadOrder");
+        let debug = debug.field("ticket", &self.ticket);
+        debug
             .field("at_least", &self.at_least)
             .finish_non_exhaustive()
     }

@@ -334,8 +334,8 @@ impl LogError {
 }
 
 /// Raises the position up to which readers have requested progress.
-fn raise_requested_progress(asked: &watch::Sender<Lsn>, at: Lsn) {
-    asked.send_if_modified(|furthest| {
+fn raise_requested_progress(requested: &watch::Sender<Lsn>, at: Lsn) {
+    requested.send_if_modified(|furthest| {
         let is_further = *furthest < at;
         *furthest = at.max(*furthest);
         is_further
@@ -347,12 +347,12 @@ fn check_origin(origin: Origin, tail: &Tail) -> Result<(), LogError> {
     if origin.previous >= tail.last && origin.resume_lsn >= tail.resume_lsn {
         return Ok(());
     }
-    let place = |previous: Option<Checkpoint>, resume_lsn| {
+    let position = |previous: Option<Checkpoint>, resume_lsn| {
         previous.unwrap_or(Checkpoint::new(resume_lsn, 0))
     };
     Err(LogError::OutOfOrder {
-        first: place(origin.previous, origin.resume_lsn),
-        last: place(tail.last, tail.resume_lsn),
+        first: position(origin.previous, origin.resume_lsn),
+        last: position(tail.last, tail.resume_lsn),
     })
 }
 

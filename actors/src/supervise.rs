@@ -216,15 +216,20 @@ pub(crate) fn supervise_once<P: 'static>(
 /// stopped.
 #[derive(Debug)]
 pub struct Alive {
-    _gone: oneshot::Sender<()>,
+    _dropped: oneshot::Sender<()>,
 }
 
 impl Alive {
     /// Returns the token for the actor and the receiver for its owner to await.
     #[must_use]
     pub fn pair() -> (Self, oneshot::Receiver<()>) {
-        let (gone_tx, gone) = oneshot::channel();
-        (Self { _gone: gone_tx }, gone)
+        let (dropped_tx, dropped) = oneshot::channel();
+        (
+            Self {
+                _dropped: dropped_tx,
+            },
+            dropped,
+        )
     }
 }
 
@@ -248,10 +253,10 @@ where
     let (addr_tx, addr) = watch::channel(None);
     actix::spawn(async move {
         while !shutdown.is_cancelled() {
-            let (alive, gone) = Alive::pair();
+            let (alive, dropped) = Alive::pair();
             addr_tx.send_replace(Some(build(alive).start()));
             tokio::select! {
-                _ = gone => {
+                _ = dropped => {
                     tracing::error!(actor = name, "actor stopped unexpectedly; restarting it");
                     metrics::counter!("pgcapture_actor_restarts_total", "actor" => name).increment(1);
                 }
@@ -309,8 +314,8 @@ mod tests {
 
     #[tokio::test(start_paused = true)]
     async fn a_panicking_actor_is_restarted() {
-        let lives = Rc::new(Cell::new(0));
-        let counted = Rc::clone(&lives);
+        let start_count = Rc::new(Cell::new(0));
+        let counted = Rc::clone(&start_count);
         let build = move |alive| {
             counted.set(counted.get() + 1);
             Fragile {

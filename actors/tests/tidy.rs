@@ -222,7 +222,9 @@ const WORKSPACE_CRATES: [&str; 18] = [
 
 fn root() -> PathBuf {
     let actors = Path::new(env!("CARGO_MANIFEST_DIR"));
-    let root = actors.parent().expect("actors stands in the repository");
+    let root = actors
+        .parent()
+        .expect("the actors folder is inside the repository");
     root.to_path_buf()
 }
 
@@ -489,18 +491,18 @@ fn the_manifest_parser_separates_dependencies_from_dev_dependencies() {
 #[test]
 fn no_file_contains_a_machine_specific_path() {
     // Built at run time, so that this file does not violate the rule itself.
-    let places = ["home", "root", "work", "Users"].map(|place| format!("/{place}/"));
+    let prefixes = ["home", "root", "work", "Users"].map(|prefix| format!("/{prefix}/"));
     let mut breaks = Vec::new();
     for (path, text) in files(&["md", "proto", "rs", "sh", "toml", "yaml", "yml"]) {
         for (number, line) in (1..).zip(text.lines()) {
-            for place in &places {
+            for prefix in &prefixes {
                 // Match only at the start of a word: `our/work/` is a relative path.
-                let named = line.match_indices(place.as_str()).any(|(at, _)| {
+                let named = line.match_indices(prefix.as_str()).any(|(at, _)| {
                     let before = line.get(..at).and_then(|text| text.chars().next_back());
                     before.is_none_or(|before| " \"'`(=:".contains(before))
                 });
                 if named {
-                    breaks.push(format!("{path}:{number}: {place}"));
+                    breaks.push(format!("{path}:{number}: {prefix}"));
                 }
             }
         }
@@ -510,7 +512,7 @@ fn no_file_contains_a_machine_specific_path() {
 
 #[test]
 fn each_error_code_is_defined_once_and_in_its_own_family() {
-    let mut places: BTreeMap<String, Vec<String>> = BTreeMap::new();
+    let mut locations_by_code: BTreeMap<String, Vec<String>> = BTreeMap::new();
     let mut breaks = Vec::new();
     for (path, text) in files(&["rs"]) {
         let Some(file) = path.strip_prefix("actors/engine/src/codes/") else {
@@ -532,13 +534,13 @@ fn each_error_code_is_defined_once_and_in_its_own_family() {
             if !code.starts_with(&format!("PGC-{family}")) {
                 breaks.push(format!("{path}: {code} belongs to another family"));
             }
-            let stands = places.entry(code.to_owned()).or_default();
-            stands.push(path.clone());
+            let locations = locations_by_code.entry(code.to_owned()).or_default();
+            locations.push(path.clone());
         }
     }
-    for (code, stands) in places {
-        if stands.len() > 1 {
-            breaks.push(format!("{code} stands in {}", stands.join(" and ")));
+    for (code, locations) in locations_by_code {
+        if locations.len() > 1 {
+            breaks.push(format!("{code} is used in {}", locations.join(" and ")));
         }
     }
     assert_no_violations("error codes", &breaks);
@@ -580,8 +582,11 @@ fn files_named_in_the_architecture_document_exist() {
     let mut breaks = Vec::new();
     for name in names.filter(|name| name.ends_with(".rs")) {
         let in_engine = name.replace("engine/", "actors/engine/src/");
-        let places = [name.to_owned(), in_engine, format!("actors/src/{name}")];
-        if !places.iter().any(|place| root().join(place).exists()) {
+        let candidates = [name.to_owned(), in_engine, format!("actors/src/{name}")];
+        if !candidates
+            .iter()
+            .any(|candidate| root().join(candidate).exists())
+        {
             breaks.push(name.to_owned());
         }
     }

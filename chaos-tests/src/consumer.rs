@@ -151,9 +151,9 @@ async fn consume<M: Behavior>(
     mut leave: watch::Receiver<bool>,
 ) -> Result<M> {
     loop {
-        let (before, wishes) = (reported.borrow().sessions, manner.parameters());
+        let (before, parameters) = (reported.borrow().sessions, manner.parameters());
         let session = async {
-            match open(&address, &uri, &wishes).await {
+            match open(&address, &uri, &parameters).await {
                 Ok(stream) => {
                     reported.send_modify(|progress| progress.sessions += 1);
                     manner.read(stream, &reported).await
@@ -179,7 +179,11 @@ async fn consume<M: Behavior>(
 }
 
 /// Opens a capture stream on the node at `address`.
-pub(crate) async fn open(address: &str, uri: &str, wishes: &[(&str, Value)]) -> Result<Capture> {
+pub(crate) async fn open(
+    address: &str,
+    uri: &str,
+    parameters: &[(&str, Value)],
+) -> Result<Capture> {
     // Keepalives end the session if the node is frozen or died without closing the connection.
     let channel = Endpoint::from_shared(format!("http://{address}"))?
         .connect_timeout(Duration::from_secs(2))
@@ -188,7 +192,7 @@ pub(crate) async fn open(address: &str, uri: &str, wishes: &[(&str, Value)]) -> 
         .connect()
         .await
         .context("connect")?;
-    let stream = Capture::open(channel, uri, wishes).await;
+    let stream = Capture::open(channel, uri, parameters).await;
     stream.context("open the stream")
 }
 

@@ -116,9 +116,9 @@ fn find_node(given: Option<&Path>) -> Result<PathBuf> {
     }
     let own = std::env::current_exe().context("find this program")?;
     let folders = own.ancestors().skip(1).take(2);
-    let places: Vec<_> = folders.map(|folder| folder.join("pgcapture")).collect();
-    let found = places.iter().find(|place| place.is_file()).cloned();
-    found.with_context(|| format!("none of {places:?} exists; use --binary"))
+    let candidates: Vec<_> = folders.map(|folder| folder.join("pgcapture")).collect();
+    let found = candidates.iter().find(|path| path.is_file()).cloned();
+    found.with_context(|| format!("none of {candidates:?} exists; use --binary"))
 }
 
 /// The environment of a run: its seed, directory and binaries.

@@ -73,8 +73,8 @@ impl Experiment for Options {
                 continue;
             }
             let log = format!("node-{}.log", report.findings.len());
-            let kept = fs::copy(at.harness.node.log_file(), stage.dir.join(log));
-            kept.context("save the node's log")?;
+            let copied = fs::copy(at.harness.node.log_file(), stage.dir.join(log));
+            copied.context("save the node's log")?;
         }
         Ok(())
     }

@@ -242,13 +242,13 @@ impl Run<'_> {
             Ok(replica) if replica.value(load::INVARIANT).await? == "t" => return Ok(true),
             Ok(_) => "atomic: the replica is in a state that the source never had".to_owned(),
             Err(error) => {
-                let shown = self
+                let status = self
                     .deployment
                     .harness
                     .node
                     .output("replica show r -o ndjson")
                     .await?;
-                format!("liveness: {error:#}; {}", shown.stdout)
+                format!("liveness: {error:#}; {}", status.stdout)
             }
         };
         self.report.findings.push(finding);

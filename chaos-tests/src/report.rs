@@ -66,8 +66,8 @@ impl Report {
             report.kills += u64::from(name.starts_with("kill-node"));
         }
         let mut got = HashSet::new();
-        for (place, ..) in evidence.changes(Reader::Consumer) {
-            report.redelivered += u64::from(!got.insert(place.checkpoint()));
+        for (position, ..) in evidence.changes(Reader::Consumer) {
+            report.redelivered += u64::from(!got.insert(position.checkpoint()));
         }
         report
     }

@@ -19,7 +19,7 @@ pub(crate) const DEDUP_WINDOW: usize = 65_536;
 
 #[derive(Debug)]
 pub(crate) struct Acknowledged {
-    /// Acknowledged checkpoints. None is later than `shown`.
+    /// Acknowledged checkpoints. None is later than `delivered`.
     acked: BTreeSet<(u64, u32)>,
     limit: usize,
     /// The consumer's current position in the change order.
@@ -47,15 +47,15 @@ impl Acknowledged {
     ) -> (u64, bool) {
         let is_known = self.acked.contains(&key_of(checkpoint));
         if !is_known {
-            let place = if checkpoint.is_dump() {
+            let position = if checkpoint.is_dump() {
                 last.map_or((0, 0), key_of)
             } else {
                 key_of(checkpoint)
             };
-            if place < self.position {
-                self.rewind(place);
+            if position < self.position {
+                self.rewind(position);
             }
-            self.position = place;
+            self.position = position;
         }
         (self.round, is_known)
     }
@@ -77,10 +77,10 @@ impl Acknowledged {
         self.rewind((0, 0));
     }
 
-    fn rewind(&mut self, place: (u64, u32)) {
+    fn rewind(&mut self, position: (u64, u32)) {
         self.round += 1;
-        self.position = place;
-        while self.acked.last().is_some_and(|last| *last > place) {
+        self.position = position;
+        while self.acked.last().is_some_and(|last| *last > position) {
             self.acked.pop_last();
         }
     }
@@ -109,13 +109,13 @@ mod tests {
         acknowledged: &mut Acknowledged,
         changes: impl IntoIterator<Item = u32>,
     ) -> Vec<u32> {
-        let mut shown = Vec::new();
+        let mut delivered = Vec::new();
         for seq in changes {
             let (round, is_known) = acknowledged.arrive(&at(9, seq), None);
             acknowledged.insert(&at(9, seq), round);
-            shown.extend((!is_known).then_some(seq));
+            delivered.extend((!is_known).then_some(seq));
         }
-        shown
+        delivered
     }
 
     #[test]

@@ -215,6 +215,6 @@ impl DumpHandle {
     }
 }
 
-fn into_progress(answered: Result<Response<Dump>, Status>) -> Result<DumpProgress, Error> {
-    Ok(answered?.into_inner().into())
+fn into_progress(response: Result<Response<Dump>, Status>) -> Result<DumpProgress, Error> {
+    Ok(response?.into_inner().into())
 }

@@ -150,8 +150,8 @@ impl Unanswered {
     pub async fn ack(self) -> Result<(), Error> {
         match self.0 {
             AckRoute::One(ticket) => ticket.ack().await,
-            AckRoute::Handler(ticket, answered) => {
-                answered.store(true, Ordering::Release);
+            AckRoute::Handler(ticket, is_settled) => {
+                is_settled.store(true, Ordering::Release);
                 ticket.ack().await
             }
             AckRoute::Group(group) => group.ack().await,
@@ -165,8 +165,8 @@ impl Unanswered {
     pub async fn nack(self, reason: impl AsRef<str>) -> Result<(), Error> {
         match self.0 {
             AckRoute::One(ticket) => ticket.nack(reason.as_ref()).await,
-            AckRoute::Handler(ticket, answered) => {
-                answered.store(true, Ordering::Release);
+            AckRoute::Handler(ticket, is_settled) => {
+                is_settled.store(true, Ordering::Release);
                 ticket.nack(reason.as_ref()).await
             }
             AckRoute::Group(group) => {

@@ -41,10 +41,10 @@ impl<T> Field<T> {
 
     /// Applies the field to the consumer's stored value, leaving it as it is if the field is
     /// unchanged.
-    pub fn apply_to(self, kept: &mut Option<T>) {
+    pub fn apply_to(self, stored: &mut Option<T>) {
         match self {
-            Self::Value(value) => *kept = Some(value),
-            Self::Null => *kept = None,
+            Self::Value(value) => *stored = Some(value),
+            Self::Null => *stored = None,
             Self::Unchanged => {}
         }
     }

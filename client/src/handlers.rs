@@ -304,8 +304,8 @@ where
     R: Future + Send + 'static,
     R::Output: IntoAnswer,
 {
-    let answered = Arc::new(AtomicBool::new(false));
-    let keep = |ticket| AckRoute::Handler(ticket, Arc::clone(&answered));
+    let is_settled = Arc::new(AtomicBool::new(false));
+    let keep = |ticket| AckRoute::Handler(ticket, Arc::clone(&is_settled));
     let ticket: Ticket = raw.ticket.clone();
     let event = match typed::<T>(raw, keep) {
         Typed::Event(event) => event,
@@ -316,7 +316,7 @@ where
     Ok(Box::pin(async move {
         let reason = handler(event).await.requeue_reason();
         match reason {
-            _ if answered.load(Ordering::Acquire) => Ok(()),
+            _ if is_settled.load(Ordering::Acquire) => Ok(()),
             None => ticket.ack().await,
             Some(reason) => ticket.nack(&reason).await,
         }

@@ -28,8 +28,8 @@ pub(crate) async fn discover(settings: &Settings, channel: Channel) -> Result<Ve
         return Ok(Vec::new());
     };
     let mut cluster = ClusterClient::new(channel);
-    let asked = tokio::time::timeout(DISCOVERY_TIMEOUT, cluster.get_cluster(request)).await;
-    let response = match asked {
+    let result = tokio::time::timeout(DISCOVERY_TIMEOUT, cluster.get_cluster(request)).await;
+    let response = match result {
         Ok(Ok(response)) => response,
         Ok(Err(status)) if trust::cert_rejection(&status).is_some() => return Err(status),
         Ok(Err(_)) | Err(_) => return Ok(Vec::new()),

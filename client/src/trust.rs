@@ -26,10 +26,10 @@ const CLIENT_CERT_HINT: &str = "a node closes the connection this way when it re
 /// Only the status's source is inspected, which is set for transport errors. A status that the node
 /// returned has no source, and its message may be about other nodes' certificates.
 pub(crate) fn cert_rejection(status: &Status) -> Option<String> {
-    said_by(status.source()?)
+    rejection_in(status.source()?)
 }
 
-fn said_by(error: &(dyn std::error::Error + 'static)) -> Option<String> {
+fn rejection_in(error: &(dyn std::error::Error + 'static)) -> Option<String> {
     let mut cause = Some(error);
     let mut innermost = None;
     while let Some(error) = cause {
@@ -53,7 +53,7 @@ fn said_by(error: &(dyn std::error::Error + 'static)) -> Option<String> {
 /// Converts a failure to connect into an `Error`.
 pub(crate) fn connect_error(endpoint: &Endpoint, source: tonic::transport::Error) -> Error {
     let name = endpoint.uri().to_string();
-    match said_by(&source) {
+    match rejection_in(&source) {
         Some(reason) => Error::Untrusted {
             endpoint: name,
             reason,
@@ -90,20 +90,20 @@ mod tests {
 
     use super::*;
 
-    fn said_by(endpoint: &'static str, cause: &str) -> String {
+    fn error_text(endpoint: &'static str, cause: &str) -> String {
         let status = Status::from_error(Box::new(io::Error::other(cause.to_owned())));
         open_error(&Endpoint::from_static(endpoint), status).to_string()
     }
 
     #[test]
     fn a_rejected_certificate_is_reported_with_the_next_step() {
-        let output = said_by("https://n1:7700", "received fatal alert: UnknownCA");
+        let output = error_text("https://n1:7700", "received fatal alert: UnknownCA");
         assert!(
             output.contains("this client's certificate (UnknownCA)"),
             "{output}"
         );
         assert!(output.contains("next: "), "{output}");
-        let output = said_by("https://n1:7700", "invalid peer certificate: UnknownIssuer");
+        let output = error_text("https://n1:7700", "invalid peer certificate: UnknownIssuer");
         assert!(
             output.contains("invalid certificate of the node: UnknownIssuer"),
             "{output}"
@@ -112,12 +112,16 @@ mod tests {
 
     #[test]
     fn an_unexplained_tls_disconnect_hints_at_the_client_certificate() {
-        assert!(said_by("https://n1:7700", "broken pipe").contains("identity_files"));
-        assert!(!said_by("http://n1:7700", "broken pipe").contains("identity_files"));
+        assert!(error_text("https://n1:7700", "broken pipe").contains("identity_files"));
+        assert!(!error_text("http://n1:7700", "broken pipe").contains("identity_files"));
         let response = Status::unavailable("node is draining");
         let response = open_error(&Endpoint::from_static("https://n1:7700"), response);
         assert!(!response.to_string().contains("identity_files"));
         let response = Status::unavailable("n2 does not answer: invalid peer certificate: Expired");
-        assert_eq!(cert_rejection(&response), None, "it speaks of another node");
+        assert_eq!(
+            cert_rejection(&response),
+            None,
+            "the error is about another node"
+        );
     }
 }

@@ -27,11 +27,11 @@ fn tuple(widths: &[usize]) -> Vec<u8> {
 }
 
 fn columns(count: usize) -> Vec<RowColumn> {
-    let column = |place| RowColumn {
-        name: format!("column_{place}"),
-        type_oid: 20 + u32::try_from(place).unwrap_or_default(),
+    let column = |index| RowColumn {
+        name: format!("column_{index}"),
+        type_oid: 20 + u32::try_from(index).unwrap_or_default(),
         form: ValueForm::Binary,
-        is_key: place == 0,
+        is_key: index == 0,
     };
     (0..count).map(column).collect()
 }

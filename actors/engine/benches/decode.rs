@@ -37,10 +37,10 @@ struct Workload {
 const SIX_COLUMNS: [usize; 6] = [8, 4, 8, 8, 34, 84];
 
 fn columns(widths: &[usize]) -> Vec<Column> {
-    let column = |place: usize| Column {
-        is_key: place == 0,
-        name: format!("column_{place}"),
-        type_oid: 20 + u32::try_from(place).unwrap_or_default(),
+    let column = |index: usize| Column {
+        is_key: index == 0,
+        name: format!("column_{index}"),
+        type_oid: 20 + u32::try_from(index).unwrap_or_default(),
     };
     (0..widths.len()).map(column).collect()
 }
@@ -65,8 +65,8 @@ fn inserts(transactions: u64, rows: u32, tables: u32, widths: &[usize]) -> Workl
                 messages.push(server::relation(table, "public", &name, b'd', &columns));
             }
         }
-        for place in 0..rows {
-            messages.push(server::insert(place % tables, &row));
+        for index in 0..rows {
+            messages.push(server::insert(index % tables, &row));
         }
         messages.push(server::commit(lsn, lsn + 10, 7));
     }

@@ -105,7 +105,7 @@ fn select(criterion: &mut Criterion) {
     group.bench_function("table regex", |bencher| {
         bencher.iter(|| {
             let wanted = batch.iter().flatten().map(|entry| filter.wants(&entry));
-            black_box(wanted.filter(|verdict| *verdict == Ok(true)).count())
+            black_box(wanted.filter(|result| *result == Ok(true)).count())
         });
     });
     group.finish();

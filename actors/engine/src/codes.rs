@@ -61,13 +61,13 @@ mod tests {
         for error_code in all() {
             assert!(
                 seen.insert(error_code.code),
-                "{} stands twice",
+                "{} is defined twice",
                 error_code.code
             );
             assert!(error_code.code.starts_with("PGC-"), "{}", error_code.code);
             assert!(
                 !error_code.next.is_empty(),
-                "{} says no next step",
+                "{} has no next step",
                 error_code.code
             );
         }

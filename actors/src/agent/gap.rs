@@ -163,7 +163,11 @@ mod tests {
     fn an_open_gap_is_declared_once_and_found_again() {
         let before = tail(180, 3, 200);
         let batch = gap(None).batch(&before).unwrap();
-        assert_eq!(batch.resume_lsn, Lsn(200), "resuming still finds the hole");
+        assert_eq!(
+            batch.resume_lsn,
+            Lsn(200),
+            "a restart must detect the gap again"
+        );
         let (_, last) = batch.span.unwrap();
         let after = Tail {
             last: Some(last),

@@ -110,11 +110,11 @@ async fn is_affected(
     has_ddl: bool,
 ) -> Result<bool, PgError> {
     let mut found = catalog::has_had_rows(connection, oid).await;
-    if let Some(attach) = entry
+    if let Some((xid, command)) = entry
         .attached_by_creator
         .filter(|_| has_ddl && !matches!(found, Ok(false)))
     {
-        found = catalog::has_rows_around(connection, &entry.name, attach).await;
+        found = catalog::has_rows_around(connection, &entry.name, xid, command).await;
     }
     if let Err(error @ PgError::Server(_)) = &found {
         debug!(partition = entry.name, %error, "the partition could not be examined");

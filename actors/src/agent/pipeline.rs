@@ -72,7 +72,7 @@ pub(super) async fn run(parts: &Arc<PipelineParts>) -> Result<(), AgentError> {
         biased;
         () = spec.lease.lost() => return Err(AgentError::LeaseLost(spec.epoch)),
         () = parts.drain.cancelled() => return Ok(()),
-        begun = begin(parts) => begun?,
+        result = begin(parts) => result?,
     };
     info!(
         source = %spec.source, slot = %spec.slot, epoch = %spec.epoch,
@@ -113,24 +113,24 @@ async fn begin(
         .on_primary();
     let fence = async {
         let writer = parts.log.open_writer(parts.spec.epoch).await?;
-        let (alive, gone) = Alive::pair();
+        let (alive, dropped) = Alive::pair();
         let failure = writer.failure();
         let failure: PublisherFailure = Box::pin(async move {
             tokio::select! {
                 biased;
-                _ = gone => AgentError::ActorGone("publisher"),
+                _ = dropped => AgentError::ActorGone("publisher"),
                 error = failure => error.into(),
             }
         });
         let lease = parts.spec.lease.clone();
         let publisher = Publisher::start(&parts.arbiter, writer, lease, alive);
-        let agreed = (
+        let committed = (
             parts.host.attested().await?,
             parts.host.slot_context().await?,
         );
-        let tail = cross_cutover(&publisher, agreed.1.cutover_point).await?;
+        let tail = cross_cutover(&publisher, committed.1.cutover_point).await?;
         let known = (parts.host.publication().await?, parts.host.history().await?);
-        Ok::<_, AgentError>((publisher, failure, tail, agreed, known))
+        Ok::<_, AgentError>((publisher, failure, tail, committed, known))
     };
     let connect = Connection::connect(&config, Replication::Off);
     let (fenced, connection) = tokio::join!(fence, connect);
@@ -215,7 +215,7 @@ async fn read(
     started: &mut Started,
 ) -> Result<ReadOutcome, AgentError> {
     let source = parts.spec.source.as_str();
-    let (let_go_tx, forced_advance) = watch::channel(Lsn::ZERO);
+    let (forced_advance_tx, forced_advance) = watch::channel(Lsn::ZERO);
     let mut confirmation = confirmation(&parts.spec, &started.taken);
     let first = confirmation.advance(started.tail.origin(), *parts.spec.low_watermark.borrow());
     let application_name = parts.name.to_string();
@@ -236,7 +236,7 @@ async fn read(
     let watch = SlotWatch {
         parts: Arc::clone(parts),
         tail: parts.log.tail(),
-        forced_advance: let_go_tx,
+        forced_advance: forced_advance_tx,
         application_name,
         sync: sync_tx,
         config: started.config.clone(),

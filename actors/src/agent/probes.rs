@@ -93,7 +93,7 @@ impl Probes {
     /// Returns the shared probe for the database that `config` connects to.
     #[must_use]
     pub fn of(&self, config: &Config) -> Arc<ServerProbe> {
-        let place = DatabaseKey {
+        let key = DatabaseKey {
             hosts: config.hosts().to_vec(),
             read_write: config.read_write(),
             database: config.database().to_owned(),
@@ -101,12 +101,12 @@ impl Probes {
         };
         // A panic under the lock leaves the map consistent, so ignore poisoning.
         let mut servers = self.servers.lock().unwrap_or_else(PoisonError::into_inner);
-        if let Some(probes) = servers.get(&place).and_then(Weak::upgrade) {
+        if let Some(probes) = servers.get(&key).and_then(Weak::upgrade) {
             return probes;
         }
         servers.retain(|_, probes| probes.strong_count() > 0);
         let probes = Arc::new(ServerProbe::default());
-        servers.insert(place, Arc::downgrade(&probes));
+        servers.insert(key, Arc::downgrade(&probes));
         probes
     }
 }
@@ -117,8 +117,8 @@ impl ServerProbe {
     pub async fn probe(&self, config: &Config, since: Instant) -> Option<Arc<DatabaseState>> {
         // Measure freshness from before the lock, so that a caller that waits for a probe uses its
         // result however long it takes.
-        let asked = Instant::now();
-        let since = asked
+        let requested_at = Instant::now();
+        let since = requested_at
             .checked_sub(FRESH_FOR)
             .map_or(since, |at| since.max(at));
         let mut last = self.last.lock().await;
@@ -261,7 +261,7 @@ mod tests {
         assert_eq!(
             probes.servers.lock().unwrap().len(),
             1,
-            "the others are gone"
+            "probes without users must be removed"
         );
     }
 
@@ -286,15 +286,23 @@ mod tests {
     async fn repeated_comparisons_are_throttled() {
         let probes = ServerProbe::default();
         let compare = async |again| {
-            let asked = Instant::now();
+            let requested_at = Instant::now();
             let turn = probes.turn(again).await;
             tokio::time::advance(Duration::from_millis(20)).await;
             drop(turn);
-            asked.elapsed()
+            requested_at.elapsed()
         };
         let took = Duration::from_millis(20);
-        assert_eq!(compare(true).await, took, "nobody was before");
-        assert_eq!(compare(false).await, took, "who starts waits for nothing");
+        assert_eq!(
+            compare(true).await,
+            took,
+            "the first comparison must not wait"
+        );
+        assert_eq!(
+            compare(false).await,
+            took,
+            "an agent's initial comparison must not wait"
+        );
         assert!(compare(true).await >= took * (1 + COMPARE_DUTY_DIVISOR));
     }
 
@@ -306,8 +314,8 @@ mod tests {
         let config = config(&format!("postgres://me@127.0.0.1:{port}/a"));
         let probes = Probes::default().of(&config);
         let since = Instant::now();
-        let looked = futures_util::future::join_all((0..50).map(|_| probes.probe(&config, since)));
-        assert!(looked.await.iter().all(Option::is_none));
+        let results = futures_util::future::join_all((0..50).map(|_| probes.probe(&config, since)));
+        assert!(results.await.iter().all(Option::is_none));
         assert!(since.elapsed() > FRESH_FOR && since.elapsed() <= PROBE_TIMEOUT * 2);
     }
 }

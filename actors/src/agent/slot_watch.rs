@@ -142,7 +142,7 @@ impl SlotWatch {
         let safe = slot
             .safe_wal_size
             .map(|safe| u64::try_from(safe).unwrap_or(0));
-        let looked = match (budget, spec.wal_guard) {
+        let over_limit = match (budget, spec.wal_guard) {
             (Some(budget), Some(guard)) => {
                 let forecast = budget.observe(started.elapsed(), retained, safe);
                 self.report_forecast(forecast);
@@ -159,7 +159,7 @@ impl SlotWatch {
         {
             debug!(source = %spec.source, %error, "cannot log a snapshot of running transactions");
         }
-        looked.unwrap_or(ProbeOutcome::Healthy)
+        over_limit.unwrap_or(ProbeOutcome::Healthy)
     }
 
     /// Updates the reader's role in synchronous replication and the related warning, and passes on
@@ -202,7 +202,7 @@ impl SlotWatch {
         }
         let (epoch, oid) = (self.parts.spec.epoch, self.publication_oid);
         match self.parts.host.save_publication(epoch, oid).await {
-            Ok(is_kept) => self.is_publication_saved = is_kept,
+            Ok(is_saved) => self.is_publication_saved = is_saved,
             Err(error) => {
                 debug!(source = %self.parts.spec.source, %error, "cannot store the publication OID in the \
                      cluster state yet");
@@ -221,7 +221,7 @@ impl SlotWatch {
             .save_history(self.parts.spec.epoch, &self.history)
             .await
         {
-            Ok(is_kept) => self.is_history_saved = is_kept,
+            Ok(is_saved) => self.is_history_saved = is_saved,
             Err(error) => {
                 debug!(source = %self.parts.spec.source, %error, "cannot store the server's history in the \
                      cluster state yet");

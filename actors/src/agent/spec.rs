@@ -223,7 +223,7 @@ mod tests {
         });
         while !changing.is_finished() {
             let held = tokio::time::timeout(std::time::Duration::from_secs(10), lease.held());
-            assert!(held.await.is_ok(), "it is held in the end");
+            assert!(held.await.is_ok(), "the lease must eventually be held");
         }
         assert!(changing.join().unwrap().borrow().to_owned());
     }

@@ -105,25 +105,27 @@ impl TablePoller {
         while marks.changed().await.is_ok() {
             let mark = marks.borrow_and_update().clone();
             if let (Some(mark), Some(wanted)) = (mark, self.parts.host.capture_spec()) {
-                self.poll((mark, wanted)).await;
+                self.poll(mark, wanted).await;
             }
         }
         // The slot watch has ended and reports the reason itself.
         std::future::pending::<()>().await;
     }
 
-    async fn poll(&mut self, now: (Arc<str>, CaptureSpec)) {
+    async fn poll(&mut self, fingerprint: Arc<str>, wanted: CaptureSpec) {
+        let current = (fingerprint, wanted);
         let age = self.began.elapsed();
-        if (self.compared.as_ref() == Some(&now) && age <= RECHECK_INTERVAL) || age < self.pause {
+        if (self.compared.as_ref() == Some(&current) && age <= RECHECK_INTERVAL) || age < self.pause
+        {
             return;
         }
         let source = self.parts.spec.source.as_str();
         let turn = self.server_probe.turn(self.compared.is_some()).await;
         let started = Instant::now();
-        let compared = timeout(COMPARE_TIMEOUT, self.compare(&now.1)).await;
+        let compared = timeout(COMPARE_TIMEOUT, self.compare(&current.1)).await;
         drop(turn);
         match compared {
-            Ok(Ok(is_done)) => self.compared = is_done.then_some(now),
+            Ok(Ok(is_done)) => self.compared = is_done.then_some(current),
             Ok(Err(error)) => debug!(source, %error, "table comparison failed"),
             Err(_) => debug!(
                 source,
@@ -139,14 +141,14 @@ impl TablePoller {
     /// Runs one comparison. Returns `false` if work remains for a later one.
     async fn compare(&self, wanted: &CaptureSpec) -> Result<bool, PgError> {
         let mut connection = Connection::connect(&self.config, Replication::Off).await?;
-        let is_kept = ddl_maintenance::run(&self.parts, &mut connection, wanted).await?;
+        let is_ddl_maintained = ddl_maintenance::run(&self.parts, &mut connection, wanted).await?;
         let Some((coverage, mut outcome)) = self.find(&mut connection, wanted).await? else {
             return Ok(true);
         };
         if outcome.add.is_empty() {
             let is_mirrored = self.mirror(&mut connection).await?;
             self.report(&mut connection, &coverage, &outcome).await?;
-            return Ok(is_mirrored && is_kept);
+            return Ok(is_mirrored && is_ddl_maintained);
         }
         let add = std::mem::take(&mut outcome.add);
         for tables in add.chunks(ADDED_MAX) {
@@ -158,7 +160,7 @@ impl TablePoller {
             return Ok(true);
         };
         self.report(&mut connection, &coverage, &outcome).await?;
-        Ok(outcome.add.is_empty() && is_mirrored && is_kept)
+        Ok(outcome.add.is_empty() && is_mirrored && is_ddl_maintained)
     }
 
     /// For a pglogical slot, makes the replication set match the publication and warns about tables

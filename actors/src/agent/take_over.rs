@@ -183,8 +183,8 @@ impl TakeOver<'_> {
         // Connect only after the ownership checks, so that only one of two competing agents opens a
         // walsender and another client's walsender is never disturbed.
         let walsender = Connection::connect(self.config, Replication::Database);
-        let (begun, walsender) = tokio::join!(self.begin(found), walsender);
-        let (resume_lsn, confirmed_lsn) = begun?;
+        let (start_lsns, walsender) = tokio::join!(self.begin(found), walsender);
+        let (resume_lsn, confirmed_lsn) = start_lsns?;
         // Commit the publication only after any gap for a replaced publication is handled.
         // Otherwise a crash in between would skip that gap silently.
         let is_publication_saved = self.save_publication(publication_oid).await?;
@@ -659,8 +659,8 @@ impl TakeOver<'_> {
     /// history that merely continued need not be.
     async fn save_history(&mut self, history: &History, is_left: bool) -> Result<(), AgentError> {
         let parts = self.parts;
-        let kept = parts.host.save_history(parts.spec.epoch, history).await?;
-        self.is_history_saved = kept;
+        let is_saved = parts.host.save_history(parts.spec.epoch, history).await?;
+        self.is_history_saved = is_saved;
         let source = parts.spec.source.as_str();
         let server = &history.server;
         let Some(branch) = history.branches.last().filter(|_| is_left) else {
@@ -671,7 +671,7 @@ impl TakeOver<'_> {
             );
             return Ok(());
         };
-        if !kept {
+        if !is_saved {
             return Err(AgentError::WrongServer {
                 error_code: &codes::HISTORY_NOT_COMMITTED,
                 detail: branch.to_string(),

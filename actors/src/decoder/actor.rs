@@ -338,11 +338,11 @@ mod tests {
         let decoder = Decoder::start("slot", engine, watch::Sender::new(Lsn::ZERO));
         let messages = [transaction(10), transaction(20)].concat();
         let mut unread = messages.iter().map(Vec::as_slice);
-        let begun = decoder.deliver(Decode {
+        let begin_result = decoder.deliver(Decode {
             messages: unread.by_ref().take(1),
             until: Until::LastMessage,
         });
-        assert!(begun.unwrap().is_none());
+        assert!(begin_result.unwrap().is_none());
         assert!(decoder.is_in_transaction());
         let ended = decoder.deliver(Decode {
             messages: &mut unread,

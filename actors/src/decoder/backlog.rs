@@ -51,7 +51,7 @@ impl BacklogProbe {
 
     /// Returns the end of the server's WAL, or zero if the probe fails.
     pub(super) async fn probe(&mut self, config: &Config, at: Lsn) -> Lsn {
-        let ask = async {
+        let query = async {
             let mut session = match self.session.take() {
                 Some(session) => session,
                 None => Connection::connect(config, Replication::Off).await?,
@@ -60,7 +60,7 @@ impl BacklogProbe {
                 .await
                 .map(|info| (info.flush_lsn, session))
         };
-        let response = timeout(PROBE_TIMEOUT, ask).await;
+        let response = timeout(PROBE_TIMEOUT, query).await;
         (self.when, self.at) = (Instant::now(), at);
         let Ok(Ok((end, session))) = response else {
             debug!("cannot query the server's current WAL position");

@@ -66,7 +66,7 @@ async fn with_slot_maintenance<T>(
 ) -> Result<T, AgentError> {
     // On success, let a running query finish instead of dropping it, because the session is reused.
     let is_done = CancellationToken::new();
-    let tend = async {
+    let maintain_slot = async {
         if let Some(to) = advance_to {
             advance_slot(control, slot, to).await?;
         }
@@ -84,7 +84,7 @@ async fn with_slot_maintenance<T>(
         let _is_done = is_done.clone().drop_guard();
         work.await
     };
-    Ok(tokio::try_join!(work, tend)?.0)
+    Ok(tokio::try_join!(work, maintain_slot)?.0)
 }
 
 impl SlotReader {

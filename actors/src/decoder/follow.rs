@@ -68,9 +68,9 @@ impl SlotReader {
         let mut stream = self.start_stream().await?;
         crate::failpoint::reach("stream-started");
         let history = self.history.clone();
-        let ways = (self.confirmable.clone(), self.sync.clone());
-        let confirmer = confirm(ways, stream.status(), history);
-        let started = (Instant::now(), *self.confirmable.borrow());
+        let (confirmable, sync) = (self.confirmable.clone(), self.sync.clone());
+        let confirmer = confirm(confirmable, sync, stream.status(), history);
+        let (started_at, start_lsn) = (Instant::now(), *self.confirmable.borrow());
         // Held until this function returns. Dropping the handle ends the task.
         let _confirmer = spawn(TaskKind::StatusUpdates, &self.spec.source, confirmer);
         let status = stream.status();
@@ -88,7 +88,7 @@ impl SlotReader {
             let step = tokio::select! {
                 biased;
                 () = self.drain.cancelled() => Step::Drained,
-                asked = self.progress_requests.due() => Step::ProgressRequested(asked),
+                requested = self.progress_requests.due() => Step::ProgressRequested(requested),
                 () = &mut hold, if is_holding => Step::HoldExpired,
                 received = stream.receive() => Step::Received(received?),
             };
@@ -121,7 +121,9 @@ impl SlotReader {
             is_leaving =
                 is_leaving || self.is_session_stale() || self.is_mode_switch_due(&mut probe).await;
             // If the mode does not change, the next stream starts immediately.
-            if (is_leaving && !self.decoder.is_in_transaction()) || self.is_advance_due(started) {
+            if (is_leaving && !self.decoder.is_in_transaction())
+                || self.is_advance_due(started_at, start_lsn)
+            {
                 if self.is_session_stale() {
                     self.first_start = Some(self.read_position().reached);
                 }
@@ -146,18 +148,19 @@ impl SlotReader {
 
     /// Returns whether the stream must end so that the slot can be advanced. Nothing else advances
     /// the slot in `SyncRole::Abstain` mode.
-    fn is_advance_due(&self, (since, from): (Instant, Lsn)) -> bool {
+    fn is_advance_due(&self, since: Instant, from: Lsn) -> bool {
         if *self.sync.borrow() != SyncRole::Abstain || self.decoder.is_in_transaction() {
             return false;
         }
-        let kept = self.confirmable.borrow().bytes_since(from);
+        let retained = self.confirmable.borrow().bytes_since(from);
         // The WAL that we hold back must never be the reason why the slot reaches the retained WAL
         // limit.
-        let most = match self.status.borrow().wal_forecast.limit_bytes {
+        let bytes_max = match self.status.borrow().wal_forecast.limit_bytes {
             0 => ADVANCE_BYTES,
             limit => ADVANCE_BYTES.min(limit / ADVANCE_LIMIT_DIVISOR),
         };
-        kept >= most || (kept >= ADVANCE_BYTES_MIN && since.elapsed() >= ADVANCE_INTERVAL)
+        retained >= bytes_max
+            || (retained >= ADVANCE_BYTES_MIN && since.elapsed() >= ADVANCE_INTERVAL)
     }
 
     /// Starts streaming. If an older agent reconnects in the meantime, it is terminated again. The
@@ -204,10 +207,10 @@ impl SlotReader {
     /// `progress_requests`. If the stream has not got that far, requests a keepalive from the server instead.
     async fn report_progress(
         &mut self,
-        asked: Lsn,
+        requested: Lsn,
         status: &StatusHandle,
     ) -> Result<(), AgentError> {
-        if !self.progress.want(asked) {
+        if !self.progress.want(requested) {
             self.progress_requests.mark_satisfied();
             return Ok(());
         }
@@ -344,7 +347,8 @@ enum Step<'a> {
 /// Forwards the confirmable LSN and the synchronous-standby mode to the stream. Ends when the
 /// reader ends.
 async fn confirm(
-    (mut confirmable, mut sync): (watch::Receiver<Lsn>, watch::Receiver<SyncRole>),
+    mut confirmable: watch::Receiver<Lsn>,
+    mut sync: watch::Receiver<SyncRole>,
     status: StatusHandle,
     history: History,
 ) {

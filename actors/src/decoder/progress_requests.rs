@@ -85,18 +85,22 @@ mod tests {
     #[tokio::test(start_paused = true)]
     async fn a_requested_lsn_is_polled_until_satisfied_or_timed_out() {
         let (sender, positions) = watch::channel(Lsn(7));
-        let mut asked = ProgressRequests::new(Some(positions));
-        assert_eq!(asked.due().await, Lsn(7), "asked before we came");
+        let mut requests = ProgressRequests::new(Some(positions));
+        assert_eq!(
+            requests.due().await,
+            Lsn(7),
+            "an earlier request must be due"
+        );
         let started = Instant::now();
-        assert_eq!(asked.due().await, Lsn(7));
+        assert_eq!(requests.due().await, Lsn(7));
         assert_eq!(started.elapsed(), POLL_INTERVAL);
-        asked.mark_satisfied();
-        let quiet = tokio::time::timeout(POLL_TIMEOUT * 2, asked.due()).await;
+        requests.mark_satisfied();
+        let quiet = tokio::time::timeout(POLL_TIMEOUT * 2, requests.due()).await;
         assert!(quiet.is_err());
         sender.send_replace(Lsn(9));
         let started = Instant::now();
         let mut count = 0;
-        while let Ok(lsn) = tokio::time::timeout(POLL_TIMEOUT, asked.due()).await {
+        while let Ok(lsn) = tokio::time::timeout(POLL_TIMEOUT, requests.due()).await {
             assert_eq!(lsn, Lsn(9));
             count += 1;
         }

@@ -441,11 +441,11 @@ impl SlotReader {
 
     /// Fetches the keys of all such tables at once, so that the next table needs no query.
     async fn fetch_keys(&mut self, relation: u32) {
-        let ask = async {
+        let lookup = async {
             let mut control = Connection::connect(&self.config, Replication::Off).await?;
             catalog::full_identity_keys(&mut control, relation).await
         };
-        let response: Result<_, PgError> = match timeout(KEY_LOOKUP_TIMEOUT, ask).await {
+        let response: Result<_, PgError> = match timeout(KEY_LOOKUP_TIMEOUT, lookup).await {
             Ok(response) => response,
             Err(_) => {
                 let source = self.spec.source.as_str();

@@ -198,7 +198,8 @@ impl SlotReader {
         loop {
             if self.spec.limits.reads_log_from_standby {
                 Box::pin(self.choose_sender(
-                    (&mut reading.stream, &mut standby),
+                    &mut reading.stream,
+                    &mut standby,
                     control,
                     lost.take(),
                 ))
@@ -208,8 +209,8 @@ impl SlotReader {
                 biased;
                 () = self.drain.cancelled() => return Err(Stop::Drained),
                 ended = join(&mut reading.keeper) => ended?,
-                asked = self.progress_requests.due() => {
-                    if !self.progress.want(asked) {
+                requested = self.progress_requests.due() => {
+                    if !self.progress.want(requested) {
                         self.progress_requests.mark_satisfied();
                     }
                 }

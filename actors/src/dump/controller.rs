@@ -150,11 +150,11 @@ impl DumpController {
             self.reporter.state_changed(&state);
             let active = state.dumps.values();
             let active = active.filter(|dump| dump.state == DumpState::Active);
-            let asking = active.map(|dump| SubscriptionId {
+            let subscriptions = active.map(|dump| SubscriptionId {
                 stream: dump.stream.clone(),
                 consumer: dump.consumer.clone(),
             });
-            self.hub.set_active_subscriptions(asking.collect());
+            self.hub.set_active_subscriptions(subscriptions.collect());
             self.facts
                 .retain(|name, _| state.dump_source(name).is_some());
             self.hub.forget_replicas(&state);
@@ -467,7 +467,7 @@ impl Handler<Pull> for DumpController {
             return MessageResult(None);
         }
         let now = self.hub.now();
-        let assignment = self.schedule.pull((&id.stream, &id.consumer), &node, now);
+        let assignment = self.schedule.pull(&id.stream, &id.consumer, &node, now);
         self.set_timer(ctx);
         MessageResult(assignment.map(|assignment| {
             self.hub.set_last_ticket(assignment.ticket);

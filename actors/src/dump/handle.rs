@@ -395,6 +395,6 @@ impl RangeReader for DumpControllerHandle {
             bytes_per_second: ticket.rate_bytes_per_second,
             keys: ticket.keys,
         };
-        self.worker.open(target, order, (stop, on_read)).await
+        self.worker.open(target, order, stop, on_read).await
     }
 }

@@ -116,11 +116,11 @@ impl Hub {
         self.active_subscriptions.borrow().contains(id)
     }
 
-    pub(super) fn set_active_subscriptions(&self, asking: BTreeSet<SubscriptionId>) {
+    pub(super) fn set_active_subscriptions(&self, subscriptions: BTreeSet<SubscriptionId>) {
         self.active_subscriptions.send_if_modified(|known| {
-            let is_new = **known != asking;
+            let is_new = **known != subscriptions;
             if is_new {
-                *known = Arc::new(asking);
+                *known = Arc::new(subscriptions);
             }
             is_new
         });

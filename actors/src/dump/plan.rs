@@ -240,12 +240,12 @@ mod tests {
         ];
         let tables_found = found(&[("orders", 1, 10), ("wide", 2, 5), ("orders", 1, 10)]);
         let planned = tables(&requests, tables_found).unwrap();
-        assert_eq!(planned.len(), 2, "one heap, one table");
+        assert_eq!(planned.len(), 2, "a heap must be planned only once");
         let wanted = PageSelection::Ranges(ranges(&[(0, 4), (3, 500), (9, 9)]));
         assert_eq!(planned[0].wanted, wanted);
         assert!(!planned[0].needs_sweep);
         assert_eq!(planned[1].wanted, PageSelection::Whole);
-        assert!(planned[1].needs_sweep, "its changes may leave values out");
+        assert!(planned[1].needs_sweep, "changes may omit TOASTed values");
     }
 
     #[test]

@@ -203,8 +203,8 @@ impl RowReader for PostgresReader {
 
     async fn health(&self, target: &ReadTarget) -> Result<ReplicaFacts, DumpError> {
         let replica = self.replica(target)?;
-        let asked = replica.health().await.map_err(DumpError::from);
-        let health = asked.inspect_err(|error| self.forget(target, error))?;
+        let response = replica.health().await.map_err(DumpError::from);
+        let health = response.inspect_err(|error| self.forget(target, error))?;
         Ok(ReplicaFacts {
             lag: health.replay_delay.unwrap_or_default(),
             is_replay_paused: health.is_replay_paused,

@@ -187,7 +187,7 @@ impl RangeSource for ScriptedRanges {
     async fn pull(&self, id: &SubscriptionId) -> Result<Option<RangeTicket>, DumpError> {
         let mut due = self.due();
         let found = due.iter().position(|(owner, _)| owner == id);
-        let found = found.and_then(|place| due.remove(place));
+        let found = found.and_then(|index| due.remove(index));
         Ok(found.map(|(_, ticket)| ticket))
     }
 
@@ -198,9 +198,9 @@ impl RangeSource for ScriptedRanges {
             at_least,
             response,
         };
-        let gone = |_| failure("the test has ended");
-        self.opens.send(opening).await.map_err(|_| gone(()))?;
-        opened.await.map_err(|_| gone(()))?
+        let test_ended = |_| failure("the test has ended");
+        self.opens.send(opening).await.map_err(|_| test_ended(()))?;
+        opened.await.map_err(|_| test_ended(()))?
     }
 
     async fn finish(&self, ticket: RangeTicket, delivered: Delivered) -> Result<(), DumpError> {

@@ -55,19 +55,19 @@ pub(super) async fn resolve_tables(
     } else if by_hand {
         logical.truncate(1);
     }
-    let mut fit = Vec::new();
+    let mut healthy = Vec::new();
     let probes: Vec<_> = logical.iter().map(|it| is_healthy(hub, it)).collect();
-    for (target, is_fit) in logical.iter().zip(join_all(probes).await) {
-        fit.extend(is_fit.then_some(target));
+    for (target, is_usable) in logical.iter().zip(join_all(probes).await) {
+        healthy.extend(is_usable.then_some(target));
     }
-    if fit.is_empty() && physical.is_empty() {
+    if healthy.is_empty() && physical.is_empty() {
         // Use the unhealthy replicas. The dump either waits for them or reports the problem.
-        fit.extend(&logical);
+        healthy.extend(&logical);
     }
-    let ask = |target| targets::resolve_tables(hub, std::slice::from_ref(target), names);
-    let probes: Vec<_> = fit.iter().copied().map(ask).collect();
+    let resolve = |target| targets::resolve_tables(hub, std::slice::from_ref(target), names);
+    let probes: Vec<_> = healthy.iter().copied().map(resolve).collect();
     let (mut holders, mut first, mut rejection) = (Vec::new(), None, None);
-    for (target, found) in fit.iter().zip(join_all(probes).await) {
+    for (target, found) in healthy.iter().zip(join_all(probes).await) {
         match found {
             Ok(found) if found.problems.is_empty() => {
                 holders.push(ReplicaTables::new(&target.replica.name, &found));

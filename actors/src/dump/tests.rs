@@ -32,19 +32,19 @@ impl Node {
     /// sources.
     async fn start(pages_end: u32, replicas: &[&str]) -> Self {
         let script = Arc::new(Script::new(pages_end));
-        let agreed = Arc::new(MemoryConsensus::new(replicas));
-        let node = Self::on(&script, &agreed);
+        let cluster = Arc::new(MemoryConsensus::new(replicas));
+        let node = Self::on(&script, &cluster);
         node.wait_for_health_probes().await;
         node
     }
 
-    fn on(script: &Arc<Script>, agreed: &Arc<MemoryConsensus>) -> Self {
+    fn on(script: &Arc<Script>, cluster: &Arc<MemoryConsensus>) -> Self {
         let reader: Arc<dyn RowReader> = Arc::clone(script) as _;
-        let consensus: Arc<dyn crate::consensus::Consensus> = Arc::clone(agreed) as _;
+        let consensus: Arc<dyn crate::consensus::Consensus> = Arc::clone(cluster) as _;
         Self {
             dumps: DumpControllerHandle::start(consensus, reader),
             script: Arc::clone(script),
-            consensus: Arc::clone(agreed),
+            consensus: Arc::clone(cluster),
         }
     }
 
@@ -200,9 +200,15 @@ async fn a_dump_is_read_range_by_range_swept_and_finished() {
             (last.progress.row_count, last.progress.pages_done),
             (24, 24)
         );
-        assert!(watch.changed().await.is_err(), "nothing follows the end");
+        assert!(
+            watch.changed().await.is_err(),
+            "no status may follow the final status"
+        );
         for order in node.script.orders() {
-            assert!(order.at_least >= Lsn(50), "not before the plan: {order:?}");
+            assert!(
+                order.at_least >= Lsn(50),
+                "read before the planned LSN: {order:?}"
+            );
         }
     })
     .await;
@@ -299,7 +305,7 @@ async fn ten_thousand_explicit_ranges_are_each_delivered_once() {
             .collect();
         let id = node.dumps.schedule("shop", &shop(), &ranges).await.unwrap();
         let mut count = 0;
-        let begun = node.consensus.proposal_count();
+        let proposals_before = node.consensus.proposal_count();
         while !node.dump(id).has_ended() {
             // An empty pull returns immediately, so yield to let other tasks run.
             tokio::task::yield_now().await;
@@ -317,8 +323,8 @@ async fn ten_thousand_explicit_ranges_are_each_delivered_once() {
             let (first, second) = tokio::join!(first, second);
             count += first + second;
         }
-        assert_eq!(count, 10_001, "with the sweep");
-        assert!(node.consensus.proposal_count() - begun <= 10_001);
+        assert_eq!(count, 10_001, "10,000 ranges and the sweep");
+        assert!(node.consensus.proposal_count() - proposals_before <= 10_001);
         assert_eq!(node.dump(id).tables[0].done.ranges().len(), 1);
     })
     .await;

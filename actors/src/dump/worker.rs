@@ -79,7 +79,8 @@ impl WorkerHandle {
         &self,
         target: ReadTarget,
         order: RangeSpec,
-        (stop, on_read): (CancellationToken, BoxFuture<'static, ()>),
+        stop: CancellationToken,
+        on_read: BoxFuture<'static, ()>,
     ) -> Result<OpenedRange, DumpError> {
         let mut addr = self.addr.clone();
         let found = addr.wait_for(Option::is_some).await;
@@ -188,12 +189,12 @@ impl DumpWorker {
             if self.watches.contains_key(name) {
                 continue;
             }
-            let asking = probe_health(
+            let probing = probe_health(
                 Arc::clone(&self.hub),
                 self.controller.clone(),
                 replica.clone(),
             );
-            let task = spawn(TaskKind::ReplicaWatch, name, asking);
+            let task = spawn(TaskKind::ReplicaWatch, name, probing);
             self.watches.insert(name.clone(), (replica.clone(), task));
         }
     }
@@ -211,11 +212,11 @@ async fn probe_health(hub: Arc<Hub>, controller: controller::ControllerHandle, r
             replica: replica.clone(),
             source: source.clone(),
         };
-        let asked = timeout(HEALTH_TIMEOUT, hub.reader.health(&target)).await;
+        let response = timeout(HEALTH_TIMEOUT, hub.reader.health(&target)).await;
         let event = ReplicaProbed {
             replica: replica.name.clone(),
             lag_max: replica.lag_max,
-            result: asked.unwrap_or_else(|_| Err(health_timeout_error())),
+            result: response.unwrap_or_else(|_| Err(health_timeout_error())),
         };
         // A controller that is restarting gets the result of the next probe.
         drop(controller.send(event).await);

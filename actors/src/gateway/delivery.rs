@@ -60,7 +60,7 @@ impl DumpRows {
     pub(super) fn payloads(&self) -> impl Iterator<Item = &[u8]> {
         let picked = self.batch.rows.get(self.picked.clone());
         let picked = picked.unwrap_or_default().iter();
-        let picked = picked.map(|place| payload(&self.batch, *place).unwrap_or_default());
+        let picked = picked.map(|span| payload(&self.batch, *span).unwrap_or_default());
         self.head.as_deref().into_iter().chain(picked)
     }
 
@@ -152,15 +152,15 @@ impl Delivery {
         };
         // The newest row of this batch. The row that was held back earlier is sent as the head.
         let mut newest: Option<(u32, u32)> = None;
-        for place in batch.rows.iter().skip(self.batch_offset) {
+        for span in batch.rows.iter().skip(self.batch_offset) {
             if rows.len() >= room.messages || rows.bytes >= room.bytes {
                 break;
             }
             self.batch_offset += 1;
-            if payload(&batch, *place).is_none() {
+            if payload(&batch, *span).is_none() {
                 return Err(MalformedBatch);
             }
-            if let Some((_, length)) = newest.replace(*place) {
+            if let Some((_, length)) = newest.replace(*span) {
                 rows.bytes += length as usize;
                 rows.picked.end += 1;
             } else if let Some(held) = self.held.take() {
@@ -269,11 +269,11 @@ mod tests {
         };
         let mut filter = Filter::new(options);
         let mut delivery = Delivery::new(RangeNumber(7), rows, CancellationToken::new());
-        let (mut counts, mut place) = (Vec::new(), 0);
+        let (mut counts, mut rows_before) = (Vec::new(), 0);
         loop {
             let rows = delivery.next(&mut filter, room).await?;
-            assert_eq!(rows.rows_before, place);
-            place += u32::try_from(rows.len()).unwrap();
+            assert_eq!(rows.rows_before, rows_before);
+            rows_before += u32::try_from(rows.len()).unwrap();
             let bytes: usize = rows.payloads().map(<[u8]>::len).sum();
             assert_eq!(bytes, rows.bytes());
             counts.push((rows.len(), rows.is_last));
@@ -320,7 +320,7 @@ mod tests {
         let events = vec![batch(&["a"; 5]), RowEvent::End];
         let narrow = Capacity { bytes: 1, ..ALL };
         let counts = deliver(events, narrow, "a").await.unwrap();
-        assert_eq!(counts.len(), 5, "one at a time");
+        assert_eq!(counts.len(), 5, "each delivery must hold one row");
     }
 
     #[tokio::test]
@@ -335,8 +335,8 @@ mod tests {
             bytes: Bytes::from_static(b"xyz"),
             rows: vec![(0, 3)],
         };
-        for rubbish in [beyond, no_row] {
-            let error = deliver(vec![RowEvent::Rows(rubbish)], ALL, "a").await;
+        for malformed in [beyond, no_row] {
+            let error = deliver(vec![RowEvent::Rows(malformed)], ALL, "a").await;
             assert_eq!(error.unwrap_err().retry_policy, RangeRetryPolicy::Fail);
         }
     }

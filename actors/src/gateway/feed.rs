@@ -132,11 +132,11 @@ impl Feed {
     ) -> Result<FeedItem, MalformedBatch> {
         let entries = self.rest.entries.clone();
         let mut slots = Vec::with_capacity(room.messages.min(self.rest.entry_count as usize));
-        let (mut taken, mut kept) = (0, 0);
+        let (mut taken, mut kept_bytes) = (0, 0);
         let mut span: Option<(Checkpoint, Checkpoint)> = None;
         let mut has_restored = false;
         for entry in Entries::new(&entries) {
-            if slots.len() >= room.messages || kept >= room.bytes {
+            if slots.len() >= room.messages || kept_bytes >= room.bytes {
                 break;
             }
             let entry = entry?;
@@ -151,7 +151,7 @@ impl Feed {
             if self.is_acked(checkpoint) {
                 has_restored = true;
             } else if filter.wants(&entry)? {
-                kept += entry.payload.len();
+                kept_bytes += entry.payload.len();
                 slots.push(Slot {
                     checkpoint,
                     commit_time,
@@ -169,7 +169,7 @@ impl Feed {
             first,
             last,
             commit_time: self.rest.commit_time,
-            body: Arc::new(body(bytes, slots, kept)),
+            body: Arc::new(body(bytes, slots, kept_bytes)),
             has_restored,
         }))
     }
@@ -215,9 +215,9 @@ impl Feed {
 }
 
 /// Shares the batch's memory, or copies the delivered entries if they are only a small part of it.
-fn body(bytes: Bytes, slots: Vec<Slot>, kept: usize) -> BatchBody {
+fn body(bytes: Bytes, slots: Vec<Slot>, kept_bytes: usize) -> BatchBody {
     let whole = BatchBody { bytes, slots };
-    if kept * KEEP_ONE_IN >= whole.bytes.len() {
+    if kept_bytes * KEEP_ONE_IN >= whole.bytes.len() {
         whole
     } else {
         whole.compact(|_| true)

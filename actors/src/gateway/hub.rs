@@ -230,9 +230,9 @@ impl Hub {
 
     /// Returns whether the stored cursor may differ from the one that this node last saved.
     async fn is_stale(&self, subscription: &SharedSubscription) -> bool {
-        let kept = self.cursors.load(&subscription.id).await;
-        !kept.is_ok_and(|kept| {
-            subscription.with(|state| state.tracker.continues_from(kept.as_ref()))
+        let stored = self.cursors.load(&subscription.id).await;
+        !stored.is_ok_and(|stored| {
+            subscription.with(|state| state.tracker.continues_from(stored.as_ref()))
         })
     }
 
@@ -335,11 +335,11 @@ impl Hub {
         if !cursors.is_empty() {
             let rejected = self.cursors.save(cursors).await?;
             let rejected: BTreeSet<_> = rejected.into_iter().collect();
-            let mut unkept = Vec::new();
+            let mut unsaved = Vec::new();
             for (subscription, version, cursor) in moved {
                 if rejected.contains(&subscription.id) {
                     subscription.with(|state| state.tracker.save_rejected());
-                    unkept.push(subscription);
+                    unsaved.push(subscription);
                 } else {
                     subscription.with(|state| state.tracker.saved(version, cursor));
                 }
@@ -347,7 +347,7 @@ impl Hub {
             // If a subscription has sessions, this node may be about to become its owner, so
             // abandon it only if it is stale.
             let is_used = |it: &Arc<SharedSubscription>| it.with(|state| state.tracker.is_open());
-            let (used, left): (Vec<_>, Vec<_>) = unkept.into_iter().partition(is_used);
+            let (used, left): (Vec<_>, Vec<_>) = unsaved.into_iter().partition(is_used);
             for subscription in left.into_iter().chain(self.stale_of(used).await) {
                 self.abandon(&subscription);
             }
@@ -425,12 +425,12 @@ impl Hub {
         key: u64,
         addr: Recipient<EndSession>,
     ) -> SessionPermit {
-        let seated = SessionEntry {
+        let entry = SessionEntry {
             addr,
             subscription: None,
         };
         let mut sessions = lock(&self.sessions);
-        sessions.insert(key, seated);
+        sessions.insert(key, entry);
         self.session_count.store(sessions.len(), Ordering::Relaxed);
         SessionPermit {
             hub: Arc::clone(self),
@@ -440,8 +440,8 @@ impl Hub {
 
     /// Records which subscription a session uses.
     pub(super) fn bind_session(&self, key: u64, subscription: &Arc<SharedSubscription>) {
-        if let Some(seated) = lock(&self.sessions).get_mut(&key) {
-            seated.subscription = Some(Arc::clone(subscription));
+        if let Some(entry) = lock(&self.sessions).get_mut(&key) {
+            entry.subscription = Some(Arc::clone(subscription));
         }
     }
 
@@ -455,19 +455,19 @@ impl Hub {
     pub(super) fn session_addrs(&self, id: Option<&SubscriptionId>) -> Vec<Recipient<EndSession>> {
         lock(&self.sessions)
             .values()
-            .filter(|seated| {
-                let subscription = seated.subscription.as_ref();
+            .filter(|entry| {
+                let subscription = entry.subscription.as_ref();
                 id.is_none() || subscription.map(|subscription| &subscription.id) == id
             })
-            .map(|seated| seated.addr.clone())
+            .map(|entry| entry.addr.clone())
             .collect()
     }
 
     /// Waits until no session remains whose subscription matches `is_meant`. The predicate gets
     /// `None` for a session that has not resolved its subscription yet.
     pub(super) async fn wait_until_left(&self, is_meant: impl Fn(Option<&SubscriptionId>) -> bool) {
-        let is_one = |seated: &SessionEntry| {
-            let subscription = seated.subscription.as_ref();
+        let is_one = |entry: &SessionEntry| {
+            let subscription = entry.subscription.as_ref();
             is_meant(subscription.map(|subscription| &subscription.id))
         };
         loop {

@@ -217,7 +217,7 @@ impl Intake {
         subscription.with(|state| state.tracker.halt(true));
         let feed = subscription.feed.lock().await;
         let now = self.hub.now();
-        let begun = subscription.with(|state| {
+        let started = subscription.with(|state| {
             state.tracker.halt(false);
             if self.hub.is_draining() {
                 return None;
@@ -225,7 +225,7 @@ impl Intake {
             state.tracker.request(now)
         });
         drop(feed);
-        let Some((number, at_least)) = begun else {
+        let Some((number, at_least)) = started else {
             return self.give_up(ticket, GiveUpReason::Disconnected);
         };
         let source = Arc::clone(&self.source);

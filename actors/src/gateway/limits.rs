@@ -88,7 +88,7 @@ mod tests {
         let limits = GatewayLimits::default();
         assert!(
             limits.copied_at_once(0) > BATCH_BYTES_TARGET,
-            "a whole batch"
+            "the budget must fit a whole batch"
         );
         assert!(limits.copied_at_once(20) > BATCH_BYTES_TARGET);
         assert!(500 * COPIES * limits.copied_at_once(500) <= SENDING_BYTES_MAX);

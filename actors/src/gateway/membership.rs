@@ -214,12 +214,12 @@ impl Membership {
         let limit = subscription.with(|state| state.tracker.ranges().limit());
         let limit = limit.unwrap_or(NO_LIMIT);
         let FeedItem::Part(part) = feed.next(filter, room, limit).await? else {
-            self.decide(|books, now| books.reached(limit, now));
+            self.decide(|tracker, now| tracker.reached(limit, now));
             return Ok(None);
         };
         let body = Arc::clone(&part.body);
         let commit_time = part.commit_time;
-        self.decide(|books, now| books.admit(self.session, part, now));
+        self.decide(|tracker, now| tracker.admit(self.session, part, now));
         Ok((!body.slots.is_empty()).then_some(Pulled {
             rows: Rows::Part(body),
             commit_time,
@@ -231,7 +231,7 @@ impl Membership {
         let Puller { filter, delivery } = puller;
         let delivering = delivery.as_mut()?;
         let next = loop {
-            self.decide(|books, now| books.awaits_rows(self.session, now));
+            self.decide(|tracker, now| tracker.awaits_rows(self.session, now));
             tokio::select! {
                 biased;
                 next = delivering.next(filter, room) => break next,
@@ -242,8 +242,8 @@ impl Membership {
         let rows = self.subscription.with(|state| match next {
             Ok(rows) => {
                 let (sent, is_last) = (rows.sent(), rows.is_last);
-                let books = &mut state.tracker;
-                let is_ours = books.sent(number, self.session, sent, is_last, now);
+                let tracker = &mut state.tracker;
+                let is_ours = tracker.sent(number, self.session, sent, is_last, now);
                 is_ours.then_some(rows)
             }
             Err(error) => {
@@ -264,7 +264,7 @@ impl Membership {
 
     /// Applies a batch of acknowledgements.
     pub(super) fn apply(&self, acks: &[Ack]) -> Result<(), UnknownCheckpoint> {
-        let applied = self.decide(|books, now| books.apply(self.session, acks, now))?;
+        let applied = self.decide(|tracker, now| tracker.apply(self.session, acks, now))?;
         self.subscription.meters.applied(&applied);
         Ok(())
     }
@@ -272,12 +272,12 @@ impl Membership {
     /// Records that the consumer requeued a dump row. Its range is read again later.
     pub(super) fn requeue_row(&self, range: u32, reason: &str) -> Result<(), UnknownCheckpoint> {
         let number = RangeNumber(range);
-        self.decide(|books, now| books.requeue_row(self.session, number, reason, now))
+        self.decide(|tracker, now| tracker.requeue_row(self.session, number, reason, now))
     }
 
     /// Requeues the session's messages that have been unacknowledged for longer than `timeout`.
     pub(super) fn expire(&self, timeout: Duration) {
-        let expired = self.decide(|books, now| books.expire(self.session, timeout, now));
+        let expired = self.decide(|tracker, now| tracker.expire(self.session, timeout, now));
         if expired > 0 {
             self.subscription.meters.redelivered("timeout", expired);
         }
@@ -285,7 +285,7 @@ impl Membership {
 
     /// Returns the session's number of unacknowledged messages.
     pub(super) fn unacked(&self) -> usize {
-        self.decide(|books, _| books.unacked(self.session))
+        self.decide(|tracker, _| tracker.unacked(self.session))
     }
 
     /// Gives up every range that is not fully delivered. Called when the node shuts down.
@@ -367,10 +367,10 @@ async fn load(
 /// spent here.
 async fn extend_deadline_during<T>(
     deadline: &mut OpenDeadline,
-    asked: impl Future<Output = T>,
+    request: impl Future<Output = T>,
 ) -> T {
     let started = Instant::now();
-    let response = asked.await;
+    let response = request.await;
     deadline.at += started.elapsed();
     response
 }

@@ -98,9 +98,9 @@ pub(super) fn disconnected(hub: &Hub) {
         }
     }
     let mut before = lock(&hub.reported);
-    for gone in before.difference(&reported) {
-        if !in_memory.contains(gone) {
-            LagGauges::new(gone).clear();
+    for removed in before.difference(&reported) {
+        if !in_memory.contains(removed) {
+            LagGauges::new(removed).clear();
         }
     }
     *before = reported;
@@ -125,13 +125,13 @@ mod tests {
     #[derive(Debug)]
     struct PartialResolver {
         shop: Arc<MemoryLog>,
-        asked: Mutex<Vec<String>>,
+        requested: Mutex<Vec<String>>,
     }
 
     #[async_trait]
     impl UriResolver for PartialResolver {
         async fn resolve(&self, uri: &str) -> Result<Resolved, ResolveError> {
-            self.asked.lock().unwrap().push(uri.to_owned());
+            self.requested.lock().unwrap().push(uri.to_owned());
             if uri != "shop" {
                 return std::future::pending().await;
             }
@@ -180,7 +180,7 @@ mod tests {
     async fn unreadable_logs_are_resolved_once_and_do_not_block_the_listing() {
         let resolver = Arc::new(PartialResolver {
             shop: MemoryLog::new(MemoryLogOptions::default()),
-            asked: Mutex::default(),
+            requested: Mutex::default(),
         });
         let hub = Hub::new(
             Arc::<PartialResolver>::clone(&resolver),
@@ -197,6 +197,9 @@ mod tests {
         let wanted = [("gone", None), ("lost", None), ("shop", Some(0))];
         let wanted = wanted.iter().flat_map(|it| [*it, *it]);
         assert!(known.eq(wanted), "{listed:?}");
-        assert_eq!(*resolver.asked.lock().unwrap(), ["gone", "lost", "shop"]);
+        assert_eq!(
+            *resolver.requested.lock().unwrap(),
+            ["gone", "lost", "shop"]
+        );
     }
 }

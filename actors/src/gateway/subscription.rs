@@ -99,10 +99,10 @@ impl SharedSubscription {
         }
         // Warn only for the default consumer name. An explicit name declares that its sessions
         // belong together.
-        if let Some(strangers) = news.conflicting_clients
+        if let Some(clients) = news.conflicting_clients
             && self.id.consumer == self.id.stream
         {
-            warn_shared(&self.id.stream, &strangers);
+            warn_shared(&self.id.stream, &clients);
         }
         done
     }
@@ -173,8 +173,8 @@ impl State {
 }
 
 /// Warns that two different programs share a subscription, so that each misses the other's changes.
-fn warn_shared(stream: &str, strangers: &[String; 2]) {
-    let [one, other] = strangers.each_ref().map(|name| match name.as_str() {
+fn warn_shared(stream: &str, clients: &[String; 2]) {
+    let [one, other] = clients.each_ref().map(|name| match name.as_str() {
         "" => "an unnamed program".to_owned(),
         name => format!("{name:?}"),
     });

@@ -67,9 +67,9 @@ impl OversizeDetector {
         if all.len() >= CONSUMERS_MAX && !all.contains_key(id) {
             all.pop_first();
         }
-        let (place, count) = all.entry(id.clone()).or_insert((at, 0));
-        if *place != at {
-            (*place, *count) = (at, 0);
+        let (checkpoint, count) = all.entry(id.clone()).or_insert((at, 0));
+        if *checkpoint != at {
+            (*checkpoint, *count) = (at, 0);
         }
         *count += 1;
         *count
@@ -91,6 +91,10 @@ mod tests {
             [1, 2, 1, 2, 3]
         );
         long.record_disconnect(&id, Some((at(2), 100)));
-        assert_eq!(long.count(&id, at(2)), 1, "it is past it, or it is short");
+        assert_eq!(
+            long.count(&id, at(2)),
+            1,
+            "a disconnect at a small message must reset the count"
+        );
     }
 }

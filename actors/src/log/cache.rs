@@ -51,14 +51,14 @@ impl<P: Copy + Ord> TailCache<P> {
         }
     }
 
-    /// Returns about one full batch's worth of blocks starting at `place`, and the position after
-    /// them. Returns `None` if the block at `place` is not cached.
-    pub(super) fn read(&self, place: P) -> Option<(Vec<Batch>, P)> {
-        if place < self.start {
+    /// Returns about one full batch's worth of blocks starting at `position`, and the position
+    /// after them. Returns `None` if the block at `position` is not cached.
+    pub(super) fn read(&self, position: P) -> Option<(Vec<Batch>, P)> {
+        if position < self.start {
             return None;
         }
-        let first = self.blocks.partition_point(|(end, _)| *end <= place);
-        let (mut batches, mut next) = (Vec::new(), place);
+        let first = self.blocks.partition_point(|(end, _)| *end <= position);
+        let (mut batches, mut next) = (Vec::new(), position);
         let (mut entries, mut bytes) = (0, 0);
         for (end, batch) in self.blocks.iter().skip(first) {
             let is_full = entries + batch.entry_count > BATCH_ENTRIES_MAX

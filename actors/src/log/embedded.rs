@@ -181,8 +181,8 @@ impl EmbeddedLog {
             Err(error) => tracing::error!(%error, "cannot read the first entry of the change log"),
         }
         let micros = |time: Duration| i64::try_from(time.as_micros()).unwrap_or(i64::MAX);
-        let ways = (spare, Arc::clone(&options.disk));
-        let segments = Segments::new(directory, active, recovered.file, tail.offset, ways);
+        let disk = Arc::clone(&options.disk);
+        let segments = Segments::new(directory, active, recovered.file, tail.offset, spare, disk);
         let writer = Writer {
             shared: Arc::clone(&shared),
             segments,

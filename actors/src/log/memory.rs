@@ -398,13 +398,13 @@ impl MemoryReader {
             };
             self.next += 1;
             self.passed = batch.span.map(|(_, last)| last).max(self.passed);
-            let kept = self.skip.apply(batch).map_err(|error| LogError::Corrupt {
+            let remaining = self.skip.apply(batch).map_err(|error| LogError::Corrupt {
                 file: "memory".into(),
                 offset: self.next - 1,
                 what: error.to_string(),
             })?;
-            if kept.is_some() {
-                return Ok(kept);
+            if remaining.is_some() {
+                return Ok(remaining);
             }
         }
     }

@@ -105,10 +105,10 @@ async fn read_extent(shared: &Shared) -> Result<Option<EntryId>, PulsarError> {
     loop {
         let read = async {
             let end = shared.read_end().await?;
-            let place = end.entry_id;
+            let entry_id = end.entry_id;
             shared.take_end(end);
             shared.read_earliest().await?;
-            Ok::<_, PulsarError>(place)
+            Ok::<_, PulsarError>(entry_id)
         };
         match read.await {
             Err(error) if error.is_moving() && backoff.failure_count() < OPEN_RETRIES_MAX => {
@@ -144,10 +144,10 @@ impl PulsarLog {
             ..Service::new(&options)
         };
         let shared = Arc::new(Shared::new(service, options).await);
-        let place = read_extent(&shared).await?;
+        let entry_id = read_extent(&shared).await?;
         let topic = shared.service.topic.full_name();
         let following = shared.options.is_followed.then(|| {
-            let follow = follow(Arc::clone(&shared), place);
+            let follow = follow(Arc::clone(&shared), entry_id);
             spawn(TaskKind::LogRoute, &topic, follow)
         });
         let holder = Arc::default();

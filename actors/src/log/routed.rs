@@ -138,9 +138,9 @@ impl ChangeLog for RoutedLog {
             let waited = known.wait_for(|is_known| *is_known).await;
             waited.map_err(|_| reader::dropped())?;
         }
-        let places = (self.location.clone(), self.published.tail.subscribe());
+        let (location, tail) = (self.location.clone(), self.published.tail.subscribe());
         let position = self.position(start);
-        let mut reader = RoutedReader::new(places, start, position);
+        let mut reader = RoutedReader::new(location, tail, start, position);
         reader.open().await?;
         Ok(match &self.holders {
             Some(holders) => {
@@ -176,10 +176,10 @@ impl ChangeLog for RoutedLog {
 
 impl PublishedState {
     fn publish(&self, deployment: &Site, tail: Tail, health: &LogHealth) {
-        self.tail.send_if_modified(|shown| {
-            let is_later = *shown != tail && is_at_least(&tail, shown);
+        self.tail.send_if_modified(|published| {
+            let is_later = *published != tail && is_at_least(&tail, published);
             if is_later {
-                *shown = tail;
+                *published = tail;
             }
             is_later
         });
@@ -198,10 +198,10 @@ impl PublishedState {
     }
 
     fn publish_health(&self, health: LogHealth) {
-        self.health.send_if_modified(|shown| {
-            let is_new = *shown != health;
+        self.health.send_if_modified(|published| {
+            let is_new = *published != health;
             if is_new {
-                *shown = health;
+                *published = health;
             }
             is_new
         });
@@ -231,23 +231,25 @@ impl PublishedState {
 }
 
 /// Returns whether a change log that ends at `tail` contains everything up to `published`.
-fn is_at_least(tail: &Tail, shown: &Tail) -> bool {
-    tail.last >= shown.last && tail.resume_lsn >= shown.resume_lsn
+fn is_at_least(tail: &Tail, published: &Tail) -> bool {
+    tail.last >= published.last && tail.resume_lsn >= published.resume_lsn
 }
 
 /// Task that republishes the tail and the health of the change log at its current location.
-async fn republish(mut place: watch::Receiver<RouteState>, shown: Arc<PublishedState>) {
+async fn republish(mut location: watch::Receiver<RouteState>, published: Arc<PublishedState>) {
     loop {
-        let now = place.borrow_and_update().clone();
+        let now = location.borrow_and_update().clone();
         match now {
-            RouteState::At(deployment) => republish_site(&deployment, &mut place, &shown).await,
+            RouteState::At(deployment) => {
+                republish_site(&deployment, &mut location, &published).await
+            }
             RouteState::Unavailable { reason } => {
                 let reason = format!("{}: {reason}", codes::OWNER_UNREACHABLE.code);
-                shown.publish_health(LogHealth::Blocked { reason });
+                published.publish_health(LogHealth::Blocked { reason });
             }
-            RouteState::Removed => shown.forget(),
+            RouteState::Removed => published.forget(),
         }
-        if place.changed().await.is_err() {
+        if location.changed().await.is_err() {
             return;
         }
     }
@@ -256,33 +258,33 @@ async fn republish(mut place: watch::Receiver<RouteState>, shown: Arc<PublishedS
 /// Republishes the state of one location. Returns when the location changes or its change log ends.
 async fn republish_site(
     deployment: &Site,
-    place: &mut watch::Receiver<RouteState>,
-    shown: &PublishedState,
+    location: &mut watch::Receiver<RouteState>,
+    published: &PublishedState,
 ) {
     let (mut tail, mut health) = (deployment.log.tail(), deployment.log.health());
-    let asked = *shown.requested_progress.borrow();
-    if asked > Lsn::ZERO {
-        deployment.log.request_progress(asked);
+    let requested = *published.requested_progress.borrow();
+    if requested > Lsn::ZERO {
+        deployment.log.request_progress(requested);
     }
     loop {
-        let (now, well) = (
+        let (now, current_health) = (
             *tail.borrow_and_update(),
             health.borrow_and_update().clone(),
         );
-        shown.publish(deployment, now, &well);
-        let lives = tokio::select! {
+        published.publish(deployment, now, &current_health);
+        let is_open = tokio::select! {
             biased;
-            moved = place.changed() => {
+            moved = location.changed() => {
                 if moved.is_ok() {
-                    place.mark_changed();
+                    location.mark_changed();
                 }
-                shown.extent(deployment);
+                published.extent(deployment);
                 return;
             }
             changed = tail.changed() => changed.is_ok(),
             changed = health.changed() => changed.is_ok(),
         };
-        if !lives {
+        if !is_open {
             return;
         }
     }

@@ -167,8 +167,8 @@ mod tests {
         let mut reader = selected.open_reader(Start::Earliest).await.unwrap();
         let batch = reader.next().await.unwrap();
         let entries: Vec<_> = batch.iter().map(Result::unwrap).collect();
-        let places: Vec<_> = entries.iter().map(|entry| entry.checkpoint.seq).collect();
-        assert_eq!(places, [0, 1, 3, 5]);
+        let seqs: Vec<_> = entries.iter().map(|entry| entry.checkpoint.seq).collect();
+        assert_eq!(seqs, [0, 1, 3, 5]);
         let left = Truncate::decode(entries[2].inner().unwrap()).unwrap();
         assert_eq!(left.relations.len(), 1);
         assert_eq!(left.relations[0].table, "orders");

@@ -109,8 +109,8 @@ mod tests {
     }
 
     fn first_kept(mut skip: Skip) -> Option<Checkpoint> {
-        let kept = skip.apply(two_transactions()).unwrap()?;
-        Some(kept.span.unwrap().0)
+        let remaining = skip.apply(two_transactions()).unwrap()?;
+        Some(remaining.span.unwrap().0)
     }
 
     #[test]

@@ -42,10 +42,12 @@ pub async fn copy(
     let last = end.last.unwrap_or_default();
     // A remote change log publishes its tail with a short delay, and is read only up to the
     // published tail. Wait until that reaches `end`.
-    let mut shown = source.tail();
+    let mut published = source.tail();
     step(async {
-        let is_shown = shown.wait_for(|shown| shown.last >= end.last).await;
-        is_shown.map(drop).map_err(|error| LogError::Closed {
+        let reached = published
+            .wait_for(|published| published.last >= end.last)
+            .await;
+        reached.map(drop).map_err(|error| LogError::Closed {
             reason: error.to_string(),
         })
     })
@@ -55,9 +57,9 @@ pub async fn copy(
             Err(LogError::Removed { earliest, .. }) => {
                 // A cursor may be exactly at the last removed entry, in which case it has missed
                 // nothing.
-                let places = cursors.iter().copied().chain([before(earliest)]);
-                after = places
-                    .filter(|place| *place > after)
+                let positions = cursors.iter().copied().chain([before(earliest)]);
+                after = positions
+                    .filter(|position| *position > after)
                     .fold(last, Checkpoint::min);
             }
             Err(error) => return Err(error),

@@ -72,8 +72,8 @@ impl Connection {
             source: io::Error::other("the address has no host"),
         };
         for target in targets(config) {
-            for place in endpoints(config) {
-                last = match place.connect(config, replication, *target).await {
+            for endpoint in endpoints(config) {
+                last = match endpoint.connect(config, replication, *target).await {
                     Err(error) if is_host_specific(&error) => error,
                     result => return result,
                 };

@@ -354,7 +354,8 @@ pub async fn maintain_ddl_capture(
 /// Prepares the event triggers of the database that takes over in a switchover, so that they
 /// protect its tables from the first statement.
 pub async fn hand_over_ddl_capture(
-    (from, to): (&mut Connection, &mut Connection),
+    from: &mut Connection,
+    to: &mut Connection,
     publication: &str,
     spec: Option<&TableSpec>,
 ) -> Result<(), PgError> {

@@ -180,32 +180,38 @@ impl ServerError {
     /// Maps the server error to an error code.
     pub(crate) fn error_code(&self) -> &'static ErrorCode {
         let class = self.sqlstate.get(..2).unwrap_or_default();
-        let says = |text: &str| self.message.contains(text) || self.detail.contains(text);
+        let mentions = |text: &str| self.message.contains(text) || self.detail.contains(text);
         let routine = self.routine.as_str();
         match (self.sqlstate.as_str(), class) {
             (_, "28") => &source::LOGIN_REFUSED,
             ("3D000", _) => &source::DATABASE_MISSING,
             ("42501", _)
-                if routine.contains("WalS") || says("replication") || says("WAL sender") =>
+                if routine.contains("WalS")
+                    || mentions("replication")
+                    || mentions("WAL sender") =>
             {
                 &source::NO_REPLICATION_PRIVILEGE
             }
             ("42501", _) => &source::PRIVILEGE_MISSING,
-            ("55000", _) if routine.contains("Requirements") || says("wal_level") => {
+            ("55000", _) if routine.contains("Requirements") || mentions("wal_level") => {
                 &source::WAL_LEVEL
             }
-            ("55000", _) if says("not created in this database") => &source::SLOT_OTHER_DATABASE,
-            ("55000", _) if routine.contains("Slot") || says("slot") => &source::SLOT_INVALIDATED,
-            ("58P01", _) if says("WAL segment") => &source::SLOT_INVALIDATED,
+            ("55000", _) if mentions("not created in this database") => {
+                &source::SLOT_OTHER_DATABASE
+            }
+            ("55000", _) if routine.contains("Slot") || mentions("slot") => {
+                &source::SLOT_INVALIDATED
+            }
+            ("58P01", _) if mentions("WAL segment") => &source::SLOT_INVALIDATED,
             // Other limits, such as temp_file_limit, share this SQLSTATE.
-            ("53400", _) if routine.contains("Slot") || says("slot") => &source::NO_FREE_SLOT,
-            ("53300", _) if says("max_wal_senders") => &source::NO_FREE_WALSENDER,
+            ("53400", _) if routine.contains("Slot") || mentions("slot") => &source::NO_FREE_SLOT,
+            ("53300", _) if mentions("max_wal_senders") => &source::NO_FREE_WALSENDER,
             ("55006", _) => &source::SLOT_IN_USE,
-            ("42704", _) if routine.contains("ublication") || says("publication") => {
+            ("42704", _) if routine.contains("ublication") || mentions("publication") => {
                 &source::PUBLICATION_MISSING
             }
-            ("42704", _) if routine.contains("Slot") || says("slot") => &source::SLOT_MISSING,
-            ("42710", _) if routine.contains("Slot") || says("slot") => &source::SLOT_EXISTS,
+            ("42704", _) if routine.contains("Slot") || mentions("slot") => &source::SLOT_MISSING,
+            ("42710", _) if routine.contains("Slot") || mentions("slot") => &source::SLOT_EXISTS,
             (_, "57" | "08" | "53" | "58") => &source::SERVER_UNAVAILABLE,
             ("40001" | "40P01", _) => &source::SERVER_UNAVAILABLE,
             _ => &source::REFUSED,

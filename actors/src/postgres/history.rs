@@ -63,14 +63,14 @@ pub async fn wal_record_at(
     at: Lsn,
 ) -> Result<WalRecordAt, PgError> {
     let mut connection = Connection::connect(config, Replication::Database).await?;
-    let place = wal_info(&mut connection).await?;
-    if place.end <= at {
+    let wal = wal_info(&mut connection).await?;
+    if wal.end <= at {
         return Ok(WalRecordAt::Other);
     }
     let Some(mut log) = RawWalStream::open(connection, server, at).await? else {
         return Ok(WalRecordAt::Unknown);
     };
-    let wanted = place.end.bytes_since(at).min(COMMIT_BYTES_MAX as u64);
+    let wanted = wal.end.bytes_since(at).min(COMMIT_BYTES_MAX as u64);
     let mut bytes = Vec::new();
     while (bytes.len() as u64) < wanted {
         match log.next().await? {
@@ -79,7 +79,7 @@ pub async fn wal_record_at(
             WalChunk::Refused => return Ok(WalRecordAt::Unknown),
         }
     }
-    let time = commit_time(at, place.layout.page_bytes, &bytes);
+    let time = commit_time(at, wal.layout.page_bytes, &bytes);
     Ok(time.map_or(WalRecordAt::Other, WalRecordAt::Commit))
 }
 
@@ -98,8 +98,8 @@ pub async fn commits_between(
     let mut at = from;
     while at < to {
         let mut connection = Connection::connect(config, Replication::Database).await?;
-        let place = wal_info(&mut connection).await?;
-        let scan = scan.get_or_insert_with(|| CommitScan::new(place.layout, place.database, from));
+        let wal = wal_info(&mut connection).await?;
+        let scan = scan.get_or_insert_with(|| CommitScan::new(wal.layout, wal.database, from));
         let Some(mut log) = RawWalStream::open(connection, server, at).await? else {
             return Ok(None);
         };

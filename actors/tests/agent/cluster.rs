@@ -50,7 +50,11 @@ pub(crate) struct FakeClusterState {
 
 impl FakeClusterState {
     pub(crate) fn behind(&self) -> SlotContext {
-        let behind = self.behind.lock().expect("no test panics under it").clone();
+        let behind = self
+            .behind
+            .lock()
+            .expect("the lock is not poisoned")
+            .clone();
         // Use the real cluster state's logic to find the open gap.
         let source = SourceState {
             gaps: self.declared(),
@@ -62,14 +66,14 @@ impl FakeClusterState {
     }
 
     pub(crate) fn declared(&self) -> Vec<Gap> {
-        self.gaps.lock().expect("no test panics under it").clone()
+        self.gaps.lock().expect("the lock is not poisoned").clone()
     }
 
     /// Simulates a consumer that seeks backwards. Lowers the low watermark to `to`, and records the
     /// position that it had reached.
     pub(crate) fn seek(&self, to: Checkpoint) {
         let before = self.low_watermark.send_replace(Some(to));
-        let mut behind = self.behind.lock().expect("no test panics under it");
+        let mut behind = self.behind.lock().expect("the lock is not poisoned");
         behind.reached = behind.reached.max(before);
     }
 
@@ -85,7 +89,7 @@ impl AgentHost for FakeClusterState {
     }
 
     async fn record_gap(&self, gap: Gap) -> Result<(), HostError> {
-        let mut gaps = self.gaps.lock().expect("no test panics under it");
+        let mut gaps = self.gaps.lock().expect("the lock is not poisoned");
         let known = gaps.iter_mut().find(|known| known.from == gap.from);
         match known {
             Some(known) => known.to = gap.to.or(known.to),
@@ -123,14 +127,14 @@ impl AgentHost for FakeClusterState {
         {
             return Err(HostError {
                 error_code: &codes::cluster::NO_QUORUM,
-                text: "nobody agrees".to_owned(),
+                text: "no quorum".to_owned(),
             });
         }
-        let is_kept = self.keeps_publication.load(Ordering::SeqCst);
-        if is_kept {
+        let keeps_publication = self.keeps_publication.load(Ordering::SeqCst);
+        if keeps_publication {
             self.publication.send_replace(Some(oid));
         }
-        Ok(is_kept)
+        Ok(keeps_publication)
     }
 
     async fn slot_context(&self) -> Result<SlotContext, HostError> {
@@ -142,7 +146,7 @@ impl AgentHost for FakeClusterState {
         _: Epoch,
         forced_advance: ForcedAdvance,
     ) -> Result<(), HostError> {
-        let mut behind = self.behind.lock().expect("no test panics under it");
+        let mut behind = self.behind.lock().expect("the lock is not poisoned");
         behind.forced_advance = Some(forced_advance);
         Ok(())
     }
@@ -167,7 +171,7 @@ impl Deref for Cluster {
 impl Cluster {
     pub(crate) async fn new() -> Self {
         let harness = Harness::new().await;
-        let agreed = FakeClusterState {
+        let cluster_state = FakeClusterState {
             config: harness.server.config("postgres"),
             attested: watch::Sender::default(),
             behind: Mutex::default(),
@@ -186,7 +190,7 @@ impl Cluster {
         });
         let mut cluster = Self {
             harness,
-            state: Arc::new(agreed),
+            state: Arc::new(cluster_state),
             logs,
             _directories: directories,
         };
@@ -255,7 +259,7 @@ impl Cluster {
         let config = self.server.config("postgres");
         let config = config.with_application_name(application_name);
         let connection = Connection::connect(&config, Replication::Database).await;
-        let connection = connection.expect("the server takes sessions");
+        let connection = connection.expect("the server accepts connections");
         let options = ReplicationOptions::new("s", "p");
         let stream = connection.start_replication(&options).await;
         stream.expect("the slot is free")

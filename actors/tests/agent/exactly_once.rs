@@ -49,7 +49,7 @@ fn a_committed_row_reaches_the_log_and_frees_wal() {
         assert_eq!(
             rows[0][1].as_deref(),
             Some("f"),
-            "draining gives the slot back"
+            "draining releases the slot"
         );
     });
 }
@@ -180,7 +180,11 @@ fn a_blocked_log_does_not_delay_a_shutdown_of_the_server() {
         wait_for(&agent, AgentState::Blocked).await;
         assert_stops_promptly(&mut harness.server).await;
         memory.release();
-        harness.server.start_again().await.expect("it starts");
+        harness
+            .server
+            .start_again()
+            .await
+            .expect("the agent starts");
         harness.caught_up().await;
         assert_eq!(harness.inserted_ids().await.len(), 300_000);
         agent.drain().await;
@@ -268,7 +272,7 @@ impl ChangeLog for PanickingLog {
 #[async_trait]
 impl LogWriter for PanickingWriter {
     async fn append(&mut self, batch: Batch) -> Result<(), LogError> {
-        assert!(!self.panics.swap(false, Ordering::SeqCst), "on purpose");
+        assert!(!self.panics.swap(false, Ordering::SeqCst), "injected panic");
         self.writer.append(batch).await
     }
 

@@ -145,7 +145,7 @@ impl Recorder {
     }
 
     fn recorded_gaps(&self) -> Vec<Gap> {
-        self.gaps.lock().expect("no test panics under it").clone()
+        self.gaps.lock().expect("the lock is not poisoned").clone()
     }
 }
 
@@ -162,7 +162,10 @@ impl AgentHost for Recorder {
                 text: "the disk is full".to_owned(),
             });
         }
-        self.gaps.lock().expect("no test panics under it").push(gap);
+        self.gaps
+            .lock()
+            .expect("the lock is not poisoned")
+            .push(gap);
         Ok(())
     }
 }
@@ -182,7 +185,7 @@ fn a_logged_gap_is_recorded_despite_an_intervening_failure() {
         host.is_failing.store(false, Ordering::SeqCst);
         wait_for(&agent, AgentState::Halted).await;
         agent.drain().await;
-        let gap = host.recorded_gaps().pop().expect("it was told");
+        let gap = host.recorded_gaps().pop().expect("the gap was reported");
         assert_eq!((gap.reason.as_str(), gap.to), ("slot_dropped", None));
 
         // Restart with a fresh host, as after a crash. The gap is reported again from the change

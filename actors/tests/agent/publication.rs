@@ -99,12 +99,12 @@ fn a_publication_oid_that_could_not_be_stored_is_stored_later() {
     on_node_runtime(async {
         let mut cluster = Cluster::new().await;
         // Simulate the cluster state of an earlier version, during an upgrade of the cluster.
-        let agreed = Arc::clone(&cluster.state);
-        agreed.keeps_publication.store(false, Ordering::SeqCst);
+        let state = Arc::clone(&cluster.state);
+        state.keeps_publication.store(false, Ordering::SeqCst);
         let agent = cluster.start(0, 1);
         cluster.write("INSERT INTO t VALUES (1)").await;
         assert_eq!(*cluster.state.publication.borrow(), None);
-        agreed.keeps_publication.store(true, Ordering::SeqCst);
+        state.keeps_publication.store(true, Ordering::SeqCst);
         // The OID is stored without restarting the agent.
         watch_for(cluster.state.publication.subscribe(), Option::is_some).await;
         assert_eq!(agent.status().borrow().state, AgentState::Following);
@@ -135,8 +135,8 @@ fn an_altered_publication_is_not_treated_as_recreated() {
 }
 
 /// Adds an open gap, as if an owner had declared it and then died along with its change log.
-fn declare_open(agreed: &FakeClusterState, cursor: Checkpoint) {
-    let mut gaps = agreed.gaps.lock().expect("no test panics under it");
+fn declare_open(state: &FakeClusterState, cursor: Checkpoint) {
+    let mut gaps = state.gaps.lock().expect("the lock is not poisoned");
     gaps.push(Gap {
         from: cursor.lsn,
         to: None,

@@ -61,7 +61,10 @@ fn the_slot_advances_only_as_consumers_commit() {
         let end = write_uncaptured_wal(&cluster.harness).await;
         let freed = watch_for(agent.status(), |status| status.confirmed_lsn >= end).await;
         assert!(freed.confirmed_lsn <= freed.durable_lsn);
-        let attested = cluster.state.attested().expect("it is agreed on");
+        let attested = cluster
+            .state
+            .attested()
+            .expect("the position is committed to the cluster state");
         assert!(
             attested.resume_lsn >= end && attested.previous == Some(last),
             "{attested:?}"
@@ -217,7 +220,7 @@ fn the_spill_policy_advances_the_slot_and_notifies_the_slow_consumer() {
             .state
             .behind()
             .forced_advance
-            .expect("it is agreed on");
+            .expect("the position is committed to the cluster state");
         assert_eq!(forced_advance.reason, "wal_guard");
         assert!(freed.confirmed_lsn <= forced_advance.to && forced_advance.to <= freed.durable_lsn);
         // On this node, the slow consumer continues without a gap.
@@ -239,8 +242,8 @@ fn the_spill_policy_advances_the_slot_and_notifies_the_slow_consumer() {
         );
         assert_eq!(cluster.kind_after(slow).await, EntryKind::Gap);
         // WAL up to the alert threshold was retained for consumers with little lag.
-        let kept: Vec<i64> = (8_001..=11_000).chain([-1]).collect();
-        assert_eq!(cluster.inserted_ids().await, kept);
+        let expected: Vec<i64> = (8_001..=11_000).chain([-1]).collect();
+        assert_eq!(cluster.inserted_ids().await, expected);
         agent.drain().await;
     });
 }
@@ -283,7 +286,7 @@ fn a_held_slot_does_not_delay_a_shutdown_of_the_server() {
             .server
             .start_again()
             .await
-            .expect("it starts");
+            .expect("the agent starts");
         cluster.write("INSERT INTO t VALUES (1001)").await;
         assert_eq!(
             cluster.inserted_ids().await,

@@ -136,7 +136,7 @@ fn a_takeover_never_terminates_unrelated_slot_holders() {
             ("pgcapture/n9/5/000000c1", codes::source::SLOT_IN_USE.code),
             ("pgcapture/n0/6/000000c1", codes::source::FENCED.code),
         ] {
-            let stranger = cluster.hold_slot(holder).await;
+            let other_client = cluster.hold_slot(holder).await;
             let agent = cluster.start(1, 5);
             let state = if code == codes::source::FENCED.code {
                 AgentState::Halted
@@ -144,9 +144,13 @@ fn a_takeover_never_terminates_unrelated_slot_holders() {
                 AgentState::Retrying
             };
             assert_eq!(code_when(&agent, state).await, code, "{holder}");
-            assert_eq!(cluster.holder().await.as_deref(), Some(holder), "it lives");
+            assert_eq!(
+                cluster.holder().await.as_deref(),
+                Some(holder),
+                "the process is still running"
+            );
             agent.drain().await;
-            drop(stranger);
+            drop(other_client);
             while cluster.holder().await.is_some() {}
         }
     });
@@ -166,13 +170,13 @@ fn a_takeover_terminates_an_older_epochs_catch_up_and_its_slot_copies() {
         copies
             .request(cluster.wal_end().await)
             .await
-            .expect("it lives");
+            .expect("the process is still running");
         let (mut chunk, mut next) = copies.begin().await.expect("a chunk");
         assert!(chunk.receive().await.expect("rows").is_some());
         assert!(
             next.prepare()
                 .await
-                .expect("a place")
+                .expect("a snapshot position")
                 .is_some_and(|lsn| lsn > Lsn::ZERO)
         );
         let left = "SELECT count(*) FROM pg_replication_slots WHERE temporary";

@@ -292,7 +292,11 @@ fn prepared_transactions_are_captured_on_commit() {
             harness
                 .sql("ALTER SYSTEM SET max_prepared_transactions = 5")
                 .await;
-            harness.server.restart(Stop::Fast).await.expect("it starts");
+            harness
+                .server
+                .restart(Stop::Fast)
+                .await
+                .expect("the agent starts");
             harness
                 .sql("SELECT pg_create_logical_replication_slot('two', 'pgoutput', false, true)")
                 .await;

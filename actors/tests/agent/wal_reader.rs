@@ -139,7 +139,7 @@ fn a_mismatched_sample_stops_the_wal_reader_with_a_warning() {
 async fn idle_timer_restarts(harness: &Harness) {
     let sql = "SELECT confirmed_flush_lsn, inactive_since FROM pg_replication_slots WHERE slot_name = 's'";
     let (mut last, mut restarts) = (vec![None, None], 0);
-    let look = async || {
+    let probe = async || {
         let now = harness.sql(sql).await.swap_remove(0);
         if now[0] != last[0] {
             restarts = 0;
@@ -152,7 +152,7 @@ async fn idle_timer_restarts(harness: &Harness) {
             .then_some(())
             .ok_or_else(|| format!("{restarts} restarts"))
     };
-    until("the idle timer restarts", look).await.unwrap();
+    until("the idle timer restarts", probe).await.unwrap();
 }
 
 #[test]

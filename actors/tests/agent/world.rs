@@ -55,7 +55,7 @@ impl Harness {
     async fn of(setup: ServerSetup, disk: Arc<dyn Disk>) -> Self {
         let directory = tempfile::tempdir().expect("a temporary directory can be made");
         let log = open(directory.path(), disk).expect("a new log opens");
-        let server = setup.start().await.expect("it starts");
+        let server = setup.start().await.expect("the agent starts");
         let harness = Self {
             server,
             log,
@@ -84,7 +84,7 @@ impl Harness {
             match open(self.directory.path(), Arc::new(RealDisk)) {
                 // The previous instance's thread has not exited yet.
                 Err(LogError::InUse { .. }) => tokio::task::yield_now().await,
-                opened => break opened.expect("what it holds is whole"),
+                opened => break opened.expect("the log's contents are intact"),
             }
         };
     }
@@ -169,12 +169,12 @@ impl Harness {
             .log
             .open_reader(Start::Earliest)
             .await
-            .expect("it can be read");
+            .expect("the log is readable");
         while entries
             .last()
             .is_none_or(|(checkpoint, ..)| *checkpoint < last)
         {
-            let batch = reader.next().await.expect("it can be read");
+            let batch = reader.next().await.expect("the log is readable");
             for entry in &batch {
                 let entry = entry.expect("well formed");
                 let inner = entry.inner().expect("well formed").to_vec();

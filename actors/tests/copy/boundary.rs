@@ -60,7 +60,7 @@ async fn the_copy_holds_exactly_the_transactions_before_its_position() {
             .await;
         let copied = "SELECT xid FROM ledger WHERE xid > 0";
         let copied = replica.column(copied).await;
-        assert!(copied.len() > last_count, "writers were at work");
+        assert!(copied.len() > last_count, "rows were written concurrently");
         last_count = copied.len();
         assert_eq!(BTreeSet::from_iter(copied), BTreeSet::from_iter(before));
         let noted = "SELECT commit - '0/0' FROM pgcapture.sources WHERE id = 'shop'";
@@ -122,7 +122,7 @@ async fn a_resumed_copy_keeps_the_unchanged_pieces() {
     options.scope.is_whole = true;
     let writers = "SELECT xmin FROM ledger WHERE id IN (1, 5000, 10000, 15000) ORDER BY id";
     interrupt_copy(&options, &mut replica).await;
-    for (change, kept) in [
+    for (change, expected) in [
         (
             "DELETE FROM ledger WHERE id = 2; UPDATE ledger SET note = '' WHERE id = 10000",
             [false, true, false, true],
@@ -139,7 +139,7 @@ async fn a_resumed_copy_keeps_the_unchanged_pieces() {
         interrupt_copy(&options, &mut replica).await;
         let after = replica.column(writers).await;
         let same: Vec<_> = before.iter().zip(&after).map(|(a, b)| a == b).collect();
-        assert_eq!(same, kept, "{change}");
+        assert_eq!(same, expected, "{change}");
         assert!(
             rows(&mut replica, "ledger").await == rows(&mut harness.shop, "ledger").await,
             "{change}"

@@ -57,7 +57,11 @@ async fn tables_are_copied_with_their_dependencies_and_nothing_else() {
     let expected = harness.shop.column(constraints).await;
     assert_eq!(replica.column(constraints).await, expected);
     let next = "INSERT INTO lines (order_id) VALUES (1) RETURNING id";
-    assert_eq!(replica.column(next).await, ["51"], "sequences go on");
+    assert_eq!(
+        replica.column(next).await,
+        ["51"],
+        "sequences continue from the source's value"
+    );
 }
 
 #[tokio::test]

@@ -30,9 +30,9 @@ const SMALL: &[&str] = &[
 /// Makes WAL replay cancel conflicting queries almost immediately.
 const SHORT_REPLAY_DELAY: &[(&str, &str)] = &[("max_standby_streaming_delay", "10ms")];
 
-fn assert_is(error: ReadError, code: &str, remedy: RangeRetryPolicy) {
+fn assert_is(error: ReadError, code: &str, policy: RangeRetryPolicy) {
     assert_eq!(error.error_code().code, code, "{}", error.message());
-    assert_eq!(error.retry_policy(), remedy, "{}", error.message());
+    assert_eq!(error.retry_policy(), policy, "{}", error.message());
     let error = DumpError::from(error);
     assert!(
         !error.message.contains("two"),
@@ -58,9 +58,9 @@ fn assert_aborted_for_replay(error: &ReadError) {
     );
 }
 
-async fn fails(replica: &Replica, request: &RangeRequest, code: &str, remedy: RangeRetryPolicy) {
+async fn fails(replica: &Replica, request: &RangeRequest, code: &str, policy: RangeRetryPolicy) {
     let error = read(replica, request.clone()).await.unwrap_err();
-    assert_is(error, code, remedy);
+    assert_is(error, code, policy);
 }
 
 /// Opens a COPY reader and a rate-limited reader of the range, and reads the first batch from each.
@@ -311,12 +311,12 @@ async fn a_table_that_changed_since_the_plan_is_replanned_or_fails() {
         .await;
     let source = harness.replica(ReplicaKind::Source).await;
     let standby = harness.replica(ReplicaKind::Standby).await;
-    for (before, after, code, remedy) in CHANGES {
+    for (before, after, code, policy) in CHANGES {
         change(&mut harness, before).await;
         let request = whole(&table(&standby, "*.t").await);
         change(&mut harness, after).await;
         for replica in [&source, &standby] {
-            fails(replica, &request, code, *remedy).await;
+            fails(replica, &request, code, *policy).await;
         }
     }
 }

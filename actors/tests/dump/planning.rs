@@ -162,7 +162,7 @@ async fn the_health_check_sees_waiting_and_long_running_statements() {
     harness.run(&["BEGIN", "LOCK TABLE t"]).await;
     let mut waits = harness.source.connect("postgres").await;
     let waiting = waits.batch_execute("SELECT FROM t");
-    let look = async {
+    let probe = async {
         loop {
             let health = replica.health().await.unwrap();
             if health.waiting_count == 1 {
@@ -173,7 +173,7 @@ async fn the_health_check_sees_waiting_and_long_running_statements() {
     tokio::pin!(waiting);
     let health = tokio::select! {
         _ = &mut waiting => panic!("the table is locked"),
-        health = look => health,
+        health = probe => health,
     };
     assert_eq!(health.active_count, 1);
     assert!(health.longest_statement.is_some());

@@ -90,24 +90,25 @@ async fn is_a_prefix(kind: ReplicaKind, reads: usize) {
         writer.join().await.unwrap();
     }
     let commits = commits(&mut harness).await;
-    let count = |wanted| seen.iter().filter(|(_, place, _)| *place == wanted).count();
+    let count = |wanted| {
+        seen.iter()
+            .filter(|(_, accuracy, _)| *accuracy == wanted)
+            .count()
+    };
     let (exact, loose) = (
         count(PositionAccuracy::Exact),
         count(PositionAccuracy::LowerBound),
     );
     assert!(loose * 2 < reads, "{loose} of {reads} were not exact");
-    assert!(
-        exact * 10 > reads,
-        "{exact} of {reads} were exact beyond doubt"
-    );
-    for (at, place, rows) in seen {
+    assert!(exact * 10 > reads, "{exact} of {reads} were provably exact");
+    for (at, accuracy, rows) in seen {
         for (id, n) in rows {
             let before = commits[&id].iter().filter(|lsn| **lsn < at).count();
             let n = usize::try_from(n).unwrap();
             // The snapshot must always include every commit before its position.
             assert!(n >= before, "row {id} at {at}: {n} of {before}");
             assert!(
-                place != PositionAccuracy::Exact || n == before,
+                accuracy != PositionAccuracy::Exact || n == before,
                 "row {id} at {at}: {n} instead of {before}"
             );
         }

@@ -169,7 +169,7 @@ async fn a_rate_limited_range_does_not_hit_the_idle_transaction_timeout() {
     assert_eq!(
         first.rows.len(),
         16,
-        "it has made no more than was asked for"
+        "no more rows were produced than requested"
     );
     let waits = "SELECT count(*) FROM pg_stat_activity \
                  WHERE application_name = 'pgcapture/dump/d-41' \
@@ -215,7 +215,7 @@ async fn sessions_are_named_reused_and_closed_when_the_reader_is_dropped() {
     assert_eq!(
         harness.sql.value(slots).await,
         "0",
-        "the slot goes before the rows"
+        "the slot is dropped before the rows are read"
     );
     // Two concurrent reads use two sessions. A third read waits for one of them.
     let mut one = replica.open(whole(&t)).await.unwrap();
@@ -242,8 +242,8 @@ async fn rows_flow_with_flat_memory_and_a_row_above_the_limit_is_refused() {
         let name = "rows_flow_with_flat_memory_and_a_row_above_the_limit_is_refused";
         let mut alone = test_alone(module_path!(), name);
         let output = alone.env(IS_ALONE, "1").output().unwrap();
-        let said = String::from_utf8_lossy(&output.stdout);
-        assert!(said.contains("ok. 1 passed"), "{output:?}");
+        let stdout = String::from_utf8_lossy(&output.stdout);
+        assert!(stdout.contains("ok. 1 passed"), "{output:?}");
         return;
     }
     let mut harness = Harness::of(&[

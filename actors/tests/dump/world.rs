@@ -213,7 +213,7 @@ pub(crate) fn changes_in(batch: &RowBatch) -> Vec<Change> {
         let (start, length) = (*start as usize, *length as usize);
         let message = Message::decode(&batch.bytes[start..start + length]).unwrap();
         let Some(Type::Change(change)) = message.r#type else {
-            panic!("{message:?} is no change");
+            panic!("{message:?} is not a change");
         };
         change
     };
@@ -226,7 +226,10 @@ pub(crate) async fn read_remaining(reader: &mut RangeReader) -> Result<Vec<Chang
         assert!(batch.rows.len() <= 1_024);
         changes.extend(changes_in(&batch));
     }
-    assert!(reader.next().await?.is_none(), "the end stays the end");
+    assert!(
+        reader.next().await?.is_none(),
+        "a finished reader returns nothing more"
+    );
     assert_eq!(reader.row_count(), changes.len() as u64);
     Ok(changes)
 }
@@ -280,7 +283,7 @@ async fn read_once(replica: &Replica, request: RangeRequest) -> Result<Vec<Chang
 /// Decodes an `int4` field.
 pub(crate) fn number(field: &Field) -> i32 {
     let Some(Value::Binary(bytes)) = &field.value else {
-        panic!("{field:?} is no number");
+        panic!("{field:?} is not a number");
     };
     i32::from_be_bytes(bytes[..].try_into().unwrap())
 }

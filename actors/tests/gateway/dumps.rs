@@ -104,11 +104,11 @@ impl Consumer {
         lsn
     }
 
-    /// Receives the next dumped row and acknowledges it if `is_answered` is set.
-    async fn row(&mut self, is_answered: bool) {
+    /// Receives the next dumped row and acknowledges it if `should_ack` is set.
+    async fn row(&mut self, should_ack: bool) {
         let checkpoint = self.next().await.checkpoint.unwrap();
         assert_eq!(checkpoint.lsn, 0, "a change");
-        if is_answered {
+        if should_ack {
             let ack = Ack {
                 checkpoint: Checkpoint::new(Lsn::ZERO, checkpoint.seq),
                 kind: AckKind::Done,

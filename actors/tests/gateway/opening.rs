@@ -58,17 +58,17 @@ impl CursorStore for NotifyingCursorStore {
 #[derive(Debug)]
 struct UnavailableLog {
     log: Arc<RoutedLog>,
-    _place: watch::Sender<RouteState>,
+    _route_sender: watch::Sender<RouteState>,
 }
 
 impl UnavailableLog {
     fn new() -> Self {
         let reason = "no node runs the source".to_owned();
-        let (tell, place) = watch::channel(RouteState::Unavailable { reason });
+        let (route_sender, route) = watch::channel(RouteState::Unavailable { reason });
         let keeper = spawn(TaskKind::LogRoute, "shop", std::future::pending());
         Self {
-            log: RoutedLog::start("shop", place, keeper, None),
-            _place: tell,
+            log: RoutedLog::start("shop", route, keeper, None),
+            _route_sender: route_sender,
         }
     }
 }

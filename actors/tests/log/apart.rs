@@ -26,9 +26,9 @@ impl ChangeLog for SplitLog {
         if start == Start::Latest {
             // The read side's tail lags slightly behind the write side's.
             let durable = self.written.tail().borrow().last;
-            let mut shown = self.read.tail();
-            let reached = shown.wait_for(|tail| tail.last >= durable).await;
-            drop(reached.expect("the log lives"));
+            let mut tails = self.read.tail();
+            let reached = tails.wait_for(|tail| tail.last >= durable).await;
+            drop(reached.expect("the log is still open"));
         }
         self.read.open_reader(start).await
     }

@@ -73,16 +73,16 @@ fn last_segment(directory: &Path) -> PathBuf {
 /// Returns the file offset of each block in a segment, followed by the end of the last block.
 fn boundaries(segment: &Path) -> Vec<u64> {
     let bytes = fs::read(segment).unwrap();
-    let mut places = vec![HEADER_PAGE_BYTES];
+    let mut offsets = vec![HEADER_PAGE_BYTES];
     let base = pgcapture_engine::log::segment::SegmentHeader::decode(&bytes)
         .unwrap()
         .base_offset;
     loop {
-        let place = *places.last().unwrap();
-        let rest = &bytes[place as usize..];
-        match BlockHeader::decode(rest, base + place - HEADER_PAGE_BYTES) {
-            Ok(block) => places.push(place + block.block_length()),
-            Err(_) => return places,
+        let offset = *offsets.last().unwrap();
+        let rest = &bytes[offset as usize..];
+        match BlockHeader::decode(rest, base + offset - HEADER_PAGE_BYTES) {
+            Ok(block) => offsets.push(offset + block.block_length()),
+            Err(_) => return offsets,
         }
     }
 }
@@ -95,42 +95,42 @@ fn last_block(directory: &Path) -> (u64, u64) {
     (start, end)
 }
 
-fn flip(file: &Path, place: u64) {
+fn flip(file: &Path, offset: u64) {
     let mut byte = [0];
     let file = writable(file);
-    file.read_exact_at(&mut byte, place).unwrap();
-    file.write_all_at(&[byte[0] ^ 0x10], place).unwrap();
+    file.read_exact_at(&mut byte, offset).unwrap();
+    file.write_all_at(&[byte[0] ^ 0x10], offset).unwrap();
 }
 
-/// Asserts that the log opens with the first `kept` transactions, accepts more, and still has all
+/// Asserts that the log opens with the first `last_intact` transactions, accepts more, and still has all
 /// of them after reopening.
-async fn assert_intact_up_to(directory: &Path, kept: u64, what: &str) {
+async fn assert_intact_up_to(directory: &Path, last_intact: u64, what: &str) {
     let log = open(directory).unwrap_or_else(|error| panic!("{what}: {error}"));
     assert_eq!(
         read(&*log, Start::Earliest).await,
-        checkpoints(1..=kept, 2),
+        checkpoints(1..=last_intact, 2),
         "{what}"
     );
     let mut writer = log.open_writer(Epoch(2)).await.unwrap();
-    append_all(&mut writer, kept + 1..=kept + 3, 2).await;
+    append_all(&mut writer, last_intact + 1..=last_intact + 3, 2).await;
     assert_eq!(
         read(&*log, Start::Earliest).await,
-        checkpoints(1..=kept + 3, 2),
+        checkpoints(1..=last_intact + 3, 2),
         "{what}"
     );
     log.close().await;
     let log = open(directory).unwrap();
     assert_eq!(
         read(&*log, Start::Earliest).await,
-        checkpoints(1..=kept + 3, 2),
+        checkpoints(1..=last_intact + 3, 2),
         "{what}"
     );
     assert_eq!(log.tail().borrow().epoch, Epoch(2));
 }
 
-fn assert_corrupt_at(directory: &Path, place: u64, what: &str) {
+fn assert_corrupt_at(directory: &Path, expected: u64, what: &str) {
     match open(directory) {
-        Err(LogError::Corrupt { offset, .. }) => assert_eq!(offset, place, "{what}"),
+        Err(LogError::Corrupt { offset, .. }) => assert_eq!(offset, expected, "{what}"),
         Err(other) => panic!("{what}: {other}"),
         Ok(_) => panic!("{what}: it was opened"),
     }
@@ -155,25 +155,25 @@ async fn any_damage_in_the_last_block_not_marked_durable_truncates_it() {
     let (start, end) = last_block(original.path());
     // Covers the magic, checksums, length, counts, epoch, offsets and span, and the first and last
     // payload byte.
-    for place in (start..start + 96).step_by(4).chain([start + 96, end - 1]) {
+    for offset in (start..start + 96).step_by(4).chain([start + 96, end - 1]) {
         let copy = copy_of(original.path());
-        flip(&last_segment(copy.path()), place);
-        assert_intact_up_to(copy.path(), WRITTEN - 1, &format!("flip at {place}")).await;
+        flip(&last_segment(copy.path()), offset);
+        assert_intact_up_to(copy.path(), WRITTEN - 1, &format!("flip at {offset}")).await;
     }
 }
 
 #[tokio::test]
 async fn damage_before_a_later_block_is_corruption() {
     let original = crashed().await;
-    let places = boundaries(&last_segment(original.path()));
-    for block in 0..places.len() - 2 {
-        for place in (places[block]..places[block] + 96)
+    let offsets = boundaries(&last_segment(original.path()));
+    for block in 0..offsets.len() - 2 {
+        for offset in (offsets[block]..offsets[block] + 96)
             .step_by(4)
-            .chain([places[block + 1] - 1])
+            .chain([offsets[block + 1] - 1])
         {
             let copy = copy_of(original.path());
-            flip(&last_segment(copy.path()), place);
-            assert_corrupt_at(copy.path(), places[block], &format!("flip at {place}"));
+            flip(&last_segment(copy.path()), offset);
+            assert_corrupt_at(copy.path(), offsets[block], &format!("flip at {offset}"));
         }
     }
 }
@@ -181,18 +181,18 @@ async fn damage_before_a_later_block_is_corruption() {
 #[tokio::test]
 async fn damage_before_the_durable_mark_of_a_closed_log_is_corruption() {
     let original = closed().await;
-    let places = boundaries(&last_segment(original.path()));
+    let offsets = boundaries(&last_segment(original.path()));
     let (start, end) = last_block(original.path());
-    for place in [start, start + 12, start + 96, end - 1] {
+    for offset in [start, start + 12, start + 96, end - 1] {
         let copy = copy_of(original.path());
-        flip(&last_segment(copy.path()), place);
-        assert_corrupt_at(copy.path(), start, &format!("flip at {place}"));
+        flip(&last_segment(copy.path()), offset);
+        assert_corrupt_at(copy.path(), start, &format!("flip at {offset}"));
     }
     for cut in [HEADER_PAGE_BYTES, start, start + 50, end - 1] {
         let copy = copy_of(original.path());
         writable(&last_segment(copy.path())).set_len(cut).unwrap();
-        let place = places.iter().rfind(|place| **place <= cut).unwrap();
-        assert_corrupt_at(copy.path(), *place, &format!("cut at {cut}"));
+        let offset = offsets.iter().rfind(|offset| **offset <= cut).unwrap();
+        assert_corrupt_at(copy.path(), *offset, &format!("cut at {cut}"));
     }
 }
 
@@ -200,7 +200,7 @@ async fn damage_before_the_durable_mark_of_a_closed_log_is_corruption() {
 async fn truncated_blocks_never_reappear() {
     let original = crashed().await;
     let segment = last_segment(original.path());
-    let places = boundaries(&segment);
+    let offsets = boundaries(&segment);
     // Simulate an unsynced group of two blocks whose first block was lost. The second block is
     // intact and carries the durable offset from before the group.
     let log = open(original.path()).unwrap();
@@ -210,7 +210,7 @@ async fn truncated_blocks_never_reappear() {
     writer.flush().await.unwrap();
     log.close().await;
     erase_mark(&segment);
-    let lost = *places.last().unwrap();
+    let lost = *offsets.last().unwrap();
     let (second, end) = last_block(original.path());
     let bytes = fs::read(&segment).unwrap();
     let mut block = BlockHeader::decode(&bytes[second as usize..], second - 4096).unwrap();
@@ -241,8 +241,8 @@ async fn damage_in_a_closed_segment_is_detected_on_read_and_never_delivered() {
     let directory = several_segments().await;
     let files = segments(directory.path());
     assert!(files.len() > 3, "{files:?}");
-    let places = boundaries(&files[1]);
-    flip(&files[1], places[2] + 200);
+    let offsets = boundaries(&files[1]);
+    flip(&files[1], offsets[2] + 200);
 
     let log = open(directory.path()).unwrap();
     let mut reader = log.open_reader(Start::Earliest).await.unwrap();
@@ -254,7 +254,7 @@ async fn damage_in_a_closed_segment_is_detected_on_read_and_never_delivered() {
         }
     };
     assert!(
-        matches!(&error, LogError::Corrupt { file, offset, .. } if *file == files[1] && *offset == places[2]),
+        matches!(&error, LogError::Corrupt { file, offset, .. } if *file == files[1] && *offset == offsets[2]),
         "{error}"
     );
     let all = checkpoints(1..=300, 5);
@@ -268,11 +268,11 @@ async fn damage_in_a_closed_segment_is_detected_on_read_and_never_delivered() {
 
 #[tokio::test]
 async fn a_bad_segment_header_names_the_file() {
-    for (place, bytes) in [(0, &b"SQLite f"[..]), (20, b"\xff"), (50, b"\xff")] {
+    for (offset, bytes) in [(0, &b"SQLite f"[..]), (20, b"\xff"), (50, b"\xff")] {
         let directory = closed().await;
         let segment = last_segment(directory.path());
         let file = writable(&segment);
-        file.write_all_at(bytes, place).unwrap();
+        file.write_all_at(bytes, offset).unwrap();
         let error = open(directory.path()).unwrap_err();
         assert!(
             matches!(&error, LogError::Corrupt { file, .. } if *file == segment),

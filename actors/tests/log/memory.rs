@@ -72,7 +72,7 @@ async fn a_failed_log_loses_batches_that_were_accepted_but_not_durable() {
     append_all(&mut writer, [1], 1).await;
     log.hold();
     writer.append(transaction(2, 1)).await.unwrap();
-    log.fail("the test says so");
+    log.fail("injected failure");
     let rejected = writer.append(transaction(3, 1)).await;
     assert!(
         matches!(rejected, Err(LogError::Closed { .. })),

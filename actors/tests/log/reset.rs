@@ -42,12 +42,12 @@ fn copy_segments(from: &Path, to: &Path) {
 
 #[tokio::test]
 async fn old_segments_left_by_a_crash_are_removed() {
-    let (directory, kept) = (tempfile::tempdir().unwrap(), tempfile::tempdir().unwrap());
+    let (directory, backup) = (tempfile::tempdir().unwrap(), tempfile::tempdir().unwrap());
     let log = open(directory.path()).unwrap();
     let mut writer = log.open_writer(Epoch(1)).await.unwrap();
     append_all(&mut writer, 1..=40, 20).await;
-    copy_segments(directory.path(), kept.path());
-    assert!(segments(kept.path()).len() > 2, "several segments");
+    copy_segments(directory.path(), backup.path());
+    assert!(segments(backup.path()).len() > 2, "several segments");
     writer.reset(before(50)).await.unwrap();
     assert_eq!(log.extent().segments, 1);
     append_all(&mut writer, 50..=51, 1).await;
@@ -55,7 +55,7 @@ async fn old_segments_left_by_a_crash_are_removed() {
 
     // Simulate a crash after the new segment got its final name but before the old ones were
     // removed.
-    copy_segments(kept.path(), directory.path());
+    copy_segments(backup.path(), directory.path());
     let log = open(directory.path()).unwrap();
     assert_eq!(log.extent().segments, 1);
     let found = read(&*log, Start::Earliest).await;
@@ -78,7 +78,7 @@ async fn writer_that_is_killed() {
     loop {
         writer.reset(before(from)).await.unwrap();
         append_all(&mut writer, from..from + STRIDE / 2, 3).await;
-        if writeln!(std::io::stdout(), "anew {from}").is_err() {
+        if writeln!(std::io::stdout(), "reset to {from}").is_err() {
             return;
         }
         from += STRIDE;
@@ -99,9 +99,9 @@ async fn a_kill_leaves_the_old_log_or_the_new_one() {
         // All entries belong to the same reset and start at its first transaction.
         let from = tail.resume_lsn.0 / 100 / STRIDE * STRIDE;
         assert!(from >= reported, "{why}: {tail:?}");
-        let place = |checkpoint: &Checkpoint| checkpoint.lsn.0 / 100 / STRIDE * STRIDE;
+        let stride_start = |checkpoint: &Checkpoint| checkpoint.lsn.0 / 100 / STRIDE * STRIDE;
         assert!(
-            found.iter().all(|entry| place(entry) == from),
+            found.iter().all(|entry| stride_start(entry) == from),
             "{why}: {found:?}"
         );
         assert!(found.is_sorted(), "{why}");
@@ -121,7 +121,7 @@ fn run_and_kill(directory: &Path, lines: usize) -> u64 {
     let mut child = start_writer(module_path!(), directory);
     let output = BufReader::new(child.stdout.take().unwrap());
     let reported = output.lines().map_while(Result::ok).filter_map(|line| {
-        let (_, number) = line.split_once("anew ")?;
+        let (_, number) = line.split_once("reset to ")?;
         number.parse::<u64>().ok()
     });
     let reported = reported.take(lines).last().unwrap_or(0);

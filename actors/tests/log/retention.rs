@@ -47,7 +47,7 @@ async fn an_idle_log_stays_small_and_a_busy_log_uses_large_segments() {
         assert_eq!(
             newest(),
             Some(1 << 20),
-            "who reads it changes, and it stays idle"
+            "opening writers in new epochs leaves the idle log the same size"
         );
     }
     let mut writer = log.open_writer(Epoch(7)).await.unwrap();

@@ -36,26 +36,26 @@ checks::contract!(contract, routed());
 /// A routed log and the channel that sets its location.
 struct Harness {
     routed: Arc<RoutedLog>,
-    place: watch::Sender<RouteState>,
+    route: watch::Sender<RouteState>,
 }
 
 impl Harness {
     fn at(log: &Arc<MemoryLog>, epoch: u64, is_here: bool) -> Self {
-        let (place, places) = watch::channel(site(log, epoch, is_here));
+        let (route, routes) = watch::channel(site(log, epoch, is_here));
         let keeper = spawn(TaskKind::Tool, "keeper", std::future::pending());
         Self {
-            routed: RoutedLog::start("shop", places, keeper, None),
-            place,
+            routed: RoutedLog::start("shop", routes, keeper, None),
+            route,
         }
     }
 
     fn move_to(&self, log: &Arc<MemoryLog>, epoch: u64, is_here: bool) {
-        self.place.send_replace(site(log, epoch, is_here));
+        self.route.send_replace(site(log, epoch, is_here));
     }
 
     fn make_unavailable(&self) {
-        let reason = "nobody runs it".to_owned();
-        self.place.send_replace(RouteState::Unavailable { reason });
+        let reason = "no node runs the source".to_owned();
+        self.route.send_replace(RouteState::Unavailable { reason });
     }
 }
 
@@ -155,7 +155,7 @@ async fn readers_wait_for_an_unavailable_log_and_its_health_reports_why() {
     harness.make_unavailable();
     let is_blocked = |health: &LogHealth| matches!(health, LogHealth::Blocked { .. });
     let blocked = watch_for(harness.routed.health(), is_blocked).await;
-    assert!(format!("{blocked:?}").contains("PGC-L09: nobody runs it"));
+    assert!(format!("{blocked:?}").contains("PGC-L09: no node runs the source"));
     assert!(reader.next().now_or_never().is_none());
     let tail = *harness.routed.tail().borrow();
     assert_eq!(tail.last, first.extent().tail.last, "what is known stays");
@@ -199,8 +199,12 @@ async fn entries_up_to_the_reported_tail_are_read_before_the_reader_is_idle() {
         }
     );
     assert_eq!(read, checkpoints(2..=3, 3));
-    let shown = harness.routed.tail().borrow().last;
-    assert_eq!(shown, first.extent().tail.last, "the end never goes back");
+    let reported = harness.routed.tail().borrow().last;
+    assert_eq!(
+        reported,
+        first.extent().tail.last,
+        "the end never goes back"
+    );
 }
 
 #[tokio::test(start_paused = true)]
@@ -258,7 +262,7 @@ async fn a_source_that_was_removed_ends_its_readers() {
     let (first, _writer) = filled(1, 1).await;
     let harness = Harness::at(&first, 1, true);
     let mut reader = harness.routed.open_reader(Start::Latest).await.unwrap();
-    harness.place.send_replace(RouteState::Removed);
+    harness.route.send_replace(RouteState::Removed);
     let ended = reader.next().await;
     assert!(matches!(ended, Err(LogError::Closed { .. })), "{ended:?}");
     let mut health = harness.routed.health();
@@ -292,7 +296,7 @@ async fn a_log_that_was_never_available_reports_why() {
     let harness = Harness::at(&log, 1, true);
     harness.make_unavailable();
     let reason = harness.routed.ready(Duration::from_secs(1)).await;
-    assert_eq!(reason, Err("nobody runs it".to_owned()));
+    assert_eq!(reason, Err("no node runs the source".to_owned()));
     harness.move_to(&log, 1, true);
     harness.routed.ready(Duration::from_secs(1)).await.unwrap();
 }

@@ -43,7 +43,7 @@ async fn copied(copy: &mut SlotCopy, end: Lsn, chunk: u64) -> Messages {
         assert!(reader.reached().unwrap() >= upto);
         assert!(
             reader.receive().await.unwrap().is_none(),
-            "the end stays the end"
+            "a finished reader returns nothing more"
         );
     }
     messages
@@ -162,7 +162,7 @@ async fn two_alternating_copies_match_one_copy_and_leave_the_real_slot_unchanged
     let options = SlotCopyOptions::new("s", "p");
     let mut copies = SlotCopies::open(&config, options.clone()).await.unwrap();
     let (in_turns, ahead_count) = copied_in_turns(&mut copies, end, 100_000).await;
-    assert!(ahead_count > 5, "{ahead_count} chunks were asked for ahead");
+    assert!(ahead_count > 5, "{ahead_count} chunks were prefetched");
     drop(copies);
     source.wait_for_no_copies().await;
     let mut copy = SlotCopy::open(&config, options).await.unwrap();

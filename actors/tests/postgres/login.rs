@@ -82,7 +82,7 @@ async fn log_in(server: &Server, more: &str) -> Result<String, PgError> {
 #[tokio::test]
 async fn certificates_created_as_in_the_postgres_manual_are_accepted_and_verified() {
     let mut server = server_with_tls().await;
-    for (shown, root, is_trusted) in [
+    for (presented, root, is_trusted) in [
         ("server.crt", "root.crt", true),
         ("server.crt", "old.crt", false),
         ("server.crt", "alone.crt", false),
@@ -94,7 +94,7 @@ async fn certificates_created_as_in_the_postgres_manual_are_accepted_and_verifie
         ("alone.crt", "alone.crt", true),
         ("alone.crt", "root.crt", false),
     ] {
-        present(&mut server, shown).await;
+        present(&mut server, presented).await;
         let root = certificate(root);
         for mode in ["verify-ca", "verify-full"] {
             for version in ["TLSv1.2", "TLSv1.3"] {
@@ -106,7 +106,7 @@ async fn certificates_created_as_in_the_postgres_manual_are_accepted_and_verifie
                     Ok(versions) => is_trusted && versions == version,
                     Err(error) => !is_trusted && error.code() == "PGC-S04",
                 };
-                assert!(is_right, "{shown}, {more}: {found:?}");
+                assert!(is_right, "{presented}, {more}: {found:?}");
             }
         }
         // The connection is encrypted even without certificate verification.
@@ -256,7 +256,7 @@ async fn the_matching_server_is_selected_from_multiple_hosts() {
     ];
     // Run the cases concurrently, because most wait for the unresponsive host. The connect timeout
     // also applies to the other hosts.
-    let asked = cases.map(|(ports, wanted, found)| async move { let hosts = vec!["127.0.0.1"; ports.split(',').count()].join(",");
+    let attempts = cases.map(|(ports, wanted, found)| async move { let hosts = vec!["127.0.0.1"; ports.split(',').count()].join(",");
         let address = format!(
             "host={hosts} port={ports} user=postgres connect_timeout=4 target_session_attrs={wanted}"
         );
@@ -270,7 +270,7 @@ async fn the_matching_server_is_selected_from_multiple_hosts() {
                 assert!(error.to_string().contains(reason), "{address}: {error}");
                 assert_eq!(error.retry_policy(), pgcapture_actors::postgres::RetryPolicy::Retry);
             } (found, _) => panic!("{address}: {found:?}"), } });
-    join_all(asked).await;
+    join_all(attempts).await;
 }
 
 #[tokio::test]
@@ -278,7 +278,7 @@ async fn role_level_settings_are_overridden_on_each_major() {
     let server = Server::start().await.unwrap();
     let config = server.config("postgres");
     let mut sql = connect(&config).await;
-    let wishes = [
+    let settings = [
         ("statement_timeout", "'20ms'", "0"),
         ("lock_timeout", "'1ms'", "0"),
         ("idle_in_transaction_session_timeout", "'1ms'", "0"),
@@ -299,11 +299,11 @@ async fn role_level_settings_are_overridden_on_each_major() {
         ("standard_conforming_strings", "off", "on"),
     ];
     let is_known = |name: &str| name != "transaction_timeout" || sql.server_version() >= 170_000;
-    let wishes: Vec<_> = wishes
+    let settings: Vec<_> = settings
         .into_iter()
         .filter(|(name, ..)| is_known(name))
         .collect();
-    for (name, value, _) in &wishes {
+    for (name, value, _) in &settings {
         // PostgreSQL 19 does not allow turning off `standard_conforming_strings`.
         let set = sql
             .batch_execute(&format!("ALTER ROLE postgres SET {name} = {value}"))
@@ -316,7 +316,7 @@ async fn role_level_settings_are_overridden_on_each_major() {
     for protocol in [Replication::Off, Replication::Database] {
         let mut connection = Connection::connect(&config, protocol).await.unwrap();
         tokio::time::sleep(Duration::from_millis(5)).await;
-        for (name, _, expected) in &wishes {
+        for (name, _, expected) in &settings {
             let rows = connection.run(&format!("SHOW {name}")).await;
             assert_eq!(rows, [[Some((*expected).to_owned())]], "{name}");
         }
@@ -372,7 +372,7 @@ async fn the_search_path_is_pinned_despite_url_options_or_a_pooler() {
                 };
                 let called = tokio::select! {
                     called = called => called,
-                    () = run_pooler(listener, server.port(), unknown) => panic!("nobody listens"),
+                    () = run_pooler(listener, server.port(), unknown) => panic!("no server is listening"),
                 };
                 assert_eq!(called, "A", "{unknown:?} {options} {protocol:?}");
             }
@@ -391,19 +391,19 @@ async fn a_pooler_is_detected_before_anything_is_created() {
         let port = listener.local_addr().unwrap().port();
         let url = format!("postgres://postgres@127.0.0.1:{port}/postgres?sslmode=disable");
         let config = Config::parse(&url).unwrap();
-        let asked = async {
+        let attempt = async {
             let connection = Connection::connect(&config, Replication::Off).await;
             drop(connection.unwrap());
             catalog::try_replication(&config).await
         };
-        let asked = tokio::select! {
-            asked = asked => asked,
-            () = run_pooler(listener, server.port(), unknown) => panic!("nobody listens"),
+        let attempt = tokio::select! {
+            attempt = attempt => attempt,
+            () = run_pooler(listener, server.port(), unknown) => panic!("no server is listening"),
         };
         assert_eq!(
-            asked.as_ref().err().map(PgError::code),
+            attempt.as_ref().err().map(PgError::code),
             problem,
-            "{asked:?}"
+            "{attempt:?}"
         );
     }
 }

@@ -128,8 +128,8 @@ async fn both_clients_share_a_transaction_with_large_values_and_notices() {
     let numbers: Vec<i32> = sql.query_column(noisy, &[]).await.unwrap();
     assert!(numbers.into_iter().eq(1..=20_000));
     sql.run("ROLLBACK").await;
-    let is_gone = sql.query_value::<bool>("SELECT to_regclass($1) IS NULL", &[&"t"]);
-    assert!(is_gone.await.unwrap());
+    let is_dropped = sql.query_value::<bool>("SELECT to_regclass($1) IS NULL", &[&"t"]);
+    assert!(is_dropped.await.unwrap());
 }
 
 #[tokio::test]

@@ -214,9 +214,9 @@ async fn a_reader_under_backpressure_stays_connected() {
     // Status updates continue even though we read nothing. Each one resets `wal_sender_timeout`.
     for _ in 0..4 {
         let since = source.sql.value("SELECT now()").await;
-        let heard =
+        let has_feedback =
             format!("SELECT count(*) FROM pg_stat_replication WHERE reply_time > '{since}'");
-        source.sql.until(&heard, "1").await;
+        source.sql.until(&has_feedback, "1").await;
     }
     source.insert("y").await;
     read_until(&mut stream, "y").await.unwrap();

@@ -259,13 +259,16 @@ async fn other_access_methods_and_changed_send_functions_fall_back_to_the_slot()
         both.sql(sql).await?;
         both.read().await?;
     }
-    let doubts = both.compare().await?.fallbacks;
+    let fallbacks = both.compare().await?.fallbacks;
     let expected = [
         "public.odd uses a table access method other than heap",
         "only the server can encode a value of app.t, column v",
     ];
     assert_eq!(
-        doubts.iter().map(ToString::to_string).collect::<Vec<_>>(),
+        fallbacks
+            .iter()
+            .map(ToString::to_string)
+            .collect::<Vec<_>>(),
         expected
     );
     Ok(())
@@ -326,7 +329,7 @@ async fn the_regression_tests_of_postgres_are_read_as_pgoutput_reads_them() -> R
     let Some(regression) = Regression::of(&both.server, "compression enum rowtypes").await? else {
         return Ok(());
     };
-    let (mut messages, mut doubts) = (0, 0);
+    let (mut messages, mut fallbacks) = (0, 0);
     for name in &regression.names {
         let mut psql = regression.psql(&both.server, name);
         let mut psql = psql
@@ -351,11 +354,11 @@ async fn the_regression_tests_of_postgres_are_read_as_pgoutput_reads_them() -> R
             }
             found => found.map_err(|error| error.context(name.clone()))?,
         };
-        (messages, doubts) = (messages + found.messages, doubts + found.fallbacks.len());
+        (messages, fallbacks) = (messages + found.messages, fallbacks + found.fallbacks.len());
         eprintln!(
-            "{name}: {messages} equal messages so far, {doubts} transactions left to the slot"
+            "{name}: {messages} equal messages so far, {fallbacks} transactions left to the slot"
         );
     }
-    assert!(messages > 10_000 && doubts < messages / 100);
+    assert!(messages > 10_000 && fallbacks < messages / 100);
     Ok(())
 }

@@ -134,9 +134,11 @@ pub(crate) async fn wait_for_stats(
     is_wanted: impl Fn(&Value) -> bool,
 ) {
     let path = format!("/admin/v2/persistent/public/default/{topic}/{page}");
-    let look = async || {
-        let shown = pulsar.get(&path).await.map_err(|error| error.to_string())?;
-        is_wanted(&shown).then_some(()).ok_or(shown.to_string())
+    let probe = async || {
+        let response = pulsar.get(&path).await.map_err(|error| error.to_string())?;
+        is_wanted(&response)
+            .then_some(())
+            .ok_or(response.to_string())
     };
-    until(&path, look).await.unwrap();
+    until(&path, probe).await.unwrap();
 }

@@ -208,12 +208,12 @@ async fn the_broker_shows_the_position_of_each_consumer() {
     }
     let backlogs = async |wanted: &[(&str, u64)]| {
         let is_so = |stats: &Value| {
-            let shown = &stats["subscriptions"];
-            let is_all = shown.as_object().map(|all| all.len()) == Some(wanted.len());
+            let subscriptions = &stats["subscriptions"];
+            let is_all = subscriptions.as_object().map(|all| all.len()) == Some(wanted.len());
             is_all
                 && wanted
                     .iter()
-                    .all(|(name, count)| shown[*name]["msgBacklog"] == *count)
+                    .all(|(name, count)| subscriptions[*name]["msgBacklog"] == *count)
         };
         wait_for_stats(pulsar, &name, "stats", is_so).await;
     };

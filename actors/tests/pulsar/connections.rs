@@ -131,7 +131,7 @@ async fn the_prefix_starts_the_names_of_our_own_subscriptions() {
     let mut options = limited_role(pulsar, &namespace).await;
     let mode = format!("/admin/v2/namespaces/{namespace}/subscriptionAuthMode");
     pulsar.post(&mode, "Prefix").await.unwrap();
-    let rejected = until("a refusal without the prefix", async || {
+    let rejected = until("a rejection without the prefix", async || {
         let opened = PulsarLog::open(options.clone()).await;
         opened.err().ok_or_else(|| "the log opens".to_owned())
     });

@@ -2,7 +2,7 @@
 
 #![expect(
     clippy::large_futures,
-    reason = "those of the crate that stands for a stranger"
+    reason = "those of the crate that acts as a third-party client"
 )]
 
 use std::ops::RangeInclusive;
@@ -162,7 +162,7 @@ async fn a_malformed_message_is_never_skipped() {
     assert_eq!(
         code(PulsarLog::open(options(&pulsar.topic(&topic))).await.err()),
         "PGC-P06",
-        "nobody knows what follows it"
+        "the position after a foreign message is unknown"
     );
     write_in_go_format(pulsar, &topic, 4..=5, ProducerOptions::default()).await;
     let log = open(&pulsar.topic(&topic)).await;

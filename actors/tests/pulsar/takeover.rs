@@ -2,7 +2,7 @@
 
 #![expect(
     clippy::large_futures,
-    reason = "those of the crate that stands for a stranger"
+    reason = "those of the crate that acts as a third-party client"
 )]
 
 use std::{collections::BTreeSet, sync::Arc};

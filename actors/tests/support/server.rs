@@ -73,11 +73,11 @@ pub(crate) trait Sql {
 
     /// Polls until the query's first value equals `wanted`.
     async fn until(&mut self, sql: &str, wanted: &str) {
-        let look = async || match self.value(sql).await {
+        let probe = async || match self.value(sql).await {
             value if value == wanted => Ok(()),
             other => Err(other),
         };
-        until(&format!("{sql} = {wanted}"), look).await.unwrap();
+        until(&format!("{sql} = {wanted}"), probe).await.unwrap();
     }
 }
 

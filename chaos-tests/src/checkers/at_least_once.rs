@@ -49,7 +49,7 @@ pub fn check(evidence: &Evidence, findings: &mut Findings) {
 fn never_delivered(evidence: &Evidence, findings: &mut Findings) {
     let got: HashSet<_> = evidence
         .changes(Reader::Consumer)
-        .map(|(place, ..)| place.checkpoint())
+        .map(|(position, ..)| position.checkpoint())
         .collect();
     let Some(first) = got.iter().min().copied() else {
         findings.add("at_least_once/nothing_delivered", || {
@@ -57,8 +57,8 @@ fn never_delivered(evidence: &Evidence, findings: &mut Findings) {
         });
         return;
     };
-    for (place, op, row) in evidence.changes(Reader::Log) {
-        let at = place.checkpoint();
+    for (position, op, row) in evidence.changes(Reader::Log) {
+        let at = position.checkpoint();
         if at > first && !got.contains(&at) {
             findings.add("at_least_once/never_delivered", || {
                 format!("{op:?} {row:?} at {at:?}")
@@ -76,17 +76,21 @@ struct Redeliveries {
 
 impl Redeliveries {
     fn observe(&mut self, entry: &Entry, findings: &mut Findings) {
-        if let Event::Delivered { place, item } = &entry.event {
-            if is_row(place, item) {
-                self.delivered(entry.at_us, place, findings);
+        if let Event::Delivered {
+            place: position,
+            item,
+        } = &entry.event
+        {
+            if is_row(position, item) {
+                self.delivered(entry.at_us, position, findings);
             }
-        } else if let Event::Acked(place) = &entry.event {
-            if let Some(delivery) = self.deliveries.get_mut(&place.checkpoint()) {
+        } else if let Event::Acked(position) = &entry.event {
+            if let Some(delivery) = self.deliveries.get_mut(&position.checkpoint()) {
                 let clock = self.clocks.get(&delivery.session);
                 delivery.acked_at = clock.map(|clock| clock.delivering_us);
             }
-        } else if let Event::Nacked(place) = &entry.event {
-            if let Some(delivery) = self.deliveries.get_mut(&place.checkpoint()) {
+        } else if let Event::Nacked(position) = &entry.event {
+            if let Some(delivery) = self.deliveries.get_mut(&position.checkpoint()) {
                 delivery.is_requeued = true;
             }
         } else if let Event::Ended {
@@ -99,8 +103,8 @@ impl Redeliveries {
         }
     }
 
-    fn delivered(&mut self, at_us: u64, place: &MessagePosition, findings: &mut Findings) {
-        let clock = self.clocks.entry(place.session).or_insert(Clock {
+    fn delivered(&mut self, at_us: u64, position: &MessagePosition, findings: &mut Findings) {
+        let clock = self.clocks.entry(position.session).or_insert(Clock {
             last_delivery_us: at_us,
             delivering_us: 0,
         });
@@ -108,22 +112,22 @@ impl Redeliveries {
         clock.delivering_us += silence_us.min(SILENCE_US_MAX);
         clock.last_delivery_us = at_us;
         let now = Delivery {
-            session: place.session,
+            session: position.session,
             acked_at: None,
             is_requeued: false,
         };
-        let Some(before) = self.deliveries.insert(place.checkpoint(), now) else {
+        let Some(before) = self.deliveries.insert(position.checkpoint(), now) else {
             return;
         };
         if before.is_requeued {
             return;
         }
         let is_after_the_end =
-            before.session != place.session && self.ended.contains(&before.session);
+            before.session != position.session && self.ended.contains(&before.session);
         if !is_after_the_end {
             findings.add("at_least_once/again_without_cause", || {
                 format!(
-                    "{place:?}, previously delivered in session {}",
+                    "{position:?}, previously delivered in session {}",
                     before.session
                 )
             });
@@ -134,12 +138,12 @@ impl Redeliveries {
             .is_some_and(|(acked, clock)| clock.delivering_us.saturating_sub(acked) > SETTLED_US);
         if is_settled {
             findings.add("at_least_once/again_after_ack", || {
-                format!("{place:?}, acknowledged in session {}", before.session)
+                format!("{position:?}, acknowledged in session {}", before.session)
             });
         }
     }
 }
 
-fn is_row(place: &MessagePosition, item: &Item) -> bool {
-    place.reader == Reader::Consumer && matches!(item, Item::Change { .. })
+fn is_row(position: &MessagePosition, item: &Item) -> bool {
+    position.reader == Reader::Consumer && matches!(item, Item::Change { .. })
 }

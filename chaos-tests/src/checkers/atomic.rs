@@ -12,27 +12,27 @@ use crate::history::event::{Item, MessagePosition, Reader};
 /// Reports torn transactions.
 pub fn check(evidence: &Evidence, findings: &mut Findings) {
     let mut open: Option<&MessagePosition> = None;
-    for (place, item) in evidence.delivered(Reader::Log) {
+    for (position, item) in evidence.delivered(Reader::Log) {
         match item {
             Item::Begin => {
                 if let Some(before) = open {
                     findings.add("atomic/no_commit", || format!("after {before:?}"));
                 }
-                if place.seq != 0 {
-                    findings.add("atomic/begin_is_not_0", || format!("{place:?}"));
+                if position.seq != 0 {
+                    findings.add("atomic/begin_is_not_0", || format!("{position:?}"));
                 }
-                open = Some(place);
+                open = Some(position);
             }
             Item::Change { .. } | Item::Commit { .. } | Item::Other { .. } => {
                 let follows = open.is_some_and(|before| {
-                    before.lsn == place.lsn
-                        && before.session == place.session
-                        && before.seq.checked_add(1) == Some(place.seq)
+                    before.lsn == position.lsn
+                        && before.session == position.session
+                        && before.seq.checked_add(1) == Some(position.seq)
                 });
                 if !follows {
-                    findings.add("atomic/hole", || format!("{place:?} after {open:?}"));
+                    findings.add("atomic/hole", || format!("{position:?} after {open:?}"));
                 }
-                open = (!matches!(item, Item::Commit { .. })).then_some(place);
+                open = (!matches!(item, Item::Commit { .. })).then_some(position);
             }
             Item::Gap { .. } => {}
         }
@@ -44,24 +44,24 @@ pub fn check(evidence: &Evidence, findings: &mut Findings) {
 }
 
 fn one_transaction_each(evidence: &Evidence, findings: &mut Findings) {
-    let mut home: HashMap<(i64, i64), u64> = HashMap::new();
+    let mut commit_lsns: HashMap<(i64, i64), u64> = HashMap::new();
     let mut guest: HashMap<u64, (i64, i64)> = HashMap::new();
-    for (place, row, written) in evidence.known_changes() {
+    for (position, row, written) in evidence.known_changes() {
         let transaction = written.transaction;
         let whose = (transaction.writer, transaction.tx);
-        if *home.entry(whose).or_insert(place.lsn) != place.lsn {
-            findings.add("atomic/torn", || format!("{whose:?} also at {place:?}"));
+        if *commit_lsns.entry(whose).or_insert(position.lsn) != position.lsn {
+            findings.add("atomic/torn", || format!("{whose:?} also at {position:?}"));
         }
-        let first = *guest.entry(place.lsn).or_insert(whose);
+        let first = *guest.entry(position.lsn).or_insert(whose);
         if first != whose {
             findings.add("atomic/mixed", || {
-                format!("{first:?} and {whose:?} at {place:?}")
+                format!("{first:?} and {whose:?} at {position:?}")
             });
         }
         let row_is_of_another = row.tx.is_some_and(|tx| tx != transaction.tx);
         if row_is_of_another {
             findings.add("atomic/wrong_transaction", || {
-                format!("{row:?} at {place:?}")
+                format!("{row:?} at {position:?}")
             });
         }
     }

@@ -21,16 +21,20 @@ pub fn check(evidence: &Evidence, findings: &mut Findings) {
     let mut balances: HashMap<i64, i64> = HashMap::new();
     let mut sum: i64 = 0;
     let mut is_dirty = false;
-    for (place, item) in evidence.delivered(Reader::Log) {
+    for (position, item) in evidence.delivered(Reader::Log) {
         match item {
             Item::Change { op, row } if row.table == Table::Accounts => {
                 let (Some(id), Some(balance)) = (row.id, row.balance) else {
-                    findings.add("bank/unreadable", || format!("{op:?} {row:?} at {place:?}"));
+                    findings.add("bank/unreadable", || {
+                        format!("{op:?} {row:?} at {position:?}")
+                    });
                     continue;
                 };
                 let before = balances.insert(id, balance);
                 if before.is_some() != (*op == Operation::Update) {
-                    findings.add("bank/unexpected", || format!("{op:?} {row:?} at {place:?}"));
+                    findings.add("bank/unexpected", || {
+                        format!("{op:?} {row:?} at {position:?}")
+                    });
                 }
                 sum += balance - before.unwrap_or(0);
                 is_dirty = true;
@@ -39,7 +43,7 @@ pub fn check(evidence: &Evidence, findings: &mut Findings) {
                 let is_off = balances.len() == wanted && sum != evidence.header.total_balance;
                 if is_off && is_dirty {
                     findings.add("bank/sum", || {
-                        format!("{sum} after the commit at {place:?}")
+                        format!("{sum} after the commit at {position:?}")
                     });
                 }
                 is_dirty = false;

@@ -16,7 +16,7 @@ pub fn check(evidence: &Evidence, findings: &mut Findings) {
     let mut commits: Vec<u64> = evidence
         .delivered(Reader::Log)
         .filter(|(_, item)| matches!(item, Item::Commit { .. }))
-        .map(|(place, _)| place.lsn)
+        .map(|(position, _)| position.lsn)
         .collect();
     commits.sort_unstable();
     for (at, confirmed, durable) in evidence.samples() {

@@ -10,16 +10,16 @@ use crate::history::event::Reader;
 pub fn check(evidence: &Evidence, findings: &mut Findings) {
     let in_log: HashMap<_, _> = evidence
         .changes(Reader::Log)
-        .map(|(place, op, row)| (place.checkpoint(), (op, row)))
+        .map(|(position, op, row)| (position.checkpoint(), (op, row)))
         .collect();
-    for (place, op, row) in evidence.changes(Reader::Consumer) {
-        match in_log.get(&place.checkpoint()) {
+    for (position, op, row) in evidence.changes(Reader::Consumer) {
+        match in_log.get(&position.checkpoint()) {
             None => findings.add("durable/delivered_but_not_in_log", || {
-                format!("{op:?} {row:?} at {place:?}")
+                format!("{op:?} {row:?} at {position:?}")
             }),
             Some(logged) if *logged != (op, row) => {
                 findings.add("durable/delivered_something_else", || {
-                    format!("{op:?} {row:?} at {place:?}, but the change log has {logged:?}")
+                    format!("{op:?} {row:?} at {position:?}, but the change log has {logged:?}")
                 });
             }
             Some(_) => {}

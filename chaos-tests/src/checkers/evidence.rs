@@ -129,9 +129,12 @@ impl Evidence {
             sightings: HashMap::new(),
         };
         let mut sightings: HashMap<WriteKey, Vec<(u64, u32)>> = HashMap::new();
-        for (place, op, row) in evidence.changes(Reader::Log) {
+        for (position, op, row) in evidence.changes(Reader::Log) {
             if let Some(key) = ledger_key(op, row) {
-                sightings.entry(key).or_default().push(place.checkpoint());
+                sightings
+                    .entry(key)
+                    .or_default()
+                    .push(position.checkpoint());
             }
         }
         evidence.sightings = sightings;
@@ -141,10 +144,13 @@ impl Evidence {
     /// Iterates over the items delivered to a reader, in order.
     pub fn delivered(&self, by: Reader) -> impl Iterator<Item = (&MessagePosition, &Item)> {
         self.entries.iter().filter_map(move |entry| {
-            if let Event::Delivered { place, item } = &entry.event
-                && place.reader == by
+            if let Event::Delivered {
+                place: position,
+                item,
+            } = &entry.event
+                && position.reader == by
             {
-                return Some((place, item));
+                return Some((position, item));
             }
             None
         })
@@ -152,18 +158,20 @@ impl Evidence {
 
     /// Iterates over the rows delivered to a reader, in order.
     pub fn changes(&self, by: Reader) -> impl Iterator<Item = (&MessagePosition, Operation, &Row)> {
-        self.delivered(by).filter_map(|(place, item)| match item {
-            Item::Change { op, row } => Some((place, *op, row)),
-            Item::Begin | Item::Commit { .. } | Item::Gap { .. } | Item::Other { .. } => None,
-        })
+        self.delivered(by)
+            .filter_map(|(position, item)| match item {
+                Item::Change { op, row } => Some((position, *op, row)),
+                Item::Begin | Item::Commit { .. } | Item::Gap { .. } | Item::Other { .. } => None,
+            })
     }
 
     /// Iterates over the change log's ledger rows that have a matching write in the journal.
     pub(crate) fn known_changes(
         &self,
     ) -> impl Iterator<Item = (&MessagePosition, &Row, JournalWrite<'_>)> {
-        self.changes(Reader::Log)
-            .filter_map(|(place, op, row)| Some((place, row, self.write(&ledger_key(op, row)?)?)))
+        self.changes(Reader::Log).filter_map(|(position, op, row)| {
+            Some((position, row, self.write(&ledger_key(op, row)?)?))
+        })
     }
 
     /// Iterates over the injected faults: each fault's name, and whether readers made progress

@@ -20,22 +20,27 @@ pub fn check(evidence: &Evidence, findings: &mut Findings) {
     for transaction in &evidence.journal {
         check_transaction(evidence, transaction, findings);
     }
-    for (place, op, row) in evidence.changes(Reader::Log) {
+    for (position, op, row) in evidence.changes(Reader::Log) {
         let Some(key) = ledger_key(op, row) else {
             continue;
         };
         match evidence.write(&key) {
-            None => findings.add("no_loss/never_written", || format!("{key:?} at {place:?}")),
+            None => findings.add("no_loss/never_written", || {
+                format!("{key:?} at {position:?}")
+            }),
             Some(by) if by.is_kept && by.transaction.outcome != Outcome::RolledBack => {}
             Some(by) => findings.add("no_loss/rolled_back_row_present", || {
-                format!("{key:?} of transaction {} at {place:?}", by.transaction.tx)
+                format!(
+                    "{key:?} of transaction {} at {position:?}",
+                    by.transaction.tx
+                )
             }),
         }
     }
-    for (place, item) in evidence.delivered(Reader::Log) {
+    for (position, item) in evidence.delivered(Reader::Log) {
         if matches!(item, Item::Gap { .. }) {
             findings.add("no_loss/gap_without_cause", || {
-                format!("{item:?} at {place:?}")
+                format!("{item:?} at {position:?}")
             });
         }
     }

@@ -16,20 +16,24 @@ pub fn check(evidence: &Evidence, findings: &mut Findings) {
     let mut last = HashMap::new();
     let mut nacked = HashSet::new();
     for entry in &evidence.entries {
-        if let Event::Nacked(place) = &entry.event {
-            nacked.insert(place.checkpoint());
+        if let Event::Nacked(position) = &entry.event {
+            nacked.insert(position.checkpoint());
         }
-        let Event::Delivered { place, item } = &entry.event else {
+        let Event::Delivered {
+            place: position,
+            item,
+        } = &entry.event
+        else {
             continue;
         };
-        let at = place.checkpoint();
+        let at = position.checkpoint();
         if nacked.contains(&at) || matches!(item, Item::Gap { .. }) {
             continue;
         }
-        let before = last.insert((place.reader, place.session), at);
+        let before = last.insert((position.reader, position.session), at);
         if let Some(before) = before.filter(|before| *before >= at) {
             findings.add("ordered/step_back", || {
-                format!("{before:?} before {place:?}")
+                format!("{before:?} before {position:?}")
             });
         }
     }
@@ -38,12 +42,12 @@ pub fn check(evidence: &Evidence, findings: &mut Findings) {
 
 fn writers_in_order(evidence: &Evidence, findings: &mut Findings) {
     let mut last: HashMap<i64, i64> = HashMap::new();
-    for (place, _, written) in evidence.known_changes() {
+    for (position, _, written) in evidence.known_changes() {
         let (writer, tx) = (written.transaction.writer, written.transaction.tx);
         let before = last.insert(writer, tx);
         if before.is_some_and(|before| before > tx) {
             findings.add("ordered/writer_step_back", || {
-                format!("writer {writer}: {before:?} before {tx} at {place:?}")
+                format!("writer {writer}: {before:?} before {tx} at {position:?}")
             });
         }
     }

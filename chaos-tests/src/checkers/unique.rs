@@ -12,20 +12,20 @@ use crate::history::event::{Item, Reader};
 /// Reports duplicates.
 pub fn check(evidence: &Evidence, findings: &mut Findings) {
     let mut seen = HashSet::new();
-    for (place, item) in evidence.delivered(Reader::Log) {
+    for (position, item) in evidence.delivered(Reader::Log) {
         // A gap lies between checkpoints and has none of its own.
-        if !matches!(item, Item::Gap { .. }) && !seen.insert(place.checkpoint()) {
-            findings.add("unique/position_twice", || format!("{place:?} {item:?}"));
+        if !matches!(item, Item::Gap { .. }) && !seen.insert(position.checkpoint()) {
+            findings.add("unique/position_twice", || format!("{position:?} {item:?}"));
         }
     }
     for transaction in &evidence.journal {
         for write in &transaction.kept {
             let key = WriteKey::of_write(transaction.writer, write);
-            let mut places = evidence.sightings(&key).to_vec();
-            places.sort_unstable();
-            places.dedup();
-            if places.len() > 1 {
-                findings.add("unique/write_twice", || format!("{key:?} at {places:?}"));
+            let mut positions = evidence.sightings(&key).to_vec();
+            positions.sort_unstable();
+            positions.dedup();
+            if positions.len() > 1 {
+                findings.add("unique/write_twice", || format!("{key:?} at {positions:?}"));
             }
         }
     }

@@ -15,17 +15,19 @@ use crate::{
 /// Reports rows whose values differ from those written.
 pub fn check(evidence: &Evidence, findings: &mut Findings) {
     for reader in [Reader::Log, Reader::Consumer] {
-        for (place, op, row) in evidence.changes(reader) {
+        for (position, op, row) in evidence.changes(reader) {
             if row.table == Table::Ledger && !is_as_written(op, row) {
-                findings.add("values/garbled", || format!("{op:?} {row:?} at {place:?}"));
+                findings.add("values/garbled", || {
+                    format!("{op:?} {row:?} at {position:?}")
+                });
             }
         }
     }
-    for (place, row, written) in evidence.known_changes() {
+    for (position, row, written) in evidence.known_changes() {
         let Write { op, id, .. } = written.write;
         if Some(id) != row.id {
             findings.add("values/wrong_key", || {
-                format!("{op:?} {row:?} at {place:?}")
+                format!("{op:?} {row:?} at {position:?}")
             });
         }
     }

@@ -240,13 +240,13 @@ impl Copy {
                 .add("copy/key_never_written", || format!("key {id}"));
             return None;
         };
-        let (page, place) = (at / PAGE_ROWS, at % PAGE_ROWS);
+        let (page, offset) = (at / PAGE_ROWS, at % PAGE_ROWS);
         if page >= self.pages.len() {
             self.pages.resize_with(page + 1, || None);
         }
         let page = self.pages.get_mut(page)?;
         let rows = page.get_or_insert_with(|| vec![Slot::EMPTY; PAGE_ROWS].into());
-        rows.get_mut(place)
+        rows.get_mut(offset)
     }
 
     /// Stores a row as delivered by the current session.
@@ -304,9 +304,9 @@ impl Copy {
     pub fn finish_comparison(&mut self) {
         for (page, rows) in (0_usize..).zip(&self.pages) {
             let rows = rows.iter().flat_map(|rows| rows.iter());
-            for (place, slot) in (0_usize..).zip(rows) {
+            for (offset, slot) in (0_usize..).zip(rows) {
                 if slot.is_present {
-                    let (id, version) = (page * PAGE_ROWS + place, slot.version);
+                    let (id, version) = (page * PAGE_ROWS + offset, slot.version);
                     self.findings.add("copy/row_too_many", || {
                         format!("key {id}, version {version}")
                     });
@@ -318,9 +318,9 @@ impl Copy {
 
 /// Fills in the wide columns that an update omitted.
 fn fill(wide: &mut [Digest; WIDE], from: &[Digest; WIDE]) {
-    for (own, kept) in wide.iter_mut().zip(from) {
+    for (own, previous) in wide.iter_mut().zip(from) {
         if *own == Digest::UNKNOWN {
-            *own = *kept;
+            *own = *previous;
         }
     }
 }

@@ -179,8 +179,8 @@ impl Image {
     }
 
     fn put_wide(&mut self, value: Digest) {
-        if let Some(place) = self.wide.get_mut(self.wide_seen) {
-            *place = value;
+        if let Some(slot) = self.wide.get_mut(self.wide_seen) {
+            *slot = value;
         }
         self.wide_seen += 1;
     }

@@ -70,25 +70,28 @@ impl Recording {
         let item = item_of(&message);
         let checkpoint = message.checkpoint;
         let checkpoint = checkpoint.context("protocol violation: a message has no checkpoint")?;
-        let place = position_of(self.reader, session, &checkpoint);
+        let position = position_of(self.reader, session, &checkpoint);
         let is_of_rows = self.reader == Reader::Consumer;
         let is_end = is_of_rows || !matches!(item, Item::Begin | Item::Change { .. });
-        self.recorder.record(Event::Delivered { place, item })?;
-        let is_sent_back = is_of_rows && self.decide_requeue(place)?;
+        self.recorder.record(Event::Delivered {
+            place: position,
+            item,
+        })?;
+        let is_sent_back = is_of_rows && self.decide_requeue(position)?;
         let marker = message.change.as_ref().map_or(0, marker_of);
         self.marker = self.marker.max(marker);
         // Report progress before acknowledging, because the slot must never be ahead of the
         // reported LSN.
         reported.send_modify(|progress| {
             progress.messages += 1;
-            progress.lsn = progress.lsn.max(place.lsn);
+            progress.lsn = progress.lsn.max(position.lsn);
             progress.requeued += u32::from(is_sent_back);
             progress.awaited = self.awaited.len();
             if is_end {
                 progress.marker = self.marker;
             }
         });
-        let is_due = is_end || place.seq % ACK_INTERVAL_MESSAGES == ACK_INTERVAL_MESSAGES - 1;
+        let is_due = is_end || position.seq % ACK_INTERVAL_MESSAGES == ACK_INTERVAL_MESSAGES - 1;
         Ok(is_due.then(|| CaptureAck {
             checkpoint: Some(checkpoint),
             requeue_reason: if is_sent_back { "chaos" } else { "" }.to_owned(),
@@ -97,16 +100,16 @@ impl Recording {
     }
 
     /// Decides whether to acknowledge or requeue a row, and records the decision.
-    fn decide_requeue(&mut self, place: MessagePosition) -> Result<bool> {
-        let at = place.checkpoint();
+    fn decide_requeue(&mut self, position: MessagePosition) -> Result<bool> {
+        let at = position.checkpoint();
         let dice = hash_text(format!("{at:?}").as_bytes());
         let is_sent_back = dice.is_multiple_of(NACK_ONE_IN) && self.requeued.insert(at);
         if is_sent_back {
             self.awaited.insert(at);
-            self.recorder.record(Event::Nacked(place))?;
+            self.recorder.record(Event::Nacked(position))?;
         } else {
             self.awaited.remove(&at);
-            self.recorder.record(Event::Acked(place))?;
+            self.recorder.record(Event::Acked(position))?;
         }
         Ok(is_sent_back)
     }
@@ -174,12 +177,15 @@ pub async fn scan(address: &str, uri: &str, recorder: &Recorder, marker: i64) ->
         let message = next.context("timed out before reaching the end of the change log")?;
         let message = message.context("the node ended the scan")?;
         let checkpoint = message.checkpoint.clone().unwrap_or_default();
-        let place = position_of(reader, session, &checkpoint);
+        let position = position_of(reader, session, &checkpoint);
         let item = item_of(&message);
         count += 1;
         has_marker |= message.change.as_ref().map(marker_of) == Some(marker);
         let is_end = has_marker && matches!(item, Item::Commit { .. });
-        recorder.record(Event::Delivered { place, item })?;
+        recorder.record(Event::Delivered {
+            place: position,
+            item,
+        })?;
         if is_end {
             return Ok(count);
         }

@@ -73,8 +73,10 @@ impl<'a> Generator<'a> {
         if let Some(sql) = self.transaction_control(number) {
             return Ok((Message::new(number, sql), Vec::new()));
         }
-        let session = (number, control.session(number)?);
-        let first = self.draw(session, milestone, self.open.is_empty()).await?;
+        let session = control.session(number)?;
+        let first = self
+            .draw(number, session, milestone, self.open.is_empty())
+            .await?;
         let Statement { sql, owner, .. } = &first;
         let mut kinds = vec![first.kind.clone()];
         let sql = match self.random.random_range(0..20) {
@@ -86,7 +88,7 @@ impl<'a> Generator<'a> {
             ),
             2..=4 => format!("SET ROLE {owner}; {sql}; RESET ROLE"),
             5..=7 => {
-                let second = self.draw(session, milestone, false).await?;
+                let second = self.draw(number, session, milestone, false).await?;
                 kinds.push(second.kind);
                 format!("{sql}; /* a comment; */ {}", second.sql)
             }
@@ -126,7 +128,8 @@ impl<'a> Generator<'a> {
 
     async fn draw(
         &mut self,
-        (number, session): (usize, &Session),
+        number: usize,
+        session: &Session,
         milestone: Milestone,
         may_be_alone: bool,
     ) -> Result<Statement> {

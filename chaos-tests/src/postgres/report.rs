@@ -227,10 +227,16 @@ mod tests {
         for (words, round) in bad {
             let mut report = Report::default();
             assert!(!report.add(&round), "{words}");
-            assert!(report.add(&good()), "a good one does not make it good");
+            assert!(
+                report.add(&good()),
+                "a good round is accepted after a failed one"
+            );
             let broken_off = Err(anyhow::anyhow!("no room for the next round"));
             let RunResult { verdict, tally, .. } = RunResult::new(None, 1, report, broken_off);
-            assert_eq!(verdict, "fail", "nor does an error of the harness");
+            assert_eq!(
+                verdict, "fail",
+                "a later harness error must not hide the failure"
+            );
             let text = tally.findings.first().map(|found| found.text.as_str());
             assert!(text.is_some_and(|text| text.contains(words)), "{text:?}");
         }

@@ -123,10 +123,16 @@ fn transactions_in_the_wrong_order_are_caught() {
 #[test]
 fn a_position_regression_within_a_consumer_session_is_caught() {
     let mut story = SyntheticRun::good();
-    let place = at_consumer(2, 200, 1);
+    let position = at_consumer(2, 200, 1);
     let item = change(1, story.journal[0].kept[0]);
     let at = story.consumer.len() - 1;
-    story.consumer.insert(at, Event::Delivered { place, item });
+    story.consumer.insert(
+        at,
+        Event::Delivered {
+            place: position,
+            item,
+        },
+    );
     story.must_fail_by("ordered/step_back");
 }
 
@@ -195,10 +201,16 @@ fn a_row_that_the_consumer_never_got_is_caught() {
 #[test]
 fn a_redelivery_needs_a_cause() {
     let again = |story: &mut SyntheticRun| {
-        let place = at_consumer(2, 600, 1);
+        let position = at_consumer(2, 600, 1);
         let at = story.consumer.len() - 1;
         let item = marker(MARKER);
-        story.consumer.insert(at, Event::Delivered { place, item });
+        story.consumer.insert(
+            at,
+            Event::Delivered {
+                place: position,
+                item,
+            },
+        );
     };
     let mut without = SyntheticRun::good();
     again(&mut without);
@@ -216,10 +228,14 @@ fn a_redelivery_long_after_its_ack_is_caught() {
     let mut story = SyntheticRun::good();
     let is_second = |event: &Event| matches!(event, Event::Opened { session: 2, .. });
     let opened = story.consumer.iter().position(is_second).unwrap();
-    let (place, item) = (at_consumer(2, 50, 1), marker(1));
-    story
-        .consumer
-        .insert(opened + 1, Event::Delivered { place, item });
+    let (position, item) = (at_consumer(2, 50, 1), marker(1));
+    story.consumer.insert(
+        opened + 1,
+        Event::Delivered {
+            place: position,
+            item,
+        },
+    );
     // At five rows a second, the six rows after the redelivered one settle its ack.
     let entries = spaced(story.events(), 100_000);
     let tally = Report::of(&Evidence::new(entries, story.journal));

@@ -60,7 +60,7 @@ async fn writers_rewrite_the_table_and_a_standby_follows() {
     let after = all_rows(&sql).await;
     assert_ne!(before, after);
     let follower = standby.session("postgres").await.unwrap();
-    let same = until("the standby to have it all", async || {
+    let same = until("the standby to catch up", async || {
         let rows = all_rows(&follower).await;
         let is_same = rows == after;
         is_same.then_some(()).ok_or(rows.len().to_string())
@@ -106,7 +106,7 @@ async fn script(mut call: Call, responses: watch::Sender<Vec<RecordedAck>>) {
 async fn the_consumer_echoes_checkpoints_requeues_and_reconnects_with_its_copy() {
     let (noted, mut responses) = watch::channel(Vec::new());
     let gateway = Gateway::start(move |call| script(call, noted.clone())).await;
-    let mut answered = async |count| {
+    let mut wait_for_responses = async |count| {
         let enough = responses.wait_for(|responses| responses.len() >= count);
         timeout(TIMEOUT, enough).await.unwrap().unwrap().clone()
     };
@@ -121,11 +121,11 @@ async fn the_consumer_echoes_checkpoints_requeues_and_reconnects_with_its_copy()
     let mut consumer = Consumer::start(gateway.address.clone(), "shop/copy", manner);
     let has_twice = |now: &Progress| (now.marker, now.dumped_rows, now.requeued) == (5, 4, 1);
     consumer.wait_for(TIMEOUT, has_twice).await.unwrap();
-    answered(5).await;
+    wait_for_responses(5).await;
     consumer.disconnect();
     let has_again = |now: &Progress| now.sessions == 2 && now.dumped_rows == 6;
     consumer.wait_for(TIMEOUT, has_again).await.unwrap();
-    let responses = answered(8).await;
+    let responses = wait_for_responses(8).await;
     let (Copying { mut copy, .. }, _) = consumer.stop().await.unwrap();
     assert_eq!(gateway.sessions.load(Ordering::Relaxed), 2);
     assert_eq!(responses[0], (9, vec![], "chaos".to_owned()));

@@ -35,12 +35,12 @@ fn harness(words: &str) -> Command {
 /// harness error.
 fn run_expecting(code: i32, harness: &mut Command) -> Value {
     let output = harness.output().unwrap();
-    let said = String::from_utf8_lossy(&output.stdout);
-    let talk = String::from_utf8_lossy(&output.stderr);
-    eprintln!("{talk}{said}");
+    let stdout = String::from_utf8_lossy(&output.stdout);
+    let stderr = String::from_utf8_lossy(&output.stderr);
+    eprintln!("{stderr}{stdout}");
     assert_eq!(output.status.code(), Some(code));
-    assert_eq!(said.lines().count(), 1, "one line");
-    let verdict: Value = serde_json::from_str(&said).unwrap();
+    assert_eq!(stdout.lines().count(), 1, "one line");
+    let verdict: Value = serde_json::from_str(&stdout).unwrap();
     assert_eq!(verdict["error"], Value::Null);
     verdict
 }
@@ -121,7 +121,10 @@ fn copies_built_from_the_stream_alone_equal_the_table_after_kills() {
     assert_eq!(verdict["runs"], 2);
     assert_eq!(verdict["passed"], 2);
     for who in ["node", "standby", "consumer"] {
-        assert_eq!(verdict["kills"][who], 2, "each is killed in each run");
+        assert_eq!(
+            verdict["kills"][who], 2,
+            "each process is killed once per run"
+        );
     }
     assert!(verdict["rows_compared"].as_u64() > Some(50_000));
 }

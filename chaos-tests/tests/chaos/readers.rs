@@ -101,8 +101,11 @@ async fn the_consumer_reconnects_until_it_has_everything() {
     let history: Vec<Entry> = read_lines(file.path()).unwrap();
     let mut got = BTreeSet::new();
     for entry in &history {
-        if let Event::Delivered { place, .. } = &entry.event {
-            got.insert(place.lsn);
+        if let Event::Delivered {
+            place: position, ..
+        } = &entry.event
+        {
+            got.insert(position.lsn);
         }
     }
     assert_eq!(got.len() as u64, ROWS);
@@ -126,11 +129,15 @@ async fn the_scan_ends_with_the_transaction_of_the_marker() {
     assert_eq!(count.unwrap(), ROWS * 3);
     let mut history: Vec<Entry> = read_lines(file.path()).unwrap();
     let last = history.pop().unwrap().event;
-    let Event::Delivered { place, item } = last else {
+    let Event::Delivered {
+        place: position,
+        item,
+    } = last
+    else {
         panic!("{last:?}");
     };
     assert_eq!(
-        (place.reader, place.checkpoint()),
+        (position.reader, position.checkpoint()),
         (Reader::Log, (ROWS * 100, 2))
     );
     assert!(matches!(item, Item::Commit { .. }), "{item:?}");

@@ -38,10 +38,10 @@ struct Slot<G> {
 }
 
 impl<G: Merge> Slot<G> {
-    /// Inserts a group at index `place`, or merges it with a neighbour there. Returns the weight
+    /// Inserts a group at index `index`, or merges it with a neighbour there. Returns the weight
     /// that the merge removed, which is the number of duplicate deliveries.
-    fn join(&mut self, place: usize, group: G) -> usize {
-        for neighbour in [place, place.wrapping_sub(1)] {
+    fn join(&mut self, index: usize, group: G) -> usize {
+        for neighbour in [index, index.wrapping_sub(1)] {
             let waiting = self.waiting.get(neighbour);
             if waiting.is_some_and(|waiting| waiting.can_merge(&group))
                 && let Some(waiting) = self.waiting.remove(neighbour)
@@ -53,7 +53,7 @@ impl<G: Merge> Slot<G> {
                 return lost;
             }
         }
-        self.waiting.insert(place, group);
+        self.waiting.insert(index, group);
         0
     }
 
@@ -131,9 +131,9 @@ impl<K: Clone + Eq + Hash, G: Merge> Pending<K, G> {
             return;
         }
         let mut waiting = slot.waiting.iter();
-        let place = waiting.position(|other| !group.is_after(other));
-        let place = place.unwrap_or(slot.waiting.len());
-        self.waiting -= slot.join(place, group);
+        let index = waiting.position(|other| !group.is_after(other));
+        let index = index.unwrap_or(slot.waiting.len());
+        self.waiting -= slot.join(index, group);
     }
 
     /// Makes a key's waiting changes due immediately.

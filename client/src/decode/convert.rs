@@ -244,11 +244,11 @@ fn each_element(
             out.extend_from_slice(&(-1_i32).to_be_bytes());
             continue;
         };
-        let place = out.len();
+        let start = out.len();
         out.extend_from_slice(&[0; 4]);
         write(element, &mut out)?;
-        let written = i32::try_from(out.len() - place - 4).map_err(|_| length_error())?;
-        if let Some(prefix) = out.get_mut(place..place + 4) {
+        let written = i32::try_from(out.len() - start - 4).map_err(|_| length_error())?;
+        if let Some(prefix) = out.get_mut(start..start + 4) {
             prefix.copy_from_slice(&written.to_be_bytes());
         }
     }

@@ -58,9 +58,9 @@ pub enum DecodeErrorKind {
 /// The message never contains the value. The innermost cause in [`kind`](Self::kind) may quote the
 /// value. It is therefore not exposed as this error's source, because sources get printed.
 #[derive(thiserror::Error)]
-#[error("cannot decode {place}: {kind}")]
+#[error("cannot decode {context}: {kind}")]
 pub struct DecodeError {
-    place: Box<ColumnContext>,
+    context: Box<ColumnContext>,
     kind: DecodeErrorKind,
 }
 
@@ -114,9 +114,9 @@ impl fmt::Display for ColumnContext {
 
 impl DecodeError {
     pub(crate) fn missing(row: &RawRow, column: &str) -> Self {
-        let place = ColumnContext::new(row, column, "not sent".to_owned(), "a required field");
+        let context = ColumnContext::new(row, column, "not sent".to_owned(), "a required field");
         Self {
-            place: Box::new(place),
+            context: Box::new(context),
             kind: DecodeErrorKind::Missing,
         }
     }
@@ -134,9 +134,9 @@ impl DecodeError {
             },
         };
         named.expect("writing to a string succeeds");
-        let place = ColumnContext::new(row, column, pg_type, type_name::<T>());
+        let context = ColumnContext::new(row, column, pg_type, type_name::<T>());
         Self {
-            place: Box::new(place),
+            context: Box::new(context),
             kind: DecodeErrorKind::Value(error),
         }
     }
@@ -144,31 +144,31 @@ impl DecodeError {
     /// The schema of the table.
     #[must_use]
     pub fn schema(&self) -> &str {
-        &self.place.schema
+        &self.context.schema
     }
 
     /// The table name, without its schema.
     #[must_use]
     pub fn table(&self) -> &str {
-        &self.place.table
+        &self.context.table
     }
 
     /// The column name.
     #[must_use]
     pub fn column(&self) -> &str {
-        &self.place.column
+        &self.context.column
     }
 
     /// The name of the column's PostgreSQL type, if it is known.
     #[must_use]
     pub fn pg_type(&self) -> &str {
-        &self.place.pg_type
+        &self.context.pg_type
     }
 
     /// The Rust type that was requested.
     #[must_use]
     pub fn rust_type(&self) -> &str {
-        self.place.rust_type
+        self.context.rust_type
     }
 
     /// Why decoding failed.

@@ -227,7 +227,7 @@ impl Watch {
 
 #[cfg(test)]
 mod tests {
-    use pgcapture_proto::admin::v1::DumpProgress as Told;
+    use pgcapture_proto::admin::v1::DumpProgress as ProtoProgress;
 
     use super::*;
 
@@ -235,7 +235,7 @@ mod tests {
     fn zeros_and_empty_strings_map_to_none() {
         let progress = DumpProgress::from(Dump {
             state: "active".to_owned(),
-            progress: Some(Told::default()),
+            progress: Some(ProtoProgress::default()),
             ..Dump::default()
         });
         assert_eq!(progress.state, DumpState::Active);

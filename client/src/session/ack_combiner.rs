@@ -73,11 +73,11 @@ impl AckCombiner {
     pub(super) fn acknowledge(
         &mut self,
         checkpoint: &Checkpoint,
-        place: DeliveryPosition,
+        position: DeliveryPosition,
     ) -> [Option<CaptureRequest>; 2] {
-        if self.is_disabled || place.index != self.acked {
-            if !self.is_disabled && place.index > self.acked {
-                self.early.insert(place.index, checkpoint.clone());
+        if self.is_disabled || position.index != self.acked {
+            if !self.is_disabled && position.index > self.acked {
+                self.early.insert(position.index, checkpoint.clone());
                 self.is_disabled = self.early.len() > EARLY_ACKS_MAX;
             }
             return [self.flush(), Some(ack(checkpoint, false))];
@@ -90,7 +90,7 @@ impl AckCombiner {
         self.waiting += 1;
         // Also flush after catching up, because the end of the batch may have been acknowledged out
         // of order.
-        let due = place.ends_batch || self.waiting >= COMBINED_ACKS_MAX || caught_up.is_some();
+        let due = position.ends_batch || self.waiting >= COMBINED_ACKS_MAX || caught_up.is_some();
         self.last = caught_up.or_else(|| Some(checkpoint.clone()));
         [if due { self.flush() } else { None }, None]
     }
@@ -276,11 +276,11 @@ mod tests {
             line.deliver(message);
         }
         let mut response = |index: usize| {
-            let place = DeliveryPosition {
+            let position = DeliveryPosition {
                 index: index as u64,
                 ends_batch: index == 2,
             };
-            sent(line.acknowledge(&rows[index], place))
+            sent(line.acknowledge(&rows[index], position))
         };
         assert_eq!(response(1), [(9, false)]);
         assert_eq!(response(0), [(9, true)]);
@@ -295,11 +295,11 @@ mod tests {
             line.deliver(message);
         }
         let mut response = |index: usize| {
-            let place = DeliveryPosition {
+            let position = DeliveryPosition {
                 index: index as u64,
                 ends_batch: index == 3,
             };
-            sent(line.acknowledge(&messages[index], place))
+            sent(line.acknowledge(&messages[index], position))
         };
         assert_eq!(response(1), [(9, false)]);
         assert_eq!(response(0), [(9, false)]);
@@ -314,11 +314,11 @@ mod tests {
         for message in &messages {
             line.deliver(message);
         }
-        let place = |index| DeliveryPosition {
+        let position = |index| DeliveryPosition {
             index,
             ends_batch: true,
         };
-        assert_eq!(sent(line.acknowledge(&at(0), place(0))), [(0, true)]);
-        assert_eq!(sent(line.acknowledge(&at(1), place(2))), [(1, false)]);
+        assert_eq!(sent(line.acknowledge(&at(0), position(0))), [(0, true)]);
+        assert_eq!(sent(line.acknowledge(&at(1), position(2))), [(1, false)]);
     }
 }

@@ -85,15 +85,15 @@ pub(super) fn set_row_index(message: &mut CaptureMessage, entry: usize) {
         && range_of(checkpoint).is_some()
         && checkpoint.data.is_empty()
     {
-        let place = u32::try_from(entry).unwrap_or(u32::MAX);
-        checkpoint.data = Bytes::copy_from_slice(&place.to_be_bytes());
+        let index = u32::try_from(entry).unwrap_or(u32::MAX);
+        checkpoint.data = Bytes::copy_from_slice(&index.to_be_bytes());
     }
 }
 
 fn row_index(checkpoint: &Checkpoint) -> Option<usize> {
     range_of(checkpoint)?;
-    let place: [u8; 4] = checkpoint.data.as_ref().try_into().ok()?;
-    usize::try_from(u32::from_be_bytes(place)).ok()
+    let index: [u8; 4] = checkpoint.data.as_ref().try_into().ok()?;
+    usize::try_from(u32::from_be_bytes(index)).ok()
 }
 
 /// Returns the range number of a dumped row, or `None` for a change.
@@ -317,11 +317,11 @@ impl Log {
     pub(super) fn handle_ack(&mut self, uri: &str, session: u64, ack: CaptureAck) {
         let checkpoint = ack.checkpoint.unwrap_or_default();
         let position = self.positions.entry(uri.to_owned()).or_default();
-        let place = row_index(&checkpoint);
+        let row_entry = row_index(&checkpoint);
         let found = position.in_flight.iter().position(|(owner, entry)| {
             let at = self.entries.get(*entry).and_then(|m| m.checkpoint.as_ref());
-            let is_at = match place {
-                Some(place) => *entry == place,
+            let is_at = match row_entry {
+                Some(row_entry) => *entry == row_entry,
                 None => at == Some(&checkpoint),
             };
             *owner == session && is_at
@@ -329,19 +329,19 @@ impl Log {
         if let Some(at) = found {
             let first = if ack.cumulative { 0 } else { at };
             let mut index = 0;
-            let mut answered = Vec::new();
+            let mut settled = Vec::new();
             position.in_flight.retain(|(owner, entry)| {
                 let is_covered = *owner == session && (first..=at).contains(&index);
                 index += 1;
                 if is_covered {
-                    answered.push(*entry);
+                    settled.push(*entry);
                 }
                 !is_covered
             });
             if ack.requeue_reason.is_empty() {
-                position.acked.extend(answered);
+                position.acked.extend(settled);
             } else {
-                position.requeue(&self.entries, answered);
+                position.requeue(&self.entries, settled);
             }
         }
         self.answers.push(Answer {

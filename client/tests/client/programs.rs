@@ -74,7 +74,7 @@ async fn shell(folder: &Path, script: &str) -> Output {
     command.args(["-ec", script]).current_dir(folder);
     command.stdin(Stdio::null()).kill_on_drop(true);
     let output = tokio::time::timeout(TIMEOUT, command.output()).await;
-    output.expect("it ends in time").unwrap()
+    output.expect("the program exits in time").unwrap()
 }
 
 fn text(bytes: &[u8]) -> String {
@@ -97,7 +97,7 @@ async fn reads_until_the_gap(folder: &Path, run: &str) -> (String, String) {
     gateway.insert(order(7)).update(order(7)).commit();
     let address = gateway.endpoints().replace("http://", "");
     let script = run.replace(ADDRESS, &address);
-    let story = async {
+    let scenario = async {
         gateway.wait_for_acks(2).await;
         gateway.disconnect();
         gateway
@@ -109,32 +109,32 @@ async fn reads_until_the_gap(folder: &Path, run: &str) -> (String, String) {
     };
     let output = tokio::select! {
         output = shell(folder, &script) => output,
-        () = story => unreachable!("it waits for the program"),
+        () = scenario => unreachable!("the scenario waits until the program exits"),
     };
-    let (printed, said) = (text(&output.stdout), text(&output.stderr));
+    let (printed, stderr) = (text(&output.stdout), text(&output.stderr));
     assert!(
-        !output.status.success() && said.contains("slot_lost"),
-        "{said}"
+        !output.status.success() && stderr.contains("slot_lost"),
+        "{stderr}"
     );
-    assert_eq!(gateway.acked(), 3, "{printed}{said}");
-    (printed, said)
+    assert_eq!(gateway.acked(), 3, "{printed}{stderr}");
+    (printed, stderr)
 }
 
 /// Sends a value that the program's language cannot represent. The program must exit, name the
 /// column and not acknowledge the change.
-async fn exits_on_undecodable_value(folder: &Path, run: &str, (known, bytes): (Type, &[u8])) {
+async fn exits_on_undecodable_value(folder: &Path, run: &str, pg_type: Type, bytes: &[u8]) {
     let gateway = Gateway::start().await;
-    let unfit = row("public.orders").binary("id", known.oid(), bytes);
+    let unfit = row("public.orders").binary("id", pg_type.oid(), bytes);
     gateway.insert(unfit).insert(order(8)).commit();
     let address = gateway.endpoints().replace("http://", "");
     let script = run.replace(ADDRESS, &address);
     let output = tokio::select! {
         output = shell(folder, &script) => output,
-        () = gateway.wait_for_acks(1) => panic!("it has acknowledged what does not fit"),
+        () = gateway.wait_for_acks(1) => panic!("the program acknowledged an undecodable change"),
     };
-    let said = text(&output.stderr);
-    let names_it = said.contains("column id of public.orders");
-    assert!(!output.status.success() && names_it, "{said}");
+    let stderr = text(&output.stderr);
+    let names_it = stderr.contains("column id of public.orders");
+    assert!(!output.status.success() && names_it, "{stderr}");
     assert_eq!(gateway.acked(), 0);
 }
 
@@ -165,8 +165,8 @@ async fn quickstart_consumer_in_python() {
     let row = "{'id': 7, 'total': Decimal('12.50'), 'tags': ['a', None], 'note': None}";
     let wanted = format!("INSERT orders {row}\nUPDATE orders {row}\nDELETE orders {{'id': 7}}\n");
     assert_eq!(printed, wanted);
-    let infinity = (Type::TIMESTAMPTZ, &i64::MAX.to_be_bytes()[..]);
-    exits_on_undecodable_value(&folder, run, infinity).await;
+    let infinity = i64::MAX.to_be_bytes();
+    exits_on_undecodable_value(&folder, run, Type::TIMESTAMPTZ, &infinity).await;
 }
 
 #[tokio::test]
@@ -180,7 +180,7 @@ async fn quickstart_consumer_in_go() {
     let row = "map[id:7 note:<nil> tags:[a <nil>] total:{1250 -2 false finite true}]";
     let wanted = format!("INSERT orders {row}\nUPDATE orders {row}\nDELETE orders map[id:7]\n");
     assert_eq!(printed, wanted);
-    exits_on_undecodable_value(&folder, run, (Type::INT4, &[1, 2, 3])).await;
+    exits_on_undecodable_value(&folder, run, Type::INT4, &[1, 2, 3]).await;
 }
 
 #[tokio::test]
@@ -194,14 +194,14 @@ async fn the_rust_consumer_stops_before_it_would_lose_a_change() {
         .commit();
     let address = gateway.endpoints();
     let follow = consumer::follow(&address, "orders");
-    let story = async {
+    let scenario = async {
         gateway.wait_for_acks(3).await;
         gateway.gap("slot_lost");
         std::future::pending::<()>().await;
     };
     let ended = tokio::select! {
         ended = follow => ended,
-        () = story => unreachable!("it waits for the program"),
+        () = scenario => unreachable!("the scenario waits until the program exits"),
     };
     assert!(matches!(ended, Err(Error::Gap(_))), "{ended:?}");
     assert_eq!(gateway.acked(), 3);

@@ -14,11 +14,11 @@ pub(crate) async fn unpack(mut tar: Command, archive: &Path, members: &[&str]) -
     let mut tar = tokio::process::Command::from(tar);
     let output = tar.kill_on_drop(true).output().await;
     let output = output.context("run tar")?;
-    let said = String::from_utf8_lossy(&output.stderr);
+    let stderr = String::from_utf8_lossy(&output.stderr);
     let status = output.status;
     ensure!(
         status.success(),
-        "tar exited with {status}: {said}; it needs xz"
+        "tar exited with {status}: {stderr}; it needs xz"
     );
     Ok(())
 }

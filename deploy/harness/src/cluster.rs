@@ -78,20 +78,20 @@ impl Cluster {
         .await
     }
 
-    /// Moves the source to node `to` by running `slot move` on node `asked`. Retries until the
+    /// Moves the source to node `to` by running `slot move` on node `via`. Retries until the
     /// server reports the new owner.
     ///
     /// # Errors
     ///
     /// Fails on a timeout, with the output of the last command.
-    pub async fn move_source(&self, asked: usize, to: usize) -> Result<()> {
+    pub async fn move_source(&self, via: usize, to: usize) -> Result<()> {
         let line = format!("slot move {SOURCE} n{}", to + 1);
         until(&line, async || {
             let owner = self.owner().await;
             if owner.map_err(|error| format!("{error:#}"))? == to {
                 return Ok(());
             }
-            let moved = self.node(asked).output(&line).await;
+            let moved = self.node(via).output(&line).await;
             Err(format!("{moved:?}"))
         })
         .await

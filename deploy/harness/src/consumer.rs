@@ -133,12 +133,12 @@ impl Consumer {
     ) -> Result<T> {
         let mut found = None;
         let mut received = self.received.subscribe();
-        let look = received.wait_for(|received| {
+        let wait = received.wait_for(|received| {
             found = find(&received.messages);
             found.is_some()
         });
-        // The mutable borrow of `found` by `look` ends on this line.
-        let is_in_time = timeout(TIMEOUT, look).await.is_ok();
+        // The mutable borrow of `found` by `wait` ends on this line.
+        let is_in_time = timeout(TIMEOUT, wait).await.is_ok();
         let seen = || {
             let received = self.received.borrow();
             let (count, last) = (received.messages.len(), received.messages.last());

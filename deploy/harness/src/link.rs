@@ -245,7 +245,7 @@ mod tests {
         assert_eq!(
             old.read(&mut [0]).await.unwrap(),
             0,
-            "what was there is closed"
+            "existing connections are closed"
         );
         let (mut held, name) = read_name(&link).await.unwrap();
         assert_eq!(name, 2);
@@ -253,9 +253,9 @@ mod tests {
         link.silence().await.unwrap();
         let moment = Duration::from_millis(50);
         let unanswered = tokio::time::timeout(moment, read_name(&link)).await;
-        assert!(unanswered.is_err(), "nobody answers");
+        assert!(unanswered.is_err(), "a new connection gets no response");
         let open = tokio::time::timeout(moment, held.read(&mut [0])).await;
-        assert!(open.is_err(), "and nobody hangs up");
+        assert!(open.is_err(), "the existing connection stays open");
 
         link.refuse().await.unwrap();
         let rejected = read_name(&link).await.unwrap_err();

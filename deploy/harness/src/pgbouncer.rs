@@ -32,8 +32,8 @@ impl PgBouncer {
     /// Fails if PgBouncer is not installed or does not start.
     pub async fn start(server: &Server) -> Result<Self> {
         let path = env::var_os("PATH").unwrap_or_default();
-        let places = env::split_paths(&path).chain([PathBuf::from("/usr/sbin")]);
-        let program = places
+        let directories = env::split_paths(&path).chain([PathBuf::from("/usr/sbin")]);
+        let program = directories
             .map(|it| it.join("pgbouncer"))
             .find(|it| it.is_file());
         let program =

@@ -137,9 +137,9 @@ pub(crate) async fn run(name: &str, command: Command) -> Result<()> {
     let mut command = tokio::process::Command::from(command);
     let output = command.stdin(Stdio::null()).kill_on_drop(true).output();
     let output = output.await.with_context(|| format!("run {name}"))?;
-    let said = String::from_utf8_lossy(&output.stderr);
+    let stderr = String::from_utf8_lossy(&output.stderr);
     let status = output.status;
-    anyhow::ensure!(status.success(), "{name} failed ({status}): {said}");
+    anyhow::ensure!(status.success(), "{name} failed ({status}): {stderr}");
     Ok(())
 }
 

@@ -162,10 +162,10 @@ impl PulsarSetup {
     /// Fails if the cluster does not start, or if Pulsar is not installed and
     /// `PGCAPTURE_PULSAR_REQUIRED` is 1.
     pub async fn start(self) -> Result<Option<Pulsar>> {
-        let Some(home) = distribution::find_or_skip()? else {
+        let Some(install_dir) = distribution::find_or_skip()? else {
             return Ok(None);
         };
-        self.start_from(home).await.map(Some)
+        self.start_from(install_dir).await.map(Some)
     }
 
     /// Starts a cluster from the `zookeeper`, `journal` and `ledgers` directories of an archive, on
@@ -180,10 +180,10 @@ impl PulsarSetup {
         broker: u16,
         bookie: u16,
     ) -> Result<Option<Pulsar>> {
-        let Some(home) = distribution::find_or_skip()? else {
+        let Some(install_dir) = distribution::find_or_skip()? else {
             return Ok(None);
         };
-        let mut pulsar = self.build(Distribution::open(&home, self.is_optimized)?)?;
+        let mut pulsar = self.build(Distribution::open(&install_dir, self.is_optimized)?)?;
         broker_at(&mut pulsar.brokers, 0)?.port = Port::take(broker)?;
         pulsar.bookie_port = Port::take(bookie)?;
         let mut tar = Command::new("tar");
@@ -195,8 +195,8 @@ impl PulsarSetup {
         Ok(Some(pulsar))
     }
 
-    async fn start_from(self, home: PathBuf) -> Result<Pulsar> {
-        let mut pulsar = self.build(Distribution::open(&home, self.is_optimized)?)?;
+    async fn start_from(self, install_dir: PathBuf) -> Result<Pulsar> {
+        let mut pulsar = self.build(Distribution::open(&install_dir, self.is_optimized)?)?;
         self.write_settings(&pulsar)?;
         pulsar.start_zookeeper().await?;
         pulsar.init_metadata().await?;
@@ -209,11 +209,11 @@ impl PulsarSetup {
         self,
         cell: &'static OnceCell<Result<Pulsar, String>>,
     ) -> Result<Option<&'static Pulsar>> {
-        let Some(home) = distribution::find_or_skip()? else {
+        let Some(install_dir) = distribution::find_or_skip()? else {
             return Ok(None);
         };
         let start = async || {
-            let started = self.start_from(home).await;
+            let started = self.start_from(install_dir).await;
             started.map_err(|error| format!("{error:#}"))
         };
         let shared = cell.get_or_init(start).await.as_ref();

@@ -395,7 +395,7 @@ impl Server {
 
     /// Starts the server and waits until it accepts connections.
     async fn launch(&mut self) -> Result<()> {
-        let mut begun = self.log().len();
+        let mut log_offset = self.log().len();
         let mut process = self.spawn()?;
         let started = until_within(
             "PostgreSQL to accept connections",
@@ -411,12 +411,12 @@ impl Server {
                 // log as they exit.
                 let log = self.log();
                 if !log
-                    .get(begun..)
+                    .get(log_offset..)
                     .is_some_and(|output| output.contains(SHARED_MEMORY_IN_USE))
                 {
                     return Ok(Err(anyhow!("PostgreSQL exited with {status}")));
                 }
-                begun = log.len();
+                log_offset = log.len();
                 process = self.spawn().map_err(|error| format!("{error:#}"))?;
                 Err(SHARED_MEMORY_IN_USE.to_owned())
             },

@@ -119,9 +119,9 @@ impl Shell {
         for line in lines.filter(|line| !line.is_empty()) {
             let (command, comment) = line.split_once(" # ").unwrap_or((line, ""));
             let (exit, words) = comment.split_once(": ").unwrap_or((comment, ""));
-            let wanted = exit.parse().map_or((0, comment), |exit| (exit, words));
+            let (exit, words) = exit.parse().map_or((0, comment), |exit| (exit, words));
             let ended = self.output(command).await?;
-            last = Some(ended.expect(wanted).with_context(|| line.to_owned())?);
+            last = Some(ended.expect(exit, words).with_context(|| line.to_owned())?);
         }
         last.context("no command was given")
     }
@@ -200,7 +200,7 @@ impl CommandOutput {
         value.with_context(|| format!("no JSON: {self:#?}"))
     }
 
-    fn expect(self, (exit, words): (i32, &str)) -> Result<Self> {
+    fn expect(self, exit: i32, words: &str) -> Result<Self> {
         ensure!(
             self.exit == Some(exit),
             "expected exit code {exit}: {self:#?}"
@@ -210,8 +210,8 @@ impl CommandOutput {
         if let Some(word) = missing(&output, words) {
             anyhow::bail!("\"{word}\" not found in {self:#?}");
         }
-        let says_next = exit == 0 || NEXT.iter().any(|next| output.contains(next));
-        ensure!(says_next, "no next step in {self:#?}");
+        let has_next_step = exit == 0 || NEXT.iter().any(|next| output.contains(next));
+        ensure!(has_next_step, "no next step in {self:#?}");
         Ok(self)
     }
 }
@@ -235,8 +235,8 @@ impl Running {
     pub async fn until_output(&self, words: &str) -> Result<String> {
         until(words, async || {
             let output = self.output();
-            let is_said = missing(&output, words).is_none();
-            is_said
+            let is_found = missing(&output, words).is_none();
+            is_found
                 .then_some(output)
                 .ok_or_else(|| process::tail(&self.log))
         })

@@ -12,24 +12,24 @@ pub const TIMEOUT: Duration = Duration::from_secs(60);
 /// The interval for polling a condition. Short compared with anything that tests wait for.
 pub(crate) const POLL_INTERVAL: Duration = Duration::from_millis(20);
 
-/// Polls `look` until it returns `Ok`.
+/// Polls `probe` until it returns `Ok`.
 ///
 /// # Errors
 ///
-/// Fails after [`TIMEOUT`], with the description `what` and the last state that `look` reported.
-pub async fn until<T>(what: &str, look: impl AsyncFnMut() -> Result<T, String>) -> Result<T> {
-    until_within(what, TIMEOUT, look).await
+/// Fails after [`TIMEOUT`], with the description `what` and the last state that `probe` reported.
+pub async fn until<T>(what: &str, probe: impl AsyncFnMut() -> Result<T, String>) -> Result<T> {
+    until_within(what, TIMEOUT, probe).await
 }
 
 /// Like `until`, with the timeout `limit`.
 pub async fn until_within<T>(
     what: &str,
     limit: Duration,
-    mut look: impl AsyncFnMut() -> Result<T, String>,
+    mut probe: impl AsyncFnMut() -> Result<T, String>,
 ) -> Result<T> {
     let deadline = Instant::now() + limit;
     loop {
-        match look().await {
+        match probe().await {
             Ok(found) => return Ok(found),
             Err(seen) if Instant::now() >= deadline => {
                 bail!("timed out after {limit:?} waiting for {what}; last seen: {seen}")

@@ -208,9 +208,9 @@ mod tests {
             compare_hashes(&[hash("n1", 5, "aa"), hash("n2", 6, "b"), hash("n3", 5, "cc")]);
         let output = "n1, n3 have different state hashes at applied index 5".to_owned();
         assert_eq!(differ, HashComparison::Differ(output));
-        let mut away = hash("n2", 0, "");
-        away.error = "does not answer".to_owned();
-        let partly = compare_hashes(&[hash("n1", 5, "aa"), away]);
+        let mut unreachable = hash("n2", 0, "");
+        unreachable.error = "does not answer".to_owned();
+        let partly = compare_hashes(&[hash("n1", 5, "aa"), unreachable]);
         let output = "1 of 2 nodes responded, and their hashes are equal".to_owned();
         assert_eq!(partly, HashComparison::Unknown(output));
     }

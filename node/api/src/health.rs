@@ -86,11 +86,11 @@ impl Quorum {
             voters().count(),
             voters().filter(|it| it.state == "alive").count(),
         );
-        let majority = all / 2 + 1;
+        let quorum = all / 2 + 1;
         Self {
             all,
             alive,
-            may_lose: (!cluster.stale).then(|| alive.saturating_sub(majority)),
+            may_lose: (!cluster.stale).then(|| alive.saturating_sub(quorum)),
         }
     }
 

@@ -113,7 +113,7 @@ impl UserEnv<'_> {
         (self.variable)(variable)
     }
 
-    fn home(&self, file: &str) -> Option<PathBuf> {
+    fn home_file(&self, file: &str) -> Option<PathBuf> {
         self.var("HOME").map(|home| Path::new(&home).join(file))
     }
 
@@ -122,7 +122,7 @@ impl UserEnv<'_> {
     fn add_password(&self, address: &mut TypedAddress) -> Result<(), AddressError> {
         let file = self.var("PGPASSFILE").map(PathBuf::from);
         let file = file
-            .or_else(|| self.home(".pgpass"))
+            .or_else(|| self.home_file(".pgpass"))
             .filter(|file| file.is_file());
         let has_one = ["password", "passfile"]
             .iter()
@@ -145,7 +145,7 @@ impl UserEnv<'_> {
     /// system-wide one.
     fn service(&self, service: &str) -> Result<Vec<(String, String)>, AddressError> {
         let own = self.var("PGSERVICEFILE").map(PathBuf::from);
-        let own = own.or_else(|| self.home(".pg_service.conf"));
+        let own = own.or_else(|| self.home_file(".pg_service.conf"));
         let directory = self.var("PGSYSCONFDIR").map(PathBuf::from);
         let directories = match directory {
             Some(directory) => vec![directory],

@@ -112,9 +112,9 @@ pub(super) async fn dump_watch(global: &Global) -> Result<DumpsClient<Authorised
 /// Connects to the stream API of one node, without a call timeout.
 pub(super) async fn gateway(
     global: &Global,
-    place: &NodeEndpoint,
+    node: &NodeEndpoint,
 ) -> Result<DbLogGatewayClient<Authorised>, Failure> {
-    let channel = place.connect(None).await?;
+    let channel = node.connect(None).await?;
     let client = DbLogGatewayClient::with_interceptor(channel, token(global)?);
     Ok(client.max_decoding_message_size(RESPONSE_BYTES_MAX))
 }
@@ -122,8 +122,8 @@ pub(super) async fn gateway(
 /// Connects to the first endpoint that accepts the connection.
 async fn connect(global: &Global, limit: Option<Duration>) -> Result<Channel, Failure> {
     let mut failures = Vec::new();
-    for place in endpoints(global)? {
-        match place.connect(limit).await {
+    for node in endpoints(global)? {
+        match node.connect(limit).await {
             Ok(channel) => return Ok(channel),
             Err(failure) => failures.push(failure),
         }
@@ -177,15 +177,16 @@ impl NodeEndpoint {
     /// report.
     async fn check_trust(&self) -> Result<(), Failure> {
         let uri = self.endpoint.uri().clone();
-        let (Some(shown), Some(host)) = (self.client_tls.clone(), uri.host().map(str::to_owned))
+        let (Some(client_tls), Some(host)) =
+            (self.client_tls.clone(), uri.host().map(str::to_owned))
         else {
             return Ok(());
         };
         let host = host.trim_matches(['[', ']']).to_owned();
         let port = uri.port_u16().unwrap_or(HTTPS_PORT);
-        let asked =
-            tokio::task::spawn_blocking(move || probe::trust_error(&host, port, &shown)).await;
-        let Some(error) = asked.ok().flatten() else {
+        let probed =
+            tokio::task::spawn_blocking(move || probe::trust_error(&host, port, &client_tls)).await;
+        let Some(error) = probed.ok().flatten() else {
             return Ok(());
         };
         let output = tls::certificate_rejection(&error).unwrap_or_else(|| error.to_string());
@@ -201,10 +202,10 @@ pub(super) fn endpoints(global: &Global) -> Result<Vec<NodeEndpoint>, Failure> {
 }
 
 fn endpoints_with(global: &Global, files: &TlsFiles) -> Result<Vec<NodeEndpoint>, Failure> {
-    let shown = files.client_tls();
+    let client_tls = files.client_tls();
     let has_tls = files.ca.is_some() || files.identity.is_some();
     let mut scheme = if has_tls { "https" } else { "http" };
-    let mut places = Vec::new();
+    let mut nodes = Vec::new();
     let names = global.endpoint.split(',').map(str::trim);
     for name in names.filter(|name| !name.is_empty()) {
         let address = match name.split_once("://") {
@@ -226,18 +227,18 @@ fn endpoints_with(global: &Global, files: &TlsFiles) -> Result<Vec<NodeEndpoint>
             let text = format!("the token would be sent to {address} unencrypted");
             return Err(Failure::new(2, &codes::config::CLEAR_TOKEN, text));
         }
-        places.push(NodeEndpoint {
+        nodes.push(NodeEndpoint {
             name: name.to_owned(),
             endpoint,
-            client_tls: shown.clone().filter(|_| is_https),
+            client_tls: client_tls.clone().filter(|_| is_https),
         });
     }
-    match places.len() {
+    match nodes.len() {
         0 => Err(Failure::usage("--endpoint is empty")),
         count if count > ENDPOINTS_MAX => Err(Failure::usage(format!(
             "--endpoint lists {count} nodes; the maximum is {ENDPOINTS_MAX}"
         ))),
-        _ => Ok(places),
+        _ => Ok(nodes),
     }
 }
 
@@ -339,8 +340,8 @@ mod tests {
     }
 
     fn urls(endpoint: &str) -> Vec<String> {
-        let places = endpoints(&global(endpoint)).unwrap();
-        let urls = places.iter().map(|place| place.endpoint.uri().to_string());
+        let nodes = endpoints(&global(endpoint)).unwrap();
+        let urls = nodes.iter().map(|node| node.endpoint.uri().to_string());
         urls.collect()
     }
 
@@ -374,9 +375,9 @@ mod tests {
         ] {
             let mut global = global(endpoint);
             global.token_file = Some("/token".into());
-            let places = endpoints(&global).map(drop);
-            assert_eq!(places.is_ok(), is_good, "{endpoint}");
-            if let Err(failure) = places {
+            let nodes = endpoints(&global).map(drop);
+            assert_eq!(nodes.is_ok(), is_good, "{endpoint}");
+            if let Err(failure) = nodes {
                 assert_eq!((failure.exit, failure.code.as_str()), (2, "PGC-C012"));
             }
         }
@@ -392,9 +393,9 @@ mod tests {
         global.ca = Some(authority.clone());
         let files = TlsFiles::read(&global).unwrap();
         fs::remove_file(&authority).unwrap();
-        let places = endpoints_with(&global, &files).unwrap();
-        assert_eq!(places.len(), 3);
-        assert!(places.iter().all(|place| place.client_tls.is_some()));
+        let nodes = endpoints_with(&global, &files).unwrap();
+        assert_eq!(nodes.len(), 3);
+        assert!(nodes.iter().all(|node| node.client_tls.is_some()));
         let failure = super::endpoints(&global).map(drop).unwrap_err();
         assert!(failure.text.contains("cannot read"), "{failure:?}");
     }

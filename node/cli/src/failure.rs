@@ -141,14 +141,14 @@ impl From<Status> for Failure {
     fn from(status: Status) -> Self {
         // If the node responded, TLS to it succeeded. Any certificate error in its response
         // concerns another connection.
-        let is_answer = status
+        let is_from_node = status
             .metadata()
             .contains_key(pgcapture_proto::status::CODE_KEY);
-        let distrust = (!is_answer)
+        let distrust = (!is_from_node)
             .then(|| tls::certificate_rejection(&status))
             .flatten();
-        if let Some(output) = distrust {
-            return Self::new(5, &config::UNTRUSTED, output);
+        if let Some(reason) = distrust {
+            return Self::new(5, &config::UNTRUSTED, reason);
         }
         let (exit, error_code) = match status.code() {
             Code::NotFound => (4, Some(&node::NOT_FOUND)),
@@ -232,8 +232,11 @@ mod tests {
                 (6, TIMEOUT_NEXT_STEP)
             );
         }
-        let away = Failure::from(Status::unavailable("refused"));
-        assert_eq!((away.exit, away.next.as_str()), (6, node::UNREACHABLE.next));
+        let unavailable = Failure::from(Status::unavailable("refused"));
+        assert_eq!(
+            (unavailable.exit, unavailable.next.as_str()),
+            (6, node::UNREACHABLE.next)
+        );
         let own = pgcapture_proto::status::status(node::OWNER_UNREACHABLE.code, "n2", "wait");
         assert_eq!(Failure::from(own).next, "wait");
     }

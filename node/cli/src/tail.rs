@@ -84,13 +84,13 @@ pub struct TailArgs {
 
 /// Runs `tail`.
 pub async fn run(global: &Global, args: TailArgs) -> Result<(), Failure> {
-    let shown = async {
+    let printing = async {
         tokio::select! {
             done = tail(global, &args) => done,
             () = printer::stdout_closed() => Ok(()),
         }
     };
-    interrupt::until_interrupted(shown).await
+    interrupt::until_interrupted(printing).await
 }
 
 async fn tail(global: &Global, args: &TailArgs) -> Result<(), Failure> {
@@ -100,27 +100,27 @@ async fn tail(global: &Global, args: &TailArgs) -> Result<(), Failure> {
         (None, Format::Json | Format::Ndjson | Format::Yaml | Format::Env) => None,
     };
     let is_cut = !args.full && io::stdout().is_terminal();
-    let mut shown = TailState {
+    let mut state = TailState {
         lines: Lines::new(template, is_cut.then_some(VALUE_CHARS_MAX)),
         printer: Printer::start()?,
         remaining: args.count.unwrap_or(u64::MAX),
         last: None,
         failures: 0,
     };
-    let places = connect::endpoints(global)?;
-    let mut place = places.iter().cycle();
-    while shown.remaining > 0 {
-        let Some(node) = place.next() else {
+    let endpoints = connect::endpoints(global)?;
+    let mut rotation = endpoints.iter().cycle();
+    while state.remaining > 0 {
+        let Some(node) = rotation.next() else {
             return Err(Failure::usage("no endpoint"));
         };
-        let failure = match follow(global, node, args, &mut shown).await {
+        let failure = match follow(global, node, args, &mut state).await {
             Ok(()) => return Ok(()),
             Err(failure) => failure,
         };
         // Exit code 6 means that the node is unreachable or the connection was lost. Any other
         // failure is the node's response.
-        let rounds = usize::try_from(shown.failures).unwrap_or(usize::MAX) / places.len().max(1);
-        if failure.exit != 6 || places.len() == 1 || rounds >= ROUNDS_MAX {
+        let rounds = usize::try_from(state.failures).unwrap_or(usize::MAX) / endpoints.len().max(1);
+        if failure.exit != 6 || endpoints.len() == 1 || rounds >= ROUNDS_MAX {
             return Err(failure);
         }
         if !global.quiet {
@@ -129,8 +129,8 @@ async fn tail(global: &Global, args: &TailArgs) -> Result<(), Failure> {
                 node.name, failure.text
             ));
         }
-        let pause = BACKOFF_STEP.saturating_mul(shown.failures).min(BACKOFF_MAX);
-        shown.failures += 1;
+        let pause = BACKOFF_STEP.saturating_mul(state.failures).min(BACKOFF_MAX);
+        state.failures += 1;
         tokio::time::sleep(pause).await;
     }
     Ok(())
@@ -153,12 +153,12 @@ impl TailState {
     async fn show(&mut self, messages: Vec<CaptureMessage>) -> Result<(), Failure> {
         let mut out = String::new();
         for message in messages {
-            let place = message.checkpoint.as_ref().map(|it| (it.lsn, it.seq));
+            let position = message.checkpoint.as_ref().map(|it| (it.lsn, it.seq));
             // After a failover, the interrupted transaction is sent again from its start.
-            if place.is_some() && place <= self.last {
+            if position.is_some() && position <= self.last {
                 continue;
             }
-            self.last = place.or(self.last);
+            self.last = position.or(self.last);
             self.failures = 0;
             if let Some(warning) = missing_rows(&message) {
                 output::stderr(&warning);
@@ -187,13 +187,13 @@ async fn follow(
     global: &Global,
     node: &connect::NodeEndpoint,
     args: &TailArgs,
-    shown: &mut TailState,
+    state: &mut TailState,
 ) -> Result<(), Failure> {
     let mut client = connect::gateway(global, node).await?;
     let init = CaptureRequest {
         r#type: Some(capture_request::Type::Init(CaptureInit {
             uri: args.stream.clone(),
-            parameters: Some(parameters(args, shown.last)),
+            parameters: Some(parameters(args, state.last)),
         })),
     };
     // Keep the request stream open while receiving.
@@ -203,16 +203,16 @@ async fn follow(
     );
     let opened = client.capture(requests).await.map_err(stream_failure)?;
     let mut messages = opened.into_inner();
-    while shown.remaining > 0 {
+    while state.remaining > 0 {
         let Some(message) = messages.message().await.map_err(stream_failure)? else {
             return check_stream_end(args);
         };
         let messages = unpack(message);
-        let types = &mut shown.lines.types;
+        let types = &mut state.lines.types;
         // Types belong to the stream, so ignore a `/consumer` suffix.
         let stream = args.stream.split('/').next().unwrap_or_default();
         types.fetch_missing(global, stream, &messages).await;
-        shown.show(messages).await?;
+        state.show(messages).await?;
     }
     Ok(())
 }

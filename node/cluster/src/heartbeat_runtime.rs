@@ -91,11 +91,11 @@ mod tests {
 
     #[test]
     fn the_runtime_makes_progress_while_every_other_thread_is_busy() {
-        let vital = HeartbeatRuntime::start().unwrap();
+        let runtime = HeartbeatRuntime::start().unwrap();
         let others = runtime::Builder::new_current_thread().build().unwrap();
         others.block_on(async {
             let (done, finished) = mpsc::channel();
-            let name = vital.spawn(TaskKind::Tool, "sign", async move {
+            let name = runtime.spawn(TaskKind::Tool, "sign", async move {
                 tokio::task::yield_now().await;
                 let name = thread::current().name().map(str::to_owned);
                 done.send(name).unwrap();
@@ -114,15 +114,15 @@ mod tests {
                 self.0.send(()).unwrap();
             }
         }
-        let vital = HeartbeatRuntime::start().unwrap();
-        let (reported, gone) = mpsc::channel();
+        let runtime = HeartbeatRuntime::start().unwrap();
+        let (reported, dropped) = mpsc::channel();
         let reported = NotifyOnDrop(reported);
-        let mut task = vital.spawn(TaskKind::Tool, "waits", async move {
-            let _told = reported;
+        let mut task = runtime.spawn(TaskKind::Tool, "waits", async move {
+            let _on_drop = reported;
             std::future::pending::<()>().await;
         });
-        drop(vital);
-        assert_eq!(gone.try_recv(), Ok(()));
+        drop(runtime);
+        assert_eq!(dropped.try_recv(), Ok(()));
         assert!(task.join().await.is_err());
     }
 }

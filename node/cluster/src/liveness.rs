@@ -43,7 +43,9 @@ pub struct LivenessTable {
 impl fmt::Debug for LivenessTable {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         let is_open = self.lock().is_some();
-        f.debug_struct("Book").field("is_open", &is_open).finish()
+        f.debug_struct("LivenessTable")
+            .field("is_open", &is_open)
+            .finish()
     }
 }
 

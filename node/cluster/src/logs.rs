@@ -158,18 +158,18 @@ impl Logs {
     pub async fn open_topic(
         &self,
         source: &str,
-        place: &LogBackend,
+        backend: &LogBackend,
         owner: &str,
     ) -> Result<(), LogError> {
-        if place.topic().is_none() {
+        if backend.topic().is_none() {
             return Ok(());
         }
         let slot = self.locks_for(source);
         let _lifecycle = slot.lifecycle.lock().await;
-        if self.is_usable(source) && self.is_at(source, place) {
+        if self.is_usable(source) && self.is_at(source, backend) {
             return Ok(());
         }
-        let log = self.open_unregistered(source, place, owner).await?;
+        let log = self.open_unregistered(source, backend, owner).await?;
         self.close_one(source).await;
         self.insert(source, log);
         Ok(())
@@ -180,10 +180,10 @@ impl Logs {
     pub async fn open_unregistered(
         &self,
         source: &str,
-        place: &LogBackend,
+        backend: &LogBackend,
         owner: &str,
     ) -> Result<OpenedLog, LogError> {
-        let topic = match place {
+        let topic = match backend {
             LogBackend::Pulsar(topic) | LogBackend::Followed(topic) => topic,
             LogBackend::Embedded => {
                 let slot = self.locks_for(source);
@@ -193,7 +193,7 @@ impl Logs {
         };
         let options = PulsarLogOptions {
             source: source.to_owned(),
-            is_followed: place.is_followed(),
+            is_followed: backend.is_followed(),
             notes_directory: self.notes_directory.clone(),
             ..self.topic_options(topic, owner)
         };
@@ -340,7 +340,8 @@ impl Logs {
         state: &watch::Receiver<Arc<State>>,
     ) -> Result<Arc<dyn ChangeLog>, LogError> {
         let nothing = || LogError::Removed {
-            asked: "the log".to_owned(),
+            // No copy exists, so every position from the start is missing.
+            asked: "0/0".to_owned(),
             earliest: Checkpoint::new(Lsn(u64::MAX), u32::MAX),
         };
         let slot = self.locks_for(source);
@@ -386,7 +387,7 @@ impl Logs {
     /// them were released.
     pub async fn release_topics(&self, is_known: impl Fn(&str) -> bool) -> bool {
         let mut is_done = true;
-        let mut gone = Vec::new();
+        let mut removed = Vec::new();
         for (name, open) in &*self.lock() {
             let Some(log) = open.topic().filter(|_| !is_known(name)) else {
                 continue;
@@ -394,12 +395,12 @@ impl Logs {
             // Skip a change log that is still in use: its draining agent would acquire the topic
             // again.
             if open.is_unused() {
-                gone.push((name.clone(), Arc::clone(log)));
+                removed.push((name.clone(), Arc::clone(log)));
             } else {
                 is_done = false;
             }
         }
-        for (source, log) in gone {
+        for (source, log) in removed {
             let slot = self.locks_for(&source);
             let _lifecycle = slot.lifecycle.lock().await;
             match log.release_topic().await {
@@ -477,15 +478,17 @@ impl Logs {
     /// Returns `false` if a source's change log is open on a backend other than `place`, because
     /// the change log or its brokers have moved.
     #[must_use]
-    pub fn is_at(&self, source: &str, place: &LogBackend) -> bool {
-        self.lock().get(source).is_none_or(|open| open.is_at(place))
+    pub fn is_at(&self, source: &str, backend: &LogBackend) -> bool {
+        self.lock()
+            .get(source)
+            .is_none_or(|open| open.is_at(backend))
     }
 
     /// Returns a source's change log only if it is open on the backend `place`. After a move, the
     /// old backend receives no more changes.
     #[must_use]
-    pub fn get_at(&self, source: &str, place: &LogBackend) -> Option<Arc<dyn ChangeLog>> {
-        let open = self.opened(source).filter(|open| open.is_at(place));
+    pub fn get_at(&self, source: &str, backend: &LogBackend) -> Option<Arc<dyn ChangeLog>> {
+        let open = self.opened(source).filter(|open| open.is_at(backend));
         open.as_ref().map(OpenedLog::log)
     }
 
@@ -638,11 +641,11 @@ mod tests {
         // Hold the lock, as an open on an unresponsive disk would.
         let slot = logs.locks_for("slow");
         let (held, is_held) = tokio::sync::oneshot::channel();
-        let (response, answered) = std::sync::mpsc::channel();
+        let (response, responses) = std::sync::mpsc::channel();
         let disk = tokio::task::spawn_blocking(move || {
             let _opening = lock(&slot.opening);
             held.send(()).unwrap();
-            answered.recv().unwrap();
+            responses.recv().unwrap();
         });
         is_held.await.unwrap();
         let waiting = Arc::clone(&logs);
@@ -656,7 +659,7 @@ mod tests {
         slow.await.unwrap().unwrap();
         assert!(logs.is_usable("slow"));
         drop(logs.locks_for("shop"));
-        assert!(lock(&logs.locks).len() <= 1, "nobody works on the others");
+        assert!(lock(&logs.locks).len() <= 1, "unused locks must be removed");
     }
 
     #[tokio::test]

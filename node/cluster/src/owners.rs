@@ -306,7 +306,7 @@ impl Inner {
         let mine = state
             .subscription_owners
             .iter()
-            .filter(|(_, home)| **home == self.node);
+            .filter(|(_, owner)| **owner == self.node);
         mine.map(|(id, _)| id.clone()).collect()
     }
 

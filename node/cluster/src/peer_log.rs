@@ -83,7 +83,7 @@ impl RemoteLog {
         let (ended_sender, ended) = watch::channel(None);
         let extent = Arc::new(Mutex::new(extent));
         let requested_progress = watch::Sender::default();
-        let shown = Published {
+        let published = Published {
             tail: tail_sender,
             health: health_sender,
             extent: Arc::clone(&extent),
@@ -92,7 +92,7 @@ impl RemoteLog {
         let progress = requested_progress.subscribe();
         let task = spawn(TaskKind::PeerReader, node, async move {
             let error = tokio::select! {
-                error = listening.listen(news, shown) => error,
+                error = listening.listen(news, published) => error,
                 error = asking.forward_progress_requests(progress) => error,
             };
             ended_sender.send_replace(Some(error.to_string()));
@@ -150,19 +150,19 @@ impl Peer {
     }
 
     /// Publishes the node's updates until the stream fails, and returns the error.
-    async fn listen(self, mut news: Streaming<LogNews>, shown: Published) -> LogError {
+    async fn listen(self, mut news: Streaming<LogNews>, published: Published) -> LogError {
         loop {
             let (extent, health) = match self.next_update(&mut news).await {
                 Ok(reported) => reported,
                 Err(error) => return error,
             };
-            *lock(&shown.extent) = extent;
-            shown.health.send_if_modified(|known| {
+            *lock(&published.extent) = extent;
+            published.health.send_if_modified(|known| {
                 let is_new = *known != health;
                 *known = health;
                 is_new
             });
-            shown.tail.send_if_modified(|known| {
+            published.tail.send_if_modified(|known| {
                 let is_new = *known != extent.tail;
                 *known = extent.tail;
                 is_new
@@ -171,11 +171,14 @@ impl Peer {
     }
 
     /// Forwards the readers' progress requests. Returns only when a request fails.
-    async fn forward_progress_requests(mut self, mut asked: watch::Receiver<Lsn>) -> LogError {
-        while asked.changed().await.is_ok() {
+    async fn forward_progress_requests(
+        mut self,
+        mut requested_lsn: watch::Receiver<Lsn>,
+    ) -> LogError {
+        while requested_lsn.changed().await.is_ok() {
             let request = AskProgressRequest {
                 log: Some(self.name.clone()),
-                lsn: asked.borrow_and_update().0,
+                lsn: requested_lsn.borrow_and_update().0,
             };
             let response = self.client.ask_progress(request).await;
             match response.map(|response| response.into_inner().refusal) {

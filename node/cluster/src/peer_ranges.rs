@@ -73,8 +73,8 @@ impl PeerRanges {
         let following = follow(Arc::clone(&tracker));
         let mut tasks = vec![spawn(TaskKind::PeerRanges, &node, following)];
         if let Some(state) = tracker.context.state.clone() {
-            let hearing = watch_dumps(Arc::clone(&tracker), state);
-            tasks.push(spawn(TaskKind::PeerRanges, "dumps", hearing));
+            let watching = watch_dumps(Arc::clone(&tracker), state);
+            tasks.push(spawn(TaskKind::PeerRanges, "dumps", watching));
         }
         let inner = Arc::new(Inner {
             tracker,
@@ -119,12 +119,12 @@ impl Inner {
             return Ok(None);
         };
         let number = self.number.fetch_add(1, Ordering::Relaxed) + 1;
-        let shown = RangeTicket {
+        let local_ticket = RangeTicket {
             number,
             ..ticket.clone()
         };
         self.taken().insert(number, HeldTicket { link, ticket });
-        Ok(Some(shown))
+        Ok(Some(local_ticket))
     }
 
     /// Reports a range as finished. The ticket is discarded whatever the response is. A controller
@@ -168,8 +168,8 @@ impl RangeSource for PeerRanges {
                 inner.give_up(&ticket, GiveUpReason::Disconnected).await;
             }
         });
-        let gone = |_| Err(wire::unavailable("the node is shutting down"));
-        pulled.await.unwrap_or_else(gone)
+        let shutting_down = |_| Err(wire::unavailable("the node is shutting down"));
+        pulled.await.unwrap_or_else(shutting_down)
     }
 
     async fn open(&self, ticket: &RangeTicket, at_least: Lsn) -> Result<OpenedRange, DumpError> {
@@ -180,10 +180,10 @@ impl RangeSource for PeerRanges {
         let order = ReadRequest {
             ticket,
             at_least,
-            stop: link.gone,
+            stop: link.closed,
             on_read: Box::pin(async move { reported.was_read(&taken).await }),
         };
-        let gone = order.stop.clone();
+        let closed = order.stop.clone();
         let opening = async {
             if is_here {
                 return leadership.reader.read(order).await;
@@ -191,7 +191,7 @@ impl RangeSource for PeerRanges {
             let RangesContext { peers, cluster, .. } = leadership;
             rows::open(peers, cluster, order, &self.inner.calls).await
         };
-        let opened = gone.run_until_cancelled(opening).await;
+        let opened = closed.run_until_cancelled(opening).await;
         opened.unwrap_or_else(|| Err(wire::unavailable("another node is now the leader")))
     }
 

@@ -68,7 +68,7 @@ impl Routes {
         }
         logs.retain(|_, log| log.strong_count() > 0);
         let reason = "the change log is still being located".to_owned();
-        let (location, places) = watch::channel(RouteState::Unavailable { reason });
+        let (location, locations) = watch::channel(RouteState::Unavailable { reason });
         let follower = RouteTracker {
             context: Arc::clone(&self.context),
             source: source.to_owned(),
@@ -76,12 +76,12 @@ impl Routes {
             opened: self.context.logs.changes(),
             location,
         };
-        let keeper = spawn(TaskKind::LogRoute, source, follower.run());
+        let tracker_task = spawn(TaskKind::LogRoute, source, follower.run());
         let holders = SourceHolders {
             context: Arc::clone(&self.context),
             source: source.to_owned(),
         };
-        let log = RoutedLog::start(source, places, keeper, Some(Arc::new(holders)));
+        let log = RoutedLog::start(source, locations, tracker_task, Some(Arc::new(holders)));
         logs.insert(source.to_owned(), Arc::downgrade(&log));
         log
     }
@@ -124,7 +124,7 @@ impl RouteTracker {
                     node,
                     address,
                     epoch,
-                } => self.serve_remote(&route, (node, address), *epoch).await,
+                } => self.serve_remote(&route, node, address, *epoch).await,
                 Route::Unassigned { .. } => {
                     self.set_unavailable("no node runs the source".to_owned());
                     self.route_changed(&route).await
@@ -159,15 +159,18 @@ impl RouteTracker {
 
     /// Publishes the local change log each time it is opened, until the route changes.
     async fn serve_local(&mut self, route: &Route, epoch: Epoch) -> bool {
-        let mut shown: Option<Arc<dyn ChangeLog>> = None;
+        let mut published: Option<Arc<dyn ChangeLog>> = None;
         let mut opened = self.opened.clone();
         loop {
             opened.borrow_and_update();
-            let place = self.state.borrow().log_backend(&self.source).clone();
-            match self.context.logs.get_at(&self.source, &place) {
-                Some(log) if shown.as_ref().is_some_and(|shown| Arc::ptr_eq(shown, &log)) => {}
+            let backend = self.state.borrow().log_backend(&self.source).clone();
+            match self.context.logs.get_at(&self.source, &backend) {
+                Some(log)
+                    if published
+                        .as_ref()
+                        .is_some_and(|published| Arc::ptr_eq(published, &log)) => {}
                 Some(log) => {
-                    shown = Some(Arc::clone(&log));
+                    published = Some(Arc::clone(&log));
                     self.location.send_replace(RouteState::At(Site {
                         log,
                         epoch,
@@ -175,11 +178,11 @@ impl RouteTracker {
                     }));
                 }
                 // The change log was closed, and its readers already know that.
-                None if shown.is_some() => {}
+                None if published.is_some() => {}
                 None => self.set_unavailable("the source's change log is not open yet".to_owned()),
             }
             tokio::select! {
-                lives = self.route_changed(route) => return lives,
+                is_running = self.route_changed(route) => return is_running,
                 changed = opened.changed() => if changed.is_err() {
                     return self.route_changed(route).await;
                 },
@@ -191,7 +194,8 @@ impl RouteTracker {
     async fn serve_remote(
         &mut self,
         route: &Route,
-        (node, address): (&str, &str),
+        node: &str,
+        address: &str,
         epoch: Epoch,
     ) -> bool {
         let mut backoff = Backoff::new(CONNECT_BACKOFF_MIN, CONNECT_BACKOFF_MAX);
@@ -204,8 +208,8 @@ impl RouteTracker {
                 held: false,
             };
             let connected = tokio::select! {
-                connected = connect(&known.peers, (node, address), name) => connected,
-                lives = self.route_changed(route) => return lives,
+                connected = connect(&known.peers, node, address, name) => connected,
+                is_running = self.route_changed(route) => return is_running,
             };
             let reason = match connected {
                 Ok(log) => {
@@ -217,7 +221,7 @@ impl RouteTracker {
                     }));
                     tokio::select! {
                         reason = log.ended() => reason,
-                        lives = self.route_changed(route) => return lives,
+                        is_running = self.route_changed(route) => return is_running,
                     }
                 }
                 Err(error) => error.to_string(),
@@ -232,7 +236,7 @@ impl RouteTracker {
             let pause = backoff.next_delay(rand::random());
             tokio::select! {
                 () = tokio::time::sleep(pause) => {}
-                lives = self.route_changed(route) => return lives,
+                is_running = self.route_changed(route) => return is_running,
             }
         }
     }

@@ -231,8 +231,8 @@ impl Store {
 
     /// Calls `look` with the current committed positions. It runs under a lock, so it must be
     /// quick.
-    pub fn with_cursors<T>(&self, look: impl FnOnce(&CursorTable) -> T) -> T {
-        look(&self.inner.replicated().cursors)
+    pub fn with_cursors<T>(&self, read: impl FnOnce(&CursorTable) -> T) -> T {
+        read(&self.inner.replicated().cursors)
     }
 }
 

@@ -180,7 +180,7 @@ impl TlsSnapshot {
             hash.update(text);
         }
         let code = codes::config::TLS.code;
-        let secure = TlsContext::new((&cert, &key), ca.as_deref(), has_roles);
+        let secure = TlsContext::new(&cert, &key, ca.as_deref(), has_roles);
         Ok(Self {
             hash: hash.finalize().into(),
             secure: Some(secure.with_context(|| format!("{code}: cannot set up TLS"))?),
@@ -189,18 +189,14 @@ impl TlsSnapshot {
 }
 
 impl TlsContext {
-    fn new(
-        (cert, key): (&[u8], &[u8]),
-        ca: Option<&[u8]>,
-        has_roles: bool,
-    ) -> anyhow::Result<Self> {
+    fn new(cert: &[u8], key: &[u8], ca: Option<&[u8]>, has_roles: bool) -> anyhow::Result<Self> {
         let provider = Arc::new(rustls::crypto::ring::default_provider());
         let chain: Vec<_> = CertificateDer::pem_slice_iter(cert).collect::<Result<_, _>>()?;
         let own = chain
             .first()
             .context("[tls] cert contains no certificate")?;
         let mut validity = vec![("node", Validity::of(own)?)];
-        let authority = ca.map(roots).transpose()?.map(Arc::new);
+        let ca_roots = ca.map(roots).transpose()?.map(Arc::new);
         let mut client = ClientTlsConfig::new().identity(Identity::from_pem(cert, key));
         if let Some(ca) = ca {
             client = client.ca_certificate(Certificate::from_pem(ca));
@@ -215,7 +211,7 @@ impl TlsContext {
             let key = PrivateKeyDer::from_pem_slice(key)?;
             let builder = ServerConfig::builder_with_provider(Arc::clone(&provider))
                 .with_safe_default_protocol_versions()?;
-            let builder = match &authority {
+            let builder = match &ca_roots {
                 None => builder.with_no_client_auth(),
                 Some(roots) => {
                     builder.with_client_cert_verifier(verifier(roots, &provider, is_open)?)
@@ -229,7 +225,7 @@ impl TlsContext {
             grpc: server(has_roles, b"h2")?,
             web: server(true, b"http/1.1")?,
             client,
-            ca_roots: authority.clone(),
+            ca_roots: ca_roots.clone(),
             validity,
         })
     }

@@ -71,7 +71,7 @@ enum BenchCommand {
         #[command(flatten)]
         args: log::LogArgs,
         #[command(flatten)]
-        place: node_side::LogBackendArgs,
+        backend: node_side::LogBackendArgs,
     },
     /// Compare delivery to consumers on a remote node with delivery on the agent's node.
     Remote(log::LogArgs),
@@ -134,7 +134,7 @@ async fn measure(command: BenchCommand, bench: Bench) -> anyhow::Result<Report> 
         BenchCommand::Dump(args) => dump::run(&args, &bench).await,
         BenchCommand::Apply(args) => replica::apply(&args, &bench).await,
         BenchCommand::Copy(args) => replica::copy(&args, &bench).await,
-        BenchCommand::Log { args, place } => log::local(&args, &place, &bench).await,
+        BenchCommand::Log { args, backend } => log::local(&args, &backend, &bench).await,
         BenchCommand::Remote(args) => log::remote(&args, &bench).await,
         BenchCommand::Failover(args) => failover::run(&args, &bench).await,
         BenchCommand::Cluster(args) => cluster::run(&args, &bench).await,

@@ -202,8 +202,10 @@ impl Dev {
         // Do not install event triggers on a user-supplied server.
         let ddl = if self.source.is_some() { "auto" } else { "off" };
         admin_calls::add_source_with_ddl(&first, definition, ddl).await?;
-        let (source, own) = ((first.as_str(), STREAM, url), self.source.as_ref());
-        self.servers.start(&args.servers, source, own).await?;
+        let own = self.source.as_ref();
+        self.servers
+            .start(&args.servers, &first, STREAM, url, own)
+            .await?;
         if matches!(self.nodes, Nodes::Several(_)) {
             let port = first.rsplit(':').next().and_then(|port| port.parse().ok());
             let port = port.unwrap_or_default();
@@ -402,13 +404,13 @@ async fn start_nodes(global: &Global, args: &DevArgs, folder: &Path) -> Result<N
         .map_err(|error| Failure::cannot_start(&error, app::error_code(&error)))
 }
 
-/// Appends the topic name if `place` is a namespace. Any other value is returned unchanged and
+/// Appends the topic name if `url` is a namespace. Any other value is returned unchanged and
 /// unvalidated.
-fn topic(place: &str) -> String {
-    let path = place.split_once("://").map(|(_, path)| path);
+fn topic(url: &str) -> String {
+    let path = url.split_once("://").map(|(_, path)| path);
     match path.map(|path| path.trim_end_matches('/').split('/').count()) {
-        Some(3) => format!("{}/{STREAM}", place.trim_end_matches('/')),
-        _ => place.to_owned(),
+        Some(3) => format!("{}/{STREAM}", url.trim_end_matches('/')),
+        _ => url.to_owned(),
     }
 }
 

@@ -93,9 +93,9 @@ impl Acceptor {
     pub(crate) fn incoming(&self, listener: TcpListener) -> impl Stream<Item = Incoming> + use<> {
         let acceptor = self.clone();
         let accepted = self.permits.accept(listener);
-        let come_in = accepted.map(move |stream| acceptor.clone().admit(stream));
-        let places = self.permits.handshakes();
-        come_in.buffer_unordered(places).filter_map(ready)
+        let admitted = accepted.map(move |stream| acceptor.clone().admit(stream));
+        let handshakes_max = self.permits.handshakes();
+        admitted.buffer_unordered(handshakes_max).filter_map(ready)
     }
 
     async fn admit(self, stream: TcpStream) -> Option<Incoming> {
@@ -162,8 +162,8 @@ impl Acceptor {
                 timeout(HANDSHAKE_TIMEOUT, entered).await.ok().flatten()
             }
         });
-        let places = self.monitoring_permits.handshakes();
-        read.buffer_unordered(places).filter_map(ready)
+        let handshakes_max = self.monitoring_permits.handshakes();
+        read.buffer_unordered(handshakes_max).filter_map(ready)
     }
 
     /// Completes the handshakes of one connection.

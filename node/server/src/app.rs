@@ -145,17 +145,17 @@ async fn start_node(
     };
 
     let thread = HeartbeatRuntime::start().context("start the heartbeat thread")?;
-    let mut begun = tokio::select! {
-        begun = Bootstrap::join(config, (&grpc_listener, &thread), &credentials) => begun?,
+    let mut bootstrap = tokio::select! {
+        bootstrap = Bootstrap::join(config, &grpc_listener, &thread, &credentials) => bootstrap?,
         () = stopped => return Ok(None),
     };
     let stops = ShutdownTokens::default();
-    let (leader, watching) = watch_leader(&begun.raft, stops.background.clone());
+    let (leader, watching) = watch_leader(&bootstrap.raft, stops.background.clone());
     let guard = credentials.guard.clone();
-    let context = Context::start((config, options), &begun, guard, (leader, stops)).await;
+    let context = Context::start(config, options, &bootstrap, guard, leader, stops).await;
 
     let (LeaseStatus { lease, stranded }, mut background_tasks) =
-        start_cluster_tasks(config, &context, (&begun.heartbeat_peers, &thread));
+        start_cluster_tasks(config, &context, &bootstrap.heartbeat_peers, &thread);
     background_tasks.extend([
         watching,
         heap::spawn_trimmer(context.stops.background.clone()),
@@ -164,14 +164,13 @@ async fn start_node(
     let agents = start_jobs(config, &context, &lease, &mut background_tasks);
 
     let (ready, is_ready) = watch::channel(false);
-    let info = node_info(config, (&grpc_listener, &http_listener))?;
+    let info = node_info(config, &grpc_listener, &http_listener)?;
     let admin = context.admin(info, is_ready.clone());
-    let listener = (grpc_listener, &thread);
-    let served = server::serve(listener, &context, admin, &credentials).await?;
-    let (listen, health, [grpc, signs]) = served;
+    let served = server::serve(grpc_listener, &thread, &context, admin, &credentials).await?;
+    let (listen, health, [grpc, heartbeats]) = served;
     let plain = plain_listener.map(|listener| {
-        let listener = (listener, config.node.plain_configure);
-        plain::serve(listener, &context, &credentials)
+        let may_configure = config.node.plain_configure;
+        plain::serve(listener, may_configure, &context, &credentials)
     });
     let (plain, clients) = plain.transpose()?.unzip();
     let pages = HttpState {
@@ -180,10 +179,10 @@ async fn start_node(
         gateway: context.gateway.clone(),
         access: Access::new(config, credentials.guard),
     };
-    let listener = (http_listener, &credentials.acceptor);
-    let (metrics, http) = http::serve(listener, pages, context.stops.servers.clone())?;
+    let stop_servers = context.stops.servers.clone();
+    let (metrics, http) = http::serve(http_listener, &credentials.acceptor, pages, stop_servers)?;
 
-    let peers = begun.release_listener().await;
+    let peers = bootstrap.release_listener().await;
     add_configured(config, &context);
     health.serving().await;
     ready.send_replace(true);
@@ -201,7 +200,10 @@ async fn start_node(
         leaderless,
         ready,
         health,
-        servers: [grpc, signs, http].into_iter().chain(clients).collect(),
+        servers: [grpc, heartbeats, http]
+            .into_iter()
+            .chain(clients)
+            .collect(),
         _heartbeat_thread: thread,
     }))
 }
@@ -289,7 +291,7 @@ impl Node {
         let (raft, leaderless) = (self.context.raft.clone(), self.leaderless.clone());
         let name = raft.identity().name.clone();
         // On quorum loss, fail pending proposals instead of waiting for commits that cannot happen.
-        let hopeless = async {
+        let fatal = async {
             leaderless.quorum_lost(&raft, &name, raft.is_alone()).await;
             tracing::warn!("no quorum; skipping the shutdown steps that need one");
             raft.give_up();
@@ -297,7 +299,7 @@ impl Node {
         };
         tokio::select! {
             is_clean = self.drain_in_order() => is_clean,
-            is_clean = hopeless => is_clean,
+            is_clean = fatal => is_clean,
         }
     }
 
@@ -371,10 +373,7 @@ fn add_configured(config: &Config, context: &Context) {
     });
 }
 
-fn node_info(
-    config: &Config,
-    (grpc, http): (&TcpListener, &TcpListener),
-) -> std::io::Result<NodeInfo> {
+fn node_info(config: &Config, grpc: &TcpListener, http: &TcpListener) -> std::io::Result<NodeInfo> {
     Ok(NodeInfo {
         name: config.node.name.clone(),
         started_at: clock::now().unix_micros(),

@@ -48,7 +48,8 @@ impl Followers {
     #[must_use]
     pub fn new(
         config: &Config,
-        (consensus, cursors): (Arc<dyn Consensus>, Arc<dyn CursorStore>),
+        consensus: Arc<dyn Consensus>,
+        cursors: Arc<dyn CursorStore>,
         routes: Routes,
         sources: Arc<Sources>,
     ) -> Self {

@@ -108,7 +108,8 @@ fn describe() {
 
 /// Serves until `stop`. Returns the bound address.
 pub(crate) fn serve(
-    (listener, acceptor): (TcpListener, &Acceptor),
+    listener: TcpListener,
+    acceptor: &Acceptor,
     pages: HttpState,
     stop: CancellationToken,
 ) -> std::io::Result<(SocketAddr, Task<()>)> {
@@ -118,12 +119,13 @@ pub(crate) fn serve(
         .route("/healthz", get(|| async { "ok\n" }))
         .route("/readyz", get(ready_page))
         .with_state(pages);
-    Ok((address, run((listener, acceptor), router, stop)))
+    Ok((address, run(listener, acceptor, router, stop)))
 }
 
 /// Serves connections, and runs the recorder's upkeep even if `/metrics` is never scraped.
 fn run(
-    (listener, acceptor): (TcpListener, &Acceptor),
+    listener: TcpListener,
+    acceptor: &Acceptor,
     router: Router,
     stop: CancellationToken,
 ) -> Task<()> {
@@ -207,8 +209,8 @@ async fn ready_page(
         .access
         .may_see_details(&caller, headers.get(AUTHORIZATION))
     {
-        let complaints = pages.sources.problems();
-        lines.extend(complaints.iter().map(ToString::to_string));
+        let problems = pages.sources.problems();
+        lines.extend(problems.iter().map(ToString::to_string));
     }
     let is_ready = *pages.ready.borrow() && !pages.sources.should_shed_consumers();
     lines.insert(0, if is_ready { "ready" } else { "not ready" }.to_owned());
@@ -230,13 +232,14 @@ mod tests {
         install_metrics();
         let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
         let mut server = run(
-            (listener, &Acceptor::new(Tls::default(), 1_024)),
+            listener,
+            &Acceptor::new(Tls::default(), 1_024),
             Router::new(),
             CancellationToken::new(),
         );
         metrics::histogram!("unasked_seconds").record(1.0);
         let served = tokio::time::timeout(2 * UPKEEP_INTERVAL, server.join()).await;
-        assert!(served.is_err(), "it serves on");
+        assert!(served.is_err(), "the server must keep running");
         // Only the recorder's `Debug` output distinguishes buckets from raw samples.
         let recorder = format!("{:?}", recorder().unwrap());
         let (_, buckets) = recorder.split_once("distributions: ").unwrap();

@@ -30,30 +30,30 @@ const RETRY_AFTER: std::time::Duration = std::time::Duration::from_millis(200);
 #[must_use]
 pub fn start(
     consensus: Arc<dyn Consensus>,
-    book: LivenessTable,
+    table: LivenessTable,
     events: Events,
     stop: CancellationToken,
 ) -> Task<()> {
     spawn(TaskKind::Placement, "placement", async move {
         tokio::select! {
-            () = run(consensus.as_ref(), &book, &events) => (),
+            () = run(consensus.as_ref(), &table, &events) => (),
             () = stop.cancelled() => (),
         }
     })
 }
 
-async fn run(consensus: &dyn Consensus, book: &LivenessTable, events: &Events) {
+async fn run(consensus: &dyn Consensus, table: &LivenessTable, events: &Events) {
     let mut leadership = consensus.leadership();
     loop {
-        book.close();
+        table.close();
         if leadership.wait_for(|now| now.is_me).await.is_err() {
             return;
         }
-        book.open();
+        table.open();
         tracing::info!("this node is the leader; assigning sources to nodes");
         tokio::select! {
             ((), ()) = async {
-                tokio::join!(lead(consensus, book, events), probe_all_nodes(consensus, book))
+                tokio::join!(lead(consensus, table, events), probe_all_nodes(consensus, table))
             } => (),
             ended = leadership.wait_for(|now| !now.is_me) => if ended.is_err() { return },
         }
@@ -62,32 +62,32 @@ async fn run(consensus: &dyn Consensus, book: &LivenessTable, events: &Events) {
 }
 
 /// Proposes assignments as they become due, while this node is the leader.
-async fn lead(consensus: &dyn Consensus, book: &LivenessTable, events: &Events) {
-    let mut lives = BTreeMap::new();
-    let (mut state, mut changes) = (consensus.state(), book.changes());
+async fn lead(consensus: &dyn Consensus, table: &LivenessTable, events: &Events) {
+    let mut last_seen = BTreeMap::new();
+    let (mut state, mut changes) = (consensus.state(), table.changes());
     loop {
-        let agreed = Arc::clone(&state.borrow_and_update());
+        let current = Arc::clone(&state.borrow_and_update());
         changes.borrow_and_update();
-        let decided = book.read(|liveness, now| {
-            record_liveness_changes(&mut lives, &agreed, events, |node| {
+        let decided = table.read(|liveness, now| {
+            record_liveness_changes(&mut last_seen, &current, events, |node| {
                 liveness.node_liveness(node, now)
             });
-            let next = liveness.next_deadline(&agreed, now);
-            (placement::due(&agreed, liveness, now), next)
+            let next = liveness.next_deadline(&current, now);
+            (placement::due(&current, liveness, now), next)
         });
         let Some((commands, next)) = decided else {
             return;
         };
         let has_failed = propose(consensus, commands).await;
-        let next_look = async {
+        let next_poll = async {
             match next {
                 _ if has_failed => sleep(RETRY_AFTER).await,
-                Some(at) => sleep_until(book.instant_at(at)).await,
+                Some(at) => sleep_until(table.instant_at(at)).await,
                 None => std::future::pending().await,
             }
         };
         tokio::select! {
-            () = next_look => (),
+            () = next_poll => (),
             changed = state.changed() => if changed.is_err() { return },
             changed = changes.changed() => if changed.is_err() { return },
         }
@@ -96,19 +96,19 @@ async fn lead(consensus: &dyn Consensus, book: &LivenessTable, events: &Events) 
 
 /// Records events for nodes that went down or came back since the last evaluation.
 fn record_liveness_changes(
-    lives: &mut BTreeMap<String, NodeLiveness>,
+    last_seen: &mut BTreeMap<String, NodeLiveness>,
     state: &State,
     events: &Events,
-    life: impl Fn(&str) -> NodeLiveness,
+    liveness_of: impl Fn(&str) -> NodeLiveness,
 ) {
-    lives.retain(|node, _| state.nodes.contains_key(node));
+    last_seen.retain(|node, _| state.nodes.contains_key(node));
     for node in state.nodes.keys() {
-        let now = life(node);
-        if now == NodeLiveness::Silent && !lives.contains_key(node) {
+        let now = liveness_of(node);
+        if now == NodeLiveness::Silent && !last_seen.contains_key(node) {
             // The node has just joined and has not sent a heartbeat yet.
             continue;
         }
-        let before = lives.insert(node.clone(), now);
+        let before = last_seen.insert(node.clone(), now);
         let was_there = before.is_none_or(|before| before.is_up());
         match now {
             NodeLiveness::Gone if was_there => {
@@ -167,9 +167,9 @@ mod tests {
             joined_at: PgTime(0),
         };
         state.apply(Command::AddNode(node)).unwrap();
-        let (mut lives, events) = (BTreeMap::new(), Events::default());
-        let mut reported = |life| {
-            record_liveness_changes(&mut lives, &state, &events, |_| life);
+        let (mut last_seen, events) = (BTreeMap::new(), Events::default());
+        let mut reported = |liveness| {
+            record_liveness_changes(&mut last_seen, &state, &events, |_| liveness);
             events.list().len()
         };
         assert_eq!(reported(NodeLiveness::Silent), 0);

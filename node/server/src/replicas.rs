@@ -123,8 +123,8 @@ impl Replicas {
             return Ok(AddedReplica { checks, replica });
         };
         if let Some(password) = definition.inline.take() {
-            let kept = self.secrets.store(&definition.name, password.expose());
-            definition.replica.password = Some(kept.map_err(SourceError::of_secret)?);
+            let stored = self.secrets.store(&definition.name, password.expose());
+            definition.replica.password = Some(stored.map_err(SourceError::of_secret)?);
         }
         let now = clock::now();
         let rate = definition.rate;

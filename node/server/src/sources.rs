@@ -281,8 +281,8 @@ impl Sources {
     /// remain, the caller's change is then rejected with an error.
     pub(crate) async fn wait_for_protocol(&self, version: u32) {
         let mut state = self.consensus.state();
-        let agreed = state.wait_for(|state| state.protocol() >= version);
-        if timeout(PROTOCOL_WAIT_TIMEOUT, agreed).await.is_err() {
+        let activated = state.wait_for(|state| state.protocol() >= version);
+        if timeout(PROTOCOL_WAIT_TIMEOUT, activated).await.is_err() {
             tracing::debug!("the cluster has not committed the newest protocol version yet");
         }
     }

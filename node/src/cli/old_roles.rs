@@ -148,13 +148,13 @@ pub(super) async fn agent(global: &Global, args: AgentArgs) -> Result<(), Failur
         more.push(setting("metrics", args.prometheus.to_string()));
         more.push(setting("metrics_open", "true".to_owned()));
     }
-    let config = config(&args.node, ("agent", args.clients), more)?;
+    let config = config(&args.node, "agent", args.clients, more)?;
     run(global, &config, Options::default()).await
 }
 
 pub(super) async fn controller(global: &Global, args: ControllerArgs) -> Result<(), Failure> {
     global.start_telemetry("info");
-    let config = config(&args.node, ("controller", args.clients), Vec::new())?;
+    let config = config(&args.node, "controller", args.clients, Vec::new())?;
     let options = Options {
         relays_dumps: true,
         ..Options::default()
@@ -168,7 +168,7 @@ pub(super) async fn gateway(global: &Global, args: GatewayArgs) -> Result<(), Fa
         resolver: Some(Arc::new(AgentResolver::new(&args.controller, &args.uris))),
         ..Options::default()
     };
-    let mut config = config(&args.node, ("gateway", args.clients), Vec::new())?;
+    let mut config = config(&args.node, "gateway", args.clients, Vec::new())?;
     config.uris.extend(args.uris.followed.uris);
     for (stream, topic) in args.uris.followed.streams {
         let section = SourceSection {
@@ -183,7 +183,8 @@ pub(super) async fn gateway(global: &Global, args: GatewayArgs) -> Result<(), Fa
 async fn run(global: &Global, config: &Config, options: Options) -> Result<(), Failure> {
     serve(
         global,
-        (config, options),
+        config,
+        options,
         Parent::detached(),
         async |_: &Node| pending().await,
     )
@@ -194,7 +195,8 @@ async fn run(global: &Global, config: &Config, options: Options) -> Result<(), F
 /// machine.
 fn config(
     node: &OwnNode,
-    (role, listen): (&str, SocketAddr),
+    role: &str,
+    listen: SocketAddr,
     mut more: Vec<FlagSetting>,
 ) -> Result<Config, Failure> {
     more.push(setting("plain_listen", listen.to_string()));

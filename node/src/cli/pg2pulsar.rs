@@ -95,7 +95,8 @@ pub(super) async fn run(global: &Global, args: Pg2PulsarArgs) -> Result<(), Fail
     };
     serve(
         global,
-        (&config, Options::default()),
+        &config,
+        Options::default(),
         Parent::detached(),
         work,
     )

@@ -91,7 +91,7 @@ fn on_conflict(text: &str) -> Result<OnConflict, String> {
 pub(super) async fn run(global: &Global, args: Pulsar2PgArgs) -> Result<(), Failure> {
     global.start_telemetry("info");
     let mut interrupt = Interrupt::listen()?;
-    for (flag, is_said, why) in [
+    for (flag, is_set, why) in [
         (
             "--Renice",
             args.renice.is_some(),
@@ -103,7 +103,7 @@ pub(super) async fn run(global: &Global, args: Pulsar2PgArgs) -> Result<(), Fail
             "there is no profiler",
         ),
     ] {
-        if is_said {
+        if is_set {
             warn_ignored(flag, why);
         }
     }

@@ -75,7 +75,7 @@ fn config() -> String {
                     or `file:/path`.\n"
         .to_owned();
     let schema = Config::schema().to_value();
-    section(&mut page, &schema, ("", &schema), &defaults);
+    section(&mut page, &schema, "", &schema, &defaults);
     add!(
         page,
         "\n## Source options\n\nSet these under `[source.NAME.options]`, or with `--option NAME=VALUE` of \
@@ -88,7 +88,7 @@ fn config() -> String {
 }
 
 /// Writes a section's keys, then its subsections.
-fn section(page: &mut String, root: &Value, (path, schema): (&str, &Value), defaults: &Value) {
+fn section(page: &mut String, root: &Value, path: &str, schema: &Value, defaults: &Value) {
     let mut inner = Vec::new();
     let mut rows = String::new();
     for (name, key) in at(resolved(root, schema), "properties")
@@ -123,7 +123,7 @@ fn section(page: &mut String, root: &Value, (path, schema): (&str, &Value), defa
     }
     for (path, key, schema, defaults) in inner {
         add!(page, "\n## `[{path}]`\n\n{}", about(key));
-        section(page, root, (&path, schema), defaults);
+        section(page, root, &path, schema, defaults);
     }
 }
 
@@ -177,13 +177,13 @@ fn cli(line: Command) -> String {
 /// Writes the help of a command, then of its subcommands.
 fn help(page: &mut String, command: &Command, name: &str) {
     let is_first = command.get_bin_name().is_none_or(|it| !it.contains(' '));
-    let mut shown = command.clone().mut_args(|arg| {
+    let mut documented = command.clone().mut_args(|arg| {
         let is_reported = arg.is_global_set() && !is_first;
         let is_usual = ["help", "version"].contains(&arg.get_id().as_str());
         let is_hidden = arg.is_hide_set() || is_reported || is_usual;
         arg.hide(is_hidden).hide_env_values(true)
     });
-    let text = shown.render_long_help().to_string();
+    let text = documented.render_long_help().to_string();
     let lines: Vec<_> = text.trim_end().lines().map(str::trim_end).collect();
     // Remove the blank lines that separate options on a terminal.
     let text = lines.join("\n").replace("\n\n  ", "\n  ");

@@ -89,7 +89,7 @@ pub(super) async fn run(global: &Global, args: StartArgs, options: Options) -> R
     }
     let parent = Parent::watch(args.end_with_stdin)
         .map_err(|error| Failure::usage(format!("--end-with-stdin needs a pipe: {error}")))?;
-    serve(global, (&config, options), parent, async |_: &Node| {
+    serve(global, &config, options, parent, async |_: &Node| {
         pending().await
     })
     .await
@@ -98,7 +98,8 @@ pub(super) async fn run(global: &Global, args: StartArgs, options: Options) -> R
 /// Runs a node until it is signalled to stop or `work` fails permanently.
 pub(super) async fn serve(
     global: &Global,
-    (config, options): (&Config, Options),
+    config: &Config,
+    options: Options,
     mut parent: Parent,
     work: impl AsyncFnOnce(&Node) -> Failure,
 ) -> Result<(), Failure> {

@@ -182,7 +182,7 @@ fn suggested_sql_statements_can_be_pasted() {
     let reported = reported.map(|literal| (literal.file, literal.text));
     let open = known.chain(reported);
     let open =
-        open.filter_map(|(place, text)| Some(format!("{place}: {}", open_statement(&text)?)));
+        open.filter_map(|(location, text)| Some(format!("{location}: {}", open_statement(&text)?)));
     let open: Vec<_> = open.collect();
     assert!(open.is_empty(), "{}", open.join("\n"));
 }

@@ -106,9 +106,9 @@ async fn a_new_certificate_is_loaded_without_a_restart() -> Result<()> {
     let mut node = Node::setup(PROGRAM).config(&block).start().await?;
     node.set("OPERATOR", &flags(&certs, "operator", &certs));
     certs.run(&format!("{issue} 800")).await?;
-    let shown = certs.json("cert show --dir $FOLDER").await?;
-    let mut shown = shown.as_array().into_iter().flatten();
-    let own = shown
+    let listed = certs.json("cert show --dir $FOLDER").await?;
+    let mut listed = listed.as_array().into_iter().flatten();
+    let own = listed
         .find(|it| it["name"] == "n1")
         .expect("its certificate");
     let reported = (&own["role"], &own["days_left"]);

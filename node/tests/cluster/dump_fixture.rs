@@ -161,7 +161,7 @@ impl DumpFixture {
             panic!("no body: {:?}", change.new[1].name)
         };
         let (id, range) = (id(message), checkpoint.seq);
-        assert!(*bytes == body(id), "row {id} is another one");
+        assert!(*bytes == body(id), "row {id} has the wrong body");
         let is_last = !checkpoint.data.is_empty();
         match self.deliveries.last_mut() {
             Some(last) if last.range == range => {
@@ -198,8 +198,11 @@ impl DumpFixture {
             counts.keys().eq([&1]),
             "a finished range ran again: {all:?}"
         );
-        let begun = all.len() - TABLE_COUNT;
-        assert!(begun <= in_flight, "{begun} in vain: {all:?}");
+        let restarted = all.len() - TABLE_COUNT;
+        assert!(
+            restarted <= in_flight,
+            "{restarted} reads were repeated: {all:?}"
+        );
         assert_eq!(ended["ranges_finished"], TABLE_COUNT, "{ended}");
         let rows = names().map(|_| ROW_COUNT).sum::<i64>();
         assert_eq!(ended["rows"], rows, "{ended}");
@@ -208,16 +211,19 @@ impl DumpFixture {
     /// Waits until the leader knows of `count` nodes that can read from the standby.
     pub(crate) async fn until_nodes(&self, count: usize) -> Result<()> {
         let wanted = format!("pgcapture_replica_nodes{{replica=\"r1\"}} {count}");
-        until("nodes that read", async || {
-            let metrics = self.cluster.node(self.leader).page("/metrics").await;
-            let metrics = metrics.map_err(|error| format!("{error:#}"))?;
-            let lines = metrics
-                .lines()
-                .filter(|line| line.contains("replica_nodes"));
-            let output: Vec<_> = lines.collect();
-            let is_there = output.contains(&wanted.as_str());
-            is_there.then_some(()).ok_or(output.join("; "))
-        })
+        until(
+            "the expected number of nodes to read the replica",
+            async || {
+                let metrics = self.cluster.node(self.leader).page("/metrics").await;
+                let metrics = metrics.map_err(|error| format!("{error:#}"))?;
+                let lines = metrics
+                    .lines()
+                    .filter(|line| line.contains("replica_nodes"));
+                let output: Vec<_> = lines.collect();
+                let is_there = output.contains(&wanted.as_str());
+                is_there.then_some(()).ok_or(output.join("; "))
+            },
+        )
         .await
     }
 }

@@ -89,26 +89,26 @@ async fn source_add_returns_once_a_remote_owner_starts_reading() -> Result<()> {
         assert_eq!(added["state"], "following", "{added}");
         owners.extend(added["owner"].as_str().map(str::to_owned));
     }
-    assert_eq!(owners.len(), 3, "each node has one: {owners:?}");
+    assert_eq!(owners.len(), 3, "each node owns one source: {owners:?}");
 
     // Any node forwards these commands to the leader.
     let (leader, term) = cluster.leader(0).await?;
-    let (successor, asked) = ((leader + 1) % 3, cluster.node((leader + 2) % 3));
+    let (successor, via) = ((leader + 1) % 3, cluster.node((leader + 2) % 3));
     // A node that stalls briefly loses its sources and is assigned none, which changes the planned
     // moves. Retry in that case.
     until("two of three sources to leave n1", async || {
-        let spread = gather_and_spread(asked).await;
+        let spread = gather_and_spread(via).await;
         spread.map_err(|error| format!("{error:#}"))
     })
     .await?;
     let name = format!("n{}", successor + 1);
     let transfer = format!("cluster transfer {name} # {name} is the leader in term");
-    until_runs(asked, &transfer).await?;
+    until_runs(via, &transfer).await?;
     let (_, next) = cluster.leader(successor).await?;
     assert!(next > term, "term {next} after {term}");
     let all_follow =
         |slots: &Value| (0..3).all(|index: usize| slots[index]["state"] == "following");
-    asked.until("slot ls", all_follow).await?;
+    via.until("slot ls", all_follow).await?;
     Ok(())
 }
 
@@ -129,31 +129,30 @@ async fn gather_and_spread(node: &Node) -> Result<()> {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn a_consumer_can_be_shown_moved_and_removed_while_its_owner_is_down() -> Result<()> {
-    let (mut cluster, owner, home) = captured("").await?;
-    let asked = 3 - owner - home;
+    let (mut cluster, owner, consumer_owner) = captured("").await?;
+    let via = 3 - owner - consumer_owner;
     let mut writer = Numbers::start(&cluster.server.url("postgres"));
     let mut consumers = Vec::new();
     for uri in ["shop/moved", "shop/removed"] {
-        let mut consumer = cluster.node(home).capture(uri, &[]).await?;
-        cluster.node(asked).until_joined(uri).await?;
+        let mut consumer = cluster.node(consumer_owner).capture(uri, &[]).await?;
+        cluster.node(via).until_joined(uri).await?;
         writer.more().await?;
         consumer.take().await?;
         consumers.push(consumer);
     }
-    cluster.nodes[home].kill().await?;
+    cluster.nodes[consumer_owner].kill().await?;
     // The sessions were on that node and ended with it.
     drop(consumers);
-    let asked = cluster.node(asked);
-    let shown = asked.json("consumer show shop/moved").await?;
-    assert_eq!(shown["sessions"], 0, "{shown}");
-    asked
-        .run(
-            "consumer seek shop/moved --to latest --dry-run
+    let via = cluster.node(via);
+    let status = via.json("consumer show shop/moved").await?;
+    assert_eq!(status["sessions"], 0, "{status}");
+    via.run(
+        "consumer seek shop/moved --to latest --dry-run
              consumer seek shop/moved --to latest --yes
              consumer rm shop/removed --yes",
-        )
-        .await?;
-    let listed = asked.run("consumer ls -o json # shop/moved").await?;
+    )
+    .await?;
+    let listed = via.run("consumer ls -o json # shop/moved").await?;
     assert!(!listed.stdout.contains("shop/removed"), "{}", listed.stdout);
     writer.stop().await?;
     Ok(())
@@ -174,11 +173,11 @@ async fn a_source_is_handed_over_before_its_owner_finishes_shutdown() -> Result<
 }
 
 /// Removes the owner permanently, along with its change log.
-async fn lose(cluster: &mut Cluster, owner: usize, asked: usize) -> Result<()> {
+async fn lose(cluster: &mut Cluster, owner: usize, via: usize) -> Result<()> {
     cluster.nodes[owner].kill().await?;
     cluster.owner_after(owner).await?;
     let remove = format!("cluster remove n{} --yes", owner + 1);
-    cluster.node(asked).run(&remove).await?;
+    cluster.node(via).run(&remove).await?;
     Ok(())
 }
 
@@ -266,8 +265,8 @@ async fn a_node_with_a_different_peer_list_logs_a_warning() -> Result<()> {
     let node = &mut cluster.nodes[2];
     let log = node.stop().await?;
     assert!(!log.contains("PGC-R13"), "{log}");
-    let nobody = Port::reserve()?;
-    let another = nobody.address();
+    let unused_port = Port::reserve()?;
+    let another = unused_port.address();
     let more = format!("\", \"{another}\"]");
     let more = node.configuration()?.replacen("\"]", &more, 1);
     node.configure(&more)?;

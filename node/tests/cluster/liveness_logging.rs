@@ -5,13 +5,13 @@ use pgcapture_harness::{Node, Result, until};
 
 use crate::support::{assertions::until_protocol, clusters::three};
 
-const GONE: &str = "a node is down";
+const DOWN: &str = "a node is down";
 const BACK: &str = "a node is up again";
 
 /// Returns whether a line reports a liveness change. Any node that stalls briefly, even during
 /// startup, is reported as down and up again.
 fn is_liveness_line(line: &str) -> bool {
-    line.contains(GONE) || line.contains(BACK)
+    line.contains(DOWN) || line.contains(BACK)
 }
 
 #[tokio::test(flavor = "multi_thread")]
@@ -33,18 +33,18 @@ async fn a_peer_outage_logs_two_lines() -> Result<()> {
             let lines = new.lines();
             let lines = lines.filter(|line| !is_liveness_line(line) || line.contains(&name));
             let lines: Vec<String> = lines.map(str::to_owned).collect();
-            let is_said = lines.iter().any(|line| line.contains(words));
-            is_said.then_some(lines).ok_or(new)
+            let is_logged = lines.iter().any(|line| line.contains(words));
+            is_logged.then_some(lines).ok_or(new)
         })
         .await
     };
     cluster.nodes[dead].kill().await?;
-    output(cluster.node(leader), GONE).await?;
+    output(cluster.node(leader), DOWN).await?;
     // The other nodes keep running and try to reach the killed node ten times a second.
     for _ in 0..10 {
         cluster.leader(other).await?;
     }
-    let new = output(cluster.node(leader), GONE).await?;
+    let new = output(cluster.node(leader), DOWN).await?;
     assert_eq!(new.len(), 1, "{new:#?}");
     cluster.nodes[dead].start_again().await?;
     let new = output(cluster.node(leader), BACK).await?;

@@ -60,14 +60,14 @@ async fn a_change_log_moves_to_a_topic_and_back_under_load() -> Result<()> {
     let slow = Consumer::of(SLOW).open(&[node]).await?;
     slow.compare(&writer, server).await?;
     let files = node.data().join("logs").join(SOURCE);
-    let is_gone = async || {
+    let is_removed = async || {
         (!files.exists())
             .then_some(())
-            .ok_or("they are there".to_owned())
+            .ok_or("the files still exist".to_owned())
     };
-    until("the files of the log to go", is_gone).await?;
+    until("the change log files to be removed", is_removed).await?;
 
-    let nobody = Port::reserve()?;
+    let unused_port = Port::reserve()?;
     let rejected = format!(
         "source add other --url '{}'
          source set other --log {first} # 3: PGC-L11 … has not written
@@ -76,7 +76,7 @@ async fn a_change_log_moves_to_a_topic_and_back_under_load() -> Result<()> {
          source pause shop
          source set shop --log embedded # 3: PGC-L11 … paused",
         server.url("postgres"),
-        nobody.address()
+        unused_port.address()
     );
     node.run(&rejected).await.map(drop)
 }

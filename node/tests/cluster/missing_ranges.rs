@@ -14,14 +14,14 @@ use crate::support::{assertions::until_protocol, clusters::captured};
 /// Starts a cluster with a source and a consumer that has read the first row and disconnected.
 /// Returns the cluster, the source's owner and the node to call.
 async fn left_behind(options: &str) -> Result<(Cluster, usize, usize)> {
-    let (cluster, owner, asked) = captured(options).await?;
-    let node = cluster.node(asked);
+    let (cluster, owner, via) = captured(options).await?;
+    let node = cluster.node(via);
     until_protocol(node, formats::PROTOCOL).await?;
     let mut slow = node.join("shop/slow", &[("Gaps", true.into())]).await?;
     cluster.server.sql("INSERT INTO t VALUES (1)").await?;
     assert_eq!(slow.take_until(1).await?, [1]);
     slow.close().await?;
-    Ok((cluster, owner, asked))
+    Ok((cluster, owner, via))
 }
 
 /// Drops the slot, writes row 100 while there is no slot, and accepts the gap.
@@ -54,7 +54,11 @@ async fn changes_before_an_accepted_gap_are_delivered_when_their_node_returns() 
     cluster.nodes[owner].stop().await?;
     cluster.owner_after(owner).await?;
     cluster.server.sql("INSERT INTO t VALUES (202)").await?;
-    assert_eq!(current.take_until(202).await?, [202], "nobody else waits");
+    assert_eq!(
+        current.take_until(202).await?,
+        [202],
+        "other consumers are not blocked"
+    );
     let mut slow = cluster.node(reader).capture("shop/slow", &gaps).await?;
     let reported = slow.end().await?;
     assert_eq!(reported.code(), Code::Unavailable, "{reported}");
@@ -64,7 +68,7 @@ async fn changes_before_an_accepted_gap_are_delivered_when_their_node_returns() 
     let mut slow = cluster.node(reader).capture("shop/slow", &gaps).await?;
     let mut taken = slow.take_until(202).await?;
     taken.dedup();
-    assert_eq!(taken, [2, 3, 4, 5, 0, 201, 202], "the gap is the 0");
+    assert_eq!(taken, [2, 3, 4, 5, 0, 201, 202], "0 marks the gap");
     Ok(())
 }
 

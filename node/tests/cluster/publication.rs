@@ -8,7 +8,7 @@ use crate::support::{assertions::until_protocol, clusters::captured};
 
 /// Waits until `source show` reports `state`, and returns its output.
 pub(crate) async fn wait_for_state(node: &Node, state: &str) -> Result<Value> {
-    let is_so = |shown: &Value| shown["state"] == state;
+    let is_so = |status: &Value| status["state"] == state;
     node.until("source show shop", is_so).await
 }
 
@@ -16,17 +16,17 @@ pub(crate) async fn wait_for_state(node: &Node, state: &str) -> Result<Value> {
 async fn a_publication_recreated_while_its_source_moves_is_a_declared_gap() -> Result<()> {
     let (cluster, first, second) = captured("").await?;
     let (server, third) = (&cluster.server, 3 - first - second);
-    let asked = cluster.node(third);
+    let via = cluster.node(third);
     let parameters = [("Gaps", true.into()), ("Start", "earliest".into())];
-    let mut watcher = asked.join("shop/watcher", &parameters).await?;
-    until_protocol(asked, 2).await?;
+    let mut watcher = via.join("shop/watcher", &parameters).await?;
+    until_protocol(via, 2).await?;
     // From this protocol version on, every owner records the publication in the cluster state
     // before it reads.
     cluster.move_source(third, first).await?;
     cluster.move_source(third, second).await?;
     server.sql("INSERT INTO t VALUES (1)").await?;
     assert_eq!(watcher.take_until(1).await?, [1]);
-    asked.run("source pause shop").await?;
+    via.run("source pause shop").await?;
     let readers = "SELECT count(*) FROM pg_replication_slots WHERE active";
     server.until(readers, "0").await?;
     // Row 2 is written while there is no publication and the slot has no reader.
@@ -38,12 +38,12 @@ async fn a_publication_recreated_while_its_source_moves_is_a_declared_gap() -> R
         server.sql(statement).await?;
     }
     let resume = format!("slot move shop n{}\nsource resume shop", first + 1);
-    asked.run(&resume).await?;
+    via.run(&resume).await?;
 
-    let shown = wait_for_state(asked, "halted").await?;
-    assert_eq!(shown["trouble"]["code"], "PGC-S33", "{shown}");
-    asked.run("source resume shop --accept-gap").await?;
-    wait_for_state(asked, "following").await?;
+    let status = wait_for_state(via, "halted").await?;
+    assert_eq!(status["trouble"]["code"], "PGC-S33", "{status}");
+    via.run("source resume shop --accept-gap").await?;
+    wait_for_state(via, "following").await?;
     server.sql("INSERT INTO t VALUES (9)").await?;
     let mut gaps = Vec::new();
     let row = loop {

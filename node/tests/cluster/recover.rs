@@ -16,7 +16,7 @@ use crate::{
 async fn take(consumer: &mut Capture, seen: &mut i64, last: i64) -> Result<()> {
     while *seen < last {
         let id = id(&consumer.take().await?);
-        assert!(id <= *seen + 1, "a hole between {seen} and {id}");
+        assert!(id <= *seen + 1, "rows are missing between {seen} and {id}");
         *seen = id.max(*seen);
     }
     Ok(())

@@ -78,7 +78,7 @@ async fn a_consumer_that_reconnects_during_owner_shutdown_is_served_promptly() -
             };
             let first = reopen(next, &uri).await?;
             let is_next = first > 0 && first <= last.max(acked) + 1;
-            assert!(is_next, "a hole after {last}: {first}");
+            assert!(is_next, "rows are missing after {last}: resumed at {first}");
             anyhow::Ok(())
         };
         let (log, ()) = tokio::try_join!(owner.stop(), reopened)?;

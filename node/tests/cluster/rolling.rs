@@ -14,7 +14,7 @@ const TAKEN_OVER_SECONDS_MAX: f64 = 20.0;
 
 fn time(value: &Value) -> jiff::Timestamp {
     let text = value.as_str().unwrap_or_default();
-    text.parse().expect("a moment")
+    text.parse().expect("a timestamp")
 }
 
 /// Checks the node's log and the cluster events to verify that the node handed over before it
@@ -33,8 +33,8 @@ async fn handed_over(log: &str, name: &str, witness: &Node) -> Result<()> {
         let events = events.map_err(|error| format!("{error:#}"))?;
         let newest = |kind: &str, words: &str| {
             let is_it = |event: &&Value| {
-                let is_said = event["text"].as_str().is_some_and(|it| it.contains(words));
-                event["kind"] == kind && event["subject"] == "shop" && is_said
+                let has_words = event["text"].as_str().is_some_and(|it| it.contains(words));
+                event["kind"] == kind && event["subject"] == "shop" && has_words
             };
             events.as_array()?.iter().rfind(is_it).cloned()
         };
@@ -101,8 +101,8 @@ async fn a_rolling_restart_causes_no_loss_or_duplicates() -> Result<()> {
         let written = writer.more().await?;
         all_read_to(&mut readers, written).await?;
         // This node's consumer disconnects first. The other consumers' streams continue.
-        let place = readers.iter().position(|reader| reader.index == index);
-        let Reader { consumer, seen, .. } = readers.swap_remove(place.expect("its reader"));
+        let at = readers.iter().position(|reader| reader.index == index);
+        let Reader { consumer, seen, .. } = readers.swap_remove(at.expect("its reader"));
         consumer.close().await?;
         let reads = all_read_to(&mut readers, written + 100);
         let (log, ()) = tokio::try_join!(cluster.nodes[index].stop(), reads)?;

@@ -13,12 +13,12 @@ use crate::support::clusters::captured;
 async fn take(events: &mut RawEvents, seen: &mut i64, last: i64) -> Result<()> {
     while *seen < last {
         let event = timeout(TIMEOUT, events.next()).await?;
-        let event = event.expect("the stream goes on")?;
+        let event = event.expect("the stream stays open")?;
         let RawMessage::Change(change) = event.message() else {
             panic!("no change: {event:?}");
         };
         let id: i64 = change.new_row().get("id")?;
-        assert!(id <= *seen + 1, "a hole between {seen} and {id}");
+        assert!(id <= *seen + 1, "rows are missing between {seen} and {id}");
         *seen = id.max(*seen);
         event.ack().await?;
     }
@@ -88,8 +88,8 @@ async fn commands_and_tail_fail_over_to_the_next_endpoint() -> Result<()> {
     let tail = second.run("tail shop --from earliest -n 1000 -f '%k\\n'");
     let (seen, _) = tokio::try_join!(tail, faults)?;
     let wanted: Vec<String> = (1..=1000).map(|id| format!("id={id}")).collect();
-    let shown: Vec<&str> = seen.stdout.lines().collect();
-    assert_eq!(shown, wanted, "a hole, or a row twice");
+    let printed: Vec<&str> = seen.stdout.lines().collect();
+    assert_eq!(printed, wanted, "a row is missing or duplicated");
     writer.stop().await?;
     Ok(())
 }

@@ -26,10 +26,10 @@ async fn a_slow_leader_disk_causes_no_election_storm() -> Result<()> {
     let cluster = Cluster::start(Server::setup(), nodes.collect()).await?;
     cluster.captures(T, "").await?;
     let (leading, before) = cluster.leader(0).await?;
-    let asked = (leading + 1) % 3;
+    let via = (leading + 1) % 3;
     fs::write(syncs[leading].control_file("slow"), SLOW_MS)?;
-    cluster.node(asked).run(&CHANGES.repeat(TIMES)).await?;
-    let (_, after) = cluster.leader(asked).await?;
+    cluster.node(via).run(&CHANGES.repeat(TIMES)).await?;
+    let (_, after) = cluster.leader(via).await?;
     assert!(syncs[leading].control_file("was_slow").exists());
     let terms = after - before;
     assert!(terms <= ELECTIONS_MAX, "{terms} terms with a slow leader");
@@ -37,8 +37,8 @@ async fn a_slow_leader_disk_causes_no_election_storm() -> Result<()> {
     for syncs in &syncs {
         fs::write(syncs.control_file("slow"), "150")?;
     }
-    cluster.node(asked).run(&CHANGES.repeat(TIMES)).await?;
-    let (_, last) = cluster.leader(asked).await?;
+    cluster.node(via).run(&CHANGES.repeat(TIMES)).await?;
+    let (_, last) = cluster.leader(via).await?;
     for syncs in &syncs {
         assert!(
             syncs.control_file("was_slow").exists(),

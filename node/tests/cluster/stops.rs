@@ -29,8 +29,8 @@ async fn the_last_node_stops_without_the_others() -> Result<()> {
     // Releasing the subscription's ownership changes the cluster state, which is impossible once
     // the other nodes are down.
     cluster.node(other).run("consumer show shop").await?;
-    for gone in [other, 3 - owner - other] {
-        cluster.nodes[gone].kill().await?;
+    for victim in [other, 3 - owner - other] {
+        cluster.nodes[victim].kill().await?;
     }
     let log = timeout(STOP_MAX, cluster.nodes[owner].stop()).await??;
     assert!(log.contains("\"stopped\""), "{log}");

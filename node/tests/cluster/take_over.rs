@@ -58,10 +58,10 @@ async fn an_interrupted_topic_takeover_causes_no_loss_or_duplicates() -> Result<
             (Frozen, Killed),
             (Frozen, Frozen),
         ];
-        for fates in cases.into_iter().filter(|it| is_thorough || *it == usual) {
+        for faults in cases.into_iter().filter(|it| is_thorough || *it == usual) {
             writer.commits(1).await?;
-            let played = stop_at(&mut cluster, orders.path(), step, fates).await;
-            played.with_context(|| format!("{step}, {fates:?}"))?;
+            let played = stop_at(&mut cluster, orders.path(), step, faults.0, faults.1).await;
+            played.with_context(|| format!("{step}, {faults:?}"))?;
         }
     }
     writer.commits(1).await?;
@@ -81,11 +81,12 @@ async fn stop_at(
     cluster: &mut Cluster,
     orders: &Path,
     step: &str,
-    fates: (Fault, Fault),
+    owner_fault: Fault,
+    successor_fault: Fault,
 ) -> Result<()> {
     let owner = cluster.owner().await?;
     fs::write(orders.join(step), "")?;
-    match fates.0 {
+    match owner_fault {
         Killed => cluster.nodes[owner].kill().await?,
         Frozen => cluster.nodes[owner].signal(Signal::STOP)?,
     }
@@ -93,21 +94,21 @@ async fn stop_at(
         let reported = node.process().map(|id| orders.join(id.to_string()));
         reported.is_some_and(|reported| fs::remove_file(reported).is_ok())
     };
-    let successor = until("an heir at the failpoint", async || {
+    let successor = until("a successor at the failpoint", async || {
         let successor = cluster.nodes.iter().position(has_stopped);
-        successor.ok_or_else(|| "nobody".to_owned())
+        successor.ok_or_else(|| "no node has stopped".to_owned())
     });
     let successor = successor.await?;
     let since = cluster.server.value("SELECT now()").await?;
-    if fates.1 == Killed {
+    if successor_fault == Killed {
         cluster.nodes[successor].kill().await?;
     }
-    bring_back(&mut cluster.nodes[owner], fates.0).await?;
+    bring_back(&mut cluster.nodes[owner], owner_fault).await?;
     let readers = format!(
         "SELECT count(*) FROM pg_stat_replication WHERE state = 'streaming' AND backend_start > '{since}'"
     );
     cluster.server.until(&readers, "1").await?;
-    bring_back(&mut cluster.nodes[successor], fates.1).await?;
+    bring_back(&mut cluster.nodes[successor], successor_fault).await?;
     // All three nodes have recovered once a change reaches a consumer on the successor.
     let late =
         Consumer::of(&format!("shop/late-{}", rand::random::<u32>())).parameter("Start", "latest");
@@ -116,8 +117,8 @@ async fn stop_at(
     late.caught_up(&cluster.server).await.with_context(logs)
 }
 
-async fn bring_back(node: &mut Node, fate: Fault) -> Result<()> {
-    match fate {
+async fn bring_back(node: &mut Node, fault: Fault) -> Result<()> {
+    match fault {
         Killed => node.start_again().await,
         Frozen => node.signal(Signal::CONT),
     }

@@ -169,17 +169,17 @@ async fn nodes_and_clients_authenticate_each_other_by_their_ca() -> Result<()> {
 
     // A node with a certificate from another CA is rejected and logs the reason.
     let tls = issue(&others, "n4").await?;
-    let mut stranger = Node::setup(PROGRAM).config(&tls).create()?;
+    let mut untrusted = Node::setup(PROGRAM).config(&tls).create()?;
     let peers = cluster.nodes.iter().map(|node| node.address());
-    let peers: Vec<_> = peers.chain([stranger.address()]).collect();
+    let peers: Vec<_> = peers.chain([untrusted.address()]).collect();
     let name = format!("name = \"n4\"\npeers = {peers:?}");
-    let config = stranger.configuration()?.replace("name = \"n1\"", &name);
-    stranger.configure(&config)?;
-    stranger.launch()?;
-    stranger.until_logged("\"code\":\"PGC-C009\"").await?;
+    let config = untrusted.configuration()?.replace("name = \"n1\"", &name);
+    untrusted.configure(&config)?;
+    untrusted.launch()?;
+    untrusted.until_logged("\"code\":\"PGC-C009\"").await?;
     let members = node.run("cluster members $OPERATOR").await?;
     assert!(!members.stdout.contains("n4"), "{members:?}");
-    stranger.kill().await?;
+    untrusted.kill().await?;
 
     // A stream rereads its certificate files when it reconnects.
     let mut stream = subscribe(node, &certs, &certs).await?;
@@ -188,7 +188,7 @@ async fn nodes_and_clients_authenticate_each_other_by_their_ca() -> Result<()> {
     }
     cluster.nodes[1].kill().await?;
     let rejected = loop {
-        match stream.next().await.expect("it says why it ends") {
+        match stream.next().await.expect("the stream ends with an error") {
             Ok(event) => event.ack().await?,
             Err(error) => break error.to_string(),
         }

@@ -199,7 +199,7 @@ async fn a_dump_works_for_a_stream_stored_in_a_topic() -> Result<()> {
     wanted.sort_unstable();
     assert_eq!(
         ids, wanted,
-        "each row, and the one that came as a change too"
+        "every row is dumped, including the one also delivered as a change"
     );
     Ok(())
 }

@@ -11,8 +11,8 @@ async fn a_cutover_survives_a_node_failure_and_a_lagging_consumer() -> Result<()
     let new = Server::setup().newer().start().await?;
     let start = format!("upgrade start shop --to {}", new.url("postgres"));
     cluster.node(other).run(&start).await?;
-    let away = cluster.node(other).join("shop/away", &[]).await?;
-    away.close().await?;
+    let offline = cluster.node(other).join("shop/away", &[]).await?;
+    offline.close().await?;
     let mut consumer = cluster.node(other).join("shop", &[]).await?;
 
     // Creating the new slot blocks on this transaction while the source is fenced.
@@ -38,7 +38,7 @@ async fn a_cutover_survives_a_node_failure_and_a_lagging_consumer() -> Result<()
     cluster.move_source(other, owner).await?;
     cluster.server.sql("INSERT INTO t VALUES (3)").await?;
     take_in_order(&mut consumer, 1, 3).await?;
-    let mut away = cluster.node(other).capture("shop/away", &[]).await?;
-    take_in_order(&mut away, 1, 3).await?;
+    let mut offline = cluster.node(other).capture("shop/away", &[]).await?;
+    take_in_order(&mut offline, 1, 3).await?;
     old.until("SELECT count(*) FROM t", "3").await
 }

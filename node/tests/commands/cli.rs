@@ -57,7 +57,11 @@ async fn a_killed_dev_leaves_no_server_and_no_folder() -> Result<()> {
     let dev = serve(&mut shell, "dev --port 0 --load orders:100/s", DEV).await?;
     let temporary = shell.temporary();
     let folders = entries(&temporary);
-    assert_eq!(folders.len(), 2, "one of the server, one of the node");
+    assert_eq!(
+        folders.len(),
+        2,
+        "one folder for the server and one for the node"
+    );
     let pid_files = folders
         .iter()
         .map(|it| temporary.join(it).join("data/postmaster.pid"));
@@ -67,18 +71,21 @@ async fn a_killed_dev_leaves_no_server_and_no_folder() -> Result<()> {
     let is_reachable = || TcpStream::connect(("127.0.0.1", port)).is_ok();
     assert!(is_reachable());
     dev.signal(Signal::KILL)?;
-    until("the end of the server and of the folders", async || {
-        let left = (is_reachable(), entries(&temporary));
-        let is_gone = !left.0 && left.1.is_empty();
-        is_gone.then_some(()).ok_or(format!("{left:?}"))
-    })
+    until(
+        "the server to exit and its folders to be removed",
+        async || {
+            let left = (is_reachable(), entries(&temporary));
+            let is_removed = !left.0 && left.1.is_empty();
+            is_removed.then_some(()).ok_or(format!("{left:?}"))
+        },
+    )
     .await
 }
 
 #[tokio::test]
 async fn offline_commands_work_without_a_node() -> Result<()> {
-    let (mut alone, nobody) = (shell()?, Port::reserve()?);
-    alone.set("PGCAPTURE_ENDPOINT", &nobody.address());
+    let (mut alone, unused_port) = (shell()?, Port::reserve()?);
+    alone.set("PGCAPTURE_ENDPOINT", &unused_port.address());
     let explained = alone.run("explain c005").await?.stdout;
     assert!(
         explained.starts_with("PGC-C005: unknown key"),

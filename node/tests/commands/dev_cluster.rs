@@ -90,11 +90,14 @@ async fn killing_dev_kills_its_nodes_including_a_paused_one() -> Result<()> {
     let processes = processes(&shell).await?;
     assert!(processes.iter().all(|pid| is_running(*pid)));
     dev.signal(Signal::KILL)?;
-    until("the end of the nodes and of the files", async || {
-        let left = [entries(&shell.temporary()), entries(data.path())].concat();
-        let is_gone = left.is_empty() && !processes.iter().any(|pid| is_running(*pid));
-        is_gone.then_some(()).ok_or(format!("{left:?}"))
-    })
+    until(
+        "the nodes to exit and their files to be removed",
+        async || {
+            let left = [entries(&shell.temporary()), entries(data.path())].concat();
+            let is_cleaned_up = left.is_empty() && !processes.iter().any(|pid| is_running(*pid));
+            is_cleaned_up.then_some(()).ok_or(format!("{left:?}"))
+        },
+    )
     .await
 }
 

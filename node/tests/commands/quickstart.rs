@@ -30,9 +30,12 @@ fn root() -> PathBuf {
     Path::new(env!("CARGO_MANIFEST_DIR")).with_file_name("")
 }
 
-/// Returns the other processes whose command line or environment contains `place`.
-fn processes_that_name(place: &Path) -> Vec<String> {
-    let (place, own) = (place.display().to_string(), std::process::id().to_string());
+/// Returns the other processes whose command line or environment contains `directory`.
+fn processes_that_name(directory: &Path) -> Vec<String> {
+    let (directory, own) = (
+        directory.display().to_string(),
+        std::process::id().to_string(),
+    );
     let mut found = Vec::new();
     for pid in entries(Path::new("/proc")) {
         if !pid.bytes().all(|byte| byte.is_ascii_digit()) || pid == own {
@@ -42,7 +45,9 @@ fn processes_that_name(place: &Path) -> Vec<String> {
         let read = |name: &str| fs::read(format!("/proc/{pid}/{name}")).unwrap_or_default();
         let command = String::from_utf8_lossy(&read("cmdline")).replace('\0', " ");
         let environment = read("environ");
-        if command.contains(&place) || String::from_utf8_lossy(&environment).contains(&place) {
+        if command.contains(&directory)
+            || String::from_utf8_lossy(&environment).contains(&directory)
+        {
             found.push(format!("{pid}: {command}"));
         }
     }
@@ -87,7 +92,7 @@ async fn quickstart_shows_changes_to_a_new_user_and_leaves_nothing_behind() -> R
         }
     })
     .await?;
-    let address = address.expect("it serves");
+    let address = address.expect("the node reports its address");
 
     // The second terminal.
     let target =
@@ -115,7 +120,7 @@ async fn quickstart_shows_changes_to_a_new_user_and_leaves_nothing_behind() -> R
 
     let status = dev.terminate(Signal::INT).await?;
     let is_orderly = matches!(status, Some(0 | 130));
-    assert!(is_orderly, "Ctrl-C is an orderly end: {status:?}");
+    assert!(is_orderly, "Ctrl-C causes a graceful shutdown: {status:?}");
     assert_eq!(entries(&temporary), [""; 0], "left behind");
     let left = processes_that_name(&temporary);
     assert!(left.is_empty(), "still running: {left:?}");

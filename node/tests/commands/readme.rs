@@ -73,7 +73,7 @@ fn small(line: &str) -> String {
     let mut words = line.split(' ').peekable();
     let kind = words.next().unwrap_or_default();
     let known = SMALL.iter().find(|(known, _)| *known == kind);
-    let (_, options) = known.unwrap_or_else(|| panic!("say how small {line} may be"));
+    let (_, options) = known.unwrap_or_else(|| panic!("add options for {line} to SMALL"));
     let mut small = format!("{kind} {options}");
     while let Some(word) = words.next() {
         let value = words.next_if(|next| !next.starts_with("--"));
@@ -111,8 +111,8 @@ struct Terminal {
 impl Terminal {
     /// Prepares a line to run in the shell's directory. Returns the `sh` arguments that run it.
     fn line(&mut self, line: &str) -> &'static str {
-        let places = self.substitutions.iter();
-        let line = places.fold(line.to_owned(), |line, (from, to)| line.replace(from, to));
+        let substitutions = self.substitutions.iter();
+        let line = substitutions.fold(line.to_owned(), |line, (from, to)| line.replace(from, to));
         self.shell.set("LINE", &format!("cd $FOLDER; {line}"));
         "-c \"$LINE\""
     }

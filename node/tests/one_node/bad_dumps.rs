@@ -89,9 +89,9 @@ async fn only_a_replica_of_the_source_is_accepted_as_a_dump_source() -> Result<(
     let mut harness = Harness::of(PROGRAM, T).await?;
     let (other, standby) = tokio::try_join!(Server::start(), harness.server.standby())?;
     other.sql("CREATE TABLE t (id bigint PRIMARY KEY)").await?;
-    let (node, gone) = (&mut harness.node, Port::reserve()?);
+    let (node, unused_port) = (&mut harness.node, Port::reserve()?);
     for (name, url) in [
-        ("GONE", gone.address()),
+        ("GONE", unused_port.address()),
         ("OTHER", other.url("postgres")),
         ("STANDBY", standby.url("postgres")),
         ("ELSEWHERE", standby.url("template1")),
@@ -110,7 +110,11 @@ async fn only_a_replica_of_the_source_is_accepted_as_a_dump_source() -> Result<(
          replica add r --source nope --url $URL # 4: unknown source \"nope\"",
     )
     .await?;
-    assert_eq!(node.json("replica ls").await?, json!([]), "none was taken");
+    assert_eq!(
+        node.json("replica ls").await?,
+        json!([]),
+        "no replica was added"
+    );
 
     // A valid replica is added only once.
     node.run(
@@ -120,9 +124,9 @@ async fn only_a_replica_of_the_source_is_accepted_as_a_dump_source() -> Result<(
          replica add r1 --source shop --url $STANDBY # 7: already exists",
     )
     .await?;
-    let shown = node.json("replica show r1 --until healthy").await?;
-    let shown = (&shown["state"], &shown["max_ranges"]);
-    assert_eq!(shown, (&json!("ready"), &json!(3)));
+    let status = node.json("replica show r1 --until healthy").await?;
+    let status = (&status["state"], &status["max_ranges"]);
+    assert_eq!(status, (&json!("ready"), &json!(3)));
 
     // Remove it again.
     node.run(
@@ -142,8 +146,8 @@ async fn a_promoted_or_unreachable_standby_is_reported() -> Result<()> {
     let node = &harness.node;
     standby.promote().await?;
     let is_unusable = |replica: &Value| replica["state"] == "unusable";
-    let shown = node.until("replica show r1", is_unusable).await?;
-    assert_eq!(shown["trouble"]["code"], "PGC-E21", "{shown}");
+    let status = node.until("replica show r1", is_unusable).await?;
+    assert_eq!(status["trouble"]["code"], "PGC-E21", "{status}");
     standby.stop(Stop::Immediate).await?;
     let is_lost = |replica: &Value| replica["trouble"]["code"] == "PGC-E20";
     let lost = node.until("replica show r1", is_lost).await?;

@@ -52,8 +52,8 @@ async fn a_missing_privilege_database_table_or_server_is_rejected() -> Result<()
         .url("postgres")
         .replace("postgres@", "plain@");
     harness.node.set("PLAIN", &plain);
-    let gone = Port::reserve()?;
-    harness.node.set("GONE", &gone.address());
+    let unused_port = Port::reserve()?;
+    harness.node.set("GONE", &unused_port.address());
     harness.node.set("NOWHERE", &harness.server.url("nowhere"));
     harness
         .node
@@ -194,7 +194,11 @@ async fn a_publication_that_breaks_updates_of_the_application_is_refused() -> Re
     node.until_state("shop", "following").await?;
     node.run("source rm shop --yes").await?;
     let left = "SELECT string_agg(pubname, ' ') FROM pg_publication";
-    assert_eq!(server.value(left).await?, "mine", "theirs stays");
+    assert_eq!(
+        server.value(left).await?,
+        "mine",
+        "the user's publication is not dropped"
+    );
     Ok(())
 }
 

@@ -12,9 +12,9 @@ use tonic::{Code, Status};
 
 use crate::{PROGRAM, T};
 
-fn check(status: &Status, code: Code, says: &str) {
+fn check(status: &Status, code: Code, expected_text: &str) {
     assert_eq!(status.code(), code, "{status}");
-    assert!(status.message().contains(says), "{status}");
+    assert!(status.message().contains(expected_text), "{status}");
     assert!(status.message().contains("next: "), "{status}");
 }
 
@@ -23,8 +23,8 @@ async fn a_protocol_violation_ends_only_the_offending_session() -> Result<()> {
     let harness = Harness::of(PROGRAM, T).await?;
     let Harness { server, node, .. } = &harness;
     let mut good = node.join("shop/good", &[]).await?;
-    let mut stranger = node.capture("shoop", &[]).await?;
-    let end = stranger.end().await?;
+    let mut misspelled = node.capture("shoop", &[]).await?;
+    let end = misspelled.end().await?;
     check(&end, Code::NotFound, "known streams: shop");
 
     let mut silent = Capture::without_init(node.channel()?).await?;
@@ -67,7 +67,7 @@ async fn a_protocol_violation_ends_only_the_offending_session() -> Result<()> {
     }
     server.sql("INSERT INTO t VALUES (2)").await?;
     let next = id(&good.next().await?);
-    assert_eq!(next, 2, "an ack that comes twice is harmless");
+    assert_eq!(next, 2, "a duplicate ack is harmless");
     Ok(())
 }
 
@@ -86,10 +86,10 @@ async fn stalled_consumers_block_no_others_and_use_bounded_memory() -> Result<()
         got = id(&never_acks.next().await?);
     }
     assert_eq!(good.take_until(100_000).await?.len(), 100_000);
-    let is_full = |shown: &Value| shown["unacked"].as_u64() >= Some(5_000);
-    let shown = node.until("consumer show shop/never-acks", is_full).await?;
+    let is_full = |status: &Value| status["unacked"].as_u64() >= Some(5_000);
+    let status = node.until("consumer show shop/never-acks", is_full).await?;
     assert_eq!(
-        shown["unacked"], 5_000,
+        status["unacked"], 5_000,
         "no more than the limit is delivered"
     );
     let grown = node.rss()?.saturating_sub(before) >> 20;
@@ -110,7 +110,10 @@ async fn a_consumer_stuck_on_a_large_row_is_reported() -> Result<()> {
     harness.caught_up().await?;
     let warned = "PGC-G21";
     for _ in 0..3 {
-        assert!(!node.log().contains(warned), "once may have other reasons");
+        assert!(
+            !node.log().contains(warned),
+            "the warning is not logged too early"
+        );
         let url = format!("http://{}", node.address());
         let mut client = DbLogGatewayClient::connect(url).await?;
         let (requests, outbound) = tokio::sync::mpsc::channel(1);

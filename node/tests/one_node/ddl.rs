@@ -99,7 +99,7 @@ fn is_recorded(status: &SourceStatus) -> bool {
 async fn ddl_is_recorded_verbatim_and_replays_to_the_same_schema() -> Result<()> {
     let (harness, sessions) = recording(&["by_message", "by_statement"]).await?;
     let [simple, extended] = sessions.as_slice() else {
-        unreachable!("two were asked for");
+        unreachable!("two sessions were requested");
     };
     let mut rows = Vec::new();
     for (message, wanted) in messages() {

@@ -83,10 +83,10 @@ fn set_format(file: &Path, version: u32) -> Result<()> {
 async fn an_invalid_configuration_is_reported_with_its_location() -> Result<()> {
     let node = Node::setup(PROGRAM).create()?;
     let bare = node.configuration()?;
-    let nobody = Port::reserve()?;
-    let url = format!("postgres://u:canary@{}/d", nobody.address());
+    let unused_port = Port::reserve()?;
+    let url = format!("postgres://u:canary@{}/d", unused_port.address());
     let with_password = format!("[source.shop]\nurl = \"{url}\"\n");
-    for (more, says) in [
+    for (more, expected_text) in [
         ("[limits]\nsesions = 5\n", "did you mean … sessions"),
         ("[limits]\nsessions = \"many\"\n", "limits.sessions"),
         ("[limits]\nmax_row = \"5 parsecs\"\n", "limits.max_row"),
@@ -103,7 +103,7 @@ async fn an_invalid_configuration_is_reported_with_its_location() -> Result<()> 
     ] {
         node.configure(&format!("{bare}{more}"))?;
         for command in ["start", "config check"] {
-            let rejected = format!("{command} -c $CONFIG # 2: pgcapture.toml: … {says}");
+            let rejected = format!("{command} -c $CONFIG # 2: pgcapture.toml: … {expected_text}");
             let rejected = node.run(&rejected).await?;
             assert!(!rejected.stderr.contains("canary"), "{rejected:?}");
         }

@@ -96,7 +96,7 @@ impl Received {
 /// Starts dumps for other consumers until the store has no free page. The next dump must then be
 /// rejected with an error code and leave nothing behind.
 async fn refused_by_the_full_disk(node: &Node) -> Result<()> {
-    until("a refusal", async || {
+    until("a command to be rejected", async || {
         let rejected = async {
             let count = node.rows("dump ls").await?.len();
             let order = format!("dump start shop --table public.* --detach --consumer c{count}");
@@ -124,8 +124,8 @@ async fn a_dump_waits_while_the_disk_is_full_and_resumes_automatically() -> Resu
     while taken.row_count() < 20 {
         taken.take(&mut consumer).await?;
     }
-    let is_begun = |dump: &Value| dump["ranges_finished"].as_u64() >= Some(1);
-    dump_when(&harness, &dump, is_begun).await?;
+    let has_started = |dump: &Value| dump["ranges_finished"].as_u64() >= Some(1);
+    dump_when(&harness, &dump, has_started).await?;
 
     disk.fill()?;
     let insert = "INSERT INTO t SELECT i, repeat('x', 1000) FROM generate_series(1, 8000) i";
@@ -158,7 +158,7 @@ async fn a_dump_waits_while_the_disk_is_full_and_resumes_automatically() -> Resu
     }
     let came_once = |rows: &BTreeMap<i64, u32>| rows.values().all(|count| *count == 1);
     let is_kept = taken.rows.values().any(came_once);
-    assert!(is_kept, "what was finished before does not run again");
+    assert!(is_kept, "finished ranges do not run again");
     // The store accepts commands again without a restart.
     start_dump(&harness, "--table public.a --consumer later").await?;
     consumer.close().await?;
@@ -222,7 +222,7 @@ async fn the_source_executes_no_statement_of_a_dump_that_reads_a_standby() -> Re
     }
     let of_table = |(_, text): &&(&str, &str)| text.contains("watched");
     let by_hand = on_source.iter().filter(of_table).count();
-    assert_eq!(by_hand, 1, "the log has what is executed");
+    assert_eq!(by_hand, 1, "the server log records executed statements");
     let log = standby.log();
     let name = format!("pgcapture/dump/{dump}");
     let on_standby = statements(&log);

@@ -110,7 +110,7 @@ async fn on_a_terminal_a_bar_shows_rows_rate_time_left_and_retries() -> Result<(
     let start = "dump start shop --table 'public.*' --parallel 1";
     for columns in [120, 50] {
         let (raw, pieces) = tokio::select! {
-            shown = on_a_terminal(columns, node, start) => shown?,
+            output = on_a_terminal(columns, node, start) => output?,
             ended = take_all(&mut consumer) => return ended,
         };
         let is_bar = |piece: &&String| piece.contains('[') && piece.contains('%');

@@ -90,7 +90,10 @@ pub(crate) async fn until_metrics(node: &Node, wanted: &[&str]) -> Result<()> {
 
 /// Returns whether a message is a dumped row, as defined in `pgcapture.proto`.
 pub(crate) fn is_dump_row(message: &CaptureMessage) -> bool {
-    let checkpoint = message.checkpoint.as_ref().expect("every message has one");
+    let checkpoint = message
+        .checkpoint
+        .as_ref()
+        .expect("every message has a checkpoint");
     let change = message.change.as_ref().expect("a change");
     if checkpoint.lsn != 0 {
         return false;
@@ -134,7 +137,7 @@ async fn rows_of_a_standby_arrive_between_changes() -> Result<()> {
     let wanted = (1..=ROW_COUNT).chain([1_001]);
     assert!(
         rows.into_iter().eq(wanted),
-        "what was committed before is a part of the snapshot"
+        "earlier commits are part of the snapshot"
     );
     expect_change(&harness, &mut consumer, 1_002).await?;
 
@@ -142,8 +145,8 @@ async fn rows_of_a_standby_arrive_between_changes() -> Result<()> {
     assert_eq!(ended["uri"], "shop/search");
     assert_eq!(ended["progress_ratio"], 1.0, "{ended}");
     node.run("dump ls # finished … public.t").await?;
-    let shown = node.json("source show shop").await?;
-    assert_eq!(shown["replicas"], json!(["r1"]));
+    let status = node.json("source show shop").await?;
+    assert_eq!(status["replicas"], json!(["r1"]));
     let metrics = [
         "pgcapture_dumps{state=\"finished\"} 1",
         "pgcapture_dump_rows_total 501",
@@ -252,8 +255,8 @@ async fn a_dump_resumes_after_its_finished_ranges_when_the_node_is_killed() -> R
     let mut consumer = harness.node.join("shop", &[]).await?;
     let dump = start_dump(&harness, "--table public.* --parallel 1").await?;
     take_range(&mut consumer).await?;
-    let is_begun = |dump: &Value| dump["ranges_finished"] == 1;
-    dump_when(&harness, &dump, is_begun).await?;
+    let has_started = |dump: &Value| dump["ranges_finished"] == 1;
+    dump_when(&harness, &dump, has_started).await?;
     let half = consumer.next().await?;
     assert!(is_dump_row(&half));
 
@@ -269,7 +272,7 @@ async fn a_dump_resumes_after_its_finished_ranges_when_the_node_is_killed() -> R
     let table = half.change.unwrap_or_default().table;
     assert!(
         tables.contains(&table),
-        "what was not acknowledged comes again: {tables:?}"
+        "unacknowledged messages are redelivered: {tables:?}"
     );
     let ended = finished(&harness, &dump, 60).await?;
     assert_eq!(ended["ranges_finished"], 3);
@@ -286,7 +289,7 @@ async fn a_watched_dump_reports_progress_until_it_finishes() -> Result<()> {
         .stdout(Stdio::piped())
         .stderr(Stdio::piped())
         .spawn()?;
-    let mut talk = BufReader::new(child.stderr.take().expect("it is piped"));
+    let mut talk = BufReader::new(child.stderr.take().expect("the stream is piped"));
     // Consume no rows until the heading is printed: a dump that has already finished at the first
     // poll gets no heading.
     let mut output = String::new();

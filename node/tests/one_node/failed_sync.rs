@@ -35,7 +35,10 @@ async fn fail_sync(
     fs::write(syncs.control_file(call), "")?;
     insert(harness, first, last).await?;
     let diagnostic = node.until_diagnostic("shop", "PGC-L02").await?;
-    assert!(!syncs.control_file(call).exists(), "it was that sync");
+    assert!(
+        !syncs.control_file(call).exists(),
+        "the injected sync failure was triggered"
+    );
     for (output, words) in [
         (&diagnostic.text, ["cannot sync", "/logs/shop"]),
         (&diagnostic.next, ["kernel log", "resume"]),
@@ -45,8 +48,8 @@ async fn fail_sync(
             "{diagnostic:?}"
         );
     }
-    let shown = node.run("source show shop").await?;
-    assert_eq!(shown.stderr.matches("PGC-L02").count(), 1, "{shown:?}");
+    let status = node.run("source show shop").await?;
+    assert_eq!(status.stderr.matches("PGC-L02").count(), 1, "{status:?}");
     let log = node.log();
     assert!(log.contains("the change log has failed"), "{log}");
     // Later syncs would succeed and the written data is readable, but neither proves that it is

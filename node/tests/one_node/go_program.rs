@@ -149,8 +149,8 @@ async fn an_unusable_capture_setup_exits_with_a_next_step() -> Result<()> {
     let Some(mut old) = go_setup().await? else {
         return Ok(());
     };
-    let nobody = Port::reserve()?;
-    old.shell.set("NOBODY", &nobody.address());
+    let unused_port = Port::reserve()?;
+    old.shell.set("NOBODY", &unused_port.address());
     let lines = [
         format!("{CAPTURE} --DecodePlugin wal2json # 1: PGC-N12 … pgoutput"),
         "pg2pulsar --PGConnURL $DB --PGReplURL $REPL --PulsarURL $PULSAR # 2: --PulsarTopic".to_owned(),
@@ -177,12 +177,12 @@ async fn an_agent_is_configured_to_capture_and_never_reveals_a_password() -> Res
     agent
         .until_output("--Renice has no effect … is ready")
         .await?;
-    let say = "configure --once --AgentAddr $AGENT --PGConnURL $DB --PGReplURL $REPL --PulsarURL $PULSAR --PulsarTopic \
+    let configure = "configure --once --AgentAddr $AGENT --PGConnURL $DB --PGReplURL $REPL --PulsarURL $PULSAR --PulsarTopic \
                $TOPIC --AgentCommand";
     let lines = format!(
-        "{say} status # {{}}
-         {say} pulsar2pg --PGLogPath $STATE_DIRECTORY # 5: PGC-C010
-         {say} other # 2: PGC-N12"
+        "{configure} status # {{}}
+         {configure} pulsar2pg --PGLogPath $STATE_DIRECTORY # 5: PGC-C010
+         {configure} other # 2: PGC-N12"
     );
     old.shell.run(&lines).await?;
     old.server
@@ -193,7 +193,7 @@ async fn an_agent_is_configured_to_capture_and_never_reveals_a_password() -> Res
     let path = format!("/admin/v2/{}", old.topic.replace("://", "/"));
     let tracker = format!("{path}/subscription/pulsar-subscription-tracker-consumer");
     old.pulsar.put(&tracker, serde_json::Value::Null).await?;
-    let capture = format!("{say} pg2pulsar --PulsarTracker pulsarSub");
+    let capture = format!("{configure} pg2pulsar --PulsarTracker pulsarSub");
     let reported = old.shell.run(&capture).await?;
     let subscriptions = old.pulsar.get(&format!("{path}/subscriptions")).await?;
     assert!(!subscriptions.to_string().contains("tracker"));
@@ -202,8 +202,8 @@ async fn an_agent_is_configured_to_capture_and_never_reveals_a_password() -> Res
         "{reported:?}"
     );
     old.server.sql("INSERT INTO t VALUES (1)").await?;
-    let asked = format!("{say} status");
-    let counted = old.shell.until(&asked, |report| {
+    let status_command = format!("{configure} status");
+    let counted = old.shell.until(&status_command, |report| {
         report["SourceTxCounter"]
             .as_f64()
             .is_some_and(|count| count > 0.0)
@@ -213,10 +213,10 @@ async fn an_agent_is_configured_to_capture_and_never_reveals_a_password() -> Res
     // Use another address for the same brokers.
     let moved = old.pulsar.url().replace("127.0.0.1", "localhost");
     old.shell.set("PULSAR", &moved);
-    let reported = old.shell.run(&format!("{say} pg2pulsar")).await?;
+    let reported = old.shell.run(&format!("{configure} pg2pulsar")).await?;
     assert!(reported.stdout.contains("localhost"), "{reported:?}");
     old.server.sql("INSERT INTO t VALUES (2)").await?;
-    let counted = old.shell.until(&asked, |report| {
+    let counted = old.shell.until(&status_command, |report| {
         report["SourceTxCounter"]
             .as_f64()
             .is_some_and(|count| count > 0.0)
@@ -296,7 +296,7 @@ async fn a_consumer_resumes_the_subscription_of_its_go_gateway() -> Result<()> {
     assert_eq!(
         id(&seen),
         1,
-        "it is in the topic before the other one comes"
+        "the row is already in the topic before the next consumer connects"
     );
     let (mut consumer, seen) = first(&port, "database|search", None).await?;
     assert_eq!(id(&seen), 1);
@@ -507,15 +507,15 @@ async fn an_agent_is_configured_to_apply_a_topic() -> Result<()> {
             .await?
             .contains("pgcapture_")
     );
-    let say = "configure --once --AgentAddr $AGENT --AgentCommand pulsar2pg --PGConnURL $REPLICA --PulsarURL $PULSAR \
+    let configure = "configure --once --AgentAddr $AGENT --AgentCommand pulsar2pg --PGConnURL $REPLICA --PulsarURL $PULSAR \
                --PulsarTopic $TOPIC";
     let lag = |report: &serde_json::Value| report["ReplicationLagMilliseconds"].as_f64();
-    let report = old.shell.json(say).await?;
+    let report = old.shell.json(configure).await?;
     assert_eq!(lag(&report), Some(-1.0));
     assert!(!report.to_string().contains("canary"), "{report}");
     old.server.sql("INSERT INTO t VALUES (1)").await?;
     old.shell
-        .until(say, |report| lag(report) >= Some(0.0))
+        .until(configure, |report| lag(report) >= Some(0.0))
         .await?;
 
     // The error that halted the applier is reported once, and the next call restarts it.
@@ -524,10 +524,10 @@ async fn an_agent_is_configured_to_apply_a_topic() -> Result<()> {
         .await?;
     old.server.sql("INSERT INTO t VALUES (2)").await?;
     agent.until_output("the applier has halted").await?;
-    assert!(!old.shell.output(say).await?.is_success());
+    assert!(!old.shell.output(configure).await?.is_success());
     replica.sql("DELETE FROM t WHERE id = 2").await?;
     old.shell
-        .until(say, |report| lag(report) >= Some(0.0))
+        .until(configure, |report| lag(report) >= Some(0.0))
         .await?;
     assert_eq!(
         replica

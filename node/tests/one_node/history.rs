@@ -48,7 +48,9 @@ async fn a_restore_is_detected_on_an_idle_server() -> Result<()> {
     consumer.caught_up(&harness.server).await?;
     harness.server.restore(&old).await?;
     let is_declared = |messages: &[Message]| (!undone(messages).is_empty()).then_some(());
-    consumer.until("what was undone", is_declared).await?;
+    consumer
+        .until("the report of undone transactions", is_declared)
+        .await?;
     consumer.compare(&writer, &harness.server).await?;
     Ok(())
 }

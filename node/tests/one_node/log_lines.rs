@@ -10,7 +10,9 @@ const FIRST_START_MAX: usize = 5;
 #[tokio::test(flavor = "multi_thread")]
 async fn the_first_start_logs_readiness_within_five_lines() -> Result<()> {
     let log = Node::start(PROGRAM).await?.stop().await?;
-    let (start, _) = log.split_once("\"stopping").expect("it says that it stops");
+    let (start, _) = log
+        .split_once("\"stopping")
+        .expect("the node logs its shutdown");
     assert!(start.lines().count() <= FIRST_START_MAX + 1, "{log}");
     Ok(())
 }

@@ -28,7 +28,7 @@ async fn next_gap(consumer: &mut Capture) -> Result<Gap> {
 async fn drop_slot(harness: &Harness) -> Result<()> {
     let drop_it = "SELECT pg_terminate_backend(active_pid, 5000) FROM pg_replication_slots \
                    WHERE active; SELECT pg_drop_replication_slot('shop_pgcapture')";
-    until("the end of the slot", async || {
+    until("the slot to be dropped", async || {
         let dropped = harness.server.sql(drop_it).await;
         dropped.map(drop).map_err(|error| format!("{error:#}"))
     })
@@ -36,16 +36,16 @@ async fn drop_slot(harness: &Harness) -> Result<()> {
 }
 
 /// Parses an LSN from command output.
-fn lsn(shown: &Value) -> Option<u64> {
-    let (high, low) = shown.as_str()?.split_once('/')?;
+fn lsn(value: &Value) -> Option<u64> {
+    let (high, low) = value.as_str()?.split_once('/')?;
     let part = |digits| u64::from_str_radix(digits, 16).ok();
     Some(part(high)? << 32 | part(low)?)
 }
 
 /// Returns the gaps in `source show` as (from, to, reason).
 async fn listed_gaps(harness: &Harness) -> Result<Vec<(Option<u64>, Option<u64>, String)>> {
-    let shown = harness.node.json("source show shop").await?;
-    let gaps = shown["gaps"].as_array().into_iter().flatten();
+    let status = harness.node.json("source show shop").await?;
+    let gaps = status["gaps"].as_array().into_iter().flatten();
     let gaps = gaps.map(|gap| {
         let reason = gap["reason"].as_str().unwrap_or_default().to_owned();
         (lsn(&gap["from_lsn"]), lsn(&gap["to_lsn"]), reason)
@@ -73,11 +73,11 @@ async fn lost_and_accepted(
     let diagnostic = harness.node.until_diagnostic("shop", code).await?;
     let command = format!("pgcapture {ACCEPT}");
     assert!(diagnostic.next.contains(&command), "{diagnostic:?}");
-    let shown = format!("source show shop # halted … {command}");
-    harness.node.run(&shown).await?;
+    let script = format!("source show shop # halted … {command}");
+    harness.node.run(&script).await?;
     let gap = next_gap(&mut watcher).await?;
     let reported = (gap.reason.as_str(), gap.to_lsn);
-    assert_eq!(reported, (reason, 0), "its end is not known");
+    assert_eq!(reported, (reason, 0), "the end of the gap is unknown");
     has_metrics(&harness.node, &[&format!("{counted} 1\n")]).await?;
     let from = Some(gap.from_lsn);
     let open = (from, None, reason.to_owned());
@@ -96,7 +96,11 @@ async fn lost_and_accepted(
     assert_eq!(watcher.take_until(9).await?, [9]);
     let mut seen = old.take_until(9).await?;
     seen.dedup();
-    assert_eq!(seen, [1, 9], "old consumers go on without knowing of gaps");
+    assert_eq!(
+        seen,
+        [1, 9],
+        "legacy consumers continue without gap messages"
+    );
 
     // Acceptance applies to one gap only. The next loss halts the source again, and a node restart
     // does not accept it.

@@ -71,10 +71,13 @@ async fn server_failures_cause_no_loss_or_duplicates() -> Result<()> {
 /// written. Takes the previous rebuild count and returns the new one, because one fault may cause
 /// several rebuilds.
 async fn wait_for_recovery(harness: &Harness, writer: &mut Numbers, before: u64) -> Result<u64> {
-    let is_mended =
+    let has_recovered =
         |status: &SourceStatus| status.rebuild_count > before && status.state == "following";
     let what = format!("the source to be read after more than {before} rebuilds");
-    let status = harness.node.until_source(SOURCE, &what, is_mended).await?;
+    let status = harness
+        .node
+        .until_source(SOURCE, &what, has_recovered)
+        .await?;
     writer.more().await?;
     Ok(status.rebuild_count)
 }
@@ -129,8 +132,8 @@ async fn pass(
             let before = passed.fetch_add(count, Ordering::SeqCst);
             let passing = before..before + count;
             let cut = CUTS.iter().find(|cut| passing.contains(cut));
-            let kept = cut.map_or(count, |cut| cut - before);
-            if to_client.write_all(&buffer[..kept]).await.is_err() {
+            let forwarded = cut.map_or(count, |cut| cut - before);
+            if to_client.write_all(&buffer[..forwarded]).await.is_err() {
                 return;
             }
             if cut.is_some() {

@@ -28,8 +28,8 @@ async fn a_replica_has_every_row_and_gets_every_change() -> Result<()> {
     writer.commits(50).await?;
     let add = "replica add r1 --source shop --follow --url $REPLICA";
     harness.node.run(&format!("{add} --dry-run\n{add}")).await?;
-    let shown = harness.node.rows("replica ls").await?;
-    assert_eq!(shown[0]["state"], "following", "{shown:?}");
+    let listed = harness.node.rows("replica ls").await?;
+    assert_eq!(listed[0]["state"], "following", "{listed:?}");
     writer.commits(50).await?;
 
     harness.node.kill().await?;

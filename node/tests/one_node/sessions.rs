@@ -61,9 +61,9 @@ async fn until_held(node: &Node, wanted: usize) -> Result<()> {
     let mut admin = AdminClient::new(node.channel()?);
     until("all sessions", async || {
         let request = ListConsumersRequest::default();
-        let shown = admin.list_consumers(request).await;
-        let shown = shown.map_err(|status| status.to_string())?.into_inner();
-        let counts = shown.consumers.iter().map(|it| it.session_count);
+        let listed = admin.list_consumers(request).await;
+        let listed = listed.map_err(|status| status.to_string())?.into_inner();
+        let counts = listed.consumers.iter().map(|it| it.session_count);
         let count: u32 = counts.sum();
         let is_reached = count as usize == wanted;
         is_reached.then_some(()).ok_or(format!("{count} sessions"))

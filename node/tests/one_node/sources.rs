@@ -111,9 +111,9 @@ async fn a_source_whose_server_is_unresponsive_can_be_removed() -> Result<()> {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn the_log_backend_is_validated_and_shown() -> Result<()> {
-    let (mut harness, nobody) = (Harness::start(PROGRAM).await?, Port::reserve()?);
+    let (mut harness, unused_port) = (Harness::start(PROGRAM).await?, Port::reserve()?);
     harness.node.set("URL", &harness.server.url("postgres"));
-    harness.node.set("NOBODY", &nobody.address());
+    harness.node.set("NOBODY", &unused_port.address());
     let node = &harness.node;
     node.run(
         "source set shop --log embedded
@@ -191,8 +191,9 @@ async fn wal_is_read_from_a_standby_while_it_keeps_up() -> Result<()> {
     )
     .await?;
     let shows = async |sender: &str| {
-        let says = |it: &serde_json::Value| it["reader_reason"].to_string().contains(sender);
-        node.until("source show shop", says).await?;
+        let names_sender =
+            |it: &serde_json::Value| it["reader_reason"].to_string().contains(sender);
+        node.until("source show shop", names_sender).await?;
         writer.commits(50).await
     };
     shows("from standby r1").await?;

@@ -126,8 +126,8 @@ async fn names_with_dots_are_found() -> Result<()> {
         "my.app.a*",
     ] {
         let tail = format!("tail shop --from earliest --exit-at-end --table '{table}'");
-        let shown = node.rows(&tail).await?;
-        assert_eq!(shown.len(), 1, "{table}: {shown:?}");
+        let printed = node.rows(&tail).await?;
+        assert_eq!(printed.len(), 1, "{table}: {printed:?}");
     }
     let rejected =
         "source add other --url $URL --tables '\"my.app.orders' # 3: is not a table pattern";

@@ -30,7 +30,7 @@ async fn captured(rows: &str) -> Result<Harness> {
 async fn start_tail(node: &Node) -> Result<(Child, BufReader<ChildStdout>)> {
     let mut command = node.command("tail shop --from earliest");
     let mut tail = command.stdout(Stdio::piped()).spawn()?;
-    let mut lines = BufReader::with_capacity(64, tail.stdout.take().expect("it is piped"));
+    let mut lines = BufReader::with_capacity(64, tail.stdout.take().expect("the stream is piped"));
     let mut line = String::new();
     timeout(TIMEOUT, lines.read_line(&mut line)).await??;
     assert!(line.contains("INSERT public.t id=1 "), "{line}");
@@ -53,7 +53,7 @@ async fn tail_exits_on_sigterm_while_its_output_is_blocked() -> Result<()> {
     let harness = captured(many).await?;
     let (mut tail, _lines) = start_tail(&harness.node).await?;
     let pid = tail.id().and_then(|id| Pid::from_raw(id.cast_signed()));
-    kill_process(pid.expect("it runs"), Signal::TERM)?;
+    kill_process(pid.expect("the process is running"), Signal::TERM)?;
     let ended = timeout(TIMEOUT, tail.wait()).await??;
     assert_eq!(ended.code(), Some(130));
     Ok(())

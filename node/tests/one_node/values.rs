@@ -179,14 +179,14 @@ async fn tail_displays_values_as_postgresql_does() -> Result<()> {
         let text = ask(&format!("format('%s', c{at})")).await?;
         let as_json = ask(&format!("to_json(c{at})::text")).await?;
         let wanted = format!("\"c{at}\":{}", json_of(name, &text, &as_json));
-        let is_shown = |end: &str| line.contains(&format!("{wanted}{end}"));
-        if !is_shown(",\"") && !is_shown("}") {
-            let shown = line
+        let is_printed = |end: &str| line.contains(&format!("{wanted}{end}"));
+        if !is_printed(",\"") && !is_printed("}") {
+            let printed = line
                 .split(&format!("\"c{at}\":"))
                 .nth(1)
                 .unwrap_or_default();
-            let shown: String = shown.chars().take(wanted.len() + 20).collect();
-            wrong.push(format!("{name}: wanted {wanted}, shown {shown}"));
+            let printed: String = printed.chars().take(wanted.len() + 20).collect();
+            wrong.push(format!("{name}: wanted {wanted}, shown {printed}"));
         }
     }
     assert!(wrong.is_empty(), "{}", wrong.join("\n"));

@@ -98,12 +98,12 @@ async fn differences_are_found_and_repaired_during_writes() -> Result<()> {
          ALTER TABLE kinds ADD CHECK (note = 'kept') NOT VALID; ALTER TABLE world_rows DROP filler; \
          DROP TABLE world_commits; DELETE FROM parts WHERE id = 1";
     replica.sql(refusing).await?;
-    let shown = node
+    let output = node
         .run("replica verify r1 --repair # 3: 1 different … 2 unknown … 1 repaired")
         .await?
         .stdout;
     for problem in ["kinds_note_check", "no column filler", "no such table"] {
-        assert!(shown.contains(problem), "{shown}");
+        assert!(output.contains(problem), "{output}");
     }
     node.run(
         "replica verify r1 --tables kinds,typo # 4: PGC-V04 … typo
@@ -180,8 +180,8 @@ async fn uncaptured_tables_and_schema_differences_are_named() -> Result<()> {
          replica verify r2 # 1 table(s) … all equal
          replica verify r1 --tables keyless # 3: 1 uncaptured"
     );
-    let shown = node.run(&uncaptured).await?.stdout;
-    assert!(shown.contains("REPLICA IDENTITY FULL"), "{shown}");
+    let output = node.run(&uncaptured).await?.stdout;
+    assert!(output.contains("REPLICA IDENTITY FULL"), "{output}");
 
     let part = replica.session("part").await?;
     let own = "ALTER TABLE a ADD own int; CREATE INDEX own ON a (own); CREATE TABLE mine ()";

@@ -60,17 +60,17 @@ async fn a_reached_wal_budget_is_reported_and_can_be_changed() -> Result<()> {
     assert_eq!((wal.limit_bytes, wal.policy.as_str()), (8 << 20, "alert"));
     node.run("source show shop # PGC-S51 … 8 MiB (alert), reached")
         .await?;
-    let shown = node.json("source show shop").await?;
-    assert_eq!(shown["wal_budget"]["level"], "reached");
-    assert_eq!(shown["wal_budget"]["alert_percent"], 25);
+    let status = node.json("source show shop").await?;
+    assert_eq!(status["wal_budget"]["level"], "reached");
+    assert_eq!(status["wal_budget"]["alert_percent"], 25);
     let page = node.page("/metrics").await?;
     let labels = "{source=\"shop\",slot=\"shop_pgcapture\"}";
     for (gauge, value) in [("guard_bytes", "8388608"), ("seconds_to_guard", "0")] {
         let line = format!("pgcapture_slot_wal_{gauge}{labels} {value}\n");
         assert!(page.contains(&line), "{line} {page}");
     }
-    let kept = page.matches("pgcapture_slot_wal_retained_bytes{").count();
-    assert_eq!(kept, 1, "{page}");
+    let series_count = page.matches("pgcapture_slot_wal_retained_bytes{").count();
+    assert_eq!(series_count, 1, "{page}");
     let reported = "cluster events # has reached the limit of 8 MiB";
     until_runs(node, reported).await?;
     // The policy only alerts, so the stream continues.

@@ -45,7 +45,7 @@ async fn a_database_is_added_inspected_paused_and_removed() -> Result<()> {
     let held = server
         .value("SELECT active FROM pg_replication_slots")
         .await?;
-    assert_eq!(held, "f", "the slot is given back");
+    assert_eq!(held, "f", "the slot is released");
     node.run("source resume shop").await?;
     assert_eq!(id(&consumer.take().await?), 2);
 
@@ -88,8 +88,8 @@ async fn every_command_shows_it(harness: &Harness) -> Result<()> {
     let sources = node.json("source ls").await?;
     let (state, rows) = (&sources[0]["state"], &sources[0]["rows"]);
     assert_eq!((state, rows), (&json!("following"), &json!(3)));
-    let shown = node.json("source show shop").await?;
-    let (diagnostic, slot) = (&shown["trouble"], &shown["slot"]);
+    let status = node.json("source show shop").await?;
+    let (diagnostic, slot) = (&status["trouble"], &status["slot"]);
     assert_eq!((diagnostic, slot), (&Value::Null, &json!("shop_pgcapture")));
     for (line, path, wanted) in [
         ("slot ls", "/0/slot", "shop_pgcapture"),
@@ -97,8 +97,12 @@ async fn every_command_shows_it(harness: &Harness) -> Result<()> {
         ("stream ls", "/0/stream", "shop"),
         ("consumer ls", "/0/uri", "shop/search"),
     ] {
-        let shown = node.json(line).await?;
-        assert_eq!(shown.pointer(path), Some(&json!(wanted)), "{line}: {shown}");
+        let status = node.json(line).await?;
+        assert_eq!(
+            status.pointer(path),
+            Some(&json!(wanted)),
+            "{line}: {status}"
+        );
     }
     for (path, words) in [
         ("/metrics", "pgcapture_slot_state{"),
@@ -158,8 +162,11 @@ async fn after_a_restart_a_consumer_resumes_from_its_committed_position() -> Res
     let insert = "INSERT INTO t SELECT i FROM generate_series(1, 100) i";
     harness.server.sql(insert).await?;
     consumer.take_until(60).await?;
-    let is_kept = |shown: &Value| shown["unacked"] == 40;
-    harness.node.until("consumer show shop", is_kept).await?;
+    let has_backlog = |status: &Value| status["unacked"] == 40;
+    harness
+        .node
+        .until("consumer show shop", has_backlog)
+        .await?;
     let log = harness.node.stop().await?;
     assert!(log.contains("\"message\":\"stopped\""), "{log}");
     harness.node.start_again().await?;
@@ -205,8 +212,11 @@ async fn health_and_reflection_services_respond() -> Result<()> {
         host: String::new(),
         message_request: Some(MessageRequest::ListServices(String::new())),
     };
-    let asked = tokio_stream::once(request);
-    let mut responses = reflection.server_reflection_info(asked).await?.into_inner();
+    let requests = tokio_stream::once(request);
+    let mut responses = reflection
+        .server_reflection_info(requests)
+        .await?
+        .into_inner();
     let response = responses
         .message()
         .await?

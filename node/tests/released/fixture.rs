@@ -103,7 +103,7 @@ impl ReleaseFixture {
 
     /// Waits until a dump has finished.
     pub(crate) async fn finished(&self, dump: &str) -> Result<()> {
-        let is_done = |shown: &Value| shown["state"] == "finished";
+        let is_done = |status: &Value| status["state"] == "finished";
         let show = format!("dump show {dump}");
         self.node().until(&show, is_done).await?;
         Ok(())

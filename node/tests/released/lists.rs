@@ -20,10 +20,14 @@ pub(crate) fn list(text: &str) -> List {
 /// Fails if an item of the release is missing or has changed. New items are allowed.
 #[track_caller]
 pub(crate) fn assert_compatible(released: &str, now: &List) {
-    let gone: Vec<String> = list(released)
+    let removed: Vec<String> = list(released)
         .into_iter()
         .filter(|(thing, how)| now.get(thing) != Some(how))
         .map(|(thing, how)| format!("{thing}: {how:?}, now {:?}", now.get(&thing)))
         .collect();
-    assert!(gone.is_empty(), "programs rely on it:\n{}", gone.join("\n"));
+    assert!(
+        removed.is_empty(),
+        "programs rely on it:\n{}",
+        removed.join("\n")
+    );
 }

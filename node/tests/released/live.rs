@@ -94,23 +94,24 @@ pub(super) fn keys(path: &str, value: &Value, now: &mut List) {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn response_keys_and_metric_names_stay_compatible() -> Result<()> {
-    let Some(kept) = ReleaseFixture::start(V0_2, "one", &ONE).await? else {
+    let Some(fixture) = ReleaseFixture::start(V0_2, "one", &ONE).await? else {
         return Ok(());
     };
-    kept.caught_up(&["shop", "bank", "lost"]).await?;
+    fixture.caught_up(&["shop", "bank", "lost"]).await?;
     let row = "INSERT INTO item (id) VALUES (90001)";
-    kept.server.session("shop").await?.sql(row).await?;
+    fixture.server.session("shop").await?.sql(row).await?;
     let row = "INSERT INTO crate (content) VALUES ('new')";
-    kept.server.session("depot").await?.sql(row).await?;
+    fixture.server.session("depot").await?.sql(row).await?;
     // One consumer lags and has a half-finished dump.
     let consumers = ["shopping/dumped", "shopping"].map(|uri| async {
-        let consumer = Consumer::of(uri).legacy().open(&[kept.node()]).await?;
+        let consumer = Consumer::of(uri).legacy().open(&[fixture.node()]).await?;
         let change = consumer.until("a change", |got| (!got.is_empty()).then_some(()));
         change.await?;
         anyhow::Ok(consumer)
     });
     let _consumers = try_join_all(consumers).await?;
-    kept.finished(kept.expected["half"].as_str().expect("an id"))
+    fixture
+        .finished(fixture.expected["half"].as_str().expect("an id"))
         .await?;
     let mut last = List::new();
     let json = RELEASES.map(|release| release.surface("json.txt"));
@@ -119,7 +120,7 @@ async fn response_keys_and_metric_names_stay_compatible() -> Result<()> {
             let words: Vec<&str> = command.split(' ').collect();
             let is_lone = ["tail", "explain"].contains(&words[0]);
             let name = words[..if is_lone { 1 } else { 2 }].join(" ");
-            let rows = kept.node().rows(command).await;
+            let rows = fixture.node().rows(command).await;
             for row in rows.map_err(|error| format!("{error:#}"))? {
                 keys(&name, &row, &mut last);
             }
@@ -139,12 +140,12 @@ async fn response_keys_and_metric_names_stay_compatible() -> Result<()> {
         assert_compatible(released, &last);
     }
     for path in ["/healthz", "/readyz"] {
-        let response = kept.node().page(path).await?;
+        let response = fixture.node().page(path).await?;
         assert!(response.starts_with("HTTP/1.1 200"), "{path}: {response}");
     }
     // Some gauges appear only after the node has polled its sources.
     until("all metrics", async || {
-        let page = kept.node().page("/metrics").await;
+        let page = fixture.node().page("/metrics").await;
         let missing = missing_metrics(&metrics(&page.map_err(|error| format!("{error:#}"))?));
         missing.is_empty().then_some(()).ok_or(missing.join(", "))
     })

@@ -127,7 +127,7 @@ impl ReleaseFixture {
             (&current, Vec::new()),
         ] {
             let count = before.len() + new.len();
-            let got = consumer.until("all that it lacks", |got| {
+            let got = consumer.until("all outstanding changes", |got| {
                 (got.len() >= count).then(|| got.to_vec())
             });
             let got = got.await?;
@@ -150,9 +150,12 @@ impl ReleaseFixture {
         words.dedup();
         let mut wanted = self.expected["lost"].as_array().expect("words").clone();
         wanted.push(json!(300));
-        assert_eq!(words, wanted, "a gap stands where it was accepted");
+        assert_eq!(
+            words, wanted,
+            "the gap is delivered at the position where it was accepted"
+        );
         // The consumer may not have acknowledged everything that it has received yet.
-        let is_done = |shown: &Value| shown["unacked"] == 0;
+        let is_done = |status: &Value| status["unacked"] == 0;
         self.node().until("consumer show shopping", is_done).await?;
         Ok(())
     }
@@ -236,8 +239,8 @@ impl ReleaseFixture {
             })
             .await?;
             self.node().run(&format!("replica verify {name}")).await?;
-            let shown = self.node().json(&format!("replica show {name}")).await?;
-            assert_eq!(shown["follower"]["conflicts"], 0, "{shown}");
+            let status = self.node().json(&format!("replica show {name}")).await?;
+            assert_eq!(status["follower"]["conflicts"], 0, "{status}");
         }
         Ok(())
     }
@@ -249,7 +252,7 @@ impl ReleaseFixture {
         let row = "INSERT INTO item (id, label) VALUES (60001, 'last')";
         self.server.session("shop").await?.sql(row).await?;
         let first = current.until("the next row", |got| got.first().and_then(id));
-        assert_eq!(first.await?, 60_001, "nothing comes twice");
+        assert_eq!(first.await?, 60_001, "nothing is delivered twice");
         Ok(())
     }
 
@@ -272,7 +275,7 @@ impl ReleaseFixture {
 
 async fn check(release: Release, set: &str, nodes: &[(&str, u16, u16)]) -> Result<()> {
     match ReleaseFixture::start(release, set, nodes).await? {
-        Some(kept) => kept.check().await,
+        Some(fixture) => fixture.check().await,
         None => Ok(()),
     }
 }

@@ -32,10 +32,15 @@ fn find<'a, 'b>(mut noun: &'a Noun, words: &'b [&'b str]) -> (&'a Noun, &'b [&'b
 fn argument<'a>(noun: &'a Noun, name: &str) -> Option<&'a Arg> {
     let is_it = |arg: &&Arg| {
         let long = arg.get_long_and_visible_aliases().unwrap_or_default();
-        let places = arg.get_value_names().unwrap_or_default();
+        let value_names = arg.get_value_names().unwrap_or_default();
         match name.strip_prefix("--") {
             Some(name) => long.contains(&name),
-            None => arg.is_positional() && places.iter().any(|place| name.contains(place.as_str())),
+            None => {
+                arg.is_positional()
+                    && value_names
+                        .iter()
+                        .any(|value_name| name.contains(value_name.as_str()))
+            }
         }
     };
     noun.get_arguments().find(is_it)
@@ -89,7 +94,7 @@ fn missing(arg: &Arg, how: &str) -> Vec<String> {
 fn every_released_command_and_flag_still_exists() {
     let mut root = Cli::command();
     root.build();
-    let mut gone = Vec::new();
+    let mut removed = Vec::new();
     let lists = RELEASES.map(|release| list(&release.surface("cli.txt")));
     for (thing, how) in lists.into_iter().flatten() {
         let words: Vec<&str> = thing.split(' ').skip(1).collect();
@@ -98,13 +103,13 @@ fn every_released_command_and_flag_still_exists() {
             [] => {}
             [name] => match argument(noun, name) {
                 Some(arg) if missing(arg, &how).is_empty() => {}
-                Some(arg) => gone.push(format!("{thing}: {:?}", missing(arg, &how))),
-                None => gone.push(thing),
+                Some(arg) => removed.push(format!("{thing}: {:?}", missing(arg, &how))),
+                None => removed.push(thing),
             },
-            _ => gone.push(thing),
+            _ => removed.push(thing),
         }
     }
-    assert!(gone.is_empty(), "scripts rely on it: {gone:#?}");
+    assert!(removed.is_empty(), "scripts rely on it: {removed:#?}");
 }
 
 fn json(args: &[&str]) -> Value {
@@ -207,10 +212,10 @@ fn service(package: &str, service: &ServiceDescriptorProto, now: &mut List) {
         format!("({stream}{})", name.trim_start_matches('.'))
     };
     for method in &service.method {
-        let asked = output(method.input_type(), method.client_streaming());
+        let request = output(method.input_type(), method.client_streaming());
         let response = output(method.output_type(), method.server_streaming());
         let name = format!("rpc {package}.{}/{}", service.name(), method.name());
-        now.insert(name, format!("{asked} returns {response}"));
+        now.insert(name, format!("{request} returns {response}"));
     }
 }
 

@@ -32,9 +32,9 @@ async fn a_topic_that_0_2_wrote_is_read_and_continued() -> Result<()> {
     let nodes = start_nodes(&archive, &NODE).await?;
     let (node, expected) = (&nodes[0], expected(&archive)?);
     node.until_state("shop", "following").await?;
-    let is_same = |shown: &_| contains_all(shown, &expected["source"]);
-    let shown = node.until("source show shop", is_same).await?;
-    assert_eq!(shown["gaps"].as_array().map(Vec::len), Some(0), "{shown}");
+    let is_same = |status: &_| contains_all(status, &expected["source"]);
+    let status = node.until("source show shop", is_same).await?;
+    assert_eq!(status["gaps"].as_array().map(Vec::len), Some(0), "{status}");
 
     let insert = "INSERT INTO item VALUES (12)";
     server.session("shop").await?.sql(insert).await?;

@@ -45,18 +45,18 @@ async fn upgrades_that_0_2_started_are_cut_over_rolled_back_and_finished() -> Re
     for source in ["shop", "bank"] {
         let status = format!("upgrade status {source}");
         node.run(&format!("{status} --until healthy")).await?;
-        let shown = node.json(&status).await?;
+        let reported = node.json(&status).await?;
         assert!(
-            contains_all(&shown, &expected["settings"][source]),
-            "{shown}"
+            contains_all(&reported, &expected["settings"][source]),
+            "{reported}"
         );
     }
     // The status of `bank` has every field, because it was recorded after a switchover.
     let mut released = List::new();
     keys("", &expected["status"]["bank"], &mut released);
-    let has_released_fields = |shown: &Value| {
+    let has_released_fields = |reported: &Value| {
         let mut now = List::new();
-        keys("", shown, &mut now);
+        keys("", reported, &mut now);
         released
             .iter()
             .all(|(key, kind)| now.get(key) == Some(kind))

@@ -39,7 +39,11 @@ async fn a_remote_range_is_pulled_opened_delivered_and_finished() {
     let mut leader = Leader::start(&leading).await;
     leader.schedule();
     let ranges = member(&leading, "b:1");
-    assert_eq!(ranges.pull(&id()).await.unwrap(), None, "nobody leads");
+    assert_eq!(
+        ranges.pull(&id()).await.unwrap(),
+        None,
+        "there is no leader"
+    );
     leading.send_replace(Some(leader.address.to_string()));
     let ticket = pull(&ranges).await;
     let (mut range, rows) = leader.opens(&ranges, &ticket, Lsn(11)).await;
@@ -112,7 +116,10 @@ async fn a_leader_failure_ends_the_row_stream_and_the_next_leader_serves_ranges(
     first.stop.cancel();
     let last = with_timeout("the end of the rows", range.rows.recv()).await;
     let is_broken = matches!(last, None | Some(RowEvent::Failed(_)));
-    assert!(is_broken, "no end was said: {last:?}");
+    assert!(
+        is_broken,
+        "the range must not be reported as complete: {last:?}"
+    );
     leading.send_replace(Some(second.address.to_string()));
     second.schedule();
     // The same range number on another controller is a different range.
@@ -133,7 +140,7 @@ async fn a_leader_failure_ends_the_row_stream_and_the_next_leader_serves_ranges(
             first.ended().await,
             RangeOutcome::GivenUp(_, GiveUpReason::Disconnected)
         ),
-        "what the member held is given up with it"
+        "a disconnected member's range is given up"
     );
 }
 
@@ -160,7 +167,7 @@ async fn a_stalled_consumer_applies_backpressure_to_the_reader() {
     while let Ok(sending) = tokio::time::timeout(Duration::from_secs(1), rows.reserve()).await {
         sending.unwrap().send(batch(length));
         sent += 1;
-        assert!(sent <= most, "{sent} batches are under way");
+        assert!(sent <= most, "{sent} batches are in flight");
     }
     let finish = async {
         rows.send(RowEvent::End).await.unwrap();
@@ -173,7 +180,7 @@ async fn a_stalled_consumer_applies_backpressure_to_the_reader() {
         count
     };
     let (count, ()) = tokio::join!(read, finish);
-    assert_eq!(count, sent, "and every row comes");
+    assert_eq!(count, sent, "every row is delivered");
 }
 
 #[tokio::test]
@@ -189,8 +196,8 @@ async fn the_leader_uses_its_local_controller() {
     // A node that is not the leader accepts no members.
     let leader = Leader::start(&leading).await;
     let (wrong, _) = watch::channel(Some(leader.address.to_string()));
-    let stranger = member(&wrong, "c:1");
-    assert_eq!(stranger.pull(&id()).await.unwrap(), None);
+    let other_member = member(&wrong, "c:1");
+    assert_eq!(other_member.pull(&id()).await.unwrap(), None);
 }
 
 #[tokio::test]
@@ -217,7 +224,7 @@ async fn a_former_leader_gives_up_ranges_that_are_acknowledged_too_late() {
     );
     assert!(
         is_free,
-        "it is handed out once this node leads again: {ended:?}"
+        "the range is reassigned once this node leads again: {ended:?}"
     );
 }
 
@@ -236,7 +243,7 @@ async fn rows_come_straight_from_the_node_that_reads() {
     assert!(matches!(first, Some(RowEvent::Rows(_))), "{first:?}");
     assert!(
         matches!(leader.ended().await, RangeOutcome::Read(_)),
-        "the leader hears it"
+        "the leader is notified of the outcome"
     );
     let last = with_timeout("the end", range.rows.recv()).await;
     assert!(matches!(last, Some(RowEvent::End)), "{last:?}");
@@ -291,10 +298,12 @@ async fn a_reading_node_failure_is_attributed_to_the_node_not_the_range() {
     ranges.give_up(ticket, GiveUpReason::Disconnected).await;
     assert!(matches!(leader.ended().await, RangeOutcome::GivenUp(..)));
     // Nothing listens at the worker's address.
-    let nobody = Port::reserve().unwrap();
-    leader.script.schedule_on(&id(), "w", &nobody.address());
+    let unused_port = Port::reserve().unwrap();
+    leader
+        .script
+        .schedule_on(&id(), "w", &unused_port.address());
     let ticket = pull(&ranges).await;
-    let rejected = with_timeout("an answer", ranges.open(&ticket, Lsn(11))).await;
+    let rejected = with_timeout("a response", ranges.open(&ticket, Lsn(11))).await;
     assert_lost(&rejected.unwrap_err());
 }
 
@@ -305,7 +314,10 @@ async fn rows_of_an_old_leaders_ticket_end_with_its_leadership() {
     let (ticket, mut range, rows) = read_at(&mut leader, &mut worker, &ranges).await;
     leading.send_replace(None);
     let last = with_timeout("the end of the rows", range.rows.recv()).await;
-    assert!(last.is_none(), "no end was said: {last:?}");
+    assert!(
+        last.is_none(),
+        "the range must not be reported as complete: {last:?}"
+    );
     let late = ranges.finish(ticket, Delivered::default()).await;
     late.unwrap_err();
     with_timeout("the reading", rows.closed()).await;
@@ -316,7 +328,7 @@ async fn a_new_dump_is_pulled_once_it_reaches_the_local_cluster_state() {
     let (leading, _) = watch::channel(None);
     let mut leader = Leader::start(&leading).await;
     leading.send_replace(Some(leader.address.to_string()));
-    let (agreed, state) = watch::channel(Arc::new(State::default()));
+    let (state_sender, state) = watch::channel(Arc::new(State::default()));
     let ranges = member_knowing(&leading, "b:1", &script().ranges, Some(state));
     leader.schedule();
     let mut changes = ranges.changes();
@@ -337,7 +349,7 @@ async fn a_new_dump_is_pulled_once_it_reaches_the_local_cluster_state() {
         tables: Vec::new(),
     };
     changes.borrow_and_update();
-    agreed.send_modify(|state| {
+    state_sender.send_modify(|state| {
         Arc::make_mut(state).dumps.insert(DumpId(1), Arc::new(dump));
     });
     with_timeout("a wake-up", changes.changed()).await.unwrap();

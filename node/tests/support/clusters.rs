@@ -70,7 +70,7 @@ pub(crate) fn node_without_peer() -> Result<(Node, Port)> {
 pub(crate) async fn take_in_order(consumer: &mut Capture, from: i64, last: i64) -> Result<()> {
     for wanted in from..=last {
         let number = id(&consumer.take().await?);
-        assert_eq!(number, wanted, "a hole, or a row twice");
+        assert_eq!(number, wanted, "a row is missing or duplicated");
     }
     Ok(())
 }

@@ -368,7 +368,7 @@ mod tests {
 
     #[test]
     fn addresses_and_bits_are_readable() {
-        for (oid, bytes, shown) in [
+        for (oid, bytes, expected) in [
             (869, vec![2, 24, 0, 4, 10, 1, 2, 3], "10.1.2.3/24"),
             (869, vec![2, 32, 0, 4, 10, 1, 2, 3], "10.1.2.3"),
             (650, vec![2, 32, 1, 4, 10, 1, 2, 3], "10.1.2.3/32"),
@@ -376,7 +376,7 @@ mod tests {
             (829, b"abcdef".to_vec(), "61:62:63:64:65:66"),
             (3614, b"\0\0\0\x01a\0\0\x01\xc0\x01".to_vec(), "'a':1A"),
         ] {
-            assert_eq!(text(oid, &bytes).as_deref(), Some(shown));
+            assert_eq!(text(oid, &bytes).as_deref(), Some(expected));
             assert_eq!(
                 text(oid, &bytes[..bytes.len() - 1])
                     .as_deref()

@@ -336,7 +336,7 @@ mod tests {
 
     #[test]
     fn timestamps_are_formatted_as_iso_8601() {
-        for (oid, moment, shown) in [
+        for (oid, moment, expected) in [
             (1184, "2026-01-31 08:00:00+00", "2026-01-31T08:00:00Z"),
             (1114, "12024-06-17 08:00:00", "12024-06-17T08:00:00"),
             (1082, "2026-01-31", "2026-01-31"),
@@ -347,13 +347,13 @@ mod tests {
             let (types, mut bytes) = (Types::default(), Vec::new());
             from_text::put(oid, moment, &mut bytes).unwrap();
             let value = Value::decode(&types, oid, &bytes);
-            assert_eq!(written(|out| write_unquoted(&types, value, out)), shown);
+            assert_eq!(written(|out| write_unquoted(&types, value, out)), expected);
         }
     }
 
     #[test]
     fn json_documents_keep_their_content() {
-        for (document, shown) in [
+        for (document, expected) in [
             (
                 "{\"wei\": 123456789012345678901234, \"wei\": 1.10}",
                 "{\"wei\": 123456789012345678901234, \"wei\": 1.10}",
@@ -364,7 +364,7 @@ mod tests {
         ] {
             let mut out = String::new();
             write(&Types::default(), Value::Json(document), &mut out);
-            assert_eq!(out, shown);
+            assert_eq!(out, expected);
         }
     }
 }

@@ -196,8 +196,8 @@ mod tests {
             &counted(b"a \"b"),
             &[0, 0, 0, 25, 0xff, 0xff, 0xff, 0xff],
         ];
-        let shown = written(|out| composite(&types, &pair.concat(), out).unwrap());
-        assert_eq!(shown, "(1,\"a \"\"b\",)");
+        let rendered = written(|out| composite(&types, &pair.concat(), out).unwrap());
+        assert_eq!(rendered, "(1,\"a \"\"b\",)");
         let from_one = [&[LOWER_INCLUDED | NO_UPPER][..], &one].concat();
         assert_eq!(
             written(|out| range(&types, 23, &from_one, out).unwrap()),

@@ -167,13 +167,13 @@ pub fn with_login(statement: &str, login: &str) -> String {
 #[must_use]
 pub fn without_data(statement: &str) -> String {
     let tokens = Vec::from_iter(Tokens(statement).filter(|token| token.kind != Kind::Space));
-    let says_with_data = matches!(tokens.as_slice(), [.., with, data]
+    let has_with_data = matches!(tokens.as_slice(), [.., with, data]
         if with.text.eq_ignore_ascii_case("with") && data.text.eq_ignore_ascii_case("data"));
     match statement
         .trim_end()
         .split_at_checked(statement.trim_end().len().saturating_sub("data".len()))
     {
-        Some((before, _)) if says_with_data => format!("{before}NO DATA"),
+        Some((before, _)) if has_with_data => format!("{before}NO DATA"),
         _ => format!("{statement}\nWITH NO DATA"),
     }
 }
@@ -201,7 +201,7 @@ fn replace_tokens(
 /// Splits a query string into the statements to replay. Omits transaction control, and omits
 /// `REFRESH MATERIALIZED VIEW` because it would block all later changes.
 fn statements_to_run(message: &str) -> Vec<String> {
-    let mut kept: Vec<String> = Vec::new();
+    let mut to_run: Vec<String> = Vec::new();
     // A ROLLBACK discards the statements from this index on.
     let mut since_begin = 0;
     for statement in split(message) {
@@ -210,13 +210,13 @@ fn statements_to_run(message: &str) -> Vec<String> {
         match words.as_slice() {
             [] | ["REFRESH", "MATERIALIZED", ..] | ["SAVEPOINT" | "RELEASE", ..] => {}
             ["BEGIN" | "START" | "COMMIT" | "END", ..] | ["PREPARE", "TRANSACTION", ..] => {
-                since_begin = kept.len();
+                since_begin = to_run.len();
             }
-            ["ROLLBACK" | "ABORT", ..] => kept.truncate(since_begin),
-            _ => kept.push(in_transaction(statement)),
+            ["ROLLBACK" | "ABORT", ..] => to_run.truncate(since_begin),
+            _ => to_run.push(in_transaction(statement)),
         }
     }
-    kept
+    to_run
 }
 
 /// Rewrites a statement so that it can run in the transaction that also stores the replica's
@@ -232,7 +232,7 @@ fn in_transaction(statement: &str) -> String {
     let mut before = "";
     for token in Tokens(statement) {
         let is_word = token.kind == Kind::Word;
-        let is_asked = is_word && token.text.eq_ignore_ascii_case("concurrently");
+        let is_concurrently = is_word && token.text.eq_ignore_ascii_case("concurrently");
         let after_index = before.eq_ignore_ascii_case("index");
         // `FINALIZE` completes an interrupted detach that was never recorded, so replay it as a
         // plain `DETACH`.
@@ -243,7 +243,8 @@ fn in_transaction(statement: &str) -> String {
                 .trim_end()
                 .to_ascii_lowercase()
                 .ends_with("finalize");
-        if is_asked && after_index || (is_asked || is_finalize) && first == ["ALTER"] && is_detach()
+        if is_concurrently && after_index
+            || (is_concurrently || is_finalize) && first == ["ALTER"] && is_detach()
         {
             continue;
         }
@@ -499,12 +500,12 @@ mod tests {
         ] {
             assert_eq!(without_owners(statement), rewritten);
         }
-        for kept in [
+        for unchanged in [
             "ALTER TABLE t RENAME owner TO keeper",
             "GRANT SELECT ON owner TO reader",
             "COMMENT ON TABLE t IS 'OWNER TO a'",
         ] {
-            assert_eq!(without_owners(kept), kept);
+            assert_eq!(without_owners(unchanged), unchanged);
         }
         assert_eq!(
             with_login("GRANT ALL ON t TO session_user", "app"),

@@ -96,8 +96,8 @@ impl Guard {
     /// Returns a query that fills a template with its parameters and runs it as the owner. It returns one empty row for each
     /// row written, so that its command tag has the row count.
     pub(super) fn wrap(&self, template: &str, literals: &[Literal<'_>]) -> String {
-        let pieces = template.split(MARK).enumerate().map(|(place, piece)| {
-            let number = piece.parse::<usize>().ok().filter(|_| place % 2 == 1);
+        let pieces = template.split(MARK).enumerate().map(|(index, piece)| {
+            let number = piece.parse::<usize>().ok().filter(|_| index % 2 == 1);
             let literal = number.and_then(|number| literals.get(number.checked_sub(1)?));
             literal.map_or_else(|| quote(piece), |literal| self.literal(piece, literal))
         });

@@ -435,11 +435,11 @@ fn lookup_parameters(
 /// Returns the indexes of an inserted row's key columns in `written_parameters`. Returns none if a key column
 /// is generated: it is not written, so the key is unknown.
 fn key_of_insert(written: &[Parameter], found: &[Parameter]) -> Vec<usize> {
-    let place = |key: &Parameter| {
+    let index_of = |key: &Parameter| {
         written
             .iter()
             .position(|it| it.column.name == key.column.name)
     };
-    let places: Option<Vec<usize>> = found.iter().map(place).collect();
-    places.unwrap_or_default()
+    let indexes: Option<Vec<usize>> = found.iter().map(index_of).collect();
+    indexes.unwrap_or_default()
 }

@@ -105,10 +105,10 @@ struct Scratch {
 
 impl Planner {
     pub fn add(&mut self, change: &Change<'_>) -> AddOutcome {
-        let Some(place) = self.table_index(change.schema, change.table) else {
+        let Some(index) = self.table_index(change.schema, change.table) else {
             return AddOutcome::NeedsTable;
         };
-        let Some(known) = self.tables.get_mut(place) else {
+        let Some(known) = self.tables.get_mut(index) else {
             return AddOutcome::NeedsTable;
         };
         let Some(table) = &known.table else {
@@ -123,10 +123,10 @@ impl Planner {
         self.is_ordered = table.has_triggers;
         let plan = match plan_of(table, &mut known.plans, &mut self.statement_count, change) {
             Ok(plan) => plan,
-            Err(misfit) => return AddOutcome::SchemaMismatch(misfit),
+            Err(mismatch) => return AddOutcome::SchemaMismatch(mismatch),
         };
         if known.groups.is_empty() {
-            self.pending.push(place);
+            self.pending.push(index);
         }
         self.bytes += known.add_to_group(plan, change, &mut self.scratch);
         AddOutcome::Accepted
@@ -142,8 +142,8 @@ impl Planner {
         change: &Change<'_>,
         out: &mut impl StatementSink,
     ) -> Result<(), SchemaMismatch> {
-        let place = self.table_index(change.schema, change.table);
-        let known = place.and_then(|place| self.tables.get_mut(place));
+        let index = self.table_index(change.schema, change.table);
+        let known = index.and_then(|index| self.tables.get_mut(index));
         let known = known.ok_or(SchemaMismatch::TableMissing)?;
         let table = known.table.as_ref().ok_or(SchemaMismatch::TableMissing)?;
         let plan = plan_of(table, &mut known.plans, &mut self.statement_count, change)?;
@@ -169,8 +169,8 @@ impl Planner {
     /// lacks it.
     #[must_use]
     pub fn table(&mut self, schema: &str, name: &str) -> Option<Option<&Table>> {
-        let place = self.table_index(schema, name)?;
-        self.tables.get(place).map(|known| known.table.as_ref())
+        let index = self.table_index(schema, name)?;
+        self.tables.get(index).map(|known| known.table.as_ref())
     }
 
     /// Clears all cached tables and statements, because the schema may have changed. No changes may
@@ -203,8 +203,8 @@ impl Planner {
 
     /// Writes all pending groups to `out`.
     pub fn drain(&mut self, out: &mut impl StatementSink) {
-        for place in mem::take(&mut self.pending) {
-            let Some(known) = self.tables.get_mut(place) else {
+        for index in mem::take(&mut self.pending) {
+            let Some(known) = self.tables.get_mut(index) else {
                 continue;
             };
             for group in known.groups.drain(..) {
@@ -221,8 +221,8 @@ impl Planner {
 
     /// Discards all pending changes.
     pub fn discard(&mut self) {
-        for place in mem::take(&mut self.pending) {
-            if let Some(known) = self.tables.get_mut(place) {
+        for index in mem::take(&mut self.pending) {
+            if let Some(known) = self.tables.get_mut(index) {
                 known.groups.clear();
                 known.first_open_group = 0;
                 known.rows.clear();
@@ -301,7 +301,7 @@ impl TableState {
             .rev();
         let mut groups = groups.take(if is_strict { 1 } else { usize::MAX });
         let group = groups.find(|(_, group)| group.plan == at);
-        let group = group.map(|(place, _)| place);
+        let group = group.map(|(index, _)| index);
         let before = self.rows.get(scratch.key.as_slice()).copied();
         let (group, row) = match (group, before) {
             // Of several updates to the same columns of a row, only the last is visible, so it
@@ -398,7 +398,7 @@ impl Group {
 
     /// Transposes the rows into one length-prefixed array per parameter.
     fn put_arrays(&self, elements: &[u32], buffer: &mut Vec<u8>) {
-        let mut places: Vec<usize> = self.rows.iter().map(|row| row.start).collect();
+        let mut offsets: Vec<usize> = self.rows.iter().map(|row| row.start).collect();
         let size = i32::try_from(self.rows.len()).unwrap_or(i32::MAX);
         for element in elements {
             let start = buffer.len();
@@ -408,11 +408,11 @@ impl Group {
             for number in [1, 1, element.cast_signed(), size, 1] {
                 buffer.extend_from_slice(&number.to_be_bytes());
             }
-            for place in &mut places {
-                let rest = self.values.get(*place..).unwrap_or_default();
+            for offset in &mut offsets {
+                let rest = self.values.get(*offset..).unwrap_or_default();
                 let length = value_bytes(rest);
                 buffer.extend_from_slice(rest.get(..length).unwrap_or_default());
-                *place += length;
+                *offset += length;
             }
             let length = i32::try_from(buffer.len() - start - 4).unwrap_or(i32::MAX);
             if let Some(head) = buffer.get_mut(start..start + 4) {

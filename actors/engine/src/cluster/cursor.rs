@@ -194,7 +194,7 @@ mod tests {
         };
         let mut table = CursorTable::default();
         table.apply(save(vec![(id("a", "a"), large)]));
-        let kept = table.get(&id("a", "a")).unwrap();
-        assert_eq!(kept.acked_above.len(), ACKED_RUNS_MAX);
+        let stored = table.get(&id("a", "a")).unwrap();
+        assert_eq!(stored.acked_above.len(), ACKED_RUNS_MAX);
     }
 }

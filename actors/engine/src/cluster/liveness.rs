@@ -156,8 +156,8 @@ impl Liveness {
         let Some(seen) = self.nodes.get(node) else {
             return now.saturating_sub(self.began) < self.timeout;
         };
-        let heard = seen.last_heartbeat.unwrap_or(self.began);
-        !seen.is_gone && now.saturating_sub(heard) < self.timeout
+        let last_seen = seen.last_heartbeat.unwrap_or(self.began);
+        !seen.is_gone && now.saturating_sub(last_seen) < self.timeout
     }
 
     #[must_use]
@@ -233,10 +233,10 @@ impl Liveness {
     pub fn next_deadline(&self, state: &State, now: Duration) -> Option<Duration> {
         let silence = state.nodes.keys().filter_map(|node| {
             let seen = self.nodes.get(node);
-            let heard = seen
+            let last_seen = seen
                 .and_then(|seen| seen.last_heartbeat)
                 .unwrap_or(self.began);
-            (!seen.is_some_and(|seen| seen.is_gone)).then(|| heard.saturating_add(self.timeout))
+            (!seen.is_some_and(|seen| seen.is_gone)).then(|| last_seen.saturating_add(self.timeout))
         });
         let distance = self.nodes.values().flat_map(|seen| {
             let since = seen.unreachable_since.values().chain(&seen.full_since);
@@ -295,7 +295,10 @@ mod tests {
     fn a_new_leader_gives_every_node_time_to_report() {
         let liveness = Liveness::new(ms(100));
         assert!(liveness.is_alive("n1", ms(100)));
-        assert!(!liveness.is_candidate("n1", "shop", ms(100)), "unheard");
+        assert!(
+            !liveness.is_candidate("n1", "shop", ms(100)),
+            "no heartbeat was received yet"
+        );
         assert!(!liveness.is_alive("n1", ms(100) + HEARTBEAT_TIMEOUT));
     }
 
@@ -343,7 +346,7 @@ mod tests {
         liveness.record_heartbeat("n2", stops.clone(), ms(10));
         assert!(
             !liveness.has_no_successor(&state, "n1", ms(10)),
-            "n3 is unheard"
+            "n3 has sent no heartbeat yet"
         );
         liveness.record_heartbeat("n3", NodeReport::default(), ms(10));
         assert!(!liveness.has_no_successor(&state, "n1", ms(10)));
@@ -355,7 +358,10 @@ mod tests {
             "n3 is silent"
         );
         liveness.record_heartbeat("n3", stops, silent);
-        assert!(liveness.has_no_successor(&state, "n1", silent), "all stop");
+        assert!(
+            liveness.has_no_successor(&state, "n1", silent),
+            "all nodes are stopping"
+        );
         liveness.record_heartbeat("n2", NodeReport::default(), silent);
         assert!(!liveness.has_no_successor(&state, "n1", silent));
         liveness.mark_gone("n2");
@@ -377,7 +383,10 @@ mod tests {
             ..NodeReport::default()
         };
         let mut liveness = Liveness::new(ms(0));
-        assert!(liveness.readers(&state, ms(1)).is_empty(), "unheard");
+        assert!(
+            liveness.readers(&state, ms(1)).is_empty(),
+            "no heartbeat was received yet"
+        );
         for node in ["n1", "n2", "n3", "stranger"] {
             liveness.record_heartbeat(node, report(false), ms(10));
         }
@@ -419,7 +428,10 @@ mod tests {
         };
         liveness.record_heartbeat("n1", report.clone(), ms(10));
         assert!(!liveness.is_candidate("n1", "shop", ms(10)));
-        assert!(liveness.keeps_source("n1", "shop", ms(10)), "it may pass");
+        assert!(
+            liveness.keeps_source("n1", "shop", ms(10)),
+            "the failure may be transient"
+        );
         let later = UNREACHABLE_MAX + ms(10);
         liveness.record_heartbeat("n1", report, later);
         assert!(!liveness.keeps_source("n1", "shop", later));
@@ -454,17 +466,17 @@ mod tests {
         ) {
             let mut liveness = Liveness::new(ms(skew));
             let (mut lease, mut now) = (Lease::new(LEASE), ms(0));
-            let mut is_heard = false;
-            for (pause, travel, is_answered) in trips {
+            let mut has_heartbeat = false;
+            for (pause, travel, has_response) in trips {
                 now += ms(pause);
                 let received = now + ms(travel);
                 liveness.record_heartbeat("n1", NodeReport::default(), received + ms(skew));
-                is_heard = true;
-                if is_answered {
+                has_heartbeat = true;
+                if has_response {
                     lease.renewed(now);
                 }
             }
-            prop_assume!(is_heard);
+            prop_assume!(has_heartbeat);
             let is_alive = |at: Duration| liveness.is_alive("n1", at + ms(skew));
             let end = lease.until();
             if end > Duration::ZERO {

@@ -87,8 +87,8 @@ pub fn next_step(wanted: &BTreeMap<u64, String>, present: &CurrentMembers) -> Op
     if wanted.contains_key(&present.leader) {
         return None;
     }
-    let mut heirs = present.voters.iter().filter(stays);
-    let successor = heirs.find(|id| present.caught_up.contains(id))?;
+    let mut candidates = present.voters.iter().filter(stays);
+    let successor = candidates.find(|id| present.caught_up.contains(id))?;
     Some(Step::TransferLeadership { to: *successor })
 }
 
@@ -171,7 +171,7 @@ pub fn differences(ours: &PeerConfig, listed: &str, theirs: &PeerConfig) -> Vec<
 
 fn joined(addresses: &[String]) -> String {
     if addresses.is_empty() {
-        return "nobody".to_owned();
+        return "(none)".to_owned();
     }
     addresses.join(", ")
 }
@@ -213,7 +213,7 @@ mod tests {
         );
         assert_eq!(
             texts(&peer_config("b:1", &[])),
-            ["b:1 lists the peers nobody, but this node lists a:1, b:1"]
+            ["b:1 lists the peers (none), but this node lists a:1, b:1"]
         );
         let order = peer_config("b:1", &["b:1", "a:1"]);
         assert_eq!(

@@ -99,8 +99,8 @@ impl State {
             return Ok(CommandResponse::Unchanged);
         }
         // A node that joined after the proposer's check may not support the new version.
-        let are_asked = self.nodes.values().all(|node| nodes.contains(&node.id));
-        if to != active + 1 || !are_asked {
+        let all_were_checked = self.nodes.values().all(|node| nodes.contains(&node.id));
+        if to != active + 1 || !all_were_checked {
             return Err(Rejection::Protocol { wanted: to, active });
         }
         self.raised_protocol = to;

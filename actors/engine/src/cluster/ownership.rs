@@ -81,7 +81,7 @@ impl State {
             _ => self
                 .subscription_owners
                 .get(id)
-                .is_some_and(|home| home == node),
+                .is_some_and(|owner| owner == node),
         }
     }
 
@@ -93,11 +93,11 @@ impl State {
                 }
                 let mut is_new = false;
                 for OwnershipClaim { id, instead_of } in claims {
-                    let home = self.subscription_owners.get(&id);
-                    let is_free = home.is_none_or(|home| {
-                        !self.nodes.contains_key(home) || instead_of.as_ref() == Some(home)
+                    let owner = self.subscription_owners.get(&id);
+                    let is_free = owner.is_none_or(|owner| {
+                        !self.nodes.contains_key(owner) || instead_of.as_ref() == Some(owner)
                     });
-                    if is_free && home != Some(&node) {
+                    if is_free && owner != Some(&node) {
                         is_new = true;
                         self.subscription_owners.insert(id, node.clone());
                     }

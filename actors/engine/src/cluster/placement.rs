@@ -21,10 +21,10 @@ pub fn due(state: &State, liveness: &Liveness, now: Duration) -> Vec<Command> {
     let mut commands = Vec::new();
     for source in state.sources.values() {
         let owner = state.owner(&source.name);
-        let is_kept = owner.is_some_and(|owner| {
+        let keeps_owner = owner.is_some_and(|owner| {
             state.nodes.contains_key(owner) && liveness.keeps_source(owner, &source.name, now)
         });
-        if is_kept {
+        if keeps_owner {
             continue;
         }
         let others = |node: &&String| Some(node.as_str()) != owner;

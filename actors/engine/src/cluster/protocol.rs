@@ -103,9 +103,9 @@ impl fmt::Display for VersionRange {
 #[must_use]
 pub fn next_protocol(replicated: u32, nodes: &BTreeMap<u64, Option<VersionRange>>) -> Option<u32> {
     let next = replicated + 1;
-    let speaks =
+    let supports_next =
         |versions: &Option<VersionRange>| versions.is_some_and(|versions| versions.contains(next));
-    (!nodes.is_empty() && nodes.values().all(speaks)).then_some(next)
+    (!nodes.is_empty() && nodes.values().all(supports_next)).then_some(next)
 }
 
 #[cfg(test)]
@@ -139,7 +139,7 @@ mod tests {
         });
         assert_eq!(state.apply(raise(2, [1])), rejected, "n2 joined meanwhile");
         assert!(state.apply(raise(3, [1, 2])).is_err());
-        assert_eq!(state.raised_protocol, 0, "no trace");
+        assert_eq!(state.raised_protocol, 0, "the state is unchanged");
         assert!(state.check_readable(&Proposal::State(raise(2, []))).is_ok());
         assert!(
             state
@@ -167,14 +167,14 @@ mod tests {
         // An older binary reports only one version.
         assert_eq!(VersionRange::from_reported(1, 0), versions(1, 1));
         assert_eq!(VersionRange::from_reported(1, 2), versions(1, 2));
-        let shown = [versions(1, 1), versions(1, 2)].map(|it| it.to_string());
-        assert_eq!(shown, ["1", "1 to 2"]);
+        let rendered = [versions(1, 1), versions(1, 2)].map(|it| it.to_string());
+        assert_eq!(rendered, ["1", "1 to 2"]);
     }
 
     fn any_versions() -> impl Strategy<Value = Option<VersionRange>> {
-        let spoken =
+        let supported =
             (1..6_u32, 0..3_u32).prop_map(|(oldest, more)| versions(oldest, oldest + more));
-        proptest::option::weighted(0.9, spoken)
+        proptest::option::weighted(0.9, supported)
     }
 
     proptest! {

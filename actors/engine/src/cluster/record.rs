@@ -260,7 +260,11 @@ mod tests {
             add(&mut older, "shop", "embedded"),
             Ok(CommandResponse::Done)
         );
-        assert_eq!(older.log_backend("shop"), &LogBackend::Embedded, "no trace");
+        assert_eq!(
+            older.log_backend("shop"),
+            &LogBackend::Embedded,
+            "the state is unchanged"
+        );
         let mut state = two_nodes(5);
         assert_eq!(add(&mut state, "shop", SHOP), Ok(CommandResponse::Done));
         assert_eq!(

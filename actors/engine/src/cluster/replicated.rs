@@ -108,8 +108,8 @@ impl ReplicatedState {
                 CommandResponse::Done
             }
         };
-        let (place, forgotten) = self.responses.record(id, response);
-        delta.cached_response = Some((place, id, response));
+        let (sequence, forgotten) = self.responses.record(id, response);
+        delta.cached_response = Some((sequence, id, response));
         delta.evicted_response = forgotten;
         (Ok(response), delta)
     }
@@ -225,7 +225,7 @@ impl ReplicatedState {
                     && state
                         .subscription_owners
                         .get(id)
-                        .is_none_or(|home| home == by)
+                        .is_none_or(|owner| owner == by)
             }),
             CursorCommand::Remove(_) => {}
         }

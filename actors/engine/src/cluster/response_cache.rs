@@ -48,9 +48,9 @@ impl ResponseCache {
     #[must_use]
     pub fn restore(rows: impl IntoIterator<Item = (u64, RequestId, CommandResponse)>) -> Self {
         let mut window = Self::default();
-        for (place, id, response) in rows {
+        for (sequence, id, response) in rows {
             if window.order.is_empty() {
-                window.first = place;
+                window.first = sequence;
             }
             window.order.push_back(id);
             window.responses.insert(id, response);
@@ -67,18 +67,18 @@ impl ResponseCache {
     /// Caches a response. Returns its sequence number, and the sequence number of the evicted
     /// response, if any.
     pub fn record(&mut self, id: RequestId, response: CommandResponse) -> (u64, Option<u64>) {
-        let place = self.first + self.order.len() as u64;
+        let sequence = self.first + self.order.len() as u64;
         self.order.push_back(id);
         self.responses.insert(id, response);
         if self.order.len() <= CACHED_RESPONSES_MAX {
-            return (place, None);
+            return (sequence, None);
         }
         let forgotten = self.first;
         self.first += 1;
         if let Some(oldest) = self.order.pop_front() {
             self.responses.remove(&oldest);
         }
-        (place, Some(forgotten))
+        (sequence, Some(forgotten))
     }
 }
 
@@ -90,11 +90,14 @@ mod tests {
     fn the_cache_is_bounded_and_evicts_the_oldest_response() {
         let mut window = ResponseCache::default();
         for id in 0..CACHED_RESPONSES_MAX as u128 {
-            let (place, forgotten) = window.record(RequestId(id), CommandResponse::Done);
-            assert_eq!((u128::from(place), forgotten), (id, None));
+            let (sequence, forgotten) = window.record(RequestId(id), CommandResponse::Done);
+            assert_eq!((u128::from(sequence), forgotten), (id, None));
         }
-        let (place, forgotten) = window.record(RequestId(u128::MAX), CommandResponse::Unchanged);
-        assert_eq!((place, forgotten), (CACHED_RESPONSES_MAX as u64, Some(0)));
+        let (sequence, forgotten) = window.record(RequestId(u128::MAX), CommandResponse::Unchanged);
+        assert_eq!(
+            (sequence, forgotten),
+            (CACHED_RESPONSES_MAX as u64, Some(0))
+        );
         assert_eq!(window.find(RequestId(0)), None);
         assert_eq!(window.find(RequestId(1)), Some(CommandResponse::Done));
         assert_eq!(
@@ -105,7 +108,8 @@ mod tests {
 
     #[test]
     fn a_restored_cache_keeps_its_responses_and_continues_numbering() {
-        let rows = (7..10).map(|place| (place, RequestId(place.into()), CommandResponse::Done));
+        let rows =
+            (7..10).map(|sequence| (sequence, RequestId(sequence.into()), CommandResponse::Done));
         let mut window = ResponseCache::restore(rows);
         assert_eq!(window.find(RequestId(8)), Some(CommandResponse::Done));
         assert_eq!(

@@ -120,7 +120,7 @@ mod tests {
         assert_eq!(
             state.route("shop", "a"),
             Route::Local { epoch: first },
-            "it is alone"
+            "a single node routes to itself"
         );
         state.apply(Command::AddNode(node("b", 2))).unwrap();
         assert_eq!(state.route("shop", "a"), Route::Unassigned { epoch: first });
@@ -152,13 +152,13 @@ mod tests {
         assert_eq!(
             is_former(&state, [0, 1, 2, 3]),
             [false; 4],
-            "never heard of"
+            "the source is unknown"
         );
         apply(&mut state, vec![add(), assign(0), assign(1)]);
         assert_eq!(is_former(&state, [0, 1, 2, 3]), [false; 4]);
         apply(&mut state, vec![remove_source("shop")]);
-        let gone = [true, true, true, false];
-        assert_eq!(is_former(&state, [0, 1, 2, 3]), gone);
+        let expected = [true, true, true, false];
+        assert_eq!(is_former(&state, [0, 1, 2, 3]), expected);
         apply(&mut state, vec![add(), assign(2)]);
         assert_eq!(is_former(&state, [1, 2, 3, 4]), [true, true, false, false]);
         assert_eq!(

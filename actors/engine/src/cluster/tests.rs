@@ -179,7 +179,11 @@ fn gaps_are_bounded_over_all_sources() {
             .sum::<usize>()
     };
     assert_eq!(total(&state), GAPS_TOTAL_MAX);
-    assert_eq!(state.gaps("quiet").len(), 1, "the loud ones pay");
+    assert_eq!(
+        state.gaps("quiet").len(),
+        1,
+        "gaps are evicted from the sources that have the most"
+    );
     declare(&mut state, "quiet", 8).unwrap();
     assert_eq!(total(&state), GAPS_TOTAL_MAX);
 }

@@ -523,9 +523,9 @@ impl Decoder {
             lsn: self.history.position_of_end(logical.lsn),
             ..logical
         };
-        let own_place = Lsn(logical.lsn.0.saturating_sub(1));
-        self.advance_to(own_place);
-        self.logical(Checkpoint::new(own_place, 1), logical)?;
+        let own_lsn = Lsn(logical.lsn.0.saturating_sub(1));
+        self.advance_to(own_lsn);
+        self.logical(Checkpoint::new(own_lsn, 1), logical)?;
         self.resume_lsn = self.resume_lsn.max(logical.lsn);
         Ok(())
     }

@@ -61,8 +61,8 @@ impl Translated {
         let Some(table) = self.truncated.take() else {
             return;
         };
-        let name = (table.schema_name.as_str(), table.table_name.as_str());
-        put_head(&mut self.relation, TRUNCATED, name, b'n', 0);
+        let (schema, name) = (table.schema_name.as_str(), table.table_name.as_str());
+        put_head(&mut self.relation, TRUNCATED, schema, name, b'n', 0);
         // One relation, no options.
         self.message.extend_from_slice(b"T\0\0\0\x01\0");
         self.message.extend_from_slice(&TRUNCATED.to_be_bytes());
@@ -168,9 +168,9 @@ impl Translator {
             let count = u16::try_from(relation.columns.len()).ok()?;
             out.message.extend_from_slice(&count.to_be_bytes());
             for column in &mut relation.columns {
-                let (kind, place) = self.values.get(column.index)?;
-                is_retyped |= *kind == b'b' && column.clear_mismatched_type(place.len());
-                put_value(&mut out.message, *kind, message.get(place.clone())?)?;
+                let (kind, range) = self.values.get(column.index)?;
+                is_retyped |= *kind == b'b' && column.clear_mismatched_type(range.len());
+                put_value(&mut out.message, *kind, message.get(range.clone())?)?;
             }
         }
         if relation.role == Role::Queue {
@@ -197,13 +197,13 @@ fn read_values(
     for _ in 0..pieces.u16()? {
         let kind = *pieces.take(1)?.first()?;
         let start = length - pieces.0.len() + size_of::<u32>();
-        let place = match kind {
+        let range = match kind {
             b'n' | b'u' => 0..0,
             b'b' => start..start + pieces.length_prefixed()??.len(),
             b't' => start..start + pieces.length_prefixed()??.strip_suffix(b"\0")?.len(),
             _ => return None,
         };
-        values.push((kind, place));
+        values.push((kind, range));
     }
     Some(())
 }

@@ -136,11 +136,11 @@ pub fn full_identity_relation(message: &[u8]) -> Option<u32> {
 /// Builds a field template with two free bytes before and after the prefix.
 fn field_template(prefix: &[u8]) -> Option<[u8; TEMPLATE_BYTES]> {
     let mut piece = [0; TEMPLATE_BYTES];
-    let (place, after) = piece.get_mut(2..)?.split_at_mut_checked(prefix.len())?;
+    let (target, after) = piece.get_mut(2..)?.split_at_mut_checked(prefix.len())?;
     if after.len() < 2 {
         return None;
     }
-    place.copy_from_slice(prefix);
+    target.copy_from_slice(prefix);
     Some(piece)
 }
 
@@ -203,13 +203,13 @@ impl Relations {
     /// Returns [`TooManyRelations`] if the cache is full. A new connection starts with an empty
     /// cache.
     pub fn insert(&mut self, relation: Relation) -> Result<(), TooManyRelations> {
-        let place = *self
+        let index = *self
             .indexes
             .entry(relation.id)
             .or_insert(self.relations.len());
-        match self.relations.get_mut(place) {
+        match self.relations.get_mut(index) {
             Some(known) => *known = relation,
-            None if place < RELATIONS_MAX => self.relations.push(relation),
+            None if index < RELATIONS_MAX => self.relations.push(relation),
             None => {
                 self.indexes.remove(&relation.id);
                 return Err(TooManyRelations);
@@ -221,8 +221,8 @@ impl Relations {
     /// Marks the key columns in a relation's latest description. Does nothing if a key column is
     /// missing, because a partial key could match two different rows.
     pub fn set_key(&mut self, id: u32, key: &[String]) {
-        let place = self.indexes.get(&id);
-        let Some(relation) = place.and_then(|place| self.relations.get_mut(*place)) else {
+        let index = self.indexes.get(&id);
+        let Some(relation) = index.and_then(|index| self.relations.get_mut(*index)) else {
             return;
         };
         let columns = &mut relation.columns;
@@ -298,7 +298,7 @@ mod tests {
 
     fn described(bytes: &[u8]) -> Relation {
         let Message::Relation(message) = Message::parse(bytes).unwrap() else {
-            panic!("{bytes:?} is no relation");
+            panic!("{bytes:?} is not a Relation message");
         };
         Relation::new(&message)
     }
@@ -344,7 +344,7 @@ mod tests {
         assert_eq!(
             keys(&["b", "renamed"]),
             [false, false],
-            "half a key is none"
+            "a partial key counts as no key"
         );
         assert_eq!(keys(&["b"]), [false, true]);
     }

@@ -63,11 +63,11 @@ impl Shape {
 
     fn since(&self, before: &Self) -> Vec<String> {
         let renamed = (self.name != before.name).then(|| format!("renamed from {}", before.name));
-        let gone = before
+        let removed = before
             .columns
             .iter()
             .filter(|(name, _)| self.type_of(name).is_none());
-        let gone = gone.map(|(name, _)| format!("column {name} was removed"));
+        let removed = removed.map(|(name, _)| format!("column {name} was removed"));
         let others =
             self.columns
                 .iter()
@@ -77,6 +77,6 @@ impl Shape {
                         (known != *type_oid).then(|| format!("column {name} changed type"))
                     }
                 });
-        renamed.into_iter().chain(gone).chain(others).collect()
+        renamed.into_iter().chain(removed).chain(others).collect()
     }
 }

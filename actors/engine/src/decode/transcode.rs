@@ -141,17 +141,17 @@ impl Transcoder {
         let head = pieces.take(3)?;
         self.message.extend_from_slice(head);
         let count = usize::from(u16::from_be_bytes(*head.last_chunk::<2>()?));
-        for place in 0..count {
+        for index in 0..count {
             let kind = pieces.take(1)?;
             match kind {
                 b"b" => {
                     let value = pieces.length_prefixed()??;
                     self.message.push(b'b');
-                    self.value(Some(*columns.get(place)?), value);
+                    self.value(Some(*columns.get(index)?), value);
                 }
                 b"t" => {
                     let value = pieces.length_prefixed()??;
-                    self.text(*columns.get(place)?, value);
+                    self.text(*columns.get(index)?, value);
                 }
                 _ => self.message.extend_from_slice(kind),
             }

@@ -100,9 +100,9 @@ impl Outgoing<'_> {
         }
         match self.data {
             CheckpointData::None => {}
-            CheckpointData::Row(place) => {
+            CheckpointData::Row(row_number) => {
                 out.put_slice(&[DATA_TAG, 4]);
-                out.put_u32(place);
+                out.put_u32(row_number);
             }
             CheckpointData::LastRow => out.put_slice(&[DATA_TAG, 1, LAST_ROW]),
         }
@@ -165,20 +165,20 @@ pub fn push_rows(out: &mut BytesMut, run: RowRun, payloads: &[&[u8]]) {
         Some((last, others)) if run.is_last => (Some(*last), others),
         _ => (None, payloads),
     };
-    let of_places = others
+    let of_others = others
         .iter()
         .map(|payload| length(payload, CheckpointData::Row(0)));
     let of_last = last.map(|payload| length(payload, CheckpointData::LastRow));
-    let lengths = of_places.chain(of_last);
+    let lengths = of_others.chain(of_last);
     let inner = lengths.map(|length| 1 + encoded_len_varint(length as u64) + length);
     let inner = inner.sum::<usize>();
     push_header(out, 1 + encoded_len_varint(inner as u64) + inner);
     out.put_u8(BATCH_TAG);
     encode_varint(inner as u64, out);
-    let data = |(payload, place)| (payload, CheckpointData::Row(place));
-    let places = run.rows_before.saturating_add(1)..=u32::MAX;
-    let places = others.iter().copied().zip(places).map(data);
-    for (payload, data) in places.chain(last.map(|payload| (payload, CheckpointData::LastRow))) {
+    let data = |(payload, row_number)| (payload, CheckpointData::Row(row_number));
+    let row_numbers = run.rows_before.saturating_add(1)..=u32::MAX;
+    let numbered = others.iter().copied().zip(row_numbers).map(data);
+    for (payload, data) in numbered.chain(last.map(|payload| (payload, CheckpointData::LastRow))) {
         let mut lead = RowPrefix::default();
         lead.push(&[FIRST_FIELD_TAG]);
         lead.push_varint(length(payload, data) as u64);
@@ -190,9 +190,9 @@ pub fn push_rows(out: &mut BytesMut, run: RowRun, payloads: &[&[u8]]) {
         }
         match data {
             CheckpointData::None => {}
-            CheckpointData::Row(place) => {
+            CheckpointData::Row(row_number) => {
                 lead.push(&[DATA_TAG, 4]);
-                lead.push(&place.to_be_bytes());
+                lead.push(&row_number.to_be_bytes());
             }
             CheckpointData::LastRow => lead.push(&[DATA_TAG, 1, LAST_ROW]),
         }
@@ -218,8 +218,8 @@ impl RowPrefix {
     #[inline]
     fn push(&mut self, bytes: &[u8]) {
         let end = self.length + bytes.len();
-        if let Some(place) = self.bytes.get_mut(self.length..end) {
-            place.copy_from_slice(bytes);
+        if let Some(target) = self.bytes.get_mut(self.length..end) {
+            target.copy_from_slice(bytes);
             self.length = end;
         }
     }
@@ -368,11 +368,11 @@ mod tests {
                     push_rows(&mut out, run, payloads);
                     let messages = payloads.iter().zip(rows_before + 1..);
                     let mut messages: Vec<_> = messages
-                        .map(|(payload, place)| Outgoing {
+                        .map(|(payload, row_number)| Outgoing {
                             checkpoint: Checkpoint::new(Lsn::ZERO, range),
                             payload,
                             commit_time: None,
-                            data: CheckpointData::Row(place),
+                            data: CheckpointData::Row(row_number),
                         })
                         .collect();
                     if let Some(last) = messages.last_mut().filter(|_| is_last) {

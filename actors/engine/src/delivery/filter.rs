@@ -134,20 +134,20 @@ impl Filter {
         if self.last.0 == peek.encoded_name {
             return self.last.1;
         }
-        let verdict = if let Some(verdict) = self.cache.get(peek.encoded_name) {
-            *verdict
+        let is_match = if let Some(is_match) = self.cache.get(peek.encoded_name) {
+            *is_match
         } else {
-            let verdict = self.decide(peek.schema, peek.table);
+            let is_match = self.decide(peek.schema, peek.table);
             if self.cache.len() >= CACHED_TABLES_MAX {
                 self.cache.clear();
             }
-            self.cache.insert(peek.encoded_name.into(), verdict);
-            verdict
+            self.cache.insert(peek.encoded_name.into(), is_match);
+            is_match
         };
         self.last.0.clear();
         self.last.0.extend_from_slice(peek.encoded_name);
-        self.last.1 = verdict;
-        verdict
+        self.last.1 = is_match;
+        is_match
     }
 
     /// A TRUNCATE is delivered if any of its tables passes the filter.

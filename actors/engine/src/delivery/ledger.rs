@@ -229,8 +229,8 @@ impl Ledger {
         self.open_count += in_flight.open_count;
         self.open_bytes += in_flight.open_bytes;
         self.retained_bytes += in_flight.body.bytes.len();
-        if let Some(books) = self.sessions.get_mut(&session) {
-            books.hold(key, in_flight.open_count, in_flight.open_bytes, now);
+        if let Some(holdings) = self.sessions.get_mut(&session) {
+            holdings.hold(key, in_flight.open_count, in_flight.open_bytes, now);
         } else {
             debug_assert!(false, "a session must join before it receives messages");
         }
@@ -338,9 +338,9 @@ impl Ledger {
         self.open_count -= 1;
         self.open_bytes -= length;
         if let Owner::Session(owner) = owner
-            && let Some(books) = self.sessions.get_mut(&owner)
+            && let Some(holdings) = self.sessions.get_mut(&owner)
         {
-            books.release(key, length);
+            holdings.release(key, length);
         }
         if in_flight.open_count == 0 {
             self.retained_bytes -= in_flight.body.bytes.len();

@@ -136,14 +136,18 @@ mod tests {
         assert_eq!(readers.join(&search), None);
         assert_eq!(readers.join(&audit), Some(&search));
         readers.leave(&audit);
-        assert_eq!(readers.join(&audit), None, "it only came back");
+        assert_eq!(readers.join(&audit), None, "the same reader reconnected");
         readers.leave(&audit);
         assert_eq!(readers.join(&filtered), Some(&search));
         assert_eq!(readers.kind_count(), 2);
         readers.leave(&filtered);
         readers.leave(&search);
         assert_eq!(readers.join(&search), None);
-        assert_eq!(readers.join(&audit), Some(&search), "all were gone");
+        assert_eq!(
+            readers.join(&audit),
+            Some(&search),
+            "all readers had disconnected"
+        );
     }
 
     #[test]

@@ -527,12 +527,12 @@ impl Subscription {
         !self.saving.is_disowned && !self.saving.is_rejected
     }
 
-    /// Returns whether the in-memory state continues from the stored cursor `kept`. That is the
+    /// Returns whether the in-memory state continues from the stored cursor `stored`. That is the
     /// case if this node saved that cursor or has not loaded any yet.
     #[must_use]
-    pub fn continues_from(&self, kept: Option<&Cursor>) -> bool {
+    pub fn continues_from(&self, stored: Option<&Cursor>) -> bool {
         let is_loaded = self.ledger.is_some() || self.cursor.is_some();
-        !is_loaded || self.saving.saved.as_ref() == kept
+        !is_loaded || self.saving.saved.as_ref() == stored
     }
 
     /// Returns whether the subscription can be evicted from memory: it has no sessions and no
@@ -561,7 +561,7 @@ fn apply_row(
         }
         AckKind::Done | AckKind::UpTo => RowAck::One,
         AckKind::UpToRow(ALL_ROWS) => RowAck::All,
-        AckKind::UpToRow(place) => RowAck::UpTo(u64::from(place)),
+        AckKind::UpToRow(row_number) => RowAck::UpTo(u64::from(row_number)),
     };
     let (_, before_lsn) = splice.ack(session, number, row_ack, now).map_err(unknown)?;
     // Acknowledge all changes that the session received before the rows.

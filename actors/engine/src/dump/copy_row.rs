@@ -460,8 +460,8 @@ impl RowEncoder {
             "the encoded length must match the computed length"
         );
         // Both fit in u32: batches are far below 4 GiB, and PostgreSQL limits a row to 1 GiB.
-        let place = (u32::try_from(start), u32::try_from(message));
-        if let (Ok(start), Ok(message)) = place {
+        let span = (u32::try_from(start), u32::try_from(message));
+        if let (Ok(start), Ok(message)) = span {
             self.rows.push((start, message));
         }
         Ok(true)

@@ -328,7 +328,7 @@ mod tests {
                 "{before} {took}"
             );
         }
-        let asked = DumpOptions {
+        let requested = DumpOptions {
             range_bytes: DumpOptions::DEFAULT_RANGE_BYTES + 1,
             ..DumpOptions::default()
         };
@@ -340,7 +340,7 @@ mod tests {
             cool_down: millis(1),
             ..DumpOptions::default()
         };
-        for options in [asked, limited, paused] {
+        for options in [requested, limited, paused] {
             assert_eq!(stretch(&options, 4, millis(1)), 1);
         }
     }

@@ -123,7 +123,11 @@ mod tests {
         assert_eq!(RowPace::new(None).after(u64::MAX, now), None);
         let mut pace = RowPace::new(Some(MIB));
         assert_eq!(pace.after(MIB / 2, now), None);
-        assert_eq!(pace.after(MIB / 2 + 1_024, now), None, "saved up");
+        assert_eq!(
+            pace.after(MIB / 2 + 1_024, now),
+            None,
+            "unused budget accumulates"
+        );
         assert!(pace.after(1_024 * 4, now).is_some());
     }
 
@@ -147,7 +151,11 @@ mod tests {
     fn a_step_covers_a_few_milliseconds_at_the_rate_limit() {
         let mut size = StepSize::new(50 * MIB);
         let small = steps(&mut size, 100, 8);
-        assert_eq!(small.first(), Some(&(16, 1_600)), "nobody knows yet");
+        assert_eq!(
+            small.first(),
+            Some(&(16, 1_600)),
+            "the row size is not known yet"
+        );
         let wanted = 50 * MIB / 500;
         assert!(small.iter().all(|(_, bytes)| *bytes <= wanted), "{small:?}");
         assert!(small.last().unwrap().1 > wanted - 100, "{small:?}");

@@ -71,7 +71,7 @@ impl ReplayStall {
             return false;
         }
         let since = match self.since {
-            Some((place, since)) if place == replayed => since,
+            Some((lsn, since)) if lsn == replayed => since,
             _ => {
                 self.since = Some((replayed, now));
                 now
@@ -118,7 +118,7 @@ mod tests {
     fn replay_is_overdue_when_it_stalls_too_long_with_wal_pending() {
         let mut stand = ReplayStall::default();
         let allowed = Some(Duration::from_secs(30));
-        let mut look = |replayed, received: Option<u64>, allowed, second| {
+        let mut probe = |replayed, received: Option<u64>, allowed, second| {
             let received = received.map(Lsn);
             stand.is_overdue(
                 Lsn(replayed),
@@ -127,13 +127,16 @@ mod tests {
                 Duration::from_secs(second),
             )
         };
-        assert!(!look(10, Some(10), allowed, 0), "idle");
-        assert!(!look(10, Some(20), allowed, 100), "more came just now");
-        assert!(!look(10, Some(30), allowed, 132), "within the limit");
-        assert!(!look(10, Some(30), None, 133), "the server waits for ever");
-        assert!(look(10, Some(30), allowed, 133));
-        assert!(!look(11, Some(30), allowed, 134), "it moves");
-        assert!(!look(11, None, allowed, 200), "it reads from an archive");
-        assert!(!look(11, Some(30), allowed, 201), "counted anew");
+        assert!(!probe(10, Some(10), allowed, 0), "idle");
+        assert!(
+            !probe(10, Some(20), allowed, 100),
+            "more WAL was just received"
+        );
+        assert!(!probe(10, Some(30), allowed, 132), "within the limit");
+        assert!(!probe(10, Some(30), None, 133), "the server waits for ever");
+        assert!(probe(10, Some(30), allowed, 133));
+        assert!(!probe(11, Some(30), allowed, 134), "replay is advancing");
+        assert!(!probe(11, None, allowed, 200), "it reads from an archive");
+        assert!(!probe(11, Some(30), allowed, 201), "the timer restarted");
     }
 }

@@ -163,19 +163,19 @@ impl Schedule {
             .retain(|name, _| state.dump_source(name).is_some());
         for replica in state.dump_sources() {
             let (name, replica) = (&replica.name, &*replica);
-            let book = self.replicas.entry(name.clone()).or_default();
+            let entry = self.replicas.entry(name.clone()).or_default();
             // The definition changed, so this may be a different server. Reset its health until it
             // is probed again.
-            if book.definition.as_ref() != Some(replica) {
-                *book = ReplicaState {
+            if entry.definition.as_ref() != Some(replica) {
+                *entry = ReplicaState {
                     definition: Some(replica.clone()),
-                    reading: book.reading,
-                    rates: book.rates.clone(),
+                    reading: entry.reading,
+                    rates: entry.rates.clone(),
                     ..ReplicaState::default()
                 };
                 self.nodes.set_own(name, false);
             }
-            book.rates.set_limit(state.replica_rate(name));
+            entry.rates.set_limit(state.replica_rate(name));
         }
         self.nodes
             .forget_replicas(|name| state.dump_source(name).is_some());
@@ -191,42 +191,44 @@ impl Schedule {
         }
     }
 
-    /// Assigns the next due range of a subscription to a session on node `asking`.
+    /// Assigns the next due range of a subscription to a session on node `session_node`.
     pub fn pull(
         &mut self,
-        (stream, consumer): (&str, &str),
-        asking: &str,
+        stream: &str,
+        consumer: &str,
+        session_node: &str,
         now: Duration,
     ) -> Option<Assignment> {
-        let is_asked = |job: &&mut Job| {
+        let is_requested = |job: &&mut Job| {
             let dump = &job.dump;
             dump.stream == stream && dump.consumer == consumer && dump.state == DumpState::Active
         };
         let mut turns = Vec::new();
-        for job in self.jobs.values_mut().filter(is_asked) {
+        for job in self.jobs.values_mut().filter(is_requested) {
             job.pulled_at = Some(now);
             turns.push((job.sort_key(), job.dump.id));
         }
         turns.sort_unstable();
         turns
             .into_iter()
-            .find_map(|(_, id)| self.pull_from(id, asking, now))
+            .find_map(|(_, id)| self.pull_from(id, session_node, now))
     }
 
-    fn pull_from(&mut self, id: DumpId, asking: &str, now: Duration) -> Option<Assignment> {
+    fn pull_from(&mut self, id: DumpId, session_node: &str, now: Duration) -> Option<Assignment> {
         let job = self.jobs.get(&id)?;
         if !job.may_begin(now) || !job.has_work(now) {
             return None;
         }
         let tries = job.next_retry(now).map(|retry| retry.attempts.clone());
-        let Some(place) = self.choose_placement((id, asking), &tries.unwrap_or_default(), now)
+        let Some(placement) =
+            self.choose_placement(id, session_node, &tries.unwrap_or_default(), now)
         else {
             self.mark_starved(id, now);
             return None;
         };
-        let share = self.share(&place.replica, now);
+        let share = self.share(&placement.replica, now);
         let job = self.jobs.get_mut(&id)?;
-        let work = job.take_work(self.replicas.get(&place.replica)?, share, now)?;
+        let work = job.take_work(self.replicas.get(&placement.replica)?, share, now)?;
         let charged = job.charge(&work, now);
         self.last_ticket += 1;
         job.starved_until = None;
@@ -234,12 +236,13 @@ impl Schedule {
         job.reading += 1;
         let rates = job.rate_share().into_iter().chain(share);
         let mut replica_charged = 0;
-        if let Some(entry) = self.replicas.get_mut(&place.replica) {
+        if let Some(entry) = self.replicas.get_mut(&placement.replica) {
             entry.reading += 1;
             entry.last_ticket = self.last_ticket;
             replica_charged = entry.rates.begin(share.unwrap_or(0), charged, now);
         }
-        self.nodes.set_last_ticket(&place.node, self.last_ticket);
+        self.nodes
+            .set_last_ticket(&placement.node, self.last_ticket);
         let dump = Arc::clone(&job.dump);
         let table = dump.table(work.table)?;
         let running = Running {
@@ -247,7 +250,7 @@ impl Schedule {
             table: work.table,
             generation: table.generation,
             extent: work.extent,
-            placement: place.clone(),
+            placement: placement.clone(),
             since: now,
             charged,
             replica_charged,
@@ -265,8 +268,8 @@ impl Schedule {
             heap: table.heap.clone(),
             extent: work.extent,
             keys: table.wanted.keys().cloned(),
-            replica: place.replica,
-            node: place.node,
+            replica: placement.replica,
+            node: placement.node,
             rate_bytes_per_second: rates.min(),
             parallel: dump.options.parallel,
             at_least: table.layout.planned_at,
@@ -371,8 +374,9 @@ impl Schedule {
         let wanted = jobs.fold(0_u32, |sum, job| {
             sum.saturating_add(job.dump.options.parallel.min(RANGES_OPEN_MAX))
         });
-        let books = self.replicas.iter();
-        let ready = books.filter(|(name, entry)| entry.is_of(source) && self.is_ready(name, entry));
+        let replicas = self.replicas.iter();
+        let ready =
+            replicas.filter(|(name, entry)| entry.is_of(source) && self.is_ready(name, entry));
         let ready = u32::try_from(ready.count()).unwrap_or(u32::MAX);
         let parts = wanted
             .div_ceil(ready.max(1))
@@ -392,7 +396,8 @@ impl Schedule {
     /// free capacity is chosen, down to the dump's last range.
     fn choose_placement(
         &self,
-        (id, asking): (DumpId, &str),
+        id: DumpId,
+        session_node: &str,
         tries: &Attempts,
         now: Duration,
     ) -> Option<Placement> {
@@ -405,8 +410,8 @@ impl Schedule {
             })
         };
         let usable = || {
-            let books = self.replicas.iter();
-            books.filter(|(name, entry)| {
+            let replicas = self.replicas.iter();
+            replicas.filter(|(name, entry)| {
                 job.has_work_on(entry, now)
                     && self.free_now(name, entry, now) > 0
                     && is_reached(name)
@@ -424,15 +429,15 @@ impl Schedule {
             (is_avoided, entry.load(), entry.last_ticket)
         };
         let (replica, _) = usable().min_by_key(rank)?;
-        let node = self.choose_node(replica, asking, tries)?;
+        let node = self.choose_node(replica, session_node, tries)?;
         Some(Placement {
             replica: replica.clone(),
             node,
         })
     }
 
-    /// Chooses the node that reads a range from `replica` for a session on node `asking`.
-    fn choose_node(&self, replica: &str, asking: &str, tries: &Attempts) -> Option<String> {
+    /// Chooses the node that reads a range from `replica` for a session on node `session_node`.
+    fn choose_node(&self, replica: &str, session_node: &str, tries: &Attempts) -> Option<String> {
         let taken = self.reading_by_node();
         let taken = |node: &str| taken.get(node).copied().unwrap_or_default();
         let free = || {
@@ -442,11 +447,11 @@ impl Schedule {
         let fewest = free().map(|(node, _)| taken(node)).min()?;
         let rank = |(node, reach): &(&str, &NodeReach)| {
             let is_avoided = tries.avoid_node.as_deref() == Some(*node);
-            let is_asking = *node == asking && taken(node) < fewest + LOCAL_RANGES_BIAS;
+            let is_local = *node == session_node && taken(node) < fewest + LOCAL_RANGES_BIAS;
             let free = u64::from(reach.ranges_max.saturating_sub(taken(node)));
             let load = 1_000 - free * 1_000 / u64::from(reach.ranges_max.max(1));
             let last_ticket = self.nodes.last_tickets.get(*node).copied();
-            (is_avoided, !is_asking, load, last_ticket)
+            (is_avoided, !is_local, load, last_ticket)
         };
         free().min_by_key(rank).map(|(node, _)| node.to_owned())
     }
@@ -467,9 +472,9 @@ impl Schedule {
         let Some(job) = self.jobs.get(&id) else {
             return;
         };
-        let mut books = self.replicas.iter();
+        let mut replicas = self.replicas.iter();
         let may_come =
-            books.any(|(name, entry)| job.has_work_on(entry, now) && self.is_ready(name, entry));
+            replicas.any(|(name, entry)| job.has_work_on(entry, now) && self.is_ready(name, entry));
         if may_come && let Some(job) = self.jobs.get_mut(&id) {
             job.starved_until = Some(now + RESERVATION_TIMEOUT);
         }

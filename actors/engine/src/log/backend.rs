@@ -374,9 +374,9 @@ mod tests {
                 "pulsar+ssl://one:6651,two:7000,[::1]:6651/acme/cdc/shop-1",
             ),
         ] {
-            let place: LogBackend = text.parse().unwrap();
-            assert_eq!(place.to_string(), printed);
-            assert_eq!(printed.parse(), Ok(place));
+            let backend: LogBackend = text.parse().unwrap();
+            assert_eq!(backend.to_string(), printed);
+            assert_eq!(printed.parse(), Ok(backend));
         }
     }
 
@@ -408,8 +408,8 @@ mod tests {
 
     #[test]
     fn the_brokers_of_a_backend_may_change_but_not_its_topic() {
-        let place = |text: &str| text.parse::<LogBackend>().unwrap();
-        let shop = place("pulsar://a/cdc/shop/changes");
+        let backend = |text: &str| text.parse::<LogBackend>().unwrap();
+        let shop = backend("pulsar://a/cdc/shop/changes");
         for (other, has_moved) in [
             ("pulsar://a/cdc/shop/changes", false),
             ("pulsar://b:7000/cdc/shop/changes", true),
@@ -418,7 +418,7 @@ mod tests {
             ("follow:pulsar://b/cdc/shop/changes", false),
             ("embedded", false),
         ] {
-            assert_eq!(shop.has_moved_to(&place(other)), has_moved, "{other}");
+            assert_eq!(shop.has_moved_to(&backend(other)), has_moved, "{other}");
         }
     }
 

@@ -388,11 +388,11 @@ mod tests {
     #[test]
     fn after_keeps_only_newer_entries() {
         let trimmed = batch_of(5).after(Checkpoint::new(Lsn(7), 3)).unwrap();
-        let kept: Vec<_> = trimmed
+        let remaining: Vec<_> = trimmed
             .iter()
             .map(|entry| entry.unwrap().checkpoint.seq)
             .collect();
-        assert_eq!(kept, [4, 5]);
+        assert_eq!(remaining, [4, 5]);
         assert_eq!((trimmed.entry_count, trimmed.change_count), (2, 2));
         assert_eq!(
             batch_of(5).after(Checkpoint::new(Lsn(6), 9)).unwrap(),

@@ -121,13 +121,13 @@ impl Follow {
     pub fn on_failure(
         &mut self,
         diagnostic: ReadFailure,
-        standing: LogLocation,
+        location: LogLocation,
         jitter: f64,
     ) -> Step {
         match diagnostic {
             ReadFailure::Unavailable => self.pause(jitter),
             ReadFailure::Closed => {
-                if standing.is_local && self.backoff.failure_count() >= CLOSED_RETRIES_MAX {
+                if location.is_local && self.backoff.failure_count() >= CLOSED_RETRIES_MAX {
                     return Step::Fail;
                 }
                 self.pause(jitter)
@@ -140,7 +140,7 @@ impl Follow {
                 // An older epoch identifies a change log left by an earlier assignment. After a
                 // move, wait for the new agent to take that log over. A reader that has not moved
                 // accepts the log's response as final.
-                if self.has_moved && standing.writer_epoch < standing.assigned_epoch {
+                if self.has_moved && location.writer_epoch < location.assigned_epoch {
                     return self.pause(jitter);
                 }
                 Step::Fail
@@ -223,7 +223,11 @@ mod tests {
         ));
         follow.moved();
         let first = follow.on_failure(ReadFailure::Closed, HERE, 1.0);
-        assert_eq!(first, Step::Pause(RETRY_FIRST), "a new place is a new try");
+        assert_eq!(
+            first,
+            Step::Pause(RETRY_FIRST),
+            "a new location resets the back-off"
+        );
     }
 
     #[test]
@@ -249,7 +253,7 @@ mod tests {
         assert_eq!(
             follow.on_failure(diagnostic, TAKING_OVER, 0.0),
             Step::Fail,
-            "who begins here takes what the log says"
+            "a reader that has not moved accepts the log's error"
         );
         follow.moved();
         assert!(matches!(

@@ -59,11 +59,11 @@ impl Retention {
         shortage: Shortage,
     ) -> Expired {
         let total: u64 = closed.iter().map(|segment| segment.bytes).sum();
-        let mut kept = total.saturating_add(open_bytes);
+        let mut retained_bytes = total.saturating_add(open_bytes);
         let mut missing = shortage.bytes;
         let mut expired = Expired::default();
         for segment in closed {
-            let too_many = self.bytes.is_some_and(|limit| kept > limit);
+            let too_many = self.bytes.is_some_and(|limit| retained_bytes > limit);
             let age = now.0.saturating_sub(segment.closed.0);
             let too_old = self.micros.is_some_and(|limit| age > limit);
             if !too_many && !too_old {
@@ -72,7 +72,7 @@ impl Retention {
                 }
                 expired.early += 1;
             }
-            kept = kept.saturating_sub(segment.bytes);
+            retained_bytes = retained_bytes.saturating_sub(segment.bytes);
             missing = missing.saturating_sub(segment.bytes);
             expired.count += 1;
         }
@@ -116,10 +116,10 @@ mod tests {
         assert_eq!(
             removed(u64::MAX, Some(at(29))),
             2,
-            "somebody lacks the third"
+            "a subscription still needs the third segment"
         );
         assert_eq!(removed(u64::MAX, Some(at(9))), 0);
-        assert_eq!(removed(u64::MAX, None), 0, "nobody knows");
+        assert_eq!(removed(u64::MAX, None), 0, "the low watermark is unknown");
         assert_eq!(removed(0, Some(at(30))), 0);
     }
 

@@ -99,8 +99,8 @@ impl SegmentHeader {
         at.put(&self.commit_time.0.to_le_bytes());
         at.put(&self.created.0.to_le_bytes());
         let crc = header_crc(&bytes);
-        if let Some(place) = bytes.get_mut(12..16) {
-            place.copy_from_slice(&crc.to_le_bytes());
+        if let Some(target) = bytes.get_mut(12..16) {
+            target.copy_from_slice(&crc.to_le_bytes());
         }
         bytes
     }
@@ -265,8 +265,8 @@ impl<'a> Fields<'a> {
 
     fn put(&mut self, field: &[u8]) {
         let rest = std::mem::take(&mut self.rest);
-        let (place, rest) = rest.split_at_mut(field.len());
-        place.copy_from_slice(field);
+        let (target, rest) = rest.split_at_mut(field.len());
+        target.copy_from_slice(field);
         self.rest = rest;
     }
 }

@@ -131,16 +131,17 @@ pub enum EndSource {
 
 /// Compares the last checkpoint in a topic with the end that was saved outside the topic.
 ///
-/// `saved_floor` is the last entry that a reset or a deletion has invalidated.
+/// `saved_low_watermark` is the last entry that a reset or a deletion has invalidated.
 #[must_use]
 pub fn end_source(
     topic_last: Option<Checkpoint>,
     saved_last: Option<Checkpoint>,
-    saved_floor: Option<Checkpoint>,
+    saved_low_watermark: Option<Checkpoint>,
 ) -> EndSource {
     if topic_last == saved_last {
         EndSource::Both
-    } else if topic_last < saved_last && (topic_last.is_none() || saved_floor >= saved_last) {
+    } else if topic_last < saved_last && (topic_last.is_none() || saved_low_watermark >= saved_last)
+    {
         EndSource::Saved
     } else {
         // This includes a topic that has lost its newest entries. The slot is then ahead of the

@@ -72,10 +72,10 @@ mod tests {
             risks.iter().filter(|risk| risk.can_lose_changes()).count(),
             2
         );
-        let kept = TopicPolicy {
+        let retaining = TopicPolicy {
             retains: true,
             ..TopicPolicy::default()
         };
-        assert_eq!(kept.risks().count(), 0);
+        assert_eq!(retaining.risks().count(), 0);
     }
 }

@@ -264,8 +264,8 @@ pub fn log_start(tail: Origin, slot: Lsn, known: &SlotPositions) -> LogStart {
     };
     if low_watermark.is_some() && low_watermark < previous && !known.was_consumed(slot) {
         let reset = before_gap(tail, low_watermark);
-        let is_let_go = forced_advance.is_some_and(|to| slot <= to);
-        return if is_let_go {
+        let was_forced = forced_advance.is_some_and(|to| slot <= to);
+        return if was_forced {
             LogStart::ForcedAdvance(reset)
         } else {
             LogStart::Gap(reset)

@@ -234,7 +234,7 @@ mod tests {
         // The next keepalive supersedes it, as happens when several arrive in one read.
         let batch = progress.keepalive(keepalive(30), true, START).unwrap();
         assert_eq!(batch.resume_lsn, Lsn(30));
-        assert!(!progress.is_in_flight(), "nobody was told of either");
+        assert!(!progress.is_in_flight(), "neither position was reported");
         assert_eq!(progress.poll(START), Some(batch.clone()));
         progress.emitted(&batch, START);
         assert_eq!(progress.poll(START), None);
@@ -388,7 +388,7 @@ mod tests {
                     }
                     appended.push(batch);
                 }
-                let durable = durable_count.checked_sub(1).map_or(Lsn(10), |place| appended[place].resume_lsn);
+                let durable = durable_count.checked_sub(1).map_or(Lsn(10), |index| appended[index].resume_lsn);
                 prop_assert!(progress.confirmable() >= confirmed);
                 prop_assert_eq!(progress.confirmable(), durable);
                 prop_assert_eq!(progress.is_in_flight(), durable_count < appended.len());

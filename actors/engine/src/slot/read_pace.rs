@@ -293,28 +293,31 @@ mod tests {
         let (mut pace, mut now) = (ReadPace::new(ReadPaceOptions::TCP), Duration::ZERO);
         // One 150-byte message per wake-up, as with reads on readiness: 15 MB/s.
         let paces = feed(&mut pace, &mut now, 1_000, MICROS(10), 150);
-        let first_nap = paces.iter().position(|pace| matches!(pace, Pace::Delay(_)));
-        assert!(first_nap.is_some_and(|place| place <= 800), "{first_nap:?}");
+        let first_delay = paces.iter().position(|pace| matches!(pace, Pace::Delay(_)));
+        assert!(
+            first_delay.is_some_and(|index| index <= 800),
+            "{first_delay:?}"
+        );
     }
 
     #[test]
     fn the_read_delay_grows_until_reads_are_large_and_shrinks_when_too_large() {
         let (mut pace, mut now) = (ReadPace::new(ReadPaceOptions::TCP), Duration::ZERO);
         feed(&mut pace, &mut now, 1_000, MICROS(10), 150);
-        let naps = feed(&mut pace, &mut now, 20, MICROS(1_500), 30_000);
+        let paces = feed(&mut pace, &mut now, 20, MICROS(1_500), 30_000);
         assert_eq!(
-            naps.last(),
+            paces.last(),
             Some(&Pace::Delay(ReadPaceOptions::TCP.delay_max))
         );
-        let naps = feed(&mut pace, &mut now, 20, MICROS(1_500), 100_000);
+        let paces = feed(&mut pace, &mut now, 20, MICROS(1_500), 100_000);
         assert_eq!(
-            naps.last(),
+            paces.last(),
             Some(&Pace::Delay(ReadPaceOptions::TCP.delay_max)),
             "held"
         );
-        let naps = feed(&mut pace, &mut now, 20, MICROS(1_500), 400_000);
+        let paces = feed(&mut pace, &mut now, 20, MICROS(1_500), 400_000);
         assert_eq!(
-            naps.last(),
+            paces.last(),
             Some(&Pace::Delay(ReadPaceOptions::TCP.delay_min))
         );
     }
@@ -323,10 +326,10 @@ mod tests {
     fn a_brief_pause_does_not_end_timed_reads() {
         let (mut pace, mut now) = (ReadPace::new(ReadPaceOptions::TCP), Duration::ZERO);
         feed(&mut pace, &mut now, 1_000, MICROS(10), 150);
-        let naps = feed(&mut pace, &mut now, 4, MICROS(2_000), 0);
-        assert!(naps.iter().all(|pace| matches!(pace, Pace::Delay(_))));
-        let naps = feed(&mut pace, &mut now, 20, MICROS(2_000), 150_000);
-        assert!(naps.iter().all(|pace| matches!(pace, Pace::Delay(_))));
+        let paces = feed(&mut pace, &mut now, 4, MICROS(2_000), 0);
+        assert!(paces.iter().all(|pace| matches!(pace, Pace::Delay(_))));
+        let paces = feed(&mut pace, &mut now, 20, MICROS(2_000), 150_000);
+        assert!(paces.iter().all(|pace| matches!(pace, Pace::Delay(_))));
     }
 
     #[test]
@@ -388,14 +391,14 @@ mod tests {
             now += delay;
             let bytes = usize::try_from(delay.as_micros()).unwrap() * 100;
             let Pace::Delay(next) = pace.after_read(bytes, false, now) else {
-                panic!("a fast stream is read by the clock");
+                panic!("a fast stream is read on a timer");
             };
             delay = next;
         }
         assert!((MICROS(120)..=MICROS(250)).contains(&delay), "{delay:?}");
-        let naps = feed(&mut pace, &mut now, 50, MICROS(500), 47_000);
+        let paces = feed(&mut pace, &mut now, 50, MICROS(500), 47_000);
         assert_eq!(
-            naps.last(),
+            paces.last(),
             Some(&Pace::Delay(ReadPaceOptions::UNIX.delay_min))
         );
     }

@@ -100,8 +100,8 @@ impl WalGuard {
     /// worthwhile.
     #[must_use]
     pub fn forced_advance_target(self, server_end: Lsn, durable: Lsn, before: Lsn) -> Option<Lsn> {
-        let kept = self.alert_bytes(self.limit_bytes);
-        let to = Lsn(server_end.0.saturating_sub(kept)).min(durable);
+        let retained_bytes = self.alert_bytes(self.limit_bytes);
+        let to = Lsn(server_end.0.saturating_sub(retained_bytes)).min(durable);
         (to.bytes_since(before) >= FORCED_ADVANCE_BYTES_MIN).then_some(to)
     }
 }
@@ -291,7 +291,7 @@ mod tests {
         for number in 0..200 {
             let forecast = budget.observe(probe_time(number), (number % 5) * 100 * MIB, None);
             if number > 20 {
-                assert_eq!(forecast.seconds_to_limit, None, "look {number}");
+                assert_eq!(forecast.seconds_to_limit, None, "poll {number}");
             }
         }
         // Then the slot stalls.

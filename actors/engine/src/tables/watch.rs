@@ -40,7 +40,7 @@ struct PreviousPoll {
     /// Capturable tables that are deliberately not captured.
     excluded: BTreeSet<u32>,
     /// Tables that are no longer in an administrator's publication.
-    gone: BTreeSet<TableName>,
+    removed: BTreeSet<TableName>,
     /// The changes that an administrator's publication omitted at the first poll, which count as
     /// intentional.
     intended: Partial,
@@ -114,15 +114,16 @@ impl TableWatch {
             }
         }
         self.refused.retain(|oid| excluded.contains(oid));
-        let mut gone = self.previously_captured(found);
-        gone.retain(|name| {
+        let mut removed = self.previously_captured(found);
+        removed.retain(|name| {
             oids.get(name)
                 .is_some_and(|oid| !captured.contains_key(oid))
         });
         let mut missing = found.coverage.missing.clone();
         missing.retain(|missing| !add.contains(&missing.table));
         missing.extend(
-            gone.iter()
+            removed
+                .iter()
                 .map(|table| missing_again(table, found.publication)),
         );
         let partial = Partial::of(found);
@@ -137,7 +138,7 @@ impl TableWatch {
         self.previous = Some(PreviousPoll {
             captured,
             excluded,
-            gone,
+            removed,
             intended,
             via_root,
         });
@@ -182,7 +183,7 @@ impl TableWatch {
         known
             .captured
             .values()
-            .chain(&known.gone)
+            .chain(&known.removed)
             .cloned()
             .collect()
     }

@@ -20,9 +20,9 @@ const OPTIONS: DecoderOptions = DecoderOptions {
 /// Decodes everything, taking a batch after every `batch_every` messages.
 fn decode(decoder: &mut Decoder, messages: &[Vec<u8>], batch_every: usize) -> Vec<Batch> {
     let mut batches = Vec::new();
-    for (place, message) in messages.iter().enumerate() {
+    for (index, message) in messages.iter().enumerate() {
         decoder.decode(message).unwrap();
-        if place % batch_every == 0 || decoder.is_full() {
+        if index % batch_every == 0 || decoder.is_full() {
             batches.extend(decoder.take());
         }
     }
@@ -85,14 +85,14 @@ proptest! {
     #[test]
     fn corrupt_messages_yield_an_error_or_complete_entries(
         history in history(),
-        place in any::<Index>(),
+        index in any::<Index>(),
         byte in any::<Index>(),
         replacement in any::<u8>(),
     ) {
         let mut messages = history.play().messages;
-        let place = place.index(messages.len());
-        let byte = byte.index(messages[place].len());
-        messages[place][byte] = replacement;
+        let index = index.index(messages.len());
+        let byte = byte.index(messages[index].len());
+        messages[index][byte] = replacement;
         let mut decoder = Decoder::new(OPTIONS, None, Lsn::ZERO);
         let _first_error = messages.iter().try_for_each(|message| decoder.decode(message));
         for entry in decoder.take().iter().flat_map(Batch::iter) {

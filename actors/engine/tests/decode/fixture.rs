@@ -99,10 +99,10 @@ fn show_field(field: &Field) -> String {
 /// On a mismatch, prints the decoded text so that it can be reviewed and saved as the new
 /// expectation.
 fn assert_decodes_to(file: &[u8], expected: &str) {
-    let shown = decode_to_text(file);
+    let decoded = decode_to_text(file);
     assert!(
-        shown == expected,
-        "decoded otherwise than expected:\n{shown}"
+        decoded == expected,
+        "the decoded output differs from the fixture:\n{decoded}"
     );
 }
 

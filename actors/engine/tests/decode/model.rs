@@ -85,16 +85,16 @@ fn table() -> impl Strategy<Value = Table> {
 }
 
 fn step() -> impl Strategy<Value = Step> {
-    let place = any::<Index>;
+    let index = any::<Index>;
     prop_oneof![
-        4 => (place(), new_row()).prop_map(|(table, new)| Step::Insert(table, new)),
-        4 => (place(), any::<bool>(), old_row(), new_row())
+        4 => (index(), new_row()).prop_map(|(table, new)| Step::Insert(table, new)),
+        4 => (index(), any::<bool>(), old_row(), new_row())
             .prop_map(|(table, has_old, old, new)| Step::Update(table, has_old, old, new)),
-        2 => (place(), old_row()).prop_map(|(table, old)| Step::Delete(table, old)),
-        1 => (place(), 0_u8..4).prop_map(|(table, flags)| Step::Truncate(table, flags)),
+        2 => (index(), old_row()).prop_map(|(table, old)| Step::Delete(table, old)),
+        1 => (index(), 0_u8..4).prop_map(|(table, flags)| Step::Truncate(table, flags)),
         1 => ("[a-z]{0,5}", vec(any::<u8>(), 0..300))
             .prop_map(|(prefix, content)| Step::Message(prefix, content)),
-        1 => (place(), table()).prop_map(|(place, table)| Step::Alter(place, table)),
+        1 => (index(), table()).prop_map(|(index, table)| Step::Alter(index, table)),
     ]
 }
 
@@ -126,15 +126,15 @@ impl History {
             views.messages.push(server::begin(lsn, time, 9));
             let mut changes = Vec::new();
             for step in steps {
-                if let Step::Alter(place, table) = step {
-                    let place = place.index(tables.len());
-                    tables[place] = table.clone();
-                    described[place] = false;
+                if let Step::Alter(index, table) = step {
+                    let index = index.index(tables.len());
+                    tables[index] = table.clone();
+                    described[index] = false;
                     continue;
                 }
-                for place in step.tables(tables.len()) {
-                    if !std::mem::replace(&mut described[place], true) {
-                        views.messages.push(tables[place].describe(place));
+                for index in step.tables(tables.len()) {
+                    if !std::mem::replace(&mut described[index], true) {
+                        views.messages.push(tables[index].describe(index));
                     }
                 }
                 let (message, change) = step.both(&tables, lsn);
@@ -176,18 +176,18 @@ fn transaction(lsn: u64, end: u64, time: i64, changes: Vec<Type>) -> Vec<(Checkp
 impl Step {
     fn tables(&self, count: usize) -> Vec<usize> {
         match self {
-            Self::Insert(place, _)
-            | Self::Update(place, ..)
-            | Self::Delete(place, _)
-            | Self::Alter(place, _) => vec![place.index(count)],
-            Self::Truncate(place, _) => (0..=place.index(count)).collect(),
+            Self::Insert(index, _)
+            | Self::Update(index, ..)
+            | Self::Delete(index, _)
+            | Self::Alter(index, _) => vec![index.index(count)],
+            Self::Truncate(index, _) => (0..=index.index(count)).collect(),
             Self::Message(..) => Vec::new(),
         }
     }
 
     fn both(&self, tables: &[Table], lsn: u64) -> (Vec<u8>, Type) {
-        let places = self.tables(tables.len());
-        let table = places.first().map(|place| (id(*place), &tables[*place]));
+        let indexes = self.tables(tables.len());
+        let table = indexes.first().map(|index| (id(*index), &tables[*index]));
         match (self, table) {
             (Self::Insert(_, new), Some((id, table))) => {
                 let new = table.cut(new);
@@ -207,13 +207,13 @@ impl Step {
                 (server::delete(id, table.old_kind(), old), change)
             }
             (Self::Truncate(_, flags), _) => {
-                let relations = places.iter().map(|place| tables[*place].relation());
+                let relations = indexes.iter().map(|index| tables[*index].relation());
                 let truncate = Truncate {
                     relations: relations.collect(),
                     cascade: flags & 1 == 1,
                     restart_identity: flags & 2 == 2,
                 };
-                let ids: Vec<_> = places.into_iter().map(id).collect();
+                let ids: Vec<_> = indexes.into_iter().map(id).collect();
                 (server::truncate(&ids, *flags), Type::Truncate(truncate))
             }
             (Self::Message(prefix, content), _) => {
@@ -231,14 +231,14 @@ impl Step {
     }
 }
 
-fn id(place: usize) -> u32 {
-    16_384 + u32::try_from(place).unwrap()
+fn id(index: usize) -> u32 {
+    16_384 + u32::try_from(index).unwrap()
 }
 
 impl Table {
-    fn describe(&self, place: usize) -> Vec<u8> {
+    fn describe(&self, index: usize) -> Vec<u8> {
         let identity = if self.is_full { b'f' } else { b'd' };
-        server::relation(id(place), &self.schema, &self.name, identity, &self.columns)
+        server::relation(id(index), &self.schema, &self.name, identity, &self.columns)
     }
 
     fn old_kind(&self) -> u8 {
@@ -263,15 +263,15 @@ impl Table {
 
     fn change(&self, operation: Operation, old: Option<&[Value]>, new: &[Value]) -> Type {
         let (mut new_fields, mut unchanged) = (Vec::new(), Vec::new());
-        for (place, value) in new.iter().enumerate() {
-            let from_old = old.filter(|_| self.is_full).map(|old| &old[place]);
+        for (index, value) in new.iter().enumerate() {
+            let from_old = old.filter(|_| self.is_full).map(|old| &old[index]);
             let value = match value {
                 Value::Unchanged => from_old,
                 Value::Null | Value::Text(_) | Value::Binary(_) => Some(value),
             };
             match value {
-                Some(value) => new_fields.push(self.field(place, value)),
-                None => unchanged.push(self.columns[place].name.clone()),
+                Some(value) => new_fields.push(self.field(index, value)),
+                None => unchanged.push(self.columns[index].name.clone()),
             }
         }
         let old = old.unwrap_or_default().iter().enumerate();
@@ -283,23 +283,23 @@ impl Table {
             table,
             new: new_fields,
             old: old_fields
-                .map(|(place, value)| self.field(place, value))
+                .map(|(index, value)| self.field(index, value))
                 .collect(),
             unchanged,
         })
     }
 
-    fn field(&self, place: usize, value: &Value) -> Field {
+    fn field(&self, index: usize, value: &Value) -> Field {
         let value = match value {
             Value::Null | Value::Unchanged => None,
             Value::Text(text) => Some(field::Value::Text(String::from_utf8(text.clone()).unwrap())),
             Value::Binary(bytes) => Some(field::Value::Binary(bytes.clone().into())),
         };
         Field {
-            name: self.columns[place].name.clone(),
-            oid: self.columns[place].type_oid,
+            name: self.columns[index].name.clone(),
+            oid: self.columns[index].type_oid,
             value,
-            key: self.columns[place].is_key && !self.is_full,
+            key: self.columns[index].is_key && !self.is_full,
         }
     }
 }

@@ -417,10 +417,10 @@ fn the_error_for_an_oversized_row_names_its_table() {
     let wide = server::insert(7, &[number(2), text(&"x".repeat(200))]);
     let error = decoder.decode(&wide).unwrap_err();
     assert!(error.is_permanent());
-    let shown = error.to_string();
+    let rendered = error.to_string();
     assert!(
-        shown.contains("PGC-S41") && shown.contains("shop.orders"),
-        "{shown}"
+        rendered.contains("PGC-S41") && rendered.contains("shop.orders"),
+        "{rendered}"
     );
     let batch = decoder.take().unwrap();
     assert_eq!(batch.entry_count, 2, "what came before can be taken");
@@ -512,13 +512,13 @@ fn protocol_violations_are_typed_errors_with_a_known_code() {
             .iter()
             .try_for_each(|message| decoder.decode(message))
             .unwrap_err();
-        let shown = error.to_string();
-        assert!(shown.contains(expected), "{shown}");
-        assert!(!error.is_permanent(), "{shown}");
+        let rendered = error.to_string();
+        assert!(rendered.contains(expected), "{rendered}");
+        assert!(!error.is_permanent(), "{rendered}");
         assert_eq!(
             codes::find(error.error_code().code),
             Some(error.error_code())
         );
-        assert!(shown.starts_with(error.error_code().code), "{shown}");
+        assert!(rendered.starts_with(error.error_code().code), "{rendered}");
     }
 }

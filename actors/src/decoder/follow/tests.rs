@@ -79,7 +79,7 @@ impl Harness {
         let listening = Listening::new(folder.path());
         let log = MemoryLog::new(MemoryLogOptions::default());
         let writer = log.open_writer(Epoch(1)).await.unwrap();
-        let (alive, _gone) = Alive::pair();
+        let (alive, _dropped) = Alive::pair();
         let publisher = Publisher::start(&Arbiter::current(), writer, Lease::permanent(), alive);
         let options = DecoderOptions {
             row_bytes_max: 1 << 20,

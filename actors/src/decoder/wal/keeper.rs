@@ -102,9 +102,9 @@ impl Keeper {
                 .as_ref()
                 .map_or(leash.limit, |sample: &Sample| sample.from);
             let to = self.history.lsn(*self.confirmable.borrow()).min(limit);
-            let (kept, now) = (to.bytes_since(self.slot.position()), started.elapsed());
+            let (retained, now) = (to.bytes_since(self.slot.position()), started.elapsed());
             let allowed = self.status.borrow().wal_forecast.limit_bytes;
-            if pace.is_due(kept, allowed, leash.is_behind, now) {
+            if pace.is_due(retained, allowed, leash.is_behind, now) {
                 self.slot.advance(to).await?;
                 pace.record_advance(now, started.elapsed());
             }

@@ -26,7 +26,8 @@ impl SlotReader {
     /// `lost` is the error that ended a standby's stream.
     pub(super) async fn choose_sender(
         &self,
-        (stream, watch): (&mut WalStream, &mut StandbyWatch),
+        stream: &mut WalStream,
+        watch: &mut StandbyWatch,
         control: &mut Connection,
         lost: Option<PgError>,
     ) -> Result<(), WalError> {

@@ -31,16 +31,15 @@ pub(super) async fn run(
         return Ok(());
     };
     let command = match effect {
-        Effect::Fail { failure, .. } => fail((id, index, generation), failure),
+        Effect::Fail { failure, .. } => fail(id, index, generation, failure),
         Effect::Replan { .. } => {
             let Some(table) = dump.table(index) else {
                 return Ok(());
             };
-            let about = (id, index, generation);
             match resolve_table_again(&hub, &state, dump, table, first).await {
-                Ok((found, replica)) => replan(about, table, found, replica),
+                Ok((found, replica)) => replan(id, index, generation, table, found, replica),
                 Err(error) if error.retry_policy == RangeRetryPolicy::Fail => {
-                    fail((id, index, generation), error.into())
+                    fail(id, index, generation, error.into())
                 }
                 Err(error) => return Err(error),
             }
@@ -89,7 +88,9 @@ async fn resolve_table_again(
 }
 
 fn replan(
-    (dump, table, generation): (DumpId, u32, u32),
+    dump: DumpId,
+    table: u32,
+    generation: u32,
     before: &DumpTable,
     found: ResolvedTable,
     replica: Option<String>,
@@ -126,7 +127,7 @@ fn replan(
     }
 }
 
-fn fail((dump, table, generation): (DumpId, u32, u32), failure: TableFailure) -> DumpCommand {
+fn fail(dump: DumpId, table: u32, generation: u32, failure: TableFailure) -> DumpCommand {
     tracing::warn!(
         %dump,
         table,

@@ -181,12 +181,12 @@ impl Reporter {
                 *total += pages_total;
             }
         }
-        for gone in self
+        for removed in self
             .subscriptions
             .iter()
             .filter(|key| !sums.contains_key(*key))
         {
-            progress_gauge(gone).set(1.0);
+            progress_gauge(removed).set(1.0);
         }
         for (key, (done, total)) in &sums {
             #[expect(
@@ -206,9 +206,9 @@ impl Reporter {
     fn tick_nodes(&mut self, schedule: &Schedule) {
         let reading = schedule.reading_by_node();
         let gauge = |node: &str| gauge!("pgcapture_dump_node_ranges", "node" => node.to_owned());
-        for gone in &self.nodes {
-            if !reading.contains_key(gone.as_str()) {
-                gauge(gone).set(0.0);
+        for removed in &self.nodes {
+            if !reading.contains_key(removed.as_str()) {
+                gauge(removed).set(0.0);
             }
         }
         for (node, count) in &reading {

@@ -45,7 +45,11 @@ async fn a_range_that_was_read_is_followed_by_the_next_before_its_rows_are_ackno
         assert_eq!(node.dumps.pull(&shop()).await.unwrap(), None);
         node.finish(first, row_count).await.unwrap();
         node.dumps.give_up(second, GiveUpReason::Disconnected).await;
-        assert_eq!(node.serve(id).await.len(), 3, "two of pages and the sweep");
+        assert_eq!(
+            node.serve(id).await.len(),
+            3,
+            "two page ranges and the sweep"
+        );
     })
     .await;
 }
@@ -103,7 +107,7 @@ async fn an_invalid_dump_request_is_rejected_with_its_code() {
 async fn another_replica_is_tried_when_one_is_unreachable() {
     on_local_set(async {
         let node = Node::start(24, &["r1", "r2"]).await;
-        let away = || DumpError {
+        let unreachable = || DumpError {
             error_code: &existing_rows::REPLICA_UNREACHABLE,
             message: "no route".to_owned(),
             retry_policy: RangeRetryPolicy::Retry,
@@ -114,7 +118,7 @@ async fn another_replica_is_tried_when_one_is_unreachable() {
                 .lookup_errors
                 .lock()
                 .unwrap()
-                .insert(name, away());
+                .insert(name, unreachable());
         };
         add("r1");
         node.create().await;
@@ -163,7 +167,11 @@ async fn a_dump_is_paused_resumed_cancelled_and_removed() {
         assert_eq!(early.error_code.code, "PGC-E06");
         node.dumps.act(id, DumpAction::Cancel).await.unwrap();
         node.finish(running, 8).await.unwrap();
-        assert_eq!(node.dump(id).tables[0].row_count, 16, "what ran counts");
+        assert_eq!(
+            node.dump(id).tables[0].row_count,
+            16,
+            "a range in flight at cancellation must be counted"
+        );
         let late = node.dumps.act(id, DumpAction::Resume).await.unwrap_err();
         assert_eq!(late.error_code.code, "PGC-E06");
         node.dumps.remove(id).await.unwrap();

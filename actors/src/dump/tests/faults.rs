@@ -54,7 +54,11 @@ async fn a_range_is_retried_after_a_transient_failure() {
             let (node, id) = served_with(vec![fault]).await;
             assert_eq!(node.state_of(id), DumpState::Finished);
             assert_eq!(node.dump(id).tables[0].row_count, 24);
-            assert_eq!(node.script.orders().len(), 5, "one range twice");
+            assert_eq!(
+                node.script.orders().len(),
+                5,
+                "exactly one range must be read twice"
+            );
         }
     })
     .await;
@@ -160,9 +164,13 @@ async fn replanning_waits_for_a_reachable_replica() {
     on_local_set(async {
         let node = Node::start(24, &["r1"]).await;
         let id = node.create().await;
-        let away = error(&existing_rows::REPLICA_UNREACHABLE, RangeRetryPolicy::Retry);
+        let unreachable = error(&existing_rows::REPLICA_UNREACHABLE, RangeRetryPolicy::Retry);
         let key = "r1".to_owned();
-        node.script.lookup_errors.lock().unwrap().insert(key, away);
+        node.script
+            .lookup_errors
+            .lock()
+            .unwrap()
+            .insert(key, unreachable);
         let ticket = node.pull().await;
         node.dumps
             .give_up(ticket, GiveUpReason::Failed(rewritten()))
@@ -328,7 +336,7 @@ async fn a_lagging_or_unusable_replica_is_skipped_and_the_reason_is_reported() {
         assert_eq!(
             node.pull().await.extent,
             pages(8, 15),
-            "it goes on by itself"
+            "the dump must resume automatically"
         );
     })
     .await;
@@ -372,7 +380,7 @@ async fn a_repeatedly_requeued_row_is_reported_and_blocks_no_other_range() {
                 finished += 1;
             }
         }
-        assert_eq!(finished, 7, "all others");
+        assert_eq!(finished, 7, "all other ranges must finish");
         let status = node.dumps.status(id).await.unwrap();
         assert_eq!(status.state, DumpState::Active);
         assert_eq!(status.retries[0].try_count, 33);

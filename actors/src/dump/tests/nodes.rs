@@ -24,9 +24,9 @@ impl Node {
     /// Starts leader `n1`, which reads up to `permits` ranges concurrently. Also returns the sender
     /// that notifies it of other nodes.
     async fn leading(permits: u32) -> (Self, watch::Sender<OtherNodes>) {
-        let (tell, known) = watch::channel(OtherNodes::default());
+        let (nodes_tx, known) = watch::channel(OtherNodes::default());
         let script = Arc::new(Script::new(24));
-        let agreed = Arc::new(MemoryConsensus::new(&["r1"]));
+        let cluster = Arc::new(MemoryConsensus::new(&["r1"]));
         for (name, id) in [("n1", 1), ("n2", 2)] {
             let member = Member {
                 name: name.to_owned(),
@@ -34,7 +34,7 @@ impl Node {
                 address: format!("{name}:7701"),
                 joined_at: PgTime(1),
             };
-            agreed.apply(Command::AddNode(member)).unwrap();
+            cluster.apply(Command::AddNode(member)).unwrap();
         }
         let node = ReaderNode {
             name: "n1".to_owned(),
@@ -42,14 +42,14 @@ impl Node {
             others: known,
         };
         let reader: Arc<dyn RowReader> = Arc::clone(&script) as _;
-        let consensus: Arc<dyn crate::consensus::Consensus> = Arc::clone(&agreed) as _;
+        let consensus: Arc<dyn crate::consensus::Consensus> = Arc::clone(&cluster) as _;
         let node = Self {
             dumps: DumpControllerHandle::start_on(node, consensus, reader),
             script,
-            consensus: agreed,
+            consensus: cluster,
         };
         node.wait_for_health_probes().await;
-        (node, tell)
+        (node, nodes_tx)
     }
 }
 
@@ -60,15 +60,19 @@ fn at(ticket: &RangeTicket) -> (&str, &str) {
 #[tokio::test(start_paused = true)]
 async fn a_joining_node_gets_the_waiting_range_and_a_failed_node_loses_it() {
     on_local_set(async {
-        let (node, tell) = Node::leading(1).await;
+        let (node, nodes_tx) = Node::leading(1).await;
         let id = node.create().await;
         let first = node.pull().await;
         assert_eq!(at(&first), ("n1", "n1:7701"));
         assert_eq!(first.at_least, Lsn(50), "the plan's position");
-        assert_eq!(node.dumps.pull(&shop()).await.unwrap(), None, "no room");
+        assert_eq!(
+            node.dumps.pull(&shop()).await.unwrap(),
+            None,
+            "no node has capacity for another range"
+        );
         let waiting = node.pull();
-        let coming = async { tell.send_replace(others(&["n2"])) };
-        let (second, _) = tokio::join!(waiting, coming);
+        let joining = async { nodes_tx.send_replace(others(&["n2"])) };
+        let (second, _) = tokio::join!(waiting, joining);
         assert_eq!(at(&second), ("n2", "n2:7701"));
         let readings = node.dumps.status(id).await.unwrap().readings;
         let reported: Vec<_> = readings.iter().map(|it| it.node.as_str()).collect();
@@ -86,7 +90,7 @@ async fn a_joining_node_gets_the_waiting_range_and_a_failed_node_loses_it() {
         assert_eq!(
             (again.extent, again.node.as_str()),
             (extent, "n1"),
-            "at once"
+            "the range must be reassigned immediately"
         );
         let late = RangeTicket {
             number,
@@ -103,11 +107,11 @@ async fn a_joining_node_gets_the_waiting_range_and_a_failed_node_loses_it() {
 #[tokio::test(start_paused = true)]
 async fn a_range_is_read_on_the_node_of_its_session() {
     on_local_set(async {
-        let (node, tell) = Node::leading(1).await;
+        let (node, nodes_tx) = Node::leading(1).await;
         node.create().await;
         let first = node.pull().await;
-        let coming = async { tell.send_replace(others(&["n2"])) };
-        let (second, _) = tokio::join!(node.pull(), coming);
+        let joining = async { nodes_tx.send_replace(others(&["n2"])) };
+        let (second, _) = tokio::join!(node.pull(), joining);
         assert_eq!((at(&first).0, at(&second).0), ("n1", "n2"));
         for ticket in [first, second] {
             node.dumps.give_up(ticket, GiveUpReason::Disconnected).await;
@@ -159,7 +163,7 @@ async fn a_cancelled_read_stops_without_an_end_event() {
                 ticket: ticket.clone(),
                 at_least: Lsn(60),
                 stop: stop.clone(),
-                on_read: Box::pin(async { panic!("it was not read") }),
+                on_read: Box::pin(async { panic!("the range must not be reported as read") }),
             });
             let stopping = async { stop.cancel() };
             if opens {
@@ -183,7 +187,7 @@ async fn a_slow_controller_is_notified_of_a_read_range_after_its_rows_are_consum
         let node = Node::start(8, &["r1"]).await;
         node.create().await;
         let ticket = node.pull().await;
-        let (reported, heard) = tokio::sync::oneshot::channel();
+        let (reported, report_rx) = tokio::sync::oneshot::channel();
         let reading = node.dumps.read(ReadRequest {
             ticket,
             at_least: Lsn(60),
@@ -196,7 +200,7 @@ async fn a_slow_controller_is_notified_of_a_read_range_after_its_rows_are_consum
         let mut opened = reading.await.unwrap();
         while !matches!(opened.rows.recv().await, Some(RowEvent::End)) {}
         drop(opened);
-        heard.await.unwrap();
+        report_rx.await.unwrap();
     })
     .await;
 }

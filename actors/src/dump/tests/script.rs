@@ -150,11 +150,11 @@ impl RowReader for Script {
         if let Some(error) = self.lookup_errors.lock().unwrap().get(&target.replica.name) {
             return Err(copy(error));
         }
-        let is_asked = names.iter().any(|name| name == "public.orders");
+        let is_requested = names.iter().any(|name| name == "public.orders");
         let tables = self.tables.lock().unwrap().clone();
         let problems = self.problems.lock().unwrap();
         Ok(ResolvedTables {
-            tables: if is_asked { tables } else { Vec::new() },
+            tables: if is_requested { tables } else { Vec::new() },
             problems: problems.iter().map(copy).collect(),
         })
     }

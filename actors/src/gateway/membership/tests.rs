@@ -135,7 +135,7 @@ async fn a_range_announced_during_a_pull_is_pulled() {
     let mut pulls = ranges.pulls.subscribe();
     let again = pulls.wait_for(|pulls| *pulls == 2);
     let again = tokio::time::timeout(Duration::from_secs(60), again).await;
-    assert!(again.is_ok(), "nobody asked again");
+    assert!(again.is_ok(), "the range was not pulled again");
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
@@ -147,7 +147,7 @@ async fn a_session_that_joins_as_the_last_one_leaves_is_served() {
             .await
             .unwrap();
         let left = tokio::task::spawn_blocking(move || drop(leaving));
-        let came = Membership::join(&subscription, &hub, &options, TERMS)
+        let joined = Membership::join(&subscription, &hub, &options, TERMS)
             .await
             .unwrap();
         left.await.unwrap();
@@ -156,7 +156,7 @@ async fn a_session_that_joins_as_the_last_one_leaves_is_served() {
             "round {round}"
         );
         assert!(subscription.feed.lock().await.is_some(), "round {round}");
-        drop(came);
+        drop(joined);
     }
 }
 

@@ -41,8 +41,8 @@ impl Chunk {
         let mut bytes = Vec::with_capacity(length.max(1));
         let start = HEADER_PAGE_BYTES + (offset - base);
         while bytes.len() < length {
-            let place = start + bytes.len() as u64;
-            let count = match pread(file, spare_capacity(&mut bytes), place) {
+            let file_offset = start + bytes.len() as u64;
+            let count = match pread(file, spare_capacity(&mut bytes), file_offset) {
                 Err(rustix::io::Errno::INTR) => continue,
                 result => result?,
             };

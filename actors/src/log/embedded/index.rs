@@ -120,7 +120,7 @@ impl SegmentIndex {
     }
 
     fn add(&mut self, span: Option<(Checkpoint, Checkpoint)>, time: PgTime, end: u64) {
-        let newest = self.entries.last().map(|place| place.offset);
+        let newest = self.entries.last().map(|entry| entry.offset);
         if newest.is_none_or(|newest| self.walked.offset >= newest + INDEX_INTERVAL_BYTES) {
             self.entries.push(self.walked);
         }
@@ -168,9 +168,9 @@ pub(super) fn seek(durable: u64, segments: &[Arc<Segment>], skip: Skip) -> Resul
         Err(LogError::Io { source, .. }) if source.kind() == io::ErrorKind::NotFound => {}
         walked => walked?,
     }
-    let after = index.entries.partition_point(|place| place.is_before(skip));
-    let place = index.entries.get(after.saturating_sub(1));
-    Ok(place.map_or(segment.header.base_offset, |place| place.offset))
+    let after = index.entries.partition_point(|entry| entry.is_before(skip));
+    let entry = index.entries.get(after.saturating_sub(1));
+    Ok(entry.map_or(segment.header.base_offset, |entry| entry.offset))
 }
 
 /// Returns the first entry of the change log and its block's commit time. Does blocking I/O.

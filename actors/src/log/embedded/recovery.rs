@@ -147,8 +147,9 @@ fn recover_last(segment: &Segment) -> Result<(Tail, File), LogError> {
             offset = end,
             "truncated a write that a crash interrupted; it was never acknowledged"
         );
-        let place = HEADER_PAGE_BYTES + (end - segment.header.base_offset);
-        file.set_len(place).map_err(io_error("truncate", path))?;
+        let file_offset = HEADER_PAGE_BYTES + (end - segment.header.base_offset);
+        file.set_len(file_offset)
+            .map_err(io_error("truncate", path))?;
         // If disk space is short, the writer reports it and waits for space.
         if allocate(&file, path, length).is_err() {
             tracing::warn!(file = %path.display(), "cannot allocate the rest of a segment");
@@ -265,13 +266,13 @@ fn scan_trailing_data(segment: &Segment, file: &File, from: u64) -> Result<Trail
         let bytes = chunk.rest();
         if bytes.iter().any(|byte| *byte != 0) {
             beyond.is_dirty = true;
-            let mut place = 0;
-            while let Some(found) = find_magic(bytes, place) {
+            let mut search_from = 0;
+            while let Some(found) = find_magic(bytes, search_from) {
                 let header = bytes.get(found..).unwrap_or_default();
                 if let Ok(block) = BlockHeader::decode(header, at + found as u64) {
                     beyond.attested = beyond.attested.max(block.durable);
                 }
-                place = found + 1;
+                search_from = found + 1;
             }
         }
         if (bytes.len() as u64) < CHUNK_BYTES {
@@ -303,8 +304,8 @@ fn rewrite(segment: &Segment, file: &File, from: u64, end: u64) -> Result<(), Lo
     while at < end {
         let chunk = Chunk::read(file, base, at, CHUNK_BYTES.min(end - at));
         let chunk = chunk.map_err(io_error("read", &segment.path))?;
-        let place = HEADER_PAGE_BYTES + (at - base);
-        let written = file.write_all_at(chunk.rest(), place);
+        let file_offset = HEADER_PAGE_BYTES + (at - base);
+        let written = file.write_all_at(chunk.rest(), file_offset);
         written.map_err(io_error("write", &segment.path))?;
         at += chunk.rest().len() as u64;
         if chunk.rest().is_empty() {

@@ -91,7 +91,8 @@ impl Segments {
         segment: Arc<Segment>,
         file: File,
         end: u64,
-        (spare, disk): (Spare, Arc<dyn Disk>),
+        spare: Spare,
+        disk: Arc<dyn Disk>,
     ) -> Self {
         let active = Active {
             segment,
@@ -224,9 +225,9 @@ impl Segments {
         let expired = retention.expired(&closed, open_bytes, now(), shortage);
         for segment in segments.iter().take(expired.count) {
             fs::remove_file(&segment.path).map_err(io_error("remove", &segment.path))?;
-            let mut kept = shared.segments.write();
-            let kept = kept.as_mut().expect("no code panics under this lock");
-            kept.pop_front();
+            let mut guard = shared.segments.write();
+            let guard = guard.as_mut().expect("no code panics under this lock");
+            guard.pop_front();
             tracing::debug!(file = %segment.path.display(), "retention removed a segment");
         }
         if expired.count > 0 {

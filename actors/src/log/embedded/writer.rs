@@ -99,7 +99,7 @@ pub(super) struct FreeSpacePolicy {
 impl Writer {
     /// Writes until the change log is closed or fails.
     pub(super) fn run(mut self) {
-        let mut looked = Instant::now();
+        let mut retention_checked_at = Instant::now();
         loop {
             let idle = if self.segments.active.is_marked() {
                 RETENTION_INTERVAL
@@ -118,8 +118,8 @@ impl Writer {
                 self.fail(&error);
                 return;
             }
-            if looked.elapsed() >= RETENTION_INTERVAL {
-                looked = Instant::now();
+            if retention_checked_at.elapsed() >= RETENTION_INTERVAL {
+                retention_checked_at = Instant::now();
                 self.retain(false);
             }
             if closing {

@@ -38,10 +38,10 @@ impl Claim {
         }
     }
 
-    /// Returns whether the claim's own id, `place`, proves that no entry was stored between the
+    /// Returns whether the claim's own id, `entry_id`, proves that no entry was stored between the
     /// named end and the claim.
-    pub(super) fn is_proven_at(self, place: (u64, u64)) -> bool {
+    pub(super) fn is_proven_at(self, entry_id: (u64, u64)) -> bool {
         self.after
-            .is_some_and(|(ledger, entry)| (ledger, entry.saturating_add(1)) == place)
+            .is_some_and(|(ledger, entry)| (ledger, entry.saturating_add(1)) == entry_id)
     }
 }

@@ -105,7 +105,7 @@ impl Cursor {
         let (start, ago) = match from {
             From::Earliest => (message_id((u64::MAX, u64::MAX)), None),
             // The broker starts at the beginning of the entry, regardless of the batch index.
-            From::Entry(place) => (message_id(*place), None),
+            From::Entry(entry_id) => (message_id(*entry_id), None),
             From::Ago(seconds) => (message_id(LATEST), Some(*seconds)),
         };
         let mut cursor = Self::subscribe(

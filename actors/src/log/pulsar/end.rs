@@ -81,12 +81,12 @@ impl End {
 /// An entry's epoch is used only if its writer belonged to `owner`, because each cluster numbers
 /// its epochs independently.
 pub(super) async fn read_end(service: &Service, owner: &str) -> Result<End, PulsarError> {
-    let Some(place) = Cursor::last(service).await? else {
+    let Some(entry_id) = Cursor::last(service).await? else {
         return Ok(End::default());
     };
-    let Some(mut last) = last_visible(service, place).await? else {
+    let Some(mut last) = last_visible(service, entry_id).await? else {
         return Ok(End {
-            entry_id: Some(place),
+            entry_id: Some(entry_id),
             ..End::default()
         });
     };
@@ -103,7 +103,7 @@ pub(super) async fn read_end(service: &Service, owner: &str) -> Result<End, Puls
         }
     }
     let mut end = decode_end(last)?;
-    end.entry_id = Some(place);
+    end.entry_id = Some(entry_id);
     end.tail.epoch = epoch;
     Ok(end)
 }
@@ -114,13 +114,13 @@ pub(super) async fn read_end(service: &Service, owner: &str) -> Result<End, Puls
 /// markers.
 async fn last_visible(
     service: &Service,
-    place: EntryId,
+    entry_id: EntryId,
 ) -> Result<Option<TopicEntry>, PulsarError> {
-    let nearby = (place.0, place.1.saturating_sub(LOOK_BACK_ENTRIES));
-    for from in [From::Entry(place), From::Entry(nearby), From::Earliest] {
+    let nearby = (entry_id.0, entry_id.1.saturating_sub(LOOK_BACK_ENTRIES));
+    for from in [From::Entry(entry_id), From::Entry(nearby), From::Earliest] {
         let mut cursor = Cursor::open(service, &from).await?;
         let mut last = None;
-        while let Some(found) = cursor.next_through(place).await? {
+        while let Some(found) = cursor.next_through(entry_id).await? {
             last = Some(found);
         }
         if last.is_some() {

@@ -80,15 +80,15 @@ impl Follower {
     }
 
     fn take_entry(&mut self, decoder: &mut Decoder, found: TopicEntry) -> Result<(), PulsarError> {
-        let (shared, place) = (&self.shared, entry_id_of(&found.id));
+        let (shared, entry_id) = (&self.shared, entry_id_of(&found.id));
         let before = *shared.tail.borrow();
         let Stored {
             batch,
             label,
             summary,
         } = decoder.decode(&found.metadata, found.payload, before.last)?;
-        let previous = self.entry_id.replace(place);
-        if previous < Some(place) {
+        let previous = self.entry_id.replace(entry_id);
+        if previous < Some(entry_id) {
             self.backoff.reset();
         }
         let after = label.and_then(|label| label.after);
@@ -97,13 +97,13 @@ impl Follower {
             // were read.
             shared.skip_to(label.after, label.last_removed);
         } else if let (None, Some(summary), Some(position)) = (after, &summary, before.last)
-            && previous.is_none_or(|(ledger, _)| ledger != place.0)
-            && shared.check_continuity(position, place.0, summary, previous.is_some())
+            && previous.is_none_or(|(ledger, _)| ledger != entry_id.0)
+            && shared.check_continuity(position, entry_id.0, summary, previous.is_some())
                 == Continuity::Lost
         {
             shared.skip_to(Some(ledger::before(summary.first)), None);
         }
-        shared.note_entry(place.0, summary);
+        shared.note_entry(entry_id.0, summary);
         let tail = Tail {
             last: batch.span.map(|(_, last)| last).max(after).max(before.last),
             resume_lsn: batch.resume_lsn.max(before.resume_lsn),
@@ -116,7 +116,7 @@ impl Follower {
         };
         if tail != before {
             if let Some(last) = tail.last {
-                shared.record_entry_id(last, place);
+                shared.record_entry_id(last, entry_id);
             }
             shared.commit(batch, tail);
         }

@@ -223,7 +223,7 @@ impl Producer {
         let sent = self.put(metadata, payload, form);
         let receipt = timeout(WRITE_TIMEOUT, self.receipt()).await;
         match receipt.map_err(|_| PulsarError::WriteTimeout)?? {
-            (number, place) if number == sent => Ok(place),
+            (number, entry_id) if number == sent => Ok(entry_id),
             _ => Err(UNEXPECTED_RECEIPT),
         }
     }
@@ -265,8 +265,8 @@ impl Producer {
         let label = label(&end.tail, end.tail.last, end.last_removed);
         let (mut metadata, payload) = progress_record(progress_key(&end.tail), &label);
         metadata.properties.push(claim.property());
-        let place = self.store(metadata, &payload, Form::Whole).await?;
-        Ok(claim.is_proven_at(place))
+        let entry_id = self.store(metadata, &payload, Form::Whole).await?;
+        Ok(claim.is_proven_at(entry_id))
     }
 
     /// Closes the producer, which frees the topic for the next one.

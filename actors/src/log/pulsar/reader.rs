@@ -150,7 +150,7 @@ impl TopicReader {
                 }
                 (Some(passed), _) if !shared.is_near_beginning(passed) => {
                     match shared.entry_id_near(passed) {
-                        Some(place) => Cursor::open(service, &From::Entry(place)).await,
+                        Some(entry_id) => Cursor::open(service, &From::Entry(entry_id)).await,
                         None => seek(service, passed, shared.idle()).await,
                     }
                 }
@@ -160,7 +160,7 @@ impl TopicReader {
     }
 
     /// Accepts a topic entry. Fails if entries are missing before it.
-    fn take(&mut self, stored: Stored, place: EntryId) -> Result<(), LogError> {
+    fn take(&mut self, stored: Stored, entry_id: EntryId) -> Result<(), LogError> {
         let Stored {
             batch,
             label,
@@ -171,13 +171,13 @@ impl TopicReader {
         let is_lost = match (after, &summary) {
             _ if self.accepts_any_start => false,
             (Some(after), _) => after > position,
-            (None, Some(summary)) if self.ledger != Some(place.0) => {
+            (None, Some(summary)) if self.ledger != Some(entry_id.0) => {
                 // A label without a predecessor marks our first entry. Trust it unless the reader
                 // has seen an earlier entry.
                 let is_first = label.is_some() && position.seq == u32::MAX;
                 let is_expected = self.ledger.is_some() || is_first;
                 self.shared
-                    .check_continuity(position, place.0, summary, is_expected)
+                    .check_continuity(position, entry_id.0, summary, is_expected)
                     == Continuity::Lost
             }
             (None, _) => false,
@@ -192,10 +192,10 @@ impl TopicReader {
         }
         self.accepts_any_start = false;
         self.passed = self.passed.max(after);
-        self.ledger = Some(place.0);
-        self.shared.note_entry(place.0, summary);
+        self.ledger = Some(entry_id.0);
+        self.shared.note_entry(entry_id.0, summary);
         if let Some((_, last)) = batch.span {
-            self.shared.record_entry_id(last, place);
+            self.shared.record_entry_id(last, entry_id);
             self.take_all(vec![batch])?;
         }
         Ok(())

@@ -227,9 +227,9 @@ impl Sender {
             self.store_chunks(&metadata, &payload).await
         };
         match stored {
-            Ok(place) => {
+            Ok(entry_id) => {
                 let last = tail.last.unwrap_or_default();
-                self.shared.record_entry_id(last, place);
+                self.shared.record_entry_id(last, entry_id);
                 self.durable_lsn.set(last.lsn.0 as f64);
                 Ok(true)
             }
@@ -254,7 +254,7 @@ impl Sender {
         let count = chunks.len();
         let uuid = format!("{:032x}", rand::random::<u128>());
         let as_i32 = |number: usize| i32::try_from(number).unwrap_or(i32::MAX);
-        let mut place = EntryId::default();
+        let mut entry_id = EntryId::default();
         for (index, chunk) in chunks.enumerate() {
             let metadata = MessageMetadata {
                 uuid: Some(uuid.clone()),
@@ -264,9 +264,9 @@ impl Sender {
                 ..metadata.clone()
             };
             let producer = &mut self.producers.data;
-            place = producer.store(metadata, chunk, Form::Chunk).await?;
+            entry_id = producer.store(metadata, chunk, Form::Chunk).await?;
         }
-        Ok(place)
+        Ok(entry_id)
     }
 
     async fn reset(&mut self, origin: Origin) -> Result<(), PulsarError> {

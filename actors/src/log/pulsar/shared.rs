@@ -167,8 +167,8 @@ impl Shared {
         drop(state);
         // Do not record the id of a chunk: acknowledging it would remove part of the row for other
         // readers.
-        if let (Some(last), Some(place), false) = (end.tail.last, end.entry_id, end.is_chunk) {
-            self.record_entry_id(last, place);
+        if let (Some(last), Some(entry_id), false) = (end.tail.last, end.entry_id, end.is_chunk) {
+            self.record_entry_id(last, entry_id);
         }
         if let Some((ledger, summary)) = end.summary {
             self.note_entry(ledger, Some(summary));
@@ -324,9 +324,9 @@ impl Shared {
     }
 
     /// Records the id of the Pulsar entry whose last change log entry is `last`.
-    pub(super) fn record_entry_id(&self, last: Checkpoint, place: EntryId) {
+    pub(super) fn record_entry_id(&self, last: Checkpoint, entry_id: EntryId) {
         let mut state = self.lock();
-        state.entry_ids.insert(last, place);
+        state.entry_ids.insert(last, entry_id);
         if state.entry_ids.len() > ENTRY_IDS_MAX {
             let mut number = 0_usize;
             state.entry_ids.retain(|_, _| {
@@ -340,7 +340,7 @@ impl Shared {
     pub(super) fn entry_id_through(&self, done: Checkpoint) -> Option<EntryId> {
         let state = self.lock();
         let mut before = state.entry_ids.range(..=done);
-        before.next_back().map(|(_, place)| *place)
+        before.next_back().map(|(_, entry_id)| *entry_id)
     }
 
     /// Returns whether the entry after `done` is known to be among the first entries of the topic.
@@ -367,16 +367,16 @@ impl Shared {
             .range(..first)
             .next_back()
             .map(|(at, _)| *at);
-        let mut places = Vec::new();
-        for (at, place) in state.entry_ids.range(first..=last) {
+        let mut entry_ids = Vec::new();
+        for (at, entry_id) in state.entry_ids.range(first..=last) {
             // A Pulsar entry contains at most the change log entries after the previous known
             // Pulsar entry.
             if before >= Some(ledger::before(first)) {
-                places.push(*place);
+                entry_ids.push(*entry_id);
             }
             before = Some(*at);
         }
-        places
+        entry_ids
     }
 
     /// Returns how far the writer's own subscription may advance when all readers have finished

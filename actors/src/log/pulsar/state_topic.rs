@@ -95,15 +95,15 @@ impl StateWriter {
         service.creates_topic = true;
         let mut subscriptions = Subscriptions::connect(&service).await?;
         let subscription = own_name(&service);
-        let mut standing = AckState::default();
-        subscriptions.advance(&subscription, &standing).await?;
+        let mut ack_state = AckState::default();
+        subscriptions.advance(&subscription, &ack_state).await?;
         let open = async || Producer::open(&service, owner, producer_name(owner, epoch)).await;
         let producer = match open().await {
             // After a long downtime, the retained record exceeds an age-based backlog quota. The
             // caller has already read that record, so acknowledge it.
             Err(error) if error.is_quota() => {
-                standing.acked_through = read_end(&service, owner).await?.entry_id;
-                subscriptions.advance(&subscription, &standing).await?;
+                ack_state.acked_through = read_end(&service, owner).await?.entry_id;
+                subscriptions.advance(&subscription, &ack_state).await?;
                 open().await?
             }
             opened => opened?,
@@ -123,8 +123,8 @@ impl StateWriter {
         tail: &Tail,
         low_watermark: Option<(Checkpoint, PgTime)>,
     ) -> Result<(), PulsarError> {
-        let place = self.producer.store_progress(tail, low_watermark).await?;
-        self.previous = self.newest.replace(place);
+        let entry_id = self.producer.store_progress(tail, low_watermark).await?;
+        self.previous = self.newest.replace(entry_id);
         Ok(())
     }
 
@@ -138,11 +138,11 @@ impl StateWriter {
 
     /// Lets the broker remove every record but the newest.
     pub(super) async fn trim(&mut self) -> Result<(), PulsarError> {
-        let standing = AckState {
+        let ack_state = AckState {
             acked_through: self.previous,
             ..AckState::default()
         };
-        let advanced = self.subscriptions.advance(&self.subscription, &standing);
+        let advanced = self.subscriptions.advance(&self.subscription, &ack_state);
         advanced.await.map(drop)
     }
 }

@@ -66,21 +66,21 @@ impl Subscriptions {
     pub(super) async fn advance(
         &mut self,
         name: &str,
-        standing: &AckState,
+        ack_state: &AckState,
     ) -> Result<bool, PulsarError> {
         // The Failover type allows cumulative acknowledgements, and lets another node make the same
         // call concurrently.
         let Some(consumer_id) = self.subscribe(name, SubType::Failover).await? else {
             return Ok(false);
         };
-        if let Some(done) = standing.acked_through {
+        if let Some(done) = ack_state.acked_through {
             self.acknowledge(consumer_id, AckType::Cumulative, &[done]);
         }
-        if !standing.acked_individually.is_empty() {
+        if !ack_state.acked_individually.is_empty() {
             self.acknowledge(
                 consumer_id,
                 AckType::Individual,
-                &standing.acked_individually,
+                &ack_state.acked_individually,
             );
         }
         if self.reserved.contains_key(name) {

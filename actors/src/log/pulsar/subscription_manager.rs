@@ -149,8 +149,8 @@ impl SubscriptionManager {
         }
         let mut connection = self.take_connection(shared).await?;
         let held = self.held.keys().cloned();
-        let gone: Vec<String> = held.filter(|name| !wanted.contains_key(name)).collect();
-        for name in gone {
+        let obsolete: Vec<String> = held.filter(|name| !wanted.contains_key(name)).collect();
+        for name in obsolete {
             // Keep the subscriptions of a followed topic: their consumers may return if the source
             // is added again.
             if !shared.options.is_followed {
@@ -160,9 +160,9 @@ impl SubscriptionManager {
             shared.lock().served_elsewhere.remove(&name);
         }
         let mut rejection = None;
-        for (name, standing) in self.due(wanted, shared.options.is_followed) {
-            match connection.advance(&name, &standing).await {
-                Ok(true) => drop(self.held.insert(name, (standing, Instant::now()))),
+        for (name, ack_state) in self.due(wanted, shared.options.is_followed) {
+            match connection.advance(&name, &ack_state).await {
+                Ok(true) => drop(self.held.insert(name, (ack_state, Instant::now()))),
                 Ok(false) => drop(shared.lock().served_elsewhere.insert(name)),
                 Err(error) if error.is_temporary() => return Err(error),
                 Err(error) => {
@@ -186,16 +186,16 @@ impl SubscriptionManager {
         is_followed: bool,
     ) -> Vec<(String, AckState)> {
         let (mut due, mut idle) = (Vec::new(), Vec::new());
-        for (name, standing) in wanted {
+        for (name, ack_state) in wanted {
             match self.held.get(&name) {
-                Some((held, visited)) if *held == standing => {
+                Some((held, visited)) if *held == ack_state => {
                     // On a followed topic, each refresh also detects whether another gateway is
                     // connected.
                     if is_followed || visited.elapsed() >= KEEP_ALIVE_INTERVAL {
-                        idle.push((*visited, (name, standing)));
+                        idle.push((*visited, (name, ack_state)));
                     }
                 }
-                Some(_) | None => due.push((name, standing)),
+                Some(_) | None => due.push((name, ack_state)),
             }
         }
         idle.sort_by_key(|(visited, _)| *visited);
@@ -207,16 +207,16 @@ impl SubscriptionManager {
 /// Returns the desired position of each subscription, or `None` if the source is unknown.
 fn desired_positions(shared: &Shared) -> Option<BTreeMap<String, AckState>> {
     let options = &shared.options;
-    let standing = |(name, cursor): (String, Arc<Cursor>)| {
+    let ack_state = |(name, cursor): (String, Arc<Cursor>)| {
         let runs = cursor.acked_above.iter();
-        let standing = AckState {
+        let ack_state = AckState {
             acked_through: shared.entry_id_through(cursor.low_watermark),
             acked_individually: runs.flat_map(|run| shared.entry_ids_in(*run)).collect(),
         };
-        (name, standing)
+        (name, ack_state)
     };
     let cursors = options.consumers.cursors(&options.source)?;
-    let mut wanted: BTreeMap<_, _> = cursors.into_iter().map(standing).collect();
+    let mut wanted: BTreeMap<_, _> = cursors.into_iter().map(ack_state).collect();
     if !options.is_followed {
         let least = options.consumers.consumed_through(&options.source);
         let own = AckState {

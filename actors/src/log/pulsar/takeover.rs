@@ -153,9 +153,9 @@ impl Producers {
             state.record(tail, low_watermark).await?;
             self.shared.lock().recorded = tail.last;
         } else {
-            let place = self.data.store_progress(tail, low_watermark).await?;
+            let entry_id = self.data.store_progress(tail, low_watermark).await?;
             if let Some(last) = tail.last {
-                self.shared.record_entry_id(last, place);
+                self.shared.record_entry_id(last, entry_id);
             }
         }
         self.recorded = *tail;

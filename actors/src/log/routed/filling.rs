@@ -141,7 +141,7 @@ async fn search_nodes(
     after: Checkpoint,
     missing_range: MissingRange,
 ) -> Result<SearchResult, LogError> {
-    let mut away = None;
+    let mut unavailable = None;
     for NodeLog { node, log } in holders.logs().await {
         let own = holders.first_missing_range(Some(node), after, missing_range.until);
         let found = match log {
@@ -151,10 +151,10 @@ async fn search_nodes(
         match found {
             Ok(SearchResult::NotFound) | Err(LogError::Removed { .. }) => {}
             Ok(found) => return Ok(found),
-            Err(error) => away = Some(error),
+            Err(error) => unavailable = Some(error),
         }
     }
-    if let Some(error) = away {
+    if let Some(error) = unavailable {
         return Err(error);
     }
     holders.report_lost(after, &missing_range).await;

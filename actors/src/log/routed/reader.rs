@@ -85,7 +85,8 @@ enum Inner {
 
 impl RoutedReader {
     pub(super) fn new(
-        (location, published_tail): (watch::Receiver<RouteState>, watch::Receiver<Tail>),
+        location: watch::Receiver<RouteState>,
+        published_tail: watch::Receiver<Tail>,
         start: Start,
         position: Option<Checkpoint>,
     ) -> Self {
@@ -133,8 +134,8 @@ impl RoutedReader {
 
     /// Starts opening the change log at its current location.
     async fn begin(&mut self) -> Result<(), LogError> {
-        let place = self.location.borrow_and_update().clone();
-        let deployment = match place {
+        let route = self.location.borrow_and_update().clone();
+        let deployment = match route {
             RouteState::At(deployment) => deployment,
             RouteState::Removed => {
                 return Err(LogError::Closed {
@@ -170,14 +171,14 @@ impl RoutedReader {
         let Some(deployment) = &self.site else {
             return Err(error);
         };
-        let standing = LogLocation {
+        let location = LogLocation {
             is_local: deployment.is_local,
             assigned_epoch: deployment.epoch,
             writer_epoch: deployment.log.tail().borrow().epoch,
         };
         match self
             .follow
-            .on_failure(classify_error(&error), standing, rand::random())
+            .on_failure(classify_error(&error), location, rand::random())
         {
             Step::Pause(pause) => {
                 tracing::debug!(%error, ?pause, "reading the change log failed; retrying");

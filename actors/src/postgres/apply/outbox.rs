@@ -106,8 +106,8 @@ impl Outbox {
         write(&mut self.bytes);
         // Saturating is safe, because the server rejects a message of that length.
         let length = u32::try_from(self.bytes.len() - start).unwrap_or(u32::MAX);
-        if let Some(place) = self.bytes.get_mut(start..start + 4) {
-            place.copy_from_slice(&length.to_be_bytes());
+        if let Some(length_field) = self.bytes.get_mut(start..start + 4) {
+            length_field.copy_from_slice(&length.to_be_bytes());
         }
     }
 }

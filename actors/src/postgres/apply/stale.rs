@@ -249,7 +249,8 @@ impl Session {
                 &mut from.source,
                 &mut self.connection.wire,
                 &from.snapshot,
-                (table, guard.as_ref()),
+                table,
+                guard.as_ref(),
                 ALL_PAGES,
             )
             .await?;

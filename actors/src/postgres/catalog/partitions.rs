@@ -134,7 +134,8 @@ pub async fn has_had_rows(connection: &mut Connection, table: u32) -> Result<boo
 pub async fn has_rows_around(
     connection: &mut Connection,
     table: &str,
-    (xid, command): (u32, u32),
+    xid: u32,
+    command: u32,
 ) -> Result<bool, PgError> {
     let rows = format!("SELECT FROM ONLY {table} WHERE xmin = '{xid}'::xid AND cmin::text::int8");
     // With row security off, a policy causes an error and none of its code runs.

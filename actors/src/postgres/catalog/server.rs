@@ -119,11 +119,11 @@ pub async fn role(connection: &mut Connection) -> Result<Role, PgError> {
 /// Fails if the address leads to a connection pooler, or if PostgreSQL rejects the connection
 /// because of `pg_hba.conf`, a missing privilege or no free walsender.
 pub async fn try_replication(config: &Config) -> Result<(), PgError> {
-    let asked = async {
+    let query = async {
         let mut connection = Connection::connect(config, Replication::Database).await?;
         connection.batch_execute("IDENTIFY_SYSTEM").await
     };
-    match asked.await {
+    match query.await {
         Ok(()) => Ok(()),
         Err(error) if is_from_pooler(&error) => {
             let what = format!(

@@ -59,11 +59,11 @@ impl Config {
 }
 
 fn build(address: Address) -> Result<Config, ConfigError> {
-    let mut place = DeferredParameters::default();
+    let mut deferred = DeferredParameters::default();
     let mut config = Config::empty();
     let mut before = String::new();
     for (name, value) in address.parameters {
-        let done = set(&name, value, &mut place, &mut config);
+        let done = set(&name, value, &mut deferred, &mut config);
         // A password with an unescaped space or `&` spills into the next parameter name, so keep
         // that name out of the error.
         if is_secret(&before) && matches!(done, Err(ConfigError::UnknownParameter(_))) {
@@ -79,12 +79,12 @@ fn build(address: Address) -> Result<Config, ConfigError> {
         config.database.clone_from(&config.user);
     }
     if config.application_name.is_empty() {
-        config.application_name = match place.fallback_name.as_str() {
+        config.application_name = match deferred.fallback_name.as_str() {
             "" => DEFAULT_APPLICATION_NAME.to_owned(),
             name => name.to_owned(),
         };
     }
-    set_hosts(&place, &mut config)?;
+    set_hosts(&deferred, &mut config)?;
     check_tls(&mut config.tls)?;
     Ok(config)
 }
@@ -96,18 +96,18 @@ fn is_secret(name: &str) -> bool {
 fn set(
     name: &str,
     value: String,
-    place: &mut DeferredParameters,
+    deferred: &mut DeferredParameters,
     config: &mut Config,
 ) -> Result<(), ConfigError> {
     match name {
-        "host" => place.hosts = value,
-        "hostaddr" => place.addresses = value,
-        "port" => place.ports = value,
+        "host" => deferred.hosts = value,
+        "hostaddr" => deferred.addresses = value,
+        "port" => deferred.ports = value,
         "dbname" => config.database = value,
         "user" => config.user = value,
         "password" => config.password = Some(value).filter(|it| !it.is_empty()).map(Secret::new),
         "application_name" => config.application_name = value,
-        "fallback_application_name" => place.fallback_name = value,
+        "fallback_application_name" => deferred.fallback_name = value,
         "options" => config.options = value,
         "target_session_attrs" => {
             config.target =
@@ -338,12 +338,12 @@ fn number(name: &'static str, value: &str) -> Result<Option<u32>, ConfigError> {
 
 /// Combines the host, address and port lists. They must have equal lengths, except that a single
 /// port applies to all hosts.
-fn set_hosts(place: &DeferredParameters, config: &mut Config) -> Result<(), ConfigError> {
+fn set_hosts(deferred: &DeferredParameters, config: &mut Config) -> Result<(), ConfigError> {
     let list = |text: &str| match text {
         "" => Vec::new(),
         text => text.split(',').map(|it| it.trim().to_owned()).collect(),
     };
-    let (mut names, addresses) = (list(&place.hosts), list(&place.addresses));
+    let (mut names, addresses) = (list(&deferred.hosts), list(&deferred.addresses));
     if !names.is_empty() && !addresses.is_empty() && names.len() != addresses.len() {
         return Err(ConfigError::AddressCount {
             hosts: names.len(),
@@ -353,7 +353,7 @@ fn set_hosts(place: &DeferredParameters, config: &mut Config) -> Result<(), Conf
     if names.is_empty() {
         names = vec![String::new(); addresses.len().max(1)];
     }
-    let ports = list(&place.ports);
+    let ports = list(&deferred.ports);
     let ports = ports.iter().map(|port| match port.as_str() {
         "" => Ok(DEFAULT_PORT),
         text => {
@@ -376,15 +376,15 @@ fn set_hosts(place: &DeferredParameters, config: &mut Config) -> Result<(), Conf
             ports: ports.len(),
         })?;
         let address = addresses.get(at).filter(|address| !address.is_empty());
-        let place = match (address, name.as_str()) {
+        let host = match (address, name.as_str()) {
             (Some(address), _) => address,
             (None, "") => "localhost",
             (None, name) => name,
         };
-        config.hosts.push(Host::new(place, port));
+        config.hosts.push(Host::new(host, port));
         if !addresses.is_empty() {
             // Without a host name, verify the certificate against the IP address.
-            let name = if name.is_empty() { place } else { name };
+            let name = if name.is_empty() { host } else { name };
             config.names.push(name.to_owned());
         }
     }

@@ -193,13 +193,13 @@ fn hostaddr_overrides_host_as_the_connection_address() {
 
 #[test]
 fn slot_connections_target_a_primary_unless_a_standby_is_requested() {
-    for (asked, target) in [
+    for (value, target) in [
         ("any", TargetSession::Primary),
         ("read-write", TargetSession::ReadWrite),
         ("standby", TargetSession::Standby),
         ("prefer-standby", TargetSession::PreferStandby),
     ] {
-        let url = format!("postgres://u@h/d?target_session_attrs={asked}");
+        let url = format!("postgres://u@h/d?target_session_attrs={value}");
         assert_eq!(Config::parse(&url).unwrap().on_primary().target, target);
     }
 }

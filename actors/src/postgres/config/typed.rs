@@ -76,13 +76,13 @@ fn finish_url(scheme: &str, rest: &str, added: &[(String, String)]) -> String {
     let (login, rest) = split_login(rest).unwrap_or((None, rest));
     let login = login.map(|login| format!("{login}@")).unwrap_or_default();
     let (before_query, query) = rest.split_once('?').unwrap_or((rest, ""));
-    let kept = query.split('&').filter(|pair| {
+    let retained = query.split('&').filter(|pair| {
         let name = pair.split('=').next().unwrap_or_default();
         !name.is_empty() && name != "service"
     });
     let added = added.iter().filter(|(name, _)| name != "service");
     let added = added.map(|(name, value)| format!("{name}={}", encode(value)));
-    let query: Vec<_> = kept.map(str::to_owned).chain(added).collect();
+    let query: Vec<_> = retained.map(str::to_owned).chain(added).collect();
     let separator = if query.is_empty() { "" } else { "?" };
     format!(
         "{scheme}{login}{before_query}{separator}{}",

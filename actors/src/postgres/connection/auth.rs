@@ -135,8 +135,8 @@ impl Login<'_> {
 
     /// Rejects methods that `require_auth` or `channel_binding` forbid, before any credentials are
     /// sent.
-    fn check_method(&self, asked: &Message) -> Result<(), PgError> {
-        let method = match asked {
+    fn check_method(&self, request: &Message) -> Result<(), PgError> {
+        let method = match request {
             Message::AuthenticationOk => AuthMethod::None,
             Message::AuthenticationCleartextPassword => AuthMethod::Password,
             Message::AuthenticationMd5Password(_) => AuthMethod::Md5,

@@ -24,16 +24,16 @@ pub(super) enum Encryption {
 /// Returns the configured hosts in the order to try them for this connection attempt.
 pub(super) fn endpoints(config: &Config) -> Vec<Endpoint<'_>> {
     let mut names = config.names.iter();
-    let mut places = Vec::with_capacity(config.hosts.len());
+    let mut endpoints = Vec::with_capacity(config.hosts.len());
     for host in &config.hosts {
         let name = match (names.next(), host) {
             (Some(name), _) | (None, Host::Tcp { host: name, .. }) => name.as_str(),
             (None, Host::Unix { .. }) => "",
         };
-        places.push(Endpoint { host, name });
+        endpoints.push(Endpoint { host, name });
     }
     if config.is_shuffled {
-        places.shuffle(&mut rand::rng());
+        endpoints.shuffle(&mut rand::rng());
     }
-    places
+    endpoints
 }

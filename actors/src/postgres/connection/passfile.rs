@@ -21,14 +21,14 @@ const GROUP_OTHER_PERMISSIONS: u32 = 0o077;
 ///
 /// Fails if the file cannot be read or is accessible to other users.
 pub fn password_from_file(file: &Path, config: &Config) -> Result<Option<Secret>, PgError> {
-    let place = endpoints(config).into_iter().next();
-    place.map_or(Ok(None), |place| read(file, &place, config))
+    let endpoint = endpoints(config).into_iter().next();
+    endpoint.map_or(Ok(None), |endpoint| read(file, &endpoint, config))
 }
 
 /// Looks up the password for a login.
 pub(super) fn read(
     file: &Path,
-    place: &Endpoint<'_>,
+    endpoint: &Endpoint<'_>,
     config: &Config,
 ) -> Result<Option<Secret>, PgError> {
     let rejected = |why: String| PgError::Authentication(format!("{}: {why}", file.display()));
@@ -42,7 +42,7 @@ pub(super) fn read(
         return Err(rejected(why));
     }
     let text = fs::read_to_string(file).map_err(|error| rejected(error.to_string()))?;
-    Ok(find(&text, place.host, place.name, config))
+    Ok(find(&text, endpoint.host, endpoint.name, config))
 }
 
 /// Finds the password for a login in the file's contents.

@@ -29,17 +29,17 @@ use crate::postgres::{config::Config, error::PgError};
 /// Negotiates TLS. Returns the stream and, if it is encrypted, the hash for channel binding.
 pub(super) async fn negotiate(
     mut socket: Socket,
-    place: &Endpoint<'_>,
+    endpoint: &Endpoint<'_>,
     config: &Config,
     encryption: Encryption,
 ) -> Result<(Stream, Option<Vec<u8>>), PgError> {
     let failed = |what: &dyn Display| PgError::Tls {
-        target: place.host.to_string(),
+        target: endpoint.host.to_string(),
         what: what.to_string(),
     };
     // Load the files before sending anything, because an unreadable file is a local error.
     let tls = settings::client_config(&config.tls).map_err(|error| failed(&error))?;
-    let server = ServerName::try_from(place.name.to_owned()).map_err(|error| failed(&error))?;
+    let server = ServerName::try_from(endpoint.name.to_owned()).map_err(|error| failed(&error))?;
     if !config.tls.is_direct && !is_offered(&mut socket).await? {
         return match encryption {
             Encryption::Yes => Err(failed(&"the server does not support TLS")),

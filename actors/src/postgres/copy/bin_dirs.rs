@@ -53,16 +53,16 @@ pub(super) fn client_bin_dirs() -> Vec<PathBuf> {
 
 fn default_bin_dirs() -> Vec<PathBuf> {
     let path = env::var_os("PATH").unwrap_or_default();
-    let mut places: Vec<PathBuf> = env::split_paths(&path).collect();
+    let mut directories: Vec<PathBuf> = env::split_paths(&path).collect();
     for (parent, bin) in VERSIONED {
-        places.extend(
+        directories.extend(
             versions(Path::new(parent))
                 .into_iter()
                 .map(|dir| dir.join(bin)),
         );
     }
-    places.extend(PLAIN.iter().map(PathBuf::from));
-    places
+    directories.extend(PLAIN.iter().map(PathBuf::from));
+    directories
 }
 
 /// Returns the version subdirectories of `parent`, such as `15`, `pgsql-16` or `postgresql@17`,

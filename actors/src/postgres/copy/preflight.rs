@@ -103,10 +103,10 @@ pub async fn preflight(
         )),
         Err(error) => Finding::failed(error.error_code(), error.to_string()),
     });
-    let begun = on_source.batch_execute(
+    let started = on_source.batch_execute(
         "BEGIN ISOLATION LEVEL REPEATABLE READ READ ONLY; SET LOCAL search_path = ''",
     );
-    begun
+    started
         .await
         .map_err(CopyError::on_source("inspect the tables"))?;
     let plan = Plan::of(&mut on_source, scope).await?;

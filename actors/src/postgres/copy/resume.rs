@@ -70,7 +70,8 @@ impl Target {
     pub async fn take_over(
         &mut self,
         id: &str,
-        (snapshot, at): (&Snapshot, Lsn),
+        snapshot: &Snapshot,
+        at: Lsn,
         plan: &Plan,
         schema: &str,
     ) -> Result<Option<UnfinishedCopy>, CopyError> {
@@ -97,7 +98,8 @@ impl Target {
     /// copying. `source` must have joined the new snapshot.
     pub async fn missing(
         &mut self,
-        (source, snapshot): (&mut Connection, &Snapshot),
+        source: &mut Connection,
+        snapshot: &Snapshot,
         plan: &Plan,
         pieces: &[Piece],
     ) -> Result<Vec<Piece>, CopyError> {

@@ -80,7 +80,8 @@ impl Stream {
             &mut self.source,
             &mut target.wire,
             snapshot,
-            (table, guard.as_ref()),
+            table,
+            guard.as_ref(),
             piece.pages,
         )
         .await?;
@@ -98,7 +99,8 @@ pub(in crate::postgres) async fn copy_pages(
     source: &mut Connection,
     target: &mut Wire,
     snapshot: &Snapshot,
-    (table, guard): (&CopyTable, Option<&Guard>),
+    table: &CopyTable,
+    guard: Option<&Guard>,
     pages: PageRange,
 ) -> Result<(u32, u64), CopyError> {
     let name = &table.name;
@@ -121,8 +123,8 @@ pub(in crate::postgres) async fn copy_pages(
         None => (table.read_sql(pages), table.write_sql()),
     };
     begin_writing(target, &write).await.map_err(writing())?;
-    let begun = copy::begin(source, &read).await;
-    begun.map_err(reading())?;
+    let started = copy::begin(source, &read).await;
+    started.map_err(reading())?;
     while source.peek_tag().await.map_err(reading())? == COPY_DATA {
         let size = whole_rows(source).map_err(reading())?;
         let rows = source.inbound.unread().get(..size).unwrap_or_default();

@@ -123,11 +123,11 @@ async fn export_slot_snapshot(
 
 /// Builds an error that names the transactions blocking the snapshot.
 async fn blocked_error(config: &Config, slot: &str) -> CopyError {
-    let asked = async {
+    let query = async {
         let mut connection = Connection::connect(config, Replication::Off).await?;
         slot_waits_for(&mut connection, slot).await
     };
-    let open = match asked.await {
+    let open = match query.await {
         Ok(open) => open,
         Err(error) => {
             return CopyError::on_source("find the transactions that block the snapshot")(error);

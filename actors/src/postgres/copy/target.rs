@@ -161,7 +161,8 @@ impl Target {
     pub async fn create_tables(
         &mut self,
         id: &str,
-        (snapshot, at): (&Snapshot, Lsn),
+        snapshot: &Snapshot,
+        at: Lsn,
         plan: &Plan,
         sql: &str,
     ) -> Result<(), CopyError> {

@@ -26,7 +26,8 @@ const APPLIER_IDLE_THRESHOLD: Duration = Duration::from_millis(500);
 /// a lock, because the applier may need to alter the table to reach that position.
 pub(super) async fn logical_snapshot(
     session: &mut Session,
-    (options, applied): (&ReplicaOptions, &AppliedLog),
+    options: &ReplicaOptions,
+    applied: &AppliedLog,
     request: &RangeRequest,
 ) -> Result<Snapshot, ReadError> {
     let table = &request.heap.name;
@@ -41,17 +42,17 @@ pub(super) async fn logical_snapshot(
         wanted,
         waited,
     };
-    let mut stands = (None, started);
+    let mut last_advance = (None, started);
     let enough = loop {
         let position = applied::position(&mut session.wire, &applied.ids)
             .await
             .map_err(lost)?;
-        if stands.0 != Some(position) {
-            stands = (Some(position), Instant::now());
+        if last_advance.0 != Some(position) {
+            last_advance = (Some(position), Instant::now());
         }
-        let is_coming =
-            stands.1.elapsed() < APPLIER_IDLE_THRESHOLD && applied.must_read(position, wanted);
-        if !is_coming && applied.has_all(position, wanted).await.map_err(lost)? {
+        let is_applier_advancing = last_advance.1.elapsed() < APPLIER_IDLE_THRESHOLD
+            && applied.must_read(position, wanted);
+        if !is_applier_advancing && applied.has_all(position, wanted).await.map_err(lost)? {
             break position;
         }
         if started.elapsed() >= waited {

@@ -127,8 +127,8 @@ impl<'a> Catalog<'a> {
             "SET statement_timeout = 0; SET lock_timeout = {lock_timeout}; \
              SET search_path = ''; BEGIN ISOLATION LEVEL REPEATABLE READ READ ONLY"
         );
-        let begun = catalog.connection.batch_execute(&begin).await;
-        begun.map_err(failed)?;
+        let started = catalog.connection.batch_execute(&begin).await;
+        started.map_err(failed)?;
         Ok(catalog)
     }
 

@@ -191,12 +191,12 @@ fn position_accuracy(
         let target = replica.options().config.redacted();
         return Err(ReadError::NotAStandby { target });
     }
-    let (mut stood_still, mut was_all) = (true, false);
+    let (mut is_unchanged, mut was_all) = (true, false);
     for position in positions {
-        stood_still &= position.replayed == Some(at) && position.is_standby;
+        is_unchanged &= position.replayed == Some(at) && position.is_standby;
         was_all |= position.received == Some(at);
     }
-    Ok(match (stood_still, was_all) {
+    Ok(match (is_unchanged, was_all) {
         (true, true) => PositionAccuracy::Exact,
         (true, false) => PositionAccuracy::Probable,
         (false, _) => PositionAccuracy::LowerBound,

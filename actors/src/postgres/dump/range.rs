@@ -107,7 +107,7 @@ impl Replica {
         let session = &mut lease.session;
         let options = self.options();
         match &options.applied {
-            Some(applied) => logical_snapshot(session, (options, applied), request).await,
+            Some(applied) => logical_snapshot(session, options, applied, request).await,
             None if options.kind == ReplicaKind::Source => {
                 source_snapshot(session, self, request).await
             }

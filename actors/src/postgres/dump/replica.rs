@@ -117,14 +117,14 @@ impl Replica {
     /// Returns whether replay has been stalled for longer than the server's own limit.
     fn is_replay_overdue(&self, health: &ReplicaHealth) -> bool {
         // A panic under the lock leaves the last observation intact, so ignore poisoning.
-        let mut stand = self
+        let mut stall = self
             .shared
             .replay_stall
             .lock()
             .unwrap_or_else(PoisonError::into_inner);
         let (replayed, received) = (health.replayed, health.received);
         !health.is_replay_paused
-            && stand.is_overdue(
+            && stall.is_overdue(
                 replayed,
                 received,
                 health.conflict_wait,
@@ -167,7 +167,7 @@ impl Replica {
     /// Runs queries over the control connection, which is closed after an error.
     async fn with_control_connection<T>(
         &self,
-        ask: impl AsyncFnOnce(&mut Connection, &ReplicaOptions) -> Result<T, ReadError>,
+        query: impl AsyncFnOnce(&mut Connection, &ReplicaOptions) -> Result<T, ReadError>,
     ) -> Result<T, ReadError> {
         let options = self.options();
         let mut control = self.shared.control.lock().await;
@@ -177,7 +177,7 @@ impl Replica {
             Some(connection) => connection,
             None => connect(options).await?,
         };
-        let response = ask(&mut connection, options).await?;
+        let response = query(&mut connection, options).await?;
         *control = Some(connection);
         Ok(response)
     }

@@ -255,7 +255,7 @@ pub(super) async fn check_history(options: &ReplicaOptions) -> Result<(), ReadEr
         return Ok(());
     };
     let (timeline, at) = match timeline_and_lsn(options).await {
-        Ok(place) => place,
+        Ok(position) => position,
         Err(error) => {
             tracing::debug!(%error, "cannot determine a standby's timeline");
             return Ok(());

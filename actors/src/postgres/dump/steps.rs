@@ -96,7 +96,11 @@ mod tests {
             steps.next_statement().unwrap(),
             "FETCH FORWARD 16 FROM pgcapture_rows"
         );
-        assert_eq!(steps.next_statement(), None, "one at a time");
+        assert_eq!(
+            steps.next_statement(),
+            None,
+            "only one statement may be in flight"
+        );
         steps.completed(b"FETCH 16\0");
         assert_eq!(steps.ready((16, 1_600)), Some(false));
         assert_eq!(

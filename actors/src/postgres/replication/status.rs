@@ -173,26 +173,26 @@ impl Reporter {
                 biased;
                 () = stop.cancelled() => return self.report(false).await,
                 () = self.shared.wake.notified() => {
-                    let is_answer = self.shared.reply_requested.swap(false, Ordering::AcqRel);
-                    let is_asking = self.shared.wants_reply.swap(false, Ordering::AcqRel);
-                    if is_answer || is_asking {
-                        self.report(is_asking).await?;
+                    let is_reply = self.shared.reply_requested.swap(false, Ordering::AcqRel);
+                    let wants_reply = self.shared.wants_reply.swap(false, Ordering::AcqRel);
+                    if is_reply || wants_reply {
+                        self.report(wants_reply).await?;
                     }
                 }
                 () = sleep_until(due) => {
-                    let ask = !self.shared.has_received.swap(false, Ordering::Relaxed);
-                    self.report(ask && !is_moved).await?;
+                    let request_reply = !self.shared.has_received.swap(false, Ordering::Relaxed);
+                    self.report(request_reply && !is_moved).await?;
                 }
             }
         }
     }
 
-    async fn report(&mut self, ask: bool) -> Result<(), PgError> {
+    async fn report(&mut self, request_reply: bool) -> Result<(), PgError> {
         let confirmed = self.shared.confirmed.load(Ordering::Acquire);
         let received = self.shared.received.load(Ordering::Acquire);
         let abstains = self.shared.is_abstaining.load(Ordering::Acquire);
         let flushed = if abstains { Lsn::ZERO } else { Lsn(confirmed) };
-        let frame = status_update(Lsn(received), flushed, now(), ask);
+        let frame = status_update(Lsn(received), flushed, now(), request_reply);
         self.transport
             .write_all(&frame)
             .await
@@ -206,7 +206,7 @@ impl Reporter {
 /// Encodes a standby status update. The confirmed LSN is also sent as the apply LSN, because
 /// durable changes count as applied. Zero means no position: the slot does not advance, and no
 /// commit waits for this client.
-fn status_update(received: Lsn, confirmed: Lsn, now: PgTime, ask: bool) -> [u8; 39] {
+fn status_update(received: Lsn, confirmed: Lsn, now: PgTime, request_reply: bool) -> [u8; 39] {
     let mut frame = [0; 39];
     let fields: [&[u8]; 8] = [
         b"d",
@@ -216,7 +216,7 @@ fn status_update(received: Lsn, confirmed: Lsn, now: PgTime, ask: bool) -> [u8; 
         &confirmed.0.to_be_bytes(),
         &confirmed.0.to_be_bytes(),
         &now.0.to_be_bytes(),
-        &[u8::from(ask)],
+        &[u8::from(request_reply)],
     ];
     for (target, byte) in frame.iter_mut().zip(fields.into_iter().flatten()) {
         *target = *byte;

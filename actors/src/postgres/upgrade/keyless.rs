@@ -132,11 +132,11 @@ impl Database {
         );
         self.alter_each_with(RECORDED, &restore, &[&publication])
             .await?;
-        let kept = self
+        let still_full = self
             .column(&format!("SELECT relation::text FROM {LISTED}"), &[])
             .await?;
         self.run_ddl("DROP TABLE pgcapture.upgrade_identities")
             .await?;
-        Ok(kept)
+        Ok(still_full)
     }
 }

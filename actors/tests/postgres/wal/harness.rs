@@ -165,7 +165,7 @@ impl Harness {
     pub(super) async fn compare(&mut self) -> Result<Comparison> {
         let end = self.read().await?;
         self.stream = None;
-        let (mut ours, doubts) = (
+        let (mut ours, fallbacks) = (
             std::mem::take(&mut self.ours).all,
             std::mem::take(&mut self.fallbacks),
         );
@@ -197,7 +197,7 @@ impl Harness {
             }
             let is_whole = ours.len() == theirs.len();
             ensure!(
-                is_whole || doubts.contains_key(&at),
+                is_whole || fallbacks.contains_key(&at),
                 "at {at}: {} of {} messages",
                 ours.len(),
                 theirs.len()
@@ -206,7 +206,7 @@ impl Harness {
         ensure!(ours.is_empty(), "pgoutput has nothing at {:?}", ours.keys());
         Ok(Comparison {
             messages,
-            fallbacks: doubts.into_values().collect(),
+            fallbacks: fallbacks.into_values().collect(),
         })
     }
 }

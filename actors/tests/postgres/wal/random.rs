@@ -249,14 +249,14 @@ async fn run(both: &mut Harness, sessions: &[Session], seed: u64) -> Result<usiz
 async fn random_workloads_are_read_as_pgoutput_reads_them_on_each_major() -> Result<()> {
     let mut both = Harness::start(SETUP).await?;
     let mut sessions = Vec::new();
-    let habits: [&str; SESSIONS] = [
+    let session_settings: [&str; SESSIONS] = [
         "SELECT",
         "SELECT set_config(name, 'lz4', false) FROM pg_settings WHERE name = 'default_toast_compression' AND 'lz4' = ANY (enumvals)",
         "SELECT pg_replication_origin_session_setup('elsewhere'), pg_replication_origin_xact_setup('1/1', '2001-02-03')",
     ];
-    for habit in habits {
+    for setting in session_settings {
         let session = both.server.session("postgres").await?;
-        session.sql(habit).await?;
+        session.sql(setting).await?;
         sessions.push(session);
     }
     let seeds = std::env::var("PGCAPTURE_SEEDS").unwrap_or_else(|_| SEEDS.to_owned());

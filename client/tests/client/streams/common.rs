@@ -95,7 +95,7 @@ pub(crate) async fn next(events: &mut Events<Order>) -> Event<Order> {
     let event = within(events.try_next())
         .await
         .expect("the mock gateway serves");
-    event.expect("the stream goes on")
+    event.expect("the stream has not ended")
 }
 
 /// Polls the debouncer with the clock paused, so that it buffers all changes that arrived when the
@@ -105,7 +105,7 @@ pub(crate) fn buffer_with_clock_paused(events: &mut Debounced<Order, i64>) {
     tokio::time::pause();
     let early = events.next().now_or_never();
     tokio::time::resume();
-    assert!(early.is_none(), "before its time: {early:?}");
+    assert!(early.is_none(), "delivered too early: {early:?}");
 }
 
 /// Receives and acknowledges `count` events, and returns their ids.
@@ -122,5 +122,5 @@ pub(crate) async fn ids(events: &mut Events<Order>, count: usize) -> Vec<i64> {
 pub(crate) async fn within<F: Future>(future: F) -> F::Output {
     tokio::time::timeout(TIMEOUT, future)
         .await
-        .expect("it happens in time")
+        .expect("the condition holds before the timeout")
 }

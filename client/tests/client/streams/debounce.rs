@@ -38,7 +38,7 @@ async fn changes_of_a_key_merge_into_the_newest_and_keep_omitted_columns() {
     assert_eq!(
         new.note,
         Field::Value("long".into()),
-        "what the insert said is not lost"
+        "the inserted value is preserved"
     );
     assert_eq!(
         gateway.acked(),

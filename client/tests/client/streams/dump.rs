@@ -38,7 +38,7 @@ async fn a_dump_reaches_only_its_target_consumer() {
     assert_eq!(ids(&mut events, 3).await, [1, 2, 3]);
     let last = tokio::select! {
         last = within(dump.wait()) => last.unwrap(),
-        event = events.next() => panic!("nothing more was asked for: {event:?}"),
+        event = events.next() => panic!("unexpected event: {event:?}"),
     };
     assert_eq!((last.state, last.rows), (DumpState::Finished, 3));
     while let Some(now) = within(progress.try_next()).await.unwrap() {
@@ -46,7 +46,11 @@ async fn a_dump_reaches_only_its_target_consumer() {
     }
     assert!(progress.next().await.is_none());
     gateway.insert(order_row(9, "new", "x")).commit();
-    assert_eq!(ids(&mut other, 1).await, [9], "the rows were not theirs");
+    assert_eq!(
+        ids(&mut other, 1).await,
+        [9],
+        "another consumer does not receive the dump's rows"
+    );
 }
 
 #[tokio::test]

@@ -141,7 +141,7 @@ async fn handlers_receive_dump_rows_in_per_key_order() {
         .update(order_row(1, "v3", "x"))
         .commit();
     let seen = Arc::new(Mutex::new(Vec::new()));
-    let kept = Arc::clone(&seen);
+    let recorded = Arc::clone(&seen);
     let run = client(&gateway)
         .stream("orders")
         .on(move |event: Event<Order>| {
@@ -152,7 +152,7 @@ async fn handlers_receive_dump_rows_in_per_key_order() {
                 && order.id == 1
             {
                 let version = order.customer.clone();
-                kept.lock().unwrap().push((version, is_existing));
+                recorded.lock().unwrap().push((version, is_existing));
             }
             async {}
         })

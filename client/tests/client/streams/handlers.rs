@@ -33,12 +33,12 @@ async fn order_is_kept_per_key_while_keys_run_concurrently() {
     }
     gateway.commit();
     let seen: Arc<Mutex<HashMap<i64, Vec<String>>>> = Arc::default();
-    let kept = Arc::clone(&seen);
+    let recorded = Arc::clone(&seen);
     let run = client(&gateway)
         .consumer("c")
         .stream("orders")
         .on(move |event: Event<Order>| {
-            let seen = Arc::clone(&kept);
+            let seen = Arc::clone(&recorded);
             async move {
                 // Make the processing time differ between keys.
                 for _ in 0..id_of(&event) {
@@ -105,7 +105,7 @@ async fn a_handler_error_requeues_the_change_and_other_tables_are_acknowledged()
     assert_eq!(
         reasons.len(),
         5,
-        "an answer by hand is the only one: {reasons:?}"
+        "a manual ack or requeue replaces the automatic one: {reasons:?}"
     );
 }
 
@@ -122,7 +122,12 @@ async fn an_undecodable_row_ends_the_run_before_any_later_change() {
     gateway.commit();
     let run = client(&gateway)
         .stream("orders")
-        .on(|event: Event<Order>| async move { assert!(id_of(&event) < 6, "behind the bad row") })
+        .on(|event: Event<Order>| async move {
+            assert!(
+                id_of(&event) < 6,
+                "a row after the undecodable row was delivered"
+            )
+        })
         .parallel_by_key(4)
         .run_until(std::future::pending());
     let error = within(run).await.unwrap_err();
@@ -137,7 +142,7 @@ async fn a_panicking_handler_ends_the_run_and_its_change_stays_unacknowledged() 
     let run = client(&gateway)
         .stream("orders")
         .on(|event: Event<Order>| async move {
-            assert!(id_of(&event) != 1, "on purpose");
+            assert!(id_of(&event) != 1, "injected panic");
         })
         .run_until(std::future::pending());
     assert!(matches!(within(run).await, Err(Error::HandlerPanicked)));

@@ -58,7 +58,7 @@ async fn dedup_hides_changes_whose_acks_the_gateway_did_not_store() {
     };
     assert!(
         next.is_none(),
-        "redelivered before the first copy was answered: {next:?}"
+        "redelivered before the first copy was acknowledged or requeued: {next:?}"
     );
     first.ack().await.unwrap();
     gateway.insert(order_row(2, "ann", "x")).commit();

@@ -161,10 +161,10 @@ async fn rows_that_do_not_decode_go_to_the_callback_and_are_acknowledged() {
         .insert(order_row(3, "ann", "x"))
         .commit();
     let errors = Arc::new(std::sync::Mutex::new(Vec::new()));
-    let kept = Arc::clone(&errors);
+    let recorded = Arc::clone(&errors);
     let mut events = client(&gateway)
         .stream("orders")
-        .on_decode_error(move |error| kept.lock().unwrap().push(error.to_string()))
+        .on_decode_error(move |error| recorded.lock().unwrap().push(error.to_string()))
         .subscribe::<Order>()
         .await
         .unwrap();
@@ -226,7 +226,11 @@ async fn an_undecodable_row_ends_the_stream_and_is_redelivered() {
     assert!(matches!(error, Error::Decode(_)) && !error.is_retryable());
     assert!(events.next().await.is_none());
     events.stop().await.unwrap();
-    assert_eq!(gateway.acked(), 1, "neither the bad row nor one behind it");
+    assert_eq!(
+        gateway.acked(),
+        1,
+        "neither the undecodable row nor a later one is acknowledged"
+    );
 
     let skipping = client.stream("orders").skip_undecodable();
     let mut events = skipping.subscribe::<Tagged>().await.unwrap();
@@ -248,7 +252,7 @@ async fn changes_of_other_tables_are_acknowledged() {
     let mut events = subscribed(stream).await;
     assert_eq!(ids(&mut events, 1).await, [2]);
     tokio::select! {
-        event = events.next() => panic!("nothing else is wanted: {event:?}"),
+        event = events.next() => panic!("unexpected event: {event:?}"),
         () = gateway.wait_for_acks(3) => {}
     }
 }
@@ -280,7 +284,7 @@ async fn max_in_flight_holds_the_gateway_back() {
     let mut events = subscribed(stream).await;
     let first = events.try_next().await.unwrap().unwrap();
     let second = tokio::time::timeout(Duration::from_millis(50), events.next()).await;
-    assert!(second.is_err(), "one in flight was asked for");
+    assert!(second.is_err(), "only one message may be in flight");
     first.ack().await.unwrap();
     assert_eq!(ids(&mut events, 1).await, [2]);
 }

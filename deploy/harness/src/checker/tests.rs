@@ -102,24 +102,29 @@ fn reordered_transactions_within_a_lane_are_found() {
 
 #[test]
 fn undone_transactions_must_be_declared_after_their_delivery() {
-    let kept = [FIRST, SECOND, OTHER];
+    let committed = [FIRST, SECOND, OTHER];
     let mut got = stream(&[FIRST, SECOND, THIRD]);
     let word = Delivery {
         item: Item::Declared,
         session: 1,
     };
-    let silent = check_deliveries(&history(&kept), &[got.clone(), stream(&[OTHER])].concat());
+    let silent = check_deliveries(
+        &history(&committed),
+        &[got.clone(), stream(&[OTHER])].concat(),
+    );
     assert_eq!(silent.undeclared.count, 4, "{silent}");
 
     let early = check_deliveries(
-        &history(&kept),
+        &history(&committed),
         &[vec![word], got.clone(), stream(&[OTHER])].concat(),
     );
     assert_eq!(early.undeclared.count, 4, "{early}");
 
     got.push(word);
     got.extend(stream(&[OTHER]));
-    let verdict = check_deliveries(&history(&kept), &got).ensure_ok().unwrap();
+    let verdict = check_deliveries(&history(&committed), &got)
+        .ensure_ok()
+        .unwrap();
     assert_eq!(verdict.undone, 4);
 }
 
@@ -138,8 +143,5 @@ fn changes_that_were_never_written_are_found() {
     });
     let verdict = check_deliveries(&history(&ALL), &got);
     assert_eq!(verdict.never_written.count, 1, "{verdict}");
-    assert_eq!(
-        verdict.others, 1,
-        "another writer's is none of our business"
-    );
+    assert_eq!(verdict.others, 1, "another writer's change is only counted");
 }

@@ -43,11 +43,11 @@ pub(crate) async fn request(
             {
                 Response::Success(body) => return Ok(value_of(body)),
                 Response::Rejected(status, body) => bail!("{status}: {body}"),
-                Response::Redirect(place) => {
-                    let parts = place.strip_prefix("http://");
-                    let parts = parts.and_then(|place| place.split_once('/'));
+                Response::Redirect(location) => {
+                    let parts = location.strip_prefix("http://");
+                    let parts = parts.and_then(|location| location.split_once('/'));
                     let (host, rest) =
-                        parts.with_context(|| format!("invalid redirect to {place:?}"))?;
+                        parts.with_context(|| format!("invalid redirect to {location:?}"))?;
                     (address, path) = (host.to_owned(), format!("/{rest}"));
                 }
             }
@@ -79,10 +79,10 @@ fn parse_response(text: &str) -> Option<Response<'_>> {
     let mut lines = head.lines();
     let (_, status) = lines.next()?.split_once(' ')?;
     let mut headers = lines.filter_map(|line| line.split_once(": "));
-    let place = headers.find(|(name, _)| name.eq_ignore_ascii_case("location"));
-    Some(match (status.chars().next()?, place) {
+    let location = headers.find(|(name, _)| name.eq_ignore_ascii_case("location"));
+    Some(match (status.chars().next()?, location) {
         ('2', _) => Response::Success(body),
-        ('3', Some((_, place))) => Response::Redirect(place),
+        ('3', Some((_, location))) => Response::Redirect(location),
         _ => Response::Rejected(status, body),
     })
 }

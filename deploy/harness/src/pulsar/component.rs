@@ -47,12 +47,12 @@ impl Component {
         Ok(())
     }
 
-    /// Waits until the readiness probe `look` succeeds. Fails with the end of the log if the
+    /// Waits until the readiness `probe` succeeds. Fails with the end of the log if the
     /// process exits first.
     pub(crate) async fn ready(
         &mut self,
         folder: &Folder,
-        mut look: impl AsyncFnMut() -> Result<()>,
+        mut probe: impl AsyncFnMut() -> Result<()>,
     ) -> Result<()> {
         let name = &self.name;
         let process = self.process.as_mut();
@@ -63,8 +63,8 @@ impl Component {
             if let Some(status) = ended {
                 return Ok(Err(anyhow!("{name} exited with {status}")));
             }
-            let looked = look().await;
-            looked.map(Ok).map_err(|error| format!("{error:#}"))
+            let result = probe().await;
+            result.map(Ok).map_err(|error| format!("{error:#}"))
         });
         let ready = ready.await.and_then(|ready| ready);
         let log = process::log_of(folder, name);

@@ -12,7 +12,7 @@ use anyhow::{Context as _, Result, bail, ensure};
 use crate::skip::skip;
 
 /// Environment variable with the path of the unpacked distribution.
-const HOME: &str = "PGCAPTURE_PULSAR_HOME";
+const HOME_VARIABLE: &str = "PGCAPTURE_PULSAR_HOME";
 
 /// If this variable is 1, a missing Pulsar fails the test instead of skipping it, because the
 /// quickstart has installed Pulsar.
@@ -81,7 +81,7 @@ pub(crate) struct Distribution {
 /// Returns the directory in `PGCAPTURE_PULSAR_HOME` if set, otherwise the newest distribution that
 /// the quickstart has unpacked.
 pub(crate) fn find() -> Option<PathBuf> {
-    if let Some(named) = folder_in(HOME) {
+    if let Some(named) = folder_in(HOME_VARIABLE) {
         return Some(named);
     }
     let folders = fs::read_dir(unpacked()?).into_iter().flatten();
@@ -107,20 +107,20 @@ pub(crate) fn find_or_skip() -> Result<Option<PathBuf>> {
 }
 
 impl Distribution {
-    pub(crate) fn open(home: &Path, is_optimized: bool) -> Result<Self> {
-        let libraries = home.join("lib");
+    pub(crate) fn open(install_dir: &Path, is_optimized: bool) -> Result<Self> {
+        let libraries = install_dir.join("lib");
         ensure!(
             libraries.is_dir(),
-            "{HOME} is {}, which does not contain Apache Pulsar; {NEXT}",
-            home.display()
+            "{HOME_VARIABLE} is {}, which does not contain Apache Pulsar; {NEXT}",
+            install_dir.display()
         );
         let java = folder_in("JAVA_HOME").map(|home| home.join("bin/java"));
         let java = java.unwrap_or_else(|| "java".into());
         let output = Command::new(&java).arg("-version").output();
         let output = output.with_context(|| format!("{NEXT}: cannot run {}", java.display()))?;
-        let said = String::from_utf8_lossy(&output.stderr);
-        let java_major =
-            java_major_in(&said).with_context(|| format!("no Java version found in {said:?}"))?;
+        let stderr = String::from_utf8_lossy(&output.stderr);
+        let java_major = java_major_in(&stderr)
+            .with_context(|| format!("no Java version found in {stderr:?}"))?;
         if java_major < OLDEST_JAVA {
             bail!("Pulsar needs Java {OLDEST_JAVA}, but found Java {java_major}; {NEXT}");
         }

@@ -46,12 +46,16 @@ pub struct NoPrograms {
 
 impl fmt::Display for NoPrograms {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        let places = self
+        let directories = self
             .searched
             .iter()
-            .map(|place| place.display().to_string());
-        let places: Vec<String> = places.collect();
-        write!(f, "no PostgreSQL binaries found in {}", places.join(", "))
+            .map(|directory| directory.display().to_string());
+        let directories: Vec<String> = directories.collect();
+        write!(
+            f,
+            "no PostgreSQL binaries found in {}",
+            directories.join(", ")
+        )
     }
 }
 
@@ -85,7 +89,7 @@ impl Programs {
             Some(bin) => vec![bin],
             None => default_search_path(),
         };
-        let found = searched.iter().find(|place| has_programs(place));
+        let found = searched.iter().find(|directory| has_programs(directory));
         let Some(bin) = found.cloned() else {
             return Err(NoPrograms { searched }.into());
         };
@@ -146,8 +150,8 @@ impl Programs {
         let mut command = self.command("postgres", Path::new("/"));
         let output = command.arg("--version").output();
         let output = output.context("run postgres --version")?;
-        let said = String::from_utf8_lossy(&output.stdout).into_owned();
-        major_in(&said).with_context(|| format!("no PostgreSQL version found in {said:?}"))
+        let stdout = String::from_utf8_lossy(&output.stdout).into_owned();
+        major_in(&stdout).with_context(|| format!("no PostgreSQL version found in {stdout:?}"))
     }
 }
 
@@ -176,7 +180,7 @@ fn default_search_path() -> Vec<PathBuf> {
         .iter()
         .flat_map(|parent| versions(Path::new(parent)));
     let path = env::var_os("PATH").unwrap_or_default();
-    let on_path = env::split_paths(&path).filter(|place| !place.as_os_str().is_empty());
+    let on_path = env::split_paths(&path).filter(|directory| !directory.as_os_str().is_empty());
     packages
         .chain(on_path)
         .chain([PathBuf::from(SOURCE_BUILD_BIN)])

@@ -104,12 +104,12 @@ impl Server {
              FROM pg_replication_slots"
         );
         until("a synchronised slot", async || {
-            let look = async {
+            let polling = async {
                 // The slot is synchronised only once it can restart from a standby snapshot record.
                 primary.sql("SELECT pg_log_standby_snapshot()").await?;
                 self.sql(&query).await
             };
-            let rows = look.await.map_err(|error| format!("{error:#}"))?;
+            let rows = polling.await.map_err(|error| format!("{error:#}"))?;
             let mut values = rows.into_iter().flatten().flatten();
             let is_there = values.next().is_some_and(|value| value == "t");
             let seen = values.next().unwrap_or_default();
@@ -152,8 +152,8 @@ impl Server {
         until("a promotion", async || {
             // Retry, because a recovery conflict can cancel any query on a standby, including this
             // one.
-            let asked = self.value("SELECT pg_promote(false)").await;
-            asked.map_err(|error| format!("{error:#}"))
+            let result = self.value("SELECT pg_promote(false)").await;
+            result.map_err(|error| format!("{error:#}"))
         })
         .await?;
         self.until("SELECT pg_is_in_recovery()", "f").await

@@ -50,7 +50,7 @@ async fn a_cluster_matches_its_setup_and_survives_component_failures() -> Result
     }
     pulsar.put(PARTITIONS, 3).await?;
     pulsar.kill_broker(0).await?;
-    assert_eq!(pulsar.get(HEALTH).await?, "ok", "the other one answers");
+    assert_eq!(pulsar.get(HEALTH).await?, "ok", "the other broker responds");
     pulsar.start_broker(0).await?;
     pulsar.kill_bookie().await?;
     pulsar.start_bookie().await?;

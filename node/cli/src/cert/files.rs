@@ -86,12 +86,12 @@ impl Pair {
         };
         let file: NamedTempFile =
             write().map_err(|error: io::Error| failed("write", path, &error))?;
-        let kept = if is_forced {
+        let persisted = if is_forced {
             file.persist(path)
         } else {
             file.persist_noclobber(path)
         };
-        match kept {
+        match persisted {
             Ok(_) => Ok(()),
             Err(error) if error.error.kind() == io::ErrorKind::AlreadyExists => {
                 Err(already_exists(format!("{} already exists", path.display())))

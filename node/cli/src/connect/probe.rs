@@ -37,8 +37,8 @@ impl fmt::Debug for ClientTls {
 
 /// Returns the TLS error if either side does not trust the other. Returns `None` if they do, or if
 /// the probe is inconclusive. Blocking.
-pub(super) fn trust_error(host: &str, port: u16, shown: &ClientTls) -> Option<rustls::Error> {
-    let config = config(shown)?;
+pub(super) fn trust_error(host: &str, port: u16, client_tls: &ClientTls) -> Option<rustls::Error> {
+    let config = config(client_tls)?;
     let name = ServerName::try_from(host.to_owned()).ok()?;
     let mut tls = ClientConnection::new(Arc::new(config), name).ok()?;
     let error = wait(host, port, &mut tls).err()?;
@@ -67,13 +67,13 @@ fn wait(host: &str, port: u16, tls: &mut ClientConnection) -> io::Result<()> {
     Ok(())
 }
 
-fn config(shown: &ClientTls) -> Option<ClientConfig> {
+fn config(client_tls: &ClientTls) -> Option<ClientConfig> {
     let mut roots = RootCertStore::empty();
-    for root in CertificateDer::pem_slice_iter(&shown.ca) {
+    for root in CertificateDer::pem_slice_iter(&client_tls.ca) {
         roots.add(root.ok()?).ok()?;
     }
     let builder = ClientConfig::builder().with_root_certificates(roots);
-    let mut config = match &shown.identity {
+    let mut config = match &client_tls.identity {
         None => builder.with_no_client_auth(),
         Some((cert, key)) => {
             let chain: Result<Vec<_>, _> = CertificateDer::pem_slice_iter(cert).collect();

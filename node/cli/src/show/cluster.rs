@@ -196,12 +196,16 @@ impl View for HashView {
     const COLUMNS: &'static [Column] = &[("NODE", false), ("APPLIED", false), ("HASH", false)];
 
     fn cells(&self) -> Vec<String> {
-        let shown = if self.error.is_empty() {
+        let hash_or_error = if self.error.is_empty() {
             self.hash.chars().take(HASH_DISPLAY_LEN).collect()
         } else {
             format!("! {}", self.error)
         };
-        vec![self.node.clone(), self.applied_index.to_string(), shown]
+        vec![
+            self.node.clone(),
+            self.applied_index.to_string(),
+            hash_or_error,
+        ]
     }
 }
 

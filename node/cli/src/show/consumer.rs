@@ -78,7 +78,7 @@ mod tests {
 
     #[test]
     fn shared_sessions_are_distinguished_from_a_single_active_session() {
-        let shown = |session_count, reader_kinds, mode: &str| {
+        let sessions_cell = |session_count, reader_kinds, mode: &str| {
             let consumer = Consumer {
                 session_count,
                 reader_kinds,
@@ -87,10 +87,13 @@ mod tests {
             };
             ConsumerView::from(consumer).cells()[2].clone()
         };
-        assert_eq!(shown(1, 1, "shared"), "1");
-        assert_eq!(shown(3, 1, "shared"), "3 shared");
-        assert_eq!(shown(2, 1, "ordered"), "2, one active");
-        assert_eq!(shown(2, 2, "shared"), "2 shared, of 2 kinds (PGC-G20)");
+        assert_eq!(sessions_cell(1, 1, "shared"), "1");
+        assert_eq!(sessions_cell(3, 1, "shared"), "3 shared");
+        assert_eq!(sessions_cell(2, 1, "ordered"), "2, one active");
+        assert_eq!(
+            sessions_cell(2, 2, "shared"),
+            "2 shared, of 2 kinds (PGC-G20)"
+        );
     }
 
     #[test]

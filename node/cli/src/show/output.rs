@@ -169,7 +169,7 @@ pub(crate) fn report_unreachable(global: &Global, nodes: &[String], what: &str) 
 }
 
 fn table<T: View>(items: &[T], is_wide: bool) -> String {
-    let shown: Vec<usize> = (0..T::COLUMNS.len())
+    let columns: Vec<usize> = (0..T::COLUMNS.len())
         .filter(|at| {
             T::COLUMNS
                 .get(*at)
@@ -177,7 +177,7 @@ fn table<T: View>(items: &[T], is_wide: bool) -> String {
         })
         .collect();
     let pick = |cells: &[String]| -> Vec<String> {
-        let cells = shown.iter().map(|at| cells.get(*at));
+        let cells = columns.iter().map(|at| cells.get(*at));
         let cells =
             cells.map(|cell| cell.map_or_else(String::new, |cell| plain(cell).into_owned()));
         cells.collect()
@@ -192,7 +192,7 @@ fn table<T: View>(items: &[T], is_wide: bool) -> String {
         let cells = rows.iter().filter_map(|row| row.get(at));
         cells.map(|cell| cell.chars().count()).max().unwrap_or(0)
     };
-    let widths: Vec<usize> = (0..shown.len()).map(width_of).collect();
+    let widths: Vec<usize> = (0..columns.len()).map(width_of).collect();
     let mut out = String::new();
     for row in &rows {
         let padded: Vec<String> = row
@@ -302,8 +302,8 @@ mod tests {
     #[test]
     fn control_characters_in_a_name_are_escaped() {
         let slot = "a\nb\u{1b}[2J";
-        let shown = table(&[Slot { slot, lag: 1 }], false);
-        assert_eq!(shown, "SLOT           LAG\na\\nb\\u001b[2J  1\n");
+        let rendered = table(&[Slot { slot, lag: 1 }], false);
+        assert_eq!(rendered, "SLOT           LAG\na\\nb\\u001b[2J  1\n");
         assert_eq!(bullets(&[slot.to_owned()]), "  a\\nb\\u001b[2J\n");
     }
 

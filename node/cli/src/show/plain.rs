@@ -58,14 +58,14 @@ mod tests {
 
     #[test]
     fn terminal_control_characters_are_escaped() {
-        for (text, shown) in [
+        for (text, expected) in [
             ("straße \"日本\" \\n", "straße \"日本\" \\n"),
             ("\u{1b}[2J", "\\u001b[2J"),
             ("a\nb\r\tc", "a\\nb\\r\\tc"),
             ("\u{9b}31m\u{7f}", "\\u009b31m\\u007f"),
             ("\u{202e}gpj.exe\u{2028}", "\\u202egpj.exe\\u2028"),
         ] {
-            assert_eq!(plain(text), shown);
+            assert_eq!(plain(text), expected);
         }
         assert_eq!(plain_lines("a\tb\n\u{1b}"), "a\tb\n\\u001b");
     }

@@ -38,13 +38,13 @@ fn budget_text(budget: Option<&WalBudgetView>) -> String {
 }
 
 /// Returns a warning about retained WAL, or `None` if the alert threshold has not been reached.
-fn budget_warning(name: &str, kept: u64, budget: Option<&WalBudgetView>) -> Option<String> {
+fn budget_warning(name: &str, retained: u64, budget: Option<&WalBudgetView>) -> Option<String> {
     let budget = budget.filter(|budget| matches!(budget.level.as_str(), "warning" | "reached"))?;
     let code = source::WAL_GUARD.code;
     let next = source::WAL_GUARD.next.replace(source::NAME, name);
-    let (kept, limit) = (human_bytes(kept), budget_text(Some(budget)));
+    let (retained, limit) = (human_bytes(retained), budget_text(Some(budget)));
     Some(format!(
-        "! {name}: {code} PostgreSQL retains {kept} of WAL for the slot; the limit is {}\n  next: {next}",
+        "! {name}: {code} PostgreSQL retains {retained} of WAL for the slot; the limit is {}\n  next: {next}",
         limit.trim_start_matches("! ")
     ))
 }

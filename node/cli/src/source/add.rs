@@ -133,7 +133,7 @@ pub(super) async fn run(global: &Global, args: AddArgs) -> Result<(), Failure> {
         return Err(Failure::new(7, &node::CONFLICT, text).next(next));
     }
     let checks = Checks::from(plan.checks);
-    show_plan(global, (&checks, &plan.sql, &plan.tables), args.dry_run)?;
+    show_plan(global, &checks, &plan.sql, &plan.tables, args.dry_run)?;
     checks.fail_on_errors()?;
     if args.dry_run {
         return Ok(());
@@ -157,7 +157,7 @@ pub(super) async fn run(global: &Global, args: AddArgs) -> Result<(), Failure> {
 /// Returns whether another process writes the change log. Such a source has no database.
 fn is_followed(log: &str) -> bool {
     log.parse()
-        .is_ok_and(|place: LogBackend| place.is_followed())
+        .is_ok_and(|backend: LogBackend| backend.is_followed())
 }
 
 /// Fails if the node ignored the log backend, plugin, reader setting or options.
@@ -166,17 +166,17 @@ fn is_followed(log: &str) -> bool {
 /// embedded backend.
 fn reject_ignored_options(
     wanted: &SourceDefinition,
-    heard: Option<&SourceDefinition>,
+    echoed: Option<&SourceDefinition>,
 ) -> Result<(), Failure> {
-    if !wanted.options.is_empty() && heard.is_none_or(|heard| heard.options.is_empty()) {
+    if !wanted.options.is_empty() && echoed.is_none_or(|echoed| echoed.options.is_empty()) {
         return Err(options::unsupported());
     }
-    let (flag, which) = match heard {
-        Some(heard) if heard.plugin != wanted.plugin => ("plugin", "supports only pgoutput"),
-        Some(heard) if heard.reader.is_empty() && !wanted.reader.is_empty() => {
+    let (flag, which) = match echoed {
+        Some(echoed) if echoed.plugin != wanted.plugin => ("plugin", "supports only pgoutput"),
+        Some(echoed) if echoed.reader.is_empty() && !wanted.reader.is_empty() => {
             ("reader", "can only read from the slot")
         }
-        _ if !wanted.log.is_empty() && heard.is_none_or(|heard| heard.log.is_empty()) => {
+        _ if !wanted.log.is_empty() && echoed.is_none_or(|echoed| echoed.log.is_empty()) => {
             ("log", "supports only the embedded change log")
         }
         _ => return Ok(()),
@@ -256,7 +256,9 @@ fn shortened(statement: &str) -> String {
 
 fn show_plan(
     global: &Global,
-    (checks, sql, tables): (&Checks, &[String], &[String]),
+    checks: &Checks,
+    sql: &[String],
+    tables: &[String],
     dry_run: bool,
 ) -> Result<(), Failure> {
     let value = serde_json::json!({"checks": checks.value(), "sql": sql, "tables": tables});

@@ -60,7 +60,7 @@ impl Lines {
             (self.guess.key(change), unchanged)
         };
         let Some(Template(parts)) = &self.template else {
-            self.write_json(out, message, change, (&key, &unchanged));
+            self.write_json(out, message, change, &key, &unchanged);
             return true;
         };
         let checkpoint = message.checkpoint.clone().unwrap_or_default();
@@ -86,7 +86,8 @@ impl Lines {
         out: &mut String,
         message: &CaptureMessage,
         change: &Change,
-        (key, unchanged): (&[&Field], &[String]),
+        key: &[&Field],
+        unchanged: &[String],
     ) {
         let checkpoint = message.checkpoint.as_ref().map(checkpoint_text);
         let texts = [

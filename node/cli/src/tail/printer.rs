@@ -35,9 +35,12 @@ impl Printer {
 
     /// Returns once `text` has been written.
     pub(super) async fn print(&mut self, text: String) -> io::Result<()> {
-        let gone = || io::Error::other("the output thread has exited");
-        self.texts.send(text).await.map_err(|_| gone())?;
-        self.written.recv().await.unwrap_or_else(|| Err(gone()))
+        let thread_exited = || io::Error::other("the output thread has exited");
+        self.texts.send(text).await.map_err(|_| thread_exited())?;
+        self.written
+            .recv()
+            .await
+            .unwrap_or_else(|| Err(thread_exited()))
     }
 }
 

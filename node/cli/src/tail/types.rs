@@ -47,8 +47,8 @@ impl TypeCache {
             self.need(change, &mut needed);
         }
         let (types, names) = needed;
-        let is_asked = self.failed_at.is_some_and(|at| at.elapsed() < RETRY_DELAY);
-        if is_asked || types.is_empty() && names.is_empty() {
+        let failed_recently = self.failed_at.is_some_and(|at| at.elapsed() < RETRY_DELAY);
+        if failed_recently || types.is_empty() && names.is_empty() {
             return;
         }
         let names: Vec<(u32, u32)> = names.into_iter().take(NAMES_MAX).collect();

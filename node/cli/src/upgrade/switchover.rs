@@ -89,7 +89,7 @@ pub(super) async fn run(
 
 /// Prints each step as it completes, until the switchover ends.
 async fn watch(global: &Global, which: &UpgradeRequest) -> Result<UpgradeView, Failure> {
-    let (mut seen_at, mut shown) = (Instant::now(), Vec::new());
+    let (mut seen_at, mut printed) = (Instant::now(), Vec::new());
     loop {
         match fetch_upgrade(global, which).await {
             Ok(upgrade) => {
@@ -97,11 +97,11 @@ async fn watch(global: &Global, which: &UpgradeRequest) -> Result<UpgradeView, F
                 let lines = progress_lines(&upgrade);
                 for line in lines
                     .iter()
-                    .filter(|it| !global.quiet && !shown.contains(*it))
+                    .filter(|it| !global.quiet && !printed.contains(*it))
                 {
                     output::stderr(line);
                 }
-                shown = lines;
+                printed = lines;
                 if !upgrade.is_switching() {
                     return Ok(upgrade);
                 }

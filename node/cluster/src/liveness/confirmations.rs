@@ -53,7 +53,7 @@ impl Confirmations {
         if self.is_confirmed_since(at) {
             return Ok(());
         }
-        let asked = Instant::now();
+        let requested_at = Instant::now();
         let _turn = self.inner.round_lock.lock().await;
         // The previous holder of the lock may have run a round that serves this call too. Reuse its
         // success or its failure.
@@ -61,7 +61,7 @@ impl Confirmations {
             return Ok(());
         }
         if let Some((ended, reason)) = &self.last_rounds().failed
-            && *ended >= asked
+            && *ended >= requested_at
         {
             return Err(reason.clone());
         }

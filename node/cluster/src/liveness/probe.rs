@@ -88,7 +88,7 @@ mod tests {
 
     /// Returns whether a new leader's probe marks the node at `address` as down. Any other node
     /// would eventually time out instead.
-    async fn is_gone_at(address: &str) -> bool {
+    async fn is_refused_at(address: &str) -> bool {
         let group = Group::of(&[("n2", address)]);
         let entry = LivenessTable::default();
         entry.open();
@@ -102,8 +102,8 @@ mod tests {
     #[tokio::test]
     async fn a_refused_connection_proves_the_node_is_down() {
         let (_listener, address) = listening();
-        assert!(!is_gone_at(&address).await);
-        assert!(is_gone_at(refusing()).await);
+        assert!(!is_refused_at(&address).await);
+        assert!(is_refused_at(refusing()).await);
     }
 
     #[tokio::test]
@@ -111,17 +111,20 @@ mod tests {
         // An invalid address, and an address where connections time out.
         let (_full, silent) = silent().await;
         for address in ["n2", &silent] {
-            assert!(!is_gone_at(address).await, "{address}");
+            assert!(!is_refused_at(address).await, "{address}");
         }
     }
 
     #[tokio::test]
     async fn all_nodes_are_down_only_if_every_address_refuses_connections() {
-        let ((_listener, alive), gone) = (listening(), refusing());
+        let ((_listener, alive), refused) = (listening(), refusing());
         let is_deserted = async |addresses: [&str; 2]| all_refuse(addresses.into_iter()).await;
         assert!(!is_deserted([&alive, &alive]).await);
-        assert!(!is_deserted([gone, &alive]).await, "the second one lives");
-        assert!(is_deserted([gone, gone]).await);
+        assert!(
+            !is_deserted([refused, &alive]).await,
+            "the second node accepts connections"
+        );
+        assert!(is_deserted([refused, refused]).await);
         assert!(all_refuse(std::iter::empty()).await, "there are no others");
     }
 }

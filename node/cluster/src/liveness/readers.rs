@@ -44,14 +44,14 @@ pub async fn notify_controller(
             }
             is_new
         });
-        let next_look = async {
+        let next_poll = async {
             match next {
                 Some(at) => sleep_until(entry.instant_at(at)).await,
                 None => std::future::pending().await,
             }
         };
         tokio::select! {
-            () = next_look => (),
+            () = next_poll => (),
             changed = state.changed() => if changed.is_err() { return },
             changed = changes.changed() => if changed.is_err() { return },
         }

@@ -70,7 +70,8 @@ impl Reporter {
         node: String,
         consensus: Arc<dyn Consensus>,
         peers: Peers,
-        (liveness, confirmations): (LivenessTable, Confirmations),
+        liveness: LivenessTable,
+        confirmations: Confirmations,
         reachable: &dyn ReportSource,
     ) -> Self {
         Self {
@@ -94,11 +95,11 @@ impl Reporter {
         stop: CancellationToken,
     ) -> (LeaseStatus, [Task<()>; 2]) {
         let (held_tx, lease) = watch::channel(false);
-        let standing = LeaseStatus {
+        let lease_status = LeaseStatus {
             lease,
             stranded: self.stranded.subscribe(),
         };
-        let keeper = spawn(
+        let lease_task = spawn(
             TaskKind::Liveness,
             "lease",
             keep_lease(Lease::new(lease_duration), self.lease.subscribe(), held_tx),
@@ -109,7 +110,7 @@ impl Reporter {
                 () = stop.cancelled() => (),
             }
         });
-        (standing, [keeper, reporter])
+        (lease_status, [lease_task, reporter])
     }
 
     async fn run(mut self) {

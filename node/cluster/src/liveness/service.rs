@@ -57,7 +57,7 @@ impl Liveness for LivenessService {
         if !self.consensus.leadership().borrow().is_me {
             return Err(not_leading());
         }
-        let (responses, answered) = mpsc::channel(RESPONSES_WAITING_MAX);
+        let (responses, outbound) = mpsc::channel(RESPONSES_WAITING_MAX);
         let (service, stop) = (self.clone(), self.stop.clone());
         self.tasks.spawn(async move {
             let mut node = None;
@@ -69,7 +69,7 @@ impl Liveness for LivenessService {
                 probe_node(service.consensus.as_ref(), &service.liveness, &node).await;
             }
         });
-        Ok(Response::new(ReceiverStream::new(answered)))
+        Ok(Response::new(ReceiverStream::new(outbound)))
     }
 }
 
@@ -83,7 +83,7 @@ impl LivenessService {
         node: &mut Option<(String, bool)>,
     ) {
         let mut unanswered = None;
-        let mut answering = pin!(Fuse::terminated());
+        let mut responding = pin!(Fuse::terminated());
         loop {
             let response = tokio::select! {
                 report = reports.message() => {
@@ -95,7 +95,7 @@ impl LivenessService {
                     // Record the heartbeat immediately, even if its response has to wait.
                     (!self.record(report)).then(|| Err(not_leading()))
                 }
-                response = &mut answering, if !answering.is_terminated() => Some(response),
+                response = &mut responding, if !responding.is_terminated() => Some(response),
             };
             if let Some(response) = response {
                 let is_over = response.is_err();
@@ -105,17 +105,17 @@ impl LivenessService {
             }
             // Respond only to the newest heartbeat. The response also acknowledges the earlier
             // ones.
-            if answering.is_terminated()
+            if responding.is_terminated()
                 && let Some((name, number, received)) = unanswered.take()
             {
-                answering.set(self.respond(name, number, received).fuse());
+                responding.set(self.respond(name, number, received).fuse());
             }
         }
     }
 
     /// Records a heartbeat in the liveness table. Returns `false` if this node is not the leader.
     fn record(&self, report: proto::NodeReport) -> bool {
-        let heard = NodeReport {
+        let node_report = NodeReport {
             is_draining: report.draining,
             is_full: report.full,
             unreachable: BTreeSet::from_iter(report.unreachable_sources),
@@ -124,7 +124,7 @@ impl LivenessService {
                 replicas: BTreeSet::from_iter(report.readable_replicas),
             },
         };
-        self.liveness.record(&report.node, heard)
+        self.liveness.record(&report.node, node_report)
     }
 
     /// Builds the response to a heartbeat. The response renews the sender's lease, so a quorum must
@@ -212,7 +212,7 @@ mod tests {
     #[tokio::test]
     async fn a_leader_that_was_deposed_renews_no_lease() {
         let group = Arc::new(Group::of(&[("n2", "n2")]));
-        let (_book, reports, mut responses, _server) = reporting(&group).await;
+        let (_liveness, reports, mut responses, _server) = reporting(&group).await;
         assert_eq!(responses.message().await.unwrap().unwrap().number, 1);
         // The leader does not know yet that it was deposed. It may use a recent confirmation for at
         // most `QUORUM_AGE_MAX`.
@@ -227,10 +227,10 @@ mod tests {
                     Err(status) => return status,
                 }
             }
-            unreachable!("numbers end")
+            unreachable!("the report numbers never run out")
         };
         let status = tokio::time::timeout(QUORUM_AGE_MAX * 100, ended).await;
-        let status = status.expect("a deposed leader answers on and on");
+        let status = status.expect("a deposed leader must stop responding");
         assert!(status.message().starts_with("PGC-R"), "{status}");
     }
 
@@ -244,10 +244,10 @@ mod tests {
         let mut second = report(2);
         second.unreachable_sources = vec!["shop".to_owned()];
         reports.send(second).await.unwrap();
-        let is_heard = |liveness: &pgcapture_engine::cluster::liveness::Liveness, now| {
+        let has_report = |liveness: &pgcapture_engine::cluster::liveness::Liveness, now| {
             liveness.is_candidate("n2", "other", now) && !liveness.is_candidate("n2", "shop", now)
         };
-        while !entry.read(is_heard).unwrap() {
+        while !entry.read(has_report).unwrap() {
             changes.changed().await.unwrap();
         }
         group.may_respond.add_permits(2);

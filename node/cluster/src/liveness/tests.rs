@@ -84,13 +84,17 @@ async fn concurrent_callers_share_a_round_but_never_reuse_an_older_one() {
     let group = Arc::new(Group::of(&[]));
     let confirmations = Confirmations::new(Arc::<Group>::clone(&group));
     let at = Instant::now();
-    let asked = (0..8).map(|_| confirmations.since(at));
-    for response in futures_util::future::join_all(asked).await {
+    let requests = (0..8).map(|_| confirmations.since(at));
+    for response in futures_util::future::join_all(requests).await {
         response.unwrap();
     }
     assert_eq!(group.rounds.load(Ordering::SeqCst), 1);
     confirmations.since(at).await.unwrap();
-    assert_eq!(group.rounds.load(Ordering::SeqCst), 1, "known already");
+    assert_eq!(
+        group.rounds.load(Ordering::SeqCst),
+        1,
+        "the earlier confirmation must be reused"
+    );
     confirmations.since(Instant::now()).await.unwrap();
     assert_eq!(group.rounds.load(Ordering::SeqCst), 2);
 }
@@ -103,9 +107,9 @@ async fn a_failed_round_fails_all_waiters_and_the_next_call_retries() {
     group.is_deposed.store(true, Ordering::SeqCst);
     let confirmations = Confirmations::new(Arc::<Group>::clone(&group));
     let at = Instant::now();
-    let asked = (0..8).map(|_| confirmations.since(at));
-    let answered = async { group.may_respond.add_permits(1) };
-    let (responses, ()) = tokio::join!(futures_util::future::join_all(asked), answered);
+    let requests = (0..8).map(|_| confirmations.since(at));
+    let allow_response = async { group.may_respond.add_permits(1) };
+    let (responses, ()) = tokio::join!(futures_util::future::join_all(requests), allow_response);
     for response in responses {
         response.unwrap_err();
     }

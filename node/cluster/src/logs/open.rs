@@ -48,8 +48,8 @@ impl OpenedLog {
         }
     }
 
-    pub(super) fn is_at(&self, place: &LogBackend) -> bool {
-        self.topic().map(|log| log.topic()) == place.topic()
+    pub(super) fn is_at(&self, backend: &LogBackend) -> bool {
+        self.topic().map(|log| log.topic()) == backend.topic()
     }
 
     pub(super) const fn is_embedded(&self) -> bool {

@@ -75,8 +75,8 @@ impl RemoteReaders {
     #[must_use]
     pub fn low_watermark(&self, source: &str) -> watch::Receiver<Option<Checkpoint>> {
         let mut sources = self.inner.sources();
-        let places = sources.entry(source.to_owned()).or_default();
-        places.low_watermark.subscribe()
+        let positions = sources.entry(source.to_owned()).or_default();
+        positions.low_watermark.subscribe()
     }
 }
 
@@ -88,13 +88,13 @@ impl Inner {
         change: impl FnOnce(&mut BTreeMap<u64, Checkpoint>) -> T,
     ) -> T {
         let mut sources = self.sources();
-        let places = sources.entry(source.to_owned()).or_default();
-        let changed = change(&mut places.readers);
-        let least = places.readers.values().min().copied();
-        places
+        let positions = sources.entry(source.to_owned()).or_default();
+        let changed = change(&mut positions.readers);
+        let least = positions.readers.values().min().copied();
+        positions
             .low_watermark
             .send_if_modified(|before| std::mem::replace(before, least) != least);
-        if places.readers.is_empty() && places.low_watermark.receiver_count() == 0 {
+        if positions.readers.is_empty() && positions.low_watermark.receiver_count() == 0 {
             sources.remove(source);
         }
         changed
@@ -113,8 +113,8 @@ impl ReaderTracker {
         let sent = self.sent.batches.back().map(|(last, _)| *last);
         sent.unwrap_or_else(|| {
             let sources = self.inner.sources();
-            let places = sources.get(&self.source);
-            let at = places.and_then(|places| places.readers.get(&self.number));
+            let positions = sources.get(&self.source);
+            let at = positions.and_then(|positions| positions.readers.get(&self.number));
             at.copied().unwrap_or_default()
         })
     }
@@ -185,7 +185,11 @@ mod tests {
         slow.sent(at(7), 10_000);
         slow.sent(at(8), 10_000);
         slow.credited(15_000);
-        assert_eq!(low_watermark(), Some(at(5)), "the first is taken");
+        assert_eq!(
+            low_watermark(),
+            Some(at(5)),
+            "only the first batch is credited"
+        );
         fast.sent(at(9), 1);
         fast.credited(charge(1));
         assert_eq!(low_watermark(), Some(at(7)));

@@ -177,22 +177,24 @@ pub fn not_owner(epoch: Epoch, owner: &str) -> LogRefusal {
 /// Decodes a rejection from `node` into an error.
 #[must_use]
 pub fn to_error(node: &str, sent: LogRefusal) -> LogError {
-    let away = |reason: String| LogError::Unreachable {
+    let unreachable = |reason: String| LogError::Unreachable {
         node: node.to_owned(),
         reason,
     };
     match sent.kind {
-        Some(log_refusal::Kind::NotOwner(NotOwner { epoch, owner })) => away(if owner.is_empty() {
-            format!("the node is not the owner; epoch {epoch} has no owner")
-        } else {
-            format!("the node is not the owner; {owner} is the owner in epoch {epoch}")
-        }),
+        Some(log_refusal::Kind::NotOwner(NotOwner { epoch, owner })) => {
+            unreachable(if owner.is_empty() {
+                format!("the node is not the owner; epoch {epoch} has no owner")
+            } else {
+                format!("the node is not the owner; {owner} is the owner in epoch {epoch}")
+            })
+        }
         Some(log_refusal::Kind::Removed(Removed { asked, earliest })) => match earliest {
             Some(earliest) => LogError::Removed {
                 asked,
                 earliest: to_checkpoint(&earliest),
             },
-            None => away(
+            None => unreachable(
                 "the node reported a removed position without the earliest available position"
                     .to_owned(),
             ),
@@ -204,14 +206,14 @@ pub fn to_error(node: &str, sent: LogRefusal) -> LogError {
         },
         Some(log_refusal::Kind::Closed(Closed { reason })) => LogError::Closed { reason },
         // Treat this as temporary: the node's disk may be fixed, or another node may take over.
-        Some(log_refusal::Kind::Io(Io { reason })) => away(reason),
-        Some(log_refusal::Kind::Malformed(what)) => away(format!(
+        Some(log_refusal::Kind::Io(Io { reason })) => unreachable(reason),
+        Some(log_refusal::Kind::Malformed(what)) => unreachable(format!(
             "the node rejected the request as malformed: {what}"
         )),
-        Some(log_refusal::Kind::OtherCluster(cluster)) => away(format!(
+        Some(log_refusal::Kind::OtherCluster(cluster)) => unreachable(format!(
             "the node belongs to another cluster, \"{cluster}\""
         )),
-        None => away(
+        None => unreachable(
             "the node rejected the request for a reason that this version does not recognize"
                 .to_owned(),
         ),

@@ -53,13 +53,13 @@ pub fn rows(batch: RowBatch) -> [Bytes; 2] {
     let of_row = |(offset, length): &(u32, u32)| {
         encoded_len_varint((*offset).into()) + encoded_len_varint((*length).into())
     };
-    let places = rows.iter().map(of_row).sum();
-    let inner = field(places) + field(bytes.len());
+    let spans_size = rows.iter().map(of_row).sum();
+    let inner = field(spans_size) + field(bytes.len());
     let message = field(inner);
     let mut head = Vec::with_capacity(HEADER_BYTES + message - bytes.len());
     put_header(&mut head, message);
     put_key(&mut head, ROWS, inner);
-    put_key(&mut head, PLACES, places);
+    put_key(&mut head, PLACES, spans_size);
     for (offset, length) in rows {
         put_varint(&mut head, offset);
         put_varint(&mut head, length);
@@ -193,19 +193,19 @@ fn read_rows(mut message: Chunks) -> Option<RowBatch> {
 fn read_row_spans(mut packed: &[u8]) -> Option<Vec<(u32, u32)>> {
     // Count the varints: only the last byte of each has the high bit clear.
     let count = packed.iter().filter(|byte| **byte < 0x80).count();
-    let mut places = Vec::with_capacity(count / 2);
+    let mut spans = Vec::with_capacity(count / 2);
     while !packed.is_empty() {
         let offset = u32::try_from(decode_varint(&mut packed).ok()?).ok()?;
         let length = u32::try_from(decode_varint(&mut packed).ok()?).ok()?;
-        places.push((offset, length));
+        spans.push((offset, length));
     }
-    Some(places)
+    Some(spans)
 }
 
 fn is_inside(batch: &RowBatch) -> bool {
     let most = batch.bytes.len() as u64;
-    let mut places = batch.rows.iter();
-    places.all(|(offset, length)| u64::from(*offset) + u64::from(*length) <= most)
+    let mut spans = batch.rows.iter();
+    spans.all(|(offset, length)| u64::from(*offset) + u64::from(*length) <= most)
 }
 
 /// A byte buffer made of the non-empty chunks in which the data arrived.
@@ -296,8 +296,8 @@ mod tests {
     fn batch(lengths: &[usize]) -> RowBatch {
         let (mut bytes, mut rows) = (Vec::new(), Vec::new());
         for (nth, length) in lengths.iter().enumerate() {
-            let place = [bytes.len(), *length].map(|number| u32::try_from(number).unwrap());
-            rows.push((place[0], place[1]));
+            let span = [bytes.len(), *length].map(|number| u32::try_from(number).unwrap());
+            rows.push((span[0], span[1]));
             bytes.resize(bytes.len() + length, u8::try_from(nth % 251).unwrap());
         }
         RowBatch {

@@ -41,7 +41,7 @@ const JOIN_BACKOFF_MAX: Duration = Duration::from_millis(500);
 pub(super) struct Link {
     transport: Transport,
     /// Cancelled when the membership ends. Its ranges are then assigned again.
-    pub(super) gone: CancellationToken,
+    pub(super) closed: CancellationToken,
 }
 
 /// Keeps this node a member of the current leader's dump controller.
@@ -69,7 +69,7 @@ impl LeaderTracker {
 
     fn set_link(&self, link: Option<Link>) {
         if let Some(before) = self.link.send_replace(link) {
-            before.gone.cancel();
+            before.closed.cancel();
         }
         self.notify();
     }
@@ -93,8 +93,8 @@ pub(super) struct Member {
 
 impl Link {
     fn new(transport: Transport) -> Self {
-        let gone = CancellationToken::new();
-        Self { transport, gone }
+        let closed = CancellationToken::new();
+        Self { transport, closed }
     }
 
     pub(super) async fn pull(&self, id: &SubscriptionId) -> Result<Option<RangeTicket>, DumpError> {
@@ -142,7 +142,7 @@ impl Link {
         ticket: RangeTicket,
         delivered: Delivered,
     ) -> Result<(), DumpError> {
-        if self.gone.is_cancelled() {
+        if self.closed.is_cancelled() {
             // A remote leader gives up this node's ranges on its own. The local controller must be
             // notified: this node may become the leader again, and would then consider the range
             // still running.
@@ -198,11 +198,11 @@ impl Link {
     ) -> Result<T, DumpError> {
         let response = with_timeout(limit, call).await;
         if let Err(error) = &response
-            && !self.gone.is_cancelled()
+            && !self.closed.is_cancelled()
         {
             let code = error.error_code.code;
             tracing::warn!(code, %error, "call to the leader failed; this node's dump ranges will be retried");
-            self.gone.cancel();
+            self.closed.cancel();
         }
         response
     }
@@ -288,11 +288,11 @@ async fn run_remote(follower: &LeaderTracker, address: &str) -> (DumpError, bool
         Err(error) => return (error, false),
     };
     let link = Link::new(Transport::Remote(Box::new(member)));
-    let gone = link.gone.clone();
+    let closed = link.closed.clone();
     follower.set_link(Some(link));
     loop {
         // Returning drops the stream, which notifies the leader that the membership has ended.
-        let change = gone.run_until_cancelled(changes.message()).await;
+        let change = closed.run_until_cancelled(changes.message()).await;
         match change {
             Some(Ok(Some(_))) => follower.notify(),
             Some(Ok(None)) => {

@@ -47,9 +47,9 @@ pub(super) async fn open(
     calls: &TaskTracker,
 ) -> Result<OpenedRange, DumpError> {
     let node = order.ticket.node.clone();
-    let away = |why: &str| wire::reader_unavailable(&node, why);
+    let unavailable = |why: &str| wire::reader_unavailable(&node, why);
     let channel = peers.channel(&order.ticket.address);
-    let channel = channel.map_err(|error| away(&error.to_string()))?;
+    let channel = channel.map_err(|error| unavailable(&error.to_string()))?;
     let (requests, outbound) = mpsc::channel(REQUESTS_WAITING_MAX);
     let open = request(open_range_request::Kind::Open(OpenRange {
         cluster: cluster.to_owned(),
@@ -60,7 +60,9 @@ pub(super) async fn open(
     if requests.try_send(open).is_err() {
         return Err(wire::unavailable("the newly created request queue is full"));
     }
-    let body = call(channel, outbound).await.map_err(|why| away(&why))?;
+    let body = call(channel, outbound)
+        .await
+        .map_err(|why| unavailable(&why))?;
     let mut responses = ResponseStream {
         node,
         body,

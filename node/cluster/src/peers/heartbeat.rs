@@ -49,12 +49,12 @@ pub(super) async fn dial(target: String) -> io::Result<TcpStream> {
 /// Determines the kind of an accepted connection from its first byte. Returns `None` if the
 /// connection closes or times out first.
 pub async fn classify(mut stream: TcpStream) -> Option<ConnectionKind> {
-    let look = async {
+    let peek = async {
         let mut first = [0];
         let length = stream.peek(&mut first).await?;
         Ok::<_, io::Error>((length > 0).then_some(first))
     };
-    let first = timeout(FIRST_BYTE_TIMEOUT, look).await.ok()?.ok()??;
+    let first = timeout(FIRST_BYTE_TIMEOUT, peek).await.ok()?.ok()??;
     if first != [MARK] {
         return Some(ConnectionKind::Regular(stream));
     }
@@ -82,7 +82,7 @@ mod tests {
             let Some(ConnectionKind::Heartbeat(mut stream)) =
                 classify(accept(&listener).await).await
             else {
-                panic!("not known");
+                panic!("the connection was misclassified");
             };
             let mut read = [0; 5];
             stream.read_exact(&mut read).await.unwrap();
@@ -104,7 +104,7 @@ mod tests {
             client.write_all(first).await.unwrap();
             let Some(ConnectionKind::Regular(mut stream)) = classify(accept(&listener).await).await
             else {
-                panic!("not known");
+                panic!("the connection was misclassified");
             };
             let mut read = vec![0; first.len()];
             stream.read_exact(&mut read).await.unwrap();

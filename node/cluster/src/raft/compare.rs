@@ -48,11 +48,11 @@ pub async fn compare_peers(spec: &NodeSpec, peers: &Peers) -> Vec<Difference> {
     let mut silent: BTreeSet<String> = others.cloned().collect();
     let mut all = Vec::new();
     while !silent.is_empty() {
-        let asked: Vec<_> = silent.iter().cloned().collect();
-        let responses = asked
+        let addresses: Vec<_> = silent.iter().cloned().collect();
+        let responses = addresses
             .iter()
             .map(|address| identify(address, spec, None, peers));
-        for (address, response) in asked.iter().zip(join_all(responses).await) {
+        for (address, response) in addresses.iter().zip(join_all(responses).await) {
             let Ok(response) = response else { continue };
             silent.remove(address);
             let mut found = with(spec, address, response);

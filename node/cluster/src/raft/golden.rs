@@ -164,7 +164,7 @@ fn check_requests(
     file: &str,
     replicated: &mut ReplicatedState,
     requests: &[(String, Request)],
-    refusals: Vec<Rejection>,
+    rejections: Vec<Rejection>,
 ) {
     let mut written = Vec::new();
     for (name, request) in requests {
@@ -173,7 +173,7 @@ fn check_requests(
         let outcome = Reply(Some(outcome));
         written.push((format!("reply:{name}"), to_bytes(&outcome).unwrap()));
     }
-    for rejection in refusals {
+    for rejection in rejections {
         let reply = Reply(Some(Err(rejection)));
         written.push(("reply:refused".to_owned(), to_bytes(&reply).unwrap()));
     }
@@ -204,14 +204,14 @@ fn request_and_response_encodings_are_stable() {
     assert_eq!(replicated.state.protocol(), 1);
     let versions = requests_since().into_iter().zip(REQUESTS_SINCE);
     for ((newer, file), protocol) in versions.zip(2..) {
-        let refusals = match protocol {
+        let rejections = match protocol {
             2 => samples::rejections_of_2(),
             5 => samples::rejections_of_5(),
             6 => samples::rejections_of_upgrades(),
             8 => samples::rejections_of_8(),
             _ => Vec::new(),
         };
-        check_requests(file, &mut replicated, &newer, refusals);
+        check_requests(file, &mut replicated, &newer, rejections);
         assert_eq!(replicated.state.protocol(), protocol);
     }
     assert_eq!(replicated.state.protocol(), formats::PROTOCOL, "{NEXT}");

@@ -70,8 +70,8 @@ impl Heartbeat {
             let has_ended = if raft.voter_ids().nth(1).is_none() {
                 raft.trigger().heartbeat().await.is_err()
             } else {
-                let asked = raft.get_read_log_id(ReadPolicy::ReadIndex);
-                match timeout_at(next, asked).await {
+                let read_index = raft.get_read_log_id(ReadPolicy::ReadIndex);
+                match timeout_at(next, read_index).await {
                     Ok(Ok(_)) => {
                         self.confirmed.send_replace(Some(started));
                         false
@@ -92,16 +92,17 @@ impl Heartbeat {
     /// started after the call. Returns `false` if that does not happen soon, which does not prove
     /// that leadership is lost.
     pub(super) async fn is_confirmed(&self) -> bool {
-        let asked = Instant::now();
+        let requested_at = Instant::now();
         let mut confirmed = self.confirmed.subscribe();
         let soon = self.interval * 2;
         let is_beating = confirmed
             .borrow_and_update()
-            .is_some_and(|last| last + soon >= asked);
+            .is_some_and(|last| last + soon >= requested_at);
         if !is_beating {
             return false;
         }
-        let next = confirmed.wait_for(|started| started.is_some_and(|started| started >= asked));
+        let next =
+            confirmed.wait_for(|started| started.is_some_and(|started| started >= requested_at));
         timeout(soon, next).await.is_ok_and(|next| next.is_ok())
     }
 }
@@ -138,24 +139,24 @@ mod tests {
 
     #[tokio::test(start_paused = true)]
     async fn only_a_heartbeat_started_after_the_call_confirms_leadership() {
-        let pulse = Heartbeat::new(RaftTiming::default());
-        assert!(!pulse.is_confirmed().await, "nothing beats");
-        pulse.confirmed.send_replace(Some(Instant::now()));
+        let heartbeat = Heartbeat::new(RaftTiming::default());
+        assert!(!heartbeat.is_confirmed().await, "no heartbeat was sent yet");
+        heartbeat.confirmed.send_replace(Some(Instant::now()));
         // This heartbeat is confirmed after the call, but started before it.
-        let (before, other) = (Instant::now(), pulse.clone());
+        let (before, other) = (Instant::now(), heartbeat.clone());
         tokio::time::advance(Duration::from_millis(1)).await;
         let late = async {
             tokio::task::yield_now().await;
             other.confirmed.send_replace(Some(before));
         };
-        let (is_confirmed, ()) = tokio::join!(pulse.is_confirmed(), late);
+        let (is_confirmed, ()) = tokio::join!(heartbeat.is_confirmed(), late);
         assert!(!is_confirmed);
-        pulse.confirmed.send_replace(Some(Instant::now()));
+        heartbeat.confirmed.send_replace(Some(Instant::now()));
         let next = async {
             tokio::task::yield_now().await;
             other.confirmed.send_replace(Some(Instant::now()));
         };
-        let (is_confirmed, ()) = tokio::join!(pulse.is_confirmed(), next);
+        let (is_confirmed, ()) = tokio::join!(heartbeat.is_confirmed(), next);
         assert!(is_confirmed);
     }
 }

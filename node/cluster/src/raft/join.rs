@@ -56,7 +56,7 @@ enum Discovery {
         silent: Vec<String>,
         /// The reason why one of those peers failed, if it is an authentication or certificate
         /// error.
-        distrust: Option<String>,
+        auth_error: Option<String>,
         /// The differences between the peers' configurations and this node's.
         differ: Vec<Difference>,
     },
@@ -72,15 +72,15 @@ pub async fn join_or_bootstrap(
     store: &Store,
     spec: &NodeSpec,
     peers: &Peers,
-    door: &PeerEndpoint,
+    endpoint: &PeerEndpoint,
 ) -> Result<(), RaftError> {
     if let Some(identity) = store.identity()? {
         let identity = check_name(store, identity, spec)?;
         return check_recovered(store, &identity, spec, peers).await;
     }
-    discover(store, spec, peers, door).await?;
+    discover(store, spec, peers, endpoint).await?;
     if let Some(identity) = store.identity()? {
-        door.set_cluster(identity.cluster);
+        endpoint.set_cluster(identity.cluster);
     }
     Ok(())
 }
@@ -90,7 +90,7 @@ async fn discover(
     store: &Store,
     spec: &NodeSpec,
     peers: &Peers,
-    door: &PeerEndpoint,
+    endpoint: &PeerEndpoint,
 ) -> Result<(), RaftError> {
     let others: Vec<String> = spec
         .peers
@@ -106,11 +106,11 @@ async fn discover(
     loop {
         match identify_all(&others, spec, peers).await? {
             Discovery::Cluster(members) => {
-                door.set_waiting_for(format!(
+                endpoint.set_waiting_for(format!(
                     "for {} to accept its join request",
                     members.join(" or ")
                 ));
-                if join(store, spec, peers, &members, door.versions()).await? {
+                if join(store, spec, peers, &members, endpoint.versions()).await? {
                     return Ok(());
                 }
             }
@@ -119,22 +119,22 @@ async fn discover(
                 return bootstrap(store, &spec.name, &spec.address);
             }
             Discovery::AllWait => {
-                let first = spec.peers.first().map_or("nobody", String::as_str);
-                door.set_waiting_for(format!("for {first} to bootstrap the cluster"));
+                let first = spec.peers.first().map_or("the first peer", String::as_str);
+                endpoint.set_waiting_for(format!("for {first} to bootstrap the cluster"));
             }
             Discovery::NotYet {
                 silent,
-                distrust,
+                auth_error,
                 differ,
             } => {
-                door.set_waiting_for(if silent.is_empty() {
+                endpoint.set_waiting_for(if silent.is_empty() {
                     "for all nodes to have the same list of peers".to_owned()
                 } else {
                     format!("for {} to respond", silent.join(", "))
                 });
                 if round % ROUNDS_PER_LOG == 0 {
                     compare::log_differences(&differ);
-                    log_unreachable(&silent, distrust.as_deref());
+                    log_unreachable(&silent, auth_error.as_deref());
                 }
             }
         }
@@ -143,12 +143,12 @@ async fn discover(
     }
 }
 
-fn log_unreachable(silent: &[String], distrust: Option<&str>) {
+fn log_unreachable(silent: &[String], auth_error: Option<&str>) {
     if silent.is_empty() {
         return;
     }
     let silent = silent.join(", ");
-    if let Some(reason) = distrust {
+    if let Some(reason) = auth_error {
         let untrusted = &codes::config::UNTRUSTED;
         tracing::error!(code = untrusted.code, next = untrusted.next, %silent, reason, "TLS certificate verification failed \
              between this node and its peers");
@@ -198,16 +198,16 @@ async fn check_recovered(
     let mut others: BTreeSet<&str> = known.map(|node| node.address.as_str()).collect();
     others.extend(spec.peers.iter().map(String::as_str));
     others.remove(spec.address.as_str());
-    let asked = others
+    let requests = others
         .into_iter()
         .map(|address| identify(address, spec, Some(identity), peers));
-    let responses = join_all(asked).await;
-    let mut refusals = responses
+    let responses = join_all(requests).await;
+    let mut rejections = responses
         .iter()
         .filter_map(|response| response.as_ref().err());
     let is_recovered =
         |error: &&Status| error.message().starts_with(codes::cluster::RECOVERED.code);
-    refusals
+    rejections
         .find(is_recovered)
         .map_or(Ok(()), |error| Err(rejection_error(error)))
 }
@@ -264,10 +264,10 @@ async fn identify_all(
     spec: &NodeSpec,
     peers: &Peers,
 ) -> Result<Discovery, RaftError> {
-    let asked = others
+    let requests = others
         .iter()
         .map(|address| identify(address, spec, None, peers));
-    let responses = join_all(asked).await;
+    let responses = join_all(requests).await;
     evaluate(spec, others.iter().zip(responses))
 }
 
@@ -277,7 +277,7 @@ fn evaluate<'a>(
     responses: impl Iterator<Item = (&'a String, Result<IdentifyResponse, Status>)>,
 ) -> Result<Discovery, RaftError> {
     let (mut members, mut silent, mut differ) = (Vec::new(), Vec::new(), Vec::new());
-    let mut distrust = None;
+    let mut auth_error = None;
     for (address, response) in responses {
         match response {
             Ok(response) if !response.cluster.is_empty() => {
@@ -292,7 +292,7 @@ fn evaluate<'a>(
             }
             Err(error) => {
                 silent.push(address.clone());
-                distrust = distrust.or_else(|| auth_failure(&error));
+                auth_error = auth_error.or_else(|| auth_failure(&error));
             }
         }
     }
@@ -303,7 +303,7 @@ fn evaluate<'a>(
     } else {
         Discovery::NotYet {
             silent,
-            distrust,
+            auth_error,
             differ,
         }
     })
@@ -325,8 +325,8 @@ async fn join(
     versions: VersionRange,
 ) -> Result<bool, RaftError> {
     let request = join_request_id(store)?;
-    let mut asked = members.to_vec();
-    while let Some(address) = (!asked.is_empty()).then(|| asked.remove(0)) {
+    let mut candidates = members.to_vec();
+    while let Some(address) = (!candidates.is_empty()).then(|| candidates.remove(0)) {
         let request = JoinRequest {
             protocol: versions.oldest,
             name: spec.name.clone(),
@@ -430,7 +430,7 @@ mod tests {
             assert_eq!((silent.len(), differ.len()), (0, 1));
         }
         let Discovery::NotYet { silent, .. } = evaluated(Err(Status::unavailable("away"))) else {
-            panic!("nobody answers")
+            panic!("expected NotYet, because no peer responds")
         };
         assert_eq!(silent, ["b:1"]);
     }

@@ -162,10 +162,10 @@ impl Inner {
             let Some((others, quorum)) = voters else {
                 return;
             };
-            let asked = others
+            let requests = others
                 .iter()
                 .map(|(id, peer)| self.query_leader_lost(*id, peer, term));
-            let responses = join_all(asked).await;
+            let responses = join_all(requests).await;
             let lost = responses.iter().flatten().count() + 1;
             let mine = (self.log.last_log_id().ok().flatten(), self.identity.id);
             let is_longest = responses.into_iter().flatten().all(|theirs| theirs < mine);

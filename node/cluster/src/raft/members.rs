@@ -272,10 +272,10 @@ impl RaftConsensus {
         if !self.leadership().borrow().is_me {
             return false;
         }
-        let (members, heirs) = (self.members(), self.inner.transfer_candidates());
+        let (members, candidates) = (self.members(), self.inner.transfer_candidates());
         if let Some(successor) = members
             .iter()
-            .find(|it| it.node.name == name && heirs.contains(&it.node.id))
+            .find(|it| it.node.name == name && candidates.contains(&it.node.id))
             && let Err(error) = self
                 .inner
                 .raft

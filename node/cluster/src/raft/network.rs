@@ -223,7 +223,8 @@ impl Client {
     async fn raft_rpc<T, R, F>(
         &self,
         body: &T,
-        (action, limit): (RPCTypes, Duration),
+        action: RPCTypes,
+        limit: Duration,
         method: impl FnOnce(RaftClient<PeerChannel>, RaftMessage) -> F,
     ) -> Result<R, RPCError<Types>>
     where
@@ -280,9 +281,9 @@ impl Client {
             error.code(),
             tonic::Code::FailedPrecondition | tonic::Code::Unauthenticated
         );
-        let distrust = tls::certificate_rejection(error);
+        let tls_rejection = tls::certificate_rejection(error);
         // Log only once, because the call is retried continuously.
-        if let Some(reason) = &distrust
+        if let Some(reason) = &tls_rejection
             && !self.is_logged.swap(true, Ordering::Relaxed)
         {
             let (address, untrusted) = (&self.address, &codes::config::UNTRUSTED);
@@ -324,10 +325,12 @@ impl RaftNetworkV2<Types> for Client {
         } else {
             option.soft_ttl().max(APPEND_TIMEOUT)
         };
-        let asked = (RPCTypes::AppendEntries, limit);
-        self.raft_rpc(&rpc, asked, |mut client, message| async move {
-            client.append_entries(message).await
-        })
+        self.raft_rpc(
+            &rpc,
+            RPCTypes::AppendEntries,
+            limit,
+            |mut client, message| async move { client.append_entries(message).await },
+        )
         .await
     }
 
@@ -336,10 +339,12 @@ impl RaftNetworkV2<Types> for Client {
         rpc: VoteRequest<Types>,
         option: RPCOption,
     ) -> Result<VoteResponse<Types>, RPCError<Types>> {
-        let asked = (RPCTypes::Vote, option.soft_ttl());
-        self.raft_rpc(&rpc, asked, |mut client, message| async move {
-            client.vote(message).await
-        })
+        self.raft_rpc(
+            &rpc,
+            RPCTypes::Vote,
+            option.soft_ttl(),
+            |mut client, message| async move { client.vote(message).await },
+        )
         .await
     }
 
@@ -348,10 +353,12 @@ impl RaftNetworkV2<Types> for Client {
         rpc: VoteRequest<Types>,
         option: RPCOption,
     ) -> Result<VoteResponse<Types>, RPCError<Types>> {
-        let asked = (RPCTypes::Vote, option.soft_ttl());
-        self.raft_rpc(&rpc, asked, |mut client, message| async move {
-            client.pre_vote(message).await
-        })
+        self.raft_rpc(
+            &rpc,
+            RPCTypes::Vote,
+            option.soft_ttl(),
+            |mut client, message| async move { client.pre_vote(message).await },
+        )
         .await
     }
 
@@ -378,10 +385,12 @@ impl RaftNetworkV2<Types> for Client {
         request: TransferLeaderRequest<Types>,
         option: RPCOption,
     ) -> Result<TransferLeaderResponse<Types>, RPCError<Types>> {
-        let asked = (RPCTypes::TransferLeader, option.soft_ttl());
-        self.raft_rpc(&request, asked, |mut client, message| async move {
-            client.transfer_leader(message).await
-        })
+        self.raft_rpc(
+            &request,
+            RPCTypes::TransferLeader,
+            option.soft_ttl(),
+            |mut client, message| async move { client.transfer_leader(message).await },
+        )
         .await
     }
 }

@@ -201,22 +201,22 @@ impl RaftConsensus {
         if self.is_alone() {
             return Ok(());
         }
-        let asked = self.with_quorum_timeout(async {
+        let attempt = self.with_quorum_timeout(async {
             loop {
                 // Callers that arrive while a request is in flight share the next request.
-                let asked = self
+                let read_index = self
                     .inner
                     .read_index
                     .call(|| self.request_read_index())
                     .await;
                 let broken = |reason| ProposeError::Store { reason };
-                if let Some(index) = asked.map_err(broken)? {
+                if let Some(index) = read_index.map_err(broken)? {
                     return self.wait_applied(index).await;
                 }
                 self.wait_for_change().await;
             }
         });
-        asked.await.unwrap_or_else(|| {
+        attempt.await.unwrap_or_else(|| {
             Err(ProposeError::Unavailable {
                 reason: String::new(),
             })

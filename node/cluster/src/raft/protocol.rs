@@ -72,23 +72,23 @@ impl Inner {
                 }
                 continue;
             }
-            let heard = self.poll_versions().await;
+            let reported = self.poll_versions().await;
             self.holding_back
-                .send_replace(self.nodes_lacking(&heard, active + 1));
-            if before.as_ref() == Some(&heard) {
-                self.raise_for_all(active, &heard).await;
+                .send_replace(self.nodes_lacking(&reported, active + 1));
+            if before.as_ref() == Some(&reported) {
+                self.raise_for_all(active, &reported).await;
                 before = None;
             } else {
-                before = Some(heard);
+                before = Some(reported);
             }
             tokio::time::sleep(POLL_INTERVAL).await;
         }
     }
 
     /// Upgrades to the newest version that all nodes support.
-    async fn raise_for_all(&self, mut agreed: u32, heard: &NodeVersions) {
-        let nodes: BTreeSet<u64> = heard.keys().copied().collect();
-        while let Some(to) = next_protocol(agreed, heard) {
+    async fn raise_for_all(&self, mut active: u32, reported: &NodeVersions) {
+        let nodes: BTreeSet<u64> = reported.keys().copied().collect();
+        while let Some(to) = next_protocol(active, reported) {
             if !self.raise(to, nodes.clone()).await {
                 return;
             }
@@ -96,14 +96,14 @@ impl Inner {
                 protocol = to,
                 "all nodes support a newer protocol version; upgraded the cluster to it"
             );
-            agreed = to;
+            active = to;
         }
     }
 
     /// Polls the supported versions of every node that is in the cluster state or still in the Raft
     /// membership.
     async fn poll_versions(&self) -> NodeVersions {
-        let mut places: BTreeMap<u64, (String, String)> = {
+        let mut targets: BTreeMap<u64, (String, String)> = {
             let metrics = self.raft.server_metrics();
             let metrics = metrics.borrow_watched();
             let members = metrics.membership_config.membership();
@@ -114,8 +114,8 @@ impl Inner {
         };
         let state = Arc::clone(&self.store.state().borrow());
         let known = state.nodes.values();
-        places.extend(known.map(|node| (node.id, (node.name.clone(), node.address.clone()))));
-        let asked = places.iter().map(|(id, (name, address))| async move {
+        targets.extend(known.map(|node| (node.id, (node.name.clone(), node.address.clone()))));
+        let requests = targets.iter().map(|(id, (name, address))| async move {
             let versions = if *id == self.identity.id {
                 Some(self.network.versions())
             } else {
@@ -123,7 +123,7 @@ impl Inner {
             };
             (*id, versions)
         });
-        join_all(asked).await.into_iter().collect()
+        join_all(requests).await.into_iter().collect()
     }
 
     /// Polls one node. Returns `None` if it does not respond, or if a different node responds at
@@ -143,17 +143,17 @@ impl Inner {
         is_it.then(|| VersionRange::from_reported(response.protocol, response.newest))
     }
 
-    fn nodes_lacking(&self, heard: &NodeVersions, next: u32) -> Vec<String> {
+    fn nodes_lacking(&self, reported: &NodeVersions, next: u32) -> Vec<String> {
         let state = self.store.state();
         let state = state.borrow();
-        let speaks = |id| {
-            heard
+        let supports_next = |id| {
+            reported
                 .get(id)
                 .copied()
                 .flatten()
                 .is_some_and(|it| it.contains(next))
         };
-        let behind = state.nodes.values().filter(|node| !speaks(&node.id));
+        let behind = state.nodes.values().filter(|node| !supports_next(&node.id));
         behind.map(|node| node.name.clone()).collect()
     }
 

@@ -120,7 +120,7 @@ impl RaftConsensus {
         let raft = Raft::new(identity.id, config, network.clone(), log.clone(), machine).await;
         let raft = raft.map_err(RaftError::broken)?;
         let (leadership, _) = watch::channel(Leadership::default());
-        let telling = publish_leadership(raft.clone(), store.clone(), leadership.clone());
+        let publishing = publish_leadership(raft.clone(), store.clone(), leadership.clone());
         let heartbeat = Heartbeat::new(pace);
         let beating = heartbeat.clone().run(raft.clone());
         let inner = Arc::new(Inner {
@@ -147,7 +147,7 @@ impl RaftConsensus {
         let (ended, ending) = (inner.fatal_error.clone(), fatal(inner.raft.metrics()));
         let (yielding, raising) = (Arc::clone(&inner), Arc::clone(&inner));
         let tasks = [
-            spawn(TaskKind::Raft, "leadership", telling),
+            spawn(TaskKind::Raft, "leadership", publishing),
             spawn(TaskKind::Raft, "pulse", beating),
             spawn(TaskKind::Raft, "end", async move {
                 ended.send_replace(Some(ending.await));

@@ -64,19 +64,19 @@ impl Inner {
     /// Tries to transfer leadership to each candidate in turn, as long as this node is the leader.
     async fn transfer_leadership(&self) {
         let mut metrics = self.raft.server_metrics();
-        let mut asked: u32 = 0;
+        let mut attempts: u32 = 0;
         while metrics.borrow_watched().state == ServerState::Leader {
-            if asked == 0 && !self.store.is_full() {
+            if attempts == 0 && !self.store.is_full() {
                 return;
             }
-            let heirs = self.transfer_candidates();
-            let next = asked as usize % heirs.len().max(1);
-            if let Some(heir) = heirs.get(next).copied() {
-                if asked == 0 {
+            let candidates = self.transfer_candidates();
+            let next = attempts as usize % candidates.len().max(1);
+            if let Some(heir) = candidates.get(next).copied() {
+                if attempts == 0 {
                     let why = "the disk is full and nothing can be committed; transferring leadership to another node";
                     tracing::warn!(heir, "{why}");
                 }
-                asked += 1;
+                attempts += 1;
                 if let Err(error) = self.raft.trigger().transfer_leader(heir).await {
                     tracing::warn!(%error, "cannot transfer leadership");
                     return;
@@ -91,7 +91,7 @@ impl Inner {
             };
             // The result does not matter, because the loop checks again whether this node is the
             // leader.
-            let most = TRANSFER_TIMEOUT * asked.clamp(1, TRANSFER_TIMEOUT_FACTOR_MAX);
+            let most = TRANSFER_TIMEOUT * attempts.clamp(1, TRANSFER_TIMEOUT_FACTOR_MAX);
             drop(tokio::time::timeout(most, taken).await);
         }
     }
@@ -105,19 +105,22 @@ impl Inner {
         let members = metrics.membership_config.membership();
         let last = metrics.last_log_index.unwrap_or(0);
         let responses = |id: &u64| {
-            let heard = metrics.heartbeat.as_ref().and_then(|heard| heard.get(id));
-            heard.is_some_and(|at| at.is_some_and(|at| at.elapsed() < HEARTBEAT_TIMEOUT))
+            let heartbeat = metrics
+                .heartbeat
+                .as_ref()
+                .and_then(|heartbeat| heartbeat.get(id));
+            heartbeat.is_some_and(|at| at.is_some_and(|at| at.elapsed() < HEARTBEAT_TIMEOUT))
         };
         let known = metrics.replication.iter().flatten();
         let behind = known.map(|(id, matched)| {
             let matched = matched.as_ref().map_or(0, |matched| matched.index());
             (last.saturating_sub(matched), *id)
         });
-        let mut heirs: Vec<(u64, u64)> = behind
+        let mut candidates: Vec<(u64, u64)> = behind
             .filter(|(_, id)| *id != self.identity.id && members.voter_ids().any(|it| it == *id))
             .filter(|(_, id)| responses(id))
             .collect();
-        heirs.sort_unstable();
-        heirs.into_iter().map(|(_, id)| id).collect()
+        candidates.sort_unstable();
+        candidates.into_iter().map(|(_, id)| id).collect()
     }
 }

@@ -91,12 +91,12 @@ pub(super) async fn of_first_version(store: Store) -> RaftConsensus {
 pub(super) async fn run_in_own_runtime<T: Send + 'static>(
     work: impl Future<Output = T> + Send + 'static,
 ) -> T {
-    let lived = tokio::task::spawn_blocking(move || {
+    let finished = tokio::task::spawn_blocking(move || {
         let runtime = tokio::runtime::Builder::new_current_thread();
         let runtime = { runtime }.enable_all().build().unwrap();
         runtime.block_on(work)
     });
-    lived.await.unwrap()
+    finished.await.unwrap()
 }
 
 fn subscription(consumer: usize) -> SubscriptionId {
@@ -323,9 +323,12 @@ async fn a_snapshot_waits_for_disk_space_without_stopping_the_node() {
             raft.propose(claim_subscription(number % 9)).await.unwrap();
         }
     });
-    assert!(claims.await.is_err(), "it goes on agreeing");
+    assert!(claims.await.is_err(), "proposals must keep committing");
     let left = std::fs::read_dir(&disk.0).unwrap().count();
-    assert!(left <= 1, "nothing is left of those that found no room");
+    assert!(
+        left <= 1,
+        "snapshots that failed on a full disk must be removed"
+    );
     disk.mount("remount,size=16m");
     let is_made = |metrics: &openraft::RaftMetrics<Types>| metrics.snapshot.is_some();
     let wait = raft.inner.raft.wait(Some(SNAPSHOT_TIMEOUT));
@@ -360,7 +363,7 @@ async fn a_node_id_taken_in_the_meantime_is_not_reassigned() {
     assert_eq!(
         let_in("x", x).await.unwrap(),
         JoinOutcome::Joined(2),
-        "as before"
+        "a repeated join must return the same node ID"
     );
 }
 
@@ -446,18 +449,18 @@ async fn a_node_renamed_while_standalone_starts_after_peers_are_added() {
     })
     .await;
     let store = Store::open(&directory).unwrap();
-    let door = PeerEndpoint::of(&spec("new"), &store).unwrap();
+    let endpoint = PeerEndpoint::of(&spec("new"), &store).unwrap();
     let peers = Peers::default();
     // The error reports the node's current name, not its previous one.
     for name in ["other", "old"] {
-        let rejected = join_or_bootstrap(&store, &spec(name), &peers, &door)
+        let rejected = join_or_bootstrap(&store, &spec(name), &peers, &endpoint)
             .await
             .map(drop);
         let text = rejected.unwrap_err().to_string();
         assert!(text.starts_with("PGC-R07"), "{text}");
         assert!(text.contains("\"new\" of a cluster"), "{text}");
     }
-    join_or_bootstrap(&store, &spec("new"), &peers, &door)
+    join_or_bootstrap(&store, &spec("new"), &peers, &endpoint)
         .await
         .unwrap();
     assert_eq!(store.identity().unwrap().unwrap().name, "new");

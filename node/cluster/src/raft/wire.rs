@@ -90,14 +90,14 @@ fn encode_optional_log_id(id: Option<&LogId>) -> Option<RaftPlace> {
     id.map(encode_log_id)
 }
 
-const fn log_id(place: RaftPlace) -> LogId {
+const fn log_id(id: RaftPlace) -> LogId {
     let leader_id = LeaderId {
-        term: place.term,
-        node_id: place.leader,
+        term: id.term,
+        node_id: id.leader,
     };
     LogId {
         leader_id,
-        index: place.index,
+        index: id.index,
     }
 }
 
@@ -305,9 +305,9 @@ impl WireMessage for TransferLeaderResponse<Types> {
                 expected: vote(votes.expected)?,
                 actual: vote(votes.actual)?,
             }),
-            Some(Refusal::Last(places)) => Err(TransferLeaderError::LogNotFlushed {
-                expected: places.expected.map(log_id),
-                actual: places.actual.map(log_id),
+            Some(Refusal::Last(last_ids)) => Err(TransferLeaderError::LogNotFlushed {
+                expected: last_ids.expected.map(log_id),
+                actual: last_ids.actual.map(log_id),
             }),
         })
     }

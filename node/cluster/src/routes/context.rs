@@ -27,7 +27,8 @@ pub struct RouteContext {
 /// Connects to a change log on another node.
 pub(crate) async fn connect(
     peers: &Peers,
-    (node, address): (&str, &str),
+    node: &str,
+    address: &str,
     name: LogName,
 ) -> Result<Arc<RemoteLog>, LogError> {
     let channel = peers

@@ -44,8 +44,8 @@ impl SourceHolders {
             epoch: 0,
             held: true,
         };
-        let place = (node.name.as_str(), node.address.as_str());
-        let log: Arc<RemoteLog> = connect(&self.context.peers, place, name).await?;
+        let log: Arc<RemoteLog> =
+            connect(&self.context.peers, &node.name, &node.address, name).await?;
         Ok(log)
     }
 }
@@ -66,11 +66,11 @@ impl Holders for SourceHolders {
 
     async fn logs(&self) -> Vec<NodeLog> {
         let state = Arc::clone(&self.context.state.borrow());
-        let asked = state.nodes.values().map(|node| async {
+        let requests = state.nodes.values().map(|node| async {
             let log = self.log(node).await;
             NodeLog { node: node.id, log }
         });
-        join_all(asked).await
+        join_all(requests).await
     }
 
     async fn report_lost(&self, after: Checkpoint, missing_range: &MissingRange) {

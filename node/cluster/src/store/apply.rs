@@ -90,8 +90,8 @@ impl Changes {
         }
         let removed = delta.removed.into_iter();
         self.cursors.extend(removed.map(|id| (id, None)));
-        if let Some((place, id, response)) = delta.cached_response {
-            self.responses.push((place, encode(&(id, response))?));
+        if let Some((slot, id, response)) = delta.cached_response {
+            self.responses.push((slot, encode(&(id, response))?));
         }
         self.evicted.extend(delta.evicted_response);
         Ok(())
@@ -118,11 +118,11 @@ fn write(transaction: &WriteTransaction, changes: &Changes) -> Result<(), redb::
     }
     if !changes.responses.is_empty() {
         let mut table = transaction.open_table(RESPONSES)?;
-        for (place, bytes) in &changes.responses {
-            table.insert(place, bytes.as_slice())?;
+        for (slot, bytes) in &changes.responses {
+            table.insert(slot, bytes.as_slice())?;
         }
-        for place in &changes.evicted {
-            table.remove(place)?;
+        for slot in &changes.evicted {
+            table.remove(slot)?;
         }
     }
     Ok(())

@@ -31,8 +31,8 @@ pub(super) struct Changes {
 /// changes.
 pub(super) fn changes(before: &State, after: &State) -> Result<Changes, StoreError> {
     let mut changes = Changes::default();
-    let is_gone = |id: &&DumpId| !after.dumps.contains_key(id);
-    changes.removed = before.dumps.keys().filter(is_gone).copied().collect();
+    let is_removed = |id: &&DumpId| !after.dumps.contains_key(id);
+    changes.removed = before.dumps.keys().filter(is_removed).copied().collect();
     for (id, dump) in &after.dumps {
         let old = before.dumps.get(id);
         if old.is_some_and(|old| Arc::ptr_eq(old, dump)) {

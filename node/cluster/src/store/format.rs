@@ -225,8 +225,8 @@ fn read_as<T: Default + DeserializeOwned + Into<BaseRow>>(
     transaction: &WriteTransaction,
 ) -> Result<State, StoreError> {
     let value = |key| state_value(transaction, key).map_err(failed);
-    let kept: T = value(BASE_KEY)?.map_or_else(|| Ok(T::default()), |bytes| decode(&bytes))?;
-    let mut state = State::from(kept.into());
+    let stored: T = value(BASE_KEY)?.map_or_else(|| Ok(T::default()), |bytes| decode(&bytes))?;
+    let mut state = State::from(stored.into());
     state.dumps = dumps::read(transaction)?;
     for row in VersionedRow::ALL {
         if let Some(bytes) = value(row.key())? {
@@ -266,15 +266,15 @@ pub(super) fn read(
         by: String::new(),
         cursors: saved,
     });
-    let mut answered = Vec::new();
-    for (place, bytes) in response_rows(transaction).map_err(failed)? {
+    let mut cached = Vec::new();
+    for (slot, bytes) in response_rows(transaction).map_err(failed)? {
         let (id, response): (RequestId, CommandResponse) = decode(&bytes)?;
-        answered.push((place, id, response));
+        cached.push((slot, id, response));
     }
     Ok(ReplicatedState {
         state: Arc::new(state),
         cursors,
-        responses: ResponseCache::restore(answered),
+        responses: ResponseCache::restore(cached),
     })
 }
 

@@ -66,12 +66,12 @@ impl Store {
             write(transaction, &rows).map_err(failed)?;
             meta::write_meta(transaction, marks).map_err(failed)?;
             let state = format::read_state(transaction, version)?;
-            let kept = format::version_of(&state);
-            if version != kept {
+            let required = format::version_of(&state);
+            if version != required {
                 let bytes = encode_base(&state)?;
                 write_state(transaction, &bytes).map_err(failed)?;
             }
-            format::write_version(transaction, kept).map_err(failed)?;
+            format::write_version(transaction, required).map_err(failed)?;
             format::read(transaction, state)
         })?;
         let state = Arc::clone(&replicated.state);
@@ -107,7 +107,7 @@ fn write(transaction: &WriteTransaction, rows: &[Row]) -> Result<(), redb::Error
             }
             Row::Dump(id, bytes) => drop(dumps.insert(id, bytes.as_slice())?),
             Row::DumpTable(key, bytes) => drop(tables.insert(key, bytes.as_slice())?),
-            Row::CachedResponse(place, bytes) => drop(responses.insert(place, bytes.as_slice())?),
+            Row::CachedResponse(slot, bytes) => drop(responses.insert(slot, bytes.as_slice())?),
             Row::Publications(bytes) => {
                 drop(state.insert(VersionedRow::Publications.key(), bytes.as_slice())?);
             }

@@ -70,12 +70,7 @@ struct Checker<'a> {
 
 impl Checker<'_> {
     fn require(&mut self, holds: bool, path: &str, label: String, help: String) {
-        self.report(
-            holds,
-            &codes::config::CONFLICTING_VALUES,
-            path,
-            (label, help),
-        );
+        self.report(holds, &codes::config::CONFLICTING_VALUES, path, label, help);
     }
 
     fn report(
@@ -83,7 +78,8 @@ impl Checker<'_> {
         holds: bool,
         code: &'static ErrorCode,
         path: &str,
-        (label, help): (String, String),
+        label: String,
+        help: String,
     ) {
         if !holds {
             let title = format!("{path}: {}", code.title);
@@ -429,7 +425,7 @@ impl Checker<'_> {
             if let Err(why) = check_uri(name, uri) {
                 let help = "write \"STREAM\" or \"STREAM/CONSUMER\"".to_owned();
                 let code = &codes::config::BAD_VALUE;
-                self.report(false, code, &format!("uris.{name}"), (why, help));
+                self.report(false, code, &format!("uris.{name}"), why, help);
             }
         }
     }
@@ -446,15 +442,21 @@ impl Checker<'_> {
                 ("stream", "stream", &source.stream),
             ] {
                 if let Err(error) = check_name(what, value) {
-                    let rule = (error.to_string(), "choose another name".to_owned());
-                    self.report(false, code, &format!("source.{name}.{key}"), rule);
+                    let help = "choose another name".to_owned();
+                    self.report(
+                        false,
+                        code,
+                        &format!("source.{name}.{key}"),
+                        error.to_string(),
+                        help,
+                    );
                 }
             }
             for (option, value) in &source.options {
                 if let Err(error) = check_option(option, value) {
                     let help = "see \"Source options\" in the configuration reference".to_owned();
                     let path = format!("source.{name}.options.{option}");
-                    self.report(false, code, &path, (error.to_string(), help));
+                    self.report(false, code, &path, error.to_string(), help);
                 }
             }
         }
@@ -465,38 +467,32 @@ impl Checker<'_> {
             let key = |key: &str| format!("replica.{name}.{key}");
             self.url("replica", name, &replica.url);
             if let Err(error) = check_name("replica", name) {
-                let rule = (error.to_string(), "choose another name".to_owned());
-                self.report(false, code, &key("url"), rule);
+                let help = "choose another name".to_owned();
+                self.report(false, code, &key("url"), error.to_string(), help);
             }
             self.report(
                 !replica.source.is_empty(),
                 code,
                 &key("source"),
-                (
-                    "every replica must specify its source".to_owned(),
-                    "source = \"NAME\", as in [source.NAME]".to_owned(),
-                ),
+                "every replica must specify its source".to_owned(),
+                "source = \"NAME\", as in [source.NAME]".to_owned(),
             );
             self.report(
                 parse_kind(&replica.kind).is_some(),
                 code,
                 &key("kind"),
-                (
-                    format!(
-                        "\"{}\" is not one of standby, source or logical",
-                        replica.kind
-                    ),
-                    "use \"standby\" for a physical standby".to_owned(),
+                format!(
+                    "\"{}\" is not one of standby, source or logical",
+                    replica.kind
                 ),
+                "use \"standby\" for a physical standby".to_owned(),
             );
             self.report(
                 (1..=RANGES_MAX_LIMIT).contains(&replica.max_ranges),
                 code,
                 &key("max_ranges"),
-                (
-                    format!("must be 1 to {RANGES_MAX_LIMIT}"),
-                    format!("use {DEFAULT_RANGES_MAX}"),
-                ),
+                format!("must be 1 to {RANGES_MAX_LIMIT}"),
+                format!("use {DEFAULT_RANGES_MAX}"),
             );
         }
     }
@@ -508,10 +504,8 @@ impl Checker<'_> {
             !url.is_empty(),
             &codes::config::BAD_VALUE,
             &path,
-            (
-                format!("every {section} needs a url"),
-                "url = \"postgres://user@host/db\"".to_owned(),
-            ),
+            format!("every {section} needs a url"),
+            "url = \"postgres://user@host/db\"".to_owned(),
         );
         // A malformed URL is reported when it is used, so that one bad source does not stop the
         // node from starting. Only an embedded password is rejected here.
@@ -526,7 +520,8 @@ impl Checker<'_> {
             !has_password,
             &codes::config::SECRET,
             &path,
-            ("the url contains a password".to_owned(), help),
+            "the url contains a password".to_owned(),
+            help,
         );
     }
 }

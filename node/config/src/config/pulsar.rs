@@ -201,15 +201,18 @@ mod tests {
     fn a_token_is_only_for_the_listed_brokers_and_is_reread_from_its_file() {
         let folder = tempfile::tempdir().unwrap();
         let file = folder.path().join("token");
-        let place = format!("token = \"file:{}\"", file.display());
-        let access = access(&format!("brokers = [\"b1\", \"b2:7000\"]\n{place}"));
-        assert!(access.login(&topic("b1")).is_err(), "no file");
+        let token_line = format!("token = \"file:{}\"", file.display());
+        let access = access(&format!("brokers = [\"b1\", \"b2:7000\"]\n{token_line}"));
+        assert!(
+            access.login(&topic("b1")).is_err(),
+            "the token file does not exist yet"
+        );
         for token in ["canary-1", "canary-2"] {
             std::fs::write(&file, format!("{token}\n")).unwrap();
             let login = access.login(&topic("B1,b2:7000")).unwrap();
             assert_eq!(login, Login::Token(token.to_owned()));
-            let shown = format!("{login:?} {access:?}");
-            assert!(!shown.contains("canary"), "{shown}");
+            let printed = format!("{login:?} {access:?}");
+            assert!(!printed.contains("canary"), "{printed}");
         }
         for other in ["b2", "b1,c", "b1.example"] {
             let login = access.login(&topic(other)).unwrap();

@@ -66,7 +66,7 @@ impl Reader {
         let Leaf { value, origin } = self.document.leaves.get(path)?;
         let converted = T::from_value(value);
         if converted.is_none() {
-            let shown = if T::IS_PUBLIC {
+            let displayed = if T::IS_PUBLIC {
                 value.show()
             } else {
                 "this".to_owned()
@@ -75,7 +75,7 @@ impl Reader {
                 &codes::config::BAD_VALUE,
                 format!("invalid value for {path}"),
             )
-            .label(format!("{shown} is not {}", T::EXPECTED))
+            .label(format!("{displayed} is not {}", T::EXPECTED))
             .at(origin.clone());
             self.problems.push(match T::suggest(value) {
                 Some(help) => problem.help(help),
@@ -147,7 +147,7 @@ impl Reader {
 }
 
 /// Finds the known key most similar to `path`, preferring keys in the same section.
-fn nearest<'a>(path: &str, asked: &'a BTreeSet<String>) -> Option<&'a str> {
+fn nearest<'a>(path: &str, known_keys: &'a BTreeSet<String>) -> Option<&'a str> {
     let likeness = |known: &str| {
         let section = |path: &str| path.rsplit_once('.').map(|(head, _)| head.to_owned());
         let last = |path: &str| path.rsplit('.').next().unwrap_or_default().to_owned();
@@ -158,7 +158,9 @@ fn nearest<'a>(path: &str, asked: &'a BTreeSet<String>) -> Option<&'a str> {
             whole
         }
     };
-    let scored = asked.iter().map(|known| (likeness(known), known.as_str()));
+    let scored = known_keys
+        .iter()
+        .map(|known| (likeness(known), known.as_str()));
     scored
         .filter(|(score, _)| *score >= SIMILARITY_MIN)
         .max_by(|(a, _), (b, _)| a.total_cmp(b))

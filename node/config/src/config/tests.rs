@@ -261,9 +261,9 @@ fn timeouts_have_defaults_and_are_validated() {
         ("[limits]\nopen_timeout = \"0s\"", "limits.open_timeout"),
         ("[agent]\nprobe_interval = \"2m\"", "agent.probe_interval"),
     ] {
-        let (codes, shown) = mistakes(text);
-        assert_eq!(codes, ["PGC-C004"], "{text}: {shown}");
-        assert!(shown.contains(expected), "{text}: {shown}");
+        let (codes, rendered) = mistakes(text);
+        assert_eq!(codes, ["PGC-C004"], "{text}: {rendered}");
+        assert!(rendered.contains(expected), "{text}: {rendered}");
     }
 }
 
@@ -302,9 +302,9 @@ fn inconsistent_or_out_of_range_settings_are_rejected() {
             "tls.client_ca",
         ),
     ] {
-        let (codes, shown) = mistakes(text);
-        assert_eq!(codes, ["PGC-C004"], "{text}: {shown}");
-        assert!(shown.contains(path), "{text}: {shown}");
+        let (codes, rendered) = mistakes(text);
+        assert_eq!(codes, ["PGC-C004"], "{text}: {rendered}");
+        assert!(rendered.contains(path), "{text}: {rendered}");
     }
 }
 

@@ -71,13 +71,13 @@ pub enum Purpose {
 
 /// Returns the purpose of a certificate, or `None` if it is invalid now, for example because it
 /// expired after the handshake.
-pub fn purpose(chain: &[CertificateDer<'_>], authority: &RootCertStore) -> Option<Purpose> {
+pub fn purpose(chain: &[CertificateDer<'_>], ca_roots: &RootCertStore) -> Option<Purpose> {
     let (end, between) = chain.split_first()?;
     let parsed = ParsedCertificate::try_from(end).ok()?;
     let algorithms = rustls::crypto::ring::default_provider().signature_verification_algorithms;
     let verified = verify_server_cert_signed_by_trust_anchor(
         &parsed,
-        authority,
+        ca_roots,
         between,
         UnixTime::now(),
         algorithms.all,

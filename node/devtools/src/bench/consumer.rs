@@ -101,8 +101,8 @@ impl GatePermit<'_> {
     /// Call after receiving data, which proves that the session is open. The first call waits for
     /// the other consumers.
     async fn received(&mut self) {
-        if let Some(place) = self.permit.take() {
-            drop(place);
+        if let Some(permit) = self.permit.take() {
+            drop(permit);
             self.all.wait().await;
         }
     }

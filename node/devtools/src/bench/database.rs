@@ -200,8 +200,9 @@ impl Database {
         let given = self.programs.as_deref();
         let linked = given.and_then(|folder| folder.join("postgres").canonicalize().ok());
         let linked = linked.as_deref().and_then(Path::parent);
-        let mut places = [given, linked].into_iter().flatten();
-        let found = places.find_map(|place| Some(place.join(name)).filter(|file| file.is_file()));
+        let mut directories = [given, linked].into_iter().flatten();
+        let found = directories
+            .find_map(|directory| Some(directory.join(name)).filter(|file| file.is_file()));
         found.unwrap_or_else(|| name.into())
     }
 

@@ -285,9 +285,9 @@ impl<'a> DumpBench<'a> {
             if args.from == ReadFrom::Follower {
                 let show = format!("replica show r{number}");
                 until_within("the initial copy", COPY_MAX, async || {
-                    let shown = node.json(&show).await.map_err(|error| error.to_string())?;
-                    let follows = shown.get("state").is_some_and(|it| it == "following");
-                    follows.then_some(()).ok_or_else(|| shown.to_string())
+                    let status = node.json(&show).await.map_err(|error| error.to_string())?;
+                    let follows = status.get("state").is_some_and(|it| it == "following");
+                    follows.then_some(()).ok_or_else(|| status.to_string())
                 })
                 .await?;
                 let vacuum = format!("VACUUM (ANALYZE) {}", dumped());

@@ -108,9 +108,9 @@ pub(super) async fn run(args: &FailoverArgs, bench: &Bench) -> Result<Report> {
     bench.step(format!("starting {NODES} nodes"));
     let network = Network::start(&vec![nodes::setup(&folder)?; NODES]).await?;
     let first = network.nodes.first().context("node not found")?;
-    let has_agreed =
+    let is_settled =
         |status: &Value| status.get("protocol").and_then(Value::as_u64) >= Some(TOPICS_SINCE);
-    first.until("cluster status", has_agreed).await?;
+    first.until("cluster status", is_settled).await?;
     let mut source = database.source(STREAM, &["t"]);
     source.log = keeper
         .new_topic()
@@ -385,11 +385,11 @@ impl Ledger {
     fn check(&self, table: &[i64]) -> Result<()> {
         let missing = table.iter().filter(|id| !self.seen.contains_key(id));
         let missing: Vec<&i64> = missing.collect();
-        let shown: Vec<_> = missing.iter().take(MISSING_ROWS_LISTED).collect();
+        let examples: Vec<_> = missing.iter().take(MISSING_ROWS_LISTED).collect();
         let count = missing.len();
         ensure!(
             count == 0,
-            "{count} rows were never received, such as {shown:?}"
+            "{count} rows were never received, such as {examples:?}"
         );
         let more = self.seen.len().saturating_sub(table.len());
         ensure!(

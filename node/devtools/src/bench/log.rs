@@ -194,10 +194,10 @@ impl LogArgs {
 /// `bench log`.
 pub(super) async fn local(
     args: &LogArgs,
-    place: &LogBackendArgs,
+    backend: &LogBackendArgs,
     bench: &Bench,
 ) -> anyhow::Result<Report> {
-    let keeper = LogFactory::start(place, bench).await?;
+    let keeper = LogFactory::start(backend, bench).await?;
     bench.step(format!("writing {} changes", args.rows));
     let node = keeper.open(bench).await?;
     fill(node.log.as_ref(), args.rows).await?;

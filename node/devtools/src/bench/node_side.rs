@@ -69,7 +69,7 @@ impl FromStr for LogChoice {
     fn from_str(text: &str) -> Result<Self, Self::Err> {
         match text {
             "pulsar" => Ok(Self::OwnPulsar),
-            place => place.parse().map(Self::At),
+            backend => backend.parse().map(Self::At),
         }
     }
 }

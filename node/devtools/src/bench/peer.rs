@@ -34,10 +34,10 @@ pub(super) async fn run(mut command: Command) -> anyhow::Result<()> {
     // `output` would replace `/dev/null` with a pipe and buffer everything written to it.
     let output = async { command.spawn()?.wait_with_output().await }.await;
     let output = output.with_context(|| format!("run {program}"))?;
-    let said = String::from_utf8_lossy(&output.stderr);
+    let stderr = String::from_utf8_lossy(&output.stderr);
     ensure!(
         output.status.success(),
-        "{program} failed ({}): {said}",
+        "{program} failed ({}): {stderr}",
         output.status
     );
     Ok(())

@@ -184,13 +184,13 @@ pub(super) async fn apply(args: &ApplyArgs, bench: &Bench) -> anyhow::Result<Rep
             let count = args.rows / size;
             let load =
                 format!("DO $$ BEGIN FOR i IN 0..{count} - 1 LOOP {sql}; COMMIT; END LOOP; END $$");
-            let has_begun = mark(&source).await?;
+            let has_started = mark(&source).await?;
             source.sql(&sized(&load)).await?;
             let has_all = mark(&source).await?;
             let changes = f64::from(count * size);
             let seconds = servers.apply(&side, &ours, &has_all).await?;
             figures.ours.push(changes / seconds);
-            let seconds = let_subscription_apply(&theirs, &has_begun, &has_all).await?;
+            let seconds = let_subscription_apply(&theirs, &has_started, &has_all).await?;
             figures.theirs.push(changes / seconds);
             servers.compare(&ours, ALL).await?;
         }
@@ -215,11 +215,11 @@ async fn mark(source: &Session) -> anyhow::Result<String> {
 /// Lets the subscription catch up and returns the elapsed seconds.
 async fn let_subscription_apply(
     replica: &Session,
-    has_begun: &str,
+    has_started: &str,
     has_all: &str,
 ) -> anyhow::Result<f64> {
     replica.sql("ALTER SUBSCRIPTION native ENABLE").await?;
-    until_true(replica, has_begun).await?;
+    until_true(replica, has_started).await?;
     let started = Instant::now();
     until_true(replica, has_all).await?;
     let seconds = started.elapsed().as_secs_f64();
@@ -392,13 +392,13 @@ impl Servers {
 
 /// Polls until `query` returns true.
 async fn until_true(session: &Session, query: &str) -> anyhow::Result<()> {
-    let asked = async {
+    let polling = async {
         while session.value(query).await? != "t" {
             sleep(POLL_INTERVAL).await;
         }
         anyhow::Ok(())
     };
-    timeout(ROUND_MAX, asked)
+    timeout(ROUND_MAX, polling)
         .await
         .context("timed out waiting for a replica to catch up")?
 }

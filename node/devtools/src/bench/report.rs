@@ -273,12 +273,12 @@ impl Bucket {
         };
         let [.., widest] = WIDTHS_MS;
         let width = WIDTHS_MS.into_iter().find(fits).unwrap_or(widest);
-        let bucket = |place: u64| Self {
-            from_ms: place * width,
-            below_ms: (place + 1) * width,
+        let bucket = |index: u64| Self {
+            from_ms: index * width,
+            below_ms: (index + 1) * width,
             count: waits
                 .iter_recorded()
-                .filter(|step| step.value_iterated_to() / 1_000 / width == place)
+                .filter(|step| step.value_iterated_to() / 1_000 / width == index)
                 .map(|step| step.count_since_last_iteration())
                 .sum(),
         };

@@ -196,8 +196,8 @@ async fn status(global: &Global, target: Target) -> Result<(), Failure> {
     let port = target.port(&global)?;
     let socket = control::path(port);
     let nodes = if socket.exists() {
-        let asked = control::call(&socket, &Request::Status, global.timeout.0).await?;
-        asked.1
+        let response = control::call(&socket, &Request::Status, global.timeout.0).await?;
+        response.1
     } else {
         Vec::new()
     };
@@ -287,8 +287,8 @@ mod tests {
             node(3, NodeState::Paused),
             node(4, NodeState::Running),
         ];
-        let asked = running(&nodes);
-        assert_eq!(asked.as_deref(), Some("127.0.0.1:7702,127.0.0.1:7704"));
+        let endpoints = running(&nodes);
+        assert_eq!(endpoints.as_deref(), Some("127.0.0.1:7702,127.0.0.1:7704"));
         assert_eq!(running(&nodes[..1]), None);
     }
 

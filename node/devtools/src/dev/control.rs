@@ -71,13 +71,13 @@ pub(super) enum Response {
         /// The state of all nodes after the action.
         nodes: Vec<NodeView>,
     },
-    Refused(#[serde(with = "Refusal")] Failure),
+    Refused(#[serde(with = "WireFailure")] Failure),
 }
 
 /// The wire format of a [`Failure`].
 #[derive(Serialize, Deserialize)]
 #[serde(remote = "Failure")]
-struct Refusal {
+struct WireFailure {
     exit: u8,
     code: String,
     text: String,
@@ -288,11 +288,11 @@ pub(super) async fn serve(
     mut stream: UnixStream,
     obey: impl AsyncFnOnce(Request) -> Result<Response, Failure>,
 ) -> io::Result<()> {
-    let heard = tokio::time::timeout(REQUEST_MAX, read_line(&mut stream)).await;
-    let Some(heard) = heard.map_err(io::Error::other)?? else {
+    let received = tokio::time::timeout(REQUEST_MAX, read_line(&mut stream)).await;
+    let Some(received) = received.map_err(io::Error::other)?? else {
         return Ok(());
     };
-    let response = match serde_json::from_str(&heard) {
+    let response = match serde_json::from_str(&received) {
         Ok(request) => obey(request).await,
         Err(error) => Err(
             Failure::usage(format!("dev does not recognize this request: {error}"))

@@ -46,7 +46,9 @@ impl Servers {
     pub(super) async fn start(
         &mut self,
         args: &ServersArgs,
-        (address, source, url): (&str, &str, String),
+        address: &str,
+        source: &str,
+        url: String,
         own: Option<&Server>,
     ) -> Result<(), Failure> {
         let add = async |name: &str, url: String, kind: &str| {

@@ -25,20 +25,20 @@ async fn closed(client: &mut TcpStream) {
 async fn a_connection_is_closed_when_its_http2_handshake_times_out() {
     let (listener, address) = listener().await;
     let acceptor = Acceptor::new(Tls::default(), 1_024);
-    let mut visitors = pin!(acceptor.incoming(listener));
+    let mut incoming = pin!(acceptor.incoming(listener));
     let mut silent = TcpStream::connect(address).await.unwrap();
     let mut half = TcpStream::connect(address).await.unwrap();
     half.write_all(&OPENING[..30]).await.unwrap();
     tokio::select! {
-        _ = visitors.next() => panic!("nobody has opened anything"),
+        _ = incoming.next() => panic!("no client has completed its handshake"),
         () = async { closed(&mut silent).await; closed(&mut half).await } => (),
     }
     tokio::time::resume();
     let mut good = TcpStream::connect(address).await.unwrap();
     good.write_all(OPENING).await.unwrap();
     good.write_all(b"more").await.unwrap();
-    let Some(Incoming::Regular(mut connection)) = visitors.next().await else {
-        panic!("it is let in");
+    let Some(Incoming::Regular(mut connection)) = incoming.next().await else {
+        panic!("expected a regular connection");
     };
     let mut read = vec![0; OPENING.len() + 4];
     connection.read_exact(&mut read).await.unwrap();
@@ -50,22 +50,22 @@ async fn at_the_limit_open_connections_are_served_and_a_new_one_waits_for_a_perm
     let (listener, address) = listener().await;
     // Of four descriptors, one is reserved for the node and one for handshakes.
     let acceptor = Acceptor::new(Tls::default(), 4);
-    let mut visitors = pin!(acceptor.incoming(listener));
+    let mut incoming = pin!(acceptor.incoming(listener));
     let mut clients = Vec::new();
     for _ in 0..3 {
         let mut client = TcpStream::connect(address).await.unwrap();
         client.write_all(OPENING).await.unwrap();
         clients.push(client);
     }
-    let first = visitors.next().await;
-    let second = visitors.next().await;
+    let first = incoming.next().await;
+    let second = incoming.next().await;
     assert!(
-        timeout(Duration::from_millis(50), visitors.next())
+        timeout(Duration::from_millis(50), incoming.next())
             .await
             .is_err()
     );
     let Some(Incoming::Regular(mut connection)) = second else {
-        panic!("it is let in");
+        panic!("expected a regular connection");
     };
     connection.write_all(b"served").await.unwrap();
     // Peers can still connect.
@@ -74,11 +74,11 @@ async fn at_the_limit_open_connections_are_served_and_a_new_one_waits_for_a_perm
         .await
         .unwrap();
     drop(first);
-    let (mut is_seated, mut is_vital) = (false, false);
-    while !(is_seated && is_vital) {
-        match visitors.next().await.unwrap() {
-            Incoming::Regular(_) => is_seated = true,
-            Incoming::Heartbeat(_) => is_vital = true,
+    let (mut has_regular, mut has_heartbeat) = (false, false);
+    while !(has_regular && has_heartbeat) {
+        match incoming.next().await.unwrap() {
+            Incoming::Regular(_) => has_regular = true,
+            Incoming::Heartbeat(_) => has_heartbeat = true,
         }
     }
 }

@@ -35,7 +35,8 @@ impl Bootstrap {
     /// Joins the cluster and recovers the cluster state.
     pub(super) async fn join(
         config: &Config,
-        (listener, thread): (&TcpListener, &HeartbeatRuntime),
+        listener: &TcpListener,
+        thread: &HeartbeatRuntime,
         credentials: &Credentials,
     ) -> anyhow::Result<Self> {
         let data_dir = config.node.data_dir.clone();

@@ -31,7 +31,7 @@ fn may_write(directory: &Path) -> Result<(), StoreError> {
         source,
     };
     let directory = absolute(directory).map_err(rejected)?;
-    let there = directory.ancestors().find(|place| place.exists());
+    let there = directory.ancestors().find(|ancestor| ancestor.exists());
     let there = there.unwrap_or(&directory);
     if !there.is_dir() {
         return Err(rejected(std::io::ErrorKind::NotADirectory.into()));

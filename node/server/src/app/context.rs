@@ -99,12 +99,14 @@ pub(super) struct Context {
 impl Context {
     /// Opens the change logs and starts dumps, the gateway and subscription ownership.
     pub(super) async fn start(
-        (config, options): (&Config, Options),
-        begun: &Bootstrap,
+        config: &Config,
+        options: Options,
+        bootstrap: &Bootstrap,
         guard: Guard,
-        (leader, stops): (watch::Receiver<Option<String>>, ShutdownTokens),
+        leader: watch::Receiver<Option<String>>,
+        stops: ShutdownTokens,
     ) -> Self {
-        let (raft, spec, peers) = (&begun.raft, &begun.spec, &begun.peer_channels);
+        let (raft, spec, peers) = (&bootstrap.raft, &bootstrap.spec, &bootstrap.peer_channels);
         let consensus: Arc<dyn Consensus> = Arc::new(raft.clone());
         let cluster = raft.identity().cluster;
         let logs = Arc::new(Logs::new(config));
@@ -118,17 +120,22 @@ impl Context {
         sources.open_logs().await;
         let operations = TaskTracker::new();
         let registry = Registry::new(config, &consensus, &sources, &operations);
-        let routes = routes(begun, &logs);
+        let routes = routes(bootstrap, &logs);
         let rows = replicas::reader(config, Arc::clone(&consensus), routes.clone());
         let rows: Arc<dyn RowReader> = Arc::new(rows);
-        let (others, dumps) = dumps(begun, &consensus, &rows);
-        let ranges = ranges(begun, &dumps, leader.clone());
+        let (others, dumps) = dumps(bootstrap, &consensus, &rows);
+        let ranges = ranges(bootstrap, &dumps, leader.clone());
         sources.set_routes(routes.clone());
         let all_ranges = with_external(&ranges, &options, &operations, &stops);
-        let gateway = gateway(config, begun, routes.clone(), all_ranges);
-        let cursors = Arc::new(raft.clone());
-        let agreed = (Arc::clone(&consensus), cursors as Arc<dyn CursorStore>);
-        let followers = Arc::new(Followers::new(config, agreed, routes, Arc::clone(&sources)));
+        let gateway = gateway(config, bootstrap, routes.clone(), all_ranges);
+        let cursors: Arc<dyn CursorStore> = Arc::new(raft.clone());
+        let followers = Arc::new(Followers::new(
+            config,
+            Arc::clone(&consensus),
+            cursors,
+            routes,
+            Arc::clone(&sources),
+        ));
         let upgrades = Upgrades::new(config, &consensus, &sources, &followers);
         let owners = SubscriptionOwners::start(
             &spec.name,
@@ -144,7 +151,7 @@ impl Context {
             cluster: cluster.to_string(),
             raft: raft.clone(),
             leader,
-            raft_gate: begun.raft_gate.clone(),
+            raft_gate: bootstrap.raft_gate.clone(),
             guard,
             peers: peers.clone(),
             logs,
@@ -173,13 +180,13 @@ impl Context {
 /// Starts the dump controller. The returned sender informs it which dump sources other nodes can
 /// read.
 fn dumps(
-    begun: &Bootstrap,
+    bootstrap: &Bootstrap,
     consensus: &Arc<dyn Consensus>,
     rows: &Arc<dyn RowReader>,
 ) -> (watch::Sender<OtherNodes>, DumpControllerHandle) {
     let (others, known) = watch::channel(OtherNodes::default());
     let reader = ReaderNode {
-        name: begun.spec.name.clone(),
+        name: bootstrap.spec.name.clone(),
         permits: readers::permits(),
         others: known,
     };
@@ -204,31 +211,31 @@ fn with_external(
 
 /// Starts fetching dump ranges from the current leader.
 fn ranges(
-    begun: &Bootstrap,
+    bootstrap: &Bootstrap,
     dumps: &DumpControllerHandle,
     leader: watch::Receiver<Option<String>>,
 ) -> Arc<dyn RangeSource> {
     Arc::new(PeerRanges::start(RangesContext {
-        node: begun.spec.name.clone(),
-        address: begun.spec.address.clone(),
-        cluster: begun.raft.identity().cluster.to_string(),
+        node: bootstrap.spec.name.clone(),
+        address: bootstrap.spec.address.clone(),
+        cluster: bootstrap.raft.identity().cluster.to_string(),
         leader,
         local: Arc::new(dumps.clone()),
         reader: Arc::new(dumps.clone()),
-        peers: begun.peer_channels.clone(),
-        state: Some(begun.raft.state()),
+        peers: bootstrap.peer_channels.clone(),
+        state: Some(bootstrap.raft.state()),
     }))
 }
 
 /// Builds the routes to every change log in the cluster.
-fn routes(begun: &Bootstrap, logs: &Arc<Logs>) -> Routes {
-    let raft = &begun.raft;
+fn routes(bootstrap: &Bootstrap, logs: &Arc<Logs>) -> Routes {
+    let raft = &bootstrap.raft;
     Routes::new(RouteContext {
-        node: begun.spec.name.clone(),
+        node: bootstrap.spec.name.clone(),
         cluster: raft.identity().cluster.to_string(),
         state: raft.routes(),
         logs: Arc::clone(logs),
-        peers: begun.peer_channels.clone(),
+        peers: bootstrap.peer_channels.clone(),
         consensus: Some(Arc::new(raft.clone())),
     })
 }
@@ -236,11 +243,11 @@ fn routes(begun: &Bootstrap, logs: &Arc<Logs>) -> Routes {
 /// Starts the gateway with access to every change log in the cluster.
 fn gateway(
     config: &Config,
-    begun: &Bootstrap,
+    bootstrap: &Bootstrap,
     routes: Routes,
     ranges: Arc<dyn RangeSource>,
 ) -> GatewayHandle {
-    let raft = &begun.raft;
+    let raft = &bootstrap.raft;
     let resolver = StreamResolver::new(raft.state(), routes);
     let limits = &config.limits;
     let limits = GatewayLimits {

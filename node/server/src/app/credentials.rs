@@ -37,8 +37,8 @@ impl Credentials {
             let (mut before, mut reported) = (String::new(), String::new());
             loop {
                 let (tls, guard) = (tls.clone(), guard.clone());
-                let look = spawn_blocking(move || (tls.reload(), guard.refresh()));
-                let failed = match look.await {
+                let reload = spawn_blocking(move || (tls.reload(), guard.refresh()));
+                let failed = match reload.await {
                     Ok((Ok(()), Ok(()))) => String::new(),
                     Ok((Err(error), _) | (_, Err(error))) => format!("{error:#}"),
                     Err(error) => error.to_string(),

@@ -21,14 +21,14 @@ use crate::rpc::{
 /// Other callers are told that the node is starting. Calls in progress at `stop` run to completion.
 pub(super) fn serve_peers(
     listener: TcpListener,
-    door: PeerEndpoint,
+    endpoint: PeerEndpoint,
     credentials: &Credentials,
     stop: CancellationToken,
 ) -> PeerOnlyServer {
     let service = credentials.guard.wrap(raft_server(RaftService {
-        raft_gate: door.clone(),
+        raft_gate: endpoint.clone(),
     }));
-    let routes = or_starting(Routes::new(service), door, &credentials.guard);
+    let routes = or_starting(Routes::new(service), endpoint, &credentials.guard);
     let router = grpc::builder().add_routes(routes);
     let released = CancellationToken::new();
     // A connection that has not been classified by `stop` is closed, and the client reconnects.

@@ -24,12 +24,12 @@ pub(super) fn split(
     impl Stream<Item = Result<Connection, Infallible>> + use<>,
     ReceiverStream<std::net::TcpStream>,
 ) {
-    let (vital, waiting) = mpsc::channel(HEARTBEAT_QUEUE_MAX);
-    let others = acceptor.incoming(listener).filter_map(move |visitor| {
-        ready(match visitor {
+    let (heartbeats, waiting) = mpsc::channel(HEARTBEAT_QUEUE_MAX);
+    let others = acceptor.incoming(listener).filter_map(move |accepted| {
+        ready(match accepted {
             Incoming::Regular(connection) => Some(Ok(connection)),
             Incoming::Heartbeat(stream) => {
-                hand_over(&vital, stream);
+                hand_over(&heartbeats, stream);
                 None
             }
         })
@@ -43,10 +43,10 @@ pub(super) fn combined(
     acceptor: &Acceptor,
 ) -> impl Stream<Item = Result<Connection, Infallible>> + use<> {
     let acceptor = acceptor.clone();
-    let visitors = acceptor.incoming(listener).map(move |visitor| {
+    let connections = acceptor.incoming(listener).map(move |accepted| {
         let acceptor = acceptor.clone();
         async move {
-            match visitor {
+            match accepted {
                 Incoming::Regular(connection) => Some(Ok(connection)),
                 Incoming::Heartbeat(stream) => {
                     acceptor.heartbeat_handshake(stream).await.ok().map(Ok)
@@ -54,16 +54,16 @@ pub(super) fn combined(
             }
         }
     });
-    visitors
+    connections
         .buffer_unordered(HEARTBEAT_QUEUE_MAX)
         .filter_map(ready)
 }
 
 /// Passes a connection to the heartbeat thread. If the queue is full, the connection is closed and
 /// the peer reconnects.
-fn hand_over(vital: &mpsc::Sender<std::net::TcpStream>, stream: TcpStream) {
+fn hand_over(heartbeats: &mpsc::Sender<std::net::TcpStream>, stream: TcpStream) {
     // Convert to a std socket, because the other runtime must register it with its own reactor.
-    let handed = stream.into_std().map(|stream| vital.try_send(stream));
+    let handed = stream.into_std().map(|stream| heartbeats.try_send(stream));
     if !matches!(handed, Ok(Ok(()))) {
         tracing::warn!("dropped a heartbeat connection");
     }

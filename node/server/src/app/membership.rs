@@ -27,49 +27,52 @@ use crate::{events, placement};
 pub(super) fn start_cluster_tasks(
     config: &Config,
     context: &Context,
-    (signs, thread): (&Peers, &HeartbeatRuntime),
+    heartbeat_peers: &Peers,
+    thread: &HeartbeatRuntime,
 ) -> (LeaseStatus, Vec<Task<()>>) {
-    let (book, stop) = (&context.liveness, &context.stops.background);
+    let (liveness, stop) = (&context.liveness, &context.stops.background);
     let reporter = Reporter::new(
         context.spec.name.clone(),
         Arc::clone(&context.consensus),
-        signs.clone(),
-        (book.clone(), context.confirmations.clone()),
+        heartbeat_peers.clone(),
+        liveness.clone(),
+        context.confirmations.clone(),
         context.sources.as_ref(),
     );
-    let (standing, reports) = thread.enter(|| reporter.start(config.raft.lease.0, stop.clone()));
+    let (lease_status, reports) =
+        thread.enter(|| reporter.start(config.raft.lease.0, stop.clone()));
     let (sources, until) = (Arc::clone(&context.sources), stop.clone());
-    let mut part = Vec::from(reports);
+    let mut tasks = Vec::from(reports);
     let (spec, peers) = (context.spec.clone(), context.peers.clone());
     let comparing = async move { drop(compare_peers(&spec, &peers).await) };
-    part.push(run_until(stop, "peers", comparing));
-    part.push(spawn(TaskKind::Liveness, "reach", async move {
+    tasks.push(run_until(stop, "peers", comparing));
+    tasks.push(spawn(TaskKind::Liveness, "reach", async move {
         sources.probe_sources(until).await;
     }));
     let (sources, full) = (Arc::clone(&context.sources), context.raft.full());
-    let telling = async move { sources.report_disk_full(full).await };
-    part.push(run_until(stop, "full disk", telling));
+    let reporting = async move { sources.report_disk_full(full).await };
+    tasks.push(run_until(stop, "full disk", reporting));
     let (sources, readable) = (Arc::clone(&context.sources), context.dumps.readable());
-    let telling = async move { sources.report_readable_replicas(readable).await };
-    part.push(run_until(stop, "dump source reachability", telling));
+    let reporting = async move { sources.report_readable_replicas(readable).await };
+    tasks.push(run_until(stop, "dump source reachability", reporting));
     let (consensus, others) = (Arc::clone(&context.consensus), context.others.clone());
-    let telling = readers::notify_controller(consensus, book.clone(), others);
-    part.push(run_until(stop, "readers", telling));
+    let reporting = readers::notify_controller(consensus, liveness.clone(), others);
+    tasks.push(run_until(stop, "readers", reporting));
     let placing = placement::start(
         Arc::clone(&context.consensus),
-        book.clone(),
+        liveness.clone(),
         context.events.clone(),
         stop.clone(),
     );
-    part.push(placing);
-    part.push(events::start(
+    tasks.push(placing);
+    tasks.push(events::start(
         context.spec.name.clone(),
         Arc::clone(&context.consensus),
         Arc::clone(&context.sources),
         context.events.clone(),
         stop.clone(),
     ));
-    (standing, part)
+    (lease_status, tasks)
 }
 
 /// Spawns `work` and cancels it on `stop`.

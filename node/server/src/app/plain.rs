@@ -21,7 +21,8 @@ use crate::{
 
 /// Serves until the node stops. With `may_configure`, callers can choose what is captured.
 pub(super) fn serve(
-    (listener, may_configure): (TcpListener, bool),
+    listener: TcpListener,
+    may_configure: bool,
     context: &Context,
     credentials: &Credentials,
 ) -> std::io::Result<(SocketAddr, Task<()>)> {

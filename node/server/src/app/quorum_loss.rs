@@ -32,8 +32,8 @@ pub(super) struct Leaderless {
 
 impl Leaderless {
     pub(super) fn watch(consensus: &dyn Consensus) -> Self {
-        let (tell, is_leaderless) = watch::channel(false);
-        let watching = watch_leaders(consensus.leadership(), tell);
+        let (leaderless, is_leaderless) = watch::channel(false);
+        let watching = watch_leaders(consensus.leadership(), leaderless);
         Self {
             is_leaderless,
             _task: Arc::new(spawn(TaskKind::Liveness, "leaderless", watching)),
@@ -57,7 +57,10 @@ impl Leaderless {
     }
 }
 
-async fn watch_leaders(mut leadership: watch::Receiver<Leadership>, tell: watch::Sender<bool>) {
+async fn watch_leaders(
+    mut leadership: watch::Receiver<Leadership>,
+    leaderless: watch::Sender<bool>,
+) {
     loop {
         let lost = leadership.wait_for(|now| now.leader.is_none()).await;
         if lost.map(drop).is_err() {
@@ -70,11 +73,11 @@ async fn watch_leaders(mut leadership: watch::Receiver<Leadership>, tell: watch:
         {
             continue;
         }
-        tell.send_replace(true);
+        leaderless.send_replace(true);
         if leadership.wait_for(is_found).await.map(drop).is_err() {
             return;
         }
-        tell.send_replace(false);
+        leaderless.send_replace(false);
     }
 }
 
@@ -142,15 +145,18 @@ mod tests {
         let (socket, address) = bound();
         let _never_accepts = socket.listen(1).unwrap();
         let silent = Some(address.as_str());
-        assert!(ends(&group(silent, None, true)).await, "nobody leads");
+        assert!(ends(&group(silent, None, true)).await, "there is no leader");
         assert!(
             ends(&group(silent, Some("n1"), false)).await,
-            "it leads nobody"
+            "this node is the leader but has no quorum"
         );
-        assert!(!ends(&group(silent, Some("n1"), true)).await, "it leads");
+        assert!(
+            !ends(&group(silent, Some("n1"), true)).await,
+            "this node is the leader"
+        );
         assert!(
             !ends(&group(silent, Some("n2"), true)).await,
-            "another leads"
+            "another node is the leader"
         );
         assert!(!ends(&group(None, None, false)).await, "alone");
     }

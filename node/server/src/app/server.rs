@@ -81,7 +81,8 @@ impl Health {
 ///
 /// The health service requires no token, because probes do not have one.
 pub(super) async fn serve(
-    (listener, thread): (TcpListener, &HeartbeatRuntime),
+    listener: TcpListener,
+    thread: &HeartbeatRuntime,
     context: &Context,
     admin: AdminService,
     credentials: &Credentials,
@@ -130,7 +131,7 @@ pub(super) async fn serve(
         .add_service(guard.wrap(RangesServer::new(context.peer_ranges())))
         .add_service(guard.wrap(reflection().build_v1()?))
         .add_service(guard.wrap(reflection().build_v1alpha()?));
-    let (incoming, vital) = lanes::split(listener, &acceptor);
+    let (incoming, heartbeat_streams) = lanes::split(listener, &acceptor);
     let stop = context.stops.servers.clone();
     let stopped = stop.clone();
     let task = spawn(TaskKind::Server, "grpc", async move {
@@ -141,7 +142,7 @@ pub(super) async fn serve(
         grpc::serve(
             "heartbeats",
             heartbeats,
-            acceptor.heartbeat_connections(vital).boxed(),
+            acceptor.heartbeat_connections(heartbeat_streams).boxed(),
             stopped,
         )
         .await;

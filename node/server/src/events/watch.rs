@@ -52,8 +52,8 @@ pub fn start(
         let (mut levels, mut warnings) = (BTreeMap::new(), BTreeMap::new());
         // Use a timer: this check visits every source, and the state can change hundreds of times
         // per second.
-        let mut look_at_levels = interval(WAL_LEVEL_INTERVAL);
-        look_at_levels.set_missed_tick_behavior(MissedTickBehavior::Delay);
+        let mut wal_level_timer = interval(WAL_LEVEL_INTERVAL);
+        wal_level_timer.set_missed_tick_behavior(MissedTickBehavior::Delay);
         loop {
             tokio::select! {
                 changed = state.changed() => if changed.is_err() { return },
@@ -67,7 +67,7 @@ pub fn start(
                     }
                 }
                 () = tokio::time::sleep(POLL_INTERVAL), if !coming.is_empty() => (),
-                _ = look_at_levels.tick() => {
+                _ = wal_level_timer.tick() => {
                     note_levels(&events, &mut levels, sources.wal_outlooks());
                     note_warnings(&events, &mut warnings, sources.warnings());
                     for (source, text) in sources.take_agent_events() {

@@ -92,12 +92,12 @@ impl Agent {
         rows: &mpsc::Sender<RowEvent>,
     ) -> Result<(), Status> {
         let (mut stream, mut next) = self.open(request).await?;
-        let (mut bytes, mut places) = (Vec::new(), Vec::new());
+        let (mut bytes, mut spans) = (Vec::new(), Vec::new());
         while let Some(change) = next {
             let r#type = Some(message::Type::Change(change));
             let row = Message { r#type }.encode_to_vec();
             // The offset and the length are both far below 4 GiB.
-            places.push((bytes.len() as u32, row.len() as u32));
+            spans.push((bytes.len() as u32, row.len() as u32));
             bytes.extend(row);
             // An error after the first row leaves the range incomplete. Map it to `Aborted` so that
             // it is not mistaken for a missing table.
@@ -106,7 +106,7 @@ impl Agent {
             if next.is_none() || bytes.len() >= BATCH_BYTES {
                 let batch = RowBatch {
                     bytes: std::mem::take(&mut bytes).into(),
-                    rows: std::mem::take(&mut places),
+                    rows: std::mem::take(&mut spans),
                 };
                 let sent = rows.send(RowEvent::Rows(batch)).await;
                 sent.map_err(|_| Status::cancelled("the range was cancelled"))?;

@@ -46,7 +46,7 @@ pub(super) async fn pull(source: &ExternalDumps, offers: &Offers, stop: &Cancell
     let mut backoff = RECONNECT_BACKOFF;
     while !stop.is_cancelled() {
         let started = Instant::now();
-        let Err(status) = serve_stream(&mut client, (uri, &agent), offers, stop).await else {
+        let Err(status) = serve_stream(&mut client, uri, &agent, offers, stop).await else {
             return;
         };
         if started.elapsed() >= HEALTHY_AFTER {
@@ -64,7 +64,8 @@ pub(super) async fn pull(source: &ExternalDumps, offers: &Offers, stop: &Cancell
 /// Serves one stream until it fails, or until `stop`.
 async fn serve_stream(
     client: &mut DbLogControllerClient<Channel>,
-    (uri, agent): (&str, &Agent),
+    uri: &str,
+    agent: &Agent,
     offers: &Offers,
     stop: &CancellationToken,
 ) -> Result<(), Status> {
@@ -93,11 +94,11 @@ async fn serve_stream(
                 return Err(end.err().unwrap_or_else(closed));
             }
         };
-        let answer = DumpInfoRequest {
+        let reply = DumpInfoRequest {
             uri: String::new(),
             requeue_reason,
         };
-        requests.send(answer).await.map_err(|_| closed())?;
+        requests.send(reply).await.map_err(|_| closed())?;
     }
     drop(requests);
     let drained = async { while let Ok(Some(_)) = ranges.message().await {} };

@@ -58,16 +58,16 @@ async fn poll_until_error(
         let mut catalog = SourceCatalog::open(&sources.connection_of(&source)?).await?;
         while sources.get(&follower.source)? == source {
             let started = Instant::now();
-            let kept = timeout(
+            let synced = timeout(
                 POLL_TIMEOUT,
                 catalog.sync(&replica, &source.publication, &held),
             )
             .await;
-            let kept = kept.map_err(|_elapsed| SourceError::Postgres {
+            let synced = synced.map_err(|_elapsed| SourceError::Postgres {
                 error_code: &REPLICA_UNREACHABLE,
                 text: format!("the source or the replica did not respond within {POLL_TIMEOUT:?}"),
             })?;
-            let pause = match kept? {
+            let pause = match synced? {
                 true => (started.elapsed() * PAUSE_FACTOR).clamp(POLL_INTERVAL, POLL_TIMEOUT),
                 false => INITIAL_POLL_INTERVAL,
             };

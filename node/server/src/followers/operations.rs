@@ -84,8 +84,9 @@ impl Followers {
         self.sources
             .check_credentials(&spec.follower.url, password)
             .await?;
-        let configs = (self.sources.connection_of(&source)?, spec.connection()?);
-        let plan = check(&spec.follower, &source, (&configs.0, &configs.1)).await;
+        let source_config = self.sources.connection_of(&source)?;
+        let config = spec.connection()?;
+        let plan = check(&spec.follower, &source, &source_config, &config).await;
         let is_wanted = !plan.has_errors() && !dry_run;
         let checks = plan.checks;
         if !is_wanted {
@@ -98,8 +99,8 @@ impl Followers {
             ..
         } = spec;
         if let Some(password) = inline {
-            let kept = self.secrets.store(&follower.name, password.expose());
-            follower.password = Some(kept.map_err(SourceError::of_secret)?);
+            let stored = self.secrets.store(&follower.name, password.expose());
+            follower.password = Some(stored.map_err(SourceError::of_secret)?);
         }
         follower.created_at = clock::now();
         let add = Command::AddFollower(Box::new(follower.clone()));
@@ -209,7 +210,8 @@ impl Followers {
 async fn check(
     follower: &Follower,
     source: &Source,
-    (source_config, config): (&Config, &Config),
+    source_config: &Config,
+    config: &Config,
 ) -> SourcePlan {
     let mut plan = SourcePlan::default();
     match preflight(source_config, config, &scope(follower, source)).await {

@@ -29,8 +29,10 @@ impl FollowerSpec {
     /// Returns [`SourceError::Invalid`], whose text says what to correct and never includes a
     /// secret.
     pub fn new(
-        (name, source): (&str, &str),
-        (url, password): (&str, &str),
+        name: &str,
+        source: &str,
+        url: &str,
+        password: &str,
         tables: &[String],
         on_conflict: &str,
     ) -> Result<Self, SourceError> {

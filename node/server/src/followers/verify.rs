@@ -59,7 +59,7 @@ impl Followers {
             let why = why.unwrap_or_else(|| format!("replica {name} is still starting"));
             return Err(rejected(&codes::POSITION_NOT_REACHED, why));
         };
-        let Some(keeper) = gate.try_acquire() else {
+        let Some(permit) = gate.try_acquire() else {
             let text = format!("replica {name} is already being verified");
             return Err(rejected(&codes::IN_PROGRESS, text));
         };
@@ -72,7 +72,7 @@ impl Followers {
             held: patterns(&follower),
             id: follower.log_id(),
             log: self.routes.log(&follower.source),
-            gate: keeper,
+            gate: permit,
             context: &watched,
             options,
             progress,

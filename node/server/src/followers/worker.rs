@@ -184,8 +184,8 @@ impl Worker {
     /// Waits until the change log has started, and returns its last checkpoint.
     async fn end_of_log(&self) -> Result<Checkpoint, Diagnostic> {
         let mut tail = self.log.tail();
-        let begun = tail.wait_for(|tail| tail.last.is_some() || tail.resume_lsn > Lsn::ZERO);
-        match timeout(LOG_START_TIMEOUT, begun).await {
+        let log_started = tail.wait_for(|tail| tail.last.is_some() || tail.resume_lsn > Lsn::ZERO);
+        match timeout(LOG_START_TIMEOUT, log_started).await {
             Ok(Ok(tail)) => Ok(tail.last.unwrap_or_default()),
             Ok(Err(_)) | Err(_) => {
                 let text = "the source's change log has not started yet".to_owned();
@@ -204,8 +204,8 @@ impl Worker {
             low_watermark,
             acked_above: Vec::new(),
         };
-        let kept = self.cursors.seek(id, cursor).await;
-        kept.map_err(|error| diagnostic(error.error_code, error.to_string()))?;
+        let stored = self.cursors.seek(id, cursor).await;
+        stored.map_err(|error| diagnostic(error.error_code, error.to_string()))?;
         // If the replica was removed concurrently, the seek has recreated its subscription, which
         // must be removed again.
         let is_there = {
@@ -239,8 +239,8 @@ impl Worker {
         let _sequences = spawn(TaskKind::Followers, name, sequences);
         let mut applier = Applier::start(options);
         let mut status = applier.status();
-        let mut look = StatusTracker::new(&self.follower.name);
-        let (mut kept, mut has_halted, mut state) = (None, false, ApplyState::default());
+        let mut tracker = StatusTracker::new(&self.follower.name);
+        let (mut committed, mut has_halted, mut state) = (None, false, ApplyState::default());
         loop {
             let ended = tokio::select! {
                 ended = applier.join(), if !has_halted => Some(ended),
@@ -252,18 +252,18 @@ impl Worker {
             let now = status.borrow().clone();
             state = now.state;
             let newest = self.log.tail().borrow().last;
-            self.status.send_replace(look.update(&now, newest));
-            if let Some(durable) = now.durable.filter(|durable| kept < Some(*durable)) {
+            self.status.send_replace(tracker.update(&now, newest));
+            if let Some(durable) = now.durable.filter(|durable| committed < Some(*durable)) {
                 // On failure, the next poll retries. Until then, the change log retains more than
                 // necessary.
                 match self.retain_from(&subscription, durable).await {
-                    Ok(()) => kept = Some(durable),
-                    Err(trouble) => {
+                    Ok(()) => committed = Some(durable),
+                    Err(failure) => {
                         tracing::warn!(
                             replica = self.follower.name,
-                            code = trouble.code,
+                            code = failure.code,
                             "{}",
-                            trouble.text
+                            failure.text
                         );
                     }
                 }

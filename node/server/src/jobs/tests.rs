@@ -161,7 +161,7 @@ async fn a_failed_start_is_retried_after_a_delay_or_a_state_change() {
     let count = || jobs.events.lock().unwrap().len();
     jobs.run(async {
         sleep(RETRY_AFTER / 2).await;
-        assert_eq!(count(), 2, "tried once");
+        assert_eq!(count(), 2, "the job must not be retried yet");
         jobs.want("b", 1);
         assert_eq!(jobs.epoch("b").await, None);
         assert_eq!(count(), 6, "both");

@@ -32,7 +32,7 @@ pub(super) async fn run(
 ) -> CheckOutcome {
     let mut found = CheckOutcome::default();
     found.system_identifier =
-        probe(&mut found.plan, definition, (config, source_config), source).await;
+        probe(&mut found.plan, definition, config, source_config, source).await;
     found
 }
 
@@ -90,7 +90,8 @@ async fn connect(plan: &mut SourcePlan, config: &Config) -> Option<Connection> {
 async fn probe(
     plan: &mut SourcePlan,
     definition: &ReplicaDefinition,
-    (config, source_config): (&Config, &Config),
+    config: &Config,
+    source_config: &Config,
     source: &Source,
 ) -> Option<u64> {
     let mut connection = connect(plan, config).await?;
@@ -113,8 +114,10 @@ async fn probe(
     check_identity(
         plan,
         definition,
-        (&replica, &on_source),
-        (config, source_config),
+        &replica,
+        &on_source,
+        config,
+        source_config,
     );
     if plan.has_errors() {
         return None;
@@ -129,8 +132,10 @@ async fn probe(
 fn check_identity(
     plan: &mut SourcePlan,
     definition: &ReplicaDefinition,
-    (replica, source): (&ServerInfo, &ServerInfo),
-    (config, source_config): (&Config, &Config),
+    replica: &ServerInfo,
+    source: &ServerInfo,
+    config: &Config,
+    source_config: &Config,
 ) {
     if replica.system_identifier != source.system_identifier {
         let text = format!(

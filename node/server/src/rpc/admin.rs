@@ -174,14 +174,14 @@ impl AdminService {
             .subscription_owners
             .iter()
             .filter(|(id, _)| stream.is_empty() || id.stream == stream);
-        let away = wanted.filter_map(|(id, owner)| {
+        let remote = wanted.filter_map(|(id, owner)| {
             let target = self.forward.target_in(&state, owner)?;
             Some((uri_of(id), target))
         });
-        let away: Vec<(String, Target)> = away.collect();
-        let targets: BTreeSet<Target> = away.iter().map(|(_, target)| target.clone()).collect();
-        let home_of = away.into_iter().map(|(uri, target)| (uri, target.name));
-        (home_of.collect(), targets.into_iter().collect())
+        let remote: Vec<(String, Target)> = remote.collect();
+        let targets: BTreeSet<Target> = remote.iter().map(|(_, target)| target.clone()).collect();
+        let owner_of = remote.into_iter().map(|(uri, target)| (uri, target.name));
+        (owner_of.collect(), targets.into_iter().collect())
     }
 
     /// Returns the owner of each stream that another node owns.
@@ -238,9 +238,9 @@ impl Admin for AdminService {
         let definition = definition::read(wanted, take_slot, &ddl)?;
         let sources = Arc::clone(&self.sources);
         // The guard is dropped with the call, so a client disconnect cancels the wait for the slot.
-        let gone = CancellationToken::new();
-        let _gone = gone.clone().drop_guard();
-        let added = async move { sources.add(definition, &gone).await };
+        let cancel = CancellationToken::new();
+        let _cancel_on_drop = cancel.clone().drop_guard();
+        let added = async move { sources.add(definition, &cancel).await };
         let name = run_operation(&self.operations, added).await?.name;
         let added = self.source_response(&name)?;
         match self.forward.owner_in(&self.forward.state(), &name) {
@@ -302,8 +302,8 @@ impl Admin for AdminService {
         // Pausing is idempotent and stored in the cluster state, so any node can commit it and a
         // later owner honours it.
         let owner = self.forward.owner(&request, &request.get_ref().name);
-        let asked = self.forward.try_send(owner, "Admin/PauseSource", &request);
-        if let Some(response) = asked.await {
+        let forwarded = self.forward.try_send(owner, "Admin/PauseSource", &request);
+        if let Some(response) = forwarded.await {
             return response;
         }
         let (sources, name) = (Arc::clone(&self.sources), request.into_inner().name);
@@ -318,8 +318,8 @@ impl Admin for AdminService {
         request: Request<ResumeSourceRequest>,
     ) -> Result<Response<Source>, Status> {
         if let Some(owner) = self.forward.owner(&request, &request.get_ref().name) {
-            let asked = self.forward.send(&owner, "Admin/ResumeSource", &request);
-            return asked.await;
+            let forwarded = self.forward.send(&owner, "Admin/ResumeSource", &request);
+            return forwarded.await;
         }
         let (sources, request) = (Arc::clone(&self.sources), request.into_inner());
         let resumed = run_operation(&self.operations, async move {
@@ -337,8 +337,8 @@ impl Admin for AdminService {
         request: Request<RemoveSourceRequest>,
     ) -> Result<Response<RemoveSourceResponse>, Status> {
         if let Some(owner) = self.forward.owner(&request, &request.get_ref().name) {
-            let asked = self.forward.send(&owner, "Admin/RemoveSource", &request);
-            return asked.await;
+            let forwarded = self.forward.send(&owner, "Admin/RemoveSource", &request);
+            return forwarded.await;
         }
         let request = request.into_inner();
         let mut actions = self
@@ -366,16 +366,17 @@ impl Admin for AdminService {
         request: Request<ChangeSourceRequest>,
     ) -> Result<Response<ChangeSourceResponse>, Status> {
         // An owner of an older version would ignore the log backend, the reader and the options.
-        let hears = |is_unset: bool, since| is_unset || self.forward.state().protocol() >= since;
+        let is_supported =
+            |is_unset: bool, since| is_unset || self.forward.state().protocol() >= since;
         let wanted = request.get_ref();
         let has_no_options = wanted.options.is_empty() && wanted.unset_options.is_empty();
         let owner = self.forward.owner(&request, &wanted.name).filter(|_| {
-            hears(wanted.log.is_empty(), PROTOCOL_LOGICAL_REPLICAS)
-                && hears(wanted.reader.is_empty(), PROTOCOL_READER_MODE)
-                && hears(has_no_options, PROTOCOL_JOB_SPECS)
+            is_supported(wanted.log.is_empty(), PROTOCOL_LOGICAL_REPLICAS)
+                && is_supported(wanted.reader.is_empty(), PROTOCOL_READER_MODE)
+                && is_supported(has_no_options, PROTOCOL_JOB_SPECS)
         });
-        let asked = self.forward.try_send(owner, "Admin/ChangeSource", &request);
-        match asked.await {
+        let forwarded = self.forward.try_send(owner, "Admin/ChangeSource", &request);
+        match forwarded.await {
             // Commit the change from this node. An unreachable or older owner picks it up from the
             // cluster state.
             None => {}
@@ -403,8 +404,8 @@ impl Admin for AdminService {
     ) -> Result<Response<SetDdlCaptureResponse>, Status> {
         // The owner has the password.
         if let Some(owner) = self.forward.owner(&request, &request.get_ref().name) {
-            let asked = self.forward.send(&owner, "Admin/SetDdlCapture", &request);
-            return asked.await;
+            let forwarded = self.forward.send(&owner, "Admin/SetDdlCapture", &request);
+            return forwarded.await;
         }
         let (request, sources) = (request.into_inner(), Arc::clone(&self.sources));
         let sql = run_operation(&self.operations, async move {
@@ -473,8 +474,8 @@ impl Admin for AdminService {
         let stream = &request.get_ref().stream;
         check_stream(&request, stream)?;
         if let Some(owner) = self.forward.owner_of_stream(&request, stream) {
-            let asked = self.forward.send(&owner, "Admin/ExplainOids", &request);
-            return asked.await;
+            let forwarded = self.forward.send(&owner, "Admin/ExplainOids", &request);
+            return forwarded.await;
         }
         let request = request.into_inner();
         let source = consumers::known_stream(&self.forward.state(), &request.stream)?.clone();
@@ -490,13 +491,13 @@ impl Admin for AdminService {
         let mut consumers = consumers::list(&self.gateway, &self.forward.state(), stream).await?;
         let mut unreachable = Vec::new();
         if !is_forwarded(&request) {
-            let (home_of, owners) = self.owners(stream);
+            let (owner_of, owners) = self.owners(stream);
             let parts = self
                 .forward
                 .send_all(&owners, "Admin/ListConsumers", request.into_inner());
             let reported =
                 PeerLists::new(parts.await, |list: ListConsumersResponse| list.consumers);
-            (consumers, unreachable) = merge::consumers(consumers, &home_of, reported);
+            (consumers, unreachable) = merge::consumers(consumers, &owner_of, reported);
         }
         Ok(Response::new(ListConsumersResponse {
             consumers,
@@ -514,8 +515,8 @@ impl Admin for AdminService {
         let owner = self
             .forward
             .subscription_owner(&request, &subscription_of(uri));
-        let asked = self.forward.try_send(owner, "Admin/GetConsumer", &request);
-        if let Some(response) = asked.await {
+        let forwarded = self.forward.try_send(owner, "Admin/GetConsumer", &request);
+        if let Some(response) = forwarded.await {
             return response;
         }
 
@@ -528,9 +529,11 @@ impl Admin for AdminService {
         request: Request<SeekConsumerRequest>,
     ) -> Result<Response<SeekConsumerResponse>, Status> {
         let id = subscription_of(&request.get_ref().uri);
-        let asked = ("Admin/SeekConsumer", &request);
-        let change = (&id, !request.get_ref().dry_run);
-        let _held = match self.forward.at_owner(&self.owners, asked, change).await? {
+        let (method, will_change) = ("Admin/SeekConsumer", !request.get_ref().dry_run);
+        let routed = self
+            .forward
+            .at_owner(&self.owners, method, &request, &id, will_change);
+        let _held = match routed.await? {
             AtOwner::Remote(response) => return Ok(response),
             AtOwner::Local(held) => held,
         };
@@ -544,9 +547,11 @@ impl Admin for AdminService {
         request: Request<RemoveConsumerRequest>,
     ) -> Result<Response<RemoveConsumerResponse>, Status> {
         let id = subscription_of(&request.get_ref().uri);
-        let asked = ("Admin/RemoveConsumer", &request);
-        let change = (&id, !request.get_ref().dry_run);
-        let _held = match self.forward.at_owner(&self.owners, asked, change).await? {
+        let (method, will_change) = ("Admin/RemoveConsumer", !request.get_ref().dry_run);
+        let routed = self
+            .forward
+            .at_owner(&self.owners, method, &request, &id, will_change);
+        let _held = match routed.await? {
             AtOwner::Remote(response) => return Ok(response),
             AtOwner::Local(held) => held,
         };

@@ -163,8 +163,8 @@ impl Guard {
         }
         let token = bearer(authorization);
         match &self.inner.roles {
-            Some(roles) => self.by_roles(roles, need, (caller, token)),
-            None => self.without_roles(need, (caller, token)),
+            Some(roles) => self.by_roles(roles, need, caller, token),
+            None => self.without_roles(need, caller, token),
         }
     }
 
@@ -180,7 +180,7 @@ impl Guard {
         let token = bearer(authorization);
         match &self.inner.roles {
             Some(roles) => self
-                .by_roles(roles, Requirement::Authenticated, (caller, token))
+                .by_roles(roles, Requirement::Authenticated, caller, token)
                 .is_ok(),
             None => {
                 !caller.chain.is_empty() || (self.inner.token.is_some() && self.has_token(token))
@@ -203,26 +203,27 @@ impl Guard {
     fn without_roles(
         &self,
         need: Requirement,
-        (caller, token): (&Caller, Option<Hash>),
+        caller: &Caller,
+        token: Option<Hash>,
     ) -> Result<Admitted, Status> {
         if !self.has_token(token) {
             let what = "a valid token is required".to_owned();
             return Err(reject("token", &codes::node::DENIED, what));
         }
         let now = self.inner.tls.current();
-        let (has_tls, has_authority) = now
+        let (has_tls, has_ca) = now
             .secure
             .as_ref()
             .map_or((false, false), |secure| (true, secure.ca_roots.is_some()));
         if need != Requirement::Role(Role::Node) || !has_tls {
             return Ok(Admitted::fully(self.inner.token.is_none()));
         }
-        let known = has_authority.then(|| self.certificate(caller)).flatten();
+        let known = has_ca.then(|| self.certificate(caller)).flatten();
         if known.is_some_and(|known| known.purpose == Purpose::Node) {
             return Ok(Admitted::fully(true));
         }
         metrics::counter!("pgcapture_auth_failures_total", "reason" => "certificate").increment(1);
-        let (what, next) = match has_authority {
+        let (what, next) = match has_ca {
             true => (
                 "only nodes may make this call, and the caller has no node certificate",
                 "give each node a certificate created with `pgcapture cert issue NAME --host HOST`",
@@ -241,7 +242,8 @@ impl Guard {
         &self,
         roles: &Roles,
         need: Requirement,
-        (caller, token): (&Caller, Option<Hash>),
+        caller: &Caller,
+        token: Option<Hash>,
     ) -> Result<Admitted, Status> {
         let known = self.certificate(caller);
         let of_certificate = known.as_ref().and_then(|it| roles.of_certificate(&it.name));

@@ -65,20 +65,20 @@ impl ClusterService {
     /// Returns the liveness of each node by name, or `None` unless this node is the leader.
     fn node_liveness(&self, state: &State) -> Option<BTreeMap<String, NodeLiveness>> {
         self.liveness.read(|liveness, now| {
-            let life = |node: &String| (node.clone(), liveness.node_liveness(node, now));
-            state.nodes.keys().map(life).collect()
+            let entry = |node: &String| (node.clone(), liveness.node_liveness(node, now));
+            state.nodes.keys().map(entry).collect()
         })
     }
 
     fn status(&self) -> ClusterStatus {
         let (node, state) = (&self.forward.node, self.forward.state());
-        let (standing, lives) = (self.raft.status(), self.node_liveness(&state));
+        let (group, by_node) = (self.raft.status(), self.node_liveness(&state));
         let full = self.liveness.read(|liveness, _| liveness.disk_full_nodes());
         let full = full.unwrap_or_default();
         ClusterStatus {
             cluster: self.raft.identity().cluster.to_string(),
             warnings: self.guard.warnings(),
-            ..response::status(node, &state, standing, lives.as_ref(), &full)
+            ..response::status(node, &state, group, by_node.as_ref(), &full)
         }
     }
 
@@ -110,11 +110,11 @@ impl ClusterService {
             return Err(coded(&codes::node::NOT_FOUND, what));
         }
         let liveness = self.node_liveness(&state).unwrap_or_default();
-        if let Some(life) = liveness
+        if let Some(node_state) = liveness
             .get(&request.node)
-            .filter(|life| **life != NodeLiveness::Alive)
+            .filter(|node_state| **node_state != NodeLiveness::Alive)
         {
-            let what = format!("node {} is {}", request.node, life.as_str());
+            let what = format!("node {} is {}", request.node, node_state.as_str());
             return Err(coded(&codes::node::CONFLICT, what));
         }
         if owner == request.node {
@@ -199,11 +199,11 @@ impl Cluster for ClusterService {
             return Ok(Response::new(self.status()));
         };
         let request = part(GetClusterRequest {});
-        let asked = self
+        let forwarded = self
             .forward
             .send(&leader, "Cluster/GetCluster", &request)
             .await;
-        asked.or_else(|status| {
+        forwarded.or_else(|status| {
             tracing::warn!(leader = leader.name, %status, "the leader is not responding");
             Ok(Response::new(self.status()))
         })
@@ -239,10 +239,10 @@ impl Cluster for ClusterService {
         let mut nodes = vec![self.own_hash().await];
         if !is_forwarded(&request) {
             let others = self.forward.others();
-            let asked = self
+            let forwarded = self
                 .forward
                 .send_all(&others, "Cluster/GetHash", GetHashRequest {});
-            nodes.extend(asked.await.into_iter().map(peer_hash));
+            nodes.extend(forwarded.await.into_iter().map(peer_hash));
             nodes.sort_by(|one, other| one.node.cmp(&other.node));
         }
         Ok(Response::new(GetHashResponse { nodes }))
@@ -253,8 +253,8 @@ impl Cluster for ClusterService {
         request: Request<MoveSourceRequest>,
     ) -> Result<Response<MoveSourceResponse>, Status> {
         if let Some(leader) = self.leader(&request) {
-            let asked = self.forward.send(&leader, "Cluster/MoveSource", &request);
-            return asked.await;
+            let forwarded = self.forward.send(&leader, "Cluster/MoveSource", &request);
+            return forwarded.await;
         }
         let (service, request) = (self.clone(), request.into_inner());
         let moved = async move { service.move_here(request).await };
@@ -268,8 +268,8 @@ impl Cluster for ClusterService {
         request: Request<RebalanceRequest>,
     ) -> Result<Response<RebalanceResponse>, Status> {
         if let Some(leader) = self.leader(&request) {
-            let asked = self.forward.send(&leader, "Cluster/Rebalance", &request);
-            return asked.await;
+            let forwarded = self.forward.send(&leader, "Cluster/Rebalance", &request);
+            return forwarded.await;
         }
         let (service, is_dry) = (self.clone(), request.into_inner().dry_run);
         let moved = async move { service.rebalance_here(is_dry).await };
@@ -288,10 +288,10 @@ impl Cluster for ClusterService {
         let mut unreachable = Vec::new();
         if !is_part {
             let others = self.forward.others();
-            let asked =
+            let forwarded =
                 self.forward
                     .send_all(&others, "Cluster/ListEvents", ListEventsRequest { limit });
-            for (node, response) in asked.await {
+            for (node, response) in forwarded.await {
                 match response {
                     Ok(ListEventsResponse { events: theirs, .. }) => events.extend(theirs),
                     Err(_) => unreachable.push(node),

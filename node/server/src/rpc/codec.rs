@@ -371,7 +371,7 @@ mod tests {
             }
             let bytes = request.encode_to_vec();
             let Ok(Decoded::Ack(slow)) = decode(&bytes) else {
-                panic!("an ack");
+                panic!("expected an ack");
             };
             assert!(parse_ack(&bytes).is_none_or(|fast| fast == slow));
             // Acknowledgements of dump rows can arrive a million times per second, so they must
@@ -406,7 +406,7 @@ mod tests {
         let rejected = requests.next(&mut acks).await.unwrap();
         let reason = long[1..].to_owned();
         assert_eq!(rejected, SessionRequest::RequeueRow { range: 7, reason });
-        assert_eq!(acks.len(), 1, "what came before comes first");
+        assert_eq!(acks.len(), 1, "the earlier ack must be returned first");
     }
 
     #[tokio::test]

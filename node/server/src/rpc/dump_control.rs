@@ -264,9 +264,9 @@ impl Pull {
     async fn run(mut self) {
         let responses = self.responses.clone();
         if let Err(PullEnd::Rejected(status)) = self.serve().await {
-            let gone = responses.closed();
+            let disconnected = responses.closed();
             tokio::select! {
-                () = gone => return,
+                () = disconnected => return,
                 () = tokio::time::sleep(REJECT_DELAY) => {}
             }
             // Sending fails only if the client has disconnected.

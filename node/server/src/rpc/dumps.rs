@@ -180,7 +180,7 @@ impl DumpsRpc for DumpsService {
         let watch = Watch {
             service: self.clone(),
             statuses: watched,
-            is_begun: false,
+            has_started: false,
         };
         let dumps = stream::unfold(Some(watch), |watch| async move {
             let mut watch = watch?;
@@ -230,21 +230,24 @@ impl DumpsRpc for DumpsService {
 struct Watch {
     service: DumpsService,
     statuses: watch::Receiver<Arc<DumpStatus>>,
-    is_begun: bool,
+    has_started: bool,
 }
 
 impl Watch {
     /// Returns the current status on the first call. Later calls wait for a change.
     async fn next(&mut self) -> Result<Arc<DumpStatus>, DumpError> {
-        let away = |what: &str| reject(&codes::dump::CONTROLLER_UNAVAILABLE, what.to_owned());
-        if self.is_begun {
+        let unavailable =
+            |what: &str| reject(&codes::dump::CONTROLLER_UNAVAILABLE, what.to_owned());
+        if self.has_started {
             let changed = tokio::select! {
                 changed = self.statuses.changed() => changed,
-                () = self.service.stop.cancelled() => return Err(away("the node is stopping")),
+                () = self.service.stop.cancelled() => return Err(unavailable("the node is stopping")),
             };
-            changed.map_err(|_| away("the dump was removed, or its controller was recreated"))?;
+            changed.map_err(|_| {
+                unavailable("the dump was removed, or its controller was recreated")
+            })?;
         }
-        self.is_begun = true;
+        self.has_started = true;
         Ok(Arc::clone(&self.statuses.borrow_and_update()))
     }
 }

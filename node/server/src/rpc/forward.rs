@@ -156,8 +156,8 @@ impl Forward {
         request: &Request<T>,
     ) -> Result<Response<R>, Status> {
         let message = request.get_ref().encode_to_vec();
-        let asked = self.send_encoded(target, method, request.metadata(), message);
-        let (metadata, response, extensions) = asked.await?.into_parts();
+        let call = self.send_encoded(target, method, request.metadata(), message);
+        let (metadata, response, extensions) = call.await?.into_parts();
         let response = R::decode(response).map_err(|error| Status::internal(error.to_string()))?;
         Ok(Response::from_parts(metadata, response, extensions))
     }
@@ -182,11 +182,11 @@ impl Forward {
         message: T,
     ) -> Vec<Part<R>> {
         let request = part(message);
-        let asked = targets.iter().map(|target| async {
+        let calls = targets.iter().map(|target| async {
             let response = self.send(target, method, &request).await;
             (target.name.clone(), response.map(Response::into_inner))
         });
-        join_all(asked).await
+        join_all(calls).await
     }
 
     async fn send_encoded(

@@ -99,9 +99,9 @@ impl PeerLogService {
         .await;
         match found {
             Ok(Ok(log)) => Ok(ServedLog { log, name, watched }),
-            Ok(Err(refusal)) => Err(refusal),
+            Ok(Err(rejection)) => Err(rejection),
             Err(_) => match watched.lost(&name) {
-                Some(refusal) => Err(refusal),
+                Some(rejection) => Err(rejection),
                 None => Err(closed("the change log is not open yet")),
             },
         }
@@ -115,23 +115,23 @@ impl PeerLogService {
         loop {
             watched.logs.borrow_and_update();
             let known = Arc::clone(&watched.state.borrow_and_update());
-            let place = known.log_backend(&name.source);
+            let backend = known.log_backend(&name.source);
             let known = known.route(&name.source, &self.node).epoch();
             let is_behind = known.unwrap_or_default() < Epoch(name.epoch);
             if !is_behind {
                 if let Some(rejection) = watched.lost(name) {
                     return Err(rejection);
                 }
-                if let Some(log) = self.logs.get_at(&name.source, place) {
+                if let Some(log) = self.logs.get_at(&name.source, backend) {
                     return Ok(log);
                 }
             }
-            let lives = tokio::select! {
+            let is_running = tokio::select! {
                 changed = watched.state.changed() => changed.is_ok(),
                 changed = watched.logs.changed() => changed.is_ok(),
                 () = self.stop.cancelled() => false,
             };
-            if !lives {
+            if !is_running {
                 return Err(closed("the node is stopping"));
             }
         }
@@ -291,7 +291,7 @@ impl ReadState {
                     }
                     continue;
                 }
-                refusal = watched.until_lost(name) => return ReadStep::Rejection(refusal),
+                rejection = watched.until_lost(name) => return ReadStep::Rejection(rejection),
                 read = read, if is_open => read,
             };
             match (read, self.probe) {

@@ -215,15 +215,15 @@ impl Raft for RaftService {
                 );
                 return Err(rejection(&codes::cluster::REMOVED, &what));
             }
-            Ok(JoinOutcome::OtherProtocol(agreed)) => {
+            Ok(JoinOutcome::OtherProtocol(active)) => {
                 let name = &request.name;
                 let what = format!(
-                    "the cluster uses protocol version {agreed}, but node \"{name}\" supports {versions}"
+                    "the cluster uses protocol version {active}, but node \"{name}\" supports {versions}"
                 );
                 return Err(rejection(&codes::cluster::OTHER_PROTOCOL, &what));
             }
             Ok(JoinOutcome::NotLeader) => join_response::End::NotLeader(not_leader(&member)),
-            Err(ProposeError::Rejected(refusal)) => return Err(join_rejected(&refusal)),
+            Err(ProposeError::Rejected(reason)) => return Err(join_rejected(&reason)),
             Err(error) => return Err(Status::unavailable(error.to_string())),
         };
         Ok(Response::new(JoinResponse { end: Some(end) }))
@@ -273,10 +273,10 @@ impl Raft for RaftService {
     }
 }
 
-fn join_rejected(refusal: &Rejection) -> Status {
-    if let Rejection::NodeExists { name } = refusal {
-        let what = format!("{refusal}; if its data is lost, run: pgcapture cluster remove {name}");
+fn join_rejected(reason: &Rejection) -> Status {
+    if let Rejection::NodeExists { name } = reason {
+        let what = format!("{reason}; if its data is lost, run: pgcapture cluster remove {name}");
         return rejection(&codes::cluster::NAME_TAKEN, &what);
     }
-    rejection(&codes::cluster::BAD_MEMBERSHIP_CHANGE, &refusal.to_string())
+    rejection(&codes::cluster::BAD_MEMBERSHIP_CHANGE, &reason.to_string())
 }

@@ -121,8 +121,8 @@ impl ReplicasService {
     ) -> Result<Response<AddReplicaResponse>, Status> {
         let wanted = request.get_ref().definition.clone().unwrap_or_default();
         if let Some(owner) = self.forward.owner(&request, &wanted.source) {
-            let asked = self.forward.send(&owner, "Replicas/AddReplica", &request);
-            let added: Response<AddReplicaResponse> = asked.await?;
+            let forwarded = self.forward.send(&owner, "Replicas/AddReplica", &request);
+            let added: Response<AddReplicaResponse> = forwarded.await?;
             if let Some(replica) = &added.get_ref().replica {
                 self.wait_until_visible(name_of(replica)).await;
             }
@@ -130,8 +130,10 @@ impl ReplicasService {
         }
 
         let mut spec = FollowerSpec::new(
-            (&wanted.name, &wanted.source),
-            (&wanted.url, &wanted.password),
+            &wanted.name,
+            &wanted.source,
+            &wanted.url,
+            &wanted.password,
             &wanted.tables,
             &wanted.on_conflict,
         )?;
@@ -151,8 +153,8 @@ impl ReplicasService {
     /// the client requests it next.
     async fn wait_until_visible(&self, name: &str) {
         let mut state = self.forward.consensus.state();
-        let heard = state.wait_for(|state| state.follower(name).is_ok());
-        if timeout(PROPAGATION_TIMEOUT, heard).await.is_err() {
+        let propagated = state.wait_for(|state| state.follower(name).is_ok());
+        if timeout(PROPAGATION_TIMEOUT, propagated).await.is_err() {
             tracing::debug!(
                 replica = name,
                 "the new replica is not in this node's cluster state yet"
@@ -348,10 +350,10 @@ impl ReplicasRpc for ReplicasService {
         request: Request<GetReplicaRequest>,
     ) -> Result<Response<Replica>, Status> {
         let server = self.follower_owner(&request, &request.get_ref().name);
-        let asked = self
+        let forwarded = self
             .forward
             .try_send(server, "Replicas/GetReplica", &request);
-        if let Some(response) = asked.await {
+        if let Some(response) = forwarded.await {
             return response;
         }
         let name = request.into_inner().name;
@@ -367,10 +369,10 @@ impl ReplicasRpc for ReplicasService {
         request: Request<RemoveReplicaRequest>,
     ) -> Result<Response<RemoveReplicaResponse>, Status> {
         let server = self.follower_owner(&request, &request.get_ref().name);
-        let asked = self
+        let forwarded = self
             .forward
             .try_send(server, "Replicas/RemoveReplica", &request);
-        if let Some(response) = asked.await {
+        if let Some(response) = forwarded.await {
             return response;
         }
         let request = request.into_inner();

@@ -40,22 +40,22 @@ impl upgrades_server::Upgrades for UpgradesService {
         request: Request<StartUpgradeRequest>,
     ) -> Result<Response<StartUpgradeResponse>, Status> {
         if let Some(owner) = self.forward.owner(&request, &request.get_ref().source) {
-            let asked = self.forward.send(&owner, "Upgrades/StartUpgrade", &request);
-            return asked.await;
+            let forwarded = self.forward.send(&owner, "Upgrades/StartUpgrade", &request);
+            return forwarded.await;
         }
-        let (upgrades, asked) = (Arc::clone(&self.upgrades), request.into_inner());
-        let (name, dry_run) = (asked.source.clone(), asked.dry_run);
+        let (upgrades, wanted) = (Arc::clone(&self.upgrades), request.into_inner());
+        let (name, dry_run) = (wanted.source.clone(), wanted.dry_run);
         let start = Box::pin(async move {
-            let to = (asked.url.as_str(), asked.password.as_str());
+            let (url, password) = (wanted.url.as_str(), wanted.password.as_str());
             let options = StartOptions {
-                is_partial: asked.partial,
+                is_partial: wanted.partial,
                 globals: Globals {
-                    roles: asked.copy_roles,
-                    settings: asked.copy_settings,
+                    roles: wanted.copy_roles,
+                    settings: wanted.copy_settings,
                 },
-                sets_identities: asked.replica_identity_full,
+                sets_identities: wanted.replica_identity_full,
             };
-            Box::pin(upgrades.start(&asked.source, to, options, dry_run)).await
+            Box::pin(upgrades.start(&wanted.source, url, password, options, dry_run)).await
         });
         let plan = run_operation(&self.replicas.operations, start).await?;
         let is_started = !dry_run && !plan.has_errors();
@@ -70,8 +70,8 @@ impl upgrades_server::Upgrades for UpgradesService {
         request: Request<UpgradeRequest>,
     ) -> Result<Response<Upgrade>, Status> {
         if let Some(owner) = self.forward.owner(&request, &request.get_ref().source) {
-            let asked = self.forward.send(&owner, "Upgrades/GetUpgrade", &request);
-            return asked.await;
+            let forwarded = self.forward.send(&owner, "Upgrades/GetUpgrade", &request);
+            return forwarded.await;
         }
         let pair = self.find(request.get_ref())?;
         self.describe(&pair.source.name).map(Response::new)
@@ -83,34 +83,31 @@ impl upgrades_server::Upgrades for UpgradesService {
     ) -> Result<Response<Upgrade>, Status> {
         let which = request.get_ref().upgrade.clone().unwrap_or_default();
         if let Some(owner) = self.forward.owner(&request, &which.source) {
-            let asked = self
+            let forwarded = self
                 .forward
                 .send(&owner, "Upgrades/BeginSwitchover", &request);
-            return asked.await;
+            return forwarded.await;
         }
-        let (upgrades, asked) = (Arc::clone(&self.upgrades), request.into_inner());
+        let (upgrades, wanted) = (Arc::clone(&self.upgrades), request.into_inner());
         let name = self.find(&which)?.source.name;
         let mut kinds = SwitchoverKind::ALL.into_iter();
         let kind = kinds
-            .find(|kind| kind.as_str() == asked.kind)
+            .find(|kind| kind.as_str() == wanted.kind)
             .ok_or_else(|| {
                 let text = "a switchover must be a cutover, a rollback or a rehearsal".to_owned();
                 SourceError::Invalid { text }
             })?;
         let options = SwitchoverOptions {
-            downtime_max: match asked.max_downtime_micros {
+            downtime_max: match wanted.max_downtime_micros {
                 0 => DOWNTIME_MAX,
                 micros => Duration::from_micros(micros),
             },
-            verifies: !asked.skip_verify,
-            accepts_differences: asked.accept_schema_differences,
+            verifies: !wanted.skip_verify,
+            accepts_differences: wanted.accept_schema_differences,
         };
         let begin = Box::pin(async move {
-            let pooler = (
-                asked.pgbouncer_url.as_str(),
-                asked.pgbouncer_password.as_str(),
-            );
-            upgrades.begin(&name, kind, options, pooler).await
+            let (url, password) = (&wanted.pgbouncer_url, &wanted.pgbouncer_password);
+            upgrades.begin(&name, kind, options, url, password).await
         });
         run_operation(&self.replicas.operations, begin).await?;
         self.describe(&which.source).map(Response::new)
@@ -121,10 +118,10 @@ impl upgrades_server::Upgrades for UpgradesService {
         request: Request<UpgradeRequest>,
     ) -> Result<Response<Upgrade>, Status> {
         if let Some(owner) = self.forward.owner(&request, &request.get_ref().source) {
-            let asked = self
+            let forwarded = self
                 .forward
                 .send(&owner, "Upgrades/CancelSwitchover", &request);
-            return asked.await;
+            return forwarded.await;
         }
         let pair = self.find(request.get_ref())?;
         self.upgrades.cancel(&pair).await?;
@@ -137,10 +134,10 @@ impl upgrades_server::Upgrades for UpgradesService {
     ) -> Result<Response<FinishUpgradeResponse>, Status> {
         let which = request.get_ref().upgrade.clone().unwrap_or_default();
         if let Some(owner) = self.forward.owner(&request, &which.source) {
-            let asked = self
+            let forwarded = self
                 .forward
                 .send(&owner, "Upgrades/FinishUpgrade", &request);
-            return asked.await;
+            return forwarded.await;
         }
         let (upgrades, pair) = (Arc::clone(&self.upgrades), self.find(&which)?);
         let dry_run = request.get_ref().dry_run;

@@ -96,7 +96,7 @@ impl Sources {
     pub async fn add(
         &self,
         mut definition: Definition,
-        gone: &CancellationToken,
+        cancel: &CancellationToken,
     ) -> Result<Source, SourceError> {
         if let Some(source) = self.find(&definition.name) {
             return self.add_existing(&definition, &source).await;
@@ -118,12 +118,12 @@ impl Sources {
             owns_publication,
         } = self.plan_new(&definition, &config).await?;
         setup::fail_on_errors(&plan)?;
-        let asked = &mut definition.record.source;
-        asked.tables.clone_from(&plan.patterns);
+        let requested = &mut definition.record.source;
+        requested.tables.clone_from(&plan.patterns);
         if let Some(password) = definition.inline.take() {
-            asked.password = Some(self.store_secret(&asked.name, &password)?);
+            requested.password = Some(self.store_secret(&requested.name, &password)?);
         }
-        self.run_setup(&definition, &config, &plan, gone).await?;
+        self.run_setup(&definition, &config, &plan, cancel).await?;
         let record = definition.into_record(clock::now(), owns_publication);
         let source = record.source.clone();
         if let Err(error) = self.consensus.propose(Command::add(record)).await {
@@ -192,8 +192,8 @@ impl Sources {
         let mut plan = SourcePlan::default();
         if let Some(topic) = definition.log.topic() {
             let owner = self.topic_owner(&definition.name);
-            let look = self.logs.probe_topic(topic, &owner).await;
-            plan.check_topic(topic, &look);
+            let probe = self.logs.probe_topic(topic, &owner).await;
+            plan.check_topic(topic, &probe);
         }
         plan
     }
@@ -233,11 +233,11 @@ impl Sources {
         let mut plan = setup::plan(definition, config).await?;
         if let Some(topic) = definition.log.topic() {
             let owner = self.topic_owner(&definition.name);
-            let look = self.logs.probe_topic(topic, &owner).await;
-            plan.check_topic(topic, &look);
+            let probe = self.logs.probe_topic(topic, &owner).await;
+            plan.check_topic(topic, &probe);
             // Only a warning, because the source waits until it may write. A user who replaces
             // another program starts pgcapture first.
-            if look.is_ok_and(|look| look.exists)
+            if probe.is_ok_and(|probe| probe.exists)
                 && let Err(error) = self.logs.may_write(topic, &owner).await
             {
                 let check = Check::with_code(
@@ -312,7 +312,7 @@ impl Sources {
             SlotOwner::Unknown => "another client".to_owned(),
         };
         let url = shell_word(&definition.url);
-        let verdict = match definition.takes_slot {
+        let severity = match definition.takes_slot {
             true => CheckSeverity::Warning,
             false => CheckSeverity::Error,
         };
@@ -325,7 +325,7 @@ impl Sources {
              {slot}_2 --publication {publication}_2`. If no other client uses that slot any more, run: \
              `pgcapture source add {name} --url {url} --take-slot`"
         );
-        let check = Check::with_code(verdict, &codes::source::FOREIGN_SLOT, text).next(next);
+        let check = Check::with_code(severity, &codes::source::FOREIGN_SLOT, text).next(next);
         plan.checks.push(check);
         Ok(past.comment)
     }
@@ -337,12 +337,12 @@ impl Sources {
         definition: &Definition,
         config: &postgres::Config,
         plan: &SourcePlan,
-        gone: &CancellationToken,
+        cancel: &CancellationToken,
     ) -> Result<(), SourceError> {
         let stop = self.cancel_setups.child_token();
         let name = definition.name.as_str();
         let given_up = async {
-            gone.cancelled().await;
+            cancel.cancelled().await;
             stop.cancel();
             std::future::pending::<Infallible>().await
         };

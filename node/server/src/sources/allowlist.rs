@@ -221,7 +221,10 @@ mod tests {
             let reference = format!("file:{}", path(name));
             assert_eq!(allows(&named, &reference), is_good, "{name}");
         }
-        assert!(!allows(&named, "env:PGPASSWORD"), "it was not written");
+        assert!(
+            !allows(&named, "env:PGPASSWORD"),
+            "the variable is not in the allowlist"
+        );
     }
 
     #[test]

@@ -46,8 +46,10 @@ impl Sources {
     /// owns the publication.
     pub(super) async fn plan_capture(
         &self,
-        (before, after): (&Source, &Source),
-        (connection, user): (&mut Connection, &str),
+        before: &Source,
+        after: &Source,
+        connection: &mut Connection,
+        user: &str,
         plan: &mut SourcePlan,
     ) -> Result<bool, PgError> {
         let (name, is_other) = (&after.publication, after.publication != before.publication);

@@ -73,7 +73,7 @@ struct DesiredSource {
 impl DesiredSource {
     /// Applies `change` to a copy of `source`. `stored` is the password that this node currently
     /// stores for the source.
-    fn of(source: &Source, change: &Change, kept: Option<&str>) -> Result<Self, SourceError> {
+    fn of(source: &Source, change: &Change, stored: Option<&str>) -> Result<Self, SourceError> {
         let mut wanted = Self {
             before: source.clone(),
             source: source.clone(),
@@ -95,11 +95,11 @@ impl DesiredSource {
         if let Some(password) = &change.password {
             after.password = Some(password.clone());
         }
-        let is_known = |password: &Secret| kept == Some(password.expose());
+        let is_known = |password: &Secret| stored == Some(password.expose());
         wanted.inline = wanted.inline.filter(|password| !is_known(password));
-        let replace = |place: &mut Vec<String>, with: &Option<Vec<String>>| {
+        let replace = |list: &mut Vec<String>, with: &Option<Vec<String>>| {
             if let Some(with) = with {
-                place.clone_from(with);
+                list.clone_from(with);
             }
         };
         replace(&mut after.tables, &change.tables);
@@ -196,8 +196,8 @@ impl Sources {
     pub async fn change(&self, change: Change, dry_run: bool) -> Result<Changed, SourceError> {
         let before = self.get(&change.name)?;
         let log = self.log_change(&change).await?;
-        let kept = self.secrets.stored(&change.name, before.password.as_ref());
-        let mut wanted = DesiredSource::of(&before, &change, kept.as_deref())?;
+        let stored = self.secrets.stored(&change.name, before.password.as_ref());
+        let mut wanted = DesiredSource::of(&before, &change, stored.as_deref())?;
         if wanted.inline.is_some() {
             self.reject_inline_password()?;
         }
@@ -285,24 +285,24 @@ impl Sources {
         let Some(topic) = log.backend.topic() else {
             return;
         };
-        let look = self.logs.probe_topic(topic, &self.topic_owner(name)).await;
+        let probe = self.logs.probe_topic(topic, &self.topic_owner(name)).await;
         let is_foreign = |it: &TopicInfo| it.last.is_some() && !self.has_written(name, it.epoch);
         let has_changes = self
             .logs
             .get(name)
             .is_some_and(|it| it.tail().borrow().last.is_some());
-        let (text, next) = if log.is_copied && look.as_ref().is_ok_and(is_foreign) {
+        let (text, next) = if log.is_copied && probe.as_ref().is_ok_and(is_foreign) {
             (
                 "contains changes that this source has not written",
                 "choose an empty topic",
             )
-        } else if !log.is_copied && has_changes && look.as_ref().is_ok_and(|it| !it.exists) {
+        } else if !log.is_copied && has_changes && probe.as_ref().is_ok_and(|it| !it.exists) {
             (
                 "does not exist on these brokers; a topic with the same name is treated as the same topic",
                 "to copy the change log there, choose another name, or move it to embedded first",
             )
         } else {
-            return plan.check_topic(topic, &look);
+            return plan.check_topic(topic, &probe);
         };
         let text = format!("{} {text}", topic.full_name());
         let check = Check::with_code(CheckSeverity::Error, &codes::log::NOT_MOVED, text);
@@ -372,9 +372,10 @@ impl Sources {
             ),
         }
         if wanted.changes_capture() {
-            let sources = (&wanted.before, &wanted.source);
-            let session = (&mut connection, config.user());
-            let is_ours = self.plan_capture(sources, session, plan).await?;
+            let (before, after) = (&wanted.before, &wanted.source);
+            let is_ours = self
+                .plan_capture(before, after, &mut connection, config.user(), plan)
+                .await?;
             wanted.is_publication_ours = is_ours;
         }
         if wanted.takes_slot {
@@ -411,12 +412,12 @@ impl Sources {
             wait_until_read(&mut connection, &before.slot).await?;
         }
         let name = wanted.source.name.clone();
-        let is_connected_anew = wanted.changes_connection();
+        let must_reconnect = wanted.changes_connection();
         let mut password = wanted.source.password.clone();
         if let Some(secret) = &wanted.inline {
             password = Some(self.store_secret(&name, secret)?);
         }
-        if is_connected_anew || password != wanted.before.password {
+        if must_reconnect || password != wanted.before.password {
             self.consensus
                 .propose(Command::SetConnection {
                     name: name.clone(),

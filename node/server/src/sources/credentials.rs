@@ -63,8 +63,8 @@ impl Sources {
         let has =
             |one: &CredentialUse, file: &SecretRef| one.address.named_secrets().contains(file);
         for file in address.named_secrets() {
-            let is_agreed = |one: &CredentialUse| has(one, &file) && one.has(address.hosts());
-            if !uses.iter().any(is_agreed) {
+            let is_recorded = |one: &CredentialUse| has(one, &file) && one.has(address.hosts());
+            if !uses.iter().any(is_recorded) {
                 self.allowlist.check(&file)?;
             }
         }
@@ -109,8 +109,8 @@ impl Sources {
         name: &str,
         password: &Secret,
     ) -> Result<SecretRef, SourceError> {
-        let kept = self.secrets.store(name, password.expose());
-        kept.map_err(SourceError::of_secret)
+        let stored = self.secrets.store(name, password.expose());
+        stored.map_err(SourceError::of_secret)
     }
 
     /// Rejects an inline password in a cluster. It would be stored only on this node, so another

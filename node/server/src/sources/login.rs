@@ -71,13 +71,13 @@ pub(crate) fn is_same_address(one: &str, other: &str) -> bool {
 pub(super) fn with_user(address: &str, user: &str) -> Result<String, SourceError> {
     let (url, _) = split_password(address)?;
     let (scheme, rest) = url.split_once("://").unwrap_or(("postgres", &url));
-    let (place, query) = match rest.split_once('?') {
-        Some((place, query)) => (place, Some(query)),
+    let (location, query) = match rest.split_once('?') {
+        Some((location, query)) => (location, Some(query)),
         None => (rest, None),
     };
-    let (authority, path) = match place.find('/') {
-        Some(at) => place.split_at(at),
-        None => (place, ""),
+    let (authority, path) = match location.find('/') {
+        Some(at) => location.split_at(at),
+        None => (location, ""),
     };
     let hosts = authority
         .rsplit_once('@')

@@ -36,13 +36,13 @@ impl Sources {
     }
 
     pub(super) async fn open_log(&self, name: &str) -> bool {
-        let place = self.consensus.state().borrow().log_backend(name).clone();
-        let opened = if place == LogBackend::Embedded {
+        let backend = self.consensus.state().borrow().log_backend(name).clone();
+        let opened = if backend == LogBackend::Embedded {
             let is_former = |epoch| self.is_former_log(name, epoch);
             self.logs.open_own(name, is_former).await
         } else {
             let owner = self.topic_owner(name);
-            self.logs.open_topic(name, &place, &owner).await
+            self.logs.open_topic(name, &backend, &owner).await
         };
         let Err(error) = opened else {
             return true;

@@ -35,8 +35,8 @@ impl OptionUpdate {
             if current.get(name) == value.as_ref() {
                 continue;
             }
-            let shown = value.as_deref().unwrap_or("unset");
-            update.lines.push(format!("{name}: {shown}"));
+            let displayed = value.as_deref().unwrap_or("unset");
+            update.lines.push(format!("{name}: {displayed}"));
             match value {
                 // This command also works while some nodes run the previous release.
                 Some(mode) if name == READER_OPTION => update.commands.push(Command::SetReader {

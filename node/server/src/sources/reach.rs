@@ -79,7 +79,7 @@ impl Sources {
             .send_if_modified(|report| !std::mem::replace(&mut report.is_draining, true));
         let mut state = self.consensus.state();
         let is_empty = |state: &Arc<State>| !state.owners().any(|(_, it)| *it == self.node);
-        let nobody = async {
+        let no_successor = async {
             if stranded.wait_for(|is_stranded| *is_stranded).await.is_err() {
                 std::future::pending::<()>().await;
             }
@@ -87,7 +87,7 @@ impl Sources {
         let why = tokio::select! {
             biased;
             handed_over = state.wait_for(is_empty) => handed_over.err().map(|_| "the node's store is closed"),
-            () = nobody => Some("all other nodes are down or also stopping"),
+            () = no_successor => Some("all other nodes are down or also stopping"),
             () = until_peers_down(self.consensus.as_ref(), &self.node) => Some("all other nodes are down"),
             () = leaderless(self.consensus.leadership()) => Some("the cluster has no leader"),
             () = sleep(HANDOVER_TIMEOUT) => Some("the handover timed out"),
@@ -141,8 +141,8 @@ impl Sources {
     pub async fn probe_sources(&self, stop: CancellationToken) {
         let mut state = self.consensus.state();
         while !stop.is_cancelled() {
-            let agreed = Arc::clone(&state.borrow_and_update());
-            let unreachable = unreachable(&agreed).await;
+            let current = Arc::clone(&state.borrow_and_update());
+            let unreachable = unreachable(&current).await;
             let pause = if unreachable.is_empty() {
                 PROBE_INTERVAL
             } else {
@@ -234,14 +234,14 @@ mod tests {
     async fn a_server_with_many_sources_is_probed_once() {
         let listener = TcpListener::bind("127.0.0.1:0").unwrap();
         let address = listener.local_addr().unwrap().to_string();
-        let (server, nobody) = (address.as_str(), refusing());
+        let (server, refused) = (address.as_str(), refusing());
         let mut state = State::default();
         for (name, address, database) in [
             ("a", server, "one"),
             ("b", server, "two"),
             ("c", server, "one"),
-            ("d", nobody, "one"),
-            ("e", nobody, "two"),
+            ("d", refused, "one"),
+            ("e", refused, "two"),
         ] {
             let url = format!("postgres://me@{address}/{database}");
             state.apply(add_source(name, &url)).unwrap();

@@ -24,7 +24,7 @@ impl Sources {
         plan: &mut SourcePlan,
     ) -> Result<(), SourceError> {
         let limits = apply_options(&self.limits, &definition.options);
-        let verdict = match limits.map_err(SourceError::invalid)?.reader {
+        let severity = match limits.map_err(SourceError::invalid)?.reader {
             _ if plan.has_errors() || definition.plugin == Some(Plugin::Pglogical) => return Ok(()),
             ReaderMode::Slot => return Ok(()),
             ReaderMode::Auto => CheckSeverity::Note,
@@ -40,7 +40,7 @@ impl Sources {
                     "the faster WAL reader cannot be used: {}",
                     with_causes(&error)
                 );
-                Check::with_code(verdict, &WAL_UNAVAILABLE, text)
+                Check::with_code(severity, &WAL_UNAVAILABLE, text)
             }
         });
         Ok(())

@@ -269,13 +269,13 @@ mod tests {
             assert_eq!(error.error_code(), error_code);
             error.next().to_owned()
         };
-        let away = reported(&codes::UNREACHABLE);
+        let message = reported(&codes::UNREACHABLE);
         for wanted in [
             "`pgcapture source rm shop --keep-slot --yes`",
             "SELECT pg_drop_replication_slot('shop_pgcapture');",
             "DROP PUBLICATION \"pgcapture_shop\";",
         ] {
-            assert!(away.contains(wanted), "{away}");
+            assert!(message.contains(wanted), "{message}");
         }
         assert!(!reported(&codes::DATABASE_MISSING).contains("SELECT"));
         assert!(!reported(&codes::FOREIGN_SLOT).contains("DROP"));

@@ -48,11 +48,11 @@ pub(super) async fn identity_at(
     publication: &str,
 ) -> Option<DatabaseIdentity> {
     let config = config.ok()?;
-    let asked = async {
+    let query = async {
         let mut connection = Connection::connect(&config, Replication::Off).await?;
         catalog::database_identity(&mut connection, publication).await
     };
-    timeout(OLD_SERVER_TIMEOUT, asked).await.ok()?.ok()
+    timeout(OLD_SERVER_TIMEOUT, query).await.ok()?.ok()
 }
 
 impl KnownIdentity {
@@ -145,8 +145,8 @@ mod tests {
                 publication,
                 has_slot,
             };
-            let judged = known.compare(&found, &Change::default());
-            assert_eq!(judged == IdentityMatch::Same, is_same, "{known:?}");
+            let outcome = known.compare(&found, &Change::default());
+            assert_eq!(outcome == IdentityMatch::Same, is_same, "{known:?}");
             let requested = Change {
                 other_server: true,
                 ..Change::default()
@@ -159,8 +159,8 @@ mod tests {
                 system_identifier: Some(system_identifier),
                 ..known.clone()
             };
-            let judged = read_from(2).compare(&found, &Change::default());
-            assert!(matches!(judged, IdentityMatch::Different(_)), "{known:?}");
+            let outcome = read_from(2).compare(&found, &Change::default());
+            assert!(matches!(outcome, IdentityMatch::Different(_)), "{known:?}");
         }
     }
 }

@@ -46,9 +46,11 @@ impl Secrets {
     /// use. The cluster state later decides which of the two applies.
     pub(crate) fn adopt(
         &self,
-        (name, in_use): (&str, Option<&SecretRef>),
+        name: &str,
+        in_use: Option<&SecretRef>,
         others: &Self,
-        (other, theirs): (&str, Option<&SecretRef>),
+        other: &str,
+        theirs: Option<&SecretRef>,
     ) -> io::Result<Option<SecretRef>> {
         let Some(from) = others.file_of(other, theirs) else {
             return Ok(theirs.cloned());

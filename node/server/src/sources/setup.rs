@@ -217,7 +217,7 @@ impl SourcePlan {
     }
 
     fn report_missing_ddl(&mut self, definition: &Definition, now: DdlCapture, rejection: &str) {
-        let verdict = match definition.ddl {
+        let severity = match definition.ddl {
             DdlMode::Require => CheckSeverity::Error,
             DdlMode::Auto | DdlMode::Off => CheckSeverity::Note,
         };
@@ -232,7 +232,7 @@ impl SourcePlan {
             )
         };
         let text = format!("DDL is not captured: {rejection}");
-        let check = Check::with_code(verdict, &source::DDL_MISSING, text).next(next);
+        let check = Check::with_code(severity, &source::DDL_MISSING, text).next(next);
         self.checks.push(check);
     }
 
@@ -246,7 +246,7 @@ impl SourcePlan {
         let (slot, publication) = (definition.slot.as_str(), &definition.publication);
         let mut connection = Connection::connect(config, Replication::Off).await?;
         let selection = pglogical::selection(&mut connection, slot).await?;
-        let unfit = pglogical::ineligible_tables(&mut connection, &self.tables).await?;
+        let ineligible = pglogical::ineligible_tables(&mut connection, &self.tables).await?;
         let existing = (!self.creates_slot).then_some(slot);
         if let Err(problem) = pglogical::try_plugin(connection, existing, &selection).await {
             self.fail(problem.error_code(), problem.to_string());
@@ -263,8 +263,8 @@ impl SourcePlan {
             }
             return Ok(());
         };
-        if let Some(first) = unfit.first() {
-            let count = unfit.len();
+        if let Some(first) = ineligible.first() {
+            let count = ineligible.len();
             let text = format!(
                 "pglogical does not support {count} table(s) whose replica identity is not an index, such as \
                  {first}"
@@ -300,14 +300,14 @@ impl SourcePlan {
     pub(crate) fn check_topic(
         &mut self,
         topic: &PulsarTopic,
-        look: &Result<TopicInfo, PulsarError>,
+        probe: &Result<TopicInfo, PulsarError>,
     ) {
-        let look = match look {
-            Ok(look) => look,
+        let probe = match probe {
+            Ok(probe) => probe,
             Err(error) => return self.fail(error.error_code(), error.to_string()),
         };
         let name = topic.full_name();
-        match look.last {
+        match probe.last {
             Some(last) if self.creates_slot => {
                 let text = format!(
                     "{name} contains changes up to {last}, and a new slot would start after them"
@@ -317,10 +317,10 @@ impl SourcePlan {
             Some(last) => self.passed(format!(
                 "{name} contains changes up to {last}; new changes will be appended"
             )),
-            None if look.exists => self.passed(format!("{name} is empty")),
+            None if probe.exists => self.passed(format!("{name} is empty")),
             None => self.passed(format!("{name} will be created with the source")),
         }
-        if let Some(denial) = &look.policy_denial {
+        if let Some(denial) = &probe.policy_denial {
             let text = format!("retention, TTL and backlog quota could not be checked: {denial}");
             let check = Check::with_code(
                 CheckSeverity::Warning,
@@ -330,7 +330,7 @@ impl SourcePlan {
             self.checks.push(check);
             return;
         }
-        let Some(policy) = &look.policy else {
+        let Some(policy) = &probe.policy else {
             let text = "cannot check which messages the brokers may delete from the topic: pulsar.admin is \
                         not set to a REST API address";
             let check =
@@ -419,8 +419,7 @@ pub(super) async fn plan(definition: &Definition, config: &Config) -> Result<Sou
     plan.reject_invalid_patterns(definition);
     plan.sql.clone_from(&found.statements);
     if definition.has_go_defaults {
-        let session = (&mut connection, config.user());
-        plan.plan_go_defaults(session, (definition, plugin), found)
+        plan.plan_go_defaults(&mut connection, config.user(), definition, plugin, found)
             .await?;
     } else {
         plan.check_tables(&found.coverage, found.publication.as_ref(), config.user());

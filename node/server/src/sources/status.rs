@@ -151,7 +151,7 @@ impl Sources {
             text,
             next,
         };
-        let complaint = |source: &Source| {
+        let problem_of = |source: &Source| {
             let (word, status) = self.status(source);
             Some(check(
                 format!("source {} {word}", source.name),
@@ -169,7 +169,7 @@ impl Sources {
         };
         disk.into_iter()
             .chain(state.definitions().filter_map(unprotected))
-            .chain(state.definitions().filter_map(complaint))
+            .chain(state.definitions().filter_map(problem_of))
             .collect()
     }
 

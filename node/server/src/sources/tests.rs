@@ -132,7 +132,11 @@ async fn the_change_log_of_a_reassigned_source_is_closed_once_unused() {
     consensus.apply([assign("shop", "n2", 2)]);
     assert!(sources.open_log("shop").await);
     assert!(close().await);
-    assert_eq!(resume_lsn(&sources), Lsn(5 << 32), "it is back");
+    assert_eq!(
+        resume_lsn(&sources),
+        Lsn(5 << 32),
+        "the existing log must be reopened"
+    );
 }
 
 #[tokio::test]
@@ -140,7 +144,10 @@ async fn the_change_log_of_a_source_removed_on_another_node_is_deleted() {
     let (consensus, folder, sources) = a_log_was_left().await;
     let left = || folder.path().join("logs/shop").exists();
     assert!(sources.sweep_logs().await);
-    assert!(left(), "it may come back");
+    assert!(
+        left(),
+        "the log must stay, because the source may be reassigned here"
+    );
     consensus.apply([remove("shop")]);
     // This must also work after a restart.
     sources.logs.close().await;
@@ -185,8 +192,8 @@ async fn the_log_backend_is_validated_before_anything_is_created() {
     other.source.name = "audit".to_owned();
     other.source.stream = "audit".to_owned();
     consensus.apply([Command::add(other)]);
-    let gone = CancellationToken::new();
-    let rejected = sources.add(definition(topic), &gone).await.unwrap_err();
+    let cancel = CancellationToken::new();
+    let rejected = sources.add(definition(topic), &cancel).await.unwrap_err();
     assert!(
         rejected.to_string().ends_with("source \"audit\""),
         "{rejected}"
@@ -325,8 +332,8 @@ async fn shutdown_cancels_slot_creation_that_waits_for_a_transaction() {
         }
         sources.abort_setups();
     };
-    let gone = CancellationToken::new();
-    let (added, ()) = tokio::join!(sources.add(definition_of(&server), &gone), stop);
+    let cancel = CancellationToken::new();
+    let (added, ()) = tokio::join!(sources.add(definition_of(&server), &cancel), stop);
     let error = added.unwrap_err();
     assert_eq!(error.error_code().code, "PGC-G09", "{error}");
     open.batch_execute("COMMIT").await.unwrap();
@@ -400,7 +407,11 @@ async fn an_open_gap_is_reported_by_the_source_owner() {
         },
     };
     consensus.apply([declare(None)]);
-    assert_eq!(open().as_deref(), Some("0"), "it is not ours");
+    assert_eq!(
+        open().as_deref(),
+        Some("0"),
+        "the source is not assigned to this node"
+    );
     consensus.apply([assign("shop", "n2", 2)]);
     assert_eq!(open().as_deref(), Some("1"));
     consensus.apply([declare(Some(Lsn(9)))]);
@@ -432,12 +443,15 @@ async fn a_recovered_server_is_detected_before_its_sources_are_reassigned() {
     let (_folder, sources) = sources(&consensus);
     let (mut report, stop) = (sources.report.subscribe(), CancellationToken::new());
     let watching = async {
-        let away = report.wait_for(|report| !report.unreachable.is_empty());
-        drop(away.await.unwrap());
+        let unreachable = report.wait_for(|report| !report.unreachable.is_empty());
+        drop(unreachable.await.unwrap());
         let _listener = socket.listen(8).unwrap();
         let back = report.wait_for(|report| report.unreachable.is_empty());
         let back = tokio::time::timeout(UNREACHABLE_MAX / 2, back).await;
-        assert!(matches!(back, Ok(Ok(_))), "it is back");
+        assert!(
+            matches!(back, Ok(Ok(_))),
+            "the source must be reported as reachable again"
+        );
         stop.cancel();
     };
     tokio::join!(sources.probe_sources(stop.clone()), watching);

@@ -126,7 +126,7 @@ impl Run {
             is_partial: pair.upgrade.is_partial,
             ..StartOptions::default()
         };
-        let plan = self.upgrades.check(&pair.source, (&other, false), options);
+        let plan = self.upgrades.check(&pair.source, &other, false, options);
         for check in plan.await?.checks {
             let error_code = codes::find(&check.code).unwrap_or(&WRONG_STATE);
             if check.is_error() {
@@ -208,8 +208,13 @@ impl Run {
         let publication = to.publish(&source.publication, capture).await?;
         let spec = TableSpec::new(&source.tables, &source.exclude);
         let spec = source.owns_publication.then_some(&spec);
-        let connections = (from.connection(), to.connection());
-        hand_over_ddl_capture(connections, &source.publication, spec).await?;
+        hand_over_ddl_capture(
+            from.connection(),
+            to.connection(),
+            &source.publication,
+            spec,
+        )
+        .await?;
         let views = Refreshes::read(from.connection()).await?;
         for failed in to.refresh(&views).await? {
             let error_code = &codes::upgrade::SCHEMA_DIFFERS;
@@ -231,10 +236,11 @@ impl Run {
             self.upgrades.sources.secrets(),
             self.upgrades.followers.secrets(),
         );
-        let of_source = (source.name.as_str(), source.password.as_ref());
-        let of_replica = (replica.name.as_str(), replica.password.as_ref());
-        let source_password = sources.adopt(of_source, replicas, of_replica);
-        let replica_password = replicas.adopt(of_replica, sources, of_source);
+        let (of_source, of_replica) = (source.password.as_ref(), replica.password.as_ref());
+        let source_password =
+            sources.adopt(&source.name, of_source, replicas, &replica.name, of_replica);
+        let replica_password =
+            replicas.adopt(&replica.name, of_replica, sources, &source.name, of_source);
         Ok(RoleSwap {
             drained: Checkpoint::default(),
             server: to.server().await?,

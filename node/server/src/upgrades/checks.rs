@@ -52,7 +52,8 @@ pub(super) async fn keyless_tables(
 async fn check_capture(
     plan: &mut SourcePlan,
     source: &Source,
-    (from, to): (&mut Database, &mut Database),
+    from: &mut Database,
+    to: &mut Database,
     database: &str,
 ) -> Result<bool, PgError> {
     let (from, to, slot) = (from.connection(), to.connection(), &source.slot);
@@ -96,7 +97,8 @@ async fn check_capture(
 async fn future_inventory(
     plan: &mut SourcePlan,
     source: &Source,
-    (from, to): (&mut Database, &mut Database),
+    from: &mut Database,
+    to: &mut Database,
     globals: Globals,
 ) -> Result<Inventory, PgError> {
     let (slot, publication) = (&source.slot, &source.publication);
@@ -129,7 +131,8 @@ async fn future_inventory(
 async fn check_features(
     plan: &mut SourcePlan,
     source: &Source,
-    (from, to): (&mut Database, &mut Database),
+    from: &mut Database,
+    to: &mut Database,
     is_partial: bool,
 ) -> Result<(), PgError> {
     for need in to.unmet_requirements(from, &source.publication).await? {
@@ -196,18 +199,19 @@ impl Upgrades {
     pub(super) async fn check(
         &self,
         source: &Source,
-        (other, is_new): (&Config, bool),
+        other: &Config,
+        is_new: bool,
         options: StartOptions,
     ) -> Result<SourcePlan, SourceError> {
         let from = &mut Database::connect(&self.sources.connection_of(source)?).await?;
         let to = &mut Database::connect(other).await?;
         let mut plan = SourcePlan::default();
-        if !check_capture(&mut plan, source, (from, to), other.database()).await? {
+        if !check_capture(&mut plan, source, from, to, other.database()).await? {
             return Ok(plan);
         }
         self.await_new_tables(source, from).await?;
         let mut ours = from.inventory(&source.slot, &source.publication).await?;
-        let theirs = future_inventory(&mut plan, source, (from, to), options.globals);
+        let theirs = future_inventory(&mut plan, source, from, to, options.globals);
         let theirs = Box::pin(theirs).await?;
         if options.sets_identities {
             let keyless = keyless_tables(from, source).await?;
@@ -231,7 +235,7 @@ impl Upgrades {
                 false => plan.warn(obstacle.error_code, obstacle.text),
             }
         }
-        check_features(&mut plan, source, (from, to), options.is_partial).await?;
+        check_features(&mut plan, source, from, to, options.is_partial).await?;
         self.check_own(&mut plan, source);
         let [old, new] = [from, to].map(|it| it.connection().server_version() / 10_000);
         let sequences = ours.count(Topic::Sequences);

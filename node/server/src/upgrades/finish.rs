@@ -20,13 +20,13 @@ fn lines(left: &[OperatorMessage]) -> impl Iterator<Item = String> {
     left.iter().map(|it| format!("{} {}", it.code, it.text))
 }
 
-fn check_restored(kept: &[String]) -> Result<(), SourceError> {
-    if kept.is_empty() {
+fn check_restored(unrestored: &[String]) -> Result<(), SourceError> {
+    if unrestored.is_empty() {
         return Ok(());
     }
     let text = format!(
         "a publication still needs REPLICA IDENTITY FULL on {}",
-        listed(kept)
+        listed(unrestored)
     );
     Err(failure(&LEFT_OVER, text))
 }
@@ -91,9 +91,9 @@ impl Upgrades {
         other
             .remember_identities(listed.as_deref().unwrap_or_default())
             .await?;
-        let kept = other.restore_identities(publication).await?;
+        let unrestored = other.restore_identities(publication).await?;
         other.remove_unused().await?;
-        check_restored(&kept)
+        check_restored(&unrestored)
     }
 
     /// Removes the objects that an upgrade created in a source. `log` is the ID of the upgrade's
@@ -116,12 +116,12 @@ impl Upgrades {
         let clean = async {
             let mut database = Database::connect(&self.sources.connection_of(source)?).await?;
             database.remove_fence_triggers().await?;
-            let kept = database.restore_identities(&source.publication).await?;
+            let unrestored = database.restore_identities(&source.publication).await?;
             match log {
                 Some(log) => database.remove_replica(log).await?,
                 None => database.remove_unused().await?,
             }
-            check_restored(&kept)
+            check_restored(&unrestored)
         };
         let what = format!("pgcapture's objects from {}", source.url);
         try_cleanup(&what, Box::pin(clean)).await

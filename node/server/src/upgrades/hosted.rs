@@ -108,21 +108,21 @@ impl Upgrades {
 
 impl Run {
     async fn run(self, stop: CancellationToken) {
-        let gone = || {
+        let interrupted = || {
             Some(OperatorMessage::new(
                 &ABORTED,
                 "the node that was running the switchover stopped or became unreachable",
             ))
         };
         let Some(options) = self.journal.take_options() else {
-            return Box::pin(self.open(gone(), true)).await;
+            return Box::pin(self.open(interrupted(), true)).await;
         };
         let kind = self.switchover.kind.as_str();
         tracing::info!(source = self.name, kind, "switchover started");
         let why = tokio::select! {
             attempt = Box::pin(self.attempt(options)) => attempt.err().as_ref().map(remark),
-            () = self.cancelled() => gone(),
-            () = stop.cancelled() => gone(),
+            () = self.cancelled() => interrupted(),
+            () = stop.cancelled() => interrupted(),
         };
         Box::pin(self.open(why, false)).await;
     }

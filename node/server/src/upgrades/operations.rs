@@ -41,13 +41,14 @@ impl Upgrades {
         name: &str,
         kind: SwitchoverKind,
         options: SwitchoverOptions,
-        pooler: (&str, &str),
+        pooler_url: &str,
+        pooler_password: &str,
     ) -> Result<(), SourceError> {
         let _alone = self.beginning.lock().await;
         self.state().check_not_switching(name)?;
-        let pooler = match pooler {
-            ("", _) => None,
-            (url, password) => Some(self.pooler(name, url, password).await?),
+        let pooler = match pooler_url {
+            "" => None,
+            url => Some(self.pooler(name, url, pooler_password).await?),
         };
         let began_at = clock::now();
         let journal = Arc::new(Journal::new(began_at, Some(options)));
@@ -73,8 +74,8 @@ impl Upgrades {
         let led_to = PgBouncer::connect(&config).await?.target().await?;
         if let Some(inline) = inline {
             self.sources.reject_inline_password()?;
-            let kept = self.secrets.store(name, inline.expose());
-            password = Some(kept.map_err(SourceError::of_secret)?);
+            let stored = self.secrets.store(name, inline.expose());
+            password = Some(stored.map_err(SourceError::of_secret)?);
         }
         Ok(Pooler {
             url,

@@ -40,7 +40,8 @@ impl Upgrades {
     pub async fn start(
         &self,
         name: &str,
-        (url, password): (&str, &str),
+        url: &str,
+        password: &str,
         options: StartOptions,
         dry_run: bool,
     ) -> Result<SourcePlan, SourceError> {
@@ -52,7 +53,7 @@ impl Upgrades {
         if self.state().upgrade(name).is_ok() {
             let replica = self.find(name, url)?.replica;
             let other = self.followers.connection_of(&replica)?;
-            let plan = Box::pin(self.check(&source, (&other, false), options)).await?;
+            let plan = Box::pin(self.check(&source, &other, false, options)).await?;
             if !dry_run && !plan.has_errors() {
                 Box::pin(self.apply_options(&source, &other, options)).await?;
                 self.commit(name, start(replica.name)).await?;
@@ -60,7 +61,7 @@ impl Upgrades {
             return Ok(plan);
         }
         let replica = format!("{name:.NAME_CHARS_MAX$}-upgrade");
-        let mut spec = FollowerSpec::new((&replica, name), (url, password), &[], "")?;
+        let mut spec = FollowerSpec::new(&replica, name, url, password, &[], "")?;
         spec.is_whole = true;
         if password.is_empty() && split_password(url)?.1.is_some() {
             self.sources.reject_inline_password()?;
@@ -72,7 +73,7 @@ impl Upgrades {
             .retain(|check| check.code != DATABASE_PRIVILEGES.code);
         let other = spec.connection()?;
         let is_new = copy.follower.is_none();
-        let mut plan = Box::pin(self.check(&source, (&other, is_new), options)).await?;
+        let mut plan = Box::pin(self.check(&source, &other, is_new, options)).await?;
         // The options fix these, and the replica is checked again when it is added.
         let is_fixed = |code: &str| {
             options.globals.roles && code == ROLE_MISSING.code

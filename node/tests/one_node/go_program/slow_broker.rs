@@ -21,20 +21,20 @@ async fn queued_changes_are_captured_again_after_the_topic_has_moved() -> Result
     let rate = format!("{topic}/publishRate");
     let slow = json!({"publishThrottlingRateInMsg": -1, "publishThrottlingRateInByte": 100_000});
     old.pulsar.post(&rate, slow).await?;
-    let until_shown = async |path: &str, is_so: fn(&Value) -> bool| {
+    let until_reported = async |path: &str, is_so: fn(&Value) -> bool| {
         until(path, async || {
-            let shown = old.pulsar.get(path).await.map_err(|it| it.to_string())?;
-            is_so(&shown).then_some(()).ok_or(shown.to_string())
+            let response = old.pulsar.get(path).await.map_err(|it| it.to_string())?;
+            is_so(&response).then_some(()).ok_or(response.to_string())
         })
         .await
     };
-    until_shown(&rate, Value::is_object).await?;
+    until_reported(&rate, Value::is_object).await?;
 
     let rows = "INSERT INTO t SELECT i, (SELECT string_agg(md5(i || '.' || j), '') FROM generate_series(1, 200) j) \
                 FROM generate_series(1, 500) i";
     old.server.sql(rows).await?;
     let stats = format!("{topic}/internalStats");
-    until_shown(&stats, |it| it["totalSize"].as_u64() > Some(200_000)).await?;
+    until_reported(&stats, |it| it["totalSize"].as_u64() > Some(200_000)).await?;
     let unload = format!("{topic}/unload");
     old.pulsar.put(&unload, Value::Null).await?;
     running

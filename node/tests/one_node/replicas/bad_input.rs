@@ -53,15 +53,15 @@ async fn a_replica_gets_every_row_once_after_a_restore_or_a_full_disk() -> Resul
     pair.replica.restore(&backup).await?;
     pair.until_equal().await?;
 
-    let place = folder.path().join("space");
-    let place = place.display();
+    let location = folder.path().join("space");
+    let location = location.display();
     pair.replica
         .sql(&format!(
-            "COPY (SELECT WHERE false) TO PROGRAM 'mkdir {place}'"
+            "COPY (SELECT WHERE false) TO PROGRAM 'mkdir {location}'"
         ))
         .await?;
     pair.replica
-        .sql(&format!("CREATE TABLESPACE small LOCATION '{place}'"))
+        .sql(&format!("CREATE TABLESPACE small LOCATION '{location}'"))
         .await?;
     pair.replica
         .sql("ALTER TABLE t SET TABLESPACE small")

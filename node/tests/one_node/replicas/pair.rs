@@ -48,10 +48,10 @@ impl Pair {
 
     /// Waits until the replica is in `state` with a diagnostic that contains `words`.
     pub(super) async fn until(&self, state: &str, words: &str) -> Result<()> {
-        let shown = self.harness.node.until("replica show r1", |it| {
+        let status = self.harness.node.until("replica show r1", |it| {
             it["state"] == state && it["trouble"].to_string().contains(words)
         });
-        shown.await.map(drop)
+        status.await.map(drop)
     }
 
     /// Waits until the replica has applied everything committed so far and has no table left to

@@ -131,7 +131,7 @@ fn runs(server: &Server, from: usize) -> BTreeSet<String> {
 /// replica equal to the source.
 async fn every_path_runs_code_as(pair: &Pair, options: &str, owner: &str) -> Result<()> {
     let (source, replica, node) = (&pair.harness.server, &pair.replica, &pair.harness.node);
-    let expected = BTreeSet::from(CODE_SITES.map(|place| format!("{place} runs as {owner}")));
+    let expected = BTreeSet::from(CODE_SITES.map(|site| format!("{site} runs as {owner}")));
     // The comparison runs code as the test's superuser, so the next step reads the log from after
     // it.
     let check = async |step: &str, from: usize| -> Result<usize> {

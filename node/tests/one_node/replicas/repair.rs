@@ -12,10 +12,10 @@ const A: &str = "SELECT string_agg(a::text, '' ORDER BY id) FROM a";
 
 async fn until_halted(node: &Node, replica: &str, words: &str) -> Result<String> {
     let show = format!("replica show {replica}");
-    let shown = node.until(&show, |it| {
+    let status = node.until(&show, |it| {
         it["state"] == "halted" && it["trouble"].to_string().contains(words)
     });
-    Ok(shown.await?["trouble"]["next"].to_string())
+    Ok(status.await?["trouble"]["next"].to_string())
 }
 
 #[tokio::test(flavor = "multi_thread")]

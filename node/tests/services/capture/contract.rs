@@ -22,7 +22,7 @@ fn a_legacy_client_gets_only_changes_and_resumes_after_its_last_ack() {
             ("public", "orders")
         );
         assert!(first.checkpoint.as_ref().unwrap().data.is_empty());
-        assert_eq!(first.commit_time, 0, "new fields are for those who ask");
+        assert_eq!(first.commit_time, 0, "new fields are sent only on request");
         let second = consumer.next().await;
         let third = consumer.next().await;
         let positions = [&first, &second, &third].map(position);

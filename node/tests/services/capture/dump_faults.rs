@@ -239,7 +239,7 @@ fn dropping_a_stalled_consumer_releases_its_dump_reader() {
             permit.unwrap().send(rows(&[wide.as_str(); 2]));
             sent += 1;
         }
-        assert!(sent < 200, "what is in flight is bounded: {sent}");
+        assert!(sent < 200, "in-flight data is bounded: {sent}");
         node.publish(20, &["b"]).await;
         assert_eq!(other.positions(2).await, [(10, 1), (20, 1)]);
         stuck.0.finish();
@@ -274,7 +274,7 @@ fn a_drain_finishes_acknowledged_ranges_and_gives_up_the_rest() {
         assert_eq!(position(&rest[1]), (0, 2));
         let draining = node.gateway.clone();
         let drained = async { draining.drain().await.unwrap() };
-        let answered = async {
+        let responding = async {
             assert!(matches!(
                 given_up(&mut script).await,
                 GiveUpReason::Disconnected
@@ -282,7 +282,7 @@ fn a_drain_finishes_acknowledged_ranges_and_gives_up_the_rest() {
             consumer.ack(&row).await;
             assert_eq!(finished(&mut script).await.0, 1);
         };
-        tokio::join!(drained, answered);
+        tokio::join!(drained, responding);
         assert_eq!(consumer.end().await.code(), tonic::Code::Unavailable);
     });
 }

@@ -134,7 +134,10 @@ fn dumped_rows_are_delivered_between_earlier_and_later_changes() {
 
         let sender = opening.at(Lsn(30));
         assert_eq!(consumer.positions(1).await, [(20, 1)]);
-        assert!(consumer.is_quiet().await, "30 comes after the rows");
+        assert!(
+            consumer.is_quiet().await,
+            "the change at LSN 30 waits for the dumped rows"
+        );
         send(&sender, rows(&["t", "u"])).await;
         send(&sender, rows(&["v"])).await;
         let first = receive_rows(&mut consumer, 1, 2).await;
@@ -168,11 +171,15 @@ fn dumped_rows_are_delivered_between_earlier_and_later_changes() {
 fn on_an_idle_source_rows_wait_for_the_change_log_to_reach_the_snapshot() {
     on_node_runtime(async {
         let (mut node, mut script, mut consumer) = joined(&[]).await;
-        let mut asked = node.log.requested_progress().unwrap();
+        let mut requested = node.log.requested_progress().unwrap();
         script.schedule(&id("shop", "shop"));
         open_whole(&mut script, 50, &["t"]).await;
-        let asked = asked.wait_for(|lsn| *lsn == Lsn(50)).await;
-        assert_eq!(*asked.unwrap(), Lsn(50), "the agent is asked for it");
+        let requested = requested.wait_for(|lsn| *lsn == Lsn(50)).await;
+        assert_eq!(
+            *requested.unwrap(),
+            Lsn(50),
+            "progress is requested from the agent"
+        );
         assert!(consumer.is_quiet().await);
         node.progress(49).await;
         assert!(consumer.is_quiet().await);
@@ -195,7 +202,10 @@ fn the_next_range_is_opened_while_the_current_one_is_delivered() {
         let second = second.at(Lsn(11));
         send(&second, rows(&["u"])).await;
         send(&second, RowEvent::End).await;
-        assert!(consumer.is_quiet().await, "the first one comes first");
+        assert!(
+            consumer.is_quiet().await,
+            "the second range waits for the first"
+        );
         send(&first, rows(&["t"])).await;
         send(&first, RowEvent::End).await;
         assert_eq!(consumer.positions(2).await, [(0, 1), (0, 2)]);
@@ -223,11 +233,11 @@ fn batched_rows_carry_their_position_and_one_ack_covers_many() {
         while messages.len() < 10 {
             messages.extend(consumer.next().await.batch.unwrap().messages);
         }
-        let places: Vec<_> = messages.iter().map(data).collect();
-        for (place, data) in (1_u32..).zip(&places[..9]) {
-            assert_eq!(*data, place.to_be_bytes());
+        let payloads: Vec<_> = messages.iter().map(data).collect();
+        for (number, data) in (1_u32..).zip(&payloads[..9]) {
+            assert_eq!(*data, number.to_be_bytes());
         }
-        assert_eq!(places[9], [1]);
+        assert_eq!(payloads[9], [1]);
         consumer.respond(&messages[5], "", true).await;
         // The cumulative acknowledgement also covers the change before the rows.
         let status = node.status_when("shop", |status| status.unacked == 0);

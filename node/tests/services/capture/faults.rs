@@ -18,9 +18,9 @@ use tonic::{Code, Status};
 use super::harness::{Node, consuming, earliest, node, node_with, position};
 use crate::runtime::on_node_runtime;
 
-fn assert_status(status: &Status, code: Code, stable: &str, says: &str) {
+fn assert_status(status: &Status, code: Code, stable: &str, expected_text: &str) {
     assert_eq!(status.code(), code, "{status}");
-    assert!(status.message().contains(says), "{status}");
+    assert!(status.message().contains(expected_text), "{status}");
     assert!(status.message().contains("; next: "), "{status}");
     assert_eq!(status.metadata().get(CODE_KEY).unwrap(), stable);
 }
@@ -47,13 +47,13 @@ fn an_unknown_uri_is_not_found_and_names_the_known_ones() {
 fn bad_parameters_are_refused_with_the_reason() {
     on_node_runtime(async {
         let node = node().await;
-        for (name, value, says) in [
+        for (name, value, expected_text) in [
             ("TableRegex", "(", "unclosed group"),
             ("Start", "yesterday", "earliest"),
             ("Mode", "both", "neither"),
         ] {
             let status = node.open("shop", &[(name, value.into())]).await.end().await;
-            assert_status(&status, Code::InvalidArgument, "PGC-G04", says);
+            assert_status(&status, Code::InvalidArgument, "PGC-G04", expected_text);
         }
         assert_eq!(node.gateway.subscriptions().await.unwrap(), []);
     });
@@ -218,7 +218,7 @@ fn a_session_closes_only_after_its_acks_are_durable() {
             node.publish(lsn, &["a"]).await;
             let mut consumer = node.open("shop", &[earliest()]).await;
             let message = consumer.next().await;
-            assert_eq!(position(&message), (lsn, 1), "nothing comes again");
+            assert_eq!(position(&message), (lsn, 1), "nothing is redelivered");
             consumer.ack(&message).await;
             let reported = consumer.close().await;
             let cursor = node.cursors.of_shop();

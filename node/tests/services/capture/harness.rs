@@ -185,7 +185,7 @@ async fn start_with(
     let gateway = GatewayHandle::start(resolver, store, ranges, limits);
     let listener = listen().await;
     let service = CaptureService::new(gateway.clone());
-    serve(listener, service, gateway, (log, cursors)).await
+    serve(listener, service, gateway, log, cursors).await
 }
 
 /// Serves a gateway on `listener`.
@@ -193,7 +193,8 @@ pub(crate) async fn serve(
     listener: tokio::net::TcpListener,
     service: CaptureService,
     gateway: GatewayHandle,
-    (log, cursors): (Arc<MemoryLog>, Arc<MemoryCursors>),
+    log: Arc<MemoryLog>,
+    cursors: Arc<MemoryCursors>,
 ) -> Node {
     let services = configure(Server::builder()).add_service(service);
     let (channel, server) = serve_on(listener, services).await;

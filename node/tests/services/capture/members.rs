@@ -131,8 +131,8 @@ impl Members {
             joined_at: PgTime(0),
         });
         self.consensus.propose(member).await.unwrap();
-        let shared = (Arc::clone(log), Arc::clone(cursors));
-        let node = serve(listener, service, gateway, shared).await;
+        let (log, cursors) = (Arc::clone(log), Arc::clone(cursors));
+        let node = serve(listener, service, gateway, log, cursors).await;
         self.nodes.insert(name, node);
         self.owners.insert(name, owners);
         self.links.insert(name, link);
@@ -154,7 +154,7 @@ impl Members {
     }
 
     /// Waits until the cluster state has this owner for `shop`.
-    pub(crate) async fn until_owner(&self, home: Option<&str>) {
+    pub(crate) async fn until_owner(&self, expected: Option<&str>) {
         let mut state = self.consensus.state();
         let is_so = |state: &Arc<State>| {
             state
@@ -162,9 +162,9 @@ impl Members {
                 .values()
                 .next()
                 .map(String::as_str)
-                == home
+                == expected
         };
-        let came = with_timeout("its home", state.wait_for(is_so)).await;
+        let came = with_timeout("the expected subscription owner", state.wait_for(is_so)).await;
         drop(came.unwrap());
     }
 }

@@ -52,7 +52,7 @@ async fn second_gets(
         .await
         .unwrap();
     }
-    unreachable!("it takes its turn")
+    unreachable!("the consumer never received a message")
 }
 
 #[test]
@@ -103,9 +103,9 @@ fn sessions_on_two_nodes_share_one_ledger() {
 fn a_forwarded_consumer_gets_the_same_messages_as_a_local_one() {
     on_node_runtime(async {
         let mut members = Members::start(&["a", "b"]).await;
-        let _home = members.node("a").join("shop/x", &[earliest()]).await;
+        let _on_owner = members.node("a").join("shop/x", &[earliest()]).await;
         members.until_owner(Some("a")).await;
-        drop(_home);
+        drop(_on_owner);
         let mut consumer = members.node("b").open("shop/x", &[earliest()]).await;
         members.writer().publish(1, &["t", "u"]).await;
         let seen = take(&mut consumer, 2).await;
@@ -122,7 +122,7 @@ fn a_forwarded_consumer_gets_the_same_messages_as_a_local_one() {
         assert_eq!(
             seen,
             BTreeSet::from([(2, 1)]),
-            "what was acknowledged counts"
+            "acknowledged messages are not redelivered"
         );
         assert_eq!(consumer.close().await.code(), Code::Ok);
         // An invalid request is rejected by whichever node receives it.
@@ -166,7 +166,7 @@ fn ownership_is_released_and_the_position_saved_after_the_last_session() {
 fn an_owner_that_fails_before_delivery_is_replaced_transparently() {
     on_node_runtime(async {
         let mut members = Members::start(&["a", "b"]).await;
-        let _home = members.node("a").join("shop", &[]).await;
+        let _on_owner = members.node("a").join("shop", &[]).await;
         members.until_owner(Some("a")).await;
         let mut waiting = members.node("b").open("shop", &[]).await;
         members.node("a").until_sessions("shop", 2).await;
@@ -182,11 +182,11 @@ fn an_owner_that_fails_before_delivery_is_replaced_transparently() {
 fn an_owner_that_fails_after_delivery_ends_the_stream_with_a_next_step() {
     on_node_runtime(async {
         let mut members = Members::start(&["a", "b"]).await;
-        let mut home = members.node("a").join("shop", &[]).await;
+        let mut on_owner = members.node("a").join("shop", &[]).await;
         members.until_owner(Some("a")).await;
         let mut consumer = members.node("b").open("shop", &[]).await;
         members.node("a").until_sessions("shop", 2).await;
-        let unanswered = second_gets(&mut members, &mut home, &mut consumer).await;
+        let unanswered = second_gets(&mut members, &mut on_owner, &mut consumer).await;
         members.cut_off("a").await;
         let status = consumer.end().await;
         assert_eq!(status.code(), Code::Unavailable, "{status}");
@@ -198,7 +198,7 @@ fn an_owner_that_fails_after_delivery_ends_the_stream_with_a_next_step() {
         assert_eq!(position(&message), position(&unanswered));
         members.until_owner(Some("b")).await;
         // The old owner, which is still running, closes its sessions.
-        let status = home.end().await;
+        let status = on_owner.end().await;
         assert_eq!(status.metadata().get(CODE_KEY).unwrap(), "PGC-G18");
         assert_eq!(status.code(), Code::Unavailable);
     });
@@ -261,7 +261,7 @@ fn a_stale_owner_resumes_from_the_position_that_other_nodes_saved() {
         take(&mut consumer, 1).await;
         members.until_owner(Some("a")).await;
         let id = id("shop", "shop");
-        until("what was acknowledged to be saved", async || {
+        until("the acknowledged position to be saved", async || {
             let cursors = members.node("a").cursors.cursors.lock().unwrap();
             let low_watermark = cursors.get(&id).map(|cursor| cursor.low_watermark);
             let is_saved = low_watermark >= Some(Checkpoint::new(Lsn(1), 1));

@@ -144,13 +144,16 @@ fn a_stuck_consumer_blocks_no_others_and_uses_bounded_memory() {
         node.status_when("shop/healthy", |status| status.unacked == 0)
             .await;
         let status = node.status("shop/stuck").await.unwrap();
-        assert!(status.unacked > 0, "it was served as far as it goes");
+        assert!(
+            status.unacked > 0,
+            "the stuck consumer has unacknowledged messages"
+        );
         assert!(status.retained_bytes <= 2 << 20, "{status:?}");
         drop(stuck);
-        let gone = |status: &pgcapture_actors::gateway::SubscriptionStatus| {
+        let has_left = |status: &pgcapture_actors::gateway::SubscriptionStatus| {
             status.session_count == 0 && status.retained_bytes == 0
         };
-        node.status_when("shop/stuck", gone).await;
+        node.status_when("shop/stuck", has_left).await;
     });
 }
 

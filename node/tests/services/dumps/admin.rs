@@ -17,13 +17,17 @@ pub(crate) struct Watched(Streaming<Dump>);
 impl Watched {
     async fn next(&mut self) -> Result<Option<Dump>, Status> {
         let reported = tokio::time::timeout(TIMEOUT, self.0.message()).await;
-        reported.expect("something is told")
+        reported.expect("a dump update arrives in time")
     }
 
     /// Waits until the dump satisfies `is_wanted`.
     async fn until(&mut self, is_wanted: impl Fn(&Dump) -> bool) -> Dump {
         loop {
-            let dump = self.next().await.unwrap().expect("it has not ended");
+            let dump = self
+                .next()
+                .await
+                .unwrap()
+                .expect("the stream is still open");
             if is_wanted(&dump) {
                 return dump;
             }
@@ -35,7 +39,7 @@ impl Watched {
         let ended = self.until(|dump| dump.ended_at > 0).await;
         assert!(
             self.next().await.unwrap().is_none(),
-            "the stream ends with it"
+            "the stream ends with the dump"
         );
         ended
     }

@@ -100,8 +100,12 @@ fn each_rejection_keeps_its_legacy_status_code() {
             node.refused(dump_request("parts", 0, 9, 0)).await,
             Code::InvalidArgument
         );
-        let away = &existing_rows::REPLICA_UNREACHABLE;
-        node.reader.failures.lock().unwrap().extend([away, away]);
+        let unreachable = &existing_rows::REPLICA_UNREACHABLE;
+        node.reader
+            .failures
+            .lock()
+            .unwrap()
+            .extend([unreachable, unreachable]);
         assert_eq!(
             node.refused(dump_request("orders", 0, 9, 0)).await,
             Code::Unavailable

@@ -78,7 +78,7 @@ impl Puller {
 
     async fn next(&mut self) -> Result<(u32, u32), Status> {
         let range = tokio::time::timeout(TIMEOUT, self.ranges.message()).await;
-        let range = range.expect("something comes")?;
+        let range = range.expect("a range arrives in time")?;
         let range = range.ok_or_else(|| Status::ok("the stream has ended"))?;
         assert_eq!(
             (range.schema.as_str(), range.table.as_str()),
@@ -127,7 +127,7 @@ fn a_schedule_is_handed_out_exactly_as_given() {
             ("finished", "shop")
         );
         node.schedule("shop", ranges).await.unwrap();
-        assert_eq!(puller.next().await.unwrap().0, 10, "the stream goes on");
+        assert_eq!(puller.next().await.unwrap().0, 10, "the stream stays open");
     });
 }
 
@@ -142,7 +142,7 @@ fn an_open_ended_range_extends_past_the_last_page() {
         assert_eq!(puller.next().await.unwrap(), (0, end));
         puller.respond("").await;
         let ended = node.watch("d-1").await.ended().await;
-        assert_eq!(ended.state, "finished", "it was the whole table");
+        assert_eq!(ended.state, "finished", "the range covered the whole table");
         let to_the_end = info(50, u32::MAX);
         node.schedule("shop", vec![to_the_end]).await.unwrap();
         assert_eq!(puller.next().await.unwrap(), (50, end));
@@ -243,7 +243,7 @@ fn a_stopped_schedule_lets_its_running_range_end() {
         assert_eq!(
             puller.next().await.unwrap(),
             (50, 59),
-            "the new one, not the rest"
+            "the range belongs to the new dump"
         );
     });
 }

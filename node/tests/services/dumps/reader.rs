@@ -90,8 +90,8 @@ impl RowReader for ScriptedReader {
         let mut found = ResolvedTables::default();
         let has_toast = self.has_toast.load(Ordering::SeqCst);
         let table = |heap, label| table(heap, label, has_toast);
-        for asked in tables {
-            match asked.as_str() {
+        for requested in tables {
+            match requested.as_str() {
                 "public.orders" | "public.*" if has_orders => {
                     found.tables.push(table("orders", "orders"));
                 }

@@ -117,7 +117,8 @@ impl Cluster {
     /// Connects `reader` to the change log of `owner` in `epoch`.
     pub(crate) async fn remote(
         &self,
-        (reader, owner): (&str, &str),
+        reader: &str,
+        owner: &str,
         epoch: u64,
     ) -> Result<Arc<RemoteLog>, pgcapture_actors::log::LogError> {
         let address = self.node(owner).address.to_string();

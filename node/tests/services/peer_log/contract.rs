@@ -13,7 +13,7 @@ use super::{
 async fn remote() -> Option<(Log, Cluster)> {
     let cluster = Cluster::start(&["a", "b"]).await;
     let written = cluster.log("a");
-    let read = cluster.remote(("b", "a"), 1).await.unwrap();
+    let read = cluster.remote("b", "a", 1).await.unwrap();
     Some((Arc::new(SplitLog { written, read }), cluster))
 }
 

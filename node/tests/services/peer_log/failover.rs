@@ -75,7 +75,7 @@ async fn a_reader_resumes_after_the_owner_fails_mid_transaction() {
     let is_blocked = |health: &LogHealth| matches!(health, LogHealth::Blocked { .. });
     let blocked = format!("{:?}", watch_for(routed.health(), is_blocked).await);
     assert!(blocked.contains("PGC-L09"), "{blocked}");
-    assert_eq!(*routed.tail().borrow(), tail, "what is known stays");
+    assert_eq!(*routed.tail().borrow(), tail, "the known tail is unchanged");
     // The next owner decodes from the slot's confirmed position.
     cluster.assign("c");
     let mut new = cluster.writer("c").await;
@@ -94,7 +94,7 @@ async fn a_reader_resumes_after_the_owner_fails_mid_transaction() {
 async fn a_slow_reader_blocks_no_other_on_the_same_connection() {
     let cluster = Cluster::start(&["a", "b"]).await;
     let mut writer = cluster.writer("a").await;
-    let remote = cluster.remote(("b", "a"), 1).await.unwrap();
+    let remote = cluster.remote("b", "a", 1).await.unwrap();
     let mut slow = Vec::new();
     for _ in 0..4 {
         slow.push(remote.open_reader(Start::Earliest).await.unwrap());

@@ -54,7 +54,7 @@ async fn a_node_that_is_not_the_owner_reports_the_current_owner() {
 async fn a_request_for_a_newer_epoch_waits_for_the_node_to_catch_up() {
     let cluster = Cluster::start(&["a", "b"]).await;
     cluster.log("a");
-    let connecting = cluster.remote(("b", "a"), 2);
+    let connecting = cluster.remote("b", "a", 2);
     let (connected, ()) = tokio::join!(connecting, async {
         tokio::task::yield_now().await;
         cluster.assign("a");
@@ -63,7 +63,7 @@ async fn a_request_for_a_newer_epoch_waits_for_the_node_to_catch_up() {
     let reported = rejection(&cluster, "a", log_name(9)).await;
     assert!(
         reported.contains("epoch 2"),
-        "it waited in vain: {reported}"
+        "the error must name the awaited epoch: {reported}"
     );
 }
 
@@ -72,14 +72,14 @@ async fn streams_end_when_the_node_loses_ownership() {
     let cluster = Cluster::start(&["a", "b"]).await;
     let mut writer = cluster.writer("a").await;
     append_all(&mut writer, 1..=2, 1).await;
-    let remote = cluster.remote(("b", "a"), 1).await.unwrap();
+    let remote = cluster.remote("b", "a", 1).await.unwrap();
     let mut reader = remote.open_reader(Start::Latest).await.unwrap();
     cluster.assign("b");
     let error = reader.next().await.unwrap_err();
     assert!(error.to_string().contains("b is the owner"), "{error}");
     let ended = with_timeout("the end", remote.ended()).await;
     assert!(ended.contains("b is the owner"));
-    assert!(reader.next().await.is_err(), "and stays so");
+    assert!(reader.next().await.is_err(), "the reader keeps failing");
     assert!(remote.open_reader(Start::Earliest).await.is_err());
     let written = remote.open_writer(cluster.epoch()).await;
     assert!(matches!(written, Err(LogError::Fenced { .. })));

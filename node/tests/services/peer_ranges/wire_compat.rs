@@ -65,7 +65,7 @@ impl RangeSource for RecordingRanges {
     }
 
     async fn pull(&self, _: &SubscriptionId) -> Result<Option<RangeTicket>, DumpError> {
-        panic!("a session of this node asks")
+        panic!("unexpected pull from a local session")
     }
 
     async fn pull_for(
@@ -172,7 +172,7 @@ async fn rows_are_sent_to_a_node_of_the_previous_version() {
     let mut responses = responses.unwrap().into_inner();
     let taking = async {
         let mut kinds = Vec::new();
-        while let Some(response) = with_timeout("an answer", responses.message())
+        while let Some(response) = with_timeout("a response", responses.message())
             .await
             .unwrap()
         {
@@ -202,7 +202,7 @@ async fn an_invalid_open_request_and_a_node_shutdown_are_reported() {
     for request in [opens("another", &ticket), credit] {
         let responses = client.open(tokio_stream::iter([request])).await;
         let mut responses = responses.unwrap().into_inner();
-        let first = with_timeout("an answer", responses.message())
+        let first = with_timeout("a response", responses.message())
             .await
             .unwrap();
         assert!(matches!(first.unwrap().kind, Some(Kind::Failure(_))));
@@ -215,12 +215,16 @@ async fn an_invalid_open_request_and_a_node_shutdown_are_reported() {
     let (responses, _rows) = tokio::join!(opening, leader.open(30));
     let mut responses = responses.unwrap().into_inner();
     assert!(
-        with_timeout("an answer", responses.message())
+        with_timeout("a response", responses.message())
             .await
             .unwrap()
             .is_some()
     );
     leader.stop.cancel();
     let last = with_timeout("the end", responses.message()).await;
-    assert_eq!(last.unwrap(), None, "without a last word");
+    assert_eq!(
+        last.unwrap(),
+        None,
+        "the stream ends without a final message"
+    );
 }

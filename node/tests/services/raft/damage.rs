@@ -11,8 +11,8 @@ use pgcapture_actors::consensus::Consensus as _;
 use super::harness::{TestHost, add_source, addresses, three_nodes, voters};
 
 /// Returns a node's snapshot files, sorted by name.
-fn snapshots(place: &TestHost) -> Vec<PathBuf> {
-    let folder = fs::read_dir(place.folder.path().join("snapshots")).unwrap();
+fn snapshots(host: &TestHost) -> Vec<PathBuf> {
+    let folder = fs::read_dir(host.folder.path().join("snapshots")).unwrap();
     let mut files: Vec<_> = folder.map(|entry| entry.unwrap().path()).collect();
     files.sort_unstable();
     files
@@ -27,20 +27,20 @@ fn flip_in_the_middle(file: &Path) {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_corrupt_store_is_rejected_and_the_node_can_rejoin() {
-    let (mut places, mut nodes) = three_nodes().await;
+    let (mut hosts, mut nodes) = three_nodes().await;
     nodes[0].propose(add_source("shop")).await.unwrap();
     nodes.pop().unwrap().kill().await;
-    let place = places.pop().unwrap();
-    let store = place.folder.path().join("node.redb");
+    let host = hosts.pop().unwrap();
+    let store = host.folder.path().join("node.redb");
     let bytes = fs::read(&store).unwrap();
     // First a truncated file, then garbage of the original length.
-    let peers = addresses(&places);
+    let peers = addresses(&hosts);
     for damaged in [
         bytes[..bytes.len() - 4_097].to_vec(),
         vec![0x5a; bytes.len()],
     ] {
         fs::write(&store, damaged).unwrap();
-        let error = place.start(&peers).rejected().await;
+        let error = host.start(&peers).rejected().await;
         assert!(error.to_string().starts_with("PGC-N05: "), "{error}");
         let file = store.display().to_string();
         assert!(error.to_string().contains(&file), "{error}");
@@ -52,47 +52,47 @@ async fn a_corrupt_store_is_rejected_and_the_node_can_rejoin() {
         .run(|raft| Box::pin(async move { raft.remove("n3").await }))
         .await
         .unwrap();
-    let mut reset = place;
+    let mut reset = host;
     reset.folder = tempfile::tempdir().unwrap();
     let back = reset.start(&peers).ready().await;
     assert!(back.raft.state().borrow().sources.contains_key("shop"));
-    back.wait("three vote again", |status| voters(status) == 3)
+    back.wait("three voters again", |status| voters(status) == 3)
         .await;
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_node_with_corrupt_snapshots_still_catches_up_its_peers() {
     let first = TestHost::new("n1");
-    let places = [first, TestHost::new("n2"), TestHost::new("n3")];
-    let alone = places[0].start(&[]).ready().await;
+    let hosts = [first, TestHost::new("n2"), TestHost::new("n3")];
+    let alone = hosts[0].start(&[]).ready().await;
     alone.propose(add_source("shop")).await.unwrap();
     alone.kill().await;
-    let peers = addresses(&places);
-    let first = places[0].start(&peers);
-    let second = places[1].start(&peers).ready().await;
+    let peers = addresses(&hosts);
+    let first = hosts[0].start(&peers);
+    let second = hosts[1].start(&peers).ready().await;
     let first = first.ready().await;
     // The second node received state that is in no Raft log through a snapshot.
-    let files = snapshots(&places[0]);
+    let files = snapshots(&hosts[0]);
     assert!(!files.is_empty());
     first.kill().await;
     second.kill().await;
-    let halves = |place: &TestHost| {
-        for file in snapshots(place) {
+    let halves = |host: &TestHost| {
+        for file in snapshots(host) {
             flip_in_the_middle(&file);
         }
         // Add a truncated snapshot whose name makes it the newest.
-        let newest = place
+        let newest = host
             .folder
             .path()
             .join("snapshots/99999999999999999999.snapshot");
         fs::write(newest, b"PGCSNAP\x01half").unwrap();
     };
-    halves(&places[0]);
-    halves(&places[1]);
-    let first = places[0].start(&peers);
-    let second = places[1].start(&peers).ready().await;
+    halves(&hosts[0]);
+    halves(&hosts[1]);
+    let first = hosts[0].start(&peers);
+    let second = hosts[1].start(&peers).ready().await;
     let first = first.ready().await;
-    let third = places[2].start(&peers).ready().await;
+    let third = hosts[2].start(&peers).ready().await;
     third.until_source("shop").await;
     assert!(first.raft.state().borrow().sources.contains_key("shop"));
     assert!(second.raft.state().borrow().sources.contains_key("shop"));

@@ -17,12 +17,12 @@ fn large_source(name: &str) -> Command {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_leader_with_a_full_disk_steps_down_and_catches_up_later() {
-    let places: Vec<TestHost> = ["n1", "n2", "n3"].map(TestHost::new).into();
-    let disks: Vec<Disk> = places
+    let hosts: Vec<TestHost> = ["n1", "n2", "n3"].map(TestHost::new).into();
+    let disks: Vec<Disk> = hosts
         .iter()
-        .map(|place| Disk::mount(place.folder.path(), "24m").unwrap())
+        .map(|host| Disk::mount(host.folder.path(), "24m").unwrap())
         .collect();
-    let nodes = start_all(&places).await;
+    let nodes = start_all(&hosts).await;
     let full = leader(&nodes).await;
     let other = &nodes[(full + 1) % 3];
     disks[full].fill().unwrap();

@@ -104,7 +104,9 @@ impl TestHost {
             self.folder.path().to_owned(),
             self.listen,
             spec,
-            (self.versions, self.pace, is_held),
+            self.versions,
+            self.pace,
+            is_held,
         ));
         Starting { runtime, started }
     }
@@ -169,9 +171,9 @@ impl Node {
     /// blocks while the kernel still accepts connections.
     pub(crate) async fn freeze(&self) -> std::sync::mpsc::Sender<()> {
         let (thaw, thawed) = std::sync::mpsc::channel();
-        let (tell, is_frozen) = tokio::sync::oneshot::channel();
+        let (notify, is_frozen) = tokio::sync::oneshot::channel();
         self.runtime.as_ref().unwrap().spawn(async move {
-            tell.send(()).unwrap();
+            notify.send(()).unwrap();
             thawed.recv().unwrap_err();
         });
         is_frozen.await.unwrap();
@@ -195,21 +197,23 @@ impl Node {
     /// Proposes a command, retrying while there is no quorum. On a busy machine, quorum can be lost
     /// for longer than one proposal waits.
     pub(crate) async fn commit(&self, command: Command) -> Result<CommandResponse, ProposeError> {
-        let asked = async || match self.propose(command.clone()).await {
+        let attempt = async || match self.propose(command.clone()).await {
             Err(ProposeError::Unavailable { reason }) => Err(reason),
             response => Ok(response),
         };
-        until("a majority", asked).await.unwrap()
+        until("a quorum", attempt).await.unwrap()
     }
 
     /// Transfers leadership to `name`, retrying for as many elections as it takes.
     pub(crate) async fn hand_over_to(&self, name: &str) {
-        let asked = async || {
+        let attempt = async || {
             let name = name.to_owned();
             let handed = self.run(|raft| Box::pin(async move { raft.transfer(&name).await }));
             handed.await.map_err(|error| error.to_string())
         };
-        until("the heir to lead", asked).await.unwrap();
+        until("the successor to become leader", attempt)
+            .await
+            .unwrap();
     }
 
     pub(crate) async fn wait(
@@ -255,25 +259,27 @@ async fn run(
     folder: std::path::PathBuf,
     listen: SocketAddr,
     spec: NodeSpec,
-    (versions, pace, mut is_held): (VersionRange, RaftTiming, watch::Receiver<bool>),
+    versions: VersionRange,
+    pace: RaftTiming,
+    mut is_held: watch::Receiver<bool>,
 ) -> Started {
     let store = open(&folder).await?;
-    let door = PeerEndpoint::of(&spec, &store)?.with_versions(versions);
+    let gate = PeerEndpoint::of(&spec, &store)?.with_versions(versions);
     let listener = tokio::net::TcpListener::bind(listen).await.unwrap();
     let incoming = TcpIncoming::from(listener).with_nodelay(Some(true));
     let service = RaftServer::new(RaftService {
-        raft_gate: door.clone(),
+        raft_gate: gate.clone(),
     });
     let serving = Server::builder()
         .add_service(service)
         .serve_with_incoming(incoming);
     let server = spawn(TaskKind::Server, "peers", serving);
     let peers = Peers::default();
-    join_or_bootstrap(&store, &spec, &peers, &door).await?;
+    join_or_bootstrap(&store, &spec, &peers, &gate).await?;
     // Continue even if the sender has been dropped.
     drop(is_held.wait_for(|is_held| !is_held).await);
     let raft = RaftConsensus::start_with_versions(store, pace, peers, versions).await?;
-    door.open(raft.clone());
+    gate.open(raft.clone());
     raft.recover().await?;
     raft.introduce(&spec).await?;
     Ok((raft, server))
@@ -287,27 +293,28 @@ async fn open(folder: &Path) -> Result<Store, RaftError> {
 
 /// Starts a cluster of three voters.
 pub(crate) async fn three_nodes() -> (Vec<TestHost>, Vec<Node>) {
-    let places: Vec<TestHost> = ["n1", "n2", "n3"].map(TestHost::new).into();
-    let nodes = start_all(&places).await;
-    (places, nodes)
+    let hosts: Vec<TestHost> = ["n1", "n2", "n3"].map(TestHost::new).into();
+    let nodes = start_all(&hosts).await;
+    (hosts, nodes)
 }
 
-/// Like `three_nodes`, for existing `places`.
-pub(crate) async fn start_all(places: &[TestHost]) -> Vec<Node> {
-    let peers = addresses(places);
-    let starting: Vec<Starting> = places.iter().map(|place| place.start(&peers)).collect();
+/// Like `three_nodes`, for existing `hosts`.
+pub(crate) async fn start_all(hosts: &[TestHost]) -> Vec<Node> {
+    let peers = addresses(hosts);
+    let starting: Vec<Starting> = hosts.iter().map(|host| host.start(&peers)).collect();
     let mut nodes = Vec::new();
     for starting in starting {
         nodes.push(starting.ready().await);
     }
     for node in &nodes {
-        node.wait("three vote", |status| voters(status) == 3).await;
+        node.wait("three voters", |status| voters(status) == 3)
+            .await;
     }
     nodes
 }
 
-pub(crate) fn addresses(places: &[TestHost]) -> Vec<String> {
-    places.iter().map(|place| place.address.clone()).collect()
+pub(crate) fn addresses(hosts: &[TestHost]) -> Vec<String> {
+    hosts.iter().map(|host| host.address.clone()).collect()
 }
 
 pub(crate) fn voters(status: &GroupStatus) -> usize {
@@ -325,7 +332,7 @@ pub(crate) async fn leader(nodes: &[Node]) -> usize {
         async move { leadership.wait_for(|now| now.is_me).await.map(drop) }
     };
     let (_, index, _) = with_timeout(
-        "somebody leads",
+        "a leader",
         futures_util::future::select_all(nodes.iter().map(|node| Box::pin(leads(node)))),
     )
     .await;

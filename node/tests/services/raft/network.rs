@@ -10,9 +10,9 @@ use super::harness::{TestHost, add_source, leader, start_all};
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn another_cluster_and_another_protocol_are_refused() {
-    let place = TestHost::new("n1");
-    let node = place.start(&[]).ready().await;
-    let address = format!("http://{}", place.listen);
+    let host = TestHost::new("n1");
+    let node = host.start(&[]).ready().await;
+    let address = format!("http://{}", host.listen);
     let mut client = RaftClient::connect(address).await.unwrap();
     let own = node.raft.identity().clone();
     let newer = VersionRange::OURS.newest + 1;
@@ -46,16 +46,16 @@ async fn another_cluster_and_another_protocol_are_refused() {
 async fn an_unreachable_node_does_not_raise_the_term() {
     // Only the third node has a short election timeout. The first bootstraps and leads the cluster,
     // so any new term comes from the third.
-    let mut places = [
+    let mut hosts = [
         TestHost::without_elections("n1"),
         TestHost::without_elections("n2"),
         TestHost::new("n3"),
     ];
     // While this link is silenced, messages to the third node are dropped, but its own requests
     // still get through.
-    let link = Link::to(places[2].listen.port()).unwrap();
-    places[2].address = format!("127.0.0.1:{}", link.port());
-    let nodes = start_all(&places).await;
+    let link = Link::to(hosts[2].listen.port()).unwrap();
+    hosts[2].address = format!("127.0.0.1:{}", link.port());
+    let nodes = start_all(&hosts).await;
     let leading = leader(&nodes[..2]).await;
     let term = nodes[leading].raft.status().term;
     link.silence().await.unwrap();
@@ -69,7 +69,10 @@ async fn an_unreachable_node_does_not_raise_the_term() {
         let waited = nodes[2].raft.wait_until(|status| status.term > term);
         let pause = std::time::Duration::from_millis(400);
         let raised = tokio::time::timeout(pause, waited).await;
-        assert!(raised.is_err(), "the deaf one raised the term");
+        assert!(
+            raised.is_err(),
+            "the node that receives no messages raised the term"
+        );
     }
     link.heal().await.unwrap();
     nodes[2].until_source("s7").await;

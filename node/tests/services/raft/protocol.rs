@@ -62,8 +62,8 @@ async fn assert_same(nodes: &[Node]) {
     );
 }
 
-async fn assert_rejected(place: &TestHost, peers: &[String]) {
-    let error = place.start(peers).rejected().await;
+async fn assert_rejected(host: &TestHost, peers: &[String]) {
+    let error = host.start(peers).rejected().await;
     let code = codes::cluster::OTHER_PROTOCOL.code;
     assert_eq!(error.error_code().code, code, "{error}");
 }
@@ -78,21 +78,25 @@ fn keep(epoch: u64, oid: u32) -> Command {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn a_cluster_is_upgraded_node_by_node() {
-    let mut places: Vec<TestHost> = ["n1", "n2", "n3"]
+    let mut hosts: Vec<TestHost> = ["n1", "n2", "n3"]
         .map(|name| TestHost::with_versions(name, 1, 1))
         .into();
-    let peers = addresses(&places);
-    let mut nodes = start_all(&places).await;
+    let peers = addresses(&hosts);
+    let mut nodes = start_all(&hosts).await;
     nodes[0].commit(add_source("shop")).await.unwrap();
-    for (index, place) in places.iter_mut().enumerate() {
+    for (index, host) in hosts.iter_mut().enumerate() {
         nodes.remove(0).kill().await;
-        place.versions.newest = 2;
-        let node = place.start(&peers).ready().await;
+        host.versions.newest = 2;
+        let node = host.start(&peers).ready().await;
         nodes.push(node);
         let epoch = index as u64;
         assign_after(&nodes[0], epoch).await;
         if index < 2 {
-            assert_eq!(protocol(&nodes[2]), 1, "one does not speak it yet");
+            assert_eq!(
+                protocol(&nodes[2]),
+                1,
+                "one node does not support the new version yet"
+            );
             assert!(nodes[2].propose(keep(epoch + 1, 7)).await.is_err());
             assert_same(&nodes).await;
         }
@@ -102,20 +106,20 @@ async fn a_cluster_is_upgraded_node_by_node() {
     for node in &nodes {
         raised(node, 2).await;
     }
-    let kept = nodes[1].commit(keep(3, 7)).await;
-    assert_eq!(kept.unwrap(), CommandResponse::Done);
+    let response = nodes[1].commit(keep(3, 7)).await;
+    assert_eq!(response.unwrap(), CommandResponse::Done);
     assert_same(&nodes).await;
     // The raised version survives a kill and restart.
     nodes.remove(0).kill().await;
-    nodes.push(places[0].start(&peers).ready().await);
+    nodes.push(hosts[0].start(&peers).ready().await);
     assert_eq!(protocol(&nodes[2]), 2);
     assert_same(&nodes).await;
     let state = Arc::clone(&nodes[2].raft.state().borrow());
     assert_eq!(state.sources["shop"].publication_oid, Some(7));
     // A downgrade to the older binary is rejected.
     nodes.pop().unwrap().kill().await;
-    places[0].versions.newest = 1;
-    assert_rejected(&places[0], &peers).await;
+    hosts[0].versions.newest = 1;
+    assert_rejected(&hosts[0], &peers).await;
 }
 
 /// Returns a command that adds a source whose change log is a topic.
@@ -131,15 +135,15 @@ const TOPIC: &str = "pulsar://broker/acme/cdc/shop";
 
 #[tokio::test(flavor = "multi_thread")]
 async fn a_pulsar_change_log_requires_support_on_every_node() {
-    let mut places = vec![
+    let mut hosts = vec![
         TestHost::with_versions("n1", 1, 4),
         TestHost::with_versions("n2", 1, 5),
         TestHost::with_versions("n3", 1, 5),
     ];
-    let peers = addresses(&places);
-    let mut nodes = start_all(&places).await;
+    let peers = addresses(&hosts);
+    let mut nodes = start_all(&hosts).await;
     for node in &nodes {
-        node.wait("version 4 is agreed on", |status| status.protocol == 4)
+        node.wait("version 4 to be committed", |status| status.protocol == 4)
             .await;
         let rejected = node.propose(in_topic("shop")).await.unwrap_err();
         assert!(rejected.to_string().contains("version 5"), "{rejected}");
@@ -147,8 +151,8 @@ async fn a_pulsar_change_log_requires_support_on_every_node() {
     nodes[1].commit(add_source("audit")).await.unwrap();
     assert_same(&nodes).await;
     nodes.remove(0).kill().await;
-    places[0].versions.newest = 5;
-    nodes.push(places[0].start(&peers).ready().await);
+    hosts[0].versions.newest = 5;
+    nodes.push(hosts[0].start(&peers).ready().await);
     for node in &nodes {
         raised(node, 5).await;
     }
@@ -156,7 +160,7 @@ async fn a_pulsar_change_log_requires_support_on_every_node() {
     assert_eq!(added.unwrap(), CommandResponse::Done);
     assert_same(&nodes).await;
     nodes.remove(0).kill().await;
-    nodes.push(places[1].start(&peers).ready().await);
+    nodes.push(hosts[1].start(&peers).ready().await);
     assert_same(&nodes).await;
     for node in &nodes {
         let state = Arc::clone(&node.raft.state().borrow());
@@ -169,26 +173,28 @@ async fn a_pulsar_change_log_requires_support_on_every_node() {
 async fn the_leader_reports_the_nodes_that_block_a_protocol_upgrade() {
     // The old node bootstraps the cluster, because a newer node that is alone for a second would
     // commit its own version.
-    let mut places = vec![
+    let mut hosts = vec![
         TestHost::with_versions("n1", 1, 1),
         TestHost::with_versions("n2", 1, 2),
         TestHost::with_versions("n3", 1, 2),
     ];
-    let peers = addresses(&places);
-    let mut nodes = start_all(&places).await;
+    let peers = addresses(&hosts);
+    let mut nodes = start_all(&hosts).await;
     let_lead(&nodes[1]).await;
     let is_reported = |status: &GroupStatus| status.holding_back == ["n1"];
-    nodes[1].wait("the leader has asked", is_reported).await;
+    nodes[1]
+        .wait("the leader to report the outdated node", is_reported)
+        .await;
     // A node that is down still blocks the upgrade, because it may return with its old version.
     let old = nodes.remove(0);
     old.kill().await;
-    places[0].versions.newest = 2;
+    hosts[0].versions.newest = 2;
     let_lead(&nodes[1]).await;
     nodes[1]
-        .wait("the next leader has asked", is_reported)
+        .wait("the next leader to report the outdated node", is_reported)
         .await;
     assert_eq!(protocol(&nodes[1]), 1);
-    let new = places[0].start(&peers).ready().await;
+    let new = hosts[0].start(&peers).ready().await;
     for node in nodes.iter().chain([&new]) {
         raised(node, 2).await;
     }
@@ -205,7 +211,9 @@ async fn a_joining_node_must_support_the_committed_protocol_version() {
     let first = old.start(&[]).ready().await;
     assert_rejected(&newest, &peers).await;
     let second = new.start(&peers).ready().await;
-    second.wait("both vote", |status| voters(status) == 2).await;
+    second
+        .wait("two voters", |status| voters(status) == 2)
+        .await;
     assert_rejected(&newest, &peers).await;
     assert_eq!((protocol(&first), protocol(&second)), (1, 1));
     // Upgrade the old node. From then on, the old version can neither return nor join.
@@ -216,6 +224,8 @@ async fn a_joining_node_must_support_the_committed_protocol_version() {
     raised(&second, 2).await;
     assert_rejected(&TestHost::with_versions("n4", 1, 1), &peers).await;
     let third = newest.start(&peers).ready().await;
-    third.wait("all vote", |status| voters(status) == 3).await;
+    third
+        .wait("all nodes to be voters", |status| voters(status) == 3)
+        .await;
     assert_same(&[first, second, third]).await;
 }

@@ -20,7 +20,7 @@ use crate::wait::{watch_for, with_timeout};
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_follower_applies_its_proposal_before_the_call_returns() {
-    let (_places, nodes) = three_nodes().await;
+    let (_hosts, nodes) = three_nodes().await;
     let leading = leader(&nodes).await;
     for (index, node) in nodes.iter().enumerate() {
         let name = format!("s{index}");
@@ -44,7 +44,7 @@ async fn a_follower_applies_its_proposal_before_the_call_returns() {
     // Wait for the protocol version to be raised, which would otherwise be committed between the
     // hash calls.
     for node in &nodes {
-        node.wait("all speak the newest version", |status| {
+        node.wait("all nodes to support the newest version", |status| {
             status.protocol == pgcapture_engine::formats::PROTOCOL
         })
         .await;
@@ -86,7 +86,7 @@ async fn assign_sixty_times(node: &Node, first: u64) -> Task<u64> {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_killed_leader_is_replaced_without_lost_or_duplicated_commands() {
-    let (places, mut nodes) = three_nodes().await;
+    let (hosts, mut nodes) = three_nodes().await;
     nodes[0].commit(add_source("shop")).await.unwrap();
     let mut epoch = 0;
     for _ in 0..3 {
@@ -94,12 +94,12 @@ async fn a_killed_leader_is_replaced_without_lost_or_duplicated_commands() {
         // Use this node's own term: if another node already leads when it is killed, there is no
         // further election.
         let term = nodes[leading].raft.leadership().borrow().term;
-        let asked = (leading + 1) % nodes.len();
-        let proposals = assign_sixty_times(&nodes[asked], epoch);
+        let via = (leading + 1) % nodes.len();
+        let proposals = assign_sixty_times(&nodes[via], epoch);
         let mut proposals = proposals.await;
         let is_far = |state: &Arc<State>| epoch_in(state) > Some(Epoch(epoch + 5));
-        watch_for(nodes[asked].raft.state(), is_far).await;
-        let leadership = nodes[asked].raft.leadership();
+        watch_for(nodes[via].raft.state(), is_far).await;
+        let leadership = nodes[via].raft.leadership();
         let killed = nodes.remove(leading);
         let name = killed.name().to_owned();
         killed.kill().await;
@@ -111,8 +111,8 @@ async fn a_killed_leader_is_replaced_without_lost_or_duplicated_commands() {
             .await
             .unwrap();
         // The node restarts with its Raft log and catches up.
-        let place = places.iter().find(|place| place.name == name).unwrap();
-        let node = place.start(&addresses(&places)).ready().await;
+        let host = hosts.iter().find(|host| host.name == name).unwrap();
+        let node = host.start(&addresses(&hosts)).ready().await;
         watch_for(node.raft.state(), |it| epoch_in(it) == Some(Epoch(epoch))).await;
         nodes.push(node);
     }
@@ -120,7 +120,7 @@ async fn a_killed_leader_is_replaced_without_lost_or_duplicated_commands() {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn committed_state_survives_a_crash_of_all_nodes() {
-    let (places, nodes) = three_nodes().await;
+    let (hosts, nodes) = three_nodes().await;
     nodes[1].commit(add_source("shop")).await.unwrap();
     nodes[2].propose(assign("shop", 0)).await.unwrap();
     let id = SubscriptionId {
@@ -146,13 +146,13 @@ async fn committed_state_survives_a_crash_of_all_nodes() {
             .unwrap()
     };
     assert_eq!(save(&nodes[2], cursor.clone()).await, []);
-    let not_its_home = save(&nodes[1], Cursor::default()).await;
-    assert_eq!(not_its_home, std::slice::from_ref(&id));
+    let rejected = save(&nodes[1], Cursor::default()).await;
+    assert_eq!(rejected, std::slice::from_ref(&id));
     let term = nodes[0].raft.status().term;
     for node in nodes {
         node.kill().await;
     }
-    let nodes = start_all(&places).await;
+    let nodes = start_all(&hosts).await;
     leader(&nodes).await;
     for node in &nodes {
         let id = id.clone();
@@ -168,7 +168,7 @@ async fn committed_state_survives_a_crash_of_all_nodes() {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn without_a_quorum_a_proposal_fails_with_an_error_code() {
-    let (_places, mut nodes) = three_nodes().await;
+    let (_hosts, mut nodes) = three_nodes().await;
     let last = nodes.pop().unwrap();
     for node in nodes {
         node.kill().await;
@@ -186,9 +186,9 @@ async fn without_a_quorum_a_proposal_fails_with_an_error_code() {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn without_a_quorum_position_errors_report_quorum_loss_not_a_disk_failure() {
-    let mut places = ["n1", "n2", "n3"].map(TestHost::new);
-    places[2].pace.proposal_timeout = Duration::from_secs(2);
-    let mut nodes = start_all(&places).await;
+    let mut hosts = ["n1", "n2", "n3"].map(TestHost::new);
+    hosts[2].pace.proposal_timeout = Duration::from_secs(2);
+    let mut nodes = start_all(&hosts).await;
     let last = nodes.pop().unwrap();
     for node in nodes {
         node.kill().await;

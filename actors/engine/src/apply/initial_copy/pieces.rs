@@ -62,13 +62,13 @@ mod tests {
     fn a_small_table_is_one_piece_and_the_largest_comes_first() {
         let size = |pages, bytes| TableSize { pages, bytes };
         let pieces = cut(&[size(0, 0), size(10, 1_000)], 400);
-        let shown: Vec<_> = pieces
+        let rendered: Vec<_> = pieces
             .iter()
             .map(|it| (it.table, it.pages.to_string()))
             .collect();
         let expected = [(1, "0-2"), (1, "3-5"), (1, "6-"), (0, "0-")];
         assert_eq!(
-            shown,
+            rendered,
             expected.map(|(table, pages)| (table, pages.to_owned()))
         );
     }

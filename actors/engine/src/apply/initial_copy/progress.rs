@@ -49,12 +49,13 @@ pub struct CopyProgress {
 }
 
 impl CopyProgress {
-    /// Estimates the remaining time from this attempt's rate. `kept` bytes were copied by earlier
+    /// Estimates the remaining time from this attempt's rate. `resumed_bytes` bytes were copied by earlier
     /// attempts and do not count towards that rate.
-    pub fn estimate(&mut self, kept: u64, elapsed: Duration) {
-        let brought = self.bytes_done.saturating_sub(kept) as f64;
+    pub fn estimate(&mut self, resumed_bytes: u64, elapsed: Duration) {
+        let copied_bytes = self.bytes_done.saturating_sub(resumed_bytes) as f64;
         let left = self.bytes.saturating_sub(self.bytes_done) as f64;
-        self.remaining = Duration::try_from_secs_f64(elapsed.as_secs_f64() * left / brought).ok();
+        self.remaining =
+            Duration::try_from_secs_f64(elapsed.as_secs_f64() * left / copied_bytes).ok();
     }
 }
 

@@ -57,19 +57,19 @@ impl Verification {
     #[must_use]
     pub fn summary(&self) -> String {
         let (count, rows, at) = (self.tables.len(), self.row_count(), self.at);
-        let verdicts = [
+        let results = [
             VerifyResult::Different,
             VerifyResult::Unknown,
             VerifyResult::Uncaptured,
             VerifyResult::Repaired,
         ];
-        let parts = verdicts.map(|verdict| {
-            let tables = self.tables.iter().filter(|table| table.result == verdict);
+        let parts = results.map(|result| {
+            let tables = self.tables.iter().filter(|table| table.result == result);
             let mut names: Vec<_> = tables.map(|table| table.name.to_string()).collect();
             let count = names.len();
             names.truncate(NAMED_MAX);
             names.extend((count > NAMED_MAX).then(|| "…".to_owned()));
-            (count > 0).then(|| format!("{count} {} ({})", verdict.as_str(), names.join(", ")))
+            (count > 0).then(|| format!("{count} {} ({})", result.as_str(), names.join(", ")))
         });
         let schema = self.schema.as_ref().filter(|schema| !schema.is_equal());
         let schema = schema.map(|schema| match schema.problem {

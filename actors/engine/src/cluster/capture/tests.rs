@@ -100,7 +100,10 @@ fn switching_publications_is_not_mistaken_for_a_recreated_publication() {
             .values()
             .all(|it| it.publication_oid.is_none())
     );
-    assert!(state.apply(keep(0, 7)).is_err(), "the old agent comes late");
+    assert!(
+        state.apply(keep(0, 7)).is_err(),
+        "a command from the previous agent is rejected"
+    );
     let source = &state.sources[SHOP];
     assert!(!source.owns_publication && source.epoch == Epoch(1));
     assert_eq!(state.epochs[SHOP], Epoch(1));

@@ -18,6 +18,14 @@ use crate::{
     lsn::PgTime,
 };
 
+/// One generation of a table in a dump. A command for any other generation is stale.
+#[derive(Clone, Copy, Debug)]
+struct TableGeneration {
+    dump: DumpId,
+    table: u32,
+    generation: u32,
+}
+
 impl Dump {
     /// Returns the pause after each range: the longer of the dump's and the subscription's
     /// cool-down.
@@ -48,7 +56,7 @@ impl State {
                 generation,
                 plan,
                 at,
-            } => self.replan_table((dump, table, generation), *plan, at),
+            } => self.replan_table(dump, table, generation, *plan, at),
             DumpCommand::RepinTable {
                 dump,
                 table,
@@ -56,14 +64,21 @@ impl State {
                 plan,
                 replica,
                 at,
-            } => self.repin_table((dump, table, generation), *plan, replica, at),
+            } => {
+                let target = TableGeneration {
+                    dump,
+                    table,
+                    generation,
+                };
+                self.repin_table(target, *plan, replica, at)
+            }
             DumpCommand::FailTable {
                 dump,
                 table,
                 generation,
                 failure,
                 at,
-            } => self.fail_table((dump, table, generation), failure, at),
+            } => self.fail_table(dump, table, generation, failure, at),
             DumpCommand::Act { id, action, at } => self.act_on_dump(id, action, at),
             DumpCommand::Remove { id } => self.remove_dump(id),
             DumpCommand::SetCoolDown {
@@ -110,7 +125,9 @@ impl State {
 
     fn replan_table(
         &mut self,
-        (dump, table, generation): (DumpId, u32, u32),
+        dump: DumpId,
+        table: u32,
+        generation: u32,
         plan: NewLayout,
         at: PgTime,
     ) -> Result<CommandResponse, Rejection> {
@@ -125,11 +142,16 @@ impl State {
 
     fn repin_table(
         &mut self,
-        (id, index, generation): (DumpId, u32, u32),
+        target: TableGeneration,
         plan: NewLayout,
         replica: Option<String>,
         at: PgTime,
     ) -> Result<CommandResponse, Rejection> {
+        let TableGeneration {
+            dump: id,
+            table: index,
+            generation,
+        } = target;
         let name = plan.heap.name.clone();
         let work = |table: &mut DumpTable| {
             replan(table, plan);
@@ -161,7 +183,9 @@ impl State {
 
     fn fail_table(
         &mut self,
-        (dump, table, generation): (DumpId, u32, u32),
+        dump: DumpId,
+        table: u32,
+        generation: u32,
         failure: TableFailure,
         at: PgTime,
     ) -> Result<CommandResponse, Rejection> {

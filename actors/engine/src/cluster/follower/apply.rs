@@ -132,7 +132,10 @@ mod tests {
         };
         assert!(state.apply(Command::AddFollower(Box::new(other))).is_err());
         state.apply(remove_source("shop")).unwrap();
-        assert!(state.follower("r1").is_err(), "it goes with its source");
+        assert!(
+            state.follower("r1").is_err(),
+            "a follower is removed with its source"
+        );
     }
 
     #[test]

@@ -253,7 +253,11 @@ fn an_operator_can_move_a_cursor_in_either_direction() {
     assert_eq!(seek(&mut replicated, "n2", 1, 9), Some(9));
     assert_eq!(seek(&mut replicated, "n1", 2, 4), Some(4));
     position_after(&mut replicated, vec![claim(3, "n1", None)]);
-    assert_eq!(seek(&mut replicated, "n2", 4, 1), Some(4), "not its home");
+    assert_eq!(
+        seek(&mut replicated, "n2", 4, 1),
+        Some(4),
+        "the node does not own the subscription"
+    );
     assert_eq!(seek(&mut replicated, "n1", 5, 2), Some(2));
 }
 

@@ -97,8 +97,8 @@ impl ScratchWriter<'_> {
                 *window = *piece;
                 let [first, second, rest @ ..] = window;
                 (*first, *second) = (tag, inner as u8);
-                let place = rest.get_mut(prefix..prefix + 2)?.first_chunk_mut()?;
-                *place = [kind, bytes.len() as u8];
+                let target = rest.get_mut(prefix..prefix + 2)?.first_chunk_mut()?;
+                *target = [kind, bytes.len() as u8];
                 self.at += prefix + 4;
                 self.put_value(bytes)
             }
@@ -136,8 +136,8 @@ impl ScratchWriter<'_> {
 
     #[inline]
     fn put_fixed<const N: usize>(&mut self, value: &[u8]) -> Option<()> {
-        let place = self.bytes.get_mut(self.at..)?.first_chunk_mut::<N>()?;
-        *place = *value.first_chunk::<N>()?;
+        let target = self.bytes.get_mut(self.at..)?.first_chunk_mut::<N>()?;
+        *target = *value.first_chunk::<N>()?;
         self.at += N;
         Some(())
     }
@@ -153,8 +153,8 @@ impl ScratchWriter<'_> {
     #[inline]
     fn put_varint(&mut self, value: usize) -> Option<()> {
         let room = self.bytes.get_mut(self.at..)?;
-        if let (Ok(short @ ..0x80), Some(place)) = (u8::try_from(value), room.first_mut()) {
-            *place = short;
+        if let (Ok(short @ ..0x80), Some(target)) = (u8::try_from(value), room.first_mut()) {
+            *target = short;
             self.at += 1;
             return Some(());
         }

@@ -141,7 +141,7 @@ impl Relation {
     pub(super) fn put(&self, id: u32, out: &mut Vec<u8>) -> Option<()> {
         let identity = if self.is_whole_row { b'f' } else { b'd' };
         let count = u16::try_from(self.columns.len()).ok()?;
-        put_head(out, id, (&self.schema, &self.table), identity, count);
+        put_head(out, id, &self.schema, &self.table, identity, count);
         for column in &self.columns {
             out.push(u8::from(column.is_key || self.is_whole_row));
             put_name(out, &column.definition.name);
@@ -172,7 +172,8 @@ impl Relation {
 pub(super) fn put_head(
     out: &mut Vec<u8>,
     id: u32,
-    (schema, table): (&str, &str),
+    schema: &str,
+    table: &str,
     identity: u8,
     count: u16,
 ) {

@@ -124,10 +124,10 @@ proptest! {
     }
 
     #[test]
-    fn a_flipped_byte_never_panics(example in 0_usize..10, place in any::<prop::sample::Index>(), byte in any::<u8>()) {
+    fn a_flipped_byte_never_panics(example in 0_usize..10, offset in any::<prop::sample::Index>(), byte in any::<u8>()) {
         let mut message = examples()[example].clone();
-        let place = place.index(message.len());
-        message[place] = byte;
+        let offset = offset.index(message.len());
+        message[offset] = byte;
         walk(&message);
     }
 }

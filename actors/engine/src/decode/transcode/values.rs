@@ -141,8 +141,8 @@ impl Writer<'_> {
         self.out.extend_from_slice(&[0; 4]);
         write(self)?;
         let length = u32::try_from(self.out.len() - start - 4).ok()?;
-        let place = self.out.get_mut(start..start + 4)?;
-        place.copy_from_slice(&length.to_be_bytes());
+        let target = self.out.get_mut(start..start + 4)?;
+        target.copy_from_slice(&length.to_be_bytes());
         Some(())
     }
 

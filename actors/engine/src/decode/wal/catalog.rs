@@ -171,7 +171,7 @@ fn publishable(
     let rows = match (target, unknown) {
         (None, _) => Rows::Unpublished,
         (Some(_), Some(what)) => Rows::Unknown(what),
-        (Some(target), None) => match table(facts, (class, target), senders, &mut writers) {
+        (Some(target), None) => match table(facts, class, target, senders, &mut writers) {
             Some(table) => Rows::Published(Box::new(table)),
             None => Rows::Unknown("has different columns from its parent"),
         },
@@ -187,7 +187,8 @@ fn publishable(
 
 fn table(
     facts: &CatalogRows,
-    (class, target): (&Class, &Class),
+    class: &Class,
+    target: &Class,
     senders: &mut Senders<'_>,
     writers: &mut Vec<u32>,
 ) -> Option<Table> {
@@ -205,7 +206,7 @@ fn table(
     writers.extend(attributes.iter().flat_map(|it| &it.writers));
     let described: Vec<_> = (1..).zip(attributes).filter(is_sent).collect();
     let columns = senders.columns(class.oid, writers);
-    let place =
+    let index_of =
         |(_, wanted): &(u32, &Attribute)| columns.iter().position(|it| it.name == wanted.name);
     Some(Table {
         oid: target.oid,
@@ -214,7 +215,7 @@ fn table(
         operations: publication.operations.clone().into_bytes(),
         old_letter: if target.identity == 'f' { b'O' } else { b'K' },
         has_partition_defaults: class.oid != target.oid && columns.iter().any(Column::has_missing),
-        sent: described.iter().map(place).collect::<Option<_>>()?,
+        sent: described.iter().map(index_of).collect::<Option<_>>()?,
         columns,
     })
 }

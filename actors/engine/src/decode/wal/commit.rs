@@ -111,16 +111,16 @@ impl FirstMissing {
         Some(Lsn(self.present_until.0.midpoint(self.unknown_until.0)))
     }
 
-    /// Records the result of a probe: the first transaction at or after `asked`, and whether the
+    /// Records the result of a probe: the first transaction at or after `probed_at`, and whether the
     /// server has it.
-    pub const fn record_probe(&mut self, asked: Lsn, transaction: Lsn, is_there: bool) {
+    pub const fn record_probe(&mut self, probed_at: Lsn, transaction: Lsn, is_there: bool) {
         if transaction.0 >= self.missing.0 {
-            self.unknown_until = asked;
+            self.unknown_until = probed_at;
         } else if is_there {
             self.present_until = Lsn(transaction.0 + 1);
         } else {
             self.missing = transaction;
-            self.unknown_until = asked;
+            self.unknown_until = probed_at;
         }
     }
 

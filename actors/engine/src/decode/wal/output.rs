@@ -257,13 +257,13 @@ impl Output {
             .ok_or(None)?;
         let (mut tuple, out) = (whole, &mut self.message);
         out.put_u16(table.sent.len() as u16);
-        for &place in &table.sent {
-            if place != tuple.index {
+        for &index in &table.sent {
+            if index != tuple.index {
                 // A partition's column order may differ from its root's.
-                let from = if place < tuple.index { whole } else { tuple };
-                tuple = seek(from, place, table).ok_or(None)?;
+                let from = if index < tuple.index { whole } else { tuple };
+                tuple = seek(from, index, table).ok_or(None)?;
             }
-            let column = table.columns.get(place).ok_or(None)?;
+            let column = table.columns.get(index).ok_or(None)?;
             let datum = tuple.next(column.storage).ok_or(None)?;
             if !column.put_fast(datum, out) {
                 put_value(column, datum, &self.toast, out)?;
@@ -280,8 +280,8 @@ impl Output {
     }
 }
 
-fn seek<'a>(mut tuple: Tuple<'a>, place: usize, table: &Table) -> Option<Tuple<'a>> {
-    for column in table.columns.get(tuple.index..place)? {
+fn seek<'a>(mut tuple: Tuple<'a>, index: usize, table: &Table) -> Option<Tuple<'a>> {
+    for column in table.columns.get(tuple.index..index)? {
         tuple.next(column.storage)?;
     }
     Some(tuple)

@@ -257,9 +257,9 @@ impl Element {
             out.put_u32(lowest);
             count = count.checked_mul(size as usize)?;
         }
-        (0..count).try_for_each(|place| {
+        (0..count).try_for_each(|index| {
             data.align(self.storage);
-            let datum = if has_value(nulls, place)? {
+            let datum = if has_value(nulls, index)? {
                 data.next(self.storage)?
             } else {
                 Datum::Null

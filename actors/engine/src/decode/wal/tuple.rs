@@ -81,9 +81,9 @@ impl<'a> Data<'a> {
 
 /// Returns whether the value at index `index` is not NULL. Without a null bitmap, no value is NULL.
 #[inline]
-pub(super) fn has_value(bitmap: Option<&[u8]>, place: usize) -> Option<bool> {
+pub(super) fn has_value(bitmap: Option<&[u8]>, index: usize) -> Option<bool> {
     bitmap.map_or(Some(true), |bits| {
-        Some(bits.get(place / 8)? >> (place % 8) & 1 == 1)
+        Some(bits.get(index / 8)? >> (index % 8) & 1 == 1)
     })
 }
 

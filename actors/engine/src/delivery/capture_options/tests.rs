@@ -78,7 +78,11 @@ fn every_parameter_is_understood() {
 fn an_unknown_parameter_is_an_error_only_for_named_clients() {
     let tables = ("Tabels", list(&["public.orders"]));
     let (_, unknown) = parse(std::slice::from_ref(&tables)).unwrap();
-    assert_eq!(unknown, ["Tabels"], "old clients go on as they are");
+    assert_eq!(
+        unknown,
+        ["Tabels"],
+        "unknown parameters are reported, not rejected"
+    );
     let error = parse(&[("Client", string("search")), tables]).unwrap_err();
     assert_eq!(
         error.to_string(),
@@ -101,7 +105,7 @@ fn every_parameter_is_recognized_and_documented_in_the_proto_file() {
             Ok((_, unknown)) => unknown.is_empty(),
             Err(error) => error.reason.starts_with("expected"),
         };
-        assert!(is_known, "{name} means nothing");
+        assert!(is_known, "{name} is not a known parameter");
     }
 }
 

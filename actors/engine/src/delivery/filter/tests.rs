@@ -141,11 +141,11 @@ fn ddl_recorded_by_pgcapture_is_delivered_only_on_request() {
     assert_eq!(gets(tables("*.*")), [true, false]);
     assert_eq!(gets(tables("pgcapture.ddl_logs")), [true, true]);
     assert_eq!(gets(tables("public.*")), [false, false]);
-    let asked = CaptureOptions {
+    let requested = CaptureOptions {
         with_ddl: true,
         ..tables("public.*")
     };
-    assert_eq!(gets(asked), [true, true]);
+    assert_eq!(gets(requested), [true, true]);
 }
 
 #[test]

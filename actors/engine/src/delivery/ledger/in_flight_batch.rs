@@ -59,17 +59,17 @@ impl BatchBody {
         self
     }
 
-    /// Copies the slots whose index satisfies `is_kept` into a new buffer.
+    /// Copies the slots whose index satisfies `is_retained` into a new buffer.
     #[must_use]
-    pub fn compact(&self, is_kept: impl Fn(usize) -> bool) -> Self {
-        let kept = || {
+    pub fn compact(&self, is_retained: impl Fn(usize) -> bool) -> Self {
+        let retained = || {
             let all = self.slots.iter().enumerate();
-            all.filter(|(index, _)| is_kept(*index))
+            all.filter(|(index, _)| is_retained(*index))
                 .map(|(_, slot)| slot)
         };
-        let mut bytes = BytesMut::with_capacity(kept().map(|slot| slot.length as usize).sum());
-        let mut slots = Vec::with_capacity(kept().count());
-        for slot in kept() {
+        let mut bytes = BytesMut::with_capacity(retained().map(|slot| slot.length as usize).sum());
+        let mut slots = Vec::with_capacity(retained().count());
+        for slot in retained() {
             slots.push(Slot {
                 offset: u32::try_from(bytes.len())
                     .expect("a compacted batch is no larger than the original"),

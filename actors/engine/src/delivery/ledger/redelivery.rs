@@ -61,8 +61,8 @@ impl Ledger {
             let length = slot.length as usize;
             bytes += length;
             taken.push((Arc::clone(&in_flight.body), *slot));
-            if let Some(books) = self.sessions.get_mut(&session) {
-                books.hold(key, 1, length, now);
+            if let Some(holdings) = self.sessions.get_mut(&session) {
+                holdings.hold(key, 1, length, now);
             }
         }
         taken
@@ -151,7 +151,7 @@ impl Ledger {
         let keys: Vec<Checkpoint> = self
             .sessions
             .get(&session)
-            .map(|books| books.held.range(key..).map(|(key, _)| *key).collect())
+            .map(|holdings| holdings.held.range(key..).map(|(key, _)| *key).collect())
             .unwrap_or_default();
         Ok(keys
             .into_iter()
@@ -188,8 +188,8 @@ impl Ledger {
             debug_assert!(false, "only a message held by a session can be requeued");
             return 0;
         };
-        if let Some(books) = self.sessions.get_mut(&owner) {
-            books.release(key, slot.length as usize);
+        if let Some(holdings) = self.sessions.get_mut(&owner) {
+            holdings.release(key, slot.length as usize);
         }
         let due = if self.is_ordered { Duration::ZERO } else { due };
         self.requeued.insert((due, slot.checkpoint));

@@ -294,7 +294,7 @@ impl Model {
 
     fn held_by(&self, session: u32) -> Vec<u32> {
         let held = self.messages.iter();
-        held.filter(|(_, place)| **place == MessageState::Held(session))
+        held.filter(|(_, state)| **state == MessageState::Held(session))
             .map(|(number, _)| *number)
             .collect()
     }
@@ -336,7 +336,7 @@ impl Model {
                     assert_eq!(
                         self.messages[&number],
                         MessageState::Queued,
-                        "only with a cause"
+                        "only a queued message is redelivered"
                     );
                     assert_eq!(body.payload(&slot), [(number % 251) as u8; 10]);
                     self.messages.insert(number, MessageState::Held(*session));
@@ -375,7 +375,7 @@ impl Model {
             .keys()
             .nth(pick.index(self.messages.len()))
             .unwrap();
-        let place = self.messages[&number];
+        let state = self.messages[&number];
         let kind = [AckKind::Done, AckKind::UpTo, AckKind::Requeue][usize::from(kind)];
         ledger.apply(id, &[ack(number, kind)], now).unwrap();
         match kind {
@@ -389,7 +389,7 @@ impl Model {
                     }
                 }
             }
-            AckKind::Requeue if place == MessageState::Held(session) => self.queue(vec![number]),
+            AckKind::Requeue if state == MessageState::Held(session) => self.queue(vec![number]),
             AckKind::Requeue | AckKind::UpToRow(_) => {}
         }
     }
@@ -404,10 +404,10 @@ impl Model {
                     .iter()
                     .any(|(first, last)| (*first..=*last).contains(&checkpoint))
         };
-        for (number, place) in &self.messages {
+        for (number, state) in &self.messages {
             assert_eq!(
                 is_done(at(*number)),
-                *place == MessageState::Done,
+                *state == MessageState::Done,
                 "message {number}"
             );
         }
@@ -424,7 +424,7 @@ impl Model {
         let open: Vec<u32> = self
             .messages
             .iter()
-            .filter(|(_, place)| **place != MessageState::Done)
+            .filter(|(_, state)| **state != MessageState::Done)
             .map(|(number, _)| *number)
             .collect();
         let mut rest = part(*first, *last, &open);
@@ -437,12 +437,15 @@ impl Model {
 
     fn check(&mut self, ledger: &Ledger) {
         let low_watermark = ledger.cursor(1_000).low_watermark;
-        assert!(low_watermark >= self.low_watermark, "the floor never falls");
+        assert!(
+            low_watermark >= self.low_watermark,
+            "the low watermark never decreases"
+        );
         self.low_watermark = low_watermark;
         let open: BTreeSet<u32> = self
             .messages
             .iter()
-            .filter(|(_, place)| **place != MessageState::Done)
+            .filter(|(_, state)| **state != MessageState::Done)
             .map(|(number, _)| *number)
             .collect();
         assert_eq!(ledger.open_count(), open.len(), "nothing is lost");

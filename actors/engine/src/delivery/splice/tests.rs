@@ -90,7 +90,7 @@ fn the_next_range_is_requested_at_the_lsn_where_the_feed_is_held() {
     assert_eq!(
         splice.take(S1, START),
         Some(second),
-        "its rows need no answer before"
+        "the previous range's rows need not be acknowledged first"
     );
     assert!(splice.sent(second, S1, rows(0), true, START));
     assert_eq!(splice.limit(), None);
@@ -144,7 +144,7 @@ fn a_single_session_is_not_held_until_another_joins() {
 fn in_ordered_mode_a_range_waits_for_acks_of_earlier_changes() {
     let mut splice = splice(&[S1, S2], true);
     let number = sent(&mut splice, S1, 100, 1);
-    assert_eq!(splice.limit(), None, "who stands by waits anyway");
+    assert_eq!(splice.limit(), None, "a standby session sets no limit");
     splice.ack(S1, number, RowAck::One, START).unwrap();
     splice.settle(|| Some(entry(99)), START);
     assert!(!splice.has_ended());
@@ -266,9 +266,13 @@ fn a_leaving_session_abandons_its_ranges_and_the_last_session_abandons_all() {
     assert_eq!(ended(&mut splice), [RangeEnd::Disconnected]);
     splice.join(S1, false);
     let (number, _) = splice.request(entry(10), START);
-    assert_eq!(number, RangeNumber(3), "numbers go on");
+    assert_eq!(number, RangeNumber(3), "range numbers keep increasing");
     assert!(splice.opened(number, Lsn(20), START));
-    assert_eq!(splice.take(S1, START), None, "the next life reads again");
+    assert_eq!(
+        splice.take(S1, START),
+        None,
+        "a new session must read the changes again first"
+    );
 }
 
 #[test]
@@ -324,7 +328,7 @@ fn every_wait_has_a_deadline() {
             RangeEnd::Stalled,
         ),
         (
-            "not answered, alone",
+            "unacknowledged, single session",
             |splice| {
                 sent(splice, S1, 100, 1);
             },
@@ -332,7 +336,7 @@ fn every_wait_has_a_deadline() {
             RangeEnd::Stalled,
         ),
         (
-            "not answered, beside another",
+            "unacknowledged, with another session",
             |splice| {
                 sent(splice, S1, 100, 1);
                 splice.join(S2, false);

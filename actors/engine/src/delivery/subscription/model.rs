@@ -51,7 +51,7 @@ enum Sent {
     Row {
         number: RangeNumber,
         at: Lsn,
-        place: u32,
+        row_number: u32,
         is_last: bool,
         row: (u8, u32),
     },
@@ -68,8 +68,8 @@ struct SessionQueue {
 struct Source {
     rows: VecDeque<(u8, u32)>,
     at: Lsn,
-    place: u32,
-    is_begun: bool,
+    row_number: u32,
+    has_started: bool,
 }
 
 #[derive(Clone, Debug)]
@@ -91,7 +91,7 @@ enum Act {
     },
     Ack {
         session: u32,
-        place: prop::sample::Index,
+        choice: prop::sample::Index,
         kind: u8,
     },
     Leave(u32),
@@ -110,7 +110,7 @@ fn act() -> impl Strategy<Value = Act> {
         1 => Just(Act::Fail),
         8 => (session.clone(), 1..5_usize).prop_map(|(session, count)| Act::Apply { session, count }),
         6 => (session.clone(), any::<prop::sample::Index>(), 0..8_u8)
-            .prop_map(|(session, place, kind)| Act::Ack { session, place, kind }),
+            .prop_map(|(session, choice, kind)| Act::Ack { session, choice, kind }),
         1 => session.prop_map(Act::Leave),
         2 => Just(Act::LeaveAll),
         1 => (1..30_u64).prop_map(|seconds| Act::Pass(Duration::from_secs(seconds))),
@@ -227,9 +227,9 @@ impl Simulation {
             }
             Act::Ack {
                 session,
-                place,
+                choice,
                 kind,
-            } => self.acknowledge(*session, *kind, |length| place.index(length)),
+            } => self.acknowledge(*session, *kind, |length| choice.index(length)),
             Act::Leave(session) => self.leave(*session),
             Act::LeaveAll => {
                 let all: Vec<_> = self.sessions.keys().copied().collect();
@@ -247,9 +247,9 @@ impl Simulation {
     }
 
     fn commit(&mut self, changes: &[(u8, bool)]) {
-        for (seq, (key, is_kept)) in (1..).zip(changes) {
+        for (seq, (key, is_upsert)) in (1..).zip(changes) {
             let at = Checkpoint::new(Lsn(self.end), seq);
-            let value = is_kept.then_some(u32::try_from(self.end).unwrap() * 10 + seq);
+            let value = is_upsert.then_some(u32::try_from(self.end).unwrap() * 10 + seq);
             self.log.push(Event {
                 at,
                 key: *key,
@@ -295,8 +295,8 @@ impl Simulation {
             let source = Source {
                 rows,
                 at,
-                place: 0,
-                is_begun: false,
+                row_number: 0,
+                has_started: false,
             };
             self.sources.insert(number, source);
         }
@@ -317,7 +317,10 @@ impl Simulation {
             self.waiting.insert(session, (room, due));
         } else if let Some((most, due)) = waited {
             let is_reported = room > most || due.is_some_and(|due| due <= self.now);
-            assert!(is_reported, "nobody woke {session} for {next:?}");
+            assert!(
+                is_reported,
+                "missed wakeup of session {session} for {next:?}"
+            );
         }
         match next {
             Next::Redeliver(again) => {
@@ -341,15 +344,15 @@ impl Simulation {
         let number = self.subscription.ranges().delivering(id).unwrap();
         let source = self.sources.get_mut(&number).unwrap();
         let line = &mut self.sessions.get_mut(&session).unwrap().1;
-        source.is_begun = true;
+        source.has_started = true;
         let count = room.min(source.rows.len());
         let is_end = count == source.rows.len();
         for (index, row) in source.rows.drain(..count).enumerate() {
-            source.place += 1;
+            source.row_number += 1;
             line.sent.push_back(Sent::Row {
                 number,
                 at: source.at,
-                place: source.place,
+                row_number: source.row_number,
                 is_last: is_end && index + 1 == count,
                 row,
             });
@@ -450,9 +453,9 @@ impl Simulation {
                 // A consumer must not process rows after their timeout. See the documentation of
                 // the `splice` module.
                 for (_, line) in self.sessions.values_mut() {
-                    let is_kept =
+                    let is_retained =
                         |sent: &Sent| !matches!(sent, Sent::Row { number: n, .. } if *n == number);
-                    line.sent.retain(is_kept);
+                    line.sent.retain(is_retained);
                 }
             }
         }
@@ -501,7 +504,7 @@ impl Simulation {
     /// those rows will be sent again.
     fn check_order(&self, event: &Event) {
         let at = event.at.lsn;
-        let is_after = |source: &&Source| source.is_begun && source.at > at;
+        let is_after = |source: &&Source| source.has_started && source.at > at;
         let after = self.sources.values().find(is_after);
         assert!(after.is_none(), "{event:?} comes after {after:?}");
         assert!(
@@ -523,9 +526,9 @@ impl Simulation {
             Sent::Change(event) => (event.key, event.at, event.value),
             Sent::Row { at, row, .. } => {
                 // A dump row has the state left by the last change before its position.
-                let shown = self.log.iter().rev().find(|event| event.at.lsn < at);
-                let shown = shown.map(|event| event.at).unwrap_or_default();
-                (row.0, shown, Some(row.1))
+                let previous = self.log.iter().rev().find(|event| event.at.lsn < at);
+                let previous = previous.map(|event| event.at).unwrap_or_default();
+                (row.0, previous, Some(row.1))
             }
         };
         let known = self.known.entry(key).or_default();
@@ -569,11 +572,11 @@ impl Simulation {
             Sent::Change(event) => (event.at, AckKind::UpTo),
             Sent::Row {
                 number,
-                place,
+                row_number,
                 is_last,
                 ..
             } => {
-                let rows = if is_last { ALL_ROWS } else { place };
+                let rows = if is_last { ALL_ROWS } else { row_number };
                 (Checkpoint::new(Lsn::ZERO, number.0), AckKind::UpToRow(rows))
             }
         };
@@ -591,9 +594,9 @@ impl Simulation {
         }
     }
 
-    /// Drops the pending acknowledgements from index `kept` on, after applying all queued messages.
+    /// Drops the pending acknowledgements from index `retained_count` on, after applying all queued messages.
     /// An ordered consumer does not acknowledge messages that will be redelivered.
-    fn drop_pending_acks(&mut self, session: u32, kept: usize) {
+    fn drop_pending_acks(&mut self, session: u32, retained_count: usize) {
         while self
             .sessions
             .get(&session)
@@ -602,7 +605,7 @@ impl Simulation {
             self.apply(session);
         }
         if let Some((_, line)) = self.sessions.get_mut(&session) {
-            line.applied.truncate(kept);
+            line.applied.truncate(retained_count);
         }
     }
 }

@@ -111,13 +111,13 @@ impl Subscription {
 /// is unknown.
 fn lag(
     low_watermark: Checkpoint,
-    floor_time: PgTime,
+    low_watermark_time: PgTime,
     end: (Checkpoint, PgTime),
 ) -> Option<Duration> {
     if low_watermark >= end.0 {
         return Some(Duration::ZERO);
     }
-    let micros = end.1.0.saturating_sub(floor_time.0);
+    let micros = end.1.0.saturating_sub(low_watermark_time.0);
     let lag = Duration::from_micros(u64::try_from(micros).unwrap_or(0));
-    (floor_time != PgTime(0)).then_some(lag)
+    (low_watermark_time != PgTime(0)).then_some(lag)
 }

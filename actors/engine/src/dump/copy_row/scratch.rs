@@ -71,8 +71,8 @@ impl Scratch {
     /// Overwrites a byte that was already appended.
     #[inline]
     pub(super) fn set(&mut self, at: usize, byte: u8) {
-        if let Some(place) = self.bytes.get_mut(at) {
-            *place = byte;
+        if let Some(target) = self.bytes.get_mut(at) {
+            *target = byte;
         }
     }
 

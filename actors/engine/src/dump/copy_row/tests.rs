@@ -112,7 +112,7 @@ fn messages(batches: &[EncodedRows]) -> Vec<Vec<u8>> {
             .iter()
             .map(|(start, length)| (*start as usize, *length as usize))
         {
-            assert_eq!(start, end, "rows lie one after another");
+            assert_eq!(start, end, "rows are contiguous");
             end = start + length;
             messages.push(batch.bytes[start..end].to_vec());
         }
@@ -170,13 +170,13 @@ proptest! {
     #[test]
     fn corrupt_input_yields_an_error_or_complete_rows(
         rows in vec(vec(a_value(), 3), 1..5),
-        place in any::<Index>(),
+        offset in any::<Index>(),
         replacement in any::<u8>(),
     ) {
         let columns = ["a", "b", "c"].map(|name| column(name, ValueForm::Binary));
         let mut bytes = copy(&rows);
-        let place = place.index(bytes.len());
-        bytes[place] = replacement;
+        let offset = offset.index(bytes.len());
+        bytes[offset] = replacement;
         let mut encoder = RowEncoder::new(&label(), &columns, ROW_BYTES_MAX);
         for message in messages(&encode(&mut encoder, &bytes, &[]).unwrap_or_default()) {
             prop_assert!(Message::decode(&message[..]).is_ok());
@@ -218,7 +218,7 @@ fn cursor_rows_encode_like_copy_rows() {
     assert_eq!(
         encoder.finish(),
         Err(CopyRowError::Truncated),
-        "nobody said so"
+        "end_rows was not called"
     );
     encoder.end_rows().unwrap();
     encoder.finish().unwrap();

@@ -126,7 +126,7 @@ impl Schedule {
     }
 
     /// Takes back a range that was not fully acknowledged. Returns whether the ticket was running.
-    pub fn give_up(&mut self, ticket: u64, setback: RangeFailure, now: Duration) -> bool {
+    pub fn give_up(&mut self, ticket: u64, cause: RangeFailure, now: Duration) -> bool {
         let Some(mut running) = self.release(ticket) else {
             return false;
         };
@@ -141,10 +141,10 @@ impl Schedule {
         job.given_up_count += 1;
         let tries = &mut running.attempts;
         tries.count += 1;
-        tries.reason = reason(&setback);
+        tries.reason = reason(&cause);
         let (dump, table, generation) = (running.dump, running.table, running.generation);
         let (mut effect, mut is_free, mut from) = (None, false, now);
-        match setback {
+        match cause {
             RangeFailure::TooOld(_) => {
                 tries.pause_count += 1;
                 tries.avoid = Some(running.placement.replica.clone());
@@ -156,7 +156,7 @@ impl Schedule {
                 tries.free_count += 1;
                 is_free = tries.free_count <= IMMEDIATE_RETRIES_MAX;
                 tries.pause_count += u32::from(!is_free);
-                if matches!(setback, RangeFailure::NodeLost(_)) {
+                if matches!(cause, RangeFailure::NodeLost(_)) {
                     tries.avoid_node = Some(running.placement.node.clone());
                 }
             }
@@ -178,7 +178,7 @@ impl Schedule {
             }
             RangeFailure::Rewritten(what) => {
                 let found = job.dump.table(table);
-                effect = Some(after_rewrite(found, what, (dump, table, generation)));
+                effect = Some(after_rewrite(found, what, dump, table, generation));
             }
             RangeFailure::Permanent(failure) => {
                 effect = Some(Effect::Fail {
@@ -302,7 +302,9 @@ fn release_capacity(job: Option<&mut Job>, entry: Option<&mut ReplicaState>, sha
 fn after_rewrite(
     found: Option<&DumpTable>,
     what: String,
-    (dump, table, generation): (DumpId, u32, u32),
+    dump: DumpId,
+    table: u32,
+    generation: u32,
 ) -> Effect {
     let is_whole = found.is_none_or(|found| found.wanted.ranges().is_none());
     if is_whole {
@@ -341,8 +343,8 @@ fn pause_all(job: &mut Job, now: Duration) -> Duration {
     job.late_until
 }
 
-fn reason(setback: &RangeFailure) -> String {
-    match setback {
+fn reason(cause: &RangeFailure) -> String {
+    match cause {
         RangeFailure::Disconnected => "the consumer disconnected".to_owned(),
         RangeFailure::TooOld(reason)
         | RangeFailure::Consumer(reason)

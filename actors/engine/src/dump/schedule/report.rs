@@ -20,8 +20,8 @@ impl Schedule {
             .zip(&dump.tables)
             .map(|(index, table)| {
                 let is_swept = job.is_some_and(|job| job.is_sweep_taken(index));
-                let counts = counts.get(&index).copied().unwrap_or_default();
-                table_status(table, is_swept, counts)
+                let (running_count, retry_count) = counts.get(&index).copied().unwrap_or_default();
+                table_status(table, is_swept, running_count, retry_count)
             })
             .collect();
         let mut progress = Progress::default();
@@ -144,7 +144,8 @@ impl Schedule {
 fn table_status(
     table: &DumpTable,
     is_swept: bool,
-    (running_count, retry_count): (u32, u32),
+    running_count: u32,
+    retry_count: u32,
 ) -> TableStatus {
     let (pages_done, pages_total) = cut::page_counts(table);
     TableStatus {
@@ -199,8 +200,8 @@ fn describe(health: &ReplicaHealth) -> String {
 fn retries(job: &Job, now: Duration) -> Vec<RangeRetry> {
     let mut retries: Vec<_> = job.retries.iter().collect();
     retries.sort_by_key(|(_, retry)| std::cmp::Reverse(retry.attempts.count));
-    let shown = retries.into_iter().take(RETRIES_LISTED_MAX);
-    shown
+    let listed = retries.into_iter().take(RETRIES_LISTED_MAX);
+    listed
         .filter_map(|((due, _), retry)| {
             Some(RangeRetry {
                 table: job.dump.table(retry.table)?.heap.name.clone(),

@@ -151,17 +151,17 @@ impl Job {
         }
         let mut retried = Vec::new();
         let pairs = self.dump.tables.iter().zip(&dump.tables);
-        for (index, ((old, new), book)) in pairs.zip(&mut self.tables).enumerate() {
+        for (index, ((old, new), table_state)) in pairs.zip(&mut self.tables).enumerate() {
             if Arc::ptr_eq(old, new) {
                 continue;
             }
-            if book.generation != new.generation {
-                *book = TableState::new(new);
+            if table_state.generation != new.generation {
+                *table_state = TableState::new(new);
             }
-            book.cutter.skip_done(new);
-            book.is_read = new.is_read();
+            table_state.cutter.skip_done(new);
+            table_state.is_read = new.is_read();
             if new.failure.is_some() {
-                book.has_pending_effect = false;
+                table_state.has_pending_effect = false;
             }
             if old.failure.is_some() && new.failure.is_none() {
                 retried.push(index);
@@ -326,20 +326,20 @@ impl Job {
 
     fn fresh_table(&self, on: Option<&ReplicaState>) -> Option<usize> {
         let pairs = self.dump.tables.iter().zip(&self.tables).enumerate();
-        let is_fresh = |table: &DumpTable, book: &TableState| {
+        let is_fresh = |table: &DumpTable, table_state: &TableState| {
             if table.failure.is_some()
-                || book.has_pending_effect
+                || table_state.has_pending_effect
                 || on.is_some_and(|on| !on.has_pages_of(table))
             {
                 return false;
             }
             let wants_sweep = table.needs_sweep && !table.sweep_done;
-            let may_sweep = book.is_read && wants_sweep && !book.is_sweep_taken;
-            may_sweep || book.cutter.has_next(table)
+            let may_sweep = table_state.is_read && wants_sweep && !table_state.is_sweep_taken;
+            may_sweep || table_state.cutter.has_next(table)
         };
         pairs
             .skip(self.first_open)
-            .find(|(_, (table, book))| is_fresh(table, book))
+            .find(|(_, (table, table_state))| is_fresh(table, table_state))
             .map(|(index, _)| index)
     }
 

@@ -12,8 +12,8 @@ impl Schedule {
     /// Requests a replan of the tables whose replica was removed or has been unavailable for too
     /// long, provided that another dump source is ready. Returns whether there were any.
     pub fn move_stranded(&mut self, now: Duration) -> bool {
-        let books = self.replicas.iter();
-        let ready: Vec<_> = books
+        let replicas = self.replicas.iter();
+        let ready: Vec<_> = replicas
             .map(|(name, entry)| self.is_ready(name, entry))
             .collect();
         for (entry, is_ready) in self.replicas.values_mut().zip(ready) {
@@ -22,8 +22,8 @@ impl Schedule {
         let mut effects = Vec::new();
         for job in self.jobs.values().filter(|job| job.is_active()) {
             let source = &job.dump.source;
-            let mut books = self.replicas.values();
-            if !books.any(|entry| entry.is_of(source) && entry.unavailable_since.is_none()) {
+            let mut replicas = self.replicas.values();
+            if !replicas.any(|entry| entry.is_of(source) && entry.unavailable_since.is_none()) {
                 continue;
             }
             for (index, table) in (0..).zip(&job.dump.tables) {

@@ -124,7 +124,7 @@ impl Harness {
 
     /// Pulls for a session on `node`.
     fn pull_at(&mut self, node: &str, consumer: &str) -> Option<Assignment> {
-        self.schedule.pull(("shop", consumer), node, self.now)
+        self.schedule.pull("shop", consumer, node, self.now)
     }
 
     /// Pulls a range and returns its pages. Panics on a sweep.
@@ -191,7 +191,7 @@ impl Harness {
 fn pages(assignment: &Assignment) -> (u32, u32) {
     match assignment.extent {
         Extent::Pages(pages) => (pages.first, pages.last),
-        Extent::Sweep { .. } => panic!("a sweep came"),
+        Extent::Sweep { .. } => panic!("unexpected sweep"),
     }
 }
 
@@ -235,7 +235,7 @@ fn only_the_asking_subscription_gets_ranges() {
     let mut harness = Harness::new(&[4]);
     harness.create("a", small(4), 100);
     assert_eq!(harness.pull("b"), None);
-    assert_eq!(harness.schedule.pull(("audit", "a"), "", harness.now), None);
+    assert_eq!(harness.schedule.pull("audit", "a", "", harness.now), None);
     assert!(harness.pull("a").is_some());
 }
 
@@ -266,7 +266,7 @@ fn a_range_that_was_read_makes_room_for_the_next_before_it_is_finished() {
     assert_ne!(pages(&second), pages(&first));
     assert_eq!(harness.pull("a"), None);
     harness.finish(first.ticket);
-    assert_eq!(harness.pull("a"), None, "its place was free before");
+    assert_eq!(harness.pull("a"), None, "its capacity was already released");
     harness.give_up(second.ticket, RangeFailure::Disconnected);
     let again = harness.pull("a").unwrap();
     assert_eq!(pages(&again), pages(&second));
@@ -315,8 +315,8 @@ fn a_replica_that_is_not_ready_or_of_another_source_reads_nothing() {
         assert!(harness.pull("a").is_some());
     }
     let mut harness = Harness::new(&[]);
-    let stranger = Command::AddReplica(Box::new(replica("x", "audit", 1)));
-    apply(&mut harness.state, stranger);
+    let other_source = Command::AddReplica(Box::new(replica("x", "audit", 1)));
+    apply(&mut harness.state, other_source);
     harness.create("a", small(1), 10);
     assert_eq!(harness.pull("a"), None);
 }
@@ -349,8 +349,8 @@ fn a_rebuilt_schedule_resumes_from_the_cluster_state() {
     harness.sync();
     let pulled: Vec<_> = std::iter::from_fn(|| harness.pull_pages("a")).collect();
     assert_eq!(pulled, [(0, 7), (16, 23), (24, u32::MAX)]);
-    let stranger = harness.schedule.finished(tickets[0], 1, 1, harness.now);
-    assert_eq!(stranger, None, "a ticket of the earlier life");
+    let stale = harness.schedule.finished(tickets[0], 1, 1, harness.now);
+    assert_eq!(stale, None, "a ticket from before the restart is ignored");
     assert!(
         !harness
             .schedule

@@ -102,8 +102,8 @@ impl BlockHeader {
         at.put(&first.seq.to_le_bytes());
         at.put(&last.seq.to_le_bytes());
         let crc = crc32c::crc32c(bytes.get(8..).unwrap_or_default());
-        if let Some(place) = bytes.get_mut(4..8) {
-            place.copy_from_slice(&crc.to_le_bytes());
+        if let Some(target) = bytes.get_mut(4..8) {
+            target.copy_from_slice(&crc.to_le_bytes());
         }
         bytes
     }

@@ -43,7 +43,7 @@ fn a_cursor_inside_a_transaction_retains_the_whole_transaction() {
     assert_eq!(
         confirmation.advance(durable, at(30, 1)),
         Lsn(40),
-        "never back"
+        "the confirmed position never decreases"
     );
 }
 
@@ -59,7 +59,7 @@ fn consumers_at_the_tail_do_not_hold_an_idle_source() {
     assert_eq!(
         confirmation.advance(durable, low_watermark),
         Lsn(40),
-        "not agreed on"
+        "not committed to the cluster state"
     );
     confirmation.attested(durable);
     assert_eq!(confirmation.advance(durable, low_watermark), Lsn(end));
@@ -89,8 +89,12 @@ fn attesting_is_rate_limited_and_needs_enough_progress() {
             .is_some()
     );
     let mut confirmation = Confirmation::by_slot(Lsn(5), Lsn(0));
-    let nobody = confirmation.attest(far, None, START);
-    assert_eq!(nobody, Some(far), "no subscription: the log's end counts");
+    let without_subscriptions = confirmation.attest(far, None, START);
+    assert_eq!(
+        without_subscriptions,
+        Some(far),
+        "no subscription: the log's end counts"
+    );
 }
 
 #[test]

@@ -78,13 +78,13 @@ pub fn changes(publication: &Publication, spec: &TableSpec, tables: &[Table]) ->
         tables.any(|table| table.name == *name && publication.members.contains(&table.oid))
     };
     let add = ideal.addable().filter(|name| !is_member(name));
-    let look = Evaluator::new(None, spec, tables);
+    let evaluator = Evaluator::new(None, spec, tables);
     let members = tables
         .iter()
         .filter(|table| publication.members.contains(&table.oid));
     let drop = members.filter(|member| {
         let is_split = ideal.split.iter().any(|split| split.table == member.name);
-        is_split || look.inherited_selection(member) != Selection::Yes
+        is_split || evaluator.inherited_selection(member) != Selection::Yes
     });
     Changes {
         add: add.cloned().collect(),

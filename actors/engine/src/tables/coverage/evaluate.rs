@@ -95,8 +95,8 @@ impl<'a> Evaluator<'a> {
     fn selection(&self, table: &Table, above: Selection) -> Selection {
         let spec = self.spec;
         if is_own(table) {
-            let is_asked = !spec.tables.is_empty() && table.name.table == DDL_LOGS;
-            return if is_asked {
+            let is_selected = !spec.tables.is_empty() && table.name.table == DDL_LOGS;
+            return if is_selected {
                 Selection::Yes
             } else {
                 Selection::No
@@ -112,30 +112,31 @@ impl<'a> Evaluator<'a> {
     }
 
     fn visit(&mut self, table: &'a Table, above: Selection) {
-        let asked = self.selection(table, above);
+        let selection = self.selection(table, above);
         if self.publication.is_some_and(|it| it.holds(table)) {
-            self.visit_published(table, asked);
+            self.visit_published(table, selection);
         } else if table.kind == TableKind::Partitioned {
-            self.visit_partitioned(table, asked);
-        } else if asked == Selection::Yes {
+            self.visit_partitioned(table, selection);
+        } else if selection == Selection::Yes {
             let why = self.obstacle(table);
             self.record_missing(table, why);
         }
     }
 
     /// Visits a published table and all its partitions.
-    fn visit_published(&mut self, table: &'a Table, asked: Selection) {
+    fn visit_published(&mut self, table: &'a Table, selection: Selection) {
         let via_root = self.publication.is_some_and(|it| it.via_root);
         let takes_all = self.spec.tables.is_empty();
         let mut heaps = Vec::new();
-        self.collect_heaps(table, asked, &mut heaps);
-        for (heap, asked) in &heaps {
-            let is_asked = *asked == Selection::Yes || takes_all && *asked == Selection::No;
-            if !is_asked && !is_own(heap) {
+        self.collect_heaps(table, selection, &mut heaps);
+        for (heap, selection) in &heaps {
+            let is_selected =
+                *selection == Selection::Yes || takes_all && *selection == Selection::No;
+            if !is_selected && !is_own(heap) {
                 self.coverage.unrequested.push(heap.name.clone());
             }
         }
-        if asked == Selection::Yes || takes_all {
+        if selection == Selection::Yes || takes_all {
             let is_whole = table.kind != TableKind::Partitioned || via_root;
             let harmed = heaps
                 .iter()
@@ -149,7 +150,10 @@ impl<'a> Evaluator<'a> {
             return;
         }
         // Only individual partitions were requested.
-        for (heap, _) in heaps.iter().filter(|(_, asked)| *asked == Selection::Yes) {
+        for (heap, _) in heaps
+            .iter()
+            .filter(|(_, selection)| *selection == Selection::Yes)
+        {
             let label = if via_root { &table.name } else { &heap.name };
             let captured = Captured {
                 table: heap.name.clone(),
@@ -162,27 +166,27 @@ impl<'a> Evaluator<'a> {
 
     fn write_blocked(&self, heap: &Table) -> Option<(TableName, Option<String>)> {
         let is_harmed = !self.allows_writes(heap);
-        let remedy = || heap.identity.fix_sql(&heap.name, self.publication);
-        is_harmed.then(|| (heap.name.clone(), remedy()))
+        let fix_sql = || heap.identity.fix_sql(&heap.name, self.publication);
+        is_harmed.then(|| (heap.name.clone(), fix_sql()))
     }
 
     fn collect_heaps(
         &self,
         table: &'a Table,
-        asked: Selection,
+        selection: Selection,
         heaps: &mut Vec<(&'a Table, Selection)>,
     ) {
         if table.kind != TableKind::Partitioned {
-            heaps.push((table, asked));
+            heaps.push((table, selection));
         }
         for partition in self.partitions.get(&table.oid).into_iter().flatten() {
-            self.collect_heaps(partition, self.selection(partition, asked), heaps);
+            self.collect_heaps(partition, self.selection(partition, selection), heaps);
         }
     }
 
-    fn visit_partitioned(&mut self, table: &'a Table, asked: Selection) {
+    fn visit_partitioned(&mut self, table: &'a Table, selection: Selection) {
         let partitions = self.partitions.get(&table.oid).cloned().unwrap_or_default();
-        if asked == Selection::Yes {
+        if selection == Selection::Yes {
             match self.split_reason(table) {
                 None => {
                     let reason = self.owner(table).unwrap_or(MissingReason::NotPublished);
@@ -198,7 +202,7 @@ impl<'a> Evaluator<'a> {
             }
         }
         for partition in partitions {
-            self.visit(partition, asked);
+            self.visit(partition, selection);
         }
     }
 

@@ -52,8 +52,8 @@ fn captured(coverage: &Coverage) -> Vec<&str> {
 }
 
 fn unrequested(coverage: &Coverage) -> Vec<&str> {
-    let unasked = coverage.unrequested.iter();
-    unasked.map(|it| it.table.as_str()).collect()
+    let tables = coverage.unrequested.iter();
+    tables.map(|it| it.table.as_str()).collect()
 }
 
 /// `orders` is partitioned by year, and its partition `orders_1` by month.
@@ -275,20 +275,20 @@ fn generated_columns_make_an_identity_unusable_only_where_postgres_does() {
         );
     }
     let own = publication(&[]);
-    let remedy = |identity: Identity, publication| identity.fix_sql(&name("t"), publication);
+    let fix_sql = |identity: Identity, publication| identity.fix_sql(&name("t"), publication);
     let keyed = identity(IdentitySetting::Full, Key::Usable, made);
     let text = "ALTER TABLE \"public\".\"t\" REPLICA IDENTITY DEFAULT;";
-    assert_eq!(remedy(keyed, None).as_deref(), Some(text));
+    assert_eq!(fix_sql(keyed, None).as_deref(), Some(text));
     let key = identity(IdentitySetting::Primary, Key::Generated, made);
-    assert_eq!(remedy(key.clone(), None), None);
+    assert_eq!(fix_sql(key.clone(), None), None);
     let text = "ALTER PUBLICATION \"p\" SET (publish_generated_columns = stored);";
-    assert_eq!(remedy(key.clone(), Some(&own)).as_deref(), Some(text));
+    assert_eq!(fix_sql(key.clone(), Some(&own)).as_deref(), Some(text));
     let spare = Identity {
         candidate_index: Some("i".to_owned()),
         ..key
     };
     let text = "ALTER TABLE \"public\".\"t\" REPLICA IDENTITY USING INDEX \"i\";";
-    assert_eq!(remedy(spare, None).as_deref(), Some(text));
+    assert_eq!(fix_sql(spare, None).as_deref(), Some(text));
 }
 
 #[test]

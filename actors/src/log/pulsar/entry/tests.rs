@@ -65,7 +65,11 @@ fn an_entry_round_trips() {
     let stored = decode(&metadata, payload, None);
     assert_eq!(stored.label, Some(label()));
     assert_eq!(stored.batch.entries, batch.entries);
-    assert_eq!(stored.batch.resume_lsn, Lsn(500), "what the label says");
+    assert_eq!(
+        stored.batch.resume_lsn,
+        Lsn(500),
+        "the resume LSN must come from the label"
+    );
 }
 
 /// The Go implementation writes the same messages, but no label.

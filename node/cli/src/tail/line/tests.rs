@@ -109,12 +109,12 @@ fn metadata_sent_by_the_node_is_used_instead_of_heuristics() {
     );
     let mut update = message(Operation::Update, fields(), vec![]);
     update.change.as_mut().unwrap().unchanged = vec!["doc".to_owned()];
-    let shown = read(&update);
+    let printed = read(&update);
     assert_eq!(
-        (&shown["key"], &shown["unchanged"]),
+        (&printed["key"], &printed["unchanged"]),
         (&both, &json!(["doc"]))
     );
-    assert_eq!(shown["new"].get("dropped"), None);
+    assert_eq!(printed["new"].get("dropped"), None);
     // With REPLICA IDENTITY FULL, the old row has all columns.
     let delete = read(&message(Operation::Delete, vec![], fields()));
     assert_eq!(
@@ -130,15 +130,15 @@ fn control_characters_from_the_database_are_escaped() {
     hostile.change.as_mut().unwrap().table = evil.to_owned();
     for template in [Some(Template::standard()), None] {
         let is_json = template.is_none();
-        let shown = line(&mut Lines::new(template, None), &hostile);
-        let (last, rest) = shown.split_at(shown.len() - 1);
+        let printed = line(&mut Lines::new(template, None), &hostile);
+        let (last, rest) = printed.split_at(printed.len() - 1);
         assert_eq!(last.matches('\n').count(), 0, "{last:?}");
         assert_eq!(plain(last), last);
         assert_eq!(rest, "\n");
         if is_json {
-            let shown: Value = serde_json::from_str(last).unwrap();
+            let printed: Value = serde_json::from_str(last).unwrap();
             assert_eq!(
-                (&shown["table"], &shown["new"][evil]),
+                (&printed["table"], &printed["new"][evil]),
                 (&json!(evil), &json!(evil))
             );
         }

@@ -59,12 +59,18 @@ impl EncodedMessages {
             leader_commit: None,
         };
         self.add("append:empty", &first);
-        type Answer = AppendEntriesResponse<Types>;
-        self.add("appended", &Answer::Success);
-        self.add("appended:partly", &Answer::PartialSuccess(Some(id(300))));
-        self.add("appended:nothing", &Answer::PartialSuccess(None));
-        self.add("appended:conflict", &Answer::Conflict);
-        self.add("appended:higher", &Answer::HigherVote(Vote::new(8, 2)));
+        type AppendResponse = AppendEntriesResponse<Types>;
+        self.add("appended", &AppendResponse::Success);
+        self.add(
+            "appended:partly",
+            &AppendResponse::PartialSuccess(Some(id(300))),
+        );
+        self.add("appended:nothing", &AppendResponse::PartialSuccess(None));
+        self.add("appended:conflict", &AppendResponse::Conflict);
+        self.add(
+            "appended:higher",
+            &AppendResponse::HigherVote(Vote::new(8, 2)),
+        );
     }
 
     fn add_votes(&mut self) {
@@ -109,10 +115,10 @@ impl EncodedMessages {
 fn message_encodings_are_stable() {
     for (file, protocol) in [(OLD, PROTOCOL_SERVER_HISTORY), (NEW, formats::PROTOCOL)] {
         let written = Vec::new();
-        let mut book = EncodedMessages { protocol, written };
-        book.add_append();
-        book.add_votes();
-        book.add_snapshot();
-        assert_same(file, &book.written);
+        let mut messages = EncodedMessages { protocol, written };
+        messages.add_append();
+        messages.add_votes();
+        messages.add_snapshot();
+        assert_same(file, &messages.written);
     }
 }

@@ -222,7 +222,7 @@ pub(super) fn upgrade() -> Vec<Proposal> {
         replica: "f3".to_owned(),
         is_partial: true,
     };
-    let remark = OperatorMessage {
+    let message = OperatorMessage {
         code: "PGC-U10".to_owned(),
         text: "left".to_owned(),
         next: "drop it".to_owned(),
@@ -255,10 +255,10 @@ pub(super) fn upgrade() -> Vec<Proposal> {
         },
         advance(SwitchoverStep::Fence(PgTime(8_100))),
         advance(SwitchoverStep::Exchange(Box::new(exchange))),
-        advance(SwitchoverStep::Stay(Some(remark.clone()))),
+        advance(SwitchoverStep::Stay(Some(message.clone()))),
         advance(SwitchoverStep::End {
             opened_at: PgTime(8_300),
-            warnings: vec![remark],
+            warnings: vec![message],
         }),
     ];
     let of_source = |command| Command::Upgrade {
@@ -270,7 +270,7 @@ pub(super) fn upgrade() -> Vec<Proposal> {
 
 /// Returns the rejections for database upgrades.
 pub(super) fn rejections_of_upgrades() -> Vec<Rejection> {
-    let refusals = [
+    let rejections = [
         UpgradeRejection::Unknown("shop".to_owned()),
         UpgradeRejection::UnderWay(SwitchoverKind::Rehearsal),
         UpgradeRejection::CutOver,
@@ -281,7 +281,7 @@ pub(super) fn rejections_of_upgrades() -> Vec<Rejection> {
         UpgradeRejection::Dumping,
         UpgradeRejection::TooManyBranches,
     ];
-    refusals.map(Rejection::from).into()
+    rejections.map(Rejection::from).into()
 }
 
 /// Returns the rejections that protocol version 5 added.
@@ -399,10 +399,10 @@ fn nodes() -> Vec<Proposal> {
             joined_at: PgTime(1_000 + id as i64),
         })
     };
-    let gone = Command::RemoveNode {
+    let remove = Command::RemoveNode {
         name: "n3".to_owned(),
     };
-    state(vec![node(1), node(2), node(3), gone])
+    state(vec![node(1), node(2), node(3), remove])
 }
 
 fn source(name: &str, origin: Origin) -> Command {

@@ -29,10 +29,10 @@ fn cluster(store: &Store) -> ClusterId {
     store.identity().unwrap().unwrap().cluster
 }
 
-fn flip(path: &Path, place: usize) {
+fn flip(path: &Path, percent: usize) {
     let mut bytes = fs::read(path).unwrap();
-    let place = bytes.len() * place / 100;
-    bytes[place] ^= 1;
+    let offset = bytes.len() * percent / 100;
+    bytes[offset] ^= 1;
     fs::write(path, bytes).unwrap();
 }
 
@@ -50,10 +50,14 @@ async fn a_damaged_snapshot_is_skipped_and_the_previous_one_is_used() {
     let newest = || snapshots.newest().unwrap().map(|snapshot| snapshot.meta);
     assert_eq!(newest(), Some(newer));
     let path = snapshots.files().unwrap().remove(0);
-    for place in [0, 1, 30, 60, 99] {
-        flip(&path, place);
-        assert_eq!(newest(), Some(older.clone()), "a bit at {place} %");
-        flip(&path, place);
+    for percent in [0, 1, 30, 60, 99] {
+        flip(&path, percent);
+        assert_eq!(
+            newest(),
+            Some(older.clone()),
+            "a flipped bit at {percent} % of the file was not detected"
+        );
+        flip(&path, percent);
     }
     fs::write(&path, b"short").unwrap();
     assert_eq!(newest(), Some(older));
@@ -97,8 +101,8 @@ async fn an_installed_snapshot_is_complete_and_durable() {
     drop(target);
     let target = Store::open(to.path()).unwrap();
     assert_eq!(*target.state().borrow(), *source.state().borrow());
-    let place = read_applied_state(|mark| target.meta(mark).map_err(io::Error::other)).unwrap();
-    assert_eq!(place.0, snapshot.meta.last_log_id);
+    let applied = read_applied_state(|mark| target.meta(mark).map_err(io::Error::other)).unwrap();
+    assert_eq!(applied.0, snapshot.meta.last_log_id);
     assert_eq!(to_here.newest().unwrap().unwrap().meta, snapshot.meta);
 }
 
@@ -210,7 +214,7 @@ fn the_snapshot_encoding_is_stable() {
         assert_eq!(
             written,
             read_fixture(file).trim(),
-            "formats::SNAPSHOT must grow, and the old form be read"
+            "increase formats::SNAPSHOT, and keep reading the old format"
         );
         let snapshot = SnapshotFile::open(&path).unwrap();
         let rows = snapshots.open_rows(&snapshot, None).unwrap();

@@ -118,11 +118,14 @@ async fn a_flipped_bit_is_refused_or_harmless_wherever_it_is() {
             .filter(|page| !is_empty(page))
             .collect();
         let rows = pages.iter().flat_map(|page| [*page + 2, *page + 700]);
-        for place in header.chain(rows) {
+        for offset in header.chain(rows) {
             let mut damaged = bytes.clone();
-            damaged[place] ^= 1 << (place % 8);
+            damaged[offset] ^= 1 << (offset % 8);
             match open(&damaged, &attested) {
-                Ok(kept) => assert_eq!(kept, expected, "a bit at {place} went unseen"),
+                Ok(contents_read) => assert_eq!(
+                    contents_read, expected,
+                    "a flipped bit at {offset} was not detected"
+                ),
                 Err(error) => {
                     rejected += 1;
                     assert!(

@@ -145,7 +145,7 @@ async fn dumps_and_replicas_survive_a_restart() {
     assert_eq!(
         again,
         CommandResponse::DumpCreated(DumpId(3)),
-        "numbers only grow"
+        "dump IDs must not be reused"
     );
 }
 
@@ -163,7 +163,7 @@ async fn a_finished_range_writes_one_dump_and_one_table() {
     assert_eq!(
         format!("{changes:?}").matches("DumpId").count(),
         1,
-        "one header"
+        "only one dump header must be written"
     );
     assert!(format!("{changes:?}").contains("(1, 50)"));
 }

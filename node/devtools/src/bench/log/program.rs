@@ -74,7 +74,7 @@ async fn subscribe(order: &ConsumerSpec) -> anyhow::Result<()> {
 /// Returns the time from the first line to the last, which excludes compiler or interpreter
 /// startup.
 async fn count(process: &mut Child, mut printed: File, wanted: u64) -> anyhow::Result<Duration> {
-    let (mut started, mut heard) = (Instant::now(), Instant::now());
+    let (mut started, mut last_progress) = (Instant::now(), Instant::now());
     let (mut lines, mut text) = (0, Vec::new());
     loop {
         if lines == 0 {
@@ -84,7 +84,7 @@ async fn count(process: &mut Child, mut printed: File, wanted: u64) -> anyhow::R
         let ended = process.try_wait()?;
         text.clear();
         if printed.read_to_end(&mut text)? > 0 {
-            heard = Instant::now();
+            last_progress = Instant::now();
         }
         lines += text.iter().filter(|byte| **byte == b'\n').count() as u64;
         ensure!(
@@ -98,7 +98,7 @@ async fn count(process: &mut Child, mut printed: File, wanted: u64) -> anyhow::R
             bail!("the consumer exited after {lines} of {wanted} lines ({status})");
         }
         ensure!(
-            heard.elapsed() < IDLE_TIMEOUT,
+            last_progress.elapsed() < IDLE_TIMEOUT,
             "timed out waiting for the consumer's output after {lines} of {wanted} lines"
         );
     }

@@ -86,7 +86,7 @@ pub(super) async fn trial(
         _ => changes / seconds,
     };
     Ok(Trial {
-        asked: pace.rate,
+        target_rate: pace.rate,
         committed,
         seconds,
         lag_seconds_max: backlog.lag_max.as_secs_f64(),

@@ -17,7 +17,7 @@ const DOWN: [f64; 6] = [0.92, 0.92, 0.88, 0.8, 0.7, 0.5];
 const UP: [f64; 3] = [1.12, 1.2, 1.5];
 
 /// Writers that commit less than this fraction of the requested rate are saturated.
-const KEPT_PACE: f64 = 0.98;
+const PACE_RATIO_MIN: f64 = 0.98;
 
 /// The factor that limited the rate.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize)]
@@ -37,7 +37,7 @@ pub(super) enum Limit {
 #[derive(Clone, Copy, Debug, PartialEq, Serialize)]
 pub(super) struct Trial {
     #[serde(rename = "asked_rate")]
-    pub(super) asked: f64,
+    pub(super) target_rate: f64,
     #[serde(rename = "rate")]
     pub(super) committed: f64,
     pub(super) seconds: f64,
@@ -73,10 +73,12 @@ impl Search {
         let rate = match self.trials.split_last() {
             None => self.estimate * FIRST,
             Some((last, before)) if self.best().is_none() => {
-                last.asked.min(last.committed) * DOWN.get(before.len())?
+                last.target_rate.min(last.committed) * DOWN.get(before.len())?
             }
-            Some((last, before)) if self.limit() == Limit::Search && last.asked < self.rate_max => {
-                last.asked * UP.get(before.len())?
+            Some((last, before))
+                if self.limit() == Limit::Search && last.target_rate < self.rate_max =>
+            {
+                last.target_rate * UP.get(before.len())?
             }
             Some(_) => return None,
         };
@@ -96,7 +98,7 @@ impl Search {
 
     pub(super) fn limit(&self) -> Limit {
         let mut held = self.trials.iter().filter(|trial| trial.failed_by.is_none());
-        if held.any(|trial| trial.committed < trial.asked * KEPT_PACE) {
+        if held.any(|trial| trial.committed < trial.target_rate * PACE_RATIO_MIN) {
             return Limit::Writers;
         }
         let failed_by = self.failed().and_then(|trial| trial.failed_by);
@@ -113,10 +115,10 @@ mod tests {
     /// Simulates a search for the given reader and writer capacities. Returns the rate, the limit
     /// and the number of trials.
     fn found(mut search: Search, reader: f64, writers: f64) -> (Option<u64>, Limit, usize) {
-        while let Some(asked) = search.next_rate() {
-            let committed = asked.min(writers);
+        while let Some(target_rate) = search.next_rate() {
+            let committed = target_rate.min(writers);
             search.trials.push(Trial {
-                asked,
+                target_rate,
                 committed,
                 seconds: 1.0,
                 lag_seconds_max: 0.0,

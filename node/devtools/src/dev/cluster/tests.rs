@@ -95,7 +95,7 @@ fn node_ports_are_consecutive_and_metrics_ports_are_offset() {
 fn an_error_shows_the_last_lines_only() {
     assert_eq!(tail(""), "");
     let log: String = (0..100).map(|line| format!("line {line}\n")).collect();
-    let shown = tail(&log);
-    assert_eq!(shown.lines().count(), TAIL_LINES);
-    assert!(shown.ends_with("  | line 99\n"), "{shown}");
+    let excerpt = tail(&log);
+    assert_eq!(excerpt.lines().count(), TAIL_LINES);
+    assert!(excerpt.ends_with("  | line 99\n"), "{excerpt}");
 }

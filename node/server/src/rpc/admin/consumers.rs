@@ -203,22 +203,28 @@ mod tests {
 
     #[tokio::test]
     async fn removing_a_consumer_removes_its_dump_cool_down() {
-        let agreeing = FakeConsensus::default();
+        let consensus = FakeConsensus::default();
         for (stream, consumer) in [("shop", "a"), ("shop", "b"), ("audit", "a")] {
             let set = DumpCommand::SetCoolDown {
                 stream: stream.to_owned(),
                 consumer: consumer.to_owned(),
                 cool_down: Duration::from_secs(9),
             };
-            agreeing.propose(Command::Dump(set)).await.unwrap();
+            consensus.propose(Command::Dump(set)).await.unwrap();
         }
         let left = || -> Vec<(String, String)> {
-            agreeing.state.borrow().cool_downs.keys().cloned().collect()
+            consensus
+                .state
+                .borrow()
+                .cool_downs
+                .keys()
+                .cloned()
+                .collect()
         };
         let one = |stream: &str, consumer: &str| (stream, consumer) == ("shop", "a");
-        clear_cool_downs(&agreeing, one).await.unwrap();
+        clear_cool_downs(&consensus, one).await.unwrap();
         assert_eq!(left().len(), 2);
-        clear_cool_downs(&agreeing, |stream, _| stream == "shop")
+        clear_cool_downs(&consensus, |stream, _| stream == "shop")
             .await
             .unwrap();
         assert_eq!(left(), [("audit".to_owned(), "a".to_owned())]);

@@ -52,13 +52,13 @@ impl<T> PeerLists<T> {
 /// Marks a source whose owner does not respond. Keeps its definition from the cluster state and
 /// replaces its runtime status.
 pub(super) fn unreachable_source(source: &mut Source) {
-    let away = &codes::node::OWNER_UNREACHABLE;
+    let error_code = &codes::node::OWNER_UNREACHABLE;
     source.status = Some(SourceStatus {
         state: UNREACHABLE.to_owned(),
         trouble: Some(Trouble {
-            code: away.code.to_owned(),
+            code: error_code.code.to_owned(),
             text: format!("its owner {} is not responding", source.owner),
-            next: away.next.to_owned(),
+            next: error_code.next.to_owned(),
         }),
         ..SourceStatus::default()
     });
@@ -111,16 +111,16 @@ pub(super) fn streams(
 /// that other nodes own to those nodes. If an owner does not respond, this node's view is kept.
 pub(super) fn consumers(
     mut list: Vec<Consumer>,
-    home_of: &BTreeMap<String, String>,
+    owner_of: &BTreeMap<String, String>,
     reported: PeerLists<Consumer>,
 ) -> (Vec<Consumer>, Vec<String>) {
     list.retain(|consumer| {
-        let owner = home_of.get(&consumer.uri);
+        let owner = owner_of.get(&consumer.uri);
         owner.is_none_or(|owner| reported.is_unreachable(owner))
     });
     for (node, response) in reported.responses {
-        let is_at_home = |it: &Consumer| home_of.get(&it.uri) == Some(&node);
-        list.extend(response.into_iter().filter(is_at_home));
+        let is_from_owner = |it: &Consumer| owner_of.get(&it.uri) == Some(&node);
+        list.extend(response.into_iter().filter(is_from_owner));
     }
     list.sort_by(|one, other| one.uri.cmp(&other.uri));
     (list, reported.unreachable)
@@ -148,11 +148,11 @@ mod tests {
         }
     }
 
-    fn reported<T>(node: &str, response: Vec<T>, away: &str) -> PeerLists<T> {
-        let away_status = Status::unavailable("away");
+    fn reported<T>(node: &str, response: Vec<T>, down_node: &str) -> PeerLists<T> {
+        let unavailable = Status::unavailable("away");
         let all = vec![
             (node.to_owned(), Ok(response)),
-            (away.to_owned(), Err(away_status)),
+            (down_node.to_owned(), Err(unavailable)),
         ];
         PeerLists::new(all, |response| response)
     }

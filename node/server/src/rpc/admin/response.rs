@@ -121,16 +121,16 @@ fn gap(gap: &cluster::Gap) -> Gap {
 }
 
 /// Builds the checks and actions that adding a source would run.
-pub(in crate::rpc) fn plan(asked: &Definition, plan: sources::SourcePlan) -> SourcePlan {
+pub(in crate::rpc) fn plan(requested: &Definition, plan: sources::SourcePlan) -> SourcePlan {
     SourcePlan {
         checks: plan.checks.into_iter().map(check).collect(),
         sql: plan.sql,
         tables: plan.tables,
-        ddl: asked.ddl().as_str().to_owned(),
+        ddl: requested.ddl().as_str().to_owned(),
         definition: Some(SourceDefinition {
             tables: plan.patterns,
-            plugin: asked.plugin().to_owned(),
-            ..definition::to_proto(asked, asked.options.clone())
+            plugin: requested.plugin().to_owned(),
+            ..definition::to_proto(requested, requested.options.clone())
         }),
     }
 }

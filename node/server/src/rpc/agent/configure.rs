@@ -332,7 +332,7 @@ fn without_passwords(mut parameters: Struct) -> Struct {
     for name in ["PGConnURL", "PGReplURL"] {
         let address = text(&parameters, name);
         match Config::parse(address).map(|config| config.redacted()) {
-            Ok(shown) => drop(parameters.fields.insert(name.to_owned(), string(shown))),
+            Ok(url) => drop(parameters.fields.insert(name.to_owned(), string(url))),
             Err(_) => drop(parameters.fields.remove(name)),
         }
     }

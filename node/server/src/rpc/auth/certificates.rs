@@ -50,7 +50,7 @@ impl CertificateCache {
         now: &TlsSnapshot,
     ) -> Option<CertificateInfo> {
         let end = chain.first()?;
-        let authority = now.secure.as_ref()?.ca_roots.as_ref()?;
+        let ca_roots = now.secure.as_ref()?.ca_roots.as_ref()?;
         let hash = Sha256::digest(end).into();
         // Ignore lock poisoning: a panic leaves the map unchanged.
         let lock = || self.state.lock().unwrap_or_else(PoisonError::into_inner);
@@ -61,7 +61,7 @@ impl CertificateCache {
             }
         }
         let known = CertificateInfo {
-            purpose: purpose(chain, authority)?,
+            purpose: purpose(chain, ca_roots)?,
             name: certificate::subject(end).ok()?.name,
             validity: Validity::of(end).ok()?,
         };

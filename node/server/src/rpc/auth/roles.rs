@@ -370,7 +370,10 @@ mod tests {
 
         write("[token".to_owned());
         assert!(roles.refresh().is_err());
-        assert!(of("one").is_some(), "a mistake revokes nothing");
+        assert!(
+            of("one").is_some(),
+            "an invalid roles file must not revoke tokens"
+        );
 
         write(token("one", "dump") + &token("two", "operate"));
         fs::remove_file(at("one")).unwrap();

@@ -111,7 +111,7 @@ impl SharedClient {
         OfferedBody {
             turn: half.turn,
             client: self.clone(),
-            is_begun: false,
+            has_started: false,
         }
     }
 
@@ -144,7 +144,7 @@ impl SharedClient {
 pub(super) struct OfferedBody {
     client: SharedClient,
     turn: u64,
-    is_begun: bool,
+    has_started: bool,
 }
 
 impl HttpBody for OfferedBody {
@@ -160,7 +160,7 @@ impl HttpBody for OfferedBody {
         if half.turn != self.turn {
             return Poll::Ready(None);
         }
-        if !std::mem::replace(&mut self.is_begun, true) {
+        if !std::mem::replace(&mut self.has_started, true) {
             return Poll::Ready(Some(Ok(Frame::data(half.sent.clone()))));
         }
         let Some(body) = &mut half.body else {

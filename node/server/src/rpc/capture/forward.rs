@@ -134,7 +134,8 @@ pub(super) async fn open(
     peers: &Peers,
     address: &str,
     me: &str,
-    (timeout, client): (Option<&HeaderValue>, &SharedClient),
+    timeout: Option<&HeaderValue>,
+    client: &SharedClient,
 ) -> Result<http::Response<Body>, ForwardFailure> {
     let mut channel = peers
         .channel(address)
@@ -182,20 +183,22 @@ pub(in crate::rpc) fn classify_failure(
 
 impl Forwarded {
     pub(super) fn new(
-        (id, node): (SubscriptionId, String),
-        (client, attempts): (SharedClient, Attempts),
+        id: SubscriptionId,
+        node: String,
+        client: SharedClient,
+        attempts: Attempts,
         response: http::Response<Body>,
         stopping: WaitForCancellationFutureOwned,
     ) -> Self {
         let (head, body) = response.into_parts();
-        let is_refusal = head.headers.contains_key(Status::GRPC_STATUS);
+        let is_rejection = head.headers.contains_key(Status::GRPC_STATUS);
         Self {
             node,
             id,
             client,
             attempts,
             body,
-            trailers_only: is_refusal.then_some(head.headers),
+            trailers_only: is_rejection.then_some(head.headers),
             has_delivered: false,
             stopping: Box::pin(stopping),
         }

@@ -92,8 +92,7 @@ impl Opening {
             mut attempts,
             ..
         } = forwarded;
-        self.handle_failure(&id, &node, (lost, &mut attempts))
-            .await?;
+        self.handle_failure(&id, &node, lost, &mut attempts).await?;
         self.find(id, client, attempts).await
     }
 
@@ -132,20 +131,17 @@ impl Opening {
                 SessionPlacement::Remote { node, address } => (node, address),
             };
             let (peers, me) = (self.owners.peers(), self.owners.node());
-            let sent = (self.timeout.as_ref(), &client);
-            match forward::open(peers, &address, me, sent).await {
+            match forward::open(peers, &address, me, self.timeout.as_ref(), &client).await {
                 Ok(response) => {
                     let stopping = self.owners.stop().clone().cancelled_owned();
-                    let forwarded =
-                        Forwarded::new((id, node), (client, attempts), response, stopping);
+                    let forwarded = Forwarded::new(id, node, client, attempts, response, stopping);
                     return Ok(Opened::Remote(Box::new(forwarded)));
                 }
                 Err(_) if !client.is_replayable() => {
                     return Err(owner_lost(&node, "the node is unreachable"));
                 }
                 Err(lost) => {
-                    self.handle_failure(&id, &node, (lost, &mut attempts))
-                        .await?;
+                    self.handle_failure(&id, &node, lost, &mut attempts).await?;
                 }
             }
         }
@@ -156,7 +152,8 @@ impl Opening {
         &self,
         id: &SubscriptionId,
         node: &str,
-        (lost, attempts): (ForwardFailure, &mut Attempts),
+        lost: ForwardFailure,
+        attempts: &mut Attempts,
     ) -> Result<(), Status> {
         match attempts.on_lost(lost, rand::random()) {
             RetryAction::Replace => {

@@ -25,15 +25,16 @@ const DEDUP_WINDOW: Duration = Duration::from_secs(5);
 pub(super) fn status(
     node: &str,
     state: &State,
-    standing: GroupStatus,
-    lives: Option<&BTreeMap<String, NodeLiveness>>,
+    group: GroupStatus,
+    liveness_by_node: Option<&BTreeMap<String, NodeLiveness>>,
     full: &BTreeSet<String>,
 ) -> ClusterStatus {
     let member = |member: Member| {
         let owned = state
             .owners()
             .filter(|(_, owner)| **owner == member.node.name);
-        let liveness = lives.and_then(|lives| lives.get(&member.node.name));
+        let liveness =
+            liveness_by_node.and_then(|liveness_by_node| liveness_by_node.get(&member.node.name));
         ClusterMember {
             id: member.node.id,
             address: member.node.address,
@@ -48,15 +49,15 @@ pub(super) fn status(
         }
     };
     ClusterStatus {
-        term: standing.term,
-        leader: standing.leader.unwrap_or_default(),
-        committed_index: standing.committed,
-        applied_index: standing.applied,
-        stale: lives.is_none(),
-        members: standing.members.into_iter().map(member).collect(),
+        term: group.term,
+        leader: group.leader.unwrap_or_default(),
+        committed_index: group.committed,
+        applied_index: group.applied,
+        stale: liveness_by_node.is_none(),
+        members: group.members.into_iter().map(member).collect(),
         answered_by: node.to_owned(),
-        protocol: standing.protocol,
-        holding_back: standing.holding_back,
+        protocol: group.protocol,
+        holding_back: group.holding_back,
         ..ClusterStatus::default()
     }
 }
@@ -64,15 +65,12 @@ pub(super) fn status(
 /// Describes what removing a node would do.
 pub(super) fn removal(
     state: &State,
-    standing: &GroupStatus,
+    group: &GroupStatus,
     name: &str,
 ) -> Result<Vec<String>, RaftError> {
-    let member = standing
-        .members
-        .iter()
-        .find(|member| member.node.name == name);
+    let member = group.members.iter().find(|member| member.node.name == name);
     let Some(member) = member else {
-        let known: Vec<&str> = standing
+        let known: Vec<&str> = group
             .members
             .iter()
             .map(|it| it.node.name.as_str())
@@ -87,7 +85,7 @@ pub(super) fn removal(
         actions.push(format!("move source {source} to another node"));
     }
     if member.is_voter {
-        let voters = standing.members.iter().filter(|member| member.is_voter);
+        let voters = group.members.iter().filter(|member| member.is_voter);
         let left = voters.count().saturating_sub(1);
         actions.push(format!("remove it from the voters; {left} voters remain"));
     }
@@ -121,25 +119,25 @@ pub(super) fn merged(mut events: Vec<ClusterEvent>, limit: u32) -> Vec<ClusterEv
         EventKind::NodeGone,
         EventKind::NodeBack,
     ];
-    let mut kept: Vec<ClusterEvent> = Vec::new();
+    let mut unique: Vec<ClusterEvent> = Vec::new();
     for event in events {
         let is_own = own_kinds.iter().any(|kind| kind.as_str() == event.kind);
         // A term has only one leader, so the same election is a duplicate however late a node
         // records it.
         let is_elected = event.kind == EventKind::Elected.as_str();
         let is_recent = |it: &&ClusterEvent| is_elected || event.at - it.at <= within;
-        let recent = kept.iter().rev().take_while(is_recent);
+        let recent = unique.iter().rev().take_while(is_recent);
         let is_known = !is_own
             && recent
                 .into_iter()
                 .any(|it| it.node != event.node && it.kind == event.kind && it.text == event.text);
         if !is_known {
-            kept.push(event);
+            unique.push(event);
         }
     }
     let limit = usize::try_from(limit).unwrap_or(usize::MAX);
-    if limit > 0 && kept.len() > limit {
-        kept.drain(..kept.len() - limit);
+    if limit > 0 && unique.len() > limit {
+        unique.drain(..unique.len() - limit);
     }
-    kept
+    unique
 }

@@ -27,14 +27,14 @@ pub(super) const fn has_ended(status: &DumpStatus) -> bool {
 
 /// Builds a dump with its progress.
 pub(super) fn dump(status: &DumpStatus, state: &State) -> Dump {
-    let agreed = state.dumps.get(&status.id);
+    let committed = state.dumps.get(&status.id);
     let options = &status.options;
     let labels = status.tables.iter().map(|table| table.label.to_string());
     // Deduplicate: all leaf partitions of a table share one label.
     let labels: BTreeSet<_> = labels.collect();
     let mut table_progress: Vec<_> = status.tables.iter().map(table).collect();
-    if let Some(agreed) = agreed {
-        for (wire, table) in table_progress.iter_mut().zip(&agreed.tables) {
+    if let Some(committed) = committed {
+        for (wire, table) in table_progress.iter_mut().zip(&committed.tables) {
             if let Some(pin) = table.wanted.pin() {
                 wire.replica.clone_from(&pin.replica);
             }
@@ -51,7 +51,7 @@ pub(super) fn dump(status: &DumpStatus, state: &State) -> Dump {
         created_at: unix_micros(status.created_at),
         ended_at: status.ended_at.map_or(0, unix_micros),
         tables: labels.into_iter().collect(),
-        pages: agreed.and_then(|dump| pages(dump)),
+        pages: committed.and_then(|dump| pages(dump)),
         parallel: options.parallel,
         bytes_per_second: options.rate_bytes_per_second.unwrap_or(0),
         priority: options.priority,

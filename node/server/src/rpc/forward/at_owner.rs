@@ -31,25 +31,27 @@ impl Forward {
     pub(in crate::rpc) async fn at_owner<T: Message + Clone, R: Message + Default>(
         &self,
         owners: &SubscriptionOwners,
-        (method, request): (&str, &Request<T>),
-        (id, will_change): (&SubscriptionId, bool),
+        method: &str,
+        request: &Request<T>,
+        id: &SubscriptionId,
+        will_change: bool,
     ) -> Result<AtOwner<R>, Status> {
         let (started, left) = (Instant::now(), deadline::of(request.metadata()));
         let mut attempts = Attempts::new();
         let mut has_replaced = false;
         while let Some(owner) = self.subscription_owner(request, id) {
-            let mut asked = Request::new(request.get_ref().clone());
+            let mut forwarded = Request::new(request.get_ref().clone());
             if let Some(left) = left {
-                asked.set_timeout(left.saturating_sub(started.elapsed()));
+                forwarded.set_timeout(left.saturating_sub(started.elapsed()));
             }
-            let away = match self.send(&owner, method, &asked).await {
+            let failure = match self.send(&owner, method, &forwarded).await {
                 Err(status) if is_unreachable(&status) => status,
                 response => return response.map(AtOwner::Remote),
             };
             if !will_change {
                 return Ok(AtOwner::Local(None));
             }
-            match attempts.on_lost(classify_failure(&away), rand::random()) {
+            match attempts.on_lost(classify_failure(&failure), rand::random()) {
                 RetryAction::Replace => {
                     let (node, subscription) = (&owner.name, &id.consumer);
                     tracing::info!(
@@ -62,7 +64,7 @@ impl Forward {
                     has_replaced = true;
                 }
                 RetryAction::Pause(pause) => tokio::time::sleep(pause).await,
-                RetryAction::Fail => return Err(away),
+                RetryAction::Fail => return Err(failure),
             }
         }
         let held = if has_replaced {

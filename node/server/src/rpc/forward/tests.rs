@@ -46,7 +46,11 @@ async fn a_request_is_forwarded_to_the_source_owner_at_most_once() {
     }
     let passed = forwarded_request(request, "n2");
     assert!(is_forwarded(&passed));
-    assert_eq!(forward.owner(&passed, "shop"), None, "no loop");
+    assert_eq!(
+        forward.owner(&passed, "shop"),
+        None,
+        "a forwarded request must not be forwarded again"
+    );
     let others = forward.others();
     assert_eq!(others.len(), 1, "this node is not asked: {others:?}");
 }
@@ -65,9 +69,9 @@ async fn forwarding_keeps_the_deadline_and_drops_the_callers_credentials() {
     assert!(passed.metadata().get("authorization").is_none());
     let endless = forwarded_request(Request::new(()), "n1");
     assert_eq!(deadline::of(endless.metadata()), Some(FORWARD_TIMEOUT));
-    let mut patient = Request::new(());
-    patient.set_timeout(4 * FORWARD_TIMEOUT);
-    let passed = forwarded_request(patient, "n1");
+    let mut long_timeout = Request::new(());
+    long_timeout.set_timeout(4 * FORWARD_TIMEOUT);
+    let passed = forwarded_request(long_timeout, "n1");
     assert_eq!(deadline::of(passed.metadata()), Some(4 * FORWARD_TIMEOUT));
 }
 
@@ -76,8 +80,8 @@ async fn an_unreachable_node_is_reported_by_name_with_a_next_step() {
     let forward = forward();
     let target = forward.owner(&Request::new(()), "shop").unwrap();
     let request = part(GetNodeRequest {});
-    let asked = forward.send::<_, Node>(&target, "Admin/GetNode", &request);
-    let status = asked.await.unwrap_err();
+    let call = forward.send::<_, Node>(&target, "Admin/GetNode", &request);
+    let status = call.await.unwrap_err();
     assert_eq!(status.code(), Code::Unavailable);
     let code = status.metadata().get(CODE_KEY).unwrap();
     assert_eq!(code.to_str().unwrap(), "PGC-N18");
@@ -95,8 +99,8 @@ async fn a_rejection_from_the_target_node_is_returned_unchanged() {
         address: String::new(),
     };
     let rejected = || status("PGC-N04", "its disk is full", "free space");
-    let kept = target.map_unreachable(rejected());
-    assert_eq!(kept.message(), rejected().message());
+    let unchanged = target.map_unreachable(rejected());
+    assert_eq!(unchanged.message(), rejected().message());
     let missing = target.map_unreachable(Status::not_found("unknown source"));
     assert_eq!(missing.code(), Code::NotFound);
 }

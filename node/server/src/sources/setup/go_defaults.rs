@@ -21,8 +21,10 @@ impl SourcePlan {
     /// Completes a plan whose statements are those of `found`.
     pub(super) async fn plan_go_defaults(
         &mut self,
-        (connection, role): (&mut Connection, &str),
-        (definition, plugin): (&Definition, Plugin),
+        connection: &mut Connection,
+        role: &str,
+        definition: &Definition,
+        plugin: Plugin,
         mut found: catalog::SourcePlan,
     ) -> Result<(), PgError> {
         let name = &definition.publication;

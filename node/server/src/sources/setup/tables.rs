@@ -179,7 +179,7 @@ impl SourcePlan {
     fn report_missing_identity(&mut self, captured: &Captured, publication: &Publication) {
         let is_named = !publication.all_tables && publication.schemas.is_empty();
         for (table, help) in captured.write_blocked.iter().take(LISTED_TABLES_MAX) {
-            let verdict = match is_named && *table == captured.table {
+            let severity = match is_named && *table == captured.table {
                 true => CheckSeverity::Error,
                 false => CheckSeverity::Warning,
             };
@@ -188,7 +188,7 @@ impl SourcePlan {
                 sql_name(table)
             );
             let next = help.clone().unwrap_or_default();
-            let check = Check::with_code(verdict, &source::IDENTITY_MISSING, text).next(next);
+            let check = Check::with_code(severity, &source::IDENTITY_MISSING, text).next(next);
             self.checks.push(check);
         }
     }
@@ -219,11 +219,11 @@ fn split(split: &Split) -> Check {
 }
 
 fn name_list(names: &[String]) -> String {
-    let shown = names.iter().take(LISTED_TABLES_MAX);
-    let shown: Vec<_> = shown.map(String::as_str).collect();
-    let more = names.len() - shown.len();
+    let listed = names.iter().take(LISTED_TABLES_MAX);
+    let listed: Vec<_> = listed.map(String::as_str).collect();
+    let more = names.len() - listed.len();
     match more {
-        0 => shown.join(", "),
-        more => format!("{} and {more} more", shown.join(", ")),
+        0 => listed.join(", "),
+        more => format!("{} and {more} more", listed.join(", ")),
     }
 }

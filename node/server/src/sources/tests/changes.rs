@@ -14,7 +14,7 @@ async fn add_elsewhere(
     definition: Definition,
 ) -> Result<Source, SourceError> {
     let mut state = consensus.state.subscribe();
-    let given_away = async {
+    let reassigned = async {
         drop(
             state
                 .wait_for(|state| state.sources.contains_key("shop"))
@@ -23,12 +23,12 @@ async fn add_elsewhere(
         let epoch = consensus.state.borrow().sources["shop"].epoch;
         consensus.apply([assign("shop", "n1", epoch.0)]);
     };
-    let gone = CancellationToken::new();
-    let add = sources.add(definition, &gone);
-    tokio::pin!(add, given_away);
+    let cancel = CancellationToken::new();
+    let add = sources.add(definition, &cancel);
+    tokio::pin!(add, reassigned);
     tokio::select! {
         added = &mut add => added,
-        () = &mut given_away => add.await,
+        () = &mut reassigned => add.await,
     }
 }
 
@@ -67,7 +67,7 @@ async fn a_new_password_for_the_same_address_is_stored_only_if_it_works() {
             "postgres://cdc:{password}@127.0.0.1:{port}/postgres"
         ))
     };
-    let kept = || {
+    let stored_password = || {
         let source = sources.get("shop").unwrap();
         sources
             .secrets
@@ -85,11 +85,11 @@ async fn a_new_password_for_the_same_address_is_stored_only_if_it_works() {
         .unwrap();
     let rejected = add_elsewhere(&sources, &consensus, with("wrong")).await;
     assert_eq!(code(&rejected.unwrap_err()), "PGC-S03");
-    assert_eq!(kept(), "old");
+    assert_eq!(stored_password(), "old");
     add_elsewhere(&sources, &consensus, with("new"))
         .await
         .unwrap();
-    assert_eq!(kept(), "new");
+    assert_eq!(stored_password(), "new");
     assert!(!sources.get("shop").unwrap().url.contains("new"));
 }
 
@@ -206,9 +206,9 @@ async fn taking_over_the_slot_of_another_installation_requires_confirmation() {
     for statement in read.split(';') {
         session.batch_execute(statement).await.unwrap();
     }
-    let (_third_folder, strangers) = sources_of(&Arc::default(), ClusterId(3));
+    let (_third_folder, other_cluster) = sources_of(&Arc::default(), ClusterId(3));
     let is_refused = async || {
-        strangers
+        other_cluster
             .plan(&definition_of(&server))
             .await
             .unwrap()
@@ -219,7 +219,7 @@ async fn taking_over_the_slot_of_another_installation_requires_confirmation() {
     while !is_refused().await {
         assert!(
             tokio::time::Instant::now() < deadline,
-            "nobody notices that it was read"
+            "the other cluster's use of the slot was not detected"
         );
     }
 }
@@ -231,21 +231,21 @@ async fn a_blocked_source_add_reports_the_blocker_and_cleans_up_when_cancelled()
         .await
         .unwrap();
     let (_folder, sources) = sources(&Arc::default());
-    let gone = CancellationToken::new();
-    let hear = async {
-        let heard = loop {
+    let cancel = CancellationToken::new();
+    let observe = async {
+        let blocker = loop {
             if let Some(first) = sources.setup_waits_for("shop").first() {
                 break first.clone();
             }
             tokio::task::yield_now().await;
         };
-        gone.cancel();
-        heard
+        cancel.cancel();
+        blocker
     };
-    let (added, heard) = tokio::join!(sources.add(definition_of(&server), &gone), hear);
+    let (added, blocker) = tokio::join!(sources.add(definition_of(&server), &cancel), observe);
     assert!(added.is_err());
-    assert_eq!(heard.pid, Some(open.backend_pid()));
-    let text = heard.to_string();
+    assert_eq!(blocker.pid, Some(open.backend_pid()));
+    let text = blocker.to_string();
     assert!(
         text.contains("idle in transaction") && text.contains("postgres"),
         "{text}"
@@ -270,17 +270,17 @@ async fn a_prepared_transaction_is_named_with_the_statement_that_ends_it() {
     let prepared = "BEGIN; INSERT INTO t VALUES (1); PREPARE TRANSACTION 'night''s work'";
     session.batch_execute(prepared).await.unwrap();
     let (_folder, sources) = sources(&Arc::default());
-    let gone = CancellationToken::new();
-    let hear = async {
+    let cancel = CancellationToken::new();
+    let observe = async {
         while sources.setup_waits_for("shop").is_empty() {
             tokio::task::yield_now().await;
         }
-        let heard = sources.setup_waits_for("shop");
-        gone.cancel();
-        heard
+        let blockers = sources.setup_waits_for("shop");
+        cancel.cancel();
+        blockers
     };
-    let (_, heard) = tokio::join!(sources.add(definition_of(&server), &gone), hear);
-    assert_eq!(heard[0].end_sql(), "ROLLBACK PREPARED 'night''s work';");
+    let (_, blockers) = tokio::join!(sources.add(definition_of(&server), &cancel), observe);
+    assert_eq!(blockers[0].end_sql(), "ROLLBACK PREPARED 'night''s work';");
 }
 
 #[tokio::test]
@@ -304,7 +304,10 @@ async fn a_source_whose_server_is_down_can_be_removed() {
         "{}",
         rejected.next()
     );
-    assert!(!sources.get("shop").unwrap().paused, "it is as it was");
+    assert!(
+        !sources.get("shop").unwrap().paused,
+        "the source must not be paused"
+    );
     let source = sources.detach("shop", true).await.unwrap();
     sources.forget(&source).await.unwrap();
     assert!(sources.get("shop").is_err());

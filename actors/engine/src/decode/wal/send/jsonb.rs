@@ -29,6 +29,14 @@ const TRUE: u32 = 3;
 const NULL: u32 = 4;
 const CONTAINER: u32 = 5;
 
+/// A decoded `JEntry`: the kind of an item and its byte range in the container's data.
+#[derive(Clone, Copy, Debug)]
+struct Entry {
+    kind: u32,
+    begin: usize,
+    end: usize,
+}
+
 pub(super) fn put(value: Fields<'_>, out: &mut Vec<u8>) -> Option<()> {
     out.push(VERSION);
     container(value, 0, out)
@@ -46,7 +54,11 @@ fn container(mut value: Fields<'_>, depth: usize, out: &mut Vec<u8>) -> Option<(
         } else {
             number
         };
-        Some((entry >> 28 & 7, begin, *at))
+        Some(Entry {
+            kind: entry >> 28 & 7,
+            begin,
+            end: *at,
+        })
     });
     let values = keys.clone().skip(key_count);
     let [open, close] = match header {
@@ -55,8 +67,8 @@ fn container(mut value: Fields<'_>, depth: usize, out: &mut Vec<u8>) -> Option<(
         _ => *b"[]",
     };
     out.push(open);
-    for (place, entry) in values.enumerate() {
-        if place > 0 {
+    for (index, entry) in values.enumerate() {
+        if index > 0 {
             out.extend_from_slice(b", ");
         }
         if key_count > 0 {
@@ -69,12 +81,8 @@ fn container(mut value: Fields<'_>, depth: usize, out: &mut Vec<u8>) -> Option<(
     Some(())
 }
 
-fn item(
-    (kind, begin, end): (u32, usize, usize),
-    data: &[u8],
-    depth: usize,
-    out: &mut Vec<u8>,
-) -> Option<()> {
+fn item(entry: Entry, data: &[u8], depth: usize, out: &mut Vec<u8>) -> Option<()> {
+    let Entry { kind, begin, end } = entry;
     let aligned = || data.get(begin.next_multiple_of(4)..end);
     match kind {
         // `serde_json` escapes the same characters in the same way as PostgreSQL's `escape_json`.

@@ -50,6 +50,6 @@ fn a_feed_that_goes_one_change_too_far_is_found() {
 fn a_lost_wakeup_is_detected() {
     for is_ordered in [false, true] {
         let found = found(is_ordered, |harness| harness.loses_wakeups = true).unwrap();
-        assert!(found.contains("nobody woke"), "{found}");
+        assert!(found.contains("missed wakeup"), "{found}");
     }
 }

@@ -122,7 +122,7 @@ impl Model {
             .zip(0..)
             .find(|(other, _)| other.0 == range.node);
         if let Some(((_, _, reached), bit)) = other {
-            assert!(self.others & (1 << bit) != 0, "{} is gone", range.node);
+            assert!(self.others & (1 << bit) != 0, "node {} is down", range.node);
             assert!(reached.contains(&range.replica.as_str()), "out of reach");
         }
         self.running.push(range);
@@ -220,7 +220,7 @@ impl Model {
     }
 
     fn give_up(&mut self, index: usize, kind: u8) {
-        let setback = match kind {
+        let cause = match kind {
             0..=2 => RangeFailure::Disconnected,
             3 | 4 => RangeFailure::TooOld("late".to_owned()),
             5 | 6 => RangeFailure::Consumer("no".to_owned()),
@@ -231,7 +231,7 @@ impl Model {
         };
         if let Some(range) = self.take(index) {
             let now = self.harness.now;
-            let is_known = self.harness.schedule.give_up(range.ticket, setback, now);
+            let is_known = self.harness.schedule.give_up(range.ticket, cause, now);
             assert_eq!(is_known, !self.lost.contains(&range.ticket));
         }
     }

@@ -165,7 +165,10 @@ fn a_higher_priority_dump_reserves_the_next_free_replica_unless_its_consumer_lef
 
     assert_eq!(harness.pull("a"), None);
     harness.finish(running);
-    assert!(harness.pull("a").is_some(), "the important one did not ask");
+    assert!(
+        harness.pull("a").is_some(),
+        "the higher-priority consumer did not pull"
+    );
 }
 
 #[test]
@@ -178,7 +181,7 @@ fn a_reservation_expires() {
     harness.finish(running.ticket);
     assert_eq!(harness.pull("a"), None);
     harness.now = harness.next_due().unwrap();
-    assert!(harness.pull("a").is_some(), "b went away");
+    assert!(harness.pull("a").is_some(), "consumer b stopped pulling");
 }
 
 #[test]

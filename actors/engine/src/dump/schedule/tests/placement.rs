@@ -55,10 +55,10 @@ fn ranges_are_spread_round_robin_over_equal_nodes() {
     assert_eq!(nodes, ["n1", "n2", "n3", "n1"], "one after another too");
 }
 
-/// Pulls one range for consumer `a` from each node in `asking`, and returns the nodes chosen to
+/// Pulls one range for consumer `a` from each node in `session_nodes`, and returns the nodes chosen to
 /// read them.
-fn nodes_for(harness: &mut Harness, asking: &[&str]) -> Vec<String> {
-    let pulled = asking
+fn nodes_for(harness: &mut Harness, session_nodes: &[&str]) -> Vec<String> {
+    let pulled = session_nodes
         .iter()
         .map(|node| harness.pull_at(node, "a").unwrap());
     pulled.map(|assignment| assignment.node).collect()
@@ -71,8 +71,8 @@ fn the_node_of_the_session_is_preferred_up_to_a_load_bias() {
     harness.create("a", small(64), 1_000);
     // Up to the default parallelism, ranges are read on the session's own node.
     assert_eq!(LOCAL_RANGES_BIAS, 2);
-    let asking = ["n3", "n2", "n1", "n1", "n2", "n3"];
-    assert_eq!(nodes_for(&mut harness, &asking), asking);
+    let session_nodes = ["n3", "n2", "n1", "n1", "n2", "n3"];
+    assert_eq!(nodes_for(&mut harness, &session_nodes), session_nodes);
     // With all sessions on one node, that node gets two extra ranges. After that the nodes take
     // turns.
     let nodes = nodes_for(&mut harness, &["n2"; 6]);
@@ -170,11 +170,14 @@ fn losing_a_node_immediately_requeues_only_its_ranges() {
     harness.give_up(lost.ticket, RangeFailure::NodeLost("gone".to_owned()));
     let again = harness.pull("a").unwrap();
     assert_eq!(again.extent, lost.extent);
-    assert_ne!(again.node, "n2", "rather elsewhere");
-    assert!(again.ticket > lost.ticket, "another try");
+    assert_ne!(again.node, "n2", "a retry prefers another node");
+    assert!(again.ticket > lost.ticket, "a retry gets a new ticket");
     harness.others(&two[1..]);
     let late = harness.schedule.finished(lost.ticket, 1, 1, harness.now);
-    assert_eq!(late, None, "a late answer of the old try");
+    assert_eq!(
+        late, None,
+        "a late response to the previous attempt is ignored"
+    );
     assert!(!harness.schedule.read(lost.ticket));
     for range in [&running[2], &running[3], &again] {
         harness.finish(range.ticket);
@@ -203,7 +206,7 @@ fn a_range_backs_off_after_repeated_node_losses() {
     assert_eq!(
         harness.pull("a"),
         None,
-        "it may be the range that ends nodes"
+        "the range backs off because it may be crashing nodes"
     );
     harness.now += seconds(3);
     assert!(harness.pull("a").is_some());
@@ -234,7 +237,7 @@ fn ranges_recorded_by_another_controller_are_not_reassigned() {
     old.sync(&harness.state);
     old.set_health("r1", READY);
     let taken: Vec<_> = (0..2)
-        .map(|_| old.pull(("shop", "a"), "", harness.now).unwrap())
+        .map(|_| old.pull("shop", "a", "", harness.now).unwrap())
         .collect();
     for range in &taken {
         let range = old.finished(range.ticket, 1, 1, harness.now).unwrap();

@@ -117,7 +117,7 @@ impl Model {
             // The consumer is rejected, and restarts at the earliest available position.
             assert!(
                 Some(cursor) < self.reached,
-                "only who went back is refused: {cursor} {log:?}"
+                "only a rewound cursor is rejected: {cursor} {log:?}"
             );
             self.cursors[consumer] = log.begin.unwrap();
             return;
@@ -143,13 +143,16 @@ impl Model {
         }
         let before = self.slot;
         self.slot = self.confirmation.advance(durable, low_watermark);
-        assert!(self.slot >= before, "it never goes back");
-        assert!(self.slot <= durable.resume_lsn, "it is durable");
+        assert!(self.slot >= before, "the slot never moves back");
+        assert!(
+            self.slot <= durable.resume_lsn,
+            "the slot never passes the durable position"
+        );
         for (entries, _) in &self.wal {
-            let is_gone = entries[0].lsn < self.slot;
+            let is_released = entries[0].lsn < self.slot;
             assert!(
-                !is_gone || entries.last().copied() <= low_watermark.max(self.reached),
-                "{entries:?} is gone and was not consumed: {low_watermark:?}"
+                !is_released || entries.last().copied() <= low_watermark.max(self.reached),
+                "{entries:?} was released but not consumed: {low_watermark:?}"
             );
         }
     }
@@ -201,7 +204,9 @@ impl Model {
                     end: origin,
                 };
             }
-            LogStart::Gap(_) | LogStart::ForcedAdvance(_) => panic!("nobody has moved the slot"),
+            LogStart::Gap(_) | LogStart::ForcedAdvance(_) => {
+                panic!("the slot was not advanced externally")
+            }
         }
         let attested = self.attested.unwrap_or_default().resume_lsn;
         self.confirmation = Confirmation::by_slot(self.slot, attested);
@@ -235,8 +240,8 @@ proptest! {
         }
         let to = Lsn(model.slot.0.max(model.wal_end.saturating_sub(moved)));
         let (log, low_watermark) = (&model.logs[node], model.low_watermark());
-        let mut gone = model.wal.iter().flat_map(|(entries, _)| entries);
-        let is_lost = gone.any(|entry| {
+        let mut wal_entries = model.wal.iter().flat_map(|(entries, _)| entries);
+        let is_lost = wal_entries.any(|entry| {
             // A consumer that sought back accepts that other nodes may not have those entries.
             let done = low_watermark.max(model.reached);
             entry.lsn < to && Some(*entry) > done && Some(*entry) > log.end.previous
@@ -248,7 +253,7 @@ proptest! {
         let start = log_start(log.end, to, &known);
         prop_assert!(!is_lost || matches!(start, LogStart::Gap(_)), "{start:?}");
         let LogStart::Gap(reset) = at_open_gap(start, log.end, low_watermark) else {
-            panic!("a hole is never passed")
+            panic!("a missing range is never skipped")
         };
         prop_assert!(reset.unwrap_or(log.end).previous >= low_watermark, "{start:?} {reset:?}");
     }
