@@ -11,6 +11,8 @@
 
 use std::{error::Error as _, io};
 
+use fallible_iterator::FallibleIterator as _;
+use postgres_protocol::message::backend::Message;
 use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _, DuplexStream, duplex};
 use tokio_postgres::{
     NoTls,
@@ -19,8 +21,8 @@ use tokio_postgres::{
 };
 
 use super::{
-    framing::malformed,
-    wire::{Wire, error_in},
+    framing::{Frame, malformed},
+    wire::{Wire, error_in, parse},
 };
 use crate::postgres::{error::PgError, parameter::Parameter, row::Row};
 
@@ -32,6 +34,7 @@ const LOGIN_RESPONSE: &[u8] = b"R\0\0\0\x08\0\0\0\0Z\0\0\0\x05I";
 const SYNC: u8 = b'S';
 const TERMINATE: u8 = b'X';
 const ERROR_RESPONSE: u8 = b'E';
+const ROW_DESCRIPTION: u8 = b'T';
 const READY_FOR_QUERY: u8 = b'Z';
 
 /// Runs one statement and returns its rows. The session is still usable after a server error.
@@ -82,11 +85,13 @@ async fn relay(mut pipe: DuplexStream, wire: &mut Wire) -> Result<(), PgError> {
     let mut is_client_reading = true;
     loop {
         let frame = wire.frame().await?;
-        if frame.tag == ERROR_RESPONSE {
-            failed = Some(error_in(frame));
+        match frame.tag {
+            ERROR_RESPONSE => failed = Some(error_in(frame)),
+            ROW_DESCRIPTION => failed = check_types(frame).err(),
+            _ => {}
         }
-        // The response is read to its end even if the client has failed, which it reports itself.
-        if is_client_reading {
+        // The response is read to its end even after a failure. A failed client reports it itself.
+        if is_client_reading && failed.is_none() {
             let length = u32::try_from(frame.body.len() + 4).map_err(|_| malformed("length"))?;
             let message = [&[frame.tag][..], &length.to_be_bytes(), frame.body].concat();
             is_client_reading = pipe.write_all(&message).await.is_ok();
@@ -94,6 +99,22 @@ async fn relay(mut pipe: DuplexStream, wire: &mut Wire) -> Result<(), PgError> {
         if frame.tag == READY_FOR_QUERY {
             return failed.map_or(Ok(()), Err);
         }
+    }
+}
+
+/// Rejects a user-defined type, because the client would wait forever for its lookup.
+fn check_types(row_description: Frame<'_>) -> Result<(), PgError> {
+    let Message::RowDescription(body) = parse(row_description)? else {
+        return Err(malformed("row description"));
+    };
+    let mut columns = body.fields();
+    let unknown = columns.find(|column| Ok(Type::from_oid(column.type_oid()).is_none()));
+    match unknown.map_err(|error| malformed(&error.to_string()))? {
+        None => Ok(()),
+        Some(column) => Err(PgError::Protocol(format!(
+            "column \"{}\" of a query result does not have a built-in type",
+            column.name()
+        ))),
     }
 }
 
