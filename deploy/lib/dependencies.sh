@@ -1,6 +1,6 @@
 # shellcheck shell=bash
 #
-# Checks the Rust dependencies against deny.toml with cargo-deny.
+# Checks the Rust dependencies against deny.toml with cargo-deny, and the packages of the client.
 
 advisory_url=https://github.com/RustSec/advisory-db
 
@@ -31,6 +31,12 @@ fetch_cargo_deny() {
 # Checks the dependency rules, licences and crate sources.
 check_dependencies() {
     cargo_deny check --hide-inclusion-graph bans licenses sources
+}
+
+# Checks the manifests and file lists of the crates that can be published. Building the packages would take minutes.
+check_packages() {
+    cargo package --quiet --locked --no-verify --allow-dirty --target-dir "$target/quickstart/packages" \
+        -p pgcapture-proto -p pgcapture-values -p pgcapture-derive -p pgcapture
 }
 
 # Checks for security advisories, in the clone that PGCAPTURE_ADVISORY_DB names or else in a new clone. Skips the check

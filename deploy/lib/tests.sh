@@ -112,6 +112,7 @@ download_and_lint_steps() {
     step "Go" check_go
     step "C, Java and JavaScript" check_other_languages
     step "licences, crate sources and dependency rules" check_dependencies
+    step "client packages" check_packages
     step "security advisories" check_advisories
 }
 
