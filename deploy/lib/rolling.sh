@@ -14,9 +14,9 @@ build_last_release() {
         say "building pgcapture $version (takes a few minutes)"
         mkdir -p "$place/source"
         git archive "$commit" | tar -x -C "$place/source"
-        cargo build --manifest-path "$place/source/Cargo.toml" --target-dir "$place/build" \
-            --profile unoptimised --locked -p pgcapture-node >&2
-        install -m 755 "$place/build/unoptimised/pgcapture" "$place/pgcapture"
+        CARGO_PROFILE_DEV_DEBUG=false CARGO_INCREMENTAL=0 cargo build --manifest-path "$place/source/Cargo.toml" \
+            --target-dir "$place/build" --locked -p pgcapture-node >&2
+        install -m 755 "$place/build/debug/pgcapture" "$place/pgcapture"
         rm -rf "$place/source" "$place/build"
     fi
     printf '%s\n' "$place/pgcapture"

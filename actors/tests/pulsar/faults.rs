@@ -4,7 +4,7 @@ use std::sync::Arc;
 
 use pgcapture_actors::log::{ChangeLog as _, LogError, LogWriter, Start, pulsar::PulsarLog};
 use pgcapture_engine::checkpoint::Epoch;
-use pgcapture_harness::{Pulsar, until};
+use pgcapture_harness::{Pulsar, until_within};
 
 use super::{
     broker::{name, open, open_for, options, shared, stored},
@@ -19,7 +19,8 @@ pub(crate) async fn write(log: &PulsarLog, epoch: Epoch, numbers: std::ops::Rang
     let (mut writer, mut next): (Option<Box<dyn LogWriter>>, _) = (None, *numbers.start());
     while next <= *numbers.end() {
         let Some(open) = &mut writer else {
-            let opened = until("a writer", async || {
+            // The broker may be restarting.
+            let opened = until_within("a writer", Pulsar::START_TIMEOUT, async || {
                 let opened = log.open_writer(epoch).await;
                 opened.map_err(|error| error.to_string())
             });

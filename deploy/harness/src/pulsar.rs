@@ -354,6 +354,9 @@ pub struct Pulsar {
 }
 
 impl Pulsar {
+    /// How long a Pulsar process may take to start.
+    pub const START_TIMEOUT: Duration = component::START_TIMEOUT;
+
     /// Returns the path of the unpacked distribution: `PGCAPTURE_PULSAR_HOME` if set, otherwise the
     /// newest version that `deploy/quickstart install --test` has downloaded.
     #[must_use]

@@ -43,6 +43,9 @@ pub struct Load {
     pub lanes: usize,
     /// How long a lane sleeps after each transaction.
     pub pause: Duration,
+    /// Whether each large transaction makes the next one less likely. Otherwise a test that a busy
+    /// machine delays builds up a backlog, which delays it further.
+    pub tapers_off: bool,
 }
 
 impl Load {
@@ -51,6 +54,7 @@ impl Load {
     pub const LIGHT: Self = Self {
         lanes: 2,
         pause: Duration::from_millis(80),
+        tapers_off: true,
     };
 }
 
@@ -61,6 +65,7 @@ impl Default for Load {
         Self {
             lanes: 3,
             pause: Duration::from_millis(5),
+            tapers_off: false,
         }
     }
 }
@@ -98,7 +103,7 @@ impl Writer {
         let mut lanes = JoinSet::new();
         for _ in 0..load.lanes {
             let number = LANES.fetch_add(1, Ordering::Relaxed);
-            let lane = Lane::new(number, url, load.pause, Arc::clone(&record));
+            let lane = Lane::new(number, url, load, Arc::clone(&record));
             lanes.spawn(lane.write(stop.subscribe()));
         }
         Self {

@@ -43,6 +43,7 @@ async fn a_change_log_moves_to_a_topic_and_back_under_load() -> Result<()> {
     let load = Load {
         lanes: 2,
         pause: Duration::from_millis(40),
+        ..Load::LIGHT
     };
     let mut writer = Writer::start(&server.url("postgres"), load);
     let (first, second) = (topic(pulsar), topic(pulsar));

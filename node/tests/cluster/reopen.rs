@@ -15,9 +15,9 @@ const HANG_TIMEOUT: Duration = Duration::from_secs(20);
 /// Number of times that a subscription owner is stopped.
 const ROUNDS: usize = 6;
 
-/// Each round delays the reconnect by this many more rows. A row takes about a millisecond, and a
+/// Each round delays the reconnect by this many more rows. A row takes about 6 ms, and a
 /// shutdown a few hundred milliseconds.
-const ROWS_LATER: i64 = 60;
+const ROWS_LATER: i64 = 10;
 
 /// Reads and acknowledges rows until the stream ends with a status. Returns the last row's id.
 async fn take_all(mut consumer: Capture) -> i64 {

@@ -48,6 +48,7 @@ async fn an_interrupted_topic_takeover_causes_no_loss_or_duplicates() -> Result<
     let load = Load {
         lanes: 1,
         pause: Duration::from_millis(250),
+        ..Load::LIGHT
     };
     let mut writer = Writer::start(&cluster.server.url("postgres"), load);
     let is_thorough = env::var_os("PGCAPTURE_EVERY_CASE").is_some();

@@ -62,6 +62,7 @@ async fn differences_are_found_and_repaired_during_writes() -> Result<()> {
     let load = Load {
         lanes: 2,
         pause: Duration::from_millis(40),
+        ..Load::LIGHT
     };
     let mut writer = Writer::start(&harness.server.url("postgres"), load);
     writer.commits(10).await?;

@@ -13,7 +13,7 @@ use crate::{
 };
 
 /// A start normally takes seconds, but takes much longer on a machine that is also running a build.
-const START_TIMEOUT: Duration = Duration::from_secs(300);
+pub(super) const START_TIMEOUT: Duration = Duration::from_secs(300);
 
 /// Timeout of a graceful shutdown, during which a broker hands over its topics.
 const STOP_TIMEOUT: Duration = Duration::from_secs(60);

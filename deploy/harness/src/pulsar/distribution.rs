@@ -148,6 +148,11 @@ impl Distribution {
             // Optimizing JIT compilation takes a third of the startup work, for code that then runs
             // only for seconds.
             command.arg("-XX:TieredStopAtLevel=1");
+            // Verifying Pulsar's own bytecode also only slows the start.
+            command.args([
+                "-XX:+UnlockDiagnosticVMOptions",
+                "-XX:-BytecodeVerificationRemote",
+            ]);
         }
         command.args([
             format!("-Xms{heap}m"),

@@ -9,7 +9,7 @@ use tokio::{
     time::{sleep, timeout},
 };
 
-use super::{WriteRecord, plan::Plan};
+use super::{Load, WriteRecord, plan::Plan};
 use crate::{
     history::{IDS_PER_LANE, Outcome, Transaction},
     sql::{Session, is_outcome_unknown},
@@ -35,16 +35,16 @@ impl Lane {
     pub(super) fn new(
         number: i64,
         url: &str,
-        pause: Duration,
+        load: Load,
         record: Arc<watch::Sender<WriteRecord>>,
     ) -> Self {
         let mark = if url.contains('?') { '&' } else { '?' };
         Self {
             number,
             dsn: format!("{url}{mark}application_name=world-lane-{number}"),
-            pause,
+            pause: load.pause,
             record,
-            plan: Plan::new(number),
+            plan: Plan::new(number, load.tapers_off),
             // A fixed seed gives the same rows in every run, provided that the outages are the
             // same.
             random: StdRng::seed_from_u64(number.unsigned_abs()),

@@ -15,6 +15,9 @@ use crate::{sql::Session, wait::TIMEOUT};
 /// The number of rows that [`Numbers::more`] waits for.
 const MORE: i64 = 50;
 
+/// The pause after each row. Any fault still meets rows in flight, but a slow consumer can catch up.
+const PAUSE: Duration = Duration::from_millis(5);
+
 const RECONNECT_DELAY: Duration = Duration::from_millis(5);
 
 /// Inserts into the table `t`, whose first column is the key, until stopped. An insert with an
@@ -82,6 +85,7 @@ async fn write(url: String, written: watch::Sender<i64>, stop: watch::Receiver<b
             }
             written.send_replace(next);
             next += 1;
+            sleep(PAUSE).await;
         }
     }
 }

@@ -10,7 +10,7 @@ use crate::history::{IDS_PER_LANE, Outcome, Transaction};
 /// lane writes.
 const ROWS_WANTED: usize = 300;
 
-/// On average, one in this many transactions is large.
+/// On average, one in this many transactions is large at first.
 const LARGE_ONE_IN: u32 = 40;
 
 /// The number of rows that a large transaction inserts: more than fit in one pgcapture message.
@@ -26,6 +26,9 @@ const UPDATED_MAX: usize = 6;
 #[derive(Debug)]
 pub(super) struct Plan {
     lane: i64,
+    tapers_off: bool,
+    /// On average, one in this many of the next transactions is large.
+    large_one_in: u32,
     next_id: i64,
     next_key: i64,
     /// Keys of existing rows that the lane has never tried to delete.
@@ -36,9 +39,11 @@ pub(super) struct Plan {
 }
 
 impl Plan {
-    pub(super) const fn new(lane: i64) -> Self {
+    pub(super) const fn new(lane: i64, tapers_off: bool) -> Self {
         Self {
             lane,
+            tapers_off,
+            large_one_in: LARGE_ONE_IN,
             next_id: lane * IDS_PER_LANE + 1,
             next_key: lane * IDS_PER_LANE + 1,
             rows: BTreeSet::new(),
@@ -55,7 +60,10 @@ impl Plan {
 
     /// Generates the next transaction. Its id and keys are never reused, whatever its outcome.
     pub(super) fn next(&mut self, random: &mut StdRng) -> Transaction {
-        let count = if random.random_ratio(1, LARGE_ONE_IN) {
+        let count = if random.random_ratio(1, self.large_one_in) {
+            if self.tapers_off {
+                self.large_one_in = self.large_one_in.saturating_mul(2);
+            }
             LARGE
         } else {
             random.random_range(1..=SMALL)
@@ -99,7 +107,7 @@ mod tests {
     #[test]
     fn no_change_is_generated_twice_even_when_the_server_loses_commits() {
         let mut random = StdRng::seed_from_u64(7);
-        let mut plan = Plan::new(3);
+        let mut plan = Plan::new(3, false);
         let mut events: HashSet<Event> = HashSet::new();
         let mut removed = 0;
         for round in 0..400 {
