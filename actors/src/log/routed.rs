@@ -241,7 +241,7 @@ async fn republish(mut location: watch::Receiver<RouteState>, published: Arc<Pub
         let now = location.borrow_and_update().clone();
         match now {
             RouteState::At(deployment) => {
-                republish_site(&deployment, &mut location, &published).await
+                republish_site(&deployment, &mut location, &published).await;
             }
             RouteState::Unavailable { reason } => {
                 let reason = format!("{}: {reason}", codes::OWNER_UNREACHABLE.code);

@@ -126,7 +126,7 @@ async fn an_undecodable_row_ends_the_run_before_any_later_change() {
             assert!(
                 id_of(&event) < 6,
                 "a row after the undecodable row was delivered"
-            )
+            );
         })
         .parallel_by_key(4)
         .run_until(std::future::pending());
