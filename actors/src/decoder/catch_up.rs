@@ -84,7 +84,26 @@ async fn with_slot_maintenance<T>(
         let _is_done = is_done.clone().drop_guard();
         work.await
     };
-    Ok(tokio::try_join!(work, maintain_slot)?.0)
+    join_maintenance(work, maintain_slot).await
+}
+
+/// Awaits both futures. If the server rejects a maintenance statement, `work` still runs to its end.
+///
+/// The reader may continue with the same decoder after such an error. A cancelled `work` could drop
+/// a batch that the decoder has handed over and the publisher has not accepted, and those changes
+/// would be lost. Any other error restarts the pipeline from the change log's tail.
+async fn join_maintenance<T>(
+    work: impl Future<Output = Result<T, AgentError>>,
+    maintenance: impl Future<Output = Result<(), AgentError>>,
+) -> Result<T, AgentError> {
+    let maintenance = async {
+        match maintenance.await {
+            Err(error) if error.sqlstate().is_none() => Err(error),
+            maintained => Ok(maintained),
+        }
+    };
+    let (result, maintained) = tokio::try_join!(work, maintenance)?;
+    maintained.map(|()| result)
 }
 
 impl SlotReader {
@@ -276,5 +295,37 @@ impl SlotReader {
                 .await?;
         advance_slot(control, &slot, self.history.lsn(durable)).await?;
         Ok(())
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use std::future::{pending, ready};
+
+    use super::*;
+    use crate::postgres::ServerError;
+
+    #[tokio::test]
+    async fn a_cancelled_slot_advance_does_not_interrupt_the_chunk() {
+        let cancelled = PgError::Server(Box::new(ServerError {
+            sqlstate: "57014".to_owned(),
+            ..ServerError::default()
+        }));
+        let mut is_published = false;
+        let chunk = async {
+            tokio::task::yield_now().await;
+            is_published = true;
+            Ok(())
+        };
+        let joined = join_maintenance(chunk, ready(Err(cancelled.into()))).await;
+        assert_eq!(joined.unwrap_err().sqlstate(), Some("57014"));
+        assert!(is_published, "the chunk was dropped");
+    }
+
+    #[tokio::test]
+    async fn a_lost_connection_ends_the_chunk_at_once() {
+        let lost = ready(Err(PgError::Closed.into()));
+        let joined = join_maintenance::<()>(pending(), lost).await;
+        assert!(matches!(joined, Err(AgentError::Postgres(PgError::Closed))));
     }
 }
