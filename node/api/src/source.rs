@@ -2,7 +2,7 @@
 
 use std::{collections::BTreeMap, time::Duration};
 
-use pgcapture_engine::{log::backend::LogBackend, lsn::Lsn};
+use pgcapture_engine::{cluster::READER_OPTION, log::backend::LogBackend, lsn::Lsn};
 use pgcapture_proto::admin::v1::{Failover, Source, SourceStatus, WalOutlook};
 use serde::Serialize;
 
@@ -118,6 +118,9 @@ impl From<Source> for SourceView {
         let status = source.status.unwrap_or_default();
         let tables = status.tables.clone().unwrap_or_default();
         let lsn = |lsn| Lsn(lsn).to_string();
+        // An older node reports this option only in its own field.
+        let reader = Some(definition.reader).filter(|it| !it.is_empty());
+        let reader = reader.map(|it| (READER_OPTION.to_owned(), it));
         Self {
             name: definition.name,
             stream: definition.stream,
@@ -173,7 +176,7 @@ impl From<Source> for SourceView {
             ddl: tables.ddl,
             reader: status.reader.clone(),
             reader_reason: status.reader_reason.clone(),
-            options: definition.options.into_iter().collect(),
+            options: reader.into_iter().chain(definition.options).collect(),
             status,
         }
     }

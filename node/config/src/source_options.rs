@@ -125,7 +125,8 @@ mod tests {
         };
         let config = load("reader = \"log\"").unwrap();
         assert_eq!(config.source["shop"].options["reader"], "log");
-        for bad in ["reader = 1", "reader = []", "raeder = \"log\""] {
+        let twice = "reader = \"log\"\nreader = \"slot\"";
+        for bad in ["reader = 1", "reader = []", "raeder = \"log\"", twice] {
             assert_eq!(load(bad).unwrap_err().problems.len(), 1, "{bad}");
         }
     }

@@ -5,8 +5,8 @@ use std::{ops::RangeInclusive, time::Duration};
 use pgcapture_actors::postgres::{self, ConfigError};
 use pgcapture_engine::{
     cluster::{
-        DEFAULT_RANGES_MAX, PROPOSAL_TIMEOUT_MAX, RANGES_MAX_LIMIT, ReplicaKind, check_name,
-        liveness::QUORUM_AGE_MAX,
+        DEFAULT_RANGES_MAX, PROPOSAL_TIMEOUT_MAX, RANGES_MAX_LIMIT, READER_OPTION, ReplicaKind,
+        check_name, liveness::QUORUM_AGE_MAX,
     },
     codes::{self, ErrorCode},
     delivery::uris::check_uri,
@@ -40,8 +40,9 @@ const WAIT_MIN: Duration = Duration::from_secs(1);
 /// Upper bound for the timeouts that delay a failover or an error.
 const TIMEOUT_MAX: Duration = Duration::from_mins(10);
 
-/// Upper bound for `agent.probe_interval`. The limit on retained WAL is enforced only at a probe.
-const PROBE_INTERVAL_MAX: Duration = Duration::from_mins(1);
+/// Upper bound for `agent.probe_interval`. Commits can wait for a probe when pgcapture must take over
+/// as the synchronous standby, and so does the capture of new tables.
+const PROBE_INTERVAL_MAX: Duration = Duration::from_secs(3);
 
 /// Upper bound for `limits.max_row`. A gRPC message is limited to 2 GiB and a PostgreSQL row to 1
 /// GiB.
@@ -452,6 +453,14 @@ impl Checker<'_> {
                     );
                 }
             }
+            let readers = source.reader.zip(source.options.get(READER_OPTION));
+            self.report(
+                readers.is_none_or(|(key, option)| key.to_string() == *option),
+                code,
+                &format!("source.{name}.options.{READER_OPTION}"),
+                "the reader is set twice, with different values".to_owned(),
+                format!("remove source.{name}.reader"),
+            );
             for (option, value) in &source.options {
                 if let Err(error) = check_option(option, value) {
                     let help = "see \"Source options\" in the configuration reference".to_owned();

@@ -222,7 +222,7 @@ pub struct Agent {
     /// Amount of WAL read by one COPY call. Bounds the temporary space used on the source.
     pub catch_up_chunk: Size,
     /// Interval at which the slot, the publication and the retained WAL are checked. From `1s` to
-    /// `1m`. Below `3s`, the forecast of retained WAL uses a shorter history.
+    /// `3s`. A shorter interval also shortens the history for the forecast of retained WAL.
     pub probe_interval: Span,
     /// Limit on the WAL that a source retains for its slot, unless the source overrides it.
     pub wal_guard: WalGuardSection,

@@ -259,7 +259,7 @@ fn timeouts_have_defaults_and_are_validated() {
         ("[raft]\nproposal_timeout = \"0s\"", "use \"1s\""),
         ("[raft]\nproposal_timeout = \"11s\"", "use \"10s\""),
         ("[limits]\nopen_timeout = \"0s\"", "limits.open_timeout"),
-        ("[agent]\nprobe_interval = \"2m\"", "agent.probe_interval"),
+        ("[agent]\nprobe_interval = \"4s\"", "agent.probe_interval"),
     ] {
         let (codes, rendered) = mistakes(text);
         assert_eq!(codes, ["PGC-C004"], "{text}: {rendered}");

@@ -5,7 +5,7 @@
 
 use pgcapture_actors::postgres::Secret;
 use pgcapture_engine::{
-    cluster::{OnGap, OptionChanges, SecretRef, SourceRecord},
+    cluster::{OnGap, OptionChanges, READER_OPTION, SecretRef, SourceRecord},
     codes,
     log::backend::LogBackend,
     slot::wal_guard::WalGuardOptions,
@@ -99,6 +99,8 @@ impl Change {
         add("log", self.log.as_ref().map(ToString::to_string));
         for (name, value) in &self.options {
             match value {
+                // The CLI of an earlier release has only this flag.
+                Some(value) if name == READER_OPTION => add("reader", Some(value.clone())),
                 Some(value) => add("option", Some(format!("{name}={value}"))),
                 None => add("unset-option", Some(name.clone())),
             }
