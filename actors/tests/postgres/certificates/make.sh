@@ -1,6 +1,6 @@
 #!/bin/sh
-# Makes the certificates of the tests, as PostgreSQL's manual tells its readers to (19.9.5), with elliptic keys and a
-# long life. OpenSSL up to 3.1 makes certificates of version 1 where no extension is asked for; later ones do not.
+# Creates the test certificates as in PostgreSQL's manual (19.9.5), with elliptic curve keys and a long validity.
+# It needs OpenSSL 3.1 or earlier, which creates a version 1 certificate if no extension is requested.
 set -eu
 cd "$(dirname "$0")"
 rm -f ./*.crt ./*.key ./*.crl
@@ -20,7 +20,7 @@ signed() { # name, subject, signer, extension or nothing
     fi
 }
 
-# An authority, one below it, and servers without extensions.
+# A root CA, an intermediate CA, and servers without extensions.
 key root
 openssl req -new -x509 -key root.key $days -subj /CN=root.example.com -addext "$authority" -out root.crt 2>/dev/null
 signed middle middle.example.com root "$authority"
@@ -28,12 +28,12 @@ signed server db.example.com root
 cp server.key below.key
 signed below db.example.com middle
 cat middle.crt >>below.crt
-# Somebody who was signed, but is no authority, signs another.
-signed stranger stranger.example.com root
+# A certificate that is not a CA signs another.
+signed leaf leaf.example.com root
 cp server.key forged.key
-signed forged db.example.com stranger
-cat stranger.crt >>forged.crt
-# An authority of version 1.
+signed forged db.example.com leaf
+cat leaf.crt >>forged.crt
+# A version 1 CA.
 key old
 openssl req -new -key old.key -subj /CN=old.example.com -out request
 openssl x509 -req -in request $days -signkey old.key -out old.crt
@@ -47,7 +47,16 @@ openssl req -new -x509 -key constrained.key $days -subj /CN=constrained.example.
     -addext 'nameConstraints=critical,permitted;DNS:example.org' -out constrained.crt
 signed of_constrained db.example.com constrained
 rm constrained.key of_constrained.key
-# Somebody who logs in by certificate; the key with and without a password.
+# Servers below an intermediate CA that may sign certificates, and below one that may sign only revocation lists.
+key usage_root
+openssl req -new -x509 -key usage_root.key $days -subj /CN=usage-root -out usage_root.crt
+for usage in cert:keyCertSign crl:cRLSign; do
+    signed signer "${usage#*:}" usage_root "$(printf '%s\nkeyUsage=critical,%s' "$authority" "${usage#*:}")"
+    signed "below_${usage%:*}_signer" db.example.com signer
+    cat signer.crt >>"below_${usage%:*}_signer.crt"
+done
+rm usage_root.key signer.key signer.crt below_*_signer.key
+# A client certificate, and its key with and without a password.
 signed client postgres root
 openssl pkcs8 -topk8 -in client.key -passout pass:geheim -out client_locked.key
-rm -f request extensions ./*.srl root.key middle.key old.key stranger.key below.key forged.key of_old.key stranger.crt middle.crt
+rm -f request extensions ./*.srl root.key middle.key old.key leaf.key below.key forged.key of_old.key leaf.crt middle.crt

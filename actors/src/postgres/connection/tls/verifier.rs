@@ -161,7 +161,7 @@ impl CaVerifier {
             check_self_signed(&server, now)?;
         } else if let Some(version1) = Version1::parse(end_entity) {
             self.reject_revocation_lists()?;
-            let signers = intermediates.iter().filter(|it| is_unconstrained(it));
+            let signers = intermediates.iter().filter(|it| may_sign_version1(it));
             let signers: Vec<_> = signers.cloned().collect();
             version1.verify(&self.unconstrained, &signers, now, &self.algorithms)?;
         } else {
@@ -191,8 +191,13 @@ fn parse(certificate: &[u8]) -> Option<X509Certificate<'_>> {
     rest.is_empty().then_some(certificate)
 }
 
-fn is_unconstrained(certificate: &[u8]) -> bool {
-    parse(certificate).is_some_and(|it| matches!(it.name_constraints(), Ok(None)))
+/// Checks what webpki does not check for an intermediate CA of a version 1 certificate.
+fn may_sign_version1(certificate: &[u8]) -> bool {
+    parse(certificate).is_some_and(|it| {
+        let usage = it.key_usage();
+        matches!(it.name_constraints(), Ok(None))
+            && usage.is_ok_and(|usage| usage.is_none_or(|usage| usage.value.key_cert_sign()))
+    })
 }
 
 /// Checks the validity period and the purpose. webpki cannot, because it rejects a server
@@ -252,6 +257,13 @@ mod tests {
         let name = ServerName::try_from("db.example.com").unwrap();
         let verified = verifier.verify_server_cert(server, intermediates, &name, &[], now);
         verified.map(drop)
+    }
+
+    #[test]
+    fn an_intermediate_ca_needs_the_key_usage_to_sign_a_version_1_certificate() {
+        let verify = |server| verify(&fixture(server), "usage_root", VALID);
+        assert_eq!(verify("below_cert_signer"), Ok(()));
+        assert!(verify("below_crl_signer").is_err());
     }
 
     #[test]
