@@ -117,23 +117,28 @@ fn days(date: &str, is_before_christ: bool) -> Option<i64> {
 
 /// Parses a time such as `12:34:56.789`, `05:30` or `05` into microseconds.
 fn time(text: &str) -> Option<i64> {
-    let (clock, fraction) = text.split_once('.').unwrap_or((text, ""));
-    let mut micros = i64::from(padded(&mut fraction.bytes(), 6)?);
-    for (part, unit) in clock
-        .splitn(3, ':')
-        .zip([3_600_000_000, 60_000_000, 1_000_000])
-    {
-        micros = micros.checked_add(parsed::<i64>(part)?.checked_mul(unit)?)?;
-    }
-    Some(micros)
+    time_with_sign(text, 1)
 }
 
 /// Parses a time with an optional sign, such as the offset `-05:30`, into microseconds.
 fn signed_time(text: &str) -> Option<i64> {
     match text.strip_prefix('-') {
-        Some(text) => time(text)?.checked_neg(),
+        Some(text) => time_with_sign(text, -1),
         None => time(text),
     }
+}
+
+/// Applies the sign to each part, because the smallest interval has no positive counterpart.
+fn time_with_sign(text: &str, sign: i64) -> Option<i64> {
+    let (clock, fraction) = text.split_once('.').unwrap_or((text, ""));
+    let mut micros = sign * i64::from(padded(&mut fraction.bytes(), 6)?);
+    for (part, unit) in clock
+        .splitn(3, ':')
+        .zip([3_600_000_000, 60_000_000, 1_000_000])
+    {
+        micros = micros.checked_add(parsed::<i64>(part)?.checked_mul(sign * unit)?)?;
+    }
+    Some(micros)
 }
 
 /// Appends the binary format of an interval such as `1 year 2 mons -3 days 04:05:06.7`. Returns
@@ -251,6 +256,12 @@ mod tests {
                 "{text}"
             );
         }
+    }
+
+    #[test]
+    fn the_smallest_interval_time_is_parsed() {
+        assert_eq!(signed_time("-2562047788:00:54.775808"), Some(i64::MIN));
+        assert_eq!(signed_time("2562047788:00:54.775808"), None);
     }
 
     #[test]

@@ -164,9 +164,9 @@ impl Wire {
                 }
                 Message::RowDescription(body) => {
                     let fields = body.fields().map(|field| Ok(field.name().to_owned()));
-                    let fields: Vec<String> =
-                        fields.collect().map_err(|error| unwritable(&error))?;
-                    names = fields.into();
+                    // A replayed statement can return a name that is not UTF-8. Such columns stay
+                    // unnamed, so that only reading them by name fails.
+                    names = fields.collect::<Vec<_>>().unwrap_or_default().into();
                 }
                 Message::ErrorResponse(body) => failed = Some(server_error(&body)),
                 Message::ReadyForQuery(_) => break,
