@@ -247,13 +247,13 @@ async fn other_access_methods_and_changed_send_functions_fall_back_to_the_slot()
     let mut both = Harness::start(&format!(
         "{TABLES}; CREATE ACCESS METHOD own TYPE TABLE HANDLER heap_tableam_handler; \
          CREATE TABLE odd (id int) USING own; ALTER TABLE odd REPLICA IDENTITY FULL; \
-         ALTER PUBLICATION p ADD TABLE odd"
+         ALTER PUBLICATION p ADD TABLE odd; ALTER TABLE app.t ALTER v TYPE varchar"
     ))
     .await?;
     for sql in [
         "INSERT INTO odd VALUES (1)",
         "INSERT INTO app.t (v) VALUES ('binary')",
-        "ALTER TYPE text SET (SEND = NONE)",
+        "ALTER TYPE varchar SET (SEND = NONE)",
         "INSERT INTO app.t (v) VALUES ('text')",
     ] {
         both.sql(sql).await?;
