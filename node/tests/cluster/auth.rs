@@ -78,7 +78,7 @@ async fn roles_are_enforced_and_revoked_without_a_restart() -> Result<()> {
     let ca = format!("--ca {}", certs.file("ca.crt").display());
     node.set("OPERATOR", &flags(&certs, "operator", &certs));
     node.set("SEARCH", &flags(&certs, "search", &certs));
-    node.set("NOBODY", &ca);
+    node.set("ANONYMOUS", &ca);
     // With a roles file, a token works without a client certificate. Clients with neither are
     // rejected.
     node.set("TOKEN", &format!("{ca} --token-file {}", token.display()));
@@ -88,7 +88,7 @@ async fn roles_are_enforced_and_revoked_without_a_restart() -> Result<()> {
          source ls $SEARCH # 5: PGC-C013 … read
          dump ls $TOKEN
          source ls $TOKEN # 5: PGC-C013 … dump
-         dump ls $NOBODY # 5: PGC-N08
+         dump ls $ANONYMOUS # 5: PGC-N08
          tail bank $SEARCH # 5: PGC-C013 … bank
          tail shop $SEARCH # 4: shop",
     )

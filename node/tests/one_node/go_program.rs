@@ -150,14 +150,14 @@ async fn an_unusable_capture_setup_exits_with_a_next_step() -> Result<()> {
         return Ok(());
     };
     let unused_port = Port::reserve()?;
-    old.shell.set("NOBODY", &unused_port.address());
+    old.shell.set("UNUSED", &unused_port.address());
     let lines = [
         format!("{CAPTURE} --DecodePlugin wal2json # 1: PGC-N12 … pgoutput"),
         "pg2pulsar --PGConnURL $DB --PGReplURL $REPL --PulsarURL $PULSAR # 2: --PulsarTopic".to_owned(),
-        "pg2pulsar --PGConnURL postgres://me@$NOBODY/db --PGReplURL postgres://me@$NOBODY/db --PulsarURL $PULSAR \
+        "pg2pulsar --PGConnURL postgres://me@$UNUSED/db --PGReplURL postgres://me@$UNUSED/db --PulsarURL $PULSAR \
          --PulsarTopic $TOPIC # 1: PGC-S02"
             .to_owned(),
-        "pg2pulsar --PGConnURL $DB --PGReplURL $REPL --PulsarURL pulsar://$NOBODY --PulsarTopic $TOPIC # 1: PGC-P01"
+        "pg2pulsar --PGConnURL $DB --PGReplURL $REPL --PulsarURL pulsar://$UNUSED --PulsarTopic $TOPIC # 1: PGC-P01"
             .to_owned(),
     ];
     old.shell.run(&lines.join("\n")).await?;

@@ -113,14 +113,14 @@ async fn a_source_whose_server_is_unresponsive_can_be_removed() -> Result<()> {
 async fn the_log_backend_is_validated_and_shown() -> Result<()> {
     let (mut harness, unused_port) = (Harness::start(PROGRAM).await?, Port::reserve()?);
     harness.node.set("URL", &harness.server.url("postgres"));
-    harness.node.set("NOBODY", &unused_port.address());
+    harness.node.set("UNUSED", &unused_port.address());
     let node = &harness.node;
     node.run(
         "source set shop --log embedded
-         source set shop --log follow:pulsar://$NOBODY/shop # 2: PGC-N12 … cannot be moved
-         source add shop --url $URL --log pulsar://$NOBODY/shop # 7: PGC-N11 … is embedded
-         source add other --url $URL --log pulsar://$NOBODY/shop --dry-run # 3: nothing was changed
-         source add other --url $URL --log kafka://$NOBODY/shop --dry-run # 2: PGC-N12 … pulsar://",
+         source set shop --log follow:pulsar://$UNUSED/shop # 2: PGC-N12 … cannot be moved
+         source add shop --url $URL --log pulsar://$UNUSED/shop # 7: PGC-N11 … is embedded
+         source add other --url $URL --log pulsar://$UNUSED/shop --dry-run # 3: nothing was changed
+         source add other --url $URL --log kafka://$UNUSED/shop --dry-run # 2: PGC-N12 … pulsar://",
     )
     .await?;
     for command in ["source ls", "source show shop"] {

@@ -18,7 +18,7 @@ fn pause_after(harness: &mut Harness, failure: &RangeFailure) -> u64 {
     let before = harness.now;
     while harness
         .schedule
-        .pull("nobody", "a", "", harness.now)
+        .pull("unrelated", "a", "", harness.now)
         .is_none()
     {
         let status = harness.status(assignment.dump);
