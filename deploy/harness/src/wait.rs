@@ -4,13 +4,17 @@
 use std::time::Duration;
 
 use anyhow::{Result, bail};
-use tokio::time::Instant;
+use tokio::time::{Instant, sleep};
 
 /// The default timeout. It is much longer than any operation takes, and only ends a hung test.
 pub const TIMEOUT: Duration = Duration::from_secs(60);
 
-/// The interval for polling a condition. Short compared with anything that tests wait for.
+/// The first interval for polling a condition. Short compared with anything that tests wait for.
 pub(crate) const POLL_INTERVAL: Duration = Duration::from_millis(20);
+
+/// Many probes start a process or a database session, so the interval grows with the time already
+/// waited, up to this limit. A wait ends at most a fifth later than its condition.
+const POLL_INTERVAL_MAX: Duration = Duration::from_millis(300);
 
 /// Polls `probe` until it returns `Ok`.
 ///
@@ -27,14 +31,14 @@ pub async fn until_within<T>(
     limit: Duration,
     mut probe: impl AsyncFnMut() -> Result<T, String>,
 ) -> Result<T> {
-    let deadline = Instant::now() + limit;
+    let started = Instant::now();
     loop {
         match probe().await {
             Ok(found) => return Ok(found),
-            Err(seen) if Instant::now() >= deadline => {
+            Err(seen) if started.elapsed() >= limit => {
                 bail!("timed out after {limit:?} waiting for {what}; last seen: {seen}")
             }
-            Err(_) => tokio::time::sleep(POLL_INTERVAL).await,
+            Err(_) => sleep((started.elapsed() / 5).clamp(POLL_INTERVAL, POLL_INTERVAL_MAX)).await,
         }
     }
 }

@@ -147,7 +147,7 @@ impl Distribution {
         if !self.is_optimized {
             // Optimizing JIT compilation takes a third of the startup work, for code that then runs
             // only for seconds.
-            command.arg("-XX:TieredStopAtLevel=1");
+            command.args(["-XX:TieredStopAtLevel=1", "-XX:CompileThresholdScaling=5"]);
             // Verifying Pulsar's own bytecode also only slows the start.
             command.args([
                 "-XX:+UnlockDiagnosticVMOptions",
