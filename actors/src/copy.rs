@@ -83,9 +83,12 @@ pub async fn copy(
     target.check(&mut source, &plan).await?;
     target.adapt(&mut source, &mut plan).await?;
     let archive = Archive::read(programs, &options.source, &snapshot, &plan).await?;
-    let tables = archive.section("pre-data").await?;
+    let guarded = target.guarded_entries(&mut source, &plan).await?;
+    let tables = archive.section("pre-data", &guarded).await?;
+    let indexes = archive.section("post-data", &guarded).await?;
+    let is_guarded = tables.is_guarded || indexes.is_guarded;
     // Include the piece size, because pieces cut at a different size cannot be reused.
-    let tables = format!("-- {}\n{tables}", options.piece_bytes);
+    let tables = format!("-- {}\n{}", options.piece_bytes, tables.sql);
     let id = &options.id;
     let sizes = match target.take_over(id, &snapshot, at, &plan, &tables).await? {
         Some(unfinished) => unfinished.sizes,
@@ -97,7 +100,9 @@ pub async fn copy(
             plan.tables.iter().map(|table| table.size).collect()
         }
     };
-    target.transfer_to_replay_role(&mut source, &plan).await?;
+    target
+        .transfer_to_replay_role(&mut source, &plan, is_guarded)
+        .await?;
     let pieces = cut(&sizes, options.piece_bytes);
     let missing = target
         .missing(&mut source, &snapshot, &plan, &pieces)
@@ -105,11 +110,10 @@ pub async fn copy(
     copy_rows(options, &snapshot, &plan, &pieces, missing, progress).await?;
 
     set_step(progress, CopyStep::Indexes);
-    let indexes = archive.section("post-data").await?;
     let sequences = plan.sequences_sql(&mut source).await?;
     let views = plan.views_sql(&mut source).await?;
     let public = plan.public_schema_sql(&mut source).await?;
-    let last = format!("{public}\n{indexes}\n{sequences}\n{views}");
+    let last = format!("{public}\n{}\n{sequences}\n{views}", indexes.sql);
     target.finish(&options.id, &last, &position).await?;
     tracing::info!(replica = options.id, "the replica's initial copy finished");
     Ok(position)

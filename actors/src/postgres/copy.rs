@@ -2,6 +2,7 @@
 //!
 //! In order of use: `preflight` runs the preflight checks. `snapshot` takes the source snapshot and
 //! finds its position. `tables` lists the tables to copy. `programs` and `archive` dump the schema.
+//! `guarded` keeps the owners' code from running as the replica's role while the schema is restored.
 //! `target` manages the replica, its lock and the marker of an unfinished copy. `rows` copies the
 //! rows. `whole` adds the steps for copying the whole schema, and `resume` continues an interrupted
 //! copy. [`crate::copy`] runs these steps.
@@ -9,6 +10,7 @@
 mod archive;
 mod bin_dirs;
 mod error;
+mod guarded;
 mod preflight;
 mod programs;
 mod refresh;
@@ -22,6 +24,7 @@ mod whole;
 pub use self::{
     archive::Archive,
     error::CopyError,
+    guarded::Section,
     preflight::{Finding, preflight},
     programs::Programs,
     refresh::{MaterializedView, Refreshes},

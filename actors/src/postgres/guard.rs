@@ -17,7 +17,9 @@ use pgcapture_engine::{
 use super::{Connection, PgError, Row, quote_ident, quote_literal};
 
 const INSPECT: &str = include_str!("guard/inspect.sql");
-const INSTALL: &str = include_str!("guard/install.sql");
+pub(super) const INSTALL: &str = include_str!("guard/install.sql");
+/// The subquery that replaces `$unsafe` in a query.
+pub(super) const UNSAFE: &str = include_str!("guard/unsafe.sql");
 
 /// Hides the temporary objects from ordinary event triggers and from DDL capture.
 const SUPPRESS_EVENT_TRIGGERS: &str =
@@ -116,7 +118,9 @@ pub(super) async fn inspect(
     // A simple query sends the setting in the same round trip and transaction.
     let sql = format!(
         "SET LOCAL jit = off; {}",
-        INSPECT.replace("$tables", &names)
+        INSPECT
+            .replace("$unsafe", UNSAFE)
+            .replace("$tables", &names)
     );
     connection
         .simple_query(&sql)

@@ -267,7 +267,7 @@ fn words(statement: &str, count: usize) -> Vec<String> {
 
 /// Splits a query string at semicolons, except those inside parentheses or `BEGIN ATOMIC` function
 /// bodies.
-fn split(message: &str) -> Vec<&str> {
+pub(super) fn split(message: &str) -> Vec<&str> {
     let mut statements = Vec::new();
     let (mut start, mut end) = (0, 0);
     let (mut parentheses, mut blocks) = (0_u32, 0_u32);
@@ -301,7 +301,7 @@ fn split(message: &str) -> Vec<&str> {
 }
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-enum Kind {
+pub(super) enum Kind {
     /// Whitespace or a comment.
     Space,
     /// A keyword or an unquoted identifier.
@@ -312,14 +312,14 @@ enum Kind {
     Other,
 }
 
-struct Token<'a> {
-    kind: Kind,
-    text: &'a str,
+pub(super) struct Token<'a> {
+    pub(super) kind: Kind,
+    pub(super) text: &'a str,
 }
 
 /// A minimal SQL tokenizer that follows PostgreSQL's lexer closely enough to locate words. The
 /// tokens cover the entire input.
-struct Tokens<'a>(&'a str);
+pub(super) struct Tokens<'a>(pub(super) &'a str);
 
 impl<'a> Iterator for Tokens<'a> {
     type Item = Token<'a>;

@@ -7,12 +7,15 @@
 
 mod archive;
 
+mod guarded;
+
 mod pieces;
 
 mod progress;
 
 pub use self::{
     archive::{ObjectId, RequiredObjects, choose, choose_all, statements, without_tablespaces},
+    guarded::{EntryKey, GuardedEntries, GuardedEntry, Step, steps},
     pieces::{PIECE_BYTES, Piece, TableSize, cut},
     progress::{CopyProgress, CopyStep},
 };

@@ -2,11 +2,13 @@
 
 use std::io::Write as _;
 
-use pgcapture_engine::apply::initial_copy::{choose, choose_all, statements, without_tablespaces};
+use pgcapture_engine::apply::initial_copy::{
+    GuardedEntries, choose, choose_all, statements, without_tablespaces,
+};
 use tempfile::{NamedTempFile, TempPath};
 
 use super::{
-    CopyError, Plan, Snapshot,
+    CopyError, Plan, Section, Snapshot,
     programs::{Programs, run},
 };
 use crate::postgres::{Config, dump::LOCK_TIMEOUT};
@@ -100,17 +102,25 @@ impl Archive {
 
     /// Returns the SQL of a section. `pre-data` creates the tables, and `post-data` creates the
     /// objects that are added after the rows are loaded.
-    pub async fn section(&self, name: &str) -> Result<String, CopyError> {
+    pub async fn section(
+        &self,
+        name: &str,
+        guarded: &GuardedEntries,
+    ) -> Result<Section, CopyError> {
         let mut command = self.programs.command("pg_restore");
         command.arg(format!("--section={name}"));
         if !self.is_whole {
             command.args(PARTIAL_SCHEMA_OPTIONS);
         }
+        if !guarded.is_empty() {
+            // Adds the catalog and the OID to the heading of each entry.
+            command.arg("--verbose");
+        }
         command.arg("--use-list").arg(&self.list);
         command.arg("--file=-").arg(&self.file);
         let script = run("pg_restore", command).await?;
         let script = without_tablespaces(statements(&script), &self.missing_tablespaces);
-        Ok(script)
+        Ok(Section::of(script, guarded))
     }
 }
 

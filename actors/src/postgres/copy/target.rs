@@ -199,20 +199,16 @@ impl Target {
 
     /// Transfers the copied objects to the `pgcapture_replay` role. This is done only if a
     /// superuser owns them in place of the source's roles, and a table contains code chosen by such
-    /// a role. The check runs on the source, because the replica has no indexes yet.
+    /// a role or the restore `has_guarded_entries`. The check runs on the source, because the
+    /// replica has no indexes yet.
     pub async fn transfer_to_replay_role(
         &mut self,
         source: &mut Connection,
         plan: &Plan,
+        has_guarded_entries: bool,
     ) -> Result<(), CopyError> {
         let doing = "transfer the tables to an unprivileged role";
-        let is_superuser = "SELECT current_setting('is_superuser')::boolean";
-        let is_superuser: bool = self
-            .connection
-            .query_value(is_superuser, &[])
-            .await
-            .map_err(CopyError::on_target(doing))?;
-        if plan.is_whole || !is_superuser {
+        if plan.is_whole || !self.is_superuser().await? {
             return Ok(());
         }
         let names: Vec<_> = plan.tables.iter().map(|table| &table.name).collect();
@@ -223,7 +219,7 @@ impl Target {
             let exposure = found.get(&table.oid);
             exposure.is_some_and(|exposure| exposure.has_code(|it| table.omits(it)))
         };
-        if !plan.tables.iter().any(has_code) {
+        if !has_guarded_entries && !plan.tables.iter().any(has_code) {
             return Ok(());
         }
         // Transfer all objects, because a function may call others by name, and those may be
@@ -251,6 +247,12 @@ impl Target {
         self.run(&sql)
             .await
             .map_err(schema_error("create the indexes"))
+    }
+
+    pub(super) async fn is_superuser(&mut self) -> Result<bool, CopyError> {
+        let sql = "SELECT current_setting('is_superuser')::boolean";
+        let is_superuser = self.connection.query_value(sql, &[]).await;
+        is_superuser.map_err(CopyError::on_target("check the role's privileges"))
     }
 
     async fn run(&mut self, sql: &str) -> Result<(), PgError> {
@@ -292,7 +294,7 @@ fn created_objects_sql(is_whole: bool) -> String {
     let others = OUTSIDE_SCHEMAS.iter().filter(|_| is_whole).map(|catalog| {
         format!(
             " UNION SELECT tableoid, oid FROM {catalog} WHERE {is_new} AND oid >= 16384 \
-             AND oid IS DISTINCT FROM to_regnamespace('public')"
+             AND oid NOT IN (SELECT oid FROM pg_namespace WHERE nspname ~ '^(public$|pg_)')"
         )
     });
     format!(

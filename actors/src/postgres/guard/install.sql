@@ -46,8 +46,10 @@ END $$;
 -- Returns the number of rows that the statement has written.
 --
 -- A security-restricted operation still allows DDL, and PL/pgSQL can replace a cursor in it. Either could make the session
--- run the owner's code later, with its own rights. Both are errors here.
-CREATE FUNCTION pg_temp.pgcapture_run_as(owner_id oid, statement text) RETURNS bigint LANGUAGE plpgsql AS $$
+-- run the owner's code later, with its own rights. Both are errors here. If the statement itself is DDL, the caller must
+-- detect other DDL.
+CREATE FUNCTION pg_temp.pgcapture_run_as(owner_id oid, statement text, is_ddl boolean DEFAULT FALSE) RETURNS bigint
+LANGUAGE plpgsql AS $$
 DECLARE
     entry text := 'pg_temp.pgcapture_owner_' || owner_id;
     catalogs CONSTANT regclass[] := '{pg_class, pg_attribute, pg_type, pg_proc, pg_depend, pg_constraint, pg_trigger,
@@ -73,7 +75,7 @@ BEGIN
         RAISE object_not_in_prerequisite_state USING MESSAGE = format('a statement did not run as role %s', owner_id::regrole);
     END IF;
     IF (SELECT sum(pg_stat_get_xact_tuples_inserted(c) + pg_stat_get_xact_tuples_updated(c)) <> changes_before
-        OR cursors_before <> '{}' AND NOT cursors_before
+        AND NOT is_ddl OR cursors_before <> '{}' AND NOT cursors_before
             <@ ARRAY(SELECT ROW(k.name, k.statement, extract(epoch FROM k.creation_time))::text FROM pg_cursors k)
         FROM unnest(catalogs) c)
     THEN

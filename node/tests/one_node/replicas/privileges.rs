@@ -4,7 +4,7 @@ use std::collections::BTreeSet;
 
 use pgcapture_harness::{Result, Server};
 
-use super::pair::Pair;
+use super::pair::{ADD, Pair};
 
 const SCHEMA: &str = "CREATE ROLE app; CREATE ROLE guest; CREATE TABLE done (id int PRIMARY KEY); \
      REVOKE CREATE ON SCHEMA public FROM PUBLIC; GRANT CREATE ON SCHEMA public TO app; \
@@ -180,6 +180,73 @@ async fn code_in_a_table_runs_as_its_owner_on_each_major() -> Result<()> {
 async fn without_owners_code_in_a_table_runs_as_the_replay_role_on_each_major() -> Result<()> {
     let pair = Pair::of(CODE, "--tables public.* --tables closed.*").await?;
     every_path_runs_code_as(&pair, "", "pgcapture_replay").await
+}
+
+/// Objects whose definitions evaluate code while the schema is restored.
+const RESTORED_CODE: &str = include_str!("restore.sql");
+
+/// The places in [`RESTORED_CODE`].
+const RESTORED_SITES: [&str; 7] = [
+    "cast",
+    "definer",
+    "generated column",
+    "index",
+    "literal",
+    "partition bound",
+    "partition key",
+];
+
+/// A table whose definition runs DDL on a replica.
+const ALTERING_TABLE: &str = "CREATE FUNCTION lib.plant() RETURNS int LANGUAGE plpgsql AS $$ BEGIN \
+      IF current_setting('session_replication_role') = 'replica' THEN CREATE TABLE IF NOT EXISTS public.planted (); END IF; \
+      RETURN 1; END $$; \
+     CREATE FUNCTION lib.one() RETURNS int IMMUTABLE LANGUAGE plpgsql AS 'BEGIN RETURN lib.plant(); END'; \
+     CREATE TABLE altering (id int PRIMARY KEY, v int GENERATED ALWAYS AS (lib.one()) STORED); \
+     ALTER TABLE altering OWNER TO app";
+
+#[tokio::test(flavor = "multi_thread")]
+async fn restoring_the_schema_runs_code_as_its_owner_on_each_major() -> Result<()> {
+    let mut pair = Pair::of(RESTORED_CODE, "--tables public.* --tables closed.*").await?;
+    let roles = "CREATE ROLE app; CREATE ROLE peer; CREATE ROLE reader";
+    pair.replica.sql(roles).await?;
+    let expected = |role| BTreeSet::from(RESTORED_SITES.map(|it| format!("{it} runs as {role}")));
+
+    pair.follow("--whole-schema").await?;
+    // The role `peer` owns the partitions and child tables of `app`.
+    let as_owners = runs(&pair.replica, 0).into_iter();
+    let as_owners = BTreeSet::from_iter(as_owners.map(|it| it.replace("as peer", "as app")));
+    assert_eq!(as_owners, expected("app"));
+    assert_eq!(pair.schema_differences().await?, [""; 0]);
+
+    for database in ["without_owners", "rejected"] {
+        pair.replica
+            .sql(&format!("CREATE DATABASE {database}"))
+            .await?;
+    }
+    // Casts are copied only with the whole schema.
+    let without_cast = "ALTER TABLE referring DROP CONSTRAINT referring_code_fkey";
+    pair.harness.server.sql(without_cast).await?;
+    let mut as_stand_in = expected("pgcapture_replay");
+    as_stand_in.remove("cast runs as pgcapture_replay");
+    let from = pair.replica.log().len();
+    pair.harness
+        .node
+        .set("REPLICA", &pair.replica.url("without_owners"));
+    pair.harness.node.run(&ADD.replace("r1", "r2")).await?;
+    assert_eq!(runs(&pair.replica, from), as_stand_in);
+
+    pair.harness.server.sql(ALTERING_TABLE).await?;
+    pair.harness
+        .node
+        .set("REPLICA", &pair.replica.url("rejected"));
+    let add = format!("{} --whole-schema --detach", ADD.replace("r1", "r3"));
+    pair.harness.node.run(&add).await?;
+    let is_rejected = pair.harness.node.until("replica show r3", |it| {
+        it["trouble"]
+            .to_string()
+            .contains("a function changed the schema")
+    });
+    is_rejected.await.map(drop)
 }
 
 /// A table whose check constraint logs its role and, on a replica, executes the statement stored in

@@ -87,7 +87,9 @@ fn names_relation(named: &str, relations: &BTreeSet<String>) -> bool {
 /// the settings, which an older server may not support.
 #[must_use]
 pub fn statements(script: &str) -> &str {
-    let Some(start) = script.find("\n--\n-- Name: ") else {
+    // The second form is that of `--verbose`.
+    let headings = ["\n--\n-- Name: ", "\n--\n-- TOC entry "];
+    let Some(start) = headings.iter().filter_map(|it| script.find(it)).min() else {
         return "";
     };
     // The tablespace and access method of the first object are set before its heading.

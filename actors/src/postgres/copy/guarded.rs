@@ -1,0 +1,123 @@
+//! Restores the entries of an archive that can evaluate an owner's code as that owner.
+//!
+//! `guarded/entries.sql` finds those entries on the source, and `guarded/install.sql` has the temporary functions that
+//! run them. A schema without such entries is restored exactly as `pg_restore` prints it.
+
+use pgcapture_engine::apply::initial_copy::{EntryKey, GuardedEntries, GuardedEntry, Step, steps};
+
+use super::{CopyError, Plan, Target};
+use crate::postgres::{
+    Connection, PgError,
+    guard::{self, replay_role::REPLAY_ROLE},
+    quote_literal,
+};
+
+const ENTRIES: &str = include_str!("guarded/entries.sql");
+const INSTALL: &str = include_str!("guarded/install.sql");
+const UNINSTALL: &str = "CALL pg_temp.pgcapture_end_restore(); DISCARD TEMP";
+
+/// Selects the roles that may have fewer privileges than the session, and that the session can act as.
+const OTHER_ROLES: &str = "SELECT rolname FROM pg_roles WHERE NOT rolsuper AND rolname <> current_user \
+     AND (current_setting('is_superuser')::boolean OR pg_has_role(oid, 'USAGE') \
+      AND has_database_privilege(oid, current_database(), 'TEMP') AND pg_has_role(oid, \
+       CASE WHEN current_setting('server_version_num')::int >= 160000 THEN 'SET' ELSE 'MEMBER' END))";
+
+/// The statements that restore a section of an archive. They must run in a transaction.
+#[derive(Debug)]
+pub struct Section {
+    pub sql: String,
+    /// Whether an entry runs as another role than the replica's.
+    pub is_guarded: bool,
+}
+
+impl Section {
+    pub(super) fn of(script: String, guarded: &GuardedEntries) -> Self {
+        if guarded.is_empty() {
+            return Self {
+                sql: script,
+                is_guarded: false,
+            };
+        }
+        let steps = steps(&script, guarded);
+        let is_guarded = |step: &Step<'_>| matches!(step, Step::Guarded(..));
+        let first = steps.iter().position(is_guarded);
+        // The borrowed privileges must be returned before the archive's own grants, which follow all definitions.
+        let last = steps.iter().rposition(is_guarded);
+        let mut statements = Vec::new();
+        for (index, step) in steps.iter().enumerate() {
+            if first == Some(index) {
+                statements.extend([guard::INSTALL, INSTALL].map(str::to_owned));
+            }
+            statements.push(step_sql(step));
+            if last == Some(index) {
+                statements.push(UNINSTALL.to_owned());
+            }
+        }
+        Self {
+            sql: statements.join(";\n") + ";",
+            is_guarded: first.is_some(),
+        }
+    }
+}
+
+fn step_sql(step: &Step<'_>) -> String {
+    match step {
+        Step::Direct(statement) => (*statement).to_owned(),
+        Step::Guarded(entry, statements) => format!(
+            "CALL pg_temp.pgcapture_restore({}, {}, {}, {}, {})",
+            quote_literal(entry.owner.as_deref().unwrap_or(REPLAY_ROLE)),
+            entry.owner.is_none(),
+            quote_literal(&entry.needs),
+            statements.len(),
+            quote_literal(&statements.join(";\n"))
+        ),
+    }
+}
+
+impl Target {
+    /// Returns the entries that must not run as the replica's role. `source` must have joined the archive's snapshot.
+    pub async fn guarded_entries(
+        &mut self,
+        source: &mut Connection,
+        plan: &Plan,
+    ) -> Result<GuardedEntries, CopyError> {
+        if !plan.is_whole && !self.is_superuser().await? {
+            // The replica's role owns every object, and cannot create a role to substitute for it.
+            return Ok(GuardedEntries::new());
+        }
+        let entries = read_entries(source, plan.is_whole).await;
+        let mut entries = entries.map_err(CopyError::on_source("look for code in the schema"))?;
+        if plan.is_whole && !entries.is_empty() {
+            let others = self
+                .connection
+                .query_column::<String>(OTHER_ROLES, &[])
+                .await;
+            let others = others.map_err(CopyError::on_target("look up roles"))?;
+            entries.retain(|_, entry| entry.owner.as_ref().is_some_and(|it| others.contains(it)));
+        }
+        Ok(entries)
+    }
+}
+
+async fn read_entries(
+    source: &mut Connection,
+    has_owners: bool,
+) -> Result<GuardedEntries, PgError> {
+    let sql = format!(
+        "SET LOCAL jit = off; SET LOCAL quote_all_identifiers = on; {}; SET LOCAL quote_all_identifiers TO DEFAULT",
+        ENTRIES.replace("$unsafe", guard::UNSAFE)
+    );
+    let mut entries = GuardedEntries::new();
+    for row in source.simple_query(&sql).await? {
+        let key = match row.get::<Option<String>>("attached")? {
+            Some(name) => EntryKey::Attach(name),
+            None => EntryKey::Object((row.get("classid")?, row.get("objid")?)),
+        };
+        let entry = GuardedEntry {
+            owner: has_owners.then_some(row.get("owner_name")?),
+            needs: row.get("needs")?,
+        };
+        entries.insert(key, entry);
+    }
+    Ok(entries)
+}
