@@ -1,6 +1,6 @@
 """Runs the test binaries that cargo has built, several processes at a time, and reports the duration of each test.
 
-Each process runs a group of tests one after another, so its tests share Pulsar clusters and the output of initdb.
+Each process runs a group of tests one after another, so its tests share Pulsar clusters.
 test-groups.txt defines the groups. Exits with 1 if a test fails, or if a process exits before its last test.
 """
 
@@ -232,7 +232,8 @@ def run(groups: list[Group], jobs: int, log: Path) -> list[str]:
     timeline: list[str] = []
     failures: list[str] = []
     began = time.monotonic()
-    with tempfile.TemporaryDirectory() as directory:
+    with tempfile.TemporaryDirectory() as directory, tempfile.TemporaryDirectory() as templates:
+        os.environ["PGCAPTURE_TEST_TEMPLATES"] = templates
         try:
             while waiting or running:
                 while waiting and len(running) < jobs:

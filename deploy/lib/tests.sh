@@ -123,8 +123,11 @@ cargo_steps() {
     $fast || step "quickstart test" run_binaries quickstart --only "$quickstart_test"
     step "documentation tests" documentation_tests
     step "clippy" "${low_priority[@]}" cargo clippy --workspace --all-targets --locked -- -D warnings
-    # Document only libraries, because the binary has the same name as the client library.
+    # Document only libraries, because the binary has the same name as the client library. The other two variables
+    # have the values that `cargo clippy` has set above, so that cargo does not check the libraries again.
     $fast || step "documentation" "${low_priority[@]}" env RUSTDOCFLAGS="-D warnings" \
+        RUSTC_WORKSPACE_WRAPPER="$(realpath "$(rustc --print sysroot)/bin/clippy-driver")" \
+        CLIPPY_ARGS=-D__CLIPPY_HACKERY__warnings__CLIPPY_HACKERY__ \
         cargo doc --workspace --lib --no-deps --locked
 }
 

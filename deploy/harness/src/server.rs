@@ -353,19 +353,16 @@ impl Server {
     }
 
     async fn create_data_dir(&self) -> Result<()> {
-        let is_usual = self.setup.initdb.is_empty();
-        if let Some(template) = Template::of(&self.programs).filter(|_| is_usual) {
-            return template.write(&self.programs, &self.data());
+        let template = Template::of(&self.programs).filter(|_| self.setup.initdb.is_empty());
+        if let Some(template) = template.as_ref().filter(|it| it.exists()) {
+            return template.write(&self.data());
         }
         let mut command = self.programs.command("initdb", self.folder.path());
         command.arg("-D").arg(self.data());
         command.args(["-U", USER, "-A", "trust", "-E", "UTF8", "--locale=C"]);
         command.arg("--no-sync").args(&self.setup.initdb);
         process::run("initdb", command).await?;
-        if is_usual {
-            Template::record(&self.programs, &self.data())?;
-        }
-        Ok(())
+        template.map_or(Ok(()), |template| template.record(&self.data()))
     }
 
     async fn initdb(&self) -> Result<()> {

@@ -1,86 +1,80 @@
-//! An in-memory cache of `initdb` output. `initdb` takes one to two seconds of CPU time, and a test
-//! binary starts about a hundred servers.
+//! A cache of `initdb` output that all test processes share. `initdb` takes one to two seconds of
+//! CPU time, and the tests start hundreds of servers.
 
 use std::{
-    collections::BTreeMap,
-    fs,
-    os::unix::fs::DirBuilderExt as _,
+    env, fs,
+    io::ErrorKind,
+    os::unix::{
+        ffi::OsStrExt as _,
+        fs::{DirBuilderExt as _, FileExt as _},
+    },
     path::{Path, PathBuf},
-    sync::{Arc, Mutex, MutexGuard, PoisonError},
 };
 
 use anyhow::{Context as _, Result};
 
 use super::programs::Programs;
 
-/// The output is cached at this `initdb` run. The cache takes 40 MiB, which must not inflate the
-/// memory figures of `dev` and `bench`; they start only a few servers.
-const CACHE_AT_RUN: usize = 3;
+/// Environment variable with the directory of the cache. Without it, every server runs `initdb`.
+const CACHE: &str = "PGCAPTURE_TEST_TEMPLATES";
 
 /// The offset of the system identifier in the first page of a WAL segment.
-const WAL_SYSTEM_ID_OFFSET: usize = 24;
+const WAL_SYSTEM_ID_OFFSET: u64 = 24;
 
-/// For each binary directory: the number of `initdb` runs and the cached output.
-type Templates = BTreeMap<PathBuf, (usize, Option<Arc<Template>>)>;
-
-fn templates() -> MutexGuard<'static, Templates> {
-    static TEMPLATES: Mutex<Templates> = Mutex::new(BTreeMap::new());
-    TEMPLATES.lock().unwrap_or_else(PoisonError::into_inner)
+/// The cached data directory for one PostgreSQL installation.
+pub(super) struct Template<'a> {
+    programs: &'a Programs,
+    path: PathBuf,
 }
 
-/// The files and directories of a new data directory. A directory has no content (`None`) and
-/// precedes its entries.
-pub(super) struct Template(Vec<(PathBuf, Option<Vec<u8>>)>);
-
-impl Template {
-    pub(super) fn of(programs: &Programs) -> Option<Arc<Self>> {
-        templates().get(programs.folder())?.1.clone()
+impl<'a> Template<'a> {
+    /// Returns `None` if there is no cache.
+    pub(super) fn of(programs: &'a Programs) -> Option<Self> {
+        let name = crc32c::crc32c(programs.folder().as_os_str().as_bytes());
+        let path = PathBuf::from(env::var_os(CACHE)?).join(name.to_string());
+        Some(Self { programs, path })
     }
 
-    /// Counts an `initdb` run, and caches its output at run `CACHE_AT_RUN`.
-    pub(super) fn record(programs: &Programs, data: &Path) -> Result<()> {
-        let mut templates = templates();
-        let (count, template) = templates.entry(programs.folder().to_owned()).or_default();
-        *count += 1;
-        if *count == CACHE_AT_RUN {
-            let mut read = Self(Vec::new());
-            read.add(data, PathBuf::new())?;
-            *template = Some(Arc::new(read));
-        }
-        Ok(())
+    pub(super) fn exists(&self) -> bool {
+        self.path.exists()
     }
 
-    fn add(&mut self, data: &Path, name: PathBuf) -> Result<()> {
-        let path = data.join(&name);
-        if !path.is_dir() {
-            self.0.push((name, Some(fs::read(path)?)));
-            return Ok(());
+    /// Stores a new data directory. The rename keeps other processes from reading a partial copy.
+    pub(super) fn record(&self, data: &Path) -> Result<()> {
+        let partial = self.path.with_extension(rand::random::<u64>().to_string());
+        self.copy(data, &partial)?;
+        match fs::rename(&partial, &self.path) {
+            // Another process has stored its copy first.
+            Err(error) if error.kind() == ErrorKind::DirectoryNotEmpty => {
+                fs::remove_dir_all(&partial).context("remove a duplicate template")
+            }
+            renamed => renamed.context("rename the template"),
         }
-        self.0.push((name.clone(), None));
-        fs::read_dir(path)?.try_for_each(|entry| self.add(data, name.join(entry?.file_name())))
     }
 
     /// Writes a data directory with a new system identifier, as `initdb` would.
-    pub(super) fn write(&self, programs: &Programs, data: &Path) -> Result<()> {
+    pub(super) fn write(&self, data: &Path) -> Result<()> {
+        self.copy(&self.path, data)?;
         let system = (rand::random::<u64>() >> 1).to_ne_bytes();
-        for (name, content) in &self.0 {
-            let path = data.join(name);
-            match content {
-                None => fs::DirBuilder::new().mode(0o700).create(&path)?,
-                Some(bytes) if name.ends_with("pg_control") => {
-                    fs::write(
-                        &path,
-                        control(bytes, system).context("find the checksum of pg_control")?,
-                    )?;
-                }
-                Some(bytes) if name.starts_with("pg_wal") => {
-                    fs::write(&path, patched(bytes, WAL_SYSTEM_ID_OFFSET, &system))?;
-                }
-                Some(bytes) => fs::write(&path, bytes)?,
+        let path = data.join("global/pg_control");
+        let bytes = control(&fs::read(&path)?, system);
+        fs::write(&path, bytes.context("find the checksum of pg_control")?)?;
+        let segment = data.join("pg_wal/000000010000000000000001");
+        let segment = fs::OpenOptions::new().write(true).open(segment)?;
+        Ok(segment.write_all_at(&system, WAL_SYSTEM_ID_OFFSET)?)
+    }
+
+    fn copy(&self, from: &Path, to: &Path) -> Result<()> {
+        if from.is_dir() {
+            fs::DirBuilder::new().mode(0o700).create(to)?;
+            for entry in fs::read_dir(from)? {
+                let entry = entry?;
+                self.copy(&entry.path(), &to.join(entry.file_name()))?;
             }
-            programs.chown(&path)?;
+        } else {
+            fs::copy(from, to)?;
         }
-        Ok(())
+        self.programs.chown(to)
     }
 }
 
