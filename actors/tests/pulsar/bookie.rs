@@ -30,6 +30,7 @@ async fn a_failing_bookie_loses_and_duplicates_nothing() {
     let disk = Disk::mount(folder.path(), "256m").unwrap();
     let Some(pulsar) = Pulsar::setup()
         .ledgers_in(folder.path())
+        .bookie_session(Pulsar::START_TIMEOUT)
         .start()
         .await
         .unwrap()

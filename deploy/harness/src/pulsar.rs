@@ -84,6 +84,7 @@ pub struct PulsarSetup {
     has_listeners: bool,
     is_optimized: bool,
     message_bytes_max: u32,
+    bookie_session: Duration,
     within: Option<PathBuf>,
     ledgers: Option<PathBuf>,
 }
@@ -137,6 +138,14 @@ impl PulsarSetup {
     #[must_use]
     pub const fn message_bytes_max(mut self, bytes: u32) -> Self {
         self.message_bytes_max = bytes;
+        self
+    }
+
+    /// Sets the bookie's ZooKeeper session timeout. Brokers stop using a bookie that is frozen for
+    /// longer, and a killed bookie cannot start again sooner.
+    #[must_use]
+    pub const fn bookie_session(mut self, timeout: Duration) -> Self {
+        self.bookie_session = timeout;
         self
     }
 
@@ -257,6 +266,7 @@ impl PulsarSetup {
             zookeeper: pulsar.zookeeper_port.number(),
             bookie: pulsar.bookie_port.number(),
             message_bytes_max: self.message_bytes_max,
+            bookie_session: self.bookie_session,
         };
         common.write()?;
         if let Some(ledgers) = &self.ledgers {
@@ -384,6 +394,7 @@ impl Pulsar {
             has_listeners: false,
             is_optimized: false,
             message_bytes_max: MESSAGE_BYTES_MAX,
+            bookie_session: Duration::from_secs(5),
             within: None,
             ledgers: None,
         }

@@ -1,6 +1,6 @@
 //! Writes the configuration files of a Pulsar cluster's processes.
 
-use std::{fmt::Display, fs, path::Path};
+use std::{fmt::Display, fs, path::Path, time::Duration};
 
 use anyhow::{Context as _, Result, ensure};
 
@@ -12,6 +12,9 @@ const LOGGING: &str = include_str!("log4j2.xml");
 
 /// The overhead of a bookie frame, in addition to the message.
 const FRAME_BYTES: u32 = 10 * 1024;
+
+/// Limits the ZooKeeper sessions of clients that request a long one by default.
+const SESSION_MILLIS_MAX: u128 = 10_000;
 
 /// The network interface that the bookie listens on.
 const LOOPBACK: &str = if cfg!(target_os = "linux") {
@@ -27,6 +30,7 @@ pub(crate) struct Common<'a> {
     pub(crate) zookeeper: u16,
     pub(crate) bookie: u16,
     pub(crate) message_bytes_max: u32,
+    pub(crate) bookie_session: Duration,
 }
 
 /// The ports of a broker or the proxy.
@@ -98,8 +102,12 @@ impl Common<'_> {
     fn fill(self, file: &str, text: &str, own: &[(&str, &dyn Display)]) -> Result<()> {
         let folder = self.folder.display();
         let frame_bytes_max = self.message_bytes_max.saturating_add(FRAME_BYTES);
-        let common: [(&str, &dyn Display); 6] = [
+        let bookie_session = self.bookie_session.as_millis();
+        let session_max = bookie_session.max(SESSION_MILLIS_MAX);
+        let common: [(&str, &dyn Display); 8] = [
             ("BOOKIE", &self.bookie),
+            ("BOOKIE_SESSION_MILLIS", &bookie_session),
+            ("SESSION_MILLIS_MAX", &session_max),
             ("DATA", &folder),
             ("FRAME_BYTES_MAX", &frame_bytes_max),
             ("LOOPBACK", &LOOPBACK),
