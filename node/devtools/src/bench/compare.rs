@@ -31,7 +31,7 @@ pub(super) struct CompareArgs {
     /// Number of paired runs; at least 6 are needed for a significant result.
     #[arg(long, default_value_t = 9, value_parser = clap::value_parser!(u32).range(6..=1_000))]
     pairs: u32,
-    /// Field of the benchmark's JSON output to compare.
+    /// Field of the benchmark's JSON output to compare; separate nested fields with dots, as in insert_1.rate.
     #[arg(long, default_value = "rate")]
     figure: String,
     /// The benchmark to run, with its options.
@@ -91,16 +91,18 @@ async fn figure(args: &CompareArgs, program: &Path, data: &Path) -> anyhow::Resu
     );
     let report: Value = serde_json::from_slice(&ended.stdout)
         .with_context(|| format!("read the report of {name}"))?;
-    let found = report
-        .get(&args.figure)
-        .and_then(Value::as_f64)
-        .filter(|it| *it > 0.0);
-    found.with_context(|| {
+    positive_field(&report, &args.figure).with_context(|| {
         format!(
             "--figure {} is not a positive number in {report}",
             args.figure
         )
     })
+}
+
+/// Looks up a path of field names that are separated by dots.
+fn positive_field(report: &Value, path: &str) -> Option<f64> {
+    let field = path.split('.').try_fold(report, |it, name| it.get(name))?;
+    field.as_f64().filter(|it| *it > 0.0)
 }
 
 /// Returns the median's confidence interval, by dropping as many values at each end as the sign
@@ -121,6 +123,14 @@ fn interval(mut values: Vec<f64>) -> Option<Spread> {
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn a_figure_may_be_nested() {
+        let report = serde_json::json!({"rate": 2, "lost": 0, "insert_1": {"rate": 3.5}});
+        let found = ["rate", "insert_1.rate", "insert_1", "lost", "rate.x"];
+        let found = found.map(|path| positive_field(&report, path));
+        assert_eq!(found, [Some(2.0), Some(3.5), None, None, None]);
+    }
 
     #[test]
     fn the_interval_has_the_ranks_of_the_sign_test() {
