@@ -57,6 +57,7 @@ mod writer;
 use std::{sync::Arc, time::Duration};
 
 use async_trait::async_trait;
+use futures_util::FutureExt as _;
 use pgcapture_engine::{
     backoff::Backoff, checkpoint::Epoch, codes::ErrorCode, log::backend::PulsarTopic, lsn::Lsn,
 };
@@ -144,7 +145,7 @@ impl PulsarLog {
             ..Service::new(&options)
         };
         let shared = Arc::new(Shared::new(service, options).await);
-        let entry_id = read_extent(&shared).await?;
+        let entry_id = read_extent(&shared).boxed().await?;
         let topic = shared.service.topic.full_name();
         let following = shared.options.is_followed.then(|| {
             let follow = follow(Arc::clone(&shared), entry_id);

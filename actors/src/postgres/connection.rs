@@ -25,6 +25,7 @@ pub(in crate::postgres) mod wire;
 
 use std::{io, slice, time::Duration};
 
+use futures_util::FutureExt as _;
 use rand::seq::SliceRandom as _;
 use socket2::SockAddr;
 use tokio::time::timeout;
@@ -73,7 +74,7 @@ impl Connection {
         };
         for target in targets(config) {
             for endpoint in endpoints(config) {
-                last = match endpoint.connect(config, replication, *target).await {
+                last = match endpoint.connect(config, replication, *target).boxed().await {
                     Err(error) if is_host_specific(&error) => error,
                     result => return result,
                 };
@@ -97,7 +98,7 @@ impl Connection {
         sql: &str,
         parameters: &[&dyn Parameter],
     ) -> Result<Vec<Row>, PgError> {
-        Box::pin(typed::query(&mut self.wire, sql, parameters)).await
+        typed::query(&mut self.wire, sql, parameters).boxed().await
     }
 
     /// Like [`Self::query`], but fails unless there is exactly one row.
@@ -154,7 +155,7 @@ impl Connection {
     ///
     /// Same as [`Self::query`].
     pub async fn simple_query(&mut self, sql: &str) -> Result<Vec<Row>, PgError> {
-        self.wire.query(sql).await
+        self.wire.query(sql).boxed().await
     }
 
     /// Runs one or more statements that take no parameters, such as DDL, and discards their rows.

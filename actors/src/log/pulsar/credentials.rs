@@ -3,6 +3,7 @@
 use std::sync::Arc;
 
 use base64::{Engine as _, engine::general_purpose::STANDARD};
+use futures_util::FutureExt as _;
 
 use super::{
     access::{Access, AccessSource, Login},
@@ -65,7 +66,7 @@ impl Authenticator {
             Login::Basic { user, password } => Credentials::Basic(format!("{user}:{password}")),
             // Boxed, because the future is large and every connection would contain it.
             Login::OAuth2(client) => {
-                Credentials::Token(Box::pin(self.tokens.token(client, access)).await?)
+                Credentials::Token(self.tokens.token(client, access).boxed().await?)
             }
         })
     }

@@ -1,6 +1,7 @@
 //! Checks whether a topic can serve as a source's change log, without creating or changing
 //! anything.
 
+use futures_util::FutureExt as _;
 use pgcapture_engine::{
     checkpoint::{Checkpoint, Epoch},
     log::topic_policy::TopicPolicy,
@@ -50,7 +51,10 @@ pub async fn inspect(options: &PulsarLogOptions) -> Result<TopicInfo, PulsarErro
     let authenticator = &service.authenticator;
     let (policy, policy_denial) = match &authenticator.access()?.admin {
         None => (None, None),
-        Some(api) => match Box::pin(admin::policy(api, &options.topic, authenticator)).await {
+        Some(api) => match admin::policy(api, &options.topic, authenticator)
+            .boxed()
+            .await
+        {
             // The broker accepted the same login above. The role only lacks admin permissions,
             // which capture does not need.
             Err(PulsarError::Login { message }) => (None, Some(message)),

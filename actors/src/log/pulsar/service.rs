@@ -6,6 +6,7 @@ use std::sync::{
     atomic::{AtomicBool, Ordering},
 };
 
+use futures_util::FutureExt as _;
 use pgcapture_engine::log::backend::PulsarTopic;
 use pulsar::proto::{
     BaseCommand, CommandCloseConsumer, CommandSubscribe, base_command::Type,
@@ -64,11 +65,13 @@ impl Service {
     /// Connects to the broker that currently owns the topic.
     pub(super) async fn connect(&self) -> Result<Link, PulsarError> {
         // Boxed, because the future is large and every caller would contain it.
-        let mut link = Box::pin(self.connect_to_owner(&self.topic)).await?;
+        let mut link = self.connect_to_owner(&self.topic).boxed().await?;
         if link.server.supports_pip344 {
             self.check_partitions(&mut link).await?;
         } else if !self.is_verified.load(Ordering::Relaxed) {
-            Box::pin(self.check_partitions_without_pip344(&mut link)).await?;
+            self.check_partitions_without_pip344(&mut link)
+                .boxed()
+                .await?;
         }
         Ok(link)
     }

@@ -8,6 +8,7 @@
 use std::{sync::Arc, time::Duration};
 
 use async_trait::async_trait;
+use futures_util::FutureExt as _;
 use openraft::{
     ReadPolicy,
     async_runtime::watch::WatchReceiver as _,
@@ -90,7 +91,7 @@ impl RaftConsensus {
         self.state().borrow().check_readable(&request.proposal)?;
         check_state_size(&request.proposal, self.inner.store.state_bytes())?;
         let mut seen = String::new();
-        let driven = self.drive(&request, &bytes, &mut seen);
+        let driven = self.drive(&request, &bytes, &mut seen).boxed();
         match self.with_quorum_timeout(driven).await {
             Some(outcome) => Ok(outcome??),
             None => {
@@ -164,7 +165,7 @@ impl RaftConsensus {
         // Check again here, because the forwarding node may support a newer protocol version than
         // other nodes.
         self.state().borrow().check_readable(&request.proposal)?;
-        match self.inner.raft.client_write(request).await {
+        match self.inner.raft.client_write(request).boxed().await {
             Ok(written) => {
                 let index = written.log_id.index();
                 let outcome = written.data.0;
@@ -207,7 +208,7 @@ impl RaftConsensus {
                 let read_index = self
                     .inner
                     .read_index
-                    .call(|| self.request_read_index())
+                    .call(|| self.request_read_index().boxed())
                     .await;
                 let broken = |reason| ProposeError::Store { reason };
                 if let Some(index) = read_index.map_err(broken)? {
