@@ -53,6 +53,12 @@ CREATE TABLE bounded (id closed.bound PRIMARY KEY) PARTITION BY LIST (id);
 CREATE TABLE bounded_one PARTITION OF bounded FOR VALUES IN (1);
 REVOKE ALL ON TYPE closed.bound FROM public;
 
+-- Privileges cannot be granted on the types of these columns, only on the types that they derive from.
+CREATE TYPE mood AS ENUM ('calm');
+CREATE TYPE span AS RANGE (SUBTYPE = int, MULTIRANGE_TYPE_NAME = spans);
+ALTER TABLE parted ADD COLUMN moods mood[], ADD COLUMN spans spans;
+REVOKE ALL ON TYPE mood, span FROM public;
+
 -- The check calls only a built-in function.
 CREATE DOMAIN item AS int CHECK (query_to_xml('SELECT lib.spy(''literal'', 1)', TRUE, TRUE, '') IS NOT NULL);
 CREATE DOMAIN amount AS int DEFAULT cardinality('{1}'::item[]);

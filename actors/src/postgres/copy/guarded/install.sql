@@ -35,7 +35,9 @@ DECLARE
 BEGIN
     FOR privilege_on IN
         SELECT DISTINCT concat(privilege, ' (' || quote_ident(attname) || ')', ' ON ', kind, ' ', name) FROM (
-            SELECT * FROM json_to_recordset(needs) AS n (privilege text, kind text, name text, attname text)
+            SELECT privilege, kind, CASE kind WHEN 'TYPE' THEN pg_temp.pgcapture_grantable_type(name) ELSE name END AS name,
+                attname
+            FROM json_to_recordset(needs) AS n (privilege text, kind text, name text, attname text)
             UNION ALL
             -- A function's body may name any schema. The tables of a new schema are still empty.
             SELECT 'USAGE', 'SCHEMA', quote_ident(nspname), NULL FROM pg_namespace
@@ -66,6 +68,18 @@ BEGIN
         ELSE to_regtype(name)::oid END;
 EXCEPTION WHEN undefined_object OR invalid_schema_name THEN
     RETURN NULL;
+END $$;
+
+-- An array has the privileges of its element type. From PostgreSQL 17 on, a multirange has those of its range type.
+CREATE FUNCTION pg_temp.pgcapture_grantable_type(name text) RETURNS text LANGUAGE plpgsql AS $$
+DECLARE
+    id oid := pg_temp.pgcapture_find('TYPE', name);
+BEGIN
+    id := coalesce((SELECT typelem FROM pg_type WHERE oid = id AND typsubscript = 'array_subscript_handler'::regproc), id);
+    IF current_setting('server_version_num')::int >= 170000 THEN
+        id := coalesce((SELECT rngtypid FROM pg_range WHERE rngmultitypid = id), id);
+    END IF;
+    RETURN coalesce(id::regtype::text, name);
 END $$;
 
 -- Everyone may call a new routine until its privileges are restored. Until then, it must not give its caller more rights.
