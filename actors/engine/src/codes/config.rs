@@ -27,10 +27,10 @@ pub const BAD_VALUE: ErrorCode = ErrorCode {
 
 pub const CONFLICTING_VALUES: ErrorCode = ErrorCode {
     code: "PGC-C004",
-    title: "two configuration values conflict",
-    text: "Each value is valid alone, but the combination is not. Examples are a threshold above its limit, \
-           or a segment larger than the space that must hold it.",
-    next: "change one of the two values as described in the message",
+    title: "a configuration value is out of range or conflicts with another",
+    text: "The value has the right format, but is outside its limits or does not work with another value. \
+           Examples are a threshold above its limit, or a segment larger than the space that must hold it.",
+    next: "change the value as described in the message",
 };
 
 pub const UNKNOWN_KEY: ErrorCode = ErrorCode {

@@ -43,7 +43,8 @@ pub const SCHEMA_REJECTED: ErrorCode = ErrorCode {
     code: "PGC-I03",
     title: "the replica rejected the source's schema",
     text: "A statement that creates a type, table, index or constraint failed on the replica. The whole step \
-           was rolled back.",
+           was rolled back. Without --whole-schema, a function that only another function's body names is \
+           not copied: create it on the replica, or add the replica with --whole-schema.",
     next: "fix the error that PostgreSQL reports; the copy is retried automatically, or immediately after \
            `pgcapture replica resume`",
 };
@@ -71,9 +72,10 @@ pub const NOT_WRITABLE: ErrorCode = ErrorCode {
     title: "the role cannot create tables on the replica",
     text: "The server is a standby or is read-only, or the role in the url lacks the CREATE privilege on the \
            database or on a schema. The initial copy creates tables, and a schema named pgcapture for its \
-           own metadata.",
-    next: "specify the primary in the url, or allow the role to create tables: GRANT CREATE ON DATABASE NAME \
-           TO ROLE; GRANT CREATE ON SCHEMA NAME TO ROLE;",
+           own metadata. With --whole-schema, the role must also be a superuser or a member of the source's \
+           owners. A definition that evaluates code is restored as its owner, who must be allowed to create it.",
+    next: "specify the primary in the url, and grant the membership or privilege that the message names, for \
+           example: GRANT CREATE ON DATABASE NAME TO ROLE; GRANT CREATE ON SCHEMA NAME TO ROLE;",
 };
 
 pub const EXTENSION_MISSING: ErrorCode = ErrorCode {

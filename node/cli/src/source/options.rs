@@ -14,6 +14,7 @@ pub(super) struct OptionArgs {
     /// Set a source option, such as reader=log; may be repeated.
     ///
     /// The configuration reference lists the options. The error for an unknown name lists them too.
+    /// If a name is repeated, its last value applies.
     #[arg(long = "option", value_name = "NAME=VALUE", value_parser = assignment)]
     options: Vec<(String, String)>,
 }

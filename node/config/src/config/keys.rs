@@ -105,14 +105,17 @@ pub struct Node {
 /// nodes.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, JsonSchema)]
 pub struct Raft {
-    /// Interval between the leader's heartbeats.
+    /// Interval between the leader's Raft heartbeats. At least `10ms`. Leases are renewed
+    /// independently of it.
     pub heartbeat: Span,
-    /// Election timeout: a node that receives no heartbeat for this long starts an election.
+    /// Election timeout: a node that receives no heartbeat for this long starts an election. At
+    /// least three times `heartbeat`. If a stalled leader is not replaced within `lease`, sources
+    /// stop until it is.
     pub election: Span,
     /// How long a node keeps running its sources without a response from the leader. At least `1s`.
     pub lease: Span,
     /// Time without a heartbeat after which the leader declares a node down and moves its sources.
-    /// Must exceed every node's `lease` by at least `300ms`.
+    /// Must exceed every node's `lease` by at least `300ms`. At most `10m`.
     pub node_timeout: Span,
     /// Time after which a change to the cluster state fails if no quorum has committed it. From `1s`
     /// to `10s`.
@@ -169,7 +172,7 @@ pub struct Limits {
     /// session is connected.
     pub ack_timeout: Option<Span>,
     /// How long a new session waits for an unavailable change log, for example during a failover.
-    /// The consumer then gets an error and reconnects.
+    /// The consumer then gets an error and reconnects. From `1s` to `10m`.
     pub open_timeout: Span,
     /// Maximum row size. A larger row halts its source with an error.
     pub max_row: Size,

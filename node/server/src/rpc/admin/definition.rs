@@ -69,9 +69,9 @@ fn option_changes(request: &ChangeSourceRequest) -> Result<OptionChanges, Source
     for (name, value) in set.chain(unset).chain(reader) {
         let other = changes.insert(name.to_owned(), value.cloned());
         if other.is_some_and(|other| other.as_ref() != value) {
-            return Err(SourceError::invalid(
-                "an option is given twice, with different values",
-            ));
+            return Err(SourceError::invalid(format!(
+                "the option {name:.64} is given twice, with different values"
+            )));
         }
     }
     Ok(changes)
