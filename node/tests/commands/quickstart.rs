@@ -62,6 +62,7 @@ fn unset_cargo_vars() -> String {
         "CARGO_TARGET_DIR",
         "CARGO_INCREMENTAL",
         "CARGO_PROFILE_DEV_DEBUG",
+        "CARGO_PROFILE_DEV_CODEGEN_UNITS",
     ];
     let names = env::vars_os().map(|(name, _)| name.to_string_lossy().into_owned());
     let names = names.filter(|name| name.starts_with("CARGO") && !keep.contains(&name.as_str()));
