@@ -8,7 +8,7 @@ CREATE SCHEMA lib;
 GRANT USAGE ON SCHEMA lib TO public;
 CREATE SCHEMA closed;
 
--- Nobody may call this function, but its privileges are restored after the tables.
+-- Only a superuser may call this function, but its privileges are restored after the tables.
 CREATE FUNCTION lib.elevated() RETURNS name SECURITY DEFINER LANGUAGE sql AS 'SELECT current_user';
 REVOKE ALL ON FUNCTION lib.elevated() FROM public;
 
