@@ -25,6 +25,8 @@ mod limits;
 
 mod resolve;
 
+mod metadata;
+
 mod error;
 
 mod meters;
@@ -40,6 +42,8 @@ mod subscription;
 mod too_long;
 
 mod hub;
+
+mod annotate;
 
 mod report;
 
@@ -75,6 +79,7 @@ pub use self::{
     error::{CaptureError, EndReason, GatewayError, RequestError},
     limits::GatewayLimits,
     local::{LocalSession, SessionEnded},
+    metadata::StreamMetadata,
     resolve::{ResolveError, Resolved, UriResolver},
     transport::{Deliveries, RequestSource, SessionRequest},
     writer::Chunk,
@@ -108,6 +113,11 @@ impl GatewayHandle {
         let hub = Arc::new(Hub::new(resolver, cursors, ranges, limits));
         let actor = actor::start(&hub);
         Self { hub, actor }
+    }
+
+    /// Enables the options `Schemas` and `DumpMarks`. Only the first call has an effect.
+    pub fn set_metadata(&self, metadata: Arc<dyn StreamMetadata>) {
+        self.hub.metadata.get_or_init(|| metadata);
     }
 
     /// Opens a session. The returned `Deliveries` yields the session's messages and the reason why

@@ -44,6 +44,7 @@ mod one_node {
     mod ddl;
     mod disk;
     mod dump_limits;
+    mod dump_marks;
     mod dump_output;
     mod dumps;
     mod failed_sync;
@@ -59,6 +60,7 @@ mod one_node {
     mod replicas;
     mod resolver;
     mod rows;
+    mod schemas;
     mod search_path;
     mod sessions;
     mod sources;

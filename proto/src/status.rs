@@ -43,6 +43,8 @@ const TABLE: &[(&str, Code)] = &[
     // Another node owns or owned the subscription: reconnect.
     ("PGC-G18", Code::Unavailable),
     ("PGC-G19", Code::Unavailable),
+    // The source's catalog cannot be read: retry.
+    ("PGC-G22", Code::Unavailable),
     // Node errors: disk, token, names and requests.
     ("PGC-N01", Code::Unavailable),
     ("PGC-N04", Code::Unavailable),

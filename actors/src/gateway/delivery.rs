@@ -17,17 +17,30 @@ use pgcapture_engine::{
         ledger::Capacity,
         splice::{RangeNumber, RowsSent},
     },
+    dump::{DumpId, TableName},
     log::batch::MalformedBatch,
+    lsn::Lsn,
 };
 use tokio::sync::mpsc;
 use tokio_util::sync::CancellationToken;
 
 use crate::dump::{DumpError, RangeRetryPolicy, RowBatch, RowEvent};
 
+/// The dump and the snapshot that a range's rows come from.
+#[derive(Debug)]
+pub(super) struct RangeOrigin {
+    pub(super) dump: DumpId,
+    /// The name on the rows.
+    pub(super) table: TableName,
+    /// The snapshot's position.
+    pub(super) at: Lsn,
+}
+
 /// A range that is being sent to a session.
 #[derive(Debug)]
 pub(super) struct Delivery {
     pub(super) number: RangeNumber,
+    origin: Arc<RangeOrigin>,
     rows: mpsc::Receiver<RowEvent>,
     batch: Arc<RowBatch>,
     /// Number of rows of `batch` that have been processed.
@@ -44,6 +57,7 @@ pub(super) struct Delivery {
 #[derive(Debug)]
 pub(super) struct DumpRows {
     pub(super) number: RangeNumber,
+    pub(super) origin: Arc<RangeOrigin>,
     /// Number of the range's rows that were sent before these.
     pub(super) rows_before: u32,
     /// Whether these rows complete the range. If so, there may be zero rows.
@@ -83,12 +97,14 @@ impl DumpRows {
 impl Delivery {
     pub(super) fn new(
         number: RangeNumber,
+        origin: RangeOrigin,
         rows: mpsc::Receiver<RowEvent>,
         stop: CancellationToken,
     ) -> Self {
         Self {
             stop,
             number,
+            origin: Arc::new(origin),
             rows,
             batch: Arc::default(),
             batch_offset: 0,
@@ -143,6 +159,7 @@ impl Delivery {
         let batch = Arc::clone(&self.batch);
         let mut rows = DumpRows {
             number: self.number,
+            origin: Arc::clone(&self.origin),
             rows_before: self.row_count,
             is_last: false,
             head: None,
@@ -268,7 +285,15 @@ mod tests {
             ..CaptureOptions::default()
         };
         let mut filter = Filter::new(options);
-        let mut delivery = Delivery::new(RangeNumber(7), rows, CancellationToken::new());
+        let origin = RangeOrigin {
+            dump: DumpId(1),
+            table: TableName {
+                schema: "public".to_owned(),
+                table: "a".to_owned(),
+            },
+            at: Lsn(1),
+        };
+        let mut delivery = Delivery::new(RangeNumber(7), origin, rows, CancellationToken::new());
         let (mut counts, mut rows_before) = (Vec::new(), 0);
         loop {
             let rows = delivery.next(&mut filter, room).await?;

@@ -48,6 +48,9 @@ pub enum CaptureError {
     /// The cursor cannot be read or saved.
     #[error(transparent)]
     Cursors(#[from] CursorError),
+    /// The source's catalog cannot be read.
+    #[error("cannot read table schemas from the source: {0}")]
+    SchemasUnavailable(String),
     /// A limit of the node has been reached.
     #[error("the node has reached its limit of {count} {what}")]
     TooMany {
@@ -96,6 +99,7 @@ impl CaptureError {
             ) => &codes::STREAM_UNAVAILABLE,
             Self::ModeDiffers(_) => &codes::MODE_DIFFERS,
             Self::Cursors(error) => error.error_code,
+            Self::SchemasUnavailable(_) => &codes::SCHEMAS_UNAVAILABLE,
             Self::TooMany { .. } => &codes::TOO_MANY,
             Self::Ended(EndReason::Draining) => &codes::DRAINING,
             Self::Ended(EndReason::Moved | EndReason::Removed) => &codes::SUBSCRIPTION_MOVED,

@@ -17,13 +17,16 @@ use pgcapture_engine::delivery::{
 use tokio::sync::mpsc;
 
 use super::{
+    annotate::Annotator,
     delivery::Delivery,
     error::{CaptureError, EndReason, RequestError},
     flow::Flow,
     hub::Hub,
     membership::{Membership, Puller},
     meters, peek,
-    session::{GatewaySession, Idle, RequestBatch, RequeueOverdue, SendRows, StreamOpened},
+    session::{
+        GatewaySession, Idle, RequestBatch, RequeueOverdue, SendMarks, SendRows, StreamOpened,
+    },
     transport::{RequestSource, Session, SessionRequest},
     writer::Chunk,
 };
@@ -109,7 +112,7 @@ async fn run(
             .as_ref()
             .map_or_else(|error| error.error_code().code, |_| "ok"),
     );
-    let (options, opened) = opened?;
+    let (options, annotator, opened) = opened?;
     let flow = Arc::new(Flow::new(options.credits));
     session.deliver(StreamOpened {
         options: &options,
@@ -126,7 +129,7 @@ async fn run(
     };
     match opened {
         Opened::Peek(log) => {
-            let delivered = peek::feed(&session, &log, &options, &flow, outbound);
+            let delivered = peek::feed(&session, &log, &options, annotator, &flow, outbound);
             tokio::select! {
                 end = Box::pin(delivered) => end,
                 // A peek continues after its consumer has closed the request stream.
@@ -142,7 +145,9 @@ async fn run(
                 flow: &flow,
                 options: &options,
             };
-            feeders.run(&mut listener, outbound, end_requested).await
+            feeders
+                .run(&mut listener, annotator, outbound, end_requested)
+                .await
         }
     }
 }
@@ -157,7 +162,7 @@ async fn open(
     requests: &mut dyn RequestSource,
     key: u64,
     hub: &Arc<Hub>,
-) -> Result<(CaptureOptions, Opened), CaptureError> {
+) -> Result<(CaptureOptions, Annotator, Opened), CaptureError> {
     let deadline = hub.limits.init_deadline;
     let mut acks = Vec::with_capacity(1);
     let first = tokio::time::timeout(deadline, requests.next(&mut acks))
@@ -175,8 +180,9 @@ async fn open(
         tracing::warn!(uri = %init.uri, parameters = ?unknown, ?nearest, "ignored unknown parameters");
     }
     let resolved = hub.resolver.resolve(&init.uri).await?;
+    let annotator = Annotator::new(&options, &resolved.subscription, hub)?;
     if options.peek {
-        return Ok((options, Opened::Peek(resolved.log)));
+        return Ok((options, annotator, Opened::Peek(resolved.log)));
     }
     let subscription = hub.subscription(resolved);
     hub.bind_session(key, &subscription);
@@ -186,7 +192,7 @@ async fn open(
         ack_timeout: options.ack_timeout.or(hub.limits.ack_timeout),
     };
     let membership = Membership::join(&subscription, hub, &options, terms).await?;
-    Ok((options, Opened::Member(Arc::new(membership))))
+    Ok((options, annotator, Opened::Member(Arc::new(membership))))
 }
 
 /// The feeders of a session that has joined a subscription.
@@ -201,12 +207,13 @@ impl MemberFeeders<'_> {
     async fn run(
         &self,
         listener: &mut Listener<'_>,
+        annotator: Annotator,
         outbound: &mpsc::Sender<Chunk>,
         end_requested: impl Future<Output = EndReason>,
     ) -> Result<(), CaptureError> {
         let log = self.membership.subscription.log();
         let reason = tokio::select! {
-            end = self.feed_rows(outbound) => return end,
+            end = self.feed_rows(annotator, outbound) => return end,
             end = listener.listen() => return end,
             () = self.feed_timeouts() => return Err(CaptureError::Failed),
             error = log_failed(&log) => return Err(error.into()),
@@ -228,7 +235,11 @@ impl MemberFeeders<'_> {
         Err(CaptureError::Ended(reason))
     }
 
-    async fn feed_rows(&self, outbound: &mpsc::Sender<Chunk>) -> Result<(), CaptureError> {
+    async fn feed_rows(
+        &self,
+        mut annotator: Annotator,
+        outbound: &mpsc::Sender<Chunk>,
+    ) -> Result<(), CaptureError> {
         let mut puller = Puller {
             filter: Filter::new(self.options.clone()),
             delivery: None,
@@ -258,8 +269,20 @@ impl MemberFeeders<'_> {
                 }
                 pulled
             });
-            let pulled = pulled.await?;
-            self.session.deliver(SendRows { pulled, permit });
+            let pulled = tokio::select! {
+                biased;
+                marks = annotator.end_marks() => {
+                    self.session.deliver(SendMarks { marks, permit });
+                    continue;
+                }
+                pulled = pulled => pulled?,
+            };
+            let annotations = annotator.annotate(&pulled.rows).await?;
+            self.session.deliver(SendRows {
+                pulled,
+                annotations,
+                permit,
+            });
         }
     }
 

@@ -7,7 +7,7 @@ use std::{
     collections::{BTreeMap, BTreeSet, HashMap},
     future::pending,
     sync::{
-        Arc, Mutex, MutexGuard, PoisonError,
+        Arc, Mutex, MutexGuard, OnceLock, PoisonError,
         atomic::{AtomicBool, AtomicU64, AtomicUsize, Ordering},
     },
     time::Duration,
@@ -24,6 +24,7 @@ use tokio_util::sync::CancellationToken;
 use super::{
     error::{CaptureError, EndReason, GatewayError},
     limits::GatewayLimits,
+    metadata::StreamMetadata,
     resolve::{Resolved, UriResolver},
     subscription::SharedSubscription,
     too_long::OversizeDetector,
@@ -45,6 +46,7 @@ pub(super) struct Hub {
     pub(super) ranges: Arc<dyn RangeSource>,
     /// Whether the range source can ever supply a range.
     pub(super) has_ranges: bool,
+    pub(super) metadata: OnceLock<Arc<dyn StreamMetadata>>,
     pub(super) limits: GatewayLimits,
     pub(super) too_long: OversizeDetector,
     started: Instant,
@@ -99,6 +101,7 @@ impl Hub {
             cursors,
             has_ranges: ranges.changes().has_changed().is_ok(),
             ranges,
+            metadata: OnceLock::new(),
             limits,
             too_long: OversizeDetector::default(),
             started: Instant::now(),

@@ -24,7 +24,7 @@ use tokio::sync::watch;
 use tokio_util::sync::{CancellationToken, DropGuard};
 
 use super::{
-    delivery::Delivery,
+    delivery::{Delivery, RangeOrigin},
     hub::Hub,
     subscription::{SharedSubscription, State},
 };
@@ -236,7 +236,11 @@ impl Intake {
             let opened = stop
                 .run_until_cancelled(source.open(&ticket, at_least))
                 .await;
-            let delivery = |OpenedRange { at, rows }| (at, Delivery::new(number, rows, stop));
+            let delivery = |OpenedRange { at, rows }| {
+                let (dump, table) = (ticket.dump, ticket.heap.label);
+                let origin = RangeOrigin { dump, table, at };
+                (at, Delivery::new(number, origin, rows, stop))
+            };
             (number, opened.map(|opened| opened.map(delivery)))
         }));
     }

@@ -254,7 +254,8 @@ impl Membership {
         if rows.as_ref().is_none_or(|rows| rows.is_last) {
             *delivery = None;
         }
-        let rows = rows.filter(|rows| rows.len() > 0)?;
+        // An empty range is returned too, because it may need a begin mark.
+        let rows = rows?;
         self.subscription.meters.rows_delivered(rows.sent());
         Some(Pulled {
             rows: Rows::Dump(rows),

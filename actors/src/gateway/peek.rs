@@ -15,6 +15,7 @@ use pgcapture_engine::{
 use tokio::sync::mpsc;
 
 use super::{
+    annotate::Annotator,
     error::CaptureError,
     feed::{Feed, FeedItem, NO_LIMIT, end_of, find_position},
     flow::Flow,
@@ -35,6 +36,7 @@ pub(super) async fn feed(
     session: &TaskActor<GatewaySession>,
     log: &Arc<dyn ChangeLog>,
     options: &CaptureOptions,
+    mut annotator: Annotator,
     flow: &Flow,
     outbound: &mpsc::Sender<Chunk>,
 ) -> Result<(), CaptureError> {
@@ -76,7 +78,12 @@ pub(super) async fn feed(
             rows: Rows::Part(part.body),
             commit_time: part.commit_time,
         };
-        session.deliver(SendRows { pulled, permit });
+        let annotations = annotator.annotate(&pulled.rows).await?;
+        session.deliver(SendRows {
+            pulled,
+            annotations,
+            permit,
+        });
     }
     Ok(())
 }

@@ -11,6 +11,7 @@ use std::{sync::Arc, time::Duration};
 
 use actix::{Actor, ActorContext as _, Handler, Message};
 use pgcapture_engine::delivery::{capture_options::CaptureOptions, ledger::Ack};
+use pgcapture_proto::pgcapture::DumpMark;
 use tokio::sync::mpsc;
 
 use super::{
@@ -19,7 +20,7 @@ use super::{
     hub::EndSession,
     membership::{Membership, Pulled},
     transport::SessionRequest,
-    writer::{Chunk, FrameWriter},
+    writer::{Annotations, Chunk, FrameWriter},
 };
 use crate::task_actor::TaskContext;
 
@@ -115,20 +116,45 @@ impl Handler<RequestBatch<'_>> for GatewaySession {
 #[rtype(result = "()")]
 pub(super) struct SendRows<'a> {
     pub(super) pulled: Pulled,
+    pub(super) annotations: Annotations,
     pub(super) permit: mpsc::Permit<'a, Chunk>,
 }
 
 impl Handler<SendRows<'_>> for GatewaySession {
     type Result = ();
 
-    fn handle(&mut self, SendRows { pulled, permit }: SendRows<'_>, _: &mut TaskContext) {
-        let chunk = self.writer.write(&pulled.rows);
+    fn handle(&mut self, send: SendRows<'_>, _: &mut TaskContext) {
+        let SendRows {
+            pulled,
+            annotations,
+            permit,
+        } = send;
+        let chunk = self.writer.write(&pulled.rows, annotations);
+        if chunk.bytes.is_empty() {
+            return;
+        }
         self.flow.spend(chunk.message_count);
         if let Some(membership) = &self.membership {
             let meters = &membership.subscription.meters;
             meters.delivered(chunk.message_count, chunk.bytes.len(), pulled.commit_time);
         }
         permit.send(chunk);
+    }
+}
+
+/// Command: send the end marks of dumped tables to the consumer.
+#[derive(Message)]
+#[rtype(result = "()")]
+pub(super) struct SendMarks<'a> {
+    pub(super) marks: Vec<DumpMark>,
+    pub(super) permit: mpsc::Permit<'a, Chunk>,
+}
+
+impl Handler<SendMarks<'_>> for GatewaySession {
+    type Result = ();
+
+    fn handle(&mut self, SendMarks { marks, permit }: SendMarks<'_>, _: &mut TaskContext) {
+        permit.send(self.writer.write_marks(marks));
     }
 }
 

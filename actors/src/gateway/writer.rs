@@ -8,12 +8,16 @@ use bytes::{Bytes, BytesMut};
 use pgcapture_engine::{
     checkpoint::Checkpoint,
     delivery::{
-        capture_frame::{CheckpointData, Outgoing, RowRun, push_batch, push_message, push_rows},
+        capture_frame::{
+            CheckpointData, Outgoing, RowRun, push_batch, push_mark, push_message, push_rows,
+        },
         capture_options::CaptureOptions,
         ledger::{BatchBody, Slot},
     },
     lsn::{Lsn, PgTime},
 };
+use pgcapture_proto::pgcapture::{CaptureMessage, DumpMark};
+use prost::Message as _;
 
 use super::delivery::DumpRows;
 
@@ -37,6 +41,38 @@ pub(super) enum Rows {
     Dump(DumpRows),
 }
 
+impl Rows {
+    /// Returns the encoded `pgcapture.Message`s, in the order in which they are sent.
+    pub(super) fn payloads(&self) -> Vec<&[u8]> {
+        match self {
+            Self::Part(body) => body.slots.iter().map(|slot| body.payload(slot)).collect(),
+            Self::Redelivered(rows) => rows.iter().map(|(body, slot)| body.payload(slot)).collect(),
+            Self::Dump(rows) => rows.payloads().collect(),
+        }
+    }
+}
+
+/// What the options `Schemas` and `DumpMarks` add to [`Rows`].
+#[derive(Default)]
+pub(super) struct Annotations {
+    /// Marks that precede the rows.
+    pub(super) marks: Vec<DumpMark>,
+    /// The position to attach to each dump row.
+    pub(super) dump_position: Option<Lsn>,
+    /// In ascending order of their indexes.
+    pub(super) additions: Vec<Addition>,
+}
+
+/// Fields that are added to one message.
+pub(super) struct Addition {
+    /// The message's index in [`Rows::payloads`].
+    pub(super) index: usize,
+    /// Encoded fields of `CaptureMessage`.
+    pub(super) fields: Vec<u8>,
+    /// False for a DDL statement of which the session receives only the schemas.
+    pub(super) keeps_payload: bool,
+}
+
 /// Writes rows in the format that the consumer requested.
 pub(super) struct FrameWriter {
     buffer: BytesMut,
@@ -58,17 +94,34 @@ impl FrameWriter {
         self.buffer = BytesMut::new();
     }
 
-    pub(super) fn write(&mut self, rows: &Rows) -> Chunk {
+    pub(super) fn write(&mut self, rows: &Rows, mut annotations: Annotations) -> Chunk {
+        for mark in annotations.marks.drain(..) {
+            push_mark(&mut self.buffer, mark);
+        }
         let message_count = match rows {
             Rows::Part(body) => {
                 self.buffer.reserve(body.bytes.len());
-                self.write_rows(body.slots.iter().map(|slot| (&**body, slot)))
+                let rows = body.slots.iter().map(|slot| (&**body, slot));
+                self.write_changes(rows, &annotations.additions)
             }
             Rows::Redelivered(rows) => {
-                self.write_rows(rows.iter().map(|(body, slot)| (&**body, slot)))
+                let rows = rows.iter().map(|(body, slot)| (&**body, slot));
+                self.write_changes(rows, &annotations.additions)
             }
-            Rows::Dump(rows) => self.write_dump(rows),
+            Rows::Dump(rows) => self.write_dump(rows, annotations),
         };
+        self.take(message_count)
+    }
+
+    /// Writes marks, which do not count as messages.
+    pub(super) fn write_marks(&mut self, marks: Vec<DumpMark>) -> Chunk {
+        for mark in marks {
+            push_mark(&mut self.buffer, mark);
+        }
+        self.take(0)
+    }
+
+    fn take(&mut self, message_count: usize) -> Chunk {
         Chunk {
             bytes: self.buffer.split().freeze(),
             message_count,
@@ -77,12 +130,13 @@ impl FrameWriter {
 
     /// Writes dump rows. Their checkpoint is LSN 0 with the range number, and the range's last row
     /// is marked.
-    fn write_dump(&mut self, rows: &DumpRows) -> usize {
+    fn write_dump(&mut self, rows: &DumpRows, annotations: Annotations) -> usize {
         let count = rows.len();
         self.buffer.reserve(rows.bytes() + count * DUMP_LEAD_BYTES);
         let payloads: Vec<_> = rows.payloads().collect();
-        if self.batch_size == 0 {
-            self.write_each(rows, &payloads);
+        let is_plain = annotations.dump_position.is_none() && annotations.additions.is_empty();
+        if self.batch_size == 0 || !is_plain {
+            self.write_each(rows, &payloads, annotations);
         } else {
             let mut rows_before = rows.rows_before;
             let mut batches = payloads.chunks(self.batch_size).peekable();
@@ -100,38 +154,67 @@ impl FrameWriter {
         count
     }
 
-    /// Writes each dump row as its own message. These messages do not carry the row's index in the
+    /// Writes dump rows with the general encoder. Only rows in batches carry their index in the
     /// range.
-    fn write_each(&mut self, rows: &DumpRows, payloads: &[&[u8]]) {
-        let checkpoint = Checkpoint::new(Lsn::ZERO, rows.number.0);
-        for (payload, nth) in payloads.iter().zip(1..) {
-            let is_last = rows.is_last && nth == payloads.len();
-            let message = Outgoing {
-                checkpoint,
-                payload,
-                commit_time: None,
-                data: if is_last {
-                    CheckpointData::LastRow
-                } else {
-                    CheckpointData::None
-                },
-            };
-            push_message(&mut self.buffer, &message);
+    fn write_each(&mut self, rows: &DumpRows, payloads: &[&[u8]], mut annotations: Annotations) {
+        let position = CaptureMessage {
+            dump_position: annotations.dump_position.unwrap_or_default().0,
+            ..CaptureMessage::default()
+        };
+        let position = position.encode_to_vec();
+        for addition in &mut annotations.additions {
+            addition.fields.extend_from_slice(&position);
         }
+        let is_batched = self.batch_size > 0;
+        let messages = payloads.iter().zip(1..).map(|(payload, nth)| Outgoing {
+            checkpoint: Checkpoint::new(Lsn::ZERO, rows.number.0),
+            payload,
+            fields: &position,
+            commit_time: None,
+            data: if rows.is_last && nth as usize == payloads.len() {
+                CheckpointData::LastRow
+            } else if is_batched {
+                CheckpointData::Row(rows.rows_before.saturating_add(nth))
+            } else {
+                CheckpointData::None
+            },
+        });
+        self.write_messages(messages, &annotations.additions);
     }
 
-    fn write_rows<'b>(
+    fn write_changes<'b>(
         &mut self,
         rows: impl ExactSizeIterator<Item = (&'b BatchBody, &'b Slot)>,
+        additions: &'b [Addition],
     ) -> usize {
         let count = rows.len();
         let with_commit_time = self.with_commit_time;
         let messages = rows.map(|(body, slot)| Outgoing {
             checkpoint: slot.checkpoint,
             payload: body.payload(slot),
+            fields: &[],
             commit_time: (with_commit_time && slot.commit_time != PgTime(0))
                 .then_some(slot.commit_time),
             data: CheckpointData::None,
+        });
+        self.write_messages(messages, additions);
+        count
+    }
+
+    fn write_messages<'b>(
+        &mut self,
+        messages: impl Iterator<Item = Outgoing<'b>>,
+        additions: &'b [Addition],
+    ) {
+        let mut additions = additions.iter().peekable();
+        let messages = messages.enumerate().map(|(index, mut message)| {
+            if let Some(addition) = additions.next_if(|it| it.index == index) {
+                message.fields = &addition.fields;
+                if !addition.keeps_payload {
+                    message.payload = &[];
+                }
+            }
+            message
         });
         if self.batch_size == 0 {
             for message in messages {
@@ -143,6 +226,5 @@ impl FrameWriter {
                 push_batch(&mut self.buffer, batch);
             }
         }
-        count
     }
 }

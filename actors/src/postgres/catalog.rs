@@ -11,6 +11,7 @@ pub mod pglogical;
 mod plan;
 mod preflight;
 mod probe;
+mod schemas;
 mod server;
 mod slots;
 mod standbys;
@@ -24,6 +25,7 @@ pub use self::{
     plan::{DEFAULT_TABLE_PATTERN, SourcePlan, SourceRequest, TablePlan, plan_source, plan_tables},
     preflight::{PreflightRequest, preflight},
     probe::{DatabaseState, SourceProbe, database_state, probe_source},
+    schemas::table_schemas,
     server::{Role, ServerInfo, can_decode, role, server_info, try_replication},
     slots::{
         LOG_STANDBY_SNAPSHOT_SINCE, SlotHolder, SlotState, create_slot, drop_slot,
@@ -39,6 +41,7 @@ pub use self::{
     waits::{OpenTransaction, WriteBarrier, long_transactions, slot_waits_for},
 };
 pub(in crate::postgres) use self::{
+    schemas::SCHEMAS,
     tables::is_key,
     types::{PARTS, is_bound_to_database, lacks_binary, transcoder},
 };

@@ -15,7 +15,7 @@ use pgcapture_engine::{
 };
 use serde_json::{Value, json};
 
-use super::{Connection, PgError, Row, quote_ident, quote_literal, row::only};
+use super::{Connection, PgError, Row, catalog::SCHEMAS, quote_ident, quote_literal, row::only};
 
 /// The query for object fingerprints, run on both the source and the replica.
 pub(super) const FACTS: &str = include_str!("ddl/facts.sql");
@@ -39,6 +39,7 @@ pub static INSTALL: LazyLock<String> = LazyLock::new(|| {
     parts
         .join("\n")
         .replace("/* facts.sql */", FACTS.trim_end())
+        .replace("/* schemas.sql */", SCHEMAS.trim_end())
         .replace("/* defaults.sql */", DEFAULTS.trim_end())
         .replace("/* owned.sql */", OWNED.trim_end())
 });

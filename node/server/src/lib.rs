@@ -8,6 +8,8 @@ mod jobs;
 
 pub mod sources;
 
+mod metadata;
+
 pub mod topic_apply;
 
 pub mod replicas;

@@ -24,6 +24,7 @@ pub const ALL: &[&ErrorCode] = &[
     &OWNER_LOST,
     &ACCIDENTALLY_SHARED,
     &TOO_LARGE_FOR_CONSUMER,
+    &SCHEMAS_UNAVAILABLE,
 ];
 
 pub const UNKNOWN_URI: ErrorCode = ErrorCode {
@@ -195,4 +196,14 @@ pub const ACCIDENTALLY_SHARED: ErrorCode = ErrorCode {
            These sessions have different names or request different tables, so each misses the changes \
            that the others receive.",
     next: "give each program its own subscription: open STREAM/NAME instead of STREAM",
+};
+
+pub const SCHEMAS_UNAVAILABLE: ErrorCode = ErrorCode {
+    code: "PGC-G22",
+    title: "the table schemas cannot be read from the source",
+    text: "A session with the option `Schemas` reads a table's schema from the source's catalog before it \
+           delivers the table's first row. The node that serves the session could not query the source. \
+           Sessions without this option are not affected.",
+    next: "make sure that every node can log in to the source, then reconnect; delivery resumes from the \
+           committed position",
 };

@@ -5,6 +5,7 @@
 //! message.
 
 use bytes::{BufMut, BytesMut};
+use pgcapture_proto::pgcapture::{CaptureMessage, DumpMark};
 use prost::encoding::{encode_varint, encoded_len_varint};
 
 use crate::{
@@ -58,8 +59,10 @@ impl CheckpointData {
 #[derive(Clone, Copy, Debug)]
 pub struct Outgoing<'a> {
     pub checkpoint: Checkpoint,
-    /// The encoded `pgcapture.Message` from the change log.
+    /// The encoded `pgcapture.Message` from the change log. Empty if the message has only `fields`.
     pub payload: &'a [u8],
+    /// Further fields of the `CaptureMessage`, already encoded.
+    pub fields: &'a [u8],
     /// The commit time to attach. `None` if the consumer did not request it.
     pub commit_time: Option<PgTime>,
     pub data: CheckpointData,
@@ -75,7 +78,7 @@ impl Outgoing<'_> {
         let time = self
             .commit_time
             .map_or(0, |time| 1 + encoded_len_varint(time.0.cast_unsigned()));
-        2 + self.checkpoint_length() + self.payload.len() + time
+        2 + self.checkpoint_length() + self.payload.len() + self.fields.len() + time
     }
 
     #[expect(
@@ -83,10 +86,6 @@ impl Outgoing<'_> {
         reason = "a checkpoint takes at most 23 bytes"
     )]
     fn write(&self, out: &mut BytesMut) {
-        let Some((log_tag, rest)) = self.payload.split_first() else {
-            debug_assert!(false, "an entry has a payload");
-            return;
-        };
         let Checkpoint { lsn, seq } = self.checkpoint;
         out.put_u8(FIRST_FIELD_TAG);
         out.put_u8(self.checkpoint_length() as u8);
@@ -106,8 +105,13 @@ impl Outgoing<'_> {
             }
             CheckpointData::LastRow => out.put_slice(&[DATA_TAG, 1, LAST_ROW]),
         }
-        out.put_u8(capture_tag(*log_tag));
-        out.extend_from_slice(rest);
+        if let Some((log_tag, rest)) = self.payload.split_first() {
+            out.put_u8(capture_tag(*log_tag));
+            out.extend_from_slice(rest);
+        }
+        if !self.fields.is_empty() {
+            out.extend_from_slice(self.fields);
+        }
         if let Some(time) = self.commit_time {
             out.put_u8(COMMIT_TIME_TAG);
             encode_varint(time.0.cast_unsigned(), out);
@@ -121,6 +125,17 @@ pub fn push_message(out: &mut BytesMut, message: &Outgoing<'_>) -> usize {
     push_header(out, length);
     message.write(out);
     FRAME_HEADER_BYTES + length
+}
+
+/// Appends a dump mark as its own frame.
+pub fn push_mark(out: &mut BytesMut, mark: DumpMark) {
+    let message = CaptureMessage {
+        dump_mark: Some(Box::new(mark)),
+        ..CaptureMessage::default()
+    };
+    let message = prost::Message::encode_to_vec(&message);
+    push_header(out, message.len());
+    out.extend_from_slice(&message);
 }
 
 /// Appends all messages as one `CaptureMessage.batch`.
@@ -369,6 +384,7 @@ mod tests {
                     let messages = payloads.iter().zip(rows_before + 1..);
                     let mut messages: Vec<_> = messages
                         .map(|(payload, row_number)| Outgoing {
+                            fields: &[],
                             checkpoint: Checkpoint::new(Lsn::ZERO, range),
                             payload,
                             commit_time: None,
@@ -420,6 +436,7 @@ mod tests {
                 let messages: Vec<_> = payloads
                     .iter()
                     .map(|payload| Outgoing {
+                        fields: &[],
                         checkpoint,
                         payload,
                         commit_time,

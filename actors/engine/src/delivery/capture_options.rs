@@ -27,7 +27,7 @@ pub const BATCH_SIZE_MAX: u32 = 1_024;
 pub const CLIENT_NAME_MAX: usize = 64;
 
 /// The names of all parameters. `pgcapture.proto` documents each one.
-pub const PARAMETERS: [&str; 19] = [
+pub const PARAMETERS: [&str; 21] = [
     "AckTimeout",
     "BatchSize",
     "Boundaries",
@@ -35,6 +35,7 @@ pub const PARAMETERS: [&str; 19] = [
     "CommitTime",
     "Credits",
     "Ddl",
+    "DumpMarks",
     "End",
     "ExcludeTables",
     "Gaps",
@@ -43,6 +44,7 @@ pub const PARAMETERS: [&str; 19] = [
     "Mode",
     "Operations",
     "Peek",
+    "Schemas",
     "Start",
     "TableRegex",
     "Tables",
@@ -76,6 +78,10 @@ pub struct CaptureOptions {
     pub with_gaps: bool,
     /// Attach the commit time to every message.
     pub with_commit_time: bool,
+    /// Attach table schemas to the messages at which they change.
+    pub with_schemas: bool,
+    /// Attach positions to dump rows, and mark the beginning and the end of each table's dump.
+    pub with_dump_marks: bool,
     /// Maximum messages per batch. 0 disables batching.
     pub batch_size: u32,
     /// Deliver no more than this many messages until the consumer grants more.
@@ -106,6 +112,8 @@ impl Default for CaptureOptions {
             with_logical: false,
             with_gaps: false,
             with_commit_time: false,
+            with_schemas: false,
+            with_dump_marks: false,
             batch_size: 0,
             credits: None,
             mode: Mode::Shared,
@@ -242,6 +250,8 @@ impl CaptureOptions {
             "LogicalMessages" => self.with_logical = flag(value)?,
             "Gaps" => self.with_gaps = flag(value)?,
             "CommitTime" => self.with_commit_time = flag(value)?,
+            "Schemas" => self.with_schemas = flag(value)?,
+            "DumpMarks" => self.with_dump_marks = flag(value)?,
             "BatchSize" => {
                 let size = count(value, u32::MAX)?;
                 self.batch_size = size.min(BATCH_SIZE_MAX);
@@ -277,13 +287,27 @@ impl CaptureOptions {
     }
 
     fn check_relations(&self) -> Result<(), OptionError> {
-        if self.end.is_some() && !self.peek {
-            return Err(OptionError {
-                name: "End".to_owned(),
-                reason: "works only with Peek: a subscription has no end".to_owned(),
-            });
-        }
-        Ok(())
+        const NEEDS_ORDER: &str =
+            "works only if one session receives all messages; set Mode to ordered";
+        let is_shared = self.mode == Mode::Shared && !self.peek;
+        let (name, reason) = if self.end.is_some() && !self.peek {
+            ("End", "works only with Peek: a subscription has no end")
+        } else if self.with_dump_marks && self.peek {
+            (
+                "DumpMarks",
+                "does not work with Peek, which receives no dumps",
+            )
+        } else if self.with_dump_marks && is_shared {
+            ("DumpMarks", NEEDS_ORDER)
+        } else if self.with_schemas && is_shared {
+            ("Schemas", NEEDS_ORDER)
+        } else {
+            return Ok(());
+        };
+        Err(OptionError {
+            name: name.to_owned(),
+            reason: reason.to_owned(),
+        })
     }
 }
 

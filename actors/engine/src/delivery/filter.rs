@@ -12,6 +12,8 @@
 //!   consumers rely on it.
 //! - DDL recorded by our own event triggers is delivered only on request. Those triggers are
 //!   installed with a source, whose consumers do not expect that table.
+//! - With the option `Schemas`, every row of `ddl_logs` that records schemas passes. The session
+//!   removes the statement from such a message if the other options do not select it.
 //! - The gateway must itself acknowledge the entries that are filtered out.
 
 pub mod go_regex;
@@ -24,7 +26,7 @@ use prost::{Message as _, encoding::decode_varint};
 use crate::{
     apply::{change::Change, ddl::tag_of, effects::NOTICE_TAG},
     checkpoint::Checkpoint,
-    delivery::capture_options::CaptureOptions,
+    delivery::{capture_options::CaptureOptions, schemas::Recorded},
     log::batch::{Entry, EntryKind, MalformedBatch},
     tables::pattern::TablePattern,
 };
@@ -108,6 +110,12 @@ impl Filter {
         Ok(self.wants_table(&peek_change(entry.inner()?)?))
     }
 
+    /// Returns whether the session's table filters select this table.
+    #[must_use]
+    pub fn selects(&self, schema: &str, table: &str) -> bool {
+        self.decide(schema.as_bytes(), table.as_bytes())
+    }
+
     /// Filters a row of `ddl_logs`. A session that requested DDL receives it regardless of its
     /// table filters.
     fn wants_ddl(
@@ -116,6 +124,9 @@ impl Filter {
         peek: &ChangePeek<'_>,
     ) -> Result<bool, MalformedBatch> {
         let change = Change::parse(entry.inner()?)?;
+        if self.options.with_schemas && Recorded::of(&change).is_some() {
+            return Ok(true);
+        }
         let is_ours = change.new.iter().any(|field| field.name == OUR_COLUMN);
         if is_ours && tag_of(&change) == NOTICE_TAG {
             return Ok(false);
@@ -178,6 +189,12 @@ impl Filter {
             && (options.tables.is_empty() || is_in(&options.tables))
             && !is_in(&options.exclude_tables)
     }
+}
+
+/// Returns whether `change` is a row of `pgcapture.ddl_logs`.
+#[must_use]
+pub fn is_ddl_row(change: &Change<'_>) -> bool {
+    (change.schema.as_bytes(), change.table.as_bytes()) == DDL_LOGS
 }
 
 fn names_ddl_logs(options: &CaptureOptions) -> bool {

@@ -256,6 +256,56 @@ BEGIN
 END
 $function$;
 
+-- In ddl_command_end: describes the tables and the enums that the statement has created or altered. It describes only
+-- objects that this transaction has locked, because another transaction could change any other object and commit first.
+-- Partitions are left out, because there can be thousands with the columns of their parent. If the result would be
+-- inexact or large, it is only a flag. Sessions read the missing schemas from the catalog.
+CREATE OR REPLACE FUNCTION pgcapture.table_schemas()
+RETURNS jsonb LANGUAGE plpgsql SET TimeZone = 'UTC' SET DateStyle = 'ISO, MDY' SET IntervalStyle = 'postgres'
+SET extra_float_digits = 3 SET bytea_output = 'hex' SET standard_conforming_strings = on
+SET quote_all_identifiers = off AS $function$
+DECLARE
+    incomplete constant jsonb := '{"schemas_incomplete": true}';
+    tables_max constant int := 100;
+    bytes_max constant int := 262144;
+    ids oid[];
+    result jsonb;
+BEGIN
+    -- An older snapshot would miss what other transactions have changed.
+    IF current_setting('transaction_isolation') <> 'read committed' THEN
+        RETURN incomplete;
+    END IF;
+    ids := ARRAY(
+        WITH RECURSIVE touched (id, is_named) AS (
+            SELECT objid, true FROM pg_event_trigger_ddl_commands() WHERE object_type IN ('table', 'table column')
+            -- Children depend on their parent normally, and partitions automatically.
+            UNION SELECT objid, false FROM touched JOIN pg_depend ON refobjid = id
+            WHERE refclassid = 'pg_class'::regclass AND classid = 'pg_class'::regclass AND deptype = 'n')
+        SELECT DISTINCT id FROM touched
+        WHERE (
+            SELECT relkind IN ('r', 'p') AND relpersistence = 'p' AND NOT relispartition
+                AND relnamespace <> 'pgcapture'::regnamespace
+            FROM pg_class WHERE oid = id)
+        AND (is_named OR id IN (
+            SELECT relation FROM pg_locks WHERE pid = pg_backend_pid() AND mode = 'AccessExclusiveLock')));
+    IF cardinality(ids) > tables_max THEN
+        RETURN incomplete;
+    END IF;
+    WITH subject (id) AS (SELECT unnest(ids))
+    SELECT jsonb_build_object('schemas', coalesce(jsonb_agg(description), '[]')) INTO result FROM (
+/* schemas.sql */
+    ) described;
+    result := result || jsonb_build_object('enums', (
+        SELECT jsonb_object_agg(objid::text, ARRAY(SELECT enumlabel FROM pg_enum WHERE enumtypid = objid ORDER BY enumsortorder))
+        FROM pg_event_trigger_ddl_commands() WHERE object_type = 'type'
+        AND EXISTS (SELECT FROM pg_enum e WHERE enumtypid = objid AND pgcapture.is_recent(e.xmin))));
+    RETURN CASE WHEN octet_length(result::text) > bytes_max THEN incomplete ELSE result END;
+EXCEPTION WHEN OTHERS THEN
+    -- Replicas do not need the schemas, so the statement must still be recorded.
+    RETURN incomplete;
+END
+$function$;
+
 -- Returns the partition that an ALTER TABLE detaches; NULL for another statement.
 CREATE OR REPLACE FUNCTION pgcapture.detached_partition(words text)
 RETURNS oid LANGUAGE sql STABLE AS $function$
@@ -433,6 +483,9 @@ BEGIN
     END IF;
     IF TG_EVENT = 'ddl_command_end' AND total > 0 AND TG_TAG NOT IN ('GRANT', 'REVOKE', 'COMMENT') THEN
         effects := pgcapture.touched_objects(TG_TAG, found.statement);
+        IF TG_TAG IN ('CREATE TABLE', 'CREATE SCHEMA', 'ALTER TABLE', 'ALTER TYPE') THEN
+            effects := effects || pgcapture.table_schemas();
+        END IF;
         IF TG_TAG = 'ALTER TABLE' AND found.words ~* '(concurrently|finalize)[[:space:]]*$' THEN
             effects := effects || coalesce(pgcapture.detach_correction(found.words), '{}');
         END IF;

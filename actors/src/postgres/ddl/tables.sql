@@ -50,7 +50,8 @@ DECLARE
         FROM pg_class c JOIN pg_namespace n ON n.oid = relnamespace WHERE c.oid = id);
 BEGIN
     PERFORM pgcapture.tell_of_table('table_made', id, made ->> 'sql');
-    PERFORM pgcapture.write_notice(jsonb_build_object('made', made), current_setting('pgcapture.caller_role'));
+    PERFORM pgcapture.write_notice(jsonb_build_object('made', made) || pgcapture.table_schemas(),
+        current_setting('pgcapture.caller_role'));
 END
 $function$;
 

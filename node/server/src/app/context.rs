@@ -27,6 +27,7 @@ use crate::{
     events::Events,
     external_dumps::CombinedRanges,
     followers::Followers,
+    metadata::SourceMetadata,
     replicas::{self, Replicas},
     rpc::{
         agent::Configurer,
@@ -127,7 +128,7 @@ impl Context {
         let ranges = ranges(bootstrap, &dumps, leader.clone());
         sources.set_routes(routes.clone());
         let all_ranges = with_external(&ranges, &options, &operations, &stops);
-        let gateway = gateway(config, bootstrap, routes.clone(), all_ranges);
+        let gateway = gateway(config, bootstrap, &sources, routes.clone(), all_ranges);
         let cursors: Arc<dyn CursorStore> = Arc::new(raft.clone());
         let followers = Arc::new(Followers::new(
             config,
@@ -244,6 +245,7 @@ fn routes(bootstrap: &Bootstrap, logs: &Arc<Logs>) -> Routes {
 fn gateway(
     config: &Config,
     bootstrap: &Bootstrap,
+    sources: &Arc<Sources>,
     routes: Routes,
     ranges: Arc<dyn RangeSource>,
 ) -> GatewayHandle {
@@ -259,5 +261,10 @@ fn gateway(
         open_timeout: limits.open_timeout.0,
         ..GatewayLimits::default()
     };
-    GatewayHandle::start(Arc::new(resolver), Arc::new(raft.clone()), ranges, limits)
+    let gateway = GatewayHandle::start(Arc::new(resolver), Arc::new(raft.clone()), ranges, limits);
+    gateway.set_metadata(Arc::new(SourceMetadata::new(
+        raft.state(),
+        Arc::clone(sources),
+    )));
+    gateway
 }

@@ -93,6 +93,20 @@ fn an_unknown_parameter_is_an_error_only_for_named_clients() {
 }
 
 #[test]
+fn schemas_and_dump_marks_need_one_ordered_session() {
+    let flag = |name| (name, Kind::BoolValue(true));
+    let ordered = || ("Mode", Kind::StringValue("ordered".to_owned()));
+    for name in ["Schemas", "DumpMarks"] {
+        let error = parse(&[flag(name)]).unwrap_err();
+        assert_eq!(error.name, name);
+        assert!(error.reason.ends_with("set Mode to ordered"), "{error}");
+        parse(&[flag(name), ordered()]).unwrap();
+    }
+    parse(&[flag("Schemas"), flag("Peek")]).unwrap();
+    parse(&[flag("DumpMarks"), flag("Peek"), ordered()]).unwrap_err();
+}
+
+#[test]
 fn every_parameter_is_recognized_and_documented_in_the_proto_file() {
     let proto = include_str!("../../../../../proto/proto/pgcapture.proto");
     for name in PARAMETERS {

@@ -1,0 +1,335 @@
+//! Decides which table schemas a session receives, and with which message.
+//!
+//! Schemas are not stored in the change log. They come from two places:
+//!
+//! - The event triggers record the schemas that a statement leaves, in its row of
+//!   `pgcapture.ddl_logs`. These are exact at that position.
+//! - For any other table the caller reads the source's catalog, which may be newer than the row.
+//!
+//! # Invariants
+//!
+//! - The latest schema that was sent for a table describes each of its rows: it has the row's
+//!   columns, in the same order, with the same types and key. A DELETE has a subset of them.
+//! - A schema has the origin `DDL` only if a statement in this session's stream recorded it.
+
+mod description;
+
+use std::{collections::BTreeMap, mem};
+
+use pgcapture_proto::pgcapture::{ColumnSchema, TableSchema, table_schema::Origin};
+
+pub use self::description::{Recorded, parse_catalog};
+use crate::{
+    apply::change::{Change, Field},
+    decode::relations::Operation,
+    dump::TableName,
+};
+
+/// Maximum total of the columns and the altered enums' labels that one session tracks, about 20 MB.
+/// At this limit the session forgets all tables, and reads their schemas from the catalog again.
+const COLUMNS_MAX: usize = 50_000;
+
+/// Schemas that were read from the catalog. `None` means that the catalog has no such table.
+pub type Catalog = BTreeMap<TableName, Option<TableSchema>>;
+
+/// What a session must do before it sends a row.
+#[derive(Clone, Debug, PartialEq)]
+pub enum RowSchema {
+    /// The consumer has the row's schema.
+    Known,
+    /// Send this schema with the row.
+    Send(TableSchema),
+    /// Add the row's table to the [`Catalog`], and ask again.
+    NeedsCatalog,
+}
+
+/// The schemas that one session has sent.
+#[derive(Debug, Default)]
+pub struct SchemaTracker {
+    /// By schema name, then by table name, so that a lookup allocates nothing.
+    tables: BTreeMap<String, BTreeMap<String, Tracked>>,
+    /// The labels that statements recorded. A table's statement does not lock its enums, so these
+    /// take precedence over the labels in a later schema.
+    enums: BTreeMap<u32, Vec<String>>,
+    column_count: usize,
+}
+
+#[derive(Debug)]
+struct Tracked {
+    sent: TableSchema,
+    /// The schema that the latest statement recorded, including columns that rows do not have.
+    recorded: Option<TableSchema>,
+    /// The consumer may have rejected the message that had `sent`.
+    must_repeat: bool,
+}
+
+impl Tracked {
+    /// The share of [`COLUMNS_MAX`]. A table without columns counts too.
+    const fn size(&self) -> usize {
+        self.sent.columns.len() + 1
+    }
+}
+
+impl SchemaTracker {
+    /// Returns whether the session has sent a schema for this table.
+    #[must_use]
+    pub fn knows(&self, schema: &str, table: &str) -> bool {
+        self.get(schema, table).is_some()
+    }
+
+    /// Decides which schema goes with a row. `catalog` must be at least as new as the row.
+    pub fn row(&mut self, row: &Change<'_>, catalog: &Catalog) -> RowSchema {
+        let recorded = match self.get_mut(row.schema, row.table) {
+            Some(tracked) if describes(&tracked.sent, row) => {
+                return match mem::take(&mut tracked.must_repeat) {
+                    true => RowSchema::Send(tracked.sent.clone()),
+                    false => RowSchema::Known,
+                };
+            }
+            Some(tracked) => tracked.recorded.clone(),
+            None => None,
+        };
+        let recorded = recorded.filter(|recorded| has_columns_of(recorded, row));
+        let name = TableName {
+            schema: row.schema.to_owned(),
+            table: row.table.to_owned(),
+        };
+        let sent = match (&recorded, catalog.get(&name)) {
+            (Some(whole), _) | (None, Some(Some(whole))) => restrict_to_row(whole, row),
+            (None, Some(None)) => restrict_to_row(&unknown_table(name), row),
+            (None, None) => return RowSchema::NeedsCatalog,
+        };
+        self.insert(Tracked {
+            sent: sent.clone(),
+            recorded,
+            must_repeat: false,
+        });
+        RowSchema::Send(sent)
+    }
+
+    /// Returns the schemas to send with a statement. `is_wanted` selects tables by schema and name.
+    pub fn statement(
+        &mut self,
+        recorded: Recorded,
+        is_wanted: impl Fn(&str, &str) -> bool,
+    ) -> Vec<TableSchema> {
+        if recorded.is_incomplete {
+            *self = Self::default();
+        }
+        self.forget_partitions();
+        let mut changed = self.relabel(recorded.enums);
+        for mut whole in recorded.schemas {
+            if !is_wanted(&whole.schema, &whole.table) {
+                continue;
+            }
+            set_labels(&mut whole, &self.enums);
+            let tracked = self.get(&whole.schema, &whole.table);
+            let before = tracked.map(|it| &it.sent);
+            // Rows have a generated column only if the publication asks for it.
+            let was_sent = |name: &str| before.is_some_and(|it| column(it, name).is_some());
+            let mut sent = whole.clone();
+            sent.columns
+                .retain(|column| !column.generated || was_sent(&column.name));
+            if tracked.is_none_or(|it| it.must_repeat || it.sent != sent) {
+                changed.push(sent.clone());
+            }
+            self.insert(Tracked {
+                sent,
+                recorded: Some(whole),
+                must_repeat: false,
+            });
+        }
+        changed
+    }
+
+    /// Call this before older messages are delivered again. They may precede the statements that
+    /// the session has seen, so no schema is known to be exact any more.
+    pub fn rewind(&mut self) {
+        let enums = mem::take(&mut self.enums);
+        self.column_count -= enums.values().map(Vec::len).sum::<usize>();
+        for tracked in self.tables.values_mut().flat_map(BTreeMap::values_mut) {
+            tracked.recorded = None;
+            tracked.sent.origin = Origin::Catalog.into();
+            tracked.must_repeat = true;
+        }
+    }
+
+    /// Sends the table's schema again with its next row.
+    pub fn repeat(&mut self, table: &TableName) {
+        if let Some(tracked) = self.get_mut(&table.schema, &table.table) {
+            tracked.must_repeat = true;
+        }
+    }
+
+    /// Applies new enum labels to the tracked tables. Returns the schemas that use these enums.
+    fn relabel(&mut self, enums: BTreeMap<u32, Vec<String>>) -> Vec<TableSchema> {
+        let mut changed = Vec::new();
+        if enums.is_empty() {
+            return changed;
+        }
+        for tracked in self.tables.values_mut().flat_map(BTreeMap::values_mut) {
+            if let Some(recorded) = &mut tracked.recorded {
+                set_labels(recorded, &enums);
+            }
+            if set_labels(&mut tracked.sent, &enums) {
+                changed.push(tracked.sent.clone());
+            }
+        }
+        for (oid, labels) in enums {
+            self.reserve(labels.len());
+            let replaced = self.enums.insert(oid, labels);
+            self.column_count -= replaced.as_ref().map_or(0, Vec::len);
+        }
+        changed
+    }
+
+    fn get_mut(&mut self, schema: &str, table: &str) -> Option<&mut Tracked> {
+        self.tables.get_mut(schema)?.get_mut(table)
+    }
+
+    fn get(&self, schema: &str, table: &str) -> Option<&Tracked> {
+        self.tables.get(schema)?.get(table)
+    }
+
+    /// Statements record no schemas of partitions, so any statement may have changed them.
+    fn forget_partitions(&mut self) {
+        for tables in self.tables.values_mut() {
+            let partitions = tables.extract_if(.., |_, tracked| tracked.sent.partition);
+            self.column_count -= partitions.map(|(_, it)| it.size()).sum::<usize>();
+        }
+        self.tables.retain(|_, tables| !tables.is_empty());
+    }
+
+    fn reserve(&mut self, size: usize) {
+        if self.column_count + size > COLUMNS_MAX {
+            *self = Self::default();
+        }
+        self.column_count += size;
+    }
+
+    fn insert(&mut self, tracked: Tracked) {
+        self.reserve(tracked.size());
+        let tables = self.tables.entry(tracked.sent.schema.clone()).or_default();
+        let replaced = tables.insert(tracked.sent.table.clone(), tracked);
+        self.column_count -= replaced.as_ref().map_or(0, Tracked::size);
+    }
+}
+
+/// Returns whether `schema` uses any of `enums`.
+fn set_labels(schema: &mut TableSchema, enums: &BTreeMap<u32, Vec<String>>) -> bool {
+    let mut is_used = false;
+    for column in &mut schema.columns {
+        if let Some(labels) = enums.get(&column.base_type_oid) {
+            column.enum_labels.clone_from(labels);
+            is_used = true;
+        }
+    }
+    is_used
+}
+
+fn column<'a>(schema: &'a TableSchema, name: &str) -> Option<&'a ColumnSchema> {
+    schema.columns.iter().find(|column| column.name == name)
+}
+
+/// Returns the column with the name and the type of `field`.
+fn column_of<'a>(schema: &'a TableSchema, field: &Field<'_>) -> Option<&'a ColumnSchema> {
+    column(schema, field.name).filter(|column| column.type_oid == field.type_oid)
+}
+
+fn is_field(column: &ColumnSchema, field: &Field<'_>) -> bool {
+    column.name == field.name
+        && column.type_oid == field.type_oid
+        && (column.key_position > 0) == field.is_key
+}
+
+/// Returns whether `schema` may be the latest schema when `row` is sent.
+fn describes(schema: &TableSchema, row: &Change<'_>) -> bool {
+    let mut columns = schema.columns.iter();
+    if row.operation == Operation::Delete {
+        // The old row is in column order too, so one pass finds all its fields.
+        let mut fields = row.old.iter();
+        return fields.all(|field| columns.any(|column| is_field(column, field)));
+    }
+    let present = columns.filter(|column| !row.unchanged.contains(&column.name.as_str()));
+    !schema.partial
+        && schema.columns.len() == row.new.len() + row.unchanged.len()
+        && present.clone().count() == row.new.len()
+        && present.zip(&row.new).all(|(it, field)| is_field(it, field))
+}
+
+fn fields<'a, 'b>(row: &'a Change<'b>) -> &'a [Field<'b>] {
+    match row.operation {
+        Operation::Delete => &row.old,
+        Operation::Insert | Operation::Update => &row.new,
+    }
+}
+
+fn has_columns_of(schema: &TableSchema, row: &Change<'_>) -> bool {
+    let mut unchanged = row.unchanged.iter();
+    fields(row).iter().all(|it| column_of(schema, it).is_some())
+        && unchanged.all(|name| column(schema, name).is_some())
+}
+
+fn unknown_table(name: TableName) -> TableSchema {
+    TableSchema {
+        schema: name.schema,
+        table: name.table,
+        origin: Origin::Catalog.into(),
+        ..TableSchema::default()
+    }
+}
+
+/// A column of which the catalog has no details.
+fn unknown_column(name: &str, type_oid: u32) -> ColumnSchema {
+    ColumnSchema {
+        name: name.to_owned(),
+        type_oid,
+        type_modifier: -1,
+        ..ColumnSchema::default()
+    }
+}
+
+/// Returns a schema that describes `row`, with the details of `whole` for the columns that it has.
+fn restrict_to_row(whole: &TableSchema, row: &Change<'_>) -> TableSchema {
+    let mut schema = whole.clone();
+    let is_delete = row.operation == Operation::Delete;
+    if is_delete {
+        let is_in_row = |name: &str| row.old.iter().any(|field| field.name == name);
+        let columns = &mut schema.columns;
+        columns.retain(|column| !column.generated || is_in_row(&column.name));
+        if whole.oid != 0 && describes(&schema, row) {
+            return schema;
+        }
+    }
+    schema.partial = is_delete;
+    let from_field = |field: &Field<'_>| {
+        let known = column_of(whole, field).cloned();
+        let mut column = known.unwrap_or_else(|| unknown_column(field.name, field.type_oid));
+        // The row's key is exact. Key columns whose position is unknown sort last.
+        column.key_position = match (field.is_key, column.key_position) {
+            (false, _) => 0,
+            (true, 0) => u32::MAX,
+            (true, position) => position,
+        };
+        column
+    };
+    schema.columns = fields(row).iter().map(from_field).collect();
+    for name in &row.unchanged {
+        let known = column(whole, name).cloned();
+        let unchanged = known.unwrap_or_else(|| unknown_column(name, 0));
+        let is_later = |it: &ColumnSchema| unchanged.number != 0 && it.number > unchanged.number;
+        let index = schema.columns.iter().position(is_later);
+        let index = index.unwrap_or(schema.columns.len());
+        schema.columns.insert(index, unchanged);
+    }
+    let key = schema.columns.iter_mut().filter(|it| it.key_position > 0);
+    let mut key: Vec<_> = key.collect();
+    key.sort_by_key(|column| column.key_position);
+    for (column, position) in key.into_iter().zip(1..) {
+        column.key_position = position;
+    }
+    schema
+}
+
+#[cfg(test)]
+mod tests;

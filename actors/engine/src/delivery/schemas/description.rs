@@ -1,0 +1,124 @@
+//! Parses the JSON with which `schemas.sql` describes tables.
+//!
+//! The event triggers store this JSON in the change log, so fields may only be added.
+
+use std::collections::BTreeMap;
+
+use pgcapture_proto::pgcapture::{ColumnSchema, TableSchema, table_schema::Origin};
+use serde::Deserialize;
+
+use crate::apply::change::Change;
+
+/// The schemas that the event triggers recorded with one statement.
+#[derive(Clone, Debug, Default, PartialEq)]
+pub struct Recorded {
+    pub schemas: Vec<TableSchema>,
+    /// The labels of the enums that the statement altered, by OID.
+    pub enums: BTreeMap<u32, Vec<String>>,
+    /// The statement may have changed tables that are not in `schemas`.
+    pub is_incomplete: bool,
+}
+
+impl Recorded {
+    /// Parses a row of `pgcapture.ddl_logs`. Returns `None` if the row says nothing about schemas.
+    #[must_use]
+    pub fn of(row: &Change<'_>) -> Option<Self> {
+        let Ok(effects) = serde_json::from_str::<Effects>(row.text("effects")?) else {
+            // The catalog replaces a record that this release cannot read.
+            return Some(Self {
+                is_incomplete: true,
+                ..Self::default()
+            });
+        };
+        if effects.schemas.is_none() && !effects.schemas_incomplete {
+            return None;
+        }
+        let tables = effects.schemas.into_iter().flatten();
+        Some(Self {
+            schemas: tables.map(|table| table.into_schema(Origin::Ddl)).collect(),
+            enums: effects.enums,
+            is_incomplete: effects.schemas_incomplete,
+        })
+    }
+}
+
+/// Parses a JSON array of tables that was read from the catalog.
+///
+/// # Errors
+///
+/// Fails if the JSON does not have the format of `schemas.sql`.
+pub fn parse_catalog(json: &str) -> Result<Vec<TableSchema>, serde_json::Error> {
+    let tables = serde_json::from_str::<Vec<Table>>(json)?.into_iter();
+    Ok(tables.map(|it| it.into_schema(Origin::Catalog)).collect())
+}
+
+#[derive(Default, Deserialize)]
+#[serde(default)]
+struct Effects {
+    schemas: Option<Vec<Table>>,
+    enums: BTreeMap<u32, Vec<String>>,
+    schemas_incomplete: bool,
+}
+
+#[derive(Deserialize)]
+struct Table {
+    oid: u32,
+    schema: String,
+    table: String,
+    full_identity: bool,
+    partition: bool,
+    columns: Vec<Column>,
+}
+
+#[derive(Deserialize)]
+struct Column {
+    name: String,
+    number: u32,
+    type_oid: u32,
+    type_name: String,
+    type_modifier: i32,
+    base_type_oid: u32,
+    array: bool,
+    #[serde(default)]
+    enum_labels: Vec<String>,
+    not_null: bool,
+    generated: bool,
+    default_expression: Option<String>,
+    existing_rows_value: Option<String>,
+    key_position: Option<u32>,
+}
+
+impl Table {
+    fn into_schema(self, origin: Origin) -> TableSchema {
+        TableSchema {
+            schema: self.schema,
+            table: self.table,
+            oid: self.oid,
+            origin: origin.into(),
+            columns: self.columns.into_iter().map(Column::into_schema).collect(),
+            full_identity: self.full_identity,
+            partial: false,
+            partition: self.partition,
+        }
+    }
+}
+
+impl Column {
+    fn into_schema(self) -> ColumnSchema {
+        ColumnSchema {
+            name: self.name,
+            number: self.number,
+            type_oid: self.type_oid,
+            type_name: self.type_name,
+            type_modifier: self.type_modifier,
+            base_type_oid: self.base_type_oid,
+            array: self.array,
+            enum_labels: self.enum_labels,
+            not_null: self.not_null,
+            generated: self.generated,
+            default_expression: self.default_expression,
+            existing_rows_value: self.existing_rows_value,
+            key_position: self.key_position.unwrap_or(0),
+        }
+    }
+}
