@@ -143,7 +143,23 @@ impl GatewayHandle {
     /// [`CaptureError`] if a parameter is invalid or the node accepts no more sessions. Later
     /// errors, such as an unknown uri, are reported by [`LocalSession::next_batch`].
     pub async fn subscribe(&self, init: CaptureInit) -> Result<LocalSession, CaptureError> {
-        let (session, local) = LocalSession::pair(init)?;
+        let (session, local) = LocalSession::pair(init, None)?;
+        self.actor.send(StartSession(session)).await??;
+        Ok(local)
+    }
+
+    /// Like [`Self::subscribe`], for a consumer that writes large batches. The session may hold
+    /// `window` unacknowledged messages for any time. Its share of `limits.in_flight` still applies.
+    ///
+    /// # Errors
+    ///
+    /// See [`Self::subscribe`].
+    pub async fn subscribe_with_window(
+        &self,
+        init: CaptureInit,
+        window: usize,
+    ) -> Result<LocalSession, CaptureError> {
+        let (session, local) = LocalSession::pair(init, Some(window))?;
         self.actor.send(StartSession(session)).await??;
         Ok(local)
     }

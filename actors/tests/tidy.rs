@@ -26,11 +26,12 @@ const LONGEST_DOCUMENTS: [(&str, usize); 2] = [("README.md", 80), ("ARCHITECTURE
 const IGNORED_DIRS: [&str; 3] = ["target", ".git", "corpus"];
 
 /// Source directories of the crates that must have no import cycles between files.
-const ACYCLIC_DIRS: [&str; 11] = [
+const ACYCLIC_DIRS: [&str; 12] = [
     "proto/values/src/",
     "client/src/",
     "actors/engine/src/",
     "actors/src/",
+    "actors/sinks/src/",
     "node/config/src/",
     "node/api/src/",
     "node/cluster/src/",
@@ -52,7 +53,7 @@ struct DependencyRule {
     forbidden: &'static str,
 }
 
-const DEPENDENCY_RULES: [DependencyRule; 20] = [
+const DEPENDENCY_RULES: [DependencyRule; 21] = [
     DependencyRule {
         manifest: "proto/Cargo.toml",
         allowed: &[],
@@ -73,6 +74,12 @@ const DEPENDENCY_RULES: [DependencyRule; 20] = [
         manifest: "actors/Cargo.toml",
         allowed: &["pgcapture-engine", "pgcapture-proto"],
         forbidden: "axum clap openraft redb tonic tonic-health tonic-reflection",
+    },
+    // The sinks reach the node through traits, so that they compile in parallel with the actors.
+    DependencyRule {
+        manifest: "actors/sinks/Cargo.toml",
+        allowed: &["pgcapture-engine", "pgcapture-proto", "pgcapture-values"],
+        forbidden: "actix axum clap openraft pulsar redb tokio-postgres tonic",
     },
     DependencyRule {
         manifest: "node/config/Cargo.toml",
@@ -103,6 +110,7 @@ const DEPENDENCY_RULES: [DependencyRule; 20] = [
             "pgcapture-engine",
             "pgcapture-heap",
             "pgcapture-proto",
+            "pgcapture-sinks",
             "pgcapture-config",
         ],
         forbidden: "clap openraft postgres-protocol pulsar redb tokio-postgres",
@@ -199,7 +207,7 @@ const DEPENDENCY_RULES: [DependencyRule; 20] = [
 ];
 
 /// Package names of the workspace's crates.
-const WORKSPACE_CRATES: [&str; 18] = [
+const WORKSPACE_CRATES: [&str; 19] = [
     "pgcapture",
     "pgcapture-actors",
     "pgcapture-api",
@@ -214,6 +222,7 @@ const WORKSPACE_CRATES: [&str; 18] = [
     "pgcapture-node",
     "pgcapture-proto",
     "pgcapture-server",
+    "pgcapture-sinks",
     "pgcapture-config",
     "pgcapture-harness",
     "pgcapture-values",

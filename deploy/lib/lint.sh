@@ -34,7 +34,8 @@ check_python() {
         --strict --untyped-calls-exclude pgcapture_pb2_grpc "$example"
     mapfile -t others < <(source_files '*.py' | grep -v "^$example/")
     "$place/bin/ruff" check --no-cache "${others[@]}"
-    "$place/bin/mypy" --cache-dir "$place/cache" --strict "${others[@]}"
+    "$place/bin/mypy" --cache-dir "$place/cache" --strict --python-executable "${PGCAPTURE_SINK_PYTHON:-python3}" \
+        "${others[@]}"
 }
 
 # Lints the SQL files that are not in .sqlfluffignore. Must run after check_python, which creates the venv.

@@ -1,7 +1,7 @@
 # shellcheck shell=bash
 #
-# Checks and installs the prerequisites: Rust, PostgreSQL's server binaries and a C compiler. The
-# crate `ring` compiles C and assembly, and rustc links with cc.
+# Checks and installs the prerequisites: Rust, PostgreSQL's server binaries and a C toolchain. The
+# crates `ring` and `rdkafka` compile C, and rustc links with cc.
 #
 # Root is needed only if something is missing. On Debian and its derivatives, the script prints an
 # apt command for the missing packages and runs it as root or with sudo. On other systems, it lists
@@ -63,8 +63,17 @@ check_rust() {
 
 # missing_packages: prints the Debian packages that are missing, one per line.
 missing_packages() {
-    command -v cc >/dev/null || printf '%s\n' gcc libc6-dev
+    missing_build_packages
     postgres_bin >/dev/null || printf '%s\n' postgresql
+}
+
+# missing_build_packages: prints those that the build needs. All but the C compiler are for librdkafka.
+missing_build_packages() {
+    command -v cc >/dev/null || printf '%s\n' gcc libc6-dev
+    command -v c++ >/dev/null || printf '%s\n' g++
+    command -v make >/dev/null || printf '%s\n' make
+    command -v pkg-config >/dev/null || printf '%s\n' pkg-config
+    pkg-config --exists openssl 2>/dev/null || printf '%s\n' libssl-dev
 }
 
 has_apt() {
@@ -81,8 +90,9 @@ apt_install() {
     local how=""
     if ! has_apt; then
         fail 1 "missing Debian packages: $*. This script installs packages only on Debian and Ubuntu" \
-            "install a C compiler and PostgreSQL's server ($oldest_postgres or newer) with your package manager \
-(Fedora: gcc postgresql-server; Arch: gcc postgresql; macOS: brew install postgresql), or set \
+            "install a C and C++ compiler, make, pkg-config, OpenSSL's headers and PostgreSQL's server \
+($oldest_postgres or newer) with your package manager (Fedora: gcc-c++ make openssl-devel postgresql-server; \
+Arch: base-devel openssl postgresql; macOS: brew install openssl pkgconf postgresql), or set \
 PGCAPTURE_PG_BIN to the directory that has initdb; then try again"
     fi
     if [[ $(id -u) -ne 0 ]]; then

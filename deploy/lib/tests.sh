@@ -22,6 +22,7 @@ install_test_tools() {
     install_pglogical
     has_go || use_fetched_go
     install_pulsar || say "Apache Pulsar is unavailable: skipping the tests that need it"
+    install_sink_targets
     install_regression_sql || say "PostgreSQL's source package is unavailable: skipping the regression SQL tests"
 }
 

@@ -15,6 +15,7 @@ pub mod initial_copy;
 pub mod log;
 pub mod node;
 pub mod pulsar;
+pub mod sink;
 pub mod source;
 pub mod upgrade;
 pub mod verify;
@@ -36,6 +37,7 @@ pub fn all() -> impl Iterator<Item = &'static ErrorCode> {
         initial_copy::ALL,
         verify::ALL,
         upgrade::ALL,
+        sink::ALL,
         node::ALL,
     ]
     .into_iter()

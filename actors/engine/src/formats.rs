@@ -9,6 +9,7 @@
 //! | Snapshot files | [`SNAPSHOT`] | `node/cluster/fixtures/snapshot-*.txt` |
 //! | Cluster protocol | [`PROTOCOL`] | `node/cluster/fixtures/protocol-*-requests.txt` |
 //! | Pulsar topic metadata | [`TOPIC_METADATA`] | the test in `actors/src/log/pulsar/notes.rs` |
+//! | The position that a sink stores in its target | [`SINK_STAMP`] | the test in `engine/src/sink/stamp.rs` |
 //! | Heartbeat connections | [`HEARTBEAT`] | the byte itself |
 //!
 //! Tests compare the current encoding with the fixtures. A changed encoding needs a new version
@@ -16,6 +17,9 @@
 
 /// Format version of change log segments.
 pub const SEGMENT: u32 = 1;
+
+/// Format version of the position that a sink stores in its target.
+pub const SINK_STAMP: u32 = 1;
 
 /// Newest format version of the node store.
 pub const STORE: u32 = 12;

@@ -16,6 +16,7 @@ pub mod delivery;
 pub mod apply;
 pub mod cluster;
 pub mod dump;
+pub mod sink;
 pub mod tables;
 
 // Shared by all of the above.

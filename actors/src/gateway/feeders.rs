@@ -187,9 +187,11 @@ async fn open(
     let subscription = hub.subscription(resolved);
     hub.bind_session(key, &subscription);
     let limit = hub.limits.unacked_max;
+    let window = requests.window();
+    let ack_timeout = hub.limits.ack_timeout.filter(|_| window.is_none());
     let terms = SessionLimits {
-        unacked_max: options.max_unacked.unwrap_or(limit).min(limit) as usize,
-        ack_timeout: options.ack_timeout.or(hub.limits.ack_timeout),
+        unacked_max: window.unwrap_or(options.max_unacked.unwrap_or(limit).min(limit) as usize),
+        ack_timeout: options.ack_timeout.or(ack_timeout),
     };
     let membership = Membership::join(&subscription, hub, &options, terms).await?;
     Ok((options, annotator, Opened::Member(Arc::new(membership))))

@@ -4,6 +4,7 @@
 //! guarantees as a Capture stream. Only the transport differs: channels replace gRPC.
 
 use async_trait::async_trait;
+use bytes::Bytes;
 use futures_util::StreamExt as _;
 use pgcapture_engine::{
     checkpoint::Checkpoint,
@@ -45,11 +46,18 @@ pub struct SessionEnded;
 
 impl LocalSession {
     /// Creates a session and its consumer's end.
-    pub(super) fn pair(init: CaptureInit) -> Result<(Session, Self), CaptureError> {
+    pub(super) fn pair(
+        init: CaptureInit,
+        window: Option<usize>,
+    ) -> Result<(Session, Self), CaptureError> {
         let (options, _) = CaptureOptions::parse(&init.parameters.clone().unwrap_or_default())?;
         let (requests, queue) = mpsc::channel(REQUESTS_WAITING_MAX);
         let init = Some(init);
-        let (session, deliveries) = transport::pair(Box::new(LocalRequests { init, queue }));
+        let (session, deliveries) = transport::pair(Box::new(LocalRequests {
+            init,
+            queue,
+            window,
+        }));
         let local = Self {
             requests,
             deliveries,
@@ -67,6 +75,36 @@ impl LocalSession {
     pub async fn next_batch(&mut self) -> Result<Option<Vec<CaptureMessage>>, CaptureError> {
         let chunk = self.deliveries.next().await.transpose()?;
         chunk.as_ref().map(decode).transpose()
+    }
+
+    /// Like [`Self::next_batch`], but returns the messages as encoded gRPC frames.
+    ///
+    /// # Errors
+    ///
+    /// See [`Self::next_batch`].
+    pub async fn next_frames(&mut self) -> Result<Option<Bytes>, CaptureError> {
+        let chunk = self.deliveries.next().await.transpose()?;
+        Ok(chunk.map(|chunk| chunk.bytes))
+    }
+
+    /// Sends one acknowledgement of any kind.
+    ///
+    /// # Errors
+    ///
+    /// [`SessionEnded`].
+    pub async fn send_ack(&self, ack: Ack) -> Result<(), SessionEnded> {
+        let request = Request::Acks(vec![ack]);
+        self.requests.send(request).await.map_err(|_| SessionEnded)
+    }
+
+    /// Has a dump range read again.
+    ///
+    /// # Errors
+    ///
+    /// [`SessionEnded`].
+    pub async fn requeue_range(&self, range: u32, reason: &str) -> Result<(), SessionEnded> {
+        let request = Request::RequeueRange(range, reason.to_owned());
+        self.requests.send(request).await.map_err(|_| SessionEnded)
     }
 
     /// Acknowledges these messages. The position is committed with the next save of cursors, or by
@@ -116,11 +154,13 @@ impl LocalSession {
 enum Request {
     Acks(Vec<Ack>),
     Credit(u32),
+    RequeueRange(u32, String),
 }
 
 struct LocalRequests {
     init: Option<CaptureInit>,
     queue: mpsc::Receiver<Request>,
+    window: Option<usize>,
 }
 
 #[async_trait]
@@ -135,8 +175,15 @@ impl RequestSource for LocalRequests {
                 SessionRequest::Acks
             }
             Some(Request::Credit(messages)) => SessionRequest::Credit(messages),
+            Some(Request::RequeueRange(range, reason)) => {
+                SessionRequest::RequeueRow { range, reason }
+            }
             None => SessionRequest::End,
         })
+    }
+
+    fn window(&self) -> Option<usize> {
+        self.window
     }
 }
 

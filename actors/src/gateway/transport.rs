@@ -26,6 +26,12 @@ pub trait RequestSource: Send {
     /// Waits for requests. Received acknowledgements are appended to `acks` and precede the
     /// returned request. An error ends the session. Cancellation-safe.
     async fn next(&mut self, acks: &mut Vec<Ack>) -> Result<SessionRequest, RequestError>;
+
+    /// Returns a limit on unacknowledged messages that replaces the node's limit and its
+    /// acknowledgement timeout. Only consumers inside the node have one.
+    fn window(&self) -> Option<usize> {
+        None
+    }
 }
 
 /// A request from a consumer.

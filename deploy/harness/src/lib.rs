@@ -43,6 +43,7 @@
 //! | [`EDGE_VALUES`], [`Regression`] | SQL for edge values of every type; PostgreSQL's regression tests |
 //! | [`Disk`], [`SyncFaults`] | Disks that are full, read-only, slow or failing |
 //! | [`Pulsar`] | Apache Pulsar: brokers and a bookie that can stop, crash and restart; a proxy; an [`OAuth2Issuer`] |
+//! | [`targets`] | Kafka, ClickHouse, S3 and a webhook receiver, with clients that read them |
 //! | [`Folder`], [`Watchdog`] | Cleanup of directories and processes, even if this process is killed |
 //! | [`Harness`] | A server, a link and a node, connected |
 //! | [`Cluster`] | A server and three nodes |
@@ -83,6 +84,7 @@ mod server;
 mod shell;
 mod skip;
 mod sql;
+pub mod targets;
 mod wait;
 mod writer;
 

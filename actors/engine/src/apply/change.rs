@@ -107,14 +107,14 @@ impl<'a> Field<'a> {
 }
 
 /// The value of a protobuf field.
-enum WireValue<'a> {
+pub(crate) enum WireValue<'a> {
     Number(u64),
     Bytes(&'a [u8]),
 }
 
 /// Consumes the next protobuf field. Only the varint and length-delimited wire types occur.
 #[inline]
-fn next<'a>(rest: &mut &'a [u8]) -> Result<(u64, WireValue<'a>), MalformedBatch> {
+pub(crate) fn next<'a>(rest: &mut &'a [u8]) -> Result<(u64, WireValue<'a>), MalformedBatch> {
     let tag = number(rest)?;
     let value = number(rest)?;
     let part = match tag & 7 {

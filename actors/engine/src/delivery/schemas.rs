@@ -116,7 +116,7 @@ impl SchemaTracker {
         if recorded.is_incomplete {
             *self = Self::default();
         }
-        self.forget_partitions();
+        self.forget_outdated(&recorded.schemas);
         let mut changed = self.relabel(recorded.enums);
         for mut whole in recorded.schemas {
             if !is_wanted(&whole.schema, &whole.table) {
@@ -191,11 +191,18 @@ impl SchemaTracker {
         self.tables.get(schema)?.get(table)
     }
 
-    /// Statements record no schemas of partitions, so any statement may have changed them.
-    fn forget_partitions(&mut self) {
+    /// Forgets the former names of the tables in `recorded`, and all partitions. Statements record no
+    /// schemas of partitions, so any statement may have changed them.
+    fn forget_outdated(&mut self, recorded: &[TableSchema]) {
+        let is_outdated = |sent: &TableSchema| {
+            let is_renamed = |it: &TableSchema| {
+                it.oid == sent.oid && (&it.schema, &it.table) != (&sent.schema, &sent.table)
+            };
+            sent.partition || recorded.iter().any(is_renamed)
+        };
         for tables in self.tables.values_mut() {
-            let partitions = tables.extract_if(.., |_, tracked| tracked.sent.partition);
-            self.column_count -= partitions.map(|(_, it)| it.size()).sum::<usize>();
+            let outdated = tables.extract_if(.., |_, tracked| is_outdated(&tracked.sent));
+            self.column_count -= outdated.map(|(_, it)| it.size()).sum::<usize>();
         }
         self.tables.retain(|_, tables| !tables.is_empty());
     }

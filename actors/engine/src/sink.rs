@@ -1,0 +1,21 @@
+//! The decisions that all sinks share. A sink writes a source's changes to a target such as Kafka.
+//!
+//! [`frames`] parses what the sink's session delivers. The [`collector`] applies the sink's
+//! [`rules`] and groups the resulting [`event`]s into batches. [`stamp`] decides who may write to
+//! a target, and [`progress`] decides when tables are dumped again.
+
+pub mod allow;
+pub mod collector;
+pub mod error;
+pub mod event;
+pub mod frames;
+mod mapping;
+mod predicate;
+pub mod progress;
+pub mod rules;
+pub mod settings;
+pub mod stamp;
+pub mod table;
+#[cfg(test)]
+mod testing;
+mod words;

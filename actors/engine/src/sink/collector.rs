@@ -1,0 +1,494 @@
+//! Turns the messages of a sink's session into batches of events.
+//!
+//! # Invariants
+//!
+//! - A change at or before the target's position produces no event.
+//! - A dump row that is older than the target's position produces no event, and its range is
+//!   rejected. The changes that would correct the row are skipped.
+//! - Work ends only after a whole message, so its acknowledgement covers nothing unwritten.
+//! - After a failure, the work before the failing message is still handed out, and nothing else.
+
+mod tables;
+
+use std::{
+    collections::{HashSet, VecDeque},
+    mem,
+    sync::Arc,
+    time::Duration,
+};
+
+use hmac::Mac as _;
+use pgcapture_proto::{
+    admin::v1::TypeLayout,
+    pgcapture::{CaptureMessage, TableSchema, table_schema::Origin},
+};
+
+use self::tables::{Difference, Tables};
+use super::{
+    error::SinkError,
+    event::{Batch, Batching, Body, DeadLetter, Event, Operation, Row},
+    frames::Message,
+    mapping::{HashKey, Mapped, Mapping},
+    progress::Request,
+    settings::{OnTruncate, Settings},
+    table::{Cell, Table},
+};
+use crate::{
+    apply::{change::Change, effects::stale_message},
+    checkpoint::Checkpoint,
+    codes::sink,
+    decode::relations,
+    delivery::{
+        filter::is_ddl_row,
+        ledger::{ALL_ROWS, Ack, AckKind},
+    },
+    dump::TableName,
+    lsn::Lsn,
+};
+
+/// A batch also ends after this many messages per row of its limit. Begin and Commit are messages.
+const MESSAGES_PER_ROW: usize = 3;
+
+/// The longest wait with dump rows in the batch, whose range holds a snapshot open.
+const DUMP_FLUSH_INTERVAL: Duration = Duration::from_secs(1);
+
+/// Logical messages with this prefix are pgcapture's own.
+const OWN_PREFIX: &str = "pgcapture.";
+
+/// What the sink does next, in the order of the fields.
+#[derive(Debug, Default)]
+pub struct Work {
+    /// Requests to store durably.
+    pub requests: Vec<Request>,
+    /// Tables whose name may now mean another table. A running resync must dump them again.
+    pub moved: Vec<TableName>,
+    pub dead_letters: Vec<DeadLetter>,
+    pub batch: Batch,
+    pub ack: Option<Ack>,
+}
+
+/// The settings of a [`Collector`].
+#[derive(Debug)]
+pub struct Collecting {
+    pub settings: Settings,
+    pub batching: Batching,
+    /// Whether the sink gets [`Body::Schema`] events. It then handles renamed and replaced tables.
+    pub follows_schemas: bool,
+    pub mask_key: Option<Vec<u8>>,
+}
+
+#[derive(Debug)]
+pub struct Collector {
+    options: Collecting,
+    hash_key: Option<HashKey>,
+    tables: Tables,
+    /// The last change that is in the target or in some work.
+    position: Option<Checkpoint>,
+    transaction_id: Option<u32>,
+    open: OpenWork,
+    sealed: VecDeque<Work>,
+    last_rejected_range: Option<u32>,
+    rejected_ranges: Vec<u32>,
+    failure: Option<SinkError>,
+}
+
+#[derive(Debug, Default)]
+struct OpenWork {
+    work: Work,
+    message_count: usize,
+    bytes: usize,
+    due: Option<Duration>,
+    tables: HashSet<TableName>,
+    /// The mapping of the last row, which `tables` already lists.
+    last: Option<Arc<Mapping>>,
+}
+
+/// Returns how many unacknowledged messages keep a sink busy: one batch being written, one sealed
+/// and one being filled.
+#[must_use]
+pub const fn window(batching: &Batching) -> usize {
+    3 * MESSAGES_PER_ROW * batching.rows
+}
+
+fn malformed() -> SinkError {
+    let message = "a row of the stream is malformed or does not match its schema";
+    SinkError::new(&sink::NO_STREAM, message)
+}
+
+impl Collector {
+    /// Creates a collector for a target that has every change up to `position`.
+    #[must_use]
+    pub fn new(options: Collecting, position: Option<Checkpoint>) -> Self {
+        let key = options.mask_key.as_deref();
+        Self {
+            hash_key: key.and_then(|key| HashKey::new_from_slice(key).ok()),
+            options,
+            tables: Tables::default(),
+            position,
+            transaction_id: None,
+            open: OpenWork::default(),
+            sealed: VecDeque::new(),
+            last_rejected_range: None,
+            rejected_ranges: Vec::new(),
+            failure: None,
+        }
+    }
+
+    /// Returns the table that the sink would write for a schema from the catalog.
+    ///
+    /// # Errors
+    ///
+    /// Fails if the sink's rules do not apply to the table.
+    pub fn preview(&mut self, schema: &TableSchema) -> Result<Arc<Table>, SinkError> {
+        self.tables.set(schema, false);
+        let (mapping, _) = self.mapping((&schema.schema, &schema.table), false)?;
+        Ok(Arc::clone(&mapping.table))
+    }
+
+    /// Returns whether the caller must call [`Self::add_types`] before it pushes `messages`.
+    #[must_use]
+    pub fn lacks_types(&self, messages: &[Message]) -> bool {
+        let mut schemas = messages.iter().flat_map(Message::schemas);
+        schemas.any(|schema| self.tables.lacks_types(schema))
+    }
+
+    /// Adds the user-defined types of the source's catalog.
+    pub fn add_types(&mut self, layouts: Vec<TypeLayout>) {
+        self.tables.add_types(layouts);
+    }
+
+    /// Returns whether the caller should read more messages.
+    #[must_use]
+    pub fn has_room(&self) -> bool {
+        self.sealed.is_empty() && self.failure.is_none()
+    }
+
+    /// Returns the dump ranges that must be requeued before any of their rows is acknowledged.
+    pub fn take_rejected_ranges(&mut self) -> Vec<u32> {
+        mem::take(&mut self.rejected_ranges)
+    }
+
+    /// Returns when [`Self::take`] has the batch that is being filled.
+    #[must_use]
+    pub const fn due(&self) -> Option<Duration> {
+        self.open.due
+    }
+
+    /// Returns the next work that is due.
+    ///
+    /// # Errors
+    ///
+    /// Returns the failure of a message, once all earlier work has been taken.
+    pub fn take(&mut self, now: Duration) -> Result<Option<Work>, SinkError> {
+        if self.sealed.is_empty() && self.open.due.is_some_and(|due| due <= now) {
+            self.seal();
+        }
+        match (self.sealed.pop_front(), &self.failure) {
+            (None, Some(failure)) => Err(failure.clone()),
+            (work, _) => Ok(work),
+        }
+    }
+
+    /// Ends the batch that is being filled.
+    pub fn seal(&mut self) {
+        if self.open.work.ack.is_some() {
+            let mut work = mem::take(&mut self.open).work;
+            work.batch.position = self.position;
+            self.sealed.push_back(work);
+        }
+    }
+
+    /// Adds the next message of the session.
+    pub fn push(&mut self, message: &Message, now: Duration) {
+        if self.failure.is_some() {
+            return;
+        }
+        let is_barrier = match self.add(message) {
+            Ok(is_barrier) => is_barrier,
+            Err(failure) => {
+                self.seal();
+                self.failure = Some(failure);
+                return;
+            }
+        };
+        let Batching {
+            rows,
+            bytes,
+            mut flush_interval,
+        } = self.options.batching;
+        if message.dump_position.is_some() {
+            flush_interval = flush_interval.min(DUMP_FLUSH_INTERVAL);
+        } else {
+            self.position = self.position.max(Some(message.ack.checkpoint));
+        }
+        let open = &mut self.open;
+        if message.ack.kind == AckKind::UpToRow(ALL_ROWS) || !open.work.requests.is_empty() {
+            flush_interval = Duration::ZERO;
+        }
+        open.work.ack = Some(message.ack);
+        open.message_count += 1;
+        open.bytes += message.size;
+        let due = now + flush_interval;
+        open.due = Some(open.due.map_or(due, |earlier| earlier.min(due)));
+        let is_full = open.work.batch.events.len() >= rows
+            || open.message_count >= MESSAGES_PER_ROW * rows
+            || open.bytes >= bytes;
+        if is_barrier || is_full {
+            self.seal();
+        }
+    }
+
+    /// Adds a message's events to the open work. Returns whether the work must end after them.
+    fn add(&mut self, message: &Message) -> Result<bool, SinkError> {
+        if self.tables.is_full() {
+            let message = "the session has seen too many tables, and restarts to forget them";
+            return Err(SinkError::new(&sink::NO_STREAM, message));
+        }
+        let change = message.change.as_deref().map(Change::parse).transpose();
+        let change = change
+            .map_err(|_| malformed())?
+            .filter(|it| !is_ddl_row(it));
+        let is_new = self.is_new(message);
+        let mut is_barrier = false;
+        if let Some(rest) = &message.rest {
+            let operation = change.as_ref().map(|change| change.operation);
+            is_barrier = self.add_schemas(message, operation, is_new)?;
+            is_barrier |= self.add_other(message, rest, is_new)?;
+        }
+        if let (Some(change), Some(buffer), true) = (change, &message.change, is_new) {
+            let is_delete = change.operation == relations::Operation::Delete;
+            let (mapping, is_new_mapping) =
+                self.mapping((change.schema, change.table), is_delete)?;
+            let mapped = mapping.apply(&change, buffer, message.dump_position.is_some());
+            let mapped = mapped.map_err(|_| malformed())?;
+            self.note_table(mapping, is_new_mapping);
+            self.add_rows(message, mapped)?;
+        }
+        Ok(is_barrier)
+    }
+
+    /// Returns whether the target needs this message, and rejects the range of an outdated dump row.
+    fn is_new(&mut self, message: &Message) -> bool {
+        let Some(dumped_at) = message.dump_position else {
+            return Some(message.ack.checkpoint) > self.position;
+        };
+        if self
+            .position
+            .is_none_or(|position| position.lsn < dumped_at)
+        {
+            return true;
+        }
+        let range = message.ack.checkpoint.seq;
+        if self.last_rejected_range.replace(range) != Some(range) {
+            self.rejected_ranges.push(range);
+        }
+        false
+    }
+
+    fn mapping(
+        &mut self,
+        name: (&str, &str),
+        is_delete: bool,
+    ) -> Result<(Arc<Mapping>, bool), SinkError> {
+        let rules = (&self.options.settings.rules, self.hash_key.as_ref());
+        self.tables
+            .mapping(name, is_delete, rules)?
+            .ok_or_else(malformed)
+    }
+
+    /// Ends the batch if it has rows of this table with another schema.
+    fn note_table(&mut self, mapping: Arc<Mapping>, is_new_mapping: bool) {
+        if self
+            .open
+            .last
+            .as_ref()
+            .is_some_and(|last| Arc::ptr_eq(last, &mapping))
+        {
+            return;
+        }
+        let name = &mapping.table.name;
+        if is_new_mapping && self.open.tables.contains(name) {
+            self.seal();
+        }
+        if !self.open.tables.contains(name) {
+            self.open.tables.insert(name.clone());
+        }
+        self.open.last = Some(mapping);
+    }
+
+    fn event(&self, message: &Message, body: Body) -> Event {
+        let dumped = message.dump_position.map(|lsn| Checkpoint::new(lsn, 0));
+        Event {
+            version: dumped.unwrap_or(message.ack.checkpoint),
+            commit_time: message.commit_time.filter(|_| dumped.is_none()),
+            transaction_id: self.transaction_id.filter(|_| dumped.is_none()),
+            body,
+        }
+    }
+
+    fn add_rows(&mut self, message: &Message, mapped: Mapped) -> Result<(), SinkError> {
+        let (first, row) = match mapped {
+            Mapped::Nothing => return Ok(()),
+            Mapped::One(row) => (None, row),
+            Mapped::KeyChange([delete, insert]) => (Some(delete), insert),
+            Mapped::Undecided(row) => {
+                let reason = "the row filter needs an unchanged TOASTed value; set the table to \
+                              REPLICA IDENTITY FULL";
+                return self.reject(message, row, reason);
+            }
+        };
+        let is_rejected = self.options.settings.rejects_unchanged
+            && row.operation != Operation::Delete
+            && row.new.contains(&Cell::Absent);
+        let mut rows = [first, Some(row)];
+        if let Some(row) = rows
+            .last_mut()
+            .filter(|_| is_rejected)
+            .and_then(Option::take)
+        {
+            let reason = "the row has an unchanged TOASTed value; set the table to REPLICA \
+                          IDENTITY FULL";
+            self.reject(message, row, reason)?;
+        }
+        for row in rows.into_iter().flatten() {
+            let event = self.event(message, Body::Row(row));
+            self.open.work.batch.events.push(event);
+        }
+        Ok(())
+    }
+
+    fn reject(&mut self, message: &Message, row: Row, reason: &str) -> Result<(), SinkError> {
+        let letter = DeadLetter {
+            event: self.event(message, Body::Row(row)),
+            reason: reason.to_owned(),
+        };
+        if self.options.settings.dead_letter.is_none() {
+            return Err(letter.to_error());
+        }
+        self.open.work.dead_letters.push(letter);
+        Ok(())
+    }
+
+    fn request(&mut self, table: Option<TableName>, reason: String, after: Lsn) {
+        self.open.work.requests.push(Request {
+            table,
+            reason,
+            after,
+            is_approved: self.options.settings.resyncs_automatically,
+        });
+    }
+
+    /// Starts new work with `bodies`. Returns whether there are any.
+    fn add_barrier(&mut self, message: &Message, bodies: Vec<Body>) -> bool {
+        if bodies.is_empty() {
+            return false;
+        }
+        self.seal();
+        let events = bodies.into_iter().map(|body| self.event(message, body));
+        self.open.work.batch.events = events.collect();
+        true
+    }
+
+    fn add_schemas(
+        &mut self,
+        message: &Message,
+        row: Option<relations::Operation>,
+        is_new: bool,
+    ) -> Result<bool, SinkError> {
+        let mut bodies = Vec::new();
+        for schema in message.schemas() {
+            let difference = self
+                .tables
+                .set(schema, row == Some(relations::Operation::Delete));
+            let name = TableName {
+                schema: schema.schema.clone(),
+                table: schema.table.clone(),
+            };
+            if !is_new {
+                continue;
+            }
+            let is_statement = row.is_none() && schema.origin() == Origin::Ddl;
+            let follows = self.options.follows_schemas;
+            let after = message.ack.checkpoint.lsn;
+            let reason = match difference {
+                Difference::Renamed if !follows => Some("the table was renamed"),
+                Difference::Replaced if !follows => Some("another table took its name"),
+                Difference::Relabelled => Some("an enum label was renamed"),
+                Difference::Renamed | Difference::Replaced | Difference::New
+                    if is_statement || difference != Difference::New =>
+                {
+                    self.open.work.moved.push(name.clone());
+                    None
+                }
+                Difference::Renamed
+                | Difference::Replaced
+                | Difference::New
+                | Difference::None
+                | Difference::Other => None,
+            };
+            if let Some(reason) = reason {
+                self.request(Some(name), reason.to_owned(), after);
+            }
+            if follows && is_statement {
+                let (mapping, _) = self.mapping((&schema.schema, &schema.table), false)?;
+                bodies.push(Body::Schema(Arc::clone(&mapping.table)));
+            }
+        }
+        Ok(self.add_barrier(message, bodies))
+    }
+
+    fn add_other(
+        &mut self,
+        message: &Message,
+        rest: &CaptureMessage,
+        is_new: bool,
+    ) -> Result<bool, SinkError> {
+        let at = message.ack.checkpoint.lsn;
+        if rest.begin.is_some() || rest.commit.is_some() {
+            self.transaction_id = rest.begin.map(|begin| begin.remote_xid);
+        }
+        // Even if it is not new: a repeated resync is safer than a missed one.
+        if let Some(gap) = &rest.gap {
+            let reason = format!("the stream has a gap ({})", gap.reason);
+            self.request(None, reason, at.max(Lsn(gap.to_lsn)));
+        }
+        if !is_new {
+            return Ok(false);
+        }
+        let settings = &self.options.settings;
+        let relations = rest.truncate.iter().flat_map(|it| &it.relations);
+        let truncated = relations.map(|it| TableName {
+            schema: it.schema.clone(),
+            table: it.table.clone(),
+        });
+        let truncated: Vec<_> = truncated.filter(|it| settings.rules.selects(it)).collect();
+        match (truncated.first(), settings.on_truncate) {
+            (None, _) | (_, OnTruncate::Ignore) => {}
+            (Some(table), OnTruncate::Halt) => {
+                let message = format!("{table} was truncated at {}", message.ack.checkpoint);
+                return Err(SinkError::new(&sink::TRUNCATED, message));
+            }
+            (Some(_), OnTruncate::Apply) => {
+                let bodies = truncated.into_iter().map(Body::Truncate).collect();
+                return Ok(self.add_barrier(message, bodies));
+            }
+        }
+        let Some(logical) = &rest.logical else {
+            return Ok(false);
+        };
+        if let Some(stale) = stale_message(&logical.prefix, &logical.content) {
+            if settings.rules.selects(&stale.name) {
+                let reason = "the table has rows that the stream lacks".to_owned();
+                self.request(Some(stale.name), reason, at);
+            }
+        } else if settings.forwards_messages && !logical.prefix.starts_with(OWN_PREFIX) {
+            let (prefix, content) = (logical.prefix.clone(), logical.content.clone());
+            let event = self.event(message, Body::Message { prefix, content });
+            self.open.work.batch.events.push(event);
+        }
+        Ok(false)
+    }
+}
+
+#[cfg(test)]
+mod tests;

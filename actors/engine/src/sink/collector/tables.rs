@@ -1,0 +1,200 @@
+//! The latest schema of each table in a sink's session, and the schema changes that need a resync.
+
+use std::{
+    collections::{BTreeMap, HashMap},
+    sync::Arc,
+};
+
+use pgcapture_proto::{admin::v1::TypeLayout, pgcapture::TableSchema};
+use pgcapture_values::Types;
+
+use crate::{
+    dump::TableName,
+    sink::{
+        error::SinkError,
+        mapping::{HashKey, Mapping},
+        rules::Rules,
+        table::{Exactness, Table},
+    },
+};
+
+/// Lower OIDs belong to the built-in types. Those of `information_schema` start here.
+const FIRST_USER_OID: u32 = 10_000;
+
+/// Maximum number of tables in one session. Beyond it the session restarts, and forgets the tables
+/// that were dropped.
+const TABLES_MAX: usize = 100_000;
+
+#[derive(Debug, Default)]
+pub(super) struct Tables {
+    /// By schema name, then by table name, so that a lookup allocates nothing.
+    entries: HashMap<String, HashMap<String, Entry>>,
+    names: HashMap<u32, TableName>,
+    count: usize,
+    layouts: BTreeMap<u32, TypeLayout>,
+    types: Arc<Types>,
+}
+
+#[derive(Debug)]
+struct Entry {
+    schema: TableSchema,
+    /// Only deletes have had this schema. The catalog may have columns that were added after them.
+    is_unconfirmed: bool,
+    /// Built for the first row that the sink writes, so that skipped rows cannot violate a rule.
+    mapping: Option<Arc<Mapping>>,
+}
+
+/// How a schema differs from the previous one with its name or OID.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(super) enum Difference {
+    None,
+    /// The session has not seen the name or the OID.
+    New,
+    Renamed,
+    Replaced,
+    /// An enum label has disappeared.
+    Relabelled,
+    Other,
+}
+
+impl Tables {
+    pub(super) const fn is_full(&self) -> bool {
+        self.count > TABLES_MAX
+    }
+
+    /// Returns whether a schema has a user-defined type whose layout is unknown.
+    pub(super) fn lacks_types(&self, schema: &TableSchema) -> bool {
+        let is_unknown = |oid: u32| oid >= FIRST_USER_OID && !self.layouts.contains_key(&oid);
+        schema
+            .columns
+            .iter()
+            .any(|column| is_unknown(column.type_oid))
+    }
+
+    /// Adds the layouts of the source's catalog. Layouts of dropped types are kept, because older
+    /// rows can still have these types.
+    pub(super) fn add_types(&mut self, layouts: Vec<TypeLayout>) {
+        // Every table has a row type, so a workload of temporary tables would add up without a limit.
+        if self.layouts.len() > layouts.len() + TABLES_MAX {
+            self.layouts.clear();
+        }
+        self.layouts
+            .extend(layouts.into_iter().map(|it| (it.oid, it)));
+        self.rebuild_types();
+    }
+
+    fn rebuild_types(&mut self) {
+        let mut types = Types::default();
+        types.add_layouts(self.layouts.values().cloned());
+        self.types = Arc::new(types);
+        let entries = self.entries.values_mut().flat_map(HashMap::values_mut);
+        entries.for_each(|entry| entry.mapping = None);
+    }
+
+    /// Describes the enums and domains that the catalog no longer has, from a schema that uses them.
+    fn derive_types(&mut self, schema: &TableSchema) {
+        let count = self.layouts.len();
+        for column in &schema.columns {
+            let (declared, base) = (column.type_oid, column.base_type_oid);
+            let is_domain = base != 0 && base != declared && !column.array;
+            let enumeration = (!column.enum_labels.is_empty()).then_some((base, "e"));
+            let own = (declared, if is_domain { "d" } else { "b" });
+            for (oid, kind) in enumeration.into_iter().chain([own]) {
+                if oid >= FIRST_USER_OID {
+                    self.layouts.entry(oid).or_insert_with(|| TypeLayout {
+                        oid,
+                        kind: kind.to_owned(),
+                        made_of: base,
+                        ..TypeLayout::default()
+                    });
+                }
+            }
+        }
+        if self.layouts.len() > count {
+            self.rebuild_types();
+        }
+    }
+
+    /// Records a schema. `is_unconfirmed` is set if it arrived with a DELETE.
+    pub(super) fn set(&mut self, schema: &TableSchema, is_unconfirmed: bool) -> Difference {
+        self.derive_types(schema);
+        let name = TableName {
+            schema: schema.schema.clone(),
+            table: schema.table.clone(),
+        };
+        let former = (schema.oid != 0).then(|| self.names.insert(schema.oid, name.clone()));
+        let is_renamed = former.flatten().is_some_and(|former| former != name);
+        let tables = self.entries.entry(name.schema).or_default();
+        let previous = tables.get(&name.table).map(|entry| &entry.schema);
+        let difference = match previous {
+            _ if is_renamed => Difference::Renamed,
+            None => Difference::New,
+            Some(previous) if previous == schema => return Difference::None,
+            Some(previous) => difference(previous, schema),
+        };
+        let entry = Entry {
+            schema: schema.clone(),
+            is_unconfirmed,
+            mapping: None,
+        };
+        let is_new = tables.insert(name.table, entry).is_none();
+        self.count += usize::from(is_new || difference == Difference::Replaced);
+        difference
+    }
+
+    /// Returns the mapping of a table, or `None` if the session has sent no schema for it. The flag
+    /// is set if the mapping is new.
+    pub(super) fn mapping(
+        &mut self,
+        (schema, table): (&str, &str),
+        is_delete: bool,
+        (rules, hash_key): (&Rules, Option<&HashKey>),
+    ) -> Result<Option<(Arc<Mapping>, bool)>, SinkError> {
+        let Some(entry) = self
+            .entries
+            .get_mut(schema)
+            .and_then(|it| it.get_mut(table))
+        else {
+            return Ok(None);
+        };
+        if entry.is_unconfirmed && !is_delete {
+            (entry.is_unconfirmed, entry.mapping) = (false, None);
+        }
+        if let Some(mapping) = &entry.mapping {
+            return Ok(Some((Arc::clone(mapping), false)));
+        }
+        let mut source = Table::new(&entry.schema, Arc::clone(&self.types));
+        if entry.is_unconfirmed && source.exactness == Exactness::Columns {
+            source.exactness = Exactness::Key;
+        }
+        let mapping = Arc::new(Mapping::new(
+            source,
+            !entry.schema.partial,
+            rules,
+            hash_key,
+        )?);
+        entry.mapping = Some(Arc::clone(&mapping));
+        Ok(Some((mapping, true)))
+    }
+}
+
+fn difference(previous: &TableSchema, schema: &TableSchema) -> Difference {
+    if previous.oid != schema.oid && previous.oid != 0 && schema.oid != 0 {
+        return Difference::Replaced;
+    }
+    let lost_label = previous.columns.iter().any(|before| {
+        let mut columns = schema.columns.iter();
+        let after = columns.find(|it| it.number == before.number && it.type_oid == before.type_oid);
+        let after = after.filter(|column| column.number != 0);
+        after.is_some_and(|it| {
+            before
+                .enum_labels
+                .iter()
+                .any(|label| !it.enum_labels.contains(label))
+        })
+    });
+    match lost_label {
+        true => Difference::Relabelled,
+        false => Difference::Other,
+    }
+}

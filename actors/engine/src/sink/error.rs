@@ -1,0 +1,52 @@
+//! The errors of a sink, and which of them are retried.
+
+use crate::codes::{ErrorCode, sink};
+
+/// Maximum length of an error message, which can quote a target's response.
+const MESSAGE_CHARS_MAX: usize = 1_000;
+
+/// An error of a sink. The message never contains a secret or a row's values.
+#[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
+#[error("{message}")]
+pub struct SinkError {
+    pub code: &'static ErrorCode,
+    pub message: String,
+}
+
+impl SinkError {
+    /// Creates an error. A long message is truncated, and control characters become spaces.
+    #[must_use]
+    pub fn new(code: &'static ErrorCode, message: impl AsRef<str>) -> Self {
+        let printable = |character: char| match character.is_control() {
+            true => ' ',
+            false => character,
+        };
+        let characters = message.as_ref().trim().chars();
+        Self {
+            code,
+            message: characters.take(MESSAGE_CHARS_MAX).map(printable).collect(),
+        }
+    }
+
+    /// Creates the error for an invalid option value.
+    #[must_use]
+    pub fn option(name: &str, reason: impl std::fmt::Display) -> Self {
+        let message = format!("invalid sink option \"{name}\": {reason}");
+        Self::new(&sink::INVALID_OPTION, message)
+    }
+
+    /// Returns whether the error can end without a change to the sink. Other errors halt the sink.
+    #[must_use]
+    pub fn is_retryable(&self) -> bool {
+        [
+            sink::UNAVAILABLE,
+            sink::DENIED,
+            sink::TARGET_MISSING,
+            sink::TARGET_FULL,
+            sink::FENCED,
+            sink::NO_STREAM,
+        ]
+        .iter()
+        .any(|code| code.code == self.code.code)
+    }
+}

@@ -1,0 +1,108 @@
+//! Parses the gRPC frames of a sink's session. Rows stay in the frames' buffer.
+
+use bytes::Bytes;
+use pgcapture_proto::pgcapture::{CaptureMessage, TableSchema};
+use prost::Message as _;
+
+use crate::{
+    apply::change::{WireValue, next},
+    checkpoint::Checkpoint,
+    delivery::{
+        capture_frame::{FRAME_HEADER_BYTES, LAST_ROW},
+        ledger::{ALL_ROWS, Ack, AckKind},
+    },
+    log::batch::MalformedBatch,
+    lsn::{Lsn, PgTime},
+};
+
+/// One `CaptureMessage` that has a checkpoint.
+#[derive(Clone, Debug)]
+pub struct Message {
+    /// Acknowledges this message and all earlier ones.
+    pub ack: Ack,
+    pub(super) commit_time: Option<PgTime>,
+    /// Set on a dump row.
+    pub(super) dump_position: Option<Lsn>,
+    /// The encoded `Change`.
+    pub(super) change: Option<Bytes>,
+    /// The decoded message, if it has any other field.
+    pub(super) rest: Option<Box<CaptureMessage>>,
+    pub(super) size: usize,
+}
+
+impl Message {
+    pub(super) fn schemas(&self) -> &[TableSchema] {
+        self.rest.as_ref().map_or(&[], |rest| &rest.schemas)
+    }
+}
+
+/// Parses whole frames, and unpacks their batches. Dump marks are skipped.
+///
+/// # Errors
+///
+/// Returns [`MalformedBatch`] if a frame is incomplete or invalid.
+pub fn parse(frames: &Bytes) -> Result<Vec<Message>, MalformedBatch> {
+    let (mut messages, mut rest) = (Vec::new(), frames.as_ref());
+    while let Some(([_, length @ ..], after)) = rest.split_first_chunk::<FRAME_HEADER_BYTES>() {
+        let length = u32::from_be_bytes(*length) as usize;
+        let (frame, after) = after.split_at_checked(length).ok_or(MalformedBatch)?;
+        push(frames, frame, &mut messages)?;
+        rest = after;
+    }
+    rest.is_empty().then_some(messages).ok_or(MalformedBatch)
+}
+
+fn push(frames: &Bytes, encoded: &[u8], out: &mut Vec<Message>) -> Result<(), MalformedBatch> {
+    let (mut ack, mut change, mut commit_time, mut dump_position) = (None, None, None, None);
+    let (mut rest, mut has_other_fields) = (encoded, false);
+    while !rest.is_empty() {
+        match next(&mut rest)? {
+            (1, WireValue::Bytes(checkpoint)) => ack = Some(cumulative_ack(checkpoint)?),
+            (2, WireValue::Bytes(bytes)) => change = Some(frames.slice_ref(bytes)),
+            (8, WireValue::Bytes(mut batch)) => {
+                while !batch.is_empty() {
+                    if let (1, WireValue::Bytes(message)) = next(&mut batch)? {
+                        push(frames, message, out)?;
+                    }
+                }
+            }
+            (9, WireValue::Number(time)) => commit_time = Some(PgTime(time.cast_signed())),
+            (10, WireValue::Number(lsn)) => dump_position = Some(Lsn(lsn)),
+            _ => has_other_fields = true,
+        }
+    }
+    let Some(ack) = ack else {
+        return Ok(());
+    };
+    let decoded = has_other_fields.then(|| CaptureMessage::decode(frames.slice_ref(encoded)));
+    out.push(Message {
+        ack,
+        commit_time,
+        dump_position,
+        change,
+        rest: decoded
+            .transpose()
+            .map_err(|_| MalformedBatch)?
+            .map(Box::new),
+        size: encoded.len(),
+    });
+    Ok(())
+}
+
+fn cumulative_ack(mut encoded: &[u8]) -> Result<Ack, MalformedBatch> {
+    let (mut checkpoint, mut kind) = (Checkpoint::default(), AckKind::UpTo);
+    while !encoded.is_empty() {
+        match next(&mut encoded)? {
+            (1, WireValue::Number(lsn)) => checkpoint.lsn = Lsn(lsn),
+            (2, WireValue::Number(seq)) => {
+                checkpoint.seq = u32::try_from(seq).map_err(|_| MalformedBatch)?;
+            }
+            (3, WireValue::Bytes([LAST_ROW])) => kind = AckKind::UpToRow(ALL_ROWS),
+            (3, WireValue::Bytes(&[a, b, c, d])) => {
+                kind = AckKind::UpToRow(u32::from_be_bytes([a, b, c, d]));
+            }
+            _ => {}
+        }
+    }
+    Ok(Ack { checkpoint, kind })
+}

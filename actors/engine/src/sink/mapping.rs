@@ -1,0 +1,323 @@
+//! Applies a sink's rules to the rows of one table: the row filter, then column selection and masks.
+
+use std::sync::Arc;
+
+use bytes::Bytes;
+use hmac::{Hmac, Mac as _};
+use pgcapture_values::{Value, text};
+use sha2::Sha256;
+
+use super::{
+    error::SinkError,
+    event::{Operation, Row},
+    predicate::BoundPredicate,
+    rules::{ColumnPattern, Mask, Rules},
+    table::{Cell, Column, Exactness, TEXT_OID, Table},
+};
+use crate::{
+    apply::change::{self, Change},
+    codes::sink,
+    decode::relations,
+    log::batch::MalformedBatch,
+};
+
+/// The key of the mask `hash`.
+pub(super) type HashKey = Hmac<Sha256>;
+
+/// The rules for one schema of one table.
+#[derive(Debug)]
+pub(super) struct Mapping {
+    source: Table,
+    pub(super) table: Arc<Table>,
+    /// The source column and the mask of each column of `table`. `None` if rows pass unchanged.
+    outputs: Option<Vec<(usize, Option<Mask>)>>,
+    filters: Vec<BoundPredicate>,
+    hash_key: Option<HashKey>,
+}
+
+/// What a sink writes for one change.
+pub(super) enum Mapped {
+    Nothing,
+    One(Row),
+    KeyChange([Row; 2]),
+    /// The row filter depends on a value that the change does not have.
+    Undecided(Row),
+}
+
+impl Mapping {
+    /// `lists_all_columns` is false for a schema that has only the columns of one DELETE.
+    pub(super) fn new(
+        source: Table,
+        lists_all_columns: bool,
+        rules: &Rules,
+        hash_key: Option<&HashKey>,
+    ) -> Result<Self, SinkError> {
+        let mismatch = |reason: String| {
+            let message = format!("the sink's rules do not apply to {}: {reason}", source.name);
+            SinkError::new(&sink::RULE_MISMATCH, message)
+        };
+        // A DELETE that has only its key cannot reveal a renamed column.
+        let is_checked = lists_all_columns || source.columns.len() > source.key.len();
+        let outputs = outputs(&source, rules, is_checked).map_err(mismatch)?;
+        let filters = rules.filters.iter();
+        let filters = filters.filter(|(it, _)| it.matches(&source.name.schema, &source.name.table));
+        let filters = filters.map(|(_, predicate)| predicate.bind(&source, lists_all_columns));
+        let filters = filters.collect::<Result<_, _>>().map_err(mismatch)?;
+        let columns = outputs.iter().filter_map(|(index, mask)| {
+            let column = source.columns.get(*index)?;
+            Some(masked_column(column, mask.as_ref(), hash_key))
+        });
+        let output_of = |key: &usize| outputs.iter().position(|(index, _)| index == key);
+        let table = Table {
+            columns: columns.collect(),
+            key: source.key.iter().filter_map(output_of).collect(),
+            ..source.clone()
+        };
+        let is_changed =
+            outputs.len() < source.columns.len() || outputs.iter().any(|(_, mask)| mask.is_some());
+        Ok(Self {
+            table: Arc::new(table),
+            outputs: is_changed.then_some(outputs),
+            filters,
+            hash_key: hash_key.cloned(),
+            source,
+        })
+    }
+
+    /// Maps a change, which must borrow from `buffer`.
+    pub(super) fn apply(
+        &self,
+        change: &Change<'_>,
+        buffer: &Bytes,
+        is_dumped: bool,
+    ) -> Result<Mapped, MalformedBatch> {
+        let old = self.old_cells(change, buffer)?;
+        if change.operation == relations::Operation::Delete {
+            return Ok(match self.matches(&old) {
+                Some(false) => Mapped::Nothing,
+                Some(true) | None => Mapped::One(self.row(Operation::Delete, Vec::new(), old)),
+            });
+        }
+        let new = self.new_cells(change, &old, buffer)?;
+        let operation = match change.operation {
+            _ if is_dumped => Operation::Read,
+            relations::Operation::Insert => Operation::Insert,
+            relations::Operation::Update | relations::Operation::Delete => {
+                return Ok(self.update(new, old));
+            }
+        };
+        Ok(match self.matches(&new) {
+            Some(true) => Mapped::One(self.row(operation, new, Vec::new())),
+            Some(false) => Mapped::Nothing,
+            None => Mapped::Undecided(self.row(operation, new, Vec::new())),
+        })
+    }
+
+    fn update(&self, new: Vec<Cell>, old: Vec<Cell>) -> Mapped {
+        let mut key = self.source.key.iter();
+        let is_key_change = !old.is_empty() && key.any(|index| old.get(*index) != new.get(*index));
+        let known_before = |old: Vec<Cell>| match old.is_empty() {
+            true => self.key_only(&new),
+            false => old,
+        };
+        let (is_in, was_in) = match self.filters.is_empty() {
+            true => (Some(true), Some(true)),
+            false => (self.matches(&new), self.matches(&known_before(old.clone()))),
+        };
+        match (is_in, was_in) {
+            (None, _) => Mapped::Undecided(self.row(Operation::Update, new, old)),
+            (Some(false), Some(false)) => Mapped::Nothing,
+            (Some(false), _) => {
+                Mapped::One(self.row(Operation::Delete, Vec::new(), known_before(old)))
+            }
+            (Some(true), Some(false)) => Mapped::One(self.row(Operation::Insert, new, Vec::new())),
+            (Some(true), _) if is_key_change => {
+                let mut delete = self.row(Operation::Delete, new, old);
+                delete.is_key_change = true;
+                let mut insert = delete.clone();
+                insert.operation = Operation::Insert;
+                Mapped::KeyChange([delete, insert])
+            }
+            (Some(true), _) => Mapped::One(self.row(Operation::Update, new, old)),
+        }
+    }
+
+    fn matches(&self, cells: &[Cell]) -> Option<bool> {
+        let mut result = Some(true);
+        for filter in &self.filters {
+            match filter.matches(&self.source, cells) {
+                Some(false) => return Some(false),
+                Some(true) => {}
+                None => result = None,
+            }
+        }
+        result
+    }
+
+    fn key_only(&self, cells: &[Cell]) -> Vec<Cell> {
+        let keep = |(index, cell): (usize, &Cell)| match self.source.key.contains(&index) {
+            true => cell.clone(),
+            false => Cell::Absent,
+        };
+        cells.iter().enumerate().map(keep).collect()
+    }
+
+    fn new_cells(
+        &self,
+        change: &Change<'_>,
+        old: &[Cell],
+        buffer: &Bytes,
+    ) -> Result<Vec<Cell>, MalformedBatch> {
+        let mut fields = change.new.iter().peekable();
+        let mut cells = Vec::with_capacity(self.source.columns.len());
+        for (index, column) in self.source.columns.iter().enumerate() {
+            cells.push(match fields.next_if(|field| field.name == column.name) {
+                Some(field) => cell(field.value, buffer),
+                // An unchanged TOASTed key is in the old row.
+                None => match old.get(index) {
+                    Some(Cell::Null) | None => Cell::Absent,
+                    Some(known) => known.clone(),
+                },
+            });
+        }
+        fields.next().map_or(Ok(cells), |_| Err(MalformedBatch))
+    }
+
+    fn old_cells(&self, change: &Change<'_>, buffer: &Bytes) -> Result<Vec<Cell>, MalformedBatch> {
+        let table = &self.source;
+        // The old row omits NULLs. A catalog that is newer than the row cannot prove that it is whole.
+        let is_whole = change.old.iter().any(|field| !field.is_key)
+            || (table.has_full_identity && table.exactness == Exactness::Exact);
+        if change.old.is_empty() && change.operation != relations::Operation::Delete {
+            return Ok(Vec::new());
+        }
+        let missing = match is_whole || table.key.is_empty() {
+            true => Cell::Null,
+            false => Cell::Absent,
+        };
+        let mut cells = vec![missing; table.columns.len()];
+        let mut slots = table.columns.iter().zip(&mut cells);
+        for field in &change.old {
+            let found = slots.find(|(column, _)| column.name == field.name);
+            *found.ok_or(MalformedBatch)?.1 = cell(field.value, buffer);
+        }
+        Ok(cells)
+    }
+
+    fn row(&self, operation: Operation, new: Vec<Cell>, old: Vec<Cell>) -> Row {
+        Row {
+            table: Arc::clone(&self.table),
+            operation,
+            new: self.project(new),
+            old: self.project(old),
+            is_key_change: false,
+        }
+    }
+
+    fn project(&self, cells: Vec<Cell>) -> Vec<Cell> {
+        let Some(outputs) = &self.outputs else {
+            return cells;
+        };
+        let output = |(index, mask): &(usize, Option<Mask>)| {
+            let (column, cell) = (self.source.columns.get(*index)?, cells.get(*index)?);
+            Some(match mask {
+                None => cell.clone(),
+                Some(Mask::Null) => Cell::Null,
+                Some(Mask::Constant(text)) => Cell::Binary(text.clone().into()),
+                Some(Mask::Hash) => match self.source.value(column, cell) {
+                    None | Some(Value::Null) => cell.clone(),
+                    Some(value) => {
+                        let mut text = String::new();
+                        text::write(&self.source.types, value, &mut text);
+                        let hashed = hash(self.hash_key.as_ref(), &text);
+                        hashed.map_or(Cell::Null, |hex| Cell::Binary(hex.into()))
+                    }
+                },
+            })
+        };
+        outputs.iter().filter_map(output).collect()
+    }
+}
+
+fn cell(value: change::Value<'_>, buffer: &Bytes) -> Cell {
+    match value {
+        change::Value::Null => Cell::Null,
+        change::Value::Binary(bytes) => Cell::Binary(buffer.slice_ref(bytes)),
+        change::Value::Text(bytes) => Cell::Text(buffer.slice_ref(bytes)),
+    }
+}
+
+fn hash(key: Option<&HashKey>, text: &str) -> Option<String> {
+    let digest = key?.clone().chain_update(text).finalize().into_bytes();
+    Some(format!("{digest:x}"))
+}
+
+/// Returns the columns that the sink writes, with their masks.
+fn outputs(
+    table: &Table,
+    rules: &Rules,
+    is_checked: bool,
+) -> Result<Vec<(usize, Option<Mask>)>, String> {
+    let applies = |it: &&ColumnPattern| it.table.matches(&table.name.schema, &table.name.table);
+    let masked = rules.masks.iter().map(|(pattern, _)| pattern);
+    let named = rules
+        .columns
+        .iter()
+        .chain(&rules.exclude_columns)
+        .chain(masked);
+    for pattern in named.filter(applies) {
+        if is_checked && pattern.is_literal() && table.position(&pattern.column).is_none() {
+            return Err(format!("the table has no column \"{}\"", pattern.column));
+        }
+    }
+    let keeps_all = !rules.columns.iter().any(|pattern| applies(&pattern));
+    let mut outputs = Vec::new();
+    for (index, column) in table.columns.iter().enumerate() {
+        let names = |pattern: &ColumnPattern| applies(&pattern) && pattern.column == column.name;
+        let mask = rules.masks.iter().find(|(pattern, _)| names(pattern));
+        let mask = mask.map(|(_, mask)| mask.clone());
+        let is_excluded = rules.exclude_columns.iter().any(names);
+        let is_key = table.key.contains(&index);
+        if is_key && (is_excluded || mask.as_ref().is_some_and(|it| *it != Mask::Hash)) {
+            let name = &column.name;
+            return Err(format!(
+                "the key column \"{name}\" can be hashed, but not removed or blanked"
+            ));
+        }
+        if is_key || (!is_excluded && (keeps_all || rules.columns.iter().any(names))) {
+            outputs.push((index, mask));
+        }
+    }
+    match outputs.is_empty() && !table.columns.is_empty() {
+        true => Err("no column is left".to_owned()),
+        false => Ok(outputs),
+    }
+}
+
+fn masked_column(column: &Column, mask: Option<&Mask>, hash_key: Option<&HashKey>) -> Column {
+    let as_text = |existing_rows_value| Column {
+        name: column.name.clone(),
+        number: column.number,
+        type_oid: TEXT_OID,
+        type_name: "text".to_owned(),
+        base_type_oid: TEXT_OID,
+        type_modifier: -1,
+        is_not_null: column.is_not_null,
+        existing_rows_value,
+        ..Column::default()
+    };
+    match mask {
+        None => column.clone(),
+        Some(Mask::Null) => Column {
+            is_not_null: false,
+            default_expression: None,
+            existing_rows_value: None,
+            ..column.clone()
+        },
+        Some(Mask::Constant(text)) => as_text(Some(text.clone())),
+        Some(Mask::Hash) => {
+            let existing = column.existing_rows_value.as_ref();
+            as_text(existing.and_then(|text| hash(hash_key, text)))
+        }
+    }
+}

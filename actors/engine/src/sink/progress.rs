@@ -1,0 +1,316 @@
+//! What the cluster state records about a running sink: its stale tables and their resync.
+//!
+//! A *request* says that a table, or every table, may differ from the source. A dump claims the
+//! requests that it covers. When it has ended, the sink removes older rows and then the requests.
+//!
+//! # Invariants
+//!
+//! - Each request is its own option of a spec, so concurrent requests do not overwrite each other.
+//! - Older rows are not removed while a request that the dump did not claim covers their table.
+//!   The dump may then have missed rows.
+
+use std::collections::{BTreeMap, BTreeSet};
+
+use serde::{Deserialize, Serialize};
+
+use super::event::Event;
+use crate::{
+    checkpoint::Checkpoint,
+    cluster::{Dump, DumpState, OptionChanges, Options},
+    delivery::dump_marks::DumpMarks,
+    dump::{DumpId, TableName},
+    lsn::Lsn,
+};
+
+/// The kind of the spec that holds a sink's progress. It has the name of the sink.
+pub const PROGRESS_KIND: &str = "sink-progress";
+
+/// More requests than this are merged into one for all tables, because a spec has 64 options.
+const REQUESTS_MAX: usize = 40;
+
+const REASON_CHARS_MAX: usize = 200;
+
+const REQUEST_PREFIX: &str = "stale-";
+const DUMP: &str = "dump";
+const WRITTEN: &str = "written";
+const OPENED: &str = "opened";
+
+/// A need to dump tables again. Stored as JSON, so fields may only be added.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Request {
+    /// `None` for all tables of the sink.
+    pub table: Option<TableName>,
+    pub reason: String,
+    /// Only a dump at or after this position satisfies the request.
+    pub after: Lsn,
+    /// Whether a dump may start for it. Otherwise it waits for `sink resync`.
+    pub is_approved: bool,
+}
+
+impl Request {
+    fn covers(&self, table: Option<&TableName>) -> bool {
+        self.table.is_none() || self.table.as_ref() == table
+    }
+}
+
+/// The dump that is running for some requests.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Claim {
+    pub dump: DumpId,
+    pub requests: BTreeSet<String>,
+}
+
+/// The dump to start next.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct DumpPlan {
+    /// `None` for all tables of the sink.
+    pub tables: Option<Vec<TableName>>,
+    requests: BTreeSet<String>,
+}
+
+/// What to do after the claimed dump has ended.
+#[derive(Debug)]
+pub struct DumpOutcome {
+    /// The events to write before `changes` are saved.
+    pub ends: Vec<Event>,
+    pub changes: OptionChanges,
+    /// Why requests remain, which another dump then retries.
+    pub problem: Option<String>,
+}
+
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
+pub struct Progress {
+    /// By option name.
+    pub requests: BTreeMap<String, Request>,
+    pub claim: Option<Claim>,
+    /// A position that the target has stored. It is saved only now and then.
+    pub written: Option<Checkpoint>,
+    /// Whether the sink has ever opened its target.
+    pub has_opened: bool,
+}
+
+fn json(value: &impl Serialize) -> Option<String> {
+    serde_json::to_string(value).ok()
+}
+
+fn removals<'a>(names: impl IntoIterator<Item = &'a String>) -> OptionChanges {
+    names.into_iter().map(|name| (name.clone(), None)).collect()
+}
+
+impl Progress {
+    /// Reads the options of a progress spec. An unreadable request counts for all tables.
+    #[must_use]
+    pub fn parse(options: &Options) -> Self {
+        let requests = options
+            .iter()
+            .filter(|(name, _)| name.starts_with(REQUEST_PREFIX));
+        let requests = requests.map(|(name, value)| {
+            let request = serde_json::from_str(value).unwrap_or_else(|error| Request {
+                table: None,
+                reason: format!("a stored request is unreadable: {error}"),
+                after: Lsn::ZERO,
+                is_approved: false,
+            });
+            (name.clone(), request)
+        });
+        Self {
+            requests: requests.collect(),
+            claim: options
+                .get(DUMP)
+                .and_then(|it| serde_json::from_str(it).ok()),
+            written: options.get(WRITTEN).and_then(|it| it.parse().ok()),
+            has_opened: options.contains_key(OPENED),
+        }
+    }
+
+    /// Returns the changes that record an opened target and its position.
+    #[must_use]
+    pub fn opened(position: Option<Checkpoint>) -> OptionChanges {
+        let written = position.map(|checkpoint| checkpoint.to_string());
+        let opened = Some("true".to_owned());
+        [(OPENED.to_owned(), opened), (WRITTEN.to_owned(), written)].into()
+    }
+
+    /// Returns why a target with the `stored` position may lack changes that the sink will not
+    /// receive again.
+    #[must_use]
+    pub fn loss(&self, stored: Option<Checkpoint>) -> Option<&'static str> {
+        if !self.has_opened && stored.is_some() {
+            return Some("the target was last written before the sink was added");
+        }
+        (stored < self.written).then_some("the target has lost changes that it had stored")
+    }
+
+    fn is_claimed(&self, name: &str) -> bool {
+        self.claim
+            .as_ref()
+            .is_some_and(|it| it.requests.contains(name))
+    }
+
+    fn unclaimed(&self) -> impl Iterator<Item = (&String, &Request)> {
+        self.requests
+            .iter()
+            .filter(|(name, _)| !self.is_claimed(name))
+    }
+
+    /// Returns the changes that add requests. Each replaces the unclaimed requests that it covers.
+    /// `nonce` must be random.
+    #[must_use]
+    pub fn add(&self, requests: Vec<Request>, nonce: u64) -> OptionChanges {
+        let (mut after, mut changes) = (self.clone(), OptionChanges::new());
+        for (mut request, index) in requests.into_iter().zip(0..) {
+            request.reason = request.reason.chars().take(REASON_CHARS_MAX).collect();
+            let is_for_all = after
+                .unclaimed()
+                .any(|(_, it)| it.table.is_none() && (it.is_approved || !request.is_approved));
+            if is_for_all || after.requests.len() >= REQUESTS_MAX {
+                request.table = None;
+            }
+            let covered = after
+                .unclaimed()
+                .filter(|(_, it)| request.covers(it.table.as_ref()));
+            let covered: Vec<_> = covered
+                .map(|(name, it)| (name.clone(), it.clone()))
+                .collect();
+            for (name, older) in covered {
+                request.after = request.after.max(older.after);
+                request.is_approved |= older.is_approved;
+                after.requests.remove(&name);
+                changes.insert(name, None);
+            }
+            let name = format!("{REQUEST_PREFIX}{:016x}", nonce.wrapping_add(index));
+            changes.insert(name.clone(), json(&request));
+            after.requests.insert(name, request);
+        }
+        changes
+    }
+
+    /// Returns the requests for tables that were renamed, replaced or created while a resync is
+    /// pending. Its requests and its dump may still mean another table by that name.
+    #[must_use]
+    pub fn follow_moves(&self, moved: Vec<TableName>, after: Lsn) -> Vec<Request> {
+        if self.requests.is_empty() {
+            return Vec::new();
+        }
+        let is_approved = self.requests.values().any(|request| request.is_approved);
+        let requests = moved.into_iter().map(|table| Request {
+            table: Some(table),
+            reason: "the table was renamed or created while a resync was pending".to_owned(),
+            after,
+            is_approved,
+        });
+        requests.collect()
+    }
+
+    /// Returns the changes that remove all requests and forget their dump.
+    #[must_use]
+    pub fn dismiss(&self) -> OptionChanges {
+        removals(self.requests.keys().chain([&DUMP.to_owned()]))
+    }
+
+    /// Returns the dump to start, if a request is approved and no dump is claimed.
+    #[must_use]
+    pub fn next_dump(&self) -> Option<DumpPlan> {
+        let approved: Vec<_> = self.requests.values().filter(|it| it.is_approved).collect();
+        if approved.is_empty() || self.claim.is_some() {
+            return None;
+        }
+        let is_covered = |it: &Request| approved.iter().any(|by| by.covers(it.table.as_ref()));
+        let requests = self
+            .requests
+            .iter()
+            .filter(|(_, request)| is_covered(request));
+        let tables: Option<BTreeSet<_>> = approved.iter().map(|it| it.table.clone()).collect();
+        Some(DumpPlan {
+            tables: tables.map(Vec::from_iter),
+            requests: requests.map(|(name, _)| name.clone()).collect(),
+        })
+    }
+
+    /// Decides what follows the claimed dump, which is `None` if it no longer exists. Returns `None`
+    /// while it runs. `nonce` must be random.
+    #[must_use]
+    pub fn after_dump(&self, dump: Option<&Dump>, nonce: u64) -> Option<DumpOutcome> {
+        let claim = self.claim.as_ref()?;
+        if dump.is_some_and(|dump| !dump.has_ended()) {
+            return None;
+        }
+        let marks = DumpMarks::default().ends(dump.as_slice()).into_iter();
+        let done = marks.map(|it| {
+            let (schema, table) = (it.schema, it.table);
+            (TableName { schema, table }, Lsn(it.position))
+        });
+        let mut done: BTreeMap<_, _> = done.collect();
+        let claimed = || {
+            claim
+                .requests
+                .iter()
+                .filter_map(|name| self.requests.get(name))
+        };
+        done.retain(|table, at| claimed().all(|it| !it.covers(Some(table)) || it.after <= *at));
+        let is_cancelled = dump.is_some_and(|dump| dump.state == DumpState::Cancelled);
+        let mut remaining = Vec::new();
+        for request in claimed() {
+            let request = Request {
+                is_approved: request.is_approved && !is_cancelled,
+                ..request.clone()
+            };
+            let Some(dump) = dump else {
+                remaining.push(request);
+                continue;
+            };
+            let tables: BTreeSet<_> = dump.tables.iter().map(|it| &it.heap.label).collect();
+            let tables = tables.into_iter().filter(|it| !done.contains_key(it));
+            remaining.extend(
+                tables
+                    .filter(|it| request.covers(Some(it)))
+                    .map(|table| Request {
+                        table: Some(table.clone()),
+                        ..request.clone()
+                    }),
+            );
+        }
+        let problem = (!remaining.is_empty()).then(|| problem(claim.dump, dump));
+        let mut rest = self.clone();
+        rest.requests
+            .retain(|name, _| !claim.requests.contains(name));
+        done.retain(|table, _| !rest.requests.values().any(|it| it.covers(Some(table))));
+        let mut changes = removals(claim.requests.iter().chain([&DUMP.to_owned()]));
+        changes.extend(rest.add(remaining, nonce));
+        let ends = done
+            .into_iter()
+            .map(|(table, at)| Event::dump_end(table, at));
+        Some(DumpOutcome {
+            ends: ends.collect(),
+            changes,
+            problem,
+        })
+    }
+}
+
+fn problem(id: DumpId, dump: Option<&Dump>) -> String {
+    let Some(dump) = dump else {
+        return format!("dump {id} was removed");
+    };
+    match dump.tables.iter().find_map(|table| table.failure.as_ref()) {
+        Some(failure) => format!("dump {id} failed: {}: {}", failure.code, failure.text),
+        None if dump.state == DumpState::Cancelled => format!("dump {id} was cancelled"),
+        None => format!("dump {id} was read from a dump source that lagged"),
+    }
+}
+
+impl DumpPlan {
+    /// Returns the changes that record the started dump. `None` means that none of the tables is
+    /// captured any more, which satisfies the requests.
+    #[must_use]
+    pub fn started(self, dump: Option<DumpId>) -> OptionChanges {
+        let requests = self.requests;
+        match dump {
+            Some(dump) => [(DUMP.to_owned(), json(&Claim { dump, requests }))].into(),
+            None => removals(&requests),
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests;

@@ -1,0 +1,128 @@
+//! A sink's rules for tables, columns and rows, as parsed from its options.
+
+use super::{predicate::Predicate, words};
+use crate::{dump::TableName, tables::pattern::TablePattern};
+
+/// The rules of one sink. The default selects everything and changes nothing.
+#[derive(Clone, Debug, Default, PartialEq)]
+pub struct Rules {
+    /// Empty selects all tables.
+    pub tables: Vec<TablePattern>,
+    pub exclude_tables: Vec<TablePattern>,
+    pub(super) columns: Vec<ColumnPattern>,
+    pub(super) exclude_columns: Vec<ColumnPattern>,
+    pub(super) masks: Vec<(ColumnPattern, Mask)>,
+    pub(super) filters: Vec<(TablePattern, Predicate)>,
+}
+
+/// One column of the tables that match a pattern.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub(super) struct ColumnPattern {
+    pub(super) table: TablePattern,
+    pub(super) column: String,
+}
+
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub(super) enum Mask {
+    Null,
+    Constant(String),
+    /// HMAC-SHA256 of the value's text format, in hexadecimal.
+    Hash,
+}
+
+impl Rules {
+    /// Returns whether the sink writes this table.
+    #[must_use]
+    pub fn selects(&self, name: &TableName) -> bool {
+        let matches = |pattern: &TablePattern| pattern.matches(&name.schema, &name.table);
+        (self.tables.is_empty() || self.tables.iter().any(matches))
+            && !self.exclude_tables.iter().any(matches)
+    }
+
+    /// Returns the table patterns of all rules, so that a caller can report those that match nothing.
+    pub fn patterns(&self) -> impl Iterator<Item = &TablePattern> {
+        let masks = self.masks.iter().map(|(pattern, _)| pattern);
+        let columns = self
+            .columns
+            .iter()
+            .chain(&self.exclude_columns)
+            .chain(masks);
+        let filters = self.filters.iter().map(|(pattern, _)| pattern);
+        let tables = self.tables.iter().chain(filters);
+        tables.chain(columns.map(|pattern| &pattern.table))
+    }
+
+    pub(super) fn needs_hash_key(&self) -> bool {
+        self.masks.iter().any(|(_, mask)| *mask == Mask::Hash)
+    }
+}
+
+impl ColumnPattern {
+    /// Returns whether the pattern names exactly one table, which must then have the column.
+    pub(super) fn is_literal(&self) -> bool {
+        self.table.names().any(|(schema, _)| schema.is_some())
+    }
+
+    fn parse(text: &str) -> Result<Self, String> {
+        let invalid = || format!("\"{text}\" is not a column; expected schema.table.column");
+        let parts = words::split(text, '.')?;
+        let Some((column, table @ [_, _, ..])) = parts.split_last() else {
+            return Err(invalid());
+        };
+        let column = match words::quoted(column, '"') {
+            Some((name, "")) => name,
+            None if !column.is_empty() && !column.contains(['*', '"']) => (*column).to_owned(),
+            Some(_) | None => return Err(invalid()),
+        };
+        let table = table_pattern(&table.join("."))?;
+        Ok(Self { table, column })
+    }
+}
+
+fn table_pattern(text: &str) -> Result<TablePattern, String> {
+    TablePattern::parse(text).map_err(|error| error.to_string())
+}
+
+/// Parses a list such as `public.orders, audit.*`.
+pub(super) fn tables(text: &str) -> Result<Vec<TablePattern>, String> {
+    words::list(text, ',', table_pattern)
+}
+
+/// Parses a list such as `public.users.email, *.*.password`.
+pub(super) fn columns(text: &str) -> Result<Vec<ColumnPattern>, String> {
+    words::list(text, ',', ColumnPattern::parse)
+}
+
+/// Parses a list such as `public.users.email=hash, public.users.name='hidden'`.
+pub(super) fn masks(text: &str) -> Result<Vec<(ColumnPattern, Mask)>, String> {
+    words::list(text, ',', |entry| {
+        let invalid = || {
+            format!(
+                "\"{entry}\" is not a mask; expected schema.table.column=null, =hash or ='text'"
+            )
+        };
+        let [column, mask] = words::split(entry, '=')?[..] else {
+            return Err(invalid());
+        };
+        let mask = match (mask, words::quoted(mask, '\'')) {
+            ("null", _) => Mask::Null,
+            ("hash", _) => Mask::Hash,
+            (_, Some((constant, ""))) => Mask::Constant(constant),
+            _ => return Err(invalid()),
+        };
+        Ok((ColumnPattern::parse(column)?, mask))
+    })
+}
+
+/// Parses a list such as `public.orders: total > 100; public.*: tenant = 7`.
+pub(super) fn filters(text: &str) -> Result<Vec<(TablePattern, Predicate)>, String> {
+    words::list(text, ';', |entry| {
+        let [table, condition] = words::split(entry, ':')?[..] else {
+            return Err(format!(
+                "\"{entry}\" is not a filter; expected a table and a condition without casts, such as \
+                 public.orders: total > 100"
+            ));
+        };
+        Ok((table_pattern(table)?, Predicate::parse(condition)?))
+    })
+}

@@ -1,0 +1,184 @@
+//! A table as a sink writes it, and the values of its rows.
+
+use std::sync::Arc;
+
+use bytes::Bytes;
+use pgcapture_proto::pgcapture::{ColumnSchema, TableSchema, table_schema::Origin};
+use pgcapture_values::{Types, Value};
+use serde::{Deserialize, Serialize};
+
+use crate::dump::TableName;
+
+/// OID of the type `text`.
+pub const TEXT_OID: u32 = 25;
+
+/// A table after column selection and masking. A changed schema is a new `Arc<Table>`, so sinks can
+/// cache by pointer for as long as they hold the `Arc`.
+#[derive(Clone, Debug)]
+pub struct Table {
+    pub name: TableName,
+    /// Stays the same when the table is renamed. 0 if it is unknown.
+    pub oid: u32,
+    pub columns: Vec<Column>,
+    /// Indexes into `columns`, in key order. Empty if the table has no key.
+    pub key: Vec<usize>,
+    pub has_full_identity: bool,
+    pub exactness: Exactness,
+    /// The source's user-defined types.
+    pub types: Arc<Types>,
+}
+
+/// How well a schema describes the table at the position of its rows.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum Exactness {
+    /// A DDL statement in the stream recorded it.
+    Exact,
+    /// The columns' names and type OIDs and the key are exact. The other details, including OID and
+    /// column numbers, come from a catalog that may be newer.
+    Columns,
+    /// Only the key's names and type OIDs are exact. All rows with such a schema are deletes.
+    Key,
+}
+
+/// A column. The fields are those of `ColumnSchema` in `pgcapture.proto`.
+///
+/// Sinks store this type as JSON, so fields may only be added.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(default)]
+pub struct Column {
+    pub name: String,
+    /// Stays the same when the column is renamed. 0 if only the name and `type_oid` are known.
+    pub number: u32,
+    /// 0 if the type is unknown, in which case the column's cells are [`Cell::Absent`].
+    pub type_oid: u32,
+    /// As in SQL, such as `numeric(10,2)[]`. Empty if it is unknown.
+    pub type_name: String,
+    /// The type of a single value, after resolving domains and an array.
+    pub base_type_oid: u32,
+    /// The modifier of the base type in PostgreSQL's encoding, or -1.
+    pub type_modifier: i32,
+    pub enum_labels: Vec<String>,
+    pub is_array: bool,
+    /// Older rows can still have NULL, unless the schema is [`Exactness::Exact`].
+    pub is_not_null: bool,
+    pub default_expression: Option<String>,
+    /// The value, in text format, of the rows that existed when the column was added.
+    pub existing_rows_value: Option<String>,
+}
+
+/// One value of a row.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub enum Cell {
+    /// The stream does not have the value: an unchanged TOASTed value in a new row, or a column
+    /// outside the replica identity in an old row.
+    Absent,
+    Null,
+    /// The type's binary format.
+    Binary(Bytes),
+    /// The type's text format, in UTF-8. Any type can arrive in this format.
+    Text(Bytes),
+}
+
+impl Table {
+    /// Converts a schema from the stream.
+    #[must_use]
+    pub fn new(schema: &TableSchema, types: Arc<Types>) -> Self {
+        let positions = schema.columns.iter().map(|column| column.key_position);
+        let mut key: Vec<_> = positions.zip(0..).filter(|(at, _)| *at > 0).collect();
+        key.sort_unstable();
+        Self {
+            name: TableName {
+                schema: schema.schema.clone(),
+                table: schema.table.clone(),
+            },
+            oid: schema.oid,
+            columns: schema.columns.iter().map(Column::new).collect(),
+            key: key.into_iter().map(|(_, index)| index).collect(),
+            has_full_identity: schema.full_identity,
+            exactness: match (schema.partial, schema.origin()) {
+                (true, _) => Exactness::Key,
+                (false, Origin::Ddl) => Exactness::Exact,
+                (false, Origin::Catalog | Origin::Unspecified) => Exactness::Columns,
+            },
+            types,
+        }
+    }
+
+    /// Decodes a cell of `column`. Returns `None` for [`Cell::Absent`]. A cell in text format is a
+    /// [`Value::Text`] regardless of its type.
+    #[must_use]
+    #[inline]
+    pub fn value<'a>(&self, column: &Column, cell: &'a Cell) -> Option<Value<'a>> {
+        Some(match cell {
+            Cell::Absent => return None,
+            Cell::Null => Value::Null,
+            Cell::Binary(bytes) => Value::decode(&self.types, column.type_oid, bytes),
+            Cell::Text(bytes) => Value::decode(&self.types, TEXT_OID, bytes),
+        })
+    }
+
+    pub(super) fn position(&self, column: &str) -> Option<usize> {
+        self.columns.iter().position(|it| it.name == column)
+    }
+}
+
+impl Column {
+    fn new(column: &ColumnSchema) -> Self {
+        let (base_type_oid, is_array) = match column.base_type_oid {
+            0 => element_type(column.type_oid).map_or((column.type_oid, false), |it| (it, true)),
+            known => (known, column.array),
+        };
+        Self {
+            name: column.name.clone(),
+            number: column.number,
+            type_oid: column.type_oid,
+            type_name: column.type_name.clone(),
+            base_type_oid,
+            type_modifier: column.type_modifier,
+            enum_labels: column.enum_labels.clone(),
+            is_array,
+            is_not_null: column.not_null,
+            default_expression: column.default_expression.clone(),
+            existing_rows_value: column.existing_rows_value.clone(),
+        }
+    }
+
+    /// Returns the precision and scale of a `numeric` that declares them. The scale can be negative.
+    #[must_use]
+    pub const fn numeric_precision(&self) -> Option<(u32, i32)> {
+        if self.base_type_oid != 1700 || self.type_modifier < 4 {
+            return None;
+        }
+        let packed = self.type_modifier - 4;
+        let scale = ((packed & 0x7FF) ^ 0x400) - 0x400;
+        Some(((packed >> 16).cast_unsigned(), scale))
+    }
+}
+
+/// Returns the element type of a common built-in array type, for a column that the catalog no
+/// longer describes.
+const fn element_type(array: u32) -> Option<u32> {
+    Some(match array {
+        199 => 114,
+        1000 => 16,
+        1001 => 17,
+        1005 => 21,
+        1007 => 23,
+        1009 => 25,
+        1014 => 1042,
+        1015 => 1043,
+        1016 => 20,
+        1021 => 700,
+        1022 => 701,
+        1028 => 26,
+        1115 => 1114,
+        1182 => 1082,
+        1183 => 1083,
+        1185 => 1184,
+        1187 => 1186,
+        1231 => 1700,
+        2951 => 2950,
+        3807 => 3802,
+        _ => return None,
+    })
+}

@@ -1,0 +1,61 @@
+//! What the runner needs from the node.
+
+use std::sync::Arc;
+
+use async_trait::async_trait;
+use bytes::Bytes;
+use pgcapture_engine::{
+    cluster::{Dump, OptionChanges, SecretRef},
+    delivery::ledger::Ack,
+    dump::{DumpId, TableName},
+    sink::{allow::Destination, error::SinkError, progress::Progress},
+};
+use pgcapture_proto::admin::v1::TypeLayout;
+
+/// The node's allowlists. Also used to check a sink before it exists.
+#[async_trait]
+pub trait Access: Send + Sync {
+    /// Checks a destination against `[sinks] allow`.
+    async fn allow(&self, destination: &Destination) -> Result<(), SinkError>;
+
+    /// Reads a secret that `[node] secrets` allows.
+    async fn secret(&self, reference: &SecretRef) -> Result<String, SinkError>;
+}
+
+/// The node's services for one running sink. After a call has changed the cluster state,
+/// [`Self::progress`] and [`Self::dump`] show the change.
+#[async_trait]
+pub trait Host: Access {
+    /// Opens a session of the sink's subscription that may hold `window` unacknowledged messages.
+    async fn subscribe(
+        &self,
+        parameters: prost_types::Struct,
+        window: usize,
+    ) -> Result<Box<dyn Subscription>, SinkError>;
+
+    /// Returns the user-defined types of the source's database.
+    async fn types(&self) -> Result<Vec<TypeLayout>, SinkError>;
+
+    fn progress(&self) -> Progress;
+
+    /// Commits changes to the sink's progress spec.
+    async fn save(&self, changes: OptionChanges) -> Result<(), SinkError>;
+
+    /// Cancels the subscription's unfinished dumps, and starts one of `tables`, or of all the sink's
+    /// tables. Skips tables that are not captured or selected, and returns `None` if none is left.
+    async fn start_dump(&self, tables: Option<&[TableName]>) -> Result<Option<DumpId>, SinkError>;
+
+    fn dump(&self, id: DumpId) -> Option<Arc<Dump>>;
+}
+
+/// A session of the sink's subscription.
+#[async_trait]
+pub trait Subscription: Send {
+    /// Waits for the next gRPC frames of `CaptureMessage`. Cancellation-safe.
+    async fn next(&mut self) -> Result<Bytes, SinkError>;
+
+    async fn ack(&mut self, ack: Ack) -> Result<(), SinkError>;
+
+    /// Has a dump range read again.
+    async fn requeue(&mut self, range: u32, reason: &str) -> Result<(), SinkError>;
+}

@@ -1,0 +1,79 @@
+//! The half of the runner that reads the subscription and acknowledges written work.
+
+use std::convert::Infallible;
+
+use futures_util::FutureExt as _;
+use pgcapture_engine::{
+    codes::sink,
+    delivery::ledger::Ack,
+    sink::{
+        collector::{Collector, Work},
+        error::SinkError,
+        frames,
+    },
+};
+use tokio::{
+    sync::mpsc,
+    time::{Instant, sleep_until},
+};
+
+use crate::host::{Host, Subscription};
+
+const OUTDATED_RANGE: &str = "the sink's target already has newer changes";
+
+/// The error of a half whose other half has stopped.
+pub(super) fn stopped() -> SinkError {
+    SinkError::new(&sink::NO_STREAM, "the sink is stopping")
+}
+
+/// Sends work to the writer, one at a time. The writer responds with the work's acknowledgement.
+pub(super) async fn read(
+    mut subscription: Box<dyn Subscription>,
+    mut collector: Collector,
+    host: &dyn Host,
+    writer: mpsc::Sender<Work>,
+    mut acks: mpsc::Receiver<Option<Ack>>,
+) -> Result<Infallible, SinkError> {
+    let started = Instant::now();
+    let mut is_writing = false;
+    loop {
+        // Messages that have already arrived join the batch, even if it is due.
+        let ready = collector
+            .has_room()
+            .then(|| subscription.next().now_or_never());
+        let mut arrived = ready.flatten();
+        if arrived.is_none() {
+            if !is_writing && let Some(work) = collector.take(started.elapsed())? {
+                writer.send(work).await.map_err(|_| stopped())?;
+                is_writing = true;
+            }
+            let due = collector.due().filter(|_| !is_writing);
+            tokio::select! {
+                bytes = subscription.next(), if collector.has_room() => arrived = Some(bytes),
+                ack = acks.recv() => {
+                    is_writing = false;
+                    if let Some(ack) = ack.ok_or_else(stopped)? {
+                        subscription.ack(ack).await?;
+                    }
+                }
+                () = sleep_until(started + due.unwrap_or_default()), if due.is_some() => {}
+            }
+        }
+        let Some(bytes) = arrived.transpose()? else {
+            continue;
+        };
+        let messages = frames::parse(&bytes);
+        let messages =
+            messages.map_err(|error| SinkError::new(&sink::NO_STREAM, error.to_string()))?;
+        if collector.lacks_types(&messages) {
+            collector.add_types(host.types().await?);
+        }
+        let now = started.elapsed();
+        for message in &messages {
+            collector.push(message, now);
+        }
+        for range in collector.take_rejected_ranges() {
+            subscription.requeue(range, OUTDATED_RANGE).await?;
+        }
+    }
+}

@@ -1,0 +1,86 @@
+//! Starts the dump for a sink's resync requests, and finishes the requests when it has ended.
+
+use std::{sync::Arc, time::Duration};
+
+use pgcapture_engine::{
+    backoff::Backoff,
+    codes::sink,
+    sink::{collector::Work, error::SinkError},
+};
+use tokio::{sync::watch, time::Instant};
+
+use super::{retry::Retry, status::Status, target::TargetWriter};
+use crate::host::Host;
+
+const FIRST_DELAY: Duration = Duration::from_secs(1);
+const DELAY_MAX: Duration = Duration::from_secs(60);
+
+pub(super) struct Resync {
+    host: Arc<dyn Host>,
+    status: watch::Sender<Status>,
+    backoff: Backoff,
+    next_start: Instant,
+}
+
+impl Resync {
+    pub(super) fn new(host: Arc<dyn Host>, status: watch::Sender<Status>) -> Self {
+        Self {
+            host,
+            status,
+            backoff: Backoff::new(FIRST_DELAY, DELAY_MAX),
+            next_start: Instant::now(),
+        }
+    }
+
+    /// Takes the next step, if there is one. A dump that fails does not stop the sink's changes.
+    pub(super) async fn advance(
+        &mut self,
+        target: &mut TargetWriter,
+        retry: &mut Retry,
+    ) -> Result<(), SinkError> {
+        let progress = self.host.progress();
+        if progress.requests.is_empty() && progress.claim.is_none() {
+            self.backoff.reset();
+            self.report(None);
+            return Ok(());
+        }
+        let dump = progress
+            .claim
+            .as_ref()
+            .and_then(|claim| self.host.dump(claim.dump));
+        if let Some(outcome) = progress.after_dump(dump.as_deref(), rand::random()) {
+            let mut work = Work::default();
+            work.batch.events = outcome.ends;
+            target.write(work, retry).await?;
+            self.host.save(outcome.changes).await?;
+            self.report(outcome.problem.map(|it| SinkError::new(&sink::STALE, it)));
+        } else if let Some(plan) = progress
+            .next_dump()
+            .filter(|_| Instant::now() >= self.next_start)
+        {
+            match self.host.start_dump(plan.tables.as_deref()).await {
+                Ok(dump) => {
+                    self.host.save(plan.started(dump)).await?;
+                    self.report(None);
+                }
+                Err(error) => self.report(Some(error)),
+            }
+        }
+        Ok(())
+    }
+
+    fn report(&mut self, problem: Option<SinkError>) {
+        if let Some(error) = &problem {
+            tracing::warn!(
+                code = error.code.code,
+                "cannot finish a sink's resync: {error}"
+            );
+            self.next_start = Instant::now() + self.backoff.next_delay(rand::random());
+        }
+        self.status.send_if_modified(|status| {
+            let is_changed = status.resync_error != problem;
+            status.resync_error = problem;
+            is_changed
+        });
+    }
+}

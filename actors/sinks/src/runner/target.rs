@@ -1,0 +1,323 @@
+//! Writes work to the target: opens it again after errors, and diverts rejected events.
+
+use std::{collections::BTreeMap, sync::Arc, time::Duration};
+
+use async_trait::async_trait;
+use pgcapture_engine::{
+    checkpoint::Checkpoint,
+    codes::sink,
+    dump::TableName,
+    lsn::Lsn,
+    sink::{
+        collector::Work,
+        error::SinkError,
+        event::{Batch, Body, DeadLetter},
+        progress::{Progress, Request},
+        table::Table,
+    },
+};
+use tokio::{sync::watch, time::Instant};
+
+use super::{dead_letters, retry::Retry, status::Status};
+use crate::{
+    definition::Definition,
+    host::Host,
+    sink::{Repairs, Sink, WriteError},
+};
+
+/// How often the cluster state records the target's position, to notice a target that loses data.
+const SAVE_INTERVAL: Duration = Duration::from_secs(30);
+
+/// Stores resync requests in the cluster state.
+struct Requests {
+    host: Arc<dyn Host>,
+    sink: String,
+    is_automatic: bool,
+}
+
+impl Requests {
+    async fn add(&self, requests: Vec<Request>) -> Result<(), SinkError> {
+        if requests.is_empty() {
+            return Ok(());
+        }
+        for Request { table, reason, .. } in &requests {
+            let table = table.as_ref().map_or("all".to_owned(), ToString::to_string);
+            tracing::warn!(
+                sink = self.sink,
+                code = sink::STALE.code,
+                table,
+                "resync needed: {reason}"
+            );
+        }
+        let changes = self.host.progress().add(requests, rand::random());
+        self.host.save(changes).await
+    }
+
+    fn request(&self, table: Option<TableName>, reason: &str, after: Lsn) -> Request {
+        Request {
+            table,
+            reason: reason.to_owned(),
+            after,
+            is_approved: self.is_automatic,
+        }
+    }
+}
+
+#[async_trait]
+impl Repairs for Requests {
+    async fn request(&self, table: &TableName, reason: &str, after: Lsn) -> Result<(), SinkError> {
+        self.add(vec![self.request(Some(table.clone()), reason, after)])
+            .await
+    }
+}
+
+pub(super) struct TargetWriter {
+    definition: Definition,
+    host: Arc<dyn Host>,
+    requests: Arc<Requests>,
+    status: watch::Sender<Status>,
+    sink: Option<Box<dyn Sink>>,
+    dead_letter_sink: Option<Box<dyn Sink>>,
+    dead_letter_table: Arc<Table>,
+    /// The last position that the target stored.
+    stored: Option<Checkpoint>,
+    stores_position: bool,
+    saved_at: Instant,
+}
+
+impl TargetWriter {
+    pub(super) fn new(
+        definition: Definition,
+        host: &Arc<dyn Host>,
+        status: watch::Sender<Status>,
+    ) -> Self {
+        let requests = Requests {
+            host: Arc::clone(host),
+            sink: definition.names().sink.clone(),
+            is_automatic: definition.settings.resyncs_automatically,
+        };
+        Self {
+            definition,
+            host: Arc::clone(host),
+            requests: Arc::new(requests),
+            status,
+            sink: None,
+            dead_letter_sink: None,
+            dead_letter_table: dead_letters::table(),
+            stored: None,
+            stores_position: false,
+            saved_at: Instant::now(),
+        }
+    }
+
+    /// Opens the target and returns its position. Requests a resync if the target has lost changes.
+    pub(super) async fn open(&mut self) -> Result<Option<Checkpoint>, SinkError> {
+        let mut progress = self.host.progress();
+        if progress.has_opened {
+            self.definition.end_takeover();
+        }
+        let connector = self.definition.connector(self.host.as_ref()).await?;
+        let opened = connector
+            .open(Arc::clone(&self.requests) as Arc<dyn Repairs>)
+            .await?;
+        let is_saved = progress.has_opened && progress.written == opened.position;
+        progress.written = progress.written.max(self.stored);
+        if let Some(reason) = progress.loss(opened.position) {
+            let after = progress.written.unwrap_or_default().lsn;
+            self.requests
+                .add(vec![self.requests.request(None, reason, after)])
+                .await?;
+        }
+        if !is_saved {
+            // A takeover must also cover the dead letters, which are otherwise opened on demand.
+            if !progress.has_opened {
+                self.dead_letter_sink = self.open_dead_letters().await?;
+            }
+            self.host.save(Progress::opened(opened.position)).await?;
+        }
+        self.sink = Some(opened.sink);
+        (self.stored, self.stores_position) = (opened.position, opened.stores_position);
+        self.status
+            .send_modify(|status| status.position = opened.position.or(status.position));
+        Ok(opened.position)
+    }
+
+    async fn open_dead_letters(&self) -> Result<Option<Box<dyn Sink>>, SinkError> {
+        let Some(connector) = self
+            .definition
+            .dead_letter_connector(self.host.as_ref())
+            .await?
+        else {
+            return Ok(None);
+        };
+        let opened = connector
+            .open(Arc::clone(&self.requests) as Arc<dyn Repairs>)
+            .await?;
+        Ok(Some(opened.sink))
+    }
+
+    /// Records the target's position in the cluster state, if that is due.
+    pub(super) async fn save_position(&mut self) -> Result<(), SinkError> {
+        if self.saved_at.elapsed() < SAVE_INTERVAL {
+            return Ok(());
+        }
+        self.saved_at = Instant::now();
+        match self.host.progress().written == self.stored {
+            true => Ok(()),
+            false => self.host.save(Progress::opened(self.stored)).await,
+        }
+    }
+
+    /// Makes all of `work` durable.
+    pub(super) async fn write(&mut self, work: Work, retry: &mut Retry) -> Result<(), SinkError> {
+        let Work {
+            mut requests,
+            moved,
+            dead_letters,
+            mut batch,
+            ..
+        } = work;
+        if !moved.is_empty() {
+            let after = batch.position.unwrap_or_default().lsn;
+            requests.extend(self.host.progress().follow_moves(moved, after));
+        }
+        self.requests.add(requests).await?;
+        let oldest = batch.events.iter().find_map(|event| event.commit_time);
+        self.status
+            .send_modify(|status| status.oldest_unwritten = oldest);
+        self.divert(&dead_letters, retry).await?;
+        // A batch with the ends of a dump has no position of its own.
+        batch.position = batch.position.max(self.stored);
+        let position = batch.position;
+        let mut batch = Arc::new(batch);
+        while !batch.events.is_empty() {
+            let (written, rejected) = self.write_batch(&batch, retry).await?;
+            let mut rest = Batch {
+                events: Vec::new(),
+                position,
+            };
+            let (mut letters, mut row_count) = (Vec::new(), 0);
+            for (index, event) in batch.events.iter().enumerate() {
+                match rejected.get(&index).cloned() {
+                    Some(reason) => letters.push(DeadLetter {
+                        event: event.clone(),
+                        reason,
+                    }),
+                    None if index >= written => rest.events.push(event.clone()),
+                    None => row_count += u64::from(matches!(event.body, Body::Row(_))),
+                }
+            }
+            self.status
+                .send_modify(|status| status.row_count += row_count);
+            if rest.events.len() == batch.events.len() {
+                let message = "the target rejected a batch without naming an event";
+                return Err(SinkError::new(&sink::INCOMPATIBLE, message));
+            }
+            self.divert(&letters, retry).await?;
+            batch = Arc::new(rest);
+        }
+        self.status.send_modify(|status| {
+            (status.position, status.oldest_unwritten) = (position.or(status.position), None);
+        });
+        Ok(())
+    }
+
+    /// Retries until the target takes or rejects the batch. Returns the number of leading events that
+    /// need no repeat, and the reasons of the rejected events by index.
+    async fn write_batch(
+        &mut self,
+        batch: &Arc<Batch>,
+        retry: &mut Retry,
+    ) -> Result<(usize, BTreeMap<usize, String>), SinkError> {
+        let advances = batch.position > self.stored;
+        loop {
+            match self.attempt(batch, advances).await {
+                Ok(()) => {
+                    self.stored = batch.position.filter(|_| self.stores_position);
+                    retry.succeeded();
+                    return Ok((batch.events.len(), BTreeMap::new()));
+                }
+                Err(WriteError::Rejected { written, events }) => {
+                    return Ok((written, events.into_iter().collect()));
+                }
+                // Only a new session can continue from the position of another instance.
+                Err(WriteError::Failed(error)) if error.code.code == sink::FENCED.code => {
+                    return Err(error);
+                }
+                Err(WriteError::Failed(error)) => {
+                    self.sink = None;
+                    retry.wait(error).await?;
+                }
+            }
+        }
+    }
+
+    async fn attempt(&mut self, batch: &Arc<Batch>, advances: bool) -> Result<(), WriteError> {
+        if self.sink.is_none() {
+            let position = self.open().await?;
+            if position > batch.position {
+                return Err(overtaken().into());
+            }
+            if advances && position == batch.position {
+                return Ok(());
+            }
+        }
+        match &mut self.sink {
+            Some(sink) => sink.write(batch).await,
+            None => Err(overtaken().into()),
+        }
+    }
+
+    /// Writes dead letters, or fails if the sink has no destination for them.
+    async fn divert(&mut self, letters: &[DeadLetter], retry: &mut Retry) -> Result<(), SinkError> {
+        let Some(first) = letters.first() else {
+            return Ok(());
+        };
+        let name = &self.definition.names().sink;
+        let batch = Arc::new(dead_letters::batch(&self.dead_letter_table, name, letters));
+        loop {
+            let opened = match self.dead_letter_sink.take() {
+                Some(sink) => Ok(Some(sink)),
+                None => self.open_dead_letters().await,
+            };
+            let error = match opened {
+                Ok(None) => return Err(first.to_error()),
+                Ok(Some(mut sink)) => match sink.write(&batch).await {
+                    Ok(()) => {
+                        self.dead_letter_sink = Some(sink);
+                        break;
+                    }
+                    Err(WriteError::Failed(error)) => error,
+                    Err(WriteError::Rejected { events, .. }) => {
+                        let reason = events.first().map_or("", |(_, reason)| reason);
+                        SinkError::new(
+                            &sink::ROW_REJECTED,
+                            format!("{}: {reason}", first.to_error()),
+                        )
+                    }
+                },
+                Err(error) => error,
+            };
+            let message = format!("cannot write dead letters: {error}");
+            retry.wait(SinkError::new(error.code, message)).await?;
+        }
+        let (count, code) = (letters.len(), sink::ROW_REJECTED.code);
+        tracing::warn!(
+            sink = name,
+            code,
+            count,
+            "wrote dead letters: {}",
+            first.to_error()
+        );
+        self.status
+            .send_modify(|status| status.dead_letter_count += count as u64);
+        Ok(())
+    }
+}
+
+fn overtaken() -> SinkError {
+    SinkError::new(
+        &sink::FENCED,
+        "the target has a later position than this instance of the sink",
+    )
+}
