@@ -14,6 +14,7 @@ mod old_roles;
 mod own_node;
 mod pg2pulsar;
 mod pulsar2pg;
+mod redact;
 mod reference;
 mod start;
 mod version;
@@ -55,7 +56,8 @@ impl Cli {
             // clap reports a request for help as an error. The help layout copies the command tree,
             // so it is built only here and not for every command.
             let grouped = help::with_groups(Self::command()).try_get_matches();
-            grouped.err().unwrap_or(error).exit()
+            let args: Vec<_> = std::env::args_os().collect();
+            redact::sink_arguments(grouped.err().unwrap_or(error), &args).exit()
         })
     }
 }

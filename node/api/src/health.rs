@@ -3,11 +3,11 @@
 use pgcapture_config::check::{Check, CheckSeverity};
 use pgcapture_engine::{cluster::membership::VOTERS_MAX, codes};
 use pgcapture_proto::admin::v1::{
-    ClusterStatus, ListConsumersResponse, ListSourcesResponse, Source, Trouble,
+    ClusterStatus, ListConsumersResponse, ListSourcesResponse, SinkState, Source, Trouble,
 };
 use serde::Serialize;
 
-use crate::diagnostic::DiagnosticView;
+use crate::{diagnostic::DiagnosticView, sink::SinkView};
 
 /// Summary counts, problems and warnings of a cluster.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize)]
@@ -28,6 +28,8 @@ pub struct HealthView {
     pub problems: Vec<String>,
     /// Issues that should be fixed but do not make the cluster unhealthy.
     pub warnings: Vec<String>,
+    pub sinks: usize,
+    pub sinks_running: usize,
     #[serde(skip)]
     pub paused: usize,
 }
@@ -37,18 +39,19 @@ impl HealthView {
         cluster: &ClusterStatus,
         sources: &ListSourcesResponse,
         consumers: Result<&ListConsumersResponse, &DiagnosticView>,
+        sinks: Result<&[SinkView], &DiagnosticView>,
     ) -> Self {
         let votes = Quorum::of(cluster);
         let mut checks = check_nodes(cluster);
         checks.extend(votes.checks(cluster));
         checks.extend(sources.sources.iter().flat_map(check_source));
-        // Consumers cannot be listed without a quorum. Report that as a health problem, not as a
-        // failure of the command.
-        checks.extend(consumers.err().map(|error| {
-            let DiagnosticView { text, next, .. } = error.clone();
-            let check = Check::named(CheckSeverity::Error, "consumers").next(next);
-            Check { text, ..check }
-        }));
+        // Consumers and sinks cannot be listed without a quorum. Report that as a health problem, not
+        // as a failure of the command.
+        checks.extend(consumers.err().map(|error| not_listed("consumers", error)));
+        checks.extend(sinks.err().map(|error| not_listed("sinks", error)));
+        let sinks = sinks.unwrap_or_default();
+        checks.extend(sinks.iter().flat_map(check_sink));
+        let running = sinks.iter().filter(|it| it.state == SinkState::Running);
         let (errors, warnings): (Vec<_>, Vec<_>) = checks.iter().partition(|it| it.is_error());
         let states = || sources.sources.iter().map(state_of);
         let alive = cluster.members.iter().filter(|it| it.state == "alive");
@@ -66,9 +69,26 @@ impl HealthView {
             consumers: consumers.map_or(0, |list| list.consumers.len()),
             problems: errors.into_iter().map(Check::finding).collect(),
             warnings: warnings.into_iter().map(ToString::to_string).collect(),
+            sinks: sinks.len(),
+            sinks_running: running.count(),
             paused: states().filter(|it| *it == "paused").count(),
         }
     }
+}
+
+fn not_listed(what: &str, error: &DiagnosticView) -> Check {
+    let DiagnosticView { text, next, .. } = error.clone();
+    let check = Check::named(CheckSeverity::Error, what).next(next);
+    Check { text, ..check }
+}
+
+fn check_sink(sink: &SinkView) -> Vec<Check> {
+    let mut checks = sink.problems();
+    if sink.state == SinkState::Starting && sink.error.is_none() {
+        let name = format!("sink {} is starting", sink.name);
+        checks.push(Check::named(CheckSeverity::Warning, name));
+    }
+    checks
 }
 
 /// Fault tolerance of the cluster. It depends on whether the voters still form a quorum after one
@@ -188,7 +208,9 @@ fn check_source(source: &Source) -> Vec<Check> {
 
 #[cfg(test)]
 mod tests {
-    use pgcapture_proto::admin::v1::{ClusterMember, SourceDefinition, SourceStatus};
+    use pgcapture_proto::admin::v1::{
+        ClusterMember, Sink, SourceDefinition, SourceStatus, StaleTables,
+    };
 
     use super::*;
 
@@ -235,7 +257,72 @@ mod tests {
             cluster,
             &sources(states),
             Ok(&ListConsumersResponse::default()),
+            Ok(&[]),
         )
+    }
+
+    fn health_with(change: impl FnOnce(&mut Sink)) -> HealthView {
+        let mut sink = Sink {
+            name: "olap".to_owned(),
+            state: SinkState::Running.into(),
+            ..Sink::default()
+        };
+        change(&mut sink);
+        let consumers = ListConsumersResponse::default();
+        let sinks = [SinkView::from(sink)];
+        HealthView::new(
+            &cluster(&["alive"]),
+            &sources(&[]),
+            Ok(&consumers),
+            Ok(&sinks),
+        )
+    }
+
+    #[test]
+    fn a_sink_that_cannot_continue_is_a_problem_and_one_that_waits_is_a_warning() {
+        for (state, problems, warnings) in [
+            (SinkState::Running, 0, 0),
+            (SinkState::Starting, 0, 1),
+            (SinkState::Retrying, 0, 1),
+            (SinkState::Paused, 0, 1),
+            (SinkState::Halted, 1, 0),
+            (SinkState::Unavailable, 1, 0),
+            (SinkState::Unspecified, 1, 0),
+        ] {
+            let view = health_with(|sink| sink.set_state(state));
+            let counts = (view.problems.len(), view.warnings.len());
+            assert_eq!(counts, (problems, warnings), "{view:?}");
+            assert_eq!(view.healthy, problems == 0);
+            let running = usize::from(state == SinkState::Running);
+            assert_eq!((view.sinks, view.sinks_running), (1, running));
+        }
+    }
+
+    #[test]
+    fn missing_rows_in_a_target_are_a_warning_unless_a_dump_is_loading_them() {
+        let stale = |approved| StaleTables {
+            approved,
+            ..StaleTables::default()
+        };
+        let dumping = health_with(|sink| sink.stale = vec![stale(true)]);
+        assert!(
+            dumping.healthy && dumping.warnings.is_empty(),
+            "{dumping:?}"
+        );
+        let waiting = health_with(|sink| sink.stale = vec![stale(false)]);
+        let failing = health_with(|sink| {
+            sink.stale = vec![stale(true)];
+            sink.resync_error = Some(Trouble::default());
+        });
+        let rejected = health_with(|sink| sink.dead_letters = 3);
+        for (view, text) in [
+            (waiting, "PGC-K17"),
+            (failing, "PGC-K17"),
+            (rejected, "3 dead letter"),
+        ] {
+            assert!(view.healthy && view.warnings.len() == 1, "{view:?}");
+            assert!(view.warnings[0].contains(text), "{view:?}");
+        }
     }
 
     #[test]

@@ -15,6 +15,7 @@ pub mod diagnostic;
 pub mod dump;
 pub mod health;
 pub mod replica;
+pub mod sink;
 pub mod slot;
 pub mod source;
 pub mod stream;

@@ -14,7 +14,8 @@ use pgcapture_engine::codes;
 use pgcapture_proto::{
     admin::v1::{
         admin_client::AdminClient, cluster_client::ClusterClient, dumps_client::DumpsClient,
-        replicas_client::ReplicasClient, upgrades_client::UpgradesClient,
+        replicas_client::ReplicasClient, sink_service_client::SinkServiceClient,
+        upgrades_client::UpgradesClient,
     },
     pgcapture::{agent_client::AgentClient, db_log_gateway_client::DbLogGatewayClient},
 };
@@ -79,6 +80,13 @@ pub(super) async fn cluster(global: &Global) -> Result<ClusterClient<Authorised>
 pub(super) async fn replicas(global: &Global) -> Result<ReplicasClient<Authorised>, Failure> {
     let channel = connect(global, Some(global.timeout.0)).await?;
     let client = ReplicasClient::with_interceptor(channel, token(global)?);
+    Ok(client.max_decoding_message_size(RESPONSE_BYTES_MAX))
+}
+
+/// Connects to the sinks API. Each call times out after `--timeout`.
+pub(super) async fn sinks(global: &Global) -> Result<SinkServiceClient<Authorised>, Failure> {
+    let channel = connect(global, Some(global.timeout.0)).await?;
+    let client = SinkServiceClient::with_interceptor(channel, token(global)?);
     Ok(client.max_decoding_message_size(RESPONSE_BYTES_MAX))
 }
 

@@ -36,6 +36,8 @@ pub mod dump;
 
 pub mod replica;
 
+pub mod sink;
+
 pub mod upgrade;
 
 pub mod remote;

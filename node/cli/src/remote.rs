@@ -3,7 +3,7 @@
 use clap::Subcommand;
 use futures_util::future::LocalBoxFuture;
 
-use crate::{Failure, Global, consumer, dump, replica, slot, source, stream, tail, upgrade};
+use crate::{Failure, Global, consumer, dump, replica, sink, slot, source, stream, tail, upgrade};
 
 /// Commands that call a running node, which can be any node of the cluster.
 #[derive(Debug, Subcommand)]
@@ -28,6 +28,9 @@ pub enum RemoteCommand {
     /// Manage logical replicas of a source and the servers that dumps read from.
     #[command(subcommand)]
     Replica(replica::ReplicaCommand),
+    /// Manage sinks, which write changes to Kafka, ClickHouse, webhooks, files and S3.
+    #[command(subcommand)]
+    Sink(sink::SinkCommand),
     /// Move a source to another PostgreSQL major version or host, or roll the move back.
     #[command(subcommand)]
     Upgrade(upgrade::UpgradeCommand),
@@ -44,6 +47,7 @@ pub fn run(global: &Global, command: RemoteCommand) -> LocalBoxFuture<'_, Result
         RemoteCommand::Consumer(command) => Box::pin(consumer::run(global, command)),
         RemoteCommand::Dump(command) => Box::pin(dump::run(global, command)),
         RemoteCommand::Replica(command) => Box::pin(replica::run(global, command)),
+        RemoteCommand::Sink(command) => Box::pin(sink::run(global, command)),
         RemoteCommand::Upgrade(command) => Box::pin(upgrade::run(global, command)),
     }
 }

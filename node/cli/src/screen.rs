@@ -101,7 +101,8 @@ impl<'a> ProgressDisplay<'a> {
         }
     }
 
-    fn line(&self, text: &str) {
+    /// Prints a line above the progress bar.
+    pub(crate) fn line(&self, text: &str) {
         let text = plain(text);
         match &self.bar {
             _ if self.global.quiet => (),

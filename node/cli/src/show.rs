@@ -5,7 +5,7 @@
 
 pub mod output;
 
-pub(crate) mod plain;
+pub mod plain;
 
 pub(crate) mod awaited;
 
@@ -25,6 +25,8 @@ pub(crate) mod consumer;
 pub(crate) mod dump;
 
 pub(crate) mod replica;
+
+pub(crate) mod sink;
 
 pub(crate) mod upgrade;
 

@@ -2,11 +2,15 @@
 
 use std::time::Duration;
 
-use pgcapture_cli::Failure;
+use pgcapture_cli::{
+    Failure,
+    show::{output, plain::plain},
+};
 use pgcapture_engine::codes;
 use pgcapture_proto::admin::v1::{
-    AddReplicaRequest, AddSourceRequest, RemoveSourceRequest, ReplicaDefinition, SourceDefinition,
-    admin_client::AdminClient, check::Severity, replicas_client::ReplicasClient,
+    AddReplicaRequest, AddSinkRequest, AddSourceRequest, RemoveSourceRequest, ReplicaDefinition,
+    SourceDefinition, admin_client::AdminClient, check::Severity, replicas_client::ReplicasClient,
+    sink_service_client::SinkServiceClient,
 };
 use tonic::{
     Code, Status,
@@ -94,6 +98,28 @@ pub(super) async fn add_replica(
             next: check.next,
         }),
     }
+}
+
+/// Adds a sink, and prints the warnings of its checks.
+pub(super) async fn add_sink(address: &str, request: AddSinkRequest) -> Result<(), Failure> {
+    let client = SinkServiceClient::new(connect(address).await?);
+    let add = async || client.clone().add_sink(request.clone()).await;
+    for check in retry(add).await?.into_inner().checks {
+        let text = format!("sink {}: {}", request.name, plain(&check.text));
+        match check.severity() {
+            Severity::Ok | Severity::Note => {}
+            Severity::Warning => output::stderr(&format!("! {text}\n")),
+            Severity::Error => {
+                return Err(Failure {
+                    exit: 1,
+                    code: check.code,
+                    text,
+                    next: check.next,
+                });
+            }
+        }
+    }
+    Ok(())
 }
 
 /// Retries a call while the cluster is unavailable.

@@ -11,6 +11,7 @@ mod commands;
 mod control;
 mod servers;
 mod shop;
+mod sinks;
 
 use std::{
     fs,
@@ -36,6 +37,7 @@ use self::{
     control::{NodeState, NodeView},
     servers::{Servers, ServersArgs, no_server},
     shop::{Load, Shop, start_load},
+    sinks::{Sinks, SinksArgs},
 };
 use crate::admin_calls;
 
@@ -77,6 +79,8 @@ pub struct DevArgs {
     pg_bin: Option<PathBuf>,
     #[command(flatten)]
     servers: ServersArgs,
+    #[command(flatten)]
+    sinks: SinksArgs,
     /// Store the change log in Apache Pulsar, given a topic or a namespace
     /// (pulsar://BROKER:6650/TENANT/NAMESPACE).
     #[arg(long, value_name = "PLACE")]
@@ -124,6 +128,7 @@ struct Dev {
     /// `None` until the shop is created.
     shop: Option<Shop>,
     servers: Servers,
+    sinks: Sinks,
     /// `None` for a user-supplied server.
     source: Option<Server>,
     /// The temporary Pulsar, with `--pulsar`.
@@ -150,8 +155,9 @@ pub async fn run(global: &Global, args: DevArgs) -> Result<(), Failure> {
 
 impl Dev {
     async fn start(global: &Global, args: &DevArgs) -> Result<Self, Failure> {
+        let sinks = Sinks::new(&args.sinks)?;
         let folder = make_folder(args)?;
-        let nodes = start_nodes(global, args, folder.path());
+        let nodes = start_nodes(global, args, &sinks, folder.path());
         let (source, pulsar, nodes) = tokio::join!(start_source(args), start_pulsar(args), nodes);
         let nodes = nodes?;
         let mut dev = Self {
@@ -159,6 +165,7 @@ impl Dev {
             nodes,
             shop: None,
             servers: Servers::default(),
+            sinks,
             source: None,
             pulsar: None,
             _folder: folder,
@@ -178,7 +185,8 @@ impl Dev {
         Ok(dev)
     }
 
-    /// Creates the sample shop, adds the source and its dump sources, and opens the control socket.
+    /// Creates the sample shop, adds the source, its dump sources and its sink, and opens the control
+    /// socket.
     async fn prepare(&mut self, args: &DevArgs) -> Result<(), Failure> {
         let (url, name) = match (&self.source, &args.pg) {
             (Some(server), _) => (server.url("postgres"), ""),
@@ -206,6 +214,7 @@ impl Dev {
         self.servers
             .start(&args.servers, &first, STREAM, url, own)
             .await?;
+        self.sinks.add(&first, STREAM).await?;
         if matches!(self.nodes, Nodes::Several(_)) {
             let port = first.rsplit(':').next().and_then(|port| port.parse().ok());
             let port = port.unwrap_or_default();
@@ -306,13 +315,14 @@ impl Dev {
             None => "the PostgreSQL server that you specified".to_owned(),
         };
         let servers = self.servers.lines(&format!("{STREAM}{endpoint}"));
+        let sinks = self.sinks.lines(&endpoint);
         let pulsar = self.pulsar.as_ref().map(|pulsar| {
             let (topic, admin) = (pulsar.topic(STREAM), pulsar.admin());
             format!("  log       {topic}    its admin API  {admin}\n")
         });
         let pulsar = pulsar.unwrap_or_default();
         format!(
-            "  {head}\n  source    {postgres}    stream  {STREAM}\n  database  {}\n{servers}{pulsar}  {tries}\n  \
+            "  {head}\n  source    {postgres}    stream  {STREAM}\n  database  {}\n{servers}{sinks}{pulsar}  {tries}\n  \
              NOT FOR PRODUCTION: no TLS, data deleted on exit. Ctrl-C ends it.\n",
             shop.url
         )
@@ -385,15 +395,21 @@ impl Nodes {
     }
 }
 
-async fn start_nodes(global: &Global, args: &DevArgs, folder: &Path) -> Result<Nodes, Failure> {
+async fn start_nodes(
+    global: &Global,
+    args: &DevArgs,
+    sinks: &Sinks,
+    folder: &Path,
+) -> Result<Nodes, Failure> {
     if args.nodes > 1 {
-        let cluster = Cluster::start(folder, args.nodes, args.port, global.verbose).await?;
+        let cluster = Cluster::start(folder, args.nodes, args.port, global.verbose, sinks).await?;
         return Ok(Nodes::Several(Box::new(cluster)));
     }
-    let mut config = Config::from_text("dev", "").map_err(|error| {
-        output::stderr(&format!("{error}\n"));
-        Failure::silent(2)
-    })?;
+    let mut config =
+        Config::from_text("dev", &format!("[node]\n{}", sinks.config())).map_err(|error| {
+            output::stderr(&format!("{error}\n"));
+            Failure::silent(2)
+        })?;
     NAME.clone_into(&mut config.node.name);
     config.node.data_dir = folder.to_owned();
     let (listen, metrics) = ports(args.port, 1)?;

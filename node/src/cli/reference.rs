@@ -23,7 +23,7 @@ const REQUIRED_KEYS: [(&str, &str); 3] = [
 ];
 
 /// The meaning of each error code's letter.
-const FAMILIES: [(&str, &str); 12] = [
+const FAMILIES: [(&str, &str); 13] = [
     ("C", "configuration and connections"),
     ("R", "cluster and consensus"),
     ("S", "sources"),
@@ -34,6 +34,7 @@ const FAMILIES: [(&str, &str); 12] = [
     ("A", "applying changes to a database"),
     ("I", "the initial copy of a replica"),
     ("V", "comparing a replica with its source"),
+    ("K", "sinks"),
     ("U", "PostgreSQL upgrades"),
     ("N", "the node and its commands"),
 ];

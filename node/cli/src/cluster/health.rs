@@ -8,7 +8,8 @@ use pgcapture_proto::admin::v1::{GetClusterRequest, ListConsumersRequest, ListSo
 use crate::{
     Failure, Global, connect,
     interrupt::until_interrupted,
-    show::{health, output},
+    show::{health, output, plain::plain},
+    sink,
     watch::{self, WatchArgs},
 };
 
@@ -24,6 +25,7 @@ async fn show(global: &Global, args: WatchArgs) -> Result<(), Failure> {
         // Reconnect for every poll, so that a node that was down can respond again.
         let mut cluster = connect::cluster(global).await?;
         let mut admin = connect::admin(global).await?;
+        let sinks = connect::sinks(global).await?;
         let members = cluster
             .get_cluster(GetClusterRequest {})
             .await?
@@ -32,9 +34,13 @@ async fn show(global: &Global, args: WatchArgs) -> Result<(), Failure> {
             .list_sources(ListSourcesRequest {})
             .await?
             .into_inner();
-        let consumers = admin.list_consumers(ListConsumersRequest::default()).await;
+        // Without a quorum, each of these calls waits for a timeout.
+        let (consumers, sinks) = tokio::join!(
+            admin.list_consumers(ListConsumersRequest::default()),
+            sink::calls::list(sinks),
+        );
         let consumers = consumers.map(tonic::Response::into_inner);
-        Ok::<_, Failure>(health::from_responses(&members, &sources, consumers))
+        Ok::<_, Failure>(health::from_responses(&members, &sources, consumers, sinks))
     };
     // `watch::show` cannot be used, because `--until` must keep polling through errors.
     let deadline = started + global.timeout.0;
@@ -69,7 +75,7 @@ async fn show(global: &Global, args: WatchArgs) -> Result<(), Failure> {
         return Ok(());
     }
     let text = last.problems.join("; ");
-    Err(Failure::new(3, &codes::node::NOT_HEALTHY, text))
+    Err(Failure::new(3, &codes::node::NOT_HEALTHY, plain(&text)))
 }
 
 fn print(
@@ -85,7 +91,10 @@ fn print(
         format!("    (after {:.1} s)", waited.as_secs_f64())
     });
     output::data(&format!("{}{waited}\n", health::line(view)))?;
-    let warnings = view.warnings.iter().map(|text| format!("! {text}\n"));
+    let warnings = view
+        .warnings
+        .iter()
+        .map(|text| format!("! {}\n", plain(text)));
     output::notice(global, &warnings.collect::<String>());
     Ok(())
 }

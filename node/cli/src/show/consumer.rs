@@ -11,7 +11,10 @@ use crate::show::{
 };
 
 /// A consumer counts as caught up below this lag.
-const CAUGHT_UP_BYTES: u64 = 64 * 1024;
+pub(super) const CAUGHT_UP_BYTES: u64 = 64 * 1024;
+
+/// A sink writes in batches, so a smaller lag is normal.
+const SINK_LAGGING_BYTES: u64 = 256 * 1024 * 1024;
 
 impl View for ConsumerView {
     const COLUMNS: &'static [Column] = &[
@@ -44,6 +47,20 @@ impl View for ConsumerView {
             output::joined(&self.open_dumps),
             output::joined(&self.clients),
         ]
+    }
+
+    fn hint(&self) -> Option<String> {
+        let sink = self.name.strip_prefix("sink.")?;
+        let problem = match self.lag_bytes {
+            _ if self.sessions == 0 => "is not reading",
+            Some(lag) if lag > SINK_LAGGING_BYTES => "is lagging",
+            Some(_) | None => return None,
+        };
+        Some(format!(
+            "! {} is the subscription of sink {sink}, which {problem}\n  next: pgcapture sink show \
+             {sink}; if the sink is no longer needed: pgcapture sink rm {sink} --yes",
+            self.uri
+        ))
     }
 }
 
@@ -94,6 +111,25 @@ mod tests {
             sessions_cell(2, 2, "shared"),
             "2 shared, of 2 kinds (PGC-G20)"
         );
+    }
+
+    #[test]
+    fn an_idle_or_lagging_subscription_of_a_sink_points_to_the_sink_commands() {
+        let hint = |name: &str, session_count, lag| {
+            let consumer = Consumer {
+                name: name.to_owned(),
+                session_count,
+                lag_bytes: Some(lag),
+                ..Consumer::default()
+            };
+            ConsumerView::from(consumer).hint()
+        };
+        for (sessions, lag) in [(0, 0), (1, SINK_LAGGING_BYTES + 1)] {
+            let text = hint("sink.olap", sessions, lag).unwrap();
+            assert!(text.contains("pgcapture sink show olap"), "{text}");
+            assert_eq!(hint("app", sessions, lag), None);
+        }
+        assert_eq!(hint("sink.olap", 1, SINK_LAGGING_BYTES), None);
     }
 
     #[test]

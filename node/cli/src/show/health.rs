@@ -1,6 +1,6 @@
 //! Summary line and `--until` condition of the cluster's health.
 
-use pgcapture_api::{diagnostic::DiagnosticView, health::HealthView};
+use pgcapture_api::{diagnostic::DiagnosticView, health::HealthView, sink::SinkView};
 use pgcapture_proto::admin::v1::{ClusterStatus, ListConsumersResponse, ListSourcesResponse};
 
 use crate::{
@@ -16,14 +16,17 @@ pub(crate) fn from_responses(
     cluster: &ClusterStatus,
     sources: &ListSourcesResponse,
     consumers: Result<ListConsumersResponse, tonic::Status>,
+    sinks: Result<Vec<SinkView>, Failure>,
 ) -> HealthView {
-    let consumers = consumers.map_err(|status| {
+    let diagnostic = |failure| {
         let Failure {
             code, text, next, ..
-        } = Failure::from(status);
+        } = failure;
         DiagnosticView { code, text, next }
-    });
-    HealthView::new(cluster, sources, consumers.as_ref())
+    };
+    let consumers = consumers.map_err(Failure::from).map_err(diagnostic);
+    let sinks = sinks.map_err(diagnostic);
+    HealthView::new(cluster, sources, consumers.as_ref(), sinks.as_deref())
 }
 
 pub(crate) fn line(view: &HealthView) -> String {
@@ -45,8 +48,12 @@ pub(crate) fn line(view: &HealthView) -> String {
         Some(count) => format!(", can lose {count}"),
         None => String::new(),
     };
+    let sinks = match view.sinks {
+        0 => String::new(),
+        count => format!(", {}/{count} sinks running", view.sinks_running),
+    };
     format!(
-        "{word}: {}/{} nodes{may_lose}, {leader}, {}/{} slots streaming{paused}, {} consumers",
+        "{word}: {}/{} nodes{may_lose}, {leader}, {}/{} slots streaming{paused}, {} consumers{sinks}",
         view.nodes_alive, view.nodes, view.slots_streaming, view.slots, view.consumers
     )
 }
@@ -67,7 +74,7 @@ impl WaitTarget for HealthView {
 
 #[cfg(test)]
 mod tests {
-    use pgcapture_proto::admin::v1::{ClusterMember, Source, SourceStatus};
+    use pgcapture_proto::admin::v1::{ClusterMember, Sink, Source, SourceStatus};
 
     use super::*;
 
@@ -98,7 +105,7 @@ mod tests {
             sources: sources.collect(),
             ..ListSourcesResponse::default()
         };
-        from_responses(&cluster, &sources, consumers)
+        from_responses(&cluster, &sources, consumers, Ok(Vec::new()))
     }
 
     #[test]
@@ -119,6 +126,19 @@ mod tests {
             Ok(consumers()),
         );
         assert!(line(&view).starts_with("! not healthy: 1/2 nodes"));
+    }
+
+    #[test]
+    fn sinks_are_counted_and_a_failure_to_list_them_is_a_problem() {
+        let health = |sinks| {
+            let consumers = Ok(ListConsumersResponse::default());
+            let sources = ListSourcesResponse::default();
+            from_responses(&ClusterStatus::default(), &sources, consumers, sinks)
+        };
+        let line = line(&health(Ok(vec![Sink::default().into()])));
+        assert!(line.ends_with("0 consumers, 0/1 sinks running"), "{line}");
+        let view = health(Err(tonic::Status::unavailable("no quorum").into()));
+        assert_eq!(view.problems.last().unwrap(), "sinks: no quorum");
     }
 
     #[test]

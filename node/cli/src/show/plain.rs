@@ -8,7 +8,7 @@
 use std::borrow::Cow;
 
 /// Escapes every terminal control character in JSON string syntax, including newlines and tabs.
-pub(crate) fn plain(text: &str) -> Cow<'_, str> {
+pub fn plain(text: &str) -> Cow<'_, str> {
     escape(text, |_| false)
 }
 

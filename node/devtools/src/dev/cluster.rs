@@ -9,7 +9,10 @@ use pgcapture_harness::{Network, Node, NodeSetup};
 use rustix::process::Signal;
 use tokio::time::{sleep, timeout};
 
-use super::control::{NodeState, NodeView, Request, Response, Server, serve};
+use super::{
+    control::{NodeState, NodeView, Request, Response, Server, serve},
+    sinks::Sinks,
+};
 
 /// Each node is a process that uses about 40 MiB.
 pub(super) const NODES_MAX: u8 = 9;
@@ -44,6 +47,7 @@ impl Cluster {
         count: u8,
         port: u16,
         verbosity: u8,
+        sinks: &Sinks,
     ) -> Result<Self, Failure> {
         let program = std::env::current_exe()?;
         let level = match verbosity {
@@ -52,7 +56,7 @@ impl Cluster {
             _ => "trace",
         };
         let level = format!("warn,openraft=error,pgcapture={level}");
-        let setup = Node::setup(program).within(folder);
+        let setup = sinks.configure(Node::setup(program).within(folder));
         let setup = setup.environment("PGCAPTURE_LOG", &level);
         let setups = (1..=count).map(|number| setup_for(&setup, port, number));
         let setups: Vec<NodeSetup> = setups.collect::<Result<_, _>>()?;

@@ -1,0 +1,68 @@
+//! `pgcapture sink resync`: requests a dump of a sink's tables, and shows its progress.
+
+use clap::Args;
+use pgcapture_proto::admin::v1::ResyncSinkRequest;
+
+use super::{
+    calls,
+    follow::{self, Goal},
+    options::SinkName,
+};
+use crate::{Failure, Global, connect, show::output};
+
+/// Arguments of `sink resync`.
+#[derive(Args, Debug)]
+pub struct ResyncArgs {
+    #[command(flatten)]
+    sink: SinkName,
+    /// Tables or patterns to dump (default: all tables of the sink); may be repeated.
+    #[arg(long, value_name = "TABLE", conflicts_with_all = ["stale", "dismiss"])]
+    tables: Vec<String>,
+    /// Dump only the tables that `sink show` lists as stale.
+    #[arg(long, conflicts_with = "dismiss")]
+    stale: bool,
+    /// Accept that the stale tables may differ from the source, and cancel their dump.
+    #[arg(long)]
+    dismiss: bool,
+    /// Do not wait for the resync to finish.
+    #[arg(long)]
+    detach: bool,
+}
+
+/// Splits a list at the commas outside of quoted names.
+fn split_tables(list: &str) -> impl Iterator<Item = String> {
+    let mut is_quoted = false;
+    let parts = list.split(move |character| {
+        is_quoted ^= character == '"';
+        character == ',' && !is_quoted
+    });
+    parts.map(|part| part.trim().to_owned())
+}
+
+impl ResyncArgs {
+    pub(super) fn into_request(self) -> Result<ResyncSinkRequest, Failure> {
+        let tables: Vec<_> = self.tables.iter().flat_map(|it| split_tables(it)).collect();
+        if tables.iter().any(String::is_empty) {
+            return Err(Failure::usage("--tables contains an empty name"));
+        }
+        Ok(ResyncSinkRequest {
+            name: self.sink.validate()?,
+            tables,
+            stale_only: self.stale,
+            dismiss: self.dismiss,
+        })
+    }
+}
+
+pub(super) async fn run(global: &Global, args: ResyncArgs) -> Result<(), Failure> {
+    let (waits, is_stale_only) = (!args.detach && !args.dismiss, args.stale);
+    let request = args.into_request()?;
+    let mut client = connect::sinks(global).await?;
+    let mut sink = calls::view(calls::response(client.resync_sink(request).await)?.sink)?;
+    if is_stale_only && sink.stale.is_empty() {
+        output::notice(global, &format!("sink {} has no stale tables\n", sink.name));
+    } else if waits {
+        sink = follow::until(global, &sink.name, Goal::Resynced).await?;
+    }
+    Ok(output::one(global, &sink)?)
+}
