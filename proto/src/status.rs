@@ -93,6 +93,15 @@ const TABLE: &[(&str, Code)] = &[
     ("PGC-U02", Code::Aborted),
     ("PGC-U06", Code::FailedPrecondition),
     ("PGC-U09", Code::FailedPrecondition),
+    // Sink errors: an invalid option, a destination that is not allowed, an unknown or taken name.
+    ("PGC-K01", Code::InvalidArgument),
+    ("PGC-K02", Code::PermissionDenied),
+    ("PGC-K03", Code::NotFound),
+    ("PGC-K04", Code::AlreadyExists),
+    // The sink's target, stream or node is unavailable: retry.
+    ("PGC-K05", Code::Unavailable),
+    ("PGC-K15", Code::Unavailable),
+    ("PGC-K18", Code::Unavailable),
     // The change log cannot be moved.
     ("PGC-L11", Code::FailedPrecondition),
     // A secret cannot be read.
@@ -104,9 +113,9 @@ const TABLE: &[(&str, Code)] = &[
     ("PGC-C013", Code::PermissionDenied),
 ];
 
-/// Prefixes of the error codes for sources, dumps, topics and verification. They default to
-/// FAILED_PRECONDITION, because an operator must fix the problem in PostgreSQL or Pulsar.
-const PREFIXES: [&str; 4] = ["PGC-S", "PGC-E", "PGC-P", "PGC-V"];
+/// Prefixes of the error codes for sources, dumps, topics, verification and sinks. They default to
+/// FAILED_PRECONDITION, because an operator must fix the problem in PostgreSQL, Pulsar or a target.
+const PREFIXES: [&str; 5] = ["PGC-S", "PGC-E", "PGC-P", "PGC-V", "PGC-K"];
 
 /// Returns the gRPC status code for a stable error code.
 #[must_use]
