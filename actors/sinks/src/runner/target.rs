@@ -142,7 +142,8 @@ impl TargetWriter {
         Ok(opened.position)
     }
 
-    async fn open_dead_letters(&self) -> Result<Option<Box<dyn Sink>>, SinkError> {
+    /// Takes `&mut self` because a sink is not `Sync`, and the future must be `Send`.
+    async fn open_dead_letters(&mut self) -> Result<Option<Box<dyn Sink>>, SinkError> {
         let Some(connector) = self
             .definition
             .dead_letter_connector(self.host.as_ref())
@@ -273,8 +274,8 @@ impl TargetWriter {
         let Some(first) = letters.first() else {
             return Ok(());
         };
-        let name = &self.definition.names().sink;
-        let batch = Arc::new(dead_letters::batch(&self.dead_letter_table, name, letters));
+        let name = self.definition.names().sink.clone();
+        let batch = Arc::new(dead_letters::batch(&self.dead_letter_table, &name, letters));
         loop {
             let opened = match self.dead_letter_sink.take() {
                 Some(sink) => Ok(Some(sink)),
