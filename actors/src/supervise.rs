@@ -56,6 +56,8 @@ pub enum TaskKind {
     Sources,
     /// Keeps logical replicas replicating from their sources.
     Followers,
+    /// Writes a source's changes to the targets of its sinks.
+    Sinks,
     /// Sends heartbeats to the leader and holds this node's lease.
     Liveness,
     /// Assigns sources to nodes while this node is the leader.
@@ -94,6 +96,7 @@ impl TaskKind {
             Self::SubscriptionOwners => "homes",
             Self::Sources => "sources",
             Self::Followers => "followers",
+            Self::Sinks => "sinks",
             Self::Liveness => "liveness",
             Self::Placement => "placement",
             Self::Server => "server",

@@ -169,6 +169,18 @@ pub const GROUPS: &[MetricGroup] = parts! {
         Gauge pgcapture_replica_nodes(replica)
             "Number of nodes that may currently read from a replica, according to the leader.";
     }
+    "Sinks" {
+        Gauge pgcapture_sink_state(sink source state)
+            "1 for the sink's current state and 0 for the others, reported by the node that owns its source.";
+        Gauge pgcapture_sink_lag_seconds(sink source)
+            "Age of the oldest change that the sink has received and not yet written; 0 if there is none.";
+        Gauge pgcapture_sink_stale_tables(sink source)
+            "Number of tables that need a resync. A resync of all tables counts as 1.";
+        Counter pgcapture_sink_rows_total(sink source) "Number of rows written since the sink last started.";
+        Counter pgcapture_sink_dead_letters_total(sink source)
+            "Number of dead letters written since the sink last started.";
+        Counter pgcapture_sink_errors_total(sink source) "Number of errors since the sink last started.";
+    }
     "Node and cluster" {
         Gauge pgcapture_node_up() "1 while the node is up.";
         Gauge pgcapture_node_ready() "1 while the node accepts sessions.";

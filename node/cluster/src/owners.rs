@@ -39,7 +39,7 @@ use pgcapture_engine::cluster::{
 use tokio::sync::{Notify, RwLock, watch};
 use tokio_util::sync::CancellationToken;
 
-use crate::peers::Peers;
+use crate::{peers::Peers, tcp_probe::tcp_probe};
 
 /// The minimum interval between reconciliations. A subscription is released when two consecutive
 /// reconciliations find it without sessions.
@@ -55,6 +55,10 @@ const CLAIM_TRIES: usize = 5;
 /// How long a forwarded session waits for this node's cluster state to show that this node is the
 /// owner.
 const FORWARDED_WAIT_MAX: Duration = Duration::from_secs(1);
+
+/// How long [`SubscriptionOwners::take`] lets a node that may be up save its cursor and release the
+/// subscription. That takes two reconciliations.
+const RELEASE_WAIT_MAX: Duration = Duration::from_secs(2);
 
 /// This node's subscription ownership manager. Cheap to clone.
 #[derive(Clone, Debug)]
@@ -168,6 +172,37 @@ impl SubscriptionOwners {
     #[must_use]
     pub fn has_stream(&self, id: &SubscriptionId) -> bool {
         self.inner.has_stream(id)
+    }
+
+    /// Returns this node's view of the cluster state.
+    #[must_use]
+    pub fn state(&self) -> Arc<State> {
+        self.inner.state()
+    }
+
+    /// Makes this node the owner of a subscription that only this node may serve, such as a sink's.
+    /// Replaces another owner at once if it is down, and otherwise after a short wait.
+    pub async fn take(&self, id: &SubscriptionId) -> Result<OwnerGuard, OwnerError> {
+        for _ in 0..CLAIM_TRIES {
+            let (node, address) = match self.place(id).await? {
+                SessionPlacement::Local(held) => return Ok(held),
+                SessionPlacement::Remote { node, address } => (node, address),
+            };
+            let is_released = tokio::time::timeout(RELEASE_WAIT_MAX, async {
+                if tcp_probe(&address, RELEASE_WAIT_MAX).await.is_refused() {
+                    return false;
+                }
+                let mut state = self.inner.consensus.state();
+                let released = state.wait_for(|it| it.subscription_owners.get(id) != Some(&node));
+                released.await.is_ok()
+            });
+            if is_released.await != Ok(true) {
+                let subscription = &id.consumer;
+                tracing::info!(node, subscription, "taking over a subscription");
+                self.replace(id, &node).await?;
+            }
+        }
+        Err(OwnerError::Unsettled)
     }
 
     /// Finds the node that must serve a session, and claims the subscription if it has no owner.

@@ -26,7 +26,7 @@ pub use self::{
     guard::{WalGuardSection, nearest_policy},
     keys::{
         Agent, Auth, Config, DEFAULT_METRICS_PORT, DEFAULT_PORT, Limits, Log, Node, Raft,
-        ReplicaSection, Retention, SourceSection, Tls, default_publication, default_slot,
+        ReplicaSection, Retention, Sinks, SourceSection, Tls, default_publication, default_slot,
     },
     pulsar::{PulsarAccess, PulsarAccessError},
     report::{ConfigError, Origin, Problem, SourceText},

@@ -177,6 +177,7 @@ async fn start_node(
         ready: is_ready,
         sources: Arc::clone(&context.sources),
         gateway: context.gateway.clone(),
+        sinks: Arc::clone(&context.sinks),
         access: Access::new(config, credentials.guard),
     };
     let stop_servers = context.stops.servers.clone();
@@ -223,6 +224,7 @@ fn start_jobs(
         stop: stop.clone(),
     };
     tasks.push(context.followers.serve(runner(&context.stops.agents)));
+    tasks.push(context.sinks.serve(runner(&context.stops.sinks)));
     tasks.push(context.upgrades.serve(runner(&context.stops.background)));
     context.sources.start(runner(&context.stops.agents))
 }
@@ -307,6 +309,8 @@ impl Node {
         let mut is_clean = true;
         let Context { stops, .. } = &self.context;
         self.context.raft.step_down().await;
+        // A sink that outlived the gateway would report the end of its session as an error.
+        stops.sinks.cancel();
         stops.dumps.cancel();
         self.context.owners.stop().cancel();
         if let Err(error) = self.context.gateway.drain().await {

@@ -46,6 +46,7 @@ use tokio_util::sync::CancellationToken;
 pub(crate) use self::access::Access;
 use crate::{
     acceptor::{Acceptor, Caller, Connection},
+    sinks::Sinks,
     sources::Sources,
 };
 
@@ -77,6 +78,7 @@ pub struct HttpState {
     pub sources: Arc<Sources>,
     /// Provides the consumer metrics.
     pub gateway: GatewayHandle,
+    pub(crate) sinks: Arc<Sinks>,
     pub(crate) access: Access,
 }
 
@@ -195,8 +197,20 @@ async fn metrics_page(
     metrics::gauge!("pgcapture_node_up").set(1.0);
     metrics::gauge!("pgcapture_node_ready").set(ready);
     pgcapture_config::process::report_metrics();
-    let text = recorder().map_or_else(String::new, PrometheusHandle::render);
+    let mut text = recorder().map_or_else(String::new, PrometheusHandle::render);
+    text.push_str(&render_once(|| pages.sinks.report_metrics()));
     (StatusCode::OK, text)
+}
+
+/// Renders the metrics that `report` records, and forgets them. The process-wide recorder would keep
+/// the series of an object that has been removed.
+fn render_once(report: impl FnOnce()) -> String {
+    let recorder = PrometheusBuilder::new().build_recorder();
+    metrics::with_local_recorder(&recorder, || {
+        describe();
+        report();
+    });
+    recorder.handle().render()
 }
 
 async fn ready_page(
@@ -226,6 +240,14 @@ async fn ready_page(
 mod tests {
     use super::*;
     use pgcapture_config::tls::Tls;
+
+    #[test]
+    fn a_series_that_is_rendered_once_is_described_and_then_forgotten() {
+        let text = render_once(|| metrics::counter!("pgcapture_sink_rows_total").absolute(7));
+        assert!(text.contains("# HELP pgcapture_sink_rows_total"), "{text}");
+        assert!(text.contains("pgcapture_sink_rows_total 7"), "{text}");
+        assert_eq!(render_once(|| ()), "");
+    }
 
     #[tokio::test(start_paused = true)]
     async fn histogram_samples_do_not_accumulate_between_scrapes() {

@@ -1,7 +1,7 @@
 //! Runs the jobs that the cluster state assigns to this node.
 //!
-//! Source agents, logical replicas and switchovers are kinds of job. Each implements [`JobKind`]
-//! and has its own [`Runner`]. The decisions are in [`pgcapture_engine::cluster::jobs`].
+//! Source agents, logical replicas, sinks and switchovers are kinds of job. Each implements
+//! [`JobKind`] and has its own [`Runner`]. The decisions are in [`pgcapture_engine::cluster::jobs`].
 
 mod kind;
 mod locks;

@@ -18,6 +18,8 @@ pub mod followers;
 
 pub mod upgrades;
 
+mod sinks;
+
 pub mod events;
 
 pub mod placement;

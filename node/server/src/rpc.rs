@@ -23,6 +23,8 @@ pub mod forward;
 
 pub mod upgrades;
 
+pub(crate) mod sinks;
+
 pub mod cluster;
 
 pub mod raft;

@@ -11,6 +11,7 @@ use pgcapture_engine::{
     codes::{self, ErrorCode},
     delivery::uris::check_uri,
     log::backend::LogBackend,
+    sink::allow::Allowed,
 };
 
 use super::{
@@ -58,6 +59,7 @@ pub(super) fn relations(config: &Config, reader: &mut Reader) {
     checker.limits(config);
     checker.node(config);
     checker.secrets(config);
+    checker.sinks(config);
     checker.raft(config);
     checker.timeouts(config);
     checker.uris(config);
@@ -312,6 +314,19 @@ impl Checker<'_> {
                 format!("\"{entry}\" is neither an absolute path nor env:NAME"),
                 "write \"/etc/pgcapture/secrets\", or \"env:PGCAPTURE_*\"".to_owned(),
             );
+        }
+    }
+
+    fn sinks(&mut self, config: &Config) {
+        for (entry, number) in config.sinks.allow.iter().zip(1..) {
+            if let Err(reason) = Allowed::parse(entry) {
+                // The entry is not quoted, because it may contain a password.
+                let label = format!("entry {number} is invalid: {reason}");
+                let help = "write a URL prefix, such as \"kafka://broker:9092\", \
+                            \"http://127.0.0.1:*\" or \"file:///data/lake\"";
+                let code = &codes::config::BAD_VALUE;
+                self.report(false, code, "sinks.allow", label, help.to_owned());
+            }
         }
     }
 

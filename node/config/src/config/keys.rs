@@ -50,6 +50,8 @@ pub struct Config {
     pub pulsar: PulsarAccess,
     /// The agents that read replication slots.
     pub agent: Agent,
+    /// Sinks, which write changes to Kafka, ClickHouse, webhooks, files and S3.
+    pub sinks: Sinks,
     /// Aliases for consumer URIs; default: none. An alias can be any text:
     /// `"database|subscription" = "STREAM/CONSUMER"`. Set them on every node that consumers connect
     /// to.
@@ -231,6 +233,15 @@ pub struct Agent {
     pub wal_guard: WalGuardSection,
 }
 
+/// Sinks, which write changes to Kafka, ClickHouse, webhooks, files and S3.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, JsonSchema)]
+pub struct Sinks {
+    /// Allowlist of the destinations that sinks may write to; default: none. Entries are URL
+    /// prefixes, such as `kafka://broker:9092`, `https://app.example/hooks` or `file:///data/lake`,
+    /// and the port may be `*`. The data directory is never allowed. Use the same list on all nodes.
+    pub allow: Vec<String>,
+}
+
 /// A source declared in the configuration.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, JsonSchema)]
 pub struct SourceSection {
@@ -351,6 +362,9 @@ impl Config {
             log,
             pulsar: PulsarAccess::take(reader),
             agent,
+            sinks: Sinks {
+                allow: reader.get("sinks.allow", Vec::new()),
+            },
             uris: reader.texts("uris"),
             source: sources
                 .into_iter()

@@ -4,7 +4,6 @@ use std::sync::Arc;
 
 use pgcapture_actors::{
     consensus::Consensus,
-    cursors::CursorStore,
     dump::{DumpControllerHandle, OtherNodes, RangeSource, ReaderNode, RowReader},
     gateway::{GatewayHandle, GatewayLimits},
 };
@@ -35,6 +34,7 @@ use crate::{
         dump_control::RelayHandle,
         router::{Registry, UriRouter},
     },
+    sinks::{Destinations, Services, Sinks},
     sources::Sources,
     upgrades::Upgrades,
 };
@@ -46,6 +46,7 @@ pub(super) struct ShutdownTokens {
     pub(super) background: CancellationToken,
     /// Stops the response streams of the dump API.
     pub(super) dumps: CancellationToken,
+    pub(super) sinks: CancellationToken,
     pub(super) agents: CancellationToken,
     /// Stops the listeners.
     pub(super) servers: CancellationToken,
@@ -73,6 +74,7 @@ pub(super) struct Context {
     pub(super) replicas: Arc<Replicas>,
     pub(super) followers: Arc<Followers>,
     pub(super) upgrades: Arc<Upgrades>,
+    pub(super) sinks: Arc<Sinks>,
     /// Reads rows from dump sources.
     pub(super) rows: Arc<dyn RowReader>,
     /// The dump controller, which assigns ranges while this node is the leader.
@@ -129,21 +131,19 @@ impl Context {
         sources.set_routes(routes.clone());
         let all_ranges = with_external(&ranges, &options, &operations, &stops);
         let gateway = gateway(config, bootstrap, &sources, routes.clone(), all_ranges);
-        let cursors: Arc<dyn CursorStore> = Arc::new(raft.clone());
-        let followers = Arc::new(Followers::new(
-            config,
-            Arc::clone(&consensus),
-            cursors,
-            routes,
-            Arc::clone(&sources),
-        ));
+        let followers = followers(config, raft, routes, &sources);
         let upgrades = Upgrades::new(config, &consensus, &sources, &followers);
-        let owners = SubscriptionOwners::start(
-            &spec.name,
-            Arc::clone(&consensus),
-            gateway.clone(),
-            peers.clone(),
-        );
+        let owners = owners(bootstrap, &gateway);
+        let sinks = Sinks::new(Services {
+            consensus: Arc::clone(&consensus),
+            cursors: Arc::new(raft.clone()),
+            sources: Arc::clone(&sources),
+            gateway: gateway.clone(),
+            owners: owners.clone(),
+            dumps: dumps.clone(),
+            destinations: Arc::new(Destinations::new(config)),
+            operations: operations.clone(),
+        });
         let configurer =
             Configurer::new(Arc::clone(&sources), Arc::clone(&logs), operations.clone());
         Self {
@@ -160,6 +160,7 @@ impl Context {
             replicas: Arc::clone(&registry.replicas),
             followers,
             upgrades: Arc::new(upgrades),
+            sinks: Arc::new(sinks),
             rows,
             dumps,
             ranges,
@@ -176,6 +177,26 @@ impl Context {
             stops,
         }
     }
+}
+
+fn followers(
+    config: &Config,
+    raft: &RaftConsensus,
+    routes: Routes,
+    sources: &Arc<Sources>,
+) -> Arc<Followers> {
+    let (consensus, cursors) = (Arc::new(raft.clone()), Arc::new(raft.clone()));
+    let followers = Followers::new(config, consensus, cursors, routes, Arc::clone(sources));
+    Arc::new(followers)
+}
+
+fn owners(bootstrap: &Bootstrap, gateway: &GatewayHandle) -> SubscriptionOwners {
+    SubscriptionOwners::start(
+        &bootstrap.spec.name,
+        Arc::new(bootstrap.raft.clone()),
+        gateway.clone(),
+        bootstrap.peer_channels.clone(),
+    )
 }
 
 /// Starts the dump controller. The returned sender informs it which dump sources other nodes can

@@ -9,7 +9,8 @@ use pgcapture_proto::{
     FILE_DESCRIPTOR_SET,
     admin::v1::{
         admin_server::AdminServer, cluster_server::ClusterServer, dumps_server::DumpsServer,
-        replicas_server::ReplicasServer, upgrades_server::UpgradesServer,
+        replicas_server::ReplicasServer, sink_service_server::SinkServiceServer,
+        upgrades_server::UpgradesServer,
     },
     peer::v1::{liveness_server::LivenessServer, peer_log_server::PeerLogServer},
     pgcapture::{agent_server::AgentServer, db_log_controller_server::DbLogControllerServer},
@@ -25,7 +26,7 @@ use crate::rpc::{
     auth::Guard,
     capture, cluster, dump_control, dumps, peer_log,
     peer_ranges::{self, RangesServer},
-    raft, replicas, upgrades,
+    raft, replicas, sinks, upgrades,
 };
 
 /// Maximum size of an admin request. A source definition takes a few KiB.
@@ -65,6 +66,7 @@ impl Health {
             cluster::SERVICE_NAME,
             replicas::SERVICE_NAME,
             upgrades::SERVICE_NAME,
+            sinks::SERVICE_NAME,
             dumps::SERVICE_NAME,
             raft::SERVICE_NAME,
             peer_log::SERVICE_NAME,
@@ -111,6 +113,8 @@ pub(super) async fn serve(
     let replicas = replicas.max_decoding_message_size(ADMIN_REQUEST_BYTES_MAX);
     let upgrades = UpgradesServer::new(context.upgrades());
     let upgrades = upgrades.max_decoding_message_size(ADMIN_REQUEST_BYTES_MAX);
+    let sinks = SinkServiceServer::new(context.sinks());
+    let sinks = sinks.max_decoding_message_size(ADMIN_REQUEST_BYTES_MAX);
     let dumps = DumpsServer::new(context.dumps());
     let dumps = dumps.max_decoding_message_size(ADMIN_REQUEST_BYTES_MAX);
     let control = DbLogControllerServer::new(context.dump_control());
@@ -124,6 +128,7 @@ pub(super) async fn serve(
         .add_service(guard.wrap(cluster))
         .add_service(guard.wrap(replicas))
         .add_service(guard.wrap(upgrades))
+        .add_service(guard.wrap(sinks))
         .add_service(guard.wrap(dumps))
         .add_service(guard.wrap(LivenessServer::new(context.liveness())))
         .add_service(guard.wrap(raft_server(context.raft())))

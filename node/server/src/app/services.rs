@@ -18,6 +18,7 @@ use crate::rpc::{
     peer_ranges::{Controller, PeerRangesService},
     raft::RaftService,
     replicas::ReplicasService,
+    sinks::SinksService,
     upgrades::UpgradesService,
 };
 
@@ -44,6 +45,7 @@ impl Context {
             owners: self.owners.clone(),
             sources: Arc::clone(&self.sources),
             upgrades: Arc::clone(&self.upgrades),
+            sinks: Arc::clone(&self.sinks),
             logs: Arc::clone(&self.logs),
             gateway: self.gateway.clone(),
             operations: self.operations.clone(),
@@ -77,6 +79,14 @@ impl Context {
             upgrades: Arc::clone(&self.upgrades),
             replicas: self.replicas(),
             forward: self.forward(),
+        }
+    }
+
+    pub(super) fn sinks(&self) -> SinksService {
+        SinksService {
+            sinks: Arc::clone(&self.sinks),
+            forward: self.forward(),
+            operations: self.operations.clone(),
         }
     }
 

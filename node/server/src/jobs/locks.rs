@@ -22,4 +22,11 @@ impl NamedLocks {
         };
         lock.lock_owned().await
     }
+
+    /// Returns whether the lock called `name` is held or awaited.
+    pub(crate) fn is_busy(&self, name: &str) -> bool {
+        let locks = self.0.lock().unwrap_or_else(PoisonError::into_inner);
+        let lock = locks.get(name);
+        lock.is_some_and(|lock| Arc::strong_count(lock) > 1)
+    }
 }

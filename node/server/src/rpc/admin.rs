@@ -57,6 +57,7 @@ use super::{
 };
 use crate::{
     events::Events,
+    sinks::{Sinks, check_not_reserved},
     sources::{FIRST_STATUS_TIMEOUT, SourceError, Sources},
     upgrades::Upgrades,
 };
@@ -95,6 +96,8 @@ pub struct AdminService {
     pub sources: Arc<Sources>,
     /// Removes a source's upgrade and logical replicas when the source is removed.
     pub upgrades: Arc<Upgrades>,
+    /// Removes a source's sinks when the source is removed.
+    pub(crate) sinks: Arc<Sinks>,
     pub logs: Arc<Logs>,
     pub gateway: GatewayHandle,
     /// Operations in progress. Shutdown waits for them.
@@ -345,13 +348,15 @@ impl Admin for AdminService {
             .sources
             .removal_plan(&request.name, request.keep_slot)?;
         actions.extend(self.upgrades.release_plan(&request.name));
+        actions.extend(self.sinks.removal_plan(&request.name));
         if !request.dry_run {
             let (sources, gateway) = (Arc::clone(&self.sources), self.gateway.clone());
             let consensus = Arc::clone(&self.forward.consensus);
-            let upgrades = Arc::clone(&self.upgrades);
+            let (upgrades, sinks) = (Arc::clone(&self.upgrades), Arc::clone(&self.sinks));
             let left = run_operation(&self.operations, async move {
                 let source = sources.detach(&request.name, request.keep_slot).await?;
                 let left = Box::pin(upgrades.release(&source, request.keep_slot)).await?;
+                Box::pin(sinks.remove_all(&source.name)).await?;
                 consumers::remove_all(&gateway, consensus.as_ref(), &source.stream).await?;
                 sources.forget(&source).await.map(|()| left)
             })
@@ -529,6 +534,7 @@ impl Admin for AdminService {
         request: Request<SeekConsumerRequest>,
     ) -> Result<Response<SeekConsumerResponse>, Status> {
         let id = subscription_of(&request.get_ref().uri);
+        check_not_reserved(&self.forward.state(), &id)?;
         let (method, will_change) = ("Admin/SeekConsumer", !request.get_ref().dry_run);
         let routed = self
             .forward
@@ -547,6 +553,7 @@ impl Admin for AdminService {
         request: Request<RemoveConsumerRequest>,
     ) -> Result<Response<RemoveConsumerResponse>, Status> {
         let id = subscription_of(&request.get_ref().uri);
+        check_not_reserved(&self.forward.state(), &id)?;
         let (method, will_change) = ("Admin/RemoveConsumer", !request.get_ref().dry_run);
         let routed = self
             .forward

@@ -50,6 +50,7 @@ use super::{
     router::UriRouter,
     run_operation,
 };
+use crate::sinks::check_not_reserved;
 
 /// Service name for health checks and reflection.
 pub const SERVICE_NAME: &str = "pgcapture.DBLogController";
@@ -176,6 +177,7 @@ impl DbLogController for DumpControlService {
         let subscription = self
             .known_subscription(&uri)
             .map_err(DumpError::into_status)?;
+        check_not_reserved(&self.state(), &subscription)?;
         let (uri, count) = (uri_of(&subscription), ranges.len());
         if count > 0 {
             let (dumps, to) = (self.dumps.clone(), uri.clone());
@@ -367,6 +369,9 @@ impl Pull {
         let mut changes = ranges.changes();
         loop {
             changes.mark_unchanged();
+            // Checked for every range, because the pull may be older than the sink.
+            let unreserved = check_not_reserved(&self.service.state(), id);
+            unreserved.map_err(|error| PullEnd::Rejected(error.into()))?;
             // An external gateway has no node name.
             if let Some(ticket) = ranges.pull_for(id, "").await? {
                 return Ok(ticket);

@@ -27,6 +27,7 @@ use tokio_util::{sync::CancellationToken, task::TaskTracker};
 use tonic::{Request, Response, Status};
 
 use super::{IntoStatus as _, run_operation};
+use crate::sinks::check_not_reserved;
 
 /// Service name for health checks and reflection.
 pub const SERVICE_NAME: &str = "pgcapture.admin.v1.Dumps";
@@ -135,6 +136,7 @@ impl DumpsRpc for DumpsService {
         &self,
         wanted: Request<StartDumpRequest>,
     ) -> Result<Response<Dump>, Status> {
+        check_not_reserved(&self.state(), &subscription_of(&wanted.get_ref().uri))?;
         let request = request(wanted.into_inner(), &self.state());
         let request = request.map_err(DumpError::into_status)?;
         let dumps = self.dumps.clone();

@@ -94,6 +94,11 @@ impl Sources {
         self.allowlist.check(&SecretRef::File(path.to_owned()))
     }
 
+    /// Rejects a secret that commands may not reference.
+    pub(crate) fn check_secret(&self, reference: &SecretRef) -> Result<(), SourceError> {
+        self.allowlist.check(reference)
+    }
+
     /// Checks the login of a new source, unless the source comes from the configuration file.
     pub(super) async fn check_login(&self, definition: &Definition) -> Result<(), SourceError> {
         if definition.origin == Origin::Config {

@@ -61,6 +61,10 @@ const TABLE: &[(&str, &[(&str, Requirement)])] = &[
         ("StartUpgrade", OPERATE), ("GetUpgrade", OPERATE), ("BeginSwitchover", OPERATE),
         ("CancelSwitchover", OPERATE), ("FinishUpgrade", OPERATE),
     ]),
+    ("pgcapture.admin.v1.SinkService", &[
+        ("AddSink", OPERATE), ("ListSinks", OPERATE), ("GetSink", OPERATE), ("ChangeSink", OPERATE),
+        ("PauseSink", OPERATE), ("ResumeSink", OPERATE), ("ResyncSink", OPERATE), ("RemoveSink", OPERATE),
+    ]),
     ("pgcapture.admin.v1.Dumps", &[
         ("StartDump", DUMP), ("ListDumps", DUMP), ("GetDump", DUMP), ("WatchDump", DUMP), ("PauseDump", DUMP),
         ("ResumeDump", DUMP), ("CancelDump", DUMP), ("RetryDump", DUMP),

@@ -23,9 +23,12 @@ use super::{
         ownership_status,
     },
 };
-use crate::rpc::{
-    auth::{no_stream, roles::Streams},
-    router::UriRouter,
+use crate::{
+    rpc::{
+        auth::{no_stream, roles::Streams},
+        router::UriRouter,
+    },
+    sinks::check_not_reserved,
 };
 
 /// The context needed to open a stream. Cheap to clone.
@@ -70,6 +73,7 @@ impl Opening {
         let Some(id) = self.subscription(init.as_ref()) else {
             return self.open_local(client, None).await;
         };
+        check_not_reserved(&self.owners.state(), &id)?;
         if is_forwarded {
             let held = self.owners.place_forwarded(&id).await;
             return self

@@ -1,0 +1,109 @@
+//! Reads the tables, schemas and types that sinks need from a source's database.
+
+use std::time::Duration;
+
+use pgcapture_actors::postgres::{
+    Connection, Replication, catalog,
+    ddl::{DdlRecorder, ddl_capture},
+};
+use pgcapture_engine::{
+    cluster::Source, codes, delivery::schemas::parse_catalog, dump::TableName, sink::rules::Rules,
+};
+use pgcapture_proto::{admin::v1::TypeLayout, pgcapture::TableSchema};
+use tokio::time::timeout;
+
+use crate::sources::{SourceError, Sources};
+
+/// Maximum time for connecting and for all queries of one call.
+const TIMEOUT: Duration = Duration::from_secs(10);
+
+/// The part of a source's catalog against which a sink is checked.
+#[derive(Debug, Default)]
+pub(super) struct Catalog {
+    pub(super) captured: Vec<TableName>,
+    /// The schemas of the tables that the sink selects.
+    pub(super) schemas: Vec<TableSchema>,
+    pub(super) types: Vec<TypeLayout>,
+    /// Whether event triggers record the schemas at each statement.
+    pub(super) records_schemas: bool,
+}
+
+pub(super) async fn read(
+    sources: &Sources,
+    source: &Source,
+    rules: &Rules,
+) -> Result<Catalog, SourceError> {
+    bounded(async {
+        let mut connection = connect(sources, source).await?;
+        let captured = catalog::published_names(&mut connection, &source.publication).await?;
+        let selected = captured.iter().filter(|table| rules.selects(table));
+        let selected: Vec<_> = selected.cloned().collect();
+        let ddl = ddl_capture(&mut connection, &source.publication).await?;
+        let types = user_types(&mut connection).await?;
+        let schemas = catalog::table_schemas(&mut connection, &selected).await?;
+        let schemas = parse_catalog(&schemas).map_err(|error| SourceError::Postgres {
+            error_code: &codes::gateway::SCHEMAS_UNAVAILABLE,
+            text: format!("cannot read the table schemas of the source: {error}"),
+        })?;
+        Ok(Catalog {
+            captured,
+            schemas,
+            types,
+            records_schemas: ddl.captured_by() == DdlRecorder::Triggers,
+        })
+    })
+    .await
+}
+
+/// Returns the captured tables that `rules` select, by the names that their rows carry.
+pub(super) async fn selected_tables(
+    sources: &Sources,
+    source: &Source,
+    rules: &Rules,
+) -> Result<Vec<TableName>, SourceError> {
+    bounded(async {
+        let mut connection = connect(sources, source).await?;
+        let mut tables = catalog::published_names(&mut connection, &source.publication).await?;
+        tables.retain(|table| rules.selects(table));
+        tables.sort();
+        Ok(tables)
+    })
+    .await
+}
+
+/// Returns the user-defined types. None is known for a source without a database.
+pub(super) async fn types(
+    sources: &Sources,
+    source: &Source,
+) -> Result<Vec<TypeLayout>, SourceError> {
+    if !source.has_database() {
+        return Ok(Vec::new());
+    }
+    bounded(async { user_types(&mut connect(sources, source).await?).await }).await
+}
+
+async fn connect(sources: &Sources, source: &Source) -> Result<Connection, SourceError> {
+    let config = sources.connection_of(source)?;
+    Ok(Box::pin(Connection::connect(&config, Replication::Off)).await?)
+}
+
+async fn user_types(connection: &mut Connection) -> Result<Vec<TypeLayout>, SourceError> {
+    let types = catalog::user_types(connection).await?.into_iter();
+    let types = types.map(|layout| TypeLayout {
+        oid: layout.oid,
+        kind: layout.kind,
+        send: layout.send,
+        made_of: layout.base_type,
+    });
+    Ok(types.collect())
+}
+
+async fn bounded<T>(
+    queries: impl Future<Output = Result<T, SourceError>>,
+) -> Result<T, SourceError> {
+    let result = timeout(TIMEOUT, Box::pin(queries)).await;
+    result.map_err(|_| SourceError::Postgres {
+        error_code: &codes::source::UNREACHABLE,
+        text: format!("the source's database did not respond within {TIMEOUT:?}"),
+    })?
+}
