@@ -6,8 +6,8 @@
 //! # Invariants
 //!
 //! - Each request is its own option of a spec, so concurrent requests do not overwrite each other.
-//! - Older rows are not removed while a request that the dump did not claim covers their table.
-//!   The dump may then have missed rows.
+//! - Older rows are not removed if another request for their table may have arisen during the dump,
+//!   which may then have missed rows.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -274,7 +274,10 @@ impl Progress {
         let mut rest = self.clone();
         rest.requests
             .retain(|name, _| !claim.requests.contains(name));
-        done.retain(|table, _| !rest.requests.values().any(|it| it.covers(Some(table))));
+        done.retain(|table, at| {
+            let mut others = rest.requests.values().filter(|it| it.covers(Some(table)));
+            others.all(|it| !it.is_approved && it.after <= *at)
+        });
         let mut changes = removals(claim.requests.iter().chain([&DUMP.to_owned()]));
         changes.extend(rest.add(remaining, nonce));
         let ends = done

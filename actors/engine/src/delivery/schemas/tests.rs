@@ -162,6 +162,23 @@ fn enum_labels_outlast_a_concurrent_statement_on_the_table() {
 }
 
 #[test]
+fn a_renamed_table_is_not_sent_under_its_former_name() {
+    let mut tracker = SchemaTracker::default();
+    record(&mut tracker, &["id", "a"]);
+    let renamed = TableSchema {
+        table: "u".to_owned(),
+        ..table(Origin::Ddl, &["id", "a"])
+    };
+    let statement = Recorded {
+        schemas: vec![renamed],
+        enums: [(INT + 2, vec!["new".to_owned()])].into(),
+        is_incomplete: false,
+    };
+    let sent = tracker.statement(statement, |_, _| true);
+    assert_eq!(sent.iter().map(|it| &it.table).collect::<Vec<_>>(), ["u"]);
+}
+
+#[test]
 fn an_incomplete_record_discards_all_schemas() {
     let mut tracker = SchemaTracker::default();
     record(&mut tracker, &["id"]);

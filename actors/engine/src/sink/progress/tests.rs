@@ -1,1 +1,211 @@
-//! x
+//! Tests of resync requests and their dumps.
+
+use std::sync::Arc;
+
+use super::*;
+use crate::{
+    cluster::{DumpOptions, DumpTable, TableFailure},
+    dump::{PageRange, schedule::fixtures::plan},
+    lsn::PgTime,
+};
+
+/// A progress spec.
+#[derive(Default)]
+struct Spec {
+    options: Options,
+    nonce: u64,
+}
+
+impl Spec {
+    fn progress(&self) -> Progress {
+        Progress::parse(&self.options)
+    }
+
+    fn apply(&mut self, changes: OptionChanges) {
+        for (name, value) in changes {
+            match value {
+                Some(value) => self.options.insert(name, value),
+                None => self.options.remove(&name),
+            };
+        }
+        self.nonce += 1 << 20;
+    }
+
+    fn add(&mut self, table: Option<&str>, after: u64, is_approved: bool) {
+        let request = Request {
+            table: table.map(TableName::public),
+            reason: "test".to_owned(),
+            after: Lsn(after),
+            is_approved,
+        };
+        self.apply(self.progress().add(vec![request], self.nonce));
+    }
+
+    fn start(&mut self) -> Option<Vec<TableName>> {
+        let plan = self.progress().next_dump().unwrap();
+        self.apply(plan.clone().started(Some(DumpId(1))));
+        plan.tables
+    }
+
+    /// Ends the dump, and returns the tables whose older rows are removed.
+    fn finish(&mut self, dump: Option<&Dump>) -> Vec<String> {
+        let outcome = self.progress().after_dump(dump, self.nonce).unwrap();
+        self.apply(outcome.changes);
+        let tables = outcome
+            .ends
+            .iter()
+            .map(|end| end.table().unwrap().table.clone());
+        tables.collect()
+    }
+
+    /// Lists the requests, with `?` after those that are not approved.
+    fn requests(&self) -> Vec<String> {
+        let requests = self.progress().requests.into_values().map(|it| {
+            let table = it.table.map_or("*".to_owned(), |name| name.table);
+            format!("{table}{}", if it.is_approved { "" } else { "?" })
+        });
+        requests.collect()
+    }
+}
+
+/// The table `t<oid>`, dumped whole at position 100.
+fn done(oid: u32) -> DumpTable {
+    let mut table = DumpTable::new(plan(oid, 1));
+    table.done.insert(PageRange::ALL);
+    table.sweep_done = true;
+    table.layout.planned_at = Lsn(100);
+    table
+}
+
+fn dump(state: DumpState, tables: Vec<DumpTable>) -> Dump {
+    Dump {
+        id: DumpId(1),
+        uri: "shop/sink.a".to_owned(),
+        stream: "shop".to_owned(),
+        consumer: "sink.a".to_owned(),
+        source: "shop".to_owned(),
+        options: DumpOptions::default(),
+        created_at: PgTime(0),
+        ended_at: None,
+        state,
+        tables: tables.into_iter().map(Arc::new).collect(),
+    }
+}
+
+fn finished() -> Dump {
+    dump(DumpState::Finished, vec![done(1), done(2)])
+}
+
+#[test]
+fn a_finished_dump_removes_older_rows_and_its_requests() {
+    let mut spec = Spec::default();
+    spec.add(None, 100, true);
+    assert_eq!(spec.start(), None);
+    assert_eq!(spec.progress().next_dump(), None);
+    let running = dump(DumpState::Active, vec![done(1)]);
+    assert!(spec.progress().after_dump(Some(&running), 0).is_none());
+    assert_eq!(spec.finish(Some(&finished())), ["t1", "t2"]);
+    assert!(spec.options.is_empty());
+}
+
+#[test]
+fn a_request_during_the_dump_keeps_the_older_rows_of_its_table() {
+    let mut spec = Spec::default();
+    spec.add(None, 0, true);
+    spec.start();
+    spec.add(Some("t1"), 150, false);
+    assert_eq!(spec.finish(Some(&finished())), ["t2"]);
+    assert_eq!(spec.requests(), ["t1?"]);
+}
+
+#[test]
+fn a_dump_from_before_the_request_does_not_satisfy_it() {
+    let mut spec = Spec::default();
+    spec.add(Some("t1"), 101, true);
+    spec.add(Some("t2"), 100, true);
+    spec.start();
+    assert_eq!(spec.finish(Some(&finished())), ["t2"]);
+    assert_eq!(spec.requests(), ["t1"]);
+}
+
+#[test]
+fn only_the_unfinished_tables_of_a_dump_are_repeated() {
+    let mut unfinished = DumpTable::new(plan(2, 1));
+    let cancelled = dump(DumpState::Cancelled, vec![done(1), unfinished.clone()]);
+    unfinished.failure = Some(TableFailure {
+        code: "PGC-E07".to_owned(),
+        text: "dropped".to_owned(),
+    });
+    let failed = dump(DumpState::Failed, vec![done(1), unfinished]);
+    for (dump, ends, remaining) in [
+        (Some(&failed), &["t1"][..], "t2"),
+        (Some(&cancelled), &["t1"], "t2?"),
+        (None, &[], "*"),
+    ] {
+        let mut spec = Spec::default();
+        spec.add(None, 0, true);
+        spec.start();
+        assert_eq!(spec.finish(dump), ends);
+        assert_eq!(spec.requests(), [remaining]);
+        assert_eq!(spec.progress().claim, None);
+    }
+}
+
+#[test]
+fn a_request_waits_for_approval_of_its_tables() {
+    let mut spec = Spec::default();
+    spec.add(None, 0, false);
+    assert_eq!(spec.progress().next_dump(), None);
+    spec.add(Some("t1"), 0, true);
+    assert_eq!(spec.start(), Some(vec![TableName::public("t1")]));
+    let dump = dump(DumpState::Finished, vec![done(1)]);
+    assert_eq!(spec.finish(Some(&dump)), ["t1"]);
+    assert_eq!(spec.requests(), ["*?"]);
+}
+
+#[test]
+fn merged_requests_keep_the_latest_position_and_fit_into_a_spec() {
+    let mut spec = Spec::default();
+    spec.add(Some("t0"), 9_000, true);
+    spec.add(Some("t0"), 1, false);
+    assert_eq!(spec.requests(), ["t0"]);
+    for table in 1..200 {
+        spec.add(Some(&format!("t{table}")), table, true);
+        assert!(spec.options.len() <= REQUESTS_MAX + 1);
+    }
+    assert_eq!(spec.requests(), ["*"]);
+    assert_eq!(
+        spec.progress().requests.values().next().unwrap().after,
+        Lsn(9_000)
+    );
+}
+
+#[test]
+fn a_target_that_went_back_or_predates_the_sink_has_lost_changes() {
+    let at = |lsn| Some(Checkpoint::new(Lsn(lsn), 1));
+    let mut spec = Spec::default();
+    assert!(spec.progress().loss(None).is_none());
+    assert!(spec.progress().loss(at(5)).is_some());
+    spec.apply(Progress::opened(at(5)));
+    let losses = [None, at(4), at(5), at(6)].map(|it| spec.progress().loss(it).is_some());
+    assert_eq!(losses, [true, true, false, false]);
+}
+
+#[test]
+fn stored_requests_stay_readable() {
+    let stored =
+        r#"{"table":{"schema":"public","table":"t1"},"reason":"r","after":7,"is_approved":true}"#;
+    let options = [
+        ("stale-1", stored),
+        ("stale-2", "{"),
+        ("dump", r#"{"dump":4,"requests":["stale-1"]}"#),
+    ];
+    let spec = Spec {
+        options: options
+            .map(|(name, value)| (name.to_owned(), value.to_owned()))
+            .into(),
+        nonce: 0,
+    };
+    assert_eq!(spec.requests(), ["t1", "*?"]);
+    assert_eq!(spec.progress().claim.unwrap().dump, DumpId(4));
+}
