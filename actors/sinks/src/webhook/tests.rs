@@ -1,0 +1,5 @@
+//! Tests of the webhook sink against servers.
+
+mod fixtures;
+mod receiver;
+mod transport;
