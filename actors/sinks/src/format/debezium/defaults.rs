@@ -1,0 +1,95 @@
+//! Derives the `default` of a field from its column's default expression.
+//!
+//! Debezium's rules are rough: a function call counts as the type's zero, and any other expression
+//! as its first string literal. They are followed here because the default is part of a key's
+//! schema, and so of the key's bytes.
+
+use pgcapture_engine::sink::table::Column;
+use pgcapture_values::Types;
+
+use super::{
+    kind::{FromText, Kind, Type},
+    value::{Context, Input, Values},
+};
+
+const CLOCK_KEYWORDS: [&str; 5] = [
+    "current_date",
+    "current_time",
+    "current_timestamp",
+    "localtime",
+    "localtimestamp",
+];
+
+/// Returns the JSON of the default, or `None` if Debezium declares none.
+pub(super) fn of(column: &Column, of: Type, types: &Types) -> Option<String> {
+    let expression = column.default_expression.as_deref()?;
+    if expression.starts_with("NULL::") {
+        return None;
+    }
+    let literal = first_literal(expression);
+    let text = match of.kind {
+        // Arrays and domains have no default.
+        _ if column.type_oid != of.oid => return None,
+        Kind::Text(FromText::VariableDecimal) => return None,
+        Kind::Text(FromText::Enum) => literal
+            .as_deref()
+            .filter(|_| expression.starts_with('\''))?,
+        Kind::Text(_) | Kind::Binary(_) => {
+            let zero = zero_text(of.oid)?;
+            match (is_generated(expression), of.oid, expression) {
+                (true, ..) => zero,
+                (false, 16, "true") => "t",
+                (false, 16, _) => "f",
+                (false, ..) => literal.as_deref().unwrap_or(expression),
+            }
+        }
+    };
+    let context = Context {
+        types,
+        of,
+        is_key: true,
+    };
+    let mut json = String::new();
+    // An expression such as `(1 + 2)` is not a value of the type, and gives no default.
+    let written = Values::default().write(context, Input::Text(text.as_bytes()), &mut json);
+    written.is_ok().then_some(json)
+}
+
+/// Returns the text that stands for a generated default, if the type can have a default at all.
+const fn zero_text(oid: u32) -> Option<&'static str> {
+    Some(match oid {
+        16 => "f",
+        20 | 21 | 23 | 700 | 701 | 1560 | 1562 | 1700 => "0",
+        25 | 142 | 1042 | 1043 => "",
+        114 | 3802 => "{}",
+        1082 => "1970-01-01",
+        1083 | 1186 => "00:00:00",
+        1114 | 1184 => "1970-01-01 00:00:00",
+        2950 => "00000000-0000-0000-0000-000000000000",
+        _ => return None,
+    })
+}
+
+/// Returns whether the expression reads the clock or begins with a function call.
+fn is_generated(expression: &str) -> bool {
+    let call = expression.strip_prefix('(').unwrap_or(expression);
+    let is_name = |it: char| it.is_ascii_alphanumeric() || matches!(it, '_' | '.');
+    let arguments = call.trim_start_matches(is_name);
+    let mut keywords = CLOCK_KEYWORDS.iter();
+    (arguments.len() < call.len() && arguments.starts_with('('))
+        || keywords.any(|keyword| keyword.eq_ignore_ascii_case(expression))
+}
+
+fn first_literal(expression: &str) -> Option<String> {
+    let mut rest = expression.split_once('\'')?.1;
+    let mut literal = String::new();
+    loop {
+        let (part, after) = rest.split_once('\'')?;
+        literal.push_str(part);
+        let Some(after) = after.strip_prefix('\'') else {
+            return Some(literal);
+        };
+        literal.push('\'');
+        rest = after;
+    }
+}
