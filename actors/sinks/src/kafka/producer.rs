@@ -1,0 +1,291 @@
+//! The transactional producer.
+
+use std::{
+    collections::HashMap,
+    time::{Duration, Instant},
+};
+
+use pgcapture_engine::{codes::sink, sink::error::SinkError};
+use rdkafka::{
+    error::{KafkaError, KafkaResult, RDKafkaErrorCode as Code},
+    message::{Header, OwnedHeaders},
+    producer::{BaseProducer, BaseRecord, Producer as _, PurgeConfig},
+};
+use tokio_util::sync::CancellationToken;
+
+use super::{
+    client::{Context, RETRY_DELAY, Refusal},
+    cluster::Topic,
+    config::Config,
+    errors::{self, PURGED, SEQUENCE_GAP},
+    records::{Record, VERSION_HEADER},
+};
+
+/// The most bytes that librdkafka combines into one record batch.
+const BATCH_BYTES: usize = 1_000_000;
+
+/// The most bytes that wait for the brokers, unless one record is larger.
+const QUEUE_BYTES: usize = 16 << 20;
+
+/// rdkafka's own flush and commit wait in steps of 100 ms.
+const POLL_STEP: Duration = Duration::from_millis(1);
+
+/// How long a discarded producer tries to abort its transaction.
+const ABORT_TIMEOUT: Duration = Duration::from_secs(2);
+
+/// Why a transaction cannot be committed.
+#[derive(Debug)]
+pub(super) enum Failure {
+    /// No record is in flight, so the transaction can be aborted.
+    Refused(Refusal),
+    Failed(SinkError),
+}
+
+impl From<SinkError> for Failure {
+    fn from(error: SinkError) -> Self {
+        Self::Failed(error)
+    }
+}
+
+/// Keeps the record batches of a topic small. A broker applies the topic's size limit to a whole
+/// batch, and librdkafka has only one batch size for all topics.
+#[derive(Debug)]
+struct Window {
+    bytes_max: usize,
+    bytes_sent: usize,
+}
+
+pub(super) struct Producer {
+    inner: BaseProducer<Context>,
+    /// By topic, only for those with a limit below [`BATCH_BYTES`].
+    windows: HashMap<String, Window>,
+    is_in_transaction: bool,
+}
+
+impl Producer {
+    /// Creates a producer, which fences the previous one and ends its transaction.
+    pub(super) fn start(config: &Config, stop: &CancellationToken) -> Result<Self, SinkError> {
+        let request_bytes = config.record_bytes_max.max(BATCH_BYTES) + 4_096;
+        let queue_kib = QUEUE_BYTES.max(request_bytes).div_ceil(1_024);
+        let id = config.prefix.transactional_id();
+        let inner = config
+            .client()
+            .set("transactional.id", &id)
+            .set("transaction.timeout.ms", "60000")
+            .set("partitioner", "murmur2_random")
+            .set("compression.type", config.compression)
+            // Elapses while the transaction's partitions are being registered.
+            .set("linger.ms", "2")
+            .set("batch.size", BATCH_BYTES.to_string())
+            .set("message.max.bytes", request_bytes.to_string())
+            .set("queue.buffering.max.kbytes", queue_kib.to_string())
+            .set("delivery.report.only.error", "true")
+            .create_with_context(Context::new(&config.target.names.sink, stop));
+        let producer = Self {
+            inner: inner.map_err(|error| errors::from_creation(&error))?,
+            windows: HashMap::new(),
+            is_in_transaction: false,
+        };
+        // Without a connection, librdkafka looks for the coordinator only every 500 ms.
+        producer.fetch_metadata(&config.prefix.position_topic())?;
+        let action = format!("initialize the transactional ID {id}");
+        producer.retry(&action, |timeout| producer.inner.init_transactions(timeout))?;
+        Ok(producer)
+    }
+
+    /// Loads a topic's partitions, which librdkafka would otherwise do up to a second later.
+    pub(super) fn prepare(&mut self, topic: &Topic) -> Result<(), SinkError> {
+        self.windows.remove(&topic.name);
+        if let Some(bytes_max) = topic.bytes_max.filter(|it| *it < BATCH_BYTES) {
+            self.set_window(&topic.name, bytes_max);
+        }
+        self.fetch_metadata(&topic.name)
+    }
+
+    /// Makes a topic's batches at most half as large as those that a broker has refused.
+    pub(super) fn shrink_batches(&mut self, refusal: &Refusal) {
+        let window = self.windows.get(&refusal.topic);
+        let current = window.map_or(BATCH_BYTES, |window| window.bytes_max);
+        self.set_window(&refusal.topic, current.min(refusal.bytes) / 2);
+    }
+
+    fn set_window(&mut self, topic: &str, bytes_max: usize) {
+        let window = Window {
+            bytes_max,
+            bytes_sent: 0,
+        };
+        self.windows.insert(topic.to_owned(), window);
+    }
+
+    /// Runs the callbacks that are due, so that their queue does not grow.
+    pub(super) fn poll(&self) {
+        self.inner.poll(POLL_STEP);
+    }
+
+    pub(super) fn begin(&mut self) -> Result<(), SinkError> {
+        self.inner.context().reset();
+        self.retry("begin a transaction", |_| self.inner.begin_transaction())?;
+        self.is_in_transaction = true;
+        Ok(())
+    }
+
+    /// Queues a record of the event at `index`. Waits while the queue is full.
+    pub(super) fn send(
+        &mut self,
+        topic: &str,
+        record: Record<'_>,
+        index: usize,
+    ) -> Result<(), Failure> {
+        if let Some(window) = self.windows.get_mut(topic) {
+            window.bytes_sent += record.size();
+            if window.bytes_sent > window.bytes_max {
+                window.bytes_sent = record.size();
+                self.flush()?;
+            }
+        }
+        let mut native = native(topic, record, index);
+        let mut full_since = None;
+        loop {
+            let Err((error, returned)) = self.inner.send(native) else {
+                return Ok(());
+            };
+            let action = format!("write to the topic {topic}");
+            if errors::code_of(&error) != Code::QueueFull {
+                // The error may only be the result of an earlier refusal.
+                self.flush()?;
+                return Err(self.explain(errors::convert(&action, &error)).into());
+            }
+            self.wait(&action, *full_since.get_or_insert_with(Instant::now))?;
+            native = returned;
+        }
+    }
+
+    /// After [`Failure::Failed`] it is unknown whether the transaction was committed.
+    pub(super) fn commit(&mut self) -> Result<(), Failure> {
+        self.flush()?;
+        let commit = |timeout| self.inner.commit_transaction(timeout);
+        self.retry("commit a transaction", commit)?;
+        self.is_in_transaction = false;
+        Ok(())
+    }
+
+    pub(super) fn abort(&mut self) -> Result<(), SinkError> {
+        // An abort waits for the delivery reports, but does not poll for them.
+        self.drain()?;
+        let abort = |timeout| self.inner.abort_transaction(timeout);
+        self.retry("abort a transaction", abort)?;
+        self.inner.context().take_refusal();
+        self.is_in_transaction = false;
+        Ok(())
+    }
+
+    /// Converts a refusal that another attempt cannot avoid.
+    pub(super) fn to_error(&self, refusal: &Refusal) -> SinkError {
+        let action = format!("write to the topic {}", refusal.topic);
+        self.explain(match self.abort_cause(refusal) {
+            Some(cause) => errors::convert(&format!("{action} or another in its batch"), &cause),
+            None => errors::from_code(&action, refusal.code),
+        })
+    }
+
+    pub(super) fn is_sequence_gap(&self, refusal: &Refusal) -> bool {
+        let cause = self.abort_cause(refusal);
+        SEQUENCE_GAP.contains(&cause.as_ref().map_or(refusal.code, errors::code_of))
+    }
+
+    /// Returns why librdkafka has purged records. Inside a transaction, a second `begin` has no
+    /// effect and returns the transaction's error.
+    fn abort_cause(&self, refusal: &Refusal) -> Option<KafkaError> {
+        let is_purged = PURGED.contains(&refusal.code);
+        is_purged.then(|| self.inner.begin_transaction().err())?
+    }
+
+    fn flush(&self) -> Result<(), Failure> {
+        self.drain()?;
+        match self.inner.context().take_refusal() {
+            Some(refusal) => Err(Failure::Refused(refusal)),
+            None => Ok(()),
+        }
+    }
+
+    fn drain(&self) -> Result<(), SinkError> {
+        let (since, mut is_purged) = (Instant::now(), false);
+        while self.inner.in_flight_count() > 0 {
+            // After a refusal, librdkafka holds back the other records until they time out.
+            if !is_purged && self.inner.context().has_refusal() {
+                self.inner.purge(PurgeConfig::default().queue());
+                is_purged = true;
+            }
+            self.wait("write to Kafka", since)?;
+        }
+        Ok(())
+    }
+
+    fn wait(&self, action: &str, since: Instant) -> Result<(), SinkError> {
+        self.inner.poll(POLL_STEP);
+        let checked = self.inner.context().check(action, since);
+        checked.map_err(|error| self.explain(error))
+    }
+
+    fn fetch_metadata(&self, topic: &str) -> Result<(), SinkError> {
+        let call = |timeout| self.inner.client().fetch_metadata(Some(topic), timeout);
+        self.retry(&format!("look up the topic {topic}"), call)
+            .map(drop)
+    }
+
+    fn retry<T>(
+        &self,
+        action: &str,
+        call: impl FnMut(Duration) -> KafkaResult<T>,
+    ) -> Result<T, SinkError> {
+        let poll = || self.inner.poll(RETRY_DELAY);
+        let result = self.inner.context().retry(action, poll, call);
+        result.map_err(|error| self.explain(error))
+    }
+
+    /// Replaces a vague error with the producer's fatal error, such as being fenced.
+    fn explain(&self, error: SinkError) -> SinkError {
+        match self.inner.client().fatal_error() {
+            Some((code, reason)) if error.code.code == sink::UNAVAILABLE.code => {
+                SinkError::new(errors::classify(code), format!("{error}: {reason}"))
+            }
+            Some(_) | None => error,
+        }
+    }
+}
+
+impl Drop for Producer {
+    /// An open transaction would block `read_committed` consumers until it times out.
+    fn drop(&mut self) {
+        if !self.is_in_transaction || self.inner.client().fatal_error().is_some() {
+            return;
+        }
+        self.inner.purge(PurgeConfig::default().queue());
+        let flushed = self.inner.flush(ABORT_TIMEOUT);
+        if let Err(error) = flushed.and_then(|()| self.inner.abort_transaction(ABORT_TIMEOUT)) {
+            tracing::debug!(%error, "left a Kafka transaction for the next producer to end");
+        }
+    }
+}
+
+fn native<'a>(
+    topic: &'a str,
+    record: Record<'a>,
+    index: usize,
+) -> BaseRecord<'a, [u8], [u8], usize> {
+    let version = record.version.map(|version| (VERSION_HEADER, version));
+    let mut headers = OwnedHeaders::new_with_capacity(2);
+    for (key, value) in record.other_key.into_iter().chain(version) {
+        let value = Some(value);
+        headers = headers.insert(Header { key, value });
+    }
+    BaseRecord {
+        topic,
+        partition: record.partition,
+        payload: record.value,
+        key: record.key,
+        timestamp: None,
+        headers: Some(headers),
+        delivery_opaque: index,
+    }
+}

@@ -1,0 +1,336 @@
+//! An open Kafka target, which writes each batch in one transaction. All calls block.
+
+use std::sync::Arc;
+
+use pgcapture_engine::{
+    checkpoint::Checkpoint,
+    codes::sink,
+    dump::TableName,
+    sink::{
+        error::SinkError,
+        event::{Batch, Body, Event, Operation},
+        settings::Format,
+    },
+};
+use rdkafka::error::RDKafkaErrorCode as Code;
+use serde::Serialize;
+use tokio_util::sync::CancellationToken;
+
+use super::{
+    client::{NO_EVENT, Refusal},
+    cluster::{Cluster, Topic},
+    config::Config,
+    errors::TOO_LARGE,
+    position::{self, OWNER_KEY, STAMP_KEY},
+    producer::{Failure, Producer},
+    reader::Reader,
+    records::{Record, Records, json_delete},
+    repair::{self, StaleKey},
+    routes::{Route, Routes, keyless_in_compacted, route},
+};
+use crate::{
+    clock,
+    format::{Unencodable, json::write_version},
+    sink::WriteError,
+};
+
+/// The most transactions for one batch. Learning a topic's size limit takes up to about 25.
+const ATTEMPTS_MAX: usize = 64;
+
+/// Each rejected event's index and reason.
+type Rejections = Vec<(usize, String)>;
+
+pub(super) struct Session {
+    config: Arc<Config>,
+    stop: CancellationToken,
+    producer: Producer,
+    cluster: Option<Cluster>,
+    records: Records,
+    routes: Routes,
+    position_topic: String,
+    position: Option<Checkpoint>,
+}
+
+impl Session {
+    /// Fences the previous writer, reads the position, and stores this writer's stamp.
+    pub(super) fn open(config: Arc<Config>, stop: CancellationToken) -> Result<Self, SinkError> {
+        let (writer, position_topic) = (&config.target.writer, config.prefix.position_topic());
+        let cluster = Cluster::new(&config, &stop)?;
+        let topic = match cluster.find(&position_topic)? {
+            Some(topic) => topic,
+            None => cluster.create(&position_topic)?,
+        };
+        let reader = Reader::new(&config, &stop)?;
+        writer.resume(position::peek(&reader, &topic)?.stamp.as_ref())?;
+        let producer = Producer::start(&config, &stop)?;
+        let stored = position::read(&cluster, &reader, &topic)?;
+        let mut session = Self {
+            position: writer.resume(stored.stamp.as_ref())?,
+            records: Records::new(&config),
+            routes: Routes::new(stored.owners),
+            cluster: Some(cluster),
+            position_topic,
+            producer,
+            config,
+            stop,
+        };
+        session.write_own(|_| Ok(()))?;
+        Ok(session)
+    }
+
+    pub(super) const fn position(&self) -> Option<Checkpoint> {
+        self.position
+    }
+
+    /// Call it regularly while there is nothing to write.
+    pub(super) fn idle(&mut self) {
+        self.cluster = None;
+        self.producer.poll();
+    }
+
+    /// After [`WriteError::Failed`] the session must be dropped.
+    pub(super) fn write(&mut self, batch: &Batch) -> Result<(), WriteError> {
+        let mut previous = None;
+        for event in &batch.events {
+            let route = route(event);
+            match &event.body {
+                Body::DumpEnd(table) => self.repair(table, event.version)?,
+                // It must also reach the partitions that were added since the last lookup.
+                Body::Truncate(_) => drop(self.look_up(route)?),
+                Body::Row(_) | Body::Message { .. } => {}
+                Body::Schema(_) => continue,
+            }
+            if previous.replace(route) != Some(route) && self.routes.get(route).is_none() {
+                self.look_up(route)?;
+            }
+        }
+        let position = batch.position.or(self.position);
+        let events = self.transact(position, &batch.events, |it| it.send_events(&batch.events))?;
+        if events.is_empty() {
+            return Ok(());
+        }
+        // The user may raise a topic's limit in response.
+        for event in events.iter().filter_map(|it| batch.events.get(it.0)) {
+            self.routes.forget(route(event));
+        }
+        Err(WriteError::Rejected { written: 0, events })
+    }
+
+    fn cluster(&mut self) -> Result<&Cluster, SinkError> {
+        let cluster = match self.cluster.take() {
+            Some(cluster) => cluster,
+            None => Cluster::new(&self.config, &self.stop)?,
+        };
+        Ok(self.cluster.insert(cluster))
+    }
+
+    /// Reads a topic's current settings. Creates the topic if it is missing.
+    fn look_up(&mut self, route: Route<'_>) -> Result<Topic, SinkError> {
+        let prefix = &self.config.prefix;
+        let name = route.map_or_else(|| prefix.message_topic(), |it| prefix.table_topic(it));
+        let found = self.cluster()?.find(&name)?;
+        if let Some(table) = route {
+            self.routes.claim(&name, table, found.is_some())?;
+        }
+        let topic = match found {
+            Some(topic) => topic,
+            None => self.cluster()?.create(&name)?,
+        };
+        self.producer.prepare(&topic)?;
+        self.routes.insert(route, topic.clone());
+        Ok(topic)
+    }
+
+    /// Commits the records of `send` together with `position`, unless any of `events` is rejected.
+    fn transact(
+        &mut self,
+        position: Option<Checkpoint>,
+        events: &[Event],
+        mut send: impl FnMut(&mut Self) -> Result<Rejections, Failure>,
+    ) -> Result<Rejections, SinkError> {
+        for _ in 0..ATTEMPTS_MAX {
+            self.producer.begin()?;
+            let outcome = self.send_stamp(position).and_then(|()| {
+                let rejected = send(self)?;
+                if rejected.is_empty() {
+                    self.producer.commit()?;
+                }
+                Ok(rejected)
+            });
+            let rejected = match outcome {
+                Ok(rejected) if rejected.is_empty() => {
+                    self.position = position;
+                    self.routes.unsaved.clear();
+                    return Ok(rejected);
+                }
+                Ok(rejected) => rejected,
+                Err(Failure::Refused(refusal)) => self.learn_from(&refusal, events)?,
+                Err(Failure::Failed(error)) => return Err(error),
+            };
+            self.producer.abort()?;
+            if !rejected.is_empty() {
+                return Ok(rejected);
+            }
+        }
+        let message = format!("the brokers refused the same batch {ATTEMPTS_MAX} times");
+        Err(SinkError::new(&sink::UNAVAILABLE, message))
+    }
+
+    /// Commits records that belong to no event, at the current position.
+    fn write_own(
+        &mut self,
+        mut send: impl FnMut(&mut Producer) -> Result<(), Failure>,
+    ) -> Result<(), SinkError> {
+        let send = |session: &mut Self| send(&mut session.producer).map(|()| Vec::new());
+        self.transact(self.position, &[], send).map(drop)
+    }
+
+    /// Handles a refusal that is due to a topic setting which has changed or cannot be read.
+    /// Returns no rejection if another attempt can succeed.
+    fn learn_from(&mut self, refusal: &Refusal, events: &[Event]) -> Result<Rejections, SinkError> {
+        if self.producer.is_sequence_gap(refusal) {
+            return Ok(Vec::new());
+        }
+        let event = events.get(refusal.index);
+        let is_too_large = TOO_LARGE.contains(&refusal.code);
+        // A broker refuses a whole record batch, so only a lone record is known to be too large.
+        if is_too_large && refusal.count > 1 {
+            self.producer.shrink_batches(refusal);
+            return Ok(Vec::new());
+        }
+        if is_too_large && event.is_some() {
+            let limit = format!("max.message.bytes of the topic {}", refusal.topic);
+            return Ok(vec![(refusal.index, too_large(refusal.bytes, &limit))]);
+        }
+        if refusal.code == Code::InvalidRecord
+            && let Some(route) = event.map(route)
+            && let Some(topic) = self.routes.get(route).filter(|it| !it.is_compacted)
+        {
+            let topic = Topic {
+                is_compacted: true,
+                ..topic.clone()
+            };
+            self.routes.insert(route, topic);
+            return Ok(Vec::new());
+        }
+        Err(self.producer.to_error(refusal))
+    }
+
+    /// Comes first, so that one request can register all partitions of a small transaction.
+    fn send_stamp(&mut self, position: Option<Checkpoint>) -> Result<(), Failure> {
+        let stamp = to_json(&self.config.target.writer.stamp(position))?;
+        let mut entries = vec![(STAMP_KEY.to_owned(), stamp)];
+        for (topic, table) in &self.routes.unsaved {
+            entries.push((format!("{OWNER_KEY}{topic}"), to_json(table)?));
+        }
+        entries.iter().try_for_each(|(key, value)| {
+            let record = Record {
+                partition: Some(position::PARTITION),
+                key: Some(key.as_bytes()),
+                value: Some(value),
+                ..Record::default()
+            };
+            self.producer.send(&self.position_topic, record, NO_EVENT)
+        })
+    }
+
+    /// Sends the events before the first rejected one, and only checks the others.
+    fn send_events(&mut self, events: &[Event]) -> Result<Rejections, Failure> {
+        let (now, mut rejected) = (clock::now(), Vec::new());
+        for (index, event) in events.iter().enumerate() {
+            if matches!(event.body, Body::Schema(_)) {
+                continue;
+            }
+            let topic = self.routes.get(route(event)).ok_or_else(|| {
+                SinkError::new(&sink::UNAVAILABLE, "a topic was deleted during a write")
+            })?;
+            let encoded = self.records.encode(event, now, topic.is_compacted);
+            let record = encoded.map_err(|Unencodable(reason)| reason);
+            match record.and_then(|record| check_size(record, topic, &self.config)) {
+                Ok(_) if !rejected.is_empty() => {}
+                Ok(record) => send_event(&mut self.producer, topic, (index, event), record)?,
+                Err(reason) => rejected.push((index, reason)),
+            }
+        }
+        Ok(rejected)
+    }
+
+    /// Deletes the keys from before `version`. A repeat after a crash deletes only the rest.
+    fn repair(&mut self, table: &TableName, version: Checkpoint) -> Result<(), SinkError> {
+        let topic = self.look_up(Some(table))?;
+        let reader = Reader::new(&self.config, &self.stop)?;
+        let ranges = reader.settle(&topic.name, &self.cluster()?.high_watermarks(&topic)?)?;
+        let mut header = String::new();
+        write_version(version, &mut header);
+        // Debezium's delete event needs the table's columns, which a key does not have.
+        let writes_deletes = self.config.target.format == Format::Json;
+        let delete = |producer: &mut Producer, (partition, key): &StaleKey| {
+            let tombstone = Record {
+                partition: Some(*partition),
+                key: Some(key),
+                version: Some(&header),
+                ..Record::default()
+            };
+            if writes_deletes && let Some(event) = json_delete(table, version, key) {
+                let value = Some(event.as_bytes());
+                producer.send(&topic.name, Record { value, ..tombstone }, NO_EVENT)?;
+            }
+            producer.send(&topic.name, tombstone, NO_EVENT)
+        };
+        repair::for_stale_keys(&reader, &topic.name, &ranges, &header, |keys| {
+            self.write_own(|producer| keys.iter().try_for_each(|key| delete(producer, key)))
+        })
+    }
+}
+
+fn send_event(
+    producer: &mut Producer,
+    topic: &Topic,
+    (index, event): (usize, &Event),
+    record: Record<'_>,
+) -> Result<(), Failure> {
+    let mut send = |record| producer.send(&topic.name, record, index);
+    match &event.body {
+        Body::Truncate(_) => (0..topic.partitions).map(Some).try_for_each(|partition| {
+            send(Record {
+                partition,
+                ..record
+            })
+        }),
+        Body::Row(row) if record.key.is_none() && topic.is_compacted => {
+            Err(keyless_in_compacted(&row.table.name, topic).into())
+        }
+        Body::Row(row) if record.key.is_some() && row.operation == Operation::Delete => {
+            send(record)?;
+            send(Record {
+                value: None,
+                ..record
+            })
+        }
+        Body::Row(_) | Body::Message { .. } | Body::DumpEnd(_) | Body::Schema(_) => send(record),
+    }
+}
+
+fn check_size<'a>(
+    record: Record<'a>,
+    topic: &Topic,
+    config: &Config,
+) -> Result<Record<'a>, String> {
+    let size = record.size();
+    let limit = match (topic.bytes_max, config.record_bytes_max) {
+        (_, max) if size > max => format!("the option max_record_bytes ({max})"),
+        (Some(max), _) if size > max => {
+            format!("max.message.bytes of the topic {} ({max})", topic.name)
+        }
+        _ => return Ok(record),
+    };
+    Err(too_large(size, &limit))
+}
+
+fn too_large(bytes: usize, limit: &str) -> String {
+    format!("its record has about {bytes} bytes, which exceeds {limit}")
+}
+
+fn to_json(value: &impl Serialize) -> Result<Vec<u8>, SinkError> {
+    serde_json::to_vec(value).map_err(|it| SinkError::new(&sink::INCOMPATIBLE, it.to_string()))
+}

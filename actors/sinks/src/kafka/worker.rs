@@ -1,0 +1,111 @@
+//! Runs the blocking Kafka clients on a thread of their own.
+//!
+//! Dropping a future or the sink only signals the thread. The thread ends its current wait, aborts
+//! its transaction and destroys its clients. Nothing waits for that: the next producer fences it.
+
+use std::{
+    sync::{
+        Arc,
+        mpsc::{self, Receiver, RecvTimeoutError, SyncSender},
+    },
+    thread,
+    time::Duration,
+};
+
+use async_trait::async_trait;
+use pgcapture_engine::{
+    codes::sink,
+    sink::{error::SinkError, event::Batch, table::Table},
+};
+use tokio::sync::oneshot;
+use tokio_util::sync::{CancellationToken, DropGuard};
+
+use super::{check, config::Config, session::Session};
+use crate::sink::{Opened, Sink, WriteError};
+
+const IDLE_INTERVAL: Duration = Duration::from_secs(5);
+
+type Request = (Arc<Batch>, oneshot::Sender<Result<(), WriteError>>);
+
+struct Worker {
+    requests: SyncSender<Request>,
+    _stop: DropGuard,
+}
+
+fn spawn(run: impl FnOnce(CancellationToken) + Send + 'static) -> Result<DropGuard, SinkError> {
+    let stop = CancellationToken::new();
+    let guard = stop.clone().drop_guard();
+    let thread = thread::Builder::new().name("kafka-sink".to_owned());
+    match thread.spawn(move || run(stop)) {
+        Ok(_) => Ok(guard),
+        Err(error) => {
+            let message = format!("cannot start a thread: {error}");
+            Err(SinkError::new(&sink::UNAVAILABLE, message))
+        }
+    }
+}
+
+fn closed() -> SinkError {
+    SinkError::new(&sink::UNAVAILABLE, "the Kafka producer has been closed")
+}
+
+/// A caller that has been dropped needs no result.
+fn respond<T>(caller: oneshot::Sender<T>, result: T) {
+    drop(caller.send(result));
+}
+
+pub(super) async fn check(
+    config: Arc<Config>,
+    tables: Vec<Arc<Table>>,
+) -> Result<Vec<String>, SinkError> {
+    let (caller, result) = oneshot::channel();
+    let _stop = spawn(move |stop| respond(caller, check::check(&config, &tables, &stop)))?;
+    result.await.map_err(|_| closed())?
+}
+
+pub(super) async fn open(config: Arc<Config>) -> Result<Opened, SinkError> {
+    let (caller, result) = oneshot::channel();
+    let (requests, queue) = mpsc::sync_channel(1);
+    let stop = spawn(move |stop| match Session::open(config, stop) {
+        Ok(session) => {
+            respond(caller, Ok(session.position()));
+            serve(session, queue);
+        }
+        Err(error) => respond(caller, Err(error)),
+    })?;
+    Ok(Opened {
+        position: result.await.map_err(|_| closed())??,
+        sink: Box::new(Worker {
+            requests,
+            _stop: stop,
+        }),
+        stores_position: true,
+    })
+}
+
+fn serve(mut session: Session, queue: Receiver<Request>) {
+    loop {
+        match queue.recv_timeout(IDLE_INTERVAL) {
+            Ok((batch, caller)) => {
+                let result = session.write(&batch);
+                let has_failed = matches!(result, Err(WriteError::Failed(_)));
+                respond(caller, result);
+                if has_failed {
+                    return;
+                }
+            }
+            Err(RecvTimeoutError::Timeout) => session.idle(),
+            Err(RecvTimeoutError::Disconnected) => return,
+        }
+    }
+}
+
+#[async_trait]
+impl Sink for Worker {
+    async fn write(&mut self, batch: &Arc<Batch>) -> Result<(), WriteError> {
+        let (caller, result) = oneshot::channel();
+        let sent = self.requests.try_send((Arc::clone(batch), caller));
+        sent.map_err(|_| closed())?;
+        result.await.map_err(|_| closed())?
+    }
+}
