@@ -5,11 +5,12 @@
 
 # package [DIRECTORY]: builds the archive in DIRECTORY and prints its path.
 package() {
-    local place=${1:-$target/package} triple machine version name program
+    local place=${1:-$target/package} triple machine version name program packages
     # Resolve a relative path against the caller's directory, which the script has left.
     [[ $place == /* ]] || place=$OLDPWD/$place
     check_rust
-    command -v cc >/dev/null || apt_install gcc libc6-dev
+    mapfile -t packages < <(missing_build_packages)
+    if ((${#packages[@]} > 0)); then apt_install "${packages[@]}"; fi
     triple=$(rustc -vV | sed -n 's/^host: //p')
     [[ $triple == *-linux-* ]] || fail 1 "$triple is not Linux" "run it on Linux, on the target CPU architecture"
     machine=${triple%%-*}
@@ -20,7 +21,8 @@ package() {
     mkdir -p "$target/package/$name" "$place"
     cc -O2 -c deploy/lib/names.c -o "$target/package/names.o"
     # With an explicit --target, these flags do not apply to build scripts and proc macros.
-    CARGO_ENCODED_RUSTFLAGS=$(printf '%s\x1f' -Ctarget-feature=+crt-static)-Clink-arg=$target/package/names.o \
+    OPENSSL_STATIC=1 LIBZ_SYS_STATIC=1 \
+        CARGO_ENCODED_RUSTFLAGS=$(printf '%s\x1f' -Ctarget-feature=+crt-static)-Clink-arg=$target/package/names.o \
         cargo build --profile dist --locked -p pgcapture-node --target "$triple" >&2
     program=$target/$triple/dist/pgcapture
     if LC_ALL=C readelf -d "$program" | grep -q NEEDED; then

@@ -74,6 +74,7 @@ missing_build_packages() {
     command -v make >/dev/null || printf '%s\n' make
     command -v pkg-config >/dev/null || printf '%s\n' pkg-config
     pkg-config --exists openssl 2>/dev/null || printf '%s\n' libssl-dev
+    pkg-config --exists zlib 2>/dev/null || printf '%s\n' zlib1g-dev
 }
 
 has_apt() {

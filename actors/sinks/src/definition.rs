@@ -126,6 +126,13 @@ impl Definition {
                 "it needs the format debezium",
             ));
         }
+        let to_webhook = |url: &Url| matches!(url.scheme(), "http" | "https");
+        if settings.dead_letter_secret.is_some()
+            && !settings.dead_letter.as_ref().is_some_and(to_webhook)
+        {
+            let reason = "it applies only if dead_letter is a webhook";
+            return Err(SinkError::option("dead_letter_secret", reason));
+        }
         if let Some(url) = &settings.dead_letter {
             let letters = require_kind("dead_letter", url)?;
             if !letters.formats.contains(&Format::Json) || *url == settings.to {
@@ -229,8 +236,13 @@ impl Definition {
         let to = &self.settings.to;
         let is_same_server =
             (url.scheme(), url.host(), url.port()) == (to.scheme(), to.host(), to.port());
-        let options = is_same_server.then(|| self.options.clone());
-        let mut target = self.target(url, Format::Json, options.unwrap_or_default());
+        let mut options = is_same_server
+            .then(|| self.options.clone())
+            .unwrap_or_default();
+        if let Some(secret) = &self.settings.dead_letter_secret {
+            options.insert("secret".to_owned(), secret.to_string());
+        }
+        let mut target = self.target(url, Format::Json, options);
         target.writer.id.push_str("/dead-letters");
         let kind = require_kind("dead_letter", url)?;
         configure(kind, target, access).await.map(Some)

@@ -279,11 +279,11 @@ mod tests {
     }
 
     #[test]
-    fn a_sink_that_cannot_continue_is_a_problem_and_one_that_waits_is_a_warning() {
+    fn a_failing_sink_is_a_problem_and_a_paused_one_is_a_warning() {
         for (state, problems, warnings) in [
             (SinkState::Running, 0, 0),
             (SinkState::Starting, 0, 1),
-            (SinkState::Retrying, 0, 1),
+            (SinkState::Retrying, 1, 0),
             (SinkState::Paused, 0, 1),
             (SinkState::Halted, 1, 0),
             (SinkState::Unavailable, 1, 0),
@@ -299,7 +299,7 @@ mod tests {
     }
 
     #[test]
-    fn missing_rows_in_a_target_are_a_warning_unless_a_dump_is_loading_them() {
+    fn stale_tables_are_a_problem_unless_a_dump_is_loading_them() {
         let stale = |approved| StaleTables {
             approved,
             ..StaleTables::default()
@@ -314,15 +314,14 @@ mod tests {
             sink.stale = vec![stale(true)];
             sink.resync_error = Some(Trouble::default());
         });
-        let rejected = health_with(|sink| sink.dead_letters = 3);
-        for (view, text) in [
-            (waiting, "PGC-K17"),
-            (failing, "PGC-K17"),
-            (rejected, "3 dead letter"),
-        ] {
-            assert!(view.healthy && view.warnings.len() == 1, "{view:?}");
-            assert!(view.warnings[0].contains(text), "{view:?}");
+        for view in [waiting, failing] {
+            assert!(
+                !view.healthy && view.problems[0].contains("PGC-K17"),
+                "{view:?}"
+            );
         }
+        let rejected = health_with(|sink| sink.dead_letters = 3);
+        assert!(rejected.healthy && rejected.warnings[0].contains("3 dead letter"));
     }
 
     #[test]

@@ -151,10 +151,11 @@ impl SinkView {
         let severity = match self.state {
             SinkState::Running => return None,
             SinkState::Starting if self.error.is_none() => return None,
-            SinkState::Starting | SinkState::Retrying | SinkState::Paused => CheckSeverity::Warning,
-            SinkState::Halted | SinkState::Unavailable | SinkState::Unspecified => {
-                CheckSeverity::Error
-            }
+            SinkState::Starting | SinkState::Paused => CheckSeverity::Warning,
+            SinkState::Retrying
+            | SinkState::Halted
+            | SinkState::Unavailable
+            | SinkState::Unspecified => CheckSeverity::Error,
         };
         let check = Check::named(severity, format!("sink {name} is {}", self.state_name()));
         Some(match self.error.clone() {
@@ -179,7 +180,7 @@ impl SinkView {
             true => text.clone(),
             false => format!("{code} {text}"),
         };
-        let check = Check::with_code(CheckSeverity::Warning, &STALE, text).next(next);
+        let check = Check::with_code(CheckSeverity::Error, &STALE, text).next(next);
         Some(check.with_name(format!("sink {} cannot finish its resync", self.name)))
     }
 
@@ -199,7 +200,7 @@ impl SinkView {
             "dump them again with `pgcapture sink resync {name} --stale`, or accept the difference \
              with `pgcapture sink resync {name} --dismiss`"
         );
-        let check = Check::with_code(CheckSeverity::Warning, &STALE, named.join(", ")).next(next);
+        let check = Check::with_code(CheckSeverity::Error, &STALE, named.join(", ")).next(next);
         Some(check.with_name(format!("sink {name} has stale tables")))
     }
 

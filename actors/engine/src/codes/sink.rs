@@ -51,7 +51,7 @@ pub const EXISTS: ErrorCode = ErrorCode {
     code: "PGC-K04",
     title: "a sink with this name already exists",
     text: "The existing sink has another source or other options. It was not changed.",
-    next: "choose another name, or change the existing sink with `pgcapture sink set`",
+    next: "choose another name, or change the existing sink with `pgcapture sink set NAME OPTION=VALUE`",
 };
 
 pub const UNAVAILABLE: ErrorCode = ErrorCode {
@@ -92,7 +92,7 @@ pub const INCOMPATIBLE: ErrorCode = ErrorCode {
     text: "A table, topic, file or endpoint of the target cannot take the source's rows. The sink has \
            halted, and its changes wait in the change log.",
     next: "correct or remove the object that the message names, or exclude the table; then run \
-           `pgcapture sink resume`",
+           `pgcapture sink resume NAME`",
 };
 
 pub const SECOND_WRITER: ErrorCode = ErrorCode {
@@ -118,7 +118,7 @@ pub const ROW_REJECTED: ErrorCode = ErrorCode {
     title: "the sink cannot write a row",
     text: "The row is too large, has a value that the target cannot hold, or was refused by the target. \
            The sink has halted before this row, and its changes wait in the change log.",
-    next: "remove the cause and run `pgcapture sink resume`; or set the option dead_letter, to write \
+    next: "remove the cause and run `pgcapture sink resume NAME`; or set the option dead_letter, to write \
            such rows elsewhere and continue",
 };
 
@@ -128,7 +128,7 @@ pub const RULE_MISMATCH: ErrorCode = ErrorCode {
     text: "A rule names a column that the table does not have, would remove or blank a key column, or \
            compares a type that filters do not support. The sink halts instead of ignoring the rule, \
            because a renamed column would otherwise be written without its mask.",
-    next: "correct the rule with `pgcapture sink set`",
+    next: "correct the rule with `pgcapture sink set NAME OPTION=VALUE`",
 };
 
 pub const TRUNCATED: ErrorCode = ErrorCode {
@@ -152,7 +152,7 @@ pub const RETRIES_EXHAUSTED: ErrorCode = ErrorCode {
     title: "the sink halted after retrying for too long",
     text: "An error lasted longer than the option retry_for allows. The sink's changes wait in the \
            change log.",
-    next: "remove the cause that the message names, then run `pgcapture sink resume`",
+    next: "remove the cause that the message names, then run `pgcapture sink resume NAME`",
 };
 
 pub const STALE: ErrorCode = ErrorCode {
@@ -160,8 +160,8 @@ pub const STALE: ErrorCode = ErrorCode {
     title: "tables in the sink's target need a resync",
     text: "The target may differ from the source, for example after a gap or a statement that rewrote \
            rows. A resync dumps the tables again and then removes older rows. It needs a dump source.",
-    next: "run `pgcapture sink resync`, after adding a dump source with `pgcapture replica add` if there \
-           is none; or accept the difference with `pgcapture sink resync --dismiss`",
+    next: "run `pgcapture sink resync NAME`, after adding a dump source with `pgcapture replica add` if there \
+           is none; or accept the difference with `pgcapture sink resync NAME --dismiss`",
 };
 
 pub const NOT_RUNNING: ErrorCode = ErrorCode {

@@ -27,6 +27,7 @@ pub const OPTION_NAMES: &[&str] = &[
     "batch_rows",
     "columns",
     "dead_letter",
+    "dead_letter_secret",
     "debezium_schema",
     "exclude_columns",
     "exclude_tables",
@@ -86,6 +87,8 @@ pub struct Settings {
     pub rules: Rules,
     pub mask_key: Option<SecretRef>,
     pub dead_letter: Option<Url>,
+    /// The signing secret, if the dead letters go to a webhook.
+    pub dead_letter_secret: Option<SecretRef>,
     pub on_truncate: OnTruncate,
     /// Whether a row with an unchanged TOASTed value is rejected instead of written.
     pub rejects_unchanged: bool,
@@ -177,6 +180,7 @@ impl Settings {
             rules: parse_rules(options)?,
             mask_key: option(options, "mask_key", secret_ref)?,
             dead_letter: option(options, "dead_letter", parse_destination)?,
+            dead_letter_secret: option(options, "dead_letter_secret", secret_ref)?,
             on_truncate: choice(options, "truncate", &on_truncate)?.unwrap_or(OnTruncate::Apply),
             rejects_unchanged: unchanged.unwrap_or(false),
             forwards_messages: flag(options, "messages")?.unwrap_or(false),

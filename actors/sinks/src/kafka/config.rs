@@ -84,7 +84,7 @@ impl Config {
             (true, true) => "sasl_ssl",
         };
         client.set("security.protocol", protocol);
-        let codecs = ["none", "gzip", "snappy", "lz4"].map(|codec| (codec, codec));
+        let codecs = ["none", "gzip", "snappy", "lz4", "zstd"].map(|codec| (codec, codec));
         let number = |name, range| option(options, name, |text| number(text, &range));
         let record_bytes = number("max_record_bytes", 1_024..=RECORD_BYTES_MAX)?;
         Ok(Self {

@@ -59,8 +59,8 @@ impl Config {
         let secret = |name| target.secrets.get(name).map(trim);
         if secret(SECRET).is_none() {
             let reason = format!(
-                "a webhook requires it, as in --secret file:/path/webhook.secret (a dead-letter \
-                 webhook gets it only from a webhook sink on the same server); {HOW_TO_GENERATE}"
+                "a webhook requires it, as in --secret file:/path/webhook.secret (for dead \
+                 letters, set dead_letter_secret); {HOW_TO_GENERATE}"
             );
             return Err(SinkError::option(SECRET, reason));
         }

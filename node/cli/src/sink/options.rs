@@ -63,7 +63,9 @@ impl SinkOptions {
     pub fn set(&mut self, name: &str, value: &str) -> Result<(), Failure> {
         let checked = match name {
             "to" | "dead_letter" => parse_destination(value).map(drop),
-            "password" | "secret" | "mask_key" => secret_ref(value).map(drop),
+            "password" | "secret" | "mask_key" | "dead_letter_secret" => {
+                secret_ref(value).map(drop)
+            }
             _ => Ok(()),
         };
         checked.map_err(|reason| invalid_option(name, reason))?;
