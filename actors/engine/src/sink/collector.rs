@@ -26,8 +26,8 @@ use pgcapture_proto::{
 use self::tables::{Difference, Tables};
 use super::{
     error::SinkError,
-    event::{Batch, Batching, Body, DeadLetter, Event, Operation, Row},
-    frames::Message,
+    event::{Batch, Batching, Body, DeadLetter, Event, Operation, Row, dump_version},
+    frames::{Delivery, Message},
     mapping::{HashKey, Mapped, Mapping},
     progress::Request,
     settings::{OnTruncate, Settings},
@@ -42,7 +42,7 @@ use crate::{
         filter::is_ddl_row,
         ledger::{ALL_ROWS, Ack, AckKind},
     },
-    dump::TableName,
+    dump::{DumpId, TableName},
     lsn::Lsn,
 };
 
@@ -85,6 +85,8 @@ pub struct Collector {
     /// The last change that is in the target or in some work.
     position: Option<Checkpoint>,
     transaction_id: Option<u32>,
+    /// The newest dump of the subscription. Its begin marks precede its rows.
+    dump: DumpId,
     open: OpenWork,
     sealed: VecDeque<Work>,
     last_rejected_range: Option<u32>,
@@ -126,6 +128,7 @@ impl Collector {
             tables: Tables::default(),
             position,
             transaction_id: None,
+            dump: DumpId::default(),
             open: OpenWork::default(),
             sealed: VecDeque::new(),
             last_rejected_range: None,
@@ -145,10 +148,10 @@ impl Collector {
         Ok(Arc::clone(&mapping.table))
     }
 
-    /// Returns whether the caller must call [`Self::add_types`] before it pushes `messages`.
+    /// Returns whether the caller must call [`Self::add_types`] before it pushes `delivery`.
     #[must_use]
-    pub fn lacks_types(&self, messages: &[Message]) -> bool {
-        let mut schemas = messages.iter().flat_map(Message::schemas);
+    pub fn lacks_types(&self, delivery: &Delivery) -> bool {
+        let mut schemas = delivery.messages.iter().flat_map(Message::schemas);
         schemas.any(|schema| self.tables.lacks_types(schema))
     }
 
@@ -198,8 +201,15 @@ impl Collector {
         }
     }
 
-    /// Adds the next message of the session.
-    pub fn push(&mut self, message: &Message, now: Duration) {
+    /// Adds the next messages of the session.
+    pub fn push(&mut self, delivery: &Delivery, now: Duration) {
+        self.dump = self.dump.max(delivery.dump);
+        for message in &delivery.messages {
+            self.push_message(message, now);
+        }
+    }
+
+    fn push_message(&mut self, message: &Message, now: Duration) {
         if self.failure.is_some() {
             return;
         }
@@ -317,7 +327,9 @@ impl Collector {
     }
 
     fn event(&self, message: &Message, body: Body) -> Event {
-        let dumped = message.dump_position.map(|lsn| Checkpoint::new(lsn, 0));
+        let dumped = message
+            .dump_position
+            .map(|lsn| dump_version(self.dump, lsn));
         Event {
             version: dumped.unwrap_or(message.ack.checkpoint),
             commit_time: message.commit_time.filter(|_| dumped.is_none()),

@@ -11,7 +11,7 @@ use super::{
 use crate::{
     checkpoint::Checkpoint,
     codes::sink,
-    dump::TableName,
+    dump::{DumpId, TableName},
     lsn::{Lsn, PgTime},
 };
 
@@ -40,7 +40,7 @@ pub struct Batching {
 #[derive(Clone, Debug)]
 pub struct Event {
     /// The event's version. For a change it is the checkpoint, which both halves of a key change
-    /// share. For a dump row and the end of a dump it is `(position, 0)`.
+    /// share. For a dump row and the end of a dump it is a [`dump_version`].
     pub version: Checkpoint,
     /// `None` for the events of a dump.
     pub commit_time: Option<PgTime>,
@@ -96,6 +96,20 @@ pub struct DeadLetter {
     pub reason: String,
 }
 
+/// Returns the version of rows that were dumped at `position`. It is higher than that of every change
+/// before the position, and lower than that of all others.
+///
+/// It includes the dump's ID, because two dumps of an idle source have the same position. The end of
+/// the second could otherwise not remove the rows of the first.
+#[must_use]
+#[expect(
+    clippy::cast_possible_truncation,
+    reason = "only consecutive IDs must keep their order"
+)]
+pub const fn dump_version(dump: DumpId, position: Lsn) -> Checkpoint {
+    Checkpoint::new(Lsn(position.0.saturating_sub(1)), dump.0 as u32 | 1 << 31)
+}
+
 impl DeadLetter {
     /// Returns the error with which a sink without a dead-letter destination halts.
     #[must_use]
@@ -126,9 +140,9 @@ impl Row {
 impl Event {
     /// Creates the event that ends the resync of a table.
     #[must_use]
-    pub const fn dump_end(table: TableName, position: Lsn) -> Self {
+    pub const fn dump_end(table: TableName, dump: DumpId, position: Lsn) -> Self {
         Self {
-            version: Checkpoint::new(position, 0),
+            version: dump_version(dump, position),
             commit_time: None,
             transaction_id: None,
             body: Body::DumpEnd(table),

@@ -1,7 +1,7 @@
 //! Parses the gRPC frames of a sink's session. Rows stay in the frames' buffer.
 
 use bytes::Bytes;
-use pgcapture_proto::pgcapture::{CaptureMessage, TableSchema};
+use pgcapture_proto::pgcapture::{CaptureMessage, DumpMark, TableSchema};
 use prost::Message as _;
 
 use crate::{
@@ -11,15 +11,16 @@ use crate::{
         capture_frame::{FRAME_HEADER_BYTES, LAST_ROW},
         ledger::{ALL_ROWS, Ack, AckKind},
     },
+    dump::DumpId,
     log::batch::MalformedBatch,
     lsn::{Lsn, PgTime},
 };
 
 /// One `CaptureMessage` that has a checkpoint.
 #[derive(Clone, Debug)]
-pub struct Message {
+pub(super) struct Message {
     /// Acknowledges this message and all earlier ones.
-    pub ack: Ack,
+    pub(super) ack: Ack,
     pub(super) commit_time: Option<PgTime>,
     /// Set on a dump row.
     pub(super) dump_position: Option<Lsn>,
@@ -36,23 +37,31 @@ impl Message {
     }
 }
 
-/// Parses whole frames, and unpacks their batches. Dump marks are skipped.
+/// The contents of some frames.
+#[derive(Debug, Default)]
+pub struct Delivery {
+    pub(super) messages: Vec<Message>,
+    /// The newest dump that a mark names.
+    pub(super) dump: DumpId,
+}
+
+/// Parses whole frames, and unpacks their batches.
 ///
 /// # Errors
 ///
 /// Returns [`MalformedBatch`] if a frame is incomplete or invalid.
-pub fn parse(frames: &Bytes) -> Result<Vec<Message>, MalformedBatch> {
-    let (mut messages, mut rest) = (Vec::new(), frames.as_ref());
+pub fn parse(frames: &Bytes) -> Result<Delivery, MalformedBatch> {
+    let (mut delivery, mut rest) = (Delivery::default(), frames.as_ref());
     while let Some(([_, length @ ..], after)) = rest.split_first_chunk::<FRAME_HEADER_BYTES>() {
         let length = u32::from_be_bytes(*length) as usize;
         let (frame, after) = after.split_at_checked(length).ok_or(MalformedBatch)?;
-        push(frames, frame, &mut messages)?;
+        push(frames, frame, &mut delivery)?;
         rest = after;
     }
-    rest.is_empty().then_some(messages).ok_or(MalformedBatch)
+    rest.is_empty().then_some(delivery).ok_or(MalformedBatch)
 }
 
-fn push(frames: &Bytes, encoded: &[u8], out: &mut Vec<Message>) -> Result<(), MalformedBatch> {
+fn push(frames: &Bytes, encoded: &[u8], out: &mut Delivery) -> Result<(), MalformedBatch> {
     let (mut ack, mut change, mut commit_time, mut dump_position) = (None, None, None, None);
     let (mut rest, mut has_other_fields) = (encoded, false);
     while !rest.is_empty() {
@@ -68,6 +77,12 @@ fn push(frames: &Bytes, encoded: &[u8], out: &mut Vec<Message>) -> Result<(), Ma
             }
             (9, WireValue::Number(time)) => commit_time = Some(PgTime(time.cast_signed())),
             (10, WireValue::Number(lsn)) => dump_position = Some(Lsn(lsn)),
+            (11, WireValue::Bytes(mark)) => {
+                let mark = DumpMark::decode(mark).map_err(|_| MalformedBatch)?;
+                out.dump = out
+                    .dump
+                    .max(mark.dump_id.parse().map_err(|_| MalformedBatch)?);
+            }
             _ => has_other_fields = true,
         }
     }
@@ -75,7 +90,7 @@ fn push(frames: &Bytes, encoded: &[u8], out: &mut Vec<Message>) -> Result<(), Ma
         return Ok(());
     };
     let decoded = has_other_fields.then(|| CaptureMessage::decode(frames.slice_ref(encoded)));
-    out.push(Message {
+    out.messages.push(Message {
         ack,
         commit_time,
         dump_position,

@@ -282,7 +282,7 @@ impl Progress {
         changes.extend(rest.add(remaining, nonce));
         let ends = done
             .into_iter()
-            .map(|(table, at)| Event::dump_end(table, at));
+            .map(|(table, at)| Event::dump_end(table, claim.dump, at));
         Some(DumpOutcome {
             ends: ends.collect(),
             changes,

@@ -6,6 +6,7 @@ use futures_util::FutureExt as _;
 use pgcapture_engine::{
     codes::sink,
     delivery::ledger::Ack,
+    log::batch::MalformedBatch,
     sink::{
         collector::{Collector, Work},
         error::SinkError,
@@ -62,16 +63,12 @@ pub(super) async fn read(
         let Some(bytes) = arrived.transpose()? else {
             continue;
         };
-        let messages = frames::parse(&bytes);
-        let messages =
-            messages.map_err(|error| SinkError::new(&sink::NO_STREAM, error.to_string()))?;
-        if collector.lacks_types(&messages) {
+        let malformed = |error: MalformedBatch| SinkError::new(&sink::NO_STREAM, error.to_string());
+        let delivery = frames::parse(&bytes).map_err(malformed)?;
+        if collector.lacks_types(&delivery) {
             collector.add_types(host.types().await?);
         }
-        let now = started.elapsed();
-        for message in &messages {
-            collector.push(message, now);
-        }
+        collector.push(&delivery, started.elapsed());
         for range in collector.take_rejected_ranges() {
             subscription.requeue(range, OUTDATED_RANGE).await?;
         }

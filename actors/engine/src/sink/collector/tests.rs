@@ -6,6 +6,7 @@ use pgcapture_values::text;
 use prost::Message as _;
 
 use super::*;
+use crate::delivery::capture_frame::push_mark;
 use crate::sink::{
     frames,
     table::Exactness,
@@ -167,9 +168,8 @@ impl Session {
         let mut frame = vec![0];
         frame.put_u32(batch.encoded_len().try_into().unwrap());
         frame.extend(batch.encode_to_vec());
-        for message in frames::parse(&frame.into()).unwrap() {
-            self.collector.push(&message, Duration::ZERO);
-        }
+        let delivery = frames::parse(&frame.into()).unwrap();
+        self.collector.push(&delivery, Duration::ZERO);
     }
 
     fn work(&mut self, messages: impl IntoIterator<Item = CaptureMessage>) -> Vec<Work> {
@@ -282,13 +282,32 @@ fn a_dump_range_that_is_older_than_the_target_is_rejected() {
         dumped(7, 50, &[1]),
         dumped(8, 51, &[1]),
     ];
+    let mut mark = bytes::BytesMut::new();
+    let dump_id = "d-4".to_owned();
+    push_mark(
+        &mut mark,
+        wire::DumpMark {
+            dump_id,
+            ..Default::default()
+        },
+    );
+    session
+        .collector
+        .push(&frames::parse(&mark.freeze()).unwrap(), Duration::ZERO);
     let work = session.work(rows);
     assert_eq!(session.collector.take_rejected_ranges(), [7]);
     let [event] = &work[0].batch.events[..] else {
         panic!("{work:?}");
     };
     assert_eq!(describe(event), "Read 1,ann,x");
-    assert_eq!(event.version, Checkpoint::new(Lsn(51), 0));
+    let versions = [
+        Checkpoint::new(Lsn(50), 1_000_000),
+        dump_version(DumpId(3), Lsn(51)),
+        event.version,
+        dump_version(DumpId(5), Lsn(51)),
+        Checkpoint::new(Lsn(51), 0),
+    ];
+    assert!(versions.is_sorted_by(|a, b| a < b), "{versions:?}");
     assert_eq!(work[0].batch.position, Some(Checkpoint::new(Lsn(50), 1)));
     assert_eq!(work[0].ack.unwrap().kind, AckKind::UpToRow(ALL_ROWS));
 }
