@@ -141,4 +141,10 @@ pub trait Repairs: Send + Sync {
     /// Durably records that a table must be dumped at `after` or later. Call it before the write
     /// that makes the table stale, so that a crash cannot lose the request.
     async fn request(&self, table: &TableName, reason: &str, after: Lsn) -> Result<(), SinkError>;
+
+    /// Returns whether a resync of the table is requested or running. The sink then gets a
+    /// `Body::DumpEnd` for the table, unless a user dismisses the request.
+    fn is_pending(&self, _table: &TableName) -> bool {
+        false
+    }
 }

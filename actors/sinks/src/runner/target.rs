@@ -69,6 +69,11 @@ impl Repairs for Requests {
         self.add(vec![self.request(Some(table.clone()), reason, after)])
             .await
     }
+
+    fn is_pending(&self, table: &TableName) -> bool {
+        let mut requests = self.host.progress().requests.into_values();
+        requests.any(|request| request.table.is_none_or(|it| it == *table))
+    }
 }
 
 pub(super) struct TargetWriter {
