@@ -1,0 +1,258 @@
+//! Encodes the row events of one table for its storage table.
+
+use std::{collections::BTreeSet, ops::Range, sync::Arc};
+
+use pgcapture_engine::{
+    checkpoint::Checkpoint,
+    sink::{
+        event::{Body, Event, Operation, Row},
+        table::{Cell, Table},
+    },
+};
+
+use super::{
+    layout::Layout,
+    reconcile::is_same_column,
+    sql,
+    types::{Type, put_length, put_string},
+    value::{ValueEncoder, Years},
+};
+
+/// How the rows of one schema map to a storage table.
+#[derive(Debug)]
+pub(super) struct Binding {
+    pub(super) table: Arc<Table>,
+    pub(super) layout: Layout,
+    /// In the order of an encoded row.
+    pub(super) fields: Vec<Field>,
+    /// The names and types with which an insert starts, so that the server checks them.
+    pub(super) header: Vec<u8>,
+}
+
+#[derive(Clone, Copy, Debug)]
+pub(super) struct Field {
+    slot: u32,
+    pub(super) target: Type,
+    /// The index of the source's column. A schema of deletes can lack it.
+    column: Option<usize>,
+}
+
+/// The encoded rows of one table.
+#[derive(Debug, Default)]
+pub(super) struct Encoded {
+    /// The header, and then the rows.
+    pub(super) bytes: Vec<u8>,
+    /// Empty for a log.
+    pub(super) rows: Vec<EncodedRow>,
+    /// The indexes of the fields that hold a placeholder for an unchanged value.
+    pub(super) unchanged: Vec<usize>,
+    /// The events that the table cannot hold, with the reasons.
+    pub(super) rejected: Vec<(usize, String)>,
+    /// The slots that got NULL and are not nullable. If there are any, `bytes` is invalid.
+    pub(super) null_slots: BTreeSet<u32>,
+}
+
+#[derive(Debug)]
+pub(super) struct EncodedRow {
+    pub(super) bytes: Range<usize>,
+    pub(super) key_length: usize,
+    /// This row's part of [`Encoded::unchanged`].
+    pub(super) unchanged: Range<usize>,
+    pub(super) version: Checkpoint,
+    /// The row before this one deletes its old key.
+    pub(super) has_moved: bool,
+}
+
+pub(super) fn version_number(version: Checkpoint) -> u128 {
+    u128::from(version.lsn.0) << 64 | u128::from(version.seq)
+}
+
+/// Returns the start of an insert into a storage table.
+fn header(layout: &Layout) -> Vec<u8> {
+    let (mut out, columns) = (Vec::new(), sql::columns(layout));
+    put_length(columns.len(), &mut out);
+    let (names, types): (Vec<_>, Vec<_>) = columns.into_iter().unzip();
+    names
+        .iter()
+        .chain(&types)
+        .for_each(|it| put_string(it.as_bytes(), &mut out));
+    out
+}
+
+fn put_log_columns(version: Checkpoint, ordinal: u64, operation: &str, out: &mut Vec<u8>) {
+    out.extend_from_slice(&version_number(version).to_le_bytes());
+    out.extend_from_slice(&ordinal.to_le_bytes());
+    put_string(operation.as_bytes(), out);
+}
+
+/// Returns the insert of a log entry without values.
+pub(super) fn log_mark(layout: &Layout, version: Checkpoint, operation: &str) -> Vec<u8> {
+    let mut out = header(layout);
+    layout
+        .row_slots()
+        .for_each(|slot| slot.target.put_default(&mut out));
+    put_log_columns(version, u64::MAX, operation, &mut out);
+    out
+}
+
+impl Binding {
+    pub(super) fn new(table: Arc<Table>, layout: Layout) -> Self {
+        let fields = layout.row_slots().map(|slot| Field {
+            slot: slot.id,
+            target: slot.target,
+            column: table.columns.iter().position(|it| is_same_column(slot, it)),
+        });
+        Self {
+            fields: fields.collect(),
+            header: header(&layout),
+            table,
+            layout,
+        }
+    }
+
+    /// Encodes the events at `indexes`. `nonce` must be random.
+    pub(super) fn encode(
+        &self,
+        events: &[Event],
+        indexes: &[usize],
+        years: Years,
+        nonce: u64,
+    ) -> Encoded {
+        let mut encoder = RowEncoder {
+            binding: self,
+            values: ValueEncoder::new(years),
+            out: Encoded {
+                bytes: self.header.clone(),
+                ..Encoded::default()
+            },
+        };
+        for &index in indexes {
+            let Some(Event {
+                version,
+                body: Body::Row(row),
+                ..
+            }) = events.get(index)
+            else {
+                continue;
+            };
+            let lengths = (encoder.out.bytes.len(), encoder.out.unchanged.len());
+            let result = match self.layout.is_log() {
+                true => encoder.log_entries(row, *version, nonce.wrapping_add(index as u64)),
+                false => encoder.row(row, *version),
+            };
+            if let Err(reason) = result {
+                encoder.out.bytes.truncate(lengths.0);
+                encoder.out.unchanged.truncate(lengths.1);
+                encoder.out.rejected.push((index, reason));
+            }
+        }
+        encoder.out
+    }
+}
+
+struct RowEncoder<'a> {
+    binding: &'a Binding,
+    values: ValueEncoder,
+    out: Encoded,
+}
+
+impl RowEncoder<'_> {
+    fn row(&mut self, row: &Row, version: Checkpoint) -> Result<(), String> {
+        let (start, first_unchanged) = (self.out.bytes.len(), self.out.unchanged.len());
+        let (cells, is_delete) = (row.cells(), row.operation == Operation::Delete);
+        let (key_count, mut key_length) = (self.binding.layout.key.len(), 0);
+        for (index, field) in self.binding.fields.iter().enumerate() {
+            if index < key_count {
+                if !self.field(field, cells)? || self.out.null_slots.remove(&field.slot) {
+                    return Err("a column of its key has no value".to_owned());
+                }
+                key_length = self.out.bytes.len() - start;
+            } else if is_delete {
+                field.target.put_default(&mut self.out.bytes);
+            } else if !self.field(field, cells)? {
+                self.out.unchanged.push(index);
+            }
+        }
+        self.out
+            .bytes
+            .extend_from_slice(&version_number(version).to_le_bytes());
+        self.out.bytes.extend_from_slice(&[is_delete.into(), 0]);
+        let follows_delete = self.out.rows.last().is_some_and(|it| {
+            let before = self.out.bytes.get(it.bytes.clone());
+            it.version == version && before.is_some_and(|bytes| bytes.ends_with(&[1, 0]))
+        });
+        self.out.rows.push(EncodedRow {
+            bytes: start..self.out.bytes.len(),
+            key_length,
+            unchanged: first_unchanged..self.out.unchanged.len(),
+            version,
+            has_moved: row.is_key_change && !is_delete && follows_delete,
+        });
+        Ok(())
+    }
+
+    /// `unique` separates the rows of a dump, which share a version and can be equal.
+    fn log_entries(&mut self, row: &Row, version: Checkpoint, unique: u64) -> Result<(), String> {
+        let (operation, ordinal) = match row.operation {
+            Operation::Insert => ("insert", 0),
+            Operation::Delete => ("delete", 0),
+            Operation::Read => ("read", unique),
+            Operation::Update => ("update", 1),
+        };
+        if row.operation == Operation::Update && !row.old.is_empty() {
+            self.log_entry(&row.old)?;
+            put_log_columns(version, 0, "before_update", &mut self.out.bytes);
+        }
+        self.log_entry(row.cells())?;
+        put_log_columns(version, ordinal, operation, &mut self.out.bytes);
+        Ok(())
+    }
+
+    fn log_entry(&mut self, cells: &[Cell]) -> Result<(), String> {
+        let mut unwritten = cells.iter().filter(|cell| **cell != Cell::Null).count();
+        for field in &self.binding.fields {
+            let cell = field.column.and_then(|index| cells.get(index));
+            let has_value = self.field(field, cells)? && cell != Some(&Cell::Null);
+            unwritten -= usize::from(has_value);
+        }
+        match unwritten {
+            0 => Ok(()),
+            _ => {
+                Err("it has an unchanged TOASTed value, or a column that the log lacks".to_owned())
+            }
+        }
+    }
+
+    /// Appends a field. Returns false if the row does not have it, and appends a placeholder.
+    #[inline]
+    fn field(&mut self, field: &Field, cells: &[Cell]) -> Result<bool, String> {
+        let (table, out) = (&*self.binding.table, &mut self.out.bytes);
+        match field
+            .column
+            .and_then(|it| table.columns.get(it).zip(cells.get(it)))
+        {
+            None | Some((_, Cell::Absent)) => {
+                field.target.put_default(out);
+                return Ok(false);
+            }
+            Some((_, Cell::Null)) if field.target.is_nullable => field.target.put_default(out),
+            Some((_, Cell::Null)) => drop(self.out.null_slots.insert(field.slot)),
+            Some((column, cell)) => {
+                if field.target.is_nullable {
+                    out.push(0);
+                }
+                let result = self
+                    .values
+                    .put(&table.types, column, field.target, cell, out);
+                result.map_err(|unfit| {
+                    format!(
+                        "the column \"{}\" has {unfit}, which the ClickHouse type {} cannot hold; \
+                         add {}.{0} to the option text_columns",
+                        column.name, field.target, table.name
+                    )
+                })?;
+            }
+        }
+        Ok(true)
+    }
+}

@@ -1,0 +1,463 @@
+//! Writes batches: follows schemas, inserts rows, removes obsolete rows, and stores the position.
+
+use std::{
+    collections::{BTreeMap, BTreeSet, HashMap},
+    sync::Arc,
+};
+
+use async_trait::async_trait;
+use futures_util::{StreamExt as _, TryStreamExt as _, stream};
+use pgcapture_engine::{
+    checkpoint::Checkpoint,
+    codes::sink,
+    dump::TableName,
+    sink::{
+        error::SinkError,
+        event::{Batch, Body, Event},
+        table::{Exactness, Table},
+    },
+};
+
+use super::{
+    catalog::{self, Catalog},
+    check,
+    client::{self, Client},
+    config::Config,
+    layout::Layout,
+    position::{self, Claim},
+    reconcile::{Context, has_same_key, reconcile},
+    rows::{self, Binding, Encoded},
+    sql, unchanged,
+    value::Years,
+};
+use crate::{
+    clock,
+    sink::{Opened, Repairs, Sink, WriteError},
+};
+
+/// How many tables of a batch are inserted concurrently.
+const INSERTS_MAX: usize = 4;
+
+/// The most rows that one query reads for their unchanged values.
+const LOOKUP_KEYS_MAX: usize = 16_384;
+
+/// Limits the rows that are read for their unchanged values, and the completed rows of one insert.
+const FILL_BYTES_MAX: usize = 32 << 20;
+
+/// Applies instead when a single row is read. One of PostgreSQL's values can have 1 GiB.
+const ROW_BYTES_MAX: usize = 2 << 30;
+
+const INCOMPLETE: &str = "an update has an unchanged TOASTed value, and the target lacks the row; \
+                          if this recurs, set the table to REPLICA IDENTITY FULL";
+
+struct Writer {
+    client: Client,
+    config: Config,
+    years: Years,
+    claim: Claim,
+    catalog: Catalog,
+    repairs: Arc<dyn Repairs>,
+    /// The latest schema of each table in `catalog`.
+    bindings: HashMap<TableName, Arc<Binding>>,
+}
+
+pub(super) async fn open(
+    client: Client,
+    config: Config,
+    repairs: Arc<dyn Repairs>,
+) -> Result<Opened, SinkError> {
+    let (years, database) = (check::server(&client).await?, &config.database);
+    let existing = catalog::comments(&client, database).await?;
+    if existing.is_none() {
+        let name = sql::identifier(database);
+        client
+            .execute(format!("CREATE DATABASE IF NOT EXISTS {name}"))
+            .await?;
+    }
+    if !existing.is_some_and(|it| it.contains_key(position::TABLE)) {
+        position::create(&client, database).await?;
+    }
+    let (claim, position) = Claim::take(&client, &config).await?;
+    // Read again, because the previous instance may have changed tables until the claim.
+    let comments = catalog::comments(&client, database)
+        .await?
+        .unwrap_or_default();
+    let mut catalog = Catalog::new(client.clone(), database, &comments)?;
+    catalog.recover(&comments).await?;
+    let bindings = HashMap::new();
+    Ok(Opened {
+        sink: Box::new(Writer {
+            client,
+            config,
+            years,
+            claim,
+            catalog,
+            repairs,
+            bindings,
+        }),
+        position,
+        stores_position: true,
+    })
+}
+
+#[async_trait]
+impl Sink for Writer {
+    async fn write(&mut self, batch: &Arc<Batch>) -> Result<(), WriteError> {
+        self.claim
+            .verify(&self.client, &self.config.database)
+            .await?;
+        let mut rejected = Vec::new();
+        for (index, event) in batch.events.iter().enumerate() {
+            match &event.body {
+                Body::Row(_) => {}
+                Body::Message { .. } => {
+                    let reason = "a ClickHouse sink stores no logical messages; set messages=false";
+                    rejected.push((index, reason.to_owned()));
+                }
+                Body::Schema(table) if self.can_skip(table, batch) => {}
+                Body::Schema(table) => self.follow(table, event).await?,
+                Body::Truncate(name) => self.remove_older(name, event.version, "truncate").await?,
+                Body::DumpEnd(name) => self.end_dump(name, event.version).await?,
+            }
+        }
+        let mut tables = Vec::new();
+        for indexes in rows_by_table(batch) {
+            if let Some((binding, mut encoded)) = self.encode(batch, indexes.into()).await? {
+                rejected.append(&mut encoded.rejected);
+                tables.push((binding, encoded));
+            }
+        }
+        if !rejected.is_empty() {
+            rejected.sort_unstable();
+            return Err(WriteError::Rejected {
+                written: 0,
+                events: rejected,
+            });
+        }
+        let inserter = Inserter {
+            client: &self.client,
+            database: &self.config.database,
+            repairs: &*self.repairs,
+        };
+        let inserts: Vec<_> = tables
+            .into_iter()
+            .map(|it| inserter.insert(it.0, it.1))
+            .collect();
+        stream::iter(inserts)
+            .buffer_unordered(INSERTS_MAX)
+            .try_collect::<()>()
+            .await?;
+        Ok(self.claim.store(&self.client, batch.position).await?)
+    }
+}
+
+/// Returns the indexes of each table's row events.
+fn rows_by_table(batch: &Batch) -> Vec<Vec<usize>> {
+    let (mut groups, mut numbers) = (Vec::<Vec<usize>>::new(), HashMap::new());
+    let mut last = None;
+    for (index, event) in batch.events.iter().enumerate() {
+        let Body::Row(row) = &event.body else {
+            continue;
+        };
+        let table = Arc::as_ptr(&row.table);
+        let number = match last {
+            Some((same, number)) if same == table => number,
+            _ => *numbers.entry(table).or_insert(groups.len()),
+        };
+        last = Some((table, number));
+        match groups.get_mut(number) {
+            Some(group) => group.push(index),
+            None => groups.push(vec![index]),
+        }
+    }
+    groups
+}
+
+async fn blocking<T: Send + 'static>(
+    work: impl FnOnce() -> T + Send + 'static,
+) -> Result<T, SinkError> {
+    let result = tokio::task::spawn_blocking(work).await;
+    result
+        .map_err(|error| SinkError::new(&sink::UNAVAILABLE, format!("cannot encode rows: {error}")))
+}
+
+impl Writer {
+    /// Returns whether a statement's schema must not be followed.
+    fn can_skip(&self, table: &Table, batch: &Batch) -> bool {
+        let stored = self.catalog.get(&table.name);
+        // A migration often adds the key in a later statement, so only a row needs one.
+        let is_its_log =
+            |it: &&Layout| it.is_log() && (it.oid == table.oid || it.name == table.name);
+        let awaits_key = table.key.is_empty() && !self.catalog.layouts().iter().any(is_its_log);
+        // ALTER TYPE also sends the former names of a table.
+        let has_other_name = batch.events.iter().any(|event| {
+            matches!(&event.body, Body::Schema(it) if it.oid == table.oid && it.name != table.name)
+        });
+        let is_current = stored.is_some_and(|it| it.oid == table.oid);
+        table.exactness == Exactness::Key || awaits_key || (has_other_name && !is_current)
+    }
+
+    /// Changes the target so that it can take the rows of a schema.
+    async fn follow(&mut self, table: &Table, event: &Event) -> Result<(), SinkError> {
+        check::table(table, &self.config)?;
+        let context = Context {
+            config: &self.config,
+            years: self.years,
+            now: clock::now(),
+            commit_time: event.commit_time,
+        };
+        let plan = reconcile(&self.catalog.layouts(), table, &context);
+        let has_view = self.catalog.check_view(&table.name).await?;
+        let is_lost = has_view && self.catalog.get(&table.name).is_none();
+        if let Some(reason) = plan
+            .resync
+            .or(is_lost.then_some("its storage table was dropped"))
+        {
+            self.repairs
+                .request(&table.name, reason, event.version.lsn)
+                .await?;
+        }
+        self.store(plan.layout, &plan.defaults).await
+    }
+
+    async fn store(
+        &mut self,
+        layout: Layout,
+        defaults: &BTreeMap<u32, String>,
+    ) -> Result<(), SinkError> {
+        self.bindings
+            .retain(|name, it| *name != layout.name && it.layout.id != layout.id);
+        self.catalog.store(layout, defaults).await
+    }
+
+    /// Returns `None` for deletes that have nothing to delete, or that a resync replaces.
+    async fn bind(
+        &mut self,
+        table: &Arc<Table>,
+        event: &Event,
+    ) -> Result<Option<Arc<Binding>>, SinkError> {
+        let name = &table.name;
+        if let Some(binding) = self
+            .bindings
+            .get(name)
+            .filter(|it| Arc::ptr_eq(&it.table, table))
+        {
+            return Ok(Some(Arc::clone(binding)));
+        }
+        check::table(table, &self.config)?;
+        let stored = self.catalog.get(name);
+        let is_usable =
+            stored.is_some_and(|it| it.writer == self.config.writer.id && has_same_key(it, table));
+        if table.exactness != Exactness::Key || (table.key.is_empty() && stored.is_none()) {
+            self.follow(table, event).await?;
+        } else if !is_usable {
+            let is_renamed =
+                table.oid != 0 && self.catalog.layouts().iter().any(|it| it.oid == table.oid);
+            if stored.is_some() || is_renamed {
+                let reason = "a delete does not match the table in the target";
+                self.repairs
+                    .request(name, reason, event.version.lsn)
+                    .await?;
+            }
+            return Ok(None);
+        }
+        let binding = self
+            .catalog
+            .get(name)
+            .map(|it| Binding::new(Arc::clone(table), it.clone()));
+        let binding = binding.map(Arc::new);
+        self.bindings
+            .extend(binding.clone().map(|it| (name.clone(), it)));
+        Ok(binding)
+    }
+
+    /// Encodes the rows of one table, and makes columns nullable as the rows require.
+    async fn encode(
+        &mut self,
+        batch: &Arc<Batch>,
+        indexes: Arc<[usize]>,
+    ) -> Result<Option<(Arc<Binding>, Encoded)>, SinkError> {
+        let first = indexes.first().and_then(|index| batch.events.get(*index));
+        let Some(
+            event @ Event {
+                body: Body::Row(row),
+                ..
+            },
+        ) = first
+        else {
+            return Ok(None);
+        };
+        let Some(mut binding) = self.bind(&row.table, event).await? else {
+            return Ok(None);
+        };
+        // Each round makes at least one more column nullable.
+        loop {
+            let inputs = (
+                Arc::clone(&binding),
+                Arc::clone(batch),
+                Arc::clone(&indexes),
+            );
+            let (years, nonce) = (self.years, rand::random());
+            let encoded =
+                blocking(move || inputs.0.encode(&inputs.1.events, &inputs.2, years, nonce))
+                    .await?;
+            if encoded.null_slots.is_empty() {
+                return Ok(Some((binding, encoded)));
+            }
+            binding = self.allow_null(&binding, &encoded.null_slots).await?;
+        }
+    }
+
+    async fn allow_null(
+        &mut self,
+        binding: &Binding,
+        slots: &BTreeSet<u32>,
+    ) -> Result<Arc<Binding>, SinkError> {
+        let mut layout = binding.layout.clone();
+        for slot in &mut layout.slots {
+            slot.target.is_nullable |= slots.contains(&slot.id);
+        }
+        self.store(layout.clone(), &BTreeMap::new()).await?;
+        Ok(Arc::new(Binding::new(Arc::clone(&binding.table), layout)))
+    }
+
+    /// Removes a table's rows with a lower version. A log gets the entry `operation` instead.
+    async fn remove_older(
+        &mut self,
+        name: &TableName,
+        version: Checkpoint,
+        operation: &str,
+    ) -> Result<(), SinkError> {
+        let Some(mut layout) = self.catalog.get(name).cloned() else {
+            return Ok(());
+        };
+        if layout.writer != self.config.writer.id {
+            // All of another sink's rows are older, regardless of their versions.
+            layout.writer.clone_from(&self.config.writer.id);
+            (layout.id, layout.oid, layout.min_version) = (0, 0, 0);
+            return self.store(layout, &BTreeMap::new()).await;
+        }
+        if layout.is_log() {
+            let statement = sql::insert(&self.config.database, &layout);
+            return self
+                .client
+                .insert(&statement, rows::log_mark(&layout, version, operation))
+                .await;
+        }
+        // The view hides the rows at once. The mutation alone works part by part, and could remove
+        // a row's deletion before the row.
+        layout.min_version = layout.min_version.max(rows::version_number(version));
+        self.store(layout.clone(), &BTreeMap::new()).await?;
+        if self
+            .finds(&sql::any_obsolete(&self.config.database, &layout))
+            .await?
+        {
+            self.client
+                .execute(sql::delete_obsolete(&self.config.database, &layout))
+                .await?;
+        }
+        Ok(())
+    }
+
+    /// Finishes a resync, and requests another if the dump has not delivered every incomplete row.
+    async fn end_dump(&mut self, name: &TableName, version: Checkpoint) -> Result<(), SinkError> {
+        self.remove_older(name, version, "resync").await?;
+        if let Some(layout) = self.catalog.get(name).filter(|it| !it.is_log())
+            && self
+                .finds(&sql::any_incomplete(&self.config.database, layout))
+                .await?
+        {
+            self.repairs.request(name, INCOMPLETE, version.lsn).await?;
+        }
+        Ok(())
+    }
+
+    async fn finds(&self, query: &str) -> Result<bool, SinkError> {
+        Ok(!self.client.select::<[u8; 1]>(query).await?.is_empty())
+    }
+}
+
+struct Inserter<'a> {
+    client: &'a Client,
+    database: &'a str,
+    repairs: &'a dyn Repairs,
+}
+
+impl Inserter<'_> {
+    async fn insert(&self, binding: Arc<Binding>, encoded: Encoded) -> Result<(), SinkError> {
+        let (name, statement) = (
+            &binding.layout.name,
+            sql::insert(self.database, &binding.layout),
+        );
+        let result = match encoded.unchanged.is_empty() {
+            true => self.client.insert(&statement, encoded.bytes).await,
+            false => {
+                self.fill_and_insert(&statement, &binding, Arc::new(encoded))
+                    .await
+            }
+        };
+        result.map_err(|error| SinkError::new(error.code, format!("cannot write {name}: {error}")))
+    }
+
+    /// Inserts rows with unchanged values in steps of bounded size. Each step reads the rows of
+    /// the earlier steps from the target.
+    async fn fill_and_insert(
+        &self,
+        statement: &str,
+        binding: &Arc<Binding>,
+        encoded: Arc<Encoded>,
+    ) -> Result<(), SinkError> {
+        let (name, mut start, mut limit) = (&binding.layout.name, 0, LOOKUP_KEYS_MAX);
+        while start < encoded.rows.len() {
+            let Some(stored) = self.read_previous(binding, &encoded, start, limit).await? else {
+                limit = limit.div_ceil(4);
+                continue;
+            };
+            let step = (start, limit);
+            if stored.len() < FILL_BYTES_MAX / 4 {
+                limit = LOOKUP_KEYS_MAX.min(limit * 2);
+            }
+            let inputs = (Arc::clone(binding), Arc::clone(&encoded));
+            let filled = blocking(move || {
+                let filled = unchanged::fill(&inputs.0, &inputs.1, step, &stored, FILL_BYTES_MAX);
+                filled.ok_or_else(|| client::failure(200, None, &[], true))
+            });
+            let filled = filled.await??;
+            // A pending resync checks for incomplete rows when it ends. A new request would
+            // instead start another dump after each one, for as long as rows are updated.
+            if let Some(at) = filled
+                .incomplete_at
+                .filter(|_| !self.repairs.is_pending(name))
+            {
+                self.repairs.request(name, INCOMPLETE, at).await?;
+            }
+            self.client.insert(statement, filled.bytes).await?;
+            start = filled.end;
+        }
+        Ok(())
+    }
+
+    /// Reads the rows that the next step needs. Returns `None` if `limit` must be lower.
+    async fn read_previous(
+        &self,
+        binding: &Binding,
+        encoded: &Encoded,
+        start: usize,
+        limit: usize,
+    ) -> Result<Option<Vec<u8>>, SinkError> {
+        let keys = unchanged::keys(encoded, start, limit);
+        if keys.is_empty() {
+            return Ok(Some(Vec::new()));
+        }
+        let query = sql::latest_rows(self.database, &binding.layout, &keys);
+        if limit > 1 {
+            return self.client.read(query, FILL_BYTES_MAX).await;
+        }
+        let too_large = || SinkError::new(&sink::INCOMPATIBLE, "a row in the target exceeds 2 GiB");
+        self.client
+            .read(query, ROW_BYTES_MAX)
+            .await?
+            .ok_or_else(too_large)
+            .map(Some)
+    }
+}
