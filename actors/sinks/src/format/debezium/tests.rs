@@ -8,12 +8,9 @@ mod stream;
 use std::{collections::BTreeSet, sync::Arc};
 
 use base64::{Engine as _, engine::general_purpose::STANDARD};
-use pgcapture_engine::{
-    lsn::Lsn,
-    sink::{
-        event::{Body, Event, Operation},
-        table::{Cell, Column},
-    },
+use pgcapture_engine::sink::{
+    event::{Body, Event, Operation},
+    table::{Cell, Column},
 };
 use pgcapture_harness::{EDGE_VALUES, Result, Server};
 use serde_json::{Value, json};
@@ -118,7 +115,7 @@ fn the_source_block_follows_each_events_position_and_time() {
 
 #[test]
 fn the_end_of_a_resync_is_a_message() {
-    let end = Event::dump_end(name("orders"), Lsn(0x1A));
+    let end = event(0x1A, Body::DumpEnd(name("orders")));
     let value = parsed(&mut encoder(true), &end);
     assert!(fits(&value["schema"], &value["payload"]));
     let message = &value["payload"]["message"];
