@@ -1,0 +1,125 @@
+//! The schema with which a table was last written, and what a difference from it means for readers.
+//!
+//! Shapes are committed together with the data, so a change is also noticed across a restart.
+
+use pgcapture_engine::{
+    dump::TableName,
+    sink::table::{Column, Exactness, Table},
+};
+use serde::{Deserialize, Serialize};
+
+use super::field::Field;
+
+/// Stored as JSON, so fields may only be added.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub(super) struct Shape {
+    pub(super) name: TableName,
+    pub(super) oid: u32,
+    /// The names of the key's fields, sorted.
+    pub(super) key: Vec<String>,
+    /// Empty unless the format is Parquet.
+    pub(super) fields: Vec<Field>,
+}
+
+/// How the rows in earlier files relate to a new shape.
+#[derive(Debug, PartialEq, Eq)]
+pub(super) enum Transition {
+    /// They stay valid. The columns with these indexes are new, and their value in those rows is known.
+    Compatible { added: Vec<usize> },
+    /// Only a resync can bring them up to date, for this reason.
+    Stale(String),
+}
+
+impl Shape {
+    pub(super) fn new(table: &Table, fields: &[(usize, Field)]) -> Self {
+        let key = fields.iter().filter(|(index, _)| table.key.contains(index));
+        let mut key: Vec<_> = key.map(|(_, field)| field.name.clone()).collect();
+        key.sort_unstable();
+        Self {
+            name: table.name.clone(),
+            oid: table.oid,
+            key,
+            fields: fields.iter().map(|(_, field)| field.clone()).collect(),
+        }
+    }
+}
+
+/// Returns whether a column keeps its values. `varchar` and `text` have the same ones.
+fn has_same_type(before: &Field, after: &Field) -> bool {
+    let values = |field: &Field| match field.type_oid {
+        1043 => (25, field.scalar, field.is_list),
+        oid => (oid, field.scalar, field.is_list),
+    };
+    values(before) == values(after)
+}
+
+/// Returns whether a field is new, or else why earlier files cannot be combined with it.
+fn is_added(
+    (before, after): (&Shape, &Shape),
+    field: &Field,
+    column: &Column,
+    exactness: Exactness,
+) -> Result<bool, String> {
+    let stale = |what: &str| Err(format!("the column \"{}\" {what}", column.name));
+    let has_number = |it: &Field| it.number == field.number;
+    if let Some(earlier) = before.fields.iter().find(|it| it.name == field.name) {
+        if !has_same_type(earlier, field) {
+            return stale("has a new type");
+        }
+        if has_number(earlier) || earlier.number == 0 || field.number == 0 {
+            return Ok(false);
+        }
+        // The number may come from a catalog that is newer than the rows.
+        if exactness != Exactness::Exact {
+            return stale("was dropped and added again");
+        }
+    }
+    let is_gone = |it: &Field| after.fields.iter().all(|other| other.name != it.name);
+    let mut earlier = before.fields.iter();
+    if field.number == 0 || earlier.any(|it| has_number(it) || (it.number == 0 && is_gone(it))) {
+        return stale("was or may have been renamed");
+    }
+    // PostgreSQL gives a new column the highest number.
+    if before.fields.iter().any(|it| it.number > field.number) {
+        return stale("existed before, but is not in the latest files");
+    }
+    if column.existing_rows_value.is_none() && column.default_expression.is_some() {
+        return stale("was added with a default that the stream lacks");
+    }
+    Ok(true)
+}
+
+/// Compares a table's shape with the last shapes of its name and of its OID.
+pub(super) fn transition(
+    (by_name, by_oid): (Option<&Shape>, Option<&Shape>),
+    after: &Shape,
+    table: &Table,
+    fields: &[(usize, Field)],
+) -> Transition {
+    let mut added = Vec::new();
+    if by_oid.is_some_and(|before| before.name != after.name) {
+        return Transition::Stale("the table was renamed".to_owned());
+    }
+    let Some(before) = by_name else {
+        return Transition::Compatible { added };
+    };
+    if before.oid != after.oid && before.oid != 0 && after.oid != 0 {
+        return Transition::Stale("another table took its name".to_owned());
+    }
+    if before == after || before.fields.is_empty() || after.fields.is_empty() {
+        return Transition::Compatible { added };
+    }
+    let columns = fields
+        .iter()
+        .filter_map(|(index, field)| Some((*index, field, table.columns.get(*index)?)));
+    for (index, field, column) in columns {
+        match is_added((before, after), field, column, table.exactness) {
+            Ok(is_added) => added.extend(is_added.then_some(index)),
+            Err(reason) => return Transition::Stale(reason),
+        }
+    }
+    match before.key == after.key {
+        true => Transition::Compatible { added },
+        false => Transition::Stale("the table has a new key".to_owned()),
+    }
+}
