@@ -67,8 +67,8 @@ mod actor;
 
 use std::{collections::BTreeSet, sync::Arc};
 
-use pgcapture_engine::delivery::capture_options::StartAt;
 pub use pgcapture_engine::delivery::subscription::SubscriptionStatus;
+use pgcapture_engine::{delivery::capture_options::StartAt, delivery::ledger::Capacity};
 use pgcapture_proto::pgcapture::CaptureInit;
 
 use self::{
@@ -148,8 +148,8 @@ impl GatewayHandle {
         Ok(local)
     }
 
-    /// Like [`Self::subscribe`], for a consumer that writes large batches. The session may hold
-    /// `window` unacknowledged messages for any time. Its share of `limits.in_flight` still applies.
+    /// Like [`Self::subscribe`], for a consumer that writes large batches. The session may leave
+    /// `window` unacknowledged for any time, instead of its share of `limits.in_flight`.
     ///
     /// # Errors
     ///
@@ -157,7 +157,7 @@ impl GatewayHandle {
     pub async fn subscribe_with_window(
         &self,
         init: CaptureInit,
-        window: usize,
+        window: Capacity,
     ) -> Result<LocalSession, CaptureError> {
         let (session, local) = LocalSession::pair(init, Some(window))?;
         self.actor.send(StartSession(session)).await??;

@@ -6,7 +6,7 @@ use async_trait::async_trait;
 use bytes::Bytes;
 use pgcapture_engine::{
     cluster::{Dump, OptionChanges, SecretRef},
-    delivery::ledger::Ack,
+    delivery::ledger::{Ack, Capacity},
     dump::{DumpId, TableName},
     sink::{allow::Destination, error::SinkError, progress::Progress},
 };
@@ -26,15 +26,19 @@ pub trait Access: Send + Sync {
 /// [`Self::progress`] and [`Self::dump`] show the change.
 #[async_trait]
 pub trait Host: Access {
-    /// Opens a session of the sink's subscription that may hold `window` unacknowledged messages.
+    /// Opens a session of the sink's subscription that may leave `window` unacknowledged.
     async fn subscribe(
         &self,
         parameters: prost_types::Struct,
-        window: usize,
+        window: Capacity,
     ) -> Result<Box<dyn Subscription>, SinkError>;
 
     /// Returns the user-defined types of the source's database.
     async fn types(&self) -> Result<Vec<TypeLayout>, SinkError>;
+
+    /// Returns the name that a table's rows have in the stream. For a partition it can be the name of
+    /// an ancestor.
+    async fn published_name(&self, table: &TableName) -> Result<TableName, SinkError>;
 
     fn progress(&self) -> Progress;
 

@@ -66,6 +66,9 @@ async fn run_session(
     let collecting = definition.collecting(host.as_ref()).await?;
     let mut target = TargetWriter::new(definition.clone(), host, status.clone());
     let position = target.open().await?;
+    if let Some(key) = &collecting.mask_key {
+        target.use_mask_key(key).await?;
+    }
     let with_ids = definition.needs_transaction_ids();
     let parameters = definition.settings.session_parameters(with_ids);
     let subscription = host

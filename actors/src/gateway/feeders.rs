@@ -190,10 +190,14 @@ async fn open(
     let window = requests.window();
     let ack_timeout = hub.limits.ack_timeout.filter(|_| window.is_none());
     let terms = SessionLimits {
-        unacked_max: window.unwrap_or(options.max_unacked.unwrap_or(limit).min(limit) as usize),
+        unacked_max: window.map_or(
+            options.max_unacked.unwrap_or(limit).min(limit) as usize,
+            |it| it.messages,
+        ),
         ack_timeout: options.ack_timeout.or(ack_timeout),
     };
-    let membership = Membership::join(&subscription, hub, &options, terms).await?;
+    let mut membership = Membership::join(&subscription, hub, &options, terms).await?;
+    membership.window_bytes = window.map(|it| it.bytes);
     Ok((options, annotator, Opened::Member(Arc::new(membership))))
 }
 

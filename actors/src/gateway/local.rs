@@ -11,7 +11,7 @@ use pgcapture_engine::{
     delivery::{
         capture_frame::FRAME_HEADER_BYTES,
         capture_options::CaptureOptions,
-        ledger::{Ack, AckKind},
+        ledger::{Ack, AckKind, Capacity},
     },
     lsn::Lsn,
 };
@@ -48,7 +48,7 @@ impl LocalSession {
     /// Creates a session and its consumer's end.
     pub(super) fn pair(
         init: CaptureInit,
-        window: Option<usize>,
+        window: Option<Capacity>,
     ) -> Result<(Session, Self), CaptureError> {
         let (options, _) = CaptureOptions::parse(&init.parameters.clone().unwrap_or_default())?;
         let (requests, queue) = mpsc::channel(REQUESTS_WAITING_MAX);
@@ -160,7 +160,7 @@ enum Request {
 struct LocalRequests {
     init: Option<CaptureInit>,
     queue: mpsc::Receiver<Request>,
-    window: Option<usize>,
+    window: Option<Capacity>,
 }
 
 #[async_trait]
@@ -182,7 +182,7 @@ impl RequestSource for LocalRequests {
         })
     }
 
-    fn window(&self) -> Option<usize> {
+    fn window(&self) -> Option<Capacity> {
         self.window
     }
 }

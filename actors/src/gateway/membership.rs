@@ -44,6 +44,8 @@ pub(super) struct Membership {
     pub(super) subscription: Arc<SharedSubscription>,
     pub(super) hub: Arc<Hub>,
     session: SessionId,
+    /// Replaces the session's share of the node's memory.
+    pub(super) window_bytes: Option<usize>,
 }
 
 /// A session's state for pulling messages.
@@ -133,6 +135,7 @@ impl Membership {
             subscription: Arc::clone(subscription),
             hub: Arc::clone(hub),
             session,
+            window_bytes: None,
         }))
     }
 
@@ -173,7 +176,9 @@ impl Membership {
     fn next(&self, puller: &mut Puller, credit: usize) -> (Next, Option<Duration>) {
         let now = self.hub.now();
         let (limits, session_count) = (&self.hub.limits, self.hub.session_count());
-        let share = limits.share(session_count);
+        let share = self
+            .window_bytes
+            .unwrap_or_else(|| limits.share(session_count));
         let most = Capacity {
             messages: credit,
             bytes: limits.copied_at_once(session_count),

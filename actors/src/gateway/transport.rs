@@ -7,7 +7,7 @@ use std::{
 
 use async_trait::async_trait;
 use futures_util::Stream;
-use pgcapture_engine::delivery::ledger::Ack;
+use pgcapture_engine::delivery::ledger::{Ack, Capacity};
 use pgcapture_proto::pgcapture::CaptureInit;
 use tokio::sync::{mpsc, oneshot};
 
@@ -27,9 +27,9 @@ pub trait RequestSource: Send {
     /// returned request. An error ends the session. Cancellation-safe.
     async fn next(&mut self, acks: &mut Vec<Ack>) -> Result<SessionRequest, RequestError>;
 
-    /// Returns a limit on unacknowledged messages that replaces the node's limit and its
+    /// Returns a limit on unacknowledged messages that replaces the node's limits and its
     /// acknowledgement timeout. Only consumers inside the node have one.
-    fn window(&self) -> Option<usize> {
+    fn window(&self) -> Option<Capacity> {
         None
     }
 }

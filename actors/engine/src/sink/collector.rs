@@ -29,7 +29,7 @@ use super::{
     event::{Batch, Batching, Body, DeadLetter, Event, Operation, Row, dump_version},
     frames::{Delivery, Message},
     mapping::{HashKey, Mapped, Mapping},
-    progress::Request,
+    progress::{Moved, Request},
     settings::{OnTruncate, Settings},
     table::{Cell, Table},
 };
@@ -40,7 +40,7 @@ use crate::{
     decode::relations,
     delivery::{
         filter::is_ddl_row,
-        ledger::{ALL_ROWS, Ack, AckKind},
+        ledger::{ALL_ROWS, Ack, AckKind, Capacity},
     },
     dump::{DumpId, TableName},
     lsn::Lsn,
@@ -61,7 +61,10 @@ pub struct Work {
     /// Requests to store durably.
     pub requests: Vec<Request>,
     /// Tables whose name may now mean another table. A running resync must dump them again.
-    pub moved: Vec<TableName>,
+    pub moved: Vec<Moved>,
+    /// Tables that have rows which the stream lacks, from the given position on. A name may be that
+    /// of a partition, or of a table that the sink does not select.
+    pub rewritten: Vec<(TableName, Lsn)>,
     pub dead_letters: Vec<DeadLetter>,
     pub batch: Batch,
     pub ack: Option<Ack>,
@@ -105,11 +108,14 @@ struct OpenWork {
     last: Option<Arc<Mapping>>,
 }
 
-/// Returns how many unacknowledged messages keep a sink busy: one batch being written, one sealed
-/// and one being filled.
+/// Returns how much must be unacknowledged to keep a sink busy: one batch being written, and one
+/// being filled. With less, a batch could not fill and would wait for the flush interval.
 #[must_use]
-pub const fn window(batching: &Batching) -> usize {
-    3 * MESSAGES_PER_ROW * batching.rows
+pub const fn window(batching: &Batching) -> Capacity {
+    Capacity {
+        messages: 2 * MESSAGES_PER_ROW * batching.rows,
+        bytes: 2 * batching.bytes,
+    }
 }
 
 fn malformed() -> SinkError {
@@ -232,7 +238,8 @@ impl Collector {
             self.position = self.position.max(Some(message.ack.checkpoint));
         }
         let open = &mut self.open;
-        if message.ack.kind == AckKind::UpToRow(ALL_ROWS) || !open.work.requests.is_empty() {
+        let needs_resync = !open.work.requests.is_empty() || !open.work.rewritten.is_empty();
+        if message.ack.kind == AckKind::UpToRow(ALL_ROWS) || needs_resync {
             flush_interval = Duration::ZERO;
         }
         open.work.ack = Some(message.ack);
@@ -401,6 +408,23 @@ impl Collector {
         true
     }
 
+    fn check_rename(&self, oid: u32, name: &TableName) -> Result<(), SinkError> {
+        let rules = &self.options.settings.rules;
+        match self
+            .tables
+            .name_of(oid)
+            .filter(|former| rules.is_escaped(former, name))
+        {
+            None => Ok(()),
+            Some(former) => {
+                let message = format!(
+                    "{former} was renamed to {name}, which its column rules or filters do not match"
+                );
+                Err(SinkError::new(&sink::RULE_MISMATCH, message))
+            }
+        }
+    }
+
     fn add_schemas(
         &mut self,
         message: &Message,
@@ -409,13 +433,14 @@ impl Collector {
     ) -> Result<bool, SinkError> {
         let mut bodies = Vec::new();
         for schema in message.schemas() {
-            let difference = self
-                .tables
-                .set(schema, row == Some(relations::Operation::Delete));
             let name = TableName {
                 schema: schema.schema.clone(),
                 table: schema.table.clone(),
             };
+            self.check_rename(schema.oid, &name)?;
+            let difference = self
+                .tables
+                .set(schema, row == Some(relations::Operation::Delete));
             if !is_new {
                 continue;
             }
@@ -429,7 +454,11 @@ impl Collector {
                 Difference::Renamed | Difference::Replaced | Difference::New
                     if is_statement || difference != Difference::New =>
                 {
-                    self.open.work.moved.push(name.clone());
+                    self.open.work.moved.push(Moved {
+                        name: name.clone(),
+                        oid: schema.oid,
+                        is_certain: difference != Difference::New,
+                    });
                     None
                 }
                 Difference::Renamed
@@ -489,10 +518,7 @@ impl Collector {
             return Ok(false);
         };
         if let Some(stale) = stale_message(&logical.prefix, &logical.content) {
-            if settings.rules.selects(&stale.name) {
-                let reason = "the table has rows that the stream lacks".to_owned();
-                self.request(Some(stale.name), reason, at);
-            }
+            self.open.work.rewritten.push((stale.name, at));
         } else if settings.forwards_messages && !logical.prefix.starts_with(OWN_PREFIX) {
             let (prefix, content) = (logical.prefix.clone(), logical.content.clone());
             let event = self.event(message, Body::Message { prefix, content });

@@ -12,7 +12,7 @@ use super::{
     event::{Operation, Row},
     predicate::BoundPredicate,
     rules::{ColumnPattern, Mask, Rules},
-    table::{Cell, Column, Exactness, TEXT_OID, Table},
+    table::{Cell, Column, TEXT_OID, Table},
 };
 use crate::{
     apply::change::{self, Change},
@@ -56,8 +56,10 @@ impl Mapping {
             let message = format!("the sink's rules do not apply to {}: {reason}", source.name);
             SinkError::new(&sink::RULE_MISMATCH, message)
         };
-        // A DELETE that has only its key cannot reveal a renamed column.
-        let is_checked = lists_all_columns || source.columns.len() > source.key.len();
+        // A DELETE that has only its key can reveal only a renamed key column, which may be hashed.
+        let is_checked = lists_all_columns
+            || source.columns.len() > source.key.len()
+            || (source.oid != 0 && rules.needs_hash_key());
         let outputs = outputs(&source, rules, is_checked).map_err(mismatch)?;
         let filters = rules.filters.iter();
         let filters = filters.filter(|(it, _)| it.matches(&source.name.schema, &source.name.table));
@@ -185,9 +187,9 @@ impl Mapping {
 
     fn old_cells(&self, change: &Change<'_>, buffer: &Bytes) -> Result<Vec<Cell>, MalformedBatch> {
         let table = &self.source;
-        // The old row omits NULLs. A catalog that is newer than the row cannot prove that it is whole.
-        let is_whole = change.old.iter().any(|field| !field.is_key)
-            || (table.has_full_identity && table.exactness == Exactness::Exact);
+        // The old row omits NULLs. The schema cannot prove that it is whole: the catalog may be newer
+        // than the row, and a partition does not inherit REPLICA IDENTITY FULL.
+        let is_whole = change.old.iter().any(|field| !field.is_key);
         if change.old.is_empty() && change.operation != relations::Operation::Delete {
             return Ok(Vec::new());
         }

@@ -12,6 +12,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use serde::{Deserialize, Serialize};
+use sha2::{Digest as _, Sha256};
 
 use super::event::Event;
 use crate::{
@@ -28,12 +29,17 @@ pub const PROGRESS_KIND: &str = "sink-progress";
 /// More requests than this are merged into one for all tables, because a spec has 64 options.
 const REQUESTS_MAX: usize = 40;
 
+/// After this many dumps in a row that left requests, the requests wait for a command. Each dump
+/// appends its rows to the target again.
+const DUMPS_MAX: u32 = 10;
+
 const REASON_CHARS_MAX: usize = 200;
 
 const REQUEST_PREFIX: &str = "stale-";
 const DUMP: &str = "dump";
 const WRITTEN: &str = "written";
 const OPENED: &str = "opened";
+const MASK_KEY: &str = "mask-key";
 
 /// A need to dump tables again. Stored as JSON, so fields may only be added.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
@@ -51,6 +57,15 @@ impl Request {
     fn covers(&self, table: Option<&TableName>) -> bool {
         self.table.is_none() || self.table.as_ref() == table
     }
+}
+
+/// A table that has this name from now on.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct Moved {
+    pub name: TableName,
+    pub oid: u32,
+    /// False if the sink had not seen the table, which may be new or unchanged.
+    pub is_certain: bool,
 }
 
 /// The dump that is running for some requests.
@@ -87,6 +102,8 @@ pub struct Progress {
     pub written: Option<Checkpoint>,
     /// Whether the sink has ever opened its target.
     pub has_opened: bool,
+    /// A fingerprint of the key with which the target's values were hashed.
+    pub mask_key: Option<String>,
 }
 
 fn json(value: &impl Serialize) -> Option<String> {
@@ -120,6 +137,7 @@ impl Progress {
                 .and_then(|it| serde_json::from_str(it).ok()),
             written: options.get(WRITTEN).and_then(|it| it.parse().ok()),
             has_opened: options.contains_key(OPENED),
+            mask_key: options.get(MASK_KEY).cloned(),
         }
     }
 
@@ -139,6 +157,18 @@ impl Progress {
             return Some("the target was last written before the sink was added");
         }
         (stored < self.written).then_some("the target has lost changes that it had stored")
+    }
+
+    /// Compares the key of the mask `hash` with the one that the sink used before. Returns `None` if
+    /// it is the same. Otherwise returns whether there was one, and the changes that record the key.
+    #[must_use]
+    pub fn new_mask_key(&self, key: &[u8]) -> Option<(bool, OptionChanges)> {
+        let digest = Sha256::new_with_prefix("pgcapture mask key")
+            .chain_update(key)
+            .finalize();
+        let fingerprint: String = format!("{digest:x}").chars().take(16).collect();
+        let changes = [(MASK_KEY.to_owned(), Some(fingerprint.clone()))].into();
+        (self.mask_key != Some(fingerprint)).then_some((self.mask_key.is_some(), changes))
     }
 
     fn is_claimed(&self, name: &str) -> bool {
@@ -185,17 +215,25 @@ impl Progress {
         changes
     }
 
-    /// Returns the requests for tables that were renamed, replaced or created while a resync is
-    /// pending. Its requests and its dump may still mean another table by that name.
+    /// Returns the requests for tables that were renamed or replaced while a resync is pending. Its
+    /// requests and its claimed `dump` may still mean another table by that name.
     #[must_use]
-    pub fn follow_moves(&self, moved: Vec<TableName>, after: Lsn) -> Vec<Request> {
-        if self.requests.is_empty() {
-            return Vec::new();
-        }
+    pub fn follow_moves(
+        &self,
+        mut moved: Vec<Moved>,
+        dump: Option<&Dump>,
+        after: Lsn,
+    ) -> Vec<Request> {
+        moved.retain(|table| {
+            let mut heaps = dump.iter().flat_map(|it| &it.tables).map(|it| &it.heap);
+            !self.requests.is_empty()
+                && (table.is_certain
+                    || heaps.any(|it| (it.label == table.name) != (it.oid == table.oid)))
+        });
         let is_approved = self.requests.values().any(|request| request.is_approved);
         let requests = moved.into_iter().map(|table| Request {
-            table: Some(table),
-            reason: "the table was renamed or created while a resync was pending".to_owned(),
+            table: Some(table.name),
+            reason: "the table was renamed or replaced while a resync was pending".to_owned(),
             after,
             is_approved,
         });
@@ -228,9 +266,14 @@ impl Progress {
     }
 
     /// Decides what follows the claimed dump, which is `None` if it no longer exists. Returns `None`
-    /// while it runs. `nonce` must be random.
+    /// while it runs. `failures` counts the dumps in a row that left requests. `nonce` must be random.
     #[must_use]
-    pub fn after_dump(&self, dump: Option<&Dump>, nonce: u64) -> Option<DumpOutcome> {
+    pub fn after_dump(
+        &self,
+        dump: Option<&Dump>,
+        failures: u32,
+        nonce: u64,
+    ) -> Option<DumpOutcome> {
         let claim = self.claim.as_ref()?;
         if dump.is_some_and(|dump| !dump.has_ended()) {
             return None;
@@ -252,7 +295,7 @@ impl Progress {
         let mut remaining = Vec::new();
         for request in claimed() {
             let request = Request {
-                is_approved: request.is_approved && !is_cancelled,
+                is_approved: request.is_approved && !is_cancelled && failures + 1 < DUMPS_MAX,
                 ..request.clone()
             };
             let Some(dump) = dump else {

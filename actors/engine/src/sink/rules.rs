@@ -52,6 +52,33 @@ impl Rules {
         tables.chain(columns.map(|pattern| &pattern.table))
     }
 
+    /// Returns the table patterns of the column rules and filters.
+    fn restrictions(&self) -> impl Iterator<Item = &TablePattern> {
+        self.patterns().skip(self.tables.len())
+    }
+
+    /// Returns whether a table has fewer column rules or filters under the name `new`.
+    pub(super) fn is_escaped(&self, former: &TableName, new: &TableName) -> bool {
+        let count = |name: &TableName| {
+            self.restrictions()
+                .filter(|it| it.matches(&name.schema, &name.table))
+                .count()
+        };
+        count(new) < count(former)
+    }
+
+    /// Returns a pattern of a column rule or filter that names one table, which is not in `captured`.
+    /// That table may have been renamed, so its rule would no longer apply.
+    #[must_use]
+    pub fn orphan(&self, captured: &[TableName]) -> Option<&TablePattern> {
+        self.restrictions().find(|pattern| {
+            pattern.names().any(|(schema, _)| schema.is_some())
+                && !captured
+                    .iter()
+                    .any(|it| pattern.matches(&it.schema, &it.table))
+        })
+    }
+
     pub(super) fn needs_hash_key(&self) -> bool {
         self.masks.iter().any(|(_, mask)| *mask == Mask::Hash)
     }

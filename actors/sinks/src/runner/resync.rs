@@ -20,6 +20,8 @@ pub(super) struct Resync {
     status: watch::Sender<Status>,
     backoff: Backoff,
     next_start: Instant,
+    /// The number of dumps in a row that left requests.
+    failed_dumps: u32,
 }
 
 impl Resync {
@@ -29,6 +31,7 @@ impl Resync {
             status,
             backoff: Backoff::new(FIRST_DELAY, DELAY_MAX),
             next_start: Instant::now(),
+            failed_dumps: 0,
         }
     }
 
@@ -48,11 +51,16 @@ impl Resync {
             .claim
             .as_ref()
             .and_then(|claim| self.host.dump(claim.dump));
-        if let Some(outcome) = progress.after_dump(dump.as_deref(), rand::random()) {
+        if let Some(outcome) =
+            progress.after_dump(dump.as_deref(), self.failed_dumps, rand::random())
+        {
             let mut work = Work::default();
             work.batch.events = outcome.ends;
             target.write(work, retry).await?;
             self.host.save(outcome.changes).await?;
+            let will_retry =
+                outcome.problem.is_some() && self.host.progress().next_dump().is_some();
+            self.failed_dumps = if will_retry { self.failed_dumps + 1 } else { 0 };
             self.report(outcome.problem.map(|it| SinkError::new(&sink::STALE, it)));
         } else if let Some(plan) = progress
             .next_dump()

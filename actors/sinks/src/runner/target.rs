@@ -162,6 +162,21 @@ impl TargetWriter {
         Ok(Some(opened.sink))
     }
 
+    /// Requests a resync if the target's values were hashed with another key.
+    pub(super) async fn use_mask_key(&mut self, key: &[u8]) -> Result<(), SinkError> {
+        let Some((had_key, changes)) = self.host.progress().new_mask_key(key) else {
+            return Ok(());
+        };
+        if had_key {
+            let after = self.stored.unwrap_or_default().lsn;
+            let request = self
+                .requests
+                .request(None, "the mask key has changed", after);
+            self.requests.add(vec![request]).await?;
+        }
+        self.host.save(changes).await
+    }
+
     /// Records the target's position in the cluster state, if that is due.
     pub(super) async fn save_position(&mut self) -> Result<(), SinkError> {
         if self.saved_at.elapsed() < SAVE_INTERVAL {
@@ -179,13 +194,26 @@ impl TargetWriter {
         let Work {
             mut requests,
             moved,
+            rewritten,
             dead_letters,
             mut batch,
             ..
         } = work;
         if !moved.is_empty() {
             let after = batch.position.unwrap_or_default().lsn;
-            requests.extend(self.host.progress().follow_moves(moved, after));
+            let progress = self.host.progress();
+            let dump = progress
+                .claim
+                .as_ref()
+                .and_then(|it| self.host.dump(it.dump));
+            requests.extend(progress.follow_moves(moved, dump.as_deref(), after));
+        }
+        for (table, after) in rewritten {
+            let table = self.host.published_name(&table).await?;
+            if self.definition.settings.rules.selects(&table) {
+                let reason = "the table has rows that the stream lacks";
+                requests.push(self.requests.request(Some(table), reason, after));
+            }
         }
         self.requests.add(requests).await?;
         let oldest = batch.events.iter().find_map(|event| event.commit_time);

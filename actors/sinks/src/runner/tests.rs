@@ -11,6 +11,7 @@ use pgcapture_engine::{
     checkpoint::Checkpoint,
     cluster::{Dump, OptionChanges, Options, SecretRef},
     codes::{ErrorCode, sink},
+    delivery::ledger::Capacity,
     dump::{DumpId, TableName},
     sink::{
         allow::Destination,
@@ -213,7 +214,7 @@ impl Host for Shared {
     async fn subscribe(
         &self,
         _: prost_types::Struct,
-        _: usize,
+        _: Capacity,
     ) -> Result<Box<dyn Subscription>, SinkError> {
         let mut world = self.world();
         world.delivered = world.acked;
@@ -222,6 +223,10 @@ impl Host for Shared {
 
     async fn types(&self) -> Result<Vec<TypeLayout>, SinkError> {
         Ok(Vec::new())
+    }
+
+    async fn published_name(&self, table: &TableName) -> Result<TableName, SinkError> {
+        Ok(table.clone())
     }
 
     fn progress(&self) -> Progress {

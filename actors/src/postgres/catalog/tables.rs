@@ -144,13 +144,36 @@ pub async fn published_names(
     let sql = "SELECT schemaname, tablename FROM pg_catalog.pg_publication_tables \
                WHERE pubname = $1::pg_catalog.name AND schemaname <> 'pgcapture'";
     let rows = connection.query(sql, &[&publication]).await?;
-    let name = |row: &Row| {
-        Ok(TableName {
-            schema: row.get("schemaname")?,
-            table: row.get("tablename")?,
-        })
-    };
-    rows.iter().map(name).collect()
+    rows.iter().map(published_name).collect()
+}
+
+/// Returns the published table that is the partition `table` or one of its ancestors.
+pub async fn published_ancestor(
+    connection: &mut Connection,
+    publication: &str,
+    table: &TableName,
+) -> Result<Option<TableName>, PgError> {
+    let sql = "SELECT schemaname, tablename FROM pg_catalog.pg_publication_tables \
+               WHERE pubname = $1::pg_catalog.name AND (schemaname, tablename) IN ( \
+                   SELECT an.nspname, a.relname \
+                   FROM pg_catalog.pg_class c \
+                   JOIN pg_catalog.pg_namespace n ON n.oid = c.relnamespace \
+                   CROSS JOIN pg_catalog.pg_partition_ancestors(c.oid) AS ancestor (id) \
+                   JOIN pg_catalog.pg_class a ON a.oid = ancestor.id \
+                   JOIN pg_catalog.pg_namespace an ON an.oid = a.relnamespace \
+                   WHERE n.nspname = $2::pg_catalog.name AND c.relname = $3::pg_catalog.name)";
+    let (schema, name) = (table.schema.as_str(), table.table.as_str());
+    let rows = connection
+        .query(sql, &[&publication, &schema, &name])
+        .await?;
+    rows.first().map(published_name).transpose()
+}
+
+fn published_name(row: &Row) -> Result<TableName, PgError> {
+    Ok(TableName {
+        schema: row.get("schemaname")?,
+        table: row.get("tablename")?,
+    })
 }
 
 fn table(row: &Row, minds_generated: bool) -> Result<Table, PgError> {

@@ -7,7 +7,11 @@ use pgcapture_actors::postgres::{
     ddl::{DdlRecorder, ddl_capture},
 };
 use pgcapture_engine::{
-    cluster::Source, codes, delivery::schemas::parse_catalog, dump::TableName, sink::rules::Rules,
+    cluster::Source,
+    codes,
+    delivery::schemas::parse_catalog,
+    dump::TableName,
+    sink::{error::SinkError, rules::Rules},
 };
 use pgcapture_proto::{admin::v1::TypeLayout, pgcapture::TableSchema};
 use tokio::time::timeout;
@@ -55,7 +59,8 @@ pub(super) async fn read(
     .await
 }
 
-/// Returns the captured tables that `rules` select, by the names that their rows carry.
+/// Returns the captured tables that `rules` select, by the names that their rows carry. Fails if a
+/// rule has lost its table, because a dump would then write that table without the rule.
 pub(super) async fn selected_tables(
     sources: &Sources,
     source: &Source,
@@ -64,9 +69,32 @@ pub(super) async fn selected_tables(
     bounded(async {
         let mut connection = connect(sources, source).await?;
         let mut tables = catalog::published_names(&mut connection, &source.publication).await?;
+        if let Some(pattern) = rules.orphan(&tables) {
+            let message =
+                format!("a column rule or filter names {pattern}, which is no longer captured");
+            return Err(SinkError::new(&codes::sink::RULE_MISMATCH, message).into());
+        }
         tables.retain(|table| rules.selects(table));
         tables.sort();
         Ok(tables)
+    })
+    .await
+}
+
+/// Returns the name of the published table that is `table` or contains it as a partition. Returns
+/// `table` if there is none.
+pub(super) async fn published_name(
+    sources: &Sources,
+    source: &Source,
+    table: &TableName,
+) -> Result<TableName, SourceError> {
+    if !source.has_database() {
+        return Ok(table.clone());
+    }
+    bounded(async {
+        let mut connection = connect(sources, source).await?;
+        let ancestor = catalog::published_ancestor(&mut connection, &source.publication, table);
+        Ok(ancestor.await?.unwrap_or_else(|| table.clone()))
     })
     .await
 }

@@ -20,7 +20,10 @@ use pgcapture_cluster::{owners::OwnerGuard, resolver::uri_of};
 use pgcapture_engine::{
     cluster::{Dump, DumpOptions, OptionChanges, SecretRef},
     codes::{self, ErrorCode, sink},
-    delivery::{capture_options::StartAt, ledger::Ack},
+    delivery::{
+        capture_options::StartAt,
+        ledger::{Ack, Capacity},
+    },
     dump::{DumpId, TableName},
     lsn::Lsn,
     sink::{
@@ -156,7 +159,7 @@ impl Host for NodeHost {
     async fn subscribe(
         &self,
         parameters: prost_types::Struct,
-        window: usize,
+        window: Capacity,
     ) -> Result<Box<dyn Subscription>, SinkError> {
         let id = self.sink.subscription();
         let cursor = self.services.cursor(&id).await.map_err(no_stream)?;
@@ -190,6 +193,11 @@ impl Host for NodeHost {
     async fn types(&self) -> Result<Vec<TypeLayout>, SinkError> {
         let types = catalog::types(&self.services.sources, &self.sink.source);
         types.await.map_err(no_stream)
+    }
+
+    async fn published_name(&self, table: &TableName) -> Result<TableName, SinkError> {
+        let name = catalog::published_name(&self.services.sources, &self.sink.source, table);
+        name.await.map_err(no_stream)
     }
 
     fn progress(&self) -> Progress {

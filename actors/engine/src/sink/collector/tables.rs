@@ -115,6 +115,11 @@ impl Tables {
         }
     }
 
+    /// Returns the name that a table last had in this session.
+    pub(super) fn name_of(&self, oid: u32) -> Option<&TableName> {
+        self.names.get(&oid)
+    }
+
     /// Records a schema. `is_unconfirmed` is set if it arrived with a DELETE.
     pub(super) fn set(&mut self, schema: &TableSchema, is_unconfirmed: bool) -> Difference {
         self.derive_types(schema);

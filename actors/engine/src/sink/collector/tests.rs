@@ -227,18 +227,11 @@ fn an_old_row_is_whole_only_if_the_stream_proves_it() {
     let mut session = Session::new(&[]);
     assert_eq!(session.events("id=1", ""), "Delete 1,?,?");
     assert_eq!(session.events("id=1 bio=x", ""), "Delete 1,,x");
-    for (origin, expected) in [
-        (Origin::Catalog, "Delete 1,?,?"),
-        (Origin::Ddl, "Delete 1,,"),
-    ] {
-        let full = TableSchema {
-            full_identity: true,
-            origin: origin.into(),
-            ..users()
-        };
-        session.push(statement(full));
-        assert_eq!(session.events("id=1", ""), expected);
-    }
+    session.push(statement(TableSchema {
+        full_identity: true,
+        ..users()
+    }));
+    assert_eq!(session.events("id=1", ""), "Delete 1,?,?");
 }
 
 #[test]
@@ -542,12 +535,37 @@ fn gaps_and_rewritten_tables_need_a_resync() {
         (&request.table, request.after, request.is_approved),
         (&None, Lsn(90), false)
     );
-    let stale = |content| logical("pgcapture.table_stale", content);
-    let messages = [stale("public\0users\0"), stale("public\0other\0")];
+    let stale = logical("pgcapture.table_stale", "public\0users_2030\0");
+    let work = Session::new(&[("tables", "users")]).work([stale]);
     assert_eq!(
-        Session::new(&[("tables", "users")]).requests(messages),
-        ["users"]
+        work[0].rewritten,
+        [(TableName::public("users_2030"), Lsn(1))]
     );
+}
+
+#[test]
+fn a_rename_that_would_escape_a_rule_halts_the_sink() {
+    let renamed = || {
+        statement(TableSchema {
+            table: "users_old".to_owned(),
+            ..users()
+        })
+    };
+    for rule in [
+        ("mask", "public.users.name=null"),
+        ("filter", "users: id > 0"),
+    ] {
+        let mut session = Session::new(&[rule]);
+        assert!(session.work([renamed()]).is_empty());
+        assert!(
+            session
+                .failure()
+                .message
+                .contains("public.users was renamed")
+        );
+    }
+    let mut session = Session::new(&[("mask", "public.users*.name=null")]);
+    assert_eq!(session.requests([renamed()]), ["users_old"]);
 }
 
 #[test]
@@ -564,7 +582,7 @@ fn a_renamed_or_replaced_table_needs_a_resync_unless_the_sink_follows_schemas() 
         );
         let work = Session::with(&[], true, None).work([statement(schema)]);
         assert!(work[0].requests.is_empty());
-        assert_eq!(work[0].moved, [TableName::public(name)]);
+        assert_eq!(work[0].moved[0].name, TableName::public(name));
     }
 }
 

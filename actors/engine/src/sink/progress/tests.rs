@@ -14,6 +14,7 @@ use crate::{
 struct Spec {
     options: Options,
     nonce: u64,
+    failures: u32,
 }
 
 impl Spec {
@@ -49,7 +50,10 @@ impl Spec {
 
     /// Ends the dump, and returns the tables whose older rows are removed.
     fn finish(&mut self, dump: Option<&Dump>) -> Vec<String> {
-        let outcome = self.progress().after_dump(dump, self.nonce).unwrap();
+        let outcome = self
+            .progress()
+            .after_dump(dump, self.failures, self.nonce)
+            .unwrap();
         self.apply(outcome.changes);
         let tables = outcome
             .ends
@@ -103,7 +107,7 @@ fn a_finished_dump_removes_older_rows_and_its_requests() {
     assert_eq!(spec.start(), None);
     assert_eq!(spec.progress().next_dump(), None);
     let running = dump(DumpState::Active, vec![done(1)]);
-    assert!(spec.progress().after_dump(Some(&running), 0).is_none());
+    assert!(spec.progress().after_dump(Some(&running), 0, 0).is_none());
     assert_eq!(spec.finish(Some(&finished())), ["t1", "t2"]);
     assert!(spec.options.is_empty());
 }
@@ -204,8 +208,53 @@ fn stored_requests_stay_readable() {
         options: options
             .map(|(name, value)| (name.to_owned(), value.to_owned()))
             .into(),
-        nonce: 0,
+        ..Spec::default()
     };
     assert_eq!(spec.requests(), ["t1", "*?"]);
     assert_eq!(spec.progress().claim.unwrap().dump, DumpId(4));
+}
+
+#[test]
+fn a_dump_that_keeps_failing_waits_for_a_command() {
+    let mut spec = Spec::default();
+    spec.add(None, 0, true);
+    while spec.progress().next_dump().is_some() {
+        spec.start();
+        spec.finish(None);
+        spec.failures += 1;
+    }
+    assert_eq!(
+        (spec.failures, spec.requests()),
+        (DUMPS_MAX, vec!["*?".to_owned()])
+    );
+}
+
+#[test]
+fn only_a_move_that_affects_the_dump_needs_another() {
+    let mut spec = Spec::default();
+    let follows = |spec: &Spec, name: &str, oid, is_certain| {
+        let moved = vec![Moved {
+            name: TableName::public(name),
+            oid,
+            is_certain,
+        }];
+        !spec
+            .progress()
+            .follow_moves(moved, Some(&finished()), Lsn(1))
+            .is_empty()
+    };
+    assert!(!follows(&spec, "renamed", 1, true));
+    spec.add(None, 0, true);
+    assert!(!follows(&spec, "created", 9, false) && !follows(&spec, "t1", 1, false));
+    assert!(follows(&spec, "renamed", 1, false) && follows(&spec, "t1", 9, false));
+    assert!(follows(&spec, "created", 9, true));
+}
+
+#[test]
+fn a_replaced_mask_key_is_noticed() {
+    let mut spec = Spec::default();
+    let (had_key, changes) = spec.progress().new_mask_key(b"first").unwrap();
+    spec.apply(changes);
+    assert!(!had_key && spec.progress().new_mask_key(b"first").is_none());
+    assert!(spec.progress().new_mask_key(b"second").unwrap().0);
 }
