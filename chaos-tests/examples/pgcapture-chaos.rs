@@ -14,6 +14,7 @@ use pgcapture_chaos_tests::{
     migration, one_node, postgres, pulsar, replica,
     report::check_files,
     run_result::{RunResult, Tally},
+    sink,
 };
 
 /// Inject faults around pgcapture and compare what readers received with what writers committed.
@@ -28,6 +29,9 @@ enum Command {
     /// Inject faults into node, source and replica during the initial copy and apply, under load
     /// and DDL, then compare the databases.
     Replica(Invocation<replica::Options>),
+    /// Kill the node, a sink's target and PostgreSQL during dumps, writes and DDL, then compare the
+    /// target with the source.
+    Sink(Invocation<sink::Options>),
     /// Run random migrations during an upgrade, compare the outcomes with a control database, and
     /// compare both sides with pg_dump.
     Migration(Invocation<migration::Options>),
@@ -57,6 +61,7 @@ async fn main() -> ExitCode {
         Command::Run(call) => print_report(&call.execute().await),
         Command::Dump(call) => print_report(&call.execute().await),
         Command::Replica(call) => print_report(&call.execute().await),
+        Command::Sink(call) => print_report(&call.execute().await),
         Command::Migration(call) => print_report(&call.execute().await),
         Command::Cluster(call) => print_report(&call.execute().await),
         Command::Postgres(call) => print_report(&call.execute().await),

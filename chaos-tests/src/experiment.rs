@@ -154,7 +154,13 @@ impl RunContext {
 
     /// Returns the setup of a node whose files are kept in the run's directory.
     pub(crate) fn node(&self) -> NodeSetup {
-        Node::setup(&self.binary).config(CONFIG).within(&self.dir)
+        self.node_with("")
+    }
+
+    /// Like `node`, with further configuration lines, which start in the `[node]` section.
+    pub(crate) fn node_with(&self, lines: &str) -> NodeSetup {
+        let node = Node::setup(&self.binary).config(lines).config(CONFIG);
+        node.within(&self.dir)
     }
 
     /// Starts a node that captures the `public` schema of `server`.

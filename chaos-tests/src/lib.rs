@@ -12,6 +12,7 @@
 //! The other scenarios check their results while running. [`dump`] uses tables that are too large
 //! for a history, [`postgres`] has servers that lose commits, and [`replica`] has a database
 //! instead of a consumer. [`migration`] injects no faults: it runs random DDL during an upgrade.
+//! [`sink`] reads a sink's target after the faults, and compares it with the source.
 //!
 //! This crate does not link the product. It uses only SQL, gRPC, HTTP and processes.
 
@@ -30,6 +31,7 @@ pub mod replica;
 pub mod report;
 pub mod run_result;
 pub mod schedule;
+pub mod sink;
 pub mod task_group;
 pub mod trial;
 pub mod workload;

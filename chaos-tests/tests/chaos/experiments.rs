@@ -14,6 +14,7 @@ use std::{
     process::Command,
 };
 
+use pgcapture_harness::targets::{clickhouse::ClickHouse, lake::DuckDb};
 use serde_json::{Value, json};
 
 /// Returns the path of an example that cargo built together with this test.
@@ -152,6 +153,30 @@ fn a_replica_equals_its_source_after_faults_in_copy_and_apply() {
     );
     assert_eq!(verdict["faults_in_copy"]["kill_node"], 1);
     assert!(verdict["rows_compared"].as_u64() > Some(5_000));
+}
+
+/// Injects one fault during the first dump and two after it.
+fn sink_passes(target: &str, faults: &str) -> Value {
+    let verdict = passes(&format!(
+        "sink --target {target} --faults {faults} --kills 3 --rows 2000 --seconds-between 0.2-0.5"
+    ));
+    assert!(verdict["rows_compared"].as_u64() > Some(3_000));
+    verdict
+}
+
+#[test]
+fn files_have_each_change_once_after_crashes_in_dumps_and_ddl() {
+    if DuckDb::available().unwrap() {
+        let verdict = sink_passes("files", "kill-node,crash-source,crash-all");
+        assert!(verdict["events"].as_u64() > verdict["rows_compared"].as_u64());
+    }
+}
+
+#[test]
+fn clickhouse_equals_its_source_after_crashes_in_dumps_and_ddl() {
+    if ClickHouse::available().unwrap() {
+        sink_passes("clickhouse", "kill-node,kill-target,crash-all");
+    }
 }
 
 #[test]

@@ -10,6 +10,7 @@
 mod bad_clusters;
 mod bad_dumps;
 mod bad_histories;
+mod bad_sinks;
 mod dump_parts;
 mod experiments;
 mod readers;
