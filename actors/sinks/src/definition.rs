@@ -181,6 +181,8 @@ impl Definition {
         let tables = schemas.iter().map(|schema| collector.preview(schema));
         let tables: Vec<Arc<Table>> = tables.collect::<Result<_, _>>()?;
         let mut warnings = connector.check(&tables).await?;
+        let unmatched = self.settings.rules.unmatched_columns(schemas).into_iter();
+        warnings.extend(unmatched.map(|rule| format!("the rule for {rule} matches no column now")));
         if let Some(dead_letters) = dead_letters {
             warnings.extend(dead_letters.check(&[]).await?);
         }
@@ -236,9 +238,10 @@ impl Definition {
         let to = &self.settings.to;
         let is_same_server =
             (url.scheme(), url.host(), url.port()) == (to.scheme(), to.host(), to.port());
-        let mut options = is_same_server
-            .then(|| self.options.clone())
-            .unwrap_or_default();
+        let mut options = match is_same_server {
+            true => self.options.clone(),
+            false => Options::new(),
+        };
         if let Some(secret) = &self.settings.dead_letter_secret {
             options.insert("secret".to_owned(), secret.to_string());
         }

@@ -56,11 +56,21 @@ pub(crate) fn client(secrets: &Secrets, timeout: Duration) -> Result<Client, Sin
         .map_err(|error| invalid(&error))
 }
 
-/// Converts a failed request. The message omits the URL, whose query may contain a token.
+/// Converts a failed request. The message has only the host of the URL, which may contain a token.
 pub(crate) fn unavailable(error: reqwest::Error) -> SinkError {
+    let server = error.url().and_then(|url| {
+        Some(format!(
+            "{}:{}",
+            url.host_str()?,
+            url.port_or_known_default()?
+        ))
+    });
     let error = error.without_url();
     let causes = std::iter::successors(Some(&error as &dyn Error), |it| (*it).source());
-    let causes: Vec<_> = causes.map(ToString::to_string).collect();
+    let causes: Vec<_> = server
+        .into_iter()
+        .chain(causes.map(ToString::to_string))
+        .collect();
     SinkError::new(&sink::UNAVAILABLE, causes.join(": "))
 }
 

@@ -43,8 +43,15 @@ fn is_name(line: &str) -> bool {
 /// Returns the parse error of a command line, if any. Placeholders are parsed literally, except for
 /// those that need a typed value.
 fn parse_error(line: &str) -> Option<String> {
-    let words = line.split_whitespace();
-    let words = words.map(|word| match word {
+    // A shell passes text in double quotes as one argument.
+    let parts = line.split('"').enumerate();
+    let joined: String = parts
+        .map(|(number, part)| match number % 2 {
+            0 => part.to_owned(),
+            _ => part.replace(' ', "_"),
+        })
+        .collect();
+    let words = joined.split_whitespace().map(|word| match word {
         "ID" | "PID" => "1",
         "SIZE" => "1GiB",
         "file:/path" => "file:/p",
@@ -82,11 +89,17 @@ fn commands_in_the_docs_parse() {
         include_str!("../../../docs/recovery.md"),
         include_str!("../../../docs/retention.md"),
         include_str!("../../../docs/security.md"),
+        include_str!("../../../docs/sink-clickhouse.md"),
+        include_str!("../../../docs/sink-files.md"),
+        include_str!("../../../docs/sink-kafka.md"),
+        include_str!("../../../docs/sink-webhooks.md"),
+        include_str!("../../../docs/sinks.md"),
         include_str!("../../../docs/sources.md"),
         include_str!("../../../docs/upgrades.md"),
         include_str!("../../../docs/verify.md"),
     ];
     for page in pages {
+        let page = page.replace("\\\n", " ");
         let blocks = page.split("```").skip(1).step_by(2).flat_map(str::lines);
         let lines = blocks.filter_map(|line| {
             let line = line.trim_start_matches("$ target/release/");

@@ -28,7 +28,7 @@ pub const INVALID_OPTION: ErrorCode = ErrorCode {
     code: "PGC-K01",
     title: "a sink option is invalid",
     text: "An option is unknown, has an invalid value, or does not apply to this kind of target.",
-    next: "correct the option that the message names; docs/sinks.md lists all options",
+    next: "correct the option that the message names; docs/sinks.md and the page of the target list the options",
 };
 
 pub const NOT_ALLOWED: ErrorCode = ErrorCode {
@@ -91,8 +91,8 @@ pub const INCOMPATIBLE: ErrorCode = ErrorCode {
     title: "the sink cannot use the target as it is",
     text: "A table, topic, file or endpoint of the target cannot take the source's rows. The sink has \
            halted, and its changes wait in the change log.",
-    next: "correct or remove the object that the message names, or exclude the table; then run \
-           `pgcapture sink resume NAME`",
+    next: "correct or remove the object that the message names, or exclude the table; if the sink \
+           has halted, then run `pgcapture sink resume NAME`",
 };
 
 pub const SECOND_WRITER: ErrorCode = ErrorCode {
@@ -128,7 +128,7 @@ pub const RULE_MISMATCH: ErrorCode = ErrorCode {
     text: "A rule names a column that the table does not have, would remove or blank a key column, or \
            compares a type that filters do not support. The sink halts instead of ignoring the rule, \
            because a renamed column would otherwise be written without its mask.",
-    next: "correct the rule with `pgcapture sink set NAME OPTION=VALUE`",
+    next: "correct the rule; for an existing sink, use `pgcapture sink set NAME OPTION=VALUE`",
 };
 
 pub const TRUNCATED: ErrorCode = ErrorCode {

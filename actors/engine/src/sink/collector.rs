@@ -34,7 +34,10 @@ use super::{
     table::{Cell, Table},
 };
 use crate::{
-    apply::{change::Change, effects::stale_message},
+    apply::{
+        change::Change,
+        effects::{StaleTable, stale_message},
+    },
     checkpoint::Checkpoint,
     codes::sink,
     decode::relations,
@@ -64,7 +67,7 @@ pub struct Work {
     pub moved: Vec<Moved>,
     /// Tables that have rows which the stream lacks, from the given position on. A name may be that
     /// of a partition, or of a table that the sink does not select.
-    pub rewritten: Vec<(TableName, Lsn)>,
+    pub rewritten: Vec<(StaleTable, Lsn)>,
     pub dead_letters: Vec<DeadLetter>,
     pub batch: Batch,
     pub ack: Option<Ack>,
@@ -518,7 +521,7 @@ impl Collector {
             return Ok(false);
         };
         if let Some(stale) = stale_message(&logical.prefix, &logical.content) {
-            self.open.work.rewritten.push((stale.name, at));
+            self.open.work.rewritten.push((stale, at));
         } else if settings.forwards_messages && !logical.prefix.starts_with(OWN_PREFIX) {
             let (prefix, content) = (logical.prefix.clone(), logical.content.clone());
             let event = self.event(message, Body::Message { prefix, content });

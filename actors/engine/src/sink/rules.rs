@@ -1,5 +1,7 @@
 //! A sink's rules for tables, columns and rows, as parsed from its options.
 
+use pgcapture_proto::pgcapture::TableSchema;
+
 use super::{predicate::Predicate, words};
 use crate::{dump::TableName, tables::pattern::TablePattern};
 
@@ -77,6 +79,35 @@ impl Rules {
                     .iter()
                     .any(|it| pattern.matches(&it.schema, &it.table))
         })
+    }
+
+    /// Returns whether there are column rules or filters, and none of them matches this table.
+    #[must_use]
+    pub fn is_exempt(&self, name: &TableName) -> bool {
+        let mut patterns = self.restrictions().peekable();
+        patterns.peek().is_some() && !patterns.any(|it| it.matches(&name.schema, &name.table))
+    }
+
+    /// Returns the column rules that match no column of `tables`, which suggests a typing error.
+    #[must_use]
+    pub fn unmatched_columns(&self, tables: &[TableSchema]) -> Vec<String> {
+        let masks = self.masks.iter().map(|(pattern, _)| pattern);
+        let patterns = self
+            .columns
+            .iter()
+            .chain(&self.exclude_columns)
+            .chain(masks);
+        let unmatched = patterns.filter(|pattern| {
+            let tables = tables
+                .iter()
+                .filter(|it| pattern.table.matches(&it.schema, &it.table));
+            !tables
+                .flat_map(|it| &it.columns)
+                .any(|it| it.name == pattern.column)
+        });
+        unmatched
+            .map(|it| format!("{}.{}", it.table, it.column))
+            .collect()
     }
 
     pub(super) fn needs_hash_key(&self) -> bool {

@@ -1,9 +1,14 @@
 //! Writes work to the target: opens it again after errors, and diverts rejected events.
 
-use std::{collections::BTreeMap, sync::Arc, time::Duration};
+use std::{
+    collections::{BTreeMap, BTreeSet},
+    sync::Arc,
+    time::Duration,
+};
 
 use async_trait::async_trait;
 use pgcapture_engine::{
+    apply::effects::StaleTable,
     checkpoint::Checkpoint,
     codes::sink,
     dump::TableName,
@@ -51,6 +56,27 @@ impl Requests {
         }
         let changes = self.host.progress().add(requests, rand::random());
         self.host.save(changes).await
+    }
+
+    /// Lists the tables of dead letters as stale. No dump starts for them, because it would reject the
+    /// same rows until an operator has removed the cause.
+    async fn note_dead_letters(&self, letters: &[DeadLetter]) -> Result<(), SinkError> {
+        let progress = self.host.progress();
+        let waiting = progress.requests.values().filter(|it| !it.is_approved);
+        let listed: BTreeSet<_> = waiting.map(|it| it.table.as_ref()).collect();
+        let tables: BTreeSet<_> = letters.iter().filter_map(|it| it.event.table()).collect();
+        let new = tables
+            .into_iter()
+            .filter(|it| !listed.contains(&None) && !listed.contains(&Some(it)));
+        let requests = new.map(|table| Request {
+            is_approved: false,
+            ..self.request(
+                Some(table.clone()),
+                "rows were written as dead letters",
+                Lsn::ZERO,
+            )
+        });
+        self.add(requests.collect()).await
     }
 
     fn request(&self, table: Option<TableName>, reason: &str, after: Lsn) -> Request {
@@ -189,6 +215,31 @@ impl TargetWriter {
         }
     }
 
+    /// Returns the request for a table that has rows which the stream lacks, if the sink writes it.
+    async fn request_for(
+        &mut self,
+        stale: StaleTable,
+        after: Lsn,
+    ) -> Result<Option<Request>, SinkError> {
+        let table = self.host.published_name(&stale.name).await?;
+        let rules = &self.definition.settings.rules;
+        if !rules.selects(&table) {
+            return Ok(None);
+        }
+        // It may be a detached partition or a copy of a table whose values are masked.
+        let may_leak =
+            !stale.publication.is_empty() && table == stale.name && rules.is_exempt(&table);
+        let reason = match may_leak {
+            true => {
+                "the table joined with rows, and no column rule or filter of the sink matches it"
+            }
+            false => "the table has rows that the stream lacks",
+        };
+        let mut request = self.requests.request(Some(table), reason, after);
+        request.is_approved &= !may_leak;
+        Ok(Some(request))
+    }
+
     /// Makes all of `work` durable.
     pub(super) async fn write(&mut self, work: Work, retry: &mut Retry) -> Result<(), SinkError> {
         let Work {
@@ -208,12 +259,8 @@ impl TargetWriter {
                 .and_then(|it| self.host.dump(it.dump));
             requests.extend(progress.follow_moves(moved, dump.as_deref(), after));
         }
-        for (table, after) in rewritten {
-            let table = self.host.published_name(&table).await?;
-            if self.definition.settings.rules.selects(&table) {
-                let reason = "the table has rows that the stream lacks";
-                requests.push(self.requests.request(Some(table), reason, after));
-            }
+        for (stale, after) in rewritten {
+            requests.extend(self.request_for(stale, after).await?);
         }
         self.requests.add(requests).await?;
         let oldest = batch.events.iter().find_map(|event| event.commit_time);
@@ -335,6 +382,7 @@ impl TargetWriter {
             let message = format!("cannot write dead letters: {error}");
             retry.wait(SinkError::new(error.code, message)).await?;
         }
+        self.requests.note_dead_letters(letters).await?;
         let (count, code) = (letters.len(), sink::ROW_REJECTED.code);
         tracing::warn!(
             sink = name,

@@ -335,6 +335,8 @@ async fn a_rejected_row_becomes_a_dead_letter_and_the_rest_is_written() {
         () = acknowledged => {}
     }
     assert_eq!(shared.world().rows, [1, 3, 4, 5]);
+    let stale: Vec<_> = shared.progress().requests.into_values().collect();
+    assert!(matches!(&stale[..], [it] if it.table.is_some() && !it.is_approved));
     let files = std::fs::read_dir(directory.path().join("pgcapture/dead_letters")).unwrap();
     let text: String = files
         .map(|it| std::fs::read_to_string(it.unwrap().path()).unwrap())

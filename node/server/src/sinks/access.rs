@@ -96,7 +96,10 @@ impl Access for NodeAccess {
         let read = move || {
             let allowed = sources.check_secret(&reference);
             allowed.map_err(|error| SinkError::new(error.error_code(), error.to_string()))?;
-            read_secret(&reference).map_err(|error| {
+            // Some editors start a file with a byte order mark.
+            let secret =
+                read_secret(&reference).map(|it| it.trim_start_matches('\u{feff}').to_owned());
+            secret.map_err(|error| {
                 let message = format!("cannot read the secret at {reference}: {}", error.reason);
                 SinkError::new(&sink::DENIED, message)
             })

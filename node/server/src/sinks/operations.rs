@@ -45,6 +45,13 @@ impl Sinks {
         let before = stored.user_options();
         let after = changed_options(&before, &request)?;
         let mut checked = Box::pin(checks::check(&self.services, &stored, &after)).await;
+        // An operator must be able to change options such as retry_for during an outage.
+        if before.get("to") == after.get("to") {
+            let is_down = |check: &&mut Check| check.code == codes::sink::UNAVAILABLE.code;
+            for check in checked.checks.iter_mut().filter(is_down) {
+                check.severity = CheckSeverity::Warning;
+            }
+        }
         let has_errors = checked.has_errors();
         let Some(settings) = checked.settings.filter(|_| !has_errors) else {
             return Ok(checked.checks);

@@ -58,7 +58,7 @@ pub(super) fn sink(stored: &StoredSink, state: &State, observed: Observed<'_>) -
             .collect(),
         state: sink_state.into(),
         node: owner.unwrap_or_default().to_owned(),
-        error: error.map(trouble),
+        error: error.map(|error| trouble(&stored.name, &error)),
         failing_since: status.failing_since.map_or(0, PgTime::unix_micros),
         position: position.map(|it| it.to_string()).unwrap_or_default(),
         lag_bytes: observed.lag_bytes,
@@ -70,7 +70,9 @@ pub(super) fn sink(stored: &StoredSink, state: &State, observed: Observed<'_>) -
             .claim
             .map(|it| it.dump.to_string())
             .unwrap_or_default(),
-        resync_error: status.resync_error.map(|error| trouble(error.into())),
+        resync_error: status
+            .resync_error
+            .map(|error| trouble(&stored.name, &error.into())),
         created_at: stored.created_at(),
     }
 }
@@ -110,11 +112,11 @@ fn state_of(
     (state, status.error.clone().map(SourceError::from))
 }
 
-fn trouble(error: SourceError) -> Trouble {
+fn trouble(sink: &str, error: &SourceError) -> Trouble {
     Trouble {
         code: error.error_code().code.to_owned(),
         text: error.to_string(),
-        next: error.next().to_owned(),
+        next: error.next().replace(" NAME", &format!(" {sink}")),
     }
 }
 

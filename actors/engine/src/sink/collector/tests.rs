@@ -9,6 +9,7 @@ use super::*;
 use crate::delivery::capture_frame::push_mark;
 use crate::sink::{
     frames,
+    rules::Rules,
     table::Exactness,
     testing::{INT8, TEXT, options, schema},
 };
@@ -537,10 +538,7 @@ fn gaps_and_rewritten_tables_need_a_resync() {
     );
     let stale = logical("pgcapture.table_stale", "public\0users_2030\0");
     let work = Session::new(&[("tables", "users")]).work([stale]);
-    assert_eq!(
-        work[0].rewritten,
-        [(TableName::public("users_2030"), Lsn(1))]
-    );
+    assert_eq!(work[0].rewritten[0].0.name, TableName::public("users_2030"));
 }
 
 #[test]
@@ -599,4 +597,18 @@ fn only_a_vanished_enum_label_needs_a_resync() {
         [""; 0]
     );
     assert_eq!(session.requests([labelled(&["c", "b"])]), ["moods"]);
+}
+
+#[test]
+fn rules_that_match_no_column_or_not_a_new_table_are_found() {
+    let pairs = [
+        ("mask", "*.users.name=null"),
+        ("exclude_columns", "*.*.pasword"),
+    ];
+    let rules = Settings::parse(&options(&pairs)).unwrap().rules;
+    assert_eq!(rules.unmatched_columns(&[users()]), ["*.*.pasword"]);
+    let rules = Settings::parse(&options(&pairs[..1])).unwrap().rules;
+    assert!(rules.is_exempt(&TableName::public("users_2030")));
+    assert!(!rules.is_exempt(&TableName::public("users")));
+    assert!(!Rules::default().is_exempt(&TableName::public("users")));
 }
