@@ -26,6 +26,7 @@ mod cluster {
     mod replicas;
     mod rolling;
     mod sdk;
+    mod sinks;
     mod slow_disk;
     mod starting;
     mod stops;
@@ -63,6 +64,7 @@ mod one_node {
     mod schemas;
     mod search_path;
     mod sessions;
+    mod sinks;
     mod sources;
     mod tables;
     mod tail;
@@ -98,6 +100,7 @@ mod support {
     pub(crate) mod assertions;
     pub(crate) mod clusters;
     pub(crate) mod setups;
+    pub(crate) mod sinks;
 }
 
 /// The binary under test.

@@ -21,7 +21,7 @@ pub(crate) fn memory() -> Result<Folder> {
 
 /// Timeouts that let a node stall on a busy machine without losing its sources. They do not delay
 /// the failover of a killed node, which is detected by its closed port.
-const LONG_TIMEOUTS: &str =
+pub(crate) const LONG_TIMEOUTS: &str =
     "[raft]\nlease = \"4s\"\nnode_timeout = \"4300ms\"\nproposal_timeout = \"10s\"";
 
 /// Starts a server and three nodes with `LONG_TIMEOUTS`, and no source.

@@ -1,0 +1,144 @@
+//! A resync removes the rows that the source no longer has, or that the sink no longer selects.
+
+use std::fs;
+
+use pgcapture_harness::{Result, until};
+use serde_json::Value;
+
+use crate::support::sinks::{ADD_DUMP_SOURCE, FILLED, JSON, ROWS_OF_T, SinkFixture, until_settled};
+
+const COLUMNS: &[&str] = &["id", "v"];
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_resync_removes_rows_after_a_gap_and_after_a_narrower_filter() -> Result<()> {
+    let mut it = SinkFixture::start(FILLED).await?;
+    let add = format!(
+        "sink add auto --to $LAKE/auto {JSON} --dump
+         sink add manual --to $LAKE/manual {JSON} --option resync=manual --dump"
+    );
+    it.node.run(&add).await?;
+    it.until_files("manual/public/t", COLUMNS, ROWS_OF_T)
+        .await?;
+
+    // The source is idle, so each of these dumps can have the position of the previous one.
+    for limit in [300, 200] {
+        let narrow = format!("sink set auto 'filter=public.t: id <= {limit}' # resync");
+        it.node.run(&narrow).await?;
+        until_settled(&it.node, "auto").await?;
+        let query = format!("SELECT id, v FROM t WHERE id <= {limit} ORDER BY id");
+        it.until_files("auto/public/t", COLUMNS, &query).await?;
+    }
+    it.node.run("sink set auto --unset filter").await?;
+    until_settled(&it.node, "auto").await?;
+    it.until_files("auto/public/t", COLUMNS, ROWS_OF_T).await?;
+
+    it.node.stop().await?;
+    let is_active = "SELECT active FROM pg_replication_slots";
+    it.server.until(is_active, "f").await?;
+    let drop_slot = "SELECT pg_drop_replication_slot('shop_pgcapture')";
+    it.server.sql(drop_slot).await?;
+    let lost = "DELETE FROM t WHERE id % 2 = 0; UPDATE t SET v = 'lost' WHERE id % 3 = 0";
+    it.server.sql(lost).await?;
+    it.node.start_again().await?;
+    it.node.until_state("shop", "halted").await?;
+    it.node.run("source resume shop --accept-gap").await?;
+    it.until_files("auto/public/t", COLUMNS, ROWS_OF_T).await?;
+    until_settled(&it.node, "auto").await?;
+
+    let waits = |sink: &Value| sink["stale"][0]["approved"] == false;
+    it.node.until("sink show manual", waits).await?;
+    let repair = "sink show manual # gap … sink resync manual --stale
+                  cluster health # 3: sink manual has stale tables
+                  sink resync manual --tables public.missing # 4: public.missing
+                  sink resync manual --stale # finished
+                  sink resync manual --stale # no stale tables";
+    it.node.run(repair).await?;
+    it.until_files("manual/public/t", COLUMNS, ROWS_OF_T)
+        .await?;
+
+    let rewrite = "ALTER TABLE t ALTER v TYPE text USING upper(v)";
+    it.server.sql(rewrite).await?;
+    it.until_files("auto/public/t", COLUMNS, ROWS_OF_T).await?;
+    it.node.until("sink show manual", waits).await?;
+    it.node.run("sink resync manual --dismiss").await?;
+    until_settled(&it.node, "manual").await?;
+    it.node.run("sink resync manual --tables t").await?;
+    it.until_files("manual/public/t", COLUMNS, ROWS_OF_T).await
+}
+
+async fn a_cancelled_dump_leaves_the_tables_stale(it: &SinkFixture) -> Result<()> {
+    let add = format!(
+        "{ADD_DUMP_SOURCE} --rate 1KiB/s
+         sink add out --to $LAKE/out {JSON} --dump --detach"
+    );
+    it.node.run(&add).await?;
+    let has_dump = |sink: &Value| sink["dump"] == "d-1";
+    it.node.until("sink show out", has_dump).await?;
+    it.node.run("dump cancel d-1 --yes").await?;
+    let waits = |sink: &Value| sink["stale"][0]["approved"] == false;
+    it.node.until("sink show out", waits).await?;
+    let resync = format!(
+        "{ADD_DUMP_SOURCE} --rate none
+         sink resync out --stale # finished"
+    );
+    it.node.run(&resync).await?;
+    it.until_files("out/public/t", COLUMNS, ROWS_OF_T).await
+}
+
+async fn retention_removes_unwritten_changes(it: &SinkFixture) -> Result<()> {
+    it.node.run("sink pause out").await?;
+    it.server.sql("DELETE FROM t WHERE id > 300").await?;
+    let fill = "SELECT pg_logical_emit_message(true, 'fill', string_agg(md5(random()::text), '')) \
+         FROM generate_series(1, 20000)";
+    let has_delete = async || {
+        let log = it.node.rows("tail shop --from earliest --exit-at-end");
+        let log = log.await.map_err(|error| format!("{error:#}"))?;
+        Ok::<_, String>(log.iter().any(|line| line["op"] == "DELETE"))
+    };
+    for is_wanted in [true, false] {
+        until("the delete to enter and leave the change log", async || {
+            let is_there = has_delete().await?;
+            if is_there && !is_wanted {
+                it.server.sql(fill).await.map_err(|it| format!("{it:#}"))?;
+            }
+            (is_there == is_wanted)
+                .then_some(())
+                .ok_or(format!("{is_there}"))
+        })
+        .await?;
+    }
+    it.node.run("sink resume out").await?;
+    it.until_files("out/public/t", COLUMNS, ROWS_OF_T).await?;
+    it.node.until_logged("retention removed changes").await?;
+    until_settled(&it.node, "out").await.map(drop)
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_target_that_lacks_rows_is_resynced() -> Result<()> {
+    let small_log =
+        "[limits]\nmax_row = \"1MiB\"\n[log]\nsegment = \"1MiB\"\n[log.retention]\nsize = \"2MiB\"";
+    let it = SinkFixture::configured(FILLED, small_log).await?;
+    a_cancelled_dump_leaves_the_tables_stale(&it).await?;
+    retention_removes_unwritten_changes(&it).await?;
+
+    // The sink records the target's position when it starts.
+    it.server.sql("DELETE FROM t WHERE id > 200").await?;
+    it.until_files("out/public/t", COLUMNS, ROWS_OF_T).await?;
+    it.node.run("sink pause out\nsink resume out").await?;
+    until_settled(&it.node, "out").await?;
+    it.node.run("sink pause out").await?;
+    fs::remove_dir_all(it.path("out"))?;
+    it.node.run("sink resume out").await?;
+    it.until_files("out/public/t", COLUMNS, ROWS_OF_T).await?;
+
+    it.node.run("sink set out to=$LAKE/moved # resync").await?;
+    it.until_files("moved/public/t", COLUMNS, ROWS_OF_T).await?;
+    it.server.sql("ALTER TABLE t RENAME TO u").await?;
+    it.until_files("moved/public/u", COLUMNS, "SELECT * FROM u ORDER BY id")
+        .await?;
+    let replace = "CREATE TABLE v AS SELECT * FROM u WHERE id < 9; \
+         ALTER TABLE v ADD PRIMARY KEY (id); DROP TABLE u; ALTER TABLE v RENAME TO u";
+    it.server.sql(replace).await?;
+    it.until_files("moved/public/u", COLUMNS, "SELECT * FROM u ORDER BY id")
+        .await
+}

@@ -1,0 +1,81 @@
+//! Masks, column selection and row filters apply alike to dump rows and to changes.
+
+use pgcapture_harness::Result;
+
+use crate::support::sinks::{JSON, SinkFixture, events_in, until_settled};
+
+const KEY: &str = "a key of the hash masks";
+
+/// Every value that must not reach the target contains `private`.
+const SCHEMA: &str = "CREATE EXTENSION pgcrypto; \
+     CREATE TABLE users (id bigint PRIMARY KEY, email text, phone text, note text, password text, \
+         age int); \
+     ALTER TABLE users REPLICA IDENTITY FULL; \
+     CREATE TABLE narrow (id bigint PRIMARY KEY, kept text, other text); \
+     CREATE TABLE audit (id bigint PRIMARY KEY, v text)";
+
+fn insert(first: u32, last: u32) -> String {
+    let numbers = format!("FROM generate_series({first}, {last}) AS n");
+    format!(
+        "INSERT INTO users SELECT n, CASE WHEN n % 7 > 0 THEN 'private' || n END, 'private', \
+             'private', 'private', n % 40 {numbers}; \
+         INSERT INTO narrow SELECT n, 'kept', 'private' {numbers}; \
+         INSERT INTO audit SELECT n, 'private' {numbers}"
+    )
+}
+
+async fn until_masked(it: &SinkFixture, email: &str) -> Result<()> {
+    let query = format!(
+        "SELECT id, encode(hmac({email}, '{KEY}', 'sha256'), 'hex'), NULL, 'hidden', 'absent', age \
+         FROM users WHERE age >= 18 ORDER BY id"
+    );
+    let columns = ["id", email, "phone", "note", "password", "age"];
+    it.until_files("out/public/users", &columns, &query).await?;
+    let query = "SELECT id, kept, 'absent' FROM narrow ORDER BY id";
+    it.until_files("out/public/narrow", &["id", "kept", "other"], query)
+        .await?;
+    for table in ["out/public/users", "out/public/narrow"] {
+        for event in events_in(&it.path(table))? {
+            assert!(!event.to_string().contains("private"), "{event}");
+        }
+    }
+    assert!(!it.path("out/public/audit").exists());
+    Ok(())
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn rules_apply_to_dump_rows_and_changes_and_a_renamed_column_halts() -> Result<()> {
+    let it = SinkFixture::start(&format!("{SCHEMA}; {}", insert(1, 100))).await?;
+    let masks = "public.users.phone=null, public.users.note='hidden'";
+    let add = format!(
+        "sink add out --to $LAKE/out {JSON} --dump --exclude-tables public.audit \
+         --columns public.narrow.kept --exclude-columns '*.*.password' \
+         --mask \"public.users.email=hash, {masks}\" --mask-key {} \
+         --filter 'public.users: age >= 18'",
+        it.secret("mask", KEY)?
+    );
+    it.node.run(&add).await?;
+    until_masked(&it, "email").await?;
+
+    it.server.sql(&insert(101, 200)).await?;
+    let changes = "UPDATE users SET age = 39 - age WHERE id % 3 = 0; \
+         UPDATE users SET id = -id WHERE id % 5 = 0; DELETE FROM users WHERE id % 11 = 0; \
+         UPDATE narrow SET kept = 'changed' WHERE id % 2 = 0";
+    it.server.sql(changes).await?;
+    until_masked(&it, "email").await?;
+
+    it.server
+        .sql("ALTER TABLE users RENAME email TO mail")
+        .await?;
+    it.server.sql(&insert(201, 300)).await?;
+    it.until_error("out", "halted", "PGC-K13").await?;
+    let correct = format!(
+        "sink show out # halted … PGC-K13 … email
+         sink set out \"mask=public.users.mail=hash, {masks}\" # resync"
+    );
+    it.node.run(&correct).await?;
+    until_settled(&it.node, "out").await?;
+    until_masked(&it, "mail").await?;
+    assert!(!it.node.log().contains("private"), "{}", it.node.log());
+    Ok(())
+}
