@@ -7,7 +7,7 @@ mod set;
 mod wal;
 
 use clap::{Args, Subcommand};
-use pgcapture_api::{sink::SinkView, source::SourceView};
+use pgcapture_api::source::SourceView;
 use pgcapture_proto::admin::v1::{
     GetSourceRequest, ListSourcesRequest, PauseSourceRequest, RemoveSourceRequest,
     ResumeSourceRequest,
@@ -17,7 +17,6 @@ use crate::{
     Failure, Global, connect,
     removal::{self, ConfirmArgs},
     show::output,
-    sink,
     watch::{self, WatchArgs},
 };
 
@@ -135,8 +134,6 @@ async fn show(global: &Global, args: ShowArgs) -> Result<(), Failure> {
 async fn remove(global: &Global, args: RemoveArgs) -> Result<(), Failure> {
     let client = connect::admin(global).await?;
     let what = format!("source \"{}\"", args.name);
-    let sinks = sink::calls::list(connect::sinks(global).await?).await;
-    let sink_actions = sink_actions(&args.name, sinks);
     removal::run(&what, args.consent, async |dry_run| {
         let request = RemoveSourceRequest {
             name: args.name.clone(),
@@ -144,50 +141,7 @@ async fn remove(global: &Global, args: RemoveArgs) -> Result<(), Failure> {
             keep_slot: args.keep_slot,
         };
         let response = client.clone().remove_source(request).await?;
-        Ok([sink_actions.clone(), response.into_inner().actions].concat())
+        Ok(response.into_inner().actions)
     })
     .await
-}
-
-/// Describes the removal of a source's sinks. A failure to list them does not prevent the removal.
-fn sink_actions(source: &str, sinks: Result<Vec<SinkView>, Failure>) -> Vec<String> {
-    let action = |sink: &SinkView| {
-        let (name, destination) = (&sink.name, &sink.destination);
-        format!("remove sink {name}, and leave its data in {destination}")
-    };
-    match sinks {
-        Ok(sinks) => sinks
-            .iter()
-            .filter(|it| it.source == source)
-            .map(action)
-            .collect(),
-        Err(Failure { text, .. }) => {
-            vec![format!(
-                "remove the source's sinks, if any (they cannot be listed: {text})"
-            )]
-        }
-    }
-}
-
-#[cfg(test)]
-mod tests {
-    use pgcapture_proto::admin::v1::Sink;
-
-    use super::*;
-
-    #[test]
-    fn a_removal_lists_only_the_sinks_of_its_source() {
-        let sinks = [("olap", "shop"), ("hook", "crm")].map(|(name, source)| {
-            SinkView::from(Sink {
-                name: name.to_owned(),
-                source: source.to_owned(),
-                destination: "file:///a".to_owned(),
-                ..Sink::default()
-            })
-        });
-        assert_eq!(
-            sink_actions("shop", Ok(sinks.into())),
-            ["remove sink olap, and leave its data in file:///a"]
-        );
-    }
 }

@@ -323,7 +323,7 @@ impl Sources {
         let next = format!(
             "give this source its own slot and publication: `pgcapture source add {name} --url {url} --slot \
              {slot}_2 --publication {publication}_2`. If no other client uses that slot any more, run: \
-             `pgcapture source add {name} --url {url} --take-slot`"
+             `pgcapture source add {name} --url {url} --slot {slot} --publication {publication} --take-slot`"
         );
         let check = Check::with_code(severity, &codes::source::FOREIGN_SLOT, text).next(next);
         plan.checks.push(check);
