@@ -83,6 +83,10 @@ async fn a_rejected_row_halts_or_is_diverted(it: &SinkFixture, receiver: &Receiv
     };
     assert_eq!(letter["new"]["sink"], "hook");
     assert_eq!(letter["new"]["event"]["new"]["v"], "poison", "{letter}");
+    it.node
+        .run("sink show hook # rows were written as dead letters")
+        .await?;
+    it.node.run("sink resync hook --dismiss").await?;
     it.node.run("sink show hook # 1 dead letter").await?;
     Ok(())
 }

@@ -79,3 +79,30 @@ async fn rules_apply_to_dump_rows_and_changes_and_a_renamed_column_halts() -> Re
     assert!(!it.node.log().contains("private"), "{}", it.node.log());
     Ok(())
 }
+
+#[tokio::test(flavor = "multi_thread")]
+async fn an_attached_partition_is_dumped_and_a_detached_one_waits_for_a_rule() -> Result<()> {
+    let schema = "CREATE TABLE p (id bigint PRIMARY KEY, email text) PARTITION BY RANGE (id); \
+         CREATE TABLE low PARTITION OF p FOR VALUES FROM (0) TO (10); \
+         INSERT INTO p VALUES (1, 'private'); \
+         CREATE SCHEMA staging; CREATE TABLE staging.high (id bigint NOT NULL, email text); \
+         INSERT INTO staging.high VALUES (11, 'private')";
+    let it = SinkFixture::start(schema).await?;
+    let add = format!("sink add out --to $LAKE/out {JSON} --dump --mask public.p.email=null");
+    it.node.run(&add).await?;
+
+    let attach = "ALTER TABLE p ATTACH PARTITION staging.high FOR VALUES FROM (10) TO (20)";
+    it.server.sql(attach).await?;
+    let masked = "SELECT id, NULL FROM p ORDER BY id";
+    it.until_files("out/public/p", &["id", "email"], masked)
+        .await?;
+    until_settled(&it.node, "out").await?;
+
+    it.server.sql("ALTER TABLE p DETACH PARTITION low").await?;
+    let is_waiting = |sink: &serde_json::Value| {
+        sink["stale"][0]["table"] == "public.low" && sink["stale"][0]["approved"] == false
+    };
+    it.node.until("sink show out", is_waiting).await?;
+    assert!(!it.path("out/public/low").exists());
+    Ok(())
+}
