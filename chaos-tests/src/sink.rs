@@ -232,7 +232,9 @@ impl Run<'_> {
             self.round(is_due || self.report.faults_in_resync == 0)
                 .await?;
             let count = self.report.fault_count();
-            if !length.should_continue(count, count, started.elapsed()) {
+            // Kafka and SeaweedFS restart slowly on a busy machine.
+            let slowdown = if count < length.faults_min() { 2 } else { 1 };
+            if !length.should_continue(count, count, started.elapsed() / slowdown) {
                 return Ok(());
             }
         }
