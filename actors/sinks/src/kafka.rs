@@ -5,8 +5,8 @@
 //! - A batch and its stamp are committed in one Kafka transaction.
 //! - The transactional ID depends only on the prefix, so a prefix has one writer at a time, even
 //!   across a takeover.
-//! - The stamp is read before fencing, so that a writer without the right to the prefix disturbs
-//!   nobody. It is read again after fencing, and only that position counts.
+//! - The stamp is read before fencing, so that a writer without the right to the prefix does not
+//!   disturb the running one. It is read again after fencing, and only that position counts.
 //! - After any failure the producer is discarded. The next one reads whether the commit happened.
 //! - Every call of librdkafka, including the destruction of a client, runs on a dedicated thread.
 

@@ -143,7 +143,7 @@ impl TableCopy {
                 findings.add("order/partition", example);
             }
             if op == Op::Read {
-                // A repeated dump row cannot be told from a new one.
+                // A repeated dump row cannot be distinguished from a new one.
                 is_late = is_exact && (is_late || version < key.last_change);
             } else {
                 is_late |= version < key.version;

@@ -1,6 +1,6 @@
 //! What the cluster state records about a running sink: its stale tables and their resync.
 //!
-//! A *request* says that a table, or every table, may differ from the source. A dump claims the
+//! A *request* records that a table, or every table, may differ from the source. A dump claims the
 //! requests that it covers. When it has ended, the sink removes older rows and then the requests.
 //!
 //! # Invariants

@@ -33,7 +33,7 @@ fn not_ours(database: &str, name: &str) -> SinkError {
     SinkError::new(&sink::INCOMPATIBLE, message)
 }
 
-/// Returns the ID of the storage table behind a view of the sink.
+/// Returns the ID of the storage table of a view of the sink.
 fn storage_of_view(comment: &str) -> Option<u32> {
     comment
         .strip_prefix(sql::VIEW_COMMENT)?

@@ -16,7 +16,7 @@ pub(super) const CONCURRENCY: usize = 8;
 /// when the call that writes it returns.
 #[async_trait]
 pub(super) trait Store: Send + Sync {
-    /// Checks that files can be written, and leaves nothing behind.
+    /// Checks that files can be written, and removes its test file.
     async fn check_writable(&self) -> Result<(), SinkError>;
 
     /// Creates the root if necessary. No other call does, so that a removed root is noticed.

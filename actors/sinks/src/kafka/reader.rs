@@ -25,7 +25,7 @@ use super::{
 const POLL_TIMEOUT: Duration = Duration::from_millis(100);
 
 /// A partition can end before its range for two reasons: retention has removed the last records, or
-/// a new leader does not expose them yet. Only waiting tells these apart.
+/// a new leader does not expose them yet. Only waiting distinguishes these cases.
 const SHORT_PARTITION_WAIT: Duration = Duration::from_secs(5);
 
 /// The offsets to read, by partition.
@@ -60,7 +60,7 @@ impl Reader {
     }
 
     /// Waits until no transaction is open before `ends`, which has one offset per partition.
-    /// Until then a committed record could be hidden behind an open transaction.
+    /// Until then a committed record could be hidden by an open transaction.
     pub(super) fn settle(&self, topic: &str, ends: &[i64]) -> Result<Ranges, SinkError> {
         let action = format!("read the topic {topic} past an open transaction");
         let mut ranges = Ranges::new();

@@ -1,4 +1,4 @@
-//! The real ClickHouse engine (chDB), behind an imitation of ClickHouse's HTTP interface.
+//! The real ClickHouse engine (chDB), with an imitation of ClickHouse's HTTP interface.
 
 use std::{fs, path::PathBuf, process::Command, time::Duration};
 

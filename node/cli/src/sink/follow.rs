@@ -187,7 +187,7 @@ impl Watcher<'_> {
             self.active_at = Instant::now();
         }
         let (waited, timeout) = (self.active_at.elapsed(), self.global.timeout.0);
-        // The dump's last state tells a finished resync from a dismissed one, and may arrive later.
+        // The dump's last state distinguishes a finished resync from a dismissed one, and may arrive later.
         let has_dump_ended = status.dump.as_ref().is_none_or(DumpView::has_ended);
         let is_reached = self.goal.judge(sink, waited, timeout)? && has_dump_ended;
         if is_resync && is_reached {
