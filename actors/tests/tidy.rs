@@ -528,10 +528,11 @@ fn each_error_code_is_defined_once_and_in_its_own_family() {
             continue;
         };
         // Dump codes use E (existing rows). Cluster codes use
-        // R (Raft), because C is for configuration.
+        // R (Raft), because C is for configuration. Sink codes use K, because S is for sources.
         let named = match file {
             "dump.rs" => "existing_rows.rs",
             "cluster.rs" => "raft.rs",
+            "sink.rs" => "k.rs",
             file => file,
         };
         let family = named.chars().next().unwrap().to_ascii_uppercase();
