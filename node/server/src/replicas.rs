@@ -17,7 +17,8 @@ use pgcapture_config::{
     units::Rate,
 };
 use pgcapture_engine::cluster::{
-    Command, Dump, PROTOCOL_LOGICAL_REPLICAS, Proposal, Rejection, Replica, ReplicaRejection, State,
+    Command, Dump, PROTOCOL_LOGICAL_REPLICAS, PROTOCOL_PUBLICATION_OID, Proposal, Rejection,
+    Replica, ReplicaRejection, State,
 };
 
 pub use self::{definition::ReplicaDefinition, login::reader};
@@ -84,6 +85,11 @@ impl Replicas {
         dry_run: bool,
     ) -> Result<AddedReplica, SourceError> {
         let source = self.sources.get(&definition.source)?;
+        if definition.rate.is_some() {
+            self.sources
+                .wait_for_protocol(PROTOCOL_PUBLICATION_OID)
+                .await;
+        }
         self.check_rate(&definition)?;
         if let Some(existing) = self.existing(&definition) {
             let replica = Some(existing?);
