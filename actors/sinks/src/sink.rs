@@ -142,9 +142,8 @@ pub trait Repairs: Send + Sync {
     /// that makes the table stale, so that a crash cannot lose the request.
     async fn request(&self, table: &TableName, reason: &str, after: Lsn) -> Result<(), SinkError>;
 
-    /// Returns whether a resync of the table is requested or running. The sink then gets a
-    /// `Body::DumpEnd` for the table, unless a user dismisses the request.
-    fn is_pending(&self, _table: &TableName) -> bool {
-        false
-    }
+    /// Returns whether a request with this reason is needless, because a resync is approved or the
+    /// same request already waits for approval. The sink then gets a `Body::DumpEnd` for the table,
+    /// unless a user dismisses the request.
+    fn is_pending(&self, table: &TableName, reason: &str) -> bool;
 }

@@ -171,4 +171,8 @@ impl Repairs for RecordedRepairs {
             .push((table.clone(), reason.to_owned()));
         Ok(())
     }
+
+    fn is_pending(&self, _: &TableName, _: &str) -> bool {
+        false
+    }
 }

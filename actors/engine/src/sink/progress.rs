@@ -14,8 +14,9 @@ use std::collections::{BTreeMap, BTreeSet};
 use serde::{Deserialize, Serialize};
 use sha2::{Digest as _, Sha256};
 
-use super::event::Event;
+use super::{event::Event, settings::Settings};
 use crate::{
+    apply::effects::StaleTable,
     checkpoint::Checkpoint,
     cluster::{Dump, DumpState, OptionChanges, Options},
     delivery::dump_marks::DumpMarks,
@@ -34,6 +35,11 @@ const REQUESTS_MAX: usize = 40;
 const DUMPS_MAX: u32 = 10;
 
 const REASON_CHARS_MAX: usize = 200;
+
+/// The reason of a request that only `sink resync` may approve. The table may be a detached partition
+/// or a copy of a table whose values are masked.
+const MAY_LEAK: &str =
+    "the table joined with rows, and no column rule or filter of the sink matches it";
 
 const REQUEST_PREFIX: &str = "stale-";
 const DUMP: &str = "dump";
@@ -54,6 +60,42 @@ pub struct Request {
 }
 
 impl Request {
+    /// Returns the request for a table that has rows which the stream lacks, if the sink writes it.
+    /// `published` is the name that these rows have in the stream.
+    #[must_use]
+    pub fn for_stale(
+        stale: &StaleTable,
+        published: TableName,
+        after: Lsn,
+        settings: &Settings,
+    ) -> Option<Self> {
+        let has_joined = !stale.publication.is_empty() && published == stale.name;
+        let reason = "the table has rows that the stream lacks";
+        let is_selected = settings.rules.selects(&published);
+        is_selected.then(|| Self::for_table(published, has_joined, reason, after, settings))
+    }
+
+    /// `has_joined` is set if the sink has not written the table's rows under any name.
+    pub(super) fn for_table(
+        table: TableName,
+        has_joined: bool,
+        reason: &str,
+        after: Lsn,
+        settings: &Settings,
+    ) -> Self {
+        let may_leak = has_joined && settings.rules.is_exempt(&table);
+        Self {
+            table: Some(table),
+            reason: if may_leak { MAY_LEAK } else { reason }.to_owned(),
+            after,
+            is_approved: settings.resyncs_automatically && !may_leak,
+        }
+    }
+
+    fn may_leak(&self, table: &TableName) -> bool {
+        !self.is_approved && self.reason == MAY_LEAK && self.table.as_ref() == Some(table)
+    }
+
     fn covers(&self, table: Option<&TableName>) -> bool {
         self.table.is_none() || self.table.as_ref() == table
     }
@@ -181,6 +223,43 @@ impl Progress {
         self.requests
             .iter()
             .filter(|(name, _)| !self.is_claimed(name))
+    }
+
+    /// Returns whether another request with this reason is needless: an approved request covers the
+    /// table, or the new request would only wait for `sink resync` like an existing one.
+    #[must_use]
+    pub fn is_pending(&self, table: &TableName, reason: &str) -> bool {
+        let mut covering = self.requests.values().filter(|it| it.covers(Some(table)));
+        covering.any(|it| it.is_approved || it.reason == reason || it.may_leak(table))
+    }
+
+    /// Returns a request that lists a table as stale without starting a dump. Returns `None` if a
+    /// request for the next dump already covers the table.
+    #[must_use]
+    pub fn listing(&self, table: &TableName, reason: &str) -> Option<Request> {
+        let is_listed = self.unclaimed().any(|(_, it)| it.covers(Some(table)));
+        (!is_listed).then(|| Request {
+            table: Some(table.clone()),
+            reason: reason.to_owned(),
+            after: Lsn::ZERO,
+            is_approved: false,
+        })
+    }
+
+    /// Like [`Self::add`], for requests that no user has made. They do not approve the dump of a
+    /// table that may lack its masks.
+    #[must_use]
+    pub fn add_automatic(&self, mut requests: Vec<Request>, nonce: u64) -> OptionChanges {
+        let known = self.requests.values().chain(&requests);
+        let held = known.filter_map(|it| it.table.clone().filter(|table| it.may_leak(table)));
+        let held: BTreeSet<_> = held.collect();
+        for request in &mut requests {
+            if request.table.as_ref().is_some_and(|it| held.contains(it)) {
+                MAY_LEAK.clone_into(&mut request.reason);
+                request.is_approved = false;
+            }
+        }
+        self.add(requests, nonce)
     }
 
     /// Returns the changes that add requests. Each replaces the unclaimed requests that it covers.

@@ -427,7 +427,7 @@ impl Inserter<'_> {
             // instead start another dump after each one, for as long as rows are updated.
             if let Some(at) = filled
                 .incomplete_at
-                .filter(|_| !self.repairs.is_pending(name))
+                .filter(|_| !self.repairs.is_pending(name, INCOMPLETE))
             {
                 self.repairs.request(name, INCOMPLETE, at).await?;
             }

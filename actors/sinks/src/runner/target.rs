@@ -8,7 +8,6 @@ use std::{
 
 use async_trait::async_trait;
 use pgcapture_engine::{
-    apply::effects::StaleTable,
     checkpoint::Checkpoint,
     codes::sink,
     dump::TableName,
@@ -54,28 +53,17 @@ impl Requests {
                 "resync needed: {reason}"
             );
         }
-        let changes = self.host.progress().add(requests, rand::random());
+        let changes = self.host.progress().add_automatic(requests, rand::random());
         self.host.save(changes).await
     }
 
-    /// Lists the tables of dead letters as stale. No dump starts for them, because it would reject the
-    /// same rows until an operator has removed the cause.
-    async fn note_dead_letters(&self, letters: &[DeadLetter]) -> Result<(), SinkError> {
+    /// Lists tables as stale, without starting a dump.
+    async fn list(&self, tables: &BTreeSet<TableName>, reason: &str) -> Result<(), SinkError> {
+        if tables.is_empty() {
+            return Ok(());
+        }
         let progress = self.host.progress();
-        let waiting = progress.requests.values().filter(|it| !it.is_approved);
-        let listed: BTreeSet<_> = waiting.map(|it| it.table.as_ref()).collect();
-        let tables: BTreeSet<_> = letters.iter().filter_map(|it| it.event.table()).collect();
-        let new = tables
-            .into_iter()
-            .filter(|it| !listed.contains(&None) && !listed.contains(&Some(it)));
-        let requests = new.map(|table| Request {
-            is_approved: false,
-            ..self.request(
-                Some(table.clone()),
-                "rows were written as dead letters",
-                Lsn::ZERO,
-            )
-        });
+        let requests = tables.iter().filter_map(|it| progress.listing(it, reason));
         self.add(requests.collect()).await
     }
 
@@ -96,9 +84,8 @@ impl Repairs for Requests {
             .await
     }
 
-    fn is_pending(&self, table: &TableName) -> bool {
-        let mut requests = self.host.progress().requests.into_values();
-        requests.any(|request| request.table.is_none_or(|it| it == *table))
+    fn is_pending(&self, table: &TableName, reason: &str) -> bool {
+        self.host.progress().is_pending(table, reason)
     }
 }
 
@@ -215,31 +202,6 @@ impl TargetWriter {
         }
     }
 
-    /// Returns the request for a table that has rows which the stream lacks, if the sink writes it.
-    async fn request_for(
-        &mut self,
-        stale: StaleTable,
-        after: Lsn,
-    ) -> Result<Option<Request>, SinkError> {
-        let table = self.host.published_name(&stale.name).await?;
-        let rules = &self.definition.settings.rules;
-        if !rules.selects(&table) {
-            return Ok(None);
-        }
-        // It may be a detached partition or a copy of a table whose values are masked.
-        let may_leak =
-            !stale.publication.is_empty() && table == stale.name && rules.is_exempt(&table);
-        let reason = match may_leak {
-            true => {
-                "the table joined with rows, and no column rule or filter of the sink matches it"
-            }
-            false => "the table has rows that the stream lacks",
-        };
-        let mut request = self.requests.request(Some(table), reason, after);
-        request.is_approved &= !may_leak;
-        Ok(Some(request))
-    }
-
     /// Makes all of `work` durable.
     pub(super) async fn write(&mut self, work: Work, retry: &mut Retry) -> Result<(), SinkError> {
         let Work {
@@ -260,7 +222,9 @@ impl TargetWriter {
             requests.extend(progress.follow_moves(moved, dump.as_deref(), after));
         }
         for (stale, after) in rewritten {
-            requests.extend(self.request_for(stale, after).await?);
+            let published = self.host.published_name(&stale.name).await?;
+            let settings = &self.definition.settings;
+            requests.extend(Request::for_stale(&stale, published, after, settings));
         }
         self.requests.add(requests).await?;
         let oldest = batch.events.iter().find_map(|event| event.commit_time);
@@ -382,7 +346,14 @@ impl TargetWriter {
             let message = format!("cannot write dead letters: {error}");
             retry.wait(SinkError::new(error.code, message)).await?;
         }
-        self.requests.note_dead_letters(letters).await?;
+        // A dump would reject the same rows until an operator has removed the cause.
+        let tables: BTreeSet<_> = letters
+            .iter()
+            .filter_map(|it| it.event.table().cloned())
+            .collect();
+        self.requests
+            .list(&tables, "rows were written as dead letters")
+            .await?;
         let (count, code) = (letters.len(), sink::ROW_REJECTED.code);
         tracing::warn!(
             sink = name,

@@ -258,3 +258,43 @@ fn a_replaced_mask_key_is_noticed() {
     assert!(!had_key && spec.progress().new_mask_key(b"first").is_none());
     assert!(spec.progress().new_mask_key(b"second").unwrap().0);
 }
+
+#[test]
+fn a_waiting_request_stops_only_a_repeat_of_itself() {
+    let (mut spec, table) = (Spec::default(), TableName::public("t1"));
+    let listing = spec.progress().listing(&table, "dead letters");
+    spec.apply(spec.progress().add(Vec::from_iter(listing), spec.nonce));
+    assert_eq!(spec.progress().listing(&table, "dead letters"), None);
+    assert!(!spec.progress().is_pending(&table, "test"));
+    spec.add(Some("t1"), 5, false);
+    assert!(spec.progress().is_pending(&table, "test"));
+    assert!(!spec.progress().is_pending(&TableName::public("t2"), "test"));
+    spec.add(None, 5, true);
+    assert!(spec.progress().is_pending(&table, "another reason"));
+    spec.start();
+    assert!(spec.progress().listing(&table, "dead letters").is_some());
+}
+
+#[test]
+fn only_a_user_approves_the_dump_of_a_joined_table_without_rules() {
+    let options = crate::sink::testing::options(&[("mask", "public.users.name=null")]);
+    let settings = Settings::parse(&options).unwrap();
+    let request = |table: &str, publication: &str| {
+        let (name, publication) = (TableName::public(table), publication.to_owned());
+        let stale = StaleTable { name, publication };
+        Request::for_stale(&stale, stale.name.clone(), Lsn(5), &settings).unwrap()
+    };
+    assert!(request("users", "shop").is_approved && request("copy", "").is_approved);
+    let mut spec = Spec::default();
+    for publication in ["shop", ""] {
+        let requests = vec![request("copy", publication)];
+        spec.apply(spec.progress().add_automatic(requests, spec.nonce));
+        assert_eq!(spec.requests(), ["copy?"]);
+    }
+    assert!(
+        spec.progress()
+            .is_pending(&TableName::public("copy"), "test")
+    );
+    spec.add(Some("copy"), 5, true);
+    assert_eq!(spec.requests(), ["copy"]);
+}

@@ -46,7 +46,7 @@ impl Repairs for Resyncs {
         Ok(())
     }
 
-    fn is_pending(&self, _: &TableName) -> bool {
+    fn is_pending(&self, _: &TableName, _: &str) -> bool {
         self.is_pending.load(Ordering::Relaxed)
     }
 }
