@@ -48,7 +48,8 @@ async fn a_dead_target_is_retried(it: &SinkFixture, receiver: &mut Receiver) -> 
     receiver.kill().await?;
     let insert = "INSERT INTO t SELECT n, 'outage' FROM generate_series(2, 50) AS n";
     it.server.sql(insert).await?;
-    it.until_error("hook", "retrying", "PGC-K05").await?;
+    let retrying = it.until_error("hook", "retrying", "PGC-K05").await?;
+    assert!(retrying["lag_bytes"].as_u64() > Some(0), "{retrying}");
     let unhealthy = "cluster health # 3: sink hook is retrying … PGC-K05";
     it.node.run(unhealthy).await?;
     until_metric(it, "state", ",state=\"retrying\"", 1).await?;
@@ -68,6 +69,7 @@ async fn a_rejected_row_halts_or_is_diverted(it: &SinkFixture, receiver: &Receiv
     it.server.sql(insert).await?;
     let halted = it.until_error("hook", "halted", "PGC-K12").await?;
     assert!(!halted.to_string().contains("poison"), "{halted}");
+    assert!(halted["lag_bytes"].as_u64() > Some(0), "{halted}");
     until_received(it, receiver, "SELECT * FROM t WHERE id < 52 ORDER BY id").await?;
     let retry = "cluster health # 3: sink hook is halted … PGC-K12
                  sink resume hook";

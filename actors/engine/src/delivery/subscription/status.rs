@@ -37,8 +37,8 @@ pub struct SubscriptionStatus {
     pub redelivered_count: u64,
     /// Dump ranges that are being read or delivered, or are awaiting acknowledgement.
     pub range_count: usize,
-    /// Bytes of WAL between the low watermark and the durable end of the change log. `None` if the
-    /// change log cannot be read.
+    /// Bytes of WAL between the low watermark and the durable end of the change log. It is at least
+    /// 1 while an entry is pending. `None` if the change log cannot be read.
     pub lag_bytes: Option<u64>,
     /// The difference between the commit times at the low watermark and at the end of the change
     /// log. `None` if either is unknown.
@@ -58,7 +58,7 @@ impl SubscriptionStatus {
             id,
             low_watermark,
             durable_low_watermark: Some(low_watermark),
-            lag_bytes: end.map(|(last, _)| last.lsn.bytes_since(low_watermark.lsn)),
+            lag_bytes: end.map(|(last, _)| lag_bytes(low_watermark, last)),
             lag: end.and_then(|end| lag(low_watermark, PgTime(0), end)),
             ..Self::default()
         }
@@ -107,6 +107,13 @@ impl Subscription {
     }
 }
 
+/// All entries of a transaction have its commit LSN, so the LSNs alone would hide a pending change of
+/// the last transaction.
+fn lag_bytes(low_watermark: Checkpoint, last: Checkpoint) -> u64 {
+    let bytes = last.lsn.bytes_since(low_watermark.lsn);
+    bytes.max(u64::from(low_watermark < last))
+}
+
 /// Returns the time between the commits at the low watermark and at `end`, or `None` if the first
 /// is unknown.
 fn lag(
@@ -120,4 +127,21 @@ fn lag(
     let micros = end.1.0.saturating_sub(low_watermark_time.0);
     let lag = Duration::from_micros(u64::try_from(micros).unwrap_or(0));
     (low_watermark_time != PgTime(0)).then_some(lag)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::lsn::Lsn;
+
+    #[test]
+    fn a_pending_change_of_the_last_transaction_is_lag() {
+        let end = Some((Checkpoint::new(Lsn(50), 2), PgTime(0)));
+        for (lsn, seq, expected) in [(20, 2, 30), (50, 0, 1), (50, 2, 0), (60, 0, 0)] {
+            let low_watermark = Checkpoint::new(Lsn(lsn), seq);
+            let status =
+                SubscriptionStatus::inactive(SubscriptionId::default(), low_watermark, end);
+            assert_eq!(status.lag_bytes, Some(expected), "{low_watermark}");
+        }
+    }
 }
