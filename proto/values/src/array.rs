@@ -105,6 +105,19 @@ impl<'a> Array<'a> {
         })
     }
 
+    pub(crate) const fn element_oid(self) -> u32 {
+        self.element_oid
+    }
+
+    /// Returns the first and the last index of each dimension.
+    pub(crate) fn index_ranges(self) -> impl Iterator<Item = (i64, i64)> {
+        self.bounds.iter().filter_map(|bound| {
+            let mut reader = Reader(bound);
+            let (length, first) = (i64::from(reader.i32()?), i64::from(reader.i32()?));
+            Some((first, first + length - 1))
+        })
+    }
+
     pub(crate) fn raw_items(self) -> impl Iterator<Item = Item<'a>> {
         let oid = self.element_oid;
         let bounds = self.bounds.get(1..).unwrap_or_default();

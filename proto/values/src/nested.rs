@@ -27,9 +27,10 @@ pub(crate) fn hstore(bytes: &[u8], out: &mut String) -> Option<()> {
 }
 
 /// Quotes the array element that begins at `start`, if necessary.
-pub(crate) fn quote_element(out: &mut String, start: usize) {
+pub(crate) fn quote_element(out: &mut String, start: usize, delimiter: char) {
     let text = since(out, start);
-    if needs_quotes(text, "\"\\{},") || text.eq_ignore_ascii_case("null") {
+    if needs_quotes(text, "\"\\{}") || text.contains(delimiter) || text.eq_ignore_ascii_case("null")
+    {
         quote(out, start, '\\');
     }
 }

@@ -4,7 +4,7 @@
 //! text. Writing never fails: a malformed value is also written in hexadecimal.
 
 use crate::{
-    array::Array,
+    array::{Array, Item},
     buffer::{append, hex},
     builtin, nested,
     reader::Reader,
@@ -12,6 +12,9 @@ use crate::{
     types::{Types, range_subtype},
     value::Value,
 };
+
+/// The only built-in type whose arrays have another delimiter than a comma.
+const BOX_OID: u32 = 603;
 
 /// Flag bits in the first byte of a range.
 const EMPTY: u8 = 0x01;
@@ -105,17 +108,30 @@ fn user_defined(types: &Types, oid: u32, bytes: &[u8], out: &mut String) -> Opti
     Some(())
 }
 
-/// Formats an array such as `{1,NULL,"a b"}`.
+/// Formats an array such as `{1,NULL,"a b"}`, or `[0:1]={1,2}` if an index does not start at 1.
 fn array(types: &Types, array: Array<'_>, out: &mut String) {
+    if array.index_ranges().any(|(first, _)| first != 1) {
+        for (first, last) in array.index_ranges() {
+            append!(out, "[{first}:{last}]");
+        }
+        out.push('=');
+    }
+    let is_box = types.base(array.element_oid()) == BOX_OID;
+    dimension(types, array, if is_box { ';' } else { ',' }, out);
+}
+
+fn dimension(types: &Types, array: Array<'_>, delimiter: char, out: &mut String) {
     out.push('{');
-    for (at, item) in Value::items(types, array).enumerate() {
-        out.push_str(if at == 0 { "" } else { "," });
-        let start = out.len();
-        write(types, item, out);
-        if matches!(item, Value::Null) {
-            out.push_str("NULL");
-        } else if !matches!(item, Value::Array(_)) {
-            nested::quote_element(out, start);
+    for (at, item) in array.raw_items().enumerate() {
+        out.extend((at > 0).then_some(delimiter));
+        match item {
+            Item::Null => out.push_str("NULL"),
+            Item::Array(inner) => dimension(types, inner, delimiter, out),
+            Item::Element { oid, bytes } => {
+                let start = out.len();
+                write(types, Value::decode(types, oid, bytes), out);
+                nested::quote_element(out, start, delimiter);
+            }
         }
     }
     out.push('}');
@@ -183,6 +199,41 @@ mod tests {
 
     fn counted(value: &[u8]) -> Vec<u8> {
         [&u32::try_from(value.len()).unwrap().to_be_bytes(), value].concat()
+    }
+
+    /// `dimensions` has the length and the lower bound of each.
+    fn array_of(oid: i32, dimensions: &[[i32; 2]], elements: &[&[u8]]) -> Vec<u8> {
+        let header = [dimensions.len().try_into().unwrap(), 0, oid];
+        let words = header.iter().chain(dimensions.as_flattened());
+        let elements = elements.iter().flat_map(|it| counted(it));
+        words
+            .flat_map(|it| it.to_be_bytes())
+            .chain(elements)
+            .collect()
+    }
+
+    #[test]
+    fn arrays_have_their_bounds_and_delimiter() {
+        let types = Types::default();
+        let corners = [1.0_f64, 1.0, 0.0, 0.0].map(f64::to_be_bytes).concat();
+        let pair = array_of(25, &[[2, 1]], &[b"a", b"b,c"]);
+        for (bytes, expected) in [
+            (pair.clone(), r#"{a,"b,c"}"#),
+            (array_of(25, &[], &[]), "{}"),
+            (
+                array_of(25, &[[2, 1], [1, -1]], &[b"a", b"b"]),
+                "[1:2][-1:-1]={{a},{b}}",
+            ),
+            (
+                array_of(603, &[[2, 1]], &[&corners, &corners]),
+                "{(1,1),(0,0);(1,1),(0,0)}",
+            ),
+            // An array of a domain over an array.
+            (array_of(20_000, &[[1, 1]], &[&pair]), r#"{"{a,\"b,c\"}"}"#),
+        ] {
+            let value = Value::decode(&types, 20_001, &bytes);
+            assert_eq!(written(|out| write(&types, value, out)), expected);
+        }
     }
 
     #[test]

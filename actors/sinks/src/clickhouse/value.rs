@@ -74,7 +74,6 @@ impl ValueEncoder {
         match cell {
             Cell::Absent | Cell::Null => Err(MALFORMED),
             Cell::Binary(bytes) if target.is_array => self.array(types, target.scalar, bytes, out),
-            Cell::Binary(bytes) if column.is_array => self.array_as_text(types, column, bytes, out),
             Cell::Binary(bytes) => self.scalar(types, column.type_oid, target.scalar, bytes, out),
             Cell::Text(bytes) => self.parse(types, column.base_type_oid, target, bytes, out),
         }
@@ -158,39 +157,6 @@ impl ValueEncoder {
                 self.scalar(types, array.element_oid, scalar, bytes, out)?;
             }
         }
-        Ok(())
-    }
-
-    /// Writes an array with its bounds, as in `[0:1]={1,2}`, unless all of them start at 1.
-    fn array_as_text(
-        &mut self,
-        types: &Types,
-        column: &Column,
-        bytes: &[u8],
-        out: &mut Vec<u8>,
-    ) -> Result<(), Unfit> {
-        let (words, _) = RawArray::split(bytes).ok_or(MALFORMED)?.bounds.as_chunks();
-        let bounds = words
-            .as_chunks()
-            .0
-            .iter()
-            .map(|it: &[_; 2]| it.map(i32::from_be_bytes));
-        self.text.clear();
-        if bounds.clone().any(|[_, lower]| lower != 1) {
-            let mut digits = itoa::Buffer::new();
-            for [length, lower] in bounds {
-                self.text.extend(["[", digits.format(lower), ":"]);
-                let upper = i64::from(lower) + i64::from(length) - 1;
-                self.text.extend([digits.format(upper), "]"]);
-            }
-            self.text.push('=');
-        }
-        text::write(
-            types,
-            Value::decode(types, column.type_oid, bytes),
-            &mut self.text,
-        );
-        put_string(self.text.as_bytes(), out);
         Ok(())
     }
 

@@ -1,7 +1,5 @@
 //! Converts cells to the values and levels of one Parquet column.
 
-use std::fmt::Write as _;
-
 use bytes::Bytes;
 use parquet::{
     basic::Type as Physical,
@@ -95,18 +93,6 @@ fn dimensions<'a>(array: &RawArray<'a>) -> impl Iterator<Item = (i64, i64)> + us
         );
         (length.into(), lower.into())
     })
-}
-
-/// Appends bounds such as `[0:1]=`, which PostgreSQL prints unless all dimensions start at 1.
-fn write_bounds(bytes: &[u8], out: &mut String) -> Result<(), Unfit> {
-    let array = RawArray::split(bytes).ok_or(MALFORMED)?;
-    if dimensions(&array).any(|(_, lower)| lower != 1) {
-        for (length, lower) in dimensions(&array) {
-            write!(out, "[{lower}:{}]", lower + length - 1).map_err(|_| MALFORMED)?;
-        }
-        out.push('=');
-    }
-    Ok(())
 }
 
 impl ColumnData {
@@ -283,9 +269,6 @@ impl ColumnData {
             }
             (Scalar::String, value) => {
                 self.text.clear();
-                if matches!(value, Value::Array(_)) {
-                    write_bounds(bytes, &mut self.text)?;
-                }
                 text::write(types, value, &mut self.text);
                 self.bytes.extend_from_slice(self.text.as_bytes());
                 self.ends.push(self.bytes.len());
