@@ -27,3 +27,4 @@ pub mod duty_cycle;
 pub mod formats;
 pub mod lsn;
 pub mod metrics;
+pub mod units;

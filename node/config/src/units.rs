@@ -4,16 +4,9 @@
 
 use std::{fmt, str::FromStr, time::Duration};
 
+use pgcapture_engine::units::{SIZES, parse, size};
 use schemars::JsonSchema;
 use serde::{Serialize, Serializer};
-
-const SIZES: [(&str, u64); 5] = [
-    ("TiB", 1 << 40),
-    ("GiB", 1 << 30),
-    ("MiB", 1 << 20),
-    ("KiB", 1 << 10),
-    ("B", 1),
-];
 
 const TIMES: [(&str, u64); 6] = [
     ("d", 86_400_000_000_000),
@@ -113,19 +106,7 @@ impl FromStr for Size {
     type Err = ParseUnitError;
 
     fn from_str(text: &str) -> Result<Self, Self::Err> {
-        // `8G` and `8GB` are powers of 1,024, because most users mean that.
-        let known = |unit: &str| {
-            let unit = unit.to_ascii_lowercase();
-            let is_unit = |name: &str| {
-                let name = name.to_ascii_lowercase();
-                unit == name
-                    || unit == name.replace("ib", "b")
-                    || (name != "b" && unit == name.replace("ib", ""))
-            };
-            let found = SIZES.iter().find(|(name, _)| is_unit(name));
-            found.map(|(_, factor)| *factor)
-        };
-        parse(text, known).map(Self).ok_or_else(|| ParseUnitError {
+        size(text).map(Self).ok_or_else(|| ParseUnitError {
             text: text.to_owned(),
             what: "size",
             example: "64MiB or 8GiB",
@@ -149,22 +130,6 @@ impl FromStr for Span {
                 example: "500ms, 30s or 72h",
             })
     }
-}
-
-fn parse(text: &str, factor_of: impl Fn(&str) -> Option<u64>) -> Option<u64> {
-    let text = text.trim();
-    let split = text.find(|c: char| !c.is_ascii_digit() && c != '_' && c != '.')?;
-    let (number, unit) = text.split_at(split);
-    let (whole, fraction) = number.split_once('.').unwrap_or((number, ""));
-    let factor = factor_of(unit.trim())?;
-    let whole: u64 = whole.replace('_', "").parse().ok()?;
-    let part = if fraction.is_empty() {
-        0
-    } else {
-        let digits = u32::try_from(fraction.len()).ok().filter(|len| *len <= 3)?;
-        fraction.parse::<u64>().ok()?.checked_mul(factor)? / 10_u64.checked_pow(digits)?
-    };
-    whole.checked_mul(factor)?.checked_add(part)
 }
 
 /// Prints the largest unit that divides the value.

@@ -169,12 +169,7 @@ impl ClientContext for Context {
         if code == Code::AllBrokersDown {
             observed.are_brokers_down = true;
         } else if !observed.cause.as_ref().is_some_and(is_denial) {
-            // TLS 1.3 refuses a client certificate after the handshake, as a transport error.
-            let class = match reason.contains("alert") && reason.contains("certificate") {
-                true => &sink::DENIED,
-                false => errors::classify(code),
-            };
-            observed.cause = Some(SinkError::new(class, reason));
+            observed.cause = Some(errors::from_connection(code, reason));
         }
     }
 }

@@ -69,6 +69,21 @@ pub(super) fn from_code(action: &str, code: Code) -> SinkError {
     SinkError::new(classify(code), format!("cannot {action}: {code}"))
 }
 
+/// Converts an error that librdkafka reports for a connection.
+pub(super) fn from_connection(code: Code, reason: &str) -> SinkError {
+    // TLS 1.3 refuses a client certificate after the handshake, as a transport error.
+    if reason.contains("alert") && reason.contains("certificate") {
+        return SinkError::new(&sink::DENIED, reason);
+    }
+    let suggests_plaintext = reason.contains("SSL handshake failed")
+        && (reason.contains("PLAINTEXT") || reason.contains("wrong version number"));
+    let advice = match suggests_plaintext {
+        true => "; if this port of the broker has no TLS, set the option tls=false",
+        false => "",
+    };
+    SinkError::new(classify(code), format!("{reason}{advice}"))
+}
+
 pub(super) fn code_of(error: &KafkaError) -> Code {
     if let KafkaError::AdminOp(code) = error {
         return *code;

@@ -5,6 +5,7 @@ use std::time::Duration;
 use pgcapture_engine::{
     delivery::capture_options::duration,
     sink::{allow::redacted, error::SinkError, settings::option},
+    units,
 };
 use reqwest::header::HeaderValue;
 use url::{Host, Url};
@@ -99,10 +100,13 @@ fn authorization(text: &str) -> Result<HeaderValue, SinkError> {
 }
 
 fn body_bytes(text: &str) -> Result<usize, String> {
-    let bytes = text.parse().ok();
+    let bytes = text
+        .parse()
+        .ok()
+        .or_else(|| units::size(text)?.try_into().ok());
     bytes
         .filter(|it| (BODY_BYTES_MIN..=BODY_BYTES_MAX).contains(it))
-        .ok_or_else(|| format!("expected a number from {BODY_BYTES_MIN} to {BODY_BYTES_MAX}"))
+        .ok_or_else(|| "expected a size from 1KiB to 64MiB".to_owned())
 }
 
 fn timeout(text: &str) -> Result<Duration, String> {
@@ -160,6 +164,13 @@ mod tests {
     }
 
     #[test]
+    fn the_body_size_can_have_a_unit() {
+        for text in ["2097152", "2MiB", "2MB", "2048k"] {
+            assert_eq!(parse(MAX_BODY_BYTES, text).unwrap().max_body_bytes, 2 << 20);
+        }
+    }
+
+    #[test]
     fn an_error_names_the_option_and_quotes_no_secret() {
         for (name, value) in [
             ("to", "http://hunter2@127.0.0.1/hook"),
@@ -171,7 +182,7 @@ mod tests {
             (AUTHORIZATION, "Bearer hunter2\nx-other: 1"),
             (AUTHORIZATION, "\n"),
             (MAX_BODY_BYTES, "1023"),
-            (MAX_BODY_BYTES, "1MB"),
+            (MAX_BODY_BYTES, "65MiB"),
             (TIMEOUT, "0"),
             (TIMEOUT, "6m"),
         ] {

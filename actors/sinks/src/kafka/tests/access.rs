@@ -53,6 +53,8 @@ pub(super) async fn wrong_credentials_are_reported_with_their_cause(kafka: &Kafk
     ] {
         assert_error(try_open(&target).await, "PGC-K06", cause);
     }
+    let plaintext = testing::target(&kafka.url("denied"), Format::Json, &[("tls", "true")]);
+    assert_error(try_open(&plaintext).await, "PGC-K05", "tls=false");
 }
 
 pub(super) async fn a_missing_acl_is_reported_with_its_resource(kafka: &Kafka) {
