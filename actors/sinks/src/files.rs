@@ -14,7 +14,6 @@ mod parquet_file;
 mod s3;
 mod shape;
 mod store;
-mod string_columns;
 #[cfg(test)]
 mod tests;
 mod writer;
@@ -25,23 +24,22 @@ use async_trait::async_trait;
 use pgcapture_engine::sink::{
     error::SinkError,
     event::Batching,
+    rules::ColumnList,
     settings::{Format, option},
     table::Table,
 };
 
 use self::{
-    commit::Committer,
-    encode::Encoding,
-    local::Directory,
-    s3::Bucket,
-    store::Store,
-    string_columns::{STRING_COLUMNS, StringColumns},
+    commit::Committer, encode::Encoding, local::Directory, s3::Bucket, store::Store,
     writer::FileSink,
 };
 use crate::{
     http::TLS_CA,
     sink::{Connector, Kind, Opened, OptionKind, Repairs, Target},
 };
+
+/// The option that stores chosen columns as strings in Parquet files.
+const STRING_COLUMNS: &str = "string_columns";
 
 pub(crate) const KIND: Kind = Kind {
     name: "files",
@@ -79,7 +77,7 @@ impl Files {
                           port or query";
             return Err(SinkError::option("to", reason));
         }
-        let strings = option(&target.options, STRING_COLUMNS, StringColumns::parse)?;
+        let strings = option(&target.options, STRING_COLUMNS, ColumnList::parse)?;
         let store: Arc<dyn Store> = if url.scheme() == "s3" {
             Arc::new(Bucket::new(&target)?)
         } else if let Some(name) = target.options.keys().find(|it| *it != STRING_COLUMNS) {

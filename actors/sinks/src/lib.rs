@@ -7,6 +7,8 @@
 //! Each kind of target is one module with a cargo feature of the same name, and is listed in
 //! [`definition`].
 
+#[cfg(any(feature = "clickhouse", feature = "files", feature = "webhook"))]
+mod blocking;
 #[cfg(feature = "clickhouse")]
 mod clickhouse;
 mod clock;

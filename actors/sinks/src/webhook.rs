@@ -21,6 +21,7 @@ use reqwest::Client;
 
 use self::{config::Config, delivery::Delivery, request::Builder};
 use crate::{
+    blocking::blocking,
     http,
     sink::{Connector, Kind, Opened, Repairs, Target},
 };
@@ -54,7 +55,7 @@ impl Webhook {
     async fn client(&self) -> Result<Client, SinkError> {
         let (secrets, timeout) = (self.target.secrets.clone(), self.config.timeout);
         // Loading the system's CAs reads files.
-        delivery::blocking(move || http::client(&secrets, timeout)).await?
+        blocking(move || http::client(&secrets, timeout)).await?
     }
 }
 

@@ -1,8 +1,10 @@
 //! A sink's rules for tables, columns and rows, as parsed from its options.
 
+use std::sync::Arc;
+
 use pgcapture_proto::pgcapture::TableSchema;
 
-use super::{predicate::Predicate, words};
+use super::{predicate::Predicate, table::Table, words};
 use crate::{dump::TableName, tables::pattern::TablePattern};
 
 /// The rules of one sink. The default selects everything and changes nothing.
@@ -122,19 +124,70 @@ impl ColumnPattern {
     }
 
     fn parse(text: &str) -> Result<Self, String> {
-        let invalid = || format!("\"{text}\" is not a column; expected schema.table.column");
-        let parts = words::split(text, '.')?;
-        let Some((column, table @ [_, _, ..])) = parts.split_last() else {
-            return Err(invalid());
-        };
-        let column = match words::quoted(column, '"') {
-            Some((name, "")) => name,
-            None if !column.is_empty() && !column.contains(['*', '"']) => (*column).to_owned(),
-            Some(_) | None => return Err(invalid()),
-        };
-        let table = table_pattern(&table.join("."))?;
+        let (table, column) = column_entry(text)?;
+        let column = column.ok_or_else(|| not_a_column(text))?;
         Ok(Self { table, column })
     }
+}
+
+/// The columns that an option of a target names. Unlike in a rule, the column can be `*`.
+#[derive(Clone, Debug, Default)]
+pub struct ColumnList(Vec<(TablePattern, Option<String>)>);
+
+impl ColumnList {
+    /// Parses a list such as `public.orders.total, *.audit.*`.
+    ///
+    /// # Errors
+    ///
+    /// Fails at the first entry that is not `schema.table.column`.
+    pub fn parse(text: &str) -> Result<Self, String> {
+        words::list(text, ',', column_entry).map(Self)
+    }
+
+    #[must_use]
+    pub fn contains(&self, table: &TableName, column: &str) -> bool {
+        self.0
+            .iter()
+            .any(|entry| names_column(entry, table, column))
+    }
+
+    /// Returns the entries that match no column of these tables.
+    pub fn unused(&self, tables: &[Arc<Table>]) -> impl Iterator<Item = String> {
+        let unused = self.0.iter().filter(|entry| {
+            !tables.iter().any(|table| {
+                let mut columns = table.columns.iter();
+                columns.any(|column| names_column(entry, &table.name, &column.name))
+            })
+        });
+        unused.map(|(table, column)| format!("{table}.{}", column.as_deref().unwrap_or("*")))
+    }
+}
+
+fn names_column(
+    (pattern, name): &(TablePattern, Option<String>),
+    table: &TableName,
+    column: &str,
+) -> bool {
+    name.as_ref().is_none_or(|it| it == column) && pattern.matches(&table.schema, &table.table)
+}
+
+fn not_a_column(text: &str) -> String {
+    format!("\"{text}\" is not a column; expected schema.table.column")
+}
+
+/// Parses `schema.table.column`. The column is `None` for `*`.
+fn column_entry(text: &str) -> Result<(TablePattern, Option<String>), String> {
+    let parts = words::split(text, '.')?;
+    let Some((column, table @ [_, _, ..])) = parts.split_last() else {
+        return Err(not_a_column(text));
+    };
+    let column = match words::quoted(column, '"') {
+        Some((name, "")) => Some(name),
+        None if *column == "*" => None,
+        None if !column.is_empty() && !column.contains(['*', '"']) => Some((*column).to_owned()),
+        Some(_) | None => return Err(not_a_column(text)),
+    };
+    Ok((table_pattern(&table.join("."))?, column))
 }
 
 fn table_pattern(text: &str) -> Result<TablePattern, String> {
@@ -183,4 +236,20 @@ pub(super) fn filters(text: &str) -> Result<Vec<(TablePattern, Predicate)>, Stri
         };
         Ok((table_pattern(table)?, Predicate::parse(condition)?))
     })
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_column_list_has_quoted_names_and_wildcards() {
+        let list = ColumnList::parse(r#"public.t."a,b.""c", *.audit.*, public.t."*""#).unwrap();
+        let contains = |table, column| list.contains(&TableName::public(table), column);
+        assert!(contains("t", "a,b.\"c") && contains("audit", "any") && contains("t", "*"));
+        assert!(!contains("t", "any"));
+        for text in ["t.a", "public.t.", "public.t.a*"] {
+            assert!(ColumnList::parse(text).is_err(), "{text}");
+        }
+    }
 }

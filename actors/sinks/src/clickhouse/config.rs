@@ -4,10 +4,10 @@ use pgcapture_engine::{
     dump::TableName,
     sink::{
         error::SinkError,
+        rules::ColumnList,
         settings::{choice, option},
         stamp::Writer,
     },
-    tables::pattern::TablePattern,
 };
 use url::{Url, form_urlencoded};
 
@@ -25,7 +25,7 @@ pub(super) struct Config {
     pub(super) writer: Writer,
     /// Whether a table without a key becomes a log of changes.
     pub(super) appends_keyless: bool,
-    text_columns: Vec<(TablePattern, String)>,
+    text_columns: ColumnList,
 }
 
 impl Config {
@@ -62,15 +62,14 @@ impl Config {
             database: percent_decoded(database),
             writer: target.writer.clone(),
             appends_keyless: keyless.unwrap_or(false),
-            text_columns: option(&target.options, TEXT_COLUMNS, columns)?.unwrap_or_default(),
+            text_columns: option(&target.options, TEXT_COLUMNS, ColumnList::parse)?
+                .unwrap_or_default(),
         })
     }
 
     /// Returns whether the option `text_columns` names a column.
     pub(super) fn is_text(&self, table: &TableName, column: &str) -> bool {
-        self.text_columns.iter().any(|(tables, name)| {
-            (name == column || name == "*") && tables.matches(&table.schema, &table.table)
-        })
+        self.text_columns.contains(table, column)
     }
 }
 
@@ -83,17 +82,4 @@ fn percent_decoded(text: &str) -> String {
     form_urlencoded::parse(text.as_bytes())
         .map(|(name, _)| name)
         .collect()
-}
-
-fn columns(text: &str) -> Result<Vec<(TablePattern, String)>, String> {
-    let parse = |entry: &str| {
-        let invalid = || format!("\"{entry}\" is not a column; expected schema.table.column");
-        let parts = entry.rsplit_once('.');
-        let parts = parts.filter(|(table, column)| table.contains('.') && !column.is_empty());
-        let (table, column) = parts.ok_or_else(invalid)?;
-        let table = TablePattern::parse(table).map_err(|_| invalid())?;
-        Ok((table, column.trim_matches('"').to_owned()))
-    };
-    let entries = text.split(',').map(str::trim).filter(|it| !it.is_empty());
-    entries.map(parse).collect()
 }

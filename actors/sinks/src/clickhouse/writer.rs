@@ -31,6 +31,7 @@ use super::{
     value::Years,
 };
 use crate::{
+    blocking::blocking,
     clock,
     sink::{Opened, Repairs, Sink, WriteError},
 };
@@ -114,7 +115,7 @@ impl Sink for Writer {
                     let reason = "a ClickHouse sink stores no logical messages; set messages=false";
                     rejected.push((index, reason.to_owned()));
                 }
-                Body::Schema(table) if self.can_skip(table, batch) => {}
+                Body::Schema(table) if self.can_skip(table) => {}
                 Body::Schema(table) => self.follow(table, event).await?,
                 Body::Truncate(name) => self.remove_older(name, event.version, "truncate").await?,
                 Body::DumpEnd(name) => self.end_dump(name, event.version).await?,
@@ -173,28 +174,14 @@ fn rows_by_table(batch: &Batch) -> Vec<Vec<usize>> {
     groups
 }
 
-async fn blocking<T: Send + 'static>(
-    work: impl FnOnce() -> T + Send + 'static,
-) -> Result<T, SinkError> {
-    let result = tokio::task::spawn_blocking(work).await;
-    result
-        .map_err(|error| SinkError::new(&sink::UNAVAILABLE, format!("cannot encode rows: {error}")))
-}
-
 impl Writer {
     /// Returns whether a statement's schema must not be followed.
-    fn can_skip(&self, table: &Table, batch: &Batch) -> bool {
-        let stored = self.catalog.get(&table.name);
+    fn can_skip(&self, table: &Table) -> bool {
         // A migration often adds the key in a later statement, so only a row needs one.
         let is_its_log =
             |it: &&Layout| it.is_log() && (it.oid == table.oid || it.name == table.name);
         let awaits_key = table.key.is_empty() && !self.catalog.layouts().iter().any(is_its_log);
-        // ALTER TYPE also sends the former names of a table.
-        let has_other_name = batch.events.iter().any(|event| {
-            matches!(&event.body, Body::Schema(it) if it.oid == table.oid && it.name != table.name)
-        });
-        let is_current = stored.is_some_and(|it| it.oid == table.oid);
-        table.exactness == Exactness::Key || awaits_key || (has_other_name && !is_current)
+        table.exactness == Exactness::Key || awaits_key
     }
 
     /// Changes the target so that it can take the rows of a schema.

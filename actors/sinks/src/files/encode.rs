@@ -10,6 +10,7 @@ use pgcapture_engine::{
     sink::{
         error::SinkError,
         event::{Batch, Body, Event, Operation, Row},
+        rules::ColumnList,
         settings::Format,
         table::{Cell, Exactness, Table},
     },
@@ -21,7 +22,6 @@ use super::{
     layout,
     parquet_file::ParquetFile,
     shape::{self, Shape, Transition},
-    string_columns::StringColumns,
 };
 use crate::{
     format::{self, Encoder},
@@ -35,7 +35,7 @@ const INCOMPLETE_INSERT: &str = "a row with an unchanged TOASTed value got a new
 /// The settings that determine the content of files.
 pub(super) struct Encoding {
     pub(super) target: Target,
-    pub(super) strings: StringColumns,
+    pub(super) strings: ColumnList,
 }
 
 /// The events of a batch that belong to one table, or its logical messages.
@@ -178,7 +178,7 @@ impl Encoded {
         &mut self,
         batch: &Batch,
         group: &Group,
-        strings: &StringColumns,
+        strings: &ColumnList,
     ) -> Result<(ParquetFile, Option<String>), SinkError> {
         if group.name.is_none() {
             return Ok((ParquetFile::for_messages(), None));
@@ -204,7 +204,7 @@ impl Encoded {
         &mut self,
         batch: &Batch,
         group: &Group,
-        strings: &StringColumns,
+        strings: &ColumnList,
     ) -> Result<(), SinkError> {
         let (mut file, mut stale) = self.start_parquet(batch, group, strings)?;
         for (index, event) in group.events(batch) {

@@ -3,10 +3,11 @@
 use std::collections::HashMap;
 
 use parquet::basic::{LogicalType, TimeUnit, Type as Physical};
-use pgcapture_engine::sink::table::{Column, Table};
+use pgcapture_engine::sink::{
+    rules::ColumnList,
+    table::{Column, Table},
+};
 use serde::{Deserialize, Serialize};
-
-use super::string_columns::StringColumns;
 
 /// The prefix of the metadata columns.
 const RESERVED_PREFIX: &str = "_pgc_";
@@ -132,7 +133,7 @@ fn scalar(column: &Column) -> Scalar {
 ///
 /// Readers ignore case in names. A name that would collide with an earlier column or with a
 /// metadata column therefore gets the prefix `_pgc_N_`, where N counts the columns of that name.
-pub(super) fn fields(table: &Table, strings: &StringColumns) -> Vec<(usize, Field)> {
+pub(super) fn fields(table: &Table, strings: &ColumnList) -> Vec<(usize, Field)> {
     let mut counts = HashMap::<String, usize>::new();
     let mut fields = Vec::with_capacity(table.columns.len());
     for (index, column) in table.columns.iter().enumerate() {

@@ -16,7 +16,8 @@ use rustix::{
 };
 use url::Url;
 
-use super::store::{OPERATION_TIMEOUT, Store, blocking};
+use super::store::{OPERATION_TIMEOUT, Store};
+use crate::blocking::blocking;
 
 /// The process's umask restricts these modes.
 const DIRECTORY_MODE: Mode = Mode::from_raw_mode(0o777);

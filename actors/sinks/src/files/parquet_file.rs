@@ -15,9 +15,9 @@ use pgcapture_engine::sink::{
 };
 
 use super::{
+    STRING_COLUMNS,
     column::ColumnData,
     field::{Field, Scalar},
-    string_columns::STRING_COLUMNS,
 };
 use crate::format::json::{operation_name, write_version};
 

@@ -4,7 +4,7 @@ use std::time::Duration;
 
 use async_trait::async_trait;
 use bytes::Bytes;
-use pgcapture_engine::{codes::sink, sink::error::SinkError};
+use pgcapture_engine::sink::error::SinkError;
 
 /// The time limit of one file operation or HTTP request. It allows 64 MiB at 2 Mbit/s.
 pub(super) const OPERATION_TIMEOUT: Duration = Duration::from_mins(5);
@@ -39,14 +39,4 @@ pub(super) trait Store: Send + Sync {
 
     /// Removes a file if it exists.
     async fn remove(&self, path: &str) -> Result<(), SinkError>;
-}
-
-/// Runs blocking or CPU-bound work outside the async runtime.
-pub(super) async fn blocking<T: Send + 'static>(
-    work: impl FnOnce() -> T + Send + 'static,
-) -> Result<T, SinkError> {
-    tokio::task::spawn_blocking(work).await.map_err(|error| {
-        let message = format!("a task of the files sink failed: {error}");
-        SinkError::new(&sink::UNAVAILABLE, message)
-    })
 }

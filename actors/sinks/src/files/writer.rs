@@ -17,9 +17,10 @@ use super::{
     encode::{self, Encoding, Group},
     layout,
     shape::Shape,
-    store::{CONCURRENCY, Store, blocking},
+    store::{CONCURRENCY, Store},
 };
 use crate::{
+    blocking::blocking,
     clock,
     sink::{Repairs, Sink, WriteError},
 };

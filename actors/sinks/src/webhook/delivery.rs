@@ -7,10 +7,7 @@ use std::{
 };
 
 use async_trait::async_trait;
-use pgcapture_engine::{
-    codes::sink,
-    sink::{error::SinkError, event::Batch},
-};
+use pgcapture_engine::sink::{error::SinkError, event::Batch};
 use reqwest::{
     Client, StatusCode,
     header::{AUTHORIZATION, CONTENT_TYPE, RETRY_AFTER},
@@ -24,6 +21,7 @@ use super::{
     status::{self, Outcome},
 };
 use crate::{
+    blocking::blocking,
     clock, http,
     sink::{Sink, WriteError},
 };
@@ -39,18 +37,6 @@ pub(super) struct Delivery {
     builder: Arc<Mutex<Builder>>,
     /// The size at which requests are cut. A 413 lowers it, so that later batches fit at once.
     body_limit: usize,
-}
-
-/// Runs CPU-bound or blocking work outside the async threads.
-pub(super) async fn blocking<T: Send + 'static>(
-    work: impl FnOnce() -> T + Send + 'static,
-) -> Result<T, SinkError> {
-    tokio::task::spawn_blocking(work)
-        .await
-        .map_err(|error| match error.try_into_panic() {
-            Ok(panic) => std::panic::resume_unwind(panic),
-            Err(_) => SinkError::new(&sink::UNAVAILABLE, "the node is stopping"),
-        })
 }
 
 fn rejected(index: usize, reason: String) -> WriteError {

@@ -96,9 +96,6 @@ pub(super) async fn tables(server: &ClickHouse) -> Result<()> {
     for (lsn, table, oid) in [(3, "spare", 1), (4, "a", 2), (5, "b", 1)] {
         it.write([schema(lsn, &named(table, oid))]).await?;
     }
-    // As after ALTER TYPE.
-    it.write([schema(6, &named("b", 1)), schema(6, &named("spare", 1))])
-        .await?;
     assert_eq!(
         [it.view("a").await?, it.view("b").await?],
         ["id,note 2,second", "id,note 1,first"]
