@@ -178,7 +178,7 @@ impl Definition {
         let dead_letters = self.dead_letter_connector(access).await?;
         let mut collector = Collector::new(self.collecting(access).await?, None);
         collector.add_types(types);
-        let tables = schemas.iter().map(|schema| collector.preview(schema));
+        let tables = schemas.iter().map(|schema| collector.check(schema));
         let tables: Vec<Arc<Table>> = tables.collect::<Result<_, _>>()?;
         let mut warnings = connector.check(&tables).await?;
         let unmatched = self.settings.rules.unmatched_columns(schemas).into_iter();

@@ -34,8 +34,8 @@ pub use self::{
     },
     standbys::{Standbys, safe_on_standbys, standbys, wake_standbys},
     tables::{
-        filtered_tables, full_identity_keys, publication, published_ancestor, published_names,
-        published_tables, tables_fingerprint,
+        filtered_tables, full_identity_keys, publication, published_ancestor,
+        published_generated_columns, published_names, published_tables, tables_fingerprint,
     },
     types::{TypeLayout, columns_without_binary, object_names, user_types},
     waits::{OpenTransaction, WriteBarrier, long_transactions, slot_waits_for},

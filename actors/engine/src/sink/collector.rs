@@ -157,6 +157,18 @@ impl Collector {
         Ok(Arc::clone(&mapping.table))
     }
 
+    /// Like [`Self::preview`], for a sink that is being added or changed.
+    ///
+    /// # Errors
+    ///
+    /// Also fails if a filter names an unknown enum label. A running sink accepts that, because its
+    /// rows can be older than the label.
+    pub fn check(&mut self, schema: &TableSchema) -> Result<Arc<Table>, SinkError> {
+        let table = self.preview(schema)?;
+        let (mapping, _) = self.mapping((&schema.schema, &schema.table), false)?;
+        mapping.check_labels().map(|()| table)
+    }
+
     /// Returns whether the caller must call [`Self::add_types`] before it pushes `delivery`.
     #[must_use]
     pub fn lacks_types(&self, delivery: &Delivery) -> bool {

@@ -52,10 +52,7 @@ impl Mapping {
         rules: &Rules,
         hash_key: Option<&HashKey>,
     ) -> Result<Self, SinkError> {
-        let mismatch = |reason: String| {
-            let message = format!("the sink's rules do not apply to {}: {reason}", source.name);
-            SinkError::new(&sink::RULE_MISMATCH, message)
-        };
+        let mismatch = |reason: String| rule_mismatch(&source, &reason);
         // A DELETE that has only its key can reveal only a renamed key column, which may be hashed.
         let is_checked = lists_all_columns
             || source.columns.len() > source.key.len()
@@ -84,6 +81,13 @@ impl Mapping {
             hash_key: hash_key.cloned(),
             source,
         })
+    }
+
+    /// Fails if a filter names an enum label that does not exist.
+    pub(super) fn check_labels(&self) -> Result<(), SinkError> {
+        let mut filters = self.filters.iter();
+        let checked = filters.try_for_each(|filter| filter.check_labels(&self.source));
+        checked.map_err(|reason| rule_mismatch(&self.source, &reason))
     }
 
     /// Maps a change, which must borrow from `buffer`.
@@ -239,6 +243,11 @@ impl Mapping {
         };
         outputs.iter().filter_map(output).collect()
     }
+}
+
+fn rule_mismatch(table: &Table, reason: &str) -> SinkError {
+    let message = format!("the sink's rules do not apply to {}: {reason}", table.name);
+    SinkError::new(&sink::RULE_MISMATCH, message)
 }
 
 fn cell(value: change::Value<'_>, buffer: &Bytes) -> Cell {

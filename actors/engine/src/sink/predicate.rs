@@ -103,11 +103,38 @@ fn bind(
 }
 
 impl BoundPredicate {
+    /// Fails if the condition compares an enum with a text that is not one of its labels.
+    pub(super) fn check_labels(&self, table: &Table) -> Result<(), String> {
+        check_labels(&self.0, table)
+    }
+
     /// Returns whether the condition is true for a row, or `None` if that depends on an absent value.
     pub(super) fn matches(&self, table: &Table, cells: &[Cell]) -> Option<bool> {
         let outcomes = evaluate(&self.0, table, cells);
         let can_fail = outcomes.can_be_false || outcomes.can_be_null;
         (outcomes.can_be_true != can_fail).then_some(outcomes.can_be_true)
+    }
+}
+
+fn check_labels(
+    condition: &Condition<Option<usize>, Option<Constant>>,
+    table: &Table,
+) -> Result<(), String> {
+    match condition {
+        Condition::And(parts) => parts.iter().try_for_each(|part| check_labels(part, table)),
+        Condition::Not(inner) => check_labels(inner, table),
+        Condition::Compare(Some(index), _, Some(Constant::Text(text))) => {
+            let column = table.columns.get(*index);
+            match column.filter(|it| !it.enum_labels.is_empty() && !it.enum_labels.contains(text)) {
+                None => Ok(()),
+                Some(column) => Err(format!(
+                    "the enum of column \"{}\" has no label '{text}'; its labels are {}",
+                    column.name,
+                    column.enum_labels.join(", ")
+                )),
+            }
+        }
+        Condition::IsNull(_) | Condition::Compare(..) => Ok(()),
     }
 }
 

@@ -147,6 +147,24 @@ pub async fn published_names(
     rows.iter().map(published_name).collect()
 }
 
+/// Returns the generated columns that a publication sends, with their tables.
+pub async fn published_generated_columns(
+    connection: &mut Connection,
+    publication: &str,
+) -> Result<Vec<(TableName, String)>, PgError> {
+    if connection.server_version() < GENERATED_SINCE {
+        return Ok(Vec::new());
+    }
+    let sql = "SELECT schemaname, tablename, a.attname FROM pg_catalog.pg_publication_tables \
+               JOIN pg_catalog.pg_namespace n ON n.nspname = schemaname \
+               JOIN pg_catalog.pg_class c ON c.relnamespace = n.oid AND c.relname = tablename \
+               JOIN pg_catalog.pg_attribute a ON a.attrelid = c.oid AND a.attname = ANY (attnames) \
+               WHERE pubname = $1::pg_catalog.name AND a.attgenerated = 's'";
+    let rows = connection.query(sql, &[&publication]).await?;
+    let column = |row: &Row| Ok((published_name(row)?, row.get("attname")?));
+    rows.iter().map(column).collect()
+}
+
 /// Returns the published table that is the partition `table` or one of its ancestors.
 pub async fn published_ancestor(
     connection: &mut Connection,

@@ -25,8 +25,10 @@ const TIMEOUT: Duration = Duration::from_secs(10);
 #[derive(Debug, Default)]
 pub(super) struct Catalog {
     pub(super) captured: Vec<TableName>,
-    /// The schemas of the tables that the sink selects.
+    /// The schemas of the tables that the sink selects, without the columns in `unpublished`.
     pub(super) schemas: Vec<TableSchema>,
+    /// The generated columns of these tables that the stream lacks.
+    pub(super) unpublished: Vec<(TableName, String)>,
     pub(super) types: Vec<TypeLayout>,
     /// Whether event triggers record the schemas at each statement.
     pub(super) records_schemas: bool,
@@ -45,18 +47,41 @@ pub(super) async fn read(
         let ddl = ddl_capture(&mut connection, &source.publication).await?;
         let types = user_types(&mut connection).await?;
         let schemas = catalog::table_schemas(&mut connection, &selected).await?;
-        let schemas = parse_catalog(&schemas).map_err(|error| SourceError::Postgres {
+        let mut schemas = parse_catalog(&schemas).map_err(|error| SourceError::Postgres {
             error_code: &codes::gateway::SCHEMAS_UNAVAILABLE,
             text: format!("cannot read the table schemas of the source: {error}"),
         })?;
+        let published = catalog::published_generated_columns(&mut connection, &source.publication);
+        let unpublished = remove_generated(&mut schemas, &published.await?);
         Ok(Catalog {
             captured,
             schemas,
+            unpublished,
             types,
             records_schemas: ddl.captured_by() == DdlRecorder::Triggers,
         })
     })
     .await
+}
+
+/// Removes the generated columns that are not `published`, and returns them.
+fn remove_generated(
+    schemas: &mut [TableSchema],
+    published: &[(TableName, String)],
+) -> Vec<(TableName, String)> {
+    let mut removed = Vec::new();
+    for schema in schemas {
+        let table = TableName {
+            schema: schema.schema.clone(),
+            table: schema.table.clone(),
+        };
+        let is_published = |name: &str| published.iter().any(|it| it.0 == table && it.1 == name);
+        let columns = schema
+            .columns
+            .extract_if(.., |it| it.generated && !is_published(&it.name));
+        removed.extend(columns.map(|it| (table.clone(), it.name)));
+    }
+    removed
 }
 
 /// Returns the captured tables that `rules` select, by the names that their rows carry. Fails if a

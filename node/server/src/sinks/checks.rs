@@ -121,8 +121,21 @@ async fn check_target(
                 .chain(warnings.into_iter().map(warning))
                 .collect()
         }
-        Err(error) => vec![failed(error)],
+        Err(error) => vec![failed(explain_generated(error, &catalog.unpublished))],
     }
+}
+
+/// Adds the reason if a rule's column is missing only because it is generated.
+fn explain_generated(mut error: SinkError, unpublished: &[(TableName, String)]) -> SinkError {
+    let is_named = |(table, column): &(TableName, String)| {
+        let missing = format!("{table}: the table has no column \"{column}\"");
+        error.message.ends_with(&missing)
+    };
+    if unpublished.iter().any(is_named) {
+        error.message +=
+            " in the stream, because the source does not publish this generated column";
+    }
+    error
 }
 
 fn check_source(source: &Source, rules: &Rules, catalog: &Catalog) -> Vec<Check> {

@@ -43,6 +43,17 @@ async fn bad_definitions_are_refused(it: &SinkFixture, unused: &str) -> Result<(
     Ok(())
 }
 
+async fn rules_must_match_the_stream(it: &SinkFixture) -> Result<()> {
+    let table = "CREATE TYPE mood AS ENUM ('sad', 'glad'); CREATE TABLE g (id int PRIMARY KEY, \
+         mood mood, twice int GENERATED ALWAYS AS (id * 2) STORED)";
+    it.server.sql(table).await?;
+    let commands = r#"sink add a --to $LAKE/a --mask public.g.twice=null # 3: PGC-K13 … generated
+         sink add a --to $LAKE/a --filter 'public.g: twice > 1' # 3: PGC-K13 … generated
+         sink add a --to $LAKE/a --filter "public.g: mood IN ('sad', 'gald')" # 3: no label 'gald'
+         sink add a --to $LAKE/a --filter "public.g: mood <> 'glad'" --dry-run # 0 errors"#;
+    it.node.run(commands).await.map(drop)
+}
+
 async fn a_misplaced_password_is_never_echoed(it: &SinkFixture, unused: &str) -> Result<()> {
     let url = format!("clickhouse://loader:{PASSWORD}@{unused}/shop");
     for command in [
@@ -111,6 +122,7 @@ async fn bad_input_is_refused_and_leaves_nothing() -> Result<()> {
     let it = SinkFixture::without_dump_source(FILLED).await?;
     let unused = Port::reserve()?;
     bad_definitions_are_refused(&it, &unused.address()).await?;
+    rules_must_match_the_stream(&it).await?;
     let add = format!(
         "{ADD_DUMP_SOURCE}
          sink add first --to $LAKE/one {JSON} --dump

@@ -612,3 +612,15 @@ fn rules_that_match_no_column_or_not_a_new_table_are_found() {
     assert!(!rules.is_exempt(&TableName::public("users")));
     assert!(!Rules::default().is_exempt(&TableName::public("users")));
 }
+
+#[test]
+fn an_unknown_enum_label_fails_the_check_but_not_a_running_sink() {
+    let mut moods = schema("moods", 5, &[("id", INT8), ("mood", 20_000)]);
+    moods.columns[1].enum_labels = vec!["sad".to_owned()];
+    let mut session = Session::new(&[("filter", "moods: mood not in ('sad', 'glad')")]);
+    assert!(session.collector.preview(&moods).is_ok());
+    let error = session.collector.check(&moods).unwrap_err();
+    assert!(error.message.contains("no label 'glad'"), "{error}");
+    moods.columns[1].enum_labels.push("glad".to_owned());
+    assert!(session.collector.check(&moods).is_ok());
+}
