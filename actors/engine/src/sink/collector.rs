@@ -11,7 +11,7 @@
 mod tables;
 
 use std::{
-    collections::{HashSet, VecDeque},
+    collections::{BTreeSet, HashSet, VecDeque},
     mem,
     sync::Arc,
     time::Duration,
@@ -68,6 +68,8 @@ pub struct Work {
     /// Tables that have rows which the stream lacks, from the given position on. A name may be that
     /// of a partition, or of a table that the sink does not select.
     pub rewritten: Vec<(StaleTable, Lsn)>,
+    /// Tables with a row that may have entered the row filter without its unchanged TOASTed values.
+    pub incomplete: BTreeSet<TableName>,
     pub dead_letters: Vec<DeadLetter>,
     pub batch: Batch,
     pub ack: Option<Ack>,
@@ -78,7 +80,8 @@ pub struct Work {
 pub struct Collecting {
     pub settings: Settings,
     pub batching: Batching,
-    /// Whether the sink gets [`Body::Schema`] events. It then handles renamed and replaced tables.
+    /// Whether the sink gets [`Body::Schema`] events. It then handles renamed and replaced tables, and
+    /// notices a row whose unchanged values it lacks.
     pub follows_schemas: bool,
     pub mask_key: Option<Vec<u8>>,
 }
@@ -365,6 +368,15 @@ impl Collector {
             Mapped::Nothing => return Ok(()),
             Mapped::One(row) => (None, row),
             Mapped::KeyChange([delete, insert]) => (Some(delete), insert),
+            Mapped::Incomplete(delete, row) => {
+                let incomplete = &mut self.open.work.incomplete;
+                let is_handled =
+                    self.options.follows_schemas || self.options.settings.rejects_unchanged;
+                if !is_handled && !incomplete.contains(&row.table.name) {
+                    incomplete.insert(row.table.name.clone());
+                }
+                (delete, row)
+            }
             Mapped::Undecided(row) => {
                 let reason = "the row filter needs an unchanged TOASTed value; set the table to \
                               REPLICA IDENTITY FULL";

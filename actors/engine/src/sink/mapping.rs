@@ -40,6 +40,9 @@ pub(super) enum Mapped {
     Nothing,
     One(Row),
     KeyChange([Row; 2]),
+    /// A row that may enter the row filter, and lacks unchanged values. It follows the delete of its
+    /// former key, if that has changed.
+    Incomplete(Option<Row>, Row),
     /// The row filter depends on a value that the change does not have.
     Undecided(Row),
 }
@@ -122,29 +125,38 @@ impl Mapping {
     fn update(&self, new: Vec<Cell>, old: Vec<Cell>) -> Mapped {
         let mut key = self.source.key.iter();
         let is_key_change = !old.is_empty() && key.any(|index| old.get(*index) != new.get(*index));
-        let known_before = |old: Vec<Cell>| match old.is_empty() {
-            true => self.key_only(&new),
-            false => old,
+        let (is_in, was_in) = match (self.filters.is_empty(), old.is_empty()) {
+            (true, _) => (Some(true), Some(true)),
+            (false, true) => (self.matches(&new), self.matches(&self.key_only(&new))),
+            (false, false) => (self.matches(&new), self.matches(&old)),
         };
-        let (is_in, was_in) = match self.filters.is_empty() {
-            true => (Some(true), Some(true)),
-            false => (self.matches(&new), self.matches(&known_before(old.clone()))),
-        };
-        match (is_in, was_in) {
-            (None, _) => Mapped::Undecided(self.row(Operation::Update, new, old)),
-            (Some(false), Some(false)) => Mapped::Nothing,
+        let (delete, row) = match (is_in, was_in) {
+            (None, _) => return Mapped::Undecided(self.row(Operation::Update, new, old)),
+            (Some(false), Some(false)) => return Mapped::Nothing,
             (Some(false), _) => {
-                Mapped::One(self.row(Operation::Delete, Vec::new(), known_before(old)))
+                let old = if old.is_empty() {
+                    self.key_only(&new)
+                } else {
+                    old
+                };
+                return Mapped::One(self.row(Operation::Delete, Vec::new(), old));
             }
-            (Some(true), Some(false)) => Mapped::One(self.row(Operation::Insert, new, Vec::new())),
+            (Some(true), Some(false)) => (None, self.row(Operation::Insert, new, Vec::new())),
             (Some(true), _) if is_key_change => {
                 let mut delete = self.row(Operation::Delete, new, old);
                 delete.is_key_change = true;
                 let mut insert = delete.clone();
                 insert.operation = Operation::Insert;
-                Mapped::KeyChange([delete, insert])
+                (Some(delete), insert)
             }
-            (Some(true), _) => Mapped::One(self.row(Operation::Update, new, old)),
+            (Some(true), _) => (None, self.row(Operation::Update, new, old)),
+        };
+        if was_in != Some(true) && row.new.contains(&Cell::Absent) {
+            return Mapped::Incomplete(delete, row);
+        }
+        match delete {
+            Some(delete) => Mapped::KeyChange([delete, row]),
+            None => Mapped::One(row),
         }
     }
 

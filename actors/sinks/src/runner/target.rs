@@ -32,6 +32,9 @@ use crate::{
 /// How often the cluster state records the target's position, to notice a target that loses data.
 const SAVE_INTERVAL: Duration = Duration::from_secs(30);
 
+const ENTERED_FILTER: &str = "a row may have entered the filter without its unchanged TOASTed values; \
+                              set the table to REPLICA IDENTITY FULL";
+
 /// Stores resync requests in the cluster state.
 struct Requests {
     host: Arc<dyn Host>,
@@ -208,6 +211,7 @@ impl TargetWriter {
             mut requests,
             moved,
             rewritten,
+            incomplete,
             dead_letters,
             mut batch,
             ..
@@ -227,6 +231,8 @@ impl TargetWriter {
             requests.extend(Request::for_stale(&stale, published, after, settings));
         }
         self.requests.add(requests).await?;
+        // No dump starts, because every further update of such a row would start another.
+        self.requests.list(&incomplete, ENTERED_FILTER).await?;
         let oldest = batch.events.iter().find_map(|event| event.commit_time);
         self.status
             .send_modify(|status| status.oldest_unwritten = oldest);

@@ -106,3 +106,22 @@ async fn an_attached_partition_is_dumped_and_a_detached_one_waits_for_a_rule() -
     assert!(!it.path("out/public/low").exists());
     Ok(())
 }
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_row_that_enters_the_filter_without_a_toasted_value_makes_its_table_stale() -> Result<()>
+{
+    let schema = "CREATE TABLE t (id bigint PRIMARY KEY, paid bool, v text); \
+         ALTER TABLE t ALTER v SET STORAGE EXTERNAL; \
+         INSERT INTO t VALUES (1, false, repeat('x', 10000))";
+    let it = SinkFixture::start(schema).await?;
+    let add = format!("sink add out --to $LAKE/out {JSON} --filter 'public.t: paid'");
+    it.node.run(&add).await?;
+    it.server.sql("UPDATE t SET paid = true").await?;
+    it.until_files("out/public/t", &["v"], "SELECT 'absent'")
+        .await?;
+    let repair = "sink show out # entered the filter
+                  sink resync out --stale # finished";
+    it.node.run(repair).await?;
+    it.until_files("out/public/t", &["v"], "SELECT v FROM t")
+        .await
+}

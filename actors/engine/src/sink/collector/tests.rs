@@ -624,3 +624,31 @@ fn an_unknown_enum_label_fails_the_check_but_not_a_running_sink() {
     moods.columns[1].enum_labels.push("glad".to_owned());
     assert!(session.collector.check(&moods).is_ok());
 }
+
+#[test]
+fn a_row_that_may_enter_the_filter_without_its_values_is_reported() {
+    let (by_name, by_key) = (
+        ("filter", "users: name = 'ann'"),
+        ("filter", "users: id < 10"),
+    );
+    let without_bio = ("exclude_columns", "*.*.bio");
+    for (pairs, old, new, is_reported) in [
+        (&[by_name][..], "-", "id=1 name=ann", true),
+        (&[by_name], "id=2", "id=1 name=ann", true),
+        (&[by_name], "-", "id=1 name=ann bio=x", false),
+        (&[by_name], "id=1 name=bob bio=x", "id=1 name=ann", false),
+        (&[by_name, without_bio], "-", "id=1 name=ann", false),
+        (&[by_key], "-", "id=1 name=ann", false),
+        (&[by_key], "id=11", "id=1 name=ann", true),
+        (&[], "-", "id=1 name=ann", false),
+    ] {
+        let work = Session::new(pairs).work([change(old, new)]);
+        assert_eq!(
+            work[0].incomplete.len(),
+            usize::from(is_reported),
+            "{pairs:?} {old} {new}"
+        );
+        let work = Session::with(pairs, true, None).work([change(old, new)]);
+        assert!(work[0].incomplete.is_empty());
+    }
+}
