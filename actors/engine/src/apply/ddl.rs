@@ -301,7 +301,7 @@ pub(super) fn split(message: &str) -> Vec<&str> {
 }
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(super) enum Kind {
+pub(crate) enum Kind {
     /// Whitespace or a comment.
     Space,
     /// A keyword or an unquoted identifier.
@@ -312,14 +312,14 @@ pub(super) enum Kind {
     Other,
 }
 
-pub(super) struct Token<'a> {
-    pub(super) kind: Kind,
-    pub(super) text: &'a str,
+pub(crate) struct Token<'a> {
+    pub(crate) kind: Kind,
+    pub(crate) text: &'a str,
 }
 
 /// A minimal SQL tokenizer that follows PostgreSQL's lexer closely enough to locate words. The
 /// tokens cover the entire input.
-pub(super) struct Tokens<'a>(pub(super) &'a str);
+pub(crate) struct Tokens<'a>(pub(crate) &'a str);
 
 impl<'a> Iterator for Tokens<'a> {
     type Item = Token<'a>;

@@ -13,12 +13,17 @@
 //! - A schema has the origin `DDL` only if a statement in this session's stream recorded it.
 
 mod description;
+mod statement;
 
 use std::{collections::BTreeMap, mem};
 
 use pgcapture_proto::pgcapture::{ColumnSchema, TableSchema, table_schema::Origin};
 
-pub use self::description::{Recorded, parse_catalog};
+use self::statement::FormerNames;
+pub use self::{
+    description::{Recorded, parse_catalog},
+    statement::Statement,
+};
 use crate::{
     apply::change::{Change, Field},
     decode::relations::Operation,
@@ -52,6 +57,7 @@ pub struct SchemaTracker {
     /// take precedence over the labels in a later schema.
     enums: BTreeMap<u32, Vec<String>>,
     column_count: usize,
+    former_names: FormerNames,
 }
 
 #[derive(Debug)]
@@ -114,11 +120,21 @@ impl SchemaTracker {
         is_wanted: impl Fn(&str, &str) -> bool,
     ) -> Vec<TableSchema> {
         if recorded.is_incomplete {
-            *self = Self::default();
+            self.forget_schemas();
         }
         self.forget_outdated(&recorded.schemas);
+        if let Statement::Drop(names) = &recorded.statement {
+            for name in names.iter().filter(|it| is_wanted(&it.schema, &it.table)) {
+                self.former_names.add(name.clone());
+            }
+        }
         let mut changed = self.relabel(recorded.enums);
         for mut whole in recorded.schemas {
+            // Also for a table that is not wanted, because its former name may be.
+            let mut described = whole.clone();
+            let is_described = self
+                .former_names
+                .describe(&recorded.statement, &mut described);
             if !is_wanted(&whole.schema, &whole.table) {
                 continue;
             }
@@ -130,8 +146,9 @@ impl SchemaTracker {
             let mut sent = whole.clone();
             sent.columns
                 .retain(|column| !column.generated || was_sent(&column.name));
-            if tracked.is_none_or(|it| it.must_repeat || it.sent != sent) {
-                changed.push(sent.clone());
+            if is_described || tracked.is_none_or(|it| it.must_repeat || it.sent != sent) {
+                described.columns.clone_from(&sent.columns);
+                changed.push(described);
             }
             self.insert(Tracked {
                 sent,
@@ -207,9 +224,15 @@ impl SchemaTracker {
         self.tables.retain(|_, tables| !tables.is_empty());
     }
 
+    fn forget_schemas(&mut self) {
+        self.tables.clear();
+        self.enums.clear();
+        self.column_count = 0;
+    }
+
     fn reserve(&mut self, size: usize) {
         if self.column_count + size > COLUMNS_MAX {
-            *self = Self::default();
+            self.forget_schemas();
         }
         self.column_count += size;
     }

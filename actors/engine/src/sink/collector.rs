@@ -129,6 +129,13 @@ fn malformed() -> SinkError {
     SinkError::new(&sink::NO_STREAM, message)
 }
 
+fn former_name(schema: &TableSchema) -> Option<TableName> {
+    schema.former_name.as_ref().map(|it| TableName {
+        schema: it.schema.clone(),
+        table: it.table.clone(),
+    })
+}
+
 impl Collector {
     /// Creates a collector for a target that has every change up to `position`.
     #[must_use]
@@ -435,13 +442,10 @@ impl Collector {
         true
     }
 
-    fn check_rename(&self, oid: u32, name: &TableName) -> Result<(), SinkError> {
+    /// Fails if a table's new name has fewer column rules or filters than a former name.
+    fn check_rename(&self, former: Option<&TableName>, name: &TableName) -> Result<(), SinkError> {
         let rules = &self.options.settings.rules;
-        match self
-            .tables
-            .name_of(oid)
-            .filter(|former| rules.is_escaped(former, name))
-        {
+        match former.filter(|former| rules.is_escaped(former, name)) {
             None => Ok(()),
             Some(former) => {
                 let message = format!(
@@ -464,45 +468,75 @@ impl Collector {
                 schema: schema.schema.clone(),
                 table: schema.table.clone(),
             };
-            self.check_rename(schema.oid, &name)?;
+            self.check_rename(self.tables.name_of(schema.oid), &name)?;
             let difference = self
                 .tables
                 .set(schema, row == Some(relations::Operation::Delete));
             if !is_new {
                 continue;
             }
+            self.check_rename(former_name(schema).as_ref(), &name)?;
             let is_statement = row.is_none() && schema.origin() == Origin::Ddl;
-            let follows = self.options.follows_schemas;
             let after = message.ack.checkpoint.lsn;
-            let reason = match difference {
-                Difference::Renamed if !follows => Some("the table was renamed"),
-                Difference::Replaced if !follows => Some("another table took its name"),
-                Difference::Relabelled => Some("an enum label was renamed"),
-                Difference::Renamed | Difference::Replaced | Difference::New
-                    if is_statement || difference != Difference::New =>
-                {
-                    self.open.work.moved.push(Moved {
-                        name: name.clone(),
-                        oid: schema.oid,
-                        is_certain: difference != Difference::New,
-                    });
-                    None
-                }
-                Difference::Renamed
-                | Difference::Replaced
-                | Difference::New
-                | Difference::None
-                | Difference::Other => None,
-            };
-            if let Some(reason) = reason {
-                self.request(Some(name), reason.to_owned(), after);
+            let is_moved = matches!(difference, Difference::Renamed | Difference::Replaced);
+            if let Some(request) = self.request_for(schema, &name, difference, after) {
+                self.open.work.requests.push(request);
+            } else if is_moved || (is_statement && difference == Difference::New) {
+                self.open.work.moved.push(Moved {
+                    name,
+                    oid: schema.oid,
+                    is_certain: is_moved,
+                });
             }
-            if follows && is_statement {
+            if self.options.follows_schemas && is_statement {
                 let (mapping, _) = self.mapping((&schema.schema, &schema.table), false)?;
                 bodies.push(Body::Schema(Arc::clone(&mapping.table)));
             }
         }
         Ok(self.add_barrier(message, bodies))
+    }
+
+    /// Returns the request for a table whose rows in the target no longer match its name or schema.
+    fn request_for(
+        &self,
+        schema: &TableSchema,
+        name: &TableName,
+        difference: Difference,
+        after: Lsn,
+    ) -> Option<Request> {
+        let (settings, follows) = (&self.options.settings, self.options.follows_schemas);
+        let former = former_name(schema);
+        let has_joined = former
+            .as_ref()
+            .is_some_and(|it| !settings.rules.selected(it));
+        let reason = if has_joined {
+            "the table was renamed into the sink's tables"
+        } else if !follows && (difference == Difference::Renamed || former.is_some()) {
+            "the table was renamed"
+        } else if !follows && (difference == Difference::Replaced || schema.reuses_name) {
+            "another table took its name"
+        } else if difference == Difference::Relabelled {
+            "an enum label was renamed"
+        } else if schema.lost_partition {
+            // Old partitions are often removed from the source while the target should keep them.
+            return Some(Request {
+                table: Some(name.clone()),
+                reason: "a partition was detached, and the target still has its rows".to_owned(),
+                after,
+                is_approved: false,
+            });
+        } else {
+            return None;
+        };
+        // A table that the session has not seen may be a detached partition that awaits approval.
+        let is_unseen = has_joined || (former.is_some() && difference == Difference::New);
+        Some(Request::for_table(
+            name.clone(),
+            is_unseen,
+            reason,
+            after,
+            settings,
+        ))
     }
 
     fn add_other(

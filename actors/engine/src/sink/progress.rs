@@ -39,7 +39,7 @@ const REASON_CHARS_MAX: usize = 200;
 /// The reason of a request that only `sink resync` may approve. The table may be a detached partition
 /// or a copy of a table whose values are masked.
 const MAY_LEAK: &str =
-    "the table joined with rows, and no column rule or filter of the sink matches it";
+    "the table has rows under a new name, and no column rule or filter of the sink matches it";
 
 const REQUEST_PREFIX: &str = "stale-";
 const DUMP: &str = "dump";
@@ -75,15 +75,15 @@ impl Request {
         is_selected.then(|| Self::for_table(published, has_joined, reason, after, settings))
     }
 
-    /// `has_joined` is set if the sink has not written the table's rows under any name.
+    /// `is_unseen` is set if the sink may not have written the table's rows under any name.
     pub(super) fn for_table(
         table: TableName,
-        has_joined: bool,
+        is_unseen: bool,
         reason: &str,
         after: Lsn,
         settings: &Settings,
     ) -> Self {
-        let may_leak = has_joined && settings.rules.is_exempt(&table);
+        let may_leak = is_unseen && settings.rules.is_exempt(&table);
         Self {
             table: Some(table),
             reason: if may_leak { MAY_LEAK } else { reason }.to_owned(),

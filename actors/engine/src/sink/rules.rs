@@ -43,6 +43,15 @@ impl Rules {
             && !self.exclude_tables.iter().any(matches)
     }
 
+    /// Returns whether the sink certainly wrote a table under its former name, whose schema is empty
+    /// if it is unknown.
+    pub(super) fn selected(&self, former: &TableName) -> bool {
+        match former.schema.is_empty() {
+            true => self.tables.is_empty() && self.exclude_tables.is_empty(),
+            false => self.selects(former),
+        }
+    }
+
     /// Returns the table patterns of all rules, so that a caller can report those that match nothing.
     pub fn patterns(&self) -> impl Iterator<Item = &TablePattern> {
         let masks = self.masks.iter().map(|(pattern, _)| pattern);

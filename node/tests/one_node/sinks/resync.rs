@@ -142,3 +142,27 @@ async fn a_target_that_lacks_rows_is_resynced() -> Result<()> {
     it.until_files("moved/public/u", COLUMNS, "SELECT * FROM u ORDER BY id")
         .await
 }
+
+#[tokio::test(flavor = "multi_thread")]
+async fn tables_that_are_renamed_or_recreated_during_a_pause_are_resynced() -> Result<()> {
+    let schema = format!(
+        "{FILLED}; CREATE TABLE outside (LIKE t INCLUDING ALL); INSERT INTO outside TABLE t; \
+         CREATE TABLE t_first (LIKE t INCLUDING ALL); INSERT INTO t_first TABLE t"
+    );
+    let it = SinkFixture::start(&schema).await?;
+    let add = format!(
+        "sink add out --to $LAKE/out {JSON} --tables 'public.t*' --dump
+         sink pause out"
+    );
+    it.node.run(&add).await?;
+    let migration = "ALTER TABLE outside RENAME TO t_inside; ALTER TABLE t_first RENAME TO t_second; \
+         DROP TABLE t; CREATE TABLE t (id bigint PRIMARY KEY, v text); INSERT INTO t VALUES (1, 'new')";
+    it.server.sql(migration).await?;
+    it.node.run("sink resume out").await?;
+    for table in ["t", "t_inside", "t_second"] {
+        let query = format!("SELECT id, v FROM {table} ORDER BY id");
+        it.until_files(&format!("out/public/{table}"), COLUMNS, &query)
+            .await?;
+    }
+    until_settled(&it.node, "out").await.map(drop)
+}

@@ -104,7 +104,12 @@ async fn an_attached_partition_is_dumped_and_a_detached_one_waits_for_a_rule() -
     };
     it.node.until("sink show out", is_waiting).await?;
     assert!(!it.path("out/public/low").exists());
-    Ok(())
+
+    let repair = "sink show out # a partition was detached
+                  sink resync out --tables public.p # finished";
+    it.node.run(repair).await?;
+    it.until_files("out/public/p", &["id", "email"], masked)
+        .await
 }
 
 #[tokio::test(flavor = "multi_thread")]

@@ -5,8 +5,9 @@
 use std::collections::BTreeMap;
 
 use pgcapture_proto::pgcapture::{ColumnSchema, TableSchema, table_schema::Origin};
-use serde::Deserialize;
+use serde::{Deserialize, de::IgnoredAny};
 
+use super::statement::Statement;
 use crate::apply::change::Change;
 
 /// The schemas that the event triggers recorded with one statement.
@@ -17,6 +18,7 @@ pub struct Recorded {
     pub enums: BTreeMap<u32, Vec<String>>,
     /// The statement may have changed tables that are not in `schemas`.
     pub is_incomplete: bool,
+    pub statement: Statement,
 }
 
 impl Recorded {
@@ -30,7 +32,12 @@ impl Recorded {
                 ..Self::default()
             });
         };
-        if effects.schemas.is_none() && !effects.schemas_incomplete {
+        let statement = match effects.made {
+            Some(_) => Statement::Create,
+            None => Statement::parse(row.text("query").unwrap_or_default(), effects.dropped),
+        };
+        let is_drop = matches!(statement, Statement::Drop(_));
+        if effects.schemas.is_none() && !effects.schemas_incomplete && !is_drop {
             return None;
         }
         let tables = effects.schemas.into_iter().flatten();
@@ -38,6 +45,7 @@ impl Recorded {
             schemas: tables.map(|table| table.into_schema(Origin::Ddl)).collect(),
             enums: effects.enums,
             is_incomplete: effects.schemas_incomplete,
+            statement,
         })
     }
 }
@@ -58,6 +66,9 @@ struct Effects {
     schemas: Option<Vec<Table>>,
     enums: BTreeMap<u32, Vec<String>>,
     schemas_incomplete: bool,
+    dropped: Vec<Vec<String>>,
+    /// Set in the notice that follows `CREATE TABLE AS`.
+    made: Option<IgnoredAny>,
 }
 
 #[derive(Deserialize)]
@@ -97,8 +108,8 @@ impl Table {
             origin: origin.into(),
             columns: self.columns.into_iter().map(Column::into_schema).collect(),
             full_identity: self.full_identity,
-            partial: false,
             partition: self.partition,
+            ..TableSchema::default()
         }
     }
 }

@@ -172,7 +172,7 @@ fn a_renamed_table_is_not_sent_under_its_former_name() {
     let statement = Recorded {
         schemas: vec![renamed],
         enums: [(INT + 2, vec!["new".to_owned()])].into(),
-        is_incomplete: false,
+        ..Recorded::default()
     };
     let sent = tracker.statement(statement, |_, _| true);
     assert_eq!(sent.iter().map(|it| &it.table).collect::<Vec<_>>(), ["u"]);

@@ -652,3 +652,36 @@ fn a_row_that_may_enter_the_filter_without_its_values_is_reported() {
         assert!(work[0].incomplete.is_empty());
     }
 }
+
+/// A statement that renames a table which the session has not seen.
+fn rename(from: &str, to: &str) -> CaptureMessage {
+    let (former_schema, table) = from.split_once('.').unwrap();
+    statement(TableSchema {
+        former_name: Some(wire::Relation {
+            schema: former_schema.to_owned(),
+            table: table.to_owned(),
+        }),
+        ..schema(to, 9, &[("id", INT8), ("name", TEXT)])
+    })
+}
+
+#[test]
+fn a_statement_reports_the_rename_of_a_table_that_the_session_has_not_seen() {
+    let (tables, mask) = (("tables", "public.*"), ("mask", "*.a.name=null"));
+    for (pairs, follows, from, expected) in [
+        (&[tables][..], false, "public.a", Some(true)),
+        (&[tables], true, "public.a", None),
+        (&[tables], true, "staging.b", Some(true)),
+        (&[tables], true, ".b", Some(true)),
+        (&[], true, ".b", None),
+        (&[tables, mask], false, "staging.b", Some(false)),
+        (&[mask], false, "public.detached", Some(false)),
+    ] {
+        let work = Session::with(pairs, follows, None).work([rename(from, "b")]);
+        let is_approved = work[0].requests.first().map(|it| it.is_approved);
+        assert_eq!(is_approved, expected, "{pairs:?} {follows} {from}");
+    }
+    let mut session = Session::new(&[mask]);
+    assert!(session.work([rename("public.a", "b")]).is_empty());
+    assert!(session.failure().message.contains("public.a was renamed"));
+}

@@ -1,0 +1,198 @@
+//! Recognizes the statements that change which rows a table's name stands for.
+
+use std::collections::BTreeSet;
+
+use pgcapture_proto::pgcapture::{Relation, TableSchema};
+
+use crate::{
+    apply::ddl::{Kind, Token, Tokens},
+    dump::TableName,
+};
+
+/// Maximum number of former names that a session remembers. At this limit it forgets all of them.
+const NAMES_MAX: usize = 50_000;
+
+/// Enough tokens to reach the last name of a recognized statement, even if its names consist of quotes.
+const TOKENS_MAX: usize = 300;
+
+/// What a statement does to tables. A `schema` in a [`Relation`] is empty if the statement omits it.
+#[derive(Clone, Debug, Default, PartialEq)]
+pub enum Statement {
+    #[default]
+    Other,
+    Create,
+    /// The names can also be those of indexes and other dependent objects.
+    Drop(Vec<TableName>),
+    Rename {
+        from: Relation,
+        to: Relation,
+    },
+    Detach {
+        parent: Relation,
+    },
+}
+
+impl Statement {
+    /// `dropped` has the parts of each name that the statement dropped.
+    pub(super) fn parse(query: &str, dropped: Vec<Vec<String>>) -> Self {
+        let is_needed =
+            |it: &Token<'_>| it.kind != Kind::Space && !matches!(it.text, "(" | ")" | "*");
+        let tokens: Vec<_> = Tokens(query).filter(is_needed).take(TOKENS_MAX).collect();
+        let mut rest = tokens.as_slice();
+        if skip(&mut rest, &["create"]) {
+            Self::Create
+        } else if skip(&mut rest, &["drop", "table"]) || skip(&mut rest, &["drop", "schema"]) {
+            let names = dropped.into_iter().filter_map(|parts| {
+                let [schema, table]: [String; 2] = parts.try_into().ok()?;
+                Some(TableName { schema, table })
+            });
+            Self::Drop(names.collect())
+        } else if skip(&mut rest, &["alter", "table"]) {
+            alter_table(rest).unwrap_or_default()
+        } else {
+            Self::Other
+        }
+    }
+}
+
+/// Removes `words` from the start of `rest`, and returns whether they were there.
+fn skip(rest: &mut &[Token<'_>], words: &[&str]) -> bool {
+    let is_word = |(token, word): (&Token<'_>, &&str)| token.text.eq_ignore_ascii_case(word);
+    match rest.split_at_checked(words.len()) {
+        Some((start, after)) if start.iter().zip(words).all(is_word) => {
+            *rest = after;
+            true
+        }
+        Some(_) | None => false,
+    }
+}
+
+fn identifier(rest: &mut &[Token<'_>]) -> Option<String> {
+    let token = rest.split_off_first()?;
+    if token.kind == Kind::Word {
+        return Some(token.text.to_ascii_lowercase());
+    }
+    let mut parts = vec![unquoted(token)?];
+    // A doubled quote ends one token and starts the next.
+    while let Some(part) = rest.first().and_then(unquoted) {
+        parts.push(part);
+        rest.split_off_first();
+    }
+    Some(parts.join("\""))
+}
+
+fn unquoted<'a>(token: &Token<'a>) -> Option<&'a str> {
+    token.text.strip_prefix('"')?.strip_suffix('"')
+}
+
+fn alter_table(mut rest: &[Token<'_>]) -> Option<Statement> {
+    let rest = &mut rest;
+    skip(rest, &["if", "exists"]);
+    skip(rest, &["only"]);
+    let (mut schema, mut table) = (String::new(), identifier(rest)?);
+    while skip(rest, &["."]) {
+        (schema, table) = (table, identifier(rest)?);
+    }
+    let from = Relation { schema, table };
+    let mut to = from.clone();
+    if skip(rest, &["rename", "to"]) {
+        to.table = identifier(rest)?;
+    } else if skip(rest, &["set", "schema"]) {
+        to.schema = identifier(rest)?;
+    } else {
+        return skip(rest, &["detach", "partition"]).then_some(Statement::Detach { parent: from });
+    }
+    Some(Statement::Rename { from, to })
+}
+
+fn is_named(schema: &TableSchema, name: &Relation) -> bool {
+    schema.table == name.table && (name.schema.is_empty() || schema.schema == name.schema)
+}
+
+/// The names that tables have lost in one session, by a drop or a rename.
+#[derive(Debug, Default)]
+pub(super) struct FormerNames(BTreeSet<TableName>);
+
+impl FormerNames {
+    pub(super) fn add(&mut self, name: TableName) {
+        if self.0.len() >= NAMES_MAX {
+            self.0.clear();
+        }
+        self.0.insert(name);
+    }
+
+    /// Sets the fields of `schema` that describe the statement. Returns whether any is set.
+    pub(super) fn describe(&mut self, statement: &Statement, schema: &mut TableSchema) -> bool {
+        match statement {
+            Statement::Create => {
+                schema.reuses_name = self.0.contains(&TableName {
+                    schema: schema.schema.clone(),
+                    table: schema.table.clone(),
+                });
+            }
+            Statement::Rename { from, to } if is_named(schema, to) => {
+                let mut former = from.clone();
+                if from.table != to.table {
+                    former.schema.clone_from(&schema.schema);
+                }
+                self.add(TableName {
+                    schema: former.schema.clone(),
+                    table: former.table.clone(),
+                });
+                schema.former_name = Some(former);
+            }
+            Statement::Detach { parent } => schema.lost_partition = is_named(schema, parent),
+            Statement::Other | Statement::Drop(_) | Statement::Rename { .. } => {}
+        }
+        schema.reuses_name || schema.former_name.is_some() || schema.lost_partition
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    /// Returns what a statement reports for the table `public.t`.
+    fn described(names: &mut FormerNames, query: &str) -> Option<String> {
+        let mut schema = TableSchema {
+            schema: "public".to_owned(),
+            table: "t".to_owned(),
+            ..TableSchema::default()
+        };
+        let is_set = names.describe(&Statement::parse(query, Vec::new()), &mut schema);
+        let former = schema
+            .former_name
+            .map(|it| format!("{}.{}", it.schema, it.table));
+        is_set.then(|| former.unwrap_or_default())
+    }
+
+    #[test]
+    fn a_rename_of_the_table_has_its_former_name() {
+        for (query, expected) in [
+            ("alter table Old rename to T", Some("public.old")),
+            (
+                "ALTER TABLE IF EXISTS ONLY (db.public.\"a\"\".B\") /* x */ RENAME TO \"t\"",
+                Some("public.a\".B"),
+            ),
+            ("ALTER TABLE staging.t SET SCHEMA public", Some("staging.t")),
+            ("ALTER TABLE t SET SCHEMA public", Some(".t")),
+            ("ALTER TABLE t DETACH PARTITION low CONCURRENTLY", Some("")),
+            ("ALTER TABLE t RENAME a TO t", None),
+            ("ALTER TABLE t RENAME \"to\" TO t", None),
+            ("ALTER TABLE parent RENAME TO other", None),
+            ("ALTER TABLE t ADD a text DEFAULT 'rename to t'", None),
+            ("ALTER TABLE", None),
+        ] {
+            let found = described(&mut FormerNames::default(), query);
+            assert_eq!(found.as_deref(), expected, "{query}");
+        }
+    }
+
+    #[test]
+    fn a_created_table_is_reported_only_under_a_former_name() {
+        let mut names = FormerNames::default();
+        assert_eq!(described(&mut names, "CREATE TABLE t ()"), None);
+        names.add(TableName::public("t"));
+        assert!(described(&mut names, "CREATE TABLE t ()").is_some());
+    }
+}
