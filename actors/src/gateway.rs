@@ -68,7 +68,9 @@ mod actor;
 use std::{collections::BTreeSet, sync::Arc};
 
 pub use pgcapture_engine::delivery::subscription::SubscriptionStatus;
-use pgcapture_engine::{delivery::capture_options::StartAt, delivery::ledger::Capacity};
+use pgcapture_engine::{
+    checkpoint::Checkpoint, delivery::capture_options::StartAt, delivery::ledger::Capacity,
+};
 use pgcapture_proto::pgcapture::CaptureInit;
 
 use self::{
@@ -171,6 +173,17 @@ impl GatewayHandle {
     /// [`GatewayError::Cursors`] if the store cannot be read.
     pub async fn subscriptions(&self) -> Result<Vec<SubscriptionStatus>, GatewayError> {
         report::all(&self.hub).await
+    }
+
+    /// Returns the current low watermark of a subscription that this node holds in memory.
+    #[must_use]
+    pub fn low_watermark(&self, id: &SubscriptionId) -> Option<Checkpoint> {
+        let mut statuses = self
+            .hub
+            .subscriptions()
+            .into_iter()
+            .filter_map(|it| it.status());
+        statuses.find(|it| it.id == *id).map(|it| it.low_watermark)
     }
 
     /// Updates the gauges of subscriptions without sessions. The gauges of connected subscriptions

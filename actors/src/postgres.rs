@@ -30,12 +30,13 @@ pub(crate) mod old_rows;
 mod parameter;
 mod replication;
 mod row;
+mod row_columns;
 pub mod schema;
 mod secret;
 pub mod sequences;
 mod slot_copy;
 pub mod upgrade;
-pub(crate) mod verify;
+pub mod verify;
 pub mod wal;
 
 pub use pgcapture_engine::tables::coverage::quote_ident;

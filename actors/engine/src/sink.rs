@@ -2,7 +2,8 @@
 //!
 //! [`frames`] parses what the sink's session delivers. The [`collector`] applies the sink's
 //! [`rules`] and groups the resulting [`event`]s into batches. [`stamp`] decides who may write to
-//! a target, and [`progress`] decides when tables are dumped again.
+//! a target, and [`progress`] decides when tables are dumped again. [`verify`] compares a target
+//! with its source.
 
 pub mod allow;
 pub mod collector;
@@ -18,4 +19,5 @@ pub mod stamp;
 pub mod table;
 #[cfg(test)]
 mod testing;
+pub mod verify;
 mod words;

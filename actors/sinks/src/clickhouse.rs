@@ -19,6 +19,7 @@ mod layout;
 mod position;
 mod reconcile;
 mod rows;
+mod snapshot;
 mod sql;
 mod types;
 mod unchanged;
@@ -34,6 +35,7 @@ use self::{client::Client, config::Config};
 use crate::{
     http::TLS_CA,
     sink::{Connector, Kind, Opened, OptionKind, Repairs, Target},
+    verify::Inspector,
 };
 
 pub(crate) const KIND: Kind = Kind {
@@ -75,6 +77,11 @@ impl Connector for ClickHouse {
 
     async fn open(&self, repairs: Arc<dyn Repairs>) -> Result<Opened, SinkError> {
         writer::open(self.client.clone(), self.config.clone(), repairs).await
+    }
+
+    fn inspector(&self) -> Option<Box<dyn Inspector>> {
+        let (client, config) = (self.client.clone(), self.config.clone());
+        Some(Box::new(snapshot::Snapshots::new(client, config)))
     }
 }
 

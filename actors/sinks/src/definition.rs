@@ -20,6 +20,7 @@ use url::Url;
 use crate::{
     host::Access,
     sink::{Connector, Kind, Names, OptionKind, Secrets, Target},
+    verify::Inspector,
 };
 
 /// The kinds of target in this build.
@@ -176,7 +177,7 @@ impl Definition {
     ) -> Result<Vec<String>, SinkError> {
         let connector = self.connector(access).await?;
         let dead_letters = self.dead_letter_connector(access).await?;
-        let mut collector = Collector::new(self.collecting(access).await?, None);
+        let mut collector = self.previewer(access).await?;
         collector.add_types(types);
         let tables = schemas.iter().map(|schema| collector.check(schema));
         let tables: Vec<Arc<Table>> = tables.collect::<Result<_, _>>()?;
@@ -187,6 +188,27 @@ impl Definition {
             warnings.extend(dead_letters.check(&[]).await?);
         }
         Ok(warnings)
+    }
+
+    /// Returns a collector that applies the sink's rules outside of its session.
+    ///
+    /// # Errors
+    ///
+    /// Fails if the mask key cannot be read.
+    pub async fn previewer(&self, access: &dyn Access) -> Result<Collector, SinkError> {
+        Ok(Collector::new(self.collecting(access).await?, None))
+    }
+
+    /// Returns `None` if the target cannot be compared with the source.
+    ///
+    /// # Errors
+    ///
+    /// Fails if the destination or a secret is not allowed.
+    pub async fn inspector(
+        &self,
+        access: &dyn Access,
+    ) -> Result<Option<Box<dyn Inspector>>, SinkError> {
+        Ok(self.connector(access).await?.inspector())
     }
 
     pub(crate) async fn collecting(&self, access: &dyn Access) -> Result<Collecting, SinkError> {

@@ -25,5 +25,6 @@ pub mod runner;
 pub mod sink;
 #[cfg(test)]
 mod testing;
+pub mod verify;
 #[cfg(feature = "webhook")]
 mod webhook;

@@ -8,6 +8,7 @@
 //! - A message is acknowledged only after its requests, dead letters and events are durable.
 //! - A failed write is repeated with the same batch.
 //! - At most one batch is being written, and the reader stops once the next one is full.
+//! - While the gate is closed at a position, nothing at or after that position joins a batch.
 
 mod dead_letters;
 mod reader;
@@ -20,6 +21,7 @@ use std::{convert::Infallible, sync::Arc, time::Duration};
 
 use pgcapture_engine::{
     delivery::ledger::Ack,
+    lsn::Lsn,
     sink::{
         collector::{Collector, Work, window},
         error::SinkError,
@@ -37,12 +39,27 @@ use crate::{definition::Definition, host::Host};
 /// How often the writer checks for resync requests and for the end of their dump.
 const RESYNC_POLL_INTERVAL: Duration = Duration::from_millis(200);
 
+/// The position before which the sink must wait, while its target is being verified.
+pub type Gate = watch::Receiver<Option<Lsn>>;
+
 /// Runs a sink until it halts. Dropping the future stops the sink and loses nothing.
-pub async fn run(definition: Definition, host: Arc<dyn Host>, status: watch::Sender<Status>) {
+pub async fn run(
+    definition: Definition,
+    host: Arc<dyn Host>,
+    status: watch::Sender<Status>,
+    gate: Gate,
+) {
     let sink = definition.names().sink.clone();
     let mut retry = Retry::new(&definition, status.clone());
     let error = loop {
-        let Err(error) = Box::pin(run_session(&definition, &host, &status, &mut retry)).await;
+        let Err(error) = Box::pin(run_session(
+            &definition,
+            &host,
+            &status,
+            gate.clone(),
+            &mut retry,
+        ))
+        .await;
         if let Err(error) = retry.wait(error).await {
             break error;
         }
@@ -61,6 +78,7 @@ async fn run_session(
     definition: &Definition,
     host: &Arc<dyn Host>,
     status: &watch::Sender<Status>,
+    gate: Gate,
     retry: &mut Retry,
 ) -> Result<Infallible, SinkError> {
     let collecting = definition.collecting(host.as_ref()).await?;
@@ -79,7 +97,7 @@ async fn run_session(
     let (acks_tx, acks) = mpsc::channel(1);
     let resync = Resync::new(Arc::clone(host), status.clone());
     tokio::select! {
-        end = reader::read(subscription, collector, host.as_ref(), work_tx, acks) => end,
+        end = reader::read(subscription, collector, host.as_ref(), gate, work_tx, acks) => end,
         end = write(target, resync, retry, work, acks_tx) => end,
     }
 }

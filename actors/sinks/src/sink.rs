@@ -18,6 +18,8 @@ use pgcapture_engine::{
 };
 use url::Url;
 
+use crate::verify::Inspector;
+
 /// A kind of target.
 #[derive(Debug)]
 pub struct Kind {
@@ -94,6 +96,11 @@ pub trait Connector: Send + Sync {
 
     /// Fences earlier instances of the sink, and then reads the target's position.
     async fn open(&self, repairs: Arc<dyn Repairs>) -> Result<Opened, SinkError>;
+
+    /// Returns `None` if this kind of target cannot be compared with the source.
+    fn inspector(&self) -> Option<Box<dyn Inspector>> {
+        None
+    }
 }
 
 pub struct Opened {

@@ -38,6 +38,12 @@ impl Gate {
         })
     }
 
+    /// Returns the position at which the gate is closed, for a reader that obeys it itself.
+    #[must_use]
+    pub fn limit(&self) -> watch::Receiver<Option<Lsn>> {
+        self.limit.subscribe()
+    }
+
     /// Acquires the exclusive right to close the gate. Returns `None` if another caller holds it.
     #[must_use]
     pub fn try_acquire(&self) -> Option<GateGuard> {

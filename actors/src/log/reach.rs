@@ -1,7 +1,7 @@
-//! Determines the position up to which a logical replica contains every change of a change log.
+//! Determines the position up to which a reader has every change of a change log.
 //!
-//! A replica's position is that of its last transaction. On a quiet source that may be hours of WAL
-//! in the past, and only the change log shows that no transaction has followed.
+//! A reader's position is that of its last entry. On a quiet source that may be hours of WAL in the
+//! past, and only the change log shows that no transaction has followed.
 
 use pgcapture_engine::{checkpoint::Checkpoint, log::batch::EntryKind, lsn::Lsn};
 
@@ -38,4 +38,37 @@ pub async fn complete_before(log: &dyn ChangeLog, applied: Checkpoint) -> Result
         }
     }
     Ok(own.max(tail.resume_lsn))
+}
+
+/// Returns whether a reader that has every entry up to `read` has every change that commits before
+/// `limit`. Unlike the position of a replica, `read` may be inside a transaction.
+pub async fn has_all_before(
+    log: &dyn ChangeLog,
+    read: Checkpoint,
+    limit: Lsn,
+) -> Result<bool, LogError> {
+    let tail = *log.tail().borrow();
+    if let Some(last) = tail.last.filter(|last| *last > read) {
+        let mut reader = log.open_reader(Start::After(read)).await?;
+        let mut seen = read;
+        while seen < last {
+            for entry in &reader.next().await? {
+                let entry = entry.map_err(|error| LogError::Closed {
+                    reason: error.to_string(),
+                })?;
+                seen = entry.checkpoint;
+                match entry.kind {
+                    _ if seen <= read => {}
+                    // The changes that a gap stands for may precede the limit.
+                    EntryKind::Gap => return Ok(false),
+                    _ if seen.lsn >= limit => return Ok(true),
+                    EntryKind::KeepAlive | EntryKind::Begin | EntryKind::Commit => {}
+                    EntryKind::Change | EntryKind::Truncate | EntryKind::Logical => {
+                        return Ok(false);
+                    }
+                }
+            }
+        }
+    }
+    Ok(tail.resume_lsn >= limit)
 }

@@ -1,16 +1,22 @@
-//! The SQL for comparing a logical replica with its source.
+//! The SQL for comparing a source with a logical replica or with a sink's target.
 //!
-//! `side` is a session on either database. `table` defines the compared columns and their hashes.
-//! `pair` holds two sessions at the same position. `rows` merges the rows that differ.
-//! [`crate::verify`] runs these steps.
+//! `side` is a session on the source or a replica. `table` defines the compared columns and their
+//! hashes. `pair` holds two sessions at the same position, and `rows` merges the rows that differ.
+//! [`crate::verify`] runs these steps. `scan` reads the source's rows for a sink instead.
 
 mod pair;
 mod rows;
+mod scan;
 mod side;
+mod stop;
 mod table;
 
 pub(crate) use self::{
     pair::{Outcome, Pair},
     side::Side,
+};
+pub use self::{
+    scan::{LockedTable, Scanner},
+    stop::Stop,
     table::Table,
 };

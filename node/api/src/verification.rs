@@ -1,4 +1,4 @@
-//! View of the comparison between a replica and its source.
+//! Views of the comparison between a source and a replica or a sink's target.
 
 use pgcapture_engine::lsn::Lsn;
 use pgcapture_proto::admin::v1::{DifferingRow, VerifiedSchema, VerifiedTable, VerifyReport};
@@ -48,6 +48,49 @@ pub struct TableView {
 pub struct RowView {
     pub kind: String,
     pub key: String,
+}
+
+/// Comparison result for the tables of a sink.
+#[derive(Debug, Serialize)]
+pub struct SinkVerificationView {
+    pub sink: String,
+    pub equal: bool,
+    pub lsn: String,
+    pub summary: String,
+    pub tables: Vec<SinkTableView>,
+}
+
+/// A [`TableView`] whose JSON calls the other side the target.
+#[derive(Debug, Serialize)]
+pub struct SinkTableView(#[serde(with = "SinkTableFields")] pub TableView);
+
+#[derive(Serialize)]
+#[serde(remote = "TableView")]
+struct SinkTableFields {
+    table: String,
+    verdict: String,
+    lsn: String,
+    source_rows: u64,
+    #[serde(rename = "target_rows")]
+    replica_rows: u64,
+    missing: u64,
+    extra: u64,
+    changed: u64,
+    rows: Vec<RowView>,
+    problem: Option<String>,
+}
+
+impl SinkVerificationView {
+    pub fn new(sink: &str, report: VerifyReport) -> Self {
+        let tables = report.tables.into_iter().map(TableView::from);
+        Self {
+            sink: sink.to_owned(),
+            equal: report.equal,
+            lsn: Lsn(report.lsn).to_string(),
+            summary: report.summary,
+            tables: tables.map(SinkTableView).collect(),
+        }
+    }
 }
 
 impl VerificationView {

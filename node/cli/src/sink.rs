@@ -8,6 +8,7 @@ pub(crate) mod calls;
 mod follow;
 pub mod options;
 mod resync;
+mod verify;
 
 use clap::{Args, Subcommand};
 use pgcapture_api::sink::SinkView;
@@ -43,6 +44,10 @@ pub enum SinkCommand {
     Resume(SinkName),
     /// Dump tables to the target again and remove older rows there, while changes continue.
     Resync(resync::ResyncArgs),
+    /// Compare a ClickHouse target with the source at one position, and list the keys that differ.
+    ///
+    /// Writes continue on the source. Exits with 3 if a table differs or cannot be compared.
+    Verify(verify::VerifyArgs),
     /// Remove a sink and leave its data in the target; requires --yes.
     Rm(RemoveArgs),
 }
@@ -111,6 +116,7 @@ pub async fn run(global: &Global, command: SinkCommand) -> Result<(), Failure> {
             Ok(output::one(global, &calls::view(resumed.sink)?)?)
         }
         SinkCommand::Resync(args) => resync::run(global, args).await,
+        SinkCommand::Verify(args) => verify::run(global, args).await,
         SinkCommand::Rm(args) => remove(global, args).await,
     }
 }

@@ -25,6 +25,8 @@ pub mod upgrades;
 
 pub(crate) mod sinks;
 
+mod verification;
+
 pub mod cluster;
 
 pub mod raft;

@@ -15,6 +15,7 @@ mod access;
 mod adding;
 mod catalog;
 mod checks;
+mod compare;
 mod host;
 mod hosted;
 mod meters;
@@ -22,6 +23,7 @@ mod operations;
 mod resync;
 mod services;
 mod spec;
+mod verify;
 mod view;
 
 pub(crate) use self::{

@@ -94,6 +94,7 @@ async fn a_sink_moves_with_its_source_and_writes_each_change_once() -> Result<()
                      sink resume lake
                      sink set lake batch_rows=500 # batch_rows
                      sink resync lake --tables t # finished
+                     sink verify lake # 2: only ClickHouse
                      consumer seek shop/sink.lake --to latest --yes # 3: PGC-K19";
     node.run(forwarded).await?;
 

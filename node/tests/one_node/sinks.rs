@@ -7,3 +7,4 @@ mod failures;
 mod resync;
 mod rules;
 mod targets;
+mod verify;

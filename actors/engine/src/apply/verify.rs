@@ -26,6 +26,9 @@ use crate::tables::pattern::TablePattern;
 /// `work_mem`, and one wrong row in a billion leaves 250,000 hashes to merge.
 pub const RANGE_BITS: u32 = 12;
 
+/// Maximum number of characters of a key to report.
+pub const KEY_CHARS_MAX: usize = 200;
+
 /// Maximum server processes that scan one table.
 pub const PARALLEL_MAX: u32 = 64;
 

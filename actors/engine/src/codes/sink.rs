@@ -22,6 +22,8 @@ pub const ALL: &[&ErrorCode] = &[
     &STALE,
     &NOT_RUNNING,
     &SUBSCRIPTION_RESERVED,
+    &DIFFERENT,
+    &NOT_VERIFIED,
 ];
 
 pub const INVALID_OPTION: ErrorCode = ErrorCode {
@@ -177,4 +179,22 @@ pub const SUBSCRIPTION_RESERVED: ErrorCode = ErrorCode {
     title: "the subscription belongs to a sink",
     text: "Another session, a seek or a removal would make the sink miss changes.",
     next: "use another consumer name, or manage the sink with `pgcapture sink`",
+};
+
+pub const DIFFERENT: ErrorCode = ErrorCode {
+    code: "PGC-K20",
+    title: "the sink's target differs from the source",
+    text: "At the same position, the target and the source have different rows, or a table could not be \
+           compared. Lag is never the cause. Possible causes are a sink that was added without --dump, a \
+           resync that has not finished, dead letters, or a direct write to the target.",
+    next: "repair the tables with `pgcapture sink resync NAME`, and verify again",
+};
+
+pub const NOT_VERIFIED: ErrorCode = ErrorCode {
+    code: "PGC-K21",
+    title: "the sink cannot be verified",
+    text: "Only ClickHouse sinks can be verified, one command at a time. The sink must reach the source's \
+           current position. It cannot while it is paused or halted, or while its source is not captured.",
+    next: "check the sink with `pgcapture sink show NAME`, and verify again when it is running; use --wait \
+           to give a lagging sink more time",
 };

@@ -8,6 +8,7 @@
 //! - Work ends only after a whole message, so its acknowledgement covers nothing unwritten.
 //! - After a failure, the work before the failing message is still handed out, and nothing else.
 
+mod preview;
 mod tables;
 
 use std::{
@@ -20,7 +21,7 @@ use std::{
 use hmac::Mac as _;
 use pgcapture_proto::{
     admin::v1::TypeLayout,
-    pgcapture::{CaptureMessage, TableSchema, table_schema::Origin},
+    pgcapture::{CaptureMessage, table_schema::Origin},
 };
 
 use self::tables::{Difference, Tables};
@@ -31,7 +32,7 @@ use super::{
     mapping::{HashKey, Mapped, Mapping},
     progress::{Moved, Request},
     settings::{OnTruncate, Settings},
-    table::{Cell, Table},
+    table::Cell,
 };
 use crate::{
     apply::{
@@ -154,29 +155,6 @@ impl Collector {
             rejected_ranges: Vec::new(),
             failure: None,
         }
-    }
-
-    /// Returns the table that the sink would write for a schema from the catalog.
-    ///
-    /// # Errors
-    ///
-    /// Fails if the sink's rules do not apply to the table.
-    pub fn preview(&mut self, schema: &TableSchema) -> Result<Arc<Table>, SinkError> {
-        self.tables.set(schema, false);
-        let (mapping, _) = self.mapping((&schema.schema, &schema.table), false)?;
-        Ok(Arc::clone(&mapping.table))
-    }
-
-    /// Like [`Self::preview`], for a sink that is being added or changed.
-    ///
-    /// # Errors
-    ///
-    /// Also fails if a filter names an unknown enum label. A running sink accepts that, because its
-    /// rows can be older than the label.
-    pub fn check(&mut self, schema: &TableSchema) -> Result<Arc<Table>, SinkError> {
-        let table = self.preview(schema)?;
-        let (mapping, _) = self.mapping((&schema.schema, &schema.table), false)?;
-        mapping.check_labels().map(|()| table)
     }
 
     /// Returns whether the caller must call [`Self::add_types`] before it pushes `delivery`.

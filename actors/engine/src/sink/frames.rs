@@ -45,6 +45,19 @@ pub struct Delivery {
     pub(super) dump: DumpId,
 }
 
+impl Delivery {
+    /// Removes and returns the messages from the first one at or after `limit`, if there is one.
+    #[must_use]
+    pub fn split_off(&mut self, limit: Lsn) -> Option<Self> {
+        let is_later = |it: &Message| it.dump_position.unwrap_or(it.ack.checkpoint.lsn) >= limit;
+        let first = self.messages.iter().position(is_later)?;
+        Some(Self {
+            messages: self.messages.split_off(first),
+            dump: self.dump,
+        })
+    }
+}
+
 /// Parses whole frames, and unpacks their batches.
 ///
 /// # Errors

@@ -6,7 +6,7 @@ use pgcapture_engine::{codes::sink, dump::TableName, sink::error::SinkError};
 
 use super::{
     client::Client,
-    layout::{FORMAT, Layout, OWN_PREFIX, storage_name, view_name},
+    layout::{FORMAT, Layout, OWN_PREFIX, SNAPSHOT_PREFIX, storage_name, view_name},
     position, sql,
 };
 
@@ -61,6 +61,18 @@ pub(super) async fn comments(
     }
 }
 
+/// Drops the snapshots of verifications, including those that a crash has left.
+pub(super) async fn drop_snapshots(
+    client: &Client,
+    database: &str,
+    comments: &Comments,
+) -> Result<(), SinkError> {
+    for name in comments.keys().filter(|it| it.starts_with(SNAPSHOT_PREFIX)) {
+        client.execute(sql::drop_table(database, name)).await?;
+    }
+    Ok(())
+}
+
 impl Catalog {
     pub(super) fn new(
         client: Client,
@@ -80,7 +92,11 @@ impl Catalog {
                 .unwrap_or(0),
             last_revision: 0,
         };
-        let is_storage = |name: &str| name.starts_with(OWN_PREFIX) && name != position::TABLE;
+        let is_storage = |name: &str| {
+            name.starts_with(OWN_PREFIX)
+                && name != position::TABLE
+                && !name.starts_with(SNAPSHOT_PREFIX)
+        };
         let mut layouts = Vec::new();
         for (name, comment) in comments.iter().filter(|(name, _)| is_storage(name)) {
             let layout = serde_json::from_str::<Layout>(comment).ok();
@@ -134,6 +150,7 @@ impl Catalog {
                 self.drop_view(view).await?;
             }
         }
+        drop_snapshots(&self.client, &self.database, comments).await?;
         self.drop_replaced().await
     }
 
@@ -229,10 +246,9 @@ impl Catalog {
 
     async fn drop_replaced(&mut self) -> Result<(), SinkError> {
         for id in std::mem::take(&mut self.replaced) {
-            let table = sql::qualified(&self.database, &storage_name(id));
-            let statement =
-                format!("DROP TABLE IF EXISTS {table} SETTINGS max_table_size_to_drop = 0");
-            self.client.execute(statement).await?;
+            self.client
+                .execute(sql::drop_table(&self.database, &storage_name(id)))
+                .await?;
         }
         Ok(())
     }

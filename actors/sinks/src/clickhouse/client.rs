@@ -7,6 +7,7 @@ use pgcapture_engine::{
     sink::error::SinkError,
 };
 use serde::de::DeserializeOwned;
+use tokio::time::timeout;
 use url::Url;
 
 use super::config::{Config, PASSWORD};
@@ -14,6 +15,9 @@ use crate::{http, sink::Secrets};
 
 /// A mutation that takes longer continues on the server, and the retry waits for it again.
 const REQUEST_TIMEOUT: Duration = Duration::from_mins(5);
+
+/// Limits a whole streamed query. Each part of its output must arrive within `REQUEST_TIMEOUT`.
+const STREAM_TIMEOUT: Duration = Duration::from_hours(24);
 
 const ERROR_BYTES_MAX: usize = 64 << 10;
 const METADATA_BYTES_MAX: usize = 256 << 20;
@@ -70,16 +74,32 @@ impl Client {
         &self,
         query: &str,
     ) -> Result<Vec<T>, SinkError> {
+        self.select_json(query, false).await
+    }
+
+    /// Like [`Self::select`], for a query that contains values of rows.
+    pub(super) async fn select_values<T: DeserializeOwned>(
+        &self,
+        query: &str,
+    ) -> Result<Vec<T>, SinkError> {
+        self.select_json(query, true).await
+    }
+
+    async fn select_json<T: DeserializeOwned>(
+        &self,
+        query: &str,
+        has_values: bool,
+    ) -> Result<Vec<T>, SinkError> {
         let request = self.with_parameter("default_format", "JSONCompactEachRow");
         let request = request.body(query.to_owned());
-        let body = self.send(request, METADATA_BYTES_MAX, false).await?;
+        let body = self.send(request, METADATA_BYTES_MAX, has_values).await?;
         if body.len() >= METADATA_BYTES_MAX {
             let message = "the definitions of the ClickHouse database's tables exceed 256 MiB";
             return Err(SinkError::new(&sink::INCOMPATIBLE, message));
         }
         let rows = serde_json::Deserializer::from_slice(&body).into_iter();
         let rows: Result<_, _> = rows.collect();
-        rows.map_err(|_| failure(200, None, &body, false))
+        rows.map_err(|_| failure(200, None, &body, has_values))
     }
 
     /// Runs a query for rows. Returns `None` if the output exceeds `limit` bytes.
@@ -95,6 +115,40 @@ impl Client {
         Ok(Some(body).filter(|body| body.len() <= limit))
     }
 
+    /// Runs a query for any number of rows, and passes its output to `each` as it arrives. An error
+    /// after the first rows is only text in the output, so the caller must check the number of rows.
+    pub(super) async fn stream(
+        &self,
+        query: String,
+        mut each: impl FnMut(&[u8]) -> Result<(), SinkError>,
+    ) -> Result<(), SinkError> {
+        let mut url = self.endpoint.clone();
+        let unbuffered = SETTINGS.iter().filter(|it| it.0 != "wait_end_of_query");
+        url.query_pairs_mut()
+            .clear()
+            .extend_pairs(unbuffered)
+            .append_pair("default_format", "RowBinary");
+        let request = self.http.post(url).timeout(STREAM_TIMEOUT).body(query);
+        let stalled = |_| {
+            SinkError::new(
+                &sink::UNAVAILABLE,
+                format!("ClickHouse sent no rows for {REQUEST_TIMEOUT:?}"),
+            )
+        };
+        let mut response = timeout(REQUEST_TIMEOUT, self.start(request, true))
+            .await
+            .map_err(stalled)??;
+        loop {
+            let chunk = timeout(REQUEST_TIMEOUT, response.chunk())
+                .await
+                .map_err(stalled)?;
+            match chunk.map_err(http::unavailable)? {
+                Some(chunk) => each(&chunk)?,
+                None => return Ok(()),
+            }
+        }
+    }
+
     fn with_parameter(&self, name: &str, value: &str) -> reqwest::RequestBuilder {
         let mut url = self.endpoint.clone();
         url.query_pairs_mut().append_pair(name, value);
@@ -107,13 +161,22 @@ impl Client {
         limit: usize,
         has_values: bool,
     ) -> Result<Vec<u8>, SinkError> {
+        http::body(self.start(request, has_values).await?, limit).await
+    }
+
+    /// Returns a successful response, whose body is still unread.
+    async fn start(
+        &self,
+        request: reqwest::RequestBuilder,
+        has_values: bool,
+    ) -> Result<reqwest::Response, SinkError> {
         let request = request.basic_auth(&self.user, self.password.as_ref());
         let response = request.send().await.map_err(http::unavailable)?;
         let status = response.status().as_u16();
         let code = response.headers().get("x-clickhouse-exception-code");
         let code = code.and_then(|it| it.to_str().ok()?.parse().ok());
         if status == 200 && code.is_none() {
-            return http::body(response, limit).await;
+            return Ok(response);
         }
         let body = http::body(response, ERROR_BYTES_MAX).await?;
         Err(failure(status, code, &body, has_values))

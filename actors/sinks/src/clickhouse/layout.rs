@@ -15,6 +15,9 @@ pub(super) const FORMAT: u32 = 1;
 /// The names of the sink's own tables and columns start with this.
 pub(super) const OWN_PREFIX: &str = "_pgcapture_";
 
+/// The names of the snapshots that `sink verify` reads start with this.
+pub(super) const SNAPSHOT_PREFIX: &str = "_pgcapture_verify_";
+
 /// Stored as JSON, so fields may only be added.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub(super) struct Layout {

@@ -144,7 +144,7 @@ pub(super) fn is_same_column(slot: &Slot, column: &Column) -> bool {
     slot.source.name == column.name && [0, slot.source.type_oid].contains(&column.type_oid)
 }
 
-fn has_same_columns(stored: &Layout, table: &Table) -> bool {
+pub(super) fn has_same_columns(stored: &Layout, table: &Table) -> bool {
     let is_stored = |column| stored.slots.iter().any(|it| is_same_column(it, column));
     stored.slots.len() == table.columns.len() && table.columns.iter().all(is_stored)
 }

@@ -7,6 +7,7 @@ use pgcapture_engine::{
     sink::{
         event::{Body, Event, Operation, Row},
         table::{Cell, Table},
+        verify::StoredRow,
     },
 };
 
@@ -17,6 +18,9 @@ use super::{
     types::{Type, put_length, put_string},
     value::{ValueEncoder, Years},
 };
+
+/// Limits a single row that is read from the target. One of PostgreSQL's values can have 1 GiB.
+pub(super) const ROW_BYTES_MAX: usize = 2 << 30;
 
 /// How the rows of one schema map to a storage table.
 #[derive(Debug)]
@@ -148,6 +152,35 @@ impl Binding {
         }
         encoder.out
     }
+
+    /// Passes each row to `each`, together with the form in which the storage table would return it.
+    pub(super) fn encode_each(
+        &self,
+        rows: &[Row],
+        years: Years,
+        each: &mut dyn FnMut(&Row, StoredRow<'_>),
+    ) {
+        let mut encoder = RowEncoder {
+            binding: self,
+            values: ValueEncoder::new(years),
+            out: Encoded::default(),
+        };
+        let (key, others) = self.fields.split_at(self.layout.key.len());
+        for row in rows {
+            encoder.out.bytes.clear();
+            encoder.out.null_slots.clear();
+            let key_length = encoder.exact_fields(key, &row.new);
+            let length = key_length.and_then(|_| encoder.exact_fields(others, &row.new));
+            let (key, values) = encoder.out.bytes.split_at(key_length.unwrap_or(0));
+            each(
+                row,
+                StoredRow {
+                    key,
+                    values: length.map(|_| values),
+                },
+            );
+        }
+    }
 }
 
 struct RowEncoder<'a> {
@@ -189,6 +222,14 @@ impl RowEncoder<'_> {
             has_moved: row.is_key_change && !is_delete && follows_delete,
         });
         Ok(())
+    }
+
+    /// Appends fields, and returns the length so far. Returns `None` if a column cannot hold its value.
+    fn exact_fields(&mut self, fields: &[Field], cells: &[Cell]) -> Option<usize> {
+        let are_written = fields
+            .iter()
+            .all(|field| self.field(field, cells) == Ok(true));
+        (are_written && self.out.null_slots.is_empty()).then_some(self.out.bytes.len())
     }
 
     /// `unique` separates the rows of a dump, which share a version and can be equal.

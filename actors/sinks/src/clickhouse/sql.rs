@@ -139,6 +139,34 @@ pub(super) fn alter(
     format!("ALTER TABLE {} {}", storage(database, after), list(actions))
 }
 
+pub(super) fn drop_table(database: &str, name: &str) -> String {
+    let table = qualified(database, name);
+    format!("DROP TABLE IF EXISTS {table} SETTINGS max_table_size_to_drop = 0")
+}
+
+/// Returns the query for the rows that the view shows, from a clone of the storage table. They have
+/// the columns of an encoded row, without the version and the flags.
+pub(super) fn current_rows(clone: &str, layout: &Layout) -> String {
+    let (columns, min) = (
+        list(layout.row_slots().map(slot_name)),
+        version(layout.min_version),
+    );
+    format!("SELECT {columns} FROM {clone} FINAL WHERE _version >= {min}")
+}
+
+/// Returns the query for the text of each column of a key, which is in the format `RowBinary`.
+pub(super) fn key_texts(layout: &Layout, mut key: &[u8]) -> Option<String> {
+    let texts = layout.key_slots().map(|slot| {
+        let value = scalar_constant(slot.target.scalar, &mut key)?;
+        Some(match slot.target.scalar == Scalar::Bytes {
+            true => format!(r"concat('\\x', lower(hex({value})))"),
+            false => format!("toValidUTF8(toString({value}))"),
+        })
+    });
+    let texts: Vec<_> = texts.collect::<Option<_>>()?;
+    Some(format!("SELECT [{}]", list(texts)))
+}
+
 pub(super) fn view_comment(layout: &Layout) -> String {
     format!("{VIEW_COMMENT}{} {}", layout.id, layout.revision)
 }

@@ -26,7 +26,7 @@ use super::{
     layout::Layout,
     position::{self, Claim},
     reconcile::{Context, has_same_key, reconcile},
-    rows::{self, Binding, Encoded},
+    rows::{self, Binding, Encoded, ROW_BYTES_MAX},
     sql, unchanged,
     value::Years,
 };
@@ -44,9 +44,6 @@ const LOOKUP_KEYS_MAX: usize = 16_384;
 
 /// Limits the rows that are read for their unchanged values, and the completed rows of one insert.
 const FILL_BYTES_MAX: usize = 32 << 20;
-
-/// Applies instead when a single row is read. One of PostgreSQL's values can have 1 GiB.
-const ROW_BYTES_MAX: usize = 2 << 30;
 
 const INCOMPLETE: &str = "an update has an unchanged TOASTed value, and the target lacks the row; \
                           if this recurs, set the table to REPLICA IDENTITY FULL";

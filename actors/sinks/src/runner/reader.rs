@@ -10,7 +10,7 @@ use pgcapture_engine::{
     sink::{
         collector::{Collector, Work},
         error::SinkError,
-        frames,
+        frames::{self, Delivery},
     },
 };
 use tokio::{
@@ -18,6 +18,7 @@ use tokio::{
     time::{Instant, sleep_until},
 };
 
+use super::Gate;
 use crate::host::{Host, Subscription};
 
 const OUTDATED_RANGE: &str = "the sink's target already has newer changes";
@@ -32,25 +33,34 @@ pub(super) async fn read(
     mut subscription: Box<dyn Subscription>,
     mut collector: Collector,
     host: &dyn Host,
+    mut gate: Gate,
     writer: mpsc::Sender<Work>,
     mut acks: mpsc::Receiver<Option<Ack>>,
 ) -> Result<Infallible, SinkError> {
     let started = Instant::now();
     let mut is_writing = false;
+    // The messages that have arrived, and wait for the gate.
+    let mut held: Option<Delivery> = None;
     loop {
+        let can_read = collector.has_room() && held.is_none();
         // Messages that have already arrived join the batch, even if it is due.
-        let ready = collector
-            .has_room()
-            .then(|| subscription.next().now_or_never());
-        let mut arrived = ready.flatten();
+        let mut arrived = can_read
+            .then(|| subscription.next().now_or_never())
+            .flatten();
         if arrived.is_none() {
+            // A verification waits for the batch, so the batch does not wait until it is due.
+            if !is_writing && gate.borrow().is_some() {
+                collector.seal();
+            }
             if !is_writing && let Some(work) = collector.take(started.elapsed())? {
                 writer.send(work).await.map_err(|_| stopped())?;
                 is_writing = true;
             }
             let due = collector.due().filter(|_| !is_writing);
             tokio::select! {
-                bytes = subscription.next(), if collector.has_room() => arrived = Some(bytes),
+                bytes = subscription.next(), if collector.has_room() && held.is_none() => {
+                    arrived = Some(bytes);
+                }
                 ack = acks.recv() => {
                     is_writing = false;
                     if let Some(ack) = ack.ok_or_else(stopped)? {
@@ -58,16 +68,24 @@ pub(super) async fn read(
                     }
                 }
                 () = sleep_until(started + due.unwrap_or_default()), if due.is_some() => {}
+                moved = gate.changed() => moved.map_err(|_| stopped())?,
             }
         }
-        let Some(bytes) = arrived.transpose()? else {
+        if let Some(bytes) = arrived.transpose()? {
+            let malformed =
+                |error: MalformedBatch| SinkError::new(&sink::NO_STREAM, error.to_string());
+            let delivery = frames::parse(&bytes).map_err(malformed)?;
+            if collector.lacks_types(&delivery) {
+                collector.add_types(host.types().await?);
+            }
+            held = Some(delivery);
+        }
+        let Some(mut delivery) = held.take() else {
             continue;
         };
-        let malformed = |error: MalformedBatch| SinkError::new(&sink::NO_STREAM, error.to_string());
-        let delivery = frames::parse(&bytes).map_err(malformed)?;
-        if collector.lacks_types(&delivery) {
-            collector.add_types(host.types().await?);
-        }
+        held = gate
+            .borrow_and_update()
+            .and_then(|limit| delivery.split_off(limit));
         collector.push(&delivery, started.elapsed());
         for range in collector.take_rejected_ranges() {
             subscription.requeue(range, OUTDATED_RANGE).await?;

@@ -54,6 +54,7 @@ struct World {
     rows: Vec<u64>,
     position: Option<Checkpoint>,
     progress: Options,
+    gate: watch::Sender<Option<Lsn>>,
 }
 
 /// The host, session and target of one test.
@@ -114,8 +115,9 @@ impl Shared {
             target.writer,
         );
         let (status, latest) = watch::channel(Status::default());
+        let gate = self.world().gate.subscribe();
         tokio::select! {
-            () = run(definition.unwrap(), Arc::new(self.clone()), status) => {}
+            () = run(definition.unwrap(), Arc::new(self.clone()), status, gate) => {}
             () = sleep(Duration::from_secs(600)) => {}
         }
         latest.borrow().clone()
@@ -360,4 +362,21 @@ async fn a_target_that_lost_changes_needs_a_resync_which_does_not_block_new_chan
     assert!(matches!(&requests[..], [it] if it.table.is_none() && it.is_approved));
     assert_eq!(status.resync_error.unwrap().message, "no dump source");
     assert_eq!((status.state, shared.world().acked), (State::Running, 5));
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_closed_gate_flushes_the_earlier_changes_and_holds_the_later_ones() {
+    let shared = Shared::new(9, []);
+    let move_gate = async |limit: Option<u64>| {
+        shared.world().gate.send_replace(limit.map(Lsn));
+        sleep(Duration::from_secs(1)).await;
+        let world = shared.world();
+        (world.rows.clone(), world.acked)
+    };
+    let steps = async {
+        assert_eq!(move_gate(Some(3)).await, (vec![1, 2], 2));
+        assert_eq!(move_gate(Some(7)).await, (Vec::from_iter(1..7), 6));
+        assert_eq!(move_gate(None).await, (Vec::from_iter(1..10), 9));
+    };
+    tokio::join!(biased; steps, shared.run(&[("flush_interval", "15m")]));
 }

@@ -16,10 +16,7 @@ use pgcapture_engine::{
         charset::Charset,
         transcode::{Shape, Shapes, Transcoder},
     },
-    dump::{
-        Extent, Heap, KeyRange, TableName,
-        copy_row::{RowColumn, ValueForm},
-    },
+    dump::{Extent, Heap, KeyRange, TableName, copy_row::RowColumn},
     tables::coverage::sql_name,
 };
 
@@ -31,8 +28,9 @@ use super::{
 };
 use crate::postgres::{
     PgError, Row,
-    catalog::{PARTS, is_key, lacks_binary},
+    catalog::{PARTS, is_key},
     quote_ident, quote_literal,
+    row_columns::{format_sql, read_column},
 };
 
 /// First version with row filters and column lists.
@@ -81,12 +79,7 @@ pub(super) fn preparation(version: u32, options: &ReplicaOptions) -> String {
     } else {
         "a.attgenerated = ''"
     };
-    // Most types have no component types, and can skip the recursive query.
-    let lacks_binary = format!(
-        "CASE WHEN t.typsend = 0 THEN true \
-         WHEN t.typelem = 0 AND t.typbasetype = 0 AND t.typtype = 'b' THEN false ELSE {} END",
-        lacks_binary("a.atttypid")
-    );
+    let format = format_sql();
     // The relation that the publication lists: the heap or its partition root.
     let published = options.published_sql();
     let label = format!(
@@ -111,9 +104,7 @@ pub(super) fn preparation(version: u32, options: &ReplicaOptions) -> String {
          PREPARE pgcapture_label (oid) AS \
          SELECT n.nspname, c.relname, {filter} AS row_filter FROM {label}; \
          PREPARE pgcapture_columns (oid) AS \
-         SELECT a.attname, a.atttypid, NOT ({lacks_binary}) AS has_binary, \
-         t.typoutput IN ('textout'::regproc, 'varcharout'::regproc, 'bpcharout'::regproc) AS is_text, \
-         {is_key} AS is_key \
+         SELECT {format}, {is_key} AS is_key \
          FROM (SELECT c.oid, c.relreplident, p.* FROM {label}) p JOIN pg_catalog.pg_attribute a \
          ON a.attrelid = p.oid AND a.attnum > 0 AND NOT a.attisdropped \
          JOIN pg_catalog.pg_type t ON t.oid = a.atttypid \
@@ -259,28 +250,9 @@ impl Facts {
     }
 
     fn add_column(&mut self, row: &Row, options: &ReplicaOptions) -> Result<(), PgError> {
-        let (has_binary, is_text): (bool, bool) = (row.get("has_binary")?, row.get("is_text")?);
-        let form = if options.binary && has_binary {
-            ValueForm::Binary
-        } else {
-            ValueForm::Text
-        };
-        let name: String = row.get("attname")?;
-        let quoted = quote_ident(&name);
-        self.expressions.push(match form {
-            ValueForm::Text if !is_text => format!(
-                // format() calls the type's output function, which a cast to text may not.
-                "CASE WHEN {quoted} IS DISTINCT FROM NULL \
-                 THEN pg_catalog.format('%s', {quoted}) END"
-            ),
-            ValueForm::Text | ValueForm::Binary => quoted,
-        });
-        self.columns.push(RowColumn {
-            name,
-            type_oid: row.get("atttypid")?,
-            form,
-            is_key: row.get("is_key")?,
-        });
+        let (column, expression) = read_column(row, options.binary)?;
+        self.columns.push(column);
+        self.expressions.push(expression);
         Ok(())
     }
 

@@ -20,6 +20,7 @@ use postgres_protocol::message::frontend;
 use super::{
     rows::{CURSOR, Merge, conditions},
     side::Side,
+    stop::{BEGIN, Stop, UNDO},
     table::{HASH_PROBE, Hash, IS_UNALTERED, RELATION, Relation, Table, list},
 };
 use crate::postgres::{
@@ -31,13 +32,6 @@ use crate::postgres::{
     schema::{self, Scope},
 };
 
-const BEGIN: &str = "SAVEPOINT one_table";
-const UNDO: &str = "ROLLBACK TO one_table; RELEASE one_table";
-
-/// SQLSTATEs that indicate concurrent DDL: undefined table, schema or column, lock timeout, and
-/// deadlock.
-const CONCURRENT_DDL_SQLSTATES: [&str; 5] = ["42P01", "3F000", "42703", "55P03", "40P01"];
-
 /// The step that errors name if a statement fails on either side.
 const READING: &str = "read a table";
 
@@ -46,41 +40,6 @@ const SEND_BYTES: usize = 256 << 10;
 
 /// Tag of `CopyInResponse`: the server is ready for rows.
 const COPY_IN_RESPONSE: u8 = b'G';
-
-/// Why the work on a table ended early.
-enum Stop {
-    /// The table has been altered since the snapshot.
-    Altered,
-    Problem(String),
-    Failed(CopyError),
-}
-
-impl From<CopyError> for Stop {
-    fn from(error: CopyError) -> Self {
-        let (CopyError::Source { source, .. } | CopyError::Target { source, .. }) = &error else {
-            return Self::Failed(error);
-        };
-        match source.server_error() {
-            Some(server) if CONCURRENT_DDL_SQLSTATES.contains(&server.sqlstate.as_str()) => {
-                Self::Altered
-            }
-            Some(server) => Self::Problem(format!("{error}: {}", server.message)),
-            None => Self::Failed(error),
-        }
-    }
-}
-
-impl Stop {
-    fn problem(self) -> Result<String, CopyError> {
-        match self {
-            Self::Altered => {
-                Ok("the table was altered, truncated or locked during verification".to_owned())
-            }
-            Self::Problem(problem) => Ok(problem),
-            Self::Failed(error) => Err(error),
-        }
-    }
-}
 
 /// The result of comparing a table.
 #[derive(Debug)]
@@ -127,10 +86,7 @@ impl Pair {
 
     /// Lists the tables of a publication.
     pub(crate) async fn tables(&mut self, publication: &str) -> Result<Vec<Table>, CopyError> {
-        let sql = Table::all_sql(self.source.connection.server_version());
-        let doing = "list the captured tables";
-        let rows = self.source.query(doing, &sql, &[&publication]).await?;
-        Table::all(&rows).map_err(self.source.failed(doing))
+        self.source.tables(publication).await
     }
 
     /// Reports the tables that `spec` selects but the publication does not include.

@@ -3,6 +3,7 @@
 
 use pgcapture_engine::checkpoint::Checkpoint;
 
+use super::table::Table;
 use crate::postgres::{
     Config, Connection, Parameter, PgError, Replication, Row,
     apply::position,
@@ -62,6 +63,14 @@ impl Side {
         let reported = side.connection.enable_disconnect_check().await;
         reported.map_err(side.failed("connect"))?;
         Ok(side)
+    }
+
+    /// Lists the tables of a publication.
+    pub(super) async fn tables(&mut self, publication: &str) -> Result<Vec<Table>, CopyError> {
+        let sql = Table::all_sql(self.connection.server_version());
+        let doing = "list the captured tables";
+        let rows = self.query(doing, &sql, &[&publication]).await?;
+        Table::all(&rows).map_err(self.failed(doing))
     }
 
     /// Takes a new snapshot on the replica, and returns the position of change log `id` in it.

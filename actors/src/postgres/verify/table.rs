@@ -7,7 +7,10 @@
 use std::collections::BTreeSet;
 
 use pgcapture_engine::{
-    apply::{guard::Guard, verify::RANGE_BITS},
+    apply::{
+        guard::Guard,
+        verify::{KEY_CHARS_MAX, RANGE_BITS},
+    },
     dump::TableName,
     tables::coverage::sql_name,
 };
@@ -17,8 +20,8 @@ use crate::postgres::{PgError, Row, catalog::is_key, quote_ident};
 /// First version with row filters and column lists.
 const FILTERS_SINCE: u32 = 150_000;
 
-/// Maximum number of characters of a key to report.
-const KEY_CHARS_MAX: u32 = 200;
+/// First version that can publish generated columns.
+const GENERATED_SINCE: u32 = 180_000;
 
 /// If two servers return the same result for this query, [`Hash::Native`] is comparable between
 /// them.
@@ -70,11 +73,13 @@ impl Hash {
 
 /// A table of the publication.
 #[derive(Clone, Debug)]
-pub(crate) struct Table {
-    pub(crate) name: TableName,
+pub struct Table {
+    pub name: TableName,
     /// The size according to the last VACUUM or ANALYZE.
-    pub(crate) bytes: u64,
-    oid: u32,
+    pub bytes: u64,
+    pub(super) oid: u32,
+    /// The columns that the change stream has.
+    pub(super) published: Vec<String>,
     /// Excludes generated columns, which the replica computes.
     pub(super) columns: Vec<String>,
     /// The replica identity columns, or all columns if there is no identity.
@@ -89,12 +94,17 @@ impl Table {
             true => ("p.rowfilter", "AND a.attname = ANY (p.attnames)"),
             false => ("NULL", ""),
         };
+        let is_sent = match version >= GENERATED_SINCE {
+            true => "a.attgenerated <> 'v'",
+            false => "a.attgenerated = ''",
+        };
         format!(
             "WITH p AS MATERIALIZED (SELECT * FROM pg_publication_tables \
                WHERE pubname = $1::name AND schemaname <> 'pgcapture') \
              SELECT c.oid, p.schemaname, p.tablename, \
              greatest(c.relpages, 1) * current_setting('block_size')::int8 AS bytes, {filter} AS row_filter, \
-             a.attname, (a.attgenerated = '' {listed}) IS TRUE AS is_compared, {} AS is_key \
+             a.attname, (a.attgenerated = '' {listed}) IS TRUE AS is_compared, \
+             ({is_sent} {listed}) IS TRUE AS is_published, {} AS is_key \
              FROM p JOIN pg_namespace n ON n.nspname = p.schemaname \
              JOIN pg_class c ON c.relname = p.tablename AND c.relnamespace = n.oid \
              LEFT JOIN pg_attribute a ON a.attrelid = c.oid AND a.attnum > 0 AND NOT a.attisdropped \
@@ -113,6 +123,9 @@ impl Table {
             };
             if row.get::<bool>("is_compared")? {
                 table.columns.push(row.get("attname")?);
+            }
+            if row.get::<bool>("is_published")? {
+                table.published.push(row.get("attname")?);
             }
             if row.get::<bool>("is_key")? {
                 table.key.push(row.get("attname")?);
@@ -135,6 +148,7 @@ impl Table {
             },
             bytes: row.get("bytes")?,
             oid: row.get("oid")?,
+            published: Vec::new(),
             columns: Vec::new(),
             key: Vec::new(),
             row_filter: row.get("row_filter")?,
@@ -143,14 +157,15 @@ impl Table {
 
     /// Returns whether `other` is the same table in another snapshot, even if it was renamed or
     /// recreated.
-    pub(crate) fn is_same_table(&self, other: &Self) -> bool {
+    #[must_use]
+    pub fn is_same_table(&self, other: &Self) -> bool {
         self.oid == other.oid || self.name == other.name
     }
 
     /// Formats a key as PostgreSQL does: `(id)=(7)`.
     pub(super) fn key_text(&self, values: &str) -> String {
         let names = self.key.join(",");
-        let names: String = names.chars().take(KEY_CHARS_MAX as usize).collect();
+        let names: String = names.chars().take(KEY_CHARS_MAX).collect();
         format!("({names})={values}")
     }
 }

@@ -1,8 +1,10 @@
-//! Table and advice for the comparison between a replica and its source.
+//! Table and advice for the comparison between a source and a replica or a sink's target.
 
 use std::io;
 
-use pgcapture_api::verification::{RowView, SchemaView, TableView, VerificationView};
+use pgcapture_api::verification::{
+    RowView, SchemaView, SinkTableView, SinkVerificationView, TableView, VerificationView,
+};
 
 use crate::{
     Global,
@@ -46,18 +48,40 @@ pub(crate) fn print(view: &VerificationView, global: &Global) -> io::Result<()> 
         return output::value(global, view);
     }
     output::list(global, &view.tables)?;
-    for table in &view.tables {
-        let lines = output::bullets(&table_details(table));
-        if !lines.is_empty() {
-            output::data(&format!("\n{}\n{lines}", plain(&table.table)))?;
-        }
-    }
+    view.tables.iter().try_for_each(print_details)?;
     let details = view.schema.as_ref().map(schema_details);
     let lines = output::bullets(&details.unwrap_or_default());
     if !lines.is_empty() {
         output::data(&format!("\nschema\n{lines}"))?;
     }
     Ok(())
+}
+
+pub(crate) fn print_sink(view: &SinkVerificationView, global: &Global) -> io::Result<()> {
+    if !global.output.is_human_readable() {
+        return output::value(global, view);
+    }
+    output::list(global, &view.tables)?;
+    view.tables.iter().try_for_each(|it| print_details(&it.0))
+}
+
+/// Returns the suggested next step for a sink whose target differs from its source.
+pub(crate) fn sink_advice(view: &SinkVerificationView) -> String {
+    let name = &view.sink;
+    match view.tables.iter().any(|it| it.0.verdict == "different") {
+        true => format!("repair the target, and then verify again: pgcapture sink resync {name}"),
+        false => format!(
+            "fix the problems reported for the tables; then run: pgcapture sink verify {name}"
+        ),
+    }
+}
+
+fn print_details(table: &TableView) -> io::Result<()> {
+    let lines = output::bullets(&table_details(table));
+    if lines.is_empty() {
+        return Ok(());
+    }
+    output::data(&format!("\n{}\n{lines}", plain(&table.table)))
 }
 
 fn schema_details(schema: &SchemaView) -> Vec<String> {
@@ -87,17 +111,29 @@ fn table_details(table: &TableView) -> Vec<String> {
     rows.chain(more).chain(problem).collect()
 }
 
-impl View for TableView {
-    const COLUMNS: &'static [Column] = &[
+const fn columns(other_side: &'static str) -> [Column; 8] {
+    [
         ("TABLE", false),
         ("VERDICT", false),
         ("LSN", true),
         ("SOURCE", false),
-        ("REPLICA", false),
+        (other_side, false),
         ("MISSING", false),
         ("EXTRA", false),
         ("CHANGED", false),
-    ];
+    ]
+}
+
+impl View for SinkTableView {
+    const COLUMNS: &'static [Column] = &columns("TARGET");
+
+    fn cells(&self) -> Vec<String> {
+        self.0.cells()
+    }
+}
+
+impl View for TableView {
+    const COLUMNS: &'static [Column] = &columns("REPLICA");
 
     fn cells(&self) -> Vec<String> {
         let counts = [

@@ -39,12 +39,18 @@ fn split_tables(list: &str) -> impl Iterator<Item = String> {
     parts.map(|part| part.trim().to_owned())
 }
 
+/// Returns the names and patterns of all `--tables` flags.
+pub(super) fn table_arguments(lists: &[String]) -> Result<Vec<String>, Failure> {
+    let tables: Vec<_> = lists.iter().flat_map(|it| split_tables(it)).collect();
+    if tables.iter().any(String::is_empty) {
+        return Err(Failure::usage("--tables contains an empty name"));
+    }
+    Ok(tables)
+}
+
 impl ResyncArgs {
     pub(super) fn into_request(self) -> Result<ResyncSinkRequest, Failure> {
-        let tables: Vec<_> = self.tables.iter().flat_map(|it| split_tables(it)).collect();
-        if tables.iter().any(String::is_empty) {
-            return Err(Failure::usage("--tables contains an empty name"));
-        }
+        let tables = table_arguments(&self.tables)?;
         Ok(ResyncSinkRequest {
             name: self.sink.validate()?,
             tables,

@@ -131,7 +131,7 @@ impl Context {
         sources.set_routes(routes.clone());
         let all_ranges = with_external(&ranges, &options, &operations, &stops);
         let gateway = gateway(config, bootstrap, &sources, routes.clone(), all_ranges);
-        let followers = followers(config, raft, routes, &sources);
+        let followers = followers(config, raft, routes.clone(), &sources);
         let upgrades = Upgrades::new(config, &consensus, &sources, &followers);
         let owners = owners(bootstrap, &gateway);
         let sinks = Sinks::new(Services {
@@ -141,6 +141,7 @@ impl Context {
             gateway: gateway.clone(),
             owners: owners.clone(),
             dumps: dumps.clone(),
+            routes,
             destinations: Arc::new(Destinations::new(config)),
             operations: operations.clone(),
         });

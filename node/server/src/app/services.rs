@@ -86,6 +86,7 @@ impl Context {
         SinksService {
             sinks: Arc::clone(&self.sinks),
             forward: self.forward(),
+            stop: self.stops.dumps.clone(),
             operations: self.operations.clone(),
         }
     }

@@ -30,11 +30,11 @@ use tokio::time::timeout;
 use tokio_util::{sync::CancellationToken, task::TaskTracker};
 use tonic::{Request, Response, Status};
 
-use self::verify::VerifyStream;
 use super::{
     admin::{definition::reference, response},
     forward::{Forward, Target, is_forwarded},
     micros, run_operation,
+    verification::{REPORT_BYTES_MAX, VerifyStream},
 };
 use crate::{
     followers::{FollowerSpec, Followers},
@@ -48,9 +48,6 @@ pub const SERVICE_NAME: &str = "pgcapture.admin.v1.Replicas";
 /// Time to wait for a committed change to reach this node. That normally takes milliseconds, so a
 /// lagging node gives up instead of waiting longer.
 const PROPAGATION_TIMEOUT: Duration = Duration::from_secs(2);
-
-/// Large enough for the verification report of several hundred thousand tables.
-const REPORT_BYTES_MAX: usize = 64 << 20;
 
 /// The API's replica kind for a logical replica that pgcapture writes.
 const FOLLOWER: &str = "follower";

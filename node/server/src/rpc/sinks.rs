@@ -6,17 +6,20 @@
 
 use std::{sync::Arc, time::Duration};
 
+use futures_util::{StreamExt as _, TryStreamExt as _, stream::BoxStream};
+use pgcapture_actors::supervise::{TaskKind, spawn};
 use pgcapture_config::check::Check;
-use pgcapture_engine::codes;
+use pgcapture_engine::{apply::verify::VerifyProgress, codes};
 use pgcapture_proto::admin::v1::{
     AddSinkRequest, AddSinkResponse, ChangeSinkRequest, ChangeSinkResponse, GetSinkRequest,
     GetSinkResponse, ListSinksRequest, ListSinksResponse, PauseSinkRequest, PauseSinkResponse,
     RemoveSinkRequest, RemoveSinkResponse, ResumeSinkRequest, ResumeSinkResponse,
-    ResyncSinkRequest, ResyncSinkResponse, Sink, sink_service_server::SinkService,
+    ResyncSinkRequest, ResyncSinkResponse, Sink, VerifySinkRequest, VerifySinkResponse,
+    sink_service_client::SinkServiceClient, sink_service_server::SinkService,
 };
 use prost::Message;
-use tokio::time::timeout;
-use tokio_util::task::TaskTracker;
+use tokio::{sync::watch, time::timeout};
+use tokio_util::{sync::CancellationToken, task::TaskTracker};
 use tonic::{Request, Response, Status};
 
 use super::{
@@ -24,6 +27,7 @@ use super::{
     coded,
     forward::{Forward, Part, Target, is_forwarded, is_unreachable, part},
     run_operation,
+    verification::{self, REPORT_BYTES_MAX},
 };
 use crate::sinks::{Sinks, StoredSink};
 
@@ -33,11 +37,15 @@ pub(crate) const SERVICE_NAME: &str = "pgcapture.admin.v1.SinkService";
 /// Time to wait for another node's commit to reach this node, which normally takes milliseconds.
 const PROPAGATION_TIMEOUT: Duration = Duration::from_secs(2);
 
+type VerifyStream = BoxStream<'static, Result<VerifySinkResponse, Status>>;
+
 /// The sinks gRPC service. Cheap to clone.
 #[derive(Clone, Debug)]
 pub(crate) struct SinksService {
     pub(crate) sinks: Arc<Sinks>,
     pub(crate) forward: Forward,
+    /// Ends verifications at shutdown.
+    pub(crate) stop: CancellationToken,
     /// Operations in progress. Shutdown waits for them.
     pub(crate) operations: TaskTracker,
 }
@@ -80,6 +88,27 @@ impl SinksService {
                 "a command is not in this node's cluster state yet"
             );
         }
+    }
+
+    /// Runs a verification on this node. Dropping the stream cancels it, and it then still removes its
+    /// snapshots from the target.
+    fn verify(&self, request: VerifySinkRequest) -> VerifyStream {
+        let (progress_tx, progress) = watch::channel(VerifyProgress::default());
+        let (sinks, operations) = (Arc::clone(&self.sinks), self.operations.clone());
+        let cancel = self.stop.child_token();
+        let task = spawn(TaskKind::Sinks, "verify", async move {
+            let _cancel_on_drop = cancel.clone().drop_guard();
+            let verified =
+                async move { Box::pin(sinks.verify(request, progress_tx, cancel)).await };
+            run_operation(&operations, verified).await
+        });
+        let responses = verification::responses(task, progress).map_ok(|it| VerifySinkResponse {
+            step: it.doing,
+            bytes: it.bytes,
+            bytes_done: it.bytes_done,
+            report: it.report,
+        });
+        responses.boxed()
     }
 
     /// Returns the sink after a command with checks, unless the command changed nothing.
@@ -242,6 +271,31 @@ impl SinkService for SinksService {
         run_operation(&self.operations, requested).await?;
         let sink = Some(self.sinks.get(&name).await?);
         Ok(Response::new(ResyncSinkResponse { sink }))
+    }
+
+    type VerifySinkStream = VerifyStream;
+
+    async fn verify_sink(
+        &self,
+        request: Request<VerifySinkRequest>,
+    ) -> Result<Response<VerifyStream>, Status> {
+        let responses = match self.owner(&request, &request.get_ref().name) {
+            Some(owner) => {
+                let call = |channel, request| async {
+                    let client = SinkServiceClient::new(channel);
+                    let mut client = client.max_decoding_message_size(REPORT_BYTES_MAX);
+                    client.verify_sink(request).await
+                };
+                self.forward
+                    .call(&owner, request, call)
+                    .await?
+                    .into_inner()
+                    .boxed()
+            }
+            None => self.verify(request.into_inner()),
+        };
+        let until = self.stop.clone().cancelled_owned();
+        Ok(Response::new(responses.take_until(until).boxed()))
     }
 
     async fn remove_sink(

@@ -140,7 +140,9 @@ async fn connect(sources: &Sources, source: &Source) -> Result<Connection, Sourc
     Ok(Box::pin(Connection::connect(&config, Replication::Off)).await?)
 }
 
-async fn user_types(connection: &mut Connection) -> Result<Vec<TypeLayout>, SourceError> {
+pub(super) async fn user_types(
+    connection: &mut Connection,
+) -> Result<Vec<TypeLayout>, SourceError> {
     let types = catalog::user_types(connection).await?.into_iter();
     let types = types.map(|layout| TypeLayout {
         oid: layout.oid,

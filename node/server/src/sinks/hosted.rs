@@ -9,6 +9,7 @@ use std::{collections::BTreeMap, panic::AssertUnwindSafe, sync::Arc, time::Durat
 use futures_util::FutureExt as _;
 use pgcapture_actors::{
     clock,
+    log::gate::Gate,
     supervise::{Task, TaskKind, spawn},
 };
 use pgcapture_engine::{
@@ -61,6 +62,7 @@ pub(crate) struct Running {
     sink: Arc<StoredSink>,
     /// The channel closes when the task has ended.
     status: watch::Receiver<Status>,
+    gate: Gate,
     /// `None` if the stored options do not parse.
     task: Option<Task<()>>,
 }
@@ -146,6 +148,7 @@ impl Sinks {
     fn spawn_sink(&self, sink: StoredSink, state: &State) -> Running {
         let (status_tx, status) = watch::channel(Status::default());
         let (name, sink) = (sink.name.clone(), Arc::new(sink));
+        let gate = Gate::default();
         let definition = match sink.parse(&sink.user_options(), state) {
             Ok(definition) => definition,
             Err(error) => {
@@ -153,6 +156,7 @@ impl Sinks {
                 return Running {
                     sink,
                     status,
+                    gate,
                     task: None,
                 };
             }
@@ -164,8 +168,9 @@ impl Sinks {
             saves: Arc::clone(&self.saves),
             is_position_removed: Arc::default(),
         });
+        let limit = gate.limit();
         let task = spawn(TaskKind::Sinks, &sink.name, async move {
-            let run = Box::pin(runner::run(definition, host, status_tx.clone()));
+            let run = Box::pin(runner::run(definition, host, status_tx.clone(), limit));
             if AssertUnwindSafe(run).catch_unwind().await.is_err() {
                 let message = "a bug stopped the sink, and the node's log has the details; run \
                                `pgcapture sink resume` to start it again";
@@ -179,6 +184,7 @@ impl Sinks {
         Running {
             sink,
             status,
+            gate,
             task: Some(task),
         }
     }
@@ -205,6 +211,17 @@ impl Sinks {
         let running = self.running.borrow();
         let current = running.get(name).filter(|it| it.sink.is_current(state))?;
         Some(current.status.borrow().clone())
+    }
+
+    /// Returns the gate and the status of the sink's current instance on this node.
+    pub(super) fn instance(
+        &self,
+        name: &str,
+        state: &State,
+    ) -> Option<(Gate, watch::Receiver<Status>)> {
+        let running = self.running.borrow();
+        let current = running.get(name).filter(|it| it.sink.is_current(state))?;
+        Some((current.gate.clone(), current.status.clone()))
     }
 
     /// Returns all sinks as this node knows them, ordered by name.

@@ -9,7 +9,10 @@ use pgcapture_actors::{
     dump::{DumpControllerHandle, DumpError},
     gateway::{GatewayError, GatewayHandle},
 };
-use pgcapture_cluster::owners::{OwnerError, OwnerGuard, SubscriptionOwners};
+use pgcapture_cluster::{
+    owners::{OwnerError, OwnerGuard, SubscriptionOwners},
+    routes::Routes,
+};
 use pgcapture_engine::{
     cluster::{Command, OptionChanges, SpecChange, SpecId, State},
     codes::{self, ErrorCode},
@@ -30,6 +33,7 @@ pub(crate) struct Services {
     pub(crate) gateway: GatewayHandle,
     pub(crate) owners: SubscriptionOwners,
     pub(crate) dumps: DumpControllerHandle,
+    pub(crate) routes: Routes,
     pub(crate) destinations: Arc<Destinations>,
     /// Runs the commits that must finish even if their sink stops.
     pub(crate) operations: TaskTracker,

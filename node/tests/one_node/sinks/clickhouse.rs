@@ -67,6 +67,7 @@ async fn clickhouse_equals_the_source_after_a_dump_and_each_schema_change() -> R
         let read = async || clickhouse.query(&query).await;
         it.until_equal(&query.replace("shop.", ""), read).await?;
         until_settled(&it.node, "olap").await?;
+        it.node.run("sink verify olap # all equal").await?;
         // The end of a resync removes rows, so compare again after it.
         it.until_equal(&query.replace("shop.", ""), read).await
     };

@@ -64,6 +64,7 @@ const TABLE: &[(&str, &[(&str, Requirement)])] = &[
     ("pgcapture.admin.v1.SinkService", &[
         ("AddSink", OPERATE), ("ListSinks", OPERATE), ("GetSink", OPERATE), ("ChangeSink", OPERATE),
         ("PauseSink", OPERATE), ("ResumeSink", OPERATE), ("ResyncSink", OPERATE), ("RemoveSink", OPERATE),
+        ("VerifySink", OPERATE),
     ]),
     ("pgcapture.admin.v1.Dumps", &[
         ("StartDump", DUMP), ("ListDumps", DUMP), ("GetDump", DUMP), ("WatchDump", DUMP), ("PauseDump", DUMP),

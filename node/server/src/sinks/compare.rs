@@ -1,0 +1,98 @@
+//! Compares one table in a snapshot of the source with its snapshot in a sink's target.
+
+use pgcapture_actors::postgres::verify::{LockedTable, Scanner, Stop, Table};
+use pgcapture_engine::{
+    apply::verify::{Checksums, Difference, KEYS_LISTED_MAX, TableReport},
+    sink::{
+        collector::Collector,
+        error::SinkError,
+        event::Row,
+        verify::{HELD_BYTES_MAX, Search, StoredRow, key_of},
+    },
+};
+use pgcapture_sinks::verify::{FrozenTable, Inspector};
+
+/// Why a table was not compared to the end.
+pub(super) enum Interrupted {
+    Source(Stop),
+    /// Ends the whole verification.
+    Sink(SinkError),
+}
+
+impl From<Stop> for Interrupted {
+    fn from(stop: Stop) -> Self {
+        Self::Source(stop)
+    }
+}
+
+impl From<SinkError> for Interrupted {
+    fn from(error: SinkError) -> Self {
+        Self::Sink(error)
+    }
+}
+
+/// The source's rows as the sink would write them.
+pub(super) struct SourceRows<'a> {
+    pub(super) scanner: Scanner,
+    pub(super) rules: &'a mut Collector,
+}
+
+impl SourceRows<'_> {
+    /// Compares a table, and leaves it locked.
+    pub(super) async fn compare(
+        &mut self,
+        table: &Table,
+        inspector: &dyn Inspector,
+        report: &mut TableReport,
+    ) -> Result<(), Interrupted> {
+        let table = self.scanner.lock(table).await?;
+        let written = self
+            .rules
+            .preview(&table.schema)
+            .map_err(|error| error.to_string());
+        let target = written
+            .and_then(|it| inspector.table(&it))
+            .map_err(Stop::Problem)?;
+        let (mut source_sums, mut target_sums) = (Checksums::default(), Checksums::default());
+        let mut add_target = |row: StoredRow<'_>| row.add_to(&mut target_sums);
+        let scans = tokio::join!(
+            self.scan(&table, &*target, |_, row| row.add_to(&mut source_sums)),
+            target.scan(&mut add_target)
+        );
+        scans.0?;
+        scans.1?;
+        let Some(mut search) = Search::new(&source_sums, &target_sums, HELD_BYTES_MAX, report)
+        else {
+            return Ok(());
+        };
+        target.scan(&mut |row| search.add_target(row)).await?;
+        let record = |row: &Row, stored: StoredRow<'_>| {
+            if let Some(difference) = search.match_source(stored) {
+                report.record(difference, || key_of(row));
+            }
+        };
+        self.scan(&table, &*target, record).await?;
+        for key in search.extra_keys() {
+            let text = match report.keys.len() < KEYS_LISTED_MAX {
+                true => target.format_key(key).await?,
+                false => String::new(),
+            };
+            report.record(Difference::Extra, || text);
+        }
+        report.problem = search.limitation();
+        Ok(())
+    }
+
+    async fn scan(
+        &mut self,
+        table: &LockedTable,
+        target: &dyn FrozenTable,
+        mut each: impl FnMut(&Row, StoredRow<'_>),
+    ) -> Result<(), Interrupted> {
+        let scan = self.scanner.scan(table, |encoded| {
+            target.encode(&self.rules.preview_rows(encoded)?, &mut each);
+            Ok::<_, SinkError>(())
+        });
+        Ok(scan.await??)
+    }
+}
