@@ -6,6 +6,7 @@
 //! schema changes for which the documentation asks for one. The node's status only decides when to
 //! inject a fault and when to compare.
 
+pub mod columns;
 pub mod copy;
 mod ddl;
 mod deployment;
@@ -14,6 +15,7 @@ mod load;
 mod reader;
 pub mod report;
 pub mod rows;
+pub mod sequence;
 pub mod status;
 mod target;
 
@@ -47,7 +49,7 @@ use crate::{
 /// writes the change.
 const DELAY_MS: Range<u64> = 0..400;
 
-/// A sink that makes no progress for this long is stuck. It backs off for at most a minute.
+/// A sink that makes no progress for this long is stuck. It backs off for at most 30 seconds.
 const RECOVERY_TIMEOUT: Duration = Duration::from_secs(150);
 
 /// The first dump gets a third of the required faults, up to this number.
@@ -61,7 +63,7 @@ const RESYNC_KIB_PER_SECOND: u32 = 40;
 const PAGES_LEFT_MIN: u64 = 12;
 
 /// Rows of `accounts` per KiB/s of the first dump's rate limit, which makes it last about a minute.
-const ROWS_PER_KIB_PER_SECOND: u32 = 150;
+const ROWS_PER_KIB_PER_SECOND: u32 = 120;
 
 /// Options of the `sink` scenario.
 #[derive(Debug, Args)]
@@ -188,6 +190,8 @@ impl Run<'_> {
                 .await?;
         }
         self.note_dumps().await?;
+        self.note_memory()?;
+        eprintln!("comparing the target with the source");
         let source = self.deployment.cluster.server.session("postgres").await?;
         reader::check(&source, &self.deployment.target, self.report).await?;
         if !self.report.has_findings() {
@@ -261,11 +265,13 @@ impl Run<'_> {
         self.changing.send_replace(self.migrations.table.clone());
         sleep(Duration::from_millis(self.random.random_range(DELAY_MS))).await;
         let is_dumping = self.note_dumps().await?;
+        self.note_memory()?;
         let (name, number) = (name_of(&fault), self.report.fault_count() + 1);
         eprintln!("fault {number}: {name}, n{}, dump: {is_dumping}", owner + 1);
         self.deployment
             .inject(fault, owner, &mut self.random)
             .await?;
+        *self.report.faults_in_dump.entry(name.clone()).or_default() += u32::from(is_dumping);
         *self.report.faults.entry(name).or_default() += 1;
         if self.is_first_dump {
             self.report.faults_in_first_dump += u32::from(is_dumping);
@@ -282,6 +288,15 @@ impl Run<'_> {
         }
         if needs_resync {
             self.deployment.resync(&self.migrations.table).await?;
+        }
+        Ok(())
+    }
+
+    /// Must run before each fault, because a killed process loses its peak.
+    fn note_memory(&mut self) -> Result<()> {
+        for node in &self.deployment.cluster.nodes {
+            let peak = &mut self.report.node_peak_rss_mib;
+            *peak = (node.peak_rss()? >> 20).max(*peak);
         }
         Ok(())
     }

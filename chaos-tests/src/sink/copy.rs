@@ -6,6 +6,7 @@ use std::collections::{HashMap, HashSet};
 use super::{
     event::{Event, Op},
     rows::{Cell, Content},
+    sequence::Sequences,
 };
 use crate::checkers::findings::Findings;
 
@@ -54,6 +55,7 @@ pub struct TableCopy {
     changes: HashSet<(u128, Op, i64)>,
     /// The keys that had an insert event.
     pub inserted: HashSet<i64>,
+    pub sequences: Sequences,
     pub event_count: u64,
     /// Changes that arrived again.
     pub repeat_count: u64,
@@ -70,6 +72,7 @@ impl TableCopy {
             deleted: HashMap::new(),
             changes: HashSet::new(),
             inserted: HashSet::new(),
+            sequences: Sequences::default(),
             event_count: 0,
             repeat_count: 0,
         }
@@ -79,6 +82,7 @@ impl TableCopy {
     pub fn add(&mut self, event: Event, findings: &mut Findings) {
         self.event_count += 1;
         self.check(&event, findings);
+        self.sequences.add(&event);
         let partition = self.partitions.entry(event.partition).or_default();
         match event.op {
             Op::Truncate | Op::Resync => {
@@ -95,6 +99,12 @@ impl TableCopy {
                 self.apply(event, low_watermark);
             }
         }
+    }
+
+    /// Returns the number of distinct changes, which excludes dump rows.
+    #[must_use]
+    pub fn change_count(&self) -> usize {
+        self.changes.len()
     }
 
     /// Returns the current rows with the given columns.

@@ -5,11 +5,14 @@ use anyhow::{Context as _, Result, bail};
 use pgcapture_harness::targets::kafka::Record;
 use serde_json::Value;
 
-use super::rows::Cell;
+use super::{
+    columns::{self, Format},
+    rows::Cell,
+};
 
 const DEBEZIUM_UNCHANGED: &str = "__debezium_unavailable_value";
 
-#[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub enum Op {
     Insert,
     Update,
@@ -68,7 +71,7 @@ impl Event {
         let id = |path| json.pointer(path).and_then(Value::as_i64);
         let mut event = Self::of_fields(text("op"), text("version"), id("/key/id"))?;
         event.old_key = id("/old/id").filter(|_| event.op == Op::Insert);
-        event.cells = cells(json.get("new"));
+        event.cells = cells(json.get("new"), Format::Json)?;
         let unchanged = json.get("unchanged").and_then(Value::as_array);
         let unchanged = unchanged.into_iter().flatten().filter_map(Value::as_str);
         let unchanged = unchanged.map(|name| (name.to_owned(), Cell::Absent));
@@ -97,7 +100,7 @@ impl Event {
         let mut event = Self::with_key(op, version.context("no version header")?, key)?;
         event.partition = partition;
         event.old_key = record.headers.get("__debezium.oldkey").and_then(id);
-        event.cells = cells(value.get("after"));
+        event.cells = cells(value.get("after"), Format::Debezium)?;
         for (_, cell) in &mut event.cells {
             if matches!(cell, Cell::Text(text) if **text == *DEBEZIUM_UNCHANGED) {
                 *cell = Cell::Absent;
@@ -118,12 +121,11 @@ impl Event {
     }
 }
 
-fn cells(row: Option<&Value>) -> Vec<(String, Cell)> {
-    let cell = |value: &Value| match value.as_str() {
-        None if !value.is_null() => Cell::of(Some(&value.to_string())),
-        text => Cell::of(text),
-    };
+fn cells(row: Option<&Value>, format: Format) -> Result<Vec<(String, Cell)>> {
     let row = row.and_then(Value::as_object).into_iter().flatten();
-    row.map(|(name, value)| (name.clone(), cell(value)))
-        .collect()
+    row.map(|(name, value)| {
+        let text = columns::decode(name, value, format)?;
+        Ok((name.clone(), Cell::of(text.as_deref())))
+    })
+    .collect()
 }

@@ -8,6 +8,7 @@ use rand::{Rng as _, SeedableRng as _, rngs::StdRng};
 use tokio::sync::watch;
 use tokio_postgres::error::SqlState;
 
+use super::columns;
 use crate::task_group::PhaseSignal;
 
 /// Number of writer connections. Each has its own keys, so writers cannot deadlock.
@@ -18,6 +19,9 @@ pub(super) const JOURNAL: &str = "journal";
 
 /// The tables that only the first dump may include. A later dump would hide their lost changes.
 pub(super) const NEVER_RESYNCED: [&str; 2] = ["public.accounts", "public.journal"];
+
+/// The tables that are never truncated or replaced.
+pub(super) const STABLE: [&str; 4] = ["accounts", JOURNAL, ARCHIVE.name, DOCUMENTS.name];
 
 /// Its rows only advance the sink's position, and are not compared.
 pub(super) const MARKS: &str = "marks";
@@ -65,19 +69,21 @@ impl<'a> Table<'a> {
 
     /// Returns the SQL that creates and fills the table. Each of `more_columns` follows a comma.
     pub(super) fn create(self, more_columns: &str) -> String {
-        let name = self.name;
+        let (name, typed) = (self.name, columns::definitions());
         format!(
-            "CREATE TABLE {name} (id bigint PRIMARY KEY, n bigint NOT NULL, note text, wide text{more_columns}); \
+            "CREATE TABLE {name} (id bigint PRIMARY KEY, n bigint NOT NULL, note text, wide text, \
+               {typed}{more_columns}); \
              ALTER TABLE {name} ALTER wide SET STORAGE EXTERNAL; {}",
             self.insert(1, self.rows)
         )
     }
 
     fn insert(self, first: u32, last: u32) -> String {
-        let name = self.name;
+        let (name, typed, values) = (self.name, columns::names(), columns::values());
         format!(
-            "INSERT INTO {name} (id, n, note, wide) SELECT k, 0, repeat(md5(random()::text), 4), \
-               CASE WHEN k % {TOASTED_EVERY} = 0 THEN repeat(md5(random()::text), 70) END \
+            "INSERT INTO {name} (id, n, note, wide, {typed}) \
+             SELECT k, 0, repeat(md5(random()::text), 4), \
+               CASE WHEN k % {TOASTED_EVERY} = 0 THEN repeat(md5(random()::text), 70) END, {values} \
              FROM generate_series({first}, {last}) k \
              WHERE NOT EXISTS (SELECT FROM {name} WHERE id IN (k, -k))"
         )
@@ -88,13 +94,18 @@ impl<'a> Table<'a> {
         let key = random.random_range(0..keys / WRITERS) * WRITERS + writer + 1;
         let (name, is_toasted) = (self.name, key.is_multiple_of(TOASTED_EVERY));
         let row = format!("WHERE id IN ({key}, -{key})");
-        let update = |columns| format!("UPDATE {name} SET n = n + 1{columns} {row}");
+        let update = |more: &str| format!("UPDATE {name} SET n = n + 1{more} {row}");
         match random.random_range(0..12) {
             0 => format!("DELETE FROM {name} {row}"),
             1..4 => self.insert(key, key),
             4 | 5 if !is_toasted || self.moves_toasted_rows => update(", id = -id"),
             6 if is_toasted => update(", wide = repeat(md5(random()::text), 70)"),
             7 => update(", note = CASE WHEN note IS NULL THEN md5(random()::text) END"),
+            8 | 9 => update(&format!(
+                ", ({}) = ({})",
+                columns::names(),
+                columns::values()
+            )),
             _ => update(""),
         }
     }

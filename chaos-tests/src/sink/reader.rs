@@ -7,17 +7,19 @@ use std::{
 
 use anyhow::{Context as _, Result};
 use pgcapture_harness::{
-    Folder, Session,
+    Folder, Rows, Session,
     targets::{clickhouse::ClickHouse, kafka::Kafka, lake::DuckDb, webhook::Receiver},
 };
 use serde_json::Value;
 
 use super::{
+    columns::{self, Dialect},
     copy::{Delivery, TableCopy},
     event::Event,
-    load::{JOURNAL, MARKS},
+    load::{JOURNAL, MARKS, STABLE},
     report::Report,
-    rows::{self, Content},
+    rows::{self, Cell, Content},
+    sequence::COUNTER,
     target::{PREFIX, Target},
 };
 use crate::checkers::findings::Findings;
@@ -48,9 +50,11 @@ pub(super) async fn check(source: &Session, target: &Target, report: &mut Report
             continue;
         }
         let findings = &mut report.findings;
+        let names: Vec<_> = list.split(',').map(str::to_owned).collect();
+        let list = columns::select_list(&names, Dialect::Postgres);
         let wanted = source.sql(&format!("SELECT {list} FROM {table}")).await?;
-        let wanted = rows::content_of(table, wanted, findings)?;
-        let (found, copy) = match reader.read(table, list, findings).await {
+        let wanted = content_of(table, &names, wanted, findings)?;
+        let (found, copy) = match reader.read(table, &names, findings).await {
             Ok(read) => read,
             // A missing topic, view or column, or an event that the documentation does not describe.
             Err(error) => {
@@ -63,6 +67,10 @@ pub(super) async fn check(source: &Session, target: &Target, report: &mut Report
             if table == JOURNAL {
                 rows::check_inserts(&wanted, &copy.inserted, findings);
             }
+            if STABLE.contains(&table.as_str()) {
+                copy.sequences.check(table, findings);
+            }
+            report.changes += copy.change_count();
             report.events += copy.event_count;
             report.repeated_changes += copy.repeat_count;
         }
@@ -70,6 +78,15 @@ pub(super) async fn check(source: &Session, target: &Target, report: &mut Report
         report.rows_compared += wanted.len();
     }
     Ok(())
+}
+
+fn content_of(
+    table: &str,
+    names: &[String],
+    found: Rows,
+    findings: &mut Findings,
+) -> Result<Content> {
+    rows::content_of(table, columns::normalize(names, found)?, findings)
 }
 
 impl<'a> Reader<'a> {
@@ -97,20 +114,24 @@ impl<'a> Reader<'a> {
     async fn read(
         &mut self,
         table: &str,
-        list: &str,
+        names: &[String],
         findings: &mut Findings,
     ) -> Result<(Content, Option<TableCopy>)> {
         let copy = match self {
             Self::ClickHouse(server) => {
+                let described = server.query(&format!("DESCRIBE {PREFIX}.{table}")).await?;
+                rows::compare_columns(table, names, &described, findings);
+                let list = columns::select_list(names, Dialect::ClickHouse);
                 let query = format!("SELECT {list} FROM {PREFIX}.{table}");
                 let found = server.query(&query).await?;
-                return Ok((rows::content_of(table, found, findings)?, None));
+                return Ok((content_of(table, names, found, findings)?, None));
             }
             Self::Parquet { duckdb, root, .. } => {
                 let directory = root.join("public").join(table);
                 let copy = parquet_copy(duckdb, table, &directory, findings).await?;
-                let found = duckdb.current_rows(&directory, "id", list).await?;
-                return Ok((rows::content_of(table, found, findings)?, Some(copy)));
+                let list = columns::select_list(names, Dialect::DuckDb);
+                let found = duckdb.current_rows(&directory, "id", &list).await?;
+                return Ok((content_of(table, names, found, findings)?, Some(copy)));
             }
             Self::Kafka(kafka) => {
                 let mut copy = TableCopy::new(table, Delivery::ExactlyOnce);
@@ -121,8 +142,7 @@ impl<'a> Reader<'a> {
             }
             Self::Webhook(copies) => copies.remove(table).context("no event has arrived")?,
         };
-        let columns: Vec<_> = list.split(',').map(str::to_owned).collect();
-        Ok((copy.content(&columns), Some(copy)))
+        Ok((copy.content(names), Some(copy)))
     }
 }
 
@@ -146,8 +166,8 @@ fn webhook_copies(
     Ok(copies)
 }
 
-/// Checks a table's events in the order of its files. The copy gets no values, because the
-/// documented query rebuilds the rows.
+/// Checks a table's events in the order of its files. The copy gets only the counter, because
+/// the documented query rebuilds the rows.
 async fn parquet_copy(
     duckdb: &mut DuckDb,
     table: &str,
@@ -155,8 +175,8 @@ async fn parquet_copy(
     findings: &mut Findings,
 ) -> Result<TableCopy> {
     let query = format!(
-        "SELECT _pgc_op, _pgc_version, id FROM read_parquet('{}/*.parquet', union_by_name = true, \
-           filename = true, file_row_number = true) \
+        "SELECT _pgc_op, _pgc_version, id, {COUNTER} FROM read_parquet('{}/*.parquet', \
+           union_by_name = true, filename = true, file_row_number = true) \
          WHERE _pgc_op <> 'add_column' ORDER BY filename, file_row_number",
         directory.display()
     );
@@ -167,7 +187,8 @@ async fn parquet_copy(
                 .and_then(Option::as_deref)
                 .unwrap_or_default()
         };
-        let event = Event::of_fields(field(0), field(1), field(2).parse().ok())?;
+        let mut event = Event::of_fields(field(0), field(1), field(2).parse().ok())?;
+        event.cells = vec![(COUNTER.to_owned(), Cell::of(Some(field(3))))];
         copy.add(event, findings);
     }
     Ok(copy)

@@ -14,6 +14,8 @@ const COMMITS_PER_FAULT_MIN: u64 = 5;
 #[derive(Debug, Default, Serialize)]
 pub struct Report {
     pub faults: BTreeMap<String, u32>,
+    /// The faults that were injected while a dump was delivering rows.
+    pub faults_in_dump: BTreeMap<String, u32>,
     pub faults_in_first_dump: u32,
     pub faults_after_first_dump: u32,
     /// The faults after the first dump that hit another dump.
@@ -26,10 +28,14 @@ pub struct Report {
     pub resynced: BTreeSet<String>,
     /// The longest wait for a new change to reach the target after a fault had been healed.
     pub longest_recovery_ms: u128,
+    /// The highest resident memory of any node process.
+    pub node_peak_rss_mib: u64,
     pub tables_compared: usize,
     pub rows_compared: usize,
     /// The events in the target. ClickHouse keeps none.
     pub events: u64,
+    /// The distinct inserts, updates, deletes and truncations among the events.
+    pub changes: usize,
     pub repeated_changes: u64,
     #[serde(rename = "violations", serialize_with = "violations")]
     pub findings: Findings,

@@ -66,6 +66,18 @@ pub fn compare(table: &str, source: &Content, target: &Content, findings: &mut F
     }
 }
 
+/// Checks that a target's table has exactly the source's columns. Each row of `described` starts with
+/// a column's name.
+pub fn compare_columns(table: &str, source: &[String], described: &Rows, findings: &mut Findings) {
+    let names = described.iter().filter_map(|row| row.first()?.clone());
+    let target: Vec<_> = names.collect();
+    if target != source {
+        findings.add("rows/columns", || {
+            format!("{table}: the source has {source:?}, the target has {target:?}")
+        });
+    }
+}
+
 /// Checks that each row of an append-only table arrived as an insert, and not only in a dump.
 pub fn check_inserts(source: &Content, inserted: &HashSet<i64>, findings: &mut Findings) {
     for key in source.keys().filter(|key| !inserted.contains(key)) {

@@ -5,6 +5,7 @@ use std::collections::HashSet;
 use pgcapture_chaos_tests::{
     checkers::findings::Findings,
     sink::{
+        columns::{self, Format},
         copy::{Delivery, TableCopy},
         event::{Event, Op},
         report::Report,
@@ -179,6 +180,83 @@ fn a_dump_row_does_not_replace_a_lost_insert() {
     let source = content(&[(1, "a"), (2, "b")]);
     rows::check_inserts(&source, &copy.inserted, &mut findings);
     assert_eq!(findings.count("changes/lost"), 1);
+}
+
+#[test]
+fn a_change_that_is_overwritten_or_has_two_versions_is_found() {
+    let broken = |steps: &[(Op, u128, &str)]| {
+        let (mut copy, mut findings) = (
+            TableCopy::new("t", Delivery::AtLeastOnce),
+            Findings::default(),
+        );
+        for (op, version, counter) in steps {
+            let mut event = Event::new(*op, *version, 1);
+            event.cells = vec![("n".to_owned(), Cell::of(Some(counter)))];
+            copy.add(event, &mut findings);
+        }
+        copy.sequences.check("t", &mut findings);
+        findings.count("changes/sequence")
+    };
+    let steps = [
+        (Op::Read, 10, "4"),
+        (Op::Update, 20, "5"),
+        (Op::Update, 30, "6"),
+        (Op::Read, 40, "6"),
+        (Op::Delete, 50, "0"),
+        (Op::Insert, 60, "0"),
+        (Op::Update, 70, "1"),
+    ];
+    assert_eq!(broken(&[steps, steps].concat()), 0);
+    for index in [1, 2, 4, 5] {
+        let (mut lost, mut repeated) = (steps.to_vec(), steps.to_vec());
+        let (op, version, counter) = lost.remove(index);
+        repeated.insert(index + 1, (op, version + 1, counter));
+        assert_eq!(
+            (broken(&lost), broken(&repeated)),
+            (1, 1),
+            "{op:?} {version}"
+        );
+    }
+}
+
+#[test]
+fn typed_values_decode_only_from_their_documented_encoding() {
+    let time = json!("1969-12-31T23:59:59.5Z");
+    for (name, plain, debezium, wanted) in [
+        ("amount", json!("-0.0200"), json!("/zg="), "-0.0200"),
+        ("amount", json!("3.2768"), json!("AIAA"), "3.2768"),
+        ("seen_at", time.clone(), time, "-500000"),
+        ("is_open", json!(true), json!(true), "true"),
+        (
+            "details",
+            json!({"a": 1}),
+            json!(r#"{"a": 1}"#),
+            r#"{"a":1}"#,
+        ),
+        ("payload", json!("\\x00ff"), json!("AP8="), "00ff"),
+        ("tags", json!(["", null]), json!(["", null]), r#"["",null]"#),
+    ] {
+        for (value, format) in [(plain, Format::Json), (debezium, Format::Debezium)] {
+            let decoded = columns::decode(name, &value, format).unwrap();
+            assert_eq!(decoded.as_deref(), Some(wanted), "{name} {format:?}");
+        }
+    }
+    for name in ["amount", "seen_at", "is_open", "token", "payload"] {
+        assert!(
+            columns::decode(name, &json!(1), Format::Json).is_err(),
+            "{name}"
+        );
+    }
+}
+
+#[test]
+fn a_column_that_the_source_has_dropped_is_found() {
+    let (source, mut findings) = (["id".to_owned()], Findings::default());
+    let described = ["id", "c1"].map(|name| vec![Some(name.to_owned())]);
+    rows::compare_columns("t", &source, &described[..1].to_vec(), &mut findings);
+    assert_eq!(findings.kinds(), NONE);
+    rows::compare_columns("t", &source, &described.to_vec(), &mut findings);
+    assert_eq!(findings.kinds(), ["rows/columns"]);
 }
 
 #[test]

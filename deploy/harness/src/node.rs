@@ -477,11 +477,20 @@ impl Node {
 
     /// Returns the node's resident memory in bytes.
     pub fn rss(&self) -> Result<u64> {
+        self.memory("VmRSS:")
+    }
+
+    /// Returns the node's highest resident memory since its last start, in bytes.
+    pub fn peak_rss(&self) -> Result<u64> {
+        self.memory("VmHWM:")
+    }
+
+    fn memory(&self, field: &str) -> Result<u64> {
         let process = self.process().context("the node is not running")?;
         let status = fs::read_to_string(format!("/proc/{process}/status"))?;
-        let kib = status.lines().find_map(|line| line.strip_prefix("VmRSS:"));
+        let kib = status.lines().find_map(|line| line.strip_prefix(field));
         let kib = kib.and_then(|line| line.split_whitespace().next()?.parse::<u64>().ok());
-        Ok(kib.context("read the node's VmRSS")? << 10)
+        Ok(kib.with_context(|| format!("the node's status lacks {field}"))? << 10)
     }
 
     /// Opens a `Capture` stream that the test drives directly.

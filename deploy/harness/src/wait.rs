@@ -9,6 +9,10 @@ use tokio::time::{Instant, sleep};
 /// The default timeout. It is much longer than any operation takes, and only ends a hung test.
 pub const TIMEOUT: Duration = Duration::from_secs(60);
 
+/// The timeout of a step whose duration grows with a target's data, such as its crash recovery after
+/// a long chaos run.
+pub(crate) const LONG_TIMEOUT: Duration = Duration::from_mins(5);
+
 /// The first interval for polling a condition. Short compared with anything that tests wait for.
 pub(crate) const POLL_INTERVAL: Duration = Duration::from_millis(20);
 

@@ -16,7 +16,7 @@ use crate::{
     port::Port,
     process::{self, Process},
     sql::Rows,
-    wait::{TIMEOUT, until},
+    wait::{LONG_TIMEOUT, TIMEOUT, until_within},
 };
 
 pub const USER: &str = "loader";
@@ -95,7 +95,7 @@ impl ClickHouse {
         command.args(["front.py", "data", &port, USER, PASSWORD]);
         let process = Process::spawn(NAME, &self.folder, &mut command, Signal::KILL)?;
         self.process = Some(process);
-        let ready = until("ClickHouse to start", async || {
+        let ready = until_within("ClickHouse to start", LONG_TIMEOUT, async || {
             self.query("SELECT 1").await.map_err(|it| format!("{it:#}"))
         });
         let log = || process::tail(&process::log_of(&self.folder, NAME));

@@ -20,7 +20,7 @@ use crate::{
     folder::Folder,
     port::Port,
     process::{self, Process},
-    wait::{TIMEOUT, until},
+    wait::{LONG_TIMEOUT, TIMEOUT, until_within},
 };
 
 /// A superuser for SASL PLAIN and SCRAM.
@@ -130,7 +130,7 @@ impl Kafka {
         command.arg("server.properties");
         let mut process = Process::spawn(NAME, &self.folder, &mut command, Signal::KILL)?;
         let log = || process::tail(&process::log_of(&self.folder, NAME));
-        let exit = until("Kafka to listen", async || {
+        let exit = until_within("Kafka to listen", LONG_TIMEOUT, async || {
             if let Some(status) = process.status().map_err(|error| error.to_string())? {
                 return Ok(Some(status));
             }
@@ -141,7 +141,11 @@ impl Kafka {
             Ok(None)
         });
         ensure!(exit.await?.is_none(), "Kafka has exited:\n{}", log());
-        self.topics().await.with_context(log)?;
+        // The broker listens before it has recovered its partitions.
+        let ready = until_within("Kafka to respond", LONG_TIMEOUT, async || {
+            self.topics().await.map_err(|error| format!("{error:#}"))
+        });
+        ready.await.with_context(log)?;
         self.process = Some(process);
         Ok(())
     }
@@ -175,7 +179,7 @@ impl Kafka {
     }
 
     /// Returns what a `read_committed` consumer sees, by partition and offset. A transaction becomes
-    /// visible shortly after its commit has returned, so call this in [`until`].
+    /// visible shortly after its commit has returned, so call this in [`crate::until`].
     pub async fn read(&self, topic: &str) -> Result<Vec<Record>> {
         self.records(topic, true).await
     }

@@ -9,7 +9,7 @@ use tokio::{
     time::timeout,
 };
 
-use crate::{sql::Rows, targets::installed, wait::TIMEOUT};
+use crate::{sql::Rows, targets::installed, wait::LONG_TIMEOUT};
 
 const SCRIPT: &str = include_str!("../../../python/lake_query.py");
 const MANUAL: &str = include_str!("../../../../../docs/sink-files.md");
@@ -48,7 +48,7 @@ impl DuckDb {
     pub async fn query(&mut self, sql: &str) -> Result<Rows> {
         let request = format!("{}\n", serde_json::Value::from(sql));
         self.input.write_all(request.as_bytes()).await?;
-        let line = timeout(TIMEOUT, self.output.next_line()).await;
+        let line = timeout(LONG_TIMEOUT, self.output.next_line()).await;
         let line = line.context("DuckDB did not respond")??;
         let mut response: serde_json::Value =
             serde_json::from_str(&line.context("DuckDB has exited")?)?;

@@ -10,7 +10,7 @@ use crate::{
     port::Port,
     process::{self, Process},
     targets::installed,
-    wait::{TIMEOUT, until},
+    wait::{LONG_TIMEOUT, TIMEOUT, until_within},
 };
 
 const NAME: &str = "seaweedfs";
@@ -124,7 +124,7 @@ impl S3 {
         }
         let process = Process::spawn(NAME, &self.folder, &mut command, Signal::KILL)?;
         self.process = Some(process);
-        let ready = until("SeaweedFS to accept requests", async || {
+        let ready = until_within("SeaweedFS to accept requests", LONG_TIMEOUT, async || {
             let connection = tokio::net::TcpStream::connect(self.port.address()).await;
             connection.map_err(|error| error.to_string())?;
             let created = self.client(&["create"]).await;
