@@ -22,7 +22,7 @@ rolling:
 
 # Run a benchmark and its baseline; `just bench help` lists the benchmarks.
 bench kind="capture" *options:
-    cargo run --profile dist -p pgcapture-node -- bench {{kind}} {{options}}
+    deploy/quickstart bench {{kind}} {{options}}
 
 # Run a benchmark under perf: print the hottest functions and write flame graphs to target/profile.
 [positional-arguments]

@@ -139,6 +139,7 @@ const DEPENDENCY_RULES: [DependencyRule; 21] = [
             "pgcapture-engine",
             "pgcapture-proto",
             "pgcapture-server",
+            "pgcapture-sinks",
             "pgcapture-config",
             "pgcapture-harness",
         ],

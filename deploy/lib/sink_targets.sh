@@ -6,7 +6,29 @@
 sink_cache=${XDG_CACHE_HOME:-$HOME/.cache}/pgcapture
 
 install_sink_targets() {
-    local python=$sink_cache/sink-python kafka weed=$sink_cache/seaweedfs-4.18
+    local weed=$sink_cache/seaweedfs-4.18
+    install_kafka_and_python
+    if [[ -x $weed/bin/weed ]] || (conda_install "$weed" seaweedfs=4.18); then
+        export PGCAPTURE_WEED=$weed/bin/weed
+    else
+        say "SeaweedFS is unavailable: skipping the tests that need S3"
+    fi
+}
+
+# install_sink_benchmarks: installs the servers of `pgcapture bench sink`, and Debezium as its baseline.
+install_sink_benchmarks() {
+    local debezium
+    debezium=$sink_cache/debezium-$(cksum <deploy/peers/pom.xml | cut -d' ' -f1)
+    install_kafka_and_python
+    if (install_jars "Debezium and Kafka Connect (45 MB)" deploy/peers/pom.xml "$debezium"); then
+        export PGCAPTURE_DEBEZIUM_JARS=$debezium
+    else
+        say "Debezium is unavailable: the results for Kafka will have no baseline"
+    fi
+}
+
+install_kafka_and_python() {
+    local python=$sink_cache/sink-python kafka
     kafka=$sink_cache/kafka-$(cksum <deploy/harness/kafka/pom.xml | cut -d' ' -f1)
     # Use subshells, so that `fail` does not exit the whole script.
     if (install_sink_python "$python"); then
@@ -14,15 +36,10 @@ install_sink_targets() {
     else
         say "the Python packages for the sinks are unavailable: skipping the tests that need them"
     fi
-    if (install_java "$kafka" && { [[ -d $kafka ]] || fetch_kafka "$kafka"; }); then
+    if (install_jars "Kafka (45 MB)" deploy/harness/kafka/pom.xml "$kafka"); then
         export PGCAPTURE_KAFKA_LIBS=$kafka
     else
         say "Kafka is unavailable: skipping the tests that need it"
-    fi
-    if [[ -x $weed/bin/weed ]] || (conda_install "$weed" seaweedfs=4.18); then
-        export PGCAPTURE_WEED=$weed/bin/weed
-    else
-        say "SeaweedFS is unavailable: skipping the tests that need S3"
     fi
 }
 
@@ -32,10 +49,11 @@ install_sink_python() {
         "$1/bin/pip" install -q --disable-pip-version-check -r deploy/harness/python/requirements.txt
 }
 
-# fetch_kafka DIRECTORY: downloads elsewhere and then renames, so that DIRECTORY is never incomplete.
-fetch_kafka() {
-    local place=$1.unpacking$$
-    say "downloading Kafka (45 MB)"
-    mvn -q -B -f deploy/harness/kafka/pom.xml dependency:copy-dependencies "-DoutputDirectory=$place" >&2 &&
-        mv "$place" "$1"
+# install_jars TITLE POM DIRECTORY: downloads elsewhere and then renames, so that DIRECTORY is never incomplete.
+install_jars() {
+    local place=$3.unpacking$$
+    install_java "$3" || return
+    [[ ! -d $3 ]] || return 0
+    say "downloading $1"
+    mvn -q -B -f "$2" dependency:copy-dependencies "-DoutputDirectory=$place" >&2 && mv "$place" "$3"
 }

@@ -1,4 +1,4 @@
-<!-- What Debezium.java needs. Maven only fetches it; `build` compiles. -->
+<!-- Debezium and Kafka Connect, for Debezium.java and `pgcapture bench sink`. Maven only fetches them. -->
 <project xmlns="http://maven.apache.org/POM/4.0.0">
   <modelVersion>4.0.0</modelVersion>
   <groupId>pgcapture</groupId>

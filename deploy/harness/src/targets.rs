@@ -3,7 +3,9 @@
 //! `deploy/lib/sink_targets.sh` installs them, and sets the variables through which they are found.
 
 pub mod clickhouse;
-mod installed;
+pub mod connect;
+pub mod installed;
 pub mod kafka;
 pub mod lake;
+pub mod observer;
 pub mod webhook;

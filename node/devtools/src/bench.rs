@@ -29,6 +29,7 @@ mod peer;
 mod replica;
 mod report;
 mod sessions;
+mod sink;
 mod sustained;
 mod workload;
 mod writer;
@@ -83,6 +84,8 @@ enum BenchCommand {
     /// Measure the initial copy of a logical replica, compared with pg_dump plus pg_restore and
     /// with a subscription.
     Copy(replica::CopyArgs),
+    /// Measure the sinks: Kafka compared with Debezium, ClickHouse, Parquet and JSON encoding.
+    Sink(sink::SinkArgs),
     /// Measure the time from killing a source's node until a consumer receives the next change.
     Failover(failover::FailoverArgs),
     /// Measure the resource usage of three nodes when idle, with many sources and under load.
@@ -136,6 +139,7 @@ async fn measure(command: BenchCommand, bench: Bench) -> anyhow::Result<Report> 
         BenchCommand::Copy(args) => replica::copy(&args, &bench).await,
         BenchCommand::Log { args, backend } => log::local(&args, &backend, &bench).await,
         BenchCommand::Remote(args) => log::remote(&args, &bench).await,
+        BenchCommand::Sink(args) => sink::run(&args, &bench).await,
         BenchCommand::Failover(args) => failover::run(&args, &bench).await,
         BenchCommand::Cluster(args) => cluster::run(&args, &bench).await,
         BenchCommand::Compare(args) => compare::run(&args, &bench).await,
@@ -170,11 +174,15 @@ fn failure(error: &anyhow::Error) -> Failure {
     let postgres = error.downcast_ref::<PgError>().map(PgError::error_code);
     let server = error.downcast_ref::<NoServer>().map(|server| server.0);
     let explanation = postgres.or(server);
+    let next = match error.is::<sink::NotInstalled>() {
+        true => sink::NotInstalled::NEXT,
+        false => "run it again with -v; no data from this run was kept",
+    };
     match explanation {
         Some(explanation) => Failure::new(1, explanation, format!("{error:#}")),
         None => Failure {
             text: format!("{error:#}"),
-            next: "run it again with -v; no data from this run was kept".to_owned(),
+            next: next.to_owned(),
             ..Failure::silent(1)
         },
     }

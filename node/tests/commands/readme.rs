@@ -4,7 +4,9 @@
 use std::{collections::BTreeSet, path::Path};
 
 use futures_util::{StreamExt as _, TryStreamExt as _, stream};
-use pgcapture_harness::{CommandOutput, Result, Running, Server, Shell, until};
+use pgcapture_harness::{
+    CommandOutput, Result, Running, Server, Shell, targets::kafka::Kafka, until,
+};
 use rustix::process::Signal;
 
 use crate::{DEV, PROGRAM, entries, measure, serve, shell};
@@ -32,6 +34,10 @@ const SMALL: &[(&str, &str)] = &[
     ("dump", "--rows 2000 --runs 1 --seconds 1"),
     ("apply", "--rows 1000 --runs 1"),
     ("copy", "--rows 2000 --runs 1"),
+    (
+        "sink",
+        "--rows 2000 --runs 1 --warm-up 0 --rate 100 --seconds 1",
+    ),
     ("failover", "--kills 1 --rate 100"),
     (
         "cluster",
@@ -90,6 +96,9 @@ async fn every_documented_benchmark_command_runs() -> Result<()> {
     let mut measurements = measurements();
     assert!(measurements.len() > 10, "{measurements:?}");
     measurements.extend(WITH_CONSUMERS.map(small));
+    if !Kafka::available()? {
+        measurements.retain(|line| !line.starts_with("sink "));
+    }
     let shell = shell()?;
     // They spend most of their time waiting for servers and nodes.
     let running = stream::iter(&measurements).map(|line| measure(&shell, line));
@@ -225,5 +234,18 @@ async fn the_example_of_the_help_runs() -> Result<()> {
     let seen = format!("{} -n 1 # public.", tail.trim());
     shell.run(&seen).await?;
     assert_eq!(dev.terminate(Signal::TERM).await?, Some(0));
+    Ok(())
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn the_sink_benchmark_needs_servers_except_for_encoding() -> Result<()> {
+    let mut shell = shell()?;
+    shell.set("PGCAPTURE_KAFKA_LIBS", "missing");
+    let without_kafka = "bench sink # 1: PGCAPTURE_KAFKA_LIBS … just bench sink";
+    shell.run(without_kafka).await?;
+    let report = measure(&shell, &small("sink --mode encoding")).await?;
+    let bytes = ["json", "debezium_without_schema", "debezium_with_schema"];
+    let bytes = bytes.map(|format| report[format]["record_bytes"].as_f64());
+    assert!(Some(200.0) < bytes[0] && bytes.is_sorted(), "{report}");
     Ok(())
 }

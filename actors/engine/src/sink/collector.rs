@@ -21,7 +21,7 @@ use std::{
 use hmac::Mac as _;
 use pgcapture_proto::{
     admin::v1::TypeLayout,
-    pgcapture::{CaptureMessage, table_schema::Origin},
+    pgcapture::{CaptureMessage, TableSchema, table_schema::Origin},
 };
 
 use self::tables::{Difference, Tables};

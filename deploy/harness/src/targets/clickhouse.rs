@@ -66,6 +66,12 @@ impl ClickHouse {
         Ok(server)
     }
 
+    /// Returns the listener as `host:port`.
+    #[must_use]
+    pub fn address(&self) -> String {
+        self.port.address()
+    }
+
     /// Returns the value of `--to` for a database.
     #[must_use]
     pub fn url(&self, database: &str) -> String {

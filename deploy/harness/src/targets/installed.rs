@@ -5,10 +5,13 @@ use std::{env, path::PathBuf};
 use anyhow::{Context as _, Result};
 
 /// A Python with the packages of `deploy/harness/python/requirements.txt`.
-pub(super) const PYTHON: &str = "PGCAPTURE_SINK_PYTHON";
+pub const PYTHON: &str = "PGCAPTURE_SINK_PYTHON";
 
 /// A directory with the JAR files of a Kafka broker.
-pub(super) const KAFKA_LIBS: &str = "PGCAPTURE_KAFKA_LIBS";
+pub const KAFKA_LIBS: &str = "PGCAPTURE_KAFKA_LIBS";
+
+/// A directory with the JAR files of Kafka Connect and Debezium. Only benchmarks need it.
+pub const DEBEZIUM_JARS: &str = "PGCAPTURE_DEBEZIUM_JARS";
 
 /// The SeaweedFS binary.
 pub(super) const WEED: &str = "PGCAPTURE_WEED";
@@ -17,6 +20,12 @@ pub(super) const WEED: &str = "PGCAPTURE_WEED";
 pub(super) fn path(variable: &str) -> Result<PathBuf> {
     let path = env::var_os(variable).map(PathBuf::from);
     path.with_context(|| format!("{variable} is not set; `deploy/quickstart test` sets it"))
+}
+
+/// Returns whether one of these variables is set to a path that exists.
+#[must_use]
+pub fn exists(variable: &str) -> bool {
+    path(variable).is_ok_and(|path| path.exists())
 }
 
 /// Returns whether all `variables` are set. Otherwise reports that the calling test is skipped.

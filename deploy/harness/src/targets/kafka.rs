@@ -37,10 +37,12 @@ const SETTINGS: &str = include_str!("kafka/server.properties");
 const CLIENT: &str = include_str!("../../python/kafka_client.py");
 const CLUSTER_ID: &str = "cGdjYXB0dXJlLXRlc3RzAA";
 
-const QUICK_START_FLAGS: &[&str] = &[
-    "-Xmx384m",
-    "-XX:+UseSerialGC",
-    "-XX:TieredStopAtLevel=1",
+const QUICK_START_FLAGS: &[&str] = &["-Xmx384m", "-XX:+UseSerialGC", "-XX:TieredStopAtLevel=1"];
+
+/// The heap of Kafka's own start script.
+const OPTIMIZED_FLAGS: &[&str] = &["-Xms1g", "-Xmx1g", "-XX:+UseParallelGC"];
+
+const COMMON_FLAGS: &[&str] = &[
     "-XX:-UsePerfData",
     "-Dorg.slf4j.simpleLogger.defaultLogLevel=warn",
 ];
@@ -65,6 +67,7 @@ pub struct Identity {
 pub struct Kafka {
     // Declared first, so that it is dropped before the directory.
     process: Option<Process>,
+    java_flags: &'static [&'static str],
     plaintext: Port,
     sasl: Port,
     mutual_tls: Port,
@@ -95,8 +98,18 @@ impl Kafka {
     }
 
     pub async fn start() -> Result<Self> {
+        Self::start_with(QUICK_START_FLAGS).await
+    }
+
+    /// Starts a broker for benchmarks, which starts more slowly but is faster after a warm-up.
+    pub async fn start_optimized() -> Result<Self> {
+        Self::start_with(OPTIMIZED_FLAGS).await
+    }
+
+    async fn start_with(java_flags: &'static [&'static str]) -> Result<Self> {
         let mut kafka = Self {
             process: None,
+            java_flags,
             plaintext: Port::reserve()?,
             sasl: Port::reserve()?,
             mutual_tls: Port::reserve()?,
@@ -148,6 +161,12 @@ impl Kafka {
         ready.await.with_context(log)?;
         self.process = Some(process);
         Ok(())
+    }
+
+    /// Returns the broker's PID, or `None` if it is not running.
+    #[must_use]
+    pub fn process(&self) -> Option<u32> {
+        self.process.as_ref().map(Process::id)
     }
 
     /// Returns the plaintext listener as `host:port`.
@@ -251,7 +270,7 @@ impl Kafka {
     fn java(&self, class: &str) -> Result<Command> {
         let mut command = Command::new("java");
         command.current_dir(self.folder.path());
-        command.args(QUICK_START_FLAGS);
+        command.args(self.java_flags).args(COMMON_FLAGS);
         // The compression libraries unpack themselves there, and stay after SIGKILL.
         command.arg(format!("-Djava.io.tmpdir={}", self.folder.path().display()));
         command

@@ -21,7 +21,7 @@ use super::{
 };
 
 /// Unmeasured seconds at the start, to warm up connections, caches and the first segments.
-const WARM_UP_SECONDS: u64 = 2;
+pub(super) const WARM_UP_SECONDS: u64 = 2;
 
 /// Arguments of `bench latency`.
 #[derive(Args, Debug)]

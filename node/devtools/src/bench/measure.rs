@@ -132,7 +132,16 @@ pub(super) fn micros_as_ms(micros: u64) -> f64 {
 
 /// Returns the CPU time of all threads of this process, including finished ones.
 pub(super) fn own_cpu() -> Duration {
-    let time = clock_gettime(ClockId::ProcessCPUTime);
+    cpu_clock(ClockId::ProcessCPUTime)
+}
+
+/// Returns the CPU time of the calling thread.
+pub(super) fn thread_cpu() -> Duration {
+    cpu_clock(ClockId::ThreadCPUTime)
+}
+
+fn cpu_clock(clock: ClockId) -> Duration {
+    let time = clock_gettime(clock);
     let seconds = u64::try_from(time.tv_sec).unwrap_or_default();
     Duration::from_secs(seconds) + Duration::from_nanos(time.tv_nsec.unsigned_abs())
 }

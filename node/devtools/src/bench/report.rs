@@ -23,6 +23,7 @@ const FIGURES: &[(&str, &str)] = &[
     ("bare_disk_rate", "raw disk, per second"),
     ("cpu_seconds_per_million", "CPU s per 1 M, ours"),
     ("broker_cpu_seconds_per_million", "  broker and bookie"),
+    ("kafka_cpu_seconds_per_million", "  Kafka"),
     ("consumer_cpu_seconds_per_million", "  consumer"),
     ("server_cpu_seconds_per_million", "  server"),
     ("peer_cpu_seconds_per_million", "CPU s per 1 M, peer"),
@@ -32,6 +33,9 @@ const FIGURES: &[(&str, &str)] = &[
     ("p50_ms", "latency p50 ms"),
     ("p99_ms", "latency p99 ms"),
     ("max_ms", "latency max ms"),
+    ("peer_p50_ms", "latency p50 ms, peer"),
+    ("peer_p99_ms", "latency p99 ms, peer"),
+    ("peer_max_ms", "latency max ms, peer"),
     ("p50_alone_ms", "latency p50 ms alone"),
     ("p99_alone_ms", "latency p99 ms alone"),
     ("p50_ratio", "p50 ratio"),
@@ -41,6 +45,10 @@ const FIGURES: &[(&str, &str)] = &[
     ("rss_before_mib", "RSS MiB before"),
     ("rss_peak_mib", "RSS MiB at most"),
     ("rss_mib", "RSS MiB"),
+    ("peer_rss_peak_mib", "RSS MiB at most, peer"),
+    ("rss_ratio", "RSS ratio"),
+    ("record_bytes", "bytes per record"),
+    ("peer_record_bytes", "bytes per record, peer"),
 ];
 
 /// Candidate bucket widths in milliseconds. The first that needs at most [`BUCKETS_MAX`] buckets is
@@ -151,7 +159,7 @@ impl Report {
             self = match *name {
                 "p50_ratio" | "p99_ratio" | "p99_noise" => self.spread(name, spread),
                 "rss_before_mib" => self.figure(name, spread.min),
-                "rss_peak_mib" | "rss_mib" => self.figure(name, spread.max),
+                "rss_peak_mib" | "rss_mib" | "peer_rss_peak_mib" => self.figure(name, spread.max),
                 _ => self.figure(name, spread.median),
             };
         }
@@ -323,6 +331,7 @@ fn describe_param(name: &str, value: &Value) -> Option<String> {
         }
         "instances" => format!("{number} servers"),
         "limit_mib" => format!("at most {number} MiB/s"),
+        "peer_heap_mib" => format!("a heap of at most {number} MiB for the peer"),
         "from" => format!("from the {text}"),
         "with_raft_leader" if value.as_bool()? => "including the Raft leader".to_owned(),
         "socket" => format!("socket {text}"),
