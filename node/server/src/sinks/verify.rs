@@ -8,7 +8,7 @@ use std::time::Duration;
 
 use pgcapture_actors::{
     causes::with_causes,
-    log::{gate::GateGuard, reach::has_all_before},
+    log::{ChangeLog as _, gate::GateGuard, reach::has_all_before},
     postgres::{
         copy::{CopyError, Snapshot},
         verify::{Scanner, Stop, Table},

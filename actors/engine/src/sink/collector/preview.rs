@@ -55,7 +55,9 @@ impl Collector {
             match mapping.apply(&change, &encoded.bytes, true) {
                 Ok(Mapped::Nothing) => {}
                 Ok(Mapped::One(row) | Mapped::Undecided(row)) => rows.push(row),
-                Ok(Mapped::KeyChange(_) | Mapped::Incomplete(..)) | Err(_) => return Err(malformed()),
+                Ok(Mapped::KeyChange(_) | Mapped::Incomplete(..)) | Err(_) => {
+                    return Err(malformed());
+                }
             }
         }
         Ok(rows)

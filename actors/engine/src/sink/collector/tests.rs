@@ -7,6 +7,7 @@ use prost::Message as _;
 
 use super::*;
 use crate::delivery::capture_frame::push_mark;
+use crate::sink::table::Table;
 use crate::sink::{
     frames,
     rules::Rules,
