@@ -55,6 +55,7 @@ pub(crate) const KIND: Kind = Kind {
         flush_interval: Duration::from_secs(1),
     },
     follows_schemas: true,
+    fills_unchanged: true,
     configure,
 };
 

@@ -235,6 +235,7 @@ impl Definition {
                 ..defaults
             },
             follows_schemas: self.kind.follows_schemas,
+            fills_unchanged: self.kind.fills_unchanged,
             mask_key,
         })
     }

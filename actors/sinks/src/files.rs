@@ -61,6 +61,7 @@ pub(crate) const KIND: Kind = Kind {
         flush_interval: Duration::from_secs(10),
     },
     follows_schemas: true,
+    fills_unchanged: false,
     configure: |target| Ok(Box::new(Files::new(target)?)),
 };
 

@@ -71,7 +71,11 @@ pub(crate) fn unavailable(error: reqwest::Error) -> SinkError {
         .into_iter()
         .chain(causes.map(ToString::to_string))
         .collect();
-    SinkError::new(&sink::UNAVAILABLE, causes.join(": "))
+    let mut message = causes.join(": ");
+    if message.contains("UnknownIssuer") {
+        message.push_str("; if the server has a private CA, set the option tls_ca");
+    }
+    SinkError::new(&sink::UNAVAILABLE, message)
 }
 
 /// Reads at most `limit` bytes of a response's body.

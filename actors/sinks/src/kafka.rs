@@ -48,6 +48,7 @@ pub(crate) const KIND: Kind = Kind {
         flush_interval: Duration::ZERO,
     },
     follows_schemas: false,
+    fills_unchanged: false,
     configure: |target| Ok(Box::new(Kafka(Arc::new(Config::parse(target)?)))),
 };
 

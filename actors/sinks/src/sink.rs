@@ -35,6 +35,8 @@ pub struct Kind {
     pub batching: Batching,
     /// Whether the sink gets schema events. It must then handle renamed and replaced tables.
     pub follows_schemas: bool,
+    /// Whether the sink takes unchanged values from the target, and requests a resync if it has none.
+    pub fills_unchanged: bool,
     /// Validates the URL and the options, without any I/O.
     pub configure: fn(Target) -> Result<Box<dyn Connector>, SinkError>,
 }

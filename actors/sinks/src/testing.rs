@@ -46,6 +46,7 @@ pub(crate) fn table(table: &str, columns: Vec<Column>) -> Table {
     Table {
         name: name(table),
         oid: 20_000,
+        last_number: columns.iter().map(|it| it.number).max().unwrap_or(0),
         columns,
         key: vec![0],
         has_full_identity: false,

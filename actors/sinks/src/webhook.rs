@@ -38,6 +38,7 @@ pub(crate) const KIND: Kind = Kind {
         flush_interval: Duration::ZERO,
     },
     follows_schemas: false,
+    fills_unchanged: false,
     configure,
 };
 

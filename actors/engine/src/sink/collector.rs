@@ -81,9 +81,10 @@ pub struct Work {
 pub struct Collecting {
     pub settings: Settings,
     pub batching: Batching,
-    /// Whether the sink gets [`Body::Schema`] events. It then handles renamed and replaced tables, and
-    /// notices a row whose unchanged values it lacks.
+    /// Whether the sink gets [`Body::Schema`] events. It then handles renamed and replaced tables.
     pub follows_schemas: bool,
+    /// Whether the sink itself notices a row whose unchanged values its target lacks.
+    pub fills_unchanged: bool,
     pub mask_key: Option<Vec<u8>>,
 }
 
@@ -356,7 +357,7 @@ impl Collector {
             Mapped::Incomplete(delete, row) => {
                 let incomplete = &mut self.open.work.incomplete;
                 let is_handled =
-                    self.options.follows_schemas || self.options.settings.rejects_unchanged;
+                    self.options.fills_unchanged || self.options.settings.rejects_unchanged;
                 if !is_handled && !incomplete.contains(&row.table.name) {
                     incomplete.insert(row.table.name.clone());
                 }
@@ -495,6 +496,8 @@ impl Collector {
             "another table took its name"
         } else if difference == Difference::Relabelled {
             "an enum label was renamed"
+        } else if schema.converts_rows {
+            "a statement converted the values of a column"
         } else if schema.lost_partition {
             // Old partitions are often removed from the source while the target should keep them.
             return Some(Request {

@@ -318,7 +318,7 @@ fn outputs(
 }
 
 fn masked_column(column: &Column, mask: Option<&Mask>, hash_key: Option<&HashKey>) -> Column {
-    let as_text = |existing_rows_value| Column {
+    let as_text = |mask, existing_rows_value| Column {
         name: column.name.clone(),
         number: column.number,
         type_oid: TEXT_OID,
@@ -327,6 +327,7 @@ fn masked_column(column: &Column, mask: Option<&Mask>, hash_key: Option<&HashKey
         type_modifier: -1,
         is_not_null: column.is_not_null,
         existing_rows_value,
+        mask: Some(mask),
         ..Column::default()
     };
     match mask {
@@ -335,12 +336,17 @@ fn masked_column(column: &Column, mask: Option<&Mask>, hash_key: Option<&HashKey
             is_not_null: false,
             default_expression: None,
             existing_rows_value: None,
+            mask: Some("null".to_owned()),
             ..column.clone()
         },
-        Some(Mask::Constant(text)) => as_text(Some(text.clone())),
+        Some(Mask::Constant(text)) => {
+            let digest = <Sha256 as sha2::Digest>::digest(text);
+            as_text(format!("constant {digest:x}"), Some(text.clone()))
+        }
         Some(Mask::Hash) => {
             let existing = column.existing_rows_value.as_ref();
-            as_text(existing.and_then(|text| hash(hash_key, text)))
+            let mask = format!("hash {} {}", column.type_oid, column.type_modifier);
+            as_text(mask, existing.and_then(|text| hash(hash_key, text)))
         }
     }
 }

@@ -16,7 +16,10 @@ use sha2::{Digest as _, Sha256};
 
 use super::{event::Event, settings::Settings};
 use crate::{
-    apply::effects::StaleTable,
+    apply::{
+        effects::StaleTable,
+        verify::{TableReport, VerifyResult},
+    },
     checkpoint::Checkpoint,
     cluster::{Dump, DumpState, OptionChanges, Options},
     delivery::dump_marks::DumpMarks,
@@ -40,6 +43,8 @@ const REASON_CHARS_MAX: usize = 200;
 /// or a copy of a table whose values are masked.
 const MAY_LEAK: &str =
     "the table has rows under a new name, and no column rule or filter of the sink matches it";
+
+const DIFFERS: &str = "`sink verify` found differences";
 
 const REQUEST_PREFIX: &str = "stale-";
 const DUMP: &str = "dump";
@@ -244,6 +249,25 @@ impl Progress {
             after: Lsn::ZERO,
             is_approved: false,
         })
+    }
+
+    /// Returns the changes that list the tables in which a verification has found differences, and
+    /// that remove such listings of the tables that it has found equal. `nonce` must be random.
+    #[must_use]
+    pub fn after_verification(&self, reports: &[TableReport], nonce: u64) -> OptionChanges {
+        let with = |result| {
+            let reports = reports.iter().filter(move |it| it.result == result);
+            reports.map(|it| &it.name)
+        };
+        let is_settled = |request: &Request| {
+            let is_equal = with(VerifyResult::Equal).any(|it| request.table.as_ref() == Some(it));
+            is_equal && !request.is_approved && request.reason == DIFFERS
+        };
+        let settled = self.unclaimed().filter(|(_, request)| is_settled(request));
+        let mut changes = removals(settled.map(|(name, _)| name));
+        let listings = with(VerifyResult::Different).filter_map(|it| self.listing(it, DIFFERS));
+        changes.extend(self.add(listings.collect(), nonce));
+        changes
     }
 
     /// Like [`Self::add`], for requests that no user has made. They do not approve the dump of a

@@ -20,6 +20,8 @@ pub struct Table {
     /// Stays the same when the table is renamed. 0 if it is unknown.
     pub oid: u32,
     pub columns: Vec<Column>,
+    /// The highest column number, including the columns that the sink does not select.
+    pub last_number: u32,
     /// Indexes into `columns`, in key order. Empty if the table has no key.
     pub key: Vec<usize>,
     pub has_full_identity: bool,
@@ -64,6 +66,10 @@ pub struct Column {
     pub default_expression: Option<String>,
     /// The value, in text format, of the rows that existed when the column was added.
     pub existing_rows_value: Option<String>,
+    /// Describes the mask, and the source type if the values depend on it. Stored values are outdated
+    /// if it changes. `ColumnSchema` has no such field.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub mask: Option<String>,
 }
 
 /// One value of a row.
@@ -93,6 +99,7 @@ impl Table {
             },
             oid: schema.oid,
             columns: schema.columns.iter().map(Column::new).collect(),
+            last_number: schema.columns.iter().map(|it| it.number).max().unwrap_or(0),
             key: key.into_iter().map(|(_, index)| index).collect(),
             has_full_identity: schema.full_identity,
             exactness: match (schema.partial, schema.origin()) {
@@ -140,6 +147,7 @@ impl Column {
             is_not_null: column.not_null,
             default_expression: column.default_expression.clone(),
             existing_rows_value: column.existing_rows_value.clone(),
+            mask: None,
         }
     }
 

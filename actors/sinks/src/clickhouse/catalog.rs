@@ -61,13 +61,15 @@ pub(super) async fn comments(
     }
 }
 
-/// Drops the snapshots of verifications, including those that a crash has left.
+/// Drops those of the tables `names` that are snapshots of a verification.
 pub(super) async fn drop_snapshots(
     client: &Client,
     database: &str,
-    comments: &Comments,
+    names: impl IntoIterator<Item = &String>,
 ) -> Result<(), SinkError> {
-    for name in comments.keys().filter(|it| it.starts_with(SNAPSHOT_PREFIX)) {
+    let names = names.into_iter();
+    let snapshots: Vec<_> = names.filter(|it| it.starts_with(SNAPSHOT_PREFIX)).collect();
+    for name in snapshots {
         client.execute(sql::drop_table(database, name)).await?;
     }
     Ok(())
@@ -150,7 +152,6 @@ impl Catalog {
                 self.drop_view(view).await?;
             }
         }
-        drop_snapshots(&self.client, &self.database, comments).await?;
         self.drop_replaced().await
     }
 

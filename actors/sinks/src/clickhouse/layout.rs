@@ -1,6 +1,7 @@
 //! The record of how a storage table holds a source table. It is the storage table's comment.
 
 use pgcapture_engine::{
+    checkpoint::Epoch,
     dump::TableName,
     lsn::PgTime,
     sink::table::{Column, Table},
@@ -36,6 +37,9 @@ pub(super) struct Layout {
     pub(super) key: Vec<u32>,
     /// The highest slot ID that was ever used.
     pub(super) last_slot: u32,
+    /// The highest column number that the source table was seen with.
+    #[serde(default)]
+    pub(super) last_number: u32,
     /// When the OID and the column numbers were taken from the source's catalog. `None` if a DDL
     /// statement recorded them.
     pub(super) observed_at: Option<PgTime>,
@@ -87,6 +91,11 @@ pub(super) fn view_name(name: &TableName) -> String {
         "public" => name.table.clone(),
         schema => format!("{schema}__{}", name.table),
     }
+}
+
+/// Returns the prefix of the snapshots that are taken while a source has one owner.
+pub(super) fn snapshot_prefix(epoch: Epoch) -> String {
+    format!("{SNAPSHOT_PREFIX}{}_", epoch.0)
 }
 
 pub(super) fn storage_name(id: u32) -> String {

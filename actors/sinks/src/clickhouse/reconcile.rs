@@ -6,6 +6,7 @@
 use std::collections::BTreeMap;
 
 use pgcapture_engine::{
+    apply::table::FIRST_USER_OID,
     lsn::PgTime,
     sink::table::{Column, Exactness, Table},
 };
@@ -20,8 +21,12 @@ use super::{
 
 const REPLACED: &str = "the table may have been renamed or replaced";
 const RETYPED: &str = "a column's type changed";
+const REMASKED: &str =
+    "a column was renamed into or out of a mask, or a hashed column's type changed";
 const RELABELLED: &str = "an enum label was renamed";
 const UNCERTAIN: &str = "the table changed, and the stream does not show exactly how";
+
+const MONEY_OID: u32 = 790;
 
 pub(super) struct Context<'a> {
     pub(super) config: &'a Config,
@@ -121,6 +126,7 @@ pub(super) fn create(table: &Table, context: &Context<'_>, resync: Option<&'stat
         oid: table.oid,
         key: key_of(table, &slots),
         last_slot: slots.last().map_or(0, |slot| slot.id),
+        last_number: table.last_number,
         slots,
         observed_at: (table.exactness != Exactness::Exact).then_some(context.now),
         noted: None,
@@ -183,9 +189,19 @@ fn suspicion(before: &Details, table: &Table) -> Option<&'static str> {
     });
     pairs.find_map(|(before, after)| match before.number == after.number {
         false => Some(UNCERTAIN),
-        true if has_lost_label(before, after) => Some(RELABELLED),
-        true => (!keeps_values(before, after)).then_some(RETYPED),
+        true => value_change(before, after),
     })
+}
+
+/// Returns why a column's stored values are outdated.
+fn value_change(before: &Column, after: &Column) -> Option<&'static str> {
+    if before.mask != after.mask {
+        Some(REMASKED)
+    } else if keeps_values(before, after) {
+        has_lost_label(before, after).then_some(RELABELLED)
+    } else {
+        Some(RETYPED)
+    }
 }
 
 /// Returns whether a column's type is the same, or is a string type with a higher limit.
@@ -218,6 +234,7 @@ fn note_details(stored: &Layout, table: &Table, context: &Context<'_>) -> Plan {
             let mut wider = Scalar::Text;
             if let Scalar::Decimal(other, finer) = wanted
                 && !stored.key.contains(&slot.id)
+                && !is_variant(slot.target)
             {
                 wider = Scalar::decimal((precision - scale).max(other - finer), scale.max(finer));
             }
@@ -249,7 +266,10 @@ fn alter(stored: &Layout, table: &Table, context: &Context<'_>, has_same_oid: bo
     {
         plan.resync = Some(UNCERTAIN);
     }
-    let last_number = stored.slots.iter().map(|it| it.source.number).max();
+    // A column that a rename has brought into the sink's selection is not new.
+    let numbers = stored.slots.iter().map(|it| it.source.number);
+    let last_number = numbers.fold(stored.last_number, u32::max);
+    plan.layout.last_number = last_number.max(table.last_number);
     for (wanted, column) in wanted.into_iter().zip(&table.columns) {
         let before = stored.slots.iter().find(|slot| match has_numbers {
             true => slot.source.number == column.number,
@@ -258,7 +278,7 @@ fn alter(stored: &Layout, table: &Table, context: &Context<'_>, has_same_oid: bo
         let (slot, resync) = match before {
             Some(before) => change_slot(before, wanted, stored, &mut plan.layout.last_slot),
             None => {
-                let is_new = is_certain && Some(column.number) > last_number;
+                let is_new = is_certain && column.number > last_number;
                 let (slot, is_known) = add_slot(wanted, column, table, context.years, &mut plan);
                 let reason = "a column was added, and its value in existing rows is unknown";
                 (slot, (!is_new || !is_known).then_some(reason))
@@ -279,6 +299,10 @@ fn alter(stored: &Layout, table: &Table, context: &Context<'_>, has_same_oid: bo
     plan
 }
 
+const fn is_variant(target: Type) -> bool {
+    target.is_array && target.is_nullable
+}
+
 fn change_slot(
     before: &Slot,
     mut slot: Slot,
@@ -289,18 +313,16 @@ fn change_slot(
     if new.number == 0 && is_same_column(before, new) && before.is_text == slot.is_text {
         return (before.clone(), Some(UNCERTAIN));
     }
-    let resync = match keeps_values(old, new) {
-        true => has_lost_label(old, new).then_some(RELABELLED),
-        false => Some(RETYPED),
-    };
+    let resync = value_change(old, new);
     let (from, to) = (before.target, &mut slot.target);
     let is_widened_decimal =
         matches!(to.scalar, Scalar::Decimal(..)) && from.scalar.holds(to.scalar);
     if is_widened_decimal && resync.is_none() {
         to.scalar = from.scalar;
     }
-    // ClickHouse cannot convert a column of the sorting key.
-    let is_convertible = match stored.key.contains(&before.id) {
+    // ClickHouse cannot convert a column of the sorting key, or the elements in a `Variant`.
+    let is_fixed = stored.key.contains(&before.id) || is_variant(from) || is_variant(*to);
+    let is_convertible = match is_fixed {
         true => to.scalar == from.scalar,
         false => to.scalar.holds(from.scalar),
     };
@@ -313,6 +335,13 @@ fn change_slot(
     *last_slot += 1;
     (slot.id, slot.target.is_nullable) = (*last_slot, true);
     (slot, Some(RETYPED))
+}
+
+/// Returns whether PostgreSQL's text for a value is the text that the sink stores for it. That is
+/// uncertain for `money`, which follows a locale, and for the types of extensions.
+fn has_known_text(column: &Column, target: Type) -> bool {
+    let is_portable = column.base_type_oid != MONEY_OID && column.base_type_oid < FIRST_USER_OID;
+    is_portable || target.scalar != Scalar::Text
 }
 
 /// Returns the slot of an added column, and whether its value in existing rows is known.
@@ -329,7 +358,7 @@ fn add_slot(
     let text = column
         .existing_rows_value
         .as_ref()
-        .filter(|_| !table.key.is_empty());
+        .filter(|_| !table.key.is_empty() && has_known_text(column, slot.target));
     match text.and_then(|text| sql::constant(table, column, slot.target, text, years)) {
         Some(value) => {
             plan.defaults.insert(slot.id, value);

@@ -25,7 +25,7 @@ use super::{
     check,
     client::Client,
     config::Config,
-    layout::{Layout, SNAPSHOT_PREFIX, view_name},
+    layout::{Layout, snapshot_prefix, view_name},
     position,
     reconcile::{has_same_columns, has_same_key},
     rows::{Binding, ROW_BYTES_MAX},
@@ -83,21 +83,21 @@ impl Inspector for Snapshots {
         let comments = catalog::comments(client, database)
             .await?
             .unwrap_or_default();
-        catalog::drop_snapshots(client, database, &comments).await?;
+        catalog::drop_snapshots(client, database, comments.keys()).await?;
         let catalog = Catalog::new(client.clone(), database, &comments)?;
         self.tables.clear();
-        let mut statements = Vec::new();
+        let (prefix, mut clones) = (snapshot_prefix(self.config.writer.epoch), Vec::new());
         for layout in tables
             .iter()
             .filter_map(|it| catalog.get(it))
             .filter(|it| !it.is_log())
         {
-            let name = format!("{SNAPSHOT_PREFIX}{:x}_{}", at.0, layout.id);
+            let name = format!("{prefix}{:x}_{}", at.0, layout.id);
             let (clone, storage) = (
                 sql::qualified(database, &name),
                 sql::storage(database, layout),
             );
-            statements.push(client.execute(format!("CREATE TABLE {clone} CLONE AS {storage}")));
+            clones.push(clone_table(client, storage, clone.clone()));
             let snapshot = Snapshot {
                 clone,
                 layout: layout.clone(),
@@ -106,7 +106,7 @@ impl Inspector for Snapshots {
             };
             self.tables.insert(layout.name.clone(), snapshot);
         }
-        stream::iter(statements)
+        stream::iter(clones)
             .buffer_unordered(CLONES_MAX)
             .try_collect::<()>()
             .await?;
@@ -149,8 +149,21 @@ impl Inspector for Snapshots {
         let comments = catalog::comments(client, database)
             .await?
             .unwrap_or_default();
-        catalog::drop_snapshots(client, database, &comments).await
+        catalog::drop_snapshots(client, database, comments.keys()).await
     }
+}
+
+/// `CLONE AS` would be shorter, but in ClickHouse 25 it looks for `storage` in the session's database.
+async fn clone_table(client: &Client, storage: String, clone: String) -> Result<(), SinkError> {
+    for statement in [
+        format!("CREATE TABLE {clone} AS {storage}"),
+        // A merge would write the shared files again.
+        format!("ALTER TABLE {clone} MODIFY SETTING max_bytes_to_merge_at_max_space_in_pool = 0"),
+        format!("ALTER TABLE {clone} ATTACH PARTITION ALL FROM {storage}"),
+    ] {
+        client.execute(statement).await?;
+    }
+    Ok(())
 }
 
 fn malformed() -> SinkError {

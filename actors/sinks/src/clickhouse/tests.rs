@@ -37,6 +37,7 @@ async fn the_target_follows_schemas_and_survives_failures() -> Result<()> {
     schemas::tables(&server).await?;
     schemas::inexact_schemas(&server).await?;
     schemas::text_columns(&server).await?;
+    schemas::widened_arrays(&server).await?;
     schemas::interrupted_changes(&server).await?;
     target::checks(&server).await?;
     target::ownership(&server).await?;

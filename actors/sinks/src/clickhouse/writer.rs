@@ -23,7 +23,7 @@ use super::{
     check,
     client::{self, Client},
     config::Config,
-    layout::Layout,
+    layout::{Layout, snapshot_prefix},
     position::{self, Claim},
     reconcile::{Context, has_same_key, reconcile},
     rows::{self, Binding, Encoded, ROW_BYTES_MAX},
@@ -82,6 +82,10 @@ pub(super) async fn open(
         .unwrap_or_default();
     let mut catalog = Catalog::new(client.clone(), database, &comments)?;
     catalog.recover(&comments).await?;
+    // A sink also opens its target for a retry, which must not end a running verification.
+    let own = snapshot_prefix(config.writer.epoch);
+    let abandoned: Vec<_> = comments.keys().filter(|it| !it.starts_with(&own)).collect();
+    catalog::drop_snapshots(&client, database, abandoned).await?;
     let bindings = HashMap::new();
     Ok(Opened {
         sink: Box::new(Writer {

@@ -105,7 +105,7 @@ impl Context {
             Some(cause) if is_denial(cause) || is_down || waited >= TIMEOUT => {
                 (cause.code, cause.message.clone())
             }
-            None if is_down => (&sink::UNAVAILABLE, "all brokers are down".to_owned()),
+            None if is_down => (&sink::UNAVAILABLE, ALL_DOWN.to_owned()),
             None if waited >= TIMEOUT => (&sink::UNAVAILABLE, format!("no result in {TIMEOUT:?}")),
             Some(_) | None => return Ok(()),
         };
@@ -144,6 +144,9 @@ impl Context {
         }
     }
 }
+
+/// librdkafka gives no cause if a broker closes the connection at the first request.
+const ALL_DOWN: &str = "all brokers are down, or this port needs TLS or SASL";
 
 fn is_denial(error: &SinkError) -> bool {
     error.code.code == sink::DENIED.code

@@ -73,13 +73,17 @@ pub(super) fn from_code(action: &str, code: Code) -> SinkError {
 pub(super) fn from_connection(code: Code, reason: &str) -> SinkError {
     // TLS 1.3 refuses a client certificate after the handshake, as a transport error.
     if reason.contains("alert") && reason.contains("certificate") {
-        return SinkError::new(&sink::DENIED, reason);
+        let advice = "the broker needs a client certificate that it trusts: set the options tls_cert and tls_key";
+        return SinkError::new(&sink::DENIED, format!("{reason}; {advice}"));
     }
     let suggests_plaintext = reason.contains("SSL handshake failed")
         && (reason.contains("PLAINTEXT") || reason.contains("wrong version number"));
-    let advice = match suggests_plaintext {
-        true => "; if this port of the broker has no TLS, set the option tls=false",
-        false => "",
+    let advice = if suggests_plaintext {
+        "; if this port of the broker has no TLS, set the option tls=false"
+    } else if reason.contains("certificate verify failed") {
+        "; if the broker has a private CA, set the option tls_ca"
+    } else {
+        ""
     };
     SinkError::new(classify(code), format!("{reason}{advice}"))
 }

@@ -38,6 +38,7 @@ pub(super) fn table() -> Arc<Table> {
             table: "dead_letters".to_owned(),
         },
         oid: 0,
+        last_number: 0,
         columns: columns.collect(),
         key: Vec::new(),
         has_full_identity: false,

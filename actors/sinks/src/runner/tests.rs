@@ -76,6 +76,7 @@ const KIND: Kind = Kind {
         flush_interval: Duration::ZERO,
     },
     follows_schemas: false,
+    fills_unchanged: false,
     configure: |target| {
         Ok(Box::new(
             TARGETS.lock().unwrap()[&target.names.sink].clone(),

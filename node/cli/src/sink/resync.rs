@@ -43,7 +43,7 @@ fn split_tables(list: &str) -> impl Iterator<Item = String> {
 pub(super) fn table_arguments(lists: &[String]) -> Result<Vec<String>, Failure> {
     let tables: Vec<_> = lists.iter().flat_map(|it| split_tables(it)).collect();
     if tables.iter().any(String::is_empty) {
-        return Err(Failure::usage("--tables contains an empty name"));
+        return Err(Failure::usage("a list of tables contains an empty name"));
     }
     Ok(tables)
 }

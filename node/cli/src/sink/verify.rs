@@ -23,6 +23,9 @@ pub struct VerifyArgs {
     /// Tables or patterns to compare (default: all tables of the sink); may be repeated.
     #[arg(long, value_name = "TABLE")]
     tables: Vec<String>,
+    /// Tables or patterns to leave out, such as those without a key; may be repeated.
+    #[arg(long, value_name = "TABLE")]
+    exclude_tables: Vec<String>,
     /// Time to wait for a lagging sink to reach the source's position.
     #[arg(long, value_name = "TIME", default_value = "10m")]
     wait: Span,
@@ -33,6 +36,7 @@ pub(super) async fn run(global: &Global, args: VerifyArgs) -> Result<(), Failure
     let request = VerifySinkRequest {
         name: name.clone(),
         tables: table_arguments(&args.tables)?,
+        exclude_tables: table_arguments(&args.exclude_tables)?,
         wait_micros: u64::try_from(args.wait.0.as_micros().max(1)).unwrap_or(u64::MAX),
     };
     let mut interrupt = Interrupt::listen()?;

@@ -55,12 +55,11 @@ impl SourceRows<'_> {
             .map_err(Stop::Problem)?;
         let (mut source_sums, mut target_sums) = (Checksums::default(), Checksums::default());
         let mut add_target = |row: StoredRow<'_>| row.add_to(&mut target_sums);
-        let scans = tokio::join!(
+        // An error of the target ends the source's scan, and with it the lock on the table.
+        tokio::try_join!(
             self.scan(&table, &*target, |_, row| row.add_to(&mut source_sums)),
-            target.scan(&mut add_target)
-        );
-        scans.0?;
-        scans.1?;
+            async { Ok(target.scan(&mut add_target).await?) }
+        )?;
         let Some(mut search) = Search::new(&source_sums, &target_sums, HELD_BYTES_MAX, report)
         else {
             return Ok(());

@@ -18,7 +18,7 @@ use pgcapture_engine::{
     apply::verify::{TableReport, Verification, VerifyOptions, VerifyProgress, VerifyResult},
     codes::{self, sink},
     lsn::Lsn,
-    sink::{collector::Collector, error::SinkError, rules::Rules},
+    sink::{collector::Collector, error::SinkError, progress::PROGRESS_KIND, rules::Rules},
 };
 use pgcapture_proto::admin::v1::VerifySinkRequest;
 use pgcapture_sinks::{runner::Status, verify::Inspector};
@@ -77,9 +77,15 @@ impl Sinks {
         let definition = stored.parse(&stored.user_options(), &state)?;
         let Some(mut inspector) = definition.inspector(&access).await? else {
             let kind = definition.kind.name;
-            let text =
-                format!("sink {name} is a {kind} sink, and only ClickHouse sinks can be verified");
-            return Err(SourceError::invalid(text));
+            return Err(SourceError::Checks {
+                error_code: &codes::node::BAD_REQUEST,
+                text: format!(
+                    "sink {name} is a {kind} sink, and only ClickHouse sinks can be verified"
+                ),
+                next: format!(
+                    "if you doubt the target, write its rows again: pgcapture sink resync {name}"
+                ),
+            });
         };
         let Some((gate, status)) = self.instance(name, &state) else {
             let why = if stored.is_paused() {
@@ -106,13 +112,20 @@ impl Sinks {
         let released = timeout(RELEASE_TIMEOUT, inspector.release()).await;
         let timed_out = |_| SinkError::new(&sink::UNAVAILABLE, "the target did not respond");
         if let Err(error) = released.map_err(timed_out).flatten() {
-            tracing::warn!(sink = name, %error, "a verification's snapshots remain until the sink restarts");
+            tracing::warn!(sink = name, %error, "a verification's snapshots remain until the next one");
         }
         let found = found.ok_or_else(|| not_verified(name, "the comparison was cancelled"))??;
         let (summary, code) = (found.summary(), sink::DIFFERENT.code);
         match found.is_equal() {
             true => tracing::info!(sink = name, summary, "verified a sink"),
-            false => tracing::warn!(sink = name, code, summary, "a sink differs from its source"),
+            false => tracing::warn!(sink = name, code, summary, "a sink failed its verification"),
+        }
+        let progress = spec::progress(&services.state(), name);
+        let changes = progress.after_verification(&found.tables, rand::random());
+        if !changes.is_empty() {
+            services
+                .commit(PROGRESS_KIND, &verifier.stored, changes)
+                .await?;
         }
         Ok(found)
     }
@@ -157,7 +170,7 @@ impl Verifier<'_> {
                     Ok(()) => reports.push(self.with_resync_note(report)),
                     Err(Interrupted::Sink(error)) => return Err(error.into()),
                     Err(Interrupted::Source(Stop::Altered)) if pass < PASSES_MAX => {
-                        altered.push(table)
+                        altered.push(table);
                     }
                     Err(Interrupted::Source(stop)) => {
                         report.problem = Some(stop.problem().map_err(source_error)?);
@@ -173,7 +186,7 @@ impl Verifier<'_> {
         match reports.is_empty() {
             true => Err(not_verified(
                 &self.stored.name,
-                "it writes no captured table",
+                "no captured table is left to compare",
             )),
             false => Ok(Verification::new(reports, None)),
         }
@@ -215,11 +228,17 @@ impl Verifier<'_> {
         tables.retain(|table| self.rules.selects(&table.name));
         if !altered.is_empty() {
             tables.retain(|table| altered.iter().any(|it| it.is_same_table(table)));
-        } else if !self.request.tables.is_empty() {
-            let names: Vec<_> = tables.iter().map(|table| table.name.clone()).collect();
-            let wanted = resync::matching(&self.stored.name, &names, &self.request.tables)?;
-            tables.retain(|table| wanted.contains(&table.name));
+            return Ok(tables);
         }
+        let names: Vec<_> = tables.iter().map(|table| table.name.clone()).collect();
+        let matching = |patterns| resync::matching(&self.stored.name, &names, patterns);
+        let (wanted, excluded) = (
+            matching(&self.request.tables)?,
+            matching(&self.request.exclude_tables)?,
+        );
+        tables.retain(|it| {
+            (wanted.is_empty() || wanted.contains(&it.name)) && !excluded.contains(&it.name)
+        });
         Ok(tables)
     }
 

@@ -98,11 +98,17 @@ async fn verify_is_exact_under_writes_and_names_each_differing_key() -> Result<(
         found["rows"],
         json!(keys.map(|(kind, key)| json!({"kind": kind, "key": key})))
     );
-    let extra = r"sink verify olap # 3: TARGET … extra    (code,day)=(\x01ff,2030-01-01) … sink resync olap";
-    it.node.run(extra).await?;
-    it.node
-        .run("sink resync olap\nsink verify olap # all equal")
-        .await?;
+    let verify = "sink verify olap # 3: 2 different … sink resync olap";
+    let report = it.node.run(verify).await?.stdout;
+    assert!(
+        report.contains(r"extra    (code,day)=(\x01ff,2030-01-01)"),
+        "{report}"
+    );
+    let repair = "sink verify olap --exclude-tables t,wide # 1 table(s) … all equal
+         sink show olap # public.wide … found differences
+         sink resync olap --stale
+         sink verify olap # all equal";
+    it.node.run(repair).await?;
     until_no_snapshot(&clickhouse).await?;
 
     // A row that ClickHouse cannot hold is a difference, even if it has become a dead letter.

@@ -30,6 +30,8 @@ pub enum Statement {
     Detach {
         parent: Relation,
     },
+    /// `ALTER COLUMN … TYPE … USING`, which can change values even if the type stays the same.
+    Convert,
 }
 
 impl Statement {
@@ -48,7 +50,8 @@ impl Statement {
             });
             Self::Drop(names.collect())
         } else if skip(&mut rest, &["alter", "table"]) {
-            alter_table(rest).unwrap_or_default()
+            let converts = || has_conversion(query).then_some(Self::Convert);
+            alter_table(rest).or_else(converts).unwrap_or_default()
         } else {
             Self::Other
         }
@@ -105,6 +108,22 @@ fn alter_table(mut rest: &[Token<'_>]) -> Option<Statement> {
     Some(Statement::Rename { from, to })
 }
 
+/// `USING` also occurs in `ADD CONSTRAINT`, which cannot be in the same action as `TYPE`.
+fn has_conversion(query: &str) -> bool {
+    let (mut is_altering, mut has_type) = (false, false);
+    let mut words = Tokens(query).filter(|it| it.kind == Kind::Word).skip(1);
+    words.any(|word| {
+        let is = |keyword: &str| word.text.eq_ignore_ascii_case(keyword);
+        if is("alter") {
+            (is_altering, has_type) = (true, false);
+        } else if is("add") && has_type {
+            (is_altering, has_type) = (false, false);
+        }
+        has_type |= is_altering && is("type");
+        has_type && is("using")
+    })
+}
+
 fn is_named(schema: &TableSchema, name: &Relation) -> bool {
     schema.table == name.table && (name.schema.is_empty() || schema.schema == name.schema)
 }
@@ -142,9 +161,13 @@ impl FormerNames {
                 schema.former_name = Some(former);
             }
             Statement::Detach { parent } => schema.lost_partition = is_named(schema, parent),
+            Statement::Convert => schema.converts_rows = true,
             Statement::Other | Statement::Drop(_) | Statement::Rename { .. } => {}
         }
-        schema.reuses_name || schema.former_name.is_some() || schema.lost_partition
+        schema.reuses_name
+            || schema.former_name.is_some()
+            || schema.lost_partition
+            || schema.converts_rows
     }
 }
 
@@ -177,6 +200,18 @@ mod tests {
             ("ALTER TABLE staging.t SET SCHEMA public", Some("staging.t")),
             ("ALTER TABLE t SET SCHEMA public", Some(".t")),
             ("ALTER TABLE t DETACH PARTITION low CONCURRENTLY", Some("")),
+            (
+                "ALTER TABLE t ADD c int, ALTER a TYPE text USING b",
+                Some(""),
+            ),
+            (
+                "ALTER TABLE t ALTER a TYPE text, ADD UNIQUE USING INDEX i",
+                None,
+            ),
+            (
+                "ALTER TABLE t ADD type int, ADD EXCLUDE USING gist (a WITH =)",
+                None,
+            ),
             ("ALTER TABLE t RENAME a TO t", None),
             ("ALTER TABLE t RENAME \"to\" TO t", None),
             ("ALTER TABLE parent RENAME TO other", None),

@@ -140,6 +140,7 @@ impl Session {
                 flush_interval: Duration::from_secs(5),
             },
             follows_schemas,
+            fills_unchanged: follows_schemas,
             mask_key: Some(b"key".to_vec()),
         };
         let position = position.map(|lsn| Checkpoint::new(Lsn(lsn), 1));

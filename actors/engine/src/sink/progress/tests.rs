@@ -298,3 +298,24 @@ fn only_a_user_approves_the_dump_of_a_joined_table_without_rules() {
     spec.add(Some("copy"), 5, true);
     assert_eq!(spec.requests(), ["copy"]);
 }
+
+#[test]
+fn a_table_is_stale_from_a_verification_with_differences_until_one_without() {
+    let mut spec = Spec::default();
+    spec.add(Some("t2"), 5, false);
+    for (result, stale_count) in [
+        (VerifyResult::Equal, 1),
+        (VerifyResult::Different, 2),
+        (VerifyResult::Different, 2),
+        (VerifyResult::Unknown, 2),
+        (VerifyResult::Equal, 1),
+    ] {
+        let reports = ["t1", "t2"].map(|table| TableReport {
+            result,
+            ..TableReport::new(TableName::public(table), Lsn(9))
+        });
+        spec.apply(spec.progress().after_verification(&reports, spec.nonce));
+        assert_eq!(spec.progress().requests.len(), stale_count, "{result:?}");
+        assert!(spec.progress().next_dump().is_none());
+    }
+}

@@ -190,13 +190,45 @@ fn an_added_column_needs_a_resync_unless_its_value_is_known() {
 }
 
 #[test]
+fn a_default_whose_text_may_differ_from_the_streams_needs_a_resync() {
+    for (oid, needs_resync) in [(TEXT, false), (MONEY_OID, true), (20_001, true)] {
+        let mut later = exact(&[("n", 2, oid)]);
+        later.columns[1].existing_rows_value = Some("1".to_owned());
+        let plan = Database::with(&exact(&[])).follow(&later);
+        assert_eq!(plan.resync.is_some(), needs_resync, "{oid}");
+    }
+}
+
+#[test]
+fn a_column_that_was_not_selected_before_is_not_new() {
+    let mut database = Database::with(&exact(&[]));
+    let with_unselected = Table {
+        last_number: 2,
+        ..exact(&[])
+    };
+    assert_eq!(database.follow(&with_unselected).resync, None);
+    assert!(database.follow(&exact(&[("a", 2, TEXT)])).resync.is_some());
+    assert_eq!(database.follow(&exact(AB)).resync, None);
+}
+
+#[test]
+fn another_mask_needs_a_resync() {
+    let mut database = Database::with(&exact(AB));
+    for mask in [Some("hash 1114 -1"), Some("hash 1184 -1"), None] {
+        let mut later = exact(AB);
+        later.columns[1].mask = mask.map(str::to_owned);
+        assert_eq!(database.follow(&later).resync, Some(REMASKED), "{mask:?}");
+    }
+}
+
+#[test]
 fn the_stored_format_is_stable() {
     let json = concat!(
         r#"{"format":1,"id":1,"revision":1,"writer":"events/shop/1","#,
         r#""name":{"schema":"public","table":"t"},"oid":20000,"slots":[{"id":1,"#,
         r#""target":{"scalar":"Int32","is_array":false,"is_nullable":false},"is_text":false,"#,
         r#""source":{"name":"id","number":1,"type_oid":23,"base_type_oid":23,"type_modifier":-1}}],"#,
-        r#""key":[1],"last_slot":1,"observed_at":1000,"noted":null,"min_version":0}"#,
+        r#""key":[1],"last_slot":1,"last_number":1,"observed_at":1000,"noted":null,"min_version":0}"#,
     );
     let stored: Layout = serde_json::from_str(json).unwrap();
     assert_eq!(Database::with(&from_catalog(&[])).layouts, [stored]);

@@ -184,6 +184,21 @@ pub(super) async fn text_columns(server: &ClickHouse) -> Result<()> {
     Ok(())
 }
 
+pub(super) async fn widened_arrays(server: &ClickHouse) -> Result<()> {
+    let mut it = Fixture::open(server, "arrays").await?;
+    let mut t = table("t", vec![column("id", 1, 23), column("a", 2, 1007)]);
+    it.write([schema(1, &t), insert(2, &arc(&t), &["1", "{1}"])])
+        .await?;
+    t.columns[1] = column("a", 2, 1016);
+    it.write([schema(3, &t), insert(4, &arc(&t), &["2", "{5000000000}"])])
+        .await?;
+    assert_eq!(
+        (it.view("t").await?, it.requested()),
+        ("id,a 1,NULL 2,[5000000000]".into(), "t".into())
+    );
+    Ok(())
+}
+
 /// Fails each statement of a change that renames a table over another and alters its columns.
 pub(super) async fn interrupted_changes(server: &ClickHouse) -> Result<()> {
     let before = Table {

@@ -133,6 +133,7 @@ pub(super) async fn run(setup: Setup<'_>) -> anyhow::Result<Report> {
         settings,
         batching: kind.batching,
         follows_schemas: kind.follows_schemas,
+        fills_unchanged: kind.fills_unchanged,
         mask_key: None,
     };
     let (mut collector, mut count) = (Collector::new(collecting, None), 0);
