@@ -30,16 +30,13 @@ use pgcapture_engine::sink::{
 };
 
 use self::{
-    commit::Committer, encode::Encoding, local::Directory, s3::Bucket, store::Store,
-    writer::FileSink,
+    commit::Committer, encode::Encoding, field::STRING_COLUMNS, local::Directory, s3::Bucket,
+    store::Store, writer::FileSink,
 };
 use crate::{
     http::TLS_CA,
     sink::{Connector, Kind, Opened, OptionKind, Repairs, Target},
 };
-
-/// The option that stores chosen columns as strings in Parquet files.
-const STRING_COLUMNS: &str = "string_columns";
 
 pub(crate) const KIND: Kind = Kind {
     name: "files",

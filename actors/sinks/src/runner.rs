@@ -21,7 +21,6 @@ use std::{convert::Infallible, sync::Arc, time::Duration};
 
 use pgcapture_engine::{
     delivery::ledger::Ack,
-    lsn::Lsn,
     sink::{
         collector::{Collector, Work, window},
         error::SinkError,
@@ -32,15 +31,15 @@ use tokio::{
     time::{MissedTickBehavior, interval},
 };
 
-pub use self::status::{State, Status};
+pub use self::{
+    reader::Gate,
+    status::{State, Status},
+};
 use self::{resync::Resync, retry::Retry, target::TargetWriter};
 use crate::{definition::Definition, host::Host};
 
 /// How often the writer checks for resync requests and for the end of their dump.
 const RESYNC_POLL_INTERVAL: Duration = Duration::from_millis(200);
-
-/// The position before which the sink must wait, while its target is being verified.
-pub type Gate = watch::Receiver<Option<Lsn>>;
 
 /// Runs a sink until it halts. Dropping the future stops the sink and loses nothing.
 pub async fn run(

@@ -9,6 +9,9 @@ use pgcapture_engine::sink::{
 };
 use serde::{Deserialize, Serialize};
 
+/// The option that stores chosen columns as strings in Parquet files.
+pub(super) const STRING_COLUMNS: &str = "string_columns";
+
 /// The prefix of the metadata columns.
 const RESERVED_PREFIX: &str = "_pgc_";
 

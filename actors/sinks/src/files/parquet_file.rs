@@ -15,9 +15,8 @@ use pgcapture_engine::sink::{
 };
 
 use super::{
-    STRING_COLUMNS,
     column::ColumnData,
-    field::{Field, Scalar},
+    field::{Field, STRING_COLUMNS, Scalar},
 };
 use crate::format::json::{operation_name, write_version};
 

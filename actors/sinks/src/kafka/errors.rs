@@ -76,14 +76,20 @@ pub(super) fn from_connection(code: Code, reason: &str) -> SinkError {
         let advice = "the broker needs a client certificate that it trusts: set the options tls_cert and tls_key";
         return SinkError::new(&sink::DENIED, format!("{reason}; {advice}"));
     }
-    let suggests_plaintext = reason.contains("SSL handshake failed")
-        && (reason.contains("PLAINTEXT") || reason.contains("wrong version number"));
-    let advice = if suggests_plaintext {
-        "; if this port of the broker has no TLS, set the option tls=false"
-    } else if reason.contains("certificate verify failed") {
-        "; if the broker has a private CA, set the option tls_ca"
-    } else {
-        ""
+    // How a plaintext listener's close appears depends on its timing.
+    let is_closed = [
+        "Disconnected",
+        "unexpected eof",
+        "wrong version number",
+        "transport error",
+    ];
+    if reason.contains("SSL_HANDSHAKE") && is_closed.iter().any(|it| reason.contains(it)) {
+        let advice = "if this port of the broker has no TLS, set the option tls=false";
+        return SinkError::new(&sink::UNAVAILABLE, format!("{reason}; {advice}"));
+    }
+    let advice = match reason.contains("certificate verify failed") {
+        true => "; if the broker has a private CA, set the option tls_ca",
+        false => "",
     };
     SinkError::new(classify(code), format!("{reason}{advice}"))
 }

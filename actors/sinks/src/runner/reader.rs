@@ -7,6 +7,7 @@ use pgcapture_engine::{
     codes::sink,
     delivery::ledger::Ack,
     log::batch::MalformedBatch,
+    lsn::Lsn,
     sink::{
         collector::{Collector, Work},
         error::SinkError,
@@ -14,14 +15,16 @@ use pgcapture_engine::{
     },
 };
 use tokio::{
-    sync::mpsc,
+    sync::{mpsc, watch},
     time::{Instant, sleep_until},
 };
 
-use super::Gate;
 use crate::host::{Host, Subscription};
 
 const OUTDATED_RANGE: &str = "the sink's target already has newer changes";
+
+/// The position before which the sink must wait, while its target is being verified.
+pub type Gate = watch::Receiver<Option<Lsn>>;
 
 /// The error of a half whose other half has stopped.
 pub(super) fn stopped() -> SinkError {

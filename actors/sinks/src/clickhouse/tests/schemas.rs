@@ -186,10 +186,15 @@ pub(super) async fn text_columns(server: &ClickHouse) -> Result<()> {
 
 pub(super) async fn widened_arrays(server: &ClickHouse) -> Result<()> {
     let mut it = Fixture::open(server, "arrays").await?;
-    let mut t = table("t", vec![column("id", 1, 23), column("a", 2, 1007)]);
+    let array = |type_oid, element| Column {
+        type_oid,
+        is_array: true,
+        ..column("a", 2, element)
+    };
+    let mut t = table("t", vec![column("id", 1, 23), array(1007, 23)]);
     it.write([schema(1, &t), insert(2, &arc(&t), &["1", "{1}"])])
         .await?;
-    t.columns[1] = column("a", 2, 1016);
+    t.columns[1] = array(1016, 20);
     it.write([schema(3, &t), insert(4, &arc(&t), &["2", "{5000000000}"])])
         .await?;
     assert_eq!(
