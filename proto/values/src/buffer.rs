@@ -15,6 +15,19 @@ pub(crate) fn append_arguments(out: &mut String, arguments: Arguments<'_>) {
     debug_assert!(result.is_ok(), "writing to a String cannot fail");
 }
 
+/// Appends an integer. This is several times faster than `append!`.
+pub(crate) fn integer(number: impl itoa::Integer, out: &mut String) {
+    out.push_str(itoa::Buffer::new().format(number));
+}
+
+/// Appends a number that is not negative, with at least `width` digits.
+pub(crate) fn padded(number: i64, width: usize, out: &mut String) {
+    let mut buffer = itoa::Buffer::new();
+    let digits = buffer.format(number);
+    (digits.len()..width).for_each(|_| out.push('0'));
+    digits.chars().for_each(|digit| out.push(digit));
+}
+
 /// Returns the text that was appended since `out` had the length `start`.
 pub(crate) fn since(out: &str, start: usize) -> &str {
     out.get(start..).unwrap_or_default()

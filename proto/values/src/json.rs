@@ -101,7 +101,8 @@ const fn is_string(value: Value<'_>) -> bool {
 pub fn write_string(text: &str, out: &mut String) {
     out.push('"');
     let mut rest = text;
-    while let Some(at) = rest.bytes().position(needs_escape) {
+    let is_plain = !has_escapes(text);
+    while !is_plain && let Some(at) = rest.bytes().position(needs_escape) {
         let (before, after) = rest.split_at(at);
         let mut after = after.chars();
         out.push_str(before);
@@ -116,11 +117,17 @@ pub fn write_string(text: &str, out: &mut String) {
 
 /// Turns the text from `start` on into a JSON string.
 fn quote_since(out: &mut String, start: usize) {
-    if since(out, start).bytes().any(needs_escape) {
+    if has_escapes(since(out, start)) {
         escape_since(out, start, escape);
     }
     out.insert(start, '"');
     out.push('"');
+}
+
+/// Without an early exit, the compiler can test many bytes at once.
+fn has_escapes(text: &str) -> bool {
+    text.bytes()
+        .fold(false, |found, byte| found | needs_escape(byte))
 }
 
 const fn needs_escape(byte: u8) -> bool {

@@ -5,7 +5,7 @@
 
 use crate::{
     array::{Array, Item},
-    buffer::{append, hex},
+    buffer::{append, hex, integer},
     builtin, nested,
     reader::Reader,
     times::{self, Style},
@@ -28,10 +28,10 @@ pub fn write(types: &Types, value: Value<'_>, out: &mut String) {
     match value {
         Value::Null => {}
         Value::Bool(value) => out.push(if value { 't' } else { 'f' }),
-        Value::Int2(number) => append!(out, "{number}"),
-        Value::Int4(number) => append!(out, "{number}"),
-        Value::Int8(number) => append!(out, "{number}"),
-        Value::Oid(number) => append!(out, "{number}"),
+        Value::Int2(number) => integer(number, out),
+        Value::Int4(number) => integer(number, out),
+        Value::Int8(number) => integer(number, out),
+        Value::Oid(number) => integer(number, out),
         Value::Float4(number) => builtin::single(number, out),
         Value::Float8(number) => builtin::double(number, out),
         Value::Numeric(number) => number.write(out),

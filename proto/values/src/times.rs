@@ -1,7 +1,7 @@
 //! Formats dates and times over PostgreSQL's full range.
 
 use crate::{
-    buffer::append,
+    buffer::padded,
     calendar::{DAY_MICROS, date_from_days},
 };
 
@@ -48,9 +48,14 @@ pub(crate) fn timestamp(micros: i64, has_zone: bool, style: Style, out: &mut Str
 pub(crate) fn clock(micros: i64, out: &mut String) {
     let (seconds, fraction) = (micros / 1_000_000, micros % 1_000_000);
     let (hours, minutes) = (seconds / 3_600, seconds / 60 % 60);
-    append!(out, "{hours:02}:{minutes:02}:{:02}", seconds % 60);
+    padded(hours, 2, out);
+    for part in [minutes, seconds % 60] {
+        out.push(':');
+        padded(part, 2, out);
+    }
     if fraction > 0 {
-        append!(out, ".{fraction:06}");
+        out.push('.');
+        padded(fraction, 6, out);
         out.truncate(out.trim_end_matches('0').len());
     }
 }
@@ -63,7 +68,12 @@ fn day(days: i64, style: Style, out: &mut String) -> &'static str {
         Style::Iso8601 if year < 0 => ("-", -year, ""),
         Style::Postgres | Style::Iso8601 => ("", year, ""),
     };
-    append!(out, "{sign}{year:04}-{month:02}-{day:02}");
+    out.push_str(sign);
+    padded(year, 4, out);
+    for part in [month, day] {
+        out.push('-');
+        padded(part, 2, out);
+    }
     era
 }
 

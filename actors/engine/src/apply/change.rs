@@ -113,7 +113,11 @@ pub(crate) enum WireValue<'a> {
 }
 
 /// Consumes the next protobuf field. Only the varint and length-delimited wire types occur.
-#[inline]
+#[expect(
+    clippy::inline_always,
+    reason = "it runs several times per value, and is otherwise not inlined"
+)]
+#[inline(always)]
 pub(crate) fn next<'a>(rest: &mut &'a [u8]) -> Result<(u64, WireValue<'a>), MalformedBatch> {
     let tag = number(rest)?;
     let value = number(rest)?;

@@ -167,6 +167,13 @@ impl Ledger {
         }
     }
 
+    /// Returns the low watermark of [`Self::cursor`], without visiting every unacknowledged message.
+    #[must_use]
+    pub fn exact_low_watermark(&self) -> Checkpoint {
+        let last_acked = self.first_open().map_or(self.admitted, before);
+        last_acked.max(self.low_watermark)
+    }
+
     /// Registers a session.
     pub fn join(&mut self, session: SessionId, limits: SessionLimits) {
         let in_flight = InFlightState {

@@ -27,8 +27,11 @@ pub(crate) struct Json {
 /// Appends a version as 24 hexadecimal digits, which sort like the versions.
 pub(crate) fn write_version(version: Checkpoint, out: &mut String) {
     let number = u128::from(version.lsn.0) << 32 | u128::from(version.seq);
-    let digit = |place: u32| char::from_digit((number >> (4 * place)) as u32 & 0xF, 16);
-    out.extend((0..24).rev().filter_map(digit));
+    let digits: [u8; 24] = std::array::from_fn(|at| {
+        let four = (number >> (92 - 4 * at)) as u8 & 0xF;
+        four + if four < 10 { b'0' } else { b'a' - 10 }
+    });
+    out.push_str(str::from_utf8(&digits).unwrap_or_default());
 }
 
 /// Returns the value of `op` for an event.

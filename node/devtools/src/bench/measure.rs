@@ -180,8 +180,18 @@ fn proc_stat(process: &str) -> Option<ProcStat> {
 
 /// Returns the CPU time of a process plus its running and reaped children, at 10 ms resolution.
 pub(super) fn server_cpu(pid: u32) -> Duration {
-    let own = proc_stat(&pid.to_string());
-    let own = own.map_or(0.0, |stat| stat.ticks + stat.child_ticks);
+    let own = || proc_stat(&pid.to_string()).map_or((0.0, 0.0), |it| (it.ticks, it.child_ticks));
+    loop {
+        let ((_, reaped_before), running) = (own(), running_children_ticks(pid));
+        let (ticks, reaped) = own();
+        // A child that was reaped meanwhile may be counted twice or not at all.
+        if reaped <= reaped_before {
+            return Duration::from_secs_f64((ticks + reaped + running) / TICKS_PER_SECOND);
+        }
+    }
+}
+
+fn running_children_ticks(pid: u32) -> f64 {
     let processes = fs::read_dir("/proc").into_iter().flatten().flatten();
     let names = processes.map(|entry| entry.file_name());
     let children = names.filter_map(|name| {
@@ -190,8 +200,7 @@ pub(super) fn server_cpu(pid: u32) -> Duration {
         is_process.then(|| proc_stat(name)).flatten()
     });
     let children = children.filter(|stat| stat.parent == pid);
-    let ticks = own + children.map(|stat| stat.ticks).sum::<f64>();
-    Duration::from_secs_f64(ticks / TICKS_PER_SECOND)
+    children.map(|stat| stat.ticks).sum()
 }
 
 /// Returns the CPU time of all threads of a process, at 10 ms resolution. Zero if the process does

@@ -437,6 +437,7 @@ impl Model {
 
     fn check(&mut self, ledger: &Ledger) {
         let low_watermark = ledger.cursor(1_000).low_watermark;
+        assert_eq!(ledger.exact_low_watermark(), low_watermark);
         assert!(
             low_watermark >= self.low_watermark,
             "the low watermark never decreases"

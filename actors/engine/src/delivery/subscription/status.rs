@@ -76,7 +76,7 @@ impl Subscription {
     ) -> Option<SubscriptionStatus> {
         let ledger = self.ledger.as_ref();
         let low_watermark = match ledger {
-            Some(ledger) => ledger.cursor(0).low_watermark,
+            Some(ledger) => ledger.exact_low_watermark(),
             None => self.cursor.as_ref()?.low_watermark,
         };
         let clients = self.readers.clients().into_iter();

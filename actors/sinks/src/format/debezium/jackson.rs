@@ -25,7 +25,11 @@ pub(super) fn string(text: &str, out: &mut String) {
     let needs_escape = |byte: u8| matches!(byte, ..b' ' | b'"' | b'\\' | 0xF0..);
     out.push('"');
     let mut rest = text;
-    while let Some(at) = rest.bytes().position(needs_escape) {
+    // Without an early exit, the compiler can test many bytes at once.
+    let has_escapes = text
+        .bytes()
+        .fold(false, |found, byte| found | needs_escape(byte));
+    while has_escapes && let Some(at) = rest.bytes().position(needs_escape) {
         let (plain, special) = rest.split_at(at);
         out.push_str(plain);
         let mut characters = special.chars();
