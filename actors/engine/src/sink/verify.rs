@@ -186,7 +186,7 @@ mod tests {
     }
 
     fn rows() -> impl Strategy<Value = Rows> {
-        prop::collection::btree_map([0..3_u8, 0..3_u8], [0..2_u8], 0..6)
+        prop::collection::btree_map([0..3_u8, 0..3_u8], prop::array::uniform1(0..2_u8), 0..6)
     }
 
     proptest! {

@@ -13,6 +13,7 @@ use pgcapture_engine::{
     codes::{ErrorCode, sink},
     delivery::ledger::Capacity,
     dump::{DumpId, TableName},
+    lsn::Lsn,
     sink::{
         allow::Destination,
         event::{Batch, Batching},
