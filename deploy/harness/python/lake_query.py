@@ -19,6 +19,8 @@ def main() -> None:
         }
     )
     connection.execute("SET TimeZone = 'UTC'")
+    # DuckDB draws it on standard output once a query has run for two seconds.
+    connection.execute("SET enable_progress_bar = false")
     for line in sys.stdin:
         try:
             rows = (
