@@ -148,8 +148,10 @@ async fn rejects_what_it_cannot_compare(clickhouse: &ClickHouse, it: &SinkFixtur
     first.until_output("all equal").await?;
 
     clickhouse.query("DROP VIEW shop.t").await?;
-    let rejections = "sink verify olap --tables t # 3: unknown … view was dropped
-         sink verify olap --tables unselected # 4: no captured table
+    let unknown = it.node.run("sink verify olap --tables t # 3: 1 unknown");
+    let report = unknown.await?.stdout;
+    assert!(report.contains("view was dropped"), "{report}");
+    let rejections = "sink verify olap --tables unselected # 4: no captured table
          sink verify nothing # 4: PGC-K03
          sink pause olap
          sink verify olap # 3: PGC-K21 … paused";
