@@ -174,7 +174,22 @@ print_counts() {
     ((passed > 0))
 }
 
+# print_failures: repeats the end of each failed test's output, because a CI service may show only the last lines.
+print_failures() {
+    awk '
+        /^---- .* stdout ----$/ || /^failures:$/ {
+            if (title) print title
+            for (line = (count > 20 ? count - 20 : 0); title && line < count; line++) print substr(kept[line], 1, 400)
+            title = /^----/ ? $0 : ""
+            count = 0
+            next
+        }
+        title && NF { kept[count++] = $0 }
+    ' "$logs"/*.log
+}
+
 report() {
+    print_failures
     if [[ -e $logs/skipped-checks ]]; then cat "$logs/skipped-checks"; fi
     print_counts || fail 1 "no test ran" "read the messages above"
     if $has_failed; then fail 1 "a step failed" "search the messages above for \"error:\""; fi
