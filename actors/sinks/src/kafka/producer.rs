@@ -25,7 +25,11 @@ use super::{
 const BATCH_BYTES: usize = 1_000_000;
 
 /// The most bytes that wait for the brokers, unless one record is larger.
-const QUEUE_BYTES: usize = 16 << 20;
+const QUEUE_BYTES: usize = 3 << 20;
+
+/// librdkafka's broker thread spins while a request is in flight and a queued record is older than
+/// this. A broker takes about as long for a full queue, so the two limits belong together.
+const LINGER_MS: &str = "10";
 
 /// rdkafka's own flush and commit wait in steps of 100 ms.
 const POLL_STEP: Duration = Duration::from_millis(1);
@@ -74,8 +78,7 @@ impl Producer {
             .set("transaction.timeout.ms", "60000")
             .set("partitioner", "murmur2_random")
             .set("compression.type", config.compression)
-            // Elapses while the transaction's partitions are being registered.
-            .set("linger.ms", "2")
+            .set("linger.ms", LINGER_MS)
             .set("batch.size", BATCH_BYTES.to_string())
             .set("message.max.bytes", request_bytes.to_string())
             .set("queue.buffering.max.kbytes", queue_kib.to_string())
