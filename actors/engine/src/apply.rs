@@ -15,6 +15,7 @@
 //! - [`recovery`] determines how far a promoted standby had applied the change log.
 
 pub mod change;
+pub mod change_parser;
 pub mod initial_copy;
 pub mod schema;
 pub mod upgrade;

@@ -6,6 +6,7 @@
 //! with its source.
 
 pub mod allow;
+pub mod cells;
 pub mod collector;
 pub mod error;
 pub mod event;

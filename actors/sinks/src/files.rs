@@ -11,6 +11,7 @@ mod field;
 mod layout;
 mod local;
 mod parquet_file;
+mod row_group;
 mod s3;
 mod shape;
 mod store;

@@ -9,11 +9,12 @@ use pgcapture_engine::{
     dump::TableName,
     lsn::{Lsn, PgTime},
     sink::{
+        cells::{Cell, Cells},
         error::SinkError,
         event::{Batch, Body, Event, Operation, Row},
         settings::Format,
         stamp::Writer,
-        table::{Cell, Column, Exactness, Table},
+        table::{Column, Exactness, Table},
     },
 };
 
@@ -62,12 +63,12 @@ pub(crate) fn orders() -> Arc<Table> {
     Arc::new(table("orders", vec![id, column("note", 2, 25)]))
 }
 
-pub(crate) fn int8(value: i64) -> Cell {
-    Cell::Binary(value.to_be_bytes().to_vec().into())
+pub(crate) fn int8(value: i64) -> Cell<'static> {
+    Cell::Binary(value.to_be_bytes().to_vec().leak())
 }
 
-pub(crate) fn text(value: &str) -> Cell {
-    Cell::Binary(value.to_owned().into())
+pub(crate) fn text(value: &str) -> Cell<'static> {
+    Cell::Binary(value.as_bytes().to_vec().leak())
 }
 
 pub(crate) const fn at(lsn: u64, seq: u32) -> Checkpoint {
@@ -94,8 +95,10 @@ pub(crate) fn event(lsn: u64, body: Body) -> Event {
 /// A row event. The `cells` of a delete are its old row.
 pub(crate) fn row(lsn: u64, table: &Arc<Table>, operation: Operation, cells: Vec<Cell>) -> Event {
     let (new, old) = match operation {
-        Operation::Delete => (Vec::new(), cells),
-        Operation::Insert | Operation::Update | Operation::Read => (cells, Vec::new()),
+        Operation::Delete => (Cells::default(), Cells::from_iter(cells)),
+        Operation::Insert | Operation::Update | Operation::Read => {
+            (Cells::from_iter(cells), Cells::default())
+        }
     };
     let table = Arc::clone(table);
     event(
@@ -111,9 +114,15 @@ pub(crate) fn row(lsn: u64, table: &Arc<Table>, operation: Operation, cells: Vec
 }
 
 /// The two halves of an update of the key.
-pub(crate) fn key_change(lsn: u64, table: &Arc<Table>, old: &[Cell], new: &[Cell]) -> [Event; 2] {
+pub(crate) fn key_change(
+    lsn: u64,
+    table: &Arc<Table>,
+    old: &[Cell<'_>],
+    new: &[Cell<'_>],
+) -> [Event; 2] {
     [Operation::Delete, Operation::Insert].map(|operation| {
-        let (table, new, old) = (Arc::clone(table), new.to_vec(), old.to_vec());
+        let table = Arc::clone(table);
+        let [new, old] = [new, old].map(|cells| cells.iter().copied().collect());
         event(
             lsn,
             Body::Row(Row {

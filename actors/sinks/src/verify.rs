@@ -16,7 +16,7 @@ pub trait Inspector: Send + Sync {
     /// writing changes at or after `at` until this returns. Fails if another instance may have.
     async fn freeze(&mut self, tables: &[TableName], at: Lsn) -> Result<(), SinkError>;
 
-    /// Returns a table's snapshot, or the reason why it cannot be compared with this schema.
+    /// Returns the snapshot of a table that has a key, or how the target's definition differs.
     fn table(&self, table: &Arc<Table>) -> Result<Box<dyn FrozenTable>, String>;
 
     /// Removes the snapshots.

@@ -6,7 +6,7 @@
 use std::{collections::BTreeSet, future::pending, sync::Arc};
 
 use pgcapture_engine::{
-    apply::change::Change,
+    apply::{change::Change, change_parser::ChangeParser},
     cluster::State,
     delivery::{
         capture_options::{CaptureOptions, OptionError},
@@ -150,17 +150,22 @@ impl Schemas {
         let changes = changes(rows.payloads());
         let mut catalog = Catalog::new();
         let mut additions = Vec::new();
+        let mut parser = ChangeParser::default();
         for (index, entry) in &changes {
-            let row = entry.inner().and_then(Change::parse).map_err(malformed)?;
-            let (schemas, keeps_payload) = if is_ddl_row(&row) {
+            let encoded = entry.inner().map_err(malformed)?;
+            let parsed = parser.parse(encoded).map_err(malformed)?;
+            let row = parsed.change;
+            let (schemas, keeps_payload) = if is_ddl_row(row) {
                 let is_wanted = |schema: &str, table: &str| self.filter.selects(schema, table);
-                let recorded = Recorded::of(&row);
+                let recorded = Recorded::of(row);
                 let schemas = recorded.map(|it| self.tracker.statement(it, is_wanted));
                 let is_dumped = matches!(rows, Rows::Dump(_));
                 let keeps_payload = is_dumped || self.filter.wants(entry).map_err(malformed)?;
                 (schemas.unwrap_or_default(), keeps_payload)
+            } else if parsed.has_same_shape {
+                continue;
             } else {
-                (self.of_row(&row, &mut catalog, &changes).await?, true)
+                (self.of_row(row, &mut catalog, &changes).await?, true)
             };
             if !schemas.is_empty() || !keeps_payload {
                 let fields = CaptureMessage {

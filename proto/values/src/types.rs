@@ -8,6 +8,8 @@ use pgcapture_proto::admin::v1::TypeLayout;
 #[derive(Debug, Default)]
 pub struct Types {
     layouts: HashMap<u32, TypeLayout>,
+    /// The lowest key of `layouts`, which spares each value of a built-in type the lookup.
+    lowest_oid: u32,
     names: HashMap<(u32, u32), String>,
 }
 
@@ -15,6 +17,7 @@ impl Types {
     pub fn add_layouts(&mut self, layouts: impl IntoIterator<Item = TypeLayout>) {
         let layouts = layouts.into_iter().map(|layout| (layout.oid, layout));
         self.layouts.extend(layouts);
+        self.lowest_oid = self.layouts.keys().copied().min().unwrap_or(0);
     }
 
     /// Records the name of the object `oid`, as a value of the OID alias type `type_oid`.
@@ -29,11 +32,12 @@ impl Types {
     }
 
     /// Returns the base type of a domain, or `oid` itself for any other type.
+    #[inline]
     pub(crate) fn base(&self, oid: u32) -> u32 {
         let mut base = oid;
         // Domains can be nested. The bound prevents an endless loop on a corrupt response.
         for _ in 0..32 {
-            match self.layouts.get(&base) {
+            match self.layout(base) {
                 Some(layout) if layout.kind == "d" => base = layout.made_of,
                 _ => break,
             }
@@ -43,7 +47,11 @@ impl Types {
 
     /// Returns the layout of a user-defined type.
     #[must_use]
+    #[inline]
     pub fn layout(&self, oid: u32) -> Option<&TypeLayout> {
+        if oid < self.lowest_oid {
+            return None;
+        }
         self.layouts.get(&oid)
     }
 

@@ -134,16 +134,23 @@ pub(crate) fn next<'a>(rest: &mut &'a [u8]) -> Result<(u64, WireValue<'a>), Malf
     Ok((tag >> 3, part))
 }
 
-/// Decodes a varint, with a fast path for the common one-byte case.
-#[inline]
+/// Decodes a varint, with a fast path for tags and for the lengths of ordinary rows.
+#[expect(clippy::inline_always, reason = "see `next`")]
+#[inline(always)]
 fn number(rest: &mut &[u8]) -> Result<u64, MalformedBatch> {
-    match rest.split_first() {
-        Some((byte @ ..0x80, after)) => {
-            *rest = after;
-            Ok(u64::from(*byte))
-        }
-        _ => decode_varint(rest).map_err(|_| MalformedBatch),
-    }
+    let number;
+    (number, *rest) = match *rest {
+        [byte @ ..0x80, after @ ..] => (u64::from(*byte), after),
+        [low, high @ ..0x80, after @ ..] => (u64::from(low & 0x7F) | u64::from(*high) << 7, after),
+        bytes => long_number(bytes)?,
+    };
+    Ok(number)
+}
+
+/// Takes and returns the slice by value, so that the caller can keep it in registers.
+fn long_number(mut bytes: &[u8]) -> Result<(u64, &[u8]), MalformedBatch> {
+    let number = decode_varint(&mut bytes).map_err(|_| MalformedBatch)?;
+    Ok((number, bytes))
 }
 
 fn text(bytes: &[u8]) -> Result<&str, MalformedBatch> {

@@ -81,40 +81,31 @@ impl Outgoing<'_> {
         2 + self.checkpoint_length() + self.payload.len() + self.fields.len() + time
     }
 
-    #[expect(
-        clippy::cast_possible_truncation,
-        reason = "a checkpoint takes at most 23 bytes"
-    )]
-    fn write(&self, out: &mut BytesMut) {
+    /// Appends `lead`, and then the message.
+    #[inline]
+    fn write(&self, mut lead: ShortBytes, out: &mut BytesMut) {
         let Checkpoint { lsn, seq } = self.checkpoint;
-        out.put_u8(FIRST_FIELD_TAG);
-        out.put_u8(self.checkpoint_length() as u8);
+        lead.push_field(FIRST_FIELD_TAG, self.checkpoint_length() as u64);
         if lsn.0 != 0 {
-            out.put_u8(0x08);
-            encode_varint(lsn.0, out);
+            lead.push_field(0x08, lsn.0);
         }
         if seq != 0 {
-            out.put_u8(0x10);
-            encode_varint(u64::from(seq), out);
+            lead.push_field(0x10, seq.into());
         }
-        match self.data {
-            CheckpointData::None => {}
-            CheckpointData::Row(row_number) => {
-                out.put_slice(&[DATA_TAG, 4]);
-                out.put_u32(row_number);
-            }
-            CheckpointData::LastRow => out.put_slice(&[DATA_TAG, 1, LAST_ROW]),
+        lead.push_data(self.data);
+        let mut payload = self.payload;
+        if let Some(log_tag) = payload.split_off_first() {
+            lead.push(&[capture_tag(*log_tag)]);
         }
-        if let Some((log_tag, rest)) = self.payload.split_first() {
-            out.put_u8(capture_tag(*log_tag));
-            out.extend_from_slice(rest);
-        }
+        out.extend_from_slice(lead.written());
+        out.extend_from_slice(payload);
         if !self.fields.is_empty() {
             out.extend_from_slice(self.fields);
         }
         if let Some(time) = self.commit_time {
-            out.put_u8(COMMIT_TIME_TAG);
-            encode_varint(time.0.cast_unsigned(), out);
+            let mut end = ShortBytes::new();
+            end.push_field(COMMIT_TIME_TAG, time.0.cast_unsigned());
+            out.extend_from_slice(end.written());
         }
     }
 }
@@ -123,7 +114,7 @@ impl Outgoing<'_> {
 pub fn push_message(out: &mut BytesMut, message: &Outgoing<'_>) -> usize {
     let length = message.message_length();
     push_header(out, length);
-    message.write(out);
+    message.write(ShortBytes::new(), out);
     FRAME_HEADER_BYTES + length
 }
 
@@ -152,9 +143,9 @@ pub fn push_batch(out: &mut BytesMut, messages: &[Outgoing<'_>]) -> usize {
     out.put_u8(BATCH_TAG);
     encode_varint(inner as u64, out);
     for message in messages {
-        out.put_u8(FIRST_FIELD_TAG);
-        encode_varint(message.message_length() as u64, out);
-        message.write(out);
+        let mut lead = ShortBytes::new();
+        lead.push_field(FIRST_FIELD_TAG, message.message_length() as u64);
+        message.write(lead, out);
     }
     FRAME_HEADER_BYTES + length
 }
@@ -194,23 +185,13 @@ pub fn push_rows(out: &mut BytesMut, run: RowRun, payloads: &[&[u8]]) {
     let row_numbers = run.rows_before.saturating_add(1)..=u32::MAX;
     let numbered = others.iter().copied().zip(row_numbers).map(data);
     for (payload, data) in numbered.chain(last.map(|payload| (payload, CheckpointData::LastRow))) {
-        let mut lead = RowPrefix::default();
-        lead.push(&[FIRST_FIELD_TAG]);
-        lead.push_varint(length(payload, data) as u64);
-        lead.push(&[FIRST_FIELD_TAG]);
-        lead.push_varint((before_data + data.length()) as u64);
+        let mut lead = ShortBytes::new();
+        lead.push_field(FIRST_FIELD_TAG, length(payload, data) as u64);
+        lead.push_field(FIRST_FIELD_TAG, (before_data + data.length()) as u64);
         if run.range != 0 {
-            lead.push(&[0x10]);
-            lead.push_varint(run.range.into());
+            lead.push_field(0x10, run.range.into());
         }
-        match data {
-            CheckpointData::None => {}
-            CheckpointData::Row(row_number) => {
-                lead.push(&[DATA_TAG, 4]);
-                lead.push(&row_number.to_be_bytes());
-            }
-            CheckpointData::LastRow => lead.push(&[DATA_TAG, 1, LAST_ROW]),
-        }
+        lead.push_data(data);
         let (log_tag, fields) = payload.split_first().unwrap_or((&0, &[]));
         lead.push(&[capture_tag(*log_tag)]);
         out.extend_from_slice(lead.written());
@@ -219,17 +200,23 @@ pub fn push_rows(out: &mut BytesMut, run: RowRun, payloads: &[&[u8]]) {
 }
 
 /// Maximum size of a row's prefix: the message's tag and length, the checkpoint's tag and length,
-/// the range number, the checkpoint data and the change's tag.
-const ROW_PREFIX_BYTES_MAX: usize = (1 + 10) + (1 + 1) + (1 + 5) + 6 + 1;
+/// the LSN, the sequence number, the checkpoint data and the change's tag.
+const ROW_PREFIX_BYTES_MAX: usize = (1 + 10) + (1 + 1) + (1 + 10) + (1 + 5) + 6 + 1;
 
-/// A stack buffer for the bytes that precede a row's fields.
-#[derive(Default)]
-struct RowPrefix {
+/// A stack buffer for the bytes around a row's fields. Appending them one by one is much slower.
+struct ShortBytes {
     bytes: [u8; ROW_PREFIX_BYTES_MAX],
     length: usize,
 }
 
-impl RowPrefix {
+impl ShortBytes {
+    const fn new() -> Self {
+        Self {
+            bytes: [0; ROW_PREFIX_BYTES_MAX],
+            length: 0,
+        }
+    }
+
     #[inline]
     fn push(&mut self, bytes: &[u8]) {
         let end = self.length + bytes.len();
@@ -239,14 +226,28 @@ impl RowPrefix {
         }
     }
 
+    /// Appends a tag and a varint.
     #[inline]
     #[expect(clippy::cast_possible_truncation, reason = "seven bits at a time")]
-    fn push_varint(&mut self, mut value: u64) {
+    fn push_field(&mut self, tag: u8, mut value: u64) {
+        self.push(&[tag]);
         while value >= 0x80 {
             self.push(&[value as u8 | 0x80]);
             value >>= 7;
         }
         self.push(&[value as u8]);
+    }
+
+    #[inline]
+    fn push_data(&mut self, data: CheckpointData) {
+        match data {
+            CheckpointData::None => {}
+            CheckpointData::Row(row_number) => {
+                self.push(&[DATA_TAG, 4]);
+                self.push(&row_number.to_be_bytes());
+            }
+            CheckpointData::LastRow => self.push(&[DATA_TAG, 1, LAST_ROW]),
+        }
     }
 
     fn written(&self) -> &[u8] {

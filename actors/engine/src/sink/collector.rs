@@ -32,11 +32,10 @@ use super::{
     mapping::{HashKey, Mapped, Mapping},
     progress::{Moved, Request},
     settings::{OnTruncate, Settings},
-    table::Cell,
 };
 use crate::{
     apply::{
-        change::Change,
+        change_parser::ChangeParser,
         effects::{StaleTable, stale_message},
     },
     checkpoint::Checkpoint,
@@ -214,16 +213,22 @@ impl Collector {
     /// Adds the next messages of the session.
     pub fn push(&mut self, delivery: &Delivery, now: Duration) {
         self.dump = self.dump.max(delivery.dump);
+        let mut parser = ChangeParser::default();
         for message in &delivery.messages {
-            self.push_message(message, now);
+            self.push_message(message, &mut parser, now);
         }
     }
 
-    fn push_message(&mut self, message: &Message, now: Duration) {
+    fn push_message<'a>(
+        &mut self,
+        message: &'a Message,
+        parser: &mut ChangeParser<'a>,
+        now: Duration,
+    ) {
         if self.failure.is_some() {
             return;
         }
-        let is_barrier = match self.add(message) {
+        let is_barrier = match self.add(message, parser) {
             Ok(is_barrier) => is_barrier,
             Err(failure) => {
                 self.seal();
@@ -260,14 +265,20 @@ impl Collector {
     }
 
     /// Adds a message's events to the open work. Returns whether the work must end after them.
-    fn add(&mut self, message: &Message) -> Result<bool, SinkError> {
+    fn add<'a>(
+        &mut self,
+        message: &'a Message,
+        parser: &mut ChangeParser<'a>,
+    ) -> Result<bool, SinkError> {
         if self.tables.is_full() {
             let message = "the session has seen too many tables, and restarts to forget them";
             return Err(SinkError::new(&sink::NO_STREAM, message));
         }
-        let change = message.change.as_deref().map(Change::parse).transpose();
+        let change = message.change.as_deref().map(|it| parser.parse(it));
         let change = change
+            .transpose()
             .map_err(|_| malformed())?
+            .map(|parsed| parsed.change)
             .filter(|it| !is_ddl_row(it));
         let is_new = self.is_new(message);
         let mut is_barrier = false;
@@ -276,11 +287,11 @@ impl Collector {
             is_barrier = self.add_schemas(message, operation, is_new)?;
             is_barrier |= self.add_other(message, rest, is_new)?;
         }
-        if let (Some(change), Some(buffer), true) = (change, &message.change, is_new) {
+        if let Some(change) = change.filter(|_| is_new) {
             let is_delete = change.operation == relations::Operation::Delete;
             let (mapping, is_new_mapping) =
                 self.mapping((change.schema, change.table), is_delete)?;
-            let mapped = mapping.apply(&change, buffer, message.dump_position.is_some());
+            let mapped = mapping.apply(change, message.dump_position.is_some());
             let mapped = mapped.map_err(|_| malformed())?;
             self.note_table(mapping, is_new_mapping);
             self.add_rows(message, mapped)?;
@@ -371,7 +382,7 @@ impl Collector {
         };
         let is_rejected = self.options.settings.rejects_unchanged
             && row.operation != Operation::Delete
-            && row.new.contains(&Cell::Absent);
+            && row.new.has_absent();
         let mut rows = [first, Some(row)];
         if let Some(row) = rows
             .last_mut()
@@ -447,7 +458,8 @@ impl Collector {
                 schema: schema.schema.clone(),
                 table: schema.table.clone(),
             };
-            self.check_rename(self.tables.name_of(schema.oid), &name)?;
+            let known_name = self.tables.name_of(schema.oid).cloned();
+            self.check_rename(known_name.as_ref(), &name)?;
             let difference = self
                 .tables
                 .set(schema, row == Some(relations::Operation::Delete));
@@ -457,13 +469,15 @@ impl Collector {
             self.check_rename(former_name(schema).as_ref(), &name)?;
             let is_statement = row.is_none() && schema.origin() == Origin::Ddl;
             let after = message.ack.checkpoint.lsn;
-            let is_moved = matches!(difference, Difference::Renamed | Difference::Replaced);
+            let former_name = former_name(schema).or(known_name.filter(|it| *it != name));
+            let is_moved = former_name.is_some() || difference == Difference::Replaced;
             if let Some(request) = self.request_for(schema, &name, difference, after) {
                 self.open.work.requests.push(request);
             } else if is_moved || (is_statement && difference == Difference::New) {
                 self.open.work.moved.push(Moved {
                     name,
                     oid: schema.oid,
+                    former_name,
                     is_certain: is_moved,
                 });
             }

@@ -4,10 +4,7 @@ use std::{sync::Arc, time::Duration};
 
 use bytes::Bytes;
 
-use super::{
-    error::SinkError,
-    table::{Cell, Table},
-};
+use super::{cells::Cells, error::SinkError, table::Table};
 use crate::{
     checkpoint::Checkpoint,
     codes::sink,
@@ -81,9 +78,9 @@ pub struct Row {
     pub table: Arc<Table>,
     pub operation: Operation,
     /// One cell per column. Empty for a delete, unless it is half of a key change.
-    pub new: Vec<Cell>,
+    pub new: Cells,
     /// One cell per column, or empty if the stream has no old values. Never empty for a delete.
-    pub old: Vec<Cell>,
+    pub old: Cells,
     /// The row is one half of a key change. Both halves have the same `new` and `old`.
     pub is_key_change: bool,
 }
@@ -129,7 +126,7 @@ impl DeadLetter {
 impl Row {
     /// Returns the cells that identify the row: `old` for a delete, otherwise `new`.
     #[must_use]
-    pub fn cells(&self) -> &[Cell] {
+    pub const fn cells(&self) -> &Cells {
         match self.operation {
             Operation::Delete => &self.old,
             Operation::Insert | Operation::Update | Operation::Read => &self.new,

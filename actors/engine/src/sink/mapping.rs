@@ -2,20 +2,20 @@
 
 use std::sync::Arc;
 
-use bytes::Bytes;
 use hmac::{Hmac, Mac as _};
 use pgcapture_values::{Value, text};
 use sha2::Sha256;
 
 use super::{
+    cells::{Cell, Cells, CellsBuilder},
     error::SinkError,
     event::{Operation, Row},
     predicate::BoundPredicate,
     rules::{ColumnPattern, Mask, Rules},
-    table::{Cell, Column, TEXT_OID, Table},
+    table::{Column, TEXT_OID, Table},
 };
 use crate::{
-    apply::change::{self, Change},
+    apply::change::{self, Change, Field},
     codes::sink,
     decode::relations,
     log::batch::MalformedBatch,
@@ -93,21 +93,21 @@ impl Mapping {
         checked.map_err(|reason| rule_mismatch(&self.source, &reason))
     }
 
-    /// Maps a change, which must borrow from `buffer`.
     pub(super) fn apply(
         &self,
         change: &Change<'_>,
-        buffer: &Bytes,
         is_dumped: bool,
     ) -> Result<Mapped, MalformedBatch> {
-        let old = self.old_cells(change, buffer)?;
+        let old = self.old_cells(change)?;
         if change.operation == relations::Operation::Delete {
             return Ok(match self.matches(&old) {
                 Some(false) => Mapped::Nothing,
-                Some(true) | None => Mapped::One(self.row(Operation::Delete, Vec::new(), old)),
+                Some(true) | None => {
+                    Mapped::One(self.row(Operation::Delete, Cells::default(), old))
+                }
             });
         }
-        let new = self.new_cells(change, &old, buffer)?;
+        let new = self.new_cells(change, &old)?;
         let operation = match change.operation {
             _ if is_dumped => Operation::Read,
             relations::Operation::Insert => Operation::Insert,
@@ -116,13 +116,13 @@ impl Mapping {
             }
         };
         Ok(match self.matches(&new) {
-            Some(true) => Mapped::One(self.row(operation, new, Vec::new())),
+            Some(true) => Mapped::One(self.row(operation, new, Cells::default())),
             Some(false) => Mapped::Nothing,
-            None => Mapped::Undecided(self.row(operation, new, Vec::new())),
+            None => Mapped::Undecided(self.row(operation, new, Cells::default())),
         })
     }
 
-    fn update(&self, new: Vec<Cell>, old: Vec<Cell>) -> Mapped {
+    fn update(&self, new: Cells, old: Cells) -> Mapped {
         let mut key = self.source.key.iter();
         let is_key_change = !old.is_empty() && key.any(|index| old.get(*index) != new.get(*index));
         let (is_in, was_in) = match (self.filters.is_empty(), old.is_empty()) {
@@ -139,9 +139,9 @@ impl Mapping {
                 } else {
                     old
                 };
-                return Mapped::One(self.row(Operation::Delete, Vec::new(), old));
+                return Mapped::One(self.row(Operation::Delete, Cells::default(), old));
             }
-            (Some(true), Some(false)) => (None, self.row(Operation::Insert, new, Vec::new())),
+            (Some(true), Some(false)) => (None, self.row(Operation::Insert, new, Cells::default())),
             (Some(true), _) if is_key_change => {
                 let mut delete = self.row(Operation::Delete, new, old);
                 delete.is_key_change = true;
@@ -151,7 +151,7 @@ impl Mapping {
             }
             (Some(true), _) => (None, self.row(Operation::Update, new, old)),
         };
-        if was_in != Some(true) && row.new.contains(&Cell::Absent) {
+        if was_in != Some(true) && row.new.has_absent() {
             return Mapped::Incomplete(delete, row);
         }
         match delete {
@@ -160,7 +160,7 @@ impl Mapping {
         }
     }
 
-    fn matches(&self, cells: &[Cell]) -> Option<bool> {
+    fn matches(&self, cells: &Cells) -> Option<bool> {
         let mut result = Some(true);
         for filter in &self.filters {
             match filter.matches(&self.source, cells) {
@@ -172,57 +172,64 @@ impl Mapping {
         result
     }
 
-    fn key_only(&self, cells: &[Cell]) -> Vec<Cell> {
-        let keep = |(index, cell): (usize, &Cell)| match self.source.key.contains(&index) {
-            true => cell.clone(),
+    fn key_only(&self, cells: &Cells) -> Cells {
+        let keep = |(index, cell)| match self.source.key.contains(&index) {
+            true => cell,
             false => Cell::Absent,
         };
         cells.iter().enumerate().map(keep).collect()
     }
 
-    fn new_cells(
+    /// Returns one cell per column. `missing` gives the cell of a column that has no field.
+    #[inline]
+    fn cells<'a>(
         &self,
-        change: &Change<'_>,
-        old: &[Cell],
-        buffer: &Bytes,
-    ) -> Result<Vec<Cell>, MalformedBatch> {
-        let mut fields = change.new.iter().peekable();
-        let mut cells = Vec::with_capacity(self.source.columns.len());
+        mut fields: &[Field<'a>],
+        missing: impl Fn(usize) -> Cell<'a>,
+    ) -> Result<Cells, MalformedBatch> {
+        let sizes = fields.iter().map(|field| match field.value {
+            change::Value::Null => 0,
+            change::Value::Binary(bytes) | change::Value::Text(bytes) => bytes.len(),
+        });
+        let mut cells = CellsBuilder::new(self.source.columns.len(), sizes.sum());
         for (index, column) in self.source.columns.iter().enumerate() {
-            cells.push(match fields.next_if(|field| field.name == column.name) {
-                Some(field) => cell(field.value, buffer),
-                // An unchanged TOASTed key is in the old row.
-                None => match old.get(index) {
-                    Some(Cell::Null) | None => Cell::Absent,
-                    Some(known) => known.clone(),
-                },
+            cells.push(match fields {
+                [field, later @ ..] if field.name == column.name => {
+                    fields = later;
+                    cell(field.value)
+                }
+                _ => missing(index),
             });
         }
-        fields.next().map_or(Ok(cells), |_| Err(MalformedBatch))
+        fields
+            .is_empty()
+            .then(|| cells.finish())
+            .ok_or(MalformedBatch)
     }
 
-    fn old_cells(&self, change: &Change<'_>, buffer: &Bytes) -> Result<Vec<Cell>, MalformedBatch> {
-        let table = &self.source;
+    fn new_cells(&self, change: &Change<'_>, old: &Cells) -> Result<Cells, MalformedBatch> {
+        // An unchanged TOASTed key is in the old row.
+        self.cells(&change.new, |index| match old.get(index) {
+            Some(Cell::Null) | None => Cell::Absent,
+            Some(known) => known,
+        })
+    }
+
+    fn old_cells(&self, change: &Change<'_>) -> Result<Cells, MalformedBatch> {
+        if change.old.is_empty() && change.operation != relations::Operation::Delete {
+            return Ok(Cells::default());
+        }
         // The old row omits NULLs. The schema cannot prove that it is whole: the catalog may be newer
         // than the row, and a partition does not inherit REPLICA IDENTITY FULL.
         let is_whole = change.old.iter().any(|field| !field.is_key);
-        if change.old.is_empty() && change.operation != relations::Operation::Delete {
-            return Ok(Vec::new());
-        }
-        let missing = match is_whole || table.key.is_empty() {
+        let missing = match is_whole || self.source.key.is_empty() {
             true => Cell::Null,
             false => Cell::Absent,
         };
-        let mut cells = vec![missing; table.columns.len()];
-        let mut slots = table.columns.iter().zip(&mut cells);
-        for field in &change.old {
-            let found = slots.find(|(column, _)| column.name == field.name);
-            *found.ok_or(MalformedBatch)?.1 = cell(field.value, buffer);
-        }
-        Ok(cells)
+        self.cells(&change.old, |_| missing)
     }
 
-    fn row(&self, operation: Operation, new: Vec<Cell>, old: Vec<Cell>) -> Row {
+    fn row(&self, operation: Operation, new: Cells, old: Cells) -> Row {
         Row {
             table: Arc::clone(&self.table),
             operation,
@@ -232,28 +239,33 @@ impl Mapping {
         }
     }
 
-    fn project(&self, cells: Vec<Cell>) -> Vec<Cell> {
-        let Some(outputs) = &self.outputs else {
+    fn project(&self, cells: Cells) -> Cells {
+        let Some(outputs) = self.outputs.as_ref().filter(|_| !cells.is_empty()) else {
             return cells;
         };
-        let output = |(index, mask): &(usize, Option<Mask>)| {
-            let (column, cell) = (self.source.columns.get(*index)?, cells.get(*index)?);
-            Some(match mask {
-                None => cell.clone(),
+        let mut projected = CellsBuilder::new(outputs.len(), 0);
+        for (index, mask) in outputs {
+            let cell = cells.get(*index).unwrap_or(Cell::Absent);
+            let value = || self.source.value(self.source.columns.get(*index)?, cell);
+            let hashed;
+            projected.push(match mask {
+                None => cell,
                 Some(Mask::Null) => Cell::Null,
-                Some(Mask::Constant(text)) => Cell::Binary(text.clone().into()),
-                Some(Mask::Hash) => match self.source.value(column, cell) {
-                    None | Some(Value::Null) => cell.clone(),
+                Some(Mask::Constant(text)) => Cell::Binary(text.as_bytes()),
+                Some(Mask::Hash) => match value() {
+                    None => Cell::Absent,
+                    Some(Value::Null) => Cell::Null,
                     Some(value) => {
                         let mut text = String::new();
                         text::write(&self.source.types, value, &mut text);
-                        let hashed = hash(self.hash_key.as_ref(), &text);
-                        hashed.map_or(Cell::Null, |hex| Cell::Binary(hex.into()))
+                        hashed = hash(self.hash_key.as_ref(), &text);
+                        let hex = hashed.as_ref().map(String::as_bytes);
+                        hex.map_or(Cell::Null, Cell::Binary)
                     }
                 },
-            })
-        };
-        outputs.iter().filter_map(output).collect()
+            });
+        }
+        projected.finish()
     }
 }
 
@@ -262,11 +274,11 @@ fn rule_mismatch(table: &Table, reason: &str) -> SinkError {
     SinkError::new(&sink::RULE_MISMATCH, message)
 }
 
-fn cell(value: change::Value<'_>, buffer: &Bytes) -> Cell {
+const fn cell(value: change::Value<'_>) -> Cell<'_> {
     match value {
         change::Value::Null => Cell::Null,
-        change::Value::Binary(bytes) => Cell::Binary(buffer.slice_ref(bytes)),
-        change::Value::Text(bytes) => Cell::Text(buffer.slice_ref(bytes)),
+        change::Value::Binary(bytes) => Cell::Binary(bytes),
+        change::Value::Text(bytes) => Cell::Text(bytes),
     }
 }
 

@@ -12,7 +12,7 @@ use self::{
     constant::Constant,
     syntax::{Comparison, Condition, Literal},
 };
-use super::table::{Cell, Table};
+use super::{cells::Cells, table::Table};
 
 /// A parsed condition.
 #[derive(Clone, Debug, PartialEq)]
@@ -109,7 +109,7 @@ impl BoundPredicate {
     }
 
     /// Returns whether the condition is true for a row, or `None` if that depends on an absent value.
-    pub(super) fn matches(&self, table: &Table, cells: &[Cell]) -> Option<bool> {
+    pub(super) fn matches(&self, table: &Table, cells: &Cells) -> Option<bool> {
         let outcomes = evaluate(&self.0, table, cells);
         let can_fail = outcomes.can_be_false || outcomes.can_be_null;
         (outcomes.can_be_true != can_fail).then_some(outcomes.can_be_true)
@@ -141,7 +141,7 @@ fn check_labels(
 fn evaluate(
     condition: &Condition<Option<usize>, Option<Constant>>,
     table: &Table,
-    cells: &[Cell],
+    cells: &Cells,
 ) -> Outcomes {
     let value = |index: Option<usize>| table.value(table.columns.get(index?)?, cells.get(index?)?);
     match condition {

@@ -37,6 +37,9 @@ const REQUESTS_MAX: usize = 40;
 /// appends its rows to the target again.
 const DUMPS_MAX: u32 = 10;
 
+/// How many missing tables are remembered. Their fingerprints must fit into one option.
+const MISSING_MAX: usize = 200;
+
 const REASON_CHARS_MAX: usize = 200;
 
 /// The reason of a request that only `sink resync` may approve. The table may be a detached partition
@@ -44,12 +47,15 @@ const REASON_CHARS_MAX: usize = 200;
 const MAY_LEAK: &str =
     "the table has rows under a new name, and no column rule or filter of the sink matches it";
 
+const MOVED: &str = "the table was renamed or replaced while a resync was pending";
+
 const DIFFERS: &str = "`sink verify` found differences";
 
 const REQUEST_PREFIX: &str = "stale-";
 const DUMP: &str = "dump";
 const WRITTEN: &str = "written";
 const OPENED: &str = "opened";
+const MISSING: &str = "missing";
 const MASK_KEY: &str = "mask-key";
 
 /// A need to dump tables again. Stored as JSON, so fields may only be added.
@@ -97,8 +103,19 @@ impl Request {
         }
     }
 
-    fn may_leak(&self, table: &TableName) -> bool {
-        !self.is_approved && self.reason == MAY_LEAK && self.table.as_ref() == Some(table)
+    fn may_leak(&self) -> bool {
+        !self.is_approved && self.reason == MAY_LEAK
+    }
+
+    /// Takes the place of an older request that this one covers.
+    fn absorb(&mut self, older: Self) {
+        self.after = self.after.max(older.after);
+        // The approval of one table must not start the dump of another that may lack its masks.
+        self.is_approved |= older.is_approved && (older.table == self.table || !self.may_leak());
+        // A later verification would remove a request with the reason `DIFFERS`.
+        if self.reason == DIFFERS || (older.may_leak() && !self.is_approved) {
+            self.reason = older.reason;
+        }
     }
 
     fn covers(&self, table: Option<&TableName>) -> bool {
@@ -111,6 +128,7 @@ impl Request {
 pub struct Moved {
     pub name: TableName,
     pub oid: u32,
+    pub former_name: Option<TableName>,
     /// False if the sink had not seen the table, which may be new or unchanged.
     pub is_certain: bool,
 }
@@ -128,6 +146,7 @@ pub struct DumpPlan {
     /// `None` for all tables of the sink.
     pub tables: Option<Vec<TableName>>,
     requests: BTreeSet<String>,
+    missing: Vec<String>,
 }
 
 /// What to do after the claimed dump has ended.
@@ -151,6 +170,17 @@ pub struct Progress {
     pub has_opened: bool,
     /// A fingerprint of the key with which the target's values were hashed.
     pub mask_key: Option<String>,
+    /// Fingerprints of the names whose requests were removed because the source had no such table,
+    /// newest first. The table may have been renamed at a position that the sink had not reached.
+    missing: Vec<String>,
+}
+
+fn fingerprint(hash: Sha256) -> String {
+    format!("{:x}", hash.finalize()).chars().take(16).collect()
+}
+
+fn name_fingerprint(name: &TableName) -> String {
+    fingerprint(Sha256::new_with_prefix(name.to_string()))
 }
 
 fn json(value: &impl Serialize) -> Option<String> {
@@ -177,6 +207,10 @@ impl Progress {
             });
             (name.clone(), request)
         });
+        let missing = options
+            .get(MISSING)
+            .into_iter()
+            .flat_map(|it| it.split(','));
         Self {
             requests: requests.collect(),
             claim: options
@@ -185,6 +219,7 @@ impl Progress {
             written: options.get(WRITTEN).and_then(|it| it.parse().ok()),
             has_opened: options.contains_key(OPENED),
             mask_key: options.get(MASK_KEY).cloned(),
+            missing: missing.map(str::to_owned).collect(),
         }
     }
 
@@ -210,10 +245,8 @@ impl Progress {
     /// it is the same. Otherwise returns whether there was one, and the changes that record the key.
     #[must_use]
     pub fn new_mask_key(&self, key: &[u8]) -> Option<(bool, OptionChanges)> {
-        let digest = Sha256::new_with_prefix("pgcapture mask key")
-            .chain_update(key)
-            .finalize();
-        let fingerprint: String = format!("{digest:x}").chars().take(16).collect();
+        let fingerprint =
+            fingerprint(Sha256::new_with_prefix("pgcapture mask key").chain_update(key));
         let changes = [(MASK_KEY.to_owned(), Some(fingerprint.clone()))].into();
         (self.mask_key != Some(fingerprint)).then_some((self.mask_key.is_some(), changes))
     }
@@ -235,14 +268,18 @@ impl Progress {
     #[must_use]
     pub fn is_pending(&self, table: &TableName, reason: &str) -> bool {
         let mut covering = self.requests.values().filter(|it| it.covers(Some(table)));
-        covering.any(|it| it.is_approved || it.reason == reason || it.may_leak(table))
+        covering.any(|it| it.is_approved || it.reason == reason || it.may_leak())
     }
 
     /// Returns a request that lists a table as stale without starting a dump. Returns `None` if a
     /// request for the next dump already covers the table.
     #[must_use]
     pub fn listing(&self, table: &TableName, reason: &str) -> Option<Request> {
-        let is_listed = self.unclaimed().any(|(_, it)| it.covers(Some(table)));
+        // A running verification may remove the listing of an earlier one.
+        let lasts = |it: &Request| it.reason != DIFFERS || reason == DIFFERS;
+        let is_listed = self
+            .unclaimed()
+            .any(|(_, it)| it.covers(Some(table)) && lasts(it));
         (!is_listed).then(|| Request {
             table: Some(table.clone()),
             reason: reason.to_owned(),
@@ -275,10 +312,11 @@ impl Progress {
     #[must_use]
     pub fn add_automatic(&self, mut requests: Vec<Request>, nonce: u64) -> OptionChanges {
         let known = self.requests.values().chain(&requests);
-        let held = known.filter_map(|it| it.table.clone().filter(|table| it.may_leak(table)));
-        let held: BTreeSet<_> = held.collect();
+        let held: Vec<_> = known.filter(|it| it.may_leak()).cloned().collect();
+        let may_merge = self.requests.len() + requests.len() > REQUESTS_MAX;
         for request in &mut requests {
-            if request.table.as_ref().is_some_and(|it| held.contains(it)) {
+            let table = request.table.as_ref().filter(|_| !may_merge);
+            if held.iter().any(|it| table.is_none() || it.covers(table)) {
                 MAY_LEAK.clone_into(&mut request.reason);
                 request.is_approved = false;
             }
@@ -306,8 +344,7 @@ impl Progress {
                 .map(|(name, it)| (name.clone(), it.clone()))
                 .collect();
             for (name, older) in covered {
-                request.after = request.after.max(older.after);
-                request.is_approved |= older.is_approved;
+                request.absorb(older);
                 after.requests.remove(&name);
                 changes.insert(name, None);
             }
@@ -321,24 +358,25 @@ impl Progress {
     /// Returns the requests for tables that were renamed or replaced while a resync is pending. Its
     /// requests and its claimed `dump` may still mean another table by that name.
     #[must_use]
-    pub fn follow_moves(
-        &self,
-        mut moved: Vec<Moved>,
-        dump: Option<&Dump>,
-        after: Lsn,
-    ) -> Vec<Request> {
-        moved.retain(|table| {
+    pub fn follow_moves(&self, moved: Vec<Moved>, dump: Option<&Dump>, after: Lsn) -> Vec<Request> {
+        let is_resyncing = self.requests.values().any(|request| request.is_approved);
+        let requests = moved.into_iter().filter_map(|table| {
+            let former = table.former_name.as_ref();
+            let was_missing = former.is_some_and(|it| self.missing.contains(&name_fingerprint(it)));
             let mut heaps = dump.iter().flat_map(|it| &it.tables).map(|it| &it.heap);
-            !self.requests.is_empty()
+            let affects_requests = !self.requests.is_empty()
                 && (table.is_certain
-                    || heaps.any(|it| (it.label == table.name) != (it.oid == table.oid)))
-        });
-        let is_approved = self.requests.values().any(|request| request.is_approved);
-        let requests = moved.into_iter().map(|table| Request {
-            table: Some(table.name),
-            reason: "the table was renamed or replaced while a resync was pending".to_owned(),
-            after,
-            is_approved,
+                    || heaps.any(|it| (it.label == table.name) != (it.oid == table.oid)));
+            let may_leak = self
+                .requests
+                .values()
+                .any(|it| it.may_leak() && it.covers(former));
+            (was_missing || affects_requests).then(|| Request {
+                table: Some(table.name),
+                reason: if may_leak { MAY_LEAK } else { MOVED }.to_owned(),
+                after,
+                is_approved: (was_missing || is_resyncing) && !may_leak,
+            })
         });
         requests.collect()
     }
@@ -365,6 +403,7 @@ impl Progress {
         Some(DumpPlan {
             tables: tables.map(Vec::from_iter),
             requests: requests.map(|(name, _)| name.clone()).collect(),
+            missing: self.missing.clone(),
         })
     }
 
@@ -450,13 +489,20 @@ fn problem(id: DumpId, dump: Option<&Dump>) -> String {
 
 impl DumpPlan {
     /// Returns the changes that record the started dump. `None` means that none of the tables is
-    /// captured any more, which satisfies the requests.
+    /// captured any more. That removes the requests, until the stream shows that a table was renamed.
     #[must_use]
     pub fn started(self, dump: Option<DumpId>) -> OptionChanges {
         let requests = self.requests;
         match dump {
             Some(dump) => [(DUMP.to_owned(), json(&Claim { dump, requests }))].into(),
-            None => removals(&requests),
+            None => {
+                let missing = self.tables.iter().flatten().map(name_fingerprint);
+                let missing: Vec<_> = missing.chain(self.missing).take(MISSING_MAX).collect();
+                let missing = (!missing.is_empty()).then(|| missing.join(","));
+                let mut changes = removals(&requests);
+                changes.insert(MISSING.to_owned(), missing);
+                changes
+            }
         }
     }
 }

@@ -1,12 +1,12 @@
-//! A table as a sink writes it, and the values of its rows.
+//! A table as a sink writes it.
 
 use std::sync::Arc;
 
-use bytes::Bytes;
 use pgcapture_proto::pgcapture::{ColumnSchema, TableSchema, table_schema::Origin};
 use pgcapture_values::{Types, Value};
 use serde::{Deserialize, Serialize};
 
+use super::cells::Cell;
 use crate::dump::TableName;
 
 /// OID of the type `text`.
@@ -72,19 +72,6 @@ pub struct Column {
     pub mask: Option<String>,
 }
 
-/// One value of a row.
-#[derive(Clone, Debug, PartialEq, Eq)]
-pub enum Cell {
-    /// The stream does not have the value: an unchanged TOASTed value in a new row, or a column
-    /// outside the replica identity in an old row.
-    Absent,
-    Null,
-    /// The type's binary format.
-    Binary(Bytes),
-    /// The type's text format, in UTF-8. Any type can arrive in this format.
-    Text(Bytes),
-}
-
 impl Table {
     /// Converts a schema from the stream.
     #[must_use]
@@ -115,7 +102,7 @@ impl Table {
     /// [`Value::Text`] regardless of its type.
     #[must_use]
     #[inline]
-    pub fn value<'a>(&self, column: &Column, cell: &'a Cell) -> Option<Value<'a>> {
+    pub fn value<'a>(&self, column: &Column, cell: Cell<'a>) -> Option<Value<'a>> {
         Some(match cell {
             Cell::Absent => return None,
             Cell::Null => Value::Null,

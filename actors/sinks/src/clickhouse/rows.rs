@@ -5,8 +5,9 @@ use std::{collections::BTreeSet, ops::Range, sync::Arc};
 use pgcapture_engine::{
     checkpoint::Checkpoint,
     sink::{
+        cells::{Cell, Cells},
         event::{Body, Event, Operation, Row},
-        table::{Cell, Table},
+        table::Table,
         verify::StoredRow,
     },
 };
@@ -225,7 +226,7 @@ impl RowEncoder<'_> {
     }
 
     /// Appends fields, and returns the length so far. Returns `None` if a column cannot hold its value.
-    fn exact_fields(&mut self, fields: &[Field], cells: &[Cell]) -> Option<usize> {
+    fn exact_fields(&mut self, fields: &[Field], cells: &Cells) -> Option<usize> {
         let are_written = fields
             .iter()
             .all(|field| self.field(field, cells) == Ok(true));
@@ -249,11 +250,11 @@ impl RowEncoder<'_> {
         Ok(())
     }
 
-    fn log_entry(&mut self, cells: &[Cell]) -> Result<(), String> {
-        let mut unwritten = cells.iter().filter(|cell| **cell != Cell::Null).count();
+    fn log_entry(&mut self, cells: &Cells) -> Result<(), String> {
+        let mut unwritten = cells.iter().filter(|cell| *cell != Cell::Null).count();
         for field in &self.binding.fields {
             let cell = field.column.and_then(|index| cells.get(index));
-            let has_value = self.field(field, cells)? && cell != Some(&Cell::Null);
+            let has_value = self.field(field, cells)? && cell != Some(Cell::Null);
             unwritten -= usize::from(has_value);
         }
         match unwritten {
@@ -266,7 +267,7 @@ impl RowEncoder<'_> {
 
     /// Appends a field. Returns false if the row does not have it, and appends a placeholder.
     #[inline]
-    fn field(&mut self, field: &Field, cells: &[Cell]) -> Result<bool, String> {
+    fn field(&mut self, field: &Field, cells: &Cells) -> Result<bool, String> {
         let (table, out) = (&*self.binding.table, &mut self.out.bytes);
         match field
             .column

@@ -114,11 +114,6 @@ impl Inspector for Snapshots {
     }
 
     fn table(&self, table: &Arc<Table>) -> Result<Box<dyn FrozenTable>, String> {
-        if table.key.is_empty() {
-            return Err(
-                "a table without a key cannot be compared; leave it out with --tables".to_owned(),
-            );
-        }
         let Some(Snapshot {
             clone,
             layout,

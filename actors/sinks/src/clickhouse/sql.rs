@@ -3,7 +3,10 @@
 use std::collections::BTreeMap;
 
 use base64::{Engine as _, engine::general_purpose::STANDARD};
-use pgcapture_engine::sink::table::{Cell, Column, Table};
+use pgcapture_engine::sink::{
+    cells::Cell,
+    table::{Column, Table},
+};
 
 use super::{
     layout::{Layout, Slot, storage_name, view_name},
@@ -273,9 +276,9 @@ pub(super) fn constant(
     text: &str,
     years: Years,
 ) -> Option<String> {
-    let (cell, mut encoded) = (Cell::Text(text.to_owned().into()), Vec::new());
+    let (cell, mut encoded) = (Cell::Text(text.as_bytes()), Vec::new());
     ValueEncoder::new(years)
-        .put(&table.types, column, target, &cell, &mut encoded)
+        .put(&table.types, column, target, cell, &mut encoded)
         .ok()?;
     let input = &mut encoded.as_slice();
     if !target.is_array {

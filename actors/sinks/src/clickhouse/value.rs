@@ -2,7 +2,7 @@
 
 use std::ops::RangeInclusive;
 
-use pgcapture_engine::sink::table::{Cell, Column};
+use pgcapture_engine::sink::{cells::Cell, table::Column};
 use pgcapture_values::{Types, Value, array::RawArray, calendar::DAY_MICROS, from_text, text};
 
 use super::types::{Scalar, Type, put_length, put_string};
@@ -68,7 +68,7 @@ impl ValueEncoder {
         types: &Types,
         column: &Column,
         target: Type,
-        cell: &Cell,
+        cell: Cell<'_>,
         out: &mut Vec<u8>,
     ) -> Result<(), Unfit> {
         match cell {

@@ -3,14 +3,17 @@
 use bytes::Bytes;
 use parquet::{
     basic::Type as Physical,
+    column::writer::{ColumnWriter, get_typed_column_writer_mut},
     data_type::{
         BoolType, ByteArray, ByteArrayType, DataType, DoubleType, FixedLenByteArrayType, FloatType,
         Int32Type, Int64Type,
     },
     errors::ParquetError,
-    file::writer::SerializedColumnWriter,
 };
-use pgcapture_engine::sink::table::{Cell, Column, TEXT_OID};
+use pgcapture_engine::sink::{
+    cells::Cell,
+    table::{Column, TEXT_OID},
+};
 use pgcapture_values::{
     Types, Value,
     array::RawArray,
@@ -33,7 +36,8 @@ const OUT_OF_RANGE: Unfit = "an infinite or out-of-range date or time";
 const NOT_DECIMAL: Unfit = "NaN, an infinity or a number with too many digits";
 const NOT_A_LIST: Unfit = "an array that is multidimensional or does not start at index 1";
 
-/// The values of one column. Only the vector for the field's physical type is used.
+/// The values of one column that are not yet encoded. Only the vector for the field's physical type
+/// is used.
 #[derive(Debug)]
 pub(super) struct ColumnData {
     pub(super) field: Field,
@@ -159,7 +163,7 @@ impl ColumnData {
         &mut self,
         types: &Types,
         column: &Column,
-        cell: &Cell,
+        cell: Cell<'_>,
     ) -> Result<(), Unfit> {
         match cell {
             Cell::Absent | Cell::Null => {
@@ -278,8 +282,8 @@ impl ColumnData {
         Ok(())
     }
 
-    fn byte_arrays<T: From<ByteArray>>(&mut self) -> Vec<T> {
-        let (bytes, mut start) = (Bytes::from(std::mem::take(&mut self.bytes)), 0);
+    fn byte_arrays<T: From<ByteArray>>(&self) -> Vec<T> {
+        let (bytes, mut start) = (Bytes::copy_from_slice(&self.bytes), 0);
         let ranges = self
             .ends
             .iter()
@@ -292,29 +296,36 @@ impl ColumnData {
     fn write_as<T: DataType>(
         &self,
         values: &[T::T],
-        writer: &mut SerializedColumnWriter<'_>,
+        writer: &mut ColumnWriter<'_>,
     ) -> Result<(), ParquetError> {
         let repetitions = self.field.is_list.then_some(&self.repetitions[..]);
-        let writer = writer.typed::<T>();
+        let writer = get_typed_column_writer_mut::<T>(writer);
         writer.write_batch(values, Some(&self.definitions), repetitions)?;
         Ok(())
     }
 
-    pub(super) fn write(mut self, to: &mut SerializedColumnWriter<'_>) -> Result<(), ParquetError> {
+    /// Moves the rows to their writer.
+    pub(super) fn drain(&mut self, to: &mut ColumnWriter<'_>) -> Result<(), ParquetError> {
         match self.field.scalar.physical_type() {
             Physical::BOOLEAN => self.write_as::<BoolType>(&self.booleans, to),
             Physical::INT32 => self.write_as::<Int32Type>(&self.int32s, to),
             Physical::INT64 | Physical::INT96 => self.write_as::<Int64Type>(&self.int64s, to),
             Physical::FLOAT => self.write_as::<FloatType>(&self.floats, to),
             Physical::DOUBLE => self.write_as::<DoubleType>(&self.doubles, to),
-            Physical::BYTE_ARRAY => {
-                let values = self.byte_arrays();
-                self.write_as::<ByteArrayType>(&values, to)
-            }
+            Physical::BYTE_ARRAY => self.write_as::<ByteArrayType>(&self.byte_arrays(), to),
             Physical::FIXED_LEN_BYTE_ARRAY => {
-                let values = self.byte_arrays();
-                self.write_as::<FixedLenByteArrayType>(&values, to)
+                self.write_as::<FixedLenByteArrayType>(&self.byte_arrays(), to)
             }
-        }
+        }?;
+        self.definitions.clear();
+        self.repetitions.clear();
+        self.booleans.clear();
+        self.int32s.clear();
+        self.int64s.clear();
+        self.floats.clear();
+        self.doubles.clear();
+        self.bytes.clear();
+        self.ends.clear();
+        Ok(())
     }
 }

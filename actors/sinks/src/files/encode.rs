@@ -12,7 +12,7 @@ use pgcapture_engine::{
         event::{Batch, Body, Event, Operation, Row},
         rules::ColumnList,
         settings::Format,
-        table::{Cell, Exactness, Table},
+        table::{Exactness, Table},
     },
 };
 
@@ -213,13 +213,16 @@ impl Encoded {
                     if let Err(reason) = file.push_row(event, row) {
                         self.rejected.push((index, reason));
                     }
-                    if row.operation == Operation::Insert && row.new.contains(&Cell::Absent) {
+                    if row.operation == Operation::Insert && row.new.has_absent() {
                         stale.get_or_insert_with(|| INCOMPLETE_INSERT.to_owned());
                     }
                 }
                 Body::Message { prefix, content } => file.push_message(event, prefix, content),
                 Body::Truncate(_) | Body::DumpEnd(_) => file.push_marker(event),
                 Body::Schema(_) => {}
+            }
+            if self.rejected.is_empty() {
+                file.encode_if_due().map_err(cannot_encode)?;
             }
         }
         if let Some(reason) = stale {

@@ -6,17 +6,19 @@ use bytes::Bytes;
 use parquet::{
     basic::{Compression, LogicalType, Repetition, Type as Physical},
     errors::ParquetError,
-    file::{properties::WriterProperties, writer::SerializedFileWriter},
+    file::properties::WriterProperties,
     schema::types::{ColumnPath, Type},
 };
 use pgcapture_engine::sink::{
+    cells::{Cell, Cells},
     event::{Event, Operation, Row},
-    table::{Cell, Table},
+    table::Table,
 };
 
 use super::{
     column::ColumnData,
     field::{Field, STRING_COLUMNS, Scalar},
+    row_group::RowGroup,
 };
 use crate::format::json::{operation_name, write_version};
 
@@ -29,7 +31,10 @@ const ADD_COLUMN: &str = "add_column";
 /// The length of a UUID and of a wide decimal.
 const FIXED_BYTES: i32 = 16;
 
-/// After a method has failed, the file must not be finished.
+/// How many rows are converted before they are encoded.
+const PENDING_ROWS_MAX: usize = 1_024;
+
+/// After a method has failed, the file must not be encoded or finished.
 pub(super) struct ParquetFile {
     /// Each column with the index of its cells.
     columns: Vec<(usize, ColumnData)>,
@@ -38,7 +43,9 @@ pub(super) struct ParquetFile {
     commit_time: ColumnData,
     unchanged: ColumnData,
     version_text: String,
-    is_empty: bool,
+    /// The number of rows that are not yet in `row_group`.
+    pending_count: usize,
+    row_group: Option<RowGroup>,
 }
 
 fn parquet_type(field: &Field) -> Result<Arc<Type>, ParquetError> {
@@ -73,8 +80,15 @@ fn parquet_type(field: &Field) -> Result<Arc<Type>, ParquetError> {
     list.build().map(Arc::new)
 }
 
+fn schema(columns: &[&mut ColumnData]) -> Result<Type, ParquetError> {
+    let types = columns.iter().map(|data| parquet_type(&data.field));
+    Type::group_type_builder("schema")
+        .with_fields(types.collect::<Result<_, _>>()?)
+        .build()
+}
+
 /// Only strings get a dictionary. For numbers and versions it costs time and rarely saves space.
-fn properties(columns: &[ColumnData]) -> WriterProperties {
+fn properties(columns: &[&mut ColumnData]) -> WriterProperties {
     let mut properties = WriterProperties::builder()
         .set_compression(Compression::SNAPPY)
         .set_dictionary_enabled(false);
@@ -103,7 +117,8 @@ impl ParquetFile {
                 ..Field::own("_pgc_unchanged", Scalar::String)
             }),
             version_text: String::new(),
-            is_empty: true,
+            pending_count: 0,
+            row_group: None,
         }
     }
 
@@ -116,7 +131,7 @@ impl ParquetFile {
 
     /// Ends a row. `is_unchanged` takes the index of a cell.
     fn end_row(&mut self, operation: &str, event: &Event, is_unchanged: impl Fn(usize) -> bool) {
-        self.is_empty = false;
+        self.pending_count += 1;
         self.operation.push_bytes(operation.as_bytes());
         self.version_text.clear();
         write_version(event.version, &mut self.version_text);
@@ -130,7 +145,7 @@ impl ParquetFile {
             .push_strings(unchanged.map(|(_, data)| data.field.name.as_str()));
     }
 
-    fn push_cells(&mut self, table: &Table, cells: &[Cell]) -> Result<(), String> {
+    fn push_cells(&mut self, table: &Table, cells: &Cells) -> Result<(), String> {
         for (index, data) in &mut self.columns {
             let (Some(column), Some(cell)) = (table.columns.get(*index), cells.get(*index)) else {
                 return Err("the row has fewer columns than its table".to_owned());
@@ -150,9 +165,9 @@ impl ParquetFile {
     pub(super) fn push_row(&mut self, event: &Event, row: &Row) -> Result<(), String> {
         let cells = row.cells();
         self.push_cells(&row.table, cells)?;
-        let is_delete = row.operation == Operation::Delete;
+        let has_unchanged = row.operation != Operation::Delete && cells.has_absent();
         self.end_row(operation_name(&event.body), event, |index| {
-            !is_delete && matches!(cells.get(index), Some(Cell::Absent))
+            has_unchanged && matches!(cells.get(index), Some(Cell::Absent))
         });
         Ok(())
     }
@@ -167,9 +182,9 @@ impl ParquetFile {
         let cells = table.columns.iter().enumerate().map(|(index, column)| {
             let value = column.existing_rows_value.as_ref();
             let value = value.filter(|_| added.contains(&index));
-            value.map_or(Cell::Null, |text| Cell::Text(text.clone().into()))
+            value.map_or(Cell::Null, |text| Cell::Text(text.as_bytes()))
         });
-        self.push_cells(table, &cells.collect::<Vec<_>>())?;
+        self.push_cells(table, &cells.collect())?;
         self.end_row(ADD_COLUMN, event, |index| !added.contains(&index));
         Ok(())
     }
@@ -190,32 +205,37 @@ impl ParquetFile {
         self.end_row(operation_name(&event.body), event, |_| false);
     }
 
-    /// Returns the file's content, or `None` if it has no rows.
-    pub(super) fn finish(self) -> Result<Option<Bytes>, ParquetError> {
-        if self.is_empty {
-            return Ok(None);
+    /// Encodes the pending rows if there are enough of them.
+    pub(super) fn encode_if_due(&mut self) -> Result<(), ParquetError> {
+        match self.pending_count >= PENDING_ROWS_MAX {
+            true => self.encode(),
+            false => Ok(()),
         }
+    }
+
+    fn encode(&mut self) -> Result<(), ParquetError> {
         let own = [
-            self.operation,
-            self.version,
-            self.commit_time,
-            self.unchanged,
+            &mut self.operation,
+            &mut self.version,
+            &mut self.commit_time,
+            &mut self.unchanged,
         ];
-        let columns = self.columns.into_iter().map(|(_, data)| data);
+        let columns = self.columns.iter_mut().map(|(_, data)| data);
         let columns: Vec<_> = columns.chain(own).collect();
-        let types = columns.iter().map(|data| parquet_type(&data.field));
-        let schema =
-            Type::group_type_builder("schema").with_fields(types.collect::<Result<_, _>>()?);
-        let (schema, properties) = (Arc::new(schema.build()?), Arc::new(properties(&columns)));
-        let mut writer = SerializedFileWriter::new(Vec::new(), schema, properties)?;
-        let mut row_group = writer.next_row_group()?;
-        for data in columns {
-            let missing = || ParquetError::General("a column is not in the schema".to_owned());
-            let mut column = row_group.next_column()?.ok_or_else(missing)?;
-            data.write(&mut column)?;
-            column.close()?;
+        let row_group = match &mut self.row_group {
+            Some(row_group) => row_group,
+            none => none.insert(RowGroup::new(schema(&columns)?, properties(&columns))?),
+        };
+        self.pending_count = 0;
+        let mut pairs = columns.into_iter().zip(row_group.writers());
+        pairs.try_for_each(|(data, writer)| data.drain(writer))
+    }
+
+    /// Returns the file's content, or `None` if it has no rows.
+    pub(super) fn finish(mut self) -> Result<Option<Bytes>, ParquetError> {
+        if self.pending_count > 0 {
+            self.encode()?;
         }
-        row_group.close()?;
-        Ok(Some(writer.into_inner()?.into()))
+        self.row_group.map(RowGroup::finish).transpose()
     }
 }

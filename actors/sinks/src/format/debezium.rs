@@ -22,8 +22,9 @@ use pgcapture_engine::{
     dump::TableName,
     lsn::PgTime,
     sink::{
+        cells::Cells,
         event::{Body, Event, Operation, Row},
-        table::{Cell, Table},
+        table::Table,
     },
 };
 
@@ -59,11 +60,12 @@ impl Debezium {
     }
 
     fn row(&mut self, row: &Row, seq: u32, out: &mut String) -> Result<(), Unencodable> {
-        let (op, before, after): (_, &[Cell], &[Cell]) = match row.operation {
-            Operation::Insert => ('c', &[], &row.new),
-            Operation::Read => ('r', &[], &row.new),
+        let none = &Cells::default();
+        let (op, before, after) = match row.operation {
+            Operation::Insert => ('c', none, &row.new),
+            Operation::Read => ('r', none, &row.new),
             Operation::Update => ('u', &row.old, &row.new),
-            Operation::Delete => ('d', &row.old, &[]),
+            Operation::Delete => ('d', &row.old, none),
         };
         let layout = self.layouts.get(&row.table);
         out.push_str(layout.value_start(before, after));
@@ -125,7 +127,7 @@ impl Encoder for Debezium {
     fn key(
         &mut self,
         table: &Arc<Table>,
-        cells: &[Cell],
+        cells: &Cells,
         out: &mut String,
     ) -> Result<(), Unencodable> {
         if !table.key.is_empty() {

@@ -2,10 +2,7 @@
 
 use pgcapture_engine::{
     lsn::PgTime,
-    sink::{
-        event::Event,
-        table::{Cell, Table},
-    },
+    sink::{cells::Cells, event::Event, table::Table},
 };
 
 /// The format cannot represent a value. The reason names the column, but not the value. The output
@@ -31,7 +28,7 @@ pub trait Encoder: Send {
     fn key(
         &mut self,
         table: &std::sync::Arc<Table>,
-        cells: &[Cell],
+        cells: &Cells,
         out: &mut String,
     ) -> Result<(), Unencodable>;
 

@@ -7,8 +7,9 @@ use pgcapture_engine::{
     checkpoint::Checkpoint,
     lsn::PgTime,
     sink::{
+        cells::{Cell, Cells},
         event::{Body, Event, Operation, Row},
-        table::{Cell, Table},
+        table::Table,
     },
 };
 use pgcapture_values::{
@@ -51,7 +52,7 @@ pub(crate) const fn operation_name(body: &Body) -> &'static str {
 }
 
 /// Appends an object with these columns, without those whose value is absent.
-fn write_object(table: &Table, cells: &[Cell], at: impl Iterator<Item = usize>, out: &mut String) {
+fn write_object(table: &Table, cells: &Cells, at: impl Iterator<Item = usize>, out: &mut String) {
     let mut separator = "";
     out.push('{');
     for (column, cell) in at.filter_map(|at| table.columns.get(at).zip(cells.get(at))) {
@@ -81,13 +82,13 @@ fn write_row(row: &Row, out: &mut String) {
     }
     out.push_str(",\"new\":");
     write_object(table, &row.new, 0..row.new.len(), out);
-    if row.new.contains(&Cell::Absent) {
+    if row.new.has_absent() {
         let mut separator = ",\"unchanged\":[";
         for (column, _) in table
             .columns
             .iter()
-            .zip(&row.new)
-            .filter(|it| *it.1 == Cell::Absent)
+            .zip(row.new.iter())
+            .filter(|it| it.1 == Cell::Absent)
         {
             out.push_str(separator);
             write_string(&column.name, out);
@@ -150,7 +151,7 @@ impl Encoder for Json {
     fn key(
         &mut self,
         table: &Arc<Table>,
-        cells: &[Cell],
+        cells: &Cells,
         out: &mut String,
     ) -> Result<(), Unencodable> {
         if !table.key.is_empty() {

@@ -157,7 +157,7 @@ pub(super) fn json_delete(table: &TableName, version: Checkpoint, key: &[u8]) ->
 
 #[cfg(test)]
 mod tests {
-    use pgcapture_engine::sink::table::Cell;
+    use pgcapture_engine::sink::cells::Cell;
 
     use super::*;
     use crate::{

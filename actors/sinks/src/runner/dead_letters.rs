@@ -5,8 +5,9 @@ use std::sync::Arc;
 use pgcapture_engine::{
     dump::TableName,
     sink::{
+        cells::{Cell, Cells},
         event::{Batch, Body, DeadLetter, Event, Operation, Row},
-        table::{Cell, Column, Exactness, TEXT_OID, Table},
+        table::{Column, Exactness, TEXT_OID, Table},
     },
 };
 
@@ -58,8 +59,8 @@ pub(super) fn batch(table: &Arc<Table>, sink: &str, letters: &[DeadLetter]) -> B
             body: Body::Row(Row {
                 table: Arc::clone(table),
                 operation: Operation::Insert,
-                new: cells.map(|text| Cell::Binary(text.into())).into(),
-                old: Vec::new(),
+                new: cells.iter().map(|it| Cell::Binary(it.as_bytes())).collect(),
+                old: Cells::default(),
                 is_key_change: false,
             }),
             ..letter.event

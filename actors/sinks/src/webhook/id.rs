@@ -8,9 +8,10 @@
 use std::sync::Arc;
 
 use pgcapture_engine::sink::{
+    cells::Cell,
     event::{Body, Event, Row},
     settings::Format,
-    table::{Cell, Table},
+    table::Table,
 };
 use sha2::{Digest as _, Sha256};
 
@@ -92,12 +93,12 @@ impl Ids {
     fn cells(&mut self, row: &Row) {
         self.count(row.old.len());
         self.count(row.new.len());
-        for cell in row.old.iter().chain(&row.new) {
+        for cell in row.old.iter().chain(row.new.iter()) {
             let (tag, bytes) = match cell {
                 Cell::Absent => (0, &[][..]),
                 Cell::Null => (1, &[][..]),
-                Cell::Binary(bytes) => (2, &bytes[..]),
-                Cell::Text(bytes) => (3, &bytes[..]),
+                Cell::Binary(bytes) => (2, bytes),
+                Cell::Text(bytes) => (3, bytes),
             };
             self.0.update([tag]);
             self.bytes(bytes);

@@ -101,11 +101,7 @@ impl Builder {
 
 #[cfg(test)]
 mod tests {
-    use pgcapture_engine::sink::{
-        event::Body,
-        settings::Format,
-        table::{Cell, Table},
-    };
+    use pgcapture_engine::sink::{cells::Cells, event::Body, settings::Format, table::Table};
 
     use super::*;
     use crate::testing::{event, name, target};
@@ -122,7 +118,7 @@ mod tests {
             }
         }
 
-        fn key(&mut self, _: &Arc<Table>, _: &[Cell], _: &mut String) -> Result<(), Unencodable> {
+        fn key(&mut self, _: &Arc<Table>, _: &Cells, _: &mut String) -> Result<(), Unencodable> {
             unreachable!("requests have no keys")
         }
 

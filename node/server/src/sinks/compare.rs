@@ -2,7 +2,7 @@
 
 use pgcapture_actors::postgres::verify::{LockedTable, Scanner, Stop, Table};
 use pgcapture_engine::{
-    apply::verify::{Checksums, Difference, KEYS_LISTED_MAX, TableReport},
+    apply::verify::{Checksums, Difference, KEYS_LISTED_MAX, TableReport, VerifyResult},
     sink::{
         collector::Collector,
         error::SinkError,
@@ -46,13 +46,17 @@ impl SourceRows<'_> {
         report: &mut TableReport,
     ) -> Result<(), Interrupted> {
         let table = self.scanner.lock(table).await?;
-        let written = self
-            .rules
-            .preview(&table.schema)
-            .map_err(|error| error.to_string());
-        let target = written
-            .and_then(|it| inspector.table(&it))
-            .map_err(Stop::Problem)?;
+        let written = self.rules.preview(&table.schema);
+        let written = written.map_err(|error| Stop::Problem(error.to_string()))?;
+        if written.key.is_empty() {
+            let problem =
+                "a table without a key cannot be compared; leave it out with --exclude-tables";
+            return Err(Stop::Problem(problem.to_owned()).into());
+        }
+        let target = inspector.table(&written).map_err(|difference| {
+            report.result = VerifyResult::Different;
+            Stop::Problem(difference)
+        })?;
         let (mut source_sums, mut target_sums) = (Checksums::default(), Checksums::default());
         let mut add_target = |row: StoredRow<'_>| row.add_to(&mut target_sums);
         // An error of the target ends the source's scan, and with it the lock on the table.

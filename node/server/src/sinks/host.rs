@@ -107,7 +107,7 @@ impl NodeHost {
     async fn request_resync(&self, after: Lsn) -> Result<(), SinkError> {
         let is_approved = self.settings.resyncs_automatically;
         let requests = resync::requests(vec![None], RETENTION_REASON, after, is_approved);
-        self.save(self.progress().add(requests, rand::random()))
+        self.save(self.progress().add_automatic(requests, rand::random()))
             .await
     }
 

@@ -39,8 +39,8 @@ use crate::{
 /// How long a job gets to drop its session and its connections.
 const DRAIN_TIMEOUT: Duration = Duration::from_secs(5);
 
-/// How long a command waits for a job to stop.
-const STOP_TIMEOUT: Duration = Duration::from_secs(10);
+/// How long a command waits for a job to start or stop.
+const JOB_TIMEOUT: Duration = Duration::from_secs(10);
 
 /// How long a listing waits for the subscriptions' lag, which needs a quorum.
 const LAG_TIMEOUT: Duration = Duration::from_secs(1);
@@ -191,7 +191,7 @@ impl Sinks {
 
     /// Waits until a sink that the cluster state has stopped neither runs nor commits on this node.
     pub(super) async fn wait_until_stopped(&self, name: &str) -> Result<(), SourceError> {
-        let stopped = timeout(STOP_TIMEOUT, async {
+        let stopped = timeout(JOB_TIMEOUT, async {
             // A start that is in progress may have read the earlier state.
             drop(self.running.lock(name).await);
             let mut running = self.running.subscribe();
@@ -200,7 +200,7 @@ impl Sinks {
             drop(self.saves.lock(name).await);
         });
         stopped.await.map_err(|_| {
-            let text = format!("sink {name} did not stop within {STOP_TIMEOUT:?}");
+            let text = format!("sink {name} did not stop within {JOB_TIMEOUT:?}");
             failure(&sink::NO_STREAM, text)
         })
     }
@@ -213,14 +213,23 @@ impl Sinks {
         Some(current.status.borrow().clone())
     }
 
-    /// Returns the gate and the status of the sink's current instance on this node.
-    pub(super) fn instance(
+    /// Returns the gate and the status of the sink's current instance on this node. Waits for that
+    /// instance, because `sink set` returns before the sink has restarted.
+    pub(super) async fn instance(
         &self,
-        name: &str,
+        sink: &StoredSink,
         state: &State,
     ) -> Option<(Gate, watch::Receiver<Status>)> {
-        let running = self.running.borrow();
-        let current = running.get(name).filter(|it| it.sink.is_current(state))?;
+        if sink.is_paused() || sink.unfinished().is_some() {
+            return None;
+        }
+        let mut running = self.running.subscribe();
+        let started = running.wait_for(|all| {
+            all.get(&sink.name)
+                .is_some_and(|it| it.sink.is_current(state))
+        });
+        let all = timeout(JOB_TIMEOUT, started).await.ok()?.ok()?;
+        let current = all.get(&sink.name)?;
         Some((current.gate.clone(), current.status.clone()))
     }
 

@@ -87,7 +87,7 @@ impl Sinks {
                 ),
             });
         };
-        let Some((gate, status)) = self.instance(name, &state) else {
+        let Some((gate, status)) = self.instance(&stored, &state).await else {
             let why = if stored.is_paused() {
                 "it is paused"
             } else {
@@ -120,14 +120,22 @@ impl Sinks {
             true => tracing::info!(sink = name, summary, "verified a sink"),
             false => tracing::warn!(sink = name, code, summary, "a sink failed its verification"),
         }
-        let progress = spec::progress(&services.state(), name);
-        let changes = progress.after_verification(&found.tables, rand::random());
-        if !changes.is_empty() {
-            services
-                .commit(PROGRESS_KIND, &verifier.stored, changes)
-                .await?;
-        }
+        self.record(&verifier.stored, &found).await?;
         Ok(found)
+    }
+
+    /// Updates the stale tables of a sink, unless it was removed during its verification.
+    async fn record(&self, sink: &StoredSink, found: &Verification) -> Result<(), SourceError> {
+        let _turn = self.commands.lock(&sink.name).await;
+        let state = self.services.state();
+        let current = StoredSink::find(&state, &sink.name);
+        let exists = current.is_some_and(|it| it.created_at() == sink.created_at());
+        let progress = spec::progress(&state, &sink.name);
+        let changes = progress.after_verification(&found.tables, rand::random());
+        if exists && !changes.is_empty() {
+            self.services.commit(PROGRESS_KIND, sink, changes).await?;
+        }
+        Ok(())
     }
 }
 

@@ -52,7 +52,7 @@ impl Collector {
             };
             let change = Change::parse(change).map_err(|_| malformed())?;
             let (mapping, _) = self.mapping((change.schema, change.table), false)?;
-            match mapping.apply(&change, &encoded.bytes, true) {
+            match mapping.apply(&change, true) {
                 Ok(Mapped::Nothing) => {}
                 Ok(Mapped::One(row) | Mapped::Undecided(row)) => rows.push(row),
                 Ok(Mapped::KeyChange(_) | Mapped::Incomplete(..)) | Err(_) => {

@@ -28,7 +28,7 @@ const TABLES_MAX: usize = 100_000;
 #[derive(Debug, Default)]
 pub(super) struct Tables {
     /// By schema name, then by table name, so that a lookup allocates nothing.
-    entries: HashMap<String, HashMap<String, Entry>>,
+    entries: BTreeMap<String, BTreeMap<String, Entry>>,
     names: HashMap<u32, TableName>,
     count: usize,
     layouts: BTreeMap<u32, TypeLayout>,
@@ -87,7 +87,7 @@ impl Tables {
         let mut types = Types::default();
         types.add_layouts(self.layouts.values().cloned());
         self.types = Arc::new(types);
-        let entries = self.entries.values_mut().flat_map(HashMap::values_mut);
+        let entries = self.entries.values_mut().flat_map(BTreeMap::values_mut);
         entries.for_each(|entry| entry.mapping = None);
     }
 

@@ -9,6 +9,7 @@ use super::*;
 use crate::delivery::capture_frame::push_mark;
 use crate::sink::table::Table;
 use crate::sink::{
+    cells::Cells,
     frames,
     rules::Rules,
     table::Exactness,
@@ -104,15 +105,19 @@ fn logical(prefix: &str, content: &'static str) -> CaptureMessage {
 }
 
 fn describe(event: &Event) -> String {
-    let cells = |table: &Table, cells: &[Cell]| {
-        let values = table.columns.iter().zip(cells).map(|(column, cell)| {
-            let mut out = String::new();
-            match table.value(column, cell) {
-                None => out.push('?'),
-                Some(value) => text::write(&table.types, value, &mut out),
-            }
-            out
-        });
+    let cells = |table: &Table, cells: &Cells| {
+        let values = table
+            .columns
+            .iter()
+            .zip(cells.iter())
+            .map(|(column, cell)| {
+                let mut out = String::new();
+                match table.value(column, cell) {
+                    None => out.push('?'),
+                    Some(value) => text::write(&table.types, value, &mut out),
+                }
+                out
+            });
         values.collect::<Vec<_>>().join(",")
     };
     match &event.body {
@@ -686,4 +691,11 @@ fn a_statement_reports_the_rename_of_a_table_that_the_session_has_not_seen() {
     let mut session = Session::new(&[mask]);
     assert!(session.work([rename("public.a", "b")]).is_empty());
     assert!(session.failure().message.contains("public.a was renamed"));
+}
+
+#[test]
+fn the_rename_of_an_unseen_table_is_a_certain_move() {
+    let work = Session::with(&[], true, None).work([rename("public.a", "b")]);
+    assert!(work[0].moved[0].is_certain);
+    assert_eq!(work[0].moved[0].former_name, Some(TableName::public("a")));
 }

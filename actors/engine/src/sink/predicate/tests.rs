@@ -5,6 +5,7 @@ use std::sync::Arc;
 use pgcapture_values::from_text;
 
 use super::*;
+use crate::sink::cells::Cell;
 use crate::sink::testing::{INT8, TEXT, schema};
 
 /// Evaluates a condition on a table `(c, absent)`, where `c` has this type and value.
@@ -14,12 +15,12 @@ fn result(condition: &str, oid: u32, value: Option<&str>) -> Result<Option<bool>
     let cell = value.map_or(Cell::Null, |text| {
         let mut bytes = Vec::new();
         match from_text::put(oid, text, &mut bytes) {
-            Some(()) => Cell::Binary(bytes.into()),
-            None => Cell::Binary(text.to_owned().into()),
+            Some(()) => Cell::Binary(bytes.leak()),
+            None => Cell::Binary(text.as_bytes()),
         }
     });
     let predicate = Predicate::parse(condition)?.bind(&table, true)?;
-    Ok(predicate.matches(&table, &[cell, Cell::Absent]))
+    Ok(predicate.matches(&table, &Cells::from_iter([cell, Cell::Absent])))
 }
 
 #[test]

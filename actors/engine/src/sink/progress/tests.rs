@@ -236,6 +236,7 @@ fn only_a_move_that_affects_the_dump_needs_another() {
         let moved = vec![Moved {
             name: TableName::public(name),
             oid,
+            former_name: None,
             is_certain,
         }];
         !spec
@@ -318,4 +319,76 @@ fn a_table_is_stale_from_a_verification_with_differences_until_one_without() {
         assert_eq!(spec.progress().requests.len(), stale_count, "{result:?}");
         assert!(spec.progress().next_dump().is_none());
     }
+}
+
+#[test]
+fn an_equal_verification_keeps_a_dead_letter_that_arrived_meanwhile() {
+    let (mut spec, table) = (Spec::default(), TableName::public("t1"));
+    let verify = |spec: &mut Spec, result| {
+        let report = TableReport {
+            result,
+            ..TableReport::new(table.clone(), Lsn(9))
+        };
+        spec.apply(spec.progress().after_verification(&[report], spec.nonce));
+    };
+    verify(&mut spec, VerifyResult::Different);
+    let listing = spec.progress().listing(&table, "dead letters");
+    spec.apply(
+        spec.progress()
+            .add_automatic(Vec::from_iter(listing), spec.nonce),
+    );
+    verify(&mut spec, VerifyResult::Equal);
+    assert_eq!(spec.requests(), ["t1?"]);
+}
+
+impl Spec {
+    fn rename(&mut self, from: &str, to: &str) {
+        let moved = Moved {
+            name: TableName::public(to),
+            oid: 1,
+            former_name: Some(TableName::public(from)),
+            is_certain: true,
+        };
+        let requests = self.progress().follow_moves(vec![moved], None, Lsn(9));
+        self.apply(self.progress().add_automatic(requests, self.nonce));
+    }
+
+    fn add_automatic(&mut self, table: Option<&str>, reason: &str) {
+        let request = Request {
+            table: table.map(TableName::public),
+            reason: reason.to_owned(),
+            after: Lsn(5),
+            is_approved: reason != MAY_LEAK,
+        };
+        self.apply(self.progress().add_automatic(vec![request], self.nonce));
+    }
+}
+
+#[test]
+fn a_request_survives_a_rename_that_the_sink_has_not_reached() {
+    let mut spec = Spec::default();
+    for table in (0..300).rev() {
+        spec.add(Some(&format!("t{table}")), 5, true);
+        spec.apply(spec.progress().next_dump().unwrap().started(None));
+    }
+    assert!(spec.options[MISSING].len() <= crate::cluster::OPTION_VALUE_BYTES_MAX);
+    spec.rename("unrelated", "other");
+    assert!(spec.requests().is_empty());
+    spec.rename("t1", "renamed");
+    assert_eq!(spec.requests(), ["renamed"]);
+}
+
+#[test]
+fn neither_a_rename_nor_a_gap_approves_a_table_that_may_lack_its_masks() {
+    let mut spec = Spec::default();
+    spec.add_automatic(Some("copy"), MAY_LEAK);
+    spec.add_automatic(Some("t1"), "rewritten");
+    spec.rename("copy", "archive");
+    assert_eq!(spec.requests(), ["copy?", "t1", "archive?"]);
+    for _ in 0..2 {
+        spec.add_automatic(None, "gap");
+        assert_eq!(spec.requests(), ["*?"]);
+    }
+    spec.add(None, 5, true);
+    assert_eq!(spec.requests(), ["*"]);
 }

@@ -12,10 +12,11 @@ use pgcapture_engine::{
     dump::TableName,
     lsn::Lsn,
     sink::{
+        cells::Cell,
         error::SinkError,
         event::{Body, Event, Operation},
         settings::Format,
-        table::{Cell, Table},
+        table::Table,
     },
 };
 use pgcapture_harness::targets::clickhouse::{ClickHouse, PASSWORD};
@@ -69,11 +70,11 @@ pub(super) fn target(server: &ClickHouse, database: &str, options: &[(&str, &str
 }
 
 /// Cells in text format. `?` is an absent value.
-pub(super) fn cells(texts: &[&str]) -> Vec<Cell> {
-    let cell = |text: &&str| match *text {
+pub(super) fn cells<'a>(texts: &[&'a str]) -> Vec<Cell<'a>> {
+    let cell = |text: &&'a str| match *text {
         "?" => Cell::Absent,
         "NULL" => Cell::Null,
-        text => Cell::Text(text.to_owned().into()),
+        text => Cell::Text(text.as_bytes()),
     };
     texts.iter().map(cell).collect()
 }

@@ -186,7 +186,7 @@ pub(super) async fn keyless_tables(server: &ClickHouse) -> Result<()> {
         .await?;
     let mut changed = update(20, &t, &["1", "b"]);
     if let Body::Row(row) = &mut changed.body {
-        row.old = cells(&["1", "a"]);
+        row.old = cells(&["1", "a"]).into_iter().collect();
     }
     for _ in 0..2 {
         it.write([changed.clone(), row(21, &t, Delete, cells(&["1", "b"]))])

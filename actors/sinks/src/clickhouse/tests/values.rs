@@ -4,8 +4,9 @@ use std::{error::Error, sync::Arc};
 
 use anyhow::Result;
 use pgcapture_engine::sink::{
+    cells::Cell,
     event::Operation,
-    table::{Cell, Column, Table},
+    table::{Column, Table},
 };
 use pgcapture_harness::{Server, Session, targets::clickhouse::ClickHouse};
 use tokio_postgres::types::{FromSql, Kind, Type};
@@ -104,7 +105,7 @@ impl FromSql<'_> for Raw {
 struct Sample {
     /// Its `existing_rows_value` is the value's text.
     column: Column,
-    binary: Cell,
+    binary: Cell<'static>,
     text: String,
     wanted: String,
 }
@@ -139,7 +140,7 @@ async fn sample(
             .await?
             .get::<_, Raw>(0)
             .0
-            .into(),
+            .leak(),
     );
     let wanted = if wanted == SAME {
         text.clone()
@@ -178,9 +179,9 @@ async fn compare(
         row(lsn, &t, Operation::Update, cells.collect())
     };
     it.write([
-        write(3, 2, |it| it.binary.clone()),
-        write(4, 3, |it| Cell::Text(it.text.clone().into())),
-        write(5, 4, |it| it.binary.clone()),
+        write(3, 2, |it| it.binary),
+        write(4, 3, |it| Cell::Text(it.text.as_bytes())),
+        write(5, 4, |it| it.binary),
     ])
     .await?;
     it.write([write(6, 4, |_| Cell::Absent)]).await?;
@@ -205,7 +206,7 @@ async fn look_up(it: &mut Fixture<'_>, samples: &[Sample]) -> Result<()> {
     (t.oid, t.key) = (2, (0..samples.len()).collect());
     let t = Arc::new(t);
     for (lsn, cell) in [(10, int8(7)), (11, Cell::Absent)] {
-        let cells = samples.iter().map(|it| it.binary.clone()).chain([cell]);
+        let cells = samples.iter().map(|it| it.binary).chain([cell]);
         it.write([row(lsn, &t, Operation::Update, cells.collect())])
             .await?;
     }
@@ -240,8 +241,8 @@ pub(super) async fn edge_values(server: &ClickHouse) -> Result<()> {
         });
         let cells = [
             Cell::Null,
-            sample.binary.clone(),
-            Cell::Text(sample.text.clone().into()),
+            sample.binary,
+            Cell::Text(sample.text.as_bytes()),
         ];
         let events = cells.map(|cell| row(9, &t, Operation::Insert, vec![int8(1), cell]));
         let result = it.sink.write(&batch(events)).await;

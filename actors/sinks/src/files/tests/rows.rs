@@ -5,12 +5,13 @@ use std::{collections::HashSet, path::PathBuf, sync::Arc};
 use pgcapture_engine::{
     dump::TableName,
     sink::{
+        cells::Cell,
         event::{
             Body, Event,
             Operation::{Delete, Insert, Read, Update},
         },
         settings::Format,
-        table::{Cell, Column, Exactness, Table},
+        table::{Column, Exactness, Table},
     },
 };
 use pgcapture_harness::{Folder, Result, targets::lake::DuckDb};

@@ -3,11 +3,7 @@
 use std::{error::Error, path::Path, sync::Arc};
 
 use bytes::Bytes;
-use pgcapture_engine::sink::{
-    event::Operation,
-    settings::Format,
-    table::{Cell, Column},
-};
+use pgcapture_engine::sink::{cells::Cell, event::Operation, settings::Format, table::Column};
 use pgcapture_harness::{Folder, Result, Server, targets::lake::DuckDb};
 use tokio_postgres::{
     Client, NoTls,
@@ -99,7 +95,7 @@ impl FromSql<'_> for Raw {
 async fn sample(
     client: &Client,
     (type_name, _, values): &Case,
-) -> Result<(Column, Vec<[Cell; 2]>)> {
+) -> Result<(Column, Vec<[Cell<'static>; 2]>)> {
     let sql = format!("SELECT $1::text::{type_name}, format('%s', $1::text::{type_name})");
     let statement = client.prepare(&sql).await?;
     let described = &statement.columns()[0];
@@ -112,7 +108,10 @@ async fn sample(
     for (value, _) in *values {
         let row = client.query_one(&statement, &[value]).await?;
         let (Raw(binary), Raw(text)) = (row.get(0), row.get(1));
-        cells.push([Cell::Binary(binary), Cell::Text(text)]);
+        cells.push([
+            Cell::Binary(binary.to_vec().leak()),
+            Cell::Text(text.to_vec().leak()),
+        ]);
     }
     Ok((column, cells))
 }
@@ -122,11 +121,11 @@ async fn round_trip(
     duckdb: &mut DuckDb,
     (root, options): (&Path, &[(&str, &str)]),
     column: &Column,
-    cells: &[[Cell; 2]],
+    cells: &[[Cell<'_>; 2]],
 ) -> Result<Vec<String>> {
     let table = Arc::new(table("t", vec![column.clone()]));
     let cells = cells.iter().flatten().chain([&Cell::Null]).zip(1..);
-    let rows = cells.map(|(cell, lsn)| row(lsn, &table, Operation::Insert, vec![cell.clone()]));
+    let rows = cells.map(|(cell, lsn)| row(lsn, &table, Operation::Insert, vec![*cell]));
     let mut rows: Vec<_> = rows.collect();
     let mut sink = open(&local(root, Format::Parquet, options)).await?.sink;
     let mut rejected = Vec::new();

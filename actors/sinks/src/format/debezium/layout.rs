@@ -4,7 +4,10 @@ use std::{collections::HashMap, sync::Arc};
 
 use pgcapture_engine::{
     dump::TableName,
-    sink::table::{Cell, Column, Table},
+    sink::{
+        cells::{Cell, Cells},
+        table::{Column, Table},
+    },
 };
 
 use super::{
@@ -145,10 +148,11 @@ impl Layout {
 
     /// Returns the text before the payload. A row that is older than a NOT NULL constraint can have
     /// NULL, which `JsonConverter` reads only if the field is optional.
-    pub(super) fn value_start(&self, before: &[Cell], after: &[Cell]) -> &str {
-        let violates = |cells: &[Cell]| {
-            let mut pairs = self.fields.iter().zip(cells);
-            pairs.any(|(field, cell)| field.is_required && matches!(cell, Cell::Null))
+    pub(super) fn value_start(&self, before: &Cells, after: &Cells) -> &str {
+        let violates = |cells: &Cells| {
+            let mut pairs = self.fields.iter().zip(cells.iter());
+            cells.has_null()
+                && pairs.any(|(field, cell)| field.is_required && matches!(cell, Cell::Null))
         };
         match !self.relaxed_start.is_empty() && (violates(before) || violates(after)) {
             true => &self.relaxed_start,
@@ -160,7 +164,7 @@ impl Layout {
     pub(super) fn write_row(
         &self,
         values: &mut Values,
-        cells: &[Cell],
+        cells: &Cells,
         part: Part,
         out: &mut String,
     ) -> Result<(), Unencodable> {
@@ -175,7 +179,7 @@ impl Layout {
     pub(super) fn write_key(
         &self,
         values: &mut Values,
-        cells: &[Cell],
+        cells: &Cells,
         out: &mut String,
     ) -> Result<(), Unencodable> {
         out.push_str(&self.key_start);
@@ -186,7 +190,7 @@ impl Layout {
     fn write_struct(
         &self,
         values: &mut Values,
-        cells: &[Cell],
+        cells: &Cells,
         indexes: impl Iterator<Item = usize>,
         part: Part,
         out: &mut String,

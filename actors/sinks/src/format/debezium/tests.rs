@@ -9,8 +9,9 @@ use std::{collections::BTreeSet, sync::Arc};
 
 use base64::{Engine as _, engine::general_purpose::STANDARD};
 use pgcapture_engine::sink::{
+    cells::Cell,
     event::{Body, Event, Operation},
-    table::{Cell, Column},
+    table::Column,
 };
 use pgcapture_harness::{EDGE_VALUES, Result, Server};
 use serde_json::{Value, json};
@@ -182,10 +183,7 @@ fn values_are_rejected_instead_of_rounded_or_invented() {
     let numeric_5_1 = typed(1700, (5 << 16 | 1) + 4);
     let keyless = row(1, &orders(), Operation::Delete, vec![Cell::Absent; 2]);
     for (event, reason) in [
-        (
-            insert(numeric_5_1, Cell::Text("1.25".into())),
-            "more digits",
-        ),
+        (insert(numeric_5_1, Cell::Text(b"1.25")), "more digits"),
         (insert(typed(1114, 3), int8(1)), "more digits"),
         (insert(typed(23, -1), int8(1)), "invalid"),
         (insert(typed(790, -1), text("abc")), "invalid"),
@@ -202,7 +200,7 @@ proptest::proptest! {
         let number = number >> shift;
         let mut decimal = column("v", 2, 1700);
         decimal.type_modifier = (40 << 16) + 4;
-        let event = insert(decimal, Cell::Text(number.to_string().into()));
+        let event = insert(decimal, Cell::Text(number.to_string().into_bytes().leak()));
         let length = (128 - (number ^ (number >> 127)).leading_zeros()) as usize / 8 + 1;
         let expected = STANDARD.encode(&number.to_be_bytes()[16 - length..]);
         assert_eq!(parsed(&mut encoder(false), &event)["after"]["v"], expected);

@@ -3,9 +3,10 @@
 use std::{collections::BTreeMap, sync::Arc};
 
 use pgcapture_engine::sink::{
+    cells::Cell,
     event::{Body, Event, Operation},
     settings::Format,
-    table::{Cell, Table},
+    table::Table,
 };
 use pgcapture_harness::targets::kafka::{Kafka, Record};
 

@@ -6,8 +6,9 @@ use bytes::{Buf as _, Bytes};
 use pgcapture_engine::{
     delivery::schemas::parse_catalog,
     sink::{
+        cells::Cell,
         event::{Body, Event, Operation, Row},
-        table::{Cell, Table},
+        table::Table,
     },
 };
 use pgcapture_harness::{Result, Session};
@@ -92,7 +93,7 @@ fn decode(tables: &Tables, mut message: Bytes) -> Vec<Event> {
     // As in the engine, an unchanged TOASTed value is taken from the old row.
     for (cell, known) in new.iter_mut().zip(&old) {
         if *cell == Cell::Absent {
-            *cell = known.clone();
+            *cell = *known;
         }
     }
     if !old.is_empty() && !new.is_empty() && table.key.iter().any(|at| old[*at] != new[*at]) {
@@ -101,24 +102,24 @@ fn decode(tables: &Tables, mut message: Bytes) -> Vec<Event> {
     let row = Row {
         table,
         operation,
-        new,
-        old,
+        new: new.into_iter().collect(),
+        old: old.into_iter().collect(),
         is_key_change: false,
     };
     vec![event(1, Body::Row(row))]
 }
 
-fn tuple(message: &mut Bytes, null: &Cell) -> Vec<Cell> {
+fn tuple(message: &mut Bytes, null: &Cell<'static>) -> Vec<Cell<'static>> {
     let count = message.get_u16();
     let cell = |_| {
         let format = match message.get_u8() {
-            b'n' => return null.clone(),
+            b'n' => return *null,
             b'u' => return Cell::Absent,
             b't' => Cell::Text,
             _ => Cell::Binary,
         };
         let length = message.get_u32() as usize;
-        format(message.split_to(length))
+        format(message.split_to(length).to_vec().leak())
     };
     (0..count).map(cell).collect()
 }
