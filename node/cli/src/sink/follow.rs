@@ -229,7 +229,10 @@ impl SinkProgress {
                 let text = format!("dump {} of sink {name} was cancelled", dump.id);
                 Err(Failure::new(1, &STALE, text).next(format!("pgcapture sink resync {name}")))
             }
-            Some(_) | None => Ok(format!("sink {name} has no tables left to dump")),
+            // A short dump can start and end between two polls.
+            Some(_) | None => Ok(format!(
+                "sink {name} has finished: no tables are left to dump"
+            )),
         }
     }
 }

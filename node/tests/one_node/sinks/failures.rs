@@ -115,6 +115,8 @@ async fn a_sink_can_start_earlier_and_halt_at_a_truncate(it: &SinkFixture) -> Re
     it.until_error("late", "halted", "PGC-K14").await?;
     assert_eq!(events_in(&it.path("late/public/t"))?, before);
     it.node.run("sink set late truncate=apply").await?;
+    it.until_files("files/public/t", &columns, ROWS_OF_T)
+        .await?;
     it.until_files("late/public/t", &columns, ROWS_OF_T).await
 }
 

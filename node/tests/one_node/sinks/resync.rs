@@ -58,6 +58,13 @@ async fn a_resync_removes_rows_after_a_gap_and_after_a_narrower_filter() -> Resu
 
     let rewrite = "ALTER TABLE t ALTER v TYPE text USING upper(v)";
     it.server.sql(rewrite).await?;
+    // The statement causes two requests. Both are stored before a later row is written.
+    it.server
+        .sql("INSERT INTO t VALUES (0, 'after the rewrite')")
+        .await?;
+    let unconverted = "SELECT id, lower(v) FROM t ORDER BY id";
+    it.until_files("manual/public/t", COLUMNS, unconverted)
+        .await?;
     it.until_files("auto/public/t", COLUMNS, ROWS_OF_T).await?;
     it.node.until("sink show manual", waits).await?;
     it.node.run("sink resync manual --dismiss").await?;

@@ -100,7 +100,9 @@ async fn an_attached_partition_is_dumped_and_a_detached_one_waits_for_a_rule() -
 
     it.server.sql("ALTER TABLE p DETACH PARTITION low").await?;
     let is_waiting = |sink: &serde_json::Value| {
-        sink["stale"][0]["table"] == "public.low" && sink["stale"][0]["approved"] == false
+        sink["stale"][0]["table"] == "public.low"
+            && sink["stale"][0]["approved"] == false
+            && sink["stale"][1]["table"] == "public.p"
     };
     it.node.until("sink show out", is_waiting).await?;
     assert!(!it.path("out/public/low").exists());

@@ -148,9 +148,12 @@ async fn rejects_what_it_cannot_compare(clickhouse: &ClickHouse, it: &SinkFixtur
     first.until_output("all equal").await?;
 
     clickhouse.query("DROP VIEW shop.t").await?;
-    let unknown = it.node.run("sink verify olap --tables t # 3: 1 unknown");
-    let report = unknown.await?.stdout;
+    let verified = it.node.run("sink verify olap --tables t # 3: 1 different");
+    let report = verified.await?.stdout;
     assert!(report.contains("view was dropped"), "{report}");
+    it.node
+        .run("sink show olap # public.t … found differences")
+        .await?;
     let rejections = "sink verify olap --tables unselected # 4: no captured table
          sink verify nothing # 4: PGC-K03
          sink pause olap
