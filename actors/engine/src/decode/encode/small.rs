@@ -12,7 +12,7 @@ use super::{
     CHANGE_NEW, CHANGE_OLD, CHANGE_UNCHANGED, FIELD_BINARY, RowChange, RowError, text_tag,
 };
 use crate::decode::{
-    pgoutput::ColumnValue,
+    pgoutput::{ColumnValue, OldTuple},
     relations::{Column, TEMPLATE_BYTES},
 };
 
@@ -56,15 +56,17 @@ impl RowChange<'_> {
         let mut fits = out.put(self.relation.change_head(self.operation));
         if let Some(new) = self.new {
             self.check_count(new)?;
-            for (column, value) in self.new_fields(new) {
-                fits = fits.and_then(|()| out.put_field(CHANGE_NEW, column, value));
-            }
+            // Most rows have no old row to merge, and are faster without that iterator.
+            fits = fits.and_then(|()| match self.old {
+                Some(OldTuple::Full(_)) => out.put_fields(CHANGE_NEW, self.new_fields(new)),
+                Some(OldTuple::Key(_)) | None => {
+                    out.put_fields(CHANGE_NEW, self.relation.columns.iter().zip(new.columns()))
+                }
+            });
         }
         if let Some(old) = self.old {
             self.check_count(old.tuple())?;
-            for (column, value) in self.old_fields(old) {
-                fits = fits.and_then(|()| out.put_field(CHANGE_OLD, column, value));
-            }
+            fits = fits.and_then(|()| out.put_fields(CHANGE_OLD, self.old_fields(old)));
         }
         let written = out.at;
         Ok(fits.and_then(|()| scratch.bytes.get(..written)))
@@ -79,6 +81,18 @@ struct ScratchWriter<'a> {
 
 impl ScratchWriter<'_> {
     #[inline]
+    fn put_fields<'a>(
+        &mut self,
+        tag: u8,
+        fields: impl Iterator<Item = (&'a Column, ColumnValue<'a>)>,
+    ) -> Option<()> {
+        for (column, value) in fields {
+            self.put_field(tag, column, value)?;
+        }
+        Some(())
+    }
+
+    #[inline(always)]
     fn put_field(&mut self, tag: u8, column: &Column, value: ColumnValue<'_>) -> Option<()> {
         let (kind, bytes) = match value {
             ColumnValue::Null => return self.put_counted(tag, &column.prefix),

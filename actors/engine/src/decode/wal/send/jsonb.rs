@@ -69,11 +69,11 @@ fn container(mut value: Fields<'_>, depth: usize, out: &mut Vec<u8>) -> Option<(
     out.push(open);
     for (index, entry) in values.enumerate() {
         if index > 0 {
-            out.extend_from_slice(b", ");
+            out.extend(*b", ");
         }
         if key_count > 0 {
             item(keys.next()?, value.0, depth, out)?;
-            out.extend_from_slice(b": ");
+            out.extend(*b": ");
         }
         item(entry, value.0, depth, out)?;
     }
@@ -81,14 +81,23 @@ fn container(mut value: Fields<'_>, depth: usize, out: &mut Vec<u8>) -> Option<(
     Some(())
 }
 
+fn string(text: &[u8], out: &mut Vec<u8>) -> Option<()> {
+    let is_plain = |byte: &u8| matches!(byte, b' '..=b'~') && !matches!(byte, b'"' | b'\\');
+    if !text.iter().all(is_plain) {
+        // `serde_json` escapes the same characters in the same way as PostgreSQL's `escape_json`.
+        return serde_json::to_writer(out, str::from_utf8(text).ok()?).ok();
+    }
+    out.push(b'"');
+    out.extend_from_slice(text);
+    out.push(b'"');
+    Some(())
+}
+
 fn item(entry: Entry, data: &[u8], depth: usize, out: &mut Vec<u8>) -> Option<()> {
     let Entry { kind, begin, end } = entry;
     let aligned = || data.get(begin.next_multiple_of(4)..end);
     match kind {
-        // `serde_json` escapes the same characters in the same way as PostgreSQL's `escape_json`.
-        STRING => {
-            serde_json::to_writer(&mut *out, str::from_utf8(data.get(begin..end)?).ok()?).ok()?;
-        }
+        STRING => string(data.get(begin..end)?, out)?,
         NUMERIC => {
             let Datum::Plain(number) = Data::new(aligned()?).next(VARLENA)? else {
                 return None;
