@@ -12,12 +12,12 @@ conda_program() {
     return 1
 }
 
-# conda_install DIRECTORY PACKAGE=VERSION
+# conda_install DIRECTORY PACKAGE=VERSION…
 conda_install() {
     local program
     program=$(conda_program) ||
-        fail 1 "cannot download $2: micromamba, mamba or conda is required" \
+        fail 1 "cannot download ${*:2}: micromamba, mamba or conda is required" \
             "install one: https://mamba.readthedocs.io/en/latest/installation/micromamba-installation.html"
-    "$program" create -q -y -p "$1" --override-channels -c conda-forge "$2" >&2 ||
-        fail 1 "could not download $2 from conda-forge" "check the network or the settings of $program"
+    "$program" create -q -y -p "$1" --override-channels -c conda-forge "${@:2}" >&2 ||
+        fail 1 "could not download ${*:2} from conda-forge" "check the network or the settings of $program"
 }

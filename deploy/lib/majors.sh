@@ -46,6 +46,8 @@ fetch_major() {
         rm -rf "$directory"
         case $1 in
             19) unpack_maven "$version" "$directory" ;;
+            # The WAL reader's tests compare the values of these extensions.
+            18) conda_install "$directory" "postgresql=$version" pgvector=0.8.1 postgis=3.6.3 ;;
             *) conda_install "$directory" "postgresql=$version" ;;
         esac
         # Mark completion with a file instead of a rename, because the binaries embed their installation path.

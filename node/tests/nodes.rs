@@ -65,6 +65,7 @@ mod one_node {
     mod search_path;
     mod sessions;
     mod sinks;
+    mod slot_replacement;
     mod sources;
     mod tables;
     mod tail;

@@ -1,5 +1,6 @@
 //! Decisions about a replication slot: how to read it, who owns it, and how far to confirm it.
 
+pub mod advance;
 pub mod confirm;
 pub mod fence;
 pub mod history;

@@ -3,7 +3,7 @@
 //! The lease and the consumers' low watermark change while the agent runs. Both come from the
 //! cluster state, and the agent only watches them.
 
-use std::time::Duration;
+use std::{path::PathBuf, time::Duration};
 
 use pgcapture_engine::{
     checkpoint::{Checkpoint, Epoch},
@@ -85,9 +85,12 @@ pub struct AgentLimits {
     pub read_log_above: u64,
     /// Whether the WAL reader streams from a standby of the source.
     pub reads_log_from_standby: bool,
-    /// Maximum bytes of open transactions that the WAL reader buffers. Larger transactions are read
-    /// twice.
+    /// Maximum bytes of open transactions that the WAL reader keeps in memory.
     pub reorder_bytes_max: usize,
+    /// Where the WAL reader spills larger transactions. Without it, their WAL is read twice.
+    pub spill_directory: Option<PathBuf>,
+    /// Whether the WAL reader may replace the slot instead of advancing it.
+    pub replaces_slot: bool,
     /// The interval at which a sample of the WAL reader's output is compared with pgoutput.
     pub verify_reader: Option<Duration>,
     /// The interval at which the slot, the publication and the retained WAL are checked. The
@@ -123,6 +126,8 @@ impl Default for AgentLimits {
             read_log_above: 32 << 20,
             reads_log_from_standby: false,
             reorder_bytes_max: 16 << 20,
+            spill_directory: None,
+            replaces_slot: true,
             verify_reader: None,
             probe_interval: Duration::from_secs(3),
         }

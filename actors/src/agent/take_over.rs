@@ -51,6 +51,7 @@ use crate::{
         Config, Connection, PgError, Replication,
         catalog::{self, SlotState, SourceProbe, Standbys},
         history::commits_between,
+        wal::finish_replacement,
     },
     publisher::PublisherHandle,
 };
@@ -220,7 +221,11 @@ impl TakeOver<'_> {
         self.log_step("checked the slot");
         let name = &self.parts.name;
         let connection = &mut self.connection;
-        if free_slot::free_from(connection, name, slot, holders).await? {
+        let was_held = free_slot::free_from(connection, name, slot, holders).await?;
+        let was_replaced = finish_replacement(self.config, connection, slot).await?;
+        // The probe may also have seen the middle of a replacement whose session has ended since.
+        let position = probe.slot.as_ref().and_then(|it| it.confirmed_flush_lsn);
+        if was_held || was_replaced || position.is_none() {
             probe.slot = catalog::slot(connection, slot).await?;
         }
         self.log_step("no other session holds the slot");

@@ -78,7 +78,9 @@ impl SlotReader {
         let (why, reason) = match stop {
             Stop::Drained => return Ok(ModeExit::Drained),
             Stop::Failed(error) => return Err(error),
-            Stop::Wal(moved @ WalError::Moved(_)) => return Err(restart_error(&moved.to_string())),
+            Stop::Wal(error @ (WalError::Moved(_) | WalError::Replacement(_))) => {
+                return Err(restart_error(&error.to_string()));
+            }
             Stop::Chosen(Handover::Slower) => {
                 (Handover::Slower, "the WAL reader was slower".to_owned())
             }
@@ -143,6 +145,7 @@ impl SlotReader {
             publication: spec.publication.clone(),
             start,
             buffer_bytes_max: spec.limits.reorder_bytes_max,
+            spill_directory: spec.limits.spill_directory.clone(),
         };
         // Close the walsender connection, because it counts against `max_wal_senders`.
         self.walsender = None;
@@ -166,6 +169,7 @@ impl SlotReader {
         let keeper = Keeper {
             config: self.config.clone(),
             slot,
+            may_replace: spec.limits.replaces_slot,
             publication: spec.publication.clone(),
             history: self.history.clone(),
             confirmable: self.confirmable.clone(),

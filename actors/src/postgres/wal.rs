@@ -7,22 +7,26 @@
 mod error;
 mod facts;
 mod held_slot;
+mod prober;
 mod server;
+mod spill_file;
+mod successor;
 
-use std::{collections::VecDeque, ops::Range, time::Duration};
+use std::{collections::VecDeque, ops::Range, path::PathBuf, time::Duration};
 
 use pgcapture_engine::{
-    decode::wal::{Step, WalReader, WalReaderOptions},
+    decode::wal::{Probe, Step, WalReader, WalReaderOptions},
     lsn::Lsn,
 };
 use tokio::time::{Instant, sleep};
 
-use self::server::WalServer;
 pub use self::{
     error::WalError,
     held_slot::HeldSlot,
     server::{identity, try_wal},
+    successor::finish_replacement,
 };
+use self::{prober::Prober, server::WalServer, spill_file::SpillFile};
 use super::{Config, Connection, PgError, ReplicationEvent, ReplicationStream};
 
 /// How long to wait for a commit to become visible. A commit is in the WAL before other sessions
@@ -39,6 +43,8 @@ pub struct WalOptions {
     pub start: Lsn,
     /// Maximum bytes of changes to buffer for open transactions.
     pub buffer_bytes_max: usize,
+    /// Where larger transactions are spilled. Without it, their WAL is read twice.
+    pub spill_directory: Option<PathBuf>,
 }
 
 /// A stream of pgoutput messages decoded from the WAL. Every `control` argument must be the same
@@ -54,6 +60,8 @@ pub struct WalStream {
     server_end: Lsn,
     is_from_standby: bool,
     sender_end: Lsn,
+    prober: Prober,
+    spill_file: SpillFile,
     options: WalOptions,
 }
 
@@ -87,6 +95,8 @@ impl WalStream {
             server_end: server.info.end,
             is_from_standby: false,
             sender_end: Lsn::ZERO,
+            prober: Prober::new(config),
+            spill_file: SpillFile::new(options.spill_directory.clone()),
             server,
             options,
         })
@@ -176,9 +186,35 @@ impl WalStream {
                 Step::LoadCatalogIfCommitted(xid) => {
                     Box::pin(self.reload_catalog(control, xid, false)).await?;
                 }
+                Step::Probe(probe) => Box::pin(self.probe(&probe)).await?,
+                Step::Spill(offset) => Box::pin(self.spill(offset)).await,
+                Step::Unspill(range) => {
+                    let bytes = Box::pin(self.spill_file.read(range)).await;
+                    self.reader.unspill(&bytes.map_err(WalError::Spill)?)?;
+                }
             }
         }
+        self.spill_file.release(|| self.reader.has_spilled());
         Ok(None)
+    }
+
+    async fn probe(&mut self, probe: &Probe) -> Result<(), WalError> {
+        let WalOptions {
+            slot, publication, ..
+        } = &self.options;
+        let messages = self.prober.probe(slot, publication, probe).await;
+        Ok(self.reader.probed(probe, messages.as_deref())?)
+    }
+
+    async fn spill(&mut self, offset: u64) {
+        match self.spill_file.write(offset, &self.reader.buffered()).await {
+            Ok(()) => self.reader.spilled(),
+            Err(error) => {
+                let slot = &self.options.slot;
+                tracing::info!(slot, %error, "cannot spill a large transaction; its WAL will be read again");
+                self.reader.evict();
+            }
+        }
     }
 
     async fn reconnect(&mut self, standby: Option<&Config>) -> Result<(), WalError> {

@@ -1,8 +1,11 @@
 //! Compares the WAL reader with pgoutput on the same WAL. Each transaction must either have
 //! identical bytes or cause a fallback to the slot.
 
+mod backlog;
+mod extensions;
 mod harness;
 mod random;
+mod replacement;
 
 use std::process::Stdio;
 
@@ -45,7 +48,8 @@ async fn every_built_in_type_is_sent_as_the_server_sends_it() -> Result<()> {
         };
         table.trim_start_matches("public.of ")
     });
-    let of_extensions = "nested citext cube earth hstore query_int seg ltree lquery ltxtquery ean13 upc isbn isbn13 ismn ismn13 issn issn13";
+    let of_extensions =
+        "cube earth query_int seg lquery ltxtquery ean13 upc isbn isbn13 ismn ismn13 issn issn13";
     assert_eq!(
         left.collect::<Vec<_>>().join(" "),
         format!("jsonpath aclitem {of_extensions}")
@@ -54,7 +58,7 @@ async fn every_built_in_type_is_sent_as_the_server_sends_it() -> Result<()> {
 }
 
 /// The reader sees only the catalog after the change, and most of these changes leave no trace of
-/// the old definition there.
+/// the old definition there. Each earlier row must be decoded with that definition, or fall back.
 #[tokio::test]
 async fn rows_that_are_older_than_the_catalog_are_never_guessed() -> Result<()> {
     let mut both = Harness::start(TABLES).await?;
@@ -87,10 +91,7 @@ async fn rows_that_are_older_than_the_catalog_are_never_guessed() -> Result<()> 
             .compare()
             .await
             .map_err(|error| error.context(change))?;
-        assert!(
-            !found.fallbacks.is_empty() && found.messages >= 2,
-            "{change}: {found:?}"
-        );
+        assert!(found.messages >= 2, "{change}: {found:?}");
     }
     Ok(())
 }
@@ -271,6 +272,27 @@ async fn other_access_methods_and_changed_send_functions_fall_back_to_the_slot()
             .collect::<Vec<_>>(),
         expected
     );
+    Ok(())
+}
+
+#[tokio::test]
+async fn a_large_transaction_is_spilled_or_else_its_wal_is_sent_again() -> Result<()> {
+    let mut both = Harness::start(TABLES).await?;
+    let rows = "INSERT INTO calm SELECT FROM generate_series(1, 1000)";
+    let walsender = "SELECT pid FROM pg_stat_replication ORDER BY backend_start DESC LIMIT 1";
+    for spills in [true, false] {
+        (both.spills, both.buffer_bytes_max) = (spills, 10_000);
+        both.read().await?;
+        let before = both.server.value(walsender).await?;
+        both.sql(&format!(
+            "BEGIN; {rows}; SAVEPOINT s; {rows}; ROLLBACK TO s; {rows}; RELEASE s; {rows}; COMMIT"
+        ))
+        .await?;
+        both.read().await?;
+        assert_eq!(both.server.value(walsender).await? == before, spills);
+        let found = both.compare().await?;
+        assert_eq!((found.messages, found.fallbacks), (3_001, vec![]));
+    }
     Ok(())
 }
 

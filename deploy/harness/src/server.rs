@@ -140,17 +140,41 @@ impl ServerSetup {
     ///
     /// Fails if one of these directories has no PostgreSQL binaries.
     pub fn with_major(self, majors: impl RangeBounds<u32> + Debug) -> Result<Option<Self>> {
+        let what = format!("a PostgreSQL major version in {majors:?}");
+        self.with_installation(&what, |programs| majors.contains(&programs.major()))
+    }
+
+    /// Like [`Self::with_major`], for an installation that has an extension.
+    pub fn with_extension(self, name: &str) -> Result<Option<Self>> {
+        self.with_installation(&format!("the extension {name}"), |programs| {
+            // The layouts of conda-forge, of a build from source, and of Debian.
+            let debian = format!("../../../../share/postgresql/{}", programs.major());
+            let control = |share| {
+                programs
+                    .folder()
+                    .join(format!("{share}/extension/{name}.control"))
+            };
+            ["../share", "../share/postgresql", &debian]
+                .map(control)
+                .iter()
+                .any(|it| it.exists())
+        })
+    }
+
+    fn with_installation(
+        self,
+        what: &str,
+        fits: impl Fn(&Programs) -> bool,
+    ) -> Result<Option<Self>> {
         let named = [NEWER_BIN, OLDER_BIN].into_iter().filter_map(env::var_os);
         let named = named.map(|bin| Some(PathBuf::from(bin)));
         for bin in [self.programs.clone()].into_iter().chain(named) {
             let programs = Programs::find(bin.as_deref())?;
-            if majors.contains(&programs.major()) {
+            if fits(&programs) {
                 return Ok(Some(self.programs(programs.folder())));
             }
         }
-        skip(&format!(
-            "needs a PostgreSQL major version in {majors:?}; set {NEWER_BIN} or {OLDER_BIN}"
-        ))?;
+        skip(&format!("needs {what}; set {NEWER_BIN} or {OLDER_BIN}"))?;
         Ok(None)
     }
 

@@ -32,6 +32,12 @@ pub const SOURCE_OPTIONS: &[SourceOption] = &[
                The same setting as `--reader`.",
         apply: |limits, text| parse(text).map(|mode| limits.reader = mode),
     },
+    SourceOption {
+        name: "replace_slot",
+        help: "Whether the WAL reader may replace the slot with a newer one of the same name, so that \
+               the server does not read its WAL again: `true` or `false`; default: `true`.",
+        apply: |limits, text| parse(text).map(|is_on| limits.replaces_slot = is_on),
+    },
 ];
 
 /// Maximum characters of an unknown name that an error repeats.

@@ -158,6 +158,7 @@ impl Sources {
                 reader: agent.reader,
                 read_log_above: agent.read_log_above.0,
                 reads_log_from_standby: agent.read_log_from_standby,
+                spill_directory: Some(config.node.data_dir.clone()),
                 verify_reader: agent.verify_reader.map(|every| every.0),
                 probe_interval: agent.probe_interval.0,
                 ..AgentLimits::default()

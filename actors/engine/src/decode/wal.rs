@@ -17,6 +17,8 @@ mod records;
 
 mod event;
 
+mod spill;
+
 mod reorder;
 
 pub mod catalog_rows;
@@ -31,6 +33,8 @@ mod toast;
 
 mod send;
 
+mod past;
+
 mod output;
 
 mod reader;
@@ -44,5 +48,6 @@ pub mod scan;
 pub use self::{
     fallback::FallbackReason,
     format::{Format, WalLayout},
+    past::Probe,
     reader::{Step, WalReader, WalReaderOptions},
 };

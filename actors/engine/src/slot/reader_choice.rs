@@ -195,40 +195,6 @@ impl ReaderChoice {
     }
 }
 
-/// Paces slot advances while the WAL reader is active. Each advance makes the server reread the WAL
-/// from the slot's `restart_lsn`.
-#[derive(Clone, Copy, Debug, Default)]
-pub struct AdvancePace {
-    ended: Duration,
-    took: Duration,
-}
-
-impl AdvancePace {
-    /// Advances should use about 1/N of one server CPU.
-    const CPU_SHARE_DIVISOR: u32 = 50;
-    /// Maximum interval between advances.
-    const PAUSE_MAX: Duration = Duration::from_secs(30);
-    /// An advance is always due once it would release 1/N of the source's retained WAL limit.
-    const WAL_LIMIT_DIVISOR: u64 = 8;
-
-    /// Returns whether to advance the slot by `bytes` now. `allowed` is the retained WAL limit in
-    /// bytes, or 0 for no limit.
-    #[must_use]
-    pub fn is_due(&self, bytes: u64, allowed: u64, is_behind: bool, now: Duration) -> bool {
-        let pause = match is_behind {
-            true => Self::PAUSE_MAX,
-            false => Self::PAUSE_MAX.min(self.took * Self::CPU_SHARE_DIVISOR),
-        };
-        let is_much = allowed > 0 && bytes >= allowed / Self::WAL_LIMIT_DIVISOR;
-        bytes > 0 && (is_much || now >= self.ended + pause)
-    }
-
-    /// Records the start and end time of an advance.
-    pub const fn record_advance(&mut self, started: Duration, ended: Duration) {
-        (self.ended, self.took) = (ended, ended.saturating_sub(started));
-    }
-}
-
 /// Decides when the WAL reader streams from a standby, and when it falls back to the primary.
 #[derive(Clone, Copy, Debug, Default)]
 pub struct StandbyWatch {
@@ -315,16 +281,6 @@ mod tests {
             choice.should_switch_to_slot(at(101, 0, 31)),
             Some(Handover::LowLoad)
         );
-    }
-
-    #[test]
-    fn a_slow_advance_delays_the_next_unless_retained_wal_nears_its_limit() {
-        let (mut pace, seconds) = (AdvancePace::default(), Duration::from_secs);
-        pace.record_advance(Duration::from_millis(800), seconds(1));
-        assert!(!pace.is_due(99, 800, false, seconds(10)));
-        assert!(pace.is_due(99, 800, false, seconds(11)));
-        assert!(!pace.is_due(99, 0, true, seconds(30)));
-        assert!(pace.is_due(100, 800, true, seconds(1)));
     }
 
     #[test]

@@ -1,16 +1,14 @@
-//! The slot keeper: advances the slot while the WAL reader runs, and compares the reader's samples
+//! The slot keeper: moves the slot while the WAL reader runs, and compares the reader's samples
 //! with pgoutput's output.
-//!
-//! Advancing makes the server read the WAL again from the slot's restart LSN. The delay before the
-//! next advance is therefore proportional to the duration of the previous one.
 
 use std::{sync::Arc, time::Duration};
 
 use pgcapture_engine::{
     lsn::Lsn,
     slot::{
+        advance::{AdvancePace, Move, SlotProgress},
         history::History,
-        reader_choice::{AdvancePace, Handover},
+        reader_choice::Handover,
     },
 };
 use tokio::{
@@ -71,6 +69,7 @@ pub(super) struct KeeperControl {
 pub(super) struct Keeper {
     pub(super) config: Config,
     pub(super) slot: HeldSlot,
+    pub(super) may_replace: bool,
     pub(super) publication: String,
     pub(super) history: History,
     pub(super) confirmable: watch::Receiver<Lsn>,
@@ -101,13 +100,18 @@ impl Keeper {
             let limit = sample
                 .as_ref()
                 .map_or(leash.limit, |sample: &Sample| sample.from);
-            let to = self.history.lsn(*self.confirmable.borrow()).min(limit);
-            let (retained, now) = (to.bytes_since(self.slot.position()), started.elapsed());
-            let allowed = self.status.borrow().wal_forecast.limit_bytes;
-            if pace.is_due(retained, allowed, leash.is_behind, now) {
-                self.slot.advance(to).await?;
-                pace.record_advance(now, started.elapsed());
-            }
+            let target = self.history.lsn(*self.confirmable.borrow()).min(limit);
+            let wal_limit = self.status.borrow().wal_forecast.limit_bytes;
+            let progress = SlotProgress {
+                restart: self.slot.restart_lsn().await?,
+                confirmed: self.slot.position(),
+                target,
+                wal_limit,
+                is_behind: leash.is_behind,
+                // A sample is compared with the slot exactly at its start.
+                may_replace: self.may_replace && sample.is_none(),
+            };
+            self.move_slot(&mut pace, &progress, started).await?;
             if let Some(sample) = sample.take_if(|sample| sample.from == self.slot.position()) {
                 self.compare(&sample).await?;
             }
@@ -117,6 +121,31 @@ impl Keeper {
             .advance(self.history.lsn(last.unwrap_or_default()).min(limit))
             .await?;
         Ok(self.slot.release().await.map_err(WalError::Pg)?)
+    }
+
+    /// Makes the move that is due. `started` is the origin of the pace's times.
+    async fn move_slot(
+        &mut self,
+        pace: &mut AdvancePace,
+        progress: &SlotProgress,
+        started: Instant,
+    ) -> Result<(), WalError> {
+        let now = started.elapsed();
+        match pace.next(progress, now) {
+            None => {}
+            Some(Move::Advance) => {
+                self.slot.advance(progress.target).await?;
+                pace.advanced(progress, now, started.elapsed());
+            }
+            Some(Move::CreateSuccessor) => {
+                pace.created(self.slot.create_successor().await?, started.elapsed());
+            }
+            Some(Move::Replace) => match self.slot.replace(&self.config).await? {
+                true => pace.replaced(started.elapsed()),
+                false => pace.advanced(progress, now, started.elapsed()),
+            },
+        }
+        Ok(())
     }
 
     async fn compare(&mut self, sample: &Sample) -> Result<(), Stop> {

@@ -11,6 +11,7 @@ use pgcapture_engine::{
     lsn::Lsn,
 };
 
+use super::slots::current_slot;
 use crate::postgres::{Connection, PgError, Row, quote_literal, row::only};
 
 /// Timeout for queries that lock or read an application's table.
@@ -80,12 +81,12 @@ pub async fn cached_entries(
     let sql = format!(
         "SET LOCAL jit = off; \
          WITH source AS (SELECT p.oid AS publication, puballtables, pubviaroot, age(catalog_xmin) AS slot_age \
-           FROM pg_publication p, pg_replication_slots WHERE pubname = {} AND slot_name = {} AND plugin = 'pgoutput'), \
+           FROM pg_publication p, {} WHERE pubname = {} AND plugin = 'pgoutput'), \
          members AS (SELECT prrelid FROM pg_publication_rel JOIN source ON prpubid = publication), \
          member_schemas AS ({member_schemas}) {queries}; \
          SELECT pg_current_wal_flush_lsn()",
+        current_slot(slot),
         quote_literal(publication),
-        quote_literal(slot),
     );
     let mut rows = connection.simple_query(&sql).await?;
     let end = only(Vec::from_iter(rows.pop()))?.value()?;

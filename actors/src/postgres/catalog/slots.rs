@@ -39,7 +39,27 @@ pub struct SlotState {
     pub retained_bytes: u64,
 }
 
+/// Returns the name of the slot that holds a slot's position while the WAL reader replaces it.
+pub(in crate::postgres) fn stand_in_name(slot: &str) -> String {
+    format!("{slot}_pgcapture_next")
+}
+
+/// Returns a `FROM` item with a slot's row of `pg_replication_slots`, or with its stand-in's row
+/// while the slot is being replaced.
+pub(in crate::postgres) fn current_slot(slot: &str) -> String {
+    let (stand_in, slot) = (quote_literal(&stand_in_name(slot)), quote_literal(slot));
+    format!(
+        "(SELECT * FROM pg_replication_slots \
+         WHERE slot_name = {slot}::name OR slot_name::text = {stand_in} AND database = current_database() \
+         ORDER BY confirmed_flush_lsn IS NULL, slot_name LIMIT 1) current_slot"
+    )
+}
+
 pub(super) fn query(version: u32, condition: &str) -> String {
+    query_from(version, &format!("pg_replication_slots WHERE {condition}"))
+}
+
+fn query_from(version: u32, slots: &str) -> String {
     let newer = if version >= 170_000 {
         "invalidation_reason"
     } else if version >= 160_000 {
@@ -53,7 +73,7 @@ pub(super) fn query(version: u32, condition: &str) -> String {
         "SELECT slot_name, plugin, database, active_pid, restart_lsn, \
          confirmed_flush_lsn, wal_status, safe_wal_size, \
          greatest(0, ({end}) - restart_lsn)::int8 AS retained_bytes, {newer} AS invalidation_reason \
-         FROM pg_replication_slots WHERE {condition} ORDER BY slot_name"
+         FROM {slots} ORDER BY slot_name"
     )
 }
 
@@ -73,10 +93,10 @@ pub(super) fn state(row: &Row) -> Result<SlotState, PgError> {
     })
 }
 
-/// Returns a slot, or `None` if it does not exist.
+/// Returns a slot, or its stand-in during a replacement. Returns `None` if neither exists.
 pub async fn slot(connection: &mut Connection, name: &str) -> Result<Option<SlotState>, PgError> {
-    let sql = query(connection.server_version(), "slot_name = $1::name");
-    let row = connection.query_opt(&sql, &[&name]).await?;
+    let sql = query_from(connection.server_version(), &current_slot(name));
+    let row = connection.query_opt(&sql, &[]).await?;
     row.as_ref().map(state).transpose()
 }
 
@@ -167,7 +187,7 @@ pub(super) fn create_slot_sql(version: u32, name: &str, plugin: Plugin) -> Strin
     format!("SELECT lsn FROM pg_create_logical_replication_slot({name}, '{plugin}'{failover})")
 }
 
-/// Drops a slot if it exists. With `terminate`, its walsender is terminated first.
+/// Drops a slot and its stand-in, if they exist. With `terminate`, its walsender is terminated first.
 ///
 /// # Errors
 ///
@@ -182,10 +202,15 @@ pub async fn drop_slot(
     }
     let sql = "SELECT pg_drop_replication_slot($1::name)";
     match connection.execute(sql, &[&name]).await {
-        Err(error) if error.error_code() == &source::SLOT_MISSING => Ok(()),
-        Err(error) if error.has_sqlstate("55006") => Err(in_use(connection, name, error).await),
-        result => result,
+        Err(error) if error.error_code() == &source::SLOT_MISSING => {}
+        Err(error) if error.has_sqlstate("55006") => {
+            return Err(in_use(connection, name, error).await);
+        }
+        result => result?,
     }
+    let sql = "SELECT pg_drop_replication_slot(slot_name) FROM pg_replication_slots \
+               WHERE slot_name::text = $1 AND database = current_database()";
+    connection.execute(sql, &[&stand_in_name(name)]).await
 }
 
 async fn in_use(connection: &mut Connection, name: &str, error: PgError) -> PgError {

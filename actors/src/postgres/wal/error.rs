@@ -18,6 +18,11 @@ pub enum WalError {
     /// The slot no longer retains the WAL that remains to be read.
     #[error("another client has advanced the slot to {0}")]
     Moved(Lsn),
+    /// A stand-in may remain, which only a takeover removes.
+    #[error("the replacement of the slot was interrupted: {0}")]
+    Replacement(PgError),
+    #[error("cannot read the spill file")]
+    Spill(#[source] std::io::Error),
     /// A server or connection error.
     #[error(transparent)]
     Pg(#[from] PgError),

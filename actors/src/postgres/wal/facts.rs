@@ -7,13 +7,14 @@ use std::collections::BTreeMap;
 
 use pgcapture_engine::{
     decode::wal::catalog_rows::{
-        Attribute, CatalogRows, Class, FileNode, Member, Publication, Snapshot, Storage, Type,
+        Attribute, CatalogRows, Class, ExtensionFunction, FileNode, Label, Member, Publication,
+        Snapshot, Storage, Type,
     },
     lsn::Lsn,
 };
 
 use super::error::WalError;
-use crate::postgres::{Connection, PgError, Row};
+use crate::postgres::{Connection, PgError, Row, catalog::current_slot};
 
 /// All relations are reloaded after a schema change. With more relations than this, decoding
 /// through the slot is cheaper.
@@ -27,6 +28,11 @@ const HEAP_METHOD: u32 = 2;
 
 const BEGIN: &str = "BEGIN ISOLATION LEVEL REPEATABLE READ READ ONLY; SET LOCAL search_path = pg_catalog; \
                      SET LOCAL jit = off; SET LOCAL statement_timeout = '30s'";
+
+/// Selects the send function of the base type `t`, if it belongs to an extension.
+const EXTENSION_SEND: &str = "SELECT extname, extversion, prosrc FROM pg_proc p \
+     JOIN pg_depend ON classid = 'pg_proc'::regclass AND objid = p.oid AND deptype = 'e' \
+     JOIN pg_extension x ON x.oid = refobjid WHERE typtype = 'b' AND typsend >= 16384 AND p.oid = typsend LIMIT 1";
 
 /// The positions that a logical slot retains.
 #[derive(Clone, Copy, Debug)]
@@ -51,10 +57,12 @@ fn writers_column(aliases: &[&str]) -> String {
 }
 
 pub(super) async fn slot(control: &mut Connection, name: &str) -> Result<Slot, WalError> {
-    let sql = "SELECT restart_lsn, confirmed_flush_lsn, catalog_xmin, two_phase FROM pg_replication_slots \
-         WHERE slot_name = $1::name AND wal_status <> 'lost'";
+    let sql = format!(
+        "SELECT restart_lsn, confirmed_flush_lsn, catalog_xmin, two_phase FROM {} WHERE wal_status <> 'lost'",
+        current_slot(name)
+    );
     let missing = || WalError::unsupported("the slot is missing or invalidated");
-    let row = control.query_opt(sql, &[&name]).await?;
+    let row = control.query_opt(&sql, &[]).await?;
     let row = row.ok_or_else(missing)?;
     if row.get("two_phase")? {
         return Err(WalError::unsupported("the slot was created with two_phase"));
@@ -277,8 +285,7 @@ async fn read_attributes(
     Ok(true)
 }
 
-/// Loads the missing types, and returns whether any were missing. An extension's base type gets no
-/// send function here, because only the server can encode it.
+/// Loads the missing types, and returns whether any were missing.
 async fn read_types(
     control: &mut Connection,
     slot: &Slot,
@@ -294,17 +301,27 @@ async fn read_types(
          WHEN t.oid < 16384 OR typtype <> 'b' OR typsend = 'array_send'::regproc THEN typsend::text ELSE '' END AS send, \
          coalesce(nullif(typbasetype, 0), nullif(typelem, 0), \
          (SELECT rngsubtype FROM pg_range WHERE t.oid IN (rngtypid, rngmultitypid))) AS inner_type, \
-         nullif(typrelid, 0) AS class, e.oid AS label_oid, enumlabel \
-         FROM pg_type t LEFT JOIN pg_enum e ON enumtypid = t.oid WHERE t.oid = ANY ($2)",
-        writers_column(&["t", "e"])
+         nullif(typrelid, 0) AS class, e.oid AS label_oid, enumlabel, (SELECT {}) AS label_writers, \
+         extname, extversion, prosrc FROM pg_type t LEFT JOIN pg_enum e ON enumtypid = t.oid \
+         LEFT JOIN LATERAL ({EXTENSION_SEND}) x ON true WHERE t.oid = ANY ($2)",
+        writers_column(&["t"]),
+        writers_column(&["e"])
     );
     for row in &control.query(&sql, &[&slot.catalog_xmin, &oids]).await? {
         let found: &mut Type = facts.types.entry(row.get("oid")?).or_default();
-        found.writers.extend(row.get::<Vec<u32>>("writers")?);
+        found.writers = row.get("writers")?;
         (found.storage, found.send) = (storage_of(row)?, row.get("send")?);
         (found.inner, found.class) = (row.get("inner_type")?, row.get("class")?);
         if let Some(label_oid) = row.get("label_oid")? {
-            found.labels.insert(label_oid, row.get("enumlabel")?);
+            let (text, writers) = (row.get("enumlabel")?, row.get("label_writers")?);
+            found.labels.insert(label_oid, Label { text, writers });
+        }
+        if let Some(extension) = row.get("extname")? {
+            found.extension_send = Some(ExtensionFunction {
+                extension,
+                version: row.get("extversion")?,
+                symbol: row.get("prosrc")?,
+            });
         }
     }
     Ok(true)

@@ -3,7 +3,7 @@
 
 use pgcapture_engine::{decode::wal::digest::Digest, lsn::Lsn};
 
-use super::error::WalError;
+use super::{error::WalError, facts, successor};
 use crate::postgres::{
     Config, Connection, PgError, Replication, SlotCopyError, advance_slot, catalog,
     keep_slot_active, quote_ident, slot_copy::take_lock,
@@ -24,6 +24,8 @@ pub struct HeldSlot {
     connection: Connection,
     slot: String,
     position: Lsn,
+    /// The position of the temporary slot that is to replace this one.
+    successor: Option<Lsn>,
 }
 
 impl HeldSlot {
@@ -41,6 +43,7 @@ impl HeldSlot {
             connection,
             slot: slot.to_owned(),
             position,
+            successor: None,
         })
     }
 
@@ -70,8 +73,52 @@ impl HeldSlot {
         }
     }
 
-    /// Advances the slot to `to`, which must be durable in the change log.
+    /// Returns the LSN from which an advance would read the WAL.
+    pub async fn restart_lsn(&mut self) -> Result<Lsn, WalError> {
+        Ok(facts::slot(&mut self.connection, &self.slot).await?.restart)
+    }
+
+    /// Creates a successor at the end of the WAL and returns its position. Returns `None` if the slot
+    /// must be advanced instead.
+    pub async fn create_successor(&mut self) -> Result<Option<Lsn>, PgError> {
+        if successor::is_possible(&mut self.connection, &self.slot).await? {
+            match successor::create(&mut self.connection, &self.slot).await {
+                Ok(position) => self.successor = Some(position),
+                Err(error @ PgError::Server(_)) => {
+                    tracing::debug!(slot = self.slot, %error, "cannot create a successor slot");
+                }
+                Err(error) => return Err(error),
+            }
+        }
+        Ok(self.successor)
+    }
+
+    /// Replaces the slot with its successor, whose position must be confirmable. Returns `false` if
+    /// the server refused a step, so that the slot was advanced to that position instead.
+    pub async fn replace(&mut self, config: &Config) -> Result<bool, WalError> {
+        let Some(position) = self.successor.take() else {
+            return Ok(false);
+        };
+        let (connection, slot) = (&mut self.connection, &self.slot);
+        let replaced = successor::replace(config, connection, slot).await;
+        if let Err(error) = &replaced {
+            tracing::info!(slot, %error, "cannot replace the slot; advancing it instead");
+            successor::discard(connection, slot)
+                .await
+                .map_err(WalError::Replacement)?;
+            successor::finish_replacement(config, connection, slot)
+                .await
+                .map_err(WalError::Replacement)?;
+        }
+        self.step(position).await?;
+        Ok(replaced.is_ok())
+    }
+
+    /// Advances the slot to `to`, which must be durable in the change log. Drops any successor.
     pub async fn advance(&mut self, to: Lsn) -> Result<(), WalError> {
+        if self.successor.take().is_some() {
+            successor::discard(&mut self.connection, &self.slot).await?;
+        }
         if to.bytes_since(self.position) >= TWO_STEP_ADVANCE_BYTES {
             self.step(Lsn(to.0 - 1)).await?;
         }

@@ -1,7 +1,7 @@
 //! Test harness: one server whose slot `s` and publication `p` are read by both the WAL reader and
 //! pgoutput.
 
-use std::collections::BTreeMap;
+use std::{collections::BTreeMap, ops::Range};
 
 use anyhow::{Context as _, ensure};
 use pgcapture_actors::postgres::{
@@ -15,10 +15,19 @@ use pgcapture_engine::{
     },
     lsn::Lsn,
 };
-use pgcapture_harness::{Result, Server, Session, Stop, TIMEOUT};
+use pgcapture_harness::{Result, Server, ServerSetup, Session, Stop, TIMEOUT};
 use tokio::time::timeout;
 
 use crate::support::server::Address as _;
+
+/// Returns the seeds of a random test, which `PGCAPTURE_SEEDS` overrides.
+pub(super) fn seeds() -> Result<Range<u64>> {
+    let seeds = std::env::var("PGCAPTURE_SEEDS").unwrap_or_else(|_| "0..8".to_owned());
+    let (first, end) = seeds
+        .split_once("..")
+        .context("the seeds must be a range")?;
+    Ok(first.parse()?..end.parse()?)
+}
 
 /// The messages to compare, each prefixed with its context, keyed by their transaction's LSN.
 #[derive(Default)]
@@ -58,6 +67,7 @@ pub(super) struct Comparison {
 
 pub(super) struct Harness {
     pub(super) buffer_bytes_max: usize,
+    pub(super) spills: bool,
     pub(super) stream: Option<WalStream>,
     control: Connection,
     session: Session,
@@ -68,18 +78,23 @@ pub(super) struct Harness {
 
 impl Harness {
     pub(super) async fn start(schema: &str) -> Result<Self> {
+        Self::on(Server::setup(), schema).await
+    }
+
+    pub(super) async fn on(setup: ServerSetup, schema: &str) -> Result<Self> {
         let settings = [
             ("max_prepared_transactions", "8"),
             ("wal_compression", "on"),
             ("autovacuum", "off"),
         ];
-        let server = Server::setup().settings(&settings).start().await?;
+        let server = setup.settings(&settings).start().await?;
         server.sql(schema).await?;
         server
             .sql("SELECT pg_create_logical_replication_slot('s', 'pgoutput')")
             .await?;
         Ok(Self {
             buffer_bytes_max: usize::MAX,
+            spills: true,
             stream: None,
             control: Connection::connect(&server.config("postgres"), Replication::Off).await?,
             session: server.session("postgres").await?,
@@ -128,6 +143,7 @@ impl Harness {
                 publication: "p".to_owned(),
                 start: Lsn::ZERO,
                 buffer_bytes_max: self.buffer_bytes_max,
+                spill_directory: self.spills.then(std::env::temp_dir),
             };
             self.stream = Some(
                 WalStream::open(&self.server.config("postgres"), &mut self.control, options)
@@ -197,7 +213,7 @@ impl Harness {
             }
             let is_whole = ours.len() == theirs.len();
             ensure!(
-                is_whole || fallbacks.contains_key(&at),
+                is_whole || (ours.len() < theirs.len() && fallbacks.contains_key(&at)),
                 "at {at}: {} of {} messages",
                 ours.len(),
                 theirs.len()

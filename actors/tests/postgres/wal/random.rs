@@ -9,9 +9,8 @@ use rand::{
     seq::{IndexedRandom as _, SliceRandom as _},
 };
 
-use super::harness::Harness;
+use super::harness::{Harness, seeds};
 
-const SEEDS: &str = "0..8";
 const TABLES: usize = 3;
 const SESSIONS: usize = 3;
 const STEPS: usize = 250;
@@ -208,6 +207,7 @@ async fn run(both: &mut Harness, sessions: &[Session], seed: u64) -> Result<usiz
     both.sql(&workload.schema()).await?;
     both.settle().await?;
     both.buffer_bytes_max = workload.pick(&[40_000, usize::MAX]);
+    both.spills = !seed.is_multiple_of(3);
     for session in sessions {
         session
             .sql(&format!(
@@ -259,10 +259,8 @@ async fn random_workloads_are_read_as_pgoutput_reads_them_on_each_major() -> Res
         session.sql(setting).await?;
         sessions.push(session);
     }
-    let seeds = std::env::var("PGCAPTURE_SEEDS").unwrap_or_else(|_| SEEDS.to_owned());
-    let (first, end) = seeds.split_once("..").unwrap();
     let mut messages = 0;
-    for seed in first.parse()?..end.parse()? {
+    for seed in seeds()? {
         messages += run(&mut both, &sessions, seed)
             .await
             .map_err(|error| error.context(format!("seed {seed}")))?;

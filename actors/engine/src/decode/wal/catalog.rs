@@ -8,6 +8,7 @@ use bytes::BufMut as _;
 use super::{
     catalog_rows::{Attribute, CatalogRows, Class, FileNode, Scope, Snapshot},
     event::{End, oid_hash},
+    fallback::FallbackReason,
     send::{Column, Senders},
     validity::Validity,
 };
@@ -41,10 +42,16 @@ pub(super) struct File {
 pub(super) enum Rows {
     Published(Box<Table>),
     Unpublished,
-    /// Chunks of TOASTed values.
-    Toast,
-    /// Only the server can decode the rows, for this reason.
-    Unknown(&'static str),
+    /// Only the server can decode the rows.
+    Unknown(Box<FallbackReason>),
+}
+
+impl Rows {
+    pub(super) fn describe_again(&mut self) {
+        if let Self::Published(table) = self {
+            table.is_described = false;
+        }
+    }
 }
 
 /// A published table.
@@ -52,6 +59,8 @@ pub(super) enum Rows {
 pub(super) struct Table {
     /// The OID of the table under whose name the rows are published.
     pub(super) oid: u32,
+    /// The qualified name of the table that stores the rows, for error messages.
+    pub(super) name: String,
     /// pgoutput's Relation message.
     pub(super) description: Vec<u8>,
     pub(super) is_described: bool,
@@ -71,10 +80,13 @@ pub(super) struct Table {
 impl Catalog {
     pub(super) fn new(facts: &CatalogRows) -> Self {
         let mut senders = Senders::new(facts);
+        let has_fixed_members = facts.has_fixed_members();
         let classes = || facts.classes.values();
         Self {
             snapshot: facts.snapshot.clone(),
-            files: classes().map(|it| file(facts, it, &mut senders)).collect(),
+            files: classes()
+                .map(|it| file(facts, it, has_fixed_members, &mut senders))
+                .collect(),
             by_node: classes().map(|it| it.file).zip(0..).collect(),
             by_oid: classes().map(|it| it.oid).zip(0..).collect(),
             types: facts.types.keys().copied().map(oid_hash).collect(),
@@ -121,25 +133,34 @@ impl Catalog {
     /// Makes every table send its Relation message again before its next row.
     pub(super) fn describe_again(&mut self) {
         for file in &mut self.files {
-            if let Rows::Published(table) = &mut file.rows {
-                table.is_described = false;
-            }
+            file.rows.describe_again();
         }
     }
 }
 
-fn file(facts: &CatalogRows, class: &Class, senders: &mut Senders<'_>) -> File {
-    let (rows, writers) = match class.kind {
-        't' => (Rows::Toast, Some(Vec::new())),
-        _ if class.is_publishable() => publishable(facts, class, senders),
-        _ => (Rows::Unpublished, Some(Vec::new())),
+fn file(
+    facts: &CatalogRows,
+    class: &Class,
+    has_fixed_members: bool,
+    senders: &mut Senders<'_>,
+) -> File {
+    let (rows, writers) = if !class.is_publishable() {
+        (Rows::Unpublished, Some(Vec::new()))
+    } else if has_fixed_members && facts.published_as(class).is_none() {
+        (Rows::Unpublished, Some(facts.publication.writers.clone()))
+    } else {
+        publishable(facts, class, senders)
     };
     File {
-        name: format!("{}.{}", class.schema, class.name),
+        name: qualified(class),
         rows,
         validity: Validity::new(facts.snapshot.horizon, writers),
         scope: class.scope(),
     }
+}
+
+fn qualified(class: &Class) -> String {
+    format!("{}.{}", class.schema, class.name)
 }
 
 /// Returns how to decode a table's rows, and the transactions that wrote its current definition.
@@ -168,12 +189,18 @@ fn publishable(
         }
     }
     let target = facts.published_as(class);
+    let unsupported = |what| {
+        Rows::Unknown(Box::new(FallbackReason::Table {
+            table: qualified(class),
+            what,
+        }))
+    };
     let rows = match (target, unknown) {
         (None, _) => Rows::Unpublished,
-        (Some(_), Some(what)) => Rows::Unknown(what),
+        (Some(_), Some(what)) => unsupported(what),
         (Some(target), None) => match table(facts, class, target, senders, &mut writers) {
             Some(table) => Rows::Published(Box::new(table)),
-            None => Rows::Unknown("has different columns from its parent"),
+            None => unsupported("has different columns from its parent"),
         },
     };
     // If the publication lists a table directly, the removal of other members cannot have affected
@@ -197,10 +224,9 @@ fn table(
         .tables
         .get(&target.oid)
         .and_then(|it| it.columns.as_ref());
-    let is_sent = |(number, attribute): &(u32, &Attribute)| match (list, attribute.generated) {
-        _ if attribute.type_oid == 0 => false,
-        (Some(list), _) => list.contains(number),
-        (None, generated) => generated.is_none_or(|it| it == 's' && publication.has_generated),
+    let is_sent = |(number, attribute): &(u32, &Attribute)| match list {
+        Some(list) => attribute.type_oid != 0 && list.contains(number),
+        None => attribute.is_sent(publication.has_generated),
     };
     let attributes = facts.attributes.get(&target.oid)?;
     writers.extend(attributes.iter().flat_map(|it| &it.writers));
@@ -210,6 +236,7 @@ fn table(
         |(_, wanted): &(u32, &Attribute)| columns.iter().position(|it| it.name == wanted.name);
     Some(Table {
         oid: target.oid,
+        name: qualified(class),
         description: description(target, &described),
         is_described: false,
         operations: publication.operations.clone().into_bytes(),

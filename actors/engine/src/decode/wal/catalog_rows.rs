@@ -15,6 +15,13 @@ pub(super) const fn precedes(xid: u32, other: u32) -> bool {
 /// Objects with this OID or higher were created after `initdb`.
 const FIRST_NORMAL_OID: u32 = 16_384;
 
+/// Types that are always loaded, because a column that was dropped or retyped probably had one:
+/// `bool`, `bytea`, the numbers, the strings, the dates and times, `uuid`, `json` and `jsonb`.
+const COMMON_TYPES: [u32; 19] = [
+    16, 17, 20, 21, 23, 700, 701, 1700, 25, 1042, 1043, 1082, 1083, 1114, 1184, 1186, 2950, 114,
+    3802,
+];
+
 /// The catalog rows of one database.
 #[derive(Clone, Debug, Default)]
 pub struct CatalogRows {
@@ -147,6 +154,8 @@ pub struct Type {
     /// The name of the send function if it is PostgreSQL's own for this type, or `domain` for a
     /// domain.
     pub send: String,
+    /// The send function of an extension's base type.
+    pub extension_send: Option<ExtensionFunction>,
     pub storage: Storage,
     /// The base type of a domain, the element type of an array, or the bound type of a range or
     /// multirange.
@@ -154,9 +163,25 @@ pub struct Type {
     /// The `pg_class` OID of a composite type.
     pub class: Option<u32>,
     /// The labels of an enum by OID.
-    pub labels: BTreeMap<u32, String>,
-    /// The recent transactions that wrote this row or its enum labels.
+    pub labels: BTreeMap<u32, Label>,
+    /// The recent transactions that wrote this row.
     pub writers: Vec<u32>,
+}
+
+/// A row of `pg_enum`.
+#[derive(Clone, Debug)]
+pub struct Label {
+    pub text: String,
+    /// The recent transactions that wrote this row.
+    pub writers: Vec<u32>,
+}
+
+/// A C function that belongs to an extension.
+#[derive(Clone, Debug)]
+pub struct ExtensionFunction {
+    pub extension: String,
+    pub version: String,
+    pub symbol: String,
 }
 
 /// How much of the loaded catalog a system catalog write may invalidate.
@@ -188,7 +213,25 @@ impl Class {
     }
 }
 
+impl Attribute {
+    /// Returns whether a publication without a column list sends this column.
+    pub(super) fn is_sent(&self, has_generated: bool) -> bool {
+        self.type_oid != 0 && self.generated.is_none_or(|it| it == 's' && has_generated)
+    }
+}
+
 impl CatalogRows {
+    /// Returns whether the publication lists every table that it has published since its own row was
+    /// written, as far back as the slot reaches.
+    pub(super) fn has_fixed_members(&self) -> bool {
+        let publication = &self.publication;
+        let is_plain_table = |oid| self.classes.get(oid).is_some_and(|it| it.kind == 'r');
+        publication.has_no_removals
+            && !publication.is_for_all
+            && publication.schemas.is_empty()
+            && publication.tables.keys().all(is_plain_table)
+    }
+
     /// Iterates over a table and its partition ancestors, from the table upwards.
     pub(super) fn lineage<'a>(&'a self, class: &'a Class) -> impl Iterator<Item = &'a Class> {
         std::iter::successors(Some(class), |class| self.classes.get(&class.parent?))
@@ -228,7 +271,7 @@ impl CatalogRows {
     pub fn missing_types(&self) -> Vec<u32> {
         let columns = self.attributes.values().flatten().map(|it| it.type_oid);
         let inner = self.types.values().filter_map(|it| it.inner);
-        lacking(columns.chain(inner), &self.types)
+        lacking(columns.chain(inner).chain(COMMON_TYPES), &self.types)
     }
 }
 

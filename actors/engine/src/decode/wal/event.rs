@@ -39,6 +39,7 @@ const MESSAGE: (u8, u8) = (RM_MESSAGE, 0x00);
 const INSERT_IS_LAST: u8 = 1 << 1;
 const INSERT_IS_SPECULATIVE: u8 = 1 << 2;
 const INSERT_HAS_NEW: u8 = 1 << 3;
+const INSERT_IS_TOAST: u8 = 1 << 4;
 const UPDATE_HAS_OLD: u8 = 1 << 2 | 1 << 3;
 const UPDATE_HAS_NEW: u8 = 1 << 4;
 const DELETE_HAS_OLD: u8 = 1 << 1 | 1 << 2;
@@ -157,11 +158,13 @@ pub(super) enum Kind {
     Delete,
     Truncate,
     Message,
+    /// A row of a TOAST table.
+    Chunk,
 }
 
 impl Kind {
     /// All variants in discriminant order.
-    pub(super) const ALL: [Self; 9] = [
+    pub(super) const ALL: [Self; 10] = [
         Self::Insert,
         Self::MultiInsert,
         Self::Speculative,
@@ -171,6 +174,7 @@ impl Kind {
         Self::Delete,
         Self::Truncate,
         Self::Message,
+        Self::Chunk,
     ];
 }
 
@@ -357,6 +361,7 @@ fn row(operation: (u8, u8), lsn: Lsn, parts: Parts<'_>) -> Option<Event<'_>> {
         INSERT => match main.skip(2)?.u8()? {
             flags if flags & INSERT_UNKNOWN != 0 => return Some(Event::Unknown),
             flags if flags & INSERT_HAS_NEW == 0 => return Some(Event::Nothing),
+            flags if flags & INSERT_IS_TOAST != 0 => (Kind::Chunk, &[]),
             flags if flags & INSERT_IS_SPECULATIVE != 0 => (Kind::Speculative, &[]),
             _ => (Kind::Insert, &[]),
         },

@@ -4,22 +4,27 @@
 //! The decoder does not need Origin and Type messages, or the Relation message of a partition that
 //! is published as its root. They are not written.
 
-use std::mem;
+use std::{collections::BTreeMap, mem};
 
 use bytes::BufMut as _;
 
 use super::{
     catalog::{Catalog, Rows, Table},
+    catalog_rows::FileNode,
     event::{Change, Kind},
     fallback::FallbackReason,
     fields::words,
+    past::Past,
     reorder::Changes,
     send::Column,
     toast::{Toast, VALUE_BYTES_MAX},
     tuple::{Datum, Tuple},
     validity::TransactionEnds,
 };
-use crate::decode::pgoutput::{Begin, Commit};
+use crate::{
+    decode::pgoutput::{Begin, Commit},
+    lsn::Lsn,
+};
 
 /// The buffer capacity that is retained after a larger message.
 const RETAINED_BYTES_MAX: usize = 1 << 20;
@@ -35,6 +40,16 @@ pub(super) enum Written {
     Preface,
     /// Nothing was written, because the catalog does not contain the change's file.
     UnknownFile,
+    /// Nothing was written, because no definition is known for the row that ends at this LSN.
+    Undefined(FileNode, Lsn),
+}
+
+/// The table definitions, and the positions that decide which of them applies to a change.
+#[derive(Debug)]
+pub(super) struct Definitions {
+    pub(super) catalog: Catalog,
+    pub(super) past: Past,
+    pub(super) ended: TransactionEnds,
 }
 
 #[derive(Debug, Default)]
@@ -49,11 +64,16 @@ pub(super) struct Output {
     toast: Toast,
     /// The speculative insert that awaits confirmation.
     speculative: Changes,
+    /// The end of the last row that the transaction has sent.
+    pub(super) last_row: Lsn,
+    /// The last Relation message of each table that also has a past definition, by OID.
+    pub(super) descriptions: BTreeMap<u32, Vec<u8>>,
+    xid: u32,
 }
 
 impl Output {
     pub(super) const fn begin(&mut self, begin: Begin) {
-        self.begin = Some(begin);
+        (self.begin, self.xid, self.last_row) = (Some(begin), begin.xid, Lsn::ZERO);
     }
 
     /// Ends the transaction. Returns whether the Commit message must be sent, which it must only if
@@ -73,13 +93,12 @@ impl Output {
     pub(super) fn change(
         &mut self,
         change: &Change<'_>,
-        catalog: &mut Catalog,
-        ended: &TransactionEnds,
+        definitions: &mut Definitions,
     ) -> Result<Written, FallbackReason> {
         match change.kind {
-            Kind::Insert | Kind::MultiInsert => self.row(b'I', change, catalog, ended),
-            Kind::Update => self.row(b'U', change, catalog, ended),
-            Kind::Delete => self.row(b'D', change, catalog, ended),
+            Kind::Insert | Kind::MultiInsert => self.row(b'I', change, definitions),
+            Kind::Update => self.row(b'U', change, definitions),
+            Kind::Delete => self.row(b'D', change, definitions),
             Kind::Speculative => {
                 self.speculative.clear();
                 self.speculative.push(change);
@@ -88,7 +107,7 @@ impl Output {
             Kind::Confirm => {
                 let speculative = mem::take(&mut self.speculative);
                 let (row, _) = speculative.peek().ok_or_else(|| malformed(change))?;
-                let written = self.row(b'I', &row, catalog, ended);
+                let written = self.row(b'I', &row, definitions);
                 self.speculative = speculative;
                 written
             }
@@ -97,12 +116,18 @@ impl Output {
                 self.toast.clear();
                 Ok(Written::Nothing)
             }
+            Kind::Chunk => {
+                let added = self.toast.add(change.new).map(|()| Written::Nothing);
+                added.ok_or(FallbackReason::Limit(
+                    "the size of a row's TOASTed values is",
+                ))
+            }
             Kind::Message if self.write_begin() => Ok(Written::Preface),
             Kind::Message => {
                 self.logical(change, true);
                 Ok(Written::Message)
             }
-            Kind::Truncate => self.truncate(change, catalog, ended),
+            Kind::Truncate => self.truncate(change, definitions),
         }
     }
 
@@ -118,17 +143,30 @@ impl Output {
         &mut self,
         letter: u8,
         change: &Change<'_>,
-        catalog: &mut Catalog,
-        ended: &TransactionEnds,
+        definitions: &mut Definitions,
     ) -> Result<Written, FallbackReason> {
-        let Some(file) = catalog.by_node(change.file) else {
+        let Definitions {
+            catalog,
+            past,
+            ended,
+        } = definitions;
+        let mut unpublished = Rows::Unpublished;
+        let rows = if let Some(file) = catalog.by_node(change.file) {
+            match file.validity.holds(change.lsn, ended) {
+                true => Some(&mut file.rows),
+                false => past.rows(change.file, change.lsn),
+            }
+        } else if !catalog.snapshot.sees(self.xid) {
             return Ok(Written::UnknownFile);
+        } else if past.excludes_unknown_files(change.lsn, ended) {
+            Some(&mut unpublished)
+        } else {
+            past.rows(change.file, change.lsn)
         };
-        let name = || file.name.clone();
-        if !file.validity.holds(change.lsn, ended) {
-            return Err(FallbackReason::TableChanged(name()));
-        }
-        let written = match &mut file.rows {
+        let Some(rows) = rows else {
+            return Ok(Written::Undefined(change.file, change.lsn));
+        };
+        let written = match rows {
             Rows::Published(table) if table.operations.contains(&letter) => {
                 if self.write_preface(table) {
                     return Ok(Written::Preface);
@@ -136,7 +174,7 @@ impl Output {
                 self.write_row(letter, change, table)
                     .map_err(|column| match column {
                         Some(column) => FallbackReason::Value {
-                            table: name(),
+                            table: table.name.clone(),
                             column: column.to_owned(),
                         },
                         None => malformed(change),
@@ -144,21 +182,11 @@ impl Output {
                 if table.has_partition_defaults && !change.old.is_empty() {
                     self.partition_default_count += 1;
                 }
+                self.last_row = change.lsn;
                 Written::Message
             }
             Rows::Published(_) | Rows::Unpublished => Written::Nothing,
-            Rows::Toast => {
-                let added = self.toast.add(change.new).map(|()| Written::Nothing);
-                return added.ok_or(FallbackReason::Limit(
-                    "the size of a row's TOASTed values is",
-                ));
-            }
-            Rows::Unknown(what) => {
-                return Err(FallbackReason::Table {
-                    table: name(),
-                    what,
-                });
-            }
+            Rows::Unknown(reason) => return Err(*reason.clone()),
         };
         if change.kind != Kind::MultiInsert {
             self.toast.clear();
@@ -170,12 +198,20 @@ impl Output {
     fn truncate(
         &mut self,
         change: &Change<'_>,
-        catalog: &mut Catalog,
-        ended: &TransactionEnds,
+        definitions: &mut Definitions,
     ) -> Result<Written, FallbackReason> {
+        let Definitions {
+            catalog,
+            past,
+            ended,
+        } = definitions;
         let mut published = Vec::new();
         for oid in words(change.new) {
             let Some(file) = catalog.by_oid(oid) else {
+                if catalog.snapshot.sees(self.xid) && past.excludes_unknown_files(change.lsn, ended)
+                {
+                    continue;
+                }
                 return Ok(Written::UnknownFile);
             };
             if !file.validity.holds(change.lsn, ended) {
@@ -189,11 +225,8 @@ impl Output {
                     }
                     published.push(oid.to_be_bytes());
                 }
-                Rows::Published(_) | Rows::Unpublished | Rows::Toast => {}
-                Rows::Unknown(what) => {
-                    let table = file.name.clone();
-                    return Err(FallbackReason::Table { table, what });
-                }
+                Rows::Published(_) | Rows::Unpublished => {}
+                Rows::Unknown(reason) => return Err(*reason.clone()),
             }
         }
         if published.is_empty() {
@@ -212,7 +245,13 @@ impl Output {
         if self.begin.is_some() {
             return self.write_begin();
         }
-        let is_due = !mem::replace(&mut table.is_described, true);
+        let mut is_due = !mem::replace(&mut table.is_described, true);
+        if let Some(last) = self.descriptions.get_mut(&table.oid)
+            && *last != table.description
+        {
+            last.clone_from(&table.description);
+            is_due = true;
+        }
         if is_due {
             self.message.clone_from(&table.description);
         }

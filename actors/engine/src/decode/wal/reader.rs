@@ -10,18 +10,20 @@
 //!   sessions can see it.
 //! - Memory use is bounded regardless of transaction size.
 
-use std::{collections::BTreeSet, mem};
+use std::{collections::BTreeSet, mem, ops::Range};
 
 use super::{
-    catalog::Catalog,
-    catalog_rows::{CatalogRows, Scope, precedes},
+    catalog::{Catalog, Rows},
+    catalog_rows::{CatalogRows, FileNode, Scope, precedes},
     event::{End, Event},
     fallback::FallbackReason,
     fields::words,
     format::{Format, WalLayout},
-    output::{Output, Written},
+    output::{Definitions, Output, Written},
+    past::{Past, Probe},
     records::{Record, Records},
     reorder::{Changes, ReorderBuffer},
+    spill::Spilled,
     validity::TransactionEnds,
 };
 use crate::{
@@ -35,6 +37,9 @@ const DEFERRED_MAX: usize = 4_096;
 
 /// The number of transactions after which the catalog is reloaded even if it has not changed.
 const SNAPSHOT_AGE_MAX: u32 = 1 << 29;
+
+/// No transaction with more spilled bytes is probed, because a probe decodes the whole transaction.
+const PROBED_BYTES_MAX: u64 = 16 << 20;
 
 #[derive(Clone, Copy, Debug)]
 pub struct WalReaderOptions {
@@ -51,7 +56,7 @@ pub struct WalReaderOptions {
 }
 
 /// The caller's next action.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+#[derive(Clone, Debug, PartialEq, Eq)]
 pub enum Step {
     /// Consume [`WalReader::message`].
     Message,
@@ -64,6 +69,13 @@ pub enum Step {
     /// Like `LoadCatalog`, but call [`WalReader::dismiss`] instead if this transaction belongs to another
     /// database or has not written its commit record yet.
     LoadCatalogIfCommitted(u32),
+    /// Have pgoutput decode a row, and call [`WalReader::probed`].
+    Probe(Probe),
+    /// Write [`WalReader::buffered`] to the spill file at this offset and call
+    /// [`WalReader::spilled`], or call [`WalReader::evict`].
+    Spill(u64),
+    /// Pass this range of the spill file to [`WalReader::unspill`].
+    Unspill(Range<u64>),
 }
 
 /// Decodes physical WAL into pgoutput messages.
@@ -77,7 +89,7 @@ pub struct WalReader {
 #[derive(Debug)]
 struct Decoding {
     options: WalReaderOptions,
-    catalog: Catalog,
+    definitions: Definitions,
     /// Transactions that the catalog must see before anything more is sent.
     outdated_by: Vec<u32>,
     /// Committed transactions that changed only relations unknown to the catalog. The next catalog
@@ -86,8 +98,7 @@ struct Decoding {
     /// Transactions that the catalog does not see and that may have committed before the first
     /// record.
     undecided: Vec<u32>,
-    reload_count: u64,
-    ended: TransactionEnds,
+    schema_change_count: u64,
     open: ReorderBuffer,
     sending: Option<Sending>,
     output: Output,
@@ -101,7 +112,11 @@ struct Sending {
     xid: u32,
     commit: Commit,
     first: Lsn,
+    /// The changes to send next. `spilled` follows them, and then `tail`.
     changes: Changes,
+    spilled: Spilled,
+    tail: Option<Changes>,
+    is_large: bool,
     /// The transaction's IDs, while the WAL is being reread for its evicted changes.
     replayed: Option<BTreeSet<u32>>,
 }
@@ -123,12 +138,15 @@ impl WalReader {
             records: options.records_from(options.restart),
             decoding: Decoding {
                 options,
-                catalog: Catalog::new(facts),
+                definitions: Definitions {
+                    catalog: Catalog::new(facts),
+                    past: Past::new(facts, options.restart),
+                    ended: TransactionEnds::default(),
+                },
                 outdated_by: Vec::new(),
                 deferred: Vec::new(),
                 undecided: Vec::new(),
-                reload_count: 0,
-                ended: TransactionEnds::default(),
+                schema_change_count: 0,
                 open: ReorderBuffer::new(options.buffer_bytes_max),
                 sending: None,
                 output: Output::default(),
@@ -172,12 +190,76 @@ impl WalReader {
     /// Replaces the catalog with a newer one.
     pub fn load_catalog(&mut self, facts: &CatalogRows) {
         let decoding = &mut self.decoding;
-        decoding.catalog = Catalog::new(facts);
-        decoding.reload_count += 1;
+        let Definitions { catalog, past, .. } = &mut decoding.definitions;
+        (*catalog, *past) = (Catalog::new(facts), Past::new(facts, past.last_change));
+        decoding.output.descriptions.clear();
+        decoding.schema_change_count += 1;
         decoding.outdated_by.append(&mut decoding.deferred);
         for xids in [&mut decoding.outdated_by, &mut decoding.undecided] {
             xids.retain(|xid| !facts.snapshot.sees(*xid));
         }
+    }
+
+    /// Takes the Relation and row messages of a [`Step::Probe`], or `None` if it could not be made.
+    /// A row message may be truncated after its relation ID.
+    ///
+    /// # Errors
+    ///
+    /// Fails like [`Self::step`] if the messages do not prove the row's definition.
+    pub fn probed(
+        &mut self,
+        probe: &Probe,
+        messages: Option<&[Vec<u8>]>,
+    ) -> Result<(), FallbackReason> {
+        let Definitions {
+            catalog,
+            past,
+            ended,
+        } = &mut self.decoding.definitions;
+        let rows = messages.and_then(|messages| past.learn(probe, messages, ended));
+        if let Rows::Published(table) = rows.ok_or_else(|| undefined(catalog, probe.file))? {
+            self.decoding
+                .output
+                .descriptions
+                .entry(table.oid)
+                .or_default();
+        }
+        Ok(())
+    }
+
+    /// Returns the bytes to write for a [`Step::Spill`], in order.
+    #[must_use]
+    pub fn buffered(&self) -> Vec<&[u8]> {
+        self.decoding.open.buffered()
+    }
+
+    /// Completes a [`Step::Spill`].
+    pub fn spilled(&mut self) {
+        self.decoding.open.spilled();
+    }
+
+    /// Declines a [`Step::Spill`]. The largest transactions then need a [`Step::Rewind`].
+    pub fn evict(&mut self) {
+        self.decoding.open.evict();
+    }
+
+    /// Returns whether the spill file is still needed. Call this after a [`Step::Read`].
+    #[must_use]
+    pub fn has_spilled(&self) -> bool {
+        self.decoding.open.has_spilled()
+    }
+
+    /// Completes a [`Step::Unspill`].
+    ///
+    /// # Errors
+    ///
+    /// Fails like [`Self::step`] if these are not the bytes that were spilled.
+    pub fn unspill(&mut self, bytes: &[u8]) -> Result<(), FallbackReason> {
+        let (what, at) = ("the spill file", self.decoding.furthest);
+        let malformed = || FallbackReason::Malformed { what, at };
+        let sending = self.decoding.sending.as_mut().ok_or_else(malformed)?;
+        sending.changes = Changes::merge(&sending.spilled.take_run(bytes).ok_or_else(malformed)?);
+        Ok(())
     }
 
     /// Stops waiting for the transaction of a [`Step::LoadCatalogIfCommitted`].
@@ -190,13 +272,14 @@ impl WalReader {
     /// partition with a default.
     #[must_use]
     pub const fn incomparable_count(&self) -> u64 {
-        self.decoding.reload_count + self.decoding.output.partition_default_count
+        self.decoding.schema_change_count + self.decoding.output.partition_default_count
     }
 
     /// Makes every table send its Relation message again before its next row, as on a new
     /// connection.
     pub fn describe_again(&mut self) {
-        self.decoding.catalog.describe_again();
+        self.decoding.definitions.catalog.describe_again();
+        self.decoding.definitions.past.describe_again();
     }
 
     /// Skips the rest of the transaction that caused a fallback, and returns its commit LSN.
@@ -223,7 +306,7 @@ impl WalReader {
                 return Ok(Step::Read);
             };
             if let Some(step) = decoding.take(&record)? {
-                if let (Step::Rewind, Some(sending)) = (step, &decoding.sending) {
+                if let (Step::Rewind, Some(sending)) = (&step, &decoding.sending) {
                     self.records = decoding.options.records_from(sending.first);
                 }
                 return Ok(step);
@@ -245,21 +328,33 @@ impl Decoding {
         let Some(sending) = &mut self.sending else {
             return Ok(None);
         };
-        while let Some((change, next)) = sending.changes.peek() {
-            match self
-                .output
-                .change(&change, &mut self.catalog, &self.ended)?
-            {
+        loop {
+            let Some((change, next)) = sending.changes.peek() else {
+                if let Some(range) = sending.spilled.next_range() {
+                    sending.changes = Changes::default();
+                    return Ok(Some(Step::Unspill(range)));
+                }
+                let Some(tail) = sending.tail.take() else {
+                    break;
+                };
+                sending.changes = tail;
+                continue;
+            };
+            match self.output.change(&change, &mut self.definitions)? {
                 Written::Nothing => sending.changes.take(next),
                 Written::Message => {
                     sending.changes.take(next);
                     return Ok(Some(Step::Message));
                 }
                 Written::Preface => return Ok(Some(Step::Message)),
-                Written::UnknownFile if self.catalog.snapshot.sees(sending.xid) => {
+                Written::UnknownFile if self.definitions.catalog.snapshot.sees(sending.xid) => {
                     return Err(FallbackReason::TableGone);
                 }
                 Written::UnknownFile => return Ok(Some(Step::LoadCatalog(sending.xid))),
+                Written::Undefined(file, lsn) => {
+                    let row = self.output.last_row..lsn;
+                    return sending.probe(file, row, &mut self.definitions).map(Some);
+                }
             }
         }
         if sending.replayed.is_some() {
@@ -292,24 +387,29 @@ impl Decoding {
             Event::Commit(commit) => return self.commit(record, &commit),
             Event::Abort(abort) => self.open.abort(&abort),
             Event::Catalog { top_xid, file } => {
-                self.open.alter(top_xid, at, self.catalog.scope_of(file))?;
+                self.open
+                    .alter(top_xid, at, self.definitions.catalog.scope_of(file))?;
             }
             Event::CommandEnd => self.open.end_command(xid, at),
             Event::Running { oldest, xids } => {
                 // A slot restarts at a running-transactions record. A listed transaction that is
                 // still invisible may have committed a schema change before that record and be
                 // waiting for a synchronous standby.
-                let unseen = |xid: &u32| is_first && !self.catalog.snapshot.sees(*xid);
+                let unseen = |xid: &u32| is_first && !self.definitions.catalog.snapshot.sees(*xid);
                 self.undecided.extend(words(xids).filter(unseen));
                 // Transaction IDs wrap around: an old snapshot would seem to see new transactions.
                 if precedes(
-                    self.catalog.snapshot.xmax.wrapping_add(SNAPSHOT_AGE_MAX),
+                    self.definitions
+                        .catalog
+                        .snapshot
+                        .xmax
+                        .wrapping_add(SNAPSHOT_AGE_MAX),
                     oldest,
                 ) {
                     self.outdated_by.push(oldest.wrapping_sub(1));
                 }
                 self.open.abort_before(oldest);
-                self.ended.all_before(oldest, at);
+                self.definitions.ended.all_before(oldest, at);
             }
             Event::Message(message) if at >= self.options.start => {
                 self.output.logical(&message, false);
@@ -323,7 +423,10 @@ impl Decoding {
             }
             Event::Message(_) | Event::Nothing => {}
         }
-        Ok(None)
+        Ok(self
+            .open
+            .is_full()
+            .then(|| Step::Spill(self.open.spill_end())))
     }
 
     fn commit(
@@ -341,13 +444,14 @@ impl Decoding {
         };
         if scope > Scope::Nothing {
             end.xids()
-                .for_each(|xid| self.ended.commit(xid, record.lsn));
-            self.record_schema_change(end, scope);
+                .for_each(|xid| self.definitions.ended.commit(xid, record.lsn));
+            self.record_schema_change(end, record.lsn, scope);
         }
         let Some(transaction) = transaction.filter(|_| is_wanted) else {
             return Ok(None);
         };
-        self.ended.send(record.lsn, transaction.ddl_end);
+        self.definitions.ended.send(record.lsn, transaction.ddl_end);
+        self.definitions.past.begin(record.lsn);
         let is_ordered = transaction.ties.is_empty();
         let is_evicted = transaction.changes.is_none() && is_ordered;
         self.output.begin(Begin {
@@ -355,6 +459,8 @@ impl Decoding {
             commit_time: end.time,
             xid: end.xid,
         });
+        let spilled = Spilled::new(transaction.spilled);
+        let mut tail = transaction.changes;
         self.sending = Some(Sending {
             xid: end.xid,
             commit: Commit {
@@ -363,7 +469,10 @@ impl Decoding {
                 commit_time: end.time,
             },
             first: transaction.first,
-            changes: transaction.changes.unwrap_or_default(),
+            changes: tail.take_if(|_| spilled.is_empty()).unwrap_or_default(),
+            is_large: is_evicted || spilled.byte_count() > PROBED_BYTES_MAX,
+            spilled,
+            tail,
             replayed: is_evicted.then(|| end.xids().collect()),
         });
         if !is_ordered {
@@ -372,11 +481,14 @@ impl Decoding {
         Ok(is_evicted.then_some(Step::Rewind))
     }
 
-    fn record_schema_change(&mut self, end: &End<'_>, scope: Scope) {
-        if self.catalog.snapshot.sees(end.xid) {
+    fn record_schema_change(&mut self, end: &End<'_>, at: Lsn, scope: Scope) {
+        let is_known = self.definitions.catalog.is_outdated_by(end, scope);
+        self.definitions.past.schema_changed(at, is_known);
+        self.schema_change_count += u64::from(is_known);
+        if self.definitions.catalog.snapshot.sees(end.xid) {
             return;
         }
-        if self.catalog.is_outdated_by(end, scope) || self.deferred.len() >= DEFERRED_MAX {
+        if is_known || self.deferred.len() >= DEFERRED_MAX {
             self.outdated_by.push(end.xid);
         } else {
             self.deferred.push(end.xid);
@@ -384,7 +496,27 @@ impl Decoding {
     }
 }
 
+/// Explains why the rows of a file have no definition.
+fn undefined(catalog: &mut Catalog, file: FileNode) -> FallbackReason {
+    let name = catalog.by_node(file).map(|it| it.name.clone());
+    name.map_or(FallbackReason::TableGone, FallbackReason::TableChanged)
+}
+
 impl Sending {
+    #[cold]
+    fn probe(
+        &self,
+        file: FileNode,
+        row: Range<Lsn>,
+        definitions: &mut Definitions,
+    ) -> Result<Step, FallbackReason> {
+        if self.is_large || !definitions.past.can_probe(self.first, &definitions.ended) {
+            return Err(undefined(&mut definitions.catalog, file));
+        }
+        let commit = self.commit.commit_lsn..self.commit.end_lsn;
+        Ok(Step::Probe(Probe { commit, row, file }))
+    }
+
     /// Processes a record during a reread. Only this transaction's changes are collected, because
     /// all other records were handled in the first pass.
     fn replay(&mut self, record: &Record<'_>, event: Event<'_>) {

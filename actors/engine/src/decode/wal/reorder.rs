@@ -1,7 +1,7 @@
 //! Buffers the changes of open transactions until they end, like `reorderbuffer.c`.
 //!
-//! Nothing is spilled to disk. For a transaction that does not fit in memory, only the LSN of its
-//! first change is kept. The WAL is reread from that LSN when the transaction commits.
+//! A full buffer is spilled to disk. If that is impossible, the largest transactions are evicted: only
+//! the LSN of their first change is kept, and the WAL is reread from there when they commit.
 
 use std::{
     collections::{BTreeMap, BTreeSet},
@@ -13,6 +13,7 @@ use super::{
     event::{Change, End, Kind},
     fallback::FallbackReason,
     fields::Fields,
+    spill::Extent,
 };
 use crate::lsn::Lsn;
 
@@ -68,9 +69,23 @@ impl Changes {
         self.at = 0;
     }
 
-    fn iter(&self) -> impl Iterator<Item = Change<'_>> {
-        let mut fields = Fields(&self.bytes);
-        std::iter::from_fn(move || read(&mut fields))
+    /// Merges the serialized changes of several subtransactions into WAL order.
+    pub(super) fn merge(parts: &[&[u8]]) -> Self {
+        if let [only] = parts {
+            return Self {
+                bytes: only.to_vec(),
+                at: 0,
+            };
+        }
+        let mut all = Vec::new();
+        for mut fields in parts.iter().copied().map(Fields) {
+            all.extend(std::iter::from_fn(|| read(&mut fields)));
+        }
+        // The sort must be stable, because the rows of one record share an LSN.
+        all.sort_by_key(|change| change.lsn);
+        let mut merged = Self::default();
+        all.iter().for_each(|change| merged.push(change));
+        merged
     }
 }
 
@@ -95,6 +110,8 @@ pub(super) struct Transaction {
     pub(super) first: Lsn,
     /// `None` if the changes were evicted.
     pub(super) changes: Option<Changes>,
+    /// The changes before `changes`, which are in the spill file.
+    pub(super) spilled: Vec<Extent>,
     /// The scope of the transaction's system catalog changes.
     pub(super) scope: Scope,
     /// The LSN at which the last catalog-changing command ended. The end of a command in a
@@ -111,7 +128,11 @@ pub(super) struct Transaction {
 
 impl Transaction {
     fn bytes(&self) -> usize {
-        self.changes.as_ref().map_or(0, |it| it.bytes.len())
+        self.buffered().map_or(0, <[u8]>::len)
+    }
+
+    fn buffered(&self) -> Option<&[u8]> {
+        self.changes.as_ref().map(|it| it.bytes.as_slice())
     }
 }
 
@@ -149,6 +170,7 @@ impl ReorderBuffer {
         Ok(self.open.entry(xid).or_insert_with(|| Transaction {
             first: at,
             changes: Some(self.spare.pop_if(|_| takes_spare).unwrap_or_default()),
+            spilled: Vec::new(),
             scope: Scope::Nothing,
             ddl_end: None,
             ties: Vec::new(),
@@ -177,9 +199,6 @@ impl ReorderBuffer {
             let added = changes.bytes.len() - before;
             self.bytes += added;
         }
-        if self.bytes > self.bytes_max {
-            self.evict();
-        }
         Ok(())
     }
 
@@ -207,16 +226,55 @@ impl ReorderBuffer {
         }
     }
 
+    pub(super) const fn is_full(&self) -> bool {
+        self.bytes > self.bytes_max
+    }
+
+    pub(super) fn has_spilled(&self) -> bool {
+        self.open.values().any(|it| !it.spilled.is_empty())
+    }
+
+    /// Returns the offset in the spill file after which no open transaction has changes.
+    pub(super) fn spill_end(&self) -> u64 {
+        let last = self.open.values().filter_map(|it| it.spilled.last());
+        last.map(|it| it.bytes.end).max().unwrap_or(0)
+    }
+
+    pub(super) fn buffered(&self) -> Vec<&[u8]> {
+        self.open
+            .values()
+            .filter_map(Transaction::buffered)
+            .collect()
+    }
+
+    /// Records that [`Self::buffered`] was written at [`Self::spill_end`], and frees the buffer.
+    pub(super) fn spilled(&mut self) {
+        let run = self.spill_end();
+        let mut end = run;
+        for transaction in self.open.values_mut().filter(|it| it.bytes() > 0) {
+            let bytes = end..end + transaction.bytes() as u64;
+            end = bytes.end;
+            let checksum = crc32c::crc32c(transaction.buffered().unwrap_or_default());
+            transaction.spilled.push(Extent {
+                run,
+                bytes,
+                checksum,
+            });
+            transaction.changes = Some(Changes::default());
+        }
+        self.bytes = 0;
+    }
+
     /// Discards the changes of the largest transactions until half of the buffer is free.
     #[cold]
-    fn evict(&mut self) {
+    pub(super) fn evict(&mut self) {
         let mut all: Vec<_> = self.open.values_mut().collect();
         all.sort_unstable_by_key(|transaction| transaction.bytes());
         while self.bytes > self.bytes_max / 2
             && let Some(largest) = all.pop()
         {
             self.bytes -= largest.bytes();
-            largest.changes = None;
+            (largest.changes, largest.spilled) = (None, Vec::new());
         }
     }
 
@@ -237,11 +295,14 @@ impl ReorderBuffer {
         for part in parts.iter_mut().filter(|part| part.ties.len() < TIES_MAX) {
             part.ties.retain(|xid| own.contains(xid));
         }
+        let buffered: Option<Vec<_>> = parts.iter().map(Transaction::buffered).collect();
+        let spilled = parts.iter().flat_map(|part| &part.spilled);
         Some(Transaction {
             first: parts.iter().map(|part| part.first).min()?,
             scope: parts.iter().map(|part| part.scope).max()?,
             ddl_end: parts.iter().find_map(|part| part.ddl_end),
-            changes: merge(&parts),
+            spilled: spilled.filter(|_| buffered.is_some()).cloned().collect(),
+            changes: buffered.as_deref().map(Changes::merge),
             ties: parts.into_iter().flat_map(|part| part.ties).collect(),
         })
     }
@@ -271,16 +332,4 @@ impl ReorderBuffer {
         self.bytes -= transaction.bytes();
         Some(transaction)
     }
-}
-
-fn merge(parts: &[Transaction]) -> Option<Changes> {
-    let mut all = Vec::new();
-    for part in parts {
-        all.extend(part.changes.as_ref()?.iter());
-    }
-    // The sort must be stable, because the rows of one record share an LSN.
-    all.sort_by_key(|change| change.lsn);
-    let mut merged = Changes::default();
-    all.iter().for_each(|change| merged.push(change));
-    Some(merged)
 }

@@ -3,8 +3,10 @@
 //! This module handles the container types and delegates the scalar types. `None` always means that
 //! only the server can convert the value.
 
+mod extension;
 mod jsonb;
 mod numeric;
+mod postgis;
 mod scalar;
 
 use std::{collections::BTreeMap, sync::Arc};
@@ -55,8 +57,16 @@ pub(super) struct Column {
     pub(super) name: String,
     pub(super) storage: Storage,
     type_oid: u32,
-    missing: Option<Vec<u8>>,
+    missing: Missing,
     sender: Sender,
+}
+
+/// A column's value in rows that predate the column.
+#[derive(Debug)]
+enum Missing {
+    Null,
+    Value(Vec<u8>),
+    Unknown,
 }
 
 /// Builds and caches the `Sender` of each type.
@@ -64,13 +74,23 @@ pub(super) struct Senders<'a> {
     facts: &'a CatalogRows,
     /// Each type's sender, with the transactions that wrote the type or any of its component types.
     cache: BTreeMap<u32, (Sender, Vec<u32>)>,
+    /// Selects enum labels by their writers. A value with another label cannot be converted.
+    has_label: &'a dyn Fn(&[u32]) -> bool,
     depth: usize,
 }
 
 impl<'a> Senders<'a> {
     pub(super) const fn new(facts: &'a CatalogRows) -> Self {
+        Self::with_labels(facts, &|_| true)
+    }
+
+    pub(super) const fn with_labels(
+        facts: &'a CatalogRows,
+        has_label: &'a dyn Fn(&[u32]) -> bool,
+    ) -> Self {
         Self {
             facts,
+            has_label,
             cache: BTreeMap::new(),
             depth: 0,
         }
@@ -82,18 +102,31 @@ impl<'a> Senders<'a> {
         let attributes = self.facts.attributes.get(&class).into_iter().flatten();
         let column = |attribute: &Attribute| {
             writers.extend(&attribute.writers);
-            Column {
-                name: attribute.name.clone(),
-                storage: attribute.storage,
-                type_oid: attribute.type_oid,
-                missing: attribute.missing.clone(),
-                sender: self.of(attribute.type_oid, writers),
-            }
+            self.column(attribute, writers)
         };
         let columns = attributes.map(column).collect();
         writers.sort_unstable();
         writers.dedup();
         columns
+    }
+
+    /// Adds the writers of the column's type to `writers`.
+    pub(super) fn column(&mut self, attribute: &Attribute, writers: &mut Vec<u32>) -> Column {
+        let sender = self.of(attribute.type_oid, writers);
+        let missing = match &attribute.missing {
+            None => Missing::Null,
+            // The server encoded the default with its latest catalog, which may be newer than the
+            // loaded snapshot.
+            Some(_) if sender.reads_catalog() => Missing::Unknown,
+            Some(value) => Missing::Value(value.clone()),
+        };
+        Column {
+            name: attribute.name.clone(),
+            storage: attribute.storage,
+            type_oid: attribute.type_oid,
+            missing,
+            sender,
+        }
     }
 
     fn of(&mut self, oid: u32, writers: &mut Vec<u32>) -> Sender {
@@ -119,9 +152,21 @@ impl<'a> Senders<'a> {
     }
 
     fn make(&mut self, of: &Type, writers: &mut Vec<u32>) -> Option<Sender> {
+        if let Some(function) = &of.extension_send {
+            return extension::scalar(function).map(Sender::Scalar);
+        }
         Some(match of.send.as_str() {
             "domain" => self.of(of.inner?, writers),
-            "enum_send" => Sender::Enum(Arc::new(of.labels.clone())),
+            "enum_send" => {
+                let labels = of
+                    .labels
+                    .iter()
+                    .filter(|(_, it)| (self.has_label)(&it.writers));
+                writers.extend(labels.clone().flat_map(|(_, it)| &it.writers));
+                Sender::Enum(Arc::new(
+                    labels.map(|(oid, it)| (*oid, it.text.clone())).collect(),
+                ))
+            }
             "array_send" | "int2vectorsend" | "oidvectorsend" => {
                 Sender::Array(self.element(of.inner?, writers)?)
             }
@@ -141,15 +186,31 @@ impl<'a> Senders<'a> {
 }
 
 impl Column {
+    /// Returns a column whose values are only skipped.
+    pub(super) const fn unsent(storage: Storage) -> Self {
+        Self {
+            name: String::new(),
+            storage,
+            type_oid: 0,
+            missing: Missing::Null,
+            sender: Sender::Unknown,
+        }
+    }
+
+    /// Leaves the rows that predate this column to the server.
+    pub(super) fn forget_missing(&mut self) {
+        self.missing = Missing::Unknown;
+    }
+
     pub(super) const fn has_missing(&self) -> bool {
-        self.missing.is_some()
+        !matches!(self.missing, Missing::Null)
     }
 
     #[inline]
     pub(super) const fn is_null(&self, datum: Datum<'_>) -> bool {
         matches!(
             (datum, &self.missing),
-            (Datum::Null, _) | (Datum::Missing, None)
+            (Datum::Null, _) | (Datum::Missing, Missing::Null)
         )
     }
 
@@ -163,9 +224,9 @@ impl Column {
         match (scalar, bytes) {
             (Scalar::Number, &[a, b, c, d]) => out.extend([b'b', 0, 0, 0, 4, d, c, b, a]),
             (Scalar::Number, &[a, b, c, d, e, f, g, h]) => {
-                out.extend([b'b', 0, 0, 0, 8]);
-                out.extend(u64::from_le_bytes([a, b, c, d, e, f, g, h]).to_be_bytes());
+                out.extend([b'b', 0, 0, 0, 8, h, g, f, e, d, c, b, a]);
             }
+            (Scalar::Bytes, &[byte]) => out.extend([b'b', 0, 0, 0, 1, byte]),
             (Scalar::Bytes, _) => {
                 let [a, b, c, d] = (bytes.len() as u32).to_be_bytes();
                 out.extend([b'b', a, b, c, d]);
@@ -180,10 +241,8 @@ impl Column {
     #[inline]
     pub(super) fn put(&self, datum: Datum<'_>, out: &mut Vec<u8>) -> Option<()> {
         match (datum, &self.missing) {
-            // The server encoded the default with its latest catalog, which may be newer than the
-            // loaded snapshot.
-            (Datum::Missing, Some(_)) if self.sender.reads_catalog() => None,
-            (Datum::Missing, Some(value)) => Scalar::Bytes.put(value, out),
+            (Datum::Missing, Missing::Unknown) => None,
+            (Datum::Missing, Missing::Value(value)) => Scalar::Bytes.put(value, out),
             _ => self.sender.put(datum, out),
         }
     }

@@ -55,6 +55,12 @@ impl TransactionEnds {
         self.running_records = Some([first.unwrap_or((oldest, at)), (oldest, at)]);
     }
 
+    /// Returns whether all these transactions are known to have ended before `lsn`.
+    pub(super) fn all_by(&self, xids: &[u32], lsn: Lsn) -> bool {
+        xids.iter()
+            .all(|xid| self.ended_by(*xid).is_some_and(|end| end < lsn))
+    }
+
     /// Returns an LSN by which the transaction had ended.
     fn ended_by(&self, xid: u32) -> Option<Lsn> {
         let mut notes = self.running_records.iter().flatten();

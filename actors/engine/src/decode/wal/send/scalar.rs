@@ -89,7 +89,12 @@ pub(super) fn with_length(
 
 /// Byte-swaps a sequence of numbers. The leading ones have the sizes in `first`, and all others
 /// have size `then`.
-fn numbers(mut value: Fields<'_>, first: &[usize], then: usize, out: &mut Vec<u8>) -> Option<()> {
+pub(super) fn numbers(
+    mut value: Fields<'_>,
+    first: &[usize],
+    then: usize,
+    out: &mut Vec<u8>,
+) -> Option<()> {
     let mut sizes = first.iter().copied();
     while !value.0.is_empty() {
         out.extend(value.take(sizes.next().unwrap_or(then))?.iter().rev());

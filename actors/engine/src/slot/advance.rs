@@ -1,0 +1,172 @@
+//! Decides when and how the slot moves while the WAL reader is active.
+//!
+//! An *advance* makes the server read the WAL again from the slot's `restart_lsn`. A *replacement*
+//! reads almost nothing: a successor slot is created at the end of the WAL, and takes the slot's
+//! name once everything before it may be confirmed.
+
+use std::time::Duration;
+
+use crate::lsn::Lsn;
+
+/// Advances should use about 1/N of one server CPU.
+const CPU_SHARE_DIVISOR: u32 = 50;
+
+/// Maximum interval between moves. A node that takes over the source starts at the slot.
+const PAUSE_MAX: Duration = Duration::from_secs(30);
+
+/// A move is always due once it would release 1/N of the source's retained WAL limit.
+const WAL_LIMIT_DIVISOR: u64 = 8;
+
+/// A move is expensive if an advance would read more WAL than this.
+const CHEAP_BYTES_MAX: u64 = 4 << 20;
+
+/// The minimum interval after an expensive move, and the longest wait for a successor's position.
+const EXPENSIVE_PAUSE: Duration = Duration::from_secs(5);
+
+/// No successor is created for this long after one was abandoned.
+const SUCCESSOR_BACKOFF: Duration = Duration::from_secs(60);
+
+/// The state on which a decision is based. All positions are the server's LSNs.
+#[derive(Clone, Copy, Debug, Default)]
+pub struct SlotProgress {
+    pub restart: Lsn,
+    pub confirmed: Lsn,
+    /// The slot may move up to here.
+    pub target: Lsn,
+    /// The retained WAL limit in bytes, or 0 for no limit.
+    pub wal_limit: u64,
+    /// Whether the reader has a backlog.
+    pub is_behind: bool,
+    pub may_replace: bool,
+}
+
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum Move {
+    /// Drop the successor, if any, and advance the slot to the target.
+    Advance,
+    CreateSuccessor,
+    Replace,
+}
+
+#[derive(Clone, Copy, Debug, Default)]
+pub struct AdvancePace {
+    moved_at: Duration,
+    pause: Duration,
+    /// The successor's position, and the time of its creation.
+    successor: Option<(Lsn, Duration)>,
+    no_successor_until: Duration,
+}
+
+impl SlotProgress {
+    fn is_expensive(&self) -> bool {
+        self.target.bytes_since(self.restart) > CHEAP_BYTES_MAX
+    }
+}
+
+impl AdvancePace {
+    /// Returns the move that is due.
+    #[must_use]
+    pub fn next(&self, slot: &SlotProgress, now: Duration) -> Option<Move> {
+        let bytes = slot.target.bytes_since(slot.confirmed);
+        let is_urgent = slot.wal_limit > 0 && bytes >= slot.wal_limit / WAL_LIMIT_DIVISOR;
+        if let Some((position, created)) = self.successor {
+            if position <= slot.target {
+                return Some(Move::Replace);
+            }
+            return (now >= created + EXPENSIVE_PAUSE).then_some(Move::Advance);
+        }
+        let pause = if slot.is_behind {
+            PAUSE_MAX
+        } else {
+            self.pause
+        };
+        if bytes == 0 || !(is_urgent || now >= self.moved_at + pause) {
+            return None;
+        }
+        let can_replace = slot.may_replace && !slot.is_behind && now >= self.no_successor_until;
+        Some(match can_replace && !is_urgent && slot.is_expensive() {
+            true => Move::CreateSuccessor,
+            false => Move::Advance,
+        })
+    }
+
+    /// Records the position of a new successor, or that none could be created.
+    pub fn created(&mut self, position: Option<Lsn>, now: Duration) {
+        self.successor = position.map(|position| (position, now));
+        if position.is_none() {
+            self.no_successor_until = now + SUCCESSOR_BACKOFF;
+        }
+    }
+
+    pub const fn replaced(&mut self, now: Duration) {
+        (self.moved_at, self.pause, self.successor) = (now, EXPENSIVE_PAUSE, None);
+    }
+
+    /// Records an advance from the state `before`.
+    pub fn advanced(&mut self, before: &SlotProgress, started: Duration, now: Duration) {
+        if self.successor.take().is_some() {
+            self.no_successor_until = now + SUCCESSOR_BACKOFF;
+        }
+        let pause_min = EXPENSIVE_PAUSE * u32::from(before.is_expensive());
+        let pause = now.saturating_sub(started) * CPU_SHARE_DIVISOR;
+        (self.moved_at, self.pause) = (now, pause.clamp(pause_min, PAUSE_MAX));
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    const fn at(seconds: u64) -> Duration {
+        Duration::from_secs(seconds)
+    }
+
+    fn slot(target_mib: u64) -> SlotProgress {
+        SlotProgress {
+            target: Lsn(target_mib << 20),
+            wal_limit: 800 << 20,
+            may_replace: true,
+            ..SlotProgress::default()
+        }
+    }
+
+    #[test]
+    fn a_slow_advance_delays_the_next_unless_retained_wal_nears_its_limit() {
+        let mut pace = AdvancePace::default();
+        pace.advanced(&slot(1), Duration::from_millis(800), at(1));
+        assert_eq!(pace.next(&slot(1), at(10)), None);
+        assert_eq!(pace.next(&slot(1), at(11)), Some(Move::Advance));
+        let behind = |mib| SlotProgress {
+            is_behind: true,
+            ..slot(mib)
+        };
+        assert_eq!(pace.next(&behind(99), at(30)), None);
+        assert_eq!(pace.next(&behind(99), at(31)), Some(Move::Advance));
+        assert_eq!(pace.next(&behind(100), at(1)), Some(Move::Advance));
+    }
+
+    #[test]
+    fn a_successor_replaces_the_slot_only_once_its_position_may_be_confirmed() {
+        let mut pace = AdvancePace::default();
+        assert_eq!(pace.next(&slot(5), at(0)), Some(Move::CreateSuccessor));
+        pace.created(Some(Lsn(7 << 20)), at(0));
+        assert_eq!(pace.next(&slot(6), at(4)), None);
+        assert_eq!(pace.next(&slot(7), at(4)), Some(Move::Replace));
+        pace.replaced(at(4));
+        assert_eq!(pace.next(&slot(50), at(8)), None);
+        assert_eq!(pace.next(&slot(50), at(9)), Some(Move::CreateSuccessor));
+    }
+
+    #[test]
+    fn the_slot_is_advanced_for_a_while_after_a_successor_failed_or_was_not_reached() {
+        for position in [None, Some(Lsn(90 << 20))] {
+            let mut pace = AdvancePace::default();
+            pace.created(position, at(0));
+            assert_eq!(pace.next(&slot(5), at(5)), Some(Move::Advance));
+            pace.advanced(&slot(5), at(5), at(5));
+            assert_eq!(pace.next(&slot(5), at(9)), None);
+            assert_eq!(pace.next(&slot(5), at(59)), Some(Move::Advance));
+            assert_eq!(pace.next(&slot(5), at(65)), Some(Move::CreateSuccessor));
+        }
+    }
+}
