@@ -251,6 +251,10 @@ impl SlotReader {
             if next?.is_none() {
                 return Ok(());
             }
+            // A spilled transaction needs no more WAL, and may take minutes.
+            if reading.stream.reader.is_in_large_transaction() && self.drain.is_cancelled() {
+                return Err(Stop::Drained);
+            }
         }
     }
 

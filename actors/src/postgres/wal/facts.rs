@@ -116,8 +116,15 @@ pub(super) async fn read(
     slot: &Slot,
 ) -> Result<CatalogRows, WalError> {
     control.batch_execute(BEGIN).await?;
+    let database = format!(
+        "SELECT {} FROM pg_database d WHERE datname = current_database()",
+        writers_column(&["d"])
+    );
     let mut facts = CatalogRows {
         snapshot: snapshot(control).await?,
+        database_writers: control
+            .query_value(&database, &[&slot.catalog_xmin])
+            .await?,
         publication: read_publication(control, publication, slot).await?,
         classes: read_classes(control, slot).await?,
         ..CatalogRows::default()

@@ -1,4 +1,4 @@
-//! Has pgoutput decode single rows for the WAL reader, on a temporary copy of the slot.
+//! Runs the WAL reader's probes: pgoutput decodes one row on a temporary copy of the slot.
 
 use std::time::Duration;
 
@@ -10,11 +10,12 @@ use crate::postgres::{
     slot_copy::copy_prefix,
 };
 
-/// A probe reads the WAL from the slot's restart LSN. Probes may take this long, plus half of the
-/// reader's time. Beyond that, decoding through the slot is cheaper.
+/// A probe reads the WAL from the slot's restart LSN. Probes may take this long in each
+/// [`BUDGET_WINDOW`]. Beyond that, decoding through the slot is cheaper.
 const BUDGET: Duration = Duration::from_secs(10);
+const BUDGET_WINDOW: Duration = Duration::from_secs(30);
 
-/// A partition, its root and the row. The function returns its messages in order.
+/// Selects the Relation messages of a table or of a root and its partition, and the row's header.
 const MESSAGES: &str = "SELECT CASE WHEN kind = 'R' THEN data ELSE substr(data, 1, 5) END \
      FROM pg_logical_slot_peek_binary_changes($1::name, $2, NULL, 'proto_version', '1', 'binary', 'true', \
      'publication_names', $3) WITH ORDINALITY, chr(get_byte(data, 0)) kind \
@@ -23,7 +24,7 @@ const MESSAGES: &str = "SELECT CASE WHEN kind = 'R' THEN data ELSE substr(data, 
 #[derive(Debug)]
 pub(super) struct Prober {
     config: Config,
-    started: Instant,
+    window_start: Instant,
     used: Duration,
 }
 
@@ -32,7 +33,7 @@ impl Prober {
         let timeout = BUDGET.as_millis().to_string();
         Self {
             config: config.clone().with_setting("statement_timeout", &timeout),
-            started: Instant::now(),
+            window_start: Instant::now(),
             used: Duration::ZERO,
         }
     }
@@ -44,7 +45,10 @@ impl Prober {
         publication: &str,
         probe: &Probe,
     ) -> Option<Vec<Vec<u8>>> {
-        if self.used > BUDGET + self.started.elapsed() / 2 {
+        if self.window_start.elapsed() > BUDGET_WINDOW {
+            (self.window_start, self.used) = (Instant::now(), Duration::ZERO);
+        }
+        if self.used > BUDGET {
             return None;
         }
         let started = Instant::now();

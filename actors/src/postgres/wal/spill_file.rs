@@ -13,8 +13,8 @@ use tokio::{
 
 const FILE_BYTES_MAX: u64 = 16 << 30;
 
-/// The disk must have N times the file's size free, because the change log stores a transaction,
-/// with its column names, before the file is freed.
+/// The disk must have this multiple of the file's size free, because the change log stores a
+/// transaction, with its column names, before the file is freed.
 const FREE_SPACE_FACTOR: u64 = 8;
 
 /// Combines the small parts of many subtransactions into fewer writes.

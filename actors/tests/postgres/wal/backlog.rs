@@ -1,6 +1,6 @@
 //! Schema changes inside a backlog. The reader sees only the catalog after all of them.
 
-use pgcapture_harness::{Result, Server, Session};
+use pgcapture_harness::{Result, Server, Session, Stop};
 use rand::{Rng as _, SeedableRng as _, rngs::StdRng, seq::IndexedRandom as _};
 use tokio_postgres::error::SqlState;
 
@@ -205,5 +205,25 @@ async fn random_schema_changes_in_a_backlog_are_read_as_pgoutput_reads_them_on_e
     }
     eprintln!("{messages} equal messages, {fallbacks} transactions left to the slot");
     assert!(messages > 5 * fallbacks);
+    Ok(())
+}
+
+/// pgoutput cannot decode these rows either, but it says so.
+#[tokio::test]
+async fn rows_from_before_a_move_of_the_database_are_not_skipped() -> Result<()> {
+    let mut both = Harness::start(&format!("{TABLES} CREATE PUBLICATION p FOR TABLE w.t")).await?;
+    both.sql("INSERT INTO w.t DEFAULT VALUES").await?;
+    both.server.restart(Stop::Fast).await?;
+    let elsewhere = both.server.session("template1").await?;
+    for sql in [
+        "SET allow_in_place_tablespaces = on",
+        "CREATE TABLESPACE moved LOCATION ''",
+        "ALTER DATABASE postgres SET TABLESPACE moved",
+    ] {
+        elsewhere.sql(sql).await?;
+    }
+    both.restart(Stop::Fast).await?;
+    both.read().await?;
+    assert_eq!(both.fallbacks.len(), 1);
     Ok(())
 }

@@ -72,7 +72,7 @@ pub(super) struct Harness {
     control: Connection,
     session: Session,
     ours: Transactions,
-    fallbacks: BTreeMap<Lsn, FallbackReason>,
+    pub(super) fallbacks: BTreeMap<Lsn, FallbackReason>,
     pub(super) server: Server,
 }
 

@@ -27,6 +27,9 @@ const COMMON_TYPES: [u32; 19] = [
 pub struct CatalogRows {
     /// The snapshot in which the rows were read.
     pub snapshot: Snapshot,
+    /// The recent transactions that wrote the row of `pg_database`. A new default tablespace moves
+    /// files without changing their rows of `pg_class`.
+    pub database_writers: Vec<u32>,
     pub publication: Publication,
     /// All non-temporary relations that have rows or a row type, by OID.
     pub classes: BTreeMap<u32, Class>,

@@ -7,8 +7,8 @@
 //! # Invariants
 //!
 //! - A past definition applies only between the two schema changes that surround its probe.
-//! - One row proves something about other rows only if the publication has had no row filter and no
-//!   column list, and publishes every kind of row.
+//! - The probed row's definition applies to other rows only if the publication has had no row filter
+//!   and no column list, and publishes every kind of row.
 
 use std::{collections::BTreeMap, ops::Range};
 
@@ -50,7 +50,7 @@ pub(super) struct Past {
     facts: Option<CatalogRows>,
     /// Whether only a change to the publication can make a table published.
     has_fixed_members: bool,
-    /// Where the catalog has the file of every published table.
+    /// The range of WAL in which the catalog has the file of every published table.
     files_known: Validity,
     definitions: BTreeMap<FileNode, Definition>,
     /// The commit of the last schema change that may have affected a past definition.
@@ -73,7 +73,8 @@ impl Past {
         let tables = tables.filter_map(|oid| facts.classes.get(oid));
         let writers = tables
             .flat_map(|it| &it.writers)
-            .chain(&publication.writers);
+            .chain(&publication.writers)
+            .chain(&facts.database_writers);
         Self {
             facts: is_plain.then(|| facts.clone()),
             has_fixed_members,
@@ -117,7 +118,7 @@ impl Past {
         (applies && !self.is_suspended).then_some(&mut found.rows)
     }
 
-    /// Returns whether a probe of the transaction whose first record is at `first` proves anything.
+    /// Returns whether a probe can prove a definition in the transaction that starts at `first`.
     pub(super) fn can_probe(&self, first: Lsn, ended: &TransactionEnds) -> bool {
         let is_valid = |facts: &CatalogRows| ended.all_by(&facts.publication.writers, first);
         first > self.changed_at && self.facts.as_ref().is_some_and(is_valid)

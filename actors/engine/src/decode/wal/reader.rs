@@ -174,6 +174,12 @@ impl WalReader {
         self.decoding.sending.is_some()
     }
 
+    /// Returns whether the transaction that is being sent exceeded the reorder buffer.
+    #[must_use]
+    pub fn is_in_large_transaction(&self) -> bool {
+        self.decoding.sending.as_ref().is_some_and(|it| it.is_large)
+    }
+
     /// Returns the end of the furthest record read. After a fallback, the slot decodes at least up
     /// to this LSN.
     #[must_use]
