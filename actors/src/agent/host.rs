@@ -177,6 +177,11 @@ pub trait AgentHost: Debug + Send + Sync {
         Ok(false)
     }
 
+    /// Returns whether every node that may run the source can finish an interrupted slot replacement.
+    fn supports_slot_replacement(&self) -> bool {
+        true
+    }
+
     /// Commits a forced advance of the slot, regardless of what consumers still need. The agent
     /// confirms the position to PostgreSQL only after this returns.
     ///

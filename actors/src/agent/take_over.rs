@@ -155,7 +155,7 @@ impl TakeOver<'_> {
         }
         let is_other_server = self.follow_history(&mut probe).await?;
         if probe.slot.is_none() && self.is_promoted {
-            probe.slot = self.replace_slot().await?;
+            probe.slot = self.recreate_slot().await?;
         }
         // An empty change log alone does not prove that the source is new, because its directory
         // may have been lost.
@@ -237,7 +237,7 @@ impl TakeOver<'_> {
     ///
     /// The new slot retains all later commits. The caller then checks whether anything committed
     /// before it.
-    async fn replace_slot(&mut self) -> Result<Option<SlotState>, AgentError> {
+    async fn recreate_slot(&mut self) -> Result<Option<SlotState>, AgentError> {
         let name = self.parts.spec.slot.as_str();
         catalog::create_slot(&mut self.connection, name).await?;
         info!(source = %self.parts.spec.source, slot = name, "recreated the slot, which was missing on the \

@@ -169,6 +169,7 @@ impl SlotReader {
         let keeper = Keeper {
             config: self.config.clone(),
             slot,
+            host: Arc::clone(&self.host),
             may_replace: spec.limits.replaces_slot,
             publication: spec.publication.clone(),
             history: self.history.clone(),
@@ -278,8 +279,8 @@ impl SlotReader {
         self.mark_read_up_to(passed).await?;
         let limit = reading.sampler.at_boundary(passed, &mut stream.reader);
         // Do not wake the keeper. It polls on a timer.
-        reading.keeper_control.send_if_modified(|leash| {
-            (leash.limit, leash.is_behind) = (limit, is_behind);
+        reading.keeper_control.send_if_modified(|control| {
+            (control.limit, control.is_behind) = (limit, is_behind);
             false
         });
         if self.wal_reader_blocker().is_some() {

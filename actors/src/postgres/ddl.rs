@@ -251,7 +251,7 @@ pub async fn exposed_publication(
 ) -> Result<Option<String>, PgError> {
     let sql = "SELECT min(pubname::text) FROM pg_publication WHERE puballtables AND pubname <> $1::name AND EXISTS (\
          SELECT FROM pg_replication_slots WHERE database = current_database() AND plugin = 'pgoutput' \
-         AND NOT temporary AND slot_name <> $2::name)";
+         AND NOT temporary AND slot_name NOT IN ($2::name, ($2 || '_pgcapture_next')::name))";
     connection.query_value(sql, &[&publication, &slot]).await
 }
 

@@ -73,7 +73,7 @@ impl AdvancePace {
             if position <= slot.target {
                 return Some(Move::Replace);
             }
-            return (now >= created + EXPENSIVE_PAUSE).then_some(Move::Advance);
+            return (is_urgent || now >= created + EXPENSIVE_PAUSE).then_some(Move::Advance);
         }
         let pause = if slot.is_behind {
             PAUSE_MAX

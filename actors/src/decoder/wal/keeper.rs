@@ -18,7 +18,7 @@ use tokio::{
 
 use super::sampler::Sample;
 use crate::{
-    agent::{error::AgentError, status::AgentStatus},
+    agent::{error::AgentError, host::AgentHost, status::AgentStatus},
     decoder::slot_reader::is_shutting_down,
     postgres::{
         Config,
@@ -69,6 +69,7 @@ pub(super) struct KeeperControl {
 pub(super) struct Keeper {
     pub(super) config: Config,
     pub(super) slot: HeldSlot,
+    pub(super) host: Arc<dyn AgentHost>,
     pub(super) may_replace: bool,
     pub(super) publication: String,
     pub(super) history: History,
@@ -95,11 +96,11 @@ impl Keeper {
             }
             // Read the limit before checking for a sample. The reader sends a sample before it
             // moves the limit past the sample's start.
-            let leash = *self.control.borrow();
+            let control = *self.control.borrow();
             sample = sample.or_else(|| self.samples.try_recv().ok());
             let limit = sample
                 .as_ref()
-                .map_or(leash.limit, |sample: &Sample| sample.from);
+                .map_or(control.limit, |sample: &Sample| sample.from);
             let target = self.history.lsn(*self.confirmable.borrow()).min(limit);
             let wal_limit = self.status.borrow().wal_forecast.limit_bytes;
             let progress = SlotProgress {
@@ -107,9 +108,11 @@ impl Keeper {
                 confirmed: self.slot.position(),
                 target,
                 wal_limit,
-                is_behind: leash.is_behind,
+                is_behind: control.is_behind,
                 // A sample is compared with the slot exactly at its start.
-                may_replace: self.may_replace && sample.is_none(),
+                may_replace: self.may_replace
+                    && sample.is_none()
+                    && self.host.supports_slot_replacement(),
             };
             self.move_slot(&mut pace, &progress, started).await?;
             if let Some(sample) = sample.take_if(|sample| sample.from == self.slot.position()) {

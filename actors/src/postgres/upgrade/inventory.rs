@@ -111,7 +111,7 @@ fn inventory_queries() -> Vec<(Topic, String)> {
          WHERE collnamespace = 'pg_catalog'::regnamespace AND NOT attisdropped"
     );
     let slots = "SELECT slot_name AS name FROM pg_replication_slots WHERE database = current_database() \
-         AND NOT temporary AND slot_name <> $2::name";
+         AND NOT temporary AND slot_name NOT IN ($2::name, ($2 || '_pgcapture_next')::name)";
     let numbers = format!(
         "SELECT {NAME} || '.' || quote_ident(attname) AS name FROM {columns} JOIN pg_type t ON t.oid = atttypid \
          WHERE relkind = 'r' AND typnamespace = 'pg_catalog'::regnamespace AND typname ~ '^_?reg'"

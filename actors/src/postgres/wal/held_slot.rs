@@ -83,7 +83,7 @@ impl HeldSlot {
     pub async fn create_successor(&mut self) -> Result<Option<Lsn>, PgError> {
         if successor::is_possible(&mut self.connection, &self.slot).await? {
             match successor::create(&mut self.connection, &self.slot).await {
-                Ok(position) => self.successor = Some(position),
+                Ok(position) => self.successor = position,
                 Err(error @ PgError::Server(_)) => {
                     tracing::debug!(slot = self.slot, %error, "cannot create a successor slot");
                 }
@@ -99,19 +99,10 @@ impl HeldSlot {
         let Some(position) = self.successor.take() else {
             return Ok(false);
         };
-        let (connection, slot) = (&mut self.connection, &self.slot);
-        let replaced = successor::replace(config, connection, slot).await;
-        if let Err(error) = &replaced {
-            tracing::info!(slot, %error, "cannot replace the slot; advancing it instead");
-            successor::discard(connection, slot)
-                .await
-                .map_err(WalError::Replacement)?;
-            successor::finish_replacement(config, connection, slot)
-                .await
-                .map_err(WalError::Replacement)?;
-        }
+        let replaced = successor::replace(config, &mut self.connection, &self.slot).await;
+        let is_replaced = replaced.map_err(WalError::Replacement)?;
         self.step(position).await?;
-        Ok(replaced.is_ok())
+        Ok(is_replaced)
     }
 
     /// Advances the slot to `to`, which must be durable in the change log. Drops any successor.

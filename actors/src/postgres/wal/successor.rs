@@ -1,17 +1,16 @@
 //! Replaces a slot with a newer one of the same name, which costs the server almost no WAL reads.
 //!
-//! PostgreSQL cannot rename a slot. The temporary *successor* is therefore copied to a persistent
-//! *stand-in*, the slot is dropped, the stand-in is copied to the slot's name, and the stand-in is
-//! dropped.
+//! PostgreSQL cannot rename a slot. The slot is therefore dropped, and the temporary *successor* is
+//! copied to its name. Meanwhile a persistent copy of the successor, the *stand-in*, covers a crash.
 //!
 //! # Invariants
 //!
 //! - The slot or its stand-in exists at all times.
 //! - A stand-in is created only at a position that may be confirmed. Any node can therefore finish
 //!   an interrupted replacement, without an entry in the cluster state.
-//! - The steps run in the session that holds the catch-up lock, so a takeover ends them.
+//! - Only the session that holds the catch-up lock drops the slot, so a takeover prevents that step.
 
-use pgcapture_engine::lsn::Lsn;
+use pgcapture_engine::{codes::source::SLOT_MISSING, lsn::Lsn};
 
 use crate::{
     failpoint,
@@ -24,7 +23,7 @@ use crate::{
     },
 };
 
-/// A replacement needs two slots, and leaves two more to other clients.
+/// A replacement needs two slots. The other two are a margin for other clients.
 const FREE_SLOTS_MIN: u32 = 4;
 
 /// The longest name that PostgreSQL does not truncate.
@@ -56,33 +55,53 @@ fn copy_sql(from: &str, to: &str) -> String {
 pub(super) async fn is_possible(connection: &mut Connection, slot: &str) -> Result<bool, PgError> {
     let sql = format!(
         "SELECT NOT pg_is_in_recovery() \
-         AND current_setting('max_replication_slots')::int - count(*) >= {FREE_SLOTS_MIN} \
+         AND current_setting('max_replication_slots')::int - count(*) FILTER (WHERE slot_name <> $2::name) >= {FREE_SLOTS_MIN} \
          AND count(*) FILTER (WHERE slot_type = 'physical' AND NOT temporary OR slot_name = $1::name) = 0 \
          AND NOT EXISTS (SELECT FROM pg_stat_activity WHERE application_name ILIKE 'patroni%') \
          FROM pg_replication_slots"
     );
     let stand_in = stand_in_name(slot);
-    Ok(stand_in.len() <= NAME_BYTES_MAX && connection.query_value(&sql, &[&stand_in]).await?)
+    let successor = temporary_name(connection, slot, "next");
+    Ok(stand_in.len() <= NAME_BYTES_MAX
+        && connection
+            .query_value(&sql, &[&stand_in, &successor])
+            .await?)
 }
 
-/// Creates the successor and returns its position. After an error the server has dropped it.
-pub(super) async fn create(connection: &mut Connection, slot: &str) -> Result<Lsn, PgError> {
+/// Creates the successor and returns its position, or `None` if it was unusable. After an error the
+/// server has dropped it.
+///
+/// A new slot must first restart at a later running-transactions record, for two reasons:
+///
+/// - It inherits the oldest `catalog_xmin` of all slots. VACUUM could never clean the catalogs again.
+/// - Decoding from its first restart LSN can overlook a schema change that committed during its
+///   creation, and then omits rows.
+///
+/// Creating a second slot writes such a record on every version, and needs no further privilege.
+pub(super) async fn create(
+    connection: &mut Connection,
+    slot: &str,
+) -> Result<Option<Lsn>, PgError> {
     let [successor, marker] = ["next", "mark"].map(|role| temporary_name(connection, slot, role));
-    // A new slot inherits the oldest `catalog_xmin` of all slots, and raises it only at a later
-    // running-transactions record. Without one, VACUUM could never clean the catalogs again. Creating
-    // a second slot writes such a record on every version, and needs no further privilege.
-    let mut position = Lsn::ZERO;
-    for name in [&successor, &marker] {
-        let sql = format!(
-            "{CREATION_TIMEOUT}; SELECT lsn FROM pg_create_logical_replication_slot({}, 'pgoutput', true)",
-            quote_literal(name)
-        );
-        position = only(connection.simple_query(&sql).await?)?.value()?;
-    }
+    let created = create_temporary(connection, &successor).await?;
+    let marked = create_temporary(connection, &marker).await?;
     connection.batch_execute(&drop_sql(&marker)).await?;
-    let position = advance_slot(connection, &successor, position).await?;
+    let position = advance_slot(connection, &successor, marked).await?;
+    let state = catalog::slot(connection, &successor).await?;
+    if state.and_then(|it| it.restart_lsn) < Some(created) {
+        discard(connection, slot).await?;
+        return Ok(None);
+    }
     failpoint::reach("successor-created");
-    Ok(position)
+    Ok(Some(position))
+}
+
+async fn create_temporary(connection: &mut Connection, name: &str) -> Result<Lsn, PgError> {
+    let name = quote_literal(name);
+    let sql = format!(
+        "{CREATION_TIMEOUT}; SELECT lsn FROM pg_create_logical_replication_slot({name}, 'pgoutput', true)"
+    );
+    only(connection.simple_query(&sql).await?)?.value()
 }
 
 /// Drops the successor if it exists.
@@ -92,21 +111,40 @@ pub(super) async fn discard(connection: &mut Connection, slot: &str) -> Result<(
     connection.execute(sql, &[&successor]).await
 }
 
-/// Replaces the slot with the successor, whose position must be confirmable. After an error, call
-/// [`finish_replacement`].
+/// Replaces the slot with the successor, whose position must be confirmable. Returns `false` if the
+/// server refused a step. Only after an error may a stand-in remain.
 pub(super) async fn replace(
     config: &Config,
     connection: &mut Connection,
     slot: &str,
-) -> Result<(), PgError> {
+) -> Result<bool, PgError> {
+    if !is_possible(connection, slot).await? {
+        discard(connection, slot).await?;
+        return Ok(false);
+    }
+    let swapped = swap(config, connection, slot).await;
+    discard(connection, slot).await?;
+    let Err(error) = swapped else {
+        return Ok(true);
+    };
+    tracing::info!(slot, %error, "cannot replace the slot");
+    if error.error_code() == &SLOT_MISSING {
+        // Another client has dropped the stand-in, or the slot, which must then not come back.
+        catalog::drop_slot(connection, &stand_in_name(slot), false).await?;
+    }
+    finish_replacement(config, connection, slot).await?;
+    Ok(false)
+}
+
+async fn swap(config: &Config, connection: &mut Connection, slot: &str) -> Result<(), PgError> {
     let (successor, stand_in) = (
         temporary_name(connection, slot, "next"),
         stand_in_name(slot),
     );
-    let persist = copy_sql(&successor, &stand_in) + &drop_sql(&successor);
-    let swap = drop_sql(slot) + &copy_sql(&stand_in, slot);
+    let persist = copy_sql(&successor, &stand_in);
+    let swap = drop_sql(slot) + &copy_sql(&successor, slot);
     if is_failover(connection, slot).await? != Some(true) {
-        // The server completes one request even if this node fails.
+        // One request keeps the time without the slot short.
         let all = format!("{persist}{swap}{}", drop_sql(&stand_in));
         return connection.batch_execute(&all).await;
     }

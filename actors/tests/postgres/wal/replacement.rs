@@ -84,3 +84,15 @@ async fn a_stand_in_counts_as_its_slot_in_its_own_database() -> Result<()> {
     assert_eq!(server.value(SLOTS).await?, "");
     Ok(())
 }
+
+#[tokio::test]
+async fn a_slot_that_another_client_dropped_does_not_come_back() -> Result<()> {
+    let both = Harness::start(TABLE).await?;
+    let config = both.server.config("postgres");
+    let mut slot = HeldSlot::take(&config, "s").await?;
+    slot.create_successor().await?.unwrap();
+    both.sql("SELECT pg_drop_replication_slot('s')").await?;
+    slot.replace(&config).await.unwrap_err();
+    assert_eq!(both.server.value(SLOTS).await?, "");
+    Ok(())
+}

@@ -306,7 +306,8 @@ impl<'a> Load<'a> {
             // not wait for it.
             let end = node.log.tail().borrow().resume_lsn;
             let moved = format!(
-                "SELECT confirmed_flush_lsn >= '{end}' FROM pg_replication_slots WHERE slot_name = '{RUN_SLOT}'"
+                "SELECT count(*) > 0 FROM pg_replication_slots \
+                 WHERE slot_name = '{RUN_SLOT}' AND confirmed_flush_lsn >= '{end}'"
             );
             if let Some(server) = &self.database.server {
                 let session = server.session("postgres").await?;

@@ -15,8 +15,8 @@ use pgcapture_actors::{
 use pgcapture_engine::{
     checkpoint::{Checkpoint, Epoch},
     cluster::{
-        Command, ForcedAdvance, Gap, PROTOCOL_MISSING_RANGES, PROTOCOL_PUBLICATION_OID,
-        PROTOCOL_SERVER_HISTORY, Replica, ReplicaKind, SecretRef, Source,
+        Command, ForcedAdvance, Gap, PROTOCOL_JOB_SPECS, PROTOCOL_MISSING_RANGES,
+        PROTOCOL_PUBLICATION_OID, PROTOCOL_SERVER_HISTORY, Replica, ReplicaKind, SecretRef, Source,
     },
     slot::{confirm::Origin, history::History},
     tables::coverage::TableSpec,
@@ -204,6 +204,10 @@ impl AgentHost for SourceHost {
             stores_missing_ranges: state.protocol() >= PROTOCOL_MISSING_RANGES
                 && state.nodes.len() > 1,
         })
+    }
+
+    fn supports_slot_replacement(&self) -> bool {
+        self.consensus.state().borrow().protocol() >= PROTOCOL_JOB_SPECS
     }
 
     async fn publication(&self) -> Result<Option<u32>, HostError> {

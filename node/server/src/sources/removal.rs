@@ -14,6 +14,7 @@ use pgcapture_actors::{
         ddl::unrecorded,
         ddl::{DdlRecorder, ddl_capture},
         quote_ident, quote_literal,
+        wal::finish_replacement,
     },
 };
 use pgcapture_engine::{
@@ -152,9 +153,6 @@ impl Sources {
     /// If that fails, the slot stays marked as ours, and other installations must take it over
     /// explicitly.
     async fn release_slot(&self, source: &Source) {
-        if !source.owns_publication {
-            return;
-        }
         let mark = self.slot_mark(&source.slot, true);
         let left = async {
             let config = self.connection_of(source)?;
@@ -164,7 +162,7 @@ impl Sources {
         match timeout(RELEASE_TIMEOUT, left).await {
             Ok(Ok(())) => {}
             Ok(Err(error)) => {
-                tracing::warn!(source = source.name, %error, "the slot was kept, but is still marked as \
+                tracing::warn!(source = source.name, %error, "the slot was kept, but may still be marked as \
                      owned by this installation");
             }
             Err(_elapsed) => {
@@ -203,7 +201,11 @@ impl Sources {
 async fn mark_released(config: &Config, source: &Source, mark: &SlotMark) -> Result<(), PgError> {
     let mut connection = Connection::connect(config, Replication::Off).await?;
     let past = catalog::slot_history(&mut connection, &source.slot, &source.publication).await?;
-    if SlotMark::other_owner(past.comment.as_deref(), mark.installation, &source.slot).is_none() {
+    if SlotMark::other_owner(past.comment.as_deref(), mark.installation, &source.slot).is_some() {
+        return Ok(());
+    }
+    finish_replacement(config, &mut connection, &source.slot).await?;
+    if source.owns_publication {
         let sql = unrecorded(&mut connection, mark_slot_sql(&source.publication, mark)).await?;
         connection.batch_execute(&sql).await?;
     }
