@@ -263,7 +263,7 @@ async fn other_access_methods_and_changed_send_functions_fall_back_to_the_slot()
     let fallbacks = both.compare().await?.fallbacks;
     let expected = [
         "public.odd uses a table access method other than heap",
-        "only the server can encode a value of app.t, column v",
+        "only the server can encode a value of app.t, column v: its type is unsupported or has changed",
     ];
     assert_eq!(
         fallbacks

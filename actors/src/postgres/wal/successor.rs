@@ -171,6 +171,11 @@ pub async fn finish_replacement(
     let Some(needs_failover) = is_failover(connection, &stand_in).await? else {
         return Ok(false);
     };
+    tracing::info!(
+        slot,
+        stand_in,
+        "finishing an interrupted replacement of the slot"
+    );
     let found = catalog::slot(connection, slot).await?;
     // An invalidated stand-in cannot be copied. The caller then reports the slot as lost.
     if let Some(found) = found.filter(|it| it.invalidation_reason.is_none()) {

@@ -30,7 +30,7 @@ pub enum FallbackReason {
     TableGone,
     /// Rows that may predate the catalog's definition of their table.
     #[error(
-        "{0}, one of its types or the publication changed after rows were written to the table"
+        "rows of {0} predate a rewrite or another change of the table, its types or the publication"
     )]
     TableChanged(String),
     /// A table that only the server can decode.
@@ -41,7 +41,9 @@ pub enum FallbackReason {
         what: &'static str,
     },
     /// A value that only the server can convert to binary format.
-    #[error("only the server can encode a value of {table}, column {column}")]
+    #[error(
+        "only the server can encode a value of {table}, column {column}: its type is unsupported or has changed"
+    )]
     Value { table: String, column: String },
     /// A logical message and a change have the same LSN, so PostgreSQL may send them in either
     /// order.
