@@ -55,6 +55,8 @@ pub struct AdvancePace {
     /// The successor's position, and the time of its creation.
     successor: Option<(Lsn, Duration)>,
     no_successor_until: Duration,
+    /// The restart LSN before the last advance, and the time of the first advance from there.
+    restart: Option<(Lsn, Duration)>,
 }
 
 impl SlotProgress {
@@ -107,7 +109,12 @@ impl AdvancePace {
         if self.successor.take().is_some() {
             self.no_successor_until = now + SUCCESSOR_BACKOFF;
         }
-        let pause_min = EXPENSIVE_PAUSE * u32::from(before.is_expensive());
+        // While an open transaction keeps the restart LSN in place, an advance frees no WAL.
+        self.restart
+            .take_if(|(restart, _)| *restart != before.restart || !before.is_expensive());
+        let (_, since) = *self.restart.get_or_insert((before.restart, now));
+        let stalled = now.saturating_sub(since).clamp(EXPENSIVE_PAUSE, PAUSE_MAX);
+        let pause_min = stalled * u32::from(before.is_expensive());
         let pause = now.saturating_sub(started) * CPU_SHARE_DIVISOR;
         (self.moved_at, self.pause) = (now, pause.clamp(pause_min, PAUSE_MAX));
     }
@@ -143,6 +150,24 @@ mod tests {
         assert_eq!(pace.next(&behind(99), at(30)), None);
         assert_eq!(pace.next(&behind(99), at(31)), Some(Move::Advance));
         assert_eq!(pace.next(&behind(100), at(1)), Some(Move::Advance));
+    }
+
+    #[test]
+    fn advances_back_off_while_the_restart_lsn_stays_in_place() {
+        let (mut pace, mut times) = (AdvancePace::default(), Vec::new());
+        for second in 0..=110 {
+            let restart = Lsn(u64::from(second > 70));
+            let slot = SlotProgress {
+                restart,
+                may_replace: false,
+                ..slot(50)
+            };
+            if pace.next(&slot, at(second)).is_some() {
+                pace.advanced(&slot, at(second), at(second));
+                times.push(second);
+            }
+        }
+        assert_eq!(times, [0, 5, 10, 20, 40, 70, 100, 105, 110]);
     }
 
     #[test]
