@@ -42,7 +42,7 @@ pub use self::{
 };
 pub(in crate::postgres) use self::{
     schemas::SCHEMAS,
-    slots::{current_slot, stand_in_name},
+    slots::{STAND_IN_SUFFIX, current_slot, stand_in_name},
     tables::is_key,
     types::{PARTS, is_bound_to_database, lacks_binary, transcoder},
 };

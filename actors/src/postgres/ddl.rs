@@ -15,7 +15,12 @@ use pgcapture_engine::{
 };
 use serde_json::{Value, json};
 
-use super::{Connection, PgError, Row, catalog::SCHEMAS, quote_ident, quote_literal, row::only};
+use super::{
+    Connection, PgError, Row,
+    catalog::{SCHEMAS, stand_in_name},
+    quote_ident, quote_literal,
+    row::only,
+};
 
 /// The query for object fingerprints, run on both the source and the replica.
 pub(super) const FACTS: &str = include_str!("ddl/facts.sql");
@@ -251,8 +256,10 @@ pub async fn exposed_publication(
 ) -> Result<Option<String>, PgError> {
     let sql = "SELECT min(pubname::text) FROM pg_publication WHERE puballtables AND pubname <> $1::name AND EXISTS (\
          SELECT FROM pg_replication_slots WHERE database = current_database() AND plugin = 'pgoutput' \
-         AND NOT temporary AND slot_name NOT IN ($2::name, ($2 || '_pgcapture_next')::name))";
-    connection.query_value(sql, &[&publication, &slot]).await
+         AND NOT temporary AND slot_name NOT IN ($2::name, $3::name))";
+    connection
+        .query_value(sql, &[&publication, &slot, &stand_in_name(slot)])
+        .await
 }
 
 /// Returns the statements that install DDL capture together with a source.

@@ -39,9 +39,11 @@ pub struct SlotState {
     pub retained_bytes: u64,
 }
 
+pub(in crate::postgres) const STAND_IN_SUFFIX: &str = "_pgcapture_next";
+
 /// Returns the name of the slot that holds a slot's position while the WAL reader replaces it.
 pub(in crate::postgres) fn stand_in_name(slot: &str) -> String {
-    format!("{slot}_pgcapture_next")
+    format!("{slot}{STAND_IN_SUFFIX}")
 }
 
 /// Returns a `FROM` item with a slot's row of `pg_replication_slots`, or with its stand-in's row

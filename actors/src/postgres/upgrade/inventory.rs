@@ -7,7 +7,7 @@ use super::{
     fence::FENCED,
     privileges::missing_privileges,
 };
-use crate::postgres::{Parameter, PgError};
+use crate::postgres::{Parameter, PgError, catalog::STAND_IN_SUFFIX};
 
 /// The parameter that names the publication in the inventory queries.
 const PUBLICATION: &str = "$1::name";
@@ -110,8 +110,10 @@ fn inventory_queries() -> Vec<(Topic, String)> {
          UNION SELECT 'collation ' || collname FROM {columns} JOIN pg_collation l ON l.oid = attcollation \
          WHERE collnamespace = 'pg_catalog'::regnamespace AND NOT attisdropped"
     );
-    let slots = "SELECT slot_name AS name FROM pg_replication_slots WHERE database = current_database() \
-         AND NOT temporary AND slot_name NOT IN ($2::name, ($2 || '_pgcapture_next')::name)";
+    let slots = format!(
+        "SELECT slot_name AS name FROM pg_replication_slots WHERE database = current_database() \
+         AND NOT temporary AND slot_name NOT IN ($2::name, ($2 || '{STAND_IN_SUFFIX}')::name)"
+    );
     let numbers = format!(
         "SELECT {NAME} || '.' || quote_ident(attname) AS name FROM {columns} JOIN pg_type t ON t.oid = atttypid \
          WHERE relkind = 'r' AND typnamespace = 'pg_catalog'::regnamespace AND typname ~ '^_?reg'"
@@ -132,7 +134,7 @@ fn inventory_queries() -> Vec<(Topic, String)> {
         ),
         (Topic::Sequences, relations("relkind = 'S'")),
         (Topic::Reordered, relations(REORDERED)),
-        (Topic::OtherSlots, slots.to_owned()),
+        (Topic::OtherSlots, slots),
         (Topic::Unfenceable, UNFENCEABLE.to_owned()),
         (Topic::OidColumns, numbers),
         (Topic::Used, used),

@@ -148,7 +148,8 @@ impl Sources {
         Ok(setup::drop_objects(&config, &made).await?)
     }
 
-    /// Marks the slot as released in the database, so that any installation may take it.
+    /// Finishes any interrupted replacement of the slot, and marks the slot as released in the
+    /// database, so that any installation may take it.
     ///
     /// If that fails, the slot stays marked as ours, and other installations must take it over
     /// explicitly.
