@@ -6,6 +6,7 @@
 //! before the copy starts. An interrupted copy keeps the pieces that have not changed since.
 
 use std::{
+    collections::BTreeMap,
     sync::{
         Mutex, PoisonError,
         atomic::{AtomicU64, Ordering},
@@ -16,7 +17,7 @@ use std::{
 
 use futures_util::future::try_join_all;
 use pgcapture_engine::{
-    apply::initial_copy::{CopyProgress, CopyStep, Piece, cut},
+    apply::initial_copy::{CopyProgress, CopyStep, Piece, TableCopy, cut},
     codes::initial_copy as codes,
     lsn::Lsn,
 };
@@ -154,6 +155,14 @@ impl Queue {
     }
 }
 
+fn bytes_by_table(pieces: &[Piece]) -> BTreeMap<usize, u64> {
+    let mut sums = BTreeMap::new();
+    for piece in pieces {
+        *sums.entry(piece.table).or_default() += piece.bytes;
+    }
+    sums
+}
+
 /// Copies the missing pieces concurrently. Each stream takes the next piece when it finishes the
 /// previous one.
 async fn copy_rows(
@@ -167,6 +176,7 @@ async fn copy_rows(
     let bytes = |pieces: &[Piece]| pieces.iter().map(|piece| piece.bytes).sum::<u64>();
     let (resumed_bytes, started) = (bytes(all) - bytes(&missing), Instant::now());
     let stream_count = missing.len().min(options.streams_max.max(1) as usize);
+    let (total_bytes, missing_bytes) = (bytes_by_table(all), bytes_by_table(&missing));
     let queue = Queue::new(plan.tables.len(), missing);
     let tables_done = queue
         .left
@@ -179,7 +189,7 @@ async fn copy_rows(
         tables_done: tables_done as u64,
         bytes: bytes(all),
         bytes_done: resumed_bytes,
-        remaining: None,
+        ..CopyProgress::default()
     });
     let streams = (0..stream_count).map(|_| async {
         let mut stream = Stream::open(&options.source, &options.target).await?;
@@ -187,11 +197,21 @@ async fn copy_rows(
             let Some(table) = plan.tables.get(piece.table) else {
                 continue;
             };
+            let of_table = |sums: &BTreeMap<usize, u64>| sums.get(&piece.table).map_or(0, |it| *it);
+            progress.send_modify(|progress| {
+                progress
+                    .running
+                    .entry(piece.table)
+                    .or_insert_with(|| TableCopy {
+                        name: table.name.to_string(),
+                        bytes: of_table(&total_bytes),
+                        bytes_done: of_table(&total_bytes) - of_table(&missing_bytes),
+                    });
+            });
             stream.copy_piece(snapshot, table, &piece).await?;
             let is_whole = queue.done(&piece);
             progress.send_modify(|progress| {
-                progress.bytes_done += piece.bytes;
-                progress.tables_done += u64::from(is_whole);
+                progress.copied(piece.table, piece.bytes, is_whole);
                 progress.estimate(resumed_bytes, started.elapsed());
             });
         }

@@ -201,6 +201,11 @@ impl GatewayHandle {
         report::all(&self.hub).await
     }
 
+    /// Like [`Self::subscriptions`], but needs no quorum. A committed position may be outdated.
+    pub async fn subscriptions_known_here(&self) -> Vec<SubscriptionStatus> {
+        report::all_known_here(&self.hub).await
+    }
+
     /// Returns when this node last served each subscription, since it started.
     #[must_use]
     pub fn last_seen(&self) -> BTreeMap<SubscriptionId, LastSeen> {
@@ -225,7 +230,7 @@ impl GatewayHandle {
             .hub
             .subscriptions()
             .into_iter()
-            .filter_map(|it| it.status());
+            .filter_map(|it| it.status(self.hub.now()));
         statuses.find(|it| it.id == *id).map(|it| it.low_watermark)
     }
 

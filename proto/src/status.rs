@@ -66,6 +66,8 @@ const TABLE: &[(&str, Code)] = &[
     ("PGC-N15", Code::DataLoss),
     // The node that must handle the request is unreachable: retry.
     ("PGC-N18", Code::Unavailable),
+    // The console does not accept the request's host name, origin or transport.
+    ("PGC-N21", Code::PermissionDenied),
     // Cluster errors: no quorum, size limit exceeded, name already taken, invalid change.
     ("PGC-R01", Code::Unavailable),
     ("PGC-R02", Code::ResourceExhausted),

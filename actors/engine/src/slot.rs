@@ -2,6 +2,7 @@
 
 pub mod advance;
 pub mod confirm;
+pub mod delay;
 pub mod fence;
 pub mod history;
 pub mod mark;

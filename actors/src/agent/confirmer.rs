@@ -106,6 +106,7 @@ impl Confirmer {
         self.decoder.confirmable(confirmed).await;
         self.parts.status.send_modify(|status| {
             status.durable_lsn = durable.resume_lsn;
+            status.delays.stored(durable.resume_lsn);
             status.confirmed_lsn = confirmed.max(status.confirmed_lsn);
             status.commit_time = durable.commit_time;
         });

@@ -19,7 +19,7 @@ use tracing::debug;
 
 use crate::postgres::{
     Config, Connection, Host, PgError, Replication,
-    catalog::{self, DatabaseState},
+    catalog::{self, DatabaseState, OldestTransaction},
 };
 
 /// How long a probe result is reused. Together with an agent's probe interval, this stays below the
@@ -77,6 +77,7 @@ struct CachedProbe {
     /// `None` if the probe failed.
     result: Option<Arc<DatabaseState>>,
     tables: Option<TablesFingerprint>,
+    oldest: OldestTransaction,
 }
 
 /// The last fingerprint of a database's tables.
@@ -127,22 +128,24 @@ impl ServerProbe {
         }
         let started = Instant::now();
         let mut tables = last.as_ref().and_then(|probe| probe.tables.clone());
-        let found =
-            match tokio::time::timeout(PROBE_TIMEOUT, probe_server(config, &mut tables)).await {
-                Ok(Ok(found)) => Some(Arc::new(found)),
-                Ok(Err(error)) => {
-                    debug!(%error, "cannot query the server's slots");
-                    None
-                }
-                Err(_) => {
-                    debug!("querying the server's slots timed out after {PROBE_TIMEOUT:?}");
-                    None
-                }
-            };
+        let mut oldest = last.as_ref().map(|probe| probe.oldest).unwrap_or_default();
+        let probing = probe_server(config, &mut tables, &mut oldest);
+        let found = match tokio::time::timeout(PROBE_TIMEOUT, probing).await {
+            Ok(Ok(found)) => Some(Arc::new(found)),
+            Ok(Err(error)) => {
+                debug!(%error, "cannot query the server's slots");
+                None
+            }
+            Err(_) => {
+                debug!("querying the server's slots timed out after {PROBE_TIMEOUT:?}");
+                None
+            }
+        };
         *last = Some(CachedProbe {
             began: started,
             result: found.clone(),
             tables,
+            oldest,
         });
         found
     }
@@ -212,6 +215,7 @@ impl Drop for ComparePermit<'_> {
 async fn probe_server(
     config: &Config,
     tables: &mut Option<TablesFingerprint>,
+    oldest: &mut OldestTransaction,
 ) -> Result<DatabaseState, PgError> {
     let mut connection = Connection::connect(config, Replication::Off).await?;
     let mut watched = catalog::database_state(&mut connection).await?;
@@ -231,6 +235,11 @@ async fn probe_server(
         });
     }
     watched.tables_fingerprint = tables.as_ref().map(|it| Arc::clone(&it.value));
+    // The checks of the slots and publications must not depend on this diagnosis.
+    match oldest.probe(&mut connection).await {
+        Ok(found) => watched.oldest_transaction = found.map(Arc::new),
+        Err(error) => debug!(%error, "cannot find the server's oldest transaction"),
+    }
     Ok(watched)
 }
 

@@ -128,6 +128,11 @@ impl SlotWatch {
         self.save_publication().await;
         self.save_history().await;
         self.warn(&found).await;
+        self.parts.status.send_modify(|status| {
+            status
+                .oldest_transaction
+                .clone_from(&found.oldest_transaction);
+        });
         let Some(slot) = found.slots.get(&spec.slot) else {
             return ProbeOutcome::Healthy;
         };

@@ -5,12 +5,15 @@ use std::{error::Error, sync::Arc};
 use pgcapture_engine::{
     codes::ErrorCode,
     lsn::{Lsn, PgTime},
-    slot::wal_guard::WalForecast,
+    slot::{delay::Delays, wal_guard::WalForecast},
 };
 use tokio::sync::watch;
 use tracing::warn;
 
-use crate::{causes::with_causes, postgres::ddl::DdlRecorder};
+use crate::{
+    causes::with_causes,
+    postgres::{catalog::LongTransaction, ddl::DdlRecorder},
+};
 
 /// The agent's status, for `source show`, `slot ls`, metrics and readiness checks.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
@@ -46,6 +49,9 @@ pub struct AgentStatus {
     /// The captured and omitted tables. `None` until the first table comparison.
     pub tables: Option<Arc<TableList>>,
     pub reader: ReaderStatus,
+    pub delays: Delays,
+    /// The server's oldest open write transaction, if two consecutive probes have seen it.
+    pub oldest_transaction: Option<Arc<LongTransaction>>,
 }
 
 /// Which reader decodes a source: PostgreSQL through the slot, or this node's WAL reader.

@@ -17,6 +17,7 @@ use pgcapture_engine::{
     lsn::Lsn,
     slot::{
         confirm,
+        delay::ReadPosition,
         fence::AgentName,
         history::History,
         mode::{SlotMode, SlotModeSwitch},
@@ -39,6 +40,7 @@ use crate::{
         spec::{AgentSpec, Durability},
         status::{AgentState, AgentStatus},
     },
+    clock,
     decoder::{
         actor::{Decode, Decoder, KeyFound, Pause, ReadUpTo, TakeBatch, TakeSchemaChanges, Until},
         meter::DecodeMeter,
@@ -413,7 +415,15 @@ impl SlotReader {
         let received = received.max(self.decoder.resume_lsn());
         let (rows, transactions) = (counters.row_count(), counters.transaction_count);
         let server_end = self.server_end;
+        let position = ReadPosition {
+            received,
+            resume: self.decoder.resume_lsn(),
+            server_end,
+            commit_time: self.decoder.commit_time(),
+            row_count: rows,
+        };
         self.status.send_modify(|status| {
+            status.delays.received(position, clock::now());
             status.received_lsn = received;
             status.server_end_lsn = server_end;
             status.row_count = rows;

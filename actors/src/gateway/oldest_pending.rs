@@ -49,6 +49,7 @@ impl OldestPending {
     pub(super) fn fill(&self, status: &mut SubscriptionStatus) {
         if let Some(lookup) = self.cached(status) {
             status.lag = status.lag.or(lookup.commit_time.map(age));
+            status.pending_since = status.pending_since.or(lookup.commit_time);
             status.is_overtaken = lookup.is_overtaken && status.session_count == 0;
         }
     }

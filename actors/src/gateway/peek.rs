@@ -55,6 +55,7 @@ pub(super) async fn feed(
     let end = options.end.map(|end| match end {
         EndAt::Tail => end_of(log).0,
         EndAt::Lsn(lsn) => Checkpoint::new(lsn, u32::MAX),
+        EndAt::Checkpoint(checkpoint) => checkpoint,
     });
     let position = find_position(log, options.start, &hub.limits.memory).await?;
     let mut reached = position.low_watermark;

@@ -7,7 +7,10 @@ use std::{
 };
 
 use futures_util::future::join_all;
-use pgcapture_engine::delivery::{capture_options::Mode, subscription::SubscriptionStatus};
+use pgcapture_engine::{
+    checkpoint::Checkpoint,
+    delivery::{capture_options::Mode, subscription::SubscriptionStatus},
+};
 
 use super::{
     error::GatewayError,
@@ -26,16 +29,29 @@ type Logs = BTreeMap<String, Arc<dyn ChangeLog>>;
 
 /// Returns all subscriptions, ordered by name.
 pub(super) async fn all(hub: &Hub) -> Result<Vec<SubscriptionStatus>, GatewayError> {
+    let stored = hub.cursors.list().await?.into_iter();
+    let stored = stored.map(|(id, cursor)| (id, cursor.low_watermark));
+    Ok(with_positions(hub, stored.collect()).await)
+}
+
+/// Like [`all`], with this node's copy of the committed positions. It needs no quorum.
+pub(super) async fn all_known_here(hub: &Hub) -> Vec<SubscriptionStatus> {
+    with_positions(hub, hub.cursors.local_positions()).await
+}
+
+async fn with_positions(
+    hub: &Hub,
+    mut stored: Vec<(SubscriptionId, Checkpoint)>,
+) -> Vec<SubscriptionStatus> {
     let (mut found, mut logs) = loaded(hub);
-    let mut stored = hub.cursors.list().await?;
     stored.retain(|(id, _)| !found.contains_key(id));
     let streams = stored.iter().map(|(id, _)| id.stream.clone());
     let resolved = resolve(hub, streams.collect()).await;
-    for (id, cursor) in stored {
+    for (id, low_watermark) in stored {
         let end = resolved.get(&id.stream).map(end_of);
         found.insert(
             id.clone(),
-            SubscriptionStatus::inactive(id, cursor.low_watermark, end),
+            SubscriptionStatus::inactive(id, low_watermark, end),
         );
     }
     logs.extend(resolved);
@@ -45,7 +61,7 @@ pub(super) async fn all(hub: &Hub) -> Result<Vec<SubscriptionStatus>, GatewayErr
     for status in &mut found {
         status.last_seen = last_seen.get(&status.id).copied();
     }
-    Ok(found)
+    found
 }
 
 /// Returns the subscriptions that are in memory, and their change logs.
@@ -53,7 +69,7 @@ fn loaded(hub: &Hub) -> (BTreeMap<SubscriptionId, SubscriptionStatus>, Logs) {
     let all = hub.subscriptions().into_iter();
     all.filter_map(|it| {
         Some((
-            (it.id.clone(), it.status()?),
+            (it.id.clone(), it.status(hub.now())?),
             (it.id.stream.clone(), it.log()),
         ))
     })
@@ -78,7 +94,7 @@ async fn resolve(hub: &Hub, streams: BTreeSet<String>) -> Logs {
 pub(super) fn in_memory(hub: &Hub) {
     let (mut active, mut standby) = (0, 0);
     for subscription in hub.subscriptions() {
-        let Some(mut status) = subscription.status() else {
+        let Some(mut status) = subscription.status(hub.now()) else {
             continue;
         };
         let served = match status.mode {

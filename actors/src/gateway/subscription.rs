@@ -122,8 +122,8 @@ impl SharedSubscription {
     }
 
     /// Returns the status, or `None` if the subscription has not been loaded.
-    pub(super) fn status(&self) -> Option<SubscriptionStatus> {
-        self.with(|state| state.tracker.status(&self.id, end_of(&state.log)))
+    pub(super) fn status(&self, now: Duration) -> Option<SubscriptionStatus> {
+        self.with(|state| state.tracker.status(&self.id, end_of(&state.log), now))
     }
 
     /// Returns the bytes of WAL between the last delivered position and the end of the change log.

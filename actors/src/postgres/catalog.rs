@@ -44,7 +44,10 @@ pub use self::{
         published_generated_columns, published_names, published_tables, tables_fingerprint,
     },
     types::{TypeLayout, columns_without_binary, object_names, user_types},
-    waits::{OpenTransaction, WriteBarrier, long_transactions, slot_waits_for},
+    waits::{
+        LongTransaction, OldestTransaction, OpenTransaction, WriteBarrier, long_transactions,
+        slot_waits_for,
+    },
 };
 pub(in crate::postgres) use self::{
     schemas::SCHEMAS,

@@ -47,6 +47,15 @@ pub struct CopyView {
     pub bytes: u64,
     pub bytes_done: u64,
     pub eta_seconds: Option<f64>,
+    /// The tables whose rows are being copied.
+    pub running: Vec<TableCopyView>,
+}
+
+#[derive(Clone, Debug, Serialize)]
+pub struct TableCopyView {
+    pub table: String,
+    pub bytes: u64,
+    pub bytes_done: u64,
 }
 
 impl From<CopyProgress> for CopyView {
@@ -58,7 +67,13 @@ impl From<CopyProgress> for CopyView {
             bytes,
             bytes_done,
             eta_micros,
+            running,
         } = copy;
+        let running = running.into_iter().map(|it| TableCopyView {
+            table: it.table,
+            bytes: it.bytes,
+            bytes_done: it.bytes_done,
+        });
         Self {
             step,
             tables,
@@ -66,6 +81,7 @@ impl From<CopyProgress> for CopyView {
             bytes,
             bytes_done,
             eta_seconds: (eta_micros > 0).then(|| eta_micros as f64 / 1e6),
+            running: running.collect(),
         }
     }
 }

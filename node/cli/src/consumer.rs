@@ -92,7 +92,7 @@ async fn list(global: &Global, args: ListArgs) -> Result<(), Failure> {
         let stream = args.stream.clone().unwrap_or_default();
         let request = ListConsumersRequest {
             stream,
-            last_seen_only: false,
+            ..ListConsumersRequest::default()
         };
         let response = client.clone().list_consumers(request).await?.into_inner();
         output::report_unreachable(

@@ -25,7 +25,7 @@ pub use self::{
     check::parse_kind,
     guard::{WalGuardSection, nearest_policy},
     keys::{
-        Agent, Auth, Config, DEFAULT_METRICS_PORT, DEFAULT_PORT, Limits, Log, Node, Raft,
+        Agent, Auth, Config, Console, DEFAULT_METRICS_PORT, DEFAULT_PORT, Limits, Log, Node, Raft,
         ReplicaSection, Retention, Sinks, SourceSection, Tls, default_publication, default_slot,
     },
     pulsar::{PulsarAccess, PulsarAccessError},

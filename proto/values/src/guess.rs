@@ -27,6 +27,20 @@ pub struct Guess {
 }
 
 impl Guess {
+    /// Returns the key and the unchanged columns of `change`. They are inferred only if the change
+    /// does not report them.
+    pub fn key_and_unchanged<'a>(&mut self, change: &'a Change) -> (Vec<&'a Field>, Vec<String>) {
+        if !change.new.iter().chain(&change.old).any(|field| field.key) {
+            let unchanged = self.unchanged(change);
+            return (self.key(change), unchanged);
+        }
+        // An unchanged TOASTed key value is only in the old row.
+        let is_new = |field: &&Field| change.new.iter().any(|it| it.name == field.name);
+        let old = change.old.iter().filter(|field| !is_new(field));
+        let key = change.new.iter().chain(old).filter(|field| field.key);
+        (key.collect(), change.unchanged.clone())
+    }
+
     /// Records the columns of `change` and returns those that it omitted as unchanged.
     pub fn unchanged(&mut self, change: &Change) -> Vec<String> {
         self.remember(change);

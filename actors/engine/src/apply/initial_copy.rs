@@ -17,5 +17,5 @@ pub use self::{
     archive::{ObjectId, RequiredObjects, choose, choose_all, statements, without_tablespaces},
     guarded::{EntryKey, GuardedEntries, GuardedEntry, Step, steps},
     pieces::{PIECE_BYTES, Piece, TableSize, cut},
-    progress::{CopyProgress, CopyStep},
+    progress::{CopyProgress, CopyStep, TableCopy},
 };

@@ -176,6 +176,15 @@ pub const NOT_HEALTHY: ErrorCode = ErrorCode {
            --until healthy`",
 };
 
+pub const CONSOLE_REJECTED: ErrorCode = ErrorCode {
+    code: "PGC-N21",
+    title: "the console rejected the request",
+    text: "The console and /api/v1 accept only host names that the node knows, and only requests from their own \
+           pages. Otherwise another web site could use a browser to reach the node. From another machine, they also \
+           require TLS and a token or a client certificate.",
+    next: "open the console at the node's own address, or add the name to [console] hosts",
+};
+
 pub const ALL: &[&ErrorCode] = &[
     &DATA_DIR_IN_USE,
     &NEWER_STORE,
@@ -197,4 +206,5 @@ pub const ALL: &[&ErrorCode] = &[
     &NO_PULSAR,
     &OWNER_UNREACHABLE,
     &NOT_HEALTHY,
+    &CONSOLE_REJECTED,
 ];

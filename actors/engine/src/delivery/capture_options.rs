@@ -192,6 +192,8 @@ pub enum EndAt {
     Tail,
     /// After the last transaction that commits at or before this LSN.
     Lsn(Lsn),
+    /// After the entry at this checkpoint.
+    Checkpoint(Checkpoint),
 }
 
 /// An invalid parameter.
@@ -277,14 +279,7 @@ impl CaptureOptions {
                 self.max_unacked = (most > 0).then_some(most);
             }
             "Peek" => self.peek = flag(value)?,
-            "End" => {
-                self.end = Some(match text(value)? {
-                    "tail" => EndAt::Tail,
-                    other => EndAt::Lsn(other.parse().map_err(|_| {
-                        format!("\"{other}\" is neither \"tail\" nor an LSN such as 16/B374D848")
-                    })?),
-                });
-            }
+            "End" => self.end = Some(end(text(value)?)?),
             _ => return Ok(false),
         }
         Ok(true)
@@ -429,6 +424,19 @@ pub fn start(text: &str) -> Result<StartAt, String> {
     Ok(StartAt::Time(PgTime::from_unix_micros(
         moment.as_microsecond(),
     )))
+}
+
+fn end(text: &str) -> Result<EndAt, String> {
+    if text == "tail" {
+        return Ok(EndAt::Tail);
+    }
+    if let Ok(lsn) = text.parse() {
+        return Ok(EndAt::Lsn(lsn));
+    }
+    text.parse().map(EndAt::Checkpoint).map_err(|_| {
+        let text = excerpt(text);
+        format!("\"{text}\" is neither \"tail\" nor an LSN such as 16/B374D848, nor a checkpoint")
+    })
 }
 
 /// Parses a duration: a number followed by `us`, `ms`, `s`, `m`, `h` or `d`. Parts can be combined,

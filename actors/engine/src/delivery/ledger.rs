@@ -231,7 +231,8 @@ impl Ledger {
             self.merge_done_span(key);
             return;
         }
-        let mut in_flight = InFlightBatch::new(part.body, part.last, part.commit_time, session);
+        let mut in_flight =
+            InFlightBatch::new(part.body, part.last, part.commit_time, session, now);
         in_flight.is_compacted = part.has_restored;
         self.open_count += in_flight.open_count;
         self.open_bytes += in_flight.open_bytes;
@@ -280,14 +281,29 @@ impl Ledger {
     /// Returns the checkpoint and the payload length of the first unacknowledged message.
     #[must_use]
     pub fn first_open_length(&self) -> Option<(Checkpoint, usize)> {
+        let (_, slot) = self.first_open_slot()?;
+        Some((slot.checkpoint, slot.length as usize))
+    }
+
+    /// Returns the commit time of the first unacknowledged message, and when it was first delivered.
+    #[must_use]
+    pub fn first_open_times(&self) -> Option<(PgTime, Duration)> {
+        let (in_flight, slot) = self.first_open_slot()?;
+        let commit_time = match slot.commit_time {
+            PgTime(0) => in_flight.commit_time,
+            known => known,
+        };
+        Some((commit_time, in_flight.admitted_at))
+    }
+
+    fn first_open_slot(&self) -> Option<(&InFlightBatch, &Slot)> {
         // Leading `Done` spans are merged into the low watermark, so the first span is open.
         let Some(Span::Open(in_flight)) = self.spans.values().next() else {
             return None;
         };
-        let pairs = in_flight.states.iter().zip(&in_flight.body.slots);
-        let mut open = pairs.filter(|(mark, _)| mark.owner != Owner::Done);
-        open.next()
-            .map(|(_, slot)| (slot.checkpoint, slot.length as usize))
+        let mut pairs = in_flight.states.iter().zip(&in_flight.body.slots);
+        let (_, slot) = pairs.find(|(mark, _)| mark.owner != Owner::Done)?;
+        Some((in_flight, slot))
     }
 
     /// Returns the last entry read from the change log.

@@ -88,6 +88,9 @@ pub struct Subscription {
     /// Set while a range is about to be requested. No session may acquire the feed.
     is_halted: bool,
     redelivered_count: u64,
+    /// Messages acknowledged since the ledger was opened, and the time of the last one.
+    acked_count: u64,
+    acked_at: Option<Duration>,
     saving: SaveState,
     notifications: Notifications,
 }
@@ -134,6 +137,7 @@ impl Subscription {
         self.mode = mode;
         self.opened_at = end;
         self.misses_updates = false;
+        (self.acked_count, self.acked_at) = (0, None);
     }
 
     /// Registers a session. Returns `None` if the ledger must be opened first. The check and the
@@ -321,6 +325,10 @@ impl Subscription {
                 all.repeated_count += applied.repeated_count;
                 all.requeued_count += applied.requeued_count;
             }
+        }
+        if all.acked_count > 0 {
+            self.acked_count += all.acked_count;
+            self.acked_at = Some(now);
         }
         self.settle(now);
         self.notifications.wake_sessions |= all.requeued_count > 0;

@@ -137,7 +137,9 @@ async fn low_watermark_after(disconnect: Disconnect) -> Option<Checkpoint> {
         () = leaving => {}
     }
     let subscription = hub.subscriptions().remove(0);
-    subscription.status().map(|status| status.low_watermark)
+    subscription
+        .status(hub.now())
+        .map(|status| status.low_watermark)
 }
 
 #[tokio::test]

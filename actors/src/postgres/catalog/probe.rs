@@ -106,6 +106,8 @@ pub struct DatabaseState {
     /// Changes whenever tables or publications change; see [`super::tables_fingerprint`]. `None` until it
     /// has been read.
     pub tables_fingerprint: Option<Arc<str>>,
+    /// Set by the caller, because it takes two probes to find; see [`super::OldestTransaction`].
+    pub oldest_transaction: Option<Arc<super::LongTransaction>>,
 }
 
 /// Reads all slots and publications of a database. Poll this while a slot is being read: a

@@ -1,4 +1,4 @@
-//! Finds the transactions that block the creation of a slot.
+//! Finds the open transactions that block the creation of a slot, or keep a slot from advancing.
 //!
 //! PostgreSQL creates a logical slot only after all transactions that were open at the start have
 //! ended. It waits for each one as for a lock. A prepared transaction has no backend, and ends only
@@ -6,9 +6,12 @@
 
 use std::fmt;
 
-use pgcapture_engine::lsn::Lsn;
+use pgcapture_engine::lsn::{Lsn, PgTime};
 
-use crate::postgres::{Connection, PgError, Row, quote_literal};
+use crate::{
+    clock,
+    postgres::{Connection, PgError, Row, quote_literal},
+};
 
 /// Maximum number of transactions to report. Listing more adds nothing.
 const REPORTED_MAX: u32 = 5;
@@ -50,7 +53,9 @@ impl fmt::Display for OpenTransaction {
         if !self.application.is_empty() {
             write!(f, ", application \"{}\"", self.application)?;
         }
-        write!(f, ", open since {}", self.since)?;
+        if !self.since.is_empty() {
+            write!(f, ", open since {}", self.since)?;
+        }
         if !self.activity.is_empty() {
             write!(f, ", {}", self.activity)?;
         }
@@ -117,6 +122,53 @@ pub async fn long_transactions(
     );
     let rows = connection.query(&sql, &[]).await?;
     rows.iter().map(transaction).collect()
+}
+
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct LongTransaction {
+    pub transaction: OpenTransaction,
+    /// By this node's clock. If the role may not see the start time, it is when a probe first saw the
+    /// transaction.
+    pub began_at: PgTime,
+}
+
+/// Finds the server's oldest write transaction in a series of probes.
+#[derive(Clone, Copy, Debug, Default)]
+pub struct OldestTransaction {
+    /// The oldest transaction ID at the last probe, and when a probe first saw it.
+    seen: Option<(u64, PgTime)>,
+}
+
+impl OldestTransaction {
+    /// Returns the transaction if it was already the oldest at the previous probe. A busy server
+    /// without long transactions is therefore spared the scan of its sessions.
+    pub async fn probe(
+        &mut self,
+        connection: &mut Connection,
+    ) -> Result<Option<LongTransaction>, PgError> {
+        let sql = "SELECT pg_snapshot_xmin(pg_current_snapshot())";
+        let xid: u64 = connection.query_value(sql, &[]).await?;
+        let Some((_, seen_at)) = self.seen.filter(|(seen, _)| *seen == xid) else {
+            self.seen = Some((xid, clock::now()));
+            return Ok(None);
+        };
+        let sql = format!(
+            "SELECT {SESSION}, (1e6 * extract(epoch FROM now() - a.xact_start))::int8 AS age \
+             FROM pg_stat_activity a WHERE a.backend_xid = xid($1::xid8) \
+             UNION ALL SELECT {PREPARED}, (1e6 * extract(epoch FROM now() - p.prepared))::int8 \
+             FROM pg_prepared_xacts p WHERE p.transaction = xid($1::xid8) LIMIT 1"
+        );
+        let Some(row) = connection.query_opt(&sql, &[&xid.to_string()]).await? else {
+            // On an idle server, the ID is that of the next transaction.
+            self.seen = Some((xid, clock::now()));
+            return Ok(None);
+        };
+        let age: Option<i64> = row.get("age")?;
+        Ok(Some(LongTransaction {
+            transaction: transaction(&row)?,
+            began_at: age.map_or(seen_at, |age| PgTime(clock::now().0 - age)),
+        }))
+    }
 }
 
 /// A barrier after all write transactions that had started when it was taken.

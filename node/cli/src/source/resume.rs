@@ -36,7 +36,7 @@ pub(super) async fn run(global: &Global, args: ResumeArgs) -> Result<(), Failure
     }
     let request = ListConsumersRequest {
         stream: source.stream.clone(),
-        last_seen_only: false,
+        ..ListConsumersRequest::default()
     };
     // The gap is accepted by now, so a failure to list the consumers must not fail the command.
     let warning = match client.list_consumers(request).await {

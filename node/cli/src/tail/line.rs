@@ -52,13 +52,7 @@ impl Lines {
         let Some(change) = &message.change else {
             return self.write_other(out, message);
         };
-        let is_reported = change.new.iter().chain(&change.old).any(|field| field.key);
-        let (key, unchanged) = if is_reported {
-            (marked_key(change), change.unchanged.clone())
-        } else {
-            let unchanged = self.guess.unchanged(change);
-            (self.guess.key(change), unchanged)
-        };
+        let (key, unchanged) = self.guess.key_and_unchanged(change);
         let Some(Template(parts)) = &self.template else {
             self.write_json(out, message, change, &key, &unchanged);
             return true;
@@ -195,19 +189,6 @@ impl Lines {
         }
         out.push('}');
     }
-}
-
-/// Returns the fields that the node marked as key. An unchanged TOASTed key value is found in the
-/// old row.
-fn marked_key(change: &Change) -> Vec<&Field> {
-    let is_new = |field: &&Field| change.new.iter().any(|it| it.name == field.name);
-    let old = change.old.iter().filter(|field| !is_new(field));
-    change
-        .new
-        .iter()
-        .chain(old)
-        .filter(|field| field.key)
-        .collect()
 }
 
 /// Truncates the value that begins at `start` to `max` characters.

@@ -61,6 +61,7 @@ pub(super) fn relations(config: &Config, reader: &mut Reader) {
     checker.node(config);
     checker.secrets(config);
     checker.sinks(config);
+    checker.console(config);
     checker.raft(config);
     checker.timeouts(config);
     checker.uris(config);
@@ -334,6 +335,18 @@ impl Checker<'_> {
                             \"http://127.0.0.1:*\" or \"file:///data/lake\"";
                 let code = &codes::config::BAD_VALUE;
                 self.report(false, code, "sinks.allow", label, help.to_owned());
+            }
+        }
+    }
+
+    fn console(&mut self, config: &Config) {
+        let is_name_char = |it: char| it.is_ascii_alphanumeric() || "-._".contains(it);
+        for (host, number) in config.console.hosts.iter().zip(1..) {
+            if !(1..=253).contains(&host.len()) || !host.chars().all(is_name_char) {
+                let label = format!("entry {number} is not a host name");
+                let help = "write only the name, such as \"cdc.example.com\", without a scheme, port or wildcard";
+                let code = &codes::config::BAD_VALUE;
+                self.report(false, code, "console.hosts", label, help.to_owned());
             }
         }
     }

@@ -44,6 +44,8 @@ pub struct Config {
     pub tls: Tls,
     /// Authentication and authorization for the API.
     pub auth: Auth,
+    /// The web console and the JSON API, which are served at `node.metrics`.
+    pub console: Console,
     /// Raft timing, which determines how quickly a node failure is detected.
     pub raft: Raft,
     /// Limits on memory, sessions, queues and row size.
@@ -86,7 +88,7 @@ pub struct Node {
     /// Also allow clients of `plain_listen` to change what is captured (`Agent.Configure`), as
     /// `pgcapture configure` does.
     pub plain_configure: bool,
-    /// Address for metrics and health checks over HTTP. On a non-loopback address, unauthenticated
+    /// HTTP address for metrics, health checks and the console. On a non-loopback address, unauthenticated
     /// clients see only readiness; metrics require TLS and a token or a client certificate.
     #[schemars(with = "String")]
     pub metrics: SocketAddr,
@@ -263,6 +265,16 @@ pub struct Sinks {
     pub allow: Vec<String>,
 }
 
+/// The web console and the JSON API, which are served at `node.metrics`.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, JsonSchema)]
+pub struct Console {
+    /// Serve the console and `/api/v1`.
+    pub enabled: bool,
+    /// Further host names under which browsers reach the console, without a port; default: none.
+    /// `localhost`, IP addresses and the host in `node.advertise` are always accepted.
+    pub hosts: Vec<String>,
+}
+
 /// A source declared in the configuration.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, JsonSchema)]
 pub struct SourceSection {
@@ -379,6 +391,10 @@ impl Config {
             auth: Auth {
                 token: reader.find("auth.token"),
                 roles: reader.find("auth.roles"),
+            },
+            console: Console {
+                enabled: reader.get("console.enabled", true),
+                hosts: reader.get("console.hosts", Vec::new()),
             },
             raft,
             limits,

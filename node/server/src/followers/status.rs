@@ -99,7 +99,7 @@ impl Running {
         let status = self.status.borrow().clone();
         let is_copying = status.state == FollowerState::Copying && status.applied.is_none();
         FollowerStatus {
-            copy: is_copying.then(|| *self.copy.borrow()),
+            copy: is_copying.then(|| self.copy.borrow().clone()),
             ..status
         }
     }

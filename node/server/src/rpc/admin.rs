@@ -37,10 +37,10 @@ use pgcapture_proto::admin::v1::{
     ExplainOidsResponse, Failover, GetConsumerRequest, GetNodeRequest, GetSetupRequest,
     GetSetupResponse, GetSourceRequest, GetStreamRequest, ListConsumersRequest,
     ListConsumersResponse, ListSourcesRequest, ListSourcesResponse, ListStreamsRequest,
-    ListStreamsResponse, Node, OpenTransaction, PauseSourceRequest, PlanSourceRequest,
-    RemoveConsumerRequest, RemoveConsumerResponse, RemoveSourceRequest, RemoveSourceResponse,
-    ResumeSourceRequest, SeekConsumerRequest, SeekConsumerResponse, SetDdlCaptureRequest,
-    SetDdlCaptureResponse, Source, SourcePlan, Stream, admin_server::Admin,
+    ListStreamsResponse, Node, PauseSourceRequest, PlanSourceRequest, RemoveConsumerRequest,
+    RemoveConsumerResponse, RemoveSourceRequest, RemoveSourceResponse, ResumeSourceRequest,
+    SeekConsumerRequest, SeekConsumerResponse, SetDdlCaptureRequest, SetDdlCaptureResponse, Source,
+    SourcePlan, Stream, admin_server::Admin,
 };
 use prost::Message;
 use tokio::{
@@ -440,11 +440,7 @@ impl Admin for AdminService {
         request: Request<GetSetupRequest>,
     ) -> Result<Response<GetSetupResponse>, Status> {
         let waits_for = self.sources.setup_waits_for(&request.into_inner().name);
-        let open = waits_for.iter().map(|open| OpenTransaction {
-            text: open.to_string(),
-            end: open.end_sql(),
-        });
-        let waits_for = open.collect();
+        let waits_for = waits_for.iter().map(response::open_transaction).collect();
         Ok(Response::new(GetSetupResponse { waits_for }))
     }
 
@@ -513,7 +509,8 @@ impl Admin for AdminService {
                 unreachable: Vec::new(),
             }));
         }
-        let mut consumers = consumers::list(&self.gateway, &self.forward.state(), stream).await?;
+        let state = self.forward.state();
+        let mut consumers = consumers::list(&self.gateway, &state, request.get_ref()).await?;
         let mut unreachable = Vec::new();
         if !is_forwarded(&request) {
             let (owner_of, owners) = self.owners(stream);

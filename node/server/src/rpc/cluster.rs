@@ -223,7 +223,7 @@ impl Cluster for ClusterService {
             .send(&leader, "Cluster/GetCluster", &request)
             .await;
         forwarded.or_else(|status| {
-            tracing::warn!(leader = leader.name, %status, "the leader is not responding");
+            tracing::debug!(leader = leader.name, %status, "the leader is not responding");
             Ok(Response::new(self.status()))
         })
     }

@@ -14,6 +14,7 @@ use futures_util::StreamExt as _;
 use pgcapture_actors::dump::DumpControllerHandle;
 use pgcapture_config::{config::ReplicaSection, units::Span};
 use pgcapture_engine::{
+    apply::initial_copy,
     cluster::{self, ConflictRule, Follower, FollowerAction},
     codes,
     dump::{ReplicaHealth, ReplicaStatus},
@@ -23,7 +24,7 @@ use pgcapture_proto::admin::v1::{
     GetReplicaRequest, ListReplicasRequest, ListReplicasResponse, PauseReplicaRequest,
     RecopyTablesRequest, RecopyTablesResponse, RemoveReplicaRequest, RemoveReplicaResponse,
     Replica, ReplicaDefinition as WireDefinition, ResumeReplicaRequest, SkipChangeRequest,
-    SkipChangeResponse, Trouble, VerifyReplicaRequest, replicas_client::ReplicasClient,
+    SkipChangeResponse, TableCopy, Trouble, VerifyReplicaRequest, replicas_client::ReplicasClient,
     replicas_server::Replicas as ReplicasRpc,
 };
 use tokio::time::timeout;
@@ -71,6 +72,14 @@ pub struct ReplicasService {
 fn name_of(replica: &Replica) -> &str {
     let definition = replica.definition.as_ref();
     definition.map_or("", |definition| &definition.name)
+}
+
+fn table_copy(table: initial_copy::TableCopy) -> TableCopy {
+    TableCopy {
+        table: table.name,
+        bytes: table.bytes,
+        bytes_done: table.bytes_done,
+    }
 }
 
 impl ReplicasService {
@@ -243,6 +252,7 @@ impl ReplicasService {
             bytes: copy.bytes,
             bytes_done: copy.bytes_done,
             eta_micros: copy.remaining.map_or(0, micros),
+            running: copy.running.into_values().map(table_copy).collect(),
         });
         Replica {
             definition: Some(WireDefinition {

@@ -1,6 +1,9 @@
 //! Builds the API's description of a sink from the cluster state and the status of its job.
 
+use std::time::Duration;
+
 use pgcapture_engine::{
+    delivery::capture_options::duration,
     cluster::{Options, State},
     codes::sink::NOT_RUNNING,
     lsn::PgTime,
@@ -75,7 +78,14 @@ pub(super) fn sink(stored: &StoredSink, state: &State, observed: Observed<'_>) -
             .resync_error
             .map(|error| trouble(&stored.name, &error.into())),
         created_at: stored.created_at(),
+        flush_interval_micros: u64::try_from(flush_interval(stored, kind).as_micros()).unwrap_or(0),
     }
+}
+
+fn flush_interval(stored: &StoredSink, kind: Option<&Kind>) -> Duration {
+    let option = stored.options.get("flush_interval");
+    let set = option.and_then(|it| duration(it).ok());
+    set.or(kind.map(|it| it.batching.flush_interval)).unwrap_or_default()
 }
 
 /// Returns what a manifest must know about a sink besides its description.

@@ -1,6 +1,6 @@
 //! Progress reporting for the initial copy.
 
-use std::time::Duration;
+use std::{collections::BTreeMap, time::Duration};
 
 use serde::{Deserialize, Serialize};
 
@@ -33,7 +33,7 @@ impl CopyStep {
 
 /// Progress of an initial copy. Byte counts are the source's table sizes, measured when the copy
 /// began.
-#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct CopyProgress {
     pub step: CopyStep,
     /// Number of tables that store rows themselves.
@@ -46,9 +46,29 @@ pub struct CopyProgress {
     pub bytes_done: u64,
     /// Estimated time until all rows are copied. `None` while unknown.
     pub remaining: Option<Duration>,
+    /// The tables that are being copied, by their index in the plan. There is at most one per stream.
+    pub running: BTreeMap<usize, TableCopy>,
+}
+
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub struct TableCopy {
+    pub name: String,
+    pub bytes: u64,
+    pub bytes_done: u64,
 }
 
 impl CopyProgress {
+    /// Records a copied piece. `is_last` means that its table is now complete.
+    pub fn copied(&mut self, table: usize, bytes: u64, is_last: bool) {
+        self.bytes_done += bytes;
+        if is_last {
+            self.tables_done += 1;
+            self.running.remove(&table);
+        } else if let Some(running) = self.running.get_mut(&table) {
+            running.bytes_done += bytes;
+        }
+    }
+
     /// Estimates the remaining time from this attempt's rate. `resumed_bytes` bytes were copied by earlier
     /// attempts and do not count towards that rate.
     pub fn estimate(&mut self, resumed_bytes: u64, elapsed: Duration) {

@@ -5,7 +5,7 @@
 //! state belongs to the ledger. A batch is compacted once most of it is acknowledged, so that its
 //! memory stays proportional to its unacknowledged entries.
 
-use std::sync::Arc;
+use std::{sync::Arc, time::Duration};
 
 use bytes::{Bytes, BytesMut};
 
@@ -112,6 +112,8 @@ pub(super) struct InFlightBatch {
     pub(super) last: Checkpoint,
     /// Commit time of the newest transaction in the batch.
     pub(super) commit_time: PgTime,
+    /// When the batch was first handed to a session.
+    pub(super) admitted_at: Duration,
     /// Number of unacknowledged entries.
     pub(super) open_count: usize,
     /// Payload bytes of the unacknowledged entries.
@@ -126,6 +128,7 @@ impl InFlightBatch {
         last: Checkpoint,
         commit_time: PgTime,
         session: SessionId,
+        admitted_at: Duration,
     ) -> Self {
         let open_bytes = body.slots.iter().map(|slot| slot.length as usize).sum();
         let mark = EntryState {
@@ -136,6 +139,7 @@ impl InFlightBatch {
             states: vec![mark; body.slots.len()],
             open_count: body.slots.len(),
             open_bytes,
+            admitted_at,
             body,
             last,
             commit_time,

@@ -13,6 +13,10 @@ use crate::{
 /// Maximum number of client names in a status.
 const STATUS_CLIENTS_MAX: usize = 16;
 
+/// With more undelivered WAL than this, a connected consumer has a backlog. With less, its changes
+/// have probably just arrived.
+const BACKLOG_BYTES: u64 = 1 << 20;
+
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct SubscriptionStatus {
     pub id: SubscriptionId,
@@ -47,6 +51,14 @@ pub struct SubscriptionStatus {
     pub last_seen: Option<LastSeen>,
     /// Whether the change log has lost entries after the low watermark, so that no session can open.
     pub is_overtaken: bool,
+    /// The commit time of the oldest unacknowledged change. `None` if there is none, or if unknown.
+    pub pending_since: Option<PgTime>,
+    /// How long ago that change was first delivered. `None` if no session has received it.
+    pub unacked_for: Option<Duration>,
+    /// Messages acknowledged since the first of the connected sessions opened.
+    pub acked_count: u64,
+    /// How long ago the last of those messages was acknowledged.
+    pub last_ack_age: Option<Duration>,
 }
 
 /// The most recent contact with a consumer.
@@ -86,6 +98,7 @@ impl Subscription {
         &self,
         id: &SubscriptionId,
         end: (Checkpoint, PgTime),
+        now: Duration,
     ) -> Option<SubscriptionStatus> {
         let ledger = self.ledger.as_ref();
         let low_watermark = match ledger {
@@ -93,7 +106,16 @@ impl Subscription {
             None => self.cursor.as_ref()?.low_watermark,
         };
         let clients = self.readers.clients().into_iter();
+        let first_open = ledger.and_then(Ledger::first_open_times);
+        let pending_since = match first_open {
+            Some((commit_time, _)) => Some(commit_time),
+            None => ledger.and_then(|ledger| undelivered_since(ledger, end)),
+        };
         Some(SubscriptionStatus {
+            pending_since: pending_since.filter(|it| *it != PgTime(0)),
+            unacked_for: first_open.map(|(_, at)| now.saturating_sub(at)),
+            acked_count: self.acked_count,
+            last_ack_age: self.acked_at.map(|at| now.saturating_sub(at)),
             mode: self.mode,
             session_count: self.sessions.len(),
             reader_kinds: self.readers.kind_count(),
@@ -117,6 +139,15 @@ impl Subscription {
             ),
             ..SubscriptionStatus::inactive(id.clone(), low_watermark, Some(end))
         })
+    }
+}
+
+/// Estimates the commit time of the next change, which has not been read yet.
+fn undelivered_since(ledger: &Ledger, (last, last_time): (Checkpoint, PgTime)) -> Option<PgTime> {
+    match lag_bytes(ledger.admitted(), last) {
+        0 => None,
+        1..=BACKLOG_BYTES => Some(last_time),
+        _ => Some(ledger.low_watermark_time()),
     }
 }
 

@@ -4,6 +4,7 @@ use std::{collections::BTreeMap, sync::Arc, time::Duration};
 
 use pgcapture_actors::{
     causes::with_causes,
+    clock,
     consensus::{Consensus, ProposeError},
     cursors::SubscriptionId,
     gateway::{GatewayError, GatewayHandle, SubscriptionStatus},
@@ -16,29 +17,47 @@ use pgcapture_engine::{
     excerpt::excerpt,
 };
 use pgcapture_proto::admin::v1::{
-    Consumer, RemoveConsumerRequest, RemoveConsumerResponse, SeekConsumerRequest,
-    SeekConsumerResponse,
+    Consumer, ListConsumersRequest, RemoveConsumerRequest, RemoveConsumerResponse,
+    SeekConsumerRequest, SeekConsumerResponse,
 };
 use tonic::{Code, Status};
 
 use super::response::position;
 use crate::{
     rpc::{coded, micros},
+    sinks::StoredSink,
     sources::SourceError,
 };
 
-/// Returns the consumers of `stream`, or all consumers if `stream` is empty.
 pub(super) async fn list(
     gateway: &GatewayHandle,
     state: &State,
-    stream: &str,
+    request: &ListConsumersRequest,
 ) -> Result<Vec<Consumer>, Status> {
-    let subscriptions = gateway.subscriptions().await.map_err(gateway_status)?;
-    let wanted = |status: &&SubscriptionStatus| stream.is_empty() || status.id.stream == stream;
-    let subscriptions = subscriptions.iter().filter(wanted);
-    Ok(subscriptions
-        .map(|status| consumer(status, state))
-        .collect())
+    let subscriptions = match request.allow_stale {
+        true => gateway.subscriptions_known_here().await,
+        false => gateway.subscriptions().await.map_err(gateway_status)?,
+    };
+    let (stream, served) = (&request.stream, served(state));
+    let wanted = |status: &&SubscriptionStatus| stream.is_empty() || status.id.stream == *stream;
+    let consumers = subscriptions.iter().filter(wanted).map(|status| Consumer {
+        serves: served.get(&status.id).cloned().unwrap_or_default(),
+        ..consumer(status, state)
+    });
+    Ok(consumers.collect())
+}
+
+/// Returns the sink or logical replica that each internal subscription belongs to.
+fn served(state: &State) -> BTreeMap<SubscriptionId, String> {
+    let sinks = StoredSink::all(state).map(|it| (it.subscription(), format!("sink {}", it.name)));
+    let replicas = state.followers.values().filter_map(|it| {
+        let source = state.definition(&it.source)?;
+        Some((
+            it.subscription(&source.stream),
+            format!("replica {}", it.name),
+        ))
+    });
+    sinks.chain(replicas).collect()
 }
 
 /// Returns how many consumers each stream has.
@@ -55,7 +74,7 @@ pub(super) async fn get(
     state: &State,
     uri: &str,
 ) -> Result<Consumer, Status> {
-    let all = list(gateway, state, "").await?;
+    let all = list(gateway, state, &ListConsumersRequest::default()).await?;
     let wanted = uri_of(&subscription_of(uri));
     let known: Vec<_> = all.iter().map(|consumer| consumer.uri.clone()).collect();
     let found = all.into_iter().find(|consumer| consumer.uri == wanted);
@@ -203,6 +222,12 @@ fn consumer(status: &SubscriptionStatus, state: &State) -> Consumer {
         last_seen_at: status.last_seen.map_or(0, |it| it.at.unix_micros()),
         receives_gaps: status.last_seen.map(|it| it.receives_gaps),
         overtaken: status.is_overtaken,
+        serves: String::new(),
+        pending_since: status.pending_since.map_or(0, |it| it.unix_micros()),
+        unacked_micros: status.unacked_for.map(|it| micros(it).unsigned_abs()),
+        last_ack_age_micros: status.last_ack_age.map(|it| micros(it).unsigned_abs()),
+        acked_count: status.acked_count,
+        observed_at: clock::now().unix_micros(),
     }
 }
 

@@ -34,6 +34,7 @@ pub(super) async fn fill(forward: &Forward, stream: &str, consumers: &mut [Consu
     let request = ListConsumersRequest {
         stream: stream.to_owned(),
         last_seen_only: true,
+        allow_stale: true,
     };
     let others = forward.others();
     let parts = forward.send_all(&others, "Admin/ListConsumers", request);

@@ -33,7 +33,7 @@ impl<T> PeerLists<T> {
                     responses.insert(node, items(response));
                 }
                 Err(status) => {
-                    tracing::warn!(node, %status, "a node did not respond to a list request");
+                    tracing::debug!(node, %status, "a node did not respond to a list request");
                     unreachable.push(node);
                 }
             }
@@ -66,16 +66,18 @@ pub(super) fn unreachable_source(source: &mut Source) {
 
 /// Replaces this node's view of each source with its owner's.
 pub(super) fn sources(list: &mut [Source], reported: &PeerLists<Source>) {
-    let name = |source: &Source| source.definition.as_ref().map(|it| it.name.clone());
+    fn name(source: &Source) -> &str {
+        source.definition.as_ref().map_or("", |it| &it.name)
+    }
+    let responses = reported.responses.iter();
+    let theirs: BTreeMap<_, _> = responses
+        .flat_map(|(node, all)| all.iter().map(move |it| ((node.as_str(), name(it)), it)))
+        .collect();
     for source in list {
         if reported.is_unreachable(&source.owner) {
             unreachable_source(source);
-            continue;
-        }
-        let response = reported.responses.get(&source.owner);
-        let theirs = response.and_then(|all| all.iter().find(|it| name(it) == name(source)));
-        if let Some(theirs) = theirs {
-            source.clone_from(theirs);
+        } else if let Some(theirs) = theirs.get(&(&source.owner, name(source))) {
+            *source = Source::clone(theirs);
         }
     }
 }

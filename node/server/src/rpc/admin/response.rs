@@ -1,9 +1,9 @@
 //! Builds admin API responses from the node's internal values.
 
-use std::collections::BTreeMap;
+use std::{collections::BTreeMap, time::Duration};
 
 use pgcapture_actors::{
-    agent,
+    agent, clock, postgres::catalog,
     log::{LogExtent, LogHealth},
 };
 use pgcapture_cluster::logs::Logs;
@@ -14,7 +14,7 @@ use pgcapture_engine::{
     lsn::PgTime,
 };
 use pgcapture_proto::admin::v1::{
-    CapturedTables, ChangeSourceResponse, Check, Gap, Position, Source, SourceDefinition,
+    CapturedTables, ChangeSourceResponse, Check, Gap, OpenTransaction, Position, Source, SourceDefinition,
     SourcePlan, SourceStatus, Stream, TableLeftOut, Trouble, check::Severity,
 };
 
@@ -33,7 +33,13 @@ pub(in crate::rpc) fn source(
     let (word, agent) = sources.status(source);
     let wal = wal::outlook(sources.guard_of(state, &source.name), &agent);
     let lag_micros = micros(sources::lag(&agent));
+    let (read_delay, store_delay) = delays(&agent);
+    let oldest = agent.oldest_transaction.as_deref();
     let status = SourceStatus {
+        read_delay_micros: read_delay.map(|it| micros(it).unsigned_abs()),
+        store_delay_micros: micros(store_delay).unsigned_abs(),
+        oldest_transaction: oldest.map(|it| open_transaction(&it.transaction)),
+        oldest_transaction_began_at: oldest.map_or(0, |it| it.began_at.unix_micros()),
         state: word.to_owned(),
         received_lsn: agent.received_lsn.0,
         durable_lsn: agent.durable_lsn.0,
@@ -73,6 +79,25 @@ pub(in crate::rpc) fn source(
         // Filled in by the caller, which has the event history.
         last_failover: None,
         on_gap: source.on_gap.as_str().to_owned(),
+    }
+}
+
+/// Returns the delays from commit to reader, and from reader to change log.
+fn delays(agent: &agent::AgentStatus) -> (Option<Duration>, Duration) {
+    let now = clock::now();
+    // A reader that is not connected may have a backlog of any size.
+    let has_backlog = agent.received_lsn.max(agent.durable_lsn) < agent.server_end_lsn
+        || agent.state != agent::AgentState::Following;
+    (
+        agent.delays.read_delay(has_backlog, now),
+        agent.delays.store_delay(agent.durable_lsn, now),
+    )
+}
+
+pub(super) fn open_transaction(open: &catalog::OpenTransaction) -> OpenTransaction {
+    OpenTransaction {
+        text: open.to_string(),
+        end: open.end_sql(),
     }
 }
 

@@ -1,0 +1,152 @@
+//! Measures how long changes wait for the reader, and then for the change log.
+//!
+//! The age of the newest received transaction is not that delay: it also grows while the source is
+//! idle, or writes only to tables that are not captured.
+
+use std::time::Duration;
+
+use crate::lsn::{Lsn, PgTime};
+
+/// A reader without a backlog reports the latency of its last transaction for this long.
+const RECENT: Duration = Duration::from_secs(2);
+
+/// What the reader knows at one moment.
+#[derive(Clone, Copy, Debug, Default)]
+pub struct ReadPosition {
+    pub received: Lsn,
+    /// The end of the last whole transaction, or a later position without captured changes.
+    pub resume: Lsn,
+    pub server_end: Lsn,
+    /// The commit time of the newest transaction.
+    pub commit_time: PgTime,
+    pub row_count: u64,
+}
+
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+pub struct Delays {
+    /// The reader has received every change that was committed before this time.
+    current_at: Option<PgTime>,
+    /// An earlier end of the server's WAL that the reader is working towards, and when it was seen.
+    target: (Lsn, PgTime),
+    was_caught_up: bool,
+    /// The commit time of the newest transaction, and when it was received.
+    newest: (PgTime, PgTime),
+    row_count: u64,
+    /// The oldest received position that may not be durable yet, and when it was received.
+    unstored: Option<(Lsn, PgTime)>,
+}
+
+impl Delays {
+    pub fn received(&mut self, position: ReadPosition, now: PgTime) {
+        let has_reached_target = position.received >= self.target.0;
+        if position.commit_time != self.newest.0 && position.commit_time != PgTime(0) {
+            self.newest = (position.commit_time, now);
+            self.current_at = Some(position.commit_time);
+        } else if self.was_caught_up || self.current_at.is_none() {
+            self.current_at = Some(now);
+        } else if has_reached_target {
+            self.current_at = self.current_at.max(Some(self.target.1));
+        }
+        if has_reached_target {
+            self.target = (position.server_end, now);
+        }
+        self.was_caught_up = position.received >= position.server_end;
+        if std::mem::replace(&mut self.row_count, position.row_count) != position.row_count {
+            self.unstored.get_or_insert((position.resume, now));
+        }
+    }
+
+    pub fn stored(&mut self, durable: Lsn) {
+        self.unstored = self.unstored.filter(|(lsn, _)| *lsn > durable);
+    }
+
+    /// Returns the delay from commit to reader, or `None` before the reader's first report.
+    #[must_use]
+    pub fn read_delay(&self, has_backlog: bool, now: PgTime) -> Option<Duration> {
+        let (current_at, (committed, received)) = (self.current_at?, self.newest);
+        Some(if has_backlog {
+            between(current_at, now)
+        } else if between(received, now) <= RECENT {
+            between(committed, received)
+        } else {
+            Duration::ZERO
+        })
+    }
+
+    /// Returns the delay from the reader to the change log, which is durable up to `durable`.
+    #[must_use]
+    pub fn store_delay(&self, durable: Lsn, now: PgTime) -> Duration {
+        let waiting = self.unstored.filter(|(lsn, _)| *lsn > durable);
+        waiting.map_or(Duration::ZERO, |(_, since)| between(since, now))
+    }
+}
+
+/// Zero if `earlier` is later, which happens when the clocks of the server and the node differ.
+fn between(earlier: PgTime, later: PgTime) -> Duration {
+    Duration::from_micros(u64::try_from(later.0.saturating_sub(earlier.0)).unwrap_or(0))
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    const fn at(seconds: i64) -> PgTime {
+        PgTime(seconds * 1_000_000)
+    }
+
+    fn position(received: u64, server_end: u64, committed: i64) -> ReadPosition {
+        ReadPosition {
+            received: Lsn(received),
+            resume: Lsn(received),
+            server_end: Lsn(server_end),
+            commit_time: at(committed),
+            row_count: committed.unsigned_abs(),
+        }
+    }
+
+    fn seconds(delays: &Delays, has_backlog: bool, now: i64) -> u64 {
+        delays.read_delay(has_backlog, at(now)).unwrap().as_secs()
+    }
+
+    #[test]
+    fn a_backlog_is_as_old_as_the_transaction_that_is_being_read() {
+        let mut delays = Delays::default();
+        assert_eq!(delays.read_delay(true, at(100)), None);
+        delays.received(position(10, 900, 40), at(100));
+        assert_eq!(seconds(&delays, true, 105), 65);
+        // A walsender reports its own position as the end of the WAL.
+        delays.received(position(20, 20, 50), at(106));
+        assert_eq!(seconds(&delays, false, 107), 56);
+        assert_eq!(seconds(&delays, false, 120), 0);
+    }
+
+    #[test]
+    fn idle_time_is_not_delay() {
+        let mut delays = Delays::default();
+        delays.received(position(10, 10, 100), at(100));
+        delays.received(position(10, 500, 100), at(4_000));
+        assert_eq!(seconds(&delays, true, 4_003), 3);
+    }
+
+    #[test]
+    fn steady_writes_to_other_tables_are_not_delay() {
+        let mut delays = Delays::default();
+        for second in 100..200 {
+            let end = 10 * u64::try_from(second).unwrap();
+            delays.received(position(end - 5, end, 100), at(second));
+        }
+        assert_eq!(seconds(&delays, true, 199), 1);
+    }
+
+    #[test]
+    fn rows_wait_for_the_change_log_until_it_has_stored_them() {
+        let mut delays = Delays::default();
+        delays.received(position(10, 10, 100), at(100));
+        delays.received(position(20, 20, 101), at(101));
+        assert_eq!(delays.store_delay(Lsn(5), at(130)).as_secs(), 30);
+        delays.stored(Lsn(20));
+        // This position has no rows, so the change log need not store it at once.
+        delays.received(position(30, 30, 101), at(131));
+        assert_eq!(delays.store_delay(Lsn(20), at(160)), Duration::ZERO);
+    }
+}
