@@ -25,6 +25,8 @@ mod worker;
 
 mod dumper;
 
+mod read_ahead;
+
 mod reader;
 
 mod postgres_reader;
@@ -55,6 +57,7 @@ pub use self::{
     hub::{OtherNodes, ReaderNode},
     plan::{DumpRequest, ScheduledRange, TableRequest},
     postgres_reader::{PostgresReader, ReplicaConfigs},
+    read_ahead::send_rows,
     reader::{
         OpenedRows, RangeSpec, ReadTarget, ResolvedTable, ResolvedTables, RowReader, RowSource,
     },

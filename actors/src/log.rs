@@ -30,6 +30,8 @@ pub mod transfer;
 
 pub mod shared_reads;
 
+pub mod fetch_limiter;
+
 mod cache;
 mod merge;
 mod skip;

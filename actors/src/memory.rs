@@ -6,6 +6,8 @@
 //! - A reservation is attached to its buffer, and ends when the last reference to the buffer does.
 //! - Only a reader that holds no unread rows waits for memory. Everything else is charged without
 //!   waiting and has a limit of its own. Waiting therefore cannot deadlock, and cannot stop capture.
+//! - Reads for other nodes wait in a budget of their own, which no consumer holds. Two nodes that
+//!   read each other's change logs would otherwise wait for each other.
 
 mod budget;
 mod eviction;
@@ -14,6 +16,6 @@ pub use pgcapture_engine::memory::MemoryLimit;
 
 pub use self::budget::{MemoryBudget, Reservation};
 pub(crate) use self::{
-    budget::{CacheShare, WRITE_UNIT_BYTES, attach},
+    budget::{BudgetId, CacheShare, WRITE_UNIT_BYTES, attach},
     eviction::Evictable,
 };

@@ -44,6 +44,8 @@ pub enum TaskKind {
     Applier,
     /// Tracks a change log as it moves between nodes.
     LogRoute,
+    /// Reads one piece of a change log.
+    LogRead,
     /// Writes a change log's Pulsar topic.
     TopicWriter,
     /// Receives a change log from another node.
@@ -90,6 +92,7 @@ impl TaskKind {
             Self::ReplicaWatch => "replica_watch",
             Self::Applier => "applier",
             Self::LogRoute => "log_route",
+            Self::LogRead => "log_read",
             Self::TopicWriter => "topic_writer",
             Self::PeerReader => "peer_reader",
             Self::PeerRanges => "peer_ranges",

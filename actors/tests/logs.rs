@@ -30,6 +30,7 @@ mod log {
     mod retention;
     mod routed;
     pub(crate) mod rows;
+    mod shared_reads;
 }
 
 /// Tests of the Pulsar backend against a real Apache Pulsar, beyond the change log contract.

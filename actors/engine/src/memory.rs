@@ -71,11 +71,30 @@ impl MemoryLimit {
         self.0 / 32
     }
 
-    /// The number of consumers that another node may send change log entries to in advance. Each
-    /// may hold a few rows of any size.
+    /// The number of consumers that another node or a Pulsar broker may send change log entries to
+    /// in advance. Each may hold a few rows of any size.
     #[must_use]
     pub const fn streaming_readers(self) -> usize {
         self.0 / (64 << 20)
+    }
+
+    /// The limit for change log reads on behalf of other nodes.
+    #[must_use]
+    pub const fn peer_reads(self) -> Self {
+        Self(self.0 / 8)
+    }
+
+    /// The number of dump ranges that the node reads concurrently. At least two, so that the next
+    /// range opens while one is delivered.
+    #[must_use]
+    pub fn dump_ranges(self) -> u32 {
+        u32::try_from(self.0 / (32 << 20)).map_or(u32::MAX, |count| count.max(2))
+    }
+
+    /// A dump range reads ahead of its session only while its batches are at most this large.
+    #[must_use]
+    pub const fn dump_batch(self) -> usize {
+        self.0 / 128
     }
 
     /// Bytes that another node may send in advance on one stream, such as a forwarded session.

@@ -27,9 +27,10 @@ use tokio_util::sync::CancellationToken;
 
 use super::{
     DumpError, OpenedRange, OpenedRows, ROW_BATCHES_WAITING_MAX, RangeSpec, ReadTarget, RowBatch,
-    RowEvent, RowReader, RowSource, hub::unavailable,
+    RowEvent, RowReader, RowSource, hub::unavailable, read_ahead::send_rows,
 };
 use crate::{
+    memory::MemoryBudget,
     supervise::{TaskKind, spawn, supervise_once},
     task_actor::{AsyncResponse, TaskActor, TaskContext, mailbox},
 };
@@ -42,6 +43,7 @@ pub(super) type OpenResponder = oneshot::Sender<Result<OpenedRange, DumpError>>;
 
 struct Dumper {
     session: mpsc::Sender<RowEvent>,
+    memory: MemoryBudget,
     pace: RowPace,
     started: Instant,
     rows_read: Counter,
@@ -49,10 +51,16 @@ struct Dumper {
 }
 
 impl Dumper {
-    fn new(session: mpsc::Sender<RowEvent>, order: &RangeSpec, replica: &str) -> Self {
+    fn new(
+        session: mpsc::Sender<RowEvent>,
+        memory: MemoryBudget,
+        order: &RangeSpec,
+        replica: &str,
+    ) -> Self {
         let counter = |name: &'static str| counter!(name, "replica" => replica.to_owned());
         Self {
             session,
+            memory,
             pace: RowPace::new(order.bytes_per_second),
             started: Instant::now(),
             rows_read: counter("pgcapture_dump_rows_read_total"),
@@ -81,9 +89,9 @@ impl Handler<RowsRead> for Dumper {
         // A deadline, so that time spent waiting for the session counts towards the pause.
         let pause = self.pace.after(bytes, self.started.elapsed());
         let resume_at = pause.map(|pause| Instant::now() + pause);
-        let session = self.session.clone();
+        let (session, memory) = (self.session.clone(), self.memory.clone());
         AsyncResponse::new(async move {
-            if session.send(RowEvent::Rows(batch)).await.is_err() {
+            if !send_rows(&session, batch, &memory).await {
                 return false;
             }
             if let Some(resume_at) = resume_at {
@@ -156,6 +164,7 @@ async fn feed(mut source: Box<dyn RowSource>, dumper: &Addr<Dumper>) -> bool {
 /// The inputs of a dumper's task.
 pub(super) struct ReadTask {
     pub(super) reader: Arc<dyn RowReader>,
+    pub(super) memory: MemoryBudget,
     pub(super) target: ReadTarget,
     pub(super) order: RangeSpec,
     pub(super) response: OpenResponder,
@@ -179,6 +188,7 @@ impl ReadTask {
     async fn run(self) {
         let Self {
             reader,
+            memory,
             target,
             order,
             mut response,
@@ -209,7 +219,8 @@ impl ReadTask {
             }
         };
         let (addr, mailbox) = mailbox(MAILBOX_CAPACITY);
-        let dumper = TaskActor::start(Dumper::new(rows_tx.clone(), &order, &target.replica.name));
+        let dumper = Dumper::new(rows_tx.clone(), memory, &order, &target.replica.name);
+        let dumper = TaskActor::start(dumper);
         let mut serving = pin!(dumper.serve(mailbox));
         // Cancellation bypasses the mailbox, which is blocked while the consumer does not read.
         let is_read = tokio::select! {

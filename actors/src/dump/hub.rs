@@ -21,6 +21,7 @@ use super::{DumpError, GiveUpReason, RangeRetryPolicy, RowReader};
 use crate::{
     consensus::{Consensus, ProposeError},
     cursors::SubscriptionId,
+    memory::MemoryBudget,
 };
 
 /// The dump sources that each other node can read, by node name.
@@ -33,6 +34,7 @@ pub struct ReaderNode {
     pub name: String,
     /// Maximum number of ranges that the node reads concurrently.
     pub permits: u32,
+    pub memory: MemoryBudget,
     /// The dump sources that other nodes can read. Maintained while this node is the leader.
     pub others: watch::Receiver<OtherNodes>,
 }
@@ -44,6 +46,7 @@ impl ReaderNode {
         Self {
             name: String::new(),
             permits: NODE_RANGES_MAX,
+            memory: MemoryBudget::default(),
             // The channel is already closed, so callers do not wait.
             others: watch::channel(OtherNodes::default()).1,
         }

@@ -161,6 +161,7 @@ impl Handler<OpenRange> for DumpWorker {
         })?;
         let reading = ReadTask {
             reader: Arc::clone(&self.hub.reader),
+            memory: self.hub.node.memory.clone(),
             target: order.target,
             order: order.order,
             response: order.response,

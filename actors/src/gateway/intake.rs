@@ -42,6 +42,9 @@ const RANGE_LAG_MAX: u64 = 64 << 20;
 /// Interval for checking whether the consumer has caught up.
 const LAG_POLL_INTERVAL: Duration = Duration::from_millis(100);
 
+/// Interval for checking whether there is memory for another range.
+const MEMORY_POLL_INTERVAL: Duration = Duration::from_secs(1);
+
 /// Back-off after a failed pull, which means that the range source is unavailable.
 const PULL_RETRY: Duration = Duration::from_secs(1);
 
@@ -170,6 +173,10 @@ impl Intake {
         };
         if lag > RANGE_LAG_MAX {
             self.pause_until = Some(now + LAG_POLL_INTERVAL);
+            return;
+        }
+        if self.hub.limits.memory.is_exhausted() {
+            self.pause_until = Some(now + MEMORY_POLL_INTERVAL);
             return;
         }
         // Clear the flag before pulling, because this pull may miss any later notification.

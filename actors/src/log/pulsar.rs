@@ -10,7 +10,7 @@
 //!
 //! A topic has one writer at a time: an exclusive producer, fenced by the broker and by the epoch
 //! in every entry. Readers at the tail are served from memory. A lagging reader reads the topic
-//! over its own connection.
+//! over its own connection, or in pieces if many consumers lag (`throttled`).
 //!
 //! # Invariants
 //!
@@ -50,6 +50,7 @@ mod subscription;
 mod subscription_manager;
 mod taken_over;
 mod takeover;
+mod throttled;
 mod token_response;
 mod transport;
 mod writer;
@@ -83,6 +84,7 @@ use self::{
     shared::Shared,
     subscription::{Subscriptions, own_name},
     subscription_manager::SubscriptionManager,
+    throttled::{Fetcher, ThrottledReader},
     writer::TopicWriter,
 };
 use crate::{
@@ -127,6 +129,7 @@ async fn read_extent(shared: &Shared) -> Result<Option<EntryId>, PulsarError> {
 #[derive(Debug)]
 pub struct PulsarLog {
     shared: Arc<Shared>,
+    fetcher: Arc<Fetcher>,
     holder: Arc<Mutex<SubscriptionManager>>,
     /// The task that maintains the consumers' subscriptions. It is independent of the writer,
     /// because a backlog quota that blocks the writer is freed by advancing those subscriptions.
@@ -160,6 +163,7 @@ impl PulsarLog {
             _holding: spawn(TaskKind::LogRoute, &topic, hold),
             _following: following,
             shared,
+            fetcher: Fetcher::new(),
             holder,
         }))
     }
@@ -237,7 +241,7 @@ impl ChangeLog for PulsarLog {
     }
 
     async fn open_reader(&self, start: Start) -> Result<Box<dyn LogReader>, LogError> {
-        let reader = TopicReader::open(Arc::clone(&self.shared), start, None)?;
+        let reader = TopicReader::open(Arc::clone(&self.shared), start)?;
         Ok(Box::new(reader))
     }
 
@@ -246,8 +250,9 @@ impl ChangeLog for PulsarLog {
         start: Start,
         memory: &MemoryBudget,
     ) -> Result<Box<dyn LogReader>, LogError> {
-        let reader = TopicReader::open(Arc::clone(&self.shared), start, Some(memory.clone()))?;
-        Ok(Box::new(reader))
+        let reader = TopicReader::open(Arc::clone(&self.shared), start)?;
+        let (fetcher, memory) = (Arc::clone(&self.fetcher), memory.clone());
+        Ok(Box::new(ThrottledReader::new(reader, fetcher, memory)))
     }
 
     fn tail(&self) -> watch::Receiver<Tail> {

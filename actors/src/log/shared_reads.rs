@@ -2,11 +2,15 @@
 //! reservation.
 //!
 //! The result of a read stays available for as long as any of its rows is in use, and no longer.
+//!
+//! A read runs in a task, because its readers may stop polling it at any time. It would then keep
+//! its reservation, or block the reads behind it.
 
 use std::{
     collections::HashMap,
     hash::Hash,
     sync::{Arc, Mutex, PoisonError},
+    time::Duration,
 };
 
 use futures_util::{
@@ -14,11 +18,19 @@ use futures_util::{
     future::{BoxFuture, Shared, WeakShared},
 };
 use pgcapture_engine::log::batch::Batch;
+use tokio::sync::oneshot;
 
 use super::LogError;
-use crate::memory::attach;
+use crate::{
+    memory::attach,
+    supervise::{TaskKind, spawn},
+};
 
-/// An error cannot be cloned, so one reader takes it and the others read again.
+/// A result that no reader has taken within this time is dropped, and is read again on demand.
+const RESULT_RETENTION: Duration = Duration::from_secs(1);
+
+/// An error cannot be cloned, so one reader takes it and the others read again. A read whose result
+/// was dropped fails without an error.
 type Read<T> = BoxFuture<'static, Result<Arc<T>, Arc<Mutex<Option<LogError>>>>>;
 
 /// The reads of one change log that are in progress or whose results are in use.
@@ -57,9 +69,7 @@ impl<K: Eq + Hash, T: Send + Sync + 'static> SharedReads<K, T> {
                 let count = reads.len();
                 reads.reserve(count);
             }
-            let share_error = |error| Arc::new(Mutex::new(Some(error)));
-            let read = read().map(move |read| read.map(Arc::new).map_err(share_error));
-            let read = read.boxed().shared();
+            let read = start(read()).shared();
             reads.extend(read.downgrade().map(|weak| (key, weak)));
             read
         });
@@ -67,13 +77,39 @@ impl<K: Eq + Hash, T: Send + Sync + 'static> SharedReads<K, T> {
     }
 }
 
+/// Runs `read` in a task that ends when the returned future is dropped.
+fn start<T: Send + Sync + 'static>(
+    read: impl Future<Output = Result<T, LogError>> + Send + 'static,
+) -> Read<T> {
+    let (sender, receiver) = oneshot::channel();
+    let mut task = spawn(TaskKind::LogRead, "shared", async move {
+        let (offered, _retained) = match read.await.map(Arc::new) {
+            Ok(result) => (Ok(Arc::downgrade(&result)), Some(result)),
+            Err(error) => (Err(error), None),
+        };
+        if sender.send(offered).is_ok() {
+            tokio::time::sleep(RESULT_RETENTION).await;
+        }
+    });
+    Box::pin(async move {
+        let result = match receiver.await {
+            Ok(Ok(result)) => result.upgrade().ok_or(None),
+            Ok(Err(error)) => Err(Some(error)),
+            Err(_) => Err(task.join().await.err().map(|end| LogError::Closed {
+                reason: format!("a read task {end}"),
+            })),
+        };
+        result.map_err(|error| Arc::new(Mutex::new(error)))
+    })
+}
+
 /// One reader's interest in a read. The read is cancelled when no reader is left.
 #[derive(Debug)]
 pub struct SharedRead<T>(Shared<Read<T>>);
 
 impl<T: Send + Sync + 'static> SharedRead<T> {
-    /// Returns the result, or `None` if the read failed and another reader took the error.
-    /// Cancellation-safe.
+    /// Returns the result, or `None` if the caller must read again: another reader took the error,
+    /// or the result was dropped unused. Cancellation-safe.
     ///
     /// # Errors
     ///

@@ -8,6 +8,7 @@ use pgcapture_engine::{checkpoint::Epoch, lsn::Lsn};
 use tokio::sync::watch;
 
 use super::{ChangeLog, LogError, LogExtent, LogHealth, LogReader, LogWriter, Start, Tail};
+use crate::memory::MemoryBudget;
 
 #[derive(Debug)]
 pub(super) struct View<T> {
@@ -25,6 +26,15 @@ impl<T: Clone + Debug + Send + Sync + 'static> ChangeLog for View<T> {
 
     async fn open_reader(&self, start: Start) -> Result<Box<dyn LogReader>, LogError> {
         let reader = self.log.open_reader(start).await?;
+        Ok((self.wrap)(reader, self.with.clone()))
+    }
+
+    async fn open_throttled_reader(
+        &self,
+        start: Start,
+        memory: &MemoryBudget,
+    ) -> Result<Box<dyn LogReader>, LogError> {
+        let reader = self.log.open_throttled_reader(start, memory).await?;
         Ok((self.wrap)(reader, self.with.clone()))
     }
 

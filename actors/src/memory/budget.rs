@@ -27,6 +27,10 @@ pub(crate) const WRITE_UNIT_BYTES: usize = 1_024;
 #[derive(Clone, Debug)]
 pub struct MemoryBudget(Arc<Inner>);
 
+/// Identifies a budget for as long as it exists.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
+pub(crate) struct BudgetId(usize);
+
 #[derive(Debug)]
 struct Inner {
     limit: MemoryLimit,
@@ -82,6 +86,10 @@ impl MemoryBudget {
     #[must_use]
     pub fn limit(&self) -> MemoryLimit {
         self.0.limit
+    }
+
+    pub(crate) fn id(&self) -> BudgetId {
+        BudgetId(Arc::as_ptr(&self.0).addr())
     }
 
     #[must_use]

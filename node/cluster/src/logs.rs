@@ -19,7 +19,10 @@ use futures_util::future::join_all;
 use pgcapture_actors::{
     log::{
         ChangeLog, LogError,
-        embedded::{Consumers, EmbeddedLog, EmbeddedLogOptions, UnknownConsumers},
+        embedded::{
+            Consumers, Disk as _, EmbeddedLog, EmbeddedLogOptions, RealDisk, Space,
+            UnknownConsumers,
+        },
         format_gate::FormatGate,
         pulsar::{self, PulsarError, PulsarLog, PulsarLogOptions, TokenCache, TopicInfo},
     },
@@ -45,6 +48,7 @@ const NOTES_DIRECTORY: &str = "topics";
 pub struct Logs {
     directory: PathBuf,
     options: EmbeddedLogOptions,
+    peer_memory: MemoryBudget,
     pulsar: PulsarAccess,
     pulsar_tokens: Arc<TokenCache>,
     /// This lock is never held while waiting for a disk or a broker.
@@ -84,6 +88,7 @@ impl Logs {
                 compression: Arc::new(log.compress),
                 ..EmbeddedLogOptions::default()
             },
+            peer_memory: MemoryBudget::new(config.limits.memory_limit().peer_reads()),
             pulsar: config.pulsar.clone(),
             pulsar_tokens: Arc::default(),
             open: Mutex::default(),
@@ -99,6 +104,18 @@ impl Logs {
     #[must_use]
     pub const fn memory(&self) -> &MemoryBudget {
         &self.options.memory
+    }
+
+    /// Returns the budget for reads on behalf of other nodes. Their rows are released once they
+    /// are sent, so these reads never wait for a consumer.
+    #[must_use]
+    pub const fn peer_memory(&self) -> &MemoryBudget {
+        &self.peer_memory
+    }
+
+    /// Returns the size and free space of the file system that holds the data directory.
+    pub fn disk_space(&self) -> std::io::Result<Space> {
+        RealDisk.space(self.directory.parent().unwrap_or(&self.directory))
     }
 
     /// Stores the topic metadata in another data directory, or not at all if `None`. For commands

@@ -9,6 +9,8 @@ pub mod credit;
 
 mod fetching;
 
+pub mod frames;
+
 mod peer;
 
 mod reader;

@@ -188,8 +188,7 @@ impl RangeSource for PeerRanges {
             if is_here {
                 return leadership.reader.read(order).await;
             }
-            let RangesContext { peers, cluster, .. } = leadership;
-            rows::open(peers, cluster, order, &self.inner.calls).await
+            rows::open(leadership, order, &self.inner.calls).await
         };
         let opened = closed.run_until_cancelled(opening).await;
         opened.unwrap_or_else(|| Err(wire::unavailable("another node is now the leader")))

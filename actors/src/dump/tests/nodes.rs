@@ -40,6 +40,7 @@ impl Node {
             name: "n1".to_owned(),
             permits,
             others: known,
+            ..ReaderNode::single_node()
         };
         let reader: Arc<dyn RowReader> = Arc::clone(&script) as _;
         let consensus: Arc<dyn crate::consensus::Consensus> = Arc::clone(&cluster) as _;

@@ -18,7 +18,7 @@ use super::{
 };
 use crate::{
     log::{LogError, merge::Merger, skip::Skip},
-    memory::{MemoryBudget, Reservation},
+    memory::{BudgetId, MemoryBudget, Reservation},
 };
 
 /// Reads from a compressed segment are shorter by this factor, so that few bytes are read twice.
@@ -59,8 +59,8 @@ pub(super) struct PieceKey {
     pub(super) offset: u64,
     /// A start time must be applied to single blocks, so the piece omits the earlier transactions.
     pub(super) skip_before: Option<PgTime>,
-    /// Whether the read waits for memory. Other readers must not wait with it.
-    pub(super) is_throttled: bool,
+    /// The budget that the read waits for. Other readers must not wait with it.
+    pub(super) throttle: Option<BudgetId>,
 }
 
 /// The read of one piece from a segment file.
@@ -85,7 +85,7 @@ impl PieceRequest {
         // Merging small blocks copies them once.
         let mut bytes = 2 * self.bytes_max as usize + BLOCK_MEMORY_BYTES;
         loop {
-            let reservation = if self.key.is_throttled {
+            let reservation = if self.key.throttle.is_some() {
                 memory.reserve(bytes).await
             } else {
                 memory.charge(bytes)

@@ -163,7 +163,7 @@ impl EmbeddedReader {
                 Skip::Before(time) => Some(time),
                 Skip::Nothing | Skip::Through(_) => None,
             },
-            is_throttled: self.throttle.is_some(),
+            throttle: self.throttle.as_ref().map(MemoryBudget::id),
         };
         shared.pieces.join(key, || {
             let share = READING_BYTES_MAX / Arc::strong_count(&shared.file_readers) as u64;

@@ -11,7 +11,7 @@ use pgcapture_engine::{
     checkpoint::Checkpoint,
     delivery::ledger,
     log::{batch::Batch, topic_continuity::Continuity},
-    lsn::Lsn,
+    lsn::{Lsn, PgTime},
 };
 use tokio::sync::watch;
 
@@ -25,7 +25,6 @@ use super::{
 use crate::{
     clock::seconds_since,
     log::{LogError, LogReader, Start, Tail, merge::Merger, skip::Skip},
-    memory::MemoryBudget,
 };
 
 /// Allowance for clock skew when seeking by time. The broker knows only the publish time, which is
@@ -47,8 +46,34 @@ pub(super) struct TopicReader {
     source: Source,
     /// The ledger of the previous entry that the current cursor returned.
     ledger: Option<u64>,
-    /// Counts the batches of this reader. It never waits, because their size is unknown in advance.
-    memory: Option<MemoryBudget>,
+}
+
+/// The result of [`TopicReader::fill`].
+pub(super) enum Filled {
+    Batch(Batch),
+    /// The reader is at the durable end.
+    End,
+    /// The next entry is only in the topic, and the reader may not open a cursor.
+    NeedsCursor,
+}
+
+/// Readers at equal positions get the same entries from the topic.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
+pub(super) struct Position {
+    passed: Option<Checkpoint>,
+    accepts_any_start: bool,
+    /// The time to seek to, while any start is accepted.
+    start_time: Option<PgTime>,
+}
+
+impl Position {
+    pub(super) const fn after(last: Checkpoint) -> Self {
+        Self {
+            passed: Some(last),
+            accepts_any_start: false,
+            start_time: None,
+        }
+    }
 }
 
 /// The current origin of a reader's entries.
@@ -59,11 +84,7 @@ enum Source {
 }
 
 impl TopicReader {
-    pub(super) fn open(
-        shared: Arc<Shared>,
-        start: Start,
-        memory: Option<MemoryBudget>,
-    ) -> Result<Self, LogError> {
+    pub(super) fn open(shared: Arc<Shared>, start: Start) -> Result<Self, LogError> {
         shared.check_start(start)?;
         let tail = shared.tail.subscribe();
         let end = *tail.borrow();
@@ -94,23 +115,83 @@ impl TopicReader {
             ready: VecDeque::new(),
             source: Source::Memory,
             ledger: None,
-            memory,
         })
     }
 
-    /// Returns the next durable batch, or `None` at the end.
-    async fn fill(&mut self) -> Result<Option<Batch>, LogError> {
+    pub(super) const fn position(&self) -> Position {
+        Position {
+            passed: self.passed,
+            accepts_any_start: self.accepts_any_start,
+            start_time: match self.start {
+                Start::AtTime(time) if self.accepts_any_start => Some(time),
+                Start::AtTime(_)
+                | Start::Earliest
+                | Start::Latest
+                | Start::After(_)
+                | Start::AtLsn(_) => None,
+            },
+        }
+    }
+
+    pub(super) const fn has_cursor(&self) -> bool {
+        !matches!(self.source, Source::Memory)
+    }
+
+    /// Returns a reader at the same position that skips nothing. This reader must have no unread
+    /// batches.
+    pub(super) fn fork(&self) -> Self {
+        Self {
+            shared: Arc::clone(&self.shared),
+            tail: self.tail.clone(),
+            passed: self.passed,
+            accepts_any_start: self.accepts_any_start,
+            skip: Skip::Nothing,
+            start: self.start,
+            ready: VecDeque::new(),
+            source: Source::Memory,
+            ledger: None,
+        }
+    }
+
+    /// Returns the batches that are read but not returned yet, and the position after them.
+    pub(super) fn into_rest(self) -> (VecDeque<Batch>, Position) {
+        let position = self.position();
+        (self.ready, position)
+    }
+
+    /// Advances to `end` over the `batches` that a fork has read. Returns those that are not
+    /// skipped.
+    pub(super) fn advance(
+        &mut self,
+        batches: impl Iterator<Item = Batch>,
+        end: Position,
+    ) -> Result<VecDeque<Batch>, LogError> {
+        let mut wanted = VecDeque::new();
+        for batch in batches {
+            wanted.extend(self.skip.apply(batch).map_err(PulsarError::from)?);
+        }
+        (self.passed, self.accepts_any_start) = (end.passed, end.accepts_any_start);
+        Ok(wanted)
+    }
+
+    /// Waits until the tail has changed since the last [`Self::fill`].
+    pub(super) async fn tail_changed(&mut self) -> Result<(), LogError> {
+        // The change log holds the sender, so this fails only if the change log was dropped.
+        self.tail.changed().await.map_err(|_| LogError::Closed {
+            reason: "it was dropped".to_owned(),
+        })
+    }
+
+    /// Reads the next durable batch. Cancellation-safe.
+    pub(super) async fn fill(&mut self, may_open_cursor: bool) -> Result<Filled, LogError> {
         loop {
-            if let Some(mut batch) = self.ready.pop_front() {
-                if let Some(memory) = &self.memory {
-                    batch.entries = memory.track(batch.entries);
-                }
-                return Ok(Some(batch));
+            if let Some(batch) = self.ready.pop_front() {
+                return Ok(Filled::Batch(batch));
             }
             self.shared.check_passed(self.passed)?;
             let tail = *self.tail.borrow_and_update();
             if tail.last <= self.passed {
-                return Ok(None);
+                return Ok(Filled::End);
             }
             let cached = self.shared.lock().cache.read(self.passed);
             if let Some((batches, _)) = cached {
@@ -120,6 +201,7 @@ impl TopicReader {
                 continue;
             }
             match &mut self.source {
+                Source::Memory if !may_open_cursor => return Ok(Filled::NeedsCursor),
                 Source::Memory => self.source = Source::Opening(self.seek()),
                 Source::Opening(opening) => {
                     let opened = opening.await;
@@ -232,18 +314,17 @@ impl TopicReader {
 impl LogReader for TopicReader {
     async fn next(&mut self) -> Result<Batch, LogError> {
         loop {
-            if let Some(batch) = self.fill().await? {
+            if let Some(batch) = self.try_next().await? {
                 return Ok(batch);
             }
-            // The change log holds the sender, so this fails only if the change log was dropped.
-            if self.tail.changed().await.is_err() {
-                let reason = "it was dropped".to_owned();
-                return Err(LogError::Closed { reason });
-            }
+            self.tail_changed().await?;
         }
     }
 
     async fn try_next(&mut self) -> Result<Option<Batch>, LogError> {
-        self.fill().await
+        Ok(match self.fill(true).await? {
+            Filled::Batch(batch) => Some(batch),
+            Filled::End | Filled::NeedsCursor => None,
+        })
     }
 }

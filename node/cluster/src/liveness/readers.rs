@@ -4,7 +4,7 @@
 use std::{num::NonZero, sync::Arc, thread::available_parallelism};
 
 use pgcapture_actors::{consensus::Consensus, dump::OtherNodes};
-use pgcapture_engine::dump::schedule::NODE_RANGES_MAX;
+use pgcapture_engine::{dump::schedule::NODE_RANGES_MAX, memory::MemoryLimit};
 use tokio::{sync::watch, time::sleep_until};
 
 use super::LivenessTable;
@@ -15,10 +15,11 @@ const PERMITS_PER_CPU: u32 = 8;
 
 /// Returns the maximum number of dump ranges that this machine reads concurrently.
 #[must_use]
-pub fn permits() -> u32 {
+pub fn permits(memory: MemoryLimit) -> u32 {
     let count = available_parallelism().map_or(1, NonZero::get);
     let count = u32::try_from(count).unwrap_or(u32::MAX);
-    count.saturating_mul(PERMITS_PER_CPU).min(NODE_RANGES_MAX)
+    let count = count.saturating_mul(PERMITS_PER_CPU).min(NODE_RANGES_MAX);
+    count.min(memory.dump_ranges())
 }
 
 /// Keeps the dump controller informed of what the other nodes can read. Publishes an empty set

@@ -5,33 +5,20 @@
 //! node can afford only so many of those, and its further consumers get this reader. Readers at the
 //! same position share one fetch. The owner holds nothing for them between fetches.
 
-use std::{
-    collections::VecDeque,
-    sync::{
-        Arc,
-        atomic::{AtomicUsize, Ordering},
-    },
-};
+use std::{collections::VecDeque, sync::Arc};
 
 use pgcapture_actors::{
     log::{
         LogError, LogReader, Start, Tail,
+        fetch_limiter::{FetchLimiter, PIECE_BYTES},
         shared_reads::{SharedRead, SharedReads},
     },
     memory::{MemoryBudget, Reservation},
-    supervise::{TaskKind, spawn},
 };
 use pgcapture_engine::{checkpoint::Checkpoint, log::batch::Batch};
-use tokio::sync::{Semaphore, watch};
+use tokio::sync::watch;
 
 use super::{peer::Peer, reader::fetch};
-
-/// The credit of one fetch. The last batch may exceed it.
-const PIECE_BYTES: usize = 1 << 20;
-
-/// Concurrent fetches from one change log. The size of a piece is only known afterwards, so each
-/// may exceed its reservation by one row.
-const FETCHES_MAX: usize = 3;
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
 struct PieceKey {
@@ -66,9 +53,7 @@ pub(super) struct Fetcher {
     peer: Peer,
     tail: watch::Receiver<Tail>,
     pieces: SharedReads<PieceKey, Piece>,
-    permits: Semaphore,
-    /// The size of the largest recent piece.
-    recent_bytes: AtomicUsize,
+    limiter: FetchLimiter,
 }
 
 impl Fetcher {
@@ -77,22 +62,13 @@ impl Fetcher {
             peer,
             tail,
             pieces: SharedReads::new(|piece| !piece.batches.is_empty()),
-            permits: Semaphore::new(FETCHES_MAX),
-            recent_bytes: AtomicUsize::new(0),
+            limiter: FetchLimiter::default(),
         })
     }
 
     fn join(self: &Arc<Self>, key: PieceKey, memory: &MemoryBudget) -> SharedRead<Piece> {
-        self.pieces.join(key, || {
-            // In a task, because a reader that is no longer polled must not keep a permit.
-            let fetching = Arc::clone(self).fetch(key, memory.clone());
-            let mut task = spawn(TaskKind::PeerReader, &self.peer.name.source, fetching);
-            let peer = self.peer.clone();
-            async move {
-                let joined = task.join().await;
-                joined.map_err(|error| peer.unavailable(&error.to_string()))?
-            }
-        })
+        let fetch = || Arc::clone(self).fetch(key, memory.clone());
+        self.pieces.join(key, fetch)
     }
 
     async fn fetch(
@@ -100,31 +76,14 @@ impl Fetcher {
         key: PieceKey,
         memory: MemoryBudget,
     ) -> Result<Piece, LogError> {
-        let expected = || self.recent_bytes.load(Ordering::Relaxed).max(PIECE_BYTES);
-        let (mut reservation, _permit) = loop {
-            let bytes = expected();
-            let reservation = if key.is_throttled {
-                memory.reserve(bytes).await
-            } else {
-                memory.charge(0)
-            };
-            let permit = self.permits.acquire().await;
-            // The fetches before this one may have found much larger rows.
-            if expected() <= 2 * bytes {
-                break (reservation, permit);
-            }
-        };
+        let admitted = self.limiter.admit(&memory, key.is_throttled).await;
         let tail = self.tail.borrow().last;
         let start = key.after.map_or(Start::Earliest, Start::After);
         let batches = fetch(self.peer.clone(), start, PIECE_BYTES as u64).await?;
-        let bytes = batches.iter().map(|batch| batch.entries.len()).sum();
-        reservation.resize(bytes);
-        let recent = (expected() / 16 * 15).max(bytes);
-        self.recent_bytes.store(recent, Ordering::Relaxed);
         Ok(Piece {
+            _reservation: admitted.finish(&batches),
             batches,
             tail,
-            _reservation: reservation,
         })
     }
 }

@@ -2,7 +2,10 @@
 
 use std::sync::Arc;
 
-use pgcapture_actors::dump::{RangeReader, RangeSource};
+use pgcapture_actors::{
+    dump::{RangeReader, RangeSource},
+    memory::MemoryBudget,
+};
 use pgcapture_engine::cluster::State;
 use tokio::sync::watch;
 
@@ -24,6 +27,8 @@ pub struct RangesContext {
     /// Reads ranges on this node, regardless of the leader.
     pub reader: Arc<dyn RangeReader>,
     pub peers: Peers,
+    /// Counts the rows that arrive from other nodes.
+    pub memory: MemoryBudget,
     /// The cluster state. If set, only subscriptions with an unfinished dump pull ranges. If
     /// `None`, all subscriptions do.
     pub state: Option<watch::Receiver<Arc<State>>>,

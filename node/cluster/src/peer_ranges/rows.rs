@@ -13,8 +13,9 @@ use futures_util::StreamExt as _;
 use http::{HeaderValue, Method, Uri, Version, header};
 use http_body::Frame;
 use http_body_util::{BodyExt as _, StreamBody};
-use pgcapture_actors::dump::{
-    DumpError, OpenedRange, ROW_BATCHES_WAITING_MAX, ReadRequest, RowEvent,
+use pgcapture_actors::{
+    dump::{DumpError, OpenedRange, ROW_BATCHES_WAITING_MAX, ReadRequest, RowEvent, send_rows},
+    memory::MemoryBudget,
 };
 use pgcapture_engine::lsn::Lsn;
 use pgcapture_proto::peer::v1::{
@@ -27,12 +28,13 @@ use tonic::{Status, body::Body};
 use tower::Service as _;
 
 use super::{
+    context::RangesContext,
     frames::{self, OPEN_PATH, RangeResponse, ReceiveBuffer},
     wire,
 };
 use crate::{
     peer_log::credit::{OwedCredit, READ_WINDOW_BYTES},
-    peers::{PeerChannel, Peers},
+    peers::PeerChannel,
 };
 
 /// The capacity of the queue of outgoing credits.
@@ -41,18 +43,17 @@ const REQUESTS_WAITING_MAX: usize = 8;
 /// Opens a range on the node that its ticket names. That node waits if its dump source lags.
 /// `calls` owns the task that receives the rows, which ends with the range.
 pub(super) async fn open(
-    peers: &Peers,
-    cluster: &str,
+    context: &RangesContext,
     order: ReadRequest,
     calls: &TaskTracker,
 ) -> Result<OpenedRange, DumpError> {
     let node = order.ticket.node.clone();
     let unavailable = |why: &str| wire::reader_unavailable(&node, why);
-    let channel = peers.channel(&order.ticket.address);
+    let channel = context.peers.channel(&order.ticket.address);
     let channel = channel.map_err(|error| unavailable(&error.to_string()))?;
     let (requests, outbound) = mpsc::channel(REQUESTS_WAITING_MAX);
     let open = request(open_range_request::Kind::Open(OpenRange {
-        cluster: cluster.to_owned(),
+        cluster: context.cluster.clone(),
         ticket: Some(wire::ticket(&order.ticket)),
         at_least: order.at_least.0,
         credit: READ_WINDOW_BYTES,
@@ -78,7 +79,8 @@ pub(super) async fn open(
         }
     };
     let (events, rows) = mpsc::channel(ROW_BATCHES_WAITING_MAX);
-    calls.spawn(forward_rows(responses, requests, events, order));
+    let memory = context.memory.clone();
+    calls.spawn(forward_rows(responses, requests, events, order, memory));
     Ok(OpenedRange { at, rows })
 }
 
@@ -89,6 +91,7 @@ async fn forward_rows(
     requests: mpsc::Sender<Bytes>,
     events: mpsc::Sender<RowEvent>,
     order: ReadRequest,
+    memory: MemoryBudget,
 ) {
     let ReadRequest { stop, on_read, .. } = order;
     let mut owed = OwedCredit::default();
@@ -98,11 +101,8 @@ async fn forward_rows(
             () = events.closed() => return,
             () = stop.cancelled() => return,
         };
-        let (event, length) = match response {
-            Ok(RangeResponse::Rows(batch)) => {
-                let length = batch.bytes.len();
-                (RowEvent::Rows(batch), length)
-            }
+        let batch = match response {
+            Ok(RangeResponse::Rows(batch)) => batch,
             Ok(RangeResponse::Other(open_range_answer::Kind::End(_))) => {
                 // Run both concurrently, because the consumer may be slow and the leader may be
                 // unreachable.
@@ -116,8 +116,9 @@ async fn forward_rows(
             Ok(RangeResponse::Other(_)) => continue,
             Err(error) => return drop(events.send(RowEvent::Failed(error)).await),
         };
+        let length = batch.bytes.len();
         let sent = tokio::select! {
-            sent = events.send(event) => sent.is_ok(),
+            sent = send_rows(&events, batch, &memory) => sent,
             () = stop.cancelled() => false,
         };
         if !sent {

@@ -24,11 +24,11 @@ use pgcapture_engine::{
     log::batch::{BatchBuilder, EntryKind},
     lsn::{Lsn, PgTime},
 };
-use pgcapture_proto::{
-    peer::v1::peer_log_server::PeerLogServer,
-    pgcapture::{Change, Field, Message, field, message},
+use pgcapture_proto::pgcapture::{Change, Field, Message, field, message};
+use pgcapture_server::rpc::{
+    capture::configure,
+    peer_log::{LogServer, PeerLogService},
 };
-use pgcapture_server::rpc::{capture::configure, peer_log::PeerLogService};
 use prost::Message as _;
 use tokio::sync::watch;
 use tonic::transport::Server;
@@ -323,7 +323,7 @@ impl Pair {
                 readers: RemoteReaders::default(),
                 stop: stop.clone(),
             };
-            Ok(configure(Server::builder()).add_service(PeerLogServer::new(service)))
+            Ok(configure(Server::builder()).add_service(LogServer::new(service)))
         });
         Ok(Self {
             listener: listener.await?,

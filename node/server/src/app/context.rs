@@ -126,8 +126,8 @@ impl Context {
         let routes = routes(bootstrap, &logs);
         let rows = replicas::reader(config, Arc::clone(&consensus), routes.clone());
         let rows: Arc<dyn RowReader> = Arc::new(rows);
-        let (others, dumps) = dumps(bootstrap, &consensus, &rows);
-        let ranges = ranges(bootstrap, &dumps, leader.clone());
+        let (others, dumps) = dumps(bootstrap, &consensus, &rows, &memory);
+        let ranges = ranges(bootstrap, &dumps, leader.clone(), &memory);
         sources.set_routes(routes.clone());
         let all_ranges = with_external(&ranges, &options, &operations, &stops);
         let gateway = gateway(config, bootstrap, &sources, &routes, all_ranges, &memory);
@@ -219,11 +219,13 @@ fn dumps(
     bootstrap: &Bootstrap,
     consensus: &Arc<dyn Consensus>,
     rows: &Arc<dyn RowReader>,
+    memory: &MemoryBudget,
 ) -> (watch::Sender<OtherNodes>, DumpControllerHandle) {
     let (others, known) = watch::channel(OtherNodes::default());
     let reader = ReaderNode {
         name: bootstrap.spec.name.clone(),
-        permits: readers::permits(),
+        permits: readers::permits(memory.limit()),
+        memory: memory.clone(),
         others: known,
     };
     let dumps = DumpControllerHandle::start_on(reader, Arc::clone(consensus), Arc::clone(rows));
@@ -250,6 +252,7 @@ fn ranges(
     bootstrap: &Bootstrap,
     dumps: &DumpControllerHandle,
     leader: watch::Receiver<Option<String>>,
+    memory: &MemoryBudget,
 ) -> Arc<dyn RangeSource> {
     Arc::new(PeerRanges::start(RangesContext {
         node: bootstrap.spec.name.clone(),
@@ -259,6 +262,7 @@ fn ranges(
         local: Arc::new(dumps.clone()),
         reader: Arc::new(dumps.clone()),
         peers: bootstrap.peer_channels.clone(),
+        memory: memory.clone(),
         state: Some(bootstrap.raft.state()),
     }))
 }

@@ -13,7 +13,7 @@ use pgcapture_proto::{
         manifest_service_server::ManifestServiceServer, replicas_server::ReplicasServer,
         sink_service_server::SinkServiceServer, upgrades_server::UpgradesServer,
     },
-    peer::v1::{liveness_server::LivenessServer, peer_log_server::PeerLogServer},
+    peer::v1::liveness_server::LivenessServer,
     pgcapture::{agent_server::AgentServer, db_log_controller_server::DbLogControllerServer},
 };
 use tokio::net::TcpListener;
@@ -27,7 +27,8 @@ use crate::rpc::{
     auth::Guard,
     capture, cluster,
     doctor::{self, DoctorService},
-    dump_control, dumps, manifest, peer_log,
+    dump_control, dumps, manifest,
+    peer_log::{self, LogServer},
     peer_ranges::{self, RangesServer},
     raft, replicas, sinks, upgrades,
 };
@@ -144,7 +145,7 @@ pub(super) async fn serve(
         .add_service(guard.wrap(doctor))
         .add_service(guard.wrap(LivenessServer::new(context.liveness())))
         .add_service(guard.wrap(raft_server(context.raft())))
-        .add_service(guard.wrap(PeerLogServer::new(context.peer_log())))
+        .add_service(guard.wrap(LogServer::new(context.peer_log())))
         .add_service(guard.wrap(RangesServer::new(context.peer_ranges())))
         .add_service(guard.wrap(reflection().build_v1()?))
         .add_service(guard.wrap(reflection().build_v1alpha()?));

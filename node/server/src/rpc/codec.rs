@@ -1,8 +1,10 @@
-//! Decodes `CaptureRequest`s from a gRPC request body.
+//! Decodes the gRPC request bodies of methods that bypass the generated servers.
 //!
 //! Acknowledgements arrive as fast as rows are sent, so a custom fast path parses their usual
 //! encoding without building a protobuf value. Everything else goes through prost. The decoder
 //! buffers incomplete frames, and never exceeds the limit by more than one frame.
+
+use std::marker::PhantomData;
 
 use async_trait::async_trait;
 use bytes::{Buf, BytesMut};
@@ -19,7 +21,11 @@ use pgcapture_engine::{
 };
 use pgcapture_proto::pgcapture::{CaptureAck, CaptureRequest, capture_request};
 use prost::{Message, encoding::decode_varint};
-use tonic::body::Body;
+use tonic::{
+    Status, Streaming,
+    body::Body,
+    codec::{DecodeBuf, Decoder},
+};
 
 /// Maximum request size. An init with a thousand table patterns takes about 64 KiB.
 pub const REQUEST_BYTES_MAX: usize = 1 << 20;
@@ -36,6 +42,23 @@ pub(super) const FRAME_HEADER_BYTES: usize = 5;
 
 /// Maximum buffer capacity that an idle stream keeps.
 const IDLE_BUFFER_BYTES: usize = 4_096;
+
+/// Decodes a stream of ordinary protobuf requests.
+pub(super) fn decode_requests<T: Message + Default + 'static>(body: Body) -> Streaming<T> {
+    Streaming::new_request(Protobuf(PhantomData), body, None, None)
+}
+
+struct Protobuf<T>(PhantomData<T>);
+
+impl<T: Message + Default> Decoder for Protobuf<T> {
+    type Item = T;
+    type Error = Status;
+
+    fn decode(&mut self, source: &mut DecodeBuf<'_>) -> Result<Option<T>, Status> {
+        let request = T::decode(source).map_err(|error| Status::internal(error.to_string()));
+        request.map(Some)
+    }
+}
 
 /// The requests of one Capture stream.
 #[derive(Debug)]
@@ -95,7 +118,7 @@ impl CaptureRequests {
 
     fn receive(
         &mut self,
-        frame: Option<Result<http_body::Frame<bytes::Bytes>, tonic::Status>>,
+        frame: Option<Result<http_body::Frame<bytes::Bytes>, Status>>,
     ) -> Result<(), RequestError> {
         match frame {
             Some(Ok(frame)) => {
@@ -333,7 +356,7 @@ mod tests {
     fn body(chunks: Vec<Vec<u8>>) -> CaptureRequests {
         let frames = chunks
             .into_iter()
-            .map(|chunk| Ok::<_, tonic::Status>(http_body::Frame::data(chunk.into())));
+            .map(|chunk| Ok::<_, Status>(http_body::Frame::data(chunk.into())));
         let stream = futures_util::stream::iter(frames);
         CaptureRequests::new(Body::new(StreamBody::new(stream)))
     }

@@ -5,12 +5,18 @@
 //! caller has learned of an assignment before this node, the call waits.
 //!
 //! Entries that this node still holds as a previous owner are served to any node that lacks them.
-//! Batch streams respect the reader's credit and do not copy data.
+//! Batch streams respect the reader's credit and wait for the memory that the node sets aside for
+//! them. [`LogServer`] sends them without a copy.
+
+mod server;
 
 use std::{pin::Pin, sync::Arc, time::Duration};
 
 use futures_util::{Stream, stream};
-use pgcapture_actors::log::{ChangeLog, LogError, LogHealth, LogReader, Start, Tail};
+use pgcapture_actors::{
+    log::{ChangeLog, LogError, LogHealth, LogReader, Start, Tail},
+    memory::MemoryBudget,
+};
 use pgcapture_cluster::{
     logs::Logs,
     peer_log::{
@@ -33,12 +39,17 @@ use tokio::sync::watch;
 use tokio_util::sync::CancellationToken;
 use tonic::{Request, Response, Status, Streaming};
 
+pub use self::server::LogServer;
+
 /// Service name for health checks and reflection.
 pub const SERVICE_NAME: &str = "pgcapture.peer.v1.PeerLog";
 
 /// How long a call waits for this node to catch up with the caller's cluster state and open the
 /// change log. A Raft entry normally arrives within milliseconds.
 const STATE_CATCH_UP_TIMEOUT: Duration = Duration::from_secs(1);
+
+/// A stream that has had no credit for this long releases the rows that it has read ahead.
+const STALL_TIMEOUT: Duration = Duration::from_secs(1);
 
 /// The `PeerLog` gRPC service. Cheap to clone.
 #[derive(Clone, Debug)]
@@ -230,7 +241,11 @@ fn news(name: LogName, kind: log_news::Kind) -> LogNews {
 /// State of a `ReadLog` stream: the reader and the caller's credit.
 struct ReadState {
     served: ServedLog,
-    reader: Box<dyn LogReader>,
+    /// `None` after a stall, until credit arrives.
+    reader: Option<Box<dyn LogReader>>,
+    /// The last entry that was sent.
+    last_sent: Option<Checkpoint>,
+    memory: MemoryBudget,
     requests: Streaming<ReadLogRequest>,
     allowance: Allowance,
     registration: ReaderTracker,
@@ -265,11 +280,17 @@ impl ReadState {
 
     async fn step(&mut self) -> ReadStep {
         loop {
-            let ServedLog { name, watched, .. } = &mut self.served;
+            let ServedLog { log, name, watched } = &mut self.served;
             let is_open = self.allowance.is_open();
-            let (reader, probe) = (&mut self.reader, &mut self.probe);
+            let may_stall = !is_open && self.reader.is_some() && self.last_sent.is_some();
+            let (reader, probe, memory) = (&mut self.reader, self.probe, &self.memory);
+            let resume_at = self.last_sent.map_or(Start::Earliest, Start::After);
             let read = async {
-                match *probe {
+                let reader = match reader {
+                    Some(reader) => reader,
+                    None => reader.insert(log.open_throttled_reader(resume_at, memory).await?),
+                };
+                match probe {
                     Some(_) => reader.try_next().await,
                     None => reader.next().await.map(Some),
                 }
@@ -293,10 +314,15 @@ impl ReadState {
                 }
                 rejection = watched.until_lost(name) => return ReadStep::Rejection(rejection),
                 read = read, if is_open => read,
+                () = tokio::time::sleep(STALL_TIMEOUT), if may_stall => {
+                    self.reader = None;
+                    continue;
+                }
             };
             match (read, self.probe) {
                 (Ok(Some(batch)), _) => {
                     self.allowance.spend(batch.entries.len());
+                    self.last_sent = batch.span.map(|(_, last)| last).or(self.last_sent);
                     let last = batch.span.map_or(self.registration.at(), |(_, last)| last);
                     self.registration.sent(last, batch.entries.len());
                     return ReadStep::Response(read_log_answer::Kind::Batch(wire::batch(batch)));
@@ -335,11 +361,14 @@ impl PeerLogService {
         let registration = self
             .readers
             .register(&served.name.source, start_checkpoint(&served, start));
-        let reader = served.log.open_reader(start).await;
+        let memory = self.logs.peer_memory().clone();
+        let reader = served.log.open_throttled_reader(start, &memory).await;
         let reader = reader.map_err(|error| wire::rejection(&error))?;
         Ok(ReadState {
             served,
-            reader,
+            reader: Some(reader),
+            last_sent: None,
+            memory,
             requests,
             allowance: Allowance::new(open.credit),
             registration,

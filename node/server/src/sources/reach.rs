@@ -108,7 +108,7 @@ impl Sources {
         loop {
             let replicas = BTreeSet::clone(&readable.borrow_and_update());
             let reach = NodeReach {
-                ranges_max: permits(),
+                ranges_max: permits(self.logs.memory().limit()),
                 replicas,
             };
             self.report.send_if_modified(|report| {

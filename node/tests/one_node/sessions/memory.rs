@@ -6,7 +6,9 @@
 use std::time::Duration;
 
 use futures_util::future::try_join_all;
-use pgcapture_harness::{Capture, Cluster, Node, NodeSetup, Result, Server, id};
+use pgcapture_harness::{
+    Capture, Cluster, Harness, Node, NodeSetup, Pulsar, Result, Server, id, until,
+};
 use pgcapture_proto::pgcapture::{Credit, capture_request::Type};
 use tonic::{
     Code,
@@ -16,7 +18,10 @@ use tonic::{
 use super::until_held;
 use crate::{
     PROGRAM, T,
-    support::{clusters::LONG_TIMEOUTS, setups::captured_by},
+    support::{
+        clusters::LONG_TIMEOUTS,
+        setups::{captured_by, topic_name},
+    },
 };
 
 /// A consumer may wait behind every stalled one, on a busy machine.
@@ -36,7 +41,7 @@ fn sized<T>(usual: T, full: T) -> T {
 }
 
 fn limit_mib() -> u64 {
-    sized(192, 256)
+    sized(128, 256)
 }
 
 fn limited() -> NodeSetup {
@@ -192,6 +197,101 @@ async fn many_consumers_catch_up_within_the_limit() -> Result<()> {
         let credit = Credit { messages: 1_000 };
         consumer.send(Type::Credit(credit)).await?;
         assert_eq!(consumer.take_until(40).await?, ids[*first..], "{uri}");
+        Result::<()>::Ok(())
+    });
+    try_join_all(reading).await?;
+    assert_within_limit(node).await
+}
+
+/// Returns a node whose source has its change log in Pulsar, or `None` without Pulsar.
+async fn captured_in_pulsar() -> Result<Option<Harness>> {
+    let Some(pulsar) = Pulsar::shared().await? else {
+        return Ok(None);
+    };
+    let harness = Harness::bare(Server::setup(), limited()).await?;
+    let log = format!("--log {}", pulsar.topic(&topic_name()));
+    harness.captures(T, &log).await?;
+    Ok(Some(harness))
+}
+
+#[tokio::test(flavor = "multi_thread")]
+#[ignore = "slow; docs/memory.md has the command"]
+async fn the_limit_holds_when_pulsar_has_the_change_log() -> Result<()> {
+    let Some(harness) = captured_in_pulsar().await? else {
+        return Ok(());
+    };
+    stall_at_wide_rows(&harness.server, &harness.node, &harness.node).await
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn consumers_that_lag_on_a_topic_share_few_connections() -> Result<()> {
+    let Some(mut harness) = captured_in_pulsar().await? else {
+        return Ok(());
+    };
+    // The rows fill more than one fetch.
+    let ids: Vec<i64> = (1..=8).collect();
+    let starts = insert(&harness.server, &harness.node, &ids, 300_000).await?;
+    // A restart empties the tail cache, so that the consumers read the topic.
+    harness.node.stop().await?;
+    harness.node.start_again().await?;
+    let node = &harness.node;
+    node.until_state("shop", "following").await?;
+
+    let before = metric(node, "process_open_fds").await?;
+    let (channel, mut peeks) = (node.channel()?, Vec::new());
+    for first in (0..4).cycle().take(30) {
+        let start = ("Start", starts[first].clone().into());
+        let parameters = [start, ("Peek", true.into()), ("Credits", 1.into())];
+        let mut peek = Capture::open(channel.clone(), "shop", &parameters).await?;
+        assert_eq!(id(&peek.next().await?), ids[first]);
+        peeks.push((first, peek));
+    }
+    let opened = metric(node, "process_open_fds").await? - before;
+    assert!(opened < 15.0, "{opened} more files are open");
+    for (first, mut peek) in peeks {
+        peek.send(Type::Credit(Credit { messages: 100 })).await?;
+        for wanted in &ids[first + 1..] {
+            assert_eq!(id(&peek.next().await?), *wanted);
+        }
+    }
+    Ok(())
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn dumps_for_stalled_consumers_stay_within_the_limit() -> Result<()> {
+    let (consumers, rows, row_bytes) = sized((8, 12, 2_000_000), (40, 20, 4_000_000));
+    let harness = Harness::bare(Server::setup(), limited()).await?;
+    let fill = format!("INSERT INTO t SELECT generate_series(1, {rows}), repeat('x', {row_bytes})");
+    harness.captures(&format!("{T}; {fill}"), "").await?;
+    let node = &harness.node;
+    let url = harness.server.url("postgres");
+    let add = format!("replica add r1 --source shop --kind source --url {url} --max-ranges 64");
+    node.run(&add).await?;
+
+    let mut stalled = Vec::new();
+    for number in 0..consumers {
+        let uri = format!("shop/stalled-{number}");
+        stalled.push(open(narrow_channel(node)?, &uri, "latest").await?);
+        node.until_joined(&uri).await?;
+        let start = format!("dump start shop --table t --consumer stalled-{number} --detach");
+        node.run(&start).await?;
+    }
+    let ranges_max = (limit_mib() / 32) as f64;
+    until("the rows of the ranges to be counted", async || {
+        let reserved = metric(node, "pgcapture_memory_reserved_bytes").await;
+        let reserved = reserved.map_err(|error| format!("{error:#}"))?;
+        let is_counted = reserved >= ranges_max * f64::from(row_bytes);
+        is_counted.then_some(()).ok_or(format!("{reserved} bytes"))
+    })
+    .await?;
+    let ranges = metric(node, "pgcapture_dump_reading_ranges{replica=\"r1\"}").await?;
+    assert!(ranges <= ranges_max, "{ranges} ranges are being read");
+
+    drop(stalled);
+    let reading = (0..consumers).map(async |number| {
+        let uri = format!("shop/stalled-{number}");
+        let read = read_until(node.channel()?, &uri, "latest", rows).await?;
+        assert!(read.into_iter().eq(1..=rows), "{uri}");
         Result::<()>::Ok(())
     });
     try_join_all(reading).await?;

@@ -18,9 +18,9 @@ use pgcapture_node::{
     peer_log::{RemoteLog, readers::RemoteReaders},
     peers::Peers,
     routes::{RouteContext, Routes},
-    rpc::peer_log::PeerLogService,
+    rpc::peer_log::{LogServer, PeerLogService},
 };
-use pgcapture_proto::peer::v1::{LogName, peer_log_server::PeerLogServer};
+use pgcapture_proto::peer::v1::LogName;
 use tokio::{net::TcpListener, sync::watch};
 use tokio_util::sync::CancellationToken;
 use tonic::transport::{Server, server::TcpIncoming};
@@ -189,7 +189,7 @@ fn serve(listener: TcpListener, service: PeerLogService) -> Task<()> {
             runtime.block_on(async {
                 let listener = TcpListener::from_std(listener).unwrap();
                 let incoming = TcpIncoming::from(listener).with_nodelay(Some(true));
-                let server = Server::builder().add_service(PeerLogServer::new(service));
+                let server = Server::builder().add_service(LogServer::new(service));
                 tokio::select! {
                     served = server.serve_with_incoming(incoming) => served.unwrap(),
                     () = stopped.cancelled() => {}

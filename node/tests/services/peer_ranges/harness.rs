@@ -8,6 +8,7 @@ use pgcapture_actors::{
         OpenedRange, RangeReader, RangeSource, RangeTicket, RowBatch, RowEvent,
         scripted::{RangeOutcome, Script, ScriptedRanges, script},
     },
+    memory::MemoryBudget,
     supervise::Task,
 };
 use pgcapture_engine::{cluster::State, lsn::Lsn};
@@ -162,6 +163,7 @@ pub(crate) fn member_knowing(
         local: Arc::clone(own) as Arc<dyn RangeSource>,
         reader: Arc::clone(own) as Arc<dyn RangeReader>,
         peers: Peers::new(&config).unwrap(),
+        memory: MemoryBudget::default(),
         state,
     })
 }

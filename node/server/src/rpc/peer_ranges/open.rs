@@ -19,13 +19,7 @@ use pgcapture_proto::peer::v1::{
     OpenRangeAnswer, OpenRangeRequest, open_range_answer::Kind,
     peer_ranges_server::PeerRangesServer,
 };
-use prost::Message as _;
-use tonic::{
-    Status, Streaming,
-    body::Body,
-    codec::{DecodeBuf, Decoder},
-    server::NamedService,
-};
+use tonic::{Status, Streaming, body::Body, server::NamedService};
 use tower::Service;
 
 use super::{
@@ -33,7 +27,7 @@ use super::{
     controller::Controller,
     reading::{RangeItem, Reading},
 };
-use crate::rpc::trailers;
+use crate::rpc::{codec::decode_requests, trailers};
 
 /// The `PeerRanges` server with the custom `Open` method. Cheap to clone.
 #[derive(Clone, Debug)]
@@ -71,28 +65,13 @@ impl Service<http::Request<Body>> for RangesServer {
         }
         let controller = Arc::clone(&self.controller);
         Box::pin(async move {
-            let body = request.into_body();
-            let requests = Streaming::new_request(Requests, body, None, None);
+            let requests = decode_requests(request.into_body());
             let body = Body::new(StreamBody::new(frames(&controller, requests).await));
             let mut response = http::Response::new(body);
             let grpc = HeaderValue::from_static("application/grpc");
             response.headers_mut().insert(header::CONTENT_TYPE, grpc);
             Ok(response)
         })
-    }
-}
-
-/// Decodes the requests from the session's node.
-struct Requests;
-
-impl Decoder for Requests {
-    type Item = OpenRangeRequest;
-    type Error = Status;
-
-    fn decode(&mut self, source: &mut DecodeBuf<'_>) -> Result<Option<Self::Item>, Status> {
-        let request = OpenRangeRequest::decode(source);
-        let malformed = |error: prost::DecodeError| Status::internal(error.to_string());
-        request.map(Some).map_err(malformed)
     }
 }
 
