@@ -216,8 +216,11 @@ pub const GROUPS: &[MetricGroup] = parts! {
             "Number of times a change log read for a consumer had to wait for memory.";
         Counter pgcapture_memory_evictions_total()
             "Number of stalled sessions that were ended to free memory (`PGC-G23`).";
+        Gauge pgcapture_data_dir_size_bytes() "Size of the file system that holds the data directory.";
+        Gauge pgcapture_data_dir_free_bytes()
+            "Space on the file system of the data directory that is available to the node.";
         Gauge process_resident_memory_bytes() "Resident memory of the process.";
-        Gauge process_cpu_seconds_total() "CPU time used by the process.";
+        Counter process_cpu_seconds_total() "CPU time used by the process.";
         Gauge process_open_fds() "Number of file descriptors that the process has open.";
     }
 };

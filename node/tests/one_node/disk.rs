@@ -4,7 +4,10 @@ use std::{fs, path::Path};
 
 use pgcapture_harness::{Disk, Harness, Node, Port, Result, Server};
 
-use crate::{PROGRAM, T, support::assertions::until_runs};
+use crate::{
+    PROGRAM, T,
+    support::assertions::{has_metrics, until_runs},
+};
 
 /// Starts a server and a node that has a dedicated small disk and small, uncompressed segments.
 pub(crate) async fn harness_on_disk() -> Result<(Harness, Disk)> {
@@ -17,6 +20,13 @@ pub(crate) async fn harness_on_disk() -> Result<(Harness, Disk)> {
     Ok((Harness::with(Server::start().await?, node)?, disk))
 }
 
+async fn free_bytes(node: &Node) -> Result<u64> {
+    let page = node.page("/metrics").await?;
+    let mut lines = page.lines();
+    let value = lines.find_map(|line| line.strip_prefix("pgcapture_data_dir_free_bytes "));
+    Ok(value.unwrap_or("missing").parse()?)
+}
+
 #[tokio::test(flavor = "multi_thread")]
 async fn a_full_disk_blocks_the_source_and_loses_nothing() -> Result<()> {
     let (mut harness, disk) = harness_on_disk().await?;
@@ -26,6 +36,7 @@ async fn a_full_disk_blocks_the_source_and_loses_nothing() -> Result<()> {
     harness.caught_up().await?;
     // Without a consumer that still needs the rows, the change log would delete them early.
     let _lacking = node.join("shop", &[]).await?;
+    assert!(free_bytes(node).await? > 12 << 20);
     disk.fill()?;
     let insert = "INSERT INTO t SELECT i, repeat('x', 1000) FROM generate_series(2, 8000) i";
     server.sql(insert).await?;
@@ -33,6 +44,8 @@ async fn a_full_disk_blocks_the_source_and_loses_nothing() -> Result<()> {
     let reported =
         "cluster health # 3: source shop is blocked: PGC-L01 … the disk of node n1 is full";
     until_runs(node, reported).await?;
+    has_metrics(node, &["pgcapture_data_dir_size_bytes 25165824\n"]).await?;
+    assert!(free_bytes(node).await? < 4 << 20);
     let ready = node.page("/readyz").await?;
     assert!(
         ready.contains("the disk of this node is full: PGC-L01"),

@@ -126,8 +126,7 @@ async fn a_consumer_can_be_moved_to_a_checkpoint_within_a_transaction() -> Resul
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn removed_consumers_and_sources_leave_no_counters_or_gauges() -> Result<()> {
-    const HISTOGRAMS: [&str; 2] = ["_duration_seconds", "_batch_entries"];
+async fn removed_consumers_and_sources_leave_no_series() -> Result<()> {
     let harness = captured_with(T, "").await?;
     let node = &harness.node;
     let mut consumer = node.join("shop/search", &[]).await?;
@@ -138,6 +137,26 @@ async fn removed_consumers_and_sources_leave_no_counters_or_gauges() -> Result<(
     let delivered = format!("pgcapture_delivered_events_total{labels} 1");
     let last_seen = format!("pgcapture_consumer_last_seen_timestamp_seconds{labels} 1");
     has_metrics(node, &[&delivered, &last_seen, "pgcapture_slot_state{"]).await?;
+    let histogram = "pgcapture_log_fsync_duration_seconds_count{source=\"shop\"}";
+    let cpu_time = "# TYPE process_cpu_seconds_total counter";
+    has_metrics(node, &[histogram, cpu_time]).await?;
+    // Prometheus rejects a page that describes a metric twice.
+    let page = node.page("/metrics").await?;
+    let count = |words: &str| page.matches(words).count();
+    assert!(
+        count("pgcapture_event_latency_seconds_count{") > 1,
+        "{page}"
+    );
+    assert_eq!(
+        count("# TYPE pgcapture_event_latency_seconds "),
+        1,
+        "{page}"
+    );
+    assert_eq!(
+        count("# HELP pgcapture_event_latency_seconds "),
+        1,
+        "{page}"
+    );
     for (removal, label) in [
         ("consumer rm shop/search --yes", "consumer=\"search\""),
         ("source rm shop --yes", "source=\"shop\""),
@@ -146,9 +165,7 @@ async fn removed_consumers_and_sources_leave_no_counters_or_gauges() -> Result<(
         until("the series to be removed", async || {
             let page = node.page("/metrics").await;
             let page = page.map_err(|error| format!("{error:#}"))?;
-            let is_histogram = |line: &str| HISTOGRAMS.iter().any(|name| line.contains(name));
-            let lines = page.lines().filter(|it| !is_histogram(it));
-            let left: Vec<_> = lines.filter(|it| it.contains(label)).collect();
+            let left: Vec<_> = page.lines().filter(|it| it.contains(label)).collect();
             left.is_empty().then_some(()).ok_or(left.join("\n"))
         })
         .await?;

@@ -160,7 +160,14 @@ fn missing_metrics(now: &List) -> Vec<String> {
         let words = now.get(name).map(|it| it.split(' ').collect::<Vec<_>>());
         words.is_some_and(|words| before.split(' ').all(|word| words.contains(&word)))
     };
-    let released = released.into_iter().flatten();
+    // Releases up to 0.2.0 declared this counter as a gauge. Its samples are the same.
+    let released = released
+        .into_iter()
+        .flatten()
+        .map(|(name, before)| match name.as_str() {
+            "process_cpu_seconds_total" => (name, "counter".to_owned()),
+            _ => (name, before),
+        });
     let missing = released.filter(|(name, before)| !is_kept(name, before));
     missing.map(|(name, how)| format!("{name} {how}")).collect()
 }

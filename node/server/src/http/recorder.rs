@@ -1,19 +1,23 @@
 //! The process-wide metrics recorder.
 //!
 //! The Prometheus exporter cannot remove a series. The gauges of a removed source would keep an alert
-//! firing, and every consumer name ever used would stay in memory. Counters and gauges are therefore
-//! kept in a registry of our own, and copied into a temporary exporter for each scrape. Histograms have
-//! no consumer label and stay in the exporter.
+//! firing, and every name ever used would stay in memory. All series are therefore kept in a registry of
+//! our own. Counters and gauges are copied into a temporary exporter for each scrape. An exporter cannot
+//! be given a histogram's buckets, so each histogram has an exporter of its own.
 
-use std::sync::{Arc, OnceLock, atomic::Ordering};
+use std::{
+    collections::BTreeMap,
+    sync::{Arc, OnceLock, atomic::Ordering},
+};
 
 use metrics::{
-    Counter, Gauge, Histogram, Key, KeyName, Level, Metadata, Recorder, SharedString, Unit,
+    Counter, Gauge, Histogram, HistogramFn, Key, KeyName, Level, Metadata, Recorder, SharedString,
+    Unit, atomics::AtomicU64,
 };
-use metrics_exporter_prometheus::{Matcher, PrometheusBuilder, PrometheusRecorder};
-use metrics_util::registry::{AtomicStorage, Registry};
+use metrics_exporter_prometheus::{Matcher, PrometheusBuilder, PrometheusHandle};
+use metrics_util::registry::{Registry, Storage};
 use pgcapture_config::version;
-use pgcapture_engine::metrics::{GROUPS, Kind};
+use pgcapture_engine::metrics::{GROUPS, Kind, Metric};
 
 /// Histogram buckets for durations, in seconds. They range from commit-to-delivery latency on
 /// loopback to a one-minute outage.
@@ -28,8 +32,49 @@ static INSTALLED: OnceLock<Option<Arc<NodeRecorder>>> = OnceLock::new();
 
 #[derive(Debug)]
 pub(super) struct NodeRecorder {
-    values: Registry<Key, AtomicStorage>,
-    histograms: PrometheusRecorder,
+    values: Registry<Key, SeriesStorage>,
+}
+
+#[derive(Debug)]
+struct SeriesStorage;
+
+impl Storage<Key> for SeriesStorage {
+    type Counter = Arc<AtomicU64>;
+    type Gauge = Arc<AtomicU64>;
+    type Histogram = Arc<HistogramSeries>;
+
+    fn counter(&self, _: &Key) -> Self::Counter {
+        Arc::default()
+    }
+
+    fn gauge(&self, _: &Key) -> Self::Gauge {
+        Arc::default()
+    }
+
+    fn histogram(&self, key: &Key) -> Self::Histogram {
+        let durations = Matcher::Suffix("_seconds".to_owned());
+        let builder = PrometheusBuilder::new().set_buckets_for_metric(durations, &DURATION_BUCKETS);
+        let exporter = builder.expect("there are buckets").build_recorder();
+        if let Some(known) = catalog().find(|known| known.name == key.name()) {
+            exporter.describe_histogram(known.name.into(), None, known.help.into());
+        }
+        Arc::new(HistogramSeries {
+            samples: exporter.register_histogram(key, &METADATA),
+            exporter: exporter.handle(),
+        })
+    }
+}
+
+#[derive(Debug)]
+struct HistogramSeries {
+    samples: Histogram,
+    exporter: PrometheusHandle,
+}
+
+impl HistogramFn for HistogramSeries {
+    fn record(&self, value: f64) {
+        self.samples.record(value);
+    }
 }
 
 /// Installs the process-wide metrics recorder. Later calls do nothing.
@@ -41,7 +86,6 @@ pub fn install_metrics() {
         metrics::set_global_recorder(Arc::clone(&recorder)).ok()?;
         let labels = [("version", version::NUMBER), ("commit", version::commit())];
         metrics::gauge!("pgcapture_build_info", &labels).set(1.0);
-        describe();
         Some(recorder)
     });
 }
@@ -53,11 +97,12 @@ pub(super) fn installed() -> Option<&'static NodeRecorder> {
 /// Aggregates the samples of the histograms.
 pub(super) fn run_upkeep() {
     if let Some(recorder) = installed() {
-        recorder.histograms.handle().run_upkeep();
+        let values = &recorder.values;
+        values.visit_histograms(|_, series| series.exporter.run_upkeep());
     }
 }
 
-/// Removes the counters and gauges that `is_wanted` rejects, unless a component still holds them.
+/// Removes the series that `is_wanted` rejects, unless a component still holds them.
 pub(super) fn retain(is_wanted: impl Fn(&Key) -> bool) {
     if let Some(recorder) = installed() {
         recorder.retain(is_wanted);
@@ -72,11 +117,8 @@ pub(super) fn render(report: impl FnOnce()) -> String {
 
 impl NodeRecorder {
     fn new() -> Self {
-        let durations = Matcher::Suffix("_seconds".to_owned());
-        let builder = PrometheusBuilder::new().set_buckets_for_metric(durations, &DURATION_BUCKETS);
         Self {
-            values: Registry::atomic(),
-            histograms: builder.expect("there are buckets").build_recorder(),
+            values: Registry::new(SeriesStorage),
         }
     }
 
@@ -84,6 +126,8 @@ impl NodeRecorder {
         let is_kept = |key: &Key, value: &Arc<_>| Arc::strong_count(value) > 1 || is_wanted(key);
         self.values.retain_counters(is_kept);
         self.values.retain_gauges(is_kept);
+        self.values
+            .retain_histograms(|key, series| Arc::strong_count(series) > 1 || is_wanted(key));
     }
 
     fn render(&self, report: impl FnOnce()) -> String {
@@ -100,19 +144,35 @@ impl NodeRecorder {
             describe();
             report();
         });
-        exporter.handle().render() + &self.histograms.handle().render()
+        // The exporter's counters hold only integers, so CPU time is recorded in a gauge.
+        let text = exporter.handle().render().replace(
+            "# TYPE process_cpu_seconds_total gauge",
+            "# TYPE process_cpu_seconds_total counter",
+        );
+        text + &self.render_histograms()
+    }
+
+    /// The series of one metric must be adjacent, and share one description.
+    fn render_histograms(&self) -> String {
+        let mut by_name = BTreeMap::<String, String>::new();
+        self.values.visit_histograms(|key, series| {
+            let text = by_name.entry(key.name().to_owned()).or_default();
+            let is_first = text.is_empty();
+            let rendered = series.exporter.render();
+            let lines = rendered.split_inclusive('\n');
+            text.extend(lines.filter(|line| *line != "\n" && (is_first || !line.starts_with('#'))));
+        });
+        by_name.into_values().map(|text| text + "\n").collect()
     }
 }
 
 impl Recorder for NodeRecorder {
-    // `render` describes the counters and gauges.
+    // The descriptions come from the catalog.
     fn describe_counter(&self, _: KeyName, _: Option<Unit>, _: SharedString) {}
 
     fn describe_gauge(&self, _: KeyName, _: Option<Unit>, _: SharedString) {}
 
-    fn describe_histogram(&self, name: KeyName, unit: Option<Unit>, help: SharedString) {
-        self.histograms.describe_histogram(name, unit, help);
-    }
+    fn describe_histogram(&self, _: KeyName, _: Option<Unit>, _: SharedString) {}
 
     fn register_counter(&self, key: &Key, _: &Metadata<'_>) -> Counter {
         self.values
@@ -124,14 +184,19 @@ impl Recorder for NodeRecorder {
             .get_or_create_gauge(key, |value| Gauge::from_arc(Arc::clone(value)))
     }
 
-    fn register_histogram(&self, key: &Key, metadata: &Metadata<'_>) -> Histogram {
-        self.histograms.register_histogram(key, metadata)
+    fn register_histogram(&self, key: &Key, _: &Metadata<'_>) -> Histogram {
+        self.values
+            .get_or_create_histogram(key, |series| Histogram::from_arc(Arc::clone(series)))
     }
+}
+
+fn catalog() -> impl Iterator<Item = &'static Metric> {
+    GROUPS.iter().flat_map(|part| part.metrics)
 }
 
 /// Registers the description of each metric.
 fn describe() {
-    for known in GROUPS.iter().flat_map(|part| part.metrics) {
+    for known in catalog() {
         match known.kind {
             Kind::Counter => metrics::describe_counter!(known.name, known.help),
             Kind::Gauge => metrics::describe_gauge!(known.name, known.help),

@@ -173,8 +173,15 @@ impl Sources {
             .collect()
     }
 
-    /// Sets the gauges of every slot.
+    /// Sets the gauges of the disk and of every slot.
     pub fn report_metrics(&self) {
+        match self.logs.disk_space() {
+            Ok(space) => {
+                metrics::gauge!("pgcapture_data_dir_size_bytes").set(space.bytes as f64);
+                metrics::gauge!("pgcapture_data_dir_free_bytes").set(space.free as f64);
+            }
+            Err(error) => tracing::debug!(%error, "cannot determine the free disk space"),
+        }
         let state = std::sync::Arc::clone(&self.consensus.state().borrow());
         for source in state.sources.values() {
             let (word, status) = self.status(source);
