@@ -20,6 +20,10 @@ const NEXT_BYTES_MAX: usize = 2_500;
 /// The status metadata key that holds the stable error code.
 pub const CODE_KEY: &str = "pgcapture-code";
 
+/// The response header by which a node identifies itself on a Capture call. Other gateways, and nodes
+/// of older releases, do not send it.
+pub const NODE_KEY: &str = "pgcapture-node";
+
 /// The error codes that may reach a client, other than those covered by `PREFIXES`.
 const TABLE: &[(&str, Code)] = &[
     // Unknown URI.
@@ -115,6 +119,8 @@ const TABLE: &[(&str, Code)] = &[
     ("PGC-K05", Code::Unavailable),
     ("PGC-K15", Code::Unavailable),
     ("PGC-K18", Code::Unavailable),
+    // The subscription belongs to a logical replica.
+    ("PGC-A15", Code::FailedPrecondition),
     // The change log cannot be moved.
     ("PGC-L11", Code::FailedPrecondition),
     // A secret cannot be read.

@@ -39,6 +39,9 @@ async fn a_replica_has_every_row_and_gets_every_change() -> Result<()> {
 
     harness.node.run("replica pause r1").await?;
     writer.commits(50).await?;
+    let guarded = "consumer seek shop/replica:r1 --to latest --yes # 3: PGC-A15 … replica r1
+                   consumer rm shop/replica:r1 --yes # 3: PGC-A15";
+    harness.node.run(guarded).await?;
     harness.node.run("replica resume r1").await?;
     writer.stop().await?;
     let expected = harness.server.value(ALL).await?;

@@ -17,6 +17,7 @@ pub const ALL: &[&ErrorCode] = &[
     &DDL_OUTCOME_DIFFERS,
     &DDL_WOULD_DROP,
     &RECOPY_REJECTED,
+    &SUBSCRIPTION_RESERVED,
 ];
 
 pub const SECOND_APPLIER: ErrorCode = ErrorCode {
@@ -141,4 +142,13 @@ pub const RECOPY_REJECTED: ErrorCode = ErrorCode {
     text: "The table cannot be copied again, because its columns, types or constraints differ from the \
            source's. This is common after a statement was skipped. The table keeps its previous rows.",
     next: "alter the table on the replica to match the source's table",
+};
+
+pub const SUBSCRIPTION_RESERVED: ErrorCode = ErrorCode {
+    code: "PGC-A15",
+    title: "the subscription belongs to a logical replica",
+    text: "The subscription retains the changes that the replica has not applied yet. A session, a seek or a \
+           removal could make the replica lose them.",
+    next: "use another consumer name, or manage the replica with the `replica` commands; `pgcapture replica ls` \
+           lists the replicas",
 };

@@ -4,7 +4,7 @@ use pgcapture_actors::postgres;
 use pgcapture_cluster::resolver::uri_of;
 use pgcapture_engine::{
     cluster::{OptionChanges, Options, Source, Spec, SpecId, State, SubscriptionId, check_name},
-    codes::sink,
+    codes::{apply, sink},
     sink::{
         error::SinkError,
         progress::{PROGRESS_KIND, Progress},
@@ -145,8 +145,24 @@ pub(super) fn progress(state: &State, name: &str) -> Progress {
         .unwrap_or_default()
 }
 
-/// Fails if the subscription is a sink's. Other consumers may have names with the same prefix.
+/// Fails if the subscription is a sink's or a logical replica's. Other consumers may have names with
+/// the same prefixes.
 pub(crate) fn check_not_reserved(state: &State, id: &SubscriptionId) -> Result<(), SourceError> {
+    let replica = state.followers.values().find(|replica| {
+        let source = state.sources.get(&replica.source);
+        source.is_some_and(|source| replica.subscription(&source.stream) == *id)
+    });
+    if let Some(replica) = replica {
+        return Err(SourceError::Checks {
+            error_code: &apply::SUBSCRIPTION_RESERVED,
+            text: format!(
+                "consumer {} belongs to replica {}",
+                uri_of(id),
+                replica.name
+            ),
+            next: apply::SUBSCRIPTION_RESERVED.next.to_owned(),
+        });
+    }
     let name = id.consumer.strip_prefix(CONSUMER_PREFIX);
     let stored = name.and_then(|name| StoredSink::find(state, name));
     let Some(stored) = stored.filter(|it| it.source.stream == id.stream) else {
