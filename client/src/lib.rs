@@ -154,6 +154,7 @@ mod checkpoint;
 mod client;
 mod codec;
 mod columns;
+mod confirm;
 mod debounce;
 pub mod decode;
 mod dedup;

@@ -12,7 +12,10 @@ use std::{
 
 use bytes::Bytes;
 use futures_util::Stream as _;
-use pgcapture_proto::pgcapture::{CaptureInit, CaptureRequest, capture_request::Type};
+use pgcapture_proto::{
+    pgcapture::{CaptureInit, CaptureRequest, capture_request::Type},
+    status::NODE_KEY,
+};
 use tokio_util::sync::PollSender;
 use tonic::{Streaming, codegen::http::uri::PathAndQuery, transport::Endpoint};
 
@@ -41,6 +44,8 @@ pub(crate) struct Plan {
 }
 
 pub(crate) struct Link {
+    /// Whether the gateway has identified itself as a pgcapture node.
+    pub(crate) is_node: bool,
     incoming: Streaming<Bytes>,
     session: Arc<Session>,
     batch: Bytes,
@@ -70,14 +75,14 @@ impl Plan {
         let failed = |source| trust::connect_error(&endpoint, source);
         grpc.ready().await.map_err(failed)?;
         let path = PathAndQuery::from_static(CAPTURE);
-        let incoming = grpc
+        let response = grpc
             .streaming(request, path, CaptureCodec)
             .await
-            .map_err(|status| trust::open_error(&endpoint, status))?
-            .into_inner();
+            .map_err(|status| trust::open_error(&endpoint, status))?;
         let own = PollSender::new(session.requests().clone());
         Ok(Link {
-            incoming,
+            is_node: response.metadata().contains_key(NODE_KEY),
+            incoming: response.into_inner(),
             session,
             batch: Bytes::new(),
             own,

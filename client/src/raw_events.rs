@@ -25,6 +25,7 @@ use tonic::{Code, transport::Endpoint};
 use crate::{
     backoff::Attempts,
     checkpoint::Checkpoint,
+    confirm::until_subscribed,
     error::{Error, Gap},
     link::{Link, Plan},
     lsn::Lsn,
@@ -187,9 +188,14 @@ impl RawEvents {
         };
         let mut last = Error::Closed;
         for _ in 0..events.endpoints.len() {
+            let node = events.node;
             let mut opening = events.opening();
             match tokio::time::timeout(FIRST_RESPONSE_TIMEOUT, &mut opening).await {
                 Ok(Ok(link)) => {
+                    let endpoint = events.endpoint(node).filter(|_| link.is_node);
+                    if let Some(endpoint) = endpoint {
+                        until_subscribed(&events.plan, &endpoint).await;
+                    }
                     events.state = State::Open(Box::new(link));
                     return Ok(events);
                 }
@@ -264,6 +270,11 @@ impl RawEvents {
         self.plan.shared.closed.store(true, Ordering::Release);
     }
 
+    fn endpoint(&self, node: usize) -> Option<Endpoint> {
+        let index = node % self.endpoints.len().max(1);
+        self.endpoints.get(index).cloned()
+    }
+
     fn opening(&mut self) -> Opening {
         // Certificates can be rotated while a stream is open. A half-written pair must not end the
         // stream.
@@ -273,10 +284,7 @@ impl RawEvents {
                 tracing::warn!(%error, "cannot reload the certificates; using the previous ones");
             }
         }
-        let endpoint = self
-            .endpoints
-            .get(self.node % self.endpoints.len().max(1))
-            .cloned();
+        let endpoint = self.endpoint(self.node);
         self.node = self.node.wrapping_add(1);
         self.attempts.begin(Instant::now());
         let plan = self.plan.clone();

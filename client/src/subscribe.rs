@@ -179,6 +179,10 @@ impl Subscribe {
 
     /// Opens the stream of `T`'s changes. If no tables were chosen, subscribes only to `T`'s table.
     ///
+    /// A new subscription that starts at the latest change exists when this returns, so it receives
+    /// every change that commits afterwards. That does not hold for a node of release 0.2.0 or older, or if
+    /// the node cannot accept the subscription within 10 seconds. The stream then keeps trying.
+    ///
     /// # Errors
     /// An option is invalid, no node is reachable, or the gateway rejects the subscription
     /// permanently.

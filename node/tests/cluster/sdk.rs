@@ -2,8 +2,11 @@
 //! PostgreSQL. When their node is killed or drains, the stream resumes on another node with no
 //! missing rows.
 
+use std::{pin::pin, time::Duration};
+
 use pgcapture::{Client, RawEvents, RawMessage};
 use pgcapture_harness::{Cluster, Numbers, Result, TIMEOUT};
+use rustix::process::Signal;
 use tokio::time::timeout;
 
 use crate::support::clusters::captured;
@@ -34,8 +37,26 @@ async fn connected_to(index: usize) -> Result<(Cluster, RawEvents)> {
     let client = Client::builder(node.address()).connect().await?;
     let consumer = client.consumer("index").stream("shop");
     let events = consumer.subscribe_raw().await?;
-    node.until_joined("shop/index").await?;
     Ok((cluster, events))
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn subscribe_returns_only_when_the_subscription_exists() -> Result<()> {
+    let (cluster, ..) = captured("").await?;
+    let node = cluster.node(0);
+    node.run("cluster health --until healthy").await?;
+    let client = Client::builder(node.address()).connect().await?;
+    let signal_others = |signal| (1..3).try_for_each(|index| cluster.node(index).signal(signal));
+
+    // Without a quorum, the node answers the call but cannot store the subscription.
+    signal_others(Signal::STOP)?;
+    let mut subscribing = pin!(client.consumer("index").stream("shop").subscribe_raw());
+    let early = timeout(Duration::from_millis(500), &mut subscribing).await;
+    signal_others(Signal::CONT)?;
+    assert!(early.is_err(), "{early:?}");
+    let mut events = subscribing.await?;
+    cluster.server.sql("INSERT INTO t VALUES (1)").await?;
+    take(&mut events, &mut 0, 1).await
 }
 
 #[tokio::test(flavor = "multi_thread")]

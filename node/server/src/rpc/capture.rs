@@ -31,6 +31,7 @@ use http::{HeaderMap, HeaderValue, header};
 use http_body::{Body as HttpBody, Frame};
 use pgcapture_actors::gateway::{Deliveries, GatewayHandle};
 use pgcapture_cluster::owners::{OwnerGuard, SubscriptionOwners};
+use pgcapture_proto::status::NODE_KEY;
 use tokio::sync::{OwnedSemaphorePermit, Semaphore};
 use tokio_util::sync::PollSemaphore;
 use tonic::{Code, Status, body::Body, server::NamedService, transport::Server};
@@ -180,10 +181,12 @@ fn respond(stage: Stage, opening: Option<Opening>) -> http::Response<Body> {
         permit: None,
     };
     let mut response = http::Response::new(Body::new(body));
-    response.headers_mut().insert(
+    let headers = response.headers_mut();
+    headers.insert(
         header::CONTENT_TYPE,
         HeaderValue::from_static("application/grpc"),
     );
+    headers.insert(NODE_KEY, HeaderValue::from_static("1"));
     response
 }
 
