@@ -8,10 +8,14 @@
 //! As in libpq, each IP address of a host gets the full `connect_timeout`. If TLS is optional
 //! (`allow`, `prefer`) and the server rejects the first attempt, the second attempt uses the
 //! opposite choice.
+//!
+//! A connection always has its server session to itself, so callers may change the session's state.
+//! Behind a pooler that shares sessions, the login fails before it has changed anything.
 
 mod auth;
 pub(in crate::postgres) mod copy;
 mod endpoint;
+mod exclusive;
 pub(in crate::postgres) mod framing;
 mod passfile;
 mod read_delay;
@@ -23,16 +27,16 @@ pub(in crate::postgres) mod transport;
 mod typed;
 pub(in crate::postgres) mod wire;
 
-use std::{io, slice, time::Duration};
+use std::{collections::BTreeMap, io, slice, time::Duration};
 
 use futures_util::FutureExt as _;
+use pgcapture_engine::codes::source::POOLER;
 use rand::seq::SliceRandom as _;
 use socket2::SockAddr;
 use tokio::time::timeout;
 
-pub use self::{auth::Replication, copy::CopyOut, passfile::password_from_file};
 use self::{
-    auth::{AS_STORED, Login},
+    auth::Login,
     endpoint::{Encryption, Endpoint, endpoints},
     framing::Inbound,
     settings::Settings,
@@ -41,6 +45,7 @@ use self::{
     transport::{Stream, Transport},
     wire::{Session, Wire},
 };
+pub use self::{auth::Replication, copy::CopyOut, passfile::password_from_file};
 use super::{
     config::{Config, Host, SslMode, TargetSession},
     error::PgError,
@@ -48,6 +53,9 @@ use super::{
     row::{FromField, Row, at_most_one, only},
 };
 
+/// With this client encoding, the server sends text as stored, regardless of the database's
+/// encoding.
+const AS_STORED: &str = "SET client_encoding = 'SQL_ASCII'";
 /// How often the server checks that the client is still connected while a statement produces no
 /// output. Each check costs one system call. Without it, the server notices only at its next send.
 const CLIENT_CHECK_INTERVAL: &str = "1s";
@@ -243,6 +251,51 @@ impl Connection {
         Ok(row.value::<String>()? == "on")
     }
 
+    /// Returns the server's process ID, and those of the `required` settings that have another value.
+    /// Every name is schema-qualified, because the search path may not be pinned yet.
+    async fn compare_settings<'a>(
+        &mut self,
+        required: BTreeMap<&'a str, &'a str>,
+    ) -> Result<(Option<i32>, Vec<(&'a str, &'a str)>), PgError> {
+        let mut columns = vec!["pg_catalog.pg_backend_pid()".to_owned()];
+        for name in required.keys() {
+            columns.push(format!(
+                "pg_catalog.current_setting({}, true)",
+                quote_literal(name)
+            ));
+        }
+        let sql = format!("SELECT {}", columns.join(", "));
+        let values: Vec<Option<String>> = only(self.simple_query(&sql).await?)?.values()?;
+        let mut values = values.into_iter();
+        let pid = values.next().flatten().and_then(|pid| pid.parse().ok());
+        let differing = required
+            .into_iter()
+            .zip(values)
+            .filter(|((_, wanted), found)| found.as_deref().is_some_and(|it| it != *wanted));
+        Ok((pid, differing.map(|(setting, _)| setting).collect()))
+    }
+
+    async fn apply_settings(&mut self, settings: &[(&str, &str)]) -> Result<(), PgError> {
+        let mut calls = Vec::new();
+        for &(name, value) in settings {
+            if name == "default_transaction_read_only" {
+                self.session.is_read_only = Some(value == "on");
+            }
+            let (name, value) = (quote_literal(name), quote_literal(value));
+            calls.push(format!("pg_catalog.set_config({name}, {value}, false)"));
+        }
+        if !calls.is_empty() {
+            let sql = format!("SELECT {}", calls.join(", "));
+            self.batch_execute(&sql).await?;
+        }
+        // A SQL_ASCII database needs no conversion, but the server would reject any text that is
+        // not valid UTF-8, including names in its catalog.
+        if self.session.server_encoding == "SQL_ASCII" {
+            self.read_as_stored().await?;
+        }
+        Ok(())
+    }
+
     pub(in crate::postgres) fn into_parts(self) -> (Wire, Session) {
         (self.wire, self.session)
     }
@@ -360,15 +413,43 @@ impl Endpoint<'_> {
             let session = login.run(&mut wire).await?;
             Ok::<_, PgError>(Connection { wire, session })
         };
-        let mut connection = match with(Settings::All).await {
-            Err(error) if settings::are_unknown(&error) => with(Settings::Minimal).await?,
-            result => result?,
+        let (accepted, logged_in) = match with(Settings::All).await {
+            Err(error) if settings::are_unknown(&error) => {
+                (Settings::Minimal, with(Settings::Minimal).await)
+            }
+            result => (Settings::All, result),
         };
-        let more = settings::after_login(config, connection.server_version());
-        if !more.is_empty() && replication != Replication::Physical {
-            connection.batch_execute(&more).await?;
+        let mut connection = logged_in.map_err(|error| self.login_error(error))?;
+        // Neither of these runs SQL.
+        if config.is_console || replication == Replication::Physical {
+            return Ok(connection);
         }
+        let required = settings::required(config);
+        let (pid, differing) = connection.compare_settings(required).await?;
+        // A pooler invents the process ID that it reports at login, but so do some other proxies.
+        let is_direct = pid == Some(connection.backend_pid());
+        if !is_direct && !exclusive::is_dedicated(&mut connection.wire).await? {
+            let mut other = with(accepted).await?;
+            if !exclusive::stays_separate(&mut connection.wire, &mut other.wire).await? {
+                let what = format!(
+                    "{} is a connection pooler that shares server sessions between its clients",
+                    self.host
+                );
+                return Err(PgError::check(&POOLER, what));
+            }
+        }
+        connection.apply_settings(&differing).await?;
         Ok(connection)
+    }
+
+    fn login_error(&self, error: PgError) -> PgError {
+        match error.server_error() {
+            Some(rejection) if settings::are_rejected_by_pooler(&error) => {
+                let what = format!("{} is a connection pooler: {rejection}", self.host);
+                PgError::check(&POOLER, what)
+            }
+            Some(_) | None => error,
+        }
     }
 
     async fn open(

@@ -1,8 +1,7 @@
 //! Reads the facts that [`pgcapture_engine::doctor`] judges from a source database.
 //!
 //! Each group of facts is read in its own read-only transaction with timeouts, from catalogs and
-//! statistics only. No user table is read or locked. The timeouts are local to the transaction,
-//! because behind a pooler a session setting would reach the application's sessions.
+//! statistics only. No user table is read or locked.
 
 mod replication;
 mod session;
@@ -17,7 +16,7 @@ use pgcapture_engine::doctor::{
 };
 use tokio::time::{Instant, timeout_at};
 
-use self::session::{Prober, Session, login_error, out_of_time, probe_error};
+use self::session::{Prober, Session, out_of_time, probe_error};
 use super::{Config, Connection, Host, PgError, Replication, catalog::try_replication};
 
 const APPLICATION_NAME: &str = "pgcapture-doctor";
@@ -42,7 +41,7 @@ pub fn inspect<'a>(
                 waited: budget,
             })
         });
-        let (connection, config) = connected.map_err(|error| login_error(&error))?;
+        let (connection, config) = connected.map_err(|error| probe_error(&error))?;
         Ok(read_all(connection, &config, spec, deadline).await)
     })
 }
@@ -50,9 +49,6 @@ pub fn inspect<'a>(
 /// Connects to the primary, or to a standby if no host is a primary.
 async fn connect(config: &Config) -> Result<(Connection, Config), PgError> {
     let any = config.clone().with_application_name(APPLICATION_NAME);
-    // Without this setting, the login ends with a `SET search_path`. Behind a pooler, that would remain
-    // in a server session that the application uses next.
-    let any = any.with_setting("search_path", "pg_catalog, pg_temp");
     let primary = any.clone().on_primary();
     match Connection::connect(&primary, Replication::Off).await {
         Err(PgError::WrongServerRole { .. }) if any != primary => {

@@ -1,4 +1,4 @@
-//! A real PgBouncer in transaction pooling mode in front of a test server.
+//! A real PgBouncer in front of a test server, by default in transaction pooling mode.
 
 use std::{env, fs, path::PathBuf};
 
@@ -22,6 +22,7 @@ pub struct PgBouncer {
     process: Option<Process>,
     port: Port,
     folder: Folder,
+    settings: String,
 }
 
 impl PgBouncer {
@@ -31,6 +32,11 @@ impl PgBouncer {
     ///
     /// Fails if PgBouncer is not installed or does not start.
     pub async fn start(server: &Server) -> Result<Self> {
+        Self::with_settings(server, "").await
+    }
+
+    /// Like [`Self::start`], with further lines for the `[pgbouncer]` section, which take precedence.
+    pub async fn with_settings(server: &Server, settings: &str) -> Result<Self> {
         let path = env::var_os("PATH").unwrap_or_default();
         let directories = env::split_paths(&path).chain([PathBuf::from("/usr/sbin")]);
         let program = directories
@@ -42,6 +48,7 @@ impl PgBouncer {
             process: None,
             port: Port::reserve()?,
             folder: Folder::new(None)?,
+            settings: settings.to_owned(),
         };
         pooler.configure(server)?;
         let folder = pooler.folder.path();
@@ -66,7 +73,8 @@ impl PgBouncer {
         let text = format!(
             "[databases]\n{POOL} = host=127.0.0.1 port={target} dbname=postgres\n\
              [pgbouncer]\nlisten_addr = 127.0.0.1\nlisten_port = {port}\nunix_socket_dir =\n\
-             auth_type = trust\nauth_file = users\nadmin_users = {USER}\npool_mode = transaction\n"
+             auth_type = trust\nauth_file = users\nadmin_users = {USER}\npool_mode = transaction\n{}\n",
+            self.settings
         );
         Ok(fs::write(self.folder.path().join("pgbouncer.ini"), text)?)
     }

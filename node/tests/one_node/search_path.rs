@@ -1,8 +1,17 @@
-//! The node's sessions never execute objects that another role has planted in `public`.
+//! The node's sessions never execute objects that another role has planted in `public`, and their
+//! settings never reach the other clients of a pooler.
 
-use pgcapture_harness::{Consumer, Harness, Node, Result, SOURCE, Server};
+use pgcapture_actors::postgres::{Config, Connection, Replication};
+use pgcapture_harness::{Consumer, Harness, Node, PgBouncer, Result, SOURCE, Server, Session};
+use tokio::{
+    io::{AsyncReadExt as _, AsyncWriteExt as _, copy_bidirectional},
+    net::{TcpListener, TcpStream},
+};
 
-use crate::PROGRAM;
+use crate::{PROGRAM, T, support::setups::captured_with};
+
+/// Makes PgBouncer accept pgcapture's login, and drop its settings.
+const IGNORING: &str = "ignore_startup_parameters = intervalstyle,extra_float_digits,bytea_output";
 
 /// The application's objects, including shadows of built-in functions and operators in `public`
 /// that log each call.
@@ -55,5 +64,121 @@ async fn capture_dumps_and_tail_call_no_function_of_the_application() -> Result<
             .log()
             .contains("WARNING:  intercepted unnest")
     );
+    Ok(())
+}
+
+/// Returns the settings of as many server sessions as there are clients.
+async fn pooled_settings(clients: &[Session]) -> Result<Vec<String>> {
+    let all = "SELECT string_agg(name || '=' || setting, ' ' ORDER BY name) FROM pg_settings";
+    let mut settings = Vec::new();
+    for client in clients {
+        client.sql("BEGIN").await?;
+        settings.push(client.value(all).await?);
+    }
+    for client in clients {
+        client.sql("COMMIT").await?;
+    }
+    Ok(settings)
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_transaction_pooler_is_refused_before_a_session_is_changed() -> Result<()> {
+    let mut harness = captured_with(T, "").await?;
+    let round_robin = format!("{IGNORING}\nserver_round_robin = 1");
+    for settings in ["", IGNORING, &round_robin] {
+        let pooler = PgBouncer::with_settings(&harness.server, settings).await?;
+        let url = pooler.url();
+        let clients = [Session::connect(&url).await?, Session::connect(&url).await?];
+        let before = pooled_settings(&clients).await?;
+        harness.node.set("POOLER", &url);
+        let commands = "source add other --url $POOLER # 3: PGC-S72
+                        replica add r1 --source shop --kind source --url $POOLER # 3: PGC-S72
+                        replica add r2 --source shop --follow --url $POOLER # 3: PGC-S72
+                        doctor --url $POOLER --only pooler # 3: 1 error";
+        harness.node.run(commands).await?;
+        assert_eq!(pooled_settings(&clients).await?, before, "{settings}");
+    }
+    Ok(())
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_session_pooler_that_drops_the_settings_gets_them_after_the_login() -> Result<()> {
+    let server = Server::start().await?;
+    let defaults = "ALTER ROLE postgres SET search_path = public, pg_catalog;
+                    ALTER ROLE postgres SET bytea_output = 'escape';
+                    ALTER ROLE postgres SET lock_timeout = '1min'";
+    server.sql(defaults).await?;
+    let settings = format!("{IGNORING}\npool_mode = session");
+    let pooler = PgBouncer::with_settings(&server, &settings).await?;
+    let config = Config::parse(&pooler.url())?;
+    let mut connection = Connection::connect(&config, Replication::Off).await?;
+    for (name, pinned) in [
+        ("search_path", "pg_catalog, pg_temp"),
+        ("bytea_output", "hex"),
+        ("lock_timeout", "0"),
+        ("application_name", config.application_name()),
+    ] {
+        let value: String = connection.query_value(&format!("SHOW {name}"), &[]).await?;
+        assert_eq!(value, pinned);
+    }
+    drop(connection);
+    let application = Session::connect(&pooler.url()).await?;
+    let path = application.value("SHOW search_path").await?;
+    assert_eq!(path, "public, pg_catalog");
+    Ok(())
+}
+
+/// Forwards one connection, like a proxy that handles cancel requests itself: it reports another
+/// process ID. The startup parameters in `dropped` get a name that has no effect.
+async fn proxy_once(listener: TcpListener, port: u16, dropped: &[&str]) -> Result<()> {
+    let (mut client, _) = listener.accept().await?;
+    drop(listener);
+    let mut server = TcpStream::connect(("127.0.0.1", port)).await?;
+    let length = client.read_u32().await?;
+    let mut startup = vec![0; length as usize - 4];
+    client.read_exact(&mut startup).await?;
+    let mut startup = String::from_utf8(startup)?;
+    for name in dropped {
+        startup = startup.replace(name, &name.replace('_', "."));
+    }
+    server.write_u32(length).await?;
+    server.write_all(startup.as_bytes()).await?;
+    let mut tag = 0;
+    while tag != b'K' {
+        tag = server.read_u8().await?;
+        let length = server.read_u32().await?;
+        let mut body = vec![0; length as usize - 4];
+        server.read_exact(&mut body).await?;
+        if tag == b'K' {
+            body.fill(1);
+        }
+        let message = [&[tag][..], &length.to_be_bytes(), &body].concat();
+        client.write_all(&message).await?;
+    }
+    copy_bidirectional(&mut client, &mut server).await?;
+    Ok(())
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_proxy_that_rewrites_the_cancel_key_needs_no_second_connection() -> Result<()> {
+    let server = Server::start().await?;
+    for (replication, dropped) in [
+        (Replication::Off, &[][..]),
+        (Replication::Off, &["search_path"]),
+        (Replication::Database, &["search_path", "bytea_output"]),
+    ] {
+        let listener = TcpListener::bind("127.0.0.1:0").await?;
+        let address = listener.local_addr()?;
+        let config = Config::parse(&format!(
+            "postgres://postgres@{address}/postgres?sslmode=disable"
+        ))?;
+        let client = async {
+            let mut connection = Connection::connect(&config, replication).await?;
+            let rows = connection.simple_query("SHOW search_path").await?;
+            assert_eq!(rows[0].value::<String>()?, "pg_catalog, pg_temp");
+            Ok(())
+        };
+        tokio::try_join!(client, proxy_once(listener, server.port(), dropped))?;
+    }
     Ok(())
 }

@@ -56,6 +56,8 @@ pub const ALL: &[&ErrorCode] = &[
     &FOREIGN_SLOT,
     &OPEN_TRANSACTION,
     &POOLER,
+    &WALSENDER_SILENT,
+    &WAL_NOT_MEASURED,
     &HISTORY_DIVERGED,
     &HISTORY_NOT_COMMITTED,
     &TABLES_MISSING,
@@ -373,8 +375,8 @@ pub const POSITION_AHEAD: ErrorCode = ErrorCode {
     title: "the slot has advanced past the end of the change log",
     text: "The slot's confirmed position is after the end of the change log. Another client has read the \
            slot, or the change log was lost. PostgreSQL would silently skip the changes in between.",
-    next: "Restore the change log, or continue with a new slot and declare the gap to consumers: pgcapture \
-           source resume NAME --accept-gap.",
+    next: "Restore the change log, or accept the loss and continue after the gap: pgcapture source \
+           resume NAME --accept-gap.",
 };
 
 pub const CATCH_UP_UNAVAILABLE: ErrorCode = ErrorCode {
@@ -587,10 +589,29 @@ pub const OPEN_TRANSACTION: ErrorCode = ErrorCode {
 pub const POOLER: ErrorCode = ErrorCode {
     code: "PGC-S72",
     title: "the address points to a connection pooler",
-    text: "The pooler forwards SQL but rejects replication connections, as pgbouncer does before 1.23. A \
-           slot created through it could not be read and would retain WAL indefinitely, so nothing was \
-           created.",
+    text: "The pooler shares server sessions between its clients, as in transaction mode, so pgcapture's \
+           settings and locks would reach the application. Or it rejects pgcapture's startup parameters, or \
+           replication connections, as PgBouncer does before 1.23. Nothing was created or changed.",
     next: "Specify PostgreSQL's own host and port, not the pooler's.",
+};
+
+pub const WALSENDER_SILENT: ErrorCode = ErrorCode {
+    code: "PGC-S73",
+    title: "the walsender does not respond",
+    text: "The PostgreSQL process that streams the slot sends neither changes nor replies, so changes are \
+           delayed. It may be decoding a very large transaction, waiting for a lock, or stopped, or the \
+           network may be down. After two minutes of silence the node reconnects. No change is lost.",
+    next: "Check the lag with `pgcapture source show NAME`, and the walsender with: SELECT pid, wait_event, \
+           pg_blocking_pids(pid) FROM pg_stat_activity WHERE backend_type = 'walsender';",
+};
+
+pub const WAL_NOT_MEASURED: ErrorCode = ErrorCode {
+    code: "PGC-S74",
+    title: "the retained WAL of a paused source is unknown",
+    text: "The node measures how much WAL PostgreSQL retains for a paused source. It cannot query the \
+           database, or the slot is missing or invalidated. Without a usable slot, the source declares a gap \
+           when it is resumed.",
+    next: "Check the database and the slot: pgcapture doctor NAME",
 };
 
 pub const TABLES_MISSING: ErrorCode = ErrorCode {

@@ -63,13 +63,20 @@ impl Listening {
             parameter("server_version", "15.0"),
             parameter("in_hot_standby", "off"),
             parameter("default_transaction_read_only", "off"),
+            frame(b'K', "\0\0\0\x07\0\0\0\0"),
             frame(b'Z', "I"),
         ];
         to_client.write_all(&login.concat()).await.unwrap();
         assert_eq!(from_client.read_u8().await.unwrap(), b'Q');
-        let setting = read_body(&mut from_client).await;
-        assert!(setting.starts_with(b"SET search_path"), "{setting:?}");
-        let done = [frame(b'C', "SET\0"), frame(b'Z', "I")];
+        let check = read_body(&mut from_client).await;
+        assert!(check.starts_with(b"SELECT"), "{check:?}");
+        // One text column with the process ID of the login, and no setting that differs.
+        let done = [
+            frame(b'T', [&b"\0\x01pid\0"[..], &[0; 18]].concat()),
+            frame(b'D', "\0\x01\0\0\0\x017"),
+            frame(b'C', "SELECT 1\0"),
+            frame(b'Z', "I"),
+        ];
         to_client.write_all(&done.concat()).await.unwrap();
         assert_eq!(from_client.read_u8().await.unwrap(), b'Q');
         let command = read_body(&mut from_client).await;

@@ -37,10 +37,6 @@ use crate::postgres::{
     secret::Secret,
 };
 
-/// With this client encoding, the server sends text as stored, regardless of the database's
-/// encoding.
-pub(super) const AS_STORED: &str = "SET client_encoding = 'SQL_ASCII'";
-
 /// The replication mode of a connection.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub enum Replication {
@@ -65,23 +61,21 @@ pub(super) struct Login<'a> {
 }
 
 impl Login<'_> {
-    /// Logs in and waits until the server is ready.
+    /// Logs in and waits until the server is ready. Sends no statement.
     pub(super) async fn run(self, wire: &mut Wire) -> Result<Session, PgError> {
         let mut out = BytesMut::new();
         let mut parameters = vec![
             ("user", self.config.user.as_str()),
             ("database", self.config.database.as_str()),
-            ("application_name", self.config.application_name.as_str()),
             ("client_encoding", "UTF8"),
         ];
+        // A minimal login probably reaches PgBouncer, which would leave the name in its server sessions
+        // for clients that have none. It is set after the login instead, unless that runs no SQL.
+        if self.settings == Settings::All || self.replication == Replication::Physical {
+            parameters.push(("application_name", self.config.application_name.as_str()));
+        }
         if !self.config.is_console {
-            // Make the text format of values independent of the role's and the database's settings.
-            parameters.extend([
-                ("datestyle", "ISO, YMD"),
-                ("intervalstyle", "postgres"),
-                ("extra_float_digits", "3"),
-                ("bytea_output", "hex"),
-            ]);
+            parameters.extend(settings::TEXT_FORMATS);
             parameters.extend(settings::at_login(self.config, self.settings));
         }
         match self.replication {
@@ -92,13 +86,7 @@ impl Login<'_> {
         frontend::startup_message(parameters, &mut out).map_err(|error| unwritable(&error))?;
         wire.send(&out).await?;
         self.authenticate(wire).await?;
-        let session = wire.until_ready().await?;
-        // A SQL_ASCII database needs no conversion, but the server would reject any text that is
-        // not valid UTF-8, including names in its catalog.
-        if session.server_encoding == "SQL_ASCII" && self.replication != Replication::Physical {
-            wire.query(AS_STORED).await?;
-        }
-        Ok(session)
+        wire.until_ready().await
     }
 
     async fn authenticate(&self, wire: &mut Wire) -> Result<(), PgError> {

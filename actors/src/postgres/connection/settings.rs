@@ -1,9 +1,10 @@
 //! Session settings that every connection relies on, overriding those of the role and the database.
 //!
-//! They are sent in the startup message, so they apply immediately and cost no round trip. Settings
-//! that only some major versions have follow in a `SET`. Some poolers and proxies reject unknown
-//! startup parameters, and the login is then retried with a minimal set ([`Settings::Minimal`]). Others
-//! drop them silently, so the search path is also set after every login.
+//! They are sent in the startup message, so they apply immediately. Some poolers and proxies reject
+//! unknown startup parameters, and the login is then retried with fewer ([`Settings::Minimal`]). Others
+//! drop them silently. The settings are therefore read after every login, and any that differ are set.
+
+use std::collections::BTreeMap;
 
 use crate::postgres::{
     config::{Config, TargetSession},
@@ -15,7 +16,7 @@ use crate::postgres::{
 pub(super) enum Settings {
     /// All settings that PostgreSQL 14 and later support.
     All,
-    /// Omit the settings in [`PINNED_SETTINGS`].
+    /// Omit the settings in [`PINNED_SETTINGS`], and the application name.
     Minimal,
 }
 
@@ -23,6 +24,14 @@ pub(super) enum Settings {
 /// there with better-matching argument types would replace the built-in one in our queries, and run
 /// with our privileges.
 const SEARCH_PATH: &str = "pg_catalog, pg_temp";
+
+/// Makes the text format of values independent of the role's and the database's settings.
+pub(super) const TEXT_FORMATS: [(&str, &str); 4] = [
+    ("datestyle", "ISO, YMD"),
+    ("intervalstyle", "postgres"),
+    ("extra_float_digits", "3"),
+    ("bytea_output", "hex"),
+];
 
 /// Disables timeouts that would cancel our statements, and pins defaults that would change their
 /// meaning. A caller that wants a timeout sets it after login.
@@ -56,29 +65,27 @@ pub(super) fn at_login(config: &Config, settings: Settings) -> Vec<(&str, &str)>
     parameters
 }
 
-/// Returns the statements to run after the login on a server of this version; may be empty.
-pub(super) fn after_login(config: &Config, server_version: u32) -> String {
-    let mut statements = String::new();
-    if config.is_console {
-        return statements;
-    }
-    if config
-        .settings
-        .iter()
-        .all(|(name, _)| name != "search_path")
-    {
-        statements.push_str(&format!("SET search_path = {SEARCH_PATH};"));
-    }
-    if server_version >= 170_000 {
-        statements.push_str("SET transaction_timeout = 0;");
-    }
-    statements
+/// Returns the value that each setting must have after the login, if the server has the setting.
+pub(super) fn required(config: &Config) -> BTreeMap<&str, &str> {
+    let mut required = BTreeMap::from(TEXT_FORMATS);
+    required.insert("application_name", config.application_name.as_str());
+    // Servers before version 17 would reject this in the startup message.
+    required.insert("transaction_timeout", "0");
+    required.extend(at_login(config, Settings::All));
+    required.remove("options");
+    required
 }
 
 /// Returns whether the login was rejected because of an unknown setting.
 pub(super) fn are_unknown(error: &PgError) -> bool {
     // PgBouncer reports protocol_violation. PostgreSQL before 14 reports undefined_object.
     ["08P01", "42704"].iter().any(|it| error.has_sqlstate(it))
+}
+
+/// Returns whether a pooler rejected a startup parameter. PostgreSQL reports another SQLSTATE.
+pub(super) fn are_rejected_by_pooler(error: &PgError) -> bool {
+    let rejection = error.server_error().filter(|it| it.sqlstate == "08P01");
+    rejection.is_some_and(|it| it.message.contains("startup parameter"))
 }
 
 #[cfg(test)]

@@ -91,19 +91,6 @@ pub(super) fn probe_error(error: &PgError) -> ProbeError {
     }
 }
 
-/// PgBouncer rejects the session settings at login unless it is configured to ignore them.
-pub(super) fn login_error(error: &PgError) -> ProbeError {
-    let rejection = error.server_error().filter(|it| it.sqlstate == "08P01");
-    if !rejection.is_some_and(|it| it.message.contains("startup parameter")) {
-        return probe_error(error);
-    }
-    ProbeError {
-        code: &source::POOLER,
-        reason: source::POOLER.title,
-        message: with_causes(error),
-    }
-}
-
 pub(super) const fn out_of_time() -> ProbeError {
     ProbeError {
         code: &source::SERVER_UNAVAILABLE,
