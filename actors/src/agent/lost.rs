@@ -167,23 +167,33 @@ impl Lost {
         Self::new(&codes::SLOT_MISSING, "slot_dropped", detail)
     }
 
-    /// The change log already ends with an open gap. The entry that closes it gets the same reason.
+    /// The change log already ends with an open gap. The entry that closes it repeats its reason and
+    /// its detail.
     pub(super) fn already_declared(declared: Option<Gap>) -> Self {
-        let detail = "the change log ends with a gap that has not been accepted yet".to_owned();
+        let detail = "the change log ends with a gap".to_owned();
         let unknown = Self::new(&codes::POSITION_AHEAD, "declared_before", detail);
         match declared {
-            Some(Gap { reason, .. }) => Self { reason, ..unknown },
+            Some(Gap { reason, detail, .. }) => Self {
+                reason,
+                detail,
+                ..unknown
+            },
             None => unknown,
         }
     }
 
-    /// Another owner has declared a gap. This node's change log gets a gap with the same reason.
-    pub(super) fn declared_by_another(gap: &cluster::Gap) -> Self {
-        let from = gap.from;
+    /// The cluster state has an open gap, and this node's change log gets a gap with the same reason.
+    /// `last` is the gap that this change log ends with. Only a change log stores a gap's detail.
+    pub(super) fn open_in_cluster(gap: &cluster::Gap, last: Option<&Gap>) -> Self {
+        let cluster::Gap { from, reason, .. } = gap;
+        let same = last.filter(|it| it.to.is_none() && it.reason == reason.as_str());
         Self {
             error_code: &codes::POSITION_AHEAD,
-            reason: Cow::Owned(gap.reason.clone()),
-            detail: format!("a gap was declared at {from} and has not been accepted yet"),
+            reason: Cow::Owned(reason.clone()),
+            detail: same.map_or_else(
+                || format!("a gap was declared at {from} ({reason})"),
+                |it| it.detail.clone(),
+            ),
         }
     }
 }

@@ -173,12 +173,12 @@ impl TakeOver<'_> {
         };
         let found = SlotFindings {
             position: find_position(spec, &probe, self.config.database(), is_new)?,
-            declared,
             pending_loss: if is_other_server {
                 Some(Lost::other_server())
             } else {
-                self.find_pending_loss(publication_oid)
+                self.find_pending_loss(publication_oid, declared.as_ref())
             },
+            declared,
             is_new,
         };
         // Connect only after the ownership checks, so that only one of two competing agents opens a
@@ -252,14 +252,14 @@ impl TakeOver<'_> {
 
     /// Returns a loss that is independent of the slot's position. Either the publication was
     /// recreated, or an owner has declared a gap that has not been accepted.
-    fn find_pending_loss(&self, publication_oid: u32) -> Option<Lost> {
+    fn find_pending_loss(&self, publication_oid: u32, last: Option<&Gap>) -> Option<Lost> {
         let is_remade = self
             .publication
             .is_some_and(|known| known != publication_oid);
         let open = self.slot_context.open_gap.as_ref();
         is_remade
             .then(|| Lost::publication(&self.parts.spec))
-            .or_else(|| open.map(Lost::declared_by_another))
+            .or_else(|| open.map(|gap| Lost::open_in_cluster(gap, last)))
     }
 
     /// Commits the OID of the source's publication to the cluster state. Returns whether it is

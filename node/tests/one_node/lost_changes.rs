@@ -79,7 +79,7 @@ async fn lost_and_accepted(
     let reported = (gap.reason.as_str(), gap.to_lsn);
     assert_eq!(reported, (reason, 0), "the end of the gap is unknown");
     has_metrics(&harness.node, &[&format!("{counted} 1\n")]).await?;
-    let from = Some(gap.from_lsn);
+    let (from, detail) = (Some(gap.from_lsn), gap.detail);
     let open = (from, None, reason.to_owned());
     assert_eq!(listed_gaps(&harness).await?, [open]);
 
@@ -91,6 +91,7 @@ async fn lost_and_accepted(
     harness.server.sql("INSERT INTO t VALUES (9)").await?;
     let gap = next_gap(&mut watcher).await?;
     assert!(gap.to_lsn > gap.from_lsn && gap.from_lsn > 0, "{gap:?}");
+    assert_eq!(gap.detail, detail, "the gap's end repeats its cause");
     let closed = (from, Some(gap.to_lsn), reason.to_owned());
     assert_eq!(listed_gaps(&harness).await?, std::slice::from_ref(&closed));
     assert_eq!(watcher.take_until(9).await?, [9]);
@@ -174,7 +175,9 @@ async fn a_slot_advanced_by_another_client_halts_until_the_gap_is_accepted() -> 
     server.sql(read).await?;
     node.run("source resume shop").await?;
     node.until_state("shop", "halted").await?;
-    node.until_diagnostic("shop", "PGC-S29").await?;
+    let diagnostic = node.until_diagnostic("shop", "PGC-S29").await?;
+    // The source continues with the slot that it has.
+    assert!(!diagnostic.next.contains("new slot"), "{diagnostic:?}");
     node.run(ACCEPT).await?;
     node.until_state("shop", "following").await?;
     let mut consumer = node.join("shop", &[]).await?;

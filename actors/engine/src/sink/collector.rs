@@ -421,6 +421,22 @@ impl Collector {
         });
     }
 
+    /// A gap arrives first without its end (`to` is zero), and again once the source continues. A dump
+    /// before the end would have to be repeated, so the first message only lists the tables as stale.
+    fn request_after_gap(&mut self, cause: &str, at: Lsn, to: Lsn) {
+        let reason = format!("the stream has a gap ({cause})");
+        if to == Lsn::ZERO {
+            self.open.work.requests.push(Request {
+                table: None,
+                reason: format!("{reason}; accept it on the source before a resync"),
+                after: at,
+                is_approved: false,
+            });
+        } else {
+            self.request(None, reason, at.max(to));
+        }
+    }
+
     /// Starts new work with `bodies`. Returns whether there are any.
     fn add_barrier(&mut self, message: &Message, bodies: Vec<Body>) -> bool {
         if bodies.is_empty() {
@@ -546,8 +562,7 @@ impl Collector {
         }
         // Even if it is not new: a repeated resync is safer than a missed one.
         if let Some(gap) = &rest.gap {
-            let reason = format!("the stream has a gap ({})", gap.reason);
-            self.request(None, reason, at.max(Lsn(gap.to_lsn)));
+            self.request_after_gap(&gap.reason, at, Lsn(gap.to_lsn));
         }
         if !is_new {
             return Ok(false);

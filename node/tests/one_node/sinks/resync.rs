@@ -41,12 +41,20 @@ async fn a_resync_removes_rows_after_a_gap_and_after_a_narrower_filter() -> Resu
     it.server.sql(lost).await?;
     it.node.start_again().await?;
     it.node.until_state("shop", "halted").await?;
+    // The tables are stale at once, but they are dumped only after the gap has ended.
+    let waits = |sink: &Value| sink["stale"][0]["approved"] == false;
+    it.node.until("sink show auto", waits).await?;
+    let dumps_before = it.node.rows("dump ls").await?.len();
     it.node.run("source resume shop --accept-gap").await?;
     it.until_files("auto/public/t", COLUMNS, ROWS_OF_T).await?;
     until_settled(&it.node, "auto").await?;
+    let dumps = it.node.rows("dump ls").await?;
+    assert_eq!(dumps.len(), dumps_before + 1, "{dumps:?}");
 
-    let waits = |sink: &Value| sink["stale"][0]["approved"] == false;
-    it.node.until("sink show manual", waits).await?;
+    let has_ended =
+        |sink: &Value| sink["stale"][0]["reason"] == "the stream has a gap (slot_dropped)";
+    let manual = it.node.until("sink show manual", has_ended).await?;
+    assert!(waits(&manual), "{manual}");
     let repair = "sink show manual # gap … sink resync manual --stale
                   cluster health # 3: sink manual has stale tables
                   sink resync manual --tables public.missing # 4: public.missing

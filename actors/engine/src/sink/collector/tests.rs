@@ -549,6 +549,21 @@ fn gaps_and_rewritten_tables_need_a_resync() {
 }
 
 #[test]
+fn a_gap_starts_a_dump_only_once_its_end_is_known() {
+    for (to_lsn, is_approved) in [(0, false), (90, true)] {
+        let gap = CaptureMessage {
+            gap: Some(wire::Gap {
+                to_lsn,
+                ..Default::default()
+            }),
+            ..CaptureMessage::default()
+        };
+        let work = Session::new(&[]).work([gap]);
+        assert_eq!(work[0].requests[0].is_approved, is_approved);
+    }
+}
+
+#[test]
 fn a_rename_that_would_escape_a_rule_halts_the_sink() {
     let renamed = || {
         statement(TableSchema {
