@@ -98,6 +98,10 @@ async fn diagnose(global: &Global, args: DoctorArgs) -> Result<(), Failure> {
     }
     if args.fix_sql {
         output::data(&show::fix_script(&report)?)?;
+        if report.findings.iter().all(|it| it.sql.is_empty()) {
+            let text = "no finding has a fix in SQL, so the script has no statement\n";
+            output::notice(global, text);
+        }
     } else if global.output.is_human_readable() {
         output::data(&show::text(&report, global.output == Format::Wide))?;
     } else if global.output == Format::Ndjson {

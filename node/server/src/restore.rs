@@ -115,7 +115,7 @@ impl Restore {
             sinks::pause_all(Arc::make_mut(&mut backup.replicated.state));
         }
         let node = config.node.name.clone();
-        let mut actions = report::actions(&backup, &node, &sources, &findings);
+        let mut actions = report::actions(&backup, &node, &sources, &findings, &missing_passwords);
         actions.extend(unknown_slots.iter().map(report::unknown_slot));
         let state = Arc::make_mut(&mut backup.replicated.state);
         let unknown_logs = logs.iter().filter(|it| !state.sources.contains_key(*it));
@@ -123,6 +123,7 @@ impl Restore {
         let added = unknown_slots.iter();
         let added = added.filter_map(|(slot, _)| slot.strip_suffix(SLOT_SUFFIX));
         raise_unused_epochs(state, added, &logs);
+        let unchecked = missing_passwords.iter().map(report::missing_password);
         let listen = || config.node.listen.to_string();
         Ok(Self {
             backup,
@@ -133,7 +134,7 @@ impl Restore {
             address: config.node.advertise.clone().unwrap_or_else(listen),
             old_nodes,
             old_sessions,
-            unchecked: [missing_passwords, unreachable].concat(),
+            unchecked: unchecked.chain(unreachable).collect(),
             actions,
         })
     }

@@ -71,10 +71,12 @@ pub(super) async fn check(
 }
 
 fn connection(args: &DatabaseArgs) -> Result<Config, Failure> {
-    let url = address::complete(args.url.as_deref().unwrap_or_default())?;
+    // Exit code 3 would mean that a check of the database has failed.
+    let url = address::complete(args.url.as_deref().unwrap_or_default());
+    let url = url.map_err(|failure| Failure { exit: 2, ..failure })?;
     let parsed = Config::parse(&url);
     let mut config =
-        parsed.map_err(|error| Failure::new(3, error.error_code(), error.to_string()))?;
+        parsed.map_err(|error| Failure::new(2, error.error_code(), error.to_string()))?;
     if let Some(reference) = config.key_password_reference().cloned() {
         config = config.with_key_password(secret(&reference)?);
     }

@@ -172,7 +172,8 @@ pub(crate) fn verdict(report: &ReportView, is_script: bool) -> Result<(), Failur
         (count, _) => (3, format!("the checks found {count} error(s)")),
     };
     let next = match (is_script, has_sql) {
-        (true, _) => "review and run the script, then run the command without --fix-sql",
+        (true, true) => "review and run the script, then run the command without --fix-sql",
+        (true, false) => "run the command without --fix-sql, and follow the steps in the report",
         (false, true) => "follow the steps in the report; --fix-sql prints the SQL as a script",
         (false, false) => "follow the steps in the report, or skip a check with --ignore",
     };

@@ -49,6 +49,8 @@ const LOG_START_TIMEOUT: Duration = Duration::from_secs(30);
 /// Interval for polling the replica's position. Each poll that finds progress costs a Raft write.
 const POLL_INTERVAL: Duration = Duration::from_millis(500);
 
+/// Errors in the change log itself, at which a resumed replica would halt again.
+const LOST_CHANGES: [&ErrorCode; 2] = [&apply::GAP, &apply::BROKEN_LOG];
 /// Errors that a new copy of the table resolves.
 const ROW_CONFLICTS: [&ErrorCode; 2] = [&apply::ROW_MISSING, &apply::ROW_EXISTS];
 /// Errors that a new copy of the table would hit as well.
@@ -355,6 +357,14 @@ impl StatusTracker {
             return diagnostic;
         }
         let name = &self.replica;
+        if LOST_CHANGES.iter().any(|it| it.code == diagnostic.code) {
+            let next = format!(
+                "{}. To remove the replica: pgcapture replica rm {name} --yes. To add it with an empty \
+                 database: pgcapture replica add {name} --source SOURCE --follow --url URL",
+                diagnostic.next
+            );
+            return Diagnostic { next, ..diagnostic };
+        }
         let skip = format!("replica skip {name}");
         let advice = diagnostic.next.replace("replica skip NAME", &skip);
         let mut next = format!("{advice}. To resume: pgcapture replica resume {name}");

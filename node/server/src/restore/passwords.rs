@@ -18,6 +18,15 @@ pub(super) struct Passwords {
     replicas: Secrets,
 }
 
+/// A password file that the operator has not put into the new data directory.
+#[derive(Debug)]
+pub(super) struct MissingPassword {
+    /// `source` or `replica`.
+    pub(super) kind: &'static str,
+    pub(super) name: String,
+    pub(super) file: String,
+}
+
 /// Returns the references of the passwords that the node stores in `data_dir`.
 pub(crate) fn stored_passwords(data_dir: &Path, state: &State) -> Vec<String> {
     let Passwords {
@@ -60,9 +69,8 @@ impl Passwords {
         self.replicas.connection_of(replica)
     }
 
-    /// Points the `stored` references to this data directory. Returns a message for each file that
-    /// is missing there.
-    pub(super) fn relocate(&self, state: &mut State, stored: &[String]) -> Vec<String> {
+    /// Points the `stored` references to this data directory. Returns the files that are missing there.
+    pub(super) fn relocate(&self, state: &mut State, stored: &[String]) -> Vec<MissingPassword> {
         let sources = state.sources.iter_mut();
         let sources = sources.map(|(name, it)| ("source", name, &mut it.definition.password));
         let dump_sources = state.replicas.iter_mut();
@@ -85,9 +93,11 @@ impl Passwords {
             let path = self.data_dir.join(within.unwrap_or(old));
             *file = path.display().to_string();
             if !path.is_file() {
-                missing.push(format!(
-                    "the password of {kind} {name} is not in the backup: write it to {file}"
-                ));
+                missing.push(MissingPassword {
+                    kind,
+                    name: name.clone(),
+                    file: file.clone(),
+                });
             }
         }
         missing

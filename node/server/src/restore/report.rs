@@ -15,6 +15,7 @@ use pgcapture_engine::{
     },
 };
 
+use super::passwords::MissingPassword;
 use crate::sinks::StoredSink;
 
 /// Returns the effects of a restore. `backup` has the prepared state.
@@ -23,6 +24,7 @@ pub(super) fn actions(
     node: &str,
     plans: &[SourcePlan],
     findings: &BTreeMap<String, SourceFindings>,
+    missing: &[MissingPassword],
 ) -> Vec<String> {
     let (header, state) = (&backup.header, &*backup.replicated.state);
     let taken_at = Timestamp::from_microsecond(header.taken_at.unix_micros()).unwrap_or_default();
@@ -41,7 +43,12 @@ pub(super) fn actions(
             .filter(|it| it.source.name == plan.name)
             .collect();
         lines.extend(plan.upgrade.as_ref().map(|it| upgrade(source, it)));
-        lines.push(outcome(source, plan, state, &sinks));
+        let is_unreachable = matches!(
+            plan.outcome,
+            SourceOutcome::Paused(PauseReason::Unreachable)
+        );
+        let unplanned = without_password(missing, "source", &plan.name).filter(|_| is_unreachable);
+        lines.push(unplanned.unwrap_or_else(|| outcome(source, plan, state, &sinks)));
         let database = findings.get(&plan.name).and_then(|it| it.database.as_ref());
         if plan.upgrade.is_none() && database.is_some_and(|it| it.is_read_only && it.has_slot) {
             lines.push(format!(
@@ -50,11 +57,11 @@ pub(super) fn actions(
                 plan.name
             ));
         }
-        lines.extend(
-            plan.replicas
-                .iter()
-                .map(|(name, it)| replica(name, *it, state)),
-        );
+        for (name, outcome) in &plan.replicas {
+            let is_unreachable = matches!(outcome, ReplicaOutcome::Unreachable);
+            let unplanned = without_password(missing, "replica", name).filter(|_| is_unreachable);
+            lines.push(unplanned.unwrap_or_else(|| replica(name, *outcome, state)));
+        }
         lines.extend(sinks.iter().map(|it| sink(it, plan)));
     }
     lines.push(format!(
@@ -63,6 +70,22 @@ pub(super) fn actions(
          receives any gap"
     ));
     lines
+}
+
+pub(super) fn missing_password(MissingPassword { kind, name, file }: &MissingPassword) -> String {
+    format!("the password of {kind} {name} is not in the backup: write it to {file}")
+}
+
+/// Describes a database that could not be inspected, if the cause is a missing password file.
+fn without_password(missing: &[MissingPassword], kind: &str, name: &str) -> Option<String> {
+    let found = missing
+        .iter()
+        .find(|it| it.kind == kind && it.name == name)?;
+    Some(format!(
+        "{kind} {name}: cannot be inspected without its password; write it to {} and repeat this \
+         command to see its plan. With --skip-unreachable, the {kind} is paused instead",
+        found.file
+    ))
 }
 
 pub(super) fn unknown_slot((slot, database): &(String, String)) -> String {

@@ -113,6 +113,12 @@ async fn a_stored_password_stays_out_of_the_backup_and_the_restore_asks_for_it()
         file.display()
     );
     new.run(&asked).await?;
+    let plan = new.run(&format!("{RESTORE} --dry-run")).await?.stdout;
+    assert!(
+        plan.contains("source shop: cannot be inspected without its password"),
+        "{plan}"
+    );
+    assert!(!plan.contains("correct its address"), "{plan}");
     fs::write(&file, format!("{PASSWORD}\n"))?;
     restore(&mut new, "--paused", "source shop: is paused").await?;
     new.until_state("shop", "paused").await?;

@@ -108,6 +108,11 @@ async fn lost_changes_are_a_gap_and_targets_that_have_them_continue() -> Result<
         it["trouble"]["code"] == "PGC-A04"
     })
     .await?;
+    let next = node.json("replica show lagging").await?["trouble"]["next"].to_string();
+    assert!(
+        next.contains("replica rm lagging") && !next.contains("resume"),
+        "{next}"
+    );
     assert_eq!(lagging.value(IDS).await?, "1");
     every_consumer_gets_the_gap_and_row_3(node).await?;
 

@@ -347,9 +347,13 @@ async fn no_check_passes_without_a_login() -> Result<()> {
          doctor --url $URL --password hunter2 # 2: env:NAME
          doctor --url $URL --password env:UNSET_PASSWORD # 2: UNSET_PASSWORD
          doctor --url $URL --fix-sql -o json # 2: --fix-sql
+         doctor --url mysql://u@h/d # 2: PGC-S01
+         doctor --url postgres://u@h:port/d # 2: PGC-S01
          doctor --tables t # 2: --url
          doctor $URL # 2: pass it with --url";
     shell.run(lines).await?;
+    let no_fix = shell.run("doctor --url $URL --only D01 --fix-sql").await?;
+    assert!(no_fix.stderr.contains("no finding has a fix"), "{no_fix:?}");
     let without_node = Report::of(&shell, "").await?;
     assert_eq!(without_node.0["passed"], 0);
     without_node.expect("D41 error pass --url\nD01 not_run\nD36 not_run")
