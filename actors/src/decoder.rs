@@ -14,6 +14,8 @@ mod wal;
 
 mod backlog;
 
+mod silence;
+
 mod restart_points;
 
 mod workarounds;

@@ -120,11 +120,10 @@ groups:
         for: 30m
         labels: {severity: warning}
         annotations:
-          summary: The source {{ $labels.source }} is paused. PostgreSQL retains WAL for it, and no node measures how much.
+          summary: The source {{ $labels.source }} is paused, and PostgreSQL retains WAL for it.
           runbook: docs/alerts.md#pgcapturesourcepaused
 
-      # A source learns its lag from the walsender, so a stuck walsender leaves the lag at 0. Retained WAL is measured
-      # on another connection, and the received position advances even while the captured tables are idle.
+      # The received position advances even while the captured tables are idle. A paused source has its own alert.
       - alert: PgcaptureSourceStalled
         expr: |
           group by (job, source) (
@@ -132,6 +131,7 @@ groups:
             and pgcapture_slot_wal_retained_bytes{job=~"pgcapture.*"}
               - min_over_time(pgcapture_slot_wal_retained_bytes{job=~"pgcapture.*"}[300s]) > 64 * 1024
           )
+          unless on (job, source) pgcapture_slot_state{job=~"pgcapture.*", state="paused"} == 1
         for: 5m
         labels: {severity: critical}
         annotations:

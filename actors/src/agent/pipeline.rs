@@ -78,7 +78,11 @@ pub(super) async fn run(parts: &Arc<PipelineParts>) -> Result<(), AgentError> {
         source = %spec.source, slot = %spec.slot, epoch = %spec.epoch,
         resume = %started.taken.resume_lsn, took = ?started.since.elapsed(), "reading the slot"
     );
-    parts.status.send_modify(|status| status.diagnostic = None);
+    parts.status.send_modify(|status| {
+        status.diagnostic = None;
+        // The previous run may have seen WAL that a failover has since discarded.
+        status.server_end_lsn = status.server_end_lsn.min(started.taken.server_end_lsn);
+    });
     lost::init_counters(&spec.source);
     match read(parts, &publisher, publisher_failure, &mut started).await {
         Ok(ReadOutcome::Drained) => Ok(()),

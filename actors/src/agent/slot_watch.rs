@@ -1,5 +1,5 @@
-//! Polls the slot's health and the publication's identity with SQL, because the replication stream
-//! does not report them.
+//! Polls the slot's health, the end of the WAL and the publication's identity with SQL, because the
+//! replication stream does not report them.
 //!
 //! The probe runs every few seconds and is shared with the node's other agents. It opens a new
 //! connection each time, because a persistent session would block a smart shutdown of the server.
@@ -137,19 +137,17 @@ impl SlotWatch {
             return ProbeOutcome::Healthy;
         };
         let retained = slot.retained_bytes;
-        self.parts
-            .status
-            .send_modify(|status| status.wal_retained_bytes = retained);
+        let server_end = self.history.position_of_end(found.flush_lsn);
+        self.parts.status.send_modify(|status| {
+            status.wal_retained_bytes = retained;
+            status.server_end_lsn = status.server_end_lsn.max(server_end);
+        });
         let is_over = spec
             .wal_guard
             .is_some_and(|guard| retained >= guard.limit_bytes);
-        // A negative value means that the server may invalidate the slot at its next checkpoint.
-        let safe = slot
-            .safe_wal_size
-            .map(|safe| u64::try_from(safe).unwrap_or(0));
         let over_limit = match (budget, spec.wal_guard) {
             (Some(budget), Some(guard)) => {
-                let forecast = budget.observe(started.elapsed(), retained, safe);
+                let forecast = budget.observe(started.elapsed(), retained, slot.safe_bytes());
                 self.report_forecast(forecast);
                 let is_reached = forecast.level == WalLevel::Reached;
                 is_reached.then_some(ProbeOutcome::OverLimit(guard, forecast))

@@ -15,7 +15,7 @@ mod tests;
 #[cfg(test)]
 mod walsender;
 
-use std::{pin::pin, time::Duration};
+use std::{pin::pin, sync::Arc, time::Duration};
 
 use pgcapture_engine::{
     codes::source as codes,
@@ -32,6 +32,7 @@ use crate::{
     decoder::{
         actor::{NewStream, ReadUpTo, Until},
         backlog::BacklogProbe,
+        silence::SilenceWatch,
         slot_reader::{ModeExit, SlotReader},
     },
     postgres::{
@@ -76,6 +77,7 @@ impl SlotReader {
         let mut hold = pin!(hold);
         let (mut is_holding, mut is_leaving) = (false, false);
         let mut probe = BacklogProbe::new(self.read_position().reached);
+        let mut silence = SilenceWatch::new(&self.spec, Arc::clone(&self.status));
         loop {
             stream.set_backlog(self.read_position().backlog)?;
             let is_fast = stream.is_fast();
@@ -88,6 +90,7 @@ impl SlotReader {
                 requested = self.progress_requests.due() => Step::ProgressRequested(requested),
                 () = &mut hold, if is_holding => Step::HoldExpired,
                 received = stream.receive() => Step::Received(received?),
+                () = silence.tick() => continue,
             };
             match step {
                 Step::Drained => {
@@ -104,6 +107,7 @@ impl SlotReader {
                     self.report_progress(position, &status).await?;
                 }
                 Step::Received(received) => {
+                    silence.record_message();
                     self.process_received(received, is_leaving).await?;
                     if !is_fast {
                         is_holding = false;

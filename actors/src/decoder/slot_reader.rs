@@ -425,7 +425,8 @@ impl SlotReader {
         self.status.send_modify(|status| {
             status.delays.received(position, clock::now());
             status.received_lsn = received;
-            status.server_end_lsn = server_end;
+            // The slot watch may know a later end, because a walsender reports only its own position.
+            status.server_end_lsn = status.server_end_lsn.max(server_end);
             status.row_count = rows;
             status.transaction_count = transactions;
         });

@@ -90,6 +90,9 @@ SEQUENCES = {
     "WAL grows, but the source keeps up": Case(
         "SourceStalled", {**WAL_GROWS, "slot_received_lsn_bytes": RISING}, (30,)
     ),
+    "WAL grows for a paused source": Case(
+        "SourceStalled", {**WAL_GROWS, "slot_received_lsn_bytes": OFF, "slot_state state=paused": ON}, (30,)
+    ),
     "a source without a limit": Case(
         "RetainedWalHigh", {"slot_wal_retained_bytes": ON, "slot_wal_guard_bytes": OFF}, (30,)
     ),

@@ -24,6 +24,7 @@ mod logs;
 mod moving;
 mod operations;
 mod options;
+mod paused_wal;
 mod reach;
 mod reader;
 mod recheck;
@@ -33,6 +34,7 @@ mod same_server;
 mod secrets;
 mod server_end;
 mod setup;
+mod setup_lock;
 mod slot_waits;
 mod status;
 mod topic_capture;
@@ -63,7 +65,10 @@ use pgcapture_engine::{
 use tokio::{sync::watch, time::timeout};
 use tokio_util::sync::CancellationToken;
 
-use self::{allowlist::SecretAllowlist, host::Shared, running::Running, slot_waits::SlotWaits};
+use self::{
+    allowlist::SecretAllowlist, host::Shared, paused_wal::PausedWal, running::Running,
+    slot_waits::SlotWaits,
+};
 pub use self::{
     change::Change,
     changing::Changed,
@@ -114,6 +119,7 @@ pub struct Sources {
     /// The retained WAL limit for sources that do not set their own.
     guard: WalGuard,
     running: JobTable<Running>,
+    paused_wal: PausedWal,
     diagnostics: Mutex<BTreeMap<String, Diagnostic>>,
     /// Epochs that an agent has already used, including before this node restarted.
     used_epochs: Mutex<BTreeMap<String, Epoch>>,
@@ -171,6 +177,7 @@ impl Sources {
             },
             guard: agent.wal_guard.with_defaults(),
             running: JobTable::default(),
+            paused_wal: PausedWal::new(),
             diagnostics: Mutex::default(),
             used_epochs: Mutex::new(used),
             report: watch::Sender::default(),

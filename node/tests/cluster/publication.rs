@@ -33,6 +33,16 @@ async fn nodes_that_declare_the_same_source_set_it_up_once() -> Result<()> {
     server
         .until(&format!("SELECT count(*) >= 3 {setups}"), "t")
         .await?;
+    pgcapture_harness::until("two nodes to log that they wait", async || {
+        let waiting = nodes
+            .iter()
+            .filter(|it| it.log().contains("holds the setup lock"));
+        match waiting.count() {
+            2 => Ok(()),
+            count => Err(format!("{count} wait")),
+        }
+    })
+    .await?;
     blocker.sql("COMMIT").await?;
 
     server

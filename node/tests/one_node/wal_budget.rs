@@ -3,6 +3,7 @@
 
 use pgcapture_harness::{Harness, Node, Result, Server, Session};
 use pgcapture_proto::admin::v1::{SourceStatus, WalOutlook};
+use rustix::process::{Pid, Signal, kill_process};
 
 use crate::{
     PROGRAM, T,
@@ -89,6 +90,53 @@ async fn a_reached_wal_budget_is_reported_and_can_be_changed() -> Result<()> {
     until_budget(&harness, is_larger).await?;
     node.run(&format!("{add} 0B")).await?;
     until_budget(&harness, |wal| wal.is_none()).await?;
+    Ok(())
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_hung_walsender_and_a_paused_source_are_still_measured() -> Result<()> {
+    let harness = captured_with_budget("--wal-budget 8MiB").await?;
+    let Harness { server, node, .. } = &harness;
+    let warns = |code: &'static str| {
+        move |status: &SourceStatus| status.warnings.iter().any(|it| it.code == code)
+    };
+    harness.caught_up().await?;
+    let pid = "SELECT active_pid FROM pg_replication_slots";
+    let walsender = Pid::from_raw(server.value(pid).await?.parse()?).expect("a process ID");
+    kill_process(walsender, Signal::STOP)?;
+    let while_hung = async {
+        server.sql("INSERT INTO t VALUES (1)").await?;
+        let lags = |status: &SourceStatus| status.lag_bytes > 0 && status.lag_micros > 0;
+        node.until_source("shop", "a lag", lags).await?;
+        node.until_source("shop", "a warning", warns("PGC-S73"))
+            .await?;
+        node.run("cluster health # PGC-S73").await
+    };
+    let while_hung = while_hung.await;
+    kill_process(walsender, Signal::CONT)?;
+    while_hung?;
+    let is_well = |status: &SourceStatus| status.lag_bytes == 0 && !warns("PGC-S73")(status);
+    node.until_source("shop", "no lag or warning", is_well)
+        .await?;
+
+    node.run("source pause shop").await?;
+    server
+        .until("SELECT active FROM pg_replication_slots", "f")
+        .await?;
+    fill(&harness).await?;
+    until_budget(&harness, |wal| {
+        wal.is_some_and(|wal| wal.level == "reached")
+    })
+    .await?;
+    node.run("cluster health # 3: PGC-S51 … the limit is 8 MiB")
+        .await?;
+    server
+        .sql("SELECT pg_drop_replication_slot('shop_pgcapture')")
+        .await?;
+    node.until_source("shop", "a warning", warns("PGC-S74"))
+        .await?;
+    node.run("source show shop # paused … does not exist")
+        .await?;
     Ok(())
 }
 

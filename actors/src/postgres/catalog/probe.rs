@@ -97,6 +97,8 @@ impl SourceProbe {
 pub struct DatabaseState {
     /// As in `server_version_num`.
     pub version: u32,
+    /// The WAL flush LSN.
+    pub flush_lsn: Lsn,
     /// Publication OIDs by name.
     pub publications: BTreeMap<String, u32>,
     /// Every slot of the database, by name.
@@ -116,7 +118,7 @@ pub async fn database_state(connection: &mut Connection) -> Result<DatabaseState
     let version = connection.server_version();
     let slots = slots::query(version, "database = current_database()");
     let sql = format!(
-        "SELECT pubname, oid FROM pg_publication; {slots}; {}",
+        "SELECT {FLUSH_LSN}; SELECT pubname, oid FROM pg_publication; {slots}; {}",
         standbys::QUERY
     );
     let mut watched = DatabaseState {
@@ -124,7 +126,9 @@ pub async fn database_state(connection: &mut Connection) -> Result<DatabaseState
         ..DatabaseState::default()
     };
     for row in connection.simple_query(&sql).await? {
-        if row.has("pubname") {
+        if row.has("flush_lsn") {
+            watched.flush_lsn = flush_lsn(&row)?;
+        } else if row.has("pubname") {
             let (name, oid) = (row.get("pubname")?, row.get("oid")?);
             watched.publications.insert(name, oid);
         } else if row.has("standby_names") {

@@ -110,6 +110,14 @@ pub async fn slots(connection: &mut Connection) -> Result<Vec<SlotState>, PgErro
 }
 
 impl SlotState {
+    /// Returns the bytes of WAL until the server may invalidate the slot, or `None` if it has no limit.
+    #[must_use]
+    pub fn safe_bytes(&self) -> Option<u64> {
+        // A negative value means that the server may invalidate the slot at its next checkpoint.
+        self.safe_wal_size
+            .map(|safe| u64::try_from(safe).unwrap_or(0))
+    }
+
     /// Returns the slot's output plugin, if it is supported.
     #[must_use]
     pub fn known_plugin(&self) -> Option<Plugin> {

@@ -5,18 +5,17 @@
 //! ignores sections that have not changed since. Otherwise, a restart could restore an address that
 //! an operator had replaced.
 
-use std::{fs, io, path::PathBuf, time::Duration};
+use std::{fs, io, path::PathBuf};
 
-use pgcapture_actors::postgres::{Connection, Replication, quote_literal};
 use pgcapture_config::config::SourceSection;
 use pgcapture_engine::cluster::{Origin, PROTOCOL_SERVER_HISTORY};
-use tokio::time::sleep;
 use tokio_util::sync::CancellationToken;
 
-use super::{Definition, SourceError, Sources, secrets::replace_file};
-
-/// Interval between attempts to take the setup lock.
-const LOCK_RETRY_INTERVAL: Duration = Duration::from_millis(500);
+use super::{
+    Definition, SourceError, Sources,
+    secrets::replace_file,
+    setup_lock::{WAIT_MAX, lock_setup},
+};
 
 /// The last applied section of each source, stored as one JSON file per source.
 #[derive(Debug)]
@@ -53,23 +52,6 @@ fn text(section: &SourceSection) -> String {
     })
 }
 
-/// Waits until no other node is setting up this source. Returns the session that holds the lock.
-///
-/// The nodes of a new cluster usually declare the same source and start together. Without the lock,
-/// each would plan to create the publication, and all but one setup would fail.
-async fn lock_setup(definition: &Definition) -> Result<Connection, SourceError> {
-    let config = definition.connection()?;
-    let mut connection = Connection::connect(&config, Replication::Off).await?;
-    let slot = quote_literal(&definition.slot);
-    let try_lock =
-        format!("SELECT pg_try_advisory_lock(hashtext('pgcapture setup'), hashtext({slot}))");
-    // A statement that waited for the lock would hold a snapshot, and with it hold back vacuum.
-    while !connection.query_value::<bool>(&try_lock, &[]).await? {
-        sleep(LOCK_RETRY_INTERVAL).await;
-    }
-    Ok(connection)
-}
-
 impl Sources {
     /// Adds a configured source, or updates it if its section has changed. A failure is logged with
     /// its next step and does not stop the node.
@@ -91,7 +73,8 @@ impl Sources {
         if self.get(name).is_err() {
             self.wait_for_log(&definition.log).await;
             if definition.has_database() {
-                let locking = Box::pin(lock_setup(&definition));
+                let config = definition.connection()?;
+                let locking = Box::pin(lock_setup(&config, name, &definition.slot, WAIT_MAX));
                 let Some(locked) = self.cancel_setups.run_until_cancelled(locking).await else {
                     // The node is stopping. Its next start applies the section.
                     return Ok(());

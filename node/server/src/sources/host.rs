@@ -58,7 +58,7 @@ impl AgentEvents {
 #[derive(Clone, Debug)]
 pub(super) struct Shared {
     /// Server probes shared between agents.
-    probes: Probes,
+    pub(super) probes: Probes,
     /// Actions that agents took automatically.
     pub(super) events: AgentEvents,
     replica_secrets: Secrets,

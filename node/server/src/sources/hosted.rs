@@ -26,11 +26,13 @@ use pgcapture_engine::{
     codes,
 };
 use tokio::{sync::watch, task::JoinHandle};
+use tokio_util::sync::CancellationToken;
 
 use super::{
     Sources,
     error::{diagnostic, propose_diagnostic},
     host::SourceHost,
+    paused_wal::PausedSource,
     running::Running,
 };
 use crate::jobs::{JobKind, JobTable, Runner, Started};
@@ -142,8 +144,35 @@ impl Sources {
                 sources: &sources,
                 lease: &runner.lease,
             };
-            tokio::join!(runner.run(&agents), sources.sweep_until(&runner.stop));
+            tokio::join!(
+                runner.run(&agents),
+                sources.sweep_until(&runner.stop),
+                sources.measure_paused_until(&runner.stop),
+            );
         })
+    }
+
+    /// Measures the retained WAL of this node's paused sources at every probe interval.
+    async fn measure_paused_until(&self, stop: &CancellationToken) {
+        let round = async || {
+            tokio::time::sleep(self.limits.probe_interval).await;
+            let paused = self.paused_sources();
+            self.paused_wal.measure(&paused, &self.shared.probes).await;
+        };
+        while stop.run_until_cancelled(Box::pin(round())).await.is_some() {}
+    }
+
+    fn paused_sources(&self) -> Vec<PausedSource> {
+        let state = Arc::clone(&self.consensus.state().borrow());
+        let is_paused = |it: &&Source| it.paused && it.has_database() && self.owns(&state, it);
+        let paused = state.definitions().filter(is_paused);
+        let paused = paused.map(|source| PausedSource {
+            name: source.name.clone(),
+            slot: source.slot.clone(),
+            config: self.connection_of(source),
+            guard: self.guard_of(&state, &source.name),
+        });
+        paused.collect()
     }
 
     async fn start_agent(

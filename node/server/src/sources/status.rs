@@ -27,7 +27,7 @@ const STATES: [&str; 8] = [
 ];
 
 /// The error codes that can appear as warnings of a source.
-const WARNINGS: [&str; 11] = [
+const WARNINGS: [&str; 13] = [
     codes::source::READER_DIFFERS.code,
     codes::log::DISK_LOW.code,
     codes::source::IDENTITY_MISSING.code,
@@ -36,6 +36,8 @@ const WARNINGS: [&str; 11] = [
     codes::source::SYNCHRONOUS.code,
     codes::source::PGLOGICAL_TABLES.code,
     codes::source::PARTITIONS_RENAMED.code,
+    codes::source::WALSENDER_SILENT.code,
+    codes::source::WAL_NOT_MEASURED.code,
     codes::pulsar::SUBSCRIPTION_IN_USE.code,
     codes::pulsar::SUBSCRIPTION_FAILED.code,
     codes::pulsar::NO_STATE_TOPIC.code,
@@ -54,6 +56,9 @@ impl Sources {
             Some(status) => status.borrow().clone(),
             None => AgentStatus::default(),
         };
+        if source.paused {
+            self.paused_wal.add_to(&source.name, &mut status);
+        }
         if status.diagnostic.is_none() {
             status.diagnostic = self.diagnostics().get(&source.name).cloned();
         }
@@ -105,14 +110,16 @@ impl Sources {
         (is_read || is_followed) && !source.paused
     }
 
-    /// Returns the retained WAL forecast of each source whose agent runs on this node.
+    /// Returns the retained WAL forecast of each running or paused source of this node.
     #[must_use]
     pub fn wal_outlooks(&self) -> BTreeMap<String, WalForecast> {
         let running = self.running.borrow();
         let forecast = |(name, running): (&String, &Running)| {
             (name.clone(), running.handle.status().borrow().wal_forecast)
         };
-        running.iter().map(forecast).collect()
+        let mut forecasts = self.paused_wal.forecasts();
+        forecasts.extend(running.iter().map(forecast));
+        forecasts
     }
 
     /// Returns the warnings of each source whose agent runs on this node.

@@ -1,0 +1,87 @@
+//! The advisory lock that lets only one node at a time set up a configured source.
+//!
+//! The nodes of a new cluster usually declare the same source and start together. Without the lock,
+//! each would plan to create the publication, and all but one setup would fail.
+
+use std::time::Duration;
+
+use pgcapture_actors::postgres::{Config, Connection, Replication};
+use pgcapture_engine::codes;
+use tokio::time::{sleep, timeout};
+
+use super::error::SourceError;
+
+/// How long a node waits for the lock. The holder's setup waits for every open transaction.
+pub(super) const WAIT_MAX: Duration = Duration::from_secs(600);
+
+/// Interval between attempts to take the lock.
+const RETRY_INTERVAL: Duration = Duration::from_millis(500);
+
+/// A statement that waited for the lock would hold a snapshot, and with it hold back vacuum.
+const TRY_LOCK: &str = "SELECT pg_try_advisory_lock(hashtext('pgcapture setup'), hashtext($1))";
+
+const HOLDER: &str = "SELECT pid FROM pg_locks WHERE locktype = 'advisory' AND granted AND objsubid = 2 \
+     AND classid = hashtext('pgcapture setup')::oid AND objid = hashtext($1)::oid \
+     AND database = (SELECT oid FROM pg_database WHERE datname = current_database())";
+
+/// Waits until no other node is setting up `slot`. Returns the session that holds the lock.
+pub(super) async fn lock_setup(
+    config: &Config,
+    source: &str,
+    slot: &str,
+    limit: Duration,
+) -> Result<Connection, SourceError> {
+    let mut connection = Connection::connect(config, Replication::Off).await?;
+    if connection.query_value::<bool>(TRY_LOCK, &[&slot]).await? {
+        return Ok(connection);
+    }
+    let holders: Vec<i32> = connection.query_column(HOLDER, &[&slot]).await?;
+    let holder = holders.first().map_or_else(
+        || "another session".to_owned(),
+        |pid| format!("PostgreSQL process {pid}"),
+    );
+    tracing::info!(
+        source,
+        ?limit,
+        "waiting for another node to set up the source; {holder} holds the setup lock"
+    );
+    let wait = async {
+        while !connection.query_value::<bool>(TRY_LOCK, &[&slot]).await? {
+            sleep(RETRY_INTERVAL).await;
+        }
+        Ok::<_, SourceError>(())
+    };
+    let locked = timeout(limit, wait).await;
+    locked.map_err(|_elapsed| SourceError::Checks {
+        error_code: &codes::node::CONFLICT,
+        text: format!(
+            "another node has been setting up slot \"{slot}\" for more than {} s; {holder} held the setup \
+             lock when the wait began",
+            limit.as_secs()
+        ),
+        next: "See that node's log, which names any transaction that it waits for. If the node is gone, \
+               end that process with pg_terminate_backend and restart this node."
+            .to_owned(),
+    })??;
+    Ok(connection)
+}
+
+#[cfg(test)]
+mod tests {
+    use pgcapture_harness::Server;
+
+    use super::*;
+
+    #[tokio::test]
+    async fn the_wait_ends_at_its_limit_and_names_the_holder() {
+        let server = Server::start().await.unwrap();
+        let config = Config::parse(&server.url("postgres")).unwrap();
+        let holder = lock_setup(&config, "shop", "s", WAIT_MAX).await.unwrap();
+        let limit = Duration::from_millis(100);
+        let error = lock_setup(&config, "shop", "s", limit).await.unwrap_err();
+        let process = format!("process {} held", holder.backend_pid());
+        assert!(error.to_string().contains(&process), "{error}");
+        drop(holder);
+        lock_setup(&config, "shop", "s", WAIT_MAX).await.unwrap();
+    }
+}
