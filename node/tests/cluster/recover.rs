@@ -7,6 +7,7 @@ mod backup_files;
 mod backups;
 mod restore_cluster;
 mod restore_one_node;
+mod restore_sinks;
 
 use pgcapture_harness::{Capture, Node, Numbers, Result, id};
 use serde_json::{Value, json};

@@ -9,7 +9,9 @@ use std::{
     path::{Path, PathBuf},
 };
 
-use pgcapture_harness::{Folder, Harness, Node, NodeSetup, Result, Rows, Server, until};
+use pgcapture_harness::{
+    Folder, Harness, Node, NodeSetup, Result, Rows, Server, targets::kafka::Record, until,
+};
 use serde_json::{Map, Value};
 
 use crate::PROGRAM;
@@ -202,6 +204,24 @@ pub(crate) fn current_rows(events: &[Value], columns: &[&str]) -> Rows {
     let value = |row: &Map<_, _>, name: &str| row.get(name).map_or(Some("absent".into()), text);
     rows.map(|row| columns.iter().map(|name| value(&row, name)).collect())
         .collect()
+}
+
+/// Returns the rows that log compaction would keep of a Kafka topic in the Debezium format.
+pub(crate) fn compacted(records: &[Record]) -> Result<Rows> {
+    let mut rows = BTreeMap::new();
+    for record in records {
+        let key: Value = serde_json::from_str(record.key.as_deref().expect("a key"))?;
+        let id = key["payload"]["id"].as_i64().expect("an id");
+        match &record.value {
+            None => rows.remove(&id),
+            Some(value) => {
+                let value: Value = serde_json::from_str(value)?;
+                let after = &value["payload"]["after"];
+                rows.insert(id, vec![text(&after["id"]), text(&after["v"])])
+            }
+        };
+    }
+    Ok(rows.into_values().collect())
 }
 
 /// Returns a JSON number or string as PostgreSQL prints it.

@@ -1,11 +1,11 @@
 //! After `sink add --dump` under writes, an independent client finds each target equal to the source.
 
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::BTreeSet;
 
 use pgcapture_harness::{
-    Result, Rows,
+    Result,
     targets::{
-        kafka::{Kafka, Record},
+        kafka::Kafka,
         lake::{DuckDb, S3},
         webhook::{Receiver, SECRET},
     },
@@ -13,27 +13,9 @@ use pgcapture_harness::{
 use serde_json::Value;
 
 use crate::support::sinks::{
-    FILLED, JSON, ROWS_OF_T, SinkFixture, current_rows, events_in, text, under_writes,
+    FILLED, JSON, ROWS_OF_T, SinkFixture, compacted, current_rows, events_in, text, under_writes,
     until_settled,
 };
-
-/// Returns the rows that log compaction would keep.
-fn compacted(records: &[Record]) -> Result<Rows> {
-    let mut rows = BTreeMap::new();
-    for record in records {
-        let key: Value = serde_json::from_str(record.key.as_deref().expect("a key"))?;
-        let id = key["payload"]["id"].as_i64().expect("an id");
-        match &record.value {
-            None => rows.remove(&id),
-            Some(value) => {
-                let value: Value = serde_json::from_str(value)?;
-                let after = &value["payload"]["after"];
-                rows.insert(id, vec![text(&after["id"]), text(&after["v"])])
-            }
-        };
-    }
-    Ok(rows.into_values().collect())
-}
 
 #[tokio::test(flavor = "multi_thread")]
 async fn kafka_equals_the_source_after_a_dump_a_crash_and_a_resync() -> Result<()> {
