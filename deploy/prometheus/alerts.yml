@@ -79,7 +79,13 @@ groups:
           runbook: docs/alerts.md#pgcapturenoderestarting
 
       - alert: PgcaptureDiskLow
-        expr: max by (job, instance) (pgcapture_source_warning{job=~"pgcapture.*", code="PGC-L10"}) == 1
+        # Only a node that stores a change log warns. Every node needs space for the cluster state.
+        expr: |
+          max by (job, instance) (pgcapture_source_warning{job=~"pgcapture.*", code="PGC-L10"}) == 1
+          or max by (job, instance) (
+            pgcapture_data_dir_free_bytes{job=~"pgcapture.*"}
+              < clamp_max(pgcapture_data_dir_size_bytes{job=~"pgcapture.*"} * 0.05, 1024 ^ 3)
+          )
         for: 5m
         labels: {severity: warning}
         annotations:

@@ -91,8 +91,7 @@ def test_promtool_accepts_the_metrics(busy: Site) -> None:
         status, text = get(f"http://{node.metrics}/metrics")
         assert status == 200
         findings.update(run(tool("promtool"), "check", "metrics", stdin=text, exit_codes=(0, 3)).splitlines())
-    # The exporter's counters hold only integers, so the node declares its CPU seconds as a gauge.
-    assert findings <= {'process_cpu_seconds_total non-counter metrics should not have "_total" suffix'}
+    assert findings == set()
 
 
 def test_no_alert_remains_after_a_failover(busy: Site) -> None:

@@ -68,6 +68,12 @@ DURATIONS = [
 ]
 
 SEQUENCES = {
+    "a node without a change log runs out of space": Case(
+        "DiskLow", {"data_dir_size_bytes": "1000x60", "data_dir_free_bytes": "60-1x60"}, (15,), (16,)
+    ),
+    "a large disk has enough space below 5 %": Case(
+        "DiskLow", {"data_dir_size_bytes": f"{2**40}x60", "data_dir_free_bytes": f"{2**31}x60"}, (10,), ()
+    ),
     "another cluster's leader does not count": Case(
         "NoLeader", {"up": ON, "raft_is_leader job=pgcapture-b": ON}, (), (2,)
     ),
