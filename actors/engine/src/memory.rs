@@ -84,16 +84,16 @@ impl MemoryLimit {
         Self(self.0 / 8)
     }
 
-    /// The number of dump ranges that the node reads concurrently. At least two, so that the next
-    /// range opens while one is delivered.
+    /// The number of dump ranges that the node reads concurrently. Each holds several rows of any
+    /// size. There are at least two, so that the next range opens while one is delivered.
     #[must_use]
     pub fn dump_ranges(self) -> u32 {
-        u32::try_from(self.0 / (32 << 20)).map_or(u32::MAX, |count| count.max(2))
+        u32::try_from(self.0 / (64 << 20)).map_or(u32::MAX, |count| count.max(2))
     }
 
-    /// A dump range reads ahead of its session only while its batches are at most this large.
+    /// Dump ranges and Pulsar readers read ahead only while their batches are at most this large.
     #[must_use]
-    pub const fn dump_batch(self) -> usize {
+    pub const fn large_batch(self) -> usize {
         self.0 / 128
     }
 

@@ -15,7 +15,7 @@ pub async fn send_rows(
     mut batch: RowBatch,
     memory: &MemoryBudget,
 ) -> bool {
-    let is_large = batch.bytes.len() > memory.limit().dump_batch();
+    let is_large = batch.bytes.len() > memory.limit().large_batch();
     batch.bytes = memory.track(batch.bytes);
     if session.send(RowEvent::Rows(batch)).await.is_err() {
         return false;

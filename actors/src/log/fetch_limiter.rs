@@ -11,20 +11,23 @@ use crate::memory::{MemoryBudget, Reservation};
 pub const PIECE_BYTES: usize = 1 << 20;
 
 /// Concurrent fetches from one change log. Each may exceed its reservation by one row.
-const FETCHES_MAX: usize = 3;
+const FETCHES_MAX: u32 = 3;
+
+/// Until it ends, a fetch holds its rows both as received and as decoded.
+const COPIES: usize = 2;
 
 /// Admits the fetches from one change log.
 #[derive(Debug)]
 pub struct FetchLimiter {
     permits: Semaphore,
-    /// The size of the largest recent piece.
+    /// The size of the largest recent piece. Zero before the first.
     recent_bytes: AtomicUsize,
 }
 
 impl Default for FetchLimiter {
     fn default() -> Self {
         Self {
-            permits: Semaphore::new(FETCHES_MAX),
+            permits: Semaphore::new(FETCHES_MAX as usize),
             recent_bytes: AtomicUsize::new(0),
         }
     }
@@ -36,11 +39,16 @@ impl FetchLimiter {
         loop {
             let bytes = self.expected_bytes();
             let reservation = if is_throttled {
-                memory.reserve(bytes).await
+                memory.reserve(COPIES * bytes).await
             } else {
                 memory.charge(0)
             };
-            let permit = self.permits.acquire().await;
+            // While the size of the rows is unknown, fetches run one at a time.
+            let is_known = self.recent_bytes.load(Ordering::Relaxed) > 0;
+            let permit = self
+                .permits
+                .acquire_many(if is_known { 1 } else { FETCHES_MAX })
+                .await;
             // The fetches before this one may have found much larger rows.
             if self.expected_bytes() <= 2 * bytes {
                 return Fetch {
@@ -52,7 +60,13 @@ impl FetchLimiter {
         }
     }
 
-    fn expected_bytes(&self) -> usize {
+    /// Records the size of a piece, or of a batch that was read without a fetch.
+    pub(super) fn record(&self, bytes: usize) {
+        let recent = (self.expected_bytes() / 16 * 15).max(bytes);
+        self.recent_bytes.store(recent, Ordering::Relaxed);
+    }
+
+    pub(super) fn expected_bytes(&self) -> usize {
         self.recent_bytes.load(Ordering::Relaxed).max(PIECE_BYTES)
     }
 }
@@ -71,8 +85,7 @@ impl Fetch<'_> {
     pub fn finish(mut self, batches: &[Batch]) -> Reservation {
         let bytes = batches.iter().map(|batch| batch.entries.len()).sum();
         self.reservation.resize(bytes);
-        let recent = (self.limiter.expected_bytes() / 16 * 15).max(bytes);
-        self.limiter.recent_bytes.store(recent, Ordering::Relaxed);
+        self.limiter.record(bytes);
         self.reservation
     }
 }

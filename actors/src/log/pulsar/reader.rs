@@ -137,6 +137,10 @@ impl TopicReader {
         !matches!(self.source, Source::Memory)
     }
 
+    pub(super) fn close_cursor(&mut self) {
+        self.source = Source::Memory;
+    }
+
     /// Returns a reader at the same position that skips nothing. This reader must have no unread
     /// batches.
     pub(super) fn fork(&self) -> Self {

@@ -1,8 +1,9 @@
 //! A consumer's reader of a Pulsar change log, which stays within the memory budget.
 //!
 //! A cursor costs a connection, its buffers and a row of any size, whether or not its consumer
-//! reads. Only a few lagging readers therefore keep one. The others wait for memory and fetch one
-//! piece at a time, each on a short-lived cursor. Readers at the same position share one fetch.
+//! reads. Only a few lagging readers therefore keep one, and only while the rows are small and memory
+//! is not short. The others wait for memory and fetch one piece at a time, each on a short-lived
+//! cursor. Readers at the same position share one fetch.
 
 use std::{collections::VecDeque, sync::Arc};
 
@@ -107,6 +108,12 @@ impl ThrottledReader {
             fetched: VecDeque::new(),
         }
     }
+
+    /// A reader with a cursor does not wait for memory.
+    fn may_have_cursor(&self) -> bool {
+        let large = self.memory.limit().large_batch().max(2 * PIECE_BYTES);
+        self.fetcher.limiter.expected_bytes() <= large && !self.memory.is_exhausted()
+    }
 }
 
 #[async_trait]
@@ -135,6 +142,12 @@ impl LogReader for ThrottledReader {
                 continue;
             }
             let filled = self.reader.fill(self.permit.is_some()).await;
+            if let (Ok(Filled::Batch(batch)), true) = (&filled, self.reader.has_cursor()) {
+                self.fetcher.limiter.record(batch.entries.len());
+                if !self.may_have_cursor() {
+                    self.reader.close_cursor();
+                }
+            }
             if !self.reader.has_cursor() {
                 self.permit = None;
             }
@@ -145,7 +158,8 @@ impl LogReader for ThrottledReader {
                 }
                 Filled::End => return Ok(None),
                 Filled::NeedsCursor => {
-                    self.permit = self.memory.streaming_permit();
+                    let permit = self.memory.streaming_permit();
+                    self.permit = permit.filter(|_| self.may_have_cursor());
                     if self.permit.is_none() {
                         self.fetching = Some(self.fetcher.join(&self.reader, &self.memory));
                     }

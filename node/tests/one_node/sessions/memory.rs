@@ -162,7 +162,27 @@ async fn the_limit_holds_when_another_node_has_the_change_log() -> Result<()> {
     let owner = cluster.owner().await?;
     let (owner, other) = (cluster.node(owner), cluster.node((owner + 1) % 3));
     stall_at_wide_rows(&cluster.server, owner, other).await?;
-    assert_within_limit(owner).await
+    assert_within_limit(owner).await?;
+
+    // The owner closes the reader of a stream that has had no credit for a second, and reopens it.
+    let ids: Vec<i64> = (101..=108).collect();
+    let start = insert(&cluster.server, owner, &ids, 600_000)
+        .await?
+        .remove(0);
+    let parameters = [
+        ("Start", start.into()),
+        ("Peek", true.into()),
+        ("Credits", 1.into()),
+    ];
+    let third = cluster.node((cluster.owner().await? + 2) % 3);
+    let mut peek = third.capture("shop", &parameters).await?;
+    assert_eq!(id(&peek.next().await?), ids[0]);
+    tokio::time::sleep(Duration::from_secs(2)).await;
+    peek.send(Type::Credit(Credit { messages: 100 })).await?;
+    for wanted in &ids[1..] {
+        assert_eq!(id(&peek.next().await?), *wanted);
+    }
+    Ok(())
 }
 
 #[tokio::test(flavor = "multi_thread")]
@@ -276,7 +296,7 @@ async fn dumps_for_stalled_consumers_stay_within_the_limit() -> Result<()> {
         let start = format!("dump start shop --table t --consumer stalled-{number} --detach");
         node.run(&start).await?;
     }
-    let ranges_max = (limit_mib() / 32) as f64;
+    let ranges_max = (limit_mib() / 64) as f64;
     until("the rows of the ranges to be counted", async || {
         let reserved = metric(node, "pgcapture_memory_reserved_bytes").await;
         let reserved = reserved.map_err(|error| format!("{error:#}"))?;
