@@ -23,10 +23,10 @@ const LONGEST_FILE: usize = 800;
 const LONGEST_DOCUMENTS: [(&str, usize); 2] = [("README.md", 80), ("ARCHITECTURE.md", 200)];
 
 /// Directories to skip because they hold generated files.
-const IGNORED_DIRS: [&str; 3] = ["target", ".git", "corpus"];
+const IGNORED_DIRS: [&str; 4] = ["target", ".git", "corpus", "node_modules"];
 
 /// Source directories of the crates that must have no import cycles between files.
-const ACYCLIC_DIRS: [&str; 12] = [
+const ACYCLIC_DIRS: [&str; 13] = [
     "proto/values/src/",
     "client/src/",
     "actors/engine/src/",
@@ -35,6 +35,7 @@ const ACYCLIC_DIRS: [&str; 12] = [
     "node/config/src/",
     "node/api/src/",
     "node/cluster/src/",
+    "node/console/src/",
     "node/server/src/",
     "node/cli/src/",
     "node/devtools/src/",
@@ -53,7 +54,7 @@ struct DependencyRule {
     forbidden: &'static str,
 }
 
-const DEPENDENCY_RULES: [DependencyRule; 21] = [
+const DEPENDENCY_RULES: [DependencyRule; 22] = [
     DependencyRule {
         manifest: "proto/Cargo.toml",
         allowed: &[],
@@ -102,10 +103,24 @@ const DEPENDENCY_RULES: [DependencyRule; 21] = [
         ],
         forbidden: "actix axum clap postgres-protocol pulsar tokio-postgres",
     },
+    // The console knows a node only through its API, so that it cannot bypass authorization.
+    DependencyRule {
+        manifest: "node/console/Cargo.toml",
+        allowed: &[
+            "pgcapture-api",
+            "pgcapture-config",
+            "pgcapture-engine",
+            "pgcapture-proto",
+            "pgcapture-values",
+        ],
+        forbidden: "actix clap openraft postgres-protocol pulsar redb tokio-postgres",
+    },
     DependencyRule {
         manifest: "node/server/Cargo.toml",
         allowed: &[
             "pgcapture-actors",
+            "pgcapture-api",
+            "pgcapture-console",
             "pgcapture-cluster",
             "pgcapture-engine",
             "pgcapture-heap",
@@ -208,7 +223,7 @@ const DEPENDENCY_RULES: [DependencyRule; 21] = [
 ];
 
 /// Package names of the workspace's crates.
-const WORKSPACE_CRATES: [&str; 19] = [
+const WORKSPACE_CRATES: [&str; 20] = [
     "pgcapture",
     "pgcapture-actors",
     "pgcapture-api",
@@ -216,6 +231,7 @@ const WORKSPACE_CRATES: [&str; 19] = [
     "pgcapture-chaos-tests",
     "pgcapture-cli",
     "pgcapture-commit",
+    "pgcapture-console",
     "pgcapture-derive",
     "pgcapture-devtools",
     "pgcapture-engine",

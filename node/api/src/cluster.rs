@@ -5,9 +5,10 @@ use std::collections::BTreeMap;
 use jiff::Timestamp;
 use pgcapture_engine::cluster::membership::VOTERS_MAX;
 use pgcapture_proto::admin::v1::{ClusterEvent, ClusterMember, ClusterStatus, NodeHash};
+use schemars::JsonSchema;
 use serde::Serialize;
 
-#[derive(Clone, Debug, Serialize)]
+#[derive(Clone, Debug, Serialize, JsonSchema)]
 pub struct ClusterView {
     pub cluster: String,
     pub term: u64,
@@ -21,7 +22,7 @@ pub struct ClusterView {
     pub members: Vec<MemberView>,
 }
 
-#[derive(Clone, Debug, Serialize)]
+#[derive(Clone, Debug, Serialize, JsonSchema)]
 pub struct MemberView {
     pub name: String,
     pub id: u64,
@@ -81,7 +82,7 @@ impl MemberView {
     }
 }
 
-#[derive(Clone, Debug, Serialize)]
+#[derive(Clone, Debug, Serialize, JsonSchema)]
 pub struct EventView {
     pub at: String,
     pub node: String,
@@ -114,7 +115,7 @@ fn time_text(micros: i64) -> String {
 }
 
 /// A node's applied index and the hash of its cluster state.
-#[derive(Clone, Debug, Serialize)]
+#[derive(Clone, Debug, Serialize, JsonSchema)]
 pub struct HashView {
     pub node: String,
     pub applied_index: u64,

@@ -8,11 +8,12 @@ use pgcapture_engine::{
     excerpt::{excerpt, shell_word},
 };
 use pgcapture_proto::admin::v1::Consumer;
+use schemars::JsonSchema;
 use serde::Serialize;
 
 use crate::stream::{position_text, time_text};
 
-#[derive(Clone, Debug, Serialize)]
+#[derive(Clone, Debug, Serialize, JsonSchema)]
 pub struct ConsumerView {
     pub uri: String,
     pub stream: String,
@@ -38,13 +39,15 @@ pub struct ConsumerView {
     pub receives_gaps: Option<bool>,
     /// The change log no longer has changes that the consumer has not acknowledged.
     pub overtaken: bool,
+    /// `sink NAME` or `replica NAME` if the subscription belongs to one.
+    pub serves: Option<String>,
 }
 
 impl ConsumerView {
     /// Returns whether the subscription belongs to a sink or a logical replica, which report their
     /// own problems.
     pub fn is_internal(&self) -> bool {
-        self.name.starts_with("sink.") || self.name.starts_with("replica:")
+        self.serves.is_some()
     }
 
     /// Reports that the consumer cannot continue without losing changes.
@@ -59,11 +62,22 @@ impl ConsumerView {
     }
 }
 
+/// Returns the sink or logical replica that a subscription belongs to. A node of an older release does
+/// not report it, but has no sinks and names the subscription of a replica `replica:NAME`.
+pub(crate) fn serves(consumer: &Consumer) -> Option<String> {
+    if consumer.observed_at == 0 && consumer.serves.is_empty() {
+        let name = consumer.name.strip_prefix("replica:");
+        return name.map(|name| format!("replica {name}"));
+    }
+    Some(consumer.serves.clone()).filter(|it| !it.is_empty())
+}
+
 impl From<Consumer> for ConsumerView {
     fn from(consumer: Consumer) -> Self {
         let lag = consumer.lag_micros;
         let lag = lag.map(|micros| Duration::from_micros(micros.unsigned_abs()));
         Self {
+            serves: serves(&consumer),
             uri: consumer.uri,
             stream: consumer.stream,
             name: consumer.name,

@@ -1,6 +1,7 @@
 //! View of the results of `pgcapture doctor`, and the support bundle that contains it.
 
 pub mod bundle;
+pub mod gather;
 
 use pgcapture_config::check::{Check, CheckSeverity};
 use pgcapture_engine::{
@@ -8,6 +9,7 @@ use pgcapture_engine::{
     doctor::{checks, finding::Finding},
 };
 use pgcapture_proto::admin::v1::{self as api, FindingStatus};
+use schemars::JsonSchema;
 use serde::Serialize;
 
 use crate::health::HealthView;
@@ -16,7 +18,7 @@ use crate::health::HealthView;
 const HEALTH_FINDINGS_MAX: usize = 50;
 
 /// Ordered by the attention that a finding needs.
-#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize)]
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize, JsonSchema)]
 #[serde(rename_all = "snake_case")]
 pub enum Status {
     Error,
@@ -27,7 +29,7 @@ pub enum Status {
     NotApplicable,
 }
 
-#[derive(Clone, Debug, Serialize)]
+#[derive(Clone, Debug, Serialize, JsonSchema)]
 pub struct FindingView {
     pub check: String,
     pub name: String,
@@ -73,7 +75,7 @@ impl FindingView {
 }
 
 /// The findings, and their number by status.
-#[derive(Clone, Debug, Serialize)]
+#[derive(Clone, Debug, Serialize, JsonSchema)]
 pub struct ReportView {
     /// Whether there is no error, and every check ran.
     pub ok: bool,

@@ -3,11 +3,12 @@
 use std::time::Duration;
 
 use pgcapture_proto::admin::v1::{Dump, DumpProgress, DumpReading, DumpTable, PageRange};
+use schemars::JsonSchema;
 use serde::Serialize;
 
 use crate::{diagnostic::DiagnosticView, stream::time_text};
 
-#[derive(Clone, Debug, Serialize)]
+#[derive(Clone, Debug, Serialize, JsonSchema)]
 pub struct DumpView {
     pub id: String,
     pub uri: String,
@@ -43,7 +44,7 @@ pub struct DumpView {
     pub took: Option<Duration>,
 }
 
-#[derive(Clone, Debug, Serialize)]
+#[derive(Clone, Debug, Serialize, JsonSchema)]
 pub struct TableView {
     pub schema: String,
     pub table: String,
@@ -63,7 +64,7 @@ pub struct TableView {
 }
 
 /// A range that is in progress.
-#[derive(Clone, Debug, Serialize)]
+#[derive(Clone, Debug, Serialize, JsonSchema)]
 pub struct ReadingView {
     pub table: String,
     pub range: String,
@@ -86,7 +87,7 @@ impl From<DumpReading> for ReadingView {
     }
 }
 
-#[derive(Clone, Debug, Serialize)]
+#[derive(Clone, Debug, Serialize, JsonSchema)]
 pub struct RetryView {
     pub table: String,
     pub range: String,

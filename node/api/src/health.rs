@@ -9,14 +9,16 @@ use pgcapture_proto::admin::v1::{
     ClusterStatus, ListConsumersResponse, ListSourcesResponse, SinkState, Source, SourceStatus,
     Trouble,
 };
+use schemars::JsonSchema;
 use serde::Serialize;
 
 use crate::{
     consumer::ConsumerView, diagnostic::DiagnosticView, replica::ReplicaView, sink::SinkView,
+    source::name_of,
 };
 
 /// Summary counts, problems and warnings of a cluster.
-#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize)]
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, JsonSchema)]
 pub struct HealthView {
     pub healthy: bool,
     pub nodes: usize,
@@ -61,7 +63,8 @@ impl HealthView {
         checks.extend(sinks.err().map(|error| not_listed("sinks", error)));
         checks.extend(replicas.err().map(|error| not_listed("replicas", error)));
         let listed = consumers.iter().flat_map(|list| &list.consumers);
-        checks.extend(listed.filter_map(|it| ConsumerView::from(it.clone()).problem()));
+        let overtaken = listed.filter(|it| it.overtaken);
+        checks.extend(overtaken.filter_map(|it| ConsumerView::from(it.clone()).problem()));
         let replicas = replicas.unwrap_or_default();
         checks.extend(replicas.iter().filter_map(check_replica));
         let sinks = sinks.unwrap_or_default();
@@ -92,7 +95,7 @@ impl HealthView {
     }
 }
 
-fn not_listed(what: &str, error: &DiagnosticView) -> Check {
+pub(crate) fn not_listed(what: &str, error: &DiagnosticView) -> Check {
     let DiagnosticView { text, next, .. } = error.clone();
     let check = Check::named(CheckSeverity::Error, what).next(next);
     Check { text, ..check }
@@ -108,7 +111,7 @@ fn check_sink(sink: &SinkView) -> Vec<Check> {
 }
 
 /// A logical replica that stops falls behind. An unusable dump source only delays dumps.
-fn check_replica(replica: &ReplicaView) -> Option<Check> {
+pub(crate) fn check_replica(replica: &ReplicaView) -> Option<Check> {
     let severity = match (replica.state.as_str(), &replica.follower) {
         ("retrying" | "halted", _) => CheckSeverity::Error,
         ("paused" | "unusable", _) | ("unknown", Some(_)) => CheckSeverity::Warning,
@@ -129,14 +132,14 @@ fn check_replica(replica: &ReplicaView) -> Option<Check> {
 
 /// Fault tolerance of the cluster. It depends on whether the voters still form a quorum after one
 /// more failure, not on the total number of nodes that are up.
-struct Quorum {
-    all: usize,
-    alive: usize,
-    may_lose: Option<usize>,
+pub(crate) struct Quorum {
+    pub(crate) all: usize,
+    pub(crate) alive: usize,
+    pub(crate) may_lose: Option<usize>,
 }
 
 impl Quorum {
-    fn of(cluster: &ClusterStatus) -> Self {
+    pub(crate) fn of(cluster: &ClusterStatus) -> Self {
         let voters = || cluster.members.iter().filter(|it| it.role == "voter");
         let (all, alive) = (
             voters().count(),
@@ -178,6 +181,12 @@ impl Quorum {
     }
 }
 
+/// Returns whether a leader with a quorum of voters has reported the status.
+pub fn has_quorum(cluster: &ClusterStatus) -> bool {
+    let Quorum { all, alive, .. } = Quorum::of(cluster);
+    !cluster.stale && !cluster.leader.is_empty() && 2 * alive > all
+}
+
 /// Checks the leader and the state of each node.
 fn check_nodes(cluster: &ClusterStatus) -> Vec<Check> {
     let (mut errors, leader) = (Vec::new(), &cluster.leader);
@@ -204,17 +213,17 @@ fn check_nodes(cluster: &ClusterStatus) -> Vec<Check> {
     errors.chain(warnings).collect()
 }
 
-fn state_of(source: &Source) -> &str {
+pub(crate) fn state_of(source: &Source) -> &str {
     let status = source.status.as_ref();
     status.map_or("", |status| status.state.as_str())
 }
 
-fn is_streaming(state: &str) -> bool {
+pub(crate) fn is_streaming(state: &str) -> bool {
     matches!(state, "following" | "catching_up")
 }
 
 /// At the limit the source's disk is filling, even if every change is streamed.
-fn check_retained_wal(source: &str, status: &SourceStatus) -> Option<Check> {
+pub(crate) fn check_retained_wal(source: &str, status: &SourceStatus) -> Option<Check> {
     let wal = status.wal.as_ref()?;
     let severity = match wal.level.as_str() {
         "reached" => CheckSeverity::Error,
@@ -230,37 +239,39 @@ fn check_retained_wal(source: &str, status: &SourceStatus) -> Option<Check> {
 
 /// Returns the warnings of a source and, if it is not streaming, the reason.
 fn check_source(source: &Source) -> Vec<Check> {
-    let name = source.definition.as_ref().map_or("", |it| it.name.as_str());
-    let (status, state) = (source.status.clone().unwrap_or_default(), state_of(source));
-    let found = |severity, name: String, diagnostic: Trouble| Check {
+    let (name, state) = (name_of(source), state_of(source));
+    let status = source.status.as_ref();
+    let mut checks = source_warnings(source);
+    checks.extend(status.and_then(|status| check_retained_wal(name, status)));
+    if !is_streaming(state) && state != "paused" {
+        let diagnostic = status.and_then(|it| it.trouble.clone()).unwrap_or_default();
+        let name = format!("source {name} is {state}");
+        checks.push(check_of(CheckSeverity::Error, name, diagnostic));
+    }
+    checks
+}
+
+pub(crate) fn source_warnings(source: &Source) -> Vec<Check> {
+    let warnings = source.status.iter().flat_map(|it| &it.warnings);
+    let checks = warnings.map(|it| {
+        // The source streams, but the broker may remove changes that a consumer still needs.
+        let severity = match it.code == codes::pulsar::SUBSCRIPTION_FAILED.code {
+            true => CheckSeverity::Error,
+            false => CheckSeverity::Warning,
+        };
+        check_of(severity, format!("source {}", name_of(source)), it.clone())
+    });
+    checks.collect()
+}
+
+fn check_of(severity: CheckSeverity, name: String, diagnostic: Trouble) -> Check {
+    Check {
         name,
         severity,
         code: diagnostic.code.into(),
         text: diagnostic.text,
         next: diagnostic.next,
-    };
-    let retained_wal = check_retained_wal(name, &status);
-    let warnings = status.warnings.into_iter();
-    let warnings = warnings.map(|it| {
-        // The source streams, but the broker may remove changes that a consumer still needs.
-        let is_error = it.code == codes::pulsar::SUBSCRIPTION_FAILED.code;
-        let severity = if is_error {
-            CheckSeverity::Error
-        } else {
-            CheckSeverity::Warning
-        };
-        found(severity, format!("source {name}"), it)
-    });
-    let mut checks: Vec<_> = warnings.chain(retained_wal).collect();
-    if !is_streaming(state) && state != "paused" {
-        let diagnostic = status.trouble.unwrap_or_default();
-        checks.push(found(
-            CheckSeverity::Error,
-            format!("source {name} is {state}"),
-            diagnostic,
-        ));
     }
-    checks
 }
 
 #[cfg(test)]

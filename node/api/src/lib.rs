@@ -1,4 +1,4 @@
-//! The JSON views of pgcapture's resources, and the health verdict.
+//! The JSON views of pgcapture's resources, the health verdict and the explanation of lag.
 //!
 //! Each view is built from `pgcapture.admin.v1` messages and serializes to the JSON that `-o json`
 //! prints. The crate depends on neither the CLI nor the server, so both can use it. Tables, terminal
@@ -15,9 +15,14 @@ pub mod diagnostic;
 pub mod doctor;
 pub mod dump;
 pub mod health;
+pub mod lag;
+pub mod overview;
+pub mod phrase;
+pub mod redact;
 pub mod replica;
 pub mod sink;
 pub mod slot;
+pub mod snapshot;
 pub mod source;
 pub mod stream;
 pub mod upgrade;

@@ -4,11 +4,12 @@ use std::time::Duration;
 
 use pgcapture_engine::{checkpoint::Checkpoint, lsn::Lsn};
 use pgcapture_proto::admin::v1::{CopyProgress, FollowerProgress, Replica};
+use schemars::JsonSchema;
 use serde::Serialize;
 
 use crate::diagnostic::DiagnosticView;
 
-#[derive(Clone, Debug, Serialize)]
+#[derive(Clone, Debug, Serialize, JsonSchema)]
 pub struct ReplicaView {
     pub name: String,
     pub source: String,
@@ -26,7 +27,7 @@ pub struct ReplicaView {
 }
 
 /// Settings and progress of a logical replica.
-#[derive(Clone, Debug, Serialize)]
+#[derive(Clone, Debug, Serialize, JsonSchema)]
 pub struct FollowerView {
     pub tables: Vec<String>,
     pub on_conflict: String,
@@ -39,7 +40,7 @@ pub struct FollowerView {
 }
 
 /// Progress of the initial copy.
-#[derive(Clone, Debug, Serialize)]
+#[derive(Clone, Debug, Serialize, JsonSchema)]
 pub struct CopyView {
     pub step: String,
     pub tables: u64,
@@ -51,7 +52,7 @@ pub struct CopyView {
     pub running: Vec<TableCopyView>,
 }
 
-#[derive(Clone, Debug, Serialize)]
+#[derive(Clone, Debug, Serialize, JsonSchema)]
 pub struct TableCopyView {
     pub table: String,
     pub bytes: u64,

@@ -5,6 +5,7 @@ use std::{collections::BTreeMap, time::Duration};
 use pgcapture_config::check::{Check, CheckSeverity};
 use pgcapture_engine::codes::sink::STALE;
 use pgcapture_proto::admin::v1::{Sink, SinkState, StaleTables};
+use schemars::JsonSchema;
 use serde::{Serialize, Serializer};
 
 use crate::{diagnostic::DiagnosticView, stream::time_text};
@@ -12,13 +13,14 @@ use crate::{diagnostic::DiagnosticView, stream::time_text};
 /// Maximum number of stale tables that a problem names. The rest are only counted.
 const STALE_NAMED_MAX: usize = 5;
 
-#[derive(Clone, Debug, Serialize)]
+#[derive(Clone, Debug, Serialize, JsonSchema)]
 pub struct SinkView {
     pub name: String,
     pub source: String,
     pub kind: String,
     pub destination: String,
     #[serde(serialize_with = "serialize_state")]
+    #[schemars(with = "String")]
     pub state: SinkState,
     pub node: Option<String>,
     /// The checkpoint up to which the target has every change.
@@ -39,10 +41,12 @@ pub struct SinkView {
     pub failing_since: Option<String>,
     pub error: Option<DiagnosticView>,
     pub resync_error: Option<DiagnosticView>,
+    #[serde(skip)]
+    pub flush_interval: Duration,
 }
 
 /// Tables that may differ from the source until a resync has finished.
-#[derive(Clone, Debug, Serialize)]
+#[derive(Clone, Debug, Serialize, JsonSchema)]
 pub struct StaleView {
     /// `None` for all tables of the sink.
     pub table: Option<String>,
@@ -105,6 +109,7 @@ impl From<Sink> for SinkView {
             failing_since: time_text(sink.failing_since),
             error: sink.error.map(DiagnosticView::from),
             resync_error: sink.resync_error.map(DiagnosticView::from),
+            flush_interval: Duration::from_micros(sink.flush_interval_micros),
         }
     }
 }
@@ -136,8 +141,13 @@ impl SinkView {
 
     /// Returns everything that needs attention. A resync that makes progress needs none.
     pub fn problems(&self) -> Vec<Check> {
+        let state = self.state_problem().into_iter();
+        state.chain(self.content_problems()).collect()
+    }
+
+    /// Returns why the target may differ from the source even if the sink is running.
+    pub fn content_problems(&self) -> Vec<Check> {
         let problems = [
-            self.state_problem(),
             self.resync_problem(),
             self.stale_problem(),
             self.dead_letter_problem(),

@@ -2,11 +2,12 @@
 
 use pgcapture_engine::lsn::Lsn;
 use pgcapture_proto::admin::v1::{Source, SourceMove};
+use schemars::JsonSchema;
 use serde::Serialize;
 
 use crate::source::{FailoverView, SourceView};
 
-#[derive(Clone, Debug, Serialize)]
+#[derive(Clone, Debug, Serialize, JsonSchema)]
 pub struct SlotView {
     pub slot: String,
     pub source: String,
@@ -48,7 +49,7 @@ impl From<Source> for SlotView {
 }
 
 /// A move of a source from one node to another.
-#[derive(Clone, Debug, Serialize)]
+#[derive(Clone, Debug, Serialize, JsonSchema)]
 pub struct MoveView {
     pub source: String,
     pub from: String,

@@ -4,11 +4,12 @@ use std::{collections::BTreeMap, time::Duration};
 
 use pgcapture_engine::{cluster::READER_OPTION, log::backend::LogBackend, lsn::Lsn};
 use pgcapture_proto::admin::v1::{Failover, Source, SourceStatus, WalOutlook};
+use schemars::JsonSchema;
 use serde::Serialize;
 
 use crate::diagnostic::DiagnosticView;
 
-#[derive(Clone, Debug, Serialize)]
+#[derive(Clone, Debug, Serialize, JsonSchema)]
 pub struct SourceView {
     pub name: String,
     pub stream: String,
@@ -53,8 +54,16 @@ pub struct SourceView {
     pub status: SourceStatus,
 }
 
+pub fn name_of(source: &Source) -> &str {
+    source.definition.as_ref().map_or("", |it| &it.name)
+}
+
+pub fn stream_of(source: &Source) -> &str {
+    source.definition.as_ref().map_or("", |it| &it.stream)
+}
+
 /// Retained WAL relative to its limit.
-#[derive(Clone, Debug, Serialize)]
+#[derive(Clone, Debug, Serialize, JsonSchema)]
 pub struct WalBudgetView {
     pub level: String,
     pub limit_bytes: u64,
@@ -76,7 +85,7 @@ impl From<WalOutlook> for WalBudgetView {
 }
 
 /// A table that matches the patterns but is not captured.
-#[derive(Clone, Debug, Serialize)]
+#[derive(Clone, Debug, Serialize, JsonSchema)]
 pub struct UncapturedTableView {
     pub table: String,
     pub reason: String,
@@ -84,7 +93,7 @@ pub struct UncapturedTableView {
 }
 
 /// The most recent failover of the source to another node.
-#[derive(Clone, Debug, Serialize)]
+#[derive(Clone, Debug, Serialize, JsonSchema)]
 pub struct FailoverView {
     /// Microseconds since the Unix epoch.
     pub at: i64,
@@ -105,7 +114,7 @@ impl From<Failover> for FailoverView {
     }
 }
 
-#[derive(Clone, Debug, Serialize)]
+#[derive(Clone, Debug, Serialize, JsonSchema)]
 pub struct GapView {
     pub from_lsn: String,
     pub to_lsn: Option<String>,

@@ -2,9 +2,10 @@
 
 use pgcapture_engine::{checkpoint::Checkpoint, lsn::Lsn};
 use pgcapture_proto::admin::v1::{Position, Stream};
+use schemars::JsonSchema;
 use serde::Serialize;
 
-#[derive(Clone, Debug, Serialize)]
+#[derive(Clone, Debug, Serialize, JsonSchema)]
 pub struct StreamView {
     pub stream: String,
     pub source: String,

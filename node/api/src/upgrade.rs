@@ -4,11 +4,12 @@ use std::time::Duration;
 
 use pgcapture_engine::cluster::Phase;
 use pgcapture_proto::admin::v1::{Switchover, Upgrade};
+use schemars::JsonSchema;
 use serde::Serialize;
 
 use crate::{diagnostic::DiagnosticView, replica::ReplicaView};
 
-#[derive(Clone, Debug, Serialize)]
+#[derive(Clone, Debug, Serialize, JsonSchema)]
 pub struct UpgradeView {
     pub source: String,
     pub old_url: String,
@@ -19,7 +20,7 @@ pub struct UpgradeView {
 }
 
 /// The most recent switchover of an upgrade.
-#[derive(Clone, Debug, Serialize)]
+#[derive(Clone, Debug, Serialize, JsonSchema)]
 pub struct SwitchoverView {
     pub kind: String,
     pub phase: String,
@@ -29,7 +30,7 @@ pub struct SwitchoverView {
     pub steps: Vec<StepView>,
 }
 
-#[derive(Clone, Debug, Serialize)]
+#[derive(Clone, Debug, Serialize, JsonSchema)]
 pub struct StepView {
     pub name: String,
     pub seconds: Option<f64>,

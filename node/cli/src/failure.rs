@@ -6,6 +6,7 @@ use std::{
     process::ExitCode,
 };
 
+use pgcapture_api::diagnostic::DiagnosticView;
 use pgcapture_config::tls;
 use pgcapture_engine::codes::{ErrorCode, config, dump, node};
 pub use pgcapture_proto::status::shorten_words;
@@ -199,6 +200,16 @@ impl From<Status> for Failure {
             text: plain(text).into_owned(),
             next: plain(next).into_owned(),
         }
+    }
+}
+
+impl From<Failure> for DiagnosticView {
+    fn from(
+        Failure {
+            code, text, next, ..
+        }: Failure,
+    ) -> Self {
+        Self { code, text, next }
     }
 }
 

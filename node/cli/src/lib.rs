@@ -22,6 +22,8 @@ mod watch;
 
 mod screen;
 
+mod snapshot;
+
 pub mod source;
 
 pub mod slot;
@@ -31,6 +33,8 @@ pub mod stream;
 pub mod tail;
 
 pub mod consumer;
+
+pub mod lag;
 
 pub mod dump;
 

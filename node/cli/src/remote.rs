@@ -4,8 +4,8 @@ use clap::Subcommand;
 use futures_util::future::LocalBoxFuture;
 
 use crate::{
-    Failure, Global, consumer, doctor, dump, manifest, replica, sink, slot, source, stream, tail,
-    upgrade,
+    Failure, Global, consumer, doctor, dump, lag, manifest, replica, sink, slot, source, stream,
+    tail, upgrade,
 };
 
 /// Commands that call a running node, which can be any node of the cluster.
@@ -25,6 +25,8 @@ pub enum RemoteCommand {
     /// Manage consumers and their committed positions.
     #[command(subcommand)]
     Consumer(consumer::ConsumerCommand),
+    /// Explain how late each consumer, sink and logical replica is, and why.
+    Lag(lag::LagArgs),
     /// Dump (backfill) a table's current rows to a consumer, interleaved with its changes.
     #[command(subcommand)]
     Dump(dump::DumpCommand),
@@ -57,6 +59,7 @@ pub fn run(global: &Global, command: RemoteCommand) -> LocalBoxFuture<'_, Result
         RemoteCommand::Stream(command) => Box::pin(stream::run(global, command)),
         RemoteCommand::Tail(args) => Box::pin(tail::run(global, args)),
         RemoteCommand::Consumer(command) => Box::pin(consumer::run(global, command)),
+        RemoteCommand::Lag(args) => Box::pin(lag::run(global, args)),
         RemoteCommand::Dump(command) => Box::pin(dump::run(global, command)),
         RemoteCommand::Replica(command) => Box::pin(replica::run(global, command)),
         RemoteCommand::Sink(command) => Box::pin(sink::run(global, command)),

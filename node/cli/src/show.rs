@@ -24,6 +24,8 @@ pub(crate) mod verification;
 
 pub(crate) mod consumer;
 
+pub(crate) mod lag;
+
 pub(crate) mod dump;
 
 pub(crate) mod replica;

@@ -282,6 +282,10 @@ impl Dev {
         let nodes = self.nodes.view().into_iter();
         let (listen, metrics): (Vec<_>, Vec<_>) =
             nodes.map(|it| (it.endpoint, it.metrics_url)).unzip();
+        let console = metrics
+            .first()
+            .map_or("", |it| it.trim_end_matches("metrics"))
+            .to_owned();
         let (count, last) = (listen.len(), at(listen.last().unwrap_or(&first)));
         let (listen, metrics) = (listen.join(", "), metrics.join(", "));
         let dump = format!(
@@ -322,7 +326,7 @@ impl Dev {
         });
         let pulsar = pulsar.unwrap_or_default();
         format!(
-            "  {head}\n  source    {postgres}    stream  {STREAM}\n  database  {}\n{servers}{sinks}{pulsar}  {tries}\n  \
+            "  {head}\n  console   {console}\n  source    {postgres}    stream  {STREAM}\n  database  {}\n{servers}{sinks}{pulsar}  {tries}\n  \
              NOT FOR PRODUCTION: no TLS, data deleted on exit. Ctrl-C ends it.\n",
             shop.url
         )

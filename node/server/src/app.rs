@@ -7,6 +7,7 @@
 mod bootstrap;
 mod capture;
 mod check;
+mod console;
 mod context;
 mod credentials;
 mod early;
@@ -147,10 +148,12 @@ async fn start_node(
     };
 
     let (stops, pages) = (ShutdownTokens::default(), http::Pages::default());
+    let console = http::ConsoleRouter::default();
     let (metrics, http) = http::serve(
         http_listener,
         &credentials.acceptor,
         Arc::clone(&pages),
+        Arc::clone(&console),
         stops.servers.clone(),
     )?;
 
@@ -174,6 +177,8 @@ async fn start_node(
     let info = node_info(config, &listener, metrics)?;
     let admin = context.admin(info, is_ready.clone());
     let doctor = context.doctor(Arc::clone(&pages));
+    let routes = console::routes(&context, admin.clone(), doctor.clone());
+    background_tasks.extend(console::start(config, metrics, routes, &context, &console));
     let serving = server::serve(listener, &thread, &context, admin, doctor, &credentials);
     let (listen, health, [grpc, heartbeats]) = serving.await?;
     let plain = plain_listener.map(|listener| {

@@ -1,10 +1,11 @@
-//! HTTP endpoints for Prometheus metrics and health checks.
+//! HTTP endpoints for Prometheus metrics, health checks and the console.
 //!
 //! | path | response |
 //! | --- | --- |
 //! | `/metrics` | Prometheus text format |
 //! | `/healthz` | 200 while the process is running |
 //! | `/readyz` | 200 while the node accepts sessions, otherwise 503; the body lists problems |
+//! | any other | the web console and `/api/v1` (`pgcapture_console`) |
 //!
 //! A node without contact with a quorum reports not ready.
 //!
@@ -15,6 +16,7 @@
 //! beyond health. Unauthenticated clients learn only whether the node is ready.
 
 mod access;
+pub(crate) mod console;
 mod recorder;
 mod subjects;
 
@@ -27,8 +29,9 @@ use std::{
 
 use axum::{
     Extension, Router,
-    extract::State,
+    extract::{Request, State},
     http::{HeaderMap, StatusCode, header::AUTHORIZATION},
+    response::{IntoResponse as _, Response},
     routing::get,
 };
 use futures_util::StreamExt as _;
@@ -43,6 +46,7 @@ use pgcapture_actors::{
 };
 use tokio::{net::TcpListener, sync::watch};
 use tokio_util::sync::CancellationToken;
+use tower::ServiceExt as _;
 
 pub(crate) use self::access::Access;
 pub use self::recorder::install_metrics;
@@ -115,11 +119,16 @@ impl HttpState {
 /// Empty until the node has joined its cluster. A liveness probe must succeed before that.
 pub(crate) type Pages = Arc<OnceLock<HttpState>>;
 
+/// Empty until the node has joined its cluster. It is not part of [`Pages`], because the console holds
+/// the doctor service, which holds the pages.
+pub(crate) type ConsoleRouter = Arc<OnceLock<Router>>;
+
 /// Serves until `stop`. Returns the bound address.
 pub(crate) fn serve(
     listener: TcpListener,
     acceptor: &Acceptor,
     pages: Pages,
+    console: ConsoleRouter,
     stop: CancellationToken,
 ) -> std::io::Result<(SocketAddr, Task<()>)> {
     let address = listener.local_addr()?;
@@ -127,6 +136,7 @@ pub(crate) fn serve(
         .route("/metrics", get(metrics_page))
         .route("/healthz", get(|| async { "ok\n" }))
         .route("/readyz", get(ready_page))
+        .fallback(move |request| console_page(Arc::clone(&console), request))
         .with_state(Arc::clone(&pages));
     Ok((address, run(listener, acceptor, router, pages, stop)))
 }
@@ -171,7 +181,7 @@ async fn serve_connection(connection: Connection, router: Router, stop: Cancella
         }
     };
     if let Err(error) = ended {
-        tracing::debug!(%error, "a metrics or health connection closed with an error");
+        tracing::debug!(%error, "an HTTP connection closed with an error");
     }
 }
 
@@ -190,6 +200,13 @@ fn starting() -> (StatusCode, String) {
         StatusCode::SERVICE_UNAVAILABLE,
         "not ready\nthe node is starting\n".to_owned(),
     )
+}
+
+async fn console_page(console: ConsoleRouter, request: Request) -> Response {
+    match console.get() {
+        Some(router) => router.clone().oneshot(request).await.into_response(),
+        None => starting().into_response(),
+    }
 }
 
 async fn metrics_page(

@@ -3,15 +3,12 @@
 
 use pgcapture_api::health::HealthView;
 use pgcapture_engine::codes;
-use pgcapture_proto::admin::v1::{
-    GetClusterRequest, ListConsumersRequest, ListReplicasRequest, ListSourcesRequest,
-};
 
 use crate::{
-    Failure, Global, connect,
+    Failure, Global,
     interrupt::until_interrupted,
     show::{health, output, plain::plain},
-    sink,
+    snapshot::{self, Scope},
     watch::{self, WatchArgs},
 };
 
@@ -23,30 +20,11 @@ async fn show(global: &Global, args: WatchArgs) -> Result<(), Failure> {
     let started = tokio::time::Instant::now();
     let mut last = HealthView::default();
     let is_table = global.output.is_human_readable();
+    // Each poll reconnects, so that a node that was down can respond again.
     let fetch = async || {
-        // Reconnect for every poll, so that a node that was down can respond again.
-        let mut cluster = connect::cluster(global).await?;
-        let mut admin = connect::admin(global).await?;
-        let sinks = connect::sinks(global).await?;
-        let mut replicas = connect::replicas(global).await?;
-        let members = cluster
-            .get_cluster(GetClusterRequest {})
-            .await?
-            .into_inner();
-        let sources = admin
-            .list_sources(ListSourcesRequest {})
-            .await?
-            .into_inner();
-        // Without a quorum, each of these calls waits for a timeout.
-        let (consumers, sinks, replicas) = tokio::join!(
-            admin.list_consumers(ListConsumersRequest::default()),
-            sink::calls::list(sinks),
-            replicas.list_replicas(ListReplicasRequest::default()),
-        );
-        let consumers = consumers.map(tonic::Response::into_inner);
-        let replicas = replicas.map(tonic::Response::into_inner);
-        let view = health::from_responses(&members, &sources, consumers, sinks, replicas);
-        Ok::<_, Failure>(view)
+        snapshot::fetch(global, Scope::default())
+            .await
+            .map(|it| it.health())
     };
     // `watch::show` cannot be used, because `--until` must keep polling through errors.
     let deadline = started + global.timeout.0;

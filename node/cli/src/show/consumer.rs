@@ -55,7 +55,7 @@ impl View for ConsumerView {
         if let Some(problem) = self.problem() {
             return Some(format!("! {}\n  next: {}", problem.finding(), problem.next));
         }
-        let sink = self.name.strip_prefix("sink.")?;
+        let sink = self.serves.as_ref()?.strip_prefix("sink ")?;
         let problem = match self.lag_bytes {
             _ if self.sessions == 0 => "is not reading",
             Some(lag) if lag > SINK_LAGGING_BYTES => "is lagging",
@@ -135,9 +135,10 @@ mod tests {
 
     #[test]
     fn an_idle_or_lagging_subscription_of_a_sink_points_to_the_sink_commands() {
-        let hint = |name: &str, session_count, lag| {
+        let hint = |serves: &str, session_count, lag| {
             let consumer = Consumer {
-                name: name.to_owned(),
+                name: "sink.olap".to_owned(),
+                serves: serves.to_owned(),
                 session_count,
                 lag_bytes: Some(lag),
                 ..Consumer::default()
@@ -145,11 +146,11 @@ mod tests {
             ConsumerView::from(consumer).hint()
         };
         for (sessions, lag) in [(0, 0), (1, SINK_LAGGING_BYTES + 1)] {
-            let text = hint("sink.olap", sessions, lag).unwrap();
+            let text = hint("sink olap", sessions, lag).unwrap();
             assert!(text.contains("pgcapture sink show olap"), "{text}");
-            assert_eq!(hint("app", sessions, lag), None);
+            assert_eq!(hint("", sessions, lag), None);
         }
-        assert_eq!(hint("sink.olap", 1, SINK_LAGGING_BYTES), None);
+        assert_eq!(hint("sink olap", 1, SINK_LAGGING_BYTES), None);
     }
 
     #[test]

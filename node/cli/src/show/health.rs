@@ -1,47 +1,11 @@
 //! Summary line and `--until` condition of the cluster's health.
 
-use pgcapture_api::{
-    diagnostic::DiagnosticView, health::HealthView, replica::ReplicaView, sink::SinkView,
-};
-use pgcapture_proto::admin::v1::{
-    ClusterStatus, ListConsumersResponse, ListReplicasResponse, ListSourcesResponse,
-};
+use pgcapture_api::health::HealthView;
 
-use crate::{
-    Failure,
-    show::{
-        awaited::{Until, WaitTarget},
-        output::{Column, View},
-    },
+use crate::show::{
+    awaited::{Until, WaitTarget},
+    output::{Column, View},
 };
-
-/// Computes the health from a node's responses.
-pub(crate) fn from_responses(
-    cluster: &ClusterStatus,
-    sources: &ListSourcesResponse,
-    consumers: Result<ListConsumersResponse, tonic::Status>,
-    sinks: Result<Vec<SinkView>, Failure>,
-    replicas: Result<ListReplicasResponse, tonic::Status>,
-) -> HealthView {
-    let diagnostic = |failure| {
-        let Failure {
-            code, text, next, ..
-        } = failure;
-        DiagnosticView { code, text, next }
-    };
-    let consumers = consumers.map_err(Failure::from).map_err(diagnostic);
-    let sinks = sinks.map_err(diagnostic);
-    let replicas = replicas.map_err(Failure::from).map_err(diagnostic);
-    let replicas: Result<Vec<_>, _> =
-        replicas.map(|list| list.replicas.into_iter().map(ReplicaView::from).collect());
-    HealthView::new(
-        cluster,
-        sources,
-        consumers.as_ref(),
-        sinks.as_deref(),
-        replicas.as_deref(),
-    )
-}
 
 pub(crate) fn line(view: &HealthView) -> String {
     let word = if view.healthy {
@@ -88,9 +52,18 @@ impl WaitTarget for HealthView {
 
 #[cfg(test)]
 mod tests {
-    use pgcapture_proto::admin::v1::{ClusterMember, Sink, Source, SourceStatus};
+    use pgcapture_api::{diagnostic::DiagnosticView, sink::SinkView};
+    use pgcapture_proto::admin::v1::{
+        ClusterMember, ClusterStatus, ListConsumersResponse, ListSourcesResponse, Sink, Source,
+        SourceStatus,
+    };
 
     use super::*;
+    use crate::Failure;
+
+    fn failed(status: tonic::Status) -> DiagnosticView {
+        Failure::from(status).into()
+    }
 
     fn health(
         node_states: &[&str],
@@ -119,13 +92,8 @@ mod tests {
             sources: sources.collect(),
             ..ListSourcesResponse::default()
         };
-        from_responses(
-            &cluster,
-            &sources,
-            consumers,
-            Ok(Vec::new()),
-            Ok(ListReplicasResponse::default()),
-        )
+        let consumers = consumers.map_err(failed);
+        HealthView::new(&cluster, &sources, consumers.as_ref(), Ok(&[]), Ok(&[]))
     }
 
     #[test]
@@ -150,20 +118,20 @@ mod tests {
 
     #[test]
     fn sinks_are_counted_and_a_failure_to_list_them_is_a_problem() {
-        let health = |sinks| {
-            let consumers = Ok(ListConsumersResponse::default());
+        let health = |sinks: Result<Vec<SinkView>, DiagnosticView>| {
+            let (cluster, consumers) = (ClusterStatus::default(), ListConsumersResponse::default());
             let sources = ListSourcesResponse::default();
-            from_responses(
-                &ClusterStatus::default(),
+            HealthView::new(
+                &cluster,
                 &sources,
-                consumers,
-                sinks,
-                Ok(ListReplicasResponse::default()),
+                Ok(&consumers),
+                sinks.as_deref(),
+                Ok(&[]),
             )
         };
         let line = line(&health(Ok(vec![Sink::default().into()])));
         assert!(line.ends_with("0 consumers, 0/1 sinks running"), "{line}");
-        let view = health(Err(tonic::Status::unavailable("no quorum").into()));
+        let view = health(Err(failed(tonic::Status::unavailable("no quorum"))));
         assert_eq!(view.problems.last().unwrap(), "sinks: no quorum");
     }
 

@@ -28,6 +28,10 @@ pub trait View: Serialize {
     fn hint(&self) -> Option<String> {
         None
     }
+    /// Text that replaces the `name: value` lines of a single item.
+    fn explanation(&self) -> Option<String> {
+        None
+    }
 }
 
 /// Prints a list.
@@ -47,6 +51,9 @@ pub fn list<T: View>(global: &Global, items: &[T]) -> io::Result<()> {
 pub fn one<T: View>(global: &Global, item: &T) -> io::Result<()> {
     match global.output {
         Format::Table | Format::Wide => {
+            if let Some(text) = item.explanation() {
+                return data(&text);
+            }
             let cells = item.cells();
             let width = T::COLUMNS.iter().map(|(name, _)| name.len()).max();
             let width = width.unwrap_or_default() + 1;

@@ -101,10 +101,15 @@ mod tests {
     fn sinks_replicas_and_consumers_with_the_option_are_not_listed() {
         let notified = [
             consumer("new", Some(true)),
-            consumer("sink.olap", None),
+            ConsumerView {
+                serves: Some("sink olap".to_owned()),
+                ..consumer("sink.olap", None)
+            },
             consumer("replica:copy", None),
         ];
         assert_eq!(unnotified("shop", notified.into_iter()), "");
+        let named_like_a_sink = consumer("sink.mine", None);
+        assert!(unnotified("shop", [named_like_a_sink].into_iter()).contains("shop/sink.mine"));
     }
 
     #[test]

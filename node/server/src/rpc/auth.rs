@@ -18,6 +18,7 @@ use std::sync::Arc;
 
 use anyhow::Context as _;
 use http::HeaderValue;
+use pgcapture_api::redact::Redact;
 use pgcapture_config::{
     config::{Config, read_secret},
     tls::{Tls, certificate::Purpose},
@@ -65,7 +66,18 @@ pub(crate) struct Admitted {
     pub(crate) streams: Streams,
     /// The caller has authenticated as a node, or this node requires no authentication.
     pub(crate) is_node: bool,
+    /// Error texts that may quote a row must be removed from the response.
+    hides_rows: bool,
     revoked: Option<CancellationToken>,
+}
+
+/// Marks a call that the console makes within this process. A client cannot set a request extension.
+#[derive(Clone, Copy, Debug)]
+pub(crate) enum InProcess {
+    /// On behalf of a browser or an HTTP client, with the hash of its token.
+    Client(Option<Hash>),
+    /// On behalf of the node, to sample the cluster's status.
+    Node,
 }
 
 impl Admitted {
@@ -73,6 +85,7 @@ impl Admitted {
         Self {
             streams: Streams::All,
             is_node,
+            hides_rows: false,
             revoked: None,
         }
     }
@@ -135,13 +148,24 @@ impl Guard {
         caller: &Caller,
         authorization: Option<&HeaderValue>,
     ) -> Result<Admitted, Status> {
+        self.admit_hashed(path, caller, bearer(authorization))
+    }
+
+    fn admit_hashed(
+        &self,
+        path: &str,
+        caller: &Caller,
+        token: Option<Hash>,
+    ) -> Result<Admitted, Status> {
         let need = methods::requirement(path);
         if need == Requirement::Public {
             return Ok(Admitted::fully(false));
         }
         if let Some(may_configure) = self.inner.anonymous {
             return match need {
-                Requirement::Role(Role::Read | Role::Dump) => Ok(Admitted::fully(false)),
+                Requirement::Role(Role::Read | Role::Dump) | Requirement::MonitorOr(_) => {
+                    Ok(Admitted::fully(false))
+                }
                 _ if may_configure && path == methods::CONFIGURE => Ok(Admitted::fully(false)),
                 Requirement::Public | Requirement::Authenticated | Requirement::Role(_) => {
                     Err(status(
@@ -161,11 +185,62 @@ impl Guard {
                 what.to_owned(),
             ));
         }
-        let token = bearer(authorization);
         match &self.inner.roles {
             Some(roles) => self.by_roles(roles, need, caller, token),
             None => self.without_roles(need, caller, token),
         }
+    }
+
+    /// Returns whether callers need a token or a certificate.
+    pub(crate) fn has_authentication(&self) -> bool {
+        self.inner.token.is_some() || self.inner.roles.is_some() || self.requires_certificate()
+    }
+
+    /// Returns whether the gRPC listener rejects a client without a certificate. It does so in the TLS
+    /// handshake, so any other listener must check this itself.
+    pub(crate) fn requires_certificate(&self) -> bool {
+        let tls = self.inner.tls.current();
+        self.inner.roles.is_none() && tls.secure.as_ref().is_some_and(|it| it.ca_roots.is_some())
+    }
+
+    /// Returns the streams for which the caller has each of the `wanted` roles, or `None` if the
+    /// caller is unknown. A missing role is not counted as a failed call.
+    pub(crate) fn roles_of<const N: usize>(
+        &self,
+        caller: &Caller,
+        token: Option<Hash>,
+        wanted: [Role; N],
+    ) -> Option<[Option<Streams>; N]> {
+        let all = || wanted.map(|_| Some(Streams::All));
+        let Some(roles) = &self.inner.roles else {
+            return self.has_token(token).then(all);
+        };
+        let Some(grants) = self.grants(roles, caller, token) else {
+            return Some(all());
+        };
+        let streams = |role| {
+            grants
+                .iter()
+                .find(|it| it.covers(role))
+                .map(|it| it.streams())
+        };
+        (!grants.is_empty()).then(|| wanted.map(streams))
+    }
+
+    /// Returns the caller's grants, or `None` for a node certificate, which has every role.
+    fn grants(
+        &self,
+        roles: &Roles,
+        caller: &Caller,
+        token: Option<Hash>,
+    ) -> Option<Vec<Arc<Grant>>> {
+        let known = self.certificate(caller);
+        let of_certificate = known.as_ref().and_then(|it| roles.of_certificate(&it.name));
+        if known.is_some_and(|it| it.purpose == Purpose::Node) && of_certificate.is_none() {
+            return None;
+        }
+        let of_token = token.and_then(|token| roles.of_token(&token));
+        Some(of_certificate.into_iter().chain(of_token).collect())
     }
 
     /// Returns whether the caller may see metrics. A token sent in plaintext is not accepted.
@@ -245,22 +320,28 @@ impl Guard {
         caller: &Caller,
         token: Option<Hash>,
     ) -> Result<Admitted, Status> {
-        let known = self.certificate(caller);
-        let of_certificate = known.as_ref().and_then(|it| roles.of_certificate(&it.name));
-        let is_nodes = known.is_some_and(|it| it.purpose == Purpose::Node);
-        if is_nodes && of_certificate.is_none() {
+        let Some(grants) = self.grants(roles, caller, token) else {
             return Ok(Admitted::fully(true));
-        }
-        let of_token = token.and_then(|token| roles.of_token(&token));
-        let grants: Vec<Arc<Grant>> = of_certificate.into_iter().chain(of_token).collect();
-        let is_enough = |grant: &&Arc<Grant>| match need {
-            Requirement::Public | Requirement::Authenticated => true,
-            Requirement::Role(role) => grant.covers(role),
         };
-        if let Some(grant) = grants.iter().find(is_enough) {
+        let with = |role| grants.iter().find(|grant| grant.covers(role));
+        let (grant, is_monitoring) = match need {
+            Requirement::Public | Requirement::Authenticated => (grants.first(), false),
+            Requirement::Role(role) => (with(role), role == Role::Monitor),
+            Requirement::MonitorOr(role) => match with(Role::Monitor) {
+                Some(grant) => (Some(grant), true),
+                None => (with(role), false),
+            },
+        };
+        if let Some(grant) = grant {
             return Ok(Admitted {
-                streams: grant.streams(),
+                streams: if is_monitoring {
+                    Streams::All
+                } else {
+                    grant.streams()
+                },
                 is_node: grant.covers(Role::Node),
+                hides_rows: is_monitoring
+                    && !with(Role::Read).is_some_and(|it| it.reads_all_streams()),
                 revoked: Some(grant.revoked.clone()),
             });
         }
@@ -292,6 +373,18 @@ fn reject(reason: &'static str, error_code: &'static ErrorCode, what: String) ->
 pub(crate) fn allowed_streams<T>(request: &Request<T>) -> Streams {
     let admitted = request.extensions().get::<Admitted>();
     admitted.map_or(Streams::All, |it| it.streams.clone())
+}
+
+/// Returns a function that removes row values from a response, if the caller may not see them. The
+/// node that the client called must apply it, because a forwarded request has a node's permissions.
+pub(crate) fn redactor<T, R: Redact>(request: &Request<T>) -> impl Fn(&mut R) + use<T, R> {
+    let admitted = request.extensions().get::<Admitted>();
+    let hides_rows = admitted.is_some_and(|it| it.hides_rows);
+    move |response| {
+        if hides_rows {
+            response.redact();
+        }
+    }
 }
 
 /// Rejects a request for a stream that the caller may not use.

@@ -33,6 +33,7 @@ use tonic::{Request, Response, Status};
 
 use super::{
     admin::{definition::reference, response},
+    auth::redactor,
     forward::{Forward, Target, is_forwarded},
     micros, run_operation,
     verification::{REPORT_BYTES_MAX, VerifyStream},
@@ -345,10 +346,12 @@ impl ReplicasRpc for ReplicasService {
         let followers = followers.iter().map(|it| self.fill_follower(it));
         let mut replicas: Vec<Replica> = replicas.chain(followers).collect();
         replicas.sort_by(|a, b| name_of(a).cmp(name_of(b)));
+        let redact = redactor(&request);
         if !is_forwarded(&request) {
             self.merge_from_owners(request.into_inner(), &mut replicas)
                 .await;
         }
+        redact(&mut replicas);
         Ok(Response::new(ListReplicasResponse { replicas }))
     }
 
@@ -356,19 +359,18 @@ impl ReplicasRpc for ReplicasService {
         &self,
         request: Request<GetReplicaRequest>,
     ) -> Result<Response<Replica>, Status> {
-        let server = self.follower_owner(&request, &request.get_ref().name);
+        let name = &request.get_ref().name;
+        let server = self.follower_owner(&request, name);
         let forwarded = self
             .forward
             .try_send(server, "Replicas/GetReplica", &request);
-        if let Some(response) = forwarded.await {
-            return response;
-        }
-        let name = request.into_inner().name;
-        if let Some(follower) = self.followers.find(&name) {
-            return Ok(Response::new(self.fill_follower(&follower)));
-        }
-        let replica = self.replicas.get(&name)?;
-        Ok(Response::new(self.fill(&replica, &self.statuses().await)))
+        let mut replica = match (forwarded.await, self.followers.find(name)) {
+            (Some(response), _) => response?.into_inner(),
+            (None, Some(follower)) => self.fill_follower(&follower),
+            (None, None) => self.fill(&self.replicas.get(name)?, &self.statuses().await),
+        };
+        redactor(&request)(&mut replica);
+        Ok(Response::new(replica))
     }
 
     async fn remove_replica(

@@ -24,6 +24,7 @@ use tonic::{Request, Response, Status};
 
 use super::{
     admin::response,
+    auth::redactor,
     coded,
     forward::{Forward, Part, Target, is_forwarded, is_unreachable, part},
     run_operation,
@@ -181,6 +182,7 @@ impl SinkService for SinksService {
             .send_all(&owners, "SinkService/ListSinks", ListSinksRequest {});
         let (mut sinks, parts) = tokio::join!(self.sinks.list(), parts);
         merge(&mut sinks, parts);
+        redactor(&request)(&mut sinks);
         Ok(Response::new(ListSinksResponse { sinks }))
     }
 
@@ -190,15 +192,18 @@ impl SinkService for SinksService {
     ) -> Result<Response<GetSinkResponse>, Status> {
         let name = &request.get_ref().name;
         let (owner, brief) = (self.owner(&request, name), part(request.get_ref().clone()));
-        if let Some(response) = self
+        let mut response = match self
             .forward
             .try_send(owner, "SinkService/GetSink", &brief)
             .await
         {
-            return response;
-        }
-        let sink = Some(self.sinks.get(name).await?);
-        Ok(Response::new(GetSinkResponse { sink }))
+            Some(response) => response?.into_inner(),
+            None => GetSinkResponse {
+                sink: Some(self.sinks.get(name).await?),
+            },
+        };
+        redactor(&request)(&mut response.sink);
+        Ok(Response::new(response))
     }
 
     async fn change_sink(

@@ -12,7 +12,9 @@ use pgcapture_proto::admin::v1::{
 };
 use tonic::{Request, Response, Status};
 
-use super::{admin::response, forward::Forward, replicas::ReplicasService, run_operation};
+use super::{
+    admin::response, auth::redactor, forward::Forward, replicas::ReplicasService, run_operation,
+};
 use crate::{
     sources::SourceError,
     upgrades::{Pair, StartOptions, SwitchoverOptions, Upgrades},
@@ -69,12 +71,16 @@ impl upgrades_server::Upgrades for UpgradesService {
         &self,
         request: Request<UpgradeRequest>,
     ) -> Result<Response<Upgrade>, Status> {
-        if let Some(owner) = self.forward.owner(&request, &request.get_ref().source) {
-            let forwarded = self.forward.send(&owner, "Upgrades/GetUpgrade", &request);
-            return forwarded.await;
-        }
-        let pair = self.find(request.get_ref())?;
-        self.describe(&pair.source.name).map(Response::new)
+        let mut upgrade = match self.forward.owner(&request, &request.get_ref().source) {
+            Some(owner) => self
+                .forward
+                .send(&owner, "Upgrades/GetUpgrade", &request)
+                .await?
+                .into_inner(),
+            None => self.describe(&self.find(request.get_ref())?.source.name)?,
+        };
+        redactor(&request)(&mut upgrade);
+        Ok(Response::new(upgrade))
     }
 
     async fn begin_switchover(

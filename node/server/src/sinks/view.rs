@@ -3,9 +3,9 @@
 use std::time::Duration;
 
 use pgcapture_engine::{
-    delivery::capture_options::duration,
     cluster::{Options, State},
     codes::sink::NOT_RUNNING,
+    delivery::capture_options::duration,
     lsn::PgTime,
     manifest::query::digest,
     sink::{
@@ -85,7 +85,8 @@ pub(super) fn sink(stored: &StoredSink, state: &State, observed: Observed<'_>) -
 fn flush_interval(stored: &StoredSink, kind: Option<&Kind>) -> Duration {
     let option = stored.options.get("flush_interval");
     let set = option.and_then(|it| duration(it).ok());
-    set.or(kind.map(|it| it.batching.flush_interval)).unwrap_or_default()
+    set.or(kind.map(|it| it.batching.flush_interval))
+        .unwrap_or_default()
 }
 
 /// Returns what a manifest must know about a sink besides its description.

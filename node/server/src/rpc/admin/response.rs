@@ -3,8 +3,9 @@
 use std::{collections::BTreeMap, time::Duration};
 
 use pgcapture_actors::{
-    agent, clock, postgres::catalog,
+    agent, clock,
     log::{LogExtent, LogHealth},
+    postgres::catalog,
 };
 use pgcapture_cluster::logs::Logs;
 use pgcapture_config::check::{self, CheckSeverity};
@@ -14,8 +15,8 @@ use pgcapture_engine::{
     lsn::PgTime,
 };
 use pgcapture_proto::admin::v1::{
-    CapturedTables, ChangeSourceResponse, Check, Gap, OpenTransaction, Position, Source, SourceDefinition,
-    SourcePlan, SourceStatus, Stream, TableLeftOut, Trouble, check::Severity,
+    CapturedTables, ChangeSourceResponse, Check, Gap, OpenTransaction, Position, Source,
+    SourceDefinition, SourcePlan, SourceStatus, Stream, TableLeftOut, Trouble, check::Severity,
 };
 
 use super::{definition, wal};

@@ -14,10 +14,13 @@ pub(crate) enum Requirement {
     Authenticated,
     /// A caller with this role.
     Role(Role),
+    /// A caller with the role `monitor`, or with this role for the stream concerned.
+    MonitorOr(Role),
 }
 
 const READ: Requirement = Requirement::Role(Role::Read);
 const DUMP: Requirement = Requirement::Role(Role::Dump);
+const MONITOR: Requirement = Requirement::Role(Role::Monitor);
 const OPERATE: Requirement = Requirement::Role(Role::Operate);
 const NODE: Requirement = Requirement::Role(Role::Node);
 
@@ -46,39 +49,41 @@ const TABLE: &[(&str, &[(&str, Requirement)])] = &[
     ]),
     ("pgcapture.Agent", &[("Configure", OPERATE), ("Dump", DUMP), ("StreamDump", DUMP)]),
     ("pgcapture.admin.v1.Admin", &[
-        ("GetNode", OPERATE), ("PlanSource", OPERATE), ("AddSource", OPERATE), ("ListSources", OPERATE),
-        ("GetSource", OPERATE), ("PauseSource", OPERATE), ("ResumeSource", OPERATE), ("RemoveSource", OPERATE),
-        ("ChangeSource", OPERATE), ("GetSetup", OPERATE), ("ListStreams", OPERATE), ("GetStream", READ),
-        ("ExplainOids", READ), ("ListConsumers", OPERATE), ("GetConsumer", OPERATE), ("SeekConsumer", OPERATE),
+        ("GetNode", MONITOR), ("PlanSource", OPERATE), ("AddSource", OPERATE), ("ListSources", MONITOR),
+        ("GetSource", MONITOR), ("PauseSource", OPERATE), ("ResumeSource", OPERATE), ("RemoveSource", OPERATE),
+        ("ChangeSource", OPERATE), ("GetSetup", OPERATE), ("ListStreams", MONITOR),
+        ("GetStream", Requirement::MonitorOr(Role::Read)),
+        ("ExplainOids", READ), ("ListConsumers", MONITOR), ("GetConsumer", MONITOR), ("SeekConsumer", OPERATE),
         ("RemoveConsumer", OPERATE), ("SetDdlCapture", OPERATE),
     ]),
     ("pgcapture.admin.v1.Replicas", &[
-        ("AddReplica", OPERATE), ("ListReplicas", OPERATE), ("GetReplica", OPERATE), ("RemoveReplica", OPERATE),
+        ("AddReplica", OPERATE), ("ListReplicas", MONITOR), ("GetReplica", MONITOR), ("RemoveReplica", OPERATE),
         ("PauseReplica", OPERATE), ("ResumeReplica", OPERATE), ("VerifyReplica", OPERATE), ("SkipChange", OPERATE),
         ("RecopyTables", OPERATE), ("ChangeReplica", OPERATE),
     ]),
     ("pgcapture.admin.v1.Upgrades", &[
-        ("StartUpgrade", OPERATE), ("GetUpgrade", OPERATE), ("BeginSwitchover", OPERATE),
+        ("StartUpgrade", OPERATE), ("GetUpgrade", MONITOR), ("BeginSwitchover", OPERATE),
         ("CancelSwitchover", OPERATE), ("FinishUpgrade", OPERATE),
     ]),
     ("pgcapture.admin.v1.SinkService", &[
-        ("AddSink", OPERATE), ("ListSinks", OPERATE), ("GetSink", OPERATE), ("ChangeSink", OPERATE),
+        ("AddSink", OPERATE), ("ListSinks", MONITOR), ("GetSink", MONITOR), ("ChangeSink", OPERATE),
         ("PauseSink", OPERATE), ("ResumeSink", OPERATE), ("ResyncSink", OPERATE), ("RemoveSink", OPERATE),
         ("VerifySink", OPERATE),
     ]),
-    ("pgcapture.admin.v1.DoctorService", &[("CheckSource", OPERATE), ("CheckNode", OPERATE), ("GetClock", OPERATE)]),
+    ("pgcapture.admin.v1.DoctorService", &[("CheckSource", MONITOR), ("CheckNode", MONITOR), ("GetClock", MONITOR)]),
     ("pgcapture.admin.v1.ManifestService", &[
         ("GetManifestContext", OPERATE), ("InspectSource", OPERATE), ("CreateConsumer", OPERATE),
     ]),
     ("pgcapture.admin.v1.Dumps", &[
-        ("StartDump", DUMP), ("ListDumps", DUMP), ("GetDump", DUMP), ("WatchDump", DUMP), ("PauseDump", DUMP),
-        ("ResumeDump", DUMP), ("CancelDump", DUMP), ("RetryDump", DUMP),
+        ("ListDumps", Requirement::MonitorOr(Role::Dump)), ("GetDump", Requirement::MonitorOr(Role::Dump)),
+        ("StartDump", DUMP), ("WatchDump", DUMP), ("PauseDump", DUMP), ("ResumeDump", DUMP), ("CancelDump", DUMP),
+        ("RetryDump", DUMP),
     ]),
     ("pgcapture.admin.v1.Cluster", &[
         // Consumers use this to discover other endpoints.
         ("GetCluster", Requirement::Authenticated),
-        ("RemoveNode", OPERATE), ("TransferLeadership", OPERATE), ("GetHash", OPERATE), ("MoveSource", OPERATE),
-        ("Rebalance", OPERATE), ("ListEvents", OPERATE), ("Backup", OPERATE),
+        ("RemoveNode", OPERATE), ("TransferLeadership", OPERATE), ("GetHash", MONITOR), ("MoveSource", OPERATE),
+        ("Rebalance", OPERATE), ("ListEvents", MONITOR), ("Backup", OPERATE),
     ]),
     ("pgcapture.peer.v1.Raft", &[
         ("AppendEntries", NODE), ("Vote", NODE), ("PreVote", NODE), ("TransferLeader", NODE),

@@ -31,7 +31,7 @@ use sha2::{Digest as _, Sha256};
 use subtle::ConstantTimeEq as _;
 use tokio_util::sync::CancellationToken;
 
-pub(super) type Hash = [u8; 32];
+pub(crate) type Hash = [u8; 32];
 
 /// A role that can be granted to a caller.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Deserialize)]
@@ -42,6 +42,8 @@ pub(crate) enum Role {
     /// Start and manage dumps and read their rows, for the listed streams, or for all streams if
     /// none are listed.
     Dump,
+    /// See the status of everything, but no rows, and change nothing.
+    Monitor,
     /// Run every CLI command. This includes reading rows, because the caller can add sources and
     /// consumers.
     Operate,
@@ -54,7 +56,7 @@ impl Role {
         match self {
             Self::Node => true,
             Self::Operate => needed != Self::Node,
-            Self::Read | Self::Dump => self == needed,
+            Self::Read | Self::Dump | Self::Monitor => self == needed,
         }
     }
 
@@ -62,6 +64,7 @@ impl Role {
         match self {
             Self::Read => "read",
             Self::Dump => "dump",
+            Self::Monitor => "monitor",
             Self::Operate => "operate",
             Self::Node => "node",
         }
@@ -141,13 +144,17 @@ impl Grant {
 
     pub(super) fn streams(&self) -> Streams {
         let streams = &self.permissions.streams;
-        // The role `read` requires a stream list, so an empty list can only grant dumps.
+        // The role `read` requires a stream list, so an empty list never grants consuming.
         let is_free =
             self.covers(Role::Operate) || streams.is_empty() || streams.iter().any(|it| it == "*");
         match is_free {
             true => Streams::All,
             false => Streams::Named(streams.clone()),
         }
+    }
+
+    pub(super) fn reads_all_streams(&self) -> bool {
+        self.covers(Role::Read) && self.streams() == Streams::All
     }
 
     /// Formats the roles for an error message.
@@ -271,7 +278,7 @@ impl Roles {
     }
 }
 
-pub(super) fn hash(token: &str) -> Hash {
+pub(crate) fn hash(token: &str) -> Hash {
     Sha256::digest(token.as_bytes()).into()
 }
 

@@ -16,7 +16,7 @@ use tokio_util::sync::{CancellationToken, WaitForCancellationFutureOwned};
 use tonic::{Status, body::Body, server::NamedService};
 use tower::Service;
 
-use super::Guard;
+use super::{Admitted, Guard, InProcess};
 use crate::{acceptor::Caller, rpc::trailers};
 
 /// A service wrapped by the guard.
@@ -57,7 +57,13 @@ where
         let unknown = Caller::default();
         let caller = request.extensions().get::<Caller>().unwrap_or(&unknown);
         let token = request.headers().get(AUTHORIZATION);
-        let admitted = match self.guard.admit(request.uri().path(), caller, token) {
+        let path = request.uri().path();
+        let admitted = match request.extensions().get::<InProcess>() {
+            None => self.guard.admit(path, caller, token),
+            Some(InProcess::Client(token)) => self.guard.admit_hashed(path, caller, *token),
+            Some(InProcess::Node) => Ok(Admitted::fully(false)),
+        };
+        let admitted = match admitted {
             Ok(admitted) => admitted,
             Err(rejection) => return Box::pin(std::future::ready(Ok(rejection.into_http()))),
         };

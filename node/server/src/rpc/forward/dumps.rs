@@ -24,7 +24,7 @@ use tonic::{Request, Response, Status};
 
 use super::{Forward, is_unreachable};
 use crate::rpc::{
-    auth::{allowed_streams, check_uri, not_allowed, roles::Streams},
+    auth::{allowed_streams, check_uri, not_allowed, redactor, roles::Streams},
     coded,
     dumps::DumpsService,
 };
@@ -98,19 +98,22 @@ impl Dumps for ForwardingDumps {
         &self,
         request: Request<ListDumpsRequest>,
     ) -> Result<Response<ListDumpsResponse>, Status> {
-        let streams = allowed_streams(&request);
+        let (streams, redact) = (allowed_streams(&request), redactor(&request));
         let mut response = match self.send_to_leader("Dumps/ListDumps", &request).await {
             Some(response) => response?,
             None => self.local.list_dumps(request).await?,
         };
         let list: &mut ListDumpsResponse = response.get_mut();
         list.dumps.retain(|dump| streams.allows_uri(&dump.uri));
+        redact(&mut list.dumps);
         Ok(response)
     }
 
     async fn get_dump(&self, request: Request<GetDumpRequest>) -> Result<Response<Dump>, Status> {
-        let streams = allowed_streams(&request);
-        self.allowed_dump(&streams, request).await
+        let (streams, redact) = (allowed_streams(&request), redactor(&request));
+        let mut response = self.allowed_dump(&streams, request).await?;
+        redact(response.get_mut());
+        Ok(response)
     }
 
     /// The stream ends when the leader stops. The client must then watch again.

@@ -1,0 +1,82 @@
+//! `/api/v1`: the JSON that the commands print with `-o json`, and its OpenAPI description.
+
+mod endpoint;
+mod openapi;
+mod resources;
+
+use std::sync::Arc;
+
+use axum::{
+    Extension, Router,
+    extract::Path,
+    response::{IntoResponse as _, Response},
+    routing::get,
+};
+use http::{
+    StatusCode,
+    header::{CONTENT_TYPE, WWW_AUTHENTICATE},
+};
+use pgcapture_engine::excerpt::excerpt;
+use serde::Serialize;
+
+use self::endpoint::Endpoint;
+use crate::{error::Error, visit::Visit};
+
+pub(crate) fn router() -> Router {
+    let endpoints = resources::all();
+    let description = Arc::new(openapi::describe(&endpoints));
+    let describe = move || std::future::ready(respond(StatusCode::OK, description.as_ref()));
+    let unknown = || {
+        let mut error = Error::not_found("there is no such endpoint");
+        "see /api/v1/openapi.json".clone_into(&mut error.diagnostic.next);
+        std::future::ready(failure(&error))
+    };
+    let router = Router::new()
+        .route("/api/v1/openapi.json", get(describe))
+        .route("/api/v1", get(unknown))
+        .route("/api/{*rest}", get(unknown));
+    endpoints
+        .into_iter()
+        .map(Arc::new)
+        .fold(router, |router, endpoint| {
+            // A consumer's uri contains a slash, which clients need not encode.
+            let path = format!("/api/v1{}", endpoint.path.replace("{uri}", "{*uri}"));
+            let handler = move |Extension(visit): Extension<Visit>, name: Option<Path<String>>| {
+                call(
+                    Arc::clone(&endpoint),
+                    visit,
+                    name.map(|it| it.0).unwrap_or_default(),
+                )
+            };
+            router.route(&path, get(handler))
+        })
+}
+
+async fn call(endpoint: Arc<Endpoint>, visit: Visit, name: String) -> Response {
+    let is_known = |name: &str| endpoint.parameters.iter().any(|(known, _)| *known == name);
+    if let Some(unknown) = visit.params.names().find(|it| !is_known(it)) {
+        return failure(&Error::bad_request(format!(
+            "unknown parameter \"{}\"",
+            excerpt(unknown)
+        )));
+    }
+    match (endpoint.call)(visit, name).await {
+        Ok(response) => respond(StatusCode::OK, &response),
+        Err(error) => failure(&error),
+    }
+}
+
+pub(crate) fn failure(error: &Error) -> Response {
+    let response = respond(error.status, &error.diagnostic);
+    match error.status == StatusCode::UNAUTHORIZED {
+        true => ([(WWW_AUTHENTICATE, "Bearer")], response).into_response(),
+        false => response,
+    }
+}
+
+fn respond(status: StatusCode, value: &impl Serialize) -> Response {
+    match serde_json::to_string_pretty(value) {
+        Ok(text) => (status, [(CONTENT_TYPE, "application/json")], text + "\n").into_response(),
+        Err(error) => (StatusCode::INTERNAL_SERVER_ERROR, error.to_string()).into_response(),
+    }
+}
