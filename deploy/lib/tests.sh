@@ -25,6 +25,7 @@ install_test_tools() {
     install_sink_targets
     install_operations_tools
     install_package_test_tools
+    install_console_tools
     install_regression_sql || say "PostgreSQL's source package is unavailable: skipping the regression SQL tests"
 }
 
@@ -118,10 +119,12 @@ download_and_lint_steps() {
     step "Python" check_python
     step "Python client" check_python_client
     step "Python tests of the alerts and the chart" check_operations_tests
+    step "Python tests of the console" check_console_tests
+    step "JavaScript" check_javascript
     step "SQL" check_sql
     step "Protocol Buffers" check_proto
     step "Go" check_go
-    step "C, Java and JavaScript" check_other_languages
+    step "C and Java" check_other_languages
     step "licences, crate sources and dependency rules" check_dependencies
     step "client packages" check_packages
     step "security advisories" check_advisories
@@ -145,7 +148,7 @@ cargo_steps() {
 # test_steps OPTIONS…: runs the tests and `cargo_steps` side by side. Both run to their end, even if the other fails.
 # Sets `has_failed` on a failure.
 test_steps() {
-    local bin other_majors=() cargo_job operations_job packages_job
+    local bin other_majors=() cargo_job operations_job packages_job console_job
     for bin in "${PGCAPTURE_PG_OLDER_BIN:-}" "${PGCAPTURE_PG_NEWER_BIN:-}"; do
         if [[ -n $bin ]]; then other_majors+=(--also-on "$(postgres_major "$bin")" "$bin"); fi
     done
@@ -156,6 +159,8 @@ test_steps() {
         operations_job=$job
         start_job step "tests of the packages" package_tests "$target/$profile/pgcapture" >"$logs/packages" 2>&1
         packages_job=$job
+        start_job step "tests of the console" console_tests >"$logs/console" 2>&1
+        console_job=$job
     fi
     start_job step "tests: unit, property, contract, end to end, examples" \
         run_binaries tests --skip "$quickstart_test" "${other_majors[@]}" "$@"
@@ -167,6 +172,8 @@ test_steps() {
         cat "$logs/operations" >&2
         await_job "$packages_job" || has_failed=true
         cat "$logs/packages" >&2
+        await_job "$console_job" || has_failed=true
+        cat "$logs/console" >&2
     fi
     say "waiting for the steps that ran beside the tests; their output follows"
     await_job "$cargo_job" || has_failed=true
