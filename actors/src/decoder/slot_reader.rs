@@ -416,17 +416,24 @@ impl SlotReader {
         let (rows, transactions) = (counters.row_count(), counters.transaction_count);
         let server_end = self.server_end;
         let position = ReadPosition {
-            received,
+            received: received.max(self.read_position().reached),
             resume: self.decoder.resume_lsn(),
             server_end,
             commit_time: self.decoder.commit_time(),
             row_count: rows,
         };
         self.status.send_modify(|status| {
-            status.delays.received(position, clock::now());
             status.received_lsn = received;
             // The slot watch may know a later end, because a walsender reports only its own position.
             status.server_end_lsn = status.server_end_lsn.max(server_end);
+            let server_end = status.server_end_lsn;
+            status.delays.received(
+                ReadPosition {
+                    server_end,
+                    ..position
+                },
+                clock::now(),
+            );
             status.row_count = rows;
             status.transaction_count = transactions;
         });

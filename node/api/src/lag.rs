@@ -24,7 +24,7 @@ use self::destination::Destination;
 pub use self::{
     cause::{Cause, LATE_AFTER, Severity},
     destination::Kind,
-    source::delay as source_delay,
+    source::{FORECAST_MAX, delay as source_delay},
     stages::Stages,
 };
 use crate::{

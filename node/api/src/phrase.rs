@@ -48,11 +48,16 @@ pub fn count(count: usize, noun: &str) -> String {
     format!("{count} {noun}{}", if count == 1 { "" } else { "s" })
 }
 
-/// Starts a text with a capital letter.
+/// Starts a text with a capital letter, unless it starts with a setting, a path or the product's name.
 pub fn capitalized(text: &str) -> String {
-    let mut characters = text.chars();
-    let first = characters.next().into_iter().flat_map(char::to_uppercase);
-    first.chain(characters).collect()
+    let word = text.split([' ', ',', ':']).next().unwrap_or_default();
+    let mut text = text.to_owned();
+    if word != "pgcapture" && word.bytes().all(|it| it.is_ascii_lowercase()) {
+        text.get_mut(..1)
+            .into_iter()
+            .for_each(str::make_ascii_uppercase);
+    }
+    text
 }
 
 #[cfg(test)]

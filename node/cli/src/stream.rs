@@ -42,7 +42,11 @@ pub async fn run(global: &Global, command: StreamCommand) -> Result<(), Failure>
         StreamCommand::Show(args) => {
             watch::show(global, args.watch, true, async || {
                 let name = args.stream.clone();
-                let response = client.clone().get_stream(GetStreamRequest { name }).await?;
+                let request = GetStreamRequest {
+                    name,
+                    omit_consumer_count: false,
+                };
+                let response = client.clone().get_stream(request).await?;
                 Ok(vec![StreamView::from(response.into_inner())])
             })
             .await

@@ -103,7 +103,10 @@ impl Searcher {
             let stream = access
                 .api
                 .admin()
-                .get_stream(GetStreamRequest { name })
+                .get_stream(GetStreamRequest {
+                    name,
+                    omit_consumer_count: true,
+                })
                 .await?
                 .into_inner();
             let checkpoint = |it: Position| Checkpoint::new(Lsn(it.lsn), it.seq);

@@ -86,6 +86,7 @@ fn commands_in_the_docs_parse() {
         include_str!("../../../docs/doctor.md"),
         include_str!("../../../docs/dumps.md"),
         include_str!("../../../docs/install.md"),
+        include_str!("../../../docs/lag.md"),
         include_str!("../../../docs/monitoring.md"),
         include_str!("../../../docs/postgres-failover.md"),
         include_str!("../../../docs/recovery.md"),

@@ -13,6 +13,7 @@ const RECENT: Duration = Duration::from_secs(2);
 /// What the reader knows at one moment.
 #[derive(Clone, Copy, Debug, Default)]
 pub struct ReadPosition {
+    /// The reader has received every captured change up to here.
     pub received: Lsn,
     /// The end of the last whole transaction, or a later position without captured changes.
     pub resume: Lsn,
@@ -24,6 +25,7 @@ pub struct ReadPosition {
 
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct Delays {
+    received: Lsn,
     /// The reader has received every change that was committed before this time.
     current_at: Option<PgTime>,
     /// An earlier end of the server's WAL that the reader is working towards, and when it was seen.
@@ -50,6 +52,7 @@ impl Delays {
         if has_reached_target {
             self.target = (position.server_end, now);
         }
+        self.received = position.received;
         self.was_caught_up = position.received >= position.server_end;
         if std::mem::replace(&mut self.row_count, position.row_count) != position.row_count {
             self.unstored.get_or_insert((position.resume, now));
@@ -60,11 +63,12 @@ impl Delays {
         self.unstored = self.unstored.filter(|(lsn, _)| *lsn > durable);
     }
 
-    /// Returns the delay from commit to reader, or `None` before the reader's first report.
+    /// Returns the delay from commit to reader, or `None` before the reader's first report. Without a
+    /// `server_end`, the reader is assumed to have a backlog.
     #[must_use]
-    pub fn read_delay(&self, has_backlog: bool, now: PgTime) -> Option<Duration> {
+    pub fn read_delay(&self, server_end: Option<Lsn>, now: PgTime) -> Option<Duration> {
         let (current_at, (committed, received)) = (self.current_at?, self.newest);
-        Some(if has_backlog {
+        Some(if server_end.is_none_or(|end| self.received < end) {
             between(current_at, now)
         } else if between(received, now) <= RECENT {
             between(committed, received)
@@ -104,20 +108,23 @@ mod tests {
         }
     }
 
-    fn seconds(delays: &Delays, has_backlog: bool, now: i64) -> u64 {
-        delays.read_delay(has_backlog, at(now)).unwrap().as_secs()
+    fn seconds(delays: &Delays, server_end: u64, now: i64) -> u64 {
+        delays
+            .read_delay(Some(Lsn(server_end)), at(now))
+            .unwrap()
+            .as_secs()
     }
 
     #[test]
     fn a_backlog_is_as_old_as_the_transaction_that_is_being_read() {
         let mut delays = Delays::default();
-        assert_eq!(delays.read_delay(true, at(100)), None);
+        assert_eq!(delays.read_delay(None, at(100)), None);
         delays.received(position(10, 900, 40), at(100));
-        assert_eq!(seconds(&delays, true, 105), 65);
+        assert_eq!(seconds(&delays, 900, 105), 65);
         // A walsender reports its own position as the end of the WAL.
         delays.received(position(20, 20, 50), at(106));
-        assert_eq!(seconds(&delays, false, 107), 56);
-        assert_eq!(seconds(&delays, false, 120), 0);
+        assert_eq!(seconds(&delays, 20, 107), 56);
+        assert_eq!(seconds(&delays, 20, 120), 0);
     }
 
     #[test]
@@ -125,7 +132,7 @@ mod tests {
         let mut delays = Delays::default();
         delays.received(position(10, 10, 100), at(100));
         delays.received(position(10, 500, 100), at(4_000));
-        assert_eq!(seconds(&delays, true, 4_003), 3);
+        assert_eq!(seconds(&delays, 500, 4_003), 3);
     }
 
     #[test]
@@ -135,7 +142,7 @@ mod tests {
             let end = 10 * u64::try_from(second).unwrap();
             delays.received(position(end - 5, end, 100), at(second));
         }
-        assert_eq!(seconds(&delays, true, 199), 1);
+        assert_eq!(seconds(&delays, 1_990, 199), 1);
     }
 
     #[test]

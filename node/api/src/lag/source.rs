@@ -18,7 +18,7 @@ use crate::{
 const TRANSACTION_AGE_MIN: Duration = Duration::from_secs(8);
 
 /// A forecast beyond this says nothing, because it extrapolates the last minutes.
-const FORECAST_MAX: Duration = Duration::from_secs(7 * 86_400);
+pub const FORECAST_MAX: Duration = Duration::from_secs(7 * 86_400);
 
 /// Returns why no new change reaches the change log.
 pub(crate) fn stopped(source: &Source) -> Option<Reason> {

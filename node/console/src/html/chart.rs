@@ -7,6 +7,7 @@ use jiff::Timestamp;
 use pgcapture_api::phrase;
 use pgcapture_config::units::{human_bytes, human_count};
 
+use super::inline::rate_text;
 use crate::history::{GAP_SECONDS, Point, SPAN_SECONDS};
 
 /// The number of intervals on each axis.
@@ -62,7 +63,8 @@ impl Measure {
             // Rounding must not turn 0.015 s into 14 ms.
             Self::Delay => phrase::seconds(value + 1e-9),
             Self::RetainedWal => human_bytes(value as u64),
-            Self::Rate => format!("{}/s", human_count(value as u64)),
+            Self::Rate if value.fract() == 0.0 => format!("{}/s", human_count(value as u64)),
+            Self::Rate => rate_text(Some(value)),
         }
     }
 

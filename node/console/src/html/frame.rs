@@ -139,8 +139,9 @@ impl Page {
         self.section == section
     }
 
+    /// A page that is not updated has no verdict, because it would become outdated.
     fn verdict(&self) -> Option<(&'static str, &'static str)> {
-        let (severity, _) = self.context.sampled?;
+        let (severity, _) = self.context.sampled.filter(|_| self.is_live)?;
         let text = match severity {
             Severity::Ok | Severity::Note => "Healthy",
             Severity::Warning => "Needs attention",
@@ -157,7 +158,10 @@ impl Page {
     }
 
     fn sampled_at(&self) -> Option<String> {
-        self.context.sampled.map(|(_, at)| phrase::time(at, at))
+        self.context
+            .sampled
+            .filter(|_| self.is_live)
+            .map(|(_, at)| phrase::time(at, at))
     }
 }
 

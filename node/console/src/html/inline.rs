@@ -98,17 +98,15 @@ pub(crate) fn lines(parts: impl IntoIterator<Item = Html>) -> Html {
     Inline::Lines(parts.into_iter().collect()).into()
 }
 
-/// Shows a next step, with the commands in it as code. It is a command itself, or has commands between
+/// Shows a next step, with the commands in it as code. It is a command or SQL itself, or has commands between
 /// backticks.
 pub(crate) fn advice(next: &str) -> Html {
-    if next.starts_with("pgcapture ") && !next.contains(['`', ';', ',']) {
+    let is_command = next.starts_with("pgcapture ") && !next.contains([';', ',']);
+    let is_sql = next.starts_with("ALTER ") && next.ends_with(';');
+    if is_sql || (is_command && !next.contains('`')) {
         return sequence([text("Run "), code(next)]);
     }
-    let next = if next.starts_with("pgcapture") {
-        next.to_owned()
-    } else {
-        phrase::capitalized(next)
-    };
+    let next = phrase::capitalized(next);
     let parts = next
         .split('`')
         .enumerate()

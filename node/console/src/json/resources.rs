@@ -174,7 +174,10 @@ async fn stream(visit: Visit, name: String) -> Result<StreamView, Error> {
         .access
         .api
         .admin()
-        .get_stream(GetStreamRequest { name })
+        .get_stream(GetStreamRequest {
+            name,
+            omit_consumer_count: false,
+        })
         .await?
         .into_inner()
         .into())

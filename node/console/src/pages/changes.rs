@@ -3,6 +3,7 @@
 use askama::Template;
 use axum::{Extension, response::Response};
 use http::StatusCode;
+use jiff::Timestamp;
 use pgcapture_api::{lag::Severity, source::stream_of};
 use pgcapture_engine::{checkpoint::Checkpoint, excerpt::shell_word};
 
@@ -37,13 +38,18 @@ struct List {
     empty: Html,
 }
 
+/// Returns the commit time for the list, which has a date unless that is today, and for the details.
 fn committed(row: &Row) -> (String, String) {
     let format = |pattern| {
         row.committed
             .map(|it| it.strftime(pattern).to_string())
             .unwrap_or_default()
     };
-    (format("%H:%M:%S%.3f"), format("%Y-%m-%d %H:%M:%S%.6f UTC"))
+    let is_today = format("%F") == Timestamp::now().strftime("%F").to_string();
+    (
+        format(if is_today { "%T%.3f" } else { "%b %d %R" }),
+        format("%F %T%.6f UTC"),
+    )
 }
 
 pub(super) async fn page(request: &Request) -> Result<Page, Error> {
@@ -55,7 +61,7 @@ pub(super) async fn page(request: &Request) -> Result<Page, Error> {
         .sources
         .iter()
         .map(stream_of);
-    let streams: Vec<_> = all
+    let mut streams: Vec<_> = all
         .clone()
         .filter(|it| visit.access.readable_uri(it).is_some())
         .collect();
@@ -74,6 +80,10 @@ pub(super) async fn page(request: &Request) -> Result<Page, Error> {
                 )));
             }
         }
+    }
+    // The status may be older than a new source, and does not list the streams of a custom resolver.
+    if !streams.contains(&query.stream.as_str()) {
+        streams.push(&query.stream);
     }
     let form = Form::get(
         "/changes",

@@ -73,7 +73,7 @@ pub(super) fn page(request: &Request) -> Page {
         (
             "Can lose",
             known(health.may_lose.unwrap_or_default().to_string()),
-            "more voters".to_owned(),
+            "and keep its quorum".to_owned(),
         ),
         (
             "Sources streaming",
@@ -87,10 +87,7 @@ pub(super) fn page(request: &Request) -> Page {
         ("Committed index", text(cluster.committed_index.to_string())),
         ("Applied index", text(cluster.applied_index.to_string())),
         ("Node protocol", text(cluster.protocol.to_string())),
-        (
-            "Nodes with an older protocol",
-            text(cluster.holding_back.join(", ")),
-        ),
+        ("Nodes to upgrade", text(cluster.holding_back.join(", "))),
         ("Version of this node", text(env!("CARGO_PKG_VERSION"))),
     ]);
     Page::new("/cluster", "Cluster")

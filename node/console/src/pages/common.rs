@@ -75,7 +75,7 @@ impl Request {
             let at = inline::time(Some(&it.at), self.report.at);
             [
                 at,
-                text(phrase::capitalized(&it.text)),
+                text(&it.text),
                 inline::seconds(it.took_seconds),
                 text(&it.node),
             ]

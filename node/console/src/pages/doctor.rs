@@ -67,7 +67,7 @@ fn verdict(report: &ReportView) -> Notice {
     let (severity, title) = match report {
         ReportView { errors: 1.., .. } => (Severity::Error, "The checks found errors"),
         ReportView { not_run: 1.., .. } => (Severity::Warning, "Some checks did not run"),
-        ReportView { warnings: 1.., .. } => (Severity::Warning, "The checks found no error"),
+        ReportView { warnings: 1.., .. } => (Severity::Warning, "The checks found warnings"),
         ReportView { .. } => (Severity::Ok, "The checks found no problem"),
     };
     let counts = [
@@ -108,7 +108,7 @@ fn findings(report: &ReportView) -> Vec<Card> {
             lines([text(&it.name), muted(&it.check)]),
             text(&it.subject),
             result,
-            text(phrase::capitalized(&it.evidence)),
+            text(&it.evidence),
         ]
     });
     let passed = Card::new(

@@ -1,10 +1,13 @@
 //! The page of one source: its reader, tables, retained WAL, DDL and failovers.
 
+use std::time::Duration;
+
 use pgcapture_api::{
     cluster::EventView,
+    lag::FORECAST_MAX,
     overview::source_problems,
     phrase,
-    source::{SourceView, name_of},
+    source::{SourceView, name_of, stream_of},
     stream::StreamView,
 };
 use pgcapture_config::units::human_bytes;
@@ -44,13 +47,16 @@ pub(super) async fn page(request: &Request) -> Result<Page, Error> {
     let sampled = sampled
         .ok_or_else(|| Error::not_found(format!("there is no source \"{}\"", excerpt(name))))?;
     let (mut admin, mut streams, mut cluster) = (api.admin(), api.admin(), api.cluster());
-    let stream = pgcapture_api::source::stream_of(sampled).to_owned();
+    let stream = stream_of(sampled).to_owned();
     let (source, stream, events) = tokio::join!(
         admin.get_source(GetSourceRequest {
             name: name.clone(),
             refresh_server_end: false
         }),
-        streams.get_stream(GetStreamRequest { name: stream }),
+        streams.get_stream(GetStreamRequest {
+            name: stream,
+            omit_consumer_count: true
+        }),
         cluster.list_events(ListEventsRequest::default()),
     );
     let source = source?.into_inner();
@@ -125,14 +131,21 @@ fn charts(request: &Request, view: &SourceView) -> Html {
         .points(&view.name);
     let chart = |measure, limit| Chart::new(measure, &points, limit, request.report.at);
     let budget = view.wal_budget.as_ref().filter(|it| it.limit_bytes > 0);
-    let note = match budget.map(|it| (it.seconds_to_limit, &it.policy)) {
-        Some((Some(seconds), policy)) => format!(
-            "Limit in {}; policy {policy}",
-            phrase::seconds(seconds as f64)
-        ),
-        Some((None, policy)) => format!("Policy at the limit: {policy}"),
-        None => "No limit is known".to_owned(),
-    };
+    let note = budget.map_or_else(
+        || "No limit is known".to_owned(),
+        |it| {
+            let seconds = it
+                .seconds_to_limit
+                .map(Duration::from_secs)
+                .filter(|it| *it <= FORECAST_MAX);
+            let forecast = seconds.map(|it| format!(", in {}", phrase::duration(it)));
+            format!(
+                "At the limit{}: {}",
+                forecast.unwrap_or_default(),
+                it.policy
+            )
+        },
+    );
     columns([
         Card::new(
             "Retained WAL",
@@ -187,7 +200,7 @@ fn change_log(request: &Request, source: &SourceView, stream: &StreamView) -> Ht
         ("Size", text(human_bytes(stream.bytes))),
         ("Oldest change", time(&stream.earliest_time)),
         ("Newest change", time(&stream.last_time)),
-        ("Confirmed to PostgreSQL", code(&source.confirmed_lsn)),
+        ("Confirmed LSN", code(&source.confirmed_lsn)),
     ])
 }
 

@@ -476,7 +476,10 @@ impl Admin for AdminService {
         if let Some(owner) = self.forward.owner_of_stream(&request, name) {
             return self.forward.send(&owner, "Admin/GetStream", &request).await;
         }
-        let counts = consumers::counts(&self.gateway).await?;
+        let counts = match request.get_ref().omit_consumer_count {
+            true => BTreeMap::new(),
+            false => consumers::counts(&self.gateway).await?,
+        };
         let state = self.forward.state();
         let source = consumers::known_stream(&state, name)?;
         Ok(Response::new(response::stream(&self.logs, source, &counts)))

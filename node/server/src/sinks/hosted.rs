@@ -240,6 +240,10 @@ impl Sinks {
 
     /// Returns all sinks as this node knows them, ordered by name.
     pub(crate) async fn list(&self) -> Vec<Sink> {
+        // The lags need a quorum and a listing of all subscriptions.
+        if StoredSink::all(&self.services.state()).next().is_none() {
+            return Vec::new();
+        }
         let lags = self.lags().await;
         let state = self.services.state();
         let all = StoredSink::all(&state);

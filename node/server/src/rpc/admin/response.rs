@@ -3,7 +3,8 @@
 use std::{collections::BTreeMap, time::Duration};
 
 use pgcapture_actors::{
-    agent, clock,
+    agent::{self, AgentState},
+    clock,
     log::{LogExtent, LogHealth},
     postgres::catalog,
 };
@@ -87,10 +88,10 @@ pub(in crate::rpc) fn source(
 fn delays(agent: &agent::AgentStatus) -> (Option<Duration>, Duration) {
     let now = clock::now();
     // A reader that is not connected may have a backlog of any size.
-    let has_backlog = agent.received_lsn.max(agent.durable_lsn) < agent.server_end_lsn
-        || agent.state != agent::AgentState::Following;
+    let is_connected = matches!(agent.state, AgentState::Following | AgentState::CatchingUp);
+    let server_end = is_connected.then_some(agent.server_end_lsn);
     (
-        agent.delays.read_delay(has_backlog, now),
+        agent.delays.read_delay(server_end, now),
         agent.delays.store_delay(agent.durable_lsn, now),
     )
 }
