@@ -114,7 +114,7 @@ pub const NO_ROLE: ErrorCode = ErrorCode {
     code: "PGC-C013",
     title: "the caller's roles do not allow this operation",
     text: "The [auth] roles file on the node grants roles to each certificate and token: read (for the \
-           listed streams), dump, operate and node.",
+           listed streams), monitor, dump, operate and node.",
     next: "use another certificate or token, or add the role or stream to the caller's section of the [auth] \
            roles file on every node; the change takes effect within seconds",
 };
