@@ -27,7 +27,8 @@ pub async fn get(
     path: &str,
     more: &str,
 ) -> io::Result<String> {
-    let request = format!("GET {path} HTTP/1.1\r\nHost: node\r\nConnection: close\r\n{more}\r\n");
+    let request =
+        format!("GET {path} HTTP/1.1\r\nHost: localhost\r\nConnection: close\r\n{more}\r\n");
     stream.write_all(request.as_bytes()).await?;
     let mut response = Vec::new();
     stream.read_to_end(&mut response).await?;

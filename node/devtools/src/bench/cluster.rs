@@ -7,6 +7,7 @@
 //! - Many sources with many subscriptions, ending with one node being killed.
 //! - The Raft proposal rate under increasing write load.
 
+mod console;
 mod costs;
 
 use std::{collections::BTreeMap, time::Duration};
@@ -22,7 +23,10 @@ use pgcapture_proto::admin::v1::{
 use serde_json::{Value, json};
 use tokio::time::{Instant, sleep, timeout};
 
-use self::costs::{Mark, Spans, measure_idle};
+use self::{
+    console::ConsoleCosts,
+    costs::{Mark, Spans, measure_idle},
+};
 use super::{
     child::Child,
     consumer::{ClientKind, ConsumerSpec, Done},
@@ -106,6 +110,9 @@ pub(super) struct ClusterArgs {
     /// Kill the node that is the Raft leader (by default, the killed node is never the leader).
     #[arg(long)]
     with_raft_leader: bool,
+    /// Also measure the web console in the `idle` and `sources` parts.
+    #[arg(long)]
+    console: bool,
     /// Duration of each idle period and each load period, in seconds.
     #[arg(long, default_value_t = 20, value_parser = clap::value_parser!(u64).range(1..=3_600))]
     seconds: u64,
@@ -252,8 +259,20 @@ impl ClusterBench<'_> {
                 "state_bytes": window.state_bytes,
             }));
         }
+        self.console(&nodes, "idle_console").await?;
         admin_calls::remove_source(&nodes.first()?.address(), &source_name(1)).await?;
         Ok(measured)
+    }
+
+    /// Measures the console if that was requested, and reports it under the JSON key `name`.
+    async fn console(&mut self, nodes: &Nodes, name: &str) -> anyhow::Result<()> {
+        if self.args.console {
+            self.bench.step("measuring the console");
+            let costs = ConsoleCosts::measure(nodes, self.args.seconds).await?;
+            costs.add_to_report(&mut self.report);
+            self.report.field(name, json!(costs));
+        }
+        Ok(())
     }
 
     /// Measures many sources with many subscriptions: adding them, idling, and a node failure.
@@ -295,6 +314,7 @@ impl ClusterBench<'_> {
         if let Some(cpu) = server_cpu_percent {
             report.line("  PostgreSQL", format!("{cpu:.1} % of a core"), "");
         }
+        self.console(&nodes, "sources_console").await?;
         let take_over = self.kill(&mut nodes).await?;
         drop(subscribers);
         let mut fields = json!({
