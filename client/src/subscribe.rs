@@ -204,13 +204,14 @@ impl Subscribe {
         if self.options.dedup {
             shared.start_dedup();
         }
-        RawEvents::open(Plan {
+        // Boxed, so that the futures of callers stay small.
+        Box::pin(RawEvents::open(Plan {
             settings: self.settings,
             init,
             shared,
             combines_acks: self.options.ordered && self.options.batch_size.is_some(),
             credits: self.options.credits,
-        })
+        }))
         .await
     }
 
