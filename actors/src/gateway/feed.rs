@@ -20,12 +20,12 @@ use bytes::Bytes;
 use pgcapture_engine::{
     checkpoint::Checkpoint,
     delivery::{
-        capture_frame::begin_commit_time,
+        capture_frame::{begin_commit_time, end_commit_time},
         capture_options::StartAt,
         filter::Filter,
         ledger::{BatchBody, Capacity, Cursor, Part, Slot, before},
     },
-    log::batch::{Batch, ENTRY_HEADER_BYTES, Entries, Entry, EntryKind, MalformedBatch},
+    log::batch::{Batch, ENTRY_HEADER_BYTES, Entries, Entry, MalformedBatch},
     lsn::{Lsn, PgTime},
 };
 
@@ -205,19 +205,10 @@ impl Feed {
     }
 
     fn look_ahead(&self, lsn: Lsn) -> PgTime {
-        use pgcapture_proto::pgcapture::Commit;
-        use prost::Message as _;
-
-        let commit = self
-            .rest
-            .iter()
-            .map_while(Result::ok)
-            .find(|entry| entry.kind == EntryKind::Commit && entry.checkpoint.lsn == lsn);
-        commit
-            .and_then(|entry| Commit::decode(entry.inner().ok()?).ok())
-            .map_or(self.rest.commit_time, |commit| {
-                PgTime(commit.commit_time.cast_signed())
-            })
+        let entries = self.rest.iter().map_while(Result::ok);
+        let mut own = entries.filter(|entry| entry.checkpoint.lsn == lsn);
+        own.find_map(|entry| end_commit_time(&entry))
+            .unwrap_or(self.rest.commit_time)
     }
 }
 

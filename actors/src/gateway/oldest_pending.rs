@@ -14,7 +14,9 @@ use std::{
 use pgcapture_engine::{
     checkpoint::Checkpoint,
     delivery::{
-        capture_frame::begin_commit_time, ledger::before, subscription::SubscriptionStatus,
+        capture_frame::{begin_commit_time, end_commit_time},
+        ledger::before,
+        subscription::SubscriptionStatus,
     },
     lsn::PgTime,
 };
@@ -131,10 +133,11 @@ async fn read(log: &Arc<dyn ChangeLog>, low_watermark: Checkpoint) -> Result<Loo
 async fn first_time(mut reader: Box<dyn LogReader>) -> Result<Option<PgTime>, LogError> {
     while let Some(batch) = reader.try_next().await? {
         if batch.entry_count > 0 && batch.commit_time != PgTime(0) {
-            let first = batch
-                .iter()
-                .map_while(Result::ok)
-                .find_map(|it| begin_commit_time(&it));
+            // Reading can start after a Begin. A Commit at the very start ends a transaction that is done.
+            let mut entries = batch.iter().map_while(Result::ok).enumerate();
+            let first = entries.find_map(|(number, it)| {
+                begin_commit_time(&it).or_else(|| end_commit_time(&it).filter(|_| number > 0))
+            });
             return Ok(Some(first.unwrap_or(batch.commit_time)));
         }
     }

@@ -125,7 +125,9 @@ fn view(
     now: Timestamp,
 ) -> LagView {
     let stages = Stages::split(source, destination.pending(), destination.unacked_for());
-    let delay = stages.total();
+    // Changes may be waiting in the WAL of a source that is not being read.
+    let is_read = stages.commit_to_reader.is_some() || source::stopped(source).is_none();
+    let delay = stages.total().filter(|it| is_read || !it.is_zero());
     let is_late = delay.is_some_and(|it| it >= destination.late_after());
     let reason = destination
         .stopped()

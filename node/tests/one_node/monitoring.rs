@@ -41,6 +41,26 @@ async fn the_lag_of_a_stopped_consumer_grows_while_one_change_is_pending() -> Re
 }
 
 #[tokio::test(flavor = "multi_thread")]
+async fn the_delay_of_a_consumer_within_a_transaction_is_the_age_of_that_transaction() -> Result<()>
+{
+    let harness = captured_with(T, "").await?;
+    let (node, server) = (&harness.node, &harness.server);
+    server.sql("INSERT INTO t VALUES (1), (2)").await?;
+    server.sql("SELECT pg_sleep(3)").await?;
+    server.sql("INSERT INTO t VALUES (3)").await?;
+    node.run("source show shop --until caught-up").await?;
+    let rows = node
+        .rows("tail shop --table t --from earliest --exit-at-end")
+        .await?;
+    let first = rows[0]["checkpoint"].as_str().unwrap();
+    node.run(&format!("consumer seek shop/search --to '{first}' --yes"))
+        .await?;
+    let lag = node.json("lag search").await?;
+    assert!(lag["delay_seconds"].as_f64() >= Some(3.0), "{lag}");
+    Ok(())
+}
+
+#[tokio::test(flavor = "multi_thread")]
 async fn a_source_is_not_caught_up_while_its_walsender_holds_back_a_commit() -> Result<()> {
     let harness = captured_with(T, "").await?;
     let (node, server) = (&harness.node, &harness.server);

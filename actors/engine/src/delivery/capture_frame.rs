@@ -330,6 +330,19 @@ pub fn begin_commit_time(entry: &Entry<'_>) -> Option<PgTime> {
     Some(PgTime(begin.commit_time.cast_signed()))
 }
 
+/// Returns the commit time if `entry` is a Commit.
+#[must_use]
+pub fn end_commit_time(entry: &Entry<'_>) -> Option<PgTime> {
+    use pgcapture_proto::pgcapture::Commit;
+    use prost::Message as _;
+
+    if entry.kind != EntryKind::Commit {
+        return None;
+    }
+    let commit = Commit::decode(entry.inner().ok()?).ok()?;
+    Some(PgTime(commit.commit_time.cast_signed()))
+}
+
 #[cfg(test)]
 mod tests {
     use pgcapture_proto::pgcapture::{

@@ -10,6 +10,12 @@ use crate::lsn::{Lsn, PgTime};
 /// A reader without a backlog reports the latency of its last transaction for this long.
 const RECENT: Duration = Duration::from_secs(2);
 
+/// PostgreSQL's default size of a WAL page.
+const PAGE_BYTES: u64 = 8 * 1024;
+
+/// The size of a record with several full-page images.
+const RECORD_BYTES_MAX: u64 = 8 * PAGE_BYTES;
+
 /// What the reader knows at one moment.
 #[derive(Clone, Copy, Debug, Default)]
 pub struct ReadPosition {
@@ -40,7 +46,7 @@ pub struct Delays {
 
 impl Delays {
     pub fn received(&mut self, position: ReadPosition, now: PgTime) {
-        let has_reached_target = position.received >= self.target.0;
+        let has_reached_target = has_reached(position.received, self.target.0);
         if position.commit_time != self.newest.0 && position.commit_time != PgTime(0) {
             self.newest = (position.commit_time, now);
             self.current_at = Some(position.commit_time);
@@ -53,7 +59,7 @@ impl Delays {
             self.target = (position.server_end, now);
         }
         self.received = position.received;
-        self.was_caught_up = position.received >= position.server_end;
+        self.was_caught_up = has_reached(position.received, position.server_end);
         if std::mem::replace(&mut self.row_count, position.row_count) != position.row_count {
             self.unstored.get_or_insert((position.resume, now));
         }
@@ -68,13 +74,15 @@ impl Delays {
     #[must_use]
     pub fn read_delay(&self, server_end: Option<Lsn>, now: PgTime) -> Option<Duration> {
         let (current_at, (committed, received)) = (self.current_at?, self.newest);
-        Some(if server_end.is_none_or(|end| self.received < end) {
-            between(current_at, now)
-        } else if between(received, now) <= RECENT {
-            between(committed, received)
-        } else {
-            Duration::ZERO
-        })
+        Some(
+            if server_end.is_none_or(|end| !has_reached(self.received, end)) {
+                between(current_at, now)
+            } else if between(received, now) <= RECENT {
+                between(committed, received)
+            } else {
+                Duration::ZERO
+            },
+        )
     }
 
     /// Returns the delay from the reader to the change log, which is durable up to `durable`.
@@ -83,6 +91,13 @@ impl Delays {
         let waiting = self.unstored.filter(|(lsn, _)| *lsn > durable);
         waiting.map_or(Duration::ZERO, |(_, since)| between(since, now))
     }
+}
+
+/// Without a commit, the server flushes only whole pages. Its WAL can then end within a record, which
+/// no reader can pass before the next flush.
+const fn has_reached(received: Lsn, end: Lsn) -> bool {
+    let left = end.0.saturating_sub(received.0);
+    left == 0 || (end.0.is_multiple_of(PAGE_BYTES) && left <= RECORD_BYTES_MAX)
 }
 
 /// Zero if `earlier` is later, which happens when the clocks of the server and the node differ.
@@ -113,6 +128,15 @@ mod tests {
             .read_delay(Some(Lsn(server_end)), at(now))
             .unwrap()
             .as_secs()
+    }
+
+    #[test]
+    fn a_partly_flushed_record_is_no_backlog() {
+        let mut delays = Delays::default();
+        delays.received(position(7_240, 7_240, 100), at(100));
+        assert_eq!(seconds(&delays, 8_192, 116), 0);
+        assert_eq!(seconds(&delays, 8_200, 116), 16);
+        assert_eq!(seconds(&delays, 1 << 20, 116), 16);
     }
 
     #[test]

@@ -23,6 +23,7 @@ pub struct OpenTransaction {
     /// The global identifier of a prepared transaction.
     pub gid: Option<String>,
     pub user: String,
+    pub database: String,
     /// The client's `application_name`; may be empty.
     pub application: String,
     /// The start time, as formatted by the server.
@@ -53,6 +54,9 @@ impl fmt::Display for OpenTransaction {
         if !self.application.is_empty() {
             write!(f, ", application \"{}\"", self.application)?;
         }
+        if !self.database.is_empty() {
+            write!(f, ", database \"{}\"", self.database)?;
+        }
         if !self.since.is_empty() {
             write!(f, ", open since {}", self.since)?;
         }
@@ -64,14 +68,14 @@ impl fmt::Display for OpenTransaction {
 }
 
 /// The columns of an `OpenTransaction`, from the `pg_stat_activity` row `a`.
-const SESSION: &str = "a.pid, NULL AS gid, a.usename, a.application_name, \
+const SESSION: &str = "a.pid, NULL AS gid, a.usename, a.datname, a.application_name, \
      date_trunc('second', a.xact_start)::text AS since, \
      CASE WHEN a.state LIKE 'idle in transaction%' THEN a.state \
      ELSE upper(substring(ltrim(a.query) FROM '^[A-Za-z]+')) END AS activity";
 
 /// The same columns, from the `pg_prepared_xacts` row `p`.
 const PREPARED: &str =
-    "NULL::int, p.gid, p.owner, NULL, date_trunc('second', p.prepared)::text, NULL";
+    "NULL::int, p.gid, p.owner, p.database, NULL, date_trunc('second', p.prepared)::text, NULL";
 
 fn transaction(row: &Row) -> Result<OpenTransaction, PgError> {
     // A column is NULL if it does not apply, or if the role may not see it.
@@ -83,6 +87,7 @@ fn transaction(row: &Row) -> Result<OpenTransaction, PgError> {
         pid: row.get("pid")?,
         gid: row.get("gid")?,
         user: text("usename")?,
+        database: text("datname")?,
         application: text("application_name")?,
         since: text("since")?,
         activity: text("activity")?,

@@ -124,8 +124,8 @@ pub(crate) fn long_transaction(source: &Source, now: Timestamp) -> Option<Reason
         false => Severity::Note,
     };
     let text = format!(
-        "a transaction on the server of {} has been open for {}, so its changes are not captured yet and \
-         the WAL since its start is retained",
+        "a transaction on the server of {} has been open for {}, so the WAL since its start is retained, and \
+         any of its changes to captured tables wait for its commit",
         name_of(source),
         phrase::duration(age)
     );
