@@ -94,7 +94,12 @@ def test_a_node_that_requires_certificates_requires_them_here_too(tmp_path: Path
 
 @pytest.mark.parametrize(
     ("listener", "more", "status"),
-    [("127.0.0.1", "", 200), ("0.0.0.0", "metrics_open = true", 403), ("127.0.0.1", "[console]\nenabled = false", 404)],
+    [
+        ("127.0.0.1", "", 200),
+        ("0.0.0.0", "metrics_open = true", 403),
+        ("127.0.0.1", "[console]\nenabled = false", 404),
+        ("127.0.0.1", '[console]\nhosts = ["cdc.example"]', 403),
+    ],
 )
 def test_a_node_without_authentication(tmp_path: Path, listener: str, more: str, status: int) -> None:
     with reserved_port() as port:
@@ -117,6 +122,7 @@ def check_open_console(url: str) -> None:
     for host in ("rebound.example", "192.0.2.7"):
         rejected = request(url, headers={"Host": host})
         assert rejected.status == 403 and "PGC-N21" in rejected.text, host
+    assert request(url, headers={"X-Forwarded-For": "192.0.2.7"}).status == 403
     for headers in ({}, {"Origin": "http://other.example"}, {"Origin": "http://127.0.0.1:1"}):
         assert request(f"{url}/actions/pause-source", "", "POST", headers, "name=shop").status == 403
     assert request(f"{url}/actions/pause-source", "", "POST", {"Origin": url}, "name=shop").status == 404

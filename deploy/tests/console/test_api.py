@@ -54,7 +54,9 @@ def test_an_error_has_a_status_a_code_and_a_next_step(installation: Installation
         ("/lag/none", "monitor", 404, "PGC-N10"),
         ("/none", "monitor", 404, "PGC-N10"),
         ("/events?limit=many", "monitor", 400, "PGC-N12"),
+        ("/sources/%ff", "monitor", 400, "PGC-N12"),
         ("/consumers?steam=shop", "monitor", 400, "PGC-N12"),
     ):
         response = request(installation.url(f"/api/v1{path}"), token)
         assert response.status == status and f'"code": "{code}"' in response.text and '"next"' in response.text, path
+    assert request(installation.url("/api/v1/lag"), "operator", "POST").status == 405

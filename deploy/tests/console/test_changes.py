@@ -50,6 +50,24 @@ def test_a_search_shows_what_happened_to_a_row(operator: Visitor, installation: 
     operator.check_layouts("changes-search")
 
 
+def test_a_search_finds_unusual_keys_and_explains_a_miss(installation: Installation, store: Source) -> None:
+    commit(
+        installation,
+        store,
+        "CREATE TABLE codes (code char(5) PRIMARY KEY, name text)",
+        "INSERT INTO codes VALUES ('ab', 'padded'), ('a,b', 'with comma')",
+    )
+    for query, expected in (
+        ("table=codes&key=ab", "padded"),
+        ("table=codes&key=code%3Dab+++", "padded"),
+        ("table=codes&key=code%3Da,b", "with comma"),
+        ("table=codes&key=zz", "No matching change"),
+        ("table=codes&key=cod%3Dab", "No change has a column named"),
+        ("table=CODES&key=ab", "no change of a table named"),
+    ):
+        assert expected in request(installation.url(f"/changes?stream=store&{query}"), "operator").text, query
+
+
 def test_the_live_tail_adds_matching_changes(operator: Visitor, store: Source) -> None:
     operator.open("/changes?stream=store&table=orders&op=UPDATE")
     expect(operator.page.locator(".empty")).to_contain_text("No matching change")

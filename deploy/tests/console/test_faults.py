@@ -85,7 +85,8 @@ def test_a_full_log_disk(operator: Visitor, installation: Installation) -> None:
                     filler.write(bytes(1 << 20))
             assert full.value.errno == errno.ENOSPC
             installation.shop.sql(
-                "INSERT INTO orders (note) SELECT string_agg(md5(random()::text), '') FROM generate_series(1, 100000)"
+                "INSERT INTO orders (note) SELECT string_agg(md5(random()::text), '')"
+                " FROM generate_series(1, 100000) n GROUP BY n % 20"
             )
         expect(operator.verdict).to_contain_text("PGC-L01")
     finally:

@@ -39,7 +39,7 @@ def busy(installation: Installation) -> Iterator[str]:
         ("/sinks", "hook"),
         ("/sinks/hook", "Dead letters"),
         ("/replicas", "dump source"),
-        ("/replicas/mirror", "Conflicts"),
+        ("/replicas/mirror", "Resolved conflicts"),
         ("/upgrades", "pgcapture upgrade cutover billing"),
         ("/cluster", "leader"),
         ("/events", "shop assigned to"),

@@ -59,6 +59,17 @@ pub enum Subject {
     Replica(String),
 }
 
+impl Subject {
+    pub fn of(lag: &LagView) -> Self {
+        let name = lag.name.clone();
+        match lag.kind {
+            Kind::Consumer => Self::Consumer(name),
+            Kind::Sink => Self::Sink(name),
+            Kind::Replica => Self::Replica(name),
+        }
+    }
+}
+
 impl ProblemView {
     fn new(subject: Subject, title: &str, reason: Reason) -> Self {
         let title = phrase::capitalized(title);
@@ -86,14 +97,9 @@ impl ProblemView {
 
 impl From<&LagView> for ProblemView {
     fn from(lag: &LagView) -> Self {
-        let subject = match lag.kind {
-            Kind::Consumer => Subject::Consumer,
-            Kind::Sink => Subject::Sink,
-            Kind::Replica => Subject::Replica,
-        };
         let reason = Reason::new(lag.severity, lag.cause, &lag.detail);
         Self::new(
-            subject(lag.name.clone()),
+            Subject::of(lag),
             &lag.title,
             reason.code(&lag.code).next(&lag.next),
         )
@@ -135,6 +141,11 @@ impl OverviewView {
             others: problems.take(LISTED_MAX).collect(),
             problem_count,
         }
+    }
+
+    /// Returns the listed problems, the most severe first.
+    pub fn problems(&self) -> impl Iterator<Item = &ProblemView> {
+        std::iter::once(&self.verdict).chain(&self.others)
     }
 }
 

@@ -17,7 +17,7 @@ impl Redact for Trouble {
     fn redact(&mut self) {
         let known = codes::find(&self.code);
         let title = known.map_or("an error occurred", |it| it.title);
-        self.text = format!("{title} ({HIDDEN})");
+        self.text = format!("{title}; {HIDDEN}");
         known.map_or("", |it| it.next).clone_into(&mut self.next);
     }
 }
@@ -38,6 +38,11 @@ impl Redact for Sink {
     fn redact(&mut self) {
         self.error.redact();
         self.resync_error.redact();
+        // Many services have their secret in the path of a webhook.
+        let path = self.destination.match_indices('/').nth(2);
+        if let Some((start, _)) = path.filter(|_| self.kind == "webhook") {
+            self.destination.replace_range(start.., "/…");
+        }
         for stale in &mut self.stale {
             stale.reason = "hidden".to_owned();
         }

@@ -186,8 +186,13 @@ impl SinkView {
     /// Returns why the resync cannot start, or why its last dump did not finish.
     pub fn resync_problem(&self) -> Option<Check> {
         let DiagnosticView { code, text, next } = self.resync_error.as_ref()?;
+        // The text can be the error of a dump, with the step that must come first.
+        let (text, next) = match text.rsplit_once("; next: ") {
+            Some((text, first)) => (text, format!("{first}; then {next}")),
+            None => (text.as_str(), next.clone()),
+        };
         let text = match code == STALE.code || code.is_empty() {
-            true => text.clone(),
+            true => text.to_owned(),
             false => format!("{code} {text}"),
         };
         let check = Check::with_code(CheckSeverity::Error, &STALE, text).next(next);

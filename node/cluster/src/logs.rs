@@ -624,6 +624,7 @@ mod tests {
             consumers: OnceLock::new(),
             state: OnceLock::new(),
             notes_directory: None,
+            peer_memory: MemoryBudget::default(),
         })
     }
 

@@ -24,7 +24,7 @@ pub trait Backend: Debug + Send + Sync {
         &self,
         connection: &Extensions,
         token: Option<TokenHash>,
-        is_loopback_host: bool,
+        is_local_request: bool,
     ) -> Result<Access, Rejection>;
 
     /// Returns the API with the node's own permissions.

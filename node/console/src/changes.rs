@@ -29,6 +29,7 @@ use tokio::{
 pub(crate) use self::{
     query::{OPERATIONS, Query},
     row::{Cell, Row},
+    window::Closest,
 };
 use self::{types::TypeCache, window::Window};
 use crate::{backend::Access, error::Error};
@@ -81,6 +82,7 @@ pub(crate) struct Matches {
     pub(crate) older: Option<Checkpoint>,
     /// A window that could not be read, with the reason. It lies between `rows` and `older`.
     pub(crate) unread: Option<(Window, Error)>,
+    pub(crate) closest: Closest,
 }
 
 impl Searcher {
@@ -178,6 +180,7 @@ async fn backwards(
         }
         scale = scale.saturating_mul(growth(began.elapsed()));
     }
+    matches.closest = reader.closest;
     matches.older = (up_to > whole.after).then_some(up_to);
     Ok(matches)
 }

@@ -50,15 +50,22 @@ pub(crate) async fn check(
     mut request: Request,
     next: Next,
 ) -> Response {
-    let mut response =
-        match origin::check(request.method(), request.headers(), &shared.settings.hosts) {
-            Ok(host) => {
-                request.extensions_mut().insert(host);
-                next.run(request).await
-            }
-            // The style sheet would be rejected too, so this is no page.
-            Err(error) => json::failure(&error),
-        };
+    let mut response = match origin::check(
+        request.method(),
+        request.version(),
+        request.headers(),
+        &shared.settings.hosts,
+    ) {
+        _ if request.uri().path().starts_with("/api/") && !origin::is_read(request.method()) => {
+            json::read_only()
+        }
+        Ok(host) => {
+            request.extensions_mut().insert(host);
+            next.run(request).await
+        }
+        // The style sheet would be rejected too, so this is no page.
+        Err(error) => json::failure(&error),
+    };
     let headers = response.headers_mut();
     for (name, value) in HEADERS {
         headers.insert(name, HeaderValue::from_static(value));
@@ -90,7 +97,9 @@ fn visit(shared: Arc<Shared>, host: &Host, request: &Request) -> Result<Visit, B
     let is_api = uri.path().starts_with("/api/");
     let bearer = headers
         .get(AUTHORIZATION)
-        .and_then(|it| it.to_str().ok()?.strip_prefix("Bearer "));
+        .and_then(|it| it.to_str().ok()?.split_once(' '))
+        .filter(|(scheme, _)| scheme.eq_ignore_ascii_case("Bearer"))
+        .map(|(_, token)| token);
     let session = shared.sessions.token(headers, Instant::now());
     let token = bearer.map(|it| shared.backend.hash_token(it)).or(session);
     let fail = |error: Error| match is_api {
@@ -99,7 +108,7 @@ fn visit(shared: Arc<Shared>, host: &Host, request: &Request) -> Result<Visit, B
     };
     let access = match shared
         .backend
-        .admit(request.extensions(), token, host.is_loopback)
+        .admit(request.extensions(), token, host.is_local)
     {
         Ok(access) => access,
         Err(Rejection::UseTls) if !is_api => {
@@ -144,9 +153,9 @@ impl From<Rejection> for Error {
             }
             Rejection::Unprotected => Self::new(
                 &CONSOLE_REJECTED,
-                "from another machine, the console requires TLS and a login, and this node lacks one of them",
-                "set [tls] cert and key, and [auth] roles or token; or set [node] metrics to a loopback address \
-                 and forward that port",
+                "from another machine or through a proxy, the console requires TLS and a login, and this node lacks one of them",
+                "set [tls] cert and key, and [auth] roles or token; or leave [console] hosts empty, set [node] metrics to a \
+                 loopback address and forward that port",
             ),
             Rejection::NoCertificate => Self::new(
                 &DENIED,

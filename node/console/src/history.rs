@@ -20,6 +20,7 @@ pub(crate) struct Point {
     pub(crate) at: i64,
     pub(crate) delay_seconds: f32,
     pub(crate) retained_bytes: f32,
+    /// The highest rate among the point's samples.
     pub(crate) rate: f32,
 }
 
@@ -100,20 +101,17 @@ impl Series {
 
     fn push(&mut self, reading: Reading<'_>, now: Timestamp) {
         let at = now.as_second();
-        if self
+        let replaced = self
             .points
-            .back()
-            .is_some_and(|it| it.at / SPACING_SECONDS == at / SPACING_SECONDS)
-        {
-            self.points.pop_back();
-        }
+            .pop_back_if(|it| it.at / SPACING_SECONDS == at / SPACING_SECONDS);
+        let peak_rate = replaced.map_or(f32::NAN, |it| it.rate);
         self.points
             .retain(|it| (at - SPAN_SECONDS..=at).contains(&it.at));
         self.points.push_back(Point {
             at,
             delay_seconds: reading.delay_seconds.map_or(f32::NAN, |it| it as f32),
             retained_bytes: reading.retained_bytes.map_or(f32::NAN, |it| it as f32),
-            rate: self.rate.map_or(f32::NAN, |it| it as f32),
+            rate: self.rate.map_or(peak_rate, |it| peak_rate.max(it as f32)),
         });
     }
 }

@@ -2,10 +2,18 @@
 //!
 //! [`Html`] can be made only from a template, so no string can become markup.
 
+#[expect(
+    clippy::let_underscore_must_use,
+    reason = "askama generates it for an enum"
+)]
 pub(crate) mod blocks;
 pub(crate) mod chart;
 pub(crate) mod form;
 pub(crate) mod frame;
+#[expect(
+    clippy::let_underscore_must_use,
+    reason = "askama generates it for an enum"
+)]
 pub(crate) mod inline;
 mod markup;
 pub(crate) mod table;

@@ -8,13 +8,13 @@ use std::sync::Arc;
 
 use axum::{
     Extension, Router,
-    extract::Path,
+    extract::{Path, rejection::PathRejection},
     response::{IntoResponse as _, Response},
     routing::get,
 };
 use http::{
     StatusCode,
-    header::{CONTENT_TYPE, WWW_AUTHENTICATE},
+    header::{ALLOW, CONTENT_TYPE, WWW_AUTHENTICATE},
 };
 use pgcapture_engine::excerpt::excerpt;
 use serde::Serialize;
@@ -41,18 +41,20 @@ pub(crate) fn router() -> Router {
         .fold(router, |router, endpoint| {
             // A consumer's uri contains a slash, which clients need not encode.
             let path = format!("/api/v1{}", endpoint.path.replace("{uri}", "{*uri}"));
-            let handler = move |Extension(visit): Extension<Visit>, name: Option<Path<String>>| {
-                call(
-                    Arc::clone(&endpoint),
-                    visit,
-                    name.map(|it| it.0).unwrap_or_default(),
-                )
+            let handler = move |Extension(visit): Extension<Visit>, name: Name| {
+                call(Arc::clone(&endpoint), visit, name)
             };
             router.route(&path, get(handler))
         })
 }
 
-async fn call(endpoint: Arc<Endpoint>, visit: Visit, name: String) -> Response {
+/// The parameter in the path, if the endpoint has one.
+type Name = Result<Option<Path<String>>, PathRejection>;
+
+async fn call(endpoint: Arc<Endpoint>, visit: Visit, name: Name) -> Response {
+    let Ok(name) = name.map(|it| it.map(|it| it.0).unwrap_or_default()) else {
+        return failure(&Error::bad_request("the name in the path is not UTF-8"));
+    };
     let is_known = |name: &str| endpoint.parameters.iter().any(|(known, _)| *known == name);
     if let Some(unknown) = visit.params.names().find(|it| !is_known(it)) {
         return failure(&Error::bad_request(format!(
@@ -64,6 +66,15 @@ async fn call(endpoint: Arc<Endpoint>, visit: Visit, name: String) -> Response {
         Ok(response) => respond(StatusCode::OK, &response),
         Err(error) => failure(&error),
     }
+}
+
+/// Answers a request with a method other than GET or HEAD.
+pub(crate) fn read_only() -> Response {
+    let mut error =
+        Error::bad_request("the JSON API only reads").with_status(StatusCode::METHOD_NOT_ALLOWED);
+    "use GET, or make the change with a command or the gRPC API"
+        .clone_into(&mut error.diagnostic.next);
+    ([(ALLOW, "GET, HEAD")], failure(&error)).into_response()
 }
 
 pub(crate) fn failure(error: &Error) -> Response {

@@ -6,7 +6,7 @@
 use std::net::IpAddr;
 
 use http::{
-    HeaderMap, Method,
+    HeaderMap, Method, Version,
     header::{HOST, ORIGIN},
     uri::Authority,
 };
@@ -14,30 +14,45 @@ use pgcapture_engine::{codes::node::CONSOLE_REJECTED, excerpt::excerpt};
 
 use crate::error::Error;
 
+/// A proxy does not have to add any of these, so they catch only the usual configurations.
+const PROXY_HEADERS: [&str; 6] = [
+    "forwarded",
+    "via",
+    "x-forwarded-for",
+    "x-forwarded-host",
+    "x-forwarded-proto",
+    "x-real-ip",
+];
+
 /// The accepted host of a request.
 #[derive(Clone, Debug)]
 pub(crate) struct Host {
     pub(crate) authority: Authority,
-    pub(crate) is_loopback: bool,
+    /// The request names a loopback host, and shows no sign of a proxy.
+    pub(crate) is_local: bool,
 }
 
-pub(crate) fn check(method: &Method, headers: &HeaderMap, names: &[String]) -> Result<Host, Error> {
+pub(crate) fn check(
+    method: &Method,
+    version: Version,
+    headers: &HeaderMap,
+    names: &[String],
+) -> Result<Host, Error> {
     let header = |name: &str| headers.get(name).map(|it| it.to_str().unwrap_or_default());
     let sent = header(HOST.as_str()).unwrap_or_default();
-    let Some(host) = accepted(sent, names) else {
+    let Some(mut host) = accepted(sent, names) else {
         let text = format!(
             "the console is not served under the name \"{}\"",
             excerpt(sent)
         );
         return Err(Error::new(&CONSOLE_REJECTED, text, CONSOLE_REJECTED.next));
     };
-    let is_read = method == Method::GET || method == Method::HEAD;
     let is_own_origin = match header(ORIGIN.as_str()) {
         // A proxy that terminates TLS changes the scheme, so only the host and the port are compared.
         Some(origin) => origin
             .split_once("://")
             .is_some_and(|(_, it)| it.eq_ignore_ascii_case(sent)),
-        None => is_read,
+        None => is_read(method),
     };
     // Another site may link to a page, but not load one as an image or a script.
     let is_embedded = matches!(header("sec-fetch-site"), Some("cross-site" | "same-site"))
@@ -47,13 +62,20 @@ pub(crate) fn check(method: &Method, headers: &HeaderMap, names: &[String]) -> R
         let next = "use the console's own pages; a proxy must pass on the Host header unchanged";
         return Err(Error::new(&CONSOLE_REJECTED, text, next));
     }
+    // A browser sends HTTP/1.1, but nginx uses HTTP/1.0 by default, and adds no header.
+    host.is_local &=
+        version != Version::HTTP_10 && !PROXY_HEADERS.iter().any(|it| headers.contains_key(*it));
     Ok(host)
+}
+
+pub(crate) fn is_read(method: &Method) -> bool {
+    method == Method::GET || method == Method::HEAD
 }
 
 fn accepted(sent: &str, names: &[String]) -> Option<Host> {
     let authority: Authority = sent.parse().ok().filter(|_| !sent.contains('@'))?;
     let name = authority.host().trim_matches(['[', ']']);
-    let is_loopback = match name.parse::<IpAddr>() {
+    let is_local = match name.parse::<IpAddr>() {
         Ok(address) => address.is_loopback(),
         Err(_) if name.eq_ignore_ascii_case("localhost") => true,
         Err(_) if names.iter().any(|it| it.eq_ignore_ascii_case(name)) => false,
@@ -61,7 +83,7 @@ fn accepted(sent: &str, names: &[String]) -> Option<Host> {
     };
     Some(Host {
         authority,
-        is_loopback,
+        is_local,
     })
 }
 
@@ -73,8 +95,13 @@ mod tests {
         let pairs = headers
             .iter()
             .map(|(name, value)| (name.parse().unwrap(), value.parse().unwrap()));
-        let checked = check(method, &pairs.collect(), &["cdc.example".to_owned()]);
-        checked.ok().map(|it| it.is_loopback)
+        let checked = check(
+            method,
+            Version::HTTP_11,
+            &pairs.collect(),
+            &["cdc.example".to_owned()],
+        );
+        checked.ok().map(|it| it.is_local)
     }
 
     #[test]

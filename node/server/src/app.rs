@@ -33,7 +33,7 @@ use std::{
 use anyhow::Context as _;
 use futures_util::{
     FutureExt as _,
-    future::{LocalBoxFuture, join_all, pending},
+    future::{LocalBoxFuture, OptionFuture, join_all, pending},
 };
 use pgcapture_actors::{clock, supervise::Task};
 use pgcapture_cluster::{heartbeat_runtime::HeartbeatRuntime, liveness::LeaseStatus};
@@ -142,10 +142,8 @@ async fn start_node(
     let credentials = Credentials::read(config)?;
     let listener = bind(config.node.listen).await?;
     let http_listener = bind(config.node.metrics).await?;
-    let plain_listener = match config.node.plain_listen {
-        Some(address) => Some(bind(address).await?),
-        None => None,
-    };
+    let plain_listener = OptionFuture::from(config.node.plain_listen.map(bind));
+    let plain_listener = plain_listener.await.transpose()?;
 
     let (stops, pages) = (ShutdownTokens::default(), http::Pages::default());
     let console = http::ConsoleRouter::default();

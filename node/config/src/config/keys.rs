@@ -271,7 +271,8 @@ pub struct Console {
     /// Serve the console and `/api/v1`.
     pub enabled: bool,
     /// Further host names under which browsers reach the console, without a port; default: none.
-    /// `localhost`, IP addresses and the host in `node.advertise` are always accepted.
+    /// `localhost`, IP addresses and the host in `node.advertise` are always accepted. With any name
+    /// here, the console requires authentication.
     pub hosts: Vec<String>,
 }
 
@@ -392,10 +393,7 @@ impl Config {
                 token: reader.find("auth.token"),
                 roles: reader.find("auth.roles"),
             },
-            console: Console {
-                enabled: reader.get("console.enabled", true),
-                hosts: reader.get("console.hosts", Vec::new()),
-            },
+            console: Console::take(reader),
             raft,
             limits,
             log,
@@ -419,6 +417,15 @@ impl Config {
                     (name, section)
                 })
                 .collect(),
+        }
+    }
+}
+
+impl Console {
+    fn take(reader: &mut Reader) -> Self {
+        Self {
+            enabled: reader.get("console.enabled", true),
+            hosts: reader.get("console.hosts", Vec::new()),
         }
     }
 }

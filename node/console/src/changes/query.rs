@@ -89,15 +89,34 @@ impl Query {
         if self.key.is_empty() {
             return true;
         }
-        let has_value =
-            |field: &Field, value: &str| text_of(field, types).is_some_and(|it| it == value);
+        // The query is trimmed, and the values of `char(n)` are padded.
+        let has_value = |field: &Field, value: &str| {
+            text_of(field, types).is_some_and(|it| it.trim() == value.trim())
+        };
         let fields = || change.new.iter().chain(&change.old);
         let is_key = |field: &&Field| key.iter().any(|it| it.name == field.name);
-        fields().filter(is_key).any(|it| has_value(it, &self.key))
-            || self.key.split(',').all(|pair| {
-                pair.split_once('=').is_some_and(|(name, value)| {
-                    fields().any(|it| it.name == name.trim() && has_value(it, value.trim()))
-                })
+        let has_pair = |pair: &str| {
+            pair.split_once('=').is_some_and(|(name, value)| {
+                fields().any(|it| it.name == name.trim() && has_value(it, value))
             })
+        };
+        fields().filter(is_key).any(|it| has_value(it, &self.key))
+            || has_pair(&self.key)
+            || self.key.split(',').all(has_pair)
+    }
+
+    /// Returns the first column that the key names and `change` lacks.
+    pub(super) fn unknown_column(&self, change: &Change) -> Option<&str> {
+        let mut names = self
+            .key
+            .split(',')
+            .filter_map(|it| Some(it.split_once('=')?.0.trim()));
+        names.find(|name| {
+            change
+                .new
+                .iter()
+                .chain(&change.old)
+                .all(|it| it.name != *name)
+        })
     }
 }

@@ -47,7 +47,7 @@ impl TypeCache {
         match api.admin().explain_oids(request).await {
             Ok(response) => types.add_layouts(response.into_inner().types),
             Err(status) => {
-                tracing::debug!(stream, %status, "the console cannot look up a stream's types")
+                tracing::debug!(stream, %status, "the console cannot look up a stream's types");
             }
         }
         let (types, mut cache) = (Arc::new(types), lock());

@@ -24,6 +24,17 @@ pub(crate) struct Window {
     pub(crate) up_to: Checkpoint,
 }
 
+/// How close the changes that were read came to the query. It explains an empty result.
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
+pub(crate) enum Closest {
+    /// No change had the table and the operation.
+    #[default]
+    Nothing,
+    /// Some did, but none had all columns that the key names. This is one that was missing.
+    Table(String),
+    Columns,
+}
+
 pub(super) struct Reader<'a> {
     api: &'a Api,
     uri: String,
@@ -31,6 +42,7 @@ pub(super) struct Reader<'a> {
     cache: &'a TypeCache,
     types: Arc<Types>,
     guess: Guess,
+    pub(super) closest: Closest,
 }
 
 impl<'a> Reader<'a> {
@@ -42,6 +54,7 @@ impl<'a> Reader<'a> {
             cache,
             types: Arc::default(),
             guess: Guess::default(),
+            closest: Closest::default(),
         }
     }
 
@@ -96,6 +109,10 @@ impl<'a> Reader<'a> {
         };
         if lacks_type(&self.types, change) {
             self.types = self.cache.get(self.api, &self.query.stream, change).await;
+        }
+        if self.closest != Closest::Columns {
+            let unknown = self.query.unknown_column(change);
+            self.closest = unknown.map_or(Closest::Columns, |it| Closest::Table(it.to_owned()));
         }
         let (key, unchanged) = self.guess.key_and_unchanged(change);
         let matches = self.query.matches_key(change, &key, &self.types);

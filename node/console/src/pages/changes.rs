@@ -5,11 +5,14 @@ use axum::{Extension, response::Response};
 use http::StatusCode;
 use jiff::Timestamp;
 use pgcapture_api::{lag::Severity, source::stream_of};
-use pgcapture_engine::{checkpoint::Checkpoint, excerpt::shell_word};
+use pgcapture_engine::{
+    checkpoint::Checkpoint,
+    excerpt::{excerpt, shell_word},
+};
 
 use super::common::{Request, no_source};
 use crate::{
-    changes::{Cell, Matches, OPERATIONS, Query, Range, Row},
+    changes::{Cell, Closest, Matches, OPERATIONS, Query, Range, Row},
     error::Error,
     html::{
         Html,
@@ -61,7 +64,7 @@ pub(super) async fn page(request: &Request) -> Result<Page, Error> {
         .sources
         .iter()
         .map(stream_of);
-    let mut streams: Vec<_> = all
+    let streams: Vec<_> = all
         .clone()
         .filter(|it| visit.access.readable_uri(it).is_some())
         .collect();
@@ -81,21 +84,7 @@ pub(super) async fn page(request: &Request) -> Result<Page, Error> {
             }
         }
     }
-    // The status may be older than a new source, and does not list the streams of a custom resolver.
-    if !streams.contains(&query.stream.as_str()) {
-        streams.push(&query.stream);
-    }
-    let form = Form::get(
-        "/changes",
-        "Search",
-        vec![
-            Field::select("stream", "Stream", &query.stream, None, streams),
-            Field::text("table", "Table", &query.table, "orders or public.*"),
-            Field::text("key", "Key", &query.key, "7309 or id=7309"),
-            Field::select("op", "Operation", &query.operation, Some("All"), OPERATIONS),
-        ],
-    );
-    let page = page.with(form).not_live();
+    let page = page.with(form(&query, streams)).not_live();
     let matches = match visit
         .shared
         .searcher
@@ -119,10 +108,27 @@ pub(super) async fn page(request: &Request) -> Result<Page, Error> {
         ),
     };
     let card = Card::new("Newest first, in UTC", List::new(&query, matches, is_live)).aside(aside);
-    Ok(page.with(card).with(Card::new(
-        "On the command line",
-        command(tail_command(&query)),
-    )))
+    let heading = match query.key.is_empty() {
+        true => "On the command line",
+        false => "The changes of all rows, on the command line",
+    };
+    Ok(page
+        .with(card)
+        .with(Card::new(heading, command(tail_command(&query)))))
+}
+
+fn form<'a>(query: &'a Query, mut streams: Vec<&'a str>) -> Form {
+    // The status may be older than a new source, and does not list the streams of a custom resolver.
+    if !streams.contains(&query.stream.as_str()) {
+        streams.push(&query.stream);
+    }
+    let fields = vec![
+        Field::select("stream", "Stream", &query.stream, None, streams),
+        Field::text("table", "Table", &query.table, "orders or public.*"),
+        Field::text("key", "Key", &query.key, "7309 or id=7309"),
+        Field::select("op", "Operation", &query.operation, Some("All"), OPERATIONS),
+    ];
+    Form::get("/changes", "Search", fields)
 }
 
 /// Serves only the list: the rows after a checkpoint for the live tail, or else the newest rows.
@@ -216,16 +222,9 @@ impl List {
             newer: is_live.then(|| address("/changes/rows", "after", matches.newest)),
             older: matches.older.map(|at| address("/changes", "up_to", at)),
             is_update: false,
-            empty: match (matches.older, notice.is_some(), is_live) {
-                (None, false, true) => empty(
-                    "No matching change is in the change log.",
-                    "new changes appear here as they are committed.",
-                ),
-                (None, false, false) => empty(
-                    "No matching change is in the change log.",
-                    "older changes may have been removed by retention.",
-                ),
-                _ => empty(
+            empty: match matches.older.is_none() && notice.is_none() {
+                true => no_match(query, &matches.closest, is_live),
+                false => empty(
                     "No match in the changes that were searched.",
                     "continue with the older changes.",
                 ),
@@ -235,6 +234,31 @@ impl List {
     }
 }
 
+/// Explains why a search of the whole change log has found nothing.
+fn no_match(query: &Query, closest: &Closest, is_live: bool) -> Html {
+    let later = match is_live {
+        true => "new changes appear here as they are committed.",
+        false => "retention may have removed older changes.",
+    };
+    match closest {
+        Closest::Nothing if !query.table.is_empty() && query.operation.is_empty() => empty(
+            format!(
+                "The change log has no change of a table named \"{}\".",
+                excerpt(&query.table)
+            ),
+            &format!("check the name and its case on the page of the source; {later}"),
+        ),
+        Closest::Table(column) => empty(
+            format!("No change has a column named \"{}\".", excerpt(column)),
+            "check the name and its case, or enter only the value of the key.",
+        ),
+        Closest::Nothing | Closest::Columns => {
+            empty("No matching change is in the change log.", later)
+        }
+    }
+}
+
+/// The command has no filter for a key.
 fn tail_command(query: &Query) -> String {
     let mut command = format!("pgcapture tail {}", shell_word(&query.stream));
     match query.operation.as_str() {
@@ -251,10 +275,7 @@ fn tail_command(query: &Query) -> String {
         }
     }
     if !query.key.is_empty() {
-        command.push_str(&format!(
-            " --from earliest --exit-at-end | grep -F -- {}",
-            shell_word(&query.key)
-        ));
+        command.push_str(" --from earliest --exit-at-end");
     }
     command
 }

@@ -26,38 +26,9 @@ pub(super) fn page(request: &Request) -> Page {
         ClusterView::from(snapshot.cluster.clone()),
         snapshot.health(),
     );
-    let problems = [&overview.verdict].into_iter().chain(&overview.others);
-    let problems =
-        problems.filter(|it| it.subject == Subject::Cluster && it.severity > Severity::Ok);
-    let members = cluster.members.iter().map(|it| {
-        let disk = it.disk_full.then(|| badge(Severity::Error, "disk full"));
-        [
-            text(&it.name),
-            sequence(
-                [inline::state(&it.state), text(" ")]
-                    .into_iter()
-                    .chain(disk),
-            ),
-            text(if it.leads { "leader" } else { &it.role }),
-            code(&it.address),
-            link(
-                paths::with_query("/sources", &[("q", &it.name)]),
-                it.sources.len().to_string(),
-            ),
-            text(it.lag_entries.map(|it| it.to_string()).unwrap_or_default()),
-        ]
-    });
-    let members = Table::new(
-        [
-            "Node",
-            "State",
-            "Role",
-            "Address",
-            ">Sources",
-            ">Raft lag in entries",
-        ],
-        members,
-    );
+    let problems = overview
+        .problems()
+        .filter(|it| it.subject == Subject::Cluster && it.severity > Severity::Ok);
     let known = |text: String| if cluster.stale { NONE.to_owned() } else { text };
     let figures = stats([
         (
@@ -93,8 +64,40 @@ pub(super) fn page(request: &Request) -> Page {
     Page::new("/cluster", "Cluster")
         .with_all(problems.map(Notice::of_problem))
         .with(figures)
-        .with(Card::new("Nodes", members))
+        .with(Card::new("Nodes", members(&cluster)))
         .with(Card::new("Raft", raft))
+}
+
+fn members(cluster: &ClusterView) -> Table {
+    let members = cluster.members.iter().map(|it| {
+        let disk = it.disk_full.then(|| badge(Severity::Error, "disk full"));
+        [
+            text(&it.name),
+            sequence(
+                [inline::state(&it.state), text(" ")]
+                    .into_iter()
+                    .chain(disk),
+            ),
+            text(if it.leads { "leader" } else { &it.role }),
+            code(&it.address),
+            link(
+                paths::with_query("/sources", &[("q", &it.name)]),
+                it.sources.len().to_string(),
+            ),
+            text(it.lag_entries.map(|it| it.to_string()).unwrap_or_default()),
+        ]
+    });
+    Table::new(
+        [
+            "Node",
+            "State",
+            "Role",
+            "Address",
+            ">Sources",
+            ">Raft lag in entries",
+        ],
+        members,
+    )
 }
 
 pub(super) async fn events(request: &Request) -> Result<Page, Error> {

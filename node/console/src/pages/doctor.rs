@@ -32,7 +32,7 @@ pub(super) async fn page(request: &Request) -> Result<Page, Error> {
     let all = (sources.len() <= SOURCES_MAX).then_some("All sources");
     let select = Field::select(
         "source",
-        "Check the nodes and",
+        "Sources to check",
         source,
         all,
         sources.iter().map(name_of),

@@ -5,7 +5,7 @@ use std::{cmp::Reverse, collections::BTreeMap};
 use askama::Template;
 use pgcapture_api::{
     lag::{self, Cause, LagView, Severity},
-    overview::source_problems,
+    overview::{OverviewView, Subject, source_problems},
     phrase,
     source::name_of,
 };
@@ -93,7 +93,7 @@ impl Flow {
         let lanes = sources.iter().take(SOURCES_MAX);
         Self {
             lanes: lanes
-                .map(|(source, worst, lags)| lane(source, *worst, lags, &memory))
+                .map(|(source, worst, lags)| lane(source, *worst, lags, &report.overview, &memory))
                 .collect(),
             hidden_count: sources.len().saturating_sub(SOURCES_MAX),
         }
@@ -104,6 +104,7 @@ fn lane(
     source: &Source,
     worst: Option<(Severity, Cause)>,
     lags: &[&LagView],
+    overview: &OverviewView,
     memory: &Memory,
 ) -> Lane {
     let name = name_of(source);
@@ -164,30 +165,34 @@ fn lane(
         destinations: lags
             .iter()
             .take(DESTINATIONS_MAX)
-            .map(|it| destination(it, memory))
+            .map(|it| destination(it, overview, memory))
             .collect(),
         more: hidden.map(|count| (paths::with_query("/lag", &[("q", name)]), count)),
     }
 }
 
-fn destination(lag: &LagView, memory: &Memory) -> (Edge, Vertex) {
+fn destination(lag: &LagView, overview: &OverviewView, memory: &Memory) -> (Edge, Vertex) {
     let severity = if lag.cause == Cause::LongTransaction {
         Severity::Ok
     } else {
         lag.severity
     };
+    // A destination that is on time can still have stale tables or dead letters.
+    let subject = Subject::of(lag);
+    let other = overview
+        .problems()
+        .find(|it| it.subject == subject && it.severity > Severity::Note);
+    let (own_severity, note) = match (severity, other) {
+        (Severity::Ok, Some(problem)) => (problem.severity, "on time, but has a problem"),
+        (Severity::Ok, None) => (severity, Cause::None.label()),
+        (Severity::Note | Severity::Warning | Severity::Error, _) => (severity, lag.cause.label()),
+    };
     let vertex = Vertex {
         href: paths::destination(lag.kind, &lag.name),
         kind: lag.kind.as_str(),
         name: lag.name.clone(),
-        note: if severity == Severity::Ok {
-            Cause::None
-        } else {
-            lag.cause
-        }
-        .label()
-        .to_owned(),
-        level: level(severity),
+        note: note.to_owned(),
+        level: level(own_severity),
     };
     (
         Edge::new(

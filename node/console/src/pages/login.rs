@@ -66,7 +66,7 @@ async fn ask(
     // The form must not invite a token over a connection that would be rejected anyway.
     match shared
         .backend
-        .admit(request.extensions(), None, host.is_loopback)
+        .admit(request.extensions(), None, host.is_local)
     {
         Err(Rejection::Unknown) => page(request.headers(), to, None),
         Ok(access) if !access.may_operate => page(request.headers(), to, None),
@@ -93,10 +93,10 @@ async fn sign_in(
     );
     match shared
         .backend
-        .admit(&head.extensions, Some(token), host.is_loopback)
+        .admit(&head.extensions, Some(token), host.is_local)
     {
         Ok(access) if access.may_monitor => {
-            let is_secure = shared.backend.is_tls(&head.extensions) || !host.is_loopback;
+            let is_secure = shared.backend.is_tls(&head.extensions) || !host.is_local;
             let cookie = shared.sessions.start(token, is_secure, Instant::now());
             ([(SET_COOKIE, cookie)], Redirect::to(to)).into_response()
         }

@@ -74,7 +74,7 @@ pub(super) fn list(request: &Request) -> Result<Page, Error> {
                 "Database",
                 "State",
                 ">Delay",
-                ">Conflicts",
+                ">Resolved conflicts",
             ],
             rows,
         )
@@ -169,7 +169,7 @@ fn applied(follower: &FollowerView) -> [(&'static str, Html); 5] {
         ("Transactions", inline::count(follower.transactions)),
         ("Changes", inline::count(follower.changes)),
         (
-            "Conflicts",
+            "Resolved conflicts",
             text(format!(
                 "{} (policy: {})",
                 follower.conflicts, follower.on_conflict

@@ -148,6 +148,21 @@ pub(super) async fn one(request: &Request) -> Result<Page, Error> {
             )),
         };
     }
+    let options = Table::new(
+        ["Option", "Value"],
+        sink.options
+            .iter()
+            .map(|(name, value)| [text(name), code(value)]),
+    );
+    Ok(page
+        .with_all((!sink.stale.is_empty()).then(|| stale_tables(sink)))
+        .with(columns([
+            Card::new("Status", status(request, sink)),
+            Card::new("Options", options),
+        ])))
+}
+
+fn stale_tables(sink: &SinkView) -> Card {
     let stale = sink.stale.iter().take(STALE_MAX);
     let stale = stale.map(|it| {
         [
@@ -160,22 +175,10 @@ pub(super) async fn one(request: &Request) -> Result<Page, Error> {
             }),
         ]
     });
-    let stale = Card::new(
+    Card::new(
         "Stale tables",
         Table::new(["Table", "Reason", "Resync"], stale),
-    );
-    let options = Table::new(
-        ["Option", "Value"],
-        sink.options
-            .iter()
-            .map(|(name, value)| [text(name), code(value)]),
-    );
-    Ok(page
-        .with_all((!sink.stale.is_empty()).then_some(stale))
-        .with(columns([
-            Card::new("Status", status(request, sink)),
-            Card::new("Options", options),
-        ])))
+    )
 }
 
 fn status(request: &Request, sink: &SinkView) -> Html {

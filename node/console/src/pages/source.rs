@@ -140,7 +140,7 @@ fn charts(request: &Request, view: &SourceView) -> Html {
                 .filter(|it| *it <= FORECAST_MAX);
             let forecast = seconds.map(|it| format!(", in {}", phrase::duration(it)));
             format!(
-                "At the limit{}: {}",
+                "Action at the limit{}: {}",
                 forecast.unwrap_or_default(),
                 it.policy
             )

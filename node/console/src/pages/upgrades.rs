@@ -138,12 +138,6 @@ async fn card(request: &Request, source: String) -> Option<Card> {
 
 fn checklist(upgrade: &UpgradeView) -> Checklist {
     let (replica, is_cut_over) = (&upgrade.replica, upgrade.cut_over);
-    let run = |verb: &str| {
-        command(format!(
-            "pgcapture upgrade {}",
-            verb.replace("SOURCE", &shell_word(&upgrade.source))
-        ))
-    };
     let is_copied = is_cut_over
         || replica
             .follower
@@ -196,6 +190,24 @@ fn checklist(upgrade: &UpgradeView) -> Checklist {
         )
         .with(problem()),
     };
+    let [rehearse, cut_over, finish] = switchover_steps(upgrade, is_current);
+    let plan = Step::new(
+        "Plan",
+        "done",
+        "Both databases passed the checks when the upgrade started.",
+    );
+    Checklist(vec![plan, copy, follow, rehearse, cut_over, finish])
+}
+
+/// `is_current` says that the new database has caught up.
+fn switchover_steps(upgrade: &UpgradeView, is_current: bool) -> [Step; 3] {
+    let is_cut_over = upgrade.cut_over;
+    let run = |verb: &str| {
+        command(format!(
+            "pgcapture upgrade {}",
+            verb.replace("SOURCE", &shell_word(&upgrade.source))
+        ))
+    };
     let last = |kinds: &[&str]| {
         upgrade
             .switchover
@@ -236,12 +248,7 @@ fn checklist(upgrade: &UpgradeView) -> Checklist {
             "After the cutover, the old database follows the new one until you finish.",
         ),
     };
-    let plan = Step::new(
-        "Plan",
-        "done",
-        "Both databases passed the checks when the upgrade started.",
-    );
-    Checklist(vec![plan, copy, follow, rehearse, cut_over, finish])
+    [rehearse, cut_over, finish]
 }
 
 fn switchover(title: &'static str, view: &SwitchoverView) -> Step {

@@ -20,6 +20,8 @@ pub(crate) struct ConsoleBackend {
     guard: Guard,
     /// The HTTP listener is bound to loopback.
     is_local: bool,
+    /// `[console] hosts` names a way in from elsewhere. Its visitors can claim any host, even `localhost`.
+    has_other_hosts: bool,
 }
 
 impl ConsoleBackend {
@@ -28,6 +30,7 @@ impl ConsoleBackend {
             routes,
             guard,
             is_local: config.node.metrics.ip().is_loopback(),
+            has_other_hosts: !config.console.hosts.is_empty(),
         }
     }
 
@@ -74,11 +77,10 @@ impl Backend for ConsoleBackend {
         &self,
         connection: &Extensions,
         token: Option<TokenHash>,
-        is_loopback_host: bool,
+        is_local_request: bool,
     ) -> Result<Access, Rejection> {
         let caller = connection.get::<Caller>().cloned().unwrap_or_default();
-        // Another host name on a loopback listener means that a proxy makes it reachable.
-        let is_remote = !self.is_local || !is_loopback_host;
+        let is_remote = !self.is_local || self.has_other_hosts || !is_local_request;
         match caller.transport {
             Transport::PlainAtTls => return Err(Rejection::UseTls),
             Transport::Plain if !self.is_local => return Err(Rejection::Unprotected),
