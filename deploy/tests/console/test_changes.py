@@ -106,7 +106,7 @@ def test_names_values_and_ddl_stay_text(operator: Visitor, installation: Install
         ("/changes?stream=store", HOSTILE),
         ("/sources/store", 'CREATE TABLE "<img src=x'),
         ("/lag", "store/<b>x'&amp;"),
-        ("/changes?stream=store&key=%22%3E%3Cimg%20src=x%3E", '"><img src=x>'),
+        ("/changes?stream=store&key=%22%3E%3Cb%3E%3Cimg%20src=x%3E", '"><b><img src'),
     ):
         operator.open(path)
         expect(page.locator("main")).to_contain_text(text)

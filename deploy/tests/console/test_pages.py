@@ -108,11 +108,13 @@ def test_an_update_keeps_typed_text_and_the_theme_survives_a_reload(operator: Vi
 
 
 def test_the_console_works_without_scripts(browser: Browser, installation: Installation) -> None:
+    installation.shop.sql("INSERT INTO orders (id, note) VALUES (-7, 'without scripts')")
+    installation.cluster.run("source", "show", "shop", "--until=caught-up")
     with browser.new_context(ignore_https_errors=True, java_script_enabled=False) as context:
         visitor = Visitor(context.new_page(), installation)
-        visitor.sign_in("operator", installation.url("/changes?stream=shop&key=1"))
-        visitor.page.locator("summary", has_text="id=1").last.click()
-        expect(visitor.page.locator("details[open]")).to_contain_text("xxxxxxxxxx")
+        visitor.sign_in("operator", installation.url("/changes?stream=shop&key=-7"))
+        visitor.page.locator("summary", has_text="id=-7").click()
+        expect(visitor.page.locator("details[open]")).to_contain_text("without scripts")
 
 
 def test_the_first_page_is_smaller_than_300_kib(installation: Installation, busy: str) -> None:

@@ -208,14 +208,13 @@ fn cluster_problems(cluster: &ClusterStatus) -> Vec<ProblemView> {
             Some(0) if 2 * alive > all => ", and one more failure loses quorum",
             Some(_) | None => "",
         };
-        let reason = error(
-            Cause::NodeDown,
-            format!("{alive} of {all} voters are up{effect}"),
-        )
-        .next(format!(
-            "start the node; if it is lost for good, run `pgcapture cluster remove {} --yes`",
-            shell_word(&member.name)
-        ));
+        // Only a quorum can remove a node.
+        let next = match has_quorum(cluster) {
+            true => format!("start the node; if it is lost for good, run `pgcapture cluster remove {} --yes`", shell_word(&member.name)),
+            false => "start the node".to_owned(),
+        };
+        let text = format!("{alive} of {all} voters are up{effect}");
+        let reason = error(Cause::NodeDown, text).next(next);
         problems.push(problem(&format!("node {} {state}", member.name), reason));
     }
     for member in cluster.members.iter().filter(|it| it.disk_full) {

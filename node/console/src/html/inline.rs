@@ -106,7 +106,7 @@ pub(crate) fn advice(next: &str) -> Html {
     if is_sql || (is_command && !next.contains('`')) {
         return sequence([text("Run "), code(next)]);
     }
-    let next = phrase::capitalized(next);
+    let next = phrase::capitalized(&quote_commands(next));
     let parts = next
         .split('`')
         .enumerate()
@@ -118,6 +118,18 @@ pub(crate) fn advice(next: &str) -> Html {
             text(part)
         }
     }))
+}
+
+/// Puts backticks around the commands in sentences such as "To resume: pgcapture replica resume r1."
+fn quote_commands(next: &str) -> String {
+    if next.contains('`') {
+        return next.to_owned();
+    }
+    let sentences = next.split(". ").map(|sentence| match sentence.split_once(": pgcapture ") {
+        Some((purpose, rest)) if !rest.contains([';', ',']) => format!("{purpose}: `pgcapture {rest}`"),
+        Some(_) | None => sentence.to_owned(),
+    });
+    sentences.collect::<Vec<_>>().join(". ")
 }
 
 pub(crate) fn bytes(bytes: u64) -> Html {
@@ -149,6 +161,12 @@ pub(crate) fn time(at: Option<&str>, now: Timestamp) -> Html {
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn a_command_after_a_colon_is_shown_as_code() {
+        let markup = advice("Delete the row. To resume: pgcapture replica resume r1. Or wait").to_string();
+        assert_eq!(markup, "Delete the row. To resume: <code>pgcapture replica resume r1</code>. Or wait");
+    }
 
     #[test]
     fn text_never_becomes_markup() {
