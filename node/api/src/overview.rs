@@ -210,7 +210,10 @@ fn cluster_problems(cluster: &ClusterStatus) -> Vec<ProblemView> {
         };
         // Only a quorum can remove a node.
         let next = match has_quorum(cluster) {
-            true => format!("start the node; if it is lost for good, run `pgcapture cluster remove {} --yes`", shell_word(&member.name)),
+            true => format!(
+                "start the node; if it is lost for good, run `pgcapture cluster remove {} --yes`",
+                shell_word(&member.name)
+            ),
             false => "start the node".to_owned(),
         };
         let text = format!("{alive} of {all} voters are up{effect}");

@@ -97,7 +97,7 @@ pub struct DevArgs {
     /// Further nodes use the following ports. Each node's metrics port is its client port plus 90.
     #[arg(long, default_value_t = pgcapture_config::config::DEFAULT_PORT)]
     port: u16,
-    /// Accepted for scripts; has no effect because there is no console.
+    /// Accepted for scripts; has no effect, because no browser is opened.
     #[arg(long)]
     headless: bool,
 }

@@ -125,10 +125,14 @@ fn quote_commands(next: &str) -> String {
     if next.contains('`') {
         return next.to_owned();
     }
-    let sentences = next.split(". ").map(|sentence| match sentence.split_once(": pgcapture ") {
-        Some((purpose, rest)) if !rest.contains([';', ',']) => format!("{purpose}: `pgcapture {rest}`"),
-        Some(_) | None => sentence.to_owned(),
-    });
+    let sentences = next
+        .split(". ")
+        .map(|sentence| match sentence.split_once(": pgcapture ") {
+            Some((purpose, rest)) if !rest.contains([';', ',']) => {
+                format!("{purpose}: `pgcapture {rest}`")
+            }
+            Some(_) | None => sentence.to_owned(),
+        });
     sentences.collect::<Vec<_>>().join(". ")
 }
 
@@ -164,8 +168,12 @@ mod tests {
 
     #[test]
     fn a_command_after_a_colon_is_shown_as_code() {
-        let markup = advice("Delete the row. To resume: pgcapture replica resume r1. Or wait").to_string();
-        assert_eq!(markup, "Delete the row. To resume: <code>pgcapture replica resume r1</code>. Or wait");
+        let markup =
+            advice("Delete the row. To resume: pgcapture replica resume r1. Or wait").to_string();
+        assert_eq!(
+            markup,
+            "Delete the row. To resume: <code>pgcapture replica resume r1</code>. Or wait"
+        );
     }
 
     #[test]

@@ -238,7 +238,9 @@ impl List {
 fn no_match(query: &Query, closest: &Closest, is_live: bool) -> Html {
     let later = match is_live {
         true => "new changes appear here as they are committed.",
-        false => "changes from before the retention limit, or the source's last move, cannot be found.",
+        false => {
+            "changes from before the retention limit, or the source's last move, cannot be found."
+        }
     };
     match closest {
         Closest::Nothing if !query.table.is_empty() && query.operation.is_empty() => empty(
