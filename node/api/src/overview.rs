@@ -191,7 +191,7 @@ fn cluster_problems(cluster: &ClusterStatus) -> Vec<ProblemView> {
             false => format!("only {alive} of {all} voters respond"),
         };
         let text = format!("{evidence}, so it cannot capture or deliver changes");
-        let next = "start or reconnect the other nodes; if they are lost for good, see `pgcapture cluster recover --help`";
+        let next = "start or reconnect the other nodes; if they are lost for good, read the help of `pgcapture cluster recover`";
         problems.push(problem(
             "the cluster has no quorum",
             error(Cause::QuorumLost, text).next(next),

@@ -132,10 +132,7 @@ impl<'a> Destination<'a> {
     /// Returns why the destination processes no changes, whether or not any are waiting.
     pub(super) fn stopped(self) -> Option<Reason> {
         let word = || shell_word(self.name());
-        let paused = || {
-            let next = format!("run `pgcapture {} resume {}`", self.kind().as_str(), word());
-            Reason::new(Severity::Warning, Cause::Paused, "it is paused").next(next)
-        };
+        let paused = |next: String| Reason::new(Severity::Warning, Cause::Paused, "it is paused").next(next);
         match self {
             Self::Consumer(consumer) if consumer.overtaken => {
                 let check = ConsumerView::from(consumer.clone()).problem()?;
@@ -144,7 +141,7 @@ impl<'a> Destination<'a> {
             }
             Self::Consumer(_) => None,
             Self::Sink(sink, _) => match sink.state {
-                SinkState::Paused => Some(paused()),
+                SinkState::Paused => Some(paused(format!("run `pgcapture sink resume {}`", word()))),
                 SinkState::Unavailable => sink.state_problem().map(|it| Reason {
                     cause: Cause::NodeDown,
                     ..failing(it, "no node runs it")
@@ -158,7 +155,7 @@ impl<'a> Destination<'a> {
                     .map(|it| failing(it, "it is retrying a failed write")),
             },
             Self::Replica(replica, _) => match replica.state.as_str() {
-                "paused" => Some(paused()),
+                "paused" => Some(paused(format!("run `pgcapture replica resume {}`", word()))),
                 "halted" => check_replica(replica).map(|it| failing(it, "it has halted")),
                 "retrying" => check_replica(replica).map(|it| failing(it, "it is retrying")),
                 "copying" => {
