@@ -132,7 +132,8 @@ impl<'a> Destination<'a> {
     /// Returns why the destination processes no changes, whether or not any are waiting.
     pub(super) fn stopped(self) -> Option<Reason> {
         let word = || shell_word(self.name());
-        let paused = |next: String| Reason::new(Severity::Warning, Cause::Paused, "it is paused").next(next);
+        let paused =
+            |next: String| Reason::new(Severity::Warning, Cause::Paused, "it is paused").next(next);
         match self {
             Self::Consumer(consumer) if consumer.overtaken => {
                 let check = ConsumerView::from(consumer.clone()).problem()?;
@@ -141,7 +142,9 @@ impl<'a> Destination<'a> {
             }
             Self::Consumer(_) => None,
             Self::Sink(sink, _) => match sink.state {
-                SinkState::Paused => Some(paused(format!("run `pgcapture sink resume {}`", word()))),
+                SinkState::Paused => {
+                    Some(paused(format!("run `pgcapture sink resume {}`", word())))
+                }
                 SinkState::Unavailable => sink.state_problem().map(|it| Reason {
                     cause: Cause::NodeDown,
                     ..failing(it, "no node runs it")
