@@ -390,7 +390,7 @@ async fn write(
             reason,
             detail,
         } = gap;
-        error!(source, %from, ?to, %reason, detail, "changes were lost; declaring a gap");
+        error!(source, %from, to = to.map(tracing::field::display), %reason, detail, "changes were lost; declaring a gap");
         publisher.publish(batch).await?;
         publisher.flush().await?;
         parts.host.record_gap(gap.to_state()).await?;

@@ -26,6 +26,7 @@ pub(super) struct Notifier {
     /// The outcome of the last reload, if the operator must act on it.
     reload_note: RefCell<Option<String>>,
     has_warned: Cell<bool>,
+    has_sent: Cell<bool>,
 }
 
 impl Notifier {
@@ -88,10 +89,15 @@ impl Notifier {
     }
 
     fn send(&self, states: &[NotifyState<'_>]) {
-        if let Err(error) = sd_notify::notify(states)
-            && !self.has_warned.replace(true)
-        {
-            tracing::warn!(%error, "cannot notify the service manager at NOTIFY_SOCKET");
+        match sd_notify::notify(states) {
+            Ok(()) => self.has_sent.set(true),
+            // start-stop-daemon removes its socket once the node is ready.
+            Err(error) if error.kind() == std::io::ErrorKind::NotFound && self.has_sent.get() => {}
+            Err(error) => {
+                if !self.has_warned.replace(true) {
+                    tracing::warn!(%error, "cannot notify the service manager at NOTIFY_SOCKET");
+                }
+            }
         }
     }
 }
